@@ -359,6 +359,8 @@ mod tests {
             "meshctl maint -enable -service web -reason upgrade",
             "meshctl kv get -keys -separator= app/",
             "meshctl kv put -cas -modify-index=844 app/limit 5",
+            "meshctl kv put -modify-index=844 -cas app/limit 5",
+            "meshctl kv put -cas=844 app/limit 5",
             "meshctl kv delete -cas -modify-index 844 app/limit",
             "meshctl kv get -http-addr 127.0.0.1:8500 -base64 app/limit",
             "meshctl kv put -base64 app/limit NQ==",

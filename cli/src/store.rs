@@ -38,7 +38,7 @@ pub enum KvCommand {
         #[arg(default_value = "")]
         value: String,
         /// Only if the key last changed at this index; 0: only if it does not exist
-        #[arg(long, value_name = "INDEX", num_args = 0..=1)]
+        #[arg(long, value_name = "INDEX", num_args = 0..=1, require_equals = true)]
         cas: Option<Option<u64>>,
         /// The index for a -cas without one, as Consul's command takes it
         #[arg(long, value_name = "INDEX", requires = "cas")]
@@ -58,7 +58,7 @@ pub enum KvCommand {
         #[arg(long)]
         recurse: bool,
         /// Only if the key last changed at this index
-        #[arg(long, value_name = "INDEX", num_args = 0..=1, conflicts_with = "recurse")]
+        #[arg(long, value_name = "INDEX", num_args = 0..=1, require_equals = true, conflicts_with = "recurse")]
         cas: Option<Option<u64>>,
         /// The index for a -cas without one, as Consul's command takes it
         #[arg(long, value_name = "INDEX", requires = "cas")]
