@@ -143,6 +143,7 @@ fn store() -> Store {
             )),
         ),
         (Dependency::Variable("gone".to_owned()), Fetched::Absent),
+        (Dependency::Variable("empty".to_owned()), Fetched::Found(Content::Items(BTreeMap::new()))),
         (Dependency::VariablePrefix(String::new()), Fetched::Found(Content::Paths(vec!["nomad/jobs/web".to_owned()]))),
         (Dependency::File("local/x".to_owned()), Fetched::Found(Content::Bytes(b"from a file".to_vec()))),
         (
@@ -190,6 +191,7 @@ fn services_keys_variables_and_files_are_shown_as_consul_template_does() {
         "{{range $k, $pairs := tree \"a\" | byKey}}{{$k}}:{{range $n, $p := $pairs}}{{$n}}{{$p.Value}}{{end}}{{end}}",
         "c:d2e3",
     );
+    check("{{(nomadVar \"empty\").Keys}} {{len (nomadVar \"empty\").Tuples}}", "[] 0");
     check("{{with nomadVar \"nomad/jobs/web\"}}{{.user}}:{{.pass.Value}}{{end}}", "u<:p");
     check(
         "{{with nomadVar \"nomad/jobs/web\"}}{{range .Tuples}}{{.K}}={{.V | toJSON}} {{end}}{{.Keys}}{{.Values}}{{end}}",

@@ -38,9 +38,17 @@ pub struct List {
 pub struct Map {
     entries: BTreeMap<String, Value>,
     extent: Extent,
-    /// Whether all values are strings. A missing key then yields an empty string, as in Go's
-    /// `map[string]string`.
-    texts: bool,
+    holds: Holds,
+}
+
+/// The type of a map's values, which an empty one has, too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Holds {
+    Anything,
+    /// A missing key yields an empty string, as in Go's `map[string]string`.
+    Texts,
+    /// The items of a variable.
+    Items,
 }
 
 /// Corresponds to a struct in Go: its fields are fixed, and accessing another one is an error.
@@ -81,9 +89,18 @@ impl Value {
     }
 
     pub fn map(entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
+        Self::map_of(Holds::Anything, entries)
+    }
+
+    /// The items of a variable, see [`Map::is_of_items`].
+    pub fn items(entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
+        Self::map_of(Holds::Items, entries)
+    }
+
+    fn map_of(holds: Holds, entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
         let keys = entries.keys().map(|key| key.len() + 2).sum();
         let extent = extent_over(keys, entries.values())?;
-        Ok(Value::Map(Arc::new(Map { entries, extent, texts: false })))
+        Ok(Value::Map(Arc::new(Map { entries, extent, holds })))
     }
 
     pub fn texts<S: AsRef<[u8]>>(items: impl IntoIterator<Item = S>) -> Self {
@@ -95,7 +112,7 @@ impl Value {
     pub fn text_map(entries: &BTreeMap<String, String>) -> Self {
         let extent = Extent { depth: 1, size: entries.iter().map(|(key, value)| key.len() + value.len() + 16).sum() };
         let entries = entries.iter().map(|(key, value)| (key.clone(), Value::text(value))).collect();
-        Value::Map(Arc::new(Map { entries, extent, texts: true }))
+        Value::Map(Arc::new(Map { entries, extent, holds: Holds::Texts }))
     }
 
     /// Creates a record. Its fields must be plain values, or lists and maps of plain values.
@@ -125,7 +142,7 @@ impl Value {
             Value::Float(_) => "float64",
             Value::Text(_) => "string",
             Value::List(_) => "[]interface {}",
-            Value::Map(map) if map.texts => "map[string]string",
+            Value::Map(map) if map.holds == Holds::Texts => "map[string]string",
             Value::Map(_) => "map[string]interface {}",
             Value::Record(record) => record.name,
             Value::Scratch(_) => "scratch",
@@ -193,7 +210,12 @@ impl Map {
 
     /// The value of a missing key.
     pub fn absent(&self) -> Value {
-        if self.texts { Value::text("") } else { Value::Nil }
+        if self.holds == Holds::Texts { Value::text("") } else { Value::Nil }
+    }
+
+    /// Whether these are the items of a variable, which have methods besides their own names.
+    pub fn is_of_items(&self) -> bool {
+        self.holds == Holds::Items
     }
 }
 

@@ -243,9 +243,6 @@ fn fetch_items(context: &mut Context<'_>, path: &str) -> Result<Option<Option<BT
     }
 }
 
-/// The type of a variable's items.
-const ITEM: &str = "NomadVarItem";
-
 /// The items of a variable. If it does not exist, rendering waits for it, as in Nomad.
 fn variable(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let path = path_of(&args[0])?;
@@ -256,18 +253,18 @@ fn variable(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let items = found.flatten().unwrap_or_default();
     let item = |(key, value): (&String, &String)| {
         let fields = vec![("Key", Value::text(key)), ("Value", Value::text(value)), ("Path", Value::text(&path))];
-        let record = Record { name: ITEM, fields, shown_as: Some(Value::text(value)) };
+        let record = Record { name: "NomadVarItem", fields, shown_as: Some(Value::text(value)) };
         (key.clone(), Value::Record(Arc::new(record)))
     };
-    Ok(Value::map(items.iter().map(item).collect())?)
+    Ok(Value::items(items.iter().map(item).collect())?)
 }
 
 /// What a variable's items have besides their own names: `Keys`, `Values`, and `Tuples` with both as `K` and `V`.
 pub fn of_items(items: &Map, name: &str) -> Result<Option<Value>, Fault> {
-    let entries = items.entries();
-    if !matches!(entries.values().next(), Some(Value::Record(record)) if record.name == ITEM) {
+    if !items.is_of_items() {
         return Ok(None);
     }
+    let entries = items.entries();
     let text = |item: &Value| match item {
         Value::Record(record) => record.shown_as.clone().unwrap_or(Value::Nil),
         other => other.clone(),
