@@ -44,7 +44,11 @@ impl Ahead {
         now: Timestamp,
         update_at: impl Fn(Timestamp) -> DeploymentUpdate,
     ) -> DeploymentUpdate {
-        let (update, delay) = (update_at(now), self.delays(deployment.created_at));
+        // Progress sets the deadlines anew, perhaps by another clock than the one that dated the deployment.
+        let progressed =
+            deployment.groups.values().map(|group| group.require_progress_by.minus(group.progress_deadline));
+        let delay = progressed.map(|at| self.delays(at)).fold(self.delays(deployment.created_at), Duration::max);
+        let update = update_at(now);
         if delay.is_zero() {
             return update;
         }
@@ -111,6 +115,7 @@ pub fn is_clock_right(now: Timestamp, others: &[Timestamp]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use model::{DeploymentGroup, DeploymentId, DeploymentStatus, Job, UpdatePolicy};
 
     #[test]
     fn a_jump_counts_until_it_is_taken_back_or_long_ago() {
@@ -141,6 +146,26 @@ mod tests {
         assert_eq!(is_due(drain(900, 990)), [true; 3], "it was due before the jump");
         assert_eq!(is_due(drain(4601, 4650)), [false, true, true]);
         assert_eq!(is_due(drain(900, 0)), [false; 3], "it has no deadline");
+    }
+
+    #[test]
+    fn a_rollout_gets_its_time_when_the_clock_is_set_back_and_then_not_as_far_forward() {
+        let (at, policy) = (Timestamp::from_secs, UpdatePolicy::default());
+        let groups = [("g".to_owned(), DeploymentGroup::new(&policy, 4, 0, at(1000)))].into();
+        let deployment = Deployment::begin(DeploymentId::from_random(1), &Job::named("web"), groups, at(9000));
+        let ahead = Jumps::watch(at(1000), Duration::ZERO).ahead(at(4601), Duration::from_secs(1));
+        let judged = |now: Timestamp| DeploymentUpdate {
+            id: deployment.id,
+            healthy: Vec::new(),
+            unhealthy: Vec::new(),
+            promote: Vec::new(),
+            status: (now >= deployment.groups["g"].require_progress_by).then_some(DeploymentStatus::Failed),
+            status_description: String::new(),
+            revert: false,
+        };
+        let statuses =
+            [at(4601), at(4600).plus(policy.progress_deadline)].map(|now| ahead.judge(&deployment, now, judged).status);
+        assert_eq!(statuses, [None, Some(DeploymentStatus::Failed)]);
     }
 
     #[test]
