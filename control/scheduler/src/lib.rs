@@ -101,7 +101,10 @@ impl<'a> ClusterView<'a> {
 /// version, or `None` if it no longer exists. A periodic or parameterized job never runs itself, only
 /// the jobs made from it do.
 pub fn plan(view: &ClusterView<'_>, eval: &Evaluation, job: Option<&Job>, now: Timestamp, seed: u64) -> Plan {
-    explain(view, eval, job.filter(|job| !job.is_template()), now, seed).0
+    match job {
+        Some(job) if job.is_template() => stop_all(view, eval, "the job is periodic or parameterized now", now),
+        job => explain(view, eval, job, now, seed).0,
+    }
 }
 
 /// Like [`plan`], but also returns the changes per group, for dry runs. Those of a periodic or parameterized job show
@@ -113,7 +116,25 @@ pub fn explain(
     now: Timestamp,
     seed: u64,
 ) -> (Plan, BTreeMap<String, GroupChanges>) {
-    let mut plan = Plan {
+    match job {
+        Some(job) if !job.stopped && job.id == eval.job_id => {
+            let mut plan = empty_plan(view, eval);
+            let changes = reconcile::fill(&mut plan, view, job, now, seed);
+            (plan, changes)
+        }
+        Some(_) => (stop_all(view, eval, "the job is stopped", now), BTreeMap::new()),
+        None => (stop_all(view, eval, "the job is gone", now), BTreeMap::new()),
+    }
+}
+
+fn stop_all(view: &ClusterView<'_>, eval: &Evaluation, reason: &str, now: Timestamp) -> Plan {
+    let mut plan = empty_plan(view, eval);
+    reconcile::stop_all(&mut plan, view, reason, now);
+    plan
+}
+
+fn empty_plan(view: &ClusterView<'_>, eval: &Evaluation) -> Plan {
+    Plan {
         eval_id: eval.id,
         job_id: eval.job_id.clone(),
         snapshot_index: view.state.index,
@@ -126,13 +147,5 @@ pub fn explain(
         queued: Default::default(),
         deployment: None,
         follow_up_at: None,
-    };
-    let changes = match job.filter(|job| !job.stopped && job.id == eval.job_id) {
-        Some(job) => reconcile::fill(&mut plan, view, job, now, seed),
-        None => {
-            reconcile::stop_all(&mut plan, view, job.is_some(), now);
-            BTreeMap::new()
-        }
-    };
-    (plan, changes)
+    }
 }

@@ -88,9 +88,8 @@ struct Replacement<'a> {
     canary: bool,
 }
 
-/// Stops all allocations of a job that is stopped (`registered`) or no longer exists.
-pub(crate) fn stop_all(plan: &mut Plan, view: &ClusterView<'_>, registered: bool, now: Timestamp) {
-    let reason = if registered { "the job is stopped" } else { "the job is gone" };
+/// Stops all allocations of a job that is not to run.
+pub(crate) fn stop_all(plan: &mut Plan, view: &ClusterView<'_>, reason: &str, now: Timestamp) {
     let live = live_of_job(plan, view);
     await_losses(plan, view, &live, now);
     for alloc in live {

@@ -90,9 +90,24 @@ fn a_periodic_job_never_runs_itself() {
         let eval = cluster.eval("report");
         cluster.plan(&eval).placements.len()
     };
-    let (crons, time_zone) = (vec!["@daily".to_owned()], "UTC".to_owned());
-    let daily = Periodic { enabled: true, crons, prohibit_overlap: false, time_zone };
-    assert_eq!([None, Some(daily)].map(placed), [1, 0]);
+    assert_eq!([None, Some(daily())].map(placed), [1, 0]);
+}
+
+#[test]
+fn a_job_that_returns_as_a_periodic_one_before_its_stop_was_planned_is_not_called_gone() {
+    let mut cluster = Cluster::new(1);
+    cluster.register_node(node("n1"));
+    let report = |periodic| Job { kind: JobKind::Batch, periodic, ..job("report", vec![group("g", 1)]) };
+    cluster.register_job(report(None));
+    cluster.plan_and_apply("report");
+    cluster.stop_job("report", false);
+    cluster.register_job(report(Some(daily())));
+    let reasons: Vec<String> = cluster.plan_and_apply("report").0.stops.into_iter().map(|stop| stop.reason).collect();
+    assert_eq!(reasons, ["the job is periodic or parameterized now"]);
+}
+
+fn daily() -> Periodic {
+    Periodic { enabled: true, crons: vec!["@daily".to_owned()], prohibit_overlap: false, time_zone: "UTC".to_owned() }
 }
 
 /// Runs the script, and returns it with what its commands print now.
