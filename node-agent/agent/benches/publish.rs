@@ -168,7 +168,7 @@ async fn start() -> Result<NetStack> {
         names: watch::channel(Some(Shown::All)).1,
         rules: watch::channel(None).1,
     };
-    let stack = NetStack::start(config).await?;
+    let stack = NetStack::start(config, ()).await?;
     stack.attached().await.map_err(anyhow::Error::msg)?;
     Ok(stack)
 }

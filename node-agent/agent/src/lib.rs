@@ -170,7 +170,7 @@ pub struct Agent {
     refusal: oneshot::Receiver<Refused>,
     work: JoinSet<()>,
     /// Keeps [`purge_node`] away. `None` if another process has it.
-    _claim: Option<UnixDatagram>,
+    _claim: Option<Arc<UnixDatagram>>,
 }
 
 /// Access to a running agent's state.

@@ -22,6 +22,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 const AGENT_ENDS_WITHIN: Duration = Duration::from_secs(3);
+/// Its networking thread may be waiting for the verifier.
+const NETWORKING_ENDS_WITHIN: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -68,6 +70,7 @@ pub fn others(pin_root: &Path, own: Option<NodeId>) -> String {
 pub async fn purge(config: &AgentConfig) -> Result<(), PurgeError> {
     let data = DataDir::inspect(&config.data_dir)?;
     await_end_of_agent(&data).await?;
+    await_end_of_networking(&data).await;
     let engines = engines(config, &data);
     let mut left = end_tasks(&data).await;
     left.extend(end_daemons(&data));
@@ -173,6 +176,16 @@ async fn await_end_of_agent(data: &DataDir) -> Result<(), PurgeError> {
     }
 }
 
+/// Waits until the node is no longer claimed. The networking thread of an agent in this process outlives the agent for a
+/// moment, and would start again what is removed, such as the process that answers DNS. Anybody can take a claim, so one that
+/// stays is no obstacle.
+async fn await_end_of_networking(data: &DataDir) {
+    let (Some(id), until) = (node_id(data), Instant::now() + NETWORKING_ENDS_WITHIN) else { return };
+    while claim(id).is_err() && Instant::now() < until {
+        sleep(POLL).await;
+    }
+}
+
 /// Kills every task of the data directory and removes its supervisor, cgroup and secrets. Returns what
 /// could not be removed.
 pub async fn end_tasks(data: &DataDir) -> Vec<String> {
@@ -267,19 +280,38 @@ mod tests {
         check_data(&config).unwrap();
     }
 
+    /// The settings of a node that has had an agent, and its id.
+    fn node(dir: &Path, number: u128) -> (AgentConfig, NodeId) {
+        let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
+        (config.data_dir, config.pin_root) = (dir.join("data"), dir.join("pins"));
+        config.docker.socket = dir.join("docker.sock");
+        config.podman.socket = dir.join("not-there.sock");
+        let data = DataDir::open(&config.data_dir).unwrap();
+        let bits = u128::from(std::process::id()) << 96 | number;
+        (config, Store::open(&data.state_file()).unwrap().node_id(bits).unwrap())
+    }
+
     #[tokio::test]
     async fn containers_that_no_task_ends_go_too() {
         let dir = tempfile::tempdir().unwrap();
-        let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
-        (config.data_dir, config.pin_root) = (dir.path().join("data"), dir.path().join("pins"));
-        config.docker.socket = dir.path().join("docker.sock");
-        config.podman.socket = dir.path().join("not-there.sock");
-        let data = DataDir::open(&config.data_dir).unwrap();
-        let bits = u128::from(std::process::id()) << 96 | 9;
-        Store::open(&data.state_file()).unwrap().node_id(bits).unwrap();
+        let (config, _) = node(dir.path(), 9);
         let removed = engine(&config.docker.socket);
         purge(&config).await.unwrap();
         assert_eq!(*removed.lock().unwrap(), ["/containers/sandbox", "/images/meshctl-sandbox:1"]);
+    }
+
+    #[tokio::test]
+    async fn nothing_is_removed_while_a_thread_of_the_agent_still_works() {
+        let dir = tempfile::tempdir().unwrap();
+        let (config, id) = node(dir.path(), 11);
+        let (removed, of_thread) = (engine(&config.docker.socket), claim(id).unwrap());
+        let thread = async {
+            sleep(10 * POLL).await;
+            assert!(removed.lock().unwrap().is_empty());
+            drop(of_thread);
+        };
+        tokio::join!(purge(&config), thread).0.unwrap();
+        assert!(!removed.lock().unwrap().is_empty());
     }
 
     #[tokio::test]

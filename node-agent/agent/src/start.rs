@@ -28,6 +28,7 @@ use kernel::one_line;
 use model::{Node, NodeId, RoutingSnapshot};
 use proxy::Keeper;
 use std::net::SocketAddr;
+use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,10 +42,11 @@ impl Agent {
         preflight::check(&config)?;
         raise_file_limit();
         let local = Local::open(&config)?;
-        let claim = purge::claim(local.id);
+        let claim = purge::claim(local.id).map(Arc::new);
         if let Err(error) = &claim {
             tracing::warn!(%error, "another process has the socket that keeps `agent purge -node` from this node while its agent runs");
         }
+        let claim = claim.ok();
         let credentials = enrol::enrol(&config, &local.data, local.id).await?;
         let description = Arc::new(Description::new(&config, local.id, local.store.clone())?);
         crate::limit_tasks(&description.node());
@@ -54,7 +56,7 @@ impl Agent {
         let vault = vault.map_err(|reason| anyhow::anyhow!("vault: {reason}"))?;
         let servers = Servers::new(&config, &local.store, credentials).await?;
         let mut work = JoinSet::new();
-        let data_path = start_data_path(&config, local.id, &servers, &mut work).await?;
+        let data_path = start_data_path(&config, local.id, claim.clone(), &servers, &mut work).await?;
         let csi = Csi::new(local.data.root(), Some(servers.cluster.clone()));
         let home = home(&config, local.id, service_mesh::directory(&config.data_dir));
         let service_mesh =
@@ -90,7 +92,7 @@ impl Agent {
         let session = servers.session(&handle, local.store, local.jitter.fork(1));
         let (refusal_to, refusal) = oneshot::channel();
         work.spawn(keep_session(session, config.uplink.is_some(), refusal_to));
-        Ok(Self { handle, config, refusal, work, _claim: claim.ok() })
+        Ok(Self { handle, config, refusal, work, _claim: claim })
     }
 }
 
@@ -195,12 +197,13 @@ impl Servers {
 async fn start_data_path(
     config: &AgentConfig,
     id: NodeId,
+    claim: Option<Arc<UnixDatagram>>,
     servers: &Servers,
     work: &mut JoinSet<()>,
 ) -> anyhow::Result<Arc<dyn DataPath>> {
     let (names, shown_names) = watch::channel(None);
     let (rules, known_rules) = watch::channel(None);
-    let stack = NetStack::start(net_config(config, id, shown_names, known_rules)).await?;
+    let stack = NetStack::start(net_config(config, id, shown_names, known_rules), claim).await?;
     work.spawn(net::follow_names(servers.cluster.clone(), names));
     work.spawn(net::follow_intentions(servers.cluster.clone(), servers.routing.clone(), rules));
     Ok(Arc::new(stack))

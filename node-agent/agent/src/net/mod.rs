@@ -180,12 +180,18 @@ impl NetStack {
     /// Starts the network stack. Returns once all checks have passed. Attaching the data path and adopting
     /// what an earlier agent left then continues in the background. The kernel's verifier takes most of a
     /// second for that, and commands wait for it.
-    pub async fn start(config: NetConfig) -> Result<Self, NetError> {
+    ///
+    /// The stack's thread finishes what it is doing after the last handle is dropped. `held` is dropped when it has.
+    pub async fn start(config: NetConfig, held: impl Send + 'static) -> Result<Self, NetError> {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let (checked, check) = oneshot::channel();
         let (outcome, attached) = watch::channel(None);
         let thread = std::thread::Builder::new().name("net".to_owned());
-        thread.spawn(move || stack::run(config, queue, checked, &outcome)).map_err(NetError::Thread)?;
+        let run = move || {
+            stack::run(config, queue, checked, &outcome);
+            drop(held);
+        };
+        thread.spawn(run).map_err(NetError::Thread)?;
         check.await.map_err(|_| NetError::Stopped)??;
         Ok(Self { commands, attached })
     }

@@ -102,7 +102,7 @@ impl Lab {
     }
 
     fn start_as(&self, number: u8, config: NetConfig) -> NetStack {
-        within(&self.netns(&format!("n{number}")), move || block_on(NetStack::start(config)).expect("starts"))
+        within(&self.netns(&format!("n{number}")), move || block_on(NetStack::start(config, ())).expect("starts"))
     }
 
     fn config(&self, number: u8) -> NetConfig {
@@ -766,7 +766,7 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         names: tokio::sync::watch::channel(None).1,
         rules: tokio::sync::watch::channel(None).1,
     };
-    assert!(matches!(NetStack::start(config).await, Err(NetError::Network(network::Error::NoInterface(_)))));
+    assert!(matches!(NetStack::start(config, ()).await, Err(NetError::Network(network::Error::NoInterface(_)))));
 }
 
 /// Sends a datagram and returns the answer.
