@@ -8,6 +8,7 @@
 //! ([`states`]) and the snapshot holds only its size.
 
 mod crc;
+mod direct;
 mod disk;
 mod files;
 mod journal;
@@ -46,6 +47,12 @@ impl Write {
     pub(crate) fn bytes(&self) -> usize {
         let snapshot = self.snapshot.as_ref().map_or(0, |taken| taken.snapshot.data.len());
         snapshot + self.entries.iter().map(|entry| entry.data.len() + 64).sum::<usize>()
+    }
+
+    /// Whether this write removes nothing from the log, as its entries follow those of the one before.
+    fn only_appends_to(&self, before: &Write) -> bool {
+        let ends = before.entries.last().zip(self.entries.first());
+        self.snapshot.is_none() && ends.is_some_and(|(last, first)| first.index == last.index + 1)
     }
 }
 

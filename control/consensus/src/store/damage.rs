@@ -6,6 +6,7 @@ use std::path::Path;
 
 use raft::eraftpb::{Entry, HardState};
 
+use super::journal::{SEGMENT_BYTES, SEGMENTS};
 use super::{DiskStore, Loaded, LogStore, Write, genesis};
 use crate::api::StoreError;
 
@@ -97,10 +98,15 @@ fn no_flipped_bit_changes_what_is_loaded() {
 
 /// The files as a killed process leaves them, with recent writes only in the journal.
 fn killed() -> tempfile::TempDir {
+    killed_after(5, 2000)
+}
+
+/// The same after this many entries of this size, each synced by itself.
+fn killed_after(count: u64, bytes: usize) -> tempfile::TempDir {
     let (directory, copy) = (filled(), tempfile::tempdir().unwrap());
     let mut store = DiskStore::open(directory.path(), 7).unwrap();
-    for index in 200..205 {
-        let entries = vec![Entry { index, term: 4, data: vec![0; 2000], ..Entry::default() }];
+    for index in 200..200 + count {
+        let entries = vec![Entry { index, term: 4, data: vec![0; bytes], ..Entry::default() }];
         let hard_state = Some(HardState { term: 4, vote: 7, commit: 150 });
         store.write(Write { id: 2, hard_state, entries, snapshot: None }).unwrap();
         store.sync().unwrap();
@@ -117,6 +123,26 @@ fn what_the_journal_alone_holds_is_there_after_a_kill() {
     let loaded = reopen(directory.path(), 7).unwrap();
     assert_eq!((loaded.entries.len(), loaded.hard_state.term), (203, 4));
     assert_eq!(reopen(directory.path(), 7).unwrap(), loaded);
+}
+
+#[test]
+fn nothing_is_lost_when_the_journal_comes_round_and_it_grows_no_further() {
+    let directory = killed_after(2 * SEGMENTS + 3, SEGMENT_BYTES * 2 / 5);
+    assert_eq!(directory.path().join("raft.journal").metadata().unwrap().len(), SEGMENTS * SEGMENT_BYTES as u64);
+    assert_eq!(reopen(directory.path(), 7).unwrap().entries.len() as u64, 198 + 2 * SEGMENTS + 3);
+}
+
+/// At the end of the last segment, that would be an interrupted write.
+#[test]
+fn a_record_that_is_gone_from_a_full_segment_is_noticed() {
+    let directory = killed_after(3, SEGMENT_BYTES * 3 / 5);
+    let path = directory.path().join("raft.journal");
+    let mut content = fs::read(&path).unwrap();
+    let is_used = |segment: &&mut [u8]| segment[SEGMENT_BYTES / 2] != 0;
+    content.chunks_mut(SEGMENT_BYTES).find(is_used).unwrap()[512..].fill(0);
+    fs::write(&path, content).unwrap();
+    let refusal = reopen(directory.path(), 7).unwrap_err().to_string();
+    assert!(refusal.contains("raft.journal is damaged (it has lost records)"), "{refusal}");
 }
 
 #[test]

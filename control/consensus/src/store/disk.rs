@@ -10,6 +10,7 @@
 //! A server whose database is empty, truncated or restored from a backup could vote twice, so such a
 //! database is rejected. The floor is written after the database, so a crash never leaves it ahead.
 
+use std::collections::VecDeque;
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -17,15 +18,17 @@ use protobuf_raft::Message;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 
-use super::journal::{self, HALF_BYTES, Journal, Medium, ReadError};
+use super::journal::{self, Journal, Medium, ReadError, SEGMENT_BYTES, SEGMENTS};
 use super::{Base, Loaded, LogStore, SnapshotWrite, Write, crc, files};
 use crate::api::StoreError;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const FORMAT: u32 = 1;
+/// Format of a database that continues in one segment of a journal that has two, as earlier releases wrote it.
+const FORMAT_HALVES: u32 = 2;
 /// Format of a database that continues in the journal. Releases that do not know the journal must not read it.
-const FORMAT_JOURNALED: u32 = 2;
+const FORMAT_JOURNALED: u32 = 3;
 const CACHE_BYTES: usize = 16 << 20;
 
 pub struct DiskStore {
@@ -33,8 +36,8 @@ pub struct DiskStore {
     path: PathBuf,
     database: Database,
     journal: Journal,
-    /// Writes that are in the journal but not yet in the database.
-    journaled: Vec<Write>,
+    /// Writes that are in the journal but not yet in the database, by segment. The last one is being filled.
+    journaled: VecDeque<Vec<Write>>,
     buffered: Vec<Write>,
     floor: Floor,
     /// Set after an error. The contents of the disk are then unknown, so nothing more is written.
@@ -48,13 +51,22 @@ struct Floor {
     index: u64,
 }
 
+impl Floor {
+    fn after(self, write: &Write) -> Floor {
+        Floor {
+            term: self.term.max(write.hard_state.as_ref().map_or(0, |hard_state| hard_state.term)),
+            index: self.index.max(write.snapshot.as_ref().map_or(0, |taken| taken.snapshot.get_metadata().index)),
+        }
+    }
+}
+
 type Boxed = Box<dyn std::error::Error + Send + Sync>;
 
 impl DiskStore {
     /// Opens or creates the store of server `id` in `directory`. Reads every page to verify the database.
     pub fn open(directory: &Path, id: u64) -> Result<DiskStore, StoreError> {
         let database = |path: &Path| builder().create(path).map_err(refusal(path));
-        DiskStore::open_on(directory, id, database, journal::on_file, HALF_BYTES)
+        DiskStore::open_on(directory, id, database, journal::on_file, SEGMENT_BYTES)
     }
 
     pub(super) fn open_on(
@@ -62,7 +74,7 @@ impl DiskStore {
         id: u64,
         open_database: impl FnOnce(&Path) -> Result<Database, StoreError>,
         open_journal: impl FnOnce(&Path) -> Result<Medium, StoreError>,
-        half_bytes: usize,
+        segment_bytes: usize,
     ) -> Result<DiskStore, StoreError> {
         files::make_private(directory)?;
         let path = directory.join("raft.redb");
@@ -70,8 +82,8 @@ impl DiskStore {
         refuse_lost_database(&path, floor)?;
         let database = open_database(&path)?;
         files::sync_parent(&path)?;
-        let journal = Journal::new(open_journal(&journal_path(&path))?, id, half_bytes, 0);
-        let (journaled, buffered) = (Vec::new(), Vec::new());
+        let journal = Journal::new(open_journal(&journal_path(&path))?, id, segment_bytes);
+        let (journaled, buffered) = (VecDeque::new(), Vec::new());
         let floor_known = floor.is_some();
         let floor = floor.unwrap_or_default();
         let mut store = DiskStore { id, path, database, journal, journaled, buffered, floor, failed: true };
@@ -96,33 +108,80 @@ impl DiskStore {
     /// Moves what the last process left in the journal into the database.
     fn resume(&mut self) -> Result<(), StoreError> {
         let generation = self.meta("journal")?.and_then(|value| value.try_into().ok()).map_or(0, u64::from_le_bytes);
-        self.journal.turn_to(generation);
-        if self.format()? == Some(FORMAT_JOURNALED) {
-            let records = self.journal.read().map_err(|error| self.journal_error(error))?;
-            let writes = records.iter().map(|record| journal::decode(record)).collect::<Option<Vec<_>>>();
-            let writes = writes.ok_or_else(|| self.journal_error(ReadError::Damaged("a record cannot be read")))?;
-            self.journaled = writes.into_iter().flatten().collect();
+        match self.format()? {
+            Some(FORMAT_JOURNALED) => self.read_journal(generation, SEGMENTS, &self.full_segments()?)?,
+            Some(FORMAT_HALVES) => self.read_journal(generation, 2, &[])?,
+            _ => {}
         }
-        self.take_over(&[])
+        // In either ring, consecutive generations lie alternately in odd and even segments. So the next one spares this one.
+        self.journal.resume(generation, SEGMENTS);
+        self.take_over_all(&[])
     }
 
-    /// Writes the journal's contents and `more` to the database, and starts a new journal generation.
-    fn take_over(&mut self, more: &[Write]) -> Result<(), StoreError> {
+    /// How many writes each segment before the current one holds, oldest first.
+    fn full_segments(&self) -> Result<Vec<u64>, StoreError> {
+        let counts = self.meta("full segments")?.ok_or_else(|| self.damaged("it has lost its list of segments"))?;
+        Ok(counts.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
+    }
+
+    fn read_journal(&mut self, current: u64, segments: u64, full: &[u64]) -> Result<(), StoreError> {
+        self.journal.resume(current, segments);
+        let generations = current.saturating_sub(full.len() as u64)..=current;
+        let read: Result<_, _> = generations.map(|generation| self.journal.read(generation)).collect();
+        self.journaled = read.map_err(|error| self.journal_error(error))?;
+        // Only the last record of all can have been interrupted.
+        match self.journaled.iter().zip(full).all(|(writes, count)| writes.len() as u64 == *count) {
+            true => Ok(()),
+            false => Err(self.journal_error(ReadError::Damaged("it has lost records"))),
+        }
+    }
+
+    /// Makes writes durable: in the journal, or in the database if they are too large for that.
+    fn keep(&mut self, writes: Vec<Write>) -> Result<(), StoreError> {
+        let record = journal::encode(&writes);
+        if !self.journal.could_take(&record) {
+            return self.take_over_all(&writes);
+        }
+        while !self.journal.append(&record).map_err(|error| self.journal_error(error.into()))? {
+            // The segment after the next has to be free, too, when it is emptied.
+            self.take_over((self.journaled.len() + 2).saturating_sub(SEGMENTS as usize), &[])?;
+        }
+        self.journaled.back_mut().expect("a segment is being filled").extend(writes);
+        Ok(())
+    }
+
+    fn take_over_all(&mut self, more: &[Write]) -> Result<(), StoreError> {
+        self.take_over(self.journaled.len(), more)
+    }
+
+    /// Writes the `oldest` segments and then `more` to the database, and begins a new segment.
+    fn take_over(&mut self, oldest: usize, more: &[Write]) -> Result<(), StoreError> {
         let next = self.journal.prepare().map_err(|error| self.journal_error(error.into()))?;
-        let journaled = std::mem::take(&mut self.journaled);
+        let full = self.journaled.range(oldest..).flat_map(|writes| (writes.len() as u64).to_le_bytes());
         self.transaction(|tables| {
-            journaled.iter().chain(more).try_for_each(|write| tables.take_in(write))?;
+            self.take_segments(oldest, tables)?;
+            tables.take_in(more, 0)?;
             tables.put_meta("format", &FORMAT_JOURNALED.to_le_bytes())?;
+            tables.put_meta("full segments", &full.collect::<Vec<u8>>())?;
             tables.put_meta("journal", &next.to_le_bytes())
         })?;
+        self.journaled.drain(..oldest);
+        self.journaled.push_back(Vec::new());
         self.journal.turn_to(next);
         Ok(())
+    }
+
+    /// Writes the `oldest` segments to the tables, without entries that a snapshot in the journal has replaced.
+    fn take_segments(&self, oldest: usize, tables: &mut Tables<'_>) -> Result<(), Boxed> {
+        let newest = self.journaled.iter().flatten().rev().find_map(|write| write.snapshot.as_ref());
+        let last_gone = newest.map_or(0, |taken| taken.base.index);
+        self.journaled.range(..oldest).try_for_each(|writes| tables.take_in(writes, last_gone))
     }
 
     /// Moves everything into the database, where earlier releases find it.
     fn close(&self) -> Result<(), StoreError> {
         self.transaction(|tables| {
-            self.journaled.iter().try_for_each(|write| tables.take_in(write))?;
+            self.take_segments(self.journaled.len(), tables)?;
             tables.put_meta("format", &FORMAT.to_le_bytes())
         })
     }
@@ -235,12 +294,7 @@ impl DiskStore {
 
     /// Raises the floor if the term or the snapshot has changed. Ordinary writes change neither, so
     /// they need no second fsync.
-    fn raise_floor(&mut self, writes: &[Write]) -> Result<(), StoreError> {
-        let mut floor = self.floor;
-        for write in writes {
-            floor.term = floor.term.max(write.hard_state.as_ref().map_or(0, |hard_state| hard_state.term));
-            floor.index = floor.index.max(write.snapshot.as_ref().map_or(0, |s| s.snapshot.get_metadata().index));
-        }
+    fn raise_floor(&mut self, floor: Floor) -> Result<(), StoreError> {
         if floor != self.floor {
             self.write_floor(floor)?;
             self.floor = floor;
@@ -272,8 +326,8 @@ impl LogStore for DiskStore {
     }
 
     fn load(&mut self) -> Result<Loaded, StoreError> {
-        if !self.journaled.is_empty() {
-            self.take_over(&[])?;
+        if self.journaled.iter().any(|writes| !writes.is_empty()) {
+            self.take_over_all(&[])?;
         }
         let hard_state: HardState = self.decode_meta("hard state")?.unwrap_or_default();
         // The base is stored as an entry without data, which has both fields.
@@ -304,20 +358,15 @@ impl LogStore for DiskStore {
         if writes.is_empty() {
             return Ok(());
         }
+        let floor = writes.iter().fold(self.floor, Floor::after);
+        let snapshot =
+            writes.iter().rev().find_map(|write| Some(write.snapshot.as_ref()?.snapshot.get_metadata().into()));
         self.failed = true;
-        let journaled =
-            self.journal.append(&journal::encode(&writes)).map_err(|error| self.journal_error(error.into()))?;
-        if !journaled {
-            self.take_over(&writes)?;
-        }
-        self.raise_floor(&writes)?;
+        self.keep(writes)?;
+        self.raise_floor(floor)?;
         self.failed = false;
-        if let Some(taken) = writes.iter().rev().find_map(|write| write.snapshot.as_ref()) {
-            let directory = self.path.parent().unwrap_or(Path::new("."));
-            files::remove_older_snapshots(directory, taken.snapshot.get_metadata().into());
-        }
-        if journaled {
-            self.journaled.extend(writes);
+        if let Some(at) = snapshot {
+            files::remove_older_snapshots(self.path.parent().unwrap_or(Path::new(".")), at);
         }
         Ok(())
     }
@@ -340,21 +389,31 @@ struct Tables<'t> {
 }
 
 impl Tables<'_> {
-    fn take_in(&mut self, write: &Write) -> Result<(), Boxed> {
-        if let Some(taken) = &write.snapshot {
-            self.take_snapshot(taken)?;
+    /// Entries up to `last_gone` are left out.
+    fn take_in(&mut self, writes: &[Write], last_gone: u64) -> Result<(), Boxed> {
+        for run in writes.chunk_by(|before, write| write.only_appends_to(before)) {
+            self.take_run(run, last_gone)?;
         }
-        if let Some(first) = write.entries.first() {
-            self.log.retain_in(first.index.., |_, _| false)?;
-        }
-        for entry in &write.entries {
-            let record = crc::seal(&entry.index.to_be_bytes(), &entry.encode_to_vec());
-            self.log.insert(entry.index, record.as_slice())?;
-        }
-        match &write.hard_state {
+        match writes.iter().rev().find_map(|write| write.hard_state.as_ref()) {
             Some(hard_state) => self.put_meta("hard state", &hard_state.encode_to_vec()),
             None => Ok(()),
         }
+    }
+
+    /// Takes snapshot and entries of writes that only append to the first of them.
+    fn take_run(&mut self, run: &[Write], last_gone: u64) -> Result<(), Boxed> {
+        if let Some(taken) = run.first().and_then(|write| write.snapshot.as_ref()) {
+            self.take_snapshot(taken)?;
+        }
+        let mut entries = run.iter().flat_map(|write| &write.entries).peekable();
+        if let Some(first) = entries.peek() {
+            self.log.retain_in(first.index.., |_, _| false)?;
+        }
+        for entry in entries.filter(|entry| entry.index > last_gone) {
+            let record = crc::seal(&entry.index.to_be_bytes(), &entry.encode_to_vec());
+            self.log.insert(entry.index, record.as_slice())?;
+        }
+        Ok(())
     }
 
     fn take_snapshot(&mut self, taken: &SnapshotWrite) -> Result<(), Boxed> {

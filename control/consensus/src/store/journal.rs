@@ -1,31 +1,32 @@
-//! The journal: writes since the last database update are appended to `raft.journal`, so that a
-//! commit costs one small write and one fsync. When one half of the file is full, the database
-//! takes over its contents in one transaction.
+//! The journal: writes are appended to `raft.journal`, so that a commit costs one small write and one sync. The file is a
+//! ring of segments. Only when it comes round does the database take over the oldest one. By then a snapshot has mostly
+//! replaced its entries, which so never reach the database.
 //!
 //! ```text
-//!   half 0  [ head | record | record | …        ]   generations 2, 4, …
-//!   half 1  [ head | record | …                 ]   generations 1, 3, …
+//!   segment 0  [ head | record | record | …        ]   generations 8, 16, …
+//!   segment 1  [ head | record | …                 ]   generations 1, 9, …
+//!   …
 //! ```
 //!
-//! The database records which journal generation continues it. Before it switches to the next
-//! generation, the other half is emptied and synced. Each record starts in a new sector, so sectors
-//! that are already durable are never rewritten.
+//! The database records which generations continue it. Before it adds the next one, that one's segment is emptied and
+//! synced. Each record starts in a new sector, so sectors that are already durable are never rewritten.
 
-use std::fs::OpenOptions;
 use std::io;
 use std::path::Path;
 
 use protobuf_raft::Message;
 use raft::eraftpb::{Entry, HardState, Snapshot};
 use redb::StorageBackend;
-use redb::backends::{FileBackend, InMemoryBackend};
+use redb::backends::InMemoryBackend;
 
+use super::direct::DirectFile;
 use super::{Base, SnapshotWrite, Write, crc, files};
 use crate::api::StoreError;
 
-/// Size of one half. At a thousand small commits per second, it makes the database update about
-/// every other second.
-pub(super) const HALF_BYTES: usize = 2 << 20;
+/// Size of one segment. Writes wait while the next one is emptied.
+pub(super) const SEGMENT_BYTES: usize = 2 << 20;
+/// All but one hold what the database lacks: 28,000 small commands that came one by one, which is more than a log keeps.
+pub(super) const SEGMENTS: u64 = 8;
 const SECTOR: usize = 512;
 const MAGIC: &[u8; 8] = b"raftjrnl";
 /// Size of a record's header: the content's length, its bitwise complement, and the checksum.
@@ -38,9 +39,10 @@ pub(super) type Medium = Box<dyn StorageBackend>;
 pub(super) struct Journal {
     medium: Medium,
     id: u64,
-    half_bytes: usize,
+    segment_bytes: usize,
+    segments: u64,
     generation: u64,
-    /// Offset of the next record within the current half.
+    /// Offset of the next record within the current segment.
     end: usize,
 }
 
@@ -55,29 +57,33 @@ pub(super) enum ReadError {
 
 /// Opens or creates the journal file.
 pub(super) fn on_file(path: &Path) -> Result<Medium, StoreError> {
-    let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path);
-    let medium = FileBackend::new(file.map_err(files::io("opening", path))?);
-    let medium = medium.map_err(|error| files::io("opening", path)(io::Error::other(error)))?;
+    let medium = DirectFile::open(path).map_err(files::io("opening", path))?;
     files::sync_parent(path)?;
     Ok(Box::new(medium))
 }
 
 impl Journal {
-    /// The journal of server `id`, positioned at `generation`. Does not read or write anything yet.
-    pub fn new(medium: Medium, id: u64, half_bytes: usize, generation: u64) -> Journal {
-        Journal { medium, id, half_bytes, generation, end: half_bytes }
+    /// The journal of server `id`. Does not read or write anything yet.
+    pub fn new(medium: Medium, id: u64, segment_bytes: usize) -> Journal {
+        Journal { medium, id, segment_bytes, segments: SEGMENTS, generation: 0, end: segment_bytes }
     }
 
-    /// Empties the half of the next generation and returns that generation's number. Records still
+    /// Continues after `generation` in a ring of this many segments, as a database says. Nothing can be appended until
+    /// [`Journal::turn_to`].
+    pub fn resume(&mut self, generation: u64, segments: u64) {
+        (self.generation, self.segments, self.end) = (generation, segments, self.segment_bytes);
+    }
+
+    /// Empties the segment of the next generation and returns that generation's number. Records still
     /// go to the current one until [`Journal::turn_to`].
     pub fn prepare(&self) -> io::Result<u64> {
         let next = self.generation + 1;
-        let mut half = vec![0; self.half_bytes];
-        half[..SECTOR].copy_from_slice(&self.head(next));
-        if self.medium.len()? < 2 * self.half_bytes as u64 {
-            self.medium.set_len(2 * self.half_bytes as u64)?;
+        let mut segment = vec![0; self.segment_bytes];
+        segment[..SECTOR].copy_from_slice(&self.head(next));
+        if self.medium.len()? < self.end_of(next) {
+            self.medium.set_len(self.end_of(next))?;
         }
-        self.medium.write(self.begin_of(next), &half)?;
+        self.medium.write(self.begin_of(next), &segment)?;
         self.medium.sync_data()?;
         Ok(next)
     }
@@ -86,16 +92,22 @@ impl Journal {
         (self.generation, self.end) = (generation, SECTOR);
     }
 
-    /// Appends a record and syncs it. Returns false, without writing, if it does not fit into the current half.
+    /// Whether a record with this content fits into an empty segment.
+    pub fn could_take(&self, content: &[u8]) -> bool {
+        SECTOR + FRAME_BYTES + content.len() <= self.segment_bytes
+    }
+
+    /// Appends a record and syncs it. Returns false, without writing, if it does not fit into the current segment.
     pub fn append(&mut self, content: &[u8]) -> io::Result<bool> {
         let end = self.end + FRAME_BYTES + content.len();
-        if end > self.half_bytes {
+        if end > self.segment_bytes {
             return Ok(false);
         }
         let masked: Vec<u8> = content.iter().map(|byte| byte ^ MASK).collect();
         let length = content.len() as u32;
         let mut record = [length.to_le_bytes(), (!length).to_le_bytes()].concat();
-        record.extend(crc::seal(&self.key(self.end), &masked));
+        record.extend(crc::seal(&key(self.generation, self.end), &masked));
+        record.resize(record.len().next_multiple_of(SECTOR), 0);
         self.medium.write(self.begin_of(self.generation) + self.end as u64, &record)?;
         self.medium.sync_data()?;
         self.end = end.next_multiple_of(SECTOR);
@@ -105,55 +117,26 @@ impl Journal {
     /// Simulates a power failure in which the sectors after the head that `is_lost` picks never reached the disk.
     pub fn lose_sectors(&self, mut is_lost: impl FnMut() -> bool) -> io::Result<()> {
         let begin = self.begin_of(self.generation);
-        let mut lost = (SECTOR..self.half_bytes).step_by(SECTOR).filter(|_| is_lost());
+        let mut lost = (SECTOR..self.segment_bytes).step_by(SECTOR).filter(|_| is_lost());
         lost.try_for_each(|at| self.medium.write(begin + at as u64, &[0; SECTOR]))
     }
 
-    /// Reads the records of the current generation, in order. A record that was interrupted by a
-    /// power failure is left out.
-    pub fn read(&self) -> Result<Vec<Vec<u8>>, ReadError> {
-        if self.medium.len()? < 2 * self.half_bytes as u64 {
+    /// Reads the writes of a generation, in order. Those of a record that was interrupted by a power failure are left out.
+    pub fn read(&self, generation: u64) -> Result<Vec<Write>, ReadError> {
+        if self.medium.len()? < self.end_of(generation) {
             return Err(ReadError::Damaged("it is missing or cut"));
         }
-        let mut half = vec![0; self.half_bytes];
-        self.medium.read(self.begin_of(self.generation), &mut half)?;
-        if half[..SECTOR] != self.head(self.generation) {
+        let mut segment = vec![0; self.segment_bytes];
+        self.medium.read(self.begin_of(generation), &mut segment)?;
+        if segment[..SECTOR] != self.head(generation) {
             return Err(ReadError::Damaged("it is not the one that the database was written with"));
         }
-        let (mut records, mut at) = (Vec::new(), SECTOR);
-        while let Some(content) = self.record(&half, at)? {
+        let (mut writes, mut at) = (Vec::new(), SECTOR);
+        while let Some(content) = record(&segment, generation, at)? {
             at = (at + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
-            records.push(content);
+            writes.extend(decode(&content).ok_or(ReadError::Damaged("a record cannot be read"))?);
         }
-        Ok(records)
-    }
-
-    fn record(&self, half: &[u8], at: usize) -> Result<Option<Vec<u8>>, ReadError> {
-        let Some((lengths, rest)) = half.get(at..).and_then(|rest| rest.split_first_chunk::<8>()) else {
-            return Ok(None);
-        };
-        let lengths = u64::from_le_bytes(*lengths);
-        if lengths == 0 {
-            return Ok(None);
-        }
-        let (length, turned) = (lengths as u32, (lengths >> 32) as u32);
-        let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !turned);
-        let sealed = sealed.ok_or(ReadError::Damaged("the length of a record is wrong"))?;
-        if let Some(masked) = crc::open(&self.key(at), sealed) {
-            return Ok(Some(masked.iter().map(|byte| byte ^ MASK).collect()));
-        }
-        let end = at + FRAME_BYTES + length as usize;
-        let was_cut_off = half[at..end].chunks(SECTOR).any(is_empty) && half[end..].iter().all(|byte| *byte == 0);
-        if was_cut_off { Ok(None) } else { Err(ReadError::Damaged("the checksum of a record does not match")) }
-    }
-
-    /// Binds a record's checksum to its generation and offset, so that a stale or misplaced record
-    /// does not pass.
-    fn key(&self, at: usize) -> [u8; 16] {
-        let mut key = [0; 16];
-        key[..8].copy_from_slice(&self.generation.to_le_bytes());
-        key[8..].copy_from_slice(&(at as u64).to_le_bytes());
-        key
+        Ok(writes)
     }
 
     fn head(&self, generation: u64) -> [u8; SECTOR] {
@@ -165,20 +148,51 @@ impl Journal {
     }
 
     fn begin_of(&self, generation: u64) -> u64 {
-        (generation % 2) * self.half_bytes as u64
+        (generation % self.segments) * self.segment_bytes as u64
     }
+
+    fn end_of(&self, generation: u64) -> u64 {
+        self.begin_of(generation) + self.segment_bytes as u64
+    }
+}
+
+fn record(segment: &[u8], generation: u64, at: usize) -> Result<Option<Vec<u8>>, ReadError> {
+    let Some((lengths, rest)) = segment.get(at..).and_then(|rest| rest.split_first_chunk::<8>()) else {
+        return Ok(None);
+    };
+    let lengths = u64::from_le_bytes(*lengths);
+    if lengths == 0 {
+        return Ok(None);
+    }
+    let (length, turned) = (lengths as u32, (lengths >> 32) as u32);
+    let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !turned);
+    let sealed = sealed.ok_or(ReadError::Damaged("the length of a record is wrong"))?;
+    if let Some(masked) = crc::open(&key(generation, at), sealed) {
+        return Ok(Some(masked.iter().map(|byte| byte ^ MASK).collect()));
+    }
+    let end = at + FRAME_BYTES + length as usize;
+    let was_cut_off = segment[at..end].chunks(SECTOR).any(is_empty) && segment[end..].iter().all(|byte| *byte == 0);
+    if was_cut_off { Ok(None) } else { Err(ReadError::Damaged("the checksum of a record does not match")) }
+}
+
+/// Binds a record's checksum to its generation and offset, so that a stale or misplaced record
+/// does not pass.
+fn key(generation: u64, at: usize) -> [u8; 16] {
+    let mut key = [0; 16];
+    key[..8].copy_from_slice(&generation.to_le_bytes());
+    key[8..].copy_from_slice(&(at as u64).to_le_bytes());
+    key
 }
 
 /// What is read after a power failure during the append of these writes; see [`Journal::lose_sectors`].
 pub(super) fn torn(writes: &[Write], is_lost: impl FnMut() -> bool) -> Result<Vec<Write>, ReadError> {
     let content = encode(writes);
-    let half_bytes = (SECTOR + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
-    let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 1, half_bytes, 0);
+    let segment_bytes = (SECTOR + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
+    let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 1, segment_bytes);
     journal.turn_to(journal.prepare()?);
     journal.append(&content)?;
     journal.lose_sectors(is_lost)?;
-    let found = journal.read()?.iter().map(|record| decode(record)).collect::<Option<Vec<_>>>();
-    Ok(found.ok_or(ReadError::Damaged("a record cannot be read"))?.into_iter().flatten().collect())
+    journal.read(journal.generation)
 }
 
 fn is_empty(sector: &[u8]) -> bool {
@@ -217,7 +231,7 @@ fn put(record: &mut Vec<u8>, kind: u8, message: &impl Message) {
 }
 
 /// Decodes a record; `None` if no release compatible with this one wrote it.
-pub(super) fn decode(mut record: &[u8]) -> Option<Vec<Write>> {
+fn decode(mut record: &[u8]) -> Option<Vec<Write>> {
     let (mut writes, mut write) = (Vec::new(), Write::default());
     while let Some((kind, rest)) = record.split_first() {
         record = rest;

@@ -16,7 +16,7 @@ use crate::core::mix;
 
 const SECTOR: usize = 512;
 /// Small enough that some records do not even fit into an empty half.
-const HALF_BYTES: usize = 16 << 10;
+const SEGMENT_BYTES: usize = 16 << 10;
 
 struct Chance(u64);
 
@@ -146,10 +146,12 @@ fn live(directory: &Path, expected: &[Loaded], chance: &mut Chance) -> [Loaded; 
     let disks = [&paths[0], &paths[1]].map(|path| Disk::of(path, &power));
     let database = |path: &Path| builder().create_with_backend(disks[0].clone()).map_err(refusal(path));
     let journal = |_: &Path| Ok(Box::new(disks[1].clone()) as Medium);
-    let mut store = DiskStore::open_on(directory, 7, database, journal, HALF_BYTES).unwrap();
+    let mut store = DiskStore::open_on(directory, 7, database, journal, SEGMENT_BYTES).unwrap();
     let mut known = store.load().unwrap();
     assert!(expected.contains(&known), "{known:?} is none of {expected:?}");
-    power.store(chance.below(100), Ordering::Relaxed);
+    // Some lives last until the journal has come round.
+    let steps_max = if chance.below(4) == 0 { 600 } else { 100 };
+    power.store(chance.below(steps_max), Ordering::Relaxed);
     loop {
         let (write, mut next) = (next_write(&known, chance), known.clone());
         next.take_in(write.clone());

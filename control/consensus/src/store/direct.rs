@@ -1,0 +1,95 @@
+//! A file whose writes are on disk when they return.
+//!
+//! They bypass the page cache where the file system allows it (`O_DIRECT | O_DSYNC`, open(2)). Disks that can then need no
+//! flush of their whole cache, and nothing but the given sectors is written: the page cache would write whole pages.
+
+use std::fs::{File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use nix::fcntl::OFlag;
+use redb::StorageBackend;
+
+/// Alignment of memory that any disk accepts for direct writes.
+const PAGE: usize = 4096;
+
+#[derive(Debug)]
+pub(super) struct DirectFile {
+    cached: File,
+    direct: Option<File>,
+    /// Set once the kernel has refused a direct write, as it does if the disk's sectors are larger than what is written.
+    is_refused: AtomicBool,
+}
+
+impl DirectFile {
+    /// Opens or creates the file.
+    pub fn open(path: &Path) -> io::Result<DirectFile> {
+        let open = |flags: OFlag| {
+            OpenOptions::new().read(true).write(true).create(true).truncate(false).custom_flags(flags.bits()).open(path)
+        };
+        let (cached, direct) = (open(OFlag::O_DSYNC)?, open(OFlag::O_DSYNC | OFlag::O_DIRECT).ok());
+        Ok(DirectFile { cached, direct, is_refused: AtomicBool::new(false) })
+    }
+}
+
+impl StorageBackend for DirectFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(self.cached.metadata()?.len())
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
+        self.cached.read_exact_at(out, offset)
+    }
+
+    fn set_len(&self, len: u64) -> io::Result<()> {
+        self.cached.set_len(len)?;
+        self.cached.sync_data()
+    }
+
+    /// Every change was synced when it was made.
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
+        if let Some(direct) = self.direct.as_ref().filter(|_| !self.is_refused.load(Ordering::Relaxed)) {
+            match write_aligned(direct, offset, data) {
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                    self.is_refused.store(true, Ordering::Relaxed)
+                }
+                written => return written,
+            }
+        }
+        self.cached.write_all_at(data, offset)
+    }
+}
+
+fn write_aligned(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
+    let mut room = Vec::<u8>::with_capacity(PAGE + data.len());
+    let begin = room.as_ptr().addr().wrapping_neg() % PAGE;
+    room.resize(begin, 0);
+    room.extend_from_slice(data);
+    file.write_all_at(&room[begin..], offset)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_cannot_be_written_directly_is_written_all_the_same() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = DirectFile::open(&directory.path().join("file")).unwrap();
+        file.set_len(3 * PAGE as u64).unwrap();
+        let mut expected = vec![0; 3 * PAGE];
+        for (byte, (offset, len)) in (1..).zip([(0, 2 * PAGE), (512, 512), (1000, 7), (PAGE, PAGE)]) {
+            file.write(offset as u64, &vec![byte; len]).unwrap();
+            expected[offset..offset + len].fill(byte);
+            let mut found = vec![0; 3 * PAGE];
+            file.read(0, &mut found).unwrap();
+            assert!(found == expected, "after {len} bytes at {offset}");
+        }
+    }
+}
