@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender};
+use std::sync::mpsc::Receiver;
 
 use crate::api::{ChangeError, Committed, OnFatal, ProposeError, ReadError, StateMachine};
 use crate::core::{Applied, Payload, Position};
 use crate::driver::{Answer, Input};
+use crate::inbox::Inbox;
 use crate::raft::spawn;
 use crate::store::StateReader;
 use crate::store::states::StateFiles;
@@ -78,7 +79,7 @@ pub(crate) struct Applier {
     pub(crate) machine: Box<dyn StateMachine>,
     pub(crate) states: StateFiles,
     pub(crate) applied: Arc<AtomicU64>,
-    pub(crate) driver: Sender<Input>,
+    pub(crate) driver: Inbox,
     pub(crate) on_fatal: OnFatal,
     pub(crate) readers: BTreeMap<u64, Vec<Answer<u64, ReadError>>>,
 }
@@ -88,7 +89,7 @@ impl Applier {
     pub(crate) fn run(mut self, works: Receiver<Work>) {
         for work in works {
             if !self.perform(work) {
-                return drop(self.driver.send(Input::Stop));
+                return self.driver.post(Input::Stop);
             }
         }
     }
@@ -130,8 +131,7 @@ impl Applier {
         let write_out = move || {
             step_back();
             let stand_in = states.write_out(at, &frozen);
-            // The driver may have stopped in the meantime.
-            let _ = driver.send(Input::SnapshotTaken { index: at.index, stand_in });
+            driver.post(Input::SnapshotTaken { index: at.index, stand_in });
         };
         match spawn("raft-snapshot", &self.on_fatal, write_out) {
             Ok(_) => true,

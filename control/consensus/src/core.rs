@@ -10,6 +10,7 @@
 mod elections;
 mod membership;
 mod ready;
+mod spare;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -26,6 +27,7 @@ use crate::store::{Loaded, SnapshotWrite, Write};
 pub(crate) use elections::mix;
 use membership::{learners, voters};
 use ready::Outstanding;
+use spare::Spare;
 
 /// Configuration of a [`Core`].
 #[derive(Clone, Debug)]
@@ -163,6 +165,7 @@ pub struct Core {
     candidacies: usize,
     /// The term in which the connection from that term's leader broke; 0 once the leader is heard from again.
     hung_up_in: u64,
+    spare: Spare,
     effects: Vec<Effect>,
 }
 
@@ -224,6 +227,7 @@ impl Core {
             role_changes: 0,
             candidacies: 0,
             hung_up_in: 0,
+            spare: Spare::default(),
             effects: Vec::new(),
         };
         core.draw_election_timeout();
@@ -234,6 +238,7 @@ impl Core {
     /// Advances the logical clock by one tick.
     pub fn tick(&mut self) {
         self.now += 1;
+        self.release();
         // A server that cannot write its own vote must not run for election, so the election timer
         // stops while a write is in progress.
         if self.is_leader() {
@@ -282,8 +287,7 @@ impl Core {
         if asks_for_vote && self.now < self.config.election_ticks as u64 {
             return Ok(());
         }
-        // An error only means that the sender is no longer a member; the message itself is valid.
-        let _ = self.raw.step(message);
+        self.take_message(message);
         if self.leader() == Some(sender) {
             self.hung_up_in = 0;
         }
@@ -440,6 +444,24 @@ impl Core {
     /// Whether a write is in progress.
     pub(crate) fn is_writing(&self) -> bool {
         !self.writes.is_empty()
+    }
+
+    /// Passes a message that was found valid to raft-rs.
+    fn take_message(&mut self, message: Message) {
+        let (kind, from, commit) = (message.msg_type(), message.from, self.commit());
+        let has_entries = !message.entries.is_empty();
+        // An error only means that the sender is no longer a member; the message itself is valid.
+        let _ = self.raw.step(message);
+        match kind {
+            // News of a commit needs no answer. If the leader lacks an earlier one, it asks again after the next heartbeat,
+            // with a commit that is no news.
+            MessageType::MsgAppend if !has_entries && self.commit() > commit => {
+                self.raw.raft.msgs.pop_if(|answer| answer.msg_type() == MessageType::MsgAppendResponse);
+            }
+            MessageType::MsgAppendResponse => self.rank_followers(),
+            MessageType::MsgReadIndex => self.report_waiting(from),
+            _ => {}
+        }
     }
 
     fn write_age(&self) -> u64 {

@@ -1,9 +1,9 @@
-//! The thread that owns the [`Core`]: it takes inputs from one queue, advances the clock and
-//! carries out the effects.
+//! The owner of the [`Core`]. In each round it takes inputs, advances the clock and carries out the effects.
+//! [`crate::inbox`] says on which thread.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -16,12 +16,13 @@ use crate::api::{
 use crate::applier::{Backlog, Waiter, Work};
 use crate::core::{Applied, Core, Effect, Position, Standing, is_append, is_snapshot};
 use crate::io::with_cause;
+use crate::pace::{Load, Pace};
 use crate::raft::Signs;
 use crate::store::Write;
 use crate::store::states::{StateFiles, described};
 
 pub(crate) enum Input {
-    Proposed,
+    Propose { command: Vec<u8>, answer: Answer<Committed, ProposeError> },
     Read { answer: Answer<u64, ReadError> },
     Change { changes: Vec<MembershipChange>, answer: Answer<u64, ChangeError> },
     MayChange { changes: Vec<MembershipChange>, answer: Answer<(), ChangeError> },
@@ -29,6 +30,7 @@ pub(crate) enum Input {
     Step { sender: u64, message: Vec<u8>, place: Place },
     Unreachable(u64),
     HungUp(u64),
+    Waiting(u64),
     TransferLeader(u64),
     Subscribe(Watcher),
     Persisted(u64),
@@ -50,44 +52,6 @@ impl<T, E> Answer<T, E> {
     /// Sends the answer. The caller may have stopped waiting, which is not an error.
     pub(crate) fn give(self, result: Result<T, E>) {
         let _ = self.sender.send(result);
-    }
-}
-
-type Proposal = (Vec<u8>, Answer<Committed, ProposeError>);
-
-/// Queue of commands to propose. The driver is woken only for the first one and takes the others
-/// along, because waking a thread costs more than a command.
-pub(crate) struct Proposals(Mutex<Option<Vec<Proposal>>>);
-
-impl Proposals {
-    pub(crate) fn new() -> Arc<Proposals> {
-        Arc::new(Proposals(Mutex::new(Some(Vec::new()))))
-    }
-
-    /// Adds a command and returns whether the driver must be woken. After the driver has ended, the
-    /// answer is dropped, which the caller sees as `Stopped`.
-    pub(crate) fn add(&self, command: Vec<u8>, answer: Answer<Committed, ProposeError>) -> bool {
-        let mut waiting = self.lock();
-        let Some(waiting) = waiting.as_mut() else { return false };
-        waiting.push((command, answer));
-        waiting.len() == 1
-    }
-
-    fn is_empty(&self) -> bool {
-        self.lock().as_ref().is_none_or(Vec::is_empty)
-    }
-
-    fn take(&self) -> Vec<Proposal> {
-        self.lock().as_mut().map(std::mem::take).unwrap_or_default()
-    }
-
-    fn close(&self) {
-        drop(self.lock().take());
-    }
-
-    /// A panic elsewhere cannot leave the queue in an inconsistent state, so a poisoned lock is ignored.
-    fn lock(&self) -> std::sync::MutexGuard<'_, Option<Vec<Proposal>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -122,6 +86,7 @@ pub(crate) struct Driver {
     pub(crate) core: Core,
     pub(crate) tick: Duration,
     pub(crate) started: Instant,
+    pub(crate) next_tick: Instant,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) writes: Sender<Write>,
     pub(crate) works: Sender<Work>,
@@ -131,75 +96,56 @@ pub(crate) struct Driver {
     pub(crate) apply_bytes_max: usize,
     pub(crate) status: Arc<Mutex<Status>>,
     pub(crate) on_fatal: OnFatal,
-    pub(crate) proposals: Arc<Proposals>,
-    pub(crate) gathering_until: Option<Instant>,
+    pub(crate) pace: Pace,
     pub(crate) requests: Requests,
     pub(crate) signs: Arc<Signs>,
-}
-
-impl Drop for Driver {
-    fn drop(&mut self) {
-        self.proposals.close();
-    }
 }
 
 /// Callers that wait for an answer.
 #[derive(Default)]
 pub(crate) struct Requests {
+    /// Commands that are not in the log yet.
+    proposals: Vec<(Vec<u8>, Answer<Committed, ProposeError>)>,
     waiters: BTreeMap<u64, (u64, Waiter)>,
     reads: BTreeMap<u64, Answer<u64, ReadError>>,
     reads_asked: u64,
     watchers: Vec<Watcher>,
 }
 
-/// Inputs taken before effects are carried out: enough for batching, few enough to keep heartbeats on time.
-const INPUTS_PER_ROUND: usize = 1024;
-/// How long proposals may be held back for batching: about one fsync under load on a reasonably fast disk.
-const GATHER_MAX: Duration = Duration::from_millis(4);
-/// Number of waiting commands from which batching saves more processor time than the delay costs.
-/// New commands are then held back until the earlier ones are committed, for at most `GATHER_MAX`.
-const CROWD: usize = 8;
-
 impl Driver {
-    pub(crate) fn run(mut self, inputs: Receiver<Input>) {
-        let mut next_tick = Instant::now() + self.tick;
-        while self.perform_effects() && self.take_inputs(&inputs, next_tick) {
-            next_tick = self.pass_time(next_tick);
+    /// Returns false if this server must stop. The inputs are limited by their [`Place`]s, so heartbeats stay on time.
+    pub(crate) fn round(&mut self, inputs: Vec<Input>) -> bool {
+        if !inputs.into_iter().all(|input| self.take(input)) {
+            return false;
         }
+        self.pass_time();
+        self.propose();
+        // The effects may end the reason for gathering commands.
+        self.perform_effects() && (!self.propose() || self.perform_effects())
     }
 
-    /// Advances the clock by one tick if it is due. After a process was suspended it still advances
+    /// When the next round is needed, even without inputs.
+    pub(crate) fn due(&self) -> Instant {
+        self.pace.due().map_or(self.next_tick, |due| due.min(self.next_tick))
+    }
+
+    /// Ends a hold and advances the clock by one tick, if they are due. After a process was suspended it still advances
     /// by only one, because it has not yet heard what happened in the meantime. Missed ticks are
     /// never made up for, so this clock can only run late.
-    fn pass_time(&mut self, next_tick: Instant) -> Instant {
-        let now = Instant::now();
-        if now < next_tick {
-            return next_tick;
+    fn pass_time(&mut self) {
+        let (now, due) = (Instant::now(), self.next_tick);
+        if self.pace.ends_hold(now) {
+            self.core.release();
         }
-        self.core.tick();
-        if now < next_tick + self.tick { next_tick + self.tick } else { now + self.tick }
-    }
-
-    fn take_inputs(&mut self, inputs: &Receiver<Input>, until: Instant) -> bool {
-        // The effects just carried out may have ended the reason for holding proposals back.
-        if self.gathering_until.is_some() && self.propose() {
-            return true;
+        if now >= due {
+            self.core.tick();
+            self.next_tick = if now < due + self.tick { due + self.tick } else { now + self.tick };
         }
-        let until = self.gathering_until.map_or(until, |gathered| gathered.min(until));
-        let mut goes_on = match inputs.recv_timeout(until.saturating_duration_since(Instant::now())) {
-            Ok(input) => self.take(input),
-            Err(error) => error == RecvTimeoutError::Timeout,
-        };
-        for input in inputs.try_iter().take(INPUTS_PER_ROUND) {
-            goes_on = goes_on && self.take(input);
-        }
-        self.propose();
-        goes_on
     }
 
     fn take(&mut self, input: Input) -> bool {
         match input {
-            Input::Proposed => {}
+            Input::Propose { command, answer } => self.requests.proposals.push((command, answer)),
             Input::Read { answer } => self.read(answer),
             Input::Change { changes, answer } => self.change(&changes, answer),
             Input::MayChange { changes, answer } => answer.give(self.core.may_change(&changes)),
@@ -207,6 +153,7 @@ impl Driver {
             Input::Step { sender, message, place } => self.step(sender, &message, place),
             Input::Unreachable(peer) => self.core.report_unreachable(peer),
             Input::HungUp(peer) => self.core.report_hung_up(peer),
+            Input::Waiting(peer) => self.core.report_waiting(peer),
             Input::TransferLeader(to) => self.core.transfer_leader(to),
             Input::Subscribe(watcher) => self.subscribe(watcher),
             Input::Persisted(id) => self.core.persisted(id),
@@ -217,15 +164,17 @@ impl Driver {
         true
     }
 
-    /// Proposes the queued commands. Returns whether there were any.
+    /// Proposes the gathered commands, unless they wait for more. Returns whether it did.
     fn propose(&mut self) -> bool {
-        if self.gathers() {
+        let (gathered, uncommitted) = (self.requests.proposals.len(), self.requests.waiters.len());
+        let (now, load) = (Instant::now(), Load { gathered, uncommitted, is_writing: self.core.is_writing() });
+        if gathered == 0 || self.core.is_leader() && self.pace.gathers(now, load) {
             return false;
         }
-        let (commands, answers): (Vec<_>, Vec<_>) = self.proposals.take().into_iter().unzip();
-        if commands.is_empty() {
-            return false;
+        if self.pace.on_batch(now, load) {
+            self.core.hold_back();
         }
+        let (commands, answers): (Vec<_>, Vec<_>) = self.requests.proposals.drain(..).unzip();
         match self.core.propose(commands) {
             Ok(Position { index, term }) => {
                 let waiters = (index..).zip(answers.into_iter().map(|answer| (term, Waiter::Command(answer))));
@@ -234,23 +183,6 @@ impl Driver {
             Err(refusal) => answers.into_iter().for_each(|answer| answer.give(Err(refusal.clone()))),
         }
         true
-    }
-
-    /// Whether to hold proposals back, so that the next write and the next message to each follower
-    /// carry a larger batch. Done while the disk is busy or many commands are uncommitted, but
-    /// never longer than `GATHER_MAX`: a majority can commit without a slow leader's disk.
-    fn gathers(&mut self) -> bool {
-        let is_busy = self.core.is_writing() || self.requests.waiters.len() >= CROWD;
-        if !is_busy || !self.core.is_leader() || self.proposals.is_empty() {
-            self.gathering_until = None;
-            return false;
-        }
-        let now = Instant::now();
-        let goes_on = now < *self.gathering_until.get_or_insert(now + GATHER_MAX);
-        if !goes_on {
-            self.gathering_until = None;
-        }
-        goes_on
     }
 
     fn read(&mut self, answer: Answer<u64, ReadError>) {

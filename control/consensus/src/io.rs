@@ -3,11 +3,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use crate::api::{OnFatal, StoreError};
 use crate::driver::Input;
+use crate::inbox::Inbox;
 use crate::raft::Signs;
 use crate::store::{LogStore, Write};
 
@@ -19,16 +20,16 @@ const ROOM_INTERVAL: Duration = Duration::from_millis(200);
 pub(crate) fn run(
     mut store: Box<dyn LogStore>,
     writes: Receiver<Write>,
-    driver: Sender<Input>,
+    driver: Inbox,
     on_fatal: OnFatal,
     signs: Arc<Signs>,
 ) {
     while let Some(batch) = next_batch(store.as_ref(), &writes, &signs.disk_is_full) {
         match write_all(store.as_mut(), batch) {
-            Ok(last) => drop(driver.send(Input::Persisted(last))),
+            Ok(last) => driver.deliver(Input::Persisted(last)),
             Err(error) => {
                 on_fatal(&describe(&error));
-                return drop(driver.send(Input::Stop));
+                return driver.post(Input::Stop);
             }
         }
     }

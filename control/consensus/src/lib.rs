@@ -3,7 +3,7 @@
 //! ```text
 //!  server ── propose / read_index / change / step ──> Raft (handle)
 //!                                                       │ one queue
-//!                                             driver thread: Core (sans-IO)
+//!                          driver: Core (sans-IO), on whichever thread brings an input
 //!                                       Persist │        │ Send      │ Apply
 //!                                      IO thread      Transport    apply thread: StateMachine
 //!                                  (LogStore, fsync)      │ states of any size, bypassing the log's thread
@@ -19,10 +19,12 @@ mod applier;
 mod core;
 mod driver;
 mod inbound;
+mod inbox;
 mod io;
 mod log;
 #[cfg(debug_assertions)]
 pub mod mutation;
+mod pace;
 mod raft;
 mod reads;
 mod recover;

@@ -1,10 +1,11 @@
-//! The public handle [`Raft`]: it queues requests for the driver and returns futures for the answers.
+//! The public handle [`Raft`]: it passes requests to the driver and returns futures for the answers. A caller may do a round
+//! of the driver itself (see [`crate::inbox`]), so it must hold no lock that the transport or a watcher takes.
 
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
@@ -16,10 +17,12 @@ use crate::api::{
     ChangeError, Committed, Config, MembershipChange, OnFatal, PeerState, ProposeError, ReadError, Role, StartError,
     StateMachine, Status, StoreError, Transport, Watcher,
 };
-use crate::applier::{Applier, Work};
+use crate::applier::Applier;
 use crate::core::{Core, CoreConfig, Position};
-use crate::driver::{Answer, Driver, Input, Proposals, Requests, Room, lock, put_standing};
+use crate::driver::{Answer, Driver, Input, Requests, Room, lock, put_standing};
+use crate::inbox::Inbox;
 use crate::io;
+use crate::pace::Pace;
 use crate::store::states::{self, StateFiles};
 use crate::store::{DiskStore, Draft, GENESIS, Loaded, LogStore, StateReader, Write, genesis};
 
@@ -44,11 +47,10 @@ pub struct Raft {
 }
 
 struct Shared {
-    inputs: Sender<Input>,
+    inbox: Inbox,
     status: Arc<Mutex<Status>>,
     applied: Arc<AtomicU64>,
     backlog: Arc<AtomicUsize>,
-    proposals: Arc<Proposals>,
     requests: Room,
     messages: Room,
     /// When the leader's last message arrived, or when this server started.
@@ -103,14 +105,7 @@ impl Raft {
         if bytes > bytes_max {
             return refused(ProposeError::TooLarge { bytes, bytes_max }, ProposeError::Stopped);
         }
-        let Some(place) = self.shared.requests.take() else {
-            return refused(ProposeError::Overloaded, ProposeError::Stopped);
-        };
-        let (sender, answer) = oneshot::channel();
-        if self.shared.proposals.add(command, Answer::new(sender, place)) {
-            self.send(Input::Proposed);
-        }
-        Pending { answer, stopped: ProposeError::Stopped }
+        self.ask(ProposeError::Overloaded, ProposeError::Stopped, |answer| Input::Propose { command, answer })
     }
 
     /// Obtains an index that covers every write acknowledged before this call. The future resolves
@@ -143,7 +138,7 @@ impl Raft {
             *lock(&self.shared.heard_leader) = Instant::now();
         }
         if let Some(place) = self.shared.messages.take() {
-            self.send(Input::Step { sender, message, place });
+            self.shared.inbox.deliver(Input::Step { sender, message, place });
         }
     }
 
@@ -170,6 +165,11 @@ impl Raft {
     /// leader, the next election starts earlier.
     pub fn report_hung_up(&self, peer: u64) {
         self.send(Input::HungUp(peer));
+    }
+
+    /// Reports that clients of `peer` wait until it has applied the log. A busy leader then holds back nothing for it.
+    pub fn report_waiting(&self, peer: u64) {
+        self.shared.inbox.deliver(Input::Waiting(peer));
     }
 
     /// Asks this server, if it is the leader, to transfer leadership to `to`. Use
@@ -206,8 +206,8 @@ impl Raft {
         self.shared.signs.messages_refused.load(Ordering::Relaxed)
     }
 
-    /// Calls `watcher` now and at each change of role, leader, term or membership. It runs on the
-    /// driver's thread, so it must be brief.
+    /// Calls `watcher` now and at each change of role, leader, term or membership. It runs within a
+    /// round of the driver, on any thread, so it must be brief.
     pub fn subscribe(&self, watcher: Watcher) {
         self.send(Input::Subscribe(watcher));
     }
@@ -226,20 +226,18 @@ impl Raft {
     fn ask<T, E>(&self, overloaded: E, stopped: E, input: impl FnOnce(Answer<T, E>) -> Input) -> Pending<T, E> {
         let Some(place) = self.shared.requests.take() else { return refused(overloaded, stopped) };
         let (sender, answer) = oneshot::channel();
-        self.send(input(Answer::new(sender, place)));
+        self.shared.inbox.deliver(input(Answer::new(sender, place)));
         Pending { answer, stopped }
     }
 
-    /// Queues an input. If the driver has ended, the input and its answer's sender are dropped,
-    /// which the caller sees as `Stopped`.
     fn send(&self, input: Input) {
-        let _ = self.shared.inputs.send(input);
+        self.shared.inbox.post(input);
     }
 }
 
 impl Drop for Shared {
     fn drop(&mut self) {
-        let _ = self.inputs.send(Input::Stop);
+        self.inbox.post(Input::Stop);
     }
 }
 
@@ -334,26 +332,17 @@ fn start_threads(
     transport: Arc<dyn Transport>,
     machine: Box<dyn StateMachine>,
 ) -> Result<Raft, StartError> {
-    let (inputs, queue) = channel();
     let (writes, write_queue) = channel();
     let (works, work_queue) = channel();
     let status = Arc::new(Mutex::new(first_status(config.id, &core)));
     let applied = Arc::new(AtomicU64::new(core.applied()));
-    let backlog = Arc::<AtomicUsize>::default();
-    let (proposals, signs) = (Proposals::new(), Arc::<Signs>::default());
-    let on_fatal = config.on_fatal.clone();
-    let applier = Applier {
-        machine,
-        states: states.clone(),
-        applied: applied.clone(),
-        driver: inputs.clone(),
-        on_fatal: on_fatal.clone(),
-        readers: BTreeMap::new(),
-    };
-    let driver = Driver {
+    let (backlog, signs) = (Arc::<AtomicUsize>::default(), Arc::<Signs>::default());
+    let (on_fatal, started) = (config.on_fatal.clone(), Instant::now());
+    let inbox = Inbox::new(Driver {
         core,
         tick: config.tick,
-        started: Instant::now(),
+        started,
+        next_tick: started + config.tick,
         transport,
         writes,
         works,
@@ -362,30 +351,37 @@ fn start_threads(
         apply_bytes_max: config.apply_bytes_max,
         status: status.clone(),
         on_fatal: on_fatal.clone(),
-        proposals: Arc::clone(&proposals),
-        gathering_until: None,
+        pace: Pace::default(),
         requests: Requests::default(),
         signs: Arc::clone(&signs),
+    });
+    let applier = Applier {
+        machine,
+        states: states.clone(),
+        applied: applied.clone(),
+        driver: inbox.clone(),
+        on_fatal: on_fatal.clone(),
+        readers: BTreeMap::new(),
     };
-    let threads = vec![
-        spawn_io(store, write_queue, inputs.clone(), &on_fatal, Arc::clone(&signs))?,
-        spawn_applier(applier, work_queue, &on_fatal)?,
-        spawn("raft-driver", &on_fatal, move || driver.run(queue))?,
-    ];
+    // If a thread cannot be started, dropping this stops those before it. The driver's has to be the first for that.
     let shared = Shared {
-        inputs,
+        inbox: inbox.clone(),
         status,
         applied,
         backlog,
-        proposals,
         requests: Room::new(config.pending_max),
         messages: Room::new(MESSAGES_MAX),
-        heard_leader: Mutex::new(Instant::now()),
+        heard_leader: Mutex::new(started),
         states,
         proposal_bytes_max: config.proposal_bytes_max,
-        signs,
-        threads: Mutex::new(threads),
+        signs: Arc::clone(&signs),
+        threads: Mutex::default(),
     };
+    *lock(&shared.threads) = vec![
+        spawn_driver(inbox.clone(), &on_fatal)?,
+        spawn_io(store, write_queue, inbox, &on_fatal, signs)?,
+        spawn("raft-apply", &on_fatal, move || applier.run(work_queue))?,
+    ];
     Ok(Raft { shared: Arc::new(shared) })
 }
 
@@ -407,7 +403,7 @@ fn first_status(id: u64, core: &Core) -> Status {
 fn spawn_io(
     store: Box<dyn LogStore>,
     writes: Receiver<Write>,
-    driver: Sender<Input>,
+    driver: Inbox,
     on_fatal: &OnFatal,
     signs: Arc<Signs>,
 ) -> Result<JoinHandle<()>, StartError> {
@@ -415,8 +411,8 @@ fn spawn_io(
     spawn("raft-io", on_fatal, move || io::run(store, writes, driver, fatal, signs))
 }
 
-fn spawn_applier(applier: Applier, works: Receiver<Work>, on_fatal: &OnFatal) -> Result<JoinHandle<()>, StartError> {
-    spawn("raft-apply", on_fatal, move || applier.run(works))
+fn spawn_driver(inbox: Inbox, on_fatal: &OnFatal) -> Result<JoinHandle<()>, StartError> {
+    spawn("raft-driver", on_fatal, move || inbox.run())
 }
 
 pub(crate) fn spawn(
@@ -424,9 +420,9 @@ pub(crate) fn spawn(
     on_fatal: &OnFatal,
     body: impl FnOnce() + Send + 'static,
 ) -> Result<JoinHandle<()>, StartError> {
-    let watch = PanicWatch { name, on_fatal: on_fatal.clone() };
+    let on_fatal = on_fatal.clone();
     let guarded = move || {
-        let _watch = watch;
+        let _watch = PanicWatch { name, on_fatal: &on_fatal };
         body();
     };
     thread::Builder::new().name(name.to_owned()).spawn(guarded).map_err(StartError::Thread)
@@ -434,12 +430,12 @@ pub(crate) fn spawn(
 
 /// Reports a panic of a consensus thread as fatal, so that no server keeps running without it.
 /// raft-rs asserts its invariants.
-struct PanicWatch {
-    name: &'static str,
-    on_fatal: OnFatal,
+pub(crate) struct PanicWatch<'f> {
+    pub(crate) name: &'static str,
+    pub(crate) on_fatal: &'f OnFatal,
 }
 
-impl Drop for PanicWatch {
+impl Drop for PanicWatch<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             (self.on_fatal)(&format!("thread {} panicked; its message is above", self.name));

@@ -1,4 +1,4 @@
-//! Tests of the core without threads or clocks: a server only promises what is on its disk.
+//! Tests of the core without threads or clocks: a server only promises what is on its disk, and sends only what is needed.
 #![expect(clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
 use std::time::Duration;
@@ -38,6 +38,10 @@ impl Server {
 
     /// Carries out all effects, including writes. Returns the messages that were sent.
     fn work(&mut self) -> Vec<Vec<u8>> {
+        self.work_for_whom().into_iter().map(|(_, message)| message).collect()
+    }
+
+    fn work_for_whom(&mut self) -> Vec<(u64, Vec<u8>)> {
         let (mut sent, mut effects) = (Vec::new(), self.core.take_effects());
         while !effects.is_empty() {
             for effect in effects {
@@ -49,7 +53,7 @@ impl Server {
                         self.core.persisted(id);
                     }
                     Effect::TakeSnapshot { at } => self.core.snapshot_taken(at.index, b"state".to_vec()),
-                    Effect::Send { message, .. } => sent.push(message),
+                    Effect::Send { to, message } => sent.push((to, message)),
                     _ => {}
                 }
             }
@@ -217,4 +221,119 @@ fn a_server_whose_disk_lost_what_it_had_acknowledged_says_so_and_stops() {
     assert_eq!(after_start(learner.disk), None, "a restart loses nothing");
     let reason = after_start(MemoryStore::default()).unwrap();
     assert!(reason.contains("its disk lost") && reason.contains("remove-peer"), "{reason}");
+}
+
+/// Three voters, of which the first leads.
+struct Three([Server; 3]);
+
+impl Three {
+    fn new() -> Three {
+        let mut three = Three([1, 2, 3].map(|id| {
+            let mut disk = MemoryStore::default();
+            disk.write(genesis(&[1, 2, 3], Vec::new())).unwrap();
+            disk.sync().unwrap();
+            Server::start(id, disk)
+        }));
+        // The others vote only once they have run for an election timeout.
+        three.0[1..].iter_mut().for_each(|server| (0..10).for_each(|_| server.core.tick()));
+        three.0[1..].iter_mut().for_each(|server| drop(server.work()));
+        while !three.leader().is_leader() {
+            three.leader().tick();
+            three.exchange(&[]);
+        }
+        three
+    }
+
+    fn leader(&mut self) -> &mut Core {
+        &mut self.0[0].core
+    }
+
+    /// Passes messages until there are none, except to the `deaf`. Returns how many each server got.
+    fn exchange(&mut self, deaf: &[u64]) -> [usize; 3] {
+        let (mut got, mut before) = ([0; 3], None);
+        while before.replace(got) != Some(got) {
+            for from in 1..=3 {
+                for (to, message) in self.0[from - 1].work_for_whom().into_iter().filter(|(to, _)| !deaf.contains(to)) {
+                    self.0[to as usize - 1].hear(from as u64, vec![message]);
+                    got[to as usize - 1] += 1;
+                }
+            }
+        }
+        got
+    }
+
+    fn write(&mut self, deaf: &[u64]) -> [usize; 3] {
+        self.leader().propose(vec![b"command".to_vec()]).unwrap();
+        self.exchange(deaf)
+    }
+
+    /// By how many entries each server's commit is behind the leader's log.
+    fn lags(&self) -> [u64; 3] {
+        let last = self.0[0].core.log().last().unwrap().0;
+        self.0.each_ref().map(|server| last - server.core.commit())
+    }
+}
+
+#[test]
+fn news_of_a_commit_is_not_answered() {
+    let mut three = Three::new();
+    assert_eq!(three.write(&[]), [2, 2, 2]);
+    assert_eq!(three.lags(), [0, 0, 0]);
+}
+
+#[test]
+fn a_lost_acknowledgement_is_made_up_for_although_news_of_commits_is_not_answered() {
+    let mut three = Three::new();
+    let index = three.leader().propose(vec![b"command".to_vec()]).unwrap().index;
+    for (to, message) in three.0[0].work_for_whom() {
+        three.0[to as usize - 1].hear(1, vec![message]);
+    }
+    drop(three.0[2].work());
+    let matched = |three: &mut Three| three.leader().peers(Duration::ZERO)[2].matched;
+    three.exchange(&[]);
+    assert_eq!((three.lags(), matched(&mut three)), ([0, 0, 0], index - 1));
+    (0..2).for_each(|_| three.leader().tick());
+    three.exchange(&[]);
+    assert_eq!(matched(&mut three), index);
+}
+
+#[test]
+fn a_busy_leader_commits_with_a_quorum_and_tells_the_others_of_many_commands_at_once() {
+    let mut three = Three::new();
+    three.leader().hold_back();
+    (0..5).for_each(|_| assert_eq!(three.write(&[]), [1, 1, 0]));
+    assert_eq!(three.lags(), [0, 1, 5]);
+    three.leader().release();
+    assert_eq!(three.exchange(&[]), [1, 1, 1]);
+    assert_eq!(three.lags(), [0, 0, 0]);
+}
+
+#[test]
+fn a_follower_that_falters_is_replaced_in_the_quorum() {
+    let mut three = Three::new();
+    three.leader().hold_back();
+    three.write(&[2]);
+    assert_eq!(three.lags()[0], 1);
+    three.leader().tick();
+    three.exchange(&[2]);
+    assert_eq!(three.lags()[0], 0, "what was held left by itself");
+    three.leader().hold_back();
+    three.write(&[2]);
+    assert_eq!(three.lags()[0], 0, "the other one is asked first");
+}
+
+#[test]
+fn nothing_is_held_for_a_follower_whose_clients_wait() {
+    let waits: [fn(&mut Three); 2] =
+        [|three| three.leader().report_waiting(3), |three| three.0[2].core.read_index(1, Duration::ZERO)];
+    for wait in waits {
+        let mut three = Three::new();
+        three.leader().hold_back();
+        three.write(&[]);
+        wait(&mut three);
+        three.exchange(&[]);
+        assert_eq!(three.lags()[2], 0);
+        three.write(&[]);
+        assert_eq!(three.lags()[2], 0);
+    }
 }

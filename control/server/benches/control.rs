@@ -171,30 +171,38 @@ async fn writes(report: &mut Report, cluster: &Cluster) {
             answered.push(rate(writers, &echoes, |channel| echo::call(channel, VALUE_BYTES)).await);
             written.push(rate(writers, &servers, |channel| write(channel, VALUE_BYTES)).await);
         }
-        let (answered, written) = (counted(answered), counted(written));
+        let longest =
+            |samples: &[Sample]| samples.iter().map(|sample| sample.longest).max().unwrap().as_secs_f64() * 1e3;
+        let (longest_call, longest_write) = (longest(&answered), longest(&written));
+        let (answered, written) = (counted(&answered), counted(&written));
         report.row(&format!("baseline: mTLS echo, {writers} callers"), answered, "calls/s", None);
+        report.row("  the longest call", longest_call, "ms", None);
         report.row(&format!("committed writes through mTLS, {writers} writers"), written, "writes/s", None);
+        report.row("  the longest write", longest_write, "ms", None);
         match writers {
             1 => {
-                let raw = counted(raw);
+                let raw = counted(&raw);
                 report.row("baseline: one thread, append and fdatasync", raw, "writes/s", None);
                 report.row("  of the raw disk's rate", written / raw, "x", at_least(0.25));
                 // A call to the leader, one to another server, and a majority's disks.
                 let floor = 1.0 / (2.0 / answered + synced.as_secs_f64());
-                report.row(
-                    "  of the rate of its parts alone: two calls, two of three syncs",
-                    written / floor,
-                    "x",
-                    None,
-                );
+                report.row("  what two calls and two of three syncs alone would reach", floor / raw, "x", None);
             }
             _ => report.row("  of the echo's rate", written / answered, "x", at_least(0.5)),
         }
     }
 }
 
+/// What callers achieved that each wait for one call at a time.
+#[derive(Clone, Copy, Default)]
+struct Sample {
+    per_second: f64,
+    longest: Duration,
+}
+
 /// The rate that counts: see [`COUNTS`].
-fn counted(mut rates: Vec<f64>) -> f64 {
+fn counted(samples: &[Sample]) -> f64 {
+    let mut rates: Vec<f64> = samples.iter().map(|sample| sample.per_second).collect();
     rates.sort_by(|a, b| b.total_cmp(a));
     rates[COUNTS]
 }
@@ -211,32 +219,33 @@ async fn write(channel: Channel, value_bytes: usize) {
     client.propose(pb::ProposeRequest { envelope }).await.unwrap();
 }
 
-/// Calls per second, with this many callers that each wait for one call at a time.
 async fn rate<F: Future<Output = ()> + Send>(
     callers: usize,
     channels: &[Channel],
     call: impl Fn(Channel) -> F + Copy + Send + Sync + 'static,
-) -> f64 {
+) -> Sample {
     let began = Instant::now();
     let calls = (0..callers).map(|caller| {
         let channel = channels[caller % channels.len()].clone();
         tokio::spawn(async move {
-            let mut count = 0_usize;
+            let (mut count, mut longest) = (0_u32, Duration::ZERO);
             while began.elapsed() < SAMPLE {
+                let asked = Instant::now();
                 call(channel.clone()).await;
-                count += 1;
+                (count, longest) = (count + 1, longest.max(asked.elapsed()));
             }
-            count
+            (count, longest)
         })
     });
-    let mut total = 0;
+    let (mut total, mut longest) = (0, Duration::ZERO);
     for call in calls.collect::<Vec<_>>() {
-        total += call.await.unwrap();
+        let (count, took) = call.await.unwrap();
+        (total, longest) = (total + count, longest.max(took));
     }
-    total as f64 / began.elapsed().as_secs_f64()
+    Sample { per_second: f64::from(total) / began.elapsed().as_secs_f64(), longest }
 }
 
-fn append_and_sync(path: &Path) -> f64 {
+fn append_and_sync(path: &Path) -> Sample {
     let mut file = std::fs::File::create(path).unwrap();
     let (began, mut count) = (Instant::now(), 0_u32);
     while began.elapsed() < SAMPLE {
@@ -244,7 +253,7 @@ fn append_and_sync(path: &Path) -> f64 {
         file.sync_data().unwrap();
         count += 1;
     }
-    f64::from(count) / began.elapsed().as_secs_f64()
+    Sample { per_second: f64::from(count) / began.elapsed().as_secs_f64(), ..Sample::default() }
 }
 
 /// Thousands of agents with sessions at the leader that only send heartbeats.

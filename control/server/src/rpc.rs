@@ -284,7 +284,7 @@ impl Servers for Service {
     }
 
     async fn propose(&self, request: Request<pb::ProposeRequest>) -> Result<Response<pb::ProposeReply>, Status> {
-        self.require_server(&request).await?;
+        let sender = self.require_server(&request).await?;
         let envelope = request.into_inner().envelope;
         // An invalid command must not get into the replicated log, because every server would halt on it.
         let decoded = wire::command::decode(&envelope);
@@ -299,6 +299,8 @@ impl Servers for Service {
         let Some(taken) = self.0.taken.begin(decoded.proposed_at, &envelope) else {
             return Err(Status::aborted("this server has the command already, and does not know its outcome yet"));
         };
+        // The sender answers its client once it has applied the command itself.
+        self.0.raft.report_waiting(sender.0);
         let proposed = self.0.propose_here(&decoded, envelope).await;
         taken.end();
         let (index, outcome) = proposed.map_err(status_of_propose)?;
@@ -328,8 +330,8 @@ impl Servers for Service {
     type HelpStream = helpers::Wanted;
 
     async fn help(&self, request: Request<Streaming<pb::PlanMade>>) -> Result<Response<Self::HelpStream>, Status> {
-        self.require_server(&request).await?;
-        Ok(Response::new(helpers::hand_out(Arc::clone(&self.0), request.into_inner())?))
+        let helper = self.require_server(&request).await?;
+        Ok(Response::new(helpers::hand_out(Arc::clone(&self.0), helper, request.into_inner())?))
     }
 
     async fn hello(&self, request: Request<pb::ServerHello>) -> Result<Response<pb::ServerHello>, Status> {

@@ -280,6 +280,10 @@ impl World {
             return Ok(());
         }
         let Some(running) = self.node(server).running.as_mut() else { return Ok(()) };
+        // As a busy leader does, but for much longer: until its next tick.
+        if commands.first().is_some_and(|command| command % 3 == 0) {
+            running.core.hold_back();
+        }
         match running.core.propose(encoded) {
             Ok(position) => {
                 for (index, command) in (position.index..).zip(commands) {

@@ -123,7 +123,7 @@ impl Core {
         write.held.into_iter().for_each(|message| self.send(message));
     }
 
-    fn send(&mut self, message: Message) {
+    pub(super) fn send_now(&mut self, message: &Message) {
         self.effects.push(Effect::Send { to: message.to, message: message.encode_to_vec() });
     }
 

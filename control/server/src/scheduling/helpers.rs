@@ -30,7 +30,11 @@ const HELPERS_MAX: usize = 200;
 pub(crate) type Wanted = Pin<Box<dyn Stream<Item = Result<pb::PlanWanted, Status>> + Send>>;
 
 /// Serves one helper on the leader.
-pub(crate) fn hand_out(member: Arc<Member>, answers: Streaming<pb::PlanMade>) -> Result<Wanted, Status> {
+pub(crate) fn hand_out(
+    member: Arc<Member>,
+    helper: ServerId,
+    answers: Streaming<pb::PlanMade>,
+) -> Result<Wanted, Status> {
     let planning = member.planning().ok_or_else(|| Status::failed_precondition("this server does not lead"))?;
     let (wanted, outbox) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -38,17 +42,19 @@ pub(crate) fn hand_out(member: Arc<Member>, answers: Streaming<pb::PlanMade>) ->
         let term = status.borrow().term;
         let leads_no_more = status.wait_for(|status| status.role != Role::Leader || status.term != term);
         tokio::select! {
-            () = serve(&planning, &wanted, answers) => {}
+            () = serve(&planning, &wanted, answers, || member.raft.report_waiting(helper.0)) => {}
             _ = leads_no_more => {}
         }
     });
     Ok(Box::pin(ReceiverStream::new(outbox)))
 }
 
+/// `on_wanted` is called before each evaluation, for which the helper has to catch up with the log.
 async fn serve(
     planning: &Arc<Planning>,
     wanted: &mpsc::Sender<Result<pb::PlanWanted, Status>>,
     mut answers: Streaming<pb::PlanMade>,
+    on_wanted: impl Fn(),
 ) {
     loop {
         let delivery = tokio::select! {
@@ -56,6 +62,7 @@ async fn serve(
             // A message without a pending request means that the stream has ended.
             _ = answers.message() => return,
         };
+        on_wanted();
         let eval_id = delivery.eval_id.0.as_bytes().to_vec();
         let sent = wanted.send(Ok(pb::PlanWanted { eval_id, index: planning.seen().0 })).await;
         let answer = async {

@@ -1,0 +1,129 @@
+//! The queue of the [`Driver`]'s inputs, and which thread drives it.
+//!
+//! Waking a thread takes longer than most rounds of the driver, and a write needs four rounds one after the other. So the
+//! thread that brings a command, a message or the end of a sync does the round itself, if nobody else is at it. Nobody
+//! waits for the driver, and nobody does more than one round: a thread of its own takes what is left, and keeps the time.
+
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use crate::api::OnFatal;
+use crate::driver::{Driver, Input, lock};
+use crate::raft::PanicWatch;
+
+/// Clones share the queue.
+#[derive(Clone)]
+pub(crate) struct Inbox(Arc<Shared>);
+
+struct Shared {
+    state: Mutex<State>,
+    /// Wakes the driver's own thread.
+    bell: Condvar,
+    on_fatal: OnFatal,
+}
+
+struct State {
+    inputs: Vec<Input>,
+    /// `None` during a round, and once it has stopped.
+    driver: Option<Box<Driver>>,
+    has_stopped: bool,
+    /// When the driver's own thread wakes by itself, if it does.
+    alarm: Option<Instant>,
+}
+
+impl Inbox {
+    pub(crate) fn new(driver: Driver) -> Inbox {
+        let on_fatal = driver.on_fatal.clone();
+        let state = State { inputs: Vec::new(), driver: Some(Box::new(driver)), has_stopped: false, alarm: None };
+        Inbox(Arc::new(Shared { state: Mutex::new(state), bell: Condvar::new(), on_fatal }))
+    }
+
+    /// Leaves an input to the driver's own thread. After the driver has stopped, the input is dropped along with the
+    /// sender of its answer, which the caller sees as `Stopped`.
+    pub(crate) fn post(&self, input: Input) {
+        if self.queue(input).is_some() {
+            self.0.bell.notify_one();
+        }
+    }
+
+    /// Like [`Inbox::post`], but this thread does the round if the driver is idle. The caller must hold no lock that the
+    /// transport or a watcher takes.
+    pub(crate) fn deliver(&self, input: Input) {
+        if let Some(state) = self.queue(input) {
+            self.round(state);
+        }
+    }
+
+    /// The driver's own thread. Returns when the driver has stopped.
+    pub(crate) fn run(&self) {
+        self.round(lock(&self.0.state));
+        while let Some(state) = self.wait_for_work() {
+            self.round(state);
+        }
+    }
+
+    /// Returns the locked state if the driver is idle. Otherwise whoever drives it sees to the input.
+    fn queue(&self, input: Input) -> Option<MutexGuard<'_, State>> {
+        let mut state = lock(&self.0.state);
+        if state.has_stopped {
+            return None;
+        }
+        state.inputs.push(input);
+        state.driver.is_some().then_some(state)
+    }
+
+    fn wait_for_work(&self) -> Option<MutexGuard<'_, State>> {
+        let mut state = lock(&self.0.state);
+        while !state.has_stopped {
+            let now = Instant::now();
+            state.alarm = state.due(now);
+            state = match state.alarm {
+                Some(due) if due <= now => return Some(state),
+                Some(due) => self.0.bell.wait_timeout(state, due - now).unwrap_or_else(PoisonError::into_inner).0,
+                None => self.0.bell.wait(state).unwrap_or_else(PoisonError::into_inner),
+            };
+        }
+        None
+    }
+
+    fn round(&self, mut state: MutexGuard<'_, State>) {
+        let Some(mut driver) = state.driver.take() else { return };
+        let inputs = std::mem::take(&mut state.inputs);
+        drop(state);
+        let mut turn = Turn { inbox: self, driver: None };
+        let _watch = PanicWatch { name: "raft-driver", on_fatal: &self.0.on_fatal };
+        turn.driver = driver.round(inputs).then_some(driver);
+    }
+}
+
+impl State {
+    /// When the next round is needed. `None` during a round, whose end decides that.
+    fn due(&self, now: Instant) -> Option<Instant> {
+        self.driver.as_ref().map(|driver| if self.inputs.is_empty() { driver.due() } else { now })
+    }
+}
+
+/// The end of a round, also by a panic: gives the driver back, or stops for good if there is none.
+struct Turn<'i> {
+    inbox: &'i Inbox,
+    driver: Option<Box<Driver>>,
+}
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let Shared { state, bell, .. } = &*self.inbox.0;
+        let mut state = lock(state);
+        state.driver = self.driver.take();
+        state.has_stopped = state.driver.is_none();
+        let _unanswered = state.has_stopped.then(|| std::mem::take(&mut state.inputs));
+        let due = state.due(Instant::now());
+        let is_in_time = state.alarm.zip(due).is_some_and(|(alarm, due)| alarm <= due);
+        if !is_in_time {
+            state.alarm = due;
+        }
+        drop(state);
+        if !is_in_time {
+            bell.notify_one();
+        }
+    }
+}
