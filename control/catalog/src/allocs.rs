@@ -4,10 +4,10 @@ use crate::{At, Catalog};
 use imbl::OrdSet;
 use model::capacity::Usage;
 use model::{
-    AllocId, AllocUpdate, Allocation, CheckState, Epoch, JobId, NetworkMode, Node, NodeId, Refusal, Share, Table,
-    TaskGroup, TaskState, features,
+    AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, JobId, NetworkMode, Node, NodeId, Refusal, Share,
+    Table, TaskGroup, TaskState, features,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -256,11 +256,7 @@ fn merge(alloc: &Allocation, update: &AllocUpdate, feature_level: u32) -> Alloca
     }
 }
 
-fn known_tasks(
-    group: Option<&TaskGroup>,
-    reported: &BTreeMap<String, TaskState>,
-    feature_level: u32,
-) -> BTreeMap<String, TaskState> {
+fn known_tasks(group: Option<&TaskGroup>, reported: &ByName<TaskState>, feature_level: u32) -> ByName<TaskState> {
     let names = group.into_iter().flat_map(|group| &group.tasks).map(|task| &task.name);
     names.filter_map(|name| Some((name.clone(), bounded_task(reported.get(name)?, feature_level)))).collect()
 }
@@ -276,7 +272,7 @@ fn bounded_task(state: &TaskState, feature_level: u32) -> TaskState {
     TaskState { events, ..state.clone() }
 }
 
-fn known_checks(group: Option<&TaskGroup>, reported: &BTreeMap<String, CheckState>) -> BTreeMap<String, CheckState> {
+fn known_checks(group: Option<&TaskGroup>, reported: &ByName<CheckState>) -> ByName<CheckState> {
     let services = group.into_iter().flat_map(TaskGroup::all_services);
     let ids = services.flat_map(|service| service.checks.iter().map(|check| check.id(&service.name)));
     ids.filter_map(|id| {
@@ -287,6 +283,5 @@ fn known_checks(group: Option<&TaskGroup>, reported: &BTreeMap<String, CheckStat
 }
 
 fn shortened(text: &str) -> String {
-    let end = (0..=TEXT_LEN_MAX.min(text.len())).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
-    text[..end].to_owned()
+    text[..text.floor_char_boundary(TEXT_LEN_MAX)].to_owned()
 }

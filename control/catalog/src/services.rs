@@ -183,12 +183,15 @@ impl Catalog {
     }
 
     pub(crate) fn store_instances(&mut self, id: AllocId, derived: Vec<Instance>, modified: Index) {
-        let before = self.instances.get(&id).cloned().unwrap_or_default();
-        let (before, after) = (service_names(&before), service_names(&derived));
-        before.union(&after).for_each(|name| self.list_at_service(name, id, after.contains(name), modified));
-        match derived.is_empty() {
-            true => drop(self.instances.remove(&id)),
-            false => drop(self.instances.insert(id, Arc::new(derived))),
+        derived.iter().for_each(|instance| self.list_at_service(&instance.service, id, true, modified));
+        let derived = Arc::new(derived);
+        let before = match derived.is_empty() {
+            true => self.instances.remove(&id),
+            false => self.instances.insert(id, Arc::clone(&derived)),
+        };
+        let has_left = |old: &&Instance| derived.iter().all(|new| new.service != old.service);
+        for old in before.iter().flat_map(|before| before.iter()).filter(has_left) {
+            self.list_at_service(&old.service, id, false, modified);
         }
     }
 
@@ -231,8 +234,9 @@ impl Catalog {
         let running_tasks = group.tasks.iter().filter(|task| is_running(alloc, &task.name));
         let services = of_group.chain(running_tasks.flat_map(|task| &task.services));
         let of_node = self.node_health(node.id);
-        let mut instances: Vec<Instance> =
-            services.filter_map(|service| instance(alloc, (node, of_node), group, service, modified)).collect();
+        // They are kept, and collecting them would leave room for four.
+        let mut instances = Vec::with_capacity(services.clone().count());
+        instances.extend(services.filter_map(|service| instance(alloc, (node, of_node), group, service, modified)));
         instances.sort_by(|a, b| (a.port, &a.service).cmp(&(b.port, &b.service)));
         instances
     }
@@ -277,10 +281,6 @@ pub(crate) fn vip_ports(job: &Job) -> BTreeMap<String, BTreeSet<VipPort>> {
 pub(crate) fn service_keys(job: &Job) -> impl Iterator<Item = Cow<'_, str>> {
     let services = job.groups.iter().flat_map(TaskGroup::all_services);
     services.map(|service| namespace::key(job.id.namespace(), &service.name))
-}
-
-fn service_names(instances: &[Instance]) -> BTreeSet<&str> {
-    instances.iter().map(|instance| instance.service.as_str()).collect()
 }
 
 fn same_instances(before: &[Instance], after: &[Instance]) -> bool {

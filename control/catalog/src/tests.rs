@@ -16,9 +16,9 @@ mod volumes;
 use crate::Catalog;
 use fixtures::*;
 use model::{
-    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, Authority, CheckState, ClientStatus, Command,
-    Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health, HostNetwork, Index,
-    InstanceNetwork, Job, JobId, JobIndices, JobKind, JobSource, JoinToken, Lifecycle, LifecycleHook, Network,
+    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, Authority, ByName, CheckState, ClientStatus,
+    Command, Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health, HostNetwork,
+    Index, InstanceNetwork, Job, JobId, JobIndices, JobKind, JobSource, JoinToken, Lifecycle, LifecycleHook, Network,
     NetworkMode, Node, NodeResources, NodeStatus, Parameterized, PayloadRule, Periodic, Plan, PlannedStop, PortRequest,
     Refusal, Retention, Role, Service, SigningKey, SigningKeyChange, Table, TaskEvent, TaskExit, TaskPhase, TaskState,
     Timestamp,
@@ -571,10 +571,11 @@ fn reports_are_limited_to_what_the_job_declares() {
     let mut log = Log::running();
     let mut report = update(&log, 1, ClientStatus::Running);
     report.address = Some(IpAddr::from([8, 8, 8, 8]));
-    report.task_states.insert("stranger".to_owned(), TaskState::default());
+    report.task_states =
+        report.task_states.into_iter().chain([("stranger".to_owned(), TaskState::default())]).collect();
     report.client_description = "é".repeat(5000);
     let stranger = CheckState { health: Health::Passing, output: String::new(), changed_at: Timestamp::NEVER };
-    report.checks.insert("stranger/check".to_owned(), stranger);
+    report.checks = report.checks.into_iter().chain([("stranger/check".to_owned(), stranger)]).collect();
     log.update(1, vec![report]);
     let alloc = log.state.alloc(alloc_id(1)).unwrap();
     assert_eq!(alloc.address, Some(IpAddr::from([10, 64, 0, 5])), "an address outside the node's blocks is not taken");
@@ -609,7 +610,7 @@ fn an_instance_lives_while_its_task_runs() {
     assert_eq!((instance.address, instance.port), (IpAddr::from([10, 64, 0, 5]), 8080));
     assert_eq!((instance.vip_port, instance.network), (Some(8080), InstanceNetwork::Bridge));
     // A check that has not reported yet counts as failing.
-    let unchecked = AllocUpdate { checks: BTreeMap::new(), ..update(&log, 1, ClientStatus::Running) };
+    let unchecked = AllocUpdate { checks: ByName::default(), ..update(&log, 1, ClientStatus::Running) };
     log.update(1, vec![unchecked]);
     assert_eq!(health(&log), [(Health::Critical, false)]);
     assert_eq!(log.state.routing_generation().0, log.state.index().0, "a changed health is a new generation");
@@ -655,9 +656,8 @@ fn a_groups_service_does_not_wait_for_tasks_that_end_or_come_later() {
     let mut log = Log::running_job(web);
     let report = |log: &mut Log, phases: [(&str, TaskPhase); 4]| {
         let mut report = update(log, 1, ClientStatus::Running);
-        for (task, phase) in phases {
-            report.task_states.entry(task.to_owned()).or_default().phase = phase;
-        }
+        report.task_states =
+            phases.map(|(task, phase)| (task.to_owned(), TaskState { phase, ..TaskState::default() })).into();
         log.update(1, vec![report]);
         log.state.instances().count()
     };
@@ -844,7 +844,7 @@ fn a_check_moves_the_index_of_health_and_not_the_routing() {
     let mut log = Log::running();
     let (before, routing) = (log.state.clone(), log.state.routing_generation());
     let mut report = update(&log, 1, ClientStatus::Running);
-    report.checks.values_mut().for_each(|check| check.output = "slow".to_owned());
+    report.checks.iter_mut().for_each(|(_, check)| check.output = "slow".to_owned());
     log.update(1, vec![report]);
     assert_eq!((log.state.health_index("web"), log.state.checks_index()), (log.state.index(), log.state.index()));
     assert_eq!(log.state.checked_since(&before).collect::<Vec<_>>(), ["web"]);

@@ -85,12 +85,12 @@ pub(crate) async fn follow(member: Arc<Member>) {
     member.routing.follow(&changes, || member.snapshot(), || member.sessions.count()).await;
 }
 
-/// Drops the oldest steps, so that all together are less than half as large as the whole data.
+/// Drops the oldest steps, so that all together are no larger than the whole data, which is sent in their place.
 fn forget_heavy(steps: &mut Vec<Step>, whole: usize) {
     let mut sum = 0;
     let is_light = |step: &&Step| {
         sum += step.weight;
-        sum * 2 < whole
+        sum <= whole
     };
     let kept = steps.iter().rev().take(STEPS_MAX).take_while(is_light).count();
     steps.drain(..steps.len() - kept);
@@ -167,11 +167,11 @@ mod tests {
 
     #[test]
     fn steps_lead_to_the_newest_state_and_who_is_far_behind_begins_anew() {
-        let told = told(&[(1, 1), (3, 4), (5, 1), (7, 1)], 13);
+        let told = told(&[(1, 1), (3, 4), (5, 1), (7, 1)], 6);
         let next = |held: u64| told.next(Some(Generation(held)));
         assert_eq!((next(5), next(7)), ((Generation(7), step(5).message), (Generation(9), step(7).message)));
         assert_eq!([next(1), next(4), told.next(None)], [1, 2, 3].map(|_| (Generation(9), told.whole())));
-        assert_eq!(next(3).0, Generation(5), "six of thirteen are worth keeping, seven are not");
+        assert_eq!(next(3).0, Generation(5), "six are worth keeping, seven are not");
     }
 
     #[tokio::test(start_paused = true)]

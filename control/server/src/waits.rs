@@ -47,6 +47,8 @@ struct Waiting {
     by_topic: HashMap<Topic, Sleepers>,
     /// Waiters of [`Topic::Keys`], by prefix.
     by_prefix: BTreeMap<String, Sleepers>,
+    /// Waiters of [`Topic::Row`]. Commands change thousands of rows, and mostly nobody waits for any.
+    by_row: BTreeMap<Uuid, Sleepers>,
 }
 
 /// A registered waiter. Dropping it ends the registration.
@@ -93,18 +95,18 @@ impl Waits {
                 Change::Kv(row) => keys.extend(either(row).take(1).map(|entry| entry.key.as_str())),
                 Change::Allocation(row) => {
                     nodes.extend(either(row).map(|alloc| alloc.node_id));
-                    either(row).take(1).for_each(|alloc| waiting.wake(&Topic::Row(alloc.id.0)));
+                    either(row).take(1).for_each(|alloc| waiting.wake_row(alloc.id.0));
                     jobs.extend(either(row).map(|alloc| alloc.job_id()));
                 }
                 Change::Evaluation(row) => {
-                    either(row).take(1).for_each(|eval| waiting.wake(&Topic::Row(eval.id.0)));
+                    either(row).take(1).for_each(|eval| waiting.wake_row(eval.id.0));
                     jobs.extend(either(row).map(|eval| &eval.job_id));
                 }
                 Change::Deployment(row) => {
-                    either(row).take(1).for_each(|deployment| waiting.wake(&Topic::Row(deployment.id.0)));
+                    either(row).take(1).for_each(|deployment| waiting.wake_row(deployment.id.0));
                     jobs.extend(either(row).map(|deployment| &deployment.job_id));
                 }
-                Change::Node(row) => either(row).take(1).for_each(|node| waiting.wake(&Topic::Row(node.id.0))),
+                Change::Node(row) => either(row).take(1).for_each(|node| waiting.wake_row(node.id.0)),
                 Change::Job(row) => jobs.extend(either(row).map(|job| &job.id)),
                 // Whoever waits for one of these waits for its table.
                 Change::Variable(_) | Change::Session(_) | Change::Namespace(_) | Change::Quota(_) => {}
@@ -134,6 +136,7 @@ impl Waiting {
     fn enter(&mut self, number: u64, topic: &Topic, notify: &Arc<Notify>) {
         let sleepers = match topic {
             Topic::Keys(prefix) => self.by_prefix.entry(prefix.clone()).or_default(),
+            Topic::Row(id) => self.by_row.entry(*id).or_default(),
             topic => self.by_topic.entry(topic.clone()).or_default(),
         };
         sleepers.insert(number, Arc::clone(notify));
@@ -148,6 +151,7 @@ impl Waiting {
             Topic::Keys(prefix) if self.by_prefix.get_mut(prefix).is_some_and(was_last) => {
                 self.by_prefix.remove(prefix);
             }
+            Topic::Row(id) if self.by_row.get_mut(id).is_some_and(was_last) => drop(self.by_row.remove(id)),
             topic if self.by_topic.get_mut(topic).is_some_and(was_last) => drop(self.by_topic.remove(topic)),
             _ => {}
         }
@@ -155,6 +159,10 @@ impl Waiting {
 
     fn wake(&self, topic: &Topic) {
         self.by_topic.get(topic).into_iter().for_each(rouse);
+    }
+
+    fn wake_row(&self, id: Uuid) {
+        self.by_row.get(&id).into_iter().for_each(rouse);
     }
 
     /// Wakes waiters for the prefixes of the changed keys. One command may change a million keys,
@@ -175,7 +183,7 @@ impl Waiting {
     }
 
     fn wake_all(&self) {
-        self.by_topic.values().chain(self.by_prefix.values()).for_each(rouse);
+        self.by_topic.values().chain(self.by_prefix.values()).chain(self.by_row.values()).for_each(rouse);
     }
 }
 
@@ -243,17 +251,19 @@ mod tests {
             Topic::Keys("app/limits".to_owned()),
             Topic::Table(Table::Jobs),
             Topic::Service("app".to_owned()),
+            Topic::Row(Uuid::nil()),
         ];
         let waiters = topics.map(|topic| waits.join(vec![topic]));
         let (older, newer) = (Catalog::default(), with_key(3, "app/limit"));
         let batch = Batch { index: 3, changes: newer.changes_since(&older) };
         waits.wake(&older, &newer, Some(&batch));
         let woken: Vec<bool> = waiters.iter().map(|waiter| waiter.changed().now_or_never().is_some()).collect();
-        assert_eq!(woken, [true, true, true, true, false, false, false]);
+        assert_eq!(woken, [true, true, true, true, false, false, false, false]);
         waits.wake_all();
         assert!(waiters.iter().all(|waiter| waiter.changed().now_or_never().is_some()));
         drop(waiters);
-        assert!(waits.lock().by_topic.is_empty() && waits.lock().by_prefix.is_empty());
+        let waiting = waits.lock();
+        assert!(waiting.by_topic.is_empty() && waiting.by_prefix.is_empty() && waiting.by_row.is_empty());
     }
 
     #[test]

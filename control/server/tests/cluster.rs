@@ -1808,37 +1808,41 @@ async fn jobs_are_made_from_jobs_restarted_and_forgotten() {
 }
 
 #[tokio::test]
-async fn agents_get_changes_that_lead_to_the_same_state_as_the_whole() {
+async fn agents_get_what_changed_for_them_but_not_their_own_reports() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let (credentials, id) = agent(&server, "n1").await;
     let at = server.rpc_address();
     let mut session = FakeAgent::open_at_level(2, at, &credentials, node(id, "n1", 1)).await.unwrap();
-    let (mut held, mut generation, mut deltas) = (std::collections::BTreeMap::new(), None, 0);
-    register(&server).await;
-    loop {
+    let mut generation = None;
+    let mut change = async |session: &mut FakeAgent| loop {
         match session.next().await.unwrap() {
             ServerMessage::Allocations { generation: new, allocs } => {
-                held = allocs.into_iter().map(|alloc| (alloc.id, alloc)).collect();
-                generation = Some(new);
+                assert_eq!((generation.replace(new), allocs), (None, Vec::new()), "only the first state is whole");
+                register(&server).await;
             }
             ServerMessage::AllocationsDelta { base, generation: new, allocs, gone } => {
-                assert_eq!(Some(base), generation, "a change of what was told last");
-                gone.iter().for_each(|id| drop(held.remove(id)));
-                held.extend(allocs.into_iter().map(|alloc| (alloc.id, alloc)));
-                (generation, deltas) = (Some(new), deltas + 1);
+                assert_eq!(generation.replace(new), Some(base), "a change of what was told last");
+                return (allocs.iter().map(|alloc| (alloc.id, alloc.desired)).collect::<Vec<_>>(), gone);
             }
             _ => {}
         }
-        if deltas == 1 && held.len() == 2 {
-            let ids: Vec<_> = held.keys().copied().collect();
-            session.send(AgentMessage::Allocs(ids.into_iter().map(running).collect())).await;
-        }
-        if held.len() == 2 && held.values().all(|alloc: &model::Allocation| alloc.client == ClientStatus::Running) {
-            break;
-        }
-    }
-    assert!(deltas >= 2, "{deltas}");
+    };
+    let ids: Vec<_> = change(&mut session).await.0.into_iter().map(|(id, _)| id).collect();
+    assert_eq!(ids.len(), 2);
+    session.send(AgentMessage::Allocs(ids.iter().copied().map(running).collect())).await;
+    eventually("both run", || async {
+        let allocs = get(&server, "/v1/job/web/allocations").await.json();
+        allocs.as_array()?.iter().all(|alloc| alloc["ClientStatus"] == "running").then_some(())
+    })
+    .await;
+    // What the node reported does not come back, so the next change is the order to stop.
+    request(&server, "DELETE", "/v1/job/web", "", "localhost").await.json();
+    let stops = ids.iter().map(|id| (*id, model::DesiredStatus::Stop)).collect();
+    assert_eq!(change(&mut session).await, (stops, Vec::new()));
+    let ended = model::AllocUpdate { client: ClientStatus::Complete, ..running(ids[0]) };
+    session.send(AgentMessage::Allocs(vec![ended])).await;
+    assert_eq!(change(&mut session).await, (Vec::new(), vec![ids[0]]));
     drop(session);
     server.shutdown().await;
 }

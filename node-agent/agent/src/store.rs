@@ -465,9 +465,9 @@ mod tests {
             alloc_id: id,
             client: ClientStatus::Running,
             client_description: "as told".to_owned(),
-            task_states: BTreeMap::new(),
+            task_states: model::ByName::default(),
             address: Some([10, 64, 0, 2].into()),
-            checks: BTreeMap::new(),
+            checks: model::ByName::default(),
         }
     }
 

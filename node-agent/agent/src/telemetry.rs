@@ -284,7 +284,7 @@ mod tests {
             client_description: String::new(),
             task_states: [("server".to_owned(), state)].into(),
             address: None,
-            checks: BTreeMap::new(),
+            checks: model::ByName::default(),
         };
         Known { told, report: Arc::new(report) }
     }

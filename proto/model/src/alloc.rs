@@ -1,6 +1,7 @@
 //! Allocations: one placed instance of a task group each, with its desired state and the state that its node
 //! reports.
 
+use crate::by_name::ByName;
 use crate::capacity::HostPort;
 use crate::deployment::AllocDeployment;
 use crate::ids::{AllocId, EvalId, Index, JobId, NodeId};
@@ -9,7 +10,6 @@ use crate::job::{Job, Task, TaskGroup};
 use crate::score::PlacementMetrics;
 use crate::service::{Check, OnUpdate, Service};
 use crate::time::Timestamp;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,11 +40,11 @@ pub struct Allocation {
     pub desired_description: String,
     pub client: ClientStatus,
     pub client_description: String,
-    pub task_states: BTreeMap<String, TaskState>,
+    pub task_states: ByName<TaskState>,
     /// The allocation's own mesh address (network mode bridge), once the node has chosen it.
     pub address: Option<IpAddr>,
     /// Results of health checks, by check id: `<service>/<check name>`.
-    pub checks: BTreeMap<String, CheckState>,
+    pub checks: ByName<CheckState>,
     /// The deployment that the allocation is part of.
     pub deployment: Option<AllocDeployment>,
     /// Why the scheduler chose this node. Shared by all allocations of the group that one plan placed, and not
@@ -150,9 +150,9 @@ pub struct AllocUpdate {
     pub alloc_id: AllocId,
     pub client: ClientStatus,
     pub client_description: String,
-    pub task_states: BTreeMap<String, TaskState>,
+    pub task_states: ByName<TaskState>,
     pub address: Option<IpAddr>,
-    pub checks: BTreeMap<String, CheckState>,
+    pub checks: ByName<CheckState>,
 }
 
 /// Clocks that differ by less count as equal: a message may take that long, too.
@@ -178,13 +178,13 @@ impl AllocUpdate {
             };
             *time = before.filter(is_same).unwrap_or(translated).min(now);
         };
-        for (name, state) in &mut self.task_states {
+        for (name, state) in self.task_states.iter_mut() {
             let before = known.and_then(|known| known.task_states.get(name));
             let before = before.filter(|before| (before.restarts, before.phase) == (state.restarts, state.phase));
             translate(&mut state.started_at, before.map(|before| before.started_at));
             translate(&mut state.finished_at, before.map(|before| before.finished_at));
         }
-        for (name, check) in &mut self.checks {
+        for (name, check) in self.checks.iter_mut() {
             let before = known.and_then(|known| known.checks.get(name)).filter(|before| before.health == check.health);
             translate(&mut check.changed_at, before.map(|before| before.changed_at));
         }
@@ -211,9 +211,9 @@ impl Allocation {
             desired_description: String::new(),
             client: ClientStatus::Pending,
             client_description: String::new(),
-            task_states: BTreeMap::new(),
+            task_states: ByName::default(),
             address: None,
-            checks: BTreeMap::new(),
+            checks: ByName::default(),
             deployment: None,
             metrics: None,
             created_at: now,
@@ -240,6 +240,15 @@ impl Allocation {
     /// Whether the allocation uses resources on its node: it has not terminated there.
     pub fn is_live(&self) -> bool {
         !self.client.is_terminal()
+    }
+
+    /// Whether a later record of this allocation asks the same of its node. It may differ in what the node has reported, and
+    /// in what the servers have concluded from that.
+    pub fn has_same_orders(&self, later: &Allocation) -> bool {
+        Arc::ptr_eq(&self.job, &later.job)
+            && (self.desired, self.is_canary(), self.previous) == (later.desired, later.is_canary(), later.previous)
+            && (&self.ports, &self.grants, &self.desired_description)
+                == (&later.ports, &later.grants, &later.desired_description)
     }
 
     /// Whether the allocation has ended and nobody stopped it: neither the servers nor, while it did not reach them, its

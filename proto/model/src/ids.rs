@@ -77,6 +77,7 @@ uuid_id!(/// Policies under one name.
     RoleId);
 
 impl Ord for AllocId {
+    #[inline] // most of the time that the catalog's maps take
     fn cmp(&self, other: &Self) -> Ordering {
         let rank = |id: &Self| id.0.as_u128().rotate_left(64);
         rank(self).cmp(&rank(other))
@@ -84,6 +85,7 @@ impl Ord for AllocId {
 }
 
 impl PartialOrd for AllocId {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }

@@ -6,6 +6,7 @@
 
 pub mod access;
 pub mod alloc;
+mod by_name;
 pub mod capacity;
 pub mod command;
 pub mod connect;
@@ -57,6 +58,7 @@ pub use alloc::{
     AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, Health, OUT_OF_CONTACT, TaskEvent,
     TaskExit, TaskPhase, TaskState,
 };
+pub use by_name::ByName;
 pub use command::{Authority, Command, Envelope, JoinToken, Role, ServerRecord};
 pub use connect::{Connect, ConnectRules, Intention, IntentionChange, ServiceIdentity, Upstream};
 pub use csi::{

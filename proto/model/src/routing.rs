@@ -155,9 +155,21 @@ impl RoutedService {
         let told: BTreeSet<AllocId> =
             delta.instances.iter().map(|instance| instance.alloc_id).chain(delta.gone).collect();
         (self.vip, self.ports) = (delta.vip, delta.ports);
-        self.instances.retain(|instance| !delta.is_whole && !told.contains(&instance.alloc_id));
-        self.instances.extend(delta.instances);
-        self.instances.sort_by_key(|instance| (instance.alloc_id, instance.port));
+        let mut new = delta.instances;
+        new.sort_by_key(|instance| (instance.alloc_id, instance.port));
+        let held = if delta.is_whole { Vec::new() } else { std::mem::take(&mut self.instances) };
+        self.instances = Vec::with_capacity(held.len() + new.len());
+        // A merge that searches, and so does not read the thousands of instances between those that changed.
+        let (mut held, mut new) = (held.into_iter(), new.into_iter());
+        for id in told {
+            let leading = |rest: &[Arc<Instance>]| rest.iter().take_while(|instance| instance.alloc_id == id).count();
+            let before = held.as_slice().partition_point(|instance| instance.alloc_id < id);
+            let (replaced, added) = (leading(&held.as_slice()[before..]), leading(new.as_slice()));
+            self.instances.extend(held.by_ref().take(before));
+            held.by_ref().take(replaced).for_each(drop);
+            self.instances.extend(new.by_ref().take(added));
+        }
+        self.instances.extend(held);
     }
 }
 

@@ -85,9 +85,9 @@ impl Log {
             alloc_id: id,
             client,
             client_description: String::new(),
-            task_states: BTreeMap::from([("main".to_owned(), TaskState { phase, ..TaskState::default() })]),
+            task_states: [("main".to_owned(), TaskState { phase, ..TaskState::default() })].into(),
             address: Some(IpAddr::from([10, 64, 0, 5])),
-            checks: BTreeMap::from([(format!("{}/alive", alloc.job_id().name()), passing)]),
+            checks: [(format!("{}/alive", alloc.job_id().name()), passing)].into(),
         }
     }
 }

@@ -24,8 +24,10 @@ struct Agent {
 /// What an agent has been told.
 #[derive(Clone, Debug)]
 struct Told {
-    /// For each allocation, whether it runs already, and its service.
-    allocs: BTreeMap<AllocId, (bool, String)>,
+    /// The service of each allocation.
+    allocs: BTreeMap<AllocId, String>,
+    /// Those that the agent has reported.
+    running: BTreeSet<AllocId>,
     instances: usize,
     since: Instant,
 }
@@ -97,8 +99,8 @@ impl Fleet {
     /// Reports all waiting allocations as running.
     pub fn run_all(&self) {
         for agent in &self.agents {
-            let waiting: Vec<AllocId> =
-                agent.told.borrow().allocs.iter().filter(|(_, (runs, _))| !runs).map(|(id, _)| *id).collect();
+            let told = agent.told.borrow();
+            let waiting = told.allocs.keys().filter(|id| !told.running.contains(id)).copied().collect();
             agent.orders.send(waiting).unwrap();
         }
     }
@@ -124,7 +126,7 @@ impl Fleet {
     pub fn services_of(&self, allocs: &[AllocId], prefix: &str) -> BTreeMap<usize, AllocId> {
         let service = |id: &AllocId| {
             let known = self.agents.iter().find_map(|agent| agent.told.borrow().allocs.get(id).cloned());
-            known?.1.strip_prefix(prefix)?.parse().ok()
+            known?.strip_prefix(prefix)?.parse().ok()
         };
         allocs.iter().filter_map(|id| Some((service(id)?, *id))).collect()
     }
@@ -166,7 +168,12 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
 impl Agent {
     fn start(mut session: FakeAgent) -> Agent {
         let (orders, mut asked) = mpsc::unbounded_channel::<Vec<AllocId>>();
-        let (tell, told) = watch::channel(Told { allocs: BTreeMap::new(), instances: 0, since: Instant::now() });
+        let (tell, told) = watch::channel(Told {
+            allocs: BTreeMap::new(),
+            running: BTreeSet::new(),
+            instances: 0,
+            since: Instant::now(),
+        });
         tokio::spawn(async move {
             let mut routing = RoutingSnapshot::default();
             loop {
@@ -177,6 +184,7 @@ impl Agent {
                     },
                     ids = asked.recv() => match ids {
                         Some(ids) => {
+                            tell.send_modify(|told| told.running.extend(&ids));
                             session.send(AgentMessage::Allocs(ids.into_iter().map(support::running).collect())).await;
                         }
                         None => return,
@@ -191,8 +199,7 @@ impl Agent {
 fn take_in(message: ServerMessage, routing: &mut RoutingSnapshot, tell: &watch::Sender<Told>) {
     let known = |alloc: &Allocation| {
         let service = alloc.task_group().and_then(|group| group.services.first());
-        let runs = alloc.client == model::ClientStatus::Running;
-        (alloc.id, (runs, service.map(|service| service.name.clone()).unwrap_or_default()))
+        (alloc.id, service.map(|service| service.name.clone()).unwrap_or_default())
     };
     match message {
         ServerMessage::Allocations { allocs, .. } => {

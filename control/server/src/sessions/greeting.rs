@@ -62,7 +62,7 @@ pub(super) async fn greet(
         let _ = bar(member, node_id).await;
         return Err(refused(member, node_id, BARRED.to_owned()));
     }
-    let reported = report(member, node_id, hello.node.epoch, hello.allocs.clone()).await;
+    let reported = report(member, node_id, hello.node.epoch, &hello.allocs).await;
     reported.map_err(|error| turned_away(member, node_id, error))?;
     if was_away {
         // The node's allocations may have been replaced while it was away.

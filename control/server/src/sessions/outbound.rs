@@ -7,8 +7,7 @@ use crate::pb;
 use crate::routing::Told;
 use crate::waits::{Topic, Waiter};
 use catalog::Catalog;
-use model::{AllocId, Allocation, Generation, Index, Succession, Table, features};
-use std::collections::BTreeMap;
+use model::{AllocId, Allocation, Generation, Succession, Table, features};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -27,8 +26,8 @@ struct Outgoing {
     welcomed: bool,
     /// The part of the last message about allocations or authorities that is still to be sent.
     orders_rest: Option<pb::ServerMessage>,
-    /// The generation sent last, with the index at which each of its allocations was modified.
-    allocs_sent: Option<(Generation, BTreeMap<AllocId, Index>)>,
+    /// The generation sent last, with its allocations in the order of their ids.
+    allocs_sent: Option<(Generation, Vec<Arc<Allocation>>)>,
     routing: watch::Receiver<Option<Arc<Told>>>,
     /// Routing data of earlier generations may contain an outdated entry for this node, and are not sent.
     routing_since: Generation,
@@ -128,29 +127,22 @@ impl Outgoing {
         knows_them.then(|| authority::news(catalog, &mut self.succession_sent)).flatten()
     }
 
+    /// What the node itself has reported of an allocation is no reason to send it again.
     fn allocations(&mut self, catalog: &Catalog) -> Option<ServerMessage> {
-        let live = || catalog.allocs_of_node(self.session.node_id).filter(|alloc| alloc.is_live());
-        let state: BTreeMap<AllocId, Index> = live().map(|alloc| (alloc.id, alloc.modified_at_index)).collect();
+        let live: Vec<_> =
+            catalog.allocs_of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
         let generation = Generation(catalog.index().0);
-        let sent = match &self.allocs_sent {
-            Some((_, sent)) if *sent == state => return None,
-            Some(sent) if self.session.level >= features::SESSION_DELTAS => Some(sent),
-            _ => None,
+        let whole = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
+        let (generation, message) = match self.allocs_sent.take().map(|(base, sent)| (base, difference(&sent, &live))) {
+            Some((base, (allocs, gone))) if allocs.is_empty() && gone.is_empty() => (base, None),
+            Some((base, (allocs, gone))) if self.session.level >= features::SESSION_DELTAS => {
+                (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, gone }))
+            }
+            _ => (generation, Some(whole())),
         };
-        let message = match sent {
-            Some((base, sent)) => ServerMessage::AllocationsDelta {
-                base: *base,
-                generation,
-                allocs: live()
-                    .filter(|alloc| sent.get(&alloc.id) != Some(&alloc.modified_at_index))
-                    .map(for_node)
-                    .collect(),
-                gone: sent.keys().filter(|id| !state.contains_key(id)).copied().collect(),
-            },
-            None => ServerMessage::Allocations { generation, allocs: live().map(for_node).collect() },
-        };
-        self.allocs_sent = Some((generation, state));
-        Some(message)
+        // The newest records in any case, so that older ones are freed.
+        self.allocs_sent = Some((generation, live));
+        message
     }
 
     fn routing(&mut self) -> Option<pb::ServerMessage> {
@@ -176,6 +168,21 @@ impl Outgoing {
         self.routing_sent = Some(generation);
         Some(message)
     }
+}
+
+/// The allocations with new orders, and the ids of those that are gone. Both lists are in the order of ids.
+fn difference(sent: &[Arc<Allocation>], live: &[Arc<Allocation>]) -> (Vec<Allocation>, Vec<AllocId>) {
+    let (mut changed, mut gone, mut sent) = (Vec::new(), Vec::new(), sent.iter().peekable());
+    for alloc in live {
+        while let Some(before) = sent.next_if(|before| before.id < alloc.id) {
+            gone.push(before.id);
+        }
+        if !sent.next_if(|before| before.id == alloc.id).is_some_and(|before| before.has_same_orders(alloc)) {
+            changed.push(for_node(alloc));
+        }
+    }
+    gone.extend(sent.map(|before| before.id));
+    (changed, gone)
 }
 
 /// The allocation without the parts that a node does not need.

@@ -193,7 +193,7 @@ impl Session {
         loop {
             let Said { allocs, registered, is_last } = inbox.next().await;
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
-            while let Err(error) = report(member, self.node_id, self.epoch, updates.clone()).await {
+            while let Err(error) = report(member, self.node_id, self.epoch, &updates).await {
                 // The same report again does no harm.
                 if !matches!(error, ProposeError::Overloaded | ProposeError::DiskStalled | ProposeError::OutcomeUnknown)
                 {
@@ -322,14 +322,14 @@ pub(super) async fn report(
     member: &Member,
     node_id: NodeId,
     epoch: Epoch,
-    updates: Vec<AllocUpdate>,
+    updates: &[AllocUpdate],
 ) -> Result<(), ProposeError> {
-    let mut parts: Vec<Vec<AllocUpdate>> = updates.chunks(UPDATES_MAX).rev().map(<[_]>::to_vec).collect();
-    while let Some(mut part) = parts.pop() {
-        match report_part(member, node_id, epoch, part.clone()).await {
+    let mut parts: Vec<&[AllocUpdate]> = updates.chunks(UPDATES_MAX).rev().collect();
+    while let Some(part) = parts.pop() {
+        match report_part(member, node_id, epoch, part.to_vec()).await {
             Err(ProposeError::TooLarge { .. }) if part.len() > 1 => {
-                parts.push(part.split_off(part.len() / 2));
-                parts.push(part);
+                let (first, second) = part.split_at(part.len() / 2);
+                parts.extend([second, first]);
             }
             other => other?,
         }
@@ -343,9 +343,8 @@ async fn report_part(
     epoch: Epoch,
     updates: Vec<AllocUpdate>,
 ) -> Result<(), ProposeError> {
-    let catalog = member.snapshot();
-    let jobs = jobs_to_look_at(&catalog, &updates).into_iter();
-    let evals = jobs.map(|job| evals::for_job(job, EvalTrigger::AllocUpdate)).collect();
+    let evaluation = |job: &Arc<Job>| evals::for_job(job, EvalTrigger::AllocUpdate);
+    let evals = jobs_to_look_at(&member.snapshot(), &updates).into_iter().map(evaluation).collect();
     member.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
 }
 
@@ -356,7 +355,7 @@ fn jobs_to_look_at<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<&'a
     for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.alloc(update.alloc_id)?, update))) {
         if ended_early(alloc, update) {
             ended.insert(alloc.job_id());
-        } else if turns_healthy(alloc, update) {
+        } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
             turned_healthy.insert(alloc.job_id());
         }
     }

@@ -2,8 +2,8 @@
 
 use identity::{Credentials, KeyAndRequest, SERVER_NAME, Token};
 use model::{
-    AllocUpdate, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources, NodeStatus, Role,
-    TaskPhase, TaskState, Timestamp,
+    AllocUpdate, ByName, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources,
+    NodeStatus, Role, TaskPhase, TaskState, Timestamp,
 };
 use serde_json::Value;
 use server::{Mode, Server, ServerConfig, Timing, TokenRequest};
@@ -324,9 +324,9 @@ pub fn running(alloc_id: model::AllocId) -> AllocUpdate {
         alloc_id,
         client: ClientStatus::Running,
         client_description: String::new(),
-        task_states: BTreeMap::from([("server".to_owned(), state)]),
+        task_states: [("server".to_owned(), state)].into(),
         address: None,
-        checks: BTreeMap::new(),
+        checks: ByName::default(),
     }
 }
 

@@ -17,7 +17,8 @@ use crate::clock::{every, now};
 use crate::store::{KeptAlloc, Store, StoreError};
 use kernel::one_line;
 use model::{
-    AllocId, AllocUpdate, Allocation, ClientStatus, DesiredStatus, Generation, OUT_OF_CONTACT, TaskPhase, TaskState,
+    AllocId, AllocUpdate, Allocation, ByName, ClientStatus, DesiredStatus, Generation, OUT_OF_CONTACT, TaskPhase,
+    TaskState,
 };
 use remembered::Remembered;
 use std::collections::BTreeMap;
@@ -499,7 +500,7 @@ fn without_tasks(alloc: &Allocation, client: ClientStatus, reason: String, state
         client_description: reason,
         task_states: tasks.map(|task| (task.name.clone(), state.clone())).collect(),
         address: None,
-        checks: BTreeMap::new(),
+        checks: ByName::default(),
     }
 }
 

@@ -1,6 +1,6 @@
 //! The allocations that the servers have assigned to this node, as received in one session.
 
-use model::{AllocId, Allocation, Generation};
+use model::{AllocId, Allocation, ByName, Generation};
 use std::collections::BTreeMap;
 
 /// Full states replace it, deltas are applied to it.
@@ -41,5 +41,5 @@ impl AssignedAllocs {
 
 /// Removes the state that this node itself reported and that servers send back with an allocation.
 fn without_echo(alloc: Allocation) -> Allocation {
-    Allocation { task_states: BTreeMap::new(), checks: BTreeMap::new(), client_description: String::new(), ..alloc }
+    Allocation { task_states: ByName::default(), checks: ByName::default(), client_description: String::new(), ..alloc }
 }

@@ -89,7 +89,7 @@ mod tests {
             alloc_id: AllocId::from_random(number),
             client,
             client_description: String::new(),
-            task_states: BTreeMap::new(),
+            task_states: model::ByName::default(),
             address: None,
             checks: [("c".to_owned(), check)].into(),
         };

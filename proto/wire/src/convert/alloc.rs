@@ -5,12 +5,12 @@
 
 use super::scalar::{ip, time, to_ip};
 use super::{
-    At, ConvertError, Problem, Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, optional,
-    port, shared_list, to_uuid, uuid,
+    At, ConvertError, Problem, Result, ToModel, ToPb, all, enum_pairs, enumeration, list, optional, port, shared_list,
+    to_uuid, uuid,
 };
 use crate::pb;
 use model::{
-    AllocUpdate, AllocatedPort, Allocation, CheckState, ClientStatus, DesiredStatus, Index, Job, JobId,
+    AllocUpdate, AllocatedPort, Allocation, ByName, CheckState, ClientStatus, DesiredStatus, Index, Job, JobId,
     PlacementMetrics, TaskEvent, TaskExit, TaskPhase, TaskState,
 };
 use std::collections::{BTreeMap, HashMap};
@@ -143,9 +143,9 @@ fn to_allocation(alloc: &Allocation, job: u32) -> pb::Allocation {
         desired_description: alloc.desired_description.clone(),
         client: alloc.client.to_pb().into(),
         client_description: alloc.client_description.clone(),
-        task_states: all_by_name(&alloc.task_states),
+        task_states: alloc.task_states.to_pb(),
         address: alloc.address.map(to_ip),
-        checks: all_by_name(&alloc.checks),
+        checks: alloc.checks.to_pb(),
         created_at: alloc.created_at.0,
         modified_at: alloc.modified_at.0,
         created_at_index: alloc.created_at_index.0,
@@ -178,9 +178,9 @@ fn from_allocation(alloc: pb::Allocation, read: &Read) -> Result<Allocation> {
         desired_description: alloc.desired_description,
         client: enumeration::<pb::ClientStatus, _>(alloc.client, "client")?,
         client_description: alloc.client_description,
-        task_states: map(alloc.task_states, "task_states")?,
+        task_states: alloc.task_states.to_model()?,
         address: alloc.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-        checks: map(alloc.checks, "checks")?,
+        checks: alloc.checks.to_model()?,
         deployment: optional(alloc.deployment, "deployment")?,
         metrics: alloc.metrics.map(metrics).transpose()?,
         created_at: time(alloc.created_at),
@@ -196,9 +196,9 @@ impl ToPb<pb::AllocUpdate> for AllocUpdate {
             alloc_id: to_uuid(self.alloc_id.0),
             client: self.client.to_pb().into(),
             client_description: self.client_description.clone(),
-            task_states: all_by_name(&self.task_states),
+            task_states: self.task_states.to_pb(),
             address: self.address.map(to_ip),
-            checks: all_by_name(&self.checks),
+            checks: self.checks.to_pb(),
         }
     }
 }
@@ -209,12 +209,36 @@ impl ToModel<AllocUpdate> for pb::AllocUpdate {
             alloc_id: uuid(&self.alloc_id, "alloc_id")?,
             client: enumeration::<pb::ClientStatus, _>(self.client, "client")?,
             client_description: self.client_description,
-            task_states: map(self.task_states, "task_states")?,
+            task_states: self.task_states.to_model()?,
             address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
-            checks: map(self.checks, "checks")?,
+            checks: self.checks.to_model()?,
         })
     }
 }
+
+/// Defines the conversions of states by name. As in protobuf's maps, a state that is left out is the default one.
+macro_rules! named_states {
+    ($model:ty, $pb:ident, $field:literal) => {
+        impl ToPb<Vec<pb::$pb>> for ByName<$model> {
+            fn to_pb(&self) -> Vec<pb::$pb> {
+                self.iter().map(|(name, state)| pb::$pb { name: name.clone(), state: Some(state.to_pb()) }).collect()
+            }
+        }
+
+        impl ToModel<ByName<$model>> for Vec<pb::$pb> {
+            fn to_model(self) -> Result<ByName<$model>> {
+                let convert = |pb::$pb { name, state }| match state.unwrap_or_default().to_model() {
+                    Ok(state) => Ok((name, state)),
+                    Err(error) => Err(error.within(&format!("{}[{name:?}]", $field))),
+                };
+                self.into_iter().map(convert).collect()
+            }
+        }
+    };
+}
+
+named_states!(TaskState, NamedTaskState, "task_states");
+named_states!(CheckState, NamedCheckState, "checks");
 
 impl ToPb<pb::AllocatedPort> for AllocatedPort {
     fn to_pb(&self) -> pb::AllocatedPort {

@@ -143,9 +143,12 @@ pub(crate) fn list<P, M>(values: Vec<P>, field: &str) -> Result<Vec<M>>
 where
     P: ToModel<M>,
 {
-    let convert =
-        |(position, value): (usize, P)| value.to_model().map_err(|e| e.within(&format!("{field}[{position}]")));
-    values.into_iter().enumerate().map(convert).collect()
+    // Collected through `Result`, a list would have room for four values at least, and most have one.
+    let mut converted = Vec::with_capacity(values.len());
+    for (position, value) in values.into_iter().enumerate() {
+        converted.push(value.to_model().map_err(|error| error.within(&format!("{field}[{position}]")))?);
+    }
+    Ok(converted)
 }
 
 pub(crate) fn shared_list<P, M>(values: Vec<P>, field: &str) -> Result<Vec<Arc<M>>>

@@ -3,9 +3,9 @@
 use super::World;
 use super::jobs::is_broken;
 use model::{
-    AllocUpdate, Allocation, ClientStatus, Command, DesiredStatus, Device, DeviceName, DriverStatus, Eligibility,
-    Epoch, EvalTrigger, HostVolume, Index, Inventory, JobId, Node, NodeId, NodeResources, NodeStatus, TaskPhase,
-    TaskState, Timestamp,
+    AllocUpdate, Allocation, ByName, ClientStatus, Command, DesiredStatus, Device, DeviceName, DriverStatus,
+    Eligibility, Epoch, EvalTrigger, HostVolume, Index, Inventory, JobId, Node, NodeId, NodeResources, NodeStatus,
+    TaskPhase, TaskState, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -101,8 +101,8 @@ fn update(alloc: &Allocation, client: ClientStatus, now: Timestamp) -> AllocUpda
         alloc_id: alloc.id,
         client,
         client_description: String::new(),
-        task_states: BTreeMap::from([("main".to_owned(), state)]),
+        task_states: [("main".to_owned(), state)].into(),
         address: None,
-        checks: BTreeMap::new(),
+        checks: ByName::default(),
     }
 }

@@ -290,7 +290,7 @@ async fn a_reboot_is_known_until_it_is_written_down_what_went_with_it() {
     let (disk, alloc) = (Disk::default(), allocation(1));
     let of = |phase| {
         let state = TaskState { phase, ..TaskState::default() };
-        BTreeMap::from([("server".to_owned(), state)])
+        [("server".to_owned(), state)].into()
     };
     let running =
         AllocUpdate { client: ClientStatus::Running, task_states: of(TaskPhase::Running), ..never_seen(&alloc) };
