@@ -10,6 +10,11 @@ job "demo" {
   datacenters = ["*"]
   type        = "service"
 
+  # nginx either serves at once or not at all. The default is ten seconds.
+  update {
+    min_healthy_time = "1s"
+  }
+
   constraint {
     attribute = "${attr.kernel.name}"
     value     = "linux"
@@ -20,7 +25,8 @@ job "demo" {
 
     # When its node is drained.
     migrate {
-      max_parallel = 3
+      max_parallel     = 3
+      min_healthy_time = "1s"
     }
 
     restart {

@@ -14,6 +14,7 @@ use netns::{Cluster, ClusterOptions, Lab, artifacts, collide, wait_for};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 const JOB: &str = "examples/demo.nomad.hcl";
@@ -54,6 +55,10 @@ pub fn run(keep: bool) -> Result<()> {
     Ok(())
 }
 
+fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {
+    thread.join().ok().context("a thread of the demo has panicked")?
+}
+
 struct Demo {
     cluster: Cluster,
     engine: Engine,
@@ -88,24 +93,24 @@ impl Demo {
         step("the same by IPv6: 60 curls to the node's address, and to the service by name", || self.by_ipv6())?;
         step("datagrams of both families, to a service that stays in its zone", || self.datagrams())?;
         step("an HTTP route by tag: 100 curls for web.example to one node, port 9999", || self.http_route())?;
+        let (load, loaded) = (Load::start(&self.cluster.client, self.edge(0)?, 200)?, Instant::now());
         step("meshctl route trace, and why packets did not go the ordinary way", || self.explain())?;
         step("inside an allocation: names", || self.names())?;
         step("inside an allocation: the VIP is balanced at the socket", || self.socket_hook())?;
         step("meshctl route, from the kernel's maps", || self.route_table())?;
         step("meshctl job status, alloc status", || self.status())?;
-        let load = Load::start(&self.cluster.client, self.edge(0)?, 200)?;
-        step("200 requests/s for 3 s, nothing broken", || {
-            std::thread::sleep(Duration::from_secs(3));
+        step("200 requests/s for 3 s or more, nothing broken", || {
+            std::thread::sleep(Duration::from_secs(3).saturating_sub(loaded.elapsed()));
             flawless(load.take())
         })?;
-        step("a rolling update, three at a time", || self.roll_out(&load, "rolling", "max_parallel = 3"))?;
-        step("an update that starts the new before it stops the old", || {
-            self.roll_out(&load, "start-first", "max_parallel = 6\n      order = \"start-first\"")
+        std::thread::scope(|scope| {
+            // Rollouts mostly wait, so these start meanwhile.
+            let others = scope.spawn(|| tasks::show(&self.cluster, &self.engine));
+            self.updates(&load)?;
+            step("meanwhile: a container, a Java program and a script", || joined(others))
         })?;
-        step("a canary, and its promotion", || self.canary(&load))?;
         step("drain a node while downloads go on", || self.drain(&load))?;
         step("a batch job runs once to its end", || self.batch())?;
-        step("a container, a Java program and a script", || tasks::show(&self.cluster, &self.engine))?;
         step("kill -9 one web server", || self.kill_web_server(&load))?;
         step("kill -9 an agent for five seconds; the next one puts its programs in the places of the old", || {
             self.kill_agent(&load)
@@ -116,6 +121,14 @@ impl Demo {
         step("kill -9 the Raft leader", || self.kill_leader(&load))?;
         drop(load);
         Ok(())
+    }
+
+    fn updates(&self, load: &Load) -> Result<()> {
+        step("a rolling update, three at a time", || self.roll_out(load, "rolling", "max_parallel = 3"))?;
+        step("an update that starts the new before it stops the old", || {
+            self.roll_out(load, "start-first", "max_parallel = 6\n      order = \"start-first\"")
+        })?;
+        step("a canary, and its promotion", || self.canary(load))
     }
 
     fn run_job(&self) -> Result<String> {
@@ -321,7 +334,7 @@ impl Demo {
     fn version(&self, name: &str, policy: &str) -> Result<String> {
         let text = std::fs::read_to_string(artifacts::repository_file(JOB))?;
         let update = format!(
-            "count = var.instances\n\n    update {{\n      min_healthy_time = \"1s\"\n      \
+            "count = var.instances\n\n    update {{\n      \
              healthy_deadline = \"20s\"\n      progress_deadline = \"30s\"\n      {policy}\n    }}"
         );
         let text = text

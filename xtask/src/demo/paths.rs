@@ -1,6 +1,6 @@
 //! The data path in the demo: a UDP service in two zones, a packet trace, and a drain with open connections.
 
-use super::{Demo, INSTANCES, PATIENCE, answered};
+use super::{Demo, INSTANCES, PATIENCE, answered, joined};
 use anyhow::{Context, Result, ensure};
 use netns::http::Connection;
 use netns::load::Load;
@@ -72,28 +72,34 @@ impl Demo {
         let file = self.cluster.lab.dir().join("perf.nomad.hcl");
         std::fs::write(&file, PERF)?;
         self.cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
-        let mut said = Vec::new();
-        for (node, zone) in [(0, vec!["n1", "n2"]), (2, vec!["n3"])] {
-            wait_for("the nodes of the zone to serve it", PATIENCE, || {
-                let taking = self.taking("perf", node)?;
-                Ok((taking.iter().map(String::as_str).eq(zone.iter().copied())).then_some(()))
-            })?;
-            let address = &self.cluster.nodes[node].address;
-            for address in [address.clone(), netns::beside(address)] {
-                let line = ["iperf3", "-J", "-u", "-b", "20M", "-l", "1000", "-t", "1", "-p", "5201", "-c", &address];
-                // iperf3's server may not listen yet; its client then prints an error instead of the counts.
-                let end = wait_for("iperf3 to count datagrams", PATIENCE, || {
-                    let end: Value = serde_json::from_str(&self.cluster.client.run(&line)?)?;
-                    Ok(end["end"]["sum"]["lost_packets"].is_u64().then_some(end))
-                })?;
-                let [all, lost] = ["packets", "lost_packets"].map(|key| end["end"]["sum"][key].as_u64());
-                let (all, lost) = (all.unwrap_or_default(), lost.unwrap_or_default());
-                ensure!(all > 500 && lost * 100 <= all, "{lost} of {all} datagrams to {address} were lost");
-                said.push(format!("{} of {all} datagrams to {address} arrived", all - lost));
-            }
-            said.push(format!("  served by {}, which are in the zone of n{}", zone.join(" and "), node + 1));
-        }
+        let said = std::thread::scope(|scope| {
+            let far = scope.spawn(|| self.datagrams_in_zone(2, &["n3"]));
+            anyhow::Ok([self.datagrams_in_zone(0, &["n1", "n2"])?, joined(far)?].join("\n"))
+        })?;
         self.cluster.meshctl(&["job", "stop", "-detach", "-purge", "perf"])?;
+        Ok(said)
+    }
+
+    fn datagrams_in_zone(&self, node: usize, zone: &[&str]) -> Result<String> {
+        let mut said = Vec::new();
+        wait_for("the nodes of the zone to serve it", PATIENCE, || {
+            let taking = self.taking("perf", node)?;
+            Ok((taking.iter().map(String::as_str).eq(zone.iter().copied())).then_some(()))
+        })?;
+        let address = &self.cluster.nodes[node].address;
+        for address in [address.clone(), netns::beside(address)] {
+            let line = ["iperf3", "-J", "-u", "-b", "20M", "-l", "1000", "-t", "1", "-p", "5201", "-c", &address];
+            // iperf3's server may not listen yet; its client then prints an error instead of the counts.
+            let end = wait_for("iperf3 to count datagrams", PATIENCE, || {
+                let end: Value = serde_json::from_str(&self.cluster.client.run(&line)?)?;
+                Ok(end["end"]["sum"]["lost_packets"].is_u64().then_some(end))
+            })?;
+            let [all, lost] = ["packets", "lost_packets"].map(|key| end["end"]["sum"][key].as_u64());
+            let (all, lost) = (all.unwrap_or_default(), lost.unwrap_or_default());
+            ensure!(all > 500 && lost * 100 <= all, "{lost} of {all} datagrams to {address} were lost");
+            said.push(format!("{} of {all} datagrams to {address} arrived", all - lost));
+        }
+        said.push(format!("  served by {}, which are in the zone of n{}", zone.join(" and "), node + 1));
         Ok(said.join("\n"))
     }
 
