@@ -2,6 +2,7 @@
 //! certificate. All other calls check the role in the certificate.
 
 use crate::config::is_name;
+use crate::http::PassedOn;
 use crate::member::{Member, ProposeError};
 use crate::pb;
 use crate::pb::agents_server::{Agents, AgentsServer};
@@ -83,22 +84,23 @@ pub(crate) async fn serve(member: Arc<Member>, listener: TcpListener, stop: watc
 }
 
 fn services(member: &Arc<Member>) -> Routes {
-    let agents = AgentsServer::new(Service(Arc::clone(member))).max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
+    let service = Service(Arc::clone(member), PassedOn::new(member));
+    let agents = AgentsServer::new(service.clone()).max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
     let agents = OfAgents {
         sessions: agents.clone().max_decoding_message_size(SESSION_MESSAGE_BYTES_MAX),
         others: agents.max_decoding_message_size(MESSAGE_BYTES_MAX),
         sending: Tally::new(SENDING_PER_NODE_MAX),
     };
-    let servers = ServersServer::new(Service(Arc::clone(member)))
+    let servers = ServersServer::new(service.clone())
         .max_decoding_message_size(RPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
-    let regions = RegionsServer::new(Service(Arc::clone(member))).max_decoding_message_size(MESSAGE_BYTES_MAX);
-    let join = JoinServer::new(Service(Arc::clone(member))).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let regions = RegionsServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let join = JoinServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let refusals = &member.refusals;
     Routes::new(Counted::new(join, refusals))
-        .add_service(InterceptedService::new(Counted::new(agents, refusals), only(Role::Agent, Arc::clone(member))))
-        .add_service(InterceptedService::new(Counted::new(regions, refusals), only(Role::Region, Arc::clone(member))))
-        .add_service(InterceptedService::new(Counted::new(servers, refusals), only(Role::Server, Arc::clone(member))))
+        .add_service(InterceptedService::new(Counted::new(agents, refusals), only(Role::Agent, service.clone())))
+        .add_service(InterceptedService::new(Counted::new(regions, refusals), only(Role::Region, service.clone())))
+        .add_service(InterceptedService::new(Counted::new(servers, refusals), only(Role::Server, service)))
 }
 
 pub(crate) async fn until(mut stop: watch::Receiver<bool>) {
@@ -107,8 +109,7 @@ pub(crate) async fn until(mut stop: watch::Receiver<bool>) {
 
 /// Refuses callers with another role before their message is read, so that strangers cannot fill the
 /// memory.
-fn only(role: Role, member: Arc<Member>) -> impl Interceptor + Clone {
-    let service = Service(member);
+fn only(role: Role, service: Service) -> impl Interceptor + Clone {
     move |request: Request<()>| {
         let may_call = match role {
             Role::Agent => service.require_node(&request).map(drop),
@@ -119,7 +120,7 @@ fn only(role: Role, member: Arc<Member>) -> impl Interceptor + Clone {
 }
 
 #[derive(Clone)]
-struct Service(Arc<Member>);
+struct Service(Arc<Member>, PassedOn);
 
 #[tonic::async_trait]
 impl Join for Service {
@@ -168,7 +169,7 @@ impl Regions for Service {
 
     async fn api(&self, request: Request<Streaming<pb::TunnelPart>>) -> Result<Response<Parts>, Status> {
         let link = self.require_link(&request).await?;
-        Ok(Response::new(tunnels::on_region(&self.0, link.id, request.into_inner())))
+        Ok(Response::new(tunnels::on_region(&self.0, &self.1, link.id, request.into_inner())))
     }
 
     async fn part(&self, request: Request<pb::Done>) -> Result<Response<pb::Done>, Status> {
@@ -232,7 +233,7 @@ impl Agents for Service {
 
     async fn api(&self, request: Request<Streaming<pb::TunnelPart>>) -> Result<Response<Parts>, Status> {
         let node_id = self.require_node(&request)?;
-        Ok(Response::new(tunnels::on_request(&self.0, node_id, request.into_inner())))
+        Ok(Response::new(tunnels::on_request(&self.0, &self.1, node_id, request.into_inner())))
     }
 
     async fn check(&self, request: Request<pb::CheckRequest>) -> Result<Response<pb::CheckReply>, Status> {

@@ -5,6 +5,7 @@
 //! slowly blocks neither other requests nor the session. A server without the node's session uses
 //! the same mechanism through the leader.
 
+use crate::http::PassedOn;
 use crate::member::Member;
 use crate::pb;
 use crate::rpc_connections::{Place, Tally};
@@ -167,15 +168,20 @@ pub(crate) async fn on_agent(
 }
 
 /// Answers requests that clients sent to a node and that a server has to answer.
-pub(crate) fn on_request(member: &Arc<Member>, from: NodeId, inbound: Streaming<pb::TunnelPart>) -> Parts {
+pub(crate) fn on_request(
+    member: &Member,
+    routes: &PassedOn,
+    from: NodeId,
+    inbound: Streaming<pb::TunnelPart>,
+) -> Parts {
     let place = member.tunnels.requests.enter(from);
-    answer(place, inbound, || crate::http::for_nodes(Arc::clone(member), from))
+    answer(place, inbound, || routes.by_node(from))
 }
 
 /// Answers requests that clients in another region have for this one.
-pub(crate) fn on_region(member: &Arc<Member>, link: LinkId, inbound: Streaming<pb::TunnelPart>) -> Parts {
+pub(crate) fn on_region(member: &Member, routes: &PassedOn, link: LinkId, inbound: Streaming<pb::TunnelPart>) -> Parts {
     let place = member.regions.requests.enter(link);
-    answer(place, inbound, || crate::http::for_regions(Arc::clone(member), link))
+    answer(place, inbound, || routes.by_region(link))
 }
 
 /// Answers the requests of a stream while it has a place, or says that there is none.

@@ -1,9 +1,13 @@
 //! A byte stream over the messages of a gRPC call, for both ends of the call.
 
 use futures::{Stream, StreamExt};
+use std::future::poll_fn;
 use std::io;
+use std::mem::MaybeUninit;
+use std::pin::Pin;
+use std::task::{Context, Poll};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
+use tokio::io::{AsyncRead, AsyncWriteExt, DuplexStream, ReadBuf};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
@@ -44,10 +48,9 @@ where
         to_near.shutdown().await
     };
     let outgoing = async {
-        let mut buffer = vec![0; PART_BYTES];
         loop {
-            let count = from_near.read(&mut buffer).await?;
-            if count == 0 || outbound.send(buffer[..count].to_vec().into()).await.is_err() {
+            let part = poll_fn(|context| poll_part(&mut from_near, context)).await?;
+            if part.is_empty() || outbound.send(part.into()).await.is_err() {
                 drop(outbound);
                 return io::Result::Ok(());
             }
@@ -61,10 +64,18 @@ where
     }
 }
 
+/// Reads the next part, which is empty at the end. Keeps no buffer while it waits, as thousands of streams do for minutes.
+fn poll_part(from: &mut (impl AsyncRead + Unpin), context: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>> {
+    let mut room = [MaybeUninit::uninit(); PART_BYTES];
+    let mut part = ReadBuf::uninit(&mut room);
+    Pin::new(from).poll_read(context, &mut part).map_ok(|()| part.filled().to_vec())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::convert::Infallible;
+    use tokio::io::AsyncReadExt;
     use tokio_stream::wrappers::ReceiverStream;
 
     fn pair() -> (DuplexStream, DuplexStream) {

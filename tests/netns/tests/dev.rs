@@ -149,7 +149,9 @@ impl Dev {
         let waited: f64 = waited.rsplit('}').next().unwrap_or_default().parse()?;
         ensure!(waited > 0.9, "nothing had changed, and yet it answered after {waited} s");
         let many = format!("http://127.0.0.1:8500/v1/health/service/s[1-150]?index={index}&wait=1s");
-        let many = curl(&["-Z", "--parallel-max", "150", "-o", "/dev/null", "-w", "%{http_code} ", &many])?;
+        // Otherwise curl waits for a first answer, to see whether one connection could carry all requests.
+        let at_once = ["--parallel", "--parallel-immediate", "--parallel-max", "150"];
+        let many = curl(&[&at_once[..], &["-o", "/dev/null", "-w", "%{http_code} ", &many]].concat())?;
         ensure!(many == "200 ".repeat(150), "many who wait at once are told {many}");
         let within = r#"{"Name":"ad","Address":"10.43.0.99"}"#;
         let within = curl(&["-X", "PUT", "-d", within, "http://127.0.0.1:8500/v1/agent/service/register"])?;

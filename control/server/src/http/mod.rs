@@ -251,17 +251,45 @@ where
     put(handler.clone()).post(handler)
 }
 
-/// Routes for requests that nodes forward. Consul's API has a prefix here, because some of its paths
-/// mean something else in Nomad's.
-pub(crate) fn for_nodes(member: Arc<Member>, through: NodeId) -> Router {
-    let nomads = Router::new().fallback(for_node).with_state(Arc::clone(&member));
-    let both = nomads.nest(needs::CONSULS, consul::for_nodes(Arc::clone(&member)));
-    both.layer(Extension(locks::Through(through))).layer(from_fn_with_state((member, through), refuse_barred))
+/// The routes for requests that nodes and other regions pass on. Consul's API has a prefix there, because some of its paths
+/// mean something else in Nomad's. All requests share the routes, which take far more time and memory than an answer.
+#[derive(Clone)]
+pub(crate) struct PassedOn {
+    member: Arc<Member>,
+    by_nodes: Router,
+    by_regions: Router,
+}
+
+impl PassedOn {
+    pub fn new(member: &Arc<Member>) -> Self {
+        let all = router(Arc::clone(member));
+        let nomads = Router::new().fallback(for_node).with_state((Arc::clone(member), all.clone()));
+        Self {
+            member: Arc::clone(member),
+            by_nodes: nomads.nest(needs::CONSULS, consul::for_nodes(Arc::clone(member))),
+            by_regions: all.nest(needs::CONSULS, consul::for_regions(Arc::clone(member))),
+        }
+    }
+
+    /// What answers the requests that come through this node.
+    pub fn by_node(&self, through: NodeId) -> Router {
+        let unless_barred = from_fn_with_state((Arc::clone(&self.member), through), refuse_barred);
+        Router::new().fallback_service(self.by_nodes.clone()).layer((unless_barred, Extension(locks::Through(through))))
+    }
+
+    /// What answers the requests that come over this link.
+    pub fn by_region(&self, link: LinkId) -> Router {
+        let while_linked = from_fn_with_state((Arc::clone(&self.member), link), regions::while_linked);
+        Router::new().fallback_service(self.by_regions.clone()).layer(while_linked)
+    }
 }
 
 /// Answers what nodes may ask for. Tasks may ask for more through their own node, but only for what their identity
 /// allows, also while access control is off.
-async fn for_node(State(member): State<Arc<Member>>, request: Request) -> Result<Response, HttpError> {
+async fn for_node(
+    State((member, mut all)): State<(Arc<Member>, Router)>,
+    request: Request,
+) -> Result<Response, HttpError> {
     let (mut parts, body) = request.into_parts();
     if let Some(hint) = closed_to_nodes(&member, &parts.method, parts.uri.path()) {
         let token = api::take_token(&mut parts).filter(|token| is_identity(token));
@@ -269,8 +297,7 @@ async fn for_node(State(member): State<Arc<Member>>, request: Request) -> Result
         api::show_token(&mut parts, &token);
         parts.extensions.insert(needs::AsTask);
     }
-    // Made only now: that takes longer than to refuse a request or to answer one of Consul's.
-    let Ok(response) = router(member).call(Request::from_parts(parts, body)).await;
+    let Ok(response) = all.call(Request::from_parts(parts, body)).await;
     Ok(response)
 }
 
@@ -298,12 +325,6 @@ fn closed_by(node_api: NodeApi, method: &Method, path: &str) -> Option<&'static 
              `-node-api everything`",
         ),
     }
-}
-
-/// The same API for requests that another region passes on.
-pub(crate) fn for_regions(member: Arc<Member>, link: LinkId) -> Router {
-    let both = router(Arc::clone(&member)).nest(needs::CONSULS, consul::for_regions(Arc::clone(&member)));
-    both.layer(from_fn_with_state((member, link), regions::while_linked))
 }
 
 /// Refuses requests from a barred node. Its connections may stay open, so each request is checked. A
