@@ -137,6 +137,11 @@ impl Catalog {
         self.node_reasons.iter().map(|(id, reason)| (*id, reason.as_str()))
     }
 
+    /// Whether no command since `older` has touched [`Catalog::node_reasons`]. Takes no time, however many there are.
+    pub fn shares_node_reasons(&self, older: &Catalog) -> bool {
+        self.node_reasons.ptr_eq(&older.node_reasons)
+    }
+
     fn set_node_reason(&mut self, id: NodeId, reason: &str) {
         if reason.is_empty() {
             self.node_reasons.remove(&id);

@@ -151,7 +151,7 @@ pub struct Judge {
     blamed_alone_since: BTreeMap<NodeId, Duration>,
     /// When a node without a link last answered a peer.
     vouched_at: BTreeMap<(NodeId, Epoch), Duration>,
-    storm_since: Option<Duration>,
+    storm: Option<Storm>,
     /// When the first node got a session.
     peopled_since: Option<Duration>,
 }
@@ -183,7 +183,7 @@ impl Judge {
             believed: BTreeSet::new(),
             blamed_alone_since: BTreeMap::new(),
             vouched_at: BTreeMap::new(),
-            storm_since: None,
+            storm: None,
             peopled_since: None,
         }
     }
@@ -218,9 +218,7 @@ impl Judge {
 
     /// The storm that currently delays replacement, if any.
     pub fn storm(&self, now: Duration) -> Option<Storm> {
-        let ends_at = self.storm_since? + self.rules.storm_hold;
-        let lost = self.disconnected_since.len();
-        (now < ends_at).then_some(Storm { lost, nodes: self.members.len(), ends_at })
+        self.storm.filter(|storm| now < storm.ends_at)
     }
 
     fn follow_members(&mut self, nodes: &[Seen]) {
@@ -335,8 +333,9 @@ impl Judge {
                     || self.is_overdue(now, node))
         };
         let lost = nodes.iter().zip(evidence).filter(is_lost).count();
-        let large = self.is_large(lost, self.members.len());
-        self.storm_since = large.then(|| self.storm_since.unwrap_or(now));
+        let ends_at = self.storm.map_or(now + self.rules.storm_hold, |storm| storm.ends_at);
+        let storm = Storm { lost, nodes: self.members.len(), ends_at };
+        self.storm = self.is_large(lost, storm.nodes).then_some(storm);
     }
 
     /// Whether the node has had no link and answered no peer for so long that it counts as lost even if
@@ -426,7 +425,7 @@ impl Judge {
             Some(storm) => {
                 let hold = self.rules.storm_hold.as_secs();
                 let told = node.reason.split_once(HELD).map(|(_, told)| told.to_owned());
-                let news = || format!("{hold} s: {} of {} nodes were lost at once", storm.lost.max(1), storm.nodes);
+                let news = || format!("{hold} s: {} of {} nodes were lost at once", storm.lost, storm.nodes);
                 let _ = write!(reason, "{HELD}{}", told.unwrap_or_else(news));
                 (NodeStatus::Disconnected, reason)
             }
@@ -633,6 +632,17 @@ mod tests {
         assert_eq!(judged(&mut judge, &mut nodes, at(11_000), at(11_900)), [Ready; 3]);
         let later = judged(&mut judge, &mut nodes, at(12_100), at(13_000));
         assert_eq!(later, [Ready, Ready, Disconnected], "they still say so");
+    }
+
+    #[test]
+    fn a_storm_counts_its_nodes_before_their_status_says_so() {
+        let mut nodes = restored(&[]);
+        nodes
+            .iter_mut()
+            .for_each(|node| (node.status, node.reason, node.link) = (NodeStatus::Ready, String::new(), None));
+        let mut judge = Judge::new(Rules::default(), Duration::ZERO);
+        judge.judge(HOUR, &nodes);
+        assert_eq!(judge.storm(HOUR).map(|storm| (storm.lost, storm.nodes)), Some((4, 4)));
     }
 
     #[test]

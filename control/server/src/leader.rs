@@ -68,7 +68,7 @@ impl Duties {
         duties.take_on("rebalancing", &member, scheduling::rebalance::keep_balance);
         duties.take_on("rollouts", &member, follow_rollouts);
         duties.take_on("volumes", &member, volumes::detach_unused);
-        duties.take_on("nodes", &member, async |member| nodes::keep_judging(&member).await);
+        duties.take_on("nodes", &member, nodes::keep_judging);
         duties.take_on("servers", &member, async |member| servers::keep_members(&member).await);
         duties.take_on("locks", &member, async |member| locks::keep_time(&member).await);
         duties.take_on("tokens", &member, async |member| callers::end_expired(&member).await);

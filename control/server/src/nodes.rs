@@ -12,6 +12,7 @@ use liveness::{Judge, Rules, Seen, Storm};
 use model::{Command, EvalTrigger, Node, NodeId, NodeStatus, Refusal, Verdict, features};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 /// How often nodes are checked if there are no new reports, because deadlines may have passed.
@@ -26,17 +27,21 @@ const VERDICTS_AT_ONCE: usize = 64;
 const VERDICTS_TOGETHER: usize = 1024;
 
 /// Checks nodes and proposes changes of their status. Runs while this server leads.
-pub(crate) async fn keep_judging(member: &Member) {
+pub(crate) async fn keep_judging(member: Arc<Member>) {
     let began = Instant::now();
-    let mut judge = Judge::new(rules(member), Duration::ZERO);
+    let mut judge = Judge::new(rules(&member), Duration::ZERO);
     let mut told: Option<Storm> = None;
     loop {
         let (catalog, looked_at) = (member.snapshot(), Instant::now());
         judge.learn_disconnected(catalog.feature_level() >= features::DISCONNECTED_NODES);
-        let verdicts = judge.judge(began.elapsed(), &seen(member, &catalog));
+        let (of, state) = (Arc::clone(&member), catalog.clone());
+        // On a thread that serves requests, they would wait for it.
+        let judged = spawn_blocking(move || (judge.judge(began.elapsed(), &seen(&of, &state)), judge));
+        let Ok((verdicts, further)) = judged.await else { return };
+        judge = further;
         tell_storm(&mut told, judge.storm(began.elapsed()));
         let pause = PAUSE.max(looked_at.elapsed() * PAUSES);
-        pronounce_all(member, &catalog, &verdicts).await;
+        pronounce_all(&member, &catalog, &verdicts).await;
         tokio::time::sleep(pause).await;
         let _ = tokio::time::timeout(TICK, member.sessions.news()).await;
     }

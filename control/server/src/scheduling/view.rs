@@ -55,7 +55,9 @@ impl View {
             }
         }
         self.state.index = newest.index();
-        self.state.held = held_in_storm(&newest);
+        if !newest.shares_node_reasons(&self.catalog) {
+            self.state.held = held_in_storm(&newest);
+        }
         self.catalog = newest;
     }
 
