@@ -2,6 +2,16 @@
 //! deterministic.
 
 const FILES: [&str; 7] = ["model", "access", "command", "state", "session", "rpc", "events"];
+/// Fields that hold encoded messages or parts of them. They share the memory of the message that they came in.
+const ENCODED: [&str; 7] = [
+    "ServerMessage.routing",
+    "ServerMessage.routing_delta",
+    "ServerMessage.routing_piece",
+    "ServerMessage.large",
+    "ServerMessage.large_piece",
+    "RoutedService.instances",
+    "ServiceDelta.instances",
+];
 
 fn main() -> std::io::Result<()> {
     let own = FILES.iter().map(|name| format!("proto/meshctl/v1/{name}.proto"));
@@ -9,9 +19,8 @@ fn main() -> std::io::Result<()> {
     for path in &paths {
         println!("cargo:rerun-if-changed={path}");
     }
-    let encoded = ["routing", "routing_delta", "routing_piece", "large", "large_piece"];
-    let config = encoded.iter().fold(tonic_prost_build::configure(), |config, field| {
-        config.bytes(format!(".meshctl.v1.ServerMessage.{field}"))
-    });
+    let config = ENCODED
+        .iter()
+        .fold(tonic_prost_build::configure(), |config, field| config.bytes(format!(".meshctl.v1.{field}")));
     config.btree_map(".").compile_protos(&paths, &["proto".to_owned()])
 }

@@ -31,7 +31,7 @@ impl Random {
         (u128::from(self.next()) << 64) | u128::from(self.next())
     }
 
-    /// A new allocation id. `plan` is the half that all ids of a plan have in common; see [`AllocId`].
+    /// A new allocation id, still without its node; see [`AllocId::on`]. `plan` is its second half.
     pub(crate) fn alloc_id(&mut self, plan: u64) -> AllocId {
         AllocId::from_random(((self.bits() >> 64) << 64) | u128::from(plan))
     }

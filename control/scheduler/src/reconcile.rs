@@ -71,7 +71,7 @@ struct Planner<'p, 'a> {
     now: Timestamp,
     ahead: Ahead,
     seed: u64,
-    /// The half that all ids assigned by this plan have in common.
+    /// What the ids assigned by this plan have in common; see [`AllocId`].
     common: u64,
 }
 
@@ -591,7 +591,14 @@ impl<'a> Planner<'_, 'a> {
             grants: spot.grants,
             previous: empty.last.map(|last| last.id),
             reschedules: empty.reschedules,
-            ..Allocation::pending(id, self.plan.eval_id, spot.node.id, job.clone(), &group.name, self.now)
+            ..Allocation::pending(
+                id.on(spot.node.id),
+                self.plan.eval_id,
+                spot.node.id,
+                job.clone(),
+                &group.name,
+                self.now,
+            )
         }
     }
 

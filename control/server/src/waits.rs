@@ -2,7 +2,7 @@
 //! others are waiting.
 
 use catalog::{Batch, Catalog, Change, Row};
-use model::{Instance, JobId, NodeId, Table};
+use model::{Allocation, Instance, JobId, NodeId, Table};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
@@ -17,6 +17,8 @@ pub(crate) enum Topic {
     /// All keys with this prefix.
     Keys(String),
     AllocsOf(NodeId),
+    /// What a node is to run. What it reports itself changes that only if an allocation has ended.
+    OrdersFor(NodeId),
     /// An allocation, evaluation, deployment or node.
     Row(Uuid),
     /// A job with its allocations, evaluations and deployments.
@@ -87,7 +89,7 @@ impl Waits {
             waiting.wake(&Topic::Checks);
         }
         let (mut services, mut nodes, mut jobs) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        let mut keys = Vec::new();
+        let (mut ordered, mut keys) = (BTreeSet::new(), Vec::new());
         services.extend(newer.checked_since(older));
         for change in batch.iter().flat_map(|batch| &batch.changes) {
             match change {
@@ -95,6 +97,7 @@ impl Waits {
                 Change::Kv(row) => keys.extend(either(row).take(1).map(|entry| entry.key.as_str())),
                 Change::Allocation(row) => {
                     nodes.extend(either(row).map(|alloc| alloc.node_id));
+                    ordered.extend(ordered_node(row));
                     either(row).take(1).for_each(|alloc| waiting.wake_row(alloc.id.0));
                     jobs.extend(either(row).map(|alloc| alloc.job_id()));
                 }
@@ -116,6 +119,7 @@ impl Waits {
         }
         waiting.wake_keys(keys);
         nodes.into_iter().for_each(|id| waiting.wake(&Topic::AllocsOf(id)));
+        ordered.into_iter().for_each(|id| waiting.wake(&Topic::OrdersFor(id)));
         let parents = jobs.iter().filter_map(|id| newer.job(id).or_else(|| older.job(id))?.parent.as_ref());
         let concerned: BTreeSet<&JobId> = parents.chain(jobs.iter().copied()).collect();
         concerned.into_iter().for_each(|id| waiting.wake(&Topic::Job(id.clone())));
@@ -210,6 +214,14 @@ fn either<T>(row: &Row<T>) -> impl Iterator<Item = &T> {
     row.before.iter().chain(&row.after)
 }
 
+/// The node that has to be told of this change, if any.
+fn ordered_node(row: &Row<Arc<Allocation>>) -> Option<NodeId> {
+    match (&row.before, &row.after) {
+        (Some(before), Some(after)) if before.is_live() == after.is_live() && before.has_same_orders(after) => None,
+        _ => either(row).next().map(|alloc| alloc.node_id),
+    }
+}
+
 fn names(row: &Row<Arc<Vec<Instance>>>) -> impl Iterator<Item = &str> {
     either(row).flat_map(|instances| instances.iter()).map(|instance| instance.service.as_str())
 }
@@ -217,8 +229,9 @@ fn names(row: &Row<Arc<Vec<Instance>>>) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::fixtures;
     use futures::FutureExt;
-    use model::{CatalogImage, Index, KvEntry};
+    use model::{CatalogImage, ClientStatus, DesiredStatus, Index, Job, KvEntry, TaskGroup};
 
     fn with_key(index: u64, key: &str) -> Catalog {
         let (created_at_index, modified_at_index) = (Index(index), Index(index));
@@ -264,6 +277,20 @@ mod tests {
         drop(waiters);
         let waiting = waits.lock();
         assert!(waiting.by_topic.is_empty() && waiting.by_prefix.is_empty() && waiting.by_row.is_empty());
+    }
+
+    #[test]
+    fn a_node_is_told_of_orders_and_ends_but_not_of_its_other_reports() {
+        let (job, node) = (Job { groups: vec![TaskGroup::named("g")], ..Job::named("web") }, fixtures::node(1));
+        let runs = Arc::new(fixtures::alloc(1, &Arc::new(job), &node));
+        let is_told = |before: Option<&Arc<Allocation>>, after: Option<Allocation>| {
+            ordered_node(&Row { before: before.cloned(), after: after.map(Arc::new) }) == Some(node.id)
+        };
+        let same = || Allocation::clone(&runs);
+        assert!(is_told(None, Some(same())) && is_told(Some(&runs), None));
+        assert!(is_told(Some(&runs), Some(Allocation { desired: DesiredStatus::Stop, ..same() })));
+        assert!(is_told(Some(&runs), Some(Allocation { client: ClientStatus::Lost, ..same() })));
+        assert!(!is_told(Some(&runs), Some(Allocation { client: ClientStatus::Pending, ..same() })));
     }
 
     #[test]

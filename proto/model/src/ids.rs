@@ -49,8 +49,8 @@ macro_rules! uuid_id {
 uuid_id!(/// A machine with an agent; chosen by the agent at its first start and kept in its data directory.
     #[derive(PartialOrd, Ord)]
     NodeId);
-uuid_id!(/// One placed instance of a task group. Those of one plan have their second half in common, which is compared first: what
-    /// one plan placed lies together in ordered maps.
+uuid_id!(/// One placed instance of a task group. The second half tells of the plan and then the node, and is compared first: what
+    /// one plan placed lies together in ordered maps, and within that what it placed on one node.
     AllocId);
 uuid_id!(/// A request to reconcile a job.
     #[derive(PartialOrd, Ord)]
@@ -75,6 +75,14 @@ uuid_id!(/// A [`crate::PreparedQuery`].
 uuid_id!(/// Policies under one name.
     #[derive(PartialOrd, Ord)]
     RoleId);
+
+impl AllocId {
+    /// The id for an allocation on this node, made of one whose second half is that of its plan.
+    pub fn on(self, node: NodeId) -> Self {
+        const OF_NODE: u128 = 0xffff;
+        Self(Uuid::from_u128(self.0.as_u128() ^ (node.0.as_u128() & OF_NODE)))
+    }
+}
 
 impl Ord for AllocId {
     #[inline] // most of the time that the catalog's maps take
@@ -197,6 +205,13 @@ impl fmt::Debug for JobId {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn allocations_lie_together_by_plan_and_then_by_node() {
+        let id =
+            |own: u128, plan: u128, node| AllocId::from_random(own << 64 | plan << 16).on(NodeId::from_random(node));
+        assert!([id(8, 1, 1), id(9, 1, 1), id(2, 1, 2), id(7, 1, 2), id(1, 2, 1)].is_sorted());
+    }
 
     #[test]
     fn a_jobs_id_is_its_name_and_its_namespace() {

@@ -9,6 +9,7 @@ use crate::steering::Steering;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
+use uuid::Uuid;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Service {
@@ -374,6 +375,9 @@ impl Instance {
 
     /// The id under which Nomad's and Consul's APIs list the instance.
     pub fn id(&self) -> String {
-        format!("_nomad-task-{}-{}-{}", self.alloc_id, self.service_name(), self.port)
+        let mut room = Uuid::encode_buffer();
+        let alloc_id = self.alloc_id.0.hyphenated().encode_lower(&mut room);
+        // Allocates once. An answer may have thousands of them.
+        ["_nomad-task-", alloc_id, "-", self.service_name(), "-", &self.port.to_string()].concat()
     }
 }

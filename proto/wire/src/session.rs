@@ -13,15 +13,14 @@
 
 use crate::convert::scalar::FromUuid;
 use crate::convert::{
-    At, ConvertError, Problem, Result, ToModel, ToPb, all, digest, from_alloc_set, list, optional, present, required,
-    span, to_alloc_set, to_digest, to_span, to_uuid, uuid,
+    At, ConvertError, Problem, Result, ToModel, ToPb, all, decoded, digest, from_alloc_set, list, optional, present,
+    required, span, to_alloc_set, to_digest, to_span, to_uuid, uuid,
 };
 use crate::pb;
 use crate::pb::agent_message::Message as PbAgent;
 use crate::pb::server_message::Message as PbServer;
 use model::{AllocId, AllocUpdate, Allocation, Generation, Node, NodeId, Registrations, RoutingDelta, RoutingSnapshot};
 use prost::Message;
-use prost::bytes::Bytes;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -259,11 +258,6 @@ fn to_server_message(message: &ServerMessage) -> PbServer {
             renew_within: Some(to_span(*renew_within)),
         }),
     }
-}
-
-fn decoded<P: Message + Default + ToModel<M>, M>(encoded: Bytes, field: &'static str) -> Result<M> {
-    let message = P::decode(encoded).map_err(|_| ConvertError::new(field, Problem::Invalid("is no such message")))?;
-    message.to_model().at(field)
 }
 
 fn from_welcome(welcome: pb::Welcome) -> Result<ServerMessage> {

@@ -587,7 +587,10 @@ fn answers_carry_the_names_that_clients_read() {
         assert!(registration.get(name).is_some(), "{name} is absent");
     }
     let critical = model::Instance { health: model::Health::Critical, ..instance };
-    assert_eq!(nomad::ServiceRegistration::from(&critical).mesh_status, "critical");
+    let registration = json!(nomad::ServiceRegistration::from(&critical));
+    assert_eq!(registration["MeshStatus"], "critical");
+    assert_eq!(registration["AllocID"], critical.alloc_id.to_string());
+    assert_eq!(registration["Address"], critical.told_at().ip().to_string());
     let mut node = any::fixed_node();
     node.attributes.insert("unique.network.interface".to_owned(), "eth0".to_owned());
     let reserved = model::NodePorts { reserved: vec![22..=22, 8000..=8100], ..Default::default() };

@@ -471,8 +471,7 @@ fn service_events(row: &Row<Arc<Vec<Instance>>>) -> Vec<Event> {
     };
     let (before, after) = (of(&row.before), of(&row.after));
     let same = |a: &Instance, b: &Instance| *a == Instance { modified_at_index: a.modified_at_index, ..b.clone() };
-    let id = |instance: &Instance| nomad::ServiceRegistration::from(instance).id;
-    let gone = before.iter().filter(|old| !after.iter().any(|new| id(new) == id(old)));
+    let gone = before.iter().filter(|old| !after.iter().any(|new| new.id() == old.id()));
     let fresh = after.iter().filter(|new| !before.iter().any(|old| same(old, new)));
     gone.map(|instance| service_event("ServiceDeregistration", instance))
         .chain(fresh.map(|instance| service_event("ServiceRegistration", instance)))
@@ -480,14 +479,13 @@ fn service_events(row: &Row<Arc<Vec<Instance>>>) -> Vec<Event> {
 }
 
 fn service_event(kind: &'static str, instance: &Instance) -> Event {
-    let registration = nomad::ServiceRegistration::from(instance);
     Event {
         topic: "Service",
-        namespace: registration.namespace.clone(),
+        namespace: instance.namespace().to_owned(),
         kind,
-        key: registration.id.clone(),
+        key: instance.id(),
         filter_keys: vec![instance.job_id.name().to_owned(), instance.service_name().to_owned()],
-        payload: json!({ "Service": registration }),
+        payload: json!({ "Service": nomad::ServiceRegistration::from(instance) }),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Services and their instances.
 
 use super::allocs::find_alloc;
-use super::answer::{Answer, HttpError, matching, show, show_by};
+use super::answer::{Answer, HttpError, json, matching, show};
 use super::options::{EVERYWHERE, Options};
 use crate::member::Member;
 use crate::waits::Topic;
@@ -62,19 +62,15 @@ pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer 
 pub(super) async fn read(State(member): Shared, Path(name): Path<String>, options: Options) -> Answer {
     let name = options.key(&name);
     let choice = options.get("choose").map(Choice::read).transpose()?;
-    let topics = vec![Topic::service(&name)];
-    show_by(
-        &member,
-        &options,
-        topics,
-        |catalog| catalog.service_index(&name),
-        |catalog| {
-            let mut instances: Vec<&Instance> = catalog.instances_of_service(&name).filter(is_registered).collect();
-            choice.iter().for_each(|choice| choice.make(&mut instances));
-            Ok(instances.into_iter().map(nomad::ServiceRegistration::from).collect::<Vec<_>>())
-        },
-    )
-    .await
+    let catalog =
+        options.settle_by(&member, vec![Topic::service(&name)], |catalog| catalog.service_index(&name)).await?;
+    let mut instances: Vec<&Instance> = catalog.instances_of_service(&name).filter(is_registered).collect();
+    choice.iter().for_each(|choice| choice.make(&mut instances));
+    Ok(json(&member, &options, catalog.service_index(&name), &registrations(instances)))
+}
+
+fn registrations<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<nomad::ServiceRegistration<'a>> {
+    instances.into_iter().filter(is_registered).map(nomad::ServiceRegistration::from).collect()
 }
 
 /// `?choose=2|key`: requests with the same key get the same instances, as long as these exist.
@@ -100,18 +96,14 @@ impl Choice {
 }
 
 pub(super) async fn of_job(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
-    show(&member, &options, &[Table::Services], |catalog| {
-        let job = super::jobs::find(catalog, &options, &id)?;
-        let instances = catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id));
-        Ok(instances.filter(is_registered).map(nomad::ServiceRegistration::from).collect::<Vec<_>>())
-    })
-    .await
+    let catalog = options.settle(&member, &[Table::Services]).await?;
+    let job = super::jobs::find(&catalog, &options, &id)?;
+    let instances = catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id));
+    Ok(json(&member, &options, catalog.table_index(Table::Services), &registrations(instances)))
 }
 
 pub(super) async fn of_alloc(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
-    show(&member, &options, &[Table::Services], |catalog| {
-        let instances = catalog.instances_of_alloc(find_alloc(catalog, &id)?.id).iter().filter(is_registered);
-        Ok(instances.map(nomad::ServiceRegistration::from).collect::<Vec<_>>())
-    })
-    .await
+    let catalog = options.settle(&member, &[Table::Services]).await?;
+    let instances = catalog.instances_of_alloc(find_alloc(&catalog, &id)?.id);
+    Ok(json(&member, &options, catalog.table_index(Table::Services), &registrations(instances)))
 }

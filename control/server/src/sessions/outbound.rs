@@ -19,7 +19,7 @@ struct Outgoing {
     member: Arc<Member>,
     session: Session,
     ticket: Ticket,
-    /// Wakes when certificate authorities or this node's allocations change.
+    /// Wakes when certificate authorities or the orders for this node change.
     changes: Waiter,
     /// Whether some of these changes may not have been sent yet.
     has_changes: bool,
@@ -39,7 +39,7 @@ struct Outgoing {
 }
 
 pub(super) fn messages(member: Arc<Member>, session: Session, ticket: Ticket) -> Outbound {
-    let topics = vec![Topic::AllocsOf(session.node_id), Topic::Table(Table::Cluster)];
+    let topics = vec![Topic::OrdersFor(session.node_id), Topic::Table(Table::Cluster)];
     let changes = member.waits.join(topics);
     let (routing, routing_since) = (member.routing.subscribe(), member.snapshot().routing_generation());
     let state = Outgoing {
@@ -73,16 +73,14 @@ impl Outgoing {
             if self.ticket.canceled.has_changed().unwrap_or(true) {
                 return None;
             }
-            let catalog = self.member.snapshot();
-            if catalog.restored_at() > self.session.since {
-                tracing::info!(node = %self.session.node_id, "the state was restored: the agent is to report anew");
+            // Most wake-ups are for routing, which needs no copy of the state.
+            let changed = self.has_changes.then(|| self.member.snapshot());
+            // Only now, so that orders never come from a state that this has not seen.
+            if let Some(reason) = self.reason_to_begin_anew() {
+                tracing::info!(node = %self.session.node_id, "{reason}: the agent is to report anew");
                 return None;
             }
-            if self.session.lacks_networks && catalog.feature_level() >= features::HOST_NETWORKS {
-                tracing::info!(node = %self.session.node_id, "host networks can be stored now: the agent is to report anew");
-                return None;
-            }
-            if let Some(message) = self.orders(&catalog).or_else(|| self.routing()) {
+            if let Some(message) = self.orders(changed).or_else(|| self.routing()) {
                 return Some(message);
             }
             tokio::select! {
@@ -93,6 +91,15 @@ impl Outgoing {
                 told = self.routing.changed() => if told.is_err() { return None },
             }
         }
+    }
+
+    fn reason_to_begin_anew(&self) -> Option<&'static str> {
+        let catalog = self.member.catalog.borrow();
+        if catalog.restored_at() > self.session.since {
+            return Some("the state was restored");
+        }
+        let takes_networks = catalog.feature_level() >= features::HOST_NETWORKS;
+        (self.session.lacks_networks && takes_networks).then_some("host networks can be stored now")
     }
 
     fn welcome(&self) -> ServerMessage {
@@ -106,11 +113,11 @@ impl Outgoing {
         }
     }
 
-    /// What is new about the node's authorities and allocations.
-    fn orders(&mut self, catalog: &Catalog) -> Option<pb::ServerMessage> {
+    /// What is new about the node's authorities and allocations, if they may have changed.
+    fn orders(&mut self, changed: Option<Catalog>) -> Option<pb::ServerMessage> {
         let mut message = self.orders_rest.take();
-        if message.is_none() && self.has_changes {
-            let newest = self.authorities(catalog).or_else(|| self.allocations(catalog));
+        if let Some(catalog) = changed.filter(|_| message.is_none()) {
+            let newest = self.authorities(&catalog).or_else(|| self.allocations(&catalog));
             self.has_changes = newest.is_some();
             message = newest.map(Into::into);
             if self.session.level >= features::MESSAGE_PIECES {

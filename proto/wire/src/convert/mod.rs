@@ -139,6 +139,15 @@ pub(crate) fn present<T>(value: Option<T>, field: &str) -> Result<T> {
     value.ok_or_else(|| ConvertError::new(field, Problem::Missing))
 }
 
+/// Converts a field that holds an encoded message.
+pub(crate) fn decoded<P: prost::Message + Default + ToModel<M>, M>(
+    encoded: prost::bytes::Bytes,
+    field: &'static str,
+) -> Result<M> {
+    let message = P::decode(encoded).map_err(|_| ConvertError::new(field, Problem::Invalid("is no such message")))?;
+    message.to_model().at(field)
+}
+
 pub(crate) fn list<P, M>(values: Vec<P>, field: &str) -> Result<Vec<M>>
 where
     P: ToModel<M>,
@@ -155,7 +164,9 @@ pub(crate) fn shared_list<P, M>(values: Vec<P>, field: &str) -> Result<Vec<Arc<M
 where
     P: ToModel<M>,
 {
-    let convert = |(position, value): (usize, P)| value.to_model().at(&format!("{field}[{position}]")).map(Arc::new);
+    let convert = |(position, value): (usize, P)| {
+        value.to_model().map(Arc::new).map_err(|error| error.within(&format!("{field}[{position}]")))
+    };
     values.into_iter().enumerate().map(convert).collect()
 }
 

@@ -1,12 +1,14 @@
 //! Conversions of the routing data for agents.
 
 use super::scalar::{ip, port, to_ip};
-use super::{ConvertError, Problem, Result, ToModel, ToPb, all, enumeration, list, to_uuid, uuid};
+use super::{ConvertError, Problem, Result, ToModel, ToPb, all, decoded, enumeration, list, to_uuid, uuid};
 use crate::pb;
 use model::{
     Generation, GuardedPort, Instance, PreparedQuery, RoutedAlloc, RoutedNode, RoutedService, RoutingDelta,
     RoutingSnapshot, ServiceDelta, TwinPrefix, VipPort,
 };
+use prost::Message;
+use prost::bytes::Bytes;
 use std::sync::Arc;
 
 impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
@@ -101,7 +103,7 @@ impl ToPb<pb::ServiceDelta> for ServiceDelta {
         pb::ServiceDelta {
             name: self.name.clone(),
             vip: to_ip(self.vip),
-            instances: all(&self.instances),
+            instances: to_instances(&self.instances),
             gone: self.gone.iter().map(|id| to_uuid(id.0)).collect(),
             is_whole: self.is_whole,
             ports: all(&self.ports),
@@ -114,7 +116,7 @@ impl ToModel<ServiceDelta> for pb::ServiceDelta {
         Ok(ServiceDelta {
             name: self.name,
             vip: ip(&self.vip, "vip")?,
-            instances: instances(self.instances)?,
+            instances: list(self.instances, "instances")?,
             gone: self.gone.iter().map(|id| uuid(id, "gone")).collect::<Result<_>>()?,
             is_whole: self.is_whole,
             ports: list(self.ports, "ports")?,
@@ -157,7 +159,7 @@ impl ToPb<pb::RoutedService> for RoutedService {
         pb::RoutedService {
             name: self.name.clone(),
             vip: to_ip(self.vip),
-            instances: all(&self.instances),
+            instances: to_instances(&self.instances),
             ports: all(&self.ports),
         }
     }
@@ -168,7 +170,7 @@ impl ToModel<RoutedService> for pb::RoutedService {
         Ok(RoutedService {
             name: self.name,
             vip: ip(&self.vip, "vip")?,
-            instances: instances(self.instances)?,
+            instances: list(self.instances, "instances")?,
             ports: list(self.ports, "ports")?,
         })
     }
@@ -220,6 +222,12 @@ impl ToModel<VipPort> for pb::VipPort {
     }
 }
 
-fn instances(instances: Vec<pb::Instance>) -> Result<Vec<Arc<Instance>>> {
-    Ok(list::<_, Instance>(instances, "instances")?.into_iter().map(Arc::new).collect())
+fn to_instances(instances: &[Arc<Instance>]) -> Vec<Bytes> {
+    instances.iter().map(|instance| ToPb::<pb::Instance>::to_pb(&**instance).encode_to_vec().into()).collect()
+}
+
+impl ToModel<Arc<Instance>> for Bytes {
+    fn to_model(self) -> Result<Arc<Instance>> {
+        decoded::<pb::Instance, _>(self, "instance").map(Arc::new)
+    }
 }

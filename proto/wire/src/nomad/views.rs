@@ -3,7 +3,7 @@
 use super::diff::JobDiff;
 use super::job::{Job, NetworkResource, Port};
 use ipnet::IpNet;
-use model::{Allocation as ModelAlloc, Instance, Node as ModelNode};
+use model::{Allocation as ModelAlloc, Node as ModelNode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -519,28 +519,6 @@ view!(ServiceStub {
     tags: Vec<String>,
     /// Not in Nomad: the worst health of its instances.
     mesh_status: String,
-});
-view!(
-    /// `GET /v1/service/<name>`: one entry per instance.
-    ServiceRegistration {
-    #[serde(rename = "ID")]
-    id: String,
-    service_name: String,
-    namespace: String,
-    #[serde(rename = "NodeID")]
-    node_id: String,
-    datacenter: String,
-    #[serde(rename = "JobID")]
-    job_id: String,
-    #[serde(rename = "AllocID")]
-    alloc_id: String,
-    tags: Vec<String>,
-    address: String,
-    port: u16,
-    /// `passing`, `warning` or `critical`. Clients of Nomad do not know this field.
-    mesh_status: String,
-    create_index: u64,
-    modify_index: u64,
 });
 view!(
     /// `GET /v1/agent/members`.
@@ -1160,25 +1138,5 @@ fn host_network((name, network): (&String, &model::HostNetwork)) -> (String, Hos
 impl From<&model::HostVolume> for HostVolumeInfo {
     fn from(volume: &model::HostVolume) -> Self {
         Self { path: volume.path.clone(), read_only: volume.read_only }
-    }
-}
-
-impl From<&Instance> for ServiceRegistration {
-    fn from(instance: &Instance) -> Self {
-        Self {
-            id: instance.id(),
-            service_name: instance.service_name().to_owned(),
-            namespace: instance.namespace().to_owned(),
-            node_id: instance.node_id.to_string(),
-            datacenter: instance.datacenter.clone(),
-            job_id: instance.job_id.name().to_owned(),
-            alloc_id: instance.alloc_id.to_string(),
-            tags: instance.tags.clone(),
-            address: instance.told_at().ip().to_string(),
-            port: instance.told_at().port(),
-            mesh_status: instance.health.as_str().to_owned(),
-            create_index: instance.modified_at_index.0,
-            modify_index: instance.modified_at_index.0,
-        }
     }
 }
