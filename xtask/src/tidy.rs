@@ -58,7 +58,7 @@ const BANNED: [(&str, &str); 3] = [
 ];
 
 /// Directories whose sources may contain `unsafe`.
-const UNSAFE_ALLOWED: [&str; 3] = ["ebpf/abi", "ebpf/programs", "node-agent/kernel"];
+const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/kernel", "proto/heap"];
 
 /// Directories whose sources may use the generated protobuf types.
 const PROTOBUF_ALLOWED: [&str; 4] = ["proto/wire", "control/server", "node-agent/agent", "tests/storage"];

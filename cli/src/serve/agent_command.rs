@@ -72,7 +72,7 @@ pub fn agent(command: AgentCommand) -> Result<()> {
         let settings = files.read()?;
         let set_level = log_as(&settings);
         let config = options.clone().config(&settings)?;
-        agent::keep_one_heap();
+        heap::keep_one();
         let runtime = runtime()?;
         let ended = runtime.block_on(async {
             let (fresh, reloads) = mpsc::channel(1);

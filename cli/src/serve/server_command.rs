@@ -314,6 +314,7 @@ pub fn server(endpoint: &Endpoint, command: ServerCommand) -> Result<()> {
         );
     }
     let set_level = log_as(&settings);
+    heap::grow_at_once();
     runtime()?.block_on(async {
         let told = |_: &Settings| {
             tracing::info!("the log level is as the files say; all else takes effect at the server's next start");

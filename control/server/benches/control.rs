@@ -1,8 +1,8 @@
 //! Benchmark of the control plane against its targets: three servers in this process, connected by Raft
 //! with fsync and mTLS. For comparison, the bare disk and a bare mTLS service are measured in the same run.
 //!
-//! Prints a table and writes target/bench/control.json. `cargo xtask bench control writes` runs
-//! only that part; see [`main`] for the others. What a lost leader or its disk costs takes real processes:
+//! Prints a table and writes target/bench/control-PART.json. `cargo xtask bench control writes` runs
+//! only that part; see [`PARTS`] for the others. What a lost leader or its disk costs takes real processes:
 //! `cargo xtask torture` measures that.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
@@ -26,17 +26,22 @@ use catalog::Catalog;
 use identity::Credentials;
 use model::{Command, Envelope, KvChange, Timestamp};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use report::{Report, at_least, at_most};
+use report::{Bar, Report, at_least, at_most};
 use serde_json::json;
 use server::{Mode, Server, Timing};
 use std::io::Write as _;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
+use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use waiters::Waiters;
 use wire::pb;
 
+/// Each runs in a process of its own. In the memory that another part has freed, ten thousand queries seem to need none.
+const PARTS: [&str; 7] = ["idle", "writes", "agents", "instances", "waiting", "relayed", "large"];
+/// Agents that run the allocations.
+const FLEET: u128 = 20;
 /// Rates are measured in turns with their baselines, each for this long.
 const SAMPLE: Duration = Duration::from_millis(400);
 const SAMPLES: usize = 12;
@@ -55,44 +60,44 @@ fn main() {
     if let Some((waiters::ROLE, rest)) = arguments.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         return waiters::run(rest);
     }
+    let asked: Vec<&str> = arguments.iter().map(String::as_str).filter(|word| !word.starts_with("--")).collect();
+    assert!(asked.iter().all(|part| PARTS.contains(part)), "the parts are {}", PARTS.join(", "));
+    if let [part] = asked[..] {
+        return measure(part);
+    }
+    for part in PARTS.into_iter().filter(|part| asked.is_empty() || asked.contains(part)) {
+        let ended = std::process::Command::new(std::env::current_exe().unwrap()).arg(part).status().unwrap();
+        assert!(ended.success(), "`{part}` ended with {ended}");
+    }
+    println!("how long nobody can write after the leader or its disk fails: `cargo xtask torture`");
+}
+
+fn measure(part: &str) {
     // Log output of the servers, if RUST_LOG enables it.
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
-    let asked: Vec<String> = arguments.into_iter().filter(|argument| !argument.starts_with("--")).collect();
-    let runs = |part: &str| asked.is_empty() || asked.iter().any(|asked| asked == part);
     // Not even root may raise it in some containers. Then fewer queries wait.
     if getrlimit(Resource::RLIMIT_NOFILE).unwrap().0 < FILES_WANTED {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, FILES_WANTED, FILES_WANTED);
     }
+    // As `meshctl server` does.
+    heap::grow_at_once();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut report = Report::default();
     runtime.block_on(async {
         let mut cluster = Cluster::of_three().await;
-        if runs("idle") {
-            idle(&mut report).await;
-        }
-        if runs("writes") {
-            writes(&mut report, &cluster).await;
-        }
-        if runs("agents") {
-            agents(&mut report, &cluster).await;
-        }
-        if runs("instances") || runs("waiting") || runs("large") {
-            let fleet = Fleet::join(&cluster.servers[0], 20).await;
-            if runs("instances") {
-                instances(&mut report, &cluster, &fleet).await;
-            }
-            if runs("waiting") {
-                waiting(&mut report, &cluster, &fleet).await;
-            }
-            if runs("large") {
-                large_state(&mut report, &mut cluster, &fleet).await;
-            }
+        match part {
+            "idle" => idle(&mut report).await,
+            "writes" => writes(&mut report, &cluster).await,
+            "agents" => agents(&mut report, &cluster).await,
+            "instances" => instances(&mut report, &cluster, |bar| bar).await,
+            "waiting" => waiting(&mut report, &cluster).await,
+            "relayed" => waiting_through_a_node(&mut report, &cluster).await,
+            _ => large_state(&mut report, &mut cluster).await,
         }
         cluster.shutdown().await;
     });
-    report.write("control");
-    println!("how long nobody can write after the leader or its disk fails: `cargo xtask torture`");
+    report.write(&format!("control-{part}"));
 }
 
 /// Three voting servers, the first of which leads.
@@ -256,7 +261,7 @@ fn append_and_sync(path: &Path) -> Sample {
     Sample { per_second: f64::from(count) / began.elapsed().as_secs_f64(), ..Sample::default() }
 }
 
-/// Thousands of agents with sessions at the leader that only send heartbeats.
+/// Thousands of agents with sessions at the leader that only send heartbeats, and are then all lost at once.
 async fn agents(report: &mut Report, cluster: &Cluster) {
     const AGENTS: u128 = 5000;
     let before = resident_kib();
@@ -279,21 +284,24 @@ async fn agents(report: &mut Report, cluster: &Cluster) {
     report.row("  a write meanwhile, median", at(&mut took, 0.5), "ms", None);
     report.row("  p99", at(&mut took, 0.99), "ms", None);
     drop(sessions);
+    println!("while the servers deal with the loss of all these nodes:");
+    instances(report, cluster, |_| None).await;
 }
 
 /// Ten thousand instances registered by their agents at once, and then single ones, as seen by a
-/// client of another server.
-async fn instances(report: &mut Report, cluster: &Cluster, fleet: &Fleet) {
+/// client of another server. `bar` says whether the targets apply.
+async fn instances(report: &mut Report, cluster: &Cluster, bar: fn(Option<Bar>) -> Option<Bar>) {
     const AT_ONCE: usize = 10_000;
+    let fleet = Fleet::join(&cluster.servers[0], FLEET).await;
     fleet.place(&cluster.servers[0], "many", 5, AT_ONCE / 5).await;
     let began = Instant::now();
     fleet.run_all();
     let committed = fleet.wait_for_instances(1, AT_ONCE).await - began;
     let everywhere = fleet.wait_for_instances(fleet.len(), AT_ONCE).await - began;
     let secs = committed.as_secs_f64();
-    report.row("10,000 instances registered at once: committed", secs, "s", at_most(2.0));
-    report.row("  registrations", AT_ONCE as f64 / secs, "instances/s", at_least(25_000.0));
-    report.row("  in every agent's state after that", everywhere.as_secs_f64() - secs, "s", at_most(1.0));
+    report.row("10,000 instances registered at once: committed", secs, "s", bar(at_most(2.0)));
+    report.row("  registrations", AT_ONCE as f64 / secs, "instances/s", bar(at_least(25_000.0)));
+    report.row("  in every agent's state after that", everywhere.as_secs_f64() - secs, "s", bar(at_most(1.0)));
 
     const SINGLE: usize = 200;
     let allocs = fleet.place(&cluster.servers[0], "single", 1, SINGLE).await;
@@ -318,17 +326,41 @@ async fn instances(report: &mut Report, cluster: &Cluster, fleet: &Fleet) {
         index = seen.0;
         took.push(seen.1 - began);
     }
-    report.row("registered through one server, read at another: median", at(&mut took, 0.5), "ms", at_most(3.0));
-    report.row("  p99", at(&mut took, 0.99), "ms", at_most(10.0));
+    report.row("registered through one server, read at another: median", at(&mut took, 0.5), "ms", bar(at_most(3.0)));
+    report.row("  p99", at(&mut took, 0.99), "ms", bar(at_most(10.0)));
 }
 
 fn index_of(reply: &support::Reply) -> u64 {
     reply.header("X-Nomad-Index").unwrap().parse().unwrap()
 }
 
+/// Blocking queries of Consul's clients, which ask the agent of their node.
+async fn waiting_through_a_node(report: &mut Report, cluster: &Cluster) {
+    const COUNT: usize = 4000;
+    let server = &cluster.servers[0];
+    let token = support::token(server, model::Role::Agent).await;
+    let id = model::NodeId::from_random(u128::MAX);
+    let credentials = support::enrol(server.rpc_address(), &token, "asking", Some(id)).await.unwrap();
+    let path = "/consul/v1/health/service/unknown?stale&index=1000000000";
+    let (before, cpu, mut queries) = (resident_kib(), cpu_seconds(), JoinSet::new());
+    for _ in 0..COUNT / 100 {
+        let channel = support::channel(server.rpc_address(), &credentials);
+        for _ in 0..100 {
+            queries.spawn(support::send_over(channel.clone(), "GET", path, String::new()));
+        }
+    }
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    assert!(queries.try_join_next().is_none(), "a query does not wait");
+    // Both ends of each are in this process.
+    let each = (resident_kib() - before) / COUNT as f64;
+    report.row("4,000 blocking queries through a node, with TLS: memory of each", each, "KiB", None);
+    report.row("  processor to begin one", (cpu_seconds() - cpu) * 1e3 / COUNT as f64, "ms", None);
+}
+
 /// Blocking queries at two servers, ten per service, and how a single change affects them.
-async fn waiting(report: &mut Report, cluster: &Cluster, fleet: &Fleet) {
+async fn waiting(report: &mut Report, cluster: &Cluster) {
     const CHANGED: usize = 50;
+    let fleet = Fleet::join(&cluster.servers[0], FLEET).await;
     let allocs = fleet.place(&cluster.servers[0], "watched", CHANGED, 1).await;
     let servers = &cluster.servers[1..];
     let mut index = 0;
@@ -367,12 +399,12 @@ async fn waiting(report: &mut Report, cluster: &Cluster, fleet: &Fleet) {
 
 /// A hundred thousand allocations with an instance each: the time a server takes to start with
 /// them, and of writes while a snapshot is taken.
-async fn large_state(report: &mut Report, cluster: &mut Cluster, fleet: &Fleet) {
+async fn large_state(report: &mut Report, cluster: &mut Cluster) {
     const ALL: usize = 100_000;
-    let more = ALL - fleet.instances();
+    let fleet = Fleet::join(&cluster.servers[0], FLEET).await;
     // A job has at most 50,000 allocations.
     for name in ["large", "larger", "largest"] {
-        fleet.place(&cluster.servers[0], name, 50, more.div_ceil(150)).await;
+        fleet.place(&cluster.servers[0], name, 50, ALL.div_ceil(150)).await;
     }
     fleet.run_all();
     fleet.wait_for_instances(1, ALL).await;

@@ -36,6 +36,8 @@ const WHOLE_DAY: Duration = Duration::from_secs(24 * 3600);
 fn main() {
     let chosen: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
     let wants = |name: &str| chosen.is_empty() || chosen.iter().any(|choice| choice == name);
+    // As `meshctl server` does.
+    heap::grow_at_once();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut report = Report::default();
     runtime.block_on(async {

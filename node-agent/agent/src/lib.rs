@@ -67,7 +67,6 @@ pub use drivers::daemon::Home;
 pub use drivers::{DockerOptions, RegistryCredentials};
 pub use host_networks::NetworkRule;
 pub use http::{router, with_metrics};
-pub use kernel::keep_one_heap;
 pub use proxy::{Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
 pub use purge::{PurgeError, check_data, detach, end_tasks, purge, purge_node};
 pub use resolver::Recursion;

@@ -61,7 +61,7 @@ pub use pins::{detach_all, is_behind_driver, program_of, user_of};
 pub use question::Question;
 pub use rehearse::{Rehearsal, Tunnel};
 pub use sockets::SocketEnder;
-pub use sys::{clock_error, heed_signals, keep_one_heap, release_memory};
+pub use sys::{clock_error, heed_signals, release_memory};
 
 /// The first port for flows to instances outside the mesh, unless the configuration names another one.
 pub const OUTSIDE_FROM: u16 = *abi::OUTSIDE_PORTS.start();

@@ -148,14 +148,6 @@ fn unwritten_parts(maps: &str, here: usize) -> Vec<Range<usize>> {
         .collect()
 }
 
-/// Makes all threads share a single heap. By default each thread has its own, which scatters live
-/// memory and costs an agent with a thousand tasks 10 % more. For processes that are mostly idle. Call
-/// this before any thread exists.
-pub fn keep_one_heap() {
-    // SAFETY: it sets a number in the allocator.
-    unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
-}
-
 /// Resets ignored signals to their default. `nohup` and shells may start this process with ignored
 /// signals, and its children would inherit that. Signals used by Rust's runtime and by the C library
 /// are not changed.

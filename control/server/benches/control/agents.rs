@@ -60,11 +60,6 @@ impl Fleet {
         self.agents.len()
     }
 
-    /// The highest number of instances that any agent knows.
-    pub fn instances(&self) -> usize {
-        self.agents.iter().map(|agent| agent.told.borrow().instances).max().unwrap_or_default()
-    }
-
     /// Registers a job with `groups` groups of `count` allocations, each group with a service
     /// `NAME-GROUP`. Waits until the agents have been told of all allocations, and returns the new ones.
     pub async fn place(&self, server: &Server, name: &str, groups: usize, count: usize) -> Vec<AllocId> {

@@ -99,7 +99,7 @@ pub async fn request(server: &Server, method: &str, path: &str, body: &str, host
     let _ = tcp.write_all(body.as_bytes()).await;
     let mut raw = Vec::new();
     let _ = tcp.read_to_end(&mut raw).await;
-    let text = String::from_utf8_lossy(&raw).into_owned();
+    let text = String::from_utf8(raw).unwrap_or_else(|other| String::from_utf8_lossy(other.as_bytes()).into_owned());
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).unwrap_or("0").parse().unwrap();
     Reply { status, head: head.to_owned(), body: body.to_owned() }
@@ -306,8 +306,13 @@ pub async fn send_through_node(
     path: &str,
     body: String,
 ) -> Reply {
+    send_over(channel(server.rpc_address(), credentials), method, path, body).await
+}
+
+/// Like [`send_through_node`], on a connection of the node that other requests may share.
+pub async fn send_over(channel: Channel, method: &str, path: &str, body: String) -> Reply {
     let (to, parts) = mpsc::channel(4);
-    let mut agents = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), credentials));
+    let mut agents = pb::agents_client::AgentsClient::new(channel);
     let inbound = agents.api(ReceiverStream::new(parts)).await.unwrap().into_inner();
     let request = axum::http::Request::builder().method(method).uri(path).header("Host", "127.0.0.1");
     let request = request.body(axum::body::Body::from(body)).unwrap();

@@ -1,0 +1,26 @@
+//! Settings of the C library's allocator (mallopt(3)): agents save memory, and servers time. A process chooses before it
+//! starts any thread, because the first allocation of each thread makes its heap.
+#![expect(unsafe_code, reason = "no library wraps mallopt")]
+
+use nix::libc;
+
+/// The size of a thread's heap in glibc on 64-bit machines (`HEAP_MAX_SIZE`). A thread that needs more gets another.
+const HEAP_BYTES: libc::c_int = 64 << 20;
+
+/// Makes all threads share a single heap. By default each thread has its own, which scatters live memory and costs an agent
+/// with a thousand tasks 10 % more. For processes that are mostly idle.
+pub fn keep_one() {
+    set(libc::M_ARENA_MAX, 1);
+}
+
+/// Makes each heap usable as a whole from the start. By default that of a thread grows by one system call for each page,
+/// during which the page faults of other threads may have to wait. Pages still take memory only once they are written,
+/// but those at the end of a heap are not given back when they are free again. For processes whose state grows in bursts.
+pub fn grow_at_once() {
+    set(libc::M_TOP_PAD, HEAP_BYTES);
+}
+
+fn set(parameter: libc::c_int, value: libc::c_int) {
+    // SAFETY: it sets a number in the allocator, under the allocator's own lock.
+    unsafe { libc::mallopt(parameter, value) };
+}
