@@ -3,6 +3,7 @@
 
 use crate::http::Connection;
 use crate::machine::Machine;
+use crate::wait_for;
 use anyhow::Result;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,8 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-const KEPT_THREADS: u32 = 20;
-const FRESH_THREADS: u32 = 20;
+const CLIENTS: u32 = 40;
 const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 
 /// Traffic that runs until [`Load::stop`].
@@ -39,17 +39,29 @@ pub struct Tally {
 impl Load {
     /// Starts `rate` requests per second in total to `http://<target>/`.
     pub fn start(machine: &Machine, target: SocketAddr, rate: u32) -> Result<Load> {
+        Self::of_clients(CLIENTS, machine, target, rate)
+    }
+
+    /// As [`Load::start`], with at most `clients` requests under way at a time.
+    pub fn of_clients(clients: u32, machine: &Machine, target: SocketAddr, rate: u32) -> Result<Load> {
         let stop = Arc::new(AtomicBool::new(false));
         let tally = Arc::new(Mutex::new(Tally { last_success: Some(Instant::now()), ..Tally::default() }));
-        let pause = Duration::from_secs(1) * (KEPT_THREADS + FRESH_THREADS) / rate;
+        let pause = Duration::from_secs(1) * clients / rate;
         let mut threads = Vec::new();
-        for number in 0..KEPT_THREADS + FRESH_THREADS {
+        for number in 0..clients {
             let (stop, tally) = (Arc::clone(&stop), Arc::clone(&tally));
-            let first = pause * number / (KEPT_THREADS + FRESH_THREADS);
-            let worker = Worker { target, pause, kept: number < KEPT_THREADS, stop, tally };
+            let first = pause * number / clients;
+            let worker = Worker { target, pause, kept: number < clients / 2, stop, tally };
             threads.push(machine.enter(move || worker.run(first))?);
         }
         Ok(Load { stop, threads, tally })
+    }
+
+    /// Waits until this many more requests have ended, however fast the machine is.
+    pub fn wait_for(&self, requests: u64, limit: Duration) -> Result<()> {
+        let ended = || lock(&self.tally).requests;
+        let enough = ended() + requests;
+        wait_for("more requests", limit, || Ok((ended() >= enough).then_some(())))
     }
 
     /// Returns the results since the last call, and resets them.

@@ -11,6 +11,10 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
+/// busybox's httpd lets nine connections wait. With more clients than that, a busy machine drops their SYNs, each of which
+/// costs a second, whatever the ingress does.
+const CLIENTS: u32 = 8;
+
 /// Instances that answer with their own name. Two of three are of one group. `/cgi-bin/slow` takes a second,
 /// `/socket` switches to another protocol, and the last two tags are invalid.
 const SHOP: &str = r##"
@@ -176,10 +180,10 @@ fn an_instance_that_stops(lab: &Lab) -> Result<()> {
 fn nobody_notices(lab: &mut Lab) -> Result<()> {
     let ingress = SocketAddr::from((NODES[0], 9999));
     let mut socket = Socket::open(lab, ingress)?;
-    let load = Load::start(&lab.cluster.client, ingress, 400)?;
-    std::thread::sleep(Duration::from_millis(300));
+    let load = Load::of_clients(CLIENTS, &lab.cluster.client, ingress, 400)?;
+    load.wait_for(120, LIMIT)?;
     lab.cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
-    std::thread::sleep(Duration::from_millis(700));
+    load.wait_for(280, LIMIT)?;
     // A change of its options requires a new process.
     lab.cluster.agent_flags.extend(["--ingress-admin", "0.0.0.0:9997"].map(str::to_owned));
     lab.cluster.start_agent(0, None)?;
@@ -187,9 +191,9 @@ fn nobody_notices(lab: &mut Lab) -> Result<()> {
     wait_for("the next ingress", LIMIT, || {
         Ok(lab.node(0).run(&health).is_ok_and(|said| said == "OK\n").then_some(()))
     })?;
-    std::thread::sleep(Duration::from_millis(500));
+    load.wait_for(200, LIMIT)?;
     let tally = load.stop();
-    ensure!(tally.failures == 0 && tally.requests > 500, "{tally:?}");
+    ensure!(tally.failures == 0, "{tally:?}");
     socket.ask("still here").context("a connection that began before all this")
 }
 
