@@ -138,7 +138,7 @@ impl Told {
         let mut state = self.state.clone();
         for node in Arc::make_mut(&mut state.nodes) {
             if node.status == NodeStatus::Disconnected {
-                node.status = NodeStatus::Down;
+                Arc::make_mut(node).status = NodeStatus::Down;
             }
         }
         ServerMessage::Routing(state).into()

@@ -262,7 +262,7 @@ fn routing() -> RoutingSnapshot {
     };
     RoutingSnapshot {
         generation: Generation(1),
-        nodes: (0..NODES).map(node).collect(),
+        nodes: (0..NODES).map(node).map(Arc::new).collect(),
         services: RoutedService::by_name((0..SERVICES).map(service)),
         ..RoutingSnapshot::default()
     }

@@ -9,7 +9,7 @@
 
 use crate::net::TUNNEL_PORT;
 use liveness::{Prober, Report, Ring};
-use model::{NodeId, RoutedNode, RoutingSnapshot};
+use model::{NodeId, RoutedNodes, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
@@ -55,7 +55,7 @@ struct Round {
     prober: Prober,
     began: Instant,
     /// The node list from which the targets were chosen.
-    nodes: Arc<[RoutedNode]>,
+    nodes: RoutedNodes,
     targets: BTreeMap<NodeId, IpAddr>,
     /// Nodes whose kernel program has answered a probe.
     programs: BTreeSet<IpAddr>,

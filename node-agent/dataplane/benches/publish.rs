@@ -114,7 +114,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
         let instances: Vec<Instance> = (0..instances).map(|one| instance(&name, number * instances + one)).collect();
         RoutedService::new(name, ip(0x0a2b_0001 + number), instances)
     };
-    let nodes = (0..NODES).map(node).collect();
+    let nodes = (0..NODES).map(node).map(Arc::new).collect();
     Snapshot {
         node_id: node_id(0),
         now: NOW,

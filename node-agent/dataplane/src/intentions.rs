@@ -11,7 +11,7 @@ use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
 use model::connect::ANY;
-use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNode, mesh_address};
+use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNodes, mesh_address};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub type Verdicts = BTreeMap<(Attempt, u8), bool>;
 #[derive(Clone, Debug, PartialEq, Default)]
 pub(crate) struct Intentions {
     allocs: RoutedAllocs,
-    nodes: Arc<[RoutedNode]>,
+    nodes: RoutedNodes,
     /// Addresses of this node and its allocations.
     own: Vec<IpNet>,
     /// `None` until a server has said who may connect to whom.

@@ -80,7 +80,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
         now: NOW,
         routing: RoutingSnapshot {
             generation: Generation(1),
-            nodes: (1..=3).map(node).collect(),
+            nodes: (1..=3).map(node).map(Arc::new).collect(),
             services: RoutedService::by_name(services),
             ..RoutingSnapshot::default()
         },
@@ -114,8 +114,8 @@ fn web_of(snapshot: &mut Snapshot) -> &mut RoutedService {
     Arc::make_mut(snapshot.routing.services.get_mut("web").expect("the service"))
 }
 
-fn nodes_of(snapshot: &mut Snapshot) -> &mut [RoutedNode] {
-    Arc::make_mut(&mut snapshot.routing.nodes)
+fn nodes_of(snapshot: &mut Snapshot) -> Vec<&mut RoutedNode> {
+    Arc::make_mut(&mut snapshot.routing.nodes).iter_mut().map(Arc::make_mut).collect()
 }
 
 fn endpoint(number: u8, host: u8, ports: &[(u16, u16)]) -> LocalEndpoint {
@@ -188,7 +188,7 @@ fn plain_routes_are_told_to_the_programs() {
 fn every_node_computes_the_same_ring() {
     let mut turned = snapshot(web());
     turned.node_id = node(3).id;
-    nodes_of(&mut turned).reverse();
+    Arc::make_mut(&mut turned.routing.nodes).reverse();
     web_of(&mut turned).instances.reverse();
     let slots = |snapshot: &Snapshot| {
         let compilation = fresh(snapshot);
@@ -1191,7 +1191,7 @@ fn ten_thousand_services_lose_a_node_that_had_an_instance_of_each() {
         RoutedService { vip, ..service(&name, 1, instances) }
     };
     let mut snapshot = snapshot((0..10_000).map(named).collect());
-    snapshot.routing.nodes = (1..=10).map(node).collect();
+    snapshot.routing.nodes = (1..=10).map(node).map(Arc::new).collect();
     let mut held = fresh(&snapshot);
     assert_eq!(held.problems, []);
     nodes_of(&mut snapshot)[9].status = NodeStatus::Down;
@@ -1211,7 +1211,7 @@ fn instances_on_nodes_for_which_there_is_no_room_are_told() {
         RoutedNode { id: NodeId::from_random(u128::from(number) << 32), address, blocks: Vec::new(), ..node(9) }
     };
     let crowd = (1..abi::maps::NODES_MAX).map(other);
-    snapshot.routing.nodes = [node(1)].into_iter().chain(crowd).chain([node(2), node(3)]).collect();
+    snapshot.routing.nodes = [node(1)].into_iter().chain(crowd).chain([node(2), node(3)]).map(Arc::new).collect();
     let compilation = fresh(&snapshot);
     let capacity = abi::maps::NODES_MAX;
     let kind = RouteProblemKind::TableFull { table: "node", needed: capacity + 2, capacity };

@@ -115,6 +115,7 @@ mod tests {
     use hickory_proto::serialize::binary::BinDecodable;
     use model::{RoutedService, RoutingSnapshot};
     use proptest::prelude::*;
+    use std::sync::Arc;
 
     const SERVICES: [&str; 6] = ["Web", "node", "ns", "ns@dev", "web", "web@dev"];
 
@@ -128,7 +129,7 @@ mod tests {
                 node.address = [10, 77, 0, state % 4].into();
                 node
             });
-            let (nodes, services) = (nodes.collect(), RoutedService::by_name(services.map(routed)));
+            let (nodes, services) = (nodes.map(Arc::new).collect(), RoutedService::by_name(services.map(routed)));
             RoutingSnapshot { nodes, services, ..RoutingSnapshot::default() }
         })
     }

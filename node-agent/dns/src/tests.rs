@@ -60,7 +60,7 @@ fn zone_of(services: Vec<RoutedService>) -> Zone {
     dotted.name = "rack1.n4".to_owned();
     let nodes = vec![node(1, "dc1"), node(2, "dc1"), node(3, "dc2"), dotted];
     let services = RoutedService::by_name(services);
-    let (generation, nodes) = (Generation(42), nodes.into());
+    let (generation, nodes) = (Generation(42), nodes.into_iter().map(Arc::new).collect());
     let routing = RoutingSnapshot { generation, nodes, services, ..RoutingSnapshot::default() };
     let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consuls("consul"));
     zone.expect("two good domains").with_server("10.64.1.1".parse().expect("an address"))
@@ -176,7 +176,7 @@ fn addresses_have_names_and_those_of_others_are_asked_elsewhere() {
     let mut routing = zone().routing;
     routing.twins = Some(model::TwinPrefix::of_cluster(b"a cluster"));
     let mut nodes = routing.nodes.to_vec();
-    nodes[0].blocks = vec!["10.64.1.0/26".parse().expect("a block")];
+    Arc::make_mut(&mut nodes[0]).blocks = vec!["10.64.1.0/26".parse().expect("a block")];
     routing.nodes = nodes.into();
     let zone = Zone::from_routing(&routing, "cluster", "dc1").expect("a domain");
     let request_for = |address: &str| {
@@ -284,7 +284,8 @@ fn the_zone_follows_what_changes_whatever_the_case_of_names() {
 fn a_replaced_nodes_name_leads_to_its_successor() {
     let dead = RoutedNode { name: "n1".to_owned(), status: NodeStatus::Down, ..node(9, "dc1") };
     for nodes in [[node(1, "dc1"), dead.clone()], [dead, node(1, "dc1")]] {
-        let routing = RoutingSnapshot { nodes: nodes.into(), ..RoutingSnapshot::default() };
+        let routing =
+            RoutingSnapshot { nodes: nodes.into_iter().map(Arc::new).collect(), ..RoutingSnapshot::default() };
         let zone = Zone::from_routing(&routing, "cluster", "dc1").expect("a good domain");
         let answer = send(&zone, &request("n1.node.cluster.", RecordType::A), Transport::Udp);
         assert_eq!(addresses(&answer.answers), BTreeSet::from(["10.77.0.11".to_owned()]));
@@ -304,7 +305,7 @@ fn names_lead_to_the_twins_of_their_addresses_where_the_mesh_speaks_ipv6() {
         [("four", 4, four), ("six", 6, six), ("far", 8, far)].map(|(n, vip, one)| service(n, vip, vec![one]));
     let services = RoutedService::by_name([four, six, far, web, mixed]);
     let twins = Some(model::TwinPrefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
-    let nodes = [node(1, "dc1")].into();
+    let nodes = [Arc::new(node(1, "dc1"))].into();
     let routing = RoutingSnapshot { nodes, services, twins, ..RoutingSnapshot::default() };
     let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consuls("consul"));
     let zone = zone.expect("two good domains");
@@ -420,7 +421,8 @@ fn a_nodes_metadata_is_text() {
     let meta =
         [("rack", "r1"), ("a=b", "c=d"), ("rfc1035-spf", "v=spf1 -all"), ("long", long.as_str()), ("RFC1035-", "")];
     with_meta.meta = meta.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
-    let routing = RoutingSnapshot { nodes: vec![node(1, "dc1"), with_meta].into(), ..RoutingSnapshot::default() };
+    let routing =
+        RoutingSnapshot { nodes: [node(1, "dc1"), with_meta].map(Arc::new).into(), ..RoutingSnapshot::default() };
     let zone = Zone::from_routing(&routing, "cluster", "dc1").expect("a zone");
     let texts = |kind| -> BTreeSet<String> {
         let response = send(&zone, &request("n5.node.cluster.", kind), Transport::Tcp);

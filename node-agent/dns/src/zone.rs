@@ -155,13 +155,13 @@ impl Zone {
     /// `None` if the machine has no agent.
     pub(crate) fn node_with(&self, id: NodeId) -> Option<&RoutedNode> {
         let nodes = &self.routing.nodes;
-        nodes.binary_search_by_key(&id, |node| node.id).ok().map(|index| &nodes[index])
+        nodes.binary_search_by_key(&id, |node| node.id).ok().map(|index| &*nodes[index])
     }
 
     /// The DNS server's own node.
     pub(crate) fn own_node(&self) -> Option<&RoutedNode> {
         let server = self.server?;
-        self.routing.nodes.iter().find(|node| node.holds(server))
+        self.routing.nodes.iter().map(Arc::as_ref).find(|node| node.holds(server))
     }
 
     /// The node's own metadata, by key.

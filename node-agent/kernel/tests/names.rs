@@ -9,6 +9,7 @@ use std::{
     cell::RefCell,
     collections::BTreeSet,
     net::{IpAddr, UdpSocket},
+    sync::Arc,
 };
 
 use ::model::{
@@ -109,7 +110,7 @@ fn routing() -> RoutingSnapshot {
         meta: Default::default(),
     };
     let twins = Some(TwinPrefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
-    let (generation, nodes) = (Generation(0x0102_0304_0506), vec![node].into());
+    let (generation, nodes) = (Generation(0x0102_0304_0506), [Arc::new(node)].into());
     RoutingSnapshot { generation, nodes, services, twins, ..RoutingSnapshot::default() }
 }
 

@@ -102,7 +102,7 @@ pub use query::{Failover, NameTemplate, PreparedQuery, QueryChange};
 pub use quota::{Allowance, Limits, OverQuota, Quota, QuotaChange, Share};
 pub use region::{LinkChange, RegionLink};
 pub use routing::{
-    RoutedAllocs, RoutedNode, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
+    RoutedAllocs, RoutedNode, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,
     ServiceDelta, VipPort, mesh_address,
 };
 pub use scaling::{Scaling, ScalingEvent};

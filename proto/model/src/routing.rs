@@ -18,8 +18,7 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct RoutingSnapshot {
     pub generation: Generation,
-    /// Ordered by id.
-    pub nodes: Arc<[RoutedNode]>,
+    pub nodes: RoutedNodes,
     pub services: RoutedServices,
     /// Allocations with services. Empty while no service wants intentions enforced.
     pub allocs: RoutedAllocs,
@@ -28,6 +27,9 @@ pub struct RoutingSnapshot {
     /// `None` from a server without IPv6 support; agents then use no IPv6.
     pub twins: Option<TwinPrefix>,
 }
+
+/// Ordered by id. A change of one node copies none of the others, and two states compare those by their addresses.
+pub type RoutedNodes = Arc<[Arc<RoutedNode>]>;
 
 /// Services by name.
 pub type RoutedServices = OrdMap<String, Arc<RoutedService>>;
@@ -177,8 +179,9 @@ impl RoutingSnapshot {
     /// All nodes, except dead ones whose name another machine has taken over. Those stay known for a while.
     pub fn named_nodes(&self) -> impl Iterator<Item = &RoutedNode> {
         let is_there = |node: &&RoutedNode| node.status != NodeStatus::Down;
-        let taken: BTreeSet<&str> = self.nodes.iter().filter(is_there).map(|node| node.name.as_str()).collect();
-        self.nodes.iter().filter(move |node| is_there(node) || !taken.contains(node.name.as_str()))
+        let nodes = self.nodes.iter().map(Arc::as_ref);
+        let taken: BTreeSet<&str> = nodes.clone().filter(is_there).map(|node| node.name.as_str()).collect();
+        nodes.filter(move |node| is_there(node) || !taken.contains(node.name.as_str()))
     }
 
     /// The delta that turns `self` into `newer`.
@@ -266,11 +269,11 @@ fn changed<K: Ord + Copy, V: Clone + PartialEq>(
 }
 
 /// Changed nodes, and ids of removed ones. Both lists must be sorted by id.
-fn difference(older: &[RoutedNode], newer: &[RoutedNode]) -> (Vec<RoutedNode>, Vec<NodeId>) {
-    let find = |list: &[RoutedNode], id: NodeId| list.binary_search_by_key(&id, |node| node.id).ok();
-    let changed = |node: &&RoutedNode| find(older, node.id).is_none_or(|found| older[found] != **node);
+fn difference(older: &RoutedNodes, newer: &RoutedNodes) -> (Vec<RoutedNode>, Vec<NodeId>) {
+    let find = |list: &RoutedNodes, id: NodeId| list.binary_search_by_key(&id, |node| node.id).ok();
+    let changed = |node: &&Arc<RoutedNode>| find(older, node.id).is_none_or(|found| older[found] != **node);
     let gone = older.iter().map(|node| node.id).filter(|id| find(newer, *id).is_none()).collect();
-    (newer.iter().filter(changed).cloned().collect(), gone)
+    (newer.iter().filter(changed).map(|node| RoutedNode::clone(node)).collect(), gone)
 }
 
 fn by_alloc(instances: &[Arc<Instance>]) -> impl Iterator<Item = &[Arc<Instance>]> {
@@ -284,10 +287,10 @@ fn instances_of(instances: &[Arc<Instance>], id: AllocId) -> &[Arc<Instance>] {
     &instances[from..from + count]
 }
 
-fn merged(held: &[RoutedNode], changed: Vec<RoutedNode>, gone: &[NodeId]) -> Arc<[RoutedNode]> {
+fn merged(held: &RoutedNodes, changed: Vec<RoutedNode>, gone: &[NodeId]) -> RoutedNodes {
     let replaced: BTreeSet<NodeId> = changed.iter().map(|node| node.id).chain(gone.iter().copied()).collect();
     let kept = held.iter().filter(|node| !replaced.contains(&node.id)).cloned();
-    let mut nodes: Vec<RoutedNode> = kept.chain(changed).collect();
+    let mut nodes: Vec<_> = kept.chain(changed.into_iter().map(Arc::new)).collect();
     nodes.sort_by_key(|node| node.id);
     nodes.into()
 }
@@ -333,6 +336,27 @@ mod tests {
         let web = ServiceDelta { name: "web".to_owned(), vip: VIP, instances, gone, is_whole: false, ports };
         let (base, generation) = (Generation(base), Generation(base + 1));
         RoutingDelta { base, generation, services: vec![web], ..RoutingDelta::default() }
+    }
+
+    #[test]
+    fn a_change_of_one_node_copies_no_other() {
+        let node = |number, status| RoutedNode {
+            id: NodeId::from_random(number),
+            name: format!("n{number}"),
+            datacenter: String::new(),
+            address: VIP,
+            blocks: Vec::new(),
+            status,
+            zone: String::new(),
+            meta: BTreeMap::new(),
+        };
+        let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
+        let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };
+        let (nodes, nodes_gone) = (vec![node(1, NodeStatus::Down)], vec![NodeId::from_random(2)]);
+        let (mut after, delta) = (before.clone(), RoutingDelta { nodes, nodes_gone, ..RoutingDelta::default() });
+        assert!(after.follow(delta.clone()));
+        assert_eq!(before.delta_to(&after), delta);
+        assert!(Arc::ptr_eq(&before.nodes[2], &after.nodes[1]));
     }
 
     #[test]

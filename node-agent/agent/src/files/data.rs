@@ -343,7 +343,7 @@ impl View {
             Dependency::Node(name) => {
                 let found = match name {
                     Some(name) => routing.named_nodes().find(|node| node.name == *name),
-                    None => routing.nodes.iter().find(|node| node.id == self.node_id),
+                    None => routing.nodes.iter().map(AsRef::as_ref).find(|node| node.id == self.node_id),
                 };
                 found.map_or(Fetched::Absent, |node| Fetched::Found(Content::Nodes(vec![node_entry(node)])))
             }

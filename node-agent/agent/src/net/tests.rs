@@ -146,7 +146,7 @@ impl Lab {
         let web = RoutedService::new("web", [10, 43, 0, 1], instances);
         RoutingSnapshot {
             generation: Generation(generation),
-            nodes: [node(1), node(2)].into(),
+            nodes: [node(1), node(2)].map(Arc::new).into(),
             services: RoutedService::by_name([web]),
             ..RoutingSnapshot::default()
         }

@@ -72,7 +72,7 @@ pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
     half.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
     wait_for_output(bench, &half, &alloc, "0server\n");
     let mut more = routing(2, &["a"]);
-    more.nodes = [model::RoutedNode {
+    more.nodes = [Arc::new(model::RoutedNode {
         id: NodeId::from_random(1),
         name: "n1".to_owned(),
         datacenter: "dc1".to_owned(),
@@ -81,7 +81,7 @@ pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
         status: model::NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
-    }]
+    })]
     .into();
     routes.send_replace(Some(more));
     let restarted = |update: &AllocUpdate| {

@@ -31,7 +31,7 @@ impl Peers {
             let index = if is_up { index(node) } else { None };
             (node.id, Peer { index, is_up, near: node.zone == own })
         };
-        Self { by_id: nodes.iter().map(peer).collect(), zoned: !own.is_empty() }
+        Self { by_id: nodes.iter().map(AsRef::as_ref).map(peer).collect(), zoned: !own.is_empty() }
     }
 
     /// Services with instances on nodes that differ in `newer`. `None` if all services are affected.

@@ -30,7 +30,7 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
         let queries = list::<_, PreparedQuery>(self.queries, "queries")?.into_iter();
         Ok(RoutingSnapshot {
             generation: Generation(self.generation),
-            nodes: list::<_, RoutedNode>(self.nodes, "nodes")?.into(),
+            nodes: list::<_, RoutedNode>(self.nodes, "nodes")?.into_iter().map(Arc::new).collect(),
             services: RoutedService::by_name(list::<_, RoutedService>(self.services, "services")?),
             allocs: allocs.map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: queries.map(|query| (query.id, Arc::new(query))).collect(),

@@ -1428,7 +1428,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
     (any::<u64>(), vec(node, 0..2), vec(service, 0..2), vec(routed_alloc(), 0..2)).prop_map(
         |(generation, nodes, services, allocs)| RoutingSnapshot {
             generation: Generation(generation),
-            nodes: nodes.into(),
+            nodes: shared(nodes).into(),
             services: RoutedService::by_name(services),
             allocs: allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: (0..generation % 3).map(query).map(|query| (query.id, Arc::new(query))).collect(),
@@ -1471,7 +1471,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
             ServerMessage::RoutingDelta(RoutingDelta {
                 base: Generation(base),
                 generation: state.generation,
-                nodes: state.nodes.to_vec(),
+                nodes: state.nodes.iter().map(|node| RoutedNode::clone(node)).collect(),
                 nodes_gone: nodes.into_iter().map(NodeId).collect(),
                 services: state.services.values().map(|service| service_delta(service)).collect(),
                 services_gone: services,

@@ -88,7 +88,7 @@ impl Stack {
 
     fn peers<'a>(&self, routing: &'a RoutingSnapshot) -> impl Iterator<Item = &'a RoutedNode> + use<'a> {
         let own = self.config.node_id;
-        routing.nodes.iter().filter(move |node| node.id != own)
+        routing.nodes.iter().map(AsRef::as_ref).filter(move |node| node.id != own)
     }
 
     /// Assigns the node's addresses in the mesh, logging failures. They are retried at every tick; the data
