@@ -178,8 +178,8 @@ pub struct NetStack {
 
 impl NetStack {
     /// Starts the network stack. Returns once all checks have passed. Attaching the data path and adopting
-    /// what an earlier agent left then continues in the background. The kernel's verifier takes most of a
-    /// second for that, and commands wait for it.
+    /// what an earlier agent left then continues in the background. The kernel's verifier takes a second or
+    /// two for that, and commands wait for it.
     ///
     /// The stack's thread finishes what it is doing after the last handle is dropped. `held` is dropped when it has.
     pub async fn start(config: NetConfig, held: impl Send + 'static) -> Result<Self, NetError> {

@@ -22,7 +22,7 @@ use super::ports::NodePorts;
 use super::publish::Publisher;
 use super::report::{self, Counters, mode_of_uplink, report, unknown_pins};
 use super::uplink::{self, WatchedUplink};
-use super::{NetConfig, NetError, Reply, addresses, flows, led, pressure, trace};
+use super::{NetConfig, NetError, QUEUE_MAX, Reply, addresses, flows, led, pressure, trace};
 use crate::clock::{every, now};
 use crate::datapath::{Needs, Place};
 use crate::resolver::{self, Resolver, Settings};
@@ -33,8 +33,9 @@ use ipnet::IpNet;
 use kernel::{Datapath, one_line};
 use model::{AllocId, RoutingSnapshot};
 use network::{Heard, Network, Uplink};
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::fs;
+use std::iter::from_fn;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -290,12 +291,21 @@ impl Stack {
         watch.inspect_err(|error| tracing::debug!(error = one_line(error), "no events of the network yet")).ok()
     }
 
-    /// Handles all waiting commands and publishes their changes together.
+    /// Handles all waiting commands and publishes their changes together. A change of the routing goes first and is
+    /// published at once: namespaces take long to make and remove, and instances that drain end meanwhile. The first
+    /// routing waits its turn, behind the requests for what an earlier agent left.
     async fn handle_all(&mut self, first: Command, queue: &mut mpsc::Receiver<Command>) {
-        let mut next = Some(first);
-        while let Some(command) = next {
+        let mut waiting = VecDeque::from([first]);
+        loop {
+            waiting.extend(from_fn(|| queue.try_recv().ok()).take(QUEUE_MAX - waiting.len()));
+            let urgent = waiting.iter().position(|command| matches!(command, Command::SetRouting { .. }));
+            if let Some(routing) = urgent.filter(|_| self.routing.is_some()).and_then(|at| waiting.remove(at)) {
+                self.handle(routing).await;
+                self.publish_changes();
+            }
+            // One other command in every round, however often the routing changes.
+            let Some(command) = waiting.pop_front() else { return };
             self.handle(command).await;
-            next = queue.try_recv().ok();
         }
     }
 

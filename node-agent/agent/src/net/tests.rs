@@ -21,6 +21,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::process::{Command as Process, Stdio};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::{Duration, Instant};
 
 const TAG: &str = "urlprefix-:80 proto=tcp";
@@ -38,11 +39,13 @@ struct Lab {
 }
 
 impl Lab {
-    fn new(tag: &str) -> Self {
-        let prefix = format!("mn{}{tag}", std::process::id());
+    fn new() -> Self {
+        static LABS: AtomicU8 = AtomicU8::new(0);
+        let serial = LABS.fetch_add(1, Ordering::Relaxed);
+        let prefix = format!("mn{}x{serial}", std::process::id());
         // The ids must differ in the first byte, which is part of the names.
         let random = |number: u8| {
-            let salt = u128::from(tag.bytes().fold(number, u8::wrapping_add));
+            let salt = u128::from(2 * serial + number);
             NodeId::from_random((u128::from(std::process::id()) << 96) | (salt << 120))
         };
         let lab = Self { nodes: [random(1), random(2)], rules: watch::Sender::new(None), prefix };
@@ -261,8 +264,19 @@ fn guarded(host_port: u16, service: &str, is_enforced: bool, allow: &[&str]) -> 
 }
 
 #[tokio::test(flavor = "current_thread")]
+async fn a_change_of_the_routing_overtakes_other_commands_but_the_first_routing_does_not() {
+    let lab = Lab::new();
+    let stack = lab.start(1);
+    // All four wait while the programs are verified.
+    let routed = |generation| stack.set_routing(lab.routing(generation, Vec::new()));
+    let (before, first, between, second) = tokio::join!(stack.report(), routed(1), stack.report(), routed(2));
+    first.and(second).expect("routed");
+    assert_eq!([before, between].map(|report| report.expect("a report").generation), [0, 2]);
+}
+
+#[tokio::test(flavor = "current_thread")]
 async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
-    let lab = Lab::new("w");
+    let lab = Lab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     two.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
@@ -361,7 +375,7 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn host_ports_take_nothing_from_the_node_and_virtual_addresses_are_no_strangers() {
-    let lab = Lab::new("p");
+    let lab = Lab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
     sh(&format!(
         "ip -n {0}n1 addr add 10.77.0.99/24 dev u0; ip -n {0}c route add 10.43.0.0/16 via 10.77.0.11",
@@ -402,7 +416,7 @@ async fn host_ports_take_nothing_from_the_node_and_virtual_addresses_are_no_stra
 /// Tasks without a network of their own are in Docker's.
 #[tokio::test(flavor = "current_thread")]
 async fn containers_in_an_engines_own_network_reach_services() {
-    let lab = Lab::new("e");
+    let lab = Lab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     sh(&format!(
         "ip -n {0}n1 link add docker0 type veth peer name e0 netns {0}c
@@ -444,7 +458,7 @@ async fn containers_in_an_engines_own_network_reach_services() {
 /// Simulates a standby taking over a floating address: clients stay connected.
 #[tokio::test(flavor = "current_thread")]
 async fn an_address_that_comes_to_a_node_is_served_at_once() {
-    let lab = Lab::new("f");
+    let lab = Lab::new();
     let (node, client) = (lab.netns("n1"), lab.netns("c"));
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
@@ -466,7 +480,7 @@ async fn an_address_that_comes_to_a_node_is_served_at_once() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
-    let lab = Lab::new("o");
+    let lab = Lab::new();
     sh(&format!(
         "ip -n {0}c addr add 2001:db8::50/64 dev u0 nodad
          for last in 11 12; do ip -n {0}n1 addr add 2001:db8::$last/64 dev u0 nodad; done",
@@ -493,7 +507,7 @@ async fn a_program_at_one_ipv6_address_gets_its_port_there_from_a_service() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn an_uplink_lets_answers_from_the_mesh_in_whoever_sets_it_otherwise_or_puts_another_in_its_place() {
-    let lab = Lab::new("u");
+    let lab = Lab::new();
     let node = lab.netns("n1");
     let strictly = "/proc/sys/net/ipv4/conf/u0/rp_filter";
     let filter = || within(&node, || std::fs::read_to_string(strictly).unwrap_or_default()).trim().to_owned();
@@ -521,7 +535,7 @@ async fn an_uplink_lets_answers_from_the_mesh_in_whoever_sets_it_otherwise_or_pu
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_node_keeps_its_mesh_address_whoever_takes_it_away() {
-    let lab = Lab::new("k");
+    let lab = Lab::new();
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     let reach = || within(&lab.netns("n1"), || UdpSocket::bind("10.64.1.1:0")?.connect("10.64.2.9:1"));
@@ -536,7 +550,7 @@ async fn a_node_keeps_its_mesh_address_whoever_takes_it_away() {
 /// Network cards beneath a bridge merge segments before the program there sees them.
 #[tokio::test(flavor = "current_thread")]
 async fn uploads_come_in_by_a_bridge_and_its_card_is_as_before_afterwards() {
-    let lab = Lab::new("b");
+    let lab = Lab::new();
     sh(&format!(
         "ip -n {0}n1 addr flush dev u0; ip -n {0}n1 link add b0 type bridge; ip -n {0}n1 link set u0 master b0
          ip -n {0}n1 link set b0 up; ip -n {0}n1 addr add 10.77.0.11/24 dev b0",
@@ -574,7 +588,7 @@ async fn uploads_come_in_by_a_bridge_and_its_card_is_as_before_afterwards() {
 /// Otherwise the uplink's program would answer clients in VLANs without their tag.
 #[test]
 fn a_card_leaves_tags_on_packets_as_long_as_its_uplink_has_vlans() {
-    let lab = Lab::new("v");
+    let lab = Lab::new();
     let removes = || kernel::features_on("u0").expect("its features").contains(&"rx-vlan-hw-parse".to_owned());
     let served = |has_vlans| Some(offloads::Served { name: "u0", is_behind_driver: false, has_vlans });
     let node = lab.nodes[0];
@@ -634,7 +648,7 @@ fn resolve(from: &Path, server: &str, name: &str) -> BTreeSet<IpAddr> {
 
 #[tokio::test(flavor = "current_thread")]
 async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
-    let lab = Lab::new("d");
+    let lab = Lab::new();
     let dns_bind = Some("127.0.0.1:8600".parse().expect("an address"));
     let one = lab.start_as(1, NetConfig { dns_bind, ..lab.config(1) });
     let ids = [1, 2].map(|salt| AllocId::from_random(0xd0 << 120 | salt << 100));
@@ -662,7 +676,7 @@ async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_socket_ends_with_the_last_service_of_its_instance_even_if_another_one_led_it_there() {
-    let lab = Lab::new("o");
+    let lab = Lab::new();
     let one = lab.start_as(1, lab.config(1));
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     let id = AllocId::from_random(0xd5 << 120);
@@ -703,7 +717,7 @@ async fn a_socket_ends_with_the_last_service_of_its_instance_even_if_another_one
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_node_without_its_address_says_so_and_ends_when_it_has_another_unless_one_was_configured() {
-    let lab = Lab::new("m");
+    let lab = Lab::new();
     let own = |number| NetConfig { uplink: Some("u0".to_owned()), ..lab.config(number) };
     let (one, two) = (lab.start_as(1, NetConfig { follows_uplink: true, ..own(1) }), lab.start_as(2, own(2)));
     one.attached().await.expect("attached");
@@ -729,7 +743,7 @@ async fn a_node_without_its_address_says_so_and_ends_when_it_has_another_unless_
 
 #[tokio::test(flavor = "current_thread")]
 async fn a_program_on_a_port_that_leads_to_an_allocation_is_told() {
-    let lab = Lab::new("p");
+    let lab = Lab::new();
     let one = lab.start(1);
     one.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
     one.create(AllocId::from_random(0xc0 << 120 | 1), port(23_031)).await.expect("a network");
@@ -795,7 +809,7 @@ fn echo(netns: &Path) {
 
 #[tokio::test(flavor = "current_thread")]
 async fn intentions_decide_who_connects_from_wherever_the_client_is() {
-    let lab = Lab::new("i");
+    let lab = Lab::new();
     let (one, two) = (lab.start(1), lab.start(2));
     one.attached().await.expect("attached");
     let twins = Some(TwinPrefix::of_cluster(b"intentions")).filter(|_| network::has_ipv6());
