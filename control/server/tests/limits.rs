@@ -52,16 +52,19 @@ async fn a_crowded_log_turns_work_away_and_hears_heartbeats() {
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
 
     let servers = pb::servers_client::ServersClient::new(channel(server.rpc_address(), &papers_of(dir.path(), "s1")));
-    let command = Command::SetFeatureLevel { level: 1 };
-    let envelope = wire::command::encode(&Envelope { proposed_at: Timestamp(1), feature_level: 1, command });
+    // Each is of another time. A server takes a command only once, and its repetitions need no place.
+    let mut envelopes = (1..).map(|time| {
+        let command = Command::SetFeatureLevel { level: 1 };
+        wire::command::encode(&Envelope { proposed_at: Timestamp(time), feature_level: 1, command })
+    });
     let paths: Vec<String> = (0..48).map(|key| format!("/v1/kv/{key}")).collect();
     let began = Instant::now();
     let (mut by_http, mut by_rpc) = (false, false);
     while !by_http || !by_rpc || began.elapsed() < Duration::from_secs(3) {
         assert!(began.elapsed() < support::PATIENCE, "nothing was turned away: {by_http} {by_rpc}");
         let puts = paths.iter().map(|path| request(&server, "PUT", path, "x", "127.0.0.1"));
-        let proposals = (0..48).map(|_| {
-            let (mut servers, envelope) = (servers.clone(), envelope.clone());
+        let proposals = envelopes.by_ref().take(48).map(|envelope| {
+            let mut servers = servers.clone();
             async move { servers.propose(pb::ProposeRequest { envelope }).await }
         });
         let (puts, proposals) = tokio::join!(future::join_all(puts), future::join_all(proposals));
