@@ -299,8 +299,7 @@ impl Cluster {
             self.start_agent(index, Some(&token))?;
         }
         let names: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
-        // The agents share this machine's processors, and the kernel verifies the programs of each for seconds.
-        wait_for("every node to be ready", START_LIMIT * u32::try_from(names.len())?, || {
+        wait_for("every node to be ready", START_LIMIT, || {
             let status = self.meshctl(&["node", "status"])?;
             let is_ready =
                 |name: &String| status.lines().any(|line| line.contains(name.as_str()) && line.contains("ready"));
