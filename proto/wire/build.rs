@@ -22,5 +22,6 @@ fn main() -> std::io::Result<()> {
     let config = ENCODED
         .iter()
         .fold(tonic_prost_build::configure(), |config, field| config.bytes(format!(".meshctl.v1.{field}")));
-    config.btree_map(".").compile_protos(&paths, &["proto".to_owned()])
+    let descriptors = protox::compile(&paths, ["proto"]).map_err(std::io::Error::other)?;
+    config.btree_map(".").compile_fds(descriptors)
 }
