@@ -5,7 +5,7 @@
 use crate::lookup::{ClusterData, Entries, Lookup};
 use ingress::tag::Excerpt;
 use ingress::{Offer, Overrides, TagProblem, disputed};
-use model::RoutingSnapshot;
+use model::{NodeId, RoutingSnapshot};
 use proxy::{Change, Count, Counts, Keeper, KeeperError, Link, Report};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -34,18 +34,21 @@ pub struct Ingress {
     overrides: watch::Receiver<Option<Arc<Overrides>>>,
     is_drained: watch::Receiver<Option<bool>>,
     trouble: Arc<Mutex<Option<String>>>,
+    /// This node, if loopback is its only address.
+    loopback_node: Option<NodeId>,
 }
 
 /// Starts to keep the ingress up to date. Without a `keeper`, the node's ingress is disabled.
 pub fn start(
     keeper: Option<Keeper>,
+    loopback_node: Option<NodeId>,
     routing: watch::Receiver<Option<RoutingSnapshot>>,
     cluster: &ClusterData,
     work: &mut JoinSet<()>,
 ) -> Ingress {
     let (overrides_to, overrides) = watch::channel(None);
     let (drained, is_drained) = watch::channel(None);
-    let ingress = Ingress { keeper, routing, overrides, is_drained, trouble: Arc::default() };
+    let ingress = Ingress { keeper, routing, overrides, is_drained, trouble: Arc::default(), loopback_node };
     work.spawn(ingress.clone().run());
     work.spawn(follow_overrides(cluster.clone(), overrides_to));
     work.spawn(follow_drain(cluster.clone(), drained));
@@ -58,6 +61,7 @@ struct Known {
     routing: RoutingSnapshot,
     overrides: Arc<Overrides>,
     is_drained: bool,
+    loopback_node: Option<NodeId>,
 }
 
 impl Known {
@@ -69,7 +73,7 @@ impl Known {
     }
 
     fn offer(&self, name: &str) -> Option<Offer> {
-        Offer::of(name, self.routing.services.get(name).map(|service| &**service), &self.overrides)
+        Offer::of(name, self.routing.services.get(name).map(|service| &**service), &self.overrides, self.loopback_node)
     }
 
     /// The changed offers, and the names of services that no longer have any. Only valid if the overrides
@@ -114,7 +118,7 @@ impl Ingress {
     fn known(&self) -> Option<Known> {
         let (routing, overrides) = (self.routing.borrow().clone()?, self.overrides.borrow().clone()?);
         let is_drained = (*self.is_drained.borrow())?;
-        Some(Known { routing, overrides, is_drained })
+        Some(Known { routing, overrides, is_drained, loopback_node: self.loopback_node })
     }
 
     /// Updates the ingress for as long as the agent runs; the process itself outlives the agent.

@@ -69,11 +69,12 @@ impl Agent {
             tracing::warn!(error = one_line(&error), "the service nomad-client lacks this node");
         }
         let keeper = keeper(&config, local.id);
+        let loopback_node = config.address.is_loopback().then_some(local.id);
         let handle = AgentHandle {
             description,
             data_path,
             reports: allocs.reports(),
-            ingress: http_routes::start(keeper, servers.routing.clone(), &servers.cluster, &mut work),
+            ingress: http_routes::start(keeper, loopback_node, servers.routing.clone(), &servers.cluster, &mut work),
             servers: servers.cluster.clone(),
             gate: Arc::new(http::Gate::new(servers.cluster.clone(), config.acl)),
             link: servers.link.clone(),

@@ -195,12 +195,13 @@ impl<'a> Compiler<'a> {
         let further = uplink.more_addresses_ipv6.iter().map(|address| Ip6::from(*address));
         self.image.edges = further.map(|address| (address.stand_in(), address)).collect();
         let routed = if self.snapshot.routed.is_some() { abi::UPLINK_ROUTED } else { 0 };
+        let ready = if uplink.has_interface() { abi::UPLINK_READY } else { 0 };
         let edges = if self.image.edges.is_empty() { 0 } else { abi::UPLINK_EDGES };
         self.image.uplink = abi::Uplink {
             addr,
             mesh: self.snapshot.mesh_address.and_then(be32).unwrap_or_default(),
             ifindex: uplink.ifindex,
-            flags: abi::UPLINK_READY | routed | edges,
+            flags: ready | routed | edges,
             mac: uplink.mac,
             mtu: uplink.mtu,
             seed: uplink.seed,
@@ -365,7 +366,8 @@ impl<'a> Compiler<'a> {
 
     /// The IPv4 address that stands for the IPv6 address of an instance outside the mesh.
     fn outsider(&mut self, address: Ipv6Addr, network: InstanceNetwork) -> Result<Be32, RouteProblemKind> {
-        let is_reached = self.snapshot.uplink.as_ref().is_none_or(|uplink| uplink.address_ipv6.is_some());
+        let is_reached =
+            self.snapshot.uplink.as_ref().is_none_or(|uplink| uplink.address_ipv6.is_some() || !uplink.has_interface());
         if network != InstanceNetwork::Outside || !is_reached || self.snapshot.routing.twins.is_none() {
             return Err(RouteProblemKind::Ipv6 { address });
         }
@@ -553,7 +555,11 @@ impl<'a> Compiler<'a> {
     fn packets(&self, asked: &Steering) -> u16 {
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.
-        if asked.packets && self.snapshot.uplink.is_some() { abi::VIP_PACKETS } else { 0 }
+        if asked.packets && self.snapshot.uplink.as_ref().is_some_and(Uplink::has_interface) {
+            abi::VIP_PACKETS
+        } else {
+            0
+        }
     }
 
     /// Writes a frontend's policy: allowed clients, affinity and direct replies. Clients whose range does

@@ -20,7 +20,7 @@ pub struct Snapshot {
     pub routing: RoutingSnapshot,
     /// Which services may connect to which. `None` until a server has told: then that stays as it is in the maps.
     pub rules: Option<Arc<ConnectRules>>,
-    /// `None` for a node without an uplink (dev mode): no tunnels, edge ports or host ports.
+    /// `None` for a node without an uplink: no tunnels, edge ports or host ports.
     pub uplink: Option<Uplink>,
     /// The node's own address in the mesh.
     pub mesh_address: Option<IpAddr>,
@@ -65,6 +65,35 @@ pub struct Uplink {
     pub inlet: u32,
     /// Peer of `inlet`, through which the node's own packets enter the mesh; zero if there is none.
     pub outlet: u32,
+}
+
+impl Uplink {
+    /// Stands in for the uplink of a node that no other machine reaches. Edge ports and host ports are served at
+    /// `address` by the socket hooks alone; the packet programs stay idle.
+    pub fn without_interface(address: IpAddr) -> Self {
+        Self {
+            address,
+            more_addresses: BTreeSet::new(),
+            network_addresses: BTreeSet::new(),
+            address_ipv6: None,
+            more_addresses_ipv6: BTreeSet::new(),
+            seed: 0,
+            ifindex: 0,
+            mac: Mac::default(),
+            mtu: 0,
+            reserved_ports: BTreeSet::new(),
+            withheld_ports: Vec::new(),
+            held_ports: BTreeSet::new(),
+            held_ipv6: BTreeSet::new(),
+            vip_clients: Vec::new(),
+            inlet: 0,
+            outlet: 0,
+        }
+    }
+
+    pub(crate) fn has_interface(&self) -> bool {
+        self.ifindex != 0
+    }
 }
 
 /// The veth of a local allocation, and the host ports that lead to it.

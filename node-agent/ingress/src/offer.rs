@@ -5,7 +5,7 @@ use crate::overrides::Overrides;
 use crate::route::{Route, TagProblem};
 use crate::tag::{Excerpt, Tag};
 use ipnet::IpNet;
-use model::{RoutedService, Steering};
+use model::{NodeId, RoutedService, Steering};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -38,10 +38,16 @@ pub(crate) struct Entry {
 
 impl Offer {
     /// Collects a service's HTTP routes; `None` if it has none. Instances that take no new requests are
-    /// omitted, but not their tags.
-    pub fn of(name: &str, service: Option<&RoutedService>, overrides: &Overrides) -> Option<Self> {
+    /// omitted, but not their tags. So are instances on loopback, unless they run on `loopback_node`: the ingress's
+    /// own node, if loopback is its only address.
+    pub fn of(
+        name: &str,
+        service: Option<&RoutedService>,
+        overrides: &Overrides,
+        loopback_node: Option<NodeId>,
+    ) -> Option<Self> {
         let instances = service.into_iter().flat_map(|service| &service.instances);
-        let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance)).collect();
+        let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
         overrides.apply(name, &mut entries);
         let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
         for Entry { tag, instance, .. } in entries {
@@ -87,10 +93,11 @@ impl Offer {
     }
 }
 
-fn entries(instance: &model::Instance) -> impl Iterator<Item = Entry> {
+fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl Iterator<Item = Entry> {
     let address = SocketAddr::new(instance.address, instance.port);
     // Each node's loopback is another place.
-    let is_somewhere = !instance.address.is_unspecified() && !instance.address.is_loopback();
+    let is_foreign_loopback = instance.address.is_loopback() && loopback_node != Some(instance.node_id);
+    let is_somewhere = !instance.address.is_unspecified() && !is_foreign_loopback;
     let can_be_asked = instance.is_active() && instance.port != 0 && is_somewhere;
     let tags = instance.tags.iter().filter(|tag| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()));
     tags.map(move |tag| Entry {

@@ -359,9 +359,20 @@ fn shop() -> RoutedService {
 fn tags(overrides: &str) -> Vec<(String, Vec<u16>)> {
     let overrides = Overrides::parse([("fabio/config", overrides)]);
     assert_eq!(overrides.problems, [""; 0]);
-    let offer = Offer::of("shop", Some(&shop()), &overrides).unwrap_or_default();
+    let offer = Offer::of("shop", Some(&shop()), &overrides, None).unwrap_or_default();
     let ports = |behind: Vec<Instance>| behind.into_iter().map(|one| one.address.port()).collect();
     offer.tags.into_iter().map(|(tag, behind)| (tag, ports(behind))).collect()
+}
+
+#[test]
+fn loopback_instances_are_served_only_by_their_own_loopback_only_node() {
+    let mut local = model::Instance { tags: vec!["urlprefix-/".to_owned()], ..(*shop().instances[0]).clone() };
+    local.address = [127, 0, 0, 1].into();
+    let (own, other) = (local.node_id, model::NodeId::from_random(987_654));
+    let service = RoutedService::new("shop", [10, 43, 0, 1], vec![local]);
+    let served =
+        |node| Offer::of("shop", Some(&service), &Overrides::default(), node).unwrap().tags["urlprefix-/"].len();
+    assert_eq!([Some(own), Some(other), None].map(served), [1, 0, 0]);
 }
 
 #[test]
@@ -370,7 +381,7 @@ fn no_route_lets_in_whom_its_service_does_not() {
     let allow = |service: &mut RoutedService, range: &str| {
         Arc::make_mut(&mut service.instances[0]).steering.allow = vec![range.parse().unwrap()];
         Arc::make_mut(&mut service.instances[0]).tags.push("urlprefix-open.shop/ allow=ip:10.0.0.0/8".to_owned());
-        Offer::of("shop", Some(service), &Overrides::default()).unwrap()
+        Offer::of("shop", Some(service), &Overrides::default(), None).unwrap()
     };
     let mut table = Table::default();
     table.follow(&allow(&mut service, "10.1.0.0/16"));
@@ -397,9 +408,9 @@ fn instances_stand_behind_their_tags_while_they_take_requests() {
     let mut service = shop();
     Arc::make_mut(&mut service.instances[0]).health = Health::Critical;
     Arc::make_mut(&mut service.instances[1]).draining = true;
-    let offer = Offer::of("shop", Some(&service), &Overrides::default()).unwrap();
+    let offer = Offer::of("shop", Some(&service), &Overrides::default(), None).unwrap();
     assert_eq!(offer.tags, [(tag, Vec::new())].into(), "the route is known, and nobody serves it");
-    assert_eq!(Offer::of("shop", None, &Overrides::default()), None);
+    assert_eq!(Offer::of("shop", None, &Overrides::default(), None), None);
 }
 
 #[test]
@@ -503,7 +514,7 @@ proptest! {
     #[test]
     fn hostile_tags_and_requests_never_panic(junk in any::<String>(), other in "\\PC{0,60}") {
         for text in [format!("route {junk}"), format!("route add {other} / {junk}"), format!("route del {other} tags \"{junk}\"")] {
-            Offer::of("shop", Some(&shop()), &Overrides::parse([("k", text.as_str())]));
+            Offer::of("shop", Some(&shop()), &Overrides::parse([("k", text.as_str())]), None);
         }
         for tag in [format!("urlprefix-{junk}"), format!("urlprefix-{other}/{junk}"), format!("urlprefix-/ {other}={junk}")] {
             let offer = Offer { service: "a".to_owned(), tags: [(tag, vec![instance(1)])].into(), ..Offer::default() };

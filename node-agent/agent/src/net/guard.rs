@@ -8,6 +8,7 @@ use super::problem::Problem;
 use kernel::one_line;
 use network::{ForwardedPort, Marks, Needs, Network, Refusal};
 use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
 
 /// The interface that leads outside, and known problems with it.
 #[derive(Debug, Default)]
@@ -36,6 +37,10 @@ pub struct Guard {
     forwarded: Option<BTreeSet<ForwardedPort>>,
     /// Why they are not, if so.
     unforwarded_ports: Problem,
+    /// Addresses that are forwarded to loopback; `None` unless that is the node's only address.
+    loopback: Option<BTreeSet<SocketAddrV4>>,
+    /// Why they are not, if so.
+    loopback_problem: Problem,
     /// Why iptables' filter does not let traffic of the mesh pass, if so.
     closed_filter: Problem,
     /// The chain of iptables-legacy that lacks a rule for the mesh.
@@ -76,6 +81,9 @@ impl Guard {
         }
         if let Some(ports) = self.forwarded.take() {
             self.forward_ports(network, ports);
+        }
+        if let Some(addresses) = self.loopback.take() {
+            self.forward_to_loopback(network, addresses);
         }
         self.remember(network);
         self.unmended = self.lost(network);
@@ -152,6 +160,15 @@ impl Guard {
         self.remember(network);
     }
 
+    /// Has the kernel forward these addresses to loopback. Call it again when an allocation's interface was added.
+    pub fn forward_to_loopback(&mut self, network: &Network, addresses: BTreeSet<SocketAddrV4>) {
+        let is_written = self.loopback.as_ref() == Some(&addresses) && self.loopback_problem.is_solved();
+        let written = if is_written { Ok(()) } else { network.forward_to_loopback(&addresses) };
+        let effect = "services that listen on 127.0.0.1 are not reachable by name";
+        self.loopback_problem.note(written.and_then(|()| network.route_to_loopback()), effect);
+        self.loopback = Some(addresses);
+    }
+
     /// Writes the same rules for IPv6, and maintains them from now on.
     pub fn guard_ipv6(&mut self, network: &Network) {
         let guarded = network.restore(&self.marks).and_then(|()| network.guard_ipv6(self.outward.as_deref()));
@@ -174,7 +191,7 @@ impl Guard {
 
     /// Messages for the operator.
     pub fn notices(&self) -> Vec<String> {
-        let ports = [&self.unreserved_ports, &self.unforwarded_ports];
+        let ports = [&self.unreserved_ports, &self.unforwarded_ports, &self.loopback_problem];
         let own = [&self.unguarded, &self.strict_reverse_path, &self.closed_filter].into_iter().chain(ports);
         let own = own.chain(&self.unguarded_ipv6).filter_map(Problem::notice);
         own.chain(self.refused_by.iter().map(explain)).chain(self.legacy.map(explain_legacy)).collect()

@@ -23,6 +23,7 @@ mod hops;
 mod intentions;
 mod ipam;
 mod led;
+mod loopback;
 mod mesh;
 mod metrics;
 mod names;

@@ -27,7 +27,7 @@ use crate::clock::{every, now};
 use crate::datapath::{Needs, Place};
 use crate::resolver::{self, Resolver, Settings};
 use allocs::CreateRequest;
-use dataplane::{MapDelta, MapImage, RouteProblem, RouteProblemKind, Snapshot};
+use dataplane::{EdgePort, MapDelta, MapImage, Proto, RouteProblem, RouteProblemKind, Snapshot};
 use guarded::Guarded;
 use ipnet::IpNet;
 use kernel::{Datapath, one_line};
@@ -36,7 +36,7 @@ use network::{Heard, Network, Uplink};
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::iter::from_fn;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -49,7 +49,7 @@ const TICK: Duration = Duration::from_millis(250);
 const LOOK: Duration = Duration::from_secs(2);
 /// Interval for freeing the ids of removed backends, and for other slow maintenance.
 const SWEEP: Duration = Duration::from_secs(60);
-const DNS_PORT: u16 = 53;
+pub(super) const DNS_PORT: u16 = 53;
 /// The node's own network namespace, in which the stack's thread was started.
 pub const OWN_NETNS: &str = "/proc/thread-self/ns/net";
 
@@ -186,6 +186,8 @@ struct Stack {
     /// Hash key for the programs' digests of IPv6 clients.
     seed: u64,
     routing: Option<RoutingSnapshot>,
+    /// Addresses in `routing` that stand for ports of 127.0.0.1; see [`super::loopback`].
+    loopback: BTreeSet<SocketAddrV4>,
     uplink: WatchedUplink,
     mesh: Mesh,
     hops: Hops,
@@ -234,6 +236,7 @@ impl Stack {
             datapath,
             resolver,
             routing: None,
+            loopback: BTreeSet::new(),
             uplink,
             mesh,
             hops: Hops::default(),
@@ -409,6 +412,9 @@ impl Stack {
             let forwarded = self.uplink.get().map(|uplink| self.other_addresses.forwarded_ports(compilation, uplink));
             self.guard.forward_ports(&self.network, forwarded.unwrap_or_default());
         }
+        if self.is_loopback_only() {
+            self.guard.forward_to_loopback(&self.network, self.loopback.clone());
+        }
         self.write(&delta)?;
         self.guard_allocs()
     }
@@ -425,11 +431,26 @@ impl Stack {
             now: now(),
             routing: RoutingSnapshot { allocs: self.allocs.routed(&routing.allocs), ..routing.clone() },
             rules: self.config.rules.borrow().clone(),
-            uplink: self.uplink.get().map(|uplink| self.uplink_settings(uplink)),
+            uplink: self.uplink.get().map(|uplink| self.uplink_settings(uplink)).or_else(|| self.local_uplink()),
             mesh_address: self.mesh.address(),
             endpoints: self.allocs.endpoints(routing),
             neighbours: self.hops.macs().clone(),
             routed: self.config.plain_routes.then(|| self.plain.neighbours()),
+        })
+    }
+
+    /// Whether the node has neither an uplink nor an address that another machine could reach.
+    fn is_loopback_only(&self) -> bool {
+        self.config.uplink.is_none() && self.config.address.is_loopback()
+    }
+
+    /// On a loopback-only node, edge ports and host ports are opened at the mesh address, for local sockets.
+    fn local_uplink(&self) -> Option<dataplane::Uplink> {
+        let address = self.mesh.address().filter(|_| self.is_loopback_only())?;
+        let dns = [Proto::Tcp, Proto::Udp].map(|proto| EdgePort { port: DNS_PORT, proto });
+        Some(dataplane::Uplink {
+            reserved_ports: self.ports.reserved().iter().copied().chain(dns).collect(),
+            ..dataplane::Uplink::without_interface(address)
         })
     }
 

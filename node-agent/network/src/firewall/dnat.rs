@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
 
 const INCOMING: &str = "incoming";
-const DESTINATION_NAT_PRIORITY: i32 = -100;
+pub(super) const DESTINATION_NAT_PRIORITY: i32 = -100;
 
 /// A port of the node that is forwarded to an allocation.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]

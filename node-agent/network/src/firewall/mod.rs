@@ -15,6 +15,7 @@
 
 mod dnat;
 mod doors;
+mod loopback;
 mod netlink;
 mod offloads;
 mod ports;
@@ -232,6 +233,7 @@ impl Network {
     /// Removes the rules, and disables forwarding where it was enabled for them.
     pub fn unguard(&self) -> Result<(), Error> {
         self.close_doors()?;
+        self.remove_loopback_rules()?;
         self.forward_ports(&BTreeSet::new())?;
         [&IPV4, &IPV6].into_iter().try_for_each(|family| self.unguard_family(family))
     }

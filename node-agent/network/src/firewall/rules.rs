@@ -21,6 +21,8 @@ pub enum Match {
     Destination { at: SocketAddrV4, is_udp: bool },
     /// The packet comes from this range of addresses.
     Source(Ipv4Net),
+    /// The packet is for this range of addresses.
+    DestinationRange(Ipv4Net),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,11 +149,8 @@ impl Match {
                     compare(EQUAL, &at.port().to_be_bytes()),
                 ]
             }
-            Self::Source(range) => vec![
-                header(NETWORK_HEADER, SOURCE),
-                masked(&range.netmask().octets()),
-                compare(EQUAL, &range.network().octets()),
-            ],
+            Self::Source(range) => address_in(SOURCE, range),
+            Self::DestinationRange(range) => address_in(DESTINATION, range),
         }
     }
 }
@@ -173,6 +172,11 @@ impl Action {
             ],
         }
     }
+}
+
+/// Whether an address field of the IP header is in the range.
+fn address_in(field: (u32, u32), range: &Ipv4Net) -> Vec<Expression> {
+    vec![header(NETWORK_HEADER, field), masked(&range.netmask().octets()), compare(EQUAL, &range.network().octets())]
 }
 
 /// Compares the beginning of an interface name.

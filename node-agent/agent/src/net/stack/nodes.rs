@@ -1,12 +1,13 @@
 //! Follows the routing that the servers push, and the uplink: names, the node's own addresses, and the ways
 //! to other nodes.
 
-use super::{DNS_PORT, Stack, answer};
+use super::{DNS_PORT, OWN_NETNS, Stack, answer};
 use crate::net::uplink::Change;
-use crate::net::{NetError, Reply};
+use crate::net::{NetError, Reply, loopback};
 use kernel::one_line;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 
 impl Stack {
     pub(super) async fn on_routing(&mut self, mut routing: RoutingSnapshot, reply: Reply<()>) {
@@ -14,6 +15,9 @@ impl Stack {
             return answer(reply, Ok(()));
         }
         routing.twins = routing.twins.filter(|_| network::has_ipv6());
+        if self.is_loopback_only() {
+            self.loopback = loopback::use_mesh_address(&mut routing, self.config.node_id);
+        }
         let same_nodes = |held: &RoutingSnapshot| held.nodes == routing.nodes && held.twins == routing.twins;
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
         match &self.routing {
@@ -136,6 +140,10 @@ impl Stack {
             self.resolver.listen(self.config.dns_bind.into_iter().chain([own]));
             // The mesh address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
+            if self.is_loopback_only() {
+                // The socket hooks recognize the node's own programs by the address that has its edge ports.
+                self.datapath.allow_netns(kernel::netns_cookie(Path::new(OWN_NETNS))?, address)?;
+            }
         }
         Ok(())
     }
