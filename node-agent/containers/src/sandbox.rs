@@ -96,7 +96,7 @@ impl Engine {
         Ok(())
     }
 
-    /// An image that contains only the running program, which is a static binary.
+    /// An image that contains only the running program; see [`library_mounts`] for one that is not static.
     async fn sandbox_image(&self, images: &Path) -> Result<String, EngineError> {
         let program = Path::new("/proc/self/exe");
         let tag = tag_of(program)?;
@@ -119,6 +119,18 @@ fn tag_of(program: &Path) -> Result<String, EngineError> {
     Ok(format!("{:x}-{:x}", meta.len(), modified.as_nanos()))
 }
 
+/// The node's loader and shared libraries, which a dynamically linked build needs to start in the sandbox.
+fn library_mounts() -> Vec<Mount> {
+    if cfg!(target_feature = "crt-static") {
+        return Vec::new();
+    }
+    let mount = |directory: &str| {
+        let kind = MountKind::Bind { source: fs::canonicalize(directory).ok()?, propagation: None };
+        Some(Mount { kind, target: directory.to_owned(), read_only: true })
+    };
+    ["/lib", "/lib64", "/usr/lib", "/usr/lib64"].into_iter().filter_map(mount).collect()
+}
+
 fn container(wanted: &SandboxSpec, image: String, images: &Path) -> ContainerSpec {
     let labels = [(LABEL_NODE, &wanted.node), (LABEL_ALLOC, &wanted.alloc)];
     let mut labels: BTreeMap<_, _> = labels.map(|(key, value)| (key.to_owned(), value.clone())).into();
@@ -134,7 +146,10 @@ fn container(wanted: &SandboxSpec, image: String, images: &Path) -> ContainerSpe
         hostname: Some(wanted.hostname.clone()),
         labels,
         network: Network::None,
-        mounts: vec![Mount { kind: netns, target: NETNS.to_owned(), read_only: true }],
+        mounts: [Mount { kind: netns, target: NETNS.to_owned(), read_only: true }]
+            .into_iter()
+            .chain(library_mounts())
+            .collect(),
         // Needed only for `setns`, and dropped right after.
         capabilities: vec!["SYS_ADMIN".to_owned()],
         readonly_rootfs: true,
