@@ -14,6 +14,7 @@ use std::path::PathBuf;
 pub enum Command {
     /// Create the first management token, which is possible once. As root on a server, this needs no other token
     Bootstrap {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// A file with the token's secret, which is a UUID; `-` reads it from standard input [default: a new one]
@@ -34,28 +35,36 @@ pub enum Command {
 pub enum PolicyCommand {
     /// Create or replace a policy; `-` reads the rules from standard input
     Apply {
+        /// What the policy is for
         #[arg(long, default_value = "")]
         description: String,
         #[command(flatten)]
         tasks: Tasks,
+        /// The policy's name
         name: String,
         /// A file with Nomad's blocks and Consul's rules, in HCL or JSON
         file: String,
     },
     /// List the policies that you may see
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a policy with its rules
     #[command(alias = "read")]
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The policy's name
         name: String,
     },
     /// Delete a policy; tokens that name it lose what it allows
-    Delete { name: String },
+    Delete {
+        /// The policy's name
+        name: String,
+    },
 }
 
 /// The tasks that have a policy by their own identity, which they send as their token.
@@ -111,6 +120,7 @@ impl Grants {
 pub enum TokenCommand {
     /// Create a token and print it; its secret is shown only this once
     Create {
+        /// A name to recognize it by
         #[arg(long, default_value = "")]
         name: String,
         /// A management token may do everything
@@ -131,34 +141,44 @@ pub enum TokenCommand {
         /// Its Accessor ID [default: a new one]
         #[arg(long)]
         accessor: Option<String>,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// List the tokens, without their secrets
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a token
     #[command(alias = "read")]
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The token's accessor ID
         accessor: String,
     },
     /// Replace a token's name, policies and roles
     Update {
+        /// The new name
         #[arg(long)]
         name: Option<String>,
         #[command(flatten)]
         grants: Grants,
+        /// The token's accessor ID
         accessor: String,
     },
     /// Delete a token, and end every stream that was opened with it
-    Delete { accessor: String },
+    Delete {
+        /// The token's accessor ID
+        accessor: String,
+    },
     /// Show the token in use
     #[command(name = "self")]
     Own {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -168,44 +188,56 @@ pub enum TokenCommand {
 pub enum RoleCommand {
     /// Create a role
     Create {
+        /// A name to recognize it by
         #[arg(long)]
         name: String,
+        /// What the role is for
         #[arg(long, default_value = "")]
         description: String,
         /// May be given several times
         #[arg(long = "policy", value_name = "NAME", required = true)]
         policies: Vec<String>,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// List the roles that you may see
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a role
     #[command(alias = "read")]
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Look the role up by its name instead of its id
         #[arg(long)]
         by_name: bool,
+        /// The role's ID
         id: String,
     },
     /// Change a role; whatever is not given stays as it is
     Update {
+        /// The new name
         #[arg(long)]
         name: Option<String>,
+        /// The new description
         #[arg(long)]
         description: Option<String>,
         /// Replaces the role's policies; may be given several times
         #[arg(long = "policy", value_name = "NAME")]
         policies: Vec<String>,
+        /// The role's ID
         id: String,
     },
     /// Delete a role; its tokens lose what it allows
-    Delete { id: String },
+    Delete {
+        /// The role's ID
+        id: String,
+    },
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {

@@ -25,38 +25,48 @@ pub enum Command {
         /// Also run the prestart tasks again
         #[arg(long)]
         all_tasks: bool,
+        /// The task, as an alternative to the last argument
         #[arg(long = "task", value_name = "NAME", conflicts_with = "all_tasks")]
         named: Option<String>,
+        /// The allocation's id, or its first characters
         id: String,
         /// The task [default: all that run]
         task: Option<String>,
     },
     /// Send its tasks a signal
     Signal {
+        /// The signal to send
         #[arg(short, default_value = "SIGKILL")]
         s: String,
+        /// The task, as an alternative to the last argument
         #[arg(long = "task", value_name = "NAME")]
         named: Option<String>,
+        /// The allocation's id, or its first characters
         id: String,
         /// The task [default: all that run]
         task: Option<String>,
     },
     /// Stop it; another allocation replaces it
     Stop {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The allocation's id, or its first characters
         id: String,
     },
     /// Show the results of its health checks
     Checks {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The allocation's id, or its first characters
         id: String,
     },
 }
 
 #[derive(Args, Default)]
 pub struct StatusOptions {
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// Of each task, show only the last event

@@ -29,7 +29,7 @@ const WITH_VALUE: [&str; 19] = [
 ];
 
 /// Nomad's short names for frequent commands, with the command group that each belongs to.
-const SHORT: [(&str, &str); 10] = [
+pub const SHORT: [(&str, &str); 10] = [
     ("action", "job"),
     ("exec", "alloc"),
     ("fs", "alloc"),
@@ -103,7 +103,7 @@ pub fn normalise(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
             None if !std::mem::take(&mut is_value) => words.push(argument.clone()),
             None => {}
         }
-        let argument = if is_long_with_one_dash(&argument) { format!("-{argument}") } else { argument };
+        let argument = with_two_dashes(argument);
         match switched(&argument, &words) {
             Some(true) => vec![argument.trim_end_matches("=true").to_owned()],
             Some(false) => Vec::new(),
@@ -142,6 +142,11 @@ fn is_program_next(words: &[String]) -> bool {
         [_, verb, _] => verb == "lock" || verb == "watch",
         _ => false,
     }
+}
+
+/// Turns `-word` into `--word`.
+pub fn with_two_dashes(argument: String) -> String {
+    if is_long_with_one_dash(&argument) { format!("-{argument}") } else { argument }
 }
 
 fn is_long_with_one_dash(argument: &str) -> bool {

@@ -14,6 +14,7 @@ pub enum Command {
         /// Also list their tags
         #[arg(long)]
         tags: bool,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -22,11 +23,13 @@ pub enum Command {
         /// Only those that have an instance of this service
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// List the names of datacenters
     Datacenters {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 
 #[derive(Args)]
 pub struct Options {
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// Take everything as words, even if there are files with these names

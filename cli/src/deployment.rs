@@ -16,11 +16,13 @@ const POLL: Duration = Duration::from_millis(500);
 pub enum Command {
     /// List deployments
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a deployment
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Follow it until it has ended
@@ -34,20 +36,30 @@ pub enum Command {
         /// Only these groups
         #[arg(long)]
         group: Vec<String>,
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The deployment's id, or its first characters
         id: String,
     },
     /// End a deployment as failed; with auto_revert the job goes back to its newest stable version
     Fail {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The deployment's id, or its first characters
         id: String,
     },
     /// Pause a deployment: until it is resumed, its version is rolled out no further
-    Pause { id: String },
+    Pause {
+        /// The deployment's id, or its first characters
+        id: String,
+    },
     /// Resume a paused deployment
-    Resume { id: String },
+    Resume {
+        /// The deployment's id, or its first characters
+        id: String,
+    },
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {

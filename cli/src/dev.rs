@@ -1,13 +1,18 @@
 //! `meshctl dev`: a server and an agent in one process, with everything real except the number of machines.
 //! It removes everything that it created when it ends, and first whatever a killed run left behind.
 
+mod example;
+pub mod example_server;
+
 use crate::log::log_to_stderr;
 use crate::serve::{PIN_ROOT, address_of, runtime};
 use agent::{Agent, AgentConfig};
 use anyhow::{Context, Result, ensure};
 use api::Listener;
 use clap::Args;
+use rustix::mount::{MountFlags, mount};
 use server::{Mode, NodeApi, Server, ServerConfig, TokenRequest};
+use std::convert::Infallible;
 use std::fs;
 use std::io::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -19,6 +24,11 @@ use tokio::signal::unix::{SignalKind, signal};
 /// The file that marks a directory which `dev` may empty.
 const MARK: &str = "emptied-by-meshctl-dev";
 
+/// Where distributions mount the BPF file system.
+const BPFFS: &str = "/sys/fs/bpf";
+/// `BPF_FS_MAGIC` in linux/magic.h.
+const BPFFS_MAGIC: rustix::fs::FsWord = 0xcafe_4a11;
+
 const TOKEN_TTL: Duration = Duration::from_secs(600);
 
 /// How long work that cannot be interrupted may go on after a signal.
@@ -26,6 +36,9 @@ const STOPS_WITHIN: Duration = Duration::from_secs(10);
 
 #[derive(Args)]
 pub struct Options {
+    /// Also run a small example job, send it a request and print the response
+    #[arg(long)]
+    example: bool,
     /// Data directory, emptied at the start and at the end
     #[arg(long, default_value = "/var/lib/meshctl/dev")]
     data_dir: PathBuf,
@@ -35,6 +48,7 @@ pub struct Options {
     /// Also forward traffic that arrives at this interface; without it no real interface is touched
     #[arg(long)]
     uplink: Option<String>,
+    /// A directory on bpffs for maps and links
     #[arg(long, default_value = PIN_ROOT)]
     pin_root: PathBuf,
     /// Address of the HTTP API; loopback only
@@ -61,7 +75,18 @@ pub struct Options {
 }
 
 pub fn run(options: &Options) -> Result<()> {
-    drop(log_to_stderr(None));
+    ensure!(
+        nix::unistd::geteuid().is_root(),
+        "`meshctl dev` needs root for eBPF, cgroups and network namespaces; run `sudo {} {}`",
+        own_path(),
+        std::env::args().skip(1).collect::<Vec<_>>().join(" ")
+    );
+    if options.example {
+        example::check_binary()?;
+    }
+    // The example's output is not to get lost among log lines.
+    drop(log_to_stderr(options.example.then_some("warn")));
+    mount_bpffs(&options.pin_root)?;
     let config = agent_config(options)?;
     let work = runtime()?;
     let listener = work.block_on(prepare(options, &config))?;
@@ -71,6 +96,23 @@ pub fn run(options: &Options) -> Result<()> {
     work.shutdown_timeout(STOPS_WITHIN);
     runtime()?.block_on(clear(&options.data_dir, &config))?;
     served
+}
+
+/// The binary's full path, for commands to paste: `sudo` does not search `~/.cargo/bin`.
+fn own_path() -> String {
+    std::env::current_exe().map_or_else(|_| "meshctl".to_owned(), |path| path.display().to_string())
+}
+
+/// Mounts the BPF file system at its usual place if the pins are to go there. It stays, as others may start to use it.
+fn mount_bpffs(pin_root: &Path) -> Result<()> {
+    if !pin_root.starts_with(BPFFS) || rustix::fs::statfs(BPFFS).is_ok_and(|found| found.f_type == BPFFS_MAGIC) {
+        return Ok(());
+    }
+    mount("bpf", BPFFS, "bpf", MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC, c"mode=700").with_context(
+        || format!("failed to mount the BPF file system at {BPFFS} (a container must be privileged for that)"),
+    )?;
+    say(&format!("mounted the BPF file system at {BPFFS}"));
+    Ok(())
 }
 
 /// Prints a line. The terminal, or the program that reads the output, may end first, which must not keep this one from
@@ -147,15 +189,28 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
     let server = Server::start(server_config).await?;
     let token = TokenRequest { role: model::Role::Agent, uses: 1, ttl: Some(TOKEN_TTL) };
     config.token = Some(server.create_token(token).await?);
+    let address = config.address;
     let mut agent = Agent::start(config, None).await?;
     agent.listen().await?;
     let router = server.router().merge(agent::router(agent.handle()));
     let router = agent::with_metrics(router, agent.handle());
-    say(&format!("HTTP on {}, DNS on {}; try `meshctl job run examples/web.nomad.hcl`", options.http, options.dns));
+    say(&format!("HTTP on {}, DNS on {}, Consul's API on {}", options.http, options.dns, options.consul));
+    say(&format!("web interface at http://{}/ui/", options.http));
     tokio::select! {
+        never = first_steps(options, address) => match never {},
         () = listener.serve(router, Arc::default()) => Ok(()),
         reason = agent.failed() => Err(reason),
     }
+}
+
+/// Runs the example, or suggests a first job. A failed example leaves the cluster running, so that it can be inspected.
+async fn first_steps(options: &Options, address: IpAddr) -> Infallible {
+    if !options.example {
+        say("to run a first job: `meshctl job init`, then `meshctl job run example.nomad.hcl`");
+    } else if let Err(error) = example::run(options, address).await {
+        say(&format!("the example failed: {error:#}; see `meshctl job status hello` and `meshctl route`"));
+    }
+    std::future::pending().await
 }
 
 /// Takes possession of the data directory, and refuses one that `dev` has not created.

@@ -24,6 +24,7 @@ pub struct Options {
     /// Where the DNS is that is asked
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8600")]
     server: SocketAddr,
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// The name, e.g. web.service.cluster, or an IP address

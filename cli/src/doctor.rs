@@ -24,6 +24,7 @@ pub struct Options {
     /// Names or addresses of servers that must be reachable, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = ServerPlace::parse)]
     servers: Vec<ServerPlace>,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

@@ -17,11 +17,13 @@ pub enum Command {
         /// Only those with this status, such as `blocked`
         #[arg(long)]
         status: Option<String>,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show an evaluation, and why something could not be placed
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// The id, or its first characters

@@ -44,6 +44,7 @@ pub struct LogOptions {
     /// The name is a job's: read one of its allocations
     #[arg(long)]
     job: bool,
+    /// The task, as an alternative to the last argument
     #[arg(long = "task", value_name = "NAME")]
     named: Option<String>,
     /// The id, or its first characters

@@ -22,11 +22,13 @@ pub enum Command {
         /// Allow connections; the default
         #[arg(long, conflicts_with = "deny")]
         allow: bool,
+        /// Deny connections
         #[arg(long)]
         deny: bool,
         /// Replace the intention that there is between them
         #[arg(long)]
         replace: bool,
+        /// What the intention is for
         #[arg(long, default_value = "")]
         description: String,
         #[command(flatten)]
@@ -44,6 +46,7 @@ pub enum Command {
     },
     /// List the intentions; of those that fit, the first decides
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

@@ -21,6 +21,9 @@ const EXIT_UNPLACED: u8 = 2;
 
 const POLL: Duration = Duration::from_millis(200);
 
+const EXAMPLE: &str = include_str!("../../examples/init.nomad.hcl");
+const DOCKER_EXAMPLE: &str = include_str!("../../examples/docker.nomad.hcl");
+
 #[derive(Subcommand)]
 pub enum Command {
     /// Register a job file and follow its evaluation; exit code 2 when something could not be placed
@@ -71,6 +74,10 @@ pub enum Command {
         /// Ignored, for scripts written for Nomad: the example is short
         #[arg(long, hide = true)]
         short: bool,
+        /// Write a job that runs Docker containers, instead of one that needs only meshctl
+        #[arg(long)]
+        docker: bool,
+        /// The file to create
         #[arg(default_value = "example.nomad.hcl")]
         file: PathBuf,
     },
@@ -90,15 +97,18 @@ pub enum Command {
         /// The version whose file to print [default: the newest]
         #[arg(long, requires = "hcl")]
         version: Option<u64>,
+        /// The job's id
         id: String,
     },
     /// List a job's allocations
     Allocs {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Ignored, for scripts written for Nomad: all are listed
         #[arg(long, hide = true)]
         all: bool,
+        /// The job's id
         id: String,
     },
     /// Stop the allocations of jobs
@@ -109,24 +119,30 @@ pub enum Command {
         /// As in `job run`
         #[arg(long, value_name = "PRIORITY")]
         eval_priority: Option<u8>,
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
         /// Ignored, for scripts written for Nomad: a job is in one region
         #[arg(long, hide = true)]
         global: bool,
+        /// The ids of the jobs
         #[arg(required = true, value_name = "ID")]
         ids: Vec<String>,
     },
     /// Start a stopped job again
     Start {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
     },
     /// Change the count of a group
     Scale {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
         /// The group, if the job has several, and its new count
         #[arg(num_args = 1..=2, required = true)]
@@ -134,15 +150,20 @@ pub enum Command {
     },
     /// List changes of the counts of a job's groups, and messages of autoscalers
     ScalingEvents {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The job's id
         id: String,
     },
     /// Register an older version of a job again
     Revert {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
+        /// The version to return to, as `job history` lists it
         version: u64,
     },
     /// List a job's versions
@@ -150,8 +171,10 @@ pub enum Command {
         /// Show what each version changed
         #[arg(short)]
         patch: bool,
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The job's id
         id: String,
     },
     /// Promote the canaries of a job's newest deployment
@@ -159,8 +182,10 @@ pub enum Command {
         /// Only these groups
         #[arg(long)]
         group: Vec<String>,
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
     },
     /// Start a job from a parameterized one
@@ -174,8 +199,10 @@ pub enum Command {
         /// Becomes part of the new job's id
         #[arg(long, default_value = "")]
         id_prefix_template: String,
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
         /// A file with the payload, at most 16 KiB, or `-` for standard input
         payload: Option<PathBuf>,
@@ -188,20 +215,25 @@ pub enum Command {
         /// Place failed allocations again now, whatever the reschedule policy says
         #[arg(long)]
         force_reschedule: bool,
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
     },
     /// Replace all of a job's allocations, as its update policy says, without changing the job
     Restart {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
     },
     /// Run a command that the job's file gives its operators, in one of its allocations
     Action(action::Options),
     /// List a job's deployments
     Deployments {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Show the newest one only
@@ -210,12 +242,14 @@ pub enum Command {
         /// Ignored, for scripts written for Nomad: all are listed
         #[arg(long, hide = true)]
         all: bool,
+        /// The job's id
         id: String,
     },
 }
 
 #[derive(Args, Default)]
 pub struct StatusOptions {
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// Only describe the job, without its groups and allocations
@@ -227,6 +261,7 @@ pub struct StatusOptions {
     /// Ignored, for scripts written for Nomad: every allocation that is left of the job is always listed
     #[arg(long, hide = true)]
     all_allocs: bool,
+    /// The job to show [default: list all jobs]
     id: Option<String>,
 }
 
@@ -240,8 +275,10 @@ impl StatusOptions {
 pub enum Periodic {
     /// Launch the job now, whatever its schedule says
     Force {
+        /// Return at once, without following the evaluation
         #[arg(long)]
         detach: bool,
+        /// The job's id
         id: String,
     },
 }
@@ -276,7 +313,7 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
         Command::Restart { detach, id } => restart(endpoint, &id, detach),
         Command::Deployments { json, latest: true, id, .. } => done(deployment::latest_of_job(endpoint, &id, json)),
         Command::Deployments { json, id, .. } => done(deployment::list_of_job(endpoint, &id, json)),
-        Command::Init { file, .. } => done(init(&file)),
+        Command::Init { docker, file, .. } => done(init(&file, if docker { DOCKER_EXAMPLE } else { EXAMPLE })),
         Command::Validate { file } => done(validate(endpoint, &file)),
         Command::Status(options) => done(match &options.id {
             Some(id) => show(endpoint, id, &options),
@@ -356,9 +393,9 @@ fn follow_registration(endpoint: &Endpoint, id: &str, answer: &Value, detach: bo
     Ok(ExitCode::SUCCESS)
 }
 
-/// Writes an example job: two web servers behind one address. It runs wherever busybox is installed.
-fn init(file: &Path) -> Result<()> {
-    write_example(file, include_bytes!("../../examples/web.nomad.hcl"))?;
+/// Writes an example job: two web servers behind one address.
+fn init(file: &Path, example: &str) -> Result<()> {
+    write_example(file, example.as_bytes())?;
     println!("Example job file written to {}", file.display());
     Ok(())
 }

@@ -23,6 +23,7 @@ mod exec;
 mod files;
 mod format;
 mod hcl_format;
+mod help;
 mod intention;
 mod job;
 mod job_file;
@@ -59,10 +60,18 @@ mod watch;
 use anyhow::Result;
 use clap::{Parser, Subcommand};
 use client::Endpoint;
+use std::path::PathBuf;
 use std::process::ExitCode;
 
+const ABOUT: &str = "Scheduler, service discovery and load balancer in one binary: replaces Nomad, Consul and fabio";
+
+/// The version, followed by the commit if the build knew it.
+fn version() -> String {
+    format!("{}{}", model::VERSION, env!("MESHCTL_VERSION_SUFFIX"))
+}
+
 #[derive(Parser)]
-#[command(name = "meshctl", version, about = "A fleet of Linux machines as one platform", max_term_width = 100)]
+#[command(name = "meshctl", version = version(), about = ABOUT, max_term_width = 100)]
 struct Options {
     #[command(flatten)]
     endpoint: Endpoint,
@@ -110,7 +119,7 @@ enum Command {
     /// List services, nodes and datacenters as Consul's command does
     #[command(subcommand)]
     Catalog(catalog::Command),
-    /// Show what this node's data path does with services: frontends, backends, shares, counters, drops
+    /// Show how this node forwards traffic: frontends, backends, shares, counters, drops
     Route(route::Options),
     /// Read and write keys
     #[command(subcommand)]
@@ -169,6 +178,7 @@ enum Command {
     Agent(serve::AgentCommand),
     /// List jobs, or show the object that an id belongs to
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// The id, or its first characters
@@ -181,21 +191,39 @@ enum Command {
     Config(config::Command),
     /// Put job files and configurations into the usual layout
     Fmt(hcl_format::Options),
-    /// Show what of Nomad, Consul and fabio works here, or what in your files would be refused
+    /// Show which Nomad, Consul and fabio features work here, or check your files
     Compat(compat::Options),
     /// Check whether this machine can be a node, and say what to do about problems
     Doctor(doctor::Options),
     /// Run a server and an agent in one process on this machine, to try things out
     Dev(dev::Options),
-    /// Print the version
+    /// Print a shell completion script
+    #[command(after_help = "To use it in the current shell:\n  \
+        bash, zsh:  source <(meshctl completion bash)    # or zsh, after compinit\n  \
+        fish:       meshctl completion fish | source")]
+    Completion {
+        /// The shell to print the script for
+        shell: help::completion::Shell,
+    },
+    /// Print the version and the commit
     Version,
+    /// Write the manual pages
+    #[command(hide = true)]
+    Man {
+        /// The directory to write them to; created if it is missing
+        directory: PathBuf,
+    },
+    /// Run the web server of the example jobs
+    #[command(hide = true)]
+    ExampleServer(dev::example_server::Options),
 }
 
 fn main() -> ExitCode {
     // Supervisors, task inits, a node's DNS server and its ingress run this same binary. They come first,
     // because some enter namespaces, which must happen before any thread exists.
     let hidden = drivers::hidden_main(std::env::args_os())
-        .or_else(|| agent::hidden_main(std::env::args_os().collect::<Vec<_>>()));
+        .or_else(|| agent::hidden_main(std::env::args_os().collect::<Vec<_>>()))
+        .or_else(help::completion::complete_if_requested);
     if let Some(code) = hidden {
         return code;
     }
@@ -209,7 +237,7 @@ fn main() -> ExitCode {
     let options = match Options::try_parse_from(&arguments) {
         Ok(options) => options,
         Err(said) => {
-            let said = args::without_secrets(said);
+            let said = args::without_secrets(help::laid_out(said, &arguments));
             match unbuilt::flag(&said, &arguments) {
                 Some(refusal) => eprintln!("{refusal}"),
                 None => drop(said.print()),
@@ -287,8 +315,11 @@ fn run(options: Options) -> Result<ExitCode> {
         Command::Compat(options) => compat::run(&options),
         Command::Doctor(options) => doctor::run(&options),
         Command::Dev(options) => done(dev::run(&options)),
+        Command::ExampleServer(options) => done(dev::example_server::run(options)),
+        Command::Completion { shell } => done(help::completion::print_script(shell)),
+        Command::Man { directory } => done(help::man::run(&directory)),
         Command::Version => {
-            println!("meshctl v{}", model::VERSION);
+            println!("meshctl v{}", version());
             Ok(ExitCode::SUCCESS)
         }
     }

@@ -18,6 +18,7 @@ use wire::nomad;
 pub enum Command {
     /// Create a namespace, or change one
     Apply {
+        /// What the namespace is for
         #[arg(long)]
         description: Option<String>,
         /// The quota that limits everything in it; "" for none
@@ -30,22 +31,30 @@ pub enum Command {
         input: String,
     },
     /// Delete a namespace that is not in use; jobs that have ended there are deleted, too
-    Delete { name: String },
+    Delete {
+        /// The namespace's name
+        name: String,
+    },
     /// Print a namespace as JSON
     Inspect {
+        /// Print JSON
         #[arg(long, hide = true)]
         json: bool,
+        /// The namespace's name
         name: String,
     },
     /// List the namespaces that you have access to
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a namespace and its restrictions
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The namespace's name
         name: String,
     },
 }

@@ -27,8 +27,10 @@ pub enum Command {
     #[command(group = clap::ArgGroup::new("switch").required(true).args(["enable", "disable"]))]
     #[command(group = clap::ArgGroup::new("node").required(true).args(["id", "own"]))]
     Eligibility {
+        /// Allow new allocations
         #[arg(long)]
         enable: bool,
+        /// Forbid new allocations
         #[arg(long)]
         disable: bool,
         /// The node on this machine
@@ -46,6 +48,7 @@ pub enum Command {
 
 #[derive(Args, Default)]
 pub struct StatusOptions {
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// The node on this machine
@@ -86,6 +89,7 @@ pub enum MetaCommand {
         /// Keys to remove
         #[arg(long, value_name = "KEY", value_delimiter = ',')]
         unset: Vec<String>,
+        /// The keys to set, with their values
         #[arg(value_name = "KEY=VALUE", value_parser = key_value)]
         pairs: Vec<(String, String)>,
     },
@@ -94,6 +98,7 @@ pub enum MetaCommand {
         /// The node [default: the one on this machine]
         #[arg(long, value_name = "ID")]
         node_id: Option<String>,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

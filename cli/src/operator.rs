@@ -39,6 +39,7 @@ pub enum Command {
     Api(request::Options),
     /// Print the metrics of the server or agent that is asked
     Metrics {
+        /// The output format
         #[arg(long, value_enum, default_value_t)]
         format: MetricsFormat,
         /// As `-format json`
@@ -88,6 +89,7 @@ pub enum MetricsFormat {
 pub enum CaCommand {
     /// Show the trusted authorities and the progress of a rotation
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -102,19 +104,24 @@ pub enum CaCommand {
 pub enum KeyringCommand {
     /// List the keys; the active one signs
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Sign with a new key. Tokens of the old one stay valid as long as allocations may have some
     Rotate,
     /// Remove an old key at once: its tokens are no longer valid
-    Remove { key_id: String },
+    Remove {
+        /// The key's id
+        key_id: String,
+    },
 }
 
 #[derive(Subcommand)]
 pub enum AutopilotCommand {
     /// Show the settings
     GetConfig {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -142,6 +149,7 @@ pub enum AutopilotCommand {
     /// Show the servers' health, as the leader sees it
     #[command(alias = "health")]
     State {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -151,6 +159,7 @@ pub enum AutopilotCommand {
 pub enum RaftCommand {
     /// List the servers with their Raft roles
     ListPeers {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -169,16 +178,22 @@ pub enum RaftCommand {
 #[derive(Subcommand)]
 pub enum SnapshotCommand {
     /// Save the state to a file that only its owner may read
-    Save { file: PathBuf },
+    Save {
+        /// The snapshot file to write
+        file: PathBuf,
+    },
     /// Check a file and show what is in it
     Inspect {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The snapshot file to read
         file: PathBuf,
     },
     /// Replace the state with a snapshot: jobs, allocations and addresses come back; servers, nodes and
     /// tokens stay
     Restore {
+        /// The snapshot file to read
         file: PathBuf,
         /// Restore even if the snapshot's variables are sealed with another cluster's key, and so are lost
         #[arg(long)]
@@ -225,6 +240,7 @@ pub enum TokenCommand {
         /// How long it may be used, e.g. 10m or 24h
         #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
         ttl: Duration,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

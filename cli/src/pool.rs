@@ -13,17 +13,21 @@ use serde_json::{Value, json};
 pub enum Command {
     /// List the pools
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a pool
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The pool's name
         name: String,
     },
     /// Change a pool, or create one before it has nodes
     Apply {
+        /// What the pool is for
         #[arg(long, default_value = "")]
         description: String,
         /// Metadata as key=value; may be given several times
@@ -32,20 +36,28 @@ pub enum Command {
         /// The placement algorithm for jobs of this pool, binpack or spread, instead of the cluster's
         #[arg(long)]
         scheduler_algorithm: Option<String>,
+        /// The pool's name
         name: String,
     },
     /// Delete a pool that has neither nodes nor jobs
-    Delete { name: String },
+    Delete {
+        /// The pool's name
+        name: String,
+    },
     /// List the nodes of a pool
     Nodes {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The pool's name
         name: String,
     },
     /// List the jobs of a pool
     Jobs {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The pool's name
         name: String,
     },
 }

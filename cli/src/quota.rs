@@ -26,6 +26,7 @@ const LIMITS: [(&str, &str); 5] = [
 pub enum Command {
     /// Create an example of a quota's description
     Init {
+        /// The file to create
         #[arg(default_value = "quota.hcl")]
         file: PathBuf,
     },
@@ -38,22 +39,30 @@ pub enum Command {
         file: PathBuf,
     },
     /// Delete a quota that no namespace uses
-    Delete { name: String },
+    Delete {
+        /// The quota's name
+        name: String,
+    },
     /// Print a quota as JSON
     Inspect {
+        /// Print JSON
         #[arg(long, hide = true)]
         json: bool,
+        /// The quota's name
         name: String,
     },
     /// List the quotas
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show a quota and its usage
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The quota's name
         name: String,
     },
 }

@@ -17,6 +17,7 @@ pub enum Command {
         /// How long the token is valid
         #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
         ttl: Duration,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -30,9 +31,13 @@ pub enum Command {
         invitation: String,
     },
     /// End the link with another region, on both sides
-    Leave { name: String },
+    Leave {
+        /// The other region's name
+        name: String,
+    },
     /// List the linked regions, and whether they answer
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

@@ -23,6 +23,7 @@ use wire::routes::{
 pub struct Options {
     #[command(subcommand)]
     command: Option<Command>,
+    /// Print JSON
     #[arg(long)]
     json: bool,
     /// Show one service only
@@ -33,13 +34,16 @@ pub struct Options {
 enum Command {
     /// List the services, one per line
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Show one service: its addresses, its instances, and their share of new flows beside the share by weight
     Show {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The service's name
         service: String,
     },
     /// Show repeatedly what each service gets per second
@@ -53,6 +57,7 @@ enum Command {
     Flows(FlowOptions),
     /// Show why packets were not forwarded the ordinary way, with counts since the maps were created
     Drops {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -103,6 +108,7 @@ struct FlowOptions {
     /// Also show one in N packets of existing flows
     #[arg(long, requires = "follow", value_name = "N", default_value_t = 0)]
     every: u32,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }
@@ -124,6 +130,7 @@ struct TraceOptions {
     /// A packet of an existing connection, instead of a SYN
     #[arg(long)]
     established: bool,
+    /// Print JSON
     #[arg(long)]
     json: bool,
 }

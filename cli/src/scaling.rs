@@ -19,6 +19,7 @@ pub enum Command {
 pub enum PolicyCommand {
     /// List the groups that have a `scaling` block
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Only of this job
@@ -27,6 +28,7 @@ pub enum PolicyCommand {
     },
     /// Show a policy
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// The id, or its first characters

@@ -14,6 +14,7 @@ const CONFIGURATION: &str = "/v1/operator/scheduler/configuration";
 pub enum Command {
     /// Show the settings
     GetConfig {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
@@ -27,6 +28,7 @@ pub enum Command {
         /// The maximum number to move
         #[arg(long, default_value_t = 20)]
         max: u32,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },

@@ -12,17 +12,21 @@ use std::net::SocketAddr;
 pub enum Command {
     /// List services
     List {
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// List a service's instances
     Info {
+        /// Print JSON
         #[arg(long)]
         json: bool,
+        /// The service's name
         name: String,
     },
     /// Add an address outside the mesh, where no agent runs, to a service's instances
     Register {
+        /// The service's name
         name: String,
         /// The instance's address and port
         #[arg(long, value_name = "IP:PORT")]
@@ -39,7 +43,9 @@ pub enum Command {
     },
     /// Remove such an instance; its connections are reset
     Deregister {
+        /// The service's name
         name: String,
+        /// The address and port that it was registered with
         #[arg(long, value_name = "IP:PORT")]
         instance: SocketAddr,
     },

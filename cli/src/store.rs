@@ -29,12 +29,15 @@ pub enum KvCommand {
         /// Print the value in base64
         #[arg(long, conflicts_with_all = ["recurse", "keys"])]
         base64: bool,
+        /// The key
         #[arg(default_value = "")]
         key: String,
     },
     /// Set a key; `-` reads the value from standard input, `@file` from a file
     Put {
+        /// The key
         key: String,
+        /// The value, or `-` for standard input
         #[arg(default_value = "")]
         value: String,
         /// Only if the key last changed at this index; 0: only if it does not exist
@@ -52,6 +55,7 @@ pub enum KvCommand {
     },
     /// Delete a key
     Delete {
+        /// The key
         #[arg(default_value = "")]
         key: String,
         /// Delete every key that starts with it
@@ -66,16 +70,19 @@ pub enum KvCommand {
     },
     /// List keys
     List {
+        /// Only what starts with this prefix
         #[arg(default_value = "")]
         prefix: String,
         /// Also print indices and flags
         #[arg(long)]
         detailed: bool,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Print keys with their values and flags as JSON, as `consul kv export` does
     Export {
+        /// Only what starts with this prefix
         #[arg(default_value = "")]
         prefix: String,
     },
@@ -84,6 +91,7 @@ pub enum KvCommand {
         /// The directory to put them in
         #[arg(long, default_value = "")]
         prefix: String,
+        /// The exported JSON, or `-` for standard input
         data: String,
     },
 }
@@ -92,6 +100,7 @@ pub enum KvCommand {
 pub enum VarCommand {
     /// Show a variable with its items
     Get {
+        /// The variable's path
         path: String,
         /// Print only this item's value
         #[arg(long, value_name = "NAME")]
@@ -132,13 +141,16 @@ pub enum VarCommand {
     },
     /// List variables
     List {
+        /// Only what starts with this prefix
         #[arg(default_value = "")]
         prefix: String,
+        /// Print JSON
         #[arg(long)]
         json: bool,
     },
     /// Delete a variable
     Purge {
+        /// The variable's path
         path: String,
         /// Only if the variable last changed at this index
         #[arg(long, value_name = "INDEX")]

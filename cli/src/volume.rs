@@ -15,35 +15,49 @@ use wire::nomad;
 pub enum Command {
     /// Create an example of a volume's description
     Init {
+        /// The file to create
         #[arg(default_value = "volume.hcl")]
         file: PathBuf,
     },
     /// Register an existing volume, so that jobs can use it
-    Register { file: PathBuf },
+    Register {
+        /// A file with the volume's description
+        file: PathBuf,
+    },
     /// Create a volume through its plugin, and register it
-    Create { file: PathBuf },
+    Create {
+        /// A file with the volume's description
+        file: PathBuf,
+    },
     /// Remove a volume from the catalog; its data stay
     Deregister {
         /// Even if allocations use it or it is attached to nodes; its plugin will not detach it any more
         #[arg(long)]
         force: bool,
+        /// The volume's id
         id: String,
     },
     /// Delete a volume through its plugin, with all its data
-    Delete { id: String },
+    Delete {
+        /// The volume's id
+        id: String,
+    },
     /// Detach a volume from a node where no allocation uses it; the leader normally does this by itself
     Detach {
+        /// The volume's id
         volume: String,
         /// The node's id, or its first characters
         node: String,
     },
     /// List the volumes, or show one
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// For scripts written for Nomad: there is only one type
         #[arg(long = "type", hide = true, value_parser = ["csi"])]
         kind: Option<String>,
+        /// The id of the one to show [default: list all]
         id: Option<String>,
     },
 }
@@ -52,11 +66,13 @@ pub enum Command {
 pub enum PluginCommand {
     /// List the storage plugins, or show where one runs
     Status {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// For scripts written for Nomad: there is only one type
         #[arg(long = "type", hide = true, value_parser = ["csi"])]
         kind: Option<String>,
+        /// The id of the one to show [default: list all]
         id: Option<String>,
     },
 }

@@ -23,6 +23,7 @@ const UNCHANGED: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
 pub struct Options {
+    /// What to watch
     #[arg(long = "type", value_enum)]
     kind: Kind,
     /// The key, for `-type key`

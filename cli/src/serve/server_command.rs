@@ -61,6 +61,7 @@ pub enum ServerCommand {
     },
     /// After most servers are lost for good: make this stopped one the only server, with all the data that it has
     Recover {
+        /// The server's data directory
         #[arg(long, default_value = "/var/lib/meshctl/server")]
         data_dir: PathBuf,
         /// The server's name [default: the host name]
@@ -72,6 +73,7 @@ pub enum ServerCommand {
     },
     /// List the servers
     Members {
+        /// Print JSON
         #[arg(long)]
         json: bool,
         /// Ignored, for scripts written for Nomad: the table is always the detailed one

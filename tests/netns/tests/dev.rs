@@ -12,6 +12,45 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// The server of another region.
 const US: &str = "http://127.0.0.1:5646";
 
+/// A service in the host's network, and a bridge allocation with a static port.
+const HOST_NETWORK_JOB: &str = r#"
+job "host" {
+  group "host" {
+    network {
+      port "http" {}
+    }
+    service {
+      name = "host"
+      port = "http"
+      tags = ["urlprefix-/host", "urlprefix-:8082 proto=tcp"]
+    }
+    task "server" {
+      driver = "raw_exec"
+      config {
+        command = "/proc/self/exe"
+        args    = ["example-server", "-port", "${NOMAD_PORT_http}"]
+      }
+    }
+  }
+  group "bridge" {
+    network {
+      mode = "bridge"
+      port "http" {
+        static = 8083
+        to     = 80
+      }
+    }
+    task "server" {
+      driver = "exec"
+      config {
+        command = "/proc/self/exe"
+        args    = ["example-server", "-port", "80"]
+      }
+    }
+  }
+}
+"#;
+
 struct Dev {
     machine: Machine,
     data_dir: String,
@@ -29,9 +68,13 @@ impl Dev {
     }
 
     fn start(&self) -> Result<netns::Process> {
+        self.start_with(&[])
+    }
+
+    fn start_with(&self, flags: &[&str]) -> Result<netns::Process> {
         let binary = artifacts::binary();
         let words = [&*binary, "dev", "--region", "eu", "--data-dir", &self.data_dir, "--pin-root", &self.pin_root];
-        self.lab.spawn(&self.machine, "dev", &words)
+        self.lab.spawn(&self.machine, "dev", &[&words, flags].concat())
     }
 
     fn meshctl(&self, words: &[&str]) -> Result<String> {
@@ -254,6 +297,68 @@ impl Dev {
         wait_for("the change", LIMIT, || Ok((read()?.trim() == "two").then_some(())))
     }
 
+    /// Waits until the machine gets a response with this text from the URL.
+    fn expect_response(&self, url: &str, text: &str) -> Result<()> {
+        wait_for(&format!("{text:?} from {url}"), LIMIT, || {
+            let body = self.machine.run(&["curl", "-s", "--max-time", "3", url])?;
+            ensure!(body.contains(text), "got {body:?}");
+            Ok(Some(()))
+        })
+    }
+
+    /// Requests the URL from a bridge allocation of the example. `None` if that fails.
+    fn fetch_from_allocation(&self, url: &str) -> Option<String> {
+        let wget = ["/bin/busybox", "timeout", "2", "/bin/busybox", "wget", "-qO-", url];
+        self.meshctl(&[&["alloc", "exec", "-job", "hello"], &wget[..]].concat()).ok()
+    }
+
+    /// The machine and a bridge allocation both reach the service by this name and port.
+    fn expect_by_name(&self, name: &str, port: &str, text: &str) -> Result<()> {
+        let address = wait_for(name, LIMIT, || {
+            let found = self.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", name])?;
+            Ok(found.lines().next().map(str::to_owned))
+        })?;
+        self.expect_response(&format!("http://{address}:{port}/"), text)?;
+        let url = format!("http://{name}:{port}/");
+        wait_for(&url, LIMIT, || Ok(self.fetch_from_allocation(&url).filter(|body| body.contains(text)).map(drop)))
+    }
+
+    fn run_job(&self, name: &str, text: &str) -> Result<()> {
+        let file = self.lab.dir().join(name);
+        std::fs::write(&file, text)?;
+        self.meshctl(&["job", "run", "-detach", &file.to_string_lossy()]).map(drop)
+    }
+
+    /// The usual job of a fabio user: host network, dynamic port, an HTTP route.
+    fn serve_from_the_host_network(&self) -> Result<()> {
+        self.run_job("host.hcl", HOST_NETWORK_JOB)?;
+        self.expect_response("http://127.0.0.1:9999/host", "hello from host[0]")?;
+        self.expect_response("http://127.0.0.1:8082/", "hello from host[0]")?;
+        let record = self.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "host.service.cluster", "SRV"])?;
+        let port = record.split(' ').nth(2).with_context(|| format!("no port in {record:?}"))?;
+        self.expect_by_name("host.cluster", port, "hello from host[0]")?;
+        self.expect_response("http://127.0.0.1:8083/", "hello from bridge[0]")
+    }
+
+    /// A program that listens on 127.0.0.1 alone and registers through Consul's API.
+    fn serve_from_loopback(&self) -> Result<()> {
+        let root = self.lab.dir().join("www");
+        std::fs::create_dir_all(root.join("local"))?;
+        for page in ["index.html", "local/index.html"] {
+            std::fs::write(root.join(page), "hello from loopback")?;
+        }
+        let httpd = ["/bin/busybox", "httpd", "-f", "-p", "127.0.0.1:7000", "-h", &root.to_string_lossy()];
+        let program = self.lab.spawn(&self.machine, "httpd", &httpd)?;
+        let service = r#"{"Name":"local","Address":"127.0.0.1","Port":7000,"Tags":["urlprefix-/local"]}"#;
+        self.machine.run(&["curl", "-sf", "-X", "PUT", "-d", service, "127.0.0.1:8500/v1/agent/service/register"])?;
+        self.expect_response("http://127.0.0.1:9999/local/", "hello from loopback")?;
+        self.expect_by_name("local.cluster", "7000", "hello from loopback")?;
+        self.expect_by_name("local.service.cluster", "7000", "hello from loopback")?;
+        let api = self.fetch_from_allocation("http://local.service.cluster:4646/v1/jobs");
+        ensure!(api.is_none(), "an allocation reached a loopback port that no service has: {api:?}");
+        program.kill()
+    }
+
     /// The server's and the node's metrics are on one page.
     fn read_metrics(&self) -> Result<()> {
         let page = self.meshctl(&["operator", "metrics", "-format", "prometheus"])?;
@@ -316,6 +421,37 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
     let status = process.stop().context("dev did not stop")?;
     ensure!(status.success(), "dev ended with {status}");
     let left = dev.left_behind()?;
+    ensure!(left.is_empty(), "left behind: {left}");
+    dev.lab.passed();
+    Ok(())
+}
+
+#[test]
+fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()> {
+    let mut dev = Dev::lay()?;
+    let process = dev.start_with(&["-example"])?;
+    let output = wait_for("the example", LIMIT, || Ok(Some(process.log()).filter(|log| log.contains("Ctrl-C"))))?;
+    for text in ["called http://web.cluster/ and got: hello from web[", "127.0.0.1:9999/", "127.0.0.1:4646/ui/"] {
+        ensure!(output.contains(text), "no {text:?} in {output}");
+    }
+    dev.expect_response("http://127.0.0.1:8081/", "hello from web[")?;
+    dev.serve_from_the_host_network()?;
+    dev.serve_from_loopback()?;
+
+    let file = dev.lab.dir().join("example.nomad.hcl").to_string_lossy().into_owned();
+    dev.meshctl(&["job", "stop", "hello"])?;
+    dev.meshctl(&["job", "init", &file])?;
+    dev.meshctl(&["job", "run", "-detach", &file])?;
+    wait_for("the job of `job init`", LIMIT, || {
+        Ok((dev.meshctl(&["job", "allocs", "web"])?.matches("running").count() == 2).then_some(()))
+    })?;
+    let vip = dev.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "web.cluster"])?;
+    dev.expect_response(&format!("http://{}/", vip.trim()), "hello from web[")?;
+    dev.meshctl(&["job", "init", "-docker", &format!("{file}.docker")])?;
+    dev.meshctl(&["job", "validate", &format!("{file}.docker")])?;
+
+    process.stop()?;
+    let left = dev.left_behind()? + &dev.machine.sh("nft list tables")?;
     ensure!(left.is_empty(), "left behind: {left}");
     dev.lab.passed();
     Ok(())
