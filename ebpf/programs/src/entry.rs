@@ -4,7 +4,7 @@
 //! others only read the cache line, which holds three more places. **Readers** use a choice if the key was
 //! the same before and after reading it. **Writers** claim a place by exchanging its key for [`Way::BUSY`],
 //! write the choice, then the new key. To update a known flow, they exchange the whole word of the choice,
-//! which fails if the place has become another flow's.
+//! which fails if the place has become another flow's. [`order`] has the barriers.
 
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 
@@ -21,6 +21,7 @@ use crate::{
     count,
     flow::{Admitted, now},
     maps::{BACKENDS, ENTRY_FLOWS, RING_HEADS, RING_SLOTS},
+    order,
 };
 
 /// Last index of the cache's buckets, whose number is a power of two. The loader sets it to the map's real
@@ -277,6 +278,7 @@ fn take(bucket: *mut Bucket, way: usize, was: u64, key: u64, held: Remembered) -
     // SAFETY: as above; nobody else writes a place that is busy.
     unsafe {
         held_place.write_volatile(held.word());
+        order::before_publish();
         key_place.write_volatile(key);
     }
     true
@@ -370,7 +372,9 @@ fn held_in(bucket: u32, key: u64) -> u64 {
         unsafe {
             let way = &raw const (*bucket).ways[i];
             if (&raw const (*way).key).read_volatile() == key {
+                order::between_loads();
                 let held = (&raw const (*way).held).read_volatile();
+                order::between_loads();
                 if (&raw const (*way).key).read_volatile() == key {
                     return held;
                 }
@@ -389,7 +393,9 @@ fn find(bucket: *mut Bucket, key: u64) -> Option<(*mut u64, Remembered)> {
         unsafe {
             let way = &raw mut (*bucket).ways[i];
             if (&raw const (*way).key).read_volatile() == key {
+                order::between_loads();
                 let held = (&raw const (*way).held).read_volatile();
+                order::between_loads();
                 if (&raw const (*way).key).read_volatile() == key {
                     return Some((&raw mut (*way).held, Remembered::from_word(held)));
                 }

@@ -11,10 +11,8 @@
 //!
 //! **Readers** take no lock. They read the bucket's sequence number, then the flow, then the sequence number
 //! again, and start over if it was odd or has changed. **Writers** make the number odd by
-//! compare-and-exchange, which is a full barrier, and add one when they are done. This relies on x86-64, the
-//! only architecture this object is built for: it reorders neither loads with loads nor stores with stores,
-//! and volatile accesses stop the compiler from doing so. On another architecture, `read_sequence` and
-//! `Lock::release` need barriers.
+//! compare-and-exchange, which is a full barrier, and add one when they are done. [`order`] has the other
+//! barriers, and why they are enough.
 //!
 //! The kernel runs a program to its end on one CPU with bottom halves off, so a writer holds a bucket for
 //! some tens of nanoseconds. If a bucket stays locked for [`TURNS`] looks, because a virtual CPU was
@@ -36,7 +34,7 @@ use packet::{
 use crate::{
     count,
     maps::{ALIAS_HINTS, ALIASES, FLOWS},
-    near,
+    near, order,
 };
 
 /// Last index of the table's buckets, whose number is a power of two. The loader sets it to the map's real
@@ -521,8 +519,9 @@ pub fn lookup(key: &FlowKey) -> Result<Option<Known>, Reason> {
         let Some(bucket) = FLOWS.get_ptr_mut(index) else { return Ok(None) };
         let before = read_sequence(bucket);
         if before & 1 == 0 {
+            order::between_loads();
             match read(bucket, index, key) {
-                Some(flow) if read_sequence(bucket) == before => return Ok(Some(flow)),
+                Some(flow) if is_unchanged(bucket, before) => return Ok(Some(flow)),
                 Some(_) => {}
                 // SAFETY: a checked lookup.
                 None if index != second && unsafe { (&raw const (*bucket).overflowed).read_volatile() } != 0 => {
@@ -534,6 +533,13 @@ pub fn lookup(key: &FlowKey) -> Result<Option<Known>, Reason> {
         turn += 1;
     }
     Err(Reason::FlowTableBusy)
+}
+
+/// Whether no writer has touched the bucket since it had this sequence number.
+#[inline(always)]
+fn is_unchanged(bucket: *mut FlowBucket, sequence: u32) -> bool {
+    order::between_loads();
+    read_sequence(bucket) == sequence
 }
 
 #[inline(always)]
@@ -662,6 +668,7 @@ impl Lock {
 
     #[inline(always)]
     fn release(self) {
+        order::before_publish();
         // SAFETY: as in `take`; this CPU holds it.
         unsafe { (&raw mut (*self.bucket).sequence).write_volatile(self.sequence.wrapping_add(1)) };
     }

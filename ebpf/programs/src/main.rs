@@ -35,6 +35,8 @@
 // set does.
 #![feature(core_intrinsics)]
 #![expect(internal_features, reason = "see above")]
+// Needed for the barriers in `order`.
+#![feature(asm_experimental_arch)]
 
 #[cfg(feature = "bench")]
 mod bench;
@@ -54,6 +56,7 @@ mod nat;
 mod nat_six;
 mod near;
 mod options;
+mod order;
 mod own;
 mod policy;
 mod routed;

@@ -8,7 +8,10 @@ use abi::{
 use aya_ebpf::helpers::bpf_jiffies64;
 use packet::icmp::ECHO_PORT;
 
-use crate::maps::{NEAR_NODES, NEXT_HOPS, NODE_BY_ADDR, UPLINK, VIPS};
+use crate::{
+    maps::{NEAR_NODES, NEXT_HOPS, NODE_BY_ADDR, UPLINK, VIPS},
+    order,
+};
 
 /// The frontend of a dialled address and port.
 #[inline(always)]
@@ -37,6 +40,8 @@ pub fn exact(key: &VipKey) -> Option<VipValue> {
     if let Some(value) = value(bucket, key.word()) {
         return Some(value);
     }
+    // A frontend that moves is in its second bucket before it leaves the first.
+    order::between_loads();
     // SAFETY: a checked lookup; a word is read whole.
     if unsafe { (&raw const (*bucket).overflowed).read_volatile() } == 0 {
         return None;
@@ -73,7 +78,9 @@ fn value(bucket: *const VipBucket, key: u64) -> Option<VipValue> {
         unsafe {
             let place = &raw const (*bucket).keys[i];
             if place.read_volatile() == key {
+                order::between_loads();
                 let value = (&raw const (*bucket).values[i]).read_volatile();
+                order::between_loads();
                 if place.read_volatile() == key {
                     return Some(VipValue::from_word(value));
                 }

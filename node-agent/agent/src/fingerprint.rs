@@ -288,13 +288,24 @@ impl Cpu {
     }
 }
 
-/// The rated CPU frequency if the kernel knows it, else the current one; 1,000 MHz if it reports none,
-/// as on virtual Arm machines.
+/// The rated CPU frequency if the kernel knows it, else the current one. Virtual Arm machines such as Graviton report
+/// neither, but their firmware does. 1,000 MHz if nothing tells.
 fn cpu() -> Cpu {
     let rated =
         read("/sys/devices/system/cpu/cpu0/cpufreq/cpuinfo_max_freq").trim().parse().ok().map(|khz: u64| khz / 1000);
-    let present = parse_cpuinfo(&read("/proc/cpuinfo"));
-    Cpu { cores: present.cores.max(1), mhz: rated.unwrap_or(present.mhz).max(1) }
+    let cpuinfo = read("/proc/cpuinfo");
+    let present = parse_cpuinfo(&cpuinfo);
+    let firmware = || {
+        let entry = std::fs::read("/sys/firmware/dmi/entries/4-0/raw").ok().filter(|_| !cpuinfo.contains("cpu MHz"))?;
+        smbios_mhz(&entry)
+    };
+    Cpu { cores: present.cores.max(1), mhz: rated.or_else(firmware).unwrap_or(present.mhz).max(1) }
+}
+
+/// "Current Speed" of an SMBIOS processor entry (type 4). Zero means unknown.
+fn smbios_mhz(entry: &[u8]) -> Option<u64> {
+    let speed = u16::from_le_bytes(*entry.get(0x16..)?.first_chunk()?);
+    (speed != 0).then_some(speed.into())
 }
 
 fn parse_cpuinfo(text: &str) -> Cpu {
@@ -345,6 +356,8 @@ pub mod tests {
         let text = "processor\t: 0\ncpu MHz\t\t: 2445.422\n\nprocessor\t: 1\ncpu MHz\t\t: 1200.000\n";
         assert_eq!(parse_cpuinfo(text), Cpu { cores: 2, mhz: 2445 });
         assert_eq!(parse_cpuinfo("processor : 0\n"), Cpu { cores: 1, mhz: 1000 });
+        let entry = |speed: u16| [&[4; 0x16][..], &speed.to_le_bytes(), &[0x41]].concat();
+        assert_eq!([smbios_mhz(&entry(2500)), smbios_mhz(&entry(0)), smbios_mhz(&[4; 0x17])], [Some(2500), None, None]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
 /// Oldest supported kernel. Features of newer ones are used if available (`kernel::Features`).
-pub(crate) const KERNEL_MIN: (u32, u32) = (5, 15);
+pub(crate) const KERNEL_MIN: (u32, u32) = kernel::OLDEST_KERNEL;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {

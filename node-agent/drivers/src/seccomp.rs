@@ -58,6 +58,7 @@ const REFUSED: &[(i64, Option<Capability>)] = &[
     (libc::SYS_io_uring_register, None),
     (libc::SYS_io_uring_setup, None),
     (libc::SYS_kcmp, Some(Capability::CAP_SYS_PTRACE)),
+    (libc::SYS_kexec_file_load, Some(Capability::CAP_SYS_BOOT)),
     (libc::SYS_kexec_load, Some(Capability::CAP_SYS_BOOT)),
     (libc::SYS_keyctl, None),
     (libc::SYS_lookup_dcookie, Some(Capability::CAP_SYS_ADMIN)),
@@ -92,12 +93,12 @@ const REFUSED: &[(i64, Option<Capability>)] = &[
     (libc::SYS_vhangup, Some(Capability::CAP_SYS_TTY_CONFIG)),
 ];
 
+/// Refused system calls that only x86-64 has.
 #[cfg(target_arch = "x86_64")]
 const REFUSED_HERE: &[(i64, Option<Capability>)] = &[
     (libc::SYS__sysctl, None),
     (libc::SYS_ioperm, Some(Capability::CAP_SYS_RAWIO)),
     (libc::SYS_iopl, Some(Capability::CAP_SYS_RAWIO)),
-    (libc::SYS_kexec_file_load, Some(Capability::CAP_SYS_BOOT)),
     (libc::SYS_modify_ldt, None),
     (libc::SYS_sysfs, None),
     (libc::SYS_uselib, None),

@@ -61,7 +61,7 @@ impl Default for Sizes {
 pub enum PreflightError {
     #[error("the process lacks {0}: run the agent as root, or with CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON")]
     Capability(&'static str),
-    #[error("the kernel is {found}, and the programs need 5.15: boot a newer one")]
+    #[error("the kernel is {found}, and the programs need {}.{}: boot a newer one", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
     KernelTooOld { found: String },
     #[error("`pin_root` {0} is not on a bpffs: run `mount -t bpf bpf /sys/fs/bpf`")]
     NoBpffs(PathBuf),
@@ -75,7 +75,9 @@ pub enum PreflightError {
 
 const BPFFS_MAGIC: i64 = 0xcafe_4a11;
 const CGROUP2_MAGIC: i64 = 0x6367_7270;
-const OLDEST_KERNEL: (u32, u32) = (5, 15);
+
+/// The arm64 JIT has compare-and-exchange since 5.18, and tail calls beside function calls since 6.0.
+pub const OLDEST_KERNEL: (u32, u32) = if cfg!(target_arch = "aarch64") { (6, 1) } else { (5, 15) };
 
 pub(crate) fn preflight(config: &Config) -> Result<(), PreflightError> {
     check_node_id(&config.node_id)?;

@@ -499,3 +499,18 @@ where
     out.truncate(result.data_size_out as usize);
     Ok((result.return_value, out))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// BPF is the same on every machine, so this one's verifier can judge the other architecture's object.
+    #[test]
+    fn the_object_for_arm64_has_barriers_and_passes_the_verifier() {
+        static ARM64: &crate::Aligned<[u8]> = &crate::Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
+        // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.
+        let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
+        assert!(ARM64.0.chunks_exact(8).any(is_exchange));
+        load_programs(&mut Ebpf::load(&ARM64.0).unwrap()).unwrap();
+    }
+}

@@ -44,7 +44,7 @@ mod vlans;
 
 pub use abi::{BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Reason};
 pub use clients::{SeenClient, SeenClients};
-pub use config::{Config, PreflightError, Sizes};
+pub use config::{Config, OLDEST_KERNEL, PreflightError, Sizes};
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
 pub use devices::{DeviceRule, allow_devices};
 pub use error::{KernelError, one_line};
@@ -89,4 +89,10 @@ fn object_for(features: Features) -> Cow<'static, [u8]> {
 #[repr(align(8))]
 struct Aligned<T: ?Sized>(T);
 
-static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!(env!("MESHCTL_EBPF_OBJECT")));
+// `cargo xtask ebpf` builds the objects. That of arm64 has memory barriers.
+#[cfg(target_arch = "x86_64")]
+static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/x86_64.bpf.o"));
+#[cfg(target_arch = "aarch64")]
+static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+compile_error!("meshctl supports amd64 and arm64 only");

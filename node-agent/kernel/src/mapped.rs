@@ -1,6 +1,7 @@
 //! Memory of an array map, shared with the programs.
 #![expect(unsafe_code, reason = "shared memory is reached through raw pointers")]
 
+use std::sync::atomic::{Ordering, fence};
 use std::{io, marker::PhantomData, num::NonZeroUsize, ops::Range, os::fd::AsFd, ptr::NonNull};
 
 use aya::Pod;
@@ -10,7 +11,8 @@ use crate::KernelError;
 
 /// The kernel pads the elements of array maps to a multiple of this.
 const ELEMENT: usize = 8;
-const PAGE: usize = 4096;
+/// Offsets of mappings are multiples of this: the largest page size of any arm64 or x86-64 kernel.
+const PAGE: usize = 65_536;
 
 pub(crate) struct Mapped<T> {
     map: &'static str,
@@ -53,8 +55,15 @@ impl<T: Pod> Mapped<T> {
         self.at(index).map(|p| unsafe { p.read_volatile() })
     }
 
-    /// Writes an element with a single store, which is atomic for an aligned `u64`.
+    /// Writes an element, with a single store if it is a `u64`. A program that sees it also sees everything that this
+    /// thread wrote before; `ebpf/programs/src/order.rs` has the readers' half of the argument.
     pub fn set(&mut self, index: u32, value: T) -> Result<(), KernelError> {
+        fence(Ordering::Release);
+        self.set_unordered(index, value)
+    }
+
+    /// As [`Self::set`], without its barrier. For elements that programs reach only through a later `set`.
+    pub fn set_unordered(&mut self, index: u32, value: T) -> Result<(), KernelError> {
         let (first, end) = (u64::from(index), u64::from(index) + 1);
         let slot = self.at(index).ok_or(KernelError::OutOfRange { map: self.map, first, end, len: self.len() })?;
         // SAFETY: `at` checked the index; elements are aligned to 8 bytes.

@@ -471,7 +471,7 @@ fn fill_slab(slots: &Visited<Slots>, base: u32, ids: &[u32]) -> Result<(), Kerne
         let (pair, which) = Slots::place_of(slot);
         let mut held = slots.get(pair).unwrap_or_default();
         held.ids[which] = *id;
-        slots.set(pair, held)?;
+        slots.set_unordered(pair, held)?;
     }
     Ok(())
 }

@@ -77,9 +77,7 @@ fn kernel(facts: &Facts) -> Finding {
         Some(version) if version < KERNEL_MIN => Finding::problem(
             "kernel",
             found,
-            format!(
-                "the data path needs {major}.{minor} or newer; on Debian 12 install linux-image-amd64 of backports"
-            ),
+            format!("the data path needs {major}.{minor} or newer; install a newer kernel and boot it"),
         ),
         _ => Finding::good("kernel", found),
     }
