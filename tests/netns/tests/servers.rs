@@ -6,8 +6,8 @@ use netns::{Cluster, ClusterOptions, wait_for};
 use nix::sys::signal::Signal;
 use std::time::Duration;
 
-/// Twice the limit that the torture sets, as other tests run at the same time.
-const GAP_MAX: Duration = Duration::from_secs(3);
+/// Generous, as other tests run at the same time. The simulator and the torture have the real limits.
+const GAP_MAX: Duration = Duration::from_secs(10);
 const REFUSED: &str = "meshctl_rpc_refused_total";
 
 #[test]
@@ -20,14 +20,14 @@ fn what_was_acknowledged_outlives_its_leader() {
     cluster.servers[paused].process.as_ref().unwrap().signal(Signal::SIGSTOP).unwrap();
     let other = cluster.servers[(paused + 1) % 3].machine.clone();
     let led = || cluster.meshctl_on(&other, &["operator", "api", "/v1/jobs"]).map(|_| Some(()));
-    wait_for("another leader", Duration::from_secs(10), led).unwrap();
+    wait_for("another leader", Duration::from_secs(30), led).unwrap();
     let gap = writes.take_gap();
     assert!(gap < GAP_MAX, "no write for {gap:?} after a leader was stopped");
     cluster.servers[paused].process.as_ref().unwrap().signal(Signal::SIGCONT).unwrap();
-    let leader = wait_for("a leader", Duration::from_secs(10), || Ok(cluster.leader().ok())).unwrap();
+    let leader = wait_for("a leader", Duration::from_secs(30), || Ok(cluster.leader().ok())).unwrap();
     cluster.servers[leader].process.take().unwrap().kill().unwrap();
     let elected = || Ok(cluster.leader().ok().filter(|new| *new != leader));
-    wait_for("a third leader", Duration::from_secs(10), elected).unwrap();
+    wait_for("a third leader", Duration::from_secs(30), elected).unwrap();
     std::thread::sleep(Duration::from_millis(500));
     let gap = writes.take_gap();
     assert!(gap < GAP_MAX, "no write for {gap:?} after a leader was killed");

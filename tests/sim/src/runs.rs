@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::machine::Machine;
 use crate::world::{FOUNDERS, Outcome, World};
@@ -61,14 +61,6 @@ pub fn try_many(first: u64, count: u64, one: impl Fn(u64) -> Result<(), Violatio
         let found = |lane: thread::ScopedJoinHandle<'_, _>| lane.join().expect("`run` catches what a run panics with");
         lanes.into_iter().filter_map(found).min_by_key(|(seed, _)| *seed)
     })
-}
-
-/// Tries new seeds for `length`, on one thread, because other tests run at the same time.
-pub fn try_fresh(length: Duration, one: impl Fn(u64) -> Result<(), Violation>) -> Option<(u64, Violation)> {
-    let (begun, first) = (Instant::now(), fresh_seed());
-    let found = (first..).take_while(|_| begun.elapsed() < length).find_map(|seed| Some((seed, one(seed).err()?)));
-    println!("seeds from {first} for {:?}", begun.elapsed());
-    found
 }
 
 /// The first of a million seeds that nobody has tried yet.

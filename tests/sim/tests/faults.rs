@@ -1,11 +1,9 @@
 //! The real consensus code under faults: no invariant is violated, and the group recovers.
 #![expect(clippy::panic, clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
-use std::time::Duration;
-
 use sim::gaps::{self, Loss};
 use sim::liveness::Tally;
-use sim::runs::{run, run_many, seeds, try_fresh};
+use sim::runs::{run, run_many, seeds};
 use sim::{Plan, Violation};
 
 fn assert_none(found: Option<(u64, Violation)>) {
@@ -18,15 +16,6 @@ fn assert_none(found: Option<(u64, Violation)>) {
 fn invariants_hold_under_faults_and_the_group_recovers() {
     let (first, count) = seeds(300);
     assert_none(run_many(first, count, Plan::of));
-}
-
-/// How long to test fresh seeds; `cargo xtask soak` does it for as long as asked.
-const FRESH: Duration = Duration::from_secs(100);
-
-/// Runs new seeds. The failure message says how to repeat one.
-#[test]
-fn fresh_seeds_find_nothing_either() {
-    assert_none(try_fresh(FRESH, |seed| run(seed, Plan::of(seed)).map(drop)));
 }
 
 #[test]

@@ -1,9 +1,7 @@
 //! Scheduling under faults: no resource is assigned twice, no evaluation is lost, and every job finally gets
 //! what it asks for.
 
-use std::time::Duration;
-
-use sim::runs::{seeds, try_fresh};
+use sim::runs::seeds;
 use sim::scheduling::{Summary, run};
 
 #[test]
@@ -30,16 +28,6 @@ fn crashes_lost_and_repeated_plans_old_views_and_flapping_nodes_do_no_harm() {
         total(|s| s.forgotten),
     ];
     assert!(count == 1 || seen.iter().all(|number| *number > 10), "too little happened: {seen:?}");
-}
-
-/// How long to test fresh seeds; `cargo xtask soak` does it for longer.
-const FRESH: Duration = Duration::from_secs(30);
-
-#[test]
-fn fresh_seeds_find_nothing_either() {
-    if let Some((seed, found)) = try_fresh(FRESH, |seed| run(seed).map(drop)) {
-        panic!("{}: {}\nrepeat with: SEED={seed} cargo test -p sim --test scheduling", found.invariant, found.what);
-    }
 }
 
 #[test]

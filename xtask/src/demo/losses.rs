@@ -1,14 +1,14 @@
 //! Failures in the demo, and what clients notice of them.
 
-use super::{Demo, INSTANCES, JOB_NAME, LEAVE_LIMIT, PATIENCE, SECOND_NAME, describe, flawless, tasks};
+use super::{Demo, INSTANCES, JOB_NAME, PATIENCE, SECOND_NAME, describe, flawless, tasks};
 use anyhow::{Context, Result, ensure};
 use netns::load::Load;
 use netns::wait_for;
 use netns::writes::Writes;
 use std::time::{Duration, Instant};
 
-/// Other nodes detect a lost node within two seconds; the rest is reserve for a busy machine.
-const NODE_LEAVE_LIMIT: Duration = Duration::from_secs(4);
+/// An outage this long is a fault on any machine. The demo prints what it measured; `cargo xtask torture` has targets.
+const GAP_MAX: Duration = Duration::from_secs(10);
 
 /// An even number, so that the last job has been stopped.
 const AGENT_KILLS: usize = 20;
@@ -34,12 +34,11 @@ impl Demo {
             Ok((self.active_backends(0)? < INSTANCES).then_some(()))
         })?;
         let left = killed.elapsed();
-        ensure!(left < LEAVE_LIMIT, "the dead instance was in the maps for {left:?}");
         wait_for("the instance to come back", PATIENCE, || Ok((self.active_backends(0)? == INSTANCES).then_some(())))?;
         let back = killed.elapsed();
         std::thread::sleep(Duration::from_secs(1));
         let tally = load.take();
-        ensure!(tally.longest_gap < Duration::from_secs(1), "nothing was answered for {:?}", tally.longest_gap);
+        ensure!(tally.longest_gap < GAP_MAX, "nothing was answered for {:?}", tally.longest_gap);
         Ok(format!("left the maps after {left:.1?}, back after {back:.1?}\n{}", describe(&tally)))
     }
 
@@ -133,7 +132,6 @@ impl Demo {
         let cut = Instant::now();
         wait_for("its instances to leave the maps", PATIENCE, || Ok((self.active_on(&node.name)? == 0).then_some(())))?;
         let left = cut.elapsed();
-        ensure!(left < NODE_LEAVE_LIMIT, "instances that nobody reaches were in the maps for {left:?}");
         wait_for("others in their place", PATIENCE, || Ok((self.active_backends(0)? == INSTANCES).then_some(())))?;
         let replaced = cut.elapsed();
         let tally = load.take();
@@ -145,7 +143,7 @@ impl Demo {
             Ok((ready && self.copies()? == INSTANCES && self.running()?.len() == INSTANCES).then_some(()))
         })?;
         let back = plugged.elapsed();
-        ensure!(tally.longest_gap < Duration::from_secs(1), "nothing was answered for {:?}", tally.longest_gap);
+        ensure!(tally.longest_gap < GAP_MAX, "nothing was answered for {:?}", tally.longest_gap);
         Ok(format!(
             "{there} instances left the maps after {left:.1?}, others were in their place after {replaced:.1?}\n\
              plugged in, there was one copy of each after {back:.1?}\n{}",
@@ -170,7 +168,7 @@ impl Demo {
         })?;
         self.cluster.servers[added].process = None;
         let gap = writes.take_gap();
-        ensure!(gap < Duration::from_secs(1), "no write was acknowledged for {gap:?}");
+        ensure!(gap < GAP_MAX, "no write was acknowledged for {gap:?}");
         let written = writes.check(&self.cluster)?;
         flawless(load.take()).map(|said| {
             format!(

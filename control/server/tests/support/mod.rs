@@ -22,7 +22,7 @@ use wire::pb;
 use wire::pieces::Pieces;
 use wire::session::{AgentMessage, Hello, ServerMessage};
 
-pub const PATIENCE: Duration = Duration::from_secs(15);
+pub const PATIENCE: Duration = Duration::from_secs(45);
 
 pub fn config(dir: &Path, name: &str, mode: Mode) -> ServerConfig {
     let mut config = ServerConfig::new(dir.join(name), name, mode);

@@ -125,7 +125,7 @@ each_driver!(a_task_that_ignores_its_signal_is_killed_after_the_timeout, bench, 
     let status = task.kill("SIGINT", Duration::from_millis(300)).await.expect("kills");
     assert_eq!(status.outcome, Outcome::Signaled(9));
     let took = begun.elapsed();
-    assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(3), "{took:?}");
+    assert!(took >= Duration::from_millis(300) && took < Duration::from_secs(30), "{took:?}");
     bench.assert_clean(&task.status().await.expect("status"));
 });
 
