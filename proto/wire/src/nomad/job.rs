@@ -27,12 +27,19 @@ macro_rules! nomad_struct {
             }
         }
 
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        impl $name {
+            /// Not generic, so that its large code is compiled once, and not in every crate that reads a job.
+            #[inline(never)]
+            fn from_fields(given: Others) -> Result<Self, serde_json::Error> {
                 static FIELDS: std::sync::LazyLock<serde_json::Value> =
                     std::sync::LazyLock::new(|| serde_json::json!($name::default()));
-                let given = named_as(&FIELDS, Others::deserialize(deserializer)?);
-                $name::deserialize(serde_json::Value::Object(given)).map_err(serde::de::Error::custom)
+                $name::deserialize(serde_json::Value::Object(named_as(&FIELDS, given)))
+            }
+        }
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+                Self::from_fields(Others::deserialize(deserializer)?).map_err(serde::de::Error::custom)
             }
         }
     };
