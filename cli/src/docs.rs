@@ -89,8 +89,8 @@ fn examples_are_understood() {
 
 #[test]
 fn units_start_what_there_is() {
-    let page = include_str!("../../docs/configuration.md");
-    let lines: Vec<&str> = page.lines().filter_map(|line| line.strip_prefix("ExecStart=")).collect();
+    let units = files("packaging/systemd", ".service").iter().map(|unit| read(unit)).collect::<String>();
+    let lines: Vec<&str> = units.lines().filter_map(|line| line.strip_prefix("ExecStart=")).collect();
     assert_eq!(lines.len(), 2);
     for line in lines {
         let arguments = args::normalise(line.split(' ').map(str::to_owned));

@@ -20,6 +20,7 @@
 //! that sends them straight back.
 
 use crate::progress::step;
+use crate::setup::Package;
 use crate::{build, setup};
 use anyhow::{Context, Result};
 use netns::http::Connection;
@@ -30,10 +31,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const PACKAGES: [(&str, &str); 3] = [
-    ("wrk", "the load of the lab's benchmark"),
-    ("nftables", "a baseline: the kernel's own address translation"),
-    ("haproxy", "a baseline: the balancer in user space"),
+pub const PACKAGES: [Package; 2] = [
+    Package::new("wrk", "wrk", "the load of the HTTP benchmarks"),
+    Package::new("haproxy", "haproxy", "a baseline: the balancer in user space"),
 ];
 
 /// The configuration of the web server at the end of every way. nginx deletes its pid file when it ends, so that file
@@ -148,7 +148,7 @@ const MEASURES: [Measure; 4] = [
 ];
 
 pub fn run() -> Result<()> {
-    setup::packages(&PACKAGES)?;
+    setup::ensure_installed(&PACKAGES)?;
     Lab::reap_dead()?;
     let mut bench = None;
     step("lay out the ways", || Bench::lay().map(|laid| bench = Some(laid)).map(|()| String::new()))?;

@@ -1,6 +1,7 @@
-//! Builds the kernel programs with Debian's rustc, and the binary with the toolchain from
-//! rust-toolchain.toml.
+//! Builds the meshctl binary, for this machine or for the other architecture.
 
+use crate::arch::Arch;
+use crate::{cross, ebpf};
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -9,87 +10,69 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("/")).to_owned()
 }
 
-/// Instruction set v3 (kernel 5.12) has compare-and-exchange. Packet data are unaligned; without the second
-/// feature, each of their words would be read byte by byte.
-const FLAGS: [&str; 6] = [
-    "-Clinker=bpf-linker",
-    "--cfg=bpf_target_arch=\"x86_64\"",
-    "-Ctarget-cpu=v3",
-    "-Clink-arg=--cpu-features=+allows-misaligned-mem-access",
-    "-Clink-arg=--btf",
-    "-Cdebuginfo=2",
-];
-
-/// Builds the BPF objects into target/bpf/: the data path's, and those that tests attach to a lab's links.
-///
-/// Debian's rustc has a `core` for bpfel-unknown-none that matches its own LLVM, with which bpf-linker was
-/// built. RUSTC_BOOTSTRAP enables the unstable features that aya-ebpf needs.
-pub fn ebpf() -> Result<()> {
-    compile_objects(&[], &["meshctl", "pass", "wheel"], ".bpf.o")
-}
-
-/// Builds the data path's object together with the wrappers that benchmark its programs.
-pub fn bench_ebpf() -> Result<()> {
-    compile_objects(&["--features", "bench"], &["meshctl"], "-bench.bpf.o")
-}
-
-fn compile_objects(arguments: &[&str], names: &[&str], suffix: &str) -> Result<()> {
-    let flags = FLAGS.join("\u{1f}");
-    let mut cargo = cargo();
-    cargo
-        .current_dir(root().join("ebpf/programs"))
-        .args(["build", "--quiet", "--locked", "--release", "--target", "bpfel-unknown-none"])
-        .args(arguments)
-        .env("RUSTC", "/usr/bin/rustc")
-        .env("RUSTC_BOOTSTRAP", "1")
-        .env("CARGO_ENCODED_RUSTFLAGS", flags)
-        .env_remove("RUSTFLAGS")
-        .env_remove("RUSTC_WORKSPACE_WRAPPER");
-    run(&mut cargo)?;
-    let built = root().join("ebpf/programs/target/bpfel-unknown-none/release");
-    let objects = root().join("target/bpf");
-    std::fs::create_dir_all(&objects)?;
-    for name in names {
-        let stripped = built.join(format!("{name}.stripped"));
-        strip(&built.join(name), &stripped)?;
-        copy_if_changed(&stripped, &objects.join(format!("{name}{suffix}")))?;
-    }
-    Ok(())
-}
-
-/// Removes sections that only debuggers read: they make up three quarters of an object, which the binary
-/// embeds. Types and line numbers for the kernel stay.
-fn strip(from: &Path, to: &Path) -> Result<()> {
-    run(Command::new("/usr/lib/llvm-22/bin/llvm-objcopy").arg("--strip-debug").args([from, to]))
-}
-
-/// Copies a file only if it changed. Otherwise its time stays, so that nothing that embeds it is rebuilt.
-fn copy_if_changed(from: &Path, to: &Path) -> Result<()> {
-    let fresh = std::fs::read(from).with_context(|| format!("no {}", from.display()))?;
-    if std::fs::read(to).ok().as_ref() != Some(&fresh) {
-        std::fs::write(to, fresh)?;
-    }
-    Ok(())
-}
-
 /// The purpose of a build of the binary.
 #[derive(Clone, Copy)]
 pub enum Build {
     Tests,
     Benches,
-    Users,
 }
 
-/// Builds the binary. A release only has the features that it needs; a build for this machine also has those
-/// of the tests, so that libraries are compiled only once for both.
-pub fn meshctl(build: Build) -> Result<()> {
-    let mut cargo = cargo();
-    cargo.args(["build", "--quiet", "--locked", "--package", "meshctl"]);
-    run(match build {
-        Build::Tests => cargo.args(["--package", "features"]),
-        Build::Benches => cargo.args(["--package", "features", "--profile", "measured"]),
-        Build::Users => cargo.args(["--release", "--bins"]),
-    })
+/// Builds the binary for this machine, with the features that the tests ask of libraries, so that these are compiled only
+/// once for both. Returns its path.
+pub fn meshctl(build: Build) -> Result<PathBuf> {
+    ebpf::update()?;
+    let (profile, directory) = match build {
+        Build::Tests => ("dev", "debug"),
+        Build::Benches => ("measured", "measured"),
+    };
+    let packages = ["--package", "meshctl", "--package", "features"];
+    run(cargo().args(["build", "--locked", "--profile", profile]).args(packages))?;
+    Ok(binary(Arch::HOST, directory))
+}
+
+/// Builds a release, and returns the path of the stripped binary. Its debug information is beside it, in `.debug`.
+pub fn release(arch: Arch) -> Result<PathBuf> {
+    ebpf::update()?;
+    let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
+    cargo.args([
+        "rustc",
+        "--locked",
+        "--release",
+        "--package",
+        "meshctl",
+        "--bin",
+        "meshctl",
+        "--target",
+        arch.triple(),
+    ]);
+    // The binary is linked at a fixed address (cli/build.rs), so its code need not be position-independent.
+    cargo.args(["--config", r#"target.'cfg(target_os = "linux")'.rustflags=["-Crelocation-model=static"]"#]);
+    run(cargo.args(["--", "-Cstrip=none"]).args(fold_identical_code()?))?;
+    let stripped = root().join("target/release-binaries").join(arch.debian()).join("meshctl");
+    split_debug_information(arch, &binary(arch, "release"), &stripped)?;
+    Ok(stripped)
+}
+
+/// Flags that link with rustup's lld and keep one copy of identical functions. Generic code has thousands: each
+/// `collect` into a `BTreeMap`, for example, brings a sort of its own.
+fn fold_identical_code() -> Result<[String; 3]> {
+    let libraries = netns::run(Command::new("rustc").args(["--print", "target-libdir"]))?;
+    let linkers = Path::new(libraries.trim()).with_file_name("bin/gcc-ld");
+    let flags = [format!("-B{}", linkers.display()), "-fuse-ld=lld".to_owned(), "-Wl,--icf=all".to_owned()];
+    Ok(flags.map(|flag| format!("-Clink-arg={flag}")))
+}
+
+fn split_debug_information(arch: Arch, linked: &Path, stripped: &Path) -> Result<()> {
+    let debug = stripped.with_extension("debug");
+    std::fs::create_dir_all(stripped.parent().context("a binary without a directory")?)?;
+    let objcopy = || Command::new(cross::tool(arch, "objcopy"));
+    run(objcopy().args(["--only-keep-debug", "--compress-debug-sections"]).args([linked, &debug]))?;
+    let link = format!("--add-gnu-debuglink={}", debug.display());
+    run(objcopy().args(["--strip-all", "--remove-section=.comment", &link]).args([linked, stripped]))
+}
+
+fn binary(arch: Arch, profile_directory: &str) -> PathBuf {
+    root().join("target").join(arch.triple()).join(profile_directory).join("meshctl")
 }
 
 /// A cargo command without the variables that cargo sets for our own package. `ring` depends on them, and
@@ -109,5 +92,21 @@ pub fn cargo() -> Command {
 pub fn run(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("could not start {command:?}"))?;
     ensure!(status.success(), "{command:?} ended with {status}");
+    Ok(())
+}
+
+/// An empty directory at this path, whatever was there.
+pub fn empty_directory(path: PathBuf) -> Result<PathBuf> {
+    if path.exists() {
+        std::fs::remove_dir_all(&path).with_context(|| format!("failed to remove {}", path.display()))?;
+    }
+    std::fs::create_dir_all(&path).with_context(|| format!("failed to create {}", path.display()))?;
+    Ok(path)
+}
+
+/// Copies a file, and creates the directories above its new place.
+pub fn copy(from: &Path, to: &Path) -> Result<()> {
+    std::fs::create_dir_all(to.parent().context("a file without a directory")?)?;
+    std::fs::copy(from, to).with_context(|| format!("failed to copy {} to {}", from.display(), to.display()))?;
     Ok(())
 }

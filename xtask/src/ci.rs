@@ -1,26 +1,35 @@
 //! Checks, tests and benchmarks.
 
 use crate::build::{self, Build, cargo, run};
-use crate::{bench_agent, bench_dns, bench_lab, setup, suite, tidy};
+use crate::setup::{self, Package};
+use crate::{bench_agent, bench_dns, bench_lab, ebpf, suite, tidy};
 use anyhow::{Result, bail};
 use netns::ordeal::Ordeal;
+use std::process::Command;
 
 /// What needs no build: format and rules.
 pub fn tidy() -> Result<()> {
     run(cargo().args(["fmt", "--all", "--check"]))?;
     run(cargo().args(["fmt", "--check"]).current_dir(build::root().join("ebpf/programs")))?;
+    lint_shell_scripts()?;
     tidy::run()
 }
 
 /// Format, rules, lints, docs and licences.
 pub fn check() -> Result<()> {
-    setup::run()?;
     tidy()?;
-    build::ebpf()?;
+    ebpf::check()?;
     run(cargo().args(["clippy", "--quiet", "--workspace", "--all-targets", "--locked", "--", "-D", "warnings"]))?;
     let docs = ["doc", "--quiet", "--workspace", "--no-deps", "--locked", "--document-private-items"];
     run(cargo().args(docs).env("RUSTDOCFLAGS", "-D warnings"))?;
     deny()
+}
+
+/// Runs ShellCheck on the scripts that users and virtual machines run.
+fn lint_shell_scripts() -> Result<()> {
+    setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
+    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh";
+    run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 
 /// Checks licences, sources and bans of deny.toml if cargo-deny is installed: building it would take longer
@@ -37,9 +46,9 @@ fn deny() -> Result<()> {
 pub fn test(arguments: &[String]) -> Result<()> {
     setup::run()?;
     setup::foreign_clients()?;
-    setup::packages(&[("chromium-driver", "a browser for the tests of the web interface")])?;
+    setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "tests the web interface")])?;
     setup::vault()?;
-    build::ebpf()?;
+    ebpf::lab_objects()?;
     build::meshctl(Build::Tests)?;
     if arguments.is_empty() {
         return suite::run();
@@ -93,7 +102,10 @@ pub fn bench(name: &str, parts: &[String]) -> Result<()> {
     match name {
         "agent" => with_optimised_binary().and_then(|()| bench_agent::run()),
         "dns" => {
-            setup::packages(&[("knot", "a baseline for DNS"), ("dnsperf", "the load of the DNS benchmark")])?;
+            setup::ensure_installed(&[
+                Package::new("knot", "knotd", "a baseline for DNS"),
+                Package::new("dnsperf", "dnsperf", "the load of the DNS benchmark"),
+            ])?;
             with_optimised_binary().and_then(|()| bench_dns::run())
         }
         // The code that it measures runs in the kernel.
@@ -111,8 +123,8 @@ fn with_optimised_binary() -> Result<()> {
 
 fn with_binary(build: Build) -> Result<()> {
     setup::run()?;
-    build::ebpf()?;
-    build::meshctl(build)
+    ebpf::lab_objects()?;
+    build::meshctl(build).map(drop)
 }
 
 fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
@@ -121,14 +133,12 @@ fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
     };
     setup::run()?;
     if name == "datapath" {
-        build::bench_ebpf()?;
+        ebpf::bench_object()?;
     }
     if name == "ingress" {
-        setup::packages(&[("wrk", "the load of the ingress' benchmark"), ("haproxy", "a baseline beside nginx")])?;
+        setup::ensure_installed(&bench_lab::PACKAGES)?;
     }
-    if name == "datapath" || name == "publish" {
-        build::ebpf()?;
-    }
+    ebpf::update()?;
     // The `datapath` benchmark measures code in the kernel, so its own process need not be optimised.
     let profile = if name == "datapath" { "dev" } else { "measured" };
     run_bench(package, name, profile, parts)?;

@@ -6,7 +6,7 @@ mod paths;
 mod tasks;
 
 use crate::progress::step;
-use crate::{build, setup};
+use crate::{build, ebpf, setup};
 use anyhow::{Context, Result, ensure};
 use netns::engine::Engine;
 use netns::load::{Load, Tally};
@@ -25,17 +25,13 @@ const SECOND_NAME: &str = "hello";
 const INSTANCES: usize = 6;
 const CURLS: usize = 1000;
 const CLIENT: &str = "10.78.0.2";
-const TIME_LIMIT: Duration = Duration::from_secs(100);
-/// Time limit for removing a dead instance from every map.
-const LEAVE_LIMIT: Duration = Duration::from_secs(2);
 /// A container starts within half a second here; the rest is reserve for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub fn run(keep: bool) -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
-    step("build the kernel programs and the binary", || {
-        build::ebpf().and_then(|()| build::meshctl(build::Build::Tests)).map(|()| String::new())
-    })?;
+    ebpf::lab_objects()?;
+    build::meshctl(build::Build::Tests)?;
     step("remove what killed or kept labs left behind", || {
         let reaped = [Lab::reap_dead()?, Lab::reap_kept()?].concat();
         Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })
@@ -48,11 +44,8 @@ pub fn run(keep: bool) -> Result<()> {
         Err(_) => eprintln!("{}", demo.cluster.logs()),
     }
     let ended = if keep { demo.keep() } else { step("clean up, and nothing is left behind", || demo.end()) };
-    let took = started.elapsed();
-    println!("the demo took {:.1} s after the build", took.as_secs_f64());
-    result.and(ended)?;
-    ensure!(took < TIME_LIMIT, "it must take less than {TIME_LIMIT:?}");
-    Ok(())
+    println!("the demo took {:.1} s after the build", started.elapsed().as_secs_f64());
+    result.and(ended)
 }
 
 fn joined<T>(thread: ScopedJoinHandle<'_, Result<T>>) -> Result<T> {

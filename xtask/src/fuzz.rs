@@ -20,7 +20,6 @@ pub fn run(seconds: u64, wanted: Option<&str>) -> Result<()> {
     let chosen: Vec<_> = all.iter().filter(|(_, name)| wanted.is_none_or(|wanted| name == wanted)).collect();
     let names = || all.iter().map(|(_, name)| name.as_str()).collect::<Vec<_>>().join(", ");
     ensure!(!chosen.is_empty(), "no fuzz target {}; there are: {}", wanted.unwrap_or_default(), names());
-    setup::run()?;
     setup::cargo_fuzz()?;
     chosen.into_iter().try_for_each(|(package, name)| fuzz(package, name, seconds))
 }

@@ -1,12 +1,17 @@
-//! The project's own commands. `setup` prepares a machine, `demo` shows the product at work, `test` runs the
-//! tests. Only `fix` changes the tree; all but `tidy` and `fix` prepare the machine first, as `setup` does.
+//! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
+//! what it needs. Only `fix` changes the tree, and whatever rebuilds the checked-in eBPF objects after their sources changed.
 
+mod acceptance;
+mod arch;
 mod bench_agent;
 mod bench_dns;
 mod bench_lab;
 mod build;
 mod ci;
+mod cross;
 mod demo;
+mod dist;
+mod ebpf;
 mod fuzz;
 mod progress;
 mod setup;
@@ -18,7 +23,9 @@ mod upgrade;
 mod vm;
 
 use anyhow::Result;
+use arch::Arch;
 use clap::{Parser, Subcommand};
+use std::os::unix::process::CommandExt;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "meshctl's build, test and demo commands")]
@@ -29,16 +36,37 @@ struct Options {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Install what building and running needs: Debian packages, bpf-linker, the bpffs mount. Run twice it does
-    /// nothing.
+    /// Build meshctl and run `meshctl dev -example`, with sudo if need be.
+    Dev {
+        /// Passed on to `meshctl dev`, e.g. `--uplink eth0`.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
+    /// Install what tests and the demo need: Debian packages, bpf-linker, the bpffs mount. Run twice it does nothing.
     Setup,
-    /// Compile the kernel programs to target/bpf/.
-    Ebpf,
-    /// Compile the meshctl binary.
+    /// Compile the kernel programs into the objects that are checked in.
+    Ebpf {
+        /// Change nothing: lint the programs, and fail if the objects differ from a fresh build.
+        #[arg(long)]
+        check: bool,
+    },
+    /// Compile the meshctl binary. Needs no root and installs nothing.
     Build {
-        /// Optimised, as for releases.
+        /// Optimised and stripped, as for releases.
         #[arg(long)]
         release: bool,
+    },
+    /// Make tarballs, packages, container images and the installer in target/dist/.
+    Dist {
+        /// Only for this architecture.
+        #[arg(long, value_enum)]
+        arch: Vec<Arch>,
+    },
+    /// Install meshctl as users do, from the files of `dist` and with `cargo install`, and send traffic through it.
+    Acceptance {
+        /// Only these checks.
+        #[arg(value_enum)]
+        checks: Vec<acceptance::Check>,
     },
     /// Lay out a lab, run a real job on three servers and three nodes, show the traffic, break things, clean up.
     Demo {
@@ -61,6 +89,9 @@ enum Command {
         /// Only on this kernel; may be repeated.
         #[arg(long, value_enum)]
         kernel: Vec<vm::Kernel>,
+        /// With arm64: run the example and its traffic on the cross-built release instead.
+        #[arg(long, value_enum, default_value = "amd64")]
+        arch: Arch,
     },
     /// Run a benchmark against a baseline measured in the same run; writes target/bench/NAME.json.
     Bench {
@@ -125,15 +156,22 @@ enum Command {
 fn main() -> Result<()> {
     std::env::set_current_dir(build::root())?;
     match Options::parse().command {
+        Command::Dev { arguments } => dev(&arguments),
         Command::Setup => setup::run(),
-        Command::Ebpf => setup::run().and_then(|()| build::ebpf()),
-        Command::Build { release } => setup::run()
-            .and_then(|()| build::ebpf())
-            .and_then(|()| build::meshctl(if release { build::Build::Users } else { build::Build::Tests })),
+        Command::Ebpf { check: true } => ebpf::check(),
+        Command::Ebpf { check: false } => ebpf::rebuild(),
+        Command::Build { release } => {
+            let binary = if release { build::release(Arch::HOST)? } else { build::meshctl(build::Build::Tests)? };
+            println!("{}", binary.display());
+            Ok(())
+        }
+        Command::Dist { arch } => dist::run(&arch),
+        Command::Acceptance { checks } => acceptance::run(&checks),
         Command::Demo { keep } => demo::run(keep),
         Command::Test { arguments } => ci::test(&arguments),
         Command::SlowTests => ci::slow_tests(),
-        Command::Vm { kernel } => vm::run(&kernel),
+        Command::Vm { kernel, arch: Arch::Amd64 } => vm::run(&kernel),
+        Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
         Command::Bench { name, parts } => ci::bench(&name, &parts),
         Command::Fuzz { seconds, target } => fuzz::run(seconds, target.as_deref()),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
@@ -146,4 +184,11 @@ fn main() -> Result<()> {
         Command::Check => ci::check(),
         Command::Fix => ci::fix(),
     }
+}
+
+/// Becomes `meshctl dev`, so that Ctrl-C reaches it alone and the shell waits until it has cleaned up.
+fn dev(arguments: &[String]) -> Result<()> {
+    let binary = build::meshctl(build::Build::Tests)?;
+    let error = setup::as_root(binary).args(["dev", "-example"]).args(arguments).exec();
+    Err(anyhow::Error::new(error).context("failed to start `meshctl dev` as root: install sudo, or run this as root"))
 }

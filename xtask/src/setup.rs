@@ -1,153 +1,120 @@
-//! Installs what the machine lacks for building and running, and says why it is needed. A second run finds
-//! nothing to do.
+//! Installs what tests, labs and the eBPF compiler need, and says why. A second run finds nothing to do. Building the
+//! binary needs none of this.
+
+mod packages;
+
+pub use packages::{Package, as_root, ensure_installed, is_root};
 
 use crate::build::run as call;
 use anyhow::{Context, Result, bail, ensure};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Debian packages, each with the reason why it is needed.
-const PACKAGES: [(&str, &str); 29] = [
-    ("rustc-web", "compiles the kernel programs: rustup's toolchain has no core for bpfel-unknown-none"),
-    ("libstd-rust-web-dev-bpf", "that core"),
-    ("llvm-22-dev", "bpf-linker links with the LLVM of that compiler"),
-    ("libpolly-22-dev", "part of that LLVM"),
-    ("zlib1g-dev", "LLVM links to it"),
-    ("libzstd-dev", "LLVM links to it"),
-    ("libxml2-dev", "LLVM links to it"),
-    ("gcc", "links Rust programs and builds the assembly of the ring library"),
-    ("libc6-dev", "the static C library"),
-    ("protobuf-compiler", "compiles the wire format"),
-    ("libprotobuf-dev", "its well-known types"),
-    ("iproute2", "lab networks"),
-    ("ethtool", "lab links that finish checksums"),
-    ("procps", "sysctl for lab machines"),
-    ("tcpdump", "captures of failed lab runs"),
-    ("bpftool", "tells a lab's test which programs are attached"),
-    ("nginx-light", "the web server that the demo's job runs"),
-    ("busybox-static", "the web server of examples/web.nomad.hcl"),
-    ("curl", "the demo's client"),
-    ("iperf3", "throughput through the data path"),
-    ("nftables", "rules of others beside the agent's, as tests set and list them"),
-    ("iputils-ping", "echoes through the data path"),
-    ("docker.io", "the engine that the docker driver's tests start"),
-    ("podman", "the engine that the podman driver's tests start"),
-    ("catatonit", "the init that podman gives containers which ask for one"),
-    ("openjdk-17-jdk-headless", "the compiler and runtime of the java driver's tests"),
-    ("git", "artifacts that are repositories"),
-    ("containernetworking-plugins", "the network of a test's allocation"),
-    ("qemu-system-x86", "the emulator of the qemu driver's tests"),
+/// Debian's compiler. Unlike rustup's, it has a `core` for BPF.
+pub const DEBIAN_RUSTC: Package = Package::new("rustc-web", "/usr/bin/rustc", "Debian's Rust compiler");
+
+const EBPF: [Package; 7] = [
+    DEBIAN_RUSTC,
+    Package::new("libstd-rust-web-dev-bpf", "/usr/lib/rustlib/bpfel-unknown-none", "its core library for BPF"),
+    Package::new("llvm-22-dev", "/usr/lib/llvm-22/bin/llvm-objcopy", "bpf-linker links with that compiler's LLVM"),
+    Package::new("libpolly-22-dev", "/usr/lib/llvm-22/lib/libPolly.a", "part of that LLVM"),
+    Package::new("zlib1g-dev", "/usr/include/zlib.h", "LLVM links to it"),
+    Package::new("libzstd-dev", "/usr/include/zstd.h", "LLVM links to it"),
+    Package::new("libxml2-dev", "/usr/include/libxml2", "LLVM links to it"),
 ];
 
-/// The package with `dig`, which has had several names.
-const DIG: (&str, &str) = ("bind9-dnsutils", "dig, with which the demo asks for names");
+/// What every lab needs.
+const LAB: [Package; 8] = [
+    Package::new("iproute2", "ip", "lab networks"),
+    Package::new("ethtool", "ethtool", "lab links that finish checksums"),
+    Package::new("procps", "sysctl", "settings of lab machines"),
+    Package::new("tcpdump", "tcpdump", "captures of failed lab runs"),
+    Package::new("busybox-static", "/bin/busybox", "the web server of examples/web.nomad.hcl"),
+    Package::new("curl", "curl", "HTTP client"),
+    Package::new("bind9-dnsutils", "dig", "DNS client"),
+    Package::new("git", "git", "artifacts that are repositories"),
+];
+
+/// What the tests, the demo and the benchmarks run besides.
+const WORKLOADS: [Package; 11] = [
+    Package::new("bpftool", "bpftool", "tells a test which programs are attached"),
+    Package::new("nginx-light", "nginx", "the web server that the demo's job runs"),
+    Package::new("iperf3", "iperf3", "throughput through the data path"),
+    Package::new("nftables", "nft", "firewall rules beside the agent's"),
+    Package::new("iputils-ping", "ping", "echoes through the data path"),
+    Package::new("docker.io", "dockerd", "the engine that the docker driver's tests start"),
+    Package::new("podman", "podman", "the engine that the podman driver's tests start"),
+    Package::new("catatonit", "catatonit", "the init of podman's containers"),
+    Package::new("openjdk-17-jdk-headless", "javac", "the compiler and runtime of the java driver's tests"),
+    Package::new("containernetworking-plugins", "/usr/lib/cni/bridge", "the network of a test's allocation"),
+    Package::new("qemu-system-x86", "qemu-system-x86_64", "the emulator of the qemu driver's tests"),
+];
 
 const BPF_LINKER: &str = "0.13.0";
 const CARGO_FUZZ: &str = "0.13.2";
 const VAULT: &str = "2.0.1";
 
-fn install_missing() -> Result<Vec<String>> {
-    ensure!(is_root()?, "setup installs packages and labs make namespaces: run it as root");
-    check_kernel()?;
-    let mut done = Vec::new();
-    let missing = missing(&[&PACKAGES[..], &[DIG]].concat())?;
-    if !missing.is_empty() {
-        install(&missing)?;
-        done.push(format!("{} Debian packages", missing.len()));
-    }
-    if bpf_linker_version().as_deref() != Some(BPF_LINKER) {
-        install_bpf_linker()?;
-        done.push(format!("bpf-linker {BPF_LINKER}"));
-    }
-    if !is_bpffs("/sys/fs/bpf")? {
-        println!(
-            "mounting bpffs at /sys/fs/bpf: maps and links are pinned there, so that forwarding outlives the agent"
-        );
-        call(Command::new("mount").args(["-t", "bpf", "bpf", "/sys/fs/bpf"]))?;
-        done.push("bpffs".to_owned());
-    }
-    Ok(done)
-}
-
+/// Prepares the machine for tests, the demo and benchmarks.
 pub fn run() -> Result<()> {
-    let done = install_missing()?;
-    match done.as_slice() {
-        [] => println!("setup: everything is there"),
-        done => println!("setup: installed {}", done.join(", ")),
-    }
-    Ok(())
+    check_machine()?;
+    ensure_installed(&[&LAB[..], &WORKLOADS, &EBPF].concat())?;
+    mount_bpffs()?;
+    ebpf_compiler()
 }
 
-/// Checks the kernel's version before the build, instead of failing after it.
-fn check_kernel() -> Result<()> {
+/// Prepares the machine for a lab that runs only meshctl itself.
+pub fn lab() -> Result<()> {
+    check_machine()?;
+    ensure_installed(&LAB)?;
+    mount_bpffs()
+}
+
+/// Installs the compiler and the linker of the kernel programs.
+pub fn ebpf_compiler() -> Result<()> {
+    ensure_installed(&EBPF)?;
+    if bpf_linker_version().as_deref() == Some(BPF_LINKER) { Ok(()) } else { install_bpf_linker() }
+}
+
+/// Fails before a long build instead of after it.
+fn check_machine() -> Result<()> {
+    ensure!(is_root(), "tests make network namespaces and load eBPF programs: run this as root");
     let release =
-        std::fs::read_to_string("/proc/sys/kernel/osrelease").context("could not read the kernel's version")?;
+        std::fs::read_to_string("/proc/sys/kernel/osrelease").context("failed to read the kernel's version")?;
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).filter_map(|number| number.parse::<u32>().ok());
     let version = (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0));
-    ensure!(
-        version >= (5, 15),
-        "kernel {} is too old, 5.15 is needed: apt-get install -t bookworm-backports linux-image-amd64, and boot it",
-        release.trim()
-    );
+    ensure!(version >= (5, 15), "kernel {} is too old: boot 5.15 or newer", release.trim());
     Ok(())
 }
 
-/// Installs packages that only one command needs, if they are missing.
-pub fn packages(packages: &[(&'static str, &'static str)]) -> Result<()> {
-    match missing(packages)? {
-        missing if missing.is_empty() => Ok(()),
-        missing => install(&missing),
+fn mount_bpffs() -> Result<()> {
+    if is_bpffs("/sys/fs/bpf")? {
+        return Ok(());
     }
+    println!("mounting bpffs at /sys/fs/bpf: maps and links are pinned there, so that forwarding outlives the agent");
+    call(Command::new("mount").args(["-t", "bpf", "bpf", "/sys/fs/bpf"]))
 }
 
-fn missing(packages: &[(&'static str, &'static str)]) -> Result<Vec<(&'static str, &'static str)>> {
-    let mut missing = Vec::new();
-    for package in packages {
-        if !is_installed(package.0)? {
-            missing.push(*package);
+/// Builds a tool from crates.io into target/tools unless it is there, and returns its path.
+pub fn cargo_tool(name: &str, version: &str) -> Result<PathBuf> {
+    let home = crate::build::root().join("target/tools").join(format!("{name}-{version}"));
+    let program = home.join("bin").join(name);
+    if !program.exists() {
+        println!("installing {name} {version} into target/tools (a few minutes)");
+        let mut cargo = crate::build::cargo();
+        // Unoptimised, it builds in a third of the time; its compression libraries are what it spends its time in.
+        cargo.args(["install", name, "--quiet", "--locked", "--debug", "--version", version, "--root"]).arg(&home);
+        cargo.args(["--config", "profile.dev.debug=false"]);
+        for library in ["lzma-sys", "liblzma-sys", "zstd-sys", "zopfli"] {
+            cargo.args(["--config", &format!("profile.dev.package.{library}.opt-level=2")]);
         }
+        call(cargo.current_dir("/").env_remove("RUSTC_WORKSPACE_WRAPPER"))?;
     }
-    Ok(missing)
-}
-
-fn is_installed(package: &str) -> Result<bool> {
-    let output = Command::new("dpkg-query").args(["-W", "-f", "${db:Status-Status}", package]).output();
-    let output = output.context("no dpkg-query: setup knows Debian 12 only; elsewhere see docs/building.md")?;
-    Ok(output.stdout == b"installed")
-}
-
-fn install(missing: &[(&str, &str)]) -> Result<()> {
-    println!("installing Debian packages:");
-    for (package, reason) in missing {
-        println!("  {package:<24} {reason}");
-    }
-    let apt = |arguments: &[&str]| {
-        let mut command = Command::new("apt-get");
-        call(command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive").stdout(Stdio::null()))
-    };
-    apt(&["update", "-qq"])?;
-    let names = missing.iter().map(|(package, _)| *package);
-    let install = ["install", "-y", "-qq", "--no-install-recommends"].into_iter().chain(names);
-    without_services(|| apt(&install.collect::<Vec<_>>()))
-}
-
-/// Installs packages without starting their services, as Debian would do by default: a web server that a lab
-/// needs must not open the machine's port 80. This is prevented by policy-rc.d (invoke-rc.d(8)).
-fn without_services(install: impl FnOnce() -> Result<()>) -> Result<()> {
-    let policy = Path::new("/usr/sbin/policy-rc.d");
-    if policy.exists() {
-        return install();
-    }
-    std::fs::write(policy, "#!/bin/sh\nexit 101\n").context("could not forbid the start of services")?;
-    std::fs::set_permissions(policy, std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
-    let result = install();
-    std::fs::remove_file(policy).context("could not allow the start of services again")?;
-    result
+    Ok(program)
 }
 
 /// Installs third-party API clients for the tests, in the versions given in tests/conformance.
 pub fn foreign_clients() -> Result<()> {
-    packages(&[("python3-venv", "runs the Python clients of Nomad and Consul that the tests ask with")])?;
+    ensure_installed(&[Package::new("python3-venv", "/usr/bin/python3", "runs Python clients of Nomad and Consul")])?;
     let home = crate::build::root().join("target/clients");
     let wanted = crate::build::root().join("tests/conformance/requirements.txt");
     let installed = home.join("requirements.txt");
@@ -200,7 +167,7 @@ fn install_bpf_linker() -> Result<()> {
 
 /// Installs the command that builds and runs fuzz targets.
 pub fn cargo_fuzz() -> Result<()> {
-    packages(&[("g++", "compiles the fuzzer")])?;
+    ensure_installed(&[Package::new("g++", "g++", "compiles the fuzzer")])?;
     let output = crate::build::cargo().args(["fuzz", "--version"]).output()?;
     if String::from_utf8_lossy(&output.stdout).trim().ends_with(CARGO_FUZZ) {
         return Ok(());
@@ -216,10 +183,4 @@ fn is_bpffs(path: &str) -> Result<bool> {
     }
     let mounts = std::fs::read_to_string("/proc/mounts").context("could not read /proc/mounts")?;
     Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(path) && line.split(' ').nth(2) == Some("bpf")))
-}
-
-fn is_root() -> Result<bool> {
-    let status = std::fs::read_to_string("/proc/self/status").context("could not read /proc/self/status")?;
-    let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"));
-    Ok(uid.and_then(|ids| ids.split_whitespace().nth(1)) == Some("0"))
 }

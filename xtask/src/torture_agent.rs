@@ -22,7 +22,8 @@ const COUNT: usize = 5;
 
 pub fn run(kills: u32) -> Result<()> {
     setup::run()?;
-    build::ebpf().and_then(|()| build::meshctl(build::Build::Tests))?;
+    crate::ebpf::lab_objects()?;
+    build::meshctl(build::Build::Tests)?;
     Lab::reap_dead()?;
     let engine = Engine::start()?;
     // The second node runs nothing. It tells the servers that the first one is alive, although that one's agent

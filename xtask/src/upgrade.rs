@@ -30,7 +30,8 @@ pub enum First {
 
 pub fn run(revision: &str, first: First) -> Result<()> {
     setup::run()?;
-    build::ebpf().and_then(|()| build::meshctl(build::Build::Tests))?;
+    crate::ebpf::lab_objects()?;
+    build::meshctl(build::Build::Tests)?;
     let mut earlier = String::new();
     step(&format!("the binary of {revision}"), || {
         earlier = earlier::binary(revision)?;

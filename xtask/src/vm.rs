@@ -5,12 +5,19 @@
 //! modules, the test programs and `meshctl`, which are all static. The machine is emulated, because KVM fails in many
 //! machines that are virtual themselves. That is about ten times slower.
 
+mod debian;
+mod qemu;
+
+pub use debian::Debian;
+pub use qemu::Qemu;
+
+use crate::arch::Arch;
 use crate::build::{self, root, run as call};
-use crate::{setup, suite};
+use crate::setup::{self, Package};
+use crate::{acceptance, ebpf, suite};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -26,7 +33,7 @@ pub enum Kernel {
     Trixie,
 }
 
-const PACKAGES: [(&str, &str); 2] = [("qemu-system-x86", "the virtual machine"), ("xz-utils", "unpacks its modules")];
+const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
 /// Tests of the crate `kernel` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
 const TESTS: [(&str, &[&str]); 3] = [
@@ -45,8 +52,8 @@ const PROGRAMS: [&str; 2] = ["/usr/sbin/ip", "/usr/sbin/ethtool"];
 /// Runs the tests on these kernels, or on all.
 pub fn run(kernels: &[Kernel]) -> Result<()> {
     setup::run()?;
-    setup::packages(&PACKAGES)?;
-    build::ebpf()?;
+    setup::ensure_installed(&[XZ])?;
+    ebpf::lab_objects()?;
     build::meshctl(build::Build::Tests)?;
     let tests: Vec<_> = suite::build(&["--package", "kernel", "--package", "features"])?
         .into_iter()
@@ -62,6 +69,32 @@ pub fn run(kernels: &[Kernel]) -> Result<()> {
         }
     }
     ensure!(failed.is_empty(), "tests failed on kernel {}", failed.join(", "));
+    Ok(())
+}
+
+/// Runs the example and its traffic on the arm64 release. The emulator keeps the memory order of the machine that it runs
+/// on, so this shows that the programs load and forward, not that their barriers are enough.
+pub fn run_arm64(kernels: &[Kernel]) -> Result<()> {
+    setup::lab()?;
+    setup::ensure_installed(&[XZ])?;
+    let binary = build::release(Arch::Arm64)?;
+    for kernel in if kernels.is_empty() { &[Kernel::Bookworm] } else { kernels } {
+        let system = Debian { arch: Arch::Arm64, suite: kernel.suite() }.unpacked()?;
+        let home = root().join("target/vm").join(format!("{}-arm64", kernel.version()));
+        let tree = build::empty_directory(home.join("root"))?;
+        let without = ["boot", "usr/share", "lib/modules", "usr/lib/modules"].map(|path| format!("--exclude=./{path}"));
+        let copy = format!("tar -C '{}' {} -c . | tar -x", system.display(), without.join(" "));
+        call(Command::new("sh").args(["-c", &copy]).current_dir(&tree))?;
+        copy_modules(&system, &tree)?;
+        build::copy(&binary, &tree.join("usr/bin/meshctl"))?;
+        acceptance::copy_scripts(&tree.join("acceptance"))?;
+        symlink("acceptance/initramfs.sh", tree.join("init"))?;
+        let archive = home.join("initramfs");
+        archive_tree(&tree, &archive)?;
+        let image = only(&system.join("boot"), "vmlinuz-")?;
+        let passed = Qemu { arch: Arch::Arm64, kernel: &image, initramfs: &archive, disk: None }.passes()?;
+        ensure!(passed, "the example failed on kernel {} for arm64", kernel.version());
+    }
     Ok(())
 }
 
@@ -84,6 +117,13 @@ impl Kernel {
         }
     }
 
+    fn suite(self) -> &'static str {
+        match self {
+            Self::Bookworm => "bookworm",
+            Self::Trixie => "trixie",
+        }
+    }
+
     fn passes(self, tests: &[suite::Program]) -> Result<bool> {
         let home = root().join("target/vm").join(self.version());
         let packages = home.join("packages");
@@ -94,13 +134,13 @@ impl Kernel {
         let kernel = only(&packages.join("boot"), "vmlinuz-")?;
         let archive = home.join("initramfs");
         pack(&packages, tests, &home.join("root"), &archive)?;
-        boot(&kernel, &archive)
+        Qemu { arch: Arch::Amd64, kernel: &kernel, initramfs: &archive, disk: None }.passes()
     }
 
     /// Downloads the kernel's packages and unpacks them, without installing anything.
     fn fetch(self, home: &Path, to: &Path) -> Result<()> {
         const KEY: &str = "/usr/share/keyrings/debian-archive-keyring.gpg";
-        let suite = format!("{self:?}").to_lowercase();
+        let suite = self.suite();
         let source = format!("deb [signed-by={KEY}] http://deb.debian.org/debian {suite} main\n");
         fs::create_dir_all(home.join("lists/partial"))?;
         fs::write(home.join("sources.list"), source)?;
@@ -152,6 +192,10 @@ fn pack(packages: &Path, tests: &[suite::Program], tree: &Path, archive: &Path) 
         fs::write(tree.join("chosen").join(program), chosen.join(" "))?;
     }
     copy_modules(packages, tree)?;
+    archive_tree(tree, archive)
+}
+
+fn archive_tree(tree: &Path, archive: &Path) -> Result<()> {
     let list = "find . | busybox cpio --quiet -o -H newc";
     let archive = fs::File::create(archive)?;
     call(Command::new("sh").args(["-c", list]).current_dir(tree).stdout(archive).stderr(Stdio::null()))
@@ -197,33 +241,8 @@ fn copy_modules(packages: &Path, tree: &Path) -> Result<()> {
 }
 
 /// The one entry of a directory whose name starts like this.
-fn only(directory: &Path, prefix: &str) -> Result<PathBuf> {
+pub fn only(directory: &Path, prefix: &str) -> Result<PathBuf> {
     let mut entries = fs::read_dir(directory)?.flatten().map(|entry| entry.path());
     let fits = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with(prefix));
     entries.find(fits).with_context(|| format!("no {prefix}* in {}", directory.display()))
-}
-
-/// Boots the machine, prints what it prints, and returns whether the tests passed.
-fn boot(kernel: &Path, archive: &Path) -> Result<bool> {
-    let mut machine = Command::new("timeout")
-        .args(["--foreground", "1800", "qemu-system-x86_64", "-accel", "tcg", "-cpu", "max", "-smp", "2", "-m", "3G"])
-        .args(["-nodefaults", "-no-reboot", "-display", "none", "-serial", "stdio", "-kernel"])
-        .arg(kernel)
-        .arg("-initrd")
-        .arg(archive)
-        .args(["-append", "console=ttyS0 quiet panic=-1"])
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("could not start the virtual machine")?;
-    let output = machine.stdout.take().context("a machine without a console")?;
-    let mut passed = false;
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line?;
-        let line = String::from_utf8_lossy(&line);
-        println!("{}", line.trim_end());
-        passed |= line.trim_end() == "ended 0";
-    }
-    machine.wait()?;
-    Ok(passed)
 }

@@ -1,4 +1,4 @@
-//! Paths of the artifacts that `cargo xtask ebpf` and `cargo xtask build` create.
+//! Paths of the artifacts that `cargo xtask test` creates.
 
 use std::path::Path;
 use std::sync::OnceLock;
@@ -12,7 +12,7 @@ fn built(path: &str) -> String {
 /// The `meshctl` binary under test.
 pub fn binary() -> String {
     let profile = if OPTIMISED.get().is_some() { "measured" } else { "debug" };
-    built(&format!("x86_64-unknown-linux-gnu/{profile}/meshctl"))
+    built(&format!("{}-unknown-linux-gnu/{profile}/meshctl", std::env::consts::ARCH))
 }
 
 /// Makes [`binary`] return the optimised build of `cargo xtask bench` from now on.

@@ -1,0 +1,86 @@
+#!/bin/sh
+# Runs at both boots of a Debian machine with systemd: installs the .deb, upgrades it, reboots, removes it, and then
+# installs the tarball with install.sh.
+set -eu
+cd /acceptance
+# shellcheck source=xtask/src/acceptance/traffic.sh
+. ./traffic.sh
+
+AGENT=127.0.0.1:4656
+export MESHCTL_INTERFACE=up0
+
+finish() {
+	status=$?
+	[ $status -eq 0 ] || journalctl --no-pager -n 60 -u meshctl -u meshctl-server
+	echo "ended $status"
+	systemctl poweroff --force --force
+}
+trap finish EXIT
+
+task_pids() { grep -ls '[e]xample-server' /proc/[0-9]*/cmdline | sort; }
+main_pid() { systemctl show --property MainPID --value "$1"; }
+node_is_ready() { meshctl node status | grep -q ready; }
+
+# What tells whether an installer has changed or restarted anything.
+snapshot() {
+	find /etc/meshctl /etc/systemd/system /usr/local -type f -printf '%p %i %T@\n' | sort
+	main_pid meshctl
+	main_pid meshctl-server
+}
+
+install_package() {
+	[ "$(stat -fc %T /sys/fs/cgroup)" = cgroup2fs ] || fail "this machine has cgroup v1"
+	started=$(date +%s)
+	dpkg -i first.deb >/dev/null
+	MESHCTL_SKIP_DOWNLOAD=1 sh dist/install.sh
+	patiently "the node" node_is_ready
+	meshctl job run -detach hello.nomad.hcl >/dev/null
+	patiently "the first answer" ingress_answers
+	echo "ok from dpkg -i to the first answer, under $(systemd-detect-virt): $(($(date +%s) - started)) s"
+	check_traffic $AGENT
+}
+
+upgrade_package() {
+	tasks=$(task_pids) agent=$(main_pid meshctl) server=$(main_pid meshctl-server)
+	[ "$(echo "$tasks" | wc -l)" -ge 3 ] || fail "the job's processes are: $tasks"
+	dpkg -i second.deb >/dev/null
+	patiently "the agent" meshctl route -address $AGENT
+	[ "$(main_pid meshctl)" != "$agent" ] || fail "the upgrade did not restart the agent"
+	[ "$(main_pid meshctl-server)" != "$server" ] || fail "the upgrade did not restart the server"
+	check_traffic $AGENT
+	[ "$(task_pids)" = "$tasks" ] || fail "the upgrade restarted tasks"
+	echo "ok the upgrade restarted the server and the agent, and no task"
+}
+
+remove_package() {
+	find /var/lib/meshctl/server -type f | sort >before.txt
+	dpkg --purge meshctl >/dev/null 2>&1
+	! systemctl --quiet is-active meshctl meshctl-server || fail "a unit still runs"
+	[ -s before.txt ] || fail "the server had no files"
+	find /var/lib/meshctl/server -type f | sort | cmp - before.txt || fail "removing the package removed data"
+	echo "ok removing the package stopped the units and kept the data"
+}
+
+install_tarball() {
+	sh dist/install.sh
+	hash -r
+	patiently "the agent" meshctl route -address $AGENT
+	check_traffic $AGENT
+	before=$(snapshot)
+	sh dist/install.sh
+	[ "$(snapshot)" = "$before" ] || fail "the second run of install.sh changed something"
+	echo "ok install.sh took over the cluster, and its second run changed nothing"
+}
+
+if [ ! -e rebooted ]; then
+	install_package
+	upgrade_package
+	touch rebooted
+	trap - EXIT
+	systemctl reboot
+else
+	check_traffic $AGENT
+	echo "ok the job is back after a reboot"
+	remove_package
+	install_tarball
+fi
