@@ -198,7 +198,7 @@ impl Core {
         if let Some(reason) = loaded.contradiction() {
             return Err(CoreError { reason: reason.to_owned() });
         }
-        let hard_state = loaded.hard_state.clone();
+        let hard_state = loaded.hard_state;
         let log = Log::new(loaded, config.state_bytes);
         let applied = log.snapshot_index();
         let term = log.term(applied).unwrap_or_default();

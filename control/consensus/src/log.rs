@@ -120,7 +120,7 @@ impl Log {
 
 impl Storage for Log {
     fn initial_state(&self) -> raft::Result<RaftState> {
-        Ok(RaftState::new(self.hard_state.clone(), self.conf_state()))
+        Ok(RaftState::new(self.hard_state, self.conf_state()))
     }
 
     fn entries(

@@ -12,6 +12,7 @@
 //! generated types.
 
 #[expect(clippy::allow_attributes, clippy::allow_attributes_without_reason, reason = "the generator writes them")]
+#[expect(clippy::large_enum_variant, reason = "a message is converted and dropped right after it is decoded")]
 pub mod pb {
     //! Generated from `proto/meshctl`.
     tonic::include_proto!("meshctl.v1");

@@ -34,7 +34,7 @@ impl Core {
         let mut ready = self.raw.ready();
         let number = ready.number();
         if let Some(hard_state) = ready.hs() {
-            self.hard_state = hard_state.clone();
+            self.hard_state = *hard_state;
         }
         let at_once = ready.take_messages();
         for state in ready.take_read_states() {
@@ -93,7 +93,7 @@ impl Core {
         let installed = snapshot.as_ref().filter(|s| s.replaces_log).map(|s| s.snapshot.get_metadata().index);
         let term = self.hard_state.term;
         self.writes.push_back(Outstanding { id, since: self.now, term, ready, installed, held });
-        let hard_state = Some(self.hard_state.clone());
+        let hard_state = Some(self.hard_state);
         self.effects.push(Effect::Persist(Write { id, hard_state, snapshot, entries }));
     }
 
