@@ -79,7 +79,7 @@ fn binary(arch: Arch, profile_directory: &str) -> PathBuf {
 /// would otherwise be rebuilt, with everything that depends on it, after each build by hand.
 pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    command.current_dir(root());
+    command.current_dir(root()).env_remove("OUT_DIR");
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {
             command.env_remove(name);

@@ -71,6 +71,7 @@ impl Drop for Worktree {
 fn is_of_this_build(name: &str) -> bool {
     name == "RUSTUP_TOOLCHAIN"
         || name == "CARGO"
+        || name == "OUT_DIR"
         || name.starts_with("CARGO_PKG_")
         || name.starts_with("CARGO_MANIFEST_")
 }
