@@ -35,11 +35,17 @@ pub fn respond(request: &[u8], zone: &Zone, transport: Transport, seed: u64) -> 
     }
 }
 
-fn response_to(request: &Message, zone: &Zone, seed: u64) -> Message {
+/// A response without records that echoes the question.
+fn empty_response(request: &Message) -> Message {
     let mut response = Message::new(request.metadata.id, MessageType::Response, request.metadata.op_code);
     response.metadata = Metadata::response_from_request(&request.metadata);
     response.queries = request.queries.clone();
     response.edns = request.edns.as_ref().map(echo_edns);
+    response
+}
+
+fn response_to(request: &Message, zone: &Zone, seed: u64) -> Message {
+    let mut response = empty_response(request);
     match refusal(request) {
         Some(code) => response.metadata.response_code = code,
         None => fill(&mut response, answer(&request.queries[0], zone, seed)),
@@ -125,11 +131,18 @@ fn encode_within(message: &Message, limit: usize) -> Option<Vec<u8>> {
 }
 
 /// Response of a server that has no data yet: the client should ask another server or retry, and cache
-/// nothing.
+/// nothing. It echoes the question, because resolvers discard other responses and wait for their timeout.
 pub fn unavailable(request: &[u8]) -> Option<Vec<u8>> {
     let is_response = request.get(2)? & 0x80 != 0;
-    let whole = request.len() >= HEADER_LEN && !is_response;
-    whole.then(|| header_only(request, ResponseCode::ServFail)).flatten()
+    if request.len() < HEADER_LEN || is_response {
+        return None;
+    }
+    let echoed = Message::from_vec(request).ok().and_then(|request| {
+        let mut response = empty_response(&request);
+        response.metadata.response_code = ResponseCode::ServFail;
+        encode_within(&response, UDP_PLAIN_MAX)
+    });
+    echoed.or_else(|| header_only(request, ResponseCode::ServFail))
 }
 
 /// A response that consists only of a header, for a request that was not parsed.

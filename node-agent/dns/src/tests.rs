@@ -558,6 +558,8 @@ fn without_a_zone_there_is_no_answer_to_remember() {
     let request = request("web.cluster.", RecordType::A).to_vec().expect("encodes");
     let response = crate::unavailable(&request).and_then(|bytes| Message::from_vec(&bytes).ok()).expect("is answered");
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
+    let asked = Message::from_vec(&request).expect("decodes");
+    assert_eq!((response.metadata.id, &response.queries), (asked.metadata.id, &asked.queries));
     assert_eq!(crate::unavailable(b"short"), None);
 }
 
