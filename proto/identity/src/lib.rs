@@ -33,6 +33,7 @@ mod seal;
 mod secret;
 mod service;
 mod token;
+mod trust_store;
 mod verifier;
 mod workload;
 
