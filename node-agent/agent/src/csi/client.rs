@@ -178,7 +178,7 @@ impl Client {
             }
             ControllerCall::Detach { volume, node, secrets } => {
                 let request = ControllerUnpublishVolumeRequest { volume_id: volume, node_id: node, secrets };
-                undo("ControllerUnpublishVolume", controller.controller_unpublish_volume(request)).await?;
+                detach(controller.controller_unpublish_volume(request)).await?;
                 Ok(ControllerAnswer::Done)
             }
             ControllerCall::Create(wish) => {
@@ -216,8 +216,19 @@ async fn call<T>(name: &str, answer: impl Future<Output = Result<Response<T>, St
     }
 }
 
-/// As [`call`], for what ends something. Returns whether the plugin still knows the volume and its node. Either may
-/// have been deleted, such as the machine of a lost node, and then nothing is left to end.
+/// As [`call`], for ControllerUnpublishVolume. By the CSI specification, NOT_FOUND means that the volume cannot be
+/// assumed detached; a plugin that knows it to be detached answers OK. Attaching it elsewhere could give it two writers.
+async fn detach<T>(answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
+    const ADVICE: &str = "if the volume is detached, run `volume deregister -force` and register it again";
+    let advised = |status: Status| match status.code() {
+        Code::NotFound => Status::not_found(format!("{}; {ADVICE}", status.message())),
+        _ => status,
+    };
+    call("ControllerUnpublishVolume", async { answer.await.map_err(advised) }).await
+}
+
+/// As [`call`], for unmounting on this node. Returns whether the plugin still knows the volume, which may have been
+/// deleted.
 async fn undo<T>(name: &str, answer: impl Future<Output = Result<Response<T>, Status>>) -> Result<bool, String> {
     let is_known = async {
         match answer.await {
@@ -273,5 +284,12 @@ mod tests {
         check(Ok(()), Ok(true)).await;
         check(Err(Status::not_found("no such instance")), Ok(false)).await;
         check(Err(Status::internal("busy")), Err("Undo: Internal: busy")).await;
+    }
+
+    #[tokio::test]
+    async fn not_found_does_not_count_as_detached() {
+        assert_eq!(detach(ready(Ok(Response::new(())))).await, Ok(()));
+        let error = detach::<()>(ready(Err(Status::not_found("no such instance")))).await.unwrap_err();
+        assert!(error.starts_with("ControllerUnpublishVolume: NotFound: no such instance; if the volume"), "{error}");
     }
 }

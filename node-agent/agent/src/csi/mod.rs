@@ -209,7 +209,8 @@ impl Csi {
                 _ => PathBuf::from(&service.mount_dir),
             };
             let endpoint = format!("unix://{}", places::socket_in(&dir).display());
-            task.env.insert("CSI_ENDPOINT".to_owned(), endpoint);
+            // Some plugins need another notation, such as a plain path.
+            task.env.entry("CSI_ENDPOINT".to_owned()).or_insert(endpoint);
         }
         Ok(binds)
     }
@@ -301,5 +302,24 @@ mod tests {
             end.send(()).expect("it still attaches");
         };
         assert_eq!(tokio::join!(detach, other).0, Ok(true));
+    }
+
+    #[test]
+    fn a_jobs_own_endpoint_is_kept() {
+        let dir = tempfile::tempdir().expect("dir");
+        let (csi, alloc) = (Csi::new(dir.path(), None), crate::allocs::fixtures::allocation(1));
+        let mut task = alloc.job.groups[0].tasks[0].clone();
+        task.csi = Some(CsiService {
+            plugin: "disks".to_owned(),
+            role: CsiRole::Controller,
+            mount_dir: "/csi".to_owned(),
+            stage_publish_base_dir: "/local/csi".to_owned(),
+            health_timeout: Duration::from_secs(30),
+        });
+        csi.equip(&alloc, &mut task).expect("equips");
+        assert!(task.env["CSI_ENDPOINT"].starts_with("unix://"));
+        task.env.insert("CSI_ENDPOINT".to_owned(), "/csi/csi.sock".to_owned());
+        csi.equip(&alloc, &mut task).expect("equips");
+        assert_eq!(task.env["CSI_ENDPOINT"], "/csi/csi.sock");
     }
 }
