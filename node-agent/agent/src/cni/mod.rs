@@ -13,7 +13,7 @@ mod network;
 use crate::datadir::write_private;
 use crate::start::boot_id;
 use model::{AllocId, Allocation};
-use network::{Joined, Network, kind};
+use network::{Joined, Network, kind, offered_versions, with_version};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -60,7 +60,7 @@ pub struct Cni {
 struct Record {
     /// The machine's boot id: no network outlives a boot.
     boot: String,
-    /// The network's file.
+    /// The network's file, with the negotiated version as its `cniVersion`.
     network: String,
     plugins: Vec<PathBuf>,
     netns: PathBuf,
@@ -107,6 +107,7 @@ impl Cni {
             self.leave(told.id).await?;
         }
         let mut record = self.plan(told, netns, boot)?;
+        record.negotiate_version(told.id).await?;
         self.keep(told.id, &record)?;
         match record.add(told.id).await {
             Ok(result) => {
@@ -229,6 +230,21 @@ fn mappings(told: &Allocation) -> Vec<Value> {
 }
 
 impl Record {
+    /// Chooses the highest of the file's `cniVersions` that all of its plugins support.
+    async fn negotiate_version(&mut self, id: AllocId) -> Result<(), String> {
+        let Some(mut common) = offered_versions(&self.network)? else { return Ok(()) };
+        let network = Network::parse(&self.network)?;
+        for plugin in &network.plugins {
+            let Some(highest) = common.first() else { break };
+            let answer = self.run("VERSION", id, kind(plugin)?, &json!({ "cniVersion": highest })).await?;
+            let supported = answer["supportedVersions"].as_array();
+            common.retain(|version| supported.into_iter().flatten().any(|other| other == version));
+        }
+        let none = || format!("meshctl and the plugins of network {} share none of its `cniVersions`", network.name);
+        self.network = with_version(&self.network, common.first().ok_or_else(none)?)?;
+        Ok(())
+    }
+
     async fn add(&self, id: AllocId) -> Result<Value, String> {
         let network = Network::parse(&self.network)?;
         let mut result = None;

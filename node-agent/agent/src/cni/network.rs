@@ -7,6 +7,9 @@ use std::net::IpAddr;
 /// The version from which plugins can check a connection, and expect the result when they end it.
 const CHECKING: (u64, u64) = (0, 4);
 
+/// The versions of the specification that are implemented here, highest first.
+const VERSIONS: [&str; 7] = ["1.1.0", "1.0.0", "0.4.0", "0.3.1", "0.3.0", "0.2.0", "0.1.0"];
+
 /// A network as its file describes it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Network {
@@ -30,7 +33,9 @@ impl Network {
         let file: Map<String, Value> = serde_json::from_str(text).map_err(|error| error.to_string())?;
         let of = |key: &str| file.get(key).and_then(Value::as_str).unwrap_or_default().to_owned();
         let plugins = match file.get("plugins") {
-            Some(plugins) => plugins.as_array().into_iter().flatten().filter_map(Value::as_object).cloned().collect(),
+            Some(plugins) => {
+                serde_json::from_value(plugins.clone()).map_err(|error| format!("invalid `plugins`: {error}"))?
+            }
             None => vec![file.clone()],
         };
         let is_named = |plugin: &Map<String, Value>| kind(plugin).is_ok();
@@ -41,7 +46,8 @@ impl Network {
         Ok(Self {
             name: of("name"),
             version: version.unwrap_or_else(|| "0.1.0".to_owned()),
-            may_check: file.get("disableCheck") != Some(&Value::Bool(true)),
+            may_check: file.get("disableCheck") != Some(&Value::Bool(true))
+                && !of("disableCheck").eq_ignore_ascii_case("true"),
             plugins,
         })
     }
@@ -72,6 +78,24 @@ impl Network {
         input.extend(result.map(|result| ("prevResult".to_owned(), result.clone())));
         Value::Object(input)
     }
+}
+
+/// The versions in a file's `cniVersions` and `cniVersion` that are implemented here, highest first. `None` if the file
+/// offers no choice.
+pub fn offered_versions(text: &str) -> Result<Option<Vec<&'static str>>, String> {
+    let file: Value = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    let listed: Option<Vec<String>> = serde_json::from_value(file["cniVersions"].clone())
+        .map_err(|error| format!("invalid `cniVersions`: {error}"))?;
+    let Some(listed) = listed.filter(|listed| !listed.is_empty()) else { return Ok(None) };
+    let is_offered = |version: &&str| file["cniVersion"] == *version || listed.iter().any(|other| other == version);
+    Ok(Some(VERSIONS.into_iter().filter(is_offered).collect()))
+}
+
+/// The file with `version` as its `cniVersion`.
+pub fn with_version(text: &str, version: &str) -> Result<String, String> {
+    let mut file: Map<String, Value> = serde_json::from_str(text).map_err(|error| error.to_string())?;
+    file.insert("cniVersion".to_owned(), json!(version));
+    Ok(Value::Object(file).to_string())
 }
 
 /// The plugin's name, which is that of its program.
@@ -135,7 +159,13 @@ mod tests {
         assert!(Network::parse(LIST).expect("a network").can_check());
         let unchecked = LIST.replace("\"plugins\"", "\"disableCheck\":true,\"plugins\"");
         assert!(!Network::parse(&unchecked).expect("a network").can_check());
-        for wrong in ["{}", "[]", r#"{"name":"a","plugins":[]}"#, r#"{"name":"a","type":"../sh"}"#] {
+        for wrong in [
+            "{}",
+            "[]",
+            r#"{"name":"a","plugins":[]}"#,
+            r#"{"name":"a","type":"../sh"}"#,
+            r#"{"name":"a","plugins":[{"type":"a"},"b"]}"#,
+        ] {
             assert!(Network::parse(wrong).is_err(), "{wrong}");
         }
     }

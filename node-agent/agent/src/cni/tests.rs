@@ -15,6 +15,7 @@ echo "$CNI_COMMAND $(basename "$0") $CNI_IFNAME" >> DIR/calls
 echo "$CNI_ARGS $config" >> DIR/inputs
 [ -e DIR/broken ] && { echo '{"code":11,"msg":"no room","details":"try later"}'; exit 1; }
 [ "$CNI_COMMAND" = ADD ] && echo '{"cniVersion":"1.0.0","ips":[{"address":"10.9.0.7/24"}],"dns":{"nameservers":["10.9.0.1"]}}'
+[ "$CNI_COMMAND" = VERSION ] && echo '{"supportedVersions":["0.3.1","0.4.0","1.0.0","9.0.0"]}'
 exit 0
 "#;
 
@@ -100,6 +101,24 @@ async fn a_plugins_refusal_is_told_and_undone_when_it_can_be() {
     let unknown = Cni { directories: CniDirectories::default(), ..plugged.cni.clone() };
     unknown.leave(plugged.told.id).await.unwrap();
     assert!(unknown.enter(&plugged.told, Path::new("/x")).await.unwrap_err().contains("has no network mine"));
+}
+
+#[tokio::test]
+async fn the_highest_common_version_is_used_until_the_connection_ends() {
+    let plugged = Plugged::new();
+    let offer = |versions: Value| {
+        let list =
+            json!({ "cniVersion": "0.3.1", "cniVersions": versions, "name": "mine", "plugins": [{ "type": "first" }] });
+        fs::write(plugged.dir.path().join("10-mine.conflist"), list.to_string()).unwrap();
+    };
+    offer(json!(["0.4.0", "1.0.0", "1.1.0", "9.0.0"]));
+    plugged.enter().await.unwrap();
+    offer(json!("1.0.0"));
+    plugged.cni.leave(plugged.told.id).await.unwrap();
+    assert_eq!(plugged.calls(), "VERSION first, ADD first, DEL first");
+    let inputs = fs::read_to_string(plugged.dir.path().join("inputs")).unwrap();
+    assert!(inputs.lines().skip(1).all(|input| input.contains(r#""cniVersion":"1.0.0""#)), "{inputs}");
+    assert!(plugged.enter().await.unwrap_err().contains("invalid `cniVersions`"));
 }
 
 #[tokio::test]
