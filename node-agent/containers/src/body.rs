@@ -9,6 +9,9 @@ use bollard::models::{
 };
 use std::collections::HashMap;
 
+/// The kernel's largest `cpu.shares`; runtimes fail to start a container with more.
+const CPU_SHARES_MAX: u64 = 262_144;
+
 /// The body for creating a container; Podman's Docker-compatible service needs some differences.
 pub(crate) fn body(spec: &ContainerSpec, is_podman: bool) -> ContainerCreateBody {
     let ports: Vec<_> = published(&spec.network).iter().flat_map(|port| [tcp(port.to), udp(port.to)]).collect();
@@ -51,7 +54,7 @@ fn podmans_rights(spec: &ContainerSpec) -> (Vec<String>, Vec<String>) {
 /// The body for changing a running container's limits.
 pub(crate) fn update(limits: &Limits) -> ContainerUpdateBody {
     ContainerUpdateBody {
-        cpu_shares: number(limits.cpu_shares),
+        cpu_shares: number(limits.cpu_shares.min(CPU_SHARES_MAX)),
         cpu_quota: limits.cpu_quota_us.map(signed),
         cpu_period: limits.cpu_period_us.map(signed),
         memory: number(limits.memory_bytes),
@@ -65,7 +68,7 @@ fn host(spec: &ContainerSpec, is_podman: bool) -> HostConfig {
     let limits = &spec.limits;
     let (dropped, added) = if is_podman && !spec.runs_as_root() { podmans_rights(spec) } else { rights(spec) };
     HostConfig {
-        cpu_shares: number(limits.cpu_shares),
+        cpu_shares: number(limits.cpu_shares.min(CPU_SHARES_MAX)),
         cpu_quota: limits.cpu_quota_us.map(signed),
         cpu_period: limits.cpu_period_us.map(signed),
         cpuset_cpus: limits.cpuset.clone(),
@@ -114,8 +117,7 @@ fn host(spec: &ContainerSpec, is_podman: bool) -> HostConfig {
     }
 }
 
-/// Logging configuration. The supervisor stores the output, so by default the engine does not keep a
-/// second copy.
+/// Without a log driver of the engine, only the supervisor stores the output.
 fn log_config(asked: Option<&Logging>) -> HostConfigLogConfig {
     HostConfigLogConfig {
         typ: Some(asked.map_or("none", |logging| &logging.driver).to_owned()),
@@ -209,9 +211,8 @@ fn volume_options(options: &VolumeOptions) -> MountVolumeOptions {
     MountVolumeOptions {
         no_copy: Some(options.no_copy),
         labels: Some(map(&options.labels)),
-        driver_config: options.driver.clone().map(|name| MountVolumeOptionsDriverConfig {
-            name: Some(name),
-            options: Some(map(&options.driver_options)),
+        driver_config: (options.driver.is_some() || !options.driver_options.is_empty()).then(|| {
+            MountVolumeOptionsDriverConfig { name: options.driver.clone(), options: Some(map(&options.driver_options)) }
         }),
         ..MountVolumeOptions::default()
     }
@@ -298,5 +299,21 @@ mod tests {
         let limits = Limits { memory_bytes: 64 << 20, ..Limits::default() };
         let host = body(&ContainerSpec { limits, ..ContainerSpec::default() }, false).host_config.expect("has one");
         assert_eq!((host.memory, host.memory_swap, host.pids_limit), (Some(64 << 20), Some(64 << 20), None));
+    }
+
+    #[test]
+    fn cpu_shares_are_capped() {
+        for (asked, expected) in [(500, 500), (400_000, 262_144)] {
+            let spec =
+                ContainerSpec { limits: Limits { cpu_shares: asked, ..Limits::default() }, ..Default::default() };
+            assert_eq!([host(&spec, false).cpu_shares, update(&spec.limits).cpu_shares], [Some(expected); 2]);
+        }
+    }
+
+    #[test]
+    fn volume_driver_options_need_no_driver_name() {
+        let driver_options = [("type".to_owned(), "nfs".to_owned())].into();
+        let config = volume_options(&VolumeOptions { driver_options, ..VolumeOptions::default() }).driver_config;
+        assert_eq!(config.and_then(|config| config.options).expect("has options")["type"], "nfs");
     }
 }

@@ -56,28 +56,37 @@ struct Told {
 }
 
 impl RegistryCredentials {
-    /// Credentials for the registry of an image; `None` if the node has none. Errors are readable
-    /// sentences.
+    /// Credentials for the registry of an image: from the file, or else from the helper, as in Nomad. `None` if the
+    /// node has none. Errors are readable sentences.
     pub async fn of(&self, image: &str) -> Result<Option<Auth>, String> {
         let registry = registry(image);
         let file = self.config.as_deref().map_or(Ok(ConfigFile::default()), read)?;
-        if let Some(helper) = self.helper.as_ref().or(file.helper(registry)) {
-            return ask(Path::new(&format!("docker-credential-{helper}")), registry).await;
+        if let Some(auth) = ask_named(file.helper(registry), registry).await? {
+            return Ok(Some(auth));
         }
-        file.entry(registry).map(|entry| entry.auth(registry)).transpose()
+        match file.entry(registry) {
+            Some(entry) => entry.auth(registry).map(Some),
+            None => ask_named(self.helper.as_ref(), registry).await,
+        }
     }
+}
+
+async fn ask_named(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, String> {
+    let Some(helper) = helper.filter(|name| !name.is_empty()) else { return Ok(None) };
+    ask(Path::new(&format!("docker-credential-{helper}")), registry).await
 }
 
 impl ConfigFile {
     fn helper(&self, registry: &str) -> Option<&String> {
         let named = self.cred_helpers.iter().find(|(name, _)| host(name) == registry);
         // Credentials in the file itself take precedence over the credential store.
-        let stored = || self.creds_store.as_ref().filter(|_| self.entry(registry).is_none_or(Entry::is_empty));
+        let stored = || self.creds_store.as_ref().filter(|_| self.entry(registry).is_none());
         named.map(|(_, helper)| helper).or_else(stored)
     }
 
+    /// `docker login` leaves empty entries for credentials that it stores elsewhere.
     fn entry(&self, registry: &str) -> Option<&Entry> {
-        self.auths.iter().find(|(name, _)| host(name) == registry).map(|(_, entry)| entry)
+        self.auths.iter().find(|(name, entry)| host(name) == registry && !entry.is_empty()).map(|(_, entry)| entry)
     }
 }
 
@@ -106,7 +115,7 @@ fn decoded(text: &str) -> Option<(String, String)> {
 /// name without a host.
 fn registry(image: &str) -> &str {
     let is_host = |part: &&str| part.contains(['.', ':']) || *part == "localhost";
-    image.split_once('/').map(|(first, _)| first).filter(is_host).unwrap_or(HUB)
+    image.split_once('/').map(|(first, _)| first).filter(is_host).map_or(HUB, host)
 }
 
 /// Normalizes a registry's key in a configuration file, which is a host name or, in older files, a URL.
@@ -166,6 +175,7 @@ mod tests {
         for (image, expect) in [
             ("redis:7", "docker.io"),
             ("library/redis", "docker.io"),
+            ("index.docker.io/library/redis", "docker.io"),
             ("reg.example/a/b:1", "reg.example"),
             ("reg:5000/a", "reg:5000"),
             ("localhost/a@sha256:00", "localhost"),
@@ -212,5 +222,18 @@ mod tests {
         assert_eq!((known.username.as_str(), known.password.as_str()), ("me", "s"));
         assert_eq!(ask(&program, "none.example").await, Ok(None));
         assert!(ask(&program, "x.example").await.expect_err("fails").contains("no idea of x.example"));
+    }
+
+    #[tokio::test]
+    async fn the_file_comes_before_the_helper() {
+        let dir = tempfile::tempdir().expect("dir");
+        let path = dir.path().join("config.json");
+        let text = r#"{"auths": {"reg.example": {"username": "me"}, "empty.example": {}}, "credsStore": ""}"#;
+        fs::write(&path, text).expect("writes");
+        let credentials = RegistryCredentials { config: Some(path), helper: Some("no-such-helper".to_owned()) };
+        assert_eq!(credentials.of("reg.example/a").await.expect("reads").expect("has some").username, "me");
+        for image in ["empty.example/a", "other.example/a"] {
+            assert!(credentials.of(image).await.expect_err("asks the helper").contains("no-such-helper"), "{image}");
+        }
     }
 }

@@ -142,7 +142,10 @@ impl Engine {
         match self.docker.inspect_container(id, None::<InspectContainerOptions>).await {
             Ok(found) => Ok(Some(status(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
-            Err(Error::JsonDataError { .. }) => self.stopped(id).await.map(Some),
+            Err(Error::JsonDataError { .. }) => match self.stopped(id).await {
+                Err(EngineError::Refused { status: 404, .. }) => Ok(None),
+                found => found.map(Some),
+            },
             Err(error) => Err(EngineError::from_engine("look at the container")(error)),
         }
     }
@@ -266,7 +269,9 @@ impl Engine {
         while let Some(part) = parts.next().await {
             match part.map_err(EngineError::from_engine("copy a file out of the container")) {
                 Ok(part) if archive.len() + part.len() <= FILE_BYTES_MAX => archive.extend_from_slice(&part),
-                Ok(_) => return Ok(None),
+                Ok(_) => {
+                    return Err(EngineError::Broken(format!("{path} in the image exceeds {FILE_BYTES_MAX} bytes")));
+                }
                 Err(EngineError::Refused { status: 404, .. }) => return Ok(None),
                 Err(error) => return Err(error),
             }

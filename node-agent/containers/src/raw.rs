@@ -18,7 +18,10 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 
+/// Limit for the head of a response and for an error message.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
+/// Limit for a JSON body. The description of a container includes its whole environment.
+const BODY_BYTES_MAX: usize = 16 << 20;
 const BUFFER: usize = 64 << 10;
 
 /// Timeout of the first request, which even a busy engine answers quickly.
@@ -118,9 +121,15 @@ async fn try_get(socket: &Path, action: &'static str, path: &str) -> Result<serd
     // With HTTP/1.0, the response is not chunked and ends with the connection.
     let request = format!("GET {path} HTTP/1.0\r\nHost: engine\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(&talk)?;
-    let (_, text) = answer(&mut stream).await.map_err(&talk)?;
+    let (status, text) = answer(&mut stream).await.map_err(&talk)?;
+    if status != 200 {
+        return Err(EngineError::Refused { action, status, message: refusal(&mut stream, text).await });
+    }
     let mut text = text.to_vec();
-    stream.take(ANSWER_BYTES_MAX as u64).read_to_end(&mut text).await.map_err(&talk)?;
+    stream.take(BODY_BYTES_MAX as u64 + 1).read_to_end(&mut text).await.map_err(&talk)?;
+    if text.len() > BODY_BYTES_MAX {
+        return Err(talk(io::Error::other(format!("the response exceeds {BODY_BYTES_MAX} bytes"))));
+    }
     serde_json::from_slice(&text).map_err(io::Error::other).map_err(&talk)
 }
 
@@ -292,5 +301,25 @@ mod tests {
         let bytes = b"\x01\0\0\0\xff\xff\xff\xff";
         assert_eq!(decode(true, bytes)[0].0, Output::Stdout);
         assert!(Decoder::new(false).next(&mut BytesMut::from(&b"\x09\0\0\0\0\0\0\x01x"[..])).is_err());
+    }
+
+    #[tokio::test]
+    async fn responses_are_read_whole_and_errors_are_not_results() {
+        let dir = tempfile::tempdir().expect("dir");
+        let socket = dir.path().join("sock");
+        let listener = tokio::net::UnixListener::bind(&socket).expect("listens");
+        let fetch = async |status: u16, message: &str| {
+            let engine = async {
+                let (mut client, _) = listener.accept().await.expect("a client");
+                head(&mut client).await.expect("a request");
+                let response = format!("HTTP/1.0 {status} x\r\n\r\n{{\"message\":\"{message}\"}}");
+                client.write_all(response.as_bytes()).await.expect("the response is read");
+            };
+            tokio::join!(get(&socket, "look", "/x"), engine).0
+        };
+        let long = "x".repeat(1 << 20);
+        assert_eq!(fetch(200, &long).await.expect("is whole")["message"], long);
+        let refused = fetch(500, "busy").await;
+        assert!(matches!(&refused, Err(EngineError::Refused { status: 500, message, .. }) if message == "busy"));
     }
 }

@@ -11,6 +11,7 @@
 use crate::cgroup::{self, Cgroup, Hierarchies, PODMANS_PREFIX};
 use crate::logs::Rotator;
 use crate::own_paths::secure;
+use crate::pinned_mounts::PinnedMounts;
 use crate::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_time, parse_signal};
 use crate::state::{ContainerRef, ExitStatus, Outcome, Phase, now_ns};
 use crate::supervised::{Supervised, Target};
@@ -142,7 +143,8 @@ async fn live(spec: &TaskSpec, task: &ContainerTask, supervised: &Arc<Supervised
     step("write the state", supervised.record(|state| state.container = Some(container.clone())))?;
     let mut logs = step("open the task's logs", Logs::open(spec))?;
     let engine = Engine::open(&container.socket).await?;
-    let prepared = unless_killed(supervised, prepare(&engine, spec, task)).await?;
+    let mut prepared = unless_killed(supervised, prepare(&engine, spec, task)).await?;
+    let pinned = step("mount the allocation's directories", PinnedMounts::pin(&mut prepared, &spec.dirs))?;
     let mut made = None;
     let started = async {
         let (id, user) = unless_killed(supervised, create(&engine, &prepared, &spec.dirs)).await?;
@@ -159,6 +161,7 @@ async fn live(spec: &TaskSpec, task: &ContainerTask, supervised: &Arc<Supervised
             return Err(error);
         }
     };
+    drop(pinned);
     container.stop_signal = named_signal(&stop_signal);
     announce(&engine, &id, pid, container, supervised).await?;
     let tty = task.container.tty;

@@ -20,6 +20,7 @@ use futures::future::BoxFuture;
 use model::environment::interpolate;
 use model::{AllocId, ConfigValue, DnsConfig, DriverStatus, LogConfig, NetworkMode, Plugin, PluginConfig, TaskDriver};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -34,6 +35,9 @@ const NAMED_VOLUME_OPTIONS: [&str; 1] = ["nocopy"];
 const MEASURED_WITHIN: Duration = Duration::from_secs(20);
 
 const PULL_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// Nomad's limits for the log that Docker keeps for `docker logs` and for collectors.
+const DEFAULT_LOG_OPTIONS: [(&str, &str); 2] = [("max-file", "2"), ("max-size", "2m")];
 
 /// How long the lock files of images and sandboxes are kept.
 const LOCKS_KEPT: Duration = Duration::from_secs(3600);
@@ -296,13 +300,13 @@ type Read<T> = Result<T, PrepareError>;
 impl Reader<'_> {
     fn task(&self) -> Read<ContainerTask> {
         let network = self.network()?;
-        let files = self.files(&network);
+        let files = self.files(&network)?;
         let own_names = matches!(network, Network::Sandbox(_) | Network::Namespace(_));
         let DnsConfig { servers, searches, options } = if own_names { DnsConfig::default() } else { self.dns() };
         let extra_hosts = if own_names { Vec::new() } else { self.texts("extra_hosts") };
         let capabilities = self.capabilities()?;
         let privileged = self.allowed("privileged", self.config.flag("privileged"))?;
-        let container = ContainerSpec {
+        let mut container = ContainerSpec {
             socket: self.options.socket.clone(),
             name: format!("meshctl-{}-{}", engine_name(&self.launch.task.name), self.launch.alloc.id),
             image: image_name(&self.text("image").unwrap_or_default()),
@@ -338,7 +342,7 @@ impl Reader<'_> {
             pid_mode: self.namespace("pid_mode")?,
             uts_mode: self.namespace("uts_mode")?,
             userns_mode: self.namespace("userns_mode")?,
-            cgroupns: self.namespace("cgroupns")?,
+            cgroupns: self.cgroupns()?,
             runtime: self.text("runtime"),
             oom_score_adj: self.oom_score_adj()?,
             logging: self.logging()?,
@@ -347,6 +351,7 @@ impl Reader<'_> {
             // User, environment and limits are added from the task itself.
             ..ContainerSpec::default()
         };
+        protect_logs(&mut container, &self.dirs());
         Ok(ContainerTask { container, files })
     }
 
@@ -361,17 +366,23 @@ impl Reader<'_> {
         Ok(Pull {
             force: self.config.flag("force_pull"),
             timeout_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
-            auth: self.block("auth").map(|auth| Auth {
-                username: self.field(auth, "username"),
-                password: self.field(auth, "password"),
-                email: self.field(auth, "email"),
-                server: self.field(auth, "server_address"),
-                identity_token: String::new(),
-            }),
+            auth: self.auth(),
             auth_soft_fail: self.config.flag("auth_soft_fail"),
             load,
             done: false,
         })
+    }
+
+    /// The task's own credentials. A block of empty strings, as job variables leave it, counts as none.
+    fn auth(&self) -> Option<Auth> {
+        let auth = self.block("auth").map(|auth| Auth {
+            username: self.field(auth, "username"),
+            password: self.field(auth, "password"),
+            email: self.field(auth, "email"),
+            server: self.field(auth, "server_address"),
+            identity_token: String::new(),
+        });
+        auth.filter(|auth| *auth != Auth::default())
     }
 
     fn network(&self) -> Read<Network> {
@@ -427,7 +438,11 @@ impl Reader<'_> {
     }
 
     fn logging(&self) -> Read<Option<Logging>> {
-        let Some(block) = self.block("logging") else { return Ok(None) };
+        let Some(block) = self.block("logging") else {
+            let options = DEFAULT_LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+            let is_kept = self.plugin == Plugin::Docker && !self.launch.task.logs.disabled;
+            return Ok(is_kept.then(|| Logging { driver: "json-file".to_owned(), options }));
+        };
         let named = ["type", "driver"].map(|key| self.field(block, key)).into_iter().find(|name| !name.is_empty());
         let driver = named.unwrap_or_else(|| "json-file".to_owned());
         let mut options = self.inner_map(block, "config");
@@ -486,19 +501,20 @@ impl Reader<'_> {
 
     /// Generated files for `/etc`. In the allocation's own network, the agent determines names instead of
     /// the engine.
-    fn files(&self, network: &Network) -> BTreeMap<String, String> {
+    fn files(&self, network: &Network) -> Read<BTreeMap<String, String>> {
         if !matches!(network, Network::Sandbox(_) | Network::Namespace(_)) {
-            return BTreeMap::new();
+            return Ok(BTreeMap::new());
         }
         let mut hosts = hosts_file(LOCAL_HOSTS, &self.alloc_hostname(), self.launch.address);
         for line in self.texts("extra_hosts") {
-            if let Some((name, address)) = line.split_once(':') {
-                hosts.push_str(&format!("{address} {name}\n"));
-            }
+            let invalid = || self.wrong("extra_hosts", &format!("invalid entry {line:?}: expected name:IP-address"));
+            let (name, address) = line.split_once(['=', ':']).ok_or_else(invalid)?;
+            let address: IpAddr = address.trim_matches([' ', '[', ']']).parse().map_err(|_| invalid())?;
+            hosts.push_str(&format!("{address} {name}\n"));
         }
         let resolver = resolv_conf(&self.dns(), self.launch.resolver);
         let resolver = resolver.map(|text| ("/etc/resolv.conf".to_owned(), text));
-        [("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect()
+        Ok([("/etc/hosts".to_owned(), hosts)].into_iter().chain(resolver).collect())
     }
 
     /// The container's labels. Ours are added last, so that a task cannot imitate another one's.
@@ -517,8 +533,12 @@ impl Reader<'_> {
         labels
     }
 
+    fn dirs(&self) -> Directories {
+        Directories::under(self.launch.root, &self.launch.task.name)
+    }
+
     fn mounts(&self) -> Read<Vec<Mount>> {
-        let dirs = Directories::under(self.launch.root, &self.launch.task.name);
+        let dirs = self.dirs();
         let bind = |source: PathBuf, target: &str, read_only| Mount {
             kind: MountKind::Bind { source, propagation: None },
             target: target.to_owned(),
@@ -574,9 +594,7 @@ impl Reader<'_> {
         let kind = match self.field(block, "type").as_str() {
             "bind" => MountKind::Bind {
                 source: self.source("mount", &source)?,
-                propagation: inner("bind_options")
-                    .map(|inner| self.field(inner, "propagation"))
-                    .filter(|text| !text.is_empty()),
+                propagation: self.propagation(inner("bind_options"))?,
             },
             "" | "volume" => {
                 let options = inner("volume_options").map(|inner| self.volume_options(inner)).unwrap_or_default();
@@ -588,12 +606,24 @@ impl Reader<'_> {
             "tmpfs" => {
                 let options = inner("tmpfs_options");
                 let number = |name: &str| options.and_then(|inner| inner.get(name)).and_then(integer);
-                let mode = number("mode").and_then(|mode| u32::try_from(mode).ok());
-                MountKind::Tmpfs { bytes: number("size").and_then(|size| u64::try_from(size).ok()), mode }
+                let invalid = |_| self.wrong("mount", "`size` or `mode` in tmpfs_options is out of range");
+                MountKind::Tmpfs {
+                    bytes: number("size").map(u64::try_from).transpose().map_err(invalid)?,
+                    mode: number("mode").map(u32::try_from).transpose().map_err(invalid)?,
+                }
             }
             other => return Err(self.wrong("mount", &format!("type {other:?}: write bind, volume or tmpfs"))),
         };
         Ok(Mount { kind, target, read_only })
+    }
+
+    fn propagation(&self, options: Option<&Block>) -> Read<Option<String>> {
+        match options.map(|options| self.field(options, "propagation")).filter(|name| !name.is_empty()) {
+            Some(name) if !PATH_OPTIONS.contains(&name.as_str()) => {
+                Err(self.wrong("mount", &format!("invalid propagation {name:?}: expected {}", PATH_OPTIONS.join(", "))))
+            }
+            name => Ok(name),
+        }
     }
 
     fn volume_options(&self, block: &Block) -> VolumeOptions {
@@ -606,13 +636,26 @@ impl Reader<'_> {
         }
     }
 
-    /// Resolves a source path: below the task's directory, or anywhere if the node allows it.
+    /// Resolves a source path: in the allocation's directory, or anywhere if the node allows it.
     fn source(&self, key: &'static str, source: &str) -> Read<PathBuf> {
         if source.starts_with('/') {
             self.allowed_volumes(key, true)?;
             return Ok(PathBuf::from(source));
         }
-        self.below_task(key, source)
+        if !source.split('/').any(|part| part == "..") {
+            return self.below_task(key, source);
+        }
+        let is_task = |name: &str| {
+            self.launch.alloc.task_group().is_some_and(|group| group.tasks.iter().any(|task| task.name == name))
+        };
+        // The rest of a task's directory, such as the supervisor's control directory, is not accessible.
+        match in_allocation(&self.launch.task.name, source).as_deref() {
+            Some(parts @ ["alloc", ..]) => Ok(self.launch.root.join(parts.join("/"))),
+            Some(parts @ [task, "local" | "secrets", ..]) if is_task(task) => {
+                Ok(self.launch.root.join(parts.join("/")))
+            }
+            _ => Err(self.wrong(key, &format!("{source} is not in ../alloc, nor in local or secrets of a task"))),
+        }
     }
 
     fn below_task(&self, key: &'static str, path: &str) -> Read<PathBuf> {
@@ -621,7 +664,7 @@ impl Reader<'_> {
         if !path.components().all(|part| matches!(part, Normal(_) | CurDir)) {
             return Err(self.wrong(key, &format!("{} leaves the task's directory", path.display())));
         }
-        let dirs = Directories::under(self.launch.root, &self.launch.task.name);
+        let dirs = self.dirs();
         // Other directories there, such as the supervisor's control directory, are not accessible.
         match path.components().find(|part| matches!(part, Normal(_))).map(|part| part.as_os_str().to_owned()) {
             Some(first) if first == "local" || first == "secrets" => {
@@ -723,6 +766,15 @@ impl Reader<'_> {
         Ok(mode)
     }
 
+    fn cgroupns(&self) -> Read<Option<String>> {
+        match self.namespace("cgroupns")? {
+            Some(mode) if mode != "host" && mode != "private" => {
+                Err(self.wrong("cgroupns", &format!("invalid mode {mode:?}: expected host or private")))
+            }
+            mode => Ok(mode),
+        }
+    }
+
     fn limits(&self) -> Read<Limits> {
         let task = limits(self.launch);
         let hard = self.count("memory_hard_limit")?.map(|mb| mb << 20).filter(|bytes| *bytes > task.memory_bytes);
@@ -793,6 +845,43 @@ impl Reader<'_> {
 
     fn field(&self, block: &Block, key: &str) -> String {
         block.get(key).and_then(ConfigValue::as_text).map(|text| self.resolve(text)).unwrap_or_default()
+    }
+}
+
+/// The components of a path that is relative to a task's directory, from the allocation's directory on. `None` if it
+/// leaves that.
+fn in_allocation<'a>(task: &'a str, path: &'a str) -> Option<Vec<&'a str>> {
+    let mut parts = vec![task];
+    for part in path.split('/') {
+        match part {
+            "" | "." => {}
+            ".." => drop(parts.pop()?),
+            name => parts.push(name),
+        }
+    }
+    Some(parts)
+}
+
+/// Makes the log directory read-only wherever the job mounts it, as it is at `/alloc/logs`.
+fn protect_logs(container: &mut ContainerSpec, dirs: &Directories) {
+    let mut shared_at = Vec::new();
+    for mount in &mut container.mounts {
+        if let MountKind::Bind { source, .. } = &mount.kind {
+            mount.read_only |= source.starts_with(&dirs.logs);
+            shared_at.extend((*source == dirs.alloc).then(|| mount.target.clone()));
+        }
+    }
+    for volume in &mut container.volumes {
+        if Path::new(&volume.source).starts_with(&dirs.logs) {
+            let others = volume.options.split(',').filter(|option| !matches!(*option, "" | "ro" | "rw"));
+            volume.options = others.chain(["ro"]).collect::<Vec<_>>().join(",");
+        }
+        shared_at.extend((Path::new(&volume.source) == dirs.alloc).then(|| volume.target.clone()));
+    }
+    for target in shared_at.into_iter().filter(|target| target != SEEN[0]) {
+        let kind = MountKind::Bind { source: dirs.logs.clone(), propagation: None };
+        let target = format!("{}/logs", target.trim_end_matches('/'));
+        container.mounts.push(Mount { kind, target, read_only: true });
     }
 }
 

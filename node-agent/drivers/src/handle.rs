@@ -414,6 +414,7 @@ impl TaskHandle {
         let control = self.control.clone();
         match container {
             Some(container) => {
+                crate::pinned_mounts::release(&control).map_err(self.io("unmount its shared directories"))?;
                 crate::container::clear(container).map_err(|source| HandleError::Container { control, source })
             }
             None => {

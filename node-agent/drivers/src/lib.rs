@@ -46,6 +46,7 @@ mod names;
 mod oom;
 mod outlive;
 mod own_paths;
+mod pinned_mounts;
 pub mod protocol;
 mod qemu;
 mod root;

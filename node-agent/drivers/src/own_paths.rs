@@ -27,8 +27,8 @@ pub(crate) enum OwnPathError {
 /// Refuses paths with links, and creates missing directories that `volumes` names, as the engine would.
 ///
 /// The result is valid only while nobody can write there: call this when the task's last container is
-/// gone and the next one is not running yet. Other tasks of the group can write to `alloc`, which is
-/// therefore accepted only if the node allows all its directories.
+/// gone and the next one is not running yet. Paths that other tasks of the group can write to need
+/// [`crate::pinned_mounts`] as well.
 pub(crate) fn secure(container: &ContainerSpec, dirs: &Directories) -> Result<(), OwnPathError> {
     let Some(root) = dirs.alloc.parent() else { return Ok(()) };
     let io = |source: Errno| OwnPathError::Io { path: root.to_owned(), source: source.into() };

@@ -88,6 +88,11 @@ async fn what_reaches_the_node_is_refused_unless_the_node_allows_it() {
         ("devices", ConfigValue::List(vec![device])),
         ("volumes", texts(&["/etc:/host"])),
         ("volumes", texts(&["../../../../etc:/host"])),
+        ("volumes", texts(&["..:/all"])),
+        ("volumes", texts(&["../t/control:/control"])),
+        ("volumes", texts(&["../alloc/../../other/alloc:/other"])),
+        ("volumes", texts(&["../nobody/local:/other"])),
+        ("cgroupns", text("none")),
         ("volumes", texts(&["one"])),
         ("volumes", texts(&["local/a:/a:ro,rslow"])),
         ("volumes", texts(&["local/a:/a:nocopy"])),
@@ -108,6 +113,64 @@ async fn what_reaches_the_node_is_refused_unless_the_node_allows_it() {
         let mut pairs = shell("true");
         pairs.push((key, value));
         let refusal = bench.prepare(&engines::docker(), docker_config(pairs)).expect_err(key).to_string();
+        assert!(refusal.contains(key), "{key}: {refusal}");
+    }
+}
+
+#[tokio::test]
+async fn shared_directories_can_be_mounted_in_docker() {
+    shared_directories_can_be_mounted(&engines::docker()).await;
+}
+
+#[tokio::test]
+async fn shared_directories_can_be_mounted_in_podman() {
+    shared_directories_can_be_mounted(&engines::podman()).await;
+}
+
+async fn shared_directories_can_be_mounted(driver: &Docker) {
+    let bench = Bench::new();
+    let script = "sleep 1; echo shared > /data/file; cat /alloc/data/file /all/data/file; \
+                  for dir in /all/logs /logs; do touch $dir/x 2>/dev/null || echo read-only; done";
+    let volumes = texts(&["../alloc/data:/data", "../alloc:/all", "../alloc/logs:/logs:rw"]);
+    let out = output(&bench, driver, [shell(script), vec![("volumes", volumes)]].concat()).await;
+    assert_eq!(out, "shared\nshared\nread-only\nread-only\n");
+    let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("reads");
+    assert!(!mounts.contains(&bench.dirs().control.display().to_string()), "{mounts}");
+}
+
+#[test]
+fn defaults_for_logs_and_credentials_are_nomads() {
+    let bench = Bench::new();
+    let driver = Docker::new(Plugin::Docker, engines::options(Plugin::Docker, Path::new("/nowhere/docker.sock")));
+    let made = |task: model::Task| match bench.prepare(&driver, task).expect("prepares").isolation {
+        Isolation::Container(made) => made.container,
+        _ => panic!("not a container"),
+    };
+    let auth = ("auth", map(&[("username", text("")), ("password", text(""))]));
+    let mut task = docker_config([shell("true"), vec![auth]].concat());
+    let container = made(task.clone());
+    assert_eq!(container.pull.auth, None, "the node's credentials apply");
+    let logging = container.logging.expect("has a log");
+    assert_eq!([&logging.driver, &logging.options["max-file"], &logging.options["max-size"]], ["json-file", "2", "2m"]);
+    task.logs.disabled = true;
+    assert_eq!(made(task).logging, None);
+}
+
+#[test]
+fn mount_and_host_entries_that_cannot_be_honoured_are_refused() {
+    let mut bench = Bench::new();
+    bench.group.network = Some(model::Network::of(NetworkMode::Bridge, Vec::new()));
+    bench.network = Some(("/run/netns/none".into(), [10, 64, 0, 9].into()));
+    let driver = Docker::new(Plugin::Docker, engines::options(Plugin::Docker, Path::new("/nowhere/docker.sock")));
+    let mount = |kind: &str, options| map(&[("type", text(kind)), ("target", text("/a")), options]);
+    for (key, value) in [
+        ("extra_hosts", texts(&["db 10.0.0.1"])),
+        ("extra_hosts", texts(&["db:host-gateway"])),
+        ("mount", mount("bind", ("bind_options", map(&[("propagation", text("rsharde"))])))),
+        ("mount", mount("tmpfs", ("tmpfs_options", map(&[("size", ConfigValue::Integer(-1))])))),
+    ] {
+        let task = docker_config([shell("true"), vec![(key, value)]].concat());
+        let refusal = bench.prepare(&driver, task).expect_err(key).to_string();
         assert!(refusal.contains(key), "{key}: {refusal}");
     }
 }
