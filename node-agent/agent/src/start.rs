@@ -173,7 +173,11 @@ impl Servers {
 
     /// The data sources of templates and artifacts.
     fn sources(&self, config: &AgentConfig, vault: Option<Vault>) -> Sources {
-        let policy = artifact::Policy { file_roots: config.artifact_dirs.clone(), ..artifact::Policy::default() };
+        let policy = artifact::Policy {
+            file_roots: config.artifact_dirs.clone(),
+            proxies: cloud::Proxies::from_env(),
+            ..artifact::Policy::default()
+        };
         Sources { routing: self.routing.clone(), cluster: Some(self.cluster.clone()), policy, vault }
     }
 

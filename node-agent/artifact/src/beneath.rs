@@ -212,6 +212,7 @@ fn merge(
             // Uses the file descriptor: the task may have replaced the directory by a link meanwhile.
             let changed = fchmod(&inner, Mode::from_bits_truncate(mode & 0o777));
             changed.map_err(|errno| fault("setting the mode of", &target, errno))?;
+            meta.modified().and_then(|time| File::from(inner).set_modified(time)).map_err(io)?;
         } else {
             move_one(&entry.path(), dir, &name, &target, owner, placed)?;
         }
@@ -259,6 +260,7 @@ fn copy_over(source: &Path, dir: &OwnedFd, name: &Path, whole: &Path) -> Result<
         openat(dir, name, flags, Mode::from_bits_truncate(0o600)).map_err(|errno| fault("making", whole, errno))?;
     let mut out = File::from(made);
     io::copy(&mut File::open(source).map_err(io)?, &mut out).map_err(io)?;
+    meta.modified().and_then(|time| out.set_modified(time)).map_err(io)?;
     out.set_permissions(meta.permissions()).map_err(io)
 }
 

@@ -1,16 +1,15 @@
 //! Downloads by HTTP and HTTPS with limited redirects, size and waiting time, using the machine's root
 //! certificates.
 
-use crate::{ArtifactError, Request};
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
+use crate::ArtifactError;
+use crate::url::{self, shown};
 use bytes::Bytes;
-use cloud::Access;
+use cloud::{Access, Proxies, basic_authorization};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
-use hyper::header::{AUTHORIZATION, HOST, LOCATION, USER_AGENT};
+use hyper::header::{HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, Uri};
-use percent_encoding::percent_decode_str;
+use model::Artifact;
 use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
@@ -21,108 +20,93 @@ const REDIRECTS_MAX: usize = 10;
 /// Longest time without data during the response.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// Downloads a file. With `access`, requests are signed for S3.
-pub async fn get(
-    url: &str,
-    request: &Request<'_>,
-    access: Option<&Access>,
-    download: &Path,
-) -> Result<(), ArtifactError> {
-    let fail = |reason: String| ArtifactError::Get { url: shown(url), reason };
-    let first: Uri = url.parse().map_err(|error| fail(format!("is no address: {error}")))?;
-    let mut uri = first.clone();
-    for _ in 0..=REDIRECTS_MAX {
-        // Headers may contain secrets, so only the host named by the job receives them.
-        let with_headers = uri.authority() == first.authority();
-        let response = ask(&uri, request, with_headers, access).await.map_err(&fail)?;
-        let status = response.status();
-        if status.is_redirection() {
-            let location = response.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let location = location.ok_or_else(|| fail(format!("{status} without a new address")))?;
-            let next =
-                resolved(&uri, location).ok_or_else(|| fail(format!("is sent on to {location:?}, no address")))?;
-            if uri.scheme_str() == Some("https") && next.scheme_str() != Some("https") {
-                return Err(fail(format!("is sent on from https to {next}; name an address that stays with https")));
+/// Sends requests with an artifact's `headers` and `insecure`.
+#[derive(Clone, Copy)]
+pub struct Client<'a> {
+    pub artifact: &'a Artifact,
+    pub proxies: &'a Proxies,
+}
+
+pub enum Authorization {
+    S3(Access),
+    Bearer(String),
+}
+
+impl Client<'_> {
+    /// Downloads a file and returns its size.
+    pub async fn get(
+        &self,
+        url: &str,
+        authorization: Option<&Authorization>,
+        bytes_max: u64,
+        download: &Path,
+    ) -> Result<u64, ArtifactError> {
+        let fail = |reason: String| ArtifactError::Get { url: shown(url), reason };
+        let first = url::parse(url).map_err(|error| fail(format!("invalid URL: {error}")))?;
+        let mut uri = first.clone();
+        for _ in 0..=REDIRECTS_MAX {
+            let message = self.message(&uri, uri.authority() == first.authority(), authorization).map_err(&fail)?;
+            // The node's token must not reach whoever pretends to be Google.
+            let is_insecure = self.artifact.insecure && !matches!(authorization, Some(Authorization::Bearer(_)));
+            let response = cloud::send(&uri, is_insecure, self.proxies, message).await.map_err(&fail)?;
+            let status = response.status();
+            if status.is_redirection() {
+                uri = redirected(&uri, &response).map_err(&fail)?;
+                continue;
             }
-            uri = next;
-            continue;
+            if !status.is_success() {
+                return Err(ArtifactError::Status { url: shown(url), status: status.as_u16() });
+            }
+            return save(response, bytes_max, download).await.map_err(|error| match error {
+                ArtifactError::Get { reason, .. } => fail(reason),
+                other => other,
+            });
         }
-        if !status.is_success() {
-            return Err(ArtifactError::Status { url: shown(url), status: status.as_u16() });
+        Err(fail(format!("redirected more than {REDIRECTS_MAX} times")))
+    }
+
+    /// Headers may contain secrets, so only the host named by the job receives them. They replace ours of that name.
+    fn message(
+        &self,
+        uri: &Uri,
+        is_first_host: bool,
+        authorization: Option<&Authorization>,
+    ) -> Result<hyper::Request<Empty<Bytes>>, String> {
+        let path = uri.path_and_query().map_or("/", |path| path.as_str());
+        let authority = uri.authority().map_or("", |authority| authority.as_str());
+        let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
+        let mut headers = vec![("host", host.to_owned()), ("user-agent", "meshctl".to_owned())];
+        headers.extend(user.map(|user| ("authorization", basic_authorization(user))));
+        let of_job = self.artifact.headers.iter().map(|(name, value)| (name.as_str(), value.clone()));
+        headers.extend(of_job.filter(|(name, _)| is_first_host || name.eq_ignore_ascii_case("user-agent")));
+        if let Some(authorization) = authorization.filter(|_| is_first_host) {
+            // A job's `Host` could route credentials to another service behind the same address.
+            headers.push(("host", host.to_owned()));
+            match authorization {
+                Authorization::S3(keys) => headers.extend(keys.sign("s3", host, path, &[], OffsetDateTime::now_utc())),
+                Authorization::Bearer(token) => headers.push(("authorization", format!("Bearer {token}"))),
+            }
         }
-        return save(response, request.policy.bytes_max, download).await.map_err(|error| match error {
-            ArtifactError::Get { reason, .. } => fail(reason),
-            other => other,
-        });
-    }
-    Err(fail(format!("is sent on more than {REDIRECTS_MAX} times")))
-}
-
-/// The URL without credentials and query, for messages.
-pub fn shown(url: &str) -> String {
-    let plain = url.split('?').next().unwrap_or(url);
-    match plain.split_once("://") {
-        Some((scheme, rest)) => {
-            let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
-            format!("{scheme}://{}/{path}", host.rsplit('@').next().unwrap_or(host))
+        let mut message = hyper::Request::get(path).body(Empty::new()).map_err(|error| error.to_string())?;
+        for (name, value) in headers {
+            let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
+            let (name, value) = header.ok_or_else(|| format!("invalid name or value of header {name:?}"))?;
+            message.headers_mut().insert(name, value);
         }
-        None => plain.to_owned(),
+        Ok(message)
     }
 }
 
-fn resolved(base: &Uri, location: &str) -> Option<Uri> {
-    let location = location.split('#').next().unwrap_or_default();
-    if location.contains("://") {
-        return location.parse().ok();
+fn redirected(from: &Uri, response: &Response<Incoming>) -> Result<Uri, String> {
+    let location = response.headers().get(LOCATION).and_then(|location| url::resolve(from, location.as_bytes()));
+    let to = location.ok_or_else(|| format!("{} without a valid Location header", response.status()))?;
+    if from.scheme_str() == Some("https") && to.scheme_str() != Some("https") {
+        return Err(format!("redirected from https to {}; use a URL that stays with https", shown(&to.to_string())));
     }
-    let (scheme, authority) = (base.scheme_str()?, base.authority()?);
-    if let Some(rest) = location.strip_prefix("//") {
-        return format!("{scheme}://{rest}").parse().ok();
-    }
-    let path = match location.starts_with('/') {
-        true => location.to_owned(),
-        false => format!("{}/{location}", base.path().rsplit_once('/').map_or("", |(dir, _)| dir)),
-    };
-    format!("{scheme}://{authority}{path}").parse().ok()
+    Ok(to)
 }
 
-async fn ask(
-    uri: &Uri,
-    request: &Request<'_>,
-    with_headers: bool,
-    access: Option<&Access>,
-) -> Result<Response<Incoming>, String> {
-    let message = message(uri, request, with_headers, access.filter(|_| with_headers))?;
-    cloud::send(uri, request.artifact.insecure, message).await
-}
-
-fn message(
-    uri: &Uri,
-    request: &Request<'_>,
-    with_headers: bool,
-    access: Option<&Access>,
-) -> Result<hyper::Request<Empty<Bytes>>, String> {
-    let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    let authority = uri.authority().map_or("", |authority| authority.as_str());
-    let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-    let mut message = hyper::Request::get(path).header(HOST, host).header(USER_AGENT, "meshctl");
-    if let Some(user) = user {
-        let plain: Vec<u8> = percent_decode_str(user).collect();
-        message = message.header(AUTHORIZATION, format!("Basic {}", STANDARD.encode(plain)));
-    }
-    if with_headers {
-        for (name, value) in &request.artifact.headers {
-            message = message.header(name.as_str(), value.as_str());
-        }
-    }
-    let signed = access.map(|access| access.sign("s3", host, path, &[], OffsetDateTime::now_utc()));
-    for (name, value) in signed.into_iter().flatten() {
-        message = message.header(name, value);
-    }
-    message.body(Empty::new()).map_err(|error| format!("its headers cannot be sent: {error}"))
-}
-
-async fn save(response: Response<Incoming>, bytes_max: u64, download: &Path) -> Result<(), ArtifactError> {
+async fn save(response: Response<Incoming>, bytes_max: u64, download: &Path) -> Result<u64, ArtifactError> {
     let io = |source| ArtifactError::Io { action: "writing", path: download.to_owned(), source };
     let too_large = || ArtifactError::TooLarge { what: "the download", bytes: bytes_max };
     let broken = |reason: String| ArtifactError::Get { url: String::new(), reason };
@@ -144,5 +128,5 @@ async fn save(response: Response<Incoming>, bytes_max: u64, download: &Path) -> 
         }
         file.write_all(&data).map_err(io)?;
     }
-    Ok(())
+    Ok(total)
 }

@@ -11,22 +11,33 @@
 
 mod archive;
 pub mod beneath;
+mod bucket;
+mod cancel;
 mod checksum;
 pub mod disk;
+mod gcs;
 mod git;
 mod http;
 mod preamble;
 mod s3;
 mod source;
+mod subdirectory;
+mod url;
 
 pub use beneath::{Beneath, BeneathError};
-pub use http::shown;
-pub use source::{Archive, Checksum, Getter, Plan, SourceError};
+pub use source::SourceError;
+pub use url::shown;
 
+use cancel::{CancelOnDrop, CancelToken};
+use checksum::Checksum;
+use cloud::Proxies;
+use source::{ChecksumSource, Getter, Plan};
 use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
+
+const CHECKSUM_FILE_BYTES_MAX: u64 = 16 << 20;
 
 /// The node's limits for artifacts.
 #[derive(Clone, Debug)]
@@ -38,11 +49,18 @@ pub struct Policy {
     pub time_max: Duration,
     /// Directories of the node that `file://` sources may be read from; none by default.
     pub file_roots: Vec<PathBuf>,
+    pub proxies: Proxies,
 }
 
 impl Default for Policy {
     fn default() -> Self {
-        Self { bytes_max: 10 << 30, files_max: 100_000, time_max: Duration::from_secs(30 * 60), file_roots: Vec::new() }
+        Self {
+            bytes_max: 10 << 30,
+            files_max: 100_000,
+            time_max: Duration::from_secs(30 * 60),
+            file_roots: Vec::new(),
+            proxies: Proxies::default(),
+        }
     }
 }
 
@@ -72,6 +90,12 @@ pub enum ArtifactError {
     Covered(OsString),
     #[error("there is no {0:?} in what was fetched")]
     NoSubdirectory(String),
+    #[error("invalid glob {0:?}; close each `[`, or escape it with a backslash")]
+    InvalidGlob(String),
+    #[error("{pattern:?} matches {count} entries of what was fetched; it must match exactly one")]
+    AmbiguousGlob { pattern: String, count: usize },
+    #[error("checksum file {list} has no entry for {path}; check both URLs")]
+    NotListed { list: String, path: String },
     #[error(transparent)]
     Place(#[from] BeneathError),
     #[error("{action} {path}")]
@@ -91,9 +115,14 @@ impl ArtifactError {
                 true
             }
             Self::Covered(_) | Self::NoSubdirectory(_) | Self::Place(_) => true,
+            Self::InvalidGlob(_) | Self::AmbiguousGlob { .. } | Self::NotListed { .. } => true,
             // What a server refuses or lacks now may be there soon: it may just be starting, or the upload not be finished.
             Self::Status { .. } | Self::Get { .. } | Self::Archive(_) | Self::TooLong(_) | Self::Io { .. } => false,
         }
+    }
+
+    fn io(action: &'static str, path: &Path) -> impl Fn(io::Error) -> Self {
+        move |source| Self::Io { action, path: path.to_owned(), source }
     }
 }
 
@@ -133,20 +162,11 @@ pub async fn fetch(request: Request<'_>) -> Result<Placed, ArtifactError> {
 
 async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactError> {
     clear(request.staging)?;
-    let io = |action, path: &Path, source| ArtifactError::Io { action, path: path.to_owned(), source };
-    std::fs::create_dir_all(request.staging).map_err(|source| io("making", request.staging, source))?;
-    let tree = request.staging.join("tree");
-    let download = request.staging.join("download");
-    match &plan.getter {
-        Getter::Http(url) => http::get(url, request, None, &download).await?,
-        Getter::S3 { url, access, region } => {
-            s3::get(url, request, access.as_ref(), region.as_deref(), &download).await?;
-        }
-        Getter::File(path) => copy_file(path, request.policy, &download)?,
-        Getter::Git { url, reference, depth } => {
-            git::clone(url, reference.as_deref(), *depth, &tree, request.policy).await?
-        }
-    }
+    std::fs::create_dir_all(request.staging).map_err(ArtifactError::io("making", request.staging))?;
+    let [download, tree, ssh_key] = ["download", "tree", "ssh-key"].map(|name| request.staging.join(name));
+    let staging = Staging { download, tree, ssh_key };
+    let checksum = expected_checksum(request, plan, &staging).await?;
+    let fetched = get(&plan.getter, plan, request, &staging).await?;
     let (plan, policy) = (plan.clone(), request.policy.clone());
     let target = Target {
         task_dir: request.task_dir.to_owned(),
@@ -154,9 +174,62 @@ async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactEr
         covered: request.covered.to_vec(),
         owner: request.owner,
     };
-    let finish = move || finish(&plan, &download, &tree, &policy, &target);
+    let running = CancelOnDrop::default();
+    let cancel = running.token();
+    // On one thread, because it only reads and writes files.
+    let finish = move || {
+        if fetched == Fetched::File {
+            checksum.iter().try_for_each(|wanted| checksum::verify(&staging.download, wanted, &cancel))?;
+            archive::unpack(&plan, &staging, &policy, &cancel)?;
+        }
+        place(&plan, &staging.tree, &policy, &target, &cancel)
+    };
     let finished = tokio::task::spawn_blocking(finish).await;
     finished.unwrap_or_else(|error| Err(ArtifactError::Archive(error.to_string())))
+}
+
+/// Paths in the staging directory.
+struct Staging {
+    download: PathBuf,
+    tree: PathBuf,
+    ssh_key: PathBuf,
+}
+
+/// Which path of [`Staging`] a getter has filled.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Fetched {
+    File,
+    Tree,
+}
+
+async fn get(getter: &Getter, plan: &Plan, request: &Request<'_>, staging: &Staging) -> Result<Fetched, ArtifactError> {
+    let Request { artifact, policy, .. } = *request;
+    let client = http::Client { artifact, proxies: &policy.proxies };
+    match getter {
+        Getter::Http(url) => client.get(url, None, policy.bytes_max, &staging.download).await.map(|_| Fetched::File),
+        Getter::Bucket(location) => bucket::get(location, client, plan.may_be_directory(), staging, policy).await,
+        Getter::File(path) => copy_file(path, policy, &staging.download).map(|()| Fetched::File),
+        Getter::Git(repository) => {
+            git::fetch(repository, plan.subdirectory.as_deref(), staging, policy).await.map(|()| Fetched::Tree)
+        }
+    }
+}
+
+async fn expected_checksum(
+    request: &Request<'_>,
+    plan: &Plan,
+    staging: &Staging,
+) -> Result<Option<Checksum>, ArtifactError> {
+    let (list, shown, path) = match &plan.checksum {
+        None => return Ok(None),
+        Some(ChecksumSource::Given(checksum)) => return Ok(Some(checksum.clone())),
+        Some(ChecksumSource::Listed { list, shown, path }) => (list, shown, path),
+    };
+    let policy = Policy { bytes_max: CHECKSUM_FILE_BYTES_MAX, ..request.policy.clone() };
+    get(list, plan, &Request { policy: &policy, ..*request }, staging).await?;
+    let text = std::fs::read(&staging.download).map_err(ArtifactError::io("reading", &staging.download))?;
+    let found = Checksum::find(&String::from_utf8_lossy(&text), path);
+    found.map(Some).ok_or_else(|| ArtifactError::NotListed { list: shown.clone(), path: path.clone() })
 }
 
 /// Where the files go; see [`Request`].
@@ -167,28 +240,21 @@ struct Target {
     owner: Option<(u32, u32)>,
 }
 
-/// Everything after the download. Runs on one thread, because it only reads and writes files.
-fn finish(
+/// Checks the staging tree and moves the wanted part of it into the task's directory.
+fn place(
     plan: &Plan,
-    download: &Path,
     tree: &Path,
     policy: &Policy,
     target: &Target,
+    cancel: &CancelToken,
 ) -> Result<Placed, ArtifactError> {
-    if !matches!(plan.getter, Getter::Git { .. }) {
-        if let Some(wanted) = &plan.checksum {
-            checksum::verify(download, wanted)?;
-        }
-        archive::unpack(plan, download, tree, policy)?;
-    }
     archive::check_tree(tree, policy)?;
     let chosen = match &plan.subdirectory {
         None => tree.to_owned(),
-        Some(inner) => Some(tree.join(inner))
-            .filter(|path| path.symlink_metadata().is_ok_and(|meta| !meta.is_symlink()))
-            .ok_or_else(|| ArtifactError::NoSubdirectory(inner.clone()))?,
+        Some(pattern) => subdirectory::select(tree, pattern)?,
     };
     target.check_seen(&chosen)?;
+    cancel.check().map_err(ArtifactError::io("placing", &chosen))?;
     let Target { task_dir, destination, owner, .. } = target;
     Ok(Beneath::open(task_dir)?.take_in(&chosen, destination, plan.is_one_file, *owner)?)
 }

@@ -1,8 +1,13 @@
 //! Interprets an artifact's source and options, in the notation of go-getter that job files use.
 
-use crate::http::shown;
-use crate::s3;
-use cloud::Access;
+use crate::archive::{Archive, Compression};
+use crate::bucket::Location;
+use crate::checksum::Checksum;
+use crate::git::{Repository, SshKey};
+use crate::url::shown;
+use crate::{gcs, s3};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use model::{Artifact, ArtifactMode};
 use percent_encoding::percent_decode_str;
 use std::collections::BTreeMap;
@@ -21,10 +26,10 @@ pub struct Plan {
     pub getter: Getter,
     /// The part of the fetched tree to keep.
     pub subdirectory: Option<String>,
-    pub checksum: Option<Checksum>,
+    pub checksum: Option<ChecksumSource>,
     /// `None` keeps the file as it is.
     pub archive: Option<Archive>,
-    /// Name of the file; for a single compressed file, without the archive extension.
+    /// Name of the downloaded file.
     pub file_name: String,
     /// The destination names the file itself, not its directory.
     pub is_one_file: bool,
@@ -34,142 +39,168 @@ pub struct Plan {
 pub enum Getter {
     /// An HTTP or HTTPS URL, without go-getter's own parameters.
     Http(String),
-    /// An object in S3 or a store like it.
-    S3 {
-        url: String,
-        /// The job's own keys.
-        access: Option<Access>,
-        /// The region of Amazon's store, which the node's keys may open if the job has none.
-        region: Option<String>,
-    },
+    Bucket(Location),
     File(PathBuf),
-    Git {
-        url: String,
-        reference: Option<String>,
-        depth: Option<u32>,
-    },
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Archive {
-    Tar,
-    TarGz,
-    Zip,
-    /// A single compressed file.
-    Gz,
+    Git(Repository),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Checksum {
-    pub kind: Digest,
-    pub hex: String,
+pub enum ChecksumSource {
+    Given(Checksum),
+    /// The entry for `path` in a checksum file.
+    Listed {
+        list: Box<Getter>,
+        shown: String,
+        path: String,
+    },
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Digest {
-    Md5,
-    Sha1,
-    Sha256,
-    Sha512,
-}
-
-const ENDINGS: [(&str, Archive); 5] = [
-    (".tar.gz", Archive::TarGz),
-    (".tgz", Archive::TarGz),
-    (".tar", Archive::Tar),
+/// Longer endings come before those that they end with.
+const ENDINGS: [(&str, Archive); 14] = [
+    (".tar.gz", Archive::Tar(Some(Compression::Gzip))),
+    (".tgz", Archive::Tar(Some(Compression::Gzip))),
+    (".tar.bz2", Archive::Tar(Some(Compression::Bzip2))),
+    (".tbz2", Archive::Tar(Some(Compression::Bzip2))),
+    (".tar.xz", Archive::Tar(Some(Compression::Xz))),
+    (".txz", Archive::Tar(Some(Compression::Xz))),
+    (".tar.zst", Archive::Tar(Some(Compression::Zstd))),
+    (".tzst", Archive::Tar(Some(Compression::Zstd))),
+    (".tar", Archive::Tar(None)),
     (".zip", Archive::Zip),
-    (".gz", Archive::Gz),
+    (".gz", Archive::Single(Compression::Gzip)),
+    (".bz2", Archive::Single(Compression::Bzip2)),
+    (".xz", Archive::Single(Compression::Xz)),
+    (".zst", Archive::Single(Compression::Zstd)),
 ];
 
-/// Archive formats that go-getter unpacks, but we do not.
-const FOREIGN: [&str; 9] = [".tar.bz2", ".tbz2", ".bz2", ".tar.xz", ".txz", ".xz", ".tar.zst", ".tzst", ".zst"];
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Protocol {
+    /// `http`, `https` or `file`, by the URL's scheme.
+    Plain,
+    Git,
+    S3,
+    Gcs,
+}
 
-const FOREIGN_GETTERS: [&str; 5] = ["gcs", "hg", "smb", "oci", "sftp"];
+/// A source that is taken apart.
+struct Source {
+    getter: Getter,
+    /// Without query, fragment and subdirectory.
+    address: String,
+    subdirectory: Option<String>,
+    /// go-getter's parameters.
+    parameters: BTreeMap<String, String>,
+}
+
+impl Getter {
+    fn is_directory(&self) -> bool {
+        match self {
+            Self::Git(_) => true,
+            Self::Bucket(location) => location.is_directory(),
+            Self::Http(_) | Self::File(_) => false,
+        }
+    }
+}
 
 impl Plan {
     pub fn of(artifact: &Artifact) -> Result<Self, SourceError> {
         let fail = |reason: String| SourceError { source_text: shown(&artifact.source), reason };
         plan(artifact).map_err(fail)
     }
+
+    /// Whether nothing in the job says that the source is a single file.
+    pub fn may_be_directory(&self) -> bool {
+        let has_version = matches!(&self.getter, Getter::Bucket(location) if location.version.is_some());
+        self.checksum.is_none() && self.archive.is_none() && !self.is_one_file && !has_version
+    }
 }
 
 fn plan(artifact: &Artifact) -> Result<Plan, String> {
-    let text = artifact.source.trim();
-    let (forced, address) = match text.split_once("::") {
-        Some((getter, rest)) if !getter.contains(['/', '?']) => (Some(getter), rest.to_owned()),
-        _ => (None, shorthand(text)),
-    };
-    if let Some(foreign) = forced.filter(|getter| FOREIGN_GETTERS.contains(getter)) {
-        return Err(format!("{foreign}:: is not built; serve it by https, or put it on an https address of the store"));
-    }
-    let is_git = forced == Some("git") || address.starts_with("git::");
-    let address = address.trim_start_matches("git::").to_owned();
-    if let Some(unknown) = forced.filter(|getter| !["git", "http", "https", "file", "s3"].contains(getter)) {
-        return Err(format!("{unknown}:: is no way to fetch that is known; use http, https, git, s3 or file"));
-    }
-    let is_s3 = forced == Some("s3") || address.starts_with("s3://");
-    let (plain, query) = address.split_once('?').unwrap_or((&address, ""));
-    let (plain, subdirectory) = split_subdirectory(plain);
-    let own: &[&str] = match (is_git, is_s3) {
-        (true, _) => &["ref", "depth", "sshkey"],
-        (_, true) => &["aws_access_key_id", "aws_access_key_secret", "aws_access_token", "region", "version"],
-        _ => &[],
-    };
-    let (parameters, left) = parameters(query, &artifact.options, own);
-    let subdirectory = subdirectory.map(|inner| inside(&inner)).transpose()?;
-    let file_name = match parameters.get("filename") {
-        Some(name) => name.clone(),
-        None => last_part(&plain),
-    };
-    let checksum = parameters.get("checksum").map(|text| checksum(text)).transpose()?;
-    let getter = match is_s3 {
-        true if !left.is_empty() => {
-            // The value may be a misspelled key's secret.
-            let name = left.split(['=', '&']).next().unwrap_or_default();
-            let name = percent_decode_str(name).decode_utf8_lossy();
-            return Err(format!("option {name:?} is not known for s3::; use {}", own.join(", ")));
+    let Source { getter, address, subdirectory, parameters } = source(&artifact.source, &artifact.options)?;
+    let file_name = parameters.get("filename").cloned().unwrap_or_else(|| last_part(&address));
+    let checksum = parameters.get("checksum").map(|text| checksum(text, &address)).transpose()?;
+    let named = parameters.get("archive").map(String::as_str);
+    let archive = archive(if getter.is_directory() { "" } else { &file_name }, named)?;
+    match &getter {
+        Getter::Git(_) if checksum.is_some() => {
+            return Err("a git repository has no checksum; name the commit with ref".to_owned());
         }
-        true => s3_getter(&plain, &parameters)?,
-        false => getter(&plain, &left, &parameters, is_git)?,
-    };
-    if matches!(getter, Getter::Git { .. }) && checksum.is_some() {
-        return Err("a git repository has no checksum; name the commit with ref".to_owned());
+        Getter::Bucket(location) if location.is_directory() && (checksum.is_some() || location.version.is_some()) => {
+            return Err("a directory has neither a checksum nor a version; name an object".to_owned());
+        }
+        _ if getter.is_directory() && archive.is_some() => {
+            return Err("a directory cannot be unpacked; remove the option archive".to_owned());
+        }
+        _ => {}
     }
-    let archive = match getter {
-        Getter::Git { .. } => None,
-        _ => archive(&file_name, parameters.get("archive").map(String::as_str))?,
-    };
     inside(&artifact.destination).map_err(|reason| format!("destination: {reason}"))?;
-    if !is_git && file_name.is_empty() && archive.is_none() && artifact.mode != ArtifactMode::File {
+    let is_one_file = artifact.mode == ArtifactMode::File;
+    if !getter.is_directory() && file_name.is_empty() && archive.is_none() && !is_one_file {
         return Err("does not end in a file's name; set options { filename = \"…\" }".to_owned());
     }
-    let is_one_file = artifact.mode == ArtifactMode::File;
     Ok(Plan { getter, subdirectory, checksum, archive, file_name, is_one_file })
 }
 
-/// Expands go-getter's abbreviations `github.com/a/b` and `git@host:path`.
-fn shorthand(text: &str) -> String {
-    for host in ["github.com/", "gitlab.com/", "bitbucket.org/"] {
-        if text.starts_with(host) {
-            let (path, query) =
-                text.split_once('?').map_or((text, String::new()), |(path, query)| (path, format!("?{query}")));
-            let parts: Vec<&str> = path.splitn(4, '/').collect();
-            if let [host, owner, name, rest @ ..] = parts.as_slice() {
-                let name = name.trim_end_matches(".git");
-                let inner =
-                    rest.first().map(|inner| format!("//{}", inner.trim_start_matches('/'))).unwrap_or_default();
-                return format!("git::https://{host}/{owner}/{name}.git{inner}{query}");
-            }
+fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, String> {
+    let (protocol, address) = detect(text.trim())?;
+    let (plain, query) = address.split_once('?').unwrap_or((&address, ""));
+    let (plain, subdirectory) = split_subdirectory(plain);
+    let own: &[&str] = match protocol {
+        Protocol::Git => &["ref", "depth", "sshkey"],
+        Protocol::S3 => s3::OPTIONS,
+        Protocol::Plain | Protocol::Gcs => &[],
+    };
+    let (parameters, left) = parameters(query, options, own);
+    // The value may be a misspelled key's secret.
+    let unknown = percent_decode_str(left.split(['=', '&']).next().unwrap_or_default()).decode_utf8_lossy();
+    let url = if left.is_empty() { plain.clone() } else { format!("{plain}?{left}") };
+    let getter = match protocol {
+        Protocol::S3 if !left.is_empty() => {
+            return Err(format!("option {unknown:?} is not known for s3::; use {}", own.join(", ")));
         }
+        Protocol::Gcs if !left.is_empty() => {
+            return Err(format!("option {unknown:?} is not known for gcs::; remove it"));
+        }
+        Protocol::S3 => Getter::Bucket(s3::location(&plain, &parameters)?),
+        Protocol::Gcs => Getter::Bucket(gcs::location(&plain)?),
+        Protocol::Git => Getter::Git(repository(url, &parameters)?),
+        Protocol::Plain => plain_getter(&plain, url)?,
+    };
+    let has_fragment = protocol == Protocol::Gcs || matches!(getter, Getter::Http(_));
+    let address = plain.split_once('#').filter(|_| has_fragment).map_or(&*plain, |(address, _)| address).to_owned();
+    Ok(Source { getter, address, subdirectory: subdirectory.map(|inner| inside(&inner)).transpose()?, parameters })
+}
+
+/// Finds the protocol from a prefix such as `git::` or from the address's form, and expands abbreviations.
+fn detect(text: &str) -> Result<(Protocol, String), String> {
+    let prefixed = text.split_once("::").filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric()));
+    let (forced, address) = prefixed.map_or((None, text), |(name, rest)| (Some(name), rest));
+    let host = address.split('/').next().unwrap_or_default();
+    let protocol = match (forced, git_shorthand(address)) {
+        (None | Some("git"), Some(expanded)) => return Ok((Protocol::Git, expanded)),
+        (Some("git"), None) => Protocol::Git,
+        (Some("s3"), _) => Protocol::S3,
+        (Some("gcs"), _) => Protocol::Gcs,
+        (None, _) if host == "s3:" || s3::split_host(host).is_some() => Protocol::S3,
+        (None, _) if gcs::HOSTS.contains(&host) => Protocol::Gcs,
+        (None | Some("http" | "https" | "file"), _) => Protocol::Plain,
+        (Some(other), _) => return Err(format!("{other}:: is not supported; use http, https, git, s3, gcs or file")),
+    };
+    Ok((protocol, address.to_owned()))
+}
+
+/// Expands go-getter's abbreviations `github.com/a/b` and `git@host:path`.
+fn git_shorthand(text: &str) -> Option<String> {
+    let (path, query) = text.split_at(text.find('?').unwrap_or(text.len()));
+    let parts: Vec<&str> = path.splitn(4, '/').collect();
+    if let [host @ ("github.com" | "gitlab.com" | "bitbucket.org"), owner, name, rest @ ..] = parts.as_slice() {
+        let name = name.trim_end_matches(".git");
+        let inner = rest.first().map(|inner| format!("//{}", inner.trim_start_matches('/'))).unwrap_or_default();
+        return Some(format!("https://{host}/{owner}/{name}.git{inner}{query}"));
     }
-    if let Some((user_host, path)) = text.split_once(':')
-        && user_host.contains('@')
-        && !user_host.contains('/')
-        && !path.starts_with("//")
-    {
-        return format!("git::ssh://{user_host}/{path}");
-    }
-    text.to_owned()
+    let (user_host, path) = path.split_once(':')?;
+    let is_scp_like = user_host.contains('@') && !user_host.contains('/') && !path.starts_with("//");
+    is_scp_like.then(|| format!("ssh://{user_host}/{}{query}", path.trim_start_matches('/')))
 }
 
 /// Splits off `//inner`, the subdirectory after the host.
@@ -211,107 +242,67 @@ fn parameters(query: &str, options: &BTreeMap<String, String>, own: &[&str]) -> 
     (parameters, left.join("&"))
 }
 
-fn getter(plain: &str, query: &str, parameters: &BTreeMap<String, String>, is_git: bool) -> Result<Getter, String> {
-    let with_query = || if query.is_empty() { plain.to_owned() } else { format!("{plain}?{query}") };
-    let scheme = plain.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
-    match (is_git, scheme.as_deref()) {
-        (true, Some("https" | "http" | "ssh")) => {
-            if parameters.contains_key("sshkey") {
-                return Err("sshkey is not built; give the node's root a key, or use https".to_owned());
-            }
-            let reference = parameters.get("ref").filter(|text| !text.is_empty()).cloned();
-            if reference.as_ref().is_some_and(|text| text.starts_with('-')) {
-                return Err("ref must not begin with a dash".to_owned());
-            }
-            let depth =
-                parameters.get("depth").map(|text| text.parse().map_err(|_| format!("depth {text:?} is not a number")));
-            Ok(Getter::Git { url: with_query(), reference, depth: depth.transpose()? })
+fn scheme(url: &str) -> Option<String> {
+    url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase())
+}
+
+fn plain_getter(plain: &str, url: String) -> Result<Getter, String> {
+    match scheme(plain).as_deref() {
+        // Parameters that come from `options` would be lost behind a fragment.
+        Some("http" | "https") => Ok(Getter::Http(match plain.split_once('#') {
+            Some((before, _)) => format!("{before}{}", &url[plain.len()..]),
+            None => url,
+        })),
+        Some("file") => {
+            Ok(Getter::File(percent_decode_str(&plain["file://".len()..]).decode_utf8_lossy().into_owned().into()))
         }
-        (true, _) => Err("git repositories are fetched by https, http or ssh".to_owned()),
-        (false, Some("http" | "https")) => Ok(Getter::Http(with_query())),
-        (false, Some("file")) => Ok(Getter::File(PathBuf::from(
-            percent_decode_str(plain.split_once("://").map_or("", |(_, path)| path)).decode_utf8_lossy().into_owned(),
-        ))),
-        (false, Some(other)) => Err(format!("{other}:// is not built; use https, http, git:: or file")),
-        (false, None) => Err("is no address; begin it with https://".to_owned()),
+        Some(other) => Err(format!("{other}:// is not supported; use https, http, file, git::, s3:: or gcs::")),
+        None => Err("is no address; begin it with https://".to_owned()),
     }
 }
 
-/// An object by its address: `https://s3.eu-west-1.amazonaws.com/bucket/key`.
-fn s3_getter(plain: &str, parameters: &BTreeMap<String, String>) -> Result<Getter, String> {
-    let (scheme, rest) = plain.split_once("://").unwrap_or(("https", plain));
-    let scheme = match scheme {
-        "s3" | "https" => "https",
-        "http" => "http",
-        other => return Err(format!("s3:: with {other}:// is not known; use https or http")),
-    };
-    let (host, path) = rest
-        .split_once('/')
-        .filter(|(_, path)| !path.is_empty() && !path.ends_with('/'))
-        .ok_or("names no object, as in s3::https://s3.amazonaws.com/bucket/file; put a directory into an archive")?;
-    let given = |name: &str| parameters.get(name).filter(|value| !value.is_empty()).cloned();
-    let of_host = s3::region_of(host);
-    let is_amazons = of_host.is_some();
-    let region = given("region").or(of_host).unwrap_or_else(|| "us-east-1".to_owned());
-    let (access, region) = match (given("aws_access_key_id"), given("aws_access_key_secret")) {
-        (Some(key), Some(secret)) => (Some(Access { key, secret, token: given("aws_access_token"), region }), None),
-        (None, None) => (None, Some(region).filter(|_| is_amazons)),
-        _ => return Err("aws_access_key_id and aws_access_key_secret belong together; set both options".to_owned()),
-    };
-    let url = s3::address(&format!("{scheme}://{host}"), &format!("/{path}"), parameters.get("version"));
-    Ok(Getter::S3 { url, access, region })
+fn repository(url: String, parameters: &BTreeMap<String, String>) -> Result<Repository, String> {
+    if !matches!(scheme(&url).as_deref(), Some("https" | "http" | "ssh")) {
+        return Err("git repositories are fetched by https, http or ssh".to_owned());
+    }
+    let given = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
+    let reference = given("ref").cloned();
+    if reference.as_ref().is_some_and(|text| text.starts_with('-')) {
+        return Err("ref must not begin with a dash".to_owned());
+    }
+    let depth = given("depth").map(|text| text.parse().map_err(|_| format!("depth {text:?} is not a number")));
+    // In a query, Base64's `+` reads as a space.
+    let key = given("sshkey").map(|text| STANDARD.decode(text.replace(['\r', '\n'], "").replace(' ', "+")));
+    let key = key.transpose().map_err(|_| "invalid sshkey: expected a private key in Base64, as by `base64 -w0`")?;
+    Ok(Repository { url, reference, depth: depth.transpose()?, key: key.map(SshKey) })
 }
 
 fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, String> {
     let lower = file_name.to_ascii_lowercase();
     match option {
-        Some("false" | "0") => Ok(None),
-        None | Some("true" | "1" | "") => {
-            if let Some(ending) = FOREIGN.iter().find(|ending| lower.ends_with(**ending)) {
-                return Err(format!(
-                    "{ending} archives are not unpacked; use tar.gz or zip, or set archive = \"false\""
-                ));
-            }
+        // The spellings of Go's `strconv.ParseBool`.
+        Some("0" | "f" | "F" | "false" | "False" | "FALSE") => Ok(None),
+        None | Some("" | "1" | "t" | "T" | "true" | "True" | "TRUE") => {
             Ok(ENDINGS.iter().find(|(ending, _)| lower.ends_with(ending)).map(|(_, archive)| *archive))
         }
         Some(named) => {
-            let ending = format!(".{}", named.trim_start_matches('.'));
-            let known = ENDINGS.iter().find(|(known, _)| **known == ending).map(|(_, archive)| *archive);
-            known
-                .map(Some)
-                .ok_or_else(|| format!("archive = {named:?} is not built; use tar, tar.gz, tgz, zip, gz or false"))
+            let known = ENDINGS.iter().find(|(ending, _)| ending[1..] == *named.trim_start_matches('.'));
+            let names = || ENDINGS.map(|(ending, _)| &ending[1..]).join(", ");
+            let unknown = || format!("archive = {named:?} is not supported; use {} or false", names());
+            known.map(|(_, archive)| Some(*archive)).ok_or_else(unknown)
         }
     }
 }
 
-fn checksum(text: &str) -> Result<Checksum, String> {
-    let (kind, hex) = match text.split_once(':') {
-        Some(("file", _)) => return Err("checksum files are not built; write the checksum itself".to_owned()),
-        Some((kind, hex)) => (kind.to_ascii_lowercase(), hex),
-        None => (
-            match text.len() {
-                32 => "md5",
-                40 => "sha1",
-                64 => "sha256",
-                _ => "sha512",
-            }
-            .to_owned(),
-            text,
-        ),
-    };
-    let kinds = [
-        ("md5", Digest::Md5, 32),
-        ("sha1", Digest::Sha1, 40),
-        ("sha256", Digest::Sha256, 64),
-        ("sha512", Digest::Sha512, 128),
-    ];
-    let found = kinds.into_iter().find(|(name, ..)| *name == kind);
-    let (name, kind, length) =
-        found.ok_or_else(|| format!("checksum kind {kind:?} is not known; use md5, sha1, sha256 or sha512"))?;
-    if hex.len() != length || !hex.chars().all(|c| c.is_ascii_hexdigit()) {
-        return Err(format!("a {name} checksum has {length} hexadecimal digits"));
+/// Parses the option `checksum` of the file at `address`.
+fn checksum(text: &str, address: &str) -> Result<ChecksumSource, String> {
+    let Some(url) = text.strip_prefix("file:") else { return Checksum::parse(text).map(ChecksumSource::Given) };
+    let list = source(url, &BTreeMap::new()).map_err(|reason| format!("checksum file: {reason}"))?;
+    if list.getter.is_directory() || list.subdirectory.is_some() || list.parameters.contains_key("checksum") {
+        return Err("checksum file: expected the URL of a plain file, without a checksum of its own".to_owned());
     }
-    Ok(Checksum { kind, hex: hex.to_ascii_lowercase() })
+    let path = percent_decode_str(&shown(address)).decode_utf8_lossy().into_owned();
+    Ok(ChecksumSource::Listed { list: Box::new(list.getter), shown: shown(url), path })
 }
 
 /// Validates a relative path that does not leave its starting directory.
@@ -339,10 +330,11 @@ fn last_part(plain: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+    use crate::bucket::Credentials;
+    use crate::checksum::Digest;
+    use cloud::Access;
 
     fn artifact(source: &str, options: &[(&str, &str)]) -> Artifact {
-        let _ = Duration::ZERO;
         Artifact {
             source: source.to_owned(),
             destination: "local/".to_owned(),
@@ -368,34 +360,43 @@ mod tests {
         let sum = "a".repeat(64);
         let plan = check(&format!("https://h/x/app-1.2.tar.gz?checksum=sha256:{sum}&token=t"), &[]);
         assert_eq!(plan.getter, Getter::Http("https://h/x/app-1.2.tar.gz?token=t".to_owned()));
-        assert_eq!((plan.archive, plan.file_name.as_str()), (Some(Archive::TarGz), "app-1.2.tar.gz"));
-        assert_eq!(plan.checksum, Some(Checksum { kind: Digest::Sha256, hex: sum }));
-        assert_eq!(check("https://h/x.zip", &[("archive", "false")]).archive, None);
+        assert_eq!(
+            (plan.archive, plan.file_name.as_str()),
+            (Some(Archive::Tar(Some(Compression::Gzip))), "app-1.2.tar.gz")
+        );
+        assert_eq!(plan.checksum, Some(ChecksumSource::Given(Checksum { kind: Digest::Sha256, hex: sum })));
+        assert_eq!(check("https://h/x.zip", &[("archive", "False")]).archive, None);
         assert_eq!(check("https://h/x", &[("archive", "zip")]).archive, Some(Archive::Zip));
         assert_eq!(check("https://h/x.tgz//sub/dir", &[]).subdirectory, Some("sub/dir".to_owned()));
         assert_eq!(check("https://h/", &[("filename", "a.bin")]).file_name, "a.bin");
-        let git = |url: &str, reference: Option<&str>| Getter::Git {
-            url: url.to_owned(),
-            reference: reference.map(str::to_owned),
-            depth: None,
+        let git = |url: &str, reference: Option<&str>| {
+            let (url, reference) = (url.to_owned(), reference.map(str::to_owned));
+            Getter::Git(Repository { url, reference, depth: None, key: None })
         };
         assert_eq!(check("git::https://h/r.git?ref=v1", &[]).getter, git("https://h/r.git", Some("v1")));
         assert_eq!(check("github.com/a/b//c", &[]).getter, git("https://github.com/a/b.git", None));
         assert_eq!(check("github.com/a/b//c", &[]).subdirectory, Some("c".to_owned()));
-        assert_eq!(check("git@h:a/b.git", &[]).getter, git("ssh://git@h/a/b.git", None));
-        let keys = [("aws_access_key_id", "a"), ("aws_access_key_secret", "s")];
-        let access =
-            Access { key: "a".to_owned(), secret: "s".to_owned(), token: None, region: "eu-west-1".to_owned() };
-        let object = |url: &str, access, region: Option<&str>| {
-            let (url, region) = (url.to_owned(), region.map(str::to_owned));
-            Getter::S3 { url, access, region }
+        for source in ["git@h:a/b.git?ref=v1", "git::git@h:a/b.git//c?ref=v1", "git::git@h:/a/b.git?ref=v1"] {
+            assert_eq!(check(source, &[]).getter, git("ssh://git@h/a/b.git", Some("v1")), "{source}");
+        }
+        assert_eq!(check("git::github.com/a/b", &[]).getter, git("https://github.com/a/b.git", None));
+        let Getter::Git(keyed) = check("git@h:a?sshkey=+/8=", &[]).getter else { panic!("a repository") };
+        assert_eq!((keyed.url.as_str(), keyed.key), ("ssh://git@h/a", Some(SshKey(vec![0xfb, 0xff]))));
+        let plan = check("http://[::1]/a.zip#top", &[("v", "1")]);
+        assert_eq!((plan.getter, plan.archive), (Getter::Http("http://[::1]/a.zip?v=1".into()), Some(Archive::Zip)));
+        let object = |source: &str, options: &[(&str, &str)]| match check(source, options).getter {
+            Getter::Bucket(location) => (location.object_url(&location.key), location.credentials),
+            other => panic!("{other:?}"),
         };
-        let plan = check("s3::https://s3.eu-west-1.amazonaws.com/b/x.zip", &keys);
-        assert_eq!(plan.getter, object("https://s3.eu-west-1.amazonaws.com/b/x.zip", Some(access), None));
-        assert_eq!(plan.archive, Some(Archive::Zip));
-        assert_eq!(check("s3://h:9000/b/x", &[]).getter, object("https://h:9000/b/x", None, None));
+        let keys = [("aws_access_key_id", "a"), ("aws_access_key_secret", "s")];
+        let region = "eu-west-1".to_owned();
+        let access = Access { key: "a".to_owned(), secret: "s".to_owned(), token: None, region: region.clone() };
         let amazons = "https://s3.eu-west-1.amazonaws.com/b/x";
-        assert_eq!(check(&format!("s3::{amazons}"), &[]).getter, object(amazons, None, Some("eu-west-1")));
+        assert_eq!(object(&format!("s3::{amazons}"), &keys), (amazons.to_owned(), Credentials::Job(access)));
+        assert_eq!(object("s3://h:9000/b/x", &[]), ("https://h:9000/b/x".to_owned(), Credentials::None));
+        let short = "my-bucket.s3-eu-west-1.amazonaws.com/app.tar.gz";
+        assert_eq!(object(short, &[]), (format!("https://{short}"), Credentials::NodeAws { region }));
+        assert_eq!(object("www.googleapis.com/storage/v1/b/x", &[]).1, Credentials::NodeGoogle);
         assert_eq!(check("file:///srv/x.bin", &[]).getter, Getter::File(PathBuf::from("/srv/x.bin")));
     }
 
@@ -410,12 +411,18 @@ mod tests {
 
     #[test]
     fn what_is_not_built_or_wrong_is_named() {
-        check_refused("gcs::https://h/x", &[], "gcs:: is not built");
-        check_refused("s3::https://h/dir/", &[], "names no object");
+        check_refused("gcs::https://h/x", &[], "expected gcs::https://www.googleapis.com/storage/v1/");
+        check_refused("hg::https://h/x", &[], "hg:: is not supported");
+        check_refused("s3::https://h/", &[], "names no bucket");
+        check_refused("s3::https://h/b/dir/", &[("version", "1")], "neither a checksum nor a version");
+        check_refused("s3::https://h/b/x", &[("aws_access_token", "t")], "belong together");
+        check_refused("git@h:a", &[("sshkey", "-----BEGIN")], "invalid sshkey");
+        check_refused("git@h:a", &[("archive", "zip")], "cannot be unpacked");
+        check_refused("https://h/x", &[("checksum", "file:git@h:a")], "URL of a plain file");
         check_refused("s3::https://h/b/x", &[("aws_access_key_id", "a")], "belong together");
-        check_refused("ftp://h/x", &[], "ftp:// is not built");
+        check_refused("ftp://h/x", &[], "ftp:// is not supported");
         check_refused("app.tar.gz", &[], "begin it with https://");
-        check_refused("https://h/x.tar.xz", &[], ".tar.xz archives are not unpacked");
+        check_refused("https://h/x", &[("archive", "rar")], "is not supported");
         check_refused("https://h/x", &[("checksum", "sha256:12")], "64 hexadecimal digits");
         check_refused("https://h/x", &[("checksum", "crc:12")], "is not known");
         check_refused("https://h/x.zip//../..", &[], "leave `..` out");

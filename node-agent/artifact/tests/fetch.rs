@@ -7,9 +7,12 @@ use model::{Artifact, ArtifactMode};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::TcpListener;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::Path;
 use std::time::Duration;
+
+/// The time of all entries of archives: 2001-09-09 01:46:40 UTC.
+const MODIFIED: u64 = 1_000_000_000;
 
 struct Bench {
     dir: tempfile::TempDir,
@@ -18,7 +21,7 @@ struct Bench {
 }
 
 /// Serves files by path until the test process ends. `/hop<n>` redirects, `/secret` requires a header,
-/// `/slow` never answers.
+/// `/echo` returns the request's head, and `/signed/` requires a signature. A name with a query comes before one without.
 fn serve(files: BTreeMap<String, Vec<u8>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -39,16 +42,26 @@ fn answer(mut stream: std::net::TcpStream, files: &BTreeMap<String, Vec<u8>>, ow
         head.push(byte[0]);
     }
     let head = String::from_utf8_lossy(&head).into_owned();
-    let path = head.split(' ').nth(1).unwrap_or("/").split('?').next().unwrap_or("/").to_owned();
+    let target = head.split(' ').nth(1).unwrap_or("/");
+    let path = target.split('?').next().unwrap_or("/").to_owned();
     let hop = path.strip_prefix("/hop").and_then(|number| number.parse::<u32>().ok());
-    let reply = match (hop, files.get(&path)) {
+    let reply = match (hop, files.get(target).or(files.get(&path))) {
         (Some(0), _) => {
             format!("HTTP/1.1 302 Found\r\nLocation: http://{own}/app\r\nContent-Length: 0\r\n\r\n").into_bytes()
         }
         (Some(left), _) => {
             format!("HTTP/1.1 302 Found\r\nLocation: /hop{}\r\nContent-Length: 0\r\n\r\n", left - 1).into_bytes()
         }
-        (None, _) if path == "/secret" && !head.contains("x-token: t") => {
+        (None, _) if path == "/relative/a" => {
+            b"HTTP/1.1 302 Found\r\nLocation: ../echo?from=http://x/a b\r\nContent-Length: 0\r\n\r\n".to_vec()
+        }
+        (None, _) if path.ends_with("/echo") => {
+            format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{head}", head.len()).into_bytes()
+        }
+        (None, _)
+            if path == "/secret" && !head.contains("x-token: t")
+                || path.starts_with("/signed/") && !head.contains("Credential=AKID/") =>
+        {
             b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n".to_vec()
         }
         (None, _) if path == "/cut" => b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\nhalf".to_vec(),
@@ -104,6 +117,10 @@ impl Bench {
             .unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
+    fn meta(&self, path: &str) -> std::fs::Metadata {
+        self.dir.path().join("task").join(path).symlink_metadata().unwrap()
+    }
+
     fn is_empty(&self) -> bool {
         std::fs::read_dir(self.dir.path().join("task/local")).unwrap().next().is_none()
     }
@@ -113,6 +130,7 @@ enum Entry<'a> {
     File(&'a str, &'a str, u32),
     Directory(&'a str, u32),
     Link(&'a str, &'a str),
+    HardLink(&'a str, &'a str),
     Other(&'a str, tar::EntryType),
     /// The long name of the next entry.
     LongName(&'a str),
@@ -132,8 +150,9 @@ fn tar_of(entries: &[Entry<'_>]) -> Vec<u8> {
                 header.set_mode(*mode);
                 (*name, "")
             }
-            Entry::Link(name, target) => {
-                header.set_entry_type(tar::EntryType::Symlink);
+            Entry::Link(name, target) | Entry::HardLink(name, target) => {
+                let is_hard = matches!(entry, Entry::HardLink(..));
+                header.set_entry_type(if is_hard { tar::EntryType::Link } else { tar::EntryType::Symlink });
                 header.set_mode(0o777);
                 header.as_gnu_mut().unwrap().linkname[..target.len()].copy_from_slice(target.as_bytes());
                 (*name, "")
@@ -149,6 +168,7 @@ fn tar_of(entries: &[Entry<'_>]) -> Vec<u8> {
                 ("././@LongLink", *name)
             }
         };
+        header.set_mtime(MODIFIED);
         header.set_size(content.len() as u64);
         // Written directly, because the builder refuses names like `../x`.
         header.as_gnu_mut().unwrap().name[..name.len()].copy_from_slice(name.as_bytes());
@@ -164,10 +184,17 @@ fn gzip(plain: &[u8]) -> Vec<u8> {
     out.finish().unwrap()
 }
 
+fn compressed(tool: &str, plain: &[u8]) -> Vec<u8> {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, plain).unwrap();
+    std::process::Command::new(tool).arg("-c").stdin(file.reopen().unwrap()).output().expect(tool).stdout
+}
+
 fn zip_of(entries: &[(&str, &str, u32)]) -> Vec<u8> {
     let mut zip = zip::ZipWriter::new(std::io::Cursor::new(Vec::new()));
     for (name, content, mode) in entries {
         let options = zip::write::SimpleFileOptions::default().unix_permissions(*mode);
+        let options = options.last_modified_time(zip::DateTime::from_date_and_time(2001, 9, 9, 1, 46, 40).unwrap());
         zip.start_file(*name, options).unwrap();
         zip.write_all(content.as_bytes()).unwrap();
     }
@@ -259,11 +286,11 @@ async fn what_would_reach_out_of_the_archive_is_refused_by_name() {
         ("/link-up.tar", tar_of(&[Entry::Link("a/l", "../../x")]), "leads out of the archive"),
         ("/link-mid.tar", tar_of(&[Entry::Link("a/b/l", "c/../../../x")]), "`..` after a name"),
         ("/through.tar", tar_of(&[Entry::Link("l", "d"), Entry::File("l/x", "x", 0o644)]), "File exists"),
-        (
-            "/hard.tar",
-            tar_of(&[Entry::File("plain", "x", 0o644), Entry::Other("h", tar::EntryType::Link)]),
-            "\"h\" of the archive is a hard link",
-        ),
+        ("/hard-abs.tar", tar_of(&[Entry::HardLink("h", "/etc/passwd")]), "\"h\" of the archive is a hard link"),
+        ("/hard-up.tar", tar_of(&[Entry::HardLink("h", "../download")]), "is a hard link"),
+        ("/hard-via.tar", tar_of(&[Entry::Link("l", "."), Entry::HardLink("h", "l/x")]), "is a hard link"),
+        ("/hard-link.tar", tar_of(&[Entry::Link("a/l", ".."), Entry::HardLink("h", "a/l")]), "leads out"),
+        ("/over-dir.tar", tar_of(&[Entry::Link("d/l", ".."), Entry::Link("d", ".")]), "File exists"),
         ("/dev.tar", tar_of(&[Entry::Other("d", tar::EntryType::Block)]), "is a device"),
         ("/fifo.tar", tar_of(&[Entry::Other("f", tar::EntryType::Fifo)]), "is a pipe"),
         ("/suid.tar", tar_of(&[Entry::File("s", "x", 0o4755)]), "setuid"),
@@ -287,14 +314,17 @@ async fn bombs_and_endless_answers_are_bounded() {
     let mut bench = Bench::new(&[
         ("/bomb.gz", gzip(&vec![0; 4 << 20])),
         ("/bomb.zip", zip_of(&[("big", &"0".repeat(4 << 20), 0o644)])),
+        ("/bomb.bz2", compressed("bzip2", &vec![0; 4 << 20])),
+        ("/bomb.xz", compressed("xz", &vec![0; 4 << 20])),
+        ("/bomb.zst", compressed("zstd", &vec![0; 4 << 20])),
         ("/many.tar", tar_of(&entries)),
         ("/name.tgz", gzip(&tar_of(&[Entry::LongName(&"x".repeat(2 << 20)), Entry::File("x", "", 0o644)]))),
         ("/large", vec![0; 2 << 20]),
     ]);
-    bench.policy =
-        Policy { bytes_max: 1 << 20, files_max: 20, time_max: Duration::from_secs(20), file_roots: Vec::new() };
-    bench.check_refused(&bench.artifact("/bomb.gz"), "what was unpacked is larger than 1048576").await;
-    bench.check_refused(&bench.artifact("/bomb.zip"), "what was unpacked is larger than 1048576").await;
+    bench.policy = Policy { bytes_max: 1 << 20, files_max: 20, time_max: Duration::from_secs(20), ..Policy::default() };
+    for path in ["/bomb.gz", "/bomb.zip", "/bomb.bz2", "/bomb.xz", "/bomb.zst"] {
+        bench.check_refused(&bench.artifact(path), "what was unpacked is larger than 1048576").await;
+    }
     bench.check_refused(&bench.artifact("/many.tar"), "more than 20 entries").await;
     bench.check_refused(&bench.artifact("/name.tgz"), "more than 1 MiB stands before an entry").await;
     bench.check_refused(&bench.artifact("/large"), "the download is larger than 1048576").await;
@@ -353,13 +383,7 @@ async fn a_repository_that_is_not_there_says_what_git_says() {
 /// A repository as plain files below `/r.git`, which Git can read from a simple web server, and its
 /// first commit.
 fn repository(dir: &Path) -> (Vec<(String, Vec<u8>)>, String) {
-    let git = |words: &[&str]| {
-        let mut git = std::process::Command::new("git");
-        git.env("GIT_CONFIG_GLOBAL", "/dev/null").arg("-C").arg(dir).args(["-c", "user.name=t", "-c", "user.email=t"]);
-        let done = git.args(words).output().unwrap();
-        assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
-        String::from_utf8(done.stdout).unwrap().trim().to_owned()
-    };
+    let git = |words: &[&str]| git_in(dir, words);
     git(&["init", "--quiet"]);
     let commit = |content: &str| {
         std::fs::write(dir.join("file"), content).unwrap();
@@ -371,6 +395,29 @@ fn repository(dir: &Path) -> (Vec<(String, Vec<u8>)>, String) {
     commit("second");
     git(&["update-server-info"]);
     (files_below(&dir.join(".git"), "/r.git"), first)
+}
+
+fn git_in(dir: &Path, words: &[&str]) -> String {
+    let mut git = std::process::Command::new("git");
+    git.env("GIT_CONFIG_GLOBAL", "/dev/null").arg("-C").arg(dir).args(["-c", "user.name=t", "-c", "user.email=t"]);
+    let done = git.args(words).output().unwrap();
+    assert!(done.status.success(), "{words:?}: {}", String::from_utf8_lossy(&done.stderr));
+    String::from_utf8(done.stdout).unwrap().trim().to_owned()
+}
+
+/// As [`repository`], below `name`, with `docs/readme` and a submodule `lib`.
+fn repository_with_submodule(name: &str, url: &str, commit: &str) -> (Vec<(String, Vec<u8>)>, String) {
+    let dir = tempfile::tempdir().unwrap();
+    let git = |words: &[&str]| git_in(dir.path(), words);
+    git(&["init", "--quiet"]);
+    std::fs::create_dir(dir.path().join("docs")).unwrap();
+    std::fs::write(dir.path().join("docs/readme"), name).unwrap();
+    std::fs::write(dir.path().join(".gitmodules"), format!("[submodule \"x\"]\npath = lib\nurl = {url}\n")).unwrap();
+    git(&["add", "."]);
+    git(&["update-index", "--add", "--cacheinfo", &format!("160000,{commit},lib")]);
+    git(&["commit", "--quiet", "-m", "x"]);
+    git(&["update-server-info"]);
+    (files_below(&dir.path().join(".git"), name), git(&["rev-parse", "HEAD"]))
 }
 
 fn files_below(dir: &Path, name: &str) -> Vec<(String, Vec<u8>)> {
@@ -393,4 +440,178 @@ async fn a_commit_is_found_by_the_beginning_of_its_hash() {
     bench.fetch(&short).await.unwrap();
     assert_eq!(bench.read("local/file"), "first");
     bench.check_refused(&unknown, "git: ").await;
+}
+
+#[tokio::test]
+async fn submodules_are_fetched_at_their_commits() {
+    let dir = tempfile::tempdir().unwrap();
+    let (inner, first) = repository(dir.path());
+    let (middle, commit) = repository_with_submodule("/middle.git", "../r.git", &first);
+    let (top, _) = repository_with_submodule("/top.git", "../middle.git", &commit);
+    let (missing, _) = repository_with_submodule("/missing.git", "../none.git", &first);
+    let (local, _) = repository_with_submodule("/local.git", dir.path().to_str().unwrap(), &first);
+    let files = [inner, middle, top, missing, local].concat();
+    let bench = Bench::new(&files.iter().map(|(path, content)| (path.as_str(), content.clone())).collect::<Vec<_>>());
+    let source = |path: &str| bench.artifact(&format!("git::http://{}/{path}", bench.address));
+    bench.check_refused(&source("missing.git"), "none.git").await;
+    bench.check_refused(&source("local.git"), "submodule \"lib\" needs an https, http, ssh or relative URL").await;
+    assert!(bench.is_empty());
+    bench.fetch(&source("missing.git//docs")).await.unwrap();
+    assert_eq!(bench.read("local/readme"), "/missing.git");
+    bench.fetch(&source("top.git//lib/lib")).await.unwrap();
+    assert_eq!(bench.read("local/file"), "first");
+    bench.fetch(&source("top.git?sshkey=a2V5")).await.unwrap();
+    assert_eq!([bench.read("local/lib/docs/readme"), bench.read("local/lib/lib/file")], ["/middle.git", "first"]);
+    assert!(["local/.git", "local/lib/.git"].iter().all(|path| !bench.dir.path().join("task").join(path).exists()));
+}
+
+#[tokio::test]
+async fn every_compression_is_unpacked_and_verified() {
+    let tar = tar_of(&[Entry::File("pkg/app", "run", 0o755)]);
+    for (tool, ending) in [("bzip2", "bz2"), ("xz", "xz"), ("zstd", "zst")] {
+        let packed = compressed(tool, &tar);
+        let [whole, short, cut, single] = ["a.tar.", "a.t", "cut.tar.", "one."].map(|name| format!("/{name}{ending}"));
+        let bench = Bench::new(&[
+            (&whole, packed.clone()),
+            (&short, packed.clone()),
+            (&cut, packed[..packed.len() - 2].to_vec()),
+            (&single, compressed(tool, b"one")),
+        ]);
+        bench.check_refused(&bench.artifact(&cut), "cannot be read").await;
+        for path in [whole, short, single] {
+            assert_eq!(bench.fetch(&bench.artifact(&path)).await.unwrap().files, 1, "{path}");
+        }
+        assert_eq!([bench.read("local/pkg/app"), bench.read("local/one")], ["run", "one"]);
+    }
+}
+
+#[tokio::test]
+async fn hard_links_repeated_names_modes_and_times_are_as_tar_has_them() {
+    let tar = tar_of(&[
+        Entry::File("d/a", "old", 0o644),
+        Entry::HardLink("d/b", "./d/a"),
+        Entry::HardLink("d/c", "d/b"),
+        Entry::HardLink("d/c", "d/c"),
+        Entry::File("d/a", "new", 0o600),
+        Entry::Link("d/was-link", "b"),
+        Entry::File("d/was-link", "file", 0o644),
+        Entry::File("d/was-file", "file", 0o644),
+        Entry::Link("d/was-file", "a"),
+        Entry::Directory("d", 0o750),
+        Entry::Directory("open/closed", 0o700),
+    ]);
+    let bench = Bench::new(&[("/a.tar", tar), ("/a.zip", zip_of(&[("zipped", "z", 0o644)]))]);
+    bench.fetch(&bench.artifact("/a.tar")).await.unwrap();
+    bench.fetch(&bench.artifact("/a.zip")).await.unwrap();
+    let contents = ["a", "b", "c", "was-link", "was-file"].map(|name| bench.read(&format!("local/d/{name}")));
+    assert_eq!(contents, ["new", "old", "old", "file", "new"]);
+    assert_eq!(bench.meta("local/d/b").ino(), bench.meta("local/d/c").ino());
+    let modes = ["local/d", "local/open", "local/open/closed"].map(|path| bench.meta(path).mode() & 0o777);
+    assert_eq!(modes, [0o750, 0o755, 0o700]);
+    for path in ["local/d", "local/d/a", "local/zipped"] {
+        assert_eq!(bench.meta(path).mtime().cast_unsigned(), MODIFIED, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_glob_selects_exactly_one_entry() {
+    let tar = tar_of(&[Entry::File("app-1.2/bin/app", "run", 0o755), Entry::File("app-1.2/readme", "text", 0o644)]);
+    let bench = Bench::new(&[("/a.tar", tar)]);
+    bench.check_refused(&bench.artifact("/a.tar//*/*"), "matches 2 entries").await;
+    bench.check_refused(&bench.artifact("/a.tar//x*"), "there is no \"x*\"").await;
+    bench.check_refused(&bench.artifact("/a.tar//[a"), "invalid glob").await;
+    bench.fetch(&bench.artifact("/a.tar//*")).await.unwrap();
+    bench.fetch(&bench.artifact("/a.tar//app-*/bin")).await.unwrap();
+    assert_eq!([bench.read("local/readme"), bench.read("local/app")], ["text", "run"]);
+}
+
+#[tokio::test]
+async fn requests_are_escaped_and_a_jobs_headers_replace_ours() {
+    let bench = Bench::new(&[("/my%20app", b"spaced".to_vec())]);
+    bench.fetch(&bench.artifact("/my app")).await.unwrap();
+    assert_eq!(bench.read("local/my app"), "spaced");
+    let headers = BTreeMap::from([("User-Agent".to_owned(), "mine".to_owned())]);
+    bench.fetch(&Artifact { headers, ..bench.artifact("/relative/a") }).await.unwrap();
+    let head = bench.read("local/a");
+    assert!(head.starts_with("GET /echo?from=http://x/a%20b "), "{head}");
+    assert_eq!(head.lines().filter(|line| line.starts_with("user-agent")).collect::<Vec<_>>(), ["user-agent: mine"]);
+}
+
+#[tokio::test]
+async fn downloads_and_clones_go_through_the_proxy() {
+    let dir = tempfile::tempdir().unwrap();
+    let files = repository(dir.path()).0.into_iter().map(|(path, body)| (format!("http://origin.invalid{path}"), body));
+    let mut bench = Bench::new(&[]);
+    bench.policy.proxies.http = format!("http://me:pw@{}", serve(files.collect()));
+    bench.fetch(&bench.artifact("http://origin.invalid/echo")).await.unwrap();
+    let head = bench.read("local/echo");
+    assert!(head.starts_with("GET http://origin.invalid/echo "), "{head}");
+    assert!(head.contains("proxy-authorization: Basic bWU6cHc=\r\n"), "{head}");
+    bench.fetch(&bench.artifact("git::http://origin.invalid/r.git")).await.unwrap();
+    assert_eq!(bench.read("local/file"), "second");
+    bench.fetch(&bench.artifact("/echo")).await.unwrap();
+    assert!(!bench.read("local/echo").contains("proxy-authorization"), "loopback is reached directly");
+}
+
+#[tokio::test]
+async fn a_checksum_file_decides_like_a_checksum() {
+    let sums = b"900150983cd24fb0d6963f7d28e17f72  app\n900150983cd24fb0d6963f7d28e17f72  changed\n";
+    let bench = Bench::new(&[("/SUMS", sums.to_vec()), ("/app", b"abc".to_vec()), ("/changed", b"abd".to_vec())]);
+    let with_sums =
+        |path: &str| bench.artifact(&format!("http://{0}{path}?checksum=file:http://{0}/SUMS", bench.address));
+    bench.check_refused(&with_sums("/changed"), "the checksum is").await;
+    bench.check_refused(&with_sums("/other"), "has no entry for").await;
+    assert!(bench.is_empty());
+    bench.fetch(&with_sums("/app")).await.unwrap();
+    assert_eq!(bench.read("local/app"), "abc");
+}
+
+fn s3_page(keys: &[&str], next: Option<&str>) -> Vec<u8> {
+    let keys: String = keys.iter().map(|key| format!("<Contents><Key>{key}</Key></Contents>")).collect();
+    let next = next
+        .map(|next| format!("<IsTruncated>true</IsTruncated><NextContinuationToken>{next}</NextContinuationToken>"));
+    format!("<ListBucketResult>{keys}{}</ListBucketResult>", next.unwrap_or_default()).into_bytes()
+}
+
+#[tokio::test]
+async fn directories_of_s3_are_fetched_page_by_page_within_the_limits() {
+    let mut bench = Bench::new(&[
+        ("/signed/?list-type=2&prefix=d%2F", s3_page(&["d/", "d/a b"], Some("n/1"))),
+        ("/signed/?continuation-token=n%2F1&list-type=2&prefix=d%2F", s3_page(&["d/sub/run"], None)),
+        ("/signed/?list-type=2&prefix=up%2F", s3_page(&["up/../../x"], None)),
+        ("/signed/?list-type=2&prefix=none%2F", s3_page(&[], None)),
+        ("/signed/d/a%20b", b"first".to_vec()),
+        ("/signed/d/sub/run", b"#!second".to_vec()),
+    ]);
+    let source = |bench: &Bench, key: &str| {
+        let keys = "aws_access_key_id=AKID&aws_access_key_secret=s";
+        bench.artifact(&format!("s3::http://{}/signed/{key}?{keys}", bench.address))
+    };
+    bench.check_refused(&source(&bench, "up"), "leads out").await;
+    bench.check_refused(&source(&bench, "none"), "answered 404").await;
+    bench.check_refused(&source(&bench, "none/"), "there are no objects below").await;
+    assert!(bench.is_empty());
+    for key in ["d", "d/"] {
+        assert_eq!(bench.fetch(&source(&bench, key)).await.unwrap(), Placed { files: 2, bytes: 13 });
+    }
+    assert_eq!([bench.read("local/a b"), bench.read("local/sub/run")], ["first", "#!second"]);
+    assert_eq!(bench.meta("local/sub/run").mode() & 0o777, 0o755);
+    bench.policy.bytes_max = 10;
+    bench.check_refused(&source(&bench, "d"), "the download is larger than 10 bytes").await;
+    bench.policy.files_max = 1;
+    bench.check_refused(&source(&bench, "d"), "more than 1 entries").await;
+}
+
+#[tokio::test]
+async fn objects_and_directories_of_cloud_storage_are_fetched() {
+    let bench = Bench::new(&[
+        ("/storage/v1/b/b1/o?prefix=d%2F", br#"{"items":[{"name":"d/"}],"nextPageToken":"n"}"#.to_vec()),
+        ("/storage/v1/b/b1/o?pageToken=n&prefix=d%2F", br#"{"items":[{"name":"d/sub/a"}]}"#.to_vec()),
+        ("/storage/v1/b/b1/o/d%2Fsub%2Fa?alt=media", b"listed".to_vec()),
+        ("/storage/v1/b/b1/o/one.gz?alt=media&generation=7", gzip(b"one")),
+    ]);
+    for key in ["d", "one.gz#7"] {
+        bench.fetch(&bench.artifact(&format!("gcs::http://{}/storage/v1/b1/{key}", bench.address))).await.unwrap();
+    }
+    assert_eq!([bench.read("local/sub/a"), bench.read("local/one")], ["listed", "one"]);
 }

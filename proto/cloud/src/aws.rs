@@ -1,5 +1,6 @@
 //! Machines of EC2 with a tag. Credentials and region are found as Amazon's own programs find them.
 
+use crate::aws_profile::{Chain, Profiles, Role, Source};
 use crate::http::{Question, query};
 use crate::signature::Access;
 use crate::{CloudError, PAGES_MAX, Variables};
@@ -8,7 +9,6 @@ use serde_json::Value;
 use settings::CloudQuery;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
 use time::OffsetDateTime;
 
 const METADATA: &str = "http://169.254.169.254";
@@ -88,19 +88,31 @@ async fn describe(
         ("Version", "2016-11-15"),
     ]);
     fields.extend(next.map(|next| ("NextToken", next)));
+    signed_get("ec2", endpoint, access, fields).await
+}
+
+async fn signed_get(
+    service: &str,
+    endpoint: &str,
+    access: &Access,
+    fields: BTreeMap<&str, &str>,
+) -> Result<String, CloudError> {
     let path = format!("/?{}", query(fields.into_iter()));
     let endpoint = endpoint.trim_end_matches('/');
     let host = endpoint.split_once("://").map_or(endpoint, |(_, host)| host);
     let mut question = Question::get(format!("{endpoint}{path}"));
-    for (name, value) in access.sign("ec2", host, &path, &[], OffsetDateTime::now_utc()) {
+    for (name, value) in access.sign(service, host, &path, &[], OffsetDateTime::now_utc()) {
         question = question.with(name, value);
     }
     question.ask().await
 }
 
 async fn region(asked: &CloudQuery, variables: &Variables) -> Result<String, CloudError> {
-    let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].iter().find_map(|name| variables.get(*name));
-    if let Some(region) = asked.get("region").or(named.map(String::as_str)) {
+    let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].iter().find_map(|name| variable(variables, name));
+    if let Some(region) = asked.get("region").or(named.as_deref()) {
+        return Ok(region.to_owned());
+    }
+    if let Some(region) = Profiles::load(variables)?.region() {
         return Ok(region.to_owned());
     }
     let found = async { Metadata::open(variables).await?.get("placement/region").await };
@@ -120,25 +132,43 @@ async fn access(asked: &CloudQuery, variables: &Variables, region: String) -> Re
 /// Looks for credentials in the environment, for a web identity, in a file, for a container, and for the machine.
 /// Advice names the permission that they need.
 pub async fn own_access(variables: &Variables, region: String, permission: &str) -> Result<Access, CloudError> {
-    let variable = |name: &str| variables.get(name).filter(|value| !value.is_empty()).cloned();
-    if let Some((key, secret)) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY")) {
-        return Ok(Access { key, secret, token: variable("AWS_SESSION_TOKEN"), region });
-    }
-    if let Some((file, role)) = variable("AWS_WEB_IDENTITY_TOKEN_FILE").zip(variable("AWS_ROLE_ARN")) {
-        return of_web_identity(&read(&file)?, &role, variables, region).await;
-    }
-    if let Some(access) = of_file(variables, &region)? {
+    if let Some(access) = of_environment(variables, &region) {
         return Ok(access);
     }
-    let container = variable("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI").map(|path| format!("{OF_CONTAINERS}{path}"));
-    if let Some(url) = container.or_else(|| variable("AWS_CONTAINER_CREDENTIALS_FULL_URI")) {
-        let file = variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(|file| read(&file)).transpose()?;
-        let token = file.or_else(|| variable("AWS_CONTAINER_AUTHORIZATION_TOKEN"));
-        let question = Question::get(url);
-        let question = token.into_iter().fold(question, |question, token| question.with("authorization", token));
-        return keys(&question.ask_json().await?, region);
+    let variable = |name: &str| variable(variables, name);
+    if let Some((file, arn)) = variable("AWS_WEB_IDENTITY_TOKEN_FILE").zip(variable("AWS_ROLE_ARN")) {
+        let role = Role { arn, session_name: variable("AWS_ROLE_SESSION_NAME"), external_id: None };
+        return of_web_identity(&read(&file)?, &role, variables, region).await;
     }
-    of_machine(variables, region, permission).await
+    if let Some(chain) = Profiles::load(variables)?.chain()? {
+        return of_profile(chain, variables, region).await;
+    }
+    match of_container(variables, &region).await? {
+        Some(access) => Ok(access),
+        None => of_machine(variables, region, permission).await,
+    }
+}
+
+fn variable(variables: &Variables, name: &str) -> Option<String> {
+    variables.get(name).filter(|value| !value.is_empty()).cloned()
+}
+
+fn of_environment(variables: &Variables, region: &str) -> Option<Access> {
+    let variable = |name: &str| variable(variables, name);
+    let (key, secret) = variable("AWS_ACCESS_KEY_ID").zip(variable("AWS_SECRET_ACCESS_KEY"))?;
+    Some(Access { key, secret, token: variable("AWS_SESSION_TOKEN"), region: region.to_owned() })
+}
+
+/// `None` outside of a container that gets credentials.
+async fn of_container(variables: &Variables, region: &str) -> Result<Option<Access>, CloudError> {
+    let variable = |name: &str| variable(variables, name);
+    let container = variable("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI").map(|path| format!("{OF_CONTAINERS}{path}"));
+    let Some(url) = container.or_else(|| variable("AWS_CONTAINER_CREDENTIALS_FULL_URI")) else { return Ok(None) };
+    let file = variable("AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE").map(|file| read(&file)).transpose()?;
+    let token = file.or_else(|| variable("AWS_CONTAINER_AUTHORIZATION_TOKEN"));
+    let question = Question::get(url);
+    let question = token.into_iter().fold(question, |question, token| question.with("authorization", token));
+    keys(&question.ask_json().await?, region.to_owned()).map(Some)
 }
 
 fn read(file: &str) -> Result<String, CloudError> {
@@ -146,59 +176,57 @@ fn read(file: &str) -> Result<String, CloudError> {
     text.map_err(|error| CloudError::Advice(format!("{file} cannot be read: {error}")))
 }
 
-/// The keys in the file of Amazon's own programs. It may lack them, unless the environment names the file or a profile.
-fn of_file(variables: &Variables, region: &str) -> Result<Option<Access>, CloudError> {
-    let variable = |name: &str| variables.get(name).filter(|value| !value.is_empty());
-    let (named, profile) = (variable("AWS_SHARED_CREDENTIALS_FILE"), variable("AWS_PROFILE"));
-    let is_wanted = named.is_some() || profile.is_some();
-    // systemd sets no `HOME` for services of root.
-    let home = variable("HOME").map_or("/root", String::as_str);
-    let file = named.cloned().unwrap_or_else(|| format!("{home}/.aws/credentials"));
-    if !is_wanted && !Path::new(&file).exists() {
-        return Ok(None);
+async fn of_profile(chain: Chain, variables: &Variables, region: String) -> Result<Access, CloudError> {
+    const ASSUME_ROLE: &str = "sts:AssumeRole";
+    let missing = || CloudError::Advice("the profile's credential_source has no credentials here".to_owned());
+    let mut access = match chain.source {
+        Source::Keys { key, secret, token } => Access { key, secret, token, region },
+        Source::WebIdentity { token_file, role } => {
+            of_web_identity(&read(&token_file)?, &role, variables, region).await?
+        }
+        Source::Environment => of_environment(variables, &region).ok_or_else(missing)?,
+        Source::Container => of_container(variables, &region).await?.ok_or_else(missing)?,
+        Source::Instance => of_machine(variables, region, ASSUME_ROLE).await?,
+    };
+    let endpoint = sts_endpoint(variables, &access.region);
+    for role in &chain.roles {
+        let mut fields = BTreeMap::from(sts_fields("AssumeRole", role));
+        fields.extend(role.external_id.as_deref().map(|id| ("ExternalId", id)));
+        let text = signed_get("sts", &endpoint, &access, fields).await.map_err(|error| error.needing(ASSUME_ROLE))?;
+        access = sts_keys(&text, &endpoint, access.region)?;
     }
-    let profile = profile.map_or("default", String::as_str);
-    match of_profile(&read(&file)?, profile, region) {
-        None if is_wanted => Err(CloudError::Advice(format!(
-            "{file} has no profile [{profile}] with aws_access_key_id and aws_secret_access_key"
-        ))),
-        access => Ok(access),
-    }
-}
-
-/// Reads the lines below a profile's name, such as `aws_access_key_id = AKID`.
-fn of_profile(text: &str, profile: &str, region: &str) -> Option<Access> {
-    let heading = format!("[{profile}]");
-    let lines = text.lines().map(str::trim).skip_while(|line| *line != heading).skip(1);
-    let fields = lines.take_while(|line| !line.starts_with('[')).filter_map(|line| line.split_once('='));
-    let fields: BTreeMap<&str, &str> = fields.map(|(name, value)| (name.trim(), value.trim())).collect();
-    let of = |name: &str| fields.get(name).filter(|value| !value.is_empty()).map(|value| (*value).to_owned());
-    let (key, secret) = of("aws_access_key_id").zip(of("aws_secret_access_key"))?;
-    Some(Access { key, secret, token: of("aws_session_token"), region: region.to_owned() })
+    Ok(access)
 }
 
 async fn of_web_identity(
     identity: &str,
-    role: &str,
+    role: &Role,
     variables: &Variables,
     region: String,
 ) -> Result<Access, CloudError> {
-    let endpoint = variables.get("AWS_ENDPOINT_URL_STS").cloned().unwrap_or_else(|| usual_endpoint("sts", &region));
-    let session = variables.get("AWS_ROLE_SESSION_NAME").map_or("meshctl", String::as_str);
-    let fields = [
-        ("Action", "AssumeRoleWithWebIdentity"),
-        ("RoleArn", role),
-        ("RoleSessionName", session),
-        ("Version", "2011-06-15"),
-        ("WebIdentityToken", identity),
-    ];
+    let endpoint = sts_endpoint(variables, &region);
+    let fields = [&sts_fields("AssumeRoleWithWebIdentity", role)[..], &[("WebIdentityToken", identity)]].concat();
     let question = Question::post(format!("{}/", endpoint.trim_end_matches('/')), &fields);
     let text = question.ask().await.map_err(|error| error.needing("sts:AssumeRoleWithWebIdentity"))?;
-    let document = Document::parse(&text).ok();
+    sts_keys(&text, &endpoint, region)
+}
+
+fn sts_endpoint(variables: &Variables, region: &str) -> String {
+    variable(variables, "AWS_ENDPOINT_URL_STS").unwrap_or_else(|| usual_endpoint("sts", region))
+}
+
+fn sts_fields<'a>(action: &'a str, role: &'a Role) -> [(&'a str, &'a str); 4] {
+    let session = role.session_name.as_deref().unwrap_or("meshctl");
+    [("Action", action), ("RoleArn", &role.arn), ("RoleSessionName", session), ("Version", "2011-06-15")]
+}
+
+fn sts_keys(text: &str, endpoint: &str, region: String) -> Result<Access, CloudError> {
+    let document = Document::parse(text).ok();
     let of = |name: &str| Some(document.as_ref()?.descendants().find(|node| is(node, name))?.text()?.to_owned());
     let access = of("AccessKeyId").zip(of("SecretAccessKey"));
     let access = access.map(|(key, secret)| Access { key, secret, token: of("SessionToken"), region });
-    access.ok_or_else(|| CloudError::Unreachable { host: endpoint, reason: "its answer has no keys".to_owned() })
+    let reason = "its answer has no keys".to_owned();
+    access.ok_or_else(|| CloudError::Unreachable { host: endpoint.to_owned(), reason })
 }
 
 async fn of_machine(variables: &Variables, region: String, permission: &str) -> Result<Access, CloudError> {
@@ -281,38 +309,6 @@ mod tests {
             assert_eq!(page.next.as_deref(), Some("more"));
         }
         assert!(Page::read("<html>", "private_v4").is_err());
-    }
-
-    #[test]
-    fn each_profile_has_its_own_keys() {
-        let text = "[half]\naws_access_key_id = A0\n\
-            [default]\r\naws_access_key_id = A1\r\n# aws_access_key_id = A9\r\naws_secret_access_key = s1\r\n\n\
-            [mesh]\naws_secret_access_key=s=2\naws_access_key_id=A2\naws_session_token=t2";
-        let access = |key: &str, secret: &str, token: Option<&str>| {
-            let (key, secret, token) = (key.to_owned(), secret.to_owned(), token.map(str::to_owned));
-            Some(Access { key, secret, token, region: "r".to_owned() })
-        };
-        for (profile, expected) in [
-            ("default", access("A1", "s1", None)),
-            ("mesh", access("A2", "s=2", Some("t2"))),
-            ("half", None),
-            ("other", None),
-        ] {
-            assert_eq!(of_profile(text, profile, "r"), expected, "{profile}");
-        }
-    }
-
-    #[test]
-    fn a_file_may_lack_keys_that_nobody_asks_for() {
-        let of = |variables: &[(&str, &str)]| {
-            let variables = variables.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-            of_file(&variables.collect(), "r")
-        };
-        assert_eq!(of(&[("HOME", "/none")]), Ok(None));
-        for name in ["AWS_PROFILE", "AWS_SHARED_CREDENTIALS_FILE"] {
-            let error = of(&[("HOME", "/none"), (name, "/none")]).expect_err("it is asked for").to_string();
-            assert!(error.starts_with("/none") && error.contains(" cannot be read: "), "{error}");
-        }
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Machines of Google Compute Engine with a network tag.
+//! Machines of Google Compute Engine with a network tag or a label, and tokens of service accounts.
 
 use crate::http::{Question, query};
 use crate::{CloudError, PAGES_MAX, Variables};
@@ -17,6 +17,7 @@ use time::OffsetDateTime;
 const METADATA: &str = "169.254.169.254";
 const API: &str = "https://compute.googleapis.com";
 const SCOPE: &str = "https://www.googleapis.com/auth/compute.readonly";
+pub(crate) const STORAGE_SCOPE: &str = "https://www.googleapis.com/auth/devstorage.read_only";
 const PERMISSION: &str = "compute.instances.list, and the scope compute-ro,";
 
 /// Asks the metadata service about this machine and its project.
@@ -33,18 +34,17 @@ pub async fn machines(asked: &CloudQuery, variables: &Variables) -> Result<Vec<I
     };
     let zones = Regex::new(&format!("^(?:{})$", asked.get("zone_pattern").unwrap_or(".*")));
     let zones = zones.map_err(|_| CloudError::Advice("zone_pattern is not a regular expression".to_owned()))?;
-    let token = token(asked, variables).await?;
+    let token = token(asked.get("credentials_file"), SCOPE, variables).await?;
     let endpoint = asked.get("endpoint").unwrap_or(API).trim_end_matches('/');
-    let tag = asked.get("tag_value").unwrap_or_default();
     let (mut found, mut next) = (Vec::new(), String::new());
     for _ in 0..PAGES_MAX {
-        let fields = "nextPageToken,items/*/instances(status,tags/items,networkInterfaces/networkIP)";
+        let fields = "nextPageToken,items/*/instances(status,labels,tags/items,networkInterfaces/networkIP)";
         let mut parts = vec![("fields", fields), ("maxResults", "500"), ("returnPartialSuccess", "true")];
         parts.extend(Some(("pageToken", next.as_str())).filter(|(_, next)| !next.is_empty()));
         let url = format!("{endpoint}/compute/v1/projects/{project}/aggregated/instances?{}", query(parts.into_iter()));
         let question = Question::get(url).with("authorization", format!("Bearer {token}"));
         let page = question.ask_json().await.map_err(|error| error.needing(PERMISSION))?;
-        found.extend(with_tag(&page, tag, &zones));
+        found.extend(matching(&page, asked, &zones));
         next = page["nextPageToken"].as_str().unwrap_or_default().to_owned();
         if next.is_empty() {
             break;
@@ -53,8 +53,8 @@ pub async fn machines(asked: &CloudQuery, variables: &Variables) -> Result<Vec<I
     Ok(found)
 }
 
-/// The first address of each running machine with the tag, in zones that fit.
-fn with_tag(page: &Value, tag: &str, zones: &Regex) -> Vec<IpAddr> {
+/// The first address of each running machine that has the query's tag and label, in zones that fit.
+fn matching(page: &Value, asked: &CloudQuery, zones: &Regex) -> Vec<IpAddr> {
     let zones = page["items"]
         .as_object()
         .into_iter()
@@ -63,20 +63,23 @@ fn with_tag(page: &Value, tag: &str, zones: &Regex) -> Vec<IpAddr> {
     let machines = zones.flat_map(|(_, zone)| zone["instances"].as_array().into_iter().flatten());
     let machines = machines.filter(|machine| {
         let tags = machine["tags"]["items"].as_array();
-        machine["status"] == "RUNNING" && tags.into_iter().flatten().any(|known| known == tag)
+        let label = asked.get("label_key").zip(asked.get("label_value"));
+        machine["status"] == "RUNNING"
+            && asked.get("tag_value").is_none_or(|tag| tags.into_iter().flatten().any(|known| known == tag))
+            && label.is_none_or(|(key, value)| machine["labels"][key] == value)
     });
     machines.filter_map(|machine| machine["networkInterfaces"][0]["networkIP"].as_str()?.parse().ok()).collect()
 }
 
 /// A token for the service account in a file, or for the one that the machine has.
-async fn token(asked: &CloudQuery, variables: &Variables) -> Result<String, CloudError> {
+pub(crate) async fn token(file: Option<&str>, scope: &str, variables: &Variables) -> Result<String, CloudError> {
     let named = variables.get("GOOGLE_APPLICATION_CREDENTIALS").filter(|file| !file.is_empty());
-    let answer = match asked.get("credentials_file").or(named.map(String::as_str)) {
+    let answer = match file.or(named.map(String::as_str)) {
         Some(file) => {
             let wrong = |reason: String| CloudError::Advice(format!("{file}: {reason}"));
             let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
             let account: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
-            let claim = claim(&account, OffsetDateTime::now_utc().unix_timestamp()).map_err(wrong)?;
+            let claim = claim(&account, scope, OffsetDateTime::now_utc().unix_timestamp()).map_err(wrong)?;
             let kind = "urn:ietf:params:oauth:grant-type:jwt-bearer";
             let url = account["token_uri"].as_str().unwrap_or("https://oauth2.googleapis.com/token");
             Question::post(url, &[("grant_type", kind), ("assertion", &claim)]).ask_json().await?
@@ -94,14 +97,14 @@ async fn token(asked: &CloudQuery, variables: &Variables) -> Result<String, Clou
 }
 
 /// What a service account signs to get a token (RFC 7523).
-fn claim(account: &Value, now: i64) -> Result<String, String> {
+fn claim(account: &Value, scope: &str, now: i64) -> Result<String, String> {
     const VALID_S: i64 = 600;
     let of = |name: &str| account[name].as_str().ok_or(format!("is no key of a service account: it has no `{name}`"));
     let key = PrivatePkcs8KeyDer::from_pem_slice(of("private_key")?.as_bytes()).map_err(|error| error.to_string())?;
     let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).map_err(|error| format!("its key: {error}"))?;
     let claims = json!({
         "iss": of("client_email")?,
-        "scope": SCOPE,
+        "scope": scope,
         "aud": of("token_uri")?,
         "iat": now,
         "exp": now + VALID_S,
@@ -128,14 +131,31 @@ mod tests {
             "zones/us-east1-b": { "instances": [machine("10.0.0.4", "mesh", "RUNNING")] },
             "zones/us-east1-c": {},
         }});
-        let found = |zones: &str| with_tag(&page, "mesh", &Regex::new(zones).unwrap());
+        let asked = CloudQuery::parse("provider=gce tag_value=mesh").unwrap();
+        let found = |zones: &str| matching(&page, &asked, &Regex::new(zones).unwrap());
         assert_eq!(found("^(?:europe-.*)$"), ["10.0.0.1".parse::<IpAddr>().unwrap()]);
         assert_eq!(found(".*").len(), 2);
     }
 
     #[test]
     fn other_files_are_no_service_account() {
-        let said = claim(&json!({ "type": "authorized_user" }), 0).expect_err("refused");
+        let said = claim(&json!({ "type": "authorized_user" }), SCOPE, 0).expect_err("refused");
         assert!(said.contains("it has no `private_key`"), "{said}");
+    }
+
+    #[test]
+    fn a_label_and_a_tag_must_both_match() {
+        let machine = |address: &str, role: &str, tag: &str| {
+            let interfaces = json!([{ "networkIP": address }]);
+            json!({ "status": "RUNNING", "labels": { "role": role }, "tags": { "items": [tag] }, "networkInterfaces": interfaces })
+        };
+        let machines = [machine("10.0.0.1", "s", "a"), machine("10.0.0.2", "s", "b"), machine("10.0.0.3", "c", "b")];
+        let page = json!({ "items": { "zones/z": { "instances": machines } } });
+        let found = |more: &str| {
+            let asked = CloudQuery::parse(&format!("provider=gce label_key=role label_value=s {more}")).unwrap();
+            matching(&page, &asked, &Regex::new("").unwrap()).iter().map(IpAddr::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(found(""), ["10.0.0.1", "10.0.0.2"]);
+        assert_eq!(found("tag_value=b"), ["10.0.0.2"]);
     }
 }

@@ -1,11 +1,12 @@
 //! HTTP requests to hosts outside the cluster, each over a connection of its own.
 
 use crate::CloudError;
+use crate::proxy::{Proxies, Proxy};
 use bytes::Bytes;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, HOST, USER_AGENT};
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use identity::outside::{trusting, verifying};
@@ -28,19 +29,27 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 
 /// Sends a request to the host of a URI, and returns the answer's head; the connection ends with its body. The request
 /// names its own path. `is_insecure`: whoever answers is believed. The error is a sentence for the user.
-pub async fn send<B>(uri: &Uri, is_insecure: bool, request: Request<B>) -> Result<Response<Incoming>, String>
+pub async fn send<B>(
+    uri: &Uri,
+    is_insecure: bool,
+    proxies: &Proxies,
+    mut request: Request<B>,
+) -> Result<Response<Incoming>, String>
 where
     B: Body + Send + 'static,
     B::Data: Send,
     B::Error: Into<Box<dyn Error + Send + Sync>>,
 {
-    let host = uri.host().ok_or("has no host")?.trim_start_matches('[').trim_end_matches(']').to_owned();
+    let (host, port) = host_and_port(uri)?;
     let is_tls = uri.scheme_str() == Some("https");
-    let port = uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-    let connecting = timeout(CONNECT_WITHIN, TcpStream::connect((host.as_str(), port))).await;
-    let stream = connecting
-        .map_err(|_| format!("no connection within {CONNECT_WITHIN:?}"))?
-        .map_err(|error| format!("cannot be reached: {error}"))?;
+    let stream = match proxies.select(is_tls, &host, port)? {
+        // Proxies commonly allow tunnels only to port 443, so plain requests are forwarded.
+        Some(proxy) if !is_tls => {
+            address_to_proxy(&mut request, uri, &proxy)?;
+            dial_proxy(&proxy).await?
+        }
+        _ => connect(proxies, is_tls, &host, port).await?,
+    };
     let answer = async {
         if !is_tls {
             return exchange(TokioIo::new(stream), request).await;
@@ -51,6 +60,57 @@ where
         exchange(TokioIo::new(stream.map_err(|error| format!("TLS: {error}"))?), request).await
     };
     timeout(SILENCE_MAX, answer).await.map_err(|_| format!("no answer within {SILENCE_MAX:?}"))?
+}
+
+/// Opens a TCP connection to a host, through a tunnel if a proxy applies to it. An IPv6 `host` has no brackets.
+pub async fn connect(proxies: &Proxies, is_tls: bool, host: &str, port: u16) -> Result<TcpStream, String> {
+    let Some(proxy) = proxies.select(is_tls, host, port)? else { return dial(host, port).await };
+    let mut stream = dial_proxy(&proxy).await?;
+    let opened = timeout(SILENCE_MAX, proxy.tunnel(&mut stream, host, port)).await;
+    opened.map_err(|_| format!("proxy {} did not answer within {SILENCE_MAX:?}", proxy.host))??;
+    Ok(stream)
+}
+
+async fn dial_proxy(proxy: &Proxy) -> Result<TcpStream, String> {
+    dial(&proxy.host, proxy.port).await.map_err(|reason| format!("proxy {}:{}: {reason}", proxy.host, proxy.port))
+}
+
+async fn dial(host: &str, port: u16) -> Result<TcpStream, String> {
+    let connecting = timeout(CONNECT_WITHIN, TcpStream::connect((host, port))).await;
+    connecting
+        .map_err(|_| format!("no connection within {CONNECT_WITHIN:?}"))?
+        .map_err(|error| format!("cannot be reached: {error}"))
+}
+
+/// Rewrites a request to the absolute form that a proxy forwards (RFC 9112, section 3.2.2).
+fn address_to_proxy<B>(request: &mut Request<B>, uri: &Uri, proxy: &Proxy) -> Result<(), String> {
+    let target = format!("http://{}{}", authority(uri), request.uri());
+    *request.uri_mut() = target.parse().map_err(|error| format!("invalid URL: {error}"))?;
+    if let Some(value) = &proxy.authorization {
+        let value = HeaderValue::from_str(value).map_err(|error| format!("invalid proxy credentials: {error}"))?;
+        request.headers_mut().insert(PROXY_AUTHORIZATION, value);
+    }
+    Ok(())
+}
+
+/// `host[:port]`, without credentials.
+fn authority(uri: &Uri) -> &str {
+    uri.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
+}
+
+/// Where to connect for a URL. Other schemes and invalid ports are refused, not replaced by defaults.
+pub(crate) fn host_and_port(uri: &Uri) -> Result<(String, u16), String> {
+    let default = match uri.scheme_str() {
+        Some("https") => 443,
+        Some("http") => 80,
+        _ => return Err("invalid URL: expected http:// or https://".to_owned()),
+    };
+    let host = uri.host().filter(|host| !host.is_empty()).ok_or("invalid URL: it has no host")?;
+    let port = match authority(uri).strip_prefix(host) {
+        Some("" | ":") => default,
+        _ => uri.port_u16().ok_or("invalid URL: expected a port from 0 to 65535")?,
+    };
+    Ok((host.trim_matches(['[', ']']).to_owned(), port))
 }
 
 async fn exchange<S, B>(stream: S, request: Request<B>) -> Result<Response<Incoming>, String>
@@ -106,7 +166,7 @@ impl<'a> Question<'a> {
         }
         let request =
             request.body(Full::new(Bytes::from(self.form))).map_err(|error| unreachable(error.to_string()))?;
-        let answer = send(&uri, false, request).await.map_err(unreachable)?;
+        let answer = send(&uri, false, &Proxies::default(), request).await.map_err(unreachable)?;
         let status = answer.status();
         let body = timeout(SILENCE_MAX, Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect()).await;
         let body = body.map_err(|_| unreachable(format!("its answer did not end within {SILENCE_MAX:?}")))?;

@@ -8,13 +8,17 @@
 
 mod attributes;
 mod aws;
+mod aws_profile;
 mod azure;
+mod backoff;
 mod google;
 mod http;
+mod proxy;
 mod signature;
 
 pub use attributes::Cloud;
-pub use http::send;
+pub use http::{connect, send};
+pub use proxy::{Proxies, basic_authorization};
 pub use signature::Access;
 
 use settings::{CloudQuery, Provider};
@@ -29,9 +33,6 @@ use tokio::time::{Instant, timeout};
 /// Servers' RPC, where a query names no port.
 const RPC_PORT: u16 = 4647;
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// How long an answer is used again. Servers that form a cluster look for each other more than once a second, and
-/// clouds refuse clients that ask so often.
-const ANSWER_LIVES: Duration = Duration::from_secs(10);
 /// The most pages of an answer that are read.
 const PAGES_MAX: usize = 100;
 
@@ -53,9 +54,18 @@ impl CloudError {
     /// Names the permission that is missing if that is why the request was refused.
     fn needing(self, permission: &'static str) -> Self {
         match self {
-            Self::Refused { status: 401 | 403, .. } => Self::Denied { refusal: Box::new(self), permission },
+            Self::Refused { status: 401 | 403, .. } if !self.is_throttling() => {
+                Self::Denied { refusal: Box::new(self), permission }
+            }
             other => other,
         }
+    }
+
+    /// Whether the cloud is overloaded or limits our rate. Amazon may say so with status 400, and Google with 403.
+    fn is_throttling(&self) -> bool {
+        const SIGNS: [&str; 4] = ["RequestLimitExceeded", "Throttling", "Rate Limit Exceeded", "Quota exceeded"];
+        matches!(self, Self::Refused { status, reason, .. }
+            if matches!(status, 429 | 500..) || SIGNS.iter().any(|sign| reason.contains(sign)))
     }
 }
 
@@ -63,8 +73,18 @@ impl CloudError {
 type Variables = BTreeMap<String, String>;
 
 struct Answer {
-    at: Instant,
+    expires: Instant,
+    throttled_in_a_row: u32,
     found: Result<Vec<SocketAddr>, CloudError>,
+}
+
+impl Answer {
+    fn new(found: Result<Vec<SocketAddr>, CloudError>, previous: Option<&Self>, now: Instant) -> Self {
+        let before = previous.map_or(0, |previous| previous.throttled_in_a_row);
+        let is_throttled = found.as_ref().is_err_and(CloudError::is_throttling);
+        let throttled_in_a_row = if is_throttled { before.saturating_add(1) } else { 0 };
+        Self { expires: now + backoff::interval(throttled_in_a_row, backoff::jitter()), throttled_in_a_row, found }
+    }
 }
 
 /// The last answers, by query. Who asks a cloud holds the lock of that query only. There are as many queries as this
@@ -79,19 +99,23 @@ pub async fn look_up(place: &str) -> io::Result<Vec<SocketAddr>> {
     let query = CloudQuery::parse(place).map_err(io::Error::other)?;
     let last = Arc::clone(ANSWERS.lock().unwrap_or_else(PoisonError::into_inner).entry(place.to_owned()).or_default());
     let mut last = last.lock().await;
-    if let Some(answer) = last.as_ref().filter(|answer| answer.at.elapsed() < ANSWER_LIVES) {
+    if let Some(answer) = last.as_ref().filter(|answer| Instant::now() < answer.expires) {
         return answer.found.clone().map_err(io::Error::other);
     }
-    let asked = timeout(ANSWER_WITHIN, machines(&query, &std::env::vars_os().filter_map(text).collect())).await;
+    let asked = timeout(ANSWER_WITHIN, machines(&query, &environment())).await;
     let found = asked.unwrap_or_else(|_| Err(CloudError::Advice(format!("no answer within {ANSWER_WITHIN:?}"))));
-    *last = Some(Answer { at: Instant::now(), found: found.clone() });
+    *last = Some(Answer::new(found.clone(), last.as_ref(), Instant::now()));
     found.map_err(io::Error::other)
 }
 
 /// This machine's own credentials for AWS, found as Amazon's programs find them, for what needs the permission.
 pub async fn aws_access(region: String, permission: &str) -> Result<Access, CloudError> {
-    let variables: Variables = std::env::vars_os().filter_map(text).collect();
-    aws::own_access(&variables, region, permission).await
+    aws::own_access(&environment(), region, permission).await
+}
+
+/// An OAuth token of this machine's Google service account, for reading from Cloud Storage.
+pub async fn google_storage_token() -> Result<String, CloudError> {
+    google::token(None, google::STORAGE_SCOPE, &environment()).await
 }
 
 /// A place as logs may show it: without secrets.
@@ -100,6 +124,10 @@ pub fn shown(place: &str) -> String {
         true => CloudQuery::parse(place).map_or_else(|reason| reason, |query| query.to_string()),
         false => place.to_owned(),
     }
+}
+
+fn environment() -> Variables {
+    std::env::vars_os().filter_map(text).collect()
 }
 
 /// A variable whose name and value are text.

@@ -20,10 +20,18 @@ fn answer(request: &str) -> (u16, &'static str) {
         "/latest/meta-data/iam/security-credentials/" if has("token: imds") => (200, "servers"),
         "/latest/meta-data/iam/security-credentials/servers" if has("token: imds") => (200, KEYS),
         "/container" if has("authorization: of-task") => (200, KEYS),
-        "/" if has("assumerolewithwebidentity") && has("webidentitytoken=jwt") => (
-            200,
-            "<r><Credentials><AccessKeyId>AKID</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t0</SessionToken></Credentials></r>",
+        "/" if has("credential=throttled/") => (
+            503,
+            "<Response><Errors><Error><Code>RequestLimitExceeded</Code><Message>Slow down</Message></Error></Errors></Response>",
         ),
+        "/" if has("assumerolewithwebidentity") && has("webidentitytoken=jwt")
+            || has("action=assumerole&externalid=e&rolearn=r&") && has("credential=base/") && has("/sts/") =>
+        {
+            (
+                200,
+                "<r><Credentials><AccessKeyId>AKID</AccessKeyId><SecretAccessKey>s</SecretAccessKey><SessionToken>t0</SessionToken></Credentials></r>",
+            )
+        }
         "/" if has("credential=denied/") => (
             403,
             "<Response><Errors><Error><Code>UnauthorizedOperation</Code><Message>You may not</Message></Error></Errors></Response>",
@@ -112,7 +120,7 @@ async fn each_cloud_is_asked_with_the_credentials_that_it_gives() {
         assert_eq!(ask(&amazon, &variables).await, servers, "{variables:?}");
     }
     let lost = ask(&amazon, &[region, ("AWS_SHARED_CREDENTIALS_FILE", &keys)]).await;
-    assert!(lost.is_err_and(|error| error.contains(" has no profile [default] with ")));
+    assert!(lost.is_err_and(|error| error.starts_with("profile [default] in ") && error.ends_with("does not exist")));
     std::fs::remove_file(&dir).unwrap();
     std::fs::remove_file(&keys).unwrap();
     let google = format!("provider=gce tag_value=mesh port=5647 endpoint={url}");
@@ -161,4 +169,66 @@ async fn a_cloud_that_is_silent_delays_no_other_query() {
     assert!(look_up(&query(&address)).await.is_err());
     assert!(!waiting.is_finished());
     waiting.abort();
+}
+
+#[tokio::test]
+async fn region_and_role_come_from_the_aws_config_file() {
+    let (address, _) = start().await;
+    let (url, home) = (format!("http://{address}"), tempfile::tempdir().unwrap());
+    let config = "[default]\nregion = eu-west-1\nrole_arn = r\nexternal_id = e\nsource_profile = base\n\
+        [profile base]\naws_access_key_id = BASE\naws_secret_access_key = s\n";
+    std::fs::create_dir(home.path().join(".aws")).unwrap();
+    std::fs::write(home.path().join(".aws/config"), config).unwrap();
+    let variables = [
+        ("HOME", home.path().to_str().unwrap()),
+        ("AWS_ENDPOINT_URL_STS", &url),
+        ("AWS_EC2_METADATA_SERVICE_ENDPOINT", &format!("{url}/absent")),
+    ];
+    let found = ask(&format!("provider=aws tag_key=role tag_value=\"mesh server\" endpoint={url}"), &variables).await;
+    assert_eq!(found.unwrap(), ["10.0.0.1:4647", "10.0.0.2:4647"]);
+}
+
+#[tokio::test]
+async fn throttling_backs_off_until_a_request_succeeds() {
+    let (address, _) = start().await;
+    let query = format!(
+        "provider=aws tag_key=a tag_value=b region=r access_key_id=throttled secret_access_key=s endpoint=http://{address}"
+    );
+    let throttled = machines(&CloudQuery::parse(&query).unwrap(), &Variables::new()).await;
+    let (now, mut last) = (Instant::now(), None);
+    for (found, seconds) in [(throttled.clone(), 20), (throttled.clone(), 40), (throttled, 80), (Ok(Vec::new()), 10)] {
+        let answer = Answer::new(found, last.as_ref(), now);
+        assert!((seconds..=seconds * 3 / 2).contains(&(answer.expires - now).as_secs()), "{seconds}");
+        last = Some(answer);
+    }
+    let google = CloudError::Refused { host: "h".into(), status: 403, reason: "Rate Limit Exceeded".into() };
+    assert!(google.needing("a permission").is_throttling());
+}
+
+#[tokio::test]
+async fn a_tunnel_is_requested_from_the_proxy() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let proxies = Proxies { https: format!("http://me:pw@{}", listener.local_addr().unwrap()), ..Proxies::default() };
+    let proxy = async |response: &str| {
+        let (mut head, mut stream) = (String::new(), BufReader::new(listener.accept().await.unwrap().0));
+        while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
+        stream.write_all(response.as_bytes()).await.unwrap();
+        head
+    };
+    let open = || connect(&proxies, true, "target.invalid", 443);
+    let (stream, head) = tokio::join!(open(), proxy("HTTP/1.1 200 OK\r\n\r\nfrom the target"));
+    assert!(head.starts_with("CONNECT target.invalid:443 ") && head.contains(": Basic bWU6cHc=\r\n"), "{head}");
+    let mut text = String::new();
+    stream.unwrap().read_to_string(&mut text).await.unwrap();
+    assert_eq!(text, "from the target");
+    let (refused, _) = tokio::join!(open(), proxy("HTTP/1.1 407 No\r\n\r\n"));
+    assert!(refused.unwrap_err().contains("status 407"));
+}
+
+#[test]
+fn an_invalid_port_or_scheme_is_not_replaced_by_a_default() {
+    let target = |url: &str| http::host_and_port(&url.parse().unwrap());
+    assert_eq!(target("https://me:pw@[::1]/x"), Ok(("::1".to_owned(), 443)));
+    assert_eq!(target("http://h:81"), Ok(("h".to_owned(), 81)));
+    assert!(target("http://h:99999/").is_err() && target("ftp://h/").is_err());
 }

@@ -51,8 +51,16 @@ const VOCABULARIES: [Vocabulary; 3] = [
     Vocabulary {
         provider: Provider::Gce,
         name: "gce",
-        keys: &["project_name", "tag_value", "zone_pattern", "credentials_file", "endpoint"],
-        needed: &[&["tag_value"]],
+        keys: &[
+            "project_name",
+            "tag_value",
+            "label_key",
+            "label_value",
+            "zone_pattern",
+            "credentials_file",
+            "endpoint",
+        ],
+        needed: &[&["tag_value"], &["label_key", "label_value"]],
         not_built: &[],
     },
     Vocabulary {
@@ -148,6 +156,9 @@ impl Vocabulary {
             }
         }
         let has = |key: &&str| fields.get(*key).is_some_and(|value| !value.is_empty());
+        if has(&"label_key") != has(&"label_value") {
+            return Err("label_key and label_value must be set together".to_owned());
+        }
         if self.needed.iter().any(|set| set.iter().all(has)) {
             return Ok(());
         }
@@ -225,6 +236,8 @@ mod tests {
             ("provider=vsphere tag_name=a", "provider=vsphere is not built"),
             ("provider=aws tag_key=a", "needs tag_key and tag_value"),
             ("provider=azure tag_name=a", "needs tag_name and tag_value, or resource_group and vm_scale_set"),
+            ("provider=gce", "needs tag_value, or label_key and label_value"),
+            ("provider=gce tag_value=a label_key=b", "must be set together"),
             ("provider=gce tag_value=a tag_key=b", "tag_key is not known for provider=gce"),
             ("provider=aws tag_key=a tag_value=b service=ecs", "service=ecs is not built"),
             ("provider=aws tag_key=a tag_value=b ecs_family=c", "ecs_family is not built"),

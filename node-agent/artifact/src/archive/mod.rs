@@ -1,0 +1,386 @@
+//! Unpacks archives into an empty directory, refusing entries that could lead out of it.
+
+mod bzip2;
+mod compression;
+
+pub use compression::Compression;
+
+use crate::cancel::CancelToken;
+use crate::preamble::Allowance;
+use crate::source::{Plan, inside};
+use crate::{ArtifactError, Policy, Staging};
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions, Permissions};
+use std::io::{self, BufReader, Read};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+const PREAMBLE_MIB_MAX: u64 = 1;
+/// How much is read after a tar archive's last entry to reach the checksum of its compression.
+const PADDING_BYTES_MAX: u64 = 16 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Archive {
+    Tar(Option<Compression>),
+    Zip,
+    /// A single compressed file.
+    Single(Compression),
+}
+
+/// Unpacks the staged download into the staging tree.
+pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelToken) -> Result<(), ArtifactError> {
+    let mut out = Unpacker::new(&staging.tree, policy, cancel)?;
+    let file = File::open(&staging.download).map_err(ArtifactError::io("opening", &staging.download))?;
+    let mut packed = BufReader::new(cancel.guard(&file));
+    let name = name_of(plan);
+    match plan.archive {
+        None => out.single(&name, &mut packed)?,
+        Some(Archive::Single(compression)) => {
+            let name = name.strip_suffix(compression.extension()).filter(|name| !name.is_empty()).unwrap_or(&name);
+            out.single(name, &mut compression.decoder(packed))?;
+        }
+        Some(Archive::Tar(None)) => out.tar(&mut packed)?,
+        Some(Archive::Tar(Some(compression))) => {
+            let mut content = cancel.guard(compression.decoder(packed));
+            out.tar(&mut content)?;
+            // What follows a gzip stream, such as a signature, is ignored by `tar` too.
+            if compression != Compression::Gzip {
+                io::copy(&mut content.take(PADDING_BYTES_MAX), &mut io::sink()).map_err(broken)?;
+            }
+        }
+        Some(Archive::Zip) => out.zip(&file)?,
+    }
+    out.finish()
+}
+
+/// Moves a downloaded file to `name` in a tree that has no links.
+pub fn adopt(download: &Path, tree: &Path, name: &Path) -> Result<(), ArtifactError> {
+    let adopt = || {
+        let mut dir = PathBuf::new();
+        for part in [tree.as_os_str()].into_iter().chain(name.parent().into_iter().flatten()) {
+            dir.push(part);
+            make_directory(&dir)?;
+        }
+        let (_, mode) = guess_mode(&mut File::open(download)?)?;
+        fs::set_permissions(download, Permissions::from_mode(mode))?;
+        fs::rename(download, tree.join(name))
+    };
+    adopt().map_err(ArtifactError::io("storing", name))
+}
+
+/// Returns whether the directory is new.
+fn make_directory(path: &Path) -> io::Result<bool> {
+    match fs::create_dir(path) {
+        Ok(()) => fs::set_permissions(path, Permissions::from_mode(0o755)).map(|()| true),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads a file's first bytes and returns them with its mode. One that begins like a program becomes executable,
+/// because a download has no other way to say so.
+fn guess_mode(content: &mut impl Read) -> io::Result<(Vec<u8>, u32)> {
+    let mut head = Vec::new();
+    content.take(4).read_to_end(&mut head)?;
+    let is_program = head.starts_with(b"#!") || head.starts_with(b"\x7fELF");
+    Ok((head, if is_program { 0o755 } else { 0o644 }))
+}
+
+fn broken(error: impl ToString) -> ArtifactError {
+    ArtifactError::Archive(error.to_string())
+}
+
+/// The name of the downloaded file. If the destination itself is a file, it does not matter.
+fn name_of(plan: &Plan) -> String {
+    if plan.file_name.is_empty() { "download".to_owned() } else { plan.file_name.clone() }
+}
+
+/// Checks a tree that another program created. Only regular files, directories, and links that stay
+/// inside are allowed.
+pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
+    let mut open = vec![tree.to_owned()];
+    let (mut files, mut bytes) = (0, 0u64);
+    while let Some(dir) = open.pop() {
+        let fail = |source| ArtifactError::Io { action: "reading", path: dir.clone(), source };
+        for entry in fs::read_dir(&dir).map_err(fail)? {
+            let path = entry.map_err(fail)?.path();
+            let meta = path.symlink_metadata().map_err(fail)?;
+            let name = path.strip_prefix(tree).unwrap_or(&path).to_owned();
+            files += 1;
+            bytes = bytes.saturating_add(meta.len());
+            if files > policy.files_max {
+                return Err(ArtifactError::TooMany(policy.files_max));
+            }
+            if bytes > policy.bytes_max {
+                return Err(ArtifactError::TooLarge { what: "what was unpacked", bytes: policy.bytes_max });
+            }
+            if meta.is_symlink() {
+                let target = fs::read_link(&path).map_err(fail)?;
+                check_link(&name, &target)?;
+            } else if meta.is_dir() {
+                open.push(path);
+            } else if !meta.is_file() {
+                return Err(entry_error(&name, "is neither a file nor a directory; leave it out"));
+            }
+        }
+    }
+    Ok(())
+}
+
+pub fn entry_error(name: &Path, problem: &'static str) -> ArtifactError {
+    ArtifactError::Entry { name: name.display().to_string(), problem }
+}
+
+/// Checks a symbolic link: `..` may appear only at the beginning of its target, and not more often than
+/// the link is deep. Then neither the link nor a chain of such links leads out, in whatever order they
+/// are followed.
+fn check_link(name: &Path, target: &Path) -> Result<(), ArtifactError> {
+    let depth = name.components().count().saturating_sub(1);
+    let mut ups = 0;
+    let mut descended = false;
+    for part in target.components() {
+        match part {
+            Component::RootDir | Component::Prefix(_) => {
+                return Err(entry_error(name, "is a link to an absolute path; make it relative"));
+            }
+            Component::ParentDir if descended => {
+                return Err(entry_error(name, "is a link with `..` after a name; write it the short way"));
+            }
+            Component::ParentDir => ups += 1,
+            Component::CurDir => {}
+            Component::Normal(_) => descended = true,
+        }
+    }
+    if ups > depth {
+        return Err(entry_error(name, "is a link that leads out of the archive"));
+    }
+    Ok(())
+}
+
+/// What an archive says about a file or directory.
+#[derive(Clone, Copy)]
+struct Attributes {
+    mode: u32,
+    /// Seconds since 1970. Zero counts as none, as in go-getter.
+    modified: Option<u64>,
+}
+
+impl Attributes {
+    fn apply(self, file: &File) -> io::Result<()> {
+        file.set_permissions(Permissions::from_mode(self.mode & 0o777))?;
+        let seconds = self.modified.filter(|seconds| *seconds > 0).map(Duration::from_secs);
+        let time = seconds.and_then(|seconds| SystemTime::UNIX_EPOCH.checked_add(seconds));
+        time.map_or(Ok(()), |time| file.set_modified(time))
+    }
+}
+
+/// A later entry replaces a file or link of the same name, as `tar --append` intends. Directories are never replaced.
+struct Unpacker<'a> {
+    tree: &'a Path,
+    policy: &'a Policy,
+    cancel: &'a CancelToken,
+    files: usize,
+    bytes: u64,
+    /// Symbolic links are created last, so that nothing is ever written through one.
+    links: BTreeMap<PathBuf, PathBuf>,
+    /// Applied last, because adding to a directory changes its time.
+    directories: BTreeMap<PathBuf, Attributes>,
+}
+
+impl<'a> Unpacker<'a> {
+    fn new(tree: &'a Path, policy: &'a Policy, cancel: &'a CancelToken) -> Result<Self, ArtifactError> {
+        make_directory(tree).map_err(ArtifactError::io("making", tree))?;
+        Ok(Self { tree, policy, cancel, files: 0, bytes: 0, links: BTreeMap::new(), directories: BTreeMap::new() })
+    }
+
+    fn count(&mut self) -> Result<(), ArtifactError> {
+        self.cancel.check().map_err(broken)?;
+        self.files += 1;
+        if self.files > self.policy.files_max { Err(ArtifactError::TooMany(self.policy.files_max)) } else { Ok(()) }
+    }
+
+    fn single(&mut self, name: &str, content: &mut impl Read) -> Result<(), ArtifactError> {
+        let name = checked(Path::new(name))?;
+        let (head, mode) = guess_mode(content).map_err(broken)?;
+        self.file(&name, Attributes { mode, modified: None }, &mut head.as_slice().chain(content))
+    }
+
+    /// Counts an entry other than a directory and frees its name. An earlier file is unlinked, not overwritten, so
+    /// that its hard links keep their content.
+    fn make_room(&mut self, name: &Path) -> Result<PathBuf, ArtifactError> {
+        self.count()?;
+        self.make_directories(name.parent().unwrap_or(Path::new("")))?;
+        self.links.remove(name);
+        let path = self.tree.join(name);
+        if path.is_file() {
+            fs::remove_file(&path).map_err(ArtifactError::io("replacing", name))?;
+        }
+        Ok(path)
+    }
+
+    fn file(&mut self, name: &Path, attributes: Attributes, content: &mut impl Read) -> Result<(), ArtifactError> {
+        let path = self.make_room(name)?;
+        let fail = ArtifactError::io("unpacking", name);
+        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(&fail)?;
+        let left = self.policy.bytes_max.saturating_sub(self.bytes);
+        let written = io::copy(&mut self.cancel.guard(content).take(left.saturating_add(1)), &mut file)
+            .map_err(|error| ArtifactError::Archive(format!("{}: {error}", name.display())))?;
+        if written > left {
+            return Err(ArtifactError::TooLarge { what: "what was unpacked", bytes: self.policy.bytes_max });
+        }
+        self.bytes += written;
+        attributes.apply(&file).map_err(&fail)
+    }
+
+    fn directory(&mut self, name: PathBuf, attributes: Attributes) -> Result<(), ArtifactError> {
+        self.make_directories(&name)?;
+        self.directories.insert(name, Attributes { mode: attributes.mode | 0o700, ..attributes });
+        Ok(())
+    }
+
+    /// Creates a directory, one path component at a time. No links exist yet; a component that is a file is
+    /// an error.
+    fn make_directories(&mut self, name: &Path) -> Result<(), ArtifactError> {
+        let mut path = self.tree.to_owned();
+        for part in name.components() {
+            path.push(part);
+            if make_directory(&path).map_err(ArtifactError::io("unpacking", name))? {
+                self.count()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(self) -> Result<(), ArtifactError> {
+        for (name, target) in &self.links {
+            std::os::unix::fs::symlink(target, self.tree.join(name)).map_err(ArtifactError::io("unpacking", name))?;
+        }
+        for (name, attributes) in &self.directories {
+            let applied = File::open(self.tree.join(name)).and_then(|dir| attributes.apply(&dir));
+            applied.map_err(ArtifactError::io("unpacking", name))?;
+        }
+        Ok(())
+    }
+
+    fn link(&mut self, name: PathBuf, target: PathBuf) -> Result<(), ArtifactError> {
+        check_link(&name, &target)?;
+        self.make_room(&name)?;
+        self.links.insert(name, target);
+        Ok(())
+    }
+
+    /// The target must be an earlier entry. No symbolic links exist yet, so its path stays in the tree.
+    fn hard_link(&mut self, name: PathBuf, target: &Path) -> Result<(), ArtifactError> {
+        let invalid = || entry_error(&name, "is a hard link to something that is not an earlier file of the archive");
+        let target = checked(target).map_err(|_| invalid())?;
+        if let Some(destination) = self.links.get(&target).cloned() {
+            return self.link(name, destination);
+        }
+        let original = Some(self.tree.join(&target)).filter(|path| path.is_file()).ok_or_else(invalid)?;
+        // GNU tar writes this for a file that it is given twice.
+        if target == name {
+            return self.count();
+        }
+        fs::hard_link(original, self.make_room(&name)?).map_err(ArtifactError::io("unpacking", &name))
+    }
+
+    fn tar(&mut self, content: &mut impl Read) -> Result<(), ArtifactError> {
+        let allowance = Allowance::of_mib(PREAMBLE_MIB_MAX);
+        let mut archive = allowance.over(content);
+        let mut entries = archive.entries().map_err(broken)?;
+        while let Some(entry) = allowance.next(&mut entries) {
+            let mut entry = entry.map_err(broken)?;
+            let kind = entry.header().entry_type();
+            if kind.is_pax_global_extensions() {
+                continue;
+            }
+            let name = checked(&entry.path().map_err(broken)?)?;
+            let mode = entry.header().mode().map_err(broken)?;
+            // Directories lose these bits. Many have them from where they were made, such as Debian's /usr/local.
+            if mode & 0o7000 != 0 && !kind.is_symlink() && !kind.is_dir() {
+                return Err(entry_error(&name, "has a setuid, setgid or sticky bit; clear it"));
+            }
+            if name.as_os_str().is_empty() {
+                continue;
+            }
+            let attributes = Attributes { mode, modified: entry.header().mtime().ok() };
+            match kind {
+                tar::EntryType::Directory => self.directory(name, attributes)?,
+                tar::EntryType::Regular | tar::EntryType::Continuous | tar::EntryType::GNUSparse => {
+                    self.file(&name, attributes, &mut entry)?;
+                }
+                tar::EntryType::Symlink => {
+                    let target = entry.link_name().map_err(broken)?.unwrap_or_default().into_owned();
+                    self.link(name, target)?;
+                }
+                tar::EntryType::Link => {
+                    self.hard_link(name, &entry.link_name().map_err(broken)?.unwrap_or_default())?
+                }
+                tar::EntryType::Block | tar::EntryType::Char => {
+                    return Err(entry_error(&name, "is a device; leave it out"));
+                }
+                tar::EntryType::Fifo => return Err(entry_error(&name, "is a pipe; leave it out")),
+                _ => return Err(entry_error(&name, "is of a kind that is not unpacked")),
+            }
+        }
+        Ok(())
+    }
+
+    fn zip(&mut self, file: &File) -> Result<(), ArtifactError> {
+        let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(broken)?;
+        if archive.len() > self.policy.files_max {
+            return Err(ArtifactError::TooMany(self.policy.files_max));
+        }
+        for index in 0..archive.len() {
+            let mut entry = archive.by_index(index).map_err(broken)?;
+            let name = checked(Path::new(entry.name()))?;
+            let mode = entry.unix_mode();
+            if mode.is_some_and(|mode| mode & 0o6000 != 0) && !entry.is_dir() {
+                return Err(entry_error(&name, "has a setuid or setgid bit; clear it"));
+            }
+            let modified = zip_time(&entry);
+            let kind = mode.unwrap_or(0) & 0o170_000;
+            if name.as_os_str().is_empty() {
+                continue;
+            } else if entry.is_dir() {
+                self.directory(name, Attributes { mode: mode.unwrap_or(0o755), modified })?;
+            } else if kind == 0o120_000 {
+                let mut target = String::new();
+                entry.by_ref().take(4096).read_to_string(&mut target).map_err(broken)?;
+                self.link(name, PathBuf::from(target))?;
+            } else if kind == 0 || kind == 0o100_000 {
+                let mode = mode.filter(|mode| mode & 0o777 != 0).unwrap_or(0o644);
+                self.file(&name, Attributes { mode, modified }, &mut entry)?;
+            } else {
+                return Err(entry_error(&name, "is neither a file nor a directory; leave it out"));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// An entry's Unix time, or else its MS-DOS time, which has no zone and is read as UTC.
+fn zip_time(entry: &zip::read::ZipFile<'_, impl Read>) -> Option<u64> {
+    let extended = entry.extra_data_fields().find_map(|field| match field {
+        zip::ExtraField::ExtendedTimestamp(times) => times.mod_time(),
+        _ => None,
+    });
+    extended.map(u64::from).or_else(|| {
+        let dos = entry.last_modified()?;
+        let date = time::Date::from_calendar_date(dos.year().into(), dos.month().try_into().ok()?, dos.day()).ok()?;
+        date.with_hms(dos.hour(), dos.minute(), dos.second()).ok()?.assume_utc().unix_timestamp().try_into().ok()
+    })
+}
+
+/// Validates an entry's name and makes it relative to the archive's root.
+pub fn checked(name: &Path) -> Result<PathBuf, ArtifactError> {
+    let text = name.to_str().ok_or_else(|| entry_error(name, "has a name that is not UTF-8"))?;
+    if name.is_absolute() {
+        return Err(entry_error(name, "has an absolute path; pack it relative"));
+    }
+    if inside(text).is_err() {
+        return Err(entry_error(name, "leads out of the archive with `..`"));
+    }
+    Ok(name.components().filter(|part| matches!(part, Component::Normal(_))).collect())
+}
