@@ -1,7 +1,7 @@
 //! Decompresses files with bounded memory. Concatenated streams, as parallel compressors write them, are read to the
 //! end.
 
-use super::bzip2;
+use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
 use lzma_rust2::XzReader;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
@@ -32,7 +32,7 @@ impl Compression {
     pub(super) fn decoder<'a>(self, from: impl BufRead + 'a) -> Box<dyn Read + 'a> {
         match self {
             Self::Gzip => Box::new(MultiGzDecoder::new(from)),
-            Self::Bzip2 => Box::new(bzip2::Decoder::new(from)),
+            Self::Bzip2 => Box::new(MultiBzDecoder::new(from)),
             // The limit includes the decoder's buffers.
             Self::Xz => Box::new(XzReader::new_mem_limit(from, true, (WINDOW_MIB_MAX + 1) << 10)),
             Self::Zstd => Box::new(ZstdFrames::new(from)),

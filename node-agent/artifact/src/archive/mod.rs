@@ -1,6 +1,5 @@
 //! Unpacks archives into an empty directory, refusing entries that could lead out of it.
 
-mod bzip2;
 mod compression;
 
 pub use compression::Compression;
