@@ -509,7 +509,12 @@ impl Reader<'_> {
         for line in self.texts("extra_hosts") {
             let invalid = || self.wrong("extra_hosts", &format!("invalid entry {line:?}: expected name:IP-address"));
             let (name, address) = line.split_once(['=', ':']).ok_or_else(invalid)?;
-            let address: IpAddr = address.trim_matches([' ', '[', ']']).parse().map_err(|_| invalid())?;
+            let address: Option<IpAddr> = match address.trim_matches([' ', '[', ']']) {
+                // The node's address in the allocation's network, which is also its nameserver.
+                "host-gateway" => self.launch.resolver,
+                address => address.parse().ok(),
+            };
+            let address = address.ok_or_else(invalid)?;
             hosts.push_str(&format!("{address} {name}\n"));
         }
         let resolver = resolv_conf(&self.dns(), self.launch.resolver);

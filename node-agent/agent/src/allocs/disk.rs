@@ -81,9 +81,9 @@ fn used(top: &Path, until: Option<Instant>) -> u64 {
     bytes
 }
 
-/// Whether this is the first of the hard links to a file: its space counts once.
+/// Whether this is the first hard link to a file, or the first mount of a directory: its space counts once.
 fn is_first(meta: &Metadata, linked: &mut BTreeSet<u64>) -> bool {
-    meta.is_dir() || meta.nlink() < 2 || linked.insert(meta.ino())
+    (!meta.is_dir() && meta.nlink() < 2) || linked.insert(meta.ino())
 }
 
 #[cfg(test)]

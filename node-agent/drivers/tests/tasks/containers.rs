@@ -165,7 +165,7 @@ fn mount_and_host_entries_that_cannot_be_honoured_are_refused() {
     let mount = |kind: &str, options| map(&[("type", text(kind)), ("target", text("/a")), options]);
     for (key, value) in [
         ("extra_hosts", texts(&["db 10.0.0.1"])),
-        ("extra_hosts", texts(&["db:host-gateway"])),
+        ("extra_hosts", texts(&["db:no-address"])),
         ("mount", mount("bind", ("bind_options", map(&[("propagation", text("rsharde"))])))),
         ("mount", mount("tmpfs", ("tmpfs_options", map(&[("size", ConfigValue::Integer(-1))])))),
     ] {
