@@ -23,43 +23,34 @@ pub fn meshctl(build: Build) -> Result<PathBuf> {
     ebpf::update()?;
     let (profile, directory) = match build {
         Build::Tests => ("dev", "debug"),
-        Build::Benches => ("measured", "measured"),
+        Build::Benches => ("release", "release"),
     };
     let packages = ["--package", "meshctl", "--package", "features"];
     run(cargo().args(["build", "--locked", "--profile", profile]).args(packages))?;
     Ok(binary(Arch::HOST, directory))
 }
 
+/// Line tables make a build slower, so only releases for others get them.
+#[derive(Clone, Copy)]
+pub enum DebugInfo {
+    SymbolsOnly,
+    LineTables,
+}
+
 /// Builds a release, and returns the path of the stripped binary. Its debug information is beside it, in `.debug`.
-pub fn release(arch: Arch) -> Result<PathBuf> {
+pub fn release(arch: Arch, debug_info: DebugInfo) -> Result<PathBuf> {
     ebpf::update()?;
     let mut cargo = if arch == Arch::HOST { cargo() } else { cross::cargo(arch)? };
-    cargo.args([
-        "rustc",
-        "--locked",
-        "--release",
-        "--package",
-        "meshctl",
-        "--bin",
-        "meshctl",
-        "--target",
-        arch.triple(),
-    ]);
+    cargo.args(["build", "--locked", "--release", "--package", "meshctl", "--target", arch.triple()]);
     // The binary is linked at a fixed address (cli/build.rs), so its code need not be position-independent.
     cargo.args(["--config", r#"target.'cfg(target_os = "linux")'.rustflags=["-Crelocation-model=static"]"#]);
-    run(cargo.args(["--", "-Cstrip=none"]).args(fold_identical_code()?))?;
+    if let DebugInfo::LineTables = debug_info {
+        cargo.args(["--config", r#"profile.release.debug="line-tables-only""#]);
+    }
+    run(&mut cargo)?;
     let stripped = root().join("target/release-binaries").join(arch.debian()).join("meshctl");
     split_debug_information(arch, &binary(arch, "release"), &stripped)?;
     Ok(stripped)
-}
-
-/// Flags that link with rustup's lld and keep one copy of identical functions. Generic code has thousands: each
-/// `collect` into a `BTreeMap`, for example, brings a sort of its own.
-fn fold_identical_code() -> Result<[String; 3]> {
-    let libraries = netns::run(Command::new("rustc").args(["--print", "target-libdir"]))?;
-    let linkers = Path::new(libraries.trim()).with_file_name("bin/gcc-ld");
-    let flags = [format!("-B{}", linkers.display()), "-fuse-ld=lld".to_owned(), "-Wl,--icf=all".to_owned()];
-    Ok(flags.map(|flag| format!("-Clink-arg={flag}")))
 }
 
 fn split_debug_information(arch: Arch, linked: &Path, stripped: &Path) -> Result<()> {

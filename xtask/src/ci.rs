@@ -140,7 +140,7 @@ fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
     }
     ebpf::update()?;
     // The `datapath` benchmark measures code in the kernel, so its own process need not be optimised.
-    let profile = if name == "datapath" { "dev" } else { "measured" };
+    let profile = if name == "datapath" { "dev" } else { "release" };
     run_bench(package, name, profile, parts)?;
     match name {
         // Measures the scheduler again together with broker, workers, Raft and HTTP.

@@ -160,11 +160,8 @@ fn main() -> Result<()> {
         Command::Setup => setup::run(),
         Command::Ebpf { check: true } => ebpf::check(),
         Command::Ebpf { check: false } => ebpf::rebuild(),
-        Command::Build { release } => {
-            let binary = if release { build::release(Arch::HOST)? } else { build::meshctl(build::Build::Tests)? };
-            println!("{}", binary.display());
-            Ok(())
-        }
+        Command::Build { release: true } => build::release(Arch::HOST, build::DebugInfo::SymbolsOnly).map(print_path),
+        Command::Build { release: false } => build::meshctl(build::Build::Tests).map(print_path),
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => acceptance::run(&checks),
         Command::Demo { keep } => demo::run(keep),
@@ -184,6 +181,10 @@ fn main() -> Result<()> {
         Command::Check => ci::check(),
         Command::Fix => ci::fix(),
     }
+}
+
+fn print_path(binary: std::path::PathBuf) {
+    println!("{}", binary.display());
 }
 
 /// Becomes `meshctl dev`, so that Ctrl-C reaches it alone and the shell waits until it has cleaned up.

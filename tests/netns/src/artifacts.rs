@@ -11,7 +11,7 @@ fn built(path: &str) -> String {
 
 /// The `meshctl` binary under test.
 pub fn binary() -> String {
-    let profile = if OPTIMISED.get().is_some() { "measured" } else { "debug" };
+    let profile = if OPTIMISED.get().is_some() { "release" } else { "debug" };
     built(&format!("{}-unknown-linux-gnu/{profile}/meshctl", std::env::consts::ARCH))
 }
 
