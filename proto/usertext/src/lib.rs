@@ -1,0 +1,8 @@
+//! Text that users supply: how it is decoded and parsed on the way in, and escaped on the way out.
+//!
+//! Every text file goes through [`encoding`], so that a file saved by Notepad or PowerShell means the same as the clean one.
+
+pub mod encoding;
+pub mod escape;
+pub mod json;
+pub mod scalar;
