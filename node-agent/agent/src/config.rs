@@ -104,8 +104,8 @@ pub struct AgentConfig {
     pub vault: Option<VaultConfig>,
     /// How much is kept of ended allocations.
     pub garbage: GarbageLimits,
-    /// Whether the `ephemeral_disk` of groups is enforced.
-    pub disk_limits: bool,
+    /// Which sizes of `ephemeral_disk` are enforced.
+    pub disk_limits: settings::DiskLimits,
     /// Whether containers' writable layers count towards the disk limit. Nomad does not count them, and
     /// there are jobs that rely on it.
     pub container_disk_limits: bool,
@@ -224,7 +224,7 @@ impl AgentConfig {
             telemetry: Telemetry::default(),
             vault: None,
             garbage: GarbageLimits::default(),
-            disk_limits: true,
+            disk_limits: settings::DiskLimits::Explicit,
             container_disk_limits: false,
             supervisor: PathBuf::from("/proc/self/exe"),
         }

@@ -170,7 +170,7 @@ fn shell(data: &DataDir, node: NodeId) -> Shell {
         cores: Cores::default(),
         // Independent of how full this machine's disk is.
         garbage: agent::GarbageLimits { disk_usage_max: 100.0, inode_usage_max: 100.0, ..Default::default() },
-        disk_limits: true,
+        disk_limits: settings::DiskLimits::Explicit,
         container_disk_limits: false,
         csi: agent::Csi::new(data.root(), None),
         cni: agent::Cni::new(data.root(), agent::CniDirectories::default()),

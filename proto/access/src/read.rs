@@ -57,7 +57,7 @@ const RULES: &[Rule] = &[
 
 /// Reads a policy's rules into rights. The error lists every problem with its line and column.
 pub fn read(rules: &str) -> Result<Rights, Refusal> {
-    let name = if rules.trim_start().starts_with('{') { "rules.json" } else { "rules.hcl" };
+    let name = if settings::document::is_json(rules) { "rules.json" } else { "rules.hcl" };
     let files = [(name.to_owned(), rules.to_owned())];
     let mut reader = Reader::new(&files);
     let mut top = reader.top();
@@ -125,7 +125,12 @@ fn things(rule: &Rule, top: &mut Section, reader: &mut Reader<'_>, rights: &mut 
 /// Whether the value is a policy itself, rather than a map from names to policies.
 fn is_about_all(value: &Value) -> bool {
     let says = |entry: &Entry| {
-        matches!(entry.key.as_str(), "policy" | "capabilities") && !matches!(entry.value.kind, Shape::Map(_))
+        match entry.value.kind {
+            Shape::Map(_) => false,
+            // JSON wraps blocks in lists, so `"Policy": […]` is a rule for something of that name.
+            Shape::List(_) => matches!(entry.key.as_str(), "policy" | "capabilities"),
+            _ => entry.is("policy") || entry.is("capabilities"),
+        }
     };
     match &value.kind {
         Shape::Map(entries) => entries.is_empty() || entries.iter().any(says),
@@ -194,4 +199,19 @@ fn nearest<M>(word: &str, known: &[(&str, M)]) -> Option<String> {
     let nearest = known.iter().map(|(known, _)| *known).min_by_key(distance);
     let close = nearest.filter(|known| word.len() <= 64 && distance(known) <= 3);
     close.map(|known| format!("did you mean `{known}`?"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::read;
+
+    #[test]
+    fn a_policy_means_the_same_however_it_is_saved() {
+        let clean = "node { policy = \"read\" }\nkey_prefix \"App/\" { policy = \"deny\" }\n";
+        let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
+        let json = "\u{feff}\n{\"Node\": {\"Policy\": \"read\"}, \"key_prefix\": {\"App\\/\": {\"policy\": \"deny\"}}}";
+        for text in [windows.as_str(), json] {
+            assert_eq!(read(text).expect("valid"), read(clean).expect("valid"), "{text}");
+        }
+    }
 }

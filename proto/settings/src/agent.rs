@@ -41,8 +41,8 @@ pub struct Client {
     pub collection: Collection,
     /// The cloud whose metadata service describes this machine: `aws`, `gce` or `azure`.
     pub cloud: Option<String>,
-    /// Whether allocations are limited to the size of their `ephemeral_disk`.
-    pub disk_limits: Option<bool>,
+    /// Which allocations are limited to the size of their `ephemeral_disk`.
+    pub disk_limits: Option<DiskLimits>,
     /// Whether data that containers write on top of their images counts towards that limit.
     pub container_disk_limits: Option<bool>,
     /// Directories from which `file://` artifacts may be copied.
@@ -53,6 +53,15 @@ pub struct Client {
     pub cni_path: Option<Vec<PathBuf>>,
     /// The directory with a file for each network of CNI plugins.
     pub cni_config_dir: Option<PathBuf>,
+}
+
+/// Which sizes of `ephemeral_disk` a node enforces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskLimits {
+    Off,
+    /// Those that jobs set. The default size only counts for placement, as every size does in Nomad.
+    Explicit,
+    All,
 }
 
 fn cloud(text: &str) -> Option<String> {
@@ -164,7 +173,9 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         kill_timeout_max: reader.duration(&mut section, "max_kill_timeout"),
         collection: collection(&mut section, reader),
         cloud: reader.parsed(&mut section, "cloud", "a cloud", Some("it is one of aws, gce, azure".to_owned()), cloud),
-        disk_limits: reader.flag(&mut section, "disk_limits"),
+        disk_limits: reader
+            .flag(&mut section, "disk_limits")
+            .map(|on| if on { DiskLimits::All } else { DiskLimits::Off }),
         container_disk_limits: reader.flag(&mut section, "container_disk_limits"),
         artifact_dirs: artifact(&mut section, reader),
         pin_root: reader.path(&mut section, "pin_root"),

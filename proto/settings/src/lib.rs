@@ -12,6 +12,7 @@
 mod agent;
 mod cloud_query;
 mod ingress;
+mod json;
 mod read;
 mod section;
 mod server;
@@ -25,9 +26,10 @@ pub mod document {
     pub use crate::read::Reader;
     pub use crate::section::Section;
     pub use crate::tree::{Entry, Kind as Shape, Place, Value};
+    pub use usertext::json::is_object as is_json;
 }
 
-pub use agent::{Client, Collection, Engine, HostNetwork, HostVolume, Plugins, Reserved};
+pub use agent::{Client, Collection, DiskLimits, Engine, HostNetwork, HostVolume, Plugins, Reserved};
 pub use cloud_query::{CloudQuery, Provider};
 pub use ingress::{AuthScheme, Ingress};
 pub use server::{Autopilot, GarbageTimes, Server};
@@ -192,8 +194,8 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Reads files, given as name and text, as one configuration. Names that end in `.json` are parsed as JSON,
-/// all others as HCL.
+/// Reads files, given as name and text, as one configuration. Files that start with `{` or whose names end
+/// in `.json` are parsed as JSON, all others as HCL.
 pub fn read(files: &[(String, String)]) -> Result<Settings, Refusal> {
     let mut reader = read::Reader::new(files);
     let top = reader.top();

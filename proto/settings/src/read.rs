@@ -8,11 +8,13 @@ use crate::{
     tls, vault,
 };
 use ipnet::IpNet;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
+use usertext::encoding::{has_extension, lookalike_hint, normalize};
 
 /// How many problems are reported at most.
 const PROBLEMS_MAX: usize = 100;
@@ -40,7 +42,8 @@ const UNBUILT: Unbuilt = &[
 ];
 
 pub struct Reader<'a> {
-    files: &'a [(String, String)],
+    /// Names and normalized texts.
+    files: Vec<(&'a str, Cow<'a, str>)>,
     problems: Vec<Problem>,
     /// The blocks that were read, for [`crate::vocabulary()`].
     pub(crate) blocks: Blocks,
@@ -48,16 +51,23 @@ pub struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub fn new(files: &'a [(String, String)]) -> Self {
+        let files = files.iter().map(|(name, text)| (name.as_str(), normalize(text))).collect();
         Self { files, problems: Vec::new(), blocks: Blocks::default() }
     }
 
     /// The top level of all files as one section.
     pub fn top(&mut self) -> Section {
         let mut entries = Vec::new();
-        for (number, (name, text)) in self.files.iter().enumerate() {
-            match parse(number, text, name.ends_with(".json")) {
+        for number in 0..self.files.len() {
+            let (name, text) = &self.files[number];
+            let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
+            match parse(number, text, is_json) {
                 Ok(found) => entries.extend(found),
-                Err((at, message)) => self.problem(at, message, crowded(text, at.offset)),
+                Err((at, message)) => {
+                    let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
+                    let hint = crowded(text, at.offset).filter(|_| !is_json).or_else(|| lookalike_hint(line?));
+                    self.problem(at, message, hint);
+                }
             }
         }
         Section::new(TOP, Place::default(), entries)
@@ -77,7 +87,7 @@ impl<'a> Reader<'a> {
         let before = text.get(..at.offset).unwrap_or(text);
         let line_start = before.rfind('\n').map_or(0, |end| end + 1);
         self.problems.push(Problem {
-            file: file.clone(),
+            file: (*file).to_owned(),
             line: before.matches('\n').count() + 1,
             column: before[line_start..].chars().count() + 1,
             message: message.into(),
@@ -167,7 +177,7 @@ impl<'a> Reader<'a> {
         let value = self.value(section, key)?;
         let found = match &value.kind {
             Kind::Bool(flag) => Some(*flag),
-            Kind::Text(text) => text.parse().ok(),
+            Kind::Text(text) => usertext::scalar::go_bool(text).ok(),
             _ => None,
         };
         if found.is_none() {
@@ -199,7 +209,7 @@ impl<'a> Reader<'a> {
 
     pub fn duration(&mut self, section: &mut Section, key: &'static str) -> Option<Duration> {
         let example = Some("write for example \"30s\" or \"1h\"".to_owned());
-        self.parsed(section, key, "a length of time", example, |text| humantime::parse_duration(text).ok())
+        self.parsed(section, key, "a length of time", example, |text| usertext::scalar::duration(text).ok())
     }
 
     pub fn path(&mut self, section: &mut Section, key: &'static str) -> Option<PathBuf> {

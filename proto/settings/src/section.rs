@@ -18,13 +18,13 @@ impl Section {
     }
 
     pub fn has(&self, key: &str) -> bool {
-        self.entries.iter().any(|entry| entry.key == key)
+        self.entries.iter().any(|entry| entry.is(key))
     }
 
     /// All entries of a key, in the order of the files.
     pub fn take(&mut self, key: &'static str) -> Vec<Entry> {
         self.known.push(key);
-        self.entries.extract_if(.., |entry| entry.key == key).collect()
+        self.entries.extract_if(.., |entry| entry.is(key)).collect()
     }
 
     /// The keys that nobody asked for.

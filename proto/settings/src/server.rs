@@ -98,7 +98,7 @@ pub(crate) fn autopilot(top: &mut Section, reader: &mut Reader<'_>) -> Option<Au
 
 fn some_time(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<Duration> {
     reader.parsed(section, key, "a millisecond or more", None, |text| {
-        humantime::parse_duration(text).ok().filter(|time| time.as_millis() > 0)
+        usertext::scalar::duration(text).ok().filter(|time| time.as_millis() > 0)
     })
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
         garbage: GarbageTimes {
             interval: reader.parsed(&mut section, "job_gc_interval", "a second or more", None, |text| {
-                humantime::parse_duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
+                usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
             }),
             job: reader.duration(&mut section, "job_gc_threshold"),
             eval: reader.duration(&mut section, "eval_gc_threshold"),

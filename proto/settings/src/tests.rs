@@ -98,7 +98,7 @@ fn an_agents_file_of_nomad_is_understood() {
     assert_eq!(client.reserved.cores.into_iter().collect::<Vec<_>>(), [0, 2, 3]);
     assert_eq!(client.reserved.ports.into_iter().collect::<Vec<_>>(), [22, 8000, 8001]);
     assert_eq!(client.dynamic_ports, Some(25000..=32000));
-    assert_eq!((client.disk_limits, client.container_disk_limits), (Some(false), Some(true)));
+    assert_eq!((client.disk_limits, client.container_disk_limits), (Some(crate::DiskLimits::Off), Some(true)));
     assert_eq!(client.cloud.as_deref(), Some("aws"));
     assert_eq!(client.cni_path, Some(vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()]));
     assert_eq!(
@@ -402,4 +402,35 @@ fn the_certificate_of_the_api_is_read_as_nomad_writes_it() {
             "  name a certificate for this machine's names and addresses, and its key",
         ]
     );
+}
+
+#[test]
+fn every_form_of_json_gives_the_same_settings() {
+    let expected = one("name = \"a/😀 %%{x}\"\nlog_json = true\nports { http = 80 }").expect("valid");
+    for (name, text) in [
+        ("a.json", "\n {\"name\": \"a\\/\\ud83d\\ude00 %{x}\", \"log_json\": true, \"ports\": {\"http\": 80}}\n"),
+        (
+            "A.JSON",
+            "\u{feff}{\"Name\":\"a/😀 %{x}\",\r\n\"LOG_JSON\":\"True\",\"Ports\":[{\"HTTP\":80}],\"region\":null}",
+        ),
+        ("config", "{\"name\": \"a/😀 %{x}\", \"log_json\": \"1\", \"ports\": {\"http\": 80}}"),
+        ("relaxed.json", "{\"name\": \"a/😀 %%{x}\", \"log_json\": true, \"ports\": {\"http\": 80,},}"),
+    ] {
+        assert_eq!(read(&[(name.to_owned(), text.to_owned())]), Ok(expected.clone()), "{name}");
+    }
+}
+
+#[test]
+fn problems_in_json_have_their_position() {
+    let refusal = |text: &str| read(&[("a.json".to_owned(), text.to_owned())]).expect_err("invalid").to_string();
+    assert!(refusal("\n{\"name\": \"ü\", \"nam\": 1}").starts_with("a.json:2:15: `nam` is not known"));
+    assert_eq!(refusal("{\n \"name\": }"), "a.json:2:10: invalid JSON: expected value");
+    assert!(refusal("{\"name\": \"a\", \"NAME\": \"b\"}").contains("`name` is given twice"));
+}
+
+#[test]
+fn a_bom_and_crlf_do_not_change_a_configuration() {
+    let clean = "client {\n  meta {\n    note = <<EOT\nfirst\nsecond\nEOT\n  }\n}\n";
+    let windows = format!("\u{feff}{}", clean.replace('\n', "\r\n"));
+    assert_eq!(one(&windows).expect("valid"), one(clean).expect("valid"));
 }

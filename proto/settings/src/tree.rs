@@ -19,6 +19,15 @@ pub struct Entry {
     pub key: String,
     pub at: Place,
     pub value: Value,
+    /// Field names in JSON match in upper and lower case, as in Go.
+    pub ignores_case: bool,
+}
+
+impl Entry {
+    /// Whether this is the field `name`.
+    pub fn is(&self, name: &str) -> bool {
+        self.key == name || (self.ignores_case && self.key.eq_ignore_ascii_case(name))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -52,9 +61,10 @@ pub(crate) fn parse(file: usize, text: &str, is_json: bool) -> Result<Vec<Entry>
         restore(&mut entries, text);
         return Ok(entries);
     }
-    // Every JSON document is also an HCL expression, and the HCL parser keeps positions.
-    let document = hcl_edit::parser::parse_expr(text.trim_end()).map_err(wrong)?;
-    match value(file, &document) {
+    // HCL's expression syntax is JSON with comments and trailing commas, which hand-written files have.
+    let relaxed = |error| hcl_edit::parser::parse_expr(text.trim_end()).map_err(|_| error);
+    let document = crate::json::parse(file, text).or_else(|error| relaxed(error).map(|found| value(file, &found)))?;
+    match document {
         Value { kind: Kind::Map(entries), .. } => Ok(entries),
         other => Err((other.at, "a configuration is an object: begin with `{`".to_owned())),
     }
@@ -106,6 +116,7 @@ fn body(file: usize, body: &Body) -> Vec<Entry> {
             key: attribute.key.as_str().to_owned(),
             at: place(file, &attribute.key),
             value: value(file, &attribute.value),
+            ignores_case: false,
         },
         Structure::Block(block) => labelled(file, block),
     };
@@ -120,9 +131,9 @@ fn labelled(file: usize, block: &Block) -> Entry {
             BlockLabel::Ident(ident) => (ident.as_str().to_owned(), place(file, ident)),
             BlockLabel::String(text) => (text.as_str().to_owned(), place(file, text)),
         };
-        kind = Kind::Map(vec![Entry { key, at, value: Value { at, kind } }]);
+        kind = Kind::Map(vec![Entry { key, at, value: Value { at, kind }, ignores_case: false }]);
     }
-    Entry { key: block.ident.as_str().to_owned(), at, value: Value { at, kind } }
+    Entry { key: block.ident.as_str().to_owned(), at, value: Value { at, kind }, ignores_case: false }
 }
 
 fn value(file: usize, expression: &Expression) -> Value {
@@ -138,7 +149,7 @@ fn value(file: usize, expression: &Expression) -> Value {
                     ObjectKey::Expression(Expression::String(text)) => (text.as_str().to_owned(), place(file, text)),
                     ObjectKey::Expression(other) => ("(computed)".to_owned(), place(file, other)),
                 };
-                Entry { key: name, at, value: value(file, found.expr()) }
+                Entry { key: name, at, value: value(file, found.expr()), ignores_case: false }
             };
             Kind::Map(object.iter().map(entry).collect())
         }

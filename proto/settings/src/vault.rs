@@ -76,7 +76,7 @@ fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<De
     let identity = DefaultIdentity {
         audience: audience.map(|texts| texts.into_iter().map(|(_, text)| text).collect()),
         ttl: reader.parsed(&mut section, "ttl", "ten seconds or more", None, |text| {
-            humantime::parse_duration(text).ok().filter(|ttl| *ttl >= Duration::from_secs(10))
+            usertext::scalar::duration(text).ok().filter(|ttl| *ttl >= Duration::from_secs(10))
         }),
         extra_claims: extra_claims(&mut section, reader),
     };

@@ -5,7 +5,9 @@
 
 use crate::store::KeptAlloc;
 use drivers::Directories;
-use model::AllocId;
+use model::rules::DEFAULT_DISK_MB;
+use model::{AllocId, TaskGroup};
+use settings::DiskLimits;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
@@ -35,6 +37,17 @@ impl Found {
     pub fn after(self, asked: Duration) -> Self {
         Self { pause: self.pause.max(asked * SHARE), ..self }
     }
+}
+
+/// The size that is enforced for a group, if any. A stored job does not record whether its size was written or is the
+/// default, so the default size counts as not set.
+pub fn limit_bytes(group: &TaskGroup, limits: DiskLimits) -> Option<u64> {
+    let is_enforced = match limits {
+        DiskLimits::Off => false,
+        DiskLimits::Explicit => group.disk_mb != DEFAULT_DISK_MB,
+        DiskLimits::All => true,
+    };
+    is_enforced.then(|| group.disk_mb.saturating_mul(1 << 20))
 }
 
 /// Scans the allocations in `limits` (bytes each). `root` holds their directories; `elsewhere` is what
@@ -112,5 +125,13 @@ mod tests {
         let in_containers = BTreeMap::from([(id, 1 << 20), (other, 1 << 20)]);
         let used = look(dir.path(), &limits(2 << 20), &in_containers).over;
         assert_eq!(used.keys().collect::<Vec<_>>(), [&id], "together it is too much");
+    }
+
+    #[test]
+    fn only_a_size_that_the_job_or_the_operator_sets_is_enforced() {
+        let limits = |group| [DiskLimits::Off, DiskLimits::Explicit, DiskLimits::All].map(|on| limit_bytes(group, on));
+        let (default, sized) = (TaskGroup::named("g"), TaskGroup { disk_mb: 20, ..TaskGroup::named("g") });
+        assert_eq!(limits(&default), [None, None, Some(300 << 20)]);
+        assert_eq!(limits(&sized), [None, Some(20 << 20), Some(20 << 20)]);
     }
 }

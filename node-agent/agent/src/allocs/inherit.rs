@@ -162,7 +162,7 @@ fn move_dir(from: &Path, to: &Path) -> io::Result<()> {
 /// The error says why there is nothing to take over.
 async fn fetch(shell: &Shell, alloc: &Allocation, into: &Path) -> Result<u64, String> {
     let cluster = shell.files.cluster.as_ref().ok_or("this agent has no servers to ask")?;
-    let limit = alloc.task_group().filter(|_| shell.disk_limits).map(|group| group.disk_mb.saturating_mul(1 << 20));
+    let limit = alloc.task_group().and_then(|group| super::disk::limit_bytes(group, shell.disk_limits));
     let mut away_since = None;
     loop {
         match try_fetch(cluster, alloc.id, limit.unwrap_or(u64::MAX), into).await {

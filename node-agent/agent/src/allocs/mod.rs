@@ -78,8 +78,8 @@ pub struct Shell {
     pub launches: Launches,
     pub cores: Cores,
     pub garbage: GarbageLimits,
-    /// Whether allocations that exceed their group's disk limit are ended.
-    pub disk_limits: bool,
+    /// Which allocations are ended when they exceed their group's disk size.
+    pub disk_limits: settings::DiskLimits,
     /// Whether containers' writable layers count towards the disk limit.
     pub container_disk_limits: bool,
     pub csi: Csi,

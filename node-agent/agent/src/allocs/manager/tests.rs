@@ -112,7 +112,7 @@ impl Bench {
             launches: Launches::of(1),
             cores: Cores::default(),
             garbage: GarbageLimits { disk_usage_max: 100.0, inode_usage_max: 100.0, ..Default::default() },
-            disk_limits: false,
+            disk_limits: settings::DiskLimits::Off,
             container_disk_limits: false,
             csi: Csi::new(data.root(), None),
             cni: Cni::new(data.root(), CniDirectories::default()),

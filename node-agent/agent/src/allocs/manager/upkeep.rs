@@ -54,7 +54,7 @@ impl Chores {
             attached: Some(Box::pin(attached)),
             leak_checks: every(LEAK_CHECK_EVERY),
             collections: every(shell.garbage.interval),
-            next_disk_look: shell.disk_limits.then(Instant::now),
+            next_disk_look: (shell.disk_limits != settings::DiskLimits::Off).then(Instant::now),
             disks_to,
             disks,
         }
@@ -141,7 +141,7 @@ impl Manager {
     }
 
     fn look_at_disks(&self, found: mpsc::Sender<disk::Found>) {
-        let limit = |entry: &Entry| entry.told.task_group().map(|group| group.disk_mb.saturating_mul(1 << 20));
+        let limit = |entry: &Entry| disk::limit_bytes(entry.told.task_group()?, self.shell.disk_limits);
         let living = self.entries.iter().filter(|(_, entry)| !entry.ended);
         let limits = living.filter_map(|(id, entry)| Some((*id, limit(entry)?))).collect();
         let (root, shell) = (self.shell.data.allocs(), Arc::clone(&self.shell));
