@@ -1,5 +1,6 @@
 //! Expands `dynamic` blocks into the blocks they stand for, before anything else is read.
 
+use crate::budget::{STEP, comparison_work};
 use crate::eval::{Scope, Value};
 use crate::section::{Section, Shape};
 use crate::source::Source;
@@ -7,8 +8,9 @@ use crate::template::visit_object_and_keys_mut;
 use hcl_edit::expr::{Expression, Object, Traversal};
 use hcl_edit::structure::{Block, BlockLabel, Body, Structure};
 use hcl_edit::visit_mut::{VisitMut, visit_expr_mut, visit_traversal_mut};
-use hcl_edit::{Decorated, Ident};
+use hcl_edit::{Decorated, Ident, Span};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 /// Maximum number of blocks that all `dynamic` blocks of a file may generate.
 const BLOCKS_MAX: usize = 1000;
@@ -23,7 +25,7 @@ pub(crate) const DYNAMIC: Shape = Shape {
 
 /// Returns the body with every `dynamic` block expanded. The values of a loop variable are bound in
 /// the scope under names that no file can contain.
-pub(crate) fn expand(body: &Body, scope: &mut Scope<'_>, source: &mut Source<'_>) -> Body {
+pub(crate) fn expand(body: Body, scope: &mut Scope<'_>, source: &mut Source<'_>) -> Body {
     Expansion { scope, source, made: 0 }.body(body)
 }
 
@@ -34,17 +36,22 @@ struct Expansion<'e, 'b, 't> {
 }
 
 impl Expansion<'_, '_, '_> {
-    fn body(&mut self, body: &Body) -> Body {
+    fn body(&mut self, body: Body) -> Body {
+        let Some(first) = body.blocks().next() else { return body };
+        // The library compares each attribute of a rebuilt body with all earlier ones.
+        if !self.scope.afford(comparison_work(body.attributes().count()), &first.ident, self.source) {
+            return Body::new();
+        }
         let mut expanded = Vec::new();
         for structure in body {
             match structure {
-                Structure::Attribute(attribute) => expanded.push(Structure::Attribute(attribute.clone())),
+                Structure::Attribute(attribute) => expanded.push(Structure::Attribute(attribute)),
                 Structure::Block(block) if block.ident.as_str() == "dynamic" => {
-                    expanded.extend(self.dynamic(block).into_iter().map(Structure::Block));
+                    expanded.extend(self.dynamic(&block).into_iter().map(Structure::Block));
                 }
-                Structure::Block(block) => {
-                    let inner = self.body(&block.body);
-                    expanded.push(Structure::Block(with_body(block, inner)));
+                Structure::Block(mut block) => {
+                    block.body = self.body(std::mem::take(&mut block.body));
+                    expanded.push(Structure::Block(block));
                 }
             }
         }
@@ -64,7 +71,7 @@ impl Expansion<'_, '_, '_> {
         let items = match self.scope.items(each, self.source) {
             Ok(items) => items,
             Err(failure) => {
-                failure.report(each, self.source);
+                self.scope.report(&failure, each, self.source);
                 return Vec::new();
             }
         };
@@ -75,6 +82,9 @@ impl Expansion<'_, '_, '_> {
             self.made += 1;
             if self.made > BLOCKS_MAX {
                 self.source.problem(&block.ident, format!("`dynamic` makes more than {BLOCKS_MAX} blocks"));
+                break;
+            }
+            if !self.scope.afford(block.span().map_or(0, |span| span.len()), &block.ident, self.source) {
                 break;
             }
             blocks.extend(self.turn(&name, &iterator, content, section.get("labels"), (key, value)));
@@ -93,28 +103,24 @@ impl Expansion<'_, '_, '_> {
     ) -> Option<Block> {
         let bound = format!("{iterator} {}", self.made);
         let fields = BTreeMap::from([("key".to_owned(), key), ("value".to_owned(), value)]);
-        self.scope.bound.push((bound.clone(), Value::Map(fields)));
-        let mut rename = Rename { from: iterator, to: &bound };
-        let mut inner = content.body.clone();
-        rename.visit_body_mut(&mut inner);
-        let mut block = with_body(content, self.body(&inner));
+        self.scope.bound.push((bound.clone(), Rc::new(Value::Map(fields))));
+        let mut rename = Rename { from: iterator, to: &bound, nodes: 0 };
+        let (mut block, mut labels) = (content.clone(), labels.cloned());
+        rename.visit_body_mut(&mut block.body);
+        labels.iter_mut().for_each(|labels| rename.visit_expr_mut(labels));
+        if !self.scope.afford(rename.nodes * STEP, &content.ident, self.source) {
+            return None;
+        }
+        block.body = self.body(std::mem::take(&mut block.body));
         block.ident = Decorated::new(Ident::new_unchecked(name));
         block.labels = Vec::new();
         if let Some(labels) = labels {
-            let mut labels = labels.clone();
-            rename.visit_expr_mut(&mut labels);
             let Some(Value::List(names)) = self.scope.value(&labels, self.source) else { return None };
             let texts = names.iter().filter_map(Value::text);
             block.labels = texts.map(|text| BlockLabel::String(Decorated::new(text))).collect();
         }
         Some(block)
     }
-}
-
-fn with_body(block: &Block, body: Body) -> Block {
-    let mut copy = block.clone();
-    copy.body = body;
-    copy
 }
 
 fn plain_name(expression: &Expression) -> Option<String> {
@@ -129,15 +135,23 @@ fn plain_name(expression: &Expression) -> Option<String> {
 struct Rename<'r> {
     from: &'r str,
     to: &'r str,
+    /// How many syntax nodes were visited, as a measure of the block's size.
+    nodes: usize,
 }
 
 impl VisitMut for Rename<'_> {
+    fn visit_ident_mut(&mut self, _: &mut Decorated<Ident>) {
+        self.nodes += 1;
+    }
+
     fn visit_expr_mut(&mut self, expression: &mut Expression) {
+        self.nodes += 1;
         self.rename(expression);
         visit_expr_mut(self, expression);
     }
 
     fn visit_object_mut(&mut self, object: &mut Object) {
+        self.nodes += comparison_work(object.len()) / STEP;
         visit_object_and_keys_mut(self, object);
     }
 

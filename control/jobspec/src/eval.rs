@@ -2,10 +2,12 @@
 //!
 //! A name that the file does not declare (`${NOMAD_…}`, `${attr.…}`, `${MY_VAR}` …) stays as text and
 //! is resolved on the node. Everything that could grow without bound on hostile input is limited: the
-//! syntax tree by the parser's depth, chains of locals by [`DEPTH_MAX`], values by [`BYTES_MAX`].
+//! syntax tree by the parser's depth, chains of locals by [`DEPTH_MAX`], time and memory by the [`Budget`].
 
+use crate::budget::{BYTES_MAX, Budget, Exceeded, STEP};
 use crate::functions;
-use crate::section::nearest;
+use crate::functions::patterns::Patterns;
+use crate::section::{nearest, nearest_work};
 use crate::source::Source;
 use crate::variables::{Machine, converted, type_name};
 use hcl_edit::Span;
@@ -15,11 +17,10 @@ use hcl_edit::expr::{
 use hcl_edit::template::{Directive, Element, Template};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::rc::Rc;
 
 /// Maximum nesting depth of expressions, including through locals, because evaluation is recursive.
 const DEPTH_MAX: usize = 128;
-/// Maximum total size of all values of a file.
-pub(crate) const BYTES_MAX: usize = 8 << 20;
 
 /// The largest value up to which a float represents every integer exactly.
 pub(crate) const EXACT_MAX: f64 = 9_007_199_254_740_992.0;
@@ -67,6 +68,7 @@ impl Value {
         }
     }
 
+    /// HCL's conversion to a boolean.
     pub(crate) fn bool(&self) -> Option<bool> {
         match self {
             Value::Bool(value) => Some(*value),
@@ -111,16 +113,6 @@ pub(crate) struct Failure {
     message: Option<String>,
 }
 
-impl Failure {
-    /// Reports the failure. Nothing else is reported for this expression then.
-    pub(crate) fn report(self, expression: &Expression, source: &mut Source<'_>) {
-        match &self.message {
-            Some(message) => source.problem(&self, message.clone()),
-            None => source.excuse(expression),
-        }
-    }
-}
-
 impl Span for Failure {
     fn span(&self) -> Option<Range<usize>> {
         self.span.clone()
@@ -133,21 +125,26 @@ fn fail<T>(at: &impl Span, message: impl Into<String>) -> Result<T, Failure> {
     Err(Failure { span: at.span(), message: Some(message.into()) })
 }
 
-/// The values of `var.…`, `local.…` and loop variables.
+fn exceeded(at: &impl Span, limit: Exceeded) -> Failure {
+    Failure { span: at.span(), message: Some(limit.to_string()) }
+}
+
+/// The values of `var.…`, `local.…` and loop variables. They are shared, so that `var.list[0]` does not copy the list.
 #[derive(Default)]
 pub(crate) struct Scope<'b> {
-    pub(crate) variables: BTreeMap<String, Value>,
+    pub(crate) variables: BTreeMap<String, Rc<Value>>,
     /// All declared variables. Those without a value have been reported.
     pub(crate) declared: BTreeSet<String>,
     pub(crate) locals: BTreeMap<String, &'b Expression>,
     /// The variables of the enclosing loops, innermost last.
-    pub(crate) bound: Vec<(String, Value)>,
+    pub(crate) bound: Vec<(String, Rc<Value>)>,
     pub(crate) machine: Option<Machine>,
     /// Variables whose type is a set.
     pub(crate) sets: BTreeSet<String>,
-    known: BTreeMap<String, Value>,
+    pub(crate) budget: Budget,
+    pub(crate) patterns: Patterns,
+    known: BTreeMap<String, Rc<Value>>,
     chain: Vec<String>,
-    bytes: usize,
     depth: usize,
 }
 
@@ -157,24 +154,43 @@ impl<'b> Scope<'b> {
         match self.evaluate(expression, source) {
             Ok(value) => Some(value),
             Err(failure) => {
-                failure.report(expression, source);
+                self.report(&failure, expression, source);
                 None
             }
         }
     }
 
+    /// Reports a failure. Nothing else is reported for this expression then.
+    pub(crate) fn report(&self, failure: &Failure, expression: &Expression, source: &mut Source<'_>) {
+        match (self.budget.check(), &failure.message) {
+            (Err(limit), _) => source.abort(expression, limit),
+            (Ok(()), Some(message)) => source.problem(failure, message.clone()),
+            (Ok(()), None) => source.excuse(expression),
+        }
+    }
+
+    /// Charges work outside of expressions. Reports it and returns `false` if that exceeds the budget.
+    pub(crate) fn afford(&mut self, work: usize, at: &impl Span, source: &mut Source<'_>) -> bool {
+        self.budget.charge(work).map_err(|limit| source.abort(at, limit)).is_ok()
+    }
+
+    fn charge(&mut self, work: usize, at: &impl Span) -> Result<(), Failure> {
+        self.budget.charge(work).map_err(|limit| exceeded(at, limit))
+    }
+
     fn evaluate(&mut self, expression: &Expression, source: &Source<'_>) -> Evaluated {
+        self.charge(STEP, expression)?;
         if self.depth >= DEPTH_MAX {
             return fail(expression, format!("more than {DEPTH_MAX} expressions lead into one another"));
         }
         self.depth += 1;
         let value = self.try_evaluate(expression, source);
         self.depth -= 1;
+        // Messages quote the file, and `try` discards them.
+        let message_bytes = value.as_ref().err().and_then(|failure| failure.message.as_ref()).map_or(0, String::len);
+        self.charge(message_bytes, expression)?;
         let value = value?;
-        self.bytes = self.bytes.saturating_add(value.bytes());
-        if self.bytes > BYTES_MAX {
-            return fail(expression, format!("the file's values add up to more than {BYTES_MAX} bytes"));
-        }
+        self.budget.charge_bytes(value.bytes()).map_err(|limit| exceeded(expression, limit))?;
         Ok(value)
     }
 
@@ -183,7 +199,9 @@ impl<'b> Scope<'b> {
             Expression::Null(_) => Ok(Value::Null),
             Expression::Bool(value) => Ok(Value::Bool(*value.value())),
             Expression::Number(number) => {
-                let written = Value::of_number(source.slice(number.span().unwrap_or_default()));
+                let span = number.span().unwrap_or_default();
+                self.charge(span.len(), expression)?;
+                let written = Value::of_number(source.slice(span));
                 Ok(written.unwrap_or_else(|| Value::Number(number.value().as_f64().unwrap_or(f64::NAN))))
             }
             Expression::String(text) => Ok(Value::Text(text.as_str().to_owned())),
@@ -206,7 +224,7 @@ impl<'b> Scope<'b> {
             Expression::HeredocTemplate(heredoc) => self.render(&heredoc.template, source).map(Value::Text),
             Expression::Parenthesis(inner) => self.evaluate(inner.inner(), source),
             Expression::Variable(name) => match (self.loop_variable(name.as_str()), name.as_str()) {
-                (Some(value), _) => Ok(value),
+                (Some(value), _) => Ok(Value::clone(&value)),
                 (None, space @ ("var" | "local")) => fail(name, format!("write `{space}.<name>`")),
                 (None, name) => Ok(Value::Text(format!("${{{name}}}"))),
             },
@@ -243,7 +261,7 @@ impl<'b> Scope<'b> {
 
     fn key(&mut self, key: &ObjectKey, source: &Source<'_>) -> Result<String, Failure> {
         match key {
-            ObjectKey::Ident(name) => Ok(name.as_str().to_owned()),
+            ObjectKey::Ident(name) => self.charge(name.as_str().len(), name).map(|()| name.as_str().to_owned()),
             ObjectKey::Expression(expression) => {
                 let value = self.evaluate(expression, source)?;
                 value.text().map_or_else(|| fail(expression, format!("{} cannot be a key", value.kind())), Ok)
@@ -254,6 +272,7 @@ impl<'b> Scope<'b> {
     fn render(&mut self, template: &Template, source: &Source<'_>) -> Result<String, Failure> {
         let mut text = String::new();
         for element in template {
+            let before = text.len();
             match element {
                 Element::Literal(literal) => text.push_str(literal.as_str()),
                 Element::Directive(directive) => text.push_str(&self.directive(directive, source)?),
@@ -265,6 +284,7 @@ impl<'b> Scope<'b> {
                     text.push_str(&part);
                 }
             }
+            self.charge(STEP + text.len() - before, element)?;
             if text.len() > BYTES_MAX {
                 return fail(element, format!("the string grows beyond {BYTES_MAX} bytes"));
             }
@@ -292,6 +312,7 @@ impl<'b> Scope<'b> {
                 let key = each.key_var.as_ref().map(|name| name.as_str());
                 let mut text = String::new();
                 for (at, item) in self.items(&each.collection_expr, source)? {
+                    self.charge(STEP + each.value_var.as_str().len() + key.map_or(0, str::len), &each.collection_expr)?;
                     self.bind(key, each.value_var.as_str(), at, item);
                     let part = self.render(&each.template, source);
                     self.unbind(key);
@@ -350,8 +371,8 @@ impl<'b> Scope<'b> {
     }
 
     fn bind(&mut self, key: Option<&str>, value_name: &str, key_value: Value, value: Value) {
-        self.bound.extend(key.map(|name| (name.to_owned(), key_value)));
-        self.bound.push((value_name.to_owned(), value));
+        self.bound.extend(key.map(|name| (name.to_owned(), Rc::new(key_value))));
+        self.bound.push((value_name.to_owned(), Rc::new(value)));
     }
 
     fn unbind(&mut self, key: Option<&str>) {
@@ -359,14 +380,15 @@ impl<'b> Scope<'b> {
         self.bound.truncate(kept);
     }
 
-    fn loop_variable(&self, name: &str) -> Option<Value> {
-        self.bound.iter().rev().find(|(known, _)| known == name).map(|(_, value)| value.clone())
+    fn loop_variable(&self, name: &str) -> Option<Rc<Value>> {
+        self.bound.iter().rev().find(|(known, _)| known == name).map(|(_, value)| Rc::clone(value))
     }
 
     fn for_expression(&mut self, each: &ForExpr, source: &Source<'_>) -> Evaluated {
         let key = each.intro.key_var.as_ref().map(|name| name.as_str());
         let (mut list, mut map) = (Vec::new(), BTreeMap::new());
         for (at, item) in self.items(&each.intro.collection_expr, source)? {
+            self.charge(STEP + each.intro.value_var.as_str().len() + key.map_or(0, str::len), each)?;
             self.bind(key, each.intro.value_var.as_str(), at, item);
             let turn = self.for_turn(each, source);
             self.unbind(key);
@@ -413,7 +435,7 @@ impl<'b> Scope<'b> {
 
     fn traversal(&mut self, traversal: &Traversal, source: &Source<'_>) -> Evaluated {
         let mut operators = traversal.operators.iter();
-        let mut value = match &traversal.expr {
+        let root = match &traversal.expr {
             Expression::Variable(name) => match (self.loop_variable(name.as_str()), name.as_str()) {
                 (Some(value), _) => value,
                 (None, space @ ("var" | "local")) => {
@@ -428,30 +450,39 @@ impl<'b> Scope<'b> {
                     return Ok(Value::Text(format!("${{{text}}}")));
                 }
             },
-            inner => self.evaluate(inner, source)?,
+            inner => Rc::new(self.evaluate(inner, source)?),
         };
+        let mut value = &*root;
         while let Some(operator) = operators.next() {
             if let TraversalOperator::AttrSplat(_) | TraversalOperator::FullSplat(_) = operator.value() {
                 let rest: Vec<&TraversalOperator> = operators.map(|operator| operator.value()).collect();
+                self.charge(rest.len(), traversal)?;
                 return self.splat(value, &rest, traversal, source);
             }
             value = self.step(value, operator.value(), traversal, source)?;
         }
-        Ok(value)
+        Ok(value.clone())
     }
 
     /// Evaluates `list[*].name`: applies the rest of the path to every element.
-    fn splat(&mut self, value: Value, rest: &[&TraversalOperator], at: &Traversal, source: &Source<'_>) -> Evaluated {
+    fn splat(&mut self, value: &Value, rest: &[&TraversalOperator], at: &Traversal, source: &Source<'_>) -> Evaluated {
         let items = match value {
-            Value::List(items) => items,
-            Value::Null => Vec::new(),
-            one => vec![one],
+            Value::List(items) => items.as_slice(),
+            Value::Null => &[],
+            one => std::slice::from_ref(one),
         };
         let walk = |item| rest.iter().try_fold(item, |value, by| self.step(value, by, at, source));
-        items.into_iter().map(walk).collect::<Result<Vec<_>, _>>().map(Value::List)
+        let found = items.iter().map(walk).collect::<Result<Vec<&Value>, _>>()?;
+        Ok(Value::List(found.into_iter().cloned().collect()))
     }
 
-    fn step(&mut self, value: Value, by: &TraversalOperator, at: &Traversal, source: &Source<'_>) -> Evaluated {
+    fn step<'v>(
+        &mut self,
+        value: &'v Value,
+        by: &TraversalOperator,
+        at: &Traversal,
+        source: &Source<'_>,
+    ) -> Result<&'v Value, Failure> {
         let key = match by {
             TraversalOperator::GetAttr(name) => Value::Text(name.as_str().to_owned()),
             TraversalOperator::Index(index) => self.evaluate(index, source)?,
@@ -460,31 +491,34 @@ impl<'b> Scope<'b> {
                 return fail(at, "one `*` is enough in a path");
             }
         };
-        let missing = format!("has no element `{}`", key.text().unwrap_or_default());
+        self.charge(STEP + key.bytes(), at)?;
         let found = match value {
-            Value::Map(mut fields) => key.text().and_then(|key| fields.remove(&key)),
-            Value::List(mut items) => {
-                let index =
-                    key.number().filter(|index| *index >= 0.0 && index.fract() == 0.0 && *index < items.len() as f64);
-                index.map(|index| items.swap_remove(index as usize))
+            Value::Map(fields) => key.text().and_then(|key| fields.get(&key)),
+            Value::List(items) => {
+                let index = key.number().filter(|index| *index >= 0.0 && index.fract() == 0.0);
+                index.and_then(|index| items.get(index as usize))
             }
             _ => None,
         };
-        found.map_or_else(|| fail(at, missing), Ok)
+        found.map_or_else(|| fail(at, format!("has no element `{}`", key.text().unwrap_or_default())), Ok)
     }
 
-    fn named(&mut self, space: &str, name: &str, at: &Traversal, source: &Source<'_>) -> Evaluated {
+    fn named(&mut self, space: &str, name: &str, at: &Traversal, source: &Source<'_>) -> Result<Rc<Value>, Failure> {
+        self.charge(name.len(), at)?;
         if space == "var" {
-            if self.declared.contains(name) && !self.variables.contains_key(name) {
+            if let Some(value) = self.variables.get(name) {
+                return Ok(Rc::clone(value));
+            }
+            if self.declared.contains(name) {
                 return Err(Failure { span: None, message: None });
             }
-            let known = || self.variables.keys().map(String::as_str);
-            let near = nearest(name, known()).map(|near| format!("; did you mean `{near}`?"));
-            let unknown = format!("no variable `{name}` with a default{}", near.unwrap_or_default());
-            return self.variables.get(name).cloned().map_or_else(|| fail(at, unknown), Ok);
+            self.charge(nearest_work(name, self.variables.len()), at)?;
+            let known = self.variables.keys().map(String::as_str);
+            let near = nearest(name, known).map(|near| format!("; did you mean `{near}`?"));
+            return fail(at, format!("no variable `{name}` with a default{}", near.unwrap_or_default()));
         }
         if let Some(value) = self.known.get(name) {
-            return Ok(value.clone());
+            return Ok(Rc::clone(value));
         }
         let Some(expression) = self.locals.get(name).copied() else {
             return fail(at, format!("no local `{name}`"));
@@ -497,8 +531,8 @@ impl<'b> Scope<'b> {
         let value = self.evaluate(expression, source);
         self.bound = outside;
         self.chain.pop();
-        let value = value?;
-        self.known.insert(name.to_owned(), value.clone());
+        let value = Rc::new(value?);
+        self.known.insert(name.to_owned(), Rc::clone(&value));
         Ok(value)
     }
 
@@ -506,6 +540,7 @@ impl<'b> Scope<'b> {
         let name = call.name.name.as_str();
         let known = || functions::NAMES.iter().chain(&functions::machine::NAMES).copied();
         if !known().any(|known| known == name) || call.name.is_namespaced() {
+            self.charge(nearest_work(name, known().count()), call)?;
             let instead = nearest(name, known()).map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
             return fail(call, format!("function `{name}` is not built yet{instead}"));
         }
@@ -529,12 +564,13 @@ impl<'b> Scope<'b> {
             };
             return functions::machine::apply(machine, name, &args).or_else(|why| fail(call, why));
         }
-        functions::apply(name, &args).map_or_else(|| fail(call, format!("`{name}` does not take these arguments")), Ok)
+        let result = functions::call(name, &args, &mut self.patterns, &mut self.budget);
+        result.map_or_else(|| fail(call, format!("`{name}` does not take these arguments")), Ok)
     }
 
     /// Evaluates `convert(value, type)`, whose second argument is no expression.
     fn convert(&mut self, call: &FuncCall, source: &Source<'_>) -> Evaluated {
-        let [value, kind] = call.args.iter().collect::<Vec<_>>()[..] else {
+        let [value, kind] = call.args.iter().take(3).collect::<Vec<_>>()[..] else {
             return fail(call, "`convert` takes a value and a type, such as `number`");
         };
         let Some(kind) = type_name(kind) else { return fail(kind, "is not a type; write for example `number`") };

@@ -4,18 +4,27 @@ mod digests;
 mod formats;
 pub(crate) mod machine;
 mod networks;
+pub(crate) mod patterns;
 mod times;
 
-use crate::eval::{BYTES_MAX, Value};
+use crate::budget::{BYTES_MAX, Budget};
+use crate::eval::Value;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
-use model::rules;
+use patterns::Patterns;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum length of a list generated from numbers.
 const RANGE_MAX: f64 = 10_000.0;
 /// Maximum number of parts when splitting a text.
 const PARTS_MAX: usize = 100_000;
+
+/// The work of a function for each byte of its arguments.
+const WORK_PER_BYTE: usize = 8;
+
+/// Functions that may build a result much larger than their arguments before they fail.
+const AMPLIFYING: [&str; 7] =
+    ["csvdecode", "format", "formatlist", "jsonencode", "setproduct", "yamldecode", "yamlencode"];
 
 /// Functions whose results are sets.
 pub(crate) const OF_SETS: [&str; 6] = ["fileset", "setintersection", "setproduct", "setsubtract", "setunion", "toset"];
@@ -108,8 +117,22 @@ pub(crate) const NAMES: [&str; 85] = [
     "zipmap",
 ];
 
-/// Calls a function; `None` if the arguments do not fit. The result stays below [`BYTES_MAX`].
-pub(crate) fn apply(name: &str, args: &[Value]) -> Option<Value> {
+/// Calls a function; `None` if the arguments do not fit or the budget is exceeded. The result stays below [`BYTES_MAX`].
+pub(crate) fn call(name: &str, args: &[Value], patterns: &mut Patterns, budget: &mut Budget) -> Option<Value> {
+    let size: usize = args.iter().map(Value::bytes).sum();
+    budget.charge(size * WORK_PER_BYTE).ok()?;
+    if patterns::NAMES.contains(&name) {
+        return patterns.apply(name, args, budget);
+    }
+    let result = apply(name, args);
+    if result.is_none() && AMPLIFYING.contains(&name) {
+        // The caller charges only for results, and `try` can repeat a call that fails.
+        budget.charge(size.saturating_mul(size).min(BYTES_MAX) * WORK_PER_BYTE).ok()?;
+    }
+    result
+}
+
+fn apply(name: &str, args: &[Value]) -> Option<Value> {
     text_function(name, args)
         .or_else(|| number_function(name, args))
         .or_else(|| list_function(name, args))
@@ -131,8 +154,8 @@ fn text_function(name: &str, args: &[Value]) -> Option<Value> {
         ("strrev" | "reverse", [value]) => text(value.text()?.chars().rev().collect::<String>()),
         ("strlen", [value]) => number(value.text()?.chars().count() as f64),
         ("trim", [value, cut]) => {
-            let cut: Vec<char> = cut.text()?.chars().collect();
-            text(value.text()?.trim_matches(cut.as_slice()))
+            let cut: BTreeSet<char> = cut.text()?.chars().collect();
+            text(value.text()?.trim_matches(|character| cut.contains(&character)))
         }
         ("trimprefix", [value, cut]) => {
             let (value, cut) = (value.text()?, cut.text()?);
@@ -159,12 +182,6 @@ fn text_function(name: &str, args: &[Value]) -> Option<Value> {
             Some(Value::List(value.split(&separator).map(|part| Value::Text(part.to_owned())).collect()))
         }
         ("replace", [value, from, to]) => replace(&value.text()?, &from.text()?, &to.text()?),
-        ("regex_replace", [value, pattern, to]) => replace_pattern(&pattern.text()?, &value.text()?, &to.text()?),
-        ("regex", [pattern, value]) => first_match(&pattern.text()?, &value.text()?),
-        ("regexall", [pattern, value]) => {
-            let (pattern, value) = (rules::regex(&pattern.text()?).ok()?, value.text()?);
-            Some(Value::List(pattern.find_iter(&value).map(|found| Value::Text(found.as_str().to_owned())).collect()))
-        }
         ("indent", [spaces, value]) => {
             let spaces = spaces.number().filter(|spaces| (0.0..=1000.0).contains(spaces))? as usize;
             replace(&value.text()?, "\n", &format!("\n{}", " ".repeat(spaces)))
@@ -255,17 +272,27 @@ fn list_function(name: &str, args: &[Value]) -> Option<Value> {
         }
         ("setunion", lists) => Some(set(&flat(lists)?)),
         ("setintersection", [Value::List(first), rest @ ..]) => {
-            let in_all = |item: &&Value| rest.iter().all(|list| matches!(list, Value::List(l) if l.contains(item)));
-            Some(set(&first.iter().filter(in_all).cloned().collect::<Vec<_>>()))
+            let mut common = distinct(first);
+            for list in rest {
+                let members = if let Value::List(items) = list { identities(items) } else { BTreeSet::new() };
+                common.retain(|item| members.contains(&identity(item)));
+            }
+            Some(set(&common))
         }
         ("setsubtract", [Value::List(first), Value::List(without)]) => {
-            let kept: Vec<Value> = first.iter().filter(|item| !without.contains(item)).cloned().collect();
+            let without = identities(without);
+            let kept: Vec<Value> = first.iter().filter(|item| !without.contains(&identity(item))).cloned().collect();
             Some(set(&kept))
         }
         ("setproduct", [Value::List(first), rest @ ..]) => {
+            if rest.iter().all(|list| matches!(list, Value::List(_))) && rest.contains(&Value::List(Vec::new())) {
+                return Some(Value::List(Vec::new()));
+            }
             let rows: Vec<Vec<Value>> = first.iter().map(|item| vec![item.clone()]).collect();
+            // Shared by all lists, because each one copies the rows so far.
+            let mut room = 2 * BYTES_MAX;
             let rows = rest.iter().try_fold(rows, |rows, list| match list {
-                Value::List(items) => product(&rows, items),
+                Value::List(items) => product(&rows, items, &mut room),
                 _ => None,
             });
             rows.map(|rows| Value::List(rows.into_iter().map(Value::List).collect()))
@@ -332,11 +359,10 @@ fn parts_of(path: &str) -> (&str, &str) {
 }
 
 /// Every row with every item at its end.
-fn product(rows: &[Vec<Value>], items: &[Value]) -> Option<Vec<Vec<Value>>> {
-    let mut room = BYTES_MAX;
+fn product(rows: &[Vec<Value>], items: &[Value], room: &mut usize) -> Option<Vec<Vec<Value>>> {
     let mut all = Vec::new();
     for (row, item) in rows.iter().flat_map(|row| items.iter().map(move |item| (row, item))) {
-        room = room.checked_sub(item.bytes() + row.iter().map(Value::bytes).sum::<usize>())?;
+        *room = room.checked_sub(item.bytes() + row.iter().map(Value::bytes).sum::<usize>())?;
         all.push([row.as_slice(), std::slice::from_ref(item)].concat());
     }
     Some(all)
@@ -367,40 +393,6 @@ fn replace(text: &str, from: &str, to: &str) -> Option<Value> {
     let found = if from.is_empty() { return None } else { text.matches(from).count() };
     let size = text.len().saturating_add(found.saturating_mul(to.len()));
     (size <= BYTES_MAX).then(|| Value::Text(text.replace(from, to)))
-}
-
-/// Replaces every match by `to`, in which `$1` stands for the match's first group.
-fn replace_pattern(pattern: &str, text: &str, to: &str) -> Option<Value> {
-    let pattern = rules::regex(pattern).ok()?;
-    let (mut result, mut rest) = (String::new(), 0);
-    for found in pattern.captures_iter(text) {
-        let whole = found.get(0)?;
-        result.push_str(&text[rest..whole.start()]);
-        rest = whole.end();
-        let most = to.len().saturating_add(to.matches('$').count().saturating_mul(whole.len()));
-        if result.len().saturating_add(most) > BYTES_MAX {
-            return None;
-        }
-        found.expand(to, &mut result);
-    }
-    result.push_str(&text[rest..]);
-    bounded(result)
-}
-
-/// The first match: its text or, if the pattern has groups, a list of these, or a map if they are named.
-fn first_match(pattern: &str, text: &str) -> Option<Value> {
-    let pattern = rules::regex(pattern).ok()?;
-    let found = pattern.captures(text)?;
-    let group = |at: usize| Value::Text(found.get(at).map_or("", |group| group.as_str()).to_owned());
-    let names: Vec<Option<&str>> = pattern.capture_names().skip(1).collect();
-    if names.is_empty() {
-        return Some(group(0));
-    }
-    if names.iter().all(Option::is_some) {
-        let named = names.iter().enumerate().filter_map(|(at, name)| Some(((*name)?.to_owned(), group(at + 1))));
-        return Some(Value::Map(named.collect()));
-    }
-    Some(Value::List((1..=names.len()).map(group).collect()))
 }
 
 fn range(start: f64, end: f64, step: f64) -> Option<Value> {
@@ -437,7 +429,16 @@ fn flatten(items: &[Value], all: &mut Vec<Value>) {
 /// Removes duplicates, keeping the order of first appearance.
 fn distinct(items: &[Value]) -> Vec<Value> {
     let mut seen = BTreeSet::new();
-    items.iter().filter(|item| seen.insert(to_json(item).to_string())).cloned().collect()
+    items.iter().filter(|item| seen.insert(identity(item))).cloned().collect()
+}
+
+/// A key that equal values share.
+fn identity(value: &Value) -> String {
+    to_json(value).to_string()
+}
+
+fn identities(items: &[Value]) -> BTreeSet<String> {
+    items.iter().map(identity).collect()
 }
 
 /// A set: without duplicates, and in the order in which HCL goes through sets.
@@ -445,9 +446,9 @@ pub(crate) fn set(items: &[Value]) -> Value {
     let is_text = |item: &Value| matches!(item, Value::Text(_));
     let number = |item: &Value| item.number().filter(|_| !is_text(item)).unwrap_or(f64::INFINITY);
     let text = |item: &Value| item.text().unwrap_or_else(|| to_json(item).to_string());
-    let mut items = distinct(items);
-    items.sort_by(|a, b| number(a).total_cmp(&number(b)).then_with(|| text(a).cmp(&text(b))));
-    Value::List(items)
+    let mut keyed: Vec<_> = distinct(items).into_iter().map(|item| (number(&item), text(&item), item)).collect();
+    keyed.sort_by(|a, b| a.0.total_cmp(&b.0).then_with(|| a.1.cmp(&b.1)));
+    Value::List(keyed.into_iter().map(|(_, _, item)| item).collect())
 }
 
 /// Formats with Go's verbs: `%s %v %q %d %f %t %x %%`, with width and precision for numbers.
@@ -558,7 +559,7 @@ pub(crate) fn to_json(value: &Value) -> serde_json::Value {
     }
 }
 
-fn from_json(json: &serde_json::Value) -> Value {
+pub(crate) fn from_json(json: &serde_json::Value) -> Value {
     match json {
         serde_json::Value::Null => Value::Null,
         serde_json::Value::Bool(value) => Value::Bool(*value),
@@ -574,6 +575,10 @@ fn from_json(json: &serde_json::Value) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn apply(name: &str, args: &[Value]) -> Option<Value> {
+        call(name, args, &mut Patterns::default(), &mut Budget::default())
+    }
 
     fn t(text: &str) -> Value {
         Value::Text(text.to_owned())

@@ -16,6 +16,7 @@ mod value;
 mod volume;
 mod workload;
 
+use crate::budget::STEP;
 use crate::dynamic;
 use crate::eval::Scope;
 use crate::older;
@@ -74,15 +75,13 @@ pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Opt
         source.missing("there is no `job` block", "write `job \"name\" { … }`");
         return None;
     };
-    let mut expanded = dynamic::expand(&block.body, &mut scope, source);
-    older::modernize(&mut expanded, source);
     let mut block = block.clone();
-    block.body = expanded;
+    block.body = dynamic::expand(std::mem::take(&mut block.body), &mut scope, source);
+    older::modernize(&mut block.body, &mut scope, source);
     Some(Reader { scope: &mut scope, source, named_ports: Vec::new() }.job(&block, &inputs.namespace))
 }
 
 pub(crate) use shapes::SHAPES;
-pub(crate) use value::duration;
 pub(crate) use volume::read_volume;
 
 /// Settings that groups inherit from their job unless they override them.
@@ -93,6 +92,14 @@ struct Inherited {
     reschedule: ReschedulePolicy,
     vault: Option<VaultAccess>,
     secrets: Vec<TaskSecret>,
+    /// The work of copying the job's `meta` and secrets.
+    copy_work: usize,
+}
+
+/// The work of copying `meta` and secrets into a group or a task, as inheritance does.
+fn copy_work(meta: &BTreeMap<String, String>, secrets: &[TaskSecret]) -> usize {
+    let secrets = secrets.iter().map(|secret| (&secret.name, &secret.path));
+    meta.iter().chain(secrets).map(|(name, value)| 2 * (STEP + name.len() + value.len())).sum()
 }
 
 /// The scope and source that every reader needs.
@@ -117,7 +124,7 @@ impl Reader<'_, '_, '_> {
         let name = self.text(section.get("name")).unwrap_or_else(|| id.clone());
         let meta = self.strings_by_name(&section, "meta");
         let naming = Naming::of_job(&job_id, &name, &meta);
-        let inherited = self.inherited(&section);
+        let inherited = self.inherited(&section, &meta);
         let groups: Vec<TaskGroup> = section.all("group").map(|group| self.group(group, &naming, &inherited)).collect();
         if groups.is_empty() {
             self.source.problem(&block.ident, "a job needs at least one `group` block");
@@ -161,15 +168,16 @@ impl Reader<'_, '_, '_> {
         }
     }
 
-    fn inherited(&mut self, section: &Section<'_>) -> Inherited {
-        let kind = self.kind(section);
+    fn inherited(&mut self, section: &Section<'_>, meta: &BTreeMap<String, String>) -> Inherited {
+        let (kind, secrets) = (self.kind(section), self.secrets(section, &[]));
         Inherited {
             kind,
             update: self.update(section, kind, None),
             migrate: self.migrate(section, MigratePolicy::default()),
             reschedule: self.reschedule(section, kind, ReschedulePolicy::default_of(kind)),
             vault: self.vault(section, None),
-            secrets: self.secrets(section, &[]),
+            copy_work: copy_work(meta, &secrets),
+            secrets,
         }
     }
 

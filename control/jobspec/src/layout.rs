@@ -12,7 +12,7 @@ const INDENT: &str = "  ";
 const SIGNS: [&str; 9] = ["...", "==", "!=", "<=", ">=", "&&", "||", "=>", "::"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(crate) enum Kind {
     /// A name or a number.
     Word,
     /// A text in quotes, or a here-document with all of its lines.
@@ -209,7 +209,7 @@ fn tokens(text: &str) -> Vec<Vec<Token<'_>>> {
 }
 
 /// The kind and length of the token that a text begins with.
-fn token(first: char, text: &str) -> (Kind, usize) {
+pub(crate) fn token(first: char, text: &str) -> (Kind, usize) {
     let line = || text.find('\n').unwrap_or(text.len());
     let is_of_word = |letter: char| letter.is_alphanumeric() || letter == '_' || letter == '-';
     match first {

@@ -11,12 +11,14 @@
 //! the one built-in catalog. References to names that the file does not declare, such as
 //! `${NOMAD_…}` and `${attr.…}`, stay in the text and are resolved on the node.
 
+mod budget;
 mod dynamic;
 mod eval;
 mod functions;
 mod job;
 mod layout;
 mod older;
+mod parse_cost;
 mod section;
 mod source;
 mod template;
@@ -122,8 +124,10 @@ fn parse<T>(
         let message = format!("the file has {} bytes; {SOURCE_BYTES_MAX} are read", text.len());
         return Err(refuse(vec![Problem { line: 1, column: 1, message, hint: None }]));
     }
-    // Editors on Windows end lines with both characters, which would reach scripts in here-documents.
-    let text = &text.replace("\r\n", "\n");
+    // A carriage return would reach scripts in here-documents.
+    let text = &*usertext::encoding::normalize(text);
+    parse_cost::charge(text, &mut budget::Budget::default())
+        .map_err(|limit| refuse(vec![Problem { line: 1, column: 1, message: limit.to_string(), hint: None }]))?;
     let body = template::parse_body(text).map_err(|error| refuse(vec![syntax_problem(text, &error)]))?;
     let mut source = source::Source::new(text);
     match read(&body, &mut source) {
@@ -136,7 +140,7 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
     let place = error.location();
     let line = text.lines().nth(place.line().saturating_sub(1)).unwrap_or_default();
     let from_there: String = line.chars().skip(place.column().saturating_sub(1)).collect();
-    let hint = if text.trim_start().starts_with('{') {
+    let hint = if usertext::json::is_object(text) {
         Some("a job file in JSON needs the flag -json")
     } else if from_there.trim_start().starts_with('"') && from_there.contains('=') {
         Some("a name in quotes stands in a map: write for example `env = { \"a.b\" = \"1\" }`")
@@ -151,7 +155,7 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
         line: place.line(),
         column: place.column(),
         message: error.message().to_owned(),
-        hint: hint.map(str::to_owned),
+        hint: hint.map(str::to_owned).or_else(|| usertext::encoding::lookalike_hint(line)),
     }
 }
 

@@ -6,19 +6,38 @@
 
 mod namesakes;
 
+use crate::eval::Scope;
 use crate::source::Source;
 use hcl_edit::expr::{Expression, ObjectKey};
-use hcl_edit::structure::{Attribute, Block, Body};
+use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use hcl_edit::{Ident, Span};
 use model::older::{PortNames, is_port_itself};
 
+const WORK_PER_SEARCHED_BYTE: usize = 8;
+
 /// Rewrites a job's body to today's syntax and warns the author.
-pub(crate) fn modernize(job: &mut Body, source: &mut Source<'_>) {
-    let tasks = job.remove_blocks("task");
+pub(crate) fn modernize(job: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
+    let tasks = take_blocks(job, "task");
     job.extend(tasks.into_iter().map(group_of));
     for group in job.get_blocks_mut("group") {
-        share_ports(&mut group.body, source);
+        share_ports(&mut group.body, scope, source);
     }
+}
+
+/// Removes and returns the blocks of one type, in one pass: the library's `remove_blocks` takes quadratic time.
+fn take_blocks(body: &mut Body, name: &str) -> Vec<Block> {
+    if !body.has_blocks(name) {
+        return Vec::new();
+    }
+    let (mut taken, mut kept) = (Vec::new(), Vec::new());
+    for structure in std::mem::take(body) {
+        match structure {
+            Structure::Block(block) if block.ident.as_str() == name => taken.push(block),
+            other => kept.push(other),
+        }
+    }
+    *body = Body::from(kept);
+    taken
 }
 
 /// Wraps a task in a group with the same name.
@@ -30,9 +49,16 @@ fn group_of(task: Block) -> Block {
     group
 }
 
-fn share_ports(group: &mut Body, source: &mut Source<'_>) {
+fn share_ports(group: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
     let (mut networks, mut names) = (Vec::new(), PortNames::default());
     for task in group.get_blocks_mut("task") {
+        // For each port, the whole task may be searched for references to it.
+        let networks_in = task.body.get_blocks("resources").flat_map(|resources| resources.body.get_blocks("network"));
+        let ports: usize = networks_in.map(|network| network.body.get_blocks("port").count()).sum();
+        let bytes = task.span().map_or(0, |span| span.len());
+        if !scope.afford(ports.saturating_mul(bytes).saturating_mul(WORK_PER_SEARCHED_BYTE), &task.ident, source) {
+            return;
+        }
         let mut own = networks_of(&mut task.body, source);
         namesakes::rename(task, &mut own, &mut names);
         networks.append(&mut own);
@@ -51,7 +77,8 @@ fn share_ports(group: &mut Body, source: &mut Source<'_>) {
 /// Networks that only set a bandwidth are dropped.
 fn networks_of(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
     let resources = task.get_blocks_mut("resources");
-    let mut networks: Vec<Block> = resources.flat_map(|resources| resources.body.remove_blocks("network")).collect();
+    let mut networks: Vec<Block> =
+        resources.flat_map(|resources| take_blocks(&mut resources.body, "network")).collect();
     for network in &mut networks {
         let hint = "write `network { port \"http\" { to = 80 } }` in the group, and `ports = [\"http\"]` in a container's `config`";
         source.warn(&network.ident, "`network` in `resources` is old: it is read as the group's", hint);
@@ -96,7 +123,7 @@ fn publish(config: &mut Body, networks: &mut [Block], source: &mut Source<'_>) {
 /// Removes and returns `port_map { http = 80 }`, which may also be a map or a list of maps. Any
 /// other form is left in place and refused later.
 fn port_map(config: &mut Body) -> Vec<(String, Expression)> {
-    let blocks = config.remove_blocks("port_map").into_iter().flat_map(|block| block.body.into_attributes());
+    let blocks = take_blocks(config, "port_map").into_iter().flat_map(|block| block.body.into_attributes());
     let mut map: Vec<_> = blocks.map(|port| (port.key.as_str().to_owned(), port.value)).collect();
     let written = config.get_attribute("port_map").and_then(|written| entries(&written.value));
     if let Some(entries) = written {

@@ -160,6 +160,11 @@ fn literal(value: &Expression) -> Option<String> {
     }
 }
 
+/// The work of [`nearest`] among so many candidates.
+pub(crate) fn nearest_work(name: &str, candidates: usize) -> usize {
+    candidates.saturating_mul(crate::budget::STEP + name.len().min(64).pow(2))
+}
+
 /// The candidate with the smallest edit distance, if any is close enough.
 pub(crate) fn nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> Option<&'k str> {
     // Block names are short, so a long name is no typo, and comparing costs the product of the lengths.
@@ -169,6 +174,8 @@ pub(crate) fn nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> O
     // Two swapped letters count as two changes.
     let letters = name.chars().count();
     let close = (letters / 3).max(if letters > 3 { 2 } else { 1 });
+    let known =
+        known.filter(|key| key.len() <= 4 * (letters + close) && key.chars().count().abs_diff(letters) <= close);
     known.map(|key| (distance(name, key), key)).filter(|(distance, _)| *distance <= close).min().map(|(_, key)| key)
 }
 

@@ -1,6 +1,7 @@
 //! The source text with its line positions, and the problems found so far.
 
 use crate::Problem;
+use crate::budget::Exceeded;
 use hcl_edit::Span;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -16,13 +17,22 @@ pub(crate) struct Source<'a> {
     excused: BTreeSet<usize>,
     /// Warnings, which do not cause the file to be refused.
     pub(crate) warnings: Vec<Problem>,
+    /// Whether the budget is exceeded. Later problems would only be consequences of that.
+    is_aborted: bool,
 }
 
 impl<'a> Source<'a> {
     pub(crate) fn new(text: &'a str) -> Self {
         let starts = text.match_indices('\n').map(|(at, _)| at + 1);
         let line_starts = std::iter::once(0).chain(starts).collect();
-        Self { text, line_starts, problems: Vec::new(), excused: BTreeSet::new(), warnings: Vec::new() }
+        Self {
+            text,
+            line_starts,
+            problems: Vec::new(),
+            excused: BTreeSet::new(),
+            warnings: Vec::new(),
+            is_aborted: false,
+        }
     }
 
     /// The text of a syntax node.
@@ -32,6 +42,18 @@ impl<'a> Source<'a> {
 
     pub(crate) fn problem(&mut self, at: &impl Span, message: impl Into<String>) {
         self.push(at, message.into(), None);
+    }
+
+    /// Reports the exceeded limit, as the last problem of the file.
+    pub(crate) fn abort(&mut self, at: &impl Span, limit: Exceeded) {
+        if !std::mem::replace(&mut self.is_aborted, true) {
+            self.problems.push(self.located(at, limit.to_string(), None));
+        }
+    }
+
+    /// Whether further problems are dropped, so that looking for them or for hints is wasted.
+    pub(crate) fn is_full(&self) -> bool {
+        self.is_aborted || self.problems.len() >= PROBLEMS_MAX
     }
 
     /// Suppresses further problems at this position.
@@ -63,7 +85,7 @@ impl<'a> Source<'a> {
 
     fn push(&mut self, at: &impl Span, message: String, hint: Option<String>) {
         let is_excused = at.span().is_some_and(|span| self.excused.contains(&span.start));
-        if self.problems.len() < PROBLEMS_MAX && !is_excused {
+        if !self.is_full() && !is_excused {
             self.problems.push(self.located(at, message, hint));
         }
     }

@@ -1,4 +1,6 @@
 mod constructs;
+mod cost;
+mod encodings;
 
 use crate::{Inputs, Refusal};
 use model::{

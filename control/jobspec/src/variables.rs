@@ -1,15 +1,17 @@
 //! `variable` blocks, and the values set from outside the file.
 
+use crate::budget::STEP;
 use crate::eval::{Scope, Value};
 use crate::functions;
-use crate::section::{Section, Shape, nearest};
+use crate::section::{Section, Shape, nearest, nearest_work};
 use crate::source::Source;
 use crate::template;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Structure};
 use hcl_edit::{Decorated, Ident};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use thiserror::Error;
 
 pub(crate) const VARIABLE: Shape = Shape {
@@ -83,15 +85,25 @@ impl Inputs {
         self.offered.insert(name.to_owned(), Input::Written(value.to_owned()));
     }
 
-    /// Reads a file with lines of the form `name = value`.
+    /// Reads a file with lines of the form `name = value`, or with a JSON object.
     pub fn read_file(&mut self, name: &str, text: &str) -> Result<(), InputError> {
         let problem = |reason: String| InputError { place: name.to_owned(), reason };
+        let text = &*usertext::encoding::normalize(text);
+        if usertext::json::is_object(text) {
+            let fields: serde_json::Map<_, _> =
+                serde_json::from_str(text).map_err(|error| problem(format!("invalid JSON: {error}")))?;
+            // In HCL's JSON syntax, the key "//" is a comment.
+            let values = fields.into_iter().filter(|(name, _)| name != "//");
+            self.values.extend(values.map(|(name, value)| (name, Input::Value(functions::from_json(&value)))));
+            return Ok(());
+        }
+        let mut scope = Scope::default();
+        crate::parse_cost::charge(text, &mut scope.budget).map_err(|limit| problem(limit.to_string()))?;
         let body = template::parse_body(text).map_err(|error| {
             let place = error.location();
             problem(format!("{}:{}: {}", place.line(), place.column(), error.message()))
         })?;
         let mut source = Source::new(text);
-        let mut scope = Scope::default();
         for structure in &body {
             match structure {
                 Structure::Attribute(attribute) => {
@@ -111,20 +123,25 @@ impl Inputs {
 
 /// Declares all variables of the file and sets their values.
 pub(crate) fn read<'b>(file: &Section<'b>, inputs: &Inputs, scope: &mut Scope<'b>, source: &mut Source<'_>) {
-    let mut declared: Vec<&str> = Vec::new();
+    let mut declared: BTreeSet<&str> = BTreeSet::new();
     for block in file.all("variable") {
         declared.extend(block.labels.first().map(|label| label.as_str()));
         variable(block, inputs, scope, source);
     }
     // The short form: a `variables` block with names and defaults.
     for variable in file.all("variables").flat_map(|block| block.body.attributes()) {
-        declared.push(variable.key.as_str());
+        declared.insert(variable.key.as_str());
         let default = Some(&variable.value);
         let short = Declared { at: &variable.key, name: variable.key.as_str(), kind: None, default };
         settle(&short, inputs, scope, source);
     }
-    for name in inputs.values.keys().filter(|name| !inputs.is_lenient && !declared.contains(&name.as_str())) {
-        let near = nearest(name, declared.iter().copied()).map(|near| format!("did you mean `{near}`?"));
+    for name in inputs.values.keys().filter(|name| !inputs.is_lenient && !declared.contains(name.as_str())) {
+        if source.is_full() {
+            break;
+        }
+        let is_affordable = scope.budget.charge(nearest_work(name, declared.len())).is_ok();
+        let near = is_affordable.then(|| nearest(name, declared.iter().copied())).flatten();
+        let near = near.map(|near| format!("did you mean `{near}`?"));
         let hint = near.unwrap_or_else(|| format!("declare it: `variable \"{name}\" {{}}`"));
         source.missing(&format!("a value is given for `{name}`, which is not a variable of this file"), &hint);
     }
@@ -180,9 +197,20 @@ fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, sourc
     // Without a type, the variable has the type of its default.
     let of_default = default.as_ref().and_then(Option::as_ref).map(type_of);
     let kind = kind.or(of_default).unwrap_or("any");
-    let value = match (inputs.values.get(name).or(inputs.offered.get(name)), default) {
+    let given = inputs.values.get(name).or(inputs.offered.get(name));
+    // A file may declare a variable many times, and each declaration copies or parses the value.
+    let work = match given {
+        Some(Input::Value(value)) => value.bytes() * 8,
+        Some(Input::Written(text)) if is_collection(kind) => text.len() * STEP / 4,
+        Some(Input::Written(text)) => text.len(),
+        None => 0,
+    };
+    if !scope.afford(work, at, source) {
+        return;
+    }
+    let value = match (given, default) {
         (Some(Input::Value(value)), _) => Ok(value.clone()),
-        (Some(Input::Written(text)), _) => written(text, kind),
+        (Some(Input::Written(text)), _) => written(text, kind, scope),
         (None, Some(Some(default))) => Ok(default),
         // The problem with the default has already been reported.
         (None, Some(None)) => return,
@@ -198,7 +226,7 @@ fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, sourc
     };
     match value.and_then(of_kind) {
         Ok(value) => {
-            scope.variables.insert(name.to_owned(), value);
+            scope.variables.insert(name.to_owned(), Rc::new(value));
         }
         Err(message) => source.problem(at, message),
     }
@@ -206,14 +234,19 @@ fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, sourc
 
 /// Converts a value that a user wrote, given the variable's type: collections are parsed as
 /// expressions, everything else is text.
-fn written(text: &str, kind: &str) -> Result<Value, String> {
+fn written(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, String> {
     if !is_collection(kind) {
         return Ok(Value::Text(text.to_owned()));
     }
+    crate::parse_cost::charge(text, &mut file.budget).map_err(|limit| limit.to_string())?;
     let expression = template::parse_expression(text)
         .map_err(|error| format!("the given value is not an expression: {}", error.message()))?;
     let mut source = Source::new(text);
-    let value = Scope::default().value(&expression, &mut source);
+    // The value sees none of the file's names, but shares its budget.
+    let mut scope = Scope::default();
+    scope.budget = std::mem::take(&mut file.budget);
+    let value = scope.value(&expression, &mut source);
+    file.budget = scope.budget;
     let problem = || source.into_problems().into_iter().next().map(|problem| problem.message).unwrap_or_default();
     value.ok_or_else(|| format!("the given value: {}", problem()))
 }

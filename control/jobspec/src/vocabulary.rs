@@ -51,7 +51,7 @@ pub fn is_job(text: &str) -> bool {
         let rest = line.trim_start().strip_prefix("job");
         rest.is_some_and(|rest| rest.starts_with([' ', '\t', '"']) && !rest.trim_start().starts_with('='))
     };
-    text.lines().any(begins_a_job)
+    usertext::encoding::normalize(text).lines().any(begins_a_job)
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! YAML and CSV.
 
-use crate::eval::{BYTES_MAX, Value};
+use crate::budget::BYTES_MAX;
+use crate::eval::Value;
 
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {

@@ -1,11 +1,11 @@
 //! Calculates with times, and writes them in other formats.
 
 use crate::eval::Value;
-use crate::job::duration;
 use jiff::civil::DateTime;
 use jiff::fmt::temporal::Pieces;
 use jiff::tz::Offset;
 use jiff::{SignedDuration, Timestamp};
+use usertext::scalar::go_duration;
 
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {
@@ -16,7 +16,7 @@ pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
         ("timeadd", [time, by]) => {
             let (time, offset) = read(&time.text()?)?;
             let by = by.text()?;
-            let length = |text: &str| SignedDuration::try_from(duration(text)?).ok();
+            let length = |text: &str| SignedDuration::try_from(go_duration(text).ok()?).ok();
             let by = match by.strip_prefix('-') {
                 Some(by) => -length(by)?,
                 None => length(&by)?,

@@ -175,11 +175,7 @@ fn mentions(body: &Body, name: &str) -> bool {
 }
 
 fn flag(value: &Value) -> Option<ConfigValue> {
-    match value.text()?.as_str() {
-        "true" => Some(ConfigValue::Bool(true)),
-        "false" => Some(ConfigValue::Bool(false)),
-        _ => None,
-    }
+    value.bool().map(ConfigValue::Bool)
 }
 
 fn whole(value: &Value) -> Option<i64> {

@@ -79,6 +79,10 @@ impl Reader<'_, '_, '_> {
         let network = section.one("network", self.source).map(|network| self.network(network));
         let restart = self.restart(&section, RestartPolicy::default_of(inherited.kind));
         let meta = self.strings_by_name(&section, "meta");
+        let copies = 1 + section.all("task").count();
+        if !self.scope.afford(copies.saturating_mul(inherited.copy_work), &block.ident, self.source) {
+            return TaskGroup::named(&name);
+        }
         let place = Place { naming: job.in_group(&name, &meta), task: None, restart };
         if section.all("task").next().is_none() {
             self.source.problem(&block.ident, "a group needs at least one `task` block");
@@ -87,6 +91,9 @@ impl Reader<'_, '_, '_> {
         let (count, scaling) = self.count(&section);
         let vault = self.vault(&section, inherited.vault.as_ref());
         let secrets = self.secrets(&section, &inherited.secrets);
+        if !self.scope.afford(copies.saturating_mul(super::copy_work(&meta, &secrets)), &block.ident, self.source) {
+            return TaskGroup::named(&name);
+        }
         self.consul(&section);
         let (disk_mb, disk_sticky, disk_migrate) = self.disk(&section);
         let mut group = TaskGroup {

@@ -75,9 +75,7 @@ impl Reader<'_, '_, '_> {
             return self.distinct_hosts(block, &value);
         }
         let at = short.map(|short| &short.value).or_else(|| section.get("value"));
-        if let (Some(at), Err(reason)) = (at, rules::constraint(operator, &value)) {
-            self.source.problem(at, reason);
-        }
+        at.into_iter().for_each(|at| self.check_operand(at, operator, &value));
         if attribute.as_deref().unwrap_or_default().is_empty() {
             let message = "a constraint needs `attribute`, for example \"${attr.kernel.name}\"";
             self.source.problem(&block.ident, message);
@@ -146,10 +144,22 @@ impl Reader<'_, '_, '_> {
             let message = "an affinity needs `attribute`, for example \"${node.datacenter}\"";
             self.source.problem(&block.ident, message);
         }
-        if let (Some(at), Err(reason)) = (at, rules::constraint(operator, &value)) {
+        at.into_iter().for_each(|at| self.check_operand(at, operator, &value));
+        Some(Affinity { attribute, operator, value, weight: self.affinity_weight(section.get("weight")) })
+    }
+
+    /// Validates the value of a constraint or an affinity. Regular expressions are compiled within the file's budget.
+    fn check_operand(&mut self, at: &Expression, operator: Operator, value: &str) {
+        let is_pattern = operator == Operator::Regexp && !value.contains("${");
+        if is_pattern && self.scope.patterns.is_valid(value, &mut self.scope.budget) {
+            return;
+        }
+        if self.scope.afford(value.len(), at, self.source)
+            && !self.source.is_full()
+            && let Err(reason) = rules::constraint(operator, value)
+        {
             self.source.problem(at, reason);
         }
-        Some(Affinity { attribute, operator, value, weight: self.affinity_weight(section.get("weight")) })
     }
 
     fn affinity_weight(&mut self, at: Option<&Expression>) -> i8 {

@@ -234,9 +234,13 @@ impl Reader<'_, '_, '_> {
     pub(super) fn check_named_ports(&mut self, group: &TaskGroup) {
         let ports = group.ports();
         let is_elsewhere = is_in_engine_network(group);
-        let is_known = |named: &NamedPort| ports.iter().any(|port| port.label == named.label);
+        let labels: std::collections::BTreeSet<&str> = ports.iter().map(|port| port.label.as_str()).collect();
+        let is_known = |named: &NamedPort| labels.contains(named.label.as_str());
         for named in std::mem::take(&mut self.named_ports).into_iter().filter(|named| !is_known(named)) {
             let label = &named.label;
+            if !self.scope.afford(crate::section::nearest_work(label, labels.len()), &named, self.source) {
+                return;
+            }
             let message = format!("`{label}` is not a port of the group's network");
             let hint = match nearest(label, ports.iter().map(|port| port.label.as_str())) {
                 _ if label.parse::<u16>().is_ok() && is_elsewhere => "leave out the container's `network_mode`: with \

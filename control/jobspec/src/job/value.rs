@@ -86,7 +86,7 @@ impl Reader<'_, '_, '_> {
         let Some(expression) = expression else { return default };
         let Some(value) = self.value(expression) else { return default };
         let parsed = match &value {
-            Value::Text(text) => duration(text),
+            Value::Text(text) => usertext::scalar::go_duration(text).ok(),
             // Zero is the only number that needs no unit.
             other => other.number().filter(|number| *number == 0.0).map(|_| Duration::ZERO),
         };
@@ -102,26 +102,4 @@ impl Reader<'_, '_, '_> {
 fn whole(value: &Value) -> Option<u64> {
     let number = value.number()?;
     (number.fract() == 0.0 && (0.0..=EXACT_MAX).contains(&number)).then_some(number as u64)
-}
-
-/// Parses Go's notation: a sum of decimal numbers with units.
-pub(crate) fn duration(text: &str) -> Option<Duration> {
-    const UNITS: [(&str, f64); 7] =
-        [("ns", 1.0), ("us", 1e3), ("µs", 1e3), ("ms", 1e6), ("s", 1e9), ("m", 60e9), ("h", 3600e9)];
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut nanos = 0.0;
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, after) = rest.split_at(digits);
-        let end = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let (unit, next) = after.split_at(end);
-        let (_, factor) = UNITS.iter().find(|(name, _)| *name == unit)?;
-        nanos += number.parse::<f64>().ok()? * factor;
-        rest = next;
-    }
-    // Go's durations are limited to 2^63 nanoseconds.
-    (!text.is_empty() && nanos < i64::MAX as f64).then_some(Duration::from_nanos(nanos as u64))
 }

@@ -98,7 +98,8 @@ impl Reader<'_, '_, '_> {
     /// Reads the `secret` blocks of a task, or those that all tasks further in have.
     pub(super) fn secrets(&mut self, section: &Section<'_>, outer: &[TaskSecret]) -> Vec<TaskSecret> {
         let own: Vec<TaskSecret> = section.all("secret").map(|block| self.secret(block)).collect();
-        let is_new = |secret: &&TaskSecret| !own.iter().any(|known| known.name == secret.name);
+        let names: std::collections::BTreeSet<&String> = own.iter().map(|secret| &secret.name).collect();
+        let is_new = |secret: &&TaskSecret| !names.contains(&secret.name);
         outer.iter().filter(is_new).cloned().chain(own.iter().cloned()).collect()
     }
 

@@ -1,0 +1,149 @@
+//! Regular expressions. Each pattern is compiled once per file, and compiling and searching are charged to its budget.
+
+use crate::budget::{BYTES_MAX, Budget, STEP};
+use crate::eval::Value;
+use regex::{Captures, Regex, RegexBuilder};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+pub(super) const NAMES: [&str; 3] = ["regex", "regex_replace", "regexall"];
+
+/// The library does not tell a pattern's compiled size, so it is tried with growing limits, each charged in advance.
+const SIZE_LIMITS: [usize; 5] = [1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20];
+const WORK_PER_COMPILED_BYTE: usize = 4;
+const WORK_PER_PATTERN_BYTE: usize = 500;
+/// Case folding visits every code point of a class, before any size limit applies.
+const WORK_PER_FOLDED_CLASS: usize = 1_000_000;
+const BYTES_PER_STATE: usize = 32;
+
+/// The patterns of a file; `None` for invalid ones.
+#[derive(Default)]
+pub(crate) struct Patterns(BTreeMap<String, Option<Rc<Pattern>>>);
+
+struct Pattern {
+    regex: Regex,
+    /// An estimate of how many states a search follows at once.
+    states: usize,
+}
+
+impl Patterns {
+    /// Whether the pattern compiles within the budget.
+    pub(crate) fn is_valid(&mut self, pattern: &str, budget: &mut Budget) -> bool {
+        self.get(pattern, budget).is_some()
+    }
+
+    /// Calls one of [`NAMES`]; `None` if the arguments do not fit or the budget is exceeded.
+    pub(super) fn apply(&mut self, name: &str, args: &[Value], budget: &mut Budget) -> Option<Value> {
+        match (name, args) {
+            ("regex", [pattern, text]) => self.get(&pattern.text()?, budget)?.first(&text.text()?, budget),
+            ("regexall", [pattern, text]) => self.get(&pattern.text()?, budget)?.all(&text.text()?, budget),
+            ("regex_replace", [text, pattern, to]) => {
+                self.get(&pattern.text()?, budget)?.replace(&text.text()?, &to.text()?, budget)
+            }
+            _ => None,
+        }
+    }
+
+    fn get(&mut self, pattern: &str, budget: &mut Budget) -> Option<Rc<Pattern>> {
+        self.0.entry(pattern.to_owned()).or_insert_with(|| Pattern::compile(pattern, budget).map(Rc::new)).clone()
+    }
+}
+
+impl Pattern {
+    fn compile(pattern: &str, budget: &mut Budget) -> Option<Self> {
+        let folding = folded_classes(pattern).saturating_mul(WORK_PER_FOLDED_CLASS);
+        let parsing = pattern.len().saturating_mul(WORK_PER_PATTERN_BYTE).saturating_add(folding);
+        for limit in SIZE_LIMITS {
+            budget.charge(parsing.saturating_add(limit * WORK_PER_COMPILED_BYTE)).ok()?;
+            match RegexBuilder::new(pattern).size_limit(limit).dfa_size_limit(limit.max(1 << 16)).build() {
+                Ok(regex) => {
+                    return Some(Self { regex, states: expanded_length(pattern).min(limit / BYTES_PER_STATE) });
+                }
+                Err(regex::Error::CompiledTooBig(_)) => {}
+                Err(_) => return None,
+            }
+        }
+        None
+    }
+
+    /// The first match: its text or, if the pattern has groups, a list of these, or a map if they are named.
+    fn first(&self, text: &str, budget: &mut Budget) -> Option<Value> {
+        budget.charge(self.search_work(text)).ok()?;
+        let found = self.regex.captures(text)?;
+        budget.charge(found.iter().flatten().map(|group| group.len()).sum()).ok()?;
+        let group = |at: usize| Value::Text(found.get(at).map_or("", |group| group.as_str()).to_owned());
+        let names: Vec<Option<&str>> = self.regex.capture_names().skip(1).collect();
+        if names.is_empty() {
+            return Some(group(0));
+        }
+        if names.iter().all(Option::is_some) {
+            let named = names.iter().enumerate().filter_map(|(at, name)| Some(((*name)?.to_owned(), group(at + 1))));
+            return Some(Value::Map(named.collect()));
+        }
+        Some(Value::List((1..=names.len()).map(group).collect()))
+    }
+
+    fn all(&self, text: &str, budget: &mut Budget) -> Option<Value> {
+        let mut all = Vec::new();
+        self.for_each_match(text, budget, |found, _| {
+            all.push(Value::Text(found.get(0)?.as_str().to_owned()));
+            Some(())
+        })?;
+        Some(Value::List(all))
+    }
+
+    /// Replaces every match by `to`, in which `$1` stands for the match's first group.
+    fn replace(&self, text: &str, to: &str, budget: &mut Budget) -> Option<Value> {
+        let (mut result, mut rest, references) = (String::new(), 0, to.matches('$').count());
+        self.for_each_match(text, budget, |found, budget| {
+            let whole = found.get(0)?;
+            result.push_str(&text[rest..whole.start()]);
+            rest = whole.end();
+            let most = to.len().saturating_add(references.saturating_mul(whole.len()));
+            budget.charge(most).ok()?;
+            (result.len().saturating_add(most) <= BYTES_MAX).then(|| found.expand(to, &mut result))
+        })?;
+        result.push_str(&text[rest..]);
+        super::bounded(result)
+    }
+
+    fn for_each_match(
+        &self,
+        text: &str,
+        budget: &mut Budget,
+        mut visit: impl FnMut(&Captures<'_>, &mut Budget) -> Option<()>,
+    ) -> Option<()> {
+        budget.charge(self.search_work(text)).ok()?;
+        for found in self.regex.captures_iter(text) {
+            // Each search may read to the end of the text again. Few do, so a fraction of that is charged.
+            budget.charge(STEP + self.search_work(&text[found.get(0)?.end()..]) / 256).ok()?;
+            visit(&found, budget)?;
+        }
+        Some(())
+    }
+
+    fn search_work(&self, text: &str) -> usize {
+        (text.len() + 1).saturating_mul(4 * self.states + self.regex.captures_len())
+    }
+}
+
+/// An upper bound for a pattern's length with its counted repetitions written out.
+fn expanded_length(pattern: &str) -> usize {
+    let count = |rest: &str| rest.split_once('}')?.0.split(',').filter_map(|n| n.trim().parse::<usize>().ok()).max();
+    pattern
+        .split('{')
+        .skip(1)
+        .filter_map(count)
+        .fold(pattern.len(), |length, count| length.saturating_mul(count.max(1)))
+}
+
+/// An upper bound for the number of large classes in a pattern that ignores case; 0 for other patterns.
+fn folded_classes(pattern: &str) -> usize {
+    let has_flag = |rest: &str| rest.chars().take_while(|c| c.is_ascii_alphabetic() || *c == '-').any(|c| c == 'i');
+    if !pattern.split("(?").skip(1).any(has_flag) {
+        return 0;
+    }
+    let escapes = pattern.split('\\').skip(1).filter(|rest| rest.starts_with(['p', 'P', 'S', 'W', 'D', 'x', 'u', 'U']));
+    let wide_ranges = pattern.split('-').skip(1).filter(|rest| rest.starts_with(|c: char| !c.is_ascii()));
+    escapes.count() + wide_ranges.count() + pattern.matches("[^").count()
+}
