@@ -2,12 +2,11 @@
 
 use crate::client::{Endpoint, part};
 use crate::json::{joined, list, print_pretty, text};
-use crate::store::value_of;
+use crate::store::text_of;
 use crate::table::{block, columns, row};
-use anyhow::{Context, Result};
+use anyhow::Result;
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
-use std::io::Read;
 use std::path::PathBuf;
 
 #[derive(Subcommand)]
@@ -296,20 +295,14 @@ fn tasks_of(policy: &Value) -> Option<String> {
 }
 
 fn read_rules(file: &str) -> Result<String> {
-    if file == "-" {
-        let mut rules = String::new();
-        std::io::stdin().read_to_string(&mut rules).context("cannot read standard input")?;
-        return Ok(rules);
-    }
-    std::fs::read_to_string(file).with_context(|| format!("cannot read {file}"))
+    text_of(&if file == "-" { file.to_owned() } else { format!("@{file}") })
 }
 
 fn token(endpoint: &Endpoint, command: TokenCommand) -> Result<()> {
     let of = |accessor: &str| format!("/v1/acl/token/{}", part(accessor));
     match command {
         TokenCommand::Create { name, kind, grants, ttl, global, secret, accessor, json } => {
-            let secret = secret.map(|secret| value_of(&secret)).transpose()?.unwrap_or_default();
-            let secret = String::from_utf8(secret).context("secret: it is no text")?;
+            let secret = secret.map(|secret| text_of(&secret)).transpose()?.unwrap_or_default();
 
             let kind = match kind {
                 Kind::Client => "client",

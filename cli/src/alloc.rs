@@ -196,7 +196,7 @@ fn placement(endpoint: &Endpoint, metrics: &Value) {
     }
     let counts = ["NodesEvaluated", "NodesFiltered", "NodesExhausted"].map(|key| number(metrics, key));
     println!("\nPlacement Metrics\n{} nodes evaluated, {} filtered, {} exhausted", counts[0], counts[1], counts[2]);
-    crate::job::found(metrics).iter().for_each(|line| println!("  {line}"));
+    crate::job::found(metrics).iter().for_each(|line| println!("  {}", usertext::escape::single_line(line)));
     let named = |score: &Value| {
         let id = text(score, "NodeID");
         // The node may be gone, or the token may not allow reading it.

@@ -105,7 +105,7 @@ pub fn normalise(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
         }
         let argument = with_two_dashes(argument);
         match switched(&argument, &words) {
-            Some(true) => vec![argument.trim_end_matches("=true").to_owned()],
+            Some(true) => argument.split('=').take(1).map(str::to_owned).collect(),
             Some(false) => Vec::new(),
             None => vec![argument],
         }
@@ -117,7 +117,7 @@ pub fn normalise(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
 /// there or not. `words`: the command, as far as it was read.
 fn switched(argument: &str, words: &[String]) -> Option<bool> {
     let (name, value) = argument.strip_prefix("--")?.split_once('=')?;
-    let value = value.parse().ok()?;
+    let value = usertext::scalar::go_bool(value).ok()?;
     let (root, mut words) = (crate::Options::command(), words.iter().skip(1));
     let mut command = &root;
     loop {
@@ -192,6 +192,10 @@ mod tests {
         check(
             &["meshctl", "watch", "-type=service", "-passingonly=true", "-service=true", "a", "-x=true"],
             &["meshctl", "watch", "--type=service", "--passingonly", "--service=true", "a", "-x=true"],
+        );
+        check(
+            &["meshctl", "job", "run", "-detach=1", "-output=False", "x"],
+            &["meshctl", "job", "run", "--detach", "x"],
         );
         check(&["meshctl", "job", "plan", "-diff=false", "x"], &["meshctl", "job", "plan", "--diff=false", "x"]);
     }

@@ -46,10 +46,10 @@ pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     match command {
         _ if *json => print_pretty(&found),
         Command::Services { tags: true, .. } => println!("{}", services(&found)),
-        Command::Services { .. } => entries(&found).for_each(|(name, _)| println!("{name}")),
+        Command::Services { .. } => entries(&found).for_each(|(name, _)| crate::output::print_name(name)),
         Command::Nodes { .. } => println!("{}", nodes(&found)),
         Command::Datacenters { .. } => {
-            list(&found).iter().filter_map(Value::as_str).for_each(|name| println!("{name}"))
+            list(&found).iter().filter_map(Value::as_str).for_each(crate::output::print_name)
         }
     }
     Ok(())

@@ -167,7 +167,7 @@ fn examine(paths: &[PathBuf], options: &Options) -> Result<bool> {
 /// The job files in a directory. Other files there may belong to any program.
 fn jobs_below(dir: &Path, variables: &Variables) -> Result<Vec<Verdict>> {
     let mut verdicts = Vec::new();
-    for name in job_file::list(dir)?.iter().filter(|name| name.ends_with(".hcl") || name.ends_with(".nomad")) {
+    for name in job_file::list(dir)?.iter().filter(|name| usertext::encoding::has_extension(name, &["hcl", "nomad"])) {
         let path = dir.join(name);
         if jobspec::is_job(&job_file::read(&path)?.1) {
             verdicts.push(judge(&path, variables)?);
@@ -183,7 +183,7 @@ fn jobs_below(dir: &Path, variables: &Variables) -> Result<Vec<Verdict>> {
 
 fn judge(path: &Path, variables: &Variables) -> Result<Verdict> {
     let (file, text) = job_file::read(path)?;
-    if text.trim_start().starts_with('{') {
+    if usertext::json::is_object(&text) {
         return judge_json(file, text);
     }
     if !jobspec::is_job(&text) {
@@ -195,9 +195,10 @@ fn judge(path: &Path, variables: &Variables) -> Result<Verdict> {
 }
 
 fn judge_json(file: String, text: String) -> Result<Verdict> {
-    let value: Value = serde_json::from_str(&text).with_context(|| format!("{file} is not JSON"))?;
+    let value: Value = usertext::json::parse(&text).with_context(|| format!("{file} is not JSON"))?;
     let fields = value.as_object().into_iter().flatten();
-    if !fields.into_iter().any(|(name, _)| name.eq_ignore_ascii_case("Job") || name == "TaskGroups") {
+    if !fields.into_iter().any(|(name, _)| name.eq_ignore_ascii_case("Job") || name.eq_ignore_ascii_case("TaskGroups"))
+    {
         return Ok(judge_settings(file, text));
     }
     let (problems, warnings) = match job_file::from_json(&file, &text, None) {

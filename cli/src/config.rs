@@ -5,6 +5,7 @@ use clap::{Args, Subcommand};
 use settings::{Peer, Settings};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
+use usertext::encoding::{decode, has_extension};
 
 /// Maximum size of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -57,7 +58,8 @@ fn read(paths: &[PathBuf]) -> Result<Settings> {
                 "{}: has {size} bytes; a configuration has {FILE_BYTES_MAX} at most",
                 file.display()
             );
-            let text = std::fs::read_to_string(&file).with_context(|| format!("could not read {}", file.display()))?;
+            let bytes = std::fs::read(&file).with_context(|| format!("could not read {}", file.display()))?;
+            let text = decode(&bytes).with_context(|| format!("failed to decode {}", file.display()))?;
             texts.push((file.to_string_lossy().into_owned(), text));
         }
     }
@@ -76,7 +78,7 @@ fn files_of(path: &Path) -> Result<Vec<PathBuf>> {
     }
     let entries = std::fs::read_dir(path).with_context(|| format!("could not read {}", path.display()))?;
     let mut files = entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
-    files.retain(|file| file.extension().is_some_and(|kind| kind == "hcl" || kind == "json"));
+    files.retain(|file| file.extension().is_some() && has_extension(&file.to_string_lossy(), &["hcl", "json"]));
     files.sort();
     if files.is_empty() {
         bail!("{} holds neither .hcl nor .json files", path.display());
@@ -157,5 +159,13 @@ mod tests {
         std::fs::write(dir.path().join("3.hcl"), "nam = 1").unwrap();
         let refused = read(&[dir.path().to_owned()]).unwrap_err().to_string();
         assert!(refused.contains("3.hcl:1:1: `nam` is not known"), "{refused}");
+    }
+
+    #[test]
+    fn a_file_from_powershell_is_read_whatever_the_case_of_its_extension() {
+        let dir = tempfile::tempdir().unwrap();
+        let utf16: Vec<u8> = "\u{feff}name = \"ü\"\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(dir.path().join("AGENT.HCL"), utf16).unwrap();
+        assert_eq!(read(&[dir.path().to_owned()]).unwrap().name.as_deref(), Some("ü"));
     }
 }

@@ -34,7 +34,7 @@ pub struct Options {
     #[arg(long, conflicts_with_all = NOT_ENABLE)]
     detach: bool,
     /// After this time, allocations that are left are stopped at once
-    #[arg(long, conflicts_with_all = NOT_ENABLE, default_value = "1h", value_parser = humantime::parse_duration)]
+    #[arg(long, conflicts_with_all = NOT_ENABLE, default_value = "1h", value_parser = usertext::scalar::duration)]
     deadline: Duration,
     /// Let allocations take as long as they need
     #[arg(long, conflicts_with_all = NOT_ENABLE, conflicts_with = "deadline")]
@@ -106,7 +106,7 @@ fn follow(endpoint: &Endpoint, id: &str) -> Result<()> {
         let node: Value = endpoint.get(&format!("/v1/node/{}", part(id)))?;
         let allocs: Value = endpoint.get(&format!("/v1/node/{}/allocations", part(id)))?;
         for line in news(&mut known, list(&allocs)) {
-            println!("{}: {line}", stamp());
+            println!("{}: {}", stamp(), usertext::escape::single_line(&line));
         }
         if node["DrainStrategy"].is_null() {
             return ended(&node);

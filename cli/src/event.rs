@@ -59,7 +59,9 @@ pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     let (index, mut stream) = endpoint.open_at(&reader.path())?;
     // The stream may break off before its first line.
     reader.seen = reader.seen.or(index);
-    while let End::BrokenOff = reader.read(heard(stream, SILENCE_MAX), |line| println!("{line}"))? {
+    while let End::BrokenOff =
+        reader.read(heard(stream, SILENCE_MAX), |line| println!("{}", usertext::escape::single_line(&line)))?
+    {
         eprintln!("The stream broke off; asking for the rest");
         stream = loop {
             sleep(AGAIN);

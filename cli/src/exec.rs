@@ -56,10 +56,12 @@ pub struct Options {
 #[derive(Args)]
 pub struct Terminal {
     /// Pass standard input on to the program [default: true]
-    #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     i: Option<bool>,
     /// Give the program a terminal [default: if this is one]
-    #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true", value_name = "BOOL")]
+    #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true",
+          value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     t: Option<bool>,
     /// The escape character: at the start of a line, followed by `.`, it ends the connection; `none` for no such
     /// character

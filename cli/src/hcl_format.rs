@@ -8,6 +8,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use usertext::encoding::has_extension;
 
 #[derive(Args)]
 pub struct Options {
@@ -16,11 +17,11 @@ pub struct Options {
     check: bool,
     /// Print the names of the files whose layout is another
     #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true",
-          action = ArgAction::Set)]
+          value_parser = usertext::scalar::go_bool, action = ArgAction::Set)]
     list: bool,
     /// Overwrite the files
     #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true",
-          action = ArgAction::Set)]
+          value_parser = usertext::scalar::go_bool, action = ArgAction::Set)]
     write: bool,
     /// Also files in the directories below
     #[arg(long)]
@@ -65,7 +66,9 @@ fn files_of(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
         }
     };
     names.sort();
-    let files = names.into_iter().filter(|name| name.extension().is_some_and(|kind| kind == "hcl" || kind == "nomad"));
+    let files = names
+        .into_iter()
+        .filter(|name| name.extension().is_some() && has_extension(&name.to_string_lossy(), &["hcl", "nomad"]));
     Ok(files.map(|name| path.join(name)).filter(|file| file.is_file()).collect())
 }
 

@@ -50,7 +50,7 @@ pub enum Command {
     Plan {
         /// Show the differences to the registered job
         #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true",
-              action = ArgAction::Set)]
+              value_parser = usertext::scalar::go_bool, action = ArgAction::Set)]
         diff: bool,
         /// As `-diff=false`
         #[arg(long)]
@@ -583,7 +583,7 @@ fn ended(eval: &Value) -> ExitCode {
     match eval["Status"].as_str() {
         Some("complete") => ExitCode::SUCCESS,
         _ => {
-            println!("    {}", text(eval, "StatusDescription"));
+            println!("    {}", usertext::escape::single_line(&text(eval, "StatusDescription")));
             ExitCode::FAILURE
         }
     }
@@ -598,7 +598,7 @@ pub fn failures(failed: &Value) -> String {
         lines.push(format!("    Task Group \"{group}\" (failed to place {count} allocation{plural}):"));
         lines.extend(found(metric).into_iter().map(|line| format!("      {line}")));
     }
-    lines.join("\n")
+    crate::output::lines(&lines)
 }
 
 /// The result of a search for a node: how many were filtered out, and how many had no room.
@@ -806,7 +806,7 @@ fn inspect_source(endpoint: &Endpoint, id: &str, version: Option<u64>, with_vari
     let found = endpoint.find::<Value>(&format!("/v1/job/{}/submission{version}", part(id)))?;
     let found =
         found.with_context(|| format!("there is no job file of {id}; `meshctl job inspect {id}` prints the job"))?;
-    println!("{}", text(&found, "Source").trim_end());
+    crate::output::print_document(text(&found, "Source").trim_end());
     if with_variables {
         println!("\n# The values of its variables:\n{}", text(&found, "Variables").trim_end());
         entries(&found["VariableFlags"]).for_each(|(name, value)| println!("{name} = {value}"));

@@ -26,13 +26,13 @@ pub struct Variables {
     /// MESHCTL_VAR_name
     #[arg(long = "var", value_name = "NAME=VALUE")]
     vars: Vec<String>,
-    /// A file of `name = value` lines for variables of the job file; may be repeated
+    /// A file of `name = value` lines, or a JSON object, for variables of the job file; may be repeated
     #[arg(long = "var-file", value_name = "FILE")]
     var_files: Vec<PathBuf>,
     /// Whether values for variables that the job file does not declare are refused; with `false` they are ignored, so
     /// that several job files can share a file of values [default: true]
     #[arg(long = "hcl2-strict", num_args = 0..=1, require_equals = true, default_missing_value = "true",
-          value_name = "BOOL")]
+          value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     strict: Option<bool>,
 }
 
@@ -68,7 +68,8 @@ impl JobFile {
     /// What the cluster keeps of the file, for `job inspect -hcl`.
     fn source(&self, text: String) -> Result<JobSource> {
         let Variables { vars, var_files, .. } = &self.variables;
-        let files = var_files.iter().map(|file| read(file).map(|(_, text)| text)).collect::<Result<Vec<_>>>()?;
+        let files =
+            var_files.iter().map(|file| read(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
         let pair =
             |assignment: &String| assignment.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let variables = vars.iter().filter_map(pair).collect();
@@ -108,6 +109,14 @@ impl Variables {
         self.vars.iter().try_for_each(|assignment| inputs.set(assignment))?;
         Ok(inputs)
     }
+}
+
+/// A variable file in HCL, so that several of them can be joined into one.
+fn as_hcl(text: String) -> String {
+    let Ok(Value::Object(fields)) = usertext::json::parse(&text) else { return text };
+    let literal = |value: &Value| value.to_string().replace("${", "$${").replace("%{", "%%{");
+    let variables = fields.iter().filter(|(name, _)| *name != "//");
+    variables.map(|(name, value)| format!("{name} = {}\n", literal(value))).collect()
 }
 
 /// What functions of the job file may read. Paths are relative to its directory; for standard input, that is
@@ -152,7 +161,7 @@ pub fn misread_tags(job: &model::Job) -> Vec<String> {
 
 /// Reads Nomad's JSON, with or without the outer `Job` field.
 pub fn from_json(name: &str, text: &str, namespace: Option<String>) -> Result<model::Job> {
-    let mut whole: Value = serde_json::from_str(text).with_context(|| format!("{name} is not JSON"))?;
+    let mut whole: Value = usertext::json::parse(text).with_context(|| format!("{name} is not JSON"))?;
     let mut fields = whole.as_object_mut().into_iter().flatten();
     let inner = fields.find(|(name, _)| name.eq_ignore_ascii_case("Job")).map(|(_, job)| job.take());
     let job = inner.unwrap_or(whole);
@@ -175,7 +184,7 @@ pub fn read(file: &Path) -> Result<(String, String)> {
         _ => (file.display().to_string(), read_bytes(file)),
     };
     let bytes = bytes.with_context(|| format!("could not read {name}"))?;
-    let text = String::from_utf8(bytes).with_context(|| format!("{name} is not UTF-8 text"))?;
+    let text = usertext::encoding::decode(&bytes).with_context(|| format!("failed to decode {name}"))?;
     Ok((name, text))
 }
 
@@ -260,5 +269,12 @@ mod tests {
             assert_eq!(from_json("web.json", &text, None).expect("a job"), job);
         }
         assert!(from_json("web.json", "job", None).expect_err("no JSON").to_string().contains("web.json is not JSON"));
+    }
+
+    #[test]
+    fn a_variable_file_in_json_is_stored_as_hcl() {
+        let json = r#"{"//": "comment", "a": "${x}\n", "b": {"c": [1, true]}}"#;
+        assert_eq!(as_hcl(json.to_owned()), "a = \"$${x}\\n\"\nb = {\"c\":[1,true]}\n");
+        assert_eq!(as_hcl("a = 1".to_owned()), "a = 1");
     }
 }

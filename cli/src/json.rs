@@ -42,7 +42,7 @@ pub fn now() -> u64 {
 pub fn print_pretty(value: &Value) {
     match crate::format::shown(value) {
         None => println!("{value:#}"),
-        Some(Ok(text)) => println!("{text}"),
+        Some(Ok(text)) => crate::output::print_document(&text),
         Some(Err(error)) => {
             eprintln!("Error: {error:#}");
             std::process::exit(1);

@@ -42,7 +42,7 @@ pub struct LockArguments {
     #[arg(long, default_value = "")]
     name: String,
     /// Give up if the lock cannot be acquired within this time, such as 30s
-    #[arg(long, alias = "try", value_parser = humantime::parse_duration)]
+    #[arg(long, alias = "try", value_parser = usertext::scalar::duration)]
     timeout: Option<Duration>,
     /// Ignored, for scripts written for Consul: requests are repeated for as long as the lock is certain
     #[arg(long, hide = true)]

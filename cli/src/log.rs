@@ -6,7 +6,8 @@ use std::io::IsTerminal;
 use std::time::SystemTime;
 use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
@@ -33,7 +34,10 @@ fn filter_of(level: &str) -> EnvFilter {
 pub fn log_to_stderr(level: Option<&str>) -> SetLevel {
     start(
         level,
-        tracing_subscriber::fmt::layer().with_ansi(std::io::stderr().is_terminal()).with_writer(std::io::stderr),
+        tracing_subscriber::fmt::layer()
+            .fmt_fields(Escaped)
+            .with_ansi(std::io::stderr().is_terminal())
+            .with_writer(std::io::stderr),
     )
 }
 
@@ -59,6 +63,18 @@ fn start(level: Option<&str>, lines: impl Layer<tracing_subscriber::Registry> + 
     })
 }
 
+/// The usual `message key=value`, with control characters escaped: messages and fields quote users' text, which must not
+/// start a record of its own.
+struct Escaped;
+
+impl<'w> FormatFields<'w> for Escaped {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, fields: R) -> fmt::Result {
+        let mut plain = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut plain), fields)?;
+        writer.write_str(&usertext::escape::single_line(&plain))
+    }
+}
+
 /// One JSON object per line, with the field names of Nomad's and Consul's logs, so that whatever reads those reads
 /// these.
 struct Json;
@@ -78,7 +94,7 @@ where
             ("@module", meta.target().to_owned()),
         ];
         fields.0.extend(own.map(|(name, value)| (name.to_owned(), value.into())));
-        writeln!(writer, "{}", Value::Object(fields.0))
+        writeln!(writer, "{}", usertext::escape::single_line(&Value::Object(fields.0).to_string()))
     }
 }
 
@@ -148,6 +164,19 @@ mod tests {
         assert_eq!((&line["@level"], &line["@module"]), (&"warn".into(), &"agent".into()));
         assert_eq!((&line["node"], &line["count"]), (&"n\"1".into(), &2.into()));
         assert!(line["@timestamp"].as_str().is_some_and(|time| humantime::parse_rfc3339(time).is_ok()));
+    }
+
+    #[test]
+    fn a_record_in_text_is_one_line() {
+        let written = Arc::new(Mutex::new(Vec::new()));
+        let to = Arc::clone(&written);
+        let lines = tracing_subscriber::fmt::layer().fmt_fields(Escaped).with_ansi(false).without_time();
+        let lines = lines.with_writer(move || Shared(Arc::clone(&to)));
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
+            tracing::warn!(target: "agent", tag = %"a\nERROR b\u{202e}", "invalid\ntag");
+        });
+        let line = String::from_utf8(written.lock().unwrap().clone()).unwrap();
+        assert_eq!(line, " WARN agent: invalid\\ntag tag=a\\nERROR b\\u202e\n");
     }
 
     struct Shared(Arc<Mutex<Vec<u8>>>);

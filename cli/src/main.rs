@@ -1,5 +1,9 @@
 //! The `meshctl` binary: servers, agents, and every client command, under Nomad's names.
 
+// First, so that its macros apply to all other modules.
+#[macro_use]
+mod output;
+
 mod acl;
 mod action;
 mod alloc;
@@ -52,6 +56,7 @@ mod table;
 mod tls;
 mod top;
 mod ui;
+mod umask;
 mod unbuilt;
 mod variable_file;
 mod volume;
@@ -273,6 +278,9 @@ fn run(options: Options) -> Result<ExitCode> {
         table::show_whole_ids();
     }
     options.template.as_deref().map_or(Ok(()), format::choose)?;
+    if matches!(options.command, Command::Agent(_) | Command::Dev(_)) {
+        umask::reset();
+    }
     let done = |result: Result<()>| result.map(|()| ExitCode::SUCCESS);
     match options.command {
         Command::Job(command) => job::run(&endpoint, command),

@@ -224,7 +224,7 @@ fn meta_text(found: &Value) -> String {
                 None => format!("{key} is taken away"),
             })
             .collect();
-        if lines.is_empty() { "<none>".to_owned() } else { lines.join("\n") }
+        if lines.is_empty() { "<none>".to_owned() } else { crate::output::lines(&lines) }
     };
     format!(
         "All Meta\n{}\n\nDynamic Meta\n{}\n\nStatic Meta\n{}",

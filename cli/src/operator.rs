@@ -238,7 +238,7 @@ pub enum TokenCommand {
         #[arg(long, default_value_t = 1)]
         uses: u32,
         /// How long it may be used, e.g. 10m or 24h
-        #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, default_value = "1h", value_parser = usertext::scalar::duration)]
         ttl: Duration,
         /// Print JSON
         #[arg(long)]

@@ -133,7 +133,7 @@ fn shown_diff(diff: &Value) -> String {
             lines.extend(body(task, 2));
         }
     }
-    lines.join("\n")
+    crate::output::lines(&lines)
 }
 
 /// The differing fields. For objects that only exist on one side, all fields differ, so they are not listed.
@@ -219,5 +219,12 @@ mod tests {
         };
         assert!(!changes_something(&answer(0, "None")));
         assert!(changes_something(&answer(1, "None")) && changes_something(&answer(0, "Edited")));
+    }
+
+    #[test]
+    fn a_changed_value_stays_on_its_line() {
+        let field = json!({ "Type": "Edited", "Name": "Meta[m]", "Old": "a", "New": "\u{1b}[2K\n+ Task" });
+        let diff = json!({ "Type": "Edited", "ID": "web", "Fields": [field] });
+        assert_eq!(shown_diff(&diff), "+/- Job: \"web\"\n  +/- Meta[m]: \"a\" => \"\\u001b[2K\\n+ Task\"");
     }
 }

@@ -15,7 +15,7 @@ pub enum Command {
     /// Create a token that links one other region with this one, and print the command that uses it there
     Invite {
         /// How long the token is valid
-        #[arg(long, default_value = "1h", value_parser = humantime::parse_duration)]
+        #[arg(long, default_value = "1h", value_parser = usertext::scalar::duration)]
         ttl: Duration,
         /// Print JSON
         #[arg(long)]

@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, IsTerminal, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
+use usertext::escape::single_line;
 use wire::routes::{
     FlowReport, FrontendSource, HttpRoute, RouteBackend, RouteEvent, RouteFrontend, RouteReport, RouteService,
     TraceReport,
@@ -66,7 +67,7 @@ enum Command {
 #[derive(Args)]
 struct Repeat {
     /// Time between two readings
-    #[arg(long, default_value = "1s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "1s", value_parser = usertext::scalar::duration)]
     interval: Duration,
     /// Stop after this many readings; 0 goes on until interrupted
     #[arg(long, default_value_t = 0)]
@@ -163,7 +164,7 @@ fn follow(endpoint: &Endpoint, asked: &FlowOptions) -> Result<()> {
         let line = line.context("the node's agent ended the stream; ask again")?;
         let told = if asked.json { line } else { render_event(&serde_json::from_str(&line)?) };
         // The output's reader may have gone.
-        if writeln!(std::io::stdout(), "{told}").is_err() {
+        if writeln!(std::io::stdout(), "{}", single_line(&told)).is_err() {
             break;
         }
     }
@@ -374,7 +375,7 @@ fn repeated(endpoint: &Endpoint, repeat: &Repeat, count: fn(&RouteReport) -> Cou
             println!("{}", serde_json::to_string(&rates)?);
         } else if std::io::stdout().is_terminal() {
             // Clears the screen first.
-            println!("\x1b[H\x1b[J{}", render_rates(&rates[..rates.len().min(LINES_MAX)]));
+            std::println!("\x1b[H\x1b[J{}", render_rates(&rates[..rates.len().min(LINES_MAX)]));
         } else {
             println!("{}\n", render_rates(&rates));
         }
@@ -432,7 +433,7 @@ fn render_rates(rates: &[Rate]) -> String {
 
 fn render(report: &RouteReport) -> String {
     let mut parts = vec![format!("Node {}, generation {}", report.node, report.generation)];
-    parts.extend(report.notices.iter().map(|notice| format!("notice: {notice}")));
+    parts.extend(report.notices.iter().map(|notice| format!("notice: {}", single_line(notice))));
     parts.extend(report.services.iter().map(service));
     if report.drops.values().any(|count| *count > 0) {
         parts.push(render_drops(report));
@@ -488,10 +489,10 @@ fn service(service: &RouteService) -> String {
         ]);
     }
     let http = service.http.iter().map(http_route);
-    let problems = service.problems.iter().map(|problem| format!("\nproblem: {problem}"));
+    let problems = service.problems.iter().map(|problem| format!("\nproblem: {}", single_line(problem)));
     format!(
         "{}  VIP {}  {}\n{}{}{}",
-        service.name,
+        single_line(&service.name),
         service.vip.map_or("<none>".to_owned(), |vip| vip.to_string()),
         frontends.join("  "),
         columns(&rows),
@@ -505,6 +506,7 @@ fn http_route(http: &HttpRoute) -> String {
     let HttpRoute { route, instances, requests, failures, seconds } = http;
     let to: Vec<String> = instances.iter().map(|(url, share)| format!("{url} {:.0}%", share * 100.0)).collect();
     let to = if to.is_empty() { "nobody".to_owned() } else { to.join(", ") };
+    let route = single_line(route);
     let each = seconds * 1000.0 / (*requests).max(1) as f64;
     format!("\nhttp: {route} -> {to}  ({requests} requests, {failures} of them failed, {each:.1} ms each)")
 }

@@ -57,7 +57,8 @@ fn read_secret(path: &Path, key: &str) -> Result<String> {
     let shown = path.display();
     let mode = std::fs::metadata(path).with_context(|| format!("{key}: cannot read {shown}"))?.mode();
     ensure!(mode & 0o077 == 0, "{key}: others may read {shown}; `chmod 600` it");
-    std::fs::read_to_string(path).with_context(|| format!("{key}: cannot read {shown}"))
+    let bytes = std::fs::read(path).with_context(|| format!("{key}: cannot read {shown}"))?;
+    usertext::encoding::decode(&bytes).with_context(|| format!("{key}: failed to decode {shown}"))
 }
 
 pub fn hostname() -> Result<String> {

@@ -12,6 +12,7 @@ use serde::Serializer;
 use serde::ser::SerializeSeq;
 use serde_json::{Map, Value, json};
 use std::io::{IsTerminal, Read, Write, stdout};
+use usertext::json::Fields;
 
 #[derive(Subcommand)]
 pub enum KvCommand {
@@ -177,7 +178,7 @@ pub fn kv(endpoint: &Endpoint, command: KvCommand) -> Result<()> {
         KvCommand::Get { keys: true, separator, key, .. } => {
             let path = format!("{}?keys&separator={}", key_path(&key), part(&separator));
             let keys = endpoint.find::<Value>(&path)?.unwrap_or_default();
-            list(&keys).iter().filter_map(Value::as_str).for_each(|key| println!("{key}"));
+            list(&keys).iter().filter_map(Value::as_str).for_each(crate::output::print_name);
         }
         KvCommand::Get { key, base64, .. } => {
             ensure!(!key.is_empty(), "key: it is empty; -recurse prints every key");
@@ -194,10 +195,11 @@ pub fn kv(endpoint: &Endpoint, command: KvCommand) -> Result<()> {
             ensure!(!key.is_empty(), "key: it is empty");
             let query = query(last_change(cas, modify_index)?, "cas");
             let path = format!("{}?flags={flags}{}", key_path(&key), query.replacen('?', "&", 1));
-            let mut value = value_of(&value)?;
-            if base64 {
-                value = BASE64_STANDARD.decode(value.trim_ascii()).context("the value is no base64")?;
-            }
+            let value = if base64 {
+                BASE64_STANDARD.decode(text_of(&value)?.trim_ascii()).context("the value is no base64")?
+            } else {
+                value_of(&value)?
+            };
             let done: Value = endpoint.put_bytes(&path, &value)?;
             ensure!(done == true, "{key:?} has changed since that index; read it again");
             println!("Success! Data written to: {key}");
@@ -215,7 +217,7 @@ pub fn kv(endpoint: &Endpoint, command: KvCommand) -> Result<()> {
                 print_pretty(&keys);
                 return Ok(());
             }
-            list(&keys).iter().filter_map(Value::as_str).for_each(|key| println!("{key}"));
+            list(&keys).iter().filter_map(Value::as_str).for_each(crate::output::print_name);
         }
         KvCommand::List { prefix, detailed: true, json: true } => {
             print_pretty(&endpoint.find(&below(&prefix))?.unwrap_or(json!([])));
@@ -233,13 +235,13 @@ pub fn kv(endpoint: &Endpoint, command: KvCommand) -> Result<()> {
             println!();
         }
         KvCommand::Import { prefix, data } => {
-            for (key, flags, value) in imported(&value_of(&data)?)? {
+            for (key, flags, value) in imported(&text_of(&data)?)? {
                 let key = match prefix.trim_end_matches('/') {
                     "" => key,
                     directory => format!("{directory}/{key}"),
                 };
                 let _: Value = endpoint.put_bytes(&format!("{}?flags={flags}", key_path(&key)), &value)?;
-                println!("Imported: {key}");
+                println!("Imported: {}", usertext::escape::single_line(&key));
             }
         }
     }
@@ -284,16 +286,31 @@ fn key_and_value(entry: &Value) -> Result<Vec<u8>> {
 }
 
 /// Key, flags and value of each entry of an export. An error in one of them means that nothing is set.
-fn imported(export: &[u8]) -> Result<Vec<(String, u64, Vec<u8>)>> {
-    let entries: Vec<Value> = serde_json::from_slice(export).context("this is no export: `kv export` writes one")?;
-    let read = |entry: &Value| {
-        let key = text(entry, "key");
-        ensure!(!key.is_empty(), "an entry has no key");
-        let value =
-            BASE64_STANDARD.decode(text(entry, "value")).with_context(|| format!("{key}: its value is no base64"))?;
-        Ok((key, number(entry, "flags"), value))
+fn imported(export: &str) -> Result<Vec<(String, u64, Vec<u8>)>> {
+    let entries = usertext::json::parse(export).and_then(serde_json::from_value::<Vec<Value>>);
+    let entries = entries.context("this is no export: `kv export` writes one")?;
+    let read = |(entry, number)| imported_entry(entry).with_context(|| format!("invalid entry {number}"));
+    entries.into_iter().zip(1_usize..).map(read).collect()
+}
+
+fn imported_entry(entry: Value) -> Result<(String, u64, Vec<u8>)> {
+    let mut fields = Fields::new(entry)?;
+    // A key such as `1` may be written as a number.
+    let key = match fields.take("key")? {
+        Some(Value::String(key)) if !key.is_empty() => key,
+        Some(Value::Number(key)) => key.to_string(),
+        _ => bail!("it has no key"),
     };
-    entries.iter().map(read).collect()
+    let (flags, value) = (fields.take("flags")?, fields.take::<String>("value")?);
+    // These are in the answers of `/v1/kv` and in Consul's exports, and are not part of a key's content.
+    let unknown = fields.unknown(&["CreateIndex", "ModifyIndex", "LockIndex", "Session", "Namespace", "Partition"]);
+    if let Some(name) = unknown.first() {
+        ensure!(value.is_some(), "{key} has no `value`, but the unknown field `{name}`");
+        eprintln!("Warning: {key}: ignoring unknown fields: {}", unknown.join(", "));
+    }
+    let value = BASE64_STANDARD.decode(value.unwrap_or_default());
+    let value = value.with_context(|| format!("{key}: its value is no base64"))?;
+    Ok((key, flags.unwrap_or(0), value))
 }
 
 pub fn var(endpoint: &Endpoint, command: VarCommand) -> Result<()> {
@@ -417,6 +434,12 @@ pub fn value_of(argument: &str) -> Result<Vec<u8>> {
     }
 }
 
+/// Like [`value_of`], for a text file that is parsed instead of stored.
+pub fn text_of(argument: &str) -> Result<String> {
+    let name = argument.strip_prefix('@').unwrap_or("standard input");
+    usertext::encoding::decode(&value_of(argument)?).with_context(|| format!("failed to decode {name}"))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -431,12 +454,12 @@ mod tests {
         let exported = |answer| {
             let mut written = Vec::new();
             export(&crate::client::answering("200 OK", answer), "app/", &mut written).expect("an export");
-            written
+            String::from_utf8(written).expect("text")
         };
         let entries = [("app/a".to_owned(), 7, b"x".to_vec()), ("app/b".to_owned(), 0, Vec::new())];
         assert_eq!(imported(&exported(answer)).expect("an export"), entries);
-        assert_eq!(exported("[]"), b"[]");
-        assert!(imported(br#"[{ "key": "a", "value": "eA==" }, { "key": "b", "value": "?" }]"#).is_err());
+        assert_eq!(exported("[]"), "[]");
+        assert!(imported(r#"[{ "key": "a", "value": "eA==" }, { "key": "b", "value": "?" }]"#).is_err());
     }
 
     #[test]
@@ -473,5 +496,20 @@ mod tests {
         assert_eq!(last_change(Some(Some(0)), None).expect("an index"), Some(0));
         assert_eq!(last_change(Some(None), Some(7)).expect("an index"), Some(7));
         assert!(last_change(Some(None), None).is_err());
+    }
+
+    #[test]
+    fn an_imported_entry_is_stored_whole_or_refused() {
+        let answer = r#"[{ "Key": "a", "Flags": 7, "Value": "bmV3", "LockIndex": 0, "ModifyIndex": 3 }]"#;
+        assert_eq!(imported(answer).expect("valid"), [("a".to_owned(), 7, b"new".to_vec())]);
+        for (entry, cause) in [
+            (r#"{ "key": "a", "value": "bmV3", "flags": "7" }"#, "invalid field `flags`"),
+            (r#"{ "key": "a", "value": ["bmV3"] }"#, "invalid field `value`"),
+            (r#"{ "key": "a", "vaule": "bmV3" }"#, "unknown field `vaule`"),
+            (r#"{ "value": "bmV3" }"#, "no key"),
+        ] {
+            let error = format!("{:#}", imported(&format!("[{entry}]")).expect_err("invalid"));
+            assert!(error.starts_with("invalid entry 1") && error.contains(cause), "{error}");
+        }
     }
 }

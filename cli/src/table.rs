@@ -1,7 +1,9 @@
 //! Text output in Nomad's format: blocks of `Key = value`, and tables whose columns are two spaces apart.
+//! Control characters in cells are escaped.
 
 use std::sync::OnceLock;
 use std::time::{Duration, UNIX_EPOCH};
+use usertext::escape::single_line;
 
 /// Set if full ids were requested.
 static WHOLE_IDS: OnceLock<()> = OnceLock::new();
@@ -12,6 +14,9 @@ pub fn show_whole_ids() {
 
 /// Columns as wide as their widest cell, two spaces apart; the first row is the heading.
 pub fn columns(rows: &[Vec<String>]) -> String {
+    let escaped =
+        |row: &Vec<String>| row.iter().map(|cell| single_line(cell.trim_end_matches('\n')).into_owned()).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let count = rows.iter().map(Vec::len).max().unwrap_or(0);
     let width = |column: usize| rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.chars().count()).max();
     let widths: Vec<usize> = (0..count).map(|column| width(column).unwrap_or(0)).collect();
@@ -24,6 +29,7 @@ pub fn columns(rows: &[Vec<String>]) -> String {
 
 /// `Key = value` lines with the equals signs below each other.
 pub fn block(pairs: &[(&str, String)]) -> String {
+    let pairs: Vec<_> = pairs.iter().map(|(key, value)| (single_line(key), single_line(value.trim_end()))).collect();
     let width = pairs.iter().map(|(key, _)| key.len()).max().unwrap_or(0);
     let lines = pairs.iter().map(|(key, value)| format!("{key:<width$} = {value}").trim_end().to_owned());
     lines.collect::<Vec<_>>().join("\n")
@@ -81,5 +87,12 @@ mod tests {
     fn times_are_utc_dates() {
         assert_eq!(time(1_767_225_599_000_000_000), "2025-12-31T23:59:59Z");
         assert_eq!(ago(1_000_000_000, 193_000_000_000), "3m12s ago");
+    }
+
+    #[test]
+    fn cells_cannot_forge_rows_or_move_the_cursor() {
+        let rows = [row(["Tags", "Port"]), row(["a\x1b[2K\nb", "1"])];
+        assert_eq!(columns(&rows), "Tags           Port\na\\u001b[2K\\nb  1");
+        assert_eq!(block(&[("a\nb", "c\rd".into())]), r"a\nb = c\rd");
     }
 }

@@ -45,7 +45,10 @@ impl TlsOptions {
         let (certificate, key) = (file(&self.client_cert, "CLIENT_CERT"), file(&self.client_key, "CLIENT_KEY"));
         ensure!(certificate.is_some() == key.is_some(), "client-cert and client-key belong together: give both");
         let own = certificate.zip(key);
-        let is_true = |said: String| matches!(&*said.to_ascii_lowercase(), "1" | "t" | "true");
+        let is_true = |value: String| {
+            let flag = usertext::scalar::go_bool(&value.to_ascii_lowercase());
+            flag.inspect_err(|error| eprintln!("Warning: ignoring NOMAD_SKIP_VERIFY={value}: {error}")) == Ok(true)
+        };
         let config = match self.tls_skip_verify || variable("NOMAD_SKIP_VERIFY").is_some_and(is_true) {
             true => outside::trusting_as(own.as_ref()),
             false => outside::known_as(file(&self.ca_cert, "CACERT").as_deref(), own.as_ref()),

@@ -42,7 +42,7 @@ pub struct Options {
     #[arg(long)]
     json: bool,
     /// Time between two readings
-    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2s", value_parser = usertext::scalar::duration)]
     interval: Duration,
     /// What the rows are sorted by
     #[arg(long, value_enum, default_value_t = Order::Cpu)]

@@ -4,10 +4,11 @@ use crate::store::value_of;
 use crate::{description, job_file};
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
-use serde_json::Value;
 use settings::document::Reader;
 use std::collections::BTreeMap;
 use std::path::Path;
+use usertext::encoding::has_extension;
+use usertext::json::{self, Fields};
 
 #[derive(Clone, Copy, Debug, Default, ValueEnum)]
 pub enum Format {
@@ -47,10 +48,12 @@ impl Description {
 
     fn open(argument: &str, format: Format) -> Result<Self> {
         let (name, text) = job_file::read(Path::new(argument.strip_prefix('@').unwrap_or(argument)))?;
-        let format = match Path::new(&name).extension().and_then(|kind| kind.to_str()) {
-            Some("hcl") => Format::Hcl,
-            Some("json") => Format::Json,
-            _ => format,
+        let format = if has_extension(&name, &["json"]) {
+            Format::Json
+        } else if has_extension(&name, &["hcl"]) || !json::is_object(&text) {
+            Format::Hcl
+        } else {
+            format
         };
         match format {
             Format::Hcl => description::from_hcl(name, text, "variable", variable),
@@ -85,18 +88,18 @@ fn variable(reader: &mut Reader<'_>) -> Description {
 }
 
 fn from_json(text: &str) -> Result<Description> {
-    let value: Value = serde_json::from_str(text)?;
-    let fields = value.as_object().context("it is no object")?;
-    // As in Go, upper and lower case are the same in the names of fields.
-    let field = |name: &str| fields.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value);
-    let text = |name| field(name).and_then(Value::as_str).map(str::to_owned);
-    let items = field("Items").map(|items| serde_json::from_value(items.clone())).transpose();
-    Ok(Description {
-        path: text("Path").unwrap_or_default(),
-        namespace: text("Namespace"),
-        modify_index: field("ModifyIndex").and_then(Value::as_u64),
-        items: items.context("`Items` must be names with texts")?.unwrap_or_default(),
-    })
+    let mut fields = Fields::new(json::parse(text)?)?;
+    let description = Description {
+        path: fields.take("Path")?.unwrap_or_default(),
+        namespace: fields.take("Namespace")?,
+        modify_index: fields.take("ModifyIndex")?,
+        items: fields.take("Items").context("`Items` must be names with texts")?.unwrap_or_default(),
+    };
+    let unknown = fields.unknown(&["CreateIndex", "CreateTime", "ModifyTime", "Lock"]);
+    if !unknown.is_empty() {
+        eprintln!("Warning: ignoring unknown fields: {}", unknown.join(", "));
+    }
+    Ok(description)
 }
 
 #[cfg(test)]
@@ -124,7 +127,7 @@ mod tests {
             modify_index: Some(7),
             items: items(&[("user", "a")]),
         };
-        for (file, text) in [("a.hcl", hcl), ("a.json", json), ("a", json)] {
+        for (file, text) in [("a.hcl", hcl), ("a.json", json), ("a", json), ("B.HCL", hcl), ("b", hcl)] {
             let file = dir.path().join(file);
             std::fs::write(&file, text).unwrap();
             assert_eq!(given(&format!("@{}", file.display()), &[]).unwrap(), expected, "{}", file.display());
@@ -147,5 +150,11 @@ mod tests {
     fn a_variable_without_items_is_refused() {
         assert!(given("app", &[]).unwrap_err().to_string().contains("NAME=VALUE"));
         assert!(given("app", &["x"]).unwrap_err().to_string().contains("has no `=`"));
+    }
+
+    #[test]
+    fn an_index_of_the_wrong_type_does_not_turn_off_the_check() {
+        let error = from_json(r#"{ "Path": "a", "ModifyIndex": "7", "Items": { "a": "b" } }"#).unwrap_err();
+        assert_eq!(error.to_string(), "invalid field `ModifyIndex`");
     }
 }

@@ -23,9 +23,12 @@
 macro_rules! complain {
     ($($words:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), $($words)*);
+        let _ = writeln!(std::io::stderr(), "{}", $crate::single_line(&format!($($words)*)));
     }};
 }
+
+#[doc(hidden)]
+pub use usertext::escape::single_line;
 
 pub mod cgroup;
 mod container;

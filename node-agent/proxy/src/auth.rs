@@ -134,14 +134,19 @@ impl Guard {
         if self.known().file.as_ref() == Some(&found) {
             return None;
         }
-        let read = || fs::read_to_string(&self.file).map_err(|error| error.to_string());
+        let read = || {
+            let bytes = fs::read(&self.file).map_err(|error| error.to_string())?;
+            usertext::encoding::decode_lossy(&bytes).map_err(|error| error.to_string())
+        };
         let text = found.clone().and_then(|_| read());
         let (users, odd) = htpasswd::parse(text.as_deref().unwrap_or_default());
         *self.known() = Known { file: Some(found), users: Arc::new(users), ..Known::default() };
         match text {
             Err(reason) => Some(format!("{reason}; nobody is admitted")),
             Ok(_) if odd.is_empty() => None,
-            Ok(_) => Some(format!("no password that can be checked in lines {odd:?}; write them with `htpasswd -B`")),
+            Ok(_) => Some(format!(
+                "no password that can be checked in lines {odd:?}; write them with `htpasswd -B`, in UTF-8"
+            )),
         }
     }
 
@@ -251,6 +256,20 @@ mod tests {
 
     fn basic(login: &str) -> HeaderValue {
         HeaderValue::try_from(format!("Basic {}", STANDARD.encode(login))).unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_encoding_of_the_file_locks_nobody_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("staff");
+        let line = "ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\r\n";
+        let utf16 = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [format!("\u{feff}{line}").into_bytes(), [b"# f\xfcr\n", line.as_bytes()].concat(), utf16] {
+            fs::write(&file, &bytes).unwrap();
+            let schemes = [("staff".to_owned(), Scheme { file: file.clone(), realm: String::new() })].into();
+            let admitted = Guards::new(&schemes).unwrap().admit("staff", CLIENT, Some(&basic("ann:secret"))).await;
+            assert_eq!(admitted, Ok(()), "{bytes:?}");
+        }
     }
 
     #[tokio::test]

@@ -29,11 +29,14 @@ pub enum Hash {
 /// Parses a file. Also returns the numbers of lines that are no user with a password that can be checked.
 pub fn parse(text: &str) -> (BTreeMap<String, Hash>, Vec<usize>) {
     let (mut users, mut problems) = (BTreeMap::new(), Vec::new());
+    let text = usertext::encoding::normalize(text);
     for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line.trim())) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        match line.split_once(':').and_then(|(name, hash)| Some((name.to_owned(), Hash::parse(hash)?))) {
+        // A name that was not valid UTF-8 would never match.
+        let user = line.split_once(':').filter(|(name, _)| !name.contains(char::REPLACEMENT_CHARACTER));
+        match user.and_then(|(name, hash)| Some((name.to_owned(), Hash::parse(hash)?))) {
             Some((name, hash)) => drop(users.insert(name, hash)),
             None => problems.push(number),
         }
