@@ -184,7 +184,7 @@ impl<'a> Planner<'_, 'a> {
 
     /// The deployment of the job's newest version, existing or new.
     fn deployment(&self, job: &Job, scope: impl Fn(&str) -> Scope, view: &ClusterView<'_>) -> Option<Deployment> {
-        deployment_of(job, view.deployment, self.deployment_id(), scope, self.now)
+        deployment_of(job, self.versions, view.deployment, self.deployment_id(), scope, self.now)
     }
 
     /// Adds a new deployment to the plan, once a plan places, updates or fails to place something for it.

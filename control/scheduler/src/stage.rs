@@ -1,6 +1,7 @@
 //! The stage of a group's rollout: whether a deployment watches it, and which changes are allowed now.
 
 use model::{Deployment, DeploymentGroup, DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
+use std::sync::Arc;
 
 /// Which changes are allowed in a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,6 +65,7 @@ pub(crate) struct Scope {
 /// The deployment of the job's newest version, or a new one if the job uses deployments.
 pub(crate) fn deployment_of(
     job: &Job,
+    versions: &[Arc<Job>],
     latest: Option<&Deployment>,
     id: DeploymentId,
     scope: impl Fn(&str) -> Scope,
@@ -73,18 +75,33 @@ pub(crate) fn deployment_of(
         latest.filter(|latest| latest.job_version == job.version && latest.status != DeploymentStatus::Cancelled);
     match of_version {
         Some(known) => Some(known.clone()),
-        None if job.deploys() => Some(fresh(job, id, scope, now)),
+        None if job.deploys() => {
+            let is_revert = latest.is_some_and(|latest| is_auto_revert(job, versions, latest));
+            Some(fresh(job, is_revert, id, scope, now))
+        }
         None => None,
     }
 }
 
-fn fresh(job: &Job, id: DeploymentId, scope: impl Fn(&str) -> Scope, now: Timestamp) -> Deployment {
+/// Whether `auto_revert` registered this version: it directly follows the failed one and repeats the newest stable one.
+fn is_auto_revert(job: &Job, versions: &[Arc<Job>], previous: &Deployment) -> bool {
+    let stable = versions.iter().find(|stable| stable.stable && stable.version < previous.job_version);
+    let repeats = |stable: &Arc<Job>| Job { restarts: job.restarts, ..Job::clone(stable) }.same_specification(job);
+    previous.status == DeploymentStatus::Failed
+        && previous.job_version + 1 == job.version
+        && previous.groups.values().any(|group| group.auto_revert)
+        && stable.is_some_and(repeats)
+}
+
+fn fresh(job: &Job, is_revert: bool, id: DeploymentId, scope: impl Fn(&str) -> Scope, now: Timestamp) -> Deployment {
     let watched = job.groups.iter().filter_map(|group| {
         let policy = group.update.filter(|policy| policy.deploys())?;
         let Scope { total, outdated } = scope(&group.name);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         // For system jobs, `canary` is a percentage of the nodes.
         let canaries = match job.kind.is_on_every_node() {
+            // The stable version needs no trial, and waiting for a promotion would keep the failed one running.
+            _ if is_revert => 0,
             true => (outdated * policy.canary as usize).div_ceil(100),
             false => outdated.min(policy.canary as usize),
         };

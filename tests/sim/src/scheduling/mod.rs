@@ -13,6 +13,7 @@
 //! lost; the next leader only knows the catalog. Meanwhile new versions are rolled out step by step, with
 //! canaries or start-first, nodes are drained, and important jobs preempt others.
 
+mod copies;
 mod jobs;
 mod leader;
 mod nodes;
@@ -61,6 +62,7 @@ pub struct Summary {
     pub disruptions: usize,
     pub preempted: usize,
     pub drained: usize,
+    pub cancelled_drains: usize,
     pub rolled_out: usize,
     pub failed_rollouts: usize,
     pub forgotten: usize,

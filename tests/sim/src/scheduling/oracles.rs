@@ -177,7 +177,7 @@ fn additional(catalog: &Catalog, id: &JobId, group: &TaskGroup) -> usize {
     running(catalog, id, group).count() - slots.len()
 }
 
-fn described(allocs: &[&Allocation]) -> String {
+pub(super) fn described(allocs: &[&Allocation]) -> String {
     let one = |alloc: &&Allocation| {
         let (desired, client) = (alloc.desired.as_str(), alloc.client.as_str());
         let (version, node, why) = (alloc.job.version, &alloc.node_name, &alloc.desired_description);
@@ -230,6 +230,7 @@ impl World {
                 violation("no node is over-committed", format!("{} of {}: {live:#?}", what, node.name))
             })?;
         }
+        super::copies::check(&self.catalog)?;
         let reachable = |alloc: &&Arc<Allocation>| {
             let node = self.catalog.node(alloc.node_id);
             alloc.is_live()

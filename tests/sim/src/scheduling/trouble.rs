@@ -26,6 +26,9 @@ impl World {
         if self.chance(3) {
             self.drain();
         }
+        if self.chance(2) {
+            self.cancel_drain();
+        }
         if self.chance(3) {
             let allocs = self.rng.random_range(0..10);
             self.set_quota(allocs);
@@ -113,6 +116,15 @@ impl World {
             _ => None,
         };
         self.set_drain(node_id, deadline);
+    }
+
+    /// Cancels a drain that is under way, so that some of the node's allocations have moved and others stay.
+    fn cancel_drain(&mut self) {
+        let draining = self.catalog.nodes().find(|node| node.drain.is_some()).map(|node| node.id);
+        if let Some(node_id) = draining {
+            self.summary.cancelled_drains += 1;
+            self.set_drain(node_id, None);
+        }
     }
 
     fn set_drain(&mut self, node_id: NodeId, deadline: Option<Timestamp>) {
