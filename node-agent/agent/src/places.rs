@@ -61,15 +61,15 @@ impl Places {
 }
 
 async fn look_up(names: Vec<String>) -> Answers {
-    let ask = async |name: String| {
+    join_all(names.into_iter().map(|name| async move {
         // Name servers change the order with each answer.
         let found = cloud::look_up(&name).await.map(|mut found| {
             found.sort_unstable();
             found
         });
         (name, found)
-    };
-    join_all(names.into_iter().map(ask)).await
+    }))
+    .await
 }
 
 #[cfg(test)]
