@@ -194,6 +194,9 @@ pub enum ProposeError {
     NotLeader { leader: Option<u64> },
     #[error("this server's disk is full or does not answer; free some space, then try again")]
     Stalled,
+    /// The only voter has no room for more commands.
+    #[error("the leader's disk is full; free some space, then try again")]
+    DiskFull,
     #[error("too many commands wait for the log; try again in a moment")]
     Overloaded,
     #[error("the command has {bytes} bytes, the limit is {bytes_max}; split it")]

@@ -307,6 +307,7 @@ impl Driver {
         }
         put_standing(&mut lock(&self.status), standing);
         let status = self.current_status();
+        self.signs.note_voters(&status);
         self.requests.watchers.iter().for_each(|watcher| watcher(&status));
     }
 

@@ -2,7 +2,7 @@
 //! into one fsync.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ use crate::inbox::Inbox;
 use crate::raft::Signs;
 use crate::store::{LogStore, Write};
 
-/// How often a full disk is checked for free space.
+/// How often the disk is checked for free space while nothing is written.
 const ROOM_INTERVAL: Duration = Duration::from_millis(200);
+/// A sole voter refuses commands when less than this is left above the reserve, so that those it has accepted still fit.
+const HEADROOM_BYTES: usize = 8 << 20;
 
 /// Runs until all senders are gone. After an error it acknowledges nothing more, because the
 /// contents of the disk are unknown.
@@ -24,7 +26,7 @@ pub(crate) fn run(
     on_fatal: OnFatal,
     signs: Arc<Signs>,
 ) {
-    while let Some(batch) = next_batch(store.as_ref(), &writes, &signs.disk_is_full) {
+    while let Some(batch) = next_batch(store.as_ref(), &writes, &signs) {
         match write_all(store.as_mut(), batch) {
             Ok(last) => driver.deliver(Input::Persisted(last)),
             Err(error) => {
@@ -38,23 +40,42 @@ pub(crate) fn run(
 /// Waits for the next writes, and until the disk has room for them. Meanwhile this server behaves like one
 /// whose disk hangs: it votes for nobody, hands over leadership if there is another voter, and continues once there is
 /// space again.
-fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, is_full: &AtomicBool) -> Option<Vec<Write>> {
-    let mut batch = vec![writes.recv().ok()?];
-    batch.extend(writes.try_iter());
-    while !store.has_room(batch.iter().map(Write::bytes).sum()) {
-        if !is_full.swap(true, Ordering::Relaxed) {
-            tracing::error!("the disk is full: this server writes nothing until there is space again");
+fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, signs: &Signs) -> Option<Vec<Write>> {
+    let mut batch = Vec::new();
+    loop {
+        match batch.is_empty() {
+            true => check_room(store, signs),
+            false if may_write(store, &batch, signs) => return Some(batch),
+            false => set_full(signs, true),
         }
         match writes.recv_timeout(ROOM_INTERVAL) {
-            Ok(write) => batch.push(write),
+            Ok(write) => batch.extend([write].into_iter().chain(writes.try_iter())),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return None,
         }
     }
-    if is_full.swap(false, Ordering::Relaxed) {
-        tracing::info!("the disk has space again: this server writes as before");
+}
+
+/// A sole voter may use the reserve for its election, without which it could answer no consistent read. In a larger
+/// group, a server with a full disk should not be elected.
+fn may_write(store: &dyn LogStore, batch: &[Write], signs: &Signs) -> bool {
+    let has_no_command = || batch.iter().flat_map(|write| &write.entries).all(|entry| entry.data.is_empty());
+    store.has_room(batch.iter().map(Write::bytes).sum())
+        || signs.is_sole_voter.load(Ordering::Relaxed) && has_no_command() && store.has_room_for_election()
+}
+
+/// Records whether the disk is too full for further commands.
+pub(crate) fn check_room(store: &dyn LogStore, signs: &Signs) {
+    let headroom = if signs.is_sole_voter.load(Ordering::Relaxed) { HEADROOM_BYTES } else { 0 };
+    set_full(signs, !store.has_room(headroom));
+}
+
+fn set_full(signs: &Signs, is_full: bool) {
+    match (signs.disk_is_full.swap(is_full, Ordering::Relaxed), is_full) {
+        (false, true) => tracing::error!("the disk is full: this server writes nothing until there is space again"),
+        (true, false) => tracing::info!("the disk has space again: this server writes as before"),
+        _ => {}
     }
-    Some(batch)
 }
 
 /// Writes and syncs the batch. Returns the id of its last write.

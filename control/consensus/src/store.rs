@@ -7,6 +7,7 @@
 //! The data of a snapshot is opaque here. In production the state is in a file of its own
 //! ([`states`]) and the snapshot holds only its size.
 
+mod ballast;
 mod crc;
 mod direct;
 mod disk;
@@ -116,6 +117,11 @@ pub trait LogStore: Send {
     /// nothing is written.
     fn has_room(&self, bytes: usize) -> bool {
         let _ = bytes;
+        true
+    }
+
+    /// Whether a vote and a new leader's empty entry fit, if they may use the reserve.
+    fn has_room_for_election(&self) -> bool {
         true
     }
 

@@ -489,29 +489,23 @@ fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
 fn a_lone_server_with_a_full_disk_refuses_writes_until_it_has_space_again() {
     let (network, directory, disk) = (Network::default(), tempfile::tempdir().unwrap(), BadDisk::default());
     let config = Config { bootstrap: Some(vec![1]), ..config(1, &directory, 1) };
-    let (raft, journal) = start_on(&disk, &network, config);
+    let (raft, journal) = start_on(&disk, &network, config.clone());
     wait(raft.propose(b"before".to_vec())).unwrap();
     disk.full.store(true, Ordering::Relaxed);
-    let stuck = raft.propose(b"stuck".to_vec());
-    // Until the disk has been out of use for a while, commands wait for it.
-    let mut waiting = Vec::new();
-    eventually("it refuses", || {
-        let mut next = Box::pin(raft.propose(b"next".to_vec()));
-        thread::sleep(Duration::from_millis(10));
-        match next.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(refused) => refused == Err(ProposeError::Stalled),
-            Poll::Pending => {
-                waiting.push(next);
-                false
-            }
-        }
-    });
-    assert!(raft.is_disk_full());
+    eventually("it notices", || raft.is_disk_full());
+    assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
+    wait(raft.read_index()).unwrap();
+    raft.shutdown();
+    assert_eq!(journal.0.lock().unwrap().len(), 1);
+
+    // It starts on the full disk, and its reads cover every acknowledged command.
+    let (raft, journal) = start_on(&disk, &network, config);
+    assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
+    eventually("it answers reads", || wait(raft.read_index()).is_ok());
+    assert_eq!(journal.0.lock().unwrap().len(), 1);
     disk.full.store(false, Ordering::Relaxed);
-    wait(stuck).unwrap();
-    let taken = waiting.into_iter().map(wait).filter(Result::is_ok).count();
     eventually("it takes commands", || wait(raft.propose(b"after".to_vec())).is_ok());
-    assert_eq!(journal.0.lock().unwrap().len(), 3 + taken);
+    assert_eq!(journal.0.lock().unwrap().len(), 2);
     raft.shutdown();
 }
 

@@ -113,6 +113,10 @@ pub enum ProposeError {
         "the disk of this server, which leads the cluster, is full or does not answer; free some space, then try again"
     )]
     DiskStalled,
+    #[error(
+        "this server's disk is full, so nothing was written; free some space in its data directory, then try again"
+    )]
+    DiskFull,
     #[error("too many commands wait; try again in a moment")]
     Overloaded,
     #[error("{reason}")]
@@ -179,6 +183,8 @@ impl Member {
             };
             let unsent = match missed {
                 Missed::Final(error) => return Err(after(uncertain, error)),
+                // Servers with full disks elect nobody.
+                Missed::NotSent(ProposeError::NoLeader) if self.raft.is_disk_full() => ProposeError::DiskFull,
                 Missed::NotSent(error) => error,
                 Missed::Unknown | Missed::Late => match self.fate(&envelope.command, &awaited).await {
                     Fate::Applied(outcome) => return outcome.map_err(ProposeError::Refused),
@@ -465,6 +471,7 @@ fn missed_here(error: consensus::ProposeError) -> Missed {
     match error {
         Cause::NotLeader { .. } => Missed::NotSent(ProposeError::NoLeader),
         Cause::Stalled => Missed::NotSent(ProposeError::DiskStalled),
+        Cause::DiskFull => Missed::Final(ProposeError::DiskFull),
         Cause::Overloaded => Missed::Final(ProposeError::Overloaded),
         Cause::TooLarge { .. } => Missed::Final(ProposeError::TooLarge { reason: error.to_string() }),
         Cause::Stopped => Missed::Final(ProposeError::OutcomeUnknown),

@@ -418,7 +418,7 @@ fn status_of_propose(error: consensus::ProposeError) -> Status {
     use consensus::ProposeError as Cause;
     let text = error.to_string();
     match error {
-        Cause::NotLeader { .. } | Cause::Stalled => Status::failed_precondition(text),
+        Cause::NotLeader { .. } | Cause::Stalled | Cause::DiskFull => Status::failed_precondition(text),
         Cause::Overloaded => Status::resource_exhausted(text),
         Cause::TooLarge { .. } => Status::out_of_range(text),
         Cause::Dropped => Status::aborted(text),

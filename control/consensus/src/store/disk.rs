@@ -4,7 +4,8 @@
 //!
 //! The database has two tables: `meta` (format, id, vote, base, current snapshot, current journal)
 //! and `log` (index -> entry). Every record carries a checksum. After a clean shutdown the database
-//! holds everything, as earlier releases expect.
+//! holds everything, as earlier releases expect. If the disk has no room for that, the writes stay in the journal, and
+//! the next start continues it.
 //!
 //! `raft.floor` holds this server's id, and a term and an index that the database must have reached.
 //! A server whose database is empty, truncated or restored from a backup could vote twice, so such a
@@ -19,7 +20,7 @@ use raft::eraftpb::{Entry, HardState, Snapshot};
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
 
 use super::journal::{self, Journal, Medium, ReadError, SEGMENT_BYTES, SEGMENTS};
-use super::{Base, Loaded, LogStore, SnapshotWrite, Write, crc, files};
+use super::{Base, Loaded, LogStore, SnapshotWrite, Write, ballast, crc, files};
 use crate::api::StoreError;
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -30,6 +31,11 @@ const FORMAT_HALVES: u32 = 2;
 /// Format of a database that continues in the journal. Releases that do not know the journal must not read it.
 const FORMAT_JOURNALED: u32 = 3;
 const CACHE_BYTES: usize = 16 << 20;
+/// Upper bound for what an election adds to the journal, and for a new floor file.
+const ELECTION_BYTES: usize = 16 << 10;
+
+/// Whether so many bytes fit on the disk of this path and leave so many reserves free; see [`files::has_room`].
+pub(super) type RoomCheck = fn(&Path, usize, u64) -> bool;
 
 pub struct DiskStore {
     id: u64,
@@ -40,6 +46,7 @@ pub struct DiskStore {
     journaled: VecDeque<Vec<Write>>,
     buffered: Vec<Write>,
     floor: Floor,
+    room: RoomCheck,
     /// Set after an error. The contents of the disk are then unknown, so nothing more is written.
     failed: bool,
 }
@@ -65,8 +72,11 @@ type Boxed = Box<dyn std::error::Error + Send + Sync>;
 impl DiskStore {
     /// Opens or creates the store of server `id` in `directory`. Reads every page to verify the database.
     pub fn open(directory: &Path, id: u64) -> Result<DiskStore, StoreError> {
-        let database = |path: &Path| builder().create(path).map_err(refusal(path));
-        DiskStore::open_on(directory, id, database, journal::on_file, SEGMENT_BYTES)
+        let database = |path: &Path| {
+            ballast::adjust(directory);
+            builder().create(path).map_err(refusal(path))
+        };
+        DiskStore::open_on(directory, id, database, journal::on_file, SEGMENT_BYTES, files::has_room)
     }
 
     pub(super) fn open_on(
@@ -75,6 +85,7 @@ impl DiskStore {
         open_database: impl FnOnce(&Path) -> Result<Database, StoreError>,
         open_journal: impl FnOnce(&Path) -> Result<Medium, StoreError>,
         segment_bytes: usize,
+        room: RoomCheck,
     ) -> Result<DiskStore, StoreError> {
         files::make_private(directory)?;
         let path = directory.join("raft.redb");
@@ -86,7 +97,7 @@ impl DiskStore {
         let (journaled, buffered) = (VecDeque::new(), Vec::new());
         let floor_known = floor.is_some();
         let floor = floor.unwrap_or_default();
-        let mut store = DiskStore { id, path, database, journal, journaled, buffered, floor, failed: true };
+        let mut store = DiskStore { id, path, database, journal, journaled, buffered, floor, room, failed: true };
         store.claim(floor_known)?;
         store.resume()?;
         if !floor_known {
@@ -105,11 +116,16 @@ impl DiskStore {
         }
     }
 
-    /// Moves what the last process left in the journal into the database.
+    /// Moves what the last process left in the journal into the database, or continues the journal if there is no room.
     fn resume(&mut self) -> Result<(), StoreError> {
         let generation = self.meta("journal")?.and_then(|value| value.try_into().ok()).map_or(0, u64::from_le_bytes);
         match self.format()? {
-            Some(FORMAT_JOURNALED) => self.read_journal(generation, SEGMENTS, &self.full_segments()?)?,
+            Some(FORMAT_JOURNALED) => {
+                self.read_journal(generation, SEGMENTS, &self.full_segments()?)?;
+                if !self.can_take_over_all() {
+                    return self.journal.reopen().map_err(|error| self.journal_error(error));
+                }
+            }
             Some(FORMAT_HALVES) => self.read_journal(generation, 2, &[])?,
             _ => {}
         }
@@ -148,6 +164,11 @@ impl DiskStore {
         }
         self.journaled.back_mut().expect("a segment is being filled").extend(writes);
         Ok(())
+    }
+
+    /// Whether the disk has room for the whole journal in the database, whose pages may be half empty.
+    fn can_take_over_all(&self) -> bool {
+        (self.room)(&self.path, 2 * self.journaled.iter().flatten().map(Write::bytes).sum::<usize>(), 1)
     }
 
     fn take_over_all(&mut self, more: &[Write]) -> Result<(), StoreError> {
@@ -322,22 +343,29 @@ impl DiskStore {
 
 impl LogStore for DiskStore {
     fn has_room(&self, bytes: usize) -> bool {
-        files::has_room(&self.path, bytes, 1)
+        (self.room)(&self.path, bytes, 1)
+    }
+
+    fn has_room_for_election(&self) -> bool {
+        // The current segment's space is allocated already.
+        let next_segment = if self.journal.bytes_left() >= ELECTION_BYTES { 0 } else { 3 * SEGMENT_BYTES };
+        (self.room)(&self.path, ELECTION_BYTES + next_segment, 0)
     }
 
     fn load(&mut self) -> Result<Loaded, StoreError> {
-        if self.journaled.iter().any(|writes| !writes.is_empty()) {
+        if self.journaled.iter().any(|writes| !writes.is_empty()) && self.can_take_over_all() {
             self.take_over_all(&[])?;
         }
         let hard_state: HardState = self.decode_meta("hard state")?.unwrap_or_default();
         // The base is stored as an entry without data, which has both fields.
         let base: Entry = self.decode_meta("base")?.unwrap_or_default();
-        let loaded = Loaded {
+        let mut loaded = Loaded {
             snapshot: self.load_snapshot()?,
             base: Base { index: base.index, term: base.term },
             entries: self.load_entries()?,
             hard_state,
         };
+        self.journaled.iter().flatten().for_each(|write| replay(&mut loaded, write));
         let snapshot_index = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index);
         if loaded.hard_state.term < self.floor.term || snapshot_index < self.floor.index {
             return Err(self.damaged("it is older than what this server has already promised"));
@@ -375,11 +403,28 @@ impl LogStore for DiskStore {
 impl Drop for DiskStore {
     fn drop(&mut self) {
         if !self.failed
+            && self.can_take_over_all()
             && let Err(error) = self.close()
         {
             tracing::warn!(%error, "the log was not closed in good order; the next start takes what is in its journal");
         }
     }
+}
+
+/// Applies a write from the journal to what the database holds. That may lack entries which a later write's snapshot
+/// replaces, so entries are found by their index and not by their position.
+fn replay(loaded: &mut Loaded, write: &Write) {
+    let count_to = |entries: &[Entry], last: u64| entries.partition_point(|entry| entry.index <= last);
+    if let Some(taken) = &write.snapshot {
+        let gone = count_to(&loaded.entries, if taken.replaces_log { u64::MAX } else { taken.base.index });
+        loaded.entries.drain(..gone);
+        (loaded.base, loaded.snapshot) = (taken.base, Some(taken.snapshot.clone()));
+    }
+    if let Some(first) = write.entries.first() {
+        loaded.entries.truncate(count_to(&loaded.entries, first.index.saturating_sub(1)));
+        loaded.entries.extend_from_slice(&write.entries);
+    }
+    loaded.hard_state = write.hard_state.unwrap_or(loaded.hard_state);
 }
 
 /// The two tables within one write transaction.

@@ -92,6 +92,23 @@ impl Journal {
         (self.generation, self.end) = (generation, SECTOR);
     }
 
+    /// Continues the current generation after its last complete record, which needs no more space on the disk. Erases
+    /// what an interrupted write left behind that record.
+    pub fn reopen(&mut self) -> Result<(), ReadError> {
+        let (_, end) = self.read_to_end(self.generation)?;
+        if end < self.segment_bytes {
+            self.medium.write(self.begin_of(self.generation) + end as u64, &vec![0; self.segment_bytes - end])?;
+            self.medium.sync_data()?;
+        }
+        self.end = end;
+        Ok(())
+    }
+
+    /// Free space in the current segment.
+    pub fn bytes_left(&self) -> usize {
+        self.segment_bytes - self.end
+    }
+
     /// Whether a record with this content fits into an empty segment.
     pub fn could_take(&self, content: &[u8]) -> bool {
         SECTOR + FRAME_BYTES + content.len() <= self.segment_bytes
@@ -123,6 +140,11 @@ impl Journal {
 
     /// Reads the writes of a generation, in order. Those of a record that was interrupted by a power failure are left out.
     pub fn read(&self, generation: u64) -> Result<Vec<Write>, ReadError> {
+        Ok(self.read_to_end(generation)?.0)
+    }
+
+    /// Like [`Journal::read`], and returns the offset for the next record, too.
+    fn read_to_end(&self, generation: u64) -> Result<(Vec<Write>, usize), ReadError> {
         if self.medium.len()? < self.end_of(generation) {
             return Err(ReadError::Damaged("it is missing or cut"));
         }
@@ -136,7 +158,7 @@ impl Journal {
             at = (at + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
             writes.extend(decode(&content).ok_or(ReadError::Damaged("a record cannot be read"))?);
         }
-        Ok(writes)
+        Ok((writes, at))
     }
 
     fn head(&self, generation: u64) -> [u8; SECTOR] {

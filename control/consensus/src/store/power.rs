@@ -146,7 +146,9 @@ fn live(directory: &Path, expected: &[Loaded], chance: &mut Chance) -> [Loaded; 
     let disks = [&paths[0], &paths[1]].map(|path| Disk::of(path, &power));
     let database = |path: &Path| builder().create_with_backend(disks[0].clone()).map_err(refusal(path));
     let journal = |_: &Path| Ok(Box::new(disks[1].clone()) as Medium);
-    let mut store = DiskStore::open_on(directory, 7, database, journal, SEGMENT_BYTES).unwrap();
+    // On a full disk, the store continues its journal instead of moving it into the database.
+    let room: super::disk::RoomCheck = if chance.below(2) == 0 { |_, _, _| true } else { |_, _, _| false };
+    let mut store = DiskStore::open_on(directory, 7, database, journal, SEGMENT_BYTES, room).unwrap();
     let mut known = store.load().unwrap();
     assert!(expected.contains(&known), "{known:?} is none of {expected:?}");
     // Some lives last until the journal has come round.

@@ -45,6 +45,7 @@ impl From<ProposeError> for HttpError {
             ProposeError::Overloaded => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
             ProposeError::NotTaken(_)
             | ProposeError::DiskStalled
+            | ProposeError::DiskFull
             | ProposeError::OutcomeUnknown
             | ProposeError::Answer(_) => Self::internal(text),
         }

@@ -195,8 +195,13 @@ impl Session {
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
             while let Err(error) = report(member, self.node_id, self.epoch, &updates).await {
                 // The same report again does no harm.
-                if !matches!(error, ProposeError::Overloaded | ProposeError::DiskStalled | ProposeError::OutcomeUnknown)
-                {
+                if !matches!(
+                    error,
+                    ProposeError::Overloaded
+                        | ProposeError::DiskStalled
+                        | ProposeError::DiskFull
+                        | ProposeError::OutcomeUnknown
+                ) {
                     return error.to_string();
                 }
                 tokio::time::sleep(CROWDED_DELAY).await;
