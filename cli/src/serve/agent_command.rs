@@ -54,13 +54,20 @@ impl Remains {
 
     fn places(self) -> Result<AgentConfig> {
         let settings = self.files.read()?;
-        let defaults = AgentConfig::for_address(IpAddr::V4(Ipv4Addr::LOCALHOST));
-        let pin_root = self.pin_root.or_else(|| settings.client.and_then(|client| client.pin_root));
-        Ok(AgentConfig {
-            data_dir: self.data_dir.or(settings.data_dir).unwrap_or(defaults.data_dir),
-            pin_root: pin_root.unwrap_or(defaults.pin_root),
-            ..defaults
-        })
+        Ok(self.places_in(settings))
+    }
+
+    /// Everything in the configuration that says where an agent leaves something.
+    fn places_in(self, settings: Settings) -> AgentConfig {
+        let mut config = AgentConfig::for_address(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let client = settings.client.unwrap_or_default();
+        config.data_dir = self.data_dir.or(settings.data_dir).unwrap_or(config.data_dir);
+        config.pin_root = self.pin_root.or(client.pin_root).unwrap_or(config.pin_root);
+        config.docker.socket = settings.plugins.docker.socket.unwrap_or(config.docker.socket);
+        config.podman.socket = settings.plugins.podman.socket.unwrap_or(config.podman.socket);
+        config.cni.networks = client.cni_config_dir.unwrap_or(config.cni.networks);
+        config.cni.plugins = client.cni_path.unwrap_or(config.cni.plugins);
+        config
     }
 }
 
@@ -107,5 +114,21 @@ pub fn agent(command: AgentCommand) -> Result<()> {
             );
             Ok(())
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn purge_uses_the_configured_engines_and_cni_directories() {
+        let mut settings = Settings::default();
+        settings.plugins.docker.socket = Some("/srv/docker.sock".into());
+        settings.plugins.podman.socket = Some("/srv/podman.sock".into());
+        settings.client.get_or_insert_default().cni_config_dir = Some("/srv/cni".into());
+        let config = Remains { files: Files::default(), data_dir: None, pin_root: None }.places_in(settings);
+        let found = [config.docker.socket, config.podman.socket, config.cni.networks];
+        assert_eq!(found, ["/srv/docker.sock", "/srv/podman.sock", "/srv/cni"].map(PathBuf::from));
     }
 }
