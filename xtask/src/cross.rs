@@ -22,8 +22,7 @@ pub fn cargo(arch: Arch) -> Result<Command> {
     cargo.env(format!("{target}_LINKER"), tool(arch, "gcc"));
     if !has_standard_library(arch)? {
         cargo.env("RUSTC", "/usr/bin/rustc").env_remove("RUSTC_WORKSPACE_WRAPPER");
-        let sysroot = format!("--sysroot={}", debian_sysroot(arch)?.display());
-        cargo.args(["--config", &format!("target.{}.rustflags=[{sysroot:?}]", arch.triple())]);
+        cargo.env(format!("{target}_RUSTFLAGS"), format!("--sysroot={}", debian_sysroot(arch)?.display()));
     }
     Ok(cargo)
 }

@@ -125,7 +125,7 @@ impl Release {
         let manifest = manifest.replace("@VERSION@", VERSION).replace("@MAINTAINER@", &maintainer);
         fs::write(self.stage.join("Cargo.toml"), manifest)?;
         let date = netns::run(Command::new("date").args(["-Ru", "-d", &format!("@{}", self.time)]))?;
-        let entry = format!("meshctl ({VERSION}-1) stable; urgency=medium\n\n  * See CHANGELOG.md.gz.\n");
+        let entry = format!("meshctl ({VERSION}-1) stable; urgency=medium\n\n  * See changelog.gz.\n");
         Ok(fs::write(self.stage.join("changelog"), format!("{entry}\n -- {maintainer}  {date}"))?)
     }
 
@@ -155,6 +155,7 @@ impl Release {
         let share = self.stage.join("debian-share");
         copy_directory(&self.stage.join("root/usr/share"), &share)?;
         fs::remove_file(share.join("doc/meshctl/LICENSE"))?;
+        fs::rename(share.join("doc/meshctl/CHANGELOG.md"), share.join("doc/meshctl/changelog"))?;
         call(Command::new("gzip").arg("-9nr").arg(share.join("doc")))?;
         fs::rename(share.join("zsh/site-functions"), share.join("zsh/vendor-completions"))?;
         let mut deb = self.packager("cargo-deb", CARGO_DEB)?;

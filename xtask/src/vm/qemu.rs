@@ -31,7 +31,7 @@ impl Qemu<'_> {
         Ok(passed)
     }
 
-    /// KVM fails in many machines that are virtual themselves, so it is used only if MESHCTL_VM_ACCEL=kvm asks for it.
+    /// The machine is emulated, because KVM fails in many machines that are virtual themselves.
     fn command(&self) -> Result<Command> {
         let (package, hardware, console): (_, &[&str], _) = match self.arch {
             Arch::Amd64 => {
@@ -44,10 +44,9 @@ impl Qemu<'_> {
             ),
         };
         setup::ensure_installed(&[package])?;
-        let accel = std::env::var("MESHCTL_VM_ACCEL").ok().filter(|_| self.arch == Arch::HOST);
         let mut qemu = Command::new("timeout");
         qemu.args(["--foreground", "1800", &format!("qemu-system-{}", self.arch.machine())]).args(hardware);
-        qemu.args(["-accel", accel.as_deref().unwrap_or("tcg"), "-smp", "2", "-m", "3G"]);
+        qemu.args(["-accel", "tcg", "-smp", "2", "-m", "3G"]);
         qemu.args(["-nodefaults", "-display", "none", "-serial", "stdio"]);
         qemu.arg("-kernel").arg(self.kernel).arg("-initrd").arg(self.initramfs);
         match self.disk {
