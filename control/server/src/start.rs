@@ -78,10 +78,12 @@ impl Server {
             None => Listeners::bind(&config).await?,
         };
         let papers = data_dir.papers()?;
+        check_seal_key(&config, &papers.seal)?;
         let server = Self::assemble(&config, &data_dir, &record, papers, listeners)?;
         match server.begin(&data_dir).await {
             Ok(()) => {
                 server.catch_up().await;
+                server.warn_of_unused_ranges(&config.mode);
                 Ok(server)
             }
             Err(error) => {
@@ -183,6 +185,27 @@ impl Server {
         let known = catalog.wait_for(|catalog| catalog.founding().is_some());
         if tokio::time::timeout(FOUND_FOR, known).await.is_err() {
             tracing::warn!("no leader has sent the cluster's state yet; check that a majority of the servers runs");
+        }
+    }
+
+    /// Address ranges take effect only when a cluster is created.
+    fn warn_of_unused_ranges(&self, mode: &Mode) {
+        let (
+            Mode::Form { alloc_range, vip_range, .. },
+            Mode::Init { alloc_range: alloc_default, vip_range: vip_default },
+        ) = (mode, Mode::init())
+        else {
+            return;
+        };
+        let catalog = self.member.snapshot();
+        let Some(founding) = catalog.founding() else { return };
+        for (key, configured, default, in_use) in [
+            ("alloc_range", *alloc_range, alloc_default, founding.alloc_range),
+            ("vip_range", *vip_range, vip_default, founding.vip_range),
+        ] {
+            if configured != default && configured != in_use {
+                tracing::warn!(key, %configured, %in_use, "the range of an existing cluster cannot be changed; correct the setting");
+            }
         }
     }
 
@@ -529,6 +552,18 @@ fn member(
         joins: Semaphore::new(join::JOINS_MAX),
         stop,
     })
+}
+
+/// Refuses a `-seal-key` that is not the cluster's: the operator expects to restore snapshots that were sealed with it.
+fn check_seal_key(config: &ServerConfig, in_use: &SealKey) -> anyhow::Result<()> {
+    if config.seal_key.as_ref().is_some_and(|given| given.as_bytes() != in_use.as_bytes()) {
+        bail!(
+            "seal-key: the key differs from the cluster's in {}, and can be chosen only for a new cluster; start with \
+             `meshctl server run` and without -seal-key, or create a cluster with `meshctl server init -seal-key`",
+            config.data_dir.join("seal.key").display()
+        );
+    }
+    Ok(())
 }
 
 fn check_papers(credentials: &Credentials, record: &Record) -> anyhow::Result<()> {

@@ -2337,7 +2337,7 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
         assert!(there.contains("runs on another node") && !here.contains("another node"), "{path}: {there} {here}");
     }
 
-    // Everybody who knows an allocation may report its checks, but a task learns the others' ids from their services.
+    // A task may update the checks of its own allocation only.
     let mut report = asked_at(&identity, "PUT", "/v1/client/allocation/{id}/check/{service}/{check}", &allocs[0]);
     assert_eq!(client.clone().check(report.clone()).await.unwrap().into_inner().status, 0);
     report.names[0] = allocs[1].id.to_string();

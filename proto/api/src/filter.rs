@@ -5,11 +5,20 @@
 //! Status == "running" and ("v1" in Tags or not Meta.zone matches "^eu-")
 //! ```
 
-use regex::Regex;
+mod pattern;
+#[cfg(test)]
+mod properties;
+
+use crate::parse_bool;
+use pattern::{Compiler, Pattern};
 use serde_json::Value;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 const TEXT_MAX: usize = 4096;
 const DEPTH_MAX: usize = 32;
+/// Total time for evaluating one filter on all rows of a request.
+const EVALUATION_MAX: Duration = Duration::from_secs(2);
 
 /// An invalid filter expression. Syntax errors include the position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -22,10 +31,18 @@ pub enum FilterError {
     TooLarge,
     #[error("Selector \"{0}\" is not valid: the rows have no such field")]
     NoSuchField(String),
+    #[error("filter exceeds the limit of {max} {what}; use fewer or simpler regular expressions")]
+    PatternLimit { max: usize, what: &'static str },
+    #[error("filter exceeds the limit of {} s for its evaluation; simplify it or list fewer rows", EVALUATION_MAX.as_secs())]
+    TimeLimit,
 }
 
+/// A filter with the budget of one request.
 #[derive(Debug)]
-pub struct Filter(Expression);
+pub struct Filter {
+    expression: Expression,
+    spent_ns: AtomicU64,
+}
 
 #[derive(Debug)]
 enum Expression {
@@ -47,7 +64,7 @@ type Selector = Vec<String>;
 enum Test {
     Equals(String),
     Contains(String),
-    Matches(Regex),
+    Matches(Pattern),
     IsEmpty,
 }
 
@@ -56,55 +73,67 @@ impl Filter {
         if text.len() > TEXT_MAX {
             return Err(FilterError::TooLarge);
         }
-        let mut parser = Parser { tokens: tokens(text)?, next: 0, depth: 0 };
+        let mut parser = Parser { tokens: tokens(text)?, next: 0, depth: 0, patterns: Compiler::default() };
         let expression = parser.or()?;
         match parser.peek() {
-            Token::End => Ok(Self(expression)),
+            Token::End => Ok(Self { expression, spent_ns: AtomicU64::new(0) }),
             other => Err(parser.wrong(&format!("{other:?} does not belong here"))),
         }
     }
 
-    /// Returns the rows that match the filter.
+    /// Returns the rows that match the filter. All calls share one time limit.
     pub fn keep(&self, rows: Vec<Value>) -> Result<Vec<Value>, FilterError> {
-        let wanted = rows.into_iter().map(|row| Ok(self.0.holds(&row)?.then_some(row)));
-        wanted.filter_map(Result::transpose).collect()
+        let (start, spent) = (Instant::now(), Duration::from_nanos(self.spent_ns.load(Ordering::Relaxed)));
+        let deadline = start + EVALUATION_MAX.saturating_sub(spent);
+        let wanted = rows.into_iter().map(|row| Ok(self.expression.holds(&row, deadline)?.then_some(row)));
+        let kept = wanted.filter_map(Result::transpose).collect();
+        self.spent_ns.fetch_add(start.elapsed().as_nanos() as u64, Ordering::Relaxed);
+        kept
     }
 }
 
+type Verdict = Result<bool, FilterError>;
+
 impl Expression {
-    fn holds(&self, row: &Value) -> Result<bool, FilterError> {
+    fn holds(&self, row: &Value, deadline: Instant) -> Verdict {
         Ok(match self {
-            Expression::Or(left, right) => left.holds(row)? || right.holds(row)?,
-            Expression::And(left, right) => left.holds(row)? && right.holds(row)?,
-            Expression::Not(inner) => !inner.holds(row)?,
-            Expression::Match { selector, test, negated } => {
-                any(row, selector, &|value: &Value| test.passes(value) != *negated)?
-            }
+            Expression::Or(left, right) => left.holds(row, deadline)? || right.holds(row, deadline)?,
+            Expression::And(left, right) => left.holds(row, deadline)? && right.holds(row, deadline)?,
+            Expression::Not(inner) => !inner.holds(row, deadline)?,
+            Expression::Match { selector, test, negated } => any(row, selector, &|value: &Value| {
+                if Instant::now() >= deadline {
+                    return Err(FilterError::TimeLimit);
+                }
+                Ok(test.passes(value)? != *negated)
+            })?,
         })
     }
 }
 
 /// Whether `holds` is true for any selected value. A missing top-level field is an error, as all rows have
 /// the same ones; a missing nested field counts as null.
-fn any(row: &Value, selector: &[String], holds: &impl Fn(&Value) -> bool) -> Result<bool, FilterError> {
+fn any(row: &Value, selector: &[String], holds: &impl Fn(&Value) -> Verdict) -> Verdict {
     let (first, rest) = selector.split_first().unwrap_or((const { &String::new() }, &[]));
     let field = row.get(first).ok_or_else(|| FilterError::NoSuchField(selector.join(".")))?;
-    Ok(any_below(field, rest, holds))
+    any_below(field, rest, holds)
 }
 
 /// Follows the field names down from `value`, through every item of a list: `Checks.Status` selects the
 /// status of each check.
-fn any_below(value: &Value, names: &[String], holds: &impl Fn(&Value) -> bool) -> bool {
+fn any_below(value: &Value, names: &[String], holds: &impl Fn(&Value) -> Verdict) -> Verdict {
     match (names, value) {
-        ([], _) => holds(value),
-        (_, Value::Array(items)) => items.iter().any(|item| any_below(item, names, holds)),
+        ([], _) | (_, Value::Null) => holds(value),
+        (_, Value::Array(items)) => {
+            let mut verdicts = items.iter().map(|item| any_below(item, names, holds));
+            verdicts.find(|verdict| *verdict != Ok(false)).unwrap_or(Ok(false))
+        }
         ([name, rest @ ..], _) => any_below(value.get(name).unwrap_or(&Value::Null), rest, holds),
     }
 }
 
 impl Test {
-    fn passes(&self, value: &Value) -> bool {
-        match self {
+    fn passes(&self, value: &Value) -> Verdict {
+        Ok(match self {
             Test::Equals(wanted) => equals(value, wanted),
             Test::Contains(wanted) => match value {
                 Value::Array(items) => items.iter().any(|item| equals(item, wanted)),
@@ -112,21 +141,21 @@ impl Test {
                 Value::String(text) => text.contains(wanted.as_str()),
                 _ => false,
             },
-            Test::Matches(pattern) => value.as_str().is_some_and(|text| pattern.is_match(text)),
+            Test::Matches(pattern) => value.as_str().map_or(Ok(false), |text| pattern.is_match(text))?,
             Test::IsEmpty => match value {
                 Value::Array(items) => items.is_empty(),
                 Value::Object(fields) => fields.is_empty(),
                 Value::String(text) => text.is_empty(),
                 other => other.is_null(),
             },
-        }
+        })
     }
 }
 
 fn equals(value: &Value, wanted: &str) -> bool {
     match value {
         Value::String(text) => text == wanted,
-        Value::Bool(value) => wanted.parse() == Ok(*value),
+        Value::Bool(value) => parse_bool(wanted) == Some(*value),
         Value::Number(number) => wanted.parse().is_ok_and(|wanted: f64| number.as_f64() == Some(wanted)),
         _ => false,
     }
@@ -194,6 +223,7 @@ struct Parser {
     tokens: Vec<(usize, Token)>,
     next: usize,
     depth: usize,
+    patterns: Compiler,
 }
 
 impl Parser {
@@ -298,7 +328,8 @@ impl Parser {
         }
         if self.takes_word("matches") {
             let at = self.wrong("this is no regular expression");
-            return Ok((negated, Test::Matches(Regex::new(&self.value()?).map_err(|_| at)?)));
+            let text = self.value()?;
+            return Ok((negated, Test::Matches(self.patterns.compile(&text)?.ok_or(at)?)));
         }
         Err(self.wrong("an operator is missing: ==, !=, is empty, in, contains or matches"))
     }
@@ -360,6 +391,7 @@ mod tests {
             ("zone in Meta", &["web", "api gate"]),
             ("Meta.nothing == x", &[]),
             ("Stopped == true", &["db"]),
+            ("Stopped == False", &["web", "api gate"]),
             ("Port == 5432", &["db"]),
             ("Name contains a", &["api gate"]),
             ("Name == web and Port == 1 or Name == db", &["db"]),
@@ -412,5 +444,13 @@ mod tests {
         assert_eq!(Filter::parse(&"x".repeat(5000)).unwrap_err(), FilterError::TooLarge);
         let wrong = Filter::parse("Nme == web").unwrap().keep(vec![json!({ "Name": "web" })]).unwrap_err();
         assert_eq!(wrong, FilterError::NoSuchField("Nme".to_owned()));
+    }
+
+    #[test]
+    fn all_rows_of_a_request_share_the_time_limit() {
+        let (filter, rows) = (Filter::parse("Name == web").unwrap(), vec![json!({ "Name": "web" })]);
+        assert_eq!(filter.keep(rows.clone()), Ok(rows.clone()));
+        filter.spent_ns.fetch_add(EVALUATION_MAX.as_nanos() as u64, Ordering::Relaxed);
+        assert_eq!(filter.keep(rows), Err(FilterError::TimeLimit));
     }
 }

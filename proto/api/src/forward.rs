@@ -1,8 +1,9 @@
 //! HTTP over a byte stream: `forward` is the client side, `answer` the server side.
 
 use crate::clients::{Answering, Place};
+use crate::early_response::EarlyResponse;
 use crate::pace::Paced;
-use crate::{HttpError, Until, encoding, slashes};
+use crate::{Endpoints, HttpError, Until, encoding, slashes};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
@@ -50,8 +51,7 @@ pub async fn forward(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     mut request: Request,
 ) -> Result<Response, HttpError> {
-    let gone =
-        |error: hyper::Error| HttpError::internal(format!("whoever was to answer went away ({error}); try again"));
+    let gone = |error: hyper::Error| HttpError::internal(format!("failed to forward the request: {error}; try again"));
     let is_upgrade = request.headers().contains_key(header::UPGRADE);
     let until = request.extensions_mut().remove().unwrap_or_else(Until::never);
     let asker = is_upgrade.then(|| hyper::upgrade::on(&mut request));
@@ -60,7 +60,8 @@ pub async fn forward(
     }
     request.headers_mut().insert(header::HOST, HeaderValue::from_static("localhost"));
     request.headers_mut().remove(header::ORIGIN);
-    let (mut sender, connection) = client::handshake(TokioIo::new(stream)).await.map_err(gone)?;
+    let (mut sender, connection) =
+        client::handshake(TokioIo::new(EarlyResponse { stream, is_upgrade })).await.map_err(gone)?;
     let connection = Connection(tokio::spawn(async move { drop(connection.with_upgrades().await) }));
     let patience = patience(&request);
     let (part_sent, mut parts_sent) = watch::channel(());
@@ -81,7 +82,7 @@ pub async fn forward(
     };
     let silent = || {
         let seconds = patience.as_secs();
-        HttpError::new(StatusCode::GATEWAY_TIMEOUT, format!("whoever was to answer did not within {seconds} s"))
+        HttpError::new(StatusCode::GATEWAY_TIMEOUT, format!("no response to the forwarded request within {seconds} s"))
     };
     let mut response = answer.ok_or_else(silent)?.map_err(gone)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -112,7 +113,7 @@ fn patience(request: &Request) -> Duration {
 
 /// Serves requests from the stream until its other end is dropped or sends no request for too long.
 pub async fn answer(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, router: Router) {
-    answer_client(stream, router, None).await;
+    answer_client(stream, router, None, None).await;
 }
 
 /// Like [`answer`], for a connection that has a place among others.
@@ -120,11 +121,12 @@ pub(crate) async fn answer_client(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     place: Option<Arc<Place>>,
+    endpoints: Option<Endpoints>,
 ) {
     let counting = place.clone();
     let mut server = server::Builder::new();
     server.timer(TokioTimer::new()).header_read_timeout(ASKED_WITHIN).max_buf_size(HEAD_BYTES_MAX);
-    let served = server.serve_connection(TokioIo::new(stream), service(router, place)).with_upgrades().await;
+    let served = server.serve_connection(TokioIo::new(stream), service(router, place, endpoints)).with_upgrades().await;
     if let Err(error) = served {
         tracing::debug!(%error, "a request was broken off");
         counting.iter().for_each(|place| place.count_end(&error));
@@ -136,6 +138,7 @@ pub(crate) async fn answer_http2(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
     place: Arc<Place>,
+    endpoints: Option<Endpoints>,
 ) {
     let mut server = http2::Builder::new(TokioExecutor::new());
     server
@@ -147,7 +150,8 @@ pub(crate) async fn answer_http2(
         .max_send_buf_size(CALL_BYTES_MAX as usize)
         .keep_alive_interval(Some(PING_EVERY))
         .keep_alive_timeout(PING_EVERY);
-    let served = server.serve_connection(TokioIo::new(stream), service(router, Some(Arc::clone(&place)))).await;
+    let served =
+        server.serve_connection(TokioIo::new(stream), service(router, Some(Arc::clone(&place)), endpoints)).await;
     if let Err(error) = served {
         tracing::debug!(%error, "a connection was broken off");
         place.count_end(&error);
@@ -158,6 +162,7 @@ pub(crate) async fn answer_http2(
 fn service(
     router: Router,
     place: Option<Arc<Place>>,
+    endpoints: Option<Endpoints>,
 ) -> impl Service<
     Request<Incoming>,
     Response = Response<Answering>,
@@ -168,6 +173,9 @@ fn service(
     service_fn(move |mut request: Request<Incoming>| {
         if let Some(uri) = slashes::in_one_segment(request.uri()) {
             *request.uri_mut() = uri;
+        }
+        if let Some(endpoints) = endpoints {
+            request.extensions_mut().insert(endpoints);
         }
         let accepts_gzip = encoding::accepts_gzip(request.headers());
         let busy = place.clone().map(Place::begin);
@@ -275,6 +283,24 @@ mod tests {
         let (near, far) = tokio::io::duplex(1024);
         drop(far);
         let error = forward(near, request("/")).await.expect_err("nobody is there");
-        assert!(error.text().contains("went away"), "{error:?}");
+        assert!(error.text().contains("failed to forward"), "{error:?}");
+    }
+
+    #[tokio::test]
+    async fn a_refusal_is_read_though_the_request_can_no_longer_be_written() {
+        use tokio::io::AsyncWriteExt;
+        let (closed, _) = tokio::io::duplex(1024);
+        let (from_server, mut server) = tokio::io::duplex(1024);
+        let (body_polled, is_polled) = tokio::sync::oneshot::channel();
+        let body = Body::from_stream(stream::once(async move {
+            body_polled.send(()).expect("the test waits");
+            Ok::<_, Infallible>("body")
+        }));
+        let request = Request::put("/").body(body).expect("a request");
+        let (response, ()) = tokio::join!(forward(tokio::io::join(from_server, closed), request), async {
+            is_polled.await.expect("the body is sent");
+            let _ = server.write_all(b"HTTP/1.1 403 Forbidden\r\ncontent-length: 0\r\n\r\n").await;
+        });
+        assert_eq!(response.expect("a response").status(), StatusCode::FORBIDDEN);
     }
 }

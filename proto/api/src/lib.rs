@@ -11,6 +11,7 @@
 
 mod body;
 mod clients;
+mod early_response;
 mod encoding;
 mod exposition;
 mod filter;
@@ -20,12 +21,14 @@ pub mod host;
 mod listen;
 mod member;
 pub mod monitor;
+mod offload;
 mod pace;
 mod refusal;
 mod root;
 mod secure;
 mod slashes;
 mod stream;
+mod syntax;
 mod token;
 mod until;
 
@@ -35,11 +38,13 @@ pub use exposition::{Page, Sample, samples};
 pub use filter::{Filter, FilterError};
 pub use forward::{WAIT_MAX, answer, forward};
 pub use guard::{check_host, refuse_foreign_pages};
-pub use listen::Listener;
+pub use listen::{Endpoints, Listener};
 pub use member::consul_member;
+pub use offload::Offload;
 pub use refusal::HttpError;
 pub use root::{RootKey, root_key};
 pub use secure::{Exposed, Secured, Tls, TlsFiles};
 pub use stream::bytes;
+pub use syntax::{parse_bool, parse_duration};
 pub use token::{OPEN_ON_NODES, show_token, take_token};
 pub use until::Until;

@@ -19,6 +19,13 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// How often the files with the certificate are checked for changes.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
+/// Both ends of the TCP connection on which a request arrived. An extension of the request.
+#[derive(Clone, Copy, Debug)]
+pub struct Endpoints {
+    pub client: SocketAddr,
+    pub server: SocketAddr,
+}
+
 /// The sockets of an HTTP API.
 pub struct Listener {
     sockets: Vec<TcpListener>,
@@ -89,6 +96,7 @@ impl Api {
     }
 
     async fn answer(&self, tcp: TcpStream, peer: SocketAddr, place: &Arc<Place>) {
+        let endpoints = tcp.local_addr().ok().map(|server| Endpoints { client: peer, server });
         let spoken = match &self.tls {
             Some(tls) => Box::pin(tls.accept(tcp, peer.ip())).await,
             None => Some(Spoken::Plain(tcp)),
@@ -96,13 +104,15 @@ impl Api {
         let in_place = Arc::clone(place);
         match spoken {
             Some(Spoken::Plain(tcp)) if begins_http2(&tcp).await => {
-                Box::pin(answer_http2(tcp, self.plain.clone(), in_place)).await;
+                Box::pin(answer_http2(tcp, self.plain.clone(), in_place, endpoints)).await;
             }
-            Some(Spoken::Plain(tcp)) => answer_client(tcp, self.plain.clone(), Some(in_place)).await,
+            Some(Spoken::Plain(tcp)) => answer_client(tcp, self.plain.clone(), Some(in_place), endpoints).await,
             Some(Spoken::Secure(stream)) if chose_http2(&stream) => {
-                Box::pin(answer_http2(stream, self.secured.clone(), in_place)).await;
+                Box::pin(answer_http2(stream, self.secured.clone(), in_place, endpoints)).await;
             }
-            Some(Spoken::Secure(stream)) => Box::pin(answer_client(stream, self.secured.clone(), Some(in_place))).await,
+            Some(Spoken::Secure(stream)) => {
+                Box::pin(answer_client(stream, self.secured.clone(), Some(in_place), endpoints)).await
+            }
             Some(Spoken::Wrong) => place.count_without_tls(),
             None => {}
         }

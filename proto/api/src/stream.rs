@@ -43,7 +43,8 @@ where
         tokio::pin!(inbound);
         while let Some(Ok(message)) = inbound.next().await {
             let part: Vec<u8> = message.into();
-            to_near.write_all(&part).await?;
+            // This end may answer and close without reading everything. Its answer must still be sent.
+            let _ = to_near.write_all(&part).await;
         }
         to_near.shutdown().await
     };
@@ -106,5 +107,18 @@ mod tests {
         let (left, mut right) = pair();
         drop(left);
         assert_eq!(right.read(&mut [0; 8]).await.expect("an end, not an error"), 0);
+    }
+
+    #[tokio::test]
+    async fn an_answer_is_sent_though_more_arrives_after_closing() {
+        // `select!` picks its first branch at random.
+        for _ in 0..64 {
+            let (to, mut sent) = mpsc::channel::<Vec<u8>>(2);
+            let body = futures::stream::iter([Ok::<_, Infallible>(vec![0])]).chain(futures::stream::pending());
+            let mut refusing = bytes(body, to);
+            refusing.write_all(b"403").await.expect("it is open");
+            drop(refusing);
+            assert_eq!(sent.recv().await.as_deref(), Some(&b"403"[..]));
+        }
     }
 }

@@ -12,11 +12,10 @@ const PROTOCOL: &str = "token.";
 
 /// Agent routes that need no token up front: they are open, or their handlers check the token themselves.
 /// Agents must serve them even while no server can be asked about tokens.
-pub const OPEN_ON_NODES: [&str; 14] = [
+pub const OPEN_ON_NODES: [&str; 13] = [
     "/v1/agent/health",
     "/v1/metrics",
     "/v1/agent/metrics",
-    "/v1/client/allocation/{id}/check/{service}/{check}",
     "/v1/agent/service/register",
     "/v1/agent/service/deregister/{id}",
     "/v1/agent/service/maintenance/{id}",

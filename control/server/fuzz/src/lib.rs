@@ -4,10 +4,12 @@
 //!
 //! `cargo xtask fuzz command` starts fuzzing; add inputs on which a target failed to `corpus`.
 
+mod filter;
 mod raft;
 mod stranger;
 
 use catalog::Catalog;
+pub use filter::filter;
 use model::Index;
 use prost::Message;
 pub use raft::raft;
@@ -17,8 +19,14 @@ use wire::session::AgentMessage;
 
 type Target = fn(&[u8]);
 
-pub const TARGETS: [(&str, Target); 5] =
-    [("command", command), ("snapshot", snapshot), ("agent", agent), ("raft", raft), ("stranger", stranger)];
+pub const TARGETS: [(&str, Target); 6] = [
+    ("command", command),
+    ("snapshot", snapshot),
+    ("agent", agent),
+    ("raft", raft),
+    ("stranger", stranger),
+    ("filter", filter),
+];
 
 /// A command from another server. Every server applies it, so a panic here would stop the whole cluster.
 pub fn command(bytes: &[u8]) {

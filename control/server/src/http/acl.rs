@@ -3,14 +3,14 @@
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
 use super::needs::denied;
-use super::options::{EVERYWHERE, Options, parse_duration};
+use super::options::{EVERYWHERE, Options};
 use super::store::cas;
 use crate::callers::{Who, new_secret};
 use crate::clock;
 use crate::member::Member;
 use crate::task_identity::TaskIdentity;
 use access::{Ask, Kind, Verb};
-use api::read_body;
+use api::{parse_duration, read_body};
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use model::access::{AccessChange, AccessPolicy, AccessRole, AccessToken, TaskScope};

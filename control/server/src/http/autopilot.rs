@@ -2,12 +2,12 @@
 
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
-use super::options::{Options, parse_duration};
+use super::options::Options;
 use super::scheduler::change_settings;
 use crate::clock;
 use crate::member::Member;
 use crate::pb::{ServerHealth, ServerHello};
-use api::read_body;
+use api::{parse_duration, read_body};
 use axum::extract::State;
 use axum::http::StatusCode;
 use catalog::Catalog;

@@ -11,16 +11,17 @@ use access::{Ask, Capability};
 use axum::body::to_bytes;
 use axum::extract::{Path, Request, State};
 use axum::http::uri::PathAndQuery;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
-use model::{Index, NodeId};
+use model::{Index, NodeId, namespace};
 use serde_json::Value;
 use std::sync::Arc;
 
 type Shared = State<Arc<Member>>;
 
 /// Some thousand allocations take a megabyte or two.
-const USAGE_BYTES_MAX: usize = 64 << 20;
+const REPORT_BYTES_MAX: usize = 64 << 20;
 
 /// Requests about an allocation: restart, signal, statistics and exec.
 pub(super) async fn allocation(
@@ -76,14 +77,44 @@ pub(super) async fn usage(
     if !answer.status().is_success() {
         return Ok(answer);
     }
-    let body = to_bytes(answer.into_body(), USAGE_BYTES_MAX).await;
-    let unreadable = |error: &dyn std::fmt::Display| HttpError::internal(format!("the node's answer: {error}"));
-    let mut used: Value =
-        serde_json::from_slice(&body.map_err(|error| unreadable(&error))?).map_err(|error| unreadable(&error))?;
+    let mut used = read_report(answer).await?;
     if let Some(allocations) = used["Allocations"].as_object_mut() {
         allocations.retain(|id, _| may_see(&catalog, &options.caller, id));
     }
     Ok(json(&member, &options, catalog.index(), &used))
+}
+
+/// A node's routes, without the ids of allocations that the caller may not read.
+pub(super) async fn routes(State(member): Shared, options: Options, mut request: Request) -> Answer {
+    let caller = Arc::clone(&options.caller);
+    request.headers_mut().remove(header::ACCEPT_ENCODING);
+    let is_head = request.method() == Method::HEAD;
+    let answer = node(State(member), options, request).await?;
+    if is_head || !answer.status().is_success() {
+        return Ok(answer);
+    }
+    let mut report = read_report(answer).await?;
+    hide_alloc_ids(&mut report, &caller);
+    Ok(axum::Json(report).into_response())
+}
+
+fn hide_alloc_ids(report: &mut Value, caller: &Caller) {
+    for service in items(report, "services") {
+        let (namespace, _) = namespace::split(service["name"].as_str().unwrap_or_default());
+        if !caller.may(Ask::In { namespace, capability: Capability::ReadJob }) {
+            items(service, "backends").filter_map(|backend| backend.get_mut("alloc_id")).for_each(|id| *id = "".into());
+        }
+    }
+}
+
+fn items<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+async fn read_report(answer: Response) -> Result<Value, HttpError> {
+    let unreadable = |error: &dyn std::fmt::Display| HttpError::internal(format!("the node's answer: {error}"));
+    let body = to_bytes(answer.into_body(), REPORT_BYTES_MAX).await.map_err(|error| unreadable(&error))?;
+    serde_json::from_slice(&body).map_err(|error| unreadable(&error))
 }
 
 /// Nodes may still know allocations that the servers have forgotten. Nobody sees these here.
@@ -206,5 +237,16 @@ mod tests {
     fn one_of_the_offered_protocols_is_agreed_to() {
         let first = |offered| first_of(&HeaderValue::from_static(offered));
         assert_eq!(first("meshctl, other"), Some(HeaderValue::from_static("meshctl")));
+    }
+
+    #[test]
+    fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
+        let report = |id| serde_json::json!({ "services": [{ "name": "web@prod", "backends": [{ "alloc_id": id }] }] });
+        let everybody = Callers::new(false, None).find(&Catalog::default(), None).expect("anybody");
+        for (caller, id) in [(&*everybody, "a1"), (&Caller::nobody(), "")] {
+            let mut shown = report("a1");
+            hide_alloc_ids(&mut shown, caller);
+            assert_eq!(shown, report(id));
+        }
     }
 }

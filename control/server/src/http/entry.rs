@@ -1,7 +1,7 @@
 //! What every request passes before its handler. It is a single layer, as each one would keep room for the request while
 //! thousands of them wait for news.
 
-use super::{event_rpc, needs, regions};
+use super::{event_rpc, needs, offload, regions};
 use crate::member::Member;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
@@ -19,6 +19,9 @@ pub(super) fn enter(
     let admitted = Box::pin(admit(Arc::clone(&member), request));
     async move {
         let answer = match admitted.await {
+            Ok((request, watch)) if offload::has_filter(&request) => {
+                Box::pin(needs::run_filtered(request, watch, next)).await
+            }
             Ok((request, None)) => next.call(request).await.unwrap_or_else(|never| match never {}),
             Ok((request, Some(watch))) => Box::pin(watch.run(request, next)).await,
             Err(answer) => answer,

@@ -5,7 +5,7 @@ use super::answer::{Answer, HttpError, json, matching, show, show_by};
 use super::body::Whole;
 use super::options::Options;
 use super::regions::check_job;
-use super::{namespaces, scheduler};
+use super::{namespaces, offload, scheduler};
 use crate::clock;
 use crate::evals;
 use crate::member::Member;
@@ -67,12 +67,15 @@ pub(super) async fn summary(State(member): Shared, Path(id): Path<String>, optio
         let children = catalog.children(&job_id).map(|child| newest_of(catalog, &child.id, &JOB_TABLES));
         children.fold(newest_of(catalog, &job_id, &JOB_TABLES), Index::max)
     };
-    let view = |catalog: &Catalog| {
-        let job = find(catalog, &options, &id)?;
-        let next_periodic_launch = next_launch(job, clock::now()).and_then(nomad::rfc3339);
-        Ok(nomad::JobSummary { next_periodic_launch, ..job_summary(catalog, job) })
+    let catalog = options.settle_by(&member, vec![Topic::Job(job_id.clone())], index).await?;
+    let job = find(&catalog, &options, &id)?;
+    let next = match job.periodic.is_some().then(|| Arc::clone(job)) {
+        Some(job) => offload::JOBS.run(move || next_launch(&job, clock::now())).await?,
+        None => None,
     };
-    show_by(&member, &options, vec![Topic::Job(job_id.clone())], index, view).await
+    let summary =
+        nomad::JobSummary { next_periodic_launch: next.and_then(nomad::rfc3339), ..job_summary(&catalog, job) };
+    Ok(json(&member, &options, index(&catalog), &summary))
 }
 
 /// Like [`show`], for a view of one job: it is updated only when the job or its records in these tables change.
@@ -140,8 +143,7 @@ pub(super) async fn register_at(
 
 async fn register_job(member: &Member, options: &Options, request: nomad::JobRegisterRequest) -> Answer {
     let priority = eval_priority(request.eval_priority)?;
-    let mut job = read_job(member, options, request.job)?;
-    options.require(Ask::In { namespace: job.id.namespace(), capability: Capability::RegisterJob })?;
+    let mut job = read_job(member, options, request.job, Capability::RegisterJob).await?;
     let mut enforce_index = request.enforce_index.then_some(Index(request.job_modify_index));
     if request.preserve_counts {
         member.read_barrier().await?;
@@ -176,7 +178,6 @@ pub(super) async fn propose_job(
     priority: Option<u8>,
     warning: Option<String>,
 ) -> Answer {
-    check_calendar(&job)?;
     super::needs::check_volumes(options, &job)?;
     let warnings = {
         let catalog = member.snapshot();
@@ -234,12 +235,12 @@ pub(super) async fn parse(State(member): Shared, options: Options, body: Whole) 
     inputs.namespace = options.namespace().to_owned();
     // As with Nomad, one set of values may serve several files.
     inputs.is_lenient = true;
-    let given = inputs.read_file("Variables", &request.variables);
-    given.map_err(|error| HttpError::bad_request(error.to_string()))?;
-    // Evaluating the expressions of a job file may take long.
-    let parsed = tokio::task::spawn_blocking(move || jobspec::parse_hcl_with("job", &request.job_hcl, &inputs)).await;
-    let parsed = parsed.map_err(|error| HttpError::internal(error.to_string()))?;
-    let job = parsed.map_err(|refusal| HttpError::bad_request(refusal.to_string()))?.job;
+    let (variables, text) = (request.variables, request.job_hcl);
+    let parsed = offload::DRY_RUNS.run(move || {
+        inputs.read_file("Variables", &variables).map_err(|error| HttpError::bad_request(error.to_string()))?;
+        jobspec::parse_hcl_with("job", &text, &inputs).map_err(|refusal| HttpError::bad_request(refusal.to_string()))
+    });
+    let job = parsed.await??.job;
     let written = nomad::Job::as_written(&job);
     let written = if request.canonicalize { written } else { without_defaults(written) };
     Ok(json(&member, &options, member.snapshot().table_index(Table::Jobs), &written))
@@ -268,13 +269,15 @@ fn without_defaults(job: nomad::Job) -> nomad::Job {
 pub(super) async fn validate(State(member): Shared, options: Options, body: Whole) -> Answer {
     let request: nomad::JobRegisterRequest = read_body(&body)?;
     let job = request.job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
-    let problems: Vec<String> = match Job::try_from(job) {
+    let region = member.region.clone();
+    let problems = offload::JOBS.run(move || match Job::try_from(job) {
         Ok(job) => {
-            let checks = [check_calendar(&job), check_job(&member.region, &job.region)];
+            let checks = [check_calendar(&job), check_job(&region, &job.region)];
             checks.into_iter().filter_map(|check| Some(check.err()?.text().to_owned())).collect()
         }
         Err(refusal) => refusal.problems.iter().map(ToString::to_string).collect(),
-    };
+    });
+    let problems: Vec<String> = problems.await?;
     let answer = json_value!({
         "DriverConfigValidated": true,
         "ValidationErrors": problems,
@@ -285,9 +288,9 @@ pub(super) async fn validate(State(member): Shared, options: Options, body: Whol
 }
 
 /// Checks the schedule of a periodic job, and that the job runs to completion.
-pub(super) fn check_calendar(job: &Job) -> Result<(), HttpError> {
+fn check_calendar(job: &Job) -> Result<(), HttpError> {
     let Some(periodic) = &job.periodic else { return Ok(()) };
-    crate::scheduling::Calendar::read(periodic).map_err(HttpError::bad_request)?;
+    crate::scheduling::Calendar::validate(periodic).map_err(HttpError::bad_request)?;
     match job.kind.ends() {
         true => Ok(()),
         false => {
@@ -296,15 +299,27 @@ pub(super) fn check_calendar(job: &Job) -> Result<(), HttpError> {
     }
 }
 
-/// Parses a submitted job. As in Nomad, namespace and region in the query override those of the job.
-pub(super) fn read_job(member: &Member, options: &Options, job: Option<nomad::Job>) -> Result<Job, HttpError> {
+/// Validates a submitted job, if the caller has the capability in its namespace. As in Nomad, namespace and region in
+/// the query override those of the job.
+pub(super) async fn read_job(
+    member: &Member,
+    options: &Options,
+    job: Option<nomad::Job>,
+    capability: Capability,
+) -> Result<Job, HttpError> {
     let mut job = job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
     job.namespace = options.get("namespace").map(str::to_owned).or(job.namespace);
     job.region = options.get("region").map(str::to_owned).or(job.region);
     if job.stop == Some(true) {
         return Err(HttpError::not_built("Job.Stop: to register a job stopped is not built yet; leave it out"));
     }
-    let job = Job::try_from(job).map_err(|refusal| HttpError::bad_request(refusal.to_string()))?;
+    let namespace = job.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
+    options.require(Ask::In { namespace, capability })?;
+    let validated = offload::JOBS.run(move || {
+        let job = Job::try_from(job).map_err(|refusal| HttpError::bad_request(refusal.to_string()))?;
+        check_calendar(&job).map(|()| job)
+    });
+    let job = validated.await??;
     check_job(&member.region, &job.region)?;
     Ok(Job { region: member.region.clone(), ..job })
 }

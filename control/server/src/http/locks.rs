@@ -2,12 +2,12 @@
 
 use super::answer::{Answer, HttpError, json, newest};
 use super::body::Whole;
-use super::options::{Options, parse_duration};
+use super::options::Options;
 use super::store::{check_kv, with_index};
 use crate::clock;
 use crate::member::{Member, ProposeError};
 use access::{Ask, Kind, Verb};
-use api::read_body;
+use api::{parse_duration, read_body};
 use axum::Extension;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;

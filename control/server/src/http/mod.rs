@@ -14,6 +14,7 @@ mod evals;
 mod event_rpc;
 mod event_stream;
 mod events;
+mod identifiers;
 mod intentions;
 mod job_actions;
 mod jobs;
@@ -23,6 +24,7 @@ mod metrics;
 mod namespaces;
 mod needs;
 mod nodes;
+mod offload;
 mod one_time;
 mod operator;
 mod options;
@@ -119,7 +121,7 @@ pub(crate) fn router(member: Arc<Member>) -> Router {
         .route("/v1/client/allocation/{id}/checks", get(allocs::checks))
         .route("/v1/client/allocation/{id}/{*rest}", any(client::allocation))
         .route("/v1/client/stats", get(client::node))
-        .route("/v1/client/routes", get(client::node))
+        .route("/v1/client/routes", get(client::routes))
         .route("/v1/client/gc", get(client::node).merge(write(client::node)))
         .route("/v1/client/metadata", get(client::node).merge(write(client::node)))
         .route("/v1/client/fs/{verb}/{id}", get(client::files))

@@ -9,9 +9,11 @@ use super::answer::HttpError;
 use super::closed_to_nodes;
 use super::evals::find_eval;
 use super::event_rpc;
+use super::identifiers;
 use super::locks::Through;
 use super::may_be_broken_off;
 use super::nodes::find_node;
+use super::offload;
 use super::one_time;
 use super::options::{EVERYWHERE, Options};
 use super::regions::FromRegion;
@@ -81,8 +83,7 @@ enum Need {
     /// Read access to jobs in the namespace, or to at least one service.
     Services,
     OfVariable(Verb),
-    /// Everybody who knows the allocation's id. Tasks with an identity know the ids of all that have services, so they
-    /// need permission for others than their own.
+    /// A task of the allocation in the path, or permission to control that allocation.
     OwnCheck,
     /// Permission to run programs in the allocation. If a task runs without isolation, permission to run
     /// them on the node.
@@ -153,8 +154,7 @@ const NEEDS: &[(&str, &str, Need)] = &[
     ("GET", "/v1/client/allocation/{id}/stats", OfAlloc(ReadJob)),
     ("GET", "/v1/client/allocation/{id}/gc", OfAlloc(CollectAllocation)),
     ("GET", "/v1/client/allocation/{id}/exec", Exec),
-    // Tasks report their own checks without a token. They know their allocation's id, which others need a
-    // token to read.
+    // A node does not ask if it sees that the connection is the allocation's own.
     ("PUT", "/v1/client/allocation/{id}/check/{service}/{check}", OwnCheck),
     ("GET", "/v1/client/stats", Thing(Kind::Node, Read)),
     ("GET", "/v1/client/routes", Thing(Kind::Node, Read)),
@@ -416,7 +416,7 @@ impl Wanted {
         let names = RawPathParams::from_request_parts(parts, &()).await.ok();
         let names: Vec<String> = names.iter().flatten().map(|(_, value)| value.to_owned()).collect();
         let need = if matches!(need, OnNode) { need_on_node(&parts.method, path, &names) } else { need };
-        // A task reports its checks where it runs. In another region, the ids of allocations are no secret.
+        // A task reports its checks where it runs.
         let need = match need {
             OwnCheck if parts.extensions.get::<FromRegion>().is_some() => OfAlloc(AllocLifecycle),
             need => need,
@@ -439,7 +439,7 @@ impl Wanted {
     /// Whether the request is about an allocation, an evaluation or a deployment, whose namespace is that
     /// of its job.
     fn is_of_a_job(&self) -> bool {
-        matches!(self.need, OfAlloc(_) | OfEval(_) | OfDeployment(_) | Exec)
+        matches!(self.need, OfAlloc(_) | OfEval(_) | OfDeployment(_) | Exec | OwnCheck)
     }
 
     /// The job that the object in the path belongs to, if this server knows it.
@@ -474,8 +474,8 @@ impl Wanted {
         match self.need {
             Everybody | NotBuilt => None,
             OwnCheck => {
-                let own = caller.task()?.alloc_id;
-                let is_own = find_alloc(catalog, self.first()).is_ok_and(|alloc| alloc.id == own);
+                let own = caller.task().map(|task| task.alloc_id);
+                let is_own = find_alloc(catalog, self.first()).is_ok_and(|alloc| Some(alloc.id) == own);
                 if is_own { None } else { lacks_of_job(AllocLifecycle) }
             }
             In(capability) => lacks_in(asked, capability),
@@ -555,9 +555,18 @@ struct Pass {
 pub(super) async fn check(State(member): State<Arc<Member>>, request: Request, next: Next) -> Response {
     // Boxed, so that thousands of waiting requests do not keep room for its temporary data.
     match Box::pin(let_in(member, request)).await {
+        Ok((request, watch)) if offload::has_filter(&request) => Box::pin(run_filtered(request, watch, next)).await,
         Ok((request, None)) => next.run(request).await,
         Ok((request, Some(watch))) => watch.run(request, next).await,
         Err(error) => error.into_response(),
+    }
+}
+
+/// Runs the handler of an authorized request that has a filter, off the runtime's worker threads.
+pub(super) async fn run_filtered(request: Request, watch: Option<Watch>, next: Next) -> Response {
+    match watch {
+        None => offload::FILTERS.drive(next.run(request)).await,
+        Some(watch) => offload::FILTERS.drive(watch.run(request, next)).await,
     }
 }
 
@@ -576,6 +585,7 @@ impl Watch {
 
 /// Checks the request and finds its caller.
 pub(super) async fn let_in(member: Arc<Member>, request: Request) -> Result<(Request, Option<Watch>), HttpError> {
+    identifiers::check_path(request.uri().path())?;
     let (mut parts, body) = request.into_parts();
     let secret = api::take_token(&mut parts);
     let as_task = parts.extensions.remove::<AsTask>().is_some();
@@ -618,7 +628,9 @@ pub(crate) async fn check_for_node(member: &Arc<Member>, asked: pb::CheckRequest
         return pb::CheckReply::default();
     }
     let need = need_of(&method, &route).unwrap_or(Management);
-    let wanted = Wanted { need, names, namespace: None, recurses: false, is_of_node: true };
+    // Lists have no parameters in their paths, so a node names the namespace in their place.
+    let namespace = names.first().filter(|_| matches!(need, In(_)) && !route.contains('{')).cloned();
+    let wanted = Wanted { need, names, namespace, recurses: false, is_of_node: true };
     let pass = Pass { member: Arc::clone(member), secret, as_task, wanted, is_consuls: false };
     reply(match (pass.caller().await, pass.find_job().await) {
         (Ok(caller), Ok(())) => pass.check(&caller),
@@ -790,7 +802,7 @@ mod tests {
         for route in api::OPEN_ON_NODES {
             let needs: Vec<Need> =
                 [Method::GET, Method::PUT, Method::DELETE].iter().filter_map(|method| need_of(method, route)).collect();
-            assert!(matches!(needs.as_slice(), [Everybody | OwnCheck]), "{route}: {needs:?}");
+            assert!(matches!(needs.as_slice(), [Everybody]), "{route}: {needs:?}");
         }
     }
 
@@ -819,6 +831,14 @@ mod tests {
         };
         assert_eq!(lacked(true).as_deref(), Some("'management'"));
         assert_eq!(lacked(false).as_deref(), Some("'read-logs' in namespace \"default\""));
+    }
+
+    #[test]
+    fn knowing_an_allocations_id_does_not_allow_updating_its_checks() {
+        let names = vec![model::AllocId::from_random(1).to_string()];
+        let wanted = Wanted { need: OwnCheck, names, namespace: None, recurses: false, is_of_node: false };
+        let lacked = wanted.lacked(&Catalog::default(), &Caller::nobody());
+        assert_eq!(lacked.as_deref(), Some("'alloc-lifecycle' in namespace \"default\""));
     }
 
     #[test]

@@ -2,12 +2,12 @@
 
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
-use super::options::{Options, parse_duration};
+use super::options::Options;
 use crate::member::{Member, ProposeError};
 use crate::membership::MembershipError;
 use crate::regions;
 use crate::start::{TokenRequest, create_token as make_token};
-use api::read_body;
+use api::{parse_duration, read_body};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
@@ -147,6 +147,7 @@ pub(super) async fn members(State(member): Shared, options: Options) -> Answer {
 /// Reports status 500 while there is no leader. Reads with `stale` may still work then.
 pub(super) async fn health(State(member): Shared) -> Response {
     let (status, ok, message) = match member.leader() {
+        _ if member.raft.is_disk_full() => (StatusCode::INTERNAL_SERVER_ERROR, false, "this server's disk is full"),
         Some(_) => (StatusCode::OK, true, "ok"),
         None => (StatusCode::INTERNAL_SERVER_ERROR, false, "no server leads the cluster"),
     };

@@ -1,12 +1,13 @@
 //! Query parameters shared by most routes, and blocking queries.
 
 use super::answer::{HttpError, newest};
+use super::identifiers;
 use super::needs::denied;
 use crate::callers::Caller;
 use crate::member::{Member, shown_index};
 use crate::waits::Topic;
 use access::{Ask, Capability};
-use api::{Filter, WAIT_MAX};
+use api::{Filter, WAIT_MAX, parse_bool, parse_duration};
 use axum::extract::{FromRequestParts, Query};
 use axum::http::Method;
 use axum::http::request::Parts;
@@ -25,7 +26,7 @@ const WAIT_DEFAULT: Duration = Duration::from_secs(300);
 const NOT_BUILT: [(&str, &str); 2] = [("no_shutdown_delay", "false"), ("log_json", "false")];
 
 /// Boolean parameters, in the notation of Go clients.
-const BOOLEANS: [&str; 11] = [
+const BOOLEANS: [&str; 19] = [
     "reverse",
     "resources",
     "os",
@@ -37,6 +38,14 @@ const BOOLEANS: [&str; 11] = [
     "stale",
     "force",
     "include_children",
+    "passing",
+    "wan",
+    "diff",
+    "diffs",
+    "scores",
+    "full",
+    "jobs",
+    "tty",
 ];
 
 pub(crate) struct Options {
@@ -60,6 +69,10 @@ impl Parameters {
     fn get(&self, name: &str) -> Option<&String> {
         self.0.iter().rfind(|(known, _)| known == name).map(|(_, value)| value)
     }
+
+    fn is_set(&self, name: &str) -> bool {
+        self.get(name).is_some_and(|value| parse_bool(value) != Some(false))
+    }
 }
 
 impl FromRequestParts<Arc<Member>> for Options {
@@ -80,13 +93,13 @@ impl FromRequestParts<Arc<Member>> for Options {
 impl Options {
     fn read(parameters: Parameters, caller: Arc<Caller>) -> Result<Self, HttpError> {
         for name in BOOLEANS {
-            if let Some(value) = parameters.get(name).filter(|value| !value.is_empty() && go_bool(value).is_none()) {
+            if let Some(value) = parameters.get(name).filter(|value| !value.is_empty() && parse_bool(value).is_none()) {
                 return Err(HttpError::bad_request(format!("{name}: `{value}` is neither true nor false")));
             }
         }
         let asks = |name: &str, default: &str| match parameters.get(name).map(String::as_str) {
             None | Some("") => false,
-            Some(value) if default == "false" => go_bool(value) != Some(false),
+            Some(value) if default == "false" => parse_bool(value) != Some(false),
             Some(value) => value != default,
         };
         if let Some((name, _)) = NOT_BUILT.iter().find(|(name, default)| asks(name, default)) {
@@ -101,9 +114,9 @@ impl Options {
                 .ok_or_else(|| HttpError::bad_request(format!("Invalid wait time `{text}`; write for example 30s")))?,
             None => WAIT_DEFAULT,
         };
-        let is_set = |name: &str| parameters.get(name).is_some_and(|value| go_bool(value) != Some(false));
-        let (stale, pretty) = (is_set("stale"), is_set("pretty"));
+        let (stale, pretty) = (parameters.is_set("stale"), parameters.is_set("pretty"));
         let given = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
+        given("namespace").map_or(Ok(()), |name| identifiers::check_namespace(name))?;
         let filter = given("filter").map(|text| Filter::parse(text)).transpose()?;
         let wrong = |text: &str| HttpError::bad_request(format!("per_page: `{text}` is no number"));
         let per_page = given("per_page").map(|text| text.parse().map_err(|_| wrong(text))).transpose()?;
@@ -132,8 +145,13 @@ impl Options {
         self.parameters.get(name).is_some()
     }
 
+    /// Whether a flag is present, without a value or with one that is not false.
+    pub fn is_set(&self, name: &str) -> bool {
+        self.parameters.is_set(name)
+    }
+
     pub fn is_true(&self, name: &str) -> bool {
-        self.get(name).and_then(go_bool) == Some(true)
+        self.get(name).and_then(parse_bool) == Some(true)
     }
 
     /// The requested namespace, which for lists may be [`EVERYWHERE`].
@@ -230,64 +248,9 @@ impl Reach<'_> {
     }
 }
 
-/// The values that Go's `strconv.ParseBool` accepts.
-fn go_bool(text: &str) -> Option<bool> {
-    match text {
-        "1" | "t" | "T" | "TRUE" | "true" | "True" => Some(true),
-        "0" | "f" | "F" | "FALSE" | "false" | "False" => Some(false),
-        _ => None,
-    }
-}
-
-/// Parses a duration in Go's notation: `1h30m`, `1.5s`, `300ms`. Only 0 needs no unit.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    while !rest.is_empty() {
-        let unit_at = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let number: f64 = rest[..unit_at].parse().ok()?;
-        let after = &rest[unit_at..];
-        let unit_len = after.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(after.len());
-        let seconds = number * unit_seconds(&after[..unit_len])?;
-        total = total.checked_add(Duration::try_from_secs_f64(seconds).ok()?)?;
-        rest = &after[unit_len..];
-    }
-    (!text.is_empty()).then_some(total)
-}
-
-fn unit_seconds(unit: &str) -> Option<f64> {
-    Some(match unit {
-        "ns" => 1e-9,
-        "us" | "µs" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        _ => return None,
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn durations_are_read_as_go_writes_them() {
-        let check = |text: &str, millis: Option<u64>| {
-            assert_eq!(parse_duration(text), millis.map(Duration::from_millis), "{text}");
-        };
-        check("30s", Some(30_000));
-        check("1h30m", Some(5_400_000));
-        check("1.5s", Some(1_500));
-        check("300ms", Some(300));
-        check("0", Some(0));
-        for text in ["", "60", "s", "5 minutes", "5x", "-1s", "1..2s", "1e999s", "99999999999999999999h"] {
-            check(text, None);
-        }
-    }
 
     #[test]
     fn what_would_change_the_answer_is_refused_rather_than_ignored() {
@@ -297,7 +260,7 @@ mod tests {
         for (name, value) in [("filter", "Name ="), ("per_page", "x"), ("index", "-1"), ("wait", "x")] {
             assert!(read(name, value).is_err(), "{name}={value}");
         }
-        for (name, value) in [("log_json", "T"), ("no_shutdown_delay", "1"), ("purge", "yes")] {
+        for (name, value) in [("log_json", "T"), ("no_shutdown_delay", "1"), ("purge", "yes"), ("passing", "no")] {
             assert!(read(name, value).is_err(), "{name}={value}");
         }
         for (name, value) in [("log_json", "F"), ("reverse", "true")] {
@@ -309,6 +272,9 @@ mod tests {
         assert!(!read("purge", "f").unwrap().is_true("purge"));
         assert_eq!(read("namespace", "").unwrap().namespace(), "default");
         assert!(read("pretty", "").unwrap().pretty);
+        for (value, is_set) in [("", true), ("1", true), ("True", true), ("False", false), ("f", false)] {
+            assert_eq!(read("passing", value).unwrap().is_set("passing"), is_set, "{value}");
+        }
         assert!(!read("stale", "false").unwrap().stale);
         assert_eq!(read("wait", "10h").unwrap().wait, WAIT_MAX);
     }

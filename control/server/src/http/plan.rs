@@ -2,12 +2,13 @@
 
 use super::answer::{Answer, HttpError, json};
 use super::body::Whole;
-use super::jobs::{check_calendar, read_job};
+use super::jobs::read_job;
+use super::offload;
 use super::options::Options;
 use crate::clock::{self, Reading};
 use crate::evals;
 use crate::member::Member;
-use access::{Ask, Capability};
+use access::Capability;
 use api::read_body;
 use axum::extract::{Path, State};
 use catalog::Catalog;
@@ -23,12 +24,10 @@ type Shared = State<Arc<Member>>;
 /// Registers the job on a clone of the state and plans it there, with the same code as a real registration.
 pub(super) async fn plan(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
     let request: nomad::JobPlanRequest = read_body(&body)?;
-    let mut job = read_job(&member, &options, request.job)?;
-    options.require(Ask::In { namespace: job.id.namespace(), capability: Capability::PlanJob })?;
+    let mut job = read_job(&member, &options, request.job, Capability::PlanJob).await?;
     if job.id.name() != id {
         return Err(HttpError::bad_request("Job ID does not match name"));
     }
-    check_calendar(&job)?;
     super::needs::check_volumes(&options, &job)?;
     member.read_barrier().await?;
     let (catalog, with_diff) = (member.snapshot(), request.diff || options.is_true("diff"));
@@ -39,8 +38,7 @@ pub(super) async fn plan(State(member): Shared, Path(id): Path<String>, options:
     }
     let (time, seed) = (member.time(), clock::random_seed());
     let show = Show { diff: with_diff, scores: options.is_true("scores") };
-    let planned = tokio::task::spawn_blocking(move || dry_run(catalog, &job, show, time, seed)).await;
-    let planned = planned.map_err(|_| HttpError::internal("planning failed; see the server's log"))??;
+    let planned = offload::DRY_RUNS.run(move || dry_run(catalog, &job, show, time, seed)).await??;
     let answer = nomad::JobPlanResponse { warnings, ..planned };
     Ok(json(&member, &options, member.snapshot().table_index(Table::Jobs), &answer))
 }

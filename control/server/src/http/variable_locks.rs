@@ -3,10 +3,11 @@
 //! holder that stops renewing loses the lock.
 
 use super::answer::{Answer, HttpError, json};
-use super::options::{Options, parse_duration};
+use super::options::Options;
 use super::store::{VariableBody, check_variable, metadata, put_items, read_back};
 use crate::clock;
 use crate::member::{Member, ProposeError};
+use api::parse_duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use catalog::Catalog;

@@ -10,10 +10,18 @@ use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp as Instant, Zoned};
 use model::{Job, Periodic, Timestamp};
+use std::collections::BTreeSet;
 
 /// Maximum number of missed launches examined to find the newest. A job that missed more catches up
 /// with a later one.
 const MISSED_MAX: usize = 100_000;
+/// Limits for a job that is submitted. Stored jobs may exceed them.
+const CRONS_MAX: usize = 100;
+const CRON_BYTES_MAX: usize = 1024;
+/// The last year with launches, as in Nomad. It ends the search for a time that never comes, such as 30 February.
+const YEAR_MAX: u16 = 2099;
+/// croner's flag for a value that a field matches.
+const MATCHES: u8 = 1;
 
 pub(crate) struct Calendar {
     crons: Vec<Cron>,
@@ -21,6 +29,22 @@ pub(crate) struct Calendar {
 }
 
 impl Calendar {
+    /// Checks the schedule of a job that is submitted.
+    pub(crate) fn validate(periodic: &Periodic) -> Result<(), String> {
+        let count = periodic.crons.len();
+        if count > CRONS_MAX {
+            return Err(format!(
+                "periodic.crons: {count} expressions exceed the limit of {CRONS_MAX}; combine them with lists and ranges"
+            ));
+        }
+        if periodic.crons.iter().any(|cron| cron.len() > CRON_BYTES_MAX) {
+            return Err(format!(
+                "periodic.crons: an expression exceeds the limit of {CRON_BYTES_MAX} bytes; use ranges"
+            ));
+        }
+        Self::read(periodic).map(drop)
+    }
+
     /// Parses the schedule. Errors are sentences that name the field.
     pub(crate) fn read(periodic: &Periodic) -> Result<Self, String> {
         let zone = TimeZone::get(&periodic.time_zone).map_err(|_| {
@@ -30,21 +54,28 @@ impl Calendar {
         if periodic.crons.is_empty() {
             return Err("periodic.crons: at least one cron expression is needed".to_owned());
         }
-        let crons: Result<Vec<Cron>, String> = periodic.crons.iter().map(|cron| read_cron(cron)).collect();
+        let distinct: BTreeSet<&str> = periodic.crons.iter().map(String::as_str).collect();
+        let crons: Result<Vec<Cron>, String> = distinct.into_iter().map(read_cron).collect();
         Ok(Self { crons: crons?, zone })
     }
 
     /// The first launch time after `after`; `None` if there is none.
     pub(crate) fn next(&self, after: Timestamp) -> Option<Timestamp> {
-        let after = self.zoned(after)?;
-        let next = self.crons.iter().filter_map(|cron| cron.find_next_occurrence(&after, false).ok());
-        next.map(|time| to_timestamp(&time)).min()
+        self.crons.iter().filter_map(|cron| self.next_of(cron, after)).min()
     }
 
     /// The newest launch time after `after` and up to `now`.
     pub(crate) fn due(&self, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        let next = |time: &Timestamp| self.next(*time).filter(|next| *next <= now && next > time);
-        std::iter::successors(next(&after), next).take(MISSED_MAX).last()
+        // Each expression is followed on its own, so that a rare one is not searched again for each time of a frequent one.
+        let newest = |cron| {
+            let next = |time: &Timestamp| self.next_of(cron, *time).filter(|next| *next <= now && next > time);
+            std::iter::successors(next(&after), next).take(MISSED_MAX.div_ceil(self.crons.len())).last()
+        };
+        self.crons.iter().filter_map(newest).max()
+    }
+
+    fn next_of(&self, cron: &Cron, after: Timestamp) -> Option<Timestamp> {
+        cron.find_next_occurrence(&self.zoned(after)?, false).ok().map(|time| to_timestamp(&time))
     }
 
     fn zoned(&self, time: Timestamp) -> Option<Zoned> {
@@ -73,9 +104,13 @@ fn read_cron(text: &str) -> Result<Cron, String> {
         (6, false) => parser.parse(&format!("0 {text}")),
         _ => parser.parse(text),
     };
-    parsed.map_err(|error| {
+    let mut cron = parsed.map_err(|error| {
         format!("periodic.crons: {text:?} is no cron expression ({error}); write for example \"*/15 * * * *\"")
-    })
+    })?;
+    for year in YEAR_MAX + 1..=croner::YEAR_UPPER_LIMIT as u16 {
+        cron.pattern.years.unset_bit(year, MATCHES).map_err(|error| format!("periodic.crons: {text:?}: {error}"))?;
+    }
+    Ok(cron)
 }
 
 fn to_timestamp(time: &Zoned) -> Timestamp {
@@ -171,5 +206,28 @@ mod tests {
         assert!(fault(&["61 * * * *"], "UTC").contains("periodic.crons"));
         assert!(fault(&[], "UTC").contains("at least one"));
         assert!(fault(&["* * * * *"], "Mars/Base").starts_with("periodic.time_zone: \"Mars/Base\""));
+    }
+
+    #[test]
+    fn the_search_for_a_launch_ends_with_the_last_year() {
+        let next = |cron, after| calendar(&[cron], "UTC").unwrap().next(at(after));
+        assert_eq!(next("0 0 30 2 *", "2026-11-23T10:00:00Z[UTC]"), None);
+        assert_eq!(next("@yearly", "2098-06-01T00:00:00Z[UTC]"), Some(at("2099-01-01T00:00:00Z[UTC]")));
+        assert_eq!(next("@yearly", "2099-06-01T00:00:00Z[UTC]"), None);
+    }
+
+    #[test]
+    fn limits_apply_to_submitted_jobs_and_not_to_stored_ones() {
+        let periodic = |crons| Periodic { enabled: true, crons, prohibit_overlap: false, time_zone: "UTC".to_owned() };
+        let mut crons = vec!["0 0 30 2 *".to_owned(); 5000];
+        crons.push("0 * * * *".to_owned());
+        assert_eq!(Calendar::validate(&periodic(crons[..CRONS_MAX].to_vec())), Ok(()));
+        let stored = periodic(crons);
+        assert!(Calendar::validate(&stored).unwrap_err().contains("limit of 100"));
+        let due =
+            Calendar::read(&stored).unwrap().due(at("2026-11-01T10:00:00Z[UTC]"), at("2026-11-23T14:20:00Z[UTC]"));
+        assert_eq!(due, Some(at("2026-11-23T14:00:00Z[UTC]")));
+        let long = periodic(vec![format!("{}0 * * * *", "0,".repeat(CRON_BYTES_MAX))]);
+        assert!(Calendar::validate(&long).unwrap_err().contains("limit of 1024 bytes"));
     }
 }

@@ -21,7 +21,15 @@ pub(crate) async fn launch_in_time(member: Arc<Member>) {
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        for command in calendars.launches(&member.snapshot(), clock::now()) {
+        let catalog = member.snapshot();
+        if calendars.known.is_empty() && catalog.periodic_jobs().next().is_none() {
+            continue;
+        }
+        // Searching many schedules takes too long for a thread that serves requests.
+        let searched = tokio::task::spawn_blocking(move || (calendars.launches(&catalog, clock::now()), calendars));
+        let launches;
+        (launches, calendars) = searched.await.unwrap_or_default();
+        for command in launches {
             if let Err(error) = member.propose(command).await {
                 tracing::warn!(%error, "a periodic job was not launched");
             }

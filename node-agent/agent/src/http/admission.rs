@@ -3,16 +3,17 @@
 //!
 //! Decisions are cached for some seconds, and for as long as no server can be reached.
 
+use super::{alloc_of, asked, peer};
 use crate::AgentHandle;
 use crate::lookup::ClusterData;
-use api::{HttpError, RootKey, Secured, Until};
+use api::{Endpoints, HttpError, RootKey, Secured, Until};
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use futures::future::try_join_all;
-use model::{NodeId, NodeService};
+use model::{NodeId, NodeService, namespace};
 use prost::Message;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 use wire::pb::{CheckReply, CheckRequest};
+use wire::routes::RouteReport;
 
 const HOLDS_FOR: Duration = Duration::from_secs(10);
 const ANSWERS_MAX: usize = 4096;
@@ -32,6 +34,10 @@ const READ_SERVICE: &str = "/v1/service/{name}";
 /// The same for checks of the whole node.
 const WRITE_NODE: &str = "/v1/node/{id}/eligibility";
 const READ_NODE: &str = "/v1/node/{id}";
+/// The same for the allocations of a namespace.
+const LIST_ALLOCS: &str = "/v1/allocations";
+/// An allocation may use this route for its own checks without a token.
+const UPDATE_CHECK: &str = "/v1/client/allocation/{id}/check/{service}/{check}";
 
 const NO_TOKEN: &str = "this socket needs a token: give the task `identity { env = true }`, and send NOMAD_TOKEN in the \
                         header X-Nomad-Token";
@@ -50,6 +56,10 @@ pub enum About<'a> {
 /// Marks a request that came through a task's own socket.
 #[derive(Clone, Copy)]
 struct AtATask;
+
+/// Marks an update of a check that comes from the check's own allocation.
+#[derive(Clone, Copy)]
+struct OwnCheck;
 
 pub struct Gate {
     servers: ClusterData,
@@ -198,6 +208,22 @@ impl Gate {
         Ok(services.into_iter().filter(|service| shown.contains(&service.service)).collect())
     }
 
+    /// Removes the ids of allocations unless the caller is known to be allowed to read their namespace.
+    pub async fn hide_alloc_ids(&self, caller: Option<&Caller>, report: &mut RouteReport) {
+        let Some(caller) = caller.filter(|caller| !caller.is_root) else { return };
+        let mut readable = HashMap::new();
+        for service in &mut report.services {
+            let (namespace, _) = namespace::split(&service.name);
+            if !readable.contains_key(namespace) {
+                let reply = self.answer_soon(&caller.about("GET", LIST_ALLOCS, namespace)).await;
+                readable.insert(namespace.to_owned(), reply.is_some_and(|reply| reply.refusal.is_none()));
+            }
+            if !readable[namespace] {
+                service.backends.iter_mut().for_each(|backend| backend.alloc_id.clear());
+            }
+        }
+    }
+
     fn keep(&self, question: CheckRequest, reply: CheckReply) {
         if question.encoded_len() + reply.encoded_len() > ANSWER_BYTES_MAX {
             return;
@@ -272,8 +298,20 @@ impl Caller {
 }
 
 /// Middleware that checks access to all routes that this node answers itself.
-pub async fn check(State(agent): State<AgentHandle>, request: Request, next: Next) -> Response {
+pub async fn check(State(agent): State<AgentHandle>, mut request: Request, next: Next) -> Response {
+    if agent.gate.is_on
+        && let Some((id, endpoints)) = check_update(&request)
+        && peer::is_allocation(&agent, id, endpoints).await
+    {
+        request.extensions_mut().insert(OwnCheck);
+    }
     admit(agent.gate, request, next).await.unwrap_or_else(IntoResponse::into_response)
+}
+
+/// The allocation whose check the request updates, and the connection that it came on.
+fn check_update(request: &Request) -> Option<(model::AllocId, Endpoints)> {
+    request.extensions().get::<MatchedPath>().filter(|route| route.as_str() == UPDATE_CHECK)?;
+    Some((asked::alloc_id(alloc_of(request.uri().path())?).ok()?, *request.extensions().get()?))
 }
 
 /// Middleware for requests through a task's own socket. They need a valid token even while access control is off,
@@ -306,7 +344,8 @@ async fn admit(gate: Arc<Gate>, request: Request, next: Next) -> Result<Response
     let secret = api::take_token(&mut parts);
     let is_root = secret.as_deref().is_some_and(|secret| gate.is_root(secret));
     parts.extensions.insert(Caller { secret: secret.clone(), is_root });
-    if is_root || !at_a_task && api::OPEN_ON_NODES.contains(&route.as_str()) {
+    let is_own_check = parts.extensions.get::<OwnCheck>().is_some();
+    if is_root || is_own_check || !at_a_task && api::OPEN_ON_NODES.contains(&route.as_str()) {
         return Ok(next.run(Request::from_parts(parts, body)).await);
     }
     let names = RawPathParams::from_request_parts(&mut parts, &()).await.ok();
@@ -372,12 +411,14 @@ mod tests {
         let router = guarded(gate, router);
         for (method, path, status) in [
             ("GET", "/v1/agent/health", 200),
-            ("PUT", "/v1/client/allocation/a1/check/web/alive", 200),
+            ("PUT", "/v1/client/allocation/a1/check/web/alive", 500),
             ("GET", "/v1/client/stats", 500),
         ] {
             let request = Request::builder().method(method).uri(path).header("host", "n1").body(Body::empty()).unwrap();
             assert_eq!(answered(router.clone(), request).await, status, "{path}");
         }
+        let update = Request::put("/v1/client/allocation/a1/check/web/alive").body(Body::empty()).unwrap();
+        assert_eq!(answered(router.layer(Extension(OwnCheck)), update).await, 200);
     }
 
     #[tokio::test]
@@ -459,5 +500,25 @@ mod tests {
         assert_eq!(unknown.map_err(|error| error.status()), Err(StatusCode::INTERNAL_SERVER_ERROR));
         assert_eq!(gate.visible(Some(&Caller { is_root: true, ..caller }), all()).await, Ok(all()));
         assert_eq!(gate.visible(None, all()).await, Ok(all()));
+    }
+
+    #[tokio::test]
+    async fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
+        let dir = tempfile::tempdir().unwrap();
+        let (gate, caller) = (gate(dir.path()).await, Caller { secret: None, is_root: false });
+        gate.keep(caller.about("GET", LIST_ALLOCS, "default"), CheckReply::default());
+        let refused = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
+        gate.keep(caller.about("GET", LIST_ALLOCS, "prod"), refused);
+        let backend = r#"{"alloc_id": "a1", "node": "n1", "address": "10.64.0.2", "port": 80, "weight": 1,
+            "state": "active", "ring_share": 1, "packets": 0, "bytes": 0, "flows": 0}"#;
+        let services = ["web", "web@prod", "web@undecided"].map(|name| wire::routes::RouteService {
+            name: name.to_owned(),
+            backends: vec![serde_json::from_str(backend).unwrap()],
+            ..Default::default()
+        });
+        let mut report = RouteReport { services: services.into(), ..RouteReport::default() };
+        gate.hide_alloc_ids(Some(&caller), &mut report).await;
+        let ids: Vec<&str> = report.services.iter().map(|service| service.backends[0].alloc_id.as_str()).collect();
+        assert_eq!(ids, ["a1", "", ""]);
     }
 }

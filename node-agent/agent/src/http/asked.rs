@@ -32,12 +32,9 @@ impl Asked {
 
     /// Parses a boolean as Go does.
     pub fn flag(&self, name: &str, default: bool) -> Result<bool, HttpError> {
-        match self.get(name) {
-            None => Ok(default),
-            Some("1" | "t" | "T" | "TRUE" | "true" | "True") => Ok(true),
-            Some("0" | "f" | "F" | "FALSE" | "false" | "False") => Ok(false),
-            Some(other) => Err(HttpError::bad_request(format!("{name}: `{other}` is neither true nor false"))),
-        }
+        let Some(text) = self.get(name) else { return Ok(default) };
+        api::parse_bool(text)
+            .ok_or_else(|| HttpError::bad_request(format!("{name}: `{text}` is neither true nor false")))
     }
 
     pub fn number(&self, name: &str) -> Result<Option<u64>, HttpError> {

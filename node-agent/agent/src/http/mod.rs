@@ -8,6 +8,7 @@ mod consul;
 mod exec;
 mod files;
 mod metrics;
+mod peer;
 mod registry;
 
 pub use admission::Gate;
@@ -17,13 +18,13 @@ pub use metrics::with_metrics;
 
 use crate::AgentHandle;
 use api::HttpError;
-use axum::Router;
 use axum::body::Body;
 use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use futures::stream;
 use model::TaskPhase;
 use serde::Serialize;
@@ -133,10 +134,11 @@ impl AgentHandle {
     }
 }
 
-async fn routes(State(agent): State<AgentHandle>) -> Response {
+async fn routes(State(agent): State<AgentHandle>, caller: Option<Extension<admission::Caller>>) -> Response {
     match agent.data_path.report().await {
         Ok(mut report) => {
             agent.ingress.complete(&mut report).await;
+            agent.gate.hide_alloc_ids(caller.as_deref(), &mut report).await;
             json_body(StatusCode::OK, &report)
         }
         Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),

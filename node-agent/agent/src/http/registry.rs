@@ -7,7 +7,7 @@ use super::consul::ask_servers;
 use crate::AgentHandle;
 use crate::registry::{CheckRequest, RegistryError, ServiceRequest, Subject, health};
 use crate::session::LinkStatus;
-use api::{Filter, HttpError, WAIT_MAX, read_body};
+use api::{Filter, HttpError, Offload, WAIT_MAX, read_body};
 use axum::body::Bytes;
 use axum::extract::{Extension, Path, State};
 use axum::http::StatusCode;
@@ -288,22 +288,26 @@ fn check_json(node: &str, service: Option<&NodeService>, check: &NodeCheck) -> V
 }
 
 /// Returns the rows that match `?filter`.
-fn filtered(rows: Map<String, Value>, asked: &Asked) -> Answer {
-    let Some(text) = asked.get("filter") else { return json(&rows) };
-    let filter = Filter::parse(text)?;
-    let mut kept = Map::new();
-    for (id, row) in rows {
-        kept.extend(filter.keep(vec![row])?.into_iter().map(|row| (id.clone(), row)));
-    }
-    json(&kept)
+async fn filtered(rows: Map<String, Value>, asked: &Asked) -> Answer {
+    static FILTERS: Offload = Offload::new();
+    let Some(text) = asked.get("filter").map(str::to_owned) else { return json(&rows) };
+    let filtering = FILTERS.run(move || {
+        let filter = Filter::parse(&text)?;
+        let mut kept = Map::new();
+        for (id, row) in rows {
+            kept.extend(filter.keep(vec![row])?.into_iter().map(|row| (id.clone(), row)));
+        }
+        json(&kept)
+    });
+    filtering.await?
 }
 
 async fn services(State(agent): Shared, shown: Shown, asked: Asked) -> Answer {
-    filtered(Known::of(&agent, shown, |_| true).await?.services, &asked)
+    filtered(Known::of(&agent, shown, |_| true).await?.services, &asked).await
 }
 
 async fn checks(State(agent): Shared, shown: Shown, asked: Asked) -> Answer {
-    filtered(Known::of(&agent, shown, |_| true).await?.checks, &asked)
+    filtered(Known::of(&agent, shown, |_| true).await?.checks, &asked).await
 }
 
 /// Returns one service. With `?hash`, waits until the service's hash differs from the given one.
@@ -325,9 +329,8 @@ async fn service(State(agent): Shared, shown: Shown, Path(id): Path<String>, ask
 
 fn wait(asked: &Asked) -> Result<Duration, HttpError> {
     let Some(text) = asked.get("wait") else { return Ok(WAIT_MAX) };
-    let wait = humantime::parse_duration(text);
-    let wrong = |_| HttpError::bad_request(format!("wait: `{text}` is no time such as 10s"));
-    wait.map(|wait| wait.min(WAIT_MAX)).map_err(wrong)
+    let invalid = || HttpError::bad_request(format!("wait: `{text}` is no time such as 10s"));
+    api::parse_duration(text).map(|wait| wait.min(WAIT_MAX)).ok_or_else(invalid)
 }
 
 fn hash_of(service: &Value) -> String {

@@ -57,11 +57,6 @@ fn node_meta(pair: &str) -> Result<(String, String), HttpError> {
 }
 
 impl Asked {
-    /// Whether the flag is present and its value is not `0` or `false`.
-    pub fn is_set(&self, name: &str) -> bool {
-        self.options.has(name) && !matches!(self.options.get(name), Some("0" | "false"))
-    }
-
     pub fn has_tags(&self, tags: &[String]) -> bool {
         self.tags.iter().all(|tag| tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
     }

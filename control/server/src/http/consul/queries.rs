@@ -6,12 +6,13 @@ use super::view::Registration;
 use crate::clock;
 use crate::http::answer::{Answer, HttpError, json, show};
 use crate::http::body::Whole;
-use crate::http::options::{Options, parse_duration};
+use crate::http::offload;
+use crate::http::options::Options;
 use crate::http::regions::{FromRegion, ask_datacenter};
 use crate::member::Member;
 use crate::regions::own_datacenters;
 use access::{Ask, Kind, Verb};
-use api::read_body;
+use api::{parse_duration, read_body};
 use axum::extract::{Extension, Path, State};
 use axum::response::IntoResponse;
 use catalog::Catalog;
@@ -271,12 +272,25 @@ pub(super) async fn delete(State(member): Shared, Path(id): Path<String>, option
 
 /// Shows a query as its template makes it for the name.
 pub(super) async fn explain(State(member): Shared, Path(name): Path<String>, options: Options) -> Answer {
-    show(&member, &options, &[Table::Cluster], |catalog| {
-        let query = find(catalog.queries(), &name, compile).ok_or_else(unknown)?;
-        may(&options, &query, Verb::Read)?;
-        Ok(value!({ "Query": shown(&query) }))
-    })
-    .await
+    let catalog = options.settle(&member, &[Table::Cluster]).await?;
+    let index = catalog.table_index(Table::Cluster);
+    let query = resolve(catalog, name).await?;
+    may(&options, &query, Verb::Read)?;
+    Ok(json(&member, &options, index, &value!({ "Query": shown(&query) })))
+}
+
+/// The query with this name or id, or the one that a template makes for the name.
+async fn resolve(catalog: Catalog, name: String) -> Result<PreparedQuery, HttpError> {
+    let mut has_pattern = false;
+    let plain = find(catalog.queries(), &name, |query| {
+        has_pattern = query.template.as_ref().is_some_and(|template| !template.pattern.is_empty());
+        None
+    });
+    let found = match has_pattern {
+        true => offload::QUERIES.run(move || find(catalog.queries(), &name, compile)).await?,
+        false => plain,
+    };
+    found.ok_or_else(unknown)
 }
 
 /// Looks in one datacenter after the other until there are instances.
@@ -290,7 +304,9 @@ pub(super) async fn execute(
         member.read_barrier().await?;
     }
     let catalog = member.snapshot();
-    let query = find(catalog.queries(), &name, compile).ok_or_else(unknown)?;
+    let query = resolve(catalog.clone(), name).await?;
+    let limit = asked.options.get("limit").map(str::parse::<usize>).transpose();
+    let limit = limit.map_err(|_| HttpError::bad_request("invalid limit: expected a non-negative integer"))?;
     let asked = asked.near_by_default(&query.near);
     let own: Vec<String> = own_datacenters(&member, &catalog).into_iter().map(str::to_owned).collect();
     // What another region has passed on goes no further.
@@ -309,11 +325,14 @@ pub(super) async fn execute(
             break;
         }
     }
-    if let Some(limit) = asked.options.get("limit").and_then(|limit| limit.parse().ok()).filter(|limit| *limit > 0) {
+    if let Some(limit) = limit.filter(|limit| *limit > 0) {
         nodes.truncate(limit);
     }
+    let (namespace, _) = model::namespace::split(&query.service);
+    let name = catalog.registered_name(&query.service);
+    let shows_service = !nodes.is_empty() || asked.options.may(Ask::Service { namespace, name, verb: Verb::Read });
     let answer = value!({
-        "Service": query.service,
+        "Service": if shows_service { query.service.as_str() } else { "" },
         "Nodes": nodes,
         "DNS": { "TTL": shown_ttl(&query) },
         "Datacenter": found_in,

@@ -175,7 +175,7 @@ pub(super) async fn node_services(State(member): Shared, Path(name): Path<String
 }
 
 pub(super) async fn health_of_service(State(member): Shared, Path(name): Path<String>, asked: Asked) -> Answer {
-    let only_passing = asked.is_set("passing");
+    let only_passing = asked.options.is_set("passing");
     show_service(&member, &asked, &name, |catalog, name| {
         let entry = |registration: Registration<'_>| {
             let checks = all_checks(catalog, &registration);
@@ -256,7 +256,7 @@ pub(super) async fn checks_in_state(State(member): Shared, Path(state): Path<Str
 /// Lists the nodes. Consul lists the members of its gossip pool here, which does not exist in this
 /// cluster.
 pub(super) async fn members(State(member): Shared, asked: Asked) -> Answer {
-    if asked.is_set("wan") {
+    if asked.options.is_set("wan") {
         return servers(&member, &asked).await;
     }
     show(&member, &asked, &[Table::Nodes], |catalog| {

@@ -1,0 +1,20 @@
+//! The queues for work whose cost a client chooses. Requests enter them only after their permission was checked.
+
+use api::Offload;
+use axum::extract::{Query, Request};
+
+/// Requests with `?filter`.
+pub(super) static FILTERS: Offload = Offload::new();
+/// Validation of jobs, which compiles their regular expressions and schedules.
+pub(super) static JOBS: Offload = Offload::new();
+/// Evaluation of job files, and dry runs of the scheduler.
+pub(super) static DRY_RUNS: Offload = Offload::new();
+/// Prepared queries, whose templates have regular expressions.
+pub(super) static QUERIES: Offload = Offload::new();
+
+pub(super) fn has_filter(request: &Request) -> bool {
+    // The parameter's name may be percent-encoded.
+    request.uri().query().is_some_and(|query| query.contains("filter") || query.contains('%'))
+        && Query::<Vec<(String, String)>>::try_from_uri(request.uri())
+            .is_ok_and(|Query(pairs)| pairs.iter().any(|(name, value)| name == "filter" && !value.is_empty()))
+}
