@@ -13,6 +13,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
+use template::exact_json;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
@@ -22,6 +23,11 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 const ANSWER_BYTES_MAX: usize = 4 << 20;
 /// A standby server may refer to the active one, which may just have changed.
 const REDIRECTS_MAX: usize = 2;
+
+/// The endpoints of a `kv` engine of version 2 that a path may name, to read or write and to list. The first one is the
+/// default.
+const DATA: &[&str] = &["data", "metadata", "subkeys"];
+const METADATA: &[&str] = &["metadata", "detailed-metadata"];
 
 /// Where Vault is, and how tasks log in there.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -146,34 +152,42 @@ impl Vault {
 
     /// Reads a secret; `None` if there is none. Paths of version 2 of the `kv` engine may lack their `data/`.
     pub async fn read(&self, session: &Session, path: &str) -> Result<Option<Value>, VaultError> {
-        let path = self.whole_path(session, path, "data").await?;
+        let path = self.versioned_path(session, path, DATA).await?.unwrap_or_else(|| path.to_owned());
         self.ask(Method::GET, &path, session, None).await
     }
 
-    /// Writes to a path and returns the answer, such as a new certificate.
+    /// Writes to a path and returns the answer, such as a new certificate. It is empty if Vault has none.
     pub async fn write(
         &self,
         session: &Session,
         path: &str,
         data: &BTreeMap<String, String>,
     ) -> Result<Option<Value>, VaultError> {
-        let (path, body) = match self.mount_of(session, path).await? {
-            Some(mount) => (with_part(path, &mount, "data"), json!({ "data": data })),
+        let (path, body) = match self.versioned_path(session, path, DATA).await? {
+            Some(path) => (path, json!({ "data": data })),
             None => (path.to_owned(), json!(data)),
         };
-        self.ask(Method::PUT, &path, session, Some(body)).await
+        let answer = self.ask(Method::PUT, &path, session, Some(body)).await?;
+        Ok(answer.map(|answer| if answer.is_null() { json!({}) } else { answer }))
     }
 
+    /// Lists a folder; `None` if it is empty.
     pub async fn list(&self, session: &Session, path: &str) -> Result<Option<Value>, VaultError> {
-        let path = self.whole_path(session, path, "metadata").await?;
-        self.ask(Method::GET, &format!("{path}?list=true"), session, None).await
+        let path = self.versioned_path(session, path, METADATA).await?.unwrap_or_else(|| path.to_owned());
+        let separator = if path.contains('?') { '&' } else { '?' };
+        self.ask(Method::GET, &format!("{path}{separator}list=true"), session, None).await
     }
 
-    async fn whole_path(&self, session: &Session, path: &str, part: &str) -> Result<String, VaultError> {
-        Ok(match self.mount_of(session, path).await? {
-            Some(mount) => with_part(path, &mount, part),
-            None => path.to_owned(),
-        })
+    /// The complete path in a `kv` engine of version 2; `None` for other engines.
+    async fn versioned_path(
+        &self,
+        session: &Session,
+        path: &str,
+        endpoints: &[&str],
+    ) -> Result<Option<String>, VaultError> {
+        let Some(mount) = self.mount_of(session, path).await? else { return Ok(None) };
+        let outside = || refused(path, StatusCode::OK, format!("the path is not below its mount, {mount}"));
+        with_endpoint(path, &mount, &session.namespace, endpoints).map(Some).ok_or_else(outside)
     }
 
     /// The mount path of a `kv` engine of version 2; `None` for other engines, and if the token may not know.
@@ -277,7 +291,12 @@ fn request(
 }
 
 fn read(path: &str, status: StatusCode, text: &[u8]) -> Result<Option<Value>, VaultError> {
-    let answer: Value = serde_json::from_slice(text).unwrap_or_default();
+    let answer = match exact_json::parse(text) {
+        Err(_) if status.is_success() && !text.is_empty() => {
+            return Err(refused(path, status, "the answer is not JSON; use an endpoint that returns JSON".to_owned()));
+        }
+        parsed => parsed.unwrap_or_default(),
+    };
     let errors: Vec<&str> = answer["errors"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
     match status {
         // A missing secret has no errors, a missing engine has.
@@ -296,15 +315,24 @@ fn term(seconds: &Value, renewable: &Value) -> Term {
     Term { left: Duration::from_secs(seconds.as_u64().unwrap_or_default()), renewable: renewable == true }
 }
 
-/// Inserts `part` after the mount path, unless the path has a part already.
-fn with_part(path: &str, mount: &str, part: &str) -> String {
-    let below = path.strip_prefix(mount).unwrap_or_default().trim_start_matches('/');
-    let has_part = ["data", "metadata"].iter().any(|known| below == *known || below.starts_with(&format!("{known}/")));
-    match below {
-        "" => format!("{mount}/{part}"),
-        _ if has_part => path.to_owned(),
-        below => format!("{mount}/{part}/{below}"),
+/// Inserts the first of the `endpoints` after the mount path, unless the path names one. `None` if the path is not below
+/// the mount.
+///
+/// Vault may report a mount with the namespaces that lead to it, of which the path has only those below the session's.
+/// It may also leave out namespaces that the path has.
+fn with_endpoint(path: &str, mount: &str, namespace: &str, endpoints: &[&str]) -> Option<String> {
+    let (plain, query) = path.split_at(path.find('?').unwrap_or(path.len()));
+    let relative = mount.strip_prefix(&format!("{}/", namespace.trim_matches('/')));
+    let folder = format!("/{plain}/");
+    let end_of = |mount: &str| folder.find(&format!("/{mount}/")).map(|start| (start, start + mount.len()));
+    let (_, end) = relative.into_iter().chain([mount]).filter_map(end_of).min_by_key(|(start, _)| *start)?;
+    let (mount, below) = plain.split_at(end);
+    // `kv/data` is the secret named `data`, but `kv/metadata` is the top folder.
+    let named = below.trim_start_matches('/').split_once('/').map(|(first, _)| first);
+    if named.is_some_and(|named| endpoints.contains(&named)) || below == "/metadata" {
+        return Some(path.to_owned());
     }
+    Some(format!("{mount}/{}{below}{query}", endpoints.first()?))
 }
 
 #[cfg(test)]
@@ -319,10 +347,38 @@ mod tests {
             ("kv/data/db", "kv/data/db"),
             ("kv/database", "kv/data/database"),
             ("kv", "kv/data"),
+            ("kv/data", "kv/data/data"),
+            ("kv/subkeys/db?depth=1", "kv/subkeys/db?depth=1"),
+            ("kv/metadata/db", "kv/metadata/db"),
+            ("kv/kv/db", "kv/data/kv/db"),
         ] {
-            assert_eq!(with_part(path, "kv", "data"), expected);
+            assert_eq!(with_endpoint(path, "kv", "", DATA).as_deref(), Some(expected));
         }
-        assert_eq!(with_part("team/kv/a", "team/kv", "metadata"), "team/kv/metadata/a");
+        for (path, expected) in
+            [("team/kv/data/a", "team/kv/metadata/data/a"), ("team/kv/metadata", "team/kv/metadata")]
+        {
+            assert_eq!(with_endpoint(path, "team/kv", "", METADATA).as_deref(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn namespaces_in_the_mount_path_are_not_repeated() {
+        for (path, mount, namespace, expected) in [
+            ("child/kv/db", "parent/child/kv", "parent", Some("child/kv/data/db")),
+            ("child/kv/data/db", "parent/child/kv", "parent/", Some("child/kv/data/db")),
+            ("kv/db", "parent/kv", "parent", Some("kv/data/db")),
+            ("child/kv/db", "kv", "parent", Some("child/kv/data/db")),
+            ("team/kv/db", "team/kv", "team", Some("team/kv/data/db")),
+            ("other/db", "kv", "", None),
+        ] {
+            assert_eq!(with_endpoint(path, mount, namespace, DATA).as_deref(), expected, "{path} at {mount}");
+        }
+    }
+
+    #[test]
+    fn an_answer_that_is_not_json_is_an_error_but_an_empty_one_is_not() {
+        assert!(read("pki/ca/pem", StatusCode::OK, b"-----BEGIN CERTIFICATE-----").is_err());
+        assert_eq!(read("kv/a", StatusCode::NO_CONTENT, b""), Ok(Some(Value::Null)));
     }
 
     #[test]

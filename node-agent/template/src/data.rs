@@ -1,7 +1,11 @@
 //! Data that a template can request in addition to its inputs.
+//!
+//! The agent stores checksums of the `Debug` form of these types, to find out after a restart whether a template's data
+//! has changed. If that form changes for the same data, an upgrade renders templates again and may restart their tasks.
 
 use ipnet::IpNet;
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// Something that a rendering has requested.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,8 +20,22 @@ pub enum Dependency {
         name: String,
         any: bool,
     },
-    /// The names of all services.
+    /// Like `Service`, but only instances in the service mesh, with the address at which they accept its connections.
+    Connect {
+        name: String,
+        any: bool,
+    },
+    /// The names of all services in the job's namespace.
     Services,
+    /// The names of the services in a namespace, and in one datacenter or all.
+    ServicesIn {
+        namespace: String,
+        datacenter: Option<String>,
+    },
+    /// The names of the cluster's datacenters.
+    Datacenters,
+    /// The job's namespace and region.
+    Scope,
     Variable(String),
     /// The paths of all variables below a prefix.
     VariablePrefix(String),
@@ -31,18 +49,36 @@ pub enum Dependency {
         path: String,
         data: BTreeMap<String, String>,
     },
+    /// The answer to a write without data.
+    EmptyWrite(String),
     /// The names below a path in Vault.
     Secrets(String),
 }
 
-impl std::fmt::Display for Dependency {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+impl Dependency {
+    /// What a request costs regardless of its result, in steps of the budget. This also limits how many queries a
+    /// template can make the agent keep open.
+    pub(crate) fn steps(&self) -> usize {
+        match self {
+            // These search the whole cluster.
+            Dependency::Services | Dependency::ServicesIn { .. } => 5000,
+            Dependency::Node(_) | Dependency::File(_) => 400,
+            _ => 100,
+        }
+    }
+}
+
+impl fmt::Display for Dependency {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Dependency::File(path) => write!(f, "file {path}"),
             Dependency::Key(path) => write!(f, "key {path}"),
             Dependency::KeyPrefix(path) => write!(f, "keys below {path}"),
             Dependency::Service { name, .. } => write!(f, "service {name}"),
-            Dependency::Services => f.write_str("the list of services"),
+            Dependency::Connect { name, .. } => write!(f, "mesh service {name}"),
+            Dependency::Services | Dependency::ServicesIn { .. } => f.write_str("the list of services"),
+            Dependency::Datacenters => f.write_str("the list of datacenters"),
+            Dependency::Scope => f.write_str("the job's namespace and region"),
             Dependency::Variable(path) => write!(f, "variable {path}"),
             Dependency::VariablePrefix(path) => write!(f, "variables below {path}"),
             Dependency::Node(Some(name)) => write!(f, "node {name}"),
@@ -50,7 +86,7 @@ impl std::fmt::Display for Dependency {
             Dependency::Nodes => f.write_str("the list of nodes"),
             Dependency::Addresses => f.write_str("the node's addresses"),
             Dependency::Secret { path, data } if data.is_empty() => write!(f, "vault.read({path})"),
-            Dependency::Secret { path, .. } => write!(f, "vault.write({path})"),
+            Dependency::Secret { path, .. } | Dependency::EmptyWrite(path) => write!(f, "vault.write({path})"),
             Dependency::Secrets(path) => write!(f, "vault.list({path})"),
         }
     }
@@ -78,19 +114,71 @@ pub enum Content {
     /// Service names with the tags of all their instances.
     ServiceNames(BTreeMap<String, Vec<String>>),
     Paths(Vec<String>),
+    /// Sorted by name.
+    Datacenters(Vec<String>),
+    Scope(Scope),
     Nodes(Vec<NodeEntry>),
     Addresses(Vec<InterfaceAddress>),
-    /// Vault's answer, an object.
+    /// Vault's answer, an object from [`crate::exact_json::parse`].
     Secret(serde_json::Value),
 }
 
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct KeyValue {
-    pub path: String,
-    pub value: String,
+impl Content {
+    /// Approximately what it has cost the data source to produce this, in steps of the budget.
+    pub(crate) fn steps(&self) -> usize {
+        let text = |length: usize| 2 + length / 32;
+        let map = |map: &BTreeMap<String, String>| -> usize {
+            map.iter().map(|(key, value)| text(key.len()) + text(value.len())).sum()
+        };
+        let list = |list: &Vec<String>| -> usize { list.iter().map(|item| text(item.len())).sum() };
+        match self {
+            Content::Bytes(bytes) => text(bytes.len()),
+            Content::Keys(keys) => keys.iter().map(|key| text(key.path.len()) + text(key.value.len())).sum(),
+            Content::Items(items) => map(items),
+            Content::Services(all) => {
+                all.iter().map(|one| 30 + list(&one.tags) + map(&one.meta) + map(&one.node_meta)).sum()
+            }
+            Content::ServiceNames(names) => names.values().map(|tags| 10 + list(tags)).sum(),
+            Content::Paths(names) | Content::Datacenters(names) => list(names),
+            Content::Nodes(nodes) => nodes.iter().map(|node| 10 + map(&node.meta)).sum(),
+            Content::Addresses(addresses) => 5000 + 100 * addresses.len(),
+            Content::Scope(_) => 0,
+            Content::Secret(answer) => json_steps(answer),
+        }
+    }
+}
+
+fn json_steps(json: &serde_json::Value) -> usize {
+    2 + match json {
+        serde_json::Value::String(text) => text.len() / 32,
+        serde_json::Value::Array(items) => items.iter().map(json_steps).sum(),
+        serde_json::Value::Object(fields) => fields.iter().map(|(key, value)| key.len() / 32 + json_steps(value)).sum(),
+        _ => 0,
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
+pub struct Scope {
+    pub namespace: String,
+    pub region: String,
+}
+
+#[derive(Clone, Default, PartialEq)]
+pub struct KeyValue {
+    pub path: String,
+    pub value: Vec<u8>,
+}
+
+/// Shows the value as a string if it is one.
+impl fmt::Debug for KeyValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let text = std::str::from_utf8(&self.value);
+        let value: &dyn fmt::Debug = if let Ok(text) = &text { text } else { &self.value };
+        f.debug_struct("KeyValue").field("path", &self.path).field("value", value).finish()
+    }
+}
+
+#[derive(Clone, Default, PartialEq)]
 pub struct ServiceEntry {
     pub id: String,
     pub name: String,
@@ -107,6 +195,24 @@ pub struct ServiceEntry {
     pub datacenter: String,
     pub alloc_id: String,
     pub job_id: String,
+    /// The weight for the current status.
+    pub weight: u16,
+}
+
+/// Leaves out the default weight; see the module's documentation.
+impl fmt::Debug for ServiceEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut out = f.debug_struct("ServiceEntry");
+        out.field("id", &self.id).field("name", &self.name).field("address", &self.address).field("port", &self.port);
+        out.field("tags", &self.tags).field("meta", &self.meta).field("status", &self.status).field("node", &self.node);
+        out.field("node_address", &self.node_address).field("node_meta", &self.node_meta);
+        out.field("node_id", &self.node_id).field("datacenter", &self.datacenter);
+        out.field("alloc_id", &self.alloc_id).field("job_id", &self.job_id);
+        if self.weight != 1 {
+            out.field("weight", &self.weight);
+        }
+        out.finish()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

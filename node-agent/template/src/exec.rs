@@ -1,87 +1,18 @@
 //! Executes a parsed template, with the semantics of Go's `text/template/exec.go`.
 
-use crate::data::{Dependency, Fetched};
-use crate::functions;
+use crate::budget::{COPIED_BYTES_PER_STEP, exceeded};
+use crate::context::{Context, Fault};
+use crate::functions::{self, Function};
 use crate::parse::{Branch, Command, Node, Nodes, Operand, Pipe};
-use crate::value::{Unbounded, Value};
+use crate::value::Value;
 use crate::{Inputs, OUTPUT_BYTES_MAX, Outcome, RenderError, Rendering, Template};
-use std::collections::BTreeSet;
 use std::sync::Arc;
-
-const STEPS_MAX: u64 = 2_000_000;
-
-/// Limit for the total size of all values created during a rendering, including discarded ones.
-const MADE_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum nesting of templates, blocks and parentheses during a rendering.
 const DEPTH_MAX: u32 = 200;
 
-/// An error without its position; the caller knows the current line.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fault(pub String);
-
-impl Fault {
-    pub fn new(reason: impl Into<String>) -> Self {
-        Fault(reason.into())
-    }
-}
-
-impl From<Unbounded> for Fault {
-    fn from(Unbounded(reason): Unbounded) -> Self {
-        Fault::new(reason)
-    }
-}
-
-/// State of a rendering that functions can access.
-pub struct Context<'a> {
-    pub inputs: &'a Inputs<'a>,
-    pub dependencies: BTreeSet<Dependency>,
-    pub pending: BTreeSet<Dependency>,
-    /// The scratch map, shared by the whole rendering.
-    pub scratch: Value,
-    steps: u64,
-    made: usize,
-}
-
-impl Context<'_> {
-    /// Requests data and records the dependency. `None` if it is not available yet: rendering then
-    /// continues only to find other missing data, and its result is discarded.
-    pub fn fetch(&mut self, wanted: Dependency) -> Result<Option<Fetched>, Fault> {
-        let fetched = self.inputs.data.fetch(&wanted);
-        self.dependencies.insert(wanted.clone());
-        match fetched {
-            Fetched::Pending => {
-                self.pending.insert(wanted);
-                Ok(None)
-            }
-            Fetched::Refused(reason) => Err(Fault(reason)),
-            fetched => Ok(Some(fetched)),
-        }
-    }
-
-    pub fn wait_for(&mut self, missing: Dependency) {
-        self.pending.insert(missing);
-    }
-
-    pub fn step(&mut self, count: u64) -> Result<(), Fault> {
-        self.steps = self.steps.saturating_add(count);
-        if self.steps > STEPS_MAX {
-            return Err(Fault::new(format!("the template takes more than {STEPS_MAX} steps")));
-        }
-        Ok(())
-    }
-
-    /// Accounts for a value of this size. Must be called before creating one that may be large.
-    pub fn make(&mut self, bytes: usize) -> Result<(), Fault> {
-        self.made = self.made.saturating_add(bytes);
-        if bytes > OUTPUT_BYTES_MAX || self.made > MADE_BYTES_MAX {
-            return Err(Fault::new(format!(
-                "the template makes more than {OUTPUT_BYTES_MAX} bytes in one value or {MADE_BYTES_MAX} in all"
-            )));
-        }
-        Ok(())
-    }
-}
+/// Errors may quote arguments of any size.
+const REASON_CHARS_MAX: usize = 1000;
 
 /// How the execution of a list of nodes ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -95,21 +26,13 @@ struct Walker<'a> {
     template: &'a Template,
     context: Context<'a>,
     out: Vec<u8>,
-    variables: Vec<(String, Value)>,
+    variables: Vec<(&'a str, Value)>,
     depth: u32,
     line: u32,
 }
 
 pub fn render(template: &Template, inputs: &Inputs<'_>, dot: Value) -> Rendering {
-    let context = Context {
-        inputs,
-        dependencies: BTreeSet::new(),
-        pending: BTreeSet::new(),
-        scratch: Value::Scratch(Arc::default()),
-        steps: 0,
-        made: 0,
-    };
-    let variables = vec![("$".to_owned(), dot.clone())];
+    let (context, variables) = (Context::new(inputs), vec![("$", dot.clone())]);
     let mut walker = Walker { template, context, out: Vec::new(), variables, depth: 0, line: 1 };
     let walked = walker.nodes(&template.root, &dot);
     let Context { dependencies, pending, .. } = walker.context;
@@ -117,16 +40,18 @@ pub fn render(template: &Template, inputs: &Inputs<'_>, dot: Value) -> Rendering
     let outcome = match walked {
         _ if !pending.is_empty() => Outcome::Pending(pending),
         Ok(_) => Outcome::Text(walker.out),
-        Err(Fault(reason)) => Outcome::Failed(RenderError { line: walker.line, reason }),
+        Err(Fault(reason)) => {
+            Outcome::Failed(RenderError { line: walker.line, reason: reason.chars().take(REASON_CHARS_MAX).collect() })
+        }
     };
     Rendering { outcome, dependencies }
 }
 
-impl Walker<'_> {
+impl<'a> Walker<'a> {
     fn deeper<T>(&mut self, walk: impl FnOnce(&mut Self) -> Result<T, Fault>) -> Result<T, Fault> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
-            return Err(Fault::new(format!("templates and blocks are nested more than {DEPTH_MAX} deep")));
+            return Err(exceeded(&format!("{DEPTH_MAX} levels of nested templates and blocks")));
         }
         let walked = walk(self)?;
         self.depth -= 1;
@@ -135,15 +60,24 @@ impl Walker<'_> {
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), Fault> {
         if self.out.len() + bytes.len() > OUTPUT_BYTES_MAX {
-            return Err(Fault::new(format!("the rendered text is larger than {OUTPUT_BYTES_MAX} bytes")));
+            return Err(exceeded(&format!("{} MiB of output", OUTPUT_BYTES_MAX >> 20)));
         }
+        self.context.budget.allocate(bytes.len())?;
         self.out.extend_from_slice(bytes);
         Ok(())
     }
 
-    fn nodes(&mut self, nodes: &Nodes, dot: &Value) -> Result<Flow, Fault> {
+    fn print(&mut self, value: &Value) -> Result<(), Fault> {
+        if let Value::Text(text) = value {
+            return self.write(text);
+        }
+        self.context.budget.traverse(std::slice::from_ref(value))?;
+        self.write(&value.show())
+    }
+
+    fn nodes(&mut self, nodes: &'a Nodes, dot: &Value) -> Result<Flow, Fault> {
         for node in nodes.iter() {
-            self.context.step(1)?;
+            self.context.budget.step(1)?;
             let flow = self.node(node, dot)?;
             if flow != Flow::On {
                 return Ok(flow);
@@ -152,14 +86,14 @@ impl Walker<'_> {
         Ok(Flow::On)
     }
 
-    fn node(&mut self, node: &Node, dot: &Value) -> Result<Flow, Fault> {
+    fn node(&mut self, node: &'a Node, dot: &Value) -> Result<Flow, Fault> {
         match node {
             Node::Plain(text) => self.write(text).map(|()| Flow::On),
             Node::Action(pipe) => {
                 let value = self.pipe(pipe, dot)?;
                 // An assignment produces no output.
                 if pipe.names.is_empty() {
-                    self.write(&value.show())?;
+                    self.print(&value)?;
                 }
                 Ok(Flow::On)
             }
@@ -178,15 +112,16 @@ impl Walker<'_> {
     }
 
     fn template(&mut self, name: &str, dot: Value) -> Result<Flow, Fault> {
-        let nodes = self.template.defined.get(name).cloned();
+        self.context.budget.step(3 + name.len() / 8)?;
+        let nodes = self.template.defined.get(name);
         let nodes = nodes.ok_or_else(|| Fault::new(format!("there is no template {name:?}; add a define for it")))?;
-        let outer = std::mem::replace(&mut self.variables, vec![("$".to_owned(), dot.clone())]);
-        self.deeper(|walker| walker.nodes(&nodes, &dot))?;
+        let outer = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
+        self.deeper(|walker| walker.nodes(nodes, &dot))?;
         self.variables = outer;
         Ok(Flow::On)
     }
 
-    fn branch(&mut self, branch: &Branch, dot: &Value, sets_dot: bool) -> Result<Flow, Fault> {
+    fn branch(&mut self, branch: &'a Branch, dot: &Value, sets_dot: bool) -> Result<Flow, Fault> {
         let variables = self.variables.len();
         let value = self.pipe(&branch.pipe, dot)?;
         let flow = match value.is_true() {
@@ -198,11 +133,11 @@ impl Walker<'_> {
         Ok(flow)
     }
 
-    fn range(&mut self, branch: &Branch, dot: &Value) -> Result<Flow, Fault> {
+    fn range(&mut self, branch: &'a Branch, dot: &Value) -> Result<Flow, Fault> {
         let variables = self.variables.len();
         let over = self.commands(&branch.pipe, dot)?;
         if !branch.pipe.assigns {
-            self.variables.extend(branch.pipe.names.iter().map(|name| (name.clone(), over.clone())));
+            self.variables.extend(branch.pipe.names.iter().map(|name| (name.as_str(), over.clone())));
         }
         let count = self.iterate(branch, &over)?;
         let flow = match count {
@@ -213,29 +148,36 @@ impl Walker<'_> {
         Ok(flow)
     }
 
-    fn iterate(&mut self, branch: &Branch, over: &Value) -> Result<usize, Fault> {
+    fn iterate(&mut self, branch: &'a Branch, over: &Value) -> Result<usize, Fault> {
         match over {
             Value::Nil => Ok(0),
-            Value::List(list) => self.turns(branch, list.items().iter().enumerate().map(index_and_item)),
+            Value::List(list) => self.turns(branch, &mut list.items().iter().enumerate().map(index_and_item)),
             Value::Map(map) => {
-                let pairs = map.entries().iter().map(|(key, value)| (Value::text(key), value.clone()));
-                self.turns(branch, pairs)
+                let entries = map.entries();
+                if !map.has_integer_keys() {
+                    return self.turns(branch, &mut entries.iter().map(|(key, item)| (Value::text(key), item.clone())));
+                }
+                self.context.budget.step(entries.len() * 4)?;
+                let mut pairs: Vec<_> = entries.iter().map(|(key, item)| (key.parse().unwrap_or(0), item)).collect();
+                pairs.sort_by_key(|(key, _)| *key);
+                self.turns(branch, &mut pairs.into_iter().map(|(key, item)| (Value::Int(key), item.clone())))
             }
             Value::Int(_) if branch.pipe.names.len() > 1 => {
                 Err(Fault::new("a range over a number sets one variable only"))
             }
-            Value::Int(count) => self.turns(branch, (0..*count).map(|number| (Value::Nil, Value::Int(number)))),
+            Value::Int(count) => self.turns(branch, &mut (0..*count).map(|number| (Value::Nil, Value::Int(number)))),
             other => Err(Fault::new(format!("range can't iterate over {}", preview(other)))),
         }
     }
 
-    fn turns(&mut self, branch: &Branch, items: impl Iterator<Item = (Value, Value)>) -> Result<usize, Fault> {
+    fn turns(&mut self, branch: &'a Branch, items: &mut dyn Iterator<Item = (Value, Value)>) -> Result<usize, Fault> {
         let variables = self.variables.len();
         let mut count = 0;
         for (index, item) in items {
             count += 1;
-            self.context.step(1)?;
-            self.set_turn(&branch.pipe, index, &item);
+            self.context.budget.step(1)?;
+            self.context.budget.allocate(index.new_bytes())?;
+            self.set_turn(&branch.pipe, index, &item)?;
             let flow = self.nodes(&branch.then, &item)?;
             self.variables.truncate(variables);
             if flow == Flow::Break {
@@ -245,50 +187,60 @@ impl Walker<'_> {
         Ok(count)
     }
 
-    fn set_turn(&mut self, pipe: &Pipe, index: Value, item: &Value) {
+    fn set_turn(&mut self, pipe: &'a Pipe, index: Value, item: &Value) -> Result<(), Fault> {
         match pipe.names.as_slice() {
             [] => {}
-            [only] => self.set(only, item.clone()),
+            [only] => *self.variable(only)? = item.clone(),
             [first, second, ..] => {
-                self.set(first, index);
-                self.set(second, item.clone());
+                *self.variable(first)? = index;
+                *self.variable(second)? = item.clone();
             }
         }
+        Ok(())
     }
 
-    /// Sets the innermost variable with this name. The parser has checked that it exists.
-    fn set(&mut self, name: &str, value: Value) {
-        if let Some((_, slot)) = self.variables.iter_mut().rev().find(|(known, _)| known == name) {
-            *slot = value;
-        }
+    /// The innermost variable with this name.
+    fn variable(&mut self, name: &str) -> Result<&mut Value, Fault> {
+        let found = self.variables.iter_mut().rev().enumerate().find(|(_, (known, _))| *known == name);
+        let (skipped, (_, value)) = found.ok_or_else(|| Fault::new(format!("{name} is not defined")))?;
+        self.context.budget.step((skipped + 1) * (name.len() + 8) / COPIED_BYTES_PER_STEP)?;
+        Ok(value)
     }
 
-    fn pipe(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, Fault> {
+    fn pipe(&mut self, pipe: &'a Pipe, dot: &Value) -> Result<Value, Fault> {
         let value = self.commands(pipe, dot)?;
         for name in &pipe.names {
-            match pipe.assigns {
-                true => self.set(name, value.clone()),
-                false => self.variables.push((name.clone(), value.clone())),
+            if pipe.assigns {
+                *self.variable(name)? = value.clone();
+            } else {
+                self.variables.push((name, value.clone()));
             }
         }
         Ok(value)
     }
 
-    fn commands(&mut self, pipe: &Pipe, dot: &Value) -> Result<Value, Fault> {
+    fn commands(&mut self, pipe: &'a Pipe, dot: &Value) -> Result<Value, Fault> {
         self.line = pipe.line;
         let mut passed = None;
         for command in &pipe.commands {
-            self.context.step(1)?;
+            self.context.budget.step(1)?;
             passed = Some(self.command(command, dot, passed)?);
         }
         passed.ok_or_else(|| Fault::new("an empty pipeline"))
     }
 
-    fn command(&mut self, command: &Command, dot: &Value, passed: Option<Value>) -> Result<Value, Fault> {
+    fn command(&mut self, command: &'a Command, dot: &Value, passed: Option<Value>) -> Result<Value, Fault> {
         let takes_nothing = command.args.is_empty() && passed.is_none();
         match &command.first {
-            Operand::Function(name) => self.call(name, &command.args, dot, passed),
-            Operand::Chain(of, fields) if !takes_nothing => self.method(of, fields, command, dot, passed),
+            Operand::Function(function) => self.call(*function, &command.args, dot, passed),
+            Operand::Chain(_, fields) | Operand::Variable(_, fields) | Operand::Field(fields)
+                if !takes_nothing && let Some((name, path)) = fields.split_last() =>
+            {
+                let receiver = self.receiver(&command.first, dot)?;
+                let receiver = self.fields(receiver, path)?;
+                let args = self.args(&command.args, dot, passed)?;
+                functions::call_method(&mut self.context, &receiver, name, &args)
+            }
             Operand::Nil => Err(Fault::new("nil is not a command")),
             first if takes_nothing => self.operand(first, dot),
             first => {
@@ -298,24 +250,17 @@ impl Walker<'_> {
         }
     }
 
-    /// Calls a method; only the scratch map has any.
-    fn method(
-        &mut self,
-        of: &Operand,
-        fields: &[String],
-        command: &Command,
-        dot: &Value,
-        passed: Option<Value>,
-    ) -> Result<Value, Fault> {
-        let target = self.operand(of, dot)?;
-        let args = self.args(&command.args, dot, passed)?;
-        match (&target, fields) {
-            (Value::Scratch(scratch), [name]) => functions::scratch(&mut self.context, scratch, name, &args),
-            _ => Err(Fault::new(format!("`.{}` takes no arguments: it is not a function", fields.join(".")))),
+    /// The value that the fields of an operand are taken from.
+    fn receiver(&mut self, operand: &'a Operand, dot: &Value) -> Result<Value, Fault> {
+        match operand {
+            Operand::Variable(name, _) => self.variable(name).cloned(),
+            Operand::Chain(of, _) => self.deeper(|walker| walker.operand(of, dot)),
+            _ => Ok(dot.clone()),
         }
     }
 
-    fn args(&mut self, operands: &[Operand], dot: &Value, passed: Option<Value>) -> Result<Vec<Value>, Fault> {
+    fn args(&mut self, operands: &'a [Operand], dot: &Value, passed: Option<Value>) -> Result<Vec<Value>, Fault> {
+        self.context.budget.step(1 + operands.len() / 2)?;
         let mut args = Vec::with_capacity(operands.len() + 1);
         for operand in operands {
             args.push(self.operand(operand, dot)?);
@@ -324,32 +269,34 @@ impl Walker<'_> {
         Ok(args)
     }
 
-    fn call(&mut self, name: &str, operands: &[Operand], dot: &Value, passed: Option<Value>) -> Result<Value, Fault> {
+    fn call(
+        &mut self,
+        function: Function,
+        operands: &'a [Operand],
+        dot: &Value,
+        passed: Option<Value>,
+    ) -> Result<Value, Fault> {
+        let name = function.name;
         if let "and" | "or" = name {
             return self.short_circuit(name == "or", operands, dot, passed);
         }
         let args = self.args(operands, dot, passed)?;
-        let line = self.line;
-        let fault = |Fault(reason)| Fault(format!("{name}: {reason}"));
-        if name == "executeTemplate" {
-            return self.template_text(&args).map_err(fault);
-        }
-        let value = functions::call(&mut self.context, name, &args).map_err(fault)?;
-        self.line = line;
-        self.context.make(value.weight())?;
-        Ok(value)
+        let result =
+            if name == "executeTemplate" { self.template_text(&args) } else { function.call(&mut self.context, &args) };
+        result.map_err(|Fault(reason)| Fault(format!("{name}: {}", reason.trim_start_matches("executeTemplate: "))))
     }
 
     /// Evaluates `and` or `or`: the first argument that decides the result, or the last one.
     fn short_circuit(
         &mut self,
         until: bool,
-        operands: &[Operand],
+        operands: &'a [Operand],
         dot: &Value,
         passed: Option<Value>,
     ) -> Result<Value, Fault> {
         let mut last = None;
         for operand in operands {
+            self.context.budget.step(1)?;
             let value = self.operand(operand, dot)?;
             if value.is_true() == until {
                 return Ok(value);
@@ -370,11 +317,11 @@ impl Walker<'_> {
         let outer = std::mem::take(&mut self.out);
         self.template(&String::from_utf8_lossy(name), dot)?;
         let text = std::mem::replace(&mut self.out, outer);
-        self.context.make(text.len())?;
+        self.context.budget.make(text.len())?;
         Ok(Value::text(text))
     }
 
-    fn operand(&mut self, operand: &Operand, dot: &Value) -> Result<Value, Fault> {
+    fn operand(&mut self, operand: &'a Operand, dot: &Value) -> Result<Value, Fault> {
         match operand {
             Operand::Dot => Ok(dot.clone()),
             Operand::Nil => Ok(Value::Nil),
@@ -382,29 +329,23 @@ impl Walker<'_> {
             Operand::Int(number) => Ok(Value::Int(*number)),
             Operand::Float(number) => Ok(Value::Float(*number)),
             Operand::Text(text) => Ok(Value::Text(Arc::clone(text))),
-            Operand::Field(fields) => self.fields(dot.clone(), fields),
-            Operand::Variable(name, fields) => {
-                let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                let value = found.map(|(_, value)| value.clone());
-                let value = value.ok_or_else(|| Fault::new(format!("{name} is not defined")))?;
-                self.fields(value, fields)
+            Operand::Field(fields) | Operand::Variable(_, fields) | Operand::Chain(_, fields) => {
+                let receiver = self.receiver(operand, dot)?;
+                self.fields(receiver, fields)
             }
-            Operand::Function(name) => self.deeper(|walker| walker.call(name, &[], dot, None)),
+            Operand::Function(function) => self.deeper(|walker| walker.call(*function, &[], dot, None)),
             Operand::Pipe(pipe) => self.deeper(|walker| {
                 let variables = walker.variables.len();
                 let value = walker.pipe(pipe, dot)?;
                 walker.variables.truncate(variables);
                 Ok(value)
             }),
-            Operand::Chain(of, fields) => {
-                let value = self.deeper(|walker| walker.operand(of, dot))?;
-                self.fields(value, fields)
-            }
         }
     }
 
     fn fields(&mut self, mut value: Value, fields: &[String]) -> Result<Value, Fault> {
         for name in fields {
+            self.context.budget.step(1 + name.len() / 16)?;
             value = self.field(&value, name)?;
         }
         Ok(value)
@@ -412,20 +353,15 @@ impl Walker<'_> {
 
     fn field(&mut self, value: &Value, name: &str) -> Result<Value, Fault> {
         match value {
-            Value::Map(map) => match (functions::of_items(map, name)?, map.entries().get(name)) {
-                (Some(made), _) => self.context.make(made.size()).map(|()| made),
-                (None, Some(value)) => Ok(value.clone()),
+            Value::Map(map) => match (functions::items_method(&mut self.context, map, name)?, map.get(name)) {
+                (Some(value), _) | (None, Some(value)) => Ok(value),
                 (None, None) if self.context.inputs.error_on_missing_key => {
                     Err(Fault::new(format!("map has no entry for key {name:?}")))
                 }
                 (None, None) => Ok(map.absent()),
             },
-            Value::Record(record) => {
-                let known = || record.fields.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-                let found = record.field(name).cloned();
-                found.ok_or_else(|| Fault::new(format!("{} has no field {name}; it has {}", record.name, known())))
-            }
-            Value::Scratch(scratch) => functions::scratch(&mut self.context, scratch, name, &[]),
+            Value::Record(record) if let Some(field) = record.field(name) => Ok(field.clone()),
+            Value::Record(_) | Value::Scratch(_) => functions::call_method(&mut self.context, value, name, &[]),
             Value::Nil if self.context.inputs.error_on_missing_key => {
                 Err(Fault::new(format!("nil data; no entry for key {name:?}")))
             }
@@ -441,6 +377,9 @@ fn index_and_item((index, item): (usize, &Value)) -> (Value, Value) {
 
 /// A value's text, shortened for an error message.
 fn preview(value: &Value) -> String {
+    if matches!(value, Value::List(_) | Value::Map(_) | Value::Record(_)) {
+        return format!("a {}", value.kind());
+    }
     let shown = value.show();
     let text = String::from_utf8_lossy(&shown[..shown.len().min(60)]).into_owned();
     format!("{text:?} ({})", value.kind())

@@ -1,7 +1,7 @@
 //! Formats values like Go's `fmt` package: `%v` and similar verbs, and `printf`.
 
-use crate::OUTPUT_BYTES_MAX;
-use crate::exec::{Context, Fault};
+use crate::budget::{Budget, check_value_size};
+use crate::context::Fault;
 use crate::value::Value;
 
 /// Go's own limit for widths and precisions.
@@ -56,7 +56,7 @@ pub fn sprint(args: &[Value]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut was_text = true;
     for (number, arg) in args.iter().enumerate() {
-        let is_text = matches!(arg, Value::Text(_));
+        let is_text = matches!(arg, Value::Text(_)) || arg.as_exact_number().is_some();
         if number > 0 && !is_text && !was_text {
             out.push(b' ');
         }
@@ -159,39 +159,71 @@ struct Spec {
     precision: Option<usize>,
 }
 
-/// `printf`. Wrong verbs and argument counts are reported in the output, as in Go. Argument indexes
-/// (`%[1]d`) are not supported.
-pub fn sprintf(context: &mut Context<'_>, format: &[u8], args: &[Value]) -> Result<Vec<u8>, Fault> {
-    let text = String::from_utf8_lossy(format).into_owned();
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_str();
-    let mut used = 0;
-    while let Some(at) = rest.find('%') {
-        out.extend_from_slice(&rest.as_bytes()[..at]);
-        rest = &rest[at + 1..];
-        let (spec, verb, after) = read_spec(rest, args, &mut used, &mut out);
-        rest = after;
-        let Some(verb) = verb else {
-            out.extend_from_slice(b"%!(NOVERB)");
-            break;
-        };
-        context.make(spec.width.unwrap_or(0).max(spec.precision.unwrap_or(0)))?;
-        if verb == '%' {
-            out.push(b'%');
-        } else if let Some(arg) = args.get(used) {
-            used += 1;
-            let piece = piece(&spec, verb, arg);
-            context.make(piece.len() + 1)?;
-            out.extend_from_slice(&piece);
-        } else {
-            out.extend_from_slice(format!("%!{verb}(MISSING)").as_bytes());
+/// The arguments of `printf`, and which one is next.
+struct Arguments<'a> {
+    values: &'a [Value],
+    next: usize,
+    /// Whether the format has had an index such as `[2]`, after which unused arguments are no mistake.
+    is_reordered: bool,
+    /// Whether the current verb has an index that is out of range.
+    has_bad_index: bool,
+}
+
+impl<'a> Arguments<'a> {
+    fn take(&mut self) -> Option<&'a Value> {
+        let value = self.values.get(self.next)?;
+        self.next += 1;
+        Some(value)
+    }
+
+    /// Takes the argument for a `*`.
+    fn take_width(&mut self) -> Option<i64> {
+        let Value::Int(number) = self.take()? else { return None };
+        Some(*number).filter(|number| number.unsigned_abs() <= WIDTH_MAX as u64)
+    }
+
+    /// Follows an index at the start of the text, if there is one. Returns the rest.
+    fn read_index<'t>(&mut self, text: &'t str) -> &'t str {
+        let Some(inside) = text.strip_prefix('[') else { return text };
+        let (index, after) = read_number(inside);
+        let rest = after.strip_prefix(']');
+        self.is_reordered = true;
+        match index.filter(|index| rest.is_some() && (1..=self.values.len()).contains(index)) {
+            Some(index) => self.next = index - 1,
+            None => self.has_bad_index = true,
         }
-        context.make(out.len().saturating_sub(OUTPUT_BYTES_MAX))?;
+        rest.unwrap_or(inside)
+    }
+}
+
+/// `printf`. Wrong verbs and argument counts are reported in the output, as in Go.
+pub fn sprintf(budget: &mut Budget, format: &str, values: &[Value]) -> Result<Vec<u8>, Fault> {
+    let mut args = Arguments { values, next: 0, is_reordered: false, has_bad_index: false };
+    let mut out = Vec::with_capacity(format.len());
+    let mut rest = format;
+    while let Some((before, directive)) = rest.split_once('%') {
+        out.extend_from_slice(before.as_bytes());
+        let (spec, verb, after) = read_spec(directive, &mut args, &mut out);
+        budget.step(3 + (directive.len() - after.len()) / 2)?;
+        rest = after;
+        match verb {
+            None => out.extend_from_slice(b"%!(NOVERB)"),
+            Some('%') => out.push(b'%'),
+            Some(verb) if args.has_bad_index => out.extend(format!("%!{verb}(BADINDEX)").bytes()),
+            Some(verb) => match args.take() {
+                Some(arg) => {
+                    charge_piece(budget, &spec, verb, arg)?;
+                    out.extend_from_slice(&piece(&spec, verb, arg));
+                }
+                None => out.extend(format!("%!{verb}(MISSING)").bytes()),
+            },
+        }
+        check_value_size(out.len())?;
     }
     out.extend_from_slice(rest.as_bytes());
-    if used < args.len() {
+    if args.next < values.len() && !args.is_reordered {
         out.extend_from_slice(b"%!(EXTRA ");
-        for (number, arg) in args[used..].iter().enumerate() {
+        for (number, arg) in values[args.next..].iter().enumerate() {
             let comma = if number > 0 { ", " } else { "" };
             out.extend_from_slice(format!("{comma}{}", type_and_sign(arg)).as_bytes());
             if !matches!(arg, Value::Nil) {
@@ -200,8 +232,17 @@ pub fn sprintf(context: &mut Context<'_>, format: &[u8], args: &[Value]) -> Resu
         }
         out.push(b')');
     }
-    context.make(out.len())?;
     Ok(out)
+}
+
+/// Charges for formatting one argument. The width applies to every element and key in it.
+fn charge_piece(budget: &mut Budget, spec: &Spec, verb: char, arg: &Value) -> Result<(), Fault> {
+    let extent = budget.traverse(std::slice::from_ref(arg))?;
+    let padding = spec.width.max(spec.precision).unwrap_or(0);
+    budget.make(padding.saturating_mul(extent.values * 2 - 1))?;
+    let is_copy = matches!(verb, 's' | 'v') && !spec.sharp && padding == 0;
+    let digits = spec.precision.unwrap_or(0).min(1000);
+    budget.step(extent.values * (4 + digits) + if is_copy { 0 } else { extent.text_bytes * 2 })
 }
 
 fn type_and_sign(value: &Value) -> String {
@@ -211,7 +252,8 @@ fn type_and_sign(value: &Value) -> String {
     }
 }
 
-fn read_spec<'a>(text: &'a str, args: &[Value], used: &mut usize, out: &mut Vec<u8>) -> (Spec, Option<char>, &'a str) {
+fn read_spec<'a>(text: &'a str, args: &mut Arguments<'_>, out: &mut Vec<u8>) -> (Spec, Option<char>, &'a str) {
+    args.has_bad_index = false;
     let mut spec = Spec::default();
     let mut rest = text;
     while let Some(flag) = rest.chars().next().filter(|c| "-+# 0".contains(*c)) {
@@ -224,9 +266,10 @@ fn read_spec<'a>(text: &'a str, args: &[Value], used: &mut usize, out: &mut Vec<
         }
         rest = &rest[1..];
     }
+    rest = args.read_index(rest);
     if let Some(after) = rest.strip_prefix('*') {
         rest = after;
-        match star(args, used) {
+        match args.take_width() {
             Some(width) => {
                 spec.minus |= width < 0;
                 spec.width = usize::try_from(width.unsigned_abs()).ok();
@@ -237,9 +280,10 @@ fn read_spec<'a>(text: &'a str, args: &[Value], used: &mut usize, out: &mut Vec<
         (spec.width, rest) = read_number(rest);
     }
     if let Some(after) = rest.strip_prefix('.') {
+        let after = args.read_index(after);
         if let Some(after) = after.strip_prefix('*') {
             rest = after;
-            spec.precision = star(args, used).and_then(|precision| usize::try_from(precision).ok());
+            spec.precision = args.take_width().and_then(|precision| usize::try_from(precision).ok());
             if spec.precision.is_none() {
                 out.extend_from_slice(b"%!(BADPREC)");
             }
@@ -249,14 +293,9 @@ fn read_spec<'a>(text: &'a str, args: &[Value], used: &mut usize, out: &mut Vec<
             rest = after;
         }
     }
+    rest = args.read_index(rest);
     let verb = rest.chars().next();
     (spec, verb, verb.map_or(rest, |verb| &rest[verb.len_utf8()..]))
-}
-
-fn star(args: &[Value], used: &mut usize) -> Option<i64> {
-    let number = args.get(*used).and_then(|arg| if let Value::Int(number) = arg { Some(*number) } else { None });
-    *used += usize::from(*used < args.len());
-    number.filter(|number| number.unsigned_abs() <= WIDTH_MAX as u64)
 }
 
 fn read_number(text: &str) -> (Option<usize>, &str) {
@@ -272,6 +311,7 @@ fn piece(spec: &Spec, verb: char, arg: &Value) -> Vec<u8> {
         let kind = if matches!(arg, Value::Nil) { "<nil>" } else { arg.kind() };
         return pad(spec, kind.as_bytes().to_vec(), false);
     }
+    let arg = arg.plain();
     match (verb, arg) {
         ('v', Value::Text(text)) if spec.sharp => pad(spec, quote(text, false).into_bytes(), false),
         ('v', Value::Int(_)) => integer(spec, 'd', arg),
@@ -290,9 +330,9 @@ fn piece(spec: &Spec, verb: char, arg: &Value) -> Vec<u8> {
         ('e' | 'E' | 'f' | 'F' | 'g' | 'G', Value::Float(_)) => float(spec, verb, arg),
         ('t' | 'v', Value::Bool(truth)) => pad(spec, truth.to_string().into_bytes(), false),
         (_, Value::Nil) if verb != 'v' => format!("%!{verb}(<nil>)").into_bytes(),
-        (_, Value::List(list)) => nested(spec, verb, "[", list.items().iter().map(|item| (None, item))),
+        (_, Value::List(list)) => nested(spec, verb, "[", &mut list.items().iter().map(|item| (None, item))),
         (_, Value::Map(map)) => {
-            nested(spec, verb, "map[", map.entries().iter().map(|(key, value)| (Some(key.as_str()), value)))
+            nested(spec, verb, "map[", &mut map.entries().iter().map(|(key, value)| (Some(key.as_str()), value)))
         }
         ('v' | 's', _) => {
             let mut shown = Vec::new();
@@ -306,19 +346,15 @@ fn piece(spec: &Spec, verb: char, arg: &Value) -> Vec<u8> {
     }
 }
 
-/// Formats each element of a list or map with the same verb and width. Stops when the result is already
-/// too long, which the caller then refuses.
+/// Formats each element of a list or map with the same verb and width.
 fn nested<'a>(
     spec: &Spec,
     verb: char,
     open: &str,
-    items: impl Iterator<Item = (Option<&'a str>, &'a Value)>,
+    items: &mut dyn Iterator<Item = (Option<&'a str>, &'a Value)>,
 ) -> Vec<u8> {
     let mut out = open.as_bytes().to_vec();
     separated(&mut out, items, |out, (key, value)| {
-        if out.len() > OUTPUT_BYTES_MAX {
-            return;
-        }
         if let Some(key) = key {
             out.extend_from_slice(&piece(spec, verb, &Value::text(key)));
             out.push(b':');

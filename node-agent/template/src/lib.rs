@@ -13,25 +13,30 @@
 //! [`Outcome::Pending`] with everything that is missing; consul-template waits in the same way. There
 //! is no access to clocks, files or the network: time and environment are inputs.
 //!
-//! Templates and their data are untrusted, so everything is limited: nesting, steps, and the size of
-//! created values and of the output. The existing crate `gtmpl` is not used because it has no such
+//! Templates and their data are untrusted, so each rendering has one budget for time and memory
+//! (`budget.rs`), and nesting is limited. The existing crate `gtmpl` is not used because it has no such
 //! limits, supports neither `break` nor `else with`, and cannot distinguish missing data from data that
 //! is not available yet.
 
+mod budget;
+mod context;
 mod data;
+pub mod env_file;
+pub mod exact_json;
 mod exec;
 mod format;
 mod functions;
 mod lex;
 mod number;
 mod parse;
+mod pattern;
 mod value;
 pub mod yaml;
 
 #[cfg(test)]
 mod tests;
 
-pub use data::{Content, Data, Dependency, Fetched, InterfaceAddress, KeyValue, NodeEntry, ServiceEntry};
+pub use data::{Content, Data, Dependency, Fetched, InterfaceAddress, KeyValue, NodeEntry, Scope, ServiceEntry};
 pub use value::Value;
 
 use std::collections::{BTreeMap, BTreeSet};

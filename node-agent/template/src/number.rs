@@ -9,14 +9,26 @@ pub fn literal(text: &str) -> Option<Token> {
         return None;
     }
     let negative = text.starts_with('-');
-    if let Some(magnitude) = integer(unsigned) {
-        let number = if negative { -magnitude } else { magnitude };
-        return i64::try_from(number).ok().map(Token::Int);
+    if let Some(number) = signed_integer(text) {
+        return Some(Token::Int(number));
     }
     let digits: String = unsigned.chars().filter(|c| *c != '_').collect();
     let plain = digits.chars().all(|c| c.is_ascii_digit() || matches!(c, '.' | 'e' | 'E' | '+' | '-'));
+    // An integer that is too large must not lose its last digits by becoming a float.
+    let plain = plain && digits.contains(['.', 'e', 'E']);
     let number: f64 = digits.parse().ok().filter(|number: &f64| plain && number.is_finite())?;
     Some(Token::Float(if negative { -number } else { number }))
+}
+
+/// Parses an integer whose prefix, if any, gives its base.
+pub fn signed_integer(text: &str) -> Option<i64> {
+    if let Ok(number) = text.parse::<i64>()
+        && !text.trim_start_matches(['+', '-']).starts_with('0')
+    {
+        return Some(number);
+    }
+    let magnitude = integer(text.strip_prefix(['+', '-']).unwrap_or(text))?;
+    i64::try_from(if text.starts_with('-') { -magnitude } else { magnitude }).ok()
 }
 
 fn integer(text: &str) -> Option<i128> {
@@ -26,7 +38,7 @@ fn integer(text: &str) -> Option<i128> {
         Some((digits.to_owned(), radix))
     });
     let (digits, radix) = radix.unwrap_or_else(|| match lower.strip_prefix('0') {
-        Some(rest) if !rest.is_empty() && rest.chars().all(|c| c.is_digit(8) || c == '_') => (rest.to_owned(), 8),
+        Some(rest) if !rest.is_empty() && rest.chars().all(|c| c.is_ascii_digit() || c == '_') => (rest.to_owned(), 8),
         _ => (lower.clone(), 10),
     });
     let digits: String = digits.chars().filter(|c| *c != '_').collect();

@@ -1,13 +1,16 @@
 //! Parses tokens into a tree, with the grammar of Go's `text/template/parse/parse.go`.
 
-use crate::functions;
+use crate::functions::{self, Function};
 use crate::lex::{Spot, Token, lex};
 use crate::{Delimiters, ParseError, SOURCE_BYTES_MAX, Template};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// Maximum nesting of blocks and parentheses.
 const DEPTH_MAX: u32 = 64;
+
+/// The closing delimiter is looked for at every token.
+const DELIMITER_BYTES_MAX: usize = 256;
 
 pub type Nodes = Arc<[Node]>;
 
@@ -56,7 +59,7 @@ pub enum Operand {
     Text(Arc<[u8]>),
     Field(Vec<String>),
     Variable(String, Vec<String>),
-    Function(String),
+    Function(Function),
     Pipe(Box<Pipe>),
     /// Fields of an operand's value.
     Chain(Box<Operand>, Vec<String>),
@@ -73,8 +76,8 @@ pub fn parse(text: &str, delimiters: Delimiters<'_>) -> Result<Template, ParseEr
     if text.len() > SOURCE_BYTES_MAX {
         return Err(ParseError { line: 1, reason: format!("the template is larger than {SOURCE_BYTES_MAX} bytes") });
     }
-    if delimiters.left.is_empty() || delimiters.right.is_empty() {
-        return Err(ParseError { line: 1, reason: "a delimiter is empty".to_owned() });
+    if ![delimiters.left, delimiters.right].iter().all(|text| (1..=DELIMITER_BYTES_MAX).contains(&text.len())) {
+        return Err(ParseError { line: 1, reason: format!("a delimiter must have 1 to {DELIMITER_BYTES_MAX} bytes") });
     }
     let tokens = lex(text, delimiters)?;
     let mut parser = Parser {
@@ -82,8 +85,9 @@ pub fn parse(text: &str, delimiters: Delimiters<'_>) -> Result<Template, ParseEr
         line: 1,
         depth: 0,
         ranges: 0,
-        variables: vec!["$".to_owned()],
+        variables: Variables::new(),
         defined: BTreeMap::new(),
+        has_content: BTreeSet::new(),
         is_top: true,
         asks_vault: false,
     };
@@ -101,10 +105,45 @@ struct Parser {
     depth: u32,
     /// Number of enclosing loops.
     ranges: u32,
-    variables: Vec<String>,
+    variables: Variables,
     defined: BTreeMap<String, Nodes>,
+    /// The defined templates that are more than white space.
+    has_content: BTreeSet<String>,
     is_top: bool,
     asks_vault: bool,
+}
+
+/// The variables in scope.
+struct Variables {
+    /// In the order of their outermost declarations.
+    names: Vec<String>,
+    index: BTreeSet<String>,
+}
+
+impl Variables {
+    fn new() -> Self {
+        Self { names: Vec::new(), index: BTreeSet::from(["$".to_owned()]) }
+    }
+
+    fn declare(&mut self, name: &str) {
+        if self.index.insert(name.to_owned()) {
+            self.names.push(name.to_owned());
+        }
+    }
+
+    fn contains(&self, name: &str) -> bool {
+        self.index.contains(name)
+    }
+
+    fn len(&self) -> usize {
+        self.names.len()
+    }
+
+    fn truncate(&mut self, len: usize) {
+        for name in self.names.drain(len..) {
+            self.index.remove(&name);
+        }
+    }
 }
 
 type Parsed<T> = Result<T, ParseError>;
@@ -282,7 +321,7 @@ impl Parser {
 
     /// Parses a defined template, which cannot access the surrounding variables and loops.
     fn body(&mut self, name: String) -> Parsed<()> {
-        let variables = std::mem::replace(&mut self.variables, vec!["$".to_owned()]);
+        let variables = std::mem::replace(&mut self.variables, Variables::new());
         let (ranges, is_top) = (std::mem::take(&mut self.ranges), std::mem::replace(&mut self.is_top, false));
         let (nodes, ending) = self.nodes()?;
         if !matches!(ending, Ending::End) {
@@ -296,14 +335,17 @@ impl Parser {
     fn keep(&mut self, name: String, nodes: Nodes) -> Parsed<()> {
         let says =
             |nodes: &Nodes| nodes.iter().any(|node| !matches!(node, Node::Plain(text) if text.trim_ascii().is_empty()));
-        match self.defined.get(&name) {
-            Some(old) if says(old) && says(&nodes) => self.fail(format!("the template {name:?} is defined twice")),
-            Some(old) if says(old) => Ok(()),
-            _ => {
+        if !says(&nodes) {
+            if !self.has_content.contains(&name) {
                 self.defined.insert(name, nodes);
-                Ok(())
             }
+            return Ok(());
         }
+        if !self.has_content.insert(name.clone()) {
+            return self.fail(format!("the template {name:?} is defined twice"));
+        }
+        self.defined.insert(name, nodes);
+        Ok(())
     }
 
     fn pipe(&mut self, context: &str, end: &Token) -> Parsed<Pipe> {
@@ -372,7 +414,7 @@ impl Parser {
         }
         pipe.assigns = self.next() == Token::Assign;
         if !pipe.assigns {
-            self.variables.extend(pipe.names.iter().cloned());
+            pipe.names.iter().for_each(|name| self.variables.declare(name));
         }
         Ok(None)
     }
@@ -406,12 +448,12 @@ impl Parser {
             Token::Text(text) => Operand::Text(text.into()),
             Token::Field(name) => Operand::Field(vec![name]),
             Token::Variable(name) => self.variable(name)?,
-            Token::Name(name) => match functions::refusal(&name) {
-                None => {
-                    self.asks_vault |= functions::asks_vault(&name);
-                    Operand::Function(name)
+            Token::Name(name) => match functions::find(&name) {
+                Some(function) => {
+                    self.asks_vault |= function.asks_vault();
+                    Operand::Function(function)
                 }
-                Some(reason) => return self.fail(reason),
+                None => return self.fail(functions::refusal(&name)),
             },
             Token::LeftParen => {
                 let pipe = self.deeper(|parser| parser.pipe("parentheses", &Token::RightParen))?;

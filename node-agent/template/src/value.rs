@@ -1,19 +1,20 @@
 //! The values of templates, and how they are shown.
 //!
 //! Text consists of bytes, as in Go, because `base64Decode` may produce any. Lists and maps record
-//! their depth, so that traversing or dropping them cannot overflow the stack. They also record their
-//! size as seen by a traversal: a list that is contained twice counts twice, although it needs memory
-//! only once.
+//! the depth that they were created with, so that dropping them cannot overflow the stack. Maps can be
+//! modified afterwards, see `Context::set_entry`; so call `Budget::traverse` before any recursion.
 
 use crate::format;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// JSON may be nested 128 levels deep, and functions may add a few more.
-const DEPTH_MAX: u16 = 160;
+pub(crate) const DEPTH_MAX: u16 = 160;
 
-/// Maximum size of a single value, and of all arguments of a function call.
-pub(crate) const SIZE_MAX: usize = 64 << 20;
+/// The name of Go's type for a number that keeps its spelling.
+const NUMBER: &str = "json.Number";
+
+pub type Entries = BTreeMap<String, Value>;
 
 #[derive(Clone, Debug)]
 pub enum Value {
@@ -31,13 +32,13 @@ pub enum Value {
 #[derive(Debug)]
 pub struct List {
     items: Vec<Value>,
-    extent: Extent,
+    depth: u16,
 }
 
 #[derive(Debug)]
 pub struct Map {
-    entries: BTreeMap<String, Value>,
-    extent: Extent,
+    entries: Mutex<Arc<Entries>>,
+    depth: u16,
     holds: Holds,
 }
 
@@ -49,6 +50,8 @@ enum Holds {
     Texts,
     /// The items of a variable.
     Items,
+    /// Anything, but the keys are integers, stored in decimal.
+    ByInteger,
 }
 
 /// Corresponds to a struct in Go: its fields are fixed, and accessing another one is an error.
@@ -60,18 +63,10 @@ pub struct Record {
     pub shown_as: Option<Value>,
 }
 
-/// A mutable map, the only thing that a template can modify.
+/// The map of the function `scratch`.
 #[derive(Debug, Default)]
 pub struct Scratch {
     values: Mutex<BTreeMap<String, Value>>,
-}
-
-/// Nesting depth and size of a list or map.
-#[derive(Clone, Copy, Debug)]
-struct Extent {
-    depth: u16,
-    /// Approximate size of its text form; never too small.
-    size: usize,
 }
 
 /// Why a list or map cannot be created.
@@ -84,35 +79,62 @@ impl Value {
     }
 
     pub fn list(items: Vec<Value>) -> Result<Self, Unbounded> {
-        let extent = extent_over(items.len(), items.iter())?;
-        Ok(Value::List(Arc::new(List { items, extent })))
+        let depth = depth_over(&mut items.iter())?;
+        Ok(Value::List(Arc::new(List { items, depth })))
     }
 
-    pub fn map(entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
+    pub fn map(entries: Entries) -> Result<Self, Unbounded> {
         Self::map_of(Holds::Anything, entries)
     }
 
     /// The items of a variable, see [`Map::is_of_items`].
-    pub fn items(entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
+    pub(crate) fn items(entries: Entries) -> Result<Self, Unbounded> {
         Self::map_of(Holds::Items, entries)
     }
 
-    fn map_of(holds: Holds, entries: BTreeMap<String, Value>) -> Result<Self, Unbounded> {
-        let keys = entries.keys().map(|key| key.len() + 2).sum();
-        let extent = extent_over(keys, entries.values())?;
-        Ok(Value::Map(Arc::new(Map { entries, extent, holds })))
+    /// A map whose keys are integers in decimal, see [`Map::has_integer_keys`].
+    pub(crate) fn integer_map(entries: Entries) -> Result<Self, Unbounded> {
+        Self::map_of(Holds::ByInteger, entries)
+    }
+
+    fn map_of(holds: Holds, entries: Entries) -> Result<Self, Unbounded> {
+        let depth = depth_over(&mut entries.values())?;
+        Ok(Value::Map(Arc::new(Map { entries: Mutex::new(Arc::new(entries)), depth, holds })))
     }
 
     pub fn texts<S: AsRef<[u8]>>(items: impl IntoIterator<Item = S>) -> Self {
-        let items: Vec<Value> = items.into_iter().map(Value::text).collect();
-        let extent = Extent { depth: 1, size: items.iter().map(Value::size).sum() };
-        Value::List(Arc::new(List { items, extent }))
+        Value::List(Arc::new(List { items: items.into_iter().map(Value::text).collect(), depth: 1 }))
     }
 
     pub fn text_map(entries: &BTreeMap<String, String>) -> Self {
-        let extent = Extent { depth: 1, size: entries.iter().map(|(key, value)| key.len() + value.len() + 16).sum() };
         let entries = entries.iter().map(|(key, value)| (key.clone(), Value::text(value))).collect();
-        Value::Map(Arc::new(Map { entries, extent, holds: Holds::Texts }))
+        Value::Map(Arc::new(Map { entries: Mutex::new(Arc::new(entries)), depth: 1, holds: Holds::Texts }))
+    }
+
+    /// A number that is text to all functions, except that JSON, YAML and TOML have it without quotes.
+    pub(crate) fn exact_number(spelling: &str) -> Self {
+        Value::shown_record(NUMBER, Vec::new(), spelling)
+    }
+
+    /// The spelling of an [exact number](Self::exact_number).
+    pub(crate) fn as_exact_number(&self) -> Option<&[u8]> {
+        match (self, self.plain()) {
+            (Value::Record(record), Value::Text(spelling)) if record.name == NUMBER => Some(spelling),
+            _ => None,
+        }
+    }
+
+    /// A record that is shown as a text, like a Go type with the method `String`.
+    pub(crate) fn shown_record(name: &'static str, fields: Vec<(&'static str, Value)>, shown_as: &str) -> Self {
+        Value::Record(Arc::new(Record { name, fields, shown_as: Some(Value::text(shown_as)) }))
+    }
+
+    /// The text of a record that is shown as one, else the value itself.
+    pub(crate) fn plain(&self) -> &Value {
+        match self {
+            Value::Record(record) => record.shown_as.as_ref().unwrap_or(self),
+            other => other,
+        }
     }
 
     /// Creates a record. Its fields must be plain values, or lists and maps of plain values.
@@ -128,7 +150,7 @@ impl Value {
             Value::Float(number) => *number != 0.0,
             Value::Text(text) => !text.is_empty(),
             Value::List(list) => !list.items.is_empty(),
-            Value::Map(map) => !map.entries.is_empty(),
+            Value::Map(map) => !map.entries().is_empty(),
             Value::Record(_) | Value::Scratch(_) => true,
         }
     }
@@ -164,35 +186,35 @@ impl Value {
         out
     }
 
-    pub(crate) fn depth(&self) -> u16 {
+    fn depth(&self) -> u16 {
         match self {
-            Value::List(list) => list.extent.depth,
-            Value::Map(map) => map.extent.depth,
+            Value::List(list) => list.depth,
+            Value::Map(map) => map.depth,
             Value::Record(_) => 2,
             _ => 0,
         }
     }
 
-    /// See [`Extent`].
-    pub(crate) fn size(&self) -> usize {
+    /// Checks that a list or map may hold the value. A scratch is refused, because it could be made to contain itself.
+    pub(crate) fn check_storable(&self) -> Result<(), Unbounded> {
         match self {
-            Value::List(list) => list.extent.size,
-            Value::Map(map) => map.extent.size,
-            Value::Record(record) => {
-                record.fields.iter().map(|(_, value)| value).chain(&record.shown_as).map(Value::size).sum()
+            Value::Scratch(_) => Err(Unbounded("a list, map or scratch cannot hold a scratch")),
+            _ if self.depth() >= DEPTH_MAX => {
+                Err(Unbounded("the template exceeds the limit of 160 levels of nesting in a value"))
             }
-            plain => plain.weight(),
+            _ => Ok(()),
         }
     }
 
-    /// Approximate memory in bytes that the value itself uses. Nested values were counted when they were
-    /// created.
-    pub(crate) fn weight(&self) -> usize {
+    /// Approximate memory in bytes that the value itself has added: none if something else refers to it as well.
+    /// Nested values were counted when they were created.
+    pub(crate) fn new_bytes(&self) -> usize {
         match self {
-            Value::Text(text) => text.len() + 16,
-            Value::List(list) => 24 * list.items.len() + 32,
-            Value::Map(map) => 96 * map.entries.len() + 32,
-            _ => 24,
+            Value::Text(text) if Arc::strong_count(text) == 1 => text.len(),
+            Value::List(list) if Arc::strong_count(list) == 1 => size_of_val(list.items()) + 48,
+            Value::Map(map) if Arc::strong_count(map) == 1 => Map::weight_of(&map.entries()),
+            Value::Record(record) if Arc::strong_count(record) == 1 => 80 * record.fields.len() + 96,
+            _ => 0,
         }
     }
 }
@@ -204,8 +226,32 @@ impl List {
 }
 
 impl Map {
-    pub fn entries(&self) -> &BTreeMap<String, Value> {
-        &self.entries
+    /// The entries at this moment.
+    pub fn entries(&self) -> Arc<Entries> {
+        self.modify(|entries| Arc::clone(entries))
+    }
+
+    pub fn get(&self, key: &str) -> Option<Value> {
+        self.modify(|entries| entries.get(key).cloned())
+    }
+
+    /// A new map of the same type.
+    pub(crate) fn with_entries(&self, entries: Entries) -> Result<Value, Unbounded> {
+        Value::map_of(self.holds, entries)
+    }
+
+    pub(crate) fn modify<T>(&self, change: impl FnOnce(&mut Arc<Entries>) -> T) -> T {
+        change(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Approximate memory in bytes of a copy of the entries. Even one takes a whole node of the tree.
+    pub(crate) fn weight_of(entries: &Entries) -> usize {
+        entries.keys().map(|key| key.len() + 96).sum::<usize>() + 512
+    }
+
+    /// Whether the keys are integers to `range` and `index`.
+    pub fn has_integer_keys(&self) -> bool {
+        self.holds == Holds::ByInteger
     }
 
     /// The value of a missing key.
@@ -231,16 +277,12 @@ impl Scratch {
     }
 }
 
-/// The extent of a container with these values, and `between` bytes of separators. Scratch maps are
-/// refused, because one could be made to contain itself.
-fn extent_over<'a>(between: usize, values: impl Iterator<Item = &'a Value>) -> Result<Extent, Unbounded> {
-    let mut extent = Extent { depth: 1, size: between + 2 };
+/// The depth of a container with these values.
+fn depth_over(values: &mut dyn Iterator<Item = &Value>) -> Result<u16, Unbounded> {
+    let mut depth = 1;
     for value in values {
-        if matches!(value, Value::Scratch(_)) || value.depth() >= DEPTH_MAX {
-            return Err(Unbounded("a value is nested too deep, or holds a scratch"));
-        }
-        extent.depth = extent.depth.max(value.depth() + 1);
-        extent.size = extent.size.saturating_add(value.size());
+        value.check_storable()?;
+        depth = depth.max(value.depth() + 1);
     }
-    if extent.size > SIZE_MAX { Err(Unbounded("a list or map is larger than 64 MiB")) } else { Ok(extent) }
+    Ok(depth)
 }

@@ -12,15 +12,27 @@ const SIZE_MAX: usize = 1 << 20;
 
 /// Parses a single document; `None` if it is no YAML or becomes too large.
 pub fn parse(text: &str) -> Option<Value> {
-    let events = Parser::new_from_str(text);
-    Reader { events, anchors: BTreeMap::new(), room: SIZE_MAX, depth: 0 }.document()
+    parse_within(text, core_scalar, SIZE_MAX, 1).map(|(value, _)| value)
 }
 
+/// Like [`parse`], for a caller with its own schema and limit. Each value counts as `value_size` bytes beside its text. Also returns
+/// the size that the document has become.
+pub(crate) fn parse_within(text: &str, schema: Schema, size_max: usize, value_size: usize) -> Option<(Value, usize)> {
+    let events = Parser::new_from_str(text);
+    let mut reader = Reader { events, schema, anchors: BTreeMap::new(), room: size_max, value_size, depth: 0 };
+    Some((reader.document()?, size_max - reader.room))
+}
+
+/// Decides the type of a scalar without quotes.
+pub(crate) type Schema = fn(&str) -> Value;
+
 struct Reader<'t> {
+    schema: Schema,
     events: Parser<'t, StrInput<'t>>,
     /// Values that aliases repeat, with their sizes.
     anchors: BTreeMap<usize, (Value, usize)>,
     room: usize,
+    value_size: usize,
     depth: usize,
 }
 
@@ -28,6 +40,8 @@ struct Reader<'t> {
 enum Node {
     Alias(usize),
     Scalar(usize, Value),
+    /// A scalar whose type the schema decides.
+    Plain(usize, String),
     List(usize),
     Map(usize),
 }
@@ -62,6 +76,10 @@ impl<'t> Reader<'t> {
                 self.room = self.room.checked_sub(*size)?;
                 (0, value.clone())
             }
+            Node::Plain(anchor, text) => {
+                self.depth -= 1;
+                return self.value(Node::Scalar(anchor, (self.schema)(&text)));
+            }
             Node::Scalar(anchor, value) => {
                 self.room = self.room.checked_sub(1 + value.as_str().map_or(0, str::len))?;
                 (anchor, value)
@@ -76,7 +94,7 @@ impl<'t> Reader<'t> {
             Node::Map(anchor) => (anchor, Value::Object(self.fields()?)),
         };
         self.depth -= 1;
-        self.room = self.room.checked_sub(1)?;
+        self.room = self.room.checked_sub(self.value_size)?;
         if anchor > 0 {
             let size = before - self.room;
             self.room = self.room.checked_sub(size)?;
@@ -96,6 +114,8 @@ impl<'t> Reader<'t> {
     fn fields(&mut self) -> Option<Map<String, Value>> {
         let (mut fields, mut merged) = (Map::new(), Vec::new());
         while let Some(key) = self.item()? {
+            // Keys become text in any case, so `on` and `n` stay as they are.
+            let key = if let Node::Plain(anchor, text) = key { Node::Scalar(anchor, core_scalar(&text)) } else { key };
             let key = match self.value(key)? {
                 Value::String(key) => key,
                 Value::Array(_) | Value::Object(_) => return None,
@@ -123,8 +143,11 @@ impl Node {
             Event::Alias(anchor) => Some(Node::Alias(anchor)),
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = style != ScalarStyle::Plain || tag.is_some_and(|tag| tag.suffix == "str");
-                let value = if is_text { Value::String(text.into_owned()) } else { plain(&text) };
-                Some(Node::Scalar(anchor, value))
+                Some(if is_text {
+                    Node::Scalar(anchor, Value::String(text.into_owned()))
+                } else {
+                    Node::Plain(anchor, text.into_owned())
+                })
             }
             Event::SequenceStart(anchor, _) => Some(Node::List(anchor)),
             Event::MappingStart(anchor, _) => Some(Node::Map(anchor)),
@@ -134,7 +157,7 @@ impl Node {
 }
 
 /// A scalar without quotes, by the core schema of YAML 1.2.
-fn plain(text: &str) -> Value {
+fn core_scalar(text: &str) -> Value {
     let radix = |prefix: &str, radix| i64::from_str_radix(text.strip_prefix(prefix)?, radix).ok();
     match text {
         "" | "~" | "null" | "Null" | "NULL" => Value::Null,
@@ -146,6 +169,16 @@ fn plain(text: &str) -> Value {
             let number = || text.parse::<f64>().ok().filter(|number| is_number && number.is_finite()).map(Value::from);
             whole.or_else(number).unwrap_or_else(|| text.into())
         }
+    }
+}
+
+/// A scalar without quotes as consul-template reads it: with the booleans and integers of YAML 1.1.
+pub(crate) fn legacy_scalar(text: &str) -> Value {
+    match text {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "on" | "On" | "ON" => true.into(),
+        "n" | "N" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => false.into(),
+        _ if text.starts_with('_') => text.into(),
+        _ => crate::number::signed_integer(text).map_or_else(|| core_scalar(text), Value::from),
     }
 }
 

@@ -13,13 +13,14 @@ use crate::vault::{Session, Vault, VaultError};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use kernel::one_line;
-use model::{AllocId, Health, Instance, NodeId, RoutedNode, RoutedService, RoutingSnapshot, namespace};
+use model::{AllocId, Health, Instance, NodeId, NodeStatus, RoutedNode, RoutedService, RoutingSnapshot, namespace};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
+use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
-use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, ServiceEntry};
+use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, ServiceEntry};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -51,7 +52,9 @@ pub struct View {
     alloc_id: AllocId,
     /// Namespace of services that are named without one.
     namespace: String,
+    region: String,
     node_id: NodeId,
+    datacenter: String,
     layout: Layout,
     known: BTreeMap<Dependency, Known>,
     secrets: BTreeMap<Dependency, Secret>,
@@ -98,7 +101,9 @@ impl View {
             cluster: sources.cluster.clone(),
             alloc_id: wanted.alloc.id,
             namespace: wanted.alloc.job_id().namespace().to_owned(),
+            region: wanted.alloc.job.region.clone(),
             node_id: wanted.node.id,
+            datacenter: wanted.node.datacenter.clone(),
             layout,
             known: BTreeMap::new(),
             shown: BTreeMap::new(),
@@ -322,38 +327,50 @@ impl View {
             // These are read when they are used, whether or not routing has arrived.
             (Dependency::File(path), _) => return read_file(&self.layout, path),
             (Dependency::Addresses, _) => return Fetched::Found(Content::Addresses(host_networks::for_templates())),
+            (Dependency::Scope, _) => {
+                let scope = Scope { namespace: self.namespace.clone(), region: self.region.clone() };
+                return Fetched::Found(Content::Scope(scope));
+            }
             (_, None) => return Fetched::Pending,
             (_, Some(routing)) => routing,
         };
         match wanted {
-            Dependency::Service { name, any } => services(routing, &self.key_of(name), *any),
-            Dependency::Services => {
-                let tags = |service: &RoutedService| {
-                    let all: BTreeSet<&String> = service.instances.iter().flat_map(|instance| &instance.tags).collect();
-                    all.into_iter().cloned().collect()
-                };
-                let known = routing.services.values().filter(|service| !service.instances.is_empty());
-                let own = known.filter_map(|service| {
-                    let (namespace, name) = namespace::split(&service.name);
-                    (namespace == self.namespace).then(|| (name.to_owned(), tags(service)))
-                });
-                Fetched::Found(Content::ServiceNames(own.collect()))
+            Dependency::Service { name, any } => {
+                services(routing, &self.key_of(name), *any, |instance| Some(instance.told_at()))
+            }
+            Dependency::Connect { name, any } => services(routing, &self.key_of(name), *any, |instance| {
+                Some(SocketAddr::new(instance.address, instance.connect_port?))
+            }),
+            Dependency::Services => service_names(routing, &self.namespace, None),
+            Dependency::ServicesIn { namespace, datacenter } => {
+                service_names(routing, namespace, datacenter.as_deref())
+            }
+            Dependency::Datacenters => {
+                let mut names = BTreeSet::from([&self.datacenter]);
+                names.extend(routing.nodes.iter().map(|node| &node.datacenter));
+                Fetched::Found(Content::Datacenters(names.into_iter().cloned().collect()))
             }
             Dependency::Nodes => Fetched::Found(Content::Nodes(routing.named_nodes().map(node_entry).collect())),
             Dependency::Node(name) => {
+                let mut nodes = routing.nodes.iter();
                 let found = match name {
-                    Some(name) => routing.named_nodes().find(|node| node.name == *name),
-                    None => routing.nodes.iter().map(AsRef::as_ref).find(|node| node.id == self.node_id),
+                    // A node that is down has the name only if no other one has it.
+                    Some(name) => {
+                        nodes.filter(|node| node.name == *name).min_by_key(|node| node.status == NodeStatus::Down)
+                    }
+                    None => nodes.find(|node| node.id == self.node_id),
                 };
                 found.map_or(Fetched::Absent, |node| Fetched::Found(Content::Nodes(vec![node_entry(node)])))
             }
             Dependency::File(_)
             | Dependency::Addresses
+            | Dependency::Scope
             | Dependency::Key(_)
             | Dependency::KeyPrefix(_)
             | Dependency::Variable(_)
             | Dependency::VariablePrefix(_)
             | Dependency::Secret { .. }
+            | Dependency::EmptyWrite(_)
             | Dependency::Secrets(_) => Fetched::Pending,
         }
     }
@@ -365,12 +382,10 @@ impl Data for View {
             (Some(_), Some(_)) => self.known.get(wanted).map_or(Fetched::Pending, |known| known.fetched.clone()),
             (Some(_), None) => Fetched::Refused("this node has no servers to ask for keys and variables".to_owned()),
             (None, _) => match wanted {
-                Dependency::Secret { .. } | Dependency::Secrets(_) if self.vault.is_none() => {
+                wanted if is_secret(wanted) && self.vault.is_none() => {
                     Fetched::Refused("the task has no access to Vault; add a `vault` block to it".to_owned())
                 }
-                Dependency::Secret { .. } | Dependency::Secrets(_) => {
-                    self.secrets.get(wanted).map_or(Fetched::Pending, Secret::fetched)
-                }
+                wanted if is_secret(wanted) => self.secrets.get(wanted).map_or(Fetched::Pending, Secret::fetched),
                 wanted => self.of_routing(self.held.as_ref(), wanted),
             },
         }
@@ -378,7 +393,7 @@ impl Data for View {
 }
 
 fn is_secret(wanted: &Dependency) -> bool {
-    matches!(wanted, Dependency::Secret { .. } | Dependency::Secrets(_))
+    matches!(wanted, Dependency::Secret { .. } | Dependency::EmptyWrite(_) | Dependency::Secrets(_))
 }
 
 /// The first secret that was renewed or read again.
@@ -433,28 +448,50 @@ fn content(wanted: &Dependency, found: Found) -> Fetched {
     let content = match wanted {
         Dependency::VariablePrefix(_) => Content::Paths(entries.into_keys().collect()),
         Dependency::Variable(_) => Content::Items(entries.into_iter().map(|(key, value)| (key, text(value))).collect()),
-        _ => Content::Keys(entries.into_iter().map(|(path, value)| KeyValue { path, value: text(value) }).collect()),
+        _ => Content::Keys(entries.into_iter().map(|(path, value)| KeyValue { path, value }).collect()),
     };
     Fetched::Found(content)
 }
 
-fn services(routing: &RoutingSnapshot, name: &str, any: bool) -> Fetched {
+/// The services of a namespace that have instances, in one datacenter or any, with the tags of those.
+fn service_names(routing: &RoutingSnapshot, namespace: &str, datacenter: Option<&str>) -> Fetched {
+    let entry = |service: &RoutedService| {
+        let (its_namespace, name) = namespace::split(&service.name);
+        let instances = service.instances.iter().filter(|one| datacenter.is_none_or(|wanted| one.datacenter == wanted));
+        if its_namespace != namespace || instances.clone().next().is_none() {
+            return None;
+        }
+        let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).collect();
+        Some((name.to_owned(), tags.into_iter().cloned().collect()))
+    };
+    Fetched::Found(Content::ServiceNames(routing.services.values().filter_map(|service| entry(service)).collect()))
+}
+
+/// The instances of a service for which `address_of` has an address.
+fn services(
+    routing: &RoutingSnapshot,
+    name: &str,
+    any: bool,
+    address_of: fn(&Instance) -> Option<SocketAddr>,
+) -> Fetched {
     let Some(service) = routing.services.get(name) else { return Fetched::Absent };
     let shown =
         service.instances.iter().filter(|instance| any || instance.health == Health::Passing && !instance.draining);
-    Fetched::Found(Content::Services(shown.map(|instance| service_entry(routing, instance)).collect()))
+    let entries = shown.filter_map(|instance| Some(service_entry(routing, instance, address_of(instance)?)));
+    Fetched::Found(Content::Services(entries.collect()))
 }
 
-fn service_entry(routing: &RoutingSnapshot, instance: &Instance) -> ServiceEntry {
+fn service_entry(routing: &RoutingSnapshot, instance: &Instance, address: SocketAddr) -> ServiceEntry {
     let node = routing.nodes.iter().find(|node| node.id == instance.node_id);
     ServiceEntry {
         id: instance.id(),
         name: instance.service_name().to_owned(),
-        address: instance.told_at().ip().to_string(),
-        port: instance.told_at().port(),
+        address: address.ip().to_string(),
+        port: address.port(),
         tags: instance.tags.clone(),
         meta: instance.meta.clone(),
         status: match instance.health {
+            _ if instance.draining => "maintenance",
             Health::Passing => "passing",
             Health::Warning => "warning",
             Health::Critical => "critical",
@@ -467,6 +504,7 @@ fn service_entry(routing: &RoutingSnapshot, instance: &Instance) -> ServiceEntry
         datacenter: instance.datacenter.clone(),
         alloc_id: instance.alloc_id.to_string(),
         job_id: instance.job_id.name().to_owned(),
+        weight: instance.weight,
     }
 }
 

@@ -18,9 +18,9 @@ impl Mark {
 }
 
 /// Whether a change of this data is a reason to render again. As in consul-template, the node's addresses are none: tasks
-/// would restart whenever an interface is without its address for a moment.
+/// would restart whenever an interface is without its address for a moment. The scope never changes.
 pub fn is_followed(wanted: &Dependency) -> bool {
-    !matches!(wanted, Dependency::Addresses)
+    !matches!(wanted, Dependency::Addresses | Dependency::Scope)
 }
 
 pub fn sum_of(asked: &BTreeSet<Dependency>, data: &impl Data) -> u32 {
@@ -70,6 +70,19 @@ mod tests {
             let asked = BTreeSet::from([wanted]);
             assert_eq!(sum_of(&asked, &data) == sum_of(&asked, &data), is_same, "{asked:?}");
         }
+    }
+
+    /// Checksums are compared with those that an older agent has stored.
+    #[test]
+    fn checksums_cover_the_same_text_as_in_earlier_releases() {
+        let key = template::KeyValue { path: "a".to_owned(), value: "é\n".into() };
+        assert_eq!(format!("{key:?}"), r#"KeyValue { path: "a", value: "é\n" }"#);
+        let instance = template::ServiceEntry { weight: 1, ..Default::default() };
+        let expected = concat!(
+            r#"ServiceEntry { id: "", name: "", address: "", port: 0, tags: [], meta: {}, status: "", node: "", "#,
+            r#"node_address: "", node_meta: {}, node_id: "", datacenter: "", alloc_id: "", job_id: "" }"#,
+        );
+        assert_eq!(format!("{instance:?}"), expected);
     }
 
     #[test]

@@ -15,7 +15,6 @@
 
 mod data;
 mod dirs;
-mod env_file;
 mod marks;
 mod pauses;
 mod referred;
@@ -40,7 +39,7 @@ use std::future::{Future, pending};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use template::{Delimiters, Dependency, Inputs, Outcome, SOURCE_BYTES_MAX, Template};
+use template::{Delimiters, Dependency, Inputs, Outcome, SOURCE_BYTES_MAX, Template, env_file};
 use tokens::{Access, Tokens};
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -385,7 +384,7 @@ impl Set {
             let (destination, text) = (ready.model.destination.clone(), text.unwrap_or_default());
             let named = |reason: String| format!("template {destination:?}: {reason}");
             if ready.model.env {
-                env.extend(env_file::parse(&text).map_err(|reason| fatal(named(reason)))?);
+                env.extend(env_file::parse(&text).map_err(|error| fatal(named(error.to_string())))?);
             }
             ready.write(&text).map_err(|reason| passing(named(reason)))?;
             ready.mark = Some(Mark::of(data, &text));

@@ -10,6 +10,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::time::Duration;
+use template::exact_json;
 use tonic::{Code, Status};
 
 type Fields = BTreeMap<String, String>;
@@ -60,7 +61,7 @@ async fn of_vault(secret: &TaskSecret, access: Option<&Access>) -> Result<Fields
 fn fields(answer: &Value) -> Fields {
     let data = &answer["data"];
     let data = if data["data"].is_object() && data["metadata"].is_object() { &data["data"] } else { data };
-    let text = |value: &Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let text = |value: &Value| value.as_str().map_or_else(|| exact_json::to_string(value), str::to_owned);
     data.as_object().into_iter().flatten().map(|(key, value)| (key.clone(), text(value))).collect()
 }
 

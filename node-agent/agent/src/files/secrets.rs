@@ -23,6 +23,9 @@ const USED_FOR: f64 = 0.85;
 const ABSENT_FOR: Duration = Duration::from_secs(5);
 const AGAIN_MIN: Duration = Duration::from_secs(1);
 
+/// Far beyond any lease. Anyone who writes a secret can put a number into it, and sums with it must not overflow.
+const SECONDS_MAX: u64 = 1 << 32;
+
 const FILE: &str = "secrets.json";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
@@ -33,6 +36,9 @@ pub struct Secret {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     data: BTreeMap<String, String>,
     is_list: bool,
+    /// Whether it is the answer to a write without data.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_empty_write: bool,
     /// `Null` if there is none.
     answer: Value,
     /// The lease to renew; empty if there is none.
@@ -43,9 +49,11 @@ pub struct Secret {
 
 impl Secret {
     pub fn dependency(&self) -> Dependency {
-        match self.is_list {
-            true => Dependency::Secrets(self.path.clone()),
-            false => Dependency::Secret { path: self.path.clone(), data: self.data.clone() },
+        let path = self.path.clone();
+        match self {
+            Self { is_list: true, .. } => Dependency::Secrets(path),
+            Self { is_empty_write: true, .. } => Dependency::EmptyWrite(path),
+            _ => Dependency::Secret { path, data: self.data.clone() },
         }
     }
 
@@ -53,13 +61,14 @@ impl Secret {
         if self.answer.is_null() { Fetched::Absent } else { Fetched::Found(Content::Secret(self.answer.clone())) }
     }
 
-    /// Waits until the secret is due, then renews its lease or reads it again. Tries for as long as it takes.
+    /// Waits until the secret is due, then renews its lease or token, or reads it again. Tries for as long as it takes.
     pub async fn next(mut self, mut access: Access) -> Self {
         sleep(Duration::from_secs(self.due.saturating_sub(now()))).await;
+        let mut is_renewable = true;
         loop {
             let session = access.session.borrow().clone();
-            if !self.lease.is_empty() {
-                match access.vault.renew_lease(&session, &self.lease).await {
+            if is_renewable && let Some(renewed) = self.renew(&access.vault, &session).await {
+                match renewed {
                     Ok(Term { left, renewable }) if renewable && left >= self.left_min() => {
                         self.due = now() + (left / 2).as_secs().max(1);
                         return self;
@@ -69,7 +78,7 @@ impl Secret {
                         continue;
                     }
                     // It ends for good, soon or already. The next secret takes over meanwhile.
-                    _ => self.lease.clear(),
+                    _ => is_renewable = false,
                 }
             }
             match read(&access.vault, &session, &self.dependency()).await {
@@ -86,32 +95,42 @@ impl Secret {
         }
     }
 
+    /// `None` if there is nothing to renew. A token renews itself, which the policy `default` allows.
+    async fn renew(&self, vault: &Vault, session: &Session) -> Option<Result<Term, VaultError>> {
+        if !self.lease.is_empty() {
+            return Some(vault.renew_lease(session, &self.lease).await);
+        }
+        let own = Session { token: renewable_token(&self.answer)?.to_owned(), namespace: session.namespace.clone() };
+        Some(vault.renew_token(&own).await)
+    }
+
     /// What a renewal gives at least, unless the lease nears the longest time that Vault allows.
     fn left_min(&self) -> Duration {
-        Duration::from_secs(self.answer["lease_duration"].as_u64().unwrap_or_default() / 3).max(AGAIN_MIN)
+        Duration::from_secs(lifetime(&self.answer).unwrap_or_default().as_secs() / 3).max(AGAIN_MIN)
     }
 }
 
 /// Reads a secret, writes data to Vault, or lists names. Other dependencies have no answer.
 pub async fn read(vault: &Vault, session: &Session, wanted: &Dependency) -> Result<Secret, VaultError> {
-    let (path, data, is_list) = match wanted {
-        Dependency::Secret { path, data } => (path.clone(), data.clone(), false),
-        Dependency::Secrets(path) => (path.clone(), BTreeMap::new(), true),
-        _ => (String::new(), BTreeMap::new(), false),
+    let none = BTreeMap::new();
+    let (path, data, answer) = match wanted {
+        Dependency::Secrets(path) => (path.clone(), &none, vault.list(session, path).await?),
+        Dependency::EmptyWrite(path) => (path.clone(), &none, vault.write(session, path, &none).await?),
+        Dependency::Secret { path, data } if data.is_empty() => (path.clone(), data, vault.read(session, path).await?),
+        Dependency::Secret { path, data } => (path.clone(), data, vault.write(session, path, data).await?),
+        _ => (String::new(), &none, None),
     };
-    let answer = match (is_list, data.is_empty()) {
-        (true, _) => vault.list(session, &path).await?,
-        (false, true) => vault.read(session, &path).await?,
-        (false, false) => vault.write(session, &path, &data).await?,
-    };
+    let (is_list, is_empty_write) =
+        (matches!(wanted, Dependency::Secrets(_)), matches!(wanted, Dependency::EmptyWrite(_)));
     let mut answer = answer.unwrap_or_default();
     // Differs in each answer, and would make every one a change.
     if let Some(fields) = answer.as_object_mut() {
         fields.remove("request_id");
     }
-    let after = if answer.is_null() { ABSENT_FOR } else { again_after(&answer, now()) };
+    // No template waits for a missing folder: it is an empty list.
+    let after = if answer.is_null() && !is_list { ABSENT_FOR } else { again_after(&answer, now()) };
     let (lease, due) = (lease_of(&answer), now() + after.as_secs().max(1));
-    Ok(Secret { path, data, is_list, answer, lease, due })
+    Ok(Secret { path, data: data.clone(), is_list, is_empty_write, answer, lease, due })
 }
 
 fn lease_of(answer: &Value) -> String {
@@ -119,20 +138,34 @@ fn lease_of(answer: &Value) -> String {
     lease.unwrap_or_default().to_owned()
 }
 
+fn renewable_token(answer: &Value) -> Option<&str> {
+    answer["auth"]["client_token"].as_str().filter(|_| answer["auth"]["renewable"] == true)
+}
+
+/// How long a secret's lease, its token or its AppRole secret ID is valid.
+fn lifetime(answer: &Value) -> Option<Duration> {
+    let data = &answer["data"];
+    let of_secret_id = seconds(&data["secret_id_ttl"]).filter(|_| data["secret_id"].is_string());
+    seconds(&answer["auth"]["lease_duration"]).or(seconds(&answer["lease_duration"])).or(of_secret_id)
+}
+
+fn seconds(value: &Value) -> Option<Duration> {
+    value.as_u64().filter(|seconds| *seconds > 0).map(|seconds| Duration::from_secs(seconds.min(SECONDS_MAX)))
+}
+
 /// The time after which a secret has to be renewed or read again.
 fn again_after(answer: &Value, now: u64) -> Duration {
-    let seconds = |value: &Value| value.as_u64().filter(|seconds| *seconds > 0).map(Duration::from_secs);
     let data = &answer["data"];
     let is_certificate = data["certificate"].is_string();
     if let Some(end) = data["expiration"].as_u64().filter(|_| is_certificate) {
-        return Duration::from_secs(end.saturating_sub(now)).mul_f64(USED_FOR);
+        return Duration::from_secs(end.saturating_sub(now).min(SECONDS_MAX)).mul_f64(USED_FOR);
     }
     // A password that Vault changes on a schedule.
     if data["rotation_period"].is_number() || data["rotation_schedule"].is_string() {
         return seconds(&data["ttl"]).unwrap_or_default() + AGAIN_MIN;
     }
-    match seconds(&answer["lease_duration"]).or(seconds(&answer["auth"]["lease_duration"])) {
-        Some(lease) if !lease_of(answer).is_empty() => lease / 2,
+    match lifetime(answer) {
+        Some(lease) if !lease_of(answer).is_empty() || renewable_token(answer).is_some() => lease / 2,
         Some(lease) => lease.mul_f64(USED_FOR),
         None => UNLEASED_FOR.mul_f64(USED_FOR),
     }
@@ -159,6 +192,7 @@ pub fn keep<'a>(layout: &Layout, secrets: impl Iterator<Item = &'a Secret>) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::files::pauses::Pauses;
     use serde_json::json;
 
     #[test]
@@ -170,5 +204,75 @@ mod tests {
         assert_eq!(after(json!({ "data": { "certificate": "x", "expiration": 2000 } })), 850);
         assert_eq!(after(json!({ "data": { "password": "x", "rotation_period": 3600, "ttl": 20 } })), 21);
         assert_eq!(after(json!({ "auth": { "client_token": "x", "lease_duration": 200 } })), 170);
+        assert_eq!(after(json!({ "auth": { "client_token": "x", "lease_duration": 200, "renewable": true } })), 100);
+        assert_eq!(after(json!({ "data": { "secret_id": "x", "secret_id_ttl": 86400 } })), 73440);
+        assert_eq!(after(json!({ "data": { "secret_id": "x", "secret_id_ttl": 0 } })), 255);
+        assert!(after(json!({ "data": { "rotation_period": 1, "ttl": u64::MAX } })) <= SECONDS_MAX + 1);
+    }
+
+    #[test]
+    fn secrets_stored_by_earlier_releases_are_read() {
+        let stored = r#"{"path":"kv/a","is_list":false,"answer":{"data":{}},"lease":"","due":7}"#;
+        let secret: Secret = serde_json::from_str(stored).unwrap();
+        assert_eq!(secret.dependency(), Dependency::Secret { path: "kv/a".to_owned(), data: BTreeMap::new() });
+        assert_eq!(serde_json::to_string(&secret).unwrap(), stored);
+    }
+
+    /// Serves what a token's life needs, and reports each request as its path and token. The second renewal reaches
+    /// the token's maximum lifetime.
+    async fn serve(listener: tokio::net::TcpListener, requests: tokio::sync::mpsc::UnboundedSender<String>) {
+        use tokio::io::{AsyncReadExt, AsyncWriteExt};
+        let (mut issued, mut renewals) = (0, [60, 5].into_iter());
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut request = String::new();
+            while !request.ends_with(if request.starts_with("GET") { "\r\n\r\n" } else { "{}" }) {
+                request.push(stream.read_u8().await.unwrap().into());
+            }
+            let path = request.split(' ').nth(1).unwrap();
+            let token = request.lines().find_map(|line| line.strip_prefix("x-vault-token: ")).unwrap();
+            let auth = |issued, seconds| json!({ "auth": { "client_token": format!("child-{issued}"), "lease_duration": seconds, "renewable": true } });
+            let answer = match path {
+                "/v1/auth/token/create" => {
+                    issued += 1;
+                    auth(issued, 60)
+                }
+                "/v1/auth/token/renew-self" => auth(issued, renewals.next().unwrap()),
+                _ => json!({}),
+            };
+            if !path.starts_with("/v1/sys/") {
+                requests.send(format!("{path} {token}")).unwrap();
+            }
+            stream.write_all(format!("HTTP/1.1 200 OK\r\nconnection: close\r\n\r\n{answer}").as_bytes()).await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_token_is_renewed_until_its_lifetime_ends_and_only_then_replaced() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let config = crate::vault::VaultConfig {
+            address: format!("http://{}", listener.local_addr().unwrap()).parse().unwrap(),
+            namespace: String::new(),
+            auth_path: String::new(),
+            role: String::new(),
+            ca_file: None,
+            certificate: None,
+            server_name: None,
+            skip_verify: false,
+        };
+        let (sender, mut requests) = tokio::sync::mpsc::unbounded_channel();
+        tokio::spawn(serve(listener, sender));
+        let session = Session { namespace: String::new(), token: "task".to_owned() };
+        let (vault, wanted) = (Vault::new(config).unwrap(), Dependency::EmptyWrite("auth/token/create".to_owned()));
+        let first = read(&vault, &session, &wanted).await.unwrap();
+        assert_eq!(first.dependency(), wanted);
+
+        let access = Access { vault, session: tokio::sync::watch::channel(session).1, pauses: Pauses::from(AGAIN_MIN) };
+        let renewed = Secret { due: 0, ..first.clone() }.next(access.clone()).await;
+        assert_eq!(renewed.fetched(), first.fetched());
+        let replaced = Secret { due: 0, ..renewed }.next(access).await;
+        assert_eq!(replaced.answer["auth"]["client_token"], "child-2");
+
+        let (create, renew) = ("/v1/auth/token/create task", "/v1/auth/token/renew-self child-1");
+        assert_eq!(std::iter::from_fn(|| requests.try_recv().ok()).collect::<Vec<_>>(), [create, renew, renew, create]);
     }
 }

@@ -386,35 +386,34 @@ async fn a_dispatch_brings_its_payload() {
     assert_eq!(bench.read("local/in/put.json"), "{}");
 }
 
-#[test]
-fn environment_lines_are_refused_by_number() {
-    let check = |text: &str, reason: &str| {
-        let error = env_file::parse(text.as_bytes()).expect_err(reason);
-        assert!(error.contains(reason), "{error}");
-    };
-    check("A=1\nB", "line 2: has no `=`");
-    check("=1", "line 1: has no name");
-    check("A=\"x", "not closed");
-    check("A='x", "not closed");
-    check("A=\"x\\\"", "not closed");
-    check("A=\0", "zero byte");
+#[tokio::test]
+async fn an_invalid_environment_line_fails_the_task_with_its_number() {
+    let bench = Bench::new();
+    let template = model::Template { env: true, ..written("local/env", "A={{ toJSON \"a&b\" }}\nB") };
+    let error = bench.prepare(&bench.wanted(|task| task.templates = vec![template])).await.unwrap_err();
+    assert!(error.fatal && error.reason.contains("line 2: missing `=`"), "{error:?}");
 }
 
-#[test]
-fn environment_values_are_read_as_nomad_reads_them() {
-    let check = |text: &str, value: &str| {
-        let env = env_file::parse(format!("A={text}").as_bytes()).expect(text);
-        assert_eq!(env["A"], value, "{text}");
-    };
-    check("8080 # http", "8080");
-    check("a#b", "a");
-    check("'v' # note", "v");
-    check("-Dx=\"a b\" -Dy='c#d'", "-Dx=a b -Dy=c#d");
-    check("\"two\\nlines \" # note", "two\nlines ");
-    check("'\\n'", "\\n");
-    check("\\n # note", "\\n");
-    check("a b\té # note", "a b\té");
-    check("", "");
+#[tokio::test]
+async fn queries_select_by_datacenter_namespace_state_and_mesh_port() {
+    let bench = Bench::new();
+    let mut routing = picture(1, &[]);
+    let base = Instance::clone(&picture(1, &[1]).services.get("db").unwrap().instances[0]);
+    let own = bench.wanted(|_| {}).node.datacenter;
+    let instances = [
+        Instance { port: 1, datacenter: own.clone(), weight: 5, connect_port: Some(9001), ..base.clone() },
+        Instance { port: 2, datacenter: "far".to_owned(), ..base.clone() },
+        Instance { port: 3, datacenter: own.clone(), draining: true, ..base },
+    ];
+    routing.services = RoutedService::by_name([RoutedService::new("db", [10, 43, 0, 1], instances)]);
+    bench.routing.send_replace(Some(routing));
+    let text = r#"{{range service "db?ns=default@DC"}}{{.Port}}*{{.Weights.Passing}}{{end}}
+        {{range service "db|passing,warning"}}{{.Port}}{{end}} {{range service "db|maintenance"}}{{.Port}}{{end}}
+        {{range connect "db"}}{{.Port}}{{end}} {{len (services "@DC")}} {{len (services "?ns=dev")}} {{datacenters}}"#;
+    let wanted = bench.wanted(|task| task.templates = vec![written("local/a", &text.replace("DC", &own))]);
+    bench.prepare(&wanted).await.unwrap();
+    let found = bench.read("local/a");
+    assert_eq!(found.split_whitespace().collect::<Vec<_>>(), ["1*5", "12", "3", "9001", "1", "0", &format!("[{own}]")]);
 }
 
 #[tokio::test]

@@ -1,88 +1,96 @@
 //! Parses and formats JSON and YAML; formats TOML.
 
-use super::{Entry, Outcome, string, text, wanted};
-use crate::OUTPUT_BYTES_MAX;
-use crate::exec::{Context, Fault};
+use super::args::{expected, string, text};
+use super::{Cost, Outcome, Table};
+use crate::budget::check_value_size;
+use crate::context::{Context, Fault};
 use crate::format;
-use crate::value::Value;
-use std::collections::BTreeMap;
+use crate::value::{Entries, Value};
+use serde_json::Value as Json;
 
-pub const TABLE: &[Entry] = &[
-    ("parseJSON", 1, 1, parse),
-    ("parseYAML", 1, 1, parse_yaml),
-    ("toJSON", 1, 1, |c, args| written(c, &args[0], Style { escape: true, indent: None })),
-    ("toJSONPretty", 1, 1, |c, args| written(c, &args[0], Style { escape: true, indent: Some(0) })),
-    ("toUnescapedJSON", 1, 1, |c, args| written(c, &args[0], Style { escape: false, indent: None })),
-    ("toUnescapedJSONPretty", 1, 1, |c, args| written(c, &args[0], Style { escape: false, indent: Some(0) })),
-    ("toYAML", 1, 1, |c, args| {
-        let mut out = String::new();
-        yaml(&mut out, &args[0], 0)?;
-        context_text(c, out.trim_end())
-    }),
-    ("toTOML", 1, 1, |c, args| {
-        let mut out = String::new();
-        toml(&mut out, &args[0], &mut Vec::new())?;
-        context_text(c, out.trim_end())
-    }),
-];
+pub const TABLES: &[Table] = &[(
+    Cost::Scan,
+    &[
+        ("parseJSON", 1, 1, parse),
+        ("parseYAML", 1, 1, parse_yaml),
+        ("toJSON", 1, 1, |_, args| to_json(&args[0], COMPACT)),
+        ("toJSONPretty", 1, 1, |_, args| to_json(&args[0], PRETTY)),
+        ("toUnescapedJSON", 1, 1, |_, args| to_json(&args[0], UNESCAPED)),
+        ("toUnescapedJSONPretty", 1, 1, |_, args| to_json(&args[0], Style { escape: false, ..PRETTY })),
+        ("toYAML", 1, 1, |_, args| {
+            let mut out = String::new();
+            yaml(&mut out, &args[0], 0)?;
+            text(out.trim_end())
+        }),
+        ("toTOML", 1, 1, |_, args| {
+            let mut out = String::new();
+            toml(&mut out, &args[0], &mut Vec::new())?;
+            text(out.trim_end())
+        }),
+    ],
+)];
+
+pub const COMPACT: Style = Style { escape: true, indent: None };
+pub const PRETTY: Style = Style { escape: true, indent: Some(0) };
+pub const UNESCAPED: Style = Style { escape: false, indent: None };
+
+/// What a YAML document may become, if each of its values counts as [`YAML_VALUE_BYTES`].
+const YAML_BYTES_MAX: usize = 32 << 20;
+const YAML_VALUE_BYTES: usize = 256;
 
 /// Parses JSON. An empty text yields an empty map, because missing data appears as one.
 pub fn parse(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let source = string(&args[0])?;
     if source.is_empty() {
-        return Ok(Value::map(BTreeMap::new())?);
+        return Ok(Value::map(Entries::new())?);
     }
-    // The worst case is a list of single-digit values.
-    context.make(source.len())?;
-    context.step(source.len() as u64)?;
-    let parsed = serde_json::from_str(&source).map_err(|error| Fault::new(format!("not JSON: {error}")))?;
-    value_of(parsed, |number| Value::Float(number.as_f64().unwrap_or(f64::NAN)))
+    // Each value exists twice for a moment, and even a small map takes a whole node of a tree.
+    let cost = |byte: u8| match byte {
+        b'{' => 1280,
+        b'[' | b':' => 192,
+        b',' => 96,
+        _ => 2,
+    };
+    context.budget.allocate(source.bytes().map(cost).sum())?;
+    let parsed = serde_json::from_str(source).map_err(|error| Fault(format!("invalid JSON: {error}")))?;
+    value_of(&parsed, |json| json.as_f64().map(Value::Float))
 }
 
 /// Parses YAML. As with JSON, an empty text yields an empty map.
 fn parse_yaml(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let source = string(&args[0])?;
     if source.is_empty() {
-        return Ok(Value::map(BTreeMap::new())?);
+        return Ok(Value::map(Entries::new())?);
     }
-    context.make(source.len())?;
-    context.step(source.len() as u64)?;
-    let parsed = crate::yaml::parse(&source).ok_or_else(|| Fault::new("not YAML, or too large"))?;
-    let number = |written: &serde_json::Number| match written.as_i64() {
-        Some(whole) => Value::Int(whole),
-        None => Value::Float(written.as_f64().unwrap_or(f64::NAN)),
-    };
-    let value = value_of(parsed, number)?;
-    context.make(value.weight())?;
-    Ok(value)
+    context.budget.step(100 + source.len() * 4)?;
+    let (parsed, size) =
+        crate::yaml::parse_within(source, crate::yaml::legacy_scalar, YAML_BYTES_MAX, YAML_VALUE_BYTES).ok_or_else(
+            || Fault(format!("invalid YAML, or it exceeds the limit of {} values", YAML_BYTES_MAX / YAML_VALUE_BYTES)),
+        )?;
+    context.budget.allocate(size)?;
+    context.budget.step(size / 32)?;
+    value_of(&parsed, |json| json.as_i64().map(Value::Int).or_else(|| json.as_f64().map(Value::Float)))
 }
 
-/// Converts parsed JSON. `number` decides what becomes of numbers: Go reads them as floats or keeps their text.
-pub fn value_of(json: serde_json::Value, number: fn(&serde_json::Number) -> Value) -> Outcome {
+/// Converts parsed JSON. `number` recognises and converts numbers: Go reads them as floats or keeps their text.
+pub fn value_of(json: &Json, number: fn(&Json) -> Option<Value>) -> Outcome {
     match json {
-        serde_json::Value::Null => Ok(Value::Nil),
-        serde_json::Value::Bool(truth) => Ok(Value::Bool(truth)),
-        serde_json::Value::Number(written) => Ok(number(&written)),
-        serde_json::Value::String(text) => Ok(Value::text(text)),
-        serde_json::Value::Array(items) => {
-            let items: Result<Vec<Value>, Fault> = items.into_iter().map(|item| value_of(item, number)).collect();
-            Ok(Value::list(items?)?)
+        _ if let Some(number) = number(json) => Ok(number),
+        Json::Null | Json::Number(_) => Ok(Value::Nil),
+        Json::Bool(truth) => Ok(Value::Bool(*truth)),
+        Json::String(text) => Ok(Value::text(text)),
+        Json::Array(items) => {
+            Ok(Value::list(items.iter().map(|item| value_of(item, number)).collect::<Result<_, _>>()?)?)
         }
-        serde_json::Value::Object(entries) => {
-            let entries: Result<BTreeMap<String, Value>, Fault> =
-                entries.into_iter().map(|(key, value)| Ok((key, value_of(value, number)?))).collect();
-            Ok(Value::map(entries?)?)
+        Json::Object(fields) => {
+            let entries = fields.iter().map(|(key, value)| Ok((key.clone(), value_of(value, number)?)));
+            Ok(Value::map(entries.collect::<Result<_, Fault>>()?)?)
         }
     }
-}
-
-fn context_text(context: &mut Context<'_>, made: &str) -> Outcome {
-    context.make(made.len())?;
-    text(made)
 }
 
 #[derive(Clone, Copy)]
-struct Style {
+pub struct Style {
     /// Whether to write `<`, `>` and `&` as `\u003c` etc., like Go's `encoding/json`.
     escape: bool,
     /// Current depth, with two spaces each; `None` for compact output.
@@ -102,43 +110,39 @@ impl Style {
     }
 }
 
-fn written(context: &mut Context<'_>, value: &Value, style: Style) -> Outcome {
+pub fn to_json(value: &Value, style: Style) -> Outcome {
     let mut out = String::new();
     write(&mut out, value, style)?;
-    context_text(context, &out)
-}
-
-fn bounded(out: &str) -> Result<(), Fault> {
-    if out.len() > OUTPUT_BYTES_MAX {
-        return Err(Fault::new(format!("makes more than {OUTPUT_BYTES_MAX} bytes")));
-    }
-    Ok(())
+    text(out)
 }
 
 fn write(out: &mut String, value: &Value, style: Style) -> Result<(), Fault> {
-    bounded(out)?;
+    check_value_size(out.len())?;
     match value {
+        _ if let Some(spelling) = value.as_exact_number() => out.push_str(&String::from_utf8_lossy(spelling)),
+        _ if let Some(time) = super::time::rfc3339(value) => quoted(out, &time, false),
         Value::Nil => out.push_str("null"),
         Value::Bool(truth) => out.push_str(&truth.to_string()),
         Value::Int(number) => out.push_str(&number.to_string()),
         Value::Float(number) => out.push_str(&number_text(*number)?),
         Value::Text(text) => quoted(out, &String::from_utf8_lossy(text), style.escape),
         Value::List(list) => {
-            let items = list.items().iter().map(|item| (None, item));
+            let items = &mut list.items().iter().map(|item| (None, item));
             enclosed(out, ('[', ']'), items, style)?;
         }
         Value::Map(map) => {
-            let items = map.entries().iter().map(|(key, value)| (Some(key.as_str()), value));
+            let entries = map.entries();
+            let items = &mut entries.iter().map(|(key, value)| (Some(key.as_str()), value));
             enclosed(out, ('{', '}'), items, style)?;
         }
         Value::Record(record) => match &record.shown_as {
             Some(shown) => write(out, shown, style)?,
             None => {
-                let items = record.fields.iter().map(|(key, value)| (Some(*key), value));
+                let items = &mut record.fields.iter().map(|(key, value)| (Some(*key), value));
                 enclosed(out, ('{', '}'), items, style)?;
             }
         },
-        Value::Scratch(_) => return Err(wanted("data", value)),
+        Value::Scratch(_) => return Err(expected("data", value)),
     }
     Ok(())
 }
@@ -146,7 +150,7 @@ fn write(out: &mut String, value: &Value, style: Style) -> Result<(), Fault> {
 fn enclosed<'a>(
     out: &mut String,
     (open, close): (char, char),
-    items: impl Iterator<Item = (Option<&'a str>, &'a Value)>,
+    items: &mut dyn Iterator<Item = (Option<&'a str>, &'a Value)>,
     style: Style,
 ) -> Result<(), Fault> {
     out.push(open);
@@ -194,32 +198,40 @@ fn quoted(out: &mut String, text: &str, escape: bool) {
             '\t' => out.push_str("\\t"),
             '\u{8}' => out.push_str("\\b"),
             '\u{c}' => out.push_str("\\f"),
-            '<' | '>' | '&' if escape => out.push_str(&format!("\\u{:04x}", u32::from(c))),
-            '\u{2028}' | '\u{2029}' => out.push_str(&format!("\\u{:04x}", u32::from(c))),
-            c if u32::from(c) < 0x20 => out.push_str(&format!("\\u{:04x}", u32::from(c))),
+            '<' | '>' | '&' if !escape => out.push(c),
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\0'..' ' => push_escape(out, c),
             c => out.push(c),
         }
     }
     out.push('"');
 }
 
+/// Appends `\uXXXX`.
+fn push_escape(out: &mut String, c: char) {
+    out.push_str("\\u");
+    out.extend([12, 8, 4, 0].into_iter().filter_map(|shift| char::from_digit(u32::from(c) >> shift & 15, 16)));
+}
+
 /// Formats YAML in block style. Ambiguous texts are quoted as JSON strings, which are valid YAML.
 fn yaml(out: &mut String, value: &Value, depth: usize) -> Result<(), Fault> {
-    bounded(out)?;
-    let pad = |out: &mut String| out.extend(std::iter::repeat_n("  ", depth));
+    check_value_size(out.len())?;
+    // The first line of a list's item follows its dash.
+    let pad = |out: &mut String| {
+        if !out.ends_with("- ") {
+            out.extend(std::iter::repeat_n("  ", depth));
+        }
+    };
     match value {
         Value::List(list) if !list.items().is_empty() => {
             for item in list.items() {
-                bounded(out)?;
+                check_value_size(out.len())?;
                 pad(out);
                 out.push_str("- ");
-                let mut inner = String::new();
-                yaml(&mut inner, item, depth + 1)?;
-                out.push_str(inner.trim_start_matches(' '));
+                yaml(out, item, depth + 1)?;
             }
         }
         Value::Map(map) if !map.entries().is_empty() => {
-            for (key, item) in map.entries() {
+            for (key, item) in map.entries().iter() {
                 pad(out);
                 yaml_text(out, key);
                 let nested = matches!(item, Value::List(list) if !list.items().is_empty())
@@ -233,7 +245,7 @@ fn yaml(out: &mut String, value: &Value, depth: usize) -> Result<(), Fault> {
             out.push('\n');
         }
         other => {
-            write(out, other, Style { escape: false, indent: None })?;
+            write(out, other, UNESCAPED)?;
             out.push('\n');
         }
     }
@@ -245,16 +257,25 @@ fn yaml_text(out: &mut String, text: &str) {
     let inside = text.chars().all(|c| c.is_ascii_alphanumeric() || "/_-. ".contains(c)) && !text.ends_with(' ');
     let word =
         ["true", "false", "null", "yes", "no", "on", "off", "y", "n"].contains(&text.to_ascii_lowercase().as_str());
-    match starts && inside && !word {
-        true => out.push_str(text),
-        false => quoted(out, text, false),
+    if starts && inside && !word {
+        return out.push_str(text);
+    }
+    let mut json = String::new();
+    quoted(&mut json, text, false);
+    for c in json.chars() {
+        // JSON allows these in a string. YAML forbids them, or takes them for a line break.
+        if matches!(c, '\u{7f}'..='\u{9f}' | '\u{feff}' | '\u{fffe}' | '\u{ffff}') {
+            push_escape(out, c)
+        } else {
+            out.push(c)
+        }
     }
 }
 
 /// Formats TOML: first plain values, then a table for each map.
 fn toml(out: &mut String, value: &Value, path: &mut Vec<String>) -> Result<(), Fault> {
-    bounded(out)?;
-    let Value::Map(map) = value else { return Err(wanted("a map", value)) };
+    check_value_size(out.len())?;
+    let Value::Map(map) = value else { return Err(expected("a map", value)) };
     for (key, item) in map.entries().iter().filter(|(_, item)| !matches!(item, Value::Map(_) | Value::Nil)) {
         toml_key(out, key);
         out.push_str(" = ");
@@ -284,7 +305,7 @@ fn toml_key(out: &mut String, key: &str) {
 }
 
 fn toml_value(out: &mut String, value: &Value) -> Result<(), Fault> {
-    bounded(out)?;
+    check_value_size(out.len())?;
     match value {
         Value::Float(number) if number.is_finite() => {
             let text = format::float_general(*number, None);
@@ -301,7 +322,7 @@ fn toml_value(out: &mut String, value: &Value) -> Result<(), Fault> {
             out.push(']');
         }
         Value::Map(_) | Value::Nil => return Err(Fault::new("a list of maps has no place in this TOML")),
-        plain => write(out, plain, Style { escape: false, indent: None })?,
+        plain => write(out, plain, UNESCAPED)?,
     }
     Ok(())
 }

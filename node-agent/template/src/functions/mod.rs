@@ -1,219 +1,220 @@
-//! The table of functions, with the number of arguments that each accepts.
+//! The table of functions, with the number of arguments that each accepts and what a call costs.
 
+mod args;
+mod builtin;
+mod cluster;
 mod codec;
 mod collections;
-mod compare;
-mod data;
 mod json;
 mod math;
+mod scratch;
 mod sockaddr;
 mod sprig;
 mod text;
+mod time;
 mod vault;
-mod when;
 
-pub use data::of_items;
+pub use cluster::items_method;
 
-use crate::exec::{Context, Fault};
-use crate::value::{SIZE_MAX, Scratch, Value};
-use std::borrow::Cow;
+use crate::budget::COPIED_BYTES_PER_STEP;
+use crate::context::{Context, Fault};
+use crate::value::Value;
+use std::collections::BTreeMap;
+use std::sync::{Arc, LazyLock};
 
 pub type Outcome = Result<Value, Fault>;
-type Function = fn(&mut Context<'_>, &[Value]) -> Outcome;
+type Implementation = fn(&mut Context<'_>, &[Value]) -> Outcome;
 
 /// Name, minimum and maximum number of arguments, implementation.
-type Entry = (&'static str, usize, usize, Function);
+type Entry = (&'static str, usize, usize, Implementation);
+
+/// Functions of the same cost.
+type Table = (Cost, &'static [Entry]);
 
 const MANY: usize = usize::MAX;
 
-/// Searched in this order. Sprig's functions come last: for names that exist in both, job files mean
-/// consul-template's.
-const TABLES: [&[Entry]; 10] = [
-    compare::TABLE,
-    data::TABLE,
-    text::TABLE,
-    collections::TABLE,
-    math::TABLE,
-    codec::TABLE,
-    json::TABLE,
-    when::TABLE,
-    vault::TABLE,
-    sockaddr::TABLE,
-];
+/// What is charged for the arguments before a call. A function charges for anything beyond that itself, except for the
+/// memory of the outermost level of its result.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Cost {
+    /// Does not depend on the size of lists and maps. Texts may be compared or copied.
+    Constant,
+    /// Visits the elements of lists and maps, but does not look into them.
+    Shallow,
+    /// Visits everything, and compares or copies texts.
+    Deep,
+    /// Passes over texts in a tight loop, such as a digest.
+    Stream,
+    /// Visits everything, and processes texts character by character.
+    Scan,
+    /// Requests data. The result is reused for the same arguments.
+    Query,
+}
 
-/// Sprig's functions, which job files also call `sprig_<name>`.
-const OF_SPRIG: [&[Entry]; 2] = [sprig::TABLE, when::OF_SPRIG];
+/// The functions of Go and consul-template.
+const TABLES: [&[Table]; 10] = [
+    builtin::TABLES,
+    codec::TABLES,
+    collections::TABLES,
+    json::TABLES,
+    math::TABLES,
+    scratch::TABLES,
+    sockaddr::TABLES,
+    text::TABLES,
+    time::TABLES,
+    vault::TABLES,
+];
 
 /// Functions of consul-template and sprig that are deliberately not supported, with the reason.
-const REFUSED: [(&str, &str); 19] = [
-    ("pkiCert", "pkiCert is not built: issue the certificate with secret \"pki/issue/ROLE\" \"common_name=NAME\""),
-    ("caRoots", "tasks get no certificates of the service mesh: reach services by `upstreams` in a `connect` block"),
-    ("caLeaf", "tasks get no certificates of the service mesh: reach services by `upstreams` in a `connect` block"),
-    ("connect", "connect is not built: reach services of the mesh by `upstreams` in a `connect` block"),
-    ("plugin", "a template starts no programs: use a prestart task"),
-    ("writeToFile", "a template writes its own destination only: add a template block for each file"),
-    ("spew_dump", "debugging output is not built: use toJSONPretty or printf \"%v\""),
-    ("spew_printf", "debugging output is not built: use toJSONPretty or printf \"%v\""),
-    ("spew_sdump", "debugging output is not built: use toJSONPretty or printf \"%v\""),
-    ("spew_sprintf", "debugging output is not built: use toJSONPretty or printf \"%v\""),
+const REFUSED: [(&str, &str); 9] = [
+    ("caRoots caLeaf", "tasks get no certificates of the service mesh; use `upstreams` in a `connect` block"),
+    ("plugin", "templates cannot run programs; use a prestart task"),
+    ("writeToFile", "a template writes only its own destination; add a template block for each file"),
+    ("spew_dump spew_printf spew_sdump spew_sprintf", "debugging output is not supported; use toJSONPretty"),
     ("call", "there are no function values to call"),
-    ("datacenters", "datacenters is not built: a cluster is one datacenter; use env \"NOMAD_DC\""),
-    ("exportedServices", "there are no partitions or peers here"),
-    ("partitions", "there are no partitions here"),
-    ("peerings", "there are no peers here"),
-    ("uuidv4", "templates make no random values: a rendering must come out the same again"),
-    ("randAlphaNum", "templates make no random values: a rendering must come out the same again"),
-    ("genPrivateKey", "templates make no random values: a rendering must come out the same again"),
-    ("mergeMap", "mergeMap is not built: range over both maps"),
+    ("exportedServices importedServices partitions peerings", "admin partitions and peering are not supported"),
+    (
+        "uuidv4 randAlpha randAlphaNum randAscii randBytes randInt randNumeric shuffle bcrypt htpasswd encryptAES",
+        "random values are not supported, because each rendering would differ; store the value in a variable",
+    ),
+    (
+        "genPrivateKey genCA genCAWithKey genSelfSignedCert genSelfSignedCertWithKey genSignedCert genSignedCertWithKey \
+         buildCustomCert",
+        "templates cannot create keys and certificates; get them from Vault with pkiCert",
+    ),
+    ("decryptAES derivePassword", "this function is not supported; store the value in a variable or in Vault"),
 ];
 
-fn find(name: &str) -> Option<&'static Entry> {
-    if let Some(own) = name.strip_prefix("sprig_") {
-        return OF_SPRIG.into_iter().flatten().find(|(known, ..)| *known == own);
+static BY_NAME: LazyLock<BTreeMap<String, Function>> = LazyLock::new(|| {
+    let mut all = BTreeMap::new();
+    for function in functions_of(&sprig::TABLES) {
+        for name in sprig::names_of(function.name) {
+            all.insert(format!("sprig_{name}"), function);
+            all.insert(name, function);
+        }
     }
-    let mut tables = TABLES.into_iter().chain(OF_SPRIG);
-    tables.find_map(|table| table.iter().find(|(known, ..)| *known == name))
+    // For names that sprig has as well, job files mean these.
+    for function in functions_of(&TABLES).chain(functions_of(&cluster::TABLES)) {
+        all.insert(function.name.to_owned(), function);
+    }
+    all
+});
+
+#[derive(Clone, Copy, Debug)]
+pub struct Function {
+    pub name: &'static str,
+    entry: &'static Entry,
+    cost: Cost,
 }
 
-/// Why a template with this function is refused; `None` if the function is supported.
-pub fn refusal(name: &str) -> Option<String> {
-    if matches!(name, "and" | "or" | "executeTemplate") || find(name).is_some() {
-        return None;
-    }
+pub fn find(name: &str) -> Option<Function> {
+    BY_NAME.get(name).copied()
+}
+
+/// Why there is no function of this name.
+pub fn refusal(name: &str) -> String {
     let plain = name.strip_prefix("sprig_").unwrap_or(name);
-    let known = REFUSED.iter().find(|(refused, _)| *refused == plain);
-    Some(known.map_or_else(|| format!("function {name:?} is not defined"), |(_, why)| format!("{name}: {why}")))
+    let known = REFUSED.iter().find(|(names, _)| names.split(' ').any(|refused| refused == plain));
+    known.map_or_else(|| format!("function {name:?} is not defined"), |(_, reason)| format!("{name}: {reason}"))
 }
 
-/// Whether the function requests data from Vault.
-pub fn asks_vault(name: &str) -> bool {
-    vault::TABLE.iter().any(|(known, ..)| *known == name)
+/// One name of each function, with the numbers of arguments that it accepts.
+#[cfg(test)]
+pub fn signatures() -> impl Iterator<Item = (&'static str, std::ops::RangeInclusive<usize>)> {
+    let own = functions_of(&TABLES).chain(functions_of(&cluster::TABLES)).map(|function| (function.name, function));
+    let sprig = BY_NAME.iter().filter(|(name, function)| name.strip_prefix("sprig_") == Some(function.name));
+    let all = own.chain(sprig.map(|(name, function)| (name.as_str(), *function)));
+    all.map(|(name, function)| (name, function.entry.1..=function.entry.2))
 }
 
-pub fn call(context: &mut Context<'_>, name: &str, args: &[Value]) -> Outcome {
-    let (_, least, most, function) = find(name).ok_or_else(|| Fault::new("is not defined"))?;
-    if args.len() < *least || args.len() > *most {
-        let wanted = match (*least, *most) {
-            (least, most) if least == most => format!("{least}"),
-            (least, MANY) => format!("at least {least}"),
-            (least, most) => format!("{least} to {most}"),
+/// Calls a method, or reports that the value has no such field.
+pub fn call_method(context: &mut Context<'_>, receiver: &Value, name: &str, args: &[Value]) -> Outcome {
+    match receiver {
+        Value::Scratch(values) => {
+            charge(context, Cost::Constant, args)?;
+            scratch::call(context, values, name, args)
+        }
+        Value::Record(record) => {
+            charge(context, Cost::Scan, args)?;
+            if let Some(result) = time::method(context, receiver, name, args)? {
+                return context.budget.make(result.new_bytes()).map(|()| result);
+            }
+            if record.field(name).is_some() {
+                return Err(Fault(format!("`.{name}` takes no arguments: it is not a function")));
+            }
+            let known = record.fields.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
+            Err(Fault(format!("{} has no field {name}; it has {known}", record.name)))
+        }
+        _ => Err(Fault(format!("`.{name}` takes no arguments: it is not a function"))),
+    }
+}
+
+impl Function {
+    /// Whether the function requests data from Vault.
+    pub fn asks_vault(self) -> bool {
+        functions_of(&[vault::TABLES]).any(|known| known.name == self.name)
+    }
+
+    pub fn call(self, context: &mut Context<'_>, args: &[Value]) -> Outcome {
+        self.check_count(args.len())?;
+        let scanned_bytes = charge(context, self.cost, args)?;
+        if self.cost == Cost::Query {
+            return self.query(context, args);
+        }
+        let result = (self.entry.3)(context, args)?;
+        context.budget.make(result.new_bytes())?;
+        if self.cost == Cost::Scan && matches!(result, Value::Text(_)) {
+            // Escaping a character takes much longer than copying it.
+            context.budget.step(result.new_bytes().saturating_sub(scanned_bytes) / 2)?;
+        }
+        Ok(result)
+    }
+
+    fn check_count(self, count: usize) -> Result<(), Fault> {
+        let expected = match (self.entry.1, self.entry.2) {
+            (min, max) if (min..=max).contains(&count) => return Ok(()),
+            (min, max) if min == max => format!("{min}"),
+            (min, MANY) => format!("at least {min}"),
+            (min, max) => format!("{min} to {max}"),
         };
-        return Err(Fault::new(format!("takes {wanted} arguments, not {}", args.len())));
+        Err(Fault(format!("takes {expected} arguments, not {count}")))
     }
-    // Charges for the arguments in advance: many functions read only their outermost level, but some write
-    // all of them out.
-    let size = args.iter().map(Value::size).fold(0, usize::saturating_add);
-    if size > SIZE_MAX {
-        return Err(Fault::new("its arguments are larger than 64 MiB together"));
+
+    fn query(self, context: &mut Context<'_>, args: &[Value]) -> Outcome {
+        let text_of = |arg: &Value| if let Value::Text(text) = arg { Some(Arc::clone(text)) } else { None };
+        let key = args.iter().map(text_of).collect::<Option<Vec<_>>>().map(|texts| (self.name, texts));
+        if let Some(result) = key.as_ref().and_then(|key| context.query_results.get(key)) {
+            return Ok(result.clone());
+        }
+        let result = (self.entry.3)(context, args)?;
+        context.budget.allocate_deep(&result)?;
+        context.query_results.extend(key.map(|key| (key, result.clone())));
+        Ok(result)
     }
-    context.step(1 + args.iter().map(|arg| arg.weight() as u64 / 64).sum::<u64>() + size as u64 / 4096)?;
-    function(context, args)
 }
 
-/// Calls a method of the scratch map.
-pub fn scratch(context: &mut Context<'_>, scratch: &Scratch, name: &str, args: &[Value]) -> Outcome {
-    context.make(args.iter().map(Value::weight).sum::<usize>() + 64)?;
-    let known = |scratch: &Scratch, key: &str| scratch.with(|values| values.contains_key(key));
-    match (name, args) {
-        ("Key", [key]) => Ok(Value::Bool(known(scratch, &string(key)?))),
-        ("Get", [key]) => {
-            let key = string(key)?;
-            Ok(scratch.with(|values| values.get(key.as_ref()).cloned()).unwrap_or(Value::Nil))
-        }
-        ("Set", [key, value]) => keep(scratch, &string(key)?, value),
-        ("SetX", [key, _]) if known(scratch, &string(key)?) => Ok(Value::text("")),
-        ("SetX", [key, value]) => keep(scratch, &string(key)?, value),
-        ("MapSet" | "MapSetX", [key, field, value]) => {
-            let (key, field) = (string(key)?, string(field)?);
-            let held = scratch.with(|values| values.get(key.as_ref()).cloned());
-            let mut entries = match &held {
-                None => std::collections::BTreeMap::new(),
-                Some(Value::Map(map)) => map.entries().clone(),
-                Some(other) => return Err(Fault::new(format!("{key:?} holds a {}, not a map", other.kind()))),
-            };
-            if name == "MapSet" || !entries.contains_key(field.as_ref()) {
-                entries.insert(field.into_owned(), value.clone());
-            }
-            let map = Value::map(entries)?;
-            context.make(map.weight())?;
-            context.step(map.weight() as u64 / 64)?;
-            keep(scratch, &key, &map)
-        }
-        ("MapValues", [key]) => {
-            let held = scratch.with(|values| values.get(string(key).unwrap_or_default().as_ref()).cloned());
-            match held {
-                None => Ok(Value::list(Vec::new())?),
-                Some(Value::Map(map)) => Ok(Value::list(map.entries().values().cloned().collect())?),
-                Some(other) => Err(Fault::new(format!("it holds a {}, not a map", other.kind()))),
-            }
-        }
-        ("Key" | "Get" | "Set" | "SetX" | "MapSet" | "MapSetX" | "MapValues", _) => {
-            Err(Fault::new(format!("scratch.{name} does not take {} arguments", args.len())))
-        }
-        _ => {
-            Err(Fault::new(format!("a scratch has no {name}; it has Get, Key, Set, SetX, MapSet, MapSetX, MapValues")))
+fn functions_of<'a>(groups: &'a [&'static [Table]]) -> impl Iterator<Item = Function> + 'a {
+    let tables = groups.iter().copied().flatten();
+    tables.flat_map(|&(cost, entries)| entries.iter().map(move |entry| Function { name: entry.0, entry, cost }))
+}
+
+/// Charges for a call. Returns how many bytes of text it has charged as scanned.
+fn charge(context: &mut Context<'_>, cost: Cost, args: &[Value]) -> Result<usize, Fault> {
+    let outermost = |arg: &Value| match (arg.plain(), cost) {
+        (Value::Text(text), _) => text.len() / COPIED_BYTES_PER_STEP,
+        (Value::List(list), Cost::Shallow) => list.items().len() / 2,
+        (Value::Map(map), Cost::Shallow) => map.entries().keys().map(|key| 3 + key.len() / COPIED_BYTES_PER_STEP).sum(),
+        _ => 0,
+    };
+    let budget = &mut context.budget;
+    budget.step(3)?;
+    match cost {
+        Cost::Constant | Cost::Shallow => args.iter().try_for_each(|arg| budget.step(outermost(arg))).map(|()| 0),
+        Cost::Deep => budget.traverse(args).and_then(|extent| budget.step(4 + 2 * extent.values)).map(|()| 0),
+        Cost::Stream => budget.traverse(args).and_then(|extent| budget.step(16 + extent.text_bytes / 16)).map(|()| 0),
+        Cost::Scan | Cost::Query => {
+            let extent = budget.traverse(args)?;
+            budget.step(4 + extent.values * 3 + extent.text_bytes / 2).map(|()| extent.text_bytes)
         }
     }
-}
-
-fn keep(scratch: &Scratch, key: &str, value: &Value) -> Outcome {
-    // Wrapping the value in a list checks whether it can be stored at all.
-    Value::list(vec![value.clone()])?;
-    scratch.with(|values| values.insert(key.to_owned(), value.clone()));
-    Ok(Value::text(""))
-}
-
-/// The argument as text; an error if it is not text.
-fn string(value: &Value) -> Result<Cow<'_, str>, Fault> {
-    match value {
-        Value::Text(text) => Ok(String::from_utf8_lossy(text)),
-        Value::Record(record) => match &record.shown_as {
-            Some(Value::Text(text)) => Ok(String::from_utf8_lossy(text)),
-            _ => Err(wanted("a string", value)),
-        },
-        other => Err(wanted("a string", other)),
-    }
-}
-
-fn bytes(value: &Value) -> Result<&[u8], Fault> {
-    match value {
-        Value::Text(text) => Ok(text),
-        other => Err(wanted("a string", other)),
-    }
-}
-
-/// Any value as text, like sprig's functions.
-fn loose(value: &Value) -> String {
-    match value {
-        Value::Nil => String::new(),
-        other => String::from_utf8_lossy(&other.show()).into_owned(),
-    }
-}
-
-fn int(value: &Value) -> Result<i64, Fault> {
-    match value {
-        Value::Int(number) => Ok(*number),
-        other => Err(wanted("a whole number", other)),
-    }
-}
-
-fn list(value: &Value) -> Result<&[Value], Fault> {
-    match value {
-        Value::List(list) => Ok(list.items()),
-        Value::Nil => Ok(&[]),
-        other => Err(wanted("a list", other)),
-    }
-}
-
-fn record_field_of<'a>(value: &'a Value, field: &str) -> Result<&'a Value, Fault> {
-    let Value::Record(record) = value else { return Err(wanted("a list of what ls, tree or service give", value)) };
-    record.field(field).ok_or_else(|| Fault::new(format!("{} has no {field}", record.name)))
-}
-
-fn wanted(what: &str, found: &Value) -> Fault {
-    Fault::new(format!("wants {what}, not a {}", found.kind()))
-}
-
-fn text(text: impl AsRef<[u8]>) -> Outcome {
-    Ok(Value::text(text))
 }

@@ -1,36 +1,39 @@
 //! `sockaddr "…"`: addresses of the node, chosen by a pipeline in go-sockaddr's language. Its most common functions work.
 
-use super::data::unlike;
-use super::text::pattern;
-use super::{Entry, MANY, Outcome, string, text};
-use crate::data::{Content, Dependency, Fetched, InterfaceAddress};
-use crate::exec::{Context, Fault};
+use super::args::{string, text};
+use super::{Cost, MANY, Outcome, Table};
+use crate::context::{Context, Fault};
+use crate::data::{Content, Dependency, InterfaceAddress};
+use crate::number::unescape;
 use crate::value::Value;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-pub const TABLE: &[Entry] = &[("sockaddr", 1, MANY, sockaddr)];
+pub const TABLES: &[Table] = &[(Cost::Query, &[("sockaddr", 1, MANY, sockaddr)])];
 
-type Selector = Box<dyn Fn(&InterfaceAddress) -> bool>;
+type Addresses = Vec<InterfaceAddress>;
 
 fn sockaddr(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let words = args.iter().map(string).collect::<Result<Vec<_>, _>>()?;
-    let mut found = match context.fetch(Dependency::Addresses)? {
-        Some(Fetched::Found(Content::Addresses(found))) => found,
-        Some(Fetched::Found(_)) => return Err(unlike()),
-        _ => Vec::new(),
+    let mut found = match context.fetch(&Dependency::Addresses)? {
+        Some(Content::Addresses(found)) => found,
+        Some(_) => return Err(Fault::unexpected_content()),
+        None => Vec::new(),
     };
     let pipeline = words.join(" ");
-    let mut commands = commands(&pipeline);
+    context.budget.step(pipeline.len() * (2 + found.len()))?;
+    let commands = commands(&pipeline).ok_or_else(|| Fault::new("invalid quoted string in the pipeline"))?;
+    let mut commands: Vec<Vec<&str>> =
+        commands.iter().map(|words| words.iter().map(String::as_str).collect()).collect();
     let last = commands.pop().unwrap_or_default();
     for command in commands {
-        found = filtered(found, &command)?;
+        found = filtered(context, found, &command)?;
     }
-    text(shown(found, &last)?)
+    text(shown(context, found, &last)?)
 }
 
 /// The commands of a pipeline, each with its arguments.
-fn commands(mut rest: &str) -> Vec<Vec<&str>> {
+fn commands(mut rest: &str) -> Option<Vec<Vec<String>>> {
     let (mut commands, mut command) = (Vec::new(), Vec::new());
     loop {
         rest = rest.trim_start();
@@ -41,17 +44,19 @@ fn commands(mut rest: &str) -> Vec<Vec<&str>> {
                 rest = &rest[1..];
                 continue;
             }
-            '"' | '`' => rest[1..].split_once(first).unwrap_or((&rest[1..], "")),
+            '"' | '`' => rest[1..].split_once(first)?,
             _ => rest.split_at(rest.find(|c: char| c.is_whitespace() || c == '|').unwrap_or(rest.len())),
         };
-        command.push(word);
+        // Go refuses an unknown escape such as `\d`, which can only be meant for a regular expression.
+        let unescaped = if first == '"' { unescape(word, first) } else { None };
+        command.push(unescaped.map_or(Some(word.to_owned()), |bytes| String::from_utf8(bytes).ok())?);
         rest = after;
     }
     commands.push(command);
-    commands
+    Some(commands)
 }
 
-fn filtered(mut found: Vec<InterfaceAddress>, command: &[&str]) -> Result<Vec<InterfaceAddress>, Fault> {
+fn filtered(context: &mut Context<'_>, mut found: Addresses, command: &[&str]) -> Result<Addresses, Fault> {
     match command {
         ["GetAllInterfaces"] => {}
         ["GetDefaultInterfaces"] => found.retain(|one| one.is_default),
@@ -63,10 +68,9 @@ fn filtered(mut found: Vec<InterfaceAddress>, command: &[&str]) -> Result<Vec<In
             found = in_order(found);
             found.retain(|one| !is_private(one.address.addr()));
         }
-        ["include", property, value] => found.retain(selector(property, value)?),
-        ["exclude", property, value] => {
-            let is_excluded = selector(property, value)?;
-            found.retain(|one| !is_excluded(one));
+        [verb @ ("include" | "exclude"), property, value] => {
+            let mut matches = matching(context, &found, property, value)?.into_iter();
+            found.retain(|_| matches.next() == Some(*verb == "include"));
         }
         _ => return Err(unknown(command)),
     }
@@ -74,15 +78,13 @@ fn filtered(mut found: Vec<InterfaceAddress>, command: &[&str]) -> Result<Vec<In
 }
 
 /// What the last command of a pipeline makes of the addresses.
-fn shown(mut found: Vec<InterfaceAddress>, command: &[&str]) -> Result<String, Fault> {
+fn shown(context: &mut Context<'_>, found: Addresses, command: &[&str]) -> Result<String, Fault> {
+    let first = |found: Addresses, name| found.first().map_or(Ok(String::new()), |one| attribute(one, name));
     match command {
-        ["GetPrivateIP"] => shown(filtered(found, &["GetPrivateInterfaces"])?, &["attr", "address"]),
-        ["GetPublicIP"] => shown(filtered(found, &["GetPublicInterfaces"])?, &["attr", "address"]),
-        ["GetInterfaceIP", name] => {
-            found.retain(selector("name", name)?);
-            shown(in_order(found), &["attr", "address"])
-        }
-        ["attr", name] => found.first().map_or(Ok(String::new()), |one| attribute(one, name)),
+        ["GetPrivateIP"] => first(filtered(context, found, &["GetPrivateInterfaces"])?, "address"),
+        ["GetPublicIP"] => first(filtered(context, found, &["GetPublicInterfaces"])?, "address"),
+        ["GetInterfaceIP", name] => first(in_order(filtered(context, found, &["include", "name", name])?), "address"),
+        ["attr", name] => first(found, name),
         ["join", name, between] => {
             let all = found.iter().map(|one| attribute(one, name)).collect::<Result<Vec<_>, _>>()?;
             Ok(all.join(*between))
@@ -93,15 +95,18 @@ fn shown(mut found: Vec<InterfaceAddress>, command: &[&str]) -> Result<String, F
 
 fn unknown(command: &[&str]) -> Fault {
     Fault::new(format!(
-        "{:?} is not built; write GetPrivateIP, GetPublicIP, GetInterfaceIP \"eth0\", or a list such as GetPrivateInterfaces, \
+        "{:?} is not supported; write GetPrivateIP, GetPublicIP, GetInterfaceIP \"eth0\", or a list such as GetPrivateInterfaces, \
          then include or exclude, and at the end attr or join",
         command.join(" ")
     ))
 }
 
-/// Leaves out loopback addresses. Those of the default route come first, then IPv4, then large networks.
+/// Leaves out loopback and link-local addresses. Those of the default route come first, then IPv4, then large networks.
 fn in_order(mut found: Vec<InterfaceAddress>) -> Vec<InterfaceAddress> {
-    found.retain(|one| !one.address.addr().is_loopback());
+    found.retain(|one| match one.address.addr() {
+        IpAddr::V4(address) => !address.is_loopback() && !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_loopback() && !address.is_unicast_link_local(),
+    });
     found.sort_by_key(|one| (!one.is_default, one.address.addr().is_ipv6(), one.address.prefix_len()));
     found
 }
@@ -116,26 +121,22 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// What `include` and `exclude` look for. Names and addresses are regular expressions.
-fn selector(property: &str, value: &str) -> Result<Selector, Fault> {
-    let selector: Selector = match property {
-        "name" => {
-            let names = pattern(value)?;
-            Box::new(move |one: &InterfaceAddress| names.is_match(&one.interface))
-        }
-        "address" => {
-            let addresses = pattern(value)?;
-            Box::new(move |one: &InterfaceAddress| addresses.is_match(&one.address.to_string()))
+/// For each address, whether `include` and `exclude` mean it. Names and addresses are regular expressions.
+fn matching(context: &mut Context<'_>, found: &Addresses, property: &str, value: &str) -> Result<Vec<bool>, Fault> {
+    match property {
+        "name" | "address" => {
+            let pattern = context.pattern(value)?;
+            let subject = |one: &InterfaceAddress| {
+                if property == "name" { one.interface.clone() } else { one.address.to_string() }
+            };
+            found.iter().map(|one| pattern.is_match(&subject(one), &mut context.budget)).collect()
         }
         "network" => {
             let networks = value.split('|').map(network).collect::<Result<Vec<_>, _>>()?;
-            Box::new(move |one: &InterfaceAddress| networks.iter().any(|network| network.contains(&one.address.addr())))
+            Ok(found.iter().map(|one| networks.iter().any(|network| network.contains(&one.address.addr()))).collect())
         }
-        other => {
-            return Err(Fault::new(format!("addresses are not chosen by {other:?}; use name, address or network")));
-        }
-    };
-    Ok(selector)
+        other => Err(Fault::new(format!("addresses are not chosen by {other:?}; use name, address or network"))),
+    }
 }
 
 fn network(text: &str) -> Result<IpNet, Fault> {

@@ -1,24 +1,26 @@
+//! Tests of whole templates, and the data and helpers that they share.
+
+mod limits;
+mod properties;
+mod queries;
+mod vault;
+
 use super::*;
-use crate::data::Fetched;
-use proptest::prelude::*;
-use std::cell::RefCell;
 
 #[derive(Default)]
 struct Store {
     known: BTreeMap<Dependency, Fetched>,
-    asked: RefCell<Vec<Dependency>>,
 }
 
 impl Data for Store {
     fn fetch(&self, wanted: &Dependency) -> Fetched {
-        self.asked.borrow_mut().push(wanted.clone());
         self.known.get(wanted).cloned().unwrap_or(Fetched::Pending)
     }
 }
 
 impl Store {
     fn with(known: impl IntoIterator<Item = (Dependency, Fetched)>) -> Self {
-        Self { known: known.into_iter().collect(), ..Self::default() }
+        Self { known: known.into_iter().collect() }
     }
 }
 
@@ -51,11 +53,15 @@ fn check(text: &str, expect: &str) {
     check_with(&Store::default(), text, expect);
 }
 
-fn check_fails(text: &str, reason: &str) {
-    match render(text, &Store::default()) {
-        Outcome::Failed(error) => assert!(error.to_string().contains(reason), "{text}: {error}"),
-        other => panic!("{text}: {other:?}"),
+fn check_fails_with(store: &Store, text: &str, reason: &str) {
+    match render(text, store) {
+        Outcome::Failed(error) => assert!(error.to_string().contains(reason), "{text:.300}: {error}"),
+        other => panic!("{text:.300}: {:.300}", format!("{other:?}")),
     }
+}
+
+fn check_fails(text: &str, reason: &str) {
+    check_fails_with(&Store::default(), text, reason);
 }
 
 /// Integers stay integers, as in the Go program that produced the expected results.
@@ -76,8 +82,8 @@ fn value(json: &serde_json::Value) -> Value {
 
 #[test]
 fn templates_come_out_as_go_renders_them() {
-    let cases: serde_json::Value = serde_json::from_str(include_str!("../tests/golden/cases.json")).unwrap();
-    let answers: Vec<Option<String>> = serde_json::from_str(include_str!("../tests/golden/expected.json")).unwrap();
+    let cases: serde_json::Value = serde_json::from_str(include_str!("../../tests/golden/cases.json")).unwrap();
+    let answers: Vec<Option<String>> = serde_json::from_str(include_str!("../../tests/golden/expected.json")).unwrap();
     let (dot, env, store) = (value(&cases["data"]), env(), Store::default());
     let inputs = Inputs { env: &env, now: model::Timestamp(0), data: &store, error_on_missing_key: false };
     let mut wrong = Vec::new();
@@ -102,6 +108,60 @@ fn templates_come_out_as_go_renders_them() {
     assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), answers.len(), wrong.join("\n"));
 }
 
+/// The file has a template on one line and, on the next, what `vault agent` 2.0.1 (consul-template 0.41.1 with sprig
+/// 3.3.0) has rendered from it.
+#[test]
+fn functions_compute_what_vault_agent_computes() {
+    let lines: Vec<&str> = include_str!("../../tests/golden/functions.txt").lines().collect();
+    let (store, mut wrong) = (vault::store(), Vec::new());
+    for case in lines.chunks(2) {
+        let found = match render(case[0], &store) {
+            Outcome::Text(text) => format!("=> {}", String::from_utf8_lossy(&text)),
+            other => format!("{other:?}"),
+        };
+        if found != case[1] {
+            wrong.push(format!("{}\n   found {found}\nexpected {}", case[0], case[1]));
+        }
+    }
+    assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), lines.len() / 2, wrong.join("\n"));
+}
+
+#[test]
+fn invalid_arguments_are_errors_instead_of_empty_results() {
+    for (text, reason) in [
+        (r#"{{mustEnv "NONE"}}"#, "empty or not in the task's environment"),
+        (r#"{{"/w==" | base64Decode | toUpper}}"#, "invalid UTF-8"),
+        (r#"{{parseFloat "1e999"}}"#, "is not a float64"),
+        ("{{99999999999999999999}}", "is not a number"),
+        ("{{09}}", "is not a number"),
+        (r#"{{sprig_toDate "2006-01-02" "2023-02-29"}}"#, "invalid time"),
+        (r#"{{sprig_toDate "15 MST" "10 CET"}}"#, "invalid time"),
+        (r#"{{sprig_dateModify "1d" 0}}"#, "invalid duration"),
+        (r#"{{sprig_semverCompare ">> 1" "1.0.0"}}"#, "invalid constraint"),
+        (r#"{{sprig_semverCompare "" "1.0.0"}}"#, "invalid constraint"),
+        (r#"{{sprig_semver "1.2.3.4"}}"#, "invalid version"),
+        (r#"{{sprig_urlParse "http://a:b"}}"#, "invalid URL"),
+        (r#"{{sprig_urlParse "http://a/%zz"}}"#, "invalid URL"),
+        (r#"{{sprig_b32dec "MY======MY======"}}"#, "invalid base32"),
+        ("{{sprig_divf 1 0}}", "division by zero"),
+        ("{{sprig_chunk 0 list}}", "at least 1"),
+        ("{{sprig_slice (list 1) 2}}", "out of range"),
+        (r#"{{sockaddr `GetInterfaceIP "eth0`}}"#, "invalid quoted string"),
+        ("{{sprig_randInt 1 2}}", "random values are not supported"),
+        (r#"{{writeToFile "a"}}"#, "only its own destination"),
+    ] {
+        check_fails_with(&Store::with([(Dependency::Addresses, Fetched::Absent)]), text, reason);
+    }
+}
+
+#[test]
+fn times_are_relative_to_the_input() {
+    check(
+        r#"{{sprig_ago 1699996399}} {{now | dateModify "24h" | htmlDate}} {{toDate "2006" "2021" | durationRound}}"#,
+        "1h0m1s 2023-11-15 2y",
+    );
+}
+
 fn service(name: &str, id: &str, tags: &[&str]) -> ServiceEntry {
     ServiceEntry {
         id: id.to_owned(),
@@ -114,6 +174,7 @@ fn service(name: &str, id: &str, tags: &[&str]) -> ServiceEntry {
         status: "passing".to_owned(),
         node: "n1".to_owned(),
         node_id: "node-1".to_owned(),
+        datacenter: "dc1".to_owned(),
         ..ServiceEntry::default()
     }
 }
@@ -121,7 +182,7 @@ fn service(name: &str, id: &str, tags: &[&str]) -> ServiceEntry {
 fn store() -> Store {
     let named = |name: &str, any| Dependency::Service { name: name.to_owned(), any };
     let keys = |pairs: &[(&str, &str)]| {
-        let key = |(path, value): &(&str, &str)| KeyValue { path: (*path).to_owned(), value: (*value).to_owned() };
+        let key = |(path, value): &(&str, &str)| KeyValue { path: (*path).to_owned(), value: (*value).into() };
         Fetched::Found(Content::Keys(pairs.iter().map(key).collect()))
     };
     let web = vec![service("web", "1", &["blue", "v1"]), service("web", "2", &["green"])];
@@ -129,6 +190,11 @@ fn store() -> Store {
         (named("web", false), Fetched::Found(Content::Services(web.clone()))),
         (named("web", true), Fetched::Found(Content::Services(web))),
         (named("none", false), Fetched::Absent),
+        (
+            Dependency::Scope,
+            Fetched::Found(Content::Scope(Scope { namespace: "dev".to_owned(), region: "eu".to_owned() })),
+        ),
+        (Dependency::Datacenters, Fetched::Found(Content::Datacenters(vec!["dc1".to_owned(), "dc2".to_owned()]))),
         (
             Dependency::Services,
             Fetched::Found(Content::ServiceNames([("web".to_owned(), vec!["blue".to_owned()])].into())),
@@ -175,7 +241,7 @@ fn services_keys_variables_and_files_are_shown_as_consul_template_does() {
         "00001_7_1__no_none_=1 00002_7_2__no_none_=1 ",
     );
     let wrong = render("{{service \"web\" | byMeta \"version|int\"}}", &store);
-    assert!(matches!(wrong, Outcome::Failed(error) if error.to_string().contains("\"7.1\", no number")));
+    assert!(matches!(wrong, Outcome::Failed(error) if error.to_string().contains("\"7.1\": expected an integer")));
     check("{{range service \"green.web@dc1\"}}{{.ID}}{{end}}", "2");
     check("{{range service \"web|any\"}}x{{end}}", "xx");
     check("{{range service \"web\" \"any\"}}{{.Status}} {{end}}", "passing passing ");
@@ -188,8 +254,8 @@ fn services_keys_variables_and_files_are_shown_as_consul_template_does() {
     check("{{range tree \"a\"}}{{.Key}}={{.Value}} {{end}}", "b=1 c/d=2 c/e=3 ");
     check("{{with tree \"a\" | explode}}{{.c.d}}{{.b}}{{end}}", "21");
     check(
-        "{{range $k, $pairs := tree \"a\" | byKey}}{{$k}}:{{range $n, $p := $pairs}}{{$n}}{{$p.Value}}{{end}}{{end}}",
-        "c:d2e3",
+        "{{range $k, $pairs := tree \"a\" | byKey}}{{$k}}:{{range $n, $p := $pairs}}{{$n}}{{$p.Key}}{{$p.Value}}{{end}}{{end}}",
+        "c:dd2ee3",
     );
     check("{{(nomadVar \"empty\").Keys}} {{len (nomadVar \"empty\").Tuples}}", "[] 0");
     check("{{with nomadVar \"nomad/jobs/web\"}}{{.user}}:{{.pass.Value}}{{end}}", "u<:p");
@@ -219,6 +285,7 @@ fn addresses_of_the_node_are_chosen_as_go_sockaddr_does() {
     let all = vec![
         at("lo", "127.0.0.1/8", false),
         at("docker0", "172.17.0.1/16", false),
+        at("eth0", "169.254.0.9/16", true),
         at("eth1", "2001:db8::7/64", false),
         at("eth1", "192.0.2.7/24", false),
         at("eth0", "10.0.0.9/32", true),
@@ -230,6 +297,7 @@ fn addresses_of_the_node_are_chosen_as_go_sockaddr_does() {
         ("GetPublicIP", "192.0.2.7"),
         ("GetInterfaceIP \"docker0\"", "172.17.0.1"),
         ("GetInterfaceIP \"eth9\"", ""),
+        (r#"GetInterfaceIP "docker\\d""#, "172.17.0.1"),
         ("GetPrivateInterfaces | attr \"name\"", "eth0"),
         ("GetAllInterfaces | include \"network\" \"10.9.0.0/16|172.16.0.0/12\" | attr \"address\"", "172.17.0.1"),
         ("GetPrivateInterfaces|exclude \"name\" \"docker.*\"|join \"address\" \" \"", "10.0.0.5 10.0.0.9"),
@@ -362,188 +430,14 @@ fn a_missing_key_is_an_error_where_that_is_asked_for() {
 #[test]
 fn mistakes_are_told_with_their_line() {
     check_fails("a\n{{ if }}", "line 2: if is empty");
-    check_fails("\n\n{{pkiCert \"x\"}}", "line 3: pkiCert: pkiCert is not built");
+    check_fails("\n\n{{plugin \"x\"}}", "line 3: plugin: templates cannot run programs");
     check_fails("{{nope 1}}", "function \"nope\" is not defined");
     check_fails("a\n{{divide 0 1}}", "line 2: divide: division by zero");
     check_fails("{{if true}}", "add its `end`");
-    check_fails("{{parseJSON \"{\"}}", "not JSON");
+    check_fails("{{parseJSON \"{\"}}", "invalid JSON");
     check_fails("{{env}}", "takes 1 arguments, not 0");
-    check_fails("{{\"x\" | regexMatch \"(\"}}", "not a regular expression");
+    check_fails("{{\"x\" | regexMatch \"(\"}}", "invalid regular expression");
     assert!(
         matches!(render("{{file \"../etc/passwd\"}}", &store()), Outcome::Failed(error) if error.reason.contains("outside"))
     );
-}
-
-#[test]
-fn hostile_templates_end_with_a_reason() {
-    check_fails("{{define \"a\"}}{{template \"a\"}}{{end}}{{template \"a\"}}", "deep");
-    check_fails("{{define \"a\"}}{{if true}}{{executeTemplate \"a\"}}{{end}}{{end}}{{template \"a\"}}", "deep");
-    check_fails(&"{{if true}}".repeat(10_000), "deep");
-    check_fails(&format!("{{{{{}1{}}}}}", "(".repeat(10_000), ")".repeat(10_000)), "deep");
-    check_fails(&"{{if 0}}{{else ".repeat(1_000), "unexpected");
-    check_fails(&format!("{{{{if 0}}}}{}", "{{else if 0}}".repeat(1_000)), "deep");
-    check_fails("{{range 1000000000000}}{{end}}", "steps");
-    check_fails("{{range 100000}}{{range 100000}}x{{end}}{{end}}", "than");
-    check_fails("{{range loop 1000000}}{{end}}", "turns");
-    check_fails("{{$x := \"aaaaaaaaaaaaaaaa\"}}{{range 60}}{{$x = printf \"%s%s\" $x $x}}{{end}}", "bytes");
-    check_fails("{{$x := list}}{{range 1000}}{{$x = list $x}}{{end}}{{$x}}", "deep");
-    check_fails("{{$x := \"aaaaaaaa\"}}{{range loop 40}}{{$x = list $x $x}}{{end}}{{$x}}", "64 MiB");
-    check_fails("{{$x := dict}}{{range loop 40}}{{$x = dict \"a\" $x \"b\" $x}}{{end}}{{$x}}", "64 MiB");
-    check_fails("{{$x := 1}}{{range 20}}{{$x = list $x $x}}{{end}}{{print $x $x $x}}", "64 MiB");
-    let large = "{{$x := repeat 1000000 \"x\"}}{{$x = list $x $x $x $x $x $x $x $x}}";
-    check_fails(&format!("{large}{{{{range 10000}}}}{{{{$y := has $x (list $x)}}}}{{{{end}}}}"), "steps");
-    check_fails("{{printf \"%1000000d\" (loop 100000)}}", "bytes");
-    check_fails("{{scratch.Set \"a\" scratch}}", "scratch");
-    check_fails("{{repeat 1000000000 \"x\"}}", "bytes");
-    check_fails("{{printf \"%1000000d%1000000d%1000000d%1000000d%1000000d\" 1 2 3 4 5}}", "bytes");
-    check_fails("{{\"a\" | indent 1000000000}}", "bytes");
-    check_fails("{{repeat 1000000 \"a\" | replaceAll \"\" (repeat 1000 \"b\")}}", "bytes");
-    check_fails(&format!("{{{{repeat 100000 \"a\" | regexReplaceAll \".\" \"{}\"}}}}", "$0".repeat(50)), "bytes");
-    check_fails("{{\"x\" | regexMatch \"((a{100}){100}){100}\"}}", "not a regular expression");
-    check_fails(&format!("{{{{parseJSON `{}`}}}}", "[".repeat(100_000)), "not JSON");
-    check_fails(&"x".repeat(SOURCE_BYTES_MAX + 1), "larger");
-    check_fails("{{range 100}}{{repeat 100000 \"x\"}}{{end}}", "larger than");
-    check_fails("{{divide -1 -9223372036854775808}}", "64 bits");
-    check("{{len (printf \"%.70000f%.70000e%.70000g\" 1.5 1.5 1.5)}}", "130011");
-    check("{{modulo -1 -9223372036854775808}}{{index (list 1) 0 | untilStep 1 5 | len}}", "04");
-}
-
-proptest! {
-    #![proptest_config(ProptestConfig { cases: 3000, failure_persistence: None, ..ProptestConfig::default() })]
-
-    #[test]
-    fn no_text_makes_it_panic(text in "\\PC{0,80}") {
-        render(&text, &store());
-    }
-
-    #[test]
-    fn no_mixture_of_real_pieces_makes_it_panic(pieces in prop::collection::vec(prop::sample::select(PIECES.to_vec()), 0..24)) {
-        let text: String = pieces.concat();
-        render(&text, &store());
-        render(&format!("{{{{{}}}}}", pieces.join(" ")), &store());
-    }
-}
-
-const PIECES: &[&str] = &[
-    "{{",
-    "}}",
-    "{{- ",
-    " -}}",
-    "{{end}}",
-    "{{else}}",
-    "if ",
-    "range ",
-    "with ",
-    "template ",
-    "define ",
-    "block ",
-    "\"a\"",
-    "break",
-    "continue",
-    "$x",
-    ":=",
-    "=",
-    "$",
-    ".",
-    ".a",
-    ".Key",
-    "(",
-    ")",
-    "|",
-    " ",
-    ",",
-    "1",
-    "-1",
-    "1.5",
-    "0x7f",
-    "'a'",
-    "`r`",
-    "nil",
-    "true",
-    "printf ",
-    "\"%v%5.2f%q%x\"",
-    "index ",
-    "slice ",
-    "len ",
-    "eq ",
-    "lt ",
-    "and ",
-    "or ",
-    "not ",
-    "service ",
-    "\"web\"",
-    "key ",
-    "tree ",
-    "explode ",
-    "byKey ",
-    "byTag ",
-    "nomadVar ",
-    "parseJSON ",
-    "`{\"a\":[1]}`",
-    "toJSON ",
-    "toYAML ",
-    "toTOML ",
-    "toJSONPretty ",
-    "split ",
-    "join ",
-    "indent ",
-    "regexReplaceAll ",
-    "replaceAll ",
-    "loop ",
-    "add ",
-    "divide ",
-    "modulo ",
-    "scratch.Set ",
-    "scratch.Get ",
-    "timestamp ",
-    "substr ",
-    "trunc ",
-    "until ",
-    "untilStep ",
-    "dict ",
-    "list ",
-    "trimSuffix ",
-    "html ",
-    "js ",
-    "urlquery ",
-    "9223372036854775807",
-    "\"\"",
-    "é",
-    "/*",
-    "*/",
-];
-
-#[test]
-fn secrets_have_the_fields_of_vaults_go_client() {
-    let secret = |path: &str, data: &[(&str, &str)]| Dependency::Secret {
-        path: path.to_owned(),
-        data: data.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect(),
-    };
-    let found = |json| Fetched::Found(Content::Secret(json));
-    let store = Store::with([
-        (
-            secret("kv/data/db", &[]),
-            found(serde_json::json!({ "data": { "data": { "port": 10000000, "user": "a" } } })),
-        ),
-        (
-            secret("auth/token/create", &[("policies", "a=b")]),
-            found(serde_json::json!({ "auth": { "client_token": "t" } })),
-        ),
-        (secret("none", &[]), Fetched::Absent),
-        (Dependency::Secrets("kv/metadata".to_owned()), found(serde_json::json!({ "data": { "keys": ["a", "b/"] } }))),
-    ]);
-    check_with(
-        &store,
-        "{{ with secret \"kv/data/db\" }}{{ .Data.data.user }}:{{ .Data.data.port }}{{ end }}",
-        "a:10000000",
-    );
-    check_with(
-        &store,
-        "{{ with secret \"/auth/token/create\" \"policies=a=b\" }}{{ .Auth.ClientToken }}{{ end }}",
-        "t",
-    );
-    check_with(&store, "{{ range secrets \"kv/metadata/\" }}{{ . }},{{ end }}", "a,b/,");
-    let missing = render("{{ with secret \"none\" }}{{ .Data.x }}{{ end }}", &store);
-    assert_eq!(missing, Outcome::Pending([secret("none", &[])].into()));
-    assert!(Template::parse("{{ secret \"a\" }}", Delimiters::default()).unwrap().asks_vault());
 }

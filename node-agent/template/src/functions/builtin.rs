@@ -1,29 +1,55 @@
 //! The functions of Go's `text/template` itself: comparison, logic, indexing, printing and escaping.
 
-use super::{Entry, MANY, Outcome, int, wanted};
-use crate::exec::{Context, Fault};
+use super::args::{expected, int, string};
+use super::{Cost, MANY, Outcome, Table};
+use crate::context::{Context, Fault};
 use crate::format;
 use crate::value::Value;
 use std::cmp::Ordering;
 
-pub const TABLE: &[Entry] = &[
-    ("eq", 1, MANY, eq),
-    ("ne", 2, 2, |c, args| Ok(Value::Bool(!eq(c, args)?.is_true()))),
-    ("lt", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? == Ordering::Less))),
-    ("le", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? != Ordering::Greater && !is_nan(args)))),
-    ("gt", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? == Ordering::Greater && !is_nan(args)))),
-    ("ge", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? != Ordering::Less && !is_nan(args)))),
-    ("not", 1, 1, not),
-    ("len", 1, 1, len),
-    ("index", 1, MANY, index),
-    ("slice", 1, 4, slice),
-    ("print", 0, MANY, |_, args| Ok(Value::text(format::sprint(args)))),
-    ("println", 0, MANY, println),
-    ("printf", 1, MANY, printf),
-    ("html", 0, MANY, |c, args| escaped(c, args, html)),
-    ("js", 0, MANY, |c, args| escaped(c, args, js)),
-    ("urlquery", 0, MANY, |c, args| escaped(c, args, urlquery)),
+pub const TABLES: &[Table] = &[
+    (
+        Cost::Constant,
+        &[
+            ("and", 1, MANY, interpreted),
+            ("or", 1, MANY, interpreted),
+            ("executeTemplate", 1, 2, interpreted),
+            ("eq", 1, MANY, eq),
+            ("ne", 2, 2, |c, args| Ok(Value::Bool(!eq(c, args)?.is_true()))),
+            ("lt", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? == Ordering::Less))),
+            ("le", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? != Ordering::Greater && !is_nan(args)))),
+            ("gt", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? == Ordering::Greater && !is_nan(args)))),
+            ("ge", 2, 2, |_, args| Ok(Value::Bool(order(&args[0], &args[1])? != Ordering::Less && !is_nan(args)))),
+            ("not", 1, 1, not),
+            ("len", 1, 1, len),
+            ("index", 1, MANY, index),
+            ("slice", 1, 4, slice),
+        ],
+    ),
+    (
+        Cost::Deep,
+        &[
+            ("print", 0, MANY, |_, args| Ok(Value::text(format::sprint(args)))),
+            ("println", 0, MANY, println),
+            ("printf", 1, MANY, |c, args| {
+                Ok(Value::text(format::sprintf(&mut c.budget, string(&args[0])?, &args[1..])?))
+            }),
+        ],
+    ),
+    (
+        Cost::Scan,
+        &[
+            ("html", 0, MANY, |c, args| escaped(c, args, |text| html(&String::from_utf8_lossy(text)))),
+            ("js", 0, MANY, |c, args| escaped(c, args, |text| js(&String::from_utf8_lossy(text)))),
+            ("urlquery", 0, MANY, |c, args| escaped(c, args, urlquery)),
+        ],
+    ),
 ];
+
+/// The entry of functions that the interpreter evaluates itself, because they skip arguments or execute templates.
+fn interpreted(_: &mut Context<'_>, _: &[Value]) -> Outcome {
+    Err(Fault::new("cannot be called here"))
+}
 
 fn not(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::Bool(!args[0].is_true()))
@@ -43,7 +69,7 @@ fn eq(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 fn same(left: &Value, right: &Value) -> Result<bool, Fault> {
-    match (plain(left), plain(right)) {
+    match (left.plain(), right.plain()) {
         (Value::Nil, Value::Nil) => Ok(true),
         (Value::Nil, _) | (_, Value::Nil) => Ok(false),
         (Value::Bool(left), Value::Bool(right)) => Ok(left == right),
@@ -56,16 +82,8 @@ fn same(left: &Value, right: &Value) -> Result<bool, Fault> {
     }
 }
 
-/// Replaces an item of a variable by its value.
-fn plain(value: &Value) -> &Value {
-    match value {
-        Value::Record(record) => record.shown_as.as_ref().unwrap_or(value),
-        other => other,
-    }
-}
-
 fn order(left: &Value, right: &Value) -> Result<Ordering, Fault> {
-    match (plain(left), plain(right)) {
+    match (left.plain(), right.plain()) {
         (Value::Int(left), Value::Int(right)) => Ok(left.cmp(right)),
         (Value::Float(left), Value::Float(right)) => Ok(left.partial_cmp(right).unwrap_or(Ordering::Equal)),
         (Value::Text(left), Value::Text(right)) => Ok(left.cmp(right)),
@@ -80,11 +98,11 @@ fn is_nan(args: &[Value]) -> bool {
 }
 
 fn len(_: &mut Context<'_>, args: &[Value]) -> Outcome {
-    let count = match plain(&args[0]) {
+    let count = match args[0].plain() {
         Value::Text(text) => text.len(),
         Value::List(list) => list.items().len(),
         Value::Map(map) => map.entries().len(),
-        other => return Err(wanted("a string, list or map", other)),
+        other => return Err(expected("a string, list or map", other)),
     };
     Ok(Value::Int(i64::try_from(count).unwrap_or(i64::MAX)))
 }
@@ -92,38 +110,31 @@ fn len(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 fn index(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let mut value = args[0].clone();
     for key in &args[1..] {
-        value = element(context, &value, key)?;
+        context.budget.step(2)?;
+        value = element(&value, key)?;
     }
     Ok(value)
 }
 
-fn element(context: &Context<'_>, value: &Value, key: &Value) -> Outcome {
+fn element(value: &Value, key: &Value) -> Outcome {
     let at = |length: usize| -> Result<usize, Fault> {
         let index = int(key)?;
         let found = usize::try_from(index).ok().filter(|index| *index < length);
         found.ok_or_else(|| Fault::new(format!("index out of range: {index}")))
     };
-    match value {
+    match value.plain() {
         Value::List(list) => Ok(list.items()[at(list.items().len())?].clone()),
         Value::Text(text) => Ok(Value::Int(i64::from(text[at(text.len())?]))),
-        Value::Map(map) => {
-            let Value::Text(key) = plain(key) else { return Err(wanted("a string as the map's key", key)) };
-            let key = String::from_utf8_lossy(key);
-            match map.entries().get(key.as_ref()) {
-                Some(value) => Ok(value.clone()),
-                None if context.inputs.error_on_missing_key => {
-                    Err(Fault::new(format!("map has no entry for key {key:?}")))
-                }
-                None => Ok(map.absent()),
-            }
-        }
+        Value::Map(map) if map.has_integer_keys() => Ok(map.get(&int(key)?.to_string()).unwrap_or(Value::Nil)),
+        // As in Go, a missing key is no error here, whatever `error_on_missing_key` says.
+        Value::Map(map) => Ok(map.get(string(key)?).unwrap_or_else(|| map.absent())),
         Value::Nil => Err(Fault::new("index of nil")),
         other => Err(Fault::new(format!("can't index a {}", other.kind()))),
     }
 }
 
 fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
-    let length = match &args[0] {
+    let length = match args[0].plain() {
         Value::Text(text) => text.len(),
         Value::List(list) => list.items().len(),
         other => return Err(Fault::new(format!("can't slice a {}", other.kind()))),
@@ -141,7 +152,7 @@ fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     if from > to {
         return Err(Fault::new(format!("invalid slice index: {from} > {to}")));
     }
-    match &args[0] {
+    match args[0].plain() {
         Value::Text(text) => Ok(Value::text(&text[from..to])),
         Value::List(list) => Ok(Value::list(list.items()[from..to].to_vec())?),
         _ => Err(Fault::new("cannot be sliced")),
@@ -153,16 +164,11 @@ fn println(_: &mut Context<'_>, args: &[Value]) -> Outcome {
     Ok(Value::text([shown.join(&b' '), b"\n".to_vec()].concat()))
 }
 
-fn printf(context: &mut Context<'_>, args: &[Value]) -> Outcome {
-    let Value::Text(pattern) = &args[0] else { return Err(wanted("a string as the format", &args[0])) };
-    Ok(Value::text(format::sprintf(context, pattern, &args[1..])?))
-}
-
-/// Applies an escaping function, which makes the text at most six times as long.
-fn escaped(context: &mut Context<'_>, args: &[Value], escape: fn(&str) -> String) -> Outcome {
+/// Applies an escaping function, which may format a number for each byte.
+fn escaped(context: &mut Context<'_>, args: &[Value], escape: fn(&[u8]) -> String) -> Outcome {
     let plain = format::sprint(args);
-    context.make(plain.len() * 6)?;
-    Ok(Value::text(escape(&String::from_utf8_lossy(&plain))))
+    context.budget.step(plain.len() * 2)?;
+    Ok(Value::text(escape(&plain)))
 }
 
 fn html(text: &str) -> String {
@@ -197,9 +203,9 @@ fn js(text: &str) -> String {
     out
 }
 
-fn urlquery(text: &str) -> String {
+fn urlquery(text: &[u8]) -> String {
     let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
+    for &byte in text {
         match byte {
             b' ' => out.push('+'),
             b'-' | b'_' | b'.' | b'~' => out.push(char::from(byte)),

@@ -1,0 +1,139 @@
+//! The state of a rendering that functions can access: inputs, budget, dependencies and caches.
+
+use crate::Inputs;
+use crate::budget::Budget;
+use crate::data::{Content, Dependency, Fetched};
+use crate::pattern::Pattern;
+use crate::value::{Entries, Map, Unbounded, Value};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// An error without its position; the caller knows the current line.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Fault(pub String);
+
+impl Fault {
+    pub fn new(reason: impl Into<String>) -> Self {
+        Fault(reason.into())
+    }
+
+    /// The data source returned another kind of data than requested, which is a bug in it.
+    pub fn unexpected_content() -> Self {
+        Fault::new("the data source returned an unexpected kind of data")
+    }
+}
+
+impl From<Unbounded> for Fault {
+    fn from(Unbounded(reason): Unbounded) -> Self {
+        Fault::new(reason)
+    }
+}
+
+/// The name of a function and its arguments.
+type Call = (&'static str, Vec<Arc<[u8]>>);
+
+pub struct Context<'a> {
+    pub inputs: &'a Inputs<'a>,
+    pub budget: Budget,
+    pub dependencies: BTreeSet<Dependency>,
+    pub pending: BTreeSet<Dependency>,
+    /// The scratch map, shared by the whole rendering.
+    pub scratch: Value,
+    /// Results of the functions that request data.
+    pub query_results: BTreeMap<Call, Value>,
+    /// The cluster's datacenters, once they have been fetched.
+    pub datacenters: Option<Vec<String>>,
+    patterns: BTreeMap<String, Rc<Pattern>>,
+    undo_log: UndoLog,
+}
+
+/// The modified maps with their original entries, by address.
+///
+/// Modifications can create cycles, which would leak, and chains that are too long to be dropped recursively. So the
+/// log keeps these maps alive, and restores them when the rendering ends.
+#[derive(Default)]
+struct UndoLog(BTreeMap<*const Map, (Arc<Map>, Arc<Entries>)>);
+
+impl Drop for UndoLog {
+    fn drop(&mut self) {
+        for (map, original) in self.0.values() {
+            map.modify(|entries| *entries = Arc::clone(original));
+        }
+    }
+}
+
+impl<'a> Context<'a> {
+    pub fn new(inputs: &'a Inputs<'a>) -> Self {
+        Self {
+            inputs,
+            budget: Budget::default(),
+            dependencies: BTreeSet::new(),
+            pending: BTreeSet::new(),
+            scratch: Value::Scratch(Arc::default()),
+            query_results: BTreeMap::new(),
+            datacenters: None,
+            patterns: BTreeMap::new(),
+            undo_log: UndoLog::default(),
+        }
+    }
+
+    /// Requests data and records the dependency. `None` if it does not exist, or is not available yet. In the latter
+    /// case rendering continues only to find other missing data, and its result is discarded.
+    pub fn fetch(&mut self, wanted: &Dependency) -> Result<Option<Content>, Fault> {
+        self.budget.step(wanted.steps())?;
+        let fetched = self.inputs.data.fetch(wanted);
+        self.dependencies.insert(wanted.clone());
+        match fetched {
+            Fetched::Found(content) => self.budget.step(content.steps()).map(|()| Some(content)),
+            Fetched::Absent => Ok(None),
+            Fetched::Pending => {
+                self.wait_for(wanted);
+                Ok(None)
+            }
+            Fetched::Refused(reason) => Err(Fault(reason)),
+        }
+    }
+
+    /// Like [`Self::fetch`], but the rendering also waits for data that does not exist.
+    pub fn require(&mut self, wanted: &Dependency) -> Result<Option<Content>, Fault> {
+        let content = self.fetch(wanted)?;
+        if content.is_none() {
+            self.wait_for(wanted);
+        }
+        Ok(content)
+    }
+
+    pub fn wait_for(&mut self, missing: &Dependency) {
+        self.pending.insert(missing.clone());
+    }
+
+    /// Compiles a regular expression, once per rendering.
+    pub fn pattern(&mut self, source: &str) -> Result<Rc<Pattern>, Fault> {
+        if let Some(pattern) = self.patterns.get(source) {
+            return Ok(Rc::clone(pattern));
+        }
+        let pattern = Rc::new(Pattern::compile(source, &mut self.budget)?);
+        self.patterns.insert(source.to_owned(), Rc::clone(&pattern));
+        Ok(pattern)
+    }
+
+    /// Sets or removes an entry in place, as in Go: every reference to the map sees the change.
+    pub fn set_entry(&mut self, map: &Arc<Map>, key: &str, value: Option<Value>) -> Result<(), Fault> {
+        value.iter().try_for_each(Value::check_storable)?;
+        self.budget.step(12)?;
+        self.budget.allocate(key.len() + 96)?;
+        self.undo_log.0.entry(Arc::as_ptr(map)).or_insert_with(|| (Arc::clone(map), map.entries()));
+        map.modify(|entries| {
+            // The log, or a loop over the map, keeps the entries that it has seen.
+            if Arc::strong_count(entries) > 1 {
+                self.budget.allocate(Map::weight_of(entries))?;
+            }
+            match value {
+                Some(value) => Arc::make_mut(entries).insert(key.to_owned(), value),
+                None => Arc::make_mut(entries).remove(key),
+            };
+            Ok(())
+        })
+    }
+}

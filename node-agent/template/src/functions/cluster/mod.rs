@@ -1,0 +1,14 @@
+//! Functions that request the cluster's data: services, nodes, keys and variables, and the task's files.
+
+mod grouping;
+mod keys;
+mod nodes;
+mod query;
+mod services;
+mod variables;
+
+pub use variables::items_method;
+
+use super::Table;
+
+pub const TABLES: [&[Table]; 5] = [grouping::TABLES, keys::TABLES, nodes::TABLES, services::TABLES, variables::TABLES];

@@ -1,0 +1,174 @@
+//! Functions that read services and their instances.
+
+use super::nodes::{Origin, tagged_addresses};
+use super::query::{Query, check_region, is_name, optional, scope};
+use crate::context::{Context, Fault};
+use crate::data::{Content, Dependency, ServiceEntry};
+use crate::functions::args::{list_of, string, unsigned};
+use crate::functions::{Cost, MANY, Outcome, Table};
+use crate::value::Value;
+
+pub const TABLES: &[Table] = &[(
+    Cost::Query,
+    &[
+        ("service", 1, 2, |c, args| health(c, args, |name, any| Dependency::Service { name, any })),
+        ("connect", 1, 2, |c, args| health(c, args, |name, any| Dependency::Connect { name, any })),
+        ("services", 0, 1, services),
+        ("nomadService", 1, MANY, nomad_service),
+        ("nomadServices", 0, 1, |c, args| {
+            let query = Query::parse(optional(args)?, "@")?;
+            query.check_no_subject()?;
+            check_region(c, query.location)?;
+            names(c, &Dependency::Services)
+        }),
+    ],
+)];
+
+const STATES: [&str; 5] = ["any", "passing", "warning", "critical", "maintenance"];
+
+/// Splits `tag.name`, where the tag may have dots. The name may be followed by `.namespace.ns`, as in DNS, and is
+/// returned in that form if the query has a namespace.
+fn tag_and_name<'a>(query: &Query<'a>) -> Result<(Option<&'a str>, String), Fault> {
+    let suffixed = query.subject.strip_suffix(".ns").and_then(|rest| rest.rsplit_once('.'));
+    let (subject, namespace) = match (suffixed, query.namespace) {
+        (Some((subject, namespace)), None) => (subject, Some(namespace)),
+        (Some(_), Some(_)) => return Err(Fault::new("the query names two namespaces; remove `.NAME.ns` or `?ns=`")),
+        (None, namespace) => (query.subject, namespace),
+    };
+    let (tag, name) = subject.rsplit_once('.').map_or((None, subject), |(tag, name)| (Some(tag), name));
+    if !is_name(name, "_-") || tag == Some("") || namespace.is_some_and(|namespace| !is_name(namespace, "_-")) {
+        return Err(Fault(format!("invalid service {:?}: expected NAME or TAG.NAME", query.subject)));
+    }
+    Ok((tag, namespace.map_or_else(|| name.to_owned(), |namespace| format!("{name}.{namespace}.ns"))))
+}
+
+fn instances(context: &mut Context<'_>, wanted: &Dependency) -> Result<Vec<ServiceEntry>, Fault> {
+    match context.fetch(wanted)? {
+        Some(Content::Services(found)) => Ok(found),
+        Some(_) => Err(Fault::unexpected_content()),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// The wanted states, which follow a `|` in the query or are a separate argument.
+fn states<'a>(query: &Query<'a>, argument: Option<&'a Value>) -> Result<Vec<&'static str>, Fault> {
+    let text = match (query.states, argument) {
+        (Some(_), Some(_)) => return Err(Fault::new("the states are given twice; remove the second argument")),
+        (None, Some(argument)) => string(argument)?,
+        (states, None) => states.unwrap_or("passing"),
+    };
+    let named = || text.split(',').map(str::trim);
+    if let Some(unknown) = named().find(|state| !STATES.contains(state)) {
+        return Err(Fault(format!("invalid state {unknown:?}: expected one of {}", STATES.join(", "))));
+    }
+    Ok(STATES.into_iter().filter(|known| named().any(|state| state == *known)).collect())
+}
+
+/// `service` and `connect`. Instances are sorted by node and ID, after their distance if the query has `~near`.
+fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool) -> Dependency) -> Outcome {
+    let query = Query::parse(string(&args[0])?, "?@~|")?;
+    let ((tag, name), states) = (tag_and_name(&query)?, states(&query, args.get(1))?);
+    query.check_datacenter(context)?;
+    let (found, origin) = (instances(context, &dependency(name, states != ["passing"]))?, Origin::of(context, &query)?);
+    let is_wanted = |entry: &&ServiceEntry| {
+        (states.contains(&"any") || states.contains(&entry.status.as_str()))
+            && tag.is_none_or(|tag| entry.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
+            && query.is_in_datacenter(&entry.datacenter)
+    };
+    let mut found: Vec<&ServiceEntry> = found.iter().filter(is_wanted).collect();
+    found.sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
+    list_of(found.into_iter().map(health_record).collect())
+}
+
+fn health_record(entry: &ServiceEntry) -> Value {
+    // Nodes know only the weight that applies now. The other one is a missing field, and so an error.
+    let weight =
+        [("passing", "Passing"), ("warning", "Warning")].into_iter().filter(|(status, _)| *status == entry.status);
+    let weights = weight.map(|(_, field)| (field, Value::Int(entry.weight.into()))).collect();
+    let fields = vec![
+        ("ID", Value::text(&entry.id)),
+        ("Name", Value::text(&entry.name)),
+        ("Address", Value::text(&entry.address)),
+        ("Port", Value::Int(entry.port.into())),
+        ("Tags", sorted(&entry.tags)),
+        ("Status", Value::text(&entry.status)),
+        ("Weights", Value::record("Weights for the instance's current status", weights)),
+        ("ServiceMeta", Value::text_map(&entry.meta)),
+        ("Node", Value::text(&entry.node)),
+        ("NodeID", Value::text(&entry.node_id)),
+        ("NodeAddress", Value::text(&entry.node_address)),
+        ("NodeTaggedAddresses", tagged_addresses(&entry.node_address)),
+        ("NodeDatacenter", Value::text(&entry.datacenter)),
+        ("NodeMeta", Value::text_map(&entry.node_meta)),
+    ];
+    Value::record("HealthService", fields)
+}
+
+/// `nomadService "name"`, or `nomadService count key "name"` for a subset of `count` instances, which
+/// is always the same for the same key.
+fn nomad_service(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    let (choice, name) = match args {
+        [name] => (None, name),
+        [count, key, name] => (Some((unsigned(count)?, string(key)?)), name),
+        _ => return Err(Fault::new("takes a name, or a count, a key and a name")),
+    };
+    let query = Query::parse(string(name)?, "@")?;
+    let (tag, name) = tag_and_name(&query)?;
+    check_region(context, query.location)?;
+    let mut found = instances(context, &Dependency::Service { name, any: false })?;
+    found.retain(|entry| tag.is_none_or(|tag| entry.tags.iter().any(|has| has == tag)));
+    if let Some((count, key)) = choice {
+        context.budget.step(found.len() * (20 + key.len() / 8))?;
+        let rank = |entry: &ServiceEntry| {
+            ring::digest::digest(&ring::digest::SHA256, format!("{key}:{}", entry.id).as_bytes())
+        };
+        found.sort_by_cached_key(|entry| rank(entry).as_ref().to_vec());
+        found.truncate(count);
+    }
+    list_of(found.iter().map(nomad_record).collect())
+}
+
+fn nomad_record(entry: &ServiceEntry) -> Value {
+    let fields = vec![
+        ("ID", Value::text(&entry.id)),
+        ("Name", Value::text(&entry.name)),
+        ("Address", Value::text(&entry.address)),
+        ("Port", Value::Int(entry.port.into())),
+        ("Tags", sorted(&entry.tags)),
+        ("Node", Value::text(&entry.node_id)),
+        ("Datacenter", Value::text(&entry.datacenter)),
+        ("AllocID", Value::text(&entry.alloc_id)),
+        ("JobID", Value::text(&entry.job_id)),
+    ];
+    Value::record("NomadService", fields)
+}
+
+fn services(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    let query = Query::parse(optional(args)?, "?@")?;
+    query.check_no_subject()?;
+    query.check_datacenter(context)?;
+    let namespace = match (query.namespace, query.location) {
+        (None, None) => return names(context, &Dependency::Services),
+        (None, Some(_)) => scope(context)?.namespace,
+        (Some(namespace), _) => namespace.to_owned(),
+    };
+    names(context, &Dependency::ServicesIn { namespace, datacenter: query.location.map(str::to_owned) })
+}
+
+fn names(context: &mut Context<'_>, wanted: &Dependency) -> Outcome {
+    let found = match context.fetch(wanted)? {
+        Some(Content::ServiceNames(found)) => found,
+        Some(_) => return Err(Fault::unexpected_content()),
+        None => Default::default(),
+    };
+    let record = |(name, tags): (&String, &Vec<String>)| {
+        Value::record("CatalogSnippet", vec![("Name", Value::text(name)), ("Tags", sorted(tags))])
+    };
+    list_of(found.iter().map(record).collect())
+}
+
+fn sorted(tags: &[String]) -> Value {
+    let mut tags: Vec<&str> = tags.iter().map(String::as_str).collect();
+    tags.sort_unstable();
+    Value::texts(tags)
+}
