@@ -14,7 +14,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use template::exact_json;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use url::{Position, Url};
@@ -257,8 +256,9 @@ impl Vault {
     async fn connect(&self, url: &Url) -> Result<Box<dyn Io>, String> {
         let host = url.host_str().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let port = url.port_or_known_default().unwrap_or(8200);
-        let stream = TcpStream::connect((host, port)).await.map_err(|error| error.to_string())?;
-        if url.scheme() == "http" {
+        let is_tls = url.scheme() != "http";
+        let stream = cloud::connect(&cloud::Proxies::from_env(), is_tls, host, port).await?;
+        if !is_tls {
             return Ok(Box::new(stream));
         }
         let name = self.config.server_name.as_deref().unwrap_or(host).to_owned();
