@@ -615,6 +615,7 @@ async fn http_keeps_nomads_manners() {
     assert_eq!((&listed[0]["ID"], &listed[0]["GroupCountSum"]), (&json!("web"), &json!(2)), "{listed}");
     let others = json!({ "Jobs": [{ "id": "other", "namespace": "default" }] });
     assert_eq!(put(&server, "/v1/jobs/statuses", &others).await.json(), json!([]));
+    assert_eq!(put(&server, "/v1/jobs/statuses?filter=ID%3D%3Dnone", &json!({})).await.json(), json!([]));
     check(get(&server, "/v1/job/web/submission?version=0").await, 404, "job source not found");
     let job = put(&server, "/v1/jobs/parse", &json!({ "JobHCL": JOB, "Variables": "other = 1" })).await.json();
     let source = json!({ "Source": JOB, "Format": "hcl2", "VariableFlags": null });

@@ -433,6 +433,20 @@ fn a_job_that_says_everything_is_read_as_written() {
 }
 
 #[test]
+fn a_job_has_at_most_a_hundred_different_regular_expressions() {
+    let with = |different: usize| {
+        let constraint =
+            |n| json!({ "LTarget": "${meta.a}", "Operand": "regexp", "RTarget": format!("a{}", n % different) });
+        let mut job = minimal();
+        job["Constraints"] = (0..300).map(constraint).collect();
+        read(job)
+    };
+    assert_eq!(with(100).expect("repeated ones count once").constraints.len(), 300);
+    let problems = with(101).expect_err("refused");
+    assert!(problems.len() == 1 && problems[0].contains("limit of 100"), "{problems:?}");
+}
+
+#[test]
 fn what_is_not_built_is_refused_by_its_path() {
     let mut job = minimal();
     job["Multiregion"] = json!({ "Regions": [{ "Name": "eu" }] });

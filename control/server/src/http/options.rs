@@ -83,8 +83,12 @@ impl FromRequestParts<Arc<Member>> for Options {
         let Query(pairs) = query.map_err(|error| HttpError::bad_request(error.body_text()))?;
         let caller = parts.extensions.get().cloned().unwrap_or_else(|| Arc::new(Caller::nobody()));
         let mut options = Self::read(Parameters(pairs), caller)?;
+        // A write takes effect whatever part of the answer is wanted, and the caller's token is rechecked only while reads
+        // wait. So writes have no filter and do not wait.
         if parts.method != Method::GET {
-            options.answer_at_once();
+            // The statuses are a read, with a body only to name jobs.
+            let filter = options.filter.take().filter(|_| parts.uri.path() == "/v1/jobs/statuses");
+            (options.filter, options.index) = (filter, 0);
         }
         Ok(options)
     }
@@ -122,12 +126,6 @@ impl Options {
         let per_page = given("per_page").map(|text| text.parse().map_err(|_| wrong(text))).transpose()?;
         let per_page = per_page.filter(|rows| *rows > 0);
         Ok(Self { index, wait: wait.min(WAIT_MAX), stale, pretty, caller, filter, per_page, parameters })
-    }
-
-    /// Ignores filter and waiting for requests that write. A write takes effect whatever part of
-    /// the answer is wanted, and the caller's token is rechecked only while reads wait.
-    fn answer_at_once(&mut self) {
-        (self.filter, self.index) = (None, 0);
     }
 
     /// Whether this server may answer from its own state without confirming that it is current.

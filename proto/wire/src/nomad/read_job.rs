@@ -151,6 +151,8 @@ pub(super) struct Reader {
     pub(super) problems: Vec<JobProblem>,
     /// Ports that services of the current group name, by path. Which ones it has is known once all of it is read.
     named_ports: Vec<(String, String)>,
+    /// The regular expressions of constraints and affinities so far.
+    pub(super) patterns: std::collections::BTreeSet<String>,
 }
 
 impl Reader {

@@ -4,7 +4,24 @@ use super::job::*;
 use super::read_job::{JobProblem, Reader};
 use model::{Constraint as ModelConstraint, DisruptionBudget, Operator, rules};
 
+/// Compiling a regular expression may take milliseconds.
+const PATTERNS_MAX: usize = 100;
+
 impl Reader {
+    /// Validates the value of a constraint or affinity. A regular expression is compiled only the first time.
+    fn operand(&mut self, path: &str, operator: Operator, value: &str) {
+        if operator == Operator::Regexp {
+            if self.patterns.len() > PATTERNS_MAX || !self.patterns.insert(value.to_owned()) {
+                return;
+            }
+            if self.patterns.len() > PATTERNS_MAX {
+                let reason = format!("the job exceeds the limit of {PATTERNS_MAX} different regular expressions");
+                return self.invalid(path, format!("{reason}; combine them, or use set_contains_any"));
+            }
+        }
+        self.rule(path, rules::constraint(operator, value));
+    }
+
     pub(super) fn constraints(&mut self, constraints: Option<Vec<Constraint>>, path: &str) -> Vec<ModelConstraint> {
         let read = |(at, constraint)| self.constraint(constraint, &format!("{path}[{at}]"));
         constraints.unwrap_or_default().into_iter().enumerate().filter_map(read).collect()
@@ -23,7 +40,7 @@ impl Reader {
         if attribute.is_empty() && operator != Operator::DistinctHosts {
             self.problems.push(JobProblem::Missing { path: format!("{path}.LTarget") });
         }
-        self.rule(&format!("{path}.RTarget"), rules::constraint(operator, &value));
+        self.operand(&format!("{path}.RTarget"), operator, &value);
         Some(ModelConstraint { attribute, operator, value })
     }
 
@@ -45,7 +62,7 @@ impl Reader {
         if attribute.is_empty() {
             self.missing(format!("{path}.LTarget"));
         }
-        self.rule(&format!("{path}.RTarget"), rules::constraint(operator, &value));
+        self.operand(&format!("{path}.RTarget"), operator, &value);
         self.rule(&format!("{path}.Weight"), weight.clone().map(drop));
         Some(model::Affinity { attribute, operator, value, weight: weight.ok()? })
     }
