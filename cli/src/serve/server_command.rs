@@ -121,7 +121,7 @@ pub struct ServerOptions {
     http: Option<SocketAddr>,
     /// How long the certificates that this server signs are valid; they are renewed after half of it [default:
     /// 72h]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = usertext::scalar::duration, value_name = "DURATION")]
     certificate_validity: Option<Duration>,
     /// A file with the secret that servers share, from `meshctl server secret`; only its owner may read it
     #[arg(long, value_name = "FILE")]
@@ -135,7 +135,7 @@ pub struct ServerOptions {
     #[arg(long, value_name = "SHARE")]
     storm_share: Option<f64>,
     /// How long a storm delays replacements [default: 60s]
-    #[arg(long, value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, value_parser = usertext::scalar::duration, value_name = "DURATION")]
     storm_hold: Option<Duration>,
     /// What requests to nodes' HTTP API may do: nothing, read (no secrets), everything [default: nothing]
     #[arg(long, value_name = "WHAT", value_parser = node_api)]

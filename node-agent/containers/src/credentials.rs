@@ -132,8 +132,9 @@ fn address(registry: &str) -> &str {
 }
 
 fn read(path: &Path) -> Result<ConfigFile, String> {
-    let text = fs::read(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    serde_json::from_slice(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let text = fs::File::open(path).and_then(usertext::encoding::read);
+    let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
+    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Runs a credential helper, which reads the registry's name from its input and answers in JSON. Its

@@ -358,7 +358,7 @@ impl Reader<'_> {
     fn pull(&self) -> Read<Pull> {
         let timeout = match self.text("image_pull_timeout") {
             Some(text) => {
-                model_duration(&text).ok_or_else(|| self.wrong("image_pull_timeout", "write for example \"5m\""))?
+                positive_duration(&text).ok_or_else(|| self.wrong("image_pull_timeout", "write for example \"5m\""))?
             }
             None => PULL_TIMEOUT,
         };
@@ -921,26 +921,8 @@ fn integer(value: &ConfigValue) -> Option<i64> {
     if let ConfigValue::Integer(number) = value { Some(*number) } else { None }
 }
 
-/// Parses durations such as `90s`, `5m` or `1h30m`.
-fn model_duration(text: &str) -> Option<Duration> {
-    let mut total = Duration::ZERO;
-    let mut rest = text.trim();
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit())?;
-        let number: u32 = rest[..digits].parse().ok()?;
-        let after = &rest[digits..];
-        let unit = after.find(|c: char| c.is_ascii_digit()).unwrap_or(after.len());
-        let one = match &after[..unit] {
-            "ms" => Duration::from_millis(1),
-            "s" => Duration::from_secs(1),
-            "m" => Duration::from_secs(60),
-            "h" => Duration::from_secs(3600),
-            _ => return None,
-        };
-        total = total.checked_add(one.checked_mul(number)?)?;
-        rest = &after[unit..];
-    }
-    (!total.is_zero()).then_some(total)
+fn positive_duration(text: &str) -> Option<Duration> {
+    usertext::scalar::go_duration(text.trim()).ok().filter(|duration| !duration.is_zero())
 }
 
 #[cfg(test)]
@@ -1004,10 +986,10 @@ mod tests {
 
     #[test]
     fn durations_are_read_as_job_files_write_them() {
-        assert_eq!(model_duration("1h30m"), Some(Duration::from_secs(5400)));
-        assert_eq!(model_duration("250ms"), Some(Duration::from_millis(250)));
+        assert_eq!(positive_duration("1h30m"), Some(Duration::from_secs(5400)));
+        assert_eq!(positive_duration("250ms"), Some(Duration::from_millis(250)));
         for text in ["", "5", "m", "5x", "-1s", "0s", "99999999999s"] {
-            assert_eq!(model_duration(text), None, "{text}");
+            assert_eq!(positive_duration(text), None, "{text}");
         }
     }
 }

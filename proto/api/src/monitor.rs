@@ -75,8 +75,10 @@ impl<'a> MakeWriter<'a> for Lines {
 impl io::Write for Line {
     /// `tracing` calls this once per event.
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        let record = String::from_utf8_lossy(text);
+        let line = format!("{}\n", usertext::escape::single_line(record.trim_end_matches('\n')));
         // An error only means that there are no readers.
-        let _ = self.to.send((self.level, Bytes::copy_from_slice(text)));
+        let _ = self.to.send((self.level, line.into()));
         Ok(text.len())
     }
 
@@ -168,9 +170,9 @@ mod tests {
         assert!(tracing::enabled!(Level::DEBUG));
         assert!(!tracing::enabled!(target: "h2::codec", Level::DEBUG), "it tells of each line that is sent");
         tracing::info!("not for this reader");
-        tracing::warn!("careful");
+        tracing::warn!("careful\nERROR forged");
         let line = response.body_mut().frame().await.expect("a line").expect("no error").into_data().expect("data");
-        assert!(String::from_utf8_lossy(&line).contains("careful"), "{line:?}");
+        assert!(String::from_utf8_lossy(&line).ends_with("careful\\nERROR forged\n"), "{line:?}");
         drop((response, others));
         assert!(!tracing::enabled!(Level::ERROR), "nobody listens any more");
         assert!(monitor(Some("loud"), true).is_err());

@@ -53,7 +53,7 @@ impl Profiles {
         let named = variable("AWS_SHARED_CREDENTIALS_FILE");
         let credentials = named.clone().unwrap_or_else(|| format!("{home}/.aws/credentials"));
         let config = variable("AWS_CONFIG_FILE").unwrap_or_else(|| format!("{home}/.aws/config"));
-        let read = |file: &str| match std::fs::read_to_string(file) {
+        let read = |file: &str| match std::fs::File::open(file).and_then(usertext::encoding::read) {
             Err(_) if !Path::new(file).exists() && named.as_deref() != Some(file) => Ok(String::new()),
             read => read.map_err(|error| CloudError::Advice(format!("failed to read {file}: {error}"))),
         };

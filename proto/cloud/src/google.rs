@@ -77,7 +77,8 @@ pub(crate) async fn token(file: Option<&str>, scope: &str, variables: &Variables
     let answer = match file.or(named.map(String::as_str)) {
         Some(file) => {
             let wrong = |reason: String| CloudError::Advice(format!("{file}: {reason}"));
-            let text = std::fs::read_to_string(file).map_err(|error| wrong(error.to_string()))?;
+            let text = std::fs::File::open(file).and_then(usertext::encoding::read);
+            let text = text.map_err(|error| wrong(error.to_string()))?;
             let account: Value = serde_json::from_str(&text).map_err(|error| wrong(error.to_string()))?;
             let claim = claim(&account, scope, OffsetDateTime::now_utc().unix_timestamp()).map_err(wrong)?;
             let kind = "urn:ietf:params:oauth:grant-type:jwt-bearer";

@@ -233,5 +233,10 @@ fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
-    fs::read(path).map_err(|source| CertificateError::Io { path: path.to_owned(), source })
+    read_pem(path).map_err(|source| CertificateError::Io { path: path.to_owned(), source })
+}
+
+/// A PEM file as UTF-8. The comments between its blocks may be in any encoding.
+pub(crate) fn read_pem(path: &Path) -> std::io::Result<Vec<u8>> {
+    usertext::encoding::decode_lossy(&fs::read(path)?).map(String::into_bytes).map_err(std::io::Error::other)
 }

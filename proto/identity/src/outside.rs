@@ -56,11 +56,15 @@ fn client(own: Option<&(PathBuf, PathBuf)>, verifier: Arc<dyn ServerCertVerifier
     let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = own else { return Ok(builder.with_no_client_auth()) };
     let unread = |file: &Path, error| format!("{}: {error}", file.display());
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect);
+    let chain = CertificateDer::pem_slice_iter(&read_pem(certificate)?).collect::<Result<_, _>>();
     let chain = chain.map_err(|error| unread(certificate, error))?;
-    let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unread(key, error))?;
+    let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?).map_err(|error| unread(key, error))?;
     let wrong = |error: rustls::Error| format!("{}: {error}", certificate.display());
     builder.with_client_auth_cert(chain, key).map_err(wrong)
+}
+
+fn read_pem(file: &Path) -> Result<Vec<u8>, String> {
+    crate::certificates::read_pem(file).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 /// The file with the CAs that the machine trusts.
@@ -75,8 +79,8 @@ pub(crate) fn authorities_in(file: &str, advice: &str) -> Result<RootCertStore, 
 }
 
 fn read_authorities(file: &str, advice: &str) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
-    let found = CertificateDer::pem_file_iter(file).map_err(|error| format!("{file}: {error}"))?;
-    let certificates: Vec<_> = found.filter_map(Result::ok).collect();
+    let pem = read_pem(Path::new(file))?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok).collect();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
     if roots.is_empty() { Err(format!("{file} names no authority: {advice}")) } else { Ok((roots, certificates)) }
@@ -122,5 +126,23 @@ impl ServerCertVerifier for AnyServer {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         provider().signature_verification_algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pem_files_may_have_a_bom_or_be_utf16() {
+        let made = rcgen::generate_simple_self_signed(["vault.example".to_owned()]).unwrap();
+        let text = format!("\u{feff}{}", made.cert.pem().replace('\n', "\r\n"));
+        let file = std::env::temp_dir().join(format!("meshctl-bom-{}.pem", std::process::id()));
+        for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
+            std::fs::write(&file, bytes).unwrap();
+            let read = read_authorities(file.to_str().unwrap(), "");
+            std::fs::remove_file(&file).unwrap();
+            assert_eq!(read.unwrap().1, [made.cert.der().clone()]);
+        }
     }
 }

@@ -30,6 +30,13 @@ pub fn decode(bytes: &[u8]) -> Result<String, DecodeError> {
     Ok(text.trim_start_matches(BOM).to_owned())
 }
 
+/// Reads a whole file and [`decode`]s it.
+pub fn read(mut file: impl std::io::Read) -> std::io::Result<String> {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    decode(&bytes).map_err(|error| std::io::Error::new(std::io::ErrorKind::InvalidData, error))
+}
+
 /// Like [`decode`], but replaces invalid UTF-8 with U+FFFD: for formats whose lines are independent of each other.
 pub fn decode_lossy(bytes: &[u8]) -> Result<String, DecodeError> {
     match decode(bytes) {

@@ -86,7 +86,9 @@ fn files(directory: &Path) -> impl Iterator<Item = (PathBuf, String)> {
         matches!(ending, Some("conflist" | "conf" | "json")) && is_small
     };
     let paths: BTreeSet<PathBuf> = entries.filter(is_one).collect();
-    paths.into_iter().filter_map(|path| Some((path.clone(), fs::read_to_string(path).ok()?)))
+    paths
+        .into_iter()
+        .filter_map(|path| Some((path.clone(), fs::File::open(path).and_then(usertext::encoding::read).ok()?)))
 }
 
 impl Cni {

@@ -330,7 +330,7 @@ async fn service(State(agent): Shared, shown: Shown, Path(id): Path<String>, ask
 fn wait(asked: &Asked) -> Result<Duration, HttpError> {
     let Some(text) = asked.get("wait") else { return Ok(WAIT_MAX) };
     let invalid = || HttpError::bad_request(format!("wait: `{text}` is no time such as 10s"));
-    api::parse_duration(text).map(|wait| wait.min(WAIT_MAX)).ok_or_else(invalid)
+    usertext::scalar::duration(text).map(|wait| wait.min(WAIT_MAX)).map_err(|_| invalid())
 }
 
 fn hash_of(service: &Value) -> String {
