@@ -10,7 +10,13 @@ use std::fs;
 use std::path::Path;
 
 /// The packages of fuzz targets.
-const PACKAGES: [&str; 2] = ["ebpf/packet/fuzz", "control/server/fuzz"];
+const PACKAGES: [&str; 5] = [
+    "ebpf/packet/fuzz",
+    "control/server/fuzz",
+    "control/jobspec/fuzz",
+    "node-agent/ingress/fuzz",
+    "node-agent/template/fuzz",
+];
 /// Files that the tests of the wire format read. They are a start for the decoders' targets.
 const FIXTURES: &str = "proto/wire/tests/fixtures";
 
