@@ -240,7 +240,8 @@ fn manifest_breaches() -> Result<Vec<String>> {
         if text.contains("features = [\"user\"]") && file != "node-agent/kernel/Cargo.toml" {
             breaches.push(format!("{file}: only kernel may ask abi for its user-space half"));
         }
-        if text.lines().any(|line| line.contains(" = \"") && line.contains("version = \"")) {
+        // The shim has the version of the crate that it replaces.
+        if text.contains("version = \"") && file != "proto/prost-build-shim/Cargo.toml" {
             breaches.push(format!("{file}: versions stand in the root's [workspace.dependencies]"));
         }
     }
