@@ -76,7 +76,7 @@ fn files(work: &Path) -> Result<()> {
     let mut podman = Command::new("podman");
     podman.arg("--root").arg(work.join("podman")).arg("--runroot").arg(work.join("run"));
     podman.args(["--storage-driver=vfs", "--cgroup-manager=cgroupfs", "--events-backend=none", "run", "--rm"]);
-    podman.args(["--network=none", "--cgroups=disabled", "--ulimit=host", &image(Arch::HOST), "version"]);
+    podman.args(["--network=none", "--ulimit=nofile=1024", "--ulimit=nproc=1024", &image(Arch::HOST), "version"]);
     println!("ok podman runs the image: {}", netns::run(&mut podman)?.trim());
     Ok(())
 }

@@ -367,6 +367,7 @@ fn remember_all(ctx: &SockAddrContext, _: u32, peer: Peer) -> bool {
 const PEERS_OWN: u32 = 4;
 
 #[inline(always)]
+#[expect(clippy::mut_from_ref, reason = "the storage belongs to the socket, not to the context")]
 fn peers(ctx: &SockAddrContext) -> Option<&mut Peers> {
     let mut none = Peers::default();
     // SAFETY: the socket lives as long as the call; the storage is the socket's own.

@@ -53,6 +53,7 @@ fn turn(ctx: &XdpContext, front: usize) -> Option<()> {
 }
 
 #[inline(always)]
+#[expect(clippy::mut_from_ref, reason = "the bytes belong to the frame, not to the context")]
 fn bytes<const N: usize>(ctx: &XdpContext, at: usize) -> Option<&mut [u8; N]> {
     let start = ctx.data() + at;
     // SAFETY: the bytes lie inside the frame, which XDP owns while the program runs; byte arrays need no alignment.
