@@ -26,8 +26,8 @@ pub const PATIENCE: Duration = Duration::from_secs(45);
 
 pub fn config(dir: &Path, name: &str, mode: Mode) -> ServerConfig {
     let mut config = ServerConfig::new(dir.join(name), name, mode);
-    config.rpc_bind = "127.0.0.1:0".parse().unwrap();
-    config.http_bind = Some("127.0.0.1:0".parse().unwrap());
+    config.rpc_bind = own_address();
+    config.http_bind = Some(own_address());
     config.timing = Timing {
         heartbeat_interval: Duration::from_millis(200),
         node_down_after: Duration::from_secs(2),
@@ -35,6 +35,19 @@ pub fn config(dir: &Path, name: &str, mode: Mode) -> ServerConfig {
     };
     config.acl = false;
     config
+}
+
+/// An address that stays free while its server is stopped. The kernel would give a port of its own choice to the next
+/// connection, so these are below its range, and test programs that run together start at different ones.
+fn own_address() -> std::net::SocketAddr {
+    static TAKEN: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    loop {
+        let offset = std::process::id() % 19 * 521 + TAKEN.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let address = ([127, 0, 0, 1], 10_000 + (offset % 10_000) as u16).into();
+        if std::net::TcpStream::connect(address).is_err() {
+            return address;
+        }
+    }
 }
 
 pub async fn init(dir: &Path) -> Server {
