@@ -196,7 +196,7 @@ pub fn kv(endpoint: &Endpoint, command: KvCommand) -> Result<()> {
             let query = query(last_change(cas, modify_index)?, "cas");
             let path = format!("{}?flags={flags}{}", key_path(&key), query.replacen('?', "&", 1));
             let value = if base64 {
-                BASE64_STANDARD.decode(text_of(&value)?.trim_ascii()).context("the value is no base64")?
+                BASE64_STANDARD.decode(text_of(&value)?.trim_ascii()).context("the value is not valid base64")?
             } else {
                 value_of(&value)?
             };
@@ -288,7 +288,7 @@ fn key_and_value(entry: &Value) -> Result<Vec<u8>> {
 /// Key, flags and value of each entry of an export. An error in one of them means that nothing is set.
 fn imported(export: &str) -> Result<Vec<(String, u64, Vec<u8>)>> {
     let entries = usertext::json::parse(export).and_then(serde_json::from_value::<Vec<Value>>);
-    let entries = entries.context("this is no export: `kv export` writes one")?;
+    let entries = entries.context("invalid import file: expected the output of `kv export`")?;
     let read = |(entry, number)| imported_entry(entry).with_context(|| format!("invalid entry {number}"));
     entries.into_iter().zip(1_usize..).map(read).collect()
 }
@@ -309,7 +309,7 @@ fn imported_entry(entry: Value) -> Result<(String, u64, Vec<u8>)> {
         eprintln!("Warning: {key}: ignoring unknown fields: {}", unknown.join(", "));
     }
     let value = BASE64_STANDARD.decode(value.unwrap_or_default());
-    let value = value.with_context(|| format!("{key}: its value is no base64"))?;
+    let value = value.with_context(|| format!("{key}: the value is not valid base64"))?;
     Ok((key, flags.unwrap_or(0), value))
 }
 

@@ -329,7 +329,7 @@ async fn service(State(agent): Shared, shown: Shown, Path(id): Path<String>, ask
 
 fn wait(asked: &Asked) -> Result<Duration, HttpError> {
     let Some(text) = asked.get("wait") else { return Ok(WAIT_MAX) };
-    let invalid = || HttpError::bad_request(format!("wait: `{text}` is no time such as 10s"));
+    let invalid = || HttpError::bad_request(format!("invalid wait `{text}`: expected a duration such as 10s"));
     usertext::scalar::duration(text).map(|wait| wait.min(WAIT_MAX)).map_err(|_| invalid())
 }
 

@@ -461,7 +461,8 @@ fn time<'de, D: Deserializer<'de>>(given: D) -> Result<String, D::Error> {
 }
 
 fn span(field: &str, text: &str) -> Read<Duration> {
-    let read = usertext::scalar::duration(text).map_err(|_| format!("{field}: `{text}` is no time such as 10s"))?;
+    let read = usertext::scalar::duration(text)
+        .map_err(|_| format!("{field}: invalid duration `{text}`: expected for example 10s"))?;
     Ok(read.max(rules::CHECK_TIME_MIN))
 }
 
