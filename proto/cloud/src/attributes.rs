@@ -44,7 +44,7 @@ impl Cloud {
 
     /// Asks the metadata service, which has the same address for all three providers.
     pub async fn attributes(self) -> Result<Attributes, CloudError> {
-        let variables = Variables::new();
+        let variables = crate::environment();
         match self {
             Self::Aws => aws(&variables).await,
             Self::Gce => {

@@ -1,5 +1,6 @@
 //! Machines of EC2 with a tag. Credentials and region are found as Amazon's own programs find them.
 
+use crate::aws_client::Service;
 use crate::aws_profile::{Chain, Profiles, Role, Source};
 use crate::http::{Question, query};
 use crate::signature::Access;
@@ -9,7 +10,6 @@ use serde_json::Value;
 use settings::CloudQuery;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use time::OffsetDateTime;
 
 const METADATA: &str = "http://169.254.169.254";
 /// Where containers of ECS get their credentials.
@@ -43,10 +43,13 @@ impl Metadata {
 }
 
 pub async fn machines(asked: &CloudQuery, variables: &Variables) -> Result<Vec<IpAddr>, CloudError> {
-    let region = region(asked, variables).await?;
+    let region = match asked.get("region") {
+        Some(region) => region.to_owned(),
+        None => own_region(variables, "give region=…").await?,
+    };
     let access = access(asked, variables, region).await?;
-    let endpoint = asked.get("endpoint").or_else(|| variables.get("AWS_ENDPOINT_URL_EC2").map(String::as_str));
-    let endpoint = endpoint.map_or_else(|| usual_endpoint("ec2", &access.region), str::to_owned);
+    let endpoint =
+        asked.get("endpoint").map_or_else(|| Service::EC2.endpoint(variables, &access.region), str::to_owned);
     let kind = asked.get("addr_type").unwrap_or("private_v4");
     let (mut found, mut next) = (Vec::new(), None);
     for _ in 0..PAGES_MAX {
@@ -63,11 +66,6 @@ pub async fn machines(asked: &CloudQuery, variables: &Variables) -> Result<Vec<I
         }
     }
     Ok(found)
-}
-
-fn usual_endpoint(service: &str, region: &str) -> String {
-    let suffix = if region.starts_with("cn-") { ".cn" } else { "" };
-    format!("https://{service}.{region}.amazonaws.com{suffix}")
 }
 
 async fn describe(
@@ -88,35 +86,29 @@ async fn describe(
         ("Version", "2016-11-15"),
     ]);
     fields.extend(next.map(|next| ("NextToken", next)));
-    signed_get("ec2", endpoint, access, fields).await
+    signed_get(Service::EC2, endpoint, access, fields).await
 }
 
 async fn signed_get(
-    service: &str,
+    service: Service,
     endpoint: &str,
     access: &Access,
     fields: BTreeMap<&str, &str>,
 ) -> Result<String, CloudError> {
-    let path = format!("/?{}", query(fields.into_iter()));
-    let endpoint = endpoint.trim_end_matches('/');
-    let host = endpoint.split_once("://").map_or(endpoint, |(_, host)| host);
-    let mut question = Question::get(format!("{endpoint}{path}"));
-    for (name, value) in access.sign(service, host, &path, &[], OffsetDateTime::now_utc()) {
-        question = question.with(name, value);
-    }
-    question.ask().await
+    let url = format!("{}/?{}", endpoint.trim_end_matches('/'), query(fields.into_iter()));
+    service.call(access, Question::get(url)).await
 }
 
-async fn region(asked: &CloudQuery, variables: &Variables) -> Result<String, CloudError> {
-    let named = ["AWS_REGION", "AWS_DEFAULT_REGION"].iter().find_map(|name| variable(variables, name));
-    if let Some(region) = asked.get("region").or(named.as_deref()) {
-        return Ok(region.to_owned());
+/// The region of the environment, the profile or the machine. `remedy` says how to set one.
+pub(crate) async fn own_region(variables: &Variables, remedy: &str) -> Result<String, CloudError> {
+    if let Some(region) = ["AWS_REGION", "AWS_DEFAULT_REGION"].iter().find_map(|name| variable(variables, name)) {
+        return Ok(region);
     }
     if let Some(region) = Profiles::load(variables)?.region() {
         return Ok(region.to_owned());
     }
     let found = async { Metadata::open(variables).await?.get("placement/region").await };
-    let unknown = |why: String| CloudError::Advice(format!("the region is not known; give region=… ({why})"));
+    let unknown = |why: String| CloudError::Advice(format!("the region is not known; {remedy} ({why})"));
     found.await.map_err(|error| unknown(error.to_string()))?.ok_or_else(|| unknown("this machine has none".to_owned()))
 }
 
@@ -149,7 +141,7 @@ pub async fn own_access(variables: &Variables, region: String, permission: &str)
     }
 }
 
-fn variable(variables: &Variables, name: &str) -> Option<String> {
+pub(crate) fn variable(variables: &Variables, name: &str) -> Option<String> {
     variables.get(name).filter(|value| !value.is_empty()).cloned()
 }
 
@@ -188,11 +180,12 @@ async fn of_profile(chain: Chain, variables: &Variables, region: String) -> Resu
         Source::Container => of_container(variables, &region).await?.ok_or_else(missing)?,
         Source::Instance => of_machine(variables, region, ASSUME_ROLE).await?,
     };
-    let endpoint = sts_endpoint(variables, &access.region);
+    let endpoint = Service::STS.endpoint(variables, &access.region);
     for role in &chain.roles {
         let mut fields = BTreeMap::from(sts_fields("AssumeRole", role));
         fields.extend(role.external_id.as_deref().map(|id| ("ExternalId", id)));
-        let text = signed_get("sts", &endpoint, &access, fields).await.map_err(|error| error.needing(ASSUME_ROLE))?;
+        let text =
+            signed_get(Service::STS, &endpoint, &access, fields).await.map_err(|error| error.needing(ASSUME_ROLE))?;
         access = sts_keys(&text, &endpoint, access.region)?;
     }
     Ok(access)
@@ -204,15 +197,11 @@ async fn of_web_identity(
     variables: &Variables,
     region: String,
 ) -> Result<Access, CloudError> {
-    let endpoint = sts_endpoint(variables, &region);
+    let endpoint = Service::STS.endpoint(variables, &region);
     let fields = [&sts_fields("AssumeRoleWithWebIdentity", role)[..], &[("WebIdentityToken", identity)]].concat();
     let question = Question::post(format!("{}/", endpoint.trim_end_matches('/')), &fields);
     let text = question.ask().await.map_err(|error| error.needing("sts:AssumeRoleWithWebIdentity"))?;
     sts_keys(&text, &endpoint, region)
-}
-
-fn sts_endpoint(variables: &Variables, region: &str) -> String {
-    variable(variables, "AWS_ENDPOINT_URL_STS").unwrap_or_else(|| usual_endpoint("sts", region))
 }
 
 fn sts_fields<'a>(action: &'a str, role: &'a Role) -> [(&'a str, &'a str); 4] {
@@ -309,11 +298,5 @@ mod tests {
             assert_eq!(page.next.as_deref(), Some("more"));
         }
         assert!(Page::read("<html>", "private_v4").is_err());
-    }
-
-    #[test]
-    fn endpoints_are_amazons() {
-        assert_eq!(usual_endpoint("ec2", "eu-west-1"), "https://ec2.eu-west-1.amazonaws.com");
-        assert_eq!(usual_endpoint("sts", "cn-north-1"), "https://sts.cn-north-1.amazonaws.com.cn");
     }
 }

@@ -92,7 +92,11 @@ async fn token(asked: &CloudQuery, variables: &Variables, endpoint: &str) -> Res
             ];
             Question::post(format!("{login}/{tenant}/oauth2/v2.0/token"), &fields).ask_json().await?
         }
-        _ => {
+        (_, _, Some(_)) => {
+            let advice = "secret_access_key needs tenant_id and client_id; set them, or remove the secret";
+            return Err(CloudError::Advice(advice.to_owned()));
+        }
+        (_, _, None) => {
             let resource = format!("{endpoint}/");
             let mut fields = vec![("api-version", "2018-02-01"), ("resource", resource.as_str())];
             fields.extend(client.as_deref().map(|client| ("client_id", client)));

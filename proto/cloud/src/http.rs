@@ -3,10 +3,10 @@
 use crate::CloudError;
 use crate::proxy::{Proxies, Proxy};
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
+use http_body_util::{BodyExt, Limited};
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
-use hyper::header::{CONTENT_TYPE, HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
+use hyper::header::{HOST, HeaderValue, PROXY_AUTHORIZATION, USER_AGENT};
 use hyper::{Request, Response, Uri};
 use hyper_util::rt::TokioIo;
 use identity::outside::{trusting, verifying};
@@ -30,6 +30,22 @@ const ESCAPED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.'
 /// Sends a request to the host of a URI, and returns the answer's head; the connection ends with its body. The request
 /// names its own path. `is_insecure`: whoever answers is believed. The error is a sentence for the user.
 pub async fn send<B>(
+    uri: &Uri,
+    is_insecure: bool,
+    proxies: &Proxies,
+    request: Request<B>,
+) -> Result<Response<Incoming>, String>
+where
+    B: Body + Send + 'static,
+    B::Data: Send,
+    B::Error: Into<Box<dyn Error + Send + Sync>>,
+{
+    send_within(SILENCE_MAX, uri, is_insecure, proxies, request).await
+}
+
+/// Like [`send`], with a time limit for sending the request and receiving the head of the response.
+async fn send_within<B>(
+    limit: Duration,
     uri: &Uri,
     is_insecure: bool,
     proxies: &Proxies,
@@ -59,7 +75,7 @@ where
         let stream = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
         exchange(TokioIo::new(stream.map_err(|error| format!("TLS: {error}"))?), request).await
     };
-    timeout(SILENCE_MAX, answer).await.map_err(|_| format!("no answer within {SILENCE_MAX:?}"))?
+    timeout(limit, answer).await.map_err(|_| format!("no answer within {limit:?}"))?
 }
 
 /// Opens a TCP connection to a host, through a tunnel if a proxy applies to it. An IPv6 `host` has no brackets.
@@ -130,17 +146,17 @@ pub(crate) struct Question<'a> {
     pub url: String,
     pub headers: Vec<(&'a str, String)>,
     pub method: &'a str,
-    /// Sent as a form unless it is empty.
-    pub form: String,
+    pub body: String,
 }
 
 impl<'a> Question<'a> {
     pub fn get(url: impl Into<String>) -> Self {
-        Self { url: url.into(), headers: Vec::new(), method: "GET", form: String::new() }
+        Self { url: url.into(), headers: Vec::new(), method: "GET", body: String::new() }
     }
 
     pub fn post(url: impl Into<String>, fields: &[(&str, &str)]) -> Self {
-        Self { method: "POST", form: query(fields.iter().copied()), ..Self::get(url) }
+        let form = Self { method: "POST", body: query(fields.iter().copied()), ..Self::get(url) };
+        form.with("content-type", "application/x-www-form-urlencoded")
     }
 
     pub fn with(mut self, name: &'a str, value: impl Into<String>) -> Self {
@@ -148,12 +164,27 @@ impl<'a> Question<'a> {
         self
     }
 
-    /// Asks, and returns the answer's text, unless it is a refusal.
-    pub async fn ask(self) -> Result<String, CloudError> {
-        let uri: Uri = self.url.parse().map_err(|error| {
+    pub fn uri(&self) -> Result<Uri, CloudError> {
+        self.url.parse().map_err(|error| {
             CloudError::Advice(format!("{} is no address: {error}", self.url.split('?').next().unwrap_or_default()))
-        })?;
-        let host = uri.authority().map_or("", |authority| authority.as_str()).to_owned();
+        })
+    }
+
+    /// Asks, and returns the answer's text, unless it is a refusal.
+    pub async fn ask(mut self) -> Result<String, CloudError> {
+        let (host, body) = (host_of(&self.uri()?), std::mem::take(&mut self.body));
+        read_text(self.send(body, SILENCE_MAX).await?, &host).await
+    }
+
+    /// Sends the request with this body, and returns the body of the response, unless it is a refusal.
+    pub async fn send<B>(self, body: B, limit: Duration) -> Result<Incoming, CloudError>
+    where
+        B: Body + Send + 'static,
+        B::Data: Send,
+        B::Error: Into<Box<dyn Error + Send + Sync>>,
+    {
+        let uri = self.uri()?;
+        let host = host_of(&uri);
         let unreachable = |reason: String| CloudError::Unreachable { host: host.clone(), reason };
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let mut request = Request::builder().method(self.method).uri(path).header(HOST, host.as_str());
@@ -161,21 +192,14 @@ impl<'a> Question<'a> {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        if !self.form.is_empty() {
-            request = request.header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let request = request.body(body).map_err(|error| unreachable(error.to_string()))?;
+        let response = send_within(limit, &uri, false, &Proxies::default(), request).await.map_err(unreachable)?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response.into_body());
         }
-        let request =
-            request.body(Full::new(Bytes::from(self.form))).map_err(|error| unreachable(error.to_string()))?;
-        let answer = send(&uri, false, &Proxies::default(), request).await.map_err(unreachable)?;
-        let status = answer.status();
-        let body = timeout(SILENCE_MAX, Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect()).await;
-        let body = body.map_err(|_| unreachable(format!("its answer did not end within {SILENCE_MAX:?}")))?;
-        let body = body.map_err(|error| unreachable(error.to_string()))?.to_bytes();
-        let text = String::from_utf8_lossy(&body).into_owned();
-        match status.is_success() {
-            true => Ok(text),
-            false => Err(CloudError::Refused { host, status: status.as_u16(), reason: reason(&text) }),
-        }
+        let text = read_text(response.into_body(), &host).await?;
+        Err(CloudError::Refused { host, status: status.as_u16(), reason: reason(&text) })
     }
 
     pub async fn ask_json(self) -> Result<Value, CloudError> {
@@ -188,9 +212,28 @@ impl<'a> Question<'a> {
     }
 }
 
+fn host_of(uri: &Uri) -> String {
+    uri.authority().map_or("", |authority| authority.as_str()).to_owned()
+}
+
+async fn read_text(body: Incoming, host: &str) -> Result<String, CloudError> {
+    let body = read_body(body, ANSWER_BYTES_MAX, SILENCE_MAX).await;
+    let body = body.map_err(|reason| CloudError::Unreachable { host: host.to_owned(), reason })?;
+    Ok(String::from_utf8_lossy(&body).into_owned())
+}
+
+pub(crate) async fn read_body(body: Incoming, bytes_max: usize, limit: Duration) -> Result<Bytes, String> {
+    let body = timeout(limit, Limited::new(body, bytes_max).collect()).await;
+    let body = body.map_err(|_| format!("its answer did not end within {limit:?}"))?;
+    Ok(body.map_err(|error| error.to_string())?.to_bytes())
+}
+
+pub(crate) fn escape(text: &str) -> String {
+    utf8_percent_encode(text, &ESCAPED).to_string()
+}
+
 /// Fields as a query or a form, in their order.
 pub(crate) fn query<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let escape = |text| utf8_percent_encode(text, &ESCAPED);
     fields.map(|(name, value)| format!("{}={}", escape(name), escape(value))).collect::<Vec<_>>().join("&")
 }
 
@@ -200,7 +243,11 @@ fn reason(text: &str) -> String {
     let json: Value = serde_json::from_str(text).unwrap_or_default();
     let messages = [&json["error"]["message"], &json["error_description"], &json["message"], &json["error"]];
     let of_json = messages.into_iter().find_map(Value::as_str).map(str::to_owned);
-    let message = of_json.or_else(|| {
+    let of_aws = json["__type"].as_str().map(|code| {
+        let message = json["Message"].as_str().or(json["message"].as_str());
+        format!("{code}: {}", message.unwrap_or_default())
+    });
+    let message = of_aws.or(of_json).or_else(|| {
         let document = roxmltree::Document::parse(text).ok()?;
         let of = |name: &str| document.descendants().find(|node| node.tag_name().name() == name)?.text();
         Some(format!("{}: {}", of("Code")?, of("Message")?))
@@ -222,6 +269,7 @@ mod tests {
             "Required 'compute.instances.list'"
         );
         assert_eq!(reason(r#"{"error":"invalid_client","error_description":"wrong secret"}"#), "wrong secret");
+        assert_eq!(reason(r#"{"__type":"AccessDeniedException","Message":"No"}"#), "AccessDeniedException: No");
         assert_eq!(reason("<html>\n no</html>"), "<html> no</html>");
     }
 }

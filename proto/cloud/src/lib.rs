@@ -1,5 +1,5 @@
-//! What machines outside the cluster are asked for it: where a cloud has its servers, and what a cloud knows of this
-//! machine.
+//! Clients for the APIs of clouds: where the servers are and what this machine is; for AWS also secrets, objects in S3
+//! and the lifecycle of an instance.
 //!
 //! ```text
 //!  "s1.example:4647" ──────────────────────name servers──► addresses
@@ -7,18 +7,26 @@
 //! ```
 
 mod attributes;
+mod autoscaling;
 mod aws;
+mod aws_client;
 mod aws_profile;
 mod azure;
 mod backoff;
 mod google;
 mod http;
 mod proxy;
+mod s3;
+mod secrets_manager;
 mod signature;
 
 pub use attributes::Cloud;
+pub use autoscaling::{Instance, Notices};
+pub use aws_client::AwsClient;
 pub use http::{connect, send};
 pub use proxy::{Proxies, basic_authorization};
+pub use s3::{Bucket, Upload};
+pub use secrets_manager::Secret;
 pub use signature::Access;
 
 use settings::{CloudQuery, Provider};
@@ -36,7 +44,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 /// The most pages of an answer that are read.
 const PAGES_MAX: usize = 100;
 
-/// Why a cloud does not say where the servers are.
+/// Why a call to a cloud failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
     #[error("{host} cannot be asked: {reason}")]
@@ -53,12 +61,14 @@ pub enum CloudError {
 impl CloudError {
     /// Names the permission that is missing if that is why the request was refused.
     fn needing(self, permission: &'static str) -> Self {
-        match self {
-            Self::Refused { status: 401 | 403, .. } if !self.is_throttling() => {
-                Self::Denied { refusal: Box::new(self), permission }
-            }
-            other => other,
-        }
+        // AWS's JSON APIs say so with status 400.
+        let is_denied = matches!(self, Self::Refused { status: 401 | 403, .. }) || self.mentions("AccessDenied");
+        if is_denied && !self.is_throttling() { Self::Denied { refusal: Box::new(self), permission } } else { self }
+    }
+
+    /// Whether this is a refusal with this code or text.
+    fn mentions(&self, text: &str) -> bool {
+        matches!(self, Self::Refused { reason, .. } if reason.contains(text))
     }
 
     /// Whether the cloud is overloaded or limits our rate. Amazon may say so with status 400, and Google with 403.

@@ -128,6 +128,8 @@ async fn each_cloud_is_asked_with_the_credentials_that_it_gives() {
     let azure = format!("provider=azure tag_name=role tag_value=mesh endpoint={url}");
     let found = ask(&azure, &[("AZURE_POD_IDENTITY_AUTHORITY_HOST", &url)]).await;
     assert_eq!(found, Ok(vec!["10.0.0.4:4647".to_owned()]));
+    let half = ask(&format!("{azure} secret_access_key=s"), &[("AZURE_POD_IDENTITY_AUTHORITY_HOST", &url)]).await;
+    assert!(half.is_err_and(|error| error.contains("needs tenant_id and client_id")));
 }
 
 #[tokio::test]

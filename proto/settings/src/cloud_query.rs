@@ -159,6 +159,11 @@ impl Vocabulary {
         if has(&"label_key") != has(&"label_value") {
             return Err("label_key and label_value must be set together".to_owned());
         }
+        // Otherwise the machine's own role would be used, which may find the servers of another account.
+        let keys = ["access_key_id", "secret_access_key"];
+        if self.provider == Provider::Aws && (keys.iter().any(has) || has(&"session_token")) && !keys.iter().all(has) {
+            return Err("set both access_key_id and secret_access_key, or no credentials at all".to_owned());
+        }
         if self.needed.iter().any(|set| set.iter().all(has)) {
             return Ok(());
         }
@@ -218,12 +223,12 @@ mod tests {
 
     #[test]
     fn queries_are_read_as_nomad_and_consul_write_them() {
-        let text = r#" provider=aws  tag_key = role tag_value="mesh \"a\" server" secret_access_key=a/b== port=5647"#;
+        let text = r#" provider=aws  tag_key = role tag_value="mesh \"a\" server" access_key_id=k secret_access_key=a/b== port=5647"#;
         let query = CloudQuery::parse(text).expect("a query");
         assert_eq!((query.provider, query.port), (Provider::Aws, Some(5647)));
         assert_eq!(query.get("tag_value"), Some("mesh \"a\" server"));
         assert_eq!((query.get("secret_access_key"), query.get("region")), (Some("a/b=="), None));
-        assert_eq!(format!("{query:?}"), "provider=aws tag_key=role tag_value=mesh \"a\" server");
+        assert_eq!(format!("{query:?}"), "provider=aws access_key_id=k tag_key=role tag_value=mesh \"a\" server");
         assert!(CloudQuery::parse("provider=azure resource_group=a vm_scale_set=b").is_ok());
         let crowded = CloudQuery::parse("provider=aws tag_key=a tag_value=b,secret_access_key=c").expect("a query");
         assert_eq!(crowded.to_string(), "provider=aws tag_key=a");
@@ -241,6 +246,9 @@ mod tests {
             ("provider=gce tag_value=a tag_key=b", "tag_key is not known for provider=gce"),
             ("provider=aws tag_key=a tag_value=b service=ecs", "service=ecs is not built"),
             ("provider=aws tag_key=a tag_value=b ecs_family=c", "ecs_family is not built"),
+            ("provider=aws tag_key=a tag_value=b access_key_id=k", "set both"),
+            ("provider=aws tag_key=a tag_value=b access_key_id=\"\" secret_access_key=s3", "set both"),
+            ("provider=aws tag_key=a tag_value=b session_token=s3", "set both"),
             ("provider=aws tag_key=a tag_key=b", "given twice"),
             ("provider=aws tag_key=\"a", "its quote does not end"),
             ("provider=aws port=x tag_key=a tag_value=b", "port: x is no port"),

@@ -28,8 +28,6 @@ const UNBUILT: Unbuilt = &[
     ("enable_debug", "leave it out"),
     ("enable_syslog", "the log goes to standard error, where the journal takes it"),
     ("http_api_response_headers", "leave it out"),
-    ("leave_on_interrupt", "leave it out"),
-    ("leave_on_terminate", "leave it out"),
     ("log_file", "the log goes to standard error, where the journal takes it"),
     ("log_rotate_bytes", "leave it out"),
     ("log_rotate_duration", "leave it out"),
@@ -342,7 +340,7 @@ pub(crate) fn peer(text: &str) -> Option<Peer> {
 }
 
 pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
-    let settings = Settings {
+    let mut settings = Settings {
         telemetry: telemetry(&mut top, reader),
         limits: limits(&mut top, reader),
         name: reader.text(&mut top, "name"),
@@ -364,7 +362,11 @@ pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
         acl: acl(&mut top, reader),
         vault: vault::vault(&mut top, reader),
         tls: tls::tls(&mut top, reader),
+        ..Settings::default()
     };
+    // These are checked against the others.
+    settings.aws = crate::aws::aws(&mut top, reader, &settings);
+    settings.leave_on = crate::drain::leave_on(&mut top, reader, &settings);
     // Accepted without effect: there are no update checks that could be disabled.
     for key in ["disable_update_check", "disable_anonymous_signature"] {
         let _ = reader.flag(&mut top, key);

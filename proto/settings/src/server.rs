@@ -32,6 +32,7 @@ pub struct Server {
     pub garbage: GarbageTimes,
     /// The URL under which others find the keys of workload identities.
     pub oidc_issuer: Option<String>,
+    pub snapshots: Option<crate::Snapshots>,
 }
 
 /// How long terminated objects are kept.
@@ -125,6 +126,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         num_schedulers: reader.number(&mut section, "num_schedulers", 0, 256),
         lease_reads: reader.flag(&mut section, "lease_reads"),
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
+        snapshots: crate::snapshots::snapshots(&mut section, reader),
         garbage: GarbageTimes {
             interval: reader.parsed(&mut section, "job_gc_interval", "a second or more", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
