@@ -1,0 +1,75 @@
+data "aws_subnet" "servers" {
+  count = length(var.subnet_ids)
+
+  id = var.subnet_ids[count.index]
+}
+
+data "aws_iam_policy_document" "servers" {
+  statement {
+    sid       = "Secrets"
+    actions   = ["secretsmanager:GetSecretValue", "secretsmanager:PutSecretValue"]
+    resources = values(local.secret_arns)
+  }
+
+  statement {
+    sid       = "Snapshots"
+    actions   = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]
+    resources = ["${aws_s3_bucket.this["snapshots"].arn}/${local.snapshot_prefix}/*"]
+  }
+
+  statement {
+    sid       = "ListSnapshots"
+    actions   = ["s3:ListBucket"]
+    resources = [aws_s3_bucket.this["snapshots"].arn]
+  }
+
+  lifecycle {
+    precondition {
+      condition     = length(distinct(data.aws_subnet.servers[*].availability_zone)) >= 3
+      error_message = "subnet_ids must cover three availability zones, so that the servers survive the loss of one."
+    }
+  }
+}
+
+module "servers" {
+  source = "./modules/group"
+
+  name               = "${var.name}-servers"
+  role               = "server"
+  min_size           = var.servers.count
+  max_size           = var.servers.count
+  architecture       = var.servers.architecture
+  instance_types     = var.servers.instance_types
+  image_id           = var.servers.image_id
+  disk_gib           = var.servers.disk_gib
+  subnet_ids         = var.subnet_ids
+  security_group_ids = [local.cluster_security_group_ids["servers"]]
+  target_group_arns  = [for lb in module.web_interface : lb.target_group_arns[local.default_target]]
+  policy_json        = data.aws_iam_policy_document.servers.json
+  release_dir        = coalesce(var.servers.release_dir, var.release_dir)
+  release_bucket     = aws_s3_bucket.this["artifacts"].id
+  api_certificate    = var.web_interface != null
+  extra_config       = var.servers.config
+  setup_script       = var.servers.setup_script
+  tags               = local.tags
+  instance_tags      = { (local.server_tag) = var.name }
+
+  # After the loss of all servers, the new ones wait for an operator to restore a snapshot.
+  launch_timeout = 3600
+
+  aws_config = {
+    cluster_secret          = local.secret_arns["cluster-secret"]
+    seal_key_secret         = local.secret_arns["seal-key"]
+    join_token_secret       = local.secret_arns["join-token"]
+    management_token_secret = local.secret_arns["management-token"]
+  }
+
+  config = templatefile("${path.module}/templates/server.hcl.tftpl", {
+    count        = var.servers.count
+    server_query = local.server_query
+    alloc_range  = var.alloc_range
+    vip_range    = var.vip_range
+    snapshots    = var.snapshots
+    snapshot_url = "s3://${aws_s3_bucket.this["snapshots"].id}/${local.snapshot_prefix}"
+  })
+}

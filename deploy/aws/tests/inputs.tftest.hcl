@@ -1,0 +1,52 @@
+# Inputs that would give a broken cluster are refused at plan time.
+
+mock_provider "aws" {
+  mock_data "aws_vpc" {
+    defaults = {
+      cidr_block_associations = [{ association_id = "a", cidr_block = "10.0.0.0/16", state = "associated" }]
+    }
+  }
+
+  mock_data "aws_subnet" {
+    defaults = { availability_zone = "eu-west-1a" }
+  }
+}
+
+override_module {
+  target  = module.servers
+  outputs = { group_name = "test-servers", role_name = "test-servers" }
+}
+
+variables {
+  name        = "test"
+  vpc_id      = "vpc-1"
+  subnet_ids  = ["subnet-1", "subnet-2", "subnet-3"]
+  release_dir = "."
+  datacenters = {}
+}
+
+run "invalid_values" {
+  command = plan
+
+  variables {
+    name      = "Not_A_Name"
+    servers   = { count = 2 }
+    snapshots = { retain = 0 }
+
+    load_balancers = {
+      web = { datacenters = ["absent"], subnet_ids = ["subnet-1"] }
+    }
+  }
+
+  expect_failures = [var.name, var.servers, var.snapshots, var.load_balancers]
+}
+
+run "overlapping_range_and_a_single_zone" {
+  command = plan
+
+  variables {
+    vip_range = "10.0.128.0/20"
+  }
+
+  expect_failures = [data.aws_vpc.this, data.aws_iam_policy_document.servers]
+}
