@@ -7,9 +7,10 @@ use crate::log::log_as;
 use crate::{notify, operator};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
+use cloud::AwsClient;
 use ipnet::IpNet;
 use model::Retention;
-use server::{IdentityConfig, Mode, NodeApi, RPC_PORT, ServerConfig};
+use server::{AwsConfig, IdentityConfig, Mode, NodeApi, RPC_PORT, RestoreSource, ServerConfig, SnapshotSchedule};
 use settings::{Peer, ServerPlace, Settings};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -68,6 +69,20 @@ pub enum ServerCommand {
         #[arg(long)]
         name: Option<String>,
         /// Confirm that none of the others will ever run again: servers recovered separately are separate clusters
+        #[arg(long, required = true)]
+        the_others_are_lost: bool,
+    },
+    /// After all servers are lost: create a cluster in this stopped server's empty data directory, from a snapshot and
+    /// the seal key
+    Restore {
+        #[command(flatten)]
+        options: ServerOptions,
+        #[command(flatten)]
+        ranges: Ranges,
+        /// The name of a snapshot in the configured destination, or a path with a slash [default: the newest one there]
+        #[arg(long, value_name = "NAME|PATH")]
+        snapshot: Option<String>,
+        /// Confirm that no server of the old cluster will ever run again
         #[arg(long, required = true)]
         the_others_are_lost: bool,
     },
@@ -165,6 +180,12 @@ impl ServerOptions {
             ensure!((0.0..=1.0).contains(&share), "storm-share: {share} is no share of 1");
         }
         let secret_file = self.secret_file.or(own.secret_file);
+        let aws = settings.aws.clone().unwrap_or_default();
+        ensure!(
+            secret_file.is_none() || aws.cluster_secret.is_none(),
+            "both `secret_file` and `aws.cluster_secret` are set; remove one of them"
+        );
+        let aws_client = AwsClient::from_env(aws.region.clone());
         let data_dir = self.data_dir.or_else(|| settings.data_dir.clone());
         let defaults = ServerConfig::new(data_dir.unwrap_or_else(|| SERVER_DIR.into()), name, mode);
         let timing = server::Timing {
@@ -202,6 +223,8 @@ impl ServerOptions {
             lease_reads: self.lease_reads || own.lease_reads == Some(true),
             identities: identities(settings, own.oidc_issuer, defaults.identities),
             autopilot: settings.autopilot.as_ref().map(autopilot),
+            aws: AwsConfig::new(&aws_client, &aws),
+            snapshots: own.snapshots.as_ref().map(|snapshots| SnapshotSchedule::new(&aws_client, snapshots)),
             schedulers: self
                 .num_schedulers
                 .or(own.num_schedulers)
@@ -248,6 +271,7 @@ fn retention(given: &settings::GarbageTimes, default: Retention) -> Retention {
     }
 }
 
+const CONFIRM_LOSS: &str = "say -the-others-are-lost: a server that comes back would be a second cluster";
 const SERVER_DIR: &str = "/var/lib/meshctl/server";
 
 fn rpc_of(settings: &Settings) -> Result<SocketAddr> {
@@ -290,6 +314,10 @@ pub fn server(endpoint: &Endpoint, command: ServerCommand) -> Result<()> {
         ServerCommand::Recover { data_dir, name, the_others_are_lost } => {
             return recover(&data_dir, name, the_others_are_lost);
         }
+        ServerCommand::Restore { options, ranges, snapshot, the_others_are_lost } => {
+            ensure!(the_others_are_lost, "{CONFIRM_LOSS}");
+            return restore(options, ranges, snapshot);
+        }
         ServerCommand::Secret => {
             println!("{}", server::ClusterSecret::generate()?.reveal());
             return Ok(());
@@ -311,7 +339,7 @@ pub fn server(endpoint: &Endpoint, command: ServerCommand) -> Result<()> {
     let config = ServerConfig { retry_join: retry_join(&settings, &join), ..options.config(&settings, mode)? };
     if matches!(config.mode, Mode::Form { .. }) {
         ensure!(
-            config.cluster_secret.is_some(),
+            config.cluster_secret.is_some() || config.aws.cluster_secret.is_some(),
             "secret-file: servers that form a cluster share one; make it with `meshctl server secret`"
         );
     }
@@ -355,10 +383,24 @@ impl Wanted {
 }
 
 fn recover(data_dir: &Path, name: Option<String>, the_others_are_lost: bool) -> Result<()> {
-    ensure!(the_others_are_lost, "say -the-others-are-lost: a server that comes back would be a second cluster");
+    ensure!(the_others_are_lost, "{CONFIRM_LOSS}");
     let removed = server::recover(data_dir, &name.map_or_else(hostname, Ok)?)?;
     println!("This server is the only one now; removed: {}.", removed.len());
     println!("Start it with `meshctl server run`, then let new servers join with fresh tokens.");
+    Ok(())
+}
+
+fn restore(options: ServerOptions, ranges: Ranges, snapshot: Option<String>) -> Result<()> {
+    let settings = options.files.read()?;
+    let config = options.config(&settings, Wanted::Init(ranges).decide(&settings)?)?;
+    let source = match snapshot {
+        None => RestoreSource::Newest,
+        Some(path) if path.contains('/') => RestoreSource::File(path.into()),
+        Some(name) => RestoreSource::Named(name),
+    };
+    let restored = runtime()?.block_on(server::restore(config, source))?;
+    println!("Restored the snapshot of {} (index {}).", restored.taken_at, restored.index);
+    println!("Start this server, let the others join it, and then restart the agents with a new join token.");
     Ok(())
 }
 

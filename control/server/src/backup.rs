@@ -10,12 +10,14 @@
 //! Files are written and read as streams, so their size does not cost memory. They contain the
 //! authority's key only in encrypted form, and only digests of join tokens.
 
+use bytes::Bytes;
 use catalog::Catalog;
 use identity::{Digest, SealKey};
 use model::CatalogImage;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
+use tokio::sync::mpsc;
 
 const MAGIC: &[u8] = b"meshctl-snapshot 1\n";
 const DIGEST_BYTES: usize = 32;
@@ -149,6 +151,27 @@ pub fn read_snapshot(
     match digest.finish() == expected && from.fill_buf()?.is_empty() {
         true => Ok(meta),
         false => Err(SnapshotError::Checksum),
+    }
+}
+
+/// Passes a file from a blocking thread to a task, which holds only a few pieces of it at a time.
+pub(crate) struct PieceWriter(mpsc::Sender<Bytes>);
+
+impl PieceWriter {
+    pub fn buffered() -> (BufWriter<Self>, mpsc::Receiver<Bytes>) {
+        let (sender, receiver) = mpsc::channel(2);
+        (BufWriter::with_capacity(256 << 10, Self(sender)), receiver)
+    }
+}
+
+impl Write for PieceWriter {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
+        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -66,6 +66,9 @@ pub struct ServerConfig {
     pub identities: crate::IdentityConfig,
     /// Settings of autopilot for a cluster in which nobody has changed them yet.
     pub autopilot: Option<model::Autopilot>,
+    pub aws: crate::AwsConfig,
+    /// Applies while this server leads.
+    pub snapshots: Option<crate::SnapshotSchedule>,
 }
 
 /// What clients may do through a node's HTTP port, which forwards requests to the servers. An
@@ -184,6 +187,8 @@ impl ServerConfig {
             schedulers: std::thread::available_parallelism().map_or(1, usize::from).max(2),
             identities: crate::IdentityConfig::default(),
             autopilot: None,
+            aws: crate::AwsConfig::default(),
+            snapshots: None,
         }
     }
 

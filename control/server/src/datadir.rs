@@ -10,6 +10,8 @@
 //! recovered     only from `recover` until the lost servers are removed from the membership
 //! removed       the cluster has removed this server, and nothing here is needed any more; not empty if the server ran
 //! founding.json only from `init` until the cluster knows its own authority
+//! cluster.secret a copy of the cluster secret, if that comes from Secrets Manager
+//! restoring/    only while `restore` builds a server, whose files then move up
 //! raft/
 //! ```
 
@@ -219,6 +221,10 @@ impl DataDir {
         self.write("removed", 0o600, if ran { b"while it ran" } else { b"" })
     }
 
+    pub fn was_removed(&self) -> bool {
+        self.root.join("removed").exists()
+    }
+
     /// How long a removed server still has to stay out. Whoever removes a server that runs does not want it back. One
     /// that was away was probably only given up, and may return at once.
     pub fn stays_out_for(root: &Path, stay_out: Duration) -> Duration {
@@ -243,6 +249,41 @@ impl DataDir {
         }
         data_dir.remove("removed")?;
         Ok(true)
+    }
+
+    /// The copy of the cluster secret, if there is one.
+    pub fn cluster_secret(root: &Path) -> Option<String> {
+        fs::read_to_string(root.join("cluster.secret")).ok()
+    }
+
+    pub fn keep_cluster_secret(&self, secret: &str) -> Result<(), DataDirError> {
+        if Self::cluster_secret(&self.root).as_deref() == Some(secret) {
+            return Ok(());
+        }
+        self.write("cluster.secret", 0o600, secret.as_bytes())
+    }
+
+    /// A data directory inside this one, which may be a mount point. No start accepts this one while that exists.
+    pub fn staging_dir(&self) -> PathBuf {
+        self.root.join("restoring")
+    }
+
+    /// Makes the stopped server in [`DataDir::staging_dir`] the server of this directory.
+    pub fn adopt_staged(&self) -> Result<(), DataDirError> {
+        let staged = Self { root: self.staging_dir() };
+        let mut entries = staged.entries()?;
+        entries.sort_by_key(|path| path.ends_with("format"));
+        for path in entries {
+            let moved = fs::rename(&path, self.root.join(path.file_name().unwrap_or_default()));
+            let moved = moved.and_then(|()| File::open(&self.root)?.sync_all());
+            moved.map_err(|source| DataDirError::Io { action: "move", path, source })?;
+        }
+        self.discard_staged();
+        Ok(())
+    }
+
+    pub fn discard_staged(&self) {
+        let _ = fs::remove_dir_all(self.staging_dir()); // the next start reports what is left
     }
 
     pub fn raft_dir(&self) -> PathBuf {

@@ -11,6 +11,7 @@
 //! The founder has heard from each of the others that it has met exactly the same servers. So two groups
 //! that cannot reach each other can both form a cluster only if each has the expected number of servers.
 
+use crate::aws::bootstrap::FoundingClaim;
 use crate::config::ServerConfig;
 use crate::member::Member;
 use crate::pb;
@@ -74,6 +75,7 @@ pub(crate) async fn form(
     advertise: SocketAddr,
     listener: TcpListener,
     expect: u32,
+    claim: FoundingClaim<'_>,
 ) -> anyhow::Result<Formed> {
     let secret = config.cluster_secret.clone().context("cluster_secret: forming a cluster needs one")?;
     let credentials = identity::provisional_credentials()?;
@@ -100,7 +102,7 @@ pub(crate) async fn form(
         );
     tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");
     let outcome = tokio::select! {
-        outcome = bootstrap.found_or_join(advertise, &config.retry_join) => outcome,
+        outcome = bootstrap.found_or_join(advertise, &config.retry_join, claim) => outcome,
         ended = served => match ended {
             Ok(()) => Err(anyhow!("the RPC listener ended")),
             Err(error) => Err(error.into()),
@@ -136,7 +138,12 @@ struct Other {
 }
 
 impl Bootstrap {
-    async fn found_or_join(&self, advertise: SocketAddr, retry_join: &[String]) -> anyhow::Result<Formed> {
+    async fn found_or_join(
+        &self,
+        advertise: SocketAddr,
+        retry_join: &[String],
+        mut claim: FoundingClaim<'_>,
+    ) -> anyhow::Result<Formed> {
         let (mut refusals, mut awaited, mut places) = (Refusals::default(), None, Places::default());
         loop {
             self.met().others.retain(|_, other| other.is_awaited(other.heard_at.elapsed()));
@@ -156,7 +163,11 @@ impl Bootstrap {
             if !are_all_looked_up {
                 continue;
             }
-            let Some(reason) = self.decide() else { return Ok(Formed::Found) };
+            let obstacle = match self.decide() {
+                None => claim.obstacle().await.inspect(|_| self.met().is_final = false),
+                obstacle => obstacle,
+            };
+            let Some(reason) = obstacle else { return Ok(Formed::Found) };
             if awaited.as_ref() != Some(&reason) {
                 tracing::info!(reason, "the cluster cannot be founded yet");
                 awaited = Some(reason);

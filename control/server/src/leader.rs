@@ -10,7 +10,8 @@
 //! state is the cause, and the other duties would stop meanwhile.
 
 use crate::member::Member;
-use crate::{authority, callers, due_steps, locks, nodes, routing, scheduling, servers, volumes};
+use crate::{AwsConfig, SnapshotSchedule};
+use crate::{authority, aws, callers, due_steps, locks, nodes, routing, scheduling, servers, snapshots, volumes};
 use consensus::Role;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,8 +25,15 @@ const PAUSES: u32 = 9;
 /// Pause before a duty that has ended begins again.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
+/// The settings of the duties that write to places outside the cluster.
+#[derive(Clone)]
+pub(crate) struct Exports {
+    pub aws: AwsConfig,
+    pub snapshots: Option<SnapshotSchedule>,
+}
+
 /// Starts and stops the leader's duties as leadership is gained and lost.
-pub(crate) async fn supervise(member: Arc<Member>, stop: watch::Receiver<bool>) {
+pub(crate) async fn supervise(member: Arc<Member>, exports: Exports, stop: watch::Receiver<bool>) {
     let mut status = member.status.clone();
     let mut duties: Option<Duties> = None;
     let stopped = crate::rpc::until(stop);
@@ -43,7 +51,7 @@ pub(crate) async fn supervise(member: Arc<Member>, stop: watch::Receiver<bool>) 
         }
         if leads && duties.is_none() {
             tracing::info!(server = member.id.0, term, "this server leads the cluster");
-            duties = Some(Duties::start(Arc::clone(&member), term));
+            duties = Some(Duties::start(Arc::clone(&member), exports.clone(), term));
         }
         tokio::select! {
             changed = status.changed() => if changed.is_err() { return },
@@ -59,7 +67,7 @@ struct Duties {
 }
 
 impl Duties {
-    fn start(member: Arc<Member>, term: u64) -> Self {
+    fn start(member: Arc<Member>, exports: Exports, term: u64) -> Self {
         let mut duties = Self { term, tasks: JoinSet::new() };
         duties.take_on("scheduling", &member, move |member| scheduling::run(member, term));
         duties.take_on("routing", &member, routing::follow);
@@ -73,6 +81,10 @@ impl Duties {
         duties.take_on("locks", &member, async |member| locks::keep_time(&member).await);
         duties.take_on("tokens", &member, async |member| callers::end_expired(&member).await);
         duties.take_on("certificates", &member, async |member| authority::lead(&member).await);
+        duties.take_on("secrets", &member, move |member| aws::publish::keep_published(member, exports.aws.clone()));
+        if let Some(schedule) = exports.snapshots {
+            duties.take_on("snapshots", &member, move |member| snapshots::keep_saving(member, schedule.clone()));
+        }
         duties
     }
 

@@ -15,6 +15,7 @@
 
 mod authority;
 mod autopilot;
+mod aws;
 mod backup;
 mod barred;
 mod callers;
@@ -24,6 +25,7 @@ mod connect;
 mod datadir;
 mod draft;
 mod due_steps;
+mod duty_stats;
 mod evals;
 mod events;
 #[cfg(test)]
@@ -48,10 +50,12 @@ mod rpc;
 mod rpc_connections;
 mod rpc_limits;
 mod scheduling;
+mod self_drain;
 mod sent;
 mod servers;
 mod sessions;
 mod snapshot_transfer;
+mod snapshots;
 mod start;
 mod state_machine;
 mod taken;
@@ -63,12 +67,14 @@ mod volumes;
 mod waits;
 mod workload;
 
+pub use aws::AwsConfig;
 pub use backup::{SnapshotError, SnapshotMeta, read_snapshot};
 pub use config::{ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
 pub use datadir::DataDirError;
 pub use http::routes;
 pub use identity::{ClusterSecret, SealKey};
 pub use member::ProposeError;
+pub use snapshots::{RestoreSource, SnapshotSchedule, SnapshotStore, restore};
 pub use start::{Server, TokenRequest, recover};
 pub use workload::IdentityConfig;
 
@@ -85,17 +91,24 @@ pub async fn run(config: ServerConfig, ready: impl Fn()) -> anyhow::Result<()> {
             _ = terminate.recv() => {}
         }
     });
-    if start::waits_for_others(&config) {
+    let (instance, snapshots) = (config.aws.instance.clone(), config.snapshots.clone());
+    let waits = start::waits_for_others(&config);
+    if waits {
         ready();
     }
     // Starting may wait for other servers, and must be interruptible meanwhile.
     let server = tokio::select! {
         server = Server::start(config) => server?,
+        never = aws::lifecycle::run_without_cluster(instance.as_ref()), if waits => match never {},
         () = &mut stop => return Ok(()),
     };
-    let removed = tokio::select! {
-        () = &mut stop => None,
-        reason = server.removed() => Some(reason),
+    let end = tokio::select! {
+        () = &mut stop => End::Stopped,
+        reason = server.removed() => End::Removed(reason),
+        instance = aws::lifecycle::serve_until_terminated(server.member(), instance.as_ref()) => tokio::select! {
+            () = aws::lifecycle::leave(server.member(), instance, snapshots.as_ref()) => End::Terminated(instance),
+            () = &mut stop => End::Stopped,
+        },
         never = async {
             server.caught_up().await;
             ready();
@@ -104,8 +117,21 @@ pub async fn run(config: ServerConfig, ready: impl Fn()) -> anyhow::Result<()> {
     };
     tracing::info!("stopping");
     server.shutdown().await;
-    match removed {
-        Some(reason) => anyhow::bail!(reason),
-        None => Ok(()),
+    match end {
+        End::Stopped => {}
+        End::Removed(reason) => anyhow::bail!(reason),
+        // A process that ended would be started again.
+        End::Terminated(instance) => tokio::select! {
+            () = instance.complete_termination() => stop.await,
+            () = &mut stop => {}
+        },
     }
+    Ok(())
+}
+
+/// Why a server stops serving.
+enum End<'a> {
+    Stopped,
+    Removed(String),
+    Terminated(&'a cloud::Instance),
 }

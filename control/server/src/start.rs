@@ -1,6 +1,7 @@
 //! Starts a server. Everything that can be refused is checked before anything is changed; then the
 //! parts are assembled.
 
+use crate::aws::bootstrap::{self, FoundingClaim, SealKeyError};
 use crate::callers::Callers;
 use crate::clock::{self, WallClock};
 use crate::config::{Mode, NodeApi, ServerConfig};
@@ -62,9 +63,12 @@ pub struct TokenRequest {
 impl Server {
     /// Starts a server in the configured mode, and returns once it serves requests. After an error
     /// nothing is left running.
-    pub async fn start(config: ServerConfig) -> anyhow::Result<Server> {
+    pub async fn start(mut config: ServerConfig) -> anyhow::Result<Server> {
         config.check()?;
         raise_file_limit();
+        if let Some(secret) = &config.aws.cluster_secret {
+            config.cluster_secret = Some(bootstrap::cluster_secret(secret, &config.data_dir).await?);
+        }
         // Port 0 is resolved only by binding. Forming a cluster therefore needs an explicit port,
         // which is bound later.
         let early = match config.mode {
@@ -73,6 +77,9 @@ impl Server {
         };
         let bound = early.as_ref().map_or(config.rpc_bind, |listeners| listeners.rpc_address);
         let (data_dir, record) = settle(&config, config.rpc_advertise.unwrap_or(bound)).await?;
+        if let (Some(_), Some(secret)) = (&config.aws.cluster_secret, &config.cluster_secret) {
+            data_dir.keep_cluster_secret(&secret.reveal())?;
+        }
         let listeners = match early {
             Some(listeners) => listeners,
             None => Listeners::bind(&config).await?,
@@ -141,6 +148,10 @@ impl Server {
         let _ = tokio::task::spawn_blocking(move || raft.shutdown()).await;
     }
 
+    pub(crate) fn member(&self) -> &Member {
+        &self.member
+    }
+
     /// Waits until this server knows all that the cluster had committed when it was asked.
     pub(crate) async fn caught_up(&self) {
         while let Err(error) = self.member.read_barrier().await {
@@ -161,9 +172,10 @@ impl Server {
         let callers = Callers::new(config.acl, http_address);
         let member = Arc::new(member(config, data_dir, record, papers, callers, stopped.clone())?);
         let (tell_removed, removed) = watch::channel(None);
+        let exports = leader::Exports { aws: config.aws.clone(), snapshots: config.snapshots.clone() };
         let mut tasks = vec![
             tokio::spawn(rpc::serve(Arc::clone(&member), listeners.rpc, stopped.clone())),
-            tokio::spawn(leader::supervise(Arc::clone(&member), stopped.clone())),
+            tokio::spawn(leader::supervise(Arc::clone(&member), exports, stopped.clone())),
             tokio::spawn(clock::keep_reading(Arc::clone(&member), stopped.clone())),
             tokio::spawn(helpers::help(Arc::clone(&member), stopped.clone())),
             tokio::spawn(renewal::keep_fresh(Arc::clone(&member), stopped.clone())),
@@ -356,7 +368,13 @@ async fn settle(config: &ServerConfig, advertise: SocketAddr) -> anyhow::Result<
         }
         Mode::Init { alloc_range, vip_range } => {
             let data_dir = DataDir::vacant(&config.data_dir)?;
-            let record = found(config, &data_dir, advertise, *alloc_range, *vip_range)?;
+            let seal = new_seal_key(config)?;
+            if let Some(secret) = &config.aws.seal_key
+                && !bootstrap::store_seal_key(secret, &seal).await?
+            {
+                return Err(SealKeyError::Taken(secret.to_string()).into());
+            }
+            let record = found(config, &data_dir, advertise, seal, *alloc_range, *vip_range)?;
             Ok((data_dir, record))
         }
         Mode::Join { servers, token } => {
@@ -377,9 +395,11 @@ async fn settle(config: &ServerConfig, advertise: SocketAddr) -> anyhow::Result<
             let data_dir = DataDir::vacant(&config.data_dir)?;
             let _trial = data_dir.try_out()?;
             let listener = bind("rpc_bind", config.rpc_bind).await?;
-            match form::form(config, advertise, listener, *expect).await? {
+            let seal = new_seal_key(config)?;
+            let claim = FoundingClaim::new(config.aws.seal_key.as_ref(), &seal);
+            match form::form(config, advertise, listener, *expect, claim).await? {
                 Formed::Found => {
-                    let record = found(config, &data_dir, advertise, *alloc_range, *vip_range)?;
+                    let record = found(config, &data_dir, advertise, seal, *alloc_range, *vip_range)?;
                     Ok((data_dir, record))
                 }
                 Formed::Join { server, token } => join(config, data_dir, &[server], &token, advertise).await,
@@ -420,17 +440,21 @@ async fn join(
     Ok((data_dir, admission.record))
 }
 
+fn new_seal_key(config: &ServerConfig) -> Result<SealKey, identity::SealError> {
+    config.seal_key.clone().map_or_else(SealKey::generate, Ok)
+}
+
 /// Creates the certificate authority and the founder's own certificate.
 fn found(
     config: &ServerConfig,
     data_dir: &DataDir,
     rpc_advertise: SocketAddr,
+    seal: SealKey,
     alloc_range: IpNet,
     vip_range: IpNet,
 ) -> anyhow::Result<Record> {
     warn_of_overlaps([alloc_range, vip_range]);
     let authority = CertificateAuthority::create()?;
-    let seal = config.seal_key.clone().map_or_else(SealKey::generate, Ok)?;
     let key = KeyAndRequest::generate()?;
     let certificate_pem = authority.sign(&key.request_pem, Subject::Server(FOUNDER), config.certificate_validity)?;
     let founding = FoundingFile {
@@ -534,6 +558,7 @@ fn member(
         credentials,
         renewing: tokio::sync::Mutex::default(),
         data_dir: data_dir.clone(),
+        duty_stats: Default::default(),
         is_recovering: AtomicBool::new(data_dir.was_recovered()),
         certificate_validity: config.certificate_validity,
         cluster_secret: config.cluster_secret.clone(),

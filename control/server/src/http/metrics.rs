@@ -5,6 +5,7 @@ use super::answer::{Answer, HttpError, json};
 use super::jobs::{job_summary, status};
 use super::options::Options;
 use crate::clock;
+use crate::duty_stats::DutyStats;
 use crate::member::Member;
 use api::Page;
 use axum::extract::State;
@@ -15,6 +16,7 @@ use model::{ClientStatus, EvalStatus, Job, NodeStatus, Timestamp};
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
 use wire::nomad::{self, TaskGroupSummary};
 
@@ -36,6 +38,9 @@ impl Gauge {
 pub(super) async fn read(State(member): State<Arc<Member>>, options: Options) -> Answer {
     let catalog = member.snapshot();
     let mut gauges = of_cluster(&member, &catalog);
+    if member.is_leader() {
+        gauges.extend(of_duties(&member.duty_stats));
+    }
     // As in Nomad, only the leader reports jobs, so that sums over all servers count each job once. Whoever asks a single
     // server, such as the web interface, says so.
     if member.is_leader() || options.is_true("jobs") {
@@ -116,6 +121,15 @@ fn of_cluster(member: &Member, catalog: &Catalog) -> Vec<Gauge> {
         gauges.push(Gauge::new("meshctl_allocations", with(status.as_str()), count));
     }
     gauges
+}
+
+fn of_duties(stats: &DutyStats) -> [Gauge; 3] {
+    [
+        ("meshctl_snapshot_last_success_timestamp_seconds", &stats.snapshot_saved_at),
+        ("meshctl_snapshot_failures_total", &stats.snapshot_failures),
+        ("meshctl_aws_secrets_failures_total", &stats.secrets_failures),
+    ]
+    .map(|(name, value)| Gauge::new(name, Vec::new(), value.load(Ordering::Relaxed)))
 }
 
 type OfGroup = (&'static str, fn(&TaskGroupSummary) -> u32);

@@ -3,7 +3,7 @@
 
 use super::answer::{Answer, HttpError, json, to_the_end};
 use super::options::Options;
-use crate::backup::{self, Backup, SnapshotError, SnapshotMeta};
+use crate::backup::{self, Backup, PieceWriter, SnapshotError, SnapshotMeta};
 use crate::clock;
 use crate::member::{Member, ProposeError, shown_index};
 use axum::body::{Body, Bytes};
@@ -15,7 +15,7 @@ use base64::prelude::BASE64_STANDARD as BASE64;
 use futures::StreamExt;
 use model::{Applied, Command, DraftChange, EvalId};
 use serde_json::json as json_value;
-use std::io::{self, BufWriter, Read, Write};
+use std::io::{self, Read};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -26,7 +26,6 @@ type Shared = State<Arc<Member>>;
 
 /// Number of pieces queued for the slower side.
 const AHEAD: usize = 2;
-const SENT_AT_ONCE: usize = 256 << 10;
 
 pub(super) async fn save(State(member): Shared, options: Options) -> Answer {
     let catalog = options.settle(&member, &[]).await?;
@@ -41,24 +40,11 @@ pub(super) async fn save(State(member): Shared, options: Options) -> Answer {
         // Nomad's clients reject a file without this header.
         .header("Digest", format!("sha-256={}", BASE64.encode(backup.digest)))
         .header("X-Nomad-Index", shown_index(index));
-    let (sender, receiver) = mpsc::channel(AHEAD);
+    let (writer, receiver) = PieceWriter::buffered();
     // Stops early if the client disconnects.
-    spawn_blocking(move || backup.write(BufWriter::with_capacity(SENT_AT_ONCE, Outgoing(sender))));
+    spawn_blocking(move || backup.write(writer));
     let response = response.body(Body::from_stream(ReceiverStream::new(receiver).map(io::Result::Ok)));
     response.map_err(|error| HttpError::internal(error.to_string()))
-}
-
-struct Outgoing(mpsc::Sender<Bytes>);
-
-impl Write for Outgoing {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let sent = self.0.blocking_send(Bytes::copy_from_slice(bytes));
-        sent.map(|()| bytes.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 /// Restores a snapshot. It is written to the log in pieces and then replaces the state at the same

@@ -1,0 +1,11 @@
+//! Outcomes of the leader's duties that depend on services outside the cluster, for metrics.
+
+use std::sync::atomic::AtomicU64;
+
+#[derive(Default)]
+pub(crate) struct DutyStats {
+    /// When the newest scheduled snapshot was saved, in Unix time; 0 if none is known.
+    pub snapshot_saved_at: AtomicU64,
+    pub snapshot_failures: AtomicU64,
+    pub secrets_failures: AtomicU64,
+}
