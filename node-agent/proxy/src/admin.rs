@@ -1,8 +1,9 @@
-//! The admin port: `/health` for load balancers, and `/api/routes` and `/metrics` only for this
-//! machine.
+//! The admin port: `/health` and `/health/SERVICE` for load balancers, and `/api/routes` and `/metrics` only for
+//! this machine.
 
 use crate::client::skip_introduction;
 use crate::coordinator::Coordinator;
+use crate::health::Unhealthy;
 use crate::tally::prometheus;
 use bytes::Bytes;
 use http_body_util::Full;
@@ -55,9 +56,9 @@ async fn converse(
     if coordinator.options.is_introduced(peer.ip()) {
         let Ok(Ok(())) = timeout(IDLE_MAX, skip_introduction(&mut stream)).await else { return };
     }
-    let service = service_fn(move |request| {
-        let answer = answer(&coordinator, peer, &request);
-        async move { Ok::<_, Infallible>(answer) }
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (coordinator, uri) = (Arc::clone(&coordinator), request.uri().clone());
+        async move { Ok::<_, Infallible>(answer(&coordinator, peer, uri.path()).await) }
     });
     let mut http = http1::Builder::new();
     let http = http.timer(TokioTimer::new()).header_read_timeout(IDLE_MAX);
@@ -70,13 +71,15 @@ async fn converse(
     let _ = connection.await;
 }
 
-fn answer(coordinator: &Coordinator, peer: SocketAddr, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+async fn answer(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Response<Full<Bytes>> {
+    if let Some(service) = path.strip_prefix("/health/") {
+        // The separator of namespaces is the only character of a name that clients may escape.
+        let checked = async { coordinator.service_health(&service.replace("%40", "@"))?.check().await };
+        return health(checked.await);
+    }
     let is_near = peer.ip().to_canonical().is_loopback();
-    match (request.uri().path(), is_near) {
-        ("/health", _) if coordinator.is_serving() => say(StatusCode::OK, "text/plain", "OK\n"),
-        ("/health", _) => {
-            say(StatusCode::SERVICE_UNAVAILABLE, "text/plain", "no routes known yet, or the node is to be left alone\n")
-        }
+    match (path, is_near) {
+        ("/health", _) => health(coordinator.node_health()),
         ("/api/routes" | "/metrics", false) => {
             say(StatusCode::FORBIDDEN, "text/plain", "only this machine itself may ask: by a loopback address\n")
         }
@@ -85,8 +88,15 @@ fn answer(coordinator: &Coordinator, peer: SocketAddr, request: &Request<Incomin
             Err(error) => say(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
         },
         ("/metrics", true) => say(StatusCode::OK, "text/plain; version=0.0.4", prometheus(&coordinator.counts())),
-        _ => say(StatusCode::NOT_FOUND, "text/plain", "there are /health, /api/routes and /metrics\n"),
+        _ => say(StatusCode::NOT_FOUND, "text/plain", "there are /health, /health/SERVICE, /api/routes and /metrics\n"),
     }
+}
+
+fn health(outcome: Result<(), Unhealthy>) -> Response<Full<Bytes>> {
+    let Err(reason) = outcome else { return say(StatusCode::OK, "text/plain", "OK\n") };
+    let is_unknown = reason == Unhealthy::UnknownService;
+    let status = if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
+    say(status, "text/plain", format!("{reason}\n"))
 }
 
 fn say(status: StatusCode, kind: &'static str, text: impl Into<Bytes>) -> Response<Full<Bytes>> {

@@ -2,12 +2,14 @@
 //! everything that a successor needs.
 
 use crate::auth::Guards;
+use crate::health::{ServiceHealth, Unhealthy};
 use crate::options::Options;
-use crate::protocol::{Change, FOLLOW, LISTENING, REPORT, Report, RouteEntry};
+use crate::protocol::{Change, FOLLOW, LISTENING, NodeState, REPORT, Report, RouteEntry};
 use crate::tally::{Counts, Tally};
 use drivers::daemon::{Estate, frame, json_frame};
 use ingress::{Offer, Table};
-use std::collections::BTreeMap;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
@@ -20,6 +22,8 @@ pub struct Coordinator {
     pub guards: Arc<Guards>,
     pub ending: watch::Sender<bool>,
     pub table: watch::Sender<Table>,
+    /// See [`NodeState::lost`]. Changes after `table`.
+    pub lost: watch::Sender<BTreeSet<IpNet>>,
     state: Mutex<State>,
 }
 
@@ -30,7 +34,25 @@ struct State {
     is_drained: bool,
     /// The process is ending without a successor.
     is_leaving: bool,
+    /// Somebody has asked this process for the node's health.
+    was_checked: bool,
     offers: BTreeMap<String, Offer>,
+    health: BTreeMap<String, ServiceHealth>,
+    node: NodeState,
+}
+
+impl State {
+    /// Checks what concerns all services.
+    fn check(&mut self) -> Result<(), Unhealthy> {
+        self.was_checked = true;
+        let failures = [
+            (self.is_leaving, Unhealthy::ShuttingDown),
+            (self.generation == 0, Unhealthy::NoRoutes),
+            (self.is_drained, Unhealthy::Drained),
+            (self.node.lacks_kernel_routes, Unhealthy::NoKernelRoutes),
+        ];
+        failures.into_iter().find_map(|(applies, reason)| applies.then_some(reason)).map_or(Ok(()), Err)
+    }
 }
 
 impl Coordinator {
@@ -41,6 +63,7 @@ impl Coordinator {
             tallies: (0..options.threads()).map(|_| Tally::default()).collect(),
             ending: watch::Sender::new(false),
             table: watch::Sender::new(Table::new(options.matcher)),
+            lost: watch::Sender::default(),
             state: Mutex::new(State { sockets, ..State::default() }),
             options,
         }
@@ -67,6 +90,13 @@ impl Coordinator {
         let mut table = if change.is_whole { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
         if change.is_whole {
             state.offers.clear();
+            state.health.clear();
+        }
+        for (service, health) in change.health {
+            match health {
+                Some(health) => state.health.insert(service, health),
+                None => state.health.remove(&service),
+            };
         }
         for service in change.gone {
             table.forget(&service);
@@ -79,18 +109,37 @@ impl Coordinator {
         state.generation = change.generation;
         state.is_drained = change.is_drained;
         self.table.send_replace(table);
+        if state.node.lost != change.node.lost {
+            self.lost.send_replace(change.node.lost.clone());
+        }
+        state.node = change.node;
     }
 
-    /// Whether to report healthy: the routing is known, and neither the node nor this process is being shut
-    /// down. A replaced process answers for its successor.
-    pub fn is_serving(&self) -> bool {
-        let state = self.state();
-        state.generation > 0 && !state.is_drained && !state.is_leaving
+    /// Whether load balancers should send to this node. A replaced process answers for its successor.
+    pub fn node_health(&self) -> Result<(), Unhealthy> {
+        let mut state = self.state();
+        state.check()?;
+        if self.options.is_health_only && !state.offers.is_empty() {
+            return Err(Unhealthy::HttpNotServed);
+        }
+        Ok(())
     }
 
-    /// Reports unhealthy from now on, but continues to serve.
-    pub fn leave(&self) {
-        self.state().is_leaving = true;
+    /// What is known of a service's instances, unless the node itself is unable to serve it.
+    pub fn service_health(&self, service: &str) -> Result<ServiceHealth, Unhealthy> {
+        let mut state = self.state();
+        state.check()?;
+        if self.options.is_health_only && state.offers.contains_key(service) {
+            return Err(Unhealthy::HttpNotServed);
+        }
+        state.health.get(service).cloned().ok_or(Unhealthy::UnknownService)
+    }
+
+    /// Reports unhealthy from now on, but continues to serve. Returns whether a load balancer may have to notice that.
+    pub fn leave(&self) -> bool {
+        let mut state = self.state();
+        state.is_leaving = true;
+        state.was_checked || !self.options.is_health_only
     }
 
     pub fn counts(&self) -> Counts {
@@ -105,7 +154,9 @@ impl Coordinator {
     }
 
     fn report(&self) -> Report {
-        Report { generation: self.state().generation, routes: self.routes(), counts: self.counts() }
+        let (routes, counts, is_health_only) = (self.routes(), self.counts(), self.options.is_health_only);
+        let state = self.state();
+        Report { generation: state.generation, routes, counts, is_restored: state.node.is_restored, is_health_only }
     }
 
     pub fn estate(&self) -> io::Result<Estate> {
@@ -113,7 +164,9 @@ impl Coordinator {
         let listening: Vec<SocketAddr> = state.sockets.iter().map(|(address, _)| *address).collect();
         let offers = state.offers.values().cloned().collect();
         let (generation, is_drained) = (state.generation, state.is_drained);
-        let known = Change { generation, is_whole: true, offers, gone: Vec::new(), is_drained };
+        let health = state.health.iter().map(|(service, health)| (service.clone(), Some(health.clone()))).collect();
+        let node = state.node.clone();
+        let known = Change { generation, is_whole: true, offers, gone: Vec::new(), is_drained, health, node };
         let sockets = state.sockets.iter().map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
         let told = [json_frame(LISTENING, &listening)?, json_frame(FOLLOW, &known)?].concat();
         Ok(Estate { sockets: sockets.collect::<io::Result<_>>()?, told })

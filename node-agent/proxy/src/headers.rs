@@ -4,6 +4,7 @@
 //! Forwarding headers from a client are trusted only if its address is in a range configured for
 //! load balancers in front of this proxy. Any other client could claim any address.
 
+use crate::options::Options;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName, HeaderValue};
 use std::net::IpAddr;
@@ -17,72 +18,131 @@ static X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
+/// Which of a peer's forwarding headers are believed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trust {
+    Nothing,
+    /// What load balancers write themselves: the last entries of `X-Forwarded-For` and `X-Forwarded-Proto`. They pass
+    /// the other headers on as their client has sent them.
+    LastHop,
+    Everything,
+}
+
+impl Trust {
+    pub fn of(options: &Options, peer: IpAddr) -> Self {
+        match (options.trusts(peer), options.derives_forwarded) {
+            (false, _) => Self::Nothing,
+            (true, true) => Self::LastHop,
+            (true, false) => Self::Everything,
+        }
+    }
+}
+
 /// Properties of a client connection that are the same for all of its requests.
 #[derive(Clone, Debug)]
 pub struct Peer {
     pub address: IpAddr,
-    /// Whether the peer is a trusted load balancer, whose forwarding headers are accepted.
-    pub is_trusted: bool,
-    pub has_tls: bool,
+    trust: Trust,
+    has_tls: bool,
     text: HeaderValue,
-    forwarded: HeaderValue,
+    /// The peer's element of `Forwarded`, for HTTP and for HTTPS.
+    forwarded: [HeaderValue; 2],
 }
 
 impl Peer {
-    pub fn new(address: IpAddr, is_trusted: bool, has_tls: bool) -> Self {
+    pub fn new(address: IpAddr, trust: Trust, has_tls: bool) -> Self {
         let address = address.to_canonical();
-        let scheme = if has_tls { "https" } else { "http" };
-        let node = if address.is_ipv6() { format!("\"[{address}]\"") } else { address.to_string() };
-        let value = |text: String| HeaderValue::try_from(text).expect("addresses are printable");
-        Self {
-            address,
-            is_trusted,
-            has_tls,
-            text: value(address.to_string()),
-            forwarded: value(format!("for={node};proto={scheme}")),
-        }
+        let forwarded = ["http", "https"].map(|scheme| forwarded_element(address, scheme));
+        Self { address, trust, has_tls, text: printable(address.to_string()), forwarded }
     }
 
     /// Whether the client uses TLS, to this proxy or to the load balancer in front of it.
     pub fn is_secure(&self, headers: &HeaderMap) -> bool {
-        let told = headers.get(&X_FORWARDED_PROTO).filter(|_| self.is_trusted);
-        told.map_or(self.has_tls, |scheme| scheme.as_bytes().eq_ignore_ascii_case(b"https"))
+        let scheme = match self.trust {
+            Trust::Nothing => None,
+            Trust::LastHop => entries(headers, &X_FORWARDED_PROTO).next_back(),
+            Trust::Everything => entries(headers, &X_FORWARDED_PROTO).next().or_else(|| forwarded_proto(headers)),
+        };
+        scheme
+            .map_or(self.has_tls, |scheme| scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
     }
 
-    /// Adds the headers that tell the instance about the client and the original request.
+    /// Adds the headers that tell the instance about the client and the original request. All of them describe the same
+    /// client and scheme.
     pub fn introduce(&self, headers: &mut HeaderMap, host: &HeaderValue) {
-        if !self.is_trusted {
-            headers.remove(&X_FORWARDED_PREFIX);
+        let is_secure = self.is_secure(headers);
+        let (scheme, port) = if is_secure { ("https", "443") } else { ("http", "80") };
+        if self.trust == Trust::Nothing {
+            headers.remove(&X_FORWARDED_FOR);
         }
-        self.append(headers, &X_FORWARDED_FOR, &self.text);
-        self.append(headers, &header::FORWARDED, &self.forwarded);
-        self.say(headers, &X_REAL_IP, || self.text.clone());
-        self.say(headers, &X_FORWARDED_PROTO, || HeaderValue::from_static(if self.has_tls { "https" } else { "http" }));
+        if self.trust != Trust::Everything {
+            headers.remove(&X_FORWARDED_PREFIX);
+            headers.remove(header::FORWARDED);
+        }
+        let client = last_forwarded_for(headers);
+        if let Some(client) = client {
+            headers.entry(header::FORWARDED).or_insert_with(|| forwarded_element(client, scheme));
+        }
+        append(headers, &X_FORWARDED_FOR, &self.text);
+        append(headers, &header::FORWARDED, &self.forwarded[usize::from(is_secure)]);
+        self.say(headers, &X_REAL_IP, || {
+            client.map_or_else(|| self.text.clone(), |client| printable(client.to_string()))
+        });
+        self.say(headers, &X_FORWARDED_PROTO, || HeaderValue::from_static(scheme));
         self.say(headers, &X_FORWARDED_HOST, || host.clone());
-        self.say(headers, &X_FORWARDED_PORT, || self.port(host));
+        self.say(headers, &X_FORWARDED_PORT, || port_of(host).unwrap_or(HeaderValue::from_static(port)));
     }
 
     fn say(&self, headers: &mut HeaderMap, name: &HeaderName, value: impl FnOnce() -> HeaderValue) {
-        if !self.is_trusted || !headers.contains_key(name) {
+        if self.trust != Trust::Everything || !headers.contains_key(name) {
             headers.insert(name, value());
         }
     }
+}
 
-    fn append(&self, headers: &mut HeaderMap, name: &HeaderName, value: &HeaderValue) {
-        // Each load balancer on the way may have added a header line of its own.
-        let mut all: Vec<&[u8]> =
-            headers.get_all(name).iter().filter(|_| self.is_trusted).map(HeaderValue::as_bytes).collect();
-        all.push(value.as_bytes());
-        let joined = HeaderValue::from_bytes(&all.join(&b", "[..]));
-        headers.insert(name, joined.unwrap_or_else(|_| value.clone()));
-    }
+/// The entries of a list. Each load balancer on the way may have added a header line of its own.
+fn entries<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
+    let lines = headers.get_all(name).into_iter();
+    lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
+}
 
-    fn port(&self, host: &HeaderValue) -> HeaderValue {
-        let named = host.as_bytes().iter().rposition(|byte| *byte == b':').map(|colon| &host.as_bytes()[colon + 1..]);
-        let digits = named.filter(|port| !port.is_empty() && port.iter().all(u8::is_ascii_digit));
-        let default = HeaderValue::from_static(if self.has_tls { "443" } else { "80" });
-        digits.and_then(|digits| HeaderValue::from_bytes(digits).ok()).unwrap_or(default)
-    }
+/// The address that the peer has appended. If that is invalid, an earlier entry does not stand in: a client wrote it.
+fn last_forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
+    let last = str::from_utf8(entries(headers, &X_FORWARDED_FOR).next_back()?).ok()?;
+    ingress::forwarded_for(last).next().map(|address| address.to_canonical())
+}
+
+/// The scheme in the first element of `Forwarded` (RFC 7239 section 5.4).
+fn forwarded_proto(headers: &HeaderMap) -> Option<&[u8]> {
+    let first = str::from_utf8(entries(headers, &header::FORWARDED).next()?).ok()?;
+    let mut pairs = first.split(';').filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, scheme)| scheme.trim_matches('"').as_bytes())
+}
+
+fn forwarded_element(address: IpAddr, scheme: &str) -> HeaderValue {
+    printable(match address {
+        IpAddr::V4(address) => format!("for={address};proto={scheme}"),
+        IpAddr::V6(address) => format!("for=\"[{address}]\";proto={scheme}"),
+    })
+}
+
+fn printable(text: String) -> HeaderValue {
+    HeaderValue::try_from(text).expect("addresses are printable")
+}
+
+/// Appends an entry to a list, and joins the list's lines.
+fn append(headers: &mut HeaderMap, name: &HeaderName, value: &HeaderValue) {
+    let mut all: Vec<&[u8]> = headers.get_all(name).iter().map(HeaderValue::as_bytes).collect();
+    all.push(value.as_bytes());
+    let joined = HeaderValue::from_bytes(&all.join(&b", "[..]));
+    headers.insert(name, joined.unwrap_or_else(|_| value.clone()));
+}
+
+fn port_of(host: &HeaderValue) -> Option<HeaderValue> {
+    let colon = host.as_bytes().iter().rposition(|byte| *byte == b':')?;
+    let digits =
+        Some(&host.as_bytes()[colon + 1..]).filter(|port| !port.is_empty() && port.iter().all(u8::is_ascii_digit));
+    HeaderValue::from_bytes(digits?).ok()
 }
 
 /// Tells the instance which prefix was removed from the path.
@@ -155,8 +215,8 @@ mod tests {
 
     #[test]
     fn only_a_trusted_peer_speaks_for_others() {
-        let balancer = Peer::new([10, 0, 0, 1].into(), true, false);
-        let stranger = Peer::new("2001:db8::1".parse().unwrap(), false, false);
+        let balancer = Peer::new([10, 0, 0, 1].into(), Trust::Everything, false);
+        let stranger = Peer::new("2001:db8::1".parse().unwrap(), Trust::Nothing, false);
         let before = [
             ("x-forwarded-for", "192.0.2.1"),
             ("x-real-ip", "192.0.2.1"),
@@ -169,7 +229,7 @@ mod tests {
             ("x-forwarded-proto", "https", "http"),
             ("x-forwarded-host", "a.example:8080", "a.example:8080"),
             ("x-forwarded-port", "8080", "8080"),
-            ("forwarded", "for=192.0.2.1, for=10.0.0.1;proto=http", "for=\"[2001:db8::1]\";proto=http"),
+            ("forwarded", "for=192.0.2.1, for=10.0.0.1;proto=https", "for=\"[2001:db8::1]\";proto=http"),
         ] {
             assert_eq!(
                 (told(&balancer, &before, name), told(&stranger, &before, name)),
@@ -184,6 +244,45 @@ mod tests {
         }
         balancer.introduce(&mut lines, &HeaderValue::from_static("a.example"));
         assert_eq!(lines.get_all(&X_FORWARDED_FOR).iter().collect::<Vec<_>>(), ["198.51.100.1, 192.0.2.1, 10.0.0.1"]);
+    }
+
+    /// `Forwarded`, `X-Real-Ip`, and `X-Forwarded-Proto`, `-Host`, `-Port` and `-Prefix` behind a balancer.
+    fn behind_balancer(trust: Trust, before: &[(&'static str, &'static str)]) -> [String; 6] {
+        let mut headers = headers(before);
+        Peer::new([10, 0, 0, 1].into(), trust, false).introduce(&mut headers, &HeaderValue::from_static("a.example"));
+        [&header::FORWARDED, &X_REAL_IP, &X_FORWARDED_PROTO, &X_FORWARDED_HOST, &X_FORWARDED_PORT, &X_FORWARDED_PREFIX]
+            .map(|name| headers.get(name).map_or("", |value| value.to_str().unwrap()).to_owned())
+    }
+
+    const OVER_TLS: [&str; 6] =
+        ["for=203.0.113.9;proto=https, for=10.0.0.1;proto=https", "203.0.113.9", "https", "a.example", "443", ""];
+
+    #[test]
+    fn all_headers_agree_behind_a_balancer_that_terminates_tls() {
+        for trust in [Trust::LastHop, Trust::Everything] {
+            let before = [("x-forwarded-for", "203.0.113.9"), ("x-forwarded-proto", "https")];
+            assert_eq!(behind_balancer(trust, &before), OVER_TLS);
+        }
+        let standard = [("x-forwarded-for", "203.0.113.9"), ("forwarded", "for=203.0.113.9;proto=https")];
+        assert_eq!(behind_balancer(Trust::Everything, &standard), OVER_TLS);
+    }
+
+    #[test]
+    fn derived_headers_ignore_what_the_balancer_only_passes_on() {
+        let forged = [
+            ("x-forwarded-for", "127.0.0.1, 203.0.113.9:4711"),
+            ("x-forwarded-proto", "http, https"),
+            ("x-real-ip", "127.0.0.1"),
+            ("x-forwarded-host", "forged.example"),
+            ("x-forwarded-port", "1"),
+            ("x-forwarded-prefix", "/forged"),
+            ("forwarded", "for=127.0.0.1"),
+        ];
+        assert_eq!(behind_balancer(Trust::LastHop, &forged), OVER_TLS);
+        assert_eq!(behind_balancer(Trust::Everything, &forged)[3], "forged.example");
+        let real_ip = |list| behind_balancer(Trust::LastHop, &[("x-forwarded-for", list)])[1].clone();
+        let lists = ["192.0.2.1, 10.9.9.9", "192.0.2.1, unknown", "[2001:db8::1]:80", ""];
+        assert_eq!(lists.map(real_ip), ["10.9.9.9", "10.0.0.1", "2001:db8::1", "10.0.0.1"]);
     }
 
     #[test]

@@ -24,7 +24,7 @@ pub struct Keeper {
     pub options: Options,
 }
 
-/// A connection to an ingress with the current program and settings.
+/// A connection to an ingress.
 pub struct Link(daemon::Link);
 
 impl Keeper {
@@ -34,9 +34,14 @@ impl Keeper {
         Self { home, settings, options: options.clone() }
     }
 
-    /// Whether an ingress was ever started, running or not.
-    pub fn was_started(&self) -> bool {
-        self.home.directory.exists()
+    /// The keeper of an ingress in the same place that answers health checks only.
+    pub fn health_only(&self) -> Self {
+        Self::new(self.home.clone(), &self.options.health_only())
+    }
+
+    /// Connects to the running ingress, whatever its program and settings.
+    pub fn attach(&self) -> Option<Link> {
+        self.home.link().ok().map(Link)
     }
 
     /// Connects to the ingress, starting or replacing it if necessary.

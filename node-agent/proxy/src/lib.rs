@@ -18,8 +18,10 @@ mod client;
 mod coordinator;
 mod exchange;
 mod headers;
+mod health;
 mod htpasswd;
 mod keeper;
+mod lost_nodes;
 mod options;
 mod passthrough;
 mod process;
@@ -33,10 +35,11 @@ mod upstream;
 mod worker;
 
 pub use auth::Scheme;
+pub use health::ServiceHealth;
 pub use ingress::Matcher;
 pub use keeper::{Keeper, KeeperError, Link, end};
 pub use options::{Options, Secure, Strategy};
-pub use protocol::{Change, Report, RouteEntry};
+pub use protocol::{Change, NodeState, Report, RouteEntry};
 pub use tally::{Count, Counts, prometheus};
 
 /// The daemon's description. Its settings are [`Options`] as JSON.

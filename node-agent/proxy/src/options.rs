@@ -28,6 +28,11 @@ pub struct Options {
     /// Addresses of trusted proxies, whose forwarding headers are believed.
     #[serde(with = "ranges")]
     pub trusted: Vec<IpNet>,
+    /// Whether to believe only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
+    /// `X-Forwarded-Proto`. All other forwarding headers are derived from these and `Host`.
+    pub derives_forwarded: bool,
+    /// Whether to listen on `admin` only, as a node does until the first HTTP route.
+    pub is_health_only: bool,
     /// Addresses of load balancers that begin each connection with a header of the PROXY protocol.
     #[serde(with = "ranges")]
     pub introducing: Vec<IpNet>,
@@ -91,6 +96,8 @@ impl Default for Options {
             strategy: Strategy::Random,
             request_id: None,
             trusted: private.iter().map(|range| range.parse().expect("a constant range")).collect(),
+            derives_forwarded: false,
+            is_health_only: false,
             introducing: Vec::new(),
             auth: BTreeMap::new(),
             idle_timeout: None,
@@ -124,7 +131,20 @@ impl Options {
         let secure = self.secure.as_ref().map(|secure| secure.listen);
         let ports: Vec<SocketAddr> =
             self.tcp_ports.iter().map(|port| SocketAddr::new(self.listen.ip(), *port)).collect();
-        [Some(self.listen), secure, Some(self.admin)].into_iter().flatten().chain(ports)
+        let only = self.is_health_only.then_some(self.admin);
+        let all = [Some(self.listen), secure, Some(self.admin)].into_iter().flatten().chain(ports);
+        all.filter(move |address| only.is_none_or(|only| only == *address))
+    }
+
+    /// The settings of an ingress that answers health checks only, and so needs no certificates or other files.
+    pub fn health_only(&self) -> Self {
+        Self {
+            is_health_only: true,
+            admin: self.admin,
+            introducing: self.introducing.clone(),
+            shutdown_delay: self.shutdown_delay,
+            ..Self::default()
+        }
     }
 
     /// Whether connections to this address are passed on. Then all threads share one socket, as not many can be handed
@@ -140,6 +160,9 @@ impl Options {
     /// Number of worker threads: one per core, limited by the number of sockets that can be handed over to
     /// a successor.
     pub fn threads(&self) -> u32 {
+        if self.is_health_only {
+            return 1;
+        }
         std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(1)).min(120)
     }
 }
@@ -155,15 +178,15 @@ pub fn alternatives(address: SocketAddr) -> impl Iterator<Item = SocketAddr> {
     [Some(address), (address.ip() == Ipv6Addr::UNSPECIFIED).then_some(four)].into_iter().flatten()
 }
 
-mod ranges {
+pub mod ranges {
     use super::IpNet;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};
 
-    pub fn serialize<S: Serializer>(ranges: &[IpNet], to: S) -> Result<S::Ok, S::Error> {
-        to.collect_seq(ranges.iter().map(ToString::to_string))
+    pub fn serialize<'a, S: Serializer>(ranges: impl IntoIterator<Item = &'a IpNet>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(ranges.into_iter().map(ToString::to_string))
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpNet>, D::Error> {
+    pub fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<IpNet>>(from: D) -> Result<C, D::Error> {
         let texts = Vec::<String>::deserialize(from)?;
         texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
     }

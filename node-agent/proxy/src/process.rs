@@ -117,6 +117,7 @@ fn start(
             options: Arc::new(coordinator.options.clone()),
             listeners,
             table: coordinator.table.subscribe(),
+            lost: coordinator.lost.subscribe(),
             ending: coordinator.ending.subscribe(),
             tally: tally.clone(),
             guards: Arc::clone(&coordinator.guards),
@@ -196,8 +197,9 @@ async fn finish(workers: &[Worker], within: Duration) {
 /// Waits for the signal to terminate, and then until load balancers have had time to notice.
 async fn leave(coordinator: &Coordinator, mut terminated: Signal) {
     terminated.recv().await;
-    coordinator.leave();
-    sleep(coordinator.options.shutdown_delay).await;
+    if coordinator.leave() {
+        sleep(coordinator.options.shutdown_delay).await;
+    }
 }
 
 /// Creates one socket per worker thread, among which the kernel distributes connections, and one for

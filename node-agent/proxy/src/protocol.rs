@@ -1,8 +1,11 @@
 //! Messages between the agent and the ingress: frames of the daemon protocol with JSON.
 
+use crate::health::ServiceHealth;
 use crate::tally::Counts;
 use ingress::{Offer, Place};
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A [`Change`]. Answered with the same kind and an empty body once it is in effect.
 pub const FOLLOW: u8 = 1;
@@ -24,6 +27,24 @@ pub struct Change {
     /// The node is drained, so load balancers should send requests elsewhere.
     #[serde(default)]
     pub is_drained: bool,
+    /// The services whose health has changed, with or without routes. `None`: the service is gone.
+    #[serde(default)]
+    pub health: BTreeMap<String, Option<ServiceHealth>>,
+    #[serde(default)]
+    pub node: NodeState,
+}
+
+/// What is sent in full with every change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeState {
+    /// The addresses and address blocks of other nodes that are unreachable.
+    #[serde(with = "crate::options::ranges")]
+    pub lost: BTreeSet<IpNet>,
+    /// The routes are those that the agent has saved, as no server has answered yet.
+    pub is_restored: bool,
+    /// The kernel serves no ports and reaches no allocations, as after a reboot without a server.
+    pub lacks_kernel_routes: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -31,6 +52,12 @@ pub struct Report {
     pub generation: u64,
     pub routes: Vec<RouteEntry>,
     pub counts: Counts,
+    /// See [`NodeState::is_restored`].
+    #[serde(default)]
+    pub is_restored: bool,
+    /// See [`crate::Options::is_health_only`].
+    #[serde(default)]
+    pub is_health_only: bool,
 }
 
 /// A route to one instance, in the format of fabio's `/api/routes`.

@@ -15,6 +15,8 @@ use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use identity::Certificates;
 use ingress::{Instance, Offer, Table};
+use ipnet::IpNet;
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
@@ -27,6 +29,7 @@ use tokio::task::{LocalSet, spawn_local};
 struct Proxy {
     address: SocketAddr,
     table: watch::Sender<Table>,
+    lost: watch::Sender<BTreeSet<IpNet>>,
     tally: Tally,
     ending: watch::Sender<bool>,
     worker: Option<thread::JoinHandle<()>>,
@@ -43,7 +46,9 @@ impl Proxy {
         let address = listener.local_addr().unwrap();
         let (table, tables) = watch::channel(Table::default());
         let (ending, tally) = (watch::Sender::new(false), Tally::default());
+        let lost = watch::Sender::default();
         let orders = Orders {
+            lost: lost.subscribe(),
             guards: Arc::new(Guards::new(&options.auth).unwrap()),
             options: Arc::new(options),
             listeners: vec![Door { listener, entrance }],
@@ -52,7 +57,7 @@ impl Proxy {
             tally: tally.clone(),
         };
         let worker = thread::spawn(move || run(orders).unwrap());
-        Self { address, table, tally, ending, worker: Some(worker) }
+        Self { address, table, lost, tally, ending, worker: Some(worker) }
     }
 
     fn route(&self, tag: &str, instances: &[SocketAddr]) {
@@ -532,4 +537,36 @@ fn connections_that_are_passed_on_leave_places_to_others() {
     assert_eq!(proxy.open().read(&mut [0]).unwrap(), 0, "it is closed at once");
     drop(idle);
     assert!((0..1000).any(|_| converse(&proxy, &[b"hello"]).ends_with(b"hello")), "the place is free again");
+}
+
+#[test]
+fn requests_stop_waiting_for_a_lost_node() {
+    let proxy = Proxy::start(Options::default());
+    let silent = TcpListener::bind("127.0.0.2:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    // So heavy that it gets every first attempt.
+    let behind = vec![Instance { address, weight: u16::MAX }, Instance { address: instance(echo), weight: 1 }];
+    let tags = [("urlprefix-/".to_owned(), behind)].into();
+    proxy.table.send_modify(|table| table.follow(&Offer { service: "web".to_owned(), tags, ..Offer::default() }));
+    proxy.route("/alone", &[address]);
+    let begin = |request: &str| {
+        let mut client = proxy.open();
+        client.get_mut().write_all(format!("{request} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).unwrap();
+        let mut instance = BufReader::new(silent.accept().unwrap().0);
+        head(&mut instance).unwrap();
+        (client, instance)
+    };
+    let [mut get, mut post, mut alone, mut download] = ["GET /", "POST /", "GET /alone", "GET /alone"].map(begin);
+    download.1.get_mut().write_all(b"HTTP/1.1 200 OK\r\n\r\nhalf").unwrap();
+    head(&mut download.0).unwrap();
+
+    proxy.lost.send_replace([IpNet::from(address.ip())].into());
+    assert_eq!([&mut get, &mut post, &mut alone].map(|(client, _)| answer(client).0), [200, 502, 502]);
+    let mut rest = String::new();
+    download.0.read_to_string(&mut rest).unwrap();
+    assert!(!rest.ends_with("0\r\n\r\n"), "a truncated response must not look complete: {rest:?}");
+
+    let (mut client, mut instance) = begin("GET /alone");
+    instance.get_mut().write_all(ok("").unwrap().as_bytes()).unwrap();
+    assert_eq!(answer(&mut client).0, 200, "a route that still leads there is served");
 }

@@ -5,7 +5,6 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 /// A byte stream, with or without TLS.
@@ -15,7 +14,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 /// Performs a TLS handshake. The certificate must be valid for `name` or, without one, for the address,
 /// unless verification is disabled.
 pub async fn connect(
-    stream: TcpStream,
+    stream: impl Io + 'static,
     address: SocketAddr,
     name: Option<&str>,
     skip_verify: bool,

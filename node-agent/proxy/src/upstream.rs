@@ -2,6 +2,7 @@
 //! Instances that refuse connections are avoided for a while.
 
 use crate::body::Outgoing;
+use crate::lost_nodes::LostNodes;
 use crate::pulse::{Here, now};
 use crate::tls;
 use crate::worker::HEAD_BYTES_MAX;
@@ -19,7 +20,6 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::rc::Rc;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// Timeout for connecting. In the same cluster it takes less than a millisecond, or a second if a
@@ -91,6 +91,7 @@ struct Standing {
 pub struct Upstreams {
     lines: RefCell<HashMap<Peer, Line>>,
     standings: RefCell<HashMap<SocketAddr, Standing>>,
+    pub lost: LostNodes,
 }
 
 /// Counts a request as active at an instance until it is dropped.
@@ -250,7 +251,7 @@ impl Upstreams {
         peer: &Peer,
         over: impl FnOnce(Box<dyn tls::Io>) -> F,
     ) -> Result<S, SendError> {
-        let opened = timeout(CONNECT_WITHIN, async { over(open(peer).await?).await }).await;
+        let opened = timeout(CONNECT_WITHIN, async { over(open(peer, &self.lost).await?).await }).await;
         let opened = opened.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
         self.judge(peer.address, opened.is_ok());
         opened.map_err(|source| SendError::Connect { address: peer.address, source })
@@ -272,6 +273,7 @@ impl Upstreams {
     /// more, and removes unused state.
     pub fn tidy(&self, is_known: impl Fn(SocketAddr) -> bool) {
         let now = now();
+        self.lost.tidy();
         self.lines.borrow_mut().retain(|peer, line| {
             line.idle.retain(|idle| now - idle.since <= IDLE_SECONDS_MAX && !idle.sender.is_closed());
             // Keep one connection without active requests for the next one.
@@ -329,13 +331,13 @@ impl Peer {
     }
 }
 
-async fn open(peer: &Peer) -> io::Result<Box<dyn tls::Io>> {
-    let stream = TcpStream::connect(peer.address).await?;
-    stream.set_nodelay(true)?;
-    keep_alive(&stream)?;
+async fn open(peer: &Peer, lost: &LostNodes) -> io::Result<Box<dyn tls::Io>> {
+    let stream = lost.connect(peer.address).await?;
+    stream.socket().set_nodelay(true)?;
+    keep_alive(stream.socket())?;
     // Of a connection that is passed on nobody knows how long the instance may let it stand.
     if peer.upstream != Upstream::Tcp {
-        sockopt::set_tcp_user_timeout(&stream, UNTAKEN_MAX.as_millis() as u32)?;
+        sockopt::set_tcp_user_timeout(stream.socket(), UNTAKEN_MAX.as_millis() as u32)?;
     }
     if !peer.upstream.has_tls() {
         return Ok(Box::new(stream));

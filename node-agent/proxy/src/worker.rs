@@ -6,7 +6,7 @@ use crate::auth::Guards;
 use crate::body::Answers;
 use crate::client::{self, Hello};
 use crate::exchange::{self, Exchange};
-use crate::headers::Peer;
+use crate::headers::{Peer, Trust};
 use crate::options::{Options, Strategy};
 use crate::passthrough::{self, Client};
 use crate::pulse::{Heard, Here, Pulse, now};
@@ -20,6 +20,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::server::conn::auto;
 use ingress::proxy_header::Ends;
 use ingress::{Place, Table, Target};
+use ipnet::IpNet;
 use rustls::ServerConfig;
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -74,6 +75,7 @@ pub struct Orders {
     pub options: Arc<Options>,
     pub listeners: Vec<Door>,
     pub table: watch::Receiver<Table>,
+    pub lost: watch::Receiver<BTreeSet<IpNet>>,
     pub ending: watch::Receiver<bool>,
     pub tally: Tally,
     pub guards: Arc<Guards>,
@@ -101,7 +103,7 @@ pub fn run(orders: Orders) -> io::Result<()> {
     local.block_on(&runtime, async {
         let connections_max = orders.options.connections_max.div_ceil(orders.options.threads()) as usize;
         let worker = Rc::new(Worker::new(&orders, connections_max)?);
-        spawn_local(follow(Rc::clone(&worker), orders.table));
+        spawn_local(follow(Rc::clone(&worker), orders.table, orders.lost));
         spawn_local(tidy(Rc::clone(&worker)));
         for Door { listener, entrance } in orders.listeners {
             // Accepted connections inherit this option.
@@ -118,11 +120,15 @@ pub fn run(orders: Orders) -> io::Result<()> {
     })
 }
 
-async fn follow(worker: Rc<Worker>, mut tables: watch::Receiver<Table>) {
+async fn follow(worker: Rc<Worker>, mut tables: watch::Receiver<Table>, mut lost: watch::Receiver<BTreeSet<IpNet>>) {
     loop {
+        // In this order, the table that goes with a loss is in place before any request is aborted.
+        worker.upstreams.lost.update(&lost.borrow_and_update());
         *worker.table.borrow_mut() = tables.borrow_and_update().clone();
-        if tables.changed().await.is_err() {
-            return;
+        tokio::select! {
+            Ok(()) = tables.changed() => {}
+            Ok(()) = lost.changed() => {}
+            else => return,
         }
     }
 }
@@ -211,7 +217,7 @@ async fn serve<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     place: OwnedSemaphorePermit,
 ) {
     let pulse = Pulse::new(place, worker.options.idle_max(address.ip()));
-    let peer = Rc::new(Peer::new(address.ip(), worker.options.trusts(address.ip()), has_tls));
+    let peer = Rc::new(Peer::new(address.ip(), Trust::of(&worker.options, address.ip()), has_tls));
     let mut ending = worker.ending.clone();
     let service = {
         let (worker, pulse) = (Rc::clone(&worker), Arc::clone(&pulse));
@@ -286,26 +292,38 @@ impl Worker {
     /// Selects an instance that was not tried yet. One that recently refused a connection is used only if
     /// there is no better one.
     pub fn choose<'a>(&self, place: &'a Place, tried: &[SocketAddr]) -> Option<&'a Target> {
-        let is_good =
-            |target: &&Target| !tried.contains(&target.address) && !self.upstreams.is_left_out(target.address);
+        // At a retry, `place` may be older than the loss of a node.
+        let is_there = |target: &&Target| tried.is_empty() || !self.is_lost(target);
+        let is_good = |target: &&Target| {
+            !tried.contains(&target.address) && !self.upstreams.is_left_out(target.address) && is_there(target)
+        };
         let first = self.pick(place)?;
         if is_good(&first) {
             return Some(first);
         }
-        let weighty = || place.targets.iter().filter(|target| target.share > 0.0);
+        let weighty = || place.targets.iter().filter(|target| target.share > 0.0).filter(is_there);
         let good = weighty().filter(is_good).count();
         let turn = self.random() as usize;
         match good {
-            0 => weighty().find(|target| !tried.contains(&target.address)).or(Some(first)),
+            0 => {
+                let untried = weighty().find(|target| !tried.contains(&target.address));
+                untried.or(Some(first).filter(is_there)).or_else(|| weighty().next())
+            }
             _ => weighty().filter(is_good).nth(turn % good),
         }
     }
 
     /// Whether to try again after `tried` have failed. An instance that could not be reached is not tried again.
     pub fn has_other(&self, place: &Place, tried: &[SocketAddr], error: &SendError) -> bool {
-        let is_untried = |target: &Target| target.share > 0.0 && !tried.contains(&target.address);
-        let has_one = || matches!(error, SendError::Exchange { .. }) || place.targets.iter().any(is_untried);
-        tried.len() < ATTEMPTS_MAX && has_one()
+        let may_repeat = matches!(error, SendError::Exchange { .. });
+        let is_candidate = |target: &Target| {
+            target.share > 0.0 && (may_repeat || !tried.contains(&target.address)) && !self.is_lost(target)
+        };
+        tried.len() < ATTEMPTS_MAX && place.targets.iter().any(is_candidate)
+    }
+
+    fn is_lost(&self, target: &Target) -> bool {
+        self.upstreams.lost.contains(target.address.ip())
     }
 
     fn pick<'a>(&self, place: &'a Place) -> Option<&'a Target> {
@@ -351,7 +369,8 @@ mod tests {
         let (_table, table) = watch::channel(Table::default());
         let (options, tally) = (Arc::new(Options::default()), Tally::default());
         let (guards, ending) = (Arc::default(), ending.subscribe());
-        let orders = Orders { options, listeners: Vec::new(), table, ending, tally, guards };
+        let lost = watch::Sender::default().subscribe();
+        let orders = Orders { options, listeners: Vec::new(), table, lost, ending, tally, guards };
         let worker = Rc::new(Worker::new(&orders, 1).expect("a worker"));
         let place = Arc::clone(&worker.places).acquire_owned().await.expect("a place");
         (worker, place)

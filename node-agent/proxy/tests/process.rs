@@ -5,7 +5,7 @@
 
 use drivers::daemon::Home;
 use ingress::{Instance, Offer};
-use proxy::{Change, Keeper, Options, Strategy};
+use proxy::{Change, Keeper, Options, ServiceHealth, Strategy};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::ExitCode;
@@ -24,6 +24,8 @@ fn main() -> ExitCode {
     println!("test a_proxy_is_found_again_and_replaced_without_a_failed_request ... ok");
     runtime.block_on(balancers_hear_of_the_end_before_it_comes());
     println!("test balancers_hear_of_the_end_before_it_comes ... ok");
+    runtime.block_on(health_is_served_before_any_route_and_says_why_it_fails());
+    println!("test health_is_served_before_any_route_and_says_why_it_fails ... ok");
     ExitCode::SUCCESS
 }
 
@@ -32,7 +34,7 @@ fn known(is_drained: bool) -> Change {
     let behind = vec![Instance { address: server(), weight: 1 }];
     let offer =
         Offer { service: "web".to_owned(), tags: [("urlprefix-/".to_owned(), behind)].into(), ..Offer::default() };
-    Change { generation: 7, is_whole: true, offers: vec![offer], gone: Vec::new(), is_drained }
+    Change { generation: 7, is_whole: true, offers: vec![offer], is_drained, ..Change::default() }
 }
 
 /// Waits until all threads have the routes, because each updates its table separately.
@@ -42,6 +44,56 @@ fn await_routes(address: SocketAddr) {
         thread::sleep(Duration::from_millis(10));
         false
     }));
+}
+
+async fn health_is_served_before_any_route_and_says_why_it_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let fabio = TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = Options { listen: fabio.local_addr().unwrap(), admin: free(), ..Options::default() };
+    let (own, node) = (dir.path().join("ingress"), format!("health{}", std::process::id()));
+    let home = Home { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let keeper = Keeper::new(home, &options);
+    let check = |path: &str, status: &str, text: &str| {
+        let response = get(options.admin, path).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text), "{path}: {response}");
+    };
+    let mut link = keeper.health_only().reach().await.unwrap();
+    check("/health", "503", "no routes yet");
+
+    let health = |has_healthy_instance, probes| Some(ServiceHealth { has_healthy_instance, probes });
+    // TCP refuses to connect to a multicast address, without sending anything.
+    let nowhere = SocketAddr::from(([224, 0, 0, 1], 1));
+    let services = [
+        ("db@team", health(true, vec![nowhere, free()])),
+        ("sick", health(false, Vec::new())),
+        ("far", health(true, vec![nowhere])),
+        ("web", health(true, Vec::new())),
+    ];
+    let health = services.map(|(name, health)| (name.to_owned(), health)).into();
+    let ports_only = Change { generation: 7, health, ..Change::default() };
+    link.follow(&ports_only).await.unwrap();
+    check("/health", "200", "OK");
+    check("/health/db%40team", "200", "OK");
+    check("/health/sick", "503", "no healthy instance");
+    check("/health/far", "503", "cannot reach");
+    check("/health/db", "404", "unknown service");
+    link.follow(&Change { is_drained: true, ..ports_only }).await.unwrap();
+    check("/health", "503", "drained");
+    check("/health/db@team", "503", "drained");
+
+    assert!(keeper.reach().await.is_err(), "the port for HTTP is in use");
+    link.follow(&Change { is_whole: false, ..known(false) }).await.unwrap();
+    check("/health", "503", "HTTP routes");
+    check("/health/web", "503", "HTTP routes");
+    check("/health/db@team", "200", "OK");
+    drop(fabio);
+    keeper.reach().await.unwrap();
+    await_routes(options.listen);
+    tokio::time::timeout(Duration::from_secs(20), link.ended()).await.unwrap();
+    // The replaced process closes the admin port a moment after its link.
+    assert!((0..2000).any(|_| ask(options.admin, "/health/web").is_ok_and(|status| status == "200")));
+    proxy::end(&own, Some(&node)).unwrap();
+    drivers::cgroup::remove_node(&node).unwrap();
 }
 
 async fn balancers_hear_of_the_end_before_it_comes() {
@@ -134,12 +186,16 @@ fn server() -> SocketAddr {
 
 /// Sends a request and returns the response's status.
 fn ask(address: SocketAddr, path: &str) -> std::io::Result<String> {
+    Ok(get(address, path)?.split(' ').nth(1).unwrap_or("nothing").to_owned())
+}
+
+fn get(address: SocketAddr, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address)?;
     stream.set_read_timeout(Some(Duration::from_secs(10)))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n")?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;
-    Ok(answer.split(' ').nth(1).unwrap_or("nothing").to_owned())
+    Ok(answer)
 }
 
 /// Processes that serve from the directory.

@@ -21,6 +21,8 @@ pub struct Ingress {
     pub request_id_header: Option<String>,
     /// Proxies whose `X-Forwarded-…` headers are believed.
     pub trusted_proxies: Option<Vec<IpNet>>,
+    /// `trust` or `derive`.
+    pub forwarded_headers: Option<String>,
     /// Load balancers that begin connections with a header of the PROXY protocol.
     pub proxy_protocol: Option<Vec<IpNet>>,
     /// Ways to ask for passwords, by the names that tags use.
@@ -44,6 +46,8 @@ pub struct AuthScheme {
 const MATCHERS: [&str; 3] = ["prefix", "glob", "iprefix"];
 /// The strategies: fabio's, and `least`.
 const STRATEGIES: [&str; 3] = ["rnd", "rr", "least"];
+/// What to do with the forwarding headers of trusted proxies.
+const FORWARDED_HEADERS: [&str; 2] = ["trust", "derive"];
 
 pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
     let Some(mut section) = reader.section(top, "ingress") else { return Ingress::default() };
@@ -56,6 +60,7 @@ pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
         tcp_ports: reader.parsed(&mut section, "tcp_ports", "a list of at most ten ports", ports_hint, ports),
         request_id_header: reader.parsed(&mut section, "request_id_header", "the name of a header", None, header),
         trusted_proxies: reader.ranges(&mut section, "trusted_proxies"),
+        forwarded_headers: one_of(&mut section, reader, "forwarded_headers", FORWARDED_HEADERS),
         proxy_protocol: reader.ranges(&mut section, "proxy_protocol"),
         auth: auth(&mut section, reader),
         idle_timeout: reader.duration(&mut section, "idle_timeout"),
@@ -91,11 +96,11 @@ fn auth(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, Auth
     schemes
 }
 
-fn one_of(
+fn one_of<const N: usize>(
     section: &mut Section,
     reader: &mut Reader<'_>,
     key: &'static str,
-    known: [&'static str; 3],
+    known: [&'static str; N],
 ) -> Option<String> {
     let hint = Some(format!("it is one of {}", known.join(", ")));
     reader.parsed(section, key, "known", hint, |text| known.contains(&text).then(|| text.to_owned()))
