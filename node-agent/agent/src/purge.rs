@@ -230,10 +230,12 @@ fn forget(data: &DataDir) -> io::Result<()> {
     if let Ok(store) = Store::open_existing(&data.state_file()) {
         store.forget_all().map_err(io::Error::other)?;
     }
-    match fs::remove_dir_all(data.allocs()) {
+    let unless_missing = |outcome: io::Result<()>| match outcome {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,
-    }
+    };
+    unless_missing(fs::remove_file(crate::http_routes::saved_routing(data.root())))?;
+    unless_missing(fs::remove_dir_all(data.allocs()))
 }
 
 #[cfg(test)]

@@ -1,0 +1,91 @@
+//! Describes the maps that an earlier agent has left, for reports until the first routing arrives. Frontends, backends and
+//! shares are the kernel's. An older routing only supplies the names, which the maps do not have.
+
+use super::{Compilation, HOST_PORT, service_tag};
+use crate::image::MapImage;
+use crate::routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, ServiceRoutes};
+use crate::tags::Proto;
+use abi::{Backend, VipKey};
+use model::{AllocId, EVERY_PORT, RoutedService, RoutingSnapshot};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+const UNKNOWN: &str = "<unknown>";
+
+impl Compilation {
+    /// A compilation that lists the services in the image of `indices`. It is for reports only, and must not be updated.
+    pub fn adopted(indices: crate::Indices, names: &RoutingSnapshot) -> Self {
+        Self {
+            services: services(indices.image(), names),
+            indices,
+            problems: Vec::new(),
+            host_ports: Default::default(),
+            edges: Default::default(),
+            guards: Default::default(),
+            outward: Default::default(),
+            next_changes: Default::default(),
+            peers: Default::default(),
+        }
+    }
+}
+
+fn services(image: &MapImage, names: &RoutingSnapshot) -> Vec<ServiceRoutes> {
+    let named: BTreeMap<u32, &RoutedService> =
+        names.services.values().map(|service| (service_tag(&service.name), &**service)).collect();
+    let mut backends: BTreeMap<u32, Vec<BackendRoute>> = BTreeMap::new();
+    let is_listed = |backend: &Backend| backend.service != HOST_PORT && backend.flags & abi::BACKEND_DOWN == 0;
+    for (id, backend) in image.backends.iter().filter(|(_, backend)| is_listed(backend)) {
+        let route = backend_route(image, *id, backend, named.get(&backend.service).copied());
+        backends.entry(backend.service).or_default().push(route);
+    }
+    let mut frontends = frontends(image);
+    let service = |(tag, backends)| {
+        let (frontends, named) = (frontends.remove(&tag).unwrap_or_default(), named.get(&tag));
+        let vip =
+            frontends.iter().find(|frontend| frontend.source == FrontendSource::Vip).map(|frontend| frontend.address);
+        let vip = vip.or(named.map(|service| service.vip)).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let name = named.map_or_else(|| format!("<unknown {tag:08x}>"), |service| service.name.clone());
+        ServiceRoutes { name, vip, frontends, backends, dialled: Vec::new() }
+    };
+    let mut services: Vec<ServiceRoutes> = backends.into_iter().map(service).collect();
+    services.sort_by(|one, other| one.name.cmp(&other.name));
+    services
+}
+
+/// The frontends that lead somewhere, by the tag of their service; virtual addresses first.
+fn frontends(image: &MapImage) -> BTreeMap<u32, Vec<FrontendRoute>> {
+    let mut found: BTreeMap<u32, Vec<FrontendRoute>> = BTreeMap::new();
+    // The entries for IPv6 repeat those for IPv4.
+    let is_listed = |key: &VipKey| key.proto & VipKey::IPV6 == 0 && !image.edges.contains_key(&key.addr);
+    for (key, vip) in image.vips.iter().filter(|(key, vip)| is_listed(key) && vip.flags & abi::VIP_ECHO == 0) {
+        let first = image.rings.get(&vip.ring).and_then(|ring| image.backends.get(ring.slots.first()?));
+        let Some(backend) = first else { continue };
+        let source = if vip.flags & abi::VIP_EDGE == 0 { FrontendSource::Vip } else { FrontendSource::Edge };
+        let (address, port, proto) = (IpAddr::V4(key.addr.into()), key.port.get(), Proto::of(key.proto));
+        found.entry(backend.service).or_default().push(FrontendRoute { address, port, proto, source, ring: vip.ring });
+    }
+    found.values_mut().for_each(|frontends| frontends.sort_by_key(|frontend| frontend.source != FrontendSource::Vip));
+    found
+}
+
+fn backend_route(image: &MapImage, id: u32, backend: &Backend, service: Option<&RoutedService>) -> BackendRoute {
+    let outsider = image.outsiders.get(&backend.addr).map(|address| IpAddr::V6((*address).into()));
+    let (address, port) = (outsider.unwrap_or(IpAddr::V4(backend.addr.into())), backend.port.get());
+    let mut instances = service.into_iter().flat_map(|service| &service.instances);
+    let instance = instances.find(|one| one.address == address && (one.port == port || port == EVERY_PORT));
+    let state = match backend.flags {
+        flags if flags & abi::BACKEND_CRITICAL != 0 => BackendState::Critical,
+        flags if flags & abi::BACKEND_DRAINING != 0 => BackendState::Draining,
+        _ => BackendState::Active,
+    };
+    BackendRoute {
+        id,
+        alloc_id: instance.map_or(AllocId::from_random(0), |one| one.alloc_id),
+        node: instance.map_or(UNKNOWN, |one| &one.node_name).to_owned(),
+        address,
+        port: instance.map_or(port, |one| one.port),
+        proto: Proto::of(backend.proto),
+        weight: instance.map_or(1, |one| one.weight),
+        state,
+    }
+}
