@@ -7,7 +7,7 @@ use crate::sh;
 use anyhow::Result;
 
 /// Connects the interface `inside` of `machine` to the interface `port` of `switch`, and sets both up.
-pub(crate) fn wire(machine: &Machine, inside: &str, switch: &Machine, port: &str) -> Result<()> {
+pub fn wire(machine: &Machine, inside: &str, switch: &Machine, port: &str) -> Result<()> {
     sh(&format!(
         "ip link add {port} netns {} type veth peer name {inside} netns {}",
         switch.namespace(),

@@ -1,0 +1,86 @@
+//! Translates an ALB of the state into a configuration for HAProxy that behaves as AWS documents: it reuses connections to
+//! targets, adds X-Forwarded-* headers and never retries.
+
+use super::state::{Resource, State, array, string};
+use anyhow::{Result, ensure};
+
+/// `targets` returns the addresses that are registered in a target group. `certificate` serves HTTPS listeners.
+pub fn haproxy_config(
+    state: &State,
+    balancer: &Resource,
+    certificate: &str,
+    targets: impl Fn(&str) -> Vec<String>,
+) -> Result<String> {
+    let idle = &balancer.attributes["idle_timeout"];
+    let mut config = format!(
+        "global\n nbthread 1\n maxconn 200\n log stdout format short daemon\n\
+         defaults\n mode http\n log global\n option httplog\n option dontlog-normal\n option forwardfor\n\
+         retries 0\n retry-on none\n http-reuse always\n balance roundrobin\n\
+         timeout connect 10s\n timeout client {idle}s\n timeout server {idle}s\n default-server pool-purge-delay {idle}s\n"
+    );
+    for listener in state.all(&balancer.module, "aws_lb_listener") {
+        config += &frontend(state, listener, certificate);
+    }
+    for group in state.all(&balancer.module, "aws_lb_target_group") {
+        let addresses = targets(group.text("arn"));
+        ensure!(!addresses.is_empty(), "no Auto Scaling group registers its machines in {}", group.text("arn"));
+        config += &backend(group, &addresses);
+    }
+    Ok(config)
+}
+
+fn frontend(state: &State, listener: &Resource, certificate: &str) -> String {
+    let (port, scheme) = (&listener.attributes["port"], listener.text("protocol").to_lowercase());
+    let tls = if scheme == "https" { format!("ssl crt {certificate}") } else { String::new() };
+    let mut lines = format!(
+        "frontend port{port}\n bind :{port} {tls}\n http-request set-header X-Forwarded-Proto {scheme}\n\
+         http-request set-header X-Forwarded-Port {port}\n"
+    );
+    let rules = state.all(&listener.module, "aws_lb_listener_rule");
+    let mut rules: Vec<&Resource> = rules.filter(|rule| rule.text("listener_arn") == listener.text("arn")).collect();
+    rules.sort_by_key(|rule| rule.attributes["priority"].as_u64());
+    for rule in rules {
+        let group = backend_name(string(&rule.attributes["action"][0]["target_group_arn"]));
+        lines += &format!(" use_backend {group} if{}\n", conditions(rule));
+    }
+    let default = &listener.attributes["default_action"][0];
+    if default["type"] == "redirect" {
+        return lines + " http-request redirect scheme https code 301\n";
+    }
+    lines + &format!(" default_backend {}\n", backend_name(string(&default["target_group_arn"])))
+}
+
+fn conditions(rule: &Resource) -> String {
+    let mut all = String::new();
+    for condition in array(&rule.attributes["condition"]) {
+        for (field, sample) in [("path_pattern", "path"), ("host_header", "hdr(host)")] {
+            let patterns = array(&condition[field][0]["values"]).iter().map(string);
+            let patterns: Vec<String> = patterns.map(|text| text.replace('.', "[.]").replace('*', ".*")).collect();
+            if !patterns.is_empty() {
+                all += &format!(" {{ {sample} -m reg '^({})$' }}", patterns.join("|"));
+            }
+        }
+    }
+    all
+}
+
+fn backend(group: &Resource, addresses: &[String]) -> String {
+    let (port, check) = (&group.attributes["port"], &group.attributes["health_check"][0]);
+    let (path, status, check_port) = (string(&check["path"]), string(&check["matcher"]), string(&check["port"]));
+    let tls = if group.text("protocol") == "HTTPS" { "ssl check-ssl verify none" } else { "" };
+    let timing = format!(
+        "inter {}s fall {} rise {}",
+        check["interval"], check["unhealthy_threshold"], check["healthy_threshold"]
+    );
+    let server = |address| format!(" server {address} {address}:{port} {tls} check port {check_port} {timing}\n");
+    format!(
+        "backend {}\n option httpchk GET {path}\n http-check expect status {status}\n timeout check {}s\n{}",
+        backend_name(group.text("arn")),
+        check["timeout"],
+        addresses.iter().map(server).collect::<String>()
+    )
+}
+
+fn backend_name(target_group_arn: &str) -> &str {
+    target_group_arn.rsplit('/').next().unwrap_or_default()
+}
