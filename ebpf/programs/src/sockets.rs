@@ -7,7 +7,7 @@ use core::mem::replace;
 use abi::{Be16, Be32, PROTO_TCP, PROTO_UDP, Peer, Peers, Reason, Sender, VIP_HERE, VIP_PACKETS, VipKey, VipValue};
 use aya_ebpf::{
     EbpfContext,
-    bindings::BPF_ANY,
+    bindings::{BPF_ANY, BPF_TCP_ESTABLISHED},
     helpers::{
         bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_set_retval, bpf_sk_lookup_tcp,
         bpf_sk_lookup_udp, bpf_sk_release,
@@ -135,7 +135,24 @@ pub fn dial<N: Names>(ctx: &SockAddrContext) -> i32 {
     let Some(service) = service::<N>(ctx) else { return ask::<N>(ctx) };
     // SAFETY: the helper has no preconditions.
     let chance = || unsafe { bpf_get_prandom_u32() };
-    lead::<N>(ctx, &service, pick::<N>(ctx, &service, chance), remember_last)
+    let chosen = pick::<N>(ctx, &service, chance);
+    if chosen.is_err() && is_udp_reconnect(ctx) {
+        // Refusing would leave it with its old backend, whose address another allocation may get.
+        return ALLOW;
+    }
+    lead::<N>(ctx, &service, chosen, remember_last)
+}
+
+/// Whether this is a connected UDP socket that was redirected before. The agent connects those again when their backend
+/// is gone (`kernel::udp_sockets`).
+#[inline(always)]
+fn is_udp_reconnect(ctx: &SockAddrContext) -> bool {
+    // SAFETY: readable for this program type; the socket lives as long as the call, and its storage is not accessed.
+    unsafe {
+        protocol(ctx) == PROTO_UDP
+            && (&raw const (*(*ctx.sock_addr).__bindgen_anon_1.sk).state).read_volatile() == BPF_TCP_ESTABLISHED
+            && !PEERS.get_ptr_mut(ctx).is_null()
+    }
 }
 
 /// Redirects a datagram that names its receiver (`sendto`). A socket's datagrams to a service stay with one
@@ -220,14 +237,15 @@ fn service<N: Names>(ctx: &SockAddrContext) -> Option<Service> {
 
 /// Whether a connection from the node's own program to localhost may be redirected to the service at that
 /// port of the node. Not if a local program listens there, on IPv4 or IPv6, as clients try both. Not if the
-/// socket is bound to an address either: from localhost, it could not reach a backend.
+/// socket is bound to an address either: from localhost, it could not reach a backend. An address that it got by
+/// being connected to a backend does not count.
 #[inline(always)]
 fn is_free(ctx: &SockAddrContext, dialled: &VipKey) -> bool {
     // SAFETY: readable for this program type; the socket lives as long as the call.
     let bound = unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_ip4 };
     // The layout of the kernel's `bpf_sock_tuple`: both addresses, then both ports.
     let (addr, six, ports) = (dialled.addr.raw(), 1u32.to_be(), (dialled.port.raw() as u32) << 16);
-    bound == 0
+    (bound == 0 || is_udp_reconnect(ctx))
         && !listens(ctx, dialled.proto, &[addr, addr, ports])
         && !listens(ctx, dialled.proto, &[0, 0, 0, six, 0, 0, 0, six, ports])
 }

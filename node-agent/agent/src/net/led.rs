@@ -139,6 +139,8 @@ mod tests {
             bytes: packets * 100,
             flows: 1,
             resets: 0,
+            connections: None,
+            moved: None,
         };
         let service = RouteService { backends: counted.iter().map(backend).collect(), ..RouteService::default() };
         RouteReport { services: vec![service], ..RouteReport::default() }

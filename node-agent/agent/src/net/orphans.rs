@@ -1,33 +1,83 @@
-//! Closes sockets whose backends are gone.
+//! Sockets whose backends are gone: TCP connections are closed, and UDP sockets are connected to another backend.
 
-use dataplane::Proto;
-use kernel::{SocketEnder, one_line};
+use dataplane::{MapDelta, MapImage, Proto};
+use kernel::{Reconnected, SocketEnder, StaleUdpPeers, one_line};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Duration;
+use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::time::Instant;
 
-/// How long sockets stay open after their backend has gone, so that pending FINs and RSTs still arrive.
+/// How long connections stay open after their backend has gone, so that pending FINs and RSTs still arrive.
 const LAST_WORDS: Duration = Duration::from_secs(1);
 
-/// Removed backends whose clients' sockets are still open, and when they were removed.
-#[derive(Debug, Default)]
-pub struct Orphans(BTreeMap<(Proto, SocketAddrV4), Instant>);
+#[derive(Debug)]
+pub struct Orphans {
+    /// Removed backends whose clients' sockets have not been dealt with, and when they were removed.
+    backends: BTreeMap<(Proto, SocketAddrV4), Instant>,
+    udp: StaleUdpPeers,
+    /// The outcome of the search for UDP sockets that is running. There is one at a time.
+    reconnecting: Option<oneshot::Receiver<Reconnected>>,
+}
 
 impl Orphans {
-    pub fn add(&mut self, backends: impl Iterator<Item = (Proto, SocketAddrV4)>) {
-        self.0.extend(backends.map(|backend| (backend, Instant::now())));
+    /// An earlier agent may have been stopped before it had dealt with them.
+    pub fn adopt(image: &MapImage) -> Self {
+        let backends = image.backends_gone().map(|backend| (backend, Instant::now())).collect();
+        Self { backends, udp: StaleUdpPeers::adopt(image), reconnecting: None }
     }
 
-    /// Returns the backends whose sockets are to be closed now.
-    pub fn take_due(&mut self) -> BTreeSet<(Proto, SocketAddrV4)> {
-        self.0.extract_if(.., |_, since| since.elapsed() > LAST_WORDS).map(|(backend, _)| backend).collect()
+    pub fn on_write(&mut self, delta: &MapDelta) {
+        self.backends.extend(delta.backends_gone().map(|backend| (backend, Instant::now())));
+        self.udp.on_write(delta);
+    }
+
+    /// Returns the TCP backends whose connections are to be closed now, and notes the UDP backends for
+    /// [`Self::reconnect_udp`]. Both only if `may_have_orphans`.
+    pub fn take_due(
+        &mut self,
+        mut may_have_orphans: impl FnMut((Proto, SocketAddrV4)) -> bool,
+    ) -> BTreeSet<SocketAddrV4> {
+        let due =
+            self.backends.extract_if(.., |(proto, _), since| *proto == Proto::Udp || since.elapsed() > LAST_WORDS);
+        let mut tcp = BTreeSet::new();
+        for (proto, address) in due.map(|(backend, _)| backend).filter(|backend| may_have_orphans(*backend)) {
+            match proto {
+                Proto::Tcp => tcp.extend([address]),
+                Proto::Udp => self.udp.on_backend_gone(address),
+            }
+        }
+        tcp
+    }
+
+    /// The peers of UDP sockets that are to be connected again now.
+    pub fn take_udp_peers(&mut self, image: &MapImage) -> BTreeSet<SocketAddrV4> {
+        match self.reconnecting.as_mut().map(oneshot::Receiver::try_recv) {
+            Some(Err(TryRecvError::Empty)) => return BTreeSet::new(),
+            Some(Ok(outcome)) => self.udp.on_reconnected(outcome),
+            Some(Err(TryRecvError::Closed)) | None => {}
+        }
+        self.reconnecting = None;
+        self.udp.take(image)
+    }
+
+    /// Works on a separate thread, because there may be many namespaces and processes.
+    pub fn reconnect_udp(&mut self, namespaces: Vec<PathBuf>, peers: BTreeSet<SocketAddrV4>) {
+        let (done, outcome) = oneshot::channel();
+        self.reconnecting = Some(outcome);
+        tokio::task::spawn_blocking(move || {
+            let outcome = kernel::reconnect_udp(&namespaces, &peers);
+            if outcome.sockets > 0 {
+                tracing::info!(sockets = outcome.sockets, "reconnected UDP sockets: their service has changed");
+            }
+            done.send(outcome).ok();
+        });
     }
 }
 
-/// Closes the sockets to these backends, on a separate thread because there may be many namespaces.
-pub fn end(ender: SocketEnder, namespaces: Vec<PathBuf>, backends: BTreeSet<(Proto, SocketAddrV4)>) {
+/// Closes the TCP connections to these backends, on a separate thread because there may be many namespaces.
+pub fn end(ender: SocketEnder, namespaces: Vec<PathBuf>, backends: BTreeSet<SocketAddrV4>) {
     tokio::task::spawn_blocking(move || {
         for netns in namespaces {
             match ender.end(&netns, &backends) {
