@@ -263,7 +263,7 @@ pub(crate) fn registered_again(known: &JobRecord, asked: &Job, index: Index, lev
     let restarts = newest.restarts.wrapping_add(u32::from(begins_anew));
     let asked = Job { restarts, ..asked.clone() };
     let mut stored = JobRecord { purge: false, ..known.clone() };
-    if begins_anew || !newest.same_specification(&asked) {
+    if begins_anew || !is_unchanged(newest, &asked) {
         let version = Job { version: newest.version + 1, stopped: false, stable: false, ..asked };
         return with_version(stored, version, index, level);
     }
@@ -272,6 +272,17 @@ pub(crate) fn registered_again(known: &JobRecord, asked: &Job, index: Index, lev
         stored.job_modified_at_index = index;
     }
     stored
+}
+
+/// Whether a submitted job has the specification of the stored one. A job registered below feature level 9 does not
+/// record whether its disk sizes are explicit, so that cannot have changed.
+fn is_unchanged(stored: &Job, asked: &Job) -> bool {
+    if stored.groups.iter().any(|group| group.disk_explicit.is_some()) {
+        return stored.same_specification(asked);
+    }
+    let mut asked = asked.clone();
+    asked.groups.iter_mut().for_each(|group| group.disk_explicit = None);
+    stored.same_specification(&asked)
 }
 
 /// Adds a version and drops the oldest ones beyond the limit. The newest stable version is always

@@ -680,14 +680,14 @@ fn a_groups_service_keeps_its_connections_while_one_of_several_tasks_begins_anew
         log.state.instances().map(|instance| instance.draining).collect::<Vec<_>>()
     };
     let (dead, running, pending, began) = (TaskPhase::Dead, TaskPhase::Running, TaskPhase::Pending, Timestamp(1));
-    assert_eq!(report(&mut log, began, [running, pending]), [], "as servers of before have it");
+    assert_eq!(report(&mut log, began, [running, pending]), [false; 0], "as servers of before have it");
     log.must(Command::SetFeatureLevel { level: 4 });
-    assert_eq!(report(&mut log, Timestamp::NEVER, [running, pending]), [], "it has not begun yet");
+    assert_eq!(report(&mut log, Timestamp::NEVER, [running, pending]), [false; 0], "it has not begun yet");
     assert_eq!(report(&mut log, began, [running, running]), [false]);
     assert_eq!(report(&mut log, began, [running, pending]), [true]);
     assert_eq!(report(&mut log, began, [pending, running]), [true]);
-    assert_eq!(report(&mut log, began, [pending, pending]), []);
-    assert_eq!(report(&mut log, began, [running, dead]), []);
+    assert_eq!(report(&mut log, began, [pending, pending]), [false; 0]);
+    assert_eq!(report(&mut log, began, [running, dead]), [false; 0]);
 }
 
 #[test]
@@ -1445,4 +1445,24 @@ fn only_what_is_clearly_less_important_makes_room() {
     assert_eq!(log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None }).dropped, []);
     assert_eq!(log.state.alloc(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
     assert_eq!(log.state.eval(victims[0].id).unwrap().status, EvalStatus::Pending);
+}
+
+#[test]
+fn an_explicit_disk_size_is_a_change_only_if_the_stored_job_records_it() {
+    for (stored, submitted, version) in [
+        (None, Some(true), 0),
+        (None, Some(false), 0),
+        (Some(true), Some(true), 0),
+        (Some(false), Some(true), 1),
+        (Some(true), Some(false), 1),
+    ] {
+        let mut log = Log::ready();
+        log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
+        for disk_explicit in [stored, submitted] {
+            let mut web = job("web", 1);
+            (web.groups[0].disk_mb, web.groups[0].disk_explicit) = (300, disk_explicit);
+            log.register(web);
+        }
+        assert_eq!(log.state.job(&JobId::in_default("web")).unwrap().version, version, "{stored:?} {submitted:?}");
+    }
 }

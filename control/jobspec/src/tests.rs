@@ -1155,3 +1155,12 @@ fn a_service_of_the_mesh_names_its_upstreams_and_what_only_envoy_understands_is_
         assert!(taken.warnings.iter().any(|warning| warning.contains(expected)), "{:?}", taken.warnings);
     }
 }
+
+#[test]
+fn a_written_disk_size_is_told_from_the_default() {
+    for (disk, is_set) in [("", false), ("sticky = true", false), ("size = 300", true)] {
+        let task = "task \"t\" {\ndriver = \"exec\"\nconfig { command = \"a\" }\n}";
+        let job = good(&format!("job \"a\" {{\ngroup \"g\" {{\nephemeral_disk {{ {disk} }}\n{task}\n}}\n}}"));
+        assert_eq!((job.groups[0].disk_mb, job.groups[0].sets_disk_size()), (300, is_set), "{disk}");
+    }
+}

@@ -6,7 +6,7 @@
 //! corrections of earlier rules.
 
 /// The newest level that this build knows.
-pub const FEATURE_LEVEL: u32 = 8;
+pub const FEATURE_LEVEL: u32 = 9;
 
 /// Jobs, nodes, allocations and deployments.
 pub const FIRST: u32 = 1;
@@ -176,3 +176,8 @@ pub const CONTAINERS_NETWORK_MODES: u32 = 8;
 pub const ALLOCATIONS_FOLLOW_NODES: u32 = 8;
 /// The allocation that did a batch job's work is kept with the job, also if a newer one had its place meanwhile.
 pub const DONE_WORK_STAYS: u32 = 8;
+
+// Level 9
+
+/// A group records whether its job sets the default size of `ephemeral_disk` or leaves it out.
+pub const EXPLICIT_DISK_SIZES: u32 = 9;

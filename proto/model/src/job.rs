@@ -16,7 +16,7 @@ use crate::source::JobSource;
 use crate::steering;
 use crate::time::Timestamp;
 use crate::workload::{TaskSecret, VaultAccess, WorkloadIdentity};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU16;
 use std::sync::Arc;
 use std::time::Duration;
@@ -101,6 +101,9 @@ pub struct TaskGroup {
     pub volumes: Vec<VolumeRequest>,
     /// Disk space reserved for the allocation's directory, in MiB.
     pub disk_mb: u64,
+    /// Whether the job sets `disk_mb` although it equals the default. `None` for all other sizes, and for jobs
+    /// registered below feature level 9. See [`TaskGroup::sets_disk_size`].
+    pub disk_explicit: Option<bool>,
     /// A replacement on the same node takes over the shared data directory.
     pub disk_sticky: bool,
     /// A replacement on another node copies the shared data directory.
@@ -292,6 +295,7 @@ impl Job {
         let names_addresses = |service: &Service| service.address.is_some() || !service.tagged_addresses.is_empty();
         let any_task = |is: fn(&Task) -> bool| self.groups.iter().flat_map(|group| &group.tasks).any(is);
         let of_the_newest = [
+            (self.groups.iter().any(|group| group.disk_explicit.is_some()), features::EXPLICIT_DISK_SIZES),
             (self.groups.iter().flat_map(TaskGroup::all_services).any(names_addresses), features::SERVICE_ADDRESSES),
             (self.groups.iter().any(|group| group.network_mode() == NetworkMode::Cni), features::CNI_NETWORKS),
             (any_task(|task| !task.actions.is_empty()), features::ACTIONS),
@@ -390,6 +394,7 @@ impl TaskGroup {
             meta: BTreeMap::new(),
             volumes: Vec::new(),
             disk_mb: rules::DEFAULT_DISK_MB,
+            disk_explicit: None,
             disk_sticky: false,
             disk_migrate: false,
             shutdown_delay: Duration::ZERO,
@@ -398,6 +403,11 @@ impl TaskGroup {
             migrate: MigratePolicy::default(),
             scaling: None,
         }
+    }
+
+    /// Whether the job is known to set the size of the group's disk.
+    pub fn sets_disk_size(&self) -> bool {
+        self.disk_mb != rules::DEFAULT_DISK_MB || self.disk_explicit == Some(true)
     }
 
     /// Whether new processor and memory limits are applied to running allocations.
@@ -429,9 +439,11 @@ impl TaskGroup {
     /// Adds the ports that services refer to by number.
     pub fn add_numbers(&mut self) {
         let Some(mut network) = self.network.take() else { return };
+        let mut known: BTreeSet<String> = network.ports.iter().map(|port| port.label.clone()).collect();
         for service in self.all_services() {
             let checks = service.checks.iter().filter_map(|check| check.port_label.as_ref());
-            service.port_label.iter().chain(checks).for_each(|label| network.add_number(label));
+            let new = service.port_label.iter().chain(checks).filter(|label| known.insert((*label).clone()));
+            new.for_each(|label| network.add_number(label));
         }
         self.network = Some(network);
     }
@@ -493,9 +505,9 @@ impl TaskGroup {
 
 impl Network {
     /// Adds a port that a service refers to by number. Only where each allocation has an address of its own.
+    /// The network must not have a port with this label yet.
     pub(crate) fn add_number(&mut self, label: &str) {
-        let is_known = !self.mode.has_address() || self.ports.iter().any(|known| known.label == label);
-        if let (Ok(to), false) = (label.parse::<NonZeroU16>(), is_known) {
+        if let (Ok(to), true) = (label.parse::<NonZeroU16>(), self.mode.has_address()) {
             let port =
                 PortRequest { label: label.to_owned(), static_port: None, to: Some(to.get()), host_network: None };
             self.ports.push(port);

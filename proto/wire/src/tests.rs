@@ -276,6 +276,24 @@ fn read(job: Value) -> Result<model::Job, Vec<String>> {
 }
 
 #[test]
+fn a_disk_size_that_equals_the_default_is_explicit_unless_a_client_filled_it_in() {
+    for (disk, is_set) in [
+        (json!(null), false),
+        (json!({ "Sticky": true }), false),
+        (json!({ "SizeMB": 300, "Sticky": null, "Migrate": null }), true),
+        (json!({ "SizeMB": 300, "Sticky": false, "Migrate": false }), false),
+        (json!({ "SizeMB": 300, "Sticky": true, "Migrate": true, "MeshSizeExplicit": true }), true),
+        (json!({ "SizeMB": 301, "Sticky": false, "Migrate": false }), true),
+    ] {
+        let mut given = minimal();
+        given["TaskGroups"][0]["EphemeralDisk"] = disk.clone();
+        let job = read(given).expect("is valid");
+        assert_eq!(job.groups[0].sets_disk_size(), is_set, "{disk}");
+        assert_eq!(read(json!(nomad::Job::from(&job))).expect("is valid").groups, job.groups, "{disk}");
+    }
+}
+
+#[test]
 fn a_minimal_json_job_gets_the_defaults() {
     let job = read(minimal()).expect("taken");
     assert_eq!((job.name.as_str(), job.priority, job.datacenters.len()), ("a", 50, 1));

@@ -95,7 +95,7 @@ impl Reader<'_, '_, '_> {
             return TaskGroup::named(&name);
         }
         self.consul(&section);
-        let (disk_mb, disk_sticky, disk_migrate) = self.disk(&section);
+        let (disk_size, disk_sticky, disk_migrate) = self.disk(&section);
         let mut group = TaskGroup {
             count,
             scaling,
@@ -111,7 +111,8 @@ impl Reader<'_, '_, '_> {
             services: self.services(&section, &place),
             tasks: section.all("task").map(|task| self.task(task, &place, vault.as_ref(), &secrets)).collect(),
             meta,
-            disk_mb,
+            disk_mb: disk_size.unwrap_or(rules::DEFAULT_DISK_MB),
+            disk_explicit: (disk_size == Some(rules::DEFAULT_DISK_MB)).then_some(true),
             disk_sticky,
             disk_migrate,
             update: self.update(&section, inherited.kind, inherited.update),
@@ -163,12 +164,12 @@ impl Reader<'_, '_, '_> {
         policy
     }
 
-    /// Reads `ephemeral_disk`: size in MiB, `sticky` and `migrate`.
-    fn disk(&mut self, section: &Section<'_>) -> (u64, bool, bool) {
-        let default = rules::DEFAULT_DISK_MB;
-        let Some(block) = section.one("ephemeral_disk", self.source) else { return (default, false, false) };
+    /// Reads `ephemeral_disk`: the size in MiB if it is set, `sticky` and `migrate`.
+    fn disk(&mut self, section: &Section<'_>) -> (Option<u64>, bool, bool) {
+        let Some(block) = section.one("ephemeral_disk", self.source) else { return (None, false, false) };
         let section = Section::read(&block.body, &DISK, self.source);
-        let size = self.number(section.get("size"), 10, u64::MAX, default);
+        // 0 is not a valid size, and stands for one that is missing or null.
+        let size = Some(self.number(section.get("size"), 10, u64::MAX, 0)).filter(|size| *size != 0);
         (size, self.flag(section.get("sticky"), false), self.flag(section.get("migrate"), false))
     }
 

@@ -88,8 +88,13 @@ async fn change(member: &Member, options: &Options, change: NamespaceChange) -> 
     Ok(json(member, options, index, &Value::Null))
 }
 
-/// Sets the fields of a job that its namespace determines if the job omits them.
+/// Sets the fields of a job that its namespace and the cluster's feature level determine.
 pub(super) fn fill_in(catalog: &Catalog, job: &mut Job) {
+    // While the cluster is being upgraded, some servers could not store this.
+    let is_stored = catalog.feature_level() >= model::features::EXPLICIT_DISK_SIZES;
+    for group in job.groups.iter_mut().filter(|group| group.disk_mb == model::rules::DEFAULT_DISK_MB) {
+        group.disk_explicit = is_stored.then_some(group.sets_disk_size());
+    }
     if job.node_pool.is_empty() {
         let namespace = catalog.namespace(job.id.namespace());
         job.node_pool = namespace.map_or("default".to_owned(), |namespace| namespace.default_pool().to_owned());

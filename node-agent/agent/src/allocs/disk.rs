@@ -5,7 +5,6 @@
 
 use crate::store::KeptAlloc;
 use drivers::Directories;
-use model::rules::DEFAULT_DISK_MB;
 use model::{AllocId, TaskGroup};
 use settings::DiskLimits;
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,12 +38,11 @@ impl Found {
     }
 }
 
-/// The size that is enforced for a group, if any. A stored job does not record whether its size was written or is the
-/// default, so the default size counts as not set.
+/// The size that is enforced for a group, if any.
 pub fn limit_bytes(group: &TaskGroup, limits: DiskLimits) -> Option<u64> {
     let is_enforced = match limits {
         DiskLimits::Off => false,
-        DiskLimits::Explicit => group.disk_mb != DEFAULT_DISK_MB,
+        DiskLimits::Explicit => group.sets_disk_size(),
         DiskLimits::All => true,
     };
     is_enforced.then(|| group.disk_mb.saturating_mul(1 << 20))
@@ -131,7 +129,9 @@ mod tests {
     fn only_a_size_that_the_job_or_the_operator_sets_is_enforced() {
         let limits = |group| [DiskLimits::Off, DiskLimits::Explicit, DiskLimits::All].map(|on| limit_bytes(group, on));
         let (default, sized) = (TaskGroup::named("g"), TaskGroup { disk_mb: 20, ..TaskGroup::named("g") });
+        let explicit = TaskGroup { disk_explicit: Some(true), ..default.clone() };
         assert_eq!(limits(&default), [None, None, Some(300 << 20)]);
+        assert_eq!(limits(&explicit), [None, Some(300 << 20), Some(300 << 20)]);
         assert_eq!(limits(&sized), [None, Some(20 << 20), Some(20 << 20)]);
     }
 }

@@ -375,7 +375,19 @@ nomad_struct!(EphemeralDisk {
     size_mb: i64,
     sticky: bool,
     migrate: bool,
+    /// Not in Nomad: whether the job sets a `SizeMB` that equals the default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mesh_size_explicit: bool,
 });
+
+impl EphemeralDisk {
+    /// Whether the job's author has set the size. Clients that fill in defaults, and `GET /v1/job`, write all three of
+    /// Nomad's fields, so a size among those proves nothing.
+    pub(super) fn has_explicit_size(&self) -> bool {
+        let is_filled_in = self.sticky.is_some() && self.migrate.is_some();
+        self.size_mb.is_some() && self.mesh_size_explicit.unwrap_or(!is_filled_in)
+    }
+}
 
 nomad_struct!(Resources {
     #[serde(rename = "CPU")]

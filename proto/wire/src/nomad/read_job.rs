@@ -322,6 +322,7 @@ impl Reader {
             self.reschedule(group.reschedule_policy, of_job.reschedule, &format!("{path}.ReschedulePolicy"));
         self.rule(&format!("{path}.ReschedulePolicy"), rules::reschedule(&reschedule, of_job.kind));
         let (count, scaling) = self.count(group.count, group.scaling, path);
+        let disk_mb = self.disk(&disk, path);
         let legacy = (group.max_client_disconnect, group.stop_after_client_disconnect);
         let mut read = ModelGroup {
             count,
@@ -340,7 +341,8 @@ impl Reader {
             meta,
             disk_sticky: disk.sticky.unwrap_or(false),
             disk_migrate: disk.migrate.unwrap_or(false),
-            disk_mb: self.disk(disk, path),
+            disk_mb,
+            disk_explicit: (disk_mb == rules::DEFAULT_DISK_MB && disk.has_explicit_size()).then_some(true),
             update: self.update(group.update, of_job, &format!("{path}.Update")),
             migrate: self.migrate(group.migrate, of_job, &format!("{path}.Migrate")),
             network,
@@ -387,7 +389,7 @@ impl Reader {
         Some(self.duration(Some(value), Duration::ZERO, &path))
     }
 
-    fn disk(&mut self, disk: EphemeralDisk, path: &str) -> u64 {
+    fn disk(&mut self, disk: &EphemeralDisk, path: &str) -> u64 {
         self.number(disk.size_mb, rules::DEFAULT_DISK_MB, 10, i64::MAX, &format!("{path}.EphemeralDisk.SizeMB"))
     }
 

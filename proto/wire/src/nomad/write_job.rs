@@ -93,6 +93,7 @@ impl From<&model::TaskGroup> for TaskGroup {
                 size_mb: int(group.disk_mb),
                 sticky: Some(group.disk_sticky),
                 migrate: Some(group.disk_migrate),
+                mesh_size_explicit: group.disk_explicit.filter(|is_explicit| *is_explicit),
                 others: Others::new(),
             }),
             update: group.update.as_ref().map(UpdateStrategy::from),
