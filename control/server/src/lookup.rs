@@ -1,14 +1,15 @@
-//! Lookups by agents: keys and variables for the templates of their tasks, what anonymous callers
+//! Lookups by agents: keys, variables and details of services for the templates of their tasks, what anonymous callers
 //! may read, and whether their node is being drained.
 
 use crate::barred::{BARRED, is_barred};
+use crate::http::instance_details;
 use crate::member::{Member, shown_index};
 use crate::pb::watch_request::What;
 use crate::waits::Topic;
 use crate::{connect, pb, variables};
 use catalog::Catalog;
 use model::access::AccessPolicy;
-use model::{AllocId, Allocation, Index, Job, Namespace, NodeId, Table, Variable};
+use model::{AllocId, Allocation, Index, Job, KvEntry, Namespace, NodeId, Table, Variable};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
@@ -129,7 +130,21 @@ fn listed(catalog: &Catalog, asked: &pb::VariablePath) -> Option<Vec<pb::KeyValu
         variable.namespace == namespace && variable.path.starts_with(&asked.path) && may_read(&variable.path, job)
     };
     let found = catalog.variables().filter(is_asked);
-    Some(found.map(|variable| pb::KeyValue { key: variable.path.clone(), value: Vec::new() }).collect())
+    Some(found.map(|variable| variable_entry(variable, &variable.path, &[])).collect())
+}
+
+/// The details of a service's instances.
+fn instances(catalog: &Catalog, node_id: NodeId, query: &pb::ServiceQuery) -> Result<Vec<pb::KeyValue>, Status> {
+    let reader = live_alloc(catalog, node_id, &query.alloc_id)?.job_id().namespace();
+    let entries = catalog.instances_of_service(&query.name).map(|instance| {
+        let details = if query.checks {
+            instance_details::checks(catalog, instance, reader)
+        } else {
+            instance_details::registration(catalog, instance)
+        };
+        pair(&instance.id(), details.to_string().as_bytes())
+    });
+    Ok(entries.collect())
 }
 
 fn topic_of(node_id: NodeId, what: &What) -> Topic {
@@ -139,6 +154,7 @@ fn topic_of(node_id: NodeId, what: &What) -> Topic {
         What::Anonymous(_) => Topic::Table(Table::Access),
         What::Drained(_) => Topic::Row(node_id.0),
         What::Intentions(_) => Topic::Table(Table::Cluster),
+        What::Service(query) => Topic::service(&query.name),
     }
 }
 
@@ -156,6 +172,8 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
         What::Variables(_) => catalog.table_index(Table::Variables),
         What::Anonymous(_) => catalog.table_index(Table::Access),
         What::Intentions(_) => index_of_intentions(catalog),
+        What::Service(query) if query.checks => catalog.health_index(&query.name),
+        What::Service(query) => catalog.service_index(&query.name),
         What::Drained(_) => match catalog.node(node_id) {
             Some(node) => node.modified_at_index,
             None => catalog.table_index(Table::Nodes),
@@ -178,13 +196,12 @@ fn answer(
     index: u64,
     readers: &[Arc<Namespace>],
 ) -> Result<pb::WatchReply, Status> {
-    let pair = |key: &str, value: &[u8]| pb::KeyValue { key: key.to_owned(), value: value.to_vec() };
     let entries = match what {
-        What::Key(key) => catalog.kv(key).map(|entry| vec![pair(&entry.key, &entry.value)]),
+        What::Key(key) => catalog.kv(key).map(|entry| vec![key_entry(entry)]),
         What::Prefix(prefix) => {
             let is_shown = |key: &str| readers.iter().all(|namespace| namespace.admits_key(key));
             let shown = catalog.kv_prefix(prefix).filter(|entry| is_shown(&entry.key));
-            let entries: Vec<_> = shown.map(|entry| pair(&entry.key, &entry.value)).collect();
+            let entries: Vec<_> = shown.map(|entry| key_entry(entry)).collect();
             Some(entries).filter(|entries| !entries.is_empty())
         }
         What::Variable(asked) => {
@@ -192,6 +209,7 @@ fn answer(
             found.map(|variable| items(member, variable)).transpose()?
         }
         What::Variables(asked) => listed(catalog, asked),
+        What::Service(query) => Some(instances(catalog, node_id, query)?),
         What::Anonymous(_) => {
             let policy = catalog.access_policy(AccessPolicy::ANONYMOUS).filter(|_| member.callers.are_checked());
             policy.map(|policy| vec![pair("rules", policy.rules.as_bytes())])
@@ -212,7 +230,34 @@ fn answer(
 
 fn items(member: &Member, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
     let items = variables::open(&member.seal, variable).map_err(Status::internal)?;
-    Ok(items.into_iter().map(|(key, value)| pb::KeyValue { key, value: value.into_bytes() }).collect())
+    Ok(items.iter().map(|(key, value)| variable_entry(variable, key, value.as_bytes())).collect())
+}
+
+fn pair(key: &str, value: &[u8]) -> pb::KeyValue {
+    pb::KeyValue { key: key.to_owned(), value: value.to_vec(), metadata: None }
+}
+
+fn key_entry(entry: &KvEntry) -> pb::KeyValue {
+    let metadata = pb::EntryMetadata {
+        create_index: entry.created_at_index.0,
+        modify_index: entry.modified_at_index.0,
+        lock_index: entry.lock_index,
+        flags: entry.flags,
+        session: entry.session.map(|id| id.to_string()).unwrap_or_default(),
+        ..pb::EntryMetadata::default()
+    };
+    pb::KeyValue { metadata: Some(metadata), ..pair(&entry.key, &entry.value) }
+}
+
+fn variable_entry(variable: &Variable, key: &str, value: &[u8]) -> pb::KeyValue {
+    let metadata = pb::EntryMetadata {
+        create_index: variable.created_at_index.0,
+        modify_index: variable.modified_at_index.0,
+        create_time: variable.created_at.0,
+        modify_time: variable.modified_at.0,
+        ..pb::EntryMetadata::default()
+    };
+    pb::KeyValue { metadata: Some(metadata), ..pair(key, value) }
 }
 
 #[cfg(test)]

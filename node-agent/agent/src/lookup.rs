@@ -1,5 +1,5 @@
-//! Requests data from the servers that tasks need: keys and variables for templates, the parameters
-//! for mounting CSI volumes, and disks of earlier allocations on other nodes.
+//! Requests data from the servers that tasks need: keys, variables and details of services for templates, the
+//! parameters for mounting CSI volumes, and disks of earlier allocations on other nodes.
 //!
 //! Lookups of keys and variables are blocking queries: they wait until there is a newer version than the caller has.
 
@@ -14,6 +14,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use template::EntryMetadata;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -59,6 +60,12 @@ pub enum Lookup {
         prefix: String,
         alloc_id: AllocId,
     },
+    /// For each instance of a service, its checks or else its weights and tagged addresses, as JSON.
+    Service {
+        name: String,
+        checks: bool,
+        alloc_id: AllocId,
+    },
     /// The access rules for callers without a token.
     Anonymous,
     /// Whether this node is being drained: if so, the result has entries.
@@ -75,6 +82,8 @@ pub struct Found {
     pub index: u64,
     /// `None` if the key or variable does not exist.
     pub entries: Option<Entries>,
+    /// By the same names. Empty if the server does not send any.
+    pub metadata: BTreeMap<String, EntryMetadata>,
 }
 
 /// A CSI volume claimed for an allocation, and attached to this node if its plugin requires that.
@@ -260,12 +269,20 @@ impl ClusterData {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_any(|channel| call(AgentsClient::new(channel))).await
+    }
+
+    /// Like [`ClusterData::begin`], for any of the servers' services.
+    pub(crate) async fn call_any<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<(T, Arc<Channel>), Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let mut last = Status::unavailable("no server is known");
         for server in self.servers() {
             let connection = self.connections.join((server, self.credentials.certificate()), || {
                 self.credentials.channel(server).map_err(|error| Status::unavailable(error.to_string()))
             })?;
-            match call(AgentsClient::new(Channel::clone(&connection))).await {
+            match call(Channel::clone(&connection)).await {
                 Ok(reply) => return Ok((reply.into_inner(), connection)),
                 Err(status) if status.code() == Code::Unavailable => {
                     last = Status::unavailable(format!("{server}: {}", status.message()));
@@ -310,6 +327,9 @@ fn request_of(what: &Lookup, index: u64, wait: Duration) -> pb::WatchRequest {
         Lookup::Variable { path, alloc_id } => {
             What::Variable(pb::VariablePath { path, alloc_id: alloc_id.0.as_bytes().to_vec() })
         }
+        Lookup::Service { name, checks, alloc_id } => {
+            What::Service(pb::ServiceQuery { name, checks, alloc_id: alloc_id.0.as_bytes().to_vec() })
+        }
         Lookup::Variables { prefix, alloc_id } => {
             What::Variables(pb::VariablePath { path: prefix, alloc_id: alloc_id.0.as_bytes().to_vec() })
         }
@@ -319,6 +339,15 @@ fn request_of(what: &Lookup, index: u64, wait: Duration) -> pb::WatchRequest {
 }
 
 fn found(reply: pb::WatchReply) -> Found {
-    let entries = reply.entries.into_iter().map(|entry| (entry.key, entry.value)).collect();
-    Found { index: reply.index, entries: reply.found.then_some(entries) }
+    let (mut entries, mut metadata) = (Entries::new(), BTreeMap::new());
+    for entry in reply.entries {
+        metadata.extend(entry.metadata.map(|sent| (entry.key.clone(), metadata_of(sent))));
+        entries.insert(entry.key, entry.value);
+    }
+    Found { index: reply.index, entries: reply.found.then_some(entries), metadata }
+}
+
+fn metadata_of(sent: pb::EntryMetadata) -> EntryMetadata {
+    let pb::EntryMetadata { create_index, modify_index, lock_index, flags, session, create_time, modify_time } = sent;
+    EntryMetadata { create_index, modify_index, lock_index, flags, session, create_time, modify_time }
 }

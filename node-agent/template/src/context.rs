@@ -44,6 +44,8 @@ pub struct Context<'a> {
     pub query_results: BTreeMap<Call, Value>,
     /// The cluster's datacenters, once they have been fetched.
     pub datacenters: Option<Vec<String>>,
+    /// Data that is read again for each of many records.
+    shared: BTreeMap<Dependency, Option<Rc<Content>>>,
     patterns: BTreeMap<String, Rc<Pattern>>,
     undo_log: UndoLog,
 }
@@ -73,6 +75,7 @@ impl<'a> Context<'a> {
             scratch: Value::Scratch(Arc::default()),
             query_results: BTreeMap::new(),
             datacenters: None,
+            shared: BTreeMap::new(),
             patterns: BTreeMap::new(),
             undo_log: UndoLog::default(),
         }
@@ -101,6 +104,16 @@ impl<'a> Context<'a> {
         if content.is_none() {
             self.wait_for(wanted);
         }
+        Ok(content)
+    }
+
+    /// Like [`Self::fetch`], but requests and charges for the data only once per rendering.
+    pub fn fetch_shared(&mut self, wanted: &Dependency) -> Result<Option<Rc<Content>>, Fault> {
+        if let Some(known) = self.shared.get(wanted) {
+            return Ok(known.clone());
+        }
+        let content = self.fetch(wanted)?.map(Rc::new);
+        self.shared.insert(wanted.clone(), content.clone());
         Ok(content)
     }
 

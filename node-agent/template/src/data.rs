@@ -53,6 +53,15 @@ pub enum Dependency {
     EmptyWrite(String),
     /// The names below a path in Vault.
     Secrets(String),
+    /// For all instances of a service: their checks, or else their weights and tagged addresses.
+    InstanceDetails {
+        name: String,
+        checks: bool,
+    },
+    /// The instances in the job's namespace on the node with this ID.
+    NodeServices(String),
+    /// The indexes and times of the keys or variables that another dependency of the same rendering has found.
+    Metadata(Box<Dependency>),
 }
 
 impl Dependency {
@@ -61,7 +70,7 @@ impl Dependency {
     pub(crate) fn steps(&self) -> usize {
         match self {
             // These search the whole cluster.
-            Dependency::Services | Dependency::ServicesIn { .. } => 5000,
+            Dependency::Services | Dependency::ServicesIn { .. } | Dependency::NodeServices(_) => 5000,
             Dependency::Node(_) | Dependency::File(_) => 400,
             _ => 100,
         }
@@ -88,6 +97,10 @@ impl fmt::Display for Dependency {
             Dependency::Secret { path, data } if data.is_empty() => write!(f, "vault.read({path})"),
             Dependency::Secret { path, .. } | Dependency::EmptyWrite(path) => write!(f, "vault.write({path})"),
             Dependency::Secrets(path) => write!(f, "vault.list({path})"),
+            Dependency::InstanceDetails { name, checks: true } => write!(f, "checks of service {name}"),
+            Dependency::InstanceDetails { name, .. } => write!(f, "weights and tagged addresses of service {name}"),
+            Dependency::NodeServices(id) => write!(f, "services of node {id}"),
+            Dependency::Metadata(of) => write!(f, "metadata of {of}"),
         }
     }
 }
@@ -121,6 +134,10 @@ pub enum Content {
     Addresses(Vec<InterfaceAddress>),
     /// Vault's answer, an object from [`crate::exact_json::parse`].
     Secret(serde_json::Value),
+    /// By instance ID, an object with `Checks`, or with `Weights` and `TaggedAddresses`, as in Consul's API.
+    InstanceDetails(BTreeMap<String, serde_json::Value>),
+    /// By path.
+    Metadata(BTreeMap<String, EntryMetadata>),
 }
 
 impl Content {
@@ -144,6 +161,8 @@ impl Content {
             Content::Addresses(addresses) => 5000 + 100 * addresses.len(),
             Content::Scope(_) => 0,
             Content::Secret(answer) => json_steps(answer),
+            Content::InstanceDetails(all) => all.values().map(|details| 4 + json_steps(details)).sum(),
+            Content::Metadata(all) => all.keys().map(|path| 4 + text(path.len())).sum(),
         }
     }
 }
@@ -178,7 +197,20 @@ impl fmt::Debug for KeyValue {
     }
 }
 
-#[derive(Clone, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EntryMetadata {
+    pub create_index: u64,
+    pub modify_index: u64,
+    /// Of a key: how often it was locked, the client's flags, and the session that holds its lock, if any.
+    pub lock_index: u64,
+    pub flags: u64,
+    pub session: String,
+    /// Of a variable, in nanoseconds since 1970.
+    pub create_time: u64,
+    pub modify_time: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ServiceEntry {
     pub id: String,
     pub name: String,
@@ -195,24 +227,6 @@ pub struct ServiceEntry {
     pub datacenter: String,
     pub alloc_id: String,
     pub job_id: String,
-    /// The weight for the current status.
-    pub weight: u16,
-}
-
-/// Leaves out the default weight; see the module's documentation.
-impl fmt::Debug for ServiceEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut out = f.debug_struct("ServiceEntry");
-        out.field("id", &self.id).field("name", &self.name).field("address", &self.address).field("port", &self.port);
-        out.field("tags", &self.tags).field("meta", &self.meta).field("status", &self.status).field("node", &self.node);
-        out.field("node_address", &self.node_address).field("node_meta", &self.node_meta);
-        out.field("node_id", &self.node_id).field("datacenter", &self.datacenter);
-        out.field("alloc_id", &self.alloc_id).field("job_id", &self.job_id);
-        if self.weight != 1 {
-            out.field("weight", &self.weight);
-        }
-        out.finish()
-    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -361,6 +361,7 @@ impl<'a> Walker<'a> {
                 (None, None) => Ok(map.absent()),
             },
             Value::Record(record) if let Some(field) = record.field(name) => Ok(field.clone()),
+            _ if let Some(field) = functions::lazy_field(&mut self.context, value, name)? => Ok(field),
             Value::Record(_) | Value::Scratch(_) => functions::call_method(&mut self.context, value, name, &[]),
             Value::Nil if self.context.inputs.error_on_missing_key => {
                 Err(Fault::new(format!("nil data; no entry for key {name:?}")))

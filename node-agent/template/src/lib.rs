@@ -36,7 +36,9 @@ pub mod yaml;
 #[cfg(test)]
 mod tests;
 
-pub use data::{Content, Data, Dependency, Fetched, InterfaceAddress, KeyValue, NodeEntry, Scope, ServiceEntry};
+pub use data::{
+    Content, Data, Dependency, EntryMetadata, Fetched, InterfaceAddress, KeyValue, NodeEntry, Scope, ServiceEntry,
+};
 pub use value::Value;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,6 +4,7 @@
 //! the depth that they were created with, so that dropping them cannot overflow the stack. Maps can be
 //! modified afterwards, see `Context::set_entry`; so call `Budget::traverse` before any recursion.
 
+use crate::data::Dependency;
 use crate::format;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -52,15 +53,19 @@ enum Holds {
     Items,
     /// Anything, but the keys are integers, stored in decimal.
     ByInteger,
+    /// Tagged addresses of a service. A missing key yields an empty address.
+    Addresses,
 }
 
 /// Corresponds to a struct in Go: its fields are fixed, and accessing another one is an error.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Record {
     pub name: &'static str,
     pub fields: Vec<(&'static str, Value)>,
     /// Shown instead of the fields, if set.
     pub shown_as: Option<Value>,
+    /// The request that found the record, if it has further fields that are fetched when they are read.
+    pub source: Option<Arc<Dependency>>,
 }
 
 /// The map of the function `scratch`.
@@ -97,6 +102,15 @@ impl Value {
         Self::map_of(Holds::ByInteger, entries)
     }
 
+    /// A map of [addresses](Self::address) by their tags.
+    pub(crate) fn addresses(entries: Entries) -> Result<Self, Unbounded> {
+        Self::map_of(Holds::Addresses, entries)
+    }
+
+    pub(crate) fn address(address: &str, port: i64) -> Self {
+        Value::record("ServiceAddress", vec![("Address", Value::text(address)), ("Port", Value::Int(port))])
+    }
+
     fn map_of(holds: Holds, entries: Entries) -> Result<Self, Unbounded> {
         let depth = depth_over(&mut entries.values())?;
         Ok(Value::Map(Arc::new(Map { entries: Mutex::new(Arc::new(entries)), depth, holds })))
@@ -126,7 +140,7 @@ impl Value {
 
     /// A record that is shown as a text, like a Go type with the method `String`.
     pub(crate) fn shown_record(name: &'static str, fields: Vec<(&'static str, Value)>, shown_as: &str) -> Self {
-        Value::Record(Arc::new(Record { name, fields, shown_as: Some(Value::text(shown_as)) }))
+        Value::Record(Arc::new(Record { name, fields, shown_as: Some(Value::text(shown_as)), source: None }))
     }
 
     /// The text of a record that is shown as one, else the value itself.
@@ -139,7 +153,15 @@ impl Value {
 
     /// Creates a record. Its fields must be plain values, or lists and maps of plain values.
     pub fn record(name: &'static str, fields: Vec<(&'static str, Value)>) -> Self {
-        Value::Record(Arc::new(Record { name, fields, shown_as: None }))
+        Value::Record(Arc::new(Record { name, fields, shown_as: None, source: None }))
+    }
+
+    /// Sets the [source](Record::source) of a new record.
+    pub(crate) fn found_by(mut self, source: &Arc<Dependency>) -> Self {
+        if let Value::Record(record) = &mut self {
+            Arc::make_mut(record).source = Some(Arc::clone(source));
+        }
+        self
     }
 
     pub fn is_true(&self) -> bool {
@@ -256,7 +278,11 @@ impl Map {
 
     /// The value of a missing key.
     pub fn absent(&self) -> Value {
-        if self.holds == Holds::Texts { Value::text("") } else { Value::Nil }
+        match self.holds {
+            Holds::Texts => Value::text(""),
+            Holds::Addresses => Value::address("", 0),
+            _ => Value::Nil,
+        }
     }
 
     /// Whether these are the items of a variable, which have methods besides their own names.

@@ -15,6 +15,12 @@ job "web" {
     service {
       name = "shop"
       port = "8080"
+      weights {
+        warning = 4
+      }
+      tagged_addresses {
+        wan = "192.0.2.1:443"
+      }
     }
     task "exec" {
       driver = "exec"
@@ -32,6 +38,16 @@ job "web" {
     }
     task "raw" {
       driver = "raw_exec"
+      template {
+        destination = "local/details"
+        change_mode = "noop"
+        splay       = "0s"
+        data        = <<-END
+          {{ range service "shop" }}{{ .Weights.Warning }} {{ .ServiceTaggedAddresses.wan.Port }}
+          {{ range .Checks }}{{ .CheckID }}{{ end }}{{ end }} {{ range node.Services }}{{ .Service }}{{ end }}
+          {{ range ls "app" }}{{ .Flags }} {{ lt .CreateIndex .ModifyIndex }}{{ end }}
+        END
+      }
       config {
         command = "/bin/busybox"
         args    = ["sleep", "1000000"]
@@ -63,6 +79,19 @@ fn lists_services(cluster: &Cluster, task: &str) -> Result<()> {
     })
 }
 
+/// Templates get from the servers what the routing state does not have, and follow it.
+fn template_has_details(cluster: &Cluster) -> Result<()> {
+    for (flags, is_modified) in [("1", false), ("2", true)] {
+        cluster.meshctl(&["kv", "put", "-flags", flags, "app/a", "same"])?;
+        let expected = format!("4 443 serfHealth shop {flags} {is_modified}");
+        wait_for(&format!("the template to show {expected}"), LIMIT, || {
+            let text = cluster.meshctl(&["alloc", "fs", "-job", "web", "raw/local/details"])?;
+            Ok(text.split_whitespace().eq(expected.split(' ')).then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
 #[test]
 fn tasks_ask_the_cluster_with_their_own_identity() -> Result<()> {
     let mut cluster = Cluster::lay("task-api", ClusterOptions { servers: 1, nodes: 1 })?;
@@ -76,6 +105,7 @@ fn tasks_ask_the_cluster_with_their_own_identity() -> Result<()> {
     cluster.meshctl(&["job", "run", "-detach", &file.display().to_string()])?;
     lists_services(&cluster, "exec")?;
     lists_services(&cluster, "raw")?;
+    template_has_details(&cluster)?;
     let refused = asked(&cluster, "exec", "", "/v1/services")?;
     ensure!(refused.ends_with(" 401"), "without a token: {refused}");
 

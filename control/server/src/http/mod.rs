@@ -52,6 +52,8 @@ mod unbuilt;
 mod variable_locks;
 mod volumes;
 
+pub(crate) use consul::details as instance_details;
+
 use crate::NodeApi;
 use crate::barred::{BARRED, is_barred, when_barred};
 use crate::member::Member;

@@ -1,5 +1,5 @@
-//! Data for templates: services and nodes from the pushed routing, keys and variables looked up at the
-//! servers, secrets from Vault, and files of the task.
+//! Data for templates: services and nodes from the pushed routing, keys, variables and details of instances
+//! looked up at the servers, secrets from Vault, and files of the task.
 
 use super::dirs::Layout;
 use super::marks::is_followed;
@@ -23,6 +23,7 @@ use std::time::Duration;
 use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, ServiceEntry};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+use tonic::Code;
 
 const LOOKUP_WAIT: Duration = Duration::from_secs(60);
 /// Average delay before a lookup is retried. Randomized, because all templates of a cluster may lose
@@ -30,6 +31,8 @@ const LOOKUP_WAIT: Duration = Duration::from_secs(60);
 const LOOKUP_RETRY: Duration = Duration::from_secs(5);
 /// How often templates look for changes of the files that they show; consul-template's interval.
 const FILES_EVERY: Duration = Duration::from_secs(2);
+
+const OLD_SERVERS: &str = "the servers' release does not provide this field; upgrade them";
 
 /// Data sources for templates and artifacts. Clones share them.
 #[derive(Clone)]
@@ -62,20 +65,22 @@ pub struct View {
     withheld: BTreeMap<Dependency, String>,
     /// When Vault is asked for these again.
     ask_again_at: Instant,
-    /// The routing data and files that the last rendering used.
+    /// The routing data and files that the last rendering used. Metadata is listed too, but its values are in `known`.
     shown: BTreeMap<Dependency, Fetched>,
 }
 
 struct Known {
     index: u64,
     fetched: Fetched,
+    /// The answer to [`Dependency::Metadata`]. It comes from the same lookup, so that values and indexes match.
+    metadata: Fetched,
     /// Why the servers refuse to answer.
     refusal: Option<String>,
 }
 
 impl Known {
     fn of(wanted: &Dependency, found: Found) -> Self {
-        Self { index: found.index, fetched: content(wanted, found), refusal: None }
+        Self { index: found.index, metadata: metadata(wanted, &found), fetched: content(wanted, found), refusal: None }
     }
 }
 
@@ -84,6 +89,8 @@ struct Awaited {
     wanted: Dependency,
     lookup: Lookup,
     index: u64,
+    /// The current answer, if it can change without its index.
+    seen: Option<Fetched>,
     cluster: ClusterData,
     jitter: Jitter,
 }
@@ -131,9 +138,12 @@ impl View {
             let known = match cluster.look_up(&lookup, 0, Duration::ZERO).await {
                 Ok(found) => Known::of(&wanted, found),
                 Err(status) => {
-                    let reason = status.message().to_owned();
+                    let reason = match (&lookup, status.code()) {
+                        (Lookup::Service { .. }, Code::InvalidArgument) => OLD_SERVERS.to_owned(),
+                        _ => status.message().to_owned(),
+                    };
                     tracing::warn!(%wanted, reason, "cannot be looked up; trying again");
-                    Known { index: 0, fetched: Fetched::Pending, refusal: Some(reason) }
+                    Known { index: 0, fetched: Fetched::Pending, metadata: Fetched::Pending, refusal: Some(reason) }
                 }
             };
             any |= known.fetched != Fetched::Pending;
@@ -218,6 +228,9 @@ impl View {
             Dependency::VariablePrefix(prefix) => {
                 Some(Lookup::Variables { prefix: prefix.clone(), alloc_id: self.alloc_id })
             }
+            Dependency::InstanceDetails { name, checks } => {
+                Some(Lookup::Service { name: self.key_of(name).into_owned(), checks: *checks, alloc_id: self.alloc_id })
+            }
             _ => None,
         }
     }
@@ -269,7 +282,10 @@ impl View {
                     }
                 }
             };
-            let is_new = self.known.get(&wanted).is_none_or(|old| old.fetched != known.fetched);
+            let shows_metadata = self.shown.contains_key(&Dependency::Metadata(Box::new(wanted.clone())));
+            let differs =
+                |old: &Known| old.fetched != known.fetched || shows_metadata && old.metadata != known.metadata;
+            let is_new = self.known.get(&wanted).is_none_or(differs);
             self.known.insert(wanted, known);
             if is_new {
                 return;
@@ -310,7 +326,9 @@ impl View {
         let awaited = (0..).zip(&self.known).filter_map(|(position, (wanted, known))| {
             let lookup = self.lookup(wanted)?;
             let jitter = Jitter::seeded(position).fork(self.alloc_id.0.as_u128());
-            Some(Awaited { wanted: wanted.clone(), lookup, index: known.index, cluster: cluster.clone(), jitter })
+            // A changed tagged address leaves the service's index as it is.
+            let seen = matches!(lookup, Lookup::Service { .. }).then(|| known.fetched.clone());
+            Some(Awaited { wanted: wanted.clone(), lookup, index: known.index, seen, cluster: cluster.clone(), jitter })
         });
         awaited.collect()
     }
@@ -350,6 +368,7 @@ impl View {
                 names.extend(routing.nodes.iter().map(|node| &node.datacenter));
                 Fetched::Found(Content::Datacenters(names.into_iter().cloned().collect()))
             }
+            Dependency::NodeServices(id) => node_services(routing, &self.namespace, id),
             Dependency::Nodes => Fetched::Found(Content::Nodes(routing.named_nodes().map(node_entry).collect())),
             Dependency::Node(name) => {
                 let mut nodes = routing.nodes.iter();
@@ -369,6 +388,8 @@ impl View {
             | Dependency::KeyPrefix(_)
             | Dependency::Variable(_)
             | Dependency::VariablePrefix(_)
+            | Dependency::InstanceDetails { .. }
+            | Dependency::Metadata(_)
             | Dependency::Secret { .. }
             | Dependency::EmptyWrite(_)
             | Dependency::Secrets(_) => Fetched::Pending,
@@ -380,8 +401,9 @@ impl Data for View {
     fn fetch(&self, wanted: &Dependency) -> Fetched {
         match (self.lookup(wanted), &self.cluster) {
             (Some(_), Some(_)) => self.known.get(wanted).map_or(Fetched::Pending, |known| known.fetched.clone()),
-            (Some(_), None) => Fetched::Refused("this node has no servers to ask for keys and variables".to_owned()),
+            (Some(_), None) => Fetched::Refused("this node has no servers to ask".to_owned()),
             (None, _) => match wanted {
+                Dependency::Metadata(of) => self.known.get(of).map_or(Fetched::Pending, |known| known.metadata.clone()),
                 wanted if is_secret(wanted) && self.vault.is_none() => {
                     Fetched::Refused("the task has no access to Vault; add a `vault` block to it".to_owned())
                 }
@@ -420,7 +442,7 @@ async fn replaced(session: &mut Option<watch::Receiver<Session>>) {
 
 /// The first answer to any of the queries.
 async fn next_of(lookups: Vec<Awaited>) -> Option<(Dependency, Known)> {
-    let ask = |Awaited { wanted, lookup, index, cluster, mut jitter }| async move {
+    let ask = |Awaited { wanted, lookup, index, seen, cluster, mut jitter }| async move {
         loop {
             let pause = LOOKUP_RETRY.mul_f64(0.5 + jitter.fraction());
             let wait = if index == 0 { Duration::ZERO } else { LOOKUP_WAIT };
@@ -430,6 +452,12 @@ async fn next_of(lookups: Vec<Awaited>) -> Option<(Dependency, Known)> {
                     return (wanted, known);
                 }
                 Ok(_) if wait.is_zero() => sleep(pause).await,
+                Ok(found) if seen.is_some() => {
+                    let known = Known::of(&wanted, found);
+                    if seen.as_ref() != Some(&known.fetched) {
+                        return (wanted, known);
+                    }
+                }
                 Ok(_) => {}
                 Err(status) => {
                     tracing::debug!(%wanted, reason = status.message(), "cannot be looked up; trying again");
@@ -448,9 +476,37 @@ fn content(wanted: &Dependency, found: Found) -> Fetched {
     let content = match wanted {
         Dependency::VariablePrefix(_) => Content::Paths(entries.into_keys().collect()),
         Dependency::Variable(_) => Content::Items(entries.into_iter().map(|(key, value)| (key, text(value))).collect()),
+        Dependency::InstanceDetails { .. } => {
+            let parsed = entries.into_iter().map(|(id, json)| serde_json::from_slice(&json).map(|json| (id, json)));
+            match parsed.collect() {
+                Ok(details) => Content::InstanceDetails(details),
+                Err(error) => return Fetched::Refused(format!("invalid answer from a server: {error}")),
+            }
+        }
         _ => Content::Keys(entries.into_iter().map(|(path, value)| KeyValue { path, value }).collect()),
     };
     Fetched::Found(content)
+}
+
+/// The metadata of keys or variables, by path.
+fn metadata(wanted: &Dependency, found: &Found) -> Fetched {
+    if found.metadata.len() < found.entries.as_ref().map_or(0, BTreeMap::len) {
+        return Fetched::Refused(OLD_SERVERS.to_owned());
+    }
+    Fetched::Found(Content::Metadata(match wanted {
+        // The entries are its items.
+        Dependency::Variable(path) => found.metadata.values().take(1).map(|one| (path.clone(), one.clone())).collect(),
+        _ => found.metadata.clone(),
+    }))
+}
+
+/// The registered instances on a node, of the services in a namespace.
+fn node_services(routing: &RoutingSnapshot, namespace: &str, node_id: &str) -> Fetched {
+    let Ok(node_id) = node_id.parse().map(NodeId) else { return Fetched::Absent };
+    let services = routing.services.values().filter(|service| namespace::split(&service.name).0 == namespace);
+    let instances =
+        services.flat_map(|service| &service.instances).filter(|one| one.node_id == node_id && !one.draining);
+    Fetched::Found(Content::Services(instances.map(|one| service_entry(routing, one, one.told_at())).collect()))
 }
 
 /// The services of a namespace that have instances, in one datacenter or any, with the tags of those.
@@ -504,7 +560,6 @@ fn service_entry(routing: &RoutingSnapshot, instance: &Instance, address: Socket
         datacenter: instance.datacenter.clone(),
         alloc_id: instance.alloc_id.to_string(),
         job_id: instance.job_id.name().to_owned(),
-        weight: instance.weight,
     }
 }
 

@@ -77,7 +77,7 @@ mod tests {
     fn checksums_cover_the_same_text_as_in_earlier_releases() {
         let key = template::KeyValue { path: "a".to_owned(), value: "é\n".into() };
         assert_eq!(format!("{key:?}"), r#"KeyValue { path: "a", value: "é\n" }"#);
-        let instance = template::ServiceEntry { weight: 1, ..Default::default() };
+        let instance = template::ServiceEntry::default();
         let expected = concat!(
             r#"ServiceEntry { id: "", name: "", address: "", port: 0, tags: [], meta: {}, status: "", node: "", "#,
             r#"node_address: "", node_meta: {}, node_id: "", datacenter: "", alloc_id: "", job_id: "" }"#,

@@ -401,19 +401,19 @@ async fn queries_select_by_datacenter_namespace_state_and_mesh_port() {
     let base = Instance::clone(&picture(1, &[1]).services.get("db").unwrap().instances[0]);
     let own = bench.wanted(|_| {}).node.datacenter;
     let instances = [
-        Instance { port: 1, datacenter: own.clone(), weight: 5, connect_port: Some(9001), ..base.clone() },
+        Instance { port: 1, datacenter: own.clone(), connect_port: Some(9001), ..base.clone() },
         Instance { port: 2, datacenter: "far".to_owned(), ..base.clone() },
         Instance { port: 3, datacenter: own.clone(), draining: true, ..base },
     ];
     routing.services = RoutedService::by_name([RoutedService::new("db", [10, 43, 0, 1], instances)]);
     bench.routing.send_replace(Some(routing));
-    let text = r#"{{range service "db?ns=default@DC"}}{{.Port}}*{{.Weights.Passing}}{{end}}
+    let text = r#"{{range service "db?ns=default@DC"}}{{.Port}}{{end}}
         {{range service "db|passing,warning"}}{{.Port}}{{end}} {{range service "db|maintenance"}}{{.Port}}{{end}}
         {{range connect "db"}}{{.Port}}{{end}} {{len (services "@DC")}} {{len (services "?ns=dev")}} {{datacenters}}"#;
     let wanted = bench.wanted(|task| task.templates = vec![written("local/a", &text.replace("DC", &own))]);
     bench.prepare(&wanted).await.unwrap();
     let found = bench.read("local/a");
-    assert_eq!(found.split_whitespace().collect::<Vec<_>>(), ["1*5", "12", "3", "9001", "1", "0", &format!("[{own}]")]);
+    assert_eq!(found.split_whitespace().collect::<Vec<_>>(), ["1", "12", "3", "9001", "1", "0", &format!("[{own}]")]);
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ mod text;
 mod time;
 mod vault;
 
-pub use cluster::items_method;
+pub use cluster::{items_method, lazy_field};
 
 use crate::budget::COPIED_BYTES_PER_STEP;
 use crate::context::{Context, Fault};

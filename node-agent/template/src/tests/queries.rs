@@ -1,7 +1,8 @@
 //! Tests of the query syntax of the functions that request the cluster's data.
 
 use super::{Store, check_fails_with, check_with, render, service};
-use crate::{Content, Dependency, Fetched, KeyValue, NodeEntry, Outcome, ServiceEntry};
+use crate::{Content, Dependency, EntryMetadata, Fetched, KeyValue, NodeEntry, Outcome, ServiceEntry};
+use serde_json::json;
 use std::collections::BTreeMap;
 
 fn store() -> Store {
@@ -20,7 +21,6 @@ fn store() -> Store {
         node_address: node.address.clone(),
         node_meta: node.meta.clone(),
         datacenter: node.datacenter.clone(),
-        weight: 3,
         ..service("api", "1", tags)
     };
     let healthy = vec![on(&c, 443, &["v1.2", "edge"]), on(&a, 80, &[]), on(&b, 80, &["v1"])];
@@ -89,8 +89,8 @@ fn other_queries_select_by_the_same_syntax() {
         (r#"{{ (nomadVar "nomad/jobs/web@dev.eu").pass }} {{ nomadVarList "@*" }}"#, "p [nomad/jobs/web]"),
         (r#"{{ with nomadVar "nomad/jobs/web/" }}{{ .Metadata.Namespace }} {{ .ItemsMap.pass }}{{ end }}"#, "dev p"),
         (
-            r#"{{ range service "edge.api" }}{{ .Weights.Passing }} {{ .Tags }} {{ .NodeTaggedAddresses.wan }}{{ end }}"#,
-            "3 [edge v1.2] 10.1.0.1",
+            r#"{{ range service "edge.api" }}{{ .Tags }} {{ .NodeTaggedAddresses.wan }}{{ end }}"#,
+            "[edge v1.2] 10.1.0.1",
         ),
         (
             r#"{{ range $port, $all := service "api" | byPort }}{{ add 1 $port }}:{{ len $all }} {{ end }}"#,
@@ -119,8 +119,7 @@ fn what_cannot_be_honoured_is_refused() {
         (r#"service ".api""#, "invalid service"),
         (r#"service "api|healthy""#, "invalid state"),
         (r#"service "api|any" "passing""#, "given twice"),
-        (r#"(index (service "api") 0).Checks"#, "has no field Checks"),
-        (r#"(index (service "api") 0).Weights.Warning"#, "has no field Warning"),
+        (r#"(index (service "api") 0).Services"#, "has no field Services"),
         (r#"services "dc1""#, "unexpected \"dc1\""),
         (r#"services "@dc1~_agent""#, "expected a name after `@`"),
         (r#"nodes "dc1""#, "unexpected \"dc1\""),
@@ -154,4 +153,98 @@ fn the_safe_functions_wait_while_their_result_is_empty() {
     }
     check_with(&store, r#"{{ ls "deep" }}{{ tree "empty" }}{{ nomadVarList "none" }}"#, "[][][]");
     check_with(&store, r#"{{ len (safeLs "a") }}{{ len (safeTree "deep") }}{{ len nomadVarListSafe }}"#, "111");
+}
+
+fn details_of_web(checks: bool) -> Dependency {
+    Dependency::InstanceDetails { name: "web".to_owned(), checks }
+}
+
+fn store_with_details() -> Store {
+    let of_web = |details: serde_json::Value| {
+        Content::InstanceDetails([("1".to_owned(), details.clone()), ("2".to_owned(), details)].into())
+    };
+    let checks = json!([{ "CheckID": "serfHealth", "Status": "passing" }, { "CheckID": "up", "Status": "warning" }]);
+    let (weights, wan) = (json!({ "Passing": 5, "Warning": 2 }), json!({ "Address": "192.0.2.1", "Port": 443 }));
+    let entry = EntryMetadata {
+        create_index: 7,
+        modify_index: 9,
+        lock_index: 1,
+        flags: u64::MAX,
+        session: "s".to_owned(),
+        create_time: 1_700_000_000_500_000_000,
+        modify_time: 1_700_000_001_000_000_000,
+    };
+    let metadata = |of, path: &str| {
+        (Dependency::Metadata(Box::new(of)), Content::Metadata([(path.to_owned(), entry.clone())].into()))
+    };
+    let on_b = vec![service("web", "2", &["b", "a"]), service("db", "3", &[])];
+    let found = [
+        (details_of_web(true), of_web(json!({ "Checks": checks }))),
+        (details_of_web(false), of_web(json!({ "Weights": weights, "TaggedAddresses": { "wan": wan } }))),
+        (Dependency::NodeServices("id-b".to_owned()), Content::Services(on_b)),
+        metadata(Dependency::KeyPrefix("deep".to_owned()), "deep/a/b"),
+        metadata(Dependency::Variable("nomad/jobs/web".to_owned()), "nomad/jobs/web"),
+        metadata(Dependency::VariablePrefix(String::new()), "nomad/jobs/web"),
+    ];
+    let mut store = store();
+    store.known.extend(found.map(|(wanted, content)| (wanted, Fetched::Found(content))));
+    store
+}
+
+#[test]
+fn instances_nodes_keys_and_variables_have_their_detailed_fields() {
+    let store = store_with_details();
+    for (value, text, expected) in [
+        (
+            r#"index (service "web") 0"#,
+            "{{ range .Checks }}{{ .CheckID }}={{ .Status }} {{ end }}",
+            "serfHealth=passing up=warning ",
+        ),
+        (
+            r#"index (service "web") 0"#,
+            "{{ .Checks.AggregatedStatus }} {{ .Weights.Warning }} {{ .Weights }}",
+            "warning 2 {5 2}",
+        ),
+        (
+            r#"(index (service "web") 1).ServiceTaggedAddresses"#,
+            "{{ .wan.Address }} {{ .lan.Port }} {{ . }}",
+            "192.0.2.1 0 map[wan:{192.0.2.1 443}]",
+        ),
+        (
+            r#"node "b""#,
+            "{{ range .Services }}{{ .Service }}:{{ .Port }}{{ .Tags }} {{ end }}",
+            "db:8080[] web:8080[a b] ",
+        ),
+        (
+            r#"index (tree "deep") 0"#,
+            "{{ .CreateIndex }} {{ .LockIndex }} {{ .Flags }} {{ .Session }}",
+            "7 1 18446744073709551615 s",
+        ),
+        (r#"(tree "deep" | byKey).a.b"#, "{{ .ModifyIndex }}", "9"),
+        (
+            r#"nomadVar "nomad/jobs/web""#,
+            "{{ .Metadata.ModifyIndex }} {{ .pass.Parent.CreateIndex }} {{ .Parent.Items.pass }}",
+            "9 7 p",
+        ),
+        (
+            "index nomadVarList 0",
+            "{{ .CreateTime }} {{ .ModifyTime.Time.Unix }}",
+            "2023-11-14 22:13:20.5 +0000 UTC 1700000001",
+        ),
+    ] {
+        check_with(&store, &format!("{{{{ with {value} }}}}{text}{{{{ end }}}}"), expected);
+    }
+    // Servers leave it out for services of other namespaces.
+    check_fails_with(&store, r#"{{ (index (index (service "web") 0).Checks 0).Output }}"#, "has no field Output");
+}
+
+#[test]
+fn only_a_template_that_reads_details_waits_for_them() {
+    let mut store = store();
+    let text = |field: &str| format!(r#"{{{{ range service "web" }}}}{{{{ len .{field} }}}}{{{{ end }}}}"#);
+    check_with(&store, &text("Name"), "33");
+    assert_eq!(render(&text("Checks"), &store), Outcome::Pending([details_of_web(true)].into()));
+    let without_second = Content::InstanceDetails([("1".to_owned(), json!({ "Checks": [] }))].into());
+    store.known.insert(details_of_web(true), Fetched::Found(without_second));
+    assert_eq!(render(&text("Checks"), &store), Outcome::Pending([details_of_web(true)].into()));
 }

@@ -2,6 +2,7 @@
 //! another meaning in Nomad's API. Keys and sessions are the same in both.
 
 mod asked;
+pub(crate) mod details;
 pub(super) mod listed;
 mod overview;
 mod queries;

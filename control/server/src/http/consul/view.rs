@@ -132,7 +132,7 @@ impl<'a> Registration<'a> {
         chosen.cloned().unwrap_or_else(|| self.instance.id())
     }
 
-    fn weights(&self) -> Value {
+    pub fn weights(&self) -> Value {
         let declared = self.declared.as_ref().map(|declared| declared.service.weights);
         let registered = self.registered.map(|service| service.weights);
         let known = declared.or(registered).or(self.outside.map(|outside| outside.weights));
@@ -142,7 +142,7 @@ impl<'a> Registration<'a> {
 
     /// The addresses of the service by name: that of the instance, those that were chosen for it, and the virtual address
     /// shared by all instances.
-    fn addresses(&self) -> Value {
+    pub fn addresses(&self) -> Value {
         let at = |address: IpAddr, port: u16| json!({ "Address": address.to_string(), "Port": port });
         let own = self.instance.told_at();
         let family = if own.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" };

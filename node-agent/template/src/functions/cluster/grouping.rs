@@ -3,8 +3,9 @@
 use crate::context::{Context, Fault};
 use crate::functions::args::{field, int, list, map, string};
 use crate::functions::{Cost, Outcome, Table};
-use crate::value::{Entries, Map, Value};
+use crate::value::{Entries, Map, Record, Value};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
     Cost::Shallow,
@@ -35,7 +36,9 @@ fn by_key(context: &mut Context<'_>, args: &[Value]) -> Outcome {
         context.budget.allocate(2 * key.len() + 1024)?;
         if let Some((group, rest)) = key.split_once('/') {
             let (path, value) = (field(pair, "Path")?.clone(), field(pair, "Value")?.clone());
-            let pair = Value::record("KeyPair", vec![("Path", path), ("Key", Value::text(rest)), ("Value", value)]);
+            let fields = vec![("Path", path), ("Key", Value::text(rest)), ("Value", value)];
+            let source = if let Value::Record(record) = pair { record.source.clone() } else { None };
+            let pair = Value::Record(Arc::new(Record { name: "KeyPair", fields, shown_as: None, source }));
             groups.entry(group).or_default().insert(rest.to_owned(), pair);
         }
     }

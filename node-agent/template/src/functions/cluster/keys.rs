@@ -6,6 +6,7 @@ use crate::data::{Content, Dependency, KeyValue};
 use crate::functions::args::{list_of, string, text};
 use crate::functions::{Cost, Outcome, Table};
 use crate::value::Value;
+use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
     Cost::Query,
@@ -87,11 +88,12 @@ fn pairs(
 ) -> Result<(Dependency, Vec<Value>), Fault> {
     let prefix = path_of(context, path)?.trim_end_matches('/');
     let wanted = Dependency::KeyPrefix(prefix.to_owned());
+    let source = Arc::new(wanted.clone());
     let record = |key: &KeyValue| {
         let name = key.path.strip_prefix(prefix)?.strip_prefix('/').filter(|name| is_wanted(name))?;
         let fields =
             vec![("Path", Value::text(&key.path)), ("Key", Value::text(name)), ("Value", Value::text(&key.value))];
-        Some(Value::record("KeyPair", fields))
+        Some(Value::record("KeyPair", fields).found_by(&source))
     };
     let records = keys_of(context.fetch(&wanted)?)?.iter().filter_map(record).collect();
     Ok((wanted, records))

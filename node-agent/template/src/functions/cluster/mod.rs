@@ -2,11 +2,13 @@
 
 mod grouping;
 mod keys;
+mod lazy;
 mod nodes;
 mod query;
 mod services;
 mod variables;
 
+pub use lazy::lazy_field;
 pub use variables::items_method;
 
 use super::Table;

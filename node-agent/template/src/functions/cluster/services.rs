@@ -7,6 +7,7 @@ use crate::data::{Content, Dependency, ServiceEntry};
 use crate::functions::args::{list_of, string, unsigned};
 use crate::functions::{Cost, MANY, Outcome, Table};
 use crate::value::Value;
+use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
     Cost::Query,
@@ -69,7 +70,8 @@ fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool
     let query = Query::parse(string(&args[0])?, "?@~|")?;
     let ((tag, name), states) = (tag_and_name(&query)?, states(&query, args.get(1))?);
     query.check_datacenter(context)?;
-    let (found, origin) = (instances(context, &dependency(name, states != ["passing"]))?, Origin::of(context, &query)?);
+    let source = Arc::new(dependency(name, states != ["passing"]));
+    let (found, origin) = (instances(context, &source)?, Origin::of(context, &query)?);
     let is_wanted = |entry: &&ServiceEntry| {
         (states.contains(&"any") || states.contains(&entry.status.as_str()))
             && tag.is_none_or(|tag| entry.tags.iter().any(|has| has.eq_ignore_ascii_case(tag)))
@@ -77,14 +79,10 @@ fn health(context: &mut Context<'_>, args: &[Value], dependency: fn(String, bool
     };
     let mut found: Vec<&ServiceEntry> = found.iter().filter(is_wanted).collect();
     found.sort_by_key(|entry| (origin.distance(&entry.node_id, &entry.node_meta), &entry.node, &entry.id));
-    list_of(found.into_iter().map(health_record).collect())
+    list_of(found.into_iter().map(|entry| health_record(entry).found_by(&source)).collect())
 }
 
 fn health_record(entry: &ServiceEntry) -> Value {
-    // Nodes know only the weight that applies now. The other one is a missing field, and so an error.
-    let weight =
-        [("passing", "Passing"), ("warning", "Warning")].into_iter().filter(|(status, _)| *status == entry.status);
-    let weights = weight.map(|(_, field)| (field, Value::Int(entry.weight.into()))).collect();
     let fields = vec![
         ("ID", Value::text(&entry.id)),
         ("Name", Value::text(&entry.name)),
@@ -92,7 +90,6 @@ fn health_record(entry: &ServiceEntry) -> Value {
         ("Port", Value::Int(entry.port.into())),
         ("Tags", sorted(&entry.tags)),
         ("Status", Value::text(&entry.status)),
-        ("Weights", Value::record("Weights for the instance's current status", weights)),
         ("ServiceMeta", Value::text_map(&entry.meta)),
         ("Node", Value::text(&entry.node)),
         ("NodeID", Value::text(&entry.node_id)),
@@ -102,6 +99,25 @@ fn health_record(entry: &ServiceEntry) -> Value {
         ("NodeMeta", Value::text_map(&entry.node_meta)),
     ];
     Value::record("HealthService", fields)
+}
+
+/// The field `.Services` of a node, sorted by name and ID.
+pub fn of_node(context: &mut Context<'_>, node_id: &str) -> Outcome {
+    let mut found = instances(context, &Dependency::NodeServices(node_id.to_owned()))?;
+    found.sort_by(|a, b| (&a.name, &a.id).cmp(&(&b.name, &b.id)));
+    let record = |entry: &ServiceEntry| {
+        let fields = vec![
+            ("ID", Value::text(&entry.id)),
+            ("Service", Value::text(&entry.name)),
+            ("Tags", sorted(&entry.tags)),
+            ("Meta", Value::text_map(&entry.meta)),
+            ("Port", Value::Int(entry.port.into())),
+            ("Address", Value::text(&entry.address)),
+            ("EnableTagOverride", Value::Bool(false)),
+        ];
+        Value::record("CatalogNodeService", fields)
+    };
+    list_of(found.iter().map(record).collect())
 }
 
 /// `nomadService "name"`, or `nomadService count key "name"` for a subset of `count` instances, which

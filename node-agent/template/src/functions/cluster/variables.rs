@@ -6,6 +6,7 @@ use crate::data::{Content, Dependency};
 use crate::functions::args::{field, list_of, string};
 use crate::functions::{Cost, Outcome, Table};
 use crate::value::{Map, Value};
+use std::sync::Arc;
 
 pub const TABLES: &[Table] = &[(
     Cost::Query,
@@ -42,13 +43,19 @@ pub fn items_method(context: &mut Context<'_>, items: &Map, name: &str) -> Resul
         _ if entries.contains_key(name) => return Ok(None),
         "ItemsMap" => Value::map(pairs.map(|(key, value)| (key.clone(), value)).collect())?,
         "Metadata" | "Parent" => match entries.values().next() {
-            Some(item) => metadata(&scope(context)?.namespace, string(field(item, "Path")?)?),
+            Some(item) => parent(context, item)?,
             None => Value::Nil,
         },
         _ => return Ok(None),
     };
     context.budget.allocate_deep(&result)?;
     Ok(Some(result))
+}
+
+/// The variable that an item belongs to.
+pub fn parent(context: &mut Context<'_>, item: &Value) -> Outcome {
+    let path = string(field(item, "Path")?)?;
+    Ok(metadata(&scope(context)?.namespace, path).found_by(&Arc::new(Dependency::Variable(path.to_owned()))))
 }
 
 /// Parses `path@namespace.region`. The servers give a task only the variables of its job's namespace, which is therefore
@@ -86,6 +93,10 @@ fn path_of<'a>(context: &mut Context<'_>, value: &'a Value) -> Result<&'a str, F
 /// The items of a variable. If it does not exist, rendering waits for it, as in Nomad.
 fn variable(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let path = path_of(context, &args[0])?;
+    items(context, path)
+}
+
+pub fn items(context: &mut Context<'_>, path: &str) -> Outcome {
     let items = match context.require(&Dependency::Variable(path.to_owned()))? {
         Some(Content::Items(items)) => items,
         Some(_) => return Err(Fault::unexpected_content()),
@@ -106,8 +117,8 @@ fn variables(context: &mut Context<'_>, args: &[Value]) -> Result<(Dependency, V
         Some(_) => return Err(Fault::unexpected_content()),
         None => Vec::new(),
     };
-    let namespace = scope(context)?.namespace;
-    Ok((wanted, paths.iter().map(|path| metadata(&namespace, path)).collect()))
+    let (namespace, source) = (scope(context)?.namespace, Arc::new(wanted.clone()));
+    Ok((wanted, paths.iter().map(|path| metadata(&namespace, path).found_by(&source)).collect()))
 }
 
 fn metadata(namespace: &str, path: &str) -> Value {
