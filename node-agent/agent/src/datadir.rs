@@ -8,6 +8,8 @@
 //!            alloc/<allocation id>/alloc/{data,logs,tmp}
 //!                                  <task>/{control,local,secrets}     created by `drivers::Directories`
 //!            contact            its modification time is the last contact to a server, for `stop_on_client_after`
+//!            self-drain         from a drain that the node started itself until it is eligible again
+//!            routing.cache      the last routes, for a start without servers, see `http_routes`
 //!            resolver/          socket and log of the DNS daemon
 //!            ingress/           socket and log of the HTTP ingress
 //!            connect/           socket and log of the service mesh
@@ -15,6 +17,9 @@
 //!            cni/               how CNI plugins connected allocations, see `cni`
 //!            images/            locks and records of container images
 //! ```
+
+pub(crate) mod access;
+pub(crate) mod processes;
 
 use drivers::Directories;
 use model::{AllocId, Allocation, Task, TaskDriver};
@@ -109,12 +114,32 @@ impl DataDir {
         self.allocs().join(id.to_string())
     }
 
-    /// Creates an allocation's directory. Its shared files, above all the tasks' output, are readable by
-    /// all users, and its id is visible in `ps`. So only root may enter the directory, unless other users'
-    /// programs have to.
+    /// Creates an allocation's directory, which only root may enter until a task needs more; see [`access`]. One that an
+    /// earlier release left open is closed to all but the users that its tasks run as.
     pub fn make_alloc(&self, alloc: &Allocation) -> io::Result<()> {
-        let tasks = alloc.task_group().map_or(&[][..], |group| &group.tasks);
-        make_dir(&self.alloc(alloc.id), if tasks.iter().any(opens_by_path) { 0o711 } else { 0o700 })
+        let dir = self.alloc(alloc.id);
+        DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+        if !access::is_open(&dir)? {
+            return Ok(());
+        }
+        let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks).filter(|task| opens_by_path(task));
+        let users = tasks.flat_map(|task| access::users_of_task(&dir, &task.name)).collect();
+        // Its tasks may be running, and must not fail because of this.
+        if let Err(error) = access::admit(&dir, &users) {
+            tracing::warn!(alloc = %alloc.id, %error, "failed to close the allocation's directory to other users");
+        }
+        Ok(())
+    }
+
+    /// Closes the directories that an earlier release left open, of allocations that the agent has no record of.
+    pub fn close_unknown_allocs(&self, is_known: impl Fn(AllocId) -> bool) {
+        let entries = fs::read_dir(self.allocs()).into_iter().flatten().flatten();
+        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        for id in ids.filter(|id| !is_known(*id)) {
+            if let Err(error) = fs::set_permissions(self.alloc(id), Permissions::from_mode(0o700)) {
+                tracing::warn!(alloc = %id, %error, "failed to close the allocation's directory to other users");
+            }
+        }
     }
 
     /// Directory of the tasks' output.
@@ -173,8 +198,7 @@ pub(crate) fn task_dirs(alloc: &Path) -> Vec<PathBuf> {
     named.map(|entry| entry.path()).filter(|path| *path != shared).collect()
 }
 
-/// Whether the task opens its files by their paths on the node. It may do so as any user, because programs
-/// that start as root often continue as another one. All other tasks have their directories mounted by root.
+/// Whether the task opens its files by their paths on the node. All other tasks have their directories mounted by root.
 fn opens_by_path(task: &Task) -> bool {
     matches!(task.driver, TaskDriver::RawExec(_))
 }
@@ -220,18 +244,21 @@ mod tests {
     }
 
     #[test]
-    fn other_users_enter_an_allocation_only_where_one_of_its_tasks_must() {
+    fn allocations_are_closed_to_other_users_also_if_an_earlier_release_left_them_open() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(&dir.path().join("new")).unwrap();
-        let mut told = allocation(1);
-        let path = data.alloc(told.id);
-        let mut way = |driver: fn(ExecConfig) -> TaskDriver| {
-            Arc::make_mut(&mut told.job).groups[0].tasks[0].driver = driver(ExecConfig::default());
-            data.make_alloc(&told).unwrap();
-            mode(&path)
-        };
-        assert_eq!(way(TaskDriver::RawExec), 0o711);
-        assert_eq!(way(TaskDriver::Exec), 0o700, "also if an earlier release left it open");
+        let [mut new, mut old, unknown] = [1, 2, 3].map(allocation);
+        for alloc in [&mut new, &mut old] {
+            Arc::make_mut(&mut alloc.job).groups[0].tasks[0].driver = TaskDriver::RawExec(ExecConfig::default());
+        }
+        [old.id, unknown.id].into_iter().for_each(|id| make_dir(&data.alloc(id), 0o711).unwrap());
+        let secrets = Directories::under(&data.alloc(old.id), &old.job.groups[0].tasks[0].name).secrets;
+        make_dir(&secrets, 0o700).unwrap();
+        std::os::unix::fs::chown(secrets, Some(7001), Some(7001)).unwrap();
+        [&new, &old].into_iter().for_each(|alloc| data.make_alloc(alloc).unwrap());
+        data.close_unknown_allocs(|id| id != unknown.id);
+        // With an ACL, the group's bits are its mask.
+        assert_eq!([new, old, unknown].map(|alloc| mode(&data.alloc(alloc.id))), [0o700, 0o710, 0o700]);
     }
 
     #[test]

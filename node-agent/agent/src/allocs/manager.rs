@@ -236,6 +236,7 @@ impl Manager {
     /// Continues the allocations of an earlier run of the agent.
     async fn take_over(&mut self, kept: BTreeMap<AllocId, KeptAlloc>) {
         self.shell.service_mesh.adopt(kept.values().filter(|kept| !kept.has_ended()).map(|kept| &kept.told));
+        self.shell.data.close_unknown_allocs(|id| kept.contains_key(&id));
         let (settling, settled) = mpsc::channel(1);
         for (id, kept) in kept {
             let ended = kept.has_ended();

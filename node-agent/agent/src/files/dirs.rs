@@ -1,6 +1,7 @@
 //! A task's directories, and how paths in a job file map to them.
 
 use super::{Unprepared, Wanted, fatal, passing, shown};
+use crate::datadir::access::{self, User};
 use crate::datadir::task_dirs;
 use drivers::{Directories, EnvInputs, RootSpec, task_env};
 use kernel::one_line;
@@ -104,6 +105,12 @@ impl Layout {
             dirs.create_root().map_err(|error| passing(one_line(&error)))?;
         }
         let (uid, gid) = if self.root == RootOf::Image { (0, 0) } else { self.owner()? };
+        if let (RootOf::Node, Some(root)) = (self.root, self.dirs.alloc.parent()) {
+            let admitted = access::admit(root, &[User { uid, gid }].into());
+            admitted.map_err(|error| {
+                passing(format!("failed to give the task's user access to {}: {error}", shown(root)))
+            })?;
+        }
         let secret = mount_secrets(&self.dirs.secrets, uid, gid);
         secret.map_err(|error| {
             passing(format!("{}: the secrets' tmpfs cannot be mounted: {error}", shown(&self.dirs.secrets)))

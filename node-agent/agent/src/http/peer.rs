@@ -1,13 +1,14 @@
 //! Finds out whether a TCP connection to the API comes from a given allocation.
 //!
-//! An allocation with a network of its own is known by its address. One in the node's network is known by its socket:
-//! the kernel tells the socket's inode, and one of the allocation's processes must have it open.
+//! An allocation with a network of its own is known by its address. One in the node's network, or in a container
+//! engine's, is known by its socket: the kernel tells the socket's inode, and one of the allocation's processes must
+//! have it open.
 
 use crate::AgentHandle;
-use crate::datadir::task_dirs;
+use crate::datadir::processes;
 use api::{Endpoints, Offload};
 use model::AllocId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
@@ -24,43 +25,34 @@ pub(super) async fn is_allocation(agent: &AgentHandle, id: AllocId, endpoints: E
         return true;
     }
     let directory = agent.data.alloc(id);
-    SEARCHES.run(move || has_socket(&processes_of(&directory), endpoints)).await.unwrap_or(false)
-}
-
-/// The processes of all tasks of the allocation in this directory.
-fn processes_of(alloc: &Path) -> BTreeSet<u32> {
-    let mut pids = BTreeSet::new();
-    for task in task_dirs(alloc) {
-        let Ok(Some(state)) = drivers::State::read(&task.join("control")) else { continue };
-        if matches!(state.phase, drivers::Phase::Running { .. }) {
-            state.cgroup.v2.iter().chain(state.cgroup.v1.values()).for_each(|cgroup| add_processes(cgroup, &mut pids));
-        }
-    }
-    pids
-}
-
-/// Includes cgroups below, where containers may keep their processes.
-fn add_processes(cgroup: &Path, pids: &mut BTreeSet<u32>) {
-    let listed = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
-    pids.extend(listed.lines().filter_map(|pid| pid.parse::<u32>().ok()));
-    let entries = fs::read_dir(cgroup).into_iter().flatten().flatten();
-    for child in entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
-        add_processes(&child.path(), pids);
-    }
+    SEARCHES.run(move || has_socket(&processes::of_alloc(&directory), endpoints)).await.unwrap_or(false)
 }
 
 /// Whether one of the processes has the client's end of the connection.
 fn has_socket(pids: &BTreeSet<u32>, endpoints: Endpoints) -> bool {
-    let Some(inode) = client_inode(endpoints) else { return false };
+    let own = client_inode(Path::new("/proc/thread-self"), endpoints);
+    let Some(inode) = own.or_else(|| inode_in_containers(pids, endpoints)) else { return false };
     let socket = PathBuf::from(format!("socket:[{inode}]"));
     let mut files = pids.iter().flat_map(|pid| fs::read_dir(format!("/proc/{pid}/fd"))).flatten().flatten();
     files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target == socket))
 }
 
-/// The inode of the client's socket, if that is in this network namespace.
-fn client_inode(Endpoints { client, server }: Endpoints) -> Option<u64> {
+/// The inode of the client's socket, if that is in the network namespace of one of the processes.
+fn inode_in_containers(pids: &BTreeSet<u32>, endpoints: Endpoints) -> Option<u64> {
+    // Each namespace has a loopback of its own, where the same addresses mean another connection.
+    if endpoints.client.ip().to_canonical().is_loopback() {
+        return None;
+    }
+    let processes = pids.iter().map(|pid| PathBuf::from(format!("/proc/{pid}")));
+    let by_namespace: BTreeMap<_, _> =
+        processes.filter_map(|process| Some((fs::read_link(process.join("ns/net")).ok()?, process))).collect();
+    by_namespace.values().find_map(|process| client_inode(process, endpoints))
+}
+
+/// The inode of the client's socket, if that is in the network namespace of the process with this directory in `/proc`.
+fn client_inode(process: &Path, Endpoints { client, server }: Endpoints) -> Option<u64> {
     let wanted = [client, server].map(|end| Some(SocketAddr::new(end.ip().to_canonical(), end.port())));
-    let tables = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"].into_iter().flat_map(File::open);
+    let tables = ["net/tcp", "net/tcp6"].into_iter().flat_map(|table| File::open(process.join(table)));
     tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
         let ends = [fields.next()?, fields.next()?].map(parse_address);
@@ -84,6 +76,8 @@ fn parse_address(text: &str) -> Option<SocketAddr> {
 mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
+    use std::os::fd::OwnedFd;
+    use std::process::Command;
 
     #[test]
     fn a_connection_belongs_to_the_process_that_has_its_socket() {
@@ -95,6 +89,27 @@ mod tests {
         assert!(has_socket(&own, endpoints));
         assert!(!has_socket(&parent, endpoints));
         assert!(!has_socket(&own, Endpoints { client: ([127, 0, 0, 2], endpoints.client.port()).into(), server }));
+    }
+
+    #[test]
+    fn a_connection_is_found_in_a_containers_network_unless_it_is_on_loopback() {
+        for (address, is_found) in [("192.0.2.1", true), ("127.0.0.1", false)] {
+            let in_container = move || {
+                nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+                let set_up = "ip link set lo up && ip address add 192.0.2.1/32 dev lo";
+                assert!(Command::new("sh").args(["-c", set_up]).status().unwrap().success());
+                let listener = TcpListener::bind((address, 0)).unwrap();
+                let server = listener.local_addr().unwrap();
+                let stream = TcpStream::connect(server).unwrap();
+                let endpoints = Endpoints { client: stream.local_addr().unwrap(), server };
+                (Command::new("cat").stdin(OwnedFd::from(stream)).spawn().unwrap(), endpoints, listener)
+            };
+            let (mut process, endpoints, _listener) = std::thread::spawn(in_container).join().unwrap();
+            let found = has_socket(&[process.id()].into(), endpoints);
+            process.kill().unwrap();
+            process.wait().unwrap();
+            assert_eq!(found, is_found, "{address}");
+        }
     }
 
     #[test]
