@@ -41,8 +41,7 @@ impl Git<'_> {
         }
         // Git repeats the address that it was given.
         let text = String::from_utf8_lossy(&output.stderr).replace(url, &shown(url));
-        let lines: Vec<&str> = text.lines().filter(|line| !line.trim().is_empty()).take(3).collect();
-        Err(fail(format!("git: {}", lines.join("; "))))
+        Err(fail(format!("git: {}", explain(&text))))
     }
 
     fn set_environment(&self, git: &mut Command) {
@@ -59,6 +58,21 @@ impl Git<'_> {
         let direct = format!("localhost,127.0.0.1,::1,{}", no_proxy.replace("*.", "."));
         git.env("no_proxy", if no_proxy.split(',').any(|rule| rule.trim() == "*") { "*" } else { &direct });
     }
+}
+
+/// Shortens Git's error output. The failures of SSH do not say what to do.
+fn explain(stderr: &str) -> String {
+    if stderr.contains("Host key verification failed") {
+        let problem = if stderr.contains("HAS CHANGED") { "has changed" } else { "is unknown" };
+        return format!(
+            "the server's SSH host key {problem}; check it and put it in /etc/ssh/ssh_known_hosts on the node"
+        );
+    }
+    if stderr.contains("Permission denied (") {
+        let first = stderr.lines().next().unwrap_or_default().trim_end_matches('.');
+        return format!("{first}; set `sshkey` to a key that the server accepts and that has no passphrase");
+    }
+    stderr.lines().filter(|line| !line.trim().is_empty()).take(3).collect::<Vec<_>>().join("; ")
 }
 
 /// Kills a process group when it is dropped.
@@ -97,6 +111,23 @@ async fn head(pipe: Option<impl AsyncRead + Unpin>, bytes_max: u64) -> io::Resul
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn failures_of_ssh_name_the_next_step() {
+        let changed =
+            "@@@@\r\n@ WARNING: REMOTE HOST IDENTIFICATION HAS CHANGED! @\r\n@@@@\r\nHost key verification failed.\r\n";
+        for (stderr, expected) in [
+            (changed, "host key has changed; check it"),
+            ("Host key verification failed.\r\nfatal: x\n", "host key is unknown; check it"),
+            (
+                "git@h: Permission denied (publickey).\r\nfatal: x\n",
+                "git@h: Permission denied (publickey); set `sshkey`",
+            ),
+            ("fatal: a\n\nb\n", "fatal: a; b"),
+        ] {
+            assert!(explain(stderr).contains(expected), "{}", explain(stderr));
+        }
+    }
 
     #[tokio::test]
     async fn ssh_gets_the_key_whatever_its_path_contains() {

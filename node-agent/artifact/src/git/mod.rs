@@ -80,8 +80,10 @@ pub async fn fetch(
 
 fn write_key(key: &SshKey, path: &Path) -> Result<PathBuf, ArtifactError> {
     let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path);
-    // OpenSSH refuses a key without a line break at its end.
-    let written = file.and_then(|mut file| file.write_all(&[key.0.trim_ascii_end(), b"\n"].concat()));
+    // OpenSSH refuses a key with a byte order mark or CRLF, or without a line break at its end.
+    let text = String::from_utf8_lossy(&key.0);
+    let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim_end().lines().collect();
+    let written = file.and_then(|mut file| writeln!(file, "{}", lines.join("\n")));
     written.and_then(|()| path.canonicalize()).map_err(ArtifactError::io("writing", path))
 }
 
@@ -176,6 +178,13 @@ fn size(tree: &Path, entries_max: usize) -> (usize, u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_key_saved_on_windows_is_written_as_ssh_reads_it() {
+        let dir = tempfile::tempdir().expect("dir");
+        let path = write_key(&SshKey("\u{feff}BEGIN\r\nkey\r\nEND".into()), &dir.path().join("key")).expect("writes");
+        assert_eq!(std::fs::read_to_string(path).expect("reads"), "BEGIN\nkey\nEND\n");
+    }
 
     #[tokio::test]
     async fn git_is_given_up_while_it_writes_too_much() {
