@@ -90,6 +90,8 @@ const CONNECTS: u32 = 200_000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Way {
     Ours,
+    /// Ours, to an instance of its own whose port is declared as HTTP.
+    OursHttp,
     Nftables,
     /// nftables over as many wires as ours.
     LongNftables,
@@ -99,12 +101,14 @@ enum Way {
     LongRouting,
 }
 
-const WAYS: [Way; 6] = [Way::Ours, Way::Nftables, Way::LongNftables, Way::Haproxy, Way::Routing, Way::LongRouting];
+const WAYS: [Way; 7] =
+    [Way::Ours, Way::OursHttp, Way::Nftables, Way::LongNftables, Way::Haproxy, Way::Routing, Way::LongRouting];
 
 impl Way {
     fn name(self) -> &'static str {
         match self {
             Way::Ours => "meshctl",
+            Way::OursHttp => "as HTTP",
             Way::Nftables => "nftables",
             Way::LongNftables => "nft far",
             Way::Haproxy => "HAProxy",
@@ -207,6 +211,7 @@ impl Bench {
     fn target(&self, way: Way) -> Result<SocketAddr> {
         let (address, port) = match way {
             Way::Ours => (self.cluster.nodes[0].address.as_str(), 80),
+            Way::OursHttp => (self.cluster.nodes[0].address.as_str(), 81),
             Way::Nftables => (BALANCER, 80),
             Way::LongNftables => (DISTANT, 80),
             Way::Haproxy => (BALANCER, 81),
@@ -363,12 +368,15 @@ fn translate(balancer: &Machine, address: &str, backend: &str) -> Result<()> {
     Ok(())
 }
 
-/// A job with the web server on the second node, reachable at port 80 of every node, and a service for UDP
-/// sockets.
-fn job() -> String {
+fn service(name: &str, port: &str, tag: &str) -> String {
+    format!("service {{\n name = \"{name}\"\n port = \"{port}\"\n tags = [\"{tag}\"]\n}}\n")
+}
+
+/// A job with the web server on the second node.
+fn job(name: &str, services: &str) -> String {
     format!(
         r#"
-job "bench" {{
+job "{name}" {{
   group "web" {{
     constraint {{
       attribute = "${{node.unique.name}}"
@@ -380,21 +388,7 @@ job "bench" {{
       port "names" {{ to = {NAMES_PORT} }}
       port "flood" {{ to = {FLOOD_PORT} }}
     }}
-    service {{
-      name = "flood"
-      port = "flood"
-      tags = ["urlprefix-:{FLOOD_PORT} proto=udp"]
-    }}
-    service {{
-      name = "web"
-      port = "http"
-      tags = ["urlprefix-:80 proto=tcp"]
-    }}
-    service {{
-      name = "names"
-      port = "names"
-      tags = ["proto=udp"]
-    }}
+{services}
     task "nginx" {{
       driver = "exec"
       config {{
@@ -417,11 +411,20 @@ job "bench" {{
     )
 }
 
-/// Runs the job, and returns the network namespace of its allocation.
+/// Runs web servers for ports 80 and 81 of every node. The first also has services for UDP; returns its network
+/// namespace.
 fn run_job(cluster: &Cluster) -> Result<PathBuf> {
-    let file = cluster.lab.dir().join("bench.nomad.hcl");
-    std::fs::write(&file, job())?;
-    cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
+    let services = [
+        service("flood", "flood", &format!("urlprefix-:{FLOOD_PORT} proto=udp")),
+        service("web", "http", "urlprefix-:80 proto=tcp"),
+        service("names", "names", "proto=udp"),
+    ];
+    let declared = service("declared", "http", "urlprefix-:81 proto=tcp app_protocol=http");
+    for (name, services) in [("bench", services.concat()), ("declared", declared)] {
+        let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
+        std::fs::write(&file, job(name, &services))?;
+        cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
+    }
     let allocations: Value =
         serde_json::from_str(&cluster.meshctl(&["operator", "api", "/v1/job/bench/allocations"])?)?;
     let text = |key: &str| allocations[0][key].as_str().with_context(|| format!("no {key} in {allocations}"));

@@ -258,6 +258,7 @@ pub(crate) fn routed_node(node: &Node) -> RoutedNode {
         status: node.status,
         zone: node.meta.get("zone").cloned().unwrap_or_default(),
         meta: node.meta.clone(),
+        mtu: node.attributes.get(RoutedNode::MTU_ATTRIBUTE).and_then(|mtu| mtu.parse().ok()),
     }
 }
 

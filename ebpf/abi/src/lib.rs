@@ -14,6 +14,7 @@
 
 mod choice;
 mod hidden;
+pub mod http;
 mod ip6;
 mod layout;
 mod order;
@@ -109,8 +110,15 @@ pub const UPLINK_VLANS: u32 = 8;
 pub const UPLINK_INTENTIONS: u32 = 16;
 /// [`Uplink::flags`]: [`maps::EDGES`] has entries.
 pub const UPLINK_EDGES: u32 = 32;
+/// [`Uplink::flags`]: the network may drop packets with another node's source address, so replies go through their
+/// entry node even where it asks for direct ones.
+pub const UPLINK_NO_DIRECT: u32 = 64;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
+/// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
+const NODE_MTU_SHIFT: u32 = 1;
+/// The smallest MTU that another node is taken to have: its tunnels carry the 576 bytes that every host accepts (RFC 791).
+pub const MTU_MIN: u16 = 638;
 
 /// The identity of allocations without services, in [`maps::WORKLOADS`].
 pub const WORKLOAD_PLAIN: u32 = 0;
@@ -263,6 +271,7 @@ shared! {
         addr: Be32,
         /// MAC address of the next hop towards the node. All zero: not resolved yet.
         dmac: [u8; 6],
+        /// [`NODE_ROUTED`], and the node's MTU: see [`Node::mtu`].
         flags: u16,
     }
 
@@ -502,7 +511,7 @@ shared! {
         /// Whether replies go straight to the client. From `xdp_uplink` to `xdp_six_node`: which half of a dialled
         /// address the frame carries (`packet::six::half_in`).
         direct: u32,
-        /// MTU of the next link, for the answer that a packet is too big. Zero: what fits into the tunnel.
+        /// The largest packet that gets through, for one that is too big.
         mtu: u32,
         pad: u32,
     }
@@ -557,6 +566,22 @@ impl Way {
     #[inline(always)]
     pub const fn key_of(client: Be32, client_port: Be16, frontend: u16) -> u64 {
         (client.get() as u64) << 32 | (client_port.get() as u64) << 16 | frontend as u64
+    }
+}
+
+impl Node {
+    /// The same node, whose uplink has the MTU `theirs` while this node's has `own`.
+    pub fn with_mtu(self, theirs: u16, own: u16) -> Self {
+        let lower = if theirs < own { theirs.clamp(MTU_MIN, u16::MAX >> NODE_MTU_SHIFT) } else { 0 };
+        Self { flags: self.flags & NODE_ROUTED | lower << NODE_MTU_SHIFT, ..self }
+    }
+
+    /// The largest IP packet that the uplinks of both this node and that one take.
+    #[inline(always)]
+    pub const fn mtu(&self, uplink: &Uplink) -> u16 {
+        // Zero wraps around to the highest number, so one comparison is enough.
+        let theirs = self.flags >> NODE_MTU_SHIFT;
+        if theirs.wrapping_sub(1) < uplink.mtu { theirs } else { uplink.mtu }
     }
 }
 
@@ -887,7 +912,7 @@ pub mod programs {
     pub const TC_SIX_ODD: u32 = 8;
     /// [`NAT`] and [`NAT_OUT`] in one, for packets from allocations.
     pub const TC_NAT: u32 = 9;
-    /// Tells the node's own processes by ICMP that a reply was too big for the tunnel.
+    /// Tells an allocation or the node's own stack by ICMP that a packet was too big for another node.
     pub const TC_TELL: u32 = 10;
     /// Fragments packets which are too long for the tunnel.
     pub const TC_CUT: u32 = 11;

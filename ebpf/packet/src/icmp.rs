@@ -160,8 +160,14 @@ pub fn answer_echo<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4) -> Op
 /// source. The caller has added [`ERROR_ROOM`] bytes at the frame's start.
 #[inline(always)]
 pub fn tell<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
+    tell_quoting::<QUOTE, B>(frame, ip, error)
+}
+
+/// As [`tell`], quoting the packet's first `N` bytes.
+#[inline(always)]
+pub fn tell_quoting<const N: usize, B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
     let (mine, theirs) = (frame.get::<6>(ERROR_ROOM)?, frame.get::<6>(ERROR_ROOM + 6)?);
-    let quote = frame.get::<QUOTE>(ETHERNET + ERROR_ROOM)?;
+    let quote = frame.get::<N>(ETHERNET + ERROR_ROOM)?;
     let IcmpError { kind, code, mtu } = error;
     let [high, low] = mtu.to_be_bytes();
     let mut icmp = [kind, code, 0, 0, 0, 0, high, low];
@@ -170,15 +176,15 @@ pub fn tell<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Op
     frame.put(0, theirs)?;
     frame.put(6, mine)?;
     frame.put(12, [0x08, 0x00])?;
-    frame.put(ETHERNET, header(ip))?;
+    frame.put(ETHERNET, header(ip, N))?;
     frame.put(ETHERNET + IPV4, icmp)
 }
 
 #[inline(always)]
-fn header(ip: &Ipv4) -> [u8; IPV4] {
+fn header(ip: &Ipv4, quoted: usize) -> [u8; IPV4] {
     let mut h = [0; IPV4];
     set(&mut h, 0, [0x45, 0]);
-    set(&mut h, 2, Be16::new((IPV4 + ICMP + QUOTE) as u16).to_bytes());
+    set(&mut h, 2, Be16::new((IPV4 + ICMP + quoted) as u16).to_bytes());
     set(&mut h, 8, [64, Ipv4::PROTO_ICMP]);
     set(&mut h, 12, ip.dst.to_bytes());
     set(&mut h, 16, ip.src.to_bytes());

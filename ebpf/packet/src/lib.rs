@@ -18,6 +18,7 @@ mod dns;
 pub mod flows;
 mod hash;
 mod headers;
+pub mod http;
 pub mod icmp;
 mod mss;
 mod pieces;

@@ -2,7 +2,7 @@
 
 use abi::Be16;
 
-use crate::{Bytes, Checksum, IPV4, TCP};
+use crate::{Bytes, Checksum, TCP};
 
 /// How many options are searched for the MSS; every stack in use sends it first.
 const OPTIONS_MAX: usize = 5;
@@ -32,10 +32,10 @@ impl Mss {
     }
 }
 
-/// The MSS option of the segment behind the option-less IPv4 header at `at`.
+/// The MSS option of the segment whose TCP header is at `at`.
 #[inline(always)]
 pub fn find_mss<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<Mss> {
-    let [offset] = frame.get::<1>(at + IPV4 + 12)?;
+    let [offset] = frame.get::<1>(at + 12)?;
     let end = (offset >> 4) as usize * 4;
     let mut option = TCP;
     let mut turn = 0;
@@ -43,11 +43,11 @@ pub fn find_mss<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<Mss> {
         if option > 56 || option + 4 > end {
             return None;
         }
-        let [kind, len, high, low] = frame.get::<4>(at + IPV4 + option)?;
+        let [kind, len, high, low] = frame.get::<4>(at + option)?;
         option += match kind {
             MSS if len == 4 => {
                 let value = Be16::from_bytes([high, low]);
-                return Some(Mss { at: at + IPV4 + option + 2, value, odd: option & 1 != 0 });
+                return Some(Mss { at: at + option + 2, value, odd: option & 1 != 0 });
             }
             NO_OPERATION => 1,
             END | MSS => return None,
@@ -59,13 +59,13 @@ pub fn find_mss<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<Mss> {
     None
 }
 
-/// Lowers the MSS of the SYN at `at` to `max`. A SYN without the option is left alone: its sender takes only
-/// 536 bytes anyway.
+/// Lowers the MSS of the SYN whose TCP header is at `at` to `max`. A SYN without the option is left alone: its sender
+/// takes only the smallest segments anyway.
 #[inline(always)]
 pub fn clamp_mss<B: Bytes + ?Sized>(frame: &mut B, at: usize, max: u16) -> Option<()> {
     let Some(mss) = find_mss(frame, at).filter(|mss| mss.value.get() > max) else { return Some(()) };
     let (old, new) = mss.words(Be16::new(max));
-    let sum = Be16::from_bytes(frame.get::<2>(at + IPV4 + 16)?);
-    frame.put(at + IPV4 + 16, Checksum::unchanged().replace16(old, new).apply(sum).to_bytes())?;
+    let sum = Be16::from_bytes(frame.get::<2>(at + 16)?);
+    frame.put(at + 16, Checksum::unchanged().replace16(old, new).apply(sum).to_bytes())?;
     frame.put(mss.at, max.to_be_bytes())
 }

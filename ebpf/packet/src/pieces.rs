@@ -33,20 +33,19 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Plans the split of the packet at `at` into a first fragment of at most `len_max` bytes and the rest. None
-    /// if it is short enough already, or has options.
+    /// Plans the split of the packet at `at` into a first fragment of at most `len_max` bytes and the rest, which
+    /// may have to be split again. None if it is short enough already, or has options.
     #[inline(always)]
     pub fn of<B: Bytes + ?Sized>(frame: &B, at: usize, ip: &Ipv4, len_max: u16) -> Option<Self> {
         let h = frame.get::<8>(at)?;
         let first = len_max.saturating_sub(IPV4 as u16) & !7;
         let whole = ip.total_len.wrapping_sub(IPV4 as u16);
         let place = u16::from_be_bytes(part(&h, 6)) & (MORE | PLACE);
-        (h[0] == 0x45
-            && first != 0
-            && ip.total_len <= len_max.saturating_add(REST_MAX)
-            && whole > first
-            && ip.total_len > len_max)
-            .then(|| Self { first, rest: whole - first, place })
+        (h[0] == 0x45 && first != 0 && whole > first && ip.total_len > len_max).then(|| Self {
+            first,
+            rest: whole - first,
+            place,
+        })
     }
 
     /// Rewrites the header at `at` to be the first fragment's.
@@ -62,10 +61,6 @@ impl Cut {
         put_piece(frame, at, self.rest, self.place & MORE | place)
     }
 }
-
-/// How much longer a packet may be than its first fragment: the tunnel's headers, and less than one offset
-/// unit.
-const REST_MAX: u16 = 64;
 
 #[inline(always)]
 fn put_piece<B: Bytes + ?Sized>(frame: &mut B, at: usize, carries: u16, place: u16) -> Option<()> {

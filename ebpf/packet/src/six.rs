@@ -11,7 +11,7 @@ use abi::{Be16, Be32, FlowKey, Ip6, hidden_word};
 
 use crate::{Bytes, Checksum, FlowHash, Skip, Transport, bytes::part, checksum_at};
 
-pub use answer::{ERROR_LEN, ERROR_ROOM, Error, RESET_LEN, error, put_ports_first, reset};
+pub use answer::{ERROR_LEN, ERROR_ROOM, Error, RESET_LEN, error, error_quoting, put_ports_first, reset};
 pub use half::{FIRST, SECOND, half_in, put_half, with_half};
 
 /// Length of an IPv6 header.

@@ -98,6 +98,11 @@ fn what_is_prepared_for_a_node_is_what_its_frames_begin_with() {
         let got = in_front(&tunnel, wanted.src_port, inner_len, wanted.kind, wanted.target);
         assert_eq!((got, sum(&got[14..34], 0)), (wanted.bytes(), 0xffff));
     }
+    for (theirs, len_max) in [(1_400, 1_338), (1_500, 1_438), (9_001, 1_438), (68, 576)] {
+        assert_eq!(tunnel_to(&uplink, &node.with_mtu(theirs, mtu)).len_max, len_max, "{theirs}");
+    }
+    let lowered_since = Uplink { mtu: 1_300, ..uplink };
+    assert_eq!(tunnel_to(&lowered_since, &node.with_mtu(1_400, mtu)).len_max, 1_238);
     let out_of_reach = [
         tunnel_to(&uplink, &Node { dmac: [0; 6], ..node }),
         tunnel_to(&uplink, &Node::default()),
@@ -211,8 +216,8 @@ fn the_mss_is_lowered_wherever_it_stands_and_never_raised() {
     ];
     for (options, expected) in cases {
         let mut f = syn(options);
-        clamp_mss(&mut f[..], L3, 1_398).unwrap();
-        assert_eq!(find_mss(&f[..], L3).map(|mss| mss.value.get()), expected, "{options:?}");
+        clamp_mss(&mut f[..], L3 + IPV4, 1_398).unwrap();
+        assert_eq!(find_mss(&f[..], L3 + IPV4).map(|mss| mss.value.get()), expected, "{options:?}");
         assert_eq!(tcp_sum(&f), 0xffff, "{options:?}");
     }
 }
@@ -220,7 +225,7 @@ fn the_mss_is_lowered_wherever_it_stands_and_never_raised() {
 #[test]
 fn options_that_make_no_sense_hold_no_mss() {
     for options in [&[3, 0, 2, 4][..], &[3, 1, 2, 4], &[3, 255, 2, 4], &[2, 8, 5, 180], &[1; 40]] {
-        assert_eq!(find_mss(&syn(options)[..], L3), None, "{options:?}");
+        assert_eq!(find_mss(&syn(options)[..], L3 + IPV4), None, "{options:?}");
     }
 }
 
@@ -562,7 +567,7 @@ mod flow_rules {
 proptest! {
     #[test]
     fn a_packet_that_was_cut_up_is_whole_again_when_its_pieces_are_put_together(
-        payload in proptest::collection::vec(any::<u8>(), 1_399..1_461),
+        payload in proptest::collection::vec(any::<u8>(), 1_399..9_000),
         place in 0_u16..1_000,
         more in any::<bool>(),
     ) {

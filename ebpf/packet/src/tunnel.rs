@@ -116,7 +116,7 @@ pub fn tunnel_to(uplink: &Uplink, node: &Node) -> Tunnel {
     if uplink.flags & UPLINK_READY == 0 || node.addr.is_zero() || node.dmac == [0; 6] {
         return Tunnel::default();
     }
-    let len_max = uplink.mtu.saturating_sub(ENCAP as u16) as u32;
+    let len_max = node.mtu(uplink).saturating_sub(ENCAP as u16) as u32;
     between([uplink.mac, node.dmac], [uplink.addr, node.addr], len_max)
 }
 

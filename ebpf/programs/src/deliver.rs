@@ -6,7 +6,9 @@
 
 use abi::{Be16, Be32, Endpoint, Parked, Reason, Uplink, VipKey, programs};
 use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
-use packet::{FlowHash, Ipv4, Kind, L3, Outer, Rewrite, TCP_RST, Target, Transport, clamp_mss, rewrite, set_macs};
+use packet::{
+    FlowHash, IPV4, Ipv4, Kind, L3, Outer, Rewrite, TCP_RST, Target, Transport, clamp_mss, rewrite, set_macs,
+};
 
 use crate::{
     count,
@@ -14,8 +16,7 @@ use crate::{
     flow::{Admitted, Client, Forward},
     frame::{Frame, settle},
     maps::PARKED,
-    tag,
-    tc_uplink::mss_max,
+    mtu, tag,
     xdp_uplink::{call, endpoint, hand_on, redirect, uplink, wrap},
 };
 
@@ -87,16 +88,24 @@ impl Delivery {
     #[inline(always)]
     fn deliver_parked(&self, frame: &mut Frame<'_>, parked: &Parked) -> Result<u32, Reason> {
         let endpoint = self.endpoint().ok_or(Reason::NotOurEndpoint)?;
-        // Clamp even for clients that reach this node directly: later packets may come through another node's
-        // tunnel.
-        if self.to_host() && self.l4.opens() {
-            clamp_mss(frame, L3, mss_max(self.uplink)).ok_or(Reason::Truncated)?;
+        if self.l4.opens()
+            && let Some(max) = self.mss_max()
+        {
+            clamp_mss(frame, L3 + IPV4, max).ok_or(Reason::Truncated)?;
         }
         if parked.backend != abi::BACKEND_NONE {
             count::backend(parked.backend, self.ip.total_len, parked.opens != 0);
             entry::remember_port(parked);
         }
         self.finish(frame, endpoint, parked.source_port)
+    }
+
+    /// The MSS that the backend may use, unless its own routes say that already. The node's own stack is limited even for
+    /// clients that reach this node directly: later packets may come through another node's tunnel.
+    #[inline(always)]
+    fn mss_max(&self) -> Option<u16> {
+        let own = mtu::mss(mtu::inside(self.uplink.mtu), IPV4);
+        mtu::lower_mss(self.entry, IPV4, self.uplink).or(self.to_host().then_some(own))
     }
 
     /// Sends the packet into the backend's allocation, or to the node's own stack.

@@ -97,10 +97,10 @@ fn on_later(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reaso
 
 #[inline(always)]
 fn to_node(frame: &mut Frame<'_>, ip: &Ipv4, uplink: &Uplink, backend: &Backend) -> Result<u32, Reason> {
-    if ip.total_len as usize + ENCAP > uplink.mtu as usize {
+    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
+    if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
         return way_to_be_cut(frame, uplink).ok_or(Reason::TooBig); // the sender was told for the first fragment
     }
-    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
     let hash = FlowHash::of(ip.src, backend.port, ip.dst, backend.port);
     send_to_node(frame, ip, uplink, node, hash.tunnel_port(), target, Kind::Forward)

@@ -64,7 +64,8 @@ fn on_tunnel_error(frame: &mut Frame<'_>, peer: Be32) -> Result<u32, Reason> {
         _ => return Err(Reason::StrayError),
     }
     let mtu = (mtu as u32).saturating_sub(ENCAP as u32).max(MTU_MIN);
-    hand_on(frame, programs::TELL, &Parked { answer: Reason::TooBig as u32 + 1, mtu, ..Parked::default() })
+    let parked = Parked { answer: Reason::TooBig as u32 + 1, mtu, kind: kind as u32, ..Parked::default() };
+    hand_on(frame, programs::TELL, &parked)
 }
 
 /// Whether this node really sends the quoted packet's flow to `peer`. Otherwise the error may be forged.

@@ -40,6 +40,8 @@
 
 #[cfg(feature = "bench")]
 mod bench;
+#[cfg(feature = "bench")]
+mod bench_tc_ingress;
 mod count;
 mod deliver;
 mod edges;
@@ -52,6 +54,7 @@ mod guard;
 mod icmp;
 mod listen;
 mod maps;
+mod mtu;
 mod nat;
 mod nat_six;
 mod near;

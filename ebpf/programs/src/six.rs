@@ -27,9 +27,9 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use packet::{
-    ENCAP, FlowHash, Kind, L3, Outer, Skip, Target, Transport, set_macs,
+    FlowHash, Kind, L3, Outer, Skip, Target, Transport, clamp_mss, set_macs,
     six::{
-        self, Digest, Error, FIRST, Ipv6, SECOND,
+        self, Digest, Error, FIRST, IPV6, Ipv6, SECOND,
         icmp::{Icmp, Quoted, is_refusal},
         put_half,
     },
@@ -44,7 +44,7 @@ use crate::{
     frame::{Frame, settle},
     listen,
     maps::{BACKENDS, NODES, PARKED, UPLINK},
-    nat, nat_six, near, own, policy, tag,
+    mtu, nat, nat_six, near, own, policy, tag,
     xdp_uplink::{call, endpoint, hand_on, mac, redirect, wrap},
 };
 
@@ -179,10 +179,12 @@ pub fn lead(
         choice.park(&mut parked);
         return hand_on(frame, programs::NAT, &parked);
     }
-    if ip.total_len as usize + ENCAP > uplink.mtu as usize {
+    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
+    let len_max = mtu::inside(node.mtu(uplink));
+    if ip.total_len > len_max {
+        parked.mtu = len_max;
         return answer(frame, &mut parked, Reason::TooBig);
     }
-    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let target = Target { addr: backend.addr, port, proto: l4.proto };
     let is_inside = ip.dst.is_kin(uplink.twins);
     if !is_inside {
@@ -291,7 +293,7 @@ fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut Pa
     }
     // This node dialled another node and was given an instance of its own: a direct reply to its own address would
     // never leave it.
-    if parked.direct != 0 && edges::dialled(uplink, ip.src).is_some() {
+    if parked.direct != 0 && (uplink.flags & abi::UPLINK_NO_DIRECT != 0 || edges::dialled(uplink, ip.src).is_some()) {
         parked.direct = 0;
     }
     // Nor would one of the node's own stack, which therefore sees the dialled address as its client.
@@ -464,13 +466,20 @@ fn try_xdp_six_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     six::lead_to(&mut frame, L3, &ip, &l4, dst, [parked.source_port, parked.target_port]).ok_or(Reason::Truncated)?;
     six::age(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
     set_macs(&mut frame, to, from).ok_or(Reason::Truncated)?;
+    // A SYN with extension headers keeps its MSS.
+    if l4.opens()
+        && header.proto == Ipv6::PROTO_TCP
+        && let Some(max) = mtu::lower_mss(parked.entry, IPV6, uplink)
+    {
+        clamp_mss(&mut frame, L3 + IPV6, max).ok_or(Reason::Truncated)?;
+    }
     Ok(if ifindex == 0 { XDP_PASS } else { redirect(ifindex) })
 }
 
 #[inline(always)]
 fn tell(frame: &mut Frame<'_>, ip: &Ipv6, l4: &Transport, uplink: &Uplink, parked: &Parked) -> Result<u32, Reason> {
     let error = match parked.answer - 1 {
-        r if r == Reason::TooBig as u32 => Some((Error::TooBig(uplink.mtu as u32 - ENCAP as u32), Reason::ToldTooBig)),
+        r if r == Reason::TooBig as u32 => Some((Error::TooBig(parked.mtu), Reason::ToldTooBig)),
         r if r == Reason::TtlExpired as u32 => Some((Error::HopLimit, Reason::ToldTtlExpired)),
         r if r == Reason::NoBackend as u32 => {
             return tell_as(frame, ip, l4, uplink, parked, Reason::NoBackend);

@@ -175,10 +175,10 @@ fn on_later(frame: &mut Frame<'_>, ip: &Ipv6, key: FragmentKey, dialled: Be32, u
     if here {
         return arrive(frame, ip, backend.addr, uplink);
     }
-    if ip.total_len as usize + ENCAP > uplink.mtu as usize {
+    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
+    if ip.total_len as usize + ENCAP > node.mtu(uplink) as usize {
         return Err(Reason::TooBig); // the sender was told for the first fragment
     }
-    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
     let hash = FlowHash::of(six::stand_in(ip.src), backend.port, dialled, backend.port);
     send_to_node(frame, ip, uplink, node, hash, Kind::Forward, target)

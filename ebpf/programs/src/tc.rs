@@ -16,7 +16,7 @@ use aya_ebpf::{
 };
 use packet::{
     Bytes, Checksum, ENCAP, ETHERNET, FlowHash, GENEVE_PORT, IPV4, Ipv4, Kind, L3, OUTER, Outer, TCP, Target,
-    Transport, age_ipv4, checksum_at, find_mss, may_be_cut, set_destination, set_macs, set_source,
+    Transport, age_ipv4, checksum_at, find_mss, set_destination, set_macs, set_source,
 };
 
 use crate::{
@@ -31,8 +31,8 @@ pub const ADJ_ROOM_MAC: u32 = 1;
 /// Position of the inner link header's length in the flags of `bpf_skb_adjust_room`.
 const ENCAP_L2_SHIFT: u32 = 56;
 pub const HEADERS: usize = ETHERNET + IPV4 + TCP;
-/// Length of the headers of a SYN with all options that it can have.
-const HEADERS_MAX: usize = ETHERNET + IPV4 + 60;
+/// Length of a TCP header with all options that it can have.
+const TCP_MAX: usize = 60;
 const PORTS: usize = L3 + IPV4;
 /// Offset of the destination port behind an IPv4 header without options.
 pub const DESTINATION_PORT: usize = PORTS + 2;
@@ -233,17 +233,17 @@ pub fn resize(ctx: &TcContext, len: usize) -> Result<(), i64> {
     }
 }
 
-/// Lowers the MSS that this node offers in a SYN to what fits into the tunnel.
+/// Lowers the MSS that a SYN offers to `max`. Its TCP header is at `at`.
 #[inline(always)]
-pub fn clamp_mss(ctx: &TcContext, max: u16) -> Result<(), i64> {
-    let len = (ctx.len() as usize).min(HEADERS_MAX);
+pub fn clamp_mss(ctx: &TcContext, at: usize, max: u16) -> Result<(), i64> {
+    let len = (ctx.len() as usize).min(at + TCP_MAX);
     if ctx.data() + len > ctx.data_end() {
         let _ = ctx.pull_data(len as u32);
     }
-    let Some(mss) = find_mss(&Skb { ctx }, L3).filter(|mss| mss.value.get() > max) else { return Ok(()) };
+    let Some(mss) = find_mss(&Skb { ctx }, at).filter(|mss| mss.value.get() > max) else { return Ok(()) };
     let new = Be16::new(max);
     let (old_word, new_word) = mss.words(new);
-    ctx.l4_csum_replace(PORTS + 16, old_word.raw() as u64, new_word.raw() as u64, 2)?;
+    ctx.l4_csum_replace(at + 16, old_word.raw() as u64, new_word.raw() as u64, 2)?;
     ctx.store(mss.at, &new, 0)
 }
 
@@ -321,29 +321,17 @@ impl Payload {
     }
 }
 
-/// Whether a packet of this length fits into the tunnel. A packet that is segmented later (GSO) always does.
-#[inline(always)]
-pub fn fits_tunnel(ctx: &TcContext, total_len: u32, uplink: &Uplink) -> bool {
-    total_len as usize + ENCAP <= uplink.mtu as usize || is_bundle(ctx)
-}
-
 /// Whether the packet is segmented later (GSO).
 #[inline(always)]
 pub fn is_bundle(ctx: &TcContext) -> bool {
-    // SAFETY: the context is the one the program was called with.
-    unsafe { (*ctx.skb.skb).gso_size != 0 }
+    gso_size(ctx) != 0
 }
 
-/// Whether a packet is too long for the tunnel and may be fragmented.
+/// The payload of each segment, if the packet is segmented later; else zero.
 #[inline(always)]
-pub fn has_to_be_cut(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> bool {
-    !fits_tunnel(ctx, ip.total_len as u32, uplink) && may_be_cut(&Skb { ctx }, L3)
-}
-
-/// As [`has_to_be_cut`], for a reply. Only replies through another node (`back_by`) use the tunnel.
-#[inline(always)]
-pub fn is_too_long(ctx: &TcContext, ip: &Ipv4, back_by: Be32, uplink: &Uplink) -> bool {
-    !back_by.is_zero() && back_by != uplink.addr && has_to_be_cut(ctx, ip, uplink)
+pub fn gso_size(ctx: &TcContext) -> u32 {
+    // SAFETY: as in [`ifindex`].
+    unsafe { (&raw const (*ctx.skb.skb).gso_size).read_volatile() }
 }
 
 #[inline(always)]
@@ -368,7 +356,8 @@ pub fn encapsulate(
         let popped = unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
         (popped == 0).then_some(()).ok_or(Reason::HeadroomRefused)?;
     }
-    if !fits_tunnel(ctx, payload.total_len, uplink) {
+    // Callers have answered or fragmented what they could.
+    if payload.total_len as usize + ENCAP > node.mtu(uplink) as usize && !is_bundle(ctx) {
         return Err(Reason::TooBig);
     }
     let outer = Outer {
@@ -381,7 +370,7 @@ pub fn encapsulate(
         kind,
         target,
     };
-    // Segments keep their size: the MTU of allocations leaves room for the tunnel.
+    // Segments keep their size, which leaves room for the tunnel.
     let flags = (BPF_F_ADJ_ROOM_FIXED_GSO
         | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP

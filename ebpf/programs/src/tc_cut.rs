@@ -1,5 +1,6 @@
-//! Fragments datagrams that are too long for the tunnel, if their sender allows it. The first fragment starts
-//! over at the hook where the datagram came from; the second is forwarded like any later fragment.
+//! Fragments datagrams that are too long for another node, if their sender allows it. The first fragment starts
+//! over at the hook where the datagram came from. The rest is forwarded like any later fragment, and comes here again if it
+//! is still too long. Each round takes two of the 33 tail calls that a packet has, which is enough for 14 fragments.
 //!
 //! ```text
 //! client ─ xdp_uplink ─ xdp_tell ─ the node's own end of the mesh ─ tc_veth ─ tc_service ─┐
@@ -11,21 +12,23 @@
 
 use abi::{Reason, hidden, programs};
 use aya_ebpf::{
-    bindings::TC_ACT_UNSPEC,
     helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes},
     macros::classifier,
     programs::TcContext,
 };
-use packet::{Cut, ENCAP, IPV4, Ipv4, L3};
+use packet::{Cut, IPV4, Ipv4, L3, is_piece, may_be_cut};
 
 use crate::{
     count,
+    deliver::parked,
     tc::{self, Skb},
 };
 
-/// Buffer for the payload that does not fit into the first fragment. A power of two, so that the verifier can
-/// follow the bounds.
-const REST: usize = 128;
+/// How many bytes are moved at a time. A power of two, so that the verifier can follow the bounds.
+const CHUNK: usize = 256;
+/// Enough chunks for 16 KiB. The kernel's helpers do not resize longer packets.
+const CHUNKS_MAX: u32 = 64;
+const PAYLOAD: usize = L3 + IPV4;
 
 #[classifier]
 pub fn tc_cut(ctx: TcContext) -> i32 {
@@ -34,33 +37,59 @@ pub fn tc_cut(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn try_tc_cut(ctx: &TcContext) -> Result<i32, Reason> {
-    let Some(uplink) = tc::uplink() else { return Ok(TC_ACT_UNSPEC) };
-    let (skb, mut rest) = (ctx.skb.skb, [0_u64; REST / 8]);
+    if !may_be_cut(&Skb { ctx }, L3) || tc::is_bundle(ctx) {
+        return tc::call(ctx, programs::TC_TELL);
+    }
     let ip = Ipv4::parse_any(&Skb { ctx }, L3).map_err(|_| Reason::Truncated)?;
-    let len_max = uplink.mtu.saturating_sub(ENCAP as u16);
-    let cut = Cut::of(&Skb { ctx }, L3, &ip, len_max).ok_or(Reason::TooBig)?;
-    let (end, len) = (L3 + IPV4 + cut.first as usize, within_rest(cut.rest as u32));
-    // SAFETY: the context is the one the program was called with; `rest` has room for what is asked for.
-    if unsafe { bpf_skb_load_bytes(skb.cast(), end as u32, rest.as_mut_ptr().cast(), len) } != 0 {
-        return Err(Reason::Truncated);
-    }
+    let cut = Cut::of(&Skb { ctx }, L3, &ip, parked()?.mtu as u16).ok_or(Reason::TooBig)?;
     cut.put_first(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
-    tc::resize(ctx, end).map_err(|_| Reason::HeadroomRefused)?;
     begin_anew(ctx).map_err(|_| Reason::HeadroomRefused)?;
-    tc::resize(ctx, L3 + IPV4 + len as usize).map_err(|_| Reason::HeadroomRefused)?;
-    // SAFETY: as above.
-    if unsafe { bpf_skb_store_bytes(skb.cast(), (L3 + IPV4) as u32, rest.as_ptr().cast(), within_rest(len), 0) } != 0 {
-        return Err(Reason::HeadroomRefused);
-    }
+    move_to_front(ctx, cut.first as u32, cut.rest as u32)?;
+    tc::resize(ctx, PAYLOAD + cut.rest as usize).map_err(|_| Reason::HeadroomRefused)?;
     cut.put_rest(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
     count::reason(Reason::CutUp);
     tc::call(ctx, programs::TC_ODD)
 }
 
+/// Removes what follows a first fragment. It starts over as a copy of the whole datagram, because there is no other place
+/// to keep the rest meanwhile.
+#[inline(always)]
+pub fn trim(ctx: &TcContext) -> Result<(), Reason> {
+    let skb = Skb { ctx };
+    let Ok(ip) = Ipv4::read(&skb, L3) else { return Ok(()) };
+    let end = L3 + ip.total_len as usize;
+    if is_piece(&skb, L3) && ctx.len() as usize > end {
+        tc::resize(ctx, end).map_err(|_| Reason::HeadroomRefused)?;
+    }
+    Ok(())
+}
+
+/// Moves `len` bytes of the payload from the offset `from` to its start.
+#[inline(always)]
+fn move_to_front(ctx: &TcContext, from: u32, len: u32) -> Result<(), Reason> {
+    let (skb, mut chunk) = (ctx.skb.skb, [0_u64; CHUNK / 8]);
+    for turn in 0..CHUNKS_MAX {
+        let done = turn * CHUNK as u32;
+        if done >= hidden(len) {
+            return Ok(());
+        }
+        let (to, size) = (PAYLOAD as u32 + done, (len - done).min(CHUNK as u32));
+        // SAFETY: the context is the one the program was called with; `chunk` has room for what is asked for.
+        let is_moved = unsafe {
+            bpf_skb_load_bytes(skb.cast(), to + from, chunk.as_mut_ptr().cast(), within_chunk(size)) == 0
+                && bpf_skb_store_bytes(skb.cast(), to, chunk.as_ptr().cast(), within_chunk(size), 0) == 0
+        };
+        if !is_moved {
+            return Err(Reason::HeadroomRefused);
+        }
+    }
+    Err(Reason::TooBig)
+}
+
 /// The same length; the verifier sees its bounds. Kernel 5.15 forgets those of a 32-bit number on the stack.
 #[inline(always)]
-fn within_rest(len: u32) -> u32 {
-    hidden(len).wrapping_sub(1) % REST as u32 + 1
+fn within_chunk(len: u32) -> u32 {
+    hidden(len).wrapping_sub(1) % CHUNK as u32 + 1
 }
 
 /// Sends a copy of the packet through the hook that this program is attached to once more.

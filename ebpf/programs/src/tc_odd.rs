@@ -20,9 +20,9 @@ use crate::{
     fragment::key_of,
     icmp::on_refusal,
     maps::FRAGMENTS,
-    near,
+    mtu, near,
     tc::{self, Back, Skb},
-    tc_service,
+    tc_cut, tc_service,
     tc_veth::{check_ttl, is_for_service, on_other, send_back},
 };
 
@@ -34,6 +34,7 @@ pub fn tc_odd(ctx: TcContext) -> i32 {
 #[inline(always)]
 fn try_tc_odd(ctx: &TcContext) -> Result<i32, Reason> {
     let Some(uplink) = tc::uplink() else { return Ok(TC_ACT_UNSPEC) };
+    tc_cut::trim(ctx)?;
     tc::pull(ctx, ERROR_LEN);
     let skb = Skb { ctx };
     let action = match Ipv4::parse_first(&skb, L3) {
@@ -126,8 +127,8 @@ fn on_first(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> 
     let entry = black_box(flow.way_back());
     let went = Fragment { dialled: flow.dialled(), entry, ..Fragment::default() };
     let _ = FRAGMENTS.insert(key, went, BPF_ANY as u64);
-    if tc::is_too_long(ctx, ip, entry, uplink) {
-        return tc::call(ctx, programs::TC_CUT);
+    if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, entry, uplink) {
+        return mtu::fragment(ctx, mtu::to_entry(entry, uplink));
     }
     crate::tc_veth::on_reply(ctx, ip, &l4, &flow, uplink)
 }
@@ -143,8 +144,8 @@ fn on_later(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
         return tc_service::follow(ctx, &ip, first.backend, uplink);
     }
     check_ttl(&ip)?;
-    if tc::is_too_long(ctx, &ip, first.entry, uplink) {
-        return tc::call(ctx, programs::TC_CUT);
+    if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, first.entry, uplink) {
+        return mtu::fragment(ctx, mtu::to_entry(first.entry, uplink));
     }
     lead(&mut skb, L3, &ip, first.dialled, ip.dst).ok_or(Reason::Truncated)?;
     let hash = FlowHash::of(ip.dst, Be16::new(key.id as u16), first.dialled, Be16::default());

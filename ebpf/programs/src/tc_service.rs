@@ -38,7 +38,7 @@ use crate::{
     fragment::key_of,
     listen,
     maps::{BACKENDS, FRAGMENTS},
-    nat_six, near, own, policy,
+    mtu, nat_six, near, own, policy,
     tc::{self, Payload, Skb},
     tc_six, tc_veth,
     xdp_uplink::endpoint,
@@ -71,8 +71,8 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
         return refuse(ctx, &ip, &l4, &dialled, Reason::BackendDown);
     }
     tc_veth::check_ttl(&ip)?;
-    let has_to_be_cut = tc::has_to_be_cut(ctx, &ip, uplink);
-    if has_to_be_cut || Ipv4::parse(&skb, L3).is_err() {
+    let is_too_long = mtu::is_exceeded(ctx, ip.total_len as u32, mtu::to_node(backend.node, uplink));
+    if is_too_long || Ipv4::parse(&skb, L3).is_err() {
         let key = key_of(&skb, &ip).ok_or(Reason::Truncated)?;
         let _ = FRAGMENTS.insert(key, Fragment { backend: choice.id, ..Fragment::default() }, BPF_ANY as u64);
     }
@@ -81,8 +81,8 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
         return hand_on(ctx, &choice, backend, &l4, known, programs::TC_NAT);
     }
     if backend.node != NODE_SELF {
-        if has_to_be_cut {
-            return tc::call(ctx, programs::TC_CUT);
+        if is_too_long {
+            return mtu::fragment(ctx, mtu::to_node(backend.node, uplink));
         }
         tc::age(ctx)?;
         return to_node(ctx, Payload::ipv4(&ip), uplink, &choice, backend, &l4);
@@ -155,6 +155,10 @@ fn try_tc_six_service(ctx: &TcContext) -> Result<i32, Reason> {
         return hand_on(ctx, &choice, backend, &l4, known, programs::TC_NAT);
     }
     if backend.node != NODE_SELF {
+        let len_max = mtu::to_node(backend.node, uplink);
+        if mtu::is_exceeded(ctx, ip.total_len, len_max) {
+            return mtu::answer_too_big(ctx, len_max);
+        }
         if !ip.dst.is_kin(uplink.twins) {
             let ports = [l4.src_port, l4.dst_port];
             six::lead_to(&mut skb, L3, &ip, &l4, uplink.twins.twin_of(dialled), ports).ok_or(Reason::Truncated)?;
@@ -357,8 +361,9 @@ pub fn follow(ctx: &TcContext, ip: &Ipv4, id: u32, uplink: &Uplink) -> Result<i3
         lead(&mut Skb { ctx }, L3, ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
         return Ok(tc_veth::by_routes(uplink.ifindex));
     }
-    if backend.node != NODE_SELF && tc::has_to_be_cut(ctx, ip, uplink) {
-        return tc::call(ctx, programs::TC_CUT);
+    let len_max = mtu::to_node(backend.node, uplink);
+    if backend.node != NODE_SELF && ip.total_len as u32 > len_max {
+        return mtu::fragment(ctx, len_max);
     }
     count::backend(id, ip.total_len, false);
     if backend.node == NODE_SELF {

@@ -7,7 +7,7 @@ use abi::{
 };
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
 use packet::{
-    Bytes, Checksum, ETHERNET, FlowHash, Kind, L3, Skip, TCP, Target, Transport,
+    Bytes, Checksum, ETHERNET, FlowHash, Kind, L3, Skip, TCP, TCP_SYN, Target, Transport,
     six::{
         self, Digest, IPV6, Ipv6,
         icmp::{put_destination, put_source},
@@ -18,7 +18,7 @@ use crate::{
     edges,
     flow::{self, Known},
     maps::BLOCKS,
-    near, own,
+    mtu, near, own,
     six::{AF_INET6, uplink, words},
     tc::{self, Back, Payload, Skb},
     tc_service,
@@ -51,6 +51,13 @@ fn try_tc_six(ctx: &TcContext) -> Result<i32, Reason> {
         Ok((ip, l4)) => {
             let of_node = sender(&ip, uplink) == uplink.addr;
             if let Some(flow) = flow::of_reply(of_node, key_of_reply(&ip, &l4, uplink), &l4)? {
+                // A SYN with extension headers keeps its MSS.
+                if l4.flags & TCP_SYN != 0
+                    && header.proto == PROTO_TCP
+                    && let Some(max) = mtu::lower_mss(flow.entry(), IPV6, uplink)
+                {
+                    tc::clamp_mss(ctx, L3 + IPV6, max).map_err(|_| Reason::HeadroomRefused)?;
+                }
                 return on_reply(ctx, &ip, &l4, &flow, uplink);
             }
             if is_for_service(&ip, &l4, uplink) {
@@ -118,8 +125,8 @@ fn try_tc_six_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     }
     let Some(flow) = flow::of_live_reply(key_of_reply(&ip, &l4, uplink), &l4)? else { return Ok(TC_ACT_UNSPEC) };
     let (src, entry) = way_back(&flow, uplink);
-    if is_too_long(ctx, &ip, entry, uplink) {
-        return tc::call(ctx, programs::TC_TELL);
+    if mtu::is_exceeded_by_reply(ctx, ip.total_len, entry, uplink) {
+        return mtu::answer_too_big(ctx, mtu::to_entry(entry, uplink));
     }
     restore(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::HeadroomRefused)?;
     let back = back(&ip, &l4, &flow, entry, uplink);
@@ -133,12 +140,6 @@ fn try_tc_six_uplink(ctx: &TcContext) -> Result<i32, Reason> {
 #[inline(always)]
 fn is_error(skb: &Skb<'_>, ip: &Ipv6) -> bool {
     ip.proto == Ipv6::PROTO_ICMP && skb.get::<1>(L3 + IPV6).is_some_and(|[kind]| kind < 128)
-}
-
-/// Whether a datagram of the node's own stack is too long for the tunnel to its client's entry node (`back_by`).
-#[inline(always)]
-pub fn is_too_long(ctx: &TcContext, ip: &Ipv6, back_by: Be32, uplink: &Uplink) -> bool {
-    !back_by.is_zero() && back_by != uplink.addr && !tc::fits_tunnel(ctx, ip.total_len, uplink)
 }
 
 #[inline(always)]
@@ -165,6 +166,9 @@ pub fn key_of_reply(ip: &Ipv6, l4: &Transport, uplink: &Uplink) -> abi::FlowKey 
 pub fn on_reply(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &Known, uplink: &Uplink) -> Result<i32, Reason> {
     check_hop_limit(ip)?;
     let (src, entry) = way_back(flow, uplink);
+    if mtu::is_exceeded_by_reply(ctx, ip.total_len, entry, uplink) {
+        return mtu::answer_too_big(ctx, mtu::to_entry(entry, uplink));
+    }
     restore(ctx, ip, l4, flow, src, uplink)?;
     age(ctx, ip)?;
     send_back(ctx, ip, &back(ip, l4, flow, entry, uplink), uplink)
@@ -249,6 +253,10 @@ fn on_mesh(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason> {
         return age(ctx, ip).and_then(|()| tc::enter(ctx, &endpoint));
     }
     let node = node_of(to).filter(|node| *node != NODE_SELF).ok_or(Reason::NoRoute)?;
+    let len_max = mtu::to_node(node, uplink);
+    if mtu::is_exceeded(ctx, ip.total_len, len_max) {
+        return mtu::answer_too_big(ctx, len_max);
+    }
     let (src_port, dst_port) = ports_of(&Skb { ctx }, ip);
     let hash = six::flow_hash(ip.src, src_port, to, dst_port);
     age(ctx, ip)?;

@@ -26,8 +26,8 @@ use crate::{
     tc::{self, Back, Skb},
     tc_service,
     tc_six::{
-        age, check_hop_limit, is_for_service, is_too_long, key_of_reply, on_other, on_reply, payload, send_back,
-        sender, shown, way_back,
+        age, check_hop_limit, is_for_service, key_of_reply, on_other, on_reply, payload, send_back, sender, shown,
+        way_back,
     },
     tc_veth,
 };
@@ -122,9 +122,6 @@ fn on_piece(ctx: &TcContext, ip: &Ipv6, piece: Piece, uplink: &Uplink) -> Result
     let (_, entry) = way_back(&flow, uplink);
     let went = Fragment { dialled: flow.dialled(), entry, ..Fragment::default() };
     let _ = FRAGMENTS.insert(key, went, BPF_ANY as u64);
-    if of_node && is_too_long(ctx, ip, entry, uplink) {
-        return tc::call(ctx, programs::TC_TELL).map(Some);
-    }
     on_reply(ctx, &whole, &l4, &flow, uplink).map(Some)
 }
 

@@ -1,58 +1,94 @@
-//! Tells the node's own processes by ICMP that a datagram was too big for the tunnel to its client's entry
-//! node, so that the kernel fragments the next ones.
+//! Tells an allocation or the node's own stack by ICMP that a packet was too big for another node, so that its kernel
+//! sends smaller ones. The size that fits is parked.
 
 use abi::{Reason, Uplink};
-use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
+use aya_ebpf::{
+    bindings::{BPF_F_INGRESS, TC_ACT_UNSPEC},
+    macros::classifier,
+    programs::TcContext,
+};
 use packet::{
-    ENCAP, ETHERNET, Ipv4, L3,
-    icmp::{self, ERROR_LEN, ERROR_ROOM, IcmpError},
+    Bytes, IPV4, Ipv4, L3, Skip, TCP,
+    icmp::{self, IcmpError},
     set_macs,
-    six::{self, Ipv6},
+    six::{self, IPV6, Ipv6, icmp::Piece},
 };
 
 use crate::{
     count,
+    deliver::parked,
     six::placed,
     tc::{self, Skb},
 };
+
+/// Errors quote a whole TCP header: the kernel does not shorten a packet beyond a checksum that it has yet to complete.
+const QUOTE: usize = IPV4 + TCP;
+const QUOTE_IPV6: usize = IPV6 + TCP;
+/// Length of IPv6's fragment header.
+const FRAGMENT_HEADER: usize = 8;
 
 #[classifier]
 pub fn tc_tell(ctx: TcContext) -> i32 {
     tc::settle(try_tc_tell(&ctx))
 }
 
-/// Turns the datagram into an ICMP error that arrives through the uplink, as if a router had sent it.
+/// Turns the packet into an ICMP error, as if a router had sent it.
 #[inline(always)]
 fn try_tc_tell(ctx: &TcContext) -> Result<i32, Reason> {
     let Some(uplink) = tc::uplink() else { return Ok(TC_ACT_UNSPEC) };
-    let Ok(ip) = Ipv4::read(&Skb { ctx }, L3) else { return tell_six(ctx, uplink) };
-    // First shorten the packet: it must never be longer than the interface allows, not even for a moment.
-    tc::resize(ctx, ERROR_LEN - ERROR_ROOM).map_err(|_| Reason::TooBig)?;
-    ctx.adjust_room(ERROR_ROOM as i32, tc::ADJ_ROOM_MAC, 0).map_err(|_| Reason::HeadroomRefused)?;
-    tc::pull(ctx, ERROR_LEN);
-    let mut skb = Skb { ctx };
-    icmp::tell(&mut skb, &ip, IcmpError::too_big(uplink.mtu.saturating_sub(ENCAP as u16)))
-        .and_then(|()| set_macs(&mut skb, uplink.mac, uplink.mac))
-        .ok_or(Reason::HeadroomRefused)?;
+    let (mut skb, mtu) = (Skb { ctx }, parked()?.mtu);
+    let (Some(receiver), Some(sender)) = (skb.get::<6>(0), skb.get::<6>(6)) else { return Err(Reason::Truncated) };
+    match Ipv4::read(&skb, L3) {
+        Ok(ip) => {
+            make_room(ctx, QUOTE, icmp::ERROR_ROOM)?;
+            icmp::tell_quoting::<QUOTE, _>(&mut skb, &ip, IcmpError::too_big(mtu as u16))
+        }
+        Err(_) => {
+            let ip = without_extensions(&mut skb)?;
+            make_room(ctx, QUOTE_IPV6, six::ERROR_ROOM)?;
+            six::error_quoting::<QUOTE_IPV6, _>(&mut skb, &ip, six::Error::TooBig(mtu))
+        }
+    }
+    .ok_or(Reason::HeadroomRefused)?;
     count::reason(Reason::ToldTooBig);
-    Ok(tc::arrive(uplink))
+    send(ctx, [sender, receiver], uplink).ok_or(Reason::HeadroomRefused)
 }
 
-/// As [`try_tc_tell`], for IPv6.
+/// Moves the transport's first bytes right behind the IPv6 header, where the sender's kernel looks for them.
 #[inline(always)]
-fn tell_six(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
-    let mut skb = Skb { ctx };
-    let header = Ipv6::read(&skb, L3).map_err(|_| Reason::Truncated)?;
-    let (ip, _) = header.behind_first(&skb, L3).and_then(placed).map_err(|_| Reason::Truncated)?;
-    six::put_ports_first(&mut skb, L3, &ip).ok_or(Reason::Truncated)?;
-    tc::resize(ctx, six::ERROR_LEN - six::ERROR_ROOM).map_err(|_| Reason::TooBig)?;
-    ctx.adjust_room(six::ERROR_ROOM as i32, tc::ADJ_ROOM_MAC, 0).map_err(|_| Reason::HeadroomRefused)?;
-    tc::pull(ctx, six::ERROR_LEN);
-    six::error(&mut skb, &ip, six::Error::TooBig(uplink.mtu.saturating_sub(ENCAP as u16) as u32))
-        .and_then(|()| set_macs(&mut skb, uplink.mac, uplink.mac))
-        .ok_or(Reason::HeadroomRefused)?;
-    count::reason(Reason::ToldTooBig);
-    Ok(tc::arrive(uplink))
+fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
+    let header = Ipv6::read(skb, L3).map_err(|_| Reason::Truncated)?;
+    let ip = match header.behind_first(skb, L3).and_then(placed) {
+        Ok((ip, _)) => ip,
+        Err(Skip::Transport) if Piece::parse(skb, L3, &header).is_some() => {
+            let [proto] = skb.get::<1>(L3 + IPV6).ok_or(Reason::Truncated)?;
+            Ipv6 { proto, transport_at: (IPV6 + FRAGMENT_HEADER) as u16, ..header }
+        }
+        Err(Skip::Transport) => return Ok(header),
+        // Of a later fragment, the sender was told for the first one.
+        Err(_) => return Err(Reason::TooBig),
+    };
+    six::put_ports_first(skb, L3, &ip).ok_or(Reason::Truncated)?;
+    Ok(ip)
 }
 
-const _: () = assert!(ERROR_LEN - ERROR_ROOM > ETHERNET);
+/// Cuts the packet to the bytes to quote, and makes room for the error's headers in front of them. In this order: it must
+/// never be longer than the interface allows, not even for a moment.
+#[inline(always)]
+fn make_room(ctx: &TcContext, quote: usize, headers: usize) -> Result<(), Reason> {
+    tc::resize(ctx, L3 + quote).map_err(|_| Reason::TooBig)?;
+    ctx.adjust_room(headers as i32, tc::ADJ_ROOM_MAC, 0).map_err(|_| Reason::HeadroomRefused)?;
+    tc::pull(ctx, L3 + headers + quote);
+    Ok(())
+}
+
+/// Sends the error back through the veth that the packet came in by. If the packet was on its way out of the node's own
+/// stack, the error arrives through the uplink.
+#[inline(always)]
+fn send(ctx: &TcContext, [to, from]: [[u8; 6]; 2], uplink: &Uplink) -> Option<i32> {
+    if tc::hook(ctx).1 == BPF_F_INGRESS as u64 {
+        set_macs(&mut Skb { ctx }, to, from).map(|()| tc::back(ctx))
+    } else {
+        set_macs(&mut Skb { ctx }, uplink.mac, uplink.mac).map(|()| tc::arrive(uplink))
+    }
+}

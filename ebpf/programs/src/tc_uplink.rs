@@ -10,12 +10,10 @@
 
 use abi::{Be16, Be32, PROTO_ICMP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
-use packet::{
-    Bytes, ENCAP, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP, TCP_SYN, Transport, ether_type, inner, may_be_cut,
-};
+use packet::{Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, inner, may_be_cut};
 
 use crate::{
-    flow, near,
+    flow, mtu, near,
     tc::{self, Back, Payload, Skb},
     xdp_uplink::{AF_INET, redirect},
 };
@@ -54,18 +52,19 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let Ok(l4) = Transport::parse(&skb, L3, &ip) else { return Ok(TC_ACT_UNSPEC) };
     let Some(flow) = flow::of_live_reply(tc::key_of_reply(&ip, &l4, uplink), &l4)? else { return Ok(TC_ACT_UNSPEC) };
     let by_tunnel = !flow.is_direct() && !flow.entry().is_zero() && flow.entry() != uplink.addr;
-    if by_tunnel && !l4.is_tcp() && !tc::fits_tunnel(ctx, ip.total_len as u32, uplink) {
+    if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.way_back(), uplink) {
         // The way to the program that fragments the packet also completes its checksum.
         return if uplink.inlet != 0 && may_be_cut(&skb, L3) {
             Ok(redirect(uplink.inlet) as i32)
         } else {
-            tc::call(ctx, programs::TC_TELL)
+            mtu::answer_too_big(ctx, mtu::to_entry(flow.entry(), uplink))
         };
     }
     tc::restore(ctx, &ip, &l4, &flow)?;
     // Clamp whatever way the flow takes now: later it may come through another node's tunnel.
     if l4.is_tcp() && l4.flags & TCP_SYN != 0 {
-        tc::clamp_mss(ctx, mss_max(uplink)).map_err(|_| Reason::HeadroomRefused)?;
+        let max = mtu::mss(mtu::to_entry(flow.entry(), uplink), IPV4);
+        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::HeadroomRefused)?;
     }
     if !by_tunnel {
         return Ok(TC_ACT_UNSPEC);
@@ -111,10 +110,4 @@ fn is_sent_from(ctx: &TcContext, port: Be16) -> bool {
         let socket = (&raw const (*ctx.skb.skb).__bindgen_anon_2.sk).read_volatile();
         !socket.is_null() && (&raw const (*socket).src_port).read_volatile() == port.get() as u32
     }
-}
-
-/// The largest MSS of a segment that fits into the tunnel.
-#[inline(always)]
-pub fn mss_max(uplink: &Uplink) -> u16 {
-    uplink.mtu.saturating_sub((ENCAP + IPV4 + TCP) as u16)
 }

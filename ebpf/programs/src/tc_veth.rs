@@ -8,14 +8,16 @@ use aya_ebpf::{
     macros::classifier,
     programs::TcContext,
 };
-use packet::{Bytes, DNS_PORT, FlowHash, Ipv4, Kind, L3, Rewrite, Skip, Target, Transport, ether_type, rewrite};
+use packet::{
+    Bytes, DNS_PORT, FlowHash, IPV4, Ipv4, Kind, L3, Rewrite, Skip, TCP_SYN, Target, Transport, ether_type, rewrite,
+};
 
 use crate::{
     deliver::parked,
     flow::{self, Known},
     listen,
     maps::{BLOCKS, NODES},
-    near, own,
+    mtu, near, own,
     tc::{self, Back, Payload, Skb},
     tc_service,
     xdp_uplink::{AF_INET, endpoint},
@@ -59,8 +61,13 @@ fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
             if let Ok(l4) = Transport::parse(&skb, L3, &ip) {
                 let from_node = ip.src == uplink.mesh;
                 if let Some(flow) = flow::of_reply(from_node, tc::key_of_reply(&ip, &l4, uplink), &l4)? {
-                    if tc::is_too_long(ctx, &ip, flow.way_back(), uplink) {
+                    if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.way_back(), uplink) {
                         return tc::call(ctx, programs::TC_ODD);
+                    }
+                    if l4.flags & TCP_SYN != 0
+                        && let Some(max) = mtu::lower_mss(flow.entry(), IPV4, uplink)
+                    {
+                        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::HeadroomRefused)?;
                     }
                     return on_reply(ctx, &ip, &l4, &flow, uplink);
                 }
@@ -163,9 +170,11 @@ pub fn on_other(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reas
         return tc::age(ctx).and_then(|()| tc::enter(ctx, &neighbour));
     }
     check_ttl(ip)?;
-    let is_routed = NODES.get(node).is_some_and(|node| node.flags & NODE_ROUTED != 0);
-    if !is_routed && tc::has_to_be_cut(ctx, ip, uplink) {
-        return tc::call(ctx, programs::TC_CUT);
+    let peer = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
+    let is_routed = peer.flags & NODE_ROUTED != 0;
+    let len_max = if is_routed { peer.mtu(uplink) as u32 } else { mtu::inside(peer.mtu(uplink)) };
+    if mtu::is_exceeded(ctx, ip.total_len as u32, len_max) {
+        return mtu::fragment(ctx, len_max);
     }
     let hash = hash_of(&Skb { ctx }, ip);
     tc::age(ctx)?;

@@ -3,7 +3,7 @@
 use abi::{Be32, PROTO_ICMP, Parked, Reason, Uplink};
 use aya_ebpf::{macros::xdp, programs::XdpContext};
 use packet::{
-    ENCAP, Ipv4, L3,
+    Ipv4, L3,
     icmp::{self, ERROR_LEN, ERROR_ROOM, IcmpError},
     may_be_cut,
     six::{self, Ipv6},
@@ -57,14 +57,14 @@ fn try_xdp_tell(ctx: &XdpContext) -> Result<u32, Reason> {
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     let Ok(ip) = Ipv4::read(&frame, L3) else { return tell_six(&mut frame, parked, uplink) };
     let too_big = parked.answer == Reason::TooBig as u32 + 1;
-    let mtu = if parked.mtu == 0 { uplink.mtu.saturating_sub(ENCAP as u16) } else { parked.mtu as u16 };
+    // A packet that was taken out of an error about a tunnelled frame is not whole any more.
     if too_big
-        && parked.mtu == 0
+        && parked.kind == 0
         && let Some(inlet) = way_to_be_cut(&frame, uplink)
     {
         return Ok(inlet);
     }
-    let error = if too_big { IcmpError::too_big(mtu) } else { IcmpError::TTL_EXPIRED };
+    let error = if too_big { IcmpError::too_big(parked.mtu as u16) } else { IcmpError::TTL_EXPIRED };
     if ip.proto == PROTO_ICMP {
         return Err(if too_big { Reason::TooBig } else { Reason::TtlExpired }); // errors about errors could loop (RFC 1122, section 3.2.2)
     }

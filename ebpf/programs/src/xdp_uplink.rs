@@ -17,8 +17,8 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use packet::{
-    ENCAP, GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Outer, Skip, Target, Transport, age_ipv4, answer_probe,
-    ether_type, inner, set_macs, six::half_in,
+    GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Outer, Skip, Target, Transport, age_ipv4, answer_probe, ether_type,
+    inner, set_macs, six::half_in,
 };
 
 use crate::{
@@ -29,7 +29,7 @@ use crate::{
     frame::{Frame, settle},
     listen,
     maps::{BACKENDS, ENDPOINTS, NEAR_ENDPOINTS, NODES, PARKED, PROGRAMS, UPLINK},
-    nat, near, own, routed, tag,
+    mtu, nat, near, own, routed, tag,
 };
 
 pub const AF_INET: u8 = 2;
@@ -190,8 +190,10 @@ pub fn lead(
         return to_outside(frame, &ip, &l4, &choice, backend);
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
-    if ip.total_len as usize + ENCAP > uplink.mtu as usize {
-        return answer(frame, programs::TELL, Reason::TooBig as u32 + 1);
+    let mtu = mtu::inside(node.mtu(uplink));
+    if ip.total_len as u32 > mtu {
+        let parked = Parked { answer: Reason::TooBig as u32 + 1, mtu, ..Parked::default() };
+        return hand_on(frame, programs::TELL, &parked).map(Next::Done);
     }
     let kind = if direct { Kind::Direct } else { Kind::Forward };
     let action = send_to_node(frame, &ip, uplink, node, choice.hash.tunnel_port(), target, kind)?;
@@ -350,7 +352,7 @@ fn on_forward(
     listen::about(ip.src, ip.dst, &l4);
     check_ttl(&ip)?;
     // A direct reply from this node to itself would never leave it.
-    let direct = matches!(kind, Kind::Direct) && ip.src != uplink.addr;
+    let direct = matches!(kind, Kind::Direct) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DIRECT == 0;
     Ok(Next::Deliver(Delivery { ip, l4, target, uplink, entry, neighbour, direct, from: From::Node }))
 }
 

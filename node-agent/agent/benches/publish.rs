@@ -149,6 +149,7 @@ async fn start() -> Result<NetStack> {
         uplink: Some("up0".to_owned()),
         host_networks: Default::default(),
         plain_routes: false,
+        tune_uplink: false,
         vip_clients: Vec::new(),
         flows: None,
         outside_from: kernel::OUTSIDE_FROM,
@@ -282,6 +283,7 @@ fn node(number: u32) -> RoutedNode {
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     }
 }
 

@@ -14,12 +14,14 @@ use model::{CsiPlugin, Inventory, Node, NodeId};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// Changes of metadata that persist across restarts. `None` removes a key of the configuration.
 pub type MetaChanges = BTreeMap<String, Option<String>>;
 
 const DISK_NEWS_MB: u64 = 64;
+const MTU_CHECK_EVERY: Duration = Duration::from_secs(2);
 const META_KEYS_MAX: usize = 256;
 const META_BYTES_MAX: usize = 32 << 10;
 
@@ -186,6 +188,22 @@ impl Description {
             renew(&mut node.inventory, inventory);
         });
         true
+    }
+
+    /// Reports changes of the uplink's MTU sooner than [`Self::ask_machine`] would: until other nodes know, what they send
+    /// to this one may be too big.
+    pub async fn follow_mtu(self: Arc<Self>) {
+        const KEY: &str = "unique.network.mtu";
+        let Some(uplink) = self.lock().config.uplink.clone() else { return };
+        loop {
+            // The network stack reports an uplink that is missing.
+            if let Ok(mtu) = kernel::interface_mtu(&uplink).map(|mtu| mtu.to_string())
+                && self.node().attributes.get(KEY) != Some(&mtu)
+            {
+                self.add_attributes([(KEY.to_owned(), mtu)].into());
+            }
+            tokio::time::sleep(MTU_CHECK_EVERY).await;
+        }
     }
 
     /// Raises the disk space if noticeably more has become free, for example because the disk was full when

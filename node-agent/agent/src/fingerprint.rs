@@ -160,7 +160,7 @@ fn network_attributes(uplink: &str) -> Vec<(String, String)> {
     let pairs = [
         ("addresses", Some(addresses_of(uplink))),
         ("interface", Some(uplink.to_owned())),
-        ("mtu", Some(of("mtu"))),
+        ("mtu", kernel::interface_mtu(uplink).ok().map(|mtu| mtu.to_string())),
         ("speed", speed),
     ];
     pairs.into_iter().filter_map(|(key, value)| Some((format!("unique.network.{key}"), value?))).collect()

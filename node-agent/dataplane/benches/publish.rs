@@ -142,6 +142,7 @@ fn snapshot(services: u32, instances: u32) -> Snapshot {
             vip_clients: Vec::new(),
             inlet: 0,
             outlet: 0,
+            no_direct_replies: false,
         }),
         mesh_address: None,
         endpoints: BTreeMap::new(),
@@ -160,6 +161,7 @@ fn node(number: u32) -> RoutedNode {
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     }
 }
 

@@ -4,6 +4,7 @@
 //! address with a ring of backends. An instance that must not get new flows is removed from the rings
 //! but keeps its backend entry, so that its existing flows continue.
 
+mod adopted;
 mod families;
 mod peers;
 mod ports;
@@ -195,13 +196,14 @@ impl<'a> Compiler<'a> {
         let further = uplink.more_addresses_ipv6.iter().map(|address| Ip6::from(*address));
         self.image.edges = further.map(|address| (address.stand_in(), address)).collect();
         let routed = if self.snapshot.routed.is_some() { abi::UPLINK_ROUTED } else { 0 };
+        let no_direct = if uplink.no_direct_replies { abi::UPLINK_NO_DIRECT } else { 0 };
         let ready = if uplink.has_interface() { abi::UPLINK_READY } else { 0 };
         let edges = if self.image.edges.is_empty() { 0 } else { abi::UPLINK_EDGES };
         self.image.uplink = abi::Uplink {
             addr,
             mesh: self.snapshot.mesh_address.and_then(be32).unwrap_or_default(),
             ifindex: uplink.ifindex,
-            flags: ready | routed | edges,
+            flags: ready | no_direct | routed | edges,
             mac: uplink.mac,
             mtu: uplink.mtu,
             seed: uplink.seed,
@@ -252,7 +254,11 @@ impl<'a> Compiler<'a> {
         let index = self.assigner.node(addr).map_err(|full| self.full(full)).ok()?;
         let dmac: Mac = self.snapshot.neighbours.get(&node.address).copied().unwrap_or_default();
         let is_routed = self.snapshot.routed.as_ref().is_some_and(|routed| routed.contains(&node.address));
-        self.image.nodes.insert(index, Node { addr, dmac, flags: if is_routed { abi::NODE_ROUTED } else { 0 } });
+        let entry = Node { addr, dmac, flags: if is_routed { abi::NODE_ROUTED } else { 0 } };
+        // A node that reports no MTU is taken to have this node's.
+        let own_mtu = self.snapshot.uplink.as_ref().map_or(0, |uplink| uplink.mtu);
+        let mtu = node.mtu.and_then(|mtu| u16::try_from(mtu.get()).ok()).unwrap_or(own_mtu);
+        self.image.nodes.insert(index, entry.with_mtu(mtu, own_mtu));
         self.image.node_by_addr.insert(addr, index);
         Some(index)
     }

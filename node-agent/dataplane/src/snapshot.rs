@@ -65,6 +65,8 @@ pub struct Uplink {
     pub inlet: u32,
     /// Peer of `inlet`, through which the node's own packets enter the mesh; zero if there is none.
     pub outlet: u32,
+    /// Whether this node's instances reply through the entry node even if their service asks for direct replies.
+    pub no_direct_replies: bool,
 }
 
 impl Uplink {
@@ -88,6 +90,7 @@ impl Uplink {
             vip_clients: Vec::new(),
             inlet: 0,
             outlet: 0,
+            no_direct_replies: false,
         }
     }
 

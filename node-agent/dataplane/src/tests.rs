@@ -1,5 +1,6 @@
 //! Tests complete compilations: how changes of the snapshot affect the maps.
 
+mod adopted;
 mod intentions;
 
 use crate::indices::{FLOW_GRACE, READER_GRACE};
@@ -40,6 +41,7 @@ fn node(number: u8) -> RoutedNode {
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     }
 }
 
@@ -102,6 +104,7 @@ fn snapshot(services: Vec<RoutedService>) -> Snapshot {
             vip_clients: Vec::new(),
             inlet: 0,
             outlet: 0,
+            no_direct_replies: false,
         }),
         mesh_address: Some(ip("10.64.1.1")),
         endpoints: BTreeMap::new(),
@@ -182,6 +185,19 @@ fn plain_routes_are_told_to_the_programs() {
     let routed = image.nodes.values().filter(|node| node.flags == abi::NODE_ROUTED).map(|node| node.addr);
     assert_eq!(routed.collect::<Vec<_>>(), [addr("10.77.0.12")]);
     assert_eq!(image.uplink.flags, abi::UPLINK_READY | abi::UPLINK_ROUTED);
+}
+
+#[test]
+fn a_tunnel_has_the_smaller_mtu_of_its_ends() {
+    for (reported, expected) in [(0, 1_500), (1_400, 1_400), (9_001, 1_500), (65_536, 1_500)] {
+        let mut snapshot = snapshot(web());
+        let mtu = std::num::NonZeroU32::new(reported);
+        snapshot.routing.nodes = [node(1), RoutedNode { mtu, ..node(2) }, node(3)].map(Arc::new).into();
+        let compilation = fresh(&snapshot);
+        let image = compilation.image();
+        let mtu_to = |address| image.nodes[&image.node_by_addr[&addr(address)]].mtu(&image.uplink);
+        assert_eq!([mtu_to("10.77.0.12"), mtu_to("10.77.0.13")], [expected, 1_500], "{reported}");
+    }
 }
 
 #[test]

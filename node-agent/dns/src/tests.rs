@@ -23,6 +23,7 @@ pub(crate) fn node(number: u8, datacenter: &str) -> RoutedNode {
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     }
 }
 

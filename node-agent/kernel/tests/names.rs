@@ -108,6 +108,7 @@ fn routing() -> RoutingSnapshot {
         status: NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     };
     let twins = Some(TwinPrefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     let (generation, nodes) = (Generation(0x0102_0304_0506), [Arc::new(node)].into());

@@ -901,7 +901,7 @@ fn a_connection_whose_buckets_are_full_of_others_is_served_and_stays_where_it_is
     after.rings.insert(1, ring_of(9_000, 2, &[2]));
     datapath.publish(&diff(&before, &after)).unwrap();
     let moved = clients.filter(|client| datapath.trace(&flow(*client, ACK)).unwrap().action != TraceAction::Redirected);
-    assert_eq!(moved.collect::<Vec<_>>(), []);
+    assert_eq!(moved.collect::<Vec<_>>(), [0_u16; 0]);
     assert!(count(&datapath, Reason::FlowAliased) > 0, "no bucket was full");
     let choices = datapath.choice_pressure().unwrap();
     assert_eq!((choices.capacity, choices.confirmed, choices.unconfirmed), (4_096, 1_024, 0));

@@ -523,7 +523,7 @@ fn a_process_of_the_node_is_told_what_the_way_to_its_clients_entry_takes() {
     assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: dialled, ..answer(1_390) });
     for sent in [answer(1_391), piece(1, &answer(1_384))] {
         let (verdict, f) = datapath.trace_egress(&sent.frame()).unwrap();
-        assert_eq!((verdict, f.len()), (TC_REDIRECT, packet::six::ERROR_LEN), "back up the node's own stack");
+        assert_eq!((verdict, f.len()), (TC_REDIRECT, packet::six::ERROR_LEN + 12), "back up the node's own stack");
         assert_eq!((&f[..6], &f[54..56], &f[58..62]), (&[2, 0, 0, 0, 0, 11][..], &[2, 0][..], &[0, 0, 5, 158][..]));
         assert_eq!(ends(&f), [(CLIENT, 0), (EDGE, 0), (EDGE, PROCESS.1), client], "as the process had sent it");
         assert_eq!(f[68], UDP, "the kernel looks for the socket by ports right behind the header");

@@ -707,11 +707,11 @@ fn a_datagram_too_big_for_the_tunnel_is_answered_to_the_process_that_sent_it() {
     assert!(packet::inner(&fits[..]).is_ok());
     let unfit = answer(1_430);
     let (verdict, f) = rig.datapath.trace_egress(&unfit).unwrap();
-    assert_eq!((verdict, f.len()), (7, packet::icmp::ERROR_LEN), "back up the node's own stack");
+    assert_eq!((verdict, f.len()), (7, packet::icmp::ERROR_LEN + 12), "back up the node's own stack");
     assert_eq!((&f[..6], &f[26..30], &f[30..34]), (&rig.image.uplink.mac[..], &CLIENT[..], &NODE[..]));
     assert_eq!((&f[34..36], u16::from_be_bytes([f[40], f[41]])), (&[3, 4][..], 1500 - 62));
-    assert_eq!(f[42..70], unfit[L3..L3 + 28], "as it was sent");
-    assert_eq!((sum(&f[L3..L3 + IPV4], 0), sum(&f[34..70], 0)), (0xffff, 0xffff));
+    assert_eq!(f[42..], unfit[L3..L3 + 40], "as it was sent");
+    assert_eq!((sum(&f[L3..L3 + IPV4], 0), sum(&f[34..], 0)), (0xffff, 0xffff));
     // If fragmentation is possible, no error is needed.
     let mut image = rig.image.clone();
     image.uplink.inlet = 1;

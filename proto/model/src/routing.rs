@@ -12,6 +12,7 @@ use imbl::ordmap::DiffItem;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 /// Cheap to clone: unchanged parts are shared with the next state.
@@ -49,6 +50,8 @@ pub struct RoutedNode {
     /// The node's meta value `zone`; empty if it has none.
     pub zone: String,
     pub meta: BTreeMap<String, String>,
+    /// MTU of the node's uplink. `None` if the node does not report it, or the server does not pass it on.
+    pub mtu: Option<NonZeroU32>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,6 +117,9 @@ pub fn mesh_address(blocks: &[IpNet]) -> Option<IpAddr> {
 }
 
 impl RoutedNode {
+    /// The node attribute that [`Self::mtu`] comes from.
+    pub const MTU_ATTRIBUTE: &str = "unique.network.mtu";
+
     /// Whether the address is the node's own, or in one of its blocks.
     pub fn holds(&self, address: IpAddr) -> bool {
         self.address == address || self.blocks.iter().any(|block| block.contains(&address))
@@ -349,6 +355,7 @@ mod tests {
             status,
             zone: String::new(),
             meta: BTreeMap::new(),
+            mtu: None,
         };
         let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
         let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };

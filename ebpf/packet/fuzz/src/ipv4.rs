@@ -25,7 +25,7 @@ pub fn check(frame: &[u8]) {
     if l4.is_tcp() {
         // A packet that ends before its header does is never accepted, so its checksum does not matter.
         let has_header = ip.total_len as usize >= IPV4 + 4 * usize::from(frame[L3 + IPV4 + 12] >> 4);
-        assert_sound(&changed(frame, |frame| clamp_mss(frame, L3, 536)), whole && has_header);
+        assert_sound(&changed(frame, |frame| clamp_mss(frame, L3 + IPV4, 536)), whole && has_header);
         let refused = answered(frame, 0, packet::RESET_LEN, |frame| reset(frame, L3, &ip, &l4));
         assert_sound(&refused, true);
         assert_eq!(refused[47] & TCP_RST, TCP_RST);
@@ -58,12 +58,10 @@ fn message(frame: &[u8], ip: &Ipv4) {
 
 /// Splits the packet. Its fragments must be short enough, and say where each belongs.
 fn pieces(frame: &[u8], ip: &Ipv4) {
-    /// What `tc_cut` has room for.
-    const REST_MAX: u16 = 128;
-    for too_long in [1, 62, 64] {
+    for too_long in [1, 62, 700] {
         let len_max = ip.total_len.saturating_sub(too_long);
         let Some(cut) = Cut::of(frame, L3, ip, len_max) else { continue };
-        assert!(cut.first + IPV4 as u16 <= len_max && cut.rest <= REST_MAX, "{cut:?}");
+        assert!(cut.first + IPV4 as u16 <= len_max, "{cut:?}");
         assert_eq!(cut.first + cut.rest + IPV4 as u16, ip.total_len);
         let first = changed(frame, |frame| cut.put_first(frame, L3));
         let rest = changed(frame, |frame| cut.put_rest(frame, L3));

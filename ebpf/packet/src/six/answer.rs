@@ -48,8 +48,14 @@ pub fn put_ports_first<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv6) -
 /// source. The caller has added [`ERROR_ROOM`] bytes at the frame's start.
 #[inline(always)]
 pub fn error<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv6, error: Error) -> Option<()> {
+    error_quoting::<QUOTE, B>(frame, ip, error)
+}
+
+/// As [`error`], quoting the packet's first `N` bytes.
+#[inline(always)]
+pub fn error_quoting<const N: usize, B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv6, error: Error) -> Option<()> {
     let (mine, theirs) = (frame.get::<6>(ERROR_ROOM)?, frame.get::<6>(ERROR_ROOM + 6)?);
-    let quote = frame.get::<QUOTE>(ETHERNET + IPV6 + ICMP)?;
+    let quote = frame.get::<N>(ETHERNET + IPV6 + ICMP)?;
     let (kind, parameter) = match error {
         Error::TooBig(mtu) => (2, mtu),
         Error::HopLimit => (3, 0),
@@ -61,7 +67,7 @@ pub fn error<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv6, error: Error) -> Optio
     frame.put(0, theirs)?;
     frame.put(6, mine)?;
     frame.put(12, [0x86, 0xdd])?;
-    frame.put(ETHERNET, header(ip.dst, ip.src, (ICMP + QUOTE) as u16, Ipv6::PROTO_ICMP))?;
+    frame.put(ETHERNET, header(ip.dst, ip.src, (ICMP + N) as u16, Ipv6::PROTO_ICMP))?;
     frame.put(ETHERNET + IPV6, [kind, 0, high, low, a, b, c, d])
 }
 

@@ -7,6 +7,10 @@
 //! n2 .12 ─────┘
 //! ```
 
+mod connections;
+
+mod network_cards;
+
 use super::*;
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -118,6 +122,7 @@ impl Lab {
             follows_uplink: false,
             host_networks: BTreeMap::new(),
             plain_routes: false,
+            tune_uplink: false,
             vip_clients: Vec::new(),
             flows: None,
             outside_from: kernel::OUTSIDE_FROM,
@@ -145,6 +150,7 @@ impl Lab {
             status: NodeStatus::Ready,
             zone: String::new(),
             meta: Default::default(),
+            mtu: None,
         };
         let web = RoutedService::new("web", [10, 43, 0, 1], instances);
         RoutingSnapshot {
@@ -356,7 +362,7 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
     let two = lab.start_plain(2);
     one.set_routing(lab.routing(4, instances.clone())).await.expect("routed");
     two.set_routing(lab.routing(4, instances.clone())).await.expect("routed");
-    assert!(lab.carries_plainly(dial), "both nodes want plain routes");
+    assert!((0..10).any(|_| lab.carries_plainly(dial)), "both nodes want plain routes, once their probes have passed");
     assert_eq!(answers(&client, "10.77.0.12:80"), both, "services as before");
     sh(&format!("ip -n {}c route add 10.64.2.0/26 via 10.77.0.12", lab.prefix));
     assert!(fetch(&client, &direct).is_err(), "what is no allocation does not get in");
@@ -765,6 +771,7 @@ async fn an_uplink_without_the_nodes_address_is_refused() {
         follows_uplink: false,
         host_networks: BTreeMap::new(),
         plain_routes: false,
+        tune_uplink: false,
         vip_clients: Vec::new(),
         flows: None,
         outside_from: kernel::OUTSIDE_FROM,

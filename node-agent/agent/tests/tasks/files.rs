@@ -4,6 +4,7 @@ use super::*;
 use model::{Artifact, ArtifactMode, ChangeMode, RoutedService, Template, TemplateSource};
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::process::CommandExt;
 
 fn template(destination: &str, text: &str, on_change: ChangeMode, env: bool) -> Template {
     Template {
@@ -81,6 +82,7 @@ pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
         status: model::NodeStatus::Ready,
         zone: String::new(),
         meta: Default::default(),
+        mtu: None,
     })]
     .into();
     routes.send_replace(Some(more));
@@ -103,7 +105,8 @@ pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
     }
 }
 
-/// Web servers start as root and serve files as another user. Secrets are not for that user.
+/// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that user,
+/// and nothing is for any other.
 pub fn a_program_that_gives_up_root_still_opens_its_files(bench: &Bench) {
     // The test's own directory is in the way, which a node's data directory is not.
     std::fs::set_permissions(bench.dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
@@ -116,10 +119,16 @@ pub fn a_program_that_gives_up_root_still_opens_its_files(bench: &Bench) {
         template("local/page", "hello\n", ChangeMode::Noop, false),
         template("secrets/key", "secret\n", ChangeMode::Noop, false),
     ];
+    let driver = TaskDriver::RawExec(ExecConfig { command: "/bin/true".to_owned(), ..ExecConfig::default() });
+    let lifecycle = Some(model::Lifecycle { hook: model::LifecycleHook::Prestart, sidecar: false });
+    group.tasks.push(model::Task { user: Some("65534".to_owned()), lifecycle, ..model::Task::named("admit", driver) });
     let half = bench.agent();
     half.push(1, std::slice::from_ref(&alloc));
     half.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
     wait_for_output(bench, &half, &alloc, "hello\nclosed\n");
+    let log = bench.data.logs(alloc.id).join("server.stdout.0");
+    let reads = |id| std::process::Command::new("cat").arg(&log).uid(id).gid(id).output().unwrap().status.success();
+    assert_eq!([65534, 7001].map(reads), [true, false]);
 }
 
 fn wait_for_output(bench: &Bench, half: &Half, alloc: &Allocation, wanted: &str) {

@@ -1,6 +1,7 @@
 //! Shared by the tests: a data path with separate pins, frames, map images.
 #![allow(dead_code, clippy::allow_attributes, reason = "each test binary uses a part of it")]
 
+pub mod lab;
 pub mod model;
 
 use std::{

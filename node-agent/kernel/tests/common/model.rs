@@ -12,7 +12,7 @@ use packet::{
     ENCAP, FlowHash, GENEVE_PORT, IPV4, Inner, Ipv4, Kind, L3, OUTER, Outer, RESET_LEN, Rewrite, Skip, TAG, TCP,
     TCP_RST, Target, Transport, Untagged, age_ipv4, clamp_mss, ether_type,
     icmp::{self, ECHO_PORT, ERROR_LEN, ERROR_ROOM, Icmp, IcmpError, Quoted},
-    inner, lead, may_be_cut, put_tag, rewrite, set_macs, swap_macs, without_options, without_tags,
+    inner, lead, put_tag, rewrite, set_macs, swap_macs, without_options, without_tags,
 };
 use proptest::{
     collection::vec,
@@ -309,13 +309,12 @@ impl Model<'_> {
         }
         let uplink = self.image.uplink;
         if backend.node != NODE_SELF {
-            let is_too_long = ip.total_len as usize + ENCAP > uplink.mtu as usize;
-            if is_too_long && may_be_cut(&self.frame[..], L3) {
+            // Fragmented or answered; `tests/mtu.rs` covers both.
+            if ip.total_len as usize + ENCAP > uplink.mtu as usize {
                 return self.leave_open();
             }
             set_macs(&mut self.frame[..], [0; 6], uplink.mac).ok_or(Reason::Truncated)?;
-            let sent = self.send(&ip, &backend, l4.proto, hash, Kind::Forward)?;
-            return if is_too_long { Err(Reason::TooBig) } else { Ok(sent) };
+            return self.send(&ip, &backend, l4.proto, hash, Kind::Forward);
         }
         if backend.addr != uplink.addr && !self.image.endpoints.contains_key(&backend.addr) {
             return self.refuse(&ip, &l4, Reason::NotOurEndpoint, None);
@@ -395,7 +394,8 @@ impl Model<'_> {
             return self.refuse(ip, l4, Reason::NotOurEndpoint, entry);
         }
         if addr == uplink.addr && entry.is_some() && l4.opens() {
-            clamp_mss(&mut self.frame[..], L3, uplink.mtu - (ENCAP + IPV4 + TCP) as u16).ok_or(Reason::Truncated)?;
+            clamp_mss(&mut self.frame[..], L3 + IPV4, uplink.mtu - (ENCAP + IPV4 + TCP) as u16)
+                .ok_or(Reason::Truncated)?;
         }
         let ends = Rewrite { src: ip.src, dst: addr, src_port: l4.src_port, dst_port: port };
         rewrite(&mut self.frame[..], L3, ip, l4, &ends).ok_or(Reason::Truncated)?;

@@ -9,6 +9,7 @@ use model::{
 };
 use prost::Message;
 use prost::bytes::Bytes;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 
 impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
@@ -135,6 +136,7 @@ impl ToPb<pb::RoutedNode> for RoutedNode {
             status: self.status.to_pb().into(),
             zone: self.zone.clone(),
             meta: self.meta.clone(),
+            mtu: self.mtu.map_or(0, NonZeroU32::get),
         }
     }
 }
@@ -150,6 +152,7 @@ impl ToModel<RoutedNode> for pb::RoutedNode {
             status: enumeration::<pb::NodeStatus, _>(self.status, "status")?,
             zone: self.zone,
             meta: self.meta,
+            mtu: NonZeroU32::new(self.mtu),
         })
     }
 }

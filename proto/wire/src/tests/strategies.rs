@@ -1412,6 +1412,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
             datacenter: name.clone(),
             zone: name.clone(),
             meta: BTreeMap::from([("zone".to_owned(), name.clone())]),
+            mtu: std::num::NonZeroU32::new(1_500 * blocks.len() as u32),
             name,
             address,
             blocks,

@@ -199,7 +199,7 @@ impl Model<'_> {
             return Ok(done);
         }
         if ip.total_len as usize + ENCAP > uplink.mtu as usize {
-            return Err(Reason::TooBig);
+            return self.leave_open(); // answered; `tests/mtu.rs` covers that
         }
         set_macs(&mut self.frame[..], [0; 6], uplink.mac).ok_or(Reason::Truncated)?;
         self.send_six(&ip, &l4, dialled, &vip, &backend, Kind::Forward)
