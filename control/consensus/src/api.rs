@@ -194,8 +194,8 @@ pub enum ProposeError {
     NotLeader { leader: Option<u64> },
     #[error("this server's disk is full or does not answer; free some space, then try again")]
     Stalled,
-    /// The only voter has no room for more commands.
-    #[error("the leader's disk is full; free some space, then try again")]
+    /// No majority of the voters has room for more commands.
+    #[error("the disk is full on the only server or on too many; free some space, then try again")]
     DiskFull,
     #[error("too many commands wait for the log; try again in a moment")]
     Overloaded,

@@ -7,6 +7,7 @@
 //! Messages that promise something (a vote, or that this server holds certain entries) are held back
 //! in `ready` until the write that records the promise is acknowledged, so no caller can send them too early.
 
+mod disk_space;
 mod elections;
 mod membership;
 mod ready;
@@ -24,6 +25,7 @@ use crate::inbound::{StepError, check};
 use crate::log::Log;
 use crate::reads::Reads;
 use crate::store::{Loaded, SnapshotWrite, Write};
+use disk_space::DiskSpace;
 pub(crate) use elections::mix;
 use membership::{learners, voters};
 use ready::Outstanding;
@@ -166,6 +168,7 @@ pub struct Core {
     /// The term in which the connection from that term's leader broke; 0 once the leader is heard from again.
     hung_up_in: u64,
     spare: Spare,
+    disk_space: DiskSpace,
     effects: Vec<Effect>,
 }
 
@@ -228,6 +231,7 @@ impl Core {
             candidacies: 0,
             hung_up_in: 0,
             spare: Spare::default(),
+            disk_space: DiskSpace::default(),
             effects: Vec::new(),
         };
         core.draw_election_timeout();
@@ -247,6 +251,7 @@ impl Core {
             self.tick_without_leading();
         }
         self.hand_over_if_disk_hangs();
+        self.hand_over_if_disk_is_full();
         self.give_up_lost_snapshots();
         let failed = self.reads.tick(self.now);
         if !failed.is_empty() {
@@ -287,6 +292,7 @@ impl Core {
         if asks_for_vote && self.now < self.config.election_ticks as u64 {
             return Ok(());
         }
+        self.note_disk_report(&message);
         self.take_message(message);
         if self.leader() == Some(sender) {
             self.hung_up_in = 0;
@@ -300,6 +306,7 @@ impl Core {
         if !self.is_leader() {
             return Err(ProposeError::NotLeader { leader: self.leader() });
         }
+        self.check_disk_space()?;
         // A single voter stays the leader.
         if self.is_stalled() {
             return Err(ProposeError::Stalled);

@@ -115,6 +115,7 @@ pub(crate) struct Requests {
 impl Driver {
     /// Returns false if this server must stop. The inputs are limited by their [`Place`]s, so heartbeats stay on time.
     pub(crate) fn round(&mut self, inputs: Vec<Input>) -> bool {
+        self.core.set_disk_full(self.signs.disk_is_full.load(Ordering::Relaxed));
         if !inputs.into_iter().all(|input| self.take(input)) {
             return false;
         }
@@ -307,7 +308,6 @@ impl Driver {
         }
         put_standing(&mut lock(&self.status), standing);
         let status = self.current_status();
-        self.signs.note_voters(&status);
         self.requests.watchers.iter().for_each(|watcher| watcher(&status));
     }
 

@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use crate::api::{OnFatal, StoreError};
-use crate::driver::Input;
+use crate::driver::{Input, lock};
 use crate::inbox::Inbox;
 use crate::raft::Signs;
 use crate::store::{LogStore, Write};
 
 /// How often the disk is checked for free space while nothing is written.
 const ROOM_INTERVAL: Duration = Duration::from_millis(200);
-/// A sole voter refuses commands when less than this is left above the reserve, so that those it has accepted still fit.
+/// A disk counts as full when less than this is left above the reserve, so that the commands accepted by then still fit.
 const HEADROOM_BYTES: usize = 8 << 20;
 
 /// Runs until all senders are gone. After an error it acknowledges nothing more, because the
@@ -43,10 +43,12 @@ pub(crate) fn run(
 fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, signs: &Signs) -> Option<Vec<Write>> {
     let mut batch = Vec::new();
     loop {
-        match batch.is_empty() {
-            true => check_room(store, signs),
-            false if may_write(store, &batch, signs) => return Some(batch),
-            false => set_full(signs, true),
+        if batch.is_empty() {
+            check_room(store, signs);
+        } else if may_write(store, &batch) {
+            return Some(batch);
+        } else {
+            set_full(signs, true);
         }
         match writes.recv_timeout(ROOM_INTERVAL) {
             Ok(write) => batch.extend([write].into_iter().chain(writes.try_iter())),
@@ -56,25 +58,26 @@ fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, signs: &Signs) -> 
     }
 }
 
-/// A sole voter may use the reserve for its election, without which it could answer no consistent read. In a larger
-/// group, a server with a full disk should not be elected.
-fn may_write(store: &dyn LogStore, batch: &[Write], signs: &Signs) -> bool {
+/// Elections may use the reserve, because consistent reads need a leader.
+fn may_write(store: &dyn LogStore, batch: &[Write]) -> bool {
     let has_no_command = || batch.iter().flat_map(|write| &write.entries).all(|entry| entry.data.is_empty());
-    store.has_room(batch.iter().map(Write::bytes).sum())
-        || signs.is_sole_voter.load(Ordering::Relaxed) && has_no_command() && store.has_room_for_election()
+    store.has_room(batch.iter().map(Write::bytes).sum()) || has_no_command() && store.has_room_for_election()
 }
 
 /// Records whether the disk is too full for further commands.
 pub(crate) fn check_room(store: &dyn LogStore, signs: &Signs) {
-    let headroom = if signs.is_sole_voter.load(Ordering::Relaxed) { HEADROOM_BYTES } else { 0 };
-    set_full(signs, !store.has_room(headroom));
+    set_full(signs, !store.has_room(HEADROOM_BYTES));
 }
 
 fn set_full(signs: &Signs, is_full: bool) {
-    match (signs.disk_is_full.swap(is_full, Ordering::Relaxed), is_full) {
-        (false, true) => tracing::error!("the disk is full: this server writes nothing until there is space again"),
-        (true, false) => tracing::info!("the disk has space again: this server writes as before"),
-        _ => {}
+    if signs.disk_is_full.swap(is_full, Ordering::Relaxed) == is_full {
+        return;
+    }
+    *lock(&signs.disk_filled_at) = is_full.then(Instant::now);
+    if is_full {
+        tracing::error!("the disk is full: this server writes nothing until there is space again");
+    } else {
+        tracing::info!("the disk has space again: this server writes as before");
     }
 }
 

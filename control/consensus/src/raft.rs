@@ -65,15 +65,9 @@ struct Shared {
 #[derive(Default)]
 pub(crate) struct Signs {
     pub(crate) disk_is_full: AtomicBool,
-    /// No other server could take over if this one's disk is full.
-    pub(crate) is_sole_voter: AtomicBool,
+    /// When the disk last became full.
+    pub(crate) disk_filled_at: Mutex<Option<Instant>>,
     pub(crate) messages_refused: AtomicU64,
-}
-
-impl Signs {
-    pub(crate) fn note_voters(&self, status: &Status) {
-        self.is_sole_voter.store(status.voters == [status.id], Ordering::Relaxed);
-    }
 }
 
 /// Maximum number of queued messages from peers. Further ones are dropped; Raft repeats them.
@@ -112,9 +106,6 @@ impl Raft {
         let (bytes, bytes_max) = (command.len(), self.shared.proposal_bytes_max);
         if bytes > bytes_max {
             return refused(ProposeError::TooLarge { bytes, bytes_max }, ProposeError::Stopped);
-        }
-        if self.is_disk_full() && self.shared.signs.is_sole_voter.load(Ordering::Relaxed) {
-            return refused(ProposeError::DiskFull, ProposeError::Stopped);
         }
         self.ask(ProposeError::Overloaded, ProposeError::Stopped, |answer| Input::Propose { command, answer })
     }
@@ -207,9 +198,14 @@ impl Raft {
         self.shared.backlog.load(Ordering::Relaxed)
     }
 
-    /// Whether this server stores no commands because its disk is full.
+    /// Whether this server's disk is too full for it to accept commands.
     pub fn is_disk_full(&self) -> bool {
         self.shared.signs.disk_is_full.load(Ordering::Relaxed)
+    }
+
+    /// For how long this server's disk has been full; zero if it is not.
+    pub fn disk_full_for(&self) -> Duration {
+        lock(&self.shared.signs.disk_filled_at).map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Number of messages of peers that no correct server sends.
@@ -348,7 +344,6 @@ fn start_threads(
     let status = Arc::new(Mutex::new(first_status(config.id, &core)));
     let applied = Arc::new(AtomicU64::new(core.applied()));
     let (backlog, signs) = (Arc::<AtomicUsize>::default(), Arc::<Signs>::default());
-    signs.note_voters(&lock(&status));
     io::check_room(store.as_ref(), &signs);
     let (on_fatal, started) = (config.on_fatal.clone(), Instant::now());
     let inbox = Inbox::new(Driver {

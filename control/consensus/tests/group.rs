@@ -459,17 +459,48 @@ fn a_full_disk_costs_leadership_until_it_has_space_again() {
     a_disk_out_of_use_costs_leadership(|disk| &disk.full);
 }
 
-fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
+fn group_on_bad_disks(directory: &tempfile::TempDir) -> (Vec<BadDisk>, Vec<Raft>) {
     let network = Network::default();
-    let directory = tempfile::tempdir().unwrap();
     let disks: Vec<BadDisk> = (0..3).map(|_| BadDisk::default()).collect();
-    let rafts: Vec<Raft> = (1..=3)
-        .map(|id| {
-            let data_dir = directory.path().join(id.to_string());
-            let config = Config { bootstrap: Some(vec![1, 2, 3]), data_dir, ..config(id, &directory, id) };
-            start_on(&disks[id as usize - 1], &network, config).0
-        })
-        .collect();
+    let start = |id: u64| {
+        let data_dir = directory.path().join(id.to_string());
+        let config = Config { bootstrap: Some(vec![1, 2, 3]), data_dir, ..config(id, directory, id) };
+        start_on(&disks[id as usize - 1], &network, config).0
+    };
+    let rafts = (1..=3).map(start).collect();
+    (disks, rafts)
+}
+
+#[test]
+fn a_group_without_a_majority_of_free_disks_refuses_writes_and_answers_reads() {
+    let directory = tempfile::tempdir().unwrap();
+    let (disks, rafts) = group_on_bad_disks(&directory);
+    let propose = |command: &[u8]| rafts.iter().map(|raft| wait(raft.propose(command.to_vec()))).collect::<Vec<_>>();
+    let leading = || rafts.iter().position(|raft| raft.status().role == Role::Leader);
+    let answers_reads = || rafts.iter().all(|raft| wait(raft.read_index()).is_ok());
+    eventually("a leader", answers_reads);
+    disks.iter().for_each(|disk| disk.full.store(true, Ordering::Relaxed));
+    eventually("all notice", || rafts.iter().all(Raft::is_disk_full));
+    eventually("the leader refuses", || propose(b"refused").contains(&Err(ProposeError::DiskFull)));
+    eventually("all answer reads", answers_reads);
+
+    // Elections still work, and a leader with room refuses for its followers.
+    disks[0].full.store(false, Ordering::Relaxed);
+    eventually("the one with room leads", || {
+        rafts.iter().for_each(|raft| raft.transfer_leader(1));
+        leading() == Some(0) && !rafts[0].is_disk_full()
+    });
+    eventually("all answer reads", answers_reads);
+    eventually("it refuses", || propose(b"refused").contains(&Err(ProposeError::DiskFull)));
+
+    disks[1].full.store(false, Ordering::Relaxed);
+    eventually("a majority takes commands", || propose(b"after").iter().any(Result::is_ok));
+    rafts.iter().for_each(Raft::shutdown);
+}
+
+fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
+    let directory = tempfile::tempdir().unwrap();
+    let (disks, rafts) = group_on_bad_disks(&directory);
     let leading = || rafts.iter().position(|raft| raft.status().role == Role::Leader);
     eventually("a leader", || leading().is_some());
     let hung = leading().unwrap();
@@ -479,7 +510,10 @@ fn a_disk_out_of_use_costs_leadership(fault: fn(&BadDisk) -> &AtomicBool) {
     eventually("another one leads", || others().any(|raft| raft.status().role == Role::Leader));
     let next = others().find(|raft| raft.status().role == Role::Leader).unwrap();
     wait(next.propose(b"goes on".to_vec())).unwrap();
-    assert_eq!(wait(lost).unwrap_err(), ProposeError::Dropped);
+    // A leader that has noticed its full disk refuses the command.
+    let error = wait(lost).unwrap_err();
+    let is_refused = rafts[hung].is_disk_full() && matches!(error, ProposeError::NotLeader { .. });
+    assert!(error == ProposeError::Dropped || is_refused, "{error}");
     fault(&disks[hung]).store(false, Ordering::Relaxed);
     eventually("the hung one catches up", || rafts[hung].status().applied >= next.status().applied);
     rafts.iter().for_each(Raft::shutdown);
@@ -500,8 +534,8 @@ fn a_lone_server_with_a_full_disk_refuses_writes_until_it_has_space_again() {
 
     // It starts on the full disk, and its reads cover every acknowledged command.
     let (raft, journal) = start_on(&disk, &network, config);
-    assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
     eventually("it answers reads", || wait(raft.read_index()).is_ok());
+    assert_eq!(wait(raft.propose(b"refused".to_vec())), Err(ProposeError::DiskFull));
     assert_eq!(journal.0.lock().unwrap().len(), 1);
     disk.full.store(false, Ordering::Relaxed);
     eventually("it takes commands", || wait(raft.propose(b"after".to_vec())).is_ok());

@@ -8,6 +8,7 @@ use crate::datadir::DataDir;
 use crate::events::Events;
 use crate::peers::Peers;
 use crate::raft_thread::RaftThread;
+use crate::rpc::DISK_FULL;
 use crate::scheduling::Planning;
 use crate::sent::{Awaited, Fate, Sent};
 use crate::sessions::Sessions;
@@ -33,6 +34,8 @@ const RESTORE_FOR: Duration = Duration::from_secs(600);
 const SETTLE_FOR: Duration = Duration::from_secs(2);
 /// How long to wait for an answer from a leader that has been replaced.
 const LAST_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+/// How long a leader whose disk is full may take to hand over.
+const HANDOVER_WITHIN: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 const READ_FOR: Duration = Duration::from_secs(5);
 /// How long to wait until an acknowledged write is applied on this server.
@@ -69,6 +72,7 @@ pub(crate) struct Member {
     /// Held while this server's own certificate is renewed.
     pub renewing: tokio::sync::Mutex<()>,
     pub data_dir: DataDir,
+    pub duty_stats: crate::duty_stats::DutyStats,
     /// Set from the start after a recovery until the lost servers are removed from the membership.
     /// Should any of them be alive after all, its calls are refused meanwhile.
     pub is_recovering: AtomicBool,
@@ -114,9 +118,13 @@ pub enum ProposeError {
     )]
     DiskStalled,
     #[error(
-        "this server's disk is full, so nothing was written; free some space in its data directory, then try again"
+        "the disk is full on the only server or on too many, so nothing was written; free some space in their data directories, then try again"
     )]
     DiskFull,
+    #[error(
+        "this server's disk is full and no leader takes writes, so nothing was written; free some space in the servers' data directories, then try again"
+    )]
+    DiskFullWithoutLeader,
     #[error("too many commands wait; try again in a moment")]
     Overloaded,
     #[error("{reason}")]
@@ -183,8 +191,10 @@ impl Member {
             };
             let unsent = match missed {
                 Missed::Final(error) => return Err(after(uncertain, error)),
-                // Servers with full disks elect nobody.
-                Missed::NotSent(ProposeError::NoLeader) if self.raft.is_disk_full() => ProposeError::DiskFull,
+                // Servers that have no room even for an election stay without a leader.
+                Missed::NotSent(_) if self.raft.disk_full_for() > HANDOVER_WITHIN => {
+                    return Err(after(uncertain, ProposeError::DiskFullWithoutLeader));
+                }
                 Missed::NotSent(error) => error,
                 Missed::Unknown | Missed::Late => match self.fate(&envelope.command, &awaited).await {
                     Fate::Applied(outcome) => return outcome.map_err(ProposeError::Refused),
@@ -482,6 +492,7 @@ fn missed_here(error: consensus::ProposeError) -> Missed {
 /// Interprets the status codes of the Propose call, see [`crate::rpc`].
 fn missed_there(status: tonic::Status) -> Missed {
     match status.code() {
+        Code::FailedPrecondition if status.metadata().contains_key(DISK_FULL) => Missed::Final(ProposeError::DiskFull),
         Code::FailedPrecondition => Missed::NotSent(ProposeError::NotTaken(status.message().to_owned())),
         Code::ResourceExhausted => Missed::Final(ProposeError::Overloaded),
         Code::OutOfRange => Missed::Final(ProposeError::TooLarge { reason: status.message().to_owned() }),
@@ -541,5 +552,7 @@ mod tests {
         let status = tonic::Status::failed_precondition(consensus::ProposeError::Stalled.to_string());
         let Missed::NotSent(error) = missed_there(status) else { panic!("it can be sent again") };
         assert!(error.to_string().contains("disk is full"), "{error}");
+        let status = crate::rpc::status_of_propose(consensus::ProposeError::DiskFull);
+        assert!(matches!(missed_there(status), Missed::Final(ProposeError::DiskFull)));
     }
 }

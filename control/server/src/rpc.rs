@@ -8,6 +8,7 @@ use crate::pb;
 use crate::pb::agents_server::{Agents, AgentsServer};
 use crate::pb::join_server::{Join, JoinServer};
 use crate::pb::regions_server::{Regions, RegionsServer};
+use crate::pb::self_drain_server::{SelfDrain, SelfDrainServer};
 use crate::pb::servers_server::{Servers, ServersServer};
 use crate::refusals::{Counted, Refusal};
 use crate::rpc_connections::{Connection, Peer, Tally};
@@ -34,6 +35,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// How long calls in progress may take to finish when the server stops.
 const GRACE: Duration = Duration::from_secs(1);
+const SELF_DRAIN_BYTES_MAX: usize = 1024;
 const PING_INTERVAL: Duration = Duration::from_secs(2);
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -96,8 +98,10 @@ fn services(member: &Arc<Member>) -> Routes {
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
     let regions = RegionsServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let join = JoinServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let drains = SelfDrainServer::new(service.clone()).max_decoding_message_size(SELF_DRAIN_BYTES_MAX);
     let refusals = &member.refusals;
     Routes::new(Counted::new(join, refusals))
+        .add_service(InterceptedService::new(Counted::new(drains, refusals), only(Role::Agent, service.clone())))
         .add_service(InterceptedService::new(Counted::new(agents, refusals), only(Role::Agent, service.clone())))
         .add_service(InterceptedService::new(Counted::new(regions, refusals), only(Role::Region, service.clone())))
         .add_service(InterceptedService::new(Counted::new(servers, refusals), only(Role::Server, service)))
@@ -248,6 +252,20 @@ impl Agents for Service {
     async fn identify(&self, request: Request<pb::IdentifyRequest>) -> Result<Response<pb::IdentifyReply>, Status> {
         let node_id = self.require_node(&request)?;
         Ok(Response::new(workload::issue(&self.0, node_id, request.into_inner()).await?))
+    }
+}
+
+#[tonic::async_trait]
+impl SelfDrain for Service {
+    async fn drain(&self, request: Request<pb::SelfDrainRequest>) -> Result<Response<pb::SelfDrainReply>, Status> {
+        let node_id = self.require_node(&request)?;
+        Ok(Response::new(crate::self_drain::drain(&self.0, node_id, request.into_inner()).await?))
+    }
+
+    async fn end_drain(&self, request: Request<pb::EndSelfDrainRequest>) -> Result<Response<pb::Done>, Status> {
+        let node_id = self.require_node(&request)?;
+        crate::self_drain::end(&self.0, node_id, request.into_inner().id).await?;
+        Ok(Response::new(pb::Done {}))
     }
 }
 
@@ -412,13 +430,21 @@ fn valid_until<T>(request: &Request<T>) -> Option<SystemTime> {
     Some(request.extensions().get::<Peer>()?.certificate.as_ref()?.as_ref().ok()?.valid_until)
 }
 
+/// Metadata of a refusal that is final until space is freed. Servers of earlier releases see only the code, and try again.
+pub(crate) const DISK_FULL: &str = "meshctl-disk-full";
+
 /// Maps errors to status codes, by which the server that forwarded the command tells them apart in
 /// [`Member::propose`].
-fn status_of_propose(error: consensus::ProposeError) -> Status {
+pub(crate) fn status_of_propose(error: consensus::ProposeError) -> Status {
     use consensus::ProposeError as Cause;
     let text = error.to_string();
     match error {
-        Cause::NotLeader { .. } | Cause::Stalled | Cause::DiskFull => Status::failed_precondition(text),
+        Cause::NotLeader { .. } | Cause::Stalled => Status::failed_precondition(text),
+        Cause::DiskFull => {
+            let mut status = Status::failed_precondition(text);
+            status.metadata_mut().insert(DISK_FULL, tonic::metadata::MetadataValue::from_static("true"));
+            status
+        }
         Cause::Overloaded => Status::resource_exhausted(text),
         Cause::TooLarge { .. } => Status::out_of_range(text),
         Cause::Dropped => Status::aborted(text),

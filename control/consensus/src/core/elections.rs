@@ -74,7 +74,12 @@ impl Core {
     }
 
     pub(super) fn call_successor(&mut self) {
+        self.call_successor_among(|_| true);
+    }
+
+    pub(super) fn call_successor_among(&mut self, is_suitable: impl Fn(u64) -> bool) {
         let others = self.conf_state.voters.iter().filter(|id| **id != self.config.id && self.is_active(**id));
+        let others = others.filter(|id| is_suitable(**id));
         let matched = |id: &&u64| self.raw.raft.prs().get(**id).map_or(0, |progress| progress.matched);
         if let Some(successor) = others.max_by_key(matched).copied() {
             self.transfer_leader(successor);

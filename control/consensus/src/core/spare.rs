@@ -48,7 +48,8 @@ impl Core {
     }
 
     /// Sends a message, now or later.
-    pub(super) fn send(&mut self, message: Message) {
+    pub(super) fn send(&mut self, mut message: Message) {
+        self.add_disk_report(&mut message);
         if message.msg_type() != MessageType::MsgAppend {
             return self.send_now(&message);
         }

@@ -46,6 +46,7 @@ impl From<ProposeError> for HttpError {
             ProposeError::NotTaken(_)
             | ProposeError::DiskStalled
             | ProposeError::DiskFull
+            | ProposeError::DiskFullWithoutLeader
             | ProposeError::OutcomeUnknown
             | ProposeError::Answer(_) => Self::internal(text),
         }

@@ -200,6 +200,7 @@ impl Session {
                     ProposeError::Overloaded
                         | ProposeError::DiskStalled
                         | ProposeError::DiskFull
+                        | ProposeError::DiskFullWithoutLeader
                         | ProposeError::OutcomeUnknown
                 ) {
                     return error.to_string();
