@@ -64,6 +64,17 @@ const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/kern
 /// Directories whose sources may use the generated protobuf types.
 const PROTOBUF_ALLOWED: [&str; 4] = ["proto/wire", "control/server", "node-agent/agent", "tests/storage"];
 
+/// Functions that join a plain name with a namespace. HTTP handlers use the validated types of `identifiers.rs` instead.
+const JOINING_WORDS: [&str; 7] = [
+    "JobId::new(",
+    "JobId::in_default(",
+    "JobId::from_text(",
+    ".beside(",
+    "namespace::key",
+    "variable_key(",
+    "catalog.variable(",
+];
+
 pub fn run() -> Result<()> {
     let metadata = metadata()?;
     let mut breaches = dependency_breaches(&Graph::read(&metadata)?);
@@ -203,6 +214,13 @@ fn source_breaches(file: &Path, text: &str) -> Vec<String> {
     {
         breaches.push(format!("{}: generated protobuf types stop at wire and the gRPC handlers", file.display()));
     }
+    if within(&["control/server/src/http"]) && !file.ends_with("identifiers.rs") {
+        let imports_key = |line: &str| line.starts_with("use model::namespace::") && line.contains("key");
+        let joins = |line: &str| imports_key(line) || JOINING_WORDS.iter().any(|word| line.contains(word));
+        for (number, _) in code_lines(text).filter(|(_, line)| joins(line)) {
+            breaches.push(format!("{}:{number}: use `NamespaceName` to put a name into a namespace", file.display()));
+        }
+    }
     if !is_test && is_in_pure_crate(file) {
         for (number, line) in code_lines(text) {
             for word in IMPURE_WORDS.iter().filter(|word| line.contains(**word)) {
@@ -279,6 +297,13 @@ mod tests {
         let text = "//! Owns it.\nfn f() { std::time::Instant::now(); }\n#[cfg(test)]\nmod tests { use std::fs; }\n";
         let breaches = source_breaches(Path::new("control/scheduler/src/lib.rs"), text);
         assert_eq!(breaches, ["control/scheduler/src/lib.rs:2: a crate that decides says `Instant::now`"]);
+    }
+
+    #[test]
+    fn only_validated_names_are_joined_with_namespaces() {
+        let text = "//! Owns it.\nuse model::namespace::{DEFAULT, key};\nfn f() { JobId::new(a, b); }\n";
+        assert_eq!(source_breaches(Path::new("control/server/src/http/jobs.rs"), text).len(), 2);
+        assert!(source_breaches(Path::new("control/server/src/http/identifiers.rs"), text).is_empty());
     }
 
     #[test]

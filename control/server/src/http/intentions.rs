@@ -2,6 +2,7 @@
 
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
+use super::identifiers::{InvalidIdentifier, Name, NamespaceName};
 use super::options::Options;
 use super::store::cas;
 use crate::connect::rules;
@@ -9,7 +10,7 @@ use crate::member::Member;
 use api::read_body;
 use axum::extract::State;
 use model::connect::ANY;
-use model::namespace::{DEFAULT, key, split};
+use model::namespace::{DEFAULT, split};
 use model::{Command, Index, Intention, IntentionChange, Table};
 use serde::Deserialize;
 use serde_json::{Value, json as value};
@@ -90,19 +91,19 @@ async fn change(member: &Member, options: &Options, change: IntentionChange) -> 
 }
 
 fn sides(options: &Options) -> Result<(String, String), HttpError> {
-    let side = |name: &str| {
-        let given = options.get(name).map(side_of);
-        given.ok_or_else(|| HttpError::bad_request(format!("{name}: required query parameter")))
+    let side = |name: &str| match options.get(name) {
+        Some(written) => side_of(written).map_err(|error| HttpError::bad_request(format!("{name}: {error}"))),
+        None => Err(HttpError::bad_request(format!("{name}: required query parameter"))),
     };
     Ok((side("source")?, side("destination")?))
 }
 
 /// The key of a service written as `name` or `namespace/name`.
-fn side_of(written: &str) -> String {
-    match written.rsplit_once('/') {
+fn side_of(written: &str) -> Result<String, InvalidIdentifier> {
+    Ok(match written.rsplit_once('/') {
         Some((_, ANY)) | None => written.trim_start_matches("default/").to_owned(),
-        Some((namespace, name)) => key(namespace, name).into_owned(),
-    }
+        Some((namespace, name)) => NamespaceName::parse(namespace)?.key(&Name::try_from(name.to_owned())?),
+    })
 }
 
 pub(super) fn view(intention: &Intention) -> Value {
@@ -133,9 +134,10 @@ mod tests {
     #[test]
     fn services_of_other_namespaces_are_written_as_consul_writes_them() {
         for (written, expected) in [("web", "web"), ("*", "*"), ("blue/web", "web@blue"), ("default/web", "web")] {
-            assert_eq!(side_of(written), expected);
+            assert_eq!(side_of(written).unwrap(), expected);
         }
-        assert_eq!(side_of("default/*"), "*");
-        assert_eq!(side_of("blue/*"), "blue/*", "which the catalog refuses");
+        assert_eq!(side_of("default/*").unwrap(), "*");
+        assert_eq!(side_of("blue/*").unwrap(), "blue/*", "which the catalog refuses");
+        assert!(side_of("red@blue/web").is_err());
     }
 }

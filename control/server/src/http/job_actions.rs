@@ -3,6 +3,7 @@
 
 use super::answer::{Answer, HttpError, json};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::jobs::find;
 use super::options::Options;
 use crate::evals;
@@ -50,7 +51,7 @@ struct EvalOptions {
     force_reschedule: bool,
 }
 
-pub(super) async fn dispatch(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn dispatch(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let request: DispatchRequest = read_body(&body)?;
     let payload = request.payload.unwrap_or_default();
     let payload = BASE64_STANDARD.decode(payload);
@@ -90,7 +91,7 @@ fn made_with(catalog: &Catalog, parent: &JobId, token: &str) -> Option<JobId> {
     children.next().map(|child| child.id.clone())
 }
 
-pub(super) async fn force_periodic(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn force_periodic(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     member.read_barrier().await?;
     let job = find(&member.snapshot(), &options, &id)?.clone();
     if job.periodic.is_none() {
@@ -104,7 +105,7 @@ pub(super) async fn force_periodic(State(member): Shared, Path(id): Path<String>
     evaluated(&member, &options, command, eval_id).await
 }
 
-pub(super) async fn evaluate(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn evaluate(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let request: EvaluateRequest = if body.is_empty() { EvaluateRequest::default() } else { read_body(&body)? };
     member.read_barrier().await?;
     let job = find(&member.snapshot(), &options, &id)?.clone();
@@ -120,7 +121,7 @@ pub(super) async fn evaluate(State(member): Shared, Path(id): Path<String>, opti
     evaluated(&member, &options, Command::UpsertEvals(vec![eval]), eval_id).await
 }
 
-pub(super) async fn restart(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn restart(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     member.read_barrier().await?;
     let job = find(&member.snapshot(), &options, &id)?.clone();
     let eval = evals::for_job(&job, EvalTrigger::JobRegister);
@@ -139,13 +140,13 @@ async fn evaluated(member: &Member, options: &Options, command: Command, eval_id
     Ok(json(member, options, index, &answer))
 }
 
-pub(super) async fn set_stable(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn set_stable(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let StableRequest { job_version: version, stable } = read_body(&body)?;
     let index = member.propose(Command::MarkStable { job_id: options.job_id(&id), version, stable }).await?.index;
     Ok(json(&member, &options, index, &json_value!({ "JobModifyIndex": index.0, "Index": index.0 })))
 }
 
-pub(super) async fn revert(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn revert(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let request: nomad::JobRevertRequest = read_body(&body)?;
     change_job(&member, &options, &id, |catalog, job| {
         if let Some(expected) = request.enforce_prior_version.filter(|expected| *expected != job.version) {
@@ -167,7 +168,7 @@ pub(super) async fn revert(State(member): Shared, Path(id): Path<String>, option
 async fn change_job(
     member: &Member,
     options: &Options,
-    id: &str,
+    id: &Name,
     make: impl FnOnce(&Catalog, &Arc<Job>) -> Result<Job, HttpError>,
 ) -> Answer {
     member.read_barrier().await?;

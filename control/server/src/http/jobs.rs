@@ -3,6 +3,7 @@
 use super::allocs::stub;
 use super::answer::{Answer, HttpError, json, matching, show, show_by};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::options::Options;
 use super::regions::check_job;
 use super::{namespaces, offload, scheduler};
@@ -44,11 +45,11 @@ pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer 
     .await
 }
 
-pub(super) async fn read(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn read(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &JOB_TABLES, |catalog| Ok(shown_job(catalog, find(catalog, &options, &id)?))).await
 }
 
-pub(super) async fn versions(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn versions(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Jobs], |catalog| {
         let job = find(catalog, &options, &id)?;
         let versions: Vec<nomad::Job> =
@@ -61,7 +62,7 @@ pub(super) async fn versions(State(member): Shared, Path(id): Path<String>, opti
 }
 
 /// The counts of a job, including the state of its child jobs.
-pub(super) async fn summary(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn summary(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let job_id = options.job_id(&id);
     let index = |catalog: &Catalog| {
         let children = catalog.children(&job_id).map(|child| newest_of(catalog, &child.id, &JOB_TABLES));
@@ -82,7 +83,7 @@ pub(super) async fn summary(State(member): Shared, Path(id): Path<String>, optio
 pub(super) async fn show_of<T: Serialize>(
     member: &Member,
     options: &Options,
-    id: &str,
+    id: &Name,
     tables: &[Table],
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
 ) -> Answer {
@@ -105,7 +106,7 @@ fn newest_of(catalog: &Catalog, id: &JobId, tables: &[Table]) -> Index {
     tables.iter().filter_map(of_table).fold(of_job, Index::max)
 }
 
-pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn allocations(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Allocs], |catalog| {
         let id = options.job_id(&id);
         let allocs = catalog.allocs_of_job(&id);
@@ -114,7 +115,7 @@ pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, o
     .await
 }
 
-pub(super) async fn evaluations(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn evaluations(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Evals], |catalog| {
         let id = options.job_id(&id);
         let evals = catalog.evals_of_job(&id);
@@ -204,7 +205,7 @@ pub(super) async fn propose_job(
     Ok(json(member, options, index, &answer))
 }
 
-pub(super) async fn deregister(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn deregister(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let wrong = |text: &str| HttpError::bad_request(format!("eval_priority: `{text}` is no number"));
     let asked: Option<i64> =
         options.get("eval_priority").map(|text| text.parse().map_err(|_| wrong(text))).transpose()?;
@@ -324,7 +325,7 @@ pub(super) async fn read_job(
     Ok(Job { region: member.region.clone(), ..job })
 }
 
-pub(super) fn find<'a>(catalog: &'a Catalog, options: &Options, name: &str) -> Result<&'a Arc<Job>, HttpError> {
+pub(super) fn find<'a>(catalog: &'a Catalog, options: &Options, name: &Name) -> Result<&'a Arc<Job>, HttpError> {
     let missing = || match catalog.check_namespace(options.namespace()) {
         Ok(()) => HttpError::not_found("job not found"),
         Err(reason) => HttpError::not_found(reason),

@@ -9,7 +9,7 @@ use super::answer::HttpError;
 use super::closed_to_nodes;
 use super::evals::find_eval;
 use super::event_rpc;
-use super::identifiers;
+use super::identifiers::{self, Name, NamespaceName};
 use super::locks::Through;
 use super::may_be_broken_off;
 use super::nodes::find_node;
@@ -44,7 +44,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
 use model::access::TaskScope;
-use model::namespace::{DEFAULT, key};
+use model::namespace::DEFAULT;
 use model::{Allocation, Job, JobId, NodeId, Table, TaskDriver, VolumeKind};
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
@@ -436,6 +436,12 @@ impl Wanted {
         self.names.first().map_or("", String::as_str)
     }
 
+    /// The catalog's name for the service in the path; `None` if a name is invalid.
+    fn service_key(&self) -> Option<String> {
+        let namespace = NamespaceName::parse(self.namespace.as_deref().unwrap_or_default()).ok()?;
+        Some(namespace.key(&Name::try_from(self.first().to_owned()).ok()?))
+    }
+
     /// Whether the request is about an allocation, an evaluation or a deployment, whose namespace is that
     /// of its job.
     fn is_of_a_job(&self) -> bool {
@@ -494,12 +500,12 @@ impl Wanted {
             Key(Read) if self.recurses => lacks(Ask::Any { kind: Kind::Key, verb: Read }),
             KeysBelow(verb) if self.recurses => lacks(Ask::Below { kind: Kind::Key, prefix: self.first(), verb }),
             Key(verb) | KeysBelow(verb) => lacks(Ask::Thing { kind: Kind::Key, name: self.first(), verb }),
-            // Service names are not case-sensitive for Consul's clients.
-            OfService(Read) => {
-                let name = key(asked, self.first());
-                lacks(Ask::Service { namespace: asked, name: catalog.registered_name(&name), verb: Read })
+            OfService(verb) => {
+                let Some(key) = self.service_key() else { return lacks(Ask::Management) };
+                // Service names are not case-sensitive for Consul's clients.
+                let name = if verb == Read { catalog.registered_name(&key) } else { &key };
+                lacks(Ask::Service { namespace: asked, name, verb })
             }
-            OfService(verb) => lacks(Ask::Service { namespace: asked, name: &key(asked, self.first()), verb }),
             Services => lacks_in(asked, ReadJob).and_then(|_| lacks(Ask::Any { kind: Kind::Service, verb: Read })),
             OfVariable(verb) => lacks(Ask::Variable { namespace: asked, path: self.first(), verb }),
             Exec if self.alloc(catalog).is_some_and(|alloc| is_on_the_node(alloc)) => lacks_of_job(AllocNodeExec),

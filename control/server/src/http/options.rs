@@ -1,7 +1,7 @@
 //! Query parameters shared by most routes, and blocking queries.
 
 use super::answer::{HttpError, newest};
-use super::identifiers;
+use super::identifiers::{Name, NamespaceName};
 use super::needs::denied;
 use crate::callers::Caller;
 use crate::member::{Member, shown_index};
@@ -12,8 +12,7 @@ use axum::extract::{FromRequestParts, Query};
 use axum::http::Method;
 use axum::http::request::Parts;
 use catalog::Catalog;
-use model::namespace::{self, DEFAULT};
-use model::{Index, JobId, Table};
+use model::{Index, JobId, Table, Variable};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -58,6 +57,7 @@ pub(crate) struct Options {
     pub filter: Option<Filter>,
     /// Maximum number of rows in one answer.
     pub per_page: Option<usize>,
+    namespace: NamespaceName,
     parameters: Parameters,
 }
 
@@ -120,12 +120,12 @@ impl Options {
         };
         let (stale, pretty) = (parameters.is_set("stale"), parameters.is_set("pretty"));
         let given = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
-        given("namespace").map_or(Ok(()), |name| identifiers::check_namespace(name))?;
+        let namespace = NamespaceName::parse(given("namespace").map_or("", String::as_str))?;
         let filter = given("filter").map(|text| Filter::parse(text)).transpose()?;
         let wrong = |text: &str| HttpError::bad_request(format!("per_page: `{text}` is no number"));
         let per_page = given("per_page").map(|text| text.parse().map_err(|_| wrong(text))).transpose()?;
         let per_page = per_page.filter(|rows| *rows > 0);
-        Ok(Self { index, wait: wait.min(WAIT_MAX), stale, pretty, caller, filter, per_page, parameters })
+        Ok(Self { index, wait: wait.min(WAIT_MAX), stale, pretty, caller, filter, per_page, namespace, parameters })
     }
 
     /// Whether this server may answer from its own state without confirming that it is current.
@@ -154,16 +154,24 @@ impl Options {
 
     /// The requested namespace, which for lists may be [`EVERYWHERE`].
     pub fn namespace(&self) -> &str {
-        self.get("namespace").unwrap_or(DEFAULT)
+        self.namespace.as_str()
     }
 
-    pub fn job_id(&self, name: &str) -> JobId {
-        JobId::new(self.namespace(), name)
+    pub fn namespace_name(&self) -> &NamespaceName {
+        &self.namespace
+    }
+
+    pub fn job_id(&self, name: &Name) -> JobId {
+        self.namespace.job_id(name)
     }
 
     /// The catalog's name for a service or volume in the requested namespace.
-    pub fn key(&self, name: &str) -> String {
-        namespace::key(self.namespace(), name).into_owned()
+    pub fn key(&self, name: &Name) -> String {
+        self.namespace.key(name)
+    }
+
+    pub fn find_variable<'a>(&self, catalog: &'a Catalog, path: &Name) -> Option<&'a Arc<Variable>> {
+        self.namespace.find_variable(catalog, path)
     }
 
     /// The namespaces that a list covers: the requested one, or all in which the caller has the capability.

@@ -2,6 +2,7 @@
 
 use super::answer::{Answer, HttpError, json};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::options::Options;
 use crate::member::Member;
 use api::read_body;
@@ -40,7 +41,7 @@ fn datacenter() -> String {
 
 pub(super) async fn register(
     State(member): Shared,
-    Path(service): Path<String>,
+    Path(service): Path<Name>,
     options: Options,
     body: Whole,
 ) -> Answer {
@@ -59,7 +60,7 @@ pub(super) async fn register(
 /// would be registered again at once.
 pub(super) async fn deregister(
     State(member): Shared,
-    Path((service, id)): Path<(String, String)>,
+    Path((service, id)): Path<(Name, String)>,
     options: Options,
 ) -> Answer {
     let service = options.key(&service);

@@ -2,6 +2,7 @@
 //! better placed elsewhere.
 
 use super::answer::{Answer, HttpError, json};
+use super::identifiers::Name;
 use super::jobs::find;
 use super::options::Options;
 use crate::member::Member;
@@ -19,7 +20,7 @@ type Shared = State<Arc<Member>>;
 const MOVES_MAX: usize = 100;
 
 /// For each group, all nodes from best to worst, with the parts of the score or all reasons against the node.
-pub(super) async fn scores(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn scores(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let catalog = member.snapshot();
     let job = find(&catalog, &options, &id)?;
     Ok(json(&member, &options, catalog.index(), &scores_of(&catalog, job)))

@@ -3,6 +3,7 @@
 use super::allocs::stub;
 use super::answer::{Answer, HttpError, json, show, show_row};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::jobs::show_of;
 use super::options::Options;
 use super::prefix::find;
@@ -42,7 +43,7 @@ pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, o
     .await
 }
 
-pub(super) async fn of_job(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn of_job(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Deployments], |catalog| {
         let job_id = options.job_id(&id);
         let of_job = catalog.deployments_of_job(&job_id);
@@ -52,7 +53,7 @@ pub(super) async fn of_job(State(member): Shared, Path(id): Path<String>, option
 }
 
 /// The newest deployment of a job; `null` if there is none, as in Nomad.
-pub(super) async fn latest_of_job(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn latest_of_job(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Deployments], |catalog| {
         Ok(catalog.latest_deployment(&options.job_id(&id)).map(|latest| nomad::Deployment::from(latest.as_ref())))
     })

@@ -3,6 +3,7 @@
 
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::jobs::{JOB_TABLES, find, show_of};
 use super::options::Options;
 use crate::evals;
@@ -24,7 +25,7 @@ type Shared = State<Arc<Member>>;
 /// Maximum size of an event's message and metadata.
 const WORDS_BYTES_MAX: usize = 16 << 10;
 
-pub(super) async fn scale(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn scale(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let request: nomad::JobScaleRequest = read_body(&body)?;
     member.read_barrier().await?;
     let catalog = member.snapshot();
@@ -89,7 +90,7 @@ pub(super) fn keep_counts(catalog: &Catalog, job: &mut Job) -> Index {
     catalog.job_indices(&job.id).map_or(Index(0), |indices| indices.job_modified)
 }
 
-pub(super) async fn status(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn status(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &JOB_TABLES, |catalog| Ok(status_of(catalog, find(catalog, &options, &id)?))).await
 }
 

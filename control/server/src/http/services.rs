@@ -2,6 +2,7 @@
 
 use super::allocs::find_alloc;
 use super::answer::{Answer, HttpError, json, matching, show};
+use super::identifiers::Name;
 use super::options::{EVERYWHERE, Options};
 use crate::member::Member;
 use crate::waits::Topic;
@@ -59,7 +60,7 @@ pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer 
     .await
 }
 
-pub(super) async fn read(State(member): Shared, Path(name): Path<String>, options: Options) -> Answer {
+pub(super) async fn read(State(member): Shared, Path(name): Path<Name>, options: Options) -> Answer {
     let name = options.key(&name);
     let choice = options.get("choose").map(Choice::read).transpose()?;
     let catalog =
@@ -95,7 +96,7 @@ impl Choice {
     }
 }
 
-pub(super) async fn of_job(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn of_job(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let catalog = options.settle(&member, &[Table::Services]).await?;
     let job = super::jobs::find(&catalog, &options, &id)?;
     let instances = catalog.allocs_of_job(&job.id).flat_map(|alloc| catalog.instances_of_alloc(alloc.id));

@@ -2,6 +2,7 @@
 
 use super::answer::{Answer, HttpError, matching, show};
 use super::body::Whole;
+use super::identifiers::{InvalidIdentifier, Name, NamespaceName};
 use super::jobs::{JOB_TABLES, shown_job, status};
 use super::options::{EVERYWHERE, Options};
 use crate::member::Member;
@@ -26,7 +27,7 @@ struct Body {
 #[derive(Deserialize)]
 struct Named {
     #[serde(alias = "ID")]
-    id: String,
+    id: Name,
     #[serde(alias = "Namespace", default)]
     namespace: String,
 }
@@ -34,7 +35,7 @@ struct Named {
 pub(super) async fn list(State(member): State<Arc<Member>>, mut options: Options, body: Whole) -> Answer {
     let Body { jobs, include_children } = if body.is_empty() { Body::default() } else { read_body(&body)? };
     let with_children = include_children || options.is_true("include_children") || !jobs.is_empty();
-    let named: BTreeSet<JobId> = jobs.into_iter().map(|job| of(&options, job)).collect();
+    let named: BTreeSet<JobId> = jobs.into_iter().map(|job| of(&options, job)).collect::<Result<_, _>>()?;
     let filter = options.filter.take();
     let [first, second, third] = JOB_TABLES;
     show(&member, &options, &[first, second, third, Table::Deployments], |catalog| {
@@ -49,9 +50,11 @@ pub(super) async fn list(State(member): State<Arc<Member>>, mut options: Options
     .await
 }
 
-fn of(options: &Options, Named { id, namespace }: Named) -> JobId {
-    let asked = if options.namespace() == EVERYWHERE { model::namespace::DEFAULT } else { options.namespace() };
-    JobId::new(if namespace.is_empty() { asked } else { &namespace }, id)
+fn of(options: &Options, Named { id, namespace }: Named) -> Result<JobId, InvalidIdentifier> {
+    if namespace.is_empty() && options.namespace() != EVERYWHERE {
+        return Ok(options.job_id(&id));
+    }
+    Ok(NamespaceName::parse(&namespace)?.job_id(&id))
 }
 
 fn shown(catalog: &Catalog, job: &Job) -> Value {

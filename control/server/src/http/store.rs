@@ -3,6 +3,7 @@
 
 use super::answer::{Answer, HttpError, json, write};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::options::{EVERYWHERE, Options};
 use super::variable_locks::{self, LockBody, Operation};
 use crate::member::{Member, ProposeError, shown_index};
@@ -247,8 +248,8 @@ pub(super) async fn variables(State(member): Shared, options: Options) -> Answer
     .await
 }
 
-pub(super) async fn variable(State(member): Shared, Path(path): Path<String>, options: Options) -> Answer {
-    let find = |catalog: &Catalog| catalog.variable(options.namespace(), &path).cloned();
+pub(super) async fn variable(State(member): Shared, Path(path): Path<Name>, options: Options) -> Answer {
+    let find = |catalog: &Catalog| options.find_variable(catalog, &path).cloned();
     let index_of = |catalog: &Catalog| match find(catalog) {
         Some(found) => found.modified_at_index,
         None => catalog.table_index(Table::Variables),
@@ -277,7 +278,7 @@ pub(super) struct VariableBody {
 
 pub(super) async fn set_variable(
     State(member): Shared,
-    Path(path): Path<String>,
+    Path(path): Path<Name>,
     options: Options,
     body: Whole,
 ) -> Answer {
@@ -297,10 +298,10 @@ pub(super) async fn set_variable(
 }
 
 /// Responds with the variable as it is after a change.
-pub(super) fn read_back(member: &Member, options: &Options, path: &str) -> Answer {
+pub(super) fn read_back(member: &Member, options: &Options, path: &Name) -> Answer {
     let catalog = member.snapshot();
     let missing = || HttpError::not_found("variable not found: it has just been deleted");
-    let found = catalog.variable(options.namespace(), path).ok_or_else(missing)?;
+    let found = options.find_variable(&catalog, path).ok_or_else(missing)?;
     Ok(json(member, options, found.modified_at_index, &told(member, options, &catalog, found)?))
 }
 
@@ -308,7 +309,7 @@ pub(super) fn read_back(member: &Member, options: &Options, path: &str) -> Answe
 pub(super) async fn put_items(
     member: &Member,
     options: &Options,
-    path: &str,
+    path: &Name,
     items: &BTreeMap<String, String>,
     cas: Option<Index>,
     lock: Option<LockSessionId>,
@@ -321,13 +322,13 @@ pub(super) async fn put_items(
     let sealed = member.seal.seal_as(&purpose(options.namespace(), path), &items);
     let sealed = sealed.map_err(|error| HttpError::internal(error.to_string()))?;
     let namespace = options.namespace().to_owned();
-    let set = VariableChange::Set { namespace, path: path.to_owned(), sealed, cas, lock };
+    let set = VariableChange::Set { namespace, path: path.to_string(), sealed, cas, lock };
     change_variable(member, options, path, set).await
 }
 
-pub(super) async fn delete_variable(State(member): Shared, Path(path): Path<String>, options: Options) -> Answer {
+pub(super) async fn delete_variable(State(member): Shared, Path(path): Path<Name>, options: Options) -> Answer {
     let (namespace, cas) = (options.namespace().to_owned(), cas(&options)?);
-    let delete = VariableChange::Delete { namespace, path: path.clone(), cas };
+    let delete = VariableChange::Delete { namespace, path: path.to_string(), cas };
     let refused = change_variable(&member, &options, &path, delete).await?;
     let index = member.snapshot().table_index(Table::Variables);
     Ok(refused.unwrap_or_else(|| with_index(StatusCode::NO_CONTENT.into_response(), index)))
@@ -338,7 +339,7 @@ pub(super) async fn delete_variable(State(member): Shared, Path(path): Path<Stri
 async fn change_variable(
     member: &Member,
     options: &Options,
-    path: &str,
+    path: &Name,
     change: VariableChange,
 ) -> Result<Option<Response>, HttpError> {
     if member.snapshot().feature_level() < model::features::VARIABLE_LOCKS {
@@ -351,10 +352,10 @@ async fn change_variable(
         Ok(_) => Ok(None),
         Err(ProposeError::Refused(Refusal::CasMismatch { current, .. })) => {
             let catalog = member.snapshot();
-            let value = match catalog.variable(options.namespace(), path) {
+            let value = match options.find_variable(&catalog, path) {
                 Some(found) => told(member, options, &catalog, found)?,
                 None => {
-                    json_value!({ "Namespace": options.namespace(), "Path": path, "ModifyIndex": 0, "CreateIndex": 0 })
+                    json_value!({ "Namespace": options.namespace(), "Path": **path, "ModifyIndex": 0, "CreateIndex": 0 })
                 }
             };
             let mut response = json(member, options, current, &value);
@@ -408,7 +409,7 @@ fn opened(member: &Member, catalog: &Catalog, variable: &Variable) -> Result<Val
 
 fn with_lock(catalog: &Catalog, variable: &Variable) -> Value {
     let mut value = metadata(variable);
-    if let Some(lock) = variable_locks::lock_of(catalog, &variable.namespace, &variable.path) {
+    if let Some(lock) = variable_locks::lock_of(catalog, variable) {
         value["Lock"] = lock;
     }
     value

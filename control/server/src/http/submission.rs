@@ -1,6 +1,7 @@
 //! The text that a job was submitted as.
 
 use super::answer::{Answer, HttpError};
+use super::identifiers::Name;
 use super::jobs::{find, show_of};
 use super::options::Options;
 use crate::member::Member;
@@ -31,7 +32,7 @@ pub(super) fn add(catalog: &Catalog, job: &mut Job, submission: Option<nomad::Jo
     None
 }
 
-pub(super) async fn read(State(member): State<Arc<Member>>, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn read(State(member): State<Arc<Member>>, Path(id): Path<Name>, options: Options) -> Answer {
     let wrong = |text: &str| HttpError::bad_request(format!("version: `{text}` is no number"));
     let version = options.get("version").map(|text| text.parse::<u64>().map_err(|_| wrong(text))).transpose()?;
     show_of(&member, &options, &id, &[Table::Jobs], |catalog| {

@@ -3,6 +3,7 @@
 use super::allocs::find_alloc;
 use super::answer::{Answer, HttpError};
 use super::client::pass;
+use super::identifiers::Name;
 use super::jobs::{find, show_of};
 use super::options::Options;
 use crate::member::Member;
@@ -18,7 +19,7 @@ type Shared = State<Arc<Member>>;
 /// The parameter with the allocation's id.
 pub(super) const ALLOC: &str = "allocID";
 
-pub(super) async fn list(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn list(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Jobs], |catalog| {
         let job = find(catalog, &options, &id)?;
         let tasks = job.groups.iter().flat_map(|group| group.tasks.iter().map(move |task| (group, task)));

@@ -3,6 +3,7 @@
 //! holder that stops renewing loses the lock.
 
 use super::answer::{Answer, HttpError, json};
+use super::identifiers::{Name, lock_key_of};
 use super::options::Options;
 use super::store::{VariableBody, check_variable, metadata, put_items, read_back};
 use crate::clock;
@@ -11,7 +12,7 @@ use api::parse_duration;
 use axum::http::StatusCode;
 use axum::response::Response;
 use catalog::Catalog;
-use model::lock::{AtEnd, LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite, variable_key};
+use model::lock::{AtEnd, LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite};
 use model::{Command, Index, KvChange, LockSessionId, Refusal};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
@@ -65,18 +66,18 @@ impl Operation {
 struct Locked<'a> {
     member: &'a Member,
     options: &'a Options,
-    path: &'a str,
+    path: &'a Name,
     key: String,
 }
 
 pub(super) async fn change(
     member: &Member,
     options: &Options,
-    path: &str,
+    path: &Name,
     operation: Operation,
     body: VariableBody,
 ) -> Answer {
-    let locked = Locked { member, options, path, key: variable_key(options.namespace(), path) };
+    let locked = Locked { member, options, path, key: options.namespace_name().lock_key(path) };
     member.read_barrier().await?;
     match operation {
         Operation::Acquire => locked.acquire(body).await,
@@ -99,7 +100,7 @@ impl Locked<'_> {
                 None => return Ok(self.refusal()),
             },
         };
-        let is_there = catalog.variable(self.options.namespace(), self.path).is_some();
+        let is_there = self.options.find_variable(&catalog, self.path).is_some();
         if body.items.is_empty() && is_there {
             return self.shown();
         }
@@ -178,20 +179,20 @@ impl Locked<'_> {
 }
 
 /// The response for a conflict: the variable without its items, which the caller may not be allowed to read.
-pub(super) fn conflict(member: &Member, options: &Options, path: &str) -> Response {
+pub(super) fn conflict(member: &Member, options: &Options, path: &Name) -> Response {
     let catalog = member.snapshot();
-    let found = catalog.variable(options.namespace(), path);
+    let found = options.find_variable(&catalog, path);
     let index = found.map_or(Index(0), |variable| variable.modified_at_index);
     let nothing =
-        || json_value!({ "Namespace": options.namespace(), "Path": path, "CreateIndex": 0, "ModifyIndex": 0 });
+        || json_value!({ "Namespace": options.namespace(), "Path": **path, "CreateIndex": 0, "ModifyIndex": 0 });
     let mut response = json(member, options, index, &found.map_or_else(nothing, |variable| metadata(variable)));
     *response.status_mut() = StatusCode::CONFLICT;
     response
 }
 
 /// The lock of a variable as shown to clients.
-pub(super) fn lock_of(catalog: &Catalog, namespace: &str, path: &str) -> Option<Value> {
-    let LockSession { id, ttl, lock_delay, .. } = holder(catalog, &variable_key(namespace, path))?.as_ref();
+pub(super) fn lock_of(catalog: &Catalog, variable: &model::Variable) -> Option<Value> {
+    let LockSession { id, ttl, lock_delay, .. } = holder(catalog, &lock_key_of(variable))?.as_ref();
     let text = |duration: Duration| match duration.subsec_millis() {
         0 => format!("{}s", duration.as_secs()),
         _ => format!("{}ms", duration.as_millis()),

@@ -2,6 +2,7 @@
 
 use super::answer::{Answer, HttpError, json, show, to_the_end};
 use super::body::Whole;
+use super::identifiers::Name;
 use super::nodes::find_node;
 use super::options::Options;
 use crate::member::Member;
@@ -45,7 +46,7 @@ pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
     .await
 }
 
-pub(super) async fn read(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn read(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let id = options.key(&id);
     show(&member, &options, &VOLUME_TABLES, |catalog| {
         let volume = known(catalog, &id)?;
@@ -65,7 +66,7 @@ struct VolumeBody {
     volumes: Vec<nomad::Volume>,
 }
 
-pub(super) async fn register(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn register(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     let spec = described(&options, &id, &body)?;
     if spec.volume.external_id.is_empty() {
         let text =
@@ -78,11 +79,11 @@ pub(super) async fn register(State(member): Shared, Path(id): Path<String>, opti
 
 /// Creates a volume through the plugin's controller. The controller returns the same volume if the
 /// request is repeated. If it ended with its client, the plugin might keep a disk of which nobody here knows.
-pub(super) async fn create(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
+pub(super) async fn create(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
     to_the_end(make(member, id, options, body)).await
 }
 
-async fn make(member: Arc<Member>, id: String, options: Options, body: Whole) -> Answer {
+async fn make(member: Arc<Member>, id: Name, options: Options, body: Whole) -> Answer {
     let mut spec = described(&options, &id, &body)?;
     let volume = &spec.volume;
     let wish = Wish {
@@ -111,7 +112,7 @@ async fn make(member: Arc<Member>, id: String, options: Options, body: Whole) ->
     Ok(json(&member, &options, index, &json_value!({ "Volumes": [shown(&catalog, known(&catalog, &id)?)] })))
 }
 
-pub(super) async fn deregister(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn deregister(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let id = options.key(&id);
     member.read_barrier().await?;
     known(&member.snapshot(), &id)?;
@@ -120,12 +121,12 @@ pub(super) async fn deregister(State(member): Shared, Path(id): Path<String>, op
     Ok(json(&member, &options, index, &Value::Null))
 }
 
-pub(super) async fn delete(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn delete(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     to_the_end(unmake(member, id, options)).await
 }
 
 /// Deletes a volume. It is deregistered first, so that no allocation can claim it meanwhile.
-async fn unmake(member: Arc<Member>, id: String, options: Options) -> Answer {
+async fn unmake(member: Arc<Member>, id: Name, options: Options) -> Answer {
     let id = options.key(&id);
     member.read_barrier().await?;
     let volume = known(&member.snapshot(), &id)?.clone();
@@ -141,7 +142,7 @@ async fn unmake(member: Arc<Member>, id: String, options: Options) -> Answer {
     Ok(json(&member, &options, index, &Value::Null))
 }
 
-pub(super) async fn detach(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
+pub(super) async fn detach(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     let id = options.key(&id);
     let node = options.get("node").ok_or_else(|| HttpError::bad_request("node: say from which node"))?;
     member.read_barrier().await?;
@@ -151,7 +152,7 @@ pub(super) async fn detach(State(member): Shared, Path(id): Path<String>, option
     Ok(json(&member, &options, member.snapshot().index(), &Value::Null))
 }
 
-fn described(options: &Options, id: &str, body: &[u8]) -> Result<VolumeSpec, HttpError> {
+fn described(options: &Options, id: &Name, body: &[u8]) -> Result<VolumeSpec, HttpError> {
     let VolumeBody { mut volumes } = read_body(body)?;
     let (Some(volume), true) = (volumes.pop(), volumes.is_empty()) else {
         return Err(HttpError::bad_request("Volumes: describe one volume"));
@@ -161,7 +162,7 @@ fn described(options: &Options, id: &str, body: &[u8]) -> Result<VolumeSpec, Htt
         return Err(HttpError::bad_request(text));
     }
     let mut spec = VolumeSpec::try_from(volume).map_err(|refusal| HttpError::bad_request(refusal.to_string()))?;
-    if spec.volume.id != id {
+    if spec.volume.id != **id {
         return Err(HttpError::bad_request("Volume.ID: it is not the id of the request"));
     }
     spec.volume.id = options.key(id);

@@ -3,6 +3,7 @@
 use super::asked::Asked;
 use super::view::{Check, Host, Registration, host_of};
 use crate::http::answer::{Answer, HttpError, json, newest, write};
+use crate::http::identifiers::Name;
 use crate::http::operator::known_servers;
 use crate::http::services::is_registered;
 use crate::member::Member;
@@ -215,7 +216,7 @@ pub(super) async fn checks_of_service(State(member): Shared, Path(name): Path<St
 
 /// The checks that decide the health of a service's instances: their own and those of their nodes. The service is named
 /// as in Nomad's API.
-pub(super) async fn deciding_checks(State(member): Shared, Path(name): Path<String>, asked: Asked) -> Answer {
+pub(super) async fn deciding_checks(State(member): Shared, Path(name): Path<Name>, asked: Asked) -> Answer {
     let key = asked.options.key(&name);
     show_service(&member, &asked, &key, |catalog, name| {
         let checks = registrations(catalog, &asked, name).flat_map(|registration| all_checks(catalog, &registration));
