@@ -24,6 +24,7 @@ fn crashes_lost_and_repeated_plans_old_views_and_flapping_nodes_do_no_harm() {
         total(|s| s.preempted),
         total(|s| s.drained),
         total(|s| s.cancelled_drains),
+        total(|s| s.stopped),
         total(|s| s.rolled_out),
         total(|s| s.failed_rollouts),
         total(|s| s.forgotten),

@@ -63,6 +63,8 @@ pub struct Summary {
     pub preempted: usize,
     pub drained: usize,
     pub cancelled_drains: usize,
+    /// Allocations that users have stopped.
+    pub stopped: usize,
     pub rolled_out: usize,
     pub failed_rollouts: usize,
     pub forgotten: usize,

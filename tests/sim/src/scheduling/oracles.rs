@@ -105,13 +105,15 @@ impl Step<'_> {
         Ok(true)
     }
 
-    /// Slots whose healthy allocation has ended, failed or been preempted by another job since the plan was made.
+    /// Slots whose healthy allocation has ended, failed, or been stopped by a user or another job since the plan was made.
     /// None of this is caused by the plan.
     fn ended_by_itself(&self, id: &JobId, group: &TaskGroup) -> BTreeSet<u32> {
         let worked = self.view.allocs_of_job(id).filter(|alloc| alloc.group == group.name && alloc.is_healthy());
         let by_itself = |alloc: &&Arc<Allocation>| {
             let now = self.before.alloc(alloc.id);
-            let had_to_go = |now: &Allocation| now.desired_description.starts_with("preempted");
+            let had_to_go = |now: &Allocation| {
+                now.desired_description.starts_with("preempted") || now.desired_description.ends_with("stopped by user")
+            };
             now.is_none_or(|now| {
                 !now.is_healthy() && (now.desired == DesiredStatus::Run || is_lost(now) || had_to_go(now))
             })

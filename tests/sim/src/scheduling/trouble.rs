@@ -8,6 +8,7 @@ use broker::{Broker, Rules};
 use catalog::Catalog;
 use model::{Command, Drain, Eligibility, Envelope, EvalTrigger, Evaluation, JobId, NodeId, NodeStatus, Timestamp};
 use rand::Rng;
+use rand::seq::IndexedRandom;
 use scheduler::Jumps;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +29,9 @@ impl World {
         }
         if self.chance(2) {
             self.cancel_drain();
+        }
+        if self.chance(4) {
+            self.stop_alloc();
         }
         if self.chance(3) {
             let allocs = self.rng.random_range(0..10);
@@ -76,6 +80,15 @@ impl World {
             }
             Err(_) => registration,
         }
+    }
+
+    /// `alloc stop`, for any allocation that has not ended: also a canary, one that is being moved, or one out of reach.
+    fn stop_alloc(&mut self) {
+        let live: Vec<_> = self.catalog.allocs().filter(|alloc| alloc.is_live()).cloned().collect();
+        let Some(alloc) = live.choose(&mut self.rng) else { return };
+        self.summary.stopped += 1;
+        let evals = vec![self.eval(alloc.job_id(), EvalTrigger::AllocStop)];
+        self.apply(Command::StopAllocs { alloc_ids: vec![alloc.id], evals }).expect("any allocation can be stopped");
     }
 
     /// A node fails or returns. Its jobs are evaluated, as the real leader does.
