@@ -24,6 +24,10 @@ pub struct Options {
     /// Names or addresses of servers that must be reachable, separated by commas
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = ServerPlace::parse)]
     servers: Vec<ServerPlace>,
+    /// Also attach a native XDP program to the uplink for a moment, unless it has a program. Most drivers take the link
+    /// down briefly for this
+    #[arg(long)]
+    try_xdp: bool,
     /// Print JSON
     #[arg(long)]
     json: bool,
@@ -36,7 +40,7 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     let config = AgentOptions::to_look(&settings, options.uplink.clone(), options.servers.clone())?;
     let running = config.http_bind.map(Endpoint::here);
     let running = running.filter(|endpoint| endpoint.get::<Value>("/v1/agent/self").is_ok());
-    let mut findings = judge(&gather(&config, running.is_some()));
+    let mut findings = judge(&gather(&config, running.is_some(), options.try_xdp));
     // Servers have no data path, and some users may not read it.
     let told = running.and_then(|endpoint| endpoint.find::<RouteReport>("/v1/mesh/routes").ok().flatten());
     findings.extend(told.into_iter().flat_map(|report| report.notices).map(noticed));

@@ -155,7 +155,7 @@ impl Round {
     }
 }
 
-fn datagram(nonce: u64) -> [u8; PROBE_BYTES] {
+pub(crate) fn datagram(nonce: u64) -> [u8; PROBE_BYTES] {
     let mut bytes = [0; PROBE_BYTES];
     bytes[..PROBE.len()].copy_from_slice(&PROBE);
     bytes[PROBE.len()..].copy_from_slice(&nonce.to_be_bytes());
@@ -163,7 +163,7 @@ fn datagram(nonce: u64) -> [u8; PROBE_BYTES] {
 }
 
 /// The nonce, if the datagram is an answer.
-fn answered(bytes: &[u8]) -> Option<u64> {
+pub(crate) fn answered(bytes: &[u8]) -> Option<u64> {
     let (header, nonce) = bytes.split_at_checked(PROBE.len())?;
     let mut expected = PROBE;
     expected[10] = ANSWER_TYPE;

@@ -96,7 +96,7 @@ pub fn spreads_udp_by_port(interface: &str) -> Option<bool> {
 pub(crate) fn settings(interface: &str) -> String {
     // If a driver does not report a value, the default is the same each time.
     let mtu = socket().and_then(|socket| sys::interface_mtu(socket, interface)).unwrap_or_default();
-    let queues = socket().and_then(|socket| sys::ethtool_queues(socket, interface)).unwrap_or_default();
+    let queues = socket().and_then(|socket| sys::card::Channels::read(socket, interface)).unwrap_or_default().used;
     let sys::Offloads(offloads) =
         socket().and_then(|socket| sys::ethtool_offloads(socket, interface)).unwrap_or_default();
     format!("mtu={mtu},queues={queues:?},offloads={offloads:x?}").replace(' ', "")
@@ -107,13 +107,13 @@ fn set(netns: &Path, interface: &str, setting: &'static str, command: u32, on: b
     within(netns, change)?.map_err(setting_of(setting, interface))
 }
 
-fn setting_of(setting: &'static str, interface: &str) -> impl FnOnce(io::Error) -> InterfaceError {
+pub(crate) fn setting_of(setting: &'static str, interface: &str) -> impl FnOnce(io::Error) -> InterfaceError {
     let interface = interface.to_owned();
     move |source| InterfaceError::Setting { setting, interface, source }
 }
 
 // Any socket works: these calls only use its network namespace.
-fn socket() -> io::Result<UdpSocket> {
+pub(crate) fn socket() -> io::Result<UdpSocket> {
     UdpSocket::bind("0.0.0.0:0")
 }
 

@@ -5,6 +5,7 @@ use crate::given::{Given, Looks};
 use crate::net::TUNNEL_PORT;
 use crate::{driver_set, host_networks, preflight};
 use drivers::cgroup::Hierarchies;
+use kernel::card::{self, Card, Trial, XdpMode};
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
@@ -40,6 +41,7 @@ pub struct Facts {
     pub servers: Vec<(String, Result<Duration, String>)>,
     /// One of our agents or servers answers on this machine.
     pub is_running: bool,
+    pub tune_uplink: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -55,6 +57,11 @@ pub struct Uplink {
     pub behind_driver: bool,
     /// Whether the network card distributes UDP flows over its queues by port; `None` if it does not tell.
     pub spreads_by_port: Option<bool>,
+    /// `None` if the driver does not tell.
+    pub card: Option<Card>,
+    pub xdp_mode: Option<XdpMode>,
+    /// The outcome of attaching a native XDP program, if that was tried.
+    pub trial: Option<Result<Trial, String>>,
 }
 
 #[derive(Clone, Debug)]
@@ -76,8 +83,9 @@ pub struct Port {
 }
 
 /// Collects all facts; takes as long as the slowest server's answer. The caller knows `is_running`,
-/// because it has the client.
-pub fn gather(config: &AgentConfig, is_running: bool) -> Facts {
+/// because it has the client. `try_xdp`: also attach a native XDP program to the uplink for a moment.
+pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
+    let uplink_name = config.uplink.clone().or_else(default_interface);
     let drivers = driver_set::of(config);
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
@@ -87,7 +95,7 @@ pub fn gather(config: &AgentConfig, is_running: bool) -> Facts {
         has_bpffs: preflight::is_on_bpffs(&config.pin_root),
         cgroup_problem: cgroup_problem(),
         clock_error: kernel::clock_error(),
-        uplink: config.uplink.as_deref().or(default_interface().as_deref()).map(|name| uplink(name, &config.pin_root)),
+        uplink: uplink_name.map(|name| uplink(&name, &config.pin_root, try_xdp)),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),
         disk: disk(&config.data_dir),
@@ -97,6 +105,7 @@ pub fn gather(config: &AgentConfig, is_running: bool) -> Facts {
         drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect(),
         servers: reach(&config.servers),
         is_running,
+        tune_uplink: config.tune_uplink,
     }
 }
 
@@ -119,7 +128,10 @@ fn default_interface() -> Option<String> {
     host_networks::default_interfaces(&read("/proc/net/route")?).next().map(str::to_owned)
 }
 
-fn uplink(name: &str, pin_root: &Path) -> Uplink {
+fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
+    let behind_driver = kernel::is_behind_driver(pin_root);
+    // A node that has fallen back has had its answer from the driver, and is forwarding packets.
+    let trial = (try_xdp && !behind_driver).then(|| card::try_native_xdp(name));
     let of_interface = Path::new("/sys/class/net").join(name);
     let filter = |name: &str| {
         read(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).and_then(|value| value.parse().ok()).unwrap_or(0)
@@ -134,8 +146,11 @@ fn uplink(name: &str, pin_root: &Path) -> Uplink {
         mtu: read(of_interface.join("mtu")).and_then(|value| value.parse().ok()).unwrap_or(0),
         reverse_path_filter: filter("all").max(filter(name)),
         queues: queues.filter(|entry| entry.file_name().to_string_lossy().starts_with("rx-")).count(),
-        behind_driver: kernel::is_behind_driver(pin_root),
+        behind_driver,
         spreads_by_port: kernel::spreads_udp_by_port(name),
+        card: card::read(name).ok(),
+        xdp_mode: card::xdp_mode(name).ok().flatten(),
+        trial: trial.map(|outcome| outcome.map_err(|error| kernel::one_line(&error))),
     }
 }
 

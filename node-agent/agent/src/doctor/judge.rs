@@ -1,7 +1,10 @@
 //! Evaluates the facts. Pure functions, so that every sentence shown to users can be tested.
 
 use super::facts::{Disk, Facts, Port, Uplink};
+use super::xdp;
+use crate::net::limits::{self, Adjustment, Support};
 use crate::preflight::KERNEL_MIN;
+use kernel::card::Card;
 use model::DriverStatus;
 use std::time::Duration;
 
@@ -34,11 +37,11 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn good(check: &str, found: impl Into<String>) -> Self {
+    pub(super) fn good(check: &str, found: impl Into<String>) -> Self {
         Self { check: check.to_owned(), level: Level::Good, found: found.into(), advice: String::new() }
     }
 
-    fn warning(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
+    pub(super) fn warning(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
         Self { check: check.to_owned(), level: Level::Warning, found: found.into(), advice: advice.into() }
     }
 
@@ -140,7 +143,7 @@ fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
         mtu(uplink),
         reverse_path(uplink, facts.is_running),
         queues(uplink, facts.cpus),
-        driver_mode(uplink),
+        xdp::foreign_program(uplink).unwrap_or_else(|| xdp::native_xdp(uplink, facts.tune_uplink && !facts.is_running)),
     ]
 }
 
@@ -156,18 +159,6 @@ fn given_missing(missing: &str) -> Finding {
     let advice = "mount the disk, bring back its file server, load the device's driver, or correct the path; \
                   jobs that ask for it run elsewhere";
     Finding::warning("host resources", missing, advice)
-}
-
-fn driver_mode(uplink: &Uplink) -> Finding {
-    let name = &uplink.name;
-    match uplink.behind_driver {
-        true => Finding::warning(
-            "xdp",
-            format!("the program at {name} runs behind the driver, several times slower than in it"),
-            "`meshctl route` says why; mend that, and restart the agent",
-        ),
-        false => Finding::good("xdp", format!("no program at {name} runs behind its driver")),
-    }
 }
 
 fn mtu(uplink: &Uplink) -> Finding {
@@ -208,14 +199,25 @@ fn queues(uplink: &Uplink, cpus: usize) -> Finding {
         return Finding::warning("queues", found, format!("`ethtool -N {name} rx-flow-hash udp4 sdfn`"));
     }
     let found = format!("{name} spreads over {queues} of {cpus} processors");
-    match queues < cpus && cpus > 1 {
-        true => {
-            let advice =
-                format!("`ethtool -L {name} combined {cpus}`, if the card can: one queue is one processor's work");
-            Finding::warning("queues", found, advice)
-        }
-        false => Finding::good("queues", found),
+    let most = uplink.card.as_ref().and_then(queues_max);
+    let wanted = most.map_or(cpus, |most| cpus.min(most as usize));
+    if queues >= wanted {
+        return Finding::good("queues", found);
     }
+    let command = match uplink.card.as_ref().filter(|_| most.is_some()) {
+        Some(card) => format!("`{}`", Adjustment::Queues(limits::queues(card, wanted as u32)).command(name)),
+        None => format!("`ethtool -L {name} combined {cpus}`, if the card can"),
+    };
+    Finding::warning("queues", found, format!("{command}: one queue is one processor's work"))
+}
+
+/// The most queues that the card can have without losing native XDP; `None` if it does not tell.
+fn queues_max(card: &Card) -> Option<u32> {
+    let most = match limits::support(card) {
+        Support::Limited(limits) => limits.queues_max(card),
+        Support::Impossible(_) | Support::Unknown => card.queues_max.rx.max(card.queues_max.combined),
+    };
+    (most > 0).then_some(most)
 }
 
 fn files(facts: &Facts) -> Finding {
@@ -287,6 +289,7 @@ fn server(address: &str, answer: &Result<Duration, String>) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use kernel::card::{Queues, Trial, XdpMode};
     use std::collections::BTreeMap;
 
     fn fit() -> Facts {
@@ -308,6 +311,9 @@ mod tests {
                 queues: 4,
                 behind_driver: false,
                 spreads_by_port: Some(true),
+                card: None,
+                xdp_mode: None,
+                trial: None,
             }),
             cpus: 4,
             files_max: 1 << 20,
@@ -322,6 +328,7 @@ mod tests {
             drivers: BTreeMap::from([("exec".to_owned(), status)]),
             servers: vec![("10.0.0.1:4647".to_owned(), Ok(Duration::from_millis(1)))],
             is_running: false,
+            tune_uplink: false,
         }
     }
 
@@ -395,6 +402,51 @@ mod tests {
         check(|facts| facts.files_max = 1024, &[("open files", Warning, "LimitNOFILE")]);
         check(|facts| facts.ports[2].is_free = false, &[("port 8500", Warning, "without Consul's API")]);
         check(|facts| facts.uplink = None, &[("uplink", Warning, "-uplink")]);
+    }
+
+    /// A machine with eight processors on EC2, changed by `change`.
+    fn ec2(version: &str, change: impl FnOnce(&mut Uplink)) -> impl FnOnce(&mut Facts) {
+        let card = Card { driver_version: version.to_owned(), ..limits::jumbo_card("ena", "6.12.0") };
+        |facts| {
+            facts.cpus = 8;
+            uplink(|uplink| {
+                (uplink.queues, uplink.card) = (8, Some(card));
+                change(uplink);
+            })(facts);
+        }
+    }
+
+    #[test]
+    fn ec2_defaults_get_exact_commands_and_no_advice_that_undoes_them() {
+        let both = "`ip link set dev eth0 mtu 3498 && ethtool -L eth0 combined 4`";
+        check(ec2("6.12.0", |_| {}), &[("xdp", Level::Warning, both)]);
+        let tuned = |combined| {
+            ec2("6.12.0", move |uplink| {
+                let card = uplink.card.as_mut().expect("it has one");
+                (card.mtu, card.queues) = (3498, Queues { combined, ..Queues::default() });
+                uplink.queues = combined as usize;
+            })
+        };
+        check(tuned(4), &[]);
+        check(tuned(2), &[("queues", Level::Warning, "`ethtool -L eth0 combined 4`")]);
+        let before_the_first_start = |facts: &mut Facts| {
+            facts.tune_uplink = true;
+            ec2("6.12.0", |_| {})(facts);
+        };
+        check(before_the_first_start, &[]);
+    }
+
+    #[test]
+    fn the_drivers_own_answer_counts_more_than_the_table() {
+        use Level::Warning;
+        let refused = |uplink: &mut Uplink| uplink.trial = Some(Ok(Trial::Refused("no".to_owned())));
+        check(ec2("2.17.2g", |_| {}), &[("xdp", Warning, "-try-xdp")]);
+        check(ec2("2.17.2g", refused), &[("xdp", Warning, "run `ip link set dev eth0 mtu 3498`")]);
+        check(ec2("6.12.0", |uplink| uplink.trial = Some(Ok(Trial::Accepted))), &[]);
+        check(ec2("6.12.0", |uplink| uplink.xdp_mode = Some(XdpMode::Native)), &[]);
+        check(uplink(refused), &[("xdp", Warning, "dmesg")]);
+        check(uplink(|uplink| uplink.trial = Some(Err("not permitted".to_owned()))), &[("xdp", Warning, "root")]);
+        check(uplink(|uplink| uplink.xdp_mode = Some(XdpMode::Generic)), &[("xdp", Warning, "bpftool net")]);
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl PlainRoutes {
         self.held = None;
     }
 
-    /// Nodes that are reached without a tunnel.
+    /// Nodes that have a direct route.
     pub fn neighbours(&self) -> BTreeSet<IpAddr> {
         self.held.iter().flat_map(BTreeMap::values).copied().collect()
     }

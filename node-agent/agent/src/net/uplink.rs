@@ -1,15 +1,21 @@
 //! The interface that carries the node's address: follows its MAC address, MTU and index, and keeps the
 //! programs attached to it.
 
+pub(crate) mod limits;
+pub(super) mod tuning;
+mod tx_errors;
+
 use super::offloads::{Offloads, Served};
 use super::problem::Problem;
 use super::{NetConfig, NetError};
-use kernel::{Datapath, one_line};
+use kernel::{Datapath, ReasonKind, one_line};
 use network::{Network, Uplink};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::Instant;
+use tuning::Tuner;
+use wire::routes::RouteReport;
 
 /// Size of the tunnel headers: outer Ethernet, IPv4, UDP, Geneve and its option.
 const TUNNEL_OVERHEAD: u32 = 62;
@@ -21,6 +27,8 @@ const SETTLED: Duration = Duration::from_secs(5);
 /// From when on an address beside the node's own is an additional one. A replacement may come before the old one goes, but
 /// not that long.
 const ADDITIONAL: Duration = Duration::from_secs(60);
+/// Among the reasons for drops: frames that the driver failed to send for the XDP program.
+const TX_ERRORS: &str = "xdp_tx_errors";
 
 #[derive(Debug)]
 pub struct WatchedUplink {
@@ -32,6 +40,7 @@ pub struct WatchedUplink {
     /// The programs could not be attached to it, which has been reported.
     is_unattached: bool,
     offloads: Offloads,
+    tuner: Tuner,
 }
 
 /// What has changed about an uplink besides its addresses.
@@ -45,7 +54,16 @@ pub struct Change {
 impl WatchedUplink {
     pub fn new(found: Option<Uplink>, network: &Network) -> Self {
         let move_to = Move::new(found.as_ref().map_or(&[][..], |found| &found.addresses[..]));
-        Self { found, unusable: Problem::default(), move_to, is_unattached: false, offloads: Offloads::adopt(network) }
+        let (offloads, tuner) = (Offloads::adopt(network), Tuner::default());
+        Self { found, unusable: Problem::default(), move_to, is_unattached: false, offloads, tuner }
+    }
+
+    /// Changes the settings to what the driver needs for native XDP, if the configuration asks for it. The next
+    /// [`Self::look`] reports a new MTU.
+    pub fn tune(&mut self, config: &NetConfig) {
+        if let Some(name) = config.uplink.as_deref().filter(|_| config.tune_uplink) {
+            self.tuner.tune(name);
+        }
     }
 
     pub fn get(&self) -> Option<&Uplink> {
@@ -64,6 +82,8 @@ impl WatchedUplink {
     /// Looks at the interface again, and returns what has changed. Nothing does while it is unusable. Fails if the node has
     /// moved to another address.
     pub async fn look(&mut self, network: &Network, config: &NetConfig) -> Result<Option<Change>, NetError> {
+        // First, so that allocations never get the MTU that a DHCP client has just set.
+        self.tune(config);
         let (Some(before), Some(name)) = (&self.found, &config.uplink) else { return Ok(None) };
         let found = network.uplink(name).await;
         let now_at = found.as_ref().map_or(&[][..], |found| &found.addresses[..]);
@@ -118,10 +138,22 @@ impl WatchedUplink {
         }
     }
 
+    /// Adds the frames that the driver has failed to send to the report's drops, if it counts them.
+    pub fn add_tx_errors(&self, report: &mut RouteReport) {
+        let statistics = self.found.as_ref().and_then(|uplink| {
+            let read = kernel::card::statistics(&uplink.name);
+            read.inspect_err(|error| tracing::debug!(error = one_line(error), "transmit errors are not reported")).ok()
+        });
+        if let Some(count) = statistics.as_deref().and_then(tx_errors::count) {
+            report.drops.insert(TX_ERRORS.to_owned(), count);
+            report.drop_kinds.insert(TX_ERRORS.to_owned(), super::report::kind_name(ReasonKind::Dropped).to_owned());
+        }
+    }
+
     /// Messages for the operator.
     pub fn notices(&self, own: IpAddr) -> impl Iterator<Item = String> {
         let left_out = move |uplink: &Uplink| super::addresses::notices(own, &uplink.addresses);
-        let own = self.unusable.notice().into_iter().chain(self.offloads.notice());
+        let own = self.unusable.notice().into_iter().chain(self.offloads.notice()).chain(self.tuner.notice());
         own.chain(self.found.iter().flat_map(left_out))
     }
 }

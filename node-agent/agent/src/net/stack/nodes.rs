@@ -2,10 +2,12 @@
 //! to other nodes.
 
 use super::{DNS_PORT, OWN_NETNS, Stack, answer};
+use crate::net::source_check::{Origin, ipv4};
 use crate::net::uplink::Change;
 use crate::net::{NetError, Reply, loopback};
 use kernel::one_line;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 
@@ -24,6 +26,8 @@ impl Stack {
             Some(held) => self.publisher.changed.services.extend(services_changed(held, &routing)),
             None => self.publisher.all_changed = true,
         }
+        let candidates = self.routing.as_ref().map(|_| &self.publisher.changed.services);
+        let has_other_needs = self.source_check.follow_services(self.config.node_id, &routing, candidates);
         // An allocation's own guards stand in for instances that are not listed any more.
         let changed = &mut self.publisher.changed;
         let concerned = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
@@ -38,6 +42,8 @@ impl Stack {
         self.routing = Some(routing);
         if has_new_nodes {
             self.route_plainly().await;
+        } else if has_other_needs {
+            self.choose_probes();
         }
         self.answer_after_publish(reply, ());
     }
@@ -166,6 +172,34 @@ impl Stack {
                 tracing::error!(error = one_line(&error), "no plain routes; tunnels serve all nodes until there are")
             }
         }
+        self.choose_probes();
+    }
+
+    /// Tells the source check which nodes to probe.
+    fn choose_probes(&mut self) {
+        let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
+        let mut peers: Vec<&RoutedNode> = self.peers(routing).filter(|node| node.status.is_reachable()).collect();
+        // Nodes on the uplink's own link first: a router may drop mesh addresses, and yet carry those of nodes.
+        peers.sort_by_key(|node| self.hops.towards().get(&node.address).is_none_or(|hop| hop.address != node.address));
+        let (neighbours, had_direct) = (self.plain.neighbours(), self.source_check.allows_direct_replies());
+        self.source_check.follow_nodes(&peers, &neighbours);
+        self.publisher.changed.nodes |= had_direct != self.source_check.allows_direct_replies();
+    }
+
+    /// Sends the source check's probes, and follows its verdicts.
+    pub(super) fn check_sources(&mut self) {
+        let (Some(uplink), Some(address), Some(mesh_address)) =
+            (self.uplink.get(), ipv4(self.config.address), self.mesh.address().and_then(ipv4))
+        else {
+            return;
+        };
+        let origin = Origin { uplink: uplink.name.clone(), ifindex: uplink.ifindex, address, mesh_address };
+        self.publisher.changed.nodes |= self.source_check.poll(origin);
+    }
+
+    /// Nodes that are reached without a tunnel. The kernel's routes to the others stay: only the programs use them.
+    pub(super) fn routed_nodes(&self) -> BTreeSet<IpAddr> {
+        self.plain.neighbours().into_iter().filter(|node| self.source_check.allows_plain_route(*node)).collect()
     }
 
     /// Finds the ways to all nodes again.
