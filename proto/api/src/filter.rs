@@ -5,20 +5,22 @@
 //! Status == "running" and ("v1" in Tags or not Meta.zone matches "^eu-")
 //! ```
 
+mod budget;
 mod pattern;
 #[cfg(test)]
 mod properties;
 
 use crate::parse_bool;
+use budget::{Budget, STEPS_MAX, STEPS_PER_ROW};
 use pattern::{Compiler, Pattern};
 use serde_json::Value;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::{Mutex, PoisonError};
 
 const TEXT_MAX: usize = 4096;
 const DEPTH_MAX: usize = 32;
-/// Total time for evaluating one filter on all rows of a request.
-const EVALUATION_MAX: Duration = Duration::from_secs(2);
+/// Bytes that are searched or parsed in one step.
+const SCANNED_BYTES_PER_STEP: usize = 8;
+const COMPARED_BYTES_PER_STEP: usize = 256;
 
 /// An invalid filter expression. Syntax errors include the position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -33,15 +35,17 @@ pub enum FilterError {
     NoSuchField(String),
     #[error("filter exceeds the limit of {max} {what}; use fewer or simpler regular expressions")]
     PatternLimit { max: usize, what: &'static str },
-    #[error("filter exceeds the limit of {} s for its evaluation; simplify it or list fewer rows", EVALUATION_MAX.as_secs())]
-    TimeLimit,
+    #[error(
+        "filter exceeds the limit of {STEPS_MAX} steps plus {STEPS_PER_ROW} for each row; use fewer comparisons or simpler regular expressions"
+    )]
+    StepLimit,
 }
 
 /// A filter with the budget of one request.
 #[derive(Debug)]
 pub struct Filter {
     expression: Expression,
-    spent_ns: AtomicU64,
+    budget: Mutex<Budget>,
 }
 
 #[derive(Debug)]
@@ -64,7 +68,7 @@ type Selector = Vec<String>;
 enum Test {
     Equals(String),
     Contains(String),
-    Matches(Pattern),
+    Matches(Box<Pattern>),
     IsEmpty,
 }
 
@@ -76,72 +80,84 @@ impl Filter {
         let mut parser = Parser { tokens: tokens(text)?, next: 0, depth: 0, patterns: Compiler::default() };
         let expression = parser.or()?;
         match parser.peek() {
-            Token::End => Ok(Self { expression, spent_ns: AtomicU64::new(0) }),
+            Token::End => Ok(Self { expression, budget: Mutex::default() }),
             other => Err(parser.wrong(&format!("{other:?} does not belong here"))),
         }
     }
 
-    /// Returns the rows that match the filter. All calls share one time limit.
+    /// Returns the rows that match the filter. All calls share one budget.
     pub fn keep(&self, rows: Vec<Value>) -> Result<Vec<Value>, FilterError> {
-        let (start, spent) = (Instant::now(), Duration::from_nanos(self.spent_ns.load(Ordering::Relaxed)));
-        let deadline = start + EVALUATION_MAX.saturating_sub(spent);
-        let wanted = rows.into_iter().map(|row| Ok(self.expression.holds(&row, deadline)?.then_some(row)));
-        let kept = wanted.filter_map(Result::transpose).collect();
-        self.spent_ns.fetch_add(start.elapsed().as_nanos() as u64, Ordering::Relaxed);
-        kept
+        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let wanted = rows.into_iter().map(|row| {
+            budget.begin_row();
+            Ok(self.expression.holds(&row, &mut budget)?.then_some(row))
+        });
+        wanted.filter_map(Result::transpose).collect()
     }
 }
 
 type Verdict = Result<bool, FilterError>;
 
 impl Expression {
-    fn holds(&self, row: &Value, deadline: Instant) -> Verdict {
+    fn holds(&self, row: &Value, budget: &mut Budget) -> Verdict {
         Ok(match self {
-            Expression::Or(left, right) => left.holds(row, deadline)? || right.holds(row, deadline)?,
-            Expression::And(left, right) => left.holds(row, deadline)? && right.holds(row, deadline)?,
-            Expression::Not(inner) => !inner.holds(row, deadline)?,
-            Expression::Match { selector, test, negated } => any(row, selector, &|value: &Value| {
-                if Instant::now() >= deadline {
-                    return Err(FilterError::TimeLimit);
-                }
-                Ok(test.passes(value)? != *negated)
-            })?,
+            Expression::Or(left, right) => left.holds(row, budget)? || right.holds(row, budget)?,
+            Expression::And(left, right) => left.holds(row, budget)? && right.holds(row, budget)?,
+            Expression::Not(inner) => !inner.holds(row, budget)?,
+            Expression::Match { selector, test, negated } => {
+                any(row, selector, budget, &|value, budget| Ok(test.passes(value, budget)? != *negated))?
+            }
         })
     }
 }
 
 /// Whether `holds` is true for any selected value. A missing top-level field is an error, as all rows have
 /// the same ones; a missing nested field counts as null.
-fn any(row: &Value, selector: &[String], holds: &impl Fn(&Value) -> Verdict) -> Verdict {
+fn any(
+    row: &Value,
+    selector: &[String],
+    budget: &mut Budget,
+    holds: &impl Fn(&Value, &mut Budget) -> Verdict,
+) -> Verdict {
     let (first, rest) = selector.split_first().unwrap_or((const { &String::new() }, &[]));
     let field = row.get(first).ok_or_else(|| FilterError::NoSuchField(selector.join(".")))?;
-    any_below(field, rest, holds)
+    any_below(field, rest, budget, holds)
 }
 
 /// Follows the field names down from `value`, through every item of a list: `Checks.Status` selects the
 /// status of each check.
-fn any_below(value: &Value, names: &[String], holds: &impl Fn(&Value) -> Verdict) -> Verdict {
+fn any_below(
+    value: &Value,
+    names: &[String],
+    budget: &mut Budget,
+    holds: &impl Fn(&Value, &mut Budget) -> Verdict,
+) -> Verdict {
+    budget.charge(2)?;
     match (names, value) {
-        ([], _) | (_, Value::Null) => holds(value),
-        (_, Value::Array(items)) => {
-            let mut verdicts = items.iter().map(|item| any_below(item, names, holds));
-            verdicts.find(|verdict| *verdict != Ok(false)).unwrap_or(Ok(false))
-        }
-        ([name, rest @ ..], _) => any_below(value.get(name).unwrap_or(&Value::Null), rest, holds),
+        ([], _) | (_, Value::Null) => holds(value, budget),
+        (_, Value::Array(items)) => any_item(items, |item| any_below(item, names, budget, holds)),
+        ([name, rest @ ..], _) => any_below(value.get(name).unwrap_or(&Value::Null), rest, budget, holds),
     }
 }
 
+fn any_item(items: &[Value], holds: impl FnMut(&Value) -> Verdict) -> Verdict {
+    items.iter().map(holds).find(|verdict| !matches!(verdict, Ok(false))).unwrap_or(Ok(false))
+}
+
 impl Test {
-    fn passes(&self, value: &Value) -> Verdict {
+    fn passes(&self, value: &Value, budget: &mut Budget) -> Verdict {
         Ok(match self {
-            Test::Equals(wanted) => equals(value, wanted),
+            Test::Equals(wanted) => equals(value, wanted, budget)?,
             Test::Contains(wanted) => match value {
-                Value::Array(items) => items.iter().any(|item| equals(item, wanted)),
+                Value::Array(items) => any_item(items, |item| equals(item, wanted, budget))?,
                 Value::Object(fields) => fields.contains_key(wanted),
-                Value::String(text) => text.contains(wanted.as_str()),
+                Value::String(text) => {
+                    budget.charge(text.len() / SCANNED_BYTES_PER_STEP)?;
+                    text.contains(wanted.as_str())
+                }
                 _ => false,
             },
-            Test::Matches(pattern) => value.as_str().map_or(Ok(false), |text| pattern.is_match(text))?,
+            Test::Matches(pattern) => value.as_str().map_or(Ok(false), |text| pattern.is_match(text, budget))?,
             Test::IsEmpty => match value {
                 Value::Array(items) => items.is_empty(),
                 Value::Object(fields) => fields.is_empty(),
@@ -152,13 +168,15 @@ impl Test {
     }
 }
 
-fn equals(value: &Value, wanted: &str) -> bool {
-    match value {
+fn equals(value: &Value, wanted: &str, budget: &mut Budget) -> Verdict {
+    let bytes_per_step = if value.is_number() { SCANNED_BYTES_PER_STEP } else { COMPARED_BYTES_PER_STEP };
+    budget.charge(1 + wanted.len() / bytes_per_step)?;
+    Ok(match value {
         Value::String(text) => text == wanted,
         Value::Bool(value) => parse_bool(wanted) == Some(*value),
         Value::Number(number) => wanted.parse().is_ok_and(|wanted: f64| number.as_f64() == Some(wanted)),
         _ => false,
-    }
+    })
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -329,7 +347,7 @@ impl Parser {
         if self.takes_word("matches") {
             let at = self.wrong("this is no regular expression");
             let text = self.value()?;
-            return Ok((negated, Test::Matches(self.patterns.compile(&text)?.ok_or(at)?)));
+            return Ok((negated, Test::Matches(Box::new(self.patterns.compile(&text)?.ok_or(at)?))));
         }
         Err(self.wrong("an operator is missing: ==, !=, is empty, in, contains or matches"))
     }
@@ -447,10 +465,18 @@ mod tests {
     }
 
     #[test]
-    fn all_rows_of_a_request_share_the_time_limit() {
-        let (filter, rows) = (Filter::parse("Name == web").unwrap(), vec![json!({ "Name": "web" })]);
-        assert_eq!(filter.keep(rows.clone()), Ok(rows.clone()));
-        filter.spent_ns.fetch_add(EVALUATION_MAX.as_nanos() as u64, Ordering::Relaxed);
-        assert_eq!(filter.keep(rows), Err(FilterError::TimeLimit));
+    fn all_rows_of_a_request_share_the_budget_and_cannot_save_it_up() {
+        let filter = Filter::parse("needle in Text").unwrap();
+        let row = |steps: usize| json!({ "Text": "x".repeat(steps * SCANNED_BYTES_PER_STEP) });
+        assert_eq!(filter.keep(vec![row(0); 1000]), Ok(Vec::new()));
+        assert_eq!(filter.keep(vec![row(STEPS_MAX * 6 / 10)]), Ok(Vec::new()));
+        assert_eq!(filter.keep(vec![row(STEPS_MAX * 6 / 10)]), Err(FilterError::StepLimit));
+    }
+
+    #[test]
+    fn a_long_list_does_not_exceed_the_budget() {
+        let filter = Filter::parse("needle in Text or Text matches `^y`").unwrap();
+        let row = json!({ "Text": "x".repeat(STEPS_PER_ROW / 2 * SCANNED_BYTES_PER_STEP) });
+        assert_eq!(filter.keep(vec![row; 4 * STEPS_MAX / STEPS_PER_ROW]), Ok(Vec::new()));
     }
 }

@@ -13,7 +13,7 @@ pub fn filter(bytes: &[u8]) {
     let count = |text: &str| Ok(Filter::parse(text)?.keep(rows.clone())?.len());
     let Ok(kept) = count(&text) else { return };
     match count(&format!("not ({text})")) {
-        Err(FilterError::TooLarge | FilterError::TimeLimit) => {}
+        Err(FilterError::TooLarge | FilterError::StepLimit) => {}
         others => assert_eq!(others, Ok(rows.len() - kept), "a filter and its negation disagree"),
     }
 }

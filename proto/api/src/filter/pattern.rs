@@ -1,30 +1,55 @@
 //! The regular expressions of one filter, and the limits that they share.
+//!
+//! A search of the `regex` crate can neither be interrupted nor measured, so this drives its lazy DFA byte by byte. Known
+//! transitions are cheap, and each new one is charged by the size of the pattern.
 
-use super::FilterError;
-use regex::{Regex, RegexBuilder};
+use super::budget::Budget;
+use super::{FilterError, SCANNED_BYTES_PER_STEP};
+use regex_automata::Input;
+use regex_automata::hybrid::dfa::{Cache, DFA};
+use regex_automata::nfa::thompson::{NFA, WhichCaptures};
+use std::sync::{Mutex, PoisonError};
 
 const PATTERNS_MAX: usize = 64;
 /// Total compiled size. Time and memory for compiling are proportional to it.
 const COMPILED_BYTES_MAX: usize = 2 << 20;
-/// The `regex` crate does not tell a pattern's size, so a pattern is charged the first of these that it fits into.
-const SIZE_CLASSES: [usize; 4] = [4 << 10, 32 << 10, 256 << 10, 1 << 20];
 /// Case folding visits every character of a class before the size limit applies: milliseconds for a wide one.
 const FOLDED_CLASSES_MAX: usize = 8;
-/// Limit for compiled size times text length. A search takes that long at worst, and cannot be interrupted.
-const SEARCH_COST_MAX: usize = 1 << 31;
 /// Memory for the lazy DFA of one pattern.
 const CACHE_BYTES: usize = 256 << 10;
+/// A new transition takes these steps, and more for each state of the NFA, as it may visit all of them.
+const STEPS_PER_TRANSITION: usize = 16;
+const STATES_PER_STEP: usize = 2;
+/// A search is charged in pieces of this size, as most end early.
+const PIECE_BYTES: usize = 64;
 
 #[derive(Debug)]
 pub(super) struct Pattern {
-    regex: Regex,
-    text_bytes_max: usize,
+    dfa: DFA,
+    cache: Mutex<Cache>,
 }
 
 impl Pattern {
-    pub fn is_match(&self, text: &str) -> Result<bool, FilterError> {
-        check(text.len(), self.text_bytes_max, "bytes in a value that this regular expression is matched against")?;
-        Ok(self.regex.is_match(text))
+    /// The DFA is configured never to give up, so its calls do not fail.
+    pub fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, FilterError> {
+        let (dfa, cache) = (&self.dfa, &mut *self.cache.lock().unwrap_or_else(PoisonError::into_inner));
+        let transition_steps = STEPS_PER_TRANSITION + dfa.get_nfa().states().len() / STATES_PER_STEP;
+        let mut state = dfa.start_state_forward(cache, &Input::new(text)).map_err(|_| FilterError::StepLimit)?;
+        for piece in text.as_bytes().chunks(PIECE_BYTES) {
+            budget.charge(piece.len().div_ceil(SCANNED_BYTES_PER_STEP))?;
+            for byte in piece {
+                // It has matched, or never will.
+                if state.is_tagged() {
+                    return Ok(state.is_match());
+                }
+                if dfa.next_state_untagged(cache, state, *byte).is_unknown() {
+                    budget.charge(transition_steps)?;
+                }
+                state = dfa.next_state(cache, state, *byte).map_err(|_| FilterError::StepLimit)?;
+            }
+        }
+        // A match shows one transition late.
+        Ok(state.is_match() || dfa.next_eoi_state(cache, state).map_err(|_| FilterError::StepLimit)?.is_match())
     }
 }
 
@@ -46,22 +71,20 @@ impl Compiler {
             self.folded_classes += wide_classes(&text);
             check(self.folded_classes, FOLDED_CLASSES_MAX, "Unicode or negated classes in case-insensitive patterns")?;
         }
-        let mut max = SIZE_CLASSES[SIZE_CLASSES.len() - 1];
-        for size in SIZE_CLASSES {
-            if self.compiled_bytes + size > COMPILED_BYTES_MAX {
-                max = COMPILED_BYTES_MAX;
-                break;
+        let bytes_left = COMPILED_BYTES_MAX.saturating_sub(self.compiled_bytes);
+        let config = NFA::config().nfa_size_limit(Some(bytes_left)).which_captures(WhichCaptures::None);
+        let nfa = match NFA::compiler().configure(config).build(&text) {
+            Ok(nfa) => nfa,
+            Err(error) if error.size_limit().is_none() => return Ok(None),
+            Err(_) => {
+                let what = "bytes of compiled regular expressions";
+                return Err(FilterError::PatternLimit { max: COMPILED_BYTES_MAX, what });
             }
-            match RegexBuilder::new(&text).size_limit(size).dfa_size_limit(CACHE_BYTES).build() {
-                Ok(regex) => {
-                    self.compiled_bytes += size;
-                    return Ok(Some(Pattern { regex, text_bytes_max: SEARCH_COST_MAX / size }));
-                }
-                Err(regex::Error::CompiledTooBig(_)) => {}
-                Err(_) => return Ok(None),
-            }
-        }
-        Err(FilterError::PatternLimit { max, what: "bytes of compiled regular expressions" })
+        };
+        self.compiled_bytes += nfa.memory_usage();
+        let config = DFA::config().cache_capacity(CACHE_BYTES).skip_cache_capacity_check(true);
+        let dfa = DFA::builder().configure(config).build_from_nfa(nfa).ok();
+        Ok(dfa.map(|dfa| Pattern { cache: Mutex::new(dfa.create_cache()), dfa }))
     }
 }
 
@@ -70,7 +93,7 @@ fn check(used: usize, max: usize, what: &'static str) -> Result<(), FilterError>
 }
 
 /// Gives `\w`, `\d`, `\s` and `\b` the meaning that they have in Go: ASCII only. With Unicode, `\w` alone compiles to
-/// tens of kilobytes.
+/// tens of kilobytes, and a DFA cannot find word boundaries.
 fn with_ascii_classes(pattern: &str) -> String {
     let (mut result, mut letters) = (String::with_capacity(pattern.len()), pattern.chars());
     while let Some(letter) = letters.next() {
@@ -85,8 +108,13 @@ fn with_ascii_classes(pattern: &str) -> String {
             Some('D') => result.push_str("[^0-9]"),
             Some('s') => result.push_str("[[:space:]]"),
             Some('S') => result.push_str("[[:^space:]]"),
-            Some('b') if !letters.as_str().starts_with('{') => result.push_str(r"(?-u:\b)"),
-            Some('B') => result.push_str(r"(?-u:\B)"),
+            Some('b') => {
+                let kinds = ["{start}", "{end}", "{start-half}", "{end-half}"];
+                let kind = kinds.into_iter().find(|kind| letters.as_str().starts_with(kind)).unwrap_or_default();
+                letters = letters.as_str()[kind.len()..].chars();
+                result.push_str(&format!(r"(?-u:\b{kind})"));
+            }
+            Some(boundary @ ('B' | '<' | '>')) => result.push_str(&format!(r"(?-u:\{boundary})")),
             other => result.extend(['\\'].into_iter().chain(other)),
         }
     }
@@ -112,7 +140,7 @@ mod tests {
     use super::*;
 
     fn matches(pattern: &str, text: &str) -> Result<bool, FilterError> {
-        Compiler::default().compile(pattern)?.expect("valid syntax").is_match(text)
+        Compiler::default().compile(pattern)?.expect("valid syntax").is_match(text, &mut Budget::default())
     }
 
     fn refusal(pattern: &str, times: usize) -> String {
@@ -129,6 +157,7 @@ mod tests {
             (r"^[^\d]$", "7", false),
             (r"\bweb\b", "a web", true),
             (r"\Bweb", "a web", false),
+            (r"\<web\b{end}", "é web é", true),
             (r"^\\w$", r"\w", true),
             (r"(?i)^WEB-\pL$", "web-é", true),
         ] {
@@ -138,12 +167,28 @@ mod tests {
     }
 
     #[test]
+    fn searches_agree_with_the_regex_crate() {
+        let long = format!("{}ab", "x".repeat(PIECE_BYTES - 1));
+        for pattern in ["", "^$", "a", "^a", "b$", "^ab?$", "a|^b", "(?m)^b$", "(?s)a.b", "(?i)É", "[^a]{2}", "[a&&b]"]
+        {
+            let regex = regex::Regex::new(pattern).unwrap();
+            for text in ["", "a", "b", "ab", "ba", "a\nb", "é", "aéb", &long] {
+                assert_eq!(matches(pattern, text), Ok(regex.is_match(text)), "{pattern} {text}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_search_is_charged_for_what_it_does() {
+        assert_eq!(matches(r"\pL{8}-\d+$", &format!("{}-1", "abcé ".repeat(20_000))), Ok(false));
+        assert_eq!(matches("(a?){1000}{4}a{1000}b", &"a".repeat(1000)), Err(FilterError::StepLimit));
+    }
+
+    #[test]
     fn each_limit_is_named() {
         assert!(refusal("a", PATTERNS_MAX + 1).contains("64 regular expressions"));
-        assert!(refusal("a{1000}{1000}", 1).contains("1048576 bytes of compiled"));
-        assert!(refusal("a{1000}{4}", 9).contains("2097152 bytes of compiled"));
+        assert!(refusal("a{1000}{1000}", 1).contains("2097152 bytes of compiled"));
+        assert!(refusal("a{1000}{20}", 9).contains("2097152 bytes of compiled"));
         assert!(refusal(&format!("(?i){}", r"\p{Any}".repeat(9)), 1).contains("8 Unicode or negated classes"));
-        let long = matches("a{1000}{4}", &"a".repeat(10_000)).unwrap_err();
-        assert!(long.to_string().contains("8192 bytes in a value"), "{long}");
     }
 }
