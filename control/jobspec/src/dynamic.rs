@@ -77,7 +77,7 @@ impl Expansion<'_, '_, '_> {
         };
         let name = label.as_str().to_owned();
         let iterator = section.get("iterator").and_then(plain_name).unwrap_or(name.clone());
-        let mut blocks = Vec::new();
+        let (mut blocks, mut unpaid) = (Vec::new(), items.len().min(BLOCKS_MAX));
         for (key, value) in items {
             self.made += 1;
             if self.made > BLOCKS_MAX {
@@ -87,12 +87,14 @@ impl Expansion<'_, '_, '_> {
             if !self.scope.afford(block.span().map_or(0, |span| span.len()), &block.ident, self.source) {
                 break;
             }
-            blocks.extend(self.turn(&name, &iterator, content, section.get("labels"), (key, value)));
+            let copies = std::mem::take(&mut unpaid);
+            blocks.extend(self.turn(&name, &iterator, content, section.get("labels"), (key, value), copies));
         }
         blocks
     }
 
-    /// Generates the block for one iteration.
+    /// Generates the block for one iteration, and charges for so many `copies` of it. The first iteration pays for all, so
+    /// that too much is refused before it is generated.
     fn turn(
         &mut self,
         name: &str,
@@ -100,6 +102,7 @@ impl Expansion<'_, '_, '_> {
         content: &Block,
         labels: Option<&Expression>,
         (key, value): (Value, Value),
+        copies: usize,
     ) -> Option<Block> {
         let bound = format!("{iterator} {}", self.made);
         let fields = BTreeMap::from([("key".to_owned(), key), ("value".to_owned(), value)]);
@@ -108,7 +111,7 @@ impl Expansion<'_, '_, '_> {
         let (mut block, mut labels) = (content.clone(), labels.cloned());
         rename.visit_body_mut(&mut block.body);
         labels.iter_mut().for_each(|labels| rename.visit_expr_mut(labels));
-        if !self.scope.afford(rename.nodes * STEP, &content.ident, self.source) {
+        if !self.scope.afford(copies * rename.nodes * STEP, &content.ident, self.source) {
             return None;
         }
         block.body = self.body(std::mem::take(&mut block.body));

@@ -19,9 +19,6 @@ const RANGE_MAX: f64 = 10_000.0;
 /// Maximum number of parts when splitting a text.
 const PARTS_MAX: usize = 100_000;
 
-/// The work of a function for each byte of its arguments.
-const WORK_PER_BYTE: usize = 8;
-
 /// Functions that may build a result much larger than their arguments before they fail.
 const AMPLIFYING: [&str; 7] =
     ["csvdecode", "format", "formatlist", "jsonencode", "setproduct", "yamldecode", "yamlencode"];
@@ -120,16 +117,31 @@ pub(crate) const NAMES: [&str; 85] = [
 /// Calls a function; `None` if the arguments do not fit or the budget is exceeded. The result stays below [`BYTES_MAX`].
 pub(crate) fn call(name: &str, args: &[Value], patterns: &mut Patterns, budget: &mut Budget) -> Option<Value> {
     let size: usize = args.iter().map(Value::bytes).sum();
-    budget.charge(size * WORK_PER_BYTE).ok()?;
+    let (per_call, per_byte) = work_of(name);
+    budget.charge(per_call + size * per_byte).ok()?;
     if patterns::NAMES.contains(&name) {
         return patterns.apply(name, args, budget);
     }
     let result = apply(name, args);
     if result.is_none() && AMPLIFYING.contains(&name) {
         // The caller charges only for results, and `try` can repeat a call that fails.
-        budget.charge(size.saturating_mul(size).min(BYTES_MAX) * WORK_PER_BYTE).ok()?;
+        budget.charge(size.saturating_mul(size).min(BYTES_MAX) * 8).ok()?;
     }
     result
+}
+
+/// The work of a function for each call, and for each byte of its arguments. The benchmark `limits` checks these figures.
+fn work_of(name: &str) -> (usize, usize) {
+    match name {
+        // The reader builds a DFA first.
+        "csvdecode" => (30_000, 16),
+        "yamldecode" => (2000, 64),
+        "formatdate" | "timeadd" => (2000, 16),
+        "cidrhost" | "cidrnetmask" | "cidrsubnet" | "cidrsubnets" | "uuidv5" => (1000, 8),
+        "md5" | "sha1" | "sha256" | "sha512" => (1000, 8),
+        "formatlist" | "indent" | "replace" | "title" | "yamlencode" => (0, 16),
+        _ => (0, 8),
+    }
 }
 
 fn apply(name: &str, args: &[Value]) -> Option<Value> {
@@ -369,13 +381,16 @@ fn product(rows: &[Vec<Value>], items: &[Value], room: &mut usize) -> Option<Vec
 }
 
 fn title(text: &str) -> String {
-    let mut starts = true;
-    let raise = |c: char| {
-        let raised: String = if starts { c.to_uppercase().collect() } else { c.to_string() };
-        starts = !c.is_alphanumeric();
-        raised
-    };
-    text.chars().map(raise).collect()
+    let (mut result, mut starts_word) = (String::with_capacity(text.len()), true);
+    for c in text.chars() {
+        if starts_word {
+            result.extend(c.to_uppercase());
+        } else {
+            result.push(c);
+        }
+        starts_word = !c.is_alphanumeric();
+    }
+    result
 }
 
 /// A negative count takes the rest; a negative start counts from the end.
@@ -390,9 +405,19 @@ fn substr(text: &str, from: f64, count: f64) -> Option<Value> {
 
 /// Replaces all occurrences. An empty search text is refused, because it would match everywhere.
 fn replace(text: &str, from: &str, to: &str) -> Option<Value> {
-    let found = if from.is_empty() { return None } else { text.matches(from).count() };
-    let size = text.len().saturating_add(found.saturating_mul(to.len()));
-    (size <= BYTES_MAX).then(|| Value::Text(text.replace(from, to)))
+    if from.is_empty() {
+        return None;
+    }
+    let (mut result, mut copied) = (String::new(), 0);
+    for (at, _) in text.match_indices(from) {
+        result.push_str(&text[copied..at]);
+        result.push_str(to);
+        copied = at + from.len();
+        if result.len() > BYTES_MAX {
+            return None;
+        }
+    }
+    bounded(result + &text[copied..])
 }
 
 fn range(start: f64, end: f64, step: f64) -> Option<Value> {
@@ -534,12 +559,22 @@ fn format_list(text: &str, values: &[Value]) -> Option<Value> {
 
 fn url_encoded(text: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.' | b'~');
-    let encode = |byte: u8| match byte {
-        b' ' => "+".to_owned(),
-        byte if plain(byte) => char::from(byte).to_string(),
-        byte => format!("%{byte:02X}"),
-    };
-    text.bytes().map(encode).collect()
+    let mut result = String::with_capacity(text.len());
+    for byte in text.bytes() {
+        match byte {
+            b' ' => result.push('+'),
+            byte if plain(byte) => result.push(char::from(byte)),
+            byte => {
+                let [high, low] = hex_digits(byte).map(|digit| digit.to_ascii_uppercase());
+                result.extend(['%', high, low]);
+            }
+        }
+    }
+    result
+}
+
+fn hex_digits(byte: u8) -> [char; 2] {
+    [byte >> 4, byte & 15].map(|digit| char::from(b"0123456789abcdef"[usize::from(digit)]))
 }
 
 pub(crate) fn to_json(value: &Value) -> serde_json::Value {

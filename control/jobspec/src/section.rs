@@ -162,7 +162,7 @@ fn literal(value: &Expression) -> Option<String> {
 
 /// The work of [`nearest`] among so many candidates.
 pub(crate) fn nearest_work(name: &str, candidates: usize) -> usize {
-    candidates.saturating_mul(crate::budget::STEP + name.len().min(64).pow(2))
+    candidates.saturating_mul(2 * (crate::budget::STEP + name.len().min(64).pow(2)))
 }
 
 /// The candidate with the smallest edit distance, if any is close enough.

@@ -33,5 +33,5 @@ fn namespace(text: &str) -> Option<Uuid> {
 }
 
 fn hex(bytes: &[u8]) -> Value {
-    Value::Text(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
+    Value::Text(bytes.iter().copied().flat_map(super::hex_digits).collect())
 }

@@ -10,10 +10,10 @@ pub(super) const NAMES: [&str; 3] = ["regex", "regex_replace", "regexall"];
 
 /// The library does not tell a pattern's compiled size, so it is tried with growing limits, each charged in advance.
 const SIZE_LIMITS: [usize; 5] = [1 << 12, 1 << 14, 1 << 16, 1 << 18, 1 << 20];
-const WORK_PER_COMPILED_BYTE: usize = 4;
+const WORK_PER_COMPILED_BYTE: usize = 5;
 const WORK_PER_PATTERN_BYTE: usize = 500;
 /// Case folding visits every code point of a class, before any size limit applies.
-const WORK_PER_FOLDED_CLASS: usize = 1_000_000;
+const WORK_PER_FOLDED_CLASS: usize = 8_000_000;
 const BYTES_PER_STATE: usize = 32;
 
 /// The patterns of a file; `None` for invalid ones.
@@ -143,7 +143,46 @@ fn folded_classes(pattern: &str) -> usize {
     if !pattern.split("(?").skip(1).any(has_flag) {
         return 0;
     }
-    let escapes = pattern.split('\\').skip(1).filter(|rest| rest.starts_with(['p', 'P', 'S', 'W', 'D', 'x', 'u', 'U']));
-    let wide_ranges = pattern.split('-').skip(1).filter(|rest| rest.starts_with(|c: char| !c.is_ascii()));
-    escapes.count() + wide_ranges.count() + pattern.matches("[^").count()
+    let (mut rest, mut depth, mut classes) = (pattern.chars(), 0_usize, 0);
+    while let Some(c) = rest.next() {
+        let is_large = match c {
+            // Outside of brackets, only Unicode properties are folded.
+            '\\' => rest.next().is_some_and(|c| "pP".contains(c) || depth > 0 && "SWDxuU".contains(c)),
+            '-' => depth > 0 && rest.as_str().starts_with(|c: char| !c.is_ascii()),
+            '[' => {
+                depth += 1;
+                // A class is folded before it is negated, but the one around it afterwards.
+                let is_negated = rest.as_str().trim_start_matches(':').starts_with('^');
+                // A class that begins with `]` contains it.
+                let literal = ["]", "^]"].iter().find_map(|start| rest.as_str().strip_prefix(start));
+                rest = literal.unwrap_or(rest.as_str()).chars();
+                depth > 1 && is_negated
+            }
+            ']' => {
+                depth = depth.saturating_sub(1);
+                false
+            }
+            _ => false,
+        };
+        classes += usize::from(is_large);
+    }
+    classes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_large_classes_that_are_folded_count() {
+        for (pattern, classes) in [
+            (r"\p{Any}[\s\S]", 0),
+            (r"(?i)[^/]+/\S+[[:alpha:]]\W", 0),
+            (r"(?i)\p{Any}[\s\S]", 2),
+            (r"(?i)[]\S][^]\D][a[^b]][[:^alpha:]]", 4),
+            ("(?i)[a-\u{10ffff}]", 1),
+        ] {
+            assert_eq!(folded_classes(pattern), classes, "{pattern}");
+        }
+    }
 }

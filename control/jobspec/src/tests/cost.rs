@@ -39,6 +39,13 @@ fn searching_a_long_text_with_a_wide_pattern_exceeds_the_budget() {
 }
 
 #[test]
+fn a_function_with_a_slow_start_is_charged_for_each_call() {
+    let calls = |count: usize| with_value("", &format!(r#"length([for n in range({count}) : csvdecode("a\n1")])"#));
+    assert_eq!(value_of(&calls(1000)), "1000");
+    check_exceeds_work(&calls(10_000));
+}
+
+#[test]
 fn failures_that_try_discards_are_charged() {
     let doubling = lines(40, |n| format!("l{n} = try(local.l{0}, local.l{0})", n + 1));
     check_exceeds_work(&with_value(&format!("locals {{\n{doubling}}}"), "local.l0"));

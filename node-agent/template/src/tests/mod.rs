@@ -1,5 +1,6 @@
 //! Tests of whole templates, and the data and helpers that they share.
 
+mod expensive;
 mod limits;
 mod properties;
 mod queries;
