@@ -149,12 +149,16 @@ pub fn check(group: &TaskGroup) -> Rule {
         ));
     }
     let (mut taken, mut ports) = (BTreeSet::new(), BTreeSet::new());
+    let numbers: BTreeMap<&String, u16> =
+        group.ports().iter().filter_map(|port| Some((&port.label, port.to.or(port.static_port)?))).collect();
+    // The port in the allocation's network, or the label if the scheduler chooses the port.
+    let port_of = |label: &String| numbers.get(label).map_or_else(|| label.clone(), u16::to_string);
     for (service, connect, port) in group.connected() {
         let refuse = |reason: String| Err(format!("service `{}`: {reason}", service.name));
         if group.network_mode() != NetworkMode::Bridge {
             return refuse("`connect` needs network mode \"bridge\"".to_owned());
         }
-        let port = connect.port_label.as_ref().map_or(port.to_string(), |label| port_of(group, label));
+        let port = connect.port_label.as_ref().map_or(port.to_string(), port_of);
         if !ports.insert(port.clone()) {
             return refuse(format!(
                 "the mesh has another service at port {port}; name another one in `sidecar_service`"
@@ -174,12 +178,6 @@ pub fn check(group: &TaskGroup) -> Rule {
         }
     }
     Ok(())
-}
-
-/// The port with this label in the allocation's network, or the label if the scheduler chooses the port.
-fn port_of(group: &TaskGroup, label: &str) -> String {
-    let port = group.ports().iter().find(|port| port.label == label);
-    port.and_then(|port| port.to.or(port.static_port)).map_or(label.to_owned(), |port| port.to_string())
 }
 
 impl ServiceIdentity {

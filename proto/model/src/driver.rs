@@ -35,9 +35,14 @@ impl TaskDriver {
 
     /// Whether the task is a container to which the engine forwards the node's port with this label.
     pub fn publishes(&self, label: &str) -> bool {
-        let TaskDriver::Plugin(config) = self else { return false };
+        self.published_ports().contains(&label)
+    }
+
+    /// The labels of all ports for which [`TaskDriver::publishes`] holds.
+    pub fn published_ports(&self) -> Vec<&str> {
+        let TaskDriver::Plugin(config) = self else { return Vec::new() };
         let has_own_network = !matches!(config.text("network_mode"), Some("host" | "none"));
-        config.driver.is_engine() && has_own_network && config.texts("ports").contains(&label)
+        if config.driver.is_engine() && has_own_network { config.texts("ports") } else { Vec::new() }
     }
 }
 

@@ -81,7 +81,8 @@ pub fn give_address(group: &mut TaskGroup) -> Option<String> {
     if group.network_mode() != NetworkMode::Host || !group.tasks.iter().all(|task| can_share(&task.driver)) {
         return None;
     }
-    let is_published = |port: &str| group.tasks.iter().any(|task| task.driver.publishes(port));
+    let published: BTreeSet<&str> = group.tasks.iter().flat_map(|task| task.driver.published_ports()).collect();
+    let is_published = |port: &str| published.contains(port);
     let name = group.all_services().find(|service| needs_address(service, is_published))?.name.clone();
     group.network.get_or_insert_with(|| Network::of(NetworkMode::Host, Vec::new())).mode = NetworkMode::Bridge;
     Some(name)

@@ -17,7 +17,7 @@ use crate::steering::{self, Steering};
 use crate::version;
 use crate::workload::{SecretProvider, TaskSecret, WorkloadIdentity};
 use regex::{Regex, RegexBuilder};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -373,7 +373,8 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     group.tasks.iter().try_for_each(actions)?;
     group.tasks.iter().try_for_each(secrets)?;
     group.tasks.iter().try_for_each(destinations)?;
-    group.tasks.iter().try_for_each(|task| limits_and_ports(group, task))?;
+    let labels = group.ports().iter().map(|port| port.label.as_str()).collect();
+    group.tasks.iter().try_for_each(|task| limits_and_ports(&labels, task))?;
     let leaders = group.tasks.iter().filter(|task| task.leader).count();
     if leaders > 1 {
         return Err("only one task of a group can be its leader".to_owned());
@@ -381,11 +382,10 @@ pub fn tasks(group: &TaskGroup) -> Rule {
     if !group.tasks.is_empty() && group.tasks.iter().all(|task| task.lifecycle.is_some()) {
         return Err("a group needs a task without `lifecycle`".to_owned());
     }
-    let mounts = group.tasks.iter().flat_map(|task| &task.volume_mounts);
-    for mount in mounts {
-        if !group.volumes.iter().any(|volume| volume.name == mount.volume) {
-            return Err(format!("`{}` is not a volume of the group", mount.volume));
-        }
+    let volumes: BTreeSet<&String> = group.volumes.iter().map(|volume| &volume.name).collect();
+    let mut mounts = group.tasks.iter().flat_map(|task| &task.volume_mounts);
+    if let Some(mount) = mounts.find(|mount| !volumes.contains(&mount.volume)) {
+        return Err(format!("`{}` is not a volume of the group", mount.volume));
     }
     if let Some(source) = duplicate(group.csi_volumes().map(|volume| volume.source.as_str())) {
         return Err(format!("two of its volumes are the CSI volume `{source}`; mount one of them twice instead"));
@@ -481,16 +481,14 @@ pub fn identity(identity: &WorkloadIdentity) -> Rule {
 }
 
 /// Checks a task's memory limit, and the ports that its container publishes.
-fn limits_and_ports(group: &TaskGroup, task: &Task) -> Rule {
+fn limits_and_ports(port_labels: &BTreeSet<&str>, task: &Task) -> Rule {
     let (name, Resources { memory_mb, memory_max_mb, .. }) = (&task.name, task.resources);
     if memory_max_mb != 0 && memory_max_mb < memory_mb {
         return Err(format!("task `{name}`: memory_max, {memory_max_mb}, is less than memory, {memory_mb}"));
     }
     let TaskDriver::Plugin(plugin) = &task.driver else { return Ok(()) };
-    let is_known =
-        |label: &str| group.network.iter().flat_map(|network| &network.ports).any(|port| port.label == label);
     // Nodes fill in variables.
-    match plugin.texts("ports").into_iter().find(|label| !label.contains("${") && !is_known(label)) {
+    match plugin.texts("ports").into_iter().find(|label| !label.contains("${") && !port_labels.contains(label)) {
         Some(label) => Err(format!("task `{name}`: the group's network has no port `{label}`")),
         None => Ok(()),
     }
@@ -798,7 +796,7 @@ pub fn node_check(check: &NodeCheck) -> Rule {
 
 /// The first name that appears twice, if any.
 pub fn duplicate<'a>(names: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let mut seen = std::collections::BTreeSet::new();
+    let mut seen = BTreeSet::new();
     names.into_iter().find(|name| !seen.insert(*name))
 }
 
