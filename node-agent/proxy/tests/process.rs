@@ -159,9 +159,8 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     assert_eq!((report.generation, report.routes.len()), (7, 1), "it was left what the first one knew");
     assert_eq!(balancer.read(&mut [0]).unwrap(), 0, "who keeps a connection comes again");
     assert_eq!(ask(options.admin, "/health").unwrap(), "200");
-    thread::sleep(Duration::from_millis(500));
     let (answered, failed) = load.stop();
-    assert!(answered > 50 && failed.is_empty(), "{answered} answered, then {failed:?}");
+    assert!(failed.is_empty(), "{answered} answered, then {failed:?}");
 
     proxy::end(&own, Some(&node)).unwrap();
     assert!(ask(options.listen, "/").is_err() && pids(&own).is_empty() && !own.exists());
@@ -209,6 +208,8 @@ fn pids(dir: &std::path::Path) -> Vec<String> {
     entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).filter(serves).collect()
 }
 
+const REQUESTS_AFTER_STOP: usize = 200;
+
 /// Sends one request after the other, each on a new connection.
 struct Load {
     ending: Arc<AtomicBool>,
@@ -221,7 +222,9 @@ impl Load {
         let told = Arc::clone(&ending);
         let thread = thread::spawn(move || {
             let (mut answered, mut failed) = (0, Vec::new());
-            while !told.load(Relaxed) {
+            let mut left = REQUESTS_AFTER_STOP;
+            while left > 0 {
+                left -= usize::from(told.load(Relaxed));
                 match ask(address, "/") {
                     Ok(status) if status == "200" => answered += 1,
                     other => failed.push(format!("{other:?}")),
