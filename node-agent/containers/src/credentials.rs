@@ -45,6 +45,7 @@ struct Entry {
     username: String,
     password: String,
     identitytoken: String,
+    registrytoken: String,
 }
 
 /// A helper's response.
@@ -92,7 +93,7 @@ impl ConfigFile {
 
 impl Entry {
     fn is_empty(&self) -> bool {
-        [&self.auth, &self.username, &self.identitytoken].into_iter().all(String::is_empty)
+        [&self.auth, &self.username, &self.identitytoken, &self.registrytoken].into_iter().all(String::is_empty)
     }
 
     fn auth(&self, registry: &str) -> Result<Auth, String> {
@@ -101,7 +102,8 @@ impl Entry {
             text => decoded(text).ok_or_else(|| format!("`auth` of {registry} is no `user:password` in base64"))?,
         };
         let server = address(registry).to_owned();
-        Ok(Auth { username, password, server, identity_token: self.identitytoken.clone(), ..Auth::default() })
+        let (identity_token, registry_token) = (self.identitytoken.clone(), self.registrytoken.clone());
+        Ok(Auth { username, password, server, identity_token, registry_token, ..Auth::default() })
     }
 }
 

@@ -313,6 +313,7 @@ fn credentials(auth: &Auth) -> DockerCredentials {
         email: given(&auth.email),
         serveraddress: given(&auth.server),
         identitytoken: given(&auth.identity_token),
+        registrytoken: given(&auth.registry_token),
         ..DockerCredentials::default()
     }
 }

@@ -138,6 +138,9 @@ pub struct Auth {
     /// Used instead of a password.
     #[serde(default)]
     pub identity_token: String,
+    /// A bearer token that is sent to the registry as it is.
+    #[serde(default)]
+    pub registry_token: String,
 }
 
 impl std::fmt::Debug for Auth {

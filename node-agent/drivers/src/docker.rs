@@ -380,7 +380,7 @@ impl Reader<'_> {
             password: self.field(auth, "password"),
             email: self.field(auth, "email"),
             server: self.field(auth, "server_address"),
-            identity_token: String::new(),
+            ..Auth::default()
         });
         auth.filter(|auth| *auth != Auth::default())
     }

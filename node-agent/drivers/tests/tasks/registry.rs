@@ -14,6 +14,9 @@ use std::time::Duration;
 /// `me:secret` in Base64.
 const KNOWN: &str = "bWU6c2VjcmV0";
 
+/// A bearer token that the registry accepts.
+const TOKEN: &str = "a.bearer.token";
+
 /// Responses by path: the part of the registry API that a pull needs.
 type Content = Arc<Mutex<BTreeMap<String, (&'static str, Vec<u8>)>>>;
 
@@ -23,7 +26,8 @@ struct Registry {
 }
 
 impl Registry {
-    fn start() -> Self {
+    /// Engines send only the kind of credentials that the scheme asks for: `Basic` or `Bearer`.
+    fn start(scheme: &'static str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").expect("binds");
         let (port, content) = (listener.local_addr().expect("an address").port(), Content::default());
         let shown = Arc::clone(&content);
@@ -31,7 +35,7 @@ impl Registry {
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
                 let shown = Arc::clone(&shown);
-                std::thread::spawn(move || answer(&stream, &shown));
+                std::thread::spawn(move || answer(&stream, &shown, scheme));
             }
         });
         Self { content, port }
@@ -72,18 +76,18 @@ impl Registry {
     }
 }
 
-fn answer(mut stream: &TcpStream, content: &Content) {
+fn answer(mut stream: &TcpStream, content: &Content, scheme: &str) {
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty());
     let request = lines.next().unwrap_or_default();
     // Read the whole request: responding earlier would look like a broken connection.
     let rest: Vec<String> = lines.collect();
-    let is_known = rest.iter().any(|line| line.ends_with(KNOWN));
+    let is_known = rest.iter().any(|line| line.ends_with(KNOWN) || line.ends_with(&format!("Bearer {TOKEN}")));
     let mut words = request.split(' ');
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
     let found = content.lock().expect("no test failed").get(path).cloned();
     let (status, more, (kind, body)) = match found {
         _ if !is_known => {
-            ("401 Unauthorized", "WWW-Authenticate: Basic realm=\"lab\"\r\n".to_owned(), ("text/plain", Vec::new()))
+            ("401 Unauthorized", format!("WWW-Authenticate: {scheme} realm=\"lab\"\r\n"), ("text/plain", Vec::new()))
         }
         _ if path == "/v2/" => ("200 OK", String::new(), ("application/json", b"{}".to_vec())),
         Some(found) => ("200 OK", format!("Docker-Content-Digest: {}\r\n", digest(&found.1)), found),
@@ -113,7 +117,7 @@ fn spec(bench: &Bench, driver: &Docker, image: &str) -> TaskSpec {
 
 #[tokio::test]
 async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
-    let (bench, registry, socket) = (Bench::new(), Registry::start(), engines::docker_socket());
+    let (bench, registry, socket) = (Bench::new(), Registry::start("Basic"), engines::docker_socket());
     let host = format!("unix://{}", socket.display());
     let ids = || {
         let args = ["-H", &host, "image", "ls", "--all", "--quiet", "--no-trunc", "--filter"];
@@ -159,4 +163,19 @@ async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
             .count(),
         0
     );
+}
+
+#[tokio::test]
+async fn a_registry_token_in_the_nodes_file_is_sent_as_a_bearer_token() {
+    let (bench, registry, socket) = (Bench::new(), Registry::start("Bearer"), engines::docker_socket());
+    let config = bench.dir.path().join("config.json");
+    let auths = format!(r#"{{"auths": {{"127.0.0.1:{}": {{"registrytoken": "{TOKEN}"}}}}}}"#, registry.port);
+    std::fs::write(&config, auths).expect("writes");
+    let mut options = engines::options(Plugin::Docker, &socket);
+    (options.images, options.image_unused) = (bench.dir.path().join("images"), Some(Duration::ZERO));
+    options.credentials = RegistryCredentials { config: Some(config), helper: None };
+    let driver = Docker::new(Plugin::Docker, options);
+    registry.publish("for the bearer");
+    assert_eq!(driver.fetch(&spec(&bench, &driver, &registry.image())).await, Ok(None));
+    driver.tidy(&bench.node.id.short(), &|_| true).await;
 }
