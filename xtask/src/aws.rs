@@ -18,7 +18,7 @@ use crate::build::{self, Build};
 use crate::progress::step;
 use crate::setup;
 use account::Account;
-use anyhow::Result;
+use anyhow::{Context, Result};
 use clap::ValueEnum;
 use fleet::Fleet;
 use netns::Lab;
@@ -58,7 +58,8 @@ pub fn run(stage: Stage, binary: Option<PathBuf>) -> Result<()> {
         step("guide: remove everything", || account.destroy())?;
     }
     lab.passed();
-    Ok(())
+    // Each machine has a copy of the binary there.
+    std::fs::remove_dir_all(host::work_dir()).context("failed to remove target/aws/work")
 }
 
 fn run_fleet(lab: &Lab, account: &Account<'_>, state: &State) -> Result<()> {
