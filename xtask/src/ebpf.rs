@@ -49,8 +49,8 @@ pub fn update() -> Result<()> {
 /// Rebuilds the checked-in objects.
 pub fn rebuild() -> Result<()> {
     println!("building the kernel programs into {OBJECTS}; commit them with their sources");
-    for &arch in Arch::value_variants() {
-        write_if_changed(&checked_in(arch), &data_path(arch)?)?;
+    for (path, object) in fresh_objects()? {
+        write_if_changed(&path, &object)?;
     }
     let Record { sources, compiler } = Record::current()?;
     write_if_changed(&root().join(RECORD), format!("{sources}\n{compiler}\n").as_bytes())
@@ -67,9 +67,8 @@ pub fn check() -> Result<()> {
         println!("skipped 1 check: {OBJECTS} is by {}, and this is {}", recorded.compiler, current.compiler);
         return Ok(());
     }
-    for &arch in Arch::value_variants() {
-        let path = checked_in(arch);
-        ensure!(fs::read(&path)? == data_path(arch)?, "{} differs from a fresh build: {ADVICE}", path.display());
+    for (path, object) in fresh_objects()? {
+        ensure!(fs::read(&path)? == object, "{} differs from a fresh build: {ADVICE}", path.display());
     }
     println!("ebpf: the checked-in objects equal a fresh build");
     Ok(())
@@ -131,8 +130,15 @@ fn is_source(path: &Path) -> bool {
         && path.extension().is_none_or(|extension| extension == "rs")
 }
 
-fn checked_in(arch: Arch) -> PathBuf {
-    root().join(OBJECTS).join(format!("{}.bpf.o", arch.machine()))
+/// Compiles the objects that are checked in, and returns them with their paths. The HTTP programs need no barriers, so
+/// one object serves both architectures.
+fn fresh_objects() -> Result<Vec<(PathBuf, Vec<u8>)>> {
+    let path = |name: &str| root().join(OBJECTS).join(format!("{name}.bpf.o"));
+    let mut objects = vec![(path("http"), compile("http", "")?)];
+    for &arch in Arch::value_variants() {
+        objects.push((path(arch.machine()), compile("meshctl", features(arch))?));
+    }
+    Ok(objects)
 }
 
 fn features(arch: Arch) -> &'static str {
@@ -140,10 +146,6 @@ fn features(arch: Arch) -> &'static str {
         Arch::Amd64 => "",
         Arch::Arm64 => "weak-ordering",
     }
-}
-
-fn data_path(arch: Arch) -> Result<Vec<u8>> {
-    compile("meshctl", features(arch))
 }
 
 /// Compiles one object, without the sections that only debuggers read: they are three quarters of it. Types and line

@@ -36,7 +36,8 @@ pub enum Kernel {
 const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
 /// Tests of the crate `kernel` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
-const TESTS: [(&str, &[&str]); 3] = [
+const TESTS: [(&str, &[&str]); 4] = [
+    ("http", &["only_responses_of_declared_ports"]),
     ("names", &["the_kernel_answers"]),
     ("programs", &["a_remote_backend_is_reached", "packets_of_a_remembered_flow"]),
     ("six", &["packets_of_a_remembered_flow", "replies_come_from_what_was_dialled"]),

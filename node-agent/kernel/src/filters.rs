@@ -13,7 +13,7 @@ use nix::net::if_::if_indextoname;
 use crate::{KernelError, error, pins};
 
 /// Priority of our filters. Those of others come later: by default they begin at 49152.
-const PRIORITY: u16 = 100;
+pub(crate) const PRIORITY: u16 = 100;
 
 /// Interface and direction of a filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Place {
 
 /// A handle that depends on the node, so that several agents in a network namespace can have their own
 /// filters.
-fn handle(node_id: &str) -> TcHandle {
+pub(crate) fn handle(node_id: &str) -> TcHandle {
     let hash = node_id.bytes().fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193));
     TcHandle::new(0, (hash ^ hash >> 16) as u16 | 1)
 }

@@ -1,0 +1,262 @@
+//! Moves HTTP keep-alive connections off an instance between two requests, by rewriting a response so that the client
+//! closes the connection after it. `packet::http` says how.
+//!
+//! The programs are attached to the interfaces of instances that declare HTTP, where packets have the instance's own
+//! address whatever way they take. They never drop or redirect a packet, and other ports get one lookup.
+#![no_std]
+#![no_main]
+
+use abi::http::{
+    CONNECTIONS_MAX, Connection, ConnectionKey, Counters, LISTENERS_MAX, Listener, ListenerKey, PHASE_WAITING,
+};
+use abi::{Be16, Be32, PROTO_TCP, hidden, hidden_word};
+use aya_ebpf::{
+    bindings::{BPF_F_NO_PREALLOC, TC_ACT_UNSPEC},
+    btf_maps::{HashMap, LruHashMap, PerCpuHashMap},
+    helpers::{bpf_ktime_get_coarse_ns, bpf_skb_load_bytes},
+    macros::{btf_map, classifier},
+    programs::TcContext,
+};
+use core::mem::MaybeUninit;
+use packet::http::{self, Closing, PATCH_LEN_MAX, PATCH_TEXT, Patch, Payload, WINDOW};
+use packet::{ETHERNET, IPV4, TCP, TCP_FIN, TCP_RST, TCP_SYN};
+
+const NO_PREALLOC: usize = BPF_F_NO_PREALLOC as usize;
+
+#[btf_map(name = "http_listeners")]
+static LISTENERS: HashMap<ListenerKey, Listener, LISTENERS_MAX, NO_PREALLOC> = HashMap::new();
+#[btf_map(name = "http_counters")]
+static COUNTERS: PerCpuHashMap<ListenerKey, Counters, LISTENERS_MAX, NO_PREALLOC> = PerCpuHashMap::new();
+#[btf_map(name = "http_connections")]
+static CONNECTIONS: LruHashMap<ConnectionKey, Connection, CONNECTIONS_MAX> = LruHashMap::new();
+
+const ETHER_TYPE_IPV4: u32 = 0x0800_u16.to_be() as u32;
+const ETHER_TYPE_IPV6: u32 = 0x86dd_u16.to_be() as u32;
+const IPV6: usize = 40;
+const TCP_CHECKSUM_AT: usize = 16;
+
+#[classifier]
+pub fn http_request(ctx: TcContext) -> i32 {
+    let _ = try_http_request(&ctx);
+    TC_ACT_UNSPEC
+}
+
+#[classifier]
+pub fn http_response(ctx: TcContext) -> i32 {
+    let _ = try_http_response(&ctx);
+    TC_ACT_UNSPEC
+}
+
+#[inline(always)]
+fn try_http_request(ctx: &TcContext) -> Option<()> {
+    let segment = Segment::parse(ctx)?;
+    if segment.len == 0 && segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 {
+        return None;
+    }
+    let key = key_of(segment.dst, segment.src);
+    let listener = listener(&key.listener)?;
+    if segment.flags & (TCP_SYN | TCP_FIN | TCP_RST) != 0 {
+        // A client that has only closed its own direction may still be sent retransmissions.
+        let is_needed = |known: &mut Connection| known.patch_len != 0 || known.phase == PHASE_WAITING;
+        if segment.flags & TCP_SYN != 0 || !connection(&key).is_some_and(is_needed) {
+            let _ = CONNECTIONS.remove(key);
+        }
+        return None;
+    }
+    let start = ctx.load::<[u8; 4]>(segment.payload_at as usize).ok().filter(|start| http::begins_request(*start))?;
+    match connection(&key).filter(|known| known.listener == listener.id) {
+        Some(known) => http::on_request(known, start, segment.ack).then_some(())?,
+        None => CONNECTIONS.insert(key, http::first_request(listener.id, now_s(), start, segment.ack), 0).ok()?,
+    }
+    counters(&key.listener)?.requests += 1;
+    Some(())
+}
+
+#[inline(always)]
+fn try_http_response(ctx: &TcContext) -> Option<()> {
+    let segment = Segment::parse(ctx).filter(|segment| segment.len != 0)?;
+    let key = key_of(segment.src, segment.dst);
+    let listener = listener(&key.listener)?;
+    let connection = connection(&key).filter(|known| known.listener == listener.id)?;
+    if http::on_response(connection, segment.seq, segment.len, &segment) && is_to_close(listener, connection) {
+        let closing = http::closing(&segment);
+        let counters = counters(&key.listener)?;
+        match closing {
+            Closing::By(patch) => {
+                http::keep_patch(connection, segment.seq, patch);
+                counters.moved += 1;
+                listener.surplus = listener.surplus.saturating_sub(1);
+            }
+            Closing::Already => {}
+            Closing::Impossible => counters.unmovable += 1,
+        }
+    }
+    // Read back, so that the verifier knows nothing of how the patch was found and checks the rest only once.
+    // SAFETY: a valid reference.
+    let connection = unsafe { core::ptr::read_volatile(connection) };
+    segment.overwrite(http::patch_in(&connection, segment.seq, segment.len)?)
+}
+
+/// Responses on other CPUs may use up the same surplus, which closes a few connections more.
+#[inline(always)]
+fn is_to_close(listener: &Listener, connection: &Connection) -> bool {
+    let is_old = || listener.age_s_max != 0 && now_s().wrapping_sub(connection.since_s) > listener.age_s_max;
+    listener.close_all | listener.surplus != 0 || is_old()
+}
+
+/// One end of a connection. An IPv4 address is in the last word.
+#[derive(Clone, Copy)]
+struct End {
+    addr: [Be32; 4],
+    port: Be16,
+}
+
+#[inline(always)]
+fn key_of(instance: End, client: End) -> ConnectionKey {
+    let listener = ListenerKey { addr: instance.addr[3], port: instance.port, pad: 0 };
+    ConnectionKey { listener, client: client.addr, client_port: client.port, pad: 0, more_pad: 0 }
+}
+
+struct Segment<'a> {
+    ctx: &'a TcContext,
+    src: End,
+    dst: End,
+    seq: u32,
+    ack: u32,
+    flags: u8,
+    tcp_at: u32,
+    payload_at: u32,
+    /// Length of the payload.
+    len: u32,
+}
+
+impl<'a> Segment<'a> {
+    /// `None` for anything but TCP, for IPv4 fragments, and behind IPv6 extension headers.
+    #[inline(always)]
+    fn parse(ctx: &'a TcContext) -> Option<Self> {
+        let zero = Be32::new(0);
+        let (src, dst, header_len, total_len) = match ctx.skb.protocol() {
+            ETHER_TYPE_IPV4 => {
+                let ip: [Be32; IPV4 / 4] = words(ctx, ETHERNET as u32)?;
+                let is_fragment = ip[1].get() & 0x3fff != 0;
+                if ip[2].to_bytes()[1] != PROTO_TCP || is_fragment {
+                    return None;
+                }
+                let header_len = (ip[0].get() >> 24 & 0xf) * 4;
+                ([zero, zero, zero, ip[3]], [zero, zero, zero, ip[4]], header_len, ip[0].get() & 0xffff)
+            }
+            ETHER_TYPE_IPV6 => {
+                let ip: [Be32; IPV6 / 4] = words(ctx, ETHERNET as u32)?;
+                if ip[1].to_bytes()[2] != PROTO_TCP {
+                    return None;
+                }
+                let total_len = IPV6 as u32 + (ip[1].get() >> 16);
+                ([ip[2], ip[3], ip[4], ip[5]], [ip[6], ip[7], ip[8], ip[9]], IPV6 as u32, total_len)
+            }
+            _ => return None,
+        };
+        let tcp_at = ETHERNET as u32 + header_len;
+        let tcp: [Be32; TCP / 4] = words(ctx, tcp_at)?;
+        let [a, b, c, d] = tcp[0].to_bytes();
+        let payload_at = tcp_at + (tcp[3].get() >> 28) * 4;
+        // Short frames are padded, and the headers of packets above 64 KiB have no length.
+        let end = if total_len > header_len { ETHERNET as u32 + total_len } else { ctx.len() };
+        Some(Self {
+            ctx,
+            src: End { addr: src, port: Be16::from_bytes([a, b]) },
+            dst: End { addr: dst, port: Be16::from_bytes([c, d]) },
+            seq: tcp[1].get(),
+            ack: tcp[2].get(),
+            flags: tcp[3].to_bytes()[1],
+            tcp_at,
+            payload_at,
+            len: end.checked_sub(payload_at)?,
+        })
+    }
+
+    /// Writing unshares the bytes from the socket's own copy.
+    #[inline(always)]
+    fn overwrite(&self, patch: Patch) -> Option<()> {
+        // Once this has succeeded, the writes cannot fail half-way.
+        self.ctx.pull_data(self.payload_at + patch.offset + patch.len as u32).ok()?;
+        for index in 0..PATCH_LEN_MAX {
+            if hidden(index) >= patch.len as u32 {
+                break;
+            }
+            let at = self.payload_at + patch.offset + index;
+            let old: u8 = self.ctx.load(at as usize).ok()?;
+            let new = PATCH_TEXT[hidden(patch.from as u32 + index) as usize % PATCH_TEXT.len()];
+            self.ctx.store(at as usize, &new, 0).ok()?;
+            // The byte's place in its 16-bit word of the checksum.
+            let shift = hidden(at & 1) * 8;
+            let checksum_at = self.tcp_at as usize + TCP_CHECKSUM_AT;
+            self.ctx.l4_csum_replace(checksum_at, (old as u64) << shift, (new as u64) << shift, 2).ok()?;
+        }
+        Some(())
+    }
+}
+
+/// Each word is read on its own: the compiler would merge neighbours into misaligned reads, which the stack refuses.
+#[inline(always)]
+fn words<const N: usize>(ctx: &TcContext, at: u32) -> Option<[Be32; N]> {
+    let mut buffer = MaybeUninit::<[Be32; N]>::uninit();
+    // SAFETY: the context is the one the program was called with, and the length is that of the buffer.
+    let result = unsafe { bpf_skb_load_bytes(ctx.skb.skb.cast(), at, buffer.as_mut_ptr().cast(), 4 * N as u32) };
+    // SAFETY: the helper has filled the buffer, and the index is within it.
+    let word = |index| unsafe { buffer.as_ptr().cast::<Be32>().add(index).read_volatile() };
+    (result == 0).then(|| core::array::from_fn(word))
+}
+
+impl Payload for Segment<'_> {
+    #[inline(always)]
+    fn window(&self, offset: u32) -> Option<[u64; WINDOW / 8]> {
+        if offset >= self.len {
+            return None;
+        }
+        // The smaller of the rest and the window, less one, without a branch.
+        let excess = hidden((self.len - offset).wrapping_sub(WINDOW as u32));
+        let last = hidden((WINDOW as u32 - 1).wrapping_add(excess & hidden((excess as i32 >> 31) as u32)));
+        // The verifier learns the length's range from the mask, so the buffer is as long as that allows.
+        let (mut buffer, len) = ([hidden_word(0); 8], (last & 63) + 1);
+        // SAFETY: the context is the one the program was called with, and the buffer has room for `len` bytes.
+        let result = unsafe {
+            bpf_skb_load_bytes(self.ctx.skb.skb.cast(), self.payload_at + offset, buffer.as_mut_ptr().cast(), len)
+        };
+        (result == 0).then_some([buffer[0], buffer[1], buffer[2], buffer[3], buffer[4]])
+    }
+}
+
+#[inline(always)]
+fn listener(key: &ListenerKey) -> Option<&'static mut Listener> {
+    // SAFETY: the kernel keeps an element's memory while the program runs; see `is_to_close` for other CPUs.
+    LISTENERS.get_ptr_mut(key).map(|listener| unsafe { &mut *listener })
+}
+
+#[inline(always)]
+fn counters(key: &ListenerKey) -> Option<&'static mut Counters> {
+    // SAFETY: as above, and each CPU has its own.
+    COUNTERS.get_ptr_mut(key).map(|counters| unsafe { &mut *counters })
+}
+
+#[inline(always)]
+fn connection(key: &ConnectionKey) -> Option<&'static mut Connection> {
+    // SAFETY: as above. Requests and responses take turns: each is written after the other side's has arrived.
+    CONNECTIONS.get_ptr_mut(key).map(|connection| unsafe { &mut *connection })
+}
+
+#[inline(always)]
+fn now_s() -> u32 {
+    // SAFETY: takes no arguments.
+    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
+}
+
+/// The kernel allows GPL-only helpers only to programs with a compatible license.
+#[unsafe(link_section = "license")]
+#[unsafe(no_mangle)]
+static LICENSE: [u8; 13] = *b"Dual MIT/GPL\0";
+
+/// Nothing here panics, but the linker requires a handler.
+#[panic_handler]
+fn panic(_: &core::panic::PanicInfo<'_>) -> ! {
+    loop {}
+}
