@@ -285,6 +285,11 @@ fn drops(endpoint: &Endpoint, json: bool) -> Result<()> {
     Ok(())
 }
 
+const TX_ERRORS_ADVICE: &str = "\
+xdp_tx_errors: the driver of the uplink failed to send these frames; `ethtool -S UPLINK` shows its counters.
+  On a network card, enlarge the transmit ring: `ethtool -G UPLINK tx SIZE`.
+  On a veth, let the other end receive them: `ethtool -K PEER gro on`.";
+
 fn render_drops(report: &RouteReport) -> String {
     let counted: Vec<_> = report.drops.iter().filter(|(_, count)| **count > 0).collect();
     if counted.is_empty() {
@@ -293,6 +298,9 @@ fn render_drops(report: &RouteReport) -> String {
     let kind = |reason: &str| report.drop_kinds.get(reason).cloned().unwrap_or_default();
     let mut rows = vec![row(["Reason", "Packets Were", "Packets"])];
     rows.extend(counted.iter().map(|(reason, count)| vec![(*reason).clone(), kind(reason), count.to_string()]));
+    if counted.iter().any(|(reason, _)| *reason == "xdp_tx_errors") {
+        return format!("{}\n\n{TX_ERRORS_ADVICE}", columns(&rows));
+    }
     columns(&rows)
 }
 
@@ -473,8 +481,12 @@ fn service(service: &RouteService) -> String {
         "Traffic",
     ];
     let mut rows = vec![row(heading)];
+    let is_counted = service.backends.iter().any(|backend| backend.moved.is_some());
+    if is_counted {
+        rows[0].extend(row(["Connections", "Moved"]));
+    }
     for backend in &service.backends {
-        rows.push(vec![
+        let mut cells = vec![
             short(&backend.alloc_id),
             backend.node.clone(),
             format!("{}:{}/{}", backend.address, backend.port, backend.proto),
@@ -486,7 +498,13 @@ fn service(service: &RouteService) -> String {
             backend.resets.to_string(),
             backend.packets.to_string(),
             human(backend.bytes),
-        ]);
+        ];
+        if is_counted {
+            cells.extend(
+                [backend.connections, backend.moved].map(|count| count.map_or("-".to_owned(), |n| n.to_string())),
+            );
+        }
+        rows.push(cells);
     }
     let http = service.http.iter().map(http_route);
     let problems = service.problems.iter().map(|problem| format!("\nproblem: {}", single_line(problem)));
@@ -532,6 +550,8 @@ mod tests {
                 bytes: packets * 100,
                 flows: packets / 10,
                 resets: 0,
+                connections: None,
+                moved: None,
             };
             let empty = || RouteService { name: (*name).to_owned(), ..RouteService::default() };
             match report.services.iter_mut().find(|service| service.name == *name) {
@@ -600,6 +620,17 @@ mod tests {
         };
         let told = render_flows(&FlowReport { node: "n1".to_owned(), matching: 1, flows: vec![flow] });
         assert!(told.contains("  <IPv6 of 10.77.0.12>:80  <gone>:8080  "), "{told}");
+    }
+
+    #[test]
+    fn connections_are_shown_for_services_that_count_them() {
+        let mut report = report(&[("a", 1, 100), ("b", 2, 100), ("b", 3, 900)]);
+        (report.services[1].backends[0].connections, report.services[1].backends[0].moved) = (Some(12), Some(3));
+        assert!(!service(&report.services[0]).contains("Moved"));
+        let text = service(&report.services[1]);
+        let ends: Vec<Vec<&str>> =
+            text.lines().skip(1).map(|line| line.split_whitespace().rev().take(2).collect()).collect();
+        assert_eq!(ends, [["Moved", "Connections"], ["3", "12"], ["-", "-"]]);
     }
 
     #[test]

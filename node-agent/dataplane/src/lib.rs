@@ -10,6 +10,7 @@
 //! A pure library: the agent supplies the input and writes the result to the kernel.
 
 pub mod compile;
+pub mod connections;
 mod gaps;
 pub mod image;
 pub mod indices;

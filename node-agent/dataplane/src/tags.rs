@@ -8,6 +8,7 @@
 //! problem of its service and does not affect other routes.
 
 use ingress::tag::{Excerpt, Tag};
+use model::{ConnectionPolicy, ConnectionPolicyError};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use thiserror::Error;
 
@@ -73,6 +74,10 @@ pub enum TagProblem {
     Proto(Excerpt),
     #[error("the option `{0}` is not built yet for TCP routes; without it the route would not do what the tag says")]
     Option(Excerpt),
+    #[error("invalid option `{0}`: {1}")]
+    Value(Excerpt, ConnectionPolicyError),
+    #[error("invalid option `{0}`: UDP has no connections; remove it or write proto=tcp")]
+    NeedsTcp(Excerpt),
 }
 
 /// The forms of tags.
@@ -84,6 +89,15 @@ pub fn parse(tag: &str) -> Option<Result<EdgeRoute, TagProblem>> {
     Tag::parse(tag).filter(|tag| !tag.is_for_ingress()).map(|tag| parse_route(&tag))
 }
 
+/// The policy with the options of a tag for a TCP port applied. Other tags, and invalid ones, change nothing.
+pub fn connection_policy(tag: &str, policy: ConnectionPolicy) -> ConnectionPolicy {
+    let Some(tag) = Tag::parse(tag).filter(|tag| !tag.is_for_ingress() && parse_route(tag).is_ok()) else {
+        return policy;
+    };
+    let settings = tag.options.iter().filter_map(|option| option.split_once('='));
+    settings.fold(policy, |policy, (key, value)| policy.with(key, value).unwrap_or(policy))
+}
+
 fn parse_route(tag: &Tag<'_>) -> Result<EdgeRoute, TagProblem> {
     let proto = match tag.proto() {
         Some("tcp") => Proto::Tcp,
@@ -91,7 +105,7 @@ fn parse_route(tag: &Tag<'_>) -> Result<EdgeRoute, TagProblem> {
         other => return Err(TagProblem::Proto(Excerpt::of(other.unwrap_or_default()))),
     };
     let (address, port) = parse_target(tag.target)?;
-    tag.options.iter().try_for_each(|option| check_option(option))?;
+    tag.options.iter().try_for_each(|option| check_option(option, proto))?;
     Ok(EdgeRoute { port: EdgePort { port, proto }, address })
 }
 
@@ -111,10 +125,16 @@ fn parse_target(target: &str) -> Result<(Option<IpAddr>, u16), TagProblem> {
 
 /// Refuses unknown options. fabio ignores them, but here a misspelt `allow=` would open a port to
 /// everybody.
-fn check_option(option: &str) -> Result<(), TagProblem> {
-    match option {
-        "proto=tcp" | "proto=udp" | "pxyproto=false" => Ok(()),
-        other => Err(TagProblem::Option(Excerpt::of(other))),
+fn check_option(option: &str, proto: Proto) -> Result<(), TagProblem> {
+    if matches!(option, "proto=tcp" | "proto=udp" | "pxyproto=false") {
+        return Ok(());
+    }
+    let (key, value) = option.split_once('=').unwrap_or((option, ""));
+    match ConnectionPolicy::default().with(key, value) {
+        Ok(_) if proto == Proto::Tcp => Ok(()),
+        Ok(_) => Err(TagProblem::NeedsTcp(Excerpt::of(option))),
+        Err(ConnectionPolicyError::UnknownKey) => Err(TagProblem::Option(Excerpt::of(option))),
+        Err(error) => Err(TagProblem::Value(Excerpt::of(option), error)),
     }
 }
 
@@ -164,6 +184,18 @@ mod tests {
         }
         assert_eq!(problem("urlprefix-:80 proto=tcp allow=ip:10.0.0.0/8"), Some(option("allow=ip:10.0.0.0/8")));
         assert_eq!(parse("urlprefix-:80 proto=tcp pxyproto=true"), None, "the ingress has to write a header");
+    }
+
+    #[test]
+    fn options_of_tcp_ports_set_the_connection_policy() {
+        let tag = "urlprefix-:80 proto=tcp app_protocol=http drain_timeout=65s";
+        assert_eq!(parse(tag), Some(Ok(route(80, Proto::Tcp))));
+        let policy = connection_policy(tag, ConnectionPolicy::default());
+        assert_eq!((policy.is_http, policy.drain_timeout.as_secs()), (true, 65));
+        let (udp, misspelt) = ("urlprefix-:53 proto=udp on_critical=reset", "urlprefix-:80 proto=tcp app_protocol=h2");
+        assert_eq!(parse(udp), Some(Err(TagProblem::NeedsTcp(excerpt("on_critical=reset")))));
+        assert!(matches!(parse(misspelt), Some(Err(TagProblem::Value(..)))));
+        assert!(connection_policy(udp, ConnectionPolicy::default()).is_passive());
     }
 
     fn option(text: &str) -> TagProblem {

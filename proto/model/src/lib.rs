@@ -10,6 +10,7 @@ mod by_name;
 pub mod capacity;
 pub mod command;
 pub mod connect;
+mod connection_policy;
 pub mod csi;
 pub mod deployment;
 pub mod draft;
@@ -61,6 +62,7 @@ pub use alloc::{
 pub use by_name::ByName;
 pub use command::{Authority, Command, Envelope, JoinToken, Role, ServerRecord};
 pub use connect::{Connect, ConnectRules, Intention, IntentionChange, ServiceIdentity, Upstream};
+pub use connection_policy::{ConnectionPolicy, ConnectionPolicyError};
 pub use csi::{
     Attachment, CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, CsiVolume, Topology, VolumeChange, VolumeSpec,
 };

@@ -11,7 +11,10 @@
 //! | `mesh.allow` | addresses and ranges | only these clients are accepted |
 //! | `mesh.intentions` | `enforce`, `off` | intentions apply to every connection, not only to those through the service mesh |
 //! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets dial, or per packet |
+//!
+//! The keys of [`ConnectionPolicy`] have the same prefix, and are validated here.
 
+use crate::connection_policy::ConnectionPolicy;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -132,9 +135,15 @@ impl Steering {
                 // Does not steer clients; see `enforces_intentions`.
                 (INTENTIONS, "enforce" | "off") => {}
                 (INTENTIONS, _) => return wrong("is not known; write \"enforce\" or \"off\""),
+                _ if ConnectionPolicy::KEYS.contains(&key) => {
+                    if let Err(error) = ConnectionPolicy::default().with(key, value) {
+                        return Err(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
+                    }
+                }
                 _ => {
                     let keys = [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
-                    let keys = keys.map(|key| format!("{PREFIX}{key}")).join(", ");
+                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).map(|key| format!("{PREFIX}{key}"));
+                    let keys = keys.collect::<Vec<_>>().join(", ");
                     return Err(format!("{PREFIX}{key} is not known; there are {keys}"));
                 }
             }
@@ -196,17 +205,11 @@ pub fn keeps_sockets(meta: &BTreeMap<String, String>) -> Result<bool, String> {
     Ok(false)
 }
 
-/// Parses a whole number with one unit.
+/// Parses a Go duration that is a whole number with one unit. Servers derive replicated state from these settings, so
+/// accepting further forms would need a new feature level.
 fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let number: u64 = number.parse().ok()?;
-    match unit {
-        "ms" => Some(Duration::from_millis(number)),
-        "s" => Some(Duration::from_secs(number)),
-        "m" => Some(Duration::from_secs(number.checked_mul(60)?)),
-        "h" => Some(Duration::from_secs(number.checked_mul(3600)?)),
-        _ => None,
-    }
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    usertext::scalar::go_duration(text).ok().filter(|_| matches!(unit, "ms" | "s" | "m" | "h"))
 }
 
 /// Parses a comma-separated list; the error is the invalid part. An empty list is an error, because it would
@@ -244,6 +247,15 @@ mod tests {
         let (direct, affinity, families) = (true, Duration::from_secs(7200), Families::Ipv4);
         let wanted = Steering { direct, affinity, allow, families, ..Steering::default() };
         assert_eq!(parse(&asked), Ok(wanted));
+    }
+
+    #[test]
+    fn durations_have_the_forms_that_every_release_reads() {
+        let read = ["0s", "1500ms", "007s", "10m", "24h"].map(duration);
+        assert_eq!(read, [0, 1500, 7000, 600_000, 86_400_000].map(Duration::from_millis).map(Some));
+        for text in ["", "0", "s", "+1s", "1.5s", "1m30s", "1000us", "1d", "1 s", "99999999999999999999h"] {
+            assert_eq!(duration(text), None, "{text}");
+        }
     }
 
     #[test]

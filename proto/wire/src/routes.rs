@@ -236,6 +236,13 @@ pub struct RouteBackend {
     /// node's programs and allocations that were refused, reset by either side, or never answered.
     #[serde(default)]
     pub resets: u64,
+    /// Established connections of the instance, through whichever node. Known only if its service has a connection
+    /// policy and its node has answered.
+    #[serde(default)]
+    pub connections: Option<u64>,
+    /// Connections that the policy has closed since the agent of the instance's node started.
+    #[serde(default)]
+    pub moved: Option<u64>,
 }
 
 impl FrontendSource {

@@ -298,8 +298,8 @@ impl Runner {
         match action {
             Action::Start { task } => self.start(task),
             Action::RestartAfter { task, delay } => self.later(delay, Event::RestartDue { task }),
-            Action::DrainFor(grace) => self.later(grace, Event::DrainOver),
-            Action::KillAfter { task, run, delay } => self.later(delay, Event::KillDue { task, run }),
+            Action::DrainFor(grace) => self.after_drain(grace, Event::DrainOver),
+            Action::KillAfter { task, run, delay } => self.after_drain(delay, Event::KillDue { task, run }),
             Action::Kill { task } => self.kill(task),
             Action::LimitRun(left) => self.later(left, Event::RunTimeOver),
             Action::Resize { task } => self.resize(task),
@@ -311,6 +311,19 @@ impl Runner {
     fn later(&mut self, delay: Duration, event: Event) -> Option<Event> {
         self.background(async move {
             sleep(delay).await;
+            Message::Event(event)
+        });
+        None
+    }
+
+    /// Like [`Self::later`], but then also waits for the HTTP connections of draining instances.
+    fn after_drain(&mut self, delay: Duration, event: Event) -> Option<Event> {
+        let (data_path, alloc) = (Arc::clone(&self.shell.data_path), self.machine.told().id);
+        self.background(async move {
+            sleep(delay).await;
+            if let Err(error) = data_path.drain_connections(alloc, delay).await {
+                tracing::warn!(%alloc, error, "failed to wait for connections; stopping anyway");
+            }
             Message::Event(event)
         });
         None

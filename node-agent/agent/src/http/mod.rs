@@ -25,6 +25,7 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Extension, Router};
+use futures::TryFutureExt;
 use futures::stream;
 use model::TaskPhase;
 use serde::Serialize;
@@ -135,7 +136,7 @@ impl AgentHandle {
 }
 
 async fn routes(State(agent): State<AgentHandle>, caller: Option<Extension<admission::Caller>>) -> Response {
-    match agent.data_path.report().await {
+    match agent.data_path.report().and_then(|report| agent.data_path.count_connections(report)).await {
         Ok(mut report) => {
             agent.ingress.complete(&mut report).await;
             agent.gate.hide_alloc_ids(caller.as_deref(), &mut report).await;

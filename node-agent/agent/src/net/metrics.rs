@@ -116,6 +116,8 @@ mod tests {
             bytes: 0,
             flows: 0,
             resets: 0,
+            connections: None,
+            moved: None,
         }
     }
 

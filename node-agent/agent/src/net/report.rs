@@ -137,6 +137,8 @@ fn report_backend(
         bytes: counted.bytes,
         flows: counted.flows,
         resets: resets.filter(|_| backend.proto == Proto::Tcp).unwrap_or_default(),
+        connections: None,
+        moved: None,
     }
 }
 

@@ -1,0 +1,159 @@
+//! The connections of one instance.
+
+use super::stats::InstanceStats;
+use dataplane::BackendState;
+use dataplane::connections::ManagedInstance;
+use kernel::{AcceptedSocket, HttpHooks, HttpListener, HttpPhase, InterfaceError, KernelError};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval for counting requests and comparing them with those of other instances.
+pub const ROUND: Duration = Duration::from_secs(2);
+/// How long a count of open connections is reused, so that questions cannot keep the node listing sockets.
+const COUNT_LASTS: Duration = Duration::from_millis(500);
+
+pub struct Instance {
+    pub service: String,
+    pub spec: ManagedInstance,
+    netns: PathBuf,
+    id: u32,
+    /// When `spec.state` last changed.
+    since: Instant,
+    /// What the programs were last told, without a surplus.
+    written: Option<HttpListener>,
+    /// The total of requests at the end of the last round, and when that was.
+    counted: Option<(u64, Instant)>,
+    requests: Option<u64>,
+    open: Option<(u64, Instant)>,
+    resets: u64,
+    is_reset_due: bool,
+    /// When each socket was first listed, by its cookie, for a maximum age on a port without HTTP.
+    first_seen: BTreeMap<u64, Instant>,
+}
+
+impl Instance {
+    pub fn new(service: String, spec: ManagedInstance, netns: PathBuf, id: u32) -> Self {
+        Self {
+            service,
+            spec,
+            netns,
+            id,
+            since: Instant::now(),
+            written: None,
+            counted: None,
+            requests: None,
+            open: None,
+            resets: 0,
+            is_reset_due: false,
+            first_seen: BTreeMap::new(),
+        }
+    }
+
+    pub fn update(&mut self, service: String, spec: ManagedInstance) {
+        if spec.state != self.spec.state {
+            self.is_reset_due = spec.policy.resets_when_critical && spec.state == BackendState::Critical;
+            (self.since, self.requests) = (Instant::now(), None);
+        }
+        (self.service, self.spec) = (service, spec);
+    }
+
+    /// Tells the programs which connections to close, if that has changed.
+    pub fn write(&mut self, hooks: &mut HttpHooks) -> Result<(), KernelError> {
+        let wanted = self.spec.policy.is_http.then(|| self.listener(0));
+        if self.written != wanted {
+            match wanted {
+                Some(listener) => hooks.set(self.spec.address, listener)?,
+                None => hooks.remove(self.spec.address),
+            }
+            self.written = wanted;
+        }
+        Ok(())
+    }
+
+    fn listener(&self, surplus: u32) -> HttpListener {
+        let age_s_max = self.spec.policy.age_max.map_or(0, |age| u32::try_from(age.as_secs()).unwrap_or(u32::MAX));
+        HttpListener { id: self.id, close_all: (self.spec.state != BackendState::Active).into(), surplus, age_s_max }
+    }
+
+    /// Ends a round, and returns its requests if the instance was to get its full share throughout.
+    pub fn count_requests(&mut self, hooks: &HttpHooks) -> Option<u64> {
+        let (total, now) = (hooks.counters(self.spec.address)?.requests, Instant::now());
+        let (before, began) = self.counted.replace((total, now))?;
+        let is_settled = self.spec.state == BackendState::Active && self.since + self.spec.slow_start <= began;
+        let rounds = (now - began).div_duration_f64(ROUND).max(f64::EPSILON);
+        self.requests = is_settled.then(|| (total.saturating_sub(before) as f64 / rounds) as u64);
+        self.requests
+    }
+
+    /// Requests in the last round, as [`Self::count_requests`] returned them.
+    pub fn requests(&self) -> Option<u64> {
+        self.requests
+    }
+
+    /// Has this part of the connections that were busy in the last round close after their next response.
+    pub fn shed(&self, hooks: &mut HttpHooks, part: f64) -> Result<(), kernel::HookError> {
+        let busy = self.sockets()?.iter().filter(|socket| socket.idle() <= ROUND).count();
+        Ok(hooks.set(self.spec.address, self.listener((busy as f64 * part).ceil() as u32))?)
+    }
+
+    pub fn stats(&mut self, hooks: Option<&HttpHooks>, count_open: bool) -> InstanceStats {
+        if count_open && self.open.is_none_or(|(_, at)| at.elapsed() > COUNT_LASTS) {
+            self.open = self.sockets().ok().map(|sockets| (sockets.len() as u64, Instant::now()));
+        }
+        let rewritten = hooks.and_then(|hooks| hooks.counters(self.spec.address)).unwrap_or_default().moved;
+        let open = self.open.map(|(open, _)| open).filter(|_| count_open);
+        InstanceStats { requests: self.requests, open, moved: rewritten + self.resets }
+    }
+
+    /// Resets all connections, once, if the instance has turned critical and its service asks for that.
+    pub fn reset_if_critical(&mut self) -> Result<(), InterfaceError> {
+        if std::mem::take(&mut self.is_reset_due) { self.reset(&self.sockets()?) } else { Ok(()) }
+    }
+
+    /// Resets connections that have exceeded the maximum age. Each gets up to a tenth more, so that those of one pool do
+    /// not all end at once.
+    pub fn reset_old(&mut self) -> Result<(), InterfaceError> {
+        let Some(age_max) = self.spec.policy.age_max.filter(|_| !self.spec.policy.is_http) else { return Ok(()) };
+        let (mut sockets, now) = (self.sockets()?, Instant::now());
+        let first_seen = |socket: &AcceptedSocket| *self.first_seen.get(&socket.cookie).unwrap_or(&now);
+        self.first_seen = sockets.iter().map(|socket| (socket.cookie, first_seen(socket))).collect();
+        let limit = |cookie: u64| age_max + age_max / 100 * (cookie % 11) as u32;
+        sockets.retain(|socket| now - self.first_seen[&socket.cookie] >= limit(socket.cookie));
+        self.reset(&sockets)
+    }
+
+    /// Resets the idle HTTP connections of a draining instance. Returns whether the stop has to wait for others.
+    pub fn drain(&mut self, hooks: &HttpHooks, grace: Duration) -> Result<bool, InterfaceError> {
+        let timeout = self.spec.policy.drain_timeout;
+        let is_draining = self.spec.policy.is_http && self.spec.state == BackendState::Draining;
+        if !is_draining || self.since.elapsed() > timeout + timeout.max(grace) {
+            return Ok(false);
+        }
+        let (mut idle, mut is_busy) = (Vec::new(), false);
+        for socket in self.sockets()? {
+            let is_answered = match hooks.phase(self.spec.address, socket.client) {
+                Some(HttpPhase::Upgraded) => continue,
+                Some(phase) => phase == HttpPhase::Answered,
+                None => socket.last_sent <= socket.last_received,
+            };
+            if is_answered && socket.idle() >= timeout {
+                idle.push(socket);
+            } else {
+                is_busy = true;
+            }
+        }
+        self.reset(&idle)?;
+        Ok(is_busy)
+    }
+
+    fn sockets(&self) -> Result<Vec<AcceptedSocket>, InterfaceError> {
+        kernel::accepted_sockets(&self.netns, self.spec.address)
+    }
+
+    fn reset(&mut self, sockets: &[AcceptedSocket]) -> Result<(), InterfaceError> {
+        self.resets += kernel::reset_sockets(&self.netns, sockets)?;
+        Ok(())
+    }
+}

@@ -1,0 +1,253 @@
+//! Decides about the established connections of this node's instances: which instances have a policy for them, and how
+//! many HTTP connections an overloaded instance has to give up.
+//!
+//! A client that reconnects is sent to an instance by the ring, possibly the same one. So an instance gives up half of
+//! its excess at a time, and the next rounds correct what chance has left.
+
+use crate::routes::BackendState;
+use crate::tags;
+use model::{AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, mesh_address};
+use std::net::{IpAddr, SocketAddrV4};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// An instance is starved below this part of its share, and overloaded above the next one.
+const STARVED: f64 = 0.7;
+const OVERLOADED: f64 = 1.5;
+/// While another instance is starved, those above this part of their share give up connections.
+const COMFORTABLE: f64 = 1.05;
+/// A difference counts from this many standard deviations of a random number of requests.
+const DEVIATIONS: f64 = 2.5;
+
+/// An instance on this node whose policy is not passive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ManagedInstance {
+    pub alloc_id: AllocId,
+    pub address: SocketAddrV4,
+    pub is_in_host_network: bool,
+    pub policy: ConnectionPolicy,
+    pub state: BackendState,
+    pub weight: u16,
+    pub slow_start: Duration,
+}
+
+/// An instance that shares its clients with one of this node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Peer {
+    /// The overlay address of its node.
+    pub node: IpAddr,
+    pub address: SocketAddrV4,
+    pub weight: u16,
+}
+
+/// The requests that an instance got in one round.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Load {
+    pub requests: u64,
+    pub weight: u16,
+}
+
+/// The service's meta, overridden by the options of its kernel ports' tags.
+pub fn policy_of(instance: &Instance) -> ConnectionPolicy {
+    let policy = ConnectionPolicy::of_meta(&instance.meta);
+    instance.tags.iter().fold(policy, |policy, tag| tags::connection_policy(tag, policy))
+}
+
+/// The service's instances on this node whose connections need attention.
+pub fn managed(service: &RoutedService, node: NodeId) -> Vec<ManagedInstance> {
+    let local = service.instances.iter().filter(|instance| instance.node_id == node);
+    let managed = local.filter_map(|instance| {
+        Some(ManagedInstance {
+            alloc_id: instance.alloc_id,
+            address: managed_address(instance)?,
+            is_in_host_network: instance.network == InstanceNetwork::Host,
+            policy: policy_of(instance),
+            state: BackendState::of(instance),
+            weight: instance.weight,
+            slow_start: instance.steering.slow_start,
+        })
+    });
+    managed.collect()
+}
+
+/// The instances whose nodes count their connections.
+pub fn counted<'a>(service: &'a RoutedService, nodes: &'a [Arc<RoutedNode>]) -> impl Iterator<Item = Peer> + 'a {
+    service.instances.iter().filter_map(|instance| peer(instance, nodes))
+}
+
+/// The other active instances that the clients of the one at `own` could just as well be sent to. There are none if the
+/// service wants its clients to stay.
+pub fn peers(service: &RoutedService, nodes: &[Arc<RoutedNode>], own: SocketAddrV4) -> Vec<Peer> {
+    let own = service.instances.iter().find(|instance| address_of(instance) == Some(own));
+    let Some(own) = own.filter(|own| own.steering.affinity.is_zero()) else { return Vec::new() };
+    let zone = |instance: &Instance| node_of(instance, nodes).map(|node| &node.zone);
+    let is_alike = |other: &&Arc<Instance>| {
+        address_of(other) != address_of(own)
+            && BackendState::of(other) == BackendState::Active
+            && other.vip_port == own.vip_port
+            && route_tags(other).eq(route_tags(own))
+            && (own.steering.zone_spill.is_none() || zone(other) == zone(own))
+    };
+    service.instances.iter().filter(is_alike).filter_map(|instance| peer(instance, nodes)).collect()
+}
+
+/// The part of its busy connections that an instance should give up now. `None` if the load is balanced well enough.
+pub fn part_to_close(own: Load, peers: &[Load]) -> Option<f64> {
+    let all = || peers.iter().chain([&own]);
+    let requests: f64 = all().map(|load| load.requests as f64).sum();
+    let weights: f64 = all().map(|load| f64::from(load.weight)).sum();
+    let share = |load: &Load| requests * f64::from(load.weight) / weights.max(1.0);
+    let noise = |load: &Load| DEVIATIONS * share(load).sqrt();
+    let excess = |load: &Load| load.requests as f64 - share(load);
+    let is_starved = |load: &Load| (load.requests as f64) < STARVED * share(load) && -excess(load) > noise(load);
+    let is_above = |part: f64| own.requests as f64 > part * share(&own);
+    let is_overloaded = is_above(OVERLOADED) && excess(&own) > noise(&own);
+    let has_to_give = is_overloaded || is_above(COMFORTABLE) && peers.iter().any(is_starved);
+    (has_to_give && !peers.is_empty()).then(|| excess(&own) / own.requests as f64 / 2.0)
+}
+
+fn peer(instance: &Instance, nodes: &[Arc<RoutedNode>]) -> Option<Peer> {
+    let address = managed_address(instance)?;
+    let node = node_of(instance, nodes).filter(|node| node.status.is_reachable())?;
+    Some(Peer { node: mesh_address(&node.blocks)?, address, weight: instance.weight })
+}
+
+fn managed_address(instance: &Instance) -> Option<SocketAddrV4> {
+    address_of(instance).filter(|_| !policy_of(instance).is_passive())
+}
+
+/// `None` for an instance whose packets no node sees.
+fn address_of(instance: &Instance) -> Option<SocketAddrV4> {
+    let IpAddr::V4(address) = instance.address else { return None };
+    (instance.network != InstanceNetwork::Outside && instance.port != 0)
+        .then_some(SocketAddrV4::new(address, instance.port))
+}
+
+fn node_of<'a>(instance: &Instance, nodes: &'a [Arc<RoutedNode>]) -> Option<&'a RoutedNode> {
+    nodes.binary_search_by_key(&instance.node_id, |node| node.id).ok().map(|at| &*nodes[at])
+}
+
+fn route_tags(instance: &Instance) -> impl Iterator<Item = &String> {
+    instance.tags.iter().filter(|tag| ingress::tag::Tag::parse(tag).is_some())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{Health, Index, JobId, NodeStatus, Steering};
+    use std::collections::BTreeMap;
+    use std::net::Ipv4Addr;
+
+    const HTTP: &str = "urlprefix-:80 proto=tcp app_protocol=http";
+
+    fn instance(number: u8, tag: &str) -> Instance {
+        Instance {
+            service: "web".to_owned(),
+            job_id: JobId::new("", "web"),
+            alloc_id: AllocId::from_random(number.into()),
+            node_id: NodeId::from_random(1),
+            node_name: String::new(),
+            datacenter: String::new(),
+            address: (*address(number).ip()).into(),
+            port: 8080,
+            vip_port: None,
+            tags: vec![tag.to_owned()],
+            meta: BTreeMap::new(),
+            weight: 1,
+            network: InstanceNetwork::Bridge,
+            health: Health::Passing,
+            draining: false,
+            modified_at_index: Index(1),
+            steering: Steering::default(),
+            told_at: None,
+            connect_port: None,
+        }
+    }
+
+    fn address(number: u8) -> SocketAddrV4 {
+        SocketAddrV4::new(Ipv4Addr::new(10, 64, 0, number), 8080)
+    }
+
+    fn service(instances: impl IntoIterator<Item = Instance>) -> RoutedService {
+        RoutedService::new("web", Ipv4Addr::new(10, 43, 0, 1), instances)
+    }
+
+    fn loads(requests: &[u64]) -> Vec<Load> {
+        requests.iter().map(|&requests| Load { requests, weight: 1 }).collect()
+    }
+
+    #[test]
+    fn only_local_instances_that_declare_something_are_managed() {
+        let meta = BTreeMap::from([("mesh.on_critical".to_owned(), "reset".to_owned())]);
+        let service = service([
+            instance(2, HTTP),
+            instance(3, "urlprefix-:80 proto=tcp"),
+            instance(4, "urlprefix-/"),
+            Instance { meta, ..instance(5, "") },
+            Instance { node_id: NodeId::from_random(2), ..instance(6, HTTP) },
+        ]);
+        let managed = managed(&service, NodeId::from_random(1));
+        let found: Vec<_> = managed.iter().map(|instance| (instance.address, instance.policy.is_http)).collect();
+        assert_eq!(found, [(address(2), true), (address(5), false)]);
+    }
+
+    #[test]
+    fn load_is_compared_with_active_instances_behind_the_same_routes() {
+        let nodes = [Arc::new(RoutedNode {
+            id: NodeId::from_random(1),
+            name: "n1".to_owned(),
+            datacenter: String::new(),
+            address: Ipv4Addr::new(192, 0, 2, 1).into(),
+            blocks: vec!["10.64.0.0/26".parse().unwrap()],
+            status: NodeStatus::Ready,
+            zone: String::new(),
+            mtu: None,
+            meta: BTreeMap::new(),
+        })];
+        let sticky = Steering { affinity: Duration::from_secs(60), ..Steering::default() };
+        let service = service([
+            instance(2, HTTP),
+            instance(3, HTTP),
+            instance(4, "urlprefix-:81 proto=tcp app_protocol=http"),
+            Instance { health: Health::Critical, ..instance(5, HTTP) },
+            Instance { draining: true, steering: sticky, ..instance(6, HTTP) },
+        ]);
+        let expected = Peer { node: Ipv4Addr::new(10, 64, 0, 1).into(), address: address(3), weight: 1 };
+        assert_eq!(peers(&service, &nodes, address(2)), [expected]);
+        assert_eq!(peers(&service, &nodes, address(6)), []);
+    }
+
+    #[test]
+    fn balanced_light_or_weighted_load_moves_nothing() {
+        let own = |requests, weight| Load { requests, weight };
+        assert_eq!(part_to_close(own(1200, 1), &loads(&[900, 900])), None);
+        assert_eq!(part_to_close(own(4, 1), &loads(&[1, 1])), None, "health checks and a few requests");
+        assert_eq!(part_to_close(own(3000, 3), &loads(&[1000])), None);
+        assert_eq!(part_to_close(own(1000, 1), &[]), None);
+        assert_eq!(part_to_close(own(900, 1), &loads(&[2000, 0])), None, "it is another instance's turn");
+        assert_eq!(part_to_close(own(1000, 1), &loads(&[0])), Some(0.25));
+    }
+
+    /// 28 rounds are less than a minute.
+    #[test]
+    fn after_scaling_from_two_to_six_each_instance_gets_half_of_its_share() {
+        for (connections, seed) in
+            [12, 24, 50, 200].into_iter().flat_map(|count| (0..200).map(move |seed| (count, seed)))
+        {
+            let (mut held, mut random): ([u64; 6], u64) = ([connections / 2, connections / 2, 0, 0, 0, 0], seed);
+            for _ in 0..28 {
+                let round = loads(&held.map(|held| held * 2000 / connections));
+                for own in 0..6 {
+                    let peers: Vec<Load> = (0..6).filter(|other| *other != own).map(|other| round[other]).collect();
+                    let closed = part_to_close(round[own], &peers).map_or(0.0, |part| (part * held[own] as f64).ceil());
+                    held[own] -= closed as u64;
+                    for _ in 0..closed as u64 {
+                        random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                        held[(random >> 33) as usize % 6] += 1;
+                    }
+                }
+            }
+            assert!(held.iter().all(|held| held * 12 >= connections), "seed {seed}: {held:?}");
+        }
+    }
+}
