@@ -44,6 +44,8 @@ pub struct AgentConfig {
     pub follows_uplink: bool,
     /// Whether allocations reach nodes on the uplink's own link without a tunnel.
     pub plain_routes: bool,
+    /// Whether to change the uplink's settings to what its driver needs for native XDP.
+    pub tune_uplink: bool,
     /// Clients that may reach virtual addresses through this node, besides the mesh and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Number of concurrent connections that newly created kernel tables have room for. `None` derives it
@@ -111,6 +113,8 @@ pub struct AgentConfig {
     pub container_disk_limits: bool,
     /// The binary with the hidden `supervise` and `task-init` commands, normally this one.
     pub supervisor: PathBuf,
+    /// Where the join token comes from, and when the node drains itself.
+    pub lifecycle: crate::LifecycleConfig,
 }
 
 /// How much of the machine tasks may use.
@@ -145,6 +149,7 @@ impl AgentConfig {
             ("client.servers", self.servers != other.servers),
             ("client.network_interface", (&self.uplink, self.address) != (&other.uplink, other.address)),
             ("client.plain_routes", self.plain_routes != other.plain_routes),
+            ("client.tune_uplink", self.tune_uplink != other.tune_uplink),
             ("client.vip_clients", self.vip_clients != other.vip_clients),
             ("client.host_network", self.host_networks != other.host_networks),
             ("client.cni_…", self.cni != other.cni),
@@ -169,6 +174,7 @@ impl AgentConfig {
             ("client.container_disk_limits", self.container_disk_limits != other.container_disk_limits),
             ("telemetry", self.telemetry != other.telemetry),
             ("vault", self.vault != other.vault),
+            ("aws, client.drain_on_shutdown, leave_on_…", self.lifecycle != other.lifecycle),
             ("plugin raw_exec", self.raw_exec != other.raw_exec),
             ("plugin exec, plugin java", self.allow_caps != other.allow_caps),
             ("plugin docker", self.docker != other.docker),
@@ -195,6 +201,7 @@ impl AgentConfig {
             uplink: None,
             follows_uplink: false,
             plain_routes: false,
+            tune_uplink: false,
             vip_clients: Vec::new(),
             flows: None,
             outside_from: kernel::OUTSIDE_FROM,
@@ -227,6 +234,7 @@ impl AgentConfig {
             disk_limits: settings::DiskLimits::Explicit,
             container_disk_limits: false,
             supervisor: PathBuf::from("/proc/self/exe"),
+            lifecycle: crate::LifecycleConfig::default(),
         }
     }
 }

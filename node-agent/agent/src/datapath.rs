@@ -5,6 +5,7 @@ use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use wire::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
 
@@ -63,6 +64,19 @@ pub trait DataPath: Send + Sync {
     fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), String>>;
     /// What the kernel's maps contain now, with their counters.
     fn report(&self) -> BoxFuture<'_, Result<RouteReport, String>>;
+    /// Adds to a report how many connections the instances hold, which takes questions to their nodes.
+    fn count_connections(&self, report: RouteReport) -> BoxFuture<'_, Result<RouteReport, String>> {
+        Box::pin(async { Ok(report) })
+    }
+    /// Waits until clients' HTTP connections have left the allocation's draining instances, or their `drain_timeout` and
+    /// then `grace` have passed. Returns at once if it declares no HTTP.
+    fn drain_connections(&self, _id: AllocId, _grace: Duration) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async { Ok(()) })
+    }
+    /// Like `report`, for the maps as an earlier agent has left them. `names` is a routing that this node had then.
+    fn report_adopted(&self, _names: RoutingSnapshot) -> BoxFuture<'_, Result<RouteReport, String>> {
+        self.report()
+    }
     /// Lists flows to this node's backends.
     fn flows(&self, _asked: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
         Box::pin(async { Err("this node has no data path to ask".to_owned()) })

@@ -38,6 +38,7 @@ mod host;
 mod host_networks;
 mod http;
 mod http_routes;
+mod lifecycle;
 pub mod logs;
 pub mod lookup;
 pub mod net;
@@ -67,6 +68,7 @@ pub use drivers::daemon::Home;
 pub use drivers::{DockerOptions, RegistryCredentials};
 pub use host_networks::NetworkRule;
 pub use http::{router, with_metrics};
+pub use lifecycle::LifecycleConfig;
 pub use proxy::{Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
 pub use purge::{PurgeError, check_data, detach, end_tasks, purge, purge_node};
 pub use resolver::Recursion;
@@ -124,8 +126,9 @@ pub async fn run(
 ) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    let start = async { Agent::start(lifecycle::with_join_token(config).await?, Some(reloader)).await };
     let mut agent = tokio::select! {
-        agent = Agent::start(config, Some(reloader)) => agent?,
+        agent = start => agent?,
         _ = terminate.recv() => return Ok(()),
         _ = interrupt.recv() => return Ok(()),
     };
@@ -136,16 +139,28 @@ pub async fn run(
         ready();
         std::future::pending::<()>().await
     });
-    loop {
+    let leave_on = agent.config.lifecycle.leave_on;
+    let lifecycle = lifecycle::Lifecycle::new(agent.config.lifecycle.clone(), &agent.handle);
+    let mut following = std::pin::pin!(lifecycle.run());
+    let leaves = loop {
         tokio::select! {
             () = &mut telling => {}
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
+            never = &mut following => match never {},
+            _ = terminate.recv() => break leave_on.terminate,
+            _ = interrupt.recv() => break leave_on.interrupt,
             reason = agent.failed() => return Err(reason),
             Some(fresh) = reloads.recv() => agent.reload(fresh),
         }
+    };
+    let shuts_down = shutdown::is_under_way("systemctl").await;
+    if leaves || shuts_down {
+        tokio::select! {
+            () = lifecycle.drain_for_shutdown() => {}
+            _ = terminate.recv() => return Ok(()),
+            _ = interrupt.recv() => return Ok(()),
+        }
     }
-    if shutdown::is_under_way("systemctl").await {
+    if shuts_down {
         tracing::info!("the machine shuts down: its instances leave the load balancers, and its tasks are stopped");
         tokio::select! {
             () = agent.handle.allocs.shut_down() => {}
@@ -207,6 +222,7 @@ impl AgentHandle {
                 limit_tasks(&description.node());
             }
         }));
+        work.spawn(Arc::clone(&self.description).follow_mtu());
         work.spawn(self.registry.clone().run());
         work.spawn(self.registry.clone().follow_names(Arc::clone(&self.gate)));
         work.spawn(follow_plugins(Arc::clone(&self.description), self.csi.clone()));

@@ -69,12 +69,20 @@ impl Agent {
             tracing::warn!(error = one_line(&error), "the service nomad-client lacks this node");
         }
         let keeper = keeper(&config, local.id);
-        let loopback_node = config.address.is_loopback().then_some(local.id);
+        let routes = http_routes::RouteSources {
+            own: http_routes::OwnNode { id: local.id, is_loopback_only: config.address.is_loopback() },
+            data_dir: &config.data_dir,
+            routing: servers.routing.clone(),
+            cluster: &servers.cluster,
+            link: servers.link.clone(),
+            data_path: Arc::clone(&data_path),
+            allocs: allocs.reports(),
+        };
         let handle = AgentHandle {
             description,
             data_path,
             reports: allocs.reports(),
-            ingress: http_routes::start(keeper, loopback_node, servers.routing.clone(), &servers.cluster, &mut work),
+            ingress: http_routes::start(keeper, routes, &mut work),
             servers: servers.cluster.clone(),
             gate: Arc::new(http::Gate::new(servers.cluster.clone(), config.acl)),
             link: servers.link.clone(),
@@ -263,6 +271,7 @@ fn net_config(config: &AgentConfig, node_id: NodeId, names: net::Names, rules: n
         uplink: config.uplink.clone(),
         follows_uplink: config.follows_uplink,
         plain_routes: config.plain_routes,
+        tune_uplink: config.tune_uplink,
         vip_clients: config.vip_clients.clone(),
         flows: config.flows,
         outside_from: config.outside_from,

@@ -15,7 +15,9 @@
 
 use std::borrow::Cow;
 
+mod accepted;
 mod affinities;
+pub mod card;
 mod carry;
 mod clients;
 mod config;
@@ -26,12 +28,14 @@ mod error;
 mod features;
 mod filters;
 mod flows;
+mod http_hooks;
 mod interface;
 mod led;
 mod legacy_filter;
 mod listen;
 mod mapped;
 mod maps;
+mod mtu;
 mod names;
 mod netlink;
 mod pins;
@@ -39,10 +43,13 @@ mod question;
 mod rehearse;
 mod sockets;
 mod sys;
+mod udp_sockets;
 mod vips;
 mod vlans;
 
+pub use abi::http::Listener as HttpListener;
 pub use abi::{BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Reason};
+pub use accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
 pub use clients::{SeenClient, SeenClients};
 pub use config::{Config, OLDEST_KERNEL, PreflightError, Sizes};
 pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
@@ -50,18 +57,21 @@ pub use devices::{DeviceRule, allow_devices};
 pub use error::{KernelError, one_line};
 pub use features::Features;
 pub use flows::{FlowPhase, FlowPressure};
+pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_stale_http_filters};
 pub use interface::{
     InterfaceError, features_on, netns_cookie, set_feature, set_gro, set_tx_checksum_offload, spreads_udp_by_port,
 };
 pub use led::{LedSocket, LedSockets};
 pub use legacy_filter::legacy_filter_lacks;
 pub use listen::Wanted;
+pub use mtu::interface_mtu;
 pub use names::Names;
 pub use pins::{detach_all, is_behind_driver, program_of, user_of};
 pub use question::Question;
 pub use rehearse::{Rehearsal, Tunnel};
 pub use sockets::SocketEnder;
 pub use sys::{clock_error, heed_signals, release_memory};
+pub use udp_sockets::{Reconnected, StaleUdpPeers, reconnect_udp};
 
 /// The first port for flows to instances outside the mesh, unless the configuration names another one.
 pub const OUTSIDE_FROM: u16 = *abi::OUTSIDE_PORTS.start();

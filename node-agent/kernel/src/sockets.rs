@@ -1,11 +1,10 @@
-//! Closes sockets that are connected to a removed backend.
+//! Closes TCP connections to a removed backend.
 //!
-//! No packet would do that: a connected UDP socket may only send, and a TCP connection may wait for
-//! hours. So the kernel is asked to abort them (sock_diag(7), `SOCK_DESTROY`).
+//! No packet would do that: a connection may wait for hours. So the kernel is asked to abort them (sock_diag(7),
+//! `SOCK_DESTROY`).
 //!
 //! Each redirected socket records its backend in its own storage, which the kernel includes when
-//! listing TCP sockets. Sockets that dialled an instance directly are not affected. For UDP sockets the
-//! list contains no storage, so all that are connected to the backend are closed.
+//! listing TCP sockets. Sockets that dialled an instance directly are not affected.
 
 use std::{
     collections::BTreeSet,
@@ -15,8 +14,7 @@ use std::{
     path::Path,
 };
 
-use abi::{Ip6, Peer, Peers};
-use dataplane::Proto;
+use abi::{Ip6, PROTO_TCP, Peer, Peers};
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
 
 use crate::{
@@ -46,8 +44,6 @@ pub(crate) const AF_INET6: u8 = 10;
 /// States connected, connecting, or waiting for the other side to finish. In all others the process
 /// already knows that the connection has ended.
 const TCP_STATES: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5;
-/// State connected.
-const UDP_STATES: u32 = 1 << 1;
 
 /// Closes sockets, independently of the data path and its thread.
 #[derive(Debug)]
@@ -58,37 +54,30 @@ pub struct SocketEnder {
 impl SocketEnder {
     /// Closes the sockets in a network namespace that were redirected to one of these backends. Port 0
     /// stands for every port. Returns the number of closed sockets. The kernel searches its tables of all sockets on the
-    /// machine for each protocol, which takes a millisecond or more.
-    pub fn end(&self, netns: &Path, gone: &BTreeSet<(Proto, SocketAddrV4)>) -> Result<u32, InterfaceError> {
+    /// machine, which takes a millisecond or more.
+    pub fn end(&self, netns: &Path, gone: &BTreeSet<SocketAddrV4>) -> Result<u32, InterfaceError> {
         within(netns, || end_here(&self.peers, gone))?.map_err(InterfaceError::Sockets)
     }
 }
 
-fn end_here(peers: &OwnedFd, gone: &BTreeSet<(Proto, SocketAddrV4)>) -> io::Result<u32> {
+fn end_here(peers: &OwnedFd, gone: &BTreeSet<SocketAddrV4>) -> io::Result<u32> {
     let diag = diagnose()?;
     let mut ended = 0;
-    let wanted = |(proto, _): &(Proto, u32)| gone.iter().any(|(gone, _)| gone == proto);
-    for (proto, states) in [(Proto::Tcp, TCP_STATES), (Proto::Udp, UDP_STATES)].into_iter().filter(wanted) {
-        let number = proto.number();
-        for family in [AF_INET, AF_INET6] {
-            let map = attribute(ASK_MAP, &peers.as_raw_fd().to_ne_bytes());
-            let asked = attribute(ASK_STORAGES | NESTED, &map);
-            let request = request(BY_FAMILY, REQUEST | DUMP, [family, number], states, &[0; IDENTITY], &asked);
-            let mut found = Vec::new();
-            let is_gone = |to: &SocketAddrV4| {
-                gone.contains(&(proto, *to)) || gone.contains(&(proto, SocketAddrV4::new(*to.ip(), 0)))
-            };
-            exchange(&diag, &request, |socket| found.extend(led(socket, proto, is_gone)))?;
-            for identity in found {
-                ended += u32::from(destroy(&diag, [family, number], &identity)?);
-            }
+    let is_gone = |to: &SocketAddrV4| gone.contains(to) || gone.contains(&SocketAddrV4::new(*to.ip(), 0));
+    let asked = attribute(ASK_STORAGES | NESTED, &attribute(ASK_MAP, &peers.as_raw_fd().to_ne_bytes()));
+    for family in [AF_INET, AF_INET6] {
+        let request = request(BY_FAMILY, REQUEST | DUMP, [family, PROTO_TCP], TCP_STATES, &[0; IDENTITY], &asked);
+        let mut found = Vec::new();
+        exchange(&diag, &request, |socket| found.extend(led(socket, is_gone)))?;
+        for identity in found {
+            ended += u32::from(destroy(&diag, [family, PROTO_TCP], &identity)?);
         }
     }
     Ok(ended)
 }
 
 /// Returns `false` if the socket has ended meanwhile.
-fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; IDENTITY]) -> io::Result<bool> {
+pub(crate) fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; IDENTITY]) -> io::Result<bool> {
     match exchange(diag, &request(DESTROY, REQUEST | ACK, kind, u32::MAX, identity, &[]), |_| {}) {
         Ok(()) => Ok(true),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
@@ -97,21 +86,18 @@ fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; IDENTITY]) -> io::Resu
 }
 
 /// The identity of a socket that was redirected to a backend that is gone.
-fn led(socket: &[u8], proto: Proto, is_gone: impl Fn(&SocketAddrV4) -> bool) -> Option<[u8; IDENTITY]> {
+fn led(socket: &[u8], is_gone: impl Fn(&SocketAddrV4) -> bool) -> Option<[u8; IDENTITY]> {
     let identity: [u8; IDENTITY] = *socket.get(4..)?.first_chunk()?;
     let port = u16::from_be_bytes([identity[2], identity[3]]);
     let names = known_by(socket[0], identity.get(20..)?.first_chunk()?).map(|name| SocketAddrV4::new(name, port));
     let to = names.into_iter().find(is_gone)?;
-    if proto == Proto::Udp {
-        return Some(identity);
-    }
     let storages = find(socket.get(SOCKET..)?, STORAGES)?;
     let value = find(find(storages, STORAGE)?, STORAGE_VALUE)?;
     backends(value).any(|backend| backend == to).then_some(identity)
 }
 
 /// The IPv4 addresses by which backends at a socket's peer address may be known.
-fn known_by(family: u8, address: &[u8; 16]) -> [Ipv4Addr; 2] {
+pub(crate) fn known_by(family: u8, address: &[u8; 16]) -> [Ipv4Addr; 2] {
     match (family, address) {
         (AF_INET, &[a, b, c, d, ..]) => [[a, b, c, d].into(); 2],
         _ => Ip6::from_bytes(*address).known_by().map(Into::into),

@@ -1,6 +1,8 @@
 //! System calls that the libraries in use do not provide.
 #![expect(unsafe_code, reason = "system calls")]
 
+pub(crate) mod card;
+
 use std::{
     ffi::CString,
     fs, io,
@@ -357,20 +359,6 @@ pub(crate) fn ethtool_udp_spread(socket: impl AsFd, interface: &str) -> io::Resu
     }
     let mut spread = Spread { command: GET_RX_FLOW_HASH, flows: UDP_OVER_IPV4, by: 0 };
     ethtool(socket, interface, &mut spread).map(|()| spread.by)
-}
-
-/// Number of queues of an interface by type: receive, transmit, other, combined.
-pub(crate) fn ethtool_queues(socket: impl AsFd, interface: &str) -> io::Result<[u32; 4]> {
-    const GET_CHANNELS: u32 = 0x3c;
-    /// `struct ethtool_channels`.
-    #[repr(C)]
-    struct Channels {
-        command: u32,
-        max: [u32; 4],
-        used: [u32; 4],
-    }
-    let mut channels = Channels { command: GET_CHANNELS, max: [0; 4], used: [0; 4] };
-    ethtool(socket, interface, &mut channels).map(|()| channels.used)
 }
 
 /// Number of 32-bit words with an interface's offload flags.

@@ -23,6 +23,8 @@ pub struct Client {
     pub network_interface: Option<String>,
     /// Whether nodes on the same link route to each other's allocations without a tunnel.
     pub plain_routes: Option<bool>,
+    /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
+    pub tune_uplink: Option<bool>,
     /// Clients outside the mesh that may dial virtual addresses through this node.
     pub vip_clients: Vec<IpNet>,
     /// How many concurrent connections the node's flow tables are sized for.
@@ -53,6 +55,7 @@ pub struct Client {
     pub cni_path: Option<Vec<PathBuf>>,
     /// The directory with a file for each network of CNI plugins.
     pub cni_config_dir: Option<PathBuf>,
+    pub drain_on_shutdown: Option<crate::DrainOnShutdown>,
 }
 
 /// Which sizes of `ephemeral_disk` a node enforces.
@@ -143,7 +146,6 @@ const UNBUILT: Unbuilt = &[
     ("chroot_env", "leave it out"),
     ("cpu_disable_dmidecode", "leave it out"),
     ("disable_remote_exec", "leave it out"),
-    ("drain_on_shutdown", "use `meshctl node drain`"),
     ("nomad_service_discovery", "leave it out"),
     ("options", "drivers are set by `plugin \"raw_exec\" { config { enabled = true } }` and the like"),
     ("state_dir", "it lies in `data_dir`: leave it out"),
@@ -161,6 +163,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         token_file: reader.path(&mut section, "token_file"),
         network_interface: reader.text(&mut section, "network_interface"),
         plain_routes: reader.flag(&mut section, "plain_routes"),
+        tune_uplink: reader.flag(&mut section, "tune_uplink"),
         vip_clients: reader.ranges(&mut section, "vip_clients").unwrap_or_default(),
         flows: reader.number(&mut section, "flows", 1_000, 100_000_000),
         min_outside_port: reader.number(&mut section, "min_outside_port", 40_000, 64_000),
@@ -181,6 +184,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         pin_root: reader.path(&mut section, "pin_root"),
         cni_path: cni_path(&mut section, reader),
         cni_config_dir: reader.path(&mut section, "cni_config_dir"),
+        drain_on_shutdown: crate::drain::drain_on_shutdown(&mut section, reader),
     };
     client.servers.extend(retry_join(&mut section, reader));
     let last = client.dynamic_ports.as_ref().map_or(32_000, |ports| *ports.end());

@@ -10,12 +10,15 @@
 //! unknown one.
 
 mod agent;
+mod aws;
 mod cloud_query;
+mod drain;
 mod ingress;
 mod json;
 mod read;
 mod section;
 mod server;
+mod snapshots;
 mod tls;
 mod tree;
 mod vault;
@@ -30,9 +33,12 @@ pub mod document {
 }
 
 pub use agent::{Client, Collection, DiskLimits, Engine, HostNetwork, HostVolume, Plugins, Reserved};
+pub use aws::Aws;
 pub use cloud_query::{CloudQuery, Provider};
+pub use drain::{DrainOnShutdown, LeaveOn};
 pub use ingress::{AuthScheme, Ingress};
 pub use server::{Autopilot, GarbageTimes, Server};
+pub use snapshots::{SnapshotDestination, Snapshots};
 pub use tls::Tls;
 pub use vault::{DefaultIdentity, Vault};
 pub use vocabulary::vocabulary;
@@ -72,6 +78,8 @@ pub struct Settings {
     pub vault: Option<Vault>,
     /// How the HTTP APIs are served to other machines.
     pub tls: Option<Tls>,
+    pub aws: Option<Aws>,
+    pub leave_on: LeaveOn,
 }
 
 /// What a node's DNS answers.

@@ -38,6 +38,7 @@ client {
   disk_limits      = false
   container_disk_limits = true
   cloud            = "aws"
+  tune_uplink      = true
   vip_clients      = ["10.9.0.0/16", "2001:db8::/32"]
   host_volume "certs" {
     path      = "/etc/certs"
@@ -101,6 +102,7 @@ fn an_agents_file_of_nomad_is_understood() {
     assert_eq!((client.disk_limits, client.container_disk_limits), (Some(crate::DiskLimits::Off), Some(true)));
     assert_eq!(client.cloud.as_deref(), Some("aws"));
     assert_eq!(client.cni_path, Some(vec!["/opt/cni/bin".into(), "/usr/lib/cni".into()]));
+    assert_eq!(client.tune_uplink, Some(true));
     assert_eq!(
         client.vip_clients.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["10.9.0.0/16", "2001:db8::/32"]
@@ -161,6 +163,7 @@ fn an_ingress_is_what_its_block_says() {
     let wrong = [
         "strategy = \"best\"",
         "matcher = \"regex\"",
+        "forwarded_headers = \"believe\"",
         "trusted_proxies = [\"10\"]",
         "request_id_header = \"a b\"",
         "tcp_ports = \"5432,0\"",

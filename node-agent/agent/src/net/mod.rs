@@ -14,6 +14,7 @@
 mod addresses;
 mod answers;
 mod clients;
+mod connections;
 mod endpoints;
 mod events;
 mod flows;
@@ -36,6 +37,7 @@ mod pressure;
 mod problem;
 mod publish;
 mod report;
+mod source_check;
 mod stack;
 #[cfg(test)]
 mod tests;
@@ -60,8 +62,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
+pub(crate) use uplink::limits;
 use wire::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
 
 /// Commands that may wait while the stack is busy; further senders block.
@@ -86,6 +90,8 @@ pub struct NetConfig {
     /// Whether to send allocations' packets to nodes on the uplink's own link without a tunnel; those nodes
     /// need the same setting.
     pub plain_routes: bool,
+    /// Whether to change the uplink's settings to what its driver needs for native XDP.
+    pub tune_uplink: bool,
     /// Clients that may reach virtual addresses through this node, besides the mesh and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Number of concurrent connections that the kernel's tables are sized for. `None` derives it from the
@@ -265,6 +271,18 @@ impl DataPath for NetStack {
         self.call(|reply| Command::Report { reply })
     }
 
+    fn report_adopted(&self, names: RoutingSnapshot) -> BoxFuture<'_, Result<RouteReport, String>> {
+        self.call(move |reply| Command::ReportAdopted { names: Box::new(names), reply })
+    }
+
+    fn count_connections(&self, report: RouteReport) -> BoxFuture<'_, Result<RouteReport, String>> {
+        self.call(|reply| Command::Connections(connections::Request::Count { report: Box::new(report), reply }))
+    }
+
+    fn drain_connections(&self, alloc_id: AllocId, grace: Duration) -> BoxFuture<'_, Result<(), String>> {
+        self.call(move |reply| Command::Connections(connections::Request::Drain { alloc_id, grace, reply }))
+    }
+
     fn flows(&self, asked: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
         self.call(move |reply| Command::Flows { asked, reply })
     }
@@ -283,6 +301,7 @@ impl DataPath for NetStack {
 /// agent must not be running.
 pub async fn purge(node_id: NodeId, pin_root: &Path) -> Result<(), NetError> {
     kernel::detach_all(pin_root, &node_id.to_string())?;
+    kernel::remove_stale_http_filters(&node_id.to_string(), kernel::Features::probe());
     let network = network::Network::open(node_id)?;
     for leftover in network.list().await?.values() {
         network.remove_leftover(leftover).await?;

@@ -8,6 +8,7 @@ mod guarded;
 mod nodes;
 
 use super::answers::Answers;
+use super::connections::{self, Connections, NodeView};
 use super::endpoints::LocalAllocs;
 use super::events::Subscribers;
 use super::guard::Guard;
@@ -21,6 +22,7 @@ use super::plain::PlainRoutes;
 use super::ports::NodePorts;
 use super::publish::Publisher;
 use super::report::{self, Counters, mode_of_uplink, report, unknown_pins};
+use super::source_check::SourceCheck;
 use super::uplink::{self, WatchedUplink};
 use super::{NetConfig, NetError, QUEUE_MAX, Reply, addresses, flows, led, pressure, trace};
 use crate::clock::{every, now};
@@ -50,6 +52,8 @@ const LOOK: Duration = Duration::from_secs(2);
 /// Interval for freeing the ids of removed backends, and for other slow maintenance.
 const SWEEP: Duration = Duration::from_secs(60);
 pub(super) const DNS_PORT: u16 = 53;
+/// The name of the interface in an allocation's network namespace.
+pub(super) const ALLOC_LINK: &str = "eth0";
 /// The node's own network namespace, in which the stack's thread was started.
 pub const OWN_NETNS: &str = "/proc/thread-self/ns/net";
 
@@ -89,6 +93,10 @@ pub enum Command {
     Report {
         reply: Reply<RouteReport>,
     },
+    ReportAdopted {
+        names: Box<RoutingSnapshot>,
+        reply: Reply<RouteReport>,
+    },
     Trace {
         asked: TraceQuestion,
         reply: Reply<TraceReport>,
@@ -101,6 +109,7 @@ pub enum Command {
         asked: EventQuestion,
         reply: Reply<mpsc::Receiver<RouteEvent>>,
     },
+    Connections(connections::Request),
 }
 
 /// Main function of the stack's thread.
@@ -192,6 +201,7 @@ struct Stack {
     mesh: Mesh,
     hops: Hops,
     plain: PlainRoutes,
+    source_check: SourceCheck,
     guard: Guard,
     ports: NodePorts,
     other_addresses: OtherAddresses,
@@ -199,6 +209,7 @@ struct Stack {
     /// Requests that came before the node had its address block.
     waiting: Vec<CreateRequest>,
     guests: Guests,
+    connections: Connections,
     guarded: Guarded,
     publisher: Publisher,
     orphans: Orphans,
@@ -211,21 +222,21 @@ impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
         let Prerequisites { config, kernel, network, uplink, resolver } = prerequisites;
         let guard = Guard::start(&network, config.uplink.as_deref()).await;
+        let mut uplink = WatchedUplink::new(uplink, &network);
+        uplink.tune(&config);
         let mut datapath = Datapath::attach(&kernel)?;
         // An earlier version, which did not know the table, may have run since it was written.
         datapath.names().clear()?;
         datapath.allow_netns(kernel::netns_cookie(Path::new(OWN_NETNS))?, config.address)?;
         let image = datapath.load_image()?;
-        let uplink = WatchedUplink::new(uplink, &network);
         let mesh = Mesh::enter(&network, &mut datapath, &uplink, &image).await?;
         let allocs = LocalAllocs::adopt(&network.list().await?, &image);
         log_attached(&datapath, kernel.features, allocs.count());
-        let mut orphans = Orphans::default();
-        // The agent may have been stopped before it ended their sockets.
-        orphans.add(image.backends_gone());
+        let orphans = Orphans::adopt(&image);
         let mut stack = Self {
             seed: seed(&image)?,
             ports: NodePorts::of(&config),
+            connections: Connections::start(config.node_id)?,
             other_addresses: OtherAddresses::find(&config),
             publisher: Publisher::adopt(image),
             answers: Answers::new(
@@ -241,6 +252,7 @@ impl Stack {
             mesh,
             hops: Hops::default(),
             plain: PlainRoutes::default(),
+            source_check: SourceCheck::default(),
             guard,
             allocs,
             waiting: Vec::new(),
@@ -256,6 +268,8 @@ impl Stack {
         stack.take_addresses().await;
         stack.hops.read(&stack.network).await;
         stack.hops.resolve_outside(&stack.network).await;
+        // Tuning may have changed the MTU.
+        stack.follow_uplink().await?;
         Ok(stack)
     }
 
@@ -324,9 +338,14 @@ impl Stack {
             Command::Retain { ids, reply } => answer(reply, self.retain(&ids).await),
             Command::SetRouting { routing, reply } => self.on_routing(*routing, reply).await,
             Command::Report { reply } => self.on_report(reply),
+            Command::ReportAdopted { names, reply } => {
+                let adopted = dataplane::Compilation::adopted(self.publisher.indices().clone(), &names);
+                answer(reply, self.report(Some(&adopted)));
+            }
             Command::Flows { asked, reply } => self.on_flows(asked, reply),
             Command::Subscribe { asked, reply } => answer(reply, self.subscribe(asked)),
             Command::Trace { asked, reply } => answer(reply, self.trace(&asked)),
+            Command::Connections(request) => self.connections.send(request),
         }
     }
 
@@ -350,10 +369,12 @@ impl Stack {
             self.hops.resolve_dropped(&self.network, address).await;
         }
         self.retry_addresses().await;
+        self.check_sources();
         self.publisher.changed.nodes |= self.hops.catch_up(&self.network).await;
         self.tell_subscribers();
         self.publisher.note_due();
         self.refuse_late();
+        self.handle_orphans();
     }
 
     /// Checks what may change without an event.
@@ -372,7 +393,6 @@ impl Stack {
         }
         self.look_at_tables();
         self.look_at_ports();
-        self.end_sockets();
         Ok(())
     }
 
@@ -416,11 +436,24 @@ impl Stack {
             self.guard.forward_to_loopback(&self.network, self.loopback.clone());
         }
         self.write(&delta)?;
+        // After the rings, so that a client that reconnects through this node is sent elsewhere.
+        self.connections.update(self.node_view(snapshot.routing));
         self.guard_allocs()
     }
 
+    fn node_view(&self, routing: RoutingSnapshot) -> NodeView {
+        const LOOPBACK: u32 = 1;
+        let outside = self.uplink.get().map(|uplink| [uplink.ifindex, self.mesh.link_ends().0]);
+        NodeView {
+            routing,
+            namespaces: self.allocs.all().map(|alloc| (alloc.address, (alloc.netns.clone(), alloc.ifindex))).collect(),
+            host_interfaces: outside.into_iter().flatten().chain([LOOPBACK]).collect(),
+            overlay_address: self.mesh.address(),
+        }
+    }
+
     fn write(&mut self, delta: &MapDelta) -> Result<(), NetError> {
-        self.orphans.add(delta.backends_gone());
+        self.orphans.on_write(delta);
         self.publisher.write(&mut self.datapath, delta)
     }
 
@@ -435,7 +468,7 @@ impl Stack {
             mesh_address: self.mesh.address(),
             endpoints: self.allocs.endpoints(routing),
             neighbours: self.hops.macs().clone(),
-            routed: self.config.plain_routes.then(|| self.plain.neighbours()),
+            routed: self.config.plain_routes.then(|| self.routed_nodes()),
         })
     }
 
@@ -477,13 +510,14 @@ impl Stack {
             vip_clients: self.config.vip_clients.clone(),
             inlet,
             outlet,
+            no_direct_replies: !self.source_check.allows_direct_replies(),
         }
     }
 
     /// Reads the counters before the sockets, so that no connection is counted twice. The sockets are read on another
     /// thread, because there may be very many.
     fn on_report(&mut self, reply: Reply<RouteReport>) {
-        let read = self.report().and_then(|report| Ok((report, self.led()?)));
+        let read = self.report(None).and_then(|report| Ok((report, self.led()?)));
         let (mut report, led) = match read {
             Ok(read) => read,
             Err(error) => return answer(reply, Err(error)),
@@ -499,7 +533,8 @@ impl Stack {
         Ok(Led { sockets: self.datapath.led_sockets()?, namespaces: self.namespaces().map(PathBuf::from).collect() })
     }
 
-    fn report(&mut self) -> Result<RouteReport, NetError> {
+    /// `adopted` stands in while nothing has been compiled.
+    fn report(&mut self, adopted: Option<&dataplane::Compilation>) -> Result<RouteReport, NetError> {
         self.publish_changes();
         let resets = |frontend| self.datapath.resets_of(frontend).unwrap_or_default();
         let counters = Counters {
@@ -512,7 +547,9 @@ impl Stack {
         let tables = self.tables()?;
         let notices = self.notices(&tables);
         let (uplink_mode, _) = mode_of_uplink(self.datapath.uplink_mode());
-        let report = report(&self.config.node_name, generation, self.publisher.compilation(), &counters, tables);
+        let compilation = self.publisher.compilation().or(adopted);
+        let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
+        self.uplink.add_tx_errors(&mut report);
         Ok(RouteReport { notices, uplink_mode: uplink_mode.to_owned(), ..report })
     }
 
@@ -522,7 +559,11 @@ impl Stack {
         let strange = unknown_pins(&self.datapath.unknown_pins());
         let notices = self.guard.notices().into_iter().chain(self.plain.notices().iter().cloned());
         let notices = notices.chain(pressure::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
-        notices.chain(self.uplink.notices(self.config.address)).chain(strange).collect()
+        notices
+            .chain(self.uplink.notices(self.config.address))
+            .chain(self.source_check.notices())
+            .chain(strange)
+            .collect()
     }
 
     fn tables(&self) -> Result<pressure::Tables, NetError> {

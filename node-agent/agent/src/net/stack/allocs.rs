@@ -1,6 +1,6 @@
 //! Creates and removes the networks of allocations.
 
-use super::{OWN_NETNS, Stack, answer};
+use super::{ALLOC_LINK, OWN_NETNS, Stack, answer};
 use crate::datapath::{Needs, Place};
 use crate::net::endpoints::LocalAlloc;
 use crate::net::{NetError, Reply, orphans};
@@ -14,7 +14,6 @@ use tokio::time::Instant;
 
 /// How long a request waits for the first routing, which brings the node its address block.
 const BLOCK_WAIT: Duration = Duration::from_secs(15);
-const ALLOC_LINK: &str = "eth0";
 
 /// A request for an allocation's network.
 pub struct CreateRequest {
@@ -163,13 +162,16 @@ impl Stack {
         Ok(())
     }
 
-    /// Closes sockets whose backends are gone. If another service has the same instance, they stay.
-    pub(super) fn end_sockets(&mut self) {
-        let mut backends = self.orphans.take_due();
-        backends.retain(|backend| {
-            let (present, gone) = self.publisher.indices().backends_at(*backend);
+    /// Closes or reconnects sockets whose backends are gone. If another service has the same instance, they stay.
+    pub(super) fn handle_orphans(&mut self) {
+        let backends = self.orphans.take_due(|backend| {
+            let (present, gone) = self.publisher.indices().backends_at(backend);
             self.datapath.pass_sockets_on(&gone, &present).unwrap_or(true) && present.is_empty()
         });
+        let peers = self.orphans.take_udp_peers(self.publisher.image());
+        if !peers.is_empty() {
+            self.orphans.reconnect_udp(self.namespaces().map(PathBuf::from).collect(), peers);
+        }
         if backends.is_empty() {
             return;
         }
