@@ -30,6 +30,11 @@ pub fn meshctl(build: Build) -> Result<PathBuf> {
     Ok(binary(Arch::HOST, directory))
 }
 
+/// Builds the application of `netns::alb`, with the same features of libraries as the tests have.
+pub fn lab_app() -> Result<()> {
+    run(cargo().args(["build", "--locked", "--workspace", "--bin", "lab-app"]))
+}
+
 /// Line tables make a build slower, so only releases for others get them.
 #[derive(Clone, Copy)]
 pub enum DebugInfo {

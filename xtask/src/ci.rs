@@ -2,7 +2,7 @@
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{bench_agent, bench_dns, bench_lab, ebpf, suite, tidy};
+use crate::{bench_agent, bench_alb, bench_dns, bench_lab, ebpf, suite, tidy};
 use anyhow::{Result, bail};
 use netns::ordeal::Ordeal;
 use std::process::Command;
@@ -28,7 +28,8 @@ pub fn check() -> Result<()> {
 /// Runs ShellCheck on the scripts that users and virtual machines run.
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
-    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh";
+    let scripts =
+        "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh xtask/src/aws/stand-ins/*";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 
@@ -90,17 +91,19 @@ pub fn fix() -> Result<()> {
 }
 
 /// The benchmarks by name, with the crate that contains each.
-const BENCHES: [(&str, &str); 5] = [
+const BENCHES: [(&str, &str); 6] = [
     ("control", "server"),
     ("datapath", "kernel"),
     ("ingress", "proxy"),
     ("publish", "dataplane"),
     ("scheduler", "scheduler"),
+    ("uplink", "kernel"),
 ];
 
 pub fn bench(name: &str, parts: &[String]) -> Result<()> {
     match name {
         "agent" => with_optimised_binary().and_then(|()| bench_agent::run()),
+        "alb" => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| bench_alb::run(parts)),
         "dns" => {
             setup::ensure_installed(&[
                 Package::new("knot", "knotd", "a baseline for DNS"),
@@ -129,18 +132,18 @@ fn with_binary(build: Build) -> Result<()> {
 
 fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
     let Some((_, package)) = BENCHES.iter().find(|(known, _)| *known == name) else {
-        bail!("no bench {name}; there are: agent, dns, lab, {}", BENCHES.map(|(known, _)| known).join(", "));
+        bail!("no bench {name}; there are: agent, alb, dns, lab, {}", BENCHES.map(|(known, _)| known).join(", "));
     };
     setup::run()?;
-    if name == "datapath" {
+    if *package == "kernel" {
         ebpf::bench_object()?;
     }
     if name == "ingress" {
         setup::ensure_installed(&bench_lab::PACKAGES)?;
     }
     ebpf::update()?;
-    // The `datapath` benchmark measures code in the kernel, so its own process need not be optimised.
-    let profile = if name == "datapath" { "dev" } else { "release" };
+    // The benchmarks of `kernel` measure code in the kernel, so their own process need not be optimised.
+    let profile = if *package == "kernel" { "dev" } else { "release" };
     run_bench(package, name, profile, parts)?;
     match name {
         // Measures the scheduler again together with broker, workers, Raft and HTTP.

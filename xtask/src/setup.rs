@@ -36,13 +36,14 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 15] = [
+const WORKLOADS: [Package; 16] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
     Package::new("zstd", "zstd", "compresses test artifacts"),
     Package::new("bpftool", "bpftool", "tells a test which programs are attached"),
     Package::new("nginx-light", "nginx", "the web server that the demo's job runs"),
+    Package::new("haproxy", "haproxy", "stands in for an Application Load Balancer"),
     Package::new("iperf3", "iperf3", "throughput through the data path"),
     Package::new("nftables", "nft", "firewall rules beside the agent's"),
     Package::new("iputils-ping", "ping", "echoes through the data path"),

@@ -20,6 +20,11 @@ pub fn measure_optimised() {
     OPTIMISED.get_or_init(|| ());
 }
 
+/// The application behind the load balancer of [`crate::alb`].
+pub fn lab_app() -> String {
+    built(&format!("{}-unknown-linux-gnu/debug/lab-app", std::env::consts::ARCH))
+}
+
 /// An object with one XDP program that passes everything.
 pub fn pass_object() -> String {
     built("bpf/pass.bpf.o")

@@ -11,6 +11,7 @@
 //! finds the lab's record under [`LABS`] and removes the lab first ([`Lab::reap_dead`]). Names are unique, so
 //! labs may run side by side.
 
+pub mod alb;
 pub mod artifacts;
 pub mod browser;
 pub mod cluster;
@@ -33,6 +34,7 @@ pub mod writes;
 
 pub use cluster::{Cluster, ClusterOptions, beside};
 pub use lab::{LABS, Lab};
+pub use link::wire;
 pub use machine::{Machine, enter};
 pub use process::Process;
 

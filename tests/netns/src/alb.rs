@@ -1,0 +1,275 @@
+//! A service behind an Application Load Balancer must not fail a request, whatever is done to it.
+//!
+//! ```text
+//!                     ┌─ :80   ── n1..n3:80    kernel port  ─┐
+//!   POSTs ── HAProxy ─┤                                      ├─ instances of `lab-app`
+//!                     └─ :9999 ── n1..n3:9999  HTTP ingress ─┘
+//! ```
+//!
+//! Both paths are under load during all events. Periods are measured in requests, so a slow machine changes no verdict.
+
+mod balancer;
+mod job;
+mod posts;
+mod report;
+
+pub use report::Report;
+
+use crate::http::Connection;
+use crate::{Cluster, ClusterOptions, artifacts, wait_for};
+use anyhow::{Context, Result, ensure};
+use balancer::Balancer;
+use job::Job;
+use posts::{Answer, Posts, Tally};
+use report::{Outcome, Row};
+use std::net::SocketAddr;
+use std::time::{Duration, Instant};
+
+const PATIENCE: Duration = Duration::from_secs(120);
+/// Within so many seconds' worth of requests, new instances have to get half of their share.
+const REBALANCE_SECONDS: u32 = 60;
+
+#[derive(Clone, Copy, Debug)]
+pub struct Scenario {
+    /// Requests per second on each path.
+    pub rate: u32,
+    pub exit: Exit,
+    /// Whether the kernel port is declared as HTTP. One that is not misses the targets, which makes it the baseline.
+    pub is_declared: bool,
+}
+
+/// What the application does when it is told to stop.
+#[derive(Clone, Copy, Debug)]
+pub enum Exit {
+    /// It finishes its open requests, and has no `shutdown_delay`.
+    Graceful,
+    /// It exits at once, and has a `shutdown_delay` that exceeds its longest request.
+    Abrupt,
+}
+
+#[derive(Clone, Copy)]
+enum Path {
+    KernelPort,
+    Ingress,
+}
+
+impl Path {
+    const ALL: [Path; 2] = [Path::KernelPort, Path::Ingress];
+
+    fn port(self) -> u16 {
+        match self {
+            Path::KernelPort => 80,
+            Path::Ingress => 9999,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        match self {
+            Path::KernelPort => "kernel port",
+            Path::Ingress => "HTTP ingress",
+        }
+    }
+}
+
+type Event = fn(&mut Trial) -> Result<()>;
+
+const EVENTS: [(&str, Event); 7] = [
+    ("scale from 2 to 6", Trial::scale_out),
+    ("instance turns critical", Trial::fail_instance),
+    ("scale from 6 to 3", Trial::scale_in),
+    ("rolling update", Trial::roll_out),
+    ("canary", Trial::canary),
+    ("agent upgrade", Trial::upgrade_agent),
+    ("node drain", Trial::drain_node),
+];
+
+impl Scenario {
+    /// Runs all events in a lab of its own. [`Report::check`] tells whether the targets were met.
+    pub fn run(self) -> Result<Report> {
+        let mut trial = Trial::start(self)?;
+        let rows = EVENTS.iter().map(|(name, event)| trial.measure(name, *event).context(*name));
+        let report = Report { title: self.title(), rows: rows.collect::<Result<_>>()? };
+        if report.is_met() || !self.is_declared {
+            trial.cluster.lab.passed();
+        }
+        Ok(report)
+    }
+
+    fn title(self) -> String {
+        let exit = match self.exit {
+            Exit::Graceful => "finishes its open requests",
+            Exit::Abrupt => "exits abruptly after its shutdown_delay",
+        };
+        let port = if self.is_declared { "declared" } else { "not declared" };
+        format!("{} POST/s on each path; the application {exit}; the kernel port is {port} as HTTP", self.rate)
+    }
+}
+
+struct Trial {
+    /// In the order of [`Path::ALL`], as are the outcomes of the present event.
+    posts: [Posts; 2],
+    outcomes: [Outcome; 2],
+    /// When the present event began.
+    began: Instant,
+    job: Job,
+    balancer: Balancer,
+    cluster: Cluster,
+}
+
+impl Trial {
+    fn start(scenario: Scenario) -> Result<Trial> {
+        let mut cluster = Cluster::lay("alb", ClusterOptions { servers: 1, nodes: 3 })?;
+        let settings = cluster.lab.dir().join("volume.hcl");
+        std::fs::write(&settings, Job::agent_settings()?)?;
+        cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
+        cluster.stop_captures();
+        cluster.start_servers()?;
+        cluster.start_agents()?;
+        let job = Job { scenario, count: 2, release: 1, canaries: 0 };
+        job.submit(&cluster)?;
+        job.wait_until_deployed(&cluster)?;
+        let balancer = Balancer::start(&cluster)?;
+        let [kernel, ingress] =
+            Path::ALL.map(|path| Posts::start(&balancer.machine, Balancer::address(path), scenario.rate));
+        let (posts, began) = ([kernel?, ingress?], Instant::now());
+        let mut trial = Trial { posts, outcomes: Default::default(), began, job, balancer, cluster };
+        // The balancer opens its connections to the first two instances. These requests count for the first event.
+        trial.sample(1)?;
+        Ok(trial)
+    }
+
+    fn measure(&mut self, name: &'static str, event: Event) -> Result<Row> {
+        event(self)?;
+        // A connection that has broken while idle fails the next request.
+        self.sample(1)?;
+        let took = std::mem::replace(&mut self.began, Instant::now()).elapsed();
+        Ok(Row { event: name, took, outcomes: std::mem::take(&mut self.outcomes) })
+    }
+
+    /// What became of the requests that were sent since the last call.
+    fn take(&mut self) -> Result<[Tally; 2]> {
+        let [kernel, ingress] = self.posts.each_ref().map(Posts::end_period);
+        let tallies = [kernel.wait()?, ingress.wait()?];
+        self.outcomes.iter_mut().zip(&tallies).for_each(|(outcome, tally)| outcome.add(tally));
+        Ok(tallies)
+    }
+
+    /// As [`Self::take`], after so many seconds' worth of further requests.
+    fn sample(&mut self, seconds: u32) -> Result<[Tally; 2]> {
+        let wanted = self.posts.each_ref().map(|posts| posts.ended() + u64::from(seconds * self.job.scenario.rate));
+        let is_enough = || self.posts.iter().zip(wanted).all(|(posts, wanted)| posts.ended() >= wanted);
+        wait_for("more requests", PATIENCE, || Ok(is_enough().then_some(())))?;
+        self.take()
+    }
+
+    fn deploy(&self) -> Result<()> {
+        self.job.submit(&self.cluster)?;
+        self.job.wait_until_deployed(&self.cluster)
+    }
+
+    fn scale_out(&mut self) -> Result<()> {
+        const SAMPLE_SECONDS: u32 = 2;
+        self.job.count = 6;
+        self.deploy()?;
+        self.take()?;
+        let mut left = u64::from(REBALANCE_SECONDS * self.job.scenario.rate);
+        loop {
+            let samples = self.sample(SAMPLE_SECONDS)?;
+            for (outcome, sample) in self.outcomes.iter_mut().zip(&samples) {
+                outcome.judge_shares(sample, self.job.count);
+            }
+            left = left.saturating_sub(samples[0].sent);
+            if left < samples[0].sent || !self.outcomes.iter().any(Outcome::misses_target) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The instance with the most requests on the kernel port fails its check and all requests, but goes on running. Its
+    /// check counts as failed once every node knows.
+    fn fail_instance(&mut self) -> Result<()> {
+        let [kernel, _] = self.sample(1)?;
+        let (busiest, _) = kernel.answered.iter().max_by_key(|(_, count)| **count).context("nothing was answered")?;
+        let instance = job::address_of(&self.cluster, busiest)?;
+        self.tell(instance, "/fail")?;
+        job::wait_for_routes(&self.cluster, self.job.count - 1)?;
+        let before = self.take()?;
+        let first_new = self.tell(instance, "/health")?.connection;
+        let after = self.sample(2)?;
+        for (outcome, (before, after)) in self.outcomes.iter_mut().zip(before.iter().zip(&after)) {
+            outcome.judge_failing(before, after, first_new);
+        }
+        self.tell(instance, "/recover")?;
+        job::wait_for_routes(&self.cluster, self.job.count)
+    }
+
+    /// Sends a request from a node straight to an instance, over a new connection.
+    fn tell(&self, instance: SocketAddr, path: &'static str) -> Result<Answer> {
+        let post = move || Answer::of(&Connection::open(instance, PATIENCE)?.request("POST", path, "")?, "");
+        self.cluster.nodes[0].machine.enter(post)?.join().ok().flatten().context("the request's thread ended early")?
+    }
+
+    fn scale_in(&mut self) -> Result<()> {
+        self.job.count = 3;
+        self.deploy()
+    }
+
+    fn roll_out(&mut self) -> Result<()> {
+        self.job.release += 1;
+        self.deploy()
+    }
+
+    fn canary(&mut self) -> Result<()> {
+        self.job.release += 1;
+        self.job.canaries = 1;
+        self.job.submit(&self.cluster)?;
+        self.job.promote(&self.cluster)?;
+        self.job.wait_until_deployed(&self.cluster)
+    }
+
+    /// Restarts an agent from a copy of the binary, which makes it replace its ingress, too.
+    fn upgrade_agent(&mut self) -> Result<()> {
+        let (node, _) = self.node_with_instance()?;
+        std::fs::create_dir_all(artifacts::failures())?;
+        let copy = std::fs::canonicalize(artifacts::failures())?.join(format!("{}-meshctl", self.cluster.lab.name()));
+        std::fs::copy(self.cluster.binary(), &copy)?;
+        self.cluster.binary = Some(copy.display().to_string());
+        let upgraded = self.restart_agent(node, &copy);
+        std::fs::remove_file(&copy)?;
+        upgraded
+    }
+
+    fn restart_agent(&mut self, node: usize, binary: &std::path::Path) -> Result<()> {
+        let status = self.cluster.nodes[node].agent.take().context("no agent runs")?.stop()?;
+        ensure!(status.success(), "the agent ended with {status}");
+        self.cluster.start_agent(node, None)?;
+        wait_for("the ingress to be replaced", PATIENCE, || {
+            let listeners = self.cluster.nodes[node].machine.sh("ss -Hltnp sport = :9999")?;
+            let pids = listeners.split("pid=").skip(1).filter_map(|rest| rest.split(',').next());
+            let mut programs = pids.filter_map(|pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok()).peekable();
+            Ok((programs.peek().is_some() && programs.all(|program| program == binary)).then_some(()))
+        })?;
+        job::wait_for_routes(&self.cluster, self.job.count)
+    }
+
+    /// The node is disconnected when it is empty and the balancer has stopped using it.
+    fn drain_node(&mut self) -> Result<()> {
+        let (node, id) = self.node_with_instance()?;
+        self.cluster.meshctl(&["node", "drain", "-enable", "-detach", "-deadline", "2m", &id])?;
+        wait_for("the node to be empty", PATIENCE, || {
+            Ok(job::live_allocations(&self.cluster)?.iter().all(|alloc| alloc["NodeID"] != id).then_some(()))
+        })?;
+        self.job.wait_until_deployed(&self.cluster)?;
+        let name = &self.cluster.nodes[node].name;
+        wait_for("the balancer to drop the node", PATIENCE, || Ok(self.balancer.has_dropped(name).then_some(())))?;
+        self.take()?;
+        self.cluster.cut_off(&self.cluster.nodes[node].machine)
+    }
+
+    /// Its index and its id.
+    fn node_with_instance(&self) -> Result<(usize, String)> {
+        let alloc = job::live_allocations(&self.cluster)?.pop().context("no allocation runs")?;
+        let index = self.cluster.nodes.iter().position(|node| alloc["NodeName"] == node.name);
+        index.zip(alloc["NodeID"].as_str().map(str::to_owned)).context("the allocation is on no node of the lab")
+    }
+}

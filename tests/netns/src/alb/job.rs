@@ -1,0 +1,151 @@
+//! The job behind the load balancer, and what the cluster says about it.
+
+use super::{Exit, PATIENCE, Scenario};
+use crate::instances::taking;
+use crate::{Cluster, artifacts, wait_for};
+use anyhow::{Context, Result};
+use serde_json::Value;
+use std::net::SocketAddr;
+
+const NAME: &str = "shop";
+
+/// A version of the job.
+pub struct Job {
+    pub scenario: Scenario,
+    pub count: usize,
+    pub release: u32,
+    pub canaries: usize,
+}
+
+impl Job {
+    /// An agent's settings for the volume with the application's binary.
+    pub fn agent_settings() -> Result<String> {
+        let app = std::fs::canonicalize(artifacts::lab_app()).context("lab-app is not built: use `cargo xtask`")?;
+        let directory = app.parent().context("lab-app is in no directory")?;
+        Ok(format!("client {{\n  host_volume \"lab\" {{\n    path = {directory:?}\n    read_only = true\n  }}\n}}\n"))
+    }
+
+    pub fn submit(&self, cluster: &Cluster) -> Result<()> {
+        let file = cluster.lab.dir().join("shop.nomad.hcl");
+        std::fs::write(&file, self.text())?;
+        cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()]).map(drop)
+    }
+
+    /// Waits for the canaries to be healthy, and promotes them.
+    pub fn promote(&self, cluster: &Cluster) -> Result<()> {
+        wait_for("the promotion of healthy canaries", PATIENCE, || cluster.meshctl(&["job", "promote", NAME]).map(Some))
+            .map(drop)
+    }
+
+    /// Waits until only this version's instances run, and every node sends requests to them.
+    pub fn wait_until_deployed(&self, cluster: &Cluster) -> Result<()> {
+        let version = api(cluster, &format!("/v1/job/{NAME}"))?["Version"].clone();
+        wait_for("the job's allocations to be replaced", PATIENCE, || {
+            let live = live_allocations(cluster)?;
+            let is_wanted = |alloc: &Value| {
+                alloc["JobVersion"] == version && alloc["DesiredStatus"] == "run" && alloc["ClientStatus"] == "running"
+            };
+            Ok((live.len() == self.count && live.iter().all(is_wanted)).then_some(()))
+        })?;
+        wait_for_routes(cluster, self.count)
+    }
+
+    fn text(&self) -> String {
+        let Job { scenario, count, release, canaries } = self;
+        let protocol = if scenario.is_declared { " app_protocol=http" } else { "" };
+        let (exit, shutdown_delay) = match scenario.exit {
+            Exit::Graceful => ("graceful", "0s"),
+            Exit::Abrupt => ("abrupt", "2s"),
+        };
+        format!(
+            r#"
+job "{NAME}" {{
+  group "web" {{
+    count = {count}
+    spread {{
+      attribute = "${{node.unique.name}}"
+    }}
+    update {{
+      max_parallel     = 2
+      canary           = {canaries}
+      min_healthy_time = "1s"
+    }}
+    migrate {{
+      min_healthy_time = "1s"
+    }}
+    network {{
+      mode = "bridge"
+      port "http" {{ to = 8080 }}
+    }}
+    volume "lab" {{
+      type      = "host"
+      source    = "lab"
+      read_only = true
+    }}
+    service {{
+      name = "{NAME}"
+      port = "http"
+      tags = ["urlprefix-:80 proto=tcp{protocol}", "urlprefix-/"]
+      check {{
+        type     = "http"
+        path     = "/health"
+        interval = "1s"
+        timeout  = "10s"
+      }}
+    }}
+    task "app" {{
+      driver         = "exec"
+      shutdown_delay = "{shutdown_delay}"
+      kill_signal    = "SIGTERM"
+      config {{
+        command = "/lab/lab-app"
+        args    = ["{exit}"]
+      }}
+      env {{
+        RELEASE = "{release}"
+      }}
+      volume_mount {{
+        volume      = "lab"
+        destination = "/lab"
+      }}
+      resources {{
+        cpu    = 100
+        memory = 128
+      }}
+    }}
+  }}
+}}
+"#
+        )
+    }
+}
+
+/// Waits until the kernel and the ingress of every node send new requests to `count` instances.
+pub fn wait_for_routes(cluster: &Cluster, count: usize) -> Result<()> {
+    for (index, node) in cluster.nodes.iter().enumerate() {
+        wait_for(&format!("{} to route to {count} instances", node.name), PATIENCE, || {
+            let routes: Vec<Value> = serde_json::from_str(&node.machine.sh("curl -sf 127.0.0.1:9998/api/routes")?)?;
+            let routed = routes.iter().filter(|route| route["weight"].as_f64() > Some(0.0)).count();
+            Ok((routed == count && taking(cluster, index, NAME)? == count).then_some(()))
+        })?;
+    }
+    Ok(())
+}
+
+/// The job's allocations that have not ended.
+pub fn live_allocations(cluster: &Cluster) -> Result<Vec<Value>> {
+    let mut allocs: Vec<Value> = serde_json::from_value(api(cluster, &format!("/v1/job/{NAME}/allocations"))?)?;
+    allocs.retain(|alloc| alloc["ClientStatus"] == "running" || alloc["ClientStatus"] == "pending");
+    Ok(allocs)
+}
+
+pub fn address_of(cluster: &Cluster, alloc_id: &str) -> Result<SocketAddr> {
+    let instances: Vec<Value> = serde_json::from_value(api(cluster, &format!("/v1/service/{NAME}"))?)?;
+    let instance = instances.iter().find(|one| one["AllocID"] == alloc_id).context("the instance is not registered")?;
+    Ok(format!("{}:{}", instance["Address"].as_str().unwrap_or_default(), instance["Port"]).parse()?)
+}
+
+fn api(cluster: &Cluster, path: &str) -> Result<Value> {
+    serde_json::from_str(&cluster.meshctl(&["operator", "api", path])?)
+        .with_context(|| format!("invalid JSON at {path}"))
+}
