@@ -172,6 +172,10 @@ pub fn on_other(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reas
     check_ttl(ip)?;
     let peer = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
     let is_routed = peer.flags & NODE_ROUTED != 0;
+    // The node's own packet is leaving by the plain route already. Sent to the uplink again, it would come back here.
+    if is_routed && ip.src == uplink.addr && tc::ifindex(ctx) == uplink.ifindex {
+        return Ok(TC_ACT_UNSPEC);
+    }
     let len_max = if is_routed { peer.mtu(uplink) as u32 } else { mtu::inside(peer.mtu(uplink)) };
     if mtu::is_exceeded(ctx, ip.total_len as u32, len_max) {
         return mtu::fragment(ctx, len_max);

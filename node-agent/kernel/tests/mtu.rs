@@ -196,6 +196,8 @@ fn open_connections_and_datagrams_adapt_to_the_smaller_node() {
     assert!(is_echoed_at_once(&mixed, "a2", &four(LOCAL, 8080), 8_000), "{:?}", mixed.dropped());
     assert_eq!(mixed.count(Reason::CutUp), cuts + 2);
     exchange(mixed.connect("a2", &four(LOCAL, 8080)), 1).unwrap();
+    // ICMP from a node's own address takes the plain route, too.
+    sh(&format!("ip netns exec {}n1 ping -qc 1 -W 10 -I 10.77.0.11 10.64.0.65", mixed.lab.prefix));
 }
 
 /// The backend has agreed on large segments before its node learns of the entry node's MTU.
