@@ -28,8 +28,8 @@ pub fn check() -> Result<()> {
 /// Runs ShellCheck on the scripts that users and virtual machines run.
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
-    let scripts =
-        "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh xtask/src/aws/stand-ins/*";
+    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh \
+                   xtask/src/aws/stand-ins/*";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
 
