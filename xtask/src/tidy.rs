@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Pure crates: they compute values from values, without IO.
-const PURE: [&str; 15] = [
+const PURE: [&str; 16] = [
+    "scalar",
     "usertext",
     "access",
     "model",

@@ -5,4 +5,5 @@
 pub mod encoding;
 pub mod escape;
 pub mod json;
-pub mod scalar;
+
+pub use scalar;

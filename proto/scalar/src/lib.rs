@@ -1,4 +1,6 @@
 //! Booleans and durations, with one parser for each dialect.
+//!
+//! A crate of its own, because `model` parses durations and must not depend on a serde format.
 
 use std::time::Duration;
 use thiserror::Error;
