@@ -268,6 +268,11 @@ impl Command {
     /// The lowest feature level that a cluster must have for this command, so that every server understands it.
     pub fn feature_level(&self) -> u32 {
         match self {
+            Command::SetNodeServices { services, .. }
+                if services.iter().any(|service| crate::ConnectionPolicy::is_in(&service.meta)) =>
+            {
+                features::CONNECTION_POLICIES
+            }
             // An older server would keep it while they fail.
             Command::ChangeLock(LockChange::Open(session)) if !session.checks.is_empty() => features::SESSION_CHECKS,
             Command::ChangeLock(LockChange::Open(session)) if session.survives_node => features::SESSIONS_OUTLIVE_NODES,

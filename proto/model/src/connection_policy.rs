@@ -8,6 +8,7 @@
 //! | `max_connection_age` | a duration | older connections are reset; HTTP connections close after their next response |
 //! | `on_critical` | `keep`, `reset` | whether connections are reset when the instance turns critical |
 
+use crate::steering::PREFIX;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -48,15 +49,20 @@ impl ConnectionPolicy {
 
     /// The policy in a service's meta, which was validated when the service was registered.
     pub fn of_meta(meta: &BTreeMap<String, String>) -> Self {
-        let settings = meta.iter().filter_map(|(key, value)| Some((key.strip_prefix("mesh.")?, value.trim())));
+        let settings = meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim())));
         settings.fold(Self::default(), |policy, (key, value)| policy.with(key, value).unwrap_or(policy))
+    }
+
+    /// Whether a service's meta has any of the settings.
+    pub fn is_in(meta: &BTreeMap<String, String>) -> bool {
+        meta.keys().filter_map(|key| key.strip_prefix(PREFIX)).any(|key| Self::KEYS.contains(&key))
     }
 
     /// The policy with one setting changed.
     pub fn with(self, key: &str, value: &str) -> Result<Self, ConnectionPolicyError> {
         use ConnectionPolicyError::{UnknownKey, Value};
         let duration = |range: RangeInclusive<Duration>, expected| {
-            usertext::scalar::duration(value).ok().filter(|duration| range.contains(duration)).ok_or(Value(expected))
+            scalar::duration(value).ok().filter(|duration| range.contains(duration)).ok_or(Value(expected))
         };
         Ok(match (key, value) {
             (APP_PROTOCOL, "http") => Self { is_http: true, ..self },
@@ -82,7 +88,7 @@ impl ConnectionPolicy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Steering;
+    use crate::{Job, Service, Steering, TaskGroup, features};
 
     fn meta(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
@@ -100,6 +106,15 @@ mod tests {
         let expected = ConnectionPolicy { is_http: true, drain_timeout, age_max, resets_when_critical: true };
         assert_eq!(ConnectionPolicy::of_meta(&meta), expected);
         assert_eq!(Steering::parse(&meta), Ok(Steering::default()));
+    }
+
+    #[test]
+    fn a_job_with_a_policy_in_its_meta_waits_for_all_servers() {
+        let mut group = TaskGroup::named("web");
+        let canary_meta = meta(&[("mesh.app_protocol", "http")]);
+        group.services.push(Service { canary_meta, ..Service::named("web", None) });
+        let job = Job { groups: vec![group], ..Job::named("web") };
+        assert_eq!(job.feature_level(), features::CONNECTION_POLICIES);
     }
 
     #[test]

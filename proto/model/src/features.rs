@@ -181,3 +181,5 @@ pub const DONE_WORK_STAYS: u32 = 8;
 
 /// A group records whether its job sets the default size of `ephemeral_disk` or leaves it out.
 pub const EXPLICIT_DISK_SIZES: u32 = 9;
+/// A service's meta may have the keys of a connection policy. Older servers would drop all of its `mesh.` settings.
+pub const CONNECTION_POLICIES: u32 = 9;

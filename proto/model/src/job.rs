@@ -1,5 +1,6 @@
 //! Job specifications: job > group > task, with Nomad's defaults.
 
+use crate::connection_policy::ConnectionPolicy;
 use crate::csi::CsiService;
 use crate::driver::{Plugin, TaskDriver};
 use crate::environment::refers;
@@ -294,7 +295,10 @@ impl Job {
     pub fn feature_level(&self) -> u32 {
         let names_addresses = |service: &Service| service.address.is_some() || !service.tagged_addresses.is_empty();
         let any_task = |is: fn(&Task) -> bool| self.groups.iter().flat_map(|group| &group.tasks).any(is);
+        let has_policy =
+            |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
         let of_the_newest = [
+            (self.groups.iter().flat_map(TaskGroup::all_services).any(has_policy), features::CONNECTION_POLICIES),
             (self.groups.iter().any(|group| group.disk_explicit.is_some()), features::EXPLICIT_DISK_SIZES),
             (self.groups.iter().flat_map(TaskGroup::all_services).any(names_addresses), features::SERVICE_ADDRESSES),
             (self.groups.iter().any(|group| group.network_mode() == NetworkMode::Cni), features::CNI_NETWORKS),

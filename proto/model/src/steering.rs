@@ -76,7 +76,7 @@ impl Families {
     }
 }
 
-const PREFIX: &str = "mesh.";
+pub(crate) const PREFIX: &str = "mesh.";
 const ZONE: &str = "zone";
 const ZONE_SPILL: &str = "zone_spill";
 const SLOW_START: &str = "slow_start";
@@ -209,7 +209,7 @@ pub fn keeps_sockets(meta: &BTreeMap<String, String>) -> Result<bool, String> {
 /// accepting further forms would need a new feature level.
 fn duration(text: &str) -> Option<Duration> {
     let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
-    usertext::scalar::go_duration(text).ok().filter(|_| matches!(unit, "ms" | "s" | "m" | "h"))
+    scalar::go_duration(text).ok().filter(|_| matches!(unit, "ms" | "s" | "m" | "h"))
 }
 
 /// Parses a comma-separated list; the error is the invalid part. An empty list is an error, because it would
