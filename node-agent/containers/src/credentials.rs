@@ -149,7 +149,11 @@ async fn ask(program: &Path, registry: &str) -> Result<Option<Auth>, String> {
         command.arg("get").stdin(pipes()).stdout(pipes()).stderr(pipes()).kill_on_drop(true);
         let mut helper = command.spawn()?;
         if let Some(mut input) = helper.stdin.take() {
-            input.write_all(address(registry).as_bytes()).await?;
+            match input.write_all(address(registry).as_bytes()).await {
+                // A helper may answer or fail without reading its input.
+                Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {}
+                written => written?,
+            }
         }
         helper.wait_with_output().await
     };
