@@ -3,7 +3,9 @@
 
 mod acceptance;
 mod arch;
+mod aws;
 mod bench_agent;
+mod bench_alb;
 mod bench_dns;
 mod bench_lab;
 mod build;
@@ -67,6 +69,15 @@ enum Command {
         /// Only these checks.
         #[arg(value_enum)]
         checks: Vec<acceptance::Check>,
+    },
+    /// Test the Terraform module in deploy/aws against moto, and run its user data and docs/aws.md's commands in a lab.
+    Aws {
+        /// Stop after this stage.
+        #[arg(value_enum, default_value = "lab")]
+        stage: aws::Stage,
+        /// Install this binary on the machines instead of a debug build.
+        #[arg(long)]
+        binary: Option<std::path::PathBuf>,
     },
     /// Lay out a lab, run a real job on three servers and three nodes, show the traffic, break things, clean up.
     Demo {
@@ -164,6 +175,7 @@ fn main() -> Result<()> {
         Command::Build { release: false } => build::meshctl(build::Build::Tests).map(print_path),
         Command::Dist { arch } => dist::run(&arch),
         Command::Acceptance { checks } => acceptance::run(&checks),
+        Command::Aws { stage, binary } => aws::run(stage, binary),
         Command::Demo { keep } => demo::run(keep),
         Command::Test { arguments } => ci::test(&arguments),
         Command::SlowTests => ci::slow_tests(),
