@@ -1,8 +1,8 @@
 //! Decides about the established connections of this node's instances: which instances have a policy for them, and how
 //! many HTTP connections an overloaded instance has to give up.
 //!
-//! A client that reconnects is sent to an instance by the ring, possibly the same one. So an instance gives up half of
-//! its excess at a time, and the next rounds correct what chance has left.
+//! An instance gives up its excess. A client that reconnects is sent to an instance by the ring, possibly the same one, so
+//! the next rounds correct what chance has left.
 
 use crate::routes::BackendState;
 use crate::tags;
@@ -103,7 +103,7 @@ pub fn part_to_close(own: Load, peers: &[Load]) -> Option<f64> {
     let is_above = |part: f64| own.requests as f64 > part * share(&own);
     let is_overloaded = is_above(OVERLOADED) && excess(&own) > noise(&own);
     let has_to_give = is_overloaded || is_above(COMFORTABLE) && peers.iter().any(is_starved);
-    (has_to_give && !peers.is_empty()).then(|| excess(&own) / own.requests as f64 / 2.0)
+    (has_to_give && !peers.is_empty()).then(|| excess(&own) / own.requests as f64)
 }
 
 fn peer(instance: &Instance, nodes: &[Arc<RoutedNode>]) -> Option<Peer> {
@@ -225,7 +225,7 @@ mod tests {
         assert_eq!(part_to_close(own(3000, 3), &loads(&[1000])), None);
         assert_eq!(part_to_close(own(1000, 1), &[]), None);
         assert_eq!(part_to_close(own(900, 1), &loads(&[2000, 0])), None, "it is another instance's turn");
-        assert_eq!(part_to_close(own(1000, 1), &loads(&[0])), Some(0.25));
+        assert_eq!(part_to_close(own(1000, 1), &loads(&[0])), Some(0.5));
     }
 
     /// 28 rounds are less than a minute.
