@@ -28,7 +28,7 @@ pub struct Program {
 pub fn run() -> Result<()> {
     let mut programs = build(&["--workspace"])?;
     // The longest come first, so that none of them runs alone at the end.
-    programs.sort_by_key(|program| program.is_unit_tests);
+    programs.sort_by_key(|program| (program.is_unit_tests, !program.package.ends_with("node-agent/agent")));
     let (waiting, failed) = (Mutex::new(programs.into_iter()), Mutex::new(Vec::new()));
     let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
     let failures = || failed.lock().unwrap_or_else(PoisonError::into_inner);
