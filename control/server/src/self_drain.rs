@@ -100,7 +100,7 @@ mod tests {
     fn a_node_can_only_hasten_an_active_drain() {
         let draining = |drain| Node { drain: Some(drain), eligibility: Eligibility::Ineligible, ..node(1) };
         assert_eq!(next_drain(&draining(until(100)), until(50), 1), Some(until(50)));
-        assert_eq!(next_drain(&draining(until(0)), until(50), 1), Some(until(50)), "0 is no deadline");
+        assert_eq!(next_drain(&draining(until(0)), until(50), 1), Some(until(50)), "0 means unlimited");
         for later in [until(99), until(200), until(0), Drain { ignore_system: true, ..until(100) }] {
             assert_eq!(next_drain(&draining(until(100)), later, 1), None, "{later:?}");
         }

@@ -20,7 +20,7 @@ pub struct Job {
 impl Job {
     /// An agent's settings for the volume with the application's binary.
     pub fn agent_settings() -> Result<String> {
-        let app = std::fs::canonicalize(artifacts::lab_app()).context("lab-app is not built: use `cargo xtask`")?;
+        let app = std::fs::canonicalize(artifacts::lab_app()).context("lab-app is missing: use `cargo xtask`")?;
         let directory = app.parent().context("lab-app is in no directory")?;
         Ok(format!("client {{\n  host_volume \"lab\" {{\n    path = {directory:?}\n    read_only = true\n  }}\n}}\n"))
     }
