@@ -913,6 +913,16 @@ fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
 }
 
 #[test]
+fn fragments_from_an_allocation_lose_their_padding() {
+    let mut rig = Table::new();
+    let mut frame = packet_of("piece", TCP, 20_000, 81);
+    frame[L3 + 2..L3 + 4].copy_from_slice(&20_u16.to_be_bytes());
+    let fate = model::observe_veth(&mut rig.datapath, &frame);
+    assert_eq!((fate.action, &fate.frame[..]), (TraceAction::ToStack, &frame[..L3 + 20]));
+    assert_eq!(model::veth(&rig.image, &frame), Some(fate));
+}
+
+#[test]
 fn random_frames_meet_the_same_fate_in_the_kernel_and_on_the_host() {
     let seeds: Vec<Vec<u8>> = [("syn", 80), ("ack", 81), ("options", 82), ("piece", 81), ("plain", 80), ("big", 89)]
         .iter()

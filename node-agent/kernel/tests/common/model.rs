@@ -280,6 +280,10 @@ impl Model<'_> {
             Err(_) => return PASS,
         }
         let Ok(ip) = Ipv4::parse_any(&self.frame[..], L3) else { return PASS };
+        // A fragment loses the bytes behind its IP length: the fragmenting program keeps the rest of a datagram there.
+        if Ipv4::parse(&self.frame[..], L3) == Err(Skip::Fragment) && packet::is_piece(&self.frame[..], L3) {
+            self.frame.truncate(L3 + ip.total_len as usize);
+        }
         if Ipv4::parse(&self.frame[..], L3) == Err(Skip::Options) {
             match self.drop_options() {
                 Ok(true) => return self.at_veth(),
