@@ -4,63 +4,9 @@
 #[macro_use]
 mod output;
 
-mod acl;
-mod action;
-mod alloc;
-mod args;
-mod catalog;
 mod client;
-mod compat;
-mod config;
-mod deployment;
-mod description;
-mod dev;
-mod dns;
-#[cfg(test)]
-mod docs;
-mod doctor;
-mod drain;
-mod elements;
-mod eval;
-mod event;
-mod exec;
-mod files;
-mod format;
-mod hcl_format;
-mod help;
-mod intention;
-mod job;
-mod job_file;
-mod json;
-mod lock;
-mod log;
-mod maint;
-mod namespace;
-mod node;
-mod notify;
-mod operator;
-mod plan;
-mod pool;
-mod quota;
-mod region;
-mod request;
-mod route;
-mod scaling;
-mod scheduler;
-mod serve;
-mod service;
-mod socket;
-mod status;
-mod store;
-mod table;
-mod tls;
-mod top;
-mod ui;
-mod umask;
-mod unbuilt;
-mod variable_file;
-mod volume;
-mod watch;
+mod commands;
+mod daemon;
 
 use anyhow::Result;
 use clap::{Parser, Subcommand};
@@ -100,87 +46,87 @@ struct Options {
 enum Command {
     /// Register, show and stop jobs
     #[command(subcommand)]
-    Job(job::Command),
+    Job(commands::workloads::job::Command),
     /// Show allocations, read their files and logs, run programs in them
     #[command(subcommand)]
-    Alloc(alloc::Command),
+    Alloc(commands::workloads::alloc::Command),
     /// Follow, promote, pause and fail rollouts of new job versions
     #[command(subcommand)]
-    Deployment(deployment::Command),
+    Deployment(commands::workloads::deployment::Command),
     /// Show the scaling limits of groups, and the policies for autoscalers
     #[command(subcommand)]
-    Scaling(scaling::Command),
+    Scaling(commands::workloads::scaling::Command),
     /// Show nodes, drain them, and control whether they get new allocations
     #[command(subcommand)]
-    Node(node::Command),
+    Node(commands::cluster::node::Command),
     /// Show evaluations
     #[command(subcommand)]
-    Eval(eval::Command),
+    Eval(commands::workloads::eval::Command),
     /// Show which nodes and allocations use most of processors and memory
-    Top(top::Options),
+    Top(commands::cluster::top::Options),
     /// Show services and their instances
     #[command(subcommand)]
-    Service(service::Command),
+    Service(commands::services::service::Command),
     /// List services, nodes and datacenters as Consul's command does
     #[command(subcommand)]
-    Catalog(catalog::Command),
+    Catalog(commands::services::catalog::Command),
     /// Show how this node forwards traffic: frontends, backends, shares, counters, drops
-    Route(route::Options),
+    Route(commands::services::route::Options),
     /// Read and write keys
     #[command(subcommand)]
-    Kv(store::KvCommand),
+    Kv(commands::store::kv::KvCommand),
     /// Run a program while holding a lock that the cluster keeps
-    Lock(lock::LockArguments),
+    Lock(commands::store::lock::Options),
     /// Wait for changes of services, nodes, checks or keys, and run a program at each
-    Watch(watch::Options),
+    Watch(commands::store::watch::Options),
     /// Follow what changes in the cluster
     #[command(subcommand)]
-    Event(event::Command),
+    Event(commands::store::event::Command),
     /// Ask this node's DNS for a name, and show why it answers so
-    Dns(dns::Options),
+    Dns(commands::services::dns::Options),
     /// Take a service that registered itself on this node out of use for a while, and back
-    Maint(maint::Options),
+    Maint(commands::services::maint::Options),
     /// Read and write variables, which are stored encrypted
     #[command(subcommand)]
-    Var(store::VarCommand),
+    Var(commands::store::kv::VarCommand),
     /// Register, create and show volumes of storage plugins
     #[command(subcommand)]
-    Volume(volume::Command),
+    Volume(commands::workloads::volume::Command),
     /// Show storage plugins
     #[command(subcommand)]
-    Plugin(volume::PluginCommand),
+    Plugin(commands::workloads::volume::PluginCommand),
     /// Manage namespaces, which separate the jobs of several teams
     #[command(subcommand)]
-    Namespace(namespace::Command),
+    Namespace(commands::access::namespace::Command),
     /// Manage quotas, which limit the resources of namespaces
     #[command(subcommand)]
-    Quota(quota::Command),
+    Quota(commands::access::quota::Command),
     /// Say which services may connect to which through the service mesh
     #[command(subcommand)]
-    Intention(intention::Command),
+    Intention(commands::services::intention::Command),
     /// Link clusters as regions, so that each answers for the other
     #[command(subcommand)]
-    Region(region::Command),
+    Region(commands::cluster::region::Command),
     /// Manage access to the API: tokens, policies and roles
     #[command(subcommand)]
-    Acl(acl::Command),
+    Acl(commands::access::acl::Command),
     /// Create join tokens
     #[command(subcommand)]
-    Token(operator::TokenCommand),
+    Token(commands::cluster::operator::TokenCommand),
     /// Show and change the state of the servers
     #[command(subcommand)]
-    Operator(operator::Command),
+    Operator(commands::cluster::operator::Command),
     /// Follow the log of a server or agent
-    Monitor(operator::MonitorOptions),
+    Monitor(commands::cluster::operator::MonitorOptions),
     /// Delete what has ended
     #[command(subcommand)]
-    System(operator::SystemCommand),
+    System(commands::cluster::operator::SystemCommand),
     /// Run a server, or list the servers
     #[command(subcommand)]
-    Server(serve::ServerCommand),
+    Server(daemon::ServerCommand),
     /// Run a node's agent, or remove what it created
     #[command(subcommand)]
-    Agent(serve::AgentCommand),
+    Agent(daemon::AgentCommand),
     /// List jobs, or show the object that an id belongs to
     Status {
         /// Print JSON
@@ -190,25 +136,25 @@ enum Command {
         id: Option<String>,
     },
     /// Open the web interface
-    Ui(ui::Options),
+    Ui(commands::cluster::ui::Options),
     /// Check configuration files
     #[command(subcommand)]
-    Config(config::Command),
+    Config(daemon::config_files::Command),
     /// Put job files and configurations into the usual layout
-    Fmt(hcl_format::Options),
+    Fmt(commands::tools::fmt::Options),
     /// Show which Nomad, Consul and fabio features work here, or check your files
-    Compat(compat::Options),
+    Compat(commands::tools::compat::Options),
     /// Check whether this machine can be a node, and say what to do about problems
-    Doctor(doctor::Options),
+    Doctor(commands::tools::doctor::Options),
     /// Run a server and an agent in one process on this machine, to try things out
-    Dev(dev::Options),
+    Dev(daemon::dev::Options),
     /// Print a shell completion script
     #[command(after_help = "To use it in the current shell:\n  \
         bash, zsh:  source <(meshctl completion bash)    # or zsh, after compinit\n  \
         fish:       meshctl completion fish | source")]
     Completion {
         /// The shell to print the script for
-        shell: help::completion::Shell,
+        shell: commands::help::completion::Shell,
     },
     /// Print the version and the commit
     Version,
@@ -220,7 +166,7 @@ enum Command {
     },
     /// Run the web server of the example jobs
     #[command(hide = true)]
-    ExampleServer(dev::example_server::Options),
+    ExampleServer(daemon::dev::example_server::Options),
 }
 
 fn main() -> ExitCode {
@@ -228,23 +174,23 @@ fn main() -> ExitCode {
     // because some enter namespaces, which must happen before any thread exists.
     let hidden = drivers::hidden_main(std::env::args_os())
         .or_else(|| agent::hidden_main(std::env::args_os().collect::<Vec<_>>()))
-        .or_else(help::completion::complete_if_requested);
+        .or_else(commands::help::completion::complete_if_requested);
     if let Some(code) = hidden {
         return code;
     }
-    let arguments = args::normalise(std::env::args());
-    if let Some(refusal) = unbuilt::refusal(&arguments) {
-        eprintln!("{refusal}");
+    let arguments = commands::args::normalize(std::env::args());
+    if let Some(message) = commands::unsupported::command_error(&arguments) {
+        eprintln!("{message}");
         return ExitCode::FAILURE;
     }
-    end_with_the_reader();
-    let is_plan = args::words(&arguments).take(2).eq(["job", "plan"]);
+    exit_quietly_on_broken_pipe();
+    let is_plan = commands::args::positionals(&arguments).take(2).eq(["job", "plan"]);
     let options = match Options::try_parse_from(&arguments) {
         Ok(options) => options,
         Err(said) => {
-            let said = args::without_secrets(help::laid_out(said, &arguments));
-            match unbuilt::flag(&said, &arguments) {
-                Some(refusal) => eprintln!("{refusal}"),
+            let said = commands::args::redact_secrets(commands::help::with_grouped_help(said, &arguments));
+            match commands::unsupported::flag_error(&said, &arguments) {
+                Some(message) => eprintln!("{message}"),
                 None => drop(said.print()),
             }
             // Usage errors must not look like outcomes: `job run` exits with 2 for one, and `job plan` with 1.
@@ -261,71 +207,71 @@ fn main() -> ExitCode {
 }
 
 /// Ends quietly when the output's reader has gone, as in `meshctl node status | head`.
-fn end_with_the_reader() {
-    let crash = std::panic::take_hook();
+fn exit_quietly_on_broken_pipe() {
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let text = panic.payload().downcast_ref::<String>().map_or("", String::as_str);
         if text.starts_with("failed printing to stdout") && text.contains("Broken pipe") {
             std::process::exit(0);
         }
-        crash(panic);
+        default_hook(panic);
     }));
 }
 
 fn run(options: Options) -> Result<ExitCode> {
     let endpoint = options.endpoint;
     if options.verbose {
-        table::show_whole_ids();
+        output::table::show_full_ids();
     }
-    options.template.as_deref().map_or(Ok(()), format::choose)?;
+    options.template.as_deref().map_or(Ok(()), output::go_template::set_template)?;
     if matches!(options.command, Command::Agent(_) | Command::Dev(_)) {
-        umask::reset();
+        daemon::umask::reset();
     }
     let done = |result: Result<()>| result.map(|()| ExitCode::SUCCESS);
     match options.command {
-        Command::Job(command) => job::run(&endpoint, command),
-        Command::Alloc(command) => alloc::run(&endpoint, command),
-        Command::Deployment(command) => deployment::run(&endpoint, command),
-        Command::Scaling(command) => scaling::run(&endpoint, command).map(|()| ExitCode::SUCCESS),
-        Command::Node(command) => done(node::run(&endpoint, command)),
-        Command::Eval(command) => done(eval::run(&endpoint, command)),
-        Command::Top(options) => done(top::run(&endpoint, &options)),
-        Command::Service(command) => done(service::run(&endpoint, command)),
-        Command::Catalog(command) => done(catalog::run(&endpoint.of_catalog(), &command)),
-        Command::Route(options) => done(route::run(&endpoint, &options)),
-        Command::Kv(command) => done(store::kv(&endpoint.of_consul(), command)),
-        Command::Lock(arguments) => lock::run(&endpoint.of_consul(), &arguments),
-        Command::Watch(options) => done(watch::run(&endpoint.of_catalog(), &options)),
-        Command::Event(command) => done(event::run(&endpoint, &command)),
-        Command::Dns(options) => dns::run(&endpoint.of_catalog(), &options),
-        Command::Maint(options) => done(maint::run(&endpoint.of_catalog(), &options)),
-        Command::Var(command) => done(store::var(&endpoint, command)),
-        Command::Volume(command) => done(volume::run(&endpoint, command)),
-        Command::Plugin(command) => done(volume::run_plugin(&endpoint, command)),
-        Command::Namespace(command) => done(namespace::run(&endpoint, command)),
-        Command::Quota(command) => done(quota::run(&endpoint, command)),
+        Command::Job(command) => commands::workloads::job::run(&endpoint, command),
+        Command::Alloc(command) => commands::workloads::alloc::run(&endpoint, command),
+        Command::Deployment(command) => commands::workloads::deployment::run(&endpoint, command),
+        Command::Scaling(command) => commands::workloads::scaling::run(&endpoint, command).map(|()| ExitCode::SUCCESS),
+        Command::Node(command) => done(commands::cluster::node::run(&endpoint, command)),
+        Command::Eval(command) => done(commands::workloads::eval::run(&endpoint, command)),
+        Command::Top(options) => done(commands::cluster::top::run(&endpoint, &options)),
+        Command::Service(command) => done(commands::services::service::run(&endpoint, command)),
+        Command::Catalog(command) => done(commands::services::catalog::run(&endpoint.for_consul_api(), &command)),
+        Command::Route(options) => done(commands::services::route::run(&endpoint, &options)),
+        Command::Kv(command) => done(commands::store::kv::kv(&endpoint.for_kv(), command)),
+        Command::Lock(arguments) => commands::store::lock::run(&endpoint.for_kv(), &arguments),
+        Command::Watch(options) => done(commands::store::watch::run(&endpoint.for_consul_api(), &options)),
+        Command::Event(command) => done(commands::store::event::run(&endpoint, &command)),
+        Command::Dns(options) => commands::services::dns::run(&endpoint.for_consul_api(), &options),
+        Command::Maint(options) => done(commands::services::maint::run(&endpoint.for_consul_api(), &options)),
+        Command::Var(command) => done(commands::store::kv::var(&endpoint, command)),
+        Command::Volume(command) => done(commands::workloads::volume::run(&endpoint, command)),
+        Command::Plugin(command) => done(commands::workloads::volume::run_plugin(&endpoint, command)),
+        Command::Namespace(command) => done(commands::access::namespace::run(&endpoint, command)),
+        Command::Quota(command) => done(commands::access::quota::run(&endpoint, command)),
         Command::Intention(command) => {
-            let answer = intention::run(&endpoint, command)?;
+            let answer = commands::services::intention::run(&endpoint, command)?;
             Ok(if answer { ExitCode::SUCCESS } else { ExitCode::FAILURE })
         }
-        Command::Region(command) => done(region::run(&endpoint, command)),
-        Command::Acl(command) => done(acl::run(&endpoint, command)),
-        Command::Token(command) => done(operator::run_token(&endpoint, &command)),
-        Command::Operator(command) => done(operator::run(&endpoint, command)),
-        Command::Monitor(options) => done(operator::monitor(&endpoint, &options)),
-        Command::System(command) => done(operator::run_system(&endpoint, &command)),
-        Command::Server(command) => done(serve::server(&endpoint, command)),
-        Command::Agent(command) => done(serve::agent(command)),
-        Command::Status { json, id } => status::run(&endpoint, id, json),
-        Command::Ui(options) => done(ui::run(&endpoint, &options)),
-        Command::Config(command) => done(config::run(&command)),
-        Command::Fmt(options) => hcl_format::run(&options),
-        Command::Compat(options) => compat::run(&options),
-        Command::Doctor(options) => doctor::run(&options),
-        Command::Dev(options) => done(dev::run(&options)),
-        Command::ExampleServer(options) => done(dev::example_server::run(options)),
-        Command::Completion { shell } => done(help::completion::print_script(shell)),
-        Command::Man { directory } => done(help::man::run(&directory)),
+        Command::Region(command) => done(commands::cluster::region::run(&endpoint, command)),
+        Command::Acl(command) => done(commands::access::acl::run(&endpoint, command)),
+        Command::Token(command) => done(commands::cluster::operator::run_token(&endpoint, &command)),
+        Command::Operator(command) => done(commands::cluster::operator::run(&endpoint, command)),
+        Command::Monitor(options) => done(commands::cluster::operator::monitor(&endpoint, &options)),
+        Command::System(command) => done(commands::cluster::operator::run_system(&endpoint, &command)),
+        Command::Server(command) => done(daemon::server(&endpoint, command)),
+        Command::Agent(command) => done(daemon::agent(command)),
+        Command::Status { json, id } => commands::cluster::status::run(&endpoint, id, json),
+        Command::Ui(options) => done(commands::cluster::ui::run(&endpoint, &options)),
+        Command::Config(command) => done(daemon::config_files::run(&command)),
+        Command::Fmt(options) => commands::tools::fmt::run(&options),
+        Command::Compat(options) => commands::tools::compat::run(&options),
+        Command::Doctor(options) => commands::tools::doctor::run(&options),
+        Command::Dev(options) => done(daemon::dev::run(&options)),
+        Command::ExampleServer(options) => done(daemon::dev::example_server::run(options)),
+        Command::Completion { shell } => done(commands::help::completion::print_script(shell)),
+        Command::Man { directory } => done(commands::help::man::run(&directory)),
         Command::Version => {
             println!("meshctl v{}", version());
             Ok(ExitCode::SUCCESS)
@@ -339,7 +285,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn no_flag_stands_for_two_things() {
+    fn the_command_tree_is_consistent() {
         Options::command().debug_assert();
     }
 
@@ -356,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lists_or_shows_has_json() {
+    fn list_and_show_commands_accept_json() {
         let all = showing(&Options::command(), "");
         assert!(all.len() > 40, "{all:?}");
         let without: Vec<&str> = all.iter().filter(|(_, has_json)| !has_json).map(|(path, _)| path.as_str()).collect();
@@ -364,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_scripts_say_to_nomad_is_understood() {
+    fn nomad_and_consul_command_lines_parse() {
         for line in [
             "meshctl run -verbose -json x.json",
             "meshctl run -hcl2-strict=false -var-file all.hcl x.hcl",
@@ -423,9 +369,9 @@ mod tests {
             "meshctl var put -out=none app/db a=b",
             "meshctl var put -out=go-template -template {{.Path}} app/db a=b",
         ] {
-            let arguments = args::normalise(line.split(' ').map(str::to_owned));
+            let arguments = crate::commands::args::normalize(line.split(' ').map(str::to_owned));
             assert!(Options::try_parse_from(&arguments).is_ok(), "{line}");
-            assert_eq!(unbuilt::refusal(&arguments), None);
+            assert_eq!(crate::commands::unsupported::command_error(&arguments), None);
         }
     }
 }

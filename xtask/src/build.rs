@@ -1,7 +1,10 @@
 //! Builds the meshctl binary, for this machine or for the other architecture.
 
-use crate::arch::Arch;
-use crate::{cross, ebpf};
+pub(crate) mod arch;
+pub(crate) mod cross;
+
+use crate::build::arch::Arch;
+use crate::ebpf;
 use anyhow::{Context, Result, ensure};
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -2,9 +2,12 @@
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{bench_agent, bench_alb, bench_dns, bench_lab, ebpf, suite, tidy};
+use crate::{
+    bench::{agent, alb, dns, lab},
+    ebpf, suite, tidy,
+};
 use anyhow::{Result, bail};
-use netns::ordeal::Ordeal;
+use netns::stress::StressTest;
 use std::process::Command;
 
 /// What needs no build: format and rules.
@@ -80,7 +83,7 @@ pub fn mutations() -> Result<()> {
 
 pub fn torture_path(kills: u32, packets: u32) -> Result<()> {
     with_binary(Build::Tests)?;
-    println!("{}", Ordeal { packets, connections: 200, kills, migrate_each: 1, changes: 10 * kills }.run()?);
+    println!("{}", StressTest { packets, connections: 200, kills, migrate_each: 1, changes: 10 * kills }.run()?);
     Ok(())
 }
 
@@ -93,26 +96,26 @@ pub fn fix() -> Result<()> {
 /// The benchmarks by name, with the crate that contains each.
 const BENCHES: [(&str, &str); 6] = [
     ("control", "server"),
-    ("datapath", "kernel"),
-    ("ingress", "proxy"),
+    ("datapath", "bpf-loader"),
+    ("ingress", "ingress"),
     ("publish", "dataplane"),
     ("scheduler", "scheduler"),
-    ("uplink", "kernel"),
+    ("uplink", "bpf-loader"),
 ];
 
 pub fn bench(name: &str, parts: &[String]) -> Result<()> {
     match name {
-        "agent" => with_optimised_binary().and_then(|()| bench_agent::run()),
-        "alb" => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| bench_alb::run(parts)),
+        "agent" => with_optimised_binary().and_then(|()| agent::run()),
+        "alb" => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| alb::run(parts)),
         "dns" => {
             setup::ensure_installed(&[
                 Package::new("knot", "knotd", "a baseline for DNS"),
                 Package::new("dnsperf", "dnsperf", "the load of the DNS benchmark"),
             ])?;
-            with_optimised_binary().and_then(|()| bench_dns::run())
+            with_optimised_binary().and_then(|()| dns::run())
         }
         // The code that it measures runs in the kernel.
-        "lab" => with_binary(Build::Tests).and_then(|()| bench_lab::run()),
+        "lab" => with_binary(Build::Tests).and_then(|()| lab::run()),
         _ => bench_crate(name, parts),
     }
 }
@@ -135,15 +138,15 @@ fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
         bail!("no bench {name}; there are: agent, alb, dns, lab, {}", BENCHES.map(|(known, _)| known).join(", "));
     };
     setup::run()?;
-    if *package == "kernel" {
+    if *package == "bpf-loader" {
         ebpf::bench_object()?;
     }
     if name == "ingress" {
-        setup::ensure_installed(&bench_lab::PACKAGES)?;
+        setup::ensure_installed(&lab::PACKAGES)?;
     }
     ebpf::update()?;
     // The benchmarks of `kernel` measure code in the kernel, so their own process need not be optimised.
-    let profile = if *package == "kernel" { "dev" } else { "release" };
+    let profile = if *package == "bpf-loader" { "dev" } else { "release" };
     run_bench(package, name, profile, parts)?;
     match name {
         // Measures the scheduler again together with broker, workers, Raft and HTTP.

@@ -1,17 +1,17 @@
 //! The demo: runs a real job on three servers and three nodes, and shows its traffic and how it survives
 //! failures. Every line marked `ok` was checked; the first failed check ends the demo with an error.
 
-mod losses;
-mod paths;
+mod datapath;
+mod failures;
 mod tasks;
 
 use crate::progress::step;
 use crate::{build, ebpf, setup};
 use anyhow::{Context, Result, ensure};
 use netns::alb::{Exit, Scenario};
-use netns::engine::Engine;
-use netns::load::{Load, Tally};
-use netns::{Cluster, ClusterOptions, Lab, artifacts, collide, wait_for};
+use netns::docker::Engine;
+use netns::traffic::http_load::{Counts, Load};
+use netns::{Cluster, ClusterOptions, Lab, artifacts, traffic::same_port, wait_for};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -27,7 +27,7 @@ const INSTANCES: usize = 6;
 const CURLS: usize = 1000;
 const CLIENT: &str = "10.78.0.2";
 /// A container starts within half a second here; the rest is reserve for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub fn run(keep: bool) -> Result<()> {
     step("prepare the machine", || setup::run().map(|()| String::new()))?;
@@ -39,7 +39,7 @@ pub fn run(keep: bool) -> Result<()> {
         Ok(if reaped.is_empty() { "nothing was left".to_owned() } else { reaped.join(", ") })
     })?;
     let started = Instant::now();
-    let mut demo = Demo::lay()?;
+    let mut demo = Demo::set_up()?;
     let result = demo.show();
     match &result {
         Ok(()) => demo.cluster.lab.passed(),
@@ -60,10 +60,10 @@ struct Demo {
 }
 
 impl Demo {
-    fn lay() -> Result<Demo> {
+    fn set_up() -> Result<Demo> {
         let mut cluster = None;
         step("lay out a client, three servers and three nodes, one of them in another zone behind a router", || {
-            cluster = Some(Cluster::lay_apart("demo", ClusterOptions { servers: 3, nodes: 3 }, 1)?);
+            cluster = Some(Cluster::create_isolated("demo", ClusterOptions { servers: 3, nodes: 3 }, 1)?);
             Ok(String::new())
         })?;
         let mut cluster = cluster.context("the lab was not laid")?;
@@ -90,13 +90,13 @@ impl Demo {
         step("an HTTP route by tag: 100 curls for web.example to one node, port 9999", || self.http_route())?;
         let (load, loaded) = (Load::start(&self.cluster.client, self.edge(0)?, 200)?, Instant::now());
         step("meshctl route trace, and why packets did not go the ordinary way", || self.explain())?;
-        step("inside an allocation: names", || self.names())?;
+        step("inside an allocation: names", || self.dns())?;
         step("inside an allocation: the VIP is balanced at the socket", || self.socket_hook())?;
         step("meshctl route, from the kernel's maps", || self.route_table())?;
         step("meshctl job status, alloc status", || self.status())?;
         step("200 requests/s for 3 s or more, nothing broken", || {
             std::thread::sleep(Duration::from_secs(3).saturating_sub(loaded.elapsed()));
-            flawless(load.take())
+            check_no_failures(load.take())
         })?;
         std::thread::scope(|scope| {
             // Rollouts mostly wait, so these start meanwhile.
@@ -130,7 +130,7 @@ impl Demo {
 
     fn run_job(&self) -> Result<String> {
         let monitored = self.cluster.meshctl(&["job", "run", &artifacts::repository_file(JOB)])?;
-        let allocations = wait_for("six running, healthy allocations", PATIENCE, || {
+        let allocations = wait_for("six running, healthy allocations", TIMEOUT, || {
             let running = self.running()?;
             Ok((running.len() == INSTANCES && self.active_backends(0)? == INSTANCES).then_some(running))
         })?;
@@ -139,7 +139,7 @@ impl Demo {
         let namespaces: BTreeSet<u64> =
             allocations.iter().map(|alloc| self.namespace_of(alloc)).collect::<Result<_>>()?;
         ensure!(namespaces.len() == INSTANCES, "each allocation has a network namespace of its own");
-        wait_for("every node's maps to hold the six", PATIENCE, || {
+        wait_for("every node's maps to hold the six", TIMEOUT, || {
             let counts: Vec<usize> = (0..3).map(|node| self.active_backends(node)).collect::<Result<_>>()?;
             Ok(counts.iter().all(|count| *count == INSTANCES).then_some(()))
         })?;
@@ -198,7 +198,7 @@ impl Demo {
     fn same_ports(&self) -> Result<String> {
         let targets = (0..2).map(|node| self.edge_v4(node)).collect::<Result<Vec<_>>>()?;
         // Below the ephemeral range, as the ports used by the curls are not free again yet.
-        let held = collide::same_port_to_each(&self.cluster.client, 21000..21060, targets)?;
+        let held = same_port::same_port_to_each(&self.cluster.client, 21000..21060, targets)?;
         let aliased = self.report(0)?["drops"]["flow_aliased"].as_u64().unwrap_or(0)
             + self.report(1)?["drops"]["flow_aliased"].as_u64().unwrap_or(0)
             + self.report(2)?["drops"]["flow_aliased"].as_u64().unwrap_or(0);
@@ -223,15 +223,15 @@ impl Demo {
         ))
     }
 
-    fn names(&self) -> Result<String> {
+    fn dns(&self) -> Result<String> {
         let alloc = self.running()?.into_iter().next().context("no allocation runs")?;
         let vip = self.inside(&alloc, &["dig", "+short", "web.cluster"])?;
         let vip_address: Ipv4Addr = vip.trim().parse().with_context(|| format!("web.cluster gave {vip:?}"))?;
         ensure!(vip_address.octets()[..2] == [10, 43], "the VIP {vip_address} is not of the service range");
         let instances = self.inside(&alloc, &["dig", "+short", "web.service.cluster"])?;
-        let asked: BTreeSet<String> = instances.split_whitespace().map(str::to_owned).collect();
+        let request: BTreeSet<String> = instances.split_whitespace().map(str::to_owned).collect();
         let known: BTreeSet<String> = self.running()?.into_iter().map(|alloc| alloc.address).collect();
-        ensure!(asked == known, "web.service.cluster gave {asked:?}, the catalog has {known:?}");
+        ensure!(request == known, "web.service.cluster gave {request:?}, the catalog has {known:?}");
         Ok(format!(
             "web.cluster is {vip_address}; web.service.cluster is {}",
             instances.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -292,7 +292,7 @@ impl Demo {
         let began = Instant::now();
         let file = self.version("canary", "max_parallel = 6\n      order = \"start-first\"\n      canary = 1")?;
         self.cluster.meshctl(&["job", "run", "-detach", &file])?;
-        wait_for("a healthy canary", PATIENCE, || {
+        wait_for("a healthy canary", TIMEOUT, || {
             let latest = self.api(&format!("/v1/job/{JOB_NAME}/deployment"))?;
             let web = &latest["TaskGroups"]["web"];
             let waits = web["DesiredCanaries"] == 1 && web["Promoted"] == false && latest["Status"] == "running";
@@ -300,7 +300,7 @@ impl Demo {
         })?;
         ensure!(self.of_newest_version()? == 1, "only the canary is to be of the new version before its promotion");
         self.cluster.meshctl(&["job", "promote", JOB_NAME])?;
-        wait_for("the promoted version to take over", PATIENCE, || {
+        wait_for("the promoted version to take over", TIMEOUT, || {
             let latest = self.api(&format!("/v1/job/{JOB_NAME}/deployment"))?;
             Ok((latest["Status"] == "successful").then_some(()))
         })?;
@@ -309,13 +309,13 @@ impl Demo {
 
     /// Checks that all allocations have the newest version and that no request failed.
     fn settled(&self, load: &Load, began: Instant) -> Result<String> {
-        wait_for("all instances to be of the new version", PATIENCE, || {
+        wait_for("all instances to be of the new version", TIMEOUT, || {
             let settled = self.running()?.len() == INSTANCES && self.of_newest_version()? == INSTANCES;
             Ok((settled && self.active_backends(0)? == INSTANCES).then_some(()))
         })?;
         let took = began.elapsed();
         // An old instance closes its persistent connections between requests.
-        answered(load.take()).map(|said| format!("done after {took:.1?}\n{said}"))
+        answered(load.take()).map(|output| format!("done after {took:.1?}\n{output}"))
     }
 
     fn of_newest_version(&self) -> Result<usize> {
@@ -364,7 +364,7 @@ impl Demo {
         let file = self.cluster.lab.dir().join("once.nomad.hcl");
         std::fs::write(&file, text)?;
         self.cluster.meshctl(&["job", "run", &file.to_string_lossy()])?;
-        wait_for("the job to have ended", PATIENCE, || {
+        wait_for("the job to have ended", TIMEOUT, || {
             let job = self.api("/v1/job/once")?;
             Ok((job["Status"] == "dead").then_some(()))
         })?;
@@ -524,20 +524,20 @@ fn ended_peer(line: &str) -> Option<String> {
 }
 
 /// Checks that every request was answered without losing a connection.
-fn flawless(tally: Tally) -> Result<String> {
-    ensure!(tally.connections_lost == 0, "{}", describe(&tally));
-    answered(tally)
+fn check_no_failures(counts: Counts) -> Result<String> {
+    ensure!(counts.connections_lost == 0, "{}", describe(&counts));
+    answered(counts)
 }
 
-fn answered(tally: Tally) -> Result<String> {
-    let said = describe(&tally);
-    ensure!(tally.failures == 0, "{said}; the first: {}", tally.first_error.unwrap_or_default());
-    Ok(said)
+fn answered(counts: Counts) -> Result<String> {
+    let output = describe(&counts);
+    ensure!(counts.failures == 0, "{output}; the first: {}", counts.first_error.unwrap_or_default());
+    Ok(output)
 }
 
-fn describe(tally: &Tally) -> String {
+fn describe(counts: &Counts) -> String {
     format!(
         "{} requests, {} failures, {} kept connections opened anew, longest gap {:.0?}",
-        tally.requests, tally.failures, tally.connections_lost, tally.longest_gap
+        counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }

@@ -1,10 +1,11 @@
 //! Makes a release's files in target/dist/: tarballs, packages, container images, debug symbols, the installer and
 //! their checksums.
 
+pub(crate) mod acceptance;
 mod image;
 mod notices;
 
-use crate::arch::Arch;
+use crate::build::arch::Arch;
 use crate::build::{self, DebugInfo, copy, empty_directory, root, run as call};
 use crate::setup;
 use anyhow::{Context, Result};

@@ -3,7 +3,7 @@
 //! The objects are checked in so that building meshctl needs no BPF compiler. A record beside them has the digest of the
 //! sources and the version of the compiler that made them.
 
-use crate::arch::Arch;
+use crate::build::arch::Arch;
 use crate::build::{cargo, root, run};
 use crate::setup;
 use anyhow::{Context, Result, ensure};
@@ -13,8 +13,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const OBJECTS: &str = "node-agent/kernel/objects";
-const RECORD: &str = "node-agent/kernel/objects/built-from.txt";
+const OBJECTS: &str = "node-agent/bpf-loader/objects";
+const RECORD: &str = "node-agent/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
 
 /// Everything in the repository that the objects are made of.

@@ -14,8 +14,8 @@ const PACKAGES: [&str; 5] = [
     "ebpf/packet/fuzz",
     "control/server/fuzz",
     "control/jobspec/fuzz",
-    "node-agent/ingress/fuzz",
-    "node-agent/template/fuzz",
+    "common/route-tags/fuzz",
+    "common/template/fuzz",
 ];
 /// Files that the tests of the wire format read. They are a start for the decoders' targets.
 const FIXTURES: &str = "proto/wire/tests/fixtures";

@@ -1,16 +1,10 @@
 //! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
 //! what it needs. Only `fix` changes the tree, and whatever rebuilds the checked-in eBPF objects after their sources changed.
 
-mod acceptance;
-mod arch;
 mod aws;
-mod bench_agent;
-mod bench_alb;
-mod bench_dns;
-mod bench_lab;
+mod bench;
 mod build;
 mod ci;
-mod cross;
 mod demo;
 mod dist;
 mod ebpf;
@@ -20,12 +14,11 @@ mod setup;
 mod suite;
 mod tidy;
 mod torture;
-mod torture_agent;
 mod upgrade;
 mod vm;
 
 use anyhow::Result;
-use arch::Arch;
+use build::arch::Arch;
 use clap::{Parser, Subcommand};
 use std::os::unix::process::CommandExt;
 
@@ -68,7 +61,7 @@ enum Command {
     Acceptance {
         /// Only these checks.
         #[arg(value_enum)]
-        checks: Vec<acceptance::Check>,
+        checks: Vec<dist::acceptance::Check>,
     },
     /// Test the Terraform module in deploy/aws against moto, and run its user data and docs/aws.md's commands in a lab.
     Aws {
@@ -174,7 +167,7 @@ fn main() -> Result<()> {
         Command::Build { release: true } => build::release(Arch::HOST, build::DebugInfo::SymbolsOnly).map(print_path),
         Command::Build { release: false } => build::meshctl(build::Build::Tests).map(print_path),
         Command::Dist { arch } => dist::run(&arch),
-        Command::Acceptance { checks } => acceptance::run(&checks),
+        Command::Acceptance { checks } => dist::acceptance::run(&checks),
         Command::Aws { stage, binary } => aws::run(stage, binary),
         Command::Demo { keep } => demo::run(keep),
         Command::Test { arguments } => ci::test(&arguments),
@@ -186,7 +179,7 @@ fn main() -> Result<()> {
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Mutations => ci::mutations(),
         Command::Torture { kills } => torture::run(kills),
-        Command::TortureAgent { kills } => torture_agent::run(kills),
+        Command::TortureAgent { kills } => torture::agent::run(kills),
         Command::TorturePath { kills, packets } => ci::torture_path(kills, packets),
         Command::Upgrade { revision, first } => upgrade::run(&revision, first),
         Command::Tidy => ci::tidy(),

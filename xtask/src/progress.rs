@@ -13,9 +13,9 @@ pub fn step(title: &str, work: impl FnOnce() -> Result<String>) -> Result<()> {
     spinner.finish_and_clear();
     let took = format!("{:6.1} s", started.elapsed().as_secs_f64());
     match result {
-        Ok(said) => {
+        Ok(output) => {
             println!("ok   {took}  {title}");
-            said.lines().for_each(|line| println!("                {line}"));
+            output.lines().for_each(|line| println!("                {line}"));
             Ok(())
         }
         Err(error) => {

@@ -94,8 +94,8 @@ impl Program {
 
 /// Prints the whole output at once, so that programs which run together do not mix theirs.
 fn print(source: &Path, Output { stdout, stderr, .. }: &Output, began: Instant) {
-    let (said, complained) = (String::from_utf8_lossy(stdout), String::from_utf8_lossy(stderr));
-    println!("     Running {} ({:.1} s)\n{complained}{said}", source.display(), began.elapsed().as_secs_f64());
+    let (output, complained) = (String::from_utf8_lossy(stdout), String::from_utf8_lossy(stderr));
+    println!("     Running {} ({:.1} s)\n{complained}{output}", source.display(), began.elapsed().as_secs_f64());
 }
 
 #[cfg(test)]

@@ -60,7 +60,7 @@ const BANNED: [(&str, &str); 3] = [
 ];
 
 /// Directories whose sources may contain `unsafe`.
-const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/kernel", "proto/heap"];
+const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "common/malloc"];
 
 /// Directories whose sources may use the generated protobuf types.
 const PROTOBUF_ALLOWED: [&str; 4] = ["proto/wire", "control/server", "node-agent/agent", "tests/storage"];
@@ -78,17 +78,17 @@ const JOINING_WORDS: [&str; 7] = [
 
 pub fn run() -> Result<()> {
     let metadata = metadata()?;
-    let mut breaches = dependency_breaches(&Graph::read(&metadata)?);
+    let mut violations = dependency_violations(&Graph::read(&metadata)?);
     for file in sources()? {
         let text = std::fs::read_to_string(build::root().join(&file))?;
-        breaches.extend(source_breaches(&file, &text));
+        violations.extend(source_violations(&file, &text));
     }
-    breaches.extend(manifest_breaches()?);
-    if breaches.is_empty() {
+    violations.extend(manifest_violations()?);
+    if violations.is_empty() {
         println!("tidy: every rule holds");
         return Ok(());
     }
-    bail!("tidy:\n  {}", breaches.join("\n  "))
+    bail!("tidy:\n  {}", violations.join("\n  "))
 }
 
 /// Normal dependencies between packages, by name.
@@ -151,30 +151,30 @@ fn metadata() -> Result<Value> {
     serde_json::from_slice(&output.stdout).context("cargo metadata printed no JSON (is Cargo.lock up to date?)")
 }
 
-fn dependency_breaches(graph: &Graph) -> Vec<String> {
-    let mut breaches = Vec::new();
+fn dependency_violations(graph: &Graph) -> Vec<String> {
+    let mut violations = Vec::new();
     for pure in PURE {
         let reach = graph.reach(pure);
         for impure in IMPURE.iter().filter(|impure| reach.contains(**impure)) {
-            breaches.push(format!("{pure} decides and must not reach {impure}"));
+            violations.push(format!("{pure} decides and must not reach {impure}"));
         }
     }
     for serializer in ["serde", "prost"].into_iter().filter(|crate_| graph.direct("model").any(|dep| dep == crate_)) {
-        breaches.push(format!("model knows no format, but depends on {serializer}"));
+        violations.push(format!("model knows no format, but depends on {serializer}"));
     }
     for member in &graph.members {
         let knows = |name: &str| graph.direct(member).any(|dep| dep == name);
         if knows("model") && knows("abi") && member != "dataplane" {
-            breaches.push(format!("{member} knows both model and abi; only dataplane may"));
+            violations.push(format!("{member} knows both model and abi; only dataplane may"));
         }
         for (owned, _) in USERS_ONLY.iter().filter(|(owned, users)| knows(owned) && !users.contains(&member.as_str())) {
-            breaches.push(format!("{member} must not depend on {owned}"));
+            violations.push(format!("{member} must not depend on {owned}"));
         }
     }
     for (banned, reason) in BANNED.iter().filter(|(banned, _)| graph.edges.contains_key(*banned)) {
-        breaches.push(format!("{banned} is in the tree: {reason}"));
+        violations.push(format!("{banned} is in the tree: {reason}"));
     }
-    breaches
+    violations
 }
 
 /// All Rust sources of this repository, relative to its root.
@@ -186,21 +186,21 @@ fn sources() -> Result<Vec<PathBuf>> {
     Ok(listing.lines().map(PathBuf::from).filter(|file| build::root().join(file).exists()).collect())
 }
 
-fn source_breaches(file: &Path, text: &str) -> Vec<String> {
-    let mut breaches = Vec::new();
+fn source_violations(file: &Path, text: &str) -> Vec<String> {
+    let mut violations = Vec::new();
     let within = |dirs: &[&str]| dirs.iter().any(|dir| file.starts_with(dir));
     let is_own_rule_book = file == Path::new("xtask/src/tidy.rs");
     let is_test =
         file.components().any(|part| part.as_os_str() == "tests") || file.to_string_lossy().ends_with("tests.rs");
     if is_own_rule_book {
-        return breaches;
+        return violations;
     }
     if !is_test && !text.starts_with("//!") && !text.starts_with("#![") {
-        breaches.push(format!("{}: begins without saying what the file owns (//!)", file.display()));
+        violations.push(format!("{}: begins without saying what the file owns (//!)", file.display()));
     }
     let fences = |fence: &str| text.lines().filter(|line| line.trim_start().starts_with(fence)).count();
     if fences("/// ```") + fences("//! ```") != 2 * (fences("/// ```text") + fences("//! ```text")) {
-        breaches.push(format!(
+        violations.push(format!(
             "{}: documentation tests are not run; write a test, or mark the block `text`",
             file.display()
         ));
@@ -208,28 +208,28 @@ fn source_breaches(file: &Path, text: &str) -> Vec<String> {
     if !within(&UNSAFE_ALLOWED)
         && code_lines(text).any(|(_, line)| line.contains("unsafe {") || line.contains("unsafe impl"))
     {
-        breaches.push(format!("{}: unsafe stands in {} only", file.display(), UNSAFE_ALLOWED.join(", ")));
+        violations.push(format!("{}: unsafe stands in {} only", file.display(), UNSAFE_ALLOWED.join(", ")));
     }
     if !within(&PROTOBUF_ALLOWED)
         && code_lines(text).any(|(_, line)| line.contains("wire::pb") || line.contains("wire::csi"))
     {
-        breaches.push(format!("{}: generated protobuf types stop at wire and the gRPC handlers", file.display()));
+        violations.push(format!("{}: generated protobuf types stop at wire and the gRPC handlers", file.display()));
     }
     if within(&["control/server/src/http"]) && !file.ends_with("identifiers.rs") {
         let imports_key = |line: &str| line.starts_with("use model::namespace::") && line.contains("key");
         let joins = |line: &str| imports_key(line) || JOINING_WORDS.iter().any(|word| line.contains(word));
         for (number, _) in code_lines(text).filter(|(_, line)| joins(line)) {
-            breaches.push(format!("{}:{number}: use `NamespaceName` to put a name into a namespace", file.display()));
+            violations.push(format!("{}:{number}: use `NamespaceName` to put a name into a namespace", file.display()));
         }
     }
     if !is_test && is_in_pure_crate(file) {
         for (number, line) in code_lines(text) {
             for word in IMPURE_WORDS.iter().filter(|word| line.contains(**word)) {
-                breaches.push(format!("{}:{number}: a crate that decides says `{word}`", file.display()));
+                violations.push(format!("{}:{number}: a crate that decides says `{word}`", file.display()));
             }
         }
     }
-    breaches
+    violations
 }
 
 fn is_in_pure_crate(file: &Path) -> bool {
@@ -244,8 +244,8 @@ fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 /// Checks that every workspace member inherits the lints, and that no dependency is declared twice.
-fn manifest_breaches() -> Result<Vec<String>> {
-    let mut breaches = Vec::new();
+fn manifest_violations() -> Result<Vec<String>> {
+    let mut violations = Vec::new();
     let mut git = std::process::Command::new("git");
     let listing = git.args(["ls-files", "*/Cargo.toml"]).current_dir(build::root()).output().context("git ls-files")?;
     for file in String::from_utf8(listing.stdout)?.lines() {
@@ -254,17 +254,17 @@ fn manifest_breaches() -> Result<Vec<String>> {
             continue; // one of its own
         }
         if !text.contains("[lints]\nworkspace = true") {
-            breaches.push(format!("{file}: does not inherit the workspace's lints"));
+            violations.push(format!("{file}: does not inherit the workspace's lints"));
         }
-        if text.contains("features = [\"user\"]") && file != "node-agent/kernel/Cargo.toml" {
-            breaches.push(format!("{file}: only kernel may ask abi for its user-space half"));
+        if text.contains("features = [\"user\"]") && file != "node-agent/bpf-loader/Cargo.toml" {
+            violations.push(format!("{file}: only kernel may ask abi for its user-space half"));
         }
         // The shim has the version of the crate that it replaces.
         if text.contains("version = \"") && file != "proto/prost-build-shim/Cargo.toml" {
-            breaches.push(format!("{file}: versions stand in the root's [workspace.dependencies]"));
+            violations.push(format!("{file}: versions stand in the root's [workspace.dependencies]"));
         }
     }
-    Ok(breaches)
+    Ok(violations)
 }
 
 #[cfg(test)]
@@ -283,41 +283,42 @@ mod tests {
 
     #[test]
     fn pure_crate_that_gains_a_runtime_by_a_detour_is_named() {
-        let breaches = dependency_breaches(&graph(&[("scheduler", "helper"), ("helper", "tokio")]));
-        assert_eq!(breaches, ["scheduler decides and must not reach tokio"]);
+        let violations = dependency_violations(&graph(&[("scheduler", "helper"), ("helper", "tokio")]));
+        assert_eq!(violations, ["scheduler decides and must not reach tokio"]);
     }
 
     #[test]
     fn only_dataplane_may_know_model_and_abi() {
         let both = [("dataplane", "model"), ("dataplane", "abi"), ("dns", "model"), ("dns", "abi")];
-        assert_eq!(dependency_breaches(&graph(&both)), ["dns knows both model and abi; only dataplane may"]);
+        assert_eq!(dependency_violations(&graph(&both)), ["dns knows both model and abi; only dataplane may"]);
     }
 
     #[test]
     fn clock_in_a_pure_source_is_named_and_its_tests_are_free() {
         let text = "//! Owns it.\nfn f() { std::time::Instant::now(); }\n#[cfg(test)]\nmod tests { use std::fs; }\n";
-        let breaches = source_breaches(Path::new("control/scheduler/src/lib.rs"), text);
-        assert_eq!(breaches, ["control/scheduler/src/lib.rs:2: a crate that decides says `Instant::now`"]);
+        let violations = source_violations(Path::new("control/scheduler/src/lib.rs"), text);
+        assert_eq!(violations, ["control/scheduler/src/lib.rs:2: a crate that decides says `Instant::now`"]);
     }
 
     #[test]
     fn only_validated_names_are_joined_with_namespaces() {
         let text = "//! Owns it.\nuse model::namespace::{DEFAULT, key};\nfn f() { JobId::new(a, b); }\n";
-        assert_eq!(source_breaches(Path::new("control/server/src/http/jobs.rs"), text).len(), 2);
-        assert!(source_breaches(Path::new("control/server/src/http/identifiers.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/server/src/http/jobs.rs"), text).len(), 2);
+        assert!(source_violations(Path::new("control/server/src/http/identifiers.rs"), text).is_empty());
     }
 
     #[test]
     fn code_in_documentation_is_named() {
-        let breaches =
-            |block: &str| source_breaches(Path::new("cli/src/a.rs"), &format!("//! Owns it.\n/// {block}\n/// ```\n"));
-        assert_eq!((breaches("```text").len(), breaches("```").len(), breaches("```no_run").len()), (0, 1, 1));
+        let violations = |block: &str| {
+            source_violations(Path::new("cli/src/a.rs"), &format!("//! Owns it.\n/// {block}\n/// ```\n"))
+        };
+        assert_eq!((violations("```text").len(), violations("```").len(), violations("```no_run").len()), (0, 1, 1));
     }
 
     #[test]
     fn unsafe_outside_its_places_is_named() {
         let text = "//! Owns it.\nfn f() { unsafe { g() } }\n";
-        assert_eq!(source_breaches(Path::new("control/server/src/lib.rs"), text).len(), 1);
-        assert!(source_breaches(Path::new("node-agent/kernel/src/sys.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/server/src/lib.rs"), text).len(), 1);
+        assert!(source_violations(Path::new("node-agent/bpf-loader/src/sys.rs"), text).is_empty());
     }
 }

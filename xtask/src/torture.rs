@@ -1,12 +1,13 @@
 //! Real servers under steady writes, with all the failures that operators fear. Each step reports the longest
 //! time without an acknowledged write, and checks that no acknowledged write was lost or took effect twice.
 
+pub(crate) mod agent;
 mod rack;
 
 use crate::progress::step;
 use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
-use netns::writes::Writes;
+use netns::traffic::kv_writes::Writes;
 use netns::{Cluster, ClusterOptions, Lab, wait_for};
 use nix::sys::signal::Signal;
 use std::cell::Cell;
@@ -14,10 +15,10 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The limits for the time without a leader: the median and the maximum, and the maximum if the leader's disk
 /// fails.
-const MIDDLE_MAX: Duration = Duration::from_millis(800);
+const MEDIAN_MAX: Duration = Duration::from_millis(800);
 const LONGEST_MAX: Duration = Duration::from_millis(1500);
 const DISK_MAX: Duration = Duration::from_secs(2);
 /// A shell command that runs a server on a small disk of its own.
@@ -42,9 +43,9 @@ pub fn run(kills: usize) -> Result<()> {
     step("of five servers, kill two at once, the leader among them", || torture.kill_two())?;
     let mut missed = missed + torture.end();
     step("cut off the leader and a node at once", || {
-        let (said, kept) = rack::lose_rack()?;
+        let (output, kept) = rack::lose_rack()?;
         missed += u32::from(!kept);
-        Ok(said)
+        Ok(output)
     })?;
     ensure!(missed == 0, "{missed} bars were missed");
     Ok(())
@@ -58,7 +59,7 @@ struct Torture {
 
 impl Torture {
     fn of(servers: usize) -> Result<Torture> {
-        let mut cluster = Cluster::lay("hurt", ClusterOptions { servers, nodes: 0 })?;
+        let mut cluster = Cluster::create("hurt", ClusterOptions { servers, nodes: 0 })?;
         step(&format!("{servers} servers"), || cluster.start_servers().map(|()| String::new()))?;
         cluster.meshctl(&["operator", "autopilot", "set-config", "-server-stabilization-time", "1s"])?;
         Ok(Torture { cluster, missed: Cell::new(0) })
@@ -80,7 +81,7 @@ impl Torture {
         let written = writes.check(&self.cluster)?;
         Ok(format!(
             "in the middle: {}\nat worst: {}\n{written}",
-            self.against(middle, MIDDLE_MAX),
+            self.against(middle, MEDIAN_MAX),
             self.against(longest, LONGEST_MAX)
         ))
     }
@@ -99,11 +100,11 @@ impl Torture {
 
     /// The clients on the leader's own machine keep writing, and must be told nothing that the others do not know.
     fn cut_off_leader(&mut self) -> Result<String> {
-        let said = self.lose_leader("cut", LONGEST_MAX, |torture, leader| {
+        let output = self.lose_leader("cut", LONGEST_MAX, |torture, leader| {
             let machine = &torture.cluster.servers[leader].machine;
             let its_own = Writes::start([&torture.cluster.servers[leader]], "cut-off")?;
-            wait_for("its own clients to write", PATIENCE, || Ok((its_own.acknowledged() > 10).then_some(())))?;
-            torture.cluster.cut_off(machine)?;
+            wait_for("its own clients to write", TIMEOUT, || Ok((its_own.acknowledged() > 10).then_some(())))?;
+            torture.cluster.disconnect(machine)?;
             let before = its_own.acknowledged();
             Ok(Box::new(move |torture: &Torture, leader: usize| {
                 std::thread::sleep(Duration::from_secs(4));
@@ -115,7 +116,7 @@ impl Torture {
                 its_own.check(&torture.cluster).map(drop)
             }))
         })?;
-        Ok(format!("{said}\nits own clients were promised nothing meanwhile"))
+        Ok(format!("{output}\nits own clients were promised nothing meanwhile"))
     }
 
     fn fill_disk(&mut self) -> Result<String> {
@@ -154,16 +155,16 @@ impl Torture {
         let own = self.cluster.add_server(&["unshare", "--mount", "sh", "-c", disk, &directory])?;
         let address = format!("{}:4647", self.cluster.servers[own].address);
         self.cluster.meshctl(&["operator", "raft", "transfer-leadership", "-peer-address", &address])?;
-        wait_for("the server with a disk of its own to lead", PATIENCE, || {
+        wait_for("the server with a disk of its own to lead", TIMEOUT, || {
             Ok((self.cluster.leader()? == own).then_some(()))
         })?;
-        let said = self.lose_leader(name, DISK_MAX, |torture, leader| {
+        let output = self.lose_leader(name, DISK_MAX, |torture, leader| {
             let give_back = lose(torture.inside(leader)?)?;
             Ok(Box::new(move |_: &Torture, _: usize| give_back()))
         })?;
         self.cluster.meshctl(&["operator", "raft", "remove-peer", "-peer-address", &address])?;
         self.cluster.servers[own].process = None;
-        Ok(said)
+        Ok(output)
     }
 
     /// The data directory as seen in the server's own mount namespace.
@@ -184,15 +185,15 @@ impl Torture {
         content.iter_mut().skip(100).step_by(4096).for_each(|byte| *byte ^= 1);
         std::fs::write(&log, content)?;
         self.cluster.resume_server(victim)?;
-        wait_for("the damaged server to refuse", PATIENCE, || {
+        wait_for("the damaged server to refuse", TIMEOUT, || {
             self.cluster.servers[victim].process.as_mut().context("it was not started")?.ended()
         })?;
         let process = self.cluster.servers[victim].process.take().context("it was not started")?;
-        let said = process.log().lines().rev().find(|line| line.contains("damaged")).unwrap_or_default().to_owned();
-        ensure!(said.contains("join again"), "it ended without saying what to do:\n{}", process.log());
+        let output = process.log().lines().rev().find(|line| line.contains("damaged")).unwrap_or_default().to_owned();
+        ensure!(output.contains("join again"), "it ended without saying what to do:\n{}", process.log());
         self.join_again(victim)?;
         let written = writes.check(&self.cluster)?;
-        Ok(format!("it voted with nothing and said: {}\nit has joined again\n{written}", said.trim()))
+        Ok(format!("it voted with nothing and said: {}\nit has joined again\n{written}", output.trim()))
     }
 
     /// Does what the damaged server has asked for.
@@ -261,7 +262,7 @@ impl Torture {
     /// Waits until the server answers a consistent read, for which it must have the leader's state.
     fn wait_until_caught_up(&self, server: usize) -> Result<()> {
         let machine = &self.cluster.servers[server].machine;
-        wait_for("the server to follow again", PATIENCE, || {
+        wait_for("the server to follow again", TIMEOUT, || {
             self.cluster.meshctl_on(machine, &["operator", "api", "/v1/nodes"]).map(|_| Some(()))
         })
     }
@@ -271,7 +272,7 @@ impl Torture {
 fn gap(writes: &Writes) -> Result<Duration> {
     let (began, before) = (Instant::now(), writes.acknowledged());
     let mut last = before;
-    wait_for("writes to go on", PATIENCE, || {
+    wait_for("writes to go on", TIMEOUT, || {
         std::thread::sleep(Duration::from_millis(200));
         let now = writes.acknowledged();
         // Answers that were already on their way to the client do not count.

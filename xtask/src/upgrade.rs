@@ -1,22 +1,22 @@
 //! Upgrades a running cluster from an earlier revision to this one, process by process, while clients use it.
 //! No request, answer or write may be lost, no task may restart, and everything that was stored must still be there.
 
-mod earlier;
-mod work;
+mod old_binary;
+mod workload;
 
 use crate::progress::step;
 use crate::{build, setup};
 use anyhow::{Context, Result, ensure};
-use netns::engine::Engine;
-use netns::load::{Load, Tally};
-use netns::names::Names;
-use netns::writes::Writes;
+use netns::docker::Engine;
+use netns::traffic::dns::DnsLoad;
+use netns::traffic::http_load::{Counts, Load};
+use netns::traffic::kv_writes::Writes;
 use netns::{Cluster, ClusterOptions, Lab, instances, wait_for};
 use serde_json::Value;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The longest time without an acknowledged write while a leader is stopped.
 const GAP_MAX: Duration = Duration::from_millis(1500);
 const SERVERS: usize = 3;
@@ -34,12 +34,12 @@ pub fn run(revision: &str, first: First) -> Result<()> {
     build::meshctl(build::Build::Tests)?;
     let mut earlier = String::new();
     step(&format!("the binary of {revision}"), || {
-        earlier = earlier::binary(revision)?;
+        earlier = old_binary::binary(revision)?;
         Ok(String::new())
     })?;
     Lab::reap_dead()?;
     let engine = Engine::start()?;
-    let mut upgrade = Upgrade::lay(earlier, &engine)?;
+    let mut upgrade = Upgrade::set_up(earlier, &engine)?;
     let done = upgrade.run(first);
     match &done {
         Ok(()) => upgrade.cluster.lab.passed(),
@@ -61,16 +61,16 @@ struct Clients {
     packets: Load,
     /// Requests that the node's HTTP ingress forwards.
     ingress: Load,
-    names: Names,
+    names: DnsLoad,
     writes: Writes,
 }
 
 impl Upgrade {
-    fn lay(earlier: String, engine: &Engine) -> Result<Upgrade> {
-        let mut cluster = Cluster::lay("upgrade", ClusterOptions { servers: SERVERS, nodes: NODES })?;
+    fn set_up(earlier: String, engine: &Engine) -> Result<Upgrade> {
+        let mut cluster = Cluster::create("upgrade", ClusterOptions { servers: SERVERS, nodes: NODES })?;
         cluster.stop_captures();
         cluster.binary = Some(earlier.clone());
-        let volumes = work::volumes(&cluster)?;
+        let volumes = workload::volumes(&cluster)?;
         let socket = engine.socket().display().to_string();
         cluster.agent_flags =
             ["--raw-exec", "--docker-socket", &socket, "--config", &volumes].map(str::to_owned).to_vec();
@@ -84,10 +84,10 @@ impl Upgrade {
             self.cluster.meshctl(&["server", "members"])
         })?;
         step("jobs of every kind, keys, variables, a lock, policies and tokens", || {
-            work::start(&self.cluster)?;
-            work::store(&self.cluster)
+            workload::start(&self.cluster)?;
+            workload::store(&self.cluster)
         })?;
-        let facts = work::facts(&self.cluster)?;
+        let facts = workload::facts(&self.cluster)?;
         let snapshot = self.cluster.lab.dir().join("earlier.snap").to_string_lossy().into_owned();
         self.cluster.meshctl(&["operator", "snapshot", "save", &snapshot])?;
         let clients = self.clients()?;
@@ -97,11 +97,11 @@ impl Upgrade {
         }
         step("nothing was lost on the way", || {
             let Clients { names, writes, .. } = clients;
-            work::compare(&facts, &work::facts(&self.cluster)?)?;
+            workload::compare(&facts, &workload::facts(&self.cluster)?)?;
             Ok([names.check()?, writes.check(&self.cluster)?].join("\n"))
         })?;
         step("all servers have the same state", || self.agree())?;
-        step("the tasks of before have logs, run commands, restart and stop", || work::handle(&self.cluster))?;
+        step("the tasks of before have logs, run commands, restart and stop", || workload::handle(&self.cluster))?;
         step("a new cluster takes the snapshot of the earlier revision", || self.restore(&snapshot))
     }
 
@@ -111,7 +111,7 @@ impl Upgrade {
         Ok(Clients {
             packets: Load::start(&self.cluster.client, edge(80)?, 200)?,
             ingress: Load::start(&self.cluster.client, edge(9999)?, 100)?,
-            names: Names::ask(&node.machine, "web.cluster")?,
+            names: DnsLoad::start(&node.machine, "web.cluster")?,
             writes: Writes::start(&self.cluster.servers, "upgrade")?,
         })
     }
@@ -127,7 +127,7 @@ impl Upgrade {
             Ok(gaps.collect::<Result<Vec<_>>>()?.join("\n"))
         })?;
         step("the new revision's feature level", || self.await_level())?;
-        step("no client noticed", || clients.flawless())
+        step("no client noticed", || clients.check_no_failures())
     }
 
     /// Stops a server and starts it again with another binary.
@@ -137,7 +137,7 @@ impl Upgrade {
         self.cluster.binary = binary;
         self.cluster.resume_server(server)?;
         let machine = &self.cluster.servers[server].machine;
-        wait_for("the server to follow again", PATIENCE, || {
+        wait_for("the server to follow again", TIMEOUT, || {
             self.cluster.meshctl_on(machine, &["operator", "api", "/v1/nodes"]).map(|_| Some(()))
         })?;
         let gap = clients.writes.take_gap();
@@ -151,15 +151,15 @@ impl Upgrade {
             if self.cluster.leader()? != leader {
                 self.cluster.meshctl(&["operator", "raft", "transfer-leadership", "-peer-address", &address])?;
             }
-            wait_for("the server to lead", PATIENCE, || Ok((self.cluster.leader()? == leader).then_some(())))?;
-            work::come_and_go(&self.cluster)?;
+            wait_for("the server to lead", TIMEOUT, || Ok((self.cluster.leader()? == leader).then_some(())))?;
+            workload::come_and_go(&self.cluster)?;
         }
         Ok(String::new())
     }
 
     /// Waits until the cluster uses everything that this revision knows.
     fn await_level(&self) -> Result<String> {
-        wait_for("the level to rise", PATIENCE, || {
+        wait_for("the level to rise", TIMEOUT, || {
             let members = self.cluster.meshctl(&["operator", "api", "/v1/agent/members"])?;
             let members: Value = serde_json::from_str(&members)?;
             let level = &members["MeshFeatureLevel"];
@@ -172,7 +172,7 @@ impl Upgrade {
 
     /// Checks that all servers have derived the same state from the log, whichever revision applied its entries.
     fn agree(&self) -> Result<String> {
-        let (index, state) = wait_for("all servers to be at the same entry", PATIENCE, || {
+        let (index, state) = wait_for("all servers to be at the same entry", TIMEOUT, || {
             let mut states = (0..SERVERS).map(|server| self.state(server)).collect::<Result<Vec<_>>>()?;
             let same = states.windows(2).all(|pair| pair[0].0 == pair[1].0);
             let differ = states.windows(2).any(|pair| pair[0].1 != pair[1].1);
@@ -198,9 +198,9 @@ impl Upgrade {
 
     fn upgrade_nodes(&mut self, clients: &Clients) -> Result<()> {
         step("upgrade a node", || {
-            let said = self.replace_agent(0, None, clients)?;
-            work::place(&self.cluster, "late", &self.cluster.nodes[0].name)?;
-            Ok(said)
+            let output = self.replace_agent(0, None, clients)?;
+            workload::place(&self.cluster, "late", &self.cluster.nodes[0].name)?;
+            Ok(output)
         })?;
         step("return the node to the earlier revision", || self.replace_agent(0, Some(self.earlier.clone()), clients))?;
         for node in 0..NODES {
@@ -212,26 +212,26 @@ impl Upgrade {
 
     /// Stops an agent and starts it again with another binary. Its tasks must not notice.
     fn replace_agent(&mut self, node: usize, binary: Option<String>, clients: &Clients) -> Result<String> {
-        let before = work::tasks(&self.cluster, node)?;
+        let before = workload::tasks(&self.cluster, node)?;
         self.cluster.binary = binary;
         self.cluster.nodes[node].agent.take().context("no agent runs")?.stop()?;
         self.cluster.start_agent(node, None)?;
         self.await_agent(node)?;
-        let now = work::tasks(&self.cluster, node)?;
+        let now = workload::tasks(&self.cluster, node)?;
         ensure!(now == before, "the tasks were {before:?} and are {now:?}");
-        Ok(format!("{} tasks run on\n{}", now.len(), clients.flawless()?))
+        Ok(format!("{} tasks run on\n{}", now.len(), clients.check_no_failures()?))
     }
 
     /// Waits until the new agent has published its routes and replaced the daemons of the one before.
     fn await_agent(&self, node: usize) -> Result<()> {
         let machine = &self.cluster.nodes[node].machine;
-        wait_for("the new agent to publish", PATIENCE, || {
+        wait_for("the new agent to publish", TIMEOUT, || {
             let report: Value = serde_json::from_str(&self.cluster.meshctl_on(machine, &["route", "-json", "web"])?)?;
             Ok((report["generation"].as_u64() > Some(0)).then_some(()))
         })?;
-        instances::wait_for_backends(&self.cluster, "web", work::INSTANCES)?;
+        instances::wait_for_backends(&self.cluster, "web", workload::INSTANCES)?;
         let binary = std::fs::canonicalize(self.cluster.binary())?;
-        wait_for("the daemons to be of the same revision", PATIENCE, || {
+        wait_for("the daemons to be of the same revision", TIMEOUT, || {
             let daemons = netns::pids_with_argument(&self.cluster.agent_dir(node).to_string_lossy())?;
             let mut daemons = daemons.into_iter().filter(|pid| is_daemon(*pid));
             let is_right = |pid| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == binary);
@@ -241,35 +241,35 @@ impl Upgrade {
 
     /// Starts a server with the seal key of the old ones and restores their state.
     fn restore(&self, snapshot: &str) -> Result<String> {
-        let mut cluster = Cluster::lay("restor", ClusterOptions { servers: 1, nodes: 0 })?;
+        let mut cluster = Cluster::create("restor", ClusterOptions { servers: 1, nodes: 0 })?;
         let key = self.cluster.server_dir(0).join("seal.key").to_string_lossy().into_owned();
         cluster.start_server(0, &["init", "--seal-key", &key].map(str::to_owned))?;
-        let said = wait_for("the new cluster to restore", PATIENCE, || {
+        let output = wait_for("the new cluster to restore", TIMEOUT, || {
             cluster.meshctl(&["operator", "snapshot", "restore", snapshot]).map(Some)
         })?;
-        work::check_restored(&cluster)?;
+        workload::check_restored(&cluster)?;
         cluster.lab.passed();
-        Ok(said)
+        Ok(output)
     }
 }
 
 impl Clients {
     /// Checks that every request since the last call was answered. Only the HTTP ingress may close connections between
     /// requests, when its process is replaced.
-    fn flawless(&self) -> Result<String> {
+    fn check_no_failures(&self) -> Result<String> {
         let (packets, ingress) = (self.packets.take(), self.ingress.take());
         ensure!(packets.connections_lost == 0, "{}", describe(&packets));
-        for tally in [&packets, &ingress] {
-            ensure!(tally.failures == 0, "{}; the first: {:?}", describe(tally), tally.first_error);
+        for counts in [&packets, &ingress] {
+            ensure!(counts.failures == 0, "{}; the first: {:?}", describe(counts), counts.first_error);
         }
         Ok(format!("through the kernel: {}\nthrough the ingress: {}", describe(&packets), describe(&ingress)))
     }
 }
 
-fn describe(tally: &Tally) -> String {
+fn describe(counts: &Counts) -> String {
     format!(
         "{} requests, {} failures, {} kept connections opened anew, longest gap {:.0?}",
-        tally.requests, tally.failures, tally.connections_lost, tally.longest_gap
+        counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }
 

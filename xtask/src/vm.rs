@@ -11,10 +11,10 @@ mod qemu;
 pub use debian::Debian;
 pub use qemu::Qemu;
 
-use crate::arch::Arch;
+use crate::build::arch::Arch;
 use crate::build::{self, root, run as call};
 use crate::setup::{self, Package};
-use crate::{acceptance, ebpf, suite};
+use crate::{dist::acceptance, ebpf, suite};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use std::fs;
@@ -56,7 +56,7 @@ pub fn run(kernels: &[Kernel]) -> Result<()> {
     setup::ensure_installed(&[XZ])?;
     ebpf::lab_objects()?;
     build::meshctl(build::Build::Tests)?;
-    let tests: Vec<_> = suite::build(&["--package", "kernel", "--package", "features"])?
+    let tests: Vec<_> = suite::build(&["--package", "bpf-loader", "--package", "features"])?
         .into_iter()
         .filter(|test| TESTS.iter().any(|(name, _)| test.is(name)))
         .collect();

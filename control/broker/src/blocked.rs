@@ -26,7 +26,7 @@ pub struct Capacity {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Interest {
     /// Any node, except those of classes already known to be infeasible.
-    AnyBut(BTreeSet<Class>),
+    AnyClassExcept(BTreeSet<Class>),
     /// One of these nodes, each of which has to run an allocation (system jobs).
     Nodes(BTreeSet<NodeId>),
     /// Room in a quota. `besides` is what other groups of the job wait for.
@@ -54,12 +54,12 @@ pub(crate) struct Blocked {
 impl Interest {
     /// Matches any freed capacity.
     pub fn anything() -> Self {
-        Interest::AnyBut(BTreeSet::new())
+        Interest::AnyClassExcept(BTreeSet::new())
     }
 
     fn concerns(&self, capacity: Capacity) -> bool {
         match self {
-            Interest::AnyBut(excluded) => !excluded.contains(&capacity.class),
+            Interest::AnyClassExcept(excluded) => !excluded.contains(&capacity.class),
             Interest::Nodes(nodes) => nodes.contains(&capacity.node),
             Interest::Quota { besides, .. } => besides.as_ref().is_some_and(|besides| besides.concerns(capacity)),
         }

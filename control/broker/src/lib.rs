@@ -30,16 +30,16 @@ use std::time::Duration;
 
 /// Timeouts and retry limits of the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Rules {
+pub struct Config {
     /// An outstanding evaluation without an answer is redelivered after this time.
-    pub answer_within: Duration,
+    pub ack_timeout: Duration,
     /// Deliveries of one evaluation before it counts as failed.
     pub deliveries_max: u32,
     /// Delay before the second delivery, and before every later one.
     pub redeliver_after: [Duration; 2],
 }
 
-/// Identifies one delivery. An answer with an older token is rejected as [`Stale`].
+/// Identifies one delivery. An answer with an older token is rejected as [`StaleDelivery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
     epoch: u64,
@@ -58,16 +58,16 @@ pub struct Delivery {
 
 /// The outcome a worker reports for an evaluation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Done {
+pub enum Outcome {
     /// The evaluation was processed; the replicated state has its final status, or will have it soon.
-    Concluded,
+    Completed,
     /// The evaluation was blocked and still is, judged by the state at this index. Nothing was written.
     StillBlocked(Index),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("evaluation {id} was delivered again or has ended; this answer comes too late")]
-pub struct Stale {
+pub struct StaleDelivery {
     pub id: EvalId,
 }
 
@@ -84,7 +84,7 @@ pub struct Counts {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Broker {
-    rules: Rules,
+    config: Config,
     rows: BTreeMap<EvalId, Row>,
     /// Jobs with waiting or outstanding evaluations.
     jobs: BTreeMap<JobId, Queue>,
@@ -105,25 +105,25 @@ struct Row {
     deliveries: u32,
     /// What the evaluation was blocked on before it was woken, in case it blocks on that again.
     interest: Option<Interest>,
-    place: Place,
+    stage: Stage,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Place {
+enum Stage {
     Delayed(Timestamp),
     Waiting,
     /// Delivered to a worker. `became` is the status that the replicated state has reported since.
     Outstanding {
         token: Token,
         deadline: Timestamp,
-        became: Option<Became>,
+        update: Option<StatusUpdate>,
     },
     /// Delivered too often; the leader has to write a follow-up evaluation.
     Failed,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-enum Became {
+enum StatusUpdate {
     Ended,
     Blocked { interest: Interest, seen: Index },
 }
@@ -144,10 +144,10 @@ struct Rank {
     id: EvalId,
 }
 
-impl Rules {
+impl Config {
     /// Nomad's defaults: three deliveries, one minute to answer each, and delays of 1 s and then 20 s.
-    pub const DEFAULT: Rules = Rules {
-        answer_within: Duration::from_secs(60),
+    pub const DEFAULT: Config = Config {
+        ack_timeout: Duration::from_secs(60),
         deliveries_max: 3,
         redeliver_after: [Duration::from_secs(1), Duration::from_secs(20)],
     };
@@ -163,9 +163,9 @@ impl Broker {
     /// Creates an empty broker. `epoch` is the leader's term and keeps its tokens apart from those
     /// of other leaders. `seen` is the state the leader starts from; the broker does not know what
     /// capacity was freed before it.
-    pub fn new(rules: Rules, epoch: u64, seen: Index) -> Self {
+    pub fn new(config: Config, epoch: u64, seen: Index) -> Self {
         Self {
-            rules,
+            config,
             rows: BTreeMap::new(),
             jobs: BTreeMap::new(),
             ready: BTreeSet::new(),
@@ -188,9 +188,9 @@ impl Broker {
     /// Records that the evaluation has ended or no longer exists.
     pub fn observe_end(&mut self, id: EvalId) {
         self.blocked.remove(id);
-        match self.rows.get_mut(&id).map(|row| &mut row.place) {
+        match self.rows.get_mut(&id).map(|row| &mut row.stage) {
             // Its worker still holds the job, so no other worker may plan for the job until that one answers.
-            Some(Place::Outstanding { became, .. }) => *became = Some(Became::Ended),
+            Some(Stage::Outstanding { update, .. }) => *update = Some(StatusUpdate::Ended),
             Some(_) => drop(self.take(id)),
             None => {}
         }
@@ -205,7 +205,7 @@ impl Broker {
 
     /// Wakes the evaluations that wait for `capacity` after a mere reservation of it was released.
     /// No replicated state records this, so evaluations that block later are not compared with it.
-    pub fn room_returned(&mut self, capacity: Capacity) {
+    pub fn reservation_released(&mut self, capacity: Capacity) {
         for (id, woken) in self.blocked.wake_now(capacity) {
             self.insert(id, Row::woken(woken));
         }
@@ -222,10 +222,10 @@ impl Broker {
     pub fn dequeue(&mut self, now: Timestamp) -> Option<Delivery> {
         let id = self.ready.first()?.id;
         self.last_token.number += 1;
-        let (token, deadline) = (self.last_token, now.plus(self.rules.answer_within));
+        let (token, deadline) = (self.last_token, now.plus(self.config.ack_timeout));
         let row = self.rows.get_mut(&id)?;
         row.deliveries += 1;
-        row.place = Place::Outstanding { token, deadline, became: None };
+        row.stage = Stage::Outstanding { token, deadline, update: None };
         let delivery = Delivery { eval_id: id, job_id: row.job_id.clone(), token, attempt: row.deliveries };
         let (job_id, created) = (row.job_id.clone(), row.created);
         self.deadlines.insert((deadline, id));
@@ -237,34 +237,34 @@ impl Broker {
     }
 
     /// Reports that the worker has finished the evaluation.
-    pub fn ack(&mut self, id: EvalId, token: Token, done: Done) -> Result<(), Stale> {
-        let row = self.answered(id, token)?;
-        match (row.became().cloned(), done, row.interest.clone()) {
-            (Some(Became::Blocked { interest, seen }), _, _) => self.block(id, &row, interest, seen),
-            (None, Done::StillBlocked(seen), Some(interest)) => self.block(id, &row, interest, seen),
+    pub fn ack(&mut self, id: EvalId, token: Token, outcome: Outcome) -> Result<(), StaleDelivery> {
+        let row = self.take_delivery(id, token)?;
+        match (row.update().cloned(), outcome, row.interest.clone()) {
+            (Some(StatusUpdate::Blocked { interest, seen }), _, _) => self.block(id, &row, interest, seen),
+            (None, Outcome::StillBlocked(seen), Some(interest)) => self.block(id, &row, interest, seen),
             _ => {}
         }
         Ok(())
     }
 
     /// Reports that the worker could not process the evaluation. It is retried after a delay.
-    pub fn nack(&mut self, id: EvalId, token: Token, now: Timestamp) -> Result<(), Stale> {
-        let row = self.answered(id, token)?;
-        self.put_back(id, row, now);
+    pub fn nack(&mut self, id: EvalId, token: Token, now: Timestamp) -> Result<(), StaleDelivery> {
+        let row = self.take_delivery(id, token)?;
+        self.requeue(id, row, now);
         Ok(())
     }
 
     /// Extends the deadline of a delivery that the worker is still processing.
-    pub fn extend(&mut self, id: EvalId, token: Token, now: Timestamp) -> Result<(), Stale> {
-        let until = now.plus(self.rules.answer_within);
-        match self.rows.get_mut(&id).map(|row| &mut row.place) {
-            Some(Place::Outstanding { token: current, deadline, .. }) if *current == token => {
+    pub fn extend(&mut self, id: EvalId, token: Token, now: Timestamp) -> Result<(), StaleDelivery> {
+        let until = now.plus(self.config.ack_timeout);
+        match self.rows.get_mut(&id).map(|row| &mut row.stage) {
+            Some(Stage::Outstanding { token: current, deadline, .. }) if *current == token => {
                 self.deadlines.remove(&(*deadline, id));
                 self.deadlines.insert((until, id));
                 *deadline = until;
                 Ok(())
             }
-            _ => Err(Stale { id }),
+            _ => Err(StaleDelivery { id }),
         }
     }
 
@@ -272,12 +272,12 @@ impl Broker {
     pub fn tick(&mut self, now: Timestamp) {
         while let Some((_, id)) = self.delayed.first().copied().filter(|(due, _)| *due <= now) {
             if let Some(row) = self.take(id) {
-                self.insert(id, Row { place: Place::Waiting, ..row });
+                self.insert(id, Row { stage: Stage::Waiting, ..row });
             }
         }
         while let Some((_, id)) = self.deadlines.first().copied().filter(|(deadline, _)| *deadline <= now) {
             if let Some(row) = self.take(id) {
-                self.put_back(id, row, now);
+                self.requeue(id, row, now);
             }
         }
     }
@@ -291,17 +291,17 @@ impl Broker {
     /// Evaluations that were delivered too often. They stay listed until the replicated state
     /// reports that they have ended.
     pub fn failed(&self) -> impl Iterator<Item = EvalId> {
-        self.rows.iter().filter(|(_, row)| row.place == Place::Failed).map(|(id, _)| *id)
+        self.rows.iter().filter(|(_, row)| row.stage == Stage::Failed).map(|(id, _)| *id)
     }
 
     pub fn counts(&self) -> Counts {
-        let of = |wanted: fn(&Place) -> bool| self.rows.values().filter(|row| wanted(&row.place)).count();
+        let of = |wanted: fn(&Stage) -> bool| self.rows.values().filter(|row| wanted(&row.stage)).count();
         Counts {
-            waiting: of(|place| matches!(place, Place::Waiting)),
+            waiting: of(|stage| matches!(stage, Stage::Waiting)),
             delayed: self.delayed.len(),
             outstanding: self.deadlines.len(),
             blocked: self.blocked.len(),
-            failed: of(|place| matches!(place, Place::Failed)),
+            failed: of(|stage| matches!(stage, Stage::Failed)),
         }
     }
 
@@ -329,23 +329,23 @@ impl Broker {
         self.blocked.remove(eval.id);
         if let Some(row) = self.rows.get_mut(&eval.id) {
             // The row is already in the right place: a partially applied plan leaves its evaluation pending.
-            if let Place::Outstanding { became, .. } = &mut row.place {
-                *became = None;
+            if let Stage::Outstanding { update, .. } = &mut row.stage {
+                *update = None;
             }
             return;
         }
         let is_due = eval.wait_until <= now;
-        let place = if is_due { Place::Waiting } else { Place::Delayed(eval.wait_until) };
-        self.insert(eval.id, Row::of(eval, place));
+        let stage = if is_due { Stage::Waiting } else { Stage::Delayed(eval.wait_until) };
+        self.insert(eval.id, Row::of(eval, stage));
     }
 
     fn observe_blocked(&mut self, eval: &Evaluation, interest: Interest) {
         let seen = eval.snapshot_index;
-        match self.rows.get_mut(&eval.id).map(|row| &mut row.place) {
-            Some(Place::Outstanding { became, .. }) => *became = Some(Became::Blocked { interest, seen }),
+        match self.rows.get_mut(&eval.id).map(|row| &mut row.stage) {
+            Some(Stage::Outstanding { update, .. }) => *update = Some(StatusUpdate::Blocked { interest, seen }),
             // It was woken and has not been delivered since.
             Some(_) => {}
-            None => self.block(eval.id, &Row::of(eval, Place::Waiting), interest, seen),
+            None => self.block(eval.id, &Row::of(eval, Stage::Waiting), interest, seen),
         }
     }
 
@@ -359,35 +359,35 @@ impl Broker {
     }
 
     /// Removes and returns the row if `token` belongs to its newest delivery.
-    fn answered(&mut self, id: EvalId, token: Token) -> Result<Row, Stale> {
-        let place = self.rows.get(&id).map(|row| &row.place);
-        let current = matches!(place, Some(Place::Outstanding { token: newest, .. }) if *newest == token);
+    fn take_delivery(&mut self, id: EvalId, token: Token) -> Result<Row, StaleDelivery> {
+        let stage = self.rows.get(&id).map(|row| &row.stage);
+        let current = matches!(stage, Some(Stage::Outstanding { token: newest, .. }) if *newest == token);
         let row = if current { self.take(id) } else { None };
-        row.ok_or(Stale { id })
+        row.ok_or(StaleDelivery { id })
     }
 
     /// Puts an evaluation back after a failed delivery, or marks it failed after too many.
-    fn put_back(&mut self, id: EvalId, row: Row, now: Timestamp) {
-        match row.became().cloned() {
-            Some(Became::Blocked { interest, seen }) => return self.block(id, &row, interest, seen),
-            Some(Became::Ended) => return,
+    fn requeue(&mut self, id: EvalId, row: Row, now: Timestamp) {
+        match row.update().cloned() {
+            Some(StatusUpdate::Blocked { interest, seen }) => return self.block(id, &row, interest, seen),
+            Some(StatusUpdate::Ended) => return,
             None => {}
         }
-        let [second, later] = self.rules.redeliver_after;
-        let place = match row.deliveries {
-            delivered if delivered >= self.rules.deliveries_max => Place::Failed,
-            1 => Place::Delayed(now.plus(second)),
-            _ => Place::Delayed(now.plus(later)),
+        let [second, later] = self.config.redeliver_after;
+        let stage = match row.deliveries {
+            delivered if delivered >= self.config.deliveries_max => Stage::Failed,
+            1 => Stage::Delayed(now.plus(second)),
+            _ => Stage::Delayed(now.plus(later)),
         };
-        self.insert(id, Row { place, ..row });
+        self.insert(id, Row { stage, ..row });
     }
 
     fn insert(&mut self, id: EvalId, row: Row) {
         let job_id = row.job_id.clone();
-        match row.place {
-            Place::Delayed(until) => drop(self.delayed.insert((until, id))),
-            Place::Waiting => drop(self.jobs.entry(job_id.clone()).or_default().waiting.insert((row.created, id))),
-            Place::Outstanding { .. } | Place::Failed => {}
+        match row.stage {
+            Stage::Delayed(until) => drop(self.delayed.insert((until, id))),
+            Stage::Waiting => drop(self.jobs.entry(job_id.clone()).or_default().waiting.insert((row.created, id))),
+            Stage::Outstanding { .. } | Stage::Failed => {}
         }
         self.rows.insert(id, row);
         self.rank(&job_id);
@@ -395,10 +395,10 @@ impl Broker {
 
     fn take(&mut self, id: EvalId) -> Option<Row> {
         let row = self.rows.remove(&id)?;
-        match &row.place {
-            Place::Delayed(until) => drop(self.delayed.remove(&(*until, id))),
-            Place::Outstanding { deadline, .. } => drop(self.deadlines.remove(&(*deadline, id))),
-            Place::Waiting | Place::Failed => {}
+        match &row.stage {
+            Stage::Delayed(until) => drop(self.delayed.remove(&(*until, id))),
+            Stage::Outstanding { deadline, .. } => drop(self.deadlines.remove(&(*deadline, id))),
+            Stage::Waiting | Stage::Failed => {}
         }
         if let Some(queue) = self.jobs.get_mut(&row.job_id) {
             queue.waiting.remove(&(row.created, id));
@@ -433,25 +433,25 @@ impl Broker {
 
 /// The remaining delay of an evaluation, as the broker's clock should be one that nobody sets. It never exceeds the
 /// original delay, even if the wall clock was set back.
-pub fn left(eval: &Evaluation, wall: Timestamp) -> Duration {
+pub fn remaining_delay(eval: &Evaluation, wall: Timestamp) -> Duration {
     eval.wait_until.since(wall).min(eval.wait_until.since(eval.modified_at))
 }
 
 impl Row {
-    fn of(eval: &Evaluation, place: Place) -> Self {
+    fn of(eval: &Evaluation, stage: Stage) -> Self {
         let Evaluation { job_id, priority, created_at_index: created, .. } = eval;
         let (job_id, priority, created) = (job_id.clone(), *priority, *created);
-        Self { job_id, priority, created, deliveries: 0, interest: None, place }
+        Self { job_id, priority, created, deliveries: 0, interest: None, stage }
     }
 
     fn woken(blocked: blocked::Row) -> Self {
         let blocked::Row { job_id, priority, created, interest } = blocked;
-        Self { job_id, priority, created, deliveries: 0, interest: Some(interest), place: Place::Waiting }
+        Self { job_id, priority, created, deliveries: 0, interest: Some(interest), stage: Stage::Waiting }
     }
 
-    fn became(&self) -> Option<&Became> {
-        match &self.place {
-            Place::Outstanding { became, .. } => became.as_ref(),
+    fn update(&self) -> Option<&StatusUpdate> {
+        match &self.stage {
+            Stage::Outstanding { update, .. } => update.as_ref(),
             _ => None,
         }
     }

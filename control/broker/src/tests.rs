@@ -6,14 +6,14 @@ use proptest::prelude::*;
 
 const START: Timestamp = Timestamp(1_000_000_000_000);
 
-struct Bench {
+struct Harness {
     broker: Broker,
     now: Timestamp,
 }
 
-impl Bench {
+impl Harness {
     fn new() -> Self {
-        Self { broker: Broker::new(Rules::DEFAULT, 1, Index(0)), now: START }
+        Self { broker: Broker::new(Config::DEFAULT, 1, Index(0)), now: START }
     }
 
     fn after(&mut self, secs: u64) -> &mut Self {
@@ -40,7 +40,7 @@ impl Bench {
         let mut order = Vec::new();
         while let Some(delivery) = self.next() {
             order.push(number_of(delivery.eval_id));
-            self.broker.ack(delivery.eval_id, delivery.token, Done::Concluded).unwrap();
+            self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
         }
         order
     }
@@ -74,216 +74,219 @@ fn capacity(node_number: u128, class: Class) -> Capacity {
 
 #[test]
 fn priority_goes_first_then_age() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     for (number, priority) in [(1, 50), (2, 80), (3, 50), (4, 80)] {
-        bench.pending(number, &format!("job-{number}"), priority);
+        harness.pending(number, &format!("job-{number}"), priority);
     }
-    assert_eq!(bench.drain(), [2, 4, 1, 3]);
+    assert_eq!(harness.drain(), [2, 4, 1, 3]);
 }
 
 #[test]
 fn a_job_has_one_outstanding_and_its_oldest_goes_with_the_highest_priority() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 20);
-    bench.pending(2, "db", 50);
-    bench.pending(3, "web", 90);
-    let first = bench.next().unwrap();
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 20);
+    harness.pending(2, "db", 50);
+    harness.pending(3, "web", 90);
+    let first = harness.next().unwrap();
     assert_eq!(number_of(first.eval_id), 1);
-    assert_eq!(number_of(bench.next().unwrap().eval_id), 2);
-    assert_eq!(bench.next(), None, "the job has one outstanding");
-    bench.broker.ack(first.eval_id, first.token, Done::Concluded).unwrap();
-    assert_eq!(number_of(bench.next().unwrap().eval_id), 3);
+    assert_eq!(number_of(harness.next().unwrap().eval_id), 2);
+    assert_eq!(harness.next(), None, "the job has one outstanding");
+    harness.broker.ack(first.eval_id, first.token, Outcome::Completed).unwrap();
+    assert_eq!(number_of(harness.next().unwrap().eval_id), 3);
 }
 
 #[test]
-fn what_is_not_due_waits() {
-    let mut bench = Bench::new();
+fn a_delayed_evaluation_waits_until_due() {
+    let mut harness = Harness::new();
     let late = Evaluation { wait_until: START.plus(Duration::from_secs(30)), ..eval(1, "web", 50) };
-    bench.broker.observe(&late, bench.now, Interest::anything);
-    assert_eq!((bench.next(), bench.broker.next_due()), (None, Some(late.wait_until)));
-    assert_eq!(bench.after(29).drain(), []);
-    assert_eq!(bench.after(1).drain(), [1]);
+    harness.broker.observe(&late, harness.now, Interest::anything);
+    assert_eq!((harness.next(), harness.broker.next_due()), (None, Some(late.wait_until)));
+    assert_eq!(harness.after(29).drain(), []);
+    assert_eq!(harness.after(1).drain(), [1]);
 }
 
 #[test]
-fn what_nobody_answers_for_comes_again_a_little_later_and_the_late_answer_is_told_so() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 50);
-    let lost = bench.next().unwrap();
-    assert_eq!(bench.after(59).next(), None);
-    assert_eq!(bench.after(1).next(), None);
-    let again = bench.after(1).next().unwrap();
+fn an_unacknowledged_delivery_is_redelivered_and_the_late_ack_is_stale() {
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
+    let lost = harness.next().unwrap();
+    assert_eq!(harness.after(59).next(), None);
+    assert_eq!(harness.after(1).next(), None);
+    let again = harness.after(1).next().unwrap();
     assert_eq!((again.attempt, again.eval_id), (2, lost.eval_id));
-    assert_eq!(bench.broker.ack(lost.eval_id, lost.token, Done::Concluded), Err(Stale { id: lost.eval_id }));
-    assert_eq!(bench.broker.nack(lost.eval_id, lost.token, bench.now), Err(Stale { id: lost.eval_id }));
-    assert_eq!(bench.broker.extend(lost.eval_id, lost.token, bench.now), Err(Stale { id: lost.eval_id }));
-    assert_eq!(bench.broker.ack(again.eval_id, again.token, Done::Concluded), Ok(()));
-    assert_eq!(bench.broker.counts(), Counts::default());
+    assert_eq!(
+        harness.broker.ack(lost.eval_id, lost.token, Outcome::Completed),
+        Err(StaleDelivery { id: lost.eval_id })
+    );
+    assert_eq!(harness.broker.nack(lost.eval_id, lost.token, harness.now), Err(StaleDelivery { id: lost.eval_id }));
+    assert_eq!(harness.broker.extend(lost.eval_id, lost.token, harness.now), Err(StaleDelivery { id: lost.eval_id }));
+    assert_eq!(harness.broker.ack(again.eval_id, again.token, Outcome::Completed), Ok(()));
+    assert_eq!(harness.broker.counts(), Counts::default());
 }
 
 #[test]
-fn who_is_still_at_it_is_left_alone() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 50);
-    let slow = bench.next().unwrap();
+fn an_extended_delivery_is_not_redelivered() {
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
+    let slow = harness.next().unwrap();
     for _ in 0..5 {
-        bench.after(50);
-        bench.broker.extend(slow.eval_id, slow.token, bench.now).unwrap();
+        harness.after(50);
+        harness.broker.extend(slow.eval_id, slow.token, harness.now).unwrap();
     }
-    assert_eq!(bench.broker.counts().outstanding, 1);
-    assert_eq!(bench.broker.ack(slow.eval_id, slow.token, Done::Concluded), Ok(()));
+    assert_eq!(harness.broker.counts().outstanding, 1);
+    assert_eq!(harness.broker.ack(slow.eval_id, slow.token, Outcome::Completed), Ok(()));
 }
 
 #[test]
 fn after_three_deliveries_it_has_failed_until_the_state_says_so() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 50);
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
     for wait in [0, 1, 20] {
-        let delivery = bench.after(wait).next().expect("another try");
-        bench.broker.nack(delivery.eval_id, delivery.token, bench.now).unwrap();
+        let delivery = harness.after(wait).next().expect("another try");
+        harness.broker.nack(delivery.eval_id, delivery.token, harness.now).unwrap();
     }
-    assert_eq!(bench.after(100).next(), None);
-    assert_eq!(bench.broker.failed().map(number_of).collect::<Vec<_>>(), [1]);
+    assert_eq!(harness.after(100).next(), None);
+    assert_eq!(harness.broker.failed().map(number_of).collect::<Vec<_>>(), [1]);
     // The failed evaluation does not hold up its job.
-    bench.pending(2, "web", 50);
-    assert_eq!(bench.drain(), [2]);
-    bench.broker.observe_end(eval_id(1));
-    assert_eq!(bench.broker.counts(), Counts::default());
+    harness.pending(2, "web", 50);
+    assert_eq!(harness.drain(), [2]);
+    harness.broker.observe_end(eval_id(1));
+    assert_eq!(harness.broker.counts(), Counts::default());
 }
 
 #[test]
-fn what_ends_while_it_waits_is_not_delivered() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 50);
-    bench.pending(2, "web", 50);
-    bench.broker.observe_end(eval_id(1));
-    assert_eq!(bench.drain(), [2]);
+fn a_terminal_evaluation_is_not_delivered() {
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
+    harness.pending(2, "web", 50);
+    harness.broker.observe_end(eval_id(1));
+    assert_eq!(harness.drain(), [2]);
 }
 
 #[test]
 fn the_job_of_a_canceled_delivery_is_free_only_when_its_worker_is() {
-    let mut bench = Bench::new();
-    bench.pending(1, "web", 50);
-    let delivery = bench.next().unwrap();
-    bench.pending(2, "web", 50);
-    bench.broker.observe_end(eval_id(1));
-    assert_eq!(bench.next(), None);
-    bench.broker.nack(delivery.eval_id, delivery.token, bench.now).unwrap();
-    assert_eq!(bench.drain(), [2]);
-    assert_eq!(bench.broker.counts(), Counts::default());
+    let mut harness = Harness::new();
+    harness.pending(1, "web", 50);
+    let delivery = harness.next().unwrap();
+    harness.pending(2, "web", 50);
+    harness.broker.observe_end(eval_id(1));
+    assert_eq!(harness.next(), None);
+    harness.broker.nack(delivery.eval_id, delivery.token, harness.now).unwrap();
+    assert_eq!(harness.drain(), [2]);
+    assert_eq!(harness.broker.counts(), Counts::default());
 }
 
 #[test]
 fn blocked_ones_are_woken_by_class_or_node_and_by_nothing_else() {
-    let mut bench = Bench::new();
-    bench.blocked(1, 10, Interest::AnyBut(BTreeSet::from([7])));
-    bench.broker.capacity_changed(capacity(1, 7), Index(11));
-    assert_eq!(bench.drain(), []);
-    bench.broker.capacity_changed(capacity(2, 8), Index(12));
-    assert_eq!(bench.drain(), [1]);
-    bench.blocked(2, 20, Interest::Nodes(BTreeSet::from([node(5)])));
-    bench.broker.capacity_changed(capacity(4, 7), Index(21));
-    assert_eq!(bench.drain(), []);
-    bench.broker.capacity_changed(capacity(5, 7), Index(22));
-    assert_eq!(bench.drain(), [2]);
+    let mut harness = Harness::new();
+    harness.blocked(1, 10, Interest::AnyClassExcept(BTreeSet::from([7])));
+    harness.broker.capacity_changed(capacity(1, 7), Index(11));
+    assert_eq!(harness.drain(), []);
+    harness.broker.capacity_changed(capacity(2, 8), Index(12));
+    assert_eq!(harness.drain(), [1]);
+    harness.blocked(2, 20, Interest::Nodes(BTreeSet::from([node(5)])));
+    harness.broker.capacity_changed(capacity(4, 7), Index(21));
+    assert_eq!(harness.drain(), []);
+    harness.broker.capacity_changed(capacity(5, 7), Index(22));
+    assert_eq!(harness.drain(), [2]);
 }
 
 #[test]
-fn what_a_quota_holds_up_waits_for_that_quota_and_misses_nothing() {
+fn an_evaluation_blocked_on_a_quota_is_woken_by_that_quota() {
     let quota =
         |besides: Option<Interest>| Interest::Quota { name: "small".to_owned(), besides: besides.map(Box::new) };
-    let mut bench = Bench::new();
-    bench.blocked(1, 10, quota(None));
-    bench.broker.capacity_changed(capacity(1, 7), Index(11));
-    bench.broker.quota_changed("large", Index(12));
-    assert_eq!(bench.drain(), []);
-    bench.broker.quota_changed("small", Index(13));
-    assert_eq!(bench.drain(), [1]);
+    let mut harness = Harness::new();
+    harness.blocked(1, 10, quota(None));
+    harness.broker.capacity_changed(capacity(1, 7), Index(11));
+    harness.broker.quota_changed("large", Index(12));
+    assert_eq!(harness.drain(), []);
+    harness.broker.quota_changed("small", Index(13));
+    assert_eq!(harness.drain(), [1]);
     // The plan was made from a state before the quota had room.
-    bench.blocked(2, 12, quota(None));
-    assert_eq!(bench.drain(), [2]);
-    bench.blocked(3, 13, quota(Some(Interest::AnyBut(BTreeSet::from([7])))));
-    bench.broker.capacity_changed(capacity(1, 7), Index(14));
-    assert_eq!(bench.drain(), []);
-    bench.broker.capacity_changed(capacity(2, 8), Index(15));
-    assert_eq!(bench.drain(), [3]);
+    harness.blocked(2, 12, quota(None));
+    assert_eq!(harness.drain(), [2]);
+    harness.blocked(3, 13, quota(Some(Interest::AnyClassExcept(BTreeSet::from([7])))));
+    harness.broker.capacity_changed(capacity(1, 7), Index(14));
+    assert_eq!(harness.drain(), []);
+    harness.broker.capacity_changed(capacity(2, 8), Index(15));
+    assert_eq!(harness.drain(), [3]);
     for number in 0..5_000 {
-        bench.broker.quota_changed(&format!("q{number}"), Index(100 + number));
+        harness.broker.quota_changed(&format!("q{number}"), Index(100 + number));
     }
-    bench.blocked(4, 50, quota(None));
-    assert_eq!(bench.drain(), [4], "what was forgotten counts as room");
+    harness.blocked(4, 50, quota(None));
+    assert_eq!(harness.drain(), [4], "what was forgotten counts as room");
 }
 
 #[test]
 fn capacity_that_came_after_the_plans_state_is_not_missed() {
-    let mut bench = Bench::new();
-    bench.broker.capacity_changed(capacity(1, 7), Index(15));
-    bench.blocked(1, 14, Interest::anything());
-    assert_eq!(bench.drain(), [1]);
-    bench.blocked(2, 15, Interest::anything());
-    assert_eq!(bench.drain(), []);
-    bench.blocked(3, 14, Interest::AnyBut(BTreeSet::from([7])));
-    assert_eq!(bench.drain(), []);
+    let mut harness = Harness::new();
+    harness.broker.capacity_changed(capacity(1, 7), Index(15));
+    harness.blocked(1, 14, Interest::anything());
+    assert_eq!(harness.drain(), [1]);
+    harness.blocked(2, 15, Interest::anything());
+    assert_eq!(harness.drain(), []);
+    harness.blocked(3, 14, Interest::AnyClassExcept(BTreeSet::from([7])));
+    assert_eq!(harness.drain(), []);
 }
 
 /// Regression test: an outstanding evaluation that was woken a second time made `tick` loop for ever.
 #[test]
-fn what_is_blocked_twice_is_in_one_place() {
-    let mut bench = Bench::new();
-    bench.broker.capacity_changed(capacity(1, 7), Index(15));
-    bench.blocked(1, 15, Interest::anything());
+fn an_evaluation_blocked_twice_is_tracked_once() {
+    let mut harness = Harness::new();
+    harness.broker.capacity_changed(capacity(1, 7), Index(15));
+    harness.blocked(1, 15, Interest::anything());
     // The evaluation is reported blocked again, by a plan that was made before the change.
-    bench.blocked(1, 14, Interest::anything());
-    let delivery = bench.next().unwrap();
-    bench.broker.capacity_changed(capacity(2, 7), Index(16));
-    assert_eq!(bench.broker.counts(), Counts { outstanding: 1, ..Counts::default() });
-    bench.after(50).broker.ack(delivery.eval_id, delivery.token, Done::StillBlocked(Index(15))).unwrap();
-    assert_eq!(bench.drain(), [1]);
-    assert_eq!(bench.after(100).broker.counts(), Counts::default());
+    harness.blocked(1, 14, Interest::anything());
+    let delivery = harness.next().unwrap();
+    harness.broker.capacity_changed(capacity(2, 7), Index(16));
+    assert_eq!(harness.broker.counts(), Counts { outstanding: 1, ..Counts::default() });
+    harness.after(50).broker.ack(delivery.eval_id, delivery.token, Outcome::StillBlocked(Index(15))).unwrap();
+    assert_eq!(harness.drain(), [1]);
+    assert_eq!(harness.after(100).broker.counts(), Counts::default());
 }
 
 #[test]
-fn what_is_still_blocked_waits_for_the_same_again() {
-    let mut bench = Bench::new();
-    bench.blocked(1, 10, Interest::AnyBut(BTreeSet::from([7])));
-    bench.broker.capacity_changed(capacity(1, 8), Index(11));
-    let delivery = bench.next().unwrap();
+fn a_still_blocked_evaluation_keeps_its_interest() {
+    let mut harness = Harness::new();
+    harness.blocked(1, 10, Interest::AnyClassExcept(BTreeSet::from([7])));
+    harness.broker.capacity_changed(capacity(1, 8), Index(11));
+    let delivery = harness.next().unwrap();
     // More becomes free while the worker looks at state 11.
-    bench.broker.capacity_changed(capacity(2, 8), Index(13));
-    bench.broker.ack(delivery.eval_id, delivery.token, Done::StillBlocked(Index(11))).unwrap();
-    let again = bench.next().expect("the newer capacity was not seen");
-    bench.broker.ack(again.eval_id, again.token, Done::StillBlocked(Index(13))).unwrap();
-    bench.broker.capacity_changed(capacity(1, 7), Index(14));
-    assert_eq!((bench.next(), bench.broker.counts().blocked), (None, 1));
+    harness.broker.capacity_changed(capacity(2, 8), Index(13));
+    harness.broker.ack(delivery.eval_id, delivery.token, Outcome::StillBlocked(Index(11))).unwrap();
+    let again = harness.next().expect("the newer capacity was not seen");
+    harness.broker.ack(again.eval_id, again.token, Outcome::StillBlocked(Index(13))).unwrap();
+    harness.broker.capacity_changed(capacity(1, 7), Index(14));
+    assert_eq!((harness.next(), harness.broker.counts().blocked), (None, 1));
 }
 
 #[test]
-fn what_becomes_blocked_may_be_heard_of_before_or_after_the_answer() {
-    for heard_first in [true, false] {
-        let mut bench = Bench::new();
-        bench.pending(1, "web", 50);
-        let delivery = bench.next().unwrap();
-        if heard_first {
-            bench.blocked(1, 5, Interest::anything());
+fn blocking_may_be_observed_before_or_after_the_ack() {
+    for observed_first in [true, false] {
+        let mut harness = Harness::new();
+        harness.pending(1, "web", 50);
+        let delivery = harness.next().unwrap();
+        if observed_first {
+            harness.blocked(1, 5, Interest::anything());
         }
-        bench.broker.ack(delivery.eval_id, delivery.token, Done::Concluded).unwrap();
-        if !heard_first {
-            bench.blocked(1, 5, Interest::anything());
+        harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
+        if !observed_first {
+            harness.blocked(1, 5, Interest::anything());
         }
-        assert_eq!(bench.broker.counts(), Counts { blocked: 1, ..Counts::default() });
+        assert_eq!(harness.broker.counts(), Counts { blocked: 1, ..Counts::default() });
     }
 }
 
 #[test]
 fn forgotten_changes_wake_rather_than_get_lost() {
-    let mut bench = Bench::new();
+    let mut harness = Harness::new();
     for number in 0..5_000 {
-        bench.broker.capacity_changed(capacity(number, 1), Index(100 + number as u64));
+        harness.broker.capacity_changed(capacity(number, 1), Index(100 + number as u64));
     }
-    bench.blocked(1, 50, Interest::Nodes(BTreeSet::from([node(9_999)])));
-    assert_eq!(bench.drain(), [1]);
-    bench.blocked(2, 5_100, Interest::anything());
-    assert_eq!(bench.drain(), []);
+    harness.blocked(1, 50, Interest::Nodes(BTreeSet::from([node(9_999)])));
+    assert_eq!(harness.drain(), [1]);
+    harness.blocked(2, 5_100, Interest::anything());
+    assert_eq!(harness.drain(), []);
 }
 
 #[derive(Clone, Debug)]
@@ -310,45 +313,45 @@ proptest! {
     /// delivered or has failed.
     #[test]
     fn nothing_is_lost_and_no_job_has_two(steps in proptest::collection::vec(step(), 0..80)) {
-        let mut bench = Bench::new();
+        let mut harness = Harness::new();
         let (mut number, mut out, mut open) = (0, Vec::<Delivery>::new(), BTreeSet::new());
         for step in steps {
             match step {
                 Step::Enqueue { job, priority, delay } => {
                     number += 1;
-                    let wait_until = bench.now.plus(Duration::from_secs(u64::from(delay)));
+                    let wait_until = harness.now.plus(Duration::from_secs(u64::from(delay)));
                     let eval = Evaluation { wait_until, ..eval(number, &format!("job-{job}"), priority) };
-                    bench.broker.observe(&eval, bench.now, Interest::anything);
+                    harness.broker.observe(&eval, harness.now, Interest::anything);
                     open.insert(eval.id);
                 }
-                Step::Dequeue => out.extend(bench.next()),
+                Step::Dequeue => out.extend(harness.next()),
                 Step::Answer { which, good } if !out.is_empty() => {
                     let delivery = out.swap_remove(usize::from(which) % out.len());
                     let answered = match good {
-                        true => bench.broker.ack(delivery.eval_id, delivery.token, Done::Concluded),
-                        false => bench.broker.nack(delivery.eval_id, delivery.token, bench.now),
+                        true => harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed),
+                        false => harness.broker.nack(delivery.eval_id, delivery.token, harness.now),
                     };
                     if good && answered.is_ok() {
                         open.remove(&delivery.eval_id);
                     }
                 }
                 Step::Answer { .. } => {}
-                Step::Wait(secs) => drop(bench.after(u64::from(secs))),
-                Step::Capacity(class) => bench.broker.capacity_changed(capacity(1, u64::from(class)), Index(number)),
+                Step::Wait(secs) => drop(harness.after(u64::from(secs))),
+                Step::Capacity(class) => harness.broker.capacity_changed(capacity(1, u64::from(class)), Index(number)),
             }
-            let jobs: Vec<&JobId> = bench.broker.jobs.iter().filter(|(_, q)| q.outstanding.is_some()).map(|(j, _)| j).collect();
-            prop_assert_eq!(jobs.len(), bench.broker.counts().outstanding);
+            let jobs: Vec<&JobId> = harness.broker.jobs.iter().filter(|(_, q)| q.outstanding.is_some()).map(|(j, _)| j).collect();
+            prop_assert_eq!(jobs.len(), harness.broker.counts().outstanding);
         }
         for _ in 0..1000 {
-            bench.after(61);
-            while let Some(delivery) = bench.next() {
-                bench.broker.ack(delivery.eval_id, delivery.token, Done::Concluded).unwrap();
+            harness.after(61);
+            while let Some(delivery) = harness.next() {
+                harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed).unwrap();
                 open.remove(&delivery.eval_id);
             }
         }
-        let failed: BTreeSet<EvalId> = bench.broker.failed().collect();
+        let failed: BTreeSet<EvalId> = harness.broker.failed().collect();
         prop_assert_eq!(open, failed);
-        prop_assert!(bench.broker.ready.is_empty() && bench.broker.delayed.is_empty() && bench.broker.jobs.is_empty());
+        prop_assert!(harness.broker.ready.is_empty() && harness.broker.delayed.is_empty() && harness.broker.jobs.is_empty());
     }
 }
 
@@ -356,7 +359,7 @@ proptest! {
 fn a_clock_that_is_set_back_makes_nobody_wait_longer() {
     let at = Timestamp::from_secs;
     let eval = Evaluation { modified_at: at(1000), wait_until: at(1060), ..eval(1, "web", 50) };
-    let left = |wall| left(&eval, at(wall)).as_secs();
+    let left = |wall| remaining_delay(&eval, at(wall)).as_secs();
     assert_eq!((left(1010), left(1060), left(2000)), (50, 0, 0));
     assert_eq!(left(10), 60);
 }

@@ -5,7 +5,7 @@
 //! The broker is the real implementation. The applier models the catalog's guarantees: it processes plans one
 //! by one, applies the parts that still hold, and cancels pending evaluations that a concluded plan covers.
 
-use broker::{Broker, Capacity, Delivery, Done, Interest, Rules};
+use broker::{Broker, Capacity, Config, Delivery, Interest, Outcome};
 use model::{EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId, NodeId, Timestamp};
 use stateright::{Checker, Model, Property};
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,8 +117,8 @@ enum Action {
     FollowUp,
 }
 
-const RULES: Rules = Rules {
-    answer_within: Duration::from_secs(60),
+const RULES: Config = Config {
+    ack_timeout: Duration::from_secs(60),
     deliveries_max: 2,
     redeliver_after: [Duration::from_secs(1), Duration::from_secs(20)],
 };
@@ -160,7 +160,7 @@ impl State {
         self.commit_eval(number, Eval { job, status: EvalStatusKey::Pending, created, seen: 0, wait_until });
     }
 
-    fn tell(&mut self, event: Event) {
+    fn observe(&mut self, event: Event) {
         match event {
             Event::Eval(number, eval) => self.broker.observe(&row(number, &eval), self.now, Interest::anything),
             Event::Capacity(index) => {
@@ -178,7 +178,7 @@ impl State {
         let open: Vec<(u64, Eval)> = self.catalog.evals.clone().into_iter().collect();
         open.into_iter()
             .filter(|(_, eval)| eval.status != EvalStatusKey::Ended)
-            .for_each(|(number, eval)| self.tell(Event::Eval(number, eval)));
+            .for_each(|(number, eval)| self.observe(Event::Eval(number, eval)));
         self.workers.iter_mut().for_each(|worker| *worker = Worker::Idle);
         self.plans.iter_mut().for_each(|plan| plan.worker = None);
     }
@@ -244,7 +244,7 @@ impl State {
         let Worker::Answering { delivery, whole } = self.workers[at].clone() else { return };
         if whole {
             // An answer that is too late has no effect.
-            let _ = self.broker.ack(delivery.eval_id, delivery.token, Done::Concluded);
+            let _ = self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed);
             self.workers[at] = Worker::Idle;
         } else {
             self.workers[at] = Worker::Planning { delivery, seen: self.catalog.clone() };
@@ -353,7 +353,7 @@ impl Model for World {
             }
             Action::Tell => {
                 let event = state.untold.remove(0);
-                state.tell(event);
+                state.observe(event);
             }
             Action::Dequeue(at) => {
                 let delivery = state.broker.dequeue(state.now)?;
@@ -418,7 +418,7 @@ fn explore(world: World) {
 }
 
 #[test]
-fn every_interleaving_of_two_workers_and_scarce_room() {
+fn every_interleaving_of_two_workers_and_scarce_capacity() {
     let budget = Budget { submissions: 2, releases: 1, crashes: 0, slow: 0, elections: 0 };
     explore(World { jobs: 2, slots: 1, workers: 2, capacity: 1, budget });
 }

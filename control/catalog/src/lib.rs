@@ -10,60 +10,34 @@
 //!                            └──> image() <──> from_image() for snapshots
 //! ```
 
-mod access;
-mod agents;
-mod allocs;
-mod changes;
-mod checked;
+mod cas;
 mod cluster;
-mod deployments;
-mod draft;
-mod evals;
-mod feed;
-mod garbage;
-mod intentions;
+mod gc;
 mod jobs;
-mod lock_timers;
-mod locks;
-mod namespaces;
-mod node_services;
-mod outside;
-mod places;
-mod plans;
-mod queries;
-mod quotas;
-mod regions;
-mod removed;
-mod restore;
-mod routing;
-mod scaling;
+mod nodes;
 mod services;
-mod settings;
 mod snapshot;
 mod store;
-mod succession;
 #[cfg(test)]
 mod tests;
-mod transactions;
-mod unchanged;
-mod volumes;
-mod workload;
+mod watch;
 
-pub use changes::{Change, Row};
-pub use feed::{Batch, Feed, Overtaken};
-pub use lock_timers::LockTimers;
-pub use routing::Routing;
 pub use services::Declaration;
+pub use services::routing::Routing;
+pub use store::lock_timers::LockTimers;
+pub use watch::changes::{Change, Row};
+pub use watch::feed::{Batch, Feed, Lagged};
 
 use imbl::{OrdMap, OrdSet};
 use model::csi::Claims;
-use model::lock::{HeldBack, LockSession};
+use model::store::lock::{LockDelay, LockSession};
 use model::{
-    AllocId, Allocation, Applied, Autopilot, Command, CsiVolume, Deployment, DeploymentId, Envelope, EvalId,
-    EvalStatus, Evaluation, Founding, Index, Instance, Intention, Job, JobId, JobIndices, JobRecord, JobSource,
-    JoinToken, KvEntry, LinkId, LockSessionId, Namespace, Node, NodeCheck, NodeId, NodePool, NodeService, Outside,
-    OutsideCheck, OutsideNode, PreparedQuery, QueryId, Quota, Refusal, RegionLink, ScalingEvent, SchedulerSettings,
-    ServerId, ServerRecord, Share, SigningKey, Succession, Table, Timestamp, UserEvent, Variable, Verdict,
+    AllocId, Allocation, Applied, Autopilot, BootstrapRecord, CaState, Command, CsiVolume, Deployment, DeploymentId,
+    Envelope, EvalId, EvalStatus, Evaluation, ExternalCheck, ExternalNode, ExternalService, Index, Instance, Intention,
+    Job, JobId, JobIndices, JobRecord, JobSource, JoinToken, KvEntry, LinkId, LockSessionId, Namespace, Node,
+    NodeCheck, NodeId, NodePool, NodeService, NodeStatusChange, PreparedQuery, QueryId, Quota, QuotaUsage, Refusal,
+    RegionLink, ScalingEvent, SchedulerSettings, ServerId, ServerRecord, SigningKey, Table, Timestamp, UserEvent,
+    Variable,
 };
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -73,7 +47,7 @@ use std::sync::Arc;
 pub struct Catalog {
     index: Index,
     feature_level: u32,
-    founding: Option<Arc<Founding>>,
+    bootstrap_record: Option<Arc<BootstrapRecord>>,
     servers: OrdMap<ServerId, ServerRecord>,
     tokens: OrdMap<[u8; 32], JoinToken>,
     nodes: OrdMap<NodeId, Arc<Node>>,
@@ -104,23 +78,23 @@ pub struct Catalog {
     /// Keyed by [`model::namespace::key()`], like services.
     volumes: OrdMap<String, Arc<CsiVolume>>,
     /// Keyed by the id that their instances have in place of an allocation id.
-    outside: OrdMap<AllocId, Arc<Outside>>,
-    outside_nodes: OrdMap<String, Arc<OutsideNode>>,
+    external_services: OrdMap<AllocId, Arc<ExternalService>>,
+    external_nodes: OrdMap<String, Arc<ExternalNode>>,
     /// By node and id.
-    outside_checks: OrdMap<(String, String), Arc<OutsideCheck>>,
+    external_checks: OrdMap<(String, String), Arc<ExternalCheck>>,
     /// Keyed by the id that their instances have in place of an allocation id.
     node_services: OrdMap<AllocId, Arc<NodeService>>,
     /// Checks of whole nodes. Only nodes that have any.
     node_checks: OrdMap<NodeId, Arc<[NodeCheck]>>,
-    access: access::Access,
-    succession: Arc<Succession>,
+    acl: cluster::acl::AclTables,
+    ca: Arc<CaState>,
     /// Newest first.
     signing_keys: Arc<Vec<SigningKey>>,
-    draft: Option<draft::Pieces>,
+    pending_restore: Option<snapshot::chunked_restore::RestoreChunks>,
     node_reasons: OrdMap<NodeId, String>,
     lock_sessions: OrdMap<LockSessionId, Arc<LockSession>>,
     /// Keys that cannot be locked yet, because their last holder's session has just ended (`lock_delay`).
-    held_back: OrdMap<String, Arc<HeldBack>>,
+    lock_delays: OrdMap<String, Arc<LockDelay>>,
     /// The index that last changed each table, in the order of [`Table::ALL`]. Zero if none did.
     tables: [Index; Table::ALL.len()],
     routing_modified: Index,
@@ -128,14 +102,14 @@ pub struct Catalog {
     /// tells this process's readers to read everything again.
     restored_at: Index,
     // The fields below are derived from the tables above.
-    places: places::Places,
+    node_index: nodes::index::NodeIndex,
     allocs_by_job: OrdMap<JobId, OrdSet<AllocId>>,
-    allocs_by_node: OrdMap<NodeId, Arc<allocs::OnNode>>,
+    allocs_by_node: OrdMap<NodeId, Arc<jobs::allocs::NodeAllocs>>,
     node_services_by_node: OrdMap<NodeId, OrdSet<AllocId>>,
     /// What is listed on each machine without an agent.
-    listed: OrdMap<String, OrdSet<AllocId>>,
+    external_by_node: OrdMap<String, OrdSet<AllocId>>,
     /// Resources that the allocations of each namespace count for, whether or not it has a quota.
-    used: OrdMap<String, Share>,
+    usage_by_namespace: OrdMap<String, QuotaUsage>,
     /// The index at which each quota last may have gained room: something was released, or the
     /// quota or one of its namespaces changed.
     quotas_freed: OrdMap<String, Index>,
@@ -145,32 +119,32 @@ pub struct Catalog {
     claims: OrdMap<String, Arc<Claims>>,
     evals_by_job: OrdMap<JobId, OrdSet<EvalId>>,
     /// The keys that each session holds.
-    locked: OrdMap<LockSessionId, OrdSet<String>>,
+    keys_by_session: OrdMap<LockSessionId, OrdSet<String>>,
     deployments_by_job: OrdMap<JobId, OrdSet<DeploymentId>>,
     /// Jobs created from a periodic or parameterized job.
     children: OrdMap<JobId, OrdSet<JobId>>,
     periodic: OrdSet<JobId>,
-    /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see [`changes::rows`].
+    /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see [`watch::changes::rows`].
     instances: OrdMap<AllocId, Arc<Vec<Instance>>>,
-    registered: OrdMap<String, Registered>,
+    by_service: OrdMap<String, ServiceRow>,
     /// Where the history in `registered` begins. A service that is missing there last changed at
     /// this index or earlier.
-    registered_since: Index,
-    checked: checked::Checked,
-    removed: removed::Removed,
+    by_service_since: Index,
+    health_indexes: watch::health_indexes::HealthIndexes,
+    removal_indexes: watch::removal_indexes::RemovalIndexes,
 }
 
 /// The allocations that have instances of a service, and the index at which any of those instances
 /// last changed.
 #[derive(Clone, Debug, Default)]
-struct Registered {
+struct ServiceRow {
     allocs: OrdSet<AllocId>,
     modified: Index,
 }
 
 /// The log index and the time at which a command is applied.
 #[derive(Clone, Copy, Debug)]
-struct At {
+struct ApplyContext {
     index: Index,
     time: Timestamp,
 }
@@ -180,7 +154,7 @@ impl Default for Catalog {
         Self {
             index: Index::default(),
             feature_level: 1,
-            founding: None,
+            bootstrap_record: None,
             servers: OrdMap::new(),
             tokens: OrdMap::new(),
             nodes: OrdMap::new(),
@@ -201,41 +175,41 @@ impl Default for Catalog {
             links: OrdMap::new(),
             queries: OrdMap::new(),
             user_events: OrdMap::new(),
-            used: OrdMap::new(),
+            usage_by_namespace: OrdMap::new(),
             quotas_freed: OrdMap::new(),
             volumes: OrdMap::new(),
-            outside: OrdMap::new(),
-            outside_nodes: OrdMap::new(),
-            outside_checks: OrdMap::new(),
+            external_services: OrdMap::new(),
+            external_nodes: OrdMap::new(),
+            external_checks: OrdMap::new(),
             node_services: OrdMap::new(),
             node_checks: OrdMap::new(),
-            access: access::Access::default(),
-            succession: Arc::default(),
+            acl: cluster::acl::AclTables::default(),
+            ca: Arc::default(),
             signing_keys: Arc::default(),
-            draft: None,
+            pending_restore: None,
             node_reasons: OrdMap::new(),
             lock_sessions: OrdMap::new(),
-            held_back: OrdMap::new(),
+            lock_delays: OrdMap::new(),
             tables: Default::default(),
             routing_modified: Index::default(),
             restored_at: Index::default(),
-            places: places::Places::default(),
+            node_index: nodes::index::NodeIndex::default(),
             allocs_by_job: OrdMap::new(),
             allocs_by_node: OrdMap::new(),
             node_services_by_node: OrdMap::new(),
-            listed: OrdMap::new(),
+            external_by_node: OrdMap::new(),
             guarded: OrdSet::new(),
             claims: OrdMap::new(),
             evals_by_job: OrdMap::new(),
-            locked: OrdMap::new(),
+            keys_by_session: OrdMap::new(),
             deployments_by_job: OrdMap::new(),
             children: OrdMap::new(),
             periodic: OrdSet::new(),
             instances: OrdMap::new(),
-            registered: OrdMap::new(),
-            registered_since: Index::default(),
-            checked: checked::Checked::default(),
-            removed: removed::Removed::default(),
+            by_service: OrdMap::new(),
+            by_service_since: Index::default(),
+            health_indexes: watch::health_indexes::HealthIndexes::default(),
+            removal_indexes: watch::removal_indexes::RemovalIndexes::default(),
         }
     }
 }
@@ -243,14 +217,14 @@ impl Default for Catalog {
 impl Catalog {
     /// Applies the command at `index` of the log. If the command is refused, only [`Catalog::index`] changes.
     pub fn apply(&mut self, index: Index, envelope: &Envelope) -> Result<Applied, Refusal> {
-        let (next, outcome) = self.after(index, envelope);
+        let (next, outcome) = self.applied(index, envelope);
         *self = next;
         outcome
     }
 
     /// The state after the command at `index` of the log, and the command's outcome. If the command
     /// is refused, only [`Catalog::index`] differs.
-    pub fn after(&self, index: Index, envelope: &Envelope) -> (Catalog, Result<Applied, Refusal>) {
+    pub fn applied(&self, index: Index, envelope: &Envelope) -> (Catalog, Result<Applied, Refusal>) {
         let mut next = self.clone();
         if index <= self.index {
             return (next, Err(Refusal::OldIndex { applied: self.index }));
@@ -260,7 +234,7 @@ impl Catalog {
             needed if needed > self.feature_level => {
                 Err(Refusal::FeatureLevelTooLow { cluster: self.feature_level, needed })
             }
-            _ => next.change(At { index, time: envelope.proposed_at }, &envelope.command),
+            _ => next.dispatch(ApplyContext { index, time: envelope.proposed_at }, &envelope.command),
         };
         match outcome {
             Ok(applied) => (next, Ok(Applied { index, ..applied })),
@@ -270,9 +244,9 @@ impl Catalog {
     }
 
     /// The result has no index yet.
-    fn change(&mut self, at: At, command: &Command) -> Result<Applied, Refusal> {
+    fn dispatch(&mut self, at: ApplyContext, command: &Command) -> Result<Applied, Refusal> {
         let without = |dropped| Applied { dropped, ..Applied::default() };
-        if self.founding.is_none() && !matches!(command, Command::Bootstrap { .. }) {
+        if self.bootstrap_record.is_none() && !matches!(command, Command::Bootstrap { .. }) {
             return Err(Refusal::NotBootstrapped);
         }
         match command {
@@ -289,20 +263,20 @@ impl Catalog {
                 self.set_node_status(at, *node_id, *epoch, *status, "")?;
                 self.upsert_evals(at, evals);
             }
-            Command::JudgeNode { node_id, epoch, status, reason, evals } => {
+            Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals } => {
                 self.set_node_status(at, *node_id, *epoch, *status, reason)?;
                 self.upsert_evals(at, evals);
             }
-            Command::JudgeNodes { verdicts, evals } => {
-                for Verdict { id, epoch, status, reason } in verdicts {
+            Command::SetNodeStatuses { changes: verdicts, evals } => {
+                for NodeStatusChange { id, epoch, status, reason } in verdicts {
                     // One that is refused has changed nothing: the node has a newer agent.
                     let _ = self.set_node_status(at, *id, *epoch, *status, reason);
                 }
                 self.upsert_evals(at, evals);
             }
             Command::ChangeKv(change) => self.change_kv(at, change)?,
-            Command::ChangeKeys(steps) => {
-                return Ok(Applied { results: self.take_steps(at, steps)?, ..Applied::default() });
+            Command::Transaction(steps) => {
+                return Ok(Applied { results: self.apply_transaction(at, steps)?, ..Applied::default() });
             }
             Command::FireEvent(event) => self.fire_event(at, event)?,
             Command::ChangeQuery(change) => self.change_query(at, change)?,
@@ -315,21 +289,21 @@ impl Catalog {
                 self.change_volume(at, change)?;
                 self.upsert_evals(at, evals);
             }
-            Command::ChangeOutside(change) => self.change_outside(at, change)?,
+            Command::ChangeExternal(change) => self.change_external(at, change)?,
             Command::SetNodeServices { node_id, epoch, services, checks } => {
                 self.set_node_services(at, *node_id, *epoch, services, checks)?
             }
-            Command::ChangeAccess(change) => self.change_access(at, change)?,
+            Command::ChangeAcl(change) => self.change_acl(at, change)?,
             Command::ChangeNamespace(change) => self.change_namespace(at, change)?,
             Command::ChangeQuota(change) => self.change_quota(at, change)?,
             Command::ChangeIntention(change) => self.change_intention(at, change)?,
             Command::ChangeLink(change) => self.change_link(at, change)?,
-            Command::ChangeIfUnchanged { since, change } => {
+            Command::CheckAndSet { since, change } => {
                 self.check_unchanged(*since, change)?;
-                return self.change(at, change);
+                return self.dispatch(at, change);
             }
-            Command::ChangeAuthority(change) => self.change_authority(at, change)?,
-            Command::ChangeDraft(change) => self.change_draft(change)?,
+            Command::ChangeCa(change) => self.change_ca(at, change)?,
+            Command::ChunkedRestore(change) => self.apply_restore_step(change)?,
             Command::ChangeSigningKeys(change) => self.change_signing_keys(at, change)?,
             Command::RegisterJob { job, eval, enforce_index } => {
                 self.check_job_index(&job.id, *enforce_index)?;
@@ -385,8 +359,8 @@ impl Catalog {
     }
 
     /// The first certificate authority and the address ranges; `None` before the cluster is bootstrapped.
-    pub fn founding(&self) -> Option<&Founding> {
-        self.founding.as_deref()
+    pub fn bootstrap_record(&self) -> Option<&BootstrapRecord> {
+        self.bootstrap_record.as_deref()
     }
 
     pub fn server(&self, id: ServerId) -> Option<&ServerRecord> {
@@ -412,11 +386,11 @@ impl Catalog {
     /// All nodes except those that are down and whose name another node has taken over. For callers
     /// that identify nodes by name.
     pub fn named_nodes(&self) -> impl Iterator<Item = &Arc<Node>> {
-        self.nodes().filter(|node| self.places.named(&node.name).is_none_or(|id| id == node.id))
+        self.nodes().filter(|node| self.node_index.named(&node.name).is_none_or(|id| id == node.id))
     }
 
     pub fn node_named(&self, name: &str) -> Option<&Arc<Node>> {
-        match self.places.named(name) {
+        match self.node_index.named(name) {
             Some(id) => self.node(id),
             None => self.nodes().find(|node| node.name == name),
         }
@@ -443,8 +417,8 @@ impl Catalog {
     }
 
     /// Scaling events of the job's groups, newest first.
-    pub fn scalings(&self, id: &JobId) -> &[ScalingEvent] {
-        self.jobs.get(id).map_or(&[], |stored| &stored.scalings)
+    pub fn scaling_events(&self, id: &JobId) -> &[ScalingEvent] {
+        self.jobs.get(id).map_or(&[], |stored| &stored.scaling_events)
     }
 
     /// The existing jobs created from a periodic or parameterized job.
@@ -455,14 +429,16 @@ impl Catalog {
     /// Every periodic job that is not stopped, with the latest scheduled time it was launched for.
     pub fn periodic_jobs(&self) -> impl Iterator<Item = (&Arc<Job>, Timestamp)> {
         let stored = self.periodic.iter().filter_map(|id| self.jobs.get(id));
-        stored.map(|stored| (stored.newest(), stored.launched_for)).filter(|(job, _)| !job.stopped)
+        stored.map(|stored| (stored.newest(), stored.last_launch)).filter(|(job, _)| !job.stopped)
     }
 
     /// Whether nothing of the job runs or may still run.
-    pub fn is_over(&self, job: &Job) -> bool {
+    pub fn is_finished(&self, job: &Job) -> bool {
         let open = |eval: &Arc<Evaluation>| matches!(eval.status, EvalStatus::Pending | EvalStatus::Blocked);
-        let stays = job.is_template() && !job.stopped;
-        !stays && !self.allocs_of_job(&job.id).any(|alloc| alloc.is_live()) && !self.evals_of_job(&job.id).any(open)
+        let is_active_template = job.is_template() && !job.stopped;
+        !is_active_template
+            && !self.allocs_of_job(&job.id).any(|alloc| alloc.is_live())
+            && !self.evals_of_job(&job.id).any(open)
     }
 
     pub fn job_indices(&self, id: &JobId) -> Option<JobIndices> {
@@ -525,7 +501,7 @@ impl Catalog {
         Table::ALL.into_iter().filter(|table| self.table_index(*table) != older.table_index(*table))
     }
 
-    fn touch(&mut self, table: Table, at: At) {
+    fn touch(&mut self, table: Table, at: ApplyContext) {
         self.tables[table as usize] = at.index;
     }
 }

@@ -1,7 +1,9 @@
 //! Tests the rules of every command, and what holds for all: replay equals restore, nothing panics, and
 //! refused commands change nothing.
 
-mod access;
+mod acl;
+mod ca;
+mod cas;
 mod feed;
 mod fixtures;
 mod intentions;
@@ -9,19 +11,17 @@ mod namespaces;
 mod properties;
 mod regions;
 mod store;
-mod succession;
-mod unchanged;
 mod volumes;
 
 use crate::Catalog;
 use fixtures::*;
 use model::{
-    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, Authority, ByName, CheckState, ClientStatus,
-    Command, Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health, HostNetwork,
-    Index, InstanceNetwork, Job, JobId, JobIndices, JobKind, JobSource, JoinToken, Lifecycle, LifecycleHook, Network,
-    NetworkMode, Node, NodeResources, NodeStatus, Parameterized, PayloadRule, Periodic, Plan, PlannedStop, PortRequest,
-    Refusal, Retention, Role, Service, SigningKey, SigningKeyChange, Table, TaskEvent, TaskExit, TaskPhase, TaskState,
-    Timestamp,
+    AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, ByName, CertificateAuthority, CheckState,
+    ClientStatus, Command, Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health,
+    HostNetwork, Index, InstanceNetwork, Job, JobId, JobIndices, JobKind, JobSource, JoinToken, Lifecycle,
+    LifecycleHook, Network, NetworkMode, Node, NodeResources, NodeStatus, Parameterized, PayloadRule, Periodic, Plan,
+    PlannedStop, PortRequest, Refusal, Retention, Role, Service, SigningKey, SigningKeyChange, Table, TaskEvent,
+    TaskExit, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -29,7 +29,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 #[test]
-fn a_cluster_is_bootstrapped_once_and_before_all_else() {
+fn bootstrap_comes_first_and_only_once() {
     let mut catalog = Log::default();
     assert_eq!(catalog.refused(Command::UpsertEvals(Vec::new())), Refusal::NotBootstrapped);
     for (alloc, vip) in
@@ -79,7 +79,7 @@ fn tokens_are_spent_expire_and_have_a_role() {
     log.must(Command::CreateToken(token(2, 1, 50)));
     assert_eq!(log.refused(Command::CreateToken(token(1, 9, 0))), Refusal::TokenExists);
     assert_eq!(log.refused(using(9, Role::Agent, "n1")), Refusal::TokenUnknown);
-    assert_eq!(log.refused(using(1, Role::Server, "n1")), Refusal::TokenRole { asked: Role::Server });
+    assert_eq!(log.refused(using(1, Role::Server, "n1")), Refusal::TokenRole { requested: Role::Server });
     assert!(matches!(log.refused(using(1, Role::Agent, "no spaces")), Refusal::NameInvalid { .. }));
     log.must(Command::RegisterNode(Box::new(node(7, "n7"))));
     assert_eq!(log.refused(using(1, Role::Agent, "n7")), Refusal::NameTaken { name: "n7".to_owned() });
@@ -91,7 +91,7 @@ fn tokens_are_spent_expire_and_have_a_role() {
 }
 
 #[test]
-fn a_spent_token_is_used_again_by_its_last_user_alone() {
+fn only_the_last_user_may_reuse_a_spent_token() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 8 });
     let (digest, role) = ([1; 32], Role::Agent);
@@ -135,7 +135,7 @@ fn a_name_is_free_again_once_its_node_is_down() {
 }
 
 #[test]
-fn a_name_is_its_newest_nodes_and_a_dead_ones_only_if_nobody_else_has_it() {
+fn a_name_resolves_to_a_down_node_only_if_no_live_node_has_it() {
     let mut log = Log::ready();
     for id in [1, 2, 3] {
         log.must(Command::RegisterNode(Box::new(node(id, "n1"))));
@@ -180,7 +180,7 @@ fn a_new_node_gets_the_lowest_block_that_nobody_holds() {
 }
 
 #[test]
-fn deployments_record_the_indices_of_their_job_once_every_server_does() {
+fn deployments_record_the_indices_of_their_job() {
     for (level, records) in [(3, false), (4, true)] {
         let mut log = Log::ready();
         log.must(Command::SetFeatureLevel { level });
@@ -197,7 +197,7 @@ fn deployments_record_the_indices_of_their_job_once_every_server_does() {
 }
 
 #[test]
-fn versions_grow_with_the_specification_alone() {
+fn only_specification_changes_create_versions() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 4 });
     let version = |log: &Log| log.state.job(&JobId::in_default("web")).map(|job| (job.version, job.stopped));
@@ -256,7 +256,7 @@ fn versions_keep_the_files_that_they_were_submitted_as() {
 }
 
 #[test]
-fn jobs_that_break_the_models_promises_are_refused() {
+fn jobs_that_violate_model_invariants_are_rejected() {
     let mut log = Log::ready();
     let mut twice = job("web", 1);
     twice.groups.push(twice.groups[0].clone());
@@ -275,7 +275,7 @@ fn jobs_that_break_the_models_promises_are_refused() {
 }
 
 #[test]
-fn a_purged_job_is_forgotten_once_nothing_of_it_runs() {
+fn a_purged_job_is_removed_once_its_allocations_end() {
     let mut log = Log::running();
     log.deregister("web", true);
     assert!(log.state.job(&JobId::in_default("web")).is_some());
@@ -292,7 +292,7 @@ fn a_purged_job_is_forgotten_once_nothing_of_it_runs() {
 }
 
 #[test]
-fn of_two_plans_for_the_same_room_the_second_is_dropped() {
+fn the_second_of_two_plans_for_the_same_capacity_is_dropped() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.register(job("web", 20));
@@ -321,8 +321,8 @@ fn placements_that_no_longer_hold_are_dropped() {
         ..placement(&log, "web", 1, 14)
     };
     let fine = placement(&log, "web", 1, 15);
-    let asked = vec![same_slot, beyond, port_taken, unknown_node, old_version, fine];
-    let dropped = log.apply_plan("web", asked, Vec::new());
+    let requested = vec![same_slot, beyond, port_taken, unknown_node, old_version, fine];
+    let dropped = log.apply_plan("web", requested, Vec::new());
     assert_eq!(dropped, [10, 11, 12, 13, 14].map(alloc_id));
     assert_eq!(log.state.alloc(alloc_id(15)).unwrap().created_at_index, log.state.index());
 }
@@ -334,8 +334,8 @@ fn nothing_is_placed_on_a_node_that_is_not_ready() {
         log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
         log.register(job("web", 1));
         log.must(status(1, 1, bad));
-        let asked = vec![placement(&log, "web", 0, 1)];
-        assert_eq!(log.apply_plan("web", asked, Vec::new()), [alloc_id(1)]);
+        let requested = vec![placement(&log, "web", 0, 1)];
+        assert_eq!(log.apply_plan("web", requested, Vec::new()), [alloc_id(1)]);
     }
 }
 
@@ -356,7 +356,7 @@ fn only_a_down_node_has_its_allocations_declared_lost() {
 }
 
 #[test]
-fn of_many_evaluations_the_oldest_and_the_newest_stay_until_a_plan_covers_them() {
+fn only_the_oldest_and_newest_evaluations_stay_pending() {
     let mut log = Log::running();
     let evals: Vec<Evaluation> = (0..4).map(|_| log.new_eval("web")).collect();
     for eval in &evals {
@@ -382,25 +382,25 @@ fn of_many_evaluations_the_oldest_and_the_newest_stay_until_a_plan_covers_them()
 }
 
 #[test]
-fn what_a_canceled_evaluation_was_asked_for_passes_to_the_newest_one() {
+fn the_newest_evaluation_inherits_requests_of_canceled_ones() {
     for (level, passes) in [(7, false), (8, true)] {
         let mut log = Log::running();
         log.must(Command::SetFeatureLevel { level });
         let in_progress = log.new_eval("web");
-        let retries = Evaluation { retries_failed: true, ..log.new_eval("web") };
-        let moves = Evaluation { moving: vec![alloc_id(1)], ..log.new_eval("web") };
+        let retries = Evaluation { force_reschedule: true, ..log.new_eval("web") };
+        let moves = Evaluation { rebalance_allocs: vec![alloc_id(1)], ..log.new_eval("web") };
         let newest = log.new_eval("web");
         let id = newest.id;
         for eval in [in_progress, retries, moves, newest] {
             log.must(Command::UpsertEvals(vec![eval]));
         }
         let newest = log.state.eval(id).unwrap();
-        assert_eq!((newest.retries_failed, newest.moving.contains(&alloc_id(1))), (passes, passes));
+        assert_eq!((newest.force_reschedule, newest.rebalance_allocs.contains(&alloc_id(1))), (passes, passes));
     }
 }
 
 #[test]
-fn a_job_comes_with_its_first_plan_unless_somebody_changed_it_before() {
+fn place_job_applies_its_plan_unless_the_job_changed() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     let seen = log.state.index();
@@ -420,7 +420,7 @@ fn a_job_comes_with_its_first_plan_unless_somebody_changed_it_before() {
 }
 
 #[test]
-fn of_a_plan_for_an_older_job_nothing_takes_effect() {
+fn a_plan_for_an_older_job_version_has_no_effect() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.register(job("web", 2));
@@ -476,7 +476,7 @@ fn a_node_that_was_full_before_the_level_gets_its_further_block_with_it() {
 }
 
 #[test]
-fn blocks_are_left_for_nodes_that_are_yet_to_come() {
+fn half_of_the_blocks_are_reserved_for_new_nodes() {
     let mut log = Log::default();
     log.must(bootstrap("10.64.0.0/24", "10.43.0.0/16"));
     log.must(Command::SetFeatureLevel { level: 4 });
@@ -491,7 +491,7 @@ fn blocks_are_left_for_nodes_that_are_yet_to_come() {
 }
 
 #[test]
-fn a_plan_in_parts_concludes_its_evaluation_with_the_last() {
+fn a_split_plan_completes_its_evaluation_with_the_last_part() {
     let mut log = Log::ready();
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.register(job("web", 2));
@@ -499,7 +499,7 @@ fn a_plan_in_parts_concludes_its_evaluation_with_the_last() {
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     for (slot, goes_on, status) in [(0, true, EvalStatus::Pending), (1, false, EvalStatus::Complete)] {
         let placed = placement(&log, "web", slot, 1 + u128::from(slot));
-        let plan = Plan { goes_on, ..plan_of(&eval, vec![placed], Vec::new()) };
+        let plan = Plan { is_partial: goes_on, ..plan_of(&eval, vec![placed], Vec::new()) };
         log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
         assert_eq!(log.state.eval(eval.id).unwrap().status, status);
     }
@@ -519,7 +519,7 @@ fn delayed_evaluations_stay_beside_immediate_ones() {
 }
 
 #[test]
-fn a_blocked_evaluation_takes_a_plan_when_there_is_room_again() {
+fn a_blocked_evaluation_accepts_a_plan_when_capacity_is_free() {
     let mut log = Log::running();
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
@@ -548,7 +548,7 @@ fn reports_need_the_newest_epoch_and_their_own_allocations() {
 }
 
 #[test]
-fn an_end_is_final() {
+fn a_terminal_status_is_final() {
     let mut log = Log::running();
     log.report(1, ClientStatus::Failed);
     let running = update(&log, 1, ClientStatus::Running);
@@ -557,12 +557,12 @@ fn an_end_is_final() {
 }
 
 #[test]
-fn cni_plugins_give_addresses_outside_of_the_mesh() {
+fn cni_addresses_must_be_outside_the_overlay() {
     let log = Log::running();
     let (mut alloc, node) = (Allocation::clone(log.state.alloc(alloc_id(1)).unwrap()), node(1, "n1"));
     let network = model::Network::of(model::NetworkMode::Cni, Vec::new());
     Arc::make_mut(&mut alloc.job).groups[0].network = Some(network);
-    let may_have = |address: [u8; 4]| log.state.may_have(&alloc, &node, address.into());
+    let may_have = |address: [u8; 4]| log.state.is_valid_alloc_address(&alloc, &node, address.into());
     assert_eq!([[10, 9, 0, 2], [127, 0, 0, 1], [224, 0, 0, 1]].map(may_have), [true, false, false]);
 }
 
@@ -584,7 +584,7 @@ fn reports_are_limited_to_what_the_job_declares() {
 }
 
 #[test]
-fn how_a_task_ended_is_kept_once_every_server_knows_of_it() {
+fn task_exit_details_are_stored() {
     let mut log = Log::running();
     let exit = TaskExit { code: 42, signal: 0, out_of_memory: false };
     let kept = |log: &mut Log| {
@@ -667,7 +667,7 @@ fn a_groups_service_does_not_wait_for_tasks_that_end_or_come_later() {
 }
 
 #[test]
-fn a_groups_service_keeps_its_connections_while_one_of_several_tasks_begins_anew() {
+fn a_group_service_keeps_its_connections_while_one_task_restarts() {
     let mut web = job("web", 1);
     let shipper = model::Task { name: "shipper".to_owned(), ..web.groups[0].tasks[0].clone() };
     web.groups[0].tasks.push(shipper);
@@ -691,7 +691,7 @@ fn a_groups_service_keeps_its_connections_while_one_of_several_tasks_begins_anew
 }
 
 #[test]
-fn the_ports_that_jobs_declare_are_told_without_an_instance() {
+fn declared_ports_are_routed_without_instances() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 4 });
     let mut routing = crate::Routing::default();
@@ -701,8 +701,8 @@ fn the_ports_that_jobs_declare_are_told_without_an_instance() {
         dns.groups[0].services[0].meta.extend(vip_port.map(|port| ("vip_port".to_owned(), port.to_owned())));
         log.register(dns.clone());
         assert_eq!(log.state.routing_generation().0, log.state.index().0);
-        routing.follow(&log.state);
-        let declared = model::VipPort { port: expected, takes_datagrams: true };
+        routing.update(&log.state);
+        let declared = model::VipPort { port: expected, accepts_udp: true };
         assert_eq!(routing.state().services["dns"].ports, [declared]);
     }
 }
@@ -728,18 +728,18 @@ fn canaries_have_tags_and_meta_of_their_own() {
 }
 
 #[test]
-fn a_service_may_be_told_at_its_node_while_the_mesh_leads_to_the_allocation() {
+fn address_mode_host_advertises_the_node_but_routes_to_the_allocation() {
     let mut web = job("web", 1);
     web.groups[0].services[0].address_mode = AddressMode::Host;
     let log = Log::running_job(web);
     let (instance, alloc) = (log.state.instances().next().expect("runs"), log.state.allocs().next().expect("is there"));
     let node = log.state.node(alloc.node_id).expect("is there");
     assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080));
-    assert_eq!(instance.told_at(), SocketAddr::new(node.address, alloc.ports[0].host_port));
+    assert_eq!(instance.advertised_addr(), SocketAddr::new(node.address, alloc.ports[0].host_port));
 }
 
 #[test]
-fn a_service_is_told_at_the_address_that_it_names_unless_its_node_has_none() {
+fn an_explicit_address_is_advertised_if_it_resolves_on_the_node() {
     let told_at = |address: &str, key: &str| {
         let mut web = job("web", 1);
         web.groups[0].services[0].address = Some(address.to_owned());
@@ -749,7 +749,7 @@ fn a_service_is_told_at_the_address_that_it_names_unless_its_node_has_none() {
         }
         let state = Catalog::from_image(image);
         let (instance, alloc) = (state.instances().next().expect("runs"), state.allocs().next().expect("is there"));
-        let at = instance.told_at();
+        let at = instance.advertised_addr();
         assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080), "the mesh leads there");
         (at.ip().to_string(), at.port() == alloc.ports[0].host_port)
     };
@@ -760,7 +760,7 @@ fn a_service_is_told_at_the_address_that_it_names_unless_its_node_has_none() {
 }
 
 #[test]
-fn a_service_has_further_addresses_with_its_own_port_or_others() {
+fn tagged_addresses_default_to_the_service_port() {
     let mut web = job("web", 1);
     let chosen = [("wan", "192.0.2.1"), ("dns", "${node.unique.name}:53"), ("gone", "${attr.none}")];
     web.groups[0].services[0].tagged_addresses = chosen.map(|(name, text)| (name.to_owned(), text.to_owned())).into();
@@ -773,7 +773,7 @@ fn a_service_has_further_addresses_with_its_own_port_or_others() {
 }
 
 #[test]
-fn tags_and_meta_are_filled_in_for_each_allocation() {
+fn tags_and_meta_are_interpolated_per_allocation() {
     let mut web = job("web", 1);
     web.meta.insert("host".to_owned(), "shop.example".to_owned());
     let service = &mut web.groups[0].services[0];
@@ -813,17 +813,17 @@ fn the_routing_generation_moves_only_when_routing_does() {
 }
 
 #[test]
-fn agents_hear_whose_allocations_are_while_a_service_wants_intentions_enforced() {
+fn routing_includes_allocations_while_intentions_are_enforced() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     let mut routing = crate::Routing::default();
-    let mut told = |log: &Log| -> Vec<(String, Vec<u16>)> {
-        routing.follow(&log.state);
+    let mut advertised = |log: &Log| -> Vec<(String, Vec<u16>)> {
+        routing.update(&log.state);
         assert_eq!(*routing.state(), log.state.routing(), "followed or made anew");
         let allocs = routing.state().allocs.values();
         allocs.map(|one| (one.services.join(","), one.guarded.iter().map(|one| one.port).collect())).collect()
     };
-    assert_eq!(told(&log), []);
+    assert_eq!(advertised(&log), []);
     let mut db = job("db", 1);
     db.groups[0].services[0].meta.insert("mesh.intentions".to_owned(), "enforce".to_owned());
     log.register(db);
@@ -833,10 +833,10 @@ fn agents_hear_whose_allocations_are_while_a_service_wants_intentions_enforced()
     // Its tasks do not run yet.
     log.update(1, vec![update(&log, 2, ClientStatus::Pending)]);
     assert_eq!(log.state.routing_generation().0, log.state.index().0);
-    assert_eq!(told(&log), [("web".to_owned(), vec![]), ("db".to_owned(), vec![8080])]);
+    assert_eq!(advertised(&log), [("web".to_owned(), vec![]), ("db".to_owned(), vec![8080])]);
     log.report(2, ClientStatus::Complete);
     assert_eq!(log.state.routing_generation().0, log.state.index().0);
-    assert_eq!(told(&log), []);
+    assert_eq!(advertised(&log), []);
 }
 
 #[test]
@@ -847,7 +847,7 @@ fn a_check_moves_the_index_of_health_and_not_the_routing() {
     report.checks.iter_mut().for_each(|(_, check)| check.output = "slow".to_owned());
     log.update(1, vec![report]);
     assert_eq!((log.state.health_index("web"), log.state.checks_index()), (log.state.index(), log.state.index()));
-    assert_eq!(log.state.checked_since(&before).collect::<Vec<_>>(), ["web"]);
+    assert_eq!(log.state.health_changed_since(&before).collect::<Vec<_>>(), ["web"]);
     assert_eq!(
         (log.state.routing_generation(), log.state.image().tables.len()),
         (routing, before.image().tables.len())
@@ -860,7 +860,7 @@ fn a_check_moves_the_index_of_health_and_not_the_routing() {
     let before = log.state.clone();
     let meta = BTreeMap::from([("rack".to_owned(), "2".to_owned())]);
     log.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), meta, ..node(1, "n1") })));
-    assert_eq!(log.state.checked_since(&before).collect::<Vec<_>>(), ["web"]);
+    assert_eq!(log.state.health_changed_since(&before).collect::<Vec<_>>(), ["web"]);
 }
 
 #[test]
@@ -891,7 +891,7 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
     let mut n1 = node(1, "n1");
     n1.inventory.networks.insert("public".to_owned(), network);
     for (mode, expected) in [
-        (NetworkMode::Host, (public, 443, InstanceNetwork::Outside, None)),
+        (NetworkMode::Host, (public, 443, InstanceNetwork::External, None)),
         (NetworkMode::Bridge, ([10, 64, 0, 5].into(), 8443, InstanceNetwork::Bridge, Some((public, 443).into()))),
     ] {
         let mut log = Log::ready();
@@ -907,11 +907,15 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
         log.register(job);
         let port = |address| model::AllocatedPort { label: "http".to_owned(), host_port: 443, to: 8443, address };
         let at = |address, id| Allocation { ports: vec![port(address)], ..placement(&log, "web", 0, id) };
-        let asked = vec![at(None, 1), at(Some([203, 0, 113, 8].into()), 2), at(Some(public), 3)];
-        assert_eq!(log.apply_plan("web", asked, Vec::new()), [1, 2].map(alloc_id), "the network has another address");
+        let requested = vec![at(None, 1), at(Some([203, 0, 113, 8].into()), 2), at(Some(public), 3)];
+        assert_eq!(
+            log.apply_plan("web", requested, Vec::new()),
+            [1, 2].map(alloc_id),
+            "the network has another address"
+        );
         log.report(3, ClientStatus::Running);
         let found = log.state.instances().next().unwrap();
-        assert_eq!((found.address, found.port, found.network, found.told_at), expected);
+        assert_eq!((found.address, found.port, found.network, found.advertised_addr), expected);
     }
 }
 
@@ -930,11 +934,11 @@ fn a_service_keeps_its_address() {
 }
 
 #[test]
-fn who_was_told_more_than_a_recovered_state_knew_takes_it_as_newer() {
+fn a_recovered_state_has_a_newer_generation_than_agents_saw() {
     let mut log = Log::running();
     let known = log.state.routing();
     let later = Index(1 << 32);
-    log.state.leap_to(later);
+    log.state.advance_indexes_to(later);
     let mut state = Catalog::from_image(log.state.image());
     assert_eq!((state.index(), state.routing_generation().0), (later, later.0));
     assert_eq!((state.routing().services, state.table_index(Table::Jobs)), (known.services, later));
@@ -943,23 +947,23 @@ fn who_was_told_more_than_a_recovered_state_knew_takes_it_as_newer() {
 }
 
 #[test]
-fn an_address_that_was_given_since_a_snapshot_is_no_other_services_after_it_is_restored() {
+fn a_restore_does_not_reassign_newer_vips() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: 4 });
     let image = Box::new(log.state.image());
     log.register(job("late", 1));
-    let given = log.state.vip("late");
+    let assigned = log.state.vip("late");
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
     log.register(job("new", 1));
-    assert!(given.is_some() && log.state.vip("new") != given);
+    assert!(assigned.is_some() && log.state.vip("new") != assigned);
     log.register(job("late", 1));
-    assert_eq!(log.state.vip("late"), given);
+    assert_eq!(log.state.vip("late"), assigned);
 }
 
 /// A catalog into which snapshots of other clusters can be restored.
 fn heir() -> Log {
     let mut log = Log::default();
-    let authority = Authority { certificate_der: vec![7], sealed_key: vec![2] };
+    let authority = CertificateAuthority { certificate_der: vec![7], sealed_key: vec![2] };
     let (alloc_range, vip_range) = ("10.64.0.0/11".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
     log.must(Command::Bootstrap { authority, alloc_range, vip_range });
     log.must(Command::SetFeatureLevel { level: 4 });
@@ -971,11 +975,11 @@ fn restore(from: &Log) -> Command {
 }
 
 fn standing(log: &Log, n: u128) -> (NodeStatus, bool) {
-    (log.state.node(node_id(n)).unwrap().status, log.state.is_awaited(node_id(n)))
+    (log.state.node(node_id(n)).unwrap().status, log.state.is_awaiting_rejoin(node_id(n)))
 }
 
 #[test]
-fn what_runs_in_a_lost_cluster_goes_on_in_the_one_that_its_state_is_restored_into() {
+fn allocations_survive_a_restore_into_a_new_cluster() {
     let (mut lost, mut heir) = (Log::running(), heir());
     lost.must(Command::RegisterNode(Box::new(node(2, "n2"))));
     lost.must(status(2, 1, NodeStatus::Down));
@@ -991,7 +995,7 @@ fn what_runs_in_a_lost_cluster_goes_on_in_the_one_that_its_state_is_restored_int
 }
 
 #[test]
-fn nodes_of_a_snapshot_that_cannot_come_are_not_awaited() {
+fn restored_nodes_that_cannot_rejoin_are_not_awaited() {
     let (mut lost, mut heir, mut same) = (Log::ready(), heir(), Log::ready());
     ["n1", "n2"]
         .into_iter()
@@ -1006,7 +1010,7 @@ fn nodes_of_a_snapshot_that_cannot_come_are_not_awaited() {
 }
 
 #[test]
-fn a_full_range_takes_addresses_from_names_that_are_gone() {
+fn a_full_vip_range_reclaims_unused_vips() {
     let mut log = Log::default();
     log.must(bootstrap("10.64.0.0/11", "10.43.0.0/30"));
     log.register(job("one", 0));
@@ -1020,7 +1024,7 @@ fn a_full_range_takes_addresses_from_names_that_are_gone() {
 }
 
 #[test]
-fn a_full_range_takes_no_address_from_the_job_that_needs_room() {
+fn a_full_vip_range_keeps_the_vips_of_the_registering_job() {
     let mut log = Log::default();
     log.must(bootstrap("10.64.0.0/11", "10.43.0.0/30"));
     log.must(Command::SetFeatureLevel { level: 4 });
@@ -1037,7 +1041,7 @@ fn a_full_range_takes_no_address_from_the_job_that_needs_room() {
 }
 
 #[test]
-fn a_service_is_found_in_any_case_and_the_one_that_is_written_so_first() {
+fn service_lookup_ignores_case_but_prefers_an_exact_match() {
     let mut web = job("web", 1);
     web.groups[0].services[0].name = "Web".to_owned();
     let mut log = Log::running_job(web);
@@ -1068,8 +1072,8 @@ fn plan_of(eval: &Evaluation, placements: Vec<Allocation>, stops: Vec<PlannedSto
         job_id: eval.job_id.clone(),
         // As if the plan were made from the newest state.
         snapshot_index: Index(u64::MAX),
-        goes_on: false,
-        victims: Vec::new(),
+        is_partial: false,
+        preemption_evals: Vec::new(),
         stops,
         placements,
         in_place: Vec::new(),
@@ -1085,7 +1089,7 @@ fn update(log: &Log, id: u128, client: ClientStatus) -> AllocUpdate {
 }
 
 #[test]
-fn an_old_signing_key_is_spent_when_every_allocation_of_its_time_has_ended() {
+fn a_signing_key_is_unused_once_its_allocations_have_ended() {
     let mut log = Log::running();
     let add = |id: &str, replaced: Option<&str>| {
         let key = SigningKey {
@@ -1104,9 +1108,9 @@ fn an_old_signing_key_is_spent_when_every_allocation_of_its_time_has_ended() {
     log.register(job("web", 2));
     let second = placement(&log, "web", 1, 2);
     log.apply_plan("web", vec![second], Vec::new());
-    assert_eq!(log.state.spent_signing_keys(), Vec::<String>::new());
+    assert_eq!(log.state.unused_signing_keys(), Vec::<String>::new());
     log.report(1, ClientStatus::Complete);
-    assert_eq!(log.state.spent_signing_keys(), ["a"]);
+    assert_eq!(log.state.unused_signing_keys(), ["a"]);
     log.refused(remove("b"));
     log.must(remove("a"));
     let restored = Catalog::from_image(log.state.image());
@@ -1266,7 +1270,7 @@ fn each_version_keeps_the_file_that_it_was_submitted_as() {
 
     // A failed deployment registers an old version again.
     let known = &log.state.jobs[&id];
-    let reverted = crate::jobs::registered_again(known, &known.versions[2], Index(100), model::FEATURE_LEVEL);
+    let reverted = crate::jobs::reregister(known, &known.versions[2], Index(100), model::FEATURE_LEVEL);
     assert_eq!(reverted.sources[&reverted.newest().version].text, "a");
 
     log.register(job("web", 3));
@@ -1278,7 +1282,7 @@ fn each_version_keeps_the_file_that_it_was_submitted_as() {
 }
 
 #[test]
-fn what_has_ended_is_forgotten_in_time_and_what_matters_stays() {
+fn gc_removes_old_terminal_objects_and_keeps_needed_ones() {
     let mut log = Log::running();
     log.register(Job { kind: JobKind::Batch, ..job("once", 1) });
     let placed = placement(&log, "once", 0, 50);
@@ -1312,7 +1316,7 @@ fn what_has_ended_is_forgotten_in_time_and_what_matters_stays() {
 }
 
 #[test]
-fn what_a_system_job_had_on_a_node_is_forgotten_after_the_node() {
+fn system_allocations_are_collected_after_their_node() {
     let mut log = Log::running_job(Job { kind: JobKind::System, ..job("web", 1) });
     log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     log.report(1, ClientStatus::Complete);
@@ -1346,7 +1350,7 @@ fn a_job_that_has_ended_is_kept_while_others_depend_on_it() {
 }
 
 #[test]
-fn the_allocation_that_did_the_work_is_kept_although_a_newer_one_had_its_place() {
+fn a_completed_allocation_is_kept_despite_a_newer_replacement() {
     // Many replacements are of work that was changed since.
     for (level, newest, is_kept) in [(7, 52, false), (8, 52, true), (8, 90, false)] {
         let mut log = Log::running();
@@ -1371,7 +1375,7 @@ fn the_allocation_that_did_the_work_is_kept_although_a_newer_one_had_its_place()
 }
 
 #[test]
-fn a_job_and_a_node_show_when_something_of_them_was_removed() {
+fn removals_advance_job_and_node_indexes() {
     let mut log = Log::running();
     log.register(Job { kind: JobKind::Batch, ..job("once", 1) });
     let placed = placement(&log, "once", 0, 50);
@@ -1392,7 +1396,7 @@ fn a_job_and_a_node_show_when_something_of_them_was_removed() {
 }
 
 #[test]
-fn the_oldest_goes_before_its_time_when_too_much_has_ended() {
+fn retention_shrinks_when_too_many_objects_are_terminal() {
     let mut log = Log::running();
     for number in 0..3 {
         let name = format!("once{number}");
@@ -1403,7 +1407,7 @@ fn the_oldest_goes_before_its_time_when_too_much_has_ended() {
         log.report(50 + number, ClientStatus::Complete);
     }
     let (now, all) = (Timestamp::from_secs(log.now), Retention::DEFAULT);
-    let kept = |jobs, allocs| log.state.shortened(now, all, crate::garbage::Kept { jobs, allocs });
+    let kept = |jobs, allocs| log.state.capped_retention(now, all, crate::gc::RetainedMax { jobs, allocs });
     assert_eq!(kept(3, 3), all);
     assert_eq!(kept(1, 3), Retention { job: Duration::from_secs(60), ..all });
     let minutes = Duration::from_secs(120);
@@ -1411,7 +1415,7 @@ fn the_oldest_goes_before_its_time_when_too_much_has_ended() {
 }
 
 #[test]
-fn garbage_that_came_to_matter_in_between_stays() {
+fn gc_rechecks_candidates_on_apply() {
     let mut log = Log::running();
     log.deregister("web", false);
     log.report(1, ClientStatus::Complete);
@@ -1431,7 +1435,7 @@ fn garbage_that_came_to_matter_in_between_stays() {
 }
 
 #[test]
-fn only_what_is_clearly_less_important_makes_room() {
+fn preemption_requires_a_priority_gap() {
     let mut log = Log::running();
     log.register(Job { priority: 59, ..job("peer", 1) });
     log.register(Job { priority: 60, ..job("boss", 1) });
@@ -1441,7 +1445,7 @@ fn only_what_is_clearly_less_important_makes_room() {
     let eval = log.new_eval("boss");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
     let victims = vec![log.new_eval("web")];
-    let plan = Plan { victims: victims.clone(), ..plan_of(&eval, Vec::new(), stop()) };
+    let plan = Plan { preemption_evals: victims.clone(), ..plan_of(&eval, Vec::new(), stop()) };
     assert_eq!(log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None }).dropped, []);
     assert_eq!(log.state.alloc(alloc_id(1)).unwrap().desired, DesiredStatus::Stop);
     assert_eq!(log.state.eval(victims[0].id).unwrap().status, EvalStatus::Pending);

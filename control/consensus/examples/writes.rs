@@ -10,7 +10,7 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
-use consensus::{Config, Frozen, Raft, RestoreError, Role, StateMachine, Transport};
+use consensus::{Config, Raft, RestoreError, Role, SnapshotWriter, StateMachine, Transport};
 
 struct Alone;
 
@@ -26,7 +26,7 @@ impl StateMachine for Counter {
         Vec::new()
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotWriter {
         let count = self.0;
         Box::new(move |to| to.write_all(&count.to_le_bytes()))
     }

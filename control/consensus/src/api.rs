@@ -72,14 +72,14 @@ impl Config {
             apply_bytes_max: 32 << 20,
             proposal_bytes_max: 2 << 20,
             lease_reads: false,
-            on_fatal: Arc::new(end_process),
+            on_fatal: Arc::new(abort),
         }
     }
 }
 
 /// Aborts instead of unwinding: while unwinding, other threads could still acknowledge entries that
 /// may not be on disk.
-fn end_process(reason: &str) {
+fn abort(reason: &str) {
     tracing::error!(reason, "consensus cannot go on");
     eprintln!("meshctl: consensus cannot go on: {reason}");
     std::process::abort();
@@ -92,7 +92,7 @@ pub type Watcher = Box<dyn Fn(&Status) + Send>;
 /// block; a full queue drops the message.
 ///
 /// A message for which [`crate::is_snapshot`] is true must be accompanied by its state: read it
-/// with [`crate::Raft::state_behind`] on the sender and store it with
+/// with [`crate::Raft::open_state`] on the sender and store it with
 /// [`crate::Raft::receive_state`] on the receiver.
 pub trait Transport: Send + Sync {
     fn send(&self, to: u64, message: Vec<u8>);
@@ -106,7 +106,7 @@ pub trait StateMachine: Send {
 
     /// Captures the state after the last applied entry. This should be cheap: the returned function
     /// writes the state out on another thread, while further commands are applied.
-    fn snapshot(&self) -> Frozen;
+    fn snapshot(&self) -> SnapshotWriter;
 
     /// Replaces the state by the snapshot taken at `index`. `state` must be read to its end, where its
     /// checksum is verified. An error ends the process, because continuing would diverge from the group.
@@ -114,7 +114,7 @@ pub trait StateMachine: Send {
 }
 
 /// An immutable state that can be written out, more than once if the disk had no room for it.
-pub type Frozen = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
+pub type SnapshotWriter = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// A snapshot the state machine could not read.
 #[derive(Debug, thiserror::Error)]
@@ -190,7 +190,7 @@ impl MembershipChange {
 /// Why a proposal failed. After `Dropped` and `Stopped` the command may be in the log; otherwise it is certainly not.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    #[error("this server is not the leader{}", hint(.leader))]
+    #[error("this server is not the leader{}", leader_hint(.leader))]
     NotLeader { leader: Option<u64> },
     #[error("this server's disk is full or does not answer; free some space, then try again")]
     Stalled,
@@ -212,7 +212,7 @@ pub enum ProposeError {
 /// Why a read index could not be obtained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("no leader confirmed the read in time{}", hint(.leader))]
+    #[error("no leader confirmed the read in time{}", leader_hint(.leader))]
     NoLeader { leader: Option<u64> },
     #[error("too many reads wait; try again in a moment")]
     Overloaded,
@@ -223,7 +223,7 @@ pub enum ReadError {
 /// Why the membership was not changed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    #[error("this server is not the leader{}", hint(.leader))]
+    #[error("this server is not the leader{}", leader_hint(.leader))]
     NotLeader { leader: Option<u64> },
     #[error("another membership change is still under way; wait for it")]
     Busy,
@@ -237,7 +237,7 @@ pub enum ChangeError {
     Stopped,
 }
 
-fn hint(leader: &Option<u64>) -> String {
+fn leader_hint(leader: &Option<u64>) -> String {
     match leader {
         Some(id) => format!("; server {id} is"),
         None => "; there is none at the moment, try again".to_owned(),

@@ -8,7 +8,7 @@ use std::sync::mpsc::Receiver;
 
 use crate::api::{ChangeError, Committed, OnFatal, ProposeError, ReadError, StateMachine};
 use crate::core::{Applied, Payload, Position};
-use crate::driver::{Answer, Input};
+use crate::driver::{Input, Responder};
 use crate::inbox::Inbox;
 use crate::raft::spawn;
 use crate::store::StateReader;
@@ -19,7 +19,7 @@ pub(crate) enum Work {
     Apply { entries: Vec<(Applied, Option<Waiter>)>, bytes: Backlog },
     Restore { index: u64, state: StateReader },
     Snapshot { at: Position },
-    Read { index: u64, readers: Vec<Answer<u64, ReadError>> },
+    Read { index: u64, readers: Vec<Responder<u64, ReadError>> },
 }
 
 /// Counts entries towards the bytes that wait for the state machine, until it is dropped.
@@ -32,7 +32,7 @@ impl Backlog {
     pub(crate) fn new(entries: &[Applied], total: &Arc<AtomicUsize>) -> Backlog {
         let size = |entry: &Applied| match &entry.payload {
             Payload::Command(data) => data.len() + ENTRY_BYTES,
-            Payload::Nothing | Payload::Membership => ENTRY_BYTES,
+            Payload::Noop | Payload::Membership => ENTRY_BYTES,
         };
         let bytes = entries.iter().map(size).sum();
         total.fetch_add(bytes, Ordering::Relaxed);
@@ -51,16 +51,16 @@ const ENTRY_BYTES: usize = 64;
 
 /// The caller that waits for an entry to be applied.
 pub(crate) enum Waiter {
-    Command(Answer<Committed, ProposeError>),
-    Change(Answer<u64, ChangeError>),
+    Command(Responder<Committed, ProposeError>),
+    Change(Responder<u64, ChangeError>),
 }
 
 impl Waiter {
     /// Answers that leadership was lost. Whether the entry is committed is up to the next leader.
     pub(crate) fn drop_unknown(self) {
         match self {
-            Waiter::Command(answer) => answer.give(Err(ProposeError::Dropped)),
-            Waiter::Change(answer) => answer.give(Err(ChangeError::Dropped)),
+            Waiter::Command(answer) => answer.send(Err(ProposeError::Dropped)),
+            Waiter::Change(answer) => answer.send(Err(ChangeError::Dropped)),
         }
     }
 }
@@ -70,7 +70,7 @@ const SNAPSHOT_NICENESS: i32 = 10;
 
 /// Lowers the calling thread's priority. Callers wait for commands but not for snapshots, and
 /// writing out a large state would otherwise take seconds of processor time from them.
-fn step_back() {
+fn lower_priority() {
     // On Linux this changes only the calling thread, and lowering one's own priority is always permitted.
     let _ = rustix::process::setpriority_process(None, SNAPSHOT_NICENESS);
 }
@@ -81,13 +81,13 @@ pub(crate) struct Applier {
     pub(crate) applied: Arc<AtomicU64>,
     pub(crate) driver: Inbox,
     pub(crate) on_fatal: OnFatal,
-    pub(crate) readers: BTreeMap<u64, Vec<Answer<u64, ReadError>>>,
+    pub(crate) readers: BTreeMap<u64, Vec<Responder<u64, ReadError>>>,
 }
 
 impl Applier {
     /// Runs until all senders are gone or the state machine rejects a snapshot.
-    pub(crate) fn run(mut self, works: Receiver<Work>) {
-        for work in works {
+    pub(crate) fn run(mut self, queue: Receiver<Work>) {
+        for work in queue {
             if !self.perform(work) {
                 return self.driver.post(Input::Stop);
             }
@@ -112,14 +112,14 @@ impl Applier {
         let index = entry.index;
         let response = match &entry.payload {
             Payload::Command(data) => self.machine.apply(index, data),
-            Payload::Nothing | Payload::Membership => Vec::new(),
+            Payload::Noop | Payload::Membership => Vec::new(),
         };
         self.applied.store(index, Ordering::Release);
         match waiter {
-            Some(Waiter::Command(answer)) => answer.give(Ok(Committed { index, response })),
+            Some(Waiter::Command(answer)) => answer.send(Ok(Committed { index, response })),
             // raft-rs replaces a membership change that it cannot accept yet by an empty entry.
-            Some(Waiter::Change(answer)) if entry.payload == Payload::Nothing => answer.give(Err(ChangeError::Busy)),
-            Some(Waiter::Change(answer)) => answer.give(Ok(index)),
+            Some(Waiter::Change(answer)) if entry.payload == Payload::Noop => answer.send(Err(ChangeError::Busy)),
+            Some(Waiter::Change(answer)) => answer.send(Ok(index)),
             None => {}
         }
     }
@@ -129,9 +129,9 @@ impl Applier {
     fn snapshot(&self, at: Position) -> bool {
         let (frozen, states, driver) = (self.machine.snapshot(), self.states.clone(), self.driver.clone());
         let write_out = move || {
-            step_back();
-            let stand_in = states.write_out(at, &frozen);
-            driver.post(Input::SnapshotTaken { index: at.index, stand_in });
+            lower_priority();
+            let placeholder = states.write_out(at, &frozen);
+            driver.post(Input::SnapshotTaken { index: at.index, placeholder });
         };
         match spawn("raft-snapshot", &self.on_fatal, write_out) {
             Ok(_) => true,
@@ -160,7 +160,7 @@ impl Applier {
         let applied = self.applied.load(Ordering::Acquire);
         let waiting = self.readers.split_off(&(applied + 1));
         for (index, readers) in std::mem::replace(&mut self.readers, waiting) {
-            readers.into_iter().for_each(|answer| answer.give(Ok(index)));
+            readers.into_iter().for_each(|answer| answer.send(Ok(index)));
         }
     }
 }

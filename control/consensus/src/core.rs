@@ -9,9 +9,9 @@
 
 mod disk_space;
 mod elections;
+mod hold_back;
 mod membership;
 mod ready;
-mod spare;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -27,9 +27,9 @@ use crate::reads::Reads;
 use crate::store::{Loaded, SnapshotWrite, Write};
 use disk_space::DiskSpace;
 pub(crate) use elections::mix;
+use hold_back::HoldBack;
 use membership::{learners, voters};
-use ready::Outstanding;
-use spare::Spare;
+use ready::PendingWrite;
 
 /// Configuration of a [`Core`].
 #[derive(Clone, Debug)]
@@ -78,13 +78,13 @@ pub enum Effect {
     ReadFailed {
         reads: Vec<u64>,
     },
-    Changed(Standing),
+    Changed(GroupState),
     /// Stop the server: committed entries cannot be decoded, and continuing would diverge from the group.
     Halt {
         reason: String,
     },
     /// Stop the server for good: its disk lost what it had acknowledged, so another start must not vote.
-    Condemn {
+    DataLost {
         reason: String,
     },
 }
@@ -101,14 +101,14 @@ pub struct Applied {
 pub enum Payload {
     Command(Vec<u8>),
     /// The empty entry that starts a leader's term; the state machine ignores it.
-    Nothing,
+    Noop,
     /// A membership change, which the core has already applied.
     Membership,
 }
 
 /// Leader, role and membership as this server sees them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct GroupState {
     pub leader: Option<u64>,
     pub term: u64,
     pub role: Option<Role>,
@@ -144,7 +144,7 @@ pub struct Core {
     hard_state: HardState,
     conf_state: ConfState,
     applied: Position,
-    writes: VecDeque<Outstanding>,
+    writes: VecDeque<PendingWrite>,
     last_write: u64,
     /// The newest term for which this server's vote is on disk.
     term_on_disk: u64,
@@ -153,21 +153,21 @@ pub struct Core {
     /// when it waits.
     awaits_snapshot: BTreeMap<u64, u64>,
     /// The tick at which each member was last heard from.
-    heard: BTreeMap<u64, u64>,
+    last_contact: BTreeMap<u64, u64>,
     reads: Reads,
     lease: Lease,
     /// The leader's request to take over (`MsgTimeoutNow`), kept until no write is in progress: a
     /// candidate must be able to rely on its whole log.
-    called: Option<Message>,
-    standing: Standing,
+    timeout_now: Option<Message>,
+    group_state: GroupState,
     /// The membership that `standing` was computed from.
-    standing_members: ConfState,
+    group_state_members: ConfState,
     role_changes: u64,
     /// Number of times this server has run for election since it last knew a leader.
     candidacies: usize,
     /// The term in which the connection from that term's leader broke; 0 once the leader is heard from again.
-    hung_up_in: u64,
-    spare: Spare,
+    disconnected_in: u64,
+    hold_back: HoldBack,
     disk_space: DiskSpace,
     effects: Vec<Effect>,
 }
@@ -180,7 +180,7 @@ struct Lease {
     until: Duration,
     /// The last term in which this leader asked another server to take over. That server may be
     /// elected before the lease ends, so the lease is void in this term.
-    broken_in: u64,
+    void_in: u64,
 }
 
 /// Maximum size of the entries in one message; further entries go into another message.
@@ -198,7 +198,7 @@ impl Core {
     /// Starts from the stored state. The caller must have restored `loaded.snapshot` into the state
     /// machine already.
     pub fn new(config: CoreConfig, loaded: Loaded) -> Result<Core, CoreError> {
-        if let Some(reason) = loaded.contradiction() {
+        if let Some(reason) = loaded.inconsistency() {
             return Err(CoreError { reason: reason.to_owned() });
         }
         let hard_state = loaded.hard_state;
@@ -222,20 +222,20 @@ impl Core {
             last_write: 0,
             snapshot_wanted: None,
             awaits_snapshot: BTreeMap::new(),
-            heard: BTreeMap::new(),
+            last_contact: BTreeMap::new(),
             lease: Lease::default(),
-            called: None,
-            standing: Standing::default(),
-            standing_members: ConfState::default(),
+            timeout_now: None,
+            group_state: GroupState::default(),
+            group_state_members: ConfState::default(),
             role_changes: 0,
             candidacies: 0,
-            hung_up_in: 0,
-            spare: Spare::default(),
+            disconnected_in: 0,
+            hold_back: HoldBack::default(),
             disk_space: DiskSpace::default(),
             effects: Vec::new(),
         };
         core.draw_election_timeout();
-        core.lead_at_once_if_alone();
+        core.campaign_if_single_voter();
         Ok(core)
     }
 
@@ -250,14 +250,14 @@ impl Core {
         } else if self.writes.is_empty() {
             self.tick_without_leading();
         }
-        self.hand_over_if_disk_hangs();
-        self.hand_over_if_disk_is_full();
-        self.give_up_lost_snapshots();
+        self.transfer_if_disk_hangs();
+        self.transfer_if_disk_is_full();
+        self.expire_pending_snapshots();
         let failed = self.reads.tick(self.now);
         if !failed.is_empty() {
             self.effects.push(Effect::ReadFailed { reads: failed });
         }
-        self.settle();
+        self.update_election_timer();
     }
 
     /// Processes a message received from `sender`. A message that is malformed, claims another
@@ -265,7 +265,7 @@ impl Core {
     pub fn step(&mut self, sender: u64, bytes: &[u8]) -> Result<(), StepError> {
         let message = Message::decode(bytes).map_err(|_| StepError::Malformed)?;
         if message.from != sender {
-            return Err(StepError::NotTheSenders { from: message.from });
+            return Err(StepError::WrongSender { from: message.from });
         }
         // Peers recognize snapshots by their first bytes (see `is_snapshot`), so both ways of
         // telling must agree.
@@ -274,16 +274,16 @@ impl Core {
         }
         check(&message, self.config.id, self.term())?;
         if let Some(reason) = self.lost_entries(&message) {
-            self.effects.push(Effect::Condemn { reason });
+            self.effects.push(Effect::DataLost { reason });
             return Ok(());
         }
         if self.raw.raft.prs().get(message.from).is_some() {
-            self.heard.insert(message.from, self.now);
+            self.last_contact.insert(message.from, self.now);
         }
         // A candidate must be able to rely on its whole log, so it cannot campaign while a write is
         // in progress.
         if message.msg_type() == MessageType::MsgTimeoutNow && !self.writes.is_empty() {
-            self.called = Some(message);
+            self.timeout_now = Some(message);
             return Ok(());
         }
         // Before the last restart, this server may have promised its vote to a candidate, or a
@@ -293,11 +293,11 @@ impl Core {
             return Ok(());
         }
         self.note_disk_report(&message);
-        self.take_message(message);
+        self.step_raw(message);
         if self.leader() == Some(sender) {
-            self.hung_up_in = 0;
+            self.disconnected_in = 0;
         }
-        self.settle();
+        self.update_election_timer();
         Ok(())
     }
 
@@ -331,30 +331,30 @@ impl Core {
         if self.holds_lease(at) {
             self.effects.push(Effect::ReadReady { reads: vec![read], index: self.commit() });
         } else {
-            self.reads.ask(read, self.now, at);
+            self.reads.request(read, self.now, at);
         }
     }
 
     /// Transfers leadership to a voter that has caught up. Does nothing if this server is not the leader.
     pub fn transfer_leader(&mut self, to: u64) {
         if self.is_leader() && to != self.config.id {
-            self.lease.broken_in = self.term();
+            self.lease.void_in = self.term();
             self.raw.transfer_leader(to);
-            self.settle();
+            self.update_election_timer();
         }
     }
 
     /// Reports that the transport could not deliver a message to `peer`.
     pub fn report_unreachable(&mut self, peer: u64) {
         self.raw.report_unreachable(peer);
-        self.give_up_snapshot(peer);
+        self.fail_snapshot(peer);
     }
 
     /// Reports that the connection on which `peer` sent its messages broke, as happens when a
     /// process ends. If `peer` is the leader, the next election starts earlier.
-    pub fn report_hung_up(&mut self, peer: u64) {
+    pub fn report_disconnected(&mut self, peer: u64) {
         if self.leader() == Some(peer) {
-            self.hung_up_in = self.term();
+            self.disconnected_in = self.term();
         }
     }
 
@@ -366,11 +366,11 @@ impl Core {
             }
         }
         if self.writes.is_empty()
-            && let Some(call) = self.called.take()
+            && let Some(call) = self.timeout_now.take()
         {
             let _ = self.raw.step(call);
         }
-        self.settle();
+        self.update_election_timer();
     }
 
     /// Completes an [`Effect::TakeSnapshot`]. `data` is the state machine at `index`, or a stand-in for it.
@@ -395,7 +395,7 @@ impl Core {
             self.handle_ready();
         }
         self.want_snapshot();
-        self.note_standing();
+        self.report_group_state();
         std::mem::take(&mut self.effects)
     }
 
@@ -415,8 +415,8 @@ impl Core {
         self.raw.raft.raft_log.committed
     }
 
-    pub fn current_standing(&self) -> Standing {
-        Standing {
+    pub fn current_group_state(&self) -> GroupState {
+        GroupState {
             leader: self.leader(),
             term: self.term(),
             role: Some(self.role()),
@@ -454,7 +454,7 @@ impl Core {
     }
 
     /// Passes a message that was found valid to raft-rs.
-    fn take_message(&mut self, message: Message) {
+    fn step_raw(&mut self, message: Message) {
         let (kind, from, commit) = (message.msg_type(), message.from, self.commit());
         let has_entries = !message.entries.is_empty();
         // An error only means that the sender is no longer a member; the message itself is valid.
@@ -476,7 +476,7 @@ impl Core {
     }
 
     fn holds_lease(&self, at: Duration) -> bool {
-        let Lease { term, until, broken_in } = self.lease;
+        let Lease { term, until, void_in: broken_in } = self.lease;
         at < until && self.is_leader() && term == self.term() && broken_in != term
     }
 
@@ -515,18 +515,17 @@ impl Core {
     /// Gives up snapshots that have been on their way for too long, so that they are sent again.
     /// raft-rs waits indefinitely for the outcome of a snapshot message, which may be lost or, if
     /// the disk hung, was never sent.
-    fn give_up_lost_snapshots(&mut self) {
-        let patience = 8 * self.config.election_ticks as u64;
+    fn expire_pending_snapshots(&mut self) {
+        let timeout = 8 * self.config.election_ticks as u64;
         let members = self.raw.raft.prs().iter();
         let waiting = members.filter(|(_, progress)| progress.state == ProgressState::Snapshot).map(|(peer, _)| *peer);
         let since = |peer| (peer, self.awaits_snapshot.get(&peer).copied().unwrap_or(self.now));
         self.awaits_snapshot = waiting.map(since).collect();
-        let lost =
-            self.awaits_snapshot.iter().filter(|(_, since)| self.now - **since > patience).map(|(peer, _)| *peer);
-        lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.give_up_snapshot(peer));
+        let lost = self.awaits_snapshot.iter().filter(|(_, since)| self.now - **since > timeout).map(|(peer, _)| *peer);
+        lost.collect::<Vec<_>>().into_iter().for_each(|peer| self.fail_snapshot(peer));
     }
 
-    fn give_up_snapshot(&mut self, peer: u64) {
+    fn fail_snapshot(&mut self, peer: u64) {
         self.awaits_snapshot.remove(&peer);
         self.raw.report_snapshot(peer, SnapshotStatus::Failure);
     }
@@ -541,9 +540,9 @@ impl Core {
     }
 
     fn on_read_state(&mut self, context: &[u8], index: u64) {
-        let Some((reads, asked_at)) = self.reads.answer(context) else { return };
+        let Some((reads, requested_at)) = self.reads.answer(context) else { return };
         if self.is_leader() && self.config.lease > Duration::ZERO {
-            let until = self.lease.until.max(asked_at + self.config.lease);
+            let until = self.lease.until.max(requested_at + self.config.lease);
             self.lease = Lease { term: self.term(), until, ..self.lease };
         }
         if !reads.is_empty() {
@@ -553,15 +552,15 @@ impl Core {
 
     /// Reports changes of leader, term, role or membership. Runs after every event, so it builds
     /// the member lists only if something changed.
-    fn note_standing(&mut self) {
-        let Standing { leader, term, role, .. } = self.standing;
+    fn report_group_state(&mut self) {
+        let GroupState { leader, term, role, .. } = self.group_state;
         let is_known = (leader, term, role) == (self.leader(), self.term(), Some(self.role()));
-        if is_known && self.standing_members == self.conf_state {
+        if is_known && self.group_state_members == self.conf_state {
             return;
         }
-        self.standing = self.current_standing();
-        self.standing_members = self.conf_state.clone();
-        self.effects.push(Effect::Changed(self.standing.clone()));
+        self.group_state = self.current_group_state();
+        self.group_state_members = self.conf_state.clone();
+        self.effects.push(Effect::Changed(self.group_state.clone()));
     }
 }
 
@@ -574,7 +573,7 @@ pub fn is_snapshot(message: &[u8]) -> bool {
 
 /// Whether an encoded message is a heartbeat, a vote, or the answer to one. A leader that cannot exchange these in time is
 /// replaced.
-pub fn is_of_leadership(message: &[u8]) -> bool {
+pub fn is_leadership_message(message: &[u8]) -> bool {
     let kinds = [
         MessageType::MsgHeartbeat,
         MessageType::MsgHeartbeatResponse,

@@ -14,69 +14,69 @@ use crate::api::{
     Transport, Watcher,
 };
 use crate::applier::{Backlog, Waiter, Work};
-use crate::core::{Applied, Core, Effect, Position, Standing, is_append, is_snapshot};
+use crate::batching::{Batching, Load};
+use crate::core::{Applied, Core, Effect, GroupState, Position, is_append, is_snapshot};
 use crate::io::with_cause;
-use crate::pace::{Load, Pace};
-use crate::raft::Signs;
+use crate::raft::Health;
 use crate::store::Write;
-use crate::store::states::{StateFiles, described};
+use crate::store::states::{StateFiles, describe_snapshot};
 
 pub(crate) enum Input {
-    Propose { command: Vec<u8>, answer: Answer<Committed, ProposeError> },
-    Read { answer: Answer<u64, ReadError> },
-    Change { changes: Vec<MembershipChange>, answer: Answer<u64, ChangeError> },
-    MayChange { changes: Vec<MembershipChange>, answer: Answer<(), ChangeError> },
-    Peers { answer: Answer<Vec<PeerState>, ReadError> },
-    Step { sender: u64, message: Vec<u8>, place: Place },
+    Propose { command: Vec<u8>, reply: Responder<Committed, ProposeError> },
+    Read { reply: Responder<u64, ReadError> },
+    Change { changes: Vec<MembershipChange>, reply: Responder<u64, ChangeError> },
+    MayChange { changes: Vec<MembershipChange>, reply: Responder<(), ChangeError> },
+    Peers { reply: Responder<Vec<PeerState>, ReadError> },
+    Step { sender: u64, message: Vec<u8>, permit: Permit },
     Unreachable(u64),
-    HungUp(u64),
+    Disconnected(u64),
     Waiting(u64),
     TransferLeader(u64),
     Subscribe(Watcher),
     Persisted(u64),
-    SnapshotTaken { index: u64, stand_in: Result<Vec<u8>, StoreError> },
+    SnapshotTaken { index: u64, placeholder: Result<Vec<u8>, StoreError> },
     Stop,
 }
 
 /// Sends a caller its answer. Occupies a place in the bounded queue until it is dropped.
-pub(crate) struct Answer<T, E> {
+pub(crate) struct Responder<T, E> {
     sender: oneshot::Sender<Result<T, E>>,
-    _place: Place,
+    _permit: Permit,
 }
 
-impl<T, E> Answer<T, E> {
-    pub(crate) fn new(sender: oneshot::Sender<Result<T, E>>, place: Place) -> Self {
-        Answer { sender, _place: place }
+impl<T, E> Responder<T, E> {
+    pub(crate) fn new(sender: oneshot::Sender<Result<T, E>>, permit: Permit) -> Self {
+        Responder { sender, _permit: permit }
     }
 
     /// Sends the answer. The caller may have stopped waiting, which is not an error.
-    pub(crate) fn give(self, result: Result<T, E>) {
+    pub(crate) fn send(self, result: Result<T, E>) {
         let _ = self.sender.send(result);
     }
 }
 
 /// A counting limit shared by many threads.
 #[derive(Clone)]
-pub(crate) struct Room {
-    taken: Arc<AtomicUsize>,
+pub(crate) struct Limit {
+    in_use: Arc<AtomicUsize>,
     max: usize,
 }
 
 /// One occupied place; dropping it frees the place.
-pub(crate) struct Place(Arc<AtomicUsize>);
+pub(crate) struct Permit(Arc<AtomicUsize>);
 
-impl Room {
-    pub(crate) fn new(max: usize) -> Room {
-        Room { taken: Arc::default(), max }
+impl Limit {
+    pub(crate) fn new(max: usize) -> Limit {
+        Limit { in_use: Arc::default(), max }
     }
 
-    pub(crate) fn take(&self) -> Option<Place> {
-        let place = Place(self.taken.clone());
-        (self.taken.fetch_add(1, Ordering::Relaxed) < self.max).then_some(place)
+    pub(crate) fn take(&self) -> Option<Permit> {
+        let permit = Permit(self.in_use.clone());
+        (self.in_use.fetch_add(1, Ordering::Relaxed) < self.max).then_some(permit)
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -89,37 +89,37 @@ pub(crate) struct Driver {
     pub(crate) next_tick: Instant,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) writes: Sender<Write>,
-    pub(crate) works: Sender<Work>,
+    pub(crate) apply_queue: Sender<Work>,
     pub(crate) states: StateFiles,
     /// Bytes of committed entries that wait for the state machine; limited by `apply_bytes_max`.
     pub(crate) backlog: Arc<AtomicUsize>,
     pub(crate) apply_bytes_max: usize,
     pub(crate) status: Arc<Mutex<Status>>,
     pub(crate) on_fatal: OnFatal,
-    pub(crate) pace: Pace,
+    pub(crate) batching: Batching,
     pub(crate) requests: Requests,
-    pub(crate) signs: Arc<Signs>,
+    pub(crate) health: Arc<Health>,
 }
 
 /// Callers that wait for an answer.
 #[derive(Default)]
 pub(crate) struct Requests {
     /// Commands that are not in the log yet.
-    proposals: Vec<(Vec<u8>, Answer<Committed, ProposeError>)>,
+    proposals: Vec<(Vec<u8>, Responder<Committed, ProposeError>)>,
     waiters: BTreeMap<u64, (u64, Waiter)>,
-    reads: BTreeMap<u64, Answer<u64, ReadError>>,
-    reads_asked: u64,
+    reads: BTreeMap<u64, Responder<u64, ReadError>>,
+    last_read_id: u64,
     watchers: Vec<Watcher>,
 }
 
 impl Driver {
-    /// Returns false if this server must stop. The inputs are limited by their [`Place`]s, so heartbeats stay on time.
+    /// Returns false if this server must stop. The inputs are limited by their [`Permit`]s, so heartbeats stay on time.
     pub(crate) fn round(&mut self, inputs: Vec<Input>) -> bool {
-        self.core.set_disk_full(self.signs.disk_is_full.load(Ordering::Relaxed));
+        self.core.set_disk_full(self.health.disk_is_full.load(Ordering::Relaxed));
         if !inputs.into_iter().all(|input| self.take(input)) {
             return false;
         }
-        self.pass_time();
+        self.advance_time();
         self.propose();
         // The effects may end the reason for gathering commands.
         self.perform_effects() && (!self.propose() || self.perform_effects())
@@ -127,15 +127,15 @@ impl Driver {
 
     /// When the next round is needed, even without inputs.
     pub(crate) fn due(&self) -> Instant {
-        self.pace.due().map_or(self.next_tick, |due| due.min(self.next_tick))
+        self.batching.due().map_or(self.next_tick, |due| due.min(self.next_tick))
     }
 
     /// Ends a hold and advances the clock by one tick, if they are due. After a process was suspended it still advances
     /// by only one, because it has not yet heard what happened in the meantime. Missed ticks are
     /// never made up for, so this clock can only run late.
-    fn pass_time(&mut self) {
+    fn advance_time(&mut self) {
         let (now, due) = (Instant::now(), self.next_tick);
-        if self.pace.ends_hold(now) {
+        if self.batching.ends_hold(now) {
             self.core.release();
         }
         if now >= due {
@@ -146,20 +146,20 @@ impl Driver {
 
     fn take(&mut self, input: Input) -> bool {
         match input {
-            Input::Propose { command, answer } => self.requests.proposals.push((command, answer)),
-            Input::Read { answer } => self.read(answer),
-            Input::Change { changes, answer } => self.change(&changes, answer),
-            Input::MayChange { changes, answer } => answer.give(self.core.may_change(&changes)),
-            Input::Peers { answer } => answer.give(Ok(self.core.peers(self.tick))),
-            Input::Step { sender, message, place } => self.step(sender, &message, place),
+            Input::Propose { command, reply } => self.requests.proposals.push((command, reply)),
+            Input::Read { reply } => self.read(reply),
+            Input::Change { changes, reply } => self.change(&changes, reply),
+            Input::MayChange { changes, reply } => reply.send(self.core.may_change(&changes)),
+            Input::Peers { reply } => reply.send(Ok(self.core.peers(self.tick))),
+            Input::Step { sender, message, permit } => self.step(sender, &message, permit),
             Input::Unreachable(peer) => self.core.report_unreachable(peer),
-            Input::HungUp(peer) => self.core.report_hung_up(peer),
+            Input::Disconnected(peer) => self.core.report_disconnected(peer),
             Input::Waiting(peer) => self.core.report_waiting(peer),
             Input::TransferLeader(to) => self.core.transfer_leader(to),
             Input::Subscribe(watcher) => self.subscribe(watcher),
             Input::Persisted(id) => self.core.persisted(id),
-            Input::SnapshotTaken { index, stand_in: Ok(data) } => self.core.snapshot_taken(index, data),
-            Input::SnapshotTaken { stand_in: Err(error), .. } => return self.fail(&error),
+            Input::SnapshotTaken { index, placeholder: Ok(data) } => self.core.snapshot_taken(index, data),
+            Input::SnapshotTaken { placeholder: Err(error), .. } => return self.fail(&error),
             Input::Stop => return false,
         }
         true
@@ -169,40 +169,40 @@ impl Driver {
     fn propose(&mut self) -> bool {
         let (gathered, uncommitted) = (self.requests.proposals.len(), self.requests.waiters.len());
         let (now, load) = (Instant::now(), Load { gathered, uncommitted, is_writing: self.core.is_writing() });
-        if gathered == 0 || self.core.is_leader() && self.pace.gathers(now, load) {
+        if gathered == 0 || self.core.is_leader() && self.batching.gathers(now, load) {
             return false;
         }
-        if self.pace.on_batch(now, load) {
+        if self.batching.on_batch(now, load) {
             self.core.hold_back();
         }
-        let (commands, answers): (Vec<_>, Vec<_>) = self.requests.proposals.drain(..).unzip();
+        let (commands, replies): (Vec<_>, Vec<_>) = self.requests.proposals.drain(..).unzip();
         match self.core.propose(commands) {
             Ok(Position { index, term }) => {
-                let waiters = (index..).zip(answers.into_iter().map(|answer| (term, Waiter::Command(answer))));
+                let waiters = (index..).zip(replies.into_iter().map(|reply| (term, Waiter::Command(reply))));
                 self.requests.waiters.extend(waiters);
             }
-            Err(refusal) => answers.into_iter().for_each(|answer| answer.give(Err(refusal.clone()))),
+            Err(refusal) => replies.into_iter().for_each(|reply| reply.send(Err(refusal.clone()))),
         }
         true
     }
 
-    fn read(&mut self, answer: Answer<u64, ReadError>) {
-        self.requests.reads_asked += 1;
-        self.requests.reads.insert(self.requests.reads_asked, answer);
-        self.core.read_index(self.requests.reads_asked, self.started.elapsed());
+    fn read(&mut self, reply: Responder<u64, ReadError>) {
+        self.requests.last_read_id += 1;
+        self.requests.reads.insert(self.requests.last_read_id, reply);
+        self.core.read_index(self.requests.last_read_id, self.started.elapsed());
     }
 
-    fn change(&mut self, changes: &[MembershipChange], answer: Answer<u64, ChangeError>) {
+    fn change(&mut self, changes: &[MembershipChange], reply: Responder<u64, ChangeError>) {
         match self.core.change(changes) {
             Ok(Position { index, term }) => {
-                self.requests.waiters.insert(index, (term, Waiter::Change(answer)));
+                self.requests.waiters.insert(index, (term, Waiter::Change(reply)));
             }
-            Err(refusal) => answer.give(Err(refusal)),
+            Err(refusal) => reply.send(Err(refusal)),
         }
     }
 
-    fn step(&mut self, sender: u64, message: &[u8], place: Place) {
-        drop(place);
+    fn step(&mut self, sender: u64, message: &[u8], permit: Permit) {
+        drop(permit);
         // A dropped append is not acknowledged, so the leader waits and repeats it after a heartbeat.
         if is_append(message) && self.backlog.load(Ordering::Relaxed) > self.apply_bytes_max {
             return;
@@ -211,7 +211,7 @@ impl Driver {
             return tracing::warn!(sender, "a snapshot was dropped: the state behind it did not come with it");
         }
         if let Err(error) = self.core.step(sender, message) {
-            let dropped = self.signs.messages_refused.fetch_add(1, Ordering::Relaxed) + 1;
+            let dropped = self.health.messages_refused.fetch_add(1, Ordering::Relaxed) + 1;
             // A peer may send any number of them.
             if dropped.is_power_of_two() {
                 tracing::warn!(sender, %error, bytes = message.len(), dropped, "a peer's message was dropped");
@@ -220,8 +220,8 @@ impl Driver {
     }
 
     fn lacks_state(&self, message: &[u8]) -> bool {
-        let (at, _) = described(message);
-        at.index > self.core.commit() && !self.states.holds(at)
+        let (at, _) = describe_snapshot(message);
+        at.index > self.core.commit() && !self.states.contains(at)
     }
 
     fn subscribe(&mut self, watcher: Watcher) {
@@ -231,9 +231,9 @@ impl Driver {
 
     /// Carries out all pending effects. Returns false if this server must stop.
     fn perform_effects(&mut self) -> bool {
-        let goes_on = self.core.take_effects().into_iter().all(|effect| self.perform(effect));
+        let continues = self.core.take_effects().into_iter().all(|effect| self.perform(effect));
         lock(&self.status).commit = self.core.commit();
-        goes_on
+        continues
     }
 
     /// Carries out one effect. Failed sends are ignored: the receiving threads end only after this
@@ -244,16 +244,16 @@ impl Driver {
             Effect::Send { to, message } => self.transport.send(to, message),
             Effect::Apply(entries) => self.apply(entries),
             Effect::Restore { at, .. } => return self.restore(at),
-            Effect::TakeSnapshot { at } => drop(self.works.send(Work::Snapshot { at })),
+            Effect::TakeSnapshot { at } => drop(self.apply_queue.send(Work::Snapshot { at })),
             Effect::ReadReady { reads, index } => self.answer_reads(&reads, index),
             Effect::ReadFailed { reads } => self.fail_reads(&reads),
-            Effect::Changed(standing) => self.on_changed(standing),
+            Effect::Changed(group_state) => self.on_changed(group_state),
             Effect::Halt { reason } => {
                 (self.on_fatal)(&reason);
                 return false;
             }
-            Effect::Condemn { reason } => {
-                if let Err(error) = self.states.condemn(&reason) {
+            Effect::DataLost { reason } => {
+                if let Err(error) = self.states.mark_data_lost(&reason) {
                     tracing::error!(error = with_cause(&error), "do not start this server again: it could vote");
                 }
                 (self.on_fatal)(&reason);
@@ -268,7 +268,7 @@ impl Driver {
     fn restore(&mut self, at: Position) -> bool {
         match self.states.read(at) {
             Ok(state) => {
-                let _ = self.works.send(Work::Restore { index: at.index, state });
+                let _ = self.apply_queue.send(Work::Restore { index: at.index, state });
                 true
             }
             Err(error) => self.fail(&error),
@@ -286,27 +286,27 @@ impl Driver {
             let waiter = self.requests.waiter(entry.index, entry.term);
             (entry, waiter)
         });
-        let _ = self.works.send(Work::Apply { entries: entries.collect(), bytes });
+        let _ = self.apply_queue.send(Work::Apply { entries: entries.collect(), bytes });
     }
 
     fn answer_reads(&mut self, reads: &[u64], index: u64) {
         let readers = reads.iter().filter_map(|read| self.requests.reads.remove(read)).collect();
-        let _ = self.works.send(Work::Read { index, readers });
+        let _ = self.apply_queue.send(Work::Read { index, readers });
     }
 
     fn fail_reads(&mut self, reads: &[u64]) {
         let leader = self.core.leader();
-        for answer in reads.iter().filter_map(|read| self.requests.reads.remove(read)) {
-            answer.give(Err(ReadError::NoLeader { leader }));
+        for reply in reads.iter().filter_map(|read| self.requests.reads.remove(read)) {
+            reply.send(Err(ReadError::NoLeader { leader }));
         }
     }
 
-    fn on_changed(&mut self, standing: Standing) {
-        if standing.role != Some(Role::Leader) || self.requests.waiters_of_other_term(standing.term) {
+    fn on_changed(&mut self, group_state: GroupState) {
+        if group_state.role != Some(Role::Leader) || self.requests.waiters_of_other_term(group_state.term) {
             let waiters = std::mem::take(&mut self.requests.waiters);
             waiters.into_values().for_each(|(_, waiter)| waiter.drop_unknown());
         }
-        put_standing(&mut lock(&self.status), standing);
+        update_status(&mut lock(&self.status), group_state);
         let status = self.current_status();
         self.requests.watchers.iter().for_each(|watcher| watcher(&status));
     }
@@ -332,12 +332,12 @@ impl Requests {
     }
 }
 
-pub(crate) fn put_standing(status: &mut Status, standing: Standing) {
-    status.leader = standing.leader;
-    status.term = standing.term;
-    status.role = standing.role.unwrap_or(Role::Learner);
-    status.voters = standing.voters;
-    status.learners = standing.learners;
+pub(crate) fn update_status(status: &mut Status, group_state: GroupState) {
+    status.leader = group_state.leader;
+    status.term = group_state.term;
+    status.role = group_state.role.unwrap_or(Role::Learner);
+    status.voters = group_state.voters;
+    status.learners = group_state.learners;
 }
 
 /// Locks a mutex and ignores poisoning. Only for values that panicking code cannot leave half-updated.

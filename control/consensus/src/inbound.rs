@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfState, Message, MessageType, SnapshotMetadata};
 const INDEX_MAX: u64 = u64::MAX / 2;
 /// How far a message's term may be ahead. There is at most one election per term, and this many take centuries. A term
 /// near the highest number, once accepted, would leave none for later elections.
-const TERM_LEAP_MAX: u64 = 1 << 36;
+const TERM_GAP_MAX: u64 = 1 << 36;
 
 /// Why a message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -17,9 +17,9 @@ pub enum StepError {
     #[error("the message cannot be decoded")]
     Malformed,
     #[error("the message is for another server")]
-    NotForUs,
+    WrongRecipient,
     #[error("the message says it is of server {from}; a server speaks for itself alone")]
-    NotTheSenders { from: u64 },
+    WrongSender { from: u64 },
     #[error("peers do not send such messages")]
     Unexpected,
 }
@@ -27,27 +27,27 @@ pub enum StepError {
 /// Checks a message for the server `own_id`, which is in term `own_term`.
 pub(crate) fn check(message: &Message, own_id: u64, own_term: u64) -> Result<(), StepError> {
     if message.to != own_id || message.from == 0 || message.from == own_id {
-        return Err(StepError::NotForUs);
+        return Err(StepError::WrongRecipient);
     }
     // Proposals and leadership transfers are requested through a server's own handle, never by a peer.
     let kind = MessageType::from_i32(message.msg_type);
     let kind = kind.filter(|kind| !matches!(kind, MessageType::MsgPropose | MessageType::MsgTransferLeader));
     let kind = kind.ok_or(StepError::Unexpected)?;
-    let is_right = has_possible_numbers(message, kind, own_term)
+    let is_valid = has_possible_numbers(message, kind, own_term)
         && match kind {
             MessageType::MsgAppend => has_possible_entries(message),
             MessageType::MsgSnapshot => is_possible(message.get_snapshot().get_metadata(), message.term),
             MessageType::MsgReadIndex | MessageType::MsgReadIndexResp => message.entries.len() == 1,
             _ => true,
         };
-    if is_right { Ok(()) } else { Err(StepError::Malformed) }
+    if is_valid { Ok(()) } else { Err(StepError::Malformed) }
 }
 
 fn has_possible_numbers(message: &Message, kind: MessageType, own_term: u64) -> bool {
     // raft-rs takes a message without a term for one of this server itself. Only requests to read have none.
     let has_term = message.term != 0;
     has_term != (kind == MessageType::MsgReadIndex)
-        && message.term.saturating_sub(own_term) <= TERM_LEAP_MAX
+        && message.term.saturating_sub(own_term) <= TERM_GAP_MAX
         && [message.index, message.commit, message.reject_hint].iter().all(|index| *index < INDEX_MAX)
         && message.priority >= 0
 }

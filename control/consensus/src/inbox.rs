@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use crate::api::OnFatal;
 use crate::driver::{Driver, Input, lock};
-use crate::raft::PanicWatch;
+use crate::raft::PanicGuard;
 
 /// Clones share the queue.
 #[derive(Clone)]
@@ -18,7 +18,7 @@ pub(crate) struct Inbox(Arc<Shared>);
 struct Shared {
     state: Mutex<State>,
     /// Wakes the driver's own thread.
-    bell: Condvar,
+    wakeup: Condvar,
     on_fatal: OnFatal,
 }
 
@@ -28,21 +28,21 @@ struct State {
     driver: Option<Box<Driver>>,
     has_stopped: bool,
     /// When the driver's own thread wakes by itself, if it does.
-    alarm: Option<Instant>,
+    wakes_at: Option<Instant>,
 }
 
 impl Inbox {
     pub(crate) fn new(driver: Driver) -> Inbox {
         let on_fatal = driver.on_fatal.clone();
-        let state = State { inputs: Vec::new(), driver: Some(Box::new(driver)), has_stopped: false, alarm: None };
-        Inbox(Arc::new(Shared { state: Mutex::new(state), bell: Condvar::new(), on_fatal }))
+        let state = State { inputs: Vec::new(), driver: Some(Box::new(driver)), has_stopped: false, wakes_at: None };
+        Inbox(Arc::new(Shared { state: Mutex::new(state), wakeup: Condvar::new(), on_fatal }))
     }
 
     /// Leaves an input to the driver's own thread. After the driver has stopped, the input is dropped along with the
     /// sender of its answer, which the caller sees as `Stopped`.
     pub(crate) fn post(&self, input: Input) {
         if self.queue(input).is_some() {
-            self.0.bell.notify_one();
+            self.0.wakeup.notify_one();
         }
     }
 
@@ -76,11 +76,11 @@ impl Inbox {
         let mut state = lock(&self.0.state);
         while !state.has_stopped {
             let now = Instant::now();
-            state.alarm = state.due(now);
-            state = match state.alarm {
+            state.wakes_at = state.due(now);
+            state = match state.wakes_at {
                 Some(due) if due <= now => return Some(state),
-                Some(due) => self.0.bell.wait_timeout(state, due - now).unwrap_or_else(PoisonError::into_inner).0,
-                None => self.0.bell.wait(state).unwrap_or_else(PoisonError::into_inner),
+                Some(due) => self.0.wakeup.wait_timeout(state, due - now).unwrap_or_else(PoisonError::into_inner).0,
+                None => self.0.wakeup.wait(state).unwrap_or_else(PoisonError::into_inner),
             };
         }
         None
@@ -90,9 +90,9 @@ impl Inbox {
         let Some(mut driver) = state.driver.take() else { return };
         let inputs = std::mem::take(&mut state.inputs);
         drop(state);
-        let mut turn = Turn { inbox: self, driver: None };
-        let _watch = PanicWatch { name: "raft-driver", on_fatal: &self.0.on_fatal };
-        turn.driver = driver.round(inputs).then_some(driver);
+        let mut guard = RoundGuard { inbox: self, driver: None };
+        let _watch = PanicGuard { name: "raft-driver", on_fatal: &self.0.on_fatal };
+        guard.driver = driver.round(inputs).then_some(driver);
     }
 }
 
@@ -104,26 +104,26 @@ impl State {
 }
 
 /// The end of a round, also by a panic: gives the driver back, or stops for good if there is none.
-struct Turn<'i> {
+struct RoundGuard<'i> {
     inbox: &'i Inbox,
     driver: Option<Box<Driver>>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for RoundGuard<'_> {
     fn drop(&mut self) {
-        let Shared { state, bell, .. } = &*self.inbox.0;
+        let Shared { state, wakeup, .. } = &*self.inbox.0;
         let mut state = lock(state);
         state.driver = self.driver.take();
         state.has_stopped = state.driver.is_none();
         let _unanswered = state.has_stopped.then(|| std::mem::take(&mut state.inputs));
         let due = state.due(Instant::now());
-        let is_in_time = state.alarm.zip(due).is_some_and(|(alarm, due)| alarm <= due);
+        let is_in_time = state.wakes_at.zip(due).is_some_and(|(alarm, due)| alarm <= due);
         if !is_in_time {
-            state.alarm = due;
+            state.wakes_at = due;
         }
         drop(state);
         if !is_in_time {
-            bell.notify_one();
+            wakeup.notify_one();
         }
     }
 }

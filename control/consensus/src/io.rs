@@ -9,11 +9,11 @@ use std::time::{Duration, Instant};
 use crate::api::{OnFatal, StoreError};
 use crate::driver::{Input, lock};
 use crate::inbox::Inbox;
-use crate::raft::Signs;
+use crate::raft::Health;
 use crate::store::{LogStore, Write};
 
 /// How often the disk is checked for free space while nothing is written.
-const ROOM_INTERVAL: Duration = Duration::from_millis(200);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// A disk counts as full when less than this is left above the reserve, so that the commands accepted by then still fit.
 const HEADROOM_BYTES: usize = 8 << 20;
 
@@ -24,9 +24,9 @@ pub(crate) fn run(
     writes: Receiver<Write>,
     driver: Inbox,
     on_fatal: OnFatal,
-    signs: Arc<Signs>,
+    health: Arc<Health>,
 ) {
-    while let Some(batch) = next_batch(store.as_ref(), &writes, &signs) {
+    while let Some(batch) = next_batch(store.as_ref(), &writes, &health) {
         match write_all(store.as_mut(), batch) {
             Ok(last) => driver.deliver(Input::Persisted(last)),
             Err(error) => {
@@ -40,17 +40,17 @@ pub(crate) fn run(
 /// Waits for the next writes, and until the disk has room for them. Meanwhile this server behaves like one
 /// whose disk hangs: it votes for nobody, hands over leadership if there is another voter, and continues once there is
 /// space again.
-fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, signs: &Signs) -> Option<Vec<Write>> {
+fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, health: &Health) -> Option<Vec<Write>> {
     let mut batch = Vec::new();
     loop {
         if batch.is_empty() {
-            check_room(store, signs);
+            check_space(store, health);
         } else if may_write(store, &batch) {
             return Some(batch);
         } else {
-            set_full(signs, true);
+            set_full(health, true);
         }
-        match writes.recv_timeout(ROOM_INTERVAL) {
+        match writes.recv_timeout(SPACE_CHECK_INTERVAL) {
             Ok(write) => batch.extend([write].into_iter().chain(writes.try_iter())),
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return None,
@@ -61,19 +61,19 @@ fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, signs: &Signs) -> 
 /// Elections may use the reserve, because consistent reads need a leader.
 fn may_write(store: &dyn LogStore, batch: &[Write]) -> bool {
     let has_no_command = || batch.iter().flat_map(|write| &write.entries).all(|entry| entry.data.is_empty());
-    store.has_room(batch.iter().map(Write::bytes).sum()) || has_no_command() && store.has_room_for_election()
+    store.has_space(batch.iter().map(Write::bytes).sum()) || has_no_command() && store.has_space_for_election()
 }
 
 /// Records whether the disk is too full for further commands.
-pub(crate) fn check_room(store: &dyn LogStore, signs: &Signs) {
-    set_full(signs, !store.has_room(HEADROOM_BYTES));
+pub(crate) fn check_space(store: &dyn LogStore, health: &Health) {
+    set_full(health, !store.has_space(HEADROOM_BYTES));
 }
 
-fn set_full(signs: &Signs, is_full: bool) {
-    if signs.disk_is_full.swap(is_full, Ordering::Relaxed) == is_full {
+fn set_full(health: &Health, is_full: bool) {
+    if health.disk_is_full.swap(is_full, Ordering::Relaxed) == is_full {
         return;
     }
-    *lock(&signs.disk_filled_at) = is_full.then(Instant::now);
+    *lock(&health.disk_filled_at) = is_full.then(Instant::now);
     if is_full {
         tracing::error!("the disk is full: this server writes nothing until there is space again");
     } else {

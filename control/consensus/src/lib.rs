@@ -16,6 +16,7 @@
 
 mod api;
 mod applier;
+mod batching;
 mod core;
 mod driver;
 mod inbound;
@@ -24,20 +25,21 @@ mod io;
 mod log;
 #[cfg(debug_assertions)]
 pub mod mutation;
-mod pace;
 mod raft;
 mod reads;
 mod recover;
 mod store;
 
 pub use api::{
-    ChangeError, Committed, Config, Frozen, MembershipChange, OnFatal, PeerState, ProposeError, ReadError,
-    RestoreError, Role, StartError, StateMachine, Status, StoreError, Transport, Watcher,
+    ChangeError, Committed, Config, MembershipChange, OnFatal, PeerState, ProposeError, ReadError, RestoreError, Role,
+    SnapshotWriter, StartError, StateMachine, Status, StoreError, Transport, Watcher,
 };
 pub use core::{
-    Applied, Core, CoreConfig, CoreError, Effect, Payload, Position, Standing, is_of_leadership, is_snapshot,
+    Applied, Core, CoreConfig, CoreError, Effect, GroupState, Payload, Position, is_leadership_message, is_snapshot,
 };
 pub use inbound::StepError;
 pub use raft::{Pending, Raft};
 pub use recover::{RecoverError, Recovered, recover};
-pub use store::{Base, DiskStore, Draft, Loaded, LogStore, MemoryStore, SnapshotWrite, StateReader, Write, genesis};
+pub use store::{
+    Base, DiskStore, Loaded, LogStore, MemoryStore, SnapshotWrite, StateReader, StateWriter, Write, genesis,
+};

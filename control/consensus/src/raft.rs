@@ -18,13 +18,13 @@ use crate::api::{
     StateMachine, Status, StoreError, Transport, Watcher,
 };
 use crate::applier::Applier;
+use crate::batching::Batching;
 use crate::core::{Core, CoreConfig, Position};
-use crate::driver::{Answer, Driver, Input, Requests, Room, lock, put_standing};
+use crate::driver::{Driver, Input, Limit, Requests, Responder, lock, update_status};
 use crate::inbox::Inbox;
 use crate::io;
-use crate::pace::Pace;
 use crate::store::states::{self, StateFiles};
-use crate::store::{DiskStore, Draft, GENESIS, Loaded, LogStore, StateReader, Write, genesis};
+use crate::store::{DiskStore, GENESIS, Loaded, LogStore, StateReader, StateWriter, Write, genesis};
 
 /// A future for an answer. It works with any executor.
 pub struct Pending<T, E> {
@@ -51,19 +51,19 @@ struct Shared {
     status: Arc<Mutex<Status>>,
     applied: Arc<AtomicU64>,
     backlog: Arc<AtomicUsize>,
-    requests: Room,
-    messages: Room,
+    requests: Limit,
+    messages: Limit,
     /// When the leader's last message arrived, or when this server started.
-    heard_leader: Mutex<Instant>,
+    leader_contact: Mutex<Instant>,
     states: StateFiles,
     proposal_bytes_max: usize,
-    signs: Arc<Signs>,
+    health: Arc<Health>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
 /// What an operator should know of, as the threads notice it.
 #[derive(Default)]
-pub(crate) struct Signs {
+pub(crate) struct Health {
     pub(crate) disk_is_full: AtomicBool,
     /// When the disk last became full.
     pub(crate) disk_filled_at: Mutex<Option<Instant>>,
@@ -94,7 +94,7 @@ impl Raft {
     ) -> Result<Raft, StartError> {
         check(&config)?;
         let states = StateFiles::open(&config.data_dir)?;
-        states.refuse_condemned()?;
+        states.check_no_data_lost()?;
         let loaded = load(store.as_mut(), &states, &config, machine.as_mut())?;
         let core = Core::new(core_config(&config), loaded)
             .map_err(|error| StartError::Config { reason: error.to_string() })?;
@@ -107,53 +107,56 @@ impl Raft {
         if bytes > bytes_max {
             return refused(ProposeError::TooLarge { bytes, bytes_max }, ProposeError::Stopped);
         }
-        self.ask(ProposeError::Overloaded, ProposeError::Stopped, |answer| Input::Propose { command, answer })
+        self.request(ProposeError::Overloaded, ProposeError::Stopped, |answer| Input::Propose {
+            command,
+            reply: answer,
+        })
     }
 
     /// Obtains an index that covers every write acknowledged before this call. The future resolves
     /// once this server's state machine has applied it.
     pub fn read_index(&self) -> Pending<u64, ReadError> {
-        self.ask(ReadError::Overloaded, ReadError::Stopped, |answer| Input::Read { answer })
+        self.request(ReadError::Overloaded, ReadError::Stopped, |answer| Input::Read { reply: answer })
     }
 
     /// Changes the membership; only the leader can. The changes take effect together, and the
     /// future resolves with their log index once they are applied on this server.
     pub fn change(&self, changes: Vec<MembershipChange>) -> Pending<u64, ChangeError> {
-        self.ask(ChangeError::Busy, ChangeError::Stopped, |answer| Input::Change { changes, answer })
+        self.request(ChangeError::Busy, ChangeError::Stopped, |answer| Input::Change { changes, reply: answer })
     }
 
     /// Checks whether [`Raft::change`] would be proposed now, for callers that have something to
     /// prepare before the change.
     pub fn may_change(&self, changes: Vec<MembershipChange>) -> Pending<(), ChangeError> {
-        self.ask(ChangeError::Busy, ChangeError::Stopped, |answer| Input::MayChange { changes, answer })
+        self.request(ChangeError::Busy, ChangeError::Stopped, |answer| Input::MayChange { changes, reply: answer })
     }
 
     /// The members as this server sees them, including itself.
     pub fn peers(&self) -> Pending<Vec<PeerState>, ReadError> {
-        self.ask(ReadError::Overloaded, ReadError::Stopped, |answer| Input::Peers { answer })
+        self.request(ReadError::Overloaded, ReadError::Stopped, |answer| Input::Peers { reply: answer })
     }
 
     /// Processes a message from `sender`, whose identity the transport has verified. Malformed
     /// messages and those that claim another sender are dropped and logged.
     pub fn step(&self, sender: u64, message: Vec<u8>) {
         if lock(&self.shared.status).leader == Some(sender) {
-            *lock(&self.shared.heard_leader) = Instant::now();
+            *lock(&self.shared.leader_contact) = Instant::now();
         }
-        if let Some(place) = self.shared.messages.take() {
-            self.shared.inbox.deliver(Input::Step { sender, message, place });
+        if let Some(permit) = self.shared.messages.take() {
+            self.shared.inbox.deliver(Input::Step { sender, message, permit });
         }
     }
 
     /// Opens the state that belongs to an outgoing snapshot message. Blocks on disk IO.
-    pub fn state_behind(&self, message: &[u8]) -> Result<StateReader, StoreError> {
-        self.shared.states.read(states::described(message).0)
+    pub fn open_state(&self, message: &[u8]) -> Result<StateReader, StoreError> {
+        self.shared.states.read(states::describe_snapshot(message).0)
     }
 
     /// Creates the file for the state that belongs to a peer's snapshot message. The state must be
     /// complete before the message is passed to [`Raft::step`]. Returns `None` if this server no
     /// longer needs it. Blocks on disk IO.
-    pub fn receive_state(&self, message: &[u8]) -> Result<Option<Draft>, StoreError> {
-        let is_needed = states::described(message).0.index > self.status().commit;
+    pub fn receive_state(&self, message: &[u8]) -> Result<Option<StateWriter>, StoreError> {
+        let is_needed = states::describe_snapshot(message).0.index > self.status().commit;
         is_needed.then(|| self.shared.states.receive(message)).transpose()
     }
 
@@ -165,8 +168,8 @@ impl Raft {
 
     /// Reports that the connection on which `peer` sent its messages broke. If `peer` is the
     /// leader, the next election starts earlier.
-    pub fn report_hung_up(&self, peer: u64) {
-        self.send(Input::HungUp(peer));
+    pub fn report_disconnected(&self, peer: u64) {
+        self.send(Input::Disconnected(peer));
     }
 
     /// Reports that clients of `peer` wait until it has applied the log. A busy leader then holds back nothing for it.
@@ -189,7 +192,7 @@ impl Raft {
     pub fn last_contact(&self) -> Duration {
         match lock(&self.shared.status).role {
             Role::Leader => Duration::ZERO,
-            _ => lock(&self.shared.heard_leader).elapsed(),
+            _ => lock(&self.shared.leader_contact).elapsed(),
         }
     }
 
@@ -200,17 +203,17 @@ impl Raft {
 
     /// Whether this server's disk is too full for it to accept commands.
     pub fn is_disk_full(&self) -> bool {
-        self.shared.signs.disk_is_full.load(Ordering::Relaxed)
+        self.shared.health.disk_is_full.load(Ordering::Relaxed)
     }
 
     /// For how long this server's disk has been full; zero if it is not.
     pub fn disk_full_for(&self) -> Duration {
-        lock(&self.shared.signs.disk_filled_at).map_or(Duration::ZERO, |since| since.elapsed())
+        lock(&self.shared.health.disk_filled_at).map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Number of messages of peers that no correct server sends.
     pub fn refused_messages(&self) -> u64 {
-        self.shared.signs.messages_refused.load(Ordering::Relaxed)
+        self.shared.health.messages_refused.load(Ordering::Relaxed)
     }
 
     /// Calls `watcher` now and at each change of role, leader, term or membership. It runs within a
@@ -230,10 +233,10 @@ impl Raft {
         }
     }
 
-    fn ask<T, E>(&self, overloaded: E, stopped: E, input: impl FnOnce(Answer<T, E>) -> Input) -> Pending<T, E> {
-        let Some(place) = self.shared.requests.take() else { return refused(overloaded, stopped) };
+    fn request<T, E>(&self, overloaded: E, stopped: E, input: impl FnOnce(Responder<T, E>) -> Input) -> Pending<T, E> {
+        let Some(permit) = self.shared.requests.take() else { return refused(overloaded, stopped) };
         let (sender, answer) = oneshot::channel();
-        self.shared.inbox.deliver(input(Answer::new(sender, place)));
+        self.shared.inbox.deliver(input(Responder::new(sender, permit)));
         Pending { answer, stopped }
     }
 
@@ -255,14 +258,14 @@ fn refused<T, E>(refusal: E, stopped: E) -> Pending<T, E> {
 }
 
 fn check(config: &Config) -> Result<(), StartError> {
-    let founds_wrongly = config.bootstrap.as_ref().is_some_and(|voters| voters.is_empty() || voters.contains(&0));
+    let invalid_bootstrap = config.bootstrap.as_ref().is_some_and(|voters| voters.is_empty() || voters.contains(&0));
     let reason = if config.id == 0 {
         "id: 0 is no server id"
     } else if config.heartbeat_ticks == 0 || config.election_ticks <= config.heartbeat_ticks {
         "election_ticks: must be larger than heartbeat_ticks, which must not be 0"
     } else if config.tick.is_zero() || config.pending_max == 0 || config.snapshot_every == 0 {
         "tick, pending_max and snapshot_every: must not be 0"
-    } else if founds_wrongly {
+    } else if invalid_bootstrap {
         "bootstrap: must name the first voters by their ids"
     } else {
         return Ok(());
@@ -281,7 +284,7 @@ fn load(
     let mut loaded = store.load()?;
     if let (true, Some(voters)) = (loaded.is_new(), &config.bootstrap) {
         let data = states.write_out(GENESIS, &machine.snapshot())?;
-        return Ok(found(store, voters, data)?);
+        return Ok(bootstrap(store, voters, data)?);
     }
     if let Some(snapshot) = &mut loaded.snapshot {
         // The size is taken from the file: an earlier release may have written it without recording
@@ -298,9 +301,9 @@ pub(crate) fn restore(
     machine: &mut dyn StateMachine,
 ) -> Result<Vec<u8>, StartError> {
     let mut state = states.read(at)?;
-    let stand_in = states::stand_in(state.left());
+    let placeholder = states::placeholder(state.remaining());
     match machine.restore(at.index, &mut state) {
-        Ok(()) => Ok(stand_in),
+        Ok(()) => Ok(placeholder),
         // If the file is damaged, report that instead of an incompatible snapshot.
         Err(source) => {
             Err(states.check(at).map_or_else(Into::into, |()| StartError::Restore { index: at.index, source }))
@@ -308,7 +311,7 @@ pub(crate) fn restore(
     }
 }
 
-fn found(store: &mut dyn LogStore, voters: &[u64], data: Vec<u8>) -> Result<Loaded, StoreError> {
+fn bootstrap(store: &mut dyn LogStore, voters: &[u64], data: Vec<u8>) -> Result<Loaded, StoreError> {
     store.write(genesis(voters, data))?;
     store.sync()?;
     store.load()
@@ -343,8 +346,8 @@ fn start_threads(
     let (works, work_queue) = channel();
     let status = Arc::new(Mutex::new(first_status(config.id, &core)));
     let applied = Arc::new(AtomicU64::new(core.applied()));
-    let (backlog, signs) = (Arc::<AtomicUsize>::default(), Arc::<Signs>::default());
-    io::check_room(store.as_ref(), &signs);
+    let (backlog, health) = (Arc::<AtomicUsize>::default(), Arc::<Health>::default());
+    io::check_space(store.as_ref(), &health);
     let (on_fatal, started) = (config.on_fatal.clone(), Instant::now());
     let inbox = Inbox::new(Driver {
         core,
@@ -353,15 +356,15 @@ fn start_threads(
         next_tick: started + config.tick,
         transport,
         writes,
-        works,
+        apply_queue: works,
         states: states.clone(),
         backlog: backlog.clone(),
         apply_bytes_max: config.apply_bytes_max,
         status: status.clone(),
         on_fatal: on_fatal.clone(),
-        pace: Pace::default(),
+        batching: Batching::default(),
         requests: Requests::default(),
-        signs: Arc::clone(&signs),
+        health: Arc::clone(&health),
     });
     let applier = Applier {
         machine,
@@ -377,17 +380,17 @@ fn start_threads(
         status,
         applied,
         backlog,
-        requests: Room::new(config.pending_max),
-        messages: Room::new(MESSAGES_MAX),
-        heard_leader: Mutex::new(started),
+        requests: Limit::new(config.pending_max),
+        messages: Limit::new(MESSAGES_MAX),
+        leader_contact: Mutex::new(started),
         states,
         proposal_bytes_max: config.proposal_bytes_max,
-        signs: Arc::clone(&signs),
+        health: Arc::clone(&health),
         threads: Mutex::default(),
     };
     *lock(&shared.threads) = vec![
         spawn_driver(inbox.clone(), &on_fatal)?,
-        spawn_io(store, write_queue, inbox, &on_fatal, signs)?,
+        spawn_io(store, write_queue, inbox, &on_fatal, health)?,
         spawn("raft-apply", &on_fatal, move || applier.run(work_queue))?,
     ];
     Ok(Raft { shared: Arc::new(shared) })
@@ -404,7 +407,7 @@ fn first_status(id: u64, core: &Core) -> Status {
         voters: Vec::new(),
         learners: Vec::new(),
     };
-    put_standing(&mut status, core.current_standing());
+    update_status(&mut status, core.current_group_state());
     status
 }
 
@@ -413,10 +416,10 @@ fn spawn_io(
     writes: Receiver<Write>,
     driver: Inbox,
     on_fatal: &OnFatal,
-    signs: Arc<Signs>,
+    health: Arc<Health>,
 ) -> Result<JoinHandle<()>, StartError> {
     let fatal = on_fatal.clone();
-    spawn("raft-io", on_fatal, move || io::run(store, writes, driver, fatal, signs))
+    spawn("raft-io", on_fatal, move || io::run(store, writes, driver, fatal, health))
 }
 
 fn spawn_driver(inbox: Inbox, on_fatal: &OnFatal) -> Result<JoinHandle<()>, StartError> {
@@ -430,7 +433,7 @@ pub(crate) fn spawn(
 ) -> Result<JoinHandle<()>, StartError> {
     let on_fatal = on_fatal.clone();
     let guarded = move || {
-        let _watch = PanicWatch { name, on_fatal: &on_fatal };
+        let _watch = PanicGuard { name, on_fatal: &on_fatal };
         body();
     };
     thread::Builder::new().name(name.to_owned()).spawn(guarded).map_err(StartError::Thread)
@@ -438,12 +441,12 @@ pub(crate) fn spawn(
 
 /// Reports a panic of a consensus thread as fatal, so that no server keeps running without it.
 /// raft-rs asserts its invariants.
-pub(crate) struct PanicWatch<'f> {
+pub(crate) struct PanicGuard<'f> {
     pub(crate) name: &'static str,
     pub(crate) on_fatal: &'f OnFatal,
 }
 
-impl Drop for PanicWatch<'_> {
+impl Drop for PanicGuard<'_> {
     fn drop(&mut self) {
         if thread::panicking() {
             (self.on_fatal)(&format!("thread {} panicked; its message is above", self.name));

@@ -11,7 +11,7 @@ pub(crate) struct Reads {
     /// Reads that are not in any round yet.
     fresh: Vec<u64>,
     /// All unanswered reads, with the tick at which each was asked.
-    asked: BTreeMap<u64, u64>,
+    requested_at: BTreeMap<u64, u64>,
     /// When the newest read was asked, on the caller's clock.
     newest_at: Duration,
     rounds: BTreeMap<u64, Round>,
@@ -31,15 +31,15 @@ impl Reads {
             election_ticks,
             rounds_sent: 0,
             fresh: Vec::new(),
-            asked: BTreeMap::new(),
+            requested_at: BTreeMap::new(),
             newest_at: Duration::ZERO,
             rounds: BTreeMap::new(),
         }
     }
 
-    pub(crate) fn ask(&mut self, read: u64, now: u64, at: Duration) {
+    pub(crate) fn request(&mut self, read: u64, now: u64, at: Duration) {
         self.newest_at = self.newest_at.max(at);
-        self.asked.insert(read, now);
+        self.requested_at.insert(read, now);
         self.fresh.push(read);
     }
 
@@ -58,7 +58,7 @@ impl Reads {
     /// the round was given up or is not from this run.
     pub(crate) fn answer(&mut self, context: &[u8]) -> Option<(Vec<u64>, Duration)> {
         let round = self.rounds.remove(&self.round(context)?)?;
-        let waiting = round.reads.into_iter().filter(|read| self.asked.remove(read).is_some());
+        let waiting = round.reads.into_iter().filter(|read| self.requested_at.remove(read).is_some());
         Some((waiting.collect(), round.at))
     }
 
@@ -73,19 +73,23 @@ impl Reads {
             .map(|(number, _)| *number)
             .collect();
         for round in late.iter().filter_map(|number| self.rounds.remove(number)) {
-            self.fresh.extend(round.reads.iter().filter(|read| self.asked.contains_key(read)));
+            self.fresh.extend(round.reads.iter().filter(|read| self.requested_at.contains_key(read)));
         }
-        self.give_up(now)
+        self.expire(now)
     }
 
-    fn give_up(&mut self, now: u64) -> Vec<u64> {
-        let patience = 6 * self.election_ticks;
-        let failed: Vec<u64> =
-            self.asked.iter().filter(|(_, asked)| now - **asked > patience).map(|(read, _)| *read).collect();
+    fn expire(&mut self, now: u64) -> Vec<u64> {
+        let timeout = 6 * self.election_ticks;
+        let failed: Vec<u64> = self
+            .requested_at
+            .iter()
+            .filter(|(_, requested_at)| now - **requested_at > timeout)
+            .map(|(read, _)| *read)
+            .collect();
         for read in &failed {
-            self.asked.remove(read);
+            self.requested_at.remove(read);
         }
-        self.fresh.retain(|read| self.asked.contains_key(read));
+        self.fresh.retain(|read| self.requested_at.contains_key(read));
         failed
     }
 

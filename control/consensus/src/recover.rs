@@ -22,14 +22,14 @@ use raft::eraftpb::{
     SnapshotMetadata,
 };
 
-use crate::api::{Frozen, StartError, StateMachine, StoreError};
+use crate::api::{SnapshotWriter, StartError, StateMachine, StoreError};
 use crate::core::Position;
 use crate::raft::restore;
 use crate::store::states::StateFiles;
 use crate::store::{Base, DiskStore, Loaded, LogStore, SnapshotWrite, Write};
 
 /// Gap in the log's indices after a recovery; more than the lost servers can have committed without this one.
-const LEAP: u64 = 1 << 32;
+const INDEX_GAP: u64 = 1 << 32;
 /// More than a cluster commits on average between two recoveries. Indices stay below 2^53, which JavaScript can count to.
 const ENTRIES_PER_SECOND_MAX: u64 = 1 << 14;
 /// The beginning of 2025 in Unix time, before which nobody recovered anything.
@@ -63,31 +63,31 @@ pub fn recover<M: StateMachine>(
     id: u64,
     now: Duration,
     mut machine: M,
-    freeze: impl FnOnce(M, u64) -> Frozen,
+    freeze: impl FnOnce(M, u64) -> SnapshotWriter,
 ) -> Result<Recovered, RecoverError> {
     let mut store = DiskStore::open(data_dir, id)?;
     let loaded = store.load()?;
     if loaded.is_new() {
         return Err(RecoverError::Empty);
     }
-    if let Some(reason) = loaded.contradiction() {
+    if let Some(reason) = loaded.inconsistency() {
         return Err(RecoverError::Contradiction { reason });
     }
     let states = StateFiles::open(data_dir)?;
     replay(&loaded, &states, &mut machine)?;
     let last = loaded.base.index + loaded.entries.len() as u64;
-    let at = Position { index: beyond(last, now), term: loaded.hard_state.term + 1 };
+    let at = Position { index: recovery_index(last, now), term: loaded.hard_state.term + 1 };
     let data = states.write_once(at, &freeze(machine, at.index))?;
-    store.write(alone(id, at, data))?;
+    store.write(single_voter_write(id, at, data))?;
     store.sync()?;
-    states.pardon()?;
+    states.clear_data_lost()?;
     let removed = members(&loaded).into_iter().filter(|member| *member != id).collect();
     Ok(Recovered { removed, index: at.index })
 }
 
 /// An index that no client has seen, neither of the lost servers nor of an earlier recovery.
-fn beyond(last: u64, now: Duration) -> u64 {
-    last.max(now.saturating_sub(FIRST_RECOVERY).as_secs() * ENTRIES_PER_SECOND_MAX) + LEAP
+fn recovery_index(last: u64, now: Duration) -> u64 {
+    last.max(now.saturating_sub(FIRST_RECOVERY).as_secs() * ENTRIES_PER_SECOND_MAX) + INDEX_GAP
 }
 
 /// Applies the snapshot and every command in the log, whether or not the group had committed it.
@@ -96,19 +96,19 @@ fn replay(loaded: &Loaded, states: &StateFiles, machine: &mut dyn StateMachine) 
         restore(states, snapshot.get_metadata().into(), machine)?;
     }
     let is_command = |entry: &&Entry| entry.entry_type == EntryType::EntryNormal as i32 && !entry.data.is_empty();
-    for entry in behind_snapshot(loaded).filter(is_command) {
+    for entry in after_snapshot(loaded).filter(is_command) {
         machine.apply(entry.index, &entry.data);
     }
     Ok(())
 }
 
-fn behind_snapshot(loaded: &Loaded) -> impl Iterator<Item = &Entry> {
+fn after_snapshot(loaded: &Loaded) -> impl Iterator<Item = &Entry> {
     let index = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index);
     loaded.entries.iter().filter(move |entry| entry.index > index)
 }
 
 /// A write that makes this server the only member of the group, starting at `at`.
-fn alone(id: u64, at: Position, data: Vec<u8>) -> Write {
+fn single_voter_write(id: u64, at: Position, data: Vec<u8>) -> Write {
     let Position { index, term } = at;
     let conf_state = Some(ConfState { voters: vec![id], ..ConfState::default() });
     let snapshot = Snapshot { data, metadata: Some(SnapshotMetadata { conf_state, index, term }) };
@@ -125,7 +125,7 @@ fn members(loaded: &Loaded) -> BTreeSet<u64> {
     let state = loaded.snapshot.as_ref().map(|snapshot| snapshot.get_metadata().get_conf_state().clone());
     let ConfState { voters, learners, learners_next, .. } = state.unwrap_or_default();
     let mut members: BTreeSet<u64> = voters.into_iter().chain(learners).chain(learners_next).collect();
-    for change in behind_snapshot(loaded).filter_map(changes).flatten() {
+    for change in after_snapshot(loaded).filter_map(changes).flatten() {
         match ConfChangeType::from_i32(change.change_type) {
             Some(ConfChangeType::AddNode | ConfChangeType::AddLearnerNode) => members.insert(change.node_id),
             Some(ConfChangeType::RemoveNode) | None => members.remove(&change.node_id),
@@ -166,7 +166,7 @@ mod tests {
             Vec::new()
         }
 
-        fn snapshot(&self) -> Frozen {
+        fn snapshot(&self) -> SnapshotWriter {
             let text = self.0.clone();
             Box::new(move |to| to.write_all(&text))
         }
@@ -208,9 +208,9 @@ mod tests {
         let command = Entry { index: 3, term: 1, data: b", and more".to_vec(), ..Entry::default() };
         founded(dir.path(), vec![learner, command]);
         let recovered = recover_text(dir.path()).unwrap();
-        assert_eq!(recovered, Recovered { removed: vec![1, 3, 4], index: LEAP + 3 });
+        assert_eq!(recovered, Recovered { removed: vec![1, 3, 4], index: INDEX_GAP + 3 });
         let loaded = DiskStore::open(dir.path(), 2).unwrap().load().unwrap();
-        assert_eq!((loaded.contradiction(), members(&loaded)), (None, BTreeSet::from([2])));
+        assert_eq!((loaded.inconsistency(), members(&loaded)), (None, BTreeSet::from([2])));
         let mut text = Text::default();
         replay(&loaded, &StateFiles::open(dir.path()).unwrap(), &mut text).unwrap();
         assert_eq!(text.0, b"state, and more");
@@ -244,12 +244,12 @@ mod tests {
             }
         }
         assert!(core.is_leader());
-        assert_eq!(core.current_standing().voters, [2]);
+        assert_eq!(core.current_group_state().voters, [2]);
     }
 
     /// An old copy of the disk is recovered twice, and written to in between.
     #[test]
-    fn a_second_recovery_goes_on_beyond_what_the_first_one_led_to() {
+    fn a_second_recovery_starts_beyond_the_indices_of_the_first() {
         let [first, second] = [0, 3600].map(|later| {
             let dir = tempfile::tempdir().unwrap();
             founded(dir.path(), Vec::new());
@@ -257,11 +257,15 @@ mod tests {
             recover(dir.path(), 2, now, Text::default(), |text, _| text.snapshot()).unwrap().index
         });
         assert!(second > first + 1000 * 3600, "{first} {second}");
-        assert_eq!(beyond(first + (1 << 40), FIRST_RECOVERY), first + (1 << 40) + LEAP, "however much was written");
+        assert_eq!(
+            recovery_index(first + (1 << 40), FIRST_RECOVERY),
+            first + (1 << 40) + INDEX_GAP,
+            "however much was written"
+        );
     }
 
     #[test]
-    fn what_never_belonged_to_a_cluster_is_refused() {
+    fn an_empty_log_cannot_be_recovered() {
         let dir = tempfile::tempdir().unwrap();
         assert!(matches!(recover_text(dir.path()), Err(RecoverError::Empty)));
     }

@@ -17,16 +17,16 @@ mod memory;
 pub(crate) mod states;
 
 #[cfg(test)]
-mod conformance;
+mod conformance_tests;
 #[cfg(test)]
-mod damage;
+mod corruption_tests;
 #[cfg(test)]
-mod power;
+mod power_loss_tests;
 
 pub use disk::DiskStore;
 pub use memory::MemoryStore;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot, SnapshotMetadata};
-pub use states::{Draft, StateReader};
+pub use states::{StateReader, StateWriter};
 
 use crate::api::StoreError;
 use crate::core::Position;
@@ -46,7 +46,7 @@ pub struct Write {
 impl Write {
     /// Approximate size on disk.
     pub(crate) fn bytes(&self) -> usize {
-        let snapshot = self.snapshot.as_ref().map_or(0, |taken| taken.snapshot.data.len());
+        let snapshot = self.snapshot.as_ref().map_or(0, |installed| installed.snapshot.data.len());
         snapshot + self.entries.iter().map(|entry| entry.data.len() + 64).sum::<usize>()
     }
 
@@ -90,7 +90,7 @@ impl Loaded {
     }
 
     /// Describes an inconsistency in the loaded state, if there is one. Raft would panic on it or, worse, vote.
-    pub fn contradiction(&self) -> Option<&'static str> {
+    pub fn inconsistency(&self) -> Option<&'static str> {
         let snapshot = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index);
         let last = self.base.index + self.entries.len() as u64;
         let terms: Vec<u64> = std::iter::once(self.base.term).chain(self.entries.iter().map(|e| e.term)).collect();
@@ -115,13 +115,13 @@ pub trait LogStore: Send {
 
     /// Whether the disk has room for `bytes` more without using its reserve. While it has not,
     /// nothing is written.
-    fn has_room(&self, bytes: usize) -> bool {
+    fn has_space(&self, bytes: usize) -> bool {
         let _ = bytes;
         true
     }
 
     /// Whether a vote and a new leader's empty entry fit, if they may use the reserve.
-    fn has_room_for_election(&self) -> bool {
+    fn has_space_for_election(&self) -> bool {
         true
     }
 

@@ -12,8 +12,8 @@ use std::thread::{self, Thread};
 use std::time::{Duration, Instant};
 
 use consensus::{
-    ChangeError, Committed, Config, Frozen, LogStore, MembershipChange, MemoryStore, ProposeError, Raft, ReadError,
-    RestoreError, Role, StateMachine, StoreError, Transport, Write, is_snapshot,
+    ChangeError, Committed, Config, LogStore, MembershipChange, MemoryStore, ProposeError, Raft, ReadError,
+    RestoreError, Role, SnapshotWriter, StateMachine, StoreError, Transport, Write, is_snapshot,
 };
 
 /// Delivers messages to registered servers that are not cut off.
@@ -48,14 +48,14 @@ impl Transport for Link {
 
 /// Transfers a state as a server does, but without a network.
 fn send_state(sender: &Raft, receiver: &Raft, message: &[u8]) -> Result<(), StoreError> {
-    let mut state = sender.state_behind(message)?;
-    if let Some(mut draft) = receiver.receive_state(message)? {
-        let mut piece = vec![0; 300_000];
-        while !draft.is_complete() {
-            let read = state.read(&mut piece).unwrap();
-            draft.add(&piece[..read], state.checksum()).unwrap();
+    let mut state = sender.open_state(message)?;
+    if let Some(mut writer) = receiver.receive_state(message)? {
+        let mut chunk = vec![0; 300_000];
+        while !writer.is_complete() {
+            let read = state.read(&mut chunk).unwrap();
+            writer.add(&chunk[..read], state.checksum()).unwrap();
         }
-        draft.finish()?;
+        writer.finish()?;
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ impl StateMachine for Journal {
         index.to_string().into_bytes()
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotWriter {
         let state = self.0.lock().unwrap().join(&b'\n');
         Box::new(move |to| to.write_all(&state))
     }
@@ -190,7 +190,7 @@ fn loss_of_the_leader_heals_and_keeps_what_was_acknowledged() {
 }
 
 #[test]
-fn followers_refuse_with_a_hint_and_read_through_the_leader() {
+fn followers_redirect_writes_and_read_through_the_leader() {
     let network = Network::default();
     let servers = group(&network, &[1, 2, 3]);
     let leading = leader(&servers);
@@ -366,7 +366,7 @@ impl StateMachine for Gated {
         self.journal.apply(index, data)
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotWriter {
         self.journal.snapshot()
     }
 
@@ -416,7 +416,7 @@ struct BadDisk {
 }
 
 impl LogStore for BadDisk {
-    fn has_room(&self, _bytes: usize) -> bool {
+    fn has_space(&self, _bytes: usize) -> bool {
         !self.full.load(Ordering::Relaxed)
     }
 
@@ -575,7 +575,7 @@ impl StateMachine for Heavy {
         self.journal.apply(index, data)
     }
 
-    fn snapshot(&self) -> Frozen {
+    fn snapshot(&self) -> SnapshotWriter {
         let (journal, megabytes) = (self.journal.snapshot(), self.megabytes);
         Box::new(move |to| {
             (0..megabytes).try_for_each(|_| to.write_all(&[b'\n'; 1 << 20]))?;
@@ -665,7 +665,7 @@ fn garbage_from_a_peer_is_dropped() {
 }
 
 #[test]
-fn a_server_speaks_for_itself_alone() {
+fn a_message_with_a_forged_sender_is_dropped() {
     let network = Network::default();
     let servers = group(&network, &[1]);
     leader(&servers);

@@ -62,7 +62,7 @@ impl Server {
         sent
     }
 
-    fn hear(&mut self, from: u64, messages: Vec<Vec<u8>>) {
+    fn receive(&mut self, from: u64, messages: Vec<Vec<u8>>) {
         messages.iter().for_each(|message| self.core.step(from, message).unwrap());
     }
 }
@@ -71,13 +71,13 @@ impl Server {
 fn pass_time(ticks: usize, leader: &mut Server, learner: &mut Server) {
     for _ in 0..ticks {
         leader.core.tick();
-        learner.hear(1, leader.work());
-        leader.hear(2, learner.work());
+        learner.receive(1, leader.work());
+        leader.receive(2, learner.work());
     }
 }
 
 #[test]
-fn a_single_voter_tells_its_learners_nothing_of_a_term_that_it_could_forget() {
+fn a_single_voter_sends_nothing_before_its_term_is_durable() {
     let mut founder = Server::founder();
     founder.core.change(&[MembershipChange::AddLearner(2)]).unwrap();
     founder.work();
@@ -125,14 +125,14 @@ fn a_snapshot_that_comes_too_late_does_not_stand_in_the_way_of_the_next() {
 fn a_snapshot_that_never_left_because_the_disk_hung_is_sent_again() {
     let (mut leader, mut learner) = (Server::founder(), Server::start(2, MemoryStore::default()));
     leader.core.change(&[MembershipChange::AddLearner(2)]).unwrap();
-    learner.hear(1, leader.work());
+    learner.receive(1, leader.work());
     let says_that_it_has_nothing = learner.work();
 
     leader.core.propose(vec![b"new".to_vec()]).unwrap();
     let effects = leader.core.take_effects();
     (0..21).for_each(|_| leader.core.tick());
     assert!(leader.core.is_stalled(), "nobody has acknowledged {effects:?}");
-    leader.hear(2, says_that_it_has_nothing);
+    leader.receive(2, says_that_it_has_nothing);
     assert!(leader.work().is_empty(), "a leader whose disk hangs is silent");
 
     for effect in effects {
@@ -164,7 +164,7 @@ fn a_server_whose_disk_hangs_keeps_little_in_memory_and_catches_up_later() {
             leader.core.tick();
             learner.core.tick();
         }
-        learner.hear(1, leader.work());
+        learner.receive(1, leader.work());
         for effect in learner.core.take_effects() {
             match effect {
                 Effect::Persist(write) => unwritten.push(write),
@@ -182,7 +182,7 @@ fn a_server_whose_disk_hangs_keeps_little_in_memory_and_catches_up_later() {
     learner.core.persisted(last);
     let answers = learner.work();
     assert!(answers.len() < 100, "{} answers had piled up", answers.len());
-    leader.hear(2, answers);
+    leader.receive(2, answers);
     pass_time(20, &mut leader, &mut learner);
     assert_eq!(learner.core.applied(), leader.core.applied());
 }
@@ -198,8 +198,8 @@ fn a_slow_server_gets_megabytes_for_each_answer() {
     let mut answers = Vec::new();
     for _ in 0..8 {
         leader.core.tick();
-        leader.hear(2, std::mem::take(&mut answers));
-        learner.hear(1, leader.work());
+        leader.receive(2, std::mem::take(&mut answers));
+        learner.receive(1, leader.work());
         answers = learner.work();
     }
     assert_eq!(learner.core.applied(), leader.core.applied());
@@ -212,9 +212,9 @@ fn a_server_whose_disk_lost_what_it_had_acknowledged_says_so_and_stops() {
     let heartbeats = leader.work();
     let after_start = |disk| {
         let mut learner = Server::start(2, disk);
-        learner.hear(1, heartbeats.clone());
+        learner.receive(1, heartbeats.clone());
         learner.core.take_effects().into_iter().find_map(|effect| match effect {
-            Effect::Condemn { reason } => Some(reason),
+            Effect::DataLost { reason } => Some(reason),
             _ => None,
         })
     };
@@ -254,7 +254,7 @@ impl Three {
         while before.replace(got) != Some(got) {
             for from in 1..=3 {
                 for (to, message) in self.0[from - 1].work_for_whom().into_iter().filter(|(to, _)| !deaf.contains(to)) {
-                    self.0[to as usize - 1].hear(from as u64, vec![message]);
+                    self.0[to as usize - 1].receive(from as u64, vec![message]);
                     got[to as usize - 1] += 1;
                 }
             }
@@ -275,18 +275,18 @@ impl Three {
 }
 
 #[test]
-fn news_of_a_commit_is_not_answered() {
+fn a_commit_notification_is_not_acknowledged() {
     let mut three = Three::new();
     assert_eq!(three.write(&[]), [2, 2, 2]);
     assert_eq!(three.lags(), [0, 0, 0]);
 }
 
 #[test]
-fn a_lost_acknowledgement_is_made_up_for_although_news_of_commits_is_not_answered() {
+fn a_lost_acknowledgement_is_recovered_by_heartbeats() {
     let mut three = Three::new();
     let index = three.leader().propose(vec![b"command".to_vec()]).unwrap().index;
     for (to, message) in three.0[0].work_for_whom() {
-        three.0[to as usize - 1].hear(1, vec![message]);
+        three.0[to as usize - 1].receive(1, vec![message]);
     }
     drop(three.0[2].work());
     let matched = |three: &mut Three| three.leader().peers(Duration::ZERO)[2].matched;
@@ -298,7 +298,7 @@ fn a_lost_acknowledgement_is_made_up_for_although_news_of_commits_is_not_answere
 }
 
 #[test]
-fn a_busy_leader_commits_with_a_quorum_and_tells_the_others_of_many_commands_at_once() {
+fn a_busy_leader_commits_with_a_quorum_and_batches_for_the_others() {
     let mut three = Three::new();
     three.leader().hold_back();
     (0..5).for_each(|_| assert_eq!(three.write(&[]), [1, 1, 0]));
@@ -309,7 +309,7 @@ fn a_busy_leader_commits_with_a_quorum_and_tells_the_others_of_many_commands_at_
 }
 
 #[test]
-fn a_follower_that_falters_is_replaced_in_the_quorum() {
+fn a_slow_follower_is_replaced_in_the_quorum() {
     let mut three = Three::new();
     three.leader().hold_back();
     three.write(&[2]);

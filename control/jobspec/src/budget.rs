@@ -21,7 +21,7 @@ pub(crate) fn comparison_work(keys: usize) -> usize {
 
 /// The limit that a file has exceeded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub(crate) enum Exceeded {
+pub(crate) enum BudgetExceeded {
     #[error("the file's values add up to more than {BYTES_MAX} bytes")]
     Bytes,
     #[error(
@@ -37,21 +37,21 @@ pub(crate) struct Budget {
 }
 
 impl Budget {
-    pub(crate) fn charge(&mut self, work: usize) -> Result<(), Exceeded> {
+    pub(crate) fn charge(&mut self, work: usize) -> Result<(), BudgetExceeded> {
         self.work = self.work.saturating_add(work);
         self.check()
     }
 
-    pub(crate) fn charge_bytes(&mut self, bytes: usize) -> Result<(), Exceeded> {
+    pub(crate) fn charge_bytes(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
         self.bytes = self.bytes.saturating_add(bytes);
         self.check()
     }
 
-    pub(crate) fn check(&self) -> Result<(), Exceeded> {
+    pub(crate) fn check(&self) -> Result<(), BudgetExceeded> {
         if self.bytes > BYTES_MAX {
-            Err(Exceeded::Bytes)
+            Err(BudgetExceeded::Bytes)
         } else if self.work > WORK_MAX {
-            Err(Exceeded::Work)
+            Err(BudgetExceeded::Work)
         } else {
             Ok(())
         }

@@ -2,9 +2,9 @@
 
 use crate::budget::{STEP, comparison_work};
 use crate::eval::{Scope, Value};
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use crate::source::Source;
-use crate::template::visit_object_and_keys_mut;
+use crate::syntax::visit_object_and_keys_mut;
 use hcl_edit::expr::{Expression, Object, Traversal};
 use hcl_edit::structure::{Block, BlockLabel, Body, Structure};
 use hcl_edit::visit_mut::{VisitMut, visit_expr_mut, visit_traversal_mut};
@@ -15,31 +15,31 @@ use std::rc::Rc;
 /// Maximum number of blocks that all `dynamic` blocks of a file may generate.
 const BLOCKS_MAX: usize = 1000;
 
-pub(crate) const DYNAMIC: Shape = Shape {
+pub(crate) const DYNAMIC: BlockSchema = BlockSchema {
     name: "dynamic",
     keys: &["for_each", "iterator", "labels"],
     blocks: &["content"],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
 /// Returns the body with every `dynamic` block expanded. The values of a loop variable are bound in
 /// the scope under names that no file can contain.
 pub(crate) fn expand(body: Body, scope: &mut Scope<'_>, source: &mut Source<'_>) -> Body {
-    Expansion { scope, source, made: 0 }.body(body)
+    Expansion { scope, source, generated: 0 }.body(body)
 }
 
 struct Expansion<'e, 'b, 't> {
     scope: &'e mut Scope<'b>,
     source: &'e mut Source<'t>,
-    made: usize,
+    generated: usize,
 }
 
 impl Expansion<'_, '_, '_> {
     fn body(&mut self, body: Body) -> Body {
         let Some(first) = body.blocks().next() else { return body };
         // The library compares each attribute of a rebuilt body with all earlier ones.
-        if !self.scope.afford(comparison_work(body.attributes().count()), &first.ident, self.source) {
+        if !self.scope.try_charge(comparison_work(body.attributes().count()), &first.ident, self.source) {
             return Body::new();
         }
         let mut expanded = Vec::new();
@@ -77,25 +77,25 @@ impl Expansion<'_, '_, '_> {
         };
         let name = label.as_str().to_owned();
         let iterator = section.get("iterator").and_then(plain_name).unwrap_or(name.clone());
-        let (mut blocks, mut unpaid) = (Vec::new(), items.len().min(BLOCKS_MAX));
+        let (mut blocks, mut uncharged) = (Vec::new(), items.len().min(BLOCKS_MAX));
         for (key, value) in items {
-            self.made += 1;
-            if self.made > BLOCKS_MAX {
+            self.generated += 1;
+            if self.generated > BLOCKS_MAX {
                 self.source.problem(&block.ident, format!("`dynamic` makes more than {BLOCKS_MAX} blocks"));
                 break;
             }
-            if !self.scope.afford(block.span().map_or(0, |span| span.len()), &block.ident, self.source) {
+            if !self.scope.try_charge(block.span().map_or(0, |span| span.len()), &block.ident, self.source) {
                 break;
             }
-            let copies = std::mem::take(&mut unpaid);
-            blocks.extend(self.turn(&name, &iterator, content, section.get("labels"), (key, value), copies));
+            let copies = std::mem::take(&mut uncharged);
+            blocks.extend(self.iteration(&name, &iterator, content, section.get("labels"), (key, value), copies));
         }
         blocks
     }
 
     /// Generates the block for one iteration, and charges for so many `copies` of it. The first iteration pays for all, so
     /// that too much is refused before it is generated.
-    fn turn(
+    fn iteration(
         &mut self,
         name: &str,
         iterator: &str,
@@ -104,14 +104,14 @@ impl Expansion<'_, '_, '_> {
         (key, value): (Value, Value),
         copies: usize,
     ) -> Option<Block> {
-        let bound = format!("{iterator} {}", self.made);
+        let bound = format!("{iterator} {}", self.generated);
         let fields = BTreeMap::from([("key".to_owned(), key), ("value".to_owned(), value)]);
         self.scope.bound.push((bound.clone(), Rc::new(Value::Map(fields))));
         let mut rename = Rename { from: iterator, to: &bound, nodes: 0 };
         let (mut block, mut labels) = (content.clone(), labels.cloned());
         rename.visit_body_mut(&mut block.body);
         labels.iter_mut().for_each(|labels| rename.visit_expr_mut(labels));
-        if !self.scope.afford(copies * rename.nodes * STEP, &content.ident, self.source) {
+        if !self.scope.try_charge(copies * rename.nodes * STEP, &content.ident, self.source) {
             return None;
         }
         block.body = self.body(std::mem::take(&mut block.body));

@@ -4,12 +4,12 @@
 //! is resolved on the node. Everything that could grow without bound on hostile input is limited: the
 //! syntax tree by the parser's depth, chains of locals by [`DEPTH_MAX`], time and memory by the [`Budget`].
 
-use crate::budget::{BYTES_MAX, Budget, Exceeded, STEP};
+use crate::budget::{BYTES_MAX, Budget, BudgetExceeded, STEP};
 use crate::functions;
 use crate::functions::patterns::Patterns;
 use crate::section::{nearest, nearest_work};
 use crate::source::Source;
-use crate::variables::{Machine, converted, type_name};
+use crate::variables::{HostAccess, convert, type_name};
 use hcl_edit::Span;
 use hcl_edit::expr::{
     BinaryOperator, Expression, ForExpr, FuncCall, ObjectKey, Traversal, TraversalOperator, UnaryOperator,
@@ -31,7 +31,7 @@ pub(crate) enum Value {
     Bool(bool),
     Number(f64),
     /// An integer beyond [`EXACT_MAX`], kept exactly. Such numbers are ids, and nobody calculates with them.
-    Whole(i128),
+    BigInt(i128),
     Text(String),
     List(Vec<Value>),
     Map(BTreeMap<String, Value>),
@@ -39,18 +39,18 @@ pub(crate) enum Value {
 
 impl Value {
     /// Parses a number, or returns `None` if the text is none.
-    pub(crate) fn of_number(written: &str) -> Option<Value> {
+    pub(crate) fn parse_number(written: &str) -> Option<Value> {
         let written = written.trim();
         let whole = written.parse::<i128>().ok().filter(|whole| whole.unsigned_abs() > EXACT_MAX as u128);
         let float = || written.parse().ok().filter(|number: &f64| number.is_finite());
-        whole.map(Value::Whole).or_else(|| float().map(Value::Number))
+        whole.map(Value::BigInt).or_else(|| float().map(Value::Number))
     }
 
     pub(crate) fn kind(&self) -> &'static str {
         match self {
             Value::Null => "null",
             Value::Bool(_) => "a boolean",
-            Value::Number(_) | Value::Whole(_) => "a number",
+            Value::Number(_) | Value::BigInt(_) => "a number",
             Value::Text(_) => "a string",
             Value::List(_) => "a list",
             Value::Map(_) => "a map",
@@ -62,7 +62,7 @@ impl Value {
         match self {
             Value::Bool(value) => Some(value.to_string()),
             Value::Number(value) => Some(value.to_string()),
-            Value::Whole(value) => Some(value.to_string()),
+            Value::BigInt(value) => Some(value.to_string()),
             Value::Text(value) => Some(value.clone()),
             Value::Null | Value::List(_) | Value::Map(_) => None,
         }
@@ -80,7 +80,7 @@ impl Value {
     pub(crate) fn number(&self) -> Option<f64> {
         match self {
             Value::Number(value) => Some(*value),
-            Value::Whole(value) => Some(*value as f64),
+            Value::BigInt(value) => Some(*value as f64),
             Value::Text(text) => text.trim().parse().ok().filter(|number: &f64| number.is_finite()),
             _ => None,
         }
@@ -89,8 +89,8 @@ impl Value {
     /// Converts to a number, if possible.
     pub(crate) fn numeric(&self) -> Option<Value> {
         match self {
-            Value::Number(_) | Value::Whole(_) => Some(self.clone()),
-            Value::Text(text) => Value::of_number(text),
+            Value::Number(_) | Value::BigInt(_) => Some(self.clone()),
+            Value::Text(text) => Value::parse_number(text),
             _ => None,
         }
     }
@@ -100,7 +100,7 @@ impl Value {
             Value::Text(text) => text.len(),
             Value::List(items) => items.iter().map(Value::bytes).sum(),
             Value::Map(fields) => fields.iter().map(|(key, value)| key.len() + value.bytes()).sum(),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Whole(_) => 0,
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::BigInt(_) => 0,
         };
         content + std::mem::size_of::<Value>()
     }
@@ -125,7 +125,7 @@ fn fail<T>(at: &impl Span, message: impl Into<String>) -> Result<T, Failure> {
     Err(Failure { span: at.span(), message: Some(message.into()) })
 }
 
-fn exceeded(at: &impl Span, limit: Exceeded) -> Failure {
+fn exceeded(at: &impl Span, limit: BudgetExceeded) -> Failure {
     Failure { span: at.span(), message: Some(limit.to_string()) }
 }
 
@@ -138,13 +138,13 @@ pub(crate) struct Scope<'b> {
     pub(crate) locals: BTreeMap<String, &'b Expression>,
     /// The variables of the enclosing loops, innermost last.
     pub(crate) bound: Vec<(String, Rc<Value>)>,
-    pub(crate) machine: Option<Machine>,
+    pub(crate) host: Option<HostAccess>,
     /// Variables whose type is a set.
     pub(crate) sets: BTreeSet<String>,
     pub(crate) budget: Budget,
     pub(crate) patterns: Patterns,
-    known: BTreeMap<String, Rc<Value>>,
-    chain: Vec<String>,
+    local_values: BTreeMap<String, Rc<Value>>,
+    evaluating: Vec<String>,
     depth: usize,
 }
 
@@ -165,12 +165,12 @@ impl<'b> Scope<'b> {
         match (self.budget.check(), &failure.message) {
             (Err(limit), _) => source.abort(expression, limit),
             (Ok(()), Some(message)) => source.problem(failure, message.clone()),
-            (Ok(()), None) => source.excuse(expression),
+            (Ok(()), None) => source.suppress(expression),
         }
     }
 
     /// Charges work outside of expressions. Reports it and returns `false` if that exceeds the budget.
-    pub(crate) fn afford(&mut self, work: usize, at: &impl Span, source: &mut Source<'_>) -> bool {
+    pub(crate) fn try_charge(&mut self, work: usize, at: &impl Span, source: &mut Source<'_>) -> bool {
         self.budget.charge(work).map_err(|limit| source.abort(at, limit)).is_ok()
     }
 
@@ -201,7 +201,7 @@ impl<'b> Scope<'b> {
             Expression::Number(number) => {
                 let span = number.span().unwrap_or_default();
                 self.charge(span.len(), expression)?;
-                let written = Value::of_number(source.slice(span));
+                let written = Value::parse_number(source.slice(span));
                 Ok(written.unwrap_or_else(|| Value::Number(number.value().as_f64().unwrap_or(f64::NAN))))
             }
             Expression::String(text) => Ok(Value::Text(text.as_str().to_owned())),
@@ -225,7 +225,7 @@ impl<'b> Scope<'b> {
             Expression::Parenthesis(inner) => self.evaluate(inner.inner(), source),
             Expression::Variable(name) => match (self.loop_variable(name.as_str()), name.as_str()) {
                 (Some(value), _) => Ok(Value::clone(&value)),
-                (None, space @ ("var" | "local")) => fail(name, format!("write `{space}.<name>`")),
+                (None, namespace @ ("var" | "local")) => fail(name, format!("write `{namespace}.<name>`")),
                 (None, name) => Ok(Value::Text(format!("${{{name}}}"))),
             },
             Expression::Traversal(traversal) => self.traversal(traversal, source),
@@ -351,13 +351,13 @@ impl<'b> Scope<'b> {
         *steps = steps.saturating_sub(1);
         match expression {
             _ if *steps == 0 => false,
-            Expression::FuncCall(call) => functions::OF_SETS.contains(&call.name.name.as_str()),
+            Expression::FuncCall(call) => functions::RETURNING_SETS.contains(&call.name.name.as_str()),
             Expression::Parenthesis(inner) => self.is_set(inner.inner(), steps),
             Expression::Conditional(either) => {
                 self.is_set(&either.true_expr, steps) || self.is_set(&either.false_expr, steps)
             }
             Expression::Traversal(path) => match (&path.expr, path.operators.as_slice()) {
-                (Expression::Variable(space), [only]) => match (space.as_str(), only.value()) {
+                (Expression::Variable(namespace), [only]) => match (namespace.as_str(), only.value()) {
                     ("var", TraversalOperator::GetAttr(name)) => self.sets.contains(name.as_str()),
                     ("local", TraversalOperator::GetAttr(name)) => {
                         self.locals.get(name.as_str()).is_some_and(|local| self.is_set(local, steps))
@@ -390,9 +390,9 @@ impl<'b> Scope<'b> {
         for (at, item) in self.items(&each.intro.collection_expr, source)? {
             self.charge(STEP + each.intro.value_var.as_str().len() + key.map_or(0, str::len), each)?;
             self.bind(key, each.intro.value_var.as_str(), at, item);
-            let turn = self.for_turn(each, source);
+            let iteration = self.for_iteration(each, source);
             self.unbind(key);
-            match turn? {
+            match iteration? {
                 None => {}
                 Some((None, value)) => list.push(value),
                 Some((Some(key), value)) if each.grouping => {
@@ -415,7 +415,11 @@ impl<'b> Scope<'b> {
 
     /// One iteration of a `for` expression: the resulting key and value, or `None` if the condition
     /// excludes it.
-    fn for_turn(&mut self, each: &ForExpr, source: &Source<'_>) -> Result<Option<(Option<String>, Value)>, Failure> {
+    fn for_iteration(
+        &mut self,
+        each: &ForExpr,
+        source: &Source<'_>,
+    ) -> Result<Option<(Option<String>, Value)>, Failure> {
         if let Some(condition) = &each.cond {
             match self.evaluate(&condition.expr, source)?.bool() {
                 Some(true) => {}
@@ -438,12 +442,12 @@ impl<'b> Scope<'b> {
         let root = match &traversal.expr {
             Expression::Variable(name) => match (self.loop_variable(name.as_str()), name.as_str()) {
                 (Some(value), _) => value,
-                (None, space @ ("var" | "local")) => {
+                (None, namespace @ ("var" | "local")) => {
                     let name = operators.next().map(|operator| operator.value());
                     let Some(TraversalOperator::GetAttr(name)) = name else {
-                        return fail(traversal, format!("write `{space}.<name>`"));
+                        return fail(traversal, format!("write `{namespace}.<name>`"));
                     };
-                    self.named(space, name.as_str(), traversal, source)?
+                    self.lookup(namespace, name.as_str(), traversal, source)?
                 }
                 (None, _) => {
                     let text = source.slice(traversal.span().unwrap_or_default()).trim();
@@ -503,9 +507,15 @@ impl<'b> Scope<'b> {
         found.map_or_else(|| fail(at, format!("has no element `{}`", key.text().unwrap_or_default())), Ok)
     }
 
-    fn named(&mut self, space: &str, name: &str, at: &Traversal, source: &Source<'_>) -> Result<Rc<Value>, Failure> {
+    fn lookup(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        at: &Traversal,
+        source: &Source<'_>,
+    ) -> Result<Rc<Value>, Failure> {
         self.charge(name.len(), at)?;
-        if space == "var" {
+        if namespace == "var" {
             if let Some(value) = self.variables.get(name) {
                 return Ok(Rc::clone(value));
             }
@@ -514,38 +524,39 @@ impl<'b> Scope<'b> {
             }
             self.charge(nearest_work(name, self.variables.len()), at)?;
             let known = self.variables.keys().map(String::as_str);
-            let near = nearest(name, known).map(|near| format!("; did you mean `{near}`?"));
-            return fail(at, format!("no variable `{name}` with a default{}", near.unwrap_or_default()));
+            let similar = nearest(name, known).map(|similar| format!("; did you mean `{similar}`?"));
+            return fail(at, format!("no variable `{name}` with a default{}", similar.unwrap_or_default()));
         }
-        if let Some(value) = self.known.get(name) {
+        if let Some(value) = self.local_values.get(name) {
             return Ok(Rc::clone(value));
         }
         let Some(expression) = self.locals.get(name).copied() else {
             return fail(at, format!("no local `{name}`"));
         };
-        if self.chain.iter().any(|link| link == name) {
+        if self.evaluating.iter().any(|link| link == name) {
             return fail(at, format!("local `{name}` depends on itself"));
         }
-        self.chain.push(name.to_owned());
-        let outside = std::mem::take(&mut self.bound);
+        self.evaluating.push(name.to_owned());
+        let outer_bindings = std::mem::take(&mut self.bound);
         let value = self.evaluate(expression, source);
-        self.bound = outside;
-        self.chain.pop();
+        self.bound = outer_bindings;
+        self.evaluating.pop();
         let value = Rc::new(value?);
-        self.known.insert(name.to_owned(), Rc::clone(&value));
+        self.local_values.insert(name.to_owned(), Rc::clone(&value));
         Ok(value)
     }
 
     fn call(&mut self, call: &FuncCall, source: &Source<'_>) -> Evaluated {
         let name = call.name.name.as_str();
-        let known = || functions::NAMES.iter().chain(&functions::machine::NAMES).copied();
+        let known = || functions::NAMES.iter().chain(&functions::host::NAMES).copied();
         if !known().any(|known| known == name) || call.name.is_namespaced() {
             self.charge(nearest_work(name, known().count()), call)?;
-            let instead = nearest(name, known()).map(|near| format!("; did you mean `{near}`?")).unwrap_or_default();
-            return fail(call, format!("function `{name}` is not built yet{instead}"));
+            let suggestion =
+                nearest(name, known()).map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
+            return fail(call, format!("function `{name}` is not built yet{suggestion}"));
         }
         if matches!(name, "try" | "can") {
-            return self.attempt(name, call, source);
+            return self.try_or_can(name, call, source);
         }
         if name == "convert" {
             return self.convert(call, source);
@@ -558,11 +569,11 @@ impl<'b> Scope<'b> {
                 _ => return fail(call, "`...` spreads a list"),
             }
         }
-        if functions::machine::NAMES.contains(&name) {
-            let Some(machine) = &self.machine else {
+        if functions::host::NAMES.contains(&name) {
+            let Some(machine) = &self.host else {
                 return fail(call, format!("`{name}` is for `meshctl job run`: servers read no files for others"));
             };
-            return functions::machine::apply(machine, name, &args).or_else(|why| fail(call, why));
+            return functions::host::apply(machine, name, &args).or_else(|error| fail(call, error));
         }
         let result = functions::call(name, &args, &mut self.patterns, &mut self.budget);
         result.map_or_else(|| fail(call, format!("`{name}` does not take these arguments")), Ok)
@@ -576,11 +587,11 @@ impl<'b> Scope<'b> {
         let Some(kind) = type_name(kind) else { return fail(kind, "is not a type; write for example `number`") };
         let value = self.evaluate(value, source)?;
         let message = format!("{} cannot become {kind}", value.kind());
-        converted(&value, kind).map_or_else(|| fail(call, message), Ok)
+        convert(&value, kind).map_or_else(|| fail(call, message), Ok)
     }
 
     /// Evaluates `try` and `can`: returns the first argument that has a value, or whether there is one.
-    fn attempt(&mut self, name: &str, call: &FuncCall, source: &Source<'_>) -> Evaluated {
+    fn try_or_can(&mut self, name: &str, call: &FuncCall, source: &Source<'_>) -> Evaluated {
         let found = call.args.iter().find_map(|arg| self.evaluate(arg, source).ok());
         match (name, found) {
             ("can", found) => Ok(Value::Bool(found.is_some())),

@@ -2,7 +2,7 @@
 
 mod digests;
 mod formats;
-pub(crate) mod machine;
+pub(crate) mod host;
 mod networks;
 pub(crate) mod patterns;
 mod times;
@@ -24,7 +24,8 @@ const AMPLIFYING: [&str; 7] =
     ["csvdecode", "format", "formatlist", "jsonencode", "setproduct", "yamldecode", "yamlencode"];
 
 /// Functions whose results are sets.
-pub(crate) const OF_SETS: [&str; 6] = ["fileset", "setintersection", "setproduct", "setsubtract", "setunion", "toset"];
+pub(crate) const RETURNING_SETS: [&str; 6] =
+    ["fileset", "setintersection", "setproduct", "setsubtract", "setunion", "toset"];
 
 pub(crate) const NAMES: [&str; 85] = [
     "abs",
@@ -181,7 +182,7 @@ fn text_function(name: &str, args: &[Value]) -> Option<Value> {
         ("endswith", [value, with]) => Some(Value::Bool(value.text()?.ends_with(&with.text()?))),
         ("substr", [value, from, count]) => substr(&value.text()?, from.number()?, count.number()?),
         ("join", [separator, lists @ ..]) => {
-            let texts = flat(lists)?.iter().map(Value::text).collect::<Option<Vec<String>>>()?;
+            let texts = concat_lists(lists)?.iter().map(Value::text).collect::<Option<Vec<String>>>()?;
             let separator = separator.text()?;
             let size = texts.iter().map(String::len).sum::<usize>() + separator.len().saturating_mul(texts.len());
             (size <= BYTES_MAX).then(|| Value::Text(texts.join(&separator)))
@@ -203,8 +204,8 @@ fn text_function(name: &str, args: &[Value]) -> Option<Value> {
         ("base64encode", [value]) => text(BASE64.encode(value.text()?)),
         ("base64decode", [value]) => text(String::from_utf8(BASE64.decode(value.text()?).ok()?).ok()?),
         ("urlencode", [value]) => text(url_encoded(&value.text()?)),
-        ("basename", [path]) => text(parts_of(&path.text()?).1),
-        ("dirname", [path]) => text(parts_of(&path.text()?).0),
+        ("basename", [path]) => text(split_path(&path.text()?).1),
+        ("dirname", [path]) => text(split_path(&path.text()?).0),
         _ => None,
     }
 }
@@ -238,7 +239,7 @@ fn number_function(name: &str, args: &[Value]) -> Option<Value> {
 
 fn list_function(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {
-        ("concat", lists) => flat(lists).map(Value::List),
+        ("concat", lists) => concat_lists(lists).map(Value::List),
         ("length", [Value::List(items)]) => number(items.len() as f64),
         ("length", [Value::Map(fields)]) => number(fields.len() as f64),
         ("length", [Value::Text(text)]) => number(text.chars().count() as f64),
@@ -282,7 +283,7 @@ fn list_function(name: &str, args: &[Value]) -> Option<Value> {
             let size = size.number().filter(|size| *size >= 1.0 && size.fract() == 0.0)? as usize;
             Some(Value::List(items.chunks(size).map(|chunk| Value::List(chunk.to_vec())).collect()))
         }
-        ("setunion", lists) => Some(set(&flat(lists)?)),
+        ("setunion", lists) => Some(set(&concat_lists(lists)?)),
         ("setintersection", [Value::List(first), rest @ ..]) => {
             let mut common = distinct(first);
             for list in rest {
@@ -302,9 +303,9 @@ fn list_function(name: &str, args: &[Value]) -> Option<Value> {
             }
             let rows: Vec<Vec<Value>> = first.iter().map(|item| vec![item.clone()]).collect();
             // Shared by all lists, because each one copies the rows so far.
-            let mut room = 2 * BYTES_MAX;
+            let mut bytes_left = 2 * BYTES_MAX;
             let rows = rest.iter().try_fold(rows, |rows, list| match list {
-                Value::List(items) => product(&rows, items, &mut room),
+                Value::List(items) => product(&rows, items, &mut bytes_left),
                 _ => None,
             });
             rows.map(|rows| Value::List(rows.into_iter().map(Value::List).collect()))
@@ -360,7 +361,7 @@ fn number(value: f64) -> Option<Value> {
 }
 
 /// The directory and the last part of a path.
-fn parts_of(path: &str) -> (&str, &str) {
+fn split_path(path: &str) -> (&str, &str) {
     match path.trim_end_matches('/').rsplit_once('/') {
         Some(("", name)) => ("/", name),
         Some((dir, name)) => (dir, name),
@@ -371,10 +372,10 @@ fn parts_of(path: &str) -> (&str, &str) {
 }
 
 /// Every row with every item at its end.
-fn product(rows: &[Vec<Value>], items: &[Value], room: &mut usize) -> Option<Vec<Vec<Value>>> {
+fn product(rows: &[Vec<Value>], items: &[Value], bytes_left: &mut usize) -> Option<Vec<Vec<Value>>> {
     let mut all = Vec::new();
     for (row, item) in rows.iter().flat_map(|row| items.iter().map(move |item| (row, item))) {
-        *room = room.checked_sub(item.bytes() + row.iter().map(Value::bytes).sum::<usize>())?;
+        *bytes_left = bytes_left.checked_sub(item.bytes() + row.iter().map(Value::bytes).sum::<usize>())?;
         all.push([row.as_slice(), std::slice::from_ref(item)].concat());
     }
     Some(all)
@@ -433,7 +434,7 @@ fn fold_numbers(first: &Value, rest: &[Value], choose: fn(f64, f64) -> f64) -> O
     rest.iter().try_fold(first.number()?, |best, value| Some(choose(best, value.number()?))).map(Value::Number)
 }
 
-fn flat(lists: &[Value]) -> Option<Vec<Value>> {
+fn concat_lists(lists: &[Value]) -> Option<Vec<Value>> {
     let mut all = Vec::new();
     for list in lists {
         let Value::List(items) = list else { return None };
@@ -489,7 +490,7 @@ fn format(format: &str, values: &[Value]) -> Option<String> {
             result.push('%');
             continue;
         }
-        result.push_str(&formatted(flags, verb, values.next()?)?);
+        result.push_str(&format_verb(flags, verb, values.next()?)?);
         if result.len() > BYTES_MAX {
             return None;
         }
@@ -504,7 +505,7 @@ fn verb(text: &str) -> Option<(&str, char, &str)> {
     Some((&text[..end], verb, &text[end + verb.len_utf8()..]))
 }
 
-fn formatted(flags: &str, verb: char, value: &Value) -> Option<String> {
+fn format_verb(flags: &str, verb: char, value: &Value) -> Option<String> {
     let (width, precision) = flags.split_once('.').map_or((flags, None), |(width, precision)| (width, Some(precision)));
     let precision =
         precision.map(|digits| digits.parse::<usize>().ok().filter(|digits| *digits <= 100)).unwrap_or(Some(6))?;
@@ -513,7 +514,7 @@ fn formatted(flags: &str, verb: char, value: &Value) -> Option<String> {
         'v' => value.text().unwrap_or_else(|| to_json(value).to_string()),
         'q' => serde_json::Value::from(value.text()?).to_string(),
         't' => value.bool()?.to_string(),
-        'd' if matches!(value, Value::Whole(_)) => value.text()?,
+        'd' if matches!(value, Value::BigInt(_)) => value.text()?,
         'd' => value.number().filter(|number| number.fract() == 0.0).map(|number| format!("{number:.0}"))?,
         'x' => format!("{:x}", value.number().filter(|number| number.fract() == 0.0 && *number >= 0.0)? as u64),
         'f' => format!("{:.precision$}", value.number()?),
@@ -549,9 +550,9 @@ fn format_list(text: &str, values: &[Value]) -> Option<Value> {
         });
         format(text, &args.collect::<Option<Vec<_>>>()?).map(Value::Text)
     };
-    let mut room = BYTES_MAX;
+    let mut bytes_left = BYTES_MAX;
     let mut fits = |value: Value| {
-        room = room.checked_sub(value.bytes())?;
+        bytes_left = bytes_left.checked_sub(value.bytes())?;
         Some(value)
     };
     (0..count).map(|at| row(at).and_then(&mut fits)).collect::<Option<Vec<_>>>().map(Value::List)
@@ -583,7 +584,7 @@ pub(crate) fn to_json(value: &Value) -> serde_json::Value {
         Value::Bool(value) => (*value).into(),
         Value::Number(value) if value.fract() == 0.0 && value.abs() < 9e15 => (*value as i64).into(),
         Value::Number(value) => (*value).into(),
-        Value::Whole(value) => {
+        Value::BigInt(value) => {
             serde_json::Number::from_i128(*value).map_or_else(|| (*value as f64).into(), serde_json::Value::Number)
         }
         Value::Text(text) => text.as_str().into(),
@@ -598,7 +599,7 @@ pub(crate) fn from_json(json: &serde_json::Value) -> Value {
     match json {
         serde_json::Value::Null => Value::Null,
         serde_json::Value::Bool(value) => Value::Bool(*value),
-        serde_json::Value::Number(number) => Value::of_number(&number.to_string()).unwrap_or(Value::Null),
+        serde_json::Value::Number(number) => Value::parse_number(&number.to_string()).unwrap_or(Value::Null),
         serde_json::Value::String(text) => Value::Text(text.clone()),
         serde_json::Value::Array(items) => Value::List(items.iter().map(from_json).collect()),
         serde_json::Value::Object(fields) => {
@@ -662,8 +663,8 @@ mod tests {
         check("cidrnetmask", &[t("172.16.0.0/12")], t("255.240.0.0"));
         check("cidrsubnet", &[t("172.16.0.0/12"), n(4.0), n(2.0)], t("172.18.0.0/16"));
         check("cidrsubnets", &[t("10.1.0.0/16"), n(4.0), n(8.0)], l(&[t("10.1.0.0/20"), t("10.1.16.0/24")]));
-        for wrong in [[n(8.0), n(256.0)], [n(25.0), n(0.0)], [n(-1.0), n(0.0)]] {
-            assert_eq!(apply("cidrsubnet", &[&[t("10.0.0.0/8")], &wrong[..]].concat()), None, "{wrong:?}");
+        for invalid in [[n(8.0), n(256.0)], [n(25.0), n(0.0)], [n(-1.0), n(0.0)]] {
+            assert_eq!(apply("cidrsubnet", &[&[t("10.0.0.0/8")], &invalid[..]].concat()), None, "{invalid:?}");
         }
         let time = t("2018-01-02T23:12:01+01:00");
         check(
@@ -713,8 +714,8 @@ mod tests {
             t("+7 -1.5 -0007 +0007|+7  |"),
         );
         check("formatlist", &[t("%s:%d"), l(&[t("a"), t("b")]), n(80.0)], l(&[t("a:80"), t("b:80")]));
-        for wrong in [&[t("%d"), t("x")][..], &[t("%s")], &[t("a"), t("b")], &[t("%1000000s"), t("a")], &[t("%")]] {
-            assert_eq!(apply("format", wrong), None, "{wrong:?}");
+        for invalid in [&[t("%d"), t("x")][..], &[t("%s")], &[t("a"), t("b")], &[t("%1000000s"), t("a")], &[t("%")]] {
+            assert_eq!(apply("format", invalid), None, "{invalid:?}");
         }
     }
 
@@ -734,7 +735,7 @@ mod tests {
         check("setintersection", &[l(&[n(1.0), n(2.0)]), l(&[n(2.0)])], l(&[n(2.0)]));
         check("toset", &[l(&[t("b"), t("a b"), t("a"), t("b")])], l(&[t("a"), t("a b"), t("b")]));
         check("setunion", &[l(&[n(10.0), n(9.0)]), l(&[n(-1.0)])], l(&[n(-1.0), n(9.0), n(10.0)]));
-        let [shorter, longer] = [90_000_000_000_000_000, 100_000_000_000_000_000].map(Value::Whole);
+        let [shorter, longer] = [90_000_000_000_000_000, 100_000_000_000_000_000].map(Value::BigInt);
         check("toset", &[l(&[longer.clone(), shorter.clone(), n(1.0)])], l(&[n(1.0), shorter, longer]));
         let map = Value::Map(BTreeMap::from([("a".to_owned(), n(1.0)), ("b".to_owned(), n(2.0))]));
         check("merge", &[Value::Null, map.clone()], map.clone());

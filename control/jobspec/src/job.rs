@@ -1,44 +1,44 @@
 //! Interprets the blocks of a job file. Readers always return a value, so that later problems are
 //! found, too; the caller refuses a file with problems regardless of it.
 
-mod config;
 mod connect;
+mod driver_config;
 mod files;
 mod group;
+mod identity;
 mod placement;
 mod policy;
 mod scaling;
+mod schemas;
 mod service;
-mod shapes;
 mod task;
 mod update;
 mod value;
 mod volume;
-mod workload;
 
 use crate::budget::STEP;
 use crate::dynamic;
 use crate::eval::Scope;
-use crate::older;
-use crate::section::{Section, Shape};
+use crate::legacy;
+use crate::section::{BlockSchema, Section};
 use crate::source::Source;
 use crate::variables::{self, Inputs};
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 use model::{
-    Job, JobId, JobKind, MigratePolicy, Naming, ReschedulePolicy, TaskGroup, TaskSecret, UpdatePolicy, VaultAccess,
-    namespace, rules,
+    Job, JobId, JobKind, MigratePolicy, ReschedulePolicy, ServiceNaming, TaskGroup, TaskSecret, UpdatePolicy,
+    VaultAccess, namespace, validation,
 };
 use service::NamedPort;
 use std::collections::BTreeMap;
 
-pub(crate) const FILE: Shape = Shape {
+pub(crate) const FILE: BlockSchema = BlockSchema {
     name: "the file",
     keys: &[],
     blocks: &["job", "variable", "variables", "locals"],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const JOB: Shape = Shape {
+pub(crate) const JOB: BlockSchema = BlockSchema {
     name: "job",
     keys: &["id", "name", "namespace", "region", "type", "priority", "all_at_once", "datacenters", "node_pool", "meta"],
     blocks: &[
@@ -57,13 +57,13 @@ pub(crate) const JOB: Shape = Shape {
         "vault",
         "secret",
     ],
-    not_built: &["multiregion", "consul_token", "vault_token", "consul_namespace", "vault_namespace"],
-    only: &[],
+    unsupported: &["multiregion", "consul_token", "vault_token", "consul_namespace", "vault_namespace"],
+    default_only: &[],
 };
 pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Option<Job> {
     let file = Section::read(body, &FILE, source);
     let mut scope = Scope::default();
-    scope.machine = inputs.machine.clone();
+    scope.host = inputs.host.clone();
     variables::read(&file, inputs, &mut scope, source);
     for block in file.all("locals") {
         scope.locals.extend(block.body.attributes().map(|local| (local.key.as_str().to_owned(), &local.value)));
@@ -72,16 +72,16 @@ pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Opt
         }
     }
     let Some(block) = file.one("job", source) else {
-        source.missing("there is no `job` block", "write `job \"name\" { … }`");
+        source.file_problem("there is no `job` block", "write `job \"name\" { … }`");
         return None;
     };
     let mut block = block.clone();
     block.body = dynamic::expand(std::mem::take(&mut block.body), &mut scope, source);
-    older::modernize(&mut block.body, &mut scope, source);
+    legacy::modernize(&mut block.body, &mut scope, source);
     Some(Reader { scope: &mut scope, source, named_ports: Vec::new() }.job(&block, &inputs.namespace))
 }
 
-pub(crate) use shapes::SHAPES;
+pub(crate) use schemas::SCHEMAS;
 pub(crate) use volume::read_volume;
 
 /// Settings that groups inherit from their job unless they override them.
@@ -111,32 +111,37 @@ struct Reader<'r, 'b, 't> {
 }
 
 impl Reader<'_, '_, '_> {
-    fn job(&mut self, block: &Block, outer: &str) -> Job {
+    fn job(&mut self, block: &Block, default_namespace: &str) -> Job {
         let section = Section::read(&block.body, &JOB, self.source);
         let label = self.label(block);
         let id = self.text(section.get("id")).unwrap_or(label);
-        self.rule(&block.ident, "the job's id", rules::name(&id));
+        self.check_rule(&block.ident, "the job's id", validation::name(&id));
         let namespace = self.text(section.get("namespace")).filter(|name| !name.is_empty());
         if let (Some(at), Some(name)) = (section.get("namespace"), &namespace) {
-            self.rule(at, &format!("`{name}`"), namespace::check_name(name));
+            self.check_rule(at, &format!("`{name}`"), namespace::check_name(name));
         }
-        let job_id = JobId::new(namespace.as_deref().unwrap_or(outer), &id);
+        let job_id = JobId::new(namespace.as_deref().unwrap_or(default_namespace), &id);
         let name = self.text(section.get("name")).unwrap_or_else(|| id.clone());
         let meta = self.strings_by_name(&section, "meta");
-        let naming = Naming::of_job(&job_id, &name, &meta);
+        let naming = ServiceNaming::of_job(&job_id, &name, &meta);
         let inherited = self.inherited(&section, &meta);
         let groups: Vec<TaskGroup> = section.all("group").map(|group| self.group(group, &naming, &inherited)).collect();
         if groups.is_empty() {
             self.source.problem(&block.ident, "a job needs at least one `group` block");
         }
-        self.unique(section.all("group"), "group");
-        self.rule(&block.ident, "the job", rules::alloc_total(&groups));
+        self.check_unique_labels(section.all("group"), "group");
+        self.check_rule(&block.ident, "the job", validation::alloc_total(&groups));
         let job = Job {
             id: job_id,
             name,
             region: self.text(section.get("region")).unwrap_or_else(|| model::REGION_DEFAULT.to_owned()),
             kind: inherited.kind,
-            priority: self.number(section.get("priority"), 1, u64::from(rules::PRIORITY_MAX), rules::DEFAULT_PRIORITY),
+            priority: self.number(
+                section.get("priority"),
+                1,
+                u64::from(validation::PRIORITY_MAX),
+                validation::DEFAULT_PRIORITY,
+            ),
             datacenters: self.datacenters(&section),
             node_pool: self.text(section.get("node_pool")).unwrap_or_default(),
             constraints: self.constraints(&section),
@@ -151,13 +156,13 @@ impl Reader<'_, '_, '_> {
             disruption: self.disruption(&section),
             ..Job::named(&id)
         };
-        self.rule(&block.ident, "the job:", rules::job(&job));
-        self.unbuilt(&section, block, rules::unbuilt_in_job(&job));
+        self.check_rule(&block.ident, "the job:", validation::job(&job));
+        self.report_unsupported(&section, block, validation::unbuilt_in_job(&job));
         job
     }
 
     /// Reports features that are parsed but not supported, each at its position.
-    fn unbuilt(&mut self, section: &Section<'_>, block: &Block, names: Vec<&'static str>) {
+    fn report_unsupported(&mut self, section: &Section<'_>, block: &Block, names: Vec<&'static str>) {
         for name in names {
             let inner = section.all(name).next();
             match (section.attribute_named(name), inner) {
@@ -192,12 +197,12 @@ impl Reader<'_, '_, '_> {
     }
 
     fn datacenters(&mut self, section: &Section<'_>) -> Vec<String> {
-        let everywhere = || vec!["*".to_owned()];
-        let Some(expression) = section.get("datacenters") else { return everywhere() };
+        let all_datacenters = || vec!["*".to_owned()];
+        let Some(expression) = section.get("datacenters") else { return all_datacenters() };
         let names = self.texts(Some(expression));
         if names.is_empty() {
             self.source.problem(expression, "name at least one datacenter, or \"*\" for all");
-            return everywhere();
+            return all_datacenters();
         }
         names
     }
@@ -213,7 +218,7 @@ impl Reader<'_, '_, '_> {
     }
 
     /// Reports blocks whose label was already used.
-    fn unique<'b>(&mut self, blocks: impl Iterator<Item = &'b Block>, what: &str) {
+    fn check_unique_labels<'b>(&mut self, blocks: impl Iterator<Item = &'b Block>, what: &str) {
         let mut seen = std::collections::BTreeSet::new();
         for block in blocks {
             let label = block.labels.first().map(|label| label.as_str().to_owned()).unwrap_or_default();
@@ -223,7 +228,7 @@ impl Reader<'_, '_, '_> {
         }
     }
 
-    fn rule(&mut self, at: &impl hcl_edit::Span, what: &str, outcome: Result<(), String>) {
+    fn check_rule(&mut self, at: &impl hcl_edit::Span, what: &str, outcome: Result<(), String>) {
         if let Err(reason) = outcome {
             self.source.problem(at, format!("{what} {reason}"));
         }

@@ -14,19 +14,19 @@
 mod budget;
 mod dynamic;
 mod eval;
+mod formatter;
 mod functions;
 mod job;
-mod layout;
-mod older;
+mod known_keys;
+mod legacy;
 mod parse_cost;
 mod section;
 mod source;
-mod template;
+mod syntax;
 mod variables;
-mod vocabulary;
 
-pub use variables::{InputError, Inputs, Machine};
-pub use vocabulary::{Support, is_job, vocabulary};
+pub use known_keys::{Support, is_job, known_keys};
+pub use variables::{HostAccess, InputError, Inputs};
 
 #[cfg(test)]
 mod tests;
@@ -40,7 +40,7 @@ pub const SOURCE_BYTES_MAX: usize = 1 << 20;
 
 /// Why a job file was refused: its problems, in the order of their positions.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub struct Refusal {
+pub struct ParseError {
     pub file: String,
     pub problems: Vec<Problem>,
 }
@@ -54,16 +54,16 @@ pub struct Problem {
     pub hint: Option<String>,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for ParseError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let problems: Vec<String> = self.problems.iter().map(|problem| problem.told(&self.file)).collect();
+        let problems: Vec<String> = self.problems.iter().map(|problem| problem.render(&self.file)).collect();
         f.write_str(&problems.join("\n"))
     }
 }
 
 impl Problem {
     /// The problem with its place, as compilers write it.
-    pub fn told(&self, file: &str) -> String {
+    pub fn render(&self, file: &str) -> String {
         let hint = self.hint.as_ref().map(|hint| format!("\n  {hint}")).unwrap_or_default();
         format!("{file}:{}:{}: {}{hint}", self.line, self.column, self.message)
     }
@@ -71,38 +71,40 @@ impl Problem {
 
 /// An accepted job file.
 #[derive(Clone, Debug)]
-pub struct Taken {
+pub struct ParsedJob {
     pub job: model::Job,
     /// Warnings for the author, each with its position.
     pub warnings: Vec<String>,
 }
 
 /// Parses a job file with values for its variables. `file_name` is used only in messages.
-pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<Taken, Refusal> {
+pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<ParsedJob, ParseError> {
     parse(file_name, text, |body, source| {
         let job = job::read(body, inputs, source)?;
         source.warnings.sort();
-        let warnings = source.warnings.iter().map(|warning| warning.told(file_name)).collect();
-        Some(Taken { job, warnings })
+        let warnings = source.warnings.iter().map(|warning| warning.render(file_name)).collect();
+        Some(ParsedJob { job, warnings })
     })
 }
 
 /// The text in the usual layout. Refuses what does not parse.
-pub fn format(file_name: &str, text: &str) -> Result<String, Refusal> {
+pub fn format(file_name: &str, text: &str) -> Result<String, ParseError> {
     let plain = text.replace("\r\n", "\n");
     let returns = text.len() - plain.len();
     let formatted = parse(file_name, &plain, |body, source| {
         if returns > 0 && returns < plain.matches('\n').count() {
-            source.missing("some lines end as on Windows and others as on Unix", "let all of them end alike");
+            source.file_problem("some lines end as on Windows and others as on Unix", "let all of them end alike");
             return None;
         }
-        let formatted = layout::lay_out(&plain);
+        let formatted = formatter::format_text(&plain);
         // Files are overwritten with this, so it has to mean the same, and comments have to be there.
-        let means_the_same = |again: Body| layout::mean_the_same(&again, body);
-        if layout::differ_in_spaces(&formatted, &plain) && template::parse_body(&formatted).is_ok_and(means_the_same) {
+        let is_equivalent = |reparsed: Body| formatter::is_equivalent(&reparsed, body);
+        if formatter::equal_ignoring_whitespace(&formatted, &plain)
+            && syntax::parse_body(&formatted).is_ok_and(is_equivalent)
+        {
             return Some(formatted);
         }
-        source.missing("the file's layout cannot be improved", "leave it as it is");
+        source.file_problem("the file's layout cannot be improved", "leave it as it is");
         None
     })?;
     Ok(if text.contains("\r\n") { formatted.replace('\n', "\r\n") } else { formatted })
@@ -110,7 +112,7 @@ pub fn format(file_name: &str, text: &str) -> Result<String, Refusal> {
 
 /// Parses the CSI volume specification that `meshctl volume register` takes. Returns it with the
 /// namespace it names, if any.
-pub fn parse_volume(file_name: &str, text: &str) -> Result<(model::VolumeSpec, Option<String>), Refusal> {
+pub fn parse_volume(file_name: &str, text: &str) -> Result<(model::VolumeSpec, Option<String>), ParseError> {
     parse(file_name, text, |body, source| Some(job::read_volume(body, source)))
 }
 
@@ -118,28 +120,28 @@ fn parse<T>(
     file_name: &str,
     text: &str,
     read: impl FnOnce(&Body, &mut source::Source<'_>) -> Option<T>,
-) -> Result<T, Refusal> {
-    let refuse = |problems| Refusal { file: file_name.to_owned(), problems };
+) -> Result<T, ParseError> {
+    let error_of = |problems| ParseError { file: file_name.to_owned(), problems };
     if text.len() > SOURCE_BYTES_MAX {
         let message = format!("the file has {} bytes; {SOURCE_BYTES_MAX} are read", text.len());
-        return Err(refuse(vec![Problem { line: 1, column: 1, message, hint: None }]));
+        return Err(error_of(vec![Problem { line: 1, column: 1, message, hint: None }]));
     }
     // A carriage return would reach scripts in here-documents.
     let text = &*usertext::encoding::normalize(text);
     parse_cost::charge(text, &mut budget::Budget::default())
-        .map_err(|limit| refuse(vec![Problem { line: 1, column: 1, message: limit.to_string(), hint: None }]))?;
-    let body = template::parse_body(text).map_err(|error| refuse(vec![syntax_problem(text, &error)]))?;
+        .map_err(|limit| error_of(vec![Problem { line: 1, column: 1, message: limit.to_string(), hint: None }]))?;
+    let body = syntax::parse_body(text).map_err(|error| error_of(vec![syntax_problem(text, &error)]))?;
     let mut source = source::Source::new(text);
     match read(&body, &mut source) {
         Some(value) if source.problems.is_empty() => Ok(value),
-        _ => Err(refuse(source.into_problems())),
+        _ => Err(error_of(source.into_problems())),
     }
 }
 
 fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
-    let place = error.location();
-    let line = text.lines().nth(place.line().saturating_sub(1)).unwrap_or_default();
-    let from_there: String = line.chars().skip(place.column().saturating_sub(1)).collect();
+    let location = error.location();
+    let line = text.lines().nth(location.line().saturating_sub(1)).unwrap_or_default();
+    let from_there: String = line.chars().skip(location.column().saturating_sub(1)).collect();
     let hint = if usertext::json::is_object(text) {
         Some("a job file in JSON needs the flag -json")
     } else if from_there.trim_start().starts_with('"') && from_there.contains('=') {
@@ -152,8 +154,8 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
         None
     };
     Problem {
-        line: place.line(),
-        column: place.column(),
+        line: location.line(),
+        column: location.column(),
         message: error.message().to_owned(),
         hint: hint.map(str::to_owned).or_else(|| usertext::encoding::lookalike_hint(line)),
     }
@@ -162,9 +164,9 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
 /// The job and its problems as text, for tests of features that are parsed but not supported.
 #[cfg(test)]
 fn read(text: &str) -> (Option<model::Job>, Vec<String>) {
-    let body = template::parse_body(text).expect("the syntax is right");
+    let body = syntax::parse_body(text).expect("the syntax is right");
     let mut source = source::Source::new(text);
     let job = job::read(&body, &Inputs::default(), &mut source);
-    let sentence = |problem: Problem| format!("{}:{}: {}", problem.line, problem.column, problem.message);
-    (job, source.into_problems().into_iter().map(sentence).collect())
+    let line = |problem: Problem| format!("{}:{}: {}", problem.line, problem.column, problem.message);
+    (job, source.into_problems().into_iter().map(line).collect())
 }

@@ -5,14 +5,14 @@ use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Attribute, Block, Body, Structure};
 
 /// The keys and blocks that one kind of block may contain.
-pub(crate) struct Shape {
+pub(crate) struct BlockSchema {
     pub(crate) name: &'static str,
     pub(crate) keys: &'static [&'static str],
     pub(crate) blocks: &'static [&'static str],
     /// Known to Nomad but not supported here yet.
-    pub(crate) not_built: &'static [&'static str],
+    pub(crate) unsupported: &'static [&'static str],
     /// Not supported either, but accepted with the default value, which changes nothing.
-    pub(crate) only: &'static [(&'static str, &'static str)],
+    pub(crate) default_only: &'static [(&'static str, &'static str)],
 }
 
 /// The content of a block. Anything that is not allowed there has been reported.
@@ -22,12 +22,12 @@ pub(crate) struct Section<'b> {
 }
 
 impl<'b> Section<'b> {
-    pub(crate) fn read(body: &'b Body, shape: &Shape, source: &mut Source<'_>) -> Self {
+    pub(crate) fn read(body: &'b Body, schema: &BlockSchema, source: &mut Source<'_>) -> Self {
         let mut section = Section { attributes: Vec::new(), blocks: Vec::new() };
         for structure in body {
             match structure {
-                Structure::Attribute(attribute) => section.attribute(attribute, shape, source),
-                Structure::Block(block) => section.block(block, shape, source),
+                Structure::Attribute(attribute) => section.attribute(attribute, schema, source),
+                Structure::Block(block) => section.block(block, schema, source),
             }
         }
         section
@@ -49,17 +49,17 @@ impl<'b> Section<'b> {
     pub(crate) fn one(&self, name: &str, source: &mut Source<'_>) -> Option<&'b Block> {
         let mut found = self.all(name);
         let first = found.next();
-        for again in found {
-            source.problem(&again.ident, format!("block `{name}` may stand once here"));
+        for duplicate in found {
+            source.problem(&duplicate.ident, format!("block `{name}` may stand once here"));
         }
         first
     }
 
-    fn attribute(&mut self, attribute: &'b Attribute, shape: &Shape, source: &mut Source<'_>) {
+    fn attribute(&mut self, attribute: &'b Attribute, schema: &BlockSchema, source: &mut Source<'_>) {
         let key = attribute.key.as_str();
-        if shape.keys.contains(&key) {
+        if schema.keys.contains(&key) {
             self.attributes.push(attribute);
-        } else if let Some((_, value)) = shape.only.iter().find(|(name, _)| *name == key) {
+        } else if let Some((_, value)) = schema.default_only.iter().find(|(name, _)| *name == key) {
             if literal(&attribute.value).as_deref() != Some(*value) {
                 let message = format!("key `{key}` is not built yet");
                 source.problem_with_hint(
@@ -68,27 +68,27 @@ impl<'b> Section<'b> {
                     format!("leave it out, or give its default, {value}"),
                 );
             }
-        } else if shape.blocks.contains(&key) {
+        } else if schema.blocks.contains(&key) {
             source.problem(&attribute.key, format!("`{key}` is a block: write `{key} {{ … }}` without `=`"));
         } else {
-            refuse(&attribute.key, "key", key, shape, source);
+            report_unexpected(&attribute.key, "key", key, schema, source);
         }
     }
 
-    fn block(&mut self, block: &'b Block, shape: &Shape, source: &mut Source<'_>) {
+    fn block(&mut self, block: &'b Block, schema: &BlockSchema, source: &mut Source<'_>) {
         let name = block.ident.as_str();
-        if shape.blocks.contains(&name) {
+        if schema.blocks.contains(&name) {
             self.blocks.push(block);
-        } else if shape.keys.contains(&name) {
+        } else if schema.keys.contains(&name) {
             source.problem(&block.ident, format!("`{name}` is a key: write `{name} = …`"));
         } else {
-            refuse(&block.ident, "block", name, shape, source);
+            report_unexpected(&block.ident, "block", name, schema, source);
         }
     }
 }
 
 /// Obsolete or purely informative keys, with the block that contains them. They are accepted without effect.
-pub(crate) const WITHOUT_EFFECT: [(&str, &str); 16] = [
+pub(crate) const IGNORED: [(&str, &str); 16] = [
     ("check", "notes"),
     ("connect", "native"),
     ("job", "ui"),
@@ -109,7 +109,7 @@ pub(crate) const WITHOUT_EFFECT: [(&str, &str); 16] = [
 ];
 
 /// Alternatives to unsupported names that many job files have.
-const INSTEAD: [(&str, &str); 10] = [
+const ALTERNATIVES: [(&str, &str); 10] = [
     ("disk", "write `ephemeral_disk { size = … }` in the group"),
     ("config", "leave it out: it configures Envoy, and there is none"),
     ("driver", "leave it out: the node's own mesh process takes the place of this task"),
@@ -126,26 +126,29 @@ const INSTEAD: [(&str, &str); 10] = [
 ];
 
 /// What to write in the place of an unsupported name; empty if there is nothing.
-pub(crate) fn instead_of(name: &str) -> &'static str {
-    INSTEAD.iter().find(|(known, _)| *known == name).map_or("", |(_, instead)| instead)
+pub(crate) fn alternative_to(name: &str) -> &'static str {
+    ALTERNATIVES.iter().find(|(known, _)| *known == name).map_or("", |(_, alternative)| alternative)
 }
 
-fn refuse(at: &impl hcl_edit::Span, what: &str, name: &str, shape: &Shape, source: &mut Source<'_>) {
-    if WITHOUT_EFFECT.contains(&(shape.name, name)) {
-        let instead = Some(instead_of(name)).filter(|instead| !instead.is_empty());
-        return source.warn(at, format!("{what} `{name}` has no effect"), instead.unwrap_or("leave it out"));
+fn report_unexpected(at: &impl hcl_edit::Span, what: &str, name: &str, schema: &BlockSchema, source: &mut Source<'_>) {
+    if IGNORED.contains(&(schema.name, name)) {
+        let alternative = Some(alternative_to(name)).filter(|alternative| !alternative.is_empty());
+        return source.warn(at, format!("{what} `{name}` has no effect"), alternative.unwrap_or("leave it out"));
     }
-    if name == "dynamic" || shape.not_built.contains(&name) || shape.only.iter().any(|(key, _)| *key == name) {
+    if name == "dynamic"
+        || schema.unsupported.contains(&name)
+        || schema.default_only.iter().any(|(key, _)| *key == name)
+    {
         let message = format!("{what} `{name}` is not built yet");
-        return match instead_of(name) {
+        return match alternative_to(name) {
             "" => source.problem(at, message),
-            instead => source.problem_with_hint(at, message, instead),
+            alternative => source.problem_with_hint(at, message, alternative),
         };
     }
-    let message = format!("{what} `{name}` is not known in `{}`", shape.name);
-    let known = shape.keys.iter().chain(shape.blocks).chain(shape.not_built).copied();
+    let message = format!("{what} `{name}` is not known in `{}`", schema.name);
+    let known = schema.keys.iter().chain(schema.blocks).chain(schema.unsupported).copied();
     match nearest(name, known) {
-        Some(near) => source.problem_with_hint(at, message, format!("did you mean `{near}`?")),
+        Some(similar) => source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
         None => source.problem(at, message),
     }
 }
@@ -173,10 +176,15 @@ pub(crate) fn nearest<'k>(name: &str, known: impl Iterator<Item = &'k str>) -> O
     }
     // Two swapped letters count as two changes.
     let letters = name.chars().count();
-    let close = (letters / 3).max(if letters > 3 { 2 } else { 1 });
-    let known =
-        known.filter(|key| key.len() <= 4 * (letters + close) && key.chars().count().abs_diff(letters) <= close);
-    known.map(|key| (distance(name, key), key)).filter(|(distance, _)| *distance <= close).min().map(|(_, key)| key)
+    let max_distance = (letters / 3).max(if letters > 3 { 2 } else { 1 });
+    let known = known.filter(|key| {
+        key.len() <= 4 * (letters + max_distance) && key.chars().count().abs_diff(letters) <= max_distance
+    });
+    known
+        .map(|key| (distance(name, key), key))
+        .filter(|(distance, _)| *distance <= max_distance)
+        .min()
+        .map(|(_, key)| key)
 }
 
 /// The Levenshtein distance, computed row by row.

@@ -1,7 +1,7 @@
 //! The source text with its line positions, and the problems found so far.
 
 use crate::Problem;
-use crate::budget::Exceeded;
+use crate::budget::BudgetExceeded;
 use hcl_edit::Span;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -14,7 +14,7 @@ pub(crate) struct Source<'a> {
     line_starts: Vec<usize>,
     pub(crate) problems: Vec<Problem>,
     /// Positions whose missing values have already been explained.
-    excused: BTreeSet<usize>,
+    suppressed: BTreeSet<usize>,
     /// Warnings, which do not cause the file to be refused.
     pub(crate) warnings: Vec<Problem>,
     /// Whether the budget is exceeded. Later problems would only be consequences of that.
@@ -29,7 +29,7 @@ impl<'a> Source<'a> {
             text,
             line_starts,
             problems: Vec::new(),
-            excused: BTreeSet::new(),
+            suppressed: BTreeSet::new(),
             warnings: Vec::new(),
             is_aborted: false,
         }
@@ -45,7 +45,7 @@ impl<'a> Source<'a> {
     }
 
     /// Reports the exceeded limit, as the last problem of the file.
-    pub(crate) fn abort(&mut self, at: &impl Span, limit: Exceeded) {
+    pub(crate) fn abort(&mut self, at: &impl Span, limit: BudgetExceeded) {
         if !std::mem::replace(&mut self.is_aborted, true) {
             self.problems.push(self.located(at, limit.to_string(), None));
         }
@@ -57,8 +57,8 @@ impl<'a> Source<'a> {
     }
 
     /// Suppresses further problems at this position.
-    pub(crate) fn excuse(&mut self, at: &impl Span) {
-        self.excused.extend(at.span().map(|span| span.start));
+    pub(crate) fn suppress(&mut self, at: &impl Span) {
+        self.suppressed.extend(at.span().map(|span| span.start));
     }
 
     pub(crate) fn warn(&mut self, at: &impl Span, message: impl Into<String>, hint: &str) {
@@ -72,7 +72,7 @@ impl<'a> Source<'a> {
     }
 
     /// Reports something that is missing altogether, at the start of the file.
-    pub(crate) fn missing(&mut self, message: &str, hint: &str) {
+    pub(crate) fn file_problem(&mut self, message: &str, hint: &str) {
         let (message, hint) = (message.to_owned(), Some(hint.to_owned()));
         self.problems.push(Problem { line: 1, column: 1, message, hint });
     }
@@ -84,18 +84,18 @@ impl<'a> Source<'a> {
     }
 
     fn push(&mut self, at: &impl Span, message: String, hint: Option<String>) {
-        let is_excused = at.span().is_some_and(|span| self.excused.contains(&span.start));
-        if !self.is_full() && !is_excused {
+        let is_suppressed = at.span().is_some_and(|span| self.suppressed.contains(&span.start));
+        if !self.is_full() && !is_suppressed {
             self.problems.push(self.located(at, message, hint));
         }
     }
 
     fn located(&self, at: &impl Span, message: String, hint: Option<String>) -> Problem {
-        let (line, column) = self.place(at.span().map_or(0, |span| span.start));
+        let (line, column) = self.line_and_column(at.span().map_or(0, |span| span.start));
         Problem { line, column, message, hint }
     }
 
-    fn place(&self, offset: usize) -> (usize, usize) {
+    fn line_and_column(&self, offset: usize) -> (usize, usize) {
         let line = self.line_starts.partition_point(|start| *start <= offset);
         let start = self.line_starts.get(line.wrapping_sub(1)).copied().unwrap_or(0);
         (line, self.slice(start..offset).chars().count() + 1)

@@ -2,7 +2,7 @@ mod constructs;
 mod cost;
 mod encodings;
 
-use crate::{Inputs, Refusal};
+use crate::{Inputs, ParseError};
 use model::{
     AddressMode, CheckKind, CsiRole, Job, NetworkMode, Operator, RestartMode, TaskDriver, VolumeAccess, VolumeKind,
 };
@@ -19,23 +19,23 @@ job "a" {
 }
 "#;
 
-fn good(text: &str) -> Job {
-    parse_hcl("test.hcl", text).unwrap_or_else(|refusal| panic!("{refusal}"))
+fn valid_job(text: &str) -> Job {
+    parse_hcl("test.hcl", text).unwrap_or_else(|error| panic!("{error}"))
 }
 
-fn parse_hcl(file: &str, text: &str) -> Result<Job, Refusal> {
+fn parse_hcl(file: &str, text: &str) -> Result<Job, ParseError> {
     parse_hcl_with(file, text, &Inputs::default())
 }
 
-fn parse_hcl_with(file: &str, text: &str, inputs: &Inputs) -> Result<Job, Refusal> {
-    crate::parse_hcl_with(file, text, inputs).map(|taken| taken.job)
+fn parse_hcl_with(file: &str, text: &str, inputs: &Inputs) -> Result<Job, ParseError> {
+    crate::parse_hcl_with(file, text, inputs).map(|parsed| parsed.job)
 }
 
 /// The problems of a file that must be refused, each as `line:column: message`.
 fn problems(text: &str) -> Vec<String> {
-    let refusal = parse_hcl("test.hcl", text).expect_err("the file should be refused");
-    assert!(!refusal.problems.is_empty());
-    refusal.problems.iter().map(|p| format!("{}:{}: {}", p.line, p.column, p.message)).collect()
+    let error = parse_hcl("test.hcl", text).expect_err("the file should be refused");
+    assert!(!error.problems.is_empty());
+    error.problems.iter().map(|p| format!("{}:{}: {}", p.line, p.column, p.message)).collect()
 }
 
 /// A job with `group` inside its group, on line 3, and `task` inside its task, on line 5.
@@ -51,7 +51,7 @@ fn check(text: &str, expected: &[&str]) {
 
 #[test]
 fn a_minimal_job_gets_the_documented_defaults() {
-    let job = good(MINIMAL);
+    let job = valid_job(MINIMAL);
     assert_eq!((job.id.name(), job.name.as_str(), job.id.namespace()), ("a", "a", "default"));
     assert_eq!((job.region.as_str(), job.node_pool.as_str(), job.priority), ("global", "", 50));
     assert_eq!(job.datacenters, ["*"]);
@@ -65,14 +65,14 @@ fn a_minimal_job_gets_the_documented_defaults() {
 }
 
 #[test]
-fn the_examples_are_taken() {
-    let web = good(include_str!("../../../examples/web.nomad.hcl"));
+fn the_examples_parse() {
+    let web = valid_job(include_str!("../../../examples/web.nomad.hcl"));
     assert_eq!(web.groups[0].count, 2);
     assert_eq!(web.groups[0].services[0].meta["vip_port"], "80");
     let TaskDriver::Exec(config) = &web.groups[0].tasks[0].driver else { panic!("driver") };
     assert!(config.args[1].starts_with("mkdir -p /local/www\n"), "the heredoc is not dedented: {:?}", config.args[1]);
 
-    let demo = good(include_str!("../../../examples/demo.nomad.hcl"));
+    let demo = valid_job(include_str!("../../../examples/demo.nomad.hcl"));
     let group = &demo.groups[0];
     assert_eq!((group.count, group.restart.mode), (6, RestartMode::Delay));
     assert_eq!(group.services[0].tags, ["urlprefix-:80 proto=tcp", "urlprefix-web.example/"]);
@@ -85,7 +85,7 @@ fn the_examples_are_taken() {
 }
 
 #[test]
-fn services_keep_what_only_their_allocations_can_fill_in() {
+fn services_keep_runtime_interpolations() {
     let group = r#"
         network {
           port "http" {}
@@ -103,7 +103,7 @@ fn services_keep_what_only_their_allocations_can_fill_in() {
             timeout  = "2s"
           }
         }"#;
-    let job = good(&around(group, ""));
+    let job = valid_job(&around(group, ""));
     let service = &job.groups[0].services[0];
     assert_eq!(service.tags, ["urlprefix-${NOMAD_META_host}/", "node-${node.unique.name}"]);
     assert_eq!((service.meta["rack"].as_str(), job.feature_level()), ("${meta.rack}", 3));
@@ -122,7 +122,7 @@ fn values_are_coerced_as_job_files_rely_on() {
         "count = \"3\"\nrestart {\nattempts = \"1\"\ninterval = \"1h30m\"\ndelay = \"500ms\"\nmode = \"delay\"\n}",
         "env {\nN = 5\nB = true\n}\nmeta = { a = \"b\" }\nkill_timeout = \"1m\"\nkill_signal = \"hup\"\nleader = false",
     );
-    let group = &good(&text).groups[0];
+    let group = &valid_job(&text).groups[0];
     assert_eq!((group.count, group.restart.attempts), (3, 1));
     assert_eq!((group.restart.interval, group.restart.delay), (Duration::from_secs(5400), Duration::from_millis(500)));
     let task = &group.tasks[0];
@@ -135,15 +135,15 @@ fn variables_locals_and_functions_have_values() {
     let head =
         "variable \"n\" { default = 2 }\nlocals {\n  twice = var.n * 2\n  word = upper(\"x-${local.twice}\")\n}\n";
     let text = around("count = local.twice", "env {\nA = local.word\nB = \"${var.n > 1 ? \"many\" : \"one\"}\"\n}");
-    let group = &good(&format!("{head}{text}")).groups[0];
+    let group = &valid_job(&format!("{head}{text}")).groups[0];
     assert_eq!(group.count, 4);
     assert_eq!((group.tasks[0].env["A"].as_str(), group.tasks[0].env["B"].as_str()), ("X-4", "many"));
 }
 
 #[test]
-fn what_only_the_node_knows_stays_in_the_text() {
+fn runtime_interpolations_stay_in_the_text() {
     let text = around("", "env {\nA = \"${NOMAD_PORT_http}/${attr.cpu.arch}\"\nB = meta.rack\nC = \"$${x}\"\n}");
-    let env = good(&text).groups[0].tasks[0].env.clone();
+    let env = valid_job(&text).groups[0].tasks[0].env.clone();
     assert_eq!(env["A"], "${NOMAD_PORT_http}/${attr.cpu.arch}");
     assert_eq!(env["B"], "${meta.rack}");
     assert_eq!(env["C"], "${x}");
@@ -169,20 +169,20 @@ fn heredocs_lose_the_indentation_that_all_their_lines_have() {
 #[test]
 fn files_with_windows_line_ends_mean_the_same() {
     let text = around("", "template {\ndata = <<EOF\n#!/bin/sh\nexit 0\nEOF\ndestination = \"local/run\"\n}");
-    assert_eq!(good(&text.replace('\n', "\r\n")), good(&text));
+    assert_eq!(valid_job(&text.replace('\n', "\r\n")), valid_job(&text));
 }
 
 #[test]
 fn json_without_its_flag_is_explained() {
-    let refusal = parse_hcl("web.json", "{\n  \"Job\": {}\n}").unwrap_err();
-    assert_eq!(refusal.problems[0].hint.as_deref(), Some("a job file in JSON needs the flag -json"));
+    let error = parse_hcl("web.json", "{\n  \"Job\": {}\n}").unwrap_err();
+    assert_eq!(error.problems[0].hint.as_deref(), Some("a job file in JSON needs the flag -json"));
 }
 
 #[test]
 fn spaces_after_the_beginning_of_a_heredoc_are_explained() {
-    let refusal = parse_hcl("web.hcl", &around("", "env {\nA = <<EOF  \na\nEOF\n}")).unwrap_err();
+    let error = parse_hcl("web.hcl", &around("", "env {\nA = <<EOF  \na\nEOF\n}")).unwrap_err();
     assert_eq!(
-        refusal.problems[0].hint.as_deref(),
+        error.problems[0].hint.as_deref(),
         Some("delete the spaces after the word that begins the here-document")
     );
 }
@@ -199,7 +199,7 @@ fn tildes_take_space_within_their_line() {
 fn a_string_that_is_one_interpolation_has_the_type_of_its_value() {
     let head = "variable \"zones\" {\ndefault = [\"a\", \"b\"]\n}\n";
     let text = MINIMAL.replace("  group", "datacenters = \"${var.zones}\"\n  group");
-    assert_eq!(good(&format!("{head}{text}")).datacenters, ["a", "b"]);
+    assert_eq!(valid_job(&format!("{head}{text}")).datacenters, ["a", "b"]);
 }
 
 #[test]
@@ -219,7 +219,7 @@ fn services_and_checks_are_read() {
         "network {\nmode = \"bridge\"\nport \"http\" {}\nport \"db\" {\nstatic = 5432\nto = -1\n}\n}\nservice {\nport = \"http\"\ncheck {\ntype = \"http\"\npath = \"/h\"\ninterval = \"10s\"\ntimeout = \"2s\"\n}\n}",
         "service {\nname = \"${JOB}-db\"\nprovider = \"nomad\"\nport = \"db\"\ncheck {\ntype = \"tcp\"\ninterval = \"10s\"\ntimeout = \"2s\"\n}\n}",
     );
-    let group = &good(&text).groups[0];
+    let group = &valid_job(&text).groups[0];
     let ports = &group.network.as_ref().expect("network").ports;
     assert_eq!((ports[0].static_port, ports[1].static_port, ports[1].to), (None, Some(5432), None));
     assert_eq!(group.services[0].name, "a-g");
@@ -229,11 +229,11 @@ fn services_and_checks_are_read() {
 }
 
 #[test]
-fn checks_of_one_name_are_told_apart() {
+fn checks_with_the_same_name_get_distinct_names() {
     let check = "check {\ntype = \"tcp\"\ninterval = \"5s\"\ntimeout = \"1s\"\n}";
     let service = |port: &str| format!("service {{\nname = \"dns\"\nport = \"{port}\"\n{check}\n{check}\n}}");
     let group = format!("network {{\nport \"a\" {{}}\nport \"b\" {{}}\n}}\n{}", service("a"));
-    let job = good(&around(&group, &service("b")));
+    let job = valid_job(&around(&group, &service("b")));
     let checks = job.groups[0].all_services().flat_map(|service| &service.checks);
     let names: Vec<&str> = checks.map(|check| check.name.as_str()).collect();
     let name = "service: \"dns\" check";
@@ -246,7 +246,7 @@ fn constraints_have_long_and_short_forms() {
         "constraint {\nattribute = attr.kernel.name\noperator = \"is\"\nvalue = \"linux\"\n}\nconstraint {\nattribute = \"${meta.v}\"\nversion = \">= 1.2\"\n}\nconstraint {\ndistinct_hosts = true\n}\nconstraint {\noperator = \"distinct_hosts\"\nvalue = \"false\"\n}",
         "",
     );
-    let constraints = good(&text).groups[0].constraints.clone();
+    let constraints = valid_job(&text).groups[0].constraints.clone();
     let seen: Vec<_> = constraints.iter().map(|c| (c.attribute.as_str(), c.operator, c.value.as_str())).collect();
     let expected = [
         ("${attr.kernel.name}", Operator::Equal, "linux"),
@@ -257,7 +257,7 @@ fn constraints_have_long_and_short_forms() {
 }
 
 #[test]
-fn what_is_not_built_is_refused_by_name() {
+fn unsupported_features_are_rejected_by_name() {
     check(&around("", "vault {\ncluster = \"x\"\n}"), &["6:1: key `cluster` is not built yet"]);
     check(&around("", "kind = \"x\""), &["5:1: key `kind` is not built yet"]);
     check(&around("", "resources {\nnuma {}\n}"), &["6:1: block `numa` is not built yet"]);
@@ -282,7 +282,7 @@ fn what_is_not_built_is_refused_by_name() {
 }
 
 #[test]
-fn what_would_never_match_or_never_be_dialled_is_refused() {
+fn invalid_constraints_and_ports_are_rejected() {
     check(
         &around("constraint {\nattribute = \"${attr.x}\"\nregexp = \"a(\"\n}", ""),
         &["5:10: `a(` is not a regular expression: unclosed group"],
@@ -301,8 +301,8 @@ fn what_would_never_match_or_never_be_dialled_is_refused() {
 /// Parses a group with these tasks, the first on line 3. Returns it with the warnings.
 fn tasks(text: &str) -> (model::TaskGroup, Vec<String>) {
     let text = format!("job \"a\" {{\ngroup \"g\" {{\n{text}\n}}\n}}\n");
-    let taken = crate::parse_hcl_with("f", &text, &Inputs::default()).unwrap_or_else(|refusal| panic!("{refusal}"));
-    (taken.job.groups[0].clone(), taken.warnings)
+    let parsed = crate::parse_hcl_with("f", &text, &Inputs::default()).unwrap_or_else(|error| panic!("{error}"));
+    (parsed.job.groups[0].clone(), parsed.warnings)
 }
 
 /// A Docker task in the syntax from before ports belonged to the group.
@@ -343,7 +343,7 @@ fn a_port_may_belong_to_a_host_network() {
         let task = "task \"t\" {\ndriver = \"exec\"\nconfig { command = \"x\" }\n}\n";
         format!("job \"a\" {{\ngroup \"g\" {{\n{port}{task}}}\n}}")
     };
-    let network = |text: &str| good(&job(text)).groups[0].ports()[0].host_network.clone();
+    let network = |text: &str| valid_job(&job(text)).groups[0].ports()[0].host_network.clone();
     assert_eq!(network("\"public\"").as_deref(), Some("public"));
     assert_eq!(network("\"default\""), None);
 }
@@ -351,36 +351,36 @@ fn a_port_may_belong_to_a_host_network() {
 #[test]
 fn a_task_without_a_group_is_one_of_its_own() {
     let task = |name: &str| format!("task \"{name}\" {{\ndriver = \"exec\"\nconfig {{ command = \"x\" }}\n}}\n");
-    let job = good(&format!("job \"a\" {{\n{}{}}}", task("web"), task("db")));
+    let job = valid_job(&format!("job \"a\" {{\n{}{}}}", task("web"), task("db")));
     let groups: Vec<_> = job.groups.iter().map(|group| (group.name.as_str(), group.tasks[0].name.as_str())).collect();
     assert_eq!(groups, [("web", "web"), ("db", "db")]);
 }
 
 #[test]
-fn old_ports_that_contradict_others_are_refused() {
-    let refused = |group: &str, config: &str, network: &str, expected: &str| {
+fn conflicting_legacy_ports_are_rejected() {
+    let rejected = |group: &str, config: &str, network: &str, expected: &str| {
         let tasks = old_task("a", config, network);
         let found = problems(&format!("job \"a\" {{\ngroup \"g\" {{\n{group}{tasks}}}\n}}\n"));
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
     let port = "port \"http\" {}";
-    refused("network {}\n", "", port, "11:1: the ports of a task's `resources` and the group's `network` exclude");
-    refused("", "port_map {\nhttps = 443\n}", port, "8:9: `port_map`: the task's `network` has no port `https`");
-    refused("", "port_map = var.ports", port, "`port_map` is written as `to`");
-    refused("", "", "port \"http\" {}\nspeed = 1", "key `speed` is not known in `network`");
+    rejected("network {}\n", "", port, "11:1: the ports of a task's `resources` and the group's `network` exclude");
+    rejected("", "port_map {\nhttps = 443\n}", port, "8:9: `port_map`: the task's `network` has no port `https`");
+    rejected("", "port_map = var.ports", port, "`port_map` is written as `to`");
+    rejected("", "", "port \"http\" {}\nspeed = 1", "key `speed` is not known in `network`");
 }
 
 #[test]
-fn what_has_no_effect_is_left_out_with_a_warning() {
+fn ignored_keys_cause_a_warning() {
     let check = "service {\ntask = \"t\"\nport = \"http\"\ncheck {\ntype = \"http\"\npath = \"health\"\nnotes = \"up?\"\ninterval = \"5s\"\ntimeout = \"1s\"\n}\n}";
     let group =
         format!("update {{\nprogress_deadline = 0\n}}\nnetwork {{\nmbits = 10\nport \"http\" {{}}\n}}\n{check}");
     let text =
         around(&group, "resources {\niops = 1\ndisk = 300\n}").replacen("{\n", "{\nui {\ndescription = \"x\"\n}\n", 1);
-    let taken = crate::parse_hcl_with("f", &text, &Inputs::default()).unwrap_or_else(|refusal| panic!("{refusal}"));
-    let warned: Vec<_> = taken.warnings.iter().filter_map(|warning| warning.split('`').nth(1)).collect();
+    let parsed = crate::parse_hcl_with("f", &text, &Inputs::default()).unwrap_or_else(|error| panic!("{error}"));
+    let warned: Vec<_> = parsed.warnings.iter().filter_map(|warning| warning.split('`').nth(1)).collect();
     assert_eq!(warned, ["ui", "mbits", "notes", "iops", "disk"]);
-    let group = &taken.job.groups[0];
+    let group = &parsed.job.groups[0];
     assert_eq!(group.update.map(|update| update.progress_deadline), Some(Duration::ZERO));
     let check = &group.services[0].checks[0];
     assert!(matches!(&check.kind, CheckKind::Http { path, .. } if path == "/health"), "{check:?}");
@@ -393,11 +393,11 @@ fn a_service_may_name_a_port_of_its_instances_own() {
         let check = "check {\ntype = \"tcp\"\nport = 9090\ninterval = \"5s\"\ntimeout = \"1s\"\n}";
         around(&format!("network {{\nmode = \"{mode}\"\n}}\nservice {{\nport = \"8080\"\n{check}\n}}"), "")
     };
-    let network = good(&group("bridge")).groups[0].network.clone().expect("network");
+    let network = valid_job(&group("bridge")).groups[0].network.clone().expect("network");
     let ports: Vec<_> = network.ports.iter().map(|port| (port.label.as_str(), port.to)).collect();
     assert_eq!(ports, [("8080", Some(8080)), ("9090", Some(9090))]);
-    let refusal = parse_hcl("f", &group("host")).expect_err("refused").to_string();
-    assert!(refusal.contains("write `port \"http\" { to = 8080 }`"), "{refusal}");
+    let error = parse_hcl("f", &group("host")).expect_err("refused").to_string();
+    assert!(error.contains("write `port \"http\" { to = 8080 }`"), "{error}");
 }
 
 #[test]
@@ -407,17 +407,17 @@ fn a_template_that_no_node_could_render_is_refused() {
     };
     let secret = template("a\n{{ with secret \"kv/db\" }}{{ .Data.a }}{{ end }}", "");
     check(&secret, &["7:8: the template asks Vault, which the task has no access to"]);
-    good(&secret.replacen("template {", "vault {}\ntemplate {", 1));
+    valid_job(&secret.replacen("template {", "vault {}\ntemplate {", 1));
     check(&template("{{ nosuch }}", ""), &["7:8: the template's line 1: function \"nosuch\" is not defined"]);
-    good(&template("{{ nosuch }} [[ env \"A\" ]]", "left_delimiter = \"[[\"\nright_delimiter = \"]]\""));
+    valid_job(&template("{{ nosuch }} [[ env \"A\" ]]", "left_delimiter = \"[[\"\nright_delimiter = \"]]\""));
 }
 
 #[test]
-fn a_network_of_plugins_has_a_name_and_arguments() {
+fn a_cni_network_has_a_name_and_arguments() {
     let network = |mode: &str, args: &str| {
         around(&format!("network {{\nmode = \"{mode}\"\ncni {{\nargs = {{ {args} }}\n}}\n}}"), "")
     };
-    let read = good(&network("cni/mine", "VLAN = \"7\""));
+    let read = valid_job(&network("cni/mine", "VLAN = \"7\""));
     let network_read = read.groups[0].network.clone().expect("a network");
     assert_eq!((network_read.mode_name().as_str(), network_read.mode.as_str()), ("cni/mine", "cni"));
     assert_eq!(network_read.cni.expect("one of plugins").args["VLAN"], "7");
@@ -434,12 +434,12 @@ fn tasks_have_the_secrets_of_their_group_and_their_own() {
         &format!("{}\n{}", secret("a", &variable("x")), secret("b", &variable("y"))),
         &secret("a", &variable("z")),
     );
-    let read = good(&text).groups[0].tasks[0].secrets.clone();
+    let read = valid_job(&text).groups[0].tasks[0].secrets.clone();
     let read: Vec<_> = read.iter().map(|secret| (secret.name.as_str(), secret.path.as_str())).collect();
     assert_eq!(read, [("b", "y"), ("a", "z")]);
     let in_vault = "provider = \"vault\"\npath = \"kv/db\"\nconfig {\nengine = \"kv_v2\"\n}";
     assert!(problems(&around("", &secret("a", in_vault)))[0].contains("has no access to: add a `vault` block"));
-    good(&around("vault {}", &secret("a", in_vault)));
+    valid_job(&around("vault {}", &secret("a", in_vault)));
     assert!(problems(&around("", &secret("a", "provider = \"aws\"\npath = \"x\"")))[0].starts_with("6:12: "));
 }
 
@@ -447,7 +447,7 @@ fn tasks_have_the_secrets_of_their_group_and_their_own() {
 fn an_action_has_a_plain_name_and_a_command() {
     let action = |name: &str, keys: &str| format!("action \"{name}\" {{\n{keys}\n}}");
     let command = "command = \"/bin/date\"";
-    good(&around("", &action("Now-1", command)));
+    valid_job(&around("", &action("Now-1", command)));
     check(&around("", &action("now", "")), &["5:1: `action` needs `command`"]);
     check(
         &around("", &action("a b", command)),
@@ -469,8 +469,8 @@ fn every_block_that_nomad_knows_is_known_here() {
 /// Parses a job that may use unsupported features. Any other problem fails the test.
 fn read(text: &str) -> Job {
     let (job, problems) = crate::read(text);
-    let wrong: Vec<_> = problems.iter().filter(|problem| !problem.contains("not built yet")).collect();
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    let invalid: Vec<_> = problems.iter().filter(|problem| !problem.contains("not built yet")).collect();
+    assert!(invalid.is_empty(), "{invalid:#?}");
     job.expect("a job")
 }
 
@@ -551,7 +551,7 @@ fn a_drivers_config_is_checked_by_its_schema() {
     has("image = \"a\"\ndevices = [{ host = \"/dev/fuse\" }]", "8:11: `host_path` is missing");
     has("image = \"a\"\nmount {\nsource = \"x\"\n}", "8:1: `mount` needs `target`");
     has("image = \"a\"\nprivileged = \"maybe\"", "8:14: must be true or false");
-    let config = |text: &str| match &good(&task(&format!("image = \"a\"\n{text}"))).groups[0].tasks[0].driver {
+    let config = |text: &str| match &valid_job(&task(&format!("image = \"a\"\n{text}"))).groups[0].tasks[0].driver {
         model::TaskDriver::Plugin(plugin) => plugin.config["devices"].clone(),
         _ => panic!("not a plugin"),
     };
@@ -567,10 +567,12 @@ fn podmans_config_has_keys_of_its_own() {
         MINIMAL.replace("\"exec\"", "\"podman\"").replace("{ command = \"/bin/true\" }", &config)
     };
     let written = "devices = [\"/dev/net/tun\"]\nentrypoint = \"/bin/sh\"\nuserns = \"keep-id\"\nlogging = {\ndriver = \"journald\"\noptions = [{ tag = \"x\" }]\n}";
-    let TaskDriver::Plugin(read) = good(&task(written)).groups[0].tasks[0].driver.clone() else { panic!("plugin") };
+    let TaskDriver::Plugin(read) = valid_job(&task(written)).groups[0].tasks[0].driver.clone() else {
+        panic!("plugin")
+    };
     let keys: Vec<&str> = read.config.keys().map(String::as_str).collect();
     assert_eq!(keys, ["devices", "entrypoint", "image", "logging", "userns_mode"]);
-    good(&task("devices {\nhost_path = \"/dev/fuse\"\n}"));
+    valid_job(&task("devices {\nhost_path = \"/dev/fuse\"\n}"));
     check(
         &task("socket = \"root\""),
         &["8:1: `socket` chooses among several Podmans; a node has one here: leave it out"],
@@ -588,14 +590,14 @@ fn a_memory_limit_below_the_reservation_and_ports_that_do_not_exist_are_refused(
         &around(network, "resources {\nmemory = 64\nmemory_max = 32\n}"),
         &["2:1: group: task `t`: memory_max, 32, is less than memory, 64"],
     );
-    let unlimited = good(&around(network, "resources {\nmemory_max = -1\n}"));
+    let unlimited = valid_job(&around(network, "resources {\nmemory_max = -1\n}"));
     assert!(unlimited.groups[0].tasks[0].resources.is_memory_unlimited());
     let container = around(network, "").replace("\"exec\"", "\"docker\"");
     let publishes = |label: &str| {
         let config = format!("config {{\nimage = \"a\"\nports = [\"{label}\"]\n}}");
         container.replace("config { command = \"x\" }", &config)
     };
-    assert_eq!(good(&publishes("http")).groups.len(), 1);
+    assert_eq!(valid_job(&publishes("http")).groups.len(), 1);
     check(&publishes("htp"), &["2:1: group: task `t`: the group's network has no port `htp`"]);
 }
 
@@ -624,7 +626,7 @@ fn blocks_that_contradict_themselves_are_refused() {
 
 /// Evaluates the expression by assigning it to the environment variable `A` of a task.
 fn evaluated(expression: &str) -> String {
-    good(&around("", &format!("env {{\nA = {expression}\n}}"))).groups[0].tasks[0].env["A"].clone()
+    valid_job(&around("", &format!("env {{\nA = {expression}\n}}"))).groups[0].tasks[0].env["A"].clone()
 }
 
 #[test]
@@ -649,7 +651,7 @@ fn loops_and_conditions() {
 fn dynamic_blocks_stand_for_blocks() {
     let ports = "network {\ndynamic \"port\" {\nfor_each = { http = 80, admin = 8080 }\nlabels = [port.key]\ncontent {\nto = port.value\n}\n}\n}";
     let services = "dynamic \"service\" {\nfor_each = [\"http\", \"admin\"]\niterator = it\ncontent {\nname = \"s-${it.value}\"\nport = it.value\ntags = [for n in range(it.key) : \"t${n}\"]\ndynamic \"check\" {\nfor_each = [1]\ncontent {\nname = \"${it.value}-${check.value}\"\ntype = \"tcp\"\ninterval = \"5s\"\ntimeout = \"1s\"\n}\n}\n}\n}";
-    let group = good(&around(&format!("{ports}\n{services}"), "")).groups[0].clone();
+    let group = valid_job(&around(&format!("{ports}\n{services}"), "")).groups[0].clone();
     let network = group.network.expect("network");
     let seen: Vec<_> = network.ports.iter().map(|port| (port.label.as_str(), port.to)).collect();
     assert_eq!(seen, [("admin", Some(8080)), ("http", Some(80))]);
@@ -661,10 +663,10 @@ fn dynamic_blocks_stand_for_blocks() {
 }
 
 #[test]
-fn variables_get_values_from_outside() {
+fn variables_take_values_from_inputs() {
     let declared = "variable \"n\" {\ntype = number\n}\nvariable \"names\" {\ntype = list(string)\ndefault = []\n}\n";
     let text = format!("{declared}{}", around("count = var.n", "env { A = join(\",\", var.names) }"));
-    let read = |inputs: &Inputs| parse_hcl_with("f.hcl", &text, inputs).map_err(|refusal| refusal.to_string());
+    let read = |inputs: &Inputs| parse_hcl_with("f.hcl", &text, inputs).map_err(|error| error.to_string());
     assert!(read(&Inputs::default()).expect_err("refused").contains("variable `n` has no default and no value"));
     let mut inputs = Inputs::default();
     inputs.read_file("v.hcl", "n = 2\nnames = [\"x\"]\n").expect("taken");
@@ -691,14 +693,14 @@ fn variables_may_be_declared_together() {
     let mut inputs = Inputs::default();
     inputs.set("n=3").expect("an assignment");
     for (name, value) in [("n", "4"), ("who", "you"), ("other", "x")] {
-        inputs.offer(name, value);
+        inputs.set_fallback(name, value);
     }
     let group = &parse_hcl_with("f", &text, &inputs).expect("taken").groups[0];
     assert_eq!((group.count, group.tasks[0].env["A"].as_str()), (3, "you"));
 }
 
 #[test]
-fn files_are_read_beside_the_job_file_by_whoever_asks() {
+fn file_functions_use_the_callers_host_access() {
     let read = |path: &std::path::Path| match path.to_str() {
         Some("/jobs/a.txt") => Ok(b"text".to_vec()),
         Some("/jobs/a.bin") => Ok(vec![0xff]),
@@ -709,7 +711,7 @@ fn files_are_read_beside_the_job_file_by_whoever_asks() {
         Some("/jobs/conf.d") => Ok(["a.conf", "b.conf", "c/d.conf"].map(str::to_owned).into()),
         _ => Err("no such directory".to_owned()),
     };
-    inputs.machine = Some(crate::Machine {
+    inputs.host = Some(crate::HostAccess {
         dir: "/jobs".into(),
         current_dir: "/work".into(),
         home: Some("/home/a".into()),
@@ -743,8 +745,8 @@ fn given_values_have_the_type_of_the_default() {
     let env = parse_hcl_with("f.hcl", &text, &inputs).expect("taken").groups[0].tasks[0].env.clone();
     assert_eq!((env["A"].as_str(), env["B"].as_str()), ("true", "${NOMAD_PORT_http},b"));
     inputs.set("args=[var.debug]").expect("an assignment");
-    let refusal = parse_hcl_with("f.hcl", &text, &inputs).expect_err("refused").to_string();
-    assert!(refusal.contains("the given value: no variable `debug`"), "{refusal}");
+    let error = parse_hcl_with("f.hcl", &text, &inputs).expect_err("refused").to_string();
+    assert!(error.contains("the given value: no variable `debug`"), "{error}");
 }
 
 /// The HCL snippets in a documentation page, except abbreviated ones.
@@ -760,20 +762,20 @@ fn snippets(page: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_the_documentation_shows_can_be_copied() {
+fn snippets_in_the_docs_parse() {
     let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).expect("docs");
     let pages = pages.map(|page| std::fs::read_to_string(page.expect("a page").path()).expect("text"));
     let all: Vec<String> = pages.flat_map(|page| snippets(&page)).collect();
     assert!(all.len() > 20, "{all:#?}");
-    let wrong = |code: &String| Some(format!("{}\nin {code}", crate::template::parse_body(code).err()?));
-    assert_eq!(all.iter().filter_map(wrong).collect::<Vec<_>>(), [""; 0]);
+    let invalid = |code: &String| Some(format!("{}\nin {code}", crate::syntax::parse_body(code).err()?));
+    assert_eq!(all.iter().filter_map(invalid).collect::<Vec<_>>(), [""; 0]);
 }
 
 #[test]
-fn mistakes_are_named_with_their_places_and_what_would_be_right() {
+fn errors_have_a_position_and_a_suggestion() {
     check(&around("cuont = 2", ""), &["3:1: key `cuont` is not known in `group`"]);
-    let refusal = parse_hcl("f.hcl", &around("cuont = 2", "")).expect_err("refused").to_string();
-    assert_eq!(refusal, "f.hcl:3:1: key `cuont` is not known in `group`\n  did you mean `count`?");
+    let error = parse_hcl("f.hcl", &around("cuont = 2", "")).expect_err("refused").to_string();
+    assert_eq!(error, "f.hcl:3:1: key `cuont` is not known in `group`\n  did you mean `count`?");
     check(&around("count = \"many\"", ""), &["3:9: must be a whole number, 0 to 50000, not many"]);
     check(
         &around("", "kill_timeout = 5"),
@@ -802,12 +804,12 @@ fn mistakes_are_named_with_their_places_and_what_would_be_right() {
         &around("", "env { A = rsadecrypt(\"x\") }").replace("\n\n", "\n"),
         &["4:11: function `rsadecrypt` is not built yet"],
     );
-    let refused = "5:11: `file` is for `meshctl job run`: servers read no files for others";
-    check(&around("", "env { A = file(\"/etc/passwd\") }"), &[refused]);
+    let rejected = "5:11: `file` is for `meshctl job run`: servers read no files for others";
+    check(&around("", "env { A = file(\"/etc/passwd\") }"), &[rejected]);
 }
 
 #[test]
-fn all_problems_are_told_at_once_in_order() {
+fn all_problems_are_reported_in_order() {
     let text =
         around("cuont = 2\nprevent_reschedule_on_lost = true", "driver = 5\nenv { A = [1] }\nresources { cpu = 0 }");
     let lines: Vec<String> = problems(&text.replace("driver = 5\n", "")).into_iter().collect();
@@ -821,7 +823,7 @@ fn all_problems_are_told_at_once_in_order() {
 }
 
 #[test]
-fn a_variable_without_a_value_is_told_once() {
+fn a_variable_without_a_value_is_reported_once() {
     let text = MINIMAL.replace("  group", "datacenters = var.dc\n  group").replace("\"/bin/true\"", "\"${var.dc}/x\"");
     check(&format!("variable \"dc\" {{}}\n{text}"), &["1:1: variable `dc` has no default and no value"]);
     check(&format!("variable \"a\" {{ default = var.a }}\n{MINIMAL}"), &["1:26: no variable `a` with a default"]);
@@ -832,16 +834,16 @@ fn a_variable_without_a_value_is_told_once() {
 #[test]
 fn names_in_quotes_are_for_maps() {
     for block in ["env {\n\"a.b\" = \"1\"\n}", "env { \"a.b\" = \"1\" }"] {
-        let refusal = parse_hcl("f.hcl", &around("", block)).expect_err("refused").to_string();
-        assert!(refusal.contains("a name in quotes stands in a map"), "{refusal}");
+        let error = parse_hcl("f.hcl", &around("", block)).expect_err("refused").to_string();
+        assert!(error.contains("a name in quotes stands in a map"), "{error}");
     }
 }
 
 #[test]
-fn syntax_errors_have_a_place() {
-    let refusal = parse_hcl("f.hcl", "job \"a\" {\n  group = = 3\n}\n").expect_err("refused");
-    let problem = &refusal.problems[0];
-    assert_eq!((refusal.problems.len(), problem.line, problem.column), (1, 2, 11), "{refusal}");
+fn syntax_errors_have_a_position() {
+    let error = parse_hcl("f.hcl", "job \"a\" {\n  group = = 3\n}\n").expect_err("refused");
+    let problem = &error.problems[0];
+    assert_eq!((error.problems.len(), problem.line, problem.column), (1, 2, 11), "{error}");
 }
 
 mod hostile {
@@ -850,8 +852,8 @@ mod hostile {
 
     #[test]
     fn a_source_that_is_too_long_is_refused_unread() {
-        let refusal = parse_hcl("f.hcl", &" ".repeat(crate::SOURCE_BYTES_MAX + 1)).expect_err("refused");
-        assert!(refusal.to_string().contains("1048577 bytes"));
+        let error = parse_hcl("f.hcl", &" ".repeat(crate::SOURCE_BYTES_MAX + 1)).expect_err("refused");
+        assert!(error.to_string().contains("1048577 bytes"));
     }
 
     #[test]
@@ -866,7 +868,7 @@ mod hostile {
     }
 
     #[test]
-    fn locals_that_lead_far_or_in_circles_are_refused() {
+    fn deep_or_cyclic_locals_are_rejected() {
         let chain: String = (0..20_000).map(|n| format!("l{n} = \"${{local.l{}}}\"\n", n + 1)).collect();
         let text = format!("locals {{\n{chain}l20000 = 1\n}}\n{}", around("", "env { A = local.l0 }"));
         assert!(problems(&text)[0].contains("more than 128 expressions lead into one another"));
@@ -875,7 +877,7 @@ mod hostile {
     }
 
     #[test]
-    fn values_that_double_and_double_are_refused() {
+    fn exponentially_growing_values_are_rejected() {
         let doubling: String =
             (0..40).map(|n| format!("l{n} = \"${{local.l{}}}${{local.l{}}}\"\n", n + 1, n + 1)).collect();
         let text = format!("locals {{\n{doubling}l40 = \"xxxxxxxx\"\n}}\n{}", around("", "env { A = local.l0 }"));
@@ -884,19 +886,19 @@ mod hostile {
 
     proptest! {
         #[test]
-        fn any_text_is_answered(text in "\\PC*") {
+        fn arbitrary_text_never_panics(text in "\\PC*") {
             let _ = parse_hcl("f.hcl", &text);
         }
 
         #[test]
-        fn a_cut_or_changed_example_is_answered(at in 0usize..3000, len in 0usize..40, with in "[\\PC\n]{0,8}") {
+        fn a_mutated_example_never_panics(at in 0usize..3000, len in 0usize..40, with in "[\\PC\n]{0,8}") {
             let example = include_str!("../../../examples/demo.nomad.hcl");
             let chars: Vec<char> = example.chars().collect();
             let (start, end) = (at.min(chars.len()), (at + len).min(chars.len()));
             let text: String = chars[..start].iter().copied().chain(with.chars()).chain(chars[end..].iter().copied()).collect();
-            if let Err(refusal) = parse_hcl("f.hcl", &text) {
-                prop_assert!(!refusal.problems.is_empty());
-                prop_assert!(refusal.problems.iter().all(|problem| problem.line > 0 && problem.column > 0));
+            if let Err(error) = parse_hcl("f.hcl", &text) {
+                prop_assert!(!error.problems.is_empty());
+                prop_assert!(error.problems.iter().all(|problem| problem.line > 0 && problem.column > 0));
             }
         }
     }
@@ -908,11 +910,11 @@ fn updates_are_inherited_from_the_job_and_checked() {
         "group \"g\" {",
         "update {\nmax_parallel = 2\ncanary = 1\n}\nmigrate {\nmax_parallel = 3\n}\ngroup \"g\" {\nupdate {\norder = \"start-first\"\nauto_promote = \"true\"\n}",
     );
-    let group = &good(&text).groups[0];
+    let group = &valid_job(&text).groups[0];
     let policy = group.update.expect("a policy");
     assert_eq!((policy.max_parallel, policy.canary, policy.auto_promote), (2, 1, true));
     assert_eq!((policy.order, group.migrate.max_parallel), (model::UpdateOrder::StartFirst, 3));
-    assert_eq!(good(MINIMAL).groups[0].update, Some(model::UpdatePolicy::default()), "as with Nomad");
+    assert_eq!(valid_job(MINIMAL).groups[0].update, Some(model::UpdatePolicy::default()), "as with Nomad");
     check(
         &around("update {\nauto_promote = true\n}", ""),
         &["3:1: update: auto_promote needs canary to be more than 0"],
@@ -921,20 +923,20 @@ fn updates_are_inherited_from_the_job_and_checked() {
 }
 
 #[test]
-fn a_disk_that_is_to_go_on_is_not_left_behind_by_each_update() {
+fn a_sticky_disk_survives_updates() {
     for kept in ["sticky", "migrate"] {
         let group =
             |update: &str| around(&format!("ephemeral_disk {{\n{kept} = true\n}}\nupdate {{\n{update}\n}}"), "");
         let reason = "group: order \"start-first\" and an ephemeral_disk that is sticky or migrates exclude each other: the old allocation \
                       still writes to its disk when the new one starts; leave one of them out";
         check(&group("order = \"start-first\""), &[&format!("2:1: {reason}")]);
-        good(&group("canary = 1"));
+        valid_job(&group("canary = 1"));
     }
 }
 
 #[test]
 fn drains_have_a_policy_of_their_own() {
-    let group = |text: &str| good(&around(text, "")).groups[0].migrate;
+    let group = |text: &str| valid_job(&around(text, "")).groups[0].migrate;
     let policy = group("migrate {\nhealth_check = \"task_states\"\nmin_healthy_time = \"1m\"\n}");
     assert_eq!((policy.max_parallel, policy.health_check), (1, model::HealthCheck::TaskStates));
     assert_eq!((policy.min_healthy_time, policy.healthy_deadline), (Duration::from_secs(60), Duration::from_secs(300)));
@@ -945,15 +947,15 @@ fn drains_have_a_policy_of_their_own() {
 }
 
 #[test]
-fn scaling_bounds_the_count_and_hands_its_policy_on() {
+fn scaling_bounds_the_count_and_keeps_its_policy() {
     let policy = "policy {\ncooldown = \"1m\"\ncheck \"cpu\" {\nquery = \"avg\"\nstrategy \"target-value\" {\ntarget = 70.5\n}\n}\n}";
-    let group = good(&around(&format!("scaling {{\nmin = 2\nmax = 9\n{policy}\n}}"), "")).groups[0].clone();
+    let group = valid_job(&around(&format!("scaling {{\nmin = 2\nmax = 9\n{policy}\n}}"), "")).groups[0].clone();
     let scaling = group.scaling.expect("scaling");
     assert_eq!((group.count, scaling.min, scaling.max, scaling.enabled, scaling.keeps_count), (2, 2, 9, true, true));
     let expected =
         r#"{"check":[{"cpu":[{"query":"avg","strategy":[{"target-value":[{"target":70.5}]}]}]}],"cooldown":"1m"}"#;
     assert_eq!(scaling.policy, expected);
-    let group = good(&around("count = 3\nscaling {\nenabled = false\nmax = 3\n}", "")).groups[0].clone();
+    let group = valid_job(&around("count = 3\nscaling {\nenabled = false\nmax = 3\n}", "")).groups[0].clone();
     let scaling = group.scaling.expect("scaling");
     assert_eq!((group.count, scaling.min, scaling.max, scaling.enabled, scaling.keeps_count), (3, 3, 3, false, false));
     check(
@@ -967,7 +969,7 @@ fn scaling_bounds_the_count_and_hands_its_policy_on() {
 #[test]
 fn jobs_have_the_restart_policy_of_their_kind() {
     let restart =
-        |kind: &str| good(&MINIMAL.replace("group", &format!("type = \"{kind}\"\n  group"))).groups[0].restart;
+        |kind: &str| valid_job(&MINIMAL.replace("group", &format!("type = \"{kind}\"\n  group"))).groups[0].restart;
     assert_eq!(["service", "system"].map(restart), [model::RestartPolicy::SERVICE; 2]);
     assert_eq!(["batch", "sysbatch"].map(restart), [model::RestartPolicy::BATCH; 2]);
 }
@@ -976,7 +978,7 @@ fn jobs_have_the_restart_policy_of_their_kind() {
 fn storage_plugins_and_their_volumes_are_read() {
     let volume = "volume \"data\" {\ntype = \"csi\"\nsource = \"db\"\naccess_mode = \"multi-node-single-writer\"\n}";
     let plugin = "csi_plugin {\nid = \"ebs\"\ntype = \"controller\"\nhealth_timeout = \"1m\"\n}";
-    let job = good(&around(volume, plugin));
+    let job = valid_job(&around(volume, plugin));
     let volume = &job.groups[0].volumes[0];
     assert_eq!((volume.kind, volume.access), (VolumeKind::Csi, VolumeAccess::SharedSingleWriter));
     let service = job.groups[0].tasks[0].csi.as_ref().unwrap();
@@ -986,18 +988,18 @@ fn storage_plugins_and_their_volumes_are_read() {
 
 #[test]
 fn a_storage_plugin_that_could_not_work_is_refused() {
-    let refused = |plugin: &str, expected: &str| {
+    let rejected = |plugin: &str, expected: &str| {
         let problems = problems(&around("", &format!("csi_plugin {{\n{plugin}\n}}")));
         assert!(problems.iter().any(|problem| problem.contains(expected)), "{problems:?}");
     };
-    refused("id = \"ebs\"", "`csi_plugin` needs `type`");
-    refused("type = \"node\"", "`csi_plugin` needs `id`");
-    refused("id = \"a/b\"\ntype = \"controller\"", "`a/b`");
-    refused("id = \"ebs\"\ntype = \"node\"", "mounts filesystems, which exec does not let it do");
+    rejected("id = \"ebs\"", "`csi_plugin` needs `type`");
+    rejected("type = \"node\"", "`csi_plugin` needs `id`");
+    rejected("id = \"a/b\"\ntype = \"controller\"", "`a/b`");
+    rejected("id = \"ebs\"\ntype = \"node\"", "mounts filesystems, which exec does not let it do");
 }
 
 #[test]
-fn services_say_where_they_are_and_checks_when_they_warn() {
+fn address_modes_and_warning_thresholds_parse() {
     let service = |more: &str| {
         around(
             "network {\nport \"http\" {}\n}",
@@ -1017,26 +1019,26 @@ fn services_say_where_they_are_and_checks_when_they_warn() {
 }
 
 #[test]
-fn services_have_further_addresses_with_names() {
+fn tagged_addresses_parse() {
     let service = |address: &str| {
         let tagged = format!("tagged_addresses {{\nwan = \"{address}\"\n}}");
         around("network {\nport \"http\" {}\n}", &format!("service {{\nport = \"http\"\n{tagged}\n}}"))
     };
-    let job = good(&service("192.0.2.1:80"));
+    let job = valid_job(&service("192.0.2.1:80"));
     assert_eq!(job.groups[0].tasks[0].services[0].tagged_addresses["wan"], "192.0.2.1:80");
     let (_, problems) = crate::read(&service("nowhere"));
     assert!(problems[0].contains("`nowhere` of `wan`"), "{problems:?}");
 }
 
 #[test]
-fn a_check_restarts_as_its_service_says_but_for_what_it_says_itself() {
+fn check_restart_is_inherited_from_the_service() {
     let check = |name: &str, restart: &str| {
         format!("check {{\nname = \"{name}\"\ntype = \"tcp\"\ninterval = \"5s\"\ntimeout = \"2s\"\n{restart}\n}}\n")
     };
     let own = "check_restart {\nlimit = 5\nignore_warnings = true\n}";
     let checks = check("a", "") + &check("b", own) + &check("c", "check_restart {\ngrace = \"9s\"\n}");
     let text = format!("service {{\nport = \"http\"\ncheck_restart {{\nlimit = 3\ngrace = \"90s\"\n}}\n{checks}}}");
-    let job = good(&around("network {\nport \"http\" {}\n}", &text));
+    let job = valid_job(&around("network {\nport \"http\" {}\n}", &text));
     let found = job.groups[0].tasks[0].services[0].checks.iter().map(|check| check.restart.expect("a limit"));
     let found: Vec<_> =
         found.map(|restart| (restart.limit, restart.grace.as_secs(), restart.ignore_warnings)).collect();
@@ -1049,18 +1051,18 @@ fn a_services_name_refers_to_its_job_and_no_allocation() {
         let service = format!("service {{\nname = \"{name}\"\n}}\nmeta {{\nteam = \"red\"\n}}");
         around("", &service).replacen("{\n", "{\nname = \"shop\"\n", 1)
     };
-    let name = |text: &str| good(&named(text)).groups[0].tasks[0].services[0].name.clone();
+    let name = |text: &str| valid_job(&named(text)).groups[0].tasks[0].services[0].name.clone();
     assert_eq!(name("${NOMAD_JOB_NAME}-${NOMAD_TASK_NAME}-${NOMAD_META_team}"), "shop-t-red");
     assert_eq!(name("${BASE}"), "shop-g-t");
-    let refused = problems(&named("web-${NOMAD_ALLOC_INDEX}"));
-    assert!(refused[0].contains("may refer only to the job"), "{refused:?}");
+    let rejected = problems(&named("web-${NOMAD_ALLOC_INDEX}"));
+    assert!(rejected[0].contains("may refer only to the job"), "{rejected:?}");
 }
 
 #[test]
 fn files_of_the_group_and_names_of_single_files_are_known() {
     let artifact = |more: &str| {
         let text = format!("artifact {{\nsource = \"https://example.com/a/app.jar?checksum=md5:0\"\n{more}\n}}");
-        good(&around("", &text)).groups[0].tasks[0].artifacts[0].destination.clone()
+        valid_job(&around("", &text)).groups[0].tasks[0].artifacts[0].destination.clone()
     };
     assert_eq!(artifact(""), "local/");
     assert_eq!(artifact("mode = \"file\""), "local/app.jar");
@@ -1068,7 +1070,7 @@ fn files_of_the_group_and_names_of_single_files_are_known() {
 }
 
 #[test]
-fn output_need_not_be_kept() {
+fn logs_can_be_disabled() {
     for text in ["disabled = true", "enabled = false"] {
         let job = read(&around("", &format!("logs {{\n{text}\n}}")));
         assert!(job.groups[0].tasks[0].logs.disabled, "{text}");
@@ -1090,10 +1092,10 @@ fn access_to_vault_is_inherited_setting_by_setting() {
         "vault {\nrole = \"team\"\nenv = false\n}",
         "vault {\nrole = \"web\"\nchange_mode = \"signal\"\nchange_signal = \"SIGHUP\"\n}",
     );
-    let vault = good(&text).groups[0].tasks[0].vault.clone().expect("access");
+    let vault = valid_job(&text).groups[0].tasks[0].vault.clone().expect("access");
     assert_eq!((vault.role.as_str(), vault.env, vault.file), ("web", false, true));
     assert_eq!(vault.on_change, model::OnNewToken::Signal("SIGHUP".to_owned()));
-    let plain = good(&around("vault {}", "")).groups[0].tasks[0].vault.clone();
+    let plain = valid_job(&around("vault {}", "")).groups[0].tasks[0].vault.clone();
     assert_eq!(plain, Some(model::VaultAccess::default()));
 }
 
@@ -1101,17 +1103,17 @@ fn access_to_vault_is_inherited_setting_by_setting() {
 fn a_job_with_tokens_waits_for_servers_that_know_them_whatever_else_it_has() {
     let network = "network {\nport \"http\" {\nhost_network = \"public\"\n}\n}";
     for task in ["vault {}", "identity {\nfile = true\n}"] {
-        assert_eq!(good(&around(network, task)).feature_level(), model::features::WORKLOAD_IDENTITIES, "{task}");
+        assert_eq!(valid_job(&around(network, task)).feature_level(), model::features::WORKLOAD_IDENTITIES, "{task}");
     }
 }
 
 #[test]
-fn identities_are_read_if_somebody_can_use_them() {
+fn identities_without_effect_are_dropped() {
     let text = around(
         "",
         "identity {\nenv = true\n}\nidentity {\nname = \"aws\"\naud = [\"sts\"]\nttl = \"1h\"\nfile = true\n}\nidentity {\nname = \"consul_default\"\n}",
     );
-    let identities = good(&text).groups[0].tasks[0].identities.clone();
+    let identities = valid_job(&text).groups[0].tasks[0].identities.clone();
     let seen: Vec<_> = identities.iter().map(|one| (one.variable(), one.file.clone(), one.audience.concat())).collect();
     let aws = ("NOMAD_TOKEN_aws".to_owned(), Some("secrets/nomad_aws.jwt".to_owned()), "sts".to_owned());
     assert_eq!(seen, [("NOMAD_TOKEN".to_owned(), None, "nomadproject.io".to_owned()), aws]);
@@ -1120,18 +1122,18 @@ fn identities_are_read_if_somebody_can_use_them() {
 }
 
 #[test]
-fn a_service_of_the_mesh_names_its_upstreams_and_what_only_envoy_understands_is_refused() {
+fn connect_upstreams_parse_and_envoy_settings_are_rejected() {
     let service = |network: &str, connect: &str| {
         let service = format!("service {{\nname = \"web\"\nport = \"9001\"\nconnect {{\n{connect}\n}}\n}}");
         around(&format!("network {{\nmode = \"{network}\"\n}}\n{service}"), "")
     };
     let upstream = "sidecar_task {\nresources {}\n}\nsidecar_service {\nproxy {\nupstreams {\ndestination_name = \"db\"\n\
                     local_bind_port = 5432\n}\n}\n}";
-    let job = good(&service("bridge", upstream));
+    let job = valid_job(&service("bridge", upstream));
     let group = &job.groups[0];
     let connect = group.services[0].connect.as_ref().expect("it is in the mesh");
     assert_eq!((connect.upstreams.len(), connect.upstreams[0].destination.as_str()), (1, "db"));
-    assert_eq!(connect.upstreams[0].listens_at().to_string(), "127.0.0.1:5432");
+    assert_eq!(connect.upstreams[0].local_bind_addr().to_string(), "127.0.0.1:5432");
     assert_eq!(job.feature_level(), model::features::CONNECT);
     for (connect, expected) in [
         ("sidecar_service {\nproxy {\nconfig {\nprotocol = \"http\"\n}\n}\n}", "key `protocol` is not built yet"),
@@ -1149,18 +1151,18 @@ fn a_service_of_the_mesh_names_its_upstreams_and_what_only_envoy_understands_is_
         ("native = true", false, "`native` has no effect"),
         (metrics, true, "`envoy_prometheus_bind_addr` has no effect"),
     ] {
-        let taken = crate::parse_hcl_with("f", &service("bridge", connect), &Inputs::default());
-        let taken = taken.unwrap_or_else(|refusal| panic!("{refusal}"));
-        assert_eq!(taken.job.groups[0].services[0].connect.is_some(), is_in_mesh, "{connect}");
-        assert!(taken.warnings.iter().any(|warning| warning.contains(expected)), "{:?}", taken.warnings);
+        let parsed = crate::parse_hcl_with("f", &service("bridge", connect), &Inputs::default());
+        let parsed = parsed.unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(parsed.job.groups[0].services[0].connect.is_some(), is_in_mesh, "{connect}");
+        assert!(parsed.warnings.iter().any(|warning| warning.contains(expected)), "{:?}", parsed.warnings);
     }
 }
 
 #[test]
-fn a_written_disk_size_is_told_from_the_default() {
+fn an_explicit_disk_size_is_distinguished_from_the_default() {
     for (disk, is_set) in [("", false), ("sticky = true", false), ("size = 300", true)] {
         let task = "task \"t\" {\ndriver = \"exec\"\nconfig { command = \"a\" }\n}";
-        let job = good(&format!("job \"a\" {{\ngroup \"g\" {{\nephemeral_disk {{ {disk} }}\n{task}\n}}\n}}"));
+        let job = valid_job(&format!("job \"a\" {{\ngroup \"g\" {{\nephemeral_disk {{ {disk} }}\n{task}\n}}\n}}"));
         assert_eq!((job.groups[0].disk_mb, job.groups[0].sets_disk_size()), (300, is_set), "{disk}");
     }
 }

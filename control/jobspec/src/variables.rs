@@ -3,9 +3,9 @@
 use crate::budget::STEP;
 use crate::eval::{Scope, Value};
 use crate::functions;
-use crate::section::{Section, Shape, nearest, nearest_work};
+use crate::section::{BlockSchema, Section, nearest, nearest_work};
 use crate::source::Source;
-use crate::template;
+use crate::syntax;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Structure};
 use hcl_edit::{Decorated, Ident};
@@ -14,15 +14,20 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use thiserror::Error;
 
-pub(crate) const VARIABLE: Shape = Shape {
+pub(crate) const VARIABLE: BlockSchema = BlockSchema {
     name: "variable",
     keys: &["type", "default", "description", "sensitive"],
     blocks: &["validation"],
-    not_built: &["nullable"],
-    only: &[],
+    unsupported: &["nullable"],
+    default_only: &[],
 };
-pub(crate) const VALIDATION: Shape =
-    Shape { name: "validation", keys: &["condition", "error_message"], blocks: &[], not_built: &[], only: &[] };
+pub(crate) const VALIDATION: BlockSchema = BlockSchema {
+    name: "validation",
+    keys: &["condition", "error_message"],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
+};
 
 /// Values for the variables of a job file. Later assignments take precedence.
 #[derive(Clone, Debug, Default)]
@@ -30,16 +35,16 @@ pub struct Inputs {
     /// The namespace for jobs that do not specify one; empty means `default`.
     pub namespace: String,
     /// What `file("…")`, `uuidv4()` and similar functions ask; they are refused if this is `None`.
-    pub machine: Option<Machine>,
+    pub host: Option<HostAccess>,
     /// Whether values for variables that the file does not declare are ignored instead of refused.
     pub is_lenient: bool,
     values: BTreeMap<String, Input>,
-    offered: BTreeMap<String, Input>,
+    fallbacks: BTreeMap<String, Input>,
 }
 
 /// The machine where the job file is, as its functions see it.
 #[derive(Clone, Debug)]
-pub struct Machine {
+pub struct HostAccess {
     /// The directory that relative paths refer to: that of the job file.
     pub dir: PathBuf,
     /// The working directory, for `abspath`.
@@ -55,15 +60,15 @@ pub struct Machine {
 #[derive(Clone, Debug)]
 enum Input {
     /// As a user wrote it: text, or an expression if the variable's type is a list or a map.
-    Written(String),
+    Raw(String),
     Value(Value),
 }
 
 /// Why the values of variables were refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{place}: {reason}")]
+#[error("{origin}: {reason}")]
 pub struct InputError {
-    pub place: String,
+    pub origin: String,
     pub reason: String,
 }
 
@@ -71,23 +76,23 @@ impl Inputs {
     /// Sets a variable from an assignment `name=value`.
     pub fn set(&mut self, assignment: &str) -> Result<(), InputError> {
         let problem = || InputError {
-            place: assignment.to_owned(),
+            origin: assignment.to_owned(),
             reason: "is not an assignment; write `name=value`".to_owned(),
         };
         let (name, value) = assignment.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(problem)?;
-        self.values.insert(name.to_owned(), Input::Written(value.to_owned()));
+        self.values.insert(name.to_owned(), Input::Raw(value.to_owned()));
         Ok(())
     }
 
     /// Offers a value for a variable. It is used only if the file declares the variable and nothing
     /// else sets it.
-    pub fn offer(&mut self, name: &str, value: &str) {
-        self.offered.insert(name.to_owned(), Input::Written(value.to_owned()));
+    pub fn set_fallback(&mut self, name: &str, value: &str) {
+        self.fallbacks.insert(name.to_owned(), Input::Raw(value.to_owned()));
     }
 
     /// Reads a file with lines of the form `name = value`, or with a JSON object.
     pub fn read_file(&mut self, name: &str, text: &str) -> Result<(), InputError> {
-        let problem = |reason: String| InputError { place: name.to_owned(), reason };
+        let problem = |reason: String| InputError { origin: name.to_owned(), reason };
         let text = &*usertext::encoding::normalize(text);
         if usertext::json::is_object(text) {
             let fields: serde_json::Map<_, _> =
@@ -99,7 +104,7 @@ impl Inputs {
         }
         let mut scope = Scope::default();
         crate::parse_cost::charge(text, &mut scope.budget).map_err(|limit| problem(limit.to_string()))?;
-        let body = template::parse_body(text).map_err(|error| {
+        let body = syntax::parse_body(text).map_err(|error| {
             let place = error.location();
             problem(format!("{}:{}: {}", place.line(), place.column(), error.message()))
         })?;
@@ -132,18 +137,18 @@ pub(crate) fn read<'b>(file: &Section<'b>, inputs: &Inputs, scope: &mut Scope<'b
     for variable in file.all("variables").flat_map(|block| block.body.attributes()) {
         declared.insert(variable.key.as_str());
         let default = Some(&variable.value);
-        let short = Declared { at: &variable.key, name: variable.key.as_str(), kind: None, default };
-        settle(&short, inputs, scope, source);
+        let short = Declaration { at: &variable.key, name: variable.key.as_str(), kind: None, default };
+        resolve(&short, inputs, scope, source);
     }
     for name in inputs.values.keys().filter(|name| !inputs.is_lenient && !declared.contains(name.as_str())) {
         if source.is_full() {
             break;
         }
         let is_affordable = scope.budget.charge(nearest_work(name, declared.len())).is_ok();
-        let near = is_affordable.then(|| nearest(name, declared.iter().copied())).flatten();
-        let near = near.map(|near| format!("did you mean `{near}`?"));
-        let hint = near.unwrap_or_else(|| format!("declare it: `variable \"{name}\" {{}}`"));
-        source.missing(&format!("a value is given for `{name}`, which is not a variable of this file"), &hint);
+        let similar = is_affordable.then(|| nearest(name, declared.iter().copied())).flatten();
+        let similar = similar.map(|similar| format!("did you mean `{similar}`?"));
+        let hint = similar.unwrap_or_else(|| format!("declare it: `variable \"{name}\" {{}}`"));
+        source.file_problem(&format!("a value is given for `{name}`, which is not a variable of this file"), &hint);
     }
 }
 
@@ -156,8 +161,8 @@ fn variable<'b>(block: &'b Block, inputs: &Inputs, scope: &mut Scope<'b>, source
     if kind == Some("set") {
         scope.sets.insert(name.as_str().to_owned());
     }
-    let declared = Declared { at: &block.ident, name: name.as_str(), kind, default: section.get("default") };
-    settle(&declared, inputs, scope, source);
+    let declared = Declaration { at: &block.ident, name: name.as_str(), kind, default: section.get("default") };
+    resolve(&declared, inputs, scope, source);
     if scope.variables.contains_key(name.as_str()) {
         section.all("validation").for_each(|rule| validate(rule, name.as_str(), scope, source));
     }
@@ -169,19 +174,19 @@ fn validate(rule: &Block, variable: &str, scope: &mut Scope<'_>, source: &mut So
     let Some(at) = section.get("condition") else {
         return source.problem(&rule.ident, "`validation` needs `condition`");
     };
-    let Some(holds) = scope.value(at, source) else { return };
-    match holds.bool() {
+    let Some(condition) = scope.value(at, source) else { return };
+    match condition.bool() {
         Some(true) => {}
         Some(false) => {
             let message = section.get("error_message").and_then(|text| scope.value(text, source)?.text());
             let message = message.unwrap_or_else(|| "the condition is false".to_owned());
             source.problem(&rule.ident, format!("the value of variable `{variable}` is refused: {message}"));
         }
-        None => source.problem(at, format!("a condition is true or false, not {}", holds.kind())),
+        None => source.problem(at, format!("a condition is true or false, not {}", condition.kind())),
     }
 }
 
-struct Declared<'d> {
+struct Declaration<'d> {
     at: &'d Decorated<Ident>,
     name: &'d str,
     kind: Option<&'d str>,
@@ -189,28 +194,28 @@ struct Declared<'d> {
 }
 
 /// Determines the value of a variable.
-fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, source: &mut Source<'_>) {
-    let Declared { at, name, kind, default } = *declared;
+fn resolve(declared: &Declaration<'_>, inputs: &Inputs, scope: &mut Scope<'_>, source: &mut Source<'_>) {
+    let Declaration { at, name, kind, default } = *declared;
     let default = default.map(|default| scope.value(default, source));
     // From here on, a missing value has already been reported.
     scope.declared.insert(name.to_owned());
     // Without a type, the variable has the type of its default.
     let of_default = default.as_ref().and_then(Option::as_ref).map(type_of);
     let kind = kind.or(of_default).unwrap_or("any");
-    let given = inputs.values.get(name).or(inputs.offered.get(name));
+    let input = inputs.values.get(name).or(inputs.fallbacks.get(name));
     // A file may declare a variable many times, and each declaration copies or parses the value.
-    let work = match given {
+    let work = match input {
         Some(Input::Value(value)) => value.bytes() * 8,
-        Some(Input::Written(text)) if is_collection(kind) => text.len() * STEP / 4,
-        Some(Input::Written(text)) => text.len(),
+        Some(Input::Raw(text)) if is_collection(kind) => text.len() * STEP / 4,
+        Some(Input::Raw(text)) => text.len(),
         None => 0,
     };
-    if !scope.afford(work, at, source) {
+    if !scope.try_charge(work, at, source) {
         return;
     }
-    let value = match (given, default) {
+    let value = match (input, default) {
         (Some(Input::Value(value)), _) => Ok(value.clone()),
-        (Some(Input::Written(text)), _) => written(text, kind, scope),
+        (Some(Input::Raw(text)), _) => parse_raw(text, kind, scope),
         (None, Some(Some(default))) => Ok(default),
         // The problem with the default has already been reported.
         (None, Some(None)) => return,
@@ -222,7 +227,7 @@ fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, sourc
     };
     let of_kind = |value: Value| {
         let message = format!("variable `{name}` is to be of type {kind}, not {}", value.kind());
-        converted(&value, kind).ok_or(message)
+        convert(&value, kind).ok_or(message)
     };
     match value.and_then(of_kind) {
         Ok(value) => {
@@ -234,12 +239,12 @@ fn settle(declared: &Declared<'_>, inputs: &Inputs, scope: &mut Scope<'_>, sourc
 
 /// Converts a value that a user wrote, given the variable's type: collections are parsed as
 /// expressions, everything else is text.
-fn written(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, String> {
+fn parse_raw(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, String> {
     if !is_collection(kind) {
         return Ok(Value::Text(text.to_owned()));
     }
     crate::parse_cost::charge(text, &mut file.budget).map_err(|limit| limit.to_string())?;
-    let expression = template::parse_expression(text)
+    let expression = syntax::parse_expression(text)
         .map_err(|error| format!("the given value is not an expression: {}", error.message()))?;
     let mut source = Source::new(text);
     // The value sees none of the file's names, but shares its budget.
@@ -265,7 +270,7 @@ fn type_of(value: &Value) -> &'static str {
     match value {
         Value::Null => "any",
         Value::Bool(_) => "bool",
-        Value::Number(_) | Value::Whole(_) => "number",
+        Value::Number(_) | Value::BigInt(_) => "number",
         Value::Text(_) => "string",
         Value::List(_) => "list",
         Value::Map(_) => "map",
@@ -276,7 +281,7 @@ fn is_collection(kind: &str) -> bool {
     matches!(kind, "list" | "set" | "tuple" | "map" | "object")
 }
 
-pub(crate) fn converted(value: &Value, kind: &str) -> Option<Value> {
+pub(crate) fn convert(value: &Value, kind: &str) -> Option<Value> {
     match (kind, value) {
         (_, Value::Null) => Some(Value::Null),
         ("string", value) => value.text().map(Value::Text),

@@ -10,10 +10,10 @@
 //! This crate does no IO. Times are durations on the caller's monotonic clock, so wall clocks may
 //! jump, and `tests/sim` can run the same code through partitions, crashes and elections.
 
-mod judge;
+mod detector;
 mod prober;
 mod ring;
 
-pub use judge::{Judge, Link, LinkState, Rules, Seen, Storm, is_held};
-pub use prober::{Prober, Report, Sent};
+pub use detector::{Config, FailureDetector, Link, LinkState, MassFailure, NodeObservation, is_held};
+pub use prober::{Probe, Prober, Report};
 pub use ring::{PROBERS, Ring};

@@ -17,7 +17,7 @@ pub struct Report {
 
 /// A probe to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Sent {
+pub struct Probe {
     pub target: NodeId,
     /// Repeated in the answer, so that late or forged answers are recognized.
     pub nonce: u64,
@@ -33,7 +33,7 @@ pub struct Prober {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Target {
-    waits_for: Option<u64>,
+    pending_nonce: Option<u64>,
     misses: u32,
     has_answered: bool,
 }
@@ -54,18 +54,18 @@ impl Prober {
 
     /// Ends the last round and starts the next. If this process was suspended during the last round
     /// it could not receive answers, so that round does not count.
-    pub fn round(&mut self, now: Duration) -> Vec<Sent> {
-        let slept = self.last_round.is_some_and(|last| now.saturating_sub(last) > self.interval * 2);
+    pub fn round(&mut self, now: Duration) -> Vec<Probe> {
+        let was_suspended = self.last_round.is_some_and(|last| now.saturating_sub(last) > self.interval * 2);
         self.last_round = Some(now);
         let mut nonce = self.last_nonce;
         let mut probes = Vec::with_capacity(self.targets.len());
         for (id, target) in &mut self.targets {
-            if target.waits_for.is_some() && !slept {
+            if target.pending_nonce.is_some() && !was_suspended {
                 target.misses = target.misses.saturating_add(1);
             }
             nonce = nonce.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-            target.waits_for = Some(nonce);
-            probes.push(Sent { target: *id, nonce });
+            target.pending_nonce = Some(nonce);
+            probes.push(Probe { target: *id, nonce });
         }
         self.last_nonce = nonce;
         probes
@@ -73,8 +73,8 @@ impl Prober {
 
     /// Processes an answer with this nonce.
     pub fn on_answer(&mut self, nonce: u64) {
-        if let Some(target) = self.targets.values_mut().find(|target| target.waits_for == Some(nonce)) {
-            *target = Target { waits_for: None, misses: 0, has_answered: true };
+        if let Some(target) = self.targets.values_mut().find(|target| target.pending_nonce == Some(nonce)) {
+            *target = Target { pending_nonce: None, misses: 0, has_answered: true };
         }
     }
 
@@ -122,19 +122,19 @@ mod tests {
     }
 
     #[test]
-    fn who_never_answered_is_not_known_to_be_gone() {
+    fn a_target_that_never_answered_is_not_reported() {
         let never: Vec<(u64, bool)> = (0..9).map(|n| (n * 350, false)).collect();
         assert_eq!(after(&never), Report::default());
     }
 
     #[test]
-    fn a_round_slept_through_counts_for_nothing() {
+    fn a_round_missed_while_suspended_does_not_count() {
         let held_up: Vec<(u64, bool)> = (0..9).map(|n| (n * 3000, n == 0)).collect();
         assert!(after(&held_up).unreachable.is_empty());
     }
 
     #[test]
-    fn a_late_or_made_up_answer_proves_nothing() {
+    fn late_or_forged_answers_are_ignored() {
         let mut prober = Prober::new(INTERVAL, 1);
         prober.set_targets(&[id(1), id(2)]);
         let first = prober.round(Duration::ZERO);

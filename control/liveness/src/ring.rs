@@ -11,9 +11,9 @@ pub const PROBERS: usize = 3;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ring {
     /// Sorted by hash; the flag tells whether the node can probe others.
-    places: Vec<(u64, NodeId, bool)>,
+    members: Vec<(u64, NodeId, bool)>,
     /// The places of those that can. Few may be left of thousands, far from each other.
-    able: Vec<usize>,
+    prober_indices: Vec<usize>,
 }
 
 impl Ring {
@@ -23,50 +23,50 @@ impl Ring {
     pub fn new(nodes: impl IntoIterator<Item = (NodeId, NodeStatus)>) -> Ring {
         let is_member = |status| !matches!(status, NodeStatus::Down | NodeStatus::Initializing);
         let members = nodes.into_iter().filter(|(_, status)| is_member(*status));
-        let mut places: Vec<_> = members.map(|(id, status)| (place(id), id, status.is_reachable())).collect();
+        let mut places: Vec<_> = members.map(|(id, status)| (position(id), id, status.is_reachable())).collect();
         places.sort_unstable();
-        places.dedup_by_key(|place| place.1);
-        let able = (0..places.len()).filter(|at| places[*at].2).collect();
-        Ring { places, able }
+        places.dedup_by_key(|member| member.1);
+        let prober = (0..places.len()).filter(|at| places[*at].2).collect();
+        Ring { members: places, prober_indices: prober }
     }
 
     /// The nodes that `own` has to probe: those for which it is among the next [`PROBERS`] able nodes.
     pub fn targets(&self, own: NodeId) -> Vec<NodeId> {
         let Some(at) = self.find(own) else { return Vec::new() };
         let mut passed = 0;
-        let before = (1..self.places.len()).map(|n| self.places[(at + self.places.len() - n) % self.places.len()]);
-        let not_enough = |place: &(u64, NodeId, bool)| {
-            let asked = passed < PROBERS;
-            passed += usize::from(place.2);
-            asked
+        let before = (1..self.members.len()).map(|n| self.members[(at + self.members.len() - n) % self.members.len()]);
+        let not_enough = |member: &(u64, NodeId, bool)| {
+            let is_target = passed < PROBERS;
+            passed += usize::from(member.2);
+            is_target
         };
-        before.take_while(not_enough).map(|place| place.1).collect()
+        before.take_while(not_enough).map(|member| member.1).collect()
     }
 
     /// The nodes that probe `node`.
     pub fn probers(&self, node: NodeId) -> Vec<NodeId> {
         let Some(at) = self.find(node) else { return Vec::new() };
-        let (before, after) = self.able.split_at(self.able.partition_point(|able| *able <= at));
-        let others = after.iter().chain(before).filter(|able| **able != at);
-        others.take(PROBERS).map(|able| self.places[*able].1).collect()
+        let (before, after) = self.prober_indices.split_at(self.prober_indices.partition_point(|prober| *prober <= at));
+        let others = after.iter().chain(before).filter(|prober| **prober != at);
+        others.take(PROBERS).map(|prober| self.members[*prober].1).collect()
     }
 
     pub fn len(&self) -> usize {
-        self.places.len()
+        self.members.len()
     }
 
     pub fn is_empty(&self) -> bool {
-        self.places.is_empty()
+        self.members.is_empty()
     }
 
     fn find(&self, node: NodeId) -> Option<usize> {
-        let key = (place(node), node);
-        self.places.binary_search_by_key(&key, |(place, id, _)| (*place, *id)).ok()
+        let key = (position(node), node);
+        self.members.binary_search_by_key(&key, |(member, id, _)| (*member, *id)).ok()
     }
 }
 
 /// The position of a node: the finalizer of splitmix64 over both halves of its id.
-fn place(id: NodeId) -> u64 {
+fn position(id: NodeId) -> u64 {
     let bits = id.0.as_u128();
     let mix = |seed: u64| {
         let z = seed.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_goes_changes_its_neighbours_alone() {
+    fn removing_a_node_affects_only_its_neighbours() {
         let (all, without) = (ring(1000), ring(999));
         let changed = ids(999).into_iter().filter(|id| all.targets(*id) != without.targets(*id)).count();
         assert!(changed <= PROBERS, "{changed}");
@@ -127,8 +127,8 @@ mod tests {
             let probers = ring.probers(*id);
             assert_eq!(probers.len(), PROBERS);
             for (other, status) in &nodes {
-                let asked = *status == NodeStatus::Ready && ring.targets(*other).contains(id);
-                assert_eq!(asked, probers.contains(other));
+                let is_target = *status == NodeStatus::Ready && ring.targets(*other).contains(id);
+                assert_eq!(is_target, probers.contains(other));
             }
         }
     }

@@ -216,7 +216,7 @@ fn svg(curves: &[(&str, &Points)]) -> String {
 
 /// The baseline without a ranking: scores all nodes for each task and takes the best.
 fn naive(nodes: &[Arc<Node>], job: &Job) -> usize {
-    let demand = model::capacity::demand(&job.groups[0]);
+    let demand = model::scheduling::capacity::demand(&job.groups[0]);
     let mut used = vec![NodeResources::default(); nodes.len()];
     let free = |used: u64, total: u64| 10f64.powf(1.0 - used as f64 / total as f64);
     // Only a tenth of the tasks, which takes long enough.

@@ -10,44 +10,27 @@
 //! The same inputs and the same seed give the same plan on every machine. A plan is only a proposal:
 //! the catalog checks every placement again against the newest state when it applies the plan.
 
-mod balance;
-mod change;
-mod constraint;
-mod depends;
-mod feasible;
-mod fleet;
-mod health;
-mod index;
-mod jumps;
-mod looked;
-mod metrics;
-mod place;
-mod ports;
-mod preempt;
+mod cluster;
+mod deployment;
+mod feasibility;
+mod placement;
 mod random;
-mod ranking;
+mod rank;
 mod rebalance;
 mod reconcile;
-mod rollout;
-mod score;
-mod slots;
-mod stage;
-mod state;
-mod whole;
-mod why;
 
-pub use change::{GroupChange, group_change, keeps_task};
-pub use constraint::{companions, satisfies};
-pub use depends::unmet;
-pub use feasible::may_run;
-pub use health::{UNHEALTHY, roll_back, watch};
-pub use jumps::{Ahead, Jumps, is_clock_right};
+pub use cluster::state::ClusterState;
+pub use deployment::clock_jump::{ClockJump, ClockJumpDetector, clock_agrees_with_majority};
+pub use deployment::watcher::{UNHEALTHY, roll_back, watch_deployment};
+pub use feasibility::constraint::{referenced_jobs, satisfies};
+pub use feasibility::may_run;
+pub use placement::explain::{NodeExplanation, explain_nodes};
 pub use rebalance::{GAIN_MIN, Move, rebalance};
 pub use reconcile::GroupChanges;
-pub use state::ClusterState;
-pub use why::{NodeVerdict, scores};
+pub use reconcile::dependencies::unmet_dependencies;
+pub use reconcile::job_diff::{GroupChange, group_change, keeps_task};
 
-use model::{AllocId, Allocation, Allowance, Deployment, Evaluation, Job, Plan, SchedulerSettings, Timestamp};
+use model::{AllocId, Allocation, Deployment, Evaluation, Job, Plan, QuotaBudget, SchedulerSettings, Timestamp};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -62,16 +45,16 @@ pub struct ClusterView<'a> {
     /// The newest deployment of the evaluated job, whatever its status.
     pub deployment: Option<&'a Deployment>,
     pub settings: SchedulerSettings,
-    /// What the job has to wait for before anything is placed, as sentences; see [`unmet`].
-    pub unmet: Vec<String>,
+    /// What the job has to wait for before anything is placed, as sentences; see [`unmet_dependencies`].
+    pub unmet_dependencies: Vec<String>,
     /// Allocations of the job that should move to a better node, within its disruption budget.
-    pub moving: Vec<AllocId>,
+    pub rebalance_allocs: Vec<AllocId>,
     /// Whether to replace failed allocations now, regardless of the reschedule policy.
-    pub retries_failed: bool,
+    pub force_reschedule: bool,
     /// What is left of the quota of the job's namespace.
-    pub allowance: Option<Allowance>,
+    pub quota: Option<QuotaBudget>,
     /// By how much the clock that shows `now` has jumped.
-    pub ahead: Ahead,
+    pub clock_jump: ClockJump,
 }
 
 impl<'a> ClusterView<'a> {
@@ -88,11 +71,11 @@ impl<'a> ClusterView<'a> {
             allocs,
             deployment,
             settings: SchedulerSettings::default(),
-            unmet: Vec::new(),
-            moving: Vec::new(),
-            retries_failed: false,
-            allowance: None,
-            ahead: Ahead::default(),
+            unmet_dependencies: Vec::new(),
+            rebalance_allocs: Vec::new(),
+            force_reschedule: false,
+            quota: None,
+            clock_jump: ClockJump::default(),
         }
     }
 }
@@ -119,7 +102,7 @@ pub fn explain(
     match job {
         Some(job) if !job.stopped && job.id == eval.job_id => {
             let mut plan = empty_plan(view, eval);
-            let changes = reconcile::fill(&mut plan, view, job, now, seed);
+            let changes = reconcile::reconcile(&mut plan, view, job, now, seed);
             (plan, changes)
         }
         Some(_) => (stop_all(view, eval, "the job is stopped", now), BTreeMap::new()),
@@ -138,8 +121,8 @@ fn empty_plan(view: &ClusterView<'_>, eval: &Evaluation) -> Plan {
         eval_id: eval.id,
         job_id: eval.job_id.clone(),
         snapshot_index: view.state.index,
-        goes_on: false,
-        victims: Vec::new(),
+        is_partial: false,
+        preemption_evals: Vec::new(),
         stops: Vec::new(),
         placements: Vec::new(),
         in_place: Vec::new(),

@@ -6,10 +6,10 @@
 //! disruption budget allows (one, if it has none). A move has to gain at least [`GAIN_MIN`], so that
 //! the next run does not revert it. Allocations with sticky disks or volumes stay with their data.
 
-use crate::fleet::Fleet;
-use crate::place::Request;
-use crate::ranking::Ranking;
-use crate::state::ClusterState;
+use crate::cluster::proposed::ProposedState;
+use crate::cluster::state::ClusterState;
+use crate::placement::PlacementRequest;
+use crate::rank::Ranking;
 use model::SchedulerSettings;
 use model::{AllocId, Allocation, DesiredStatus, DisruptionBudget, Job, JobKind, NodeId, TaskGroup};
 use std::collections::BTreeMap;
@@ -24,9 +24,9 @@ pub struct Move {
     pub from: NodeId,
     pub to: NodeId,
     /// Score on the current node.
-    pub now: f64,
+    pub current_score: f64,
     /// Score on the new node.
-    pub better: f64,
+    pub new_score: f64,
 }
 
 /// Suggests at most `most` moves, those with the largest gain first. `jobs` are the newest versions.
@@ -34,19 +34,21 @@ pub fn rebalance(
     state: &ClusterState,
     jobs: &[Arc<Job>],
     settings: &SchedulerSettings,
-    most: usize,
+    limit: usize,
     seed: u64,
 ) -> Vec<Move> {
     let mut by_job: BTreeMap<&model::JobId, Vec<&Allocation>> = BTreeMap::new();
-    let running = state.states().flat_map(|node| &node.held.allocs).filter(|alloc| alloc.desired == DesiredStatus::Run);
+    let running = state.states().flat_map(|node| &node.live.allocs).filter(|alloc| alloc.desired == DesiredStatus::Run);
     running.for_each(|alloc| by_job.entry(alloc.job_id()).or_default().push(alloc));
     let movable = jobs.iter().filter(|job| job.kind == JobKind::Service && !job.stopped);
     let mut moves: Vec<Move> = movable
         .filter_map(|job| Some((job, by_job.get(&job.id)?)))
         .flat_map(|(job, allocs)| of_job(state, job, allocs, settings, seed))
         .collect();
-    moves.sort_by(|a, b| (b.better - b.now).total_cmp(&(a.better - a.now)).then(a.alloc.cmp(&b.alloc)));
-    moves.truncate(most);
+    moves.sort_by(|a, b| {
+        (b.new_score - b.current_score).total_cmp(&(a.new_score - a.current_score)).then(a.alloc.cmp(&b.alloc))
+    });
+    moves.truncate(limit);
     moves
 }
 
@@ -57,34 +59,40 @@ fn of_job(
     settings: &SchedulerSettings,
     seed: u64,
 ) -> Vec<Move> {
-    let spare = spare(state, job);
+    let allowed = disruptions_allowed(state, job);
     // Allocations of two versions mean that a rollout is in progress, which places them by itself.
-    if spare == 0 || allocs.iter().any(|alloc| alloc.job.version != job.version) {
+    if allowed == 0 || allocs.iter().any(|alloc| alloc.job.version != job.version) {
         return Vec::new();
     }
-    let mut fleet = Fleet::new(state, job, allocs);
+    let mut proposed = ProposedState::new(state, job, allocs);
     let mut moves = Vec::new();
     for group in job.groups.iter().filter(|group| !is_sticky(group)) {
-        let request = Request::new(&fleet, job, group, settings.algorithm, seed);
-        let mut ranking = Ranking::complete(&request, &fleet);
+        let request = PlacementRequest::new(&proposed, job, group, settings.algorithm, seed);
+        let mut ranking = Ranking::complete(&request, &proposed);
         let mut of_group: Vec<&&Allocation> =
             allocs.iter().filter(|alloc| alloc.group == group.name && alloc.is_healthy()).collect();
         of_group.sort_by_key(|alloc| (alloc.slot, alloc.id));
         for alloc in of_group {
-            if moves.len() >= spare {
+            if moves.len() >= allowed {
                 return moves;
             }
-            fleet.release_slot(alloc);
-            fleet.give_up(alloc);
-            let now = ranking.score_of(&request, &fleet, alloc.node_id).unwrap_or(f64::MIN);
-            let best = ranking.best_with_score(&request, &fleet);
-            fleet.take_back(alloc);
+            proposed.release_slot(alloc);
+            proposed.free_resources(alloc);
+            let now = ranking.score_of(&request, &proposed, alloc.node_id).unwrap_or(f64::MIN);
+            let best = ranking.best_with_score(&request, &proposed);
+            proposed.reclaim_resources(alloc);
             match best.filter(|(to, better)| *to != alloc.node_id && better - now.max(-1.0) >= GAIN_MIN) {
                 Some((to, better)) => {
-                    moves.push(Move { alloc: alloc.id, from: alloc.node_id, to, now: now.max(-1.0), better });
-                    fleet.add(&Allocation { node_id: to, ports: Vec::new(), ..Allocation::clone(alloc) });
+                    moves.push(Move {
+                        alloc: alloc.id,
+                        from: alloc.node_id,
+                        to,
+                        current_score: now.max(-1.0),
+                        new_score: better,
+                    });
+                    proposed.add(&Allocation { node_id: to, ports: Vec::new(), ..Allocation::clone(alloc) });
                 }
-                None => fleet.hold_slot(alloc),
+                None => proposed.hold_slot(alloc),
             }
         }
     }
@@ -95,8 +103,8 @@ fn is_sticky(group: &TaskGroup) -> bool {
     group.disk_sticky || group.volumes.iter().any(|volume| volume.sticky)
 }
 
-fn spare(state: &ClusterState, job: &Job) -> usize {
+fn disruptions_allowed(state: &ClusterState, job: &Job) -> usize {
     let budget = job.disruption.unwrap_or(DisruptionBudget { max_unavailable: 1 });
     let wanted: u32 = job.groups.iter().map(|group| group.count).sum();
-    budget.max_unavailable.saturating_sub(wanted.saturating_sub(state.working(&job.id))) as usize
+    budget.max_unavailable.saturating_sub(wanted.saturating_sub(state.healthy(&job.id))) as usize
 }

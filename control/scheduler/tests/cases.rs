@@ -43,17 +43,17 @@
 mod common;
 
 use common::{Cluster, add_port, checked_service, group, id_of, job, node};
-use model::capacity::DYNAMIC_PORTS;
+use model::scheduling::capacity::DYNAMIC_PORTS;
 use model::{
     Affinity, Algorithm, Allocation, ClientStatus, Command, Constraint, CsiNode, CsiPlugin, CsiVolume, DelayFunction,
     Dependency, DeploymentStatus, DeploymentUpdate, DesiredStatus, Device, DeviceName, DeviceRequest, DisruptionBudget,
     Drain, DriverStatus, Eligibility, ExecConfig, Health, HostNetwork, HostVolume, Index, Job, JobKind, Limits,
-    Namespace, NamespaceChange, Network, NetworkMode, Node, NodePorts, NodeStatus, OUT_OF_CONTACT, Operator, Periodic,
-    Plan, Preemption, Quota, QuotaChange, Reconcile, ReschedulePolicy, Scaling, ScalingEvent, Service, Spread,
-    TaskDriver, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy, VaultAccess, VolumeAccess, VolumeChange, VolumeKind,
-    VolumeRequest, WorkloadIdentity,
+    Namespace, NamespaceChange, Network, NetworkMode, Node, NodePorts, NodeStatus, Operator, Periodic, Plan,
+    Preemption, Quota, QuotaChange, Reconcile, ReschedulePolicy, STOPPED_AFTER_DISCONNECT, Scaling, ScalingEvent,
+    Service, Spread, TaskDriver, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy, VaultAccess, VolumeAccess,
+    VolumeChange, VolumeKind, VolumeRequest, WorkloadIdentity,
 };
-use scheduler::Ahead;
+use scheduler::ClockJump;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::Path;
@@ -94,7 +94,7 @@ fn a_periodic_job_never_runs_itself() {
 }
 
 #[test]
-fn a_job_that_returns_as_a_periodic_one_before_its_stop_was_planned_is_not_called_gone() {
+fn a_job_reregistered_as_periodic_has_its_own_stop_reason() {
     let mut cluster = Cluster::new(1);
     cluster.register_node(node("n1"));
     let report = |periodic| Job { kind: JobKind::Batch, periodic, ..job("report", vec![group("g", 1)]) };
@@ -181,7 +181,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["set-forward", time] => {
             let by = Duration::from_secs(time.strip_suffix('s').unwrap().parse().unwrap());
             cluster.advance(by);
-            cluster.ahead = Ahead { by, from: Timestamp::NEVER, until: cluster.now };
+            cluster.ahead = ClockJump { by, from: Timestamp::NEVER, until: cluster.now };
         }
         ["watch", name] => return watch(cluster, name),
         ["promote", name] => return step(cluster, name, |update| update.promote = vec!["api".to_owned()]),
@@ -199,7 +199,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
             let (id, node_id) = ((*name).to_owned(), cluster.node_named(node).id);
             let change = match *what {
                 "attached" => VolumeChange::Attach { id, node_id, node_name: (*node).to_owned() },
-                "leaving" => VolumeChange::Leave { id, node_id },
+                "leaving" => VolumeChange::BeginDetach { id, node_id },
                 _ => VolumeChange::Detached { id, node_id },
             };
             change_volume(cluster, change);
@@ -632,8 +632,8 @@ fn rebalance(cluster: &Cluster, most: usize) -> String {
             alloc.name(),
             alloc.node_name,
             to.name,
-            step.better,
-            step.now
+            step.new_score,
+            step.current_score
         )
     };
     if moves.is_empty() { "nothing to move\n".to_owned() } else { moves.iter().map(line).collect() }
@@ -682,9 +682,9 @@ fn scores(cluster: &mut Cluster, job: &str) -> String {
     let view = cluster.view(&state, &eval);
     let mut out = String::new();
     for group in &spec.groups {
-        for verdict in scheduler::scores(&view, spec, group, cluster.seed) {
+        for verdict in scheduler::explain_nodes(&view, spec, group, cluster.seed) {
             write!(out, "{} {}:", group.name, verdict.node_name).unwrap();
-            let parts = verdict.parts.iter().map(|(part, score)| format!(" {} {score:.2}", part.as_str()));
+            let parts = verdict.score_parts.iter().map(|(part, score)| format!(" {} {score:.2}", part.as_str()));
             let reasons = verdict.filtered.iter().map(|reason| format!(" [{reason}]"));
             let exhausted = verdict.exhausted.iter().map(|dimension| format!(" {dimension} exhausted"));
             let all: String = parts.chain(reasons).chain(exhausted).collect();
@@ -728,7 +728,7 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
         }
         name => vec![newest_named(cluster, name).id],
     };
-    let reason = if status == "cut-off" { OUT_OF_CONTACT } else { "" };
+    let reason = if status == "cut-off" { STOPPED_AFTER_DISCONNECT } else { "" };
     wanted.into_iter().for_each(|id| cluster.report(id, client, health, reason));
 }
 

@@ -5,7 +5,7 @@
 mod common;
 
 use common::{Cluster, add_port, checked_service, group, job, node};
-use model::capacity::{DYNAMIC_PORTS, Usage};
+use model::scheduling::capacity::{DYNAMIC_PORTS, Usage};
 use model::{
     Affinity, Allocation, ClientStatus, Command, Constraint, DeploymentStatus, DesiredStatus, DisconnectPolicy,
     DisruptionBudget, Drain, Eligibility, Health, Job, JobId, NodeStatus, Operator, Plan, Preemption, Reconcile,
@@ -271,7 +271,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, max_shrink_iters: 200, ..ProptestConfig::default() })]
 
     #[test]
-    fn nothing_is_ever_held_twice_and_plans_settle(seed: u64, events in prop::collection::vec(event(), 1..60)) {
+    fn resources_are_never_double_booked_and_plans_converge(seed: u64, events in prop::collection::vec(event(), 1..60)) {
         let mut cluster = Cluster::new(seed);
         for event in &events {
             happen(&mut cluster, event);
@@ -288,7 +288,7 @@ proptest! {
     }
 
     #[test]
-    fn the_same_values_give_the_same_plan(seed: u64, events in prop::collection::vec(event(), 1..40)) {
+    fn plans_are_deterministic(seed: u64, events in prop::collection::vec(event(), 1..40)) {
         let (mut one, mut two) = (Cluster::new(seed), Cluster::new(seed));
         for event in &events {
             happen(&mut one, event);
@@ -317,7 +317,7 @@ proptest! {
     }
 
     #[test]
-    fn a_rollout_reaches_every_allocation_with_one_in_flight(seed: u64, count in 1..7u32) {
+    fn an_update_replaces_every_allocation_one_at_a_time(seed: u64, count in 1..7u32) {
         let mut cluster = Cluster::new(seed);
         NODES.iter().for_each(|name| cluster.register_node(node(name)));
         cluster.register_job(described("web", count, 100, None, 0, false));
@@ -340,7 +340,7 @@ proptest! {
     }
 
     #[test]
-    fn a_rollout_keeps_its_floor_and_its_surge(
+    fn an_update_respects_its_floor_and_surge(
         seed: u64,
         count in 1..7u32,
         max_parallel in 1..4u32,
@@ -382,7 +382,7 @@ proptest! {
     }
 
     #[test]
-    fn the_ranking_takes_what_scores_best(seed: u64, steps in prop::collection::vec((wish(), 0..4u8), 1..12)) {
+    fn the_best_scoring_node_is_chosen(seed: u64, steps in prop::collection::vec((wish(), 0..4u8), 1..12)) {
         let mut cluster = Cluster::new(seed);
         for (number, name) in NODES.iter().enumerate() {
             cluster.register_node(zoned(name, number));
@@ -398,7 +398,7 @@ proptest! {
             let eval = cluster.eval(name);
             let state = cluster.state();
             let job = cluster.catalog.job(&eval.job_id).unwrap().clone();
-            let verdicts = scheduler::scores(&cluster.view(&state, &eval), &job, &group, seed);
+            let verdicts = scheduler::explain_nodes(&cluster.view(&state, &eval), &job, &group, seed);
             let (plan, ..) = cluster.plan_and_apply(name);
             let best = verdicts.first().and_then(|verdict| verdict.score);
             let placed = plan.placements.first();
@@ -412,7 +412,7 @@ proptest! {
     }
 
     #[test]
-    fn preemption_comes_to_an_end(
+    fn preemption_terminates(
         seed: u64,
         jobs in prop::collection::vec((1..100u8, 1..4u32, 200..3000u64, prop::option::of(0..3u32)), 2..6),
     ) {
@@ -457,7 +457,7 @@ proptest! {
     }
 
     #[test]
-    fn drains_end(seed: u64, count in 1..8u32, migrate in 1..4u32, budget in prop::option::of(1..3u32), which in 0..2usize) {
+    fn drains_terminate(seed: u64, count in 1..8u32, migrate in 1..4u32, budget in prop::option::of(1..3u32), which in 0..2usize) {
         let mut cluster = Cluster::new(seed);
         NODES[..3].iter().for_each(|name| cluster.register_node(node(name)));
         let mut group = group("main", count);
@@ -483,7 +483,7 @@ proptest! {
     }
 
     #[test]
-    fn nodes_that_come_and_go_leave_one_for_each_slot(
+    fn flapping_nodes_leave_one_allocation_per_slot(
         seed: u64,
         count in 1..5u32,
         replace: bool,

@@ -23,9 +23,9 @@ mod waiters;
 
 use agents::Fleet;
 use catalog::Catalog;
-use identity::Credentials;
 use model::{Command, Envelope, KvChange, Timestamp};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use pki::Credentials;
 use report::{Bar, Report, at_least, at_most};
 use serde_json::json;
 use server::{Mode, Server, Timing};
@@ -60,12 +60,12 @@ fn main() {
     if let Some((waiters::ROLE, rest)) = arguments.split_first().map(|(role, rest)| (role.as_str(), rest)) {
         return waiters::run(rest);
     }
-    let asked: Vec<&str> = arguments.iter().map(String::as_str).filter(|word| !word.starts_with("--")).collect();
-    assert!(asked.iter().all(|part| PARTS.contains(part)), "the parts are {}", PARTS.join(", "));
-    if let [part] = asked[..] {
+    let request: Vec<&str> = arguments.iter().map(String::as_str).filter(|word| !word.starts_with("--")).collect();
+    assert!(request.iter().all(|part| PARTS.contains(part)), "the parts are {}", PARTS.join(", "));
+    if let [part] = request[..] {
         return measure(part);
     }
-    for part in PARTS.into_iter().filter(|part| asked.is_empty() || asked.contains(part)) {
+    for part in PARTS.into_iter().filter(|part| request.is_empty() || request.contains(part)) {
         let ended = std::process::Command::new(std::env::current_exe().unwrap()).arg(part).status().unwrap();
         assert!(ended.success(), "`{part}` ended with {ended}");
     }
@@ -81,7 +81,7 @@ fn measure(part: &str) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, FILES_WANTED, FILES_WANTED);
     }
     // As `meshctl server` does.
-    heap::grow_at_once();
+    malloc::grow_at_once();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut report = Report::default();
     runtime.block_on(async {
@@ -125,12 +125,12 @@ impl Cluster {
 
     /// The credentials of a server, because commands are proposed in the way that servers forward them.
     fn credentials(&self) -> Credentials {
-        support::papers_of(self.dir.path(), "s1")
+        support::credentials_of(self.dir.path(), "s1")
     }
 
     fn to_leader(&self) -> Channel {
-        let (name, config) = (identity::server_name(model::ServerId(1)), self.credentials().client_config());
-        identity::channel(self.servers[0].rpc_address(), &name, config.unwrap()).unwrap()
+        let (name, config) = (pki::server_name(model::ServerId(1)), self.credentials().client_config());
+        pki::channel(self.servers[0].rpc_address(), &name, config.unwrap()).unwrap()
     }
 
     async fn shutdown(self) {
@@ -160,9 +160,9 @@ async fn writes(report: &mut Report, cluster: &Cluster) {
     let credentials = cluster.credentials();
     let echo = echo::start(&credentials).await;
     let channels = |address| -> Vec<Channel> {
-        let name = identity::server_name(model::ServerId(1));
+        let name = pki::server_name(model::ServerId(1));
         let config = credentials.client_config().unwrap();
-        (0..CHANNELS).map(|_| identity::channel(address, &name, config.clone()).unwrap()).collect()
+        (0..CHANNELS).map(|_| pki::channel(address, &name, config.clone()).unwrap()).collect()
     };
     let (echoes, servers) = (channels(echo), channels(cluster.servers[0].rpc_address()));
     let path = cluster.dir.path().join("raw");
@@ -235,9 +235,9 @@ async fn rate<F: Future<Output = ()> + Send>(
         tokio::spawn(async move {
             let (mut count, mut longest) = (0_u32, Duration::ZERO);
             while began.elapsed() < SAMPLE {
-                let asked = Instant::now();
+                let request = Instant::now();
                 call(channel.clone()).await;
-                (count, longest) = (count + 1, longest.max(asked.elapsed()));
+                (count, longest) = (count + 1, longest.max(request.elapsed()));
             }
             (count, longest)
         })

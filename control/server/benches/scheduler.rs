@@ -37,7 +37,7 @@ fn main() {
     let chosen: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
     let wants = |name: &str| chosen.is_empty() || chosen.iter().any(|choice| choice == name);
     // As `meshctl server` does.
-    heap::grow_at_once();
+    malloc::grow_at_once();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     let mut report = Report::default();
     runtime.block_on(async {
@@ -174,7 +174,7 @@ impl Cluster {
     }
 
     fn channel(&self) -> Channel {
-        support::channel(self.leader().rpc_address(), &support::papers_of(self.dir.path(), "s1"))
+        support::channel(self.leader().rpc_address(), &support::credentials_of(self.dir.path(), "s1"))
     }
 
     async fn register(&self, count: u32, resources: NodeResources) {

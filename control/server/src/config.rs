@@ -13,7 +13,7 @@ const REQUEST_BYTES_DEFAULT: usize = (1 << 20) + 2 * model::JobSource::BYTES_MAX
 /// What requests about anything but jobs and keys may need.
 const REQUEST_BYTES_MIN: usize = 128 << 10;
 /// Each request becomes an entry of the log, of which a follower whose disk hangs has 32 in memory. The agents of the
-/// previous release get all their jobs in one message ([`identity::RPC_MESSAGE_BYTES_MAX`]), which has room for 16 of these.
+/// previous release get all their jobs in one message ([`pki::RPC_MESSAGE_BYTES_MAX`]), which has room for 16 of these.
 pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Certificates have a resolution of one second, and half of their validity must be enough to renew them.
 const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(3);
@@ -31,7 +31,7 @@ pub struct ServerConfig {
     /// With `None` the server serves no HTTP itself: `dev` merges [`crate::Server::router`] into its own listener.
     pub http_bind: Option<SocketAddr>,
     /// Required if `http_bind` is not a loopback address.
-    pub http_tls: Option<api::TlsFiles>,
+    pub http_tls: Option<http_util::TlsFiles>,
     /// Maximum number of connections to the HTTP API from one address, except for programs on this machine.
     pub http_per_client_max: usize,
     /// Maximum size of an HTTP request's body. The snapshots that operators restore have none.
@@ -42,10 +42,10 @@ pub struct ServerConfig {
     pub retry_join: Vec<String>,
     /// The secret shared by servers that form a cluster by themselves. With it, a running server
     /// also lets others that know it join.
-    pub cluster_secret: Option<identity::ClusterSecret>,
+    pub cluster_secret: Option<pki::ClusterSecret>,
     /// The key with which a new cluster encrypts its secrets. Set it to read the secrets of an
     /// older cluster; otherwise a new key is generated.
-    pub seal_key: Option<identity::SealKey>,
+    pub seal_key: Option<pki::SealKey>,
     /// Validity of the certificates that this server issues.
     pub certificate_validity: Duration,
     pub timing: Timing,
@@ -130,7 +130,7 @@ pub enum ConfigError {
     )]
     RequestBytes(usize),
     #[error("http_bind: {0}")]
-    HttpBind(api::Exposed),
+    HttpBind(http_util::InsecureListenerError),
     #[error(
         "rpc_advertise: the RPC listens on {0}, which no other machine can dial; give this machine's address with \
          `-rpc-advertise`, or `advertise {{ rpc = … }}` in the configuration"
@@ -145,7 +145,7 @@ pub enum ConfigError {
     #[error("servers: the list is empty; name at least one server's RPC address, as host:{RPC_PORT}")]
     NoServers,
     #[error("token: it cannot be used")]
-    Token(#[from] identity::TokenError),
+    Token(#[from] pki::TokenError),
     #[error("token: it is not for servers; make one with `meshctl token create --role server`")]
     TokenRole,
 }
@@ -171,13 +171,13 @@ impl ServerConfig {
             rpc_advertise: None,
             http_bind: Some(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), HTTP_PORT)),
             http_tls: None,
-            http_per_client_max: api::CONNECTIONS_PER_CLIENT_MAX,
+            http_per_client_max: http_util::CONNECTIONS_PER_CLIENT_MAX,
             request_bytes_max: REQUEST_BYTES_DEFAULT,
             mode,
             retry_join: Vec::new(),
             cluster_secret: None,
             seal_key: None,
-            certificate_validity: identity::VALIDITY_DEFAULT,
+            certificate_validity: pki::VALIDITY_DEFAULT,
             timing: Timing::default(),
             pending_max: 4096,
             node_api: NodeApi::default(),
@@ -195,7 +195,7 @@ impl ServerConfig {
     pub(crate) fn check(&self) -> Result<(), ConfigError> {
         check_name(&self.name)?;
         if let Some(bind) = self.http_bind {
-            api::TlsFiles::check(self.http_tls.as_ref(), bind, self.acl).map_err(ConfigError::HttpBind)?;
+            http_util::TlsFiles::check(self.http_tls.as_ref(), bind, self.acl).map_err(ConfigError::HttpBind)?;
         }
         if !(REQUEST_BYTES_MIN..=REQUEST_BYTES_MAX).contains(&self.request_bytes_max) {
             return Err(ConfigError::RequestBytes(self.request_bytes_max));
@@ -226,7 +226,7 @@ impl Mode {
                 check_range("vip_range", *vip_range)
             }
             Mode::Join { servers, .. } if servers.is_empty() => Err(ConfigError::NoServers),
-            Mode::Join { token, .. } => match identity::Token::parse(token)?.role {
+            Mode::Join { token, .. } => match pki::Token::parse(token)?.role {
                 model::Role::Server => Ok(()),
                 model::Role::Agent | model::Role::Region => Err(ConfigError::TokenRole),
             },
@@ -258,14 +258,14 @@ impl Default for Timing {
 }
 
 fn check_name(name: &str) -> Result<(), ConfigError> {
-    match is_name(name) {
+    match is_valid_name(name) {
         true => Ok(()),
         false => Err(ConfigError::Name(name.to_owned())),
     }
 }
 
 /// Whether this is a valid name for a server or node.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     let usable = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     (1..=63).contains(&name.len()) && name.bytes().all(usable)
 }

@@ -13,70 +13,33 @@
 //! newest catalog, which is an immutable snapshot. Only the leader holds sessions of agents,
 //! schedules, and declares nodes down.
 
-mod authority;
-mod autopilot;
-mod aws;
-mod backup;
-mod barred;
-mod callers;
+mod auth;
 mod clock;
+mod cluster;
 mod config;
-mod connect;
-mod datadir;
-mod draft;
-mod due_steps;
-mod duty_stats;
-mod evals;
-mod events;
-#[cfg(test)]
-mod fixtures;
-mod form;
+mod data_dir;
 mod http;
-mod inherit;
-mod join;
 mod leader;
-mod locks;
-mod lookup;
-mod member;
-mod membership;
 mod nodes;
-mod peers;
-mod raft_thread;
-mod refusals;
-mod regions;
-mod renewal;
-mod routing;
+mod raft;
 mod rpc;
-mod rpc_connections;
-mod rpc_limits;
 mod scheduling;
-mod self_drain;
-mod sent;
-mod servers;
-mod sessions;
-mod snapshot_transfer;
-mod snapshots;
-mod start;
-mod state_machine;
-mod taken;
-mod task_identity;
-mod tunnels;
-mod turns;
-mod variables;
-mod volumes;
-mod waits;
-mod workload;
+mod snapshot;
+mod startup;
+mod state;
+mod stats;
 
-pub use aws::AwsConfig;
-pub use backup::{SnapshotError, SnapshotMeta, read_snapshot};
+pub use auth::workload_identity::IdentityConfig;
+pub use cluster::aws::AwsConfig;
 pub use config::{ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
-pub use datadir::DataDirError;
+pub use data_dir::DataDirError;
 pub use http::routes;
-pub use identity::{ClusterSecret, SealKey};
-pub use member::ProposeError;
-pub use snapshots::{RestoreSource, SnapshotSchedule, SnapshotStore, restore};
-pub use start::{Server, TokenRequest, recover};
-pub use workload::IdentityConfig;
+pub use pki::{ClusterSecret, SealKey};
+pub use raft::replica::ProposeError;
+pub use snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
+pub use snapshot::schedule::{RestoreSource, SnapshotSchedule, SnapshotStore};
+pub use startup::restore::restore;
+pub use startup::{Server, TokenRequest, recover};
 
 pub(crate) use wire::pb;
 
@@ -92,21 +55,21 @@ pub async fn run(config: ServerConfig, ready: impl Fn()) -> anyhow::Result<()> {
         }
     });
     let (instance, snapshots) = (config.aws.instance.clone(), config.snapshots.clone());
-    let waits = start::waits_for_others(&config);
+    let waits = startup::waits_for_others(&config);
     if waits {
         ready();
     }
     // Starting may wait for other servers, and must be interruptible meanwhile.
     let server = tokio::select! {
         server = Server::start(config) => server?,
-        never = aws::lifecycle::run_without_cluster(instance.as_ref()), if waits => match never {},
+        never = cluster::aws::lifecycle::run_without_cluster(instance.as_ref()), if waits => match never {},
         () = &mut stop => return Ok(()),
     };
     let end = tokio::select! {
         () = &mut stop => End::Stopped,
         reason = server.removed() => End::Removed(reason),
-        instance = aws::lifecycle::serve_until_terminated(server.member(), instance.as_ref()) => tokio::select! {
-            () = aws::lifecycle::leave(server.member(), instance, snapshots.as_ref()) => End::Terminated(instance),
+        instance = cluster::aws::lifecycle::serve_until_terminated(server.member(), instance.as_ref()) => tokio::select! {
+            () = cluster::aws::lifecycle::leave(server.member(), instance, snapshots.as_ref()) => End::Terminated(instance),
             () = &mut stop => End::Stopped,
         },
         never = async {

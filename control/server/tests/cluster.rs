@@ -11,8 +11,8 @@ use server::{ClusterSecret, Mode, Server, ServerConfig, TokenRequest};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use support::{
-    Events, FakeAgent, answer_tunnel, channel, config, enrol, enrol_again, eventually, get, init, join, node,
-    papers_of, put, raw, request, root_of, running, send_through_node, through_node, token, with_token,
+    Events, FakeAgent, answer_tunnel, channel, config, credentials_of, enrol, enrol_again, eventually, get, init, join,
+    node, put, raw, request, root_of, running, send_through_node, through_node, token, with_token,
 };
 use tokio::io::AsyncWriteExt;
 use tonic::Code;
@@ -65,7 +65,7 @@ async fn three(dir: &std::path::Path) -> [Server; 3] {
     [s1, s2, s3]
 }
 
-async fn agent(server: &Server, name: &str) -> (identity::Credentials, NodeId) {
+async fn agent(server: &Server, name: &str) -> (pki::Credentials, NodeId) {
     let id = NodeId::from_random(name.len() as u128 + 77);
     let credentials = enrol(server.rpc_address(), &token(server, Role::Agent).await, name, Some(id)).await.unwrap();
     (credentials, id)
@@ -83,7 +83,7 @@ async fn node_status(server: &Server, id: NodeId) -> String {
 }
 
 #[tokio::test]
-async fn who_waits_for_one_node_or_job_sleeps_through_changes_of_others() {
+async fn a_blocking_query_for_one_node_or_job_ignores_other_changes() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let mut sessions = Vec::new();
@@ -92,8 +92,8 @@ async fn who_waits_for_one_node_or_job_sleeps_through_changes_of_others() {
         let address = std::net::Ipv4Addr::new(10, 0, 0, name.len() as u8).into();
         let node = model::Node { address, ..node(id, name, 1) };
         let mut session = FakeAgent::open(server.rpc_address(), &credentials, node).await.unwrap();
-        let said = session.next().await.unwrap();
-        assert!(matches!(said, ServerMessage::Welcome { .. }), "{said:?}");
+        let text = session.next().await.unwrap();
+        assert!(matches!(text, ServerMessage::Welcome { .. }), "{text:?}");
         sessions.push((session, id));
     }
     let close = async |id: NodeId| {
@@ -132,7 +132,7 @@ async fn who_waits_for_one_node_or_job_sleeps_through_changes_of_others() {
     })
     .await;
     let stop = async { request(&server, "DELETE", "/v1/job/web", "", "localhost").await.json() };
-    tokio::time::timeout(support::PATIENCE, async { tokio::join!(follow, stop) }).await.expect("told that it stops");
+    tokio::time::timeout(support::TIMEOUT, async { tokio::join!(follow, stop) }).await.expect("told that it stops");
     server.shutdown().await;
 }
 
@@ -154,8 +154,8 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
     // An agent that contacts a follower is redirected to the leader, which sends the allocations.
     let (credentials, id) = agent(&follower, "n1").await;
     let mut session = FakeAgent::open(follower.rpc_address(), &credentials, node(id, "n1", 1)).await.unwrap();
-    let told = session.next().await.unwrap();
-    assert_eq!(told, ServerMessage::NotLeader { leader: Some(leader.rpc_address()) });
+    let received = session.next().await.unwrap();
+    assert_eq!(received, ServerMessage::NotLeader { leader: Some(leader.rpc_address()) });
     let mut session = FakeAgent::open(leader.rpc_address(), &credentials, node(id, "n1", 1)).await.unwrap();
     let welcome = session.next().await.unwrap();
     assert!(matches!(&welcome, ServerMessage::Welcome { servers, .. } if servers.len() == 3), "{welcome:?}");
@@ -232,9 +232,9 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
     drop(session);
     eventually("the node is suspect", || async { (node_status(&follower, id).await == "disconnected").then_some(()) })
         .await;
-    let shown = get(&follower, &format!("/v1/node/{id}")).await.json();
-    let said = "its agent has no session; no peer can tell whether it answers";
-    assert_eq!((shown["MeshStatus"].as_str(), shown["StatusDescription"].as_str()), (Some("suspect"), Some(said)));
+    let body = get(&follower, &format!("/v1/node/{id}")).await.json();
+    let text = "its agent has no session; no peer can tell whether it answers";
+    assert_eq!((body["MeshStatus"].as_str(), body["StatusDescription"].as_str()), (Some("suspect"), Some(text)));
     let stubs = get(&follower, "/v1/job/web/allocations").await.json();
     assert!(stubs.as_array().unwrap().iter().all(|stub| stub["ClientStatus"] == "running"), "{stubs}");
     eventually("the node is down", || async { (node_status(&follower, id).await == "down").then_some(()) }).await;
@@ -248,11 +248,11 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
 }
 
 #[tokio::test]
-async fn a_token_works_as_often_and_as_long_as_it_says() {
+async fn a_join_token_enforces_its_uses_and_ttl() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let address = server.rpc_address();
-    let refusal = |result: Result<identity::Credentials, tonic::Status>| {
+    let refusal = |result: Result<pki::Credentials, tonic::Status>| {
         let status = result.expect_err("the join should be refused");
         (status.code(), status.message().to_owned())
     };
@@ -271,7 +271,7 @@ async fn a_token_works_as_often_and_as_long_as_it_says() {
     let (_, reason) = refusal(enrol(address, &brief, "n2", None).await);
     assert!(reason.contains("expired"), "{reason}");
 
-    let unknown = identity::Token::create(identity::Token::parse(&once).unwrap().ca_digest, Role::Agent).unwrap();
+    let unknown = pki::Token::create(pki::Token::parse(&once).unwrap().ca_digest, Role::Agent).unwrap();
     let (_, reason) = refusal(enrol(address, &unknown.reveal(), "n2", None).await);
     assert!(reason.contains("unknown"), "{reason}");
 
@@ -320,11 +320,11 @@ async fn roles_are_checked_on_every_call() {
     assert_eq!(through.code(), Code::PermissionDenied);
 
     // Callers without a certificate may not either.
-    let anonymous = identity::anonymous_client_config(&agent.roots[0]).unwrap();
-    let anonymous = identity::channel(address, identity::SERVER_NAME, anonymous).unwrap();
+    let anonymous = pki::anonymous_client_config(&agent.roots[0]).unwrap();
+    let anonymous = pki::channel(address, pki::SERVER_NAME, anonymous).unwrap();
     let mut servers = pb::servers_client::ServersClient::new(anonymous.clone());
     assert_eq!(servers.propose(propose.clone()).await.unwrap_err().code(), Code::Unauthenticated);
-    let endless = pb::ProposeRequest { envelope: vec![0; identity::RPC_MESSAGE_BYTES_MAX] };
+    let endless = pb::ProposeRequest { envelope: vec![0; pki::RPC_MESSAGE_BYTES_MAX] };
     assert_eq!(
         servers.propose(endless).await.unwrap_err().code(),
         Code::Unauthenticated,
@@ -335,11 +335,11 @@ async fn roles_are_checked_on_every_call() {
     assert_eq!(agents.session(nothing).await.unwrap_err().code(), Code::Unauthenticated);
 
     // A connection with a certificate from another CA is refused.
-    let foreign = identity::CertificateAuthority::create().unwrap();
-    let key = identity::KeyAndRequest::generate().unwrap();
-    let subject = identity::Subject::Server(model::ServerId(1));
-    let leaf = foreign.sign(&key.request_pem, subject, identity::VALIDITY_DEFAULT).unwrap();
-    let mut posing = identity::Credentials::from_pem(&foreign.certificate_pem(), &leaf, &key.key_pem).unwrap();
+    let foreign = pki::CertificateAuthority::create().unwrap();
+    let key = pki::KeyAndRequest::generate().unwrap();
+    let subject = pki::Subject::Server(model::ServerId(1));
+    let leaf = foreign.sign(&key.request_pem, subject, pki::VALIDITY_DEFAULT).unwrap();
+    let mut posing = pki::Credentials::from_pem(&foreign.certificate_pem(), &leaf, &key.key_pem).unwrap();
     posing.roots = agent.roots.clone();
     let mut servers = pb::servers_client::ServersClient::new(channel(address, &posing));
     let error = servers.propose(propose).await.unwrap_err();
@@ -387,12 +387,12 @@ async fn roles_are_checked_on_every_call() {
     assert_eq!(agent.identity().unwrap(), (Role::Agent, id.to_string()));
 
     // With that key it needs no token either, but nobody returns with the certificate alone or under another id.
-    let back = async |id, former: &identity::Credentials| enrol_again(address, "", "n1", Some(id), Some(former)).await;
+    let back = async |id, former: &pki::Credentials| enrol_again(address, "", "n1", Some(id), Some(former)).await;
     assert_eq!(back(other, &agent).await.err().unwrap().code(), Code::PermissionDenied);
-    let stolen = identity::Credentials::from_pem(
+    let stolen = pki::Credentials::from_pem(
         &agent.ca_pem(),
-        &identity::certificate_pem(&agent.leaf),
-        &identity::KeyAndRequest::generate().unwrap().key_pem,
+        &pki::certificate_pem(&agent.leaf),
+        &pki::KeyAndRequest::generate().unwrap().key_pem,
     );
     assert_eq!(back(id, &stolen.unwrap()).await.err().unwrap().code(), Code::PermissionDenied);
     let agent = back(id, &agent).await.unwrap();
@@ -411,7 +411,7 @@ async fn roles_are_checked_on_every_call() {
 }
 
 #[tokio::test]
-async fn silent_connections_keep_nobody_out() {
+async fn idle_connections_do_not_block_others() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let limits = std::fs::read_to_string("/proc/self/limits").unwrap();
@@ -426,15 +426,15 @@ async fn silent_connections_keep_nobody_out() {
     }
     // Connections above the limit per address are closed at once. When the others time out, there is room
     // again.
-    let mut told = 0;
+    let mut received = 0;
     for connection in &silent {
         let closed = tokio::time::timeout(Duration::from_millis(20), connection.readable()).await.is_ok();
-        told += usize::from(closed);
+        received += usize::from(closed);
     }
-    assert!((200..300).contains(&told), "{told}");
-    assert_eq!(refused(&server, "too_many_handshakes").await, told as u64);
-    let ca = identity::Token::parse(&token).unwrap().ca_digest;
-    let is_let_in = || async { identity::fetch_ca(server.rpc_address(), ca).await.ok() };
+    assert!((200..300).contains(&received), "{received}");
+    assert_eq!(refused(&server, "too_many_handshakes").await, received as u64);
+    let ca = pki::Token::parse(&token).unwrap().ca_digest;
+    let is_let_in = || async { pki::fetch_ca(server.rpc_address(), ca).await.ok() };
     eventually("there is room again", is_let_in).await;
     assert!(refused(&server, "handshake_too_slow").await > 0);
     eventually("an agent joins", || async { enrol(server.rpc_address(), &token, "n1", None).await.ok() }).await;
@@ -444,24 +444,24 @@ async fn silent_connections_keep_nobody_out() {
 /// Strangers at hundreds of addresses start handshakes, send single bytes, and never finish.
 #[tokio::test]
 async fn ten_thousand_half_open_handshakes_harm_nobody() {
-    const STRANGERS: u32 = 10_000;
+    const ANONYMOUS_CLIENTS: u32 = 10_000;
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let address = server.rpc_address();
     let (credentials, id) = agent(&server, "n1").await;
     let mut session = FakeAgent::open(address, &credentials, node(id, "n1", 1)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
-    let mut strangers = Vec::new();
-    for number in 0..STRANGERS {
+    let mut anonymous = Vec::new();
+    for number in 0..ANONYMOUS_CLIENTS {
         let from = std::net::Ipv4Addr::from(0x7f01_0000 + number % 500);
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind((from, 0).into()).unwrap();
         let mut tcp = socket.connect(address).await.unwrap();
         // The header of a TLS record that is longer than what is sent.
         let _ = tcp.write_all(&[0x16, 3, 1, 2, 0]).await;
-        strangers.push(tcp);
+        anonymous.push(tcp);
         if number % 1000 == 999 {
-            for slow in &mut strangers[number as usize - 500..] {
+            for slow in &mut anonymous[number as usize - 500..] {
                 let _ = slow.write_all(&[1]).await;
             }
             // Agents with a token can still join.
@@ -470,7 +470,7 @@ async fn ten_thousand_half_open_handshakes_harm_nobody() {
         }
     }
     let turned_away = refused(&server, "too_many_handshakes").await + refused(&server, "handshake_too_slow").await;
-    assert!(turned_away > u64::from(STRANGERS) / 2, "{turned_away}");
+    assert!(turned_away > u64::from(ANONYMOUS_CLIENTS) / 2, "{turned_away}");
     assert_eq!(node_status(&server, id).await, "ready");
     register(&server).await;
     session.expect(allocations).await;
@@ -478,7 +478,7 @@ async fn ten_thousand_half_open_handshakes_harm_nobody() {
 }
 
 #[tokio::test]
-async fn a_server_goes_on_with_what_it_had_and_refuses_what_it_cannot_use() {
+async fn a_server_resumes_from_its_data_directory_and_rejects_unusable_ones() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     register(&server).await;
@@ -521,7 +521,7 @@ async fn a_server_goes_on_with_what_it_had_and_refuses_what_it_cannot_use() {
 }
 
 #[tokio::test]
-async fn http_keeps_nomads_manners() {
+async fn http_follows_nomads_conventions() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let check = |reply: support::Reply, status: u16, text: &str| {
@@ -581,7 +581,7 @@ async fn http_keeps_nomads_manners() {
     // An index above the current one is answered at once. A client may have it from before the cluster was
     // restored to an older state, and would wait in vain.
     let ahead = format!("/v1/jobs?index={}&wait=60s", index + 1000);
-    tokio::time::timeout(support::PATIENCE, get(&server, &ahead)).await.expect("an answer at once").json();
+    tokio::time::timeout(support::TIMEOUT, get(&server, &ahead)).await.expect("an answer at once").json();
     assert_eq!(get(&server, "/v1/jobs?prefix=nope").await.json(), json!([]));
 
     // As in Go, field names are not case-sensitive, and null counts as missing.
@@ -634,7 +634,7 @@ async fn http_keeps_nomads_manners() {
 }
 
 #[tokio::test]
-async fn a_server_accepts_requests_as_long_as_it_is_told_whoever_leads() {
+async fn the_request_size_limit_is_per_server_whoever_leads() {
     let dir = tempfile::tempdir().unwrap();
     let leader = init(dir.path()).await;
     let mode = Mode::Join { servers: vec![leader.rpc_address()], token: token(&leader, Role::Server).await };
@@ -662,7 +662,7 @@ async fn a_server_accepts_requests_as_long_as_it_is_told_whoever_leads() {
 }
 
 #[tokio::test]
-async fn a_plan_knows_what_scaling_has_come_to() {
+async fn a_plan_accounts_for_scaled_counts() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let text = JOB.replace("count = 2", "scaling {\nmin = 1\nmax = 5\n}");
@@ -727,7 +727,7 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     }
     eventually("three voters", || async { (voters(&s1).await? == 3).then_some(()) }).await;
     let (credentials, id) = agent(&s1, "n1").await;
-    let live = identity::LiveCredentials::new(credentials).unwrap();
+    let live = pki::LiveCredentials::new(credentials).unwrap();
     let first = live.current();
     let mut session = FakeAgent::open(s1.rpc_address(), &live.current(), node(id, "n1", 1)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
@@ -742,19 +742,19 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
         assert_eq!(written.status, 200, "after {calls} calls: {}", written.body);
         assert_eq!(get(&others[calls % 2], "/v1/jobs").await.status, 200);
         calls += 1;
-        if identity::renew_at(&live.current().leaf, 0.0).unwrap() <= std::time::SystemTime::now() {
-            let own = identity::KeyAndRequest::generate().unwrap();
+        if pki::renew_at(&live.current().leaf, 0.0).unwrap() <= std::time::SystemTime::now() {
+            let own = pki::KeyAndRequest::generate().unwrap();
             let server = [&s1, &others[0], &others[1]][renewals % 3].rpc_address();
             let mut agents = pb::agents_client::AgentsClient::new(channel(server, &live.current()));
             let reply = agents.renew(pb::RenewRequest { csr_pem: own.request_pem }).await.unwrap().into_inner();
-            let ca = identity::certificate_pem(&live.current().roots[0]);
-            let new = identity::Credentials::from_pem(&ca, &reply.certificate_pem, &own.key_pem).unwrap();
+            let ca = pki::certificate_pem(&live.current().roots[0]);
+            let new = pki::Credentials::from_pem(&ca, &reply.certificate_pem, &own.key_pem).unwrap();
             assert_eq!(new.identity().unwrap(), (Role::Agent, id.to_string()));
             live.replace(new).unwrap();
             renewals += 1;
         }
         for (name, seen) in ["s1", "s2", "s3"].into_iter().zip(&mut seen) {
-            seen.insert(papers_of(dir.path(), name).leaf.to_vec());
+            seen.insert(credentials_of(dir.path(), name).leaf.to_vec());
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
@@ -779,7 +779,7 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     let alone = Server::start(brief("t1", Mode::init())).await.unwrap();
     let (rpc, http) = (alone.rpc_address(), alone.http_address());
     alone.shutdown().await;
-    let before = papers_of(dir.path(), "t1").leaf;
+    let before = credentials_of(dir.path(), "t1").leaf;
     for server in others {
         server.shutdown().await;
     }
@@ -788,7 +788,7 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     let mut resume = brief("t1", Mode::Resume);
     (resume.rpc_bind, resume.http_bind) = (rpc, http);
     let again = Server::start(resume).await.unwrap();
-    assert_ne!(papers_of(dir.path(), "t1").leaf, before);
+    assert_ne!(credentials_of(dir.path(), "t1").leaf, before);
     enrol(rpc, &token(&again, Role::Agent).await, "n2", None).await.unwrap();
     again.shutdown().await;
 }
@@ -842,8 +842,8 @@ async fn leadership_is_handed_over_and_servers_are_removed_without_a_failed_writ
     let reply = delete(&s1, &format!("/v1/operator/raft/peer?address={gone}")).await;
     assert_eq!(reply.status, 200, "{}", reply.body);
     eventually("two voters", || async { (voters(&s2).await? == 2).then_some(()) }).await;
-    let told = tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("it is told");
-    assert!(told.contains("was removed") && told.contains("meshctl token create -role server"), "{told}");
+    let received = tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("it is told");
+    assert!(received.contains("was removed") && received.contains("meshctl token create -role server"), "{received}");
     let http = s1.http_address();
     s1.shutdown().await;
     let mut back = config(dir.path(), "s1", Mode::Resume);
@@ -926,8 +926,8 @@ async fn of_two_servers_either_can_be_removed_though_both_have_to_agree() {
         // The removed server is the leader in every other round. The request goes to it in the first two
         // rounds, and to the other server after that.
         let (goes, stays) = if round % 2 == 0 { (&s1, &s2) } else { (&s2, &s1) };
-        let asked = if round < 2 { goes } else { stays };
-        let reply = delete(asked, &format!("/v1/operator/raft/peer?id={}", goes.id())).await;
+        let request = if round < 2 { goes } else { stays };
+        let reply = delete(request, &format!("/v1/operator/raft/peer?id={}", goes.id())).await;
         assert_eq!(reply.status, 200, "round {round}: {}", reply.body);
         tokio::time::timeout(Duration::from_secs(10), goes.removed()).await.expect("it is told");
         register(stays).await;
@@ -978,7 +978,7 @@ async fn a_leader_that_stops_cleanly_hands_over() {
 }
 
 #[tokio::test]
-async fn a_saved_state_comes_back_everywhere_and_watchers_and_agents_notice() {
+async fn a_snapshot_restore_reaches_all_servers_watchers_and_agents() {
     let dir = tempfile::tempdir().unwrap();
     let [leader, follower, third] = three(dir.path()).await;
     let (credentials, id) = agent(&leader, "n1").await;
@@ -1010,10 +1010,10 @@ async fn a_saved_state_comes_back_everywhere_and_watchers_and_agents_notice() {
     let late = JOB.replace("\"web\"", "\"late\"");
     let late = put(&leader, "/v1/jobs/parse", &json!({ "JobHCL": late, "Canonicalize": true })).await.json();
     put(&leader, "/v1/jobs", &json!({ "Job": late })).await.json();
-    let (before, allocs) = session.expect(|m| allocations(m).filter(|(_, a)| a.iter().any(is_of_late))).await;
+    let (before, allocs) = session.expect(|m| allocations(m).filter(|(_, a)| a.iter().any(is_recent))).await;
     let stopped =
         |alloc: &model::Allocation| model::AllocUpdate { client: ClientStatus::Complete, ..running(alloc.id) };
-    let webs = allocs.iter().filter(|alloc| !is_of_late(alloc)).map(stopped).collect();
+    let webs = allocs.iter().filter(|alloc| !is_recent(alloc)).map(stopped).collect();
     session.send(AgentMessage::Allocs(webs)).await;
     eventually("the job is gone", || async { (get(&third, "/v1/job/web").await.status == 404).then_some(()) }).await;
 
@@ -1056,7 +1056,7 @@ async fn a_saved_state_comes_back_everywhere_and_watchers_and_agents_notice() {
     assert!(session.expect_end().await);
     let mut session = FakeAgent::open(leader.rpc_address(), &credentials, node(id, "n1", 2)).await.unwrap();
     let (after, allocs) = session.expect(|m| allocations(m).filter(|(_, a)| a.len() == 2)).await;
-    assert!(after > before && !allocs.iter().any(is_of_late), "{before} {after}");
+    assert!(after > before && !allocs.iter().any(is_recent), "{before} {after}");
     for server in [follower, third, leader] {
         server.shutdown().await;
     }
@@ -1071,20 +1071,20 @@ async fn another_cluster_restores_secrets_with_the_key_they_were_sealed_with_or_
     let (_, file) = raw(&old, "GET", "/v1/operator/snapshot", b"").await;
     old.shutdown().await;
 
-    let stranger = Server::start(config(dir.path(), "stranger", Mode::init())).await.unwrap();
-    let (status, reason) = raw(&stranger, "PUT", "/v1/operator/snapshot", &file).await;
+    let anonymous = Server::start(config(dir.path(), "stranger", Mode::init())).await.unwrap();
+    let (status, reason) = raw(&anonymous, "PUT", "/v1/operator/snapshot", &file).await;
     let reason = String::from_utf8_lossy(&reason);
     assert!(status == 400 && reason.contains("-seal-key") && reason.contains("-force"), "{reason}");
-    assert_eq!(raw(&stranger, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
-    stranger.shutdown().await;
+    assert_eq!(raw(&anonymous, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
+    anonymous.shutdown().await;
 
     let key = std::fs::read(dir.path().join("s1/seal.key")).unwrap();
     let seal_key = Some(server::SealKey::from_bytes(&key).unwrap());
-    let heir = server::ServerConfig { seal_key, ..config(dir.path(), "heir", Mode::init()) };
-    let heir = Server::start(heir).await.unwrap();
-    assert_eq!(raw(&heir, "PUT", "/v1/operator/snapshot", &file).await.0, 200);
-    assert_eq!(get(&heir, "/v1/var/db").await.json()["Items"]["password"], "secret");
-    heir.shutdown().await;
+    let successor = server::ServerConfig { seal_key, ..config(dir.path(), "heir", Mode::init()) };
+    let successor = Server::start(successor).await.unwrap();
+    assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot", &file).await.0, 200);
+    assert_eq!(get(&successor, "/v1/var/db").await.json()["Items"]["password"], "secret");
+    successor.shutdown().await;
 }
 
 /// A snapshot taken at this release's feature level.
@@ -1118,31 +1118,31 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
     old.shutdown().await;
 
     for comes in [true, false] {
-        let heir = Server::start(config(dir.path(), &format!("heir-{comes}"), Mode::init())).await.unwrap();
-        newest_snapshot(&heir).await;
-        assert_eq!(raw(&heir, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
-        let mut second = joined(&heir, 2, 2).await;
+        let successor = Server::start(config(dir.path(), &format!("heir-{comes}"), Mode::init())).await.unwrap();
+        newest_snapshot(&successor).await;
+        assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
+        let mut second = joined(&successor, 2, 2).await;
         eventually("all jobs were looked at", || async {
-            let evals = get(&heir, "/v1/evaluations").await.json();
+            let evals = get(&successor, "/v1/evaluations").await.json();
             let is_done = |eval: &Value| eval["Status"] == "complete";
             evals.as_array().filter(|evals| !evals.is_empty() && evals.iter().all(is_done)).map(drop)
         })
         .await;
-        let of_job = get(&heir, "/v1/job/web/allocations").await.json();
+        let of_job = get(&successor, "/v1/job/web/allocations").await.json();
         assert_eq!(of_job.as_array().unwrap().len(), 2, "nothing is replaced: {of_job}");
         if comes {
-            let mut first = joined(&heir, 1, 2).await;
+            let mut first = joined(&successor, 1, 2).await;
             assert_eq!(ids(first.expect(of_two).await.1), before);
         } else {
-            let given_up = put(&heir, "/v1/mesh/nodes/give-up", &json!({})).await.json();
+            let given_up = put(&successor, "/v1/mesh/nodes/give-up", &json!({})).await.json();
             assert_eq!(given_up["NodeIDs"], json!([NodeId::from_random(1).to_string()]));
             assert!(ids(second.expect(of_two).await.1).is_disjoint(&before));
         }
-        heir.shutdown().await;
+        successor.shutdown().await;
     }
 }
 
-fn is_of_late(alloc: &model::Allocation) -> bool {
+fn is_recent(alloc: &model::Allocation) -> bool {
     alloc.job.id.name() == "late"
 }
 
@@ -1198,21 +1198,22 @@ async fn events_are_streamed_in_order_filtered_and_resumed() {
 
     // The same as gRPC, at the same port.
     let mut client = followers(&server).await;
-    let asked = |topic: &str, after| pb::FollowRequest { topics: vec![topic.to_owned()], after, ..Default::default() };
-    let mut told = client.follow(asked("Allocation", Some(first))).await.unwrap().into_inner();
-    let begins = told.message().await.unwrap().unwrap();
+    let request =
+        |topic: &str, after| pb::FollowRequest { topics: vec![topic.to_owned()], after, ..Default::default() };
+    let mut received = client.follow(request("Allocation", Some(first))).await.unwrap().into_inner();
+    let begins = received.message().await.unwrap().unwrap();
     assert_eq!((begins.index, begins.events.len()), (first, 0));
-    let plan = told.message().await.unwrap().unwrap();
+    let plan = received.message().await.unwrap().unwrap();
     assert_eq!((plan.events.len(), plan.events[0].r#type.as_str()), (2, "PlanResult"));
     let placed: Value = serde_json::from_str(&plan.events[0].payload).unwrap();
     assert_eq!(placed["Allocation"]["ID"], plan.events[0].key.as_str());
     let refused =
-        async |client: &mut Followers, asked: pb::FollowRequest| client.follow(asked).await.unwrap_err().code();
-    assert_eq!(refused(&mut client, asked("Node", Some(1_000_000))).await, tonic::Code::OutOfRange);
-    assert_eq!(refused(&mut client, asked("Jobs", None)).await, tonic::Code::InvalidArgument);
+        async |client: &mut Followers, request: pb::FollowRequest| client.follow(request).await.unwrap_err().code();
+    assert_eq!(refused(&mut client, request("Node", Some(1_000_000))).await, tonic::Code::OutOfRange);
+    assert_eq!(refused(&mut client, request("Jobs", None)).await, tonic::Code::InvalidArgument);
     server.shutdown().await;
     while all.next().await.is_some() {}
-    while let Ok(Some(_)) = told.message().await {}
+    while let Ok(Some(_)) = received.message().await {}
 }
 
 /// A client of the gRPC service at the HTTP port.
@@ -1267,8 +1268,8 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
         (servers == 4).then_some(())
     })
     .await;
-    let stranger = forming(dir.path(), "s5", ports[4], &ports[..3], &ClusterSecret::generate().unwrap());
-    let waits = tokio::time::timeout(Duration::from_secs(3), Server::start(stranger)).await;
+    let anonymous = forming(dir.path(), "s5", ports[4], &ports[..3], &ClusterSecret::generate().unwrap());
+    let waits = tokio::time::timeout(Duration::from_secs(3), Server::start(anonymous)).await;
     assert!(waits.is_err(), "it must not get in, nor found a cluster of its own");
 
     // The same configuration also restarts a server.
@@ -1293,7 +1294,7 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
 }
 
 #[tokio::test]
-async fn a_key_is_held_by_one_session_until_that_lets_go_or_falls_silent() {
+async fn a_lock_is_held_until_its_session_releases_it_or_expires() {
     let dir = tempfile::tempdir().unwrap();
     let [leader, follower, third] = three(dir.path()).await;
     eventually("the cluster knows of sessions", || async {
@@ -1433,8 +1434,8 @@ async fn agents_look_up_keys_and_only_their_own_jobs_variables() {
     let own = client.watch(variable("nomad/jobs/web", alloc_id.clone())).await.unwrap().into_inner();
     assert_eq!((own.found, own.entries[0].value.as_slice()), (true, b"b".as_slice()));
     let listed = |prefix: &str| {
-        let asked = pb::VariablePath { path: prefix.to_owned(), alloc_id: alloc_id.clone() };
-        pb::WatchRequest { what: Some(pb::watch_request::What::Variables(asked)), ..Default::default() }
+        let request = pb::VariablePath { path: prefix.to_owned(), alloc_id: alloc_id.clone() };
+        pb::WatchRequest { what: Some(pb::watch_request::What::Variables(request)), ..Default::default() }
     };
     let paths = |reply: pb::WatchReply| reply.entries.into_iter().map(|entry| entry.key).collect::<Vec<_>>();
     let readable = client.watch(listed("")).await.unwrap().into_inner();
@@ -1486,7 +1487,7 @@ job "store" {
 "#;
 
 #[tokio::test]
-async fn a_node_that_is_barred_does_not_get_the_volume_that_it_has_asked_for() {
+async fn a_revoked_node_does_not_get_the_volume_it_claimed() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let (credentials, id) = agent(&server, "n1").await;
@@ -1510,8 +1511,8 @@ async fn a_node_that_is_barred_does_not_get_the_volume_that_it_has_asked_for() {
     let alloc_id = placed.await.0.as_bytes().to_vec();
 
     let mut client = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), &credentials));
-    let asked = pb::ClaimRequest { alloc_id, volume: "data".to_owned() };
-    let (claimed, ()) = tokio::join!(client.claim(asked), async {
+    let request = pb::ClaimRequest { alloc_id, volume: "data".to_owned() };
+    let (claimed, ()) = tokio::join!(client.claim(request), async {
         // The plugin's controller is asked to attach the volume, and the node is barred before it responds.
         session.expect(|message| matches!(message, ServerMessage::OpenTunnel { .. }).then_some(())).await;
         assert_eq!(put_empty(&server, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
@@ -1525,7 +1526,7 @@ async fn a_node_that_is_barred_does_not_get_the_volume_that_it_has_asked_for() {
 }
 
 #[tokio::test]
-async fn a_node_hears_that_it_is_drained_until_it_is_put_to_use_again() {
+async fn a_node_is_reported_drained_until_it_is_eligible_again() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let (credentials, id) = agent(&server, "n1").await;
@@ -1554,7 +1555,7 @@ async fn a_node_hears_that_it_is_drained_until_it_is_put_to_use_again() {
 }
 
 #[tokio::test]
-async fn a_node_that_its_peers_get_no_answer_from_is_off_the_maps_and_then_down() {
+async fn a_node_that_fails_probes_is_disconnected_and_then_down() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let mut agents = Vec::new();
@@ -1583,8 +1584,8 @@ async fn a_node_that_its_peers_get_no_answer_from_is_off_the_maps_and_then_down(
     eventually("it is off the maps", || async { (node_status(&server, ids[2]).await == "disconnected").then_some(()) })
         .await;
     println!("off the maps after {:?}", began.elapsed());
-    let shown = get(&server, &format!("/v1/node/{}", ids[2])).await.json();
-    assert!(shown["StatusDescription"].as_str().unwrap().contains("2 of 2 peers"), "{shown}");
+    let body = get(&server, &format!("/v1/node/{}", ids[2])).await.json();
+    assert!(body["StatusDescription"].as_str().unwrap().contains("2 of 2 peers"), "{body}");
     // The node is not declared down while its agent is connected, only after its session is lost.
     let (_, session) = agents.pop().unwrap();
     drop(session);
@@ -1595,7 +1596,7 @@ async fn a_node_that_its_peers_get_no_answer_from_is_off_the_maps_and_then_down(
 }
 
 #[tokio::test]
-async fn servers_that_have_moved_or_were_built_anew_are_of_the_others_again() {
+async fn moved_or_rebuilt_servers_rejoin() {
     let dir = tempfile::tempdir().unwrap();
     let [s1, s2, s3] = three(dir.path()).await;
     let was = (s3.id(), s3.rpc_address());
@@ -1652,7 +1653,7 @@ async fn servers_that_have_moved_or_were_built_anew_are_of_the_others_again() {
 }
 
 #[tokio::test]
-async fn servers_that_have_all_moved_find_each_other_where_they_are_told_to_look() {
+async fn servers_that_have_all_moved_find_each_other_by_retry_join() {
     let dir = tempfile::tempdir().unwrap();
     let servers = three(dir.path()).await;
     let places = servers.each_ref().map(Server::rpc_address);
@@ -1693,7 +1694,7 @@ async fn a_new_cluster_begins_with_the_autopilot_of_its_configuration() {
 }
 
 #[tokio::test]
-async fn autopilot_removes_a_dead_server_and_says_how_the_others_are() {
+async fn autopilot_removes_a_dead_server_and_reports_health() {
     let dir = tempfile::tempdir().unwrap();
     let [leader, follower, third] = three(dir.path()).await;
     let settings = json!({ "DeadServerThreshold": "2s", "CleanupDeadServers": true });
@@ -1701,8 +1702,8 @@ async fn autopilot_removes_a_dead_server_and_says_how_the_others_are() {
         (put(&follower, "/v1/operator/autopilot/configuration", &settings).await.status == 200).then_some(())
     })
     .await;
-    let shown = get(&follower, "/v1/operator/autopilot/configuration").await.json();
-    assert_eq!((&shown["DeadServerThreshold"], &shown["MaxTrailingLogs"]), (&json!("2000ms"), &json!(250)));
+    let body = get(&follower, "/v1/operator/autopilot/configuration").await.json();
+    assert_eq!((&body["DeadServerThreshold"], &body["MaxTrailingLogs"]), (&json!("2000ms"), &json!(250)));
     let wrong =
         put(&leader, "/v1/operator/autopilot/configuration", &json!({ "ServerStabilizationTime": "soon" })).await;
     assert!(wrong.status == 400 && wrong.body.contains("soon"), "{}", wrong.body);
@@ -1732,7 +1733,7 @@ async fn autopilot_removes_a_dead_server_and_says_how_the_others_are() {
 
 /// Tests parameterized and periodic jobs, and requests for jobs other than registration.
 #[tokio::test]
-async fn jobs_are_made_from_jobs_restarted_and_forgotten() {
+async fn jobs_are_dispatched_restarted_and_garbage_collected() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let task = json!({ "Name": "t", "Driver": "exec", "Config": { "command": "/bin/true" } });
@@ -1822,7 +1823,7 @@ async fn agents_get_what_changed_for_them_but_not_their_own_reports() {
                 assert_eq!((generation.replace(new), allocs), (None, Vec::new()), "only the first state is whole");
                 register(&server).await;
             }
-            ServerMessage::AllocationsDelta { base, generation: new, allocs, gone } => {
+            ServerMessage::AllocationsDelta { base, generation: new, allocs, removed: gone } => {
                 assert_eq!(generation.replace(new), Some(base), "a change of what was told last");
                 return (allocs.iter().map(|alloc| (alloc.id, alloc.desired)).collect::<Vec<_>>(), gone);
             }
@@ -1882,7 +1883,7 @@ async fn a_node_is_sent_its_jobs_however_large_they_are() {
 }
 
 #[tokio::test]
-async fn one_server_that_is_left_goes_on_alone_when_told() {
+async fn a_surviving_server_can_be_recovered_alone() {
     let dir = tempfile::tempdir().unwrap();
     let [s1, s2, s3] = three(dir.path()).await;
     register(&s1).await;
@@ -1934,7 +1935,7 @@ async fn one_server_that_is_left_goes_on_alone_when_told() {
 }
 
 #[tokio::test]
-async fn nodes_pass_on_what_the_servers_let_them() {
+async fn nodes_forward_only_what_node_api_allows() {
     let dir = tempfile::tempdir().unwrap();
     let closed = init(dir.path()).await;
     let (credentials, _) = agent(&closed, "n1").await;
@@ -1967,7 +1968,7 @@ async fn nodes_pass_on_what_the_servers_let_them() {
 }
 
 /// Transactions, registrations in the catalog, prepared queries and events.
-async fn consuls_clients_write(server: &Server, credentials: &identity::Credentials) {
+async fn consuls_clients_write(server: &Server, credentials: &pki::Credentials) {
     let put = async |path: &str, body: Value| {
         send_through_node(server, credentials, "PUT", &format!("/consul/v1/{path}"), body.to_string()).await
     };
@@ -2045,7 +2046,7 @@ async fn consuls_clients_write(server: &Server, credentials: &identity::Credenti
 }
 
 #[tokio::test]
-async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
+async fn acls_require_a_token_and_enforce_its_policies() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |name, mode| {
         let mut config = config(dir.path(), name, mode);
@@ -2089,8 +2090,8 @@ async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
     );
     let rules = "namespace \"default\" { policy = \"read\" }\nkey_prefix \"app/\" { policy = \"write\" }";
     check(with_token(&other, management, "PUT", "/v1/acl/policy/team", &json!({ "Rules": rules })).await, 200, "null");
-    let asked = json!({ "Name": "ci", "Type": "client", "Policies": ["team"], "ExpirationTTL": "1h" });
-    let made = with_token(&server, management, "PUT", "/v1/acl/token", &asked).await.json();
+    let request = json!({ "Name": "ci", "Type": "client", "Policies": ["team"], "ExpirationTTL": "1h" });
+    let made = with_token(&server, management, "PUT", "/v1/acl/token", &request).await.json();
     let (client, accessor) = (made["SecretID"].as_str().unwrap(), made["AccessorID"].as_str().unwrap());
     check(with_token(&other, client, "GET", "/v1/jobs", &nothing).await, 200, "[]");
     check(
@@ -2168,8 +2169,8 @@ async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
     }"#;
     let rules = json!({ "Rules": rules });
     check(with_token(&server, management, "PUT", "/v1/acl/policy/dev", &rules).await, 200, "null");
-    let asked = json!({ "Type": "client", "Policies": ["dev"] });
-    let tenant = with_token(&server, management, "PUT", "/v1/acl/token", &asked).await.json();
+    let request = json!({ "Type": "client", "Policies": ["dev"] });
+    let tenant = with_token(&server, management, "PUT", "/v1/acl/token", &request).await.json();
     let tenant = tenant["SecretID"].as_str().unwrap();
     check(with_token(&other, tenant, "PUT", "/v1/jobs", &job("default")).await, 403, "in namespace \"default\"");
     check(with_token(&other, tenant, "PUT", "/v1/jobs?namespace=default", &job("dev")).await, 403, "submit-job");
@@ -2215,9 +2216,10 @@ async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
     // That also holds for streams as gRPC.
     let mut client = followers(&other).await;
     let follow = |topic: &str, secret: &str| {
-        let mut asked = tonic::Request::new(pb::FollowRequest { topics: vec![topic.to_owned()], ..Default::default() });
-        asked.metadata_mut().insert("x-nomad-token", secret.parse().unwrap());
-        asked
+        let mut request =
+            tonic::Request::new(pb::FollowRequest { topics: vec![topic.to_owned()], ..Default::default() });
+        request.metadata_mut().insert("x-nomad-token", secret.parse().unwrap());
+        request
     };
     let team = json!({ "Type": "client", "Policies": ["team"] });
     let member = with_token(&server, management, "PUT", "/v1/acl/token", &team).await.json();
@@ -2226,11 +2228,11 @@ async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
         let refused = client.follow(follow(topic, secret)).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::PermissionDenied, "{topic}: {refused}");
     }
-    let mut told = client.follow(follow("Job", secret)).await.unwrap().into_inner();
-    assert!(told.message().await.unwrap().is_some());
+    let mut received = client.follow(follow("Job", secret)).await.unwrap().into_inner();
+    assert!(received.message().await.unwrap().is_some());
     let path = format!("/v1/acl/token/{accessor}");
     check(with_token(&server, management, "DELETE", &path, &nothing).await, 200, "null");
-    while let Ok(Some(_)) = told.message().await {}
+    while let Ok(Some(_)) = received.message().await {}
 
     // An expired token is refused, and a blocking query that uses it ends.
     let brief = json!({ "Type": "management", "ExpirationTTL": "1s" });
@@ -2245,11 +2247,11 @@ async fn who_asks_needs_a_token_and_gets_what_it_is_good_for() {
 }
 
 /// Services on a machine without an agent, whose ids everybody can read.
-async fn nobody_takes_over_a_service_of_others(server: &Server, node: &identity::Credentials, management: &str) {
+async fn nobody_takes_over_a_service_of_others(server: &Server, node: &pki::Credentials, management: &str) {
     let rules = json!({ "Rules": "service \"mine\" { policy = \"write\" }" });
     assert_eq!(with_token(server, management, "PUT", "/v1/acl/policy/mine", &rules).await.status, 200);
-    let asked = json!({ "Type": "client", "Policies": ["mine"] });
-    let made = with_token(server, management, "PUT", "/v1/acl/token", &asked).await.json();
+    let request = json!({ "Type": "client", "Policies": ["mine"] });
+    let made = with_token(server, management, "PUT", "/v1/acl/token", &request).await.json();
     let mine = made["SecretID"].as_str().unwrap();
     let register = async |token: &str, service: &str, id: &str| {
         let service = json!({ "ID": id, "Service": service, "Port": 80 });
@@ -2267,13 +2269,13 @@ async fn nobody_takes_over_a_service_of_others(server: &Server, node: &identity:
 }
 
 /// What a node asks when a task wants to use a route of the node's own.
-fn asked_at(token: &str, method: &str, route: &str, alloc: &model::Allocation) -> pb::CheckRequest {
+fn check_at_node(token: &str, method: &str, route: &str, alloc: &model::Allocation) -> pb::CheckRequest {
     let (method, route, names) = (method.to_owned(), route.to_owned(), vec![alloc.id.to_string()]);
     pb::CheckRequest { token: Some(token.to_owned()), method, route, names, address: None, at_a_task: true }
 }
 
 #[tokio::test]
-async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
+async fn a_workload_identity_has_the_rights_of_its_job() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.acl = true;
@@ -2286,7 +2288,7 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
     }
     let (credentials, id) = agent(&server, "n1").await;
     let mut own = node(id, "n1", 1);
-    own.attributes.insert(model::node::IDENTITIES.to_owned(), "true".to_owned());
+    own.attributes.insert(model::node::IDENTITIES_ATTRIBUTE.to_owned(), "true".to_owned());
     let mut session = FakeAgent::open(server.rpc_address(), &credentials, own).await.unwrap();
     let job = JOB.replace("driver = \"raw_exec\"", "driver = \"raw_exec\"\nidentity { env = true }");
     let job = put("/v1/jobs/parse", json!({ "JobHCL": job, "Canonicalize": true })).await.json();
@@ -2295,8 +2297,8 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
     let mut client = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), &credentials));
     let mut identify = async |alloc: &model::Allocation| {
         let alloc_id = alloc.id.0.as_bytes().to_vec();
-        let asked = pb::IdentifyRequest { alloc_id, task: "server".to_owned(), identity: "default".to_owned() };
-        client.identify(asked).await.unwrap().into_inner().token
+        let request = pb::IdentifyRequest { alloc_id, task: "server".to_owned(), identity: "default".to_owned() };
+        client.identify(request).await.unwrap().into_inner().token
     };
     let [identity, other] = [identify(&allocs[0]).await, identify(&allocs[1]).await];
     let check = async |method: &str, path: &str, status: u16, text: &str| {
@@ -2324,22 +2326,22 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
 
     // Through its node a task gets the same, though the servers take nothing else from there.
     let through = async |token: &str| {
-        let asked = pb::CheckRequest { token: Some(token.to_owned()), at_a_task: true, ..Default::default() };
-        let status = client.clone().check(asked).await.unwrap().into_inner().status;
+        let request = pb::CheckRequest { token: Some(token.to_owned()), at_a_task: true, ..Default::default() };
+        let status = client.clone().check(request).await.unwrap().into_inner().status;
         (status, through_node(&server, &credentials, "GET", &format!("/v1/jobs?token={token}")).await.status)
     };
     assert_eq!(through(&identity).await, (0, 200));
     assert_eq!(through(&identity.replace('.', ".e")).await, (403, 403));
     assert_eq!(through(&root).await, (403, 403));
-    let (stranger, _) = agent(&server, "elsewhere").await;
+    let (anonymous, _) = agent(&server, "elsewhere").await;
     for path in ["/v1/jobs", "/v1/kv/a", "/consul/v1/kv/a"] {
         let ask = async |node| through_node(&server, node, "GET", &format!("{path}?token={identity}")).await.body;
-        let [there, here] = [ask(&stranger).await, ask(&credentials).await];
+        let [there, here] = [ask(&anonymous).await, ask(&credentials).await];
         assert!(there.contains("runs on another node") && !here.contains("another node"), "{path}: {there} {here}");
     }
 
     // A task may update the checks of its own allocation only.
-    let mut report = asked_at(&identity, "PUT", "/v1/client/allocation/{id}/check/{service}/{check}", &allocs[0]);
+    let mut report = check_at_node(&identity, "PUT", "/v1/client/allocation/{id}/check/{service}/{check}", &allocs[0]);
     assert_eq!(client.clone().check(report.clone()).await.unwrap().into_inner().status, 0);
     report.names[0] = allocs[1].id.to_string();
     assert_eq!(client.clone().check(report).await.unwrap().into_inner().status, 403);
@@ -2360,8 +2362,8 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
     let server = Server::start(self::config(dir.path(), "s1", Mode::Resume)).await.unwrap();
     let client = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), &credentials));
     let files = async |token: &str, at_a_task| {
-        let asked = asked_at(token, "GET", "/v1/client/fs/ls/{id}", &allocs[1]);
-        client.clone().check(pb::CheckRequest { at_a_task, ..asked }).await.unwrap().into_inner()
+        let request = check_at_node(token, "GET", "/v1/client/fs/ls/{id}", &allocs[1]);
+        client.clone().check(pb::CheckRequest { at_a_task, ..request }).await.unwrap().into_inner()
     };
     eventually("a leader", || async { (files("", true).await.status == 403).then_some(()) }).await;
     let refused = files(&other, true).await;
@@ -2371,7 +2373,7 @@ async fn a_task_shows_its_identity_and_gets_what_its_job_may() {
 }
 
 #[tokio::test]
-async fn answers_have_what_their_asker_may_see_and_searches_never_wait() {
+async fn responses_are_filtered_by_acl_and_searches_never_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.acl = true;
@@ -2382,8 +2384,8 @@ async fn answers_have_what_their_asker_may_see_and_searches_never_wait() {
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
     let rules = json!({ "Rules": "node_pool \"*\" { policy = \"read\" }" });
     assert_eq!(with_token(&server, &root, "PUT", "/v1/acl/policy/pools", &rules).await.status, 200);
-    let asked = json!({ "Type": "client", "Policies": ["pools"] });
-    let made = with_token(&server, &root, "PUT", "/v1/acl/token", &asked).await.json();
+    let request = json!({ "Type": "client", "Policies": ["pools"] });
+    let made = with_token(&server, &root, "PUT", "/v1/acl/token", &request).await.json();
     let pools = made["SecretID"].as_str().unwrap();
 
     let nodes = async |token: &str| {

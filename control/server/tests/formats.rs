@@ -32,8 +32,8 @@ fn job(id: &str, count: usize, more: &Value) -> Value {
     json!({ "Job": job })
 }
 
-async fn put_all(server: &Server, asked: impl IntoIterator<Item = (&str, Value)>) {
-    for (path, body) in asked {
+async fn put_all(server: &Server, request: impl IntoIterator<Item = (&str, Value)>) {
+    for (path, body) in request {
         let reply = put(server, path, &body).await;
         assert!(reply.status < 300, "{path}: {} {}", reply.status, reply.body);
     }
@@ -60,7 +60,7 @@ async fn live(server: &Server, dir: &Path) {
     .await;
     let every_year = json!({ "Type": "batch", "Periodic": { "Enabled": true, "Specs": ["0 0 1 1 *"] } });
     let each = json!({ "Type": "batch", "ParameterizedJob": { "Payload": "optional" } });
-    let asked = [
+    let request = [
         ("/v1/jobs", job("cron", 1, &every_year)),
         ("/v1/jobs", job("each", 1, &each)),
         ("/v1/job/each/dispatch", json!({ "Payload": "aGVsbG8=" })),
@@ -73,7 +73,7 @@ async fn live(server: &Server, dir: &Path) {
         ("/v1/mesh/service/outside", json!({ "Address": "192.0.2.7", "Port": 80 })),
         ("/v1/txn", json!([{ "KV": { "Verb": "set", "Key": "app/step", "Value": "MTA=" } }])),
     ];
-    put_all(server, asked).await;
+    put_all(server, request).await;
     let lock = put(server, "/v1/session/create", &json!({ "Name": "keeper" })).await.json()["ID"].clone();
     let acquire = format!("/v1/kv/app/leader?acquire={}", lock.as_str().unwrap());
     for path in ["/v1/kv/app/limit", &acquire] {
@@ -110,7 +110,7 @@ async fn share_cluster(server: &Server) {
     group["Services"][0]["Provider"] = json!("consul");
     group["Tasks"][0]["Identities"] = json!([{ "Name": "vault", "Audience": ["vault"], "File": true }]);
     let rules = "namespace \"dev\" { policy = \"read\" }";
-    let asked = [
+    let request = [
         ("/v1/quota?cas=0", json!({ "Name": "small", "Limits": [{ "RegionLimit": { "Allocations": 4 } }] })),
         ("/v1/namespace/dev", json!({ "Quota": "small", "Keys": { "Allowed": ["dev/*"] } })),
         ("/v1/jobs", shop),
@@ -118,7 +118,7 @@ async fn share_cluster(server: &Server) {
         ("/v1/acl/policy/shop", json!({ "Rules": rules, "JobACL": { "Namespace": "dev", "JobID": "shop" } })),
         ("/v1/operator/keyring/rotate", json!({})),
     ];
-    put_all(server, asked).await;
+    put_all(server, request).await;
 }
 
 /// Registers a service as a program does at its node's agent.
@@ -196,7 +196,7 @@ fn pack(directory: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn state_directories_of_earlier_releases_are_gone_on_with() {
+async fn data_directories_of_earlier_releases_still_open() {
     let own = PathBuf::from(format!("{FIXTURES}/state-{}.tar.gz", model::FEATURE_LEVEL));
     if std::env::var_os("MESHCTL_WRITE_FIXTURES").is_some() && !own.exists() {
         let dir = tempfile::tempdir().unwrap();

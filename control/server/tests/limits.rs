@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 use support::{
-    FakeAgent, channel, config, enrol, eventually, get, init, join, node, papers_of, request, running, token,
+    FakeAgent, channel, config, credentials_of, enrol, eventually, get, init, join, node, request, running, token,
 };
 use tokio::time::{Instant, timeout};
 use tokio_stream::wrappers::ReceiverStream;
@@ -24,7 +24,7 @@ use wire::pb;
 use wire::pb::agents_client::AgentsClient;
 use wire::session::{AgentMessage, Hello, ServerMessage};
 
-async fn agent(server: &Server) -> (identity::Credentials, NodeId) {
+async fn agent(server: &Server) -> (pki::Credentials, NodeId) {
     let id = NodeId::from_random(1);
     let credentials = enrol(server.rpc_address(), &token(server, Role::Agent).await, "n1", Some(id)).await.unwrap();
     (credentials, id)
@@ -40,7 +40,7 @@ async fn refused(server: &Server) -> BTreeMap<String, u64> {
 
 /// More writes than may wait for the log, again and again, for longer than a node without heartbeats is trusted.
 #[tokio::test]
-async fn a_crowded_log_turns_work_away_and_hears_heartbeats() {
+async fn an_overloaded_log_rejects_writes_but_not_heartbeats() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.pending_max = 16;
@@ -51,7 +51,8 @@ async fn a_crowded_log_turns_work_away_and_hears_heartbeats() {
     let mut session = FakeAgent::open(server.rpc_address(), &credentials, node(id, "n1", 1)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
 
-    let servers = pb::servers_client::ServersClient::new(channel(server.rpc_address(), &papers_of(dir.path(), "s1")));
+    let servers =
+        pb::servers_client::ServersClient::new(channel(server.rpc_address(), &credentials_of(dir.path(), "s1")));
     // Each is of another time. A server takes a command only once, and its repetitions need no place.
     let mut envelopes = (1..).map(|time| {
         let command = Command::SetFeatureLevel { level: 1 };
@@ -61,7 +62,7 @@ async fn a_crowded_log_turns_work_away_and_hears_heartbeats() {
     let began = Instant::now();
     let (mut by_http, mut by_rpc) = (false, false);
     while !by_http || !by_rpc || began.elapsed() < Duration::from_secs(3) {
-        assert!(began.elapsed() < support::PATIENCE, "nothing was turned away: {by_http} {by_rpc}");
+        assert!(began.elapsed() < support::TIMEOUT, "nothing was turned away: {by_http} {by_rpc}");
         let puts = paths.iter().map(|path| request(&server, "PUT", path, "x", "127.0.0.1"));
         let proposals = envelopes.by_ref().take(48).map(|envelope| {
             let mut servers = servers.clone();
@@ -77,7 +78,7 @@ async fn a_crowded_log_turns_work_away_and_hears_heartbeats() {
 }
 
 #[tokio::test]
-async fn what_nobody_can_use_is_refused_and_counted_by_reason() {
+async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let address = server.rpc_address();
@@ -109,7 +110,7 @@ async fn what_nobody_can_use_is_refused_and_counted_by_reason() {
     let (to, messages) = tokio::sync::mpsc::channel(1);
     let allocs: Vec<_> = (0..40_000).map(|number| running(AllocId::from_random(number))).collect();
     let (version, node) = (model::VERSION.to_owned(), node(id, "n1", 1));
-    let hello = Hello { version, feature_level: 1, node, allocs, takes_routing_steps: false };
+    let hello = Hello { version, feature_level: 1, node, allocs, accepts_routing_deltas: false };
     let hello: pb::AgentMessage = AgentMessage::Hello(Box::new(hello)).into();
     assert!(prost::Message::encoded_len(&hello) > 1 << 20);
     to.send(hello).await.unwrap();
@@ -126,7 +127,7 @@ async fn what_nobody_can_use_is_refused_and_counted_by_reason() {
 }
 
 #[tokio::test]
-async fn a_connection_has_so_many_calls_at_a_time_and_others_do_not_wait_for_them() {
+async fn concurrent_calls_are_limited_per_connection() {
     const CALLS_MAX: usize = 256;
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
@@ -134,8 +135,8 @@ async fn a_connection_has_so_many_calls_at_a_time_and_others_do_not_wait_for_the
     let connect = || AgentsClient::new(channel(server.rpc_address(), &credentials));
     let watch = |mut client: AgentsClient<Channel>, index| async move {
         let what = Some(pb::watch_request::What::Anonymous(pb::Done {}));
-        let asked = pb::WatchRequest { what, index, wait_ms: 60_000, alloc_id: Vec::new() };
-        Ok::<_, Status>(client.watch(asked).await?.into_inner().index)
+        let request = pb::WatchRequest { what, index, wait_ms: 60_000, alloc_id: Vec::new() };
+        Ok::<_, Status>(client.watch(request).await?.into_inner().index)
     };
     let (crowded, index) = (connect(), watch(connect(), 0).await.unwrap());
     let waiting: Vec<_> = (0..CALLS_MAX).map(|_| tokio::spawn(watch(crowded.clone(), index))).collect();
@@ -150,7 +151,7 @@ async fn a_connection_has_so_many_calls_at_a_time_and_others_do_not_wait_for_the
 }
 
 #[tokio::test]
-async fn what_nobody_reads_is_not_taken_in() {
+async fn unread_data_is_not_buffered() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.node_api = NodeApi::Read;

@@ -37,7 +37,7 @@ fn check(reply: &Reply, status: u16, text: &str) {
     assert!(reply.status == status && reply.body.contains(text), "{} {}", reply.status, reply.body);
 }
 
-async fn write(server: &Server, credentials: &identity::Credentials, path: &str, body: &str) -> Reply {
+async fn write(server: &Server, credentials: &pki::Credentials, path: &str, body: &str) -> Reply {
     send_through_node(server, credentials, "PUT", &format!("/consul/v1/{path}"), body.to_owned()).await
 }
 
@@ -48,7 +48,7 @@ fn job(region: &str) -> Value {
 }
 
 #[tokio::test]
-async fn linked_regions_answer_for_each_other_and_judge_who_asks_for_themselves() {
+async fn linked_regions_forward_requests_and_enforce_their_own_acls() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |region: &str, name: &str, mode| {
         Server::start(ServerConfig { acl: true, ..of_region(dir.path(), region, name, mode) }).await.unwrap()
@@ -107,7 +107,7 @@ async fn linked_regions_answer_for_each_other_and_judge_who_asks_for_themselves(
 }
 
 #[tokio::test]
-async fn a_link_outlives_restarts_and_authorities_and_says_since_when_nobody_answers() {
+async fn a_link_survives_restarts_and_ca_rotation_and_reports_outages() {
     let dir = tempfile::tempdir().unwrap();
     let (us, eu) = (init(dir.path(), "us").await, init(dir.path(), "eu").await);
     link(&us, &eu).await;
@@ -146,8 +146,8 @@ async fn a_link_outlives_restarts_and_authorities_and_says_since_when_nobody_ans
     us.shutdown().await;
     check(&get(&eu, "/v1/jobs?region=us").await, 502, "region `us` cannot be reached since 20");
     check(&consul("health/service/db?dc=dc-us").await, 502, "region `us` cannot be reached");
-    let shown = get(&eu, "/v1/mesh/regions").await.json();
-    assert_eq!((&shown[0]["Name"], &shown[0]["Status"]), (&json!("us"), &json!("unreachable")));
+    let body = get(&eu, "/v1/mesh/regions").await.json();
+    assert_eq!((&body[0]["Name"], &body[0]["Status"]), (&json!("us"), &json!("unreachable")));
     let mut resume = of_region(dir.path(), "us", "us", Mode::Resume);
     (resume.rpc_bind, resume.http_bind) = (rpc, http);
     let us = Server::start(resume).await.unwrap();

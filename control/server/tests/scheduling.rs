@@ -165,7 +165,7 @@ async fn pools_are_described_used_and_deleted_when_nothing_is_in_them() {
 }
 
 #[tokio::test]
-async fn a_node_that_comes_takes_work_over_as_the_cluster_is_set() {
+async fn a_new_node_triggers_rebalancing_as_configured() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", server::Mode::init());
     config.timing.rebalance_after = Duration::from_millis(300);
@@ -253,7 +253,7 @@ async fn wrong_jobs_are_refused_by_field_and_leave_nothing_behind() {
 }
 
 #[tokio::test]
-async fn what_can_never_be_placed_waits_with_every_reason() {
+async fn an_unplaceable_job_is_blocked_with_every_reason() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let agent = worker(&server, 1, |_| {}).await;
@@ -290,8 +290,8 @@ async fn what_can_never_be_placed_waits_with_every_reason() {
 async fn a_node_takes_more_allocations_than_a_block_has_addresses() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
-    let room = model::NodeResources { cpu_mhz: 1 << 20, memory_mb: 1 << 20, disk_mb: 1 << 20 };
-    let agent = worker(&server, 1, |node| node.resources = room).await;
+    let capacity = model::NodeResources { cpu_mhz: 1 << 20, memory_mb: 1 << 20, disk_mb: 1 << 20 };
+    let agent = worker(&server, 1, |node| node.resources = capacity).await;
     let mut web = job("web", 200);
     web["TaskGroups"][0]["Networks"] = json!([{ "Mode": "bridge" }]);
     let registered = register(&server, &web).await.json();
@@ -306,7 +306,7 @@ async fn a_node_takes_more_allocations_than_a_block_has_addresses() {
 }
 
 #[tokio::test]
-async fn a_node_that_reports_nonsense_is_refused_and_others_go_on() {
+async fn an_invalid_node_is_rejected_without_affecting_others() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let agent = worker(&server, 1, |_| {}).await;
@@ -347,21 +347,21 @@ async fn a_node_that_reports_nonsense_is_refused_and_others_go_on() {
 /// Evaluations for which the leader has no thread go to the other servers. If one of those dies,
 /// its evaluation is put back.
 #[tokio::test]
-async fn other_servers_plan_and_may_die_over_it() {
+async fn followers_plan_and_may_crash_while_planning() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", server::Mode::init());
     config.schedulers = 0;
     let leader = Server::start(config).await.unwrap();
     let agent = worker(&leader, 1, |_| {}).await;
 
-    let channel = support::channel(leader.rpc_address(), &support::papers_of(dir.path(), "s1"));
+    let channel = support::channel(leader.rpc_address(), &support::credentials_of(dir.path(), "s1"));
     let (answers, outbox) = tokio::sync::mpsc::channel(1);
     let mut client = pb::servers_client::ServersClient::new(channel);
-    let mut asked = client.help(tokio_stream::wrappers::ReceiverStream::new(outbox)).await.unwrap().into_inner();
+    let mut request = client.help(tokio_stream::wrappers::ReceiverStream::new(outbox)).await.unwrap().into_inner();
     let registered = register(&leader, &job("web", 3)).await.json();
-    let wanted = tokio::time::timeout(support::PATIENCE, asked.message()).await.unwrap().unwrap().unwrap();
+    let wanted = tokio::time::timeout(support::TIMEOUT, request.message()).await.unwrap().unwrap().unwrap();
     assert_eq!(uuid::Uuid::from_slice(&wanted.eval_id).unwrap().to_string(), registered["EvalID"].as_str().unwrap());
-    drop((answers, asked));
+    drop((answers, request));
     assert_eq!(eval_status(&leader, &registered).await, "pending");
 
     let helper = support::join(dir.path(), "s2", &leader).await;
@@ -403,7 +403,7 @@ async fn a_server_of_many_threads_still_reaches_its_leader() {
 }
 
 #[tokio::test]
-async fn namespaces_keep_jobs_apart_and_a_quota_holds_theirs_back_until_it_has_room() {
+async fn namespaces_isolate_jobs_and_a_quota_blocks_them_until_it_has_capacity() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let agent = worker(&server, 1, |_| {}).await;
@@ -460,7 +460,7 @@ async fn namespaces_keep_jobs_apart_and_a_quota_holds_theirs_back_until_it_has_r
 }
 
 #[tokio::test]
-async fn what_was_found_at_its_placement_stays_with_an_allocation() {
+async fn an_allocation_keeps_its_placement_metrics() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let small = |node: &mut Node| (node.class, node.resources.cpu_mhz) = ("small".to_owned(), 100);
@@ -498,7 +498,7 @@ async fn what_was_found_at_its_placement_stays_with_an_allocation() {
 }
 
 #[tokio::test]
-async fn who_wants_company_is_placed_when_it_comes() {
+async fn a_job_with_a_colocation_constraint_is_placed_when_its_companion_runs() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let agent = worker(&server, 1, |_| {}).await;
@@ -525,7 +525,7 @@ async fn who_wants_company_is_placed_when_it_comes() {
 }
 
 #[tokio::test]
-async fn what_has_failed_for_good_is_placed_again_when_somebody_asks() {
+async fn failed_allocations_are_rescheduled_on_request() {
     let dir = tempfile::tempdir().unwrap();
     let server = init(dir.path()).await;
     let (name, id) = ("n1", NodeId::from_random(501));
@@ -534,7 +534,7 @@ async fn what_has_failed_for_good_is_placed_again_when_somebody_asks() {
     let mut once = job("once", 1);
     once["TaskGroups"][0]["ReschedulePolicy"] = json!({ "Attempts": 0, "Unlimited": false });
     register(&server, &once).await.json();
-    let mut told = async || {
+    let mut received = async || {
         loop {
             let allocs = match session.next().await.unwrap() {
                 ServerMessage::Allocations { allocs, .. } | ServerMessage::AllocationsDelta { allocs, .. } => allocs,
@@ -548,7 +548,7 @@ async fn what_has_failed_for_good_is_placed_again_when_somebody_asks() {
             }
         }
     };
-    let first = told().await;
+    let first = received().await;
     let failed = || async {
         let allocs = get(&server, "/v1/job/once/allocations").await.json();
         (allocs[0]["ClientStatus"] == "failed").then_some(())
@@ -563,7 +563,7 @@ async fn what_has_failed_for_good_is_placed_again_when_somebody_asks() {
     };
     assert_eq!(evaluate(json!({})).await, 1, "another look alone changes nothing");
     assert_eq!(evaluate(json!({ "ForceReschedule": true })).await, 2);
-    assert_ne!(told().await, first);
+    assert_ne!(received().await, first);
     server.shutdown().await;
 }
 
@@ -575,9 +575,9 @@ async fn a_drain_ends_by_itself_and_is_remembered_with_its_reason() {
     register(&server, &job("web", 1)).await.json();
     let node = get(&server, "/v1/nodes").await.json()[0]["ID"].as_str().unwrap().to_owned();
     let (path, drain) = (format!("/v1/node/{node}"), format!("/v1/node/{node}/drain"));
-    let asked = json!({ "DrainSpec": { "Deadline": 0 }, "Meta": { "message": "new kernel" } });
+    let request = json!({ "DrainSpec": { "Deadline": 0 }, "Meta": { "message": "new kernel" } });
     eventually("the cluster keeps what is said of drains", || async {
-        (put(&server, &drain, &asked).await.status == 200).then_some(())
+        (put(&server, &drain, &request).await.status == 200).then_some(())
     })
     .await;
     let last = || async { get(&server, &path).await.json()["LastDrain"].clone() };
@@ -587,7 +587,7 @@ async fn a_drain_ends_by_itself_and_is_remembered_with_its_reason() {
     );
     put(&server, &drain, &json!({ "DrainSpec": null, "MarkEligible": true })).await.json();
     assert_eq!(last().await["Status"], "canceled");
-    put(&server, &drain, &asked).await.json();
+    put(&server, &drain, &request).await.json();
     let second = worker(&server, 2, |_| {}).await;
     eventually("all has moved", || async { (last().await["Status"] == "complete").then_some(()) }).await;
     let drained = get(&server, &path).await.json();

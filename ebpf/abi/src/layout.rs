@@ -5,13 +5,13 @@ use crate::{TYPES, maps::DEFINITIONS, ring::SIZES_TEXT};
 
 /// Meanings of map contents that no type expresses. Change the text when contents come to mean something
 /// else.
-const MEANINGS: &[(&str, &str)] =
+const ENCODINGS: &[(&str, &str)] =
     &[("ring_heads", SIZES_TEXT), ("ring_slots", SIZES_TEXT), ("entry_flows", "held=20,4,16,24")];
 
 /// Maps whose contents are indices or ids defined by other maps. When those other maps are created anew,
 /// their numbers change meaning, so the map that refers to them must be created anew, too; old programs keep
 /// the old one.
-const NUMBERS: &[(&str, &[&str])] = &[
+const INDEX_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("ring_heads", &["ring_slots"]),
     ("ring_slots", &["backends"]),
     ("backend_counters", &["backends"]),
@@ -24,28 +24,28 @@ const NUMBERS: &[(&str, &[&str])] = &[
 ];
 
 /// A field that replaced padding. Maps from before that stay usable: they hold zero there.
-const WAS_PADDING: (&str, &str) = ("outlet:u32;", "pad:u32;");
+const FORMER_PADDING: (&str, &str) = ("outlet:u32;", "pad:u32;");
 
 /// How deeply types within types are followed.
 const DEPTH_MAX: u32 = 4;
 
 /// A hash of a map's layout: its kind and size, its types with their fields, and the meaning of its contents.
 /// None if no map has this name.
-pub fn layout_of(map: &str) -> Option<u64> {
+pub fn layout_hash(map: &str) -> Option<u64> {
     let (name, definition) = DEFINITIONS.iter().find(|(name, _)| *name == map)?;
-    let meaning = fnv(0xcbf2_9ce4_8422_2325, meaning_of(map).unwrap_or_default());
-    let hash = with_types(fnv(meaning, name), definition, DEPTH_MAX);
-    let numbered = NUMBERS.iter().filter(|(named, _)| named == name).flat_map(|(_, of)| *of);
-    Some(numbered.filter_map(|of| layout_of(of)).fold(hash, |hash, of| (hash ^ of).wrapping_mul(PRIME)))
+    let encoding = fnv(0xcbf2_9ce4_8422_2325, encoding_of(map).unwrap_or_default());
+    let hash = hash_with_types(fnv(encoding, name), definition, DEPTH_MAX);
+    let dependencies = INDEX_DEPENDENCIES.iter().filter(|(named, _)| named == name).flat_map(|(_, of)| *of);
+    Some(dependencies.filter_map(|of| layout_hash(of)).fold(hash, |hash, of| (hash ^ of).wrapping_mul(PRIME)))
 }
 
 /// What a map's contents mean, if no type expresses it.
-pub fn meaning_of(map: &str) -> Option<&'static str> {
-    MEANINGS.iter().find(|(name, _)| *name == map).map(|(_, meaning)| *meaning)
+pub fn encoding_of(map: &str) -> Option<&'static str> {
+    ENCODINGS.iter().find(|(name, _)| *name == map).map(|(_, encoding)| *encoding)
 }
 
 /// The name of a map's value type; for maps with keys, of the key type, too.
-pub fn element_of(map: &str) -> Option<&'static str> {
+pub fn element_type(map: &str) -> Option<&'static str> {
     let (_, definition) = DEFINITIONS.iter().find(|(name, _)| *name == map)?;
     definition.split_once('<')?.1.split(',').next()
 }
@@ -58,14 +58,14 @@ pub fn fields_of(shared: &str) -> Option<&'static str> {
 const PRIME: u64 = 0x0000_0100_0000_01b3;
 
 /// FNV-1a over a text and the definitions of the types that it names.
-fn with_types(hash: u64, text: &str, depth: u32) -> u64 {
+fn hash_with_types(hash: u64, text: &str, depth: u32) -> u64 {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric()).filter(|_| depth > 0);
     let fields = words.filter_map(|word| TYPES.iter().find(|(name, _)| *name == word));
-    let hash = match text.split_once(WAS_PADDING.0) {
-        Some((before, after)) => fnv(fnv(fnv(hash, before), WAS_PADDING.1), after),
+    let hash = match text.split_once(FORMER_PADDING.0) {
+        Some((before, after)) => fnv(fnv(fnv(hash, before), FORMER_PADDING.1), after),
         None => fnv(hash, text),
     };
-    fields.fold(hash, |hash, (_, fields)| with_types(hash, fields, depth - 1))
+    fields.fold(hash, |hash, (_, fields)| hash_with_types(hash, fields, depth - 1))
 }
 
 fn fnv(hash: u64, text: &str) -> u64 {
@@ -79,17 +79,17 @@ mod tests {
 
     #[test]
     fn a_layout_follows_the_types_that_a_map_holds_and_no_others() {
-        assert_eq!(layout_of("nobody"), None);
+        assert_eq!(layout_hash("nobody"), None);
         for (i, name) in maps::NAMES.iter().enumerate() {
-            let layout = layout_of(name);
-            assert!(layout.is_some() && maps::NAMES[..i].iter().all(|other| layout_of(other) != layout), "{name}");
+            let layout = layout_hash(name);
+            assert!(layout.is_some() && maps::NAMES[..i].iter().all(|other| layout_hash(other) != layout), "{name}");
         }
         let plain = fnv(0, "Array<Bucket,>1");
-        assert_ne!(with_types(0, "Array<Bucket,>1", 1), plain, "its fields count");
-        assert_ne!(with_types(0, "Array<Bucket,>1", 2), with_types(0, "Array<Bucket,>1", 1), "and theirs");
-        assert_eq!(with_types(0, "Array<u32,>1", 4), fnv(0, "Array<u32,>1"));
+        assert_ne!(hash_with_types(0, "Array<Bucket,>1", 1), plain, "its fields count");
+        assert_ne!(hash_with_types(0, "Array<Bucket,>1", 2), hash_with_types(0, "Array<Bucket,>1", 1), "and theirs");
+        assert_eq!(hash_with_types(0, "Array<u32,>1", 4), fnv(0, "Array<u32,>1"));
         assert_eq!(
-            with_types(0, "inlet:u32;outlet:u32;", 1),
+            hash_with_types(0, "inlet:u32;outlet:u32;", 1),
             fnv(0, "inlet:u32;pad:u32;"),
             "padding that came into use"
         );

@@ -12,26 +12,26 @@
 #![no_std]
 #![cfg_attr(target_arch = "bpf", feature(asm_experimental_arch))]
 
-mod choice;
-mod hidden;
+mod backend_cache;
+mod barrier_var;
+mod byte_order;
+mod flow_stamp;
 pub mod http;
-mod ip6;
+mod ipv6;
 mod layout;
-mod order;
 mod reason;
 mod ring;
-mod stamp;
 #[cfg(test)]
 mod tests;
-mod vip;
+mod vip_table;
 
-pub use choice::Remembered;
-pub use hidden::{hidden, hidden_word};
-pub use ip6::{is_of_entry, is_stand_in};
-pub use order::{Be16, Be32};
+pub use backend_cache::CachedBackend;
+pub use barrier_var::{barrier_var, barrier_var_u64};
+pub use byte_order::{Be16, Be32};
+pub use flow_stamp::Stamp;
+pub use ipv6::{is_entry_node_addr, is_surrogate};
 pub use reason::{Kind, Reason};
 pub use ring::{RingHead, SLAB_SIZES, slab_class_for, slab_size};
-pub use stamp::Stamp;
 
 /// IP protocol numbers, as map keys hold them.
 pub const PROTO_ICMP: u8 = 1;
@@ -49,7 +49,7 @@ pub const BACKEND_DOWN: u8 = 8;
 
 /// [`Backend::flags`]: the backend is outside the mesh and has no route back to clients, so this node
 /// translates its flows (NAT).
-pub const BACKEND_OUTSIDE: u8 = 16;
+pub const BACKEND_EXTERNAL: u8 = 16;
 /// [`Backend::flags`]: the backend drains because its health checks fail. Connections stay with it until they
 /// end; UDP flows move to another backend at once.
 pub const BACKEND_CRITICAL: u8 = 32;
@@ -77,20 +77,20 @@ pub const VIP_POLICY: u16 = 8;
 pub const VIP_ECHO: u16 = 16;
 /// [`VipValue::flags`]: allocations' sockets are not redirected when they dial it; each of their packets is balanced at
 /// the veth instead (`mesh.sockets = off`).
-pub const VIP_PACKETS: u16 = 32;
+pub const VIP_NO_SOCKET_LB: u16 = 32;
 
 /// [`VipValue::flags`]: the entry has no port and stands for every port of the address without an entry of
 /// its own. Its backends have no port either: they are reached at the port that was dialled.
-pub const VIP_EVERY_PORT: u16 = 64;
+pub const VIP_WILDCARD_PORT: u16 = 64;
 /// [`VipValue::flags`]: a service's virtual address. Through the uplink, only nodes, allocations and clients
 /// listed under [`SOURCE_OF_VIPS`] can reach it.
-pub const VIP_INSIDE: u16 = 128;
+pub const VIP_CLUSTER_IP: u16 = 128;
 /// [`VipValue::flags`]: an instance in this node's own network namespace listens at this very address and
 /// port. The node's own sockets are not redirected, so that its health checks reach that instance.
-pub const VIP_HERE: u16 = 256;
+pub const VIP_HOST_LISTENER: u16 = 256;
 
 /// [`Policy::flags`]: replies go from the backend's node straight to the client (direct server return).
-pub const POLICY_DIRECT: u32 = 1;
+pub const POLICY_DSR: u32 = 1;
 /// [`Policy::flags`]: only clients listed in [`maps::SOURCES`] may connect.
 pub const POLICY_SOURCES: u32 = 2;
 
@@ -99,8 +99,8 @@ pub const SOURCE_OF_VIPS: u64 = u64::MAX;
 
 /// [`Uplink::flags`]: the other fields are valid. Until this is set, every program lets all packets pass.
 pub const UPLINK_READY: u32 = 1;
-/// [`Uplink::flags`]: at least one frontend has [`VIP_EVERY_PORT`].
-pub const UPLINK_EVERY_PORT: u32 = 2;
+/// [`Uplink::flags`]: at least one frontend has [`VIP_WILDCARD_PORT`].
+pub const UPLINK_WILDCARD_PORTS: u32 = 2;
 /// [`Uplink::flags`]: packets from other nodes' allocations to local ones may arrive without a tunnel.
 pub const UPLINK_ROUTED: u32 = 4;
 /// [`Uplink::flags`]: clients may be behind one of the VLANs in [`maps::VLANS`]. The loader sets this itself;
@@ -108,11 +108,11 @@ pub const UPLINK_ROUTED: u32 = 4;
 pub const UPLINK_VLANS: u32 = 8;
 /// [`Uplink::flags`]: [`maps::INTENTIONS`] has entries, so sockets of allocations ask before they connect.
 pub const UPLINK_INTENTIONS: u32 = 16;
-/// [`Uplink::flags`]: [`maps::EDGES`] has entries.
-pub const UPLINK_EDGES: u32 = 32;
+/// [`Uplink::flags`]: [`maps::EXTERNAL_ADDRS`] has entries.
+pub const UPLINK_EXTERNAL_ADDRS: u32 = 32;
 /// [`Uplink::flags`]: the network may drop packets with another node's source address, so replies go through their
 /// entry node even where it asks for direct ones.
-pub const UPLINK_NO_DIRECT: u32 = 64;
+pub const UPLINK_NO_DSR: u32 = 64;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
 /// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
@@ -121,17 +121,17 @@ const NODE_MTU_SHIFT: u32 = 1;
 pub const MTU_MIN: u16 = 638;
 
 /// The identity of allocations without services, in [`maps::WORKLOADS`].
-pub const WORKLOAD_PLAIN: u32 = 0;
+pub const WORKLOAD_NO_SERVICE: u32 = 0;
 /// The identity of nodes, which may connect to everything.
 pub const WORKLOAD_NODE: u32 = u32::MAX;
 
 /// The node index that means "this node".
 pub const NODE_SELF: u32 = 0;
 /// The node index of backends outside the mesh. No node has it.
-pub const NODE_OUTSIDE: u32 = u32::MAX;
+pub const NODE_EXTERNAL: u32 = u32::MAX;
 /// Source ports of flows to backends outside the mesh, unless the node's configuration has them begin elsewhere: above the
 /// range that the kernel uses for the node's own connections.
-pub const OUTSIDE_PORTS: core::ops::RangeInclusive<u16> = 61_000..=u16::MAX;
+pub const SNAT_PORTS: core::ops::RangeInclusive<u16> = 61_000..=u16::MAX;
 /// The backend id that stands for "no backend".
 pub const BACKEND_NONE: u32 = 0;
 
@@ -152,20 +152,20 @@ pub const FLOW_FIN_REPLY: u8 = 2;
 pub const FLOW_RST: u8 = 4;
 /// [`Flow::state`]: the backend has sent a packet.
 pub const FLOW_REPLIED: u8 = 8;
-/// [`Flow::state`] and the state of a [`Way`]: the client sent more after a reply, so its address is real,
-/// and new flows do not evict this one while it is active. A [`Way`] sees no replies; there it means that a
+/// [`Flow::state`] and the state of a [`CacheEntry`]: the client sent more after a reply, so its address is real,
+/// and new flows do not evict this one while it is active. A [`CacheEntry`] sees no replies; there it means that a
 /// second packet came.
 pub const FLOW_CONFIRMED: u8 = 16;
-/// [`Flow::state`] and the state of a [`Way`]: the flow is UDP; without this bit it is TCP.
+/// [`Flow::state`] and the state of a [`CacheEntry`]: the flow is UDP; without this bit it is TCP.
 pub const FLOW_UDP: u8 = 32;
 
-/// [`Flow::state`] and the state of a [`Way`]: the place is in use.
+/// [`Flow::state`] and the state of a [`CacheEntry`]: the place is in use.
 pub const FLOW_USED: u8 = 64;
 /// [`Flow::state`]: replies go straight to the client, not through the entry node.
-pub const FLOW_DIRECT: u8 = 128;
-/// State of a [`Way`]: the client sent a FIN or a RST. Shares its bit with [`FLOW_DIRECT`], which a [`Way`]
+pub const FLOW_DSR: u8 = 128;
+/// State of a [`CacheEntry`]: the client sent a FIN or a RST. Shares its bit with [`FLOW_DSR`], which a [`CacheEntry`]
 /// never has.
-pub const FLOW_ENDED: u8 = FLOW_DIRECT;
+pub const FLOW_ENDED: u8 = FLOW_DSR;
 
 macro_rules! shared {
     ($($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty),+ $(,)? })+) => {
@@ -222,7 +222,7 @@ shared! {
 
     /// A port that intentions protect, and the identity of an allocation that dials it: the data of
     /// [`maps::INTENTIONS`]' keys. Port zero stands for all ports of the address.
-    Attempt { addr: Be32, port: Be16, pad: u16, source: u32 }
+    IntentionKey { addr: Be32, port: Be16, pad: u16, source: u32 }
 
     /// A client and what it dialled ([`Policy::dialled`]): key of [`maps::AFFINITIES`].
     #[repr(align(8))]
@@ -254,7 +254,7 @@ shared! {
 
     /// A service instance, indexed by its id in [`maps::BACKENDS`].
     Backend {
-        /// For an IPv6 address outside the mesh, what stands for it ([`maps::OUTSIDERS`]).
+        /// For an IPv6 address outside the mesh, what stands for it ([`maps::EXTERNAL_BACKENDS`]).
         addr: Be32,
         port: Be16,
         proto: u8,
@@ -298,15 +298,15 @@ shared! {
         host_mac: [u8; 6],
     }
 
-    /// A copy of an [`Endpoint`], indexed by the low byte of its address in [`maps::NEAR_ENDPOINTS`] to spare
+    /// A copy of an [`Endpoint`], indexed by the low byte of its address in [`maps::ENDPOINT_CACHE`] to spare
     /// nearly every packet a hash lookup. Compare `addr`: another address with the same low byte may hold the
     /// place.
-    NearEndpoint { addr: Be32, ifindex: u32, mac: [u8; 6], host_mac: [u8; 6] }
+    CachedEndpoint { addr: Be32, ifindex: u32, mac: [u8; 6], host_mac: [u8; 6] }
 
-    /// A node's index in [`maps::NODES`], indexed by the low bits of its address in [`maps::NEAR_NODES`] to spare
+    /// A node's index in [`maps::NODES`], indexed by the low bits of its address in [`maps::NODE_CACHE`] to spare
     /// nearly every packet a hash lookup. Compare `addr`: another address with the same low bits may hold the
     /// place.
-    NearNode { addr: Be32, index: u32 }
+    CachedNode { addr: Be32, index: u32 }
 
     /// Where packets to a client leave: a short-lived copy, in [`maps::NEXT_HOPS`], of what the kernel's routes
     /// and neighbours said.
@@ -315,7 +315,7 @@ shared! {
         ends: u64,
         ifindex: u32,
         /// When the kernel was asked, in units of 64 jiffies.
-        asked: u32,
+        resolved_at: u32,
         dmac: [u8; 6],
         smac: [u8; 6],
         /// Tag of the VLAN that the next hop is in. Zero: in none.
@@ -343,7 +343,7 @@ shared! {
         /// Source address of the node's tunnels.
         addr: Be32,
         /// The node's own address inside the mesh.
-        mesh: Be32,
+        overlay_addr: Be32,
         ifindex: u32,
         flags: u32,
         mac: [u8; 6],
@@ -353,17 +353,17 @@ shared! {
         seed: u64,
         /// The mesh's IPv6 prefix of 96 bits. The last 32 bits of a mesh address are the IPv4 address that it is
         /// paired with. Zero: IPv6 is left to the network stack.
-        twins: Ip6,
+        ipv6_prefix: Ip6,
         /// The node's IPv6 address outside the mesh, which clients dial. Zero: it has none. Further ones are in
-        /// [`maps::EDGES`].
-        edge: Ip6,
+        /// [`maps::EXTERNAL_ADDRS`].
+        external_ipv6: Ip6,
         /// Interface index of the near end of the node's own veth pair into the mesh. Programs redirect packets there
         /// that have to be fragmented. Zero: there is none.
-        inlet: u32,
+        host_veth: u32,
         /// Interface index of the far end of that pair. Packets from it may have any source address; those from an
         /// allocation's veth must not have another allocation's or a node's. Zero: not known yet, and no source is
         /// checked.
-        outlet: u32,
+        host_veth_peer: u32,
     }
 
     /// A DNS name in wire format and lower case, filled up with zeroes: key of [`maps::DNS_ANSWERS`].
@@ -373,7 +373,7 @@ shared! {
     /// What the kernel answers to queries for a name's addresses.
     #[repr(align(8))]
     DnsAnswer {
-        /// The first `count` are in use. Their IPv6 counterparts are made with [`DnsZone::twins`].
+        /// The first `count` are in use. Their IPv6 counterparts are made with [`DnsZone::ipv6_prefix`].
         addresses: [Be32; 16],
         ttl: Be32,
         /// Where the zone's own name starts in this one.
@@ -386,22 +386,22 @@ shared! {
     /// What answers to all names have in common: the only entry of [`maps::DNS_ZONE`].
     DnsZone {
         /// The first 96 bits of IPv6 addresses.
-        twins: Ip6,
+        ipv6_prefix: Ip6,
         /// The record behind answers without addresses, in wire format. The three places where the zone's name
         /// belongs are left to the programs.
         soa: [u64; 7],
     }
 
     /// One backend choice that the entry node remembers.
-    Way {
-        /// Client address, client port, frontend: [`Way::key_of`].
+    CacheEntry {
+        /// Client address, client port, frontend: [`CacheEntry::key_of`].
         key: u64,
-        /// The chosen backend and the flow's state: a [`Remembered`].
-        held: u64,
+        /// The chosen backend and the flow's state: a [`CachedBackend`].
+        value: u64,
     }
 
     /// One cache line of the entry's flow cache.
-    Bucket { ways: [Way; 4] }
+    CacheBucket { ways: [CacheEntry; 4] }
 
     /// Four flows of [`maps::FLOWS`], stored field by field: the first cache line holds what searches and
     /// evictions read, the second what is needed of a flow once it is found.
@@ -467,13 +467,13 @@ shared! {
     Peers { peers: [Peer; 4], next: u32 }
 
     /// A socket, by its cookie, and a backend that it hears from: key of [`maps::MORE_PEERS`].
-    Sender { socket: u64, addr: Be32, port: Be16, pad: u16 }
+    PeerKey { socket: u64, addr: Be32, port: Be16, pad: u16 }
 
     /// Traffic towards one backend, counted per CPU, at the backend's id in [`maps::BACKEND_COUNTERS`].
     BackendCounters { packets: u64, bytes: u64, flows: u64 }
 
-    /// What an XDP program leaves in [`maps::PARKED`] for the program that it tail-calls.
-    Parked {
+    /// What an XDP program leaves in [`maps::TAIL_CALL_STATE`] for the program that it tail-calls.
+    TailCallState {
         /// The packet's source address, followed by its destination and both ports.
         client: Be32,
         dialled: Be32,
@@ -490,7 +490,7 @@ shared! {
         source_port: Be16,
         confirmed: u16,
         /// Not zero: answer the sender instead of forwarding. The value is the number of the [`Reason`] plus one.
-        answer: u32,
+        reject_reason: u32,
         /// The node that the packet came in by. Zero when that is this node.
         entry: Be32,
         /// MAC address of the neighbour that sent a tunnelled frame, in the low bytes.
@@ -499,36 +499,36 @@ shared! {
         backend: u32,
         opens: u32,
         /// Where this node remembers its choice: index into [`maps::ENTRY_FLOWS`]. `way` is the key there.
-        bucket: u32,
+        cache_bucket: u32,
         /// Which try to find the flow's source port comes next. Early ones may only look for the flow, later ones
         /// claim a port.
         tries: u32,
-        way: u64,
+        cache_key: u64,
         /// Stands for the client's address if that is an IPv6 address.
         digest: u64,
         /// What the tunnelled frame was for (`packet::Kind`), if the packet came through a tunnel.
         kind: u32,
         /// Whether replies go straight to the client. From `xdp_uplink` to `xdp_six_node`: which half of a dialled
-        /// address the frame carries (`packet::six::half_in`).
+        /// address the frame carries (`packet::ipv6::dsr_half_index`).
         direct: u32,
         /// The largest packet that gets through, for one that is too big.
         mtu: u32,
         pad: u32,
     }
 
-    /// The packet that a program is working on, for flow events: the only entry of [`maps::WHO`].
-    Who { src: Ip6, dst: Ip6, src_port: Be16, dst_port: Be16, proto: u8, flags: u8, pad: u16 }
+    /// The packet that a program is working on, for flow events: the only entry of [`maps::CURRENT_PACKET`].
+    PacketInfo { src: Ip6, dst: Ip6, src_port: Be16, dst_port: Be16, proto: u8, flags: u8, pad: u16 }
 
-    /// Which packets the listener to flow events wants to hear of: the only entry of [`maps::LISTEN`].
-    Listen {
+    /// Which packets the listener to flow events wants to hear of: the only entry of [`maps::EVENT_FILTER`].
+    EventFilter {
         /// Only packets from this address. Zero: from any.
         src: Ip6,
         /// Only packets to this port. Zero: to any.
         dst_port: Be16,
         pad: u16,
         /// Sampling rate of forwarded packets that opened no flow: one in this many is reported. Zero: none.
-        every: u32,
-        /// Bit mask of the [`Reason`]s to report, and of [`Listen::LED`].
+        sample_rate: u32,
+        /// Bit mask of the [`Reason`]s to report, and of [`EventFilter::FORWARDED`].
         reasons: u64,
     }
 
@@ -553,12 +553,12 @@ shared! {
     Unresolved { addr: Be32 }
 }
 
-impl Listen {
-    /// Bit of [`Listen::reasons`] for packets that went to a backend.
-    pub const LED: u64 = 1 << 63;
+impl EventFilter {
+    /// Bit of [`EventFilter::reasons`] for packets that went to a backend.
+    pub const FORWARDED: u64 = 1 << 63;
 }
 
-impl Way {
+impl CacheEntry {
     /// The key of a place that a CPU is writing. No flow has it: no client has the broadcast address.
     pub const BUSY: u64 = u64::MAX;
 
@@ -571,8 +571,8 @@ impl Way {
 
 impl Node {
     /// The same node, whose uplink has the MTU `theirs` while this node's has `own`.
-    pub fn with_mtu(self, theirs: u16, own: u16) -> Self {
-        let lower = if theirs < own { theirs.clamp(MTU_MIN, u16::MAX >> NODE_MTU_SHIFT) } else { 0 };
+    pub fn with_mtu(self, peer_mtu: u16, local_mtu: u16) -> Self {
+        let lower = if peer_mtu < local_mtu { peer_mtu.clamp(MTU_MIN, u16::MAX >> NODE_MTU_SHIFT) } else { 0 };
         Self { flags: self.flags & NODE_ROUTED | lower << NODE_MTU_SHIFT, ..self }
     }
 
@@ -580,8 +580,8 @@ impl Node {
     #[inline(always)]
     pub const fn mtu(&self, uplink: &Uplink) -> u16 {
         // Zero wraps around to the highest number, so one comparison is enough.
-        let theirs = self.flags >> NODE_MTU_SHIFT;
-        if theirs.wrapping_sub(1) < uplink.mtu { theirs } else { uplink.mtu }
+        let peer_mtu = self.flags >> NODE_MTU_SHIFT;
+        if peer_mtu.wrapping_sub(1) < uplink.mtu { peer_mtu } else { uplink.mtu }
     }
 }
 
@@ -603,12 +603,12 @@ impl Peers {
     /// The id of the backend that a TCP socket was connected to last. It may be another backend's by now, and for
     /// sockets that an earlier version has led, it is any: see [`Backend::is_at`].
     #[inline(always)]
-    pub const fn led_to(&self) -> u32 {
+    pub const fn backend_id(&self) -> u32 {
         self.next >> 2
     }
 
     #[inline(always)]
-    pub const fn lead_to(&mut self, id: u32) {
+    pub const fn set_backend_id(&mut self, id: u32) {
         self.next = id << 2 | self.next & 3;
     }
 }
@@ -622,7 +622,7 @@ impl BackendCounters {
     }
 }
 
-impl Attempt {
+impl IntentionKey {
     /// Length in bits of a key without the identity.
     pub const PORT_BITS: u32 = 64;
     /// Length in bits of a whole key.
@@ -632,7 +632,7 @@ impl Attempt {
 impl Slots {
     /// Position of a slot's id: the index into [`maps::RING_SLOTS`], and which of the pair.
     #[inline(always)]
-    pub const fn place_of(slot: u32) -> (u32, usize) {
+    pub const fn position(slot: u32) -> (u32, usize) {
         (slot >> 1, slot as usize & 1)
     }
 }
@@ -684,7 +684,7 @@ pub mod maps {
         WORKLOADS "workloads" LpmTrie<Be32, u32> WORKLOADS_MAX = 131_072;
         /// `prefix, Attempt -> 1` for identities that may connect, 0 for others. A prefix without the identity is for
         /// all that have no entry of their own.
-        INTENTIONS "intentions" LpmTrie<Attempt, u32> INTENTIONS_MAX = 262_144;
+        INTENTIONS "intentions" LpmTrie<IntentionKey, u32> INTENTIONS_MAX = 262_144;
         /// `AffinityKey -> Affinity`.
         AFFINITIES "affinities" LruHash<AffinityKey, Affinity> AFFINITIES_MAX = 65_536;
         /// `FragmentKey -> Fragment`.
@@ -702,7 +702,7 @@ pub mod maps {
         /// `node address -> node index`.
         NODE_BY_ADDR "node_by_addr" Hash<Be32, u32> NODE_BY_ADDR_MAX = 8_192;
         /// `low bits of a node address -> NearNode`, mmapable.
-        NEAR_NODES "near_nodes" Array<NearNode> NEAR_NODES_MAX = 4_096;
+        NODE_CACHE "near_nodes" Array<CachedNode> NODE_CACHE_MAX = 4_096;
         /// `hash of both ends -> NextHop`, per CPU.
         NEXT_HOPS "next_hops" PerCpuArray<NextHop> NEXT_HOPS_MAX = 1_024;
         /// `index of a VLAN's interface -> Vlan`.
@@ -711,23 +711,23 @@ pub mod maps {
         TAG "tag" PerCpuArray<u32> TAG_MAX = 1;
         /// `block -> node index`, this node's own blocks included (as `NODE_SELF`).
         BLOCKS "blocks" Hash<Be32, u32> BLOCKS_MAX = 65_536;
-        /// `stand-in -> address`: IPv6 addresses of the node outside the mesh beside [`super::Uplink::edge`], each by the
+        /// `stand-in -> address`: IPv6 addresses of the node outside the mesh beside [`super::Uplink::external_ipv6`], each by the
         /// IPv4 address that stands for it ([`super::Ip6::stand_in`]).
-        EDGES "edges" Hash<Be32, Ip6> EDGES_MAX = 64;
+        EXTERNAL_ADDRS "edges" Hash<Be32, Ip6> EXTERNAL_ADDRS_MAX = 64;
         /// `dialled -> address`: IPv6 addresses of other nodes outside the mesh, by what stands for them in the flow
         /// table. Their nodes have told them, each half on its own; a half that is not known is zero.
-        PEER_EDGES "peer_edges" LruHash<Be32, Ip6> PEER_EDGES_MAX = 4_096;
+        PEER_EXTERNAL_ADDRS "peer_edges" LruHash<Be32, Ip6> PEER_EXTERNAL_ADDRS_MAX = 4_096;
         /// `stand-in -> address`: backends outside the mesh with an IPv6 address, by the IPv4 address that stands for it
         /// ([`super::Ip6::stand_in`]). Takes memory only for its entries. The kernel's map has room for twice as many, as
         /// that of `workloads` has.
-        OUTSIDERS "outsiders" Hash<Be32, Ip6> OUTSIDERS_MAX = 4_096;
+        EXTERNAL_BACKENDS "outsiders" Hash<Be32, Ip6> EXTERNAL_BACKENDS_MAX = 4_096;
         /// `FlowKey -> address`: the IPv6 clients of flows to backends outside the mesh. A fragmented reply has another
         /// entry, by what its fragments share, for those without ports. A client's next packet restores an evicted one.
-        OUTSIDE_CLIENTS "outside_clients" LruHash<FlowKey, Ip6> OUTSIDE_CLIENTS_MAX = 32_768;
+        SNAT_CLIENTS "outside_clients" LruHash<FlowKey, Ip6> SNAT_CLIENTS_MAX = 32_768;
         /// `alloc address -> Endpoint`.
         ENDPOINTS "endpoints" Hash<Be32, Endpoint> ENDPOINTS_MAX = 4_096;
         /// `low byte of an alloc address -> NearEndpoint`, mmapable.
-        NEAR_ENDPOINTS "near_endpoints" Array<NearEndpoint> NEAR_ENDPOINTS_MAX = 256;
+        ENDPOINT_CACHE "near_endpoints" Array<CachedEndpoint> ENDPOINT_CACHE_MAX = 256;
         /// `0 -> Uplink`.
         UPLINK "uplink" Array<Uplink> UPLINK_MAX = 1;
         /// Backend choices that the entry remembers, shared by all CPUs, mmapable. The loader sets the number of
@@ -760,10 +760,10 @@ pub mod maps {
         /// TC programs that others tail-call. XDP and TC programs cannot share one program array.
         TC_PROGRAMS "tc_programs" ProgramArray<u32> TC_PROGRAMS_MAX = 16;
         /// `0 -> Parked`, per CPU.
-        PARKED "parked" PerCpuArray<Parked> PARKED_MAX = 1;
+        TAIL_CALL_STATE "parked" PerCpuArray<Parked> TAIL_CALL_STATE_MAX = 1;
         /// `netns cookie -> address`: the network namespaces whose sockets are connected to backends, with their
         /// source address.
-        SCOPE "scope" Hash<u64, Be32> SCOPE_MAX = 4_096;
+        SOCKET_LB_NETNS "scope" Hash<u64, Be32> SOCKET_LB_NETNS_MAX = 4_096;
         /// `DnsName -> DnsAnswer`. Without entries, it takes 2 MiB.
         DNS_ANSWERS "dns_answers" Hash<DnsName, DnsAnswer> DNS_ANSWERS_MAX = 131_072;
         /// `0 -> DnsZone`.
@@ -771,9 +771,9 @@ pub mod maps {
         /// Ring buffer of `Unresolved`, in bytes.
         UNRESOLVED "unresolved" RingBuf<Unresolved> UNRESOLVED_BYTES = 65_536;
         /// `0 -> Listen`.
-        LISTEN "listen" Array<Listen> LISTEN_MAX = 1;
+        EVENT_FILTER "listen" Array<Listen> EVENT_FILTER_MAX = 1;
         /// `0 -> Who`, per CPU.
-        WHO "who" PerCpuArray<Who> WHO_MAX = 1;
+        CURRENT_PACKET "who" PerCpuArray<Who> CURRENT_PACKET_MAX = 1;
         /// Ring buffer of `FlowEvent`, in bytes.
         EVENTS "events" RingBuf<FlowEvent> EVENTS_BYTES = 262_144;
     }
@@ -788,7 +788,7 @@ pub mod programs {
     /// TC egress at the uplink.
     pub const TC_UPLINK: &str = "tc_uplink";
     /// TC ingress at the uplink that drops everything: attached while the uplink's XDP program is being replaced.
-    pub const TC_HUSH: &str = "tc_hush";
+    pub const TC_DROP_ALL: &str = "tc_hush";
     /// cgroup `connect4`.
     pub const CONNECT4: &str = "connect4";
     /// cgroup `sendmsg4`.
@@ -803,9 +803,9 @@ pub mod programs {
     pub const RECVMSG6: &str = "recvmsg6";
     pub const GETPEERNAME6: &str = "getpeername6";
     /// Socket lookup in the network namespaces of allocations with ports that intentions protect.
-    pub const GUARD: &str = "guard";
+    pub const INTENTIONS_HOOK: &str = "guard";
     /// cgroup `sock_ops`: counts connections that [`CONNECT4`] or [`CONNECT6`] has led.
-    pub const SOCKETS_TALLY: &str = "sockets_tally";
+    pub const SOCKET_STATS: &str = "sockets_tally";
     /// The other programs attached to the root of the cgroup hierarchy.
     pub const SOCKET_HOOKS: [&str; 8] =
         [CONNECT4, SENDMSG4, RECVMSG4, GETPEERNAME4, CONNECT6, SENDMSG6, RECVMSG6, GETPEERNAME6];
@@ -821,125 +821,125 @@ pub mod programs {
     /// For ICMP.
     pub const ICMP: u32 = 4;
     /// For tunnelled packets without a transport header of their own: later fragments and ICMP errors.
-    pub const ODD: u32 = 5;
+    pub const TUNNEL_ICMP_FRAG: u32 = 5;
     /// Tells a sender by ICMP why its packet was not forwarded.
-    pub const TELL: u32 = 6;
+    pub const ICMP_ERROR: u32 = 6;
     /// For services with a [`Policy`](super::Policy): allowed clients, affinity, direct replies.
     pub const POLICY: u32 = 7;
     /// [`XDP_UPLINK`], which starts over with a frame whose tag or IPv4 options were removed.
-    pub const AGAIN: u32 = 8;
+    pub const RECIRCULATE: u32 = 8;
     /// For frames with a VLAN tag.
     pub const TAG: u32 = 9;
     /// Finds a source port on this node for a flow to a backend outside the mesh.
-    pub const NAT: u32 = 10;
-    /// Sends a packet to a backend outside the mesh, from the port that [`NAT`] found.
-    pub const NAT_OUT: u32 = 11;
+    pub const SNAT: u32 = 10;
+    /// Sends a packet to a backend outside the mesh, from the port that [`SNAT`] found.
+    pub const SNAT_FORWARD: u32 = 11;
     /// For what backends outside the mesh send back to those ports.
-    pub const NAT_BACK: u32 = 12;
+    pub const SNAT_REPLY: u32 = 12;
     /// For packets from other nodes' allocations that arrive without a tunnel.
     pub const ROUTED: u32 = 13;
     /// Sends a client's ICMP errors about packets from a backend outside the mesh on to that backend.
-    pub const NAT_ERROR: u32 = 14;
+    pub const SNAT_ICMP: u32 = 14;
     /// For ICMP errors that come back to a client through a tunnel.
     pub const REPLY_ICMP: u32 = 15;
     /// For IPv6 frames from clients.
-    pub const SIX: u32 = 16;
+    pub const V6: u32 = 16;
     /// For IPv6 frames that another node sent through a tunnel.
-    pub const SIX_NODE: u32 = 17;
+    pub const V6_TUNNEL: u32 = 17;
     /// [`ADMIT`] for IPv6 flows.
-    pub const SIX_ADMIT: u32 = 18;
+    pub const V6_ADMIT: u32 = 18;
     /// [`DELIVER`] for IPv6 packets.
-    pub const SIX_DELIVER: u32 = 19;
+    pub const V6_DELIVER: u32 = 19;
     /// For ICMPv6 from clients.
-    pub const SIX_ICMP: u32 = 20;
+    pub const V6_ICMP: u32 = 20;
     /// For fragmented IPv6 packets from clients.
-    pub const SIX_FRAGMENT: u32 = 21;
-    /// [`ODD`] for IPv6.
-    pub const SIX_ODD: u32 = 22;
-    /// [`NAT_OUT`] for IPv6 packets.
-    pub const SIX_NAT_OUT: u32 = 23;
-    /// [`NAT_BACK`] for IPv6, and for ICMPv6 errors about what [`SIX_NAT_OUT`] has sent.
-    pub const SIX_NAT_BACK: u32 = 24;
-    /// [`NAT_ERROR`] for IPv6.
-    pub const SIX_NAT_ERROR: u32 = 25;
+    pub const V6_FRAGMENT: u32 = 21;
+    /// [`TUNNEL_ICMP_FRAG`] for IPv6.
+    pub const V6_TUNNEL_ICMP_FRAG: u32 = 22;
+    /// [`SNAT_FORWARD`] for IPv6 packets.
+    pub const V6_SNAT_FORWARD: u32 = 23;
+    /// [`SNAT_REPLY`] for IPv6, and for ICMPv6 errors about what [`V6_SNAT_FORWARD`] has sent.
+    pub const V6_SNAT_REPLY: u32 = 24;
+    /// [`SNAT_ICMP`] for IPv6.
+    pub const V6_SNAT_ICMP: u32 = 25;
     /// The XDP programs that others tail-call, with their indices in [`super::maps::PROGRAMS`].
-    pub const HANDED_ON: [(u32, &str); 26] = [
+    pub const XDP_TAIL_CALLS: [(u32, &str); 26] = [
         (ADMIT, "xdp_admit"),
         (DELIVER, "xdp_deliver"),
         (OPTIONS, "xdp_options"),
         (FRAGMENT, "xdp_fragment"),
         (ICMP, "xdp_icmp"),
-        (ODD, "xdp_odd"),
-        (TELL, "xdp_tell"),
+        (TUNNEL_ICMP_FRAG, "xdp_odd"),
+        (ICMP_ERROR, "xdp_tell"),
         (POLICY, "xdp_policy"),
-        (AGAIN, XDP_UPLINK),
+        (RECIRCULATE, XDP_UPLINK),
         (TAG, "xdp_tag"),
-        (NAT, "xdp_nat"),
-        (NAT_OUT, "xdp_nat_out"),
-        (NAT_BACK, "xdp_nat_back"),
+        (SNAT, "xdp_nat"),
+        (SNAT_FORWARD, "xdp_nat_out"),
+        (SNAT_REPLY, "xdp_nat_back"),
         (ROUTED, "xdp_routed"),
-        (NAT_ERROR, "xdp_nat_error"),
+        (SNAT_ICMP, "xdp_nat_error"),
         (REPLY_ICMP, "xdp_reply_icmp"),
-        (SIX, "xdp_six"),
-        (SIX_NODE, "xdp_six_node"),
-        (SIX_ADMIT, "xdp_six_admit"),
-        (SIX_DELIVER, "xdp_six_deliver"),
-        (SIX_ICMP, "xdp_six_icmp"),
-        (SIX_FRAGMENT, "xdp_six_fragment"),
-        (SIX_ODD, "xdp_six_odd"),
-        (SIX_NAT_OUT, "xdp_six_nat_out"),
-        (SIX_NAT_BACK, "xdp_six_nat_back"),
-        (SIX_NAT_ERROR, "xdp_six_nat_error"),
+        (V6, "xdp_six"),
+        (V6_TUNNEL, "xdp_six_node"),
+        (V6_ADMIT, "xdp_six_admit"),
+        (V6_DELIVER, "xdp_six_deliver"),
+        (V6_ICMP, "xdp_six_icmp"),
+        (V6_FRAGMENT, "xdp_six_fragment"),
+        (V6_TUNNEL_ICMP_FRAG, "xdp_six_odd"),
+        (V6_SNAT_FORWARD, "xdp_six_nat_out"),
+        (V6_SNAT_REPLY, "xdp_six_nat_back"),
+        (V6_SNAT_ICMP, "xdp_six_nat_error"),
     ];
 
     /// [`TC_VETH`] for IPv6 packets.
-    pub const TC_SIX: u32 = 0;
+    pub const TC_V6: u32 = 0;
     /// [`TC_UPLINK`] for IPv6 packets.
-    pub const TC_SIX_UPLINK: u32 = 1;
+    pub const TC_V6_UPLINK: u32 = 1;
     /// For ICMP and fragmented packets.
-    pub const TC_ODD: u32 = 2;
+    pub const TC_ICMP_FRAG: u32 = 2;
     /// Chooses a backend for an allocation's packet to a service.
     pub const TC_SERVICE: u32 = 3;
     /// [`TC_SERVICE`] for IPv6.
-    pub const TC_SIX_SERVICE: u32 = 4;
+    pub const TC_V6_SERVICE: u32 = 4;
     /// Enters an allocation's packet for a local backend into the flow table.
     pub const TC_SERVICE_ADMIT: u32 = 5;
     /// Delivers an allocation's packet to a local backend.
     pub const TC_SERVICE_DELIVER: u32 = 6;
     /// Delivers a reply to a client on this node.
-    pub const TC_INSIDE: u32 = 7;
-    /// [`TC_ODD`] for IPv6.
-    pub const TC_SIX_ODD: u32 = 8;
-    /// [`NAT`] and [`NAT_OUT`] in one, for packets from allocations.
-    pub const TC_NAT: u32 = 9;
+    pub const TC_LOCAL_REPLY: u32 = 7;
+    /// [`TC_ICMP_FRAG`] for IPv6.
+    pub const TC_V6_ICMP_FRAG: u32 = 8;
+    /// [`SNAT`] and [`SNAT_FORWARD`] in one, for packets from allocations.
+    pub const TC_SNAT: u32 = 9;
     /// Tells an allocation or the node's own stack by ICMP that a packet was too big for another node.
-    pub const TC_TELL: u32 = 10;
+    pub const TC_ICMP_ERROR: u32 = 10;
     /// Fragments packets which are too long for the tunnel.
-    pub const TC_CUT: u32 = 11;
+    pub const TC_FRAGMENT: u32 = 11;
     /// Answers DNS queries of allocations.
     pub const TC_DNS: u32 = 12;
     /// [`OPTIONS`] for packets from allocations.
     pub const TC_OPTIONS: u32 = 13;
-    /// Sends an IPv6 packet to a backend outside the mesh, from the port that [`TC_NAT`] found.
-    pub const TC_SIX_NAT: u32 = 14;
+    /// Sends an IPv6 packet to a backend outside the mesh, from the port that [`TC_SNAT`] found.
+    pub const TC_V6_SNAT: u32 = 14;
     /// The TC programs that others tail-call, with their indices in [`super::maps::TC_PROGRAMS`].
-    pub const TC_HANDED_ON: [(u32, &str); 15] = [
-        (TC_SIX, "tc_six"),
-        (TC_SIX_UPLINK, "tc_six_uplink"),
-        (TC_ODD, "tc_odd"),
+    pub const TC_TAIL_CALLS: [(u32, &str); 15] = [
+        (TC_V6, "tc_six"),
+        (TC_V6_UPLINK, "tc_six_uplink"),
+        (TC_ICMP_FRAG, "tc_odd"),
         (TC_SERVICE, "tc_service"),
-        (TC_SIX_SERVICE, "tc_six_service"),
+        (TC_V6_SERVICE, "tc_six_service"),
         (TC_SERVICE_ADMIT, "tc_service_admit"),
         (TC_SERVICE_DELIVER, "tc_service_deliver"),
-        (TC_INSIDE, "tc_inside"),
-        (TC_SIX_ODD, "tc_six_odd"),
-        (TC_NAT, "tc_nat"),
-        (TC_TELL, "tc_tell"),
-        (TC_CUT, "tc_cut"),
+        (TC_LOCAL_REPLY, "tc_inside"),
+        (TC_V6_ICMP_FRAG, "tc_six_odd"),
+        (TC_SNAT, "tc_nat"),
+        (TC_ICMP_ERROR, "tc_tell"),
+        (TC_FRAGMENT, "tc_cut"),
         (TC_DNS, "tc_dns"),
         (TC_OPTIONS, "tc_options"),
-        (TC_SIX_NAT, "tc_six_nat"),
+        (TC_V6_SNAT, "tc_six_nat"),
     ];
 }
 
-pub use layout::{element_of, fields_of, layout_of, meaning_of};
+pub use layout::{element_type, encoding_of, fields_of, layout_hash};

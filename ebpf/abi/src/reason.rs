@@ -62,11 +62,11 @@ reasons! {
     /// No free source port for a flow that collides with another one.
     AliasExhausted = 11, "alias_exhausted", Dropped;
     /// The kernel refused to make room for, or remove, the outer headers.
-    HeadroomRefused = 12, "headroom_refused", Dropped;
+    AdjustRoomFailed = 12, "headroom_refused", Dropped;
     /// The flow table has no place for a new flow: both of its buckets are full of active connections.
-    FlowTableRefused = 13, "flow_table_refused", Dropped;
+    FlowTableFull = 13, "flow_table_refused", Dropped;
     /// A ring points outside its slots, or to a backend that does not exist.
-    RingDamaged = 14, "ring_damaged", Dropped;
+    RingCorrupt = 14, "ring_damaged", Dropped;
 
     /// A VLAN inside another one, or something other than IP in a VLAN.
     Vlan = 15, "vlan_tagged", Passed;
@@ -104,28 +104,28 @@ reasons! {
     /// IPv6 extension headers that are not parsed: a routing header with segments left, or too many headers.
     Ipv6Extensions = 30, "ipv6_extensions", Passed;
     /// Answered with Packet Too Big: the tunnel takes no packet of that size.
-    ToldTooBig = 31, "told_too_big", Answered;
+    IcmpTooBigSent = 31, "told_too_big", Answered;
     /// Answered with Time Exceeded: the hop limit would reach zero.
-    ToldTtlExpired = 32, "told_ttl_expired", Answered;
+    IcmpTtlExpiredSent = 32, "told_ttl_expired", Answered;
 
     /// The service does not allow this client.
-    SourceRefused = 33, "source_refused", Dropped;
+    SourceDenied = 33, "source_refused", Dropped;
     /// An ICMP error about a packet of an unknown flow.
-    StrayError = 34, "stray_icmp_error", Dropped;
+    StrayIcmpError = 34, "stray_icmp_error", Dropped;
     /// The event buffer was full, so the listener missed an event.
     EventLost = 35, "event_lost", Noted;
     /// No free source port on this node for a flow to a backend outside the mesh.
-    OutsidePortsExhausted = 36, "outside_ports_exhausted", Dropped;
+    SnatPortsExhausted = 36, "outside_ports_exhausted", Dropped;
     /// Fragmented in two because it was too long for the tunnel.
-    CutUp = 37, "cut_up_for_tunnel", Noted;
+    FragmentedForTunnel = 37, "cut_up_for_tunnel", Noted;
     /// An allocation used the source address of another allocation or of a node.
-    SourceForged = 38, "source_forged", Dropped;
+    SourceSpoofed = 38, "source_forged", Dropped;
     /// No intention lets the allocation connect to the service.
-    IntentionRefused = 39, "intention_refused", Answered;
+    IntentionDenied = 39, "intention_refused", Answered;
     /// A DNS query that the kernel answered.
     DnsAnswered = 40, "dns_answered", Noted;
     /// A DNS query that the kernel left to the resolver's process.
     DnsPassed = 41, "dns_passed", Noted;
     /// A reply from a backend outside the mesh whose IPv6 client is no longer known. The client's next packet changes that.
-    OutsideClientForgotten = 42, "outside_client_forgotten", Dropped;
+    SnatClientUnknown = 42, "outside_client_forgotten", Dropped;
 }

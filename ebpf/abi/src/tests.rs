@@ -11,12 +11,12 @@ fn network_order_is_kept_in_memory() {
 fn a_twin_is_found_by_the_address_beside_it() {
     let prefix = Ip6::from("fd12:3456:789a::".parse::<core::net::Ipv6Addr>().unwrap());
     let vip = Be32::from_bytes([10, 43, 0, 1]);
-    let twin = prefix.twin_of(vip);
-    assert_eq!(core::net::Ipv6Addr::from(twin), "fd12:3456:789a::a2b:1".parse::<core::net::Ipv6Addr>().unwrap());
-    assert_eq!((twin.last(), twin.is_kin(prefix)), (vip, true));
+    let mapped = prefix.map_ipv4(vip);
+    assert_eq!(core::net::Ipv6Addr::from(mapped), "fd12:3456:789a::a2b:1".parse::<core::net::Ipv6Addr>().unwrap());
+    assert_eq!((mapped.embedded_ipv4(), mapped.has_same_prefix(prefix)), (vip, true));
     let other = Ip6::from("fd12:3456:789a::1:a2b:1".parse::<core::net::Ipv6Addr>().unwrap());
-    assert!(!other.is_kin(prefix) && other.last() == vip);
-    assert_eq!(Ip6::from_bytes(twin.to_bytes()), twin);
+    assert!(!other.has_same_prefix(prefix) && other.embedded_ipv4() == vip);
+    assert_eq!(Ip6::from_bytes(mapped.to_bytes()), mapped);
 }
 
 #[test]
@@ -24,13 +24,13 @@ fn sizes_are_what_the_cost_table_was_measured_with() {
     assert_eq!(size_of::<VipKey>(), 8);
     assert_eq!(size_of::<VipValue>(), 8);
     assert_eq!(size_of::<Backend>(), 16);
-    assert_eq!(size_of::<Bucket>(), 64);
+    assert_eq!(size_of::<CacheBucket>(), 64);
     assert_eq!(size_of::<VipBucket>(), 64);
-    assert_eq!(core::mem::offset_of!(Uplink, inlet), 64, "what packets usually ask for is one cache line");
-    const { assert!(maps::BACKENDS_MAX <= Remembered::BACKEND + 1, "a way holds 20 bits of a backend's id") };
+    assert_eq!(core::mem::offset_of!(Uplink, host_veth), 64, "what packets usually ask for is one cache line");
+    const { assert!(maps::BACKENDS_MAX <= CachedBackend::BACKEND + 1, "a way holds 20 bits of a backend's id") };
     assert!(maps::FLOW_BUCKETS.is_power_of_two() && maps::ENTRY_BUCKETS.is_power_of_two());
-    assert!(maps::ALIAS_HINTS_MAX.is_power_of_two() && maps::NEAR_ENDPOINTS_MAX == 256);
-    assert!(maps::NEAR_NODES_MAX.is_power_of_two() && maps::NEXT_HOPS_MAX.is_power_of_two());
+    assert!(maps::ALIAS_HINTS_MAX.is_power_of_two() && maps::ENDPOINT_CACHE_MAX == 256);
+    assert!(maps::NODE_CACHE_MAX.is_power_of_two() && maps::NEXT_HOPS_MAX.is_power_of_two());
     assert_eq!(size_of::<FlowBucket>(), 128, "two cache lines");
     assert_eq!(core::mem::offset_of!(FlowBucket, dialled), 64, "what is searched fits the first one");
     assert_eq!(core::mem::offset_of!(FlowBucket, pad), 120);
@@ -40,8 +40,8 @@ fn sizes_are_what_the_cost_table_was_measured_with() {
 fn a_connected_sockets_storage_names_its_backend_beside_the_next_place() {
     let mut peers = Peers { next: 3, ..Peers::default() };
     for id in [maps::BACKENDS_MAX - 1, 7] {
-        peers.lead_to(id);
-        assert_eq!((peers.led_to(), peers.next & 3), (id, 3));
+        peers.set_backend_id(id);
+        assert_eq!((peers.backend_id(), peers.next & 3), (id, 3));
     }
 }
 
@@ -135,9 +135,12 @@ fn a_frontend_and_a_choice_are_the_same_as_words() {
     assert_eq!(VipKey::from_word(key.word()), key);
     let value = VipValue { frontend: 0xfffe, flags: VIP_EDGE, ring: 0x0102_0304 };
     assert_eq!(VipValue::from_word(value.word()), value);
-    let held = Remembered::new(0xf_fffe, Be16::new(8080), Stamp::new(77, FLOW_USED));
-    assert_eq!((held.backend(), held.port(), held.stamp()), (0xf_fffe, Be16::new(8080), Stamp::new(77, FLOW_USED)));
-    assert_eq!(Remembered::from_word(held.word()), held);
+    let cached = CachedBackend::new(0xf_fffe, Be16::new(8080), Stamp::new(77, FLOW_USED));
+    assert_eq!(
+        (cached.backend(), cached.port(), cached.stamp()),
+        (0xf_fffe, Be16::new(8080), Stamp::new(77, FLOW_USED))
+    );
+    assert_eq!(CachedBackend::from_word(cached.word()), cached);
 }
 
 #[test]

@@ -83,7 +83,7 @@ pub(crate) fn of_tcp(src: Be32, dst: Be32, header: &[u8; 20]) -> Be16 {
 /// The checksum of an IPv6 packet's payload whose checksum field is zero (RFC 8200, section 8.1). `body` is
 /// the first part of the payload; `more` is the sum of the rest, plus the length of the rest.
 #[inline(always)]
-pub(crate) fn of_six<const N: usize>(src: Ip6, dst: Ip6, proto: u8, body: &[u8; N], more: u32) -> Be16 {
+pub(crate) fn of_ipv6<const N: usize>(src: Ip6, dst: Ip6, proto: u8, body: &[u8; N], more: u32) -> Be16 {
     let ends = words(src.high) + words(src.low) + words(dst.high) + words(dst.low);
     let length = Be16::new(N as u16).raw() as u32;
     Be16::from_raw(!folded(ends + length + Be16::new(proto as u16).raw() as u32 + more + sum(body)))

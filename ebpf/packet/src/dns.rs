@@ -11,7 +11,9 @@
 
 use core::hint::black_box;
 
-use abi::{Be16, Be32, DNS_ADDRESSES_MAX, DNS_IPV4, DNS_IPV6, DNS_NAME_MAX, DnsAnswer, DnsName, DnsZone, Ip6, hidden};
+use abi::{
+    Be16, Be32, DNS_ADDRESSES_MAX, DNS_IPV4, DNS_IPV6, DNS_NAME_MAX, DnsAnswer, DnsName, DnsZone, Ip6, barrier_var,
+};
 
 use crate::{
     Bytes, Checksum, IPV4, Ipv4, L3, UDP,
@@ -47,7 +49,7 @@ const ONE_QUESTION: u64 = 1 << 48;
 /// A pointer to the question's name, in place of a record's (RFC 1035, section 4.1.4).
 const SAME_NAME: u16 = 0xc00c;
 const RECORD: usize = 16;
-const RECORD_SIX: usize = 28;
+const RECORD_AAAA: usize = 28;
 const SOA: usize = 50;
 /// Where pointers to the zone's name are in the SOA record: its own name, the server's and the mailbox's.
 const SOA_NAMES: [usize; 3] = [0, 15, 28];
@@ -80,8 +82,8 @@ impl Query {
         // The length of the name follows from the packet's. It is the same for all turns of a loop over the name, so
         // that the verifier need not follow each. It is hidden from the compiler, which would check another register
         // than it uses.
-        let behind = if has_edns { KIND + EDNS } else { KIND };
-        let len = black_box((L3 + ip.total_len as usize).wrapping_sub(NAME + behind));
+        let trailer = if has_edns { KIND + EDNS } else { KIND };
+        let len = black_box((L3 + ip.total_len as usize).wrapping_sub(NAME + trailer));
         if len > DNS_NAME_MAX {
             return None;
         }
@@ -105,15 +107,15 @@ impl Query {
     /// How much longer than the query the response is.
     #[inline(always)]
     pub fn growth(&self, answer: &DnsAnswer) -> usize {
-        match (self.is_filled(answer), self.family) {
+        match (self.has_records(answer), self.family) {
             (false, _) => SOA,
             (true, DNS_IPV4) => answer.count as usize * RECORD,
-            (true, _) => answer.count as usize * RECORD_SIX,
+            (true, _) => answer.count as usize * RECORD_AAAA,
         }
     }
 
     #[inline(always)]
-    fn is_filled(&self, answer: &DnsAnswer) -> bool {
+    fn has_records(&self, answer: &DnsAnswer) -> bool {
         answer.families & self.family != 0
     }
 
@@ -130,23 +132,29 @@ impl Query {
     ) -> Option<()> {
         let growth = self.growth(answer);
         let edns = if self.has_edns { self.move_edns(frame, growth)? } else { 0 };
-        let (records, found) = match (self.is_filled(answer), self.family) {
+        let (records, found) = match (self.has_records(answer), self.family) {
             (false, _) => (put_soa(frame, self.end, answer, zone)?, 0),
             (true, DNS_IPV4) => {
                 let put = |frame: &mut B, at, address: Be32| {
                     frame.put(at, address.to_bytes())?;
                     Some(Checksum::unchanged().replace32(Be32::default(), address).sum())
                 };
-                (put_records(frame, self.end, answer, first, Start::new(IN_A, answer.ttl, 4), put)?, answer.count)
+                (
+                    put_records(frame, self.end, answer, first, RecordHeader::new(IN_A, answer.ttl, 4), put)?,
+                    answer.count,
+                )
             }
             (true, _) => {
                 let put = |frame: &mut B, at, address| {
-                    let Ip6 { high, low } = zone.twins.twin_of(address);
+                    let Ip6 { high, low } = zone.ipv6_prefix.map_ipv4(address);
                     frame.put(at, high.to_ne_bytes())?;
                     frame.put(at + 8, low.to_ne_bytes())?;
                     Some(words(high) + words(low))
                 };
-                (put_records(frame, self.end, answer, first, Start::new(IN_AAAA, answer.ttl, 16), put)?, answer.count)
+                (
+                    put_records(frame, self.end, answer, first, RecordHeader::new(IN_AAAA, answer.ttl, 16), put)?,
+                    answer.count,
+                )
             }
         };
         // Words that start at an odd byte count with their bytes swapped (RFC 1071, section 2 (B)).
@@ -190,14 +198,14 @@ impl Query {
     #[inline(always)]
     fn move_edns<B: Bytes + ?Sized>(&self, frame: &mut B, growth: usize) -> Option<u32> {
         let [_, _, _, high, low, _, _, flags @ .., _, _] = frame.get::<EDNS>(self.end)?;
-        let asked = u16::from_be_bytes([high, low]);
-        let size = asked.clamp(512, 4_096);
+        let requested = u16::from_be_bytes([high, low]);
+        let size = requested.clamp(512, 4_096);
         let at = self.end + growth;
         frame.put(at, [0, 0, EDNS_KIND as u8])?;
         frame.put(at + 3, size.to_be_bytes())?;
         frame.put(at + 5, [0; 6])?;
         let change = Checksum::unchanged()
-            .replace16(Be16::new(asked), Be16::new(size))
+            .replace16(Be16::new(requested), Be16::new(size))
             .replace16(Be16::from_bytes(flags), Be16::default());
         // Both words start at odd bytes of the record.
         Some(folded(change.sum()).swap_bytes() as u32)
@@ -209,12 +217,12 @@ impl Query {
 fn name<B: Bytes + ?Sized>(frame: &B, len: usize) -> Option<DnsName> {
     let mut name = DnsName::default();
     // Hidden, so that the compiler leaves the other bound to the verifier, too.
-    let words = hidden(len.div_ceil(4) as u32) as usize;
+    let words = barrier_var(len.div_ceil(4) as u32) as usize;
     let mut i = 0;
     while i < DNS_NAME_MAX / 4 && i < words {
         let bits = (len - 4 * i) * 8;
-        let behind = if bits < 32 { u32::MAX << bits } else { 0 };
-        name.words[i] = lower(u32::from_le_bytes(frame.get(NAME + 4 * i)?) & !behind).to_le();
+        let trailer = if bits < 32 { u32::MAX << bits } else { 0 };
+        name.words[i] = lower(u32::from_le_bytes(frame.get(NAME + 4 * i)?) & !trailer).to_le();
         i += 1;
     }
     Some(name)
@@ -238,13 +246,13 @@ fn is_plain(edns: [u8; EDNS]) -> bool {
 }
 
 /// What a name's records have in common: everything before their address, in memory order.
-struct Start {
+struct RecordHeader {
     first: u64,
     second: u32,
     len: usize,
 }
 
-impl Start {
+impl RecordHeader {
     // Put together in registers: the verifier refuses unaligned fields on the stack.
     #[inline(always)]
     const fn new(kind: u32, ttl: Be32, len: usize) -> Self {
@@ -261,7 +269,7 @@ fn put_records<B: Bytes + ?Sized>(
     at: usize,
     answer: &DnsAnswer,
     first: u32,
-    start: Start,
+    start: RecordHeader,
     put: impl Fn(&mut B, usize, Be32) -> Option<u32>,
 ) -> Option<u32> {
     let (mut sum, mut next, mut i) = (0, first as usize, 0);

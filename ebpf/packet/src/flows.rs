@@ -11,8 +11,8 @@
 //! evicted only when it has ended, or was idle for longer than the limits below.
 
 use abi::{
-    Be16, Be32, FLOW_CONFIRMED, FLOW_ENDED, FLOW_FIN_FORWARD, FLOW_FIN_REPLY, FLOW_REPLIED, FLOW_RST, FLOW_UDP,
-    FLOW_USED, Flow, FlowBucket, FlowKey, PROTO_TCP, PROTO_UDP, Remembered, Stamp, hidden, hidden_word,
+    Be16, Be32, CachedBackend, FLOW_CONFIRMED, FLOW_ENDED, FLOW_FIN_FORWARD, FLOW_FIN_REPLY, FLOW_REPLIED, FLOW_RST,
+    FLOW_UDP, FLOW_USED, Flow, FlowBucket, FlowKey, PROTO_TCP, PROTO_UDP, Stamp, barrier_var, barrier_var_u64,
 };
 
 use crate::{FlowHash, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
@@ -45,7 +45,7 @@ const ENTRY_UDP_IDLE: u32 = 120;
 /// can have the socket's place, but shorter than the id of a backend that is gone stays unused.
 const SOCKET_IDLE: u32 = 2_400;
 /// How long a draining backend may owe a socket an answer: 3 s. Resolvers ask again after five.
-const ANSWER: u16 = 12;
+const REPLY_TIMEOUT: u16 = 12;
 /// How long the entry remembers its choice for an idle TCP connection, as a shift of [`ENTRY_UDP_IDLE`]: two
 /// hours, after which kernels send keepalives.
 const ENTRY_IDLE_BITS: u32 = 8;
@@ -58,7 +58,7 @@ pub const fn hash(key: &FlowKey) -> FlowHash {
 
 /// Whether the place with this content holds the flow.
 #[inline(always)]
-pub const fn is(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> bool {
+pub const fn matches(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> bool {
     difference(key, ends, backend, stamp) == 0
 }
 
@@ -75,22 +75,22 @@ const fn difference(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> u6
 /// The flow's place in a bucket that no CPU is writing, or [`NONE`].
 #[inline(always)]
 pub fn find(bucket: &FlowBucket, key: &FlowKey) -> usize {
-    let mut places = 0;
+    let mut matches_mask = 0;
     let mut way = 0;
     while way < WAYS {
         let difference = difference(key, bucket.ends[way], bucket.backend[way], Stamp::from_word(bucket.stamps[way]));
-        places |= is_zero(difference) << way;
+        matches_mask |= is_zero(difference) << way;
         way += 1;
     }
-    let low = (places >> 1 | places >> 3) & 1;
-    let high = (places >> 2 | places >> 3) & 1;
-    let none = is_zero(places as u64) * NONE;
+    let low = (matches_mask >> 1 | matches_mask >> 3) & 1;
+    let high = (matches_mask >> 2 | matches_mask >> 3) & 1;
+    let none = is_zero(matches_mask as u64) * NONE;
     low | high << 1 | none
 }
 
 #[inline(always)]
 fn is_zero(n: u64) -> usize {
-    (hidden_word((n | hidden_word(n.wrapping_neg())) >> 63) ^ 1) as usize
+    (barrier_var_u64((n | barrier_var_u64(n.wrapping_neg())) >> 63) ^ 1) as usize
 }
 
 /// The flow at a place, from the fields that the bucket stores.
@@ -102,11 +102,11 @@ pub const fn flow(stamp: Stamp, dialled: Be32, entry: Be32, [dialled_port, origi
 /// The place that a new flow may take: a free one, else that of the flow to evict. [`NONE`] if all flows are
 /// in use.
 #[inline(always)]
-pub fn spare(bucket: &FlowBucket, now: u32) -> usize {
+pub fn eviction_victim(bucket: &FlowBucket, now: u32) -> usize {
     let mut best = 0;
     let mut way = 0;
     while way < WAYS {
-        best = larger(best, rank(Stamp::from_word(bucket.stamps[way]), now) << 2 | way as u32);
+        best = max(best, rank(Stamp::from_word(bucket.stamps[way]), now) << 2 | way as u32);
         way += 1;
     }
     let none = is_zero((best >> 2) as u64);
@@ -121,12 +121,14 @@ pub fn rank(stamp: Stamp, now: u32) -> u32 {
     let (idle, state) = (stamp.idle(now), stamp.state() as u32);
     let free = bit(state, FLOW_USED) ^ 1;
     let closed =
-        (bit(state, FLOW_RST) | bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY)) & over(idle, CLOSED);
+        (bit(state, FLOW_RST) | bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY)) & greater_than(idle, CLOSED);
     let unconfirmed = bit(state, FLOW_CONFIRMED) ^ 1;
-    let class =
-        free << 3 | (closed & !free) << 2 | (unconfirmed & !free) << 1 | over(idle, idle_max(state)) & !unconfirmed;
-    let gives = (class | class >> 1 | class >> 2 | class >> 3) & 1;
-    (class << 24) | (idle * gives)
+    let class = free << 3
+        | (closed & !free) << 2
+        | (unconfirmed & !free) << 1
+        | greater_than(idle, idle_max(state)) & !unconfirmed;
+    let evictable = (class | class >> 1 | class >> 2 | class >> 3) & 1;
+    (class << 24) | (idle * evictable)
 }
 
 /// One bit of the state, as a number.
@@ -137,14 +139,14 @@ const fn bit(state: u32, mask: u8) -> u32 {
 
 /// One if `a > b`, else zero. Both must be below 2^31.
 #[inline(always)]
-fn over(a: u32, b: u32) -> u32 {
-    hidden(b.wrapping_sub(a)) >> 31
+fn greater_than(a: u32, b: u32) -> u32 {
+    barrier_var(b.wrapping_sub(a)) >> 31
 }
 
 /// The larger of two numbers below 2^31.
 #[inline(always)]
-fn larger(a: u32, b: u32) -> u32 {
-    a ^ (a ^ b) & over(b, a).wrapping_neg()
+fn max(a: u32, b: u32) -> u32 {
+    a ^ (a ^ b) & greater_than(b, a).wrapping_neg()
 }
 
 /// Whether the flow still needs its key, so that another one which looks the same to the backend must not
@@ -153,8 +155,9 @@ fn larger(a: u32, b: u32) -> u32 {
 pub fn is_live(stamp: Stamp, now: u32) -> bool {
     let (idle, state) = (stamp.idle(now), stamp.state() as u32);
     let both_fins = bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY);
-    let unconfirmed = (bit(state, FLOW_CONFIRMED) ^ 1) & over(idle, HALF_OPEN);
-    bit(state, FLOW_RST) | both_fins & over(idle, CLOSED) | over(idle, idle_max(state)) | unconfirmed == 0
+    let unconfirmed = (bit(state, FLOW_CONFIRMED) ^ 1) & greater_than(idle, HALF_OPEN);
+    bit(state, FLOW_RST) | both_fins & greater_than(idle, CLOSED) | greater_than(idle, idle_max(state)) | unconfirmed
+        == 0
 }
 
 /// Whether the server may still remember a connection that both ends have closed, and refuse a new one from
@@ -163,13 +166,13 @@ pub fn is_live(stamp: Stamp, now: u32) -> bool {
 pub fn is_in_time_wait(stamp: Stamp, now: u32) -> bool {
     let state = stamp.state() as u32;
     let closed = bit(state, FLOW_FIN_FORWARD) & bit(state, FLOW_FIN_REPLY) & (bit(state, FLOW_RST) ^ 1);
-    closed & (over(stamp.idle(now), TIME_WAIT) ^ 1) != 0
+    closed & (greater_than(stamp.idle(now), TIME_WAIT) ^ 1) != 0
 }
 
 /// Whether the flow has been unconfirmed for so long that it is evicted where source ports are scarce.
 #[inline(always)]
 pub fn is_unconfirmed(stamp: Stamp, now: u32) -> bool {
-    (bit(stamp.state() as u32, FLOW_CONFIRMED) ^ 1) & over(stamp.idle(now), UNCONFIRMED) != 0
+    (bit(stamp.state() as u32, FLOW_CONFIRMED) ^ 1) & greater_than(stamp.idle(now), UNCONFIRMED) != 0
 }
 
 #[inline(always)]
@@ -181,18 +184,18 @@ const fn idle_max(state: u32) -> u32 {
 
 /// The state of a new flow after its first packet from the client.
 #[inline(always)]
-pub const fn opened(l4: &Transport) -> u8 {
-    FLOW_USED | (!l4.is_tcp() as u8 * FLOW_UDP) | ending(l4, FLOW_FIN_FORWARD)
+pub const fn initial_state(l4: &Transport) -> u8 {
+    FLOW_USED | (!l4.is_tcp() as u8 * FLOW_UDP) | closing_flags(l4, FLOW_FIN_FORWARD)
 }
 
 /// The state after a packet from the client. A SYN restarts a flow that has ended and is ignored otherwise,
 /// as it may be forged.
 #[inline(always)]
-pub const fn forwarded(state: u8, l4: &Transport) -> u8 {
+pub const fn after_client_packet(state: u8, l4: &Transport) -> u8 {
     let opens = (l4.flags >> 1 & 1) & (l4.flags >> 4 & 1 ^ 1);
     let ended = (state | state >> 1 | state >> 2) & 1;
     let confirmed = (state >> FLOW_REPLIED.trailing_zeros() & 1) * FLOW_CONFIRMED;
-    let more = (confirmed | ending(l4, FLOW_FIN_FORWARD)) * (opens ^ 1);
+    let more = (confirmed | closing_flags(l4, FLOW_FIN_FORWARD)) * (opens ^ 1);
     // A restarted flow keeps only "in use" and its protocol.
     let kept = state & !((opens & ended) * !(FLOW_USED | FLOW_UDP));
     kept | more
@@ -200,19 +203,19 @@ pub const fn forwarded(state: u8, l4: &Transport) -> u8 {
 
 /// The state after a packet from the backend.
 #[inline(always)]
-pub const fn replied(state: u8, l4: &Transport) -> u8 {
-    state | FLOW_REPLIED | ending(l4, FLOW_FIN_REPLY)
+pub const fn after_backend_packet(state: u8, l4: &Transport) -> u8 {
+    state | FLOW_REPLIED | closing_flags(l4, FLOW_FIN_REPLY)
 }
 
 #[inline(always)]
-const fn ending(l4: &Transport, fin: u8) -> u8 {
+const fn closing_flags(l4: &Transport, fin: u8) -> u8 {
     const { assert!(TCP_FIN == 1 && TCP_RST == FLOW_RST && TCP_SYN == 2 && TCP_ACK == 16) };
     ((l4.flags & TCP_FIN) * fin) | (l4.flags & TCP_RST)
 }
 
 /// The state of an entry's choice after the client's packet that it was made for.
 #[inline(always)]
-pub const fn chosen(l4: &Transport) -> u8 {
+pub const fn initial_cache_state(l4: &Transport) -> u8 {
     // The lowest bit of the protocol number tells UDP from TCP without a branch.
     const { assert!(PROTO_UDP & 1 == 1 && PROTO_TCP & 1 == 0 && TCP_FIN == 1) };
     let udp = (l4.proto & 1) << FLOW_UDP.trailing_zeros();
@@ -222,33 +225,33 @@ pub const fn chosen(l4: &Transport) -> u8 {
 
 /// The state of an entry's choice after one more packet of the flow.
 #[inline(always)]
-pub const fn recalled(state: u8, l4: &Transport) -> u8 {
-    state & FLOW_ENDED | FLOW_CONFIRMED | chosen(l4)
+pub const fn next_cache_state(state: u8, l4: &Transport) -> u8 {
+    state & FLOW_ENDED | FLOW_CONFIRMED | initial_cache_state(l4)
 }
 
 /// The place for a flow's choice in one bucket of the entry's cache: the flow's own, else a free one or that
 /// of the choice to evict. None: try the flow's other bucket; if that is full, too, the ring decides for each
 /// packet until there is room.
 #[inline(always)]
-pub fn place_of_choice(keys: &[u64; WAYS], held: &[Remembered; WAYS], key: u64, now: u32) -> Option<usize> {
+pub fn cache_way_for(keys: &[u64; WAYS], values: &[CachedBackend; WAYS], key: u64, now: u32) -> Option<usize> {
     let (mut own, mut best) = (NONE, 0);
     let mut way = 0;
     while way < WAYS {
-        let (state, idle) = (held[way].stamp().state(), held[way].stamp().idle(now));
-        best = larger(best, (class(state as u32, idle) << 26) | (idle << 2) | way as u32);
+        let (state, idle) = (values[way].stamp().state(), values[way].stamp().idle(now));
+        best = max(best, (class(state as u32, idle) << 26) | (idle << 2) | way as u32);
         let mine = is_zero(keys[way] ^ key).wrapping_neg();
         own = own & !mine | way & mine;
         way += 1;
     }
     if own != NONE {
-        return Some(hidden(own as u32) as usize & 3);
+        return Some(barrier_var(own as u32) as usize & 3);
     }
     (best >> 26 != 0).then_some((best & 3) as usize)
 }
 
 /// Eviction class of a choice, highest first; zero: not to be evicted.
 #[inline(always)]
-pub fn class_of_choice(stamp: Stamp, now: u32) -> u32 {
+pub fn cache_eviction_class(stamp: Stamp, now: u32) -> u32 {
     class(stamp.state() as u32, stamp.idle(now))
 }
 
@@ -258,14 +261,14 @@ pub fn class_of_choice(stamp: Stamp, now: u32) -> u32 {
 fn class(state: u32, idle: u32) -> u32 {
     let (free, unconfirmed) = (bit(state, FLOW_USED) ^ 1, bit(state, FLOW_CONFIRMED) ^ 1);
     // A client acknowledges what the backend still sends, so such a flow is not idle.
-    let ended = bit(state, FLOW_ENDED) & over(idle, CLOSED);
+    let ended = bit(state, FLOW_ENDED) & greater_than(idle, CLOSED);
     let idle_max = (ENTRY_UDP_IDLE << ENTRY_IDLE_BITS) >> (bit(state, FLOW_UDP) * ENTRY_IDLE_BITS);
-    free << 3 | ended << 2 | unconfirmed << 1 | over(idle, idle_max)
+    free << 3 | ended << 2 | unconfirmed << 1 | greater_than(idle, idle_max)
 }
 
 /// Whether one of the keys is the flow's.
 #[inline(always)]
-pub fn is_among(keys: &[u64; WAYS], key: u64) -> bool {
+pub fn contains_key(keys: &[u64; WAYS], key: u64) -> bool {
     let (mut found, mut way) = (0, 0);
     while way < WAYS {
         found |= is_zero(keys[way] ^ key);
@@ -276,19 +279,19 @@ pub fn is_among(keys: &[u64; WAYS], key: u64) -> bool {
 
 /// A stamp that makes a UDP flow choose a backend anew with its next packet.
 #[inline(always)]
-pub const fn stale_choice(now: u32) -> Stamp {
+pub const fn expired_stamp(now: u32) -> Stamp {
     Stamp::new(now.wrapping_sub(ENTRY_UDP_IDLE + 1), FLOW_USED | FLOW_UDP)
 }
 
 /// Whether a UDP flow was idle for so long that it chooses a backend anew.
 #[inline(always)]
-pub const fn is_stale_choice(stamp: Stamp, now: u32) -> bool {
+pub const fn is_expired_udp(stamp: Stamp, now: u32) -> bool {
     stamp.idle(now) > ENTRY_UDP_IDLE
 }
 
 /// Whether a socket was silent for so long that its next datagram chooses a backend anew.
 #[inline(always)]
-pub const fn is_stale_for_socket(stamp: Stamp, now: u32) -> bool {
+pub const fn is_expired_socket(stamp: Stamp, now: u32) -> bool {
     stamp.idle(now) > SOCKET_IDLE
 }
 
@@ -303,5 +306,5 @@ pub const fn waiting_since(now: u32) -> Be16 {
 /// then seems to wait for another three seconds.
 #[inline(always)]
 pub const fn is_unanswered(since: Be16, now: u32) -> bool {
-    !since.is_zero() && waiting_since(now).raw().wrapping_sub(since.raw()) > ANSWER
+    !since.is_zero() && waiting_since(now).raw().wrapping_sub(since.raw()) > REPLY_TIMEOUT
 }

@@ -1,6 +1,6 @@
 //! The flow hash that selects a backend.
 
-use abi::{Be16, Be32, Way};
+use abi::{Be16, Be32, CacheEntry};
 
 /// A hash over the client's address and port, and the address and port that it dialled.
 ///
@@ -13,7 +13,7 @@ pub struct FlowHash(u64);
 impl FlowHash {
     #[inline(always)]
     pub const fn of(client: Be32, client_port: Be16, dialled: Be32, dialled_port: Be16) -> Self {
-        let key = Way::key_of(client, client_port, dialled_port.get());
+        let key = CacheEntry::key_of(client, client_port, dialled_port.get());
         let mixed = key ^ (dialled.get() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mixed = (mixed ^ mixed >> 33).wrapping_mul(0xff51_afd7_ed55_8ccd);
         let mixed = (mixed ^ mixed >> 33).wrapping_mul(0xc4ce_b9fe_1a85_ec53);

@@ -89,19 +89,19 @@ impl Ipv4 {
     /// `pieces` are the flag and offset bits that must be zero in the high byte of the fragment field; its low
     /// byte must be zero.
     #[inline(always)]
-    fn parse_plain<B: Bytes + ?Sized>(frame: &B, at: usize, pieces: u8) -> Result<Self, Skip> {
+    fn parse_plain<B: Bytes + ?Sized>(frame: &B, at: usize, fragment_mask: u8) -> Result<Self, Skip> {
         let h = frame.get::<IPV4>(at).ok_or(Skip::Truncated)?;
-        if h[0] != 0x45 || h[6] & pieces | h[7] != 0 {
-            return Err(Self::odd(frame, at, h[0]));
+        if h[0] != 0x45 || h[6] & fragment_mask | h[7] != 0 {
+            return Err(Self::skip_reason(frame, at, h[0]));
         }
         let header = Self::of(&h);
-        let whole = header.total_len as usize >= IPV4 && frame.holds(at + header.total_len as usize);
-        if whole { Ok(header) } else { Err(Skip::Truncated) }
+        let is_complete = header.total_len as usize >= IPV4 && frame.holds(at + header.total_len as usize);
+        if is_complete { Ok(header) } else { Err(Skip::Truncated) }
     }
 
     /// Why a header is not one that [`Self::parse`] accepts.
     #[inline(always)]
-    fn odd<B: Bytes + ?Sized>(frame: &B, at: usize, version: u8) -> Skip {
+    fn skip_reason<B: Bytes + ?Sized>(frame: &B, at: usize, version: u8) -> Skip {
         match Self::parse_any(frame, at) {
             Err(skip) => skip,
             Ok(_) if version == 0x45 => Skip::Fragment,
@@ -189,7 +189,7 @@ impl Transport {
 
     /// Whether the packet is a SYN that opens a connection: it gets a new backend, whatever is remembered.
     #[inline(always)]
-    pub const fn opens(&self) -> bool {
+    pub const fn is_syn(&self) -> bool {
         self.flags & (TCP_SYN | TCP_ACK) == TCP_SYN
     }
 

@@ -16,7 +16,7 @@
 #[cfg(test)]
 mod tests;
 
-use abi::hidden_word;
+use abi::barrier_var_u64;
 use abi::http::{Connection, PHASE_ANSWERED, PHASE_UPGRADED, PHASE_WAITING};
 
 /// Bytes that the scan reads at once. A `Date` line fits.
@@ -130,7 +130,7 @@ pub fn closing(payload: &impl Payload) -> Closing {
     let (mut offset, mut mid_line, mut date_at, mut needs_http_11, mut is_complete) = (0, 1, 0, 0, false);
     for _ in 0..STEPS_MAX {
         let Some(window) = payload.window(offset as u32) else { break };
-        let differs = |pattern: Pattern| hidden_word(pattern.difference(&window) | mid_line);
+        let differs = |pattern: Pattern| barrier_var_u64(pattern.difference(&window) | mid_line);
         if differs(const { Pattern::caseless(b"connection: keep-alive\r\n") }) == 0 {
             return Closing::By(Patch { offset: offset as u32, from: 0, len: KEEP_ALIVE_LEN });
         }
@@ -139,17 +139,17 @@ pub fn closing(payload: &impl Payload) -> Closing {
         }
         let len = bytes_before_newline(&window);
         // An empty line, with or without a carriage return.
-        if hidden_word(len >> 1 | mid_line) == 0 {
+        if barrier_var_u64(len >> 1 | mid_line) == 0 {
             is_complete = true;
             break;
         }
         let date = differs(const { Pattern::caseless(b"date: ????????????????????????? gmt\r\n") });
         let is_date = is_zero(date | (len ^ (DATE_LEN as u64 + 1)));
-        date_at = hidden_word(date_at * (is_date ^ 1) + offset * is_date);
+        date_at = barrier_var_u64(date_at * (is_date ^ 1) + offset * is_date);
         needs_http_11 |= is_zero(differs(const { Pattern::caseless(b"transfer-encoding:") }));
         needs_http_11 |= is_zero(differs(const { Pattern::caseless(b"connection:") }));
         mid_line = is_zero(len ^ WINDOW as u64);
-        offset = hidden_word(offset + len + (mid_line ^ 1));
+        offset = barrier_var_u64(offset + len + (mid_line ^ 1));
     }
     let may_downgrade = is_complete && needs_http_11 == 0;
     let is_http_10 = payload.window(0).is_some_and(|line| const { Pattern::exact(b"HTTP/1.0") }.difference(&line) == 0);
@@ -190,7 +190,7 @@ fn is_before(earlier: u32, later: u32) -> bool {
 /// 1 if the value is zero, and 0 otherwise.
 #[inline(always)]
 fn is_zero(value: u64) -> u64 {
-    hidden_word((hidden_word(value.wrapping_neg()) | value) >> 63) ^ 1
+    barrier_var_u64((barrier_var_u64(value.wrapping_neg()) | value) >> 63) ^ 1
 }
 
 /// [`WINDOW`] if there is no newline.
@@ -202,10 +202,10 @@ fn bytes_before_newline(window: &[u64; WORDS]) -> u64 {
         let other = word ^ (ONES * b'\n' as u64);
         // The lowest set bit is the high bit of the first newline.
         let newlines = other.wrapping_sub(ONES) & !other & (ONES << 7);
-        let before = hidden_word(newlines.wrapping_sub(1)) & !newlines;
-        let bytes = hidden_word((before >> 7 & ONES).wrapping_mul(ONES) >> 56);
+        let before = barrier_var_u64(newlines.wrapping_sub(1)) & !newlines;
+        let bytes = barrier_var_u64((before >> 7 & ONES).wrapping_mul(ONES) >> 56);
         count += bytes * is_searching;
-        is_searching = hidden_word(is_searching & bytes >> 3);
+        is_searching = barrier_var_u64(is_searching & bytes >> 3);
     }
     count
 }

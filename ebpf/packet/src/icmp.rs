@@ -11,9 +11,9 @@ use crate::{
 
 /// Length of an ICMP header.
 pub const ICMP: usize = 8;
-/// Bytes that [`tell`] needs in front of the frame, so that the packet is already where the error quotes it.
-pub const ERROR_ROOM: usize = IPV4 + ICMP;
-/// Length of the frame that [`tell`] makes; the caller cuts off what is behind it.
+/// Bytes that [`make_error`] needs in front of the frame, so that the packet is already where the error quotes it.
+pub const ERROR_HEADROOM: usize = IPV4 + ICMP;
+/// Length of the frame that [`make_error`] makes; the caller cuts off what is behind it.
 pub const ERROR_LEN: usize = ETHERNET + IPV4 + ICMP + QUOTE;
 /// The port under which [`abi::maps::VIPS`] lists addresses whose echo requests are answered.
 pub const ECHO_PORT: Be16 = Be16::new(0);
@@ -76,7 +76,7 @@ pub struct QuotedOf<A> {
 
 /// New addresses for an error, and new addresses and ports for the packet that it quotes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ErrorEnds {
+pub struct ErrorRewrite {
     pub src: Be32,
     pub dst: Be32,
     pub quoted: Rewrite,
@@ -127,7 +127,7 @@ impl Quoted {
 /// Whether the message behind the option-less IPv4 header at `at` is "port unreachable": nobody listens
 /// there.
 #[inline(always)]
-pub fn is_refusal<B: Bytes + ?Sized>(frame: &B, at: usize) -> bool {
+pub fn is_port_unreachable<B: Bytes + ?Sized>(frame: &B, at: usize) -> bool {
     frame.get::<2>(at + IPV4) == Some([UNREACHABLE, PORT_UNREACHABLE])
 }
 
@@ -141,7 +141,7 @@ pub fn mtu_of<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<u16> {
 
 /// Turns the echo request behind the option-less IPv4 header at `at` into its reply.
 #[inline(always)]
-pub fn answer_echo<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4) -> Option<()> {
+pub fn make_echo_reply<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4) -> Option<()> {
     let h = frame.get::<4>(at + IPV4)?;
     let change = Checksum::unchanged().replace16(Be16::from_bytes([ECHO, 0]), Be16::from_bytes([ECHO_REPLY, 0]));
     let sum = change.apply(Be16::from_bytes(part(&h, 2)));
@@ -157,24 +157,24 @@ pub fn answer_echo<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4) -> Op
 }
 
 /// Writes an ICMP error in front of the packet that it is about, from that packet's destination to its
-/// source. The caller has added [`ERROR_ROOM`] bytes at the frame's start.
+/// source. The caller has added [`ERROR_HEADROOM`] bytes at the frame's start.
 #[inline(always)]
-pub fn tell<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
-    tell_quoting::<QUOTE, B>(frame, ip, error)
+pub fn make_error<B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
+    make_error_quoting::<QUOTE, B>(frame, ip, error)
 }
 
-/// As [`tell`], quoting the packet's first `N` bytes.
+/// As [`make_error`], quoting the packet's first `N` bytes.
 #[inline(always)]
-pub fn tell_quoting<const N: usize, B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
-    let (mine, theirs) = (frame.get::<6>(ERROR_ROOM)?, frame.get::<6>(ERROR_ROOM + 6)?);
-    let quote = frame.get::<N>(ETHERNET + ERROR_ROOM)?;
+pub fn make_error_quoting<const N: usize, B: Bytes + ?Sized>(frame: &mut B, ip: &Ipv4, error: IcmpError) -> Option<()> {
+    let (dst_mac, src_mac) = (frame.get::<6>(ERROR_HEADROOM)?, frame.get::<6>(ERROR_HEADROOM + 6)?);
+    let quote = frame.get::<N>(ETHERNET + ERROR_HEADROOM)?;
     let IcmpError { kind, code, mtu } = error;
     let [high, low] = mtu.to_be_bytes();
     let mut icmp = [kind, code, 0, 0, 0, 0, high, low];
     let sum = checksum::finish(checksum::sum(&icmp) + checksum::sum(&quote));
     set(&mut icmp, 2, sum.to_bytes());
-    frame.put(0, theirs)?;
-    frame.put(6, mine)?;
+    frame.put(0, src_mac)?;
+    frame.put(6, dst_mac)?;
     frame.put(12, [0x08, 0x00])?;
     frame.put(ETHERNET, header(ip, N))?;
     frame.put(ETHERNET + IPV4, icmp)
@@ -196,7 +196,7 @@ fn header(ip: &Ipv4, quoted: usize) -> [u8; IPV4] {
 /// Rewrites addresses and ports of the packet at `at`, of which only the beginning is there, as ICMP errors
 /// quote it. The transport's checksum stays as it is.
 #[inline(always)]
-pub fn put_ends<B: Bytes + ?Sized>(frame: &mut B, at: usize, [src, dst]: [Be32; 2], to: &Rewrite) -> Option<()> {
+pub fn rewrite_quoted<B: Bytes + ?Sized>(frame: &mut B, at: usize, [src, dst]: [Be32; 2], to: &Rewrite) -> Option<()> {
     let addresses = Checksum::unchanged().replace32(src, to.src).replace32(dst, to.dst);
     let sum = Be16::from_bytes(frame.get::<2>(at + 10)?);
     frame.put(at + 10, addresses.apply(sum).to_bytes())?;
@@ -212,19 +212,19 @@ pub fn put_ends<B: Bytes + ?Sized>(frame: &mut B, at: usize, [src, dst]: [Be32; 
 /// The quoted header's own checksum is updated, so changes to that header cancel out in the message's
 /// checksum. The quoted transport's checksum is not updated: without the data, nobody can check it.
 #[inline(always)]
-pub fn lead_error<B: Bytes + ?Sized>(
+pub fn rewrite_error<B: Bytes + ?Sized>(
     frame: &mut B,
     at: usize,
     ip: &Ipv4,
     quoted: &Quoted,
-    to: &ErrorEnds,
+    to: &ErrorRewrite,
 ) -> Option<()> {
-    put_ends(frame, at + Quoted::AT, [quoted.src, quoted.dst], &to.quoted)?;
+    rewrite_quoted(frame, at + Quoted::AT, [quoted.src, quoted.dst], &to.quoted)?;
     let ports = Checksum::unchanged()
         .replace16(quoted.src_port, to.quoted.src_port)
         .replace16(quoted.dst_port, to.quoted.dst_port);
     let sum = Be16::from_bytes(frame.get::<2>(at + IPV4 + 2)?);
     frame.put(at + IPV4 + 2, ports.apply(sum).to_bytes())?;
 
-    crate::rewrite::lead(frame, at, ip, to.src, to.dst)
+    crate::rewrite::rewrite_addrs(frame, at, ip, to.src, to.dst)
 }

@@ -15,36 +15,39 @@
 mod bytes;
 mod checksum;
 mod dns;
+mod fast_path;
 pub mod flows;
+mod fragment;
 mod hash;
 mod headers;
 pub mod http;
 pub mod icmp;
+pub mod ipv6;
 mod mss;
-mod pieces;
-mod plain;
+mod normalize;
 mod reset;
 mod rewrite;
-pub mod six;
 #[cfg(test)]
 mod tests;
 mod tunnel;
-mod usual;
 
 pub use bytes::Bytes;
 pub use checksum::Checksum;
 pub use dns::{DNS_PORT, DNS_QUERY_MAX, Query};
+pub use fast_path::{parse_fast_ipv4, parse_fast_ipv6};
+pub use fragment::{Fragmentation, has_more_fragments, may_fragment};
 pub use hash::FlowHash;
 pub use headers::{ETHERNET, IPV4, Ipv4, Skip, TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport, UDP, ether_type};
 pub use mss::{Mss, clamp_mss, find_mss};
-pub use pieces::{Cut, is_piece, may_be_cut};
-pub use plain::{Plain, TAG, Untagged, put_tag, without_options, without_tags};
+pub use normalize::{TAG, Untagged, WithoutOptions, put_tag, without_options, without_tags};
 pub use reset::{RESET_LEN, reset};
-pub use rewrite::{Rewrite, age_ipv4, checksum_at, lead, rewrite, set_destination, set_macs, set_source, swap_macs};
-pub use tunnel::{
-    ENCAP, GENEVE_PORT, Inner, Kind, OUTER, Outer, Target, TunnelError, answer_probe, in_front, inner, tunnel_to,
+pub use rewrite::{
+    Rewrite, checksum_at, decrement_ttl, rewrite, rewrite_addrs, set_destination, set_macs, set_source, swap_macs,
 };
-pub use usual::{usual, usual_six};
+pub use tunnel::{
+    ENCAP, GENEVE_PORT, Inner, Kind, OUTER, Outer, Target, TunnelError, encap_headers, make_probe_reply, parse_tunnel,
+    tunnel_to,
+};
 
 /// Where the network header starts in a frame that begins with Ethernet.
 pub const L3: usize = ETHERNET;

@@ -38,8 +38,8 @@ pub fn find_mss<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<Mss> {
     let [offset] = frame.get::<1>(at + 12)?;
     let end = (offset >> 4) as usize * 4;
     let mut option = TCP;
-    let mut turn = 0;
-    while turn < OPTIONS_MAX {
+    let mut attempt = 0;
+    while attempt < OPTIONS_MAX {
         if option > 56 || option + 4 > end {
             return None;
         }
@@ -54,7 +54,7 @@ pub fn find_mss<B: Bytes + ?Sized>(frame: &B, at: usize) -> Option<Mss> {
             _ if len < 2 => return None,
             _ => len as usize,
         };
-        turn += 1;
+        attempt += 1;
     }
     None
 }

@@ -12,7 +12,7 @@ pub const RESET_LEN: usize = ETHERNET + IPV4 + TCP;
 #[inline(always)]
 pub fn reset<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, segment: &Transport) -> Option<()> {
     let h = frame.get::<TCP>(at + IPV4)?;
-    let mut tcp = refusal(&h, segment, (ip.total_len as u32).saturating_sub(IPV4 as u32));
+    let mut tcp = reset_header(&h, segment, (ip.total_len as u32).saturating_sub(IPV4 as u32));
     let sum = checksum::of_tcp(ip.dst, ip.src, &tcp);
     set(&mut tcp, 16, sum.to_bytes());
     frame.put(at, ipv4(ip, Ipv4::PROTO_TCP, (IPV4 + TCP) as u16))?;
@@ -22,7 +22,7 @@ pub fn reset<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, segment: &T
 /// The reset for a segment with header `h` and length `len`, header included. Its checksum is left to the
 /// caller.
 #[inline(always)]
-pub(crate) fn refusal(h: &[u8; TCP], segment: &Transport, len: u32) -> [u8; TCP] {
+pub(crate) fn reset_header(h: &[u8; TCP], segment: &Transport, len: u32) -> [u8; TCP] {
     let sequence = Be32::from_bytes([h[4], h[5], h[6], h[7]]);
     let acknowledged = Be32::from_bytes([h[8], h[9], h[10], h[11]]);
     let (seq, ack, flags) = if segment.flags & TCP_ACK != 0 {

@@ -23,11 +23,11 @@ pub fn rewrite<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, l4: &Tran
     let sum_at = at + IPV4 + checksum_at(l4);
     let sum = Be16::from_bytes(frame.get::<2>(sum_at)?);
     if l4.is_tcp() || !sum.is_zero() {
-        frame.put(sum_at, written(l4, ports.apply(sum)).to_bytes())?;
+        frame.put(sum_at, checksum_on_wire(l4, ports.apply(sum)).to_bytes())?;
     }
     frame.put(at + IPV4, pair(to.src_port, to.dst_port))?;
 
-    age(frame, at, ip, addresses)?;
+    decrement_ttl_with(frame, at, ip, addresses)?;
     frame.put(at + 12, to.src.to_bytes())?;
     frame.put(at + 16, to.dst.to_bytes())
 }
@@ -40,15 +40,15 @@ pub const fn checksum_at(l4: &Transport) -> usize {
 
 // UDP sends a checksum of zero as all ones, because zero means "no checksum" (RFC 768).
 #[inline(always)]
-const fn written(l4: &Transport, sum: Be16) -> Be16 {
+const fn checksum_on_wire(l4: &Transport, sum: Be16) -> Be16 {
     if !l4.is_tcp() && sum.is_zero() { Be16::new(0xffff) } else { sum }
 }
 
 /// Rewrites only the addresses of the packet at `at`, and decrements its TTL, which the caller has checked.
 /// For packets without ports, such as later fragments.
 #[inline(always)]
-pub fn lead<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, src: Be32, dst: Be32) -> Option<()> {
-    age(frame, at, ip, Checksum::unchanged().replace32(ip.src, src).replace32(ip.dst, dst))?;
+pub fn rewrite_addrs<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, src: Be32, dst: Be32) -> Option<()> {
+    decrement_ttl_with(frame, at, ip, Checksum::unchanged().replace32(ip.src, src).replace32(ip.dst, dst))?;
     frame.put(at + 12, src.to_bytes())?;
     frame.put(at + 16, dst.to_bytes())
 }
@@ -74,20 +74,20 @@ fn set_address<B: Bytes + ?Sized>(frame: &mut B, at: usize, field: usize, old: B
 
 /// Decrements the TTL of the packet at `at`, which the caller has checked.
 #[inline(always)]
-pub fn age_ipv4<B: Bytes + ?Sized>(frame: &mut B, at: usize) -> Option<()> {
-    frame.change(at + 8, |word| aged(u32::from_le_bytes(word)).to_le_bytes())
+pub fn decrement_ttl<B: Bytes + ?Sized>(frame: &mut B, at: usize) -> Option<()> {
+    frame.change(at + 8, |word| ttl_decremented(u32::from_le_bytes(word)).to_le_bytes())
 }
 
 /// The header word with TTL, protocol and checksum after one hop. The TTL's word is one less, so the checksum
 /// is one more, with end-around carry (RFC 1141).
 #[inline(always)]
-const fn aged(word: u32) -> u32 {
+const fn ttl_decremented(word: u32) -> u32 {
     let aged = word as u64 + 0xffff;
     (aged + (aged >> 32 << 16)) as u32
 }
 
 #[inline(always)]
-fn age<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, also: Checksum) -> Option<()> {
+fn decrement_ttl_with<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4, also: Checksum) -> Option<()> {
     let older = [ip.ttl.wrapping_sub(1), ip.proto];
     let change = also.replace16(Be16::from_bytes([ip.ttl, ip.proto]), Be16::from_bytes(older));
     let sum = Be16::from_bytes(frame.get::<2>(at + 10)?);

@@ -95,7 +95,7 @@ fn what_is_prepared_for_a_node_is_what_its_frames_begin_with() {
     assert_eq!(tunnel.len_max as usize, 1500 - ENCAP);
     for inner_len in [0, 40, 1438, u16::MAX] {
         let wanted = Outer { inner_len, ..wanted };
-        let got = in_front(&tunnel, wanted.src_port, inner_len, wanted.kind, wanted.target);
+        let got = encap_headers(&tunnel, wanted.src_port, inner_len, wanted.kind, wanted.target);
         assert_eq!((got, sum(&got[14..34], 0)), (wanted.bytes(), 0xffff));
     }
     for (theirs, len_max) in [(1_400, 1_338), (1_500, 1_438), (9_001, 1_438), (68, 576)] {
@@ -115,8 +115,8 @@ fn what_is_prepared_for_a_node_is_what_its_frames_begin_with() {
 fn headers_of_a_segment_are_read() {
     let (ip, tcp) = parse(&tcp_frame(TCP_SYN, b"x"));
     assert_eq!((ip.src, ip.dst, ip.total_len, ip.ttl, ip.proto), (CLIENT, VIP, 41, 64, 6));
-    assert_eq!((tcp.src_port.get(), tcp.dst_port.get(), tcp.opens()), (40_000, 80, true));
-    assert!(!parse(&tcp_frame(TCP_SYN | TCP_ACK, b"")).1.opens());
+    assert_eq!((tcp.src_port.get(), tcp.dst_port.get(), tcp.is_syn()), (40_000, 80, true));
+    assert!(!parse(&tcp_frame(TCP_SYN | TCP_ACK, b"")).1.is_syn());
 }
 
 #[test]
@@ -160,8 +160,8 @@ fn outer_headers_are_a_valid_packet_around_the_inner_one() {
 
 #[test]
 fn tunnel_headers_are_read_back() {
-    for kind in [Kind::Forward, Kind::Reply, Kind::Plain, Kind::Direct] {
-        let read = inner(&tunnelled(kind)[..]).unwrap();
+    for kind in [Kind::Forward, Kind::Reply, Kind::Plain, Kind::ForwardDsr] {
+        let read = parse_tunnel(&tunnelled(kind)[..]).unwrap();
         assert_eq!(read, Inner { kind, target: outer(kind).target });
     }
 }
@@ -172,9 +172,9 @@ fn foreign_tunnels_are_refused() {
     for (at, value) in [(42, 0x43), (42, 0), (45, 0), (48, 1), (51, 0), (52, 1), (52, 0x84), (53, 3)] {
         let mut f = tunnelled(Kind::Forward);
         f[at] = value;
-        assert_eq!(inner(&f[..]), Err(TunnelError::Foreign), "byte {at}");
+        assert_eq!(parse_tunnel(&f[..]), Err(TunnelError::Foreign), "byte {at}");
     }
-    assert_eq!(inner(&tunnelled(Kind::Plain)[..61]), Err(TunnelError::Truncated));
+    assert_eq!(parse_tunnel(&tunnelled(Kind::Plain)[..61]), Err(TunnelError::Truncated));
 }
 
 #[test]
@@ -299,7 +299,7 @@ proptest! {
     ) {
         let mut f = udp_frame(checksummed, &payload);
         let (ip, udp) = parse(&f);
-        prop_assert!(!udp.opens() && !udp.changes_state());
+        prop_assert!(!udp.is_syn() && !udp.changes_state());
         let to = Rewrite {
             src: Be32::from_bytes(src), dst: Be32::from_bytes(dst),
             src_port: Be16::new(ports.0), dst_port: Be16::new(ports.1),
@@ -341,7 +341,7 @@ proptest! {
             frame[at] = 0x45;
         }
         let before = frame.len();
-        let _ = (ether_type(&frame[..]), inner(&frame[..]));
+        let _ = (ether_type(&frame[..]), parse_tunnel(&frame[..]));
         if let Ok(ip) = Ipv4::parse(&frame[..], at) {
             prop_assert!(at + ip.total_len as usize <= before);
             if let Ok(tcp) = Transport::parse(&frame[..], at, &ip) {
@@ -352,7 +352,7 @@ proptest! {
                     prop_assert!(reset(&mut frame[..], at, &ip, &tcp).is_some());
                 }
             }
-            let _ = age_ipv4(&mut frame[..], at);
+            let _ = decrement_ttl(&mut frame[..], at);
         }
         prop_assert_eq!(frame.len(), before);
     }
@@ -371,8 +371,8 @@ proptest! {
 
 mod flow_rules {
     use abi::{
-        FLOW_CONFIRMED, FLOW_ENDED, FLOW_FIN_FORWARD, FLOW_FIN_REPLY, FLOW_RST, FLOW_UDP, FLOW_USED, FlowBucket,
-        FlowKey, Remembered, Stamp,
+        CachedBackend, FLOW_CONFIRMED, FLOW_ENDED, FLOW_FIN_FORWARD, FLOW_FIN_REPLY, FLOW_RST, FLOW_UDP, FLOW_USED,
+        FlowBucket, FlowKey, Stamp,
     };
 
     use super::*;
@@ -402,16 +402,16 @@ mod flow_rules {
     #[test]
     fn a_flow_is_found_by_its_whole_key_in_every_place() {
         for way in 0..WAYS {
-            let mut held = FlowBucket::default();
+            let mut stored = FlowBucket::default();
             let key_of_one = key(7, 6);
-            (held.ends[way], held.backend[way]) = (key_of_one.ends(), BACKEND);
-            assert_eq!(flows::find(&held, &key_of_one), NONE, "a free place holds nobody");
-            held.stamps[way] = stamp(0, USED).word();
-            assert_eq!(flows::find(&held, &key_of_one), way);
+            (stored.ends[way], stored.backend[way]) = (key_of_one.ends(), BACKEND);
+            assert_eq!(flows::find(&stored, &key_of_one), NONE, "a free place holds nobody");
+            stored.stamps[way] = stamp(0, USED).word();
+            assert_eq!(flows::find(&stored, &key_of_one), way);
             let others = [key(8, 6), key(7, 17), FlowKey { backend: VIP, ..key_of_one }];
-            assert!(others.iter().all(|other| flows::find(&held, other) == NONE));
-            held.stamps[way] = stamp(0, USED | FLOW_UDP).word();
-            assert_eq!(flows::find(&held, &key(7, 17)), way);
+            assert!(others.iter().all(|other| flows::find(&stored, other) == NONE));
+            stored.stamps[way] = stamp(0, USED | FLOW_UDP).word();
+            assert_eq!(flows::find(&stored, &key(7, 17)), way);
         }
     }
 
@@ -440,30 +440,32 @@ mod flow_rules {
             ),
         ];
         for (stamps, expected, who) in cases {
-            assert_eq!(flows::spare(&bucket(stamps), NOW), expected, "{who}");
+            assert_eq!(flows::eviction_victim(&bucket(stamps), NOW), expected, "{who}");
         }
     }
 
     #[test]
     fn states_follow_both_sides() {
-        let opened = flows::opened(&packet(TCP_SYN));
+        let opened = flows::initial_state(&packet(TCP_SYN));
         assert_eq!(opened, USED);
-        assert_eq!(flows::forwarded(opened, &packet(TCP_ACK)), USED, "without a reply nothing is confirmed");
-        let replied = flows::replied(opened, &packet(TCP_SYN | TCP_ACK));
-        let confirmed = flows::forwarded(replied, &packet(TCP_ACK));
+        assert_eq!(flows::after_client_packet(opened, &packet(TCP_ACK)), USED, "without a reply nothing is confirmed");
+        let replied = flows::after_backend_packet(opened, &packet(TCP_SYN | TCP_ACK));
+        let confirmed = flows::after_client_packet(replied, &packet(TCP_ACK));
         assert_eq!(confirmed & FLOW_CONFIRMED, FLOW_CONFIRMED);
-        assert_eq!(flows::forwarded(confirmed, &packet(TCP_SYN)), confirmed, "a forged SYN changes nothing");
-        let closing =
-            flows::replied(flows::forwarded(confirmed, &packet(TCP_FIN | TCP_ACK)), &packet(TCP_FIN | TCP_ACK));
+        assert_eq!(flows::after_client_packet(confirmed, &packet(TCP_SYN)), confirmed, "a forged SYN changes nothing");
+        let closing = flows::after_backend_packet(
+            flows::after_client_packet(confirmed, &packet(TCP_FIN | TCP_ACK)),
+            &packet(TCP_FIN | TCP_ACK),
+        );
         assert!(flows::is_live(Stamp::new(NOW, closing), NOW) && !flows::is_live(stamp(9, closing), NOW));
         let in_time_wait = |idle, state| flows::is_in_time_wait(stamp(idle, state), NOW);
         assert_eq!([240, 241].map(|idle| in_time_wait(idle, closing)), [true, false], "the server may know it still");
-        assert_eq!(flows::forwarded(closing, &packet(TCP_SYN)), USED, "the ports are used again");
-        let reset = flows::replied(confirmed, &packet(TCP_RST));
+        assert_eq!(flows::after_client_packet(closing, &packet(TCP_SYN)), USED, "the ports are used again");
+        let reset = flows::after_backend_packet(confirmed, &packet(TCP_RST));
         assert!(!flows::is_live(Stamp::new(NOW, reset), NOW));
         assert!(!in_time_wait(0, confirmed) && !in_time_wait(0, closing | FLOW_RST));
         let datagram = Transport { proto: 17, flags: 0, ..packet(0) };
-        assert_eq!(flows::opened(&datagram), USED | FLOW_UDP);
+        assert_eq!(flows::initial_state(&datagram), USED | FLOW_UDP);
     }
 
     #[test]
@@ -476,48 +478,48 @@ mod flow_rules {
 
     #[test]
     fn a_socket_waits_three_seconds_for_an_answer() {
-        for asked in [0, 1, 0xffff, 0x1_0000] {
-            let unanswered = |after| flows::is_unanswered(flows::waiting_since(asked), asked + after);
-            assert_eq!([0, 1, 12, 14].map(unanswered), [false, false, false, true], "{asked:#x}");
+        for sent_at in [0, 1, 0xffff, 0x1_0000] {
+            let unanswered = |after| flows::is_unanswered(flows::waiting_since(sent_at), sent_at + after);
+            assert_eq!([0, 1, 12, 14].map(unanswered), [false, false, false, true], "{sent_at:#x}");
         }
         assert!(!flows::is_unanswered(Be16::default(), 14), "it has its answer");
     }
 
     #[test]
     fn the_entry_knows_whose_client_has_ended_it() {
-        let first = flows::chosen(&packet(TCP_SYN));
-        let open = flows::recalled(first, &packet(TCP_ACK));
+        let first = flows::initial_cache_state(&packet(TCP_SYN));
+        let open = flows::next_cache_state(first, &packet(TCP_ACK));
         assert_eq!((first, open), (USED, OPEN));
         for end in [TCP_FIN | TCP_ACK, TCP_RST] {
-            let ended = flows::recalled(open, &packet(end));
-            assert_eq!((ended, flows::chosen(&packet(end))), (OPEN | FLOW_ENDED, USED | FLOW_ENDED));
-            assert_eq!(flows::recalled(ended, &packet(TCP_ACK)), ended, "whatever comes after it");
+            let ended = flows::next_cache_state(open, &packet(end));
+            assert_eq!((ended, flows::initial_cache_state(&packet(end))), (OPEN | FLOW_ENDED, USED | FLOW_ENDED));
+            assert_eq!(flows::next_cache_state(ended, &packet(TCP_ACK)), ended, "whatever comes after it");
         }
         let datagram = Transport { proto: 17, flags: 0, ..packet(0) };
-        assert_eq!(flows::recalled(flows::chosen(&datagram), &datagram), OPEN | FLOW_UDP);
+        assert_eq!(flows::next_cache_state(flows::initial_cache_state(&datagram), &datagram), OPEN | FLOW_UDP);
     }
 
     #[test]
     fn the_entry_forgets_what_nobody_confirmed_first() {
-        let held = |idle, state| Remembered::new(1, Be16::new(0), stamp(idle, state));
-        let place = |held| flows::place_of_choice(&[11, 12, 13, 14], &held, 1, NOW);
-        let open = held(0, OPEN);
-        assert_eq!(place([open, Remembered::default(), held(9, USED), open]), Some(1));
-        assert_eq!(place([open, held(3, USED), held(9, USED), open]), Some(2));
-        let ended = |idle| held(idle, OPEN | FLOW_ENDED);
-        assert_eq!(place([open, held(9, USED), ended(9), open]), Some(2), "whose client has ended it");
-        assert_eq!(place([open, held(9, USED), ended(8), open]), Some(1), "late segments still find their way");
-        assert_eq!(place([open, held(30_721, OPEN), held(30_900, OPEN), held(0, USED)]), Some(3));
-        assert_eq!(place([open, held(30_721, OPEN), held(30_900, OPEN), open]), Some(2));
-        assert_eq!(place([held(30_720, OPEN); WAYS]), None, "connections that are quiet for two hours");
-        let datagrams = |idle| held(idle, OPEN | FLOW_UDP);
+        let stored = |idle, state| CachedBackend::new(1, Be16::new(0), stamp(idle, state));
+        let place = |stored| flows::cache_way_for(&[11, 12, 13, 14], &stored, 1, NOW);
+        let open = stored(0, OPEN);
+        assert_eq!(place([open, CachedBackend::default(), stored(9, USED), open]), Some(1));
+        assert_eq!(place([open, stored(3, USED), stored(9, USED), open]), Some(2));
+        let ended = |idle| stored(idle, OPEN | FLOW_ENDED);
+        assert_eq!(place([open, stored(9, USED), ended(9), open]), Some(2), "whose client has ended it");
+        assert_eq!(place([open, stored(9, USED), ended(8), open]), Some(1), "late segments still find their way");
+        assert_eq!(place([open, stored(30_721, OPEN), stored(30_900, OPEN), stored(0, USED)]), Some(3));
+        assert_eq!(place([open, stored(30_721, OPEN), stored(30_900, OPEN), open]), Some(2));
+        assert_eq!(place([stored(30_720, OPEN); WAYS]), None, "connections that are quiet for two hours");
+        let datagrams = |idle| stored(idle, OPEN | FLOW_UDP);
         assert_eq!((place([datagrams(120); WAYS]), place([open, datagrams(121), open, open])), (None, Some(1)));
         for (way, key) in [11, 12, 13, 14].into_iter().enumerate() {
-            let taken = [open, Remembered::default(), open, open];
-            assert_eq!(flows::place_of_choice(&[11, 12, 13, 14], &taken, key, NOW), Some(way), "its own");
-            assert!(flows::is_among(&[11, 12, 13, 14], key));
+            let taken = [open, CachedBackend::default(), open, open];
+            assert_eq!(flows::cache_way_for(&[11, 12, 13, 14], &taken, key, NOW), Some(way), "its own");
+            assert!(flows::contains_key(&[11, 12, 13, 14], key));
         }
-        assert!(!flows::is_among(&[11, 12, 13, 14], 15));
+        assert!(!flows::contains_key(&[11, 12, 13, 14], 15));
     }
 
     proptest! {
@@ -548,7 +550,7 @@ mod flow_rules {
         fn the_one_spared_has_the_highest_rank(stamps in proptest::array::uniform4(any::<u32>()), now in 0..0x00ff_ffff_u32) {
             let stamps = stamps.map(|word| Stamp::from_word(word & 0xffff_ff7f));
             let best = stamps.iter().map(|stamp| flows::rank(*stamp, now)).max().unwrap();
-            match flows::spare(&bucket(stamps), now) {
+            match flows::eviction_victim(&bucket(stamps), now) {
                 NONE => prop_assert_eq!(best, 0),
                 way => prop_assert_eq!(flows::rank(stamps[way], now), best),
             }
@@ -575,16 +577,16 @@ proptest! {
         frame[20..22].copy_from_slice(&(place | u16::from(more) << 13).to_be_bytes());
         set_checksums(&mut frame);
         let ip = Ipv4::parse_any(&frame[..], L3).unwrap();
-        prop_assert!(may_be_cut(&frame[..], L3));
-        let Some(cut) = Cut::of(&frame[..], L3, &ip, 1_438) else { return Err(TestCaseError::fail("it is too long")) };
+        prop_assert!(may_fragment(&frame[..], L3));
+        let Some(split) = Fragmentation::of(&frame[..], L3, &ip, 1_438) else { return Err(TestCaseError::fail("it is too long")) };
         let (head, data) = frame.split_at(L3 + IPV4);
         let (mut first, mut rest) = (head.to_vec(), head.to_vec());
-        cut.put_first(&mut first[..], L3).unwrap();
-        cut.put_rest(&mut rest[..], L3).unwrap();
+        split.put_first(&mut first[..], L3).unwrap();
+        split.put_rest(&mut rest[..], L3).unwrap();
         let read = |h: &[u8]| (u16::from_be_bytes([h[16], h[17]]) as usize - IPV4, u16::from_be_bytes([h[20], h[21]]), sum(&h[14..34], 0));
-        prop_assert_eq!(read(&first), (cut.first as usize, place | 0x2000, 0xffff));
-        prop_assert_eq!(read(&rest), (cut.rest as usize, (place + cut.first / 8) | (u16::from(more) << 13), 0xffff));
-        prop_assert_eq!(cut.first as usize + cut.rest as usize, data.len());
-        prop_assert!(cut.first % 8 == 0 && cut.first as usize + IPV4 <= 1_438);
+        prop_assert_eq!(read(&first), (split.first as usize, place | 0x2000, 0xffff));
+        prop_assert_eq!(read(&rest), (split.rest as usize, (place + split.first / 8) | (u16::from(more) << 13), 0xffff));
+        prop_assert_eq!(split.first as usize + split.rest as usize, data.len());
+        prop_assert!(split.first % 8 == 0 && split.first as usize + IPV4 <= 1_438);
     }
 }

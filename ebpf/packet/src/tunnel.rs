@@ -44,14 +44,14 @@ pub enum Kind {
     /// type 5.
     Probe = 4,
     /// As [`Self::Forward`], for a flow whose replies go straight to the client.
-    Direct = 6,
+    ForwardDsr = 6,
 }
 
 impl Kind {
     #[inline(always)]
     const fn option_type(self) -> u8 {
         match self {
-            Self::Forward | Self::Direct => CRITICAL | self as u8,
+            Self::Forward | Self::ForwardDsr => CRITICAL | self as u8,
             Self::Reply | Self::Plain | Self::Probe => self as u8,
         }
     }
@@ -59,7 +59,7 @@ impl Kind {
     #[inline(always)]
     const fn header_flags(self) -> u8 {
         match self {
-            Self::Forward | Self::Direct => HEADER_CRITICAL,
+            Self::Forward | Self::ForwardDsr => HEADER_CRITICAL,
             Self::Reply | Self::Plain | Self::Probe => 0,
         }
     }
@@ -68,7 +68,7 @@ impl Kind {
     const fn from_option_type(value: u8) -> Option<Self> {
         match value {
             0x81 => Some(Self::Forward),
-            0x86 => Some(Self::Direct),
+            0x86 => Some(Self::ForwardDsr),
             2 => Some(Self::Reply),
             3 => Some(Self::Plain),
             4 => Some(Self::Probe),
@@ -106,8 +106,8 @@ impl Outer {
     /// it would mean summing the whole frame.
     #[inline(always)]
     pub fn bytes(&self) -> [u8; OUTER] {
-        let tunnel = between([self.src_mac, self.dst_mac], [self.src, self.dst], 0);
-        in_front(&tunnel, self.src_port, self.inner_len, self.kind, self.target)
+        let tunnel = build_tunnel([self.src_mac, self.dst_mac], [self.src, self.dst], 0);
+        encap_headers(&tunnel, self.src_port, self.inner_len, self.kind, self.target)
     }
 }
 
@@ -117,11 +117,11 @@ pub fn tunnel_to(uplink: &Uplink, node: &Node) -> Tunnel {
         return Tunnel::default();
     }
     let len_max = node.mtu(uplink).saturating_sub(ENCAP as u16) as u32;
-    between([uplink.mac, node.dmac], [uplink.addr, node.addr], len_max)
+    build_tunnel([uplink.mac, node.dmac], [uplink.addr, node.addr], len_max)
 }
 
 #[inline(always)]
-fn between([src_mac, dst_mac]: [[u8; 6]; 2], [src, dst]: [Be32; 2], len_max: u32) -> Tunnel {
+fn build_tunnel([src_mac, dst_mac]: [[u8; 6]; 2], [src, dst]: [Be32; 2], len_max: u32) -> Tunnel {
     /// The Ethernet type of IPv4, and the first two bytes of the IPv4 header.
     const KIND: u64 = 0x0045_0008;
     /// Checksum of the header words that never change.
@@ -140,7 +140,7 @@ fn between([src_mac, dst_mac]: [[u8; 6]; 2], [src, dst]: [Be32; 2], len_max: u32
 /// Built from whole words, because this runs for most packets. Lengths may wrap for a frame that is segmented
 /// later: segmentation writes them again.
 #[inline(always)]
-pub fn in_front(tunnel: &Tunnel, src_port: Be16, inner_len: u16, kind: Kind, target: Target) -> [u8; OUTER] {
+pub fn encap_headers(tunnel: &Tunnel, src_port: Be16, inner_len: u16, kind: Kind, target: Target) -> [u8; OUTER] {
     let udp_len = inner_len.wrapping_add((UDP + GENEVE + OPTION + ETHERNET) as u16);
     let total_len = low(udp_len.wrapping_add(IPV4 as u16));
     // Both summands have 16 bits, so one end-around carry is enough.
@@ -207,7 +207,7 @@ impl From<Skip> for TunnelError {
 /// Reads the tunnel headers of a frame that is UDP to the tunnel port over IPv4, without options and not
 /// fragmented.
 #[inline(always)]
-pub fn inner<B: Bytes + ?Sized>(frame: &B) -> Result<Inner, TunnelError> {
+pub fn parse_tunnel<B: Bytes + ?Sized>(frame: &B) -> Result<Inner, TunnelError> {
     let g = frame.get::<{ GENEVE + OPTION }>(GENEVE_AT).ok_or(TunnelError::Truncated)?;
     let known = g[0] == (OPTION / 4) as u8
         && g[2..4] == INNER_ETHERNET.to_be_bytes()
@@ -223,11 +223,11 @@ pub fn inner<B: Bytes + ?Sized>(frame: &B) -> Result<Inner, TunnelError> {
 }
 
 /// The option type of an answer to [`Kind::Probe`].
-const ANSWER: u8 = 5;
+const PROBE_REPLY: u8 = 5;
 
 /// Turns a probe into its answer, addressed to the sender.
 #[inline(always)]
-pub fn answer_probe<B: Bytes + ?Sized>(frame: &mut B) -> Option<()> {
+pub fn make_probe_reply<B: Bytes + ?Sized>(frame: &mut B) -> Option<()> {
     swap_macs(frame)?;
     let (src, dst) = (frame.get::<4>(ETHERNET + 12)?, frame.get::<4>(ETHERNET + 16)?);
     frame.put(ETHERNET + 12, dst)?;
@@ -236,5 +236,5 @@ pub fn answer_probe<B: Bytes + ?Sized>(frame: &mut B) -> Option<()> {
     frame.put(ETHERNET + IPV4, dst_port)?;
     frame.put(ETHERNET + IPV4 + 2, src_port)?;
     frame.put(ETHERNET + IPV4 + 6, [0, 0])?; // no checksum
-    frame.put(OPTION_AT + 2, [ANSWER])
+    frame.put(OPTION_AT + 2, [PROBE_REPLY])
 }

@@ -4,13 +4,13 @@
 //! It uses the same tables and tunnel as `xdp_uplink`, but only for what the benchmark sends: TCP over IPv4 to services
 //! without a policy, whose backends are allocations. Everything else goes to the network stack. Agents never load it.
 
-use abi::{BACKEND_NONE, Be32, NODE_SELF, Parked, Reason, Uplink, VipKey, VipValue, programs};
+use abi::{BACKEND_NONE, Be32, NODE_SELF, Reason, TailCallState, Uplink, VipKey, VipValue, programs};
 use aya_ebpf::{
     bindings::{BPF_F_ADJ_ROOM_FIXED_GSO, TC_ACT_UNSPEC},
     macros::classifier,
     programs::TcContext,
 };
-use packet::{GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Target, Transport, ether_type, inner};
+use packet::{GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Target, Transport, ether_type, parse_tunnel};
 
 use crate::{
     count,
@@ -71,10 +71,10 @@ fn on_client(ctx: &TcContext, vip: &VipValue, ip: &Ipv4, l4: &Transport, uplink:
 #[inline(always)]
 fn on_tunnel(ctx: &TcContext, peer: Be32, uplink: &Uplink) -> Result<i32, Reason> {
     tc::pull(ctx, OUTER + tc::HEADERS);
-    let Ok(Inner { kind, target }) = inner(&Skb { ctx }) else { return Ok(TC_ACT_UNSPEC) };
+    let Ok(Inner { kind, target }) = parse_tunnel(&Skb { ctx }) else { return Ok(TC_ACT_UNSPEC) };
     near::node(peer).ok_or(Reason::TunnelPeerUnknown)?;
     let flags = BPF_F_ADJ_ROOM_FIXED_GSO as u64;
-    ctx.adjust_room(-(OUTER as i32), tc::ADJ_ROOM_MAC, flags).map_err(|_| Reason::HeadroomRefused)?;
+    ctx.adjust_room(-(OUTER as i32), tc::ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)?;
     let (ip, l4) = headers(ctx).map_err(|_| Reason::TunnelMalformed)?;
     tc_veth::check_ttl(&ip)?;
     match kind {
@@ -86,9 +86,9 @@ fn on_tunnel(ctx: &TcContext, peer: Be32, uplink: &Uplink) -> Result<i32, Reason
 
 /// Parks what the flow table needs.
 #[inline(always)]
-fn park(ip: &Ipv4, l4: &Transport, target: Target, entry: Be32) -> Result<&'static mut Parked, Reason> {
+fn park(ip: &Ipv4, l4: &Transport, target: Target, entry: Be32) -> Result<&'static mut TailCallState, Reason> {
     let place = parked()?;
-    *place = Parked {
+    *place = TailCallState {
         client: ip.src,
         dialled: ip.dst,
         client_port: l4.src_port,
@@ -99,7 +99,7 @@ fn park(ip: &Ipv4, l4: &Transport, target: Target, entry: Be32) -> Result<&'stat
         target_port: target.port,
         entry,
         backend: BACKEND_NONE,
-        ..Parked::default()
+        ..TailCallState::default()
     };
     Ok(place)
 }

@@ -4,7 +4,7 @@
 //! flow into the table, then [`xdp_deliver`] delivers the packet or answers one that leads nowhere. These are
 //! separate programs because their work does not fit on one stack beside the uplink's.
 
-use abi::{Be16, Be32, Endpoint, Parked, Reason, Uplink, VipKey, programs};
+use abi::{Be16, Be32, Endpoint, Reason, TailCallState, Uplink, VipKey, programs};
 use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
 use packet::{
     FlowHash, IPV4, Ipv4, Kind, L3, Outer, Rewrite, TCP_RST, Target, Transport, clamp_mss, rewrite, set_macs,
@@ -62,8 +62,8 @@ impl Delivery {
     }
 
     #[inline(always)]
-    fn parked(&self, answer: u32) -> Parked {
-        let mut parked = Parked {
+    fn parked(&self, answer: u32) -> TailCallState {
+        let mut parked = TailCallState {
             client: self.ip.src,
             dialled: self.ip.dst,
             client_port: self.l4.src_port,
@@ -72,11 +72,11 @@ impl Delivery {
             flags: self.l4.flags,
             target: self.target.addr,
             target_port: self.target.port,
-            answer,
+            reject_reason: answer,
             entry: self.entry,
             neighbour: self.neighbour,
             direct: self.direct as u32,
-            ..Parked::default()
+            ..TailCallState::default()
         };
         if let From::Choice(choice) = &self.from {
             choice.park(&mut parked);
@@ -86,9 +86,9 @@ impl Delivery {
 
     /// Delivers a packet whose flow was admitted.
     #[inline(always)]
-    fn deliver_parked(&self, frame: &mut Frame<'_>, parked: &Parked) -> Result<u32, Reason> {
+    fn deliver_parked(&self, frame: &mut Frame<'_>, parked: &TailCallState) -> Result<u32, Reason> {
         let endpoint = self.endpoint().ok_or(Reason::NotOurEndpoint)?;
-        if self.l4.opens()
+        if self.l4.is_syn()
             && let Some(max) = self.mss_max()
         {
             clamp_mss(frame, L3 + IPV4, max).ok_or(Reason::Truncated)?;
@@ -203,14 +203,14 @@ fn try_xdp_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     let (entry, neighbour) = (parked.entry, parked.neighbour);
     let direct = parked.direct != 0;
     let delivery = Delivery { ip, l4, target, uplink, entry, neighbour, direct, from: From::Parked };
-    if parked.answer == 0 {
+    if parked.reject_reason == 0 {
         return delivery.deliver_parked(&mut frame, parked);
     }
-    let reason = match parked.answer - 1 {
+    let reason = match parked.reject_reason - 1 {
         r if r == Reason::NoBackend as u32 => Reason::NoBackend,
         r if r == Reason::BackendDown as u32 => Reason::BackendDown,
         r if r == Reason::NotOurEndpoint as u32 => Reason::NotOurEndpoint,
-        _ => return Err(Reason::RingDamaged),
+        _ => return Err(Reason::RingCorrupt),
     };
     answer_to_sender(&mut frame, &delivery, reason)
 }
@@ -232,14 +232,14 @@ fn try_xdp_admit(ctx: &XdpContext) -> Result<u32, Reason> {
 
 /// What the previous program has left for this one.
 #[inline(always)]
-pub fn parked() -> Result<&'static mut Parked, Reason> {
+pub fn parked() -> Result<&'static mut TailCallState, Reason> {
     // SAFETY: this CPU's own value, which no other program reaches before this one ends.
     Ok(unsafe { &mut *PARKED.get_ptr_mut(0).ok_or(Reason::ProgramMissing)? })
 }
 
 /// The flow of a parked packet, as the flow table knows it.
 #[inline(always)]
-fn parked_flow<C>(parked: &Parked, client: C) -> (Forward<C>, Transport) {
+fn parked_flow<C>(parked: &TailCallState, client: C) -> (Forward<C>, Transport) {
     let forward = Forward {
         client,
         client_port: parked.client_port,
@@ -262,7 +262,7 @@ fn parked_flow<C>(parked: &Parked, client: C) -> (Forward<C>, Transport) {
 
 /// Tries one source port, and returns the program to call next: `again` to try another port, or `deliver`.
 #[inline(always)]
-fn admit_parked<C: Client>(parked: &mut Parked, client: C, [again, deliver]: [u32; 2]) -> Result<u32, Reason> {
+fn admit_parked<C: Client>(parked: &mut TailCallState, client: C, [again, deliver]: [u32; 2]) -> Result<u32, Reason> {
     let (forward, l4) = parked_flow(parked, client);
     if parked.tries == 0 {
         parked.tries = forward.first_try(&l4);
@@ -285,7 +285,7 @@ fn admit_parked<C: Client>(parked: &mut Parked, client: C, [again, deliver]: [u3
 
 /// As [`admit_parked`], but first looks for the flow in the table.
 #[inline(always)]
-pub fn find_or_admit<C: Client>(parked: &mut Parked, client: C, next: [u32; 2]) -> Result<u32, Reason> {
+pub fn find_or_admit<C: Client>(parked: &mut TailCallState, client: C, next: [u32; 2]) -> Result<u32, Reason> {
     let (forward, l4) = parked_flow(parked, client);
     if parked.tries == 0
         && let Some(admitted) = forward.known(&l4)
@@ -303,7 +303,7 @@ fn answer_to_sender(frame: &mut Frame<'_>, to: &Delivery, reason: Reason) -> Res
     let Delivery { ip, l4, uplink, .. } = to;
     let answer = answer_to(l4, reason).ok_or(reason)?;
     packet::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
-    frame.truncate(packet::RESET_LEN).ok_or(Reason::HeadroomRefused)?;
+    frame.truncate(packet::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
     count::reset(answer, &VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 });
     if !to.tunnelled() {
         return tag::answer(frame);
@@ -330,8 +330,8 @@ pub fn answer_to(l4: &Transport, reason: Reason) -> Option<Reason> {
     }
     match reason {
         Reason::NoBackend => Some(Reason::ResetNoBackend),
-        Reason::BackendDown if !l4.opens() => Some(Reason::ResetBackendGone),
-        Reason::NotOurEndpoint if !l4.opens() => Some(Reason::ResetNotOurEndpoint),
+        Reason::BackendDown if !l4.is_syn() => Some(Reason::ResetBackendGone),
+        Reason::NotOurEndpoint if !l4.is_syn() => Some(Reason::ResetNotOurEndpoint),
         _ => None,
     }
 }

@@ -2,15 +2,15 @@
 //!
 //! Network cards nearly always hand a connection's packets to one CPU. So one CPU writes a flow's place, and
 //! others only read the cache line, which holds three more places. **Readers** use a choice if the key was
-//! the same before and after reading it. **Writers** claim a place by exchanging its key for [`Way::BUSY`],
+//! the same before and after reading it. **Writers** claim a place by exchanging its key for [`CacheEntry::BUSY`],
 //! write the choice, then the new key. To update a known flow, they exchange the whole word of the choice,
 //! which fails if the place has become another flow's. [`order`] has the barriers.
 
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 
 use abi::{
-    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, Be32, Bucket, PROTO_UDP, Parked, Reason,
-    Remembered, RingHead, Slots, Stamp, VipValue, Way, maps::POLICIES_MAX,
+    BACKEND_CRITICAL, BACKEND_DOWN, BACKEND_DRAINING, Backend, Be16, Be32, CacheBucket, CacheEntry, CachedBackend,
+    PROTO_UDP, Reason, RingHead, Slots, Stamp, TailCallState, VipValue, maps::POLICIES_MAX,
 };
 use packet::{
     FlowHash, Ipv4, Transport,
@@ -55,11 +55,11 @@ pub struct Choice {
 impl Choice {
     /// Leaves the choice for the next program.
     #[inline(always)]
-    pub fn park(&self, parked: &mut Parked) {
+    pub fn park(&self, parked: &mut TailCallState) {
         parked.backend = self.id;
         parked.opens = self.opens as u32;
-        parked.bucket = bucket_of(self.hash, self.key);
-        parked.way = self.key;
+        parked.cache_bucket = bucket_of(self.hash, self.key);
+        parked.cache_key = self.key;
     }
 
     /// As [`remember_port`], for a flow that the flow table knew already.
@@ -74,9 +74,9 @@ impl Choice {
 /// Stores the flow's source port in the cache, so that further packets within this unit of time need not ask
 /// the flow table. Only for confirmed flows, whose place in the table is safe for longer than that.
 #[inline(always)]
-pub fn remember_port(parked: &Parked) {
+pub fn remember_port(parked: &TailCallState) {
     if parked.confirmed != 0 {
-        put_port(parked.bucket, parked.way, parked.source_port);
+        put_port(parked.cache_bucket, parked.cache_key, parked.source_port);
     }
 }
 
@@ -85,7 +85,7 @@ fn put_port(bucket: u32, key: u64, port: Be16) {
     if let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(bucket)
         && let Some((way, held)) = find(bucket, key)
     {
-        replace(way, held, Remembered::new(held.backend(), port, held.stamp()));
+        replace(way, held, CachedBackend::new(held.backend(), port, held.stamp()));
     }
 }
 
@@ -94,7 +94,7 @@ fn put_port(bucket: u32, key: u64, port: Be16) {
 #[inline(always)]
 pub fn choose(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
-    let memory = Memory::of(hash, Way::key_of(ip.src, l4.src_port, vip.frontend));
+    let memory = Memory::of(hash, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend));
     memory.choose(l4, || from_ring(vip.ring, hash.slot()).map(|(id, _)| id))
 }
 
@@ -133,8 +133,12 @@ impl Memory {
             Ok(id) => found(id, Be16::default()),
             Err(reason) => return self.refuse(reason),
         };
-        self.remember(Remembered::new(picked as u32, Be16::default(), Stamp::new(self.now, flows::chosen(l4))));
-        self.choice(picked, l4.opens() || !l4.is_tcp())
+        self.remember(CachedBackend::new(
+            picked as u32,
+            Be16::default(),
+            Stamp::new(self.now, flows::initial_cache_state(l4)),
+        ));
+        self.choice(picked, l4.is_syn() || !l4.is_tcp())
     }
 
     #[inline(always)]
@@ -150,7 +154,7 @@ impl Memory {
 
     #[inline(always)]
     fn recall(&self, l4: &Transport) -> u64 {
-        if l4.opens() {
+        if l4.is_syn() {
             return 0;
         }
         let word = self.remembered(l4);
@@ -174,11 +178,11 @@ impl Memory {
         if word == 0 {
             return 0;
         }
-        let held = Remembered::from_word(word);
-        if !l4.is_tcp() && (flows::is_stale_choice(held.stamp(), self.now) || !serves(held.backend())) {
+        let held = CachedBackend::from_word(word);
+        if !l4.is_tcp() && (flows::is_expired_udp(held.stamp(), self.now) || !serves(held.backend())) {
             return 0;
         }
-        let confirmed = Stamp::new(self.now, flows::recalled(held.stamp().state(), l4));
+        let confirmed = Stamp::new(self.now, flows::next_cache_state(held.stamp().state(), l4));
         if held.stamp() == confirmed {
             return found(held.backend(), held.port());
         }
@@ -186,7 +190,7 @@ impl Memory {
         if let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(bucket_of(self.hash, self.key))
             && let Some((way, held)) = find(bucket, self.key)
         {
-            replace(way, held, Remembered::new(held.backend(), port, confirmed));
+            replace(way, held, CachedBackend::new(held.backend(), port, confirmed));
         }
         found(held.backend(), port)
     }
@@ -194,13 +198,13 @@ impl Memory {
     /// Writes the choice to the flow's own place, if it has one, else to a free one or over the choice to evict.
     /// An older choice in the second bucket may stay: the first bucket is read first.
     #[inline(always)]
-    fn remember(&self, held: Remembered) {
+    fn remember(&self, held: CachedBackend) {
         let (mut index, second) = self.hash.buckets(mask());
         let mut turn = 0;
         while turn < TURNS {
             let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(index) else { break };
             let keys = keys(bucket);
-            match flows::place_of_choice(&keys, &choices(bucket), self.key, self.now) {
+            match flows::cache_way_for(&keys, &choices(bucket), self.key, self.now) {
                 Some(way) if take(bucket, way & 3, keys[way & 3], self.key, held) => return,
                 Some(_) => {}
                 None if index == second => break,
@@ -234,20 +238,20 @@ impl Memory {
     pub fn stay(&self, pick: impl FnOnce() -> Result<u32, Reason>) -> Result<u32, Reason> {
         if let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(bucket_of(self.hash, self.key))
             && let Some((way, held)) = find(bucket, self.key)
-            && !flows::is_stale_for_socket(held.stamp(), self.now)
+            && !flows::is_expired_socket(held.stamp(), self.now)
             && serves(held.backend())
             && !(drains(held.backend()) && flows::is_unanswered(held.port(), self.now))
         {
-            let stamp = Stamp::new(self.now, flows::recalled(held.stamp().state(), &DATAGRAM));
+            let stamp = Stamp::new(self.now, flows::next_cache_state(held.stamp().state(), &DATAGRAM));
             if held.stamp() != stamp {
                 let since = if held.port().is_zero() { flows::waiting_since(self.now) } else { held.port() };
-                replace(way, held, Remembered::new(held.backend(), since, stamp));
+                replace(way, held, CachedBackend::new(held.backend(), since, stamp));
             }
             return Ok(held.backend());
         }
         let id = pick()?;
-        let stamp = Stamp::new(self.now, flows::chosen(&DATAGRAM));
-        self.remember(Remembered::new(id, flows::waiting_since(self.now), stamp));
+        let stamp = Stamp::new(self.now, flows::initial_cache_state(&DATAGRAM));
+        self.remember(CachedBackend::new(id, flows::waiting_since(self.now), stamp));
         Ok(id)
     }
 
@@ -258,7 +262,7 @@ impl Memory {
             && let Some((way, held)) = find(bucket, self.key)
             && !held.port().is_zero()
         {
-            replace(way, held, Remembered::new(held.backend(), Be16::default(), held.stamp()));
+            replace(way, held, CachedBackend::new(held.backend(), Be16::default(), held.stamp()));
         }
     }
 }
@@ -267,12 +271,12 @@ const DATAGRAM: Transport = Transport { src_port: Be16::new(0), dst_port: Be16::
 
 /// Writes a place if it still has the key `was` and no other CPU is writing it.
 #[inline(always)]
-fn take(bucket: *mut Bucket, way: usize, was: u64, key: u64, held: Remembered) -> bool {
+fn take(bucket: *mut CacheBucket, way: usize, was: u64, key: u64, held: CachedBackend) -> bool {
     // SAFETY: the pointer comes from a checked lookup; `way` is one of four, and told to the verifier.
     let way = unsafe { &raw mut (*bucket).ways[way & 3] };
     // SAFETY: as above.
-    let (key_place, held_place) = unsafe { (&raw mut (*way).key, &raw mut (*way).held) };
-    if was == Way::BUSY || !exchange(key_place, was, Way::BUSY) {
+    let (key_place, held_place) = unsafe { (&raw mut (*way).key, &raw mut (*way).value) };
+    if was == CacheEntry::BUSY || !exchange(key_place, was, CacheEntry::BUSY) {
         return false;
     }
     // SAFETY: as above; nobody else writes a place that is busy.
@@ -286,9 +290,9 @@ fn take(bucket: *mut Bucket, way: usize, was: u64, key: u64, held: Remembered) -
 
 /// What the first of the flow's two buckets says of it. Nearly all remembered flows are there.
 #[inline(always)]
-pub fn first(hash: FlowHash, key: u64) -> Option<Remembered> {
+pub fn first(hash: FlowHash, key: u64) -> Option<CachedBackend> {
     let word = held_in(hash.buckets(mask()).0, key);
-    (word != 0).then_some(Remembered::from_word(word))
+    (word != 0).then_some(CachedBackend::from_word(word))
 }
 
 /// The bucket that holds the flow's choice; the second one if neither does.
@@ -296,7 +300,7 @@ pub fn first(hash: FlowHash, key: u64) -> Option<Remembered> {
 fn bucket_of(hash: FlowHash, key: u64) -> u32 {
     let (first, second) = hash.buckets(mask());
     let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(first) else { return first };
-    if flows::is_among(&keys(bucket), key) { first } else { second }
+    if flows::contains_key(&keys(bucket), key) { first } else { second }
 }
 
 /// The backend of a flow: the remembered one, else the ring's. For packets that are not part of the flow
@@ -329,24 +333,24 @@ pub fn forget(place: FlowHash, key: u64) {
     if let Some(bucket) = ENTRY_FLOWS.get_ptr_mut(bucket_of(place, key))
         && let Some((way, held)) = find(bucket, key)
     {
-        replace(way, held, Remembered::new(held.backend(), Be16::default(), flows::stale_choice(now())));
+        replace(way, held, CachedBackend::new(held.backend(), Be16::default(), flows::expired_stamp(now())));
     }
 }
 
 /// The backend in the ring's slot for this hash, unless it is down.
 #[inline(always)]
 pub fn from_ring(ring: u32, hash: u32) -> Result<(u32, &'static Backend), Reason> {
-    let head = RING_HEADS.get_ptr(ring).ok_or(Reason::RingDamaged)?;
+    let head = RING_HEADS.get_ptr(ring).ok_or(Reason::RingCorrupt)?;
     // SAFETY: a checked lookup; user space flips the word with one aligned store, so it is read once, whole.
     let head = RingHead::from_word(unsafe { head.read_volatile() });
     if head.size() == 0 {
         return Err(Reason::NoBackend);
     }
-    let (pair, which) = Slots::place_of(head.slot(hash));
-    let id = RING_SLOTS.get(pair).ok_or(Reason::RingDamaged)?.ids[which & 1];
-    let backend = BACKENDS.get(id).ok_or(Reason::RingDamaged)?;
+    let (pair, which) = Slots::position(head.slot(hash));
+    let id = RING_SLOTS.get(pair).ok_or(Reason::RingCorrupt)?.ids[which & 1];
+    let backend = BACKENDS.get(id).ok_or(Reason::RingCorrupt)?;
     if backend.addr.is_zero() {
-        return Err(Reason::RingDamaged);
+        return Err(Reason::RingCorrupt);
     }
     if backend.flags & BACKEND_DOWN != 0 {
         return Err(Reason::BackendDown);
@@ -360,7 +364,7 @@ fn mask() -> u32 {
     unsafe { core::ptr::read_volatile(&raw const ENTRY_MASK) }
 }
 
-/// The choice of this flow in a bucket, as a [`Remembered`]'s word, which is never zero. Zero: none. The key is
+/// The choice of this flow in a bucket, as a [`CachedBackend`]'s word, which is never zero. Zero: none. The key is
 /// compared before and after the read.
 #[inline(always)]
 fn held_in(bucket: u32, key: u64) -> u64 {
@@ -373,7 +377,7 @@ fn held_in(bucket: u32, key: u64) -> u64 {
             let way = &raw const (*bucket).ways[i];
             if (&raw const (*way).key).read_volatile() == key {
                 order::between_loads();
-                let held = (&raw const (*way).held).read_volatile();
+                let held = (&raw const (*way).value).read_volatile();
                 order::between_loads();
                 if (&raw const (*way).key).read_volatile() == key {
                     return held;
@@ -386,7 +390,7 @@ fn held_in(bucket: u32, key: u64) -> u64 {
 
 /// A flow's choice, and a pointer to it.
 #[inline(always)]
-fn find(bucket: *mut Bucket, key: u64) -> Option<(*mut u64, Remembered)> {
+fn find(bucket: *mut CacheBucket, key: u64) -> Option<(*mut u64, CachedBackend)> {
     let mut i = 0;
     while i < WAYS {
         // SAFETY: the pointer comes from a checked lookup, and `i` is a place of the bucket; words are read whole.
@@ -394,10 +398,10 @@ fn find(bucket: *mut Bucket, key: u64) -> Option<(*mut u64, Remembered)> {
             let way = &raw mut (*bucket).ways[i];
             if (&raw const (*way).key).read_volatile() == key {
                 order::between_loads();
-                let held = (&raw const (*way).held).read_volatile();
+                let held = (&raw const (*way).value).read_volatile();
                 order::between_loads();
                 if (&raw const (*way).key).read_volatile() == key {
-                    return Some((&raw mut (*way).held, Remembered::from_word(held)));
+                    return Some((&raw mut (*way).value, CachedBackend::from_word(held)));
                 }
             }
         }
@@ -408,7 +412,7 @@ fn find(bucket: *mut Bucket, key: u64) -> Option<(*mut u64, Remembered)> {
 
 /// Updates a choice. If another CPU was faster, nothing happens: what it wrote is just as recent.
 #[inline(always)]
-fn replace(way: *mut u64, held: Remembered, new: Remembered) {
+fn replace(way: *mut u64, held: CachedBackend, new: CachedBackend) {
     exchange(way, held.word(), new.word());
 }
 
@@ -420,7 +424,7 @@ fn exchange(place: *mut u64, old: u64, new: u64) -> bool {
 
 /// The keys of a bucket. Another CPU may be writing one of them; the exchange of the key detects that later.
 #[inline(always)]
-fn keys(bucket: *mut Bucket) -> [u64; WAYS] {
+fn keys(bucket: *mut CacheBucket) -> [u64; WAYS] {
     let mut keys = [0; WAYS];
     let mut i = 0;
     while i < WAYS {
@@ -432,12 +436,12 @@ fn keys(bucket: *mut Bucket) -> [u64; WAYS] {
 }
 
 #[inline(always)]
-fn choices(bucket: *mut Bucket) -> [Remembered; WAYS] {
-    let mut choices = [Remembered::default(); WAYS];
+fn choices(bucket: *mut CacheBucket) -> [CachedBackend; WAYS] {
+    let mut choices = [CachedBackend::default(); WAYS];
     let mut i = 0;
     while i < WAYS {
         // SAFETY: as in `find`.
-        choices[i] = Remembered::from_word(unsafe { (&raw const (*bucket).ways[i].held).read_volatile() });
+        choices[i] = CachedBackend::from_word(unsafe { (&raw const (*bucket).ways[i].value).read_volatile() });
         i += 1;
     }
     choices

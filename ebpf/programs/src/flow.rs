@@ -24,7 +24,7 @@
 
 use core::intrinsics::{AtomicOrdering, atomic_cxchg};
 
-use abi::{Alias, AliasKey, Be16, Be32, FLOW_DIRECT, FlowBucket, FlowKey, Reason, Stamp, VIP_EVERY_PORT, VipKey};
+use abi::{Alias, AliasKey, Be16, Be32, FLOW_DSR, FlowBucket, FlowKey, Reason, Stamp, VIP_WILDCARD_PORT, VipKey};
 use aya_ebpf::{bindings::BPF_ANY, helpers::bpf_jiffies64};
 use packet::{
     FlowHash, TCP_RST, TCP_SYN, Transport,
@@ -151,7 +151,7 @@ impl Known {
     /// Whether replies go straight to the client.
     #[inline(always)]
     pub fn is_direct(&self) -> bool {
-        self.stamp().state() & FLOW_DIRECT != 0
+        self.stamp().state() & FLOW_DSR != 0
     }
 
     /// The node through which replies go; zero: straight to the client.
@@ -198,7 +198,7 @@ impl<C: Client> Forward<C> {
     /// As [`Self::known`], for a flow that the backend sees under the source port `port`.
     #[inline(always)]
     pub fn known_by(&self, port: Be16, l4: &Transport) -> Result<Option<Admitted>, Reason> {
-        let held = if l4.opens() { None } else { self.held_at(port)? };
+        let held = if l4.is_syn() { None } else { self.held_at(port)? };
         Ok(held.filter(|flow| self.comes_as_before(flow)).map(|flow| go_on(&flow, port, l4)))
     }
 
@@ -263,7 +263,7 @@ impl<C: Client> Forward<C> {
     /// has its own port needs no search, which might find the alias of an earlier connection.
     #[inline(always)]
     pub fn first_try(&self, l4: &Transport) -> u32 {
-        let has_no_alias = !l4.opens() && self.may_have_alias() && self.alias().is_none();
+        let has_no_alias = !l4.is_syn() && self.may_have_alias() && self.alias().is_none();
         let may_be_forgotten = has_no_alias && matches!(self.held_at(self.client_port), Ok(None));
         if may_be_forgotten { 1 } else { CLAIMS }
     }
@@ -276,7 +276,7 @@ impl<C: Client> Forward<C> {
     #[inline(always)]
     pub fn admit(&self, l4: &Transport, tries: u32) -> Result<Option<Admitted>, Reason> {
         let port = self.candidate(tries % CLAIMS);
-        let held = if port == self.client_port || l4.opens() { None } else { self.held_at(port)? };
+        let held = if port == self.client_port || l4.is_syn() { None } else { self.held_at(port)? };
         if let Some(flow) = &held
             && self.comes_as_before(flow)
         {
@@ -299,7 +299,7 @@ impl<C: Client> Forward<C> {
             TAKEN | REFUSED if may_go_on => Ok(None),
             TAKEN => Err(Reason::AliasExhausted),
             BUSY => Err(Reason::FlowTableBusy),
-            _ => Err(Reason::FlowTableRefused),
+            _ => Err(Reason::FlowTableFull),
         }
     }
 
@@ -330,7 +330,7 @@ impl<C: Client> Forward<C> {
     fn count_won(&self, port: Be16, probe: u32, l4: &Transport) {
         if port != self.client_port && probe > 0 {
             count::reason(Reason::FlowAliased);
-        } else if l4.is_tcp() && !l4.opens() {
+        } else if l4.is_tcp() && !l4.is_syn() {
             count::reason(Reason::FlowRecreated);
         }
     }
@@ -385,7 +385,7 @@ impl<C: Client> Forward<C> {
         if found {
             let stamp = Stamp::from_word(bucket.stamps[way]);
             if bucket.dialled[way] == self.dialled && bucket.ports[way] == [self.dialled_port, self.client_port] {
-                let state = flows::forwarded(stamp.state(), l4) & !FLOW_DIRECT | self.way_back();
+                let state = flows::after_client_packet(stamp.state(), l4) & !FLOW_DSR | self.way_back();
                 bucket.entry[way] = self.entry; // may change during a connection; replies must follow
                 bucket.stamps[way] = Stamp::new(now, state).word();
                 return HELD | state as u32;
@@ -402,7 +402,7 @@ impl<C: Client> Forward<C> {
     fn write(&self, bucket: &mut FlowBucket, way: usize, key: &FlowKey, l4: &Transport, now: u32) {
         bucket.ends[way] = key.ends();
         bucket.backend[way] = self.backend;
-        bucket.stamps[way] = Stamp::new(now, flows::opened(l4) | self.way_back()).word();
+        bucket.stamps[way] = Stamp::new(now, flows::initial_state(l4) | self.way_back()).word();
         bucket.dialled[way] = self.dialled;
         bucket.entry[way] = self.entry;
         bucket.ports[way] = [self.dialled_port, self.client_port];
@@ -411,7 +411,7 @@ impl<C: Client> Forward<C> {
     /// The bit of the flow's state that says whether replies go straight to the client.
     #[inline(always)]
     fn way_back(&self) -> u8 {
-        self.direct as u8 * FLOW_DIRECT
+        self.direct as u8 * FLOW_DSR
     }
 
     #[inline(always)]
@@ -425,7 +425,7 @@ impl<C: Client> Forward<C> {
     /// Whether packets arrive by the same way as before, so that the table's data on replies is still right.
     #[inline(always)]
     fn comes_as_before(&self, flow: &Known) -> bool {
-        flow.entry() == self.entry && flow.stamp().state() & FLOW_DIRECT == self.way_back()
+        flow.entry() == self.entry && flow.stamp().state() & FLOW_DSR == self.way_back()
     }
 
     #[inline(always)]
@@ -461,7 +461,7 @@ fn claim<C: Client>(forward: &Forward<C>, key: &FlowKey, l4: &Transport, is_pati
 /// Records a further packet of a flow that the backend sees under the source port `port`.
 #[inline(always)]
 fn go_on(flow: &Known, port: Be16, l4: &Transport) -> Admitted {
-    let state = flows::forwarded(flow.stamp().state(), l4);
+    let state = flows::after_client_packet(flow.stamp().state(), l4);
     flow.note(state);
     Admitted::of(port, state)
 }
@@ -492,7 +492,7 @@ pub fn of_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<Known
         flow.note(0);
         return Ok(None);
     }
-    flow.note(flows::replied(flow.stamp().state(), l4));
+    flow.note(flows::after_backend_packet(flow.stamp().state(), l4));
     if l4.is_tcp() && l4.flags & TCP_RST != 0 {
         count::reset_by(key.backend, port_of_instance(&key, &flow));
     }
@@ -505,7 +505,7 @@ pub fn of_reply(node: bool, key: FlowKey, l4: &Transport) -> Result<Option<Known
 fn port_of_instance(key: &FlowKey, flow: &Known) -> Be16 {
     let dialled = VipKey { addr: flow.dialled(), port: flow.dialled_port(), proto: key.proto, pad: 0 };
     match near::frontend(&dialled) {
-        Some(vip) if vip.flags & VIP_EVERY_PORT != 0 => Be16::default(),
+        Some(vip) if vip.flags & VIP_WILDCARD_PORT != 0 => Be16::default(),
         _ => key.backend_port,
     }
 }
@@ -559,7 +559,7 @@ fn read(bucket: *mut FlowBucket, index: u32, key: &FlowKey) -> Option<Known> {
             if ends == key.ends() {
                 let backend = (&raw const (*bucket).backend[way]).read_volatile();
                 let stamp = Stamp::from_word((&raw const (*bucket).stamps[way]).read_volatile());
-                if flows::is(key, ends, backend, stamp) {
+                if flows::matches(key, ends, backend, stamp) {
                     let dialled = (&raw const (*bucket).dialled[way]).read_volatile();
                     let entry = (&raw const (*bucket).entry[way]).read_volatile();
                     let ports = (&raw const (*bucket).ports[way]).read_volatile();
@@ -611,7 +611,7 @@ fn locked(key: &FlowKey, work: impl Fn(Place<'_>) -> u32) -> u32 {
 /// once per case.
 #[inline(always)]
 fn places(bucket: &mut FlowBucket, key: &FlowKey) -> (usize, usize) {
-    let places = flows::find(bucket, key) | flows::spare(bucket, now()) << 4;
+    let places = flows::find(bucket, key) | flows::eviction_victim(bucket, now()) << 4;
     let note = &raw mut bucket.pad[0];
     // SAFETY: a field of the bucket, which this CPU holds.
     let places = unsafe {

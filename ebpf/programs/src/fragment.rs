@@ -8,7 +8,7 @@ use aya_ebpf::{
     macros::xdp,
     programs::XdpContext,
 };
-use packet::{Bytes, ENCAP, FlowHash, Ipv4, Kind, L3, Skip, Target, Transport, lead};
+use packet::{Bytes, ENCAP, FlowHash, Ipv4, Kind, L3, Skip, Target, Transport, rewrite_addrs};
 
 use crate::{
     count,
@@ -51,7 +51,7 @@ fn on_first(frame: &mut Frame<'_>, ip: Ipv4, uplink: &'static Uplink) -> Result<
     let dialled = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = near::frontend(&dialled) else {
         return Ok(if nat::may_be_back(l4.dst_port) {
-            call(frame, programs::NAT_BACK).unwrap_or(XDP_PASS)
+            call(frame, programs::SNAT_REPLY).unwrap_or(XDP_PASS)
         } else {
             XDP_PASS
         });
@@ -84,12 +84,12 @@ fn on_later(frame: &mut Frame<'_>, uplink: &'static Uplink) -> Result<u32, Reaso
     check_ttl(&ip)?;
     count::backend(id, ip.total_len, false);
     if backend.node == NODE_SELF {
-        lead(frame, L3, &ip, ip.src, backend.addr).ok_or(Reason::Truncated)?;
+        rewrite_addrs(frame, L3, &ip, ip.src, backend.addr).ok_or(Reason::Truncated)?;
         return arrive(frame, backend.addr, uplink, false);
     }
     if nat::is_needed(backend, ip.src) {
         let hop = next_hop(frame, uplink, [uplink.addr, backend.addr], ip.proto)?;
-        lead(frame, L3, &ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
+        rewrite_addrs(frame, L3, &ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
         return send_out(frame, uplink, hop);
     }
     to_node(frame, &ip, uplink, backend)

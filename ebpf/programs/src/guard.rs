@@ -5,7 +5,7 @@
 //! established connection, it finds that without asking. So there is no packet to parse, connections go on when an
 //! intention changes, and a refused client gets a reset or an ICMP error at once.
 
-use abi::{Attempt, Be16, Be32, Ip6, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
+use abi::{Be16, Be32, IntentionKey, Ip6, Reason, UPLINK_INTENTIONS, WORKLOAD_NODE};
 use aya_ebpf::{
     bindings::{
         bpf_sk_lookup,
@@ -40,7 +40,7 @@ fn is_welcome(ctx: &SkLookupContext) -> bool {
         return true;
     }
     listen::about(client, own, &Transport { src_port: Be16::default(), dst_port: port, proto, flags: 0 });
-    count::reason(Reason::IntentionRefused);
+    count::reason(Reason::IntentionDenied);
     false
 }
 
@@ -54,10 +54,11 @@ fn ends(ctx: &SkLookupContext) -> Option<[Be32; 2]> {
             let ends = [&raw const (*lookup).remote_ip4, &raw const (*lookup).local_ip4];
             return Some([Be32::from_raw(word(ends[0])), Be32::from_raw(word(ends[1]))]);
         }
-        let twins = UPLINK.get(0)?.twins;
+        let twins = UPLINK.get(0)?.ipv6_prefix;
         let client = six(&raw const (*lookup).remote_ip6);
         let own = six(&raw const (*lookup).local_ip6);
-        (client.is_kin(twins) && own.is_kin(twins)).then(|| [client.last(), own.last()])
+        (client.has_same_prefix(twins) && own.has_same_prefix(twins))
+            .then(|| [client.embedded_ipv4(), own.embedded_ipv4()])
     }
 }
 
@@ -108,6 +109,6 @@ const UNPROTECTED: u32 = u32::MAX;
 
 #[inline(always)]
 fn verdict(addr: Be32, port: Be16, source: u32) -> u32 {
-    let key = Key::new(Attempt::BITS, Attempt { addr, port, pad: 0, source });
+    let key = Key::new(IntentionKey::BITS, IntentionKey { addr, port, pad: 0, source });
     INTENTIONS.get(&key).map_or(UNPROTECTED, |verdict| *verdict)
 }

@@ -1,14 +1,20 @@
 //! ICMP at the uplink: answers echo requests to virtual addresses, and forwards errors about replies to the
 //! backends that sent them.
 
-use abi::{Be16, Be32, NODE_SELF, PROTO_ICMP, PROTO_UDP, Parked, Reason, Uplink, VIP_ONLY_IPV6, VipKey, Way, programs};
+use abi::{
+    Be16, Be32, CacheEntry, NODE_SELF, PROTO_ICMP, PROTO_UDP, Reason, TailCallState, Uplink, VIP_ONLY_IPV6, VipKey,
+    programs,
+};
 use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
 use packet::{
-    Bytes, ENCAP, FlowHash, GENEVE_PORT, IPV4, Inner, Ipv4, Kind, L3, OUTER, Rewrite, Skip, Target, age_ipv4,
+    Bytes, ENCAP, FlowHash, GENEVE_PORT, IPV4, Inner, Ipv4, Kind, L3, OUTER, Rewrite, Skip, Target, decrement_ttl,
     ether_type,
-    icmp::{ERROR_ROOM, ErrorEnds, Icmp, Quoted, answer_echo, is_refusal, lead_error, mtu_of, put_ends},
-    inner, lead,
-    six::{Digest, IPV6, Ipv6, icmp::put_source},
+    icmp::{
+        ERROR_HEADROOM, ErrorRewrite, Icmp, Quoted, is_port_unreachable, make_echo_reply, mtu_of, rewrite_error,
+        rewrite_quoted,
+    },
+    ipv6::{Digest, IPV6, Ipv6, icmp::put_source},
+    parse_tunnel, rewrite_addrs,
 };
 
 use crate::{
@@ -43,7 +49,7 @@ fn on_echo(frame: &mut Frame<'_>, ip: &Ipv4) -> Result<u32, Reason> {
     if !near::answers_echoes(ip.dst, VIP_ONLY_IPV6) {
         return Ok(XDP_PASS);
     }
-    answer_echo(frame, L3, ip).ok_or(Reason::Truncated)?;
+    make_echo_reply(frame, L3, ip).ok_or(Reason::Truncated)?;
     tag::answer(frame)
 }
 
@@ -52,20 +58,21 @@ fn on_echo(frame: &mut Frame<'_>, ip: &Ipv4) -> Result<u32, Reason> {
 /// learns the right size.
 #[inline(always)]
 fn on_tunnel_error(frame: &mut Frame<'_>, peer: Be32) -> Result<u32, Reason> {
-    near::node(peer).ok_or(Reason::StrayError)?;
+    near::node(peer).ok_or(Reason::StrayIcmpError)?;
     let Some(mtu) = mtu_of(frame, L3) else { return Ok(XDP_PASS) };
-    frame.move_start(ERROR_ROOM as i32).ok_or(Reason::HeadroomRefused)?;
-    let Ok(Inner { kind, target }) = inner(frame) else { return Err(Reason::StrayError) };
-    frame.move_start(OUTER as i32).ok_or(Reason::HeadroomRefused)?;
+    frame.move_start(ERROR_HEADROOM as i32).ok_or(Reason::AdjustRoomFailed)?;
+    let Ok(Inner { kind, target }) = parse_tunnel(frame) else { return Err(Reason::StrayIcmpError) };
+    frame.move_start(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
     match kind {
-        Kind::Forward | Kind::Direct if sent_to(frame, peer) => {}
+        Kind::Forward | Kind::ForwardDsr if sent_to(frame, peer) => {}
         Kind::Plain if is_of_this_node(frame) => {}
         Kind::Reply => as_its_backend_sent_it(frame, &target, peer)?,
-        _ => return Err(Reason::StrayError),
+        _ => return Err(Reason::StrayIcmpError),
     }
     let mtu = (mtu as u32).saturating_sub(ENCAP as u32).max(MTU_MIN);
-    let parked = Parked { answer: Reason::TooBig as u32 + 1, mtu, kind: kind as u32, ..Parked::default() };
-    hand_on(frame, programs::TELL, &parked)
+    let parked =
+        TailCallState { reject_reason: Reason::TooBig as u32 + 1, mtu, kind: kind as u32, ..TailCallState::default() };
+    hand_on(frame, programs::ICMP_ERROR, &parked)
 }
 
 /// Whether this node really sends the quoted packet's flow to `peer`. Otherwise the error may be forged.
@@ -75,7 +82,7 @@ fn sent_to(frame: &Frame<'_>, peer: Be32) -> bool {
         Ok(ip) => frame.get::<4>(L3 + IPV4).map(|ports| (ip.dst, ip.proto, ports, Err(ip.src))),
         Err(_) => Ipv6::read(frame, L3).ok().and_then(|ip| {
             let ports = frame.get::<4>(L3 + IPV6)?;
-            Some((ip.dst.last(), ip.proto, ports, Ok(Digest::of(ip.src, six::uplink()?.seed))))
+            Some((ip.dst.embedded_ipv4(), ip.proto, ports, Ok(Digest::of(ip.src, six::uplink()?.seed))))
         }),
     };
     let Some((dialled, proto, [a, b, c, d], client)) = ends else { return false };
@@ -83,10 +90,12 @@ fn sent_to(frame: &Frame<'_>, peer: Be32) -> bool {
     let Some(vip) = near::frontend(&VipKey { addr: dialled, port, proto, pad: 0 }) else { return false };
     let (place, way) = match client {
         Ok(digest) => {
-            let way = digest.way(src_port, vip.frontend);
-            (Digest::place(way), way)
+            let way = digest.cache_key(src_port, vip.frontend);
+            (Digest::cache_hash(way), way)
         }
-        Err(client) => (FlowHash::of(client, src_port, dialled, port), Way::key_of(client, src_port, vip.frontend)),
+        Err(client) => {
+            (FlowHash::of(client, src_port, dialled, port), CacheEntry::key_of(client, src_port, vip.frontend))
+        }
     };
     let node = entry::backend_of(place, way).and_then(|backend| NODES.get(backend.node));
     node.is_some_and(|node| node.addr == peer)
@@ -95,8 +104,9 @@ fn sent_to(frame: &Frame<'_>, peer: Be32) -> bool {
 /// Whether an allocation on this node, or the node itself, sent the quoted packet.
 #[inline(always)]
 fn is_of_this_node(frame: &Frame<'_>) -> bool {
-    let sender = Ipv4::read(frame, L3).map(|ip| ip.src).or_else(|_| Ipv6::read(frame, L3).map(|ip| ip.src.last()));
-    let is_own = |sender| uplink().is_some_and(|uplink| uplink.addr == sender || uplink.mesh == sender);
+    let sender =
+        Ipv4::read(frame, L3).map(|ip| ip.src).or_else(|_| Ipv6::read(frame, L3).map(|ip| ip.src.embedded_ipv4()));
+    let is_own = |sender| uplink().is_some_and(|uplink| uplink.addr == sender || uplink.overlay_addr == sender);
     sender.is_ok_and(|sender| is_own(sender) || endpoint(sender).is_some())
 }
 
@@ -109,23 +119,23 @@ const MTU_MIN: u32 = 576;
 #[inline(always)]
 fn as_its_backend_sent_it(frame: &mut Frame<'_>, backend: &Target, entry: Be32) -> Result<(), Reason> {
     if backend.port.is_zero() {
-        return Err(Reason::StrayError); // an ICMP error itself, or a later fragment
+        return Err(Reason::StrayIcmpError); // an ICMP error itself, or a later fragment
     }
     let ports = if ether_type(frame).is_ok() { L3 + IPV4 } else { L3 + IPV6 };
-    let ports = frame.get::<4>(ports).ok_or(Reason::StrayError)?;
+    let ports = frame.get::<4>(ports).ok_or(Reason::StrayIcmpError)?;
     let (dialled_port, client_port) = (Be16::from_bytes([ports[0], ports[1]]), Be16::from_bytes([ports[2], ports[3]]));
     let sent = Sent { backend, entry, dialled_port, client_port };
     match Ipv4::read(frame, L3) {
         Ok(ip) => {
             let dst_port = sent.seen_port(ip.dst, ip.src)?;
             let ends = Rewrite { src: backend.addr, dst: ip.dst, src_port: backend.port, dst_port };
-            put_ends(frame, L3, [ip.src, ip.dst], &ends).ok_or(Reason::Truncated)
+            rewrite_quoted(frame, L3, [ip.src, ip.dst], &ends).ok_or(Reason::Truncated)
         }
         Err(_) => {
-            let uplink = six::uplink().ok_or(Reason::StrayError)?;
-            let ip = Ipv6::read(frame, L3).map_err(|_| Reason::StrayError)?;
-            let seen = sent.seen_port(Digest::of(ip.dst, uplink.seed), ip.src.last())?;
-            put_source(frame, L3, uplink.twins.twin_of(backend.addr))
+            let uplink = six::uplink().ok_or(Reason::StrayIcmpError)?;
+            let ip = Ipv6::read(frame, L3).map_err(|_| Reason::StrayIcmpError)?;
+            let seen = sent.seen_port(Digest::of(ip.dst, uplink.seed), ip.src.embedded_ipv4())?;
+            put_source(frame, L3, uplink.ipv6_prefix.map_ipv4(backend.addr))
                 .and_then(|()| frame.put(L3 + IPV6, backend.port.to_bytes()))
                 .and_then(|()| frame.put(L3 + IPV6 + 2, seen.to_bytes()))
                 .ok_or(Reason::Truncated)
@@ -157,7 +167,7 @@ impl Sent<'_> {
             direct: false,
             proto: backend.proto,
         };
-        flow.seen_port().ok_or(Reason::StrayError)
+        flow.seen_port().ok_or(Reason::StrayIcmpError)
     }
 }
 
@@ -171,7 +181,7 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) 
     let Some(vip) = near::frontend(&key) else { return nat::on_error(frame, ip, quoted, uplink) };
     check_ttl(ip)?;
     let hash = FlowHash::of(quoted.dst, quoted.dst_port, quoted.src, quoted.src_port);
-    let key = Way::key_of(quoted.dst, quoted.dst_port, vip.frontend);
+    let key = CacheEntry::key_of(quoted.dst, quoted.dst_port, vip.frontend);
     let backend = entry::recall(&vip, hash, key, || hash.slot())?;
     let port = backend.port_for(quoted.src_port);
     let target = Target { addr: backend.addr, port, proto: quoted.proto };
@@ -196,13 +206,13 @@ fn try_xdp_reply_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let ip = Ipv4::parse_any(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     if let Ok(Icmp::Error(quoted)) = Icmp::parse(&frame, L3, &ip)
-        && is_refusal(&frame, L3)
+        && is_port_unreachable(&frame, L3)
     {
         on_refusal(&quoted);
     }
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     let hop = next_hop(&frame, uplink, [ip.src, ip.dst], ip.proto)?;
-    age_ipv4(&mut frame, L3).ok_or(Reason::Truncated)?;
+    decrement_ttl(&mut frame, L3).ok_or(Reason::Truncated)?;
     send_out(&mut frame, uplink, hop)
 }
 
@@ -215,7 +225,7 @@ pub fn on_refusal(quoted: &Quoted) {
         && let Some(vip) = near::frontend(&key)
     {
         let hash = FlowHash::of(quoted.src, quoted.src_port, quoted.dst, quoted.dst_port);
-        entry::forget(hash, Way::key_of(quoted.src, quoted.src_port, vip.frontend));
+        entry::forget(hash, CacheEntry::key_of(quoted.src, quoted.src_port, vip.frontend));
     }
 }
 
@@ -240,10 +250,10 @@ fn give(
         direct: false,
         proto: quoted.proto,
     };
-    let dst_port = flow.seen_port().ok_or(Reason::StrayError)?;
+    let dst_port = flow.seen_port().ok_or(Reason::StrayIcmpError)?;
     let sent = Rewrite { src: target.addr, dst: quoted.dst, src_port: target.port, dst_port };
-    let ends = ErrorEnds { src: ip.src, dst: target.addr, quoted: sent };
-    lead_error(frame, L3, ip, quoted, &ends).ok_or(Reason::Truncated)?;
+    let ends = ErrorRewrite { src: ip.src, dst: target.addr, quoted: sent };
+    rewrite_error(frame, L3, ip, quoted, &ends).ok_or(Reason::Truncated)?;
     arrive(frame, target.addr, uplink, !entry.is_zero())
 }
 
@@ -270,7 +280,7 @@ fn try_xdp_odd(ctx: &XdpContext) -> Result<u32, Reason> {
         },
         Err(Skip::Fragment) => {
             let ip = Ipv4::parse_any(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
-            lead(&mut frame, L3, &ip, ip.src, target.addr).ok_or(Reason::Truncated)?;
+            rewrite_addrs(&mut frame, L3, &ip, ip.src, target.addr).ok_or(Reason::Truncated)?;
             arrive(&mut frame, target.addr, uplink, true)
         }
         Err(_) => Err(Reason::TunnelMalformed),

@@ -3,7 +3,7 @@
 //! The usual programs emit none: [`LISTENED`] is zero in them, which the kernel knows at load time, so it
 //! removes all code for events. While somebody listens, they are replaced by copies that do emit events.
 
-use abi::{Be32, FlowEvent, Ip6, Listen, Reason, Who};
+use abi::{Be32, EventFilter, FlowEvent, Ip6, PacketInfo, Reason};
 use aya_ebpf::{bindings::BPF_RB_NO_WAKEUP, helpers::bpf_get_prandom_u32};
 use packet::Transport;
 
@@ -22,23 +22,23 @@ pub fn is_listened() -> bool {
 /// Sets the IPv4 packet that the following events are about.
 #[inline(always)]
 pub fn about(src: Be32, dst: Be32, l4: &Transport) {
-    about_six(Ip6::MAPPED.twin_of(src), Ip6::MAPPED.twin_of(dst), l4);
+    about_six(Ip6::MAPPED.map_ipv4(src), Ip6::MAPPED.map_ipv4(dst), l4);
 }
 
 #[inline(always)]
 pub fn about_six(src: Ip6, dst: Ip6, l4: &Transport) {
     let Transport { src_port, dst_port, proto, flags } = *l4;
-    note(Who { src, dst, src_port, dst_port, proto, flags, pad: 0 });
+    note(PacketInfo { src, dst, src_port, dst_port, proto, flags, pad: 0 });
 }
 
 /// Clears that packet: nothing is known yet of the one being processed.
 #[inline(always)]
 pub fn about_nobody() {
-    note(Who::default());
+    note(PacketInfo::default());
 }
 
 #[inline(always)]
-fn note(who: Who) {
+fn note(who: PacketInfo) {
     if is_listened()
         && let Some(place) = WHO.get_ptr_mut(0)
     {
@@ -71,7 +71,7 @@ fn say(reason: u32, backend: u32, opens: u32) -> u32 {
     if !wants(wanted, who, reason, opens) {
         return 0;
     }
-    let Who { src, dst, src_port, dst_port, proto, flags, .. } = *who;
+    let PacketInfo { src, dst, src_port, dst_port, proto, flags, .. } = *who;
     let event = FlowEvent { src, dst, src_port, dst_port, proto, flags, opens: opens as u16, reason, backend };
     if EVENTS.output_untyped::<FlowEvent>(event, BPF_RB_NO_WAKEUP as u64).is_err()
         && let Some(lost) = REASONS.get_ptr_mut(Reason::EventLost as u32)
@@ -83,11 +83,11 @@ fn say(reason: u32, backend: u32, opens: u32) -> u32 {
 }
 
 #[inline(always)]
-fn wants(wanted: &Listen, who: &Who, reason: u32, opens: u32) -> bool {
-    let bit = if reason == 0 { Listen::LED } else { 1 << ((reason - 1) & 63) };
+fn wants(wanted: &EventFilter, who: &PacketInfo, reason: u32, opens: u32) -> bool {
+    let bit = if reason == 0 { EventFilter::FORWARDED } else { 1 << ((reason - 1) & 63) };
     let named = wanted.src.is_zero() || wanted.src == who.src;
     let port = wanted.dst_port.is_zero() || wanted.dst_port == who.dst_port;
     // SAFETY: the helper has no preconditions.
-    let chance = || wanted.every != 0 && unsafe { bpf_get_prandom_u32() } % wanted.every == 0;
+    let chance = || wanted.sample_rate != 0 && unsafe { bpf_get_prandom_u32() } % wanted.sample_rate == 0;
     wanted.reasons & bit != 0 && named && port && (reason != 0 || opens != 0 || chance())
 }

@@ -1,9 +1,10 @@
 //! The maps, as `abi` names and sizes them.
 
 use abi::{
-    Affinity, AffinityKey, Alias, AliasKey, Attempt, Backend, BackendCounters, Be32, Bucket, DnsAnswer, DnsName,
-    DnsZone, Endpoint, FlowBucket, FlowKey, Fragment, FragmentKey, Ip6, Listen, NearEndpoint, NearNode, NextHop, Node,
-    Parked, Peer, Peers, Policy, Sender, Slots, Source, Tunnel, Uplink, VipBucket, VipKey, Vlan, Who, maps as size,
+    Affinity, AffinityKey, Alias, AliasKey, Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode,
+    DnsAnswer, DnsName, DnsZone, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment, FragmentKey, IntentionKey, Ip6,
+    NextHop, Node, PacketInfo, Peer, PeerKey, Peers, Policy, Slots, Source, TailCallState, Tunnel, Uplink, VipBucket,
+    VipKey, Vlan, maps as size,
 };
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -22,7 +23,7 @@ pub static SOURCES: LpmTrie<Source, u32, { 2 * size::SOURCES_MAX as usize }> = L
 #[btf_map(name = "workloads")]
 pub static WORKLOADS: LpmTrie<Be32, u32, { 2 * size::WORKLOADS_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "intentions")]
-pub static INTENTIONS: LpmTrie<Attempt, u32, { 2 * size::INTENTIONS_MAX as usize }> = LpmTrie::new();
+pub static INTENTIONS: LpmTrie<IntentionKey, u32, { 2 * size::INTENTIONS_MAX as usize }> = LpmTrie::new();
 #[btf_map(name = "affinities")]
 pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "fragments")]
@@ -40,7 +41,7 @@ pub static TUNNELS: Array<Tunnel, { size::TUNNELS_MAX as usize }, MMAPABLE> = Ar
 #[btf_map(name = "node_by_addr")]
 pub static NODE_BY_ADDR: HashMap<Be32, u32, { size::NODE_BY_ADDR_MAX as usize }> = HashMap::new();
 #[btf_map(name = "near_nodes")]
-pub static NEAR_NODES: Array<NearNode, { size::NEAR_NODES_MAX as usize }, MMAPABLE> = Array::new();
+pub static NEAR_NODES: Array<CachedNode, { size::NODE_CACHE_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "next_hops")]
 pub static NEXT_HOPS: PerCpuArray<NextHop, { size::NEXT_HOPS_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "vlans")]
@@ -50,24 +51,24 @@ pub static TAG: PerCpuArray<u32, { size::TAG_MAX as usize }> = PerCpuArray::new(
 #[btf_map(name = "blocks")]
 pub static BLOCKS: HashMap<Be32, u32, { size::BLOCKS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "edges")]
-pub static EDGES: HashMap<Be32, Ip6, { size::EDGES_MAX as usize }> = HashMap::new();
+pub static EDGES: HashMap<Be32, Ip6, { size::EXTERNAL_ADDRS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "peer_edges")]
-pub static PEER_EDGES: LruHashMap<Be32, Ip6, { size::PEER_EDGES_MAX as usize }> = LruHashMap::new();
+pub static PEER_EDGES: LruHashMap<Be32, Ip6, { size::PEER_EXTERNAL_ADDRS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "outsiders")]
-pub static OUTSIDERS: HashMap<Be32, Ip6, { 2 * size::OUTSIDERS_MAX as usize }, { BPF_F_NO_PREALLOC as usize }> =
+pub static OUTSIDERS: HashMap<Be32, Ip6, { 2 * size::EXTERNAL_BACKENDS_MAX as usize }, { BPF_F_NO_PREALLOC as usize }> =
     HashMap::new();
 #[btf_map(name = "outside_clients")]
-pub static OUTSIDE_CLIENTS: LruHashMap<FlowKey, Ip6, { size::OUTSIDE_CLIENTS_MAX as usize }> = LruHashMap::new();
+pub static OUTSIDE_CLIENTS: LruHashMap<FlowKey, Ip6, { size::SNAT_CLIENTS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "endpoints")]
 pub static ENDPOINTS: HashMap<Be32, Endpoint, { size::ENDPOINTS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "near_endpoints")]
-pub static NEAR_ENDPOINTS: Array<NearEndpoint, { size::NEAR_ENDPOINTS_MAX as usize }, MMAPABLE> = Array::new();
+pub static NEAR_ENDPOINTS: Array<CachedEndpoint, { size::ENDPOINT_CACHE_MAX as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "uplink")]
 pub static UPLINK: Array<Uplink, { size::UPLINK_MAX as usize }> = Array::new();
 /// Mmapable also because that page-aligns its memory, so that each bucket is one cache line. The loader sets
 /// the number of entries.
 #[btf_map(name = "entry_flows")]
-pub static ENTRY_FLOWS: Array<Bucket, { size::ENTRY_BUCKETS as usize }, MMAPABLE> = Array::new();
+pub static ENTRY_FLOWS: Array<CacheBucket, { size::ENTRY_BUCKETS as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "flows")]
 pub static FLOWS: Array<FlowBucket, { size::FLOW_BUCKETS as usize }, MMAPABLE> = Array::new();
 #[btf_map(name = "aliases")]
@@ -77,7 +78,7 @@ pub static ALIAS_HINTS: Array<u32, { size::ALIAS_HINTS_MAX as usize }> = Array::
 #[btf_map(name = "peers")]
 pub static PEERS: SkStorage<Peers> = SkStorage::new();
 #[btf_map(name = "more_peers")]
-pub static MORE_PEERS: LruHashMap<Sender, Peer, { size::MORE_PEERS_MAX as usize }> = LruHashMap::new();
+pub static MORE_PEERS: LruHashMap<PeerKey, Peer, { size::MORE_PEERS_MAX as usize }> = LruHashMap::new();
 #[btf_map(name = "backend_counters")]
 pub static BACKEND_COUNTERS: PerCpuArray<BackendCounters, { size::BACKEND_COUNTERS_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "resets")]
@@ -91,9 +92,9 @@ pub static PROGRAMS: ProgramArray<{ size::PROGRAMS_MAX as usize }> = ProgramArra
 #[btf_map(name = "tc_programs")]
 pub static TC_PROGRAMS: ProgramArray<{ size::TC_PROGRAMS_MAX as usize }> = ProgramArray::new();
 #[btf_map(name = "parked")]
-pub static PARKED: PerCpuArray<Parked, { size::PARKED_MAX as usize }> = PerCpuArray::new();
+pub static PARKED: PerCpuArray<TailCallState, { size::TAIL_CALL_STATE_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "scope")]
-pub static SCOPE: HashMap<u64, Be32, { size::SCOPE_MAX as usize }> = HashMap::new();
+pub static SCOPE: HashMap<u64, Be32, { size::SOCKET_LB_NETNS_MAX as usize }> = HashMap::new();
 #[btf_map(name = "dns_answers")]
 pub static DNS_ANSWERS: HashMap<
     DnsName,
@@ -106,8 +107,8 @@ pub static DNS_ZONE: Array<DnsZone, { size::DNS_ZONE_MAX as usize }> = Array::ne
 #[btf_map(name = "unresolved")]
 pub static UNRESOLVED: RingBuf<(), { size::UNRESOLVED_BYTES as usize }> = RingBuf::new();
 #[btf_map(name = "listen")]
-pub static LISTEN: Array<Listen, { size::LISTEN_MAX as usize }> = Array::new();
+pub static LISTEN: Array<EventFilter, { size::EVENT_FILTER_MAX as usize }> = Array::new();
 #[btf_map(name = "who")]
-pub static WHO: PerCpuArray<Who, { size::WHO_MAX as usize }> = PerCpuArray::new();
+pub static WHO: PerCpuArray<PacketInfo, { size::CURRENT_PACKET_MAX as usize }> = PerCpuArray::new();
 #[btf_map(name = "events")]
 pub static EVENTS: RingBuf<(), { size::EVENTS_BYTES as usize }> = RingBuf::new();

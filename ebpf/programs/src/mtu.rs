@@ -7,7 +7,7 @@
 
 use abi::{Be32, MTU_MIN, PROTO_TCP, Reason, Uplink, programs};
 use aya_ebpf::programs::TcContext;
-use packet::{Bytes, ENCAP, IPV4, L3, TCP, UDP, six::IPV6};
+use packet::{Bytes, ENCAP, IPV4, L3, TCP, UDP, ipv6::IPV6};
 
 use crate::{
     deliver::parked,
@@ -87,12 +87,12 @@ const TCP_DATA_OFFSET: usize = 12;
 #[inline(always)]
 pub fn fragment(ctx: &TcContext, mtu: u32) -> Result<i32, Reason> {
     parked()?.mtu = mtu;
-    tc::call(ctx, programs::TC_CUT)
+    tc::call(ctx, programs::TC_FRAGMENT)
 }
 
 /// Answers a packet that is longer than `mtu` by ICMP. The packet must still be as its sender wrote it.
 #[inline(always)]
 pub fn answer_too_big(ctx: &TcContext, mtu: u32) -> Result<i32, Reason> {
     parked()?.mtu = mtu;
-    tc::call(ctx, programs::TC_TELL)
+    tc::call(ctx, programs::TC_ICMP_ERROR)
 }

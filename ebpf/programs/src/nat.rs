@@ -11,16 +11,18 @@
 //! The port is derived from the flow itself, and the flow table says whether another flow has it. So any CPU
 //! finds it again without a second table, and it is released when the flow table forgets the flow.
 
-use abi::{BACKEND_OUTSIDE, Backend, Be16, Be32, FlowKey, Fragment, OUTSIDE_PORTS, Parked, Reason, Uplink, programs};
+use abi::{
+    BACKEND_EXTERNAL, Backend, Be16, Be32, FlowKey, Fragment, Reason, SNAT_PORTS, TailCallState, Uplink, programs,
+};
 use aya_ebpf::{
     bindings::{BPF_ANY, TC_ACT_UNSPEC, xdp_action::XDP_PASS},
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
 use packet::{
-    FlowHash, Ipv4, L3, Rewrite, Target, Transport,
-    icmp::{ErrorEnds, Icmp, Quoted, lead_error},
-    is_piece, lead, rewrite,
+    FlowHash, Ipv4, L3, Rewrite, Target, Transport, has_more_fragments,
+    icmp::{ErrorRewrite, Icmp, Quoted, rewrite_error},
+    rewrite, rewrite_addrs,
 };
 
 use crate::{
@@ -43,7 +45,7 @@ const POLITE: u32 = TRIES / 2;
 
 /// The first port for such flows; they may have all above it. Set by the loader.
 #[unsafe(no_mangle)]
-static OUTSIDE_FROM: u32 = *OUTSIDE_PORTS.start() as u32;
+static OUTSIDE_FROM: u32 = *SNAT_PORTS.start() as u32;
 
 #[inline(always)]
 fn first_port() -> u32 {
@@ -56,12 +58,12 @@ fn first_port() -> u32 {
 /// wire that have its own address as the source.
 #[inline(always)]
 pub fn is_needed(backend: &Backend, client: Be32) -> bool {
-    backend.flags & BACKEND_OUTSIDE != 0 || backend.addr == client
+    backend.flags & BACKEND_EXTERNAL != 0 || backend.addr == client
 }
 
 /// The parked packet's flow, as the flow table has it.
 #[inline(always)]
-fn outward_flow(parked: &Parked, uplink: &Uplink) -> Forward {
+fn outward_flow(parked: &TailCallState, uplink: &Uplink) -> Forward {
     Forward {
         client: uplink.addr,
         client_port: parked.client_port,
@@ -77,13 +79,13 @@ fn outward_flow(parked: &Parked, uplink: &Uplink) -> Forward {
 
 /// The port for the current try.
 #[inline(always)]
-fn port_to_try(parked: &Parked) -> Be16 {
+fn port_to_try(parked: &TailCallState) -> Be16 {
     // An IPv6 client is known by half of its digest; the other half keeps those apart that share it.
     let client = Be32::from_raw(parked.client.raw() ^ (parked.digest >> 32) as u32);
     let start = FlowHash::of(client, parked.client_port, parked.dialled, parked.dialled_port).slot();
     let (first, tried) = (first_port(), start.wrapping_add(parked.tries % TRIES * 277));
     // There always are some ports, but a plain `%` would leave code for the case that there are none.
-    let place = tried.checked_rem(*OUTSIDE_PORTS.end() as u32 + 1 - first).unwrap_or(0);
+    let place = tried.checked_rem(*SNAT_PORTS.end() as u32 + 1 - first).unwrap_or(0);
     Be16::new((first + place) as u16)
 }
 
@@ -91,7 +93,7 @@ fn port_to_try(parked: &Parked) -> Be16 {
 /// for the port that it already has: earlier candidates may have become free since, but the backend knows the
 /// flow only by its old port.
 #[inline(always)]
-fn find_port(parked: &mut Parked, uplink: &Uplink, [again, out]: [u32; 2]) -> Result<u32, Reason> {
+fn find_port(parked: &mut TailCallState, uplink: &Uplink, [again, out]: [u32; 2]) -> Result<u32, Reason> {
     let l4 = Transport {
         src_port: parked.client_port,
         dst_port: parked.dialled_port,
@@ -110,7 +112,7 @@ fn find_port(parked: &mut Parked, uplink: &Uplink, [again, out]: [u32; 2]) -> Re
     }
     parked.tries += 1;
     let tries = if is_new { TRIES } else { TRIES + POLITE }; // the kernel allows 33 tail calls
-    if parked.tries < tries { Ok(again) } else { Err(Reason::OutsidePortsExhausted) }
+    if parked.tries < tries { Ok(again) } else { Err(Reason::SnatPortsExhausted) }
 }
 
 #[xdp(frags)]
@@ -121,8 +123,8 @@ pub fn xdp_nat(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn try_xdp_nat(ctx: &XdpContext) -> Result<u32, Reason> {
     let (uplink, parked) = (uplink().ok_or(Reason::ProgramMissing)?, parked()?);
-    let out = if parked.digest == 0 { programs::NAT_OUT } else { programs::SIX_NAT_OUT };
-    let next = find_port(parked, uplink, [programs::NAT, out])?;
+    let out = if parked.digest == 0 { programs::SNAT_FORWARD } else { programs::V6_SNAT_FORWARD };
+    let next = find_port(parked, uplink, [programs::SNAT, out])?;
     call(&Frame::new(ctx), next)
 }
 
@@ -145,7 +147,7 @@ fn try_xdp_nat_out(ctx: &XdpContext) -> Result<u32, Reason> {
 }
 
 #[inline(always)]
-fn outward(parked: &Parked, uplink: &Uplink) -> Rewrite {
+fn outward(parked: &TailCallState, uplink: &Uplink) -> Rewrite {
     Rewrite { src: uplink.addr, dst: parked.target, src_port: parked.source_port, dst_port: parked.target_port }
 }
 
@@ -172,7 +174,7 @@ fn try_xdp_nat_back(ctx: &XdpContext) -> Result<u32, Reason> {
     let Some(flow) = flow::of_live_reply(key_of_answer(&ip, &l4), &l4)? else { return Ok(XDP_PASS) };
     check_ttl(&ip)?;
     let client = flow.entry();
-    if is_piece(&frame, L3) {
+    if has_more_fragments(&frame, L3) {
         let key = key_of(&frame, &ip).ok_or(Reason::Truncated)?;
         let went = Fragment { dialled: flow.dialled(), entry: client, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, went, BPF_ANY as u64);
@@ -193,7 +195,7 @@ pub fn follow_back(frame: &mut Frame<'_>, ip: &Ipv4, first: &Fragment, uplink: &
     check_ttl(ip)?;
     let ends = [first.dialled, first.entry];
     let hop = next_hop(frame, uplink, ends, ip.proto)?;
-    lead(frame, L3, ip, ends[0], ends[1]).ok_or(Reason::Truncated)?;
+    rewrite_addrs(frame, L3, ip, ends[0], ends[1]).ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }
 
@@ -209,7 +211,7 @@ pub fn on_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Upli
     let hop = next_hop(frame, uplink, [ip.src, client], ip.proto)?;
     let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
     let sent = Rewrite { src: client, dst: flow.dialled(), src_port, dst_port };
-    lead_error(frame, L3, ip, quoted, &ErrorEnds { src: ip.src, dst: client, quoted: sent })
+    rewrite_error(frame, L3, ip, quoted, &ErrorRewrite { src: ip.src, dst: client, quoted: sent })
         .ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }
@@ -218,7 +220,7 @@ pub fn on_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Upli
 /// tries as [`find_port`].
 #[inline(always)]
 pub fn on_clients_error(frame: &Frame<'_>, quoted: &Quoted, backend: &Target) -> Result<u32, Reason> {
-    let parked = Parked {
+    let parked = TailCallState {
         client: quoted.dst,
         client_port: quoted.dst_port,
         dialled: quoted.src,
@@ -226,9 +228,9 @@ pub fn on_clients_error(frame: &Frame<'_>, quoted: &Quoted, backend: &Target) ->
         proto: quoted.proto,
         target: backend.addr,
         target_port: backend.port,
-        ..Parked::default()
+        ..TailCallState::default()
     };
-    hand_on(frame, programs::NAT_ERROR, &parked)
+    hand_on(frame, programs::SNAT_ICMP, &parked)
 }
 
 #[xdp(frags)]
@@ -240,7 +242,7 @@ pub fn xdp_nat_error(ctx: XdpContext) -> u32 {
 fn try_xdp_nat_error(ctx: &XdpContext) -> Result<u32, Reason> {
     let (mut frame, parked) = (Frame::new(ctx), parked()?);
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
-    let Some(port) = held_port(parked, uplink)? else { return call(&frame, programs::NAT_ERROR) };
+    let Some(port) = held_port(parked, uplink)? else { return call(&frame, programs::SNAT_ICMP) };
     // The previous program has parsed this header already, so this does not fail in practice.
     let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let Ok(Icmp::Error(quoted)) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
@@ -248,20 +250,20 @@ fn try_xdp_nat_error(ctx: &XdpContext) -> Result<u32, Reason> {
     let sent = Rewrite { src: parked.target, dst: uplink.addr, src_port: parked.target_port, dst_port: port };
     // The error must come from this node's address: a backend outside the mesh would not accept it from the
     // client's.
-    let ends = ErrorEnds { src: uplink.addr, dst: parked.target, quoted: sent };
-    lead_error(&mut frame, L3, &ip, &quoted, &ends).ok_or(Reason::Truncated)?;
+    let ends = ErrorRewrite { src: uplink.addr, dst: parked.target, quoted: sent };
+    rewrite_error(&mut frame, L3, &ip, &quoted, &ends).ok_or(Reason::Truncated)?;
     send_out(&mut frame, uplink, hop)
 }
 
 /// The port of the parked flow. None: it is not the one of the current try.
 #[inline(always)]
-pub fn held_port(parked: &mut Parked, uplink: &Uplink) -> Result<Option<Be16>, Reason> {
+pub fn held_port(parked: &mut TailCallState, uplink: &Uplink) -> Result<Option<Be16>, Reason> {
     let port = port_to_try(parked);
     if outward_flow(parked, uplink).has(port) {
         return Ok(Some(port));
     }
     parked.tries += 1;
-    if parked.tries < TRIES { Ok(None) } else { Err(Reason::StrayError) }
+    if parked.tries < TRIES { Ok(None) } else { Err(Reason::StrayIcmpError) }
 }
 
 /// The key of the flow that a reply from a backend outside the mesh belongs to.
@@ -288,10 +290,10 @@ fn try_tc_nat(ctx: &TcContext) -> Result<i32, Reason> {
     let (mut skb, parked) = (Skb { ctx }, parked()?);
     let Some(uplink) = tc::uplink() else { return Ok(TC_ACT_UNSPEC) };
     if find_port(parked, uplink, [0, 1])? == 0 {
-        return tc::call(ctx, programs::TC_NAT);
+        return tc::call(ctx, programs::TC_SNAT);
     }
     if parked.digest != 0 {
-        return tc::call(ctx, programs::TC_SIX_NAT);
+        return tc::call(ctx, programs::TC_V6_SNAT);
     }
     let ip = Ipv4::parse_first(&skb, L3).map_err(|_| Reason::Truncated)?;
     let l4 = Transport::parse(&skb, L3, &ip).map_err(|_| Reason::Truncated)?;

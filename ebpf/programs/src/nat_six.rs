@@ -6,11 +6,11 @@
 //! an error about it ─ xdp_six_icmp ─ xdp_six_nat_error ── backend
 //! ```
 //!
-//! The flow table has only room for IPv4 addresses. There, a stand-in is the backend's ([`abi::Ip6::stand_in`]), and half
+//! The flow table has only room for IPv4 addresses. There, a stand-in is the backend's ([`abi::Ip6::surrogate`]), and half
 //! of the client's digest is the client's; their own addresses are in maps of their own. For two clients to be mistaken
 //! for one, they have to share that half, source port and service: one pair in four billion does.
 
-use abi::{Be16, Be32, FlowKey, Fragment, FragmentKey, Ip6, Parked, Reason, Uplink, programs};
+use abi::{Be16, Be32, FlowKey, Fragment, FragmentKey, Ip6, Reason, TailCallState, Uplink, programs};
 use aya_ebpf::{
     bindings::{BPF_ANY, TC_ACT_UNSPEC, xdp_action::XDP_PASS},
     macros::{classifier, xdp},
@@ -18,9 +18,9 @@ use aya_ebpf::{
 };
 use packet::{
     Bytes, L3, Skip, Target, Transport,
-    six::{
+    ipv6::{
         self, Digest, Ipv6, Rewrite,
-        icmp::{Icmp, Piece, Quoted, lead_error, put_destination, put_source},
+        icmp::{FragmentHeader, Icmp, Quoted, put_destination, put_source, rewrite_error},
     },
 };
 
@@ -44,7 +44,7 @@ pub fn known_by(client: Digest) -> Be32 {
     Be32::from_raw(client.word() as u32)
 }
 
-/// The address of the backend that `stand_in` stands for.
+/// The address of the backend that `surrogate` stands for.
 #[inline(always)]
 pub fn outsider(stand_in: Be32) -> Option<Ip6> {
     // SAFETY: copied at once. Entries are not changed, only added and removed.
@@ -75,7 +75,7 @@ fn try_xdp_six_nat_out(ctx: &XdpContext) -> Result<u32, Reason> {
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let (ip, l4) = behind(&header, &frame).map_err(|_| Reason::Truncated)?;
     let dst = lead_parked(&mut frame, &ip, &l4, parked, uplink)?;
-    send_home(&mut frame, &Ipv6 { dst, ..ip }, uplink.edge, uplink)
+    send_home(&mut frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink)
 }
 
 /// As [`xdp_six_nat_out`], for packets from allocations. `nat::tc_nat` has found the port.
@@ -89,7 +89,7 @@ fn try_tc_six_nat(ctx: &TcContext) -> Result<i32, Reason> {
     let (mut skb, parked) = (Skb { ctx }, parked()?);
     let Some(uplink) = uplink() else { return Ok(TC_ACT_UNSPEC) };
     let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
-    let (ip, l4) = header.behind_first(&skb, L3).and_then(placed).map_err(|_| Reason::Truncated)?;
+    let (ip, l4) = header.parse_first_transport(&skb, L3).and_then(placed).map_err(|_| Reason::Truncated)?;
     lead_parked(&mut skb, &ip, &l4, parked, uplink)?;
     Ok(by_routes(uplink.ifindex))
 }
@@ -100,15 +100,15 @@ fn lead_parked<B: Bytes>(
     frame: &mut B,
     ip: &Ipv6,
     l4: &Transport,
-    parked: &Parked,
+    parked: &TailCallState,
     uplink: &Uplink,
 ) -> Result<Ip6, Reason> {
     let dst = outsider(parked.target).ok_or(Reason::BackendDown)?;
     let key = key_of(parked.target, [parked.source_port, parked.target_port], l4.proto, uplink);
     remember(&key, ip.src);
     count::backend(parked.backend, ip.total_len as u16, parked.opens != 0);
-    let ends = Rewrite { src: uplink.edge, dst, src_port: parked.source_port, dst_port: parked.target_port };
-    six::rewrite(frame, L3, ip, l4, &ends).ok_or(Reason::Truncated)?;
+    let ends = Rewrite { src: uplink.external_ipv6, dst, src_port: parked.source_port, dst_port: parked.target_port };
+    ipv6::rewrite(frame, L3, ip, l4, &ends).ok_or(Reason::Truncated)?;
     Ok(dst)
 }
 
@@ -143,7 +143,7 @@ fn try_xdp_six_nat_back(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
-    if header.dst != uplink.edge {
+    if header.dst != uplink.external_ipv6 {
         return Ok(XDP_PASS);
     }
     let (ip, l4) = match behind(&header, &frame) {
@@ -153,9 +153,9 @@ fn try_xdp_six_nat_back(ctx: &XdpContext) -> Result<u32, Reason> {
     };
     let Some(key) = key_towards(ip.src, [l4.dst_port, l4.src_port], l4.proto, uplink) else { return Ok(XDP_PASS) };
     let Some(flow) = flow::of_live_reply(key, &l4)? else { return Ok(XDP_PASS) };
-    let dst = client_of(&key).ok_or(Reason::OutsideClientForgotten)?;
+    let dst = client_of(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(&ip)?;
-    if let Some(piece) = Piece::parse(&frame, L3, &header) {
+    if let Some(piece) = FragmentHeader::parse(&frame, L3, &header) {
         let key = piece.key(&header, uplink.seed);
         let went = Fragment { dialled: flow.dialled(), entry: uplink.addr, ..Fragment::default() };
         let _ = FRAGMENTS.insert(key, went, BPF_ANY as u64);
@@ -163,7 +163,7 @@ fn try_xdp_six_nat_back(ctx: &XdpContext) -> Result<u32, Reason> {
     }
     let src = dialled(&flow, uplink);
     let ends = Rewrite { src, dst, src_port: flow.dialled_port(), dst_port: flow.original_port() };
-    six::rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+    ipv6::rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
     send_home(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
 
@@ -171,14 +171,14 @@ fn try_xdp_six_nat_back(ctx: &XdpContext) -> Result<u32, Reason> {
 /// stand-in.
 #[inline(always)]
 fn key_towards(backend: Ip6, ports: [Be16; 2], proto: u8, uplink: &Uplink) -> Option<FlowKey> {
-    let stand_in = backend.stand_in();
+    let stand_in = backend.surrogate();
     (outsider(stand_in) == Some(backend)).then(|| key_of(stand_in, ports, proto, uplink))
 }
 
 /// The address that the flow's client dialled, as the client knows it.
 #[inline(always)]
 fn dialled(flow: &Known, uplink: &Uplink) -> Ip6 {
-    edges::shown(uplink, uplink.twins.twin_of(flow.dialled()))
+    edges::shown(uplink, uplink.ipv6_prefix.map_ipv4(flow.dialled()))
 }
 
 #[inline(always)]
@@ -194,12 +194,12 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     let ports = [quoted.src_port, quoted.dst_port];
     let Some(key) = key_towards(quoted.dst, ports, quoted.proto, uplink) else { return Ok(XDP_PASS) };
     let Some(flow) = flow::lookup(&key)? else { return Ok(XDP_PASS) };
-    let client = client_of(&key).ok_or(Reason::OutsideClientForgotten)?;
+    let client = client_of(&key).ok_or(Reason::SnatClientUnknown)?;
     check_hop_limit(ip)?;
     let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
     let sent = Quoted { src: client, dst: dialled(&flow, uplink), src_port, dst_port, proto: quoted.proto };
-    lead_error(frame, L3, ip, &quoted, [ip.src, client], &sent).ok_or(Reason::Truncated)?;
-    six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+    rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &sent).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     send_home(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink)
 }
 
@@ -213,7 +213,7 @@ pub fn on_clients_error(
     uplink: &Uplink,
 ) -> Result<u32, Reason> {
     let digest = Digest::of(quoted.dst, uplink.seed);
-    let parked = Parked {
+    let parked = TailCallState {
         client: known_by(digest),
         digest: digest.word(),
         client_port: quoted.dst_port,
@@ -222,9 +222,9 @@ pub fn on_clients_error(
         proto: quoted.proto,
         target: backend.addr,
         target_port: backend.port,
-        ..Parked::default()
+        ..TailCallState::default()
     };
-    hand_on(frame, programs::SIX_NAT_ERROR, &parked)
+    hand_on(frame, programs::V6_SNAT_ICMP, &parked)
 }
 
 #[xdp(frags)]
@@ -236,14 +236,14 @@ pub fn xdp_six_nat_error(ctx: XdpContext) -> u32 {
 fn try_xdp_six_nat_error(ctx: &XdpContext) -> Result<u32, Reason> {
     let (mut frame, parked) = (Frame::new(ctx), parked()?);
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
-    let Some(port) = held_port(parked, uplink)? else { return call(&frame, programs::SIX_NAT_ERROR) };
-    let (src, dst) = (uplink.edge, outsider(parked.target).ok_or(Reason::BackendDown)?);
+    let Some(port) = held_port(parked, uplink)? else { return call(&frame, programs::V6_SNAT_ICMP) };
+    let (src, dst) = (uplink.external_ipv6, outsider(parked.target).ok_or(Reason::BackendDown)?);
     // The previous program has parsed this header already, so this does not fail in practice.
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let Icmp::Error(quoted) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
     let sent = Quoted { src: dst, dst: src, src_port: parked.target_port, dst_port: port, proto: quoted.proto };
-    lead_error(&mut frame, L3, &ip, &quoted, [src, dst], &sent).ok_or(Reason::Truncated)?;
-    six::age(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
+    rewrite_error(&mut frame, L3, &ip, &quoted, [src, dst], &sent).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
     send_home(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
 }
 
@@ -251,14 +251,14 @@ fn try_xdp_six_nat_error(ctx: &XdpContext) -> Result<u32, Reason> {
 #[inline(always)]
 pub fn follow_out(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
     let dst = lead_out(frame, ip, backend, uplink)?;
-    send_home(frame, &Ipv6 { dst, ..*ip }, uplink.edge, uplink)
+    send_home(frame, &Ipv6 { dst, ..*ip }, uplink.external_ipv6, uplink)
 }
 
 /// Rewrites a later fragment for a backend outside the mesh, and returns that one's address.
 #[inline(always)]
 pub fn lead_out<B: Bytes>(frame: &mut B, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<Ip6, Reason> {
     let dst = outsider(backend).ok_or(Reason::BackendDown)?;
-    lead(frame, ip, uplink.edge, dst)?;
+    lead(frame, ip, uplink.external_ipv6, dst)?;
     Ok(dst)
 }
 
@@ -273,7 +273,7 @@ pub fn follow_back(
 ) -> Result<u32, Reason> {
     let dst = client_of(&key_of_piece(&key)).ok_or(Reason::Fragment)?;
     check_hop_limit(ip)?;
-    let src = edges::shown(uplink, uplink.twins.twin_of(dialled));
+    let src = edges::shown(uplink, uplink.ipv6_prefix.map_ipv4(dialled));
     lead(frame, ip, src, dst)?;
     send_home(frame, &Ipv6 { dst, ..*ip }, src, uplink)
 }
@@ -283,7 +283,7 @@ pub fn follow_back(
 fn lead<B: Bytes>(frame: &mut B, ip: &Ipv6, src: Ip6, dst: Ip6) -> Result<(), Reason> {
     put_source(frame, L3, src)
         .and_then(|()| put_destination(frame, L3, dst))
-        .and_then(|()| six::age(frame, L3, ip))
+        .and_then(|()| ipv6::decrement_hop_limit(frame, L3, ip))
         .ok_or(Reason::Truncated)
 }
 

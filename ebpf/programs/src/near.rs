@@ -1,9 +1,9 @@
 //! Lookups that nearly every packet needs, without the kernel's hash maps: frontends, nodes and next hops.
 
 use abi::{
-    Be32, NearNode, NextHop, PROTO_ICMP, UPLINK_EVERY_PORT, VIP_EVERY_PORT, VIP_ONLY_IPV4, VIP_ONLY_IPV6, VipBucket,
-    VipKey, VipValue, Vlan,
-    maps::{NEAR_NODES_MAX, NEXT_HOPS_MAX},
+    Be32, CachedNode, NextHop, PROTO_ICMP, UPLINK_WILDCARD_PORTS, VIP_ONLY_IPV4, VIP_ONLY_IPV6, VIP_WILDCARD_PORT,
+    VipBucket, VipKey, VipValue, Vlan,
+    maps::{NEXT_HOPS_MAX, NODE_CACHE_MAX},
 };
 use aya_ebpf::helpers::bpf_jiffies64;
 use packet::icmp::ECHO_PORT;
@@ -17,7 +17,7 @@ use crate::{
 #[inline(always)]
 pub fn frontend(key: &VipKey) -> Option<VipValue> {
     match exact(key) {
-        None if UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_EVERY_PORT != 0) => {
+        None if UPLINK.get(0).is_some_and(|uplink| uplink.flags & UPLINK_WILDCARD_PORTS != 0) => {
             Some(of_every_port(key.word())).filter(|word| *word != 0).map(VipValue::from_word)
         }
         found => found,
@@ -28,8 +28,8 @@ pub fn frontend(key: &VipKey) -> Option<VipValue> {
 /// a call would cost every packet.
 #[inline(always)]
 fn of_every_port(key: u64) -> u64 {
-    let found = exact(&VipKey::from_word(key).of_every_port());
-    found.filter(|vip| vip.flags & VIP_EVERY_PORT != 0).map_or(0, |vip| vip.word())
+    let found = exact(&VipKey::from_word(key).with_wildcard_port());
+    found.filter(|vip| vip.flags & VIP_WILDCARD_PORT != 0).map_or(0, |vip| vip.word())
 }
 
 /// The frontend with exactly this address and port.
@@ -94,7 +94,7 @@ fn value(bucket: *const VipBucket, key: u64) -> Option<VipValue> {
 /// The index of the node with this address.
 #[inline(always)]
 pub fn node(addr: Be32) -> Option<u32> {
-    if let Some(&NearNode { addr: near, index }) = NEAR_NODES.get(addr.get() & (NEAR_NODES_MAX - 1))
+    if let Some(&CachedNode { addr: near, index }) = NEAR_NODES.get(addr.get() & (NODE_CACHE_MAX - 1))
         && near == addr
     {
         return Some(index);
@@ -107,7 +107,7 @@ pub fn node(addr: Be32) -> Option<u32> {
 #[inline(always)]
 pub fn next_hop(src: Be32, dst: Be32) -> Option<&'static NextHop> {
     let (ends, now) = (ends(src, dst), moment());
-    NEXT_HOPS.get(place(ends)).filter(|hop| hop.ends == ends && hop.asked == now)
+    NEXT_HOPS.get(place(ends)).filter(|hop| hop.ends == ends && hop.resolved_at == now)
 }
 
 /// Caches a next hop for a moment; after that, changes of the kernel's routes and neighbours take effect
@@ -118,7 +118,7 @@ pub fn keep_next_hop(src: Be32, dst: Be32, way: Vlan, dmac: [u8; 6], smac: [u8; 
     let hop = NEXT_HOPS.get_ptr_mut(place(ends))?;
     // SAFETY: this CPU's own value; the lookup checked that it is there.
     unsafe {
-        *hop = NextHop { ends, ifindex: way.uplink, asked: moment(), dmac, smac, tag: way.tag };
+        *hop = NextHop { ends, ifindex: way.uplink, resolved_at: moment(), dmac, smac, tag: way.tag };
         Some(&*hop)
     }
 }

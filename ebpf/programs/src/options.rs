@@ -8,7 +8,7 @@ use aya_ebpf::{
     macros::{classifier, xdp},
     programs::{TcContext, XdpContext},
 };
-use packet::{Bytes, ETHERNET, Ipv4, L3, Plain, Skip, TCP, without_options};
+use packet::{Bytes, ETHERNET, Ipv4, L3, Skip, TCP, WithoutOptions, without_options};
 
 use crate::{
     count, flow,
@@ -38,9 +38,9 @@ fn try_xdp_options(ctx: &XdpContext) -> Result<u32, Reason> {
     if near::frontend(&key).is_none() {
         return Ok(XDP_PASS);
     }
-    frame.move_start(plain.shorter as i32).ok_or(Reason::HeadroomRefused)?;
-    frame.put(0, plain.headers).ok_or(Reason::HeadroomRefused)?;
-    call(&frame, abi::programs::AGAIN)
+    frame.move_start(plain.removed_len as i32).ok_or(Reason::AdjustRoomFailed)?;
+    frame.put(0, plain.headers).ok_or(Reason::AdjustRoomFailed)?;
+    call(&frame, abi::programs::RECIRCULATE)
 }
 
 /// As [`xdp_options`], for what an allocation or the node's own stack sends.
@@ -77,10 +77,10 @@ fn try_tc_options(ctx: &TcContext) -> Result<i32, Reason> {
 }
 
 #[inline(always)]
-fn drop_options(ctx: &TcContext, plain: &Plain) -> Result<(), Reason> {
-    let (less, flags) = (-(plain.shorter as i32), BPF_F_ADJ_ROOM_FIXED_GSO as u64);
-    ctx.adjust_room(less, tc::ADJ_ROOM_MAC, flags).map_err(|_| Reason::HeadroomRefused)?;
-    Skb { ctx }.put(0, plain.headers).ok_or(Reason::HeadroomRefused)
+fn drop_options(ctx: &TcContext, plain: &WithoutOptions) -> Result<(), Reason> {
+    let (less, flags) = (-(plain.removed_len as i32), BPF_F_ADJ_ROOM_FIXED_GSO as u64);
+    ctx.adjust_room(less, tc::ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)?;
+    Skb { ctx }.put(0, plain.headers).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// The longest IPv4 header.

@@ -1,7 +1,7 @@
 //! Connections of the node's own network stack. Those that existed before their port became a service's must
 //! stay with the instance that listens there.
 
-use abi::{VIP_HERE, VipValue, Way};
+use abi::{CacheEntry, VIP_HOST_LISTENER, VipValue};
 use aya_ebpf::{
     EbpfContext,
     bindings::{BPF_F_CURRENT_NETNS, bpf_sock_tuple},
@@ -9,7 +9,7 @@ use aya_ebpf::{
 };
 use packet::{
     FlowHash, Ipv4, Transport,
-    six::{Digest, Ipv6},
+    ipv6::{Digest, Ipv6},
 };
 
 use crate::{entry, six::words};
@@ -22,14 +22,14 @@ const LISTENS: u32 = 10;
 #[inline(always)]
 pub fn may_be_stacks(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> bool {
     let place = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
-    is_of_old(vip, l4) && entry::first(place, Way::key_of(ip.src, l4.src_port, vip.frontend)).is_none()
+    is_of_old(vip, l4) && entry::first(place, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend)).is_none()
 }
 
 /// Whether the packet belongs to a connection of the node's own stack.
 #[inline(always)]
 pub fn is_stacks(ctx: &impl EbpfContext, vip: &VipValue, ip: &Ipv4, l4: &Transport) -> bool {
     let place = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
-    may_be(vip, l4, place, Way::key_of(ip.src, l4.src_port, vip.frontend))
+    may_be(vip, l4, place, CacheEntry::key_of(ip.src, l4.src_port, vip.frontend))
         && is_connected(ctx, [ip.src.raw(), ip.dst.raw(), ports(l4)])
 }
 
@@ -37,7 +37,7 @@ pub fn is_stacks(ctx: &impl EbpfContext, vip: &VipValue, ip: &Ipv4, l4: &Transpo
 #[inline(always)]
 pub fn is_stacks_six(ctx: &impl EbpfContext, vip: &VipValue, ip: &Ipv6, l4: &Transport, way: u64) -> bool {
     let ([a, b, c, d], [e, f, g, h]) = (words(ip.src), words(ip.dst));
-    may_be(vip, l4, Digest::place(way), way) && is_connected(ctx, [a, b, c, d, e, f, g, h, ports(l4)])
+    may_be(vip, l4, Digest::cache_hash(way), way) && is_connected(ctx, [a, b, c, d, e, f, g, h, ports(l4)])
 }
 
 /// Whether the connection may have started before the service existed: its beginning did not pass through
@@ -51,7 +51,7 @@ fn may_be(vip: &VipValue, l4: &Transport, place: FlowHash, way: u64) -> bool {
 /// node.
 #[inline(always)]
 fn is_of_old(vip: &VipValue, l4: &Transport) -> bool {
-    vip.flags & VIP_HERE != 0 && l4.is_tcp() && !l4.opens()
+    vip.flags & VIP_HOST_LISTENER != 0 && l4.is_tcp() && !l4.is_syn()
 }
 
 #[inline(always)]

@@ -5,9 +5,9 @@
 use core::mem::MaybeUninit;
 
 use abi::{
-    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, Ip6, POLICY_DIRECT,
-    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_EDGE, VIP_EVERY_PORT, VIP_INSIDE, VIP_POLICY, VipKey,
-    VipValue, Way, block_of,
+    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
+    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_EDGE, VIP_POLICY, VIP_WILDCARD_PORT,
+    VipKey, VipValue, block_of,
 };
 use aya_ebpf::{
     bindings::{BPF_ANY, xdp_action::XDP_PASS},
@@ -57,27 +57,27 @@ fn try_xdp_policy(ctx: &XdpContext) -> Result<u32, Reason> {
 /// node's operator allows may use them: anybody outside can route that address range to the node.
 #[inline(always)]
 pub fn check_client(vip: &VipValue, client: Be32) -> Result<(), Reason> {
-    if vip.flags & VIP_INSIDE == 0 || near::node(client).is_some() {
+    if vip.flags & VIP_CLUSTER_IP == 0 || near::node(client).is_some() {
         return Ok(());
     }
     // SAFETY: only whether it is there is asked.
     let inside = unsafe { BLOCKS.get(block_of(client)) }.is_some();
-    let let_in = inside || is_among(SOURCE_OF_VIPS, Ip6::MAPPED.twin_of(client));
-    if let_in { Ok(()) } else { Err(Reason::SourceRefused) }
+    let let_in = inside || is_among(SOURCE_OF_VIPS, Ip6::MAPPED.map_ipv4(client));
+    if let_in { Ok(()) } else { Err(Reason::SourceDenied) }
 }
 
 /// As [`check_client`], for an IPv6 client.
 #[inline(always)]
 pub fn check_client_six(vip: &VipValue, client: Ip6, twins: Ip6) -> Result<(), Reason> {
-    let let_in = vip.flags & VIP_INSIDE == 0 || client.is_kin(twins) || is_among(SOURCE_OF_VIPS, client);
-    if let_in { Ok(()) } else { Err(Reason::SourceRefused) }
+    let let_in = vip.flags & VIP_CLUSTER_IP == 0 || client.has_same_prefix(twins) || is_among(SOURCE_OF_VIPS, client);
+    if let_in { Ok(()) } else { Err(Reason::SourceDenied) }
 }
 
 /// As [`entry::choose`], but applies the service's policy if it has one.
 #[inline(always)]
 pub fn choose(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
     let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
-    let key = Way::key_of(ip.src, l4.src_port, vip.frontend);
+    let key = CacheEntry::key_of(ip.src, l4.src_port, vip.frontend);
     choose_by(vip, || near::for_ipv4(vip), Client::of(ip.src), Memory::of(hash, key), || hash.slot(), l4)
 }
 
@@ -93,7 +93,7 @@ pub struct Client {
 impl Client {
     #[inline(always)]
     pub const fn of(address: Be32) -> Self {
-        Self { known_by: address, address: Ip6::MAPPED.twin_of(address) }
+        Self { known_by: address, address: Ip6::MAPPED.map_ipv4(address) }
     }
 }
 
@@ -113,7 +113,7 @@ pub fn choose_by(
         Some(vip) => pick(&vip, client, slot()),
         None => Err(Reason::NoBackend),
     });
-    if vip.flags & VIP_EVERY_PORT != 0 {
+    if vip.flags & VIP_WILDCARD_PORT != 0 {
         // One choice is remembered for flows to several ports, so the source port cannot be: each flow asks the flow
         // table.
         choice.port = Be16::default();
@@ -143,7 +143,7 @@ pub fn choose_six(
 
 #[inline(always)]
 pub fn is_direct(vip: &VipValue) -> bool {
-    of(vip).is_some_and(|policy| policy.flags & POLICY_DIRECT != 0)
+    of(vip).is_some_and(|policy| policy.flags & POLICY_DSR != 0)
 }
 
 #[inline(always)]
@@ -158,7 +158,7 @@ fn of(vip: &VipValue) -> Option<&'static Policy> {
 pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
     let Some(policy) = of(vip) else { return by_ring(vip, slot) };
     if policy.flags & POLICY_SOURCES != 0 && !is_among(vip.frontend as u64, client.address) {
-        return Err(Reason::SourceRefused);
+        return Err(Reason::SourceDenied);
     }
     if policy.affinity == 0 { by_ring(vip, slot) } else { stay(vip, policy, client.known_by) }
 }
@@ -196,7 +196,7 @@ fn stay(vip: &VipValue, policy: &Policy, client: Be32) -> Result<u32, Reason> {
     let now = seconds();
     let last = last_of(&key, now, policy);
     let id = if last != BACKEND_NONE { last } else { by_ring(vip, FlowHash::of_client(client).slot())? };
-    let backend = BACKENDS.get(id).ok_or(Reason::RingDamaged)?;
+    let backend = BACKENDS.get(id).ok_or(Reason::RingCorrupt)?;
     let value = Affinity { backend: id, seen: now, addr: backend.addr, port: backend.port, pad: 0 };
     let _ = AFFINITIES.insert(key, value, BPF_ANY as u64);
     Ok(id)

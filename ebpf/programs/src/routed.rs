@@ -3,7 +3,7 @@
 
 use abi::{NODE_SELF, Reason, UPLINK_ROUTED, block_of};
 use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
-use packet::{Ipv4, L3, age_ipv4};
+use packet::{Ipv4, L3, decrement_ttl};
 
 use crate::{
     deliver::enter,
@@ -37,6 +37,6 @@ fn try_xdp_routed(ctx: &XdpContext) -> Result<u32, Reason> {
     let is_neighbours = unsafe { BLOCKS.get(block_of(ip.src)) }.is_some_and(|node| *node != NODE_SELF);
     let Some(endpoint) = endpoint(ip.dst).filter(|_| is_neighbours) else { return Ok(XDP_PASS) };
     check_ttl(&ip)?;
-    age_ipv4(&mut frame, L3).ok_or(Reason::Truncated)?;
+    decrement_ttl(&mut frame, L3).ok_or(Reason::Truncated)?;
     enter(&mut frame, endpoint)
 }

@@ -10,11 +10,11 @@
 //! Inside the mesh, packets are addressed to mesh addresses (twins) only. For a packet to the node's own
 //! outside address, the entry node sets the node's twin as the destination, and reverses that in replies.
 //! Neither needs any state. If replies are to go straight to the client, the entry node also tells the address
-//! (`packet::six::put_half`), and the backend's node puts it into them.
+//! (`packet::ipv6::put_dsr_half`), and the backend's node puts it into them.
 
 use abi::{
-    BACKEND_OUTSIDE, Be32, Ip6, NODE_SELF, Node, PROTO_UDP, Parked, Reason, UPLINK_READY, Uplink, VipKey, Vlan,
-    is_of_entry, programs,
+    BACKEND_EXTERNAL, Be32, Ip6, NODE_SELF, Node, PROTO_UDP, Reason, TailCallState, UPLINK_READY, Uplink, VipKey, Vlan,
+    is_entry_node_addr, programs,
 };
 use aya_ebpf::{
     bindings::{
@@ -27,12 +27,13 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use packet::{
-    FlowHash, Kind, L3, Outer, Skip, Target, Transport, clamp_mss, set_macs,
-    six::{
-        self, Digest, Error, FIRST, IPV6, Ipv6, SECOND,
-        icmp::{Icmp, Quoted, is_refusal},
-        put_half,
+    FlowHash, Kind, L3, Outer, Skip, Target, Transport, clamp_mss,
+    ipv6::{
+        self, Digest, Error, FIRST_HALF, IPV6, Ipv6, SECOND_HALF,
+        icmp::{Icmp, Quoted, is_port_unreachable},
+        put_dsr_half,
     },
+    set_macs,
 };
 
 use crate::{
@@ -65,14 +66,14 @@ impl Client for Digest {
 /// The node's own data. None until the agent has published it, or if the mesh has no IPv6.
 #[inline(always)]
 pub fn uplink() -> Option<&'static Uplink> {
-    UPLINK.get(0).filter(|uplink| uplink.flags & UPLINK_READY != 0 && !uplink.twins.is_zero())
+    UPLINK.get(0).filter(|uplink| uplink.flags & UPLINK_READY != 0 && !uplink.ipv6_prefix.is_zero())
 }
 
 /// Reads the transport header behind an IPv6 header, also of a first fragment. Returns the header with the
 /// transport's offset.
 #[inline(always)]
 pub fn behind(header: &Ipv6, frame: &Frame<'_>) -> Result<(Ipv6, Transport), Skip> {
-    placed(header.behind_first(frame, L3)?)
+    placed(header.parse_first_transport(frame, L3)?)
 }
 
 /// Passes the transport's offset through a map's memory. Otherwise the verifier would walk through all later
@@ -100,12 +101,12 @@ fn try_xdp_six(ctx: &XdpContext) -> Result<u32, Reason> {
     let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
     let Ok(header) = Ipv6::parse(&frame, L3) else { return Err(Reason::Truncated) };
     let Some(dialled) = edges::dialled(uplink, header.dst) else { return Ok(XDP_PASS) };
-    let (ip, l4) = match header.behind(&frame, L3).and_then(placed) {
+    let (ip, l4) = match header.parse_transport(&frame, L3).and_then(placed) {
         Ok(found) => found,
         Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => {
-            return Ok(call(&frame, programs::SIX_ICMP).unwrap_or(XDP_PASS));
+            return Ok(call(&frame, programs::V6_ICMP).unwrap_or(XDP_PASS));
         }
-        Err(Skip::Fragment) => return Ok(call(&frame, programs::SIX_FRAGMENT).unwrap_or(XDP_PASS)),
+        Err(Skip::Fragment) => return Ok(call(&frame, programs::V6_FRAGMENT).unwrap_or(XDP_PASS)),
         Err(skip) => return pass(skip),
     };
     lead(&mut frame, &ip, &l4, dialled, uplink, |_| {})
@@ -124,39 +125,39 @@ pub fn lead(
     let key = VipKey { addr: dialled, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = near::frontend(&key) else {
         return Ok(if nat::may_be_back(l4.dst_port) {
-            call(frame, programs::SIX_NAT_BACK).unwrap_or(XDP_PASS)
+            call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS)
         } else {
             XDP_PASS
         });
     };
     listen::about_six(ip.src, ip.dst, l4);
-    policy::check_client_six(&vip, ip.src, uplink.twins)?;
+    policy::check_client_six(&vip, ip.src, uplink.ipv6_prefix)?;
     let digest = Digest::of(ip.src, uplink.seed);
-    let mut parked = Parked {
+    let mut parked = TailCallState {
         dialled,
         client_port: l4.src_port,
         dialled_port: l4.dst_port,
         proto: l4.proto,
         flags: l4.flags,
         digest: digest.word(),
-        ..Parked::default()
+        ..TailCallState::default()
     };
-    let way = digest.way(l4.src_port, vip.frontend);
+    let way = digest.cache_key(l4.src_port, vip.frontend);
     if own::is_stacks_six(frame.ctx(), &vip, ip, l4, way) {
         return Ok(XDP_PASS);
     }
-    let slot = || six::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port).slot();
-    let client = policy::Client { known_by: six::stand_in(ip.src), address: ip.src };
-    let memory = Memory::of(Digest::place(way), way);
+    let slot = || ipv6::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port).slot();
+    let client = policy::Client { known_by: ipv6::client_surrogate(ip.src), address: ip.src };
+    let memory = Memory::of(Digest::cache_hash(way), way);
     let Some(choice) = policy::choose_six(&vip, &key, client, memory, slot, l4) else { return Ok(XDP_PASS) };
-    if choice.refused == Reason::SourceRefused as u32 + 1 {
-        return Err(Reason::SourceRefused);
+    if choice.refused == Reason::SourceDenied as u32 + 1 {
+        return Err(Reason::SourceDenied);
     }
     if choice.refused != 0 {
-        parked.answer = choice.refused;
-        return hand_on(frame, programs::SIX_DELIVER, &parked);
+        parked.reject_reason = choice.refused;
+        return hand_on(frame, programs::V6_DELIVER, &parked);
     }
-    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingDamaged)?;
+    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
     if entry::is_gone(backend) {
         return answer(frame, &mut parked, Reason::BackendDown);
     }
@@ -169,15 +170,15 @@ pub fn lead(
         (parked.target, parked.target_port) = (backend.addr, port);
         choice.park(&mut parked);
         if choice.port.is_zero() || l4.changes_state() {
-            return hand_on(frame, programs::SIX_ADMIT, &parked);
+            return hand_on(frame, programs::V6_ADMIT, &parked);
         }
         parked.source_port = choice.port;
-        return hand_on(frame, programs::SIX_DELIVER, &parked);
+        return hand_on(frame, programs::V6_DELIVER, &parked);
     }
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         (parked.client, parked.target, parked.target_port) = (nat_six::known_by(digest), backend.addr, port);
         choice.park(&mut parked);
-        return hand_on(frame, programs::NAT, &parked);
+        return hand_on(frame, programs::SNAT, &parked);
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let len_max = mtu::inside(node.mtu(uplink));
@@ -186,17 +187,18 @@ pub fn lead(
         return answer(frame, &mut parked, Reason::TooBig);
     }
     let target = Target { addr: backend.addr, port, proto: l4.proto };
-    let is_inside = ip.dst.is_kin(uplink.twins);
+    let is_inside = ip.dst.has_same_prefix(uplink.ipv6_prefix);
     if !is_inside {
-        six::lead_to(frame, L3, ip, l4, uplink.twins.twin_of(dialled), [l4.src_port, l4.dst_port])
+        ipv6::dnat(frame, L3, ip, l4, uplink.ipv6_prefix.map_ipv4(dialled), [l4.src_port, l4.dst_port])
             .ok_or(Reason::Truncated)?;
     }
     let direct = policy::is_direct(&vip);
-    let kind = if direct && is_inside { Kind::Direct } else { Kind::Forward };
+    let kind = if direct && is_inside { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node(frame, ip, uplink, node, choice.hash, kind, target)?;
     if direct && !is_inside {
         // The backend's node knows virtual addresses by their twins, but has to be told this one.
-        put_half(frame, ip.dst, if choice.opens { FIRST } else { SECOND }).ok_or(Reason::HeadroomRefused)?;
+        put_dsr_half(frame, ip.dst, if choice.opens { FIRST_HALF } else { SECOND_HALF })
+            .ok_or(Reason::AdjustRoomFailed)?;
     }
     count::backend(choice.id, ip.total_len as u16, choice.opens);
     Ok(action)
@@ -213,9 +215,9 @@ fn pass(skip: Skip) -> Result<u32, Reason> {
 
 /// Calls the program that tells the sender why its packet was not forwarded.
 #[inline(always)]
-fn answer(frame: &Frame<'_>, parked: &mut Parked, reason: Reason) -> Result<u32, Reason> {
-    parked.answer = reason as u32 + 1;
-    hand_on(frame, programs::SIX_DELIVER, parked)
+fn answer(frame: &Frame<'_>, parked: &mut TailCallState, reason: Reason) -> Result<u32, Reason> {
+    parked.reject_reason = reason as u32 + 1;
+    hand_on(frame, programs::V6_DELIVER, parked)
 }
 
 #[inline(always)]
@@ -232,7 +234,7 @@ pub fn send_to_node(
         count::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
     }
-    six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     let outer = Outer {
         src_mac: uplink.mac,
         dst_mac: node.dmac,
@@ -262,7 +264,7 @@ fn try_xdp_six_node(ctx: &XdpContext) -> Result<u32, Reason> {
         return Err(Reason::TtlExpired);
     }
     match parked.kind {
-        kind if kind == Kind::Forward as u32 || kind == Kind::Direct as u32 => {
+        kind if kind == Kind::Forward as u32 || kind == Kind::ForwardDsr as u32 => {
             on_forward(&mut frame, &ip, uplink, parked)
         }
         kind if kind == Kind::Reply as u32 => on_reply(&mut frame, &ip, uplink),
@@ -272,37 +274,37 @@ fn try_xdp_six_node(ctx: &XdpContext) -> Result<u32, Reason> {
 
 /// Delivers a packet to the backend that the entry node chose.
 #[inline(always)]
-fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut Parked) -> Result<u32, Reason> {
+fn on_forward(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut TailCallState) -> Result<u32, Reason> {
     let (whole, l4) = match behind(ip, frame) {
         Ok(found) => found,
         // An ICMP error or a later fragment.
-        Err(Skip::Transport | Skip::Fragment) => return call(frame, programs::SIX_ODD),
+        Err(Skip::Transport | Skip::Fragment) => return call(frame, programs::V6_TUNNEL_ICMP_FRAG),
         Err(_) => return Err(Reason::TunnelMalformed),
     };
-    if l4.proto != parked.proto || !ip.dst.is_kin(uplink.twins) {
+    if l4.proto != parked.proto || !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return Err(Reason::TunnelMalformed);
     }
     listen::about_six(ip.src, ip.dst, &l4);
     (parked.client_port, parked.dialled_port, parked.flags) = (l4.src_port, l4.dst_port, l4.flags);
-    parked.dialled = ip.dst.last();
+    parked.dialled = ip.dst.embedded_ipv4();
     // `xdp_uplink` has parked which half of the entry node's own address the frame carries.
-    if parked.direct != 0 && is_of_entry(parked.dialled, parked.entry) {
+    if parked.direct != 0 && is_entry_node_addr(parked.dialled, parked.entry) {
         edges::learn(frame, parked.dialled, parked.direct as u8);
     } else {
-        parked.direct = (parked.kind == Kind::Direct as u32) as u32;
+        parked.direct = (parked.kind == Kind::ForwardDsr as u32) as u32;
     }
     // This node dialled another node and was given an instance of its own: a direct reply to its own address would
     // never leave it.
-    if parked.direct != 0 && (uplink.flags & abi::UPLINK_NO_DIRECT != 0 || edges::dialled(uplink, ip.src).is_some()) {
+    if parked.direct != 0 && (uplink.flags & abi::UPLINK_NO_DSR != 0 || edges::dialled(uplink, ip.src).is_some()) {
         parked.direct = 0;
     }
     // Nor would one of the node's own stack, which therefore sees the dialled address as its client.
-    let is_own = ip.src == uplink.edge && parked.target == uplink.addr;
+    let is_own = ip.src == uplink.external_ipv6 && parked.target == uplink.addr;
     if is_own {
-        six::come_from(frame, L3, &whole, &l4, ip.dst).ok_or(Reason::Truncated)?;
+        ipv6::snat(frame, L3, &whole, &l4, ip.dst).ok_or(Reason::Truncated)?;
     }
     parked.digest = Digest::of(if is_own { ip.dst } else { ip.src }, uplink.seed).word();
-    call(frame, programs::SIX_ADMIT)
+    call(frame, programs::V6_ADMIT)
 }
 
 /// Sends a reply on to its client. It is complete but for the last hop, and for this node's outside address
@@ -312,32 +314,32 @@ fn on_reply(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Re
     let src = edges::shown(uplink, ip.src);
     if src != ip.src {
         match behind(ip, frame) {
-            Ok((whole, l4)) => six::come_from(frame, L3, &whole, &l4, src).ok_or(Reason::Truncated)?,
-            Err(_) => return call(frame, programs::SIX_ODD),
+            Ok((whole, l4)) => ipv6::snat(frame, L3, &whole, &l4, src).ok_or(Reason::Truncated)?,
+            Err(_) => return call(frame, programs::V6_TUNNEL_ICMP_FRAG),
         }
     }
     if ip.proto == Ipv6::PROTO_ICMP
         && let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip)
-        && is_refusal(frame, L3)
+        && is_port_unreachable(frame, L3)
     {
         on_refusal(&quoted, uplink);
     }
-    if ip.dst.is_kin(uplink.twins) {
+    if ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return into_mesh(frame, ip, uplink);
     }
-    six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     send_home(frame, ip, src, uplink)
 }
 
 /// As `icmp::on_refusal`, for a packet that was sent to a twin.
 #[inline(always)]
 pub fn on_refusal(quoted: &Quoted, uplink: &Uplink) {
-    let key = VipKey { addr: quoted.dst.last(), port: quoted.dst_port, proto: quoted.proto, pad: 0 };
+    let key = VipKey { addr: quoted.dst.embedded_ipv4(), port: quoted.dst_port, proto: quoted.proto, pad: 0 };
     if quoted.proto == PROTO_UDP
         && let Some(vip) = near::frontend(&key)
     {
-        let way = Digest::of(quoted.src, uplink.seed).way(quoted.src_port, vip.frontend);
-        entry::forget(Digest::place(way), way);
+        let way = Digest::of(quoted.src, uplink.seed).cache_key(quoted.src_port, vip.frontend);
+        entry::forget(Digest::cache_hash(way), way);
     }
 }
 
@@ -386,16 +388,16 @@ pub const fn address([a, b, c, d]: [u32; 4]) -> Ip6 {
 /// from the node's other address is treated as one to a service with that single instance, as in
 /// `tc_service::to_any_address`.
 #[inline(always)]
-fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut Parked) -> Result<u32, Reason> {
-    if ip.dst == uplink.twins.twin_of(uplink.mesh)
-        && let Ok((whole, l4)) = ip.behind(frame, L3).and_then(placed)
+fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut TailCallState) -> Result<u32, Reason> {
+    if ip.dst == uplink.ipv6_prefix.map_ipv4(uplink.overlay_addr)
+        && let Ok((whole, l4)) = ip.parse_transport(frame, L3).and_then(placed)
         && !l4.is_tcp()
         && own::is_for_any_address_six(frame.ctx(), &whole, &l4)
     {
         (parked.client_port, parked.dialled_port, parked.proto) = (l4.src_port, l4.dst_port, l4.proto);
-        (parked.dialled, parked.target, parked.target_port) = (uplink.mesh, uplink.addr, l4.dst_port);
+        (parked.dialled, parked.target, parked.target_port) = (uplink.overlay_addr, uplink.addr, l4.dst_port);
         (parked.digest, parked.direct) = (Digest::of(ip.src, uplink.seed).word(), 0);
-        return call(frame, programs::SIX_ADMIT);
+        return call(frame, programs::V6_ADMIT);
     }
     into_mesh(frame, ip, uplink)
 }
@@ -403,16 +405,16 @@ fn on_plain(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink, parked: &mut Park
 /// Delivers a packet to an allocation here, or to this node itself.
 #[inline(always)]
 fn into_mesh(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
-    if !ip.dst.is_kin(uplink.twins) {
+    if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
         return Err(Reason::NotOurEndpoint);
     }
-    let to = ip.dst.last();
+    let to = ip.dst.embedded_ipv4();
     if let Some(endpoint) = endpoint(to) {
-        six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+        ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
         set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
         return Ok(redirect(endpoint.ifindex));
     }
-    if to == uplink.mesh || to == uplink.addr {
+    if to == uplink.overlay_addr || to == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         count::reason(Reason::TunnelToHost);
         return Ok(XDP_PASS);
@@ -430,7 +432,7 @@ pub fn xdp_six_admit(ctx: XdpContext) -> u32 {
 fn try_xdp_six_admit(ctx: &XdpContext) -> Result<u32, Reason> {
     let parked = parked()?;
     let client = Digest::from_word(parked.digest);
-    let next = find_or_admit(parked, client, [programs::SIX_ADMIT, programs::SIX_DELIVER])?;
+    let next = find_or_admit(parked, client, [programs::V6_ADMIT, programs::V6_DELIVER])?;
     call(&Frame::new(ctx), next)
 }
 
@@ -448,7 +450,7 @@ fn try_xdp_six_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
     // The previous program has parsed this header already, so this does not fail in practice.
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let (ip, l4) = behind(&header, &frame).map_err(|_| Reason::Truncated)?;
-    if parked.answer != 0 {
+    if parked.reject_reason != 0 {
         return tell(&mut frame, &ip, &l4, uplink, parked);
     }
     let (to, from, ifindex) = if parked.target == uplink.addr {
@@ -462,12 +464,12 @@ fn try_xdp_six_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
         count::backend(parked.backend, ip.total_len as u16, parked.opens != 0);
         entry::remember_port(parked);
     }
-    let dst = uplink.twins.twin_of(parked.target);
-    six::lead_to(&mut frame, L3, &ip, &l4, dst, [parked.source_port, parked.target_port]).ok_or(Reason::Truncated)?;
-    six::age(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
+    let dst = uplink.ipv6_prefix.map_ipv4(parked.target);
+    ipv6::dnat(&mut frame, L3, &ip, &l4, dst, [parked.source_port, parked.target_port]).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
     set_macs(&mut frame, to, from).ok_or(Reason::Truncated)?;
     // A SYN with extension headers keeps its MSS.
-    if l4.opens()
+    if l4.is_syn()
         && header.proto == Ipv6::PROTO_TCP
         && let Some(max) = mtu::lower_mss(parked.entry, IPV6, uplink)
     {
@@ -477,10 +479,16 @@ fn try_xdp_six_deliver(ctx: &XdpContext) -> Result<u32, Reason> {
 }
 
 #[inline(always)]
-fn tell(frame: &mut Frame<'_>, ip: &Ipv6, l4: &Transport, uplink: &Uplink, parked: &Parked) -> Result<u32, Reason> {
-    let error = match parked.answer - 1 {
-        r if r == Reason::TooBig as u32 => Some((Error::TooBig(parked.mtu), Reason::ToldTooBig)),
-        r if r == Reason::TtlExpired as u32 => Some((Error::HopLimit, Reason::ToldTtlExpired)),
+fn tell(
+    frame: &mut Frame<'_>,
+    ip: &Ipv6,
+    l4: &Transport,
+    uplink: &Uplink,
+    parked: &TailCallState,
+) -> Result<u32, Reason> {
+    let error = match parked.reject_reason - 1 {
+        r if r == Reason::TooBig as u32 => Some((Error::TooBig(parked.mtu), Reason::IcmpTooBigSent)),
+        r if r == Reason::TtlExpired as u32 => Some((Error::HopLimit, Reason::IcmpTtlExpiredSent)),
         r if r == Reason::NoBackend as u32 => {
             return tell_as(frame, ip, l4, uplink, parked, Reason::NoBackend);
         }
@@ -489,11 +497,11 @@ fn tell(frame: &mut Frame<'_>, ip: &Ipv6, l4: &Transport, uplink: &Uplink, parke
         }
         _ => None,
     };
-    let (error, told) = error.ok_or(Reason::RingDamaged)?;
-    six::put_ports_first(frame, L3, ip).ok_or(Reason::Truncated)?;
-    frame.move_start(-(six::ERROR_ROOM as i32)).ok_or(Reason::HeadroomRefused)?;
-    six::error(frame, ip, error).ok_or(Reason::HeadroomRefused)?;
-    frame.truncate(six::ERROR_LEN).ok_or(Reason::HeadroomRefused)?;
+    let (error, told) = error.ok_or(Reason::RingCorrupt)?;
+    ipv6::put_ports_first(frame, L3, ip).ok_or(Reason::Truncated)?;
+    frame.move_start(-(ipv6::ERROR_HEADROOM as i32)).ok_or(Reason::AdjustRoomFailed)?;
+    ipv6::make_error(frame, ip, error).ok_or(Reason::AdjustRoomFailed)?;
+    frame.truncate(ipv6::ERROR_LEN).ok_or(Reason::AdjustRoomFailed)?;
     count::reason(told);
     tag::answer_as_it_is(frame)
 }
@@ -505,12 +513,12 @@ fn tell_as(
     ip: &Ipv6,
     l4: &Transport,
     uplink: &Uplink,
-    parked: &Parked,
+    parked: &TailCallState,
     reason: Reason,
 ) -> Result<u32, Reason> {
     let told = answer_to(l4, reason).ok_or(reason)?;
-    six::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
-    frame.truncate(six::RESET_LEN).ok_or(Reason::HeadroomRefused)?;
+    ipv6::reset(frame, L3, ip, l4).ok_or(Reason::Truncated)?;
+    frame.truncate(ipv6::RESET_LEN).ok_or(Reason::AdjustRoomFailed)?;
     count::reset(told, &VipKey { addr: parked.dialled, port: l4.dst_port, proto: l4.proto, pad: 0 });
     if parked.entry.is_zero() {
         return tag::answer(frame);
@@ -520,8 +528,8 @@ fn tell_as(
         dst_mac: mac_of_word(parked.neighbour),
         src: uplink.addr,
         dst: parked.entry,
-        src_port: six::flow_hash(ip.src, l4.src_port, parked.dialled, l4.dst_port).tunnel_port(),
-        inner_len: (six::RESET_LEN - packet::ETHERNET) as u16,
+        src_port: ipv6::flow_hash(ip.src, l4.src_port, parked.dialled, l4.dst_port).tunnel_port(),
+        inner_len: (ipv6::RESET_LEN - packet::ETHERNET) as u16,
         kind: Kind::Reply,
         target: Target::default(),
     };

@@ -4,7 +4,8 @@
 use core::hint::black_box;
 
 use abi::{
-    BACKEND_OUTSIDE, Be32, Fragment, FragmentKey, NODE_SELF, Parked, Reason, Uplink, VIP_ONLY_IPV4, VipKey, programs,
+    BACKEND_EXTERNAL, Be32, Fragment, FragmentKey, NODE_SELF, Reason, TailCallState, Uplink, VIP_ONLY_IPV4, VipKey,
+    programs,
 };
 use aya_ebpf::{
     bindings::{BPF_ANY, xdp_action::XDP_PASS},
@@ -12,11 +13,15 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use packet::{
-    ENCAP, FlowHash, Kind, L3, Target, set_macs,
-    six::{
+    ENCAP, FlowHash, Kind, L3, Target,
+    ipv6::{
         self, Digest, Ipv6,
-        icmp::{Icmp, Piece, Quoted, answer_echo, is_refusal, lead_error, put_destination, put_source},
+        icmp::{
+            FragmentHeader, Icmp, Quoted, is_port_unreachable, make_echo_reply, put_destination, put_source,
+            rewrite_error,
+        },
     },
+    set_macs,
 };
 
 use crate::{
@@ -45,7 +50,7 @@ fn try_xdp_six_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
     let Some(dialled) = edges::dialled(uplink, ip.dst) else { return Ok(XDP_PASS) };
     match Icmp::parse(&frame, L3, &ip) {
         Icmp::Echo if near::answers_echoes(dialled, VIP_ONLY_IPV4) => {
-            answer_echo(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
+            make_echo_reply(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
             tag::answer(&mut frame)
         }
         Icmp::Error(quoted) if quoted.src == ip.dst => on_error(&mut frame, &ip, &quoted, dialled, uplink),
@@ -59,27 +64,27 @@ fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, quoted: &Quoted, dialled: Be32, up
     let key = VipKey { addr: dialled, port: quoted.src_port, proto: quoted.proto, pad: 0 };
     let Some(vip) = near::frontend(&key) else {
         // It may be about what this node has sent for a client.
-        return Ok(call(frame, programs::SIX_NAT_BACK).unwrap_or(XDP_PASS));
+        return Ok(call(frame, programs::V6_SNAT_REPLY).unwrap_or(XDP_PASS));
     };
     if ip.hop_limit <= 1 {
         return Err(Reason::TtlExpired);
     }
-    let way = Digest::of(quoted.dst, uplink.seed).way(quoted.dst_port, vip.frontend);
-    let place = Digest::place(way);
-    let slot = || six::flow_hash(quoted.dst, quoted.dst_port, dialled, quoted.src_port).slot();
+    let way = Digest::of(quoted.dst, uplink.seed).cache_key(quoted.dst_port, vip.frontend);
+    let place = Digest::cache_hash(way);
+    let slot = || ipv6::flow_hash(quoted.dst, quoted.dst_port, dialled, quoted.src_port).slot();
     let backend = entry::recall(&near::for_ipv6(&vip, &key).unwrap_or(vip), place, way, slot)?;
     let port = backend.port_for(quoted.src_port);
     let target = Target { addr: backend.addr, port, proto: quoted.proto };
     if backend.node == NODE_SELF {
         return give(frame, ip, quoted, dialled, target, uplink, Be32::default());
     }
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         return nat_six::on_clients_error(frame, quoted, dialled, &target, uplink);
     }
-    if !ip.dst.is_kin(uplink.twins) {
-        let inside = uplink.twins.twin_of(dialled);
+    if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
+        let inside = uplink.ipv6_prefix.map_ipv4(dialled);
         let sent = Quoted { src: inside, ..*quoted };
-        lead_error(frame, L3, ip, quoted, [ip.src, inside], &sent).ok_or(Reason::Truncated)?;
+        rewrite_error(frame, L3, ip, quoted, [ip.src, inside], &sent).ok_or(Reason::Truncated)?;
     }
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     send_to_node(frame, ip, uplink, node, place, Kind::Forward, target)
@@ -107,17 +112,17 @@ fn give(
         direct: false,
         proto: quoted.proto,
     };
-    let dst_port = flow.seen_port().ok_or(Reason::StrayError)?;
-    let backend = uplink.twins.twin_of(target.addr);
+    let dst_port = flow.seen_port().ok_or(Reason::StrayIcmpError)?;
+    let backend = uplink.ipv6_prefix.map_ipv4(target.addr);
     let sent = Quoted { src: backend, src_port: target.port, dst_port, ..*quoted };
-    lead_error(frame, L3, ip, quoted, [ip.src, backend], &sent).ok_or(Reason::Truncated)?;
+    rewrite_error(frame, L3, ip, quoted, [ip.src, backend], &sent).ok_or(Reason::Truncated)?;
     arrive(frame, ip, target.addr, uplink)
 }
 
 /// Delivers a packet that is addressed to a backend on this node.
 #[inline(always)]
 fn arrive(frame: &mut Frame<'_>, ip: &Ipv6, to: Be32, uplink: &Uplink) -> Result<u32, Reason> {
-    six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     if to == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         return Ok(XDP_PASS);
@@ -139,7 +144,7 @@ fn try_xdp_six_fragment(ctx: &XdpContext) -> Result<u32, Reason> {
     let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
     let Some(dialled) = edges::dialled(uplink, header.dst) else { return Ok(XDP_PASS) };
     // A fragment header behind other extension headers is not looked for.
-    let piece = Piece::parse(&frame, L3, &header).ok_or(Reason::Fragment)?;
+    let piece = FragmentHeader::parse(&frame, L3, &header).ok_or(Reason::Fragment)?;
     let key = piece.key(&header, uplink.seed);
     if !piece.first {
         return on_later(&mut frame, &header, key, dialled, uplink);
@@ -166,11 +171,11 @@ fn on_later(frame: &mut Frame<'_>, ip: &Ipv6, key: FragmentKey, dialled: Be32, u
         return Err(Reason::TtlExpired);
     }
     count::backend(id, ip.total_len as u16, false);
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         return nat_six::follow_out(frame, ip, backend.addr, uplink);
     }
     let here = backend.node == NODE_SELF;
-    let dst = uplink.twins.twin_of(if here { backend.addr } else { dialled });
+    let dst = uplink.ipv6_prefix.map_ipv4(if here { backend.addr } else { dialled });
     put_destination(frame, L3, dst).ok_or(Reason::Truncated)?;
     if here {
         return arrive(frame, ip, backend.addr, uplink);
@@ -180,7 +185,7 @@ fn on_later(frame: &mut Frame<'_>, ip: &Ipv6, key: FragmentKey, dialled: Be32, u
         return Err(Reason::TooBig); // the sender was told for the first fragment
     }
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
-    let hash = FlowHash::of(six::stand_in(ip.src), backend.port, dialled, backend.port);
+    let hash = FlowHash::of(ipv6::client_surrogate(ip.src), backend.port, dialled, backend.port);
     send_to_node(frame, ip, uplink, node, hash, Kind::Forward, target)
 }
 
@@ -193,28 +198,28 @@ pub fn xdp_six_odd(ctx: XdpContext) -> u32 {
 #[inline(always)]
 fn try_xdp_six_odd(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
-    let parked: &Parked = parked()?;
+    let parked: &TailCallState = parked()?;
     let uplink = uplink().ok_or(Reason::ProgramMissing)?;
     let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     let quoted = match Icmp::parse(&frame, L3, &ip) {
         Icmp::Error(quoted) => Some(quoted),
-        _ if Piece::parse(&frame, L3, &ip).is_some_and(|piece| !piece.first) => None,
+        _ if FragmentHeader::parse(&frame, L3, &ip).is_some_and(|piece| !piece.first) => None,
         _ => return Err(Reason::TunnelMalformed),
     };
     if parked.kind == Kind::Reply as u32 {
-        if let Some(quoted) = quoted.as_ref().filter(|_| is_refusal(&frame, L3)) {
+        if let Some(quoted) = quoted.as_ref().filter(|_| is_port_unreachable(&frame, L3)) {
             on_refusal(quoted, uplink);
         }
         return come_home(&mut frame, &ip, quoted, uplink);
     }
     let target = Target { addr: parked.target, port: parked.target_port, proto: parked.proto };
     match quoted {
-        Some(quoted) if quoted.proto == target.proto && quoted.src.is_kin(uplink.twins) => {
-            give(&mut frame, &ip, &quoted, quoted.src.last(), target, uplink, parked.entry)
+        Some(quoted) if quoted.proto == target.proto && quoted.src.has_same_prefix(uplink.ipv6_prefix) => {
+            give(&mut frame, &ip, &quoted, quoted.src.embedded_ipv4(), target, uplink, parked.entry)
         }
         Some(_) => Err(Reason::TunnelMalformed),
         None => {
-            put_destination(&mut frame, L3, uplink.twins.twin_of(target.addr)).ok_or(Reason::Truncated)?;
+            put_destination(&mut frame, L3, uplink.ipv6_prefix.map_ipv4(target.addr)).ok_or(Reason::Truncated)?;
             arrive(&mut frame, &ip, target.addr, uplink)
         }
     }
@@ -227,10 +232,10 @@ fn come_home(frame: &mut Frame<'_>, ip: &Ipv6, quoted: Option<Quoted>, uplink: &
     match quoted {
         Some(quoted) => {
             let sent = Quoted { dst: edge, ..quoted };
-            lead_error(frame, L3, ip, &quoted, [edge, ip.dst], &sent).ok_or(Reason::Truncated)?;
+            rewrite_error(frame, L3, ip, &quoted, [edge, ip.dst], &sent).ok_or(Reason::Truncated)?;
         }
         None => put_source(frame, L3, edge).ok_or(Reason::Truncated)?,
     }
-    six::age(frame, L3, ip).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
     send_home(frame, ip, edge, uplink)
 }

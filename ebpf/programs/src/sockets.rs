@@ -4,7 +4,10 @@
 
 use core::mem::replace;
 
-use abi::{Be16, Be32, PROTO_TCP, PROTO_UDP, Peer, Peers, Reason, Sender, VIP_HERE, VIP_PACKETS, VipKey, VipValue};
+use abi::{
+    Be16, Be32, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, VIP_HOST_LISTENER, VIP_NO_SOCKET_LB, VipKey,
+    VipValue,
+};
 use aya_ebpf::{
     EbpfContext,
     bindings::{BPF_ANY, BPF_TCP_ESTABLISHED},
@@ -144,7 +147,7 @@ pub fn dial<N: Names>(ctx: &SockAddrContext) -> i32 {
 }
 
 /// Whether this is a connected UDP socket that was redirected before. The agent connects those again when their backend
-/// is gone (`kernel::udp_sockets`).
+/// is gone (`bpf_loader::sock_diag::udp_reconnect`).
 #[inline(always)]
 fn is_udp_reconnect(ctx: &SockAddrContext) -> bool {
     // SAFETY: readable for this program type; the socket lives as long as the call, and its storage is not accessed.
@@ -197,7 +200,7 @@ fn ask<N: Names>(ctx: &SockAddrContext) -> i32 {
     {
         let l4 = Transport { src_port: Be16::default(), dst_port: port, proto: protocol(ctx), flags: 0 };
         listen::about(source, addr, &l4);
-        count::reason(Reason::IntentionRefused);
+        count::reason(Reason::IntentionDenied);
         return REFUSE;
     }
     ALLOW
@@ -229,7 +232,7 @@ fn service<N: Names>(ctx: &SockAddrContext) -> Option<Service> {
     if at_localhost && !is_free(ctx, &dialled) {
         return None;
     }
-    if vip.flags & (if has_veth(source) { VIP_PACKETS } else { VIP_HERE }) != 0 {
+    if vip.flags & (if has_veth(source) { VIP_NO_SOCKET_LB } else { VIP_HOST_LISTENER }) != 0 {
         return None;
     }
     Some(Service { dialled, key, vip, source })
@@ -354,7 +357,7 @@ fn remember_last(ctx: &SockAddrContext, id: u32, peer: Peer) -> bool {
         }
     };
     if protocol(ctx) == PROTO_TCP {
-        peers.lead_to(id);
+        peers.set_backend_id(id);
     }
     fresh
 }
@@ -372,7 +375,7 @@ fn remember_all(ctx: &SockAddrContext, _: u32, peer: Peer) -> bool {
         peers.next += 1;
         return true;
     }
-    let key = Sender { socket: cookie(ctx), addr: peer.backend, port: peer.backend_port, pad: 0 };
+    let key = PeerKey { socket: cookie(ctx), addr: peer.backend, port: peer.backend_port, pad: 0 };
     // SAFETY: compared at once.
     if unsafe { MORE_PEERS.get(key) } == Some(&peer) {
         return false;
@@ -424,7 +427,7 @@ pub fn show_dialled<N: Names>(ctx: &SockAddrContext) -> bool {
     }
     if peers.next >= PEERS_OWN {
         // SAFETY: copied at once.
-        if let Some(&peer) = unsafe { MORE_PEERS.get(Sender { socket: cookie(ctx), addr, port, pad: 0 }) } {
+        if let Some(&peer) = unsafe { MORE_PEERS.get(PeerKey { socket: cookie(ctx), addr, port, pad: 0 }) } {
             N::name(ctx, peer.dialled, peer.dialled_port);
             return true;
         }

@@ -1,7 +1,7 @@
 //! Socket hooks for IPv6 sockets. They dial a service by its twin (the IPv6 counterpart of its IPv4 address),
 //! or by its IPv4-mapped address (RFC 4291, section 2.5.5.2); the latter stays an IPv4 connection.
 
-use abi::{Be16, Be32, Ip6, block_of, is_stand_in};
+use abi::{Be16, Be32, Ip6, block_of, is_surrogate};
 use aya_ebpf::{macros::cgroup_sock_addr, programs::SockAddrContext};
 
 use crate::{
@@ -18,16 +18,17 @@ impl Names for Six {
     #[inline(always)]
     fn named(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         let address = address(ctx);
-        let addr = if address == LOCALHOST_SIX { LOCALHOST } else { address.last() };
-        let is_known =
-            address.is_kin(Ip6::MAPPED) || is_twin(address) || (address == LOCALHOST_SIX && !twins().is_zero());
+        let addr = if address == LOCALHOST_SIX { LOCALHOST } else { address.embedded_ipv4() };
+        let is_known = address.has_same_prefix(Ip6::MAPPED)
+            || is_twin(address)
+            || (address == LOCALHOST_SIX && !twins().is_zero());
         is_known.then_some((addr, port(ctx)))
     }
 
     #[inline(always)]
     fn heard(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
         Self::named(ctx).or_else(|| {
-            let stand_in = address(ctx).stand_in();
+            let stand_in = address(ctx).surrogate();
             (outsider_or(stand_in, Ip6::MAPPED) == address(ctx)).then(|| (stand_in, port(ctx)))
         })
     }
@@ -37,10 +38,10 @@ impl Names for Six {
     #[inline(always)]
     fn name(ctx: &SockAddrContext, addr: Be32, port: Be16) {
         let named = match address(ctx) {
-            mapped if mapped.is_kin(Ip6::MAPPED) => mapped.twin_of(addr),
+            mapped if mapped.has_same_prefix(Ip6::MAPPED) => mapped.map_ipv4(addr),
             _ if addr == LOCALHOST => LOCALHOST_SIX,
-            _ if is_stand_in(addr) => outsider_or(addr, twins().twin_of(addr)),
-            _ => twins().twin_of(addr),
+            _ if is_surrogate(addr) => outsider_or(addr, twins().map_ipv4(addr)),
+            _ => twins().map_ipv4(addr),
         };
         // SAFETY: the fields are writable for this program type, word by word.
         unsafe {
@@ -51,7 +52,7 @@ impl Names for Six {
 
     #[inline(always)]
     fn is_ipv6(ctx: &SockAddrContext) -> bool {
-        !address(ctx).is_kin(Ip6::MAPPED)
+        !address(ctx).has_same_prefix(Ip6::MAPPED)
     }
 }
 
@@ -71,13 +72,13 @@ fn address(ctx: &SockAddrContext) -> Ip6 {
 #[inline(always)]
 fn is_twin(address: Ip6) -> bool {
     let twins = twins();
-    !twins.is_zero() && address.is_kin(twins)
+    !twins.is_zero() && address.has_same_prefix(twins)
 }
 
 /// The prefix of all twins. Zero if the mesh has none.
 #[inline(always)]
 fn twins() -> Ip6 {
-    UPLINK.get(0).map_or(Ip6 { high: 0, low: 0 }, |uplink| uplink.twins)
+    UPLINK.get(0).map_or(Ip6 { high: 0, low: 0 }, |uplink| uplink.ipv6_prefix)
 }
 
 #[cgroup_sock_addr(connect6)]
@@ -100,10 +101,10 @@ fn speak_as_node(ctx: &SockAddrContext) {
     if a | b | c | d == 0
         && is_twin(dst)
         // SAFETY: only whether it is there is asked.
-        && unsafe { BLOCKS.get(block_of(dst.last())) }.is_some()
+        && unsafe { BLOCKS.get(block_of(dst.embedded_ipv4())) }.is_some()
         && let Some(own) = node(ctx)
     {
-        let own = twins().twin_of(own);
+        let own = twins().map_ipv4(own);
         // SAFETY: the field is writable for this program type, word by word.
         unsafe { put_words(&raw mut (*ctx.sock_addr).msg_src_ip6, own) };
     }

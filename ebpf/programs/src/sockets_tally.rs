@@ -42,7 +42,7 @@ pub fn sockets_tally(ctx: SockOpsContext) -> u32 {
 
 #[inline(always)]
 fn count_ended(ctx: &SockOpsContext) {
-    let Some(id) = peers(ctx).map(Peers::led_to) else { return };
+    let Some(id) = peers(ctx).map(Peers::backend_id) else { return };
     let (names, port) = remote(ctx);
     // The id may be another backend's by now, and the socket may have dialled something else since.
     if let Some(backend) = BACKENDS.get(id)
@@ -91,6 +91,6 @@ fn remote(ctx: &SockOpsContext) -> ([Be32; 2], Be16) {
         ((&raw const (*ops).remote_ip4).read_volatile(), [word(0), word(1), word(2), word(3)], (*ops).remote_port)
     };
     let is_ipv4 = ctx.family() == AF_INET as u32;
-    let names = if is_ipv4 { [Be32::from_raw(four); 2] } else { six::address(six).known_by() };
+    let names = if is_ipv4 { [Be32::from_raw(four); 2] } else { six::address(six).ipv4_keys() };
     (names, Be16::from_raw((port >> 16) as u16))
 }

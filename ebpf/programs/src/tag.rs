@@ -35,9 +35,12 @@ pub fn xdp_tag(ctx: XdpContext) -> u32 {
 fn try_xdp_tag(ctx: &XdpContext) -> Result<u32, Reason> {
     let mut frame = Frame::new(ctx);
     let plain = without_tags(&frame).ok_or(Reason::Vlan)?;
-    frame.move_start(plain.shorter as i32).and_then(|()| frame.put(0, plain.header)).ok_or(Reason::HeadroomRefused)?;
+    frame
+        .move_start(plain.removed_len as i32)
+        .and_then(|()| frame.put(0, plain.header))
+        .ok_or(Reason::AdjustRoomFailed)?;
     if plain.tag == 0 {
-        return call(&frame, programs::AGAIN);
+        return call(&frame, programs::RECIRCULATE);
     }
     let tag = TAG.get_ptr_mut(0).ok_or(Reason::ProgramMissing)?;
     // SAFETY: this CPU's own value, here and below; the lookup checked that it is there.
@@ -56,12 +59,12 @@ fn try_xdp_tag(ctx: &XdpContext) -> Result<u32, Reason> {
 /// can come back.
 #[inline(never)]
 fn again(ctx: &XdpContext) -> u32 {
-    black_box(settle(call(&Frame::new(ctx), programs::AGAIN)))
+    black_box(settle(call(&Frame::new(ctx), programs::RECIRCULATE)))
 }
 
 #[inline(always)]
 pub fn tag_with(frame: &mut Frame<'_>, tag: u32) -> Result<(), Reason> {
-    frame.move_start(-(packet::TAG as i32)).and_then(|()| put_tag(frame, tag)).ok_or(Reason::HeadroomRefused)
+    frame.move_start(-(packet::TAG as i32)).and_then(|()| put_tag(frame, tag)).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Sends the frame, which has become an answer, back to its sender, in the VLAN that it came from.

@@ -16,7 +16,7 @@ use aya_ebpf::{
 };
 use packet::{
     Bytes, Checksum, ENCAP, ETHERNET, FlowHash, GENEVE_PORT, IPV4, Ipv4, Kind, L3, OUTER, Outer, TCP, Target,
-    Transport, age_ipv4, checksum_at, find_mss, set_destination, set_macs, set_source,
+    Transport, checksum_at, decrement_ttl, find_mss, set_destination, set_macs, set_source,
 };
 
 use crate::{
@@ -86,7 +86,7 @@ pub fn pull(ctx: &TcContext, len: usize) {
 /// address, where they leave the choice to the kernel.
 #[inline(always)]
 pub fn sender(ip: &Ipv4, uplink: &Uplink) -> Be32 {
-    if ip.src == uplink.mesh { uplink.addr } else { ip.src }
+    if ip.src == uplink.overlay_addr { uplink.addr } else { ip.src }
 }
 
 /// The key of the flow that a backend's packet belongs to.
@@ -107,7 +107,7 @@ pub fn key_of_reply(ip: &Ipv4, l4: &Transport, uplink: &Uplink) -> FlowKey {
 pub fn restore(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &Known) -> Result<(), Reason> {
     let change = Checksum::unchanged().replace32(ip.src, flow.dialled());
     restore_ports(ctx, PORTS, l4, flow, change)?;
-    set_source(&mut Skb { ctx }, L3, ip, flow.dialled()).ok_or(Reason::HeadroomRefused)
+    set_source(&mut Skb { ctx }, L3, ip, flow.dialled()).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Rewrites the ports of a reply, and updates the transport's checksum for both these and the given change of
@@ -125,8 +125,8 @@ pub fn restore_ports(
     let sum_at = at + checksum_at(l4);
     follow(ctx, sum_at, l4, addresses)
         .and_then(|()| ctx.l4_csum_replace(sum_at, ports as u64, restored as u64, mangled(l4) | 4))
-        .map_err(|_| Reason::HeadroomRefused)?;
-    Skb { ctx }.put(at, restored.to_ne_bytes()).ok_or(Reason::HeadroomRefused)
+        .map_err(|_| Reason::AdjustRoomFailed)?;
+    Skb { ctx }.put(at, restored.to_ne_bytes()).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Updates a transport's checksum after a change of addresses. Done by a kernel helper, which knows whether
@@ -152,15 +152,15 @@ pub fn send_to(ctx: &TcContext, ip: &Ipv4, dst: Be32) -> Result<(), Reason> {
         && let Ok(l4) = Transport::parse(&skb, L3, &first)
     {
         let change = Checksum::unchanged().replace32(ip.dst, dst);
-        follow(ctx, PORTS + checksum_at(&l4), &l4, change).map_err(|_| Reason::HeadroomRefused)?;
+        follow(ctx, PORTS + checksum_at(&l4), &l4, change).map_err(|_| Reason::AdjustRoomFailed)?;
     }
-    set_destination(&mut skb, L3, ip, dst).ok_or(Reason::HeadroomRefused)
+    set_destination(&mut skb, L3, ip, dst).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Sends the packet into an allocation.
 #[inline(always)]
 pub fn enter(ctx: &TcContext, endpoint: &Endpoint) -> Result<i32, Reason> {
-    set_macs(&mut Skb { ctx }, endpoint.mac, endpoint.host_mac).ok_or(Reason::HeadroomRefused)?;
+    set_macs(&mut Skb { ctx }, endpoint.mac, endpoint.host_mac).ok_or(Reason::AdjustRoomFailed)?;
     // SAFETY: the helper has no preconditions.
     Ok(unsafe { bpf_redirect(endpoint.ifindex, 0) as i32 })
 }
@@ -199,22 +199,25 @@ pub fn arrive(uplink: &Uplink) -> i32 {
 }
 
 /// Refuses packets from an allocation that carry another allocation's or a node's source address. Packets
-/// from the outlet ([`Uplink::outlet`]) may have any. While intentions protect a port, addresses outside the mesh are
+/// from the outlet ([`Uplink::host_veth_peer`]) may have any. While intentions protect a port, addresses outside the mesh are
 /// refused, too, because intentions do not apply to clients there.
 #[inline(always)]
 pub fn check_source(ctx: &TcContext, src: Be32, uplink: &Uplink) -> Result<(), Reason> {
     let by = ifindex(ctx);
-    if uplink.outlet == 0 || uplink.outlet == by || endpoint(src).is_some_and(|sender| sender.ifindex == by) {
+    if uplink.host_veth_peer == 0
+        || uplink.host_veth_peer == by
+        || endpoint(src).is_some_and(|sender| sender.ifindex == by)
+    {
         return Ok(());
     }
     // An allocation that was only just created has an address from the node's own block, but is no endpoint yet.
     let is_taken = src == uplink.addr
-        || src == uplink.mesh
+        || src == uplink.overlay_addr
         || near::node(src).is_some()
         || endpoint(src).is_some()
         // SAFETY: copied at once.
         || unsafe { BLOCKS.get(block_of(src)) }.map_or(uplink.flags & UPLINK_INTENTIONS != 0, |of| *of != NODE_SELF);
-    if is_taken { Err(Reason::SourceForged) } else { Ok(()) }
+    if is_taken { Err(Reason::SourceSpoofed) } else { Ok(()) }
 }
 
 /// Whether another node would unwrap this packet as one that this node tunnelled.
@@ -250,7 +253,7 @@ pub fn clamp_mss(ctx: &TcContext, at: usize, max: u16) -> Result<(), i64> {
 /// Decrements the TTL, which the caller has checked.
 #[inline(always)]
 pub fn age(ctx: &TcContext) -> Result<(), Reason> {
-    age_ipv4(&mut Skb { ctx }, L3).ok_or(Reason::HeadroomRefused)
+    decrement_ttl(&mut Skb { ctx }, L3).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// The flow's hash as the entry node computed it, so that both directions take the same path through the
@@ -354,7 +357,7 @@ pub fn encapsulate(
         // The packet was on its way to a client in a VLAN. Nodes are in none.
         // SAFETY: as above; every access reads the packet's pointers anew.
         let popped = unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
-        (popped == 0).then_some(()).ok_or(Reason::HeadroomRefused)?;
+        (popped == 0).then_some(()).ok_or(Reason::AdjustRoomFailed)?;
     }
     // Callers have answered or fragmented what they could.
     if payload.total_len as usize + ENCAP > node.mtu(uplink) as usize && !is_bundle(ctx) {
@@ -376,8 +379,8 @@ pub fn encapsulate(
         | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
         | BPF_F_ADJ_ROOM_ENCAP_L2_ETH) as u64
         | (ETHERNET as u64) << ENCAP_L2_SHIFT;
-    ctx.adjust_room(OUTER as i32, ADJ_ROOM_MAC, flags).map_err(|_| Reason::HeadroomRefused)?;
-    write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::HeadroomRefused)
+    ctx.adjust_room(OUTER as i32, ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)?;
+    write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Writes the outer headers and the inner Ethernet header. The room for them is behind the frame's own

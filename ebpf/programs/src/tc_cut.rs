@@ -10,13 +10,13 @@
 //! Unfragmented packets from the node's own stack also take the way through that veth pair, which completes
 //! their checksum first.
 
-use abi::{Reason, hidden, programs};
+use abi::{Reason, barrier_var, programs};
 use aya_ebpf::{
     helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes},
     macros::classifier,
     programs::TcContext,
 };
-use packet::{Cut, IPV4, Ipv4, L3, is_piece, may_be_cut};
+use packet::{Fragmentation, IPV4, Ipv4, L3, has_more_fragments, may_fragment};
 
 use crate::{
     count,
@@ -37,18 +37,18 @@ pub fn tc_cut(ctx: TcContext) -> i32 {
 
 #[inline(always)]
 fn try_tc_cut(ctx: &TcContext) -> Result<i32, Reason> {
-    if !may_be_cut(&Skb { ctx }, L3) || tc::is_bundle(ctx) {
-        return tc::call(ctx, programs::TC_TELL);
+    if !may_fragment(&Skb { ctx }, L3) || tc::is_bundle(ctx) {
+        return tc::call(ctx, programs::TC_ICMP_ERROR);
     }
     let ip = Ipv4::parse_any(&Skb { ctx }, L3).map_err(|_| Reason::Truncated)?;
-    let cut = Cut::of(&Skb { ctx }, L3, &ip, parked()?.mtu as u16).ok_or(Reason::TooBig)?;
+    let cut = Fragmentation::of(&Skb { ctx }, L3, &ip, parked()?.mtu as u16).ok_or(Reason::TooBig)?;
     cut.put_first(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
-    begin_anew(ctx).map_err(|_| Reason::HeadroomRefused)?;
+    begin_anew(ctx).map_err(|_| Reason::AdjustRoomFailed)?;
     move_to_front(ctx, cut.first as u32, cut.rest as u32)?;
-    tc::resize(ctx, PAYLOAD + cut.rest as usize).map_err(|_| Reason::HeadroomRefused)?;
+    tc::resize(ctx, PAYLOAD + cut.rest as usize).map_err(|_| Reason::AdjustRoomFailed)?;
     cut.put_rest(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
-    count::reason(Reason::CutUp);
-    tc::call(ctx, programs::TC_ODD)
+    count::reason(Reason::FragmentedForTunnel);
+    tc::call(ctx, programs::TC_ICMP_FRAG)
 }
 
 /// Removes what follows a first fragment. It starts over as a copy of the whole datagram, because there is no other place
@@ -58,8 +58,8 @@ pub fn trim(ctx: &TcContext) -> Result<(), Reason> {
     let skb = Skb { ctx };
     let Ok(ip) = Ipv4::read(&skb, L3) else { return Ok(()) };
     let end = L3 + ip.total_len as usize;
-    if is_piece(&skb, L3) && ctx.len() as usize > end {
-        tc::resize(ctx, end).map_err(|_| Reason::HeadroomRefused)?;
+    if has_more_fragments(&skb, L3) && ctx.len() as usize > end {
+        tc::resize(ctx, end).map_err(|_| Reason::AdjustRoomFailed)?;
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ fn move_to_front(ctx: &TcContext, from: u32, len: u32) -> Result<(), Reason> {
     let (skb, mut chunk) = (ctx.skb.skb, [0_u64; CHUNK / 8]);
     for turn in 0..CHUNKS_MAX {
         let done = turn * CHUNK as u32;
-        if done >= hidden(len) {
+        if done >= barrier_var(len) {
             return Ok(());
         }
         let (to, size) = (PAYLOAD as u32 + done, (len - done).min(CHUNK as u32));
@@ -80,7 +80,7 @@ fn move_to_front(ctx: &TcContext, from: u32, len: u32) -> Result<(), Reason> {
                 && bpf_skb_store_bytes(skb.cast(), to, chunk.as_ptr().cast(), within_chunk(size), 0) == 0
         };
         if !is_moved {
-            return Err(Reason::HeadroomRefused);
+            return Err(Reason::AdjustRoomFailed);
         }
     }
     Err(Reason::TooBig)
@@ -89,7 +89,7 @@ fn move_to_front(ctx: &TcContext, from: u32, len: u32) -> Result<(), Reason> {
 /// The same length; the verifier sees its bounds. Kernel 5.15 forgets those of a 32-bit number on the stack.
 #[inline(always)]
 fn within_chunk(len: u32) -> u32 {
-    hidden(len).wrapping_sub(1) % CHUNK as u32 + 1
+    barrier_var(len).wrapping_sub(1) % CHUNK as u32 + 1
 }
 
 /// Sends a copy of the packet through the hook that this program is attached to once more.

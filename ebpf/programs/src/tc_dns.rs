@@ -22,11 +22,11 @@ fn try_tc_dns(ctx: &TcContext) -> Result<i32, Reason> {
     let ip = Ipv4::parse(&Skb { ctx }, L3).map_err(|_| Reason::Truncated)?;
     let Some(query) = Query::parse(&Skb { ctx }, &ip) else { return Ok(pass()) };
     let Some(answer) = answer_for(&query.name) else { return Ok(pass()) };
-    let zone = DNS_ZONE.get(0).ok_or(Reason::HeadroomRefused)?;
-    tc::resize(ctx, L3 + ip.total_len as usize + query.growth(&answer)).map_err(|_| Reason::HeadroomRefused)?;
+    let zone = DNS_ZONE.get(0).ok_or(Reason::AdjustRoomFailed)?;
+    tc::resize(ctx, L3 + ip.total_len as usize + query.growth(&answer)).map_err(|_| Reason::AdjustRoomFailed)?;
     // SAFETY: the helper has no preconditions.
     let first = unsafe { bpf_get_prandom_u32() }.checked_rem(answer.count as u32).unwrap_or_default();
-    query.respond(&mut Skb { ctx }, &ip, &answer, zone, first).ok_or(Reason::HeadroomRefused)?;
+    query.respond(&mut Skb { ctx }, &ip, &answer, zone, first).ok_or(Reason::AdjustRoomFailed)?;
     count::reason(Reason::DnsAnswered);
     Ok(tc::back(ctx))
 }

@@ -11,8 +11,8 @@ use aya_ebpf::{
 };
 use packet::{
     ETHERNET, FlowHash, IPV4, Ipv4, L3, Rewrite, Skip, Target, Transport,
-    icmp::{ERROR_LEN, ErrorEnds, Icmp, Quoted, answer_echo, is_refusal, lead_error},
-    lead, swap_macs,
+    icmp::{ERROR_LEN, ErrorRewrite, Icmp, Quoted, is_port_unreachable, make_echo_reply, rewrite_error},
+    rewrite_addrs, swap_macs,
 };
 
 use crate::{
@@ -73,7 +73,7 @@ fn on_echo(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
         return Ok(OTHER);
     }
     let mut skb = Skb { ctx };
-    answer_echo(&mut skb, L3, ip).and_then(|()| swap_macs(&mut skb)).ok_or(Reason::Truncated)?;
+    make_echo_reply(&mut skb, L3, ip).and_then(|()| swap_macs(&mut skb)).ok_or(Reason::Truncated)?;
     Ok(if tc::ifindex(ctx) == uplink.ifindex { tc::arrive(uplink) } else { tc::back(ctx) })
 }
 
@@ -99,9 +99,9 @@ fn on_error(ctx: &TcContext, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Res
     let client = if quoted.src == flow.dialled() { quoted.dst } else { quoted.src };
     let sent =
         Rewrite { src: client, dst: flow.dialled(), src_port: flow.original_port(), dst_port: flow.dialled_port() };
-    let ends = ErrorEnds { src: flow.dialled(), dst: client, quoted: sent };
-    let refused = is_refusal(&Skb { ctx }, L3);
-    lead_error(&mut Skb { ctx }, L3, ip, quoted, &ends).ok_or(Reason::Truncated)?;
+    let ends = ErrorRewrite { src: flow.dialled(), dst: client, quoted: sent };
+    let refused = is_port_unreachable(&Skb { ctx }, L3);
+    rewrite_error(&mut Skb { ctx }, L3, ip, quoted, &ends).ok_or(Reason::Truncated)?;
     if refused && (flow.entry().is_zero() || flow.entry() == uplink.addr) {
         let Rewrite { src, dst, src_port, dst_port } = sent;
         on_refusal(&Quoted { src, dst, src_port, dst_port, proto: quoted.proto });
@@ -147,7 +147,7 @@ fn on_later(ctx: &TcContext, uplink: &Uplink) -> Result<i32, Reason> {
     if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, first.entry, uplink) {
         return mtu::fragment(ctx, mtu::to_entry(first.entry, uplink));
     }
-    lead(&mut skb, L3, &ip, first.dialled, ip.dst).ok_or(Reason::Truncated)?;
+    rewrite_addrs(&mut skb, L3, &ip, first.dialled, ip.dst).ok_or(Reason::Truncated)?;
     let hash = FlowHash::of(ip.dst, Be16::new(key.id as u16), first.dialled, Be16::default());
     send_back(ctx, &ip, &Back { entry: first.entry, hash, from: Target::default() }, uplink)
 }

@@ -12,8 +12,8 @@
 //! destination, by which [`tc_inside`] recognizes it.
 
 use abi::{
-    BACKEND_NONE, BACKEND_OUTSIDE, Backend, Be16, Be32, FlowKey, Fragment, NODE_SELF, Parked, Reason, Uplink, VipKey,
-    hidden_word, programs,
+    BACKEND_EXTERNAL, BACKEND_NONE, Backend, Be16, Be32, FlowKey, Fragment, NODE_SELF, Reason, TailCallState, Uplink,
+    VipKey, barrier_var_u64, programs,
 };
 use aya_ebpf::{
     bindings::{BPF_ANY, TC_ACT_UNSPEC},
@@ -21,12 +21,12 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use packet::{
-    FlowHash, Ipv4, Kind, L3, RESET_LEN, Rewrite, Skip, Target, Transport, ether_type, lead, rewrite,
-    six::{
+    FlowHash, Ipv4, Kind, L3, RESET_LEN, Rewrite, Skip, Target, Transport, ether_type,
+    ipv6::{
         self, Digest, Ipv6,
-        icmp::{Piece, put_destination},
+        icmp::{FragmentHeader, put_destination},
     },
-    swap_macs,
+    rewrite, rewrite_addrs, swap_macs,
 };
 
 use crate::{
@@ -66,7 +66,7 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
     if choice.refused != 0 {
         return refuse(ctx, &ip, &l4, &dialled, reason_of(choice.refused));
     }
-    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingDamaged)?;
+    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
     if entry::is_gone(backend) {
         return refuse(ctx, &ip, &l4, &dialled, Reason::BackendDown);
     }
@@ -76,9 +76,9 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
         let key = key_of(&skb, &ip).ok_or(Reason::Truncated)?;
         let _ = FRAGMENTS.insert(key, Fragment { backend: choice.id, ..Fragment::default() }, BPF_ANY as u64);
     }
-    if backend.flags & BACKEND_OUTSIDE != 0 {
-        let known = Parked { client: ip.src, dialled: ip.dst, ..Parked::default() };
-        return hand_on(ctx, &choice, backend, &l4, known, programs::TC_NAT);
+    if backend.flags & BACKEND_EXTERNAL != 0 {
+        let known = TailCallState { client: ip.src, dialled: ip.dst, ..TailCallState::default() };
+        return hand_on(ctx, &choice, backend, &l4, known, programs::TC_SNAT);
     }
     if backend.node != NODE_SELF {
         if is_too_long {
@@ -91,15 +91,15 @@ fn try_tc_service(ctx: &TcContext) -> Result<i32, Reason> {
         return refuse(ctx, &ip, &l4, &dialled, Reason::NotOurEndpoint);
     }
     let client = if backend.addr == ip.src { ip.dst } else { ip.src };
-    let known = Parked { client, dialled: ip.dst, entry: uplink.addr, ..Parked::default() };
+    let known = TailCallState { client, dialled: ip.dst, entry: uplink.addr, ..TailCallState::default() };
     hand_on(ctx, &choice, backend, &l4, known, programs::TC_SERVICE_ADMIT)
 }
 
 /// Handles a datagram to the node's mesh address whose receiver would answer from the uplink's address:
 /// treated as one to a service with that single instance. `known` has the client and the dialled address.
 #[inline(always)]
-pub fn to_any_address(ctx: &TcContext, known: Parked, l4: &Transport, uplink: &Uplink) -> Result<i32, Reason> {
-    *parked()? = Parked {
+pub fn to_any_address(ctx: &TcContext, known: TailCallState, l4: &Transport, uplink: &Uplink) -> Result<i32, Reason> {
+    *parked()? = TailCallState {
         client_port: l4.src_port,
         dialled_port: l4.dst_port,
         proto: l4.proto,
@@ -123,45 +123,46 @@ fn try_tc_six_service(ctx: &TcContext) -> Result<i32, Reason> {
     let mut skb = Skb { ctx };
     let Some(uplink) = crate::six::uplink() else { return Ok(TC_ACT_UNSPEC) };
     let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
-    let (ip, l4) = header.behind_first(&skb, L3).and_then(crate::six::placed).map_err(|_| Reason::Truncated)?;
+    let (ip, l4) =
+        header.parse_first_transport(&skb, L3).and_then(crate::six::placed).map_err(|_| Reason::Truncated)?;
     let Some(dialled) = edges::dialled(uplink, ip.dst) else { return Ok(TC_ACT_UNSPEC) };
     let key = VipKey { addr: dialled, port: l4.dst_port, proto: l4.proto, pad: 0 };
     let Some(vip) = near::frontend(&key) else { return Ok(TC_ACT_UNSPEC) };
     listen::about_six(ip.src, ip.dst, &l4);
-    let way = Digest::of(ip.src, uplink.seed).way(l4.src_port, vip.frontend);
+    let way = Digest::of(ip.src, uplink.seed).cache_key(l4.src_port, vip.frontend);
     if own::is_stacks_six(ctx, &vip, &ip, &l4, way) {
         return Ok(TC_ACT_UNSPEC);
     }
-    let slot = || six::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port).slot();
-    let memory = Memory::of(Digest::place(way), way);
-    let client = policy::Client::of(ip.src.last());
+    let slot = || ipv6::flow_hash(ip.src, l4.src_port, dialled, l4.dst_port).slot();
+    let memory = Memory::of(Digest::cache_hash(way), way);
+    let client = policy::Client::of(ip.src.embedded_ipv4());
     let Some(choice) = policy::choose_six(&vip, &key, client, memory, slot, &l4) else { return Ok(TC_ACT_UNSPEC) };
     if choice.refused != 0 {
         return refuse_six(ctx, &ip, &l4, &key, reason_of(choice.refused));
     }
-    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingDamaged)?;
+    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
     if entry::is_gone(backend) {
         return refuse_six(ctx, &ip, &l4, &key, Reason::BackendDown);
     }
     tc_six::check_hop_limit(&ip)?;
-    if let Some(piece) = Piece::parse(&skb, L3, &header) {
+    if let Some(piece) = FragmentHeader::parse(&skb, L3, &header) {
         let went = Fragment { backend: choice.id, ..Fragment::default() };
         let _ = FRAGMENTS.insert(piece.key(&header, uplink.seed), went, BPF_ANY as u64);
     }
     let digest = Digest::of(ip.src, uplink.seed);
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         let client = nat_six::known_by(digest);
-        let known = Parked { client, digest: digest.word(), dialled, ..Parked::default() };
-        return hand_on(ctx, &choice, backend, &l4, known, programs::TC_NAT);
+        let known = TailCallState { client, digest: digest.word(), dialled, ..TailCallState::default() };
+        return hand_on(ctx, &choice, backend, &l4, known, programs::TC_SNAT);
     }
     if backend.node != NODE_SELF {
         let len_max = mtu::to_node(backend.node, uplink);
         if mtu::is_exceeded(ctx, ip.total_len, len_max) {
             return mtu::answer_too_big(ctx, len_max);
         }
-        if !ip.dst.is_kin(uplink.twins) {
+        if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
             let ports = [l4.src_port, l4.dst_port];
-            six::lead_to(&mut skb, L3, &ip, &l4, uplink.twins.twin_of(dialled), ports).ok_or(Reason::Truncated)?;
+            ipv6::dnat(&mut skb, L3, &ip, &l4, uplink.ipv6_prefix.map_ipv4(dialled), ports).ok_or(Reason::Truncated)?;
         }
         tc_six::age(ctx, &ip)?;
         return to_node(ctx, tc_six::payload(&ip), uplink, &choice, backend, &l4);
@@ -169,9 +170,9 @@ fn try_tc_six_service(ctx: &TcContext) -> Result<i32, Reason> {
     if !is_here(backend.addr, uplink) {
         return refuse_six(ctx, &ip, &l4, &key, Reason::NotOurEndpoint);
     }
-    let client = if uplink.twins.twin_of(backend.addr) == ip.src { ip.dst } else { ip.src };
+    let client = if uplink.ipv6_prefix.map_ipv4(backend.addr) == ip.src { ip.dst } else { ip.src };
     let digest = Digest::of(client, uplink.seed).word();
-    let known = Parked { digest, dialled, entry: uplink.addr, ..Parked::default() };
+    let known = TailCallState { digest, dialled, entry: uplink.addr, ..TailCallState::default() };
     hand_on(ctx, &choice, backend, &l4, known, programs::TC_SERVICE_ADMIT)
 }
 
@@ -181,8 +182,8 @@ fn reason_of(refused: u32) -> Reason {
     match refused - 1 {
         r if r == Reason::NoBackend as u32 => Reason::NoBackend,
         r if r == Reason::BackendDown as u32 => Reason::BackendDown,
-        r if r == Reason::SourceRefused as u32 => Reason::SourceRefused,
-        _ => Reason::RingDamaged,
+        r if r == Reason::SourceDenied as u32 => Reason::SourceDenied,
+        _ => Reason::RingCorrupt,
     }
 }
 
@@ -217,15 +218,15 @@ fn refuse(ctx: &TcContext, ip: &Ipv4, l4: &Transport, dialled: &VipKey, reason: 
 #[inline(always)]
 fn refuse_six(ctx: &TcContext, ip: &Ipv6, l4: &Transport, dialled: &VipKey, reason: Reason) -> Result<i32, Reason> {
     let told = answer_to(l4, reason).ok_or(reason)?;
-    six::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
-    answer(ctx, six::RESET_LEN, told, dialled)
+    ipv6::reset(&mut Skb { ctx }, L3, ip, l4).ok_or(Reason::Truncated)?;
+    answer(ctx, ipv6::RESET_LEN, told, dialled)
 }
 
 /// Sends an answer that was made from the packet back to the allocation.
 #[inline(always)]
 fn answer(ctx: &TcContext, len: usize, told: Reason, dialled: &VipKey) -> Result<i32, Reason> {
     swap_macs(&mut Skb { ctx }).ok_or(Reason::Truncated)?;
-    tc::resize(ctx, len).map_err(|_| Reason::HeadroomRefused)?;
+    tc::resize(ctx, len).map_err(|_| Reason::AdjustRoomFailed)?;
     count::reset(told, dialled);
     Ok(tc::back(ctx))
 }
@@ -237,11 +238,11 @@ fn hand_on(
     choice: &Choice,
     backend: &Backend,
     l4: &Transport,
-    known: Parked,
+    known: TailCallState,
     program: u32,
 ) -> Result<i32, Reason> {
     let place = parked()?;
-    *place = Parked {
+    *place = TailCallState {
         client_port: l4.src_port,
         dialled_port: l4.dst_port,
         proto: l4.proto,
@@ -266,8 +267,8 @@ impl Inside {
     /// verifier walks through the flow table's code.
     #[inline(always)]
     fn pick(self, four: u32, six: u32) -> u32 {
-        let is_six = (self.digest | hidden_word(self.digest.wrapping_neg())) >> 63;
-        let mask = hidden_word(is_six.wrapping_neg()) as u32;
+        let is_six = (self.digest | barrier_var_u64(self.digest.wrapping_neg())) >> 63;
+        let mask = barrier_var_u64(is_six.wrapping_neg()) as u32;
         four & !mask | six & mask
     }
 }
@@ -324,12 +325,12 @@ fn try_tc_service_deliver(ctx: &TcContext) -> Result<i32, Reason> {
         Err(_) => {
             let uplink = crate::six::uplink().ok_or(Reason::ProgramMissing)?;
             let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
-            let (ip, l4) = header.behind_first(&skb, L3).map_err(|_| Reason::Truncated)?;
-            let dst = uplink.twins.twin_of(target);
+            let (ip, l4) = header.parse_first_transport(&skb, L3).map_err(|_| Reason::Truncated)?;
+            let dst = uplink.ipv6_prefix.map_ipv4(target);
             if ip.src == dst {
-                six::come_from(&mut skb, L3, &ip, &l4, ip.dst).ok_or(Reason::Truncated)?;
+                ipv6::snat(&mut skb, L3, &ip, &l4, ip.dst).ok_or(Reason::Truncated)?;
             }
-            six::lead_to(&mut skb, L3, &ip, &l4, dst, ports).ok_or(Reason::Truncated)?;
+            ipv6::dnat(&mut skb, L3, &ip, &l4, dst, ports).ok_or(Reason::Truncated)?;
             tc_six::age(ctx, &ip)?;
             ip.total_len as u16
         }
@@ -356,9 +357,9 @@ pub fn follow(ctx: &TcContext, ip: &Ipv4, id: u32, uplink: &Uplink) -> Result<i3
     let backend = BACKENDS.get(id).filter(|backend| id != BACKEND_NONE && !entry::is_gone(backend));
     let backend = backend.ok_or(Reason::BackendDown)?;
     tc_veth::check_ttl(ip)?;
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         count::backend(id, ip.total_len, false);
-        lead(&mut Skb { ctx }, L3, ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
+        rewrite_addrs(&mut Skb { ctx }, L3, ip, uplink.addr, backend.addr).ok_or(Reason::Truncated)?;
         return Ok(tc_veth::by_routes(uplink.ifindex));
     }
     let len_max = mtu::to_node(backend.node, uplink);
@@ -368,7 +369,7 @@ pub fn follow(ctx: &TcContext, ip: &Ipv4, id: u32, uplink: &Uplink) -> Result<i3
     count::backend(id, ip.total_len, false);
     if backend.node == NODE_SELF {
         let src = if ip.src == backend.addr { ip.dst } else { ip.src };
-        lead(&mut Skb { ctx }, L3, ip, src, backend.addr).ok_or(Reason::Truncated)?;
+        rewrite_addrs(&mut Skb { ctx }, L3, ip, src, backend.addr).ok_or(Reason::Truncated)?;
         return enter(ctx, backend.addr);
     }
     tc::age(ctx)?;
@@ -398,11 +399,11 @@ fn try_tc_inside(ctx: &TcContext) -> Result<i32, Reason> {
     let uplink = crate::six::uplink().ok_or(Reason::ProgramMissing)?;
     let header = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
     if header.src != header.dst {
-        return enter(ctx, header.dst.last());
+        return enter(ctx, header.dst.embedded_ipv4());
     }
-    let dst = uplink.twins.twin_of(sender);
-    let led = match header.behind_first(&skb, L3) {
-        Ok((ip, l4)) => six::lead_to(&mut skb, L3, &ip, &l4, dst, [l4.src_port, l4.dst_port]),
+    let dst = uplink.ipv6_prefix.map_ipv4(sender);
+    let led = match header.parse_first_transport(&skb, L3) {
+        Ok((ip, l4)) => ipv6::dnat(&mut skb, L3, &ip, &l4, dst, [l4.src_port, l4.dst_port]),
         Err(Skip::Fragment) => put_destination(&mut skb, L3, dst),
         Err(_) => None,
     };

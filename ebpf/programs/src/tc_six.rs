@@ -2,13 +2,13 @@
 //! as addresses.
 
 use abi::{
-    Be16, Be32, Ip6, NODE_SELF, PROTO_TCP, PROTO_UDP, Parked, Reason, UPLINK_INTENTIONS, Uplink, VipKey, block_of,
-    is_of_entry, programs,
+    Be16, Be32, Ip6, NODE_SELF, PROTO_TCP, PROTO_UDP, Reason, TailCallState, UPLINK_INTENTIONS, Uplink, VipKey,
+    block_of, is_entry_node_addr, programs,
 };
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
 use packet::{
     Bytes, Checksum, ETHERNET, FlowHash, Kind, L3, Skip, TCP, TCP_SYN, Target, Transport,
-    six::{
+    ipv6::{
         self, Digest, IPV6, Ipv6,
         icmp::{put_destination, put_source},
     },
@@ -40,14 +40,14 @@ fn try_tc_six(ctx: &TcContext) -> Result<i32, Reason> {
     let skb = Skb { ctx };
     tc::pull(ctx, HEADERS);
     let Ok(header) = Ipv6::parse(&skb, L3) else { return Ok(TC_ACT_UNSPEC) };
-    if !header.src.is_kin(uplink.twins) {
+    if !header.src.has_same_prefix(uplink.ipv6_prefix) {
         if edges::dialled(uplink, header.src).is_some() {
             tc::check_source(ctx, uplink.addr, uplink)?;
         }
         return on_other(ctx, &header, uplink);
     }
-    tc::check_source(ctx, header.src.last(), uplink)?;
-    match header.behind(&skb, L3) {
+    tc::check_source(ctx, header.src.embedded_ipv4(), uplink)?;
+    match header.parse_transport(&skb, L3) {
         Ok((ip, l4)) => {
             let of_node = sender(&ip, uplink) == uplink.addr;
             if let Some(flow) = flow::of_reply(of_node, key_of_reply(&ip, &l4, uplink), &l4)? {
@@ -56,23 +56,25 @@ fn try_tc_six(ctx: &TcContext) -> Result<i32, Reason> {
                     && header.proto == PROTO_TCP
                     && let Some(max) = mtu::lower_mss(flow.entry(), IPV6, uplink)
                 {
-                    tc::clamp_mss(ctx, L3 + IPV6, max).map_err(|_| Reason::HeadroomRefused)?;
+                    tc::clamp_mss(ctx, L3 + IPV6, max).map_err(|_| Reason::AdjustRoomFailed)?;
                 }
                 return on_reply(ctx, &ip, &l4, &flow, uplink);
             }
             if is_for_service(&ip, &l4, uplink) {
-                return tc::call(ctx, programs::TC_SIX_SERVICE);
+                return tc::call(ctx, programs::TC_V6_SERVICE);
             }
             // The receiver would answer from the node's other address.
-            if ip.dst == uplink.twins.twin_of(uplink.mesh) && !l4.is_tcp() && own::is_for_any_address_six(ctx, &ip, &l4)
+            if ip.dst == uplink.ipv6_prefix.map_ipv4(uplink.overlay_addr)
+                && !l4.is_tcp()
+                && own::is_for_any_address_six(ctx, &ip, &l4)
             {
                 let digest = Digest::of(ip.src, uplink.seed).word();
-                let known = Parked { digest, dialled: uplink.mesh, ..Parked::default() };
+                let known = TailCallState { digest, dialled: uplink.overlay_addr, ..TailCallState::default() };
                 return tc_service::to_any_address(ctx, known, &l4, uplink);
             }
         }
         Err(Skip::Transport | Skip::Fragment) => {
-            tc::hand_on(ctx, programs::TC_SIX_ODD);
+            tc::hand_on(ctx, programs::TC_V6_ICMP_FRAG);
         }
         Err(_) => {}
     }
@@ -89,7 +91,7 @@ pub fn is_for_service(ip: &Ipv6, l4: &Transport, uplink: &Uplink) -> bool {
 /// Handles packets that are neither replies nor for a service.
 #[inline(always)]
 pub fn on_other(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason> {
-    if ip.dst.is_kin(uplink.twins) { on_mesh(ctx, ip, uplink) } else { Ok(TC_ACT_UNSPEC) }
+    if ip.dst.has_same_prefix(uplink.ipv6_prefix) { on_mesh(ctx, ip, uplink) } else { Ok(TC_ACT_UNSPEC) }
 }
 
 /// Handles IPv6 packets that leave the node's own network namespace through the uplink or into an allocation.
@@ -107,16 +109,17 @@ fn try_tc_six_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let skb = Skb { ctx };
     tc::pull(ctx, HEADERS);
     let Ok(header) = Ipv6::parse(&skb, L3) else { return Ok(TC_ACT_UNSPEC) };
-    let by_twin = header.src.is_kin(uplink.twins);
-    let of_node = if by_twin { header.src.last() == uplink.addr } else { edges::dialled(uplink, header.src).is_some() };
+    let by_twin = header.src.has_same_prefix(uplink.ipv6_prefix);
+    let of_node =
+        if by_twin { header.src.embedded_ipv4() == uplink.addr } else { edges::dialled(uplink, header.src).is_some() };
     if !of_node {
         return Ok(TC_ACT_UNSPEC);
     }
-    let (ip, l4) = match header.behind(&skb, L3) {
+    let (ip, l4) = match header.parse_transport(&skb, L3) {
         Ok(found) => found,
-        Err(Skip::Fragment) => return Ok(tc::hand_on(ctx, programs::TC_SIX_ODD)),
+        Err(Skip::Fragment) => return Ok(tc::hand_on(ctx, programs::TC_V6_ICMP_FRAG)),
         Err(Skip::Transport) if by_twin && is_error(&skb, &header) => {
-            return Ok(tc::hand_on(ctx, programs::TC_SIX_ODD));
+            return Ok(tc::hand_on(ctx, programs::TC_V6_ICMP_FRAG));
         }
         Err(_) => return Ok(TC_ACT_UNSPEC),
     };
@@ -128,7 +131,7 @@ fn try_tc_six_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     if mtu::is_exceeded_by_reply(ctx, ip.total_len, entry, uplink) {
         return mtu::answer_too_big(ctx, mtu::to_entry(entry, uplink));
     }
-    restore(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::HeadroomRefused)?;
+    restore(ctx, &ip, &l4, &flow, src, uplink).map_err(|_| Reason::AdjustRoomFailed)?;
     let back = back(&ip, &l4, &flow, entry, uplink);
     if back.entry.is_zero() || back.entry == uplink.addr {
         return Ok(TC_ACT_UNSPEC);
@@ -152,8 +155,8 @@ fn back(ip: &Ipv6, l4: &Transport, flow: &Known, entry: Be32, uplink: &Uplink) -
 /// the mesh.
 #[inline(always)]
 pub fn sender(ip: &Ipv6, uplink: &Uplink) -> Be32 {
-    let twin = ip.src.last();
-    if ip.src.is_kin(uplink.twins) && twin != uplink.mesh { twin } else { uplink.addr }
+    let twin = ip.src.embedded_ipv4();
+    if ip.src.has_same_prefix(uplink.ipv6_prefix) && twin != uplink.overlay_addr { twin } else { uplink.addr }
 }
 
 #[inline(always)]
@@ -177,7 +180,7 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &Known, uplink
 /// Sends a restored reply to its client, the way that its flow came.
 #[inline(always)]
 pub fn send_back(ctx: &TcContext, ip: &Ipv6, back: &Back, uplink: &Uplink) -> Result<i32, Reason> {
-    if back.entry.is_zero() && !ip.src.is_kin(uplink.twins) {
+    if back.entry.is_zero() && !ip.src.has_same_prefix(uplink.ipv6_prefix) {
         // The node's own stack is already sending it to the right place.
         return Ok(TC_ACT_UNSPEC);
     }
@@ -185,14 +188,14 @@ pub fn send_back(ctx: &TcContext, ip: &Ipv6, back: &Back, uplink: &Uplink) -> Re
         return Ok(by_routes(tc::way_out(ctx, AF_INET6, words(ip.dst), uplink)));
     }
     if back.entry == uplink.addr {
-        return to_inside(ctx, ip.src.last());
+        return to_inside(ctx, ip.src.embedded_ipv4());
     }
     tc::wrap_reply(ctx, payload(ip), back, uplink).map(|()| into_tunnel(ctx, uplink))
 }
 
 #[inline(always)]
 fn hash_of(ip: &Ipv6, flow: &Known) -> FlowHash {
-    six::flow_hash(ip.dst, flow.original_port(), flow.dialled(), flow.dialled_port())
+    ipv6::flow_hash(ip.dst, flow.original_port(), flow.dialled(), flow.dialled_port())
 }
 
 /// The source address of a flow's replies, and the node that they go by; zero: straight to the client. If the client
@@ -200,7 +203,7 @@ fn hash_of(ip: &Ipv6, flow: &Known) -> FlowHash {
 #[inline(always)]
 pub fn way_back(flow: &Known, uplink: &Uplink) -> (Ip6, Be32) {
     let (dialled, entry) = (flow.dialled(), flow.entry());
-    if !is_of_entry(dialled, entry) {
+    if !is_entry_node_addr(dialled, entry) {
         return (shown(dialled, entry, uplink), flow.way_back());
     }
     let told = if flow.is_direct() { edges::of_peer(dialled) } else { None };
@@ -211,7 +214,7 @@ pub fn way_back(flow: &Known, uplink: &Uplink) -> (Ip6, Be32) {
 /// addresses; another entry node restores that itself.
 #[inline(always)]
 pub fn shown(dialled: Be32, entry: Be32, uplink: &Uplink) -> Ip6 {
-    let inside = uplink.twins.twin_of(dialled);
+    let inside = uplink.ipv6_prefix.map_ipv4(dialled);
     if entry.is_zero() || entry == uplink.addr { edges::shown(uplink, inside) } else { inside }
 }
 
@@ -220,30 +223,30 @@ fn restore(ctx: &TcContext, ip: &Ipv6, l4: &Transport, flow: &Known, src: Ip6, u
     // The node dialled another node and was given an instance of its own, which saw the dialled address as its
     // client.
     let is_own = src == ip.dst && flow.entry() != uplink.addr;
-    let dst = if is_own { uplink.edge } else { ip.dst };
+    let dst = if is_own { uplink.external_ipv6 } else { ip.dst };
     let change = Checksum::unchanged().replace_ip6(ip.src, src).replace_ip6(ip.dst, dst);
     tc::restore_ports(ctx, L3 + ip.transport_offset(), l4, flow, change)?;
     if is_own {
-        put_destination(&mut Skb { ctx }, L3, dst).ok_or(Reason::HeadroomRefused)?;
+        put_destination(&mut Skb { ctx }, L3, dst).ok_or(Reason::AdjustRoomFailed)?;
     }
-    put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::HeadroomRefused)
+    put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Sends a packet to another allocation, or to another node's own processes. A packet to an unused mesh
 /// address is dropped: the network stack would only send it back here.
 #[inline(always)]
 fn on_mesh(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason> {
-    let to = ip.dst.last();
-    if to == uplink.mesh || to == uplink.addr {
+    let to = ip.dst.embedded_ipv4();
+    if to == uplink.overlay_addr || to == uplink.addr {
         return Ok(TC_ACT_UNSPEC);
     }
     // As in `tc::check_source`. Even an interface's link-local address counts as a client outside the mesh.
     if uplink.flags & UPLINK_INTENTIONS != 0
-        && uplink.outlet != 0
-        && !ip.src.is_kin(uplink.twins)
-        && tc::ifindex(ctx) != uplink.outlet
+        && uplink.host_veth_peer != 0
+        && !ip.src.has_same_prefix(uplink.ipv6_prefix)
+        && tc::ifindex(ctx) != uplink.host_veth_peer
     {
-        return Err(Reason::SourceForged);
+        return Err(Reason::SourceSpoofed);
     }
     check_hop_limit(ip)?;
     if let Some(endpoint) = endpoint(to) {
@@ -258,7 +261,7 @@ fn on_mesh(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<i32, Reason> {
         return mtu::answer_too_big(ctx, len_max);
     }
     let (src_port, dst_port) = ports_of(&Skb { ctx }, ip);
-    let hash = six::flow_hash(ip.src, src_port, to, dst_port);
+    let hash = ipv6::flow_hash(ip.src, src_port, to, dst_port);
     age(ctx, ip)?;
     tc::encapsulate(ctx, payload(ip), uplink, node, hash.tunnel_port(), Kind::Plain, Target::default())?;
     Ok(into_tunnel(ctx, uplink))
@@ -290,7 +293,7 @@ pub const fn payload(ip: &Ipv6) -> Payload {
 
 #[inline(always)]
 pub fn age(ctx: &TcContext, ip: &Ipv6) -> Result<(), Reason> {
-    Skb { ctx }.put(HOP_LIMIT, [ip.hop_limit.wrapping_sub(1)]).ok_or(Reason::HeadroomRefused)
+    Skb { ctx }.put(HOP_LIMIT, [ip.hop_limit.wrapping_sub(1)]).ok_or(Reason::AdjustRoomFailed)
 }
 
 #[inline(always)]

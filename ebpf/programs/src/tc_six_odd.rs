@@ -2,7 +2,8 @@
 //! `tc_odd` does this for IPv4.
 
 use abi::{
-    BACKEND_NONE, BACKEND_OUTSIDE, Be16, Fragment, FragmentKey, Ip6, NODE_SELF, Reason, Uplink, VIP_ONLY_IPV4, programs,
+    BACKEND_EXTERNAL, BACKEND_NONE, Be16, Fragment, FragmentKey, Ip6, NODE_SELF, Reason, Uplink, VIP_ONLY_IPV4,
+    programs,
 };
 use aya_ebpf::{
     bindings::{BPF_ANY, TC_ACT_UNSPEC},
@@ -11,9 +12,12 @@ use aya_ebpf::{
 };
 use packet::{
     ETHERNET, Kind, L3, Target,
-    six::{
+    ipv6::{
         self, Digest, IPV6, Ipv6,
-        icmp::{Icmp, Piece, Quoted, answer_echo, is_refusal, lead_error, put_destination, put_source},
+        icmp::{
+            FragmentHeader, Icmp, Quoted, is_port_unreachable, make_echo_reply, put_destination, put_source,
+            rewrite_error,
+        },
     },
     swap_macs,
 };
@@ -46,7 +50,7 @@ fn try_tc_six_odd(ctx: &TcContext) -> Result<i32, Reason> {
     tc::pull(ctx, HEADERS);
     let skb = Skb { ctx };
     let ip = Ipv6::parse(&skb, L3).map_err(|_| Reason::Truncated)?;
-    let handled = match Piece::parse(&skb, L3, &ip) {
+    let handled = match FragmentHeader::parse(&skb, L3, &ip) {
         Some(piece) => on_piece(ctx, &ip, piece, uplink)?,
         None => on_icmp(ctx, &ip, uplink)?,
     };
@@ -62,7 +66,7 @@ fn on_icmp(ctx: &TcContext, ip: &Ipv6, uplink: &Uplink) -> Result<Option<i32>, R
     let mut skb = Skb { ctx };
     match Icmp::parse(&skb, L3, ip) {
         Icmp::Echo if is_served(ip.dst, uplink) => {
-            answer_echo(&mut skb, L3, ip).and_then(|()| swap_macs(&mut skb)).ok_or(Reason::Truncated)?;
+            make_echo_reply(&mut skb, L3, ip).and_then(|()| swap_macs(&mut skb)).ok_or(Reason::Truncated)?;
             Ok(Some(tc::back(ctx)))
         }
         Icmp::Error(quoted) => on_error(ctx, ip, &quoted, uplink),
@@ -80,11 +84,11 @@ fn is_served(address: Ip6, uplink: &Uplink) -> bool {
 #[inline(always)]
 fn on_error(ctx: &TcContext, ip: &Ipv6, quoted: &Quoted, uplink: &Uplink) -> Result<Option<i32>, Reason> {
     let client = Digest::of(quoted.src, uplink.seed);
-    let key = client.flow(quoted.src_port, quoted.dst.last(), quoted.dst_port, quoted.proto);
+    let key = client.flow(quoted.src_port, quoted.dst.embedded_ipv4(), quoted.dst_port, quoted.proto);
     let Some(flow) = flow::lookup(&key)? else { return Ok(None) };
     // An allocation may only complain of packets that it got itself.
-    if ip.src.last() != uplink.addr {
-        tc::check_source(ctx, quoted.dst.last(), uplink)?;
+    if ip.src.embedded_ipv4() != uplink.addr {
+        tc::check_source(ctx, quoted.dst.embedded_ipv4(), uplink)?;
     }
     check_hop_limit(ip)?;
     let (dialled, entry) = way_back(&flow, uplink);
@@ -92,32 +96,32 @@ fn on_error(ctx: &TcContext, ip: &Ipv6, quoted: &Quoted, uplink: &Uplink) -> Res
     let client = if quoted.src == dialled { quoted.dst } else { quoted.src };
     let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
     let sent = Quoted { src: client, dst: dialled, src_port, dst_port, proto: quoted.proto };
-    if is_refusal(&Skb { ctx }, L3) && (flow.entry().is_zero() || flow.entry() == uplink.addr) {
-        on_refusal(&Quoted { dst: uplink.twins.twin_of(flow.dialled()), ..sent }, uplink);
+    if is_port_unreachable(&Skb { ctx }, L3) && (flow.entry().is_zero() || flow.entry() == uplink.addr) {
+        on_refusal(&Quoted { dst: uplink.ipv6_prefix.map_ipv4(flow.dialled()), ..sent }, uplink);
     }
-    lead_error(&mut Skb { ctx }, L3, ip, quoted, [dialled, client], &sent).ok_or(Reason::Truncated)?;
+    rewrite_error(&mut Skb { ctx }, L3, ip, quoted, [dialled, client], &sent).ok_or(Reason::Truncated)?;
     age(ctx, ip)?;
-    let hash = six::flow_hash(client, src_port, flow.dialled(), dst_port);
+    let hash = ipv6::flow_hash(client, src_port, flow.dialled(), dst_port);
     send_back(ctx, ip, &Back { entry, hash, from: Target::default() }, uplink).map(Some)
 }
 
 /// Whether the packet is on its way out of the uplink, from one of the node's own addresses.
 #[inline(always)]
 fn is_of_node(ip: &Ipv6, uplink: &Uplink) -> bool {
-    !ip.src.is_kin(uplink.twins)
+    !ip.src.has_same_prefix(uplink.ipv6_prefix)
 }
 
 /// Forwards a fragment. The first one is handled like any packet, and remembered for those without ports.
 #[inline(always)]
-fn on_piece(ctx: &TcContext, ip: &Ipv6, piece: Piece, uplink: &Uplink) -> Result<Option<i32>, Reason> {
+fn on_piece(ctx: &TcContext, ip: &Ipv6, piece: FragmentHeader, uplink: &Uplink) -> Result<Option<i32>, Reason> {
     let (key, of_node) = (piece.key(ip, uplink.seed), sender(ip, uplink) == uplink.addr);
     if !piece.first {
         return on_later(ctx, ip, key, uplink);
     }
-    let Ok((whole, l4)) = ip.behind_first(&Skb { ctx }, L3) else { return Ok(None) };
+    let Ok((whole, l4)) = ip.parse_first_transport(&Skb { ctx }, L3) else { return Ok(None) };
     let Some(flow) = flow::of_reply(of_node, key_of_reply(&whole, &l4, uplink), &l4)? else {
         let leads = !of_node && is_for_service(&whole, &l4, uplink);
-        return if leads { tc::call(ctx, programs::TC_SIX_SERVICE).map(Some) } else { Ok(None) };
+        return if leads { tc::call(ctx, programs::TC_V6_SERVICE).map(Some) } else { Ok(None) };
     };
     let (_, entry) = way_back(&flow, uplink);
     let went = Fragment { dialled: flow.dialled(), entry, ..Fragment::default() };
@@ -139,7 +143,7 @@ fn on_later(ctx: &TcContext, ip: &Ipv6, key: FragmentKey, uplink: &Uplink) -> Re
     let src = told.unwrap_or_else(|| shown(dialled, entry, uplink));
     put_source(&mut Skb { ctx }, L3, src).ok_or(Reason::Truncated)?;
     age(ctx, ip)?;
-    let hash = six::flow_hash(ip.dst, Be16::new(key.id as u16), dialled, Be16::default());
+    let hash = ipv6::flow_hash(ip.dst, Be16::new(key.id as u16), dialled, Be16::default());
     send_back(ctx, ip, &Back { entry, hash, from: Target::default() }, uplink).map(Some)
 }
 
@@ -149,9 +153,9 @@ fn follow(ctx: &TcContext, ip: &Ipv6, id: u32, uplink: &Uplink) -> Result<i32, R
     let backend = BACKENDS.get(id).filter(|backend| !entry::is_gone(backend)).ok_or(Reason::BackendDown)?;
     let dialled = edges::dialled(uplink, ip.dst).ok_or(Reason::Fragment)?;
     let here = backend.node == NODE_SELF;
-    let (mut skb, dst) = (Skb { ctx }, uplink.twins.twin_of(if here { backend.addr } else { dialled }));
+    let (mut skb, dst) = (Skb { ctx }, uplink.ipv6_prefix.map_ipv4(if here { backend.addr } else { dialled }));
     count::backend(id, ip.total_len as u16, false);
-    if backend.flags & BACKEND_OUTSIDE != 0 {
+    if backend.flags & BACKEND_EXTERNAL != 0 {
         nat_six::lead_out(&mut skb, ip, backend.addr, uplink)?;
         return Ok(tc_veth::by_routes(uplink.ifindex));
     }
@@ -164,7 +168,7 @@ fn follow(ctx: &TcContext, ip: &Ipv6, id: u32, uplink: &Uplink) -> Result<i32, R
         return tc_service::enter(ctx, backend.addr);
     }
     let target = Target { addr: backend.addr, port: backend.port, proto: ip.proto };
-    let port = six::flow_hash(ip.src, backend.port, dialled, backend.port).tunnel_port();
+    let port = ipv6::flow_hash(ip.src, backend.port, dialled, backend.port).tunnel_port();
     tc::encapsulate(ctx, payload(ip), uplink, backend.node, port, Kind::Forward, target)?;
     Ok(tc_veth::into_tunnel(ctx, uplink))
 }

@@ -10,8 +10,8 @@ use aya_ebpf::{
 use packet::{
     Bytes, IPV4, Ipv4, L3, Skip, TCP,
     icmp::{self, IcmpError},
+    ipv6::{self, IPV6, Ipv6, icmp::FragmentHeader},
     set_macs,
-    six::{self, IPV6, Ipv6, icmp::Piece},
 };
 
 use crate::{
@@ -40,27 +40,27 @@ fn try_tc_tell(ctx: &TcContext) -> Result<i32, Reason> {
     let (Some(receiver), Some(sender)) = (skb.get::<6>(0), skb.get::<6>(6)) else { return Err(Reason::Truncated) };
     match Ipv4::read(&skb, L3) {
         Ok(ip) => {
-            make_room(ctx, QUOTE, icmp::ERROR_ROOM)?;
-            icmp::tell_quoting::<QUOTE, _>(&mut skb, &ip, IcmpError::too_big(mtu as u16))
+            make_room(ctx, QUOTE, icmp::ERROR_HEADROOM)?;
+            icmp::make_error_quoting::<QUOTE, _>(&mut skb, &ip, IcmpError::too_big(mtu as u16))
         }
         Err(_) => {
             let ip = without_extensions(&mut skb)?;
-            make_room(ctx, QUOTE_IPV6, six::ERROR_ROOM)?;
-            six::error_quoting::<QUOTE_IPV6, _>(&mut skb, &ip, six::Error::TooBig(mtu))
+            make_room(ctx, QUOTE_IPV6, ipv6::ERROR_HEADROOM)?;
+            ipv6::make_error_quoting::<QUOTE_IPV6, _>(&mut skb, &ip, ipv6::Error::TooBig(mtu))
         }
     }
-    .ok_or(Reason::HeadroomRefused)?;
-    count::reason(Reason::ToldTooBig);
-    send(ctx, [sender, receiver], uplink).ok_or(Reason::HeadroomRefused)
+    .ok_or(Reason::AdjustRoomFailed)?;
+    count::reason(Reason::IcmpTooBigSent);
+    send(ctx, [sender, receiver], uplink).ok_or(Reason::AdjustRoomFailed)
 }
 
 /// Moves the transport's first bytes right behind the IPv6 header, where the sender's kernel looks for them.
 #[inline(always)]
 fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
     let header = Ipv6::read(skb, L3).map_err(|_| Reason::Truncated)?;
-    let ip = match header.behind_first(skb, L3).and_then(placed) {
+    let ip = match header.parse_first_transport(skb, L3).and_then(placed) {
         Ok((ip, _)) => ip,
-        Err(Skip::Transport) if Piece::parse(skb, L3, &header).is_some() => {
+        Err(Skip::Transport) if FragmentHeader::parse(skb, L3, &header).is_some() => {
             let [proto] = skb.get::<1>(L3 + IPV6).ok_or(Reason::Truncated)?;
             Ipv6 { proto, transport_at: (IPV6 + FRAGMENT_HEADER) as u16, ..header }
         }
@@ -68,7 +68,7 @@ fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
         // Of a later fragment, the sender was told for the first one.
         Err(_) => return Err(Reason::TooBig),
     };
-    six::put_ports_first(skb, L3, &ip).ok_or(Reason::Truncated)?;
+    ipv6::put_ports_first(skb, L3, &ip).ok_or(Reason::Truncated)?;
     Ok(ip)
 }
 
@@ -77,7 +77,7 @@ fn without_extensions(skb: &mut Skb<'_>) -> Result<Ipv6, Reason> {
 #[inline(always)]
 fn make_room(ctx: &TcContext, quote: usize, headers: usize) -> Result<(), Reason> {
     tc::resize(ctx, L3 + quote).map_err(|_| Reason::TooBig)?;
-    ctx.adjust_room(headers as i32, tc::ADJ_ROOM_MAC, 0).map_err(|_| Reason::HeadroomRefused)?;
+    ctx.adjust_room(headers as i32, tc::ADJ_ROOM_MAC, 0).map_err(|_| Reason::AdjustRoomFailed)?;
     tc::pull(ctx, L3 + headers + quote);
     Ok(())
 }

@@ -10,7 +10,9 @@
 
 use abi::{Be16, Be32, PROTO_ICMP, Reason, Uplink, programs};
 use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
-use packet::{Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, inner, may_be_cut};
+use packet::{
+    Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, may_fragment, parse_tunnel,
+};
 
 use crate::{
     flow, mtu, near,
@@ -30,7 +32,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     tc::pull(ctx, tc::HEADERS);
     match ether_type(&skb) {
         Ok(()) => {}
-        Err(Skip::Ipv6) => return Ok(tc::hand_on(ctx, programs::TC_SIX_UPLINK)),
+        Err(Skip::Ipv6) => return Ok(tc::hand_on(ctx, programs::TC_V6_UPLINK)),
         Err(_) => return Ok(TC_ACT_UNSPEC),
     }
     if skb.get::<2>(tc::DESTINATION_PORT) == Some(GENEVE_PORT.to_bytes())
@@ -38,14 +40,14 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
         && let Ok(l4) = Transport::parse(&skb, L3, &ip)
         && tc::is_for_tunnel(&ip, &l4)
     {
-        return if is_forged(ctx, &ip, l4.src_port, uplink) { Err(Reason::SourceForged) } else { Ok(TC_ACT_UNSPEC) };
+        return if is_forged(ctx, &ip, l4.src_port, uplink) { Err(Reason::SourceSpoofed) } else { Ok(TC_ACT_UNSPEC) };
     }
     if !Ipv4::parse_any(&skb, L3).is_ok_and(|ip| ip.src == uplink.addr) {
         return Ok(TC_ACT_UNSPEC);
     }
     let ip = match Ipv4::parse(&skb, L3) {
         Ok(ip) if ip.proto != PROTO_ICMP => ip,
-        Ok(_) | Err(Skip::Fragment) => return Ok(tc::hand_on(ctx, programs::TC_ODD)),
+        Ok(_) | Err(Skip::Fragment) => return Ok(tc::hand_on(ctx, programs::TC_ICMP_FRAG)),
         Err(Skip::Options) => return Ok(tc::hand_on(ctx, programs::TC_OPTIONS)),
         Err(_) => return Ok(TC_ACT_UNSPEC),
     };
@@ -54,8 +56,8 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     let by_tunnel = !flow.is_direct() && !flow.entry().is_zero() && flow.entry() != uplink.addr;
     if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.way_back(), uplink) {
         // The way to the program that fragments the packet also completes its checksum.
-        return if uplink.inlet != 0 && may_be_cut(&skb, L3) {
-            Ok(redirect(uplink.inlet) as i32)
+        return if uplink.host_veth != 0 && may_fragment(&skb, L3) {
+            Ok(redirect(uplink.host_veth) as i32)
         } else {
             mtu::answer_too_big(ctx, mtu::to_entry(flow.entry(), uplink))
         };
@@ -64,7 +66,7 @@ fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
     // Clamp whatever way the flow takes now: later it may come through another node's tunnel.
     if l4.is_tcp() && l4.flags & TCP_SYN != 0 {
         let max = mtu::mss(mtu::to_entry(flow.entry(), uplink), IPV4);
-        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::HeadroomRefused)?;
+        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
     }
     if !by_tunnel {
         return Ok(TC_ACT_UNSPEC);
@@ -91,7 +93,7 @@ fn is_forged(ctx: &TcContext, ip: &Ipv4, src_port: Be16, uplink: &Uplink) -> boo
     tc::pull(ctx, OUTER);
     // Other programs' frames look different. Only the first datagram of a bundle (UDP_SEGMENT) can be looked at.
     let may_be_taken =
-        inner(&Skb { ctx }).is_ok() || tc::is_bundle(ctx) && (came_by != 0 || is_sent_from(ctx, src_port));
+        parse_tunnel(&Skb { ctx }).is_ok() || tc::is_bundle(ctx) && (came_by != 0 || is_sent_from(ctx, src_port));
     may_be_taken && !(came_by != 0 && is_node_behind(ctx, ip.src, came_by, uplink))
 }
 

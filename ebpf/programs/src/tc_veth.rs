@@ -1,7 +1,7 @@
 //! Packets that leave an allocation: replies go back the way their flow came, traffic between allocations
 //! goes to the other's node.
 
-use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Parked, Reason, Uplink, VipKey, block_of, programs};
+use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VipKey, block_of, programs};
 use aya_ebpf::{
     bindings::TC_ACT_UNSPEC,
     helpers::{bpf_redirect, bpf_redirect_neigh},
@@ -44,10 +44,10 @@ fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
     tc::pull(ctx, tc::HEADERS);
     match ether_type(&skb) {
         Ok(()) => {}
-        Err(Skip::Ipv6) => return Ok(tc::hand_on(ctx, programs::TC_SIX)),
+        Err(Skip::Ipv6) => return Ok(tc::hand_on(ctx, programs::TC_V6)),
         // Allocations have no VLANs. The network stack would look behind the tag, past the check of the source
         // address.
-        Err(Skip::Vlan) => return Err(Reason::SourceForged),
+        Err(Skip::Vlan) => return Err(Reason::SourceSpoofed),
         Err(_) => return Ok(TC_ACT_UNSPEC),
     }
     if let Some(src) = skb.get::<4>(SOURCE) {
@@ -55,29 +55,29 @@ fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
     }
     match Ipv4::parse(&skb, L3) {
         Ok(ip) if ip.proto == PROTO_ICMP => {
-            tc::hand_on(ctx, programs::TC_ODD);
+            tc::hand_on(ctx, programs::TC_ICMP_FRAG);
         }
         Ok(ip) => {
             if let Ok(l4) = Transport::parse(&skb, L3, &ip) {
-                let from_node = ip.src == uplink.mesh;
+                let from_node = ip.src == uplink.overlay_addr;
                 if let Some(flow) = flow::of_reply(from_node, tc::key_of_reply(&ip, &l4, uplink), &l4)? {
                     if mtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.way_back(), uplink) {
-                        return tc::call(ctx, programs::TC_ODD);
+                        return tc::call(ctx, programs::TC_ICMP_FRAG);
                     }
                     if l4.flags & TCP_SYN != 0
                         && let Some(max) = mtu::lower_mss(flow.entry(), IPV4, uplink)
                     {
-                        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::HeadroomRefused)?;
+                        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
                     }
                     return on_reply(ctx, &ip, &l4, &flow, uplink);
                 }
                 if is_for_service(&ip, &l4) {
                     return tc::call(ctx, programs::TC_SERVICE);
                 }
-                if ip.dst == uplink.mesh && !l4.is_tcp() {
+                if ip.dst == uplink.overlay_addr && !l4.is_tcp() {
                     // Where another program has the port of name servers, the answers are its own.
                     if own::is_for_any_address(ctx, &ip, &l4) {
-                        let known = Parked { client: ip.src, dialled: ip.dst, ..Parked::default() };
+                        let known = TailCallState { client: ip.src, dialled: ip.dst, ..TailCallState::default() };
                         return tc_service::to_any_address(ctx, known, &l4, uplink);
                     }
                     if l4.dst_port == DNS_PORT {
@@ -87,12 +87,12 @@ fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
                 }
                 // The packet would leave with this node's address, and the receiving node would trust it.
                 if tc::is_for_tunnel(&ip, &l4) {
-                    return Err(Reason::SourceForged);
+                    return Err(Reason::SourceSpoofed);
                 }
             }
         }
         Err(Skip::Fragment) => {
-            tc::hand_on(ctx, programs::TC_ODD);
+            tc::hand_on(ctx, programs::TC_ICMP_FRAG);
         }
         Err(Skip::Options) => {
             tc::hand_on(ctx, programs::TC_OPTIONS);
@@ -122,7 +122,7 @@ pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &Known, uplink
     } else {
         let (src_port, dst_port) = (flow.dialled_port(), flow.original_port());
         let restored = Rewrite { src: flow.dialled(), dst: ip.dst, src_port, dst_port };
-        rewrite(&mut Skb { ctx }, L3, ip, l4, &restored).ok_or(Reason::HeadroomRefused)?;
+        rewrite(&mut Skb { ctx }, L3, ip, l4, &restored).ok_or(Reason::AdjustRoomFailed)?;
     }
     send_back(ctx, ip, &Back::of(ip, l4, flow, uplink), uplink)
 }
@@ -154,7 +154,7 @@ pub fn by_routes(ifindex: u32) -> i32 {
 #[inline(always)]
 pub fn to_inside(ctx: &TcContext, sender: Be32) -> Result<i32, Reason> {
     parked()?.target = sender;
-    tc::call(ctx, programs::TC_INSIDE)
+    tc::call(ctx, programs::TC_LOCAL_REPLY)
 }
 
 #[inline(always)]

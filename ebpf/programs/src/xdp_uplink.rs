@@ -3,8 +3,8 @@
 use core::hint::black_box;
 
 use abi::{
-    Backend, Be16, Be32, Endpoint, NODE_SELF, NearEndpoint, NextHop, Node, PROTO_ICMP, Parked, Reason, UPLINK_READY,
-    Uplink, VIP_INSIDE, VIP_ONLY_IPV6, VIP_POLICY, VipKey, programs,
+    Backend, Be16, Be32, CachedEndpoint, Endpoint, NODE_SELF, NextHop, Node, PROTO_ICMP, Reason, TailCallState,
+    UPLINK_READY, Uplink, VIP_CLUSTER_IP, VIP_ONLY_IPV6, VIP_POLICY, VipKey, programs,
 };
 use aya_ebpf::{
     bindings::{
@@ -17,8 +17,8 @@ use aya_ebpf::{
     programs::XdpContext,
 };
 use packet::{
-    GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Outer, Skip, Target, Transport, age_ipv4, answer_probe, ether_type,
-    inner, set_macs, six::half_in,
+    GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Outer, Skip, Target, Transport, decrement_ttl, ether_type,
+    ipv6::dsr_half_index, make_probe_reply, parse_tunnel, set_macs,
 };
 
 use crate::{
@@ -74,7 +74,7 @@ pub enum Next {
 fn decide(frame: &mut Frame<'_>) -> Result<Next, Reason> {
     match ether_type(frame) {
         Ok(()) => {}
-        Err(Skip::Ipv6) => return Ok(Next::Done(call(frame, programs::SIX).unwrap_or(XDP_PASS))),
+        Err(Skip::Ipv6) => return Ok(Next::Done(call(frame, programs::V6).unwrap_or(XDP_PASS))),
         Err(Skip::Vlan) => return Ok(pass_on(frame, programs::TAG)),
         Err(skip) => return pass(skip),
     }
@@ -135,14 +135,14 @@ fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Rea
         return Ok(if routed::is_routed(frame) {
             pass_on(frame, programs::ROUTED)
         } else if nat::may_be_back(l4.dst_port) {
-            pass_on(frame, programs::NAT_BACK)
+            pass_on(frame, programs::SNAT_REPLY)
         } else {
             Next::Done(XDP_PASS)
         });
     };
     let Some(uplink) = uplink() else { return Ok(Next::Done(XDP_PASS)) };
     listen::about(ip.src, ip.dst, &l4);
-    if vip.flags & (VIP_POLICY | VIP_ONLY_IPV6 | VIP_INSIDE) != 0 || own::may_be_stacks(&vip, &ip, &l4) {
+    if vip.flags & (VIP_POLICY | VIP_ONLY_IPV6 | VIP_CLUSTER_IP) != 0 || own::may_be_stacks(&vip, &ip, &l4) {
         return call(frame, programs::POLICY).map(Next::Done);
     }
     let choice = entry::choose(&vip, &ip, &l4);
@@ -159,18 +159,18 @@ pub fn lead(
     choice: Choice,
     direct: bool,
 ) -> Result<Next, Reason> {
-    if choice.refused == Reason::SourceRefused as u32 + 1 {
-        return Err(Reason::SourceRefused);
+    if choice.refused == Reason::SourceDenied as u32 + 1 {
+        return Err(Reason::SourceDenied);
     }
     if choice.refused != 0 {
         return answer(frame, programs::DELIVER, choice.refused);
     }
-    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingDamaged)?;
+    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
     if entry::is_gone(backend) {
         return answer(frame, programs::DELIVER, Reason::BackendDown as u32 + 1);
     }
     if ip.ttl <= 1 {
-        return answer(frame, programs::TELL, Reason::TtlExpired as u32 + 1);
+        return answer(frame, programs::ICMP_ERROR, Reason::TtlExpired as u32 + 1);
     }
     let target = Target { addr: backend.addr, port: backend.port_for(l4.dst_port), proto: l4.proto };
     if backend.node == NODE_SELF {
@@ -192,10 +192,10 @@ pub fn lead(
     let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
     let mtu = mtu::inside(node.mtu(uplink));
     if ip.total_len as u32 > mtu {
-        let parked = Parked { answer: Reason::TooBig as u32 + 1, mtu, ..Parked::default() };
-        return hand_on(frame, programs::TELL, &parked).map(Next::Done);
+        let parked = TailCallState { reject_reason: Reason::TooBig as u32 + 1, mtu, ..TailCallState::default() };
+        return hand_on(frame, programs::ICMP_ERROR, &parked).map(Next::Done);
     }
-    let kind = if direct { Kind::Direct } else { Kind::Forward };
+    let kind = if direct { Kind::ForwardDsr } else { Kind::Forward };
     let action = send_to_node(frame, &ip, uplink, node, choice.hash.tunnel_port(), target, kind)?;
     count::backend(choice.id, ip.total_len, choice.opens);
     Ok(Next::Done(action))
@@ -210,7 +210,7 @@ fn to_outside(
     choice: &Choice,
     backend: &Backend,
 ) -> Result<Next, Reason> {
-    let mut parked = Parked {
+    let mut parked = TailCallState {
         client: ip.src,
         dialled: ip.dst,
         client_port: l4.src_port,
@@ -219,16 +219,16 @@ fn to_outside(
         flags: l4.flags,
         target: backend.addr,
         target_port: backend.port_for(l4.dst_port),
-        ..Parked::default()
+        ..TailCallState::default()
     };
     choice.park(&mut parked);
-    hand_on(frame, programs::NAT, &parked).map(Next::Done)
+    hand_on(frame, programs::SNAT, &parked).map(Next::Done)
 }
 
 /// Calls the program that tells the sender why its packet was not forwarded.
 #[inline(always)]
 fn answer(frame: &Frame<'_>, program: u32, answer: u32) -> Result<Next, Reason> {
-    hand_on(frame, program, &Parked { answer, ..Parked::default() }).map(Next::Done)
+    hand_on(frame, program, &TailCallState { reject_reason: answer, ..TailCallState::default() }).map(Next::Done)
 }
 
 #[inline(always)]
@@ -251,7 +251,7 @@ pub fn send_to_node(
         count::unresolved(node.addr);
         return Err(Reason::NodeUnresolved);
     }
-    age_ipv4(frame, L3).ok_or(Reason::Truncated)?;
+    decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
     let outer = Outer {
         src_mac: uplink.mac,
         dst_mac: node.dmac,
@@ -267,8 +267,8 @@ pub fn send_to_node(
 
 #[inline(always)]
 pub fn wrap(frame: &mut Frame<'_>, outer: &Outer) -> Result<u32, Reason> {
-    frame.move_start(-(OUTER as i32)).ok_or(Reason::HeadroomRefused)?;
-    packet::Bytes::put(frame, 0, outer.bytes()).ok_or(Reason::HeadroomRefused)?;
+    frame.move_start(-(OUTER as i32)).ok_or(Reason::AdjustRoomFailed)?;
+    packet::Bytes::put(frame, 0, outer.bytes()).ok_or(Reason::AdjustRoomFailed)?;
     Ok(XDP_TX)
 }
 
@@ -281,7 +281,7 @@ pub fn endpoint(addr: Be32) -> Option<Endpoint> {
 /// As [`endpoint`], but only looks at the place that the low byte of the address selects.
 #[inline(always)]
 pub fn near_endpoint(addr: Be32) -> Option<Endpoint> {
-    let &NearEndpoint { ifindex, mac, host_mac, .. } =
+    let &CachedEndpoint { ifindex, mac, host_mac, .. } =
         NEAR_ENDPOINTS.get(addr.get() & 0xff).filter(|near| near.addr == addr)?;
     Some(Endpoint { ifindex, mac, host_mac })
 }
@@ -296,25 +296,25 @@ pub fn redirect(ifindex: u32) -> u32 {
 #[inline(always)]
 fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Result<Next, Reason> {
     // Other software may use such tunnels as well: their frames go to the network stack.
-    let Ok(inner) = inner(frame) else { return Ok(Next::Done(XDP_PASS)) };
+    let Ok(inner) = parse_tunnel(frame) else { return Ok(Next::Done(XDP_PASS)) };
     near::node(outer.src).ok_or(Reason::TunnelPeerUnknown)?;
     if matches!(inner.kind, Kind::Probe) {
-        answer_probe(frame).ok_or(Reason::Truncated)?;
+        make_probe_reply(frame).ok_or(Reason::Truncated)?;
         return tag::answer_as_it_is(frame).map(Next::Done);
     }
     let neighbour = word_of_mac(packet::Bytes::get::<6>(frame, 6).ok_or(Reason::Truncated)?);
-    let half = half_in(frame);
-    frame.move_start(OUTER as i32).ok_or(Reason::HeadroomRefused)?;
+    let half = dsr_half_index(frame);
+    frame.move_start(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
     match ether_type(frame) {
         Ok(()) => {}
         Err(Skip::Ipv6) => {
-            let parked = Parked { direct: half as u32, ..parked(inner, outer.src, neighbour) };
-            return hand_on(frame, programs::SIX_NODE, &parked).map(Next::Done);
+            let parked = TailCallState { direct: half as u32, ..parked(inner, outer.src, neighbour) };
+            return hand_on(frame, programs::V6_TUNNEL, &parked).map(Next::Done);
         }
         Err(_) => return Err(Reason::TunnelMalformed),
     }
     match inner.kind {
-        Kind::Forward | Kind::Direct => on_forward(frame, inner, uplink, outer.src, neighbour),
+        Kind::Forward | Kind::ForwardDsr => on_forward(frame, inner, uplink, outer.src, neighbour),
         Kind::Reply => on_reply(frame, uplink).map(Next::Done),
         Kind::Plain | Kind::Probe => on_plain(frame, uplink).map(Next::Done),
     }
@@ -322,10 +322,10 @@ fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Re
 
 /// Parks what the tunnel headers said of the inner frame.
 #[inline(always)]
-fn parked(Inner { kind, target }: Inner, entry: Be32, neighbour: u64) -> Parked {
+fn parked(Inner { kind, target }: Inner, entry: Be32, neighbour: u64) -> TailCallState {
     let Target { addr, port, proto } = target;
     let kind = kind as u32;
-    Parked { target: addr, target_port: port, proto, entry, neighbour, kind, ..Parked::default() }
+    TailCallState { target: addr, target_port: port, proto, entry, neighbour, kind, ..TailCallState::default() }
 }
 
 #[inline(always)]
@@ -340,8 +340,9 @@ fn on_forward(
         Ok(ip) if ip.proto != PROTO_ICMP => ip,
         Ok(_) | Err(Skip::Fragment) => {
             let Target { addr, port, proto } = target;
-            let parked = Parked { target: addr, target_port: port, proto, entry, neighbour, ..Parked::default() };
-            return hand_on(frame, programs::ODD, &parked).map(Next::Done);
+            let parked =
+                TailCallState { target: addr, target_port: port, proto, entry, neighbour, ..TailCallState::default() };
+            return hand_on(frame, programs::TUNNEL_ICMP_FRAG, &parked).map(Next::Done);
         }
         Err(_) => return Err(Reason::TunnelMalformed),
     };
@@ -352,14 +353,14 @@ fn on_forward(
     listen::about(ip.src, ip.dst, &l4);
     check_ttl(&ip)?;
     // A direct reply from this node to itself would never leave it.
-    let direct = matches!(kind, Kind::Direct) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DIRECT == 0;
+    let direct = matches!(kind, Kind::ForwardDsr) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DSR == 0;
     Ok(Next::Deliver(Delivery { ip, l4, target, uplink, entry, neighbour, direct, from: From::Node }))
 }
 
 /// Parks `parked` and tail-calls a program. The data cannot be overwritten in between: programs run to their
 /// end on one CPU.
 #[inline(always)]
-pub fn hand_on(frame: &Frame<'_>, program: u32, parked: &Parked) -> Result<u32, Reason> {
+pub fn hand_on(frame: &Frame<'_>, program: u32, parked: &TailCallState) -> Result<u32, Reason> {
     let place = PARKED.get_ptr_mut(0).ok_or(Reason::ProgramMissing)?;
     // SAFETY: this CPU's own value; the lookup checked that it is there.
     unsafe { *place = *parked };
@@ -384,7 +385,7 @@ fn on_reply(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
         return call(frame, programs::REPLY_ICMP);
     }
     let hop = next_hop(frame, uplink, [ip.src, ip.dst], ip.proto)?;
-    age_ipv4(frame, L3).ok_or(Reason::Truncated)?;
+    decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
     send_out(frame, uplink, hop)
 }
 
@@ -449,11 +450,11 @@ fn on_plain(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
     let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
     check_ttl(&ip)?;
     if let Some(endpoint) = endpoint(ip.dst) {
-        age_ipv4(frame, L3).ok_or(Reason::Truncated)?;
+        decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
         set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
         return Ok(redirect(endpoint.ifindex));
     }
-    if ip.dst == uplink.mesh || ip.dst == uplink.addr {
+    if ip.dst == uplink.overlay_addr || ip.dst == uplink.addr {
         set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
         count::reason(Reason::TunnelToHost);
         return Ok(XDP_PASS);

@@ -5,9 +5,9 @@
 //! The baseline of the same run parses the messages and does nothing else. Prints a table and writes
 //! target/bench/publish-agent.json.
 
-use agent::datapath::{DataPath, Needs};
-use agent::net::{NetConfig, NetStack, Shown, purge};
-use agent::routing::{Newest, forward};
+use agent::cluster::routing::{LatestRouting, forward};
+use agent::datapath::{DataPath, NetworkRequest};
+use agent::net::{DnsAcl, NetConfig, NetStack, purge};
 use anyhow::{Context, Result, anyhow, bail, ensure};
 use model::{
     AllocId, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId, NodeStatus, RoutedNode,
@@ -68,7 +68,7 @@ async fn measure() -> Result<Rows> {
     };
 
     let (to, routes) = watch::channel(None);
-    let mut newest = Newest::new(to);
+    let mut newest = LatestRouting::new(to);
     let begun = Instant::now();
     let stack = start().await?;
     row("attached", millis(begun.elapsed()), "ms", "");
@@ -112,7 +112,8 @@ async fn measure() -> Result<Rows> {
     let mut took = Vec::new();
     for number in 0..20 {
         let begun = Instant::now();
-        let created = stack.create(AllocId::from_random((1 << 100) + (number << 96)), Needs::default()).await;
+        let created =
+            stack.create_network(AllocId::from_random((1 << 100) + (number << 96)), NetworkRequest::default()).await;
         created.map_err(anyhow::Error::msg)?;
         took.push(begun.elapsed());
     }
@@ -152,22 +153,22 @@ async fn start() -> Result<NetStack> {
         tune_uplink: false,
         vip_clients: Vec::new(),
         flows: None,
-        outside_from: kernel::OUTSIDE_FROM,
+        external_port_min: bpf_loader::SNAT_PORT_MIN,
         pin_root: PINS.into(),
         dns_bind: None,
         dns_domain: "cluster".to_owned(),
         dns_consul: Vec::new(),
         dns_recursion: Default::default(),
         has_ingress: true,
-        resolver: agent::Home {
+        resolver: agent::DaemonDir {
             directory: std::env::temp_dir().join(format!("meshctl-bench-{}", std::process::id())),
             node: node_id(0).short(),
             program: None,
         },
         binds: Vec::new(),
         withheld_ports: Vec::new(),
-        names: watch::channel(Some(Shown::All)).1,
-        rules: watch::channel(None).1,
+        dns_acl: watch::channel(Some(DnsAcl::AllowAll)).1,
+        intentions: watch::channel(None).1,
     };
     let stack = NetStack::start(config, ()).await?;
     stack.attached().await.map_err(anyhow::Error::msg)?;
@@ -180,10 +181,10 @@ async fn publish(stack: &NetStack, routes: &watch::Receiver<Option<RoutingSnapsh
 }
 
 /// Processes a message like the session does.
-fn hear(newest: &mut Newest, message: &[u8]) -> Result<()> {
+fn hear(newest: &mut LatestRouting, message: &[u8]) -> Result<()> {
     match read(message)? {
-        ServerMessage::Routing(routing) => newest.offer(routing),
-        ServerMessage::RoutingDelta(delta) => newest.follow(delta).map_err(anyhow::Error::msg)?,
+        ServerMessage::Routing(routing) => newest.apply_snapshot(routing),
+        ServerMessage::RoutingDelta(delta) => newest.apply_delta(delta).map_err(anyhow::Error::msg)?,
         other => bail!("not about routing: {other:?}"),
     }
     Ok(())
@@ -206,8 +207,8 @@ fn change(held: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
         name: service.name.clone(),
         vip: service.vip,
         instances: vec![first],
-        gone: vec![],
-        is_whole: false,
+        removed: vec![],
+        is_full: false,
         ports: service.ports.clone(),
     };
     let delta = RoutingDelta {
@@ -216,7 +217,7 @@ fn change(held: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
         services: vec![changed],
         ..RoutingDelta::default()
     };
-    held.follow(delta.clone());
+    held.apply(delta.clone());
     encode(ServerMessage::RoutingDelta(delta))
 }
 
@@ -229,20 +230,20 @@ fn come_or_go(held: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
         ..RoutingDelta::default()
     };
     match held.services.contains_key(&name) {
-        true => delta.services_gone.push(name),
+        true => delta.removed_services.push(name),
         false => {
             let instances = vec![Arc::new(instance(SERVICES + visitor, (SERVICES + visitor) * NODES))];
             delta.services.push(ServiceDelta {
                 name,
                 vip: ip(0x0a2c_0001 + visitor),
                 instances,
-                gone: vec![],
-                is_whole: false,
+                removed: vec![],
+                is_full: false,
                 ports: Vec::new(),
             });
         }
     }
-    held.follow(delta.clone());
+    held.apply(delta.clone());
     encode(ServerMessage::RoutingDelta(delta))
 }
 
@@ -307,7 +308,7 @@ fn instance(service: u32, number: u32) -> Instance {
         meta: Default::default(),
         modified_at_index: Index(1),
         steering: Steering::default(),
-        told_at: None,
+        advertised_addr: None,
         connect_port: None,
     }
 }
@@ -339,7 +340,7 @@ impl Peers {
         }
         sh(&format!("ip -n {PEERS} route add 10.43.0.0/16 via {}", node_address(0)))?;
         // A veth receives frames sent by XDP only if its peer polls.
-        kernel::set_gro(Path::new(&format!("/run/netns/{PEERS}")), "up0", true)?;
+        bpf_loader::set_gro(Path::new(&format!("/run/netns/{PEERS}")), "up0", true)?;
         Ok(peers)
     }
 }

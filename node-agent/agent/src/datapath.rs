@@ -3,16 +3,16 @@
 
 use futures::future::BoxFuture;
 use model::{AllocId, AllocatedPort, DnsConfig, PortGuard, RoutingSnapshot};
+use nomad_api::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use wire::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
 
 /// An allocation's place in the network. All fields are empty in host mode, all but `netns` in mode
 /// `none`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct AllocNetwork {
     pub netns: Option<PathBuf>,
     pub address: Option<IpAddr>,
     pub resolver: Option<IpAddr>,
@@ -22,11 +22,11 @@ pub struct Place {
 
 /// What an allocation in bridge mode needs from its network.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Needs {
+pub struct NetworkRequest {
     pub ports: Vec<AllocatedPort>,
     /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
     /// instead.
-    pub keeps_sockets: bool,
+    pub disable_socket_lb: bool,
     pub guards: Vec<PortGuard>,
 }
 
@@ -43,23 +43,23 @@ pub trait DataPath: Send + Sync {
         Box::pin(std::future::pending())
     }
     /// Creates the network of an allocation in bridge mode, or adopts the existing one.
-    fn create(&self, id: AllocId, needs: Needs) -> BoxFuture<'_, Result<Place, String>>;
+    fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, String>>;
     /// Creates a namespace with only a loopback interface, for an allocation in mode `none`, or adopts the
     /// existing one.
-    fn seclude(&self, id: AllocId) -> BoxFuture<'_, Result<Place, String>>;
+    fn create_netns(&self, id: AllocId) -> BoxFuture<'_, Result<AllocNetwork, String>>;
     /// Lets processes in this network namespace reach services by name and port. Used for containers in
     /// their engine's own network.
-    fn admit(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), String>> {
+    fn add_container_netns(&self, _netns: PathBuf) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
     /// Waits until intentions are enforced for the allocation, as a client and for its own services. Returns at once if
     /// no service of the cluster wants that. `is_guarded`: one of its own does.
-    fn introduce(&self, _id: AllocId, _is_guarded: bool) -> BoxFuture<'_, Result<(), String>> {
+    fn wait_for_intentions(&self, _id: AllocId, _enforces_intentions: bool) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
-    fn remove(&self, id: AllocId) -> BoxFuture<'_, Result<(), String>>;
+    fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), String>>;
     /// Removes the networks of all allocations except these.
-    fn retain(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>>;
+    fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>>;
     /// Replaces the routing. Snapshots are complete, so only the newest one matters.
     fn set_routing(&self, routing: RoutingSnapshot) -> BoxFuture<'_, Result<(), String>>;
     /// What the kernel's maps contain now, with their counters.
@@ -78,15 +78,15 @@ pub trait DataPath: Send + Sync {
         self.report()
     }
     /// Lists flows to this node's backends.
-    fn flows(&self, _asked: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
+    fn flows(&self, _query: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
         Box::pin(async { Err("this node has no data path to ask".to_owned()) })
     }
     /// Reports what happens to packets from now on, until the receiver is dropped.
-    fn subscribe(&self, _asked: EventQuestion) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, String>> {
+    fn subscribe(&self, _query: EventQuestion) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, String>> {
         Box::pin(async { Err("this node has no data path to listen to".to_owned()) })
     }
     /// Predicts what the data path would do with a packet.
-    fn trace(&self, _asked: TraceQuestion) -> BoxFuture<'_, Result<TraceReport, String>> {
+    fn trace(&self, _query: TraceQuestion) -> BoxFuture<'_, Result<TraceReport, String>> {
         Box::pin(async { Err("this node has no data path to ask".to_owned()) })
     }
 }

@@ -9,7 +9,7 @@
 //!
 //! Each piece of state is owned by one task: the session owns its stream and the choice of server, the
 //! manager the table of allocations, a runner its allocation, and the data path its maps. Decisions are
-//! made by pure state machines (`allocs::machine`, `allocs::reconcile`, `allocs::restart`, the
+//! made by pure state machines (`allocs::state_machine`, `allocs::manager::reconcile`, `allocs::state_machine::restart_policy`, the
 //! session's dialer).
 //!
 //! When the agent ends, cleanly or not, everything that it started continues. The next start finds the
@@ -17,76 +17,50 @@
 //! machine shuts down, the agent stops the tasks before it ends.
 
 pub mod allocs;
-mod browse;
 pub mod checks;
-mod clock;
-mod cni;
+pub mod cluster;
 pub mod config;
-mod consul_port;
-mod csi;
-pub mod datadir;
+pub mod daemons;
 pub mod datapath;
-pub mod description;
 pub mod doctor;
-mod driver_set;
-pub mod enrol;
-pub mod entropy;
-pub mod files;
-pub mod fingerprint;
-mod given;
-mod host;
-mod host_networks;
 mod http;
-mod http_routes;
 mod lifecycle;
-pub mod logs;
-pub mod lookup;
 pub mod net;
-pub mod places;
+pub mod node;
 pub mod preflight;
-mod probes;
-mod program;
 mod purge;
 mod registry;
-mod resolver;
-pub mod routing;
-pub mod service_mesh;
-pub mod session;
-mod shutdown;
-mod start;
-pub mod store;
-pub mod task_api;
-mod telemetry;
-mod tunnels;
-mod vault;
+mod runtime;
+pub mod util;
 
-pub use allocs::GarbageLimits;
-pub use cni::{Cni, CniDirectories};
+pub use allocs::GcLimits;
+pub use allocs::cni::{Cni, CniDirectories};
+pub use allocs::csi::Csi;
+pub use allocs::vault::VaultConfig;
 pub use config::{AgentConfig, NodeLimits};
-pub use csi::Csi;
-pub use drivers::daemon::Home;
+pub use daemons::resolver::Recursion;
+pub use drivers::daemon::DaemonDir;
 pub use drivers::{DockerOptions, RegistryCredentials};
-pub use host_networks::NetworkRule;
+pub use http::metrics::telemetry::{HostLabel, Telemetry};
 pub use http::{router, with_metrics};
+pub use ingress::{Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
 pub use lifecycle::LifecycleConfig;
-pub use proxy::{Matcher, Options as IngressOptions, Scheme as AuthScheme, Secure, Strategy};
-pub use purge::{PurgeError, check_data, detach, end_tasks, purge, purge_node};
-pub use resolver::Recursion;
-pub use telemetry::{HostLabel, Telemetry};
-pub use vault::VaultConfig;
+pub use node::host_networks::NetworkRule;
+pub use purge::{PurgeError, check_data, detach, kill_tasks, purge, purge_node};
 
-use allocs::{Allocs, Reports};
+use allocs::vault::VaultClient;
+use allocs::{AllocReports, Allocs};
 use anyhow::Context;
 use axum::Router;
 use cloud::Cloud;
-use datadir::DataDir;
+use cluster::session::{RegistrationRefused, SessionStatus};
+use daemons::ingress::Ingress;
+use daemons::service_mesh::ServiceMesh;
 use datapath::DataPath;
-use description::Description;
-use http_routes::Ingress;
 use model::Node;
+use node::data_dir::DataDir;
+use node::description::NodeDescription;
 use registry::Registry;
-use service_mesh::ServiceMesh;
-use session::{LinkStatus, Refused};
 use std::ffi::OsString;
 use std::os::unix::net::UnixDatagram;
 use std::process::ExitCode;
@@ -95,20 +69,21 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
-use vault::Vault;
 
 /// How long an agent that no server accepts waits before it counts as ready all the same.
-const READY_WITHIN: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval for checking the machine's hardware and container engines.
-const MACHINE_CHECK_EVERY: Duration = Duration::from_secs(30);
+const FINGERPRINT_INTERVAL: Duration = Duration::from_secs(30);
 const CLOUD_RETRY: Duration = Duration::from_secs(10);
-const VAULT_CHECK_EVERY: Duration = Duration::from_secs(60);
+const VAULT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const VAULT_RETRY: Duration = Duration::from_secs(5);
 
 /// Runs a helper daemon if the process was started as one. Call this in `main`, before any thread
 /// exists.
 pub fn hidden_main(args: impl IntoIterator<Item = OsString> + Clone) -> Option<ExitCode> {
-    [resolver::DAEMON, proxy::DAEMON, connect::DAEMON].iter().find_map(|daemon| daemon.hidden_main(args.clone()))
+    [daemons::resolver::DAEMON, ingress::DAEMON, connect::DAEMON]
+        .iter()
+        .find_map(|daemon| daemon.hidden_main(args.clone()))
 }
 
 /// Runs the agent until SIGTERM or SIGINT, or until it has [failed](Agent::failed). Tasks and the data
@@ -133,7 +108,7 @@ pub async fn run(
         _ = interrupt.recv() => return Ok(()),
     };
     agent.listen().await?;
-    let first = accepted(agent.handle.link.clone());
+    let first = accepted(agent.handle.session.clone());
     let mut telling = std::pin::pin!(async {
         first.await;
         ready();
@@ -152,7 +127,7 @@ pub async fn run(
             Some(fresh) = reloads.recv() => agent.reload(fresh),
         }
     };
-    let shuts_down = shutdown::is_under_way("systemctl").await;
+    let shuts_down = lifecycle::shutdown::is_host_shutting_down("systemctl").await;
     if leaves || shuts_down {
         tokio::select! {
             () = lifecycle.drain_for_shutdown() => {}
@@ -181,7 +156,7 @@ pub type Reloader = mpsc::Sender<oneshot::Sender<Result<(), String>>>;
 pub struct Agent {
     handle: AgentHandle,
     config: AgentConfig,
-    refusal: oneshot::Receiver<Refused>,
+    refusal: oneshot::Receiver<RegistrationRefused>,
     work: JoinSet<()>,
     /// Keeps [`purge_node`] away. `None` if another process has it.
     _claim: Option<Arc<UnixDatagram>>,
@@ -191,20 +166,20 @@ pub struct Agent {
 #[derive(Clone)]
 pub struct AgentHandle {
     /// What the node tells the servers about itself.
-    pub description: Arc<Description>,
+    pub description: Arc<NodeDescription>,
     pub data_path: Arc<dyn DataPath>,
-    pub reports: watch::Receiver<Reports>,
+    pub reports: watch::Receiver<AllocReports>,
     /// Whether there is a session with a server.
-    pub link: watch::Receiver<LinkStatus>,
+    pub session: watch::Receiver<SessionStatus>,
     allocs: Allocs,
     csi: Csi,
-    data: DataDir,
+    data_dir: DataDir,
     ingress: Ingress,
     registry: Registry,
     service_mesh: ServiceMesh,
-    servers: lookup::ClusterData,
+    servers: cluster::client::ServerClient,
     /// Access control of the HTTP API.
-    gate: Arc<http::Gate>,
+    gate: Arc<http::Authorizer>,
     telemetry: Telemetry,
     /// `None` for `meshctl dev`, which has no configuration files.
     reloader: Option<Reloader>,
@@ -214,17 +189,17 @@ pub struct AgentHandle {
 
 impl AgentHandle {
     /// Starts the tasks that follow changes on this node for as long as the agent runs.
-    fn spawn_watchers(&self, config: &AgentConfig, vault: Option<Vault>, work: &mut JoinSet<()>) {
-        work.spawn(follow_contact(self.allocs.clone(), self.link.clone()));
-        work.spawn(look_regularly(Arc::clone(&self.description), Description::ask_drivers));
+    fn spawn_watchers(&self, config: &AgentConfig, vault: Option<VaultClient>, work: &mut JoinSet<()>) {
+        work.spawn(follow_contact(self.allocs.clone(), self.session.clone()));
+        work.spawn(look_regularly(Arc::clone(&self.description), NodeDescription::refresh_drivers));
         work.spawn(look_regularly(Arc::clone(&self.description), |description| {
-            if description.ask_machine() {
+            if description.refresh_machine() {
                 limit_tasks(&description.node());
             }
         }));
         work.spawn(Arc::clone(&self.description).follow_mtu());
         work.spawn(self.registry.clone().run());
-        work.spawn(self.registry.clone().follow_names(Arc::clone(&self.gate)));
+        work.spawn(self.registry.clone().refresh_hostnames(Arc::clone(&self.gate)));
         work.spawn(follow_plugins(Arc::clone(&self.description), self.csi.clone()));
         if let Some(vault) = vault {
             work.spawn(find_vault(vault, Arc::clone(&self.description)));
@@ -252,33 +227,33 @@ impl Agent {
     /// Serves Consul's API, and the agent's HTTP API if the configuration has an address for it. `dev`
     /// merges [`router`] into the server's API instead.
     pub async fn listen(&mut self) -> anyhow::Result<()> {
-        let tls = self.config.http_tls.as_ref().map(api::TlsFiles::read).transpose().context("tls")?;
+        let tls = self.config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().context("tls")?;
         if let Some(address) = self.config.http_bind {
-            let listener = api::Listener::bind(address, tls.clone()).await;
+            let listener = http_util::Listener::bind(address, tls.clone()).await;
             let listener = listener.with_context(|| format!("http_bind: cannot listen on {address}"))?;
             self.handle.gate.publish_key(listener.local);
             self.serve(listener, http::standalone(self.handle()));
         }
         let address = self.config.consul_bind;
-        match api::Listener::bind(address, tls.clone()).await {
+        match http_util::Listener::bind(address, tls.clone()).await {
             Ok(listener) => self.serve(listener, http::consul(self.handle())),
             // Consul itself may still be running, with clients of its own.
             Err(error) => {
                 tracing::warn!(%address, %error, "Consul's API is not served until the port was free for a minute; `--consul` names another address");
-                let router = http::for_others(http::consul(self.handle()), self.handle());
-                self.work.spawn(consul_port::serve_once_free(address, tls, router, self.clients()));
+                let router = http::with_remote_authorization(http::consul(self.handle()), self.handle());
+                self.work.spawn(http::consul::port::serve_once_free(address, tls, router, self.clients()));
             }
         }
         Ok(())
     }
 
-    fn serve(&mut self, listener: api::Listener, router: Router) {
-        self.work.spawn(listener.serve(http::for_others(router, self.handle()), self.clients()));
+    fn serve(&mut self, listener: http_util::Listener, router: Router) {
+        self.work.spawn(listener.serve(http::with_remote_authorization(router, self.handle()), self.clients()));
     }
 
     /// The connections of one more listener.
-    fn clients(&self) -> Arc<api::Clients> {
-        Arc::new(api::Clients::with_per_client_max(self.config.http_per_client_max))
+    fn clients(&self) -> Arc<http_util::ConnectionLimiter> {
+        Arc::new(http_util::ConnectionLimiter::with_per_client_max(self.config.http_per_client_max))
     }
 
     /// Resolves if the agent cannot work: the data path could not be attached or kept, a server refused the first
@@ -286,7 +261,7 @@ impl Agent {
     pub async fn failed(&mut self) -> anyhow::Error {
         let AgentHandle { allocs, data_path, .. } = &self.handle;
         if let Err(reason) = data_path.attached().await {
-            let others = purge::others(&self.config.pin_root, Some(self.handle.description.node().id));
+            let others = purge::other_nodes_hint(&self.config.pin_root, Some(self.handle.description.node().id));
             return anyhow::anyhow!("the data path cannot be attached: {reason}{others}");
         }
         let broken = |part: &str| anyhow::anyhow!("{part}: this is a mistake of the agent's, please report it");
@@ -301,8 +276,8 @@ impl Agent {
 }
 
 /// Waits for a server to accept this node, but not for long.
-async fn accepted(mut link: watch::Receiver<LinkStatus>) {
-    let _ = tokio::time::timeout(READY_WITHIN, link.wait_for(|link| link.connected_to.is_some())).await;
+async fn accepted(mut link: watch::Receiver<SessionStatus>) {
+    let _ = tokio::time::timeout(READY_TIMEOUT, link.wait_for(|link| link.connected_to.is_some())).await;
 }
 
 /// Waits until one of the tasks has panicked, and returns the message.
@@ -318,9 +293,9 @@ async fn panic_in(work: &mut JoinSet<()>) -> String {
 }
 
 /// Tells the allocations' manager whether there is a session with a server.
-async fn follow_contact(allocs: Allocs, mut link: watch::Receiver<LinkStatus>) {
+async fn follow_contact(allocs: Allocs, mut link: watch::Receiver<SessionStatus>) {
     loop {
-        allocs.set_contact(link.borrow_and_update().connected_to.is_some());
+        allocs.set_connected(link.borrow_and_update().connected_to.is_some());
         if link.changed().await.is_err() {
             return;
         }
@@ -329,9 +304,9 @@ async fn follow_contact(allocs: Allocs, mut link: watch::Receiver<LinkStatus>) {
 
 /// Periodically updates a part of the node's description: container engines and hardware may come and go. Each part has
 /// its own loop, as an engine or a disk that hangs may hold one up.
-async fn look_regularly(description: Arc<Description>, look: fn(&Description)) {
+async fn look_regularly(description: Arc<NodeDescription>, look: fn(&NodeDescription)) {
     loop {
-        tokio::time::sleep(MACHINE_CHECK_EVERY).await;
+        tokio::time::sleep(FINGERPRINT_INTERVAL).await;
         let description = Arc::clone(&description);
         let _ = tokio::task::spawn_blocking(move || look(&description)).await;
     }
@@ -339,7 +314,7 @@ async fn look_regularly(description: Arc<Description>, look: fn(&Description)) {
 
 /// Reads the cloud's metadata, retrying until it answers: the machine may boot before its network is
 /// up.
-async fn fetch_cloud_attributes(cloud: Cloud, description: Arc<Description>) {
+async fn fetch_cloud_attributes(cloud: Cloud, description: Arc<NodeDescription>) {
     loop {
         match cloud.attributes().await {
             Ok(attributes) => return description.add_attributes(attributes),
@@ -351,14 +326,14 @@ async fn fetch_cloud_attributes(cloud: Cloud, description: Arc<Description>) {
 
 /// Adds Vault's version to the node's description, which jobs with a `vault` block require. It stays there while
 /// Vault does not answer.
-async fn find_vault(vault: Vault, description: Arc<Description>) {
+async fn find_vault(vault: VaultClient, description: Arc<NodeDescription>) {
     loop {
         let pause = match vault.health().await {
             Ok((version, cluster_name)) => {
                 let found = [("vault.version", version), ("vault.cluster_name", cluster_name)];
                 let found = found.into_iter().filter(|(_, value)| !value.is_empty());
                 description.add_attributes(found.map(|(key, value)| (key.to_owned(), value)).collect());
-                VAULT_CHECK_EVERY
+                VAULT_CHECK_INTERVAL
             }
             Err(error) => {
                 tracing::warn!(%error, "jobs with a `vault` block are not placed here before Vault has answered once");
@@ -370,7 +345,7 @@ async fn find_vault(vault: Vault, description: Arc<Description>) {
 }
 
 /// Adds the CSI plugins that run on this node to its description.
-async fn follow_plugins(description: Arc<Description>, csi: Csi) {
+async fn follow_plugins(description: Arc<NodeDescription>, csi: Csi) {
     let mut changes = csi.changes();
     loop {
         changes.mark_unchanged();
@@ -385,7 +360,7 @@ async fn follow_plugins(description: Arc<Description>, csi: Csi) {
 fn limit_tasks(node: &Node) {
     if let Err(error) = drivers::cgroup::limit_node(&node.id.short(), node.resources.memory_mb.saturating_mul(1 << 20))
     {
-        tracing::warn!(error = kernel::one_line(&error), "tasks may take memory that is reserved");
+        tracing::warn!(error = bpf_loader::one_line(&error), "tasks may take memory that is reserved");
     }
 }
 
@@ -394,13 +369,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_agent_is_not_ready_because_a_server_has_refused_it() {
-        let refused = LinkStatus { last_error: Some("refused".to_owned()), ..LinkStatus::default() };
+    async fn rejection_by_a_server_does_not_make_the_agent_ready() {
+        let refused = SessionStatus { last_error: Some("refused".to_owned()), ..SessionStatus::default() };
         let (status, link) = watch::channel(refused);
         let accepted = tokio::spawn(accepted(link));
-        tokio::time::sleep(READY_WITHIN / 2).await;
+        tokio::time::sleep(READY_TIMEOUT / 2).await;
         assert!(!accepted.is_finished());
-        status.send_replace(LinkStatus { connected_to: Some(([10, 0, 0, 1], 4647).into()), ..LinkStatus::default() });
-        tokio::time::timeout(READY_WITHIN / 4, accepted).await.expect("it is ready at once").expect("it waits");
+        status.send_replace(SessionStatus {
+            connected_to: Some(([10, 0, 0, 1], 4647).into()),
+            ..SessionStatus::default()
+        });
+        tokio::time::timeout(READY_TIMEOUT / 4, accepted).await.expect("it is ready at once").expect("it waits");
     }
 }

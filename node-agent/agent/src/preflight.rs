@@ -2,13 +2,13 @@
 //! the remedy.
 
 use crate::config::AgentConfig;
-use crate::datadir::{DataDir, DataDirError};
+use crate::node::data_dir::{DataDir, DataDirError};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 
-/// Oldest supported kernel. Features of newer ones are used if available (`kernel::Features`).
-pub(crate) const KERNEL_MIN: (u32, u32) = kernel::OLDEST_KERNEL;
+/// Oldest supported kernel. Features of newer ones are used if available (`bpf_loader::Features`).
+pub(crate) const KERNEL_MIN: (u32, u32) = bpf_loader::OLDEST_KERNEL;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
@@ -21,9 +21,9 @@ pub enum PreflightError {
     )]
     Name(String),
     #[error("{key}: {exposed}")]
-    Exposed { key: &'static str, exposed: api::Exposed },
+    Exposed { key: &'static str, exposed: http_util::InsecureListenerError },
     #[error("tls: {0}")]
-    Tls(identity::CertificateError),
+    Tls(pki::CertificateError),
     #[error(
         "dns.{key}: at {server} this agent itself answers; name another server, or give one of the two another port"
     )]
@@ -35,7 +35,7 @@ pub enum PreflightError {
          configuration",
         key.trim_end_matches("_bind")
     )]
-    PortTaken { key: &'static str, address: SocketAddr, source: io::Error },
+    PortInUse { key: &'static str, address: SocketAddr, source: io::Error },
     #[error("address: {address} is not an address of this machine; give the one that other nodes reach it at")]
     ForeignAddress { address: std::net::IpAddr, source: io::Error },
     #[error("address: {0} is IPv6, which is not built yet; give an IPv4 address")]
@@ -49,11 +49,11 @@ pub enum PreflightError {
     #[error(
         "address: {address} is not an address of the uplink `{uplink}`; `ip addr` lists those, give one with --advertise"
     )]
-    NotOfUplink { address: std::net::IpAddr, uplink: String },
+    NotOnUplink { address: std::net::IpAddr, uplink: String },
     #[error("no cgroup2 hierarchy is mounted; mount one with `mount -t cgroup2 cgroup2 /sys/fs/cgroup`")]
     NoCgroup2,
     #[error(transparent)]
-    Datapath(#[from] kernel::PreflightError),
+    Datapath(#[from] bpf_loader::PreflightError),
     #[error("pin_root: {0} is not on a bpffs; mount one: mount -t bpf bpf /sys/fs/bpf")]
     NoBpffs(PathBuf),
     #[error(
@@ -86,7 +86,7 @@ fn check_values(config: &AgentConfig) -> Result<(), PreflightError> {
     }
     let listeners = config.http_bind.map(|address| ("http_bind", address)).into_iter();
     for (key, address) in listeners.chain([("consul_bind", config.consul_bind)]) {
-        let checked = api::TlsFiles::check(config.http_tls.as_ref(), address, config.acl);
+        let checked = http_util::TlsFiles::check(config.http_tls.as_ref(), address, config.acl);
         checked.map_err(|exposed| PreflightError::Exposed { key, exposed })?;
     }
     let mut ports: Vec<u16> = config.ingress.iter().flat_map(|own| own.addresses()).map(|own| own.port()).collect();
@@ -123,7 +123,7 @@ fn check_machine(config: &AgentConfig) -> Result<(), PreflightError> {
     if !config.supervisor.is_file() {
         return Err(PreflightError::NoSupervisor(config.supervisor.clone()));
     }
-    config.http_tls.as_ref().map(api::TlsFiles::read).transpose().map_err(PreflightError::Tls)?;
+    config.http_tls.as_ref().map(http_util::TlsFiles::read).transpose().map_err(PreflightError::Tls)?;
     check_bpffs(&config.pin_root)?;
     config.uplink.as_deref().map_or(Ok(()), |uplink| check_uplink(uplink, config.address))?;
     check_datapath(config)?;
@@ -140,7 +140,7 @@ fn check_uplink(name: &str, address: IpAddr) -> Result<(), PreflightError> {
         return Err(PreflightError::NotEthernet(name.to_owned()));
     }
     if !own.iter().filter_map(|found| found.as_sockaddr_in()).any(|found| IpAddr::V4(found.ip()) == address) {
-        return Err(PreflightError::NotOfUplink { address, uplink: name.to_owned() });
+        return Err(PreflightError::NotOnUplink { address, uplink: name.to_owned() });
     }
     Ok(())
 }
@@ -151,26 +151,26 @@ fn check_datapath(config: &AgentConfig) -> Result<(), PreflightError> {
     let node_id = "unknown".to_owned();
     let (pin_root, uplink) = (config.pin_root.clone(), config.uplink.clone());
     let cgroup_root = crate::net::cgroup2_root().ok_or(PreflightError::NoCgroup2)?;
-    Ok(kernel::Datapath::preflight(&kernel::Config {
+    Ok(bpf_loader::Datapath::preflight(&bpf_loader::Config {
         pin_root,
         node_id,
         uplink,
         cgroup_root,
-        sizes: kernel::Sizes::default(),
-        outside_from: config.outside_from,
-        features: kernel::Features::default(),
+        sizes: bpf_loader::Sizes::default(),
+        snat_port_min: config.external_ports_from,
+        features: bpf_loader::Features::default(),
     })?)
 }
 
 fn check_kernel() -> Result<(), PreflightError> {
     let found = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    match parse_kernel(&found) {
+    match parse_kernel_version(&found) {
         Some(version) if version < KERNEL_MIN => Err(PreflightError::KernelTooOld { found: found.trim().to_owned() }),
         _ => Ok(()),
     }
 }
 
-pub(crate) fn parse_kernel(release: &str) -> Option<(u32, u32)> {
+pub(crate) fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
     let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().ok());
     Some((numbers.next()??, numbers.next()??))
 }
@@ -189,16 +189,16 @@ pub(crate) fn is_on_bpffs(pin_root: &Path) -> bool {
 fn check_addresses(config: &AgentConfig) -> Result<(), PreflightError> {
     let address = config.address;
     UdpSocket::bind((address, 0)).map_err(|source| PreflightError::ForeignAddress { address, source })?;
-    let taken = |key, address| move |source| PreflightError::PortTaken { key, address, source };
+    let in_use = |key, address| move |source| PreflightError::PortInUse { key, address, source };
     if let Some(http_bind) = config.http_bind {
-        TcpListener::bind(http_bind).map_err(taken("http_bind", http_bind))?;
+        TcpListener::bind(http_bind).map_err(in_use("http_bind", http_bind))?;
     }
-    if drivers::daemon::is_there(&crate::resolver::directory(&config.data_dir)) {
+    if drivers::daemon::is_running(&crate::daemons::resolver::directory(&config.data_dir)) {
         // A resolver started by an earlier agent is already listening there.
         return Ok(());
     }
-    UdpSocket::bind(config.dns_bind).map_err(taken("dns_bind", config.dns_bind))?;
-    TcpListener::bind(config.dns_bind).map_err(taken("dns_bind", config.dns_bind))?;
+    UdpSocket::bind(config.dns_bind).map_err(in_use("dns_bind", config.dns_bind))?;
+    TcpListener::bind(config.dns_bind).map_err(in_use("dns_bind", config.dns_bind))?;
     Ok(())
 }
 
@@ -223,40 +223,42 @@ mod tests {
         config
     }
 
-    fn refusal(change: impl FnOnce(&mut AgentConfig)) -> String {
+    fn error_for(change: impl FnOnce(&mut AgentConfig)) -> String {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path());
         change(&mut config);
-        let refused = check(&config).unwrap_err().to_string();
+        let error = check(&config).unwrap_err().to_string();
         assert!(!config.data_dir.exists(), "nothing may be made before everything was checked");
-        refused
+        error
     }
 
     #[test]
-    fn every_refusal_names_its_key() {
-        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = taken.local_addr().unwrap();
-        let said = refusal(|config| config.http_bind = Some(address));
-        assert!(said.starts_with("http_bind: ") && said.contains("`-http` or `ports`"), "{said}");
-        assert!(refusal(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("over TLS only"));
-        assert!(refusal(|config| config.dns_bind = address).starts_with("dns_bind: "), "taken on TCP alone");
-        assert!(refusal(|config| config.dns_consul = vec![config.dns_bind]).starts_with("dns.consul: "));
-        assert!(refusal(|config| config.dns_recursion.servers = vec![config.dns_bind]).starts_with("dns.recursors: "));
-        assert!(refusal(|config| config.uplink = Some("nosuch0".to_owned())).contains("`nosuch0`"));
-        assert!(refusal(|config| config.uplink = Some("lo".to_owned())).contains("no Ethernet"));
-        assert!(refusal(|config| config.address = [192, 0, 2, 1].into()).starts_with("address: "));
-        assert!(refusal(|config| config.pin_root = "/tmp/pins".into()).starts_with("pin_root: "));
-        let ingress = proxy::Options { admin: ([127, 0, 0, 1], 9999).into(), ..proxy::Options::default() };
-        assert!(refusal(|config| config.ingress = Some(ingress)).starts_with("ingress: port 9999"));
-        assert!(refusal(|config| config.token = None).starts_with("token: "));
-        assert!(refusal(|config| config.servers.clear()).starts_with("servers: "));
-        assert!(refusal(|config| config.name = "no spaces".to_owned()).starts_with("name: "));
+    fn every_error_names_its_key() {
+        let in_use = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = in_use.local_addr().unwrap();
+        let message = error_for(|config| config.http_bind = Some(address));
+        assert!(message.starts_with("http_bind: ") && message.contains("`-http` or `ports`"), "{message}");
+        assert!(error_for(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("over TLS only"));
+        assert!(error_for(|config| config.dns_bind = address).starts_with("dns_bind: "), "taken on TCP alone");
+        assert!(error_for(|config| config.dns_consul = vec![config.dns_bind]).starts_with("dns.consul: "));
+        assert!(
+            error_for(|config| config.dns_recursion.servers = vec![config.dns_bind]).starts_with("dns.recursors: ")
+        );
+        assert!(error_for(|config| config.uplink = Some("nosuch0".to_owned())).contains("`nosuch0`"));
+        assert!(error_for(|config| config.uplink = Some("lo".to_owned())).contains("no Ethernet"));
+        assert!(error_for(|config| config.address = [192, 0, 2, 1].into()).starts_with("address: "));
+        assert!(error_for(|config| config.pin_root = "/tmp/pins".into()).starts_with("pin_root: "));
+        let ingress = ingress::Options { admin: ([127, 0, 0, 1], 9999).into(), ..ingress::Options::default() };
+        assert!(error_for(|config| config.ingress = Some(ingress)).starts_with("ingress: port 9999"));
+        assert!(error_for(|config| config.token = None).starts_with("token: "));
+        assert!(error_for(|config| config.servers.clear()).starts_with("servers: "));
+        assert!(error_for(|config| config.name = "no spaces".to_owned()).starts_with("name: "));
     }
 
     #[test]
     fn kernel_releases_are_read() {
-        assert_eq!(parse_kernel("6.18.44-fc-v445\n"), Some((6, 18)));
-        assert_eq!(parse_kernel("5.15.0-91-generic"), Some((5, 15)));
-        assert_eq!(parse_kernel("garbage"), None);
+        assert_eq!(parse_kernel_version("6.18.44-fc-v445\n"), Some((6, 18)));
+        assert_eq!(parse_kernel_version("5.15.0-91-generic"), Some((5, 15)));
+        assert_eq!(parse_kernel_version("garbage"), None);
     }
 }

@@ -6,12 +6,12 @@
 //! directory was emptied, the node's id is all that is needed.
 
 use crate::config::AgentConfig;
-use crate::datadir::{DataDir, DataDirError, task_dirs};
-use crate::store::{Store, StoreError};
+use crate::node::data_dir::{DataDir, DataDirError, task_dirs};
+use crate::node::store::{Store, StoreError};
+use bpf_loader::one_line;
 use drivers::{Isolation, TaskHandle, TaskSpec};
-use identity::Credentials;
-use kernel::one_line;
 use model::NodeId;
+use pki::Credentials;
 use std::collections::BTreeSet;
 use std::fs;
 use std::io;
@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-const AGENT_ENDS_WITHIN: Duration = Duration::from_secs(3);
+const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Its networking thread may be waiting for the verifier.
-const NETWORKING_ENDS_WITHIN: Duration = Duration::from_secs(15);
-const POLL: Duration = Duration::from_millis(50);
+const NETWORKING_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
 pub enum PurgeError {
@@ -39,21 +39,21 @@ pub enum PurgeError {
     #[error("an agent runs for node {0}; stop it first")]
     Running(NodeId),
     #[error("these are still there: {}; remove what holds them and purge again", .0.join(", "))]
-    Left(Vec<String>),
+    Leftovers(Vec<String>),
 }
 
 /// Refuses a data directory that no agent has used. With a wrong directory, nothing would be found and
 /// removed.
 pub fn check_data(config: &AgentConfig) -> Result<(), PurgeError> {
     match DataDir::inspect(&config.data_dir)?.is_new() {
-        true => Err(PurgeError::NoData(config.data_dir.clone(), others(&config.pin_root, None))),
+        true => Err(PurgeError::NoData(config.data_dir.clone(), other_nodes_hint(&config.pin_root, None))),
         false => Ok(()),
     }
 }
 
 /// Names the nodes besides `own` that have programs in the kernel, and the command for one that is gone. Empty if
 /// there are none.
-pub fn others(pin_root: &Path, own: Option<NodeId>) -> String {
+pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
     let pins = fs::read_dir(pin_root).into_iter().flatten().flatten();
     let nodes = pins.filter_map(|pin| pin.file_name().to_str()?.parse::<NodeId>().ok());
     let nodes = nodes.filter(|node| Some(*node) != own);
@@ -69,21 +69,23 @@ pub fn others(pin_root: &Path, own: Option<NodeId>) -> String {
 /// running. A failed step does not prevent the following ones.
 pub async fn purge(config: &AgentConfig) -> Result<(), PurgeError> {
     let data = DataDir::inspect(&config.data_dir)?;
-    await_end_of_agent(&data).await?;
-    await_end_of_networking(&data).await;
+    wait_for_agent_exit(&data).await?;
+    wait_for_networking_exit(&data).await;
     let engines = engines(config, &data);
-    let mut left = end_tasks(&data).await;
-    left.extend(end_daemons(&data));
-    left.extend(crate::csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
-    left.extend(crate::cni::Cni::new(data.root(), config.cni.clone()).leave_all().await);
+    let mut leftovers = kill_tasks(&data).await;
+    leftovers.extend(stop_daemons(&data));
+    leftovers.extend(crate::allocs::csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
+    leftovers.extend(crate::allocs::cni::Cni::new(data.root(), config.cni.clone()).detach_all().await);
     if let Some(id) = node_id(&data) {
-        left.extend(end_containers(&engines, &id.short()).await);
-        left.extend(clear_kernel(config, id).await);
+        leftovers.extend(remove_containers(&engines, &id.short()).await);
+        leftovers.extend(remove_kernel_state(config, id).await);
     }
-    if left.is_empty() {
-        left.extend(forget(&data).err().map(|error| format!("files in {} ({error})", data.root().display())));
+    if leftovers.is_empty() {
+        leftovers.extend(
+            remove_alloc_data(&data).err().map(|error| format!("files in {} ({error})", data.root().display())),
+        );
     }
-    if left.is_empty() { Ok(()) } else { Err(PurgeError::Left(left)) }
+    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
 }
 
 /// Claims a node for this process until the socket is dropped. This needs no file, so it also works for an agent whose
@@ -96,19 +98,19 @@ pub(crate) fn claim(id: NodeId) -> io::Result<UnixDatagram> {
 pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeError> {
     let _claim = claim(id).map_err(|_| PurgeError::Running(id))?;
     // Agents of the first releases claim nothing.
-    if kernel::user_of(&config.pin_root, &id.to_string()).is_some() {
+    if bpf_loader::process_using_maps(&config.pin_root, &id.to_string()).is_some() {
         return Err(PurgeError::Running(id));
     }
     let engines = [config.docker.socket.clone(), config.podman.socket.clone()].into();
-    let mut left = end_containers(&engines, &id.short()).await;
-    let ended = drivers::cgroup::end_node(&id.short());
-    left.extend(ended.err().map(|error| format!("processes of node {id} ({})", one_line(&error))));
-    left.extend(clear_kernel(config, id).await);
-    if left.is_empty() { Ok(()) } else { Err(PurgeError::Left(left)) }
+    let mut leftovers = remove_containers(&engines, &id.short()).await;
+    let ended = drivers::cgroup::kill_node(&id.short());
+    leftovers.extend(ended.err().map(|error| format!("processes of node {id} ({})", one_line(&error))));
+    leftovers.extend(remove_kernel_state(config, id).await);
+    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
 }
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
-async fn clear_kernel(config: &AgentConfig, id: NodeId) -> Vec<String> {
+async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
     let network = crate::net::purge(id, &config.pin_root).await;
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = drivers::cgroup::remove_node(&id.short());
@@ -121,14 +123,14 @@ async fn clear_kernel(config: &AgentConfig, id: NodeId) -> Vec<String> {
 /// remain, and the next agent sets everything up again.
 pub async fn detach(config: &AgentConfig) -> Result<(), PurgeError> {
     let data = DataDir::inspect(&config.data_dir)?;
-    await_end_of_agent(&data).await?;
-    let mut left = end_daemons(&data);
-    left.extend(crate::cni::Cni::new(data.root(), config.cni.clone()).leave_all().await);
+    wait_for_agent_exit(&data).await?;
+    let mut leftovers = stop_daemons(&data);
+    leftovers.extend(crate::allocs::cni::Cni::new(data.root(), config.cni.clone()).detach_all().await);
     if let Some(id) = node_id(&data) {
         let network = crate::net::purge(id, &config.pin_root).await;
-        left.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
+        leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
     }
-    if left.is_empty() { Ok(()) } else { Err(PurgeError::Left(left)) }
+    if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
 }
 
 /// Sockets of all container engines that may have tasks of this node: the configured ones, and those
@@ -143,21 +145,22 @@ fn engines(config: &AgentConfig, data: &DataDir) -> BTreeSet<PathBuf> {
 }
 
 /// Removes containers that have no supervisor, such as sandboxes. Returns what could not be removed.
-async fn end_containers(engines: &BTreeSet<PathBuf>, node: &str) -> Vec<String> {
-    let mut left = Vec::new();
+async fn remove_containers(engines: &BTreeSet<PathBuf>, node: &str) -> Vec<String> {
+    let mut leftovers = Vec::new();
     for socket in engines {
         let cleared = drivers::clear_engine(socket, node).await;
-        left.extend(cleared.err().map(|reason| format!("containers of {} ({reason})", socket.display())));
+        leftovers.extend(cleared.err().map(|reason| format!("containers of {} ({reason})", socket.display())));
     }
-    left
+    leftovers
 }
 
 /// Ends the node's daemons. Returns errors.
-fn end_daemons(data: &DataDir) -> Vec<String> {
+fn stop_daemons(data: &DataDir) -> Vec<String> {
     let node = node_id(data).map(|id| id.short());
-    let resolver = crate::resolver::DAEMON.end(&crate::resolver::directory(data.root()), node.as_deref());
-    let ingress = proxy::end(&crate::http_routes::directory(data.root()), node.as_deref());
-    let mesh = connect::end(&crate::service_mesh::directory(data.root()), node.as_deref());
+    let resolver =
+        crate::daemons::resolver::DAEMON.stop(&crate::daemons::resolver::directory(data.root()), node.as_deref());
+    let ingress = ingress::end(&crate::daemons::ingress::directory(data.root()), node.as_deref());
+    let mesh = connect::end(&crate::daemons::service_mesh::directory(data.root()), node.as_deref());
     let ended = [("the process that answers DNS", resolver), ("the ingress", ingress), ("the service mesh", mesh)];
     let failed = ended.into_iter().filter_map(|(what, ended)| Some((what, ended.err()?)));
     failed.map(|(what, error)| format!("{what} ({})", one_line(&error))).collect()
@@ -165,11 +168,11 @@ fn end_daemons(data: &DataDir) -> Vec<String> {
 
 /// Waits until the state file is released: an agent that was just dropped or killed may hold it a
 /// moment longer.
-async fn await_end_of_agent(data: &DataDir) -> Result<(), PurgeError> {
-    let until = Instant::now() + AGENT_ENDS_WITHIN;
+async fn wait_for_agent_exit(data: &DataDir) -> Result<(), PurgeError> {
+    let deadline = Instant::now() + AGENT_EXIT_TIMEOUT;
     loop {
         match Store::open_existing(&data.state_file()) {
-            Err(StoreError::InUse { .. }) if Instant::now() < until => sleep(POLL).await,
+            Err(StoreError::InUse { .. }) if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
             Err(error @ StoreError::InUse { .. }) => return Err(PurgeError::InUse(error)),
             _ => return Ok(()),
         }
@@ -179,24 +182,24 @@ async fn await_end_of_agent(data: &DataDir) -> Result<(), PurgeError> {
 /// Waits until the node is no longer claimed. The networking thread of an agent in this process outlives the agent for a
 /// moment, and would start again what is removed, such as the process that answers DNS. Anybody can take a claim, so one that
 /// stays is no obstacle.
-async fn await_end_of_networking(data: &DataDir) {
-    let (Some(id), until) = (node_id(data), Instant::now() + NETWORKING_ENDS_WITHIN) else { return };
-    while claim(id).is_err() && Instant::now() < until {
-        sleep(POLL).await;
+async fn wait_for_networking_exit(data: &DataDir) {
+    let (Some(id), deadline) = (node_id(data), Instant::now() + NETWORKING_EXIT_TIMEOUT) else { return };
+    while claim(id).is_err() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Kills every task of the data directory and removes its supervisor, cgroup and secrets. Returns what
 /// could not be removed.
-pub async fn end_tasks(data: &DataDir) -> Vec<String> {
-    let mut left = Vec::new();
+pub async fn kill_tasks(data: &DataDir) -> Vec<String> {
+    let mut leftovers = Vec::new();
     for control in control_directories(&data.allocs()) {
-        if let Err(reason) = end_task(&control).await {
-            left.push(format!("the task of {} ({reason})", control.display()));
+        if let Err(reason) = kill_task(&control).await {
+            leftovers.push(format!("the task of {} ({reason})", control.display()));
         }
     }
-    crate::files::release_ended(&data.allocs(), |_| false);
-    left
+    crate::allocs::task_files::unmount_secrets_of_ended(&data.allocs(), |_| false);
+    leftovers
 }
 
 /// The node's id from the state file or, if that is damaged, from the certificate. `None` for a node
@@ -218,7 +221,7 @@ fn control_directories(allocs: &Path) -> Vec<PathBuf> {
     tasks.map(|task| task.join("control")).filter(|control| control.is_dir()).collect()
 }
 
-async fn end_task(control: &Path) -> Result<(), String> {
+async fn kill_task(control: &Path) -> Result<(), String> {
     let Some(handle) = TaskHandle::adopt(control).await.map_err(|error| one_line(&error))? else { return Ok(()) };
     handle.kill("SIGKILL", Duration::ZERO).await.map_err(|error| one_line(&error))?;
     handle.forget().await.map_err(|error| one_line(&error))
@@ -226,15 +229,15 @@ async fn end_task(control: &Path) -> Result<(), String> {
 
 /// Deletes the allocations' files and records. The node keeps its id and certificate. A damaged state
 /// file is kept for analysis.
-fn forget(data: &DataDir) -> io::Result<()> {
+fn remove_alloc_data(data: &DataDir) -> io::Result<()> {
     if let Ok(store) = Store::open_existing(&data.state_file()) {
-        store.forget_all().map_err(io::Error::other)?;
+        store.remove_all_allocs().map_err(io::Error::other)?;
     }
     let unless_missing = |outcome: io::Result<()>| match outcome {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,
     };
-    unless_missing(fs::remove_file(crate::http_routes::saved_routing(data.root())))?;
+    unless_missing(fs::remove_file(crate::daemons::ingress::saved_routing(data.root())))?;
     unless_missing(fs::remove_dir_all(data.allocs()))
 }
 
@@ -250,11 +253,11 @@ mod tests {
     /// Simulates an engine with one container; returns the paths of its DELETE requests.
     fn engine(socket: &Path) -> Arc<Mutex<Vec<String>>> {
         let removed = Arc::new(Mutex::new(Vec::new()));
-        let told = Arc::clone(&removed);
-        let answer = async move |request: Request| {
+        let requests = Arc::clone(&removed);
+        let handler = async move |request: Request| {
             let (method, path) = (request.method(), request.uri().path());
             if method == Method::DELETE {
-                told.lock().unwrap().push(path.to_owned());
+                requests.lock().unwrap().push(path.to_owned());
             }
             let found = match path.rsplit_once('/') {
                 Some((_, "json")) if path.ends_with("/images/json") => {
@@ -265,19 +268,19 @@ mod tests {
             };
             ([("api-version", "1.41"), ("server", "Docker/20 (linux)")], found)
         };
-        let router = Router::new().fallback(answer);
+        let router = Router::new().fallback(handler);
         let listener = UnixListener::bind(socket).unwrap();
         tokio::spawn(async move { axum::serve(listener, router).await });
         removed
     }
 
     #[test]
-    fn a_directory_that_no_agent_had_is_refused_by_name() {
+    fn an_unused_data_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
         config.data_dir = dir.path().join("data");
-        let refused = check_data(&config).unwrap_err().to_string();
-        assert!(refused.contains(&config.data_dir.display().to_string()), "{refused}");
+        let error = check_data(&config).unwrap_err().to_string();
+        assert!(error.contains(&config.data_dir.display().to_string()), "{error}");
         DataDir::open(&config.data_dir).unwrap();
         check_data(&config).unwrap();
     }
@@ -294,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn containers_that_no_task_ends_go_too() {
+    async fn containers_without_a_task_are_removed() {
         let dir = tempfile::tempdir().unwrap();
         let (config, _) = node(dir.path(), 9);
         let removed = engine(&config.docker.socket);
@@ -308,7 +311,7 @@ mod tests {
         let (config, id) = node(dir.path(), 11);
         let (removed, of_thread) = (engine(&config.docker.socket), claim(id).unwrap());
         let thread = async {
-            sleep(10 * POLL).await;
+            sleep(10 * POLL_INTERVAL).await;
             assert!(removed.lock().unwrap().is_empty());
             drop(of_thread);
         };
@@ -317,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_whose_agent_runs_is_left_alone() {
+    async fn a_node_with_a_running_agent_is_not_purged() {
         let config = AgentConfig::for_address([127, 0, 0, 1].into());
         let id = NodeId::from_random(u128::from(std::process::id()) << 96 | 10);
         let _agent = claim(id).unwrap();
@@ -329,8 +332,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (own, gone) = (NodeId::from_random(1), NodeId::from_random(2));
         [own, gone].iter().for_each(|node| fs::create_dir(dir.path().join(node.to_string())).unwrap());
-        let told = others(dir.path(), Some(own));
-        assert!(told.contains(&format!("-node {gone}`")) && !told.contains(&own.to_string()), "{told}");
-        assert_eq!(others(&dir.path().join("no"), None), "");
+        let hint = other_nodes_hint(dir.path(), Some(own));
+        assert!(hint.contains(&format!("-node {gone}`")) && !hint.contains(&own.to_string()), "{hint}");
+        assert_eq!(other_nodes_hint(&dir.path().join("no"), None), "");
     }
 }

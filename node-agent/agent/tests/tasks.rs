@@ -19,16 +19,16 @@ mod full_disk;
 #[path = "tasks/lives.rs"]
 mod lives;
 
-use agent::allocs::{Allocs, Cores, Reports, Shell};
+use agent::allocs::fs::logs::{Extent, Origin, TaskLog, body};
+use agent::allocs::task_files::Sources;
+use agent::allocs::{AllocContext, AllocReports, Allocs, Cores};
 use agent::checks::CheckPool;
-use agent::datadir::DataDir;
-use agent::datapath::{DataPath, Needs, Place};
-use agent::entropy::Jitter;
-use agent::files::Sources;
-use agent::logs::{Extent, Log, Origin, body};
-use agent::store::Store;
-use agent::task_api::TaskApi;
-use agent::{AgentConfig, fingerprint};
+use agent::datapath::{AllocNetwork, DataPath, NetworkRequest};
+use agent::node::data_dir::DataDir;
+use agent::node::store::Store;
+use agent::util::api_socket::TaskApi;
+use agent::util::random::Jitter;
+use agent::{AgentConfig, node::fingerprint};
 use drivers::{Directories, Launcher, Phase, RawExec, TaskHandle};
 use futures::future::BoxFuture;
 use model::{
@@ -37,6 +37,7 @@ use model::{
 };
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use nomad_api::routes::RouteReport;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -44,17 +45,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::watch;
-use wire::routes::RouteReport;
 
 fn main() -> ExitCode {
     if let Some(code) = drivers::hidden_main(std::env::args_os()) {
         return code;
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    if let [word, dir, node] = arguments.as_slice()
-        && word.starts_with("half")
+    if let [mode, dir, node] = arguments.as_slice()
+        && mode.starts_with("half")
     {
-        crashes::half(word, Path::new(dir), node.parse().unwrap());
+        crashes::run_agent(mode, Path::new(dir), node.parse().unwrap());
     }
     assert!(nix::unistd::geteuid().is_root(), "this test starts tasks in cgroups: run it as root");
     let soak = arguments.iter().any(|argument| argument == "--ignored");
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
             continue;
         }
         let began = Instant::now();
-        test(&Bench::new());
+        test(&Harness::new());
         println!("test {name} ... ok ({:.1} s)", began.elapsed().as_secs_f64());
     }
     ExitCode::SUCCESS
@@ -73,27 +73,27 @@ fn main() -> ExitCode {
 const TESTS: &[(&str, Test)] = &[
     ("a_killed_task_is_reported_within_a_second_and_restarted", a_killed_task_is_reported_and_restarted),
     ("tasks_outlive_the_agent_and_are_adopted", tasks_outlive_the_agent_and_are_adopted),
-    ("tasks_follow_their_network_when_it_was_made_anew", tasks_follow_their_network_when_it_was_made_anew),
-    ("an_end_is_written_down_before_its_supervisor_is_let_go", an_end_is_written_down_before_its_supervisor_is_let_go),
-    ("allocations_that_the_servers_left_out_stop", allocations_that_the_servers_left_out_stop),
+    ("tasks_follow_their_network_when_it_was_made_anew", tasks_restart_when_their_network_is_recreated),
+    ("an_end_is_written_down_before_its_supervisor_is_let_go", an_exit_is_persisted_before_its_supervisor_is_removed),
+    ("allocations_that_the_servers_left_out_stop", unlisted_allocations_stop),
     ("output_can_be_read_while_the_task_writes", output_can_be_read_while_the_task_writes),
     ("batch_work_completes_once_and_fails_by_its_policy", lives::batch_work_completes_once_and_fails_by_its_policy),
     ("hooks_run_around_the_main_task", lives::hooks_run_around_the_main_task),
-    ("people_restart_signal_and_measure_tasks", lives::people_restart_signal_and_measure_tasks),
-    ("a_shutdown_leaves_tasks_their_time_and_they_come_back", lives::a_shutdown_leaves_tasks_their_time),
+    ("people_restart_signal_and_measure_tasks", lives::operators_restart_signal_and_measure_tasks),
+    ("a_shutdown_leaves_tasks_their_time_and_they_come_back", lives::a_shutdown_stops_tasks_gracefully),
     ("a_failing_check_restarts_its_task", lives::a_failing_check_restarts_its_task),
-    ("a_task_speaks_for_itself_by_a_ttl_check", lives::a_task_speaks_for_itself_by_a_ttl_check),
-    ("templates_are_there_at_the_start_and_followed", files::templates_are_there_at_the_start_and_followed),
+    ("a_task_speaks_for_itself_by_a_ttl_check", lives::a_task_updates_its_ttl_check),
+    ("templates_are_there_at_the_start_and_followed", files::templates_are_rendered_before_the_start_and_on_changes),
     ("a_program_that_gives_up_root_still_opens_its_files", files::a_program_that_gives_up_root_still_opens_its_files),
     ("a_missing_artifact_fails_its_task_by_name", files::a_missing_artifact_fails_its_task_by_name),
     ("a_wrong_checksum_or_user_fails_the_task_by_name", files::a_wrong_checksum_or_user_fails_the_task_by_name),
     ("a_script_check_runs_inside_its_task", lives::a_script_check_runs_inside_its_task),
-    ("what_nobody_owns_goes", lives::what_nobody_owns_goes),
-    ("an_order_that_got_lost_is_given_again", lives::an_order_that_got_lost_is_given_again),
-    ("a_port_that_another_program_holds_is_named", lives::a_port_that_another_program_holds_is_named),
-    ("without_servers_a_group_stops_when_it_says_so", lives::without_servers_a_group_stops_when_it_says_so),
-    ("what_takes_too_much_disk_fails_and_says_so", lives::what_takes_too_much_disk_fails_and_says_so),
-    ("a_full_disk_holds_up_only_what_is_to_start", full_disk::a_full_disk_holds_up_only_what_is_to_start),
+    ("what_nobody_owns_goes", lives::orphaned_tasks_are_removed),
+    ("an_order_that_got_lost_is_given_again", lives::a_lost_kill_request_is_retried),
+    ("a_port_that_another_program_holds_is_named", lives::a_port_conflict_is_reported),
+    ("without_servers_a_group_stops_when_it_says_so", lives::stop_on_client_after_stops_a_disconnected_group),
+    ("what_takes_too_much_disk_fails_and_says_so", lives::exceeding_the_disk_limit_fails_the_allocation),
+    ("a_full_disk_holds_up_only_what_is_to_start", full_disk::a_full_disk_blocks_only_new_tasks),
     ("an_agent_killed_again_and_again_leaves_what_is_wanted", crashes::twenty_kills),
     ("an_agent_whose_state_file_loses_power_leaves_what_is_wanted", crashes::twenty_cuts),
 ];
@@ -103,28 +103,28 @@ const SOAK: &[(&str, Test)] = &[
     ("two_hundred_power_cuts_of_the_state_file_leave_what_is_wanted", crashes::two_hundred_cuts),
 ];
 
-type Test = fn(&Bench);
+type Test = fn(&Harness);
 
 /// A data path that supports only the node's own network, and mode `none` with a given namespace.
 struct HostOnly {
-    secluded: PathBuf,
+    netns: PathBuf,
 }
 
 impl DataPath for HostOnly {
-    fn create(&self, _: AllocId, _: Needs) -> BoxFuture<'_, Result<Place, String>> {
+    fn create_network(&self, _: AllocId, _: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, String>> {
         Box::pin(async { Err("network mode bridge is not part of this test".to_owned()) })
     }
 
-    fn seclude(&self, _: AllocId) -> BoxFuture<'_, Result<Place, String>> {
-        let netns = Some(self.secluded.clone());
-        Box::pin(async { Ok(Place { netns, ..Place::default() }) })
+    fn create_netns(&self, _: AllocId) -> BoxFuture<'_, Result<AllocNetwork, String>> {
+        let netns = Some(self.netns.clone());
+        Box::pin(async { Ok(AllocNetwork { netns, ..AllocNetwork::default() }) })
     }
 
-    fn remove(&self, _: AllocId) -> BoxFuture<'_, Result<(), String>> {
+    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn retain(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
+    fn retain_networks(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -138,30 +138,30 @@ impl DataPath for HostOnly {
 }
 
 /// A data directory. Ends everything that still runs in it when the test ends, even after a panic.
-struct Bench {
+struct Harness {
     dir: tempfile::TempDir,
     data: DataDir,
 }
 
 /// A run of the agent's part that manages allocations. Dropping it simulates a crash: nothing is
 /// reported or awaited.
-struct Half {
+struct TestAgent {
     runtime: Option<Runtime>,
     allocs: Allocs,
 }
 
 /// The configuration for running tasks without servers and without a data path.
-fn shell(data: &DataDir, node: NodeId) -> Shell {
+fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
     let mut config = AgentConfig::for_address([127, 0, 0, 1].into());
     config.data_dir = data.root().to_owned();
     let own = fingerprint::node(&config, node, Default::default(), &Default::default());
-    Shell {
+    AllocContext {
         node: watch::Sender::new(Arc::new(own)).subscribe(),
-        data: data.clone(),
+        data_dir: data.clone(),
         launcher: Launcher::current(),
         drivers: vec![Box::new(RawExec { enabled: true })],
         allow_caps: Default::default(),
-        data_path: Arc::new(HostOnly { secluded: "/proc/self/ns/net".into() }),
+        data_path: Arc::new(HostOnly { netns: "/proc/self/ns/net".into() }),
         drain_grace: Duration::from_millis(100),
         kill_timeout_max: Duration::from_secs(30),
         jitter: Jitter::seeded(1),
@@ -169,14 +169,14 @@ fn shell(data: &DataDir, node: NodeId) -> Shell {
         launches: Default::default(),
         cores: Cores::default(),
         // Independent of how full this machine's disk is.
-        garbage: agent::GarbageLimits { disk_usage_max: 100.0, inode_usage_max: 100.0, ..Default::default() },
-        disk_limits: settings::DiskLimits::Explicit,
+        gc: agent::GcLimits { disk_usage_max: 100.0, inode_usage_max: 100.0, ..Default::default() },
+        disk_limits: config::DiskLimits::Explicit,
         container_disk_limits: false,
         csi: agent::Csi::new(data.root(), None),
         cni: agent::Cni::new(data.root(), agent::CniDirectories::default()),
         service_mesh: Default::default(),
         task_api: TaskApi::new().0,
-        files: Sources {
+        sources: Sources {
             routing: watch::channel(None).1,
             cluster: None,
             policy: artifact::Policy::default(),
@@ -186,7 +186,7 @@ fn shell(data: &DataDir, node: NodeId) -> Shell {
     }
 }
 
-impl Bench {
+impl Harness {
     fn new() -> Self {
         Self::on(tempfile::tempdir().unwrap())
     }
@@ -196,19 +196,19 @@ impl Bench {
         Self { dir, data }
     }
 
-    fn agent(&self) -> Half {
+    fn agent(&self) -> TestAgent {
         self.agent_with(|_| {})
     }
 
-    fn agent_with(&self, change: impl FnOnce(&mut Shell)) -> Half {
+    fn agent_with(&self, change: impl FnOnce(&mut AllocContext)) -> TestAgent {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let allocs = runtime.block_on(async {
             let store = Store::open(&self.data.state_file()).unwrap();
-            let mut shell = shell(&self.data, NodeId::from_random(self.bits(0)));
-            change(&mut shell);
-            Allocs::start(shell, store).await.unwrap()
+            let mut context = alloc_context(&self.data, NodeId::from_random(self.bits(0)));
+            change(&mut context);
+            Allocs::start(context, store).await.unwrap()
         });
-        Half { runtime: Some(runtime), allocs }
+        TestAgent { runtime: Some(runtime), allocs }
     }
 
     /// Random bits for an id. Its first 32 bits, which cgroup names contain, are unique among the tests on
@@ -239,11 +239,11 @@ impl Bench {
     }
 }
 
-impl Drop for Bench {
+impl Drop for Harness {
     fn drop(&mut self) {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
-            for left in agent::end_tasks(&self.data).await {
+            for left in agent::kill_tasks(&self.data).await {
                 eprintln!("left behind in {}: {left}", self.dir.path().display());
             }
             drivers::cgroup::remove_node(&NodeId::from_random(self.bits(0)).short()).unwrap();
@@ -251,7 +251,7 @@ impl Drop for Bench {
     }
 }
 
-impl Half {
+impl TestAgent {
     fn block_on<T>(&self, work: impl Future<Output = T>) -> T {
         self.runtime.as_ref().unwrap().block_on(work)
     }
@@ -261,18 +261,18 @@ impl Half {
     }
 
     /// Waits until the reports meet the condition.
-    fn wait(&self, what: &str, mut wanted: impl FnMut(&Reports) -> bool) -> Reports {
+    fn wait(&self, what: &str, mut condition: impl FnMut(&AllocReports) -> bool) -> AllocReports {
         let mut reports = self.allocs.reports();
         let waited = self.block_on(async {
-            tokio::time::timeout(Duration::from_secs(20), reports.wait_for(|reports| wanted(reports)))
+            tokio::time::timeout(Duration::from_secs(20), reports.wait_for(|reports| condition(reports)))
                 .await
                 .map(|reports| Arc::clone(&reports.unwrap()))
         });
         waited.unwrap_or_else(|_| panic!("{what} did not come about: {:#?}", self.allocs.reports().borrow()))
     }
 
-    fn wait_one(&self, alloc: &Allocation, what: &str, wanted: impl Fn(&AllocUpdate) -> bool) -> AllocUpdate {
-        let all = self.wait(what, |reports| reports.get(&alloc.id).is_some_and(|update| wanted(update)));
+    fn wait_one(&self, alloc: &Allocation, what: &str, condition: impl Fn(&AllocUpdate) -> bool) -> AllocUpdate {
+        let all = self.wait(what, |reports| reports.get(&alloc.id).is_some_and(|update| condition(update)));
         (*all[&alloc.id]).clone()
     }
 
@@ -284,20 +284,20 @@ impl Half {
     }
 
     /// Waits until the control directory is gone.
-    fn gone(&self, control: &Path) {
+    fn wait_removed(&self, control: &Path) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while control.exists() {
             assert!(Instant::now() < deadline, "{} is still there", control.display());
-            self.settle(Duration::from_millis(1));
+            self.sleep(Duration::from_millis(1));
         }
     }
 
-    fn settle(&self, duration: Duration) {
+    fn sleep(&self, duration: Duration) {
         self.block_on(async { tokio::time::sleep(duration).await });
     }
 }
 
-impl Drop for Half {
+impl Drop for TestAgent {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_timeout(Duration::from_secs(5));
@@ -320,13 +320,13 @@ fn listener() -> (TcpListener, u16) {
     (listener, port)
 }
 
-fn a_killed_task_is_reported_and_restarted(bench: &Bench) {
+fn a_killed_task_is_reported_and_restarted(harness: &Harness) {
     let (_listener, port) = listener();
-    let alloc = bench.alloc(1, "exec sleep 600", port);
-    let agent = bench.agent();
+    let alloc = harness.alloc(1, "exec sleep 600", port);
+    let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
     agent.wait_one(&alloc, "a passing check", healthy);
-    let first = agent.pid(&bench.control(&alloc));
+    let first = agent.pid(&harness.control(&alloc));
     let killed_at = Instant::now();
     kill(first, Signal::SIGKILL).unwrap();
     let report = agent.wait_one(&alloc, "the end", |update| update.client == ClientStatus::Pending);
@@ -336,66 +336,66 @@ fn a_killed_task_is_reported_and_restarted(bench: &Bench) {
     assert!(events.iter().any(|event| event.kind == "Terminated" && event.message.contains("137")), "{events:?}");
     let report = agent.wait_one(&alloc, "a restart", |update| restarts(update) == 1 && healthy(update));
     assert!(killed_at.elapsed() >= Duration::from_millis(1500), "the restart delay holds");
-    assert_ne!(agent.pid(&bench.control(&alloc)), first, "{report:?}");
+    assert_ne!(agent.pid(&harness.control(&alloc)), first, "{report:?}");
 }
 
-fn tasks_outlive_the_agent_and_are_adopted(bench: &Bench) {
+fn tasks_outlive_the_agent_and_are_adopted(harness: &Harness) {
     let (_listener, port) = listener();
-    let alloc = bench.alloc(2, "exec sleep 600", port);
-    let agent = bench.agent();
+    let alloc = harness.alloc(2, "exec sleep 600", port);
+    let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
     let before = agent.wait_one(&alloc, "a passing check", healthy);
-    let pid = agent.pid(&bench.control(&alloc));
+    let pid = agent.pid(&harness.control(&alloc));
     drop(agent);
 
-    let agent = bench.agent();
+    let agent = harness.agent();
     agent.wait_one(&alloc, "a passing check after adoption", healthy);
-    agent.settle(Duration::from_millis(500));
+    agent.sleep(Duration::from_millis(500));
     let after = agent.wait_one(&alloc, "an adopted task", |_| true);
     assert_eq!(after.task_states, before.task_states, "nothing restarted");
-    assert_eq!(agent.pid(&bench.control(&alloc)), pid);
+    assert_eq!(agent.pid(&harness.control(&alloc)), pid);
     drop(agent);
 
     kill(pid, Signal::SIGKILL).unwrap();
-    let agent = bench.agent();
+    let agent = harness.agent();
     agent.wait_one(&alloc, "a restart of what died meanwhile", |update| restarts(update) == 1 && healthy(update));
     drop(agent);
 
-    let agent = bench.agent();
+    let agent = harness.agent();
     let stop = Allocation { desired: DesiredStatus::Stop, ..alloc.clone() };
     agent.push(2, &[stop]);
     let report = agent.wait_one(&alloc, "the end", |update| update.client.is_terminal());
     assert_eq!(report.client, ClientStatus::Complete);
-    agent.gone(&bench.control(&alloc));
+    agent.wait_removed(&harness.control(&alloc));
     agent.push(3, &[]);
     agent.wait("forgetting", |reports| reports.is_empty());
     drop(agent);
-    bench.agent().wait("an empty memory", |reports| reports.is_empty());
+    harness.agent().wait("an empty memory", |reports| reports.is_empty());
 }
 
 /// Simulates `meshctl agent detach`, which makes the next agent create a new network.
-fn tasks_follow_their_network_when_it_was_made_anew(bench: &Bench) {
-    let mut alloc = bench.alloc(23, "exec sleep 600", 0);
+fn tasks_restart_when_their_network_is_recreated(harness: &Harness) {
+    let mut alloc = harness.alloc(23, "exec sleep 600", 0);
     let network = model::Network::of(model::NetworkMode::None, Vec::new());
     Arc::make_mut(&mut alloc.job).groups[0].network = Some(network);
     let runs = |update: &AllocUpdate| update.client == ClientStatus::Running;
-    let agent = bench.agent();
+    let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
     assert_eq!(restarts(&agent.wait_one(&alloc, "a running task", runs)), 0);
-    let before = agent.pid(&bench.control(&alloc));
+    let before = agent.pid(&harness.control(&alloc));
     drop(agent);
-    let agent = bench.agent_with(|shell| shell.data_path = Arc::new(HostOnly { secluded: other_network() }));
+    let agent = harness.agent_with(|context| context.data_path = Arc::new(HostOnly { netns: other_network() }));
     agent.push(1, std::slice::from_ref(&alloc));
     agent.wait_one(&alloc, "a restart", |update| restarts(update) == 1 && runs(update));
-    assert_ne!(agent.pid(&bench.control(&alloc)), before);
+    assert_ne!(agent.pid(&harness.control(&alloc)), before);
 }
 
 /// A network namespace that exists as long as this program.
 fn other_network() -> PathBuf {
-    let (told, path) = std::sync::mpsc::channel();
+    let (sender, path) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
-        told.send(format!("/proc/{}/task/{}/ns/net", std::process::id(), nix::unistd::gettid())).unwrap();
+        sender.send(format!("/proc/{}/task/{}/ns/net", std::process::id(), nix::unistd::gettid())).unwrap();
         loop {
             std::thread::park();
         }
@@ -403,34 +403,34 @@ fn other_network() -> PathBuf {
     path.recv().unwrap().into()
 }
 
-fn an_end_is_written_down_before_its_supervisor_is_let_go(bench: &Bench) {
-    let mut alloc = bench.alloc(6, "exit 7", 1);
+fn an_exit_is_persisted_before_its_supervisor_is_removed(harness: &Harness) {
+    let mut alloc = harness.alloc(6, "exit 7", 1);
     Arc::make_mut(&mut alloc.job).groups[0].restart.delay = Duration::from_secs(30);
-    let agent = bench.agent();
+    let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
     agent.wait_one(&alloc, "an end", |update| update.task_states["server"].finished_at.0 > 0);
-    agent.gone(&bench.control(&alloc));
+    agent.wait_removed(&harness.control(&alloc));
     drop(agent);
-    let kept = Store::open(&bench.data.state_file()).unwrap().allocs().unwrap().remove(&alloc.id).unwrap();
+    let kept = Store::open(&harness.data.state_file()).unwrap().allocs().unwrap().remove(&alloc.id).unwrap();
     let events = &kept.reported.unwrap().task_states["server"].events;
     assert!(events.iter().any(|event| event.message.contains("Exit Code: 7")), "{events:?}");
-    assert_eq!(kept.local_state.restarts["server"].ends, 1);
+    assert_eq!(kept.local_state.restarts["server"].exits, 1);
     assert!(kept.local_state.restarts["server"].due.0 > 0);
 
-    let agent = bench.agent();
-    agent.settle(Duration::from_millis(500));
+    let agent = harness.agent();
+    agent.sleep(Duration::from_millis(500));
     agent.wait_one(&alloc, "still waiting for its restart", |update| restarts(update) == 0);
 }
 
-fn allocations_that_the_servers_left_out_stop(bench: &Bench) {
-    let (kept, gone) = (bench.alloc(3, "exec sleep 600", 1), bench.alloc(4, "trap '' TERM; sleep 600", 2));
-    let agent = bench.agent();
+fn unlisted_allocations_stop(harness: &Harness) {
+    let (kept, gone) = (harness.alloc(3, "exec sleep 600", 1), harness.alloc(4, "trap '' TERM; sleep 600", 2));
+    let agent = harness.agent();
     agent.push(5, &[kept.clone(), gone.clone()]);
     for alloc in [&kept, &gone] {
         agent.wait_one(alloc, "running", |update| update.client == ClientStatus::Running);
     }
     agent.push(4, &[]);
-    agent.settle(Duration::from_millis(300));
+    agent.sleep(Duration::from_millis(300));
     assert_eq!(agent.allocs.reports().borrow().len(), 2, "an older generation is refused");
     let began = Instant::now();
     agent.push(6, std::slice::from_ref(&kept));
@@ -439,13 +439,13 @@ fn allocations_that_the_servers_left_out_stop(bench: &Bench) {
     agent.wait_one(&kept, "still running", |update| update.client == ClientStatus::Running && restarts(update) == 0);
 }
 
-fn output_can_be_read_while_the_task_writes(bench: &Bench) {
-    let alloc = bench.alloc(5, "echo started $NOMAD_TASK_NAME; sleep 0.5; echo later; sleep 600", 1);
-    let agent = bench.agent();
+fn output_can_be_read_while_the_task_writes(harness: &Harness) {
+    let alloc = harness.alloc(5, "echo started $NOMAD_TASK_NAME; sleep 0.5; echo later; sleep 600", 1);
+    let agent = harness.agent();
     agent.push(1, std::slice::from_ref(&alloc));
     agent.wait_one(&alloc, "running", |update| update.client == ClientStatus::Running);
     let text = agent.block_on(async {
-        let log = Log::open(&bench.data.logs(alloc.id), "server", "stdout", Origin::Start(0), true).unwrap();
+        let log = TaskLog::open(&harness.data.logs(alloc.id), "server", "stdout", Origin::Start(0), true).unwrap();
         let body = body(log, Extent { bytes_max: 21, follow: true }, |piece| piece.data.into(), ());
         axum::body::to_bytes(body, 100).await.unwrap()
     });

@@ -14,7 +14,7 @@ use std::path::{Component, Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub enum BeneathError {
     #[error("{0:?} leads out of the task's directory; write a relative path without `..`")]
-    Outside(PathBuf),
+    Escapes(PathBuf),
     #[error("{0:?} is a link, which is not followed; name another path, or let the task not make that link")]
     Link(PathBuf),
     #[error("{0:?} is a directory; name a file in it")]
@@ -41,7 +41,7 @@ pub struct Beneath {
 impl Beneath {
     pub fn open(root: &Path) -> Result<Self, BeneathError> {
         let opened = nix::fcntl::open(root, DIRECTORY, Mode::empty());
-        Ok(Self { root: opened.map_err(|errno| fault("opening", root, errno))? })
+        Ok(Self { root: opened.map_err(|errno| path_error("opening", root, errno))? })
     }
 
     /// Writes a file atomically, creating missing directories: a reader sees either the old or the new
@@ -54,8 +54,8 @@ impl Beneath {
         let scratch = PathBuf::from(format!(".{}.new", name.display()));
         remove(&dir, &scratch, path)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        let made = openat(&dir, &scratch, flags, Mode::from_bits_truncate(0o600));
-        let mut file = File::from(made.map_err(|errno| fault("making", path, errno))?);
+        let created = openat(&dir, &scratch, flags, Mode::from_bits_truncate(0o600));
+        let mut file = File::from(created.map_err(|errno| path_error("making", path, errno))?);
         let io = |source| BeneathError::Io { action: "writing", path: path.to_owned(), source };
         if let Err(error) = file.write_all(content) {
             // A part of it would fill a small file system, such as the one for secrets.
@@ -64,12 +64,12 @@ impl Beneath {
         }
         if let Some((uid, gid)) = owner {
             fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
-                .map_err(|errno| fault("giving away", path, errno))?;
+                .map_err(|errno| path_error("giving away", path, errno))?;
         }
         // The mode is set after the owner, because changing the owner clears some bits.
         fchmod(&file, Mode::from_bits_truncate(mode & 0o777))
-            .map_err(|errno| fault("setting the mode of", path, errno))?;
-        renameat(&dir, &scratch, &dir, &name).map_err(|errno| fault("replacing", path, errno))
+            .map_err(|errno| path_error("setting the mode of", path, errno))?;
+        renameat(&dir, &scratch, &dir, &name).map_err(|errno| path_error("replacing", path, errno))
     }
 
     /// Reads a regular file of at most `bytes_max` bytes; `None` if it does not exist.
@@ -82,7 +82,7 @@ impl Beneath {
         let file = match openat(&dir, &name, flags, Mode::empty()) {
             Ok(file) => File::from(file),
             Err(Errno::ENOENT) => return Ok(None),
-            Err(errno) => return Err(fault("opening", path, errno)),
+            Err(errno) => return Err(path_error("opening", path, errno)),
         };
         let io = |source| BeneathError::Io { action: "reading", path: path.to_owned(), source };
         if !file.metadata().map_err(io)?.is_file() {
@@ -98,7 +98,7 @@ impl Beneath {
 
     /// Moves the content of `tree` to `destination`, which is a directory, or a file if `tree` has only
     /// one. Existing files are replaced one by one.
-    pub fn take_in(
+    pub fn install(
         &self,
         tree: &Path,
         destination: &str,
@@ -120,21 +120,21 @@ impl Beneath {
     }
 
     /// Opens the parent directory of `path` component by component, and returns it with the last name.
-    fn parent(&self, path: &Path, make: bool, owner: Option<(u32, u32)>) -> Result<(OwnedFd, PathBuf), BeneathError> {
+    fn parent(&self, path: &Path, create: bool, owner: Option<(u32, u32)>) -> Result<(OwnedFd, PathBuf), BeneathError> {
         let parts = parts(path)?;
         let (name, dirs) = parts.split_last().ok_or_else(|| BeneathError::IsDirectory(path.to_owned()))?;
         let dirs: PathBuf = dirs.iter().collect();
-        Ok((self.directory(&dirs, make, owner)?, PathBuf::from(name)))
+        Ok((self.directory(&dirs, create, owner)?, PathBuf::from(name)))
     }
 
-    pub fn directory(&self, path: &Path, make: bool, owner: Option<(u32, u32)>) -> Result<OwnedFd, BeneathError> {
+    pub fn directory(&self, path: &Path, create: bool, owner: Option<(u32, u32)>) -> Result<OwnedFd, BeneathError> {
         let mut dir = self.root.try_clone().map_err(|source| BeneathError::Io {
             action: "opening",
             path: path.to_owned(),
             source,
         })?;
         for part in parts(path)? {
-            dir = step(&dir, &part, path, make, owner)?;
+            dir = step(&dir, &part, path, create, owner)?;
         }
         Ok(dir)
     }
@@ -146,7 +146,7 @@ fn parts(path: &Path) -> Result<Vec<PathBuf>, BeneathError> {
         match part {
             Component::Normal(name) => parts.push(PathBuf::from(name)),
             Component::CurDir => {}
-            _ => return Err(BeneathError::Outside(path.to_owned())),
+            _ => return Err(BeneathError::Escapes(path.to_owned())),
         }
     }
     Ok(parts)
@@ -155,29 +155,29 @@ fn parts(path: &Path) -> Result<Vec<PathBuf>, BeneathError> {
 fn step(
     dir: &OwnedFd,
     name: &Path,
-    whole: &Path,
-    make: bool,
+    full_path: &Path,
+    create: bool,
     owner: Option<(u32, u32)>,
 ) -> Result<OwnedFd, BeneathError> {
     match openat(dir, name, DIRECTORY, Mode::empty()) {
-        Err(Errno::ENOENT) if make => {}
+        Err(Errno::ENOENT) if create => {}
         Err(Errno::ENOTDIR | Errno::ELOOP) if is_kind(dir, name, SFlag::S_IFLNK) => {
-            return Err(BeneathError::Link(whole.to_owned()));
+            return Err(BeneathError::Link(full_path.to_owned()));
         }
-        opened => return opened.map_err(|errno| fault("opening", whole, errno)),
+        opened => return opened.map_err(|errno| path_error("opening", full_path, errno)),
     }
     match mkdirat(dir, name, Mode::from_bits_truncate(0o755)) {
-        Ok(()) => own(dir, name, whole, owner)?,
+        Ok(()) => chown(dir, name, full_path, owner)?,
         Err(Errno::EEXIST) => {}
-        Err(errno) => return Err(fault("making", whole, errno)),
+        Err(errno) => return Err(path_error("making", full_path, errno)),
     }
-    openat(dir, name, DIRECTORY, Mode::empty()).map_err(|errno| fault("opening", whole, errno))
+    openat(dir, name, DIRECTORY, Mode::empty()).map_err(|errno| path_error("opening", full_path, errno))
 }
 
-fn own(dir: &OwnedFd, name: &Path, whole: &Path, owner: Option<(u32, u32)>) -> Result<(), BeneathError> {
+fn chown(dir: &OwnedFd, name: &Path, full_path: &Path, owner: Option<(u32, u32)>) -> Result<(), BeneathError> {
     let Some((uid, gid)) = owner else { return Ok(()) };
-    let given = fchownat(dir, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::AT_SYMLINK_NOFOLLOW);
-    given.map_err(|errno| fault("giving away", whole, errno))
+    let result = fchownat(dir, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::AT_SYMLINK_NOFOLLOW);
+    result.map_err(|errno| path_error("giving away", full_path, errno))
 }
 
 fn is_kind(dir: &OwnedFd, name: &Path, kind: SFlag) -> bool {
@@ -185,10 +185,10 @@ fn is_kind(dir: &OwnedFd, name: &Path, kind: SFlag) -> bool {
     found.is_ok_and(|meta| SFlag::from_bits_truncate(meta.st_mode) & SFlag::S_IFMT == kind)
 }
 
-fn remove(dir: &OwnedFd, name: &Path, whole: &Path) -> Result<(), BeneathError> {
+fn remove(dir: &OwnedFd, name: &Path, full_path: &Path) -> Result<(), BeneathError> {
     match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => Ok(()),
-        Err(errno) => Err(fault("removing", whole, errno)),
+        Err(errno) => Err(path_error("removing", full_path, errno)),
     }
 }
 
@@ -196,14 +196,14 @@ fn remove(dir: &OwnedFd, name: &Path, whole: &Path) -> Result<(), BeneathError> 
 fn merge(
     tree: &Path,
     dir: &OwnedFd,
-    whole: &Path,
+    full_path: &Path,
     owner: Option<(u32, u32)>,
     placed: &mut crate::Placed,
 ) -> Result<(), BeneathError> {
     let io = |source| BeneathError::Io { action: "reading", path: tree.to_owned(), source };
     for entry in std::fs::read_dir(tree).map_err(io)? {
         let entry = entry.map_err(io)?;
-        let (name, target) = (PathBuf::from(entry.file_name()), whole.join(entry.file_name()));
+        let (name, target) = (PathBuf::from(entry.file_name()), full_path.join(entry.file_name()));
         let meta = entry.metadata().map_err(io)?;
         if meta.is_dir() {
             let inner = step(dir, &name, &target, true, owner)?;
@@ -211,7 +211,7 @@ fn merge(
             let mode = std::os::unix::fs::PermissionsExt::mode(&meta.permissions());
             // Uses the file descriptor: the task may have replaced the directory by a link meanwhile.
             let changed = fchmod(&inner, Mode::from_bits_truncate(mode & 0o777));
-            changed.map_err(|errno| fault("setting the mode of", &target, errno))?;
+            changed.map_err(|errno| path_error("setting the mode of", &target, errno))?;
             meta.modified().and_then(|time| File::from(inner).set_modified(time)).map_err(io)?;
         } else {
             move_one(&entry.path(), dir, &name, &target, owner, placed)?;
@@ -224,41 +224,41 @@ fn move_one(
     source: &Path,
     dir: &OwnedFd,
     name: &Path,
-    whole: &Path,
+    full_path: &Path,
     owner: Option<(u32, u32)>,
     placed: &mut crate::Placed,
 ) -> Result<(), BeneathError> {
     let bytes = source
         .symlink_metadata()
-        .map_err(|source| BeneathError::Io { action: "reading", path: whole.to_owned(), source })?
+        .map_err(|source| BeneathError::Io { action: "reading", path: full_path.to_owned(), source })?
         .len();
     if is_kind(dir, name, SFlag::S_IFDIR) {
-        return Err(BeneathError::IsDirectory(whole.to_owned()));
+        return Err(BeneathError::IsDirectory(full_path.to_owned()));
     }
     let here = nix::fcntl::AT_FDCWD;
     match renameat(here, source, dir.as_fd(), name) {
         Ok(()) => {}
         // The secrets directory is a file system of its own.
-        Err(Errno::EXDEV) => copy_over(source, dir, name, whole)?,
-        Err(errno) => return Err(fault("placing", whole, errno)),
+        Err(Errno::EXDEV) => copy_over(source, dir, name, full_path)?,
+        Err(errno) => return Err(path_error("placing", full_path, errno)),
     }
-    own(dir, name, whole, owner)?;
+    chown(dir, name, full_path, owner)?;
     *placed = crate::Placed { files: placed.files + 1, bytes: placed.bytes + bytes };
     Ok(())
 }
 
-fn copy_over(source: &Path, dir: &OwnedFd, name: &Path, whole: &Path) -> Result<(), BeneathError> {
-    let io = |source| BeneathError::Io { action: "placing", path: whole.to_owned(), source };
-    remove(dir, name, whole)?;
+fn copy_over(source: &Path, dir: &OwnedFd, name: &Path, full_path: &Path) -> Result<(), BeneathError> {
+    let io = |source| BeneathError::Io { action: "placing", path: full_path.to_owned(), source };
+    remove(dir, name, full_path)?;
     let meta = source.symlink_metadata().map_err(io)?;
     if meta.is_symlink() {
         let target = std::fs::read_link(source).map_err(io)?;
-        return nix::unistd::symlinkat(&target, dir, name).map_err(|errno| fault("placing", whole, errno));
+        return nix::unistd::symlinkat(&target, dir, name).map_err(|errno| path_error("placing", full_path, errno));
     }
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    let made =
-        openat(dir, name, flags, Mode::from_bits_truncate(0o600)).map_err(|errno| fault("making", whole, errno))?;
-    let mut out = File::from(made);
+    let created = openat(dir, name, flags, Mode::from_bits_truncate(0o600))
+        .map_err(|errno| path_error("making", full_path, errno))?;
+    let mut out = File::from(created);
     io::copy(&mut File::open(source).map_err(io)?, &mut out).map_err(io)?;
     meta.modified().and_then(|time| out.set_modified(time)).map_err(io)?;
     out.set_permissions(meta.permissions()).map_err(io)
@@ -280,7 +280,7 @@ fn only_file(tree: &Path) -> Result<PathBuf, BeneathError> {
     }
 }
 
-fn fault(action: &'static str, path: &Path, errno: Errno) -> BeneathError {
+fn path_error(action: &'static str, path: &Path, errno: Errno) -> BeneathError {
     match errno {
         Errno::ELOOP => BeneathError::Link(path.to_owned()),
         errno => BeneathError::Io { action, path: path.to_owned(), source: errno.into() },

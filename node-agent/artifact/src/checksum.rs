@@ -75,13 +75,13 @@ fn entry(line: &str) -> Option<(&str, Checksum)> {
     Some((if name == "-" { "" } else { name.trim_start_matches("./") }, checksum))
 }
 
-pub fn verify(path: &Path, wanted: &Checksum, cancel: &CancelToken) -> Result<(), ArtifactError> {
-    let found = File::open(path).and_then(|file| digest(cancel.guard(file), wanted.kind));
+pub fn verify(path: &Path, expected: &Checksum, cancel: &CancelToken) -> Result<(), ArtifactError> {
+    let found = File::open(path).and_then(|file| digest(cancel.guard(file), expected.kind));
     let found = found.map_err(ArtifactError::io("reading", path))?;
-    if found == wanted.hex {
+    if found == expected.hex {
         return Ok(());
     }
-    Err(ArtifactError::Checksum { wanted: wanted.hex.clone(), found })
+    Err(ArtifactError::Checksum { expected: expected.hex.clone(), found })
 }
 
 fn digest(mut file: impl Read, kind: Digest) -> std::io::Result<String> {

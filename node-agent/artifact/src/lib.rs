@@ -11,22 +11,17 @@
 
 mod archive;
 pub mod beneath;
-mod bucket;
 mod cancel;
 mod checksum;
-pub mod disk;
-mod gcs;
-mod git;
-mod http;
-mod preamble;
-mod s3;
+pub mod disk_migration;
+mod getter;
 mod source;
 mod subdirectory;
 mod url;
 
 pub use beneath::{Beneath, BeneathError};
 pub use source::SourceError;
-pub use url::shown;
+pub use url::redacted;
 
 use cancel::{CancelOnDrop, CancelToken};
 use checksum::Checksum;
@@ -72,8 +67,8 @@ pub enum ArtifactError {
     Get { url: String, reason: String },
     #[error("{url}: the server answered {status}; check the address and who may read it")]
     Status { url: String, status: u16 },
-    #[error("the checksum is {found}, not {wanted}: the artifact was changed, or the job names an older one")]
-    Checksum { wanted: String, found: String },
+    #[error("the checksum is {found}, not {expected}: the artifact was changed, or the job names an older one")]
+    Checksum { expected: String, found: String },
     #[error("entry {name:?} of the archive {problem}")]
     Entry { name: String, problem: &'static str },
     #[error("the archive cannot be read: {0}")]
@@ -81,13 +76,13 @@ pub enum ArtifactError {
     #[error("{what} is larger than {bytes} bytes; the node takes no larger artifacts")]
     TooLarge { what: &'static str, bytes: u64 },
     #[error("the archive has more than {0} entries")]
-    TooMany(usize),
+    TooManyEntries(usize),
     #[error("it took longer than {0:?}")]
-    TooLong(Duration),
+    Timeout(Duration),
     #[error(
         "{0:?} would be where the node keeps its own files, or the task sees others; set `destination` to one such as local/"
     )]
-    Covered(OsString),
+    ReservedName(OsString),
     #[error("there is no {0:?} in what was fetched")]
     NoSubdirectory(String),
     #[error("invalid glob {0:?}; close each `[`, or escape it with a backslash")]
@@ -111,13 +106,15 @@ impl ArtifactError {
     /// Whether a retry cannot help.
     pub fn is_final(&self) -> bool {
         match self {
-            Self::Source(_) | Self::Checksum { .. } | Self::Entry { .. } | Self::TooLarge { .. } | Self::TooMany(_) => {
-                true
-            }
-            Self::Covered(_) | Self::NoSubdirectory(_) | Self::Place(_) => true,
+            Self::Source(_)
+            | Self::Checksum { .. }
+            | Self::Entry { .. }
+            | Self::TooLarge { .. }
+            | Self::TooManyEntries(_) => true,
+            Self::ReservedName(_) | Self::NoSubdirectory(_) | Self::Place(_) => true,
             Self::InvalidGlob(_) | Self::AmbiguousGlob { .. } | Self::NotListed { .. } => true,
             // What a server refuses or lacks now may be there soon: it may just be starting, or the upload not be finished.
-            Self::Status { .. } | Self::Get { .. } | Self::Archive(_) | Self::TooLong(_) | Self::Io { .. } => false,
+            Self::Status { .. } | Self::Get { .. } | Self::Archive(_) | Self::Timeout(_) | Self::Io { .. } => false,
         }
     }
 
@@ -136,7 +133,7 @@ pub struct Request<'a> {
     pub staging: &'a Path,
     /// Names at the top of `task_dir` under which the task would not see what was fetched, or the node would take it for
     /// its own.
-    pub covered: &'a [OsString],
+    pub reserved_names: &'a [OsString],
     /// User and group to own the fetched files.
     pub owner: Option<(u32, u32)>,
     pub policy: &'a Policy,
@@ -155,7 +152,7 @@ pub async fn fetch(request: Request<'_>) -> Result<Placed, ArtifactError> {
     let limit = request.policy.time_max;
     let fetched = tokio::time::timeout(limit, staged(&request, &plan)).await;
     let cleaned = clear(request.staging);
-    let placed = fetched.map_err(|_| ArtifactError::TooLong(limit))??;
+    let placed = fetched.map_err(|_| ArtifactError::Timeout(limit))??;
     cleaned?;
     Ok(placed)
 }
@@ -171,7 +168,7 @@ async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactEr
     let target = Target {
         task_dir: request.task_dir.to_owned(),
         destination: request.artifact.destination.clone(),
-        covered: request.covered.to_vec(),
+        reserved_names: request.reserved_names.to_vec(),
         owner: request.owner,
     };
     let running = CancelOnDrop::default();
@@ -179,7 +176,7 @@ async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactEr
     // On one thread, because it only reads and writes files.
     let finish = move || {
         if fetched == Fetched::File {
-            checksum.iter().try_for_each(|wanted| checksum::verify(&staging.download, wanted, &cancel))?;
+            checksum.iter().try_for_each(|expected| checksum::verify(&staging.download, expected, &cancel))?;
             archive::unpack(&plan, &staging, &policy, &cancel)?;
         }
         place(&plan, &staging.tree, &policy, &target, &cancel)
@@ -204,13 +201,15 @@ enum Fetched {
 
 async fn get(getter: &Getter, plan: &Plan, request: &Request<'_>, staging: &Staging) -> Result<Fetched, ArtifactError> {
     let Request { artifact, policy, .. } = *request;
-    let client = http::Client { artifact, proxies: &policy.proxies };
+    let client = getter::http::Client { artifact, proxies: &policy.proxies };
     match getter {
         Getter::Http(url) => client.get(url, None, policy.bytes_max, &staging.download).await.map(|_| Fetched::File),
-        Getter::Bucket(location) => bucket::get(location, client, plan.may_be_directory(), staging, policy).await,
+        Getter::Bucket(location) => {
+            getter::bucket::get(location, client, plan.may_be_directory(), staging, policy).await
+        }
         Getter::File(path) => copy_file(path, policy, &staging.download).map(|()| Fetched::File),
         Getter::Git(repository) => {
-            git::fetch(repository, plan.subdirectory.as_deref(), staging, policy).await.map(|()| Fetched::Tree)
+            getter::git::fetch(repository, plan.subdirectory.as_deref(), staging, policy).await.map(|()| Fetched::Tree)
         }
     }
 }
@@ -220,23 +219,23 @@ async fn expected_checksum(
     plan: &Plan,
     staging: &Staging,
 ) -> Result<Option<Checksum>, ArtifactError> {
-    let (list, shown, path) = match &plan.checksum {
+    let (list, redacted_url, path) = match &plan.checksum {
         None => return Ok(None),
-        Some(ChecksumSource::Given(checksum)) => return Ok(Some(checksum.clone())),
-        Some(ChecksumSource::Listed { list, shown, path }) => (list, shown, path),
+        Some(ChecksumSource::Inline(checksum)) => return Ok(Some(checksum.clone())),
+        Some(ChecksumSource::Listed { list, redacted_url, path }) => (list, redacted_url, path),
     };
     let policy = Policy { bytes_max: CHECKSUM_FILE_BYTES_MAX, ..request.policy.clone() };
     get(list, plan, &Request { policy: &policy, ..*request }, staging).await?;
     let text = std::fs::read(&staging.download).map_err(ArtifactError::io("reading", &staging.download))?;
     let found = Checksum::find(&String::from_utf8_lossy(&text), path);
-    found.map(Some).ok_or_else(|| ArtifactError::NotListed { list: shown.clone(), path: path.clone() })
+    found.map(Some).ok_or_else(|| ArtifactError::NotListed { list: redacted_url.clone(), path: path.clone() })
 }
 
 /// Where the files go; see [`Request`].
 struct Target {
     task_dir: PathBuf,
     destination: String,
-    covered: Vec<OsString>,
+    reserved_names: Vec<OsString>,
     owner: Option<(u32, u32)>,
 }
 
@@ -253,21 +252,23 @@ fn place(
         None => tree.to_owned(),
         Some(pattern) => subdirectory::select(tree, pattern)?,
     };
-    target.check_seen(&chosen)?;
+    target.check_reserved_names(&chosen)?;
     cancel.check().map_err(ArtifactError::io("placing", &chosen))?;
     let Target { task_dir, destination, owner, .. } = target;
-    Ok(Beneath::open(task_dir)?.take_in(&chosen, destination, plan.is_one_file, *owner)?)
+    Ok(Beneath::open(task_dir)?.install(&chosen, destination, plan.is_one_file, *owner)?)
 }
 
 impl Target {
     /// Refuses files that go to the top of the task's directory, where the task would not see them.
-    fn check_seen(&self, chosen: &Path) -> Result<(), ArtifactError> {
+    fn check_reserved_names(&self, chosen: &Path) -> Result<(), ArtifactError> {
         if Path::new(&self.destination).components().any(|part| part != Component::CurDir) {
             return Ok(());
         }
         let entries = std::fs::read_dir(chosen).into_iter().flatten().flatten().map(|entry| entry.file_name());
         let mut names = entries.chain(chosen.file_name().filter(|_| !chosen.is_dir()).map(OsString::from));
-        names.find(|name| self.covered.contains(name)).map_or(Ok(()), |name| Err(ArtifactError::Covered(name)))
+        names
+            .find(|name| self.reserved_names.contains(name))
+            .map_or(Ok(()), |name| Err(ArtifactError::ReservedName(name)))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Interprets an artifact's source and options, in the notation of go-getter that job files use.
 
 use crate::archive::{Archive, Compression};
-use crate::bucket::Location;
 use crate::checksum::Checksum;
-use crate::git::{Repository, SshKey};
-use crate::url::shown;
-use crate::{gcs, s3};
+use crate::getter::bucket::Location;
+use crate::getter::git::{Repository, SshKey};
+use crate::getter::{gcs, s3};
+use crate::url::redacted;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use model::{Artifact, ArtifactMode};
@@ -46,11 +46,11 @@ pub enum Getter {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ChecksumSource {
-    Given(Checksum),
+    Inline(Checksum),
     /// The entry for `path` in a checksum file.
     Listed {
         list: Box<Getter>,
-        shown: String,
+        redacted_url: String,
         path: String,
     },
 }
@@ -104,7 +104,7 @@ impl Getter {
 
 impl Plan {
     pub fn of(artifact: &Artifact) -> Result<Self, SourceError> {
-        let fail = |reason: String| SourceError { source_text: shown(&artifact.source), reason };
+        let fail = |reason: String| SourceError { source_text: redacted(&artifact.source), reason };
         plan(artifact).map_err(fail)
     }
 
@@ -133,7 +133,7 @@ fn plan(artifact: &Artifact) -> Result<Plan, String> {
         }
         _ => {}
     }
-    inside(&artifact.destination).map_err(|reason| format!("destination: {reason}"))?;
+    check_relative(&artifact.destination).map_err(|reason| format!("destination: {reason}"))?;
     let is_one_file = artifact.mode == ArtifactMode::File;
     if !getter.is_directory() && file_name.is_empty() && archive.is_none() && !is_one_file {
         return Err("does not end in a file's name; set options { filename = \"…\" }".to_owned());
@@ -168,7 +168,12 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Stri
     };
     let has_fragment = protocol == Protocol::Gcs || matches!(getter, Getter::Http(_));
     let address = plain.split_once('#').filter(|_| has_fragment).map_or(&*plain, |(address, _)| address).to_owned();
-    Ok(Source { getter, address, subdirectory: subdirectory.map(|inner| inside(&inner)).transpose()?, parameters })
+    Ok(Source {
+        getter,
+        address,
+        subdirectory: subdirectory.map(|inner| check_relative(&inner)).transpose()?,
+        parameters,
+    })
 }
 
 /// Finds the protocol from a prefix such as `git::` or from the address's form, and expands abbreviations.
@@ -265,14 +270,14 @@ fn repository(url: String, parameters: &BTreeMap<String, String>) -> Result<Repo
     if !matches!(scheme(&url).as_deref(), Some("https" | "http" | "ssh")) {
         return Err("git repositories are fetched by https, http or ssh".to_owned());
     }
-    let given = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
-    let reference = given("ref").cloned();
+    let parameter = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
+    let reference = parameter("ref").cloned();
     if reference.as_ref().is_some_and(|text| text.starts_with('-')) {
         return Err("ref must not begin with a dash".to_owned());
     }
-    let depth = given("depth").map(|text| text.parse().map_err(|_| format!("depth {text:?} is not a number")));
+    let depth = parameter("depth").map(|text| text.parse().map_err(|_| format!("depth {text:?} is not a number")));
     // In a query, Base64's `+` reads as a space.
-    let key = given("sshkey").map(|text| STANDARD.decode(text.replace(['\r', '\n'], "").replace(' ', "+")));
+    let key = parameter("sshkey").map(|text| STANDARD.decode(text.replace(['\r', '\n'], "").replace(' ', "+")));
     let key = key.transpose().map_err(|_| "invalid sshkey: expected a private key in Base64, as by `base64 -w0`")?;
     Ok(Repository { url, reference, depth: depth.transpose()?, key: key.map(SshKey) })
 }
@@ -296,17 +301,17 @@ fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, Str
 
 /// Parses the option `checksum` of the file at `address`.
 fn checksum(text: &str, address: &str) -> Result<ChecksumSource, String> {
-    let Some(url) = text.strip_prefix("file:") else { return Checksum::parse(text).map(ChecksumSource::Given) };
+    let Some(url) = text.strip_prefix("file:") else { return Checksum::parse(text).map(ChecksumSource::Inline) };
     let list = source(url, &BTreeMap::new()).map_err(|reason| format!("checksum file: {reason}"))?;
     if list.getter.is_directory() || list.subdirectory.is_some() || list.parameters.contains_key("checksum") {
         return Err("checksum file: expected the URL of a plain file, without a checksum of its own".to_owned());
     }
-    let path = percent_decode_str(&shown(address)).decode_utf8_lossy().into_owned();
-    Ok(ChecksumSource::Listed { list: Box::new(list.getter), shown: shown(url), path })
+    let path = percent_decode_str(&redacted(address)).decode_utf8_lossy().into_owned();
+    Ok(ChecksumSource::Listed { list: Box::new(list.getter), redacted_url: redacted(url), path })
 }
 
 /// Validates a relative path that does not leave its starting directory.
-pub fn inside(text: &str) -> Result<String, String> {
+pub fn check_relative(text: &str) -> Result<String, String> {
     let path = Path::new(text);
     if path.is_absolute() {
         return Err(format!("{text:?} is absolute; write it relative to the task's directory"));
@@ -330,9 +335,9 @@ fn last_part(plain: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::bucket::Credentials;
     use crate::checksum::Digest;
-    use cloud::Access;
+    use crate::getter::bucket::Credentials;
+    use cloud::AwsCredentials;
 
     fn artifact(source: &str, options: &[(&str, &str)]) -> Artifact {
         Artifact {
@@ -364,7 +369,7 @@ mod tests {
             (plan.archive, plan.file_name.as_str()),
             (Some(Archive::Tar(Some(Compression::Gzip))), "app-1.2.tar.gz")
         );
-        assert_eq!(plan.checksum, Some(ChecksumSource::Given(Checksum { kind: Digest::Sha256, hex: sum })));
+        assert_eq!(plan.checksum, Some(ChecksumSource::Inline(Checksum { kind: Digest::Sha256, hex: sum })));
         assert_eq!(check("https://h/x.zip", &[("archive", "False")]).archive, None);
         assert_eq!(check("https://h/x", &[("archive", "zip")]).archive, Some(Archive::Zip));
         assert_eq!(check("https://h/x.tgz//sub/dir", &[]).subdirectory, Some("sub/dir".to_owned()));
@@ -390,7 +395,8 @@ mod tests {
         };
         let keys = [("aws_access_key_id", "a"), ("aws_access_key_secret", "s")];
         let region = "eu-west-1".to_owned();
-        let access = Access { key: "a".to_owned(), secret: "s".to_owned(), token: None, region: region.clone() };
+        let access =
+            AwsCredentials { key: "a".to_owned(), secret: "s".to_owned(), token: None, region: region.clone() };
         let amazons = "https://s3.eu-west-1.amazonaws.com/b/x";
         assert_eq!(object(&format!("s3::{amazons}"), &keys), (amazons.to_owned(), Credentials::Job(access)));
         assert_eq!(object("s3://h:9000/b/x", &[]), ("https://h:9000/b/x".to_owned(), Credentials::None));

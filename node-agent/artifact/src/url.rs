@@ -32,7 +32,7 @@ pub fn resolve(base: &Uri, location: &[u8]) -> Option<Uri> {
 }
 
 /// The URL without credentials and query, for messages.
-pub fn shown(url: &str) -> String {
+pub fn redacted(url: &str) -> String {
     let plain = url.split('?').next().unwrap_or(url);
     match plain.split_once("://") {
         Some((scheme, rest)) => {

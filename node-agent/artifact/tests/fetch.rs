@@ -99,7 +99,7 @@ impl Bench {
     async fn fetch(&self, artifact: &Artifact) -> Result<Placed, ArtifactError> {
         let (task_dir, staging) = (self.dir.path().join("task"), self.dir.path().join("staging"));
         let (task_dir, staging, policy) = (&task_dir, &staging, &self.policy);
-        let request = Request { artifact, task_dir, staging, covered: &[], owner: None, policy };
+        let request = Request { artifact, task_dir, staging, reserved_names: &[], owner: None, policy };
         let placed = fetch(request).await;
         assert!(!staging.exists(), "staging is left behind");
         placed

@@ -15,21 +15,21 @@
 //! A thread per allocation is simpler than sharing threads, because a socket belongs to the network namespace of the
 //! thread that opens it. It also keeps allocations from slowing each other down.
 
-mod choose;
+mod alloc_proxy;
+mod balancer;
 mod connection;
-mod handshakes;
+mod handshake_limit;
 mod keeper;
 mod keys;
-mod member;
 mod process;
 mod protocol;
-mod tally;
+mod stats;
 #[cfg(test)]
 mod tests;
 
 pub use keeper::{Keeper, KeeperError, Link, end};
-pub use protocol::{Answer, Change, Count, Endpoint, Exposed, Inbound, Outbound, Served};
-pub use tally::prometheus;
+pub use protocol::{AllocListeners, ConnectionStats, Endpoint, Exposed, Inbound, Outbound, Status, Update};
+pub use stats::prometheus;
 
 /// The daemon's description. It has no settings.
-pub const DAEMON: drivers::daemon::Kind = drivers::daemon::Kind { command: "connect", run: process::run };
+pub const DAEMON: drivers::daemon::DaemonKind = drivers::daemon::DaemonKind { command: "connect", run: process::run };

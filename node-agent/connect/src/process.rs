@@ -1,10 +1,10 @@
 //! `meshctl connect`: the process. It keeps what the agent has sent, and a thread for each allocation.
 
-use crate::keys::{Keys, Stored};
-use crate::member::{Known, Member, Shared};
-use crate::protocol::{Answer, Change, Endpoint, FOLLOW, STATE, Served};
-use crate::tally::Tally;
-use drivers::daemon::{Control, Estate, Failure, Legacy, Order, json_frame};
+use crate::alloc_proxy::{AllocProxy, Context, MeshConfig};
+use crate::keys::{KeyStore, StoredKey};
+use crate::protocol::{AllocListeners, Endpoint, STATE, Status, UPDATE, Update};
+use crate::stats::Stats;
+use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
 use model::ConnectRules;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,17 +16,17 @@ use std::time::{Instant, SystemTime};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-pub fn run(directory: &Path, _: &str) -> Result<(), Failure> {
-    let legacy = Legacy::ask_for(directory);
+pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
+    let handover = Handover::request(directory);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let told = legacy.told.iter().find(|(kind, _)| *kind == STATE);
+        let frame = handover.frames.iter().find(|(kind, _)| *kind == STATE);
         let mut process =
-            Process::new(told.and_then(|(_, state)| serde_json::from_slice(state).ok()).unwrap_or_default());
+            Process::new(frame.and_then(|(_, state)| serde_json::from_slice(state).ok()).unwrap_or_default());
         // The predecessor stops listening when its control socket is taken.
-        process.serve().await;
-        let orders = Control::take(directory, legacy)?;
-        process.attend(orders).await;
+        process.sync_proxies().await;
+        let events = ControlSocket::take_over(directory, handover)?;
+        process.serve_control(events).await;
         Ok(())
     })
 }
@@ -35,55 +35,55 @@ pub fn run(directory: &Path, _: &str) -> Result<(), Failure> {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    allocs: BTreeMap<String, Served>,
+    allocs: BTreeMap<String, AllocListeners>,
     destinations: BTreeMap<String, Vec<Endpoint>>,
     rules: Vec<(String, String, bool)>,
     authorities: String,
-    keys: BTreeMap<String, Stored>,
+    keys: BTreeMap<String, StoredKey>,
 }
 
 struct Process {
     /// Without `authorities` and `keys`, which are in `keys`.
     state: State,
-    keys: Keys,
-    shared: watch::Sender<Arc<Shared>>,
-    known: Arc<Known>,
-    members: BTreeMap<String, Member>,
+    keys: KeyStore,
+    config: watch::Sender<Arc<MeshConfig>>,
+    context: Arc<Context>,
+    proxies: BTreeMap<String, AllocProxy>,
 }
 
 impl Process {
     fn new(mut state: State) -> Self {
-        let keys = Keys::restore(std::mem::take(&mut state.authorities), std::mem::take(&mut state.keys));
-        let (shared, receiver) = watch::channel(Arc::default());
-        let known = Arc::new(Known::new(receiver, Arc::new(Tally::default()), RandomState::new().hash_one(0)));
-        Self { state, keys, shared, known, members: BTreeMap::new() }
+        let keys = KeyStore::restore(std::mem::take(&mut state.authorities), std::mem::take(&mut state.keys));
+        let (config, receiver) = watch::channel(Arc::default());
+        let context = Arc::new(Context::new(receiver, Arc::new(Stats::default()), RandomState::new().hash_one(0)));
+        Self { state, keys, config, context, proxies: BTreeMap::new() }
     }
 
-    async fn attend(mut self, mut orders: mpsc::Receiver<Order>) {
-        while let Some(order) = orders.recv().await {
-            match order {
+    async fn serve_control(mut self, mut events: mpsc::Receiver<ControlEvent>) {
+        while let Some(event) = events.recv().await {
+            match event {
                 // The sender may have disconnected meanwhile.
-                Order::Heard { kind: FOLLOW, body, reply } => {
+                ControlEvent::Request { kind: UPDATE, body, reply } => {
                     let Ok(change) = serde_json::from_slice(&body) else { continue };
-                    let answer = self.follow(change).await;
-                    drop(json_frame(FOLLOW, &answer).map(|answer| reply.send(answer)));
+                    let status = self.apply(change).await;
+                    drop(json_frame(UPDATE, &status).map(|status| reply.send(status)));
                 }
-                Order::Heard { .. } => {}
-                Order::Bequeath(heir) => drop(self.estate().map(|estate| heir.send(estate))),
-                Order::Replaced => return self.finish().await,
-                Order::End => return,
+                ControlEvent::Request { .. } => {}
+                ControlEvent::HandOver(successor) => drop(self.handover_state().map(|estate| successor.send(estate))),
+                ControlEvent::Replaced => return self.drain().await,
+                ControlEvent::Stop => return,
             }
         }
     }
 
-    async fn follow(&mut self, change: Change) -> Answer {
-        let Change { allocs, destinations, rules, authorities, certificates } = change;
+    async fn apply(&mut self, change: Update) -> Status {
+        let Update { allocs, destinations, rules, authorities, certificates } = change;
         let mut before = std::mem::take(&mut self.state.allocs);
-        let served = |(id, served): (String, Option<Served>)| {
-            let served = served.or_else(|| before.remove(&id))?;
-            Some((id, served))
+        let listeners = |(id, listeners): (String, Option<AllocListeners>)| {
+            let listeners = listeners.or_else(|| before.remove(&id))?;
+            Some((id, listeners))
         };
-        self.state.allocs = allocs.into_iter().filter_map(served).collect();
+        self.state.allocs = allocs.into_iter().filter_map(listeners).collect();
         self.state.rules = rules.unwrap_or_else(|| std::mem::take(&mut self.state.rules));
         if let Some(destinations) = destinations {
             let before = std::mem::replace(&mut self.state.destinations, destinations);
@@ -94,60 +94,61 @@ impl Process {
                 self.state.destinations.entry(name).or_insert(instances);
             }
         }
-        self.keys.trust(&authorities);
+        self.keys.set_authorities(&authorities);
         for (service, certificate) in certificates {
-            if let Err(reason) = self.keys.certify(&service, certificate) {
+            if let Err(reason) = self.keys.install_certificate(&service, certificate) {
                 drivers::complain!("{service}: a certificate is of no use: {reason}");
             }
         }
-        let problems = self.serve().await;
-        let (has_rules, counts) = (!self.state.rules.is_empty(), self.known.tally.counts());
-        let mut answer = Answer { problems, has_rules, counts, ..Answer::default() };
-        self.keys.ask(SystemTime::now(), &mut answer);
-        self.known.tally.retain(&self.services(), Instant::now());
-        answer
+        let problems = self.sync_proxies().await;
+        let (has_rules, counts) = (!self.state.rules.is_empty(), self.context.stats.snapshot());
+        let mut status = Status { problems, has_rules, counts, ..Status::default() };
+        self.keys.add_signing_requests(SystemTime::now(), &mut status);
+        self.context.stats.retain(&self.services(), Instant::now());
+        status
     }
 
     /// This node's services in the mesh.
     fn services(&self) -> BTreeSet<String> {
-        let of_alloc = |served: &Served| {
-            let inbound = served.inbound.iter().map(|door| door.service.clone());
-            inbound.chain(served.outbound.iter().map(|door| door.service.clone())).collect::<Vec<_>>()
+        let of_alloc = |listeners: &AllocListeners| {
+            let inbound = listeners.inbound.iter().map(|listener| listener.service.clone());
+            inbound.chain(listeners.outbound.iter().map(|listener| listener.service.clone())).collect::<Vec<_>>()
         };
         self.state.allocs.values().flat_map(of_alloc).collect()
     }
 
     fn outbound(&self) -> impl Iterator<Item = &String> {
-        self.state.allocs.values().flat_map(|served| &served.outbound).map(|door| &door.destination)
+        self.state.allocs.values().flat_map(|listeners| &listeners.outbound).map(|listener| &listener.destination)
     }
 
     /// Puts the state into effect. Returns what does not work, by allocation.
-    async fn serve(&mut self) -> BTreeMap<String, String> {
+    async fn sync_proxies(&mut self) -> BTreeMap<String, String> {
         self.keys.retain(&self.services());
-        self.shared.send_replace(Arc::new(Shared {
+        self.config.send_replace(Arc::new(MeshConfig {
             rules: ConnectRules::of(self.state.rules.iter().cloned().map(|(from, to, allow)| ((from, to), allow))),
             destinations: self.state.destinations.clone(),
             tls: self.keys.tls(),
         }));
         let mut problems = BTreeMap::new();
-        self.members.retain(|id, member| self.state.allocs.get(id).is_some_and(|served| member.is_in(&served.netns)));
-        for (id, served) in &self.state.allocs {
-            match self.members.get(id) {
-                Some(member) => member.serve(served),
-                None => match Member::start(served.clone(), Arc::clone(&self.known)) {
-                    Ok(member) => drop(self.members.insert(id.clone(), member)),
+        self.proxies
+            .retain(|id, proxy| self.state.allocs.get(id).is_some_and(|listeners| proxy.is_in(&listeners.netns)));
+        for (id, listeners) in &self.state.allocs {
+            match self.proxies.get(id) {
+                Some(proxy) => proxy.update(listeners),
+                None => match AllocProxy::start(listeners.clone(), Arc::clone(&self.context)) {
+                    Ok(proxy) => drop(self.proxies.insert(id.clone(), proxy)),
                     Err(error) => drop(problems.insert(id.clone(), format!("its network: {error}"))),
                 },
             }
         }
-        for (id, member) in &mut self.members {
-            problems.extend(member.settled().await.map(|problem| (id.clone(), problem)));
+        for (id, proxy) in &mut self.proxies {
+            problems.extend(proxy.wait_applied().await.map(|problem| (id.clone(), problem)));
         }
         problems
     }
 
-    fn estate(&self) -> io::Result<Estate> {
-        let (authorities, keys) = self.keys.store();
+    fn handover_state(&self) -> io::Result<HandoverState> {
+        let (authorities, keys) = self.keys.export();
         let State { allocs, destinations, rules, .. } = &self.state;
         let state = State {
             allocs: allocs.clone(),
@@ -156,12 +157,12 @@ impl Process {
             authorities,
             keys,
         };
-        Ok(Estate { sockets: Vec::new(), told: json_frame(STATE, &state)? })
+        Ok(HandoverState { sockets: Vec::new(), frames: json_frame(STATE, &state)? })
     }
 
     /// Serves the connections that there are to their end, however long that takes.
-    async fn finish(self) {
-        let mut last: JoinSet<()> = self.members.into_values().map(Member::finish).collect();
-        while last.join_next().await.is_some() {}
+    async fn drain(self) {
+        let mut draining: JoinSet<()> = self.proxies.into_values().map(AllocProxy::drain).collect();
+        while draining.join_next().await.is_some() {}
     }
 }

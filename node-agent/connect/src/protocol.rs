@@ -5,31 +5,31 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// A [`Change`]. Answered with the same kind and an [`Answer`] once it is in effect.
-pub const FOLLOW: u8 = 1;
+/// A [`Update`]. Answered with the same kind and an [`Status`] once it is in effect.
+pub const UPDATE: u8 = 1;
 /// What a successor continues from.
 pub const STATE: u8 = 5;
 
 /// Services are written as [`model::namespace::key()`] writes them.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Change {
+pub struct Update {
     /// All allocations by id. `None`: the allocation is served as before, if it was.
-    pub allocs: BTreeMap<String, Option<Served>>,
+    pub allocs: BTreeMap<String, Option<AllocListeners>>,
     /// The instances of each upstream. `None`: unchanged.
     pub destinations: Option<BTreeMap<String, Vec<Endpoint>>>,
     /// Source, destination, and whether the one may connect to the other. `None`: unchanged.
     pub rules: Option<Vec<(String, String, bool)>>,
     /// The trusted CAs, the signing one first, in PEM.
     pub authorities: String,
-    /// The answers to [`Answer::requests`].
+    /// The answers to [`Status::requests`].
     pub certificates: BTreeMap<String, String>,
 }
 
 /// An allocation's part in the mesh.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Served {
+pub struct AllocListeners {
     pub netns: PathBuf,
     pub inbound: Vec<Inbound>,
     pub outbound: Vec<Outbound>,
@@ -73,7 +73,7 @@ pub struct Endpoint {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Answer {
+pub struct Status {
     /// Certificate requests (PEM) by service, for those that need a first or a new certificate.
     pub requests: BTreeMap<String, String>,
     /// Whether rules were ever sent. Before, everything is denied.
@@ -82,13 +82,13 @@ pub struct Answer {
     pub uncertified: Vec<String>,
     /// What does not work, by allocation.
     pub problems: BTreeMap<String, String>,
-    pub counts: Vec<Count>,
+    pub counts: Vec<ConnectionStats>,
 }
 
 /// Connections since the process started, or since there were none for a day.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Count {
+pub struct ConnectionStats {
     pub source: String,
     pub destination: String,
     /// Whether this node has the source; otherwise it has the destination.

@@ -1,11 +1,11 @@
 //! The whole process, with allocations that share this machine's own network namespace. They need root.
 
 use crate::process;
-use crate::protocol::{Answer, Change, Endpoint, Inbound, Outbound, Served};
+use crate::protocol::{AllocListeners, Endpoint, Inbound, Outbound, Status, Update};
 use crate::{DAEMON, Keeper, Link};
-use drivers::daemon::Home;
-use identity::{CertificateAuthority, Credentials, KeyAndRequest, Subject};
+use drivers::daemon::DaemonDir;
 use model::{NodeId, ServiceIdentity, namespace};
+use pki::{CertificateAuthority, Credentials, KeyAndRequest, Subject};
 use rustls::pki_types::ServerName;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -17,16 +17,16 @@ use tokio_rustls::TlsConnector;
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-struct Bench {
+struct Harness {
     dir: tempfile::TempDir,
     link: Link,
     authority: CertificateAuthority,
-    change: Change,
+    change: Update,
 }
 
-impl Drop for Bench {
+impl Drop for Harness {
     fn drop(&mut self) {
-        DAEMON.end(self.dir.path(), None).expect("ends");
+        DAEMON.stop(self.dir.path(), None).expect("ends");
     }
 }
 
@@ -34,22 +34,22 @@ fn free() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port")
 }
 
-impl Bench {
+impl Harness {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("dir");
-        let home = Home { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+        let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
         let link = Keeper::new(home).reach().await.expect("starts");
         let authority = CertificateAuthority::create().expect("a CA");
-        let change = Change {
+        let change = Update {
             authorities: authority.certificate_pem(),
             rules: Some(vec![("*".to_owned(), "*".to_owned(), false)]),
             destinations: Some(BTreeMap::new()),
-            ..Change::default()
+            ..Update::default()
         };
         Self { dir, link, authority, change }
     }
 
-    fn alloc(&mut self, name: &str) -> &mut Served {
+    fn alloc(&mut self, name: &str) -> &mut AllocListeners {
         let served = self.change.allocs.entry(name.to_owned()).or_default().get_or_insert_default();
         served.netns = "/proc/self/ns/net".into();
         served
@@ -60,11 +60,11 @@ impl Bench {
         let behind = TcpListener::bind("127.0.0.1:0").expect("binds");
         let (listen, to) = (free(), behind.local_addr().expect("bound"));
         self.alloc(name).inbound.push(Inbound { listen, service: name.to_owned(), to });
-        self.lead(name, listen);
+        self.add_endpoint(name, listen);
         behind
     }
 
-    fn lead(&mut self, destination: &str, to: SocketAddr) {
+    fn add_endpoint(&mut self, destination: &str, to: SocketAddr) {
         let endpoint = Endpoint { address: to, weight: 1, datacenter: "dc1".to_owned() };
         self.change.destinations.get_or_insert_default().insert(destination.to_owned(), vec![endpoint]);
     }
@@ -86,7 +86,7 @@ impl Bench {
     }
 
     /// Puts everything into effect, as an agent and a server do.
-    async fn settle(&mut self) -> Answer {
+    async fn sync(&mut self) -> Status {
         let answer = self.link.follow(&self.change).await.expect("follows");
         let signed = answer.requests.iter().map(|(service, request)| {
             let (namespace, name) = namespace::split(service);
@@ -98,7 +98,7 @@ impl Bench {
             };
             (service.clone(), self.authority.sign_service(request, &identity, HOUR).expect("signs"))
         });
-        let change = Change { certificates: signed.collect(), ..self.change.clone() };
+        let change = Update { certificates: signed.collect(), ..self.change.clone() };
         let answer = self.link.follow(&change).await.expect("follows");
         assert_eq!((answer.problems.len(), answer.uncertified.len()), (0, 0), "{answer:?}");
         answer
@@ -135,11 +135,11 @@ async fn exchanged(at: SocketAddr, sent: &[u8]) -> io::Result<Vec<u8>> {
 
 #[tokio::test]
 async fn an_upstream_gets_everything_and_may_answer_after_its_clients_end() {
-    let mut bench = Bench::new().await;
-    reverse(bench.service("db"));
-    let at = bench.upstream("web", "db");
-    bench.allow("web", "db", true);
-    bench.settle().await;
+    let mut harness = Harness::new().await;
+    reverse(harness.service("db"));
+    let at = harness.upstream("web", "db");
+    harness.allow("web", "db", true);
+    harness.sync().await;
     let sent: Vec<u8> = (0..5_000_000u32).map(|number| (number % 251) as u8).collect();
     let mut received = exchanged(at, &sent).await.expect("an answer");
     received.reverse();
@@ -147,42 +147,42 @@ async fn an_upstream_gets_everything_and_may_answer_after_its_clients_end() {
 }
 
 #[tokio::test]
-async fn who_is_denied_or_gets_an_impostor_is_reset() {
-    let mut bench = Bench::new().await;
-    reverse(bench.service("db"));
-    let other = bench.service("other");
-    let (denied, deceived) = (bench.upstream("web", "db"), bench.upstream("web", "cache"));
-    bench.allow("web", "cache", true);
-    bench.allow("web", "other", true);
-    let address = bench.alloc("other").inbound[0].listen;
-    bench.lead("cache", address);
-    bench.settle().await;
+async fn denied_clients_and_wrong_identities_get_a_reset() {
+    let mut harness = Harness::new().await;
+    reverse(harness.service("db"));
+    let other = harness.service("other");
+    let (denied, deceived) = (harness.upstream("web", "db"), harness.upstream("web", "cache"));
+    harness.allow("web", "cache", true);
+    harness.allow("web", "other", true);
+    let address = harness.alloc("other").inbound[0].listen;
+    harness.add_endpoint("cache", address);
+    harness.sync().await;
     for at in [denied, deceived] {
         assert!(exchanged(at, b"hello").await.is_err(), "an end instead of a reset");
     }
     other.set_nonblocking(true).expect("a socket");
-    let counts = bench.settle().await.counts;
+    let counts = harness.sync().await.counts;
     let of = |destination: &str, outbound| {
         let mut found = counts.iter().filter(|count| count.destination == destination && count.outbound == outbound);
         found.next().cloned().unwrap_or_default()
     };
     assert_eq!((of("db", true).denied, of("db", false).denied), (1, 1), "{counts:?}");
     assert!(of("cache", true).reason.contains("not `cache` but `other`"), "{counts:?}");
-    bench.allow("web", "db", true);
-    bench.settle().await;
+    harness.allow("web", "db", true);
+    harness.sync().await;
     assert_eq!(exchanged(denied, b"abc").await.expect("allowed now"), b"cba");
 }
 
 #[tokio::test]
 async fn a_nodes_certificate_opens_no_service() {
-    let mut bench = Bench::new().await;
-    let _db = bench.service("db");
-    bench.allow("*", "db", true);
-    bench.settle().await;
-    let at = bench.alloc("db").inbound[0].listen;
+    let mut harness = Harness::new().await;
+    let _db = harness.service("db");
+    harness.allow("*", "db", true);
+    harness.sync().await;
+    let at = harness.alloc("db").inbound[0].listen;
     let own = KeyAndRequest::generate().expect("a key");
-    let signed = bench.authority.sign(&own.request_pem, Subject::Agent(NodeId::from_random(1)), HOUR).expect("signs");
-    let node = Credentials::from_pem(&bench.change.authorities, &signed, &own.key_pem).expect("credentials");
+    let signed = harness.authority.sign(&own.request_pem, Subject::Agent(NodeId::from_random(1)), HOUR).expect("signs");
+    let node = Credentials::from_pem(&harness.change.authorities, &signed, &own.key_pem).expect("credentials");
     let tls = TlsConnector::from(node.service_mtls().expect("a configuration").client);
     let stream = tokio::net::TcpStream::connect(at).await.expect("connects");
     let mut stream = tls.connect(ServerName::IpAddress(at.ip().into()), stream).await.expect("its CA is trusted");
@@ -190,12 +190,12 @@ async fn a_nodes_certificate_opens_no_service() {
 }
 
 #[tokio::test]
-async fn a_successor_takes_over_and_old_connections_go_on() {
-    let mut bench = Bench::new().await;
-    let db = bench.service("db");
-    let at = bench.upstream("web", "db");
-    bench.allow("web", "db", true);
-    bench.settle().await;
+async fn connections_survive_a_handover() {
+    let mut harness = Harness::new().await;
+    let db = harness.service("db");
+    let at = harness.upstream("web", "db");
+    harness.allow("web", "db", true);
+    harness.sync().await;
     let (mut old, (mut behind, _)) = tokio::task::spawn_blocking(move || {
         let old = TcpStream::connect(at).expect("connects");
         let accepted = db.accept().expect("accepts");
@@ -204,9 +204,9 @@ async fn a_successor_takes_over_and_old_connections_go_on() {
     })
     .await
     .expect("no panic");
-    let directory = bench.dir.path().to_owned();
+    let directory = harness.dir.path().to_owned();
     thread::spawn(move || process::run(&directory, ""));
-    bench.link.ended().await;
+    harness.link.ended().await;
     for _ in 0..20 {
         assert_eq!(exchanged(at, b"abc").await.expect("the successor serves"), b"cba");
     }
@@ -217,20 +217,20 @@ async fn a_successor_takes_over_and_old_connections_go_on() {
 }
 
 #[tokio::test]
-async fn services_follow_when_the_authority_is_replaced() {
-    let mut bench = Bench::new().await;
-    reverse(bench.service("db"));
-    let at = bench.upstream("web", "db");
-    bench.allow("web", "db", true);
-    bench.settle().await;
-    let next = bench.authority.successor().expect("another CA");
-    bench.change.authorities = next.certificate_pem() + &bench.authority.certificate_pem();
-    bench.authority = next;
-    let asked = bench.link.follow(&bench.change).await.expect("follows").requests;
-    assert_eq!(asked.keys().collect::<Vec<_>>(), ["db", "web"], "each needs a certificate of the new one");
+async fn certificates_are_renewed_after_a_ca_rotation() {
+    let mut harness = Harness::new().await;
+    reverse(harness.service("db"));
+    let at = harness.upstream("web", "db");
+    harness.allow("web", "db", true);
+    harness.sync().await;
+    let next = harness.authority.successor().expect("another CA");
+    harness.change.authorities = next.certificate_pem() + &harness.authority.certificate_pem();
+    harness.authority = next;
+    let requested = harness.link.follow(&harness.change).await.expect("follows").requests;
+    assert_eq!(requested.keys().collect::<Vec<_>>(), ["db", "web"], "each needs a certificate of the new one");
     assert_eq!(exchanged(at, b"abc").await.expect("the old ones hold"), b"cba");
-    bench.settle().await;
-    bench.change.authorities = bench.authority.certificate_pem();
-    assert_eq!(bench.settle().await.requests.len(), 0);
+    harness.sync().await;
+    harness.change.authorities = harness.authority.certificate_pem();
+    assert_eq!(harness.sync().await.requests.len(), 0);
     assert_eq!(exchanged(at, b"abc").await.expect("the new ones hold"), b"cba");
 }

@@ -15,7 +15,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 /// Timeout for a helper, which may have to query a remote service.
-const HELPER_WITHIN: Duration = Duration::from_secs(30);
+const HELPER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Docker Hub's name in image names, and its key in configuration files.
 const HUB: &str = "docker.io";
@@ -51,7 +51,7 @@ struct Entry {
 /// A helper's response.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-struct Told {
+struct HelperResponse {
     username: String,
     secret: String,
 }
@@ -59,22 +59,22 @@ struct Told {
 impl RegistryCredentials {
     /// Credentials for the registry of an image: from the file, or else from the helper, as in Nomad. `None` if the
     /// node has none. Errors are readable sentences.
-    pub async fn of(&self, image: &str) -> Result<Option<Auth>, String> {
+    pub async fn for_image(&self, image: &str) -> Result<Option<Auth>, String> {
         let registry = registry(image);
         let file = self.config.as_deref().map_or(Ok(ConfigFile::default()), read)?;
-        if let Some(auth) = ask_named(file.helper(registry), registry).await? {
+        if let Some(auth) = run_named_helper(file.helper(registry), registry).await? {
             return Ok(Some(auth));
         }
         match file.entry(registry) {
             Some(entry) => entry.auth(registry).map(Some),
-            None => ask_named(self.helper.as_ref(), registry).await,
+            None => run_named_helper(self.helper.as_ref(), registry).await,
         }
     }
 }
 
-async fn ask_named(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, String> {
+async fn run_named_helper(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, String> {
     let Some(helper) = helper.filter(|name| !name.is_empty()) else { return Ok(None) };
-    ask(Path::new(&format!("docker-credential-{helper}")), registry).await
+    run_helper(Path::new(&format!("docker-credential-{helper}")), registry).await
 }
 
 impl ConfigFile {
@@ -141,9 +141,9 @@ fn read(path: &Path) -> Result<ConfigFile, String> {
 
 /// Runs a credential helper, which reads the registry's name from its input and answers in JSON. Its
 /// own error message is returned.
-async fn ask(program: &Path, registry: &str) -> Result<Option<Auth>, String> {
+async fn run_helper(program: &Path, registry: &str) -> Result<Option<Auth>, String> {
     let named = |problem: String| format!("{}: {problem}", program.display());
-    let asked = async {
+    let run = async {
         let pipes = || Stdio::piped();
         let mut command = Command::new(program);
         command.arg("get").stdin(pipes()).stdout(pipes()).stderr(pipes()).kill_on_drop(true);
@@ -157,19 +157,19 @@ async fn ask(program: &Path, registry: &str) -> Result<Option<Auth>, String> {
         }
         helper.wait_with_output().await
     };
-    let late = |_| named(format!("does not answer within {HELPER_WITHIN:?}"));
-    let output = tokio::time::timeout(HELPER_WITHIN, asked).await.map_err(late)?;
+    let timed_out = |_| named(format!("does not answer within {HELPER_TIMEOUT:?}"));
+    let output = tokio::time::timeout(HELPER_TIMEOUT, run).await.map_err(timed_out)?;
     let output = output.map_err(|error| named(error.to_string()))?;
-    let said = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).trim().to_owned();
+    let message = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).trim().to_owned();
     if !output.status.success() {
         // The message that helpers use by convention.
-        return if said.contains("credentials not found") { Ok(None) } else { Err(named(said)) };
+        return if message.contains("credentials not found") { Ok(None) } else { Err(named(message)) };
     }
-    let told: Told = serde_json::from_slice(&output.stdout).map_err(|error| named(error.to_string()))?;
+    let response: HelperResponse = serde_json::from_slice(&output.stdout).map_err(|error| named(error.to_string()))?;
     let server = address(registry).to_owned();
-    Ok(Some(match told.username.as_str() {
-        "<token>" => Auth { identity_token: told.secret, server, ..Auth::default() },
-        _ => Auth { username: told.username, password: told.secret, server, ..Auth::default() },
+    Ok(Some(match response.username.as_str() {
+        "<token>" => Auth { identity_token: response.secret, server, ..Auth::default() },
+        _ => Auth { username: response.username, password: response.secret, server, ..Auth::default() },
     }))
 }
 
@@ -200,14 +200,14 @@ mod tests {
                        "bad.example": {"auth": "?"}}, "credHelpers": {"gone.example": "no-such-helper"}}"#;
         fs::write(&path, text).expect("writes");
         let credentials = RegistryCredentials { config: Some(path), helper: None };
-        let hub = credentials.of("redis:7").await.expect("reads").expect("has some");
+        let hub = credentials.for_image("redis:7").await.expect("reads").expect("has some");
         assert_eq!((hub.username.as_str(), hub.password.as_str(), hub.server.as_str()), ("me", "pa:ss", HUB_IN_FILES));
-        let token = credentials.of("reg.example/a").await.expect("reads").expect("has some");
+        let token = credentials.for_image("reg.example/a").await.expect("reads").expect("has some");
         assert_eq!(token.identity_token, "t");
-        assert_eq!(credentials.of("other.example/a").await, Ok(None));
-        assert!(credentials.of("bad.example/a").await.expect_err("no base64").contains("bad.example"));
-        assert!(credentials.of("gone.example/a").await.expect_err("no program").contains("no-such-helper"));
-        assert_eq!(RegistryCredentials::default().of("redis").await, Ok(None));
+        assert_eq!(credentials.for_image("other.example/a").await, Ok(None));
+        assert!(credentials.for_image("bad.example/a").await.expect_err("no base64").contains("bad.example"));
+        assert!(credentials.for_image("gone.example/a").await.expect_err("no program").contains("no-such-helper"));
+        assert_eq!(RegistryCredentials::default().for_image("redis").await, Ok(None));
     }
 
     #[tokio::test]
@@ -225,10 +225,10 @@ mod tests {
         // and the kernel runs no program that is open for writing.
         let write = [r#"printf %s "$1" > "$0" && chmod 755 "$0""#, &program.to_string_lossy(), script];
         assert!(std::process::Command::new("/bin/sh").arg("-c").args(write).status().expect("runs").success());
-        let known = ask(&program, "known.example").await.expect("answers").expect("has some");
+        let known = run_helper(&program, "known.example").await.expect("answers").expect("has some");
         assert_eq!((known.username.as_str(), known.password.as_str()), ("me", "s"));
-        assert_eq!(ask(&program, "none.example").await, Ok(None));
-        assert!(ask(&program, "x.example").await.expect_err("fails").contains("no idea of x.example"));
+        assert_eq!(run_helper(&program, "none.example").await, Ok(None));
+        assert!(run_helper(&program, "x.example").await.expect_err("fails").contains("no idea of x.example"));
     }
 
     #[tokio::test]
@@ -238,9 +238,12 @@ mod tests {
         let text = r#"{"auths": {"reg.example": {"username": "me"}, "empty.example": {}}, "credsStore": ""}"#;
         fs::write(&path, text).expect("writes");
         let credentials = RegistryCredentials { config: Some(path), helper: Some("no-such-helper".to_owned()) };
-        assert_eq!(credentials.of("reg.example/a").await.expect("reads").expect("has some").username, "me");
+        assert_eq!(credentials.for_image("reg.example/a").await.expect("reads").expect("has some").username, "me");
         for image in ["empty.example/a", "other.example/a"] {
-            assert!(credentials.of(image).await.expect_err("asks the helper").contains("no-such-helper"), "{image}");
+            assert!(
+                credentials.for_image(image).await.expect_err("asks the helper").contains("no-such-helper"),
+                "{image}"
+            );
         }
     }
 }

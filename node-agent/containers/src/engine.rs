@@ -1,8 +1,8 @@
 //! Requests to a container engine. The supervisor decides about their order.
 
-use crate::body::{body, update};
+use crate::create_body::{body, update};
 use crate::error::EngineError;
-use crate::raw::{self, Frames, PODMAN, upgrade};
+use crate::raw_http::{self, Frames, PODMAN, upgrade};
 use crate::spec::{ContainerSpec, LABEL_NODE, Limits};
 use crate::tar;
 use bollard::Docker;
@@ -20,10 +20,10 @@ use std::time::{Duration, Instant};
 use tokio::net::unix::OwnedWriteHalf;
 
 /// Timeout for any response; a busy engine may take seconds to create a container.
-pub(crate) const ANSWER_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-const ASK_AGAIN: Duration = Duration::from_millis(100);
-const SETTLE_WITHIN: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const EXIT_STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Largest file that is read from a container, such as `/etc/passwd`.
 const FILE_BYTES_MAX: usize = 4 << 20;
@@ -63,7 +63,7 @@ pub struct Status {
 
 /// A container found by its labels.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct ListedContainer {
     pub id: String,
     pub labels: BTreeMap<String, String>,
 }
@@ -71,18 +71,18 @@ pub struct Found {
 impl Engine {
     /// Connects to an engine and negotiates the API version.
     pub async fn open(socket: &Path) -> Result<Self, EngineError> {
-        let ((version, theirs), ours) = (raw::greet(socket).await?, bollard::API_DEFAULT_VERSION);
-        let spoken = if theirs < *ours { &theirs } else { ours };
-        let docker = Docker::connect_with_unix(&socket.to_string_lossy(), ANSWER_WITHIN.as_secs(), spoken);
+        let ((version, theirs), ours) = (raw_http::ping(socket).await?, bollard::API_DEFAULT_VERSION);
+        let negotiated = if theirs < *ours { &theirs } else { ours };
+        let docker = Docker::connect_with_unix(&socket.to_string_lossy(), REQUEST_TIMEOUT.as_secs(), negotiated);
         let docker = docker.map_err(EngineError::from_engine("be spoken to"))?;
         Ok(Self { docker, socket: socket.to_owned(), version })
     }
 
     /// Whether the engine creates cgroups itself, and therefore at any path. Others use systemd, which
     /// accepts only its own slices.
-    pub async fn makes_cgroups(&self) -> Result<bool, EngineError> {
-        let told = raw::get(&self.socket, "ask how it makes cgroups", "/info").await?;
-        Ok(told["CgroupDriver"] == "cgroupfs")
+    pub async fn uses_cgroupfs(&self) -> Result<bool, EngineError> {
+        let response = raw_http::get(&self.socket, "ask how it makes cgroups", "/info").await?;
+        Ok(response["CgroupDriver"] == "cgroupfs")
     }
 
     /// Creates a task's container. A leftover with the same name from an earlier attempt is removed first,
@@ -99,14 +99,14 @@ impl Engine {
 
     async fn try_create(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
         let options = CreateContainerOptionsBuilder::default().name(&spec.name).build();
-        let made = self.docker.create_container(Some(options), body(spec, self.version.name == PODMAN)).await;
-        made.map(|made| made.id).map_err(EngineError::from_engine("make the container"))
+        let created = self.docker.create_container(Some(options), body(spec, self.version.name == PODMAN)).await;
+        created.map(|created| created.id).map_err(EngineError::from_engine("make the container"))
     }
 
     async fn remove_own(&self, name: &str, node: Option<&String>) -> Result<(), EngineError> {
         let Some(found) = self.status(name).await? else { return Ok(()) };
         if node.is_none() || found.labels.get(LABEL_NODE) != node {
-            return Err(EngineError::Broken(format!(
+            return Err(EngineError::Other(format!(
                 "a container {name} that is not this node's is in the way; remove it"
             )));
         }
@@ -127,22 +127,22 @@ impl Engine {
 
     /// The container's state; `None` if it does not exist.
     pub async fn status(&self, id: &str) -> Result<Option<Status>, EngineError> {
-        let deadline = Instant::now() + SETTLE_WITHIN;
+        let deadline = Instant::now() + EXIT_STATUS_TIMEOUT;
         loop {
-            match self.look(id).await {
-                Err(error) if found_process_gone(&error) && Instant::now() < deadline => {
-                    tokio::time::sleep(ASK_AGAIN / 5).await;
+            match self.inspect(id).await {
+                Err(error) if is_process_gone(&error) && Instant::now() < deadline => {
+                    tokio::time::sleep(POLL_INTERVAL / 5).await;
                 }
                 other => return other,
             }
         }
     }
 
-    async fn look(&self, id: &str) -> Result<Option<Status>, EngineError> {
+    async fn inspect(&self, id: &str) -> Result<Option<Status>, EngineError> {
         match self.docker.inspect_container(id, None::<InspectContainerOptions>).await {
             Ok(found) => Ok(Some(status(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
-            Err(Error::JsonDataError { .. }) => match self.stopped(id).await {
+            Err(Error::JsonDataError { .. }) => match self.inspect_stopped(id).await {
                 Err(EngineError::Refused { status: 404, .. }) => Ok(None),
                 found => found.map(Some),
             },
@@ -152,10 +152,10 @@ impl Engine {
 
     /// Reads the state of a container that Podman calls `stopped`, which the client library does not know:
     /// the container has exited and its status is known, but it is not cleaned up yet.
-    async fn stopped(&self, id: &str) -> Result<Status, EngineError> {
-        let told = raw::get(&self.socket, "look at the container", &format!("/containers/{id}/json")).await?;
-        let state = &told["State"];
-        let labels = serde_json::from_value(told["Config"]["Labels"].clone()).unwrap_or_default();
+    async fn inspect_stopped(&self, id: &str) -> Result<Status, EngineError> {
+        let response = raw_http::get(&self.socket, "look at the container", &format!("/containers/{id}/json")).await?;
+        let state = &response["State"];
+        let labels = serde_json::from_value(response["Config"]["Labels"].clone()).unwrap_or_default();
         let exit_code = state["ExitCode"].as_i64().unwrap_or(-1);
         let exited = state["Status"] == "stopped" && exit_code >= 0;
         Ok(Status { id: id.to_owned(), exited, exit_code, labels, ..Status::default() })
@@ -170,28 +170,28 @@ impl Engine {
                 Some(Err(Error::DockerContainerWaitError { code, .. })) => Some(code),
                 _ => None,
             };
-            match self.settled(id).await? {
-                Some(status) if status.running => tokio::time::sleep(ASK_AGAIN).await,
+            match self.final_status(id).await? {
+                Some(status) if status.running => tokio::time::sleep(POLL_INTERVAL).await,
                 other => {
-                    let told = |status: Status| match code {
+                    let response = |status: Status| match code {
                         // The wait returned an exit code before the container's state has it. 0 is ignored, because
                         // Podman may return 0 or -1 before it knows.
                         Some(exit_code @ 1..) if !status.exited => Status { exit_code, ..status },
                         _ => status,
                     };
-                    return Ok(other.map(told));
+                    return Ok(other.map(response));
                 }
             }
         }
     }
 
     /// Waits for the final exit status: Podman reports the end of a container some time before it.
-    async fn settled(&self, id: &str) -> Result<Option<Status>, EngineError> {
-        let deadline = Instant::now() + SETTLE_WITHIN;
+    async fn final_status(&self, id: &str) -> Result<Option<Status>, EngineError> {
+        let deadline = Instant::now() + EXIT_STATUS_TIMEOUT;
         loop {
             match self.status(id).await? {
                 Some(status) if !status.running && !status.exited && Instant::now() < deadline => {
-                    tokio::time::sleep(ASK_AGAIN / 5).await;
+                    tokio::time::sleep(POLL_INTERVAL / 5).await;
                 }
                 other => return Ok(other),
             }
@@ -224,11 +224,11 @@ impl Engine {
             match removed.map_err(EngineError::from_engine("remove the container")) {
                 Err(EngineError::Refused { status: 404, .. }) => return Ok(()),
                 // Another removal is in progress. The name is taken until it has finished.
-                Err(EngineError::Refused { status: 409, .. }) => tokio::time::sleep(ASK_AGAIN).await,
+                Err(EngineError::Refused { status: 409, .. }) => tokio::time::sleep(POLL_INTERVAL).await,
                 other => return other,
             }
         }
-        Err(EngineError::Broken(format!("container {id} cannot be removed; look at the engine's log")))
+        Err(EngineError::Other(format!("container {id} cannot be removed; look at the engine's log")))
     }
 
     pub async fn has_volume(&self, name: &str) -> Result<bool, EngineError> {
@@ -239,24 +239,24 @@ impl Engine {
     }
 
     /// All containers of a node, running or not.
-    pub async fn list(&self, node: &str) -> Result<Vec<Found>, EngineError> {
+    pub async fn list(&self, node: &str) -> Result<Vec<ListedContainer>, EngineError> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_NODE}={node}")])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let found = self.docker.list_containers(Some(options)).await;
         let found = found.map_err(EngineError::from_engine("list its containers"))?;
-        Ok(found.into_iter().filter_map(found_of).collect())
+        Ok(found.into_iter().filter_map(listed_container).collect())
     }
 
     /// Bytes that a node's containers have written to their writable layers. Expensive: the engine sums up
     /// all files.
-    pub async fn written(&self, node: &str) -> Result<Vec<(Found, u64)>, EngineError> {
+    pub async fn writable_layer_sizes(&self, node: &str) -> Result<Vec<(ListedContainer, u64)>, EngineError> {
         let filters = HashMap::from([("label", vec![format!("{LABEL_NODE}={node}")])]);
         let options = ListContainersOptionsBuilder::default().size(true).filters(&filters).build();
         let found = self.docker.list_containers(Some(options)).await;
         let found = found.map_err(EngineError::from_engine("measure its containers"))?;
         let sized = found.into_iter().filter_map(|container| {
             let bytes = container.size_rw.and_then(|bytes| u64::try_from(bytes).ok())?;
-            Some((found_of(container)?, bytes))
+            Some((listed_container(container)?, bytes))
         });
         Ok(sized.collect())
     }
@@ -270,7 +270,7 @@ impl Engine {
             match part.map_err(EngineError::from_engine("copy a file out of the container")) {
                 Ok(part) if archive.len() + part.len() <= FILE_BYTES_MAX => archive.extend_from_slice(&part),
                 Ok(_) => {
-                    return Err(EngineError::Broken(format!("{path} in the image exceeds {FILE_BYTES_MAX} bytes")));
+                    return Err(EngineError::Other(format!("{path} in the image exceeds {FILE_BYTES_MAX} bytes")));
                 }
                 Err(EngineError::Refused { status: 404, .. }) => return Ok(None),
                 Err(error) => return Err(error),
@@ -281,13 +281,13 @@ impl Engine {
 }
 
 /// Whether Podman took a container for running and then missed its process in /proc, because it has just ended.
-fn found_process_gone(error: &EngineError) -> bool {
+fn is_process_gone(error: &EngineError) -> bool {
     matches!(error, EngineError::Refused { status: 500, message, .. }
         if message.contains("/proc/") && message.contains("no such"))
 }
 
-fn found_of(container: ContainerSummary) -> Option<Found> {
-    Some(Found { id: container.id?, labels: container.labels.unwrap_or_default().into_iter().collect() })
+fn listed_container(container: ContainerSummary) -> Option<ListedContainer> {
+    Some(ListedContainer { id: container.id?, labels: container.labels.unwrap_or_default().into_iter().collect() })
 }
 
 fn status(found: ContainerInspectResponse) -> Status {
@@ -315,7 +315,7 @@ mod tests {
     use tokio::net::UnixListener;
 
     /// Gives each connection's first request the next of these answers.
-    async fn play(listener: UnixListener, answers: [(&str, &str); 2]) {
+    async fn mock_engine(listener: UnixListener, answers: [(&str, &str); 2]) {
         for (status, body) in answers {
             let (mut client, _) = listener.accept().await.expect("a client");
             let _ = client.read(&mut [0; 4096]).await.expect("a request");
@@ -333,7 +333,7 @@ mod tests {
         let ended =
             r#"{"Id":"c","State":{"Status":"exited","Running":false,"ExitCode":3},"Config":{"StopSignal":"SIGINT"}}"#;
         let answers = [("500 Internal Server Error", gone), ("200 OK", ended)];
-        let engine = play(UnixListener::bind(&socket).expect("listens"), answers);
+        let engine = mock_engine(UnixListener::bind(&socket).expect("listens"), answers);
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), 5, bollard::API_DEFAULT_VERSION);
         let version = Version { name: PODMAN.into(), version: String::new() };
         let client = Engine { docker: docker.expect("a client"), socket, version };

@@ -14,9 +14,9 @@ pub enum EngineError {
         source: io::Error,
     },
     #[error("the container engine at {socket} does not answer; look at its log, or start it anew")]
-    Silent { socket: PathBuf },
+    Timeout { socket: PathBuf },
     #[error("the container engine went away when it was to {action}; start it anew, and look at its log")]
-    Gone {
+    Disconnected {
         action: &'static str,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
@@ -25,7 +25,7 @@ pub enum EngineError {
     #[error("the container engine refused to {action}: {message}")]
     Refused { action: &'static str, status: u16, message: String },
     #[error("cannot {action}")]
-    Talk {
+    InvalidResponse {
         action: &'static str,
         #[source]
         source: Box<bollard::errors::Error>,
@@ -41,13 +41,13 @@ pub enum EngineError {
     #[error("the sandbox of the allocation {problem}")]
     Sandbox { problem: String },
     #[error("{0}")]
-    Broken(String),
+    Other(String),
 }
 
 impl EngineError {
     /// Whether the engine could not be reached, as opposed to having refused the request.
-    pub fn is_absence(&self) -> bool {
-        matches!(self, EngineError::Unreachable { .. } | EngineError::Silent { .. } | EngineError::Gone { .. })
+    pub fn is_unavailable(&self) -> bool {
+        matches!(self, EngineError::Unreachable { .. } | EngineError::Timeout { .. } | EngineError::Disconnected { .. })
     }
 
     pub fn status(&self) -> Option<u16> {
@@ -64,17 +64,17 @@ impl EngineError {
                 Self::Refused { action, status: status_code, message }
             }
             Error::DockerStreamError { error } => Self::Refused { action, status: 500, message: error },
-            source @ Error::JsonDataError { .. } => Self::Talk { action, source: Box::new(source) },
-            source => Self::Gone { action, source: Box::new(source) },
+            source @ Error::JsonDataError { .. } => Self::InvalidResponse { action, source: Box::new(source) },
+            source => Self::Disconnected { action, source: Box::new(source) },
         }
     }
 
     /// Converts an error of the connection to the engine.
-    pub(crate) fn talk(action: &'static str) -> impl Fn(io::Error) -> Self {
+    pub(crate) fn connection(action: &'static str) -> impl Fn(io::Error) -> Self {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, NotFound, UnexpectedEof};
         move |source| match source.kind() {
             BrokenPipe | ConnectionRefused | ConnectionReset | NotFound | UnexpectedEof => {
-                Self::Gone { action, source: Box::new(source) }
+                Self::Disconnected { action, source: Box::new(source) }
             }
             _ => Self::Io { action, source },
         }

@@ -36,7 +36,7 @@ pub struct Image {
     /// Default user of its containers; empty for root.
     pub user: String,
     /// Why the image may be outdated, as a warning for the task history.
-    pub doubt: Option<String>,
+    pub warning: Option<String>,
 }
 
 /// Normalizes an image name: removes a URL scheme, and adds the tag `latest` if there is neither a tag
@@ -59,7 +59,7 @@ fn split(text: &str) -> (&str, &str) {
 }
 
 /// Whether the name may refer to a different image later, without a change of the job.
-fn moves(text: &str) -> bool {
+fn is_mutable_tag(text: &str) -> bool {
     split(text).1 == "latest"
 }
 
@@ -71,22 +71,22 @@ impl Engine {
         {
             return Ok(image);
         }
-        let before = Try::last(&spec.images, &spec.image);
+        let before = PullAttempt::last(&spec.images, &spec.image);
         let (_lock, waited_for) = match wait_for_others(spec).await {
-            Ok(lock) => (Some(lock), Try::since(&before, spec)),
+            Ok(lock) => (Some(lock), PullAttempt::since(&before, spec)),
             Err(error) => (None, Some(Err(error))),
         };
         let image = match (self.image(&spec.image).await?, waited_for) {
-            (Some(image), _) if !spec.pull.force && !moves(&spec.image) => image,
+            (Some(image), _) if !spec.pull.force && !is_mutable_tag(&spec.image) => image,
             (Some(image), Some(Ok(()))) => image,
-            (there, Some(Err(error))) => without_registry(spec, there, error)?,
-            (there, _) => self.fetch(spec, there).await?,
+            (local, Some(Err(error))) => fall_back_to_local(spec, local, error)?,
+            (local, _) => self.fetch(spec, local).await?,
         };
         touch(&spec.images, &spec.image);
         Ok(image)
     }
 
-    async fn fetch(&self, spec: &ContainerSpec, there: Option<Image>) -> Result<Image, EngineError> {
+    async fn fetch(&self, spec: &ContainerSpec, local: Option<Image>) -> Result<Image, EngineError> {
         let limit = Duration::from_millis(spec.pull.timeout_ms);
         let fetching = async {
             match &spec.pull.load {
@@ -96,17 +96,17 @@ impl Engine {
         };
         let fetched = tokio::time::timeout(limit, fetching).await.unwrap_or_else(|_| {
             let problem = format!("was not fetched within {limit:?}; raise image_pull_timeout or look at the registry");
-            Err(refused(&spec.image, &problem))
+            Err(image_error(&spec.image, &problem))
         });
-        Try::note(spec, &fetched).map_err(EngineError::io("note how fetching the image went"))?;
+        PullAttempt::record(spec, &fetched).map_err(EngineError::io("note how fetching the image went"))?;
         if let Err(error) = fetched {
-            return without_registry(spec, there, error);
+            return fall_back_to_local(spec, local, error);
         }
         let image = self.image(&spec.image).await?;
-        let image = image.ok_or_else(|| refused(&spec.image, "is not what was fetched; check its name"))?;
-        let new = news(&spec.image, there.as_ref(), &image);
-        let noted = new.into_iter().try_for_each(|name| record(&spec.images, name));
-        noted.map_err(EngineError::io("record the image"))?;
+        let image = image.ok_or_else(|| image_error(&spec.image, "is not what was fetched; check its name"))?;
+        let new = names_to_record(&spec.image, local.as_ref(), &image);
+        let recorded = new.into_iter().try_for_each(|name| record(&spec.images, name));
+        recorded.map_err(EngineError::io("record the image"))?;
         Ok(image)
     }
 
@@ -132,7 +132,10 @@ impl Engine {
         let options = CreateImageOptionsBuilder::default().from_image(repository).tag(tag).build();
         let steps = self.docker.create_image(Some(options), None, auth.map(credentials));
         finish(steps).await.map_err(|error| {
-            refused(name, &format!("cannot be fetched: {}; check its name, the registry and `auth`", explain(&error)))
+            image_error(
+                name,
+                &format!("cannot be fetched: {}; check its name, the registry and `auth`", explain(&error)),
+            )
         })
     }
 
@@ -194,7 +197,7 @@ pub async fn collect_images(
                 // The engine still has a use for it that we do not know of.
                 Err(EngineError::Refused { status: 409, .. }) => continue,
                 // Each further image would wait for as long.
-                Err(error) if error.is_absence() => return Err(error),
+                Err(error) if error.is_unavailable() => return Err(error),
                 removed => {
                     let is_gone = removed.is_ok();
                     tried.push((name, removed));
@@ -224,11 +227,11 @@ pub fn clear_locks(images: &Path, age: Duration) -> Result<(), EngineError> {
 
 /// Handles an unreachable registry: an existing image is used with a warning, unless the task insists
 /// on pulling.
-fn without_registry(spec: &ContainerSpec, there: Option<Image>, error: EngineError) -> Result<Image, EngineError> {
-    match there.filter(|_| !spec.pull.force) {
+fn fall_back_to_local(spec: &ContainerSpec, local: Option<Image>, error: EngineError) -> Result<Image, EngineError> {
+    match local.filter(|_| !spec.pull.force) {
         Some(image) => {
-            let doubt = Some(format!("the image that is there is used, however old: {error}"));
-            Ok(Image { doubt, ..image })
+            let warning = Some(format!("the image that is there is used, however old: {error}"));
+            Ok(Image { warning, ..image })
         }
         None => Err(error),
     }
@@ -237,7 +240,7 @@ fn without_registry(spec: &ContainerSpec, there: Option<Image>, error: EngineErr
 /// Result of the last attempt to pull an image. Tasks that waited for it use its result. Otherwise they
 /// would all try an unreachable registry one after the other, each until its timeout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Try {
+struct PullAttempt {
     /// Number of the attempt.
     number: u64,
     /// Identifies the credentials or the file that were used; another source may succeed.
@@ -245,7 +248,7 @@ struct Try {
     problem: String,
 }
 
-impl Try {
+impl PullAttempt {
     fn last(images: &Path, name: &str) -> Self {
         let text = fs::read_to_string(lock_path(images, name)).unwrap_or_default();
         let mut lines = text.splitn(3, '\n').map(str::to_owned);
@@ -257,11 +260,11 @@ impl Try {
     fn since(before: &Self, spec: &ContainerSpec) -> Option<Result<(), EngineError>> {
         let last = Self::last(&spec.images, &spec.image);
         let is_ours = last.number != before.number && last.source == source(&spec.pull);
-        is_ours.then(|| if last.problem.is_empty() { Ok(()) } else { Err(refused(&spec.image, &last.problem)) })
+        is_ours.then(|| if last.problem.is_empty() { Ok(()) } else { Err(image_error(&spec.image, &last.problem)) })
     }
 
     /// Records a result; the caller must hold the lock.
-    fn note(spec: &ContainerSpec, outcome: &Result<(), EngineError>) -> io::Result<()> {
+    fn record(spec: &ContainerSpec, outcome: &Result<(), EngineError>) -> io::Result<()> {
         let number = Self::last(&spec.images, &spec.image).number.wrapping_add(1);
         let problem = match outcome {
             Ok(()) => "",
@@ -283,13 +286,13 @@ async fn wait_for_others(spec: &ContainerSpec) -> Result<Lock, EngineError> {
     let locked = tokio::time::timeout(limit, Lock::wait(&spec.images, &spec.image)).await;
     locked.unwrap_or_else(|_| {
         let problem = format!("is still being fetched for another task after {limit:?}; look at the registry");
-        Err(refused(&spec.image, &problem))
+        Err(image_error(&spec.image, &problem))
     })
 }
 
 /// Names under which to record what a pull has added. The image's id is recorded as well, because it is
 /// all that is left when the tag moves on.
-fn news<'a>(name: &'a str, before: Option<&Image>, now: &'a Image) -> Vec<&'a str> {
+fn names_to_record<'a>(name: &'a str, before: Option<&Image>, now: &'a Image) -> Vec<&'a str> {
     let is_other = before.is_none_or(|before| before.id != now.id);
     let by_id = (is_other && !name.contains('@')).then_some(now.id.as_str());
     before.is_none().then_some(name).into_iter().chain(by_id).collect()
@@ -302,18 +305,18 @@ fn is_id(name: &str) -> bool {
 fn image(found: ImageInspect) -> Image {
     let user = found.config.and_then(|config| config.user).unwrap_or_default();
     let is_tagged = found.repo_tags.is_some_and(|tags| !tags.is_empty());
-    Image { id: found.id.unwrap_or_default(), is_tagged, user, doubt: None }
+    Image { id: found.id.unwrap_or_default(), is_tagged, user, warning: None }
 }
 
 fn credentials(auth: &Auth) -> DockerCredentials {
-    let given = |text: &String| (!text.is_empty()).then(|| text.clone());
+    let non_empty = |text: &String| (!text.is_empty()).then(|| text.clone());
     DockerCredentials {
-        username: given(&auth.username),
-        password: given(&auth.password),
-        email: given(&auth.email),
-        serveraddress: given(&auth.server),
-        identitytoken: given(&auth.identity_token),
-        registrytoken: given(&auth.registry_token),
+        username: non_empty(&auth.username),
+        password: non_empty(&auth.password),
+        email: non_empty(&auth.email),
+        serveraddress: non_empty(&auth.server),
+        identitytoken: non_empty(&auth.identity_token),
+        registrytoken: non_empty(&auth.registry_token),
         ..DockerCredentials::default()
     }
 }
@@ -335,7 +338,7 @@ fn explain(error: &bollard::errors::Error) -> String {
     }
 }
 
-fn refused(image: &str, problem: &str) -> EngineError {
+fn image_error(image: &str, problem: &str) -> EngineError {
     EngineError::Image { image: image.to_owned(), problem: problem.to_owned() }
 }
 
@@ -347,7 +350,7 @@ fn file_stream(
 ) -> io::Result<impl Stream<Item = io::Result<Bytes>> + Send + 'static> {
     use std::io::Read;
     let mut file = File::open(path)?;
-    let pieces = std::iter::from_fn(move || {
+    let chunks = std::iter::from_fn(move || {
         let mut buffer = vec![0; 256 << 10];
         match file.read(&mut buffer) {
             Ok(0) => None,
@@ -358,8 +361,8 @@ fn file_stream(
             Err(error) => Some(Err(error)),
         }
     });
-    let all = std::iter::once(Ok(Bytes::from(before))).chain(pieces).chain(std::iter::once(Ok(Bytes::from(after))));
-    Ok(futures::stream::iter(all.filter(|piece| !matches!(piece, Ok(bytes) if bytes.is_empty()))))
+    let all = std::iter::once(Ok(Bytes::from(before))).chain(chunks).chain(std::iter::once(Ok(Bytes::from(after))));
+    Ok(futures::stream::iter(all.filter(|chunk| !matches!(chunk, Ok(bytes) if bytes.is_empty()))))
 }
 
 /// Lock for pulling or removing an image. The kernel releases it when the process ends.
@@ -395,11 +398,11 @@ impl Lock {
 
 fn is_at(file: &File, path: &Path) -> io::Result<bool> {
     let own = file.metadata()?;
-    Ok(fs::metadata(path).is_ok_and(|there| (there.dev(), there.ino()) == (own.dev(), own.ino())))
+    Ok(fs::metadata(path).is_ok_and(|local| (local.dev(), local.ino()) == (own.dev(), own.ino())))
 }
 
 /// Encodes an image name as a unique file name. Engines accept no names that would be too long.
-fn safe(name: &str) -> String {
+fn file_name(name: &str) -> String {
     const LENGTH_MAX: usize = 240;
     let plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
     let mut file = String::new();
@@ -414,11 +417,11 @@ fn safe(name: &str) -> String {
 }
 
 fn lock_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(safe(name) + ".lock")
+    dir.join(file_name(name) + ".lock")
 }
 
 fn record_path(dir: &Path, name: &str) -> PathBuf {
-    dir.join(safe(name) + ".image")
+    dir.join(file_name(name) + ".image")
 }
 
 /// Records an image that this node has pulled, so that it is removed when it has been unused for long.
@@ -449,7 +452,7 @@ fn is_older(path: &Path, age: Duration) -> bool {
 
 impl Engine {
     /// Records that a task with this image has just ended.
-    pub fn note_use(&self, spec: &ContainerSpec) {
+    pub fn record_use(&self, spec: &ContainerSpec) {
         touch(&spec.images, &spec.image);
     }
 }
@@ -470,15 +473,20 @@ mod tests {
         ] {
             assert_eq!(image_name(text), expect);
         }
-        assert!(moves("redis") && moves("a/b:latest") && !moves("a:1") && !moves("a@sha256:00"));
+        assert!(
+            is_mutable_tag("redis")
+                && is_mutable_tag("a/b:latest")
+                && !is_mutable_tag("a:1")
+                && !is_mutable_tag("a@sha256:00")
+        );
     }
 
     #[test]
     fn file_names_of_images_differ_and_stay_in_their_directory() {
-        assert_eq!(safe("a/b:1"), "a_2f_b_3a_1");
-        assert_ne!(safe("a/b"), safe("a_b"));
-        assert!(!safe("../../etc/passwd").contains('/'));
-        assert!(safe(&"x/".repeat(500)).len() < 250);
+        assert_eq!(file_name("a/b:1"), "a_2f_b_3a_1");
+        assert_ne!(file_name("a/b"), file_name("a_b"));
+        assert!(!file_name("../../etc/passwd").contains('/'));
+        assert!(file_name(&"x/".repeat(500)).len() < 250);
     }
 
     #[test]
@@ -496,10 +504,10 @@ mod tests {
     fn what_a_moving_tag_leaves_behind_is_known_by_its_id() {
         let image = |id: &str| Image { id: format!("sha256:{id}"), ..Image::default() };
         let (old, new) = (image("1"), image("2"));
-        assert_eq!(news("a:latest", None, &old), ["a:latest", "sha256:1"]);
-        assert_eq!(news("a:latest", Some(&old), &new), ["sha256:2"]);
-        assert!(news("a:latest", Some(&new), &new).is_empty());
-        assert_eq!(news("a@sha256:9", None, &old), ["a@sha256:9"], "which never moves");
+        assert_eq!(names_to_record("a:latest", None, &old), ["a:latest", "sha256:1"]);
+        assert_eq!(names_to_record("a:latest", Some(&old), &new), ["sha256:2"]);
+        assert!(names_to_record("a:latest", Some(&new), &new).is_empty());
+        assert_eq!(names_to_record("a@sha256:9", None, &old), ["a@sha256:9"], "which never moves");
     }
 
     /// With a paused clock, time advances as soon as all tasks are idle.
@@ -509,8 +517,8 @@ mod tests {
         let pull = Pull { timeout_ms: 300_000, ..Pull::default() };
         let spec = ContainerSpec { image: "a:1".into(), images: dir.path().into(), pull, ..ContainerSpec::default() };
         let _held = Lock::wait(dir.path(), "a:1").await.expect("locks");
-        let refusal = wait_for_others(&spec).await.map(drop).expect_err("it is held").to_string();
-        assert!(refusal.contains("a:1") && refusal.contains("another task"), "{refusal}");
+        let error = wait_for_others(&spec).await.map(drop).expect_err("it is held").to_string();
+        assert!(error.contains("a:1") && error.contains("another task"), "{error}");
     }
 
     #[test]
@@ -522,22 +530,22 @@ mod tests {
             ContainerSpec { image: "a:latest".into(), images: dir.path().into(), pull, ..ContainerSpec::default() }
         };
         let plain = spec(None, false);
-        let before = Try::last(dir.path(), "a:latest");
-        assert!(Try::since(&before, &plain).is_none(), "nobody tried");
-        Try::note(&plain, &Err(refused("a:latest", "cannot be fetched:\nno route"))).expect("notes");
-        let error = || Try::since(&before, &plain).expect("a try").expect_err("that failed");
+        let before = PullAttempt::last(dir.path(), "a:latest");
+        assert!(PullAttempt::since(&before, &plain).is_none(), "nobody tried");
+        PullAttempt::record(&plain, &Err(image_error("a:latest", "cannot be fetched:\nno route"))).expect("notes");
+        let error = || PullAttempt::since(&before, &plain).expect("a try").expect_err("that failed");
         assert!(error().to_string().contains("no route"), "{}", error());
-        assert!(Try::since(&before, &spec(Some("me"), false)).is_none(), "the registry may know me");
-        assert!(Try::since(&Try::last(dir.path(), "a:latest"), &plain).is_none(), "that was before");
-        let there = Some(Image { id: "sha256:1".into(), ..Image::default() });
-        let used = without_registry(&plain, there.clone(), error()).expect("is there");
-        assert!(used.doubt.is_some_and(|doubt| doubt.contains("no route")));
+        assert!(PullAttempt::since(&before, &spec(Some("me"), false)).is_none(), "the registry may know me");
+        assert!(PullAttempt::since(&PullAttempt::last(dir.path(), "a:latest"), &plain).is_none(), "that was before");
+        let local = Some(Image { id: "sha256:1".into(), ..Image::default() });
+        let used = fall_back_to_local(&plain, local.clone(), error()).expect("is there");
+        assert!(used.warning.is_some_and(|warning| warning.contains("no route")));
         assert!(
-            without_registry(&spec(None, true), there, error()).is_err()
-                && without_registry(&plain, None, error()).is_err()
+            fall_back_to_local(&spec(None, true), local, error()).is_err()
+                && fall_back_to_local(&plain, None, error()).is_err()
         );
-        Try::note(&plain, &Ok(())).expect("notes");
-        assert!(Try::since(&before, &plain).is_some_and(|outcome| outcome.is_ok()));
+        PullAttempt::record(&plain, &Ok(())).expect("notes");
+        assert!(PullAttempt::since(&before, &plain).is_some_and(|outcome| outcome.is_ok()));
     }
 
     #[tokio::test]

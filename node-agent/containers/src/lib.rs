@@ -11,22 +11,22 @@
 //!
 //! Containers, sandboxes and images are labelled or recorded, so that foreign ones are never touched.
 
-mod body;
+mod create_body;
 mod credentials;
 mod engine;
 mod error;
 mod exec;
 mod image;
-mod raw;
+mod raw_http;
 mod sandbox;
 mod spec;
 mod tar;
 
 pub use credentials::RegistryCredentials;
-pub use engine::{Engine, Found, Status, Version};
+pub use engine::{Engine, ListedContainer, Status, Version};
 pub use error::EngineError;
-pub use exec::{ExecSession, ExecWanted};
+pub use exec::{ExecOptions, ExecSession};
 pub use image::{clear_locks, collect_images, image_name};
-pub use raw::{Chunk, Frames, Output};
+pub use raw_http::{Chunk, Frames, Output};
 pub use sandbox::{SandboxSpec, sandbox_name};
 pub use spec::*;

@@ -8,7 +8,7 @@
 use crate::engine::Engine;
 use crate::error::EngineError;
 use crate::image::{Lock, record};
-use crate::raw;
+use crate::raw_http;
 use crate::spec::{ContainerSpec, LABEL_ALLOC, LABEL_KIND, LABEL_NODE, Limits, Mount, MountKind, Network};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 
 const REPOSITORY: &str = "meshctl-sandbox";
 const NETNS: &str = "/netns";
-const STAND_WITHIN: Duration = Duration::from_secs(15);
+const READY_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(2);
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,25 +40,25 @@ pub fn sandbox_name(alloc: &str) -> String {
 
 impl Engine {
     /// Ensures that a sandbox is in the allocation's namespace. Several tasks may call this concurrently.
-    pub async fn ensure_sandbox(&self, wanted: &SandboxSpec, images: &Path) -> Result<(), EngineError> {
-        if self.stands(wanted).await? {
+    pub async fn ensure_sandbox(&self, sandbox: &SandboxSpec, images: &Path) -> Result<(), EngineError> {
+        if self.is_sandbox_ready(sandbox).await? {
             return Ok(());
         }
-        let _lock = Lock::wait(images, &wanted.name).await?;
-        if self.stands(wanted).await? {
+        let _lock = Lock::wait(images, &sandbox.name).await?;
+        if self.is_sandbox_ready(sandbox).await? {
             return Ok(());
         }
         let image = self.sandbox_image(images).await?;
         // An existing sandbox that is not in the namespace belongs to an earlier one and is replaced.
-        let id = self.create(&container(wanted, image, images)).await?;
+        let id = self.create(&container(sandbox, image, images)).await?;
         self.start(&id).await?;
-        self.await_standing(wanted).await
+        self.await_sandbox(sandbox).await
     }
 
-    async fn await_standing(&self, wanted: &SandboxSpec) -> Result<(), EngineError> {
-        let deadline = Instant::now() + STAND_WITHIN;
-        while !self.stands(wanted).await? {
-            let status = self.status(&wanted.name).await?.unwrap_or_default();
+    async fn await_sandbox(&self, sandbox: &SandboxSpec) -> Result<(), EngineError> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        while !self.is_sandbox_ready(sandbox).await? {
+            let status = self.status(&sandbox.name).await?.unwrap_or_default();
             if !status.running || Instant::now() > deadline {
                 let problem = match status.exit_code {
                     _ if status.running => "does not enter the allocation's network".to_owned(),
@@ -73,17 +73,17 @@ impl Engine {
         Ok(())
     }
 
-    async fn stands(&self, wanted: &SandboxSpec) -> Result<bool, EngineError> {
-        let Some(status) = self.status(&wanted.name).await?.filter(|status| status.running) else { return Ok(false) };
+    async fn is_sandbox_ready(&self, sandbox: &SandboxSpec) -> Result<bool, EngineError> {
+        let Some(status) = self.status(&sandbox.name).await?.filter(|status| status.running) else { return Ok(false) };
         let netns =
-            fs::metadata(&wanted.netns).map_err(EngineError::io("look at the allocation's network namespace"))?;
+            fs::metadata(&sandbox.netns).map_err(EngineError::io("look at the allocation's network namespace"))?;
         let own = fs::metadata(format!("/proc/{}/ns/net", status.pid));
         Ok(own.is_ok_and(|own| (own.dev(), own.ino()) == (netns.dev(), netns.ino())))
     }
 
     /// Removes the images of all sandboxes, unless another node on this machine uses them.
     pub async fn remove_sandbox_images(&self) -> Result<(), EngineError> {
-        let images = raw::get(&self.socket, "list its images", "/images/json").await?;
+        let images = raw_http::get(&self.socket, "list its images", "/images/json").await?;
         let tags = images.as_array().into_iter().flatten().flat_map(|image| image["RepoTags"].as_array()).flatten();
         // Podman puts its own host before the name.
         let is_sandbox = |tag: &&str| tag.trim_start_matches("localhost/").split(':').next() == Some(REPOSITORY);
@@ -131,19 +131,19 @@ fn library_mounts() -> Vec<Mount> {
     ["/lib", "/lib64", "/usr/lib", "/usr/lib64"].into_iter().filter_map(mount).collect()
 }
 
-fn container(wanted: &SandboxSpec, image: String, images: &Path) -> ContainerSpec {
-    let labels = [(LABEL_NODE, &wanted.node), (LABEL_ALLOC, &wanted.alloc)];
+fn container(sandbox: &SandboxSpec, image: String, images: &Path) -> ContainerSpec {
+    let labels = [(LABEL_NODE, &sandbox.node), (LABEL_ALLOC, &sandbox.alloc)];
     let mut labels: BTreeMap<_, _> = labels.map(|(key, value)| (key.to_owned(), value.clone())).into();
     labels.insert(LABEL_KIND.to_owned(), "sandbox".to_owned());
-    let netns = MountKind::Bind { source: wanted.netns.clone(), propagation: None };
+    let netns = MountKind::Bind { source: sandbox.netns.clone(), propagation: None };
     ContainerSpec {
-        name: wanted.name.clone(),
+        name: sandbox.name.clone(),
         image,
         images: images.to_owned(),
         entrypoint: vec!["/meshctl".to_owned()],
         command: vec!["task-init".to_owned(), "hold".to_owned()],
         user: Some("0:0".to_owned()),
-        hostname: Some(wanted.hostname.clone()),
+        hostname: Some(sandbox.hostname.clone()),
         labels,
         network: Network::None,
         mounts: [Mount { kind: netns, target: NETNS.to_owned(), read_only: true }]

@@ -6,7 +6,7 @@
 
 use crate::routes::BackendState;
 use crate::tags;
-use model::{AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, mesh_address};
+use model::{AllocId, ConnectionPolicy, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, overlay_address};
 use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,7 +92,7 @@ pub fn peers(service: &RoutedService, nodes: &[Arc<RoutedNode>], own: SocketAddr
 }
 
 /// The part of its busy connections that an instance should give up now. `None` if the load is balanced well enough.
-pub fn part_to_close(own: Load, peers: &[Load]) -> Option<f64> {
+pub fn fraction_to_close(own: Load, peers: &[Load]) -> Option<f64> {
     let all = || peers.iter().chain([&own]);
     let requests: f64 = all().map(|load| load.requests as f64).sum();
     let weights: f64 = all().map(|load| f64::from(load.weight)).sum();
@@ -100,16 +100,16 @@ pub fn part_to_close(own: Load, peers: &[Load]) -> Option<f64> {
     let noise = |load: &Load| DEVIATIONS * share(load).sqrt();
     let excess = |load: &Load| load.requests as f64 - share(load);
     let is_starved = |load: &Load| (load.requests as f64) < STARVED * share(load) && -excess(load) > noise(load);
-    let is_above = |part: f64| own.requests as f64 > part * share(&own);
+    let is_above = |fraction: f64| own.requests as f64 > fraction * share(&own);
     let is_overloaded = is_above(OVERLOADED) && excess(&own) > noise(&own);
-    let has_to_give = is_overloaded || is_above(COMFORTABLE) && peers.iter().any(is_starved);
-    (has_to_give && !peers.is_empty()).then(|| excess(&own) / own.requests as f64)
+    let must_shed = is_overloaded || is_above(COMFORTABLE) && peers.iter().any(is_starved);
+    (must_shed && !peers.is_empty()).then(|| excess(&own) / own.requests as f64)
 }
 
 fn peer(instance: &Instance, nodes: &[Arc<RoutedNode>]) -> Option<Peer> {
     let address = managed_address(instance)?;
     let node = node_of(instance, nodes).filter(|node| node.status.is_reachable())?;
-    Some(Peer { node: mesh_address(&node.blocks)?, address, weight: instance.weight })
+    Some(Peer { node: overlay_address(&node.blocks)?, address, weight: instance.weight })
 }
 
 fn managed_address(instance: &Instance) -> Option<SocketAddrV4> {
@@ -119,7 +119,7 @@ fn managed_address(instance: &Instance) -> Option<SocketAddrV4> {
 /// `None` for an instance whose packets no node sees.
 fn address_of(instance: &Instance) -> Option<SocketAddrV4> {
     let IpAddr::V4(address) = instance.address else { return None };
-    (instance.network != InstanceNetwork::Outside && instance.port != 0)
+    (instance.network != InstanceNetwork::External && instance.port != 0)
         .then_some(SocketAddrV4::new(address, instance.port))
 }
 
@@ -128,7 +128,7 @@ fn node_of<'a>(instance: &Instance, nodes: &'a [Arc<RoutedNode>]) -> Option<&'a 
 }
 
 fn route_tags(instance: &Instance) -> impl Iterator<Item = &String> {
-    instance.tags.iter().filter(|tag| ingress::tag::Tag::parse(tag).is_some())
+    instance.tags.iter().filter(|tag| route_tags::tag::Tag::parse(tag).is_some())
 }
 
 #[cfg(test)]
@@ -159,7 +159,7 @@ mod tests {
             draining: false,
             modified_at_index: Index(1),
             steering: Steering::default(),
-            told_at: None,
+            advertised_addr: None,
             connect_port: None,
         }
     }
@@ -220,12 +220,12 @@ mod tests {
     #[test]
     fn balanced_light_or_weighted_load_moves_nothing() {
         let own = |requests, weight| Load { requests, weight };
-        assert_eq!(part_to_close(own(1200, 1), &loads(&[900, 900])), None);
-        assert_eq!(part_to_close(own(4, 1), &loads(&[1, 1])), None, "health checks and a few requests");
-        assert_eq!(part_to_close(own(3000, 3), &loads(&[1000])), None);
-        assert_eq!(part_to_close(own(1000, 1), &[]), None);
-        assert_eq!(part_to_close(own(900, 1), &loads(&[2000, 0])), None, "it is another instance's turn");
-        assert_eq!(part_to_close(own(1000, 1), &loads(&[0])), Some(0.5));
+        assert_eq!(fraction_to_close(own(1200, 1), &loads(&[900, 900])), None);
+        assert_eq!(fraction_to_close(own(4, 1), &loads(&[1, 1])), None, "health checks and a few requests");
+        assert_eq!(fraction_to_close(own(3000, 3), &loads(&[1000])), None);
+        assert_eq!(fraction_to_close(own(1000, 1), &[]), None);
+        assert_eq!(fraction_to_close(own(900, 1), &loads(&[2000, 0])), None, "it is another instance's turn");
+        assert_eq!(fraction_to_close(own(1000, 1), &loads(&[0])), Some(0.5));
     }
 
     /// 28 rounds are less than a minute.
@@ -234,20 +234,21 @@ mod tests {
         for (connections, seed) in
             [12, 24, 50, 200].into_iter().flat_map(|count| (0..200).map(move |seed| (count, seed)))
         {
-            let (mut held, mut random): ([u64; 6], u64) = ([connections / 2, connections / 2, 0, 0, 0, 0], seed);
+            let (mut open, mut random): ([u64; 6], u64) = ([connections / 2, connections / 2, 0, 0, 0, 0], seed);
             for _ in 0..28 {
-                let round = loads(&held.map(|held| held * 2000 / connections));
+                let round = loads(&open.map(|open| open * 2000 / connections));
                 for own in 0..6 {
                     let peers: Vec<Load> = (0..6).filter(|other| *other != own).map(|other| round[other]).collect();
-                    let closed = part_to_close(round[own], &peers).map_or(0.0, |part| (part * held[own] as f64).ceil());
-                    held[own] -= closed as u64;
+                    let closed = fraction_to_close(round[own], &peers)
+                        .map_or(0.0, |fraction| (fraction * open[own] as f64).ceil());
+                    open[own] -= closed as u64;
                     for _ in 0..closed as u64 {
                         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                        held[(random >> 33) as usize % 6] += 1;
+                        open[(random >> 33) as usize % 6] += 1;
                     }
                 }
             }
-            assert!(held.iter().all(|held| held * 12 >= connections), "seed {seed}: {held:?}");
+            assert!(open.iter().all(|open| open * 12 >= connections), "seed {seed}: {open:?}");
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::intentions::{Verdicts, Workloads};
 use crate::tags::Proto;
-use abi::{Attempt, Backend, Be32, Endpoint, Ip6, Node, Policy, RingHead, Source, Uplink, VipKey, VipValue};
+use abi::{Backend, Be32, Endpoint, IntentionKey, Ip6, Node, Policy, RingHead, Source, Uplink, VipKey, VipValue};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddrV4};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ pub struct MapImage {
     pub rings: BTreeMap<u32, Ring>,
     pub backends: BTreeMap<u32, Backend>,
     /// IPv6 addresses of backends outside the mesh, by the IPv4 addresses that stand for them.
-    pub outsiders: BTreeMap<Be32, Ip6>,
+    pub external_ipv6: BTreeMap<Be32, Ip6>,
     pub nodes: BTreeMap<u32, Node>,
     pub node_by_addr: BTreeMap<Be32, u32>,
     pub blocks: BTreeMap<Be32, u32>,
@@ -39,7 +39,7 @@ pub struct MapImage {
 
 impl MapImage {
     /// All tables, with the number of used entries and the capacity.
-    pub fn fill(&self) -> [(&'static str, u32, u32); 11] {
+    pub fn usage(&self) -> [(&'static str, u32, u32); 11] {
         use abi::maps as max;
         let slots = self.rings.values().map(|ring| ring.slots.len()).sum();
         let entries = |table, used: usize, capacity| (table, u32::try_from(used).unwrap_or(u32::MAX), capacity);
@@ -49,7 +49,7 @@ impl MapImage {
             entries("rings", self.rings.len(), max::RING_HEADS_MAX),
             entries("ring_slots", slots, max::RING_SLOTS_MAX),
             entries("backends", self.backends.len(), max::BACKENDS_MAX),
-            entries("outside_addresses", self.outsiders.len(), max::OUTSIDERS_MAX),
+            entries("outside_addresses", self.external_ipv6.len(), max::EXTERNAL_BACKENDS_MAX),
             entries("nodes", self.nodes.len(), max::NODES_MAX),
             entries("blocks", self.blocks.len(), max::BLOCKS_MAX),
             entries("endpoints", self.endpoints.len(), max::ENDPOINTS_MAX),
@@ -59,8 +59,8 @@ impl MapImage {
     }
 
     /// Addresses of backends that are gone but keep their ids for a while.
-    pub fn backends_gone(&self) -> impl Iterator<Item = (Proto, SocketAddrV4)> + '_ {
-        self.backends.values().filter(|backend| is_down(backend)).map(end_of)
+    pub fn removed_backends(&self) -> impl Iterator<Item = (Proto, SocketAddrV4)> + '_ {
+        self.backends.values().filter(|backend| is_down(backend)).map(address_of)
     }
 
     /// The frontend whose ring new flows of an address family follow. `None` if none of its backends accepts them.
@@ -77,26 +77,28 @@ impl MapImage {
 
 impl MapImage {
     /// The IPv4 address by which the tables know a dialled address. `None`: it is nobody's here.
-    pub fn known_by(&self, address: IpAddr) -> Option<Be32> {
+    pub fn map_key(&self, address: IpAddr) -> Option<Be32> {
         match address {
             IpAddr::V4(address) => Some(address.into()),
-            IpAddr::V6(address) => self.uplink.dialled(address.into(), |stand_in| self.edges.get(&stand_in).copied()),
+            IpAddr::V6(address) => {
+                self.uplink.to_ipv4_key(address.into(), |surrogate| self.edges.get(&surrogate).copied())
+            }
         }
     }
 
     /// Replaces the entries of `old` by those of `new`, except for the uplink and its addresses.
     pub(crate) fn replace(&mut self, old: &Self, new: Self) {
-        exchange(&mut self.vips, &old.vips, new.vips);
-        exchange(&mut self.policies, &old.policies, new.policies);
-        exchange(&mut self.rings, &old.rings, new.rings);
-        exchange(&mut self.backends, &old.backends, new.backends);
-        exchange(&mut self.outsiders, &old.outsiders, new.outsiders);
-        exchange(&mut self.nodes, &old.nodes, new.nodes);
-        exchange(&mut self.node_by_addr, &old.node_by_addr, new.node_by_addr);
-        exchange(&mut self.blocks, &old.blocks, new.blocks);
-        exchange(&mut self.endpoints, &old.endpoints, new.endpoints);
-        exchange(&mut self.workloads, &old.workloads, new.workloads);
-        exchange(&mut self.intentions, &old.intentions, new.intentions);
+        replace_entries(&mut self.vips, &old.vips, new.vips);
+        replace_entries(&mut self.policies, &old.policies, new.policies);
+        replace_entries(&mut self.rings, &old.rings, new.rings);
+        replace_entries(&mut self.backends, &old.backends, new.backends);
+        replace_entries(&mut self.external_ipv6, &old.external_ipv6, new.external_ipv6);
+        replace_entries(&mut self.nodes, &old.nodes, new.nodes);
+        replace_entries(&mut self.node_by_addr, &old.node_by_addr, new.node_by_addr);
+        replace_entries(&mut self.blocks, &old.blocks, new.blocks);
+        replace_entries(&mut self.endpoints, &old.endpoints, new.endpoints);
+        replace_entries(&mut self.workloads, &old.workloads, new.workloads);
+        replace_entries(&mut self.intentions, &old.intentions, new.intentions);
         for source in &old.sources {
             self.sources.remove(source);
         }
@@ -104,9 +106,9 @@ impl MapImage {
     }
 }
 
-fn exchange<K: Ord, V>(held: &mut BTreeMap<K, V>, old: &BTreeMap<K, V>, new: BTreeMap<K, V>) {
-    old.keys().for_each(|key| drop(held.remove(key)));
-    held.extend(new);
+fn replace_entries<K: Ord, V>(current: &mut BTreeMap<K, V>, old: &BTreeMap<K, V>, new: BTreeMap<K, V>) {
+    old.keys().for_each(|key| drop(current.remove(key)));
+    current.extend(new);
 }
 
 /// A published ring: its head, and the backend ids in its slab (`head.size()` of them).
@@ -128,8 +130,8 @@ pub enum Write {
     SetUplink(Uplink),
     SetEdge(Be32, Ip6),
     RemoveEdge(Be32),
-    SetOutsider(Be32, Ip6),
-    RemoveOutsider(Be32),
+    SetExternalIpv6(Be32, Ip6),
+    RemoveExternalIpv6(Be32),
     SetEndpoint(Be32, Endpoint),
     RemoveEndpoint(Be32),
     /// An all-zero value clears the entry.
@@ -156,17 +158,17 @@ pub enum Write {
     RemoveSource(Source, u8),
     SetWorkload(Be32, u8, u32),
     RemoveWorkload(Be32, u8),
-    SetIntention(Attempt, u8, bool),
-    RemoveIntention(Attempt, u8),
+    SetIntention(IntentionKey, u8, bool),
+    RemoveIntention(IntentionKey, u8),
     SetVip(VipKey, VipValue),
     RemoveVip(VipKey),
 }
 
 impl MapDelta {
     /// Addresses of backends that these writes mark as down.
-    pub fn backends_gone(&self) -> impl Iterator<Item = (Proto, SocketAddrV4)> + '_ {
+    pub fn removed_backends(&self) -> impl Iterator<Item = (Proto, SocketAddrV4)> + '_ {
         self.writes.iter().filter_map(|write| match write {
-            Write::SetBackend(_, backend) if is_down(backend) => Some(end_of(backend)),
+            Write::SetBackend(_, backend) if is_down(backend) => Some(address_of(backend)),
             _ => None,
         })
     }
@@ -203,27 +205,27 @@ pub fn diff(present: &MapImage, wanted: &MapImage) -> MapDelta {
 /// First what is said of single identities, then who has them, then what is said of all others: so nobody is refused or
 /// let in meanwhile.
 fn set_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
-    let judged = changed(&present.intentions, &wanted.intentions);
-    let judged = judged.map(|((attempt, len), allowed)| Write::SetIntention(*attempt, *len, *allowed));
-    let (single, others): (Vec<_>, Vec<_>) =
-        judged.partition(|write| matches!(write, Write::SetIntention(_, len, _) if u32::from(*len) == Attempt::BITS));
-    let known = changed(&present.workloads, &wanted.workloads);
-    let known = known.map(|((addr, len), identity)| Write::SetWorkload(*addr, *len, *identity));
+    let verdicts = changed(&present.intentions, &wanted.intentions);
+    let verdicts = verdicts.map(|((attempt, len), allowed)| Write::SetIntention(*attempt, *len, *allowed));
+    let (single, others): (Vec<_>, Vec<_>) = verdicts
+        .partition(|write| matches!(write, Write::SetIntention(_, len, _) if u32::from(*len) == IntentionKey::BITS));
+    let identities = changed(&present.workloads, &wanted.workloads);
+    let identities = identities.map(|((addr, len), identity)| Write::SetWorkload(*addr, *len, *identity));
     let (addresses, blocks): (Vec<_>, Vec<_>) =
-        known.partition(|write| matches!(write, Write::SetWorkload(_, len, _) if u32::from(*len) == u32::BITS));
+        identities.partition(|write| matches!(write, Write::SetWorkload(_, len, _) if u32::from(*len) == u32::BITS));
     writes.extend(single.into_iter().chain(addresses).chain(blocks).chain(others));
 }
 
 fn remove_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
-    let gone = removed(&present.workloads, &wanted.workloads);
-    writes.extend(gone.map(|((addr, len), _)| Write::RemoveWorkload(*addr, *len)));
-    let gone = removed(&present.intentions, &wanted.intentions);
-    writes.extend(gone.map(|((attempt, len), _)| Write::RemoveIntention(*attempt, *len)));
+    let stale = removed(&present.workloads, &wanted.workloads);
+    writes.extend(stale.map(|((addr, len), _)| Write::RemoveWorkload(*addr, *len)));
+    let stale = removed(&present.intentions, &wanted.intentions);
+    writes.extend(stale.map(|((attempt, len), _)| Write::RemoveIntention(*attempt, *len)));
 }
 
 fn add_targets(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
     writes.extend(set(&present.edges, &wanted.edges, Write::SetEdge));
-    writes.extend(set(&present.outsiders, &wanted.outsiders, Write::SetOutsider));
+    writes.extend(set(&present.external_ipv6, &wanted.external_ipv6, Write::SetExternalIpv6));
     writes.extend(set(&present.endpoints, &wanted.endpoints, Write::SetEndpoint));
     writes.extend(set(&present.nodes, &wanted.nodes, Write::SetNode));
     writes.extend(set(&present.node_by_addr, &wanted.node_by_addr, Write::SetNodeByAddr));
@@ -251,16 +253,16 @@ fn remove_targets(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>
     writes.extend(removed(&present.node_by_addr, &wanted.node_by_addr).map(|(addr, _)| Write::RemoveNodeByAddr(*addr)));
     writes.extend(removed(&present.nodes, &wanted.nodes).map(|(index, _)| Write::SetNode(*index, Node::default())));
     writes.extend(removed(&present.endpoints, &wanted.endpoints).map(|(addr, _)| Write::RemoveEndpoint(*addr)));
-    writes.extend(removed(&present.edges, &wanted.edges).map(|(stand_in, _)| Write::RemoveEdge(*stand_in)));
-    let gone = removed(&present.outsiders, &wanted.outsiders);
-    writes.extend(gone.map(|(stand_in, _)| Write::RemoveOutsider(*stand_in)));
+    writes.extend(removed(&present.edges, &wanted.edges).map(|(surrogate, _)| Write::RemoveEdge(*surrogate)));
+    let stale = removed(&present.external_ipv6, &wanted.external_ipv6);
+    writes.extend(stale.map(|(surrogate, _)| Write::RemoveExternalIpv6(*surrogate)));
 }
 
 fn set_backend((id, backend): (&u32, &Backend)) -> Write {
     Write::SetBackend(*id, *backend)
 }
 
-fn end_of(backend: &Backend) -> (Proto, SocketAddrV4) {
+fn address_of(backend: &Backend) -> (Proto, SocketAddrV4) {
     (Proto::of(backend.proto), SocketAddrV4::new(backend.addr.into(), backend.port.get()))
 }
 

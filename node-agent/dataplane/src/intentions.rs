@@ -6,12 +6,12 @@
 
 use crate::compile::be32;
 use crate::snapshot::Snapshot;
-use abi::{Attempt, Be16, Be32, WORKLOAD_NODE, WORKLOAD_PLAIN, maps};
+use abi::{Be16, Be32, IntentionKey, WORKLOAD_NO_SERVICE, WORKLOAD_NODE, maps};
 use imbl::ordmap::DiffItem;
 use imbl::{OrdMap, OrdSet};
 use ipnet::IpNet;
-use model::connect::ANY;
-use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNodes, mesh_address};
+use model::service::connect::ANY;
+use model::{AllocId, ConnectRules, EVERY_PORT, RoutedAlloc, RoutedAllocs, RoutedNodes, overlay_address};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 /// Entries of the map `workloads`: identities by address and prefix length.
 pub type Workloads = BTreeMap<(Be32, u8), u32>;
 /// Entries of the map `intentions`: whether an attempt succeeds, by its key and prefix length.
-pub type Verdicts = BTreeMap<(Attempt, u8), bool>;
+pub type Verdicts = BTreeMap<(IntentionKey, u8), bool>;
 
 /// What the entries are made from. Cheap to clone.
 #[derive(Clone, Debug, PartialEq, Default)]
@@ -35,12 +35,12 @@ pub(crate) struct Intentions {
     protected: OrdSet<Be32>,
     /// With the number of addresses that have each.
     identities: OrdMap<Vec<String>, (u32, u32)>,
-    last: u32,
+    last_identity: u32,
 }
 
 /// What a change concerns.
 #[derive(Debug, Default)]
-pub(crate) struct Concerned {
+pub(crate) struct Affected {
     pub all: bool,
     pub addresses: BTreeSet<Be32>,
 }
@@ -50,16 +50,16 @@ pub(crate) struct Entries {
     pub workloads: Workloads,
     pub verdicts: Verdicts,
     /// Services for which there was no room. Only clients with an entry may connect to them.
-    pub crowded_out: BTreeSet<String>,
+    pub overflowed: BTreeSet<String>,
 }
 
 impl Intentions {
     /// Continues with the identities in existing maps, whose meaning is not known any more.
-    pub fn after(workloads: &Workloads, verdicts: &Verdicts) -> Self {
+    pub fn adopt(workloads: &Workloads, verdicts: &Verdicts) -> Self {
         // An agent that ended while it wrote may have left verdicts about identities that no address has yet.
         let known = workloads.values().copied().chain(verdicts.keys().map(|(attempt, _)| attempt.source));
         let last = known.filter(|identity| *identity != WORKLOAD_NODE).max();
-        Self { last: last.unwrap_or_default(), ..Self::default() }
+        Self { last_identity: last.unwrap_or_default(), ..Self::default() }
     }
 
     /// Whether the entries can be made. Otherwise those in the maps stay.
@@ -67,40 +67,40 @@ impl Intentions {
         self.rules.is_some() || !self.is_needed()
     }
 
-    pub fn follow(&mut self, snapshot: &Snapshot) -> Concerned {
+    pub fn update(&mut self, snapshot: &Snapshot) -> Affected {
         let before = self.clone();
         let same_nodes = Arc::ptr_eq(&before.nodes, &snapshot.routing.nodes);
         self.nodes = Arc::clone(&snapshot.routing.nodes);
         self.own = own_ranges(snapshot);
         self.rules = snapshot.rules.clone();
-        let mut concerned = self.follow_allocs(&snapshot.routing.allocs);
+        let mut affected = self.update_allocs(&snapshot.routing.allocs);
         let is_used = || !self.allocs.is_empty() || !before.allocs.is_empty();
-        concerned.all = self.rules != before.rules || !same_nodes && is_used() && before.of_nodes() != self.of_nodes();
-        for address in &concerned.addresses {
+        affected.all = self.rules != before.rules || !same_nodes && is_used() && before.of_nodes() != self.of_nodes();
+        for address in &affected.addresses {
             let (old, new) = (before.services_at(*address), self.services_at(*address));
             if old != new {
-                concerned.all |= new.is_some_and(|services| self.enter(services));
-                concerned.all |= old.is_some_and(|services| self.leave(&services));
+                affected.all |= new.is_some_and(|services| self.acquire_identity(services));
+                affected.all |= old.is_some_and(|services| self.release_identity(&services));
             }
         }
-        concerned
+        affected
     }
 
-    fn follow_allocs(&mut self, allocs: &RoutedAllocs) -> Concerned {
+    fn update_allocs(&mut self, allocs: &RoutedAllocs) -> Affected {
         let mut addresses = BTreeSet::new();
-        let held = std::mem::replace(&mut self.allocs, allocs.clone());
-        for change in held.diff(allocs) {
+        let previous = std::mem::replace(&mut self.allocs, allocs.clone());
+        for change in previous.diff(allocs) {
             let (old, new) = match change {
                 DiffItem::Add(_, new) => (None, Some(new)),
                 DiffItem::Update { old: (_, old), new: (_, new) } => (Some(old), Some(new)),
                 DiffItem::Remove(_, old) => (Some(old), None),
             };
-            let place = |alloc: &Arc<RoutedAlloc>| Some((be32(alloc.address)?, alloc.id));
-            if let Some(old) = old.and_then(place) {
+            let key = |alloc: &Arc<RoutedAlloc>| Some((be32(alloc.address)?, alloc.id));
+            if let Some(old) = old.and_then(key) {
                 self.by_address.remove(&old);
                 addresses.insert(old.0);
             }
-            if let Some(new) = new.and_then(place) {
+            if let Some(new) = new.and_then(key) {
                 self.by_address.insert(new);
                 addresses.insert(new.0);
             }
@@ -111,20 +111,20 @@ impl Intentions {
                 false => self.protected.insert(*address),
             };
         }
-        Concerned { all: false, addresses }
+        Affected { all: false, addresses }
     }
 
     /// Counts an address for an identity. Returns whether that is new.
-    fn enter(&mut self, services: Vec<String>) -> bool {
-        let number = self.last + 1;
-        let (given, users) = self.identities.entry(services).or_insert((number, 0));
+    fn acquire_identity(&mut self, services: Vec<String>) -> bool {
+        let number = self.last_identity + 1;
+        let (identity, users) = self.identities.entry(services).or_insert((number, 0));
         *users += 1;
-        self.last = self.last.max(*given);
+        self.last_identity = self.last_identity.max(*identity);
         *users == 1
     }
 
     /// Returns whether no address has the identity any more.
-    fn leave(&mut self, services: &Vec<String>) -> bool {
+    fn release_identity(&mut self, services: &Vec<String>) -> bool {
         let Some((_, users)) = self.identities.get_mut(services) else { return false };
         *users -= 1;
         let is_over = *users == 0;
@@ -177,8 +177,9 @@ impl Intentions {
     /// Addresses of the mesh are allocations without services, unless they have another entry.
     fn of_nodes(&self) -> Workloads {
         let blocks = self.nodes.iter().flat_map(|node| &node.blocks);
-        let blocks = blocks.filter_map(|block| Some(((be32(block.network())?, block.prefix_len()), WORKLOAD_PLAIN)));
-        let own = self.nodes.iter().filter_map(|node| be32(mesh_address(&node.blocks)?));
+        let blocks =
+            blocks.filter_map(|block| Some(((be32(block.network())?, block.prefix_len()), WORKLOAD_NO_SERVICE)));
+        let own = self.nodes.iter().filter_map(|node| be32(overlay_address(&node.blocks)?));
         blocks.chain(own.map(|address| ((address, HOST_LEN), WORKLOAD_NODE))).collect()
     }
 
@@ -189,10 +190,10 @@ impl Intentions {
         }
         let mut workloads = self.of_nodes();
         let addresses: BTreeSet<Be32> = self.by_address.iter().map(|(address, _)| *address).collect();
-        let room = (maps::WORKLOADS_MAX as usize).saturating_sub(workloads.len());
-        workloads.extend(addresses.iter().take(room).filter_map(|address| self.identity_at(*address)));
+        let capacity = (maps::WORKLOADS_MAX as usize).saturating_sub(workloads.len());
+        workloads.extend(addresses.iter().take(capacity).filter_map(|address| self.identity_at(*address)));
         // Clients without an entry could be anybody.
-        let is_known = addresses.len() <= room;
+        let is_known = addresses.len() <= capacity;
         let (here, elsewhere): (Vec<Be32>, Vec<Be32>) =
             self.protected.iter().copied().partition(|address| local.contains(address));
         let mut entries = Entries { workloads, ..Entries::default() };
@@ -219,26 +220,28 @@ impl Intentions {
     fn add_verdicts(&self, addresses: impl Iterator<Item = Be32>, is_known: bool, entries: &mut Entries) {
         let ports = addresses.flat_map(|address| self.ports_at(address).into_iter().map(move |port| (address, port)));
         let ports: Vec<_> = ports.take(maps::INTENTIONS_MAX as usize).collect();
-        let mut room = maps::INTENTIONS_MAX as usize - ports.len();
-        let mut judged = BTreeMap::new();
+        let mut capacity = maps::INTENTIONS_MAX as usize - ports.len();
+        let mut evaluated = BTreeMap::new();
         for (addr, (port, services)) in ports {
-            let verdicts = judged.entry(services).or_insert_with_key(|services| self.judge(services, is_known));
-            let fits = verdicts.others.len() <= room;
-            let attempt = |source| Attempt { addr, port: Be16::new(port), pad: 0, source };
-            entries.verdicts.insert((attempt(0), Attempt::PORT_BITS as u8), verdicts.plain && fits);
+            let verdicts = evaluated.entry(services).or_insert_with_key(|services| self.evaluate(services, is_known));
+            let fits = verdicts.others.len() <= capacity;
+            let attempt = |source| IntentionKey { addr, port: Be16::new(port), pad: 0, source };
+            entries.verdicts.insert((attempt(0), IntentionKey::PORT_BITS as u8), verdicts.plain && fits);
             if fits {
-                room -= verdicts.others.len();
+                capacity -= verdicts.others.len();
                 let others = verdicts.others.iter();
-                entries.verdicts.extend(others.map(|other| ((attempt(*other), Attempt::BITS as u8), !verdicts.plain)));
+                entries
+                    .verdicts
+                    .extend(others.map(|other| ((attempt(*other), IntentionKey::BITS as u8), !verdicts.plain)));
             }
             if !fits || !is_known {
-                entries.crowded_out.extend(verdicts.services.iter().cloned());
+                entries.overflowed.extend(verdicts.services.iter().cloned());
             }
         }
     }
 
     /// Who may connect to a port: it is enough that one of the client's services may connect to one of the port's.
-    fn judge(&self, services: &BTreeSet<&str>, is_known: bool) -> Judged {
+    fn evaluate(&self, services: &BTreeSet<&str>, is_known: bool) -> PortVerdicts {
         let may = |source: &str| {
             self.rules.as_ref().is_some_and(|rules| services.iter().any(|service| rules.allow(source, service)))
         };
@@ -248,7 +251,7 @@ impl Intentions {
             false => sources.iter().any(|source| may(source)) != plain,
         });
         let others = others.map(|(_, (identity, _))| *identity).collect();
-        Judged { plain, others, services: services.iter().map(|service| (*service).to_owned()).collect() }
+        PortVerdicts { plain, others, services: services.iter().map(|service| (*service).to_owned()).collect() }
     }
 
     /// The services of an identity.
@@ -264,7 +267,7 @@ fn own_ranges(snapshot: &Snapshot) -> Vec<IpNet> {
 }
 
 /// Who may connect to a port.
-struct Judged {
+struct PortVerdicts {
     /// Allocations without services.
     plain: bool,
     /// Identities of which the opposite is true.
@@ -289,9 +292,9 @@ pub(crate) fn verdict(
         return None;
     }
     let at = |port: u16| {
-        let attempt = |source| Attempt { addr, port: Be16::new(port), pad: 0, source };
-        let own = verdicts.get(&(attempt(identity), Attempt::BITS as u8));
-        own.or_else(|| verdicts.get(&(attempt(0), Attempt::PORT_BITS as u8)))
+        let attempt = |source| IntentionKey { addr, port: Be16::new(port), pad: 0, source };
+        let own = verdicts.get(&(attempt(identity), IntentionKey::BITS as u8));
+        own.or_else(|| verdicts.get(&(attempt(0), IntentionKey::PORT_BITS as u8)))
     };
     at(port).or_else(|| at(EVERY_PORT)).map(|allowed| (identity, *allowed))
 }

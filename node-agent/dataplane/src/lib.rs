@@ -11,7 +11,6 @@
 
 pub mod compile;
 pub mod connections;
-mod gaps;
 pub mod image;
 pub mod indices;
 pub mod intentions;
@@ -27,7 +26,7 @@ pub mod trace;
 
 pub use compile::{Changes, Compilation, ForwardedPort, compile, update};
 pub use image::{MapDelta, MapImage, Ring, Write, diff};
-pub use indices::{Indices, edge_ports, host_ports, instance_ports, is_led, own_blocks, twins};
+pub use indices::{Indices, edge_ports, host_ports, instance_ports, ipv6_prefix, is_frontend, own_blocks};
 pub use problem::{RouteProblem, RouteProblemKind};
 pub use routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, ServiceRoutes};
 pub use snapshot::{LocalEndpoint, Mac, Snapshot, Uplink};

@@ -2,8 +2,8 @@
 
 use crate::indices::Table;
 use crate::tags::{EdgePort, TagProblem};
-use ingress::tag::Excerpt;
 use model::AllocId;
+use route_tags::tag::Excerpt;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use thiserror::Error;
 
@@ -44,14 +44,14 @@ pub enum RouteProblemKind {
     #[error(
         "port {port} is also the host port of allocation {alloc_id} here; the route stands, the host port does not"
     )]
-    HostPortHidden { port: u16, alloc_id: AllocId },
+    HostPortShadowed { port: u16, alloc_id: AllocId },
     #[error("{address}:{port} is already dialled for service `{holder}`; stop one of the two, and the other keeps it")]
     AddressTaken { address: IpAddr, port: u16, holder: String },
     #[error(
         "instance {address}:{port} of allocation {alloc_id} can be sent nothing: it has no port, or no address that \
          other machines reach"
     )]
-    Nowhere { address: IpAddr, port: u16, alloc_id: AllocId },
+    NoAddress { address: IpAddr, port: u16, alloc_id: AllocId },
     #[error(
         "ports of this node do not lead to instance {address}:{port}, which is on this node at an address of a host \
          network; those of other nodes do"
@@ -62,11 +62,11 @@ pub enum RouteProblemKind {
     #[error(
         "the instance at {address} is left out, as this node has no IPv6 address by which it could reach it; give its uplink one"
     )]
-    Ipv6 { address: Ipv6Addr },
+    NoIpv6Uplink { address: Ipv6Addr },
     #[error(
         "the instance at {address} is left out, as this node takes it for {other}; give one of the two another address"
     )]
-    Alike { address: Ipv6Addr, other: Ipv6Addr },
+    SurrogateCollision { address: Ipv6Addr, other: Ipv6Addr },
     #[error(
         "the node's {table} table holds {capacity} entries and {needed} are needed; what was there goes on, the rest waits \
          until services go"
@@ -77,7 +77,7 @@ pub enum RouteProblemKind {
          still go, even to instances that are gone; it follows within seconds, when other replaced rings have made room, or else \
          when services go"
     )]
-    RingKept { port: u16 },
+    RingStale { port: u16 },
     #[error(
         "instance {address}:{port} is on node {node}, which this agent does not know; it is left out until it does"
     )]
@@ -86,15 +86,15 @@ pub enum RouteProblemKind {
 
 impl RouteProblemKind {
     /// Whether a table was too full, or another entry has the place.
-    pub(crate) fn is_want_of_room(&self) -> bool {
-        matches!(self, Self::TableFull { .. } | Self::RingKept { .. } | Self::Alike { .. })
+    pub(crate) fn is_capacity_problem(&self) -> bool {
+        matches!(self, Self::TableFull { .. } | Self::RingStale { .. } | Self::SurrogateCollision { .. })
     }
 
     /// Whether a ring found no room for its slots.
-    pub(crate) fn is_want_of_slots(&self) -> bool {
+    pub(crate) fn is_out_of_slots(&self) -> bool {
         match self {
             Self::TableFull { table, .. } => *table == Table::RingSlots.name(),
-            Self::RingKept { .. } => true,
+            Self::RingStale { .. } => true,
             _ => false,
         }
     }

@@ -15,7 +15,7 @@ pub struct ServiceRoutes {
     pub frontends: Vec<FrontendRoute>,
     pub backends: Vec<BackendRoute>,
     /// The service's keys in the table of frontends, with their rings.
-    pub(crate) dialled: Vec<(VipKey, u32)>,
+    pub(crate) vip_keys: Vec<(VipKey, u32)>,
 }
 
 /// An address at which clients reach the service.

@@ -21,9 +21,9 @@ const STEPS: u128 = 10;
 
 /// Weights for the ring, one per candidate. A candidate with a non-zero weight always gets a share.
 pub fn shares(candidates: &[Candidate], steering: &Steering) -> Vec<u16> {
-    let grown: Vec<u128> = candidates.iter().map(|candidate| candidate.grown(steering.slow_start)).collect();
+    let ramped: Vec<u128> = candidates.iter().map(|candidate| candidate.ramped_weight(steering.slow_start)).collect();
     let total = |near: bool| -> u128 {
-        candidates.iter().zip(&grown).filter(|(candidate, _)| candidate.near == near).map(|(_, weight)| weight).sum()
+        candidates.iter().zip(&ramped).filter(|(candidate, _)| candidate.near == near).map(|(_, weight)| weight).sum()
     };
     let (near, far) = (total(true), total(false));
     let spill = steering.zone_spill.filter(|_| near > 0 && far > 0).map(u128::from);
@@ -33,25 +33,25 @@ pub fn shares(candidates: &[Candidate], steering: &Steering) -> Vec<u16> {
         Some(spill) if candidate.near => weight * far * (100 - spill.min(100)),
         Some(spill) => weight * near * spill.min(100),
     };
-    scaled(&candidates.iter().zip(&grown).map(share).collect::<Vec<_>>())
+    scaled(&candidates.iter().zip(&ramped).map(share).collect::<Vec<_>>())
 }
 
 /// Slots of a whole share from which a smaller one can be told apart.
-const TELLING: f64 = 20.0;
+const SIGNIFICANT_SLOTS: f64 = 20.0;
 
 /// How far slow starts had come that are not remembered, because another agent began them. A candidate in one has fewer
 /// slots of the present ring than others of its zone have for the same weight.
 pub fn ages_by_slots(candidates: &[Candidate], slots: &[usize], slow_start: Duration) -> Vec<Option<Duration>> {
     let per_weight = |(candidate, slots): (&Candidate, &usize)| *slots as f64 / f64::from(candidate.weight.max(1));
-    let most = |near: bool| {
+    let max = |near: bool| {
         let of_zone = candidates.iter().zip(slots).filter(|(candidate, _)| candidate.near == near);
         of_zone.map(per_weight).fold(0.0, f64::max)
     };
-    let most = [most(false), most(true)];
+    let max = [max(false), max(true)];
     let age = |(candidate, slots): (&Candidate, &usize)| {
-        let whole = most[usize::from(candidate.near)] * f64::from(candidate.weight);
-        let steps = (*slots as f64 / whole * STEPS as f64).round() as u32;
-        let is_growing = candidate.age.is_none() && whole >= TELLING && u128::from(steps) < STEPS;
+        let full_share = max[usize::from(candidate.near)] * f64::from(candidate.weight);
+        let steps = (*slots as f64 / full_share * STEPS as f64).round() as u32;
+        let is_growing = candidate.age.is_none() && full_share >= SIGNIFICANT_SLOTS && u128::from(steps) < STEPS;
         is_growing.then(|| slow_start * steps.saturating_sub(1) / STEPS as u32)
     };
     candidates.iter().zip(slots).map(age).collect()
@@ -70,7 +70,7 @@ pub fn next_step(candidates: &[Candidate], slow_start: Duration) -> Option<Durat
 
 impl Candidate {
     /// The weight multiplied by the number of slow start steps that have been reached.
-    fn grown(&self, slow_start: Duration) -> u128 {
+    fn ramped_weight(&self, slow_start: Duration) -> u128 {
         let steps = match self.age {
             Some(age) if age < slow_start => (age.as_nanos() * STEPS / slow_start.as_nanos() + 1).min(STEPS),
             _ => STEPS,
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_zone_keeps_its_flows_but_for_what_spills() {
+    fn a_zone_keeps_its_flows_except_for_spillover() {
         let candidates = [candidate(1, true), candidate(1, true), candidate(1, false)];
         assert_eq!(shares(&candidates, &Steering::default()), [1, 1, 1]);
         assert_eq!(shares(&candidates, &zoned(0)), [1, 1, 0]);
@@ -135,16 +135,16 @@ mod tests {
     proptest! {
         #[test]
         fn shares_follow_weights_and_the_spill_is_kept(
-            given in prop::collection::vec((1..200_u16, any::<bool>()), 1..12),
+            inputs in prop::collection::vec((1..200_u16, any::<bool>()), 1..12),
             spill in 1..100_u8,
         ) {
-            let candidates: Vec<Candidate> = given.iter().map(|(weight, near)| candidate(*weight, *near)).collect();
+            let candidates: Vec<Candidate> = inputs.iter().map(|(weight, near)| candidate(*weight, *near)).collect();
             let shares = shares(&candidates, &zoned(spill));
             prop_assert!(shares.iter().all(|share| *share > 0));
             let sum = |near: bool| -> f64 {
                 candidates.iter().zip(&shares).filter(|(c, _)| c.near == near).map(|(_, share)| f64::from(*share)).sum()
             };
-            if given.iter().any(|(_, near)| *near) && given.iter().any(|(_, near)| !near) {
+            if inputs.iter().any(|(_, near)| *near) && inputs.iter().any(|(_, near)| !near) {
                 let spilt = sum(false) / (sum(true) + sum(false));
                 prop_assert!((spilt - f64::from(spill) / 100.0).abs() < 0.01, "{spilt}");
             }

@@ -23,7 +23,7 @@ pub struct Snapshot {
     /// `None` for a node without an uplink: no tunnels, edge ports or host ports.
     pub uplink: Option<Uplink>,
     /// The node's own address in the mesh.
-    pub mesh_address: Option<IpAddr>,
+    pub overlay_address: Option<IpAddr>,
     /// Local allocations with a network namespace, by address.
     pub endpoints: BTreeMap<IpAddr, LocalEndpoint>,
     /// MAC address of the next hop towards each node, if known.
@@ -36,14 +36,14 @@ pub struct Snapshot {
 pub struct Uplink {
     pub address: IpAddr,
     /// Additional addresses at which clients reach the node.
-    pub more_addresses: BTreeSet<Ipv4Addr>,
+    pub secondary_addresses: BTreeSet<Ipv4Addr>,
     /// Addresses of host networks other than `address`, on any interface. Only host ports of their own networks
     /// are served there.
     pub network_addresses: BTreeSet<Ipv4Addr>,
     /// The IPv6 address at which clients reach the node, if it has one.
     pub address_ipv6: Option<Ipv6Addr>,
     /// Additional ones. Empty if the mesh has no IPv6.
-    pub more_addresses_ipv6: BTreeSet<Ipv6Addr>,
+    pub secondary_addresses_ipv6: BTreeSet<Ipv6Addr>,
     /// Random hash seed. It must not change while the kernel remembers flows.
     pub seed: u64,
     pub ifindex: u32,
@@ -62,9 +62,9 @@ pub struct Uplink {
     pub vip_clients: Vec<IpNet>,
     /// Interface to which packets are sent for fragmentation before the tunnel; zero if there is none, and
     /// such packets are refused.
-    pub inlet: u32,
+    pub host_veth: u32,
     /// Peer of `inlet`, through which the node's own packets enter the mesh; zero if there is none.
-    pub outlet: u32,
+    pub host_veth_peer: u32,
     /// Whether this node's instances reply through the entry node even if their service asks for direct replies.
     pub no_direct_replies: bool,
 }
@@ -75,10 +75,10 @@ impl Uplink {
     pub fn without_interface(address: IpAddr) -> Self {
         Self {
             address,
-            more_addresses: BTreeSet::new(),
+            secondary_addresses: BTreeSet::new(),
             network_addresses: BTreeSet::new(),
             address_ipv6: None,
-            more_addresses_ipv6: BTreeSet::new(),
+            secondary_addresses_ipv6: BTreeSet::new(),
             seed: 0,
             ifindex: 0,
             mac: Mac::default(),
@@ -88,8 +88,8 @@ impl Uplink {
             held_ports: BTreeSet::new(),
             held_ipv6: BTreeSet::new(),
             vip_clients: Vec::new(),
-            inlet: 0,
-            outlet: 0,
+            host_veth: 0,
+            host_veth_peer: 0,
             no_direct_replies: false,
         }
     }

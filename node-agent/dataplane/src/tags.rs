@@ -7,8 +7,8 @@
 //! Tags for HTTP and for TLS by host name are handled by the ingress. Tags are untrusted input: an invalid one is a typed
 //! problem of its service and does not affect other routes.
 
-use ingress::tag::{Excerpt, Tag};
 use model::{ConnectionPolicy, ConnectionPolicyError};
+use route_tags::tag::{Excerpt, Tag};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use thiserror::Error;
 
@@ -56,7 +56,7 @@ impl Proto {
 }
 
 /// Whether a tag says that its instance accepts UDP.
-pub fn asks_for_udp(tag: &str) -> bool {
+pub fn enables_udp(tag: &str) -> bool {
     tag.trim() == "proto=udp"
         || matches!(parse(tag), Some(Ok(EdgeRoute { port: EdgePort { proto: Proto::Udp, .. }, .. })))
 }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn other_tags_are_no_business_of_ours() {
+    fn other_tags_are_ignored() {
         let http = ["urlprefix-", "urlprefix-/api", "urlprefix-example.com/ strip=/x", "urlprefix-:80"];
         let others = ["", "v1", "url-prefix-:80", "proto=tcp", "URLPREFIX-:80 proto=tcp"];
         for tag in http.into_iter().chain(others) {
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_that_are_not_built_are_named() {
+    fn unsupported_routes_are_reported() {
         let problem = |tag: &str| parse(tag).and_then(Result::err);
         assert_eq!(problem("urlprefix-:80 proto=sctp"), Some(TagProblem::Proto(excerpt("sctp"))));
         for address in ["[192.0.2.1]", "2001:db8::5", "[::1", "n1"] {
@@ -203,14 +203,14 @@ mod tests {
     }
 
     #[test]
-    fn udp_is_asked_for_by_route_or_by_word() {
+    fn udp_is_enabled_by_a_route_or_a_plain_tag() {
         assert_eq!(parse("urlprefix-:53 proto=udp"), Some(Ok(route(53, Proto::Udp))));
-        assert!(asks_for_udp("urlprefix-:53 proto=udp") && asks_for_udp(" proto=udp "));
-        assert!(!asks_for_udp("urlprefix-:53 proto=tcp") && !asks_for_udp("udp"));
+        assert!(enables_udp("urlprefix-:53 proto=udp") && enables_udp(" proto=udp "));
+        assert!(!enables_udp("urlprefix-:53 proto=tcp") && !enables_udp("udp"));
     }
 
     #[test]
-    fn ports_that_are_none_are_refused() {
+    fn invalid_ports_are_refused() {
         for port in ["0", "65536", "-1", "+80", "http", "", "８０", "99999999999999999999"] {
             let tag = format!("urlprefix-:{port} proto=tcp");
             assert!(matches!(parse(&tag), Some(Err(TagProblem::Port(_)))), "{tag}");
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_quotes_little_and_nothing_that_moves_the_cursor() {
+    fn quoted_tags_are_truncated_and_free_of_control_characters() {
         let tag = format!("urlprefix-:80 proto=\u{1b}[2J{}", "x".repeat(10_000));
         let message = parse(&tag).and_then(Result::err).map(|problem| problem.to_string()).unwrap_or_default();
         assert!(message.len() < 200 && !message.contains('\u{1b}'), "{message}");

@@ -16,15 +16,15 @@ pub struct Observed {
     pub dst: SocketAddr,
     pub proto: Proto,
     /// Whether it is a SYN packet.
-    pub opens: bool,
+    pub is_syn: bool,
     /// Hash of the flow, which selects the ring's slot.
     pub hash: u32,
     /// Hash of the client, which selects the slot if the frontend has affinity.
     pub client_hash: u32,
     /// Backend of the client's previous flow, if the frontend has affinity.
-    pub last: Option<u32>,
+    pub affinity_backend: Option<u32>,
     /// Backend id that the flow table contains for this flow.
-    pub remembered: Option<u32>,
+    pub flow_backend: Option<u32>,
 }
 
 /// Explains the decision as steps, each with what was looked up and what was found.
@@ -37,13 +37,13 @@ pub fn explain(
     let key = explainer.key();
     let mut steps = vec![("frontend", explainer.frontend(&key))];
     if let Some(vip) = image.vips.get(&key) {
-        if vip.flags & abi::VIP_INSIDE != 0 {
+        if vip.flags & abi::VIP_CLUSTER_IP != 0 {
             steps.push(("clients", explainer.clients_of_vips()));
         }
-        if vip.flags & abi::VIP_PACKETS != 0 {
+        if vip.flags & abi::VIP_NO_SOCKET_LB != 0 {
             steps.push(("sockets", "those of allocations are not led: each of their packets is".to_owned()));
         }
-        steps.push(("memory", explainer.memory()));
+        steps.push(("memory", explainer.flow_entry()));
         let vip = explainer.balancer(&key).unwrap_or(vip);
         steps.extend(image.policies.get(&vip.ring).map(|policy| ("policy", explainer.policy(vip.ring, policy))));
         steps.push(("ring", explainer.ring(vip.ring)));
@@ -68,8 +68,8 @@ struct Explainer<'a> {
 impl Explainer<'_> {
     fn key(&self) -> VipKey {
         let (dst, proto) = (self.observed.dst, self.observed.proto.number());
-        let key = VipKey { addr: self.known_by(dst.ip()), port: Be16::new(dst.port()), proto, pad: 0 };
-        if self.image.vips.contains_key(&key) { key } else { key.of_every_port() }
+        let key = VipKey { addr: self.map_key(dst.ip()), port: Be16::new(dst.port()), proto, pad: 0 };
+        if self.image.vips.contains_key(&key) { key } else { key.with_wildcard_port() }
     }
 
     /// The frontend whose ring decides about the client's new flows.
@@ -78,21 +78,21 @@ impl Explainer<'_> {
         own.or_else(|| self.image.vips.get(key))
     }
 
-    fn known_by(&self, address: IpAddr) -> Be32 {
-        self.image.known_by(address).unwrap_or_default()
+    fn map_key(&self, address: IpAddr) -> Be32 {
+        self.image.map_key(address).unwrap_or_default()
     }
 
     /// What intentions say of a new connection, and whether they allow it. `None` if they do not apply.
     fn intention(&self, dialled: &VipKey) -> Option<(String, bool)> {
-        let Observed { src, dst, opens, proto, .. } = *self.observed;
+        let Observed { src, dst, is_syn, proto, .. } = *self.observed;
         let chosen = self.balancer(dialled).map(|vip| self.chosen(vip.ring));
         let (addr, port) = match chosen {
             Some(id) => self.image.backends.get(&id?).map(|to| (to.addr, to.port_for(Be16::new(dst.port())).get()))?,
-            None => (self.known_by(dst.ip()), dst.port()),
+            None => (self.map_key(dst.ip()), dst.port()),
         };
         let maps = (&self.image.workloads, &self.image.intentions);
-        let is_new = opens || proto == Proto::Udp;
-        let (identity, allowed) = intentions::verdict(maps, self.known_by(src), addr, port).filter(|_| is_new)?;
+        let is_new = is_syn || proto == Proto::Udp;
+        let (identity, allowed) = intentions::verdict(maps, self.map_key(src), addr, port).filter(|_| is_new)?;
         let services = self.compilation.map(|compilation| compilation.indices.intentions.services_of(identity));
         let client = match services {
             Some([_, ..]) => services.unwrap_or_default().join(", "),
@@ -134,8 +134,8 @@ impl Explainer<'_> {
         self.image.sources.iter().filter_map(of).collect::<Vec<_>>().join(", ")
     }
 
-    fn memory(&self) -> String {
-        match (self.observed.remembered, self.observed.opens) {
+    fn flow_entry(&self) -> String {
+        match (self.observed.flow_backend, self.observed.is_syn) {
             (None, _) => "this flow is not remembered".to_owned(),
             (Some(id), true) => format!("backend {id} is remembered; a SYN is a new connection and does not ask"),
             (Some(id), false) => format!("backend {id} is remembered for this flow"),
@@ -143,18 +143,19 @@ impl Explainer<'_> {
     }
 
     fn policy(&self, frontend: u32, policy: &Policy) -> String {
-        let mut asks = Vec::new();
+        let mut parts = Vec::new();
         if policy.flags & abi::POLICY_SOURCES != 0 {
-            asks.push(format!("lets in {} alone", self.ranges(frontend.into())));
+            parts.push(format!("lets in {} alone", self.ranges(frontend.into())));
         }
         if policy.affinity > 0 {
-            let last = self.observed.last.map_or(String::new(), |id| format!("; its last one went to {id}"));
-            asks.push(format!("a client stays with its backend for {} s{last}", policy.affinity));
+            let last =
+                self.observed.affinity_backend.map_or(String::new(), |id| format!("; its last one went to {id}"));
+            parts.push(format!("a client stays with its backend for {} s{last}", policy.affinity));
         }
-        if policy.flags & abi::POLICY_DIRECT != 0 {
-            asks.push("replies go straight to the client".to_owned());
+        if policy.flags & abi::POLICY_DSR != 0 {
+            parts.push("replies go straight to the client".to_owned());
         }
-        asks.join("; ")
+        parts.join("; ")
     }
 
     /// The hash that selects the slot: the client's if the frontend has affinity, else the flow's.
@@ -174,7 +175,7 @@ impl Explainer<'_> {
     }
 
     fn chosen(&self, ring: u32) -> Option<u32> {
-        let remembered = self.observed.remembered.filter(|_| !self.observed.opens);
+        let remembered = self.observed.flow_backend.filter(|_| !self.observed.is_syn);
         remembered.or_else(|| {
             let hash = self.hash(ring);
             let ring = self.image.rings.get(&ring).filter(|ring| ring.head.size() > 0)?;
@@ -187,10 +188,10 @@ impl Explainer<'_> {
         let Some(backend) = self.image.backends.get(&id) else { return format!("{id} is gone") };
         let of = |service: &ServiceRoutes| service.backends.iter().find(|route| route.id == id).cloned();
         let route: Option<BackendRoute> = self.services().iter().find_map(of);
-        let place = match (backend.node == abi::NODE_SELF, backend.flags & abi::BACKEND_HOST != 0) {
+        let location = match (backend.node == abi::NODE_SELF, backend.flags & abi::BACKEND_HOST != 0) {
             (true, true) => "in this node's own network",
             (true, false) => "on this node",
-            (false, _) if backend.flags & abi::BACKEND_OUTSIDE != 0 => {
+            (false, _) if backend.flags & abi::BACKEND_EXTERNAL != 0 => {
                 "outside the mesh: it sees this node as its client"
             }
             (false, _) => "on another node",
@@ -203,11 +204,11 @@ impl Explainer<'_> {
         let state = state.iter().find(|(flag, _)| backend.flags & flag != 0).map_or("", |(_, text)| text);
         let alloc =
             route.map_or(String::new(), |route| format!(" (allocation {}, {})", route.alloc_id.short(), route.node));
-        let address = match self.image.outsiders.get(&backend.addr) {
+        let address = match self.image.external_ipv6.get(&backend.addr) {
             Some(address) => format!("[{}]", Ipv6Addr::from(*address)),
             None => format!("{:?}", backend.addr),
         };
-        format!("{id}: {address}:{:?}{alloc}, {place}{state}", backend.port)
+        format!("{id}: {address}:{:?}{alloc}, {location}{state}", backend.port)
     }
 
     fn services(&self) -> &[ServiceRoutes] {

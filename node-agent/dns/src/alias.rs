@@ -2,10 +2,10 @@
 //! them, so that clients find it by the host that a route is for. Here such a name leads to the node that is asked, unless
 //! its ingress is disabled.
 
-use crate::zone::{Zone, is_named, lower};
+use crate::zone::{Zone, is_listed, lower};
 use imbl::OrdSet;
-use ingress::Route;
 use model::{RoutedNode, RoutedService, namespace};
+use route_tags::Route;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -13,21 +13,21 @@ use std::sync::Arc;
 pub(crate) type Aliases = OrdSet<(Arc<str>, Arc<str>)>;
 
 /// Applies a change of one service.
-pub(crate) fn follow(aliases: &mut Aliases, old: Option<&RoutedService>, new: Option<&RoutedService>) {
+pub(crate) fn update(aliases: &mut Aliases, old: Option<&RoutedService>, new: Option<&RoutedService>) {
     let Some(name) = old.or(new).map(|service| Arc::<str>::from(service.name.as_str())) else { return };
-    let (before, now) = (given_by(old), given_by(new));
-    for gone in before.difference(&now) {
-        aliases.remove(&(Arc::clone(gone), Arc::clone(&name)));
+    let (before, now) = (registered_by(old), registered_by(new));
+    for removed in before.difference(&now) {
+        aliases.remove(&(Arc::clone(removed), Arc::clone(&name)));
     }
-    for come in now.difference(&before) {
-        aliases.insert((Arc::clone(come), Arc::clone(&name)));
+    for added in now.difference(&before) {
+        aliases.insert((Arc::clone(added), Arc::clone(&name)));
     }
 }
 
 /// The names that a service gives, which are in its own namespace.
-fn given_by(service: Option<&RoutedService>) -> BTreeSet<Arc<str>> {
+fn registered_by(service: Option<&RoutedService>) -> BTreeSet<Arc<str>> {
     let of = |service: &RoutedService| {
-        let instances = service.instances.iter().filter(|instance| is_named(instance));
+        let instances = service.instances.iter().filter(|instance| is_listed(instance));
         // Few tags have such a name, and parsing them all would take long.
         let tags = instances.flat_map(|instance| &instance.tags).filter(|tag| tag.contains("register="));
         let names = tags.filter_map(|tag| Route::parse(tag)?.ok()?.rules.ok()?.register);
@@ -39,7 +39,7 @@ fn given_by(service: Option<&RoutedService>) -> BTreeSet<Arc<str>> {
 
 impl Zone {
     /// The node whose ingress has this name: the server's own one.
-    pub(crate) fn ingress_called(&self, name: &str) -> Option<&RoutedNode> {
+    pub(crate) fn ingress_named(&self, name: &str) -> Option<&RoutedNode> {
         let from = (Arc::<str>::from(name), Arc::<str>::from(""));
         self.aliases.range(from..).next().filter(|(alias, _)| **alias == *name)?;
         self.own_node().filter(|_| self.has_ingress)

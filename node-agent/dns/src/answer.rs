@@ -1,7 +1,7 @@
 //! Answers a single DNS question.
 
 use crate::name::{self, Target};
-use crate::zone::{NodeEntry, Zone, is_named, lower};
+use crate::zone::{NodeEntry, Zone, is_listed, lower};
 use hickory_proto::op::{Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -35,35 +35,35 @@ pub fn answer(question: &Query, zone: &Zone, seed: u64) -> Answer {
     if transfer || !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
         return Answer::refused();
     }
-    let Some(origin) = zone.origin_of(question.name()) else { return names_of_address(question, zone) };
+    let Some(origin) = zone.origin_of(question.name()) else { return reverse_answer(question, zone) };
     // All names repeat the question's case (RFC 4343, section 4.1), so that one spelling is written and pointed to.
     let origin = &question.name().trim_to(usize::from(origin.num_labels()));
-    let mut asked = Asked { question, zone, origin, answer: Answer::found() };
-    match asked.fill(name::parse(question.name(), origin, zone), seed) {
-        Existence::Exists => asked.no_data_unless_filled(),
-        Existence::Unknown => asked.no_such_name(),
+    let mut builder = AnswerBuilder { question, zone, origin, answer: Answer::found() };
+    match builder.fill(name::parse(question.name(), origin, zone), seed) {
+        Existence::Exists => builder.no_data_unless_filled(),
+        Existence::Unknown => builder.nxdomain(),
     }
-    asked.answer
+    builder.answer
 }
 
 /// Answers a reverse lookup. Refused if the address belongs neither to a node nor to the mesh.
-fn names_of_address(question: &Query, zone: &Zone) -> Answer {
+fn reverse_answer(question: &Query, zone: &Zone) -> Answer {
     let Some(address) = zone.address_of(question.name()) else { return Answer::refused() };
     let names = zone.names_of(address);
-    if names.is_empty() && !zone.is_of_mesh(address) {
+    if names.is_empty() && !zone.is_in_overlay(address) {
         return Answer::refused();
     }
     let (is_known, origin) = (!names.is_empty(), question.name().base_name());
-    let mut asked = Asked { question, zone, origin: &origin, answer: Answer::found() };
-    if asked.asks(RecordType::PTR) {
-        let records = names.into_iter().map(|name| asked.record(RData::PTR(PTR(name)), INSTANCE_TTL));
-        asked.answer.answers = records.collect();
+    let mut builder = AnswerBuilder { question, zone, origin: &origin, answer: Answer::found() };
+    if builder.wants(RecordType::PTR) {
+        let records = names.into_iter().map(|name| builder.record(RData::PTR(PTR(name)), INSTANCE_TTL));
+        builder.answer.answers = records.collect();
     }
     match is_known {
-        true => asked.no_data_unless_filled(),
-        false => asked.no_such_name(),
+        true => builder.no_data_unless_filled(),
+        false => builder.nxdomain(),
     }
-    asked.answer
+    builder.answer
 }
 
 enum Existence {
@@ -71,14 +71,14 @@ enum Existence {
     Unknown,
 }
 
-struct Asked<'a> {
+struct AnswerBuilder<'a> {
     question: &'a Query,
     zone: &'a Zone,
     origin: &'a Name,
     answer: Answer,
 }
 
-impl Asked<'_> {
+impl AnswerBuilder<'_> {
     fn fill(&mut self, target: Target, seed: u64) -> Existence {
         match target {
             Target::Apex => self.fill_apex(),
@@ -94,10 +94,10 @@ impl Asked<'_> {
     }
 
     fn fill_apex(&mut self) -> Existence {
-        if self.asks(RecordType::SOA) {
+        if self.wants(RecordType::SOA) {
             self.answer.answers.push(self.soa());
         }
-        if self.asks(RecordType::NS) {
+        if self.wants(RecordType::NS) {
             let server = self.in_zone(&["ns"]);
             self.answer.answers.push(self.record(RData::NS(NS(server.clone())), INSTANCE_TTL));
             self.answer
@@ -121,8 +121,8 @@ impl Asked<'_> {
             self.fill_service(name, None, None, seed);
             return Existence::Exists;
         }
-        let families = service.instances.iter().map(|instance| self.told_of(instance.steering.families));
-        let families = families.reduce(Families::merge).unwrap_or(self.told_of(Families::Both));
+        let families = service.instances.iter().map(|instance| self.served_families(instance.steering.families));
+        let families = families.reduce(Families::merge).unwrap_or(self.served_families(Families::Both));
         self.push_address(service.vip, families, VIP_TTL);
         Existence::Exists
     }
@@ -131,7 +131,7 @@ impl Asked<'_> {
         let Some(service) = self.zone.service(name) else { return self.fill_ingress(name, tag, datacenter) };
         let has_tag = |instance: &Instance, tag: &String| instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
         let matches = |instance: &&Instance| {
-            is_named(instance)
+            is_listed(instance)
                 && tag.as_ref().is_none_or(|tag| has_tag(instance, tag))
                 && datacenter.as_ref().is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
         };
@@ -147,7 +147,7 @@ impl Asked<'_> {
     /// Adds the address of the node's own ingress, if a service has given it this name.
     fn fill_ingress(&mut self, name: &str, tag: Option<String>, datacenter: Option<String>) -> Existence {
         let is_here = |node: &&RoutedNode| datacenter.is_none_or(|datacenter| lower(&node.datacenter) == datacenter);
-        match self.zone.ingress_called(name).filter(is_here) {
+        match self.zone.ingress_named(name).filter(is_here) {
             Some(node) if tag.is_none() => {
                 self.push_address(node.address, Families::Ipv4, INSTANCE_TTL);
                 Existence::Exists
@@ -176,8 +176,8 @@ impl Asked<'_> {
     fn fill_node(&mut self, name: &str, datacenter: Option<String>) -> Existence {
         let here = |node: &&NodeEntry| datacenter.as_ref().is_none_or(|datacenter| node.datacenter == *datacenter);
         let Some(node) = self.zone.node(name).filter(here) else { return Existence::Unknown };
-        self.push_address(node.address, self.told_of(Families::Both), INSTANCE_TTL);
-        if self.asks(RecordType::TXT) {
+        self.push_address(node.address, self.served_families(Families::Both), INSTANCE_TTL);
+        if self.wants(RecordType::TXT) {
             let texts = self.zone.meta_of(node).map(|(key, value)| RData::TXT(text(key, value)));
             let records: Vec<Record> = texts.map(|data| self.record(data, INSTANCE_TTL)).collect();
             self.answer.answers.extend(records);
@@ -186,7 +186,7 @@ impl Asked<'_> {
     }
 
     fn fill_address(&mut self, address: IpAddr) -> Existence {
-        self.push_address(address, self.told_of(Families::Both), INSTANCE_TTL);
+        self.push_address(address, self.served_families(Families::Both), INSTANCE_TTL);
         if self.answer.answers.is_empty() {
             self.answer.additionals.push(address_record(self.question.name().clone(), address, INSTANCE_TTL));
         }
@@ -195,16 +195,16 @@ impl Asked<'_> {
 
     fn push_addresses(&mut self, instances: &[&Instance], ttl: u32) {
         let mut seen = BTreeSet::new();
-        for instance in instances.iter().filter(|instance| seen.insert(instance.told_at().ip())) {
-            self.push_address(instance.told_at().ip(), self.told_of(instance.steering.families), ttl);
+        for instance in instances.iter().filter(|instance| seen.insert(instance.advertised_addr().ip())) {
+            self.push_address(instance.advertised_addr().ip(), self.served_families(instance.steering.families), ttl);
         }
     }
 
     fn push_services(&mut self, instances: &[&Instance], ttl: u32) {
         let mut seen = BTreeSet::new();
-        for instance in instances.iter().filter(|instance| seen.insert(instance.told_at())) {
+        for instance in instances.iter().filter(|instance| seen.insert(instance.advertised_addr())) {
             let (target, address) = self.srv_target(instance);
-            let data = SRV::new(1, instance.weight, instance.told_at().port(), target.clone());
+            let data = SRV::new(1, instance.weight, instance.advertised_addr().port(), target.clone());
             self.answer.answers.push(self.record(RData::SRV(data), ttl));
             let glue = address_record(target, address, ttl);
             if !self.answer.additionals.contains(&glue) {
@@ -217,14 +217,14 @@ impl Asked<'_> {
     /// the node's address. Otherwise, or if it listens only on the IPv6 twin, the name is derived from the address.
     fn srv_target(&self, instance: &Instance) -> (Name, IpAddr) {
         let (node_name, datacenter) = (lower(&instance.node_name), lower(&instance.datacenter));
-        let address = instance.told_at().ip();
+        let address = instance.advertised_addr().ip();
         let by_address = |address| self.in_zone(&[&name::hex(address), "addr", &datacenter]);
         match instance.network {
             _ if !instance.steering.families.has_ipv4() => {
-                let twin = self.twin_of(address).unwrap_or(address);
-                (by_address(twin), twin)
+                let mapped = self.mapped_ipv6(address).unwrap_or(address);
+                (by_address(mapped), mapped)
             }
-            InstanceNetwork::Bridge | InstanceNetwork::Outside if instance.told_at.is_none() => {
+            InstanceNetwork::Bridge | InstanceNetwork::External if instance.advertised_addr.is_none() => {
                 (by_address(address), address)
             }
             _ => {
@@ -236,32 +236,32 @@ impl Asked<'_> {
 
     /// The address families to return. In Consul's domain, IPv6 addresses are returned only for services that listen
     /// on IPv6 alone: clients try IPv6 first, or nothing else, while most programs written for Consul listen on IPv4.
-    fn told_of(&self, families: Families) -> Families {
+    fn served_families(&self, families: Families) -> Families {
         match families {
-            Families::Both if self.zone.is_consuls(self.origin) => Families::Ipv4,
+            Families::Both if self.zone.is_consul_domain(self.origin) => Families::Ipv4,
             families => families,
         }
     }
 
-    fn twin_of(&self, address: IpAddr) -> Option<IpAddr> {
-        self.zone.routing.twins.and_then(|twins| twins.twin_of(address)).map(IpAddr::V6)
+    fn mapped_ipv6(&self, address: IpAddr) -> Option<IpAddr> {
+        self.zone.routing.ipv6_prefix.and_then(|prefix| prefix.map_ip(address)).map(IpAddr::V6)
     }
 
     /// Adds the address and its IPv6 twin, each only if the service accepts that family. An instance outside the mesh may
     /// have an IPv6 address of its own, and no twin.
     fn push_address(&mut self, address: IpAddr, families: Families, ttl: u32) {
         let own = Some(address).filter(|address| families.has_ipv4() || address.is_ipv6());
-        let twin = self.twin_of(address).filter(|_| families.has_ipv6());
-        for data in own.into_iter().chain(twin).map(address_data) {
-            if self.asks(data.record_type()) {
+        let mapped = self.mapped_ipv6(address).filter(|_| families.has_ipv6());
+        for data in own.into_iter().chain(mapped).map(address_data) {
+            if self.wants(data.record_type()) {
                 self.answer.answers.push(self.record(data, ttl));
             }
         }
     }
 
-    fn asks(&self, kind: RecordType) -> bool {
-        let asked = self.question.query_type();
-        asked == kind || asked == RecordType::ANY
+    fn wants(&self, kind: RecordType) -> bool {
+        let builder = self.question.query_type();
+        builder == kind || builder == RecordType::ANY
     }
 
     fn no_data_unless_filled(&mut self) {
@@ -270,7 +270,7 @@ impl Asked<'_> {
         }
     }
 
-    fn no_such_name(&mut self) {
+    fn nxdomain(&mut self) {
         self.answer.code = ResponseCode::NXDomain;
         self.answer.authorities.push(self.soa());
     }
@@ -281,10 +281,10 @@ impl Asked<'_> {
     }
 
     fn soa(&self) -> Record {
-        let (server, person) = (self.in_zone(&["ns"]), self.in_zone(&["hostmaster"]));
+        let (server, mailbox) = (self.in_zone(&["ns"]), self.in_zone(&["hostmaster"]));
         let data = SOA::new(
             server,
-            person,
+            mailbox,
             self.zone.routing.generation.0 as u32,
             SOA_REFRESH,
             SOA_RETRY,

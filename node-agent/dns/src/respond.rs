@@ -72,9 +72,9 @@ fn fill(response: &mut Message, answer: Answer) {
     response.additionals = answer.additionals;
 }
 
-fn echo_edns(asked: &Edns) -> Edns {
+fn echo_edns(requested: &Edns) -> Edns {
     let mut edns = Edns::new();
-    edns.set_version(0).set_max_payload(asked.max_payload().clamp(UDP_PLAIN_MAX as u16, UDP_EDNS_MAX));
+    edns.set_version(0).set_max_payload(requested.max_payload().clamp(UDP_PLAIN_MAX as u16, UDP_EDNS_MAX));
     edns
 }
 

@@ -10,17 +10,17 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 /// Addresses in the mesh, with the services that have them.
-pub(crate) type Holders = OrdSet<(IpAddr, Arc<str>)>;
+pub(crate) type ReverseIndex = OrdSet<(IpAddr, Arc<str>)>;
 
 /// Applies a change of one service.
-pub(crate) fn follow(holders: &mut Holders, old: Option<&RoutedService>, new: Option<&RoutedService>) {
+pub(crate) fn update(index: &mut ReverseIndex, old: Option<&RoutedService>, new: Option<&RoutedService>) {
     let Some(name) = old.or(new).map(|service| Arc::<str>::from(service.name.as_str())) else { return };
     let (before, now) = (addresses(old), addresses(new));
-    for gone in before.difference(&now) {
-        holders.remove(&(*gone, Arc::clone(&name)));
+    for removed in before.difference(&now) {
+        index.remove(&(*removed, Arc::clone(&name)));
     }
-    for come in now.difference(&before) {
-        holders.insert((*come, Arc::clone(&name)));
+    for added in now.difference(&before) {
+        index.insert((*added, Arc::clone(&name)));
     }
 }
 
@@ -36,31 +36,31 @@ impl Zone {
     /// The address in a name below `in-addr.arpa` or `ip6.arpa`. The IPv6 address of an allocation has the
     /// names of its IPv4 address.
     pub(crate) fn address_of(&self, name: &Name) -> Option<IpAddr> {
-        let asked = name.parse_arpa_name().ok().filter(|asked| asked.prefix_len() == asked.max_prefix_len())?;
-        match (asked.addr(), self.routing.twins) {
-            (IpAddr::V6(twin), Some(twins)) if twins.network().contains(&twin) => {
-                twin.octets().last_chunk::<4>().map(|last| Ipv4Addr::from(*last).into())
+        let parsed = name.parse_arpa_name().ok().filter(|parsed| parsed.prefix_len() == parsed.max_prefix_len())?;
+        match (parsed.addr(), self.routing.ipv6_prefix) {
+            (IpAddr::V6(mapped), Some(prefix)) if prefix.network().contains(&mapped) => {
+                mapped.octets().last_chunk::<4>().map(|last| Ipv4Addr::from(*last).into())
             }
             (address, _) => Some(address),
         }
     }
 
     /// Whether the address belongs to the mesh, so that no outside server can know its name.
-    pub(crate) fn is_of_mesh(&self, address: IpAddr) -> bool {
+    pub(crate) fn is_in_overlay(&self, address: IpAddr) -> bool {
         let mut blocks = self.routing.nodes.iter().flat_map(|node| &node.blocks);
-        self.holders_of(address).next().is_some() || blocks.any(|block| block.contains(&address))
+        self.services_at(address).next().is_some() || blocks.any(|block| block.contains(&address))
     }
 
     pub(crate) fn names_of(&self, address: IpAddr) -> Vec<Name> {
-        let services = self.holders_of(address).map(|service| self.name_of_service(service, address));
+        let services = self.services_at(address).map(|service| self.name_of_service(service, address));
         let nodes = self.routing.named_nodes().filter(|node| node.address == address);
         let nodes = nodes.map(|node| self.name(node.name.split('.').chain(["node"])));
         services.chain(nodes).flatten().collect()
     }
 
-    fn holders_of(&self, address: IpAddr) -> impl Iterator<Item = &str> {
+    fn services_at(&self, address: IpAddr) -> impl Iterator<Item = &str> {
         let from = (address, Arc::<str>::from(""));
-        self.holders.range(from..).take_while(move |(held, _)| *held == address).map(|(_, service)| &**service)
+        self.reverse_index.range(from..).take_while(move |(key, _)| *key == address).map(|(_, service)| &**service)
     }
 
     fn name_of_service(&self, key: &str, address: IpAddr) -> Option<Name> {

@@ -1,6 +1,6 @@
 //! Sends DNS requests as bytes and checks the responses.
 
-use crate::{Outside, Transport, Zone, is_of_the_name, respond};
+use crate::{ForwardedQuery, Transport, Zone, is_conclusive, respond};
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use model::{
@@ -47,7 +47,7 @@ pub(crate) fn instance(on: u8, host: u8, tags: &[&str]) -> Instance {
         meta: Default::default(),
         modified_at_index: Index(1),
         steering: model::Steering::default(),
-        told_at: None,
+        advertised_addr: None,
         connect_port: None,
     }
 }
@@ -63,7 +63,7 @@ fn zone_of(services: Vec<RoutedService>) -> Zone {
     let services = RoutedService::by_name(services);
     let (generation, nodes) = (Generation(42), nodes.into_iter().map(Arc::new).collect());
     let routing = RoutingSnapshot { generation, nodes, services, ..RoutingSnapshot::default() };
-    let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consuls("consul"));
+    let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consul_domain("consul"));
     zone.expect("two good domains").with_server("10.64.1.1".parse().expect("an address"))
 }
 
@@ -133,7 +133,7 @@ fn a_prepared_query_finds_the_nearest_and_looks_elsewhere_when_there_are_none() 
     let mut zone = zone_of(vec![service("web", 1, web), service("far", 2, vec![far])]);
     let queries = [query(2, "Web-Near", "web"), query(3, "far.away", "far"), any];
     let queries = queries.into_iter().map(|query| (query.id, Arc::new(query))).collect();
-    zone.follow(&RoutingSnapshot { queries, ..zone.routing.clone() });
+    zone.update(&RoutingSnapshot { queries, ..zone.routing.clone() });
     let found = |name: &str, kind| {
         let answers = send(&zone, &request(name, kind), Transport::Udp).answers;
         assert!(answers.iter().all(|record| record.ttl == 10), "{name}");
@@ -173,9 +173,9 @@ fn check_no_data(name: &str, kind: RecordType) {
 }
 
 #[test]
-fn addresses_have_names_and_those_of_others_are_asked_elsewhere() {
+fn reverse_lookups_are_answered_or_forwarded() {
     let mut routing = zone().routing;
-    routing.twins = Some(model::TwinPrefix::of_cluster(b"a cluster"));
+    routing.ipv6_prefix = Some(model::MappedIpv6Prefix::of_cluster(b"a cluster"));
     let mut nodes = routing.nodes.to_vec();
     Arc::make_mut(&mut nodes[0]).blocks = vec!["10.64.1.0/26".parse().expect("a block")];
     routing.nodes = nodes.into();
@@ -194,43 +194,44 @@ fn addresses_have_names_and_those_of_others_are_asked_elsewhere() {
     assert_eq!(names("10.64.2.2"), found("web.service.cluster."));
     assert_eq!(names("10.64.1.20"), found("web.service.dev.ns.cluster."));
     assert_eq!(names("10.77.0.11"), found("n1.node.cluster."));
-    let twin = routing.twins.and_then(|twins| twins.twin_of([10, 43, 0, 1].into())).expect("a twin");
-    assert_eq!(names(&twin.to_string()), found("web.cluster."));
+    let mapped = routing.ipv6_prefix.and_then(|prefix| prefix.map_ip([10, 43, 0, 1].into())).expect("a twin");
+    assert_eq!(names(&mapped.to_string()), found("web.cluster."));
     assert_eq!(names("10.64.1.60"), (ResponseCode::NXDomain, String::new()), "nobody's yet");
     assert_eq!(names("192.0.2.1"), (ResponseCode::Refused, String::new()));
-    let passes = |address: &str| Outside::of(&request_for(address).to_vec().expect("encodes"), &zone).is_some();
+    let passes =
+        |address: &str| ForwardedQuery::external(&request_for(address).to_vec().expect("encodes"), &zone).is_some();
     assert_eq!(["10.43.0.1", "10.64.1.60", "10.77.0.11", "192.0.2.1"].map(passes), [false, false, true, true]);
 
     let mut zone = zone.clone();
-    zone.follow(&RoutingSnapshot { services: Default::default(), ..routing });
+    zone.update(&RoutingSnapshot { services: Default::default(), ..routing });
     assert!(zone.names_of([10, 43, 0, 1].into()).is_empty(), "it went with its service");
 }
 
 #[test]
-fn questions_about_other_names_pass_and_only_their_answers_come_back() {
-    let outside = |request: &Message| Outside::of(&request.to_vec().expect("encodes"), &zone());
+fn external_queries_are_forwarded_and_responses_validated() {
+    let external = |request: &Message| ForwardedQuery::external(&request.to_vec().expect("encodes"), &zone());
     let asked = request("example.org.", RecordType::MX);
-    let question = outside(&asked).expect("it is for others");
-    let passed = Message::from_vec(&question.under(7)).expect("decodes");
+    let question = external(&asked).expect("it is for others");
+    let passed = Message::from_vec(&question.with_id(7)).expect("decodes");
     assert_eq!((passed.metadata.id, &passed.queries), (7, &asked.queries));
 
     let mut answer = request("EXAMPLE.org.", RecordType::MX);
     (answer.metadata.id, answer.metadata.message_type) = (7, hickory_proto::op::MessageType::Response);
     let bytes = answer.to_vec().expect("encodes");
-    let told = question.answer(7, &bytes).expect("it is the answer");
-    assert!(is_of_the_name(&told));
-    let told = Message::from_vec(&told).expect("decodes").metadata;
-    assert_eq!((told.id, told.recursion_available), (asked.metadata.id, true));
-    assert_eq!((question.answer(8, &bytes), question.answer(7, &bytes[..20])), (None, None));
-    assert_eq!(question.answer(7, &question.under(7)), None, "a question is no answer");
+    let served = question.accept_response(7, &bytes).expect("it is the answer");
+    assert!(is_conclusive(&served));
+    let served = Message::from_vec(&served).expect("decodes").metadata;
+    assert_eq!((served.id, served.recursion_available), (asked.metadata.id, true));
+    assert_eq!((question.accept_response(8, &bytes), question.accept_response(7, &bytes[..20])), (None, None));
+    assert_eq!(question.accept_response(7, &question.with_id(7)), None, "a question is no answer");
     answer.queries[0].set_query_type(RecordType::A);
-    assert_eq!(question.answer(7, &answer.to_vec().expect("encodes")), None);
+    assert_eq!(question.accept_response(7, &answer.to_vec().expect("encodes")), None);
 
-    let failure = Message::from_vec(&question.failure()).expect("decodes");
+    let failure = Message::from_vec(&question.servfail()).expect("decodes");
     assert_eq!((failure.metadata.response_code, &failure.queries), (ResponseCode::ServFail, &asked.queries));
-    assert!(!is_of_the_name(&question.failure()));
+    assert!(!is_conclusive(&question.servfail()));
     for (name, kind) in [("nobody.cluster.", RecordType::A), ("consul.", RecordType::A), ("org.", RecordType::AXFR)] {
-        assert_eq!(outside(&request(name, kind)), None, "{name}");
+        assert_eq!(external(&request(name, kind)), None, "{name}");
     }
 }
 
@@ -275,9 +276,9 @@ fn the_zone_follows_what_changes_whatever_the_case_of_names() {
     let one = || vec![instance(1, 2, &[])];
     let mut zone = zone_of(vec![service("Web-1", 5, one()), service("api", 6, one())]);
     assert_eq!(found(&zone), ["10.43.0.5", "10.43.0.6", ""]);
-    zone.follow(&with(vec![service("WEB-1", 7, one()), service("api", 8, one()), service("db", 9, one())]));
+    zone.update(&with(vec![service("WEB-1", 7, one()), service("api", 8, one()), service("db", 9, one())]));
     assert_eq!(found(&zone), ["10.43.0.7", "10.43.0.8", "10.43.0.9"]);
-    zone.follow(&with(Vec::new()));
+    zone.update(&with(Vec::new()));
     assert_eq!(found(&zone), [""; 3]);
 }
 
@@ -294,23 +295,23 @@ fn a_replaced_nodes_name_leads_to_its_successor() {
 }
 
 #[test]
-fn names_lead_to_the_twins_of_their_addresses_where_the_mesh_speaks_ipv6() {
-    let (mut four, mut six) = (instance(2, 9, &[]), instance(2, 8, &[]));
-    (four.steering.families, six.steering.families) = (model::Families::Ipv4, model::Families::Ipv6);
+fn names_have_mapped_ipv6_addresses_if_the_overlay_has_ipv6() {
+    let (mut ipv4, mut ipv6) = (instance(2, 9, &[]), instance(2, 8, &[]));
+    (ipv4.steering.families, ipv6.steering.families) = (model::Families::Ipv4, model::Families::Ipv6);
     let web = service("web", 1, vec![instance(1, 2, &[])]);
-    let mixed = service("mixed", 7, vec![instance(1, 3, &[]), four.clone()]);
+    let mixed = service("mixed", 7, vec![instance(1, 3, &[]), ipv4.clone()]);
     // Outside the mesh, an instance may have no other address.
-    let mut far = Instance { network: InstanceNetwork::Outside, ..six.clone() };
+    let mut far = Instance { network: InstanceNetwork::External, ..ipv6.clone() };
     far.address = "2001:db8::9".parse().expect("an address");
-    let [four, six, far] =
-        [("four", 4, four), ("six", 6, six), ("far", 8, far)].map(|(n, vip, one)| service(n, vip, vec![one]));
-    let services = RoutedService::by_name([four, six, far, web, mixed]);
-    let twins = Some(model::TwinPrefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
+    let [ipv4, ipv6, far] =
+        [("four", 4, ipv4), ("six", 6, ipv6), ("far", 8, far)].map(|(n, vip, one)| service(n, vip, vec![one]));
+    let services = RoutedService::by_name([ipv4, ipv6, far, web, mixed]);
+    let prefix = Some(model::MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     let nodes = [Arc::new(node(1, "dc1"))].into();
-    let routing = RoutingSnapshot { nodes, services, twins, ..RoutingSnapshot::default() };
-    let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consuls("consul"));
+    let routing = RoutingSnapshot { nodes, services, ipv6_prefix: prefix, ..RoutingSnapshot::default() };
+    let zone = Zone::from_routing(&routing, "cluster", "dc1").and_then(|zone| zone.with_consul_domain("consul"));
     let zone = zone.expect("two good domains");
-    let six = |name: &str| addresses(&send(&zone, &request(name, RecordType::AAAA), Transport::Udp).answers);
+    let ipv6 = |name: &str| addresses(&send(&zone, &request(name, RecordType::AAAA), Transport::Udp).answers);
     let cases = [
         ("web.cluster.", "fd01:203:405::a2b:1"),
         ("mixed.cluster.", "fd01:203:405::a2b:7"),
@@ -319,13 +320,13 @@ fn names_lead_to_the_twins_of_their_addresses_where_the_mesh_speaks_ipv6() {
         ("0a400102.addr.cluster.", "fd01:203:405::a40:102"),
     ];
     for (name, address) in cases {
-        assert_eq!(six(name), BTreeSet::from([address.to_owned()]), "{name}");
+        assert_eq!(ipv6(name), BTreeSet::from([address.to_owned()]), "{name}");
         assert_eq!(send(&zone, &request(name, RecordType::A), Transport::Udp).answers.len(), 1, "{name}");
     }
     // Consul's clients expect IPv6 addresses only for services that listen on them.
     let silent = ["web.virtual.consul.", "web.service.consul.", "n1.node.consul.", "0a400102.addr.consul."];
     for name in ["four.cluster.", "four.service.cluster."].into_iter().chain(silent) {
-        assert!(six(name).is_empty(), "{name}");
+        assert!(ipv6(name).is_empty(), "{name}");
         assert_eq!(send(&zone, &request(name, RecordType::A), Transport::Udp).answers.len(), 1, "{name}");
     }
     let listening = [
@@ -336,12 +337,12 @@ fn names_lead_to_the_twins_of_their_addresses_where_the_mesh_speaks_ipv6() {
         ("far.service.consul.", "2001:db8::9"),
     ];
     for (name, address) in listening {
-        assert_eq!(six(name), BTreeSet::from([address.to_owned()]), "{name}");
+        assert_eq!(ipv6(name), BTreeSet::from([address.to_owned()]), "{name}");
     }
     for name in ["six.service.consul.", "far.service.consul."] {
         let services = send(&zone, &request(name, RecordType::SRV), Transport::Udp);
-        assert_eq!(addresses(&services.additionals), six(name));
-        assert_eq!(six(&services.additionals[0].name.to_ascii()), six(name));
+        assert_eq!(addresses(&services.additionals), ipv6(name));
+        assert_eq!(ipv6(&services.additionals[0].name.to_ascii()), ipv6(name));
     }
 }
 
@@ -408,10 +409,10 @@ fn a_name_that_a_tag_registers_leads_to_the_ingress_of_the_node_that_is_asked() 
     assert_eq!(found(&zone.clone().with_ingress(false), "shop.service.consul."), None, "there is no ingress");
     let mut routing = zone.routing.clone();
     routing.services = RoutedService::by_name([service("shop", 3, vec![instance(1, 7, &[])])]);
-    zone.follow(&routing);
+    zone.update(&routing);
     assert_eq!(found(&zone, "shop.service.consul."), Some(["10.64.1.7".to_owned()].into()), "a service comes first");
     routing.services = RoutedService::by_name([]);
-    zone.follow(&routing);
+    zone.update(&routing);
     assert_eq!(found(&zone, "shop.service.consul."), None);
 }
 
@@ -461,7 +462,7 @@ fn an_alias_domain_answers_in_itself() {
 /// address.
 fn srv(name: &str) -> BTreeSet<(String, u16)> {
     let response = ask(name, RecordType::SRV);
-    let lead = response.answers.iter().map(|record| {
+    let resolve = response.answers.iter().map(|record| {
         let RData::SRV(srv) = &record.data else { panic!("an SRV record") };
         assert_eq!((srv.priority, srv.weight), (1, 1));
         let glue =
@@ -470,7 +471,7 @@ fn srv(name: &str) -> BTreeSet<(String, u16)> {
         assert_eq!(direct, glue.iter().map(IpAddr::to_string).collect(), "the target resolves to its glue");
         (srv.target.to_ascii(), srv.port)
     });
-    lead.collect()
+    resolve.collect()
 }
 
 #[test]
@@ -548,7 +549,7 @@ fn requests_that_ask_nothing_answerable_say_so() {
 }
 
 #[test]
-fn responses_and_scraps_get_no_answer() {
+fn responses_and_truncated_headers_get_no_answer() {
     let response = request("web.cluster.", RecordType::A).into_response().to_vec().expect("encodes");
     assert_eq!(respond(&response, &zone(), Transport::Udp, 0), None);
     assert_eq!(respond(b"short", &zone(), Transport::Udp, 0), None);
@@ -565,14 +566,14 @@ fn without_a_zone_there_is_no_answer_to_remember() {
 }
 
 /// Addresses that compression cannot shorten.
-fn crowd(count: u8) -> Zone {
+fn large_zone(count: u8) -> Zone {
     zone_of(vec![service("web", 1, (0..count).map(|host| instance(1, host, &[])).collect())])
 }
 
 #[test]
 fn a_datagram_keeps_to_512_bytes_without_edns_and_says_when_it_is_cut() {
     let request = request("web.service.cluster.", RecordType::A);
-    let bytes = respond(&request.to_vec().expect("encodes"), &crowd(200), Transport::Udp, 1).expect("is answered");
+    let bytes = respond(&request.to_vec().expect("encodes"), &large_zone(200), Transport::Udp, 1).expect("is answered");
     let response = Message::from_vec(&bytes).expect("decodes");
     assert!(bytes.len() <= 512 && bytes.len() > 480, "{}", bytes.len());
     assert!(response.metadata.truncation);
@@ -584,14 +585,14 @@ fn edns_raises_the_limit_and_is_echoed() {
     let mut edns = Edns::new();
     edns.set_max_payload(4_000);
     request.set_edns(edns);
-    let response = send(&crowd(150), &request, Transport::Udp);
+    let response = send(&large_zone(150), &request, Transport::Udp);
     assert_eq!((response.answers.len(), response.metadata.truncation), (150, false));
     assert_eq!(response.edns.as_ref().map(Edns::max_payload), Some(4_000));
 }
 
 #[test]
 fn tcp_carries_everything() {
-    let response = send(&crowd(250), &request("web.service.cluster.", RecordType::SRV), Transport::Tcp);
+    let response = send(&large_zone(250), &request("web.service.cluster.", RecordType::SRV), Transport::Tcp);
     assert_eq!((response.answers.len(), response.additionals.len()), (250, 250));
     assert!(!response.metadata.truncation);
 }
@@ -602,16 +603,16 @@ fn glue_goes_before_answers_and_without_a_truncation_mark() {
     let mut edns = Edns::new();
     edns.set_max_payload(1_232);
     request.set_edns(edns);
-    let response = send(&crowd(20), &request, Transport::Udp);
+    let response = send(&large_zone(20), &request, Transport::Udp);
     assert_eq!((response.answers.len(), response.metadata.truncation), (20, false));
     assert!(response.additionals.is_empty());
 }
 
 #[test]
-fn the_seed_turns_the_order() {
+fn the_seed_shuffles_the_order() {
     let bytes = request("web.service.cluster.", RecordType::A).to_vec().expect("encodes");
     let first = |seed| {
-        let response = respond(&bytes, &crowd(5), Transport::Udp, seed).expect("is answered");
+        let response = respond(&bytes, &large_zone(5), Transport::Udp, seed).expect("is answered");
         Message::from_vec(&response).expect("decodes").answers[0].data.ip_addr()
     };
     let seen: BTreeSet<_> = (0..100).map(first).collect();
@@ -620,7 +621,7 @@ fn the_seed_turns_the_order() {
 }
 
 #[test]
-fn domains_that_are_none_are_refused() {
+fn invalid_domains_are_refused() {
     for domain in ["", ".", "a..b", &"x".repeat(70)] {
         assert!(Zone::from_routing(&RoutingSnapshot::default(), domain, "dc1").is_err(), "{domain}");
     }
@@ -633,8 +634,8 @@ proptest! {
         if let Some(response) = respond(&bytes, &zone(), transport, seed) {
             prop_assert!(Message::from_vec(&response).is_ok());
         }
-        if let Some(question) = Outside::of(&bytes, &zone()) {
-            prop_assert!(question.answer(0, &question.failure()).is_none_or(|answer| answer == question.failure()));
+        if let Some(question) = ForwardedQuery::external(&bytes, &zone()) {
+            prop_assert!(question.accept_response(0, &question.servfail()).is_none_or(|answer| answer == question.servfail()));
         }
     }
 

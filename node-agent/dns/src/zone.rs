@@ -1,10 +1,10 @@
 //! The zone's data, derived from the pushed routing.
 
 use crate::alias::{self, Aliases};
-use crate::reverse::{self, Holders};
+use crate::reverse::{self, ReverseIndex};
 use hickory_proto::rr::Name;
-use model::query::{self, Pattern};
-use model::{Health, Instance, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, TwinPrefix};
+use model::service::prepared_query::{self, Pattern};
+use model::{Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use thiserror::Error;
 pub struct Zone {
     domain: Name,
     /// Consul's domain, if the zone answers for it as well, in the way that Consul's clients expect.
-    consuls: Option<Name>,
+    consul_domain: Option<Name>,
     /// The DNS server's own datacenter, in lower case.
     datacenter: String,
     /// The server's address, to which the name `ns` resolves.
@@ -24,14 +24,14 @@ pub struct Zone {
     pub(crate) has_ingress: bool,
     pub(crate) routing: RoutingSnapshot,
     /// Names of services with upper-case letters, by their lower-case form.
-    capitals: Arc<BTreeMap<String, String>>,
-    pub(crate) holders: Holders,
+    mixed_case_names: Arc<BTreeMap<String, String>>,
+    pub(crate) reverse_index: ReverseIndex,
     pub(crate) aliases: Aliases,
     nodes: Arc<Nodes>,
     /// The patterns of templates, compiled.
     pub(crate) patterns: Arc<BTreeMap<QueryId, Pattern>>,
     /// What somebody else has found for a prepared query.
-    pub(crate) found: Option<Vec<Instance>>,
+    pub(crate) failover_instances: Option<Vec<Instance>>,
 }
 
 /// Nodes by name; all names are in lower case.
@@ -59,48 +59,48 @@ impl Zone {
         let datacenter = lower(datacenter);
         let mut zone = Self {
             domain: parse_domain(domain)?,
-            consuls: None,
+            consul_domain: None,
             server: None,
             has_ingress: true,
             routing: RoutingSnapshot::default(),
-            capitals: Arc::default(),
-            holders: Holders::default(),
+            mixed_case_names: Arc::default(),
+            reverse_index: ReverseIndex::default(),
             aliases: Aliases::default(),
             nodes: Arc::new(Nodes::of(&RoutingSnapshot::default(), &datacenter)),
             patterns: Arc::default(),
-            found: None,
+            failover_instances: None,
             datacenter,
         };
-        zone.follow(routing);
+        zone.update(routing);
         Ok(zone)
     }
 
     /// Updates the zone to the newest routing. The cost depends on the size of the change.
-    pub fn follow(&mut self, routing: &RoutingSnapshot) {
-        let mut came_or_went_with_capitals = false;
+    pub fn update(&mut self, routing: &RoutingSnapshot) {
+        let mut mixed_case_changed = false;
         for (old, new) in self.routing.services_changed(routing) {
-            let came_or_went = old.xor(new);
-            came_or_went_with_capitals |= came_or_went.is_some_and(|service| has_capitals(&service.name));
-            reverse::follow(&mut self.holders, old, new);
-            alias::follow(&mut self.aliases, old, new);
+            let added_or_removed = old.xor(new);
+            mixed_case_changed |= added_or_removed.is_some_and(|service| has_uppercase(&service.name));
+            reverse::update(&mut self.reverse_index, old, new);
+            alias::update(&mut self.aliases, old, new);
         }
-        if came_or_went_with_capitals {
-            let names = routing.services.keys().filter(|name| has_capitals(name));
-            self.capitals = Arc::new(names.map(|name| (lower(name), name.clone())).collect());
+        if mixed_case_changed {
+            let names = routing.services.keys().filter(|name| has_uppercase(name));
+            self.mixed_case_names = Arc::new(names.map(|name| (lower(name), name.clone())).collect());
         }
         if self.routing.nodes != routing.nodes {
             self.nodes = Arc::new(Nodes::of(routing, &self.datacenter));
         }
         if self.routing.queries != routing.queries {
-            let patterns = routing.queries.values().filter_map(|one| Some((one.id, query::compile(one)?)));
+            let patterns = routing.queries.values().filter_map(|one| Some((one.id, prepared_query::compile(one)?)));
             self.patterns = Arc::new(patterns.collect());
         }
         self.routing = routing.clone();
     }
 
     /// Answers for Consul's domain as well, with names in the domain that was asked.
-    pub fn with_consuls(mut self, domain: &str) -> Result<Self, ZoneError> {
-        self.consuls = Some(parse_domain(domain)?);
+    pub fn with_consul_domain(mut self, domain: &str) -> Result<Self, ZoneError> {
+        self.consul_domain = Some(parse_domain(domain)?);
         Ok(self)
     }
 
@@ -117,8 +117,8 @@ impl Zone {
     }
 
     /// The prefix of IPv6 addresses in the mesh.
-    pub fn twins(&self) -> Option<TwinPrefix> {
-        self.routing.twins
+    pub fn ipv6_prefix(&self) -> Option<MappedIpv6Prefix> {
+        self.routing.ipv6_prefix
     }
 
     /// The domain for names that the server generates itself.
@@ -127,7 +127,7 @@ impl Zone {
     }
 
     pub(crate) fn domains(&self) -> impl Iterator<Item = &Name> {
-        [&self.domain].into_iter().chain(&self.consuls)
+        [&self.domain].into_iter().chain(&self.consul_domain)
     }
 
     /// The longest of the zone's domains that contains the name.
@@ -136,14 +136,14 @@ impl Zone {
         covering.max_by_key(|origin| origin.num_labels())
     }
 
-    pub(crate) fn is_consuls(&self, origin: &Name) -> bool {
-        self.consuls.as_ref() == Some(origin)
+    pub(crate) fn is_consul_domain(&self, origin: &Name) -> bool {
+        self.consul_domain.as_ref() == Some(origin)
     }
 
     /// Finds a service by its lower-case name.
     pub(crate) fn service(&self, name: &str) -> Option<&RoutedService> {
         let services = &self.routing.services;
-        let found = services.get(name).or_else(|| services.get(self.capitals.get(name)?));
+        let found = services.get(name).or_else(|| services.get(self.mixed_case_names.get(name)?));
         found.map(|service| &**service)
     }
 
@@ -153,7 +153,7 @@ impl Zone {
     }
 
     /// `None` if the machine has no agent.
-    pub(crate) fn node_with(&self, id: NodeId) -> Option<&RoutedNode> {
+    pub(crate) fn node_by_id(&self, id: NodeId) -> Option<&RoutedNode> {
         let nodes = &self.routing.nodes;
         nodes.binary_search_by_key(&id, |node| node.id).ok().map(|index| &*nodes[index])
     }
@@ -161,12 +161,12 @@ impl Zone {
     /// The DNS server's own node.
     pub(crate) fn own_node(&self) -> Option<&RoutedNode> {
         let server = self.server?;
-        self.routing.nodes.iter().map(Arc::as_ref).find(|node| node.holds(server))
+        self.routing.nodes.iter().map(Arc::as_ref).find(|node| node.owns_address(server))
     }
 
     /// The node's own metadata, by key.
     pub(crate) fn meta_of(&self, node: &NodeEntry) -> impl Iterator<Item = (&str, &str)> {
-        let meta = self.node_with(node.id).into_iter().flat_map(|node| &node.meta);
+        let meta = self.node_by_id(node.id).into_iter().flat_map(|node| &node.meta);
         meta.map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
@@ -183,9 +183,10 @@ impl Zone {
     }
 
     /// Whether names are read and answered as in `before`, except for changes of services and nodes.
-    pub(crate) fn reads_names_like(&self, before: &Self) -> bool {
-        (&self.domain, &self.consuls, &self.datacenter) == (&before.domain, &before.consuls, &before.datacenter)
-            && (self.server, self.routing.twins) == (before.server, before.routing.twins)
+    pub(crate) fn has_same_settings(&self, before: &Self) -> bool {
+        (&self.domain, &self.consul_domain, &self.datacenter)
+            == (&before.domain, &before.consul_domain, &before.datacenter)
+            && (self.server, self.routing.ipv6_prefix) == (before.server, before.routing.ipv6_prefix)
             && self.nodes.datacenters == before.nodes.datacenters
     }
 
@@ -216,19 +217,19 @@ impl Nodes {
 }
 
 /// Whether DNS lists the instance. Draining and critical ones must not get new clients.
-pub(crate) fn is_named(instance: &Instance) -> bool {
+pub(crate) fn is_listed(instance: &Instance) -> bool {
     instance.health != Health::Critical && !instance.draining
 }
 
-fn has_capitals(name: &str) -> bool {
+fn has_uppercase(name: &str) -> bool {
     name.bytes().any(|byte| byte.is_ascii_uppercase())
 }
 
 fn parse_domain(domain: &str) -> Result<Name, ZoneError> {
-    let wrong = || ZoneError::Domain { domain: domain.chars().take(80).collect() };
-    let mut name = Name::from_ascii(domain.trim_end_matches('.')).map_err(|_| wrong())?;
+    let invalid = || ZoneError::Domain { domain: domain.chars().take(80).collect() };
+    let mut name = Name::from_ascii(domain.trim_end_matches('.')).map_err(|_| invalid())?;
     name.set_fqdn(true);
-    if name.is_root() { Err(wrong()) } else { Ok(name.to_lowercase()) }
+    if name.is_root() { Err(invalid()) } else { Ok(name.to_lowercase()) }
 }
 
 pub(crate) fn lower(text: &str) -> String {

@@ -31,49 +31,29 @@ macro_rules! complain {
 pub use usertext::escape::single_line;
 
 pub mod cgroup;
-mod container;
 pub mod daemon;
-mod devices;
-mod docker;
+mod detach;
 mod driver;
-mod enter;
-mod env;
-mod exec;
-mod given;
-mod handle;
 pub mod init;
-mod java;
-mod lock;
-mod logs;
-mod names;
-mod oom;
-mod outlive;
-mod own_paths;
-mod pinned_mounts;
 pub mod protocol;
-mod qemu;
-mod root;
-mod seccomp;
-mod spec;
-mod state;
-mod supervised;
 pub mod supervisor;
+mod task;
 mod users;
 
 pub use containers::RegistryCredentials;
-pub use docker::{Docker, DockerOptions, clear_engine};
-pub use driver::{Driver, Exec, Launch, Lives, PrepareError, RawExec};
-pub use env::{API_SOCKET, EnvInputs, task_env};
-pub use exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
-pub use given::core_list;
-pub use handle::{HandleError, Launcher, StartError, TaskHandle};
-pub use java::Java;
-pub use qemu::Qemu;
-pub use spec::{
+pub use driver::docker::{Docker, DockerOptions, clear_engine};
+pub use driver::env::{API_SOCKET, EnvInputs, task_env};
+pub use driver::java::Java;
+pub use driver::qemu::Qemu;
+pub use driver::resources::core_list;
+pub use driver::{Driver, Exec, IsLive, Launch, PrepareError, RawExec};
+pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
+pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
+pub use task::spec::{
     ContainerTask, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, Sharing, SpecError, TaskSpec,
     VolumeBind, parse_signal,
 };
-pub use state::{ContainerRef, ExitStatus, Outcome, Phase, State, now_ns};
+pub use task::state::{ContainerRef, ExitStatus, Outcome, Phase, State, now_ns};
 pub use users::{Identity, UserError, resolve as resolve_user};
 
 use std::ffi::OsString;

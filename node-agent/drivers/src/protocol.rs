@@ -6,8 +6,8 @@
 //! the connection. So the agent finds a common version and does not use newer requests. A supervisor is
 //! as old as its task, which may be several upgrades older than the agent.
 
-use crate::exec::ExecRequest;
-use crate::state::{ExitStatus, State};
+use crate::task::exec::ExecRequest;
+use crate::task::state::{ExitStatus, State};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 /// Supported protocol versions; the newest is that of this build's supervisors. Raise the oldest only
 /// when no task started with it can be left: a supervisor with an unsupported version can be neither
 /// adopted nor killed.
-pub const SPOKEN: RangeInclusive<u32> = 1..=1;
+pub const SUPPORTED_VERSIONS: RangeInclusive<u32> = 1..=1;
 
 /// Largest frame; the length is checked before memory is allocated. The largest legitimate content is a
 /// task's environment.
@@ -63,8 +63,8 @@ pub enum Reply {
 }
 
 /// The version with which a supervisor answers a `Hello`.
-pub(crate) fn agree(spoken: &RangeInclusive<u32>, wanted: u32) -> u32 {
-    if spoken.contains(&wanted) { wanted } else { *spoken.end() }
+pub(crate) fn negotiate(supported: &RangeInclusive<u32>, requested: u32) -> u32 {
+    if supported.contains(&requested) { requested } else { *supported.end() }
 }
 
 pub(crate) fn encode<T: Serialize>(message: &T) -> io::Result<Vec<u8>> {
@@ -106,9 +106,9 @@ pub(crate) fn socket_path(control: &Path) -> io::Result<(File, PathBuf)> {
 }
 
 pub(crate) fn short_path(directory: &Path, name: &str) -> io::Result<(File, PathBuf)> {
-    let held = File::open(directory)?;
-    let path = PathBuf::from(format!("/proc/self/fd/{}", held.as_raw_fd())).join(name);
-    Ok((held, path))
+    let dir = File::open(directory)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}", dir.as_raw_fd())).join(name);
+    Ok((dir, path))
 }
 
 #[cfg(test)]
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn a_supervisor_listens_to_every_version_it_speaks() {
-        assert_eq!([1, 2, 3, 4].map(|wanted| agree(&(2..=3), wanted)), [3, 2, 3, 3]);
+        assert_eq!([1, 2, 3, 4].map(|requested| negotiate(&(2..=3), requested)), [3, 2, 3, 3]);
     }
 
     #[test]

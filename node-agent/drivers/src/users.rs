@@ -47,15 +47,15 @@ pub fn resolve(user: &str) -> Result<Identity, UserError> {
 /// Errors count as yes.
 pub(crate) fn may_write(user: &Identity, path: &Path) -> bool {
     // In the kernel the user belongs to the thread, and this one ends right after.
-    let ask = || {
-        become_on_this_thread(user)?;
+    let check = || {
+        set_thread_identity(user)?;
         io::Result::Ok(access(path, AccessFlags::W_OK).is_ok())
     };
-    let asked = thread::scope(|scope| thread::Builder::new().spawn_scoped(scope, ask).map(|asking| asking.join()));
-    !matches!(asked, Ok(Ok(Ok(false))))
+    let result = thread::scope(|scope| thread::Builder::new().spawn_scoped(scope, check).map(|thread| thread.join()));
+    !matches!(result, Ok(Ok(Ok(false))))
 }
 
-fn become_on_this_thread(user: &Identity) -> io::Result<()> {
+fn set_thread_identity(user: &Identity) -> io::Result<()> {
     let groups: Vec<_> = user.groups.iter().copied().map(rustix::thread::Gid::from_raw).collect();
     let (uid, gid) = (rustix::thread::Uid::from_raw(user.uid), rustix::thread::Gid::from_raw(user.gid));
     set_thread_groups(&groups)?;

@@ -1,30 +1,35 @@
-//! HTTP routes, and those for TLS by server name: what the `urlprefix-` tags of services request from the nodes'
-//! ingress, and where it sends a request.
+//! The nodes' ingress: an HTTP proxy whose routes are defined by tags of services.
 //!
 //! ```text
-//! RoutedService ── Offer::of ──> Offer ── Table::follow ──> Table ── find(&Asked) ──> Found { redirect | forward | nothing }
-//!                 (the agent)      │        (the proxy)
-//!                                  └── problems ──> `meshctl route`
+//! agent ── Keeper ── daemon's socket ──> coordinator ── table ──> worker (one thread per core, nothing shared)
+//!                                                            listener ─> connection ─> exchange ─> upstream ─> instance
 //! ```
 //!
-//! A pure library; the proxy (`node-agent/proxy`) handles connections. Successive tables share
-//! everything that has not changed. A problem with one tag affects only that tag.
+//! TLS connections go to instances as they are if their server name has a route for that (`passthrough`).
+//!
+//! It is a daemon ([`drivers::daemon`]), `meshctl ingress`, which continues with its last routing table
+//! while the agent is down. The crate `ingress` implements the routing decisions.
 
-mod access;
-mod glob;
-mod offer;
-mod overrides;
-mod path;
-pub mod proxy_header;
-mod route;
-mod shares;
-mod table;
-pub mod tag;
+mod auth;
+mod daemon;
+mod downstream;
+mod http;
+mod keeper;
+mod options;
+mod telemetry;
 #[cfg(test)]
 mod tests;
+mod upstream;
+mod worker;
 
-pub use access::{Access, forwarded_for};
-pub use offer::{Instance, Offer};
-pub use overrides::Overrides;
-pub use route::{FORMS, HostHeader, Redirect, Route, Rules, TagProblem, Upstream};
-pub use table::{Asked, Found, Matcher, Place, Table, Target, disputed};
+pub use auth::Scheme;
+pub use daemon::health::ServiceHealth;
+pub use daemon::protocol::{NodeState, Report, RouteEntry, Update};
+pub use keeper::{Keeper, KeeperError, Link, end};
+pub use options::{Options, Secure, Strategy};
+pub use route_tags::Matcher;
+pub use telemetry::stats::{RouteStats, StatsByRoute, prometheus};
+
+/// The daemon's description. Its settings are [`Options`] as JSON.
+pub const DAEMON: drivers::daemon::DaemonKind =
+    drivers::daemon::DaemonKind { command: "ingress", run: daemon::process::run };

@@ -1,530 +1,580 @@
-//! Tests fabio's matching rules with examples, and general properties with random tables.
+//! Tests a worker between clients and instances that use plain std sockets.
 
-use crate::tag::Tag;
-use crate::{
-    Access, Asked, Found, HostHeader, Instance, Matcher, Offer, Overrides, Route, Table, TagProblem, Upstream,
-    forwarded_for,
-};
-use model::{AllocId, Health, Index, InstanceNetwork, JobId, NodeId, RoutedService, Steering};
-use proptest::prelude::*;
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use crate::auth::{BasicAuth, Scheme};
+use crate::daemon::process::new_problem;
+use crate::downstream::activity::LocalExecutor;
+use crate::options::Options;
+use crate::telemetry::stats::{Stats, StatsByRoute};
+use crate::worker::{Listener, Protocol, WorkerConfig, run};
+use bytes::Bytes;
+use http_body_util::Empty;
+use hyper::body::Incoming;
+use hyper::server::conn::http2;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use ipnet::IpNet;
+use pki::Certificates;
+use route_tags::{Instance, ServiceTags, Table};
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::{LocalSet, spawn_local};
 
-fn instance(number: u16) -> Instance {
-    Instance { address: SocketAddr::from(([10, 64, 0, 1], number)), weight: 1 }
+/// A running proxy, which stops when this is dropped.
+struct Proxy {
+    address: SocketAddr,
+    table: watch::Sender<Table>,
+    lost: watch::Sender<BTreeSet<IpNet>>,
+    tally: Stats,
+    ending: watch::Sender<bool>,
+    worker: Option<thread::JoinHandle<()>>,
 }
 
-/// A service with one instance, identified by its port.
-fn offer(service: &str, port: u16, tags: &[&str]) -> Offer {
-    let tags = tags.iter().map(|tag| (format!("urlprefix-{tag}"), vec![instance(port)])).collect();
-    Offer { service: service.to_owned(), tags, ..Offer::default() }
-}
-
-fn table(matcher: Matcher, routes: &[&str]) -> Table {
-    let mut table = Table::new(matcher);
-    for (number, route) in routes.iter().enumerate() {
-        table.follow(&offer(&format!("s{number}"), number as u16 + 1, &[route]));
+impl Proxy {
+    fn start(options: Options) -> Self {
+        Self::with(options, Protocol::Http)
     }
-    table
-}
 
-/// Who answers `http://host/path` or an https URL: the route as it was written, the location of a
-/// redirect, or nobody.
-fn answer(table: &Table, url: &str) -> String {
-    let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
-    let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-    match table.find(&Asked { host, path, query, is_secure: scheme == "https" }) {
-        Found::Nothing => "nobody".to_owned(),
-        Found::Redirect { status, location, .. } => format!("{status} {location}"),
-        Found::Forward(place) => format!("{}{}", place.host, place.path),
-    }
-}
-
-#[test]
-fn requests_find_their_routes_as_fabio_has_them() {
-    let routes = [
-        "/",
-        "/foo",
-        "abc.com/",
-        "abc.com/foo",
-        "abc.com/foo/",
-        "abc.com/foo/bar",
-        "abc.com:8080/",
-        "*.abc.com/",
-        "*.x.abc.com/only",
-        "Upper.com/Path",
-        "old.com/ redirect=301,https://new.com$path",
-        "safe.com/ redirect=308,https://$host$path",
-        "two.com:80/ redirect=308,https://two.com$path",
-        "two.com:443/",
-        "deep.com/a strip=/a redirect=302,http://x.com/b/$path?c=1",
-    ];
-    let table = table(Matcher::Prefix, &routes);
-    for (url, expect) in [
-        ("abc.com/", "abc.com/"),
-        ("abc.com/bar", "abc.com/"),
-        ("abc.com/foo", "abc.com/foo"),
-        ("abc.com/fools", "abc.com/foo"),
-        ("abc.com/foo/", "abc.com/foo/"),
-        ("abc.com/foo/barn", "abc.com/foo/bar"),
-        ("ABC.com/foo", "abc.com/foo"),
-        ("abc.com:80/foo", "abc.com/foo"),
-        ("https://abc.com:443/foo", "abc.com/foo"),
-        ("abc.com:8080/foo", "abc.com:8080/"),
-        ("abc.com:9999/foo", "abc.com/foo"),
-        ("def.com/", "/"),
-        ("def.com/foo/x", "/foo"),
-        ("[::1]:9999/", "/"),
-        ("a.abc.com/foo", "*.abc.com/"),
-        ("a.x.abc.com/only/me", "*.x.abc.com/only"),
-        ("a.x.abc.com/other", "*.abc.com/"),
-        ("upper.com/Path/x", "upper.com/Path"),
-        ("upper.com/path/x", "/"),
-        ("old.com/a?b=c", "301 https://new.com/a?b=c"),
-        ("safe.com/a", "308 https://safe.com/a"),
-        ("https://safe.com/a", "/"),
-        ("two.com/a", "308 https://two.com/a"),
-        ("https://two.com/a", "two.com:443/"),
-        ("https://two.com:443/a", "two.com:443/"),
-        ("https://two.com:9999/a", "/"),
-        ("deep.com/a/b?q", "302 http://x.com/b/b?c=1"),
-        ("abc.com/%66oo", "abc.com/foo"),
-        ("abc.com//foo", "abc.com/foo"),
-        ("abc.com/x/../foo/", "abc.com/foo/"),
-    ] {
-        assert_eq!(answer(&table, url), expect, "{url}");
-    }
-}
-
-#[test]
-fn the_matcher_decides_what_a_path_is() {
-    let glob = table(Matcher::Glob, &["/foo", "/foo/*", "/a/?/{b,c}", "/[a-c]x"]);
-    for (path, expect) in [
-        ("/foo", "/foo"),
-        ("/fools", "nobody"),
-        ("/foo/bar/baz", "/foo/*"),
-        ("/a/1/c", "/a/?/{b,c}"),
-        ("/a/12/c", "nobody"),
-        ("/bx", "/[a-c]x"),
-        ("/dx", "nobody"),
-    ] {
-        assert_eq!(answer(&glob, &format!("h{path}")), expect, "{path}");
-    }
-    let any_case = table(Matcher::IPrefix, &["/Foo"]);
-    assert_eq!((answer(&any_case, "h/fOOls"), answer(&any_case, "h/x")), ("/Foo".to_owned(), "nobody".to_owned()));
-}
-
-#[test]
-fn options_say_what_becomes_of_a_request() {
-    let options =
-        "strip=/a prepend=/b proto=https host=dst tlsskipverify=true grpcservername=n weight=0.25 pxyproto=false";
-    let route = Route::parse(&format!("urlprefix-H/a/ {options}")).unwrap().unwrap();
-    let rules = route.rules.unwrap();
-    assert_eq!((route.host.as_str(), route.path.as_str()), ("h", "/a/"));
-    assert_eq!(
-        (rules.upstream, rules.host.clone(), rules.weight),
-        (Upstream::Https, HostHeader::Destination, Some(0.25))
-    );
-    assert!(rules.skip_verify && rules.server_name.as_deref() == Some("n"));
-    for (path, expect) in [("/a", "/b/"), ("/a/x", "/b/x"), ("/ax", "/b/x"), ("/c", "/b/c")] {
-        assert_eq!(rules.path(path), expect, "{path}");
-    }
-}
-
-#[test]
-fn a_bad_tag_is_named_and_harms_no_other_route() {
-    type Check = fn(&TagProblem) -> bool;
-    let wrong: [(&str, Check); 19] = [
-        ("", |problem| matches!(problem, TagProblem::NoPath(_))),
-        ("example.com", |problem| matches!(problem, TagProblem::NoPath(_))),
-        (":80", |problem| matches!(problem, TagProblem::NoPath(_))),
-        ("[a/bad", |problem| matches!(problem, TagProblem::Pattern(_))),
-        ("a\"b/", |problem| matches!(problem, TagProblem::Host(_))),
-        ("/1 weight=abc", |problem| matches!(problem, TagProblem::Weight(_))),
-        ("/2 weight=NaN", |problem| matches!(problem, TagProblem::Weight(_))),
-        ("/3 redirect=https://x.com", |problem| matches!(problem, TagProblem::Redirect(_))),
-        ("/4 redirect=301,javascript:x", |problem| matches!(problem, TagProblem::Redirect(_))),
-        ("/5 allow=10.0.0.0/8", |problem| matches!(problem, TagProblem::Range(_))),
-        ("/6 allow=ip:10.0.0.0/8 deny=ip:10.0.0.1", |problem| matches!(problem, TagProblem::AllowAndDeny)),
-        ("/7 alow=ip:10.0.0.0/8", |problem| matches!(problem, TagProblem::Unknown(_))),
-        ("/9 pxyproto=true", |problem| matches!(problem, TagProblem::NotForHttp(_))),
-        ("/ proto=tcp", |problem| matches!(problem, TagProblem::NotJustHost(_))),
-        (":0x1 proto=tcp pxyproto=true", |problem| matches!(problem, TagProblem::Port(_))),
-        ("tls.com/x proto=tcp", |problem| matches!(problem, TagProblem::NotJustHost(_))),
-        ("tls.com:443/ proto=tcp+sni", |problem| matches!(problem, TagProblem::NotJustHost(_))),
-        ("tls.com/ proto=tcp host=dst", |problem| matches!(problem, TagProblem::Encrypted(_))),
-        ("/8 register", |problem| matches!(problem, TagProblem::Unknown(_))),
-    ];
-    let mut table = table(Matcher::Prefix, &["/"]);
-    for (tag, check) in wrong {
-        let offer = offer("bad", 9, &[tag, "bad.com/"]);
-        let problems: Vec<_> = offer.problems().collect();
-        assert!(problems.len() == 1 && check(&problems[0].1), "{tag}: {problems:?}");
-        table.follow(&offer);
-        assert_eq!(
-            (answer(&table, "h/"), answer(&table, "bad.com/")),
-            ("/".to_owned(), "bad.com/".to_owned()),
-            "{tag}"
-        );
-    }
-    // A less specific route must not answer in place of one with an invalid option.
-    let Found::Forward(place) = table.find(&Asked { host: "h", path: "/8/x", query: None, is_secure: false }) else {
-        panic!("the place is not kept")
-    };
-    assert!(place.path == "/8" && place.pick(0).is_none());
-}
-
-#[test]
-fn a_host_is_one_namespaces() {
-    let offers = [
-        offer("api@dev", 1, &["a.com/", "b.com/x", "/"]),
-        offer("web", 2, &["a.com/shop"]),
-        offer("api@test", 3, &["b.com/", "/"]),
-    ];
-    let mut table = Table::default();
-    offers.iter().for_each(|offer| table.follow(offer));
-    let answers = |table: &Table| ["a.com/shop", "a.com/", "b.com/x", "b.com/"].map(|url| answer(table, url));
-    assert_eq!(answers(&table), ["a.com/shop", "/", "b.com/x", "/"]);
-    let disputed = crate::disputed(&offers);
-    assert_eq!(disputed.keys().copied().collect::<Vec<_>>(), ["api@dev", "api@test"]);
-    assert_eq!((disputed["api@dev"].len(), disputed["api@test"].len()), (1, 2), "{disputed:?}");
-    table.forget("web");
-    table.forget("api@dev");
-    assert_eq!(answers(&table), ["/", "/", "b.com/", "b.com/"]);
-}
-
-#[test]
-fn a_port_behind_a_host_takes_it_from_nobody() {
-    let offers = [offer("web", 1, &["shop.com/"]), offer("evil@dev", 2, &["shop.com:9999/", "shop.com:443/"])];
-    let mut table = Table::default();
-    offers.iter().for_each(|offer| table.follow(offer));
-    for url in ["shop.com/", "shop.com:9999/", "https://shop.com/"] {
-        assert_eq!(answer(&table, url), "shop.com/", "{url}");
-    }
-    assert_eq!(crate::disputed(&offers)["evil@dev"].len(), 2);
-}
-
-#[test]
-fn requests_are_shared_out_by_weight() {
-    let shares = |weights: &[&str]| {
-        let mut table = Table::default();
-        for (number, weight) in weights.iter().enumerate() {
-            table.follow(&offer(&number.to_string(), number as u16, &[&format!("/ {weight}")]));
-        }
-        let place = table.places().next().unwrap().clone();
-        place.targets.iter().map(|target| (target.share * 100.0).round() as u32).collect::<Vec<_>>()
-    };
-    assert_eq!(shares(&["", "", "", ""]), [25, 25, 25, 25]);
-    assert_eq!(shares(&["weight=0.2", "", ""]), [20, 40, 40]);
-    assert_eq!(shares(&["weight=0.2", "weight=0.6"]), [25, 75]);
-    assert_eq!(shares(&["weight=1", "weight=1", ""]), [50, 50, 0]);
-    assert_eq!(shares(&["weight=0", ""]), [50, 50]);
-}
-
-#[test]
-fn everybody_on_the_way_must_be_admitted() {
-    let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-    let rules = |tag: &str| Route::parse(tag).unwrap().unwrap().rules.unwrap().access;
-    let only = rules("urlprefix-/ allow=ip:10.0.0.0/8,ip:192.0.2.7");
-    let but = rules("urlprefix-/ deny=ip:192.0.2.0/24");
-    for (access, peer, header, expect) in [
-        (&only, "10.1.1.1", "", true),
-        (&only, "::ffff:10.1.1.1", "", true),
-        (&only, "10.1.1.1", "192.0.2.7, 10.0.0.9:4711", true),
-        (&only, "10.1.1.1", "192.0.2.8", false),
-        (&only, "192.0.2.8", "", false),
-        (&but, "10.1.1.1", "", true),
-        (&but, "10.1.1.1", "junk, 192.0.2.9", false),
-        (&Access::Everybody, "10.1.1.1", "192.0.2.9", true),
-    ] {
-        assert_eq!(access.admits(ip(peer), forwarded_for(header)), expect, "{peer} {header}");
-    }
-}
-
-#[test]
-fn every_form_that_is_listed_works() {
-    for form in crate::FORMS {
-        let route = Route::parse(&form.replace("PORT", "5432")).expect("it is for the ingress");
-        assert!(route.as_ref().is_ok_and(|route| route.rules.is_ok()), "{form}: {route:?}");
-    }
-}
-
-#[test]
-fn tags_of_ports_are_not_the_ingresss() {
-    for tag in ["urlprefix-:80 proto=tcp", "urlprefix-:53 proto=udp", "urlprefix-a/ proto=sctp", "v1", ""] {
-        assert!(Route::parse(tag).is_none(), "{tag}");
-    }
-    assert!(Tag::parse(" urlprefix-/x ").is_some_and(|tag| tag.is_for_ingress()));
-}
-
-#[test]
-fn tls_connections_are_passed_on_by_the_most_specific_host() {
-    let routes = [
-        "A.com/ proto=tcp allow=ip:10.0.0.0/8 pxyproto=true",
-        "a.com/ redirect=301,https://a.com$path",
-        "*.b.com/ proto=tcp+sni",
-        "www.b.com/",
-        "/",
-        "c.com/ proto=tcp strip=/x",
-        "*.com/ proto=tcp",
-    ];
-    let table = table(Matcher::Prefix, &routes);
-    let passed = |name: &str| table.find_passthrough(name).map(|place| place.name.to_string()).unwrap_or_default();
-    for (name, expect) in [
-        ("a.com", "tls://a.com/"),
-        ("A.COM", "tls://a.com/"),
-        ("x.b.com", "tls://*.b.com/"),
-        ("www.b.com", ""),
-        ("c.com", "tls://c.com/"),
-        ("x.org", ""),
-        ("", ""),
-    ] {
-        assert_eq!(passed(name), expect, "{name}");
-    }
-    assert_eq!(answer(&table, "a.com/x"), "301 https://a.com/x", "HTTP has routes of its own");
-    assert_eq!((answer(&table, "x.b.com/"), answer(&table, "x.b.com:tls/")), ("/".to_owned(), "/".to_owned()));
-    let rules = &table.find_passthrough("a.com").unwrap().targets[0].rules;
-    assert!(rules.names_client && rules.access != Access::Everybody && rules.upstream == Upstream::Tcp);
-    // An invalid option must not open the way to a less specific host.
-    assert!(table.find_passthrough("c.com").unwrap().pick(0).is_none());
-}
-
-#[test]
-fn a_node_may_lack_what_tags_need() {
-    let ports = [":5432 proto=tcp pxyproto=true", ":1 proto=tcp pxyproto=true"];
-    let others = ["a.com/ proto=tcp", "/1 auth=staff", "/2 auth=guests", "/3", "/4 bad=1"];
-    let offer = offer("web", 1, &[&ports[..], &others].concat());
-    let problems = |has_tls| -> Vec<_> {
-        offer
-            .problems_here(has_tls, &[5432], |scheme| scheme == "staff")
-            .map(|(tag, problem)| format!("{tag}: {problem}"))
-            .collect()
-    };
-    assert!(problems(true)[0].starts_with("urlprefix-/2 auth=guests: this node has no scheme `guests`"));
-    assert!(problems(true)[1].starts_with("urlprefix-:1 proto=tcp pxyproto=true: this node's ingress does not listen"));
-    assert_eq!((problems(true).len(), problems(false).len()), (2, 3));
-}
-
-#[test]
-fn a_port_whose_instances_expect_a_header_is_the_ingresss() {
-    let table = table(Matcher::Prefix, &[":5432 proto=tcp pxyproto=true", "/"]);
-    assert_eq!(&*table.find_port(5432).unwrap().name, "tcp://:5432");
-    assert!(table.find_port(80).is_none());
-    assert_eq!((answer(&table, ":5432/"), answer(&table, "a.com:5432/")), ("/".to_owned(), "/".to_owned()));
-    // Other routes without a host do not decide whose a port is.
-    let offers = [offer("web", 1, &["/"]), offer("db@dev", 2, &[":5432 proto=tcp pxyproto=true"])];
-    assert!(crate::disputed(&offers).is_empty());
-}
-
-#[test]
-fn a_host_is_one_namespaces_for_tls_too() {
-    let offers = [offer("web", 1, &["shop.com/"]), offer("evil@dev", 2, &["shop.com/ proto=tcp"])];
-    let mut table = Table::default();
-    offers.iter().for_each(|offer| table.follow(offer));
-    assert!(table.find_passthrough("shop.com").is_none());
-    assert_eq!(crate::disputed(&offers)["evil@dev"].len(), 1);
-    table.forget("web");
-    assert!(table.find_passthrough("shop.com").is_some() && answer(&table, "shop.com/") == "nobody");
-}
-
-/// A service with two instances, the second one a canary.
-fn shop() -> RoutedService {
-    let instance = |number: u16, tags: &[&str]| model::Instance {
-        service: "shop".to_owned(),
-        job_id: JobId::in_default("shop"),
-        alloc_id: AllocId::from_random(u128::from(number)),
-        node_id: NodeId::from_random(1),
-        node_name: "n1".to_owned(),
-        datacenter: "north".to_owned(),
-        address: [10, 64, 0, 1].into(),
-        port: number,
-        vip_port: None,
-        tags: tags.iter().map(|tag| (*tag).to_owned()).collect(),
-        weight: 1,
-        network: InstanceNetwork::Bridge,
-        health: Health::Passing,
-        draining: false,
-        meta: Default::default(),
-        modified_at_index: Index(1),
-        steering: Steering::default(),
-        told_at: None,
-        connect_port: None,
-    };
-    let instances = vec![instance(1, &["urlprefix-$DC.shop/"]), instance(2, &["urlprefix-$DC.shop/", "new"])];
-    RoutedService::new("shop", [10, 43, 0, 1], instances)
-}
-
-fn tags(overrides: &str) -> Vec<(String, Vec<u16>)> {
-    let overrides = Overrides::parse([("fabio/config", overrides)]);
-    assert_eq!(overrides.problems, [""; 0]);
-    let offer = Offer::of("shop", Some(&shop()), &overrides, None).unwrap_or_default();
-    let ports = |behind: Vec<Instance>| behind.into_iter().map(|one| one.address.port()).collect();
-    offer.tags.into_iter().map(|(tag, behind)| (tag, ports(behind))).collect()
-}
-
-#[test]
-fn loopback_instances_are_served_only_by_their_own_loopback_only_node() {
-    let mut local = model::Instance { tags: vec!["urlprefix-/".to_owned()], ..(*shop().instances[0]).clone() };
-    local.address = [127, 0, 0, 1].into();
-    let (own, other) = (local.node_id, model::NodeId::from_random(987_654));
-    let service = RoutedService::new("shop", [10, 43, 0, 1], vec![local]);
-    let served =
-        |node| Offer::of("shop", Some(&service), &Overrides::default(), node).unwrap().tags["urlprefix-/"].len();
-    assert_eq!([Some(own), Some(other), None].map(served), [1, 0, 0]);
-}
-
-#[test]
-fn no_route_lets_in_whom_its_service_does_not() {
-    let mut service = shop();
-    let allow = |service: &mut RoutedService, range: &str| {
-        Arc::make_mut(&mut service.instances[0]).steering.allow = vec![range.parse().unwrap()];
-        Arc::make_mut(&mut service.instances[0]).tags.push("urlprefix-open.shop/ allow=ip:10.0.0.0/8".to_owned());
-        Offer::of("shop", Some(service), &Overrides::default(), None).unwrap()
-    };
-    let mut table = Table::default();
-    table.follow(&allow(&mut service, "10.1.0.0/16"));
-    for (host, peer, header, expect) in [
-        ("north.shop", "10.1.2.3", "", true),
-        ("north.shop", "192.0.2.7", "", false),
-        ("north.shop", "10.1.2.3", "192.0.2.7", false),
-        ("open.shop", "10.1.2.3", "10.1.0.9", true),
-        ("open.shop", "10.2.2.3", "", false),
-    ] {
-        let Found::Forward(place) = table.find(&Asked { host, path: "/", query: None, is_secure: false }) else {
-            panic!("{host} has a route");
+    fn with(options: Options, entrance: Protocol) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let address = listener.local_addr().unwrap();
+        let (table, tables) = watch::channel(Table::default());
+        let (ending, stats) = (watch::Sender::new(false), Stats::default());
+        let lost = watch::Sender::default();
+        let config = WorkerConfig {
+            lost_nodes: lost.subscribe(),
+            auth: Arc::new(BasicAuth::new(&options.auth).unwrap()),
+            options: Arc::new(options),
+            listeners: vec![Listener { socket: listener, protocol: entrance }],
+            table: tables,
+            shutdown: ending.subscribe(),
+            stats: stats.clone(),
         };
-        let admits = |target: &crate::Target| target.rules.admits(peer.parse().unwrap(), forwarded_for(header));
-        assert!(!place.targets.is_empty());
-        assert!(place.targets.iter().all(|target| admits(target) == expect), "{host} {peer} {header}");
+        let worker = thread::spawn(move || run(config).unwrap());
+        Self { address, table, lost, tally: stats, ending, worker: Some(worker) }
+    }
+
+    fn route(&self, tag: &str, instances: &[SocketAddr]) {
+        let behind = instances.iter().map(|address| Instance { address: *address, weight: 1 }).collect();
+        let offer = ServiceTags {
+            service: tag.to_owned(),
+            tags: [(format!("urlprefix-{tag}"), behind)].into(),
+            ..ServiceTags::default()
+        };
+        self.table.send_modify(|table| table.update(&offer));
+        // The worker applies the newest table in its next iteration.
+        thread::sleep(Duration::from_millis(50));
+    }
+
+    fn open(&self) -> BufReader<TcpStream> {
+        let stream = TcpStream::connect(self.address).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+        BufReader::new(stream)
+    }
+
+    /// Sends a request; returns the status, and the response's head and body.
+    fn ask(&self, request: &str) -> (u16, String) {
+        let mut stream = self.open();
+        stream.get_mut().write_all(request.as_bytes()).unwrap();
+        answer(&mut stream)
+    }
+
+    fn get(&self, path: &str) -> (u16, String) {
+        self.ask(&format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n"))
     }
 }
 
-#[test]
-fn instances_stand_behind_their_tags_while_they_take_requests() {
-    let tag = "urlprefix-north.shop/".to_owned();
-    assert_eq!(tags(""), [(tag.clone(), vec![1, 2])]);
-    let mut service = shop();
-    Arc::make_mut(&mut service.instances[0]).health = Health::Critical;
-    Arc::make_mut(&mut service.instances[1]).draining = true;
-    let offer = Offer::of("shop", Some(&service), &Overrides::default(), None).unwrap();
-    assert_eq!(offer.tags, [(tag, Vec::new())].into(), "the route is known, and nobody serves it");
-    assert_eq!(Offer::of("shop", None, &Overrides::default(), None), None);
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        self.ending.send_replace(true);
+        let _ = self.worker.take().map(thread::JoinHandle::join);
+    }
+}
+
+fn head(stream: &mut BufReader<TcpStream>) -> Option<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head).ok()? == 0 {
+            return None;
+        }
+    }
+    Some(head)
+}
+
+fn length(head: &str) -> usize {
+    let lower = head.to_lowercase();
+    let line = lower.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
+    line.trim().parse().unwrap()
+}
+
+fn answer(stream: &mut BufReader<TcpStream>) -> (u16, String) {
+    let head = head(stream).expect("an answer");
+    let mut body = vec![0; length(&head)];
+    stream.read_exact(&mut body).unwrap();
+    (head[9..12].parse().unwrap(), head + &String::from_utf8_lossy(&body))
+}
+
+/// Handles the head of a request. `None` closes the connection.
+type Serve = fn(&str, &mut BufReader<TcpStream>) -> Option<String>;
+
+fn instance(serve: Serve) -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || {
+                let mut stream = BufReader::new(stream);
+                while let Some(head) = head(&mut stream) {
+                    let Some(answer) = serve(&head, &mut stream) else { return };
+                    stream.get_mut().write_all(answer.as_bytes()).unwrap();
+                }
+            });
+        }
+    });
+    address
+}
+
+fn ok(text: &str) -> Option<String> {
+    Some(format!("HTTP/1.1 200 OK\r\nContent-Length: {}\r\n\r\n{text}", text.len()))
+}
+
+/// Responds with the request.
+fn echo(head: &str, stream: &mut BufReader<TcpStream>) -> Option<String> {
+    let mut body = vec![0; length(head)];
+    stream.read_exact(&mut body).ok()?;
+    ok(&format!("{}{}", head.to_lowercase(), String::from_utf8_lossy(&body)))
+}
+
+/// Responds with the request's head and the first chunk of its body.
+fn echo_chunk(head: &str, stream: &mut BufReader<TcpStream>) -> Option<String> {
+    let mut chunks = String::new();
+    while !chunks.ends_with("0\r\n\r\n") {
+        stream.read_line(&mut chunks).ok()?;
+    }
+    ok(&format!("{}{}", head.to_lowercase(), chunks.lines().nth(1)?))
+}
+
+/// Closes the connection in the middle of a request, like a killed process.
+fn dies(_: &str, _: &mut BufReader<TcpStream>) -> Option<String> {
+    None
+}
+
+fn refusing() -> SocketAddr {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
 }
 
 #[test]
-fn operators_commands_change_what_tags_ask_for() {
-    let tag = |more: &str| format!("urlprefix-north.shop/{more}");
-    assert_eq!(
-        tags("# a canary\nroute weight shop north.shop/ weight 0.1 tags \"new\""),
-        [(tag(""), vec![1]), (tag(" weight=0.1"), vec![2])]
-    );
-    assert_eq!(tags("route weight shop NORTH.shop/ weight 0.5"), [(tag(" weight=0.25"), vec![1, 2])]);
-    assert_eq!(tags("route del shop north.shop/ http://10.64.0.1:2/"), [(tag(""), vec![1])]);
-    assert_eq!(tags("route del tags \"new\""), [(tag(""), vec![1])]);
-    assert_eq!(tags("route del shop"), []);
-    assert_eq!(
-        tags(
-            "route add shop /old https://192.0.2.1:443/ weight 0.5 opts \"strip=/old\"\nroute add other / http://192.0.2.1:1"
-        ),
-        [("urlprefix-/old strip=/old weight=0.5 proto=https".to_owned(), vec![443]), (tag(""), vec![1, 2])]
-    );
-    assert_eq!(
-        tags("route add shop /x https://x.com$path opts \"redirect=301\"")[0].0,
-        "urlprefix-/x redirect=301,https://x.com$path"
-    );
+fn requests_come_to_instances_as_their_route_says() {
+    let dir = tempfile::tempdir().unwrap();
+    let (request_id, access_log) = (Some("X-Request-Id".to_owned()), Some(dir.path().join("log")));
+    let proxy = Proxy::start(Options { request_id, access_log, ..Options::default() });
+    proxy.route("h/a strip=/a prepend=/b host=inner", &[instance(echo)]);
+    proxy.route("h/closed allow=ip:192.0.2.1", &[instance(echo)]);
+    proxy.route("h/old redirect=301,https://new$path", &[]);
+    proxy.route("h/nobody", &[]);
+    let request = "POST /a/x?q=1 HTTP/1.1\r\nHost: h:99\r\nX-Forwarded-For: 192.0.2.7\r\nConnection: close, x-hop\r\n\
+                   X-Hop: 1\r\nContent-Length: 4\r\n\r\nbody";
+    let (status, response) = proxy.ask(request);
+    assert_eq!(status, 200, "{response}");
+    for wanted in [
+        "post /b/x?q=1 http/1.1",
+        "host: inner",
+        "x-forwarded-for: 192.0.2.7, 127.0.0.1",
+        "x-forwarded-host: h:99",
+        "x-forwarded-port: 99",
+        "x-forwarded-prefix: /a",
+        "x-request-id: ",
+        "\r\n\r\nbody",
+    ] {
+        assert!(response.contains(wanted), "{wanted} is not in {response}");
+    }
+    assert!(!response.contains("x-hop"), "{response}");
+    let statuses = ["/closed", "/old/x", "/nobody", "/else"].map(|path| proxy.get(path).0);
+    assert_eq!(statuses, [403, 301, 503, 404]);
+    assert!(proxy.get("/old/x?y").1.contains("https://new/old/x?y"));
+    let mut counts = StatsByRoute::new();
+    proxy.tally.add_to(&mut counts);
+    assert_eq!((counts["h/a"].requests[&200], counts[""].requests[&404]), (1, 1));
+    drop(proxy);
+    let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
+    let lines: Vec<serde_json::Value> = log.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!((lines.len(), &lines[0]["path"], &lines[0]["route"]), (6, &"/a/x?q=1".into(), &"h/a".into()), "{log}");
+}
+
+/// An instance for `proto=grpc`, whose answers have a long header.
+fn instance_of_grpc() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        LocalSet::new().block_on(&runtime, async {
+            let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+            while let Ok((stream, _)) = listener.accept().await {
+                let service = service_fn(|_: Request<Incoming>| async {
+                    Response::builder().header("x-details", "x".repeat(30_000)).body(Empty::<Bytes>::new())
+                });
+                spawn_local(http2::Builder::new(LocalExecutor).serve_connection(TokioIo::new(stream), service));
+            }
+        });
+    });
+    address
 }
 
 #[test]
-fn a_wrong_command_is_told_and_the_others_stand() {
-    let text = "route add shop / http://192.0.2.1:1/\nroute add shop / http://shop:80/\nroute del\nroute weight a / weight 2\n\
-                rm -rf /\nroute add shop / http://192.0.2.1:1/ opts \"alow=x\"\nroute add shop \"/";
-    let overrides = Overrides::parse([("fabio/config/a", text)]);
-    assert_eq!(overrides.problems.len(), 6, "{:#?}", overrides.problems);
-    assert!(overrides.problems[0].starts_with("fabio/config/a, line 2: "), "{}", overrides.problems[0]);
-    assert_eq!(overrides.services().collect::<Vec<_>>(), ["shop"]);
+fn long_headers_of_grpc_come_to_the_client() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/ proto=grpc", &[instance_of_grpc()]);
+    let (status, response) = proxy.get("/");
+    assert!(status == 200 && response.len() > 30_000, "{status}");
 }
 
-fn some_path() -> impl Strategy<Value = String> {
-    "/[ab/]{0,5}"
+#[test]
+fn a_search_keeps_its_body_and_an_old_check_needs_no_host() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/_search", &[instance(echo_chunk)]);
+    proxy.route("/", &[instance(echo)]);
+    let search = "GET /_search HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n5\r\nquery\r\n0\r\n\r\n";
+    let (status, response) = proxy.ask(search);
+    assert!(status == 200 && response.ends_with("\r\n\r\nquery"), "{response}");
+    assert_eq!(response.to_lowercase().matches("content-length").count(), 1, "the answer's alone: {response}");
+    let (status, response) = proxy.ask("OPTIONS / HTTP/1.0\r\n\r\n");
+    assert!(status == 200 && response.contains("host: 127.0.0.1:"), "{response}");
+    assert!(!proxy.get("/").1.contains("transfer-encoding"));
+    let (status, response) = proxy.ask("POST / HTTP/1.1\r\nHost: h\r\n\r\n");
+    assert!(status == 200 && response.contains("content-length: 0\r\n"), "fabio says so, too: {response}");
 }
 
-/// Services with tags from a small vocabulary, so that they often conflict.
-fn some_offers() -> impl Strategy<Value = Vec<Offer>> {
-    let tag =
-        ("(|h|\\*|\\*h|g)", some_path(), "(| weight=0.3| weight=1| bad=1| proto=tcp| redirect=301,http://z\\$path)")
-            .prop_map(|(host, path, option)| format!("urlprefix-{host}{path}{option}"));
-    let tags =
-        proptest::collection::btree_map(tag, proptest::collection::vec((1_u16..9).prop_map(instance), 0..3), 0..4);
-    let offer = ("[a-d]", tags).prop_map(|(service, tags)| Offer { service, tags, ..Offer::default() });
-    proptest::collection::vec(offer, 0..12)
+#[test]
+fn retryable_requests_go_to_another_instance() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/refused", &[refusing(), refusing(), instance(echo)]);
+    proxy.route("/dead", &[instance(dies), instance(dies), instance(echo)]);
+    for _ in 0..20 {
+        assert_eq!((proxy.get("/refused").0, proxy.get("/dead").0), (200, 200));
+    }
+    // The instance may have processed the request already, so it must not be repeated.
+    let post = "POST /dead HTTP/1.1\r\nHost: h\r\nContent-Length: 1\r\n\r\nx";
+    let statuses: Vec<u16> = (0..40).map(|_| proxy.ask(post).0).collect();
+    assert!(statuses.contains(&502) && statuses.iter().all(|status| [200, 502].contains(status)), "{statuses:?}");
+    proxy.route("/none", &[refusing()]);
+    assert_eq!(proxy.get("/none").0, 502);
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
-
-    #[test]
-    fn a_table_is_what_its_services_offer_last_whatever_was_before(offers in some_offers(), paths in proptest::collection::vec(some_path(), 8)) {
-        let mut grown = Table::default();
-        offers.iter().for_each(|offer| grown.follow(offer));
-        let last: BTreeMap<&String, &Offer> = offers.iter().map(|offer| (&offer.service, offer)).collect();
-        let mut fresh = Table::default();
-        last.values().for_each(|offer| fresh.follow(offer));
-        for path in &paths {
-            for host in ["h", "g", "x"] {
-                let url = format!("{host}{path}");
-                prop_assert_eq!(answer(&grown, &url), answer(&fresh, &url));
+#[test]
+fn a_connection_serves_many_requests_and_so_does_the_instances() {
+    static CONNECTIONS: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(0);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            CONNECTIONS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+            let mut stream = BufReader::new(stream);
+            while head(&mut stream).is_some() {
+                // Two chunks without a `Content-Length`, as from a program that does not know the length yet.
+                let chunks = "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n1\r\nb\r\n0\r\n\r\n";
+                stream.get_mut().write_all(chunks.as_bytes()).unwrap();
             }
         }
-        let places = |table: &Table| table.places().map(|place| (place.host.clone(), place.path.clone(), place.targets.len())).collect::<Vec<_>>();
-        prop_assert_eq!(places(&grown), places(&fresh));
-        last.keys().for_each(|service| grown.forget(service));
-        prop_assert!(grown.is_empty() && grown.places().next().is_none());
+    });
+    let proxy = Proxy::start(Options::default());
+    proxy.route("/", &[address]);
+    let mut client = proxy.open();
+    for _ in 0..50 {
+        client.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").unwrap();
+        assert!(head(&mut client).unwrap().to_lowercase().contains("transfer-encoding: chunked"));
+        let mut body = String::new();
+        while !body.ends_with("0\r\n\r\n") {
+            client.read_line(&mut body).unwrap();
+        }
+        assert!(body.contains('a') && body.contains('b'), "{body}");
     }
+    assert_eq!(CONNECTIONS.load(std::sync::atomic::Ordering::Relaxed), 1);
+}
 
-    #[test]
-    fn the_longest_prefix_is_found(routes in proptest::collection::btree_set(some_path(), 0..12), path in some_path()) {
-        let mut table = Table::default();
-        for (number, route) in routes.iter().enumerate() {
-            table.follow(&offer(&number.to_string(), 1, &[route]));
-        }
-        // Paths that mean the same to a server must lead to the same route.
-        let plain = crate::path::plain(&path).into_owned();
-        let expect = routes.iter().filter(|route| plain.starts_with(route.as_str())).max_by_key(|route| route.len());
-        prop_assert_eq!(answer(&table, &format!("h{path}")), expect.cloned().unwrap_or("nobody".to_owned()));
-    }
+#[test]
+fn protocol_upgrades_are_relayed() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route(
+        "/ws",
+        &[instance(|_, stream| {
+            let switching = "HTTP/1.1 101 Switching Protocols\r\nConnection: upgrade\r\nUpgrade: echo\r\n\r\n";
+            stream.get_mut().write_all(switching.as_bytes()).ok()?;
+            let mut line = String::new();
+            stream.read_line(&mut line).ok()?;
+            stream.get_mut().write_all(line.to_uppercase().as_bytes()).ok()?;
+            None
+        })],
+    );
+    let mut client = proxy.open();
+    let request = "GET /ws HTTP/1.1\r\nHost: h\r\nConnection: keep-alive, Upgrade\r\nUpgrade: echo\r\n\r\n";
+    client.get_mut().write_all(request.as_bytes()).unwrap();
+    let head = head(&mut client).unwrap();
+    assert!(head.starts_with("HTTP/1.1 101") && head.to_lowercase().contains("upgrade: echo"), "{head}");
+    client.get_mut().write_all(b"hello\n").unwrap();
+    let mut line = String::new();
+    client.read_line(&mut line).unwrap();
+    assert_eq!(line, "HELLO\n");
+}
 
-    #[test]
-    fn only_who_has_a_share_is_picked(weights in proptest::collection::vec((any::<bool>(), 0_u16..3), 1..6), numbers in proptest::collection::vec(any::<u32>(), 50)) {
-        let mut table = Table::default();
-        for (number, (fixed, weight)) in weights.iter().enumerate() {
-            let tag = if *fixed { "urlprefix-/ weight=0.4" } else { "urlprefix-/" };
-            let behind = vec![Instance { weight: *weight, ..instance(1) }];
-            table.follow(&Offer { service: number.to_string(), tags: [(tag.to_owned(), behind)].into(), ..Offer::default() });
-        }
-        let place = table.places().next().unwrap().clone();
-        let can: BTreeSet<usize> = (0..place.targets.len()).filter(|index| place.targets[*index].share > 0.0).collect();
-        for number in numbers.into_iter().chain([0, u32::MAX]) {
-            prop_assert_eq!(place.pick(number).is_some(), !can.is_empty());
-            prop_assert!(place.pick(number).is_none_or(|index| can.contains(&index)));
-        }
-    }
+#[test]
+fn limits_are_kept() {
+    let limited =
+        Options { body_bytes_max: Some(10), response_within: Some(Duration::from_millis(200)), ..Options::default() };
+    let proxy = Proxy::start(limited);
+    proxy.route("/", &[instance(echo)]);
+    proxy.route(
+        "/slow",
+        &[instance(|_, _| {
+            thread::sleep(Duration::from_secs(2));
+            ok("")
+        })],
+    );
+    // Time spent waiting for the client does not count towards the timeout.
+    let mut upload = proxy.open();
+    upload.get_mut().write_all(b"POST / HTTP/1.1\r\nHost: h\r\nContent-Length: 2\r\n\r\nx").unwrap();
+    thread::sleep(Duration::from_millis(400));
+    upload.get_mut().write_all(b"y").unwrap();
+    assert_eq!(answer(&mut upload).0, 200);
+    let post =
+        |length: usize| format!("POST / HTTP/1.1\r\nHost: h\r\nContent-Length: {length}\r\n\r\n{}", "x".repeat(length));
+    assert_eq!((proxy.ask(&post(10)).0, proxy.ask(&post(11)).0, proxy.get("/slow").0), (200, 413, 504));
+    let chunks =
+        "POST / HTTP/1.1\r\nHost: h\r\nTransfer-Encoding: chunked\r\n\r\n8\r\n12345678\r\n8\r\n12345678\r\n0\r\n\r\n";
+    assert_eq!(proxy.ask(chunks).0, 413);
+    assert_eq!(proxy.ask(&chunks.replace("8\r\n12345678", "none")).0, 400);
+    assert_eq!(proxy.ask(&chunks.replace("chunked", "gzip, chunked")).0, 501);
+    assert_eq!(proxy.ask(&format!("GET / HTTP/1.1\r\nHost: h\r\nX: {}\r\n\r\n", "x".repeat(100_000))).0, 431);
+    assert_eq!(proxy.ask("GET / HTTP/1.1\r\n\r\n").0, 400);
+}
 
-    #[test]
-    fn hostile_tags_and_requests_never_panic(junk in any::<String>(), other in "\\PC{0,60}") {
-        for text in [format!("route {junk}"), format!("route add {other} / {junk}"), format!("route del {other} tags \"{junk}\"")] {
-            Offer::of("shop", Some(&shop()), &Overrides::parse([("k", text.as_str())]), None);
-        }
-        for tag in [format!("urlprefix-{junk}"), format!("urlprefix-{other}/{junk}"), format!("urlprefix-/ {other}={junk}")] {
-            let offer = Offer { service: "a".to_owned(), tags: [(tag, vec![instance(1)])].into(), ..Offer::default() };
-            offer.problems().for_each(|(tag, problem)| assert!(format!("{tag}{problem}").len() < 1000));
-            for matcher in [Matcher::Prefix, Matcher::IPrefix, Matcher::Glob] {
-                let mut table = Table::new(matcher);
-                table.follow(&offer);
-                table.find(&Asked { host: &junk, path: &other, query: Some(&junk), is_secure: true });
-                table.find(&Asked { host: &other, path: &format!("/{junk}"), query: None, is_secure: false });
-            }
-        }
+#[test]
+fn a_worker_finishes_active_requests_at_shutdown() {
+    let proxy = Proxy::start(Options::default());
+    proxy.route(
+        "/",
+        &[instance(|_, _| {
+            thread::sleep(Duration::from_millis(500));
+            ok("done")
+        })],
+    );
+    let mut client = proxy.open();
+    client.get_mut().write_all(b"GET / HTTP/1.1\r\nHost: h\r\n\r\n").unwrap();
+    thread::sleep(Duration::from_millis(100));
+    proxy.ending.send_replace(true);
+    let (status, response) = answer(&mut client);
+    assert!(
+        status == 200 && response.ends_with("done") && response.to_lowercase().contains("connection: close"),
+        "{response}"
+    );
+}
+
+/// Sends a request over TLS; returns the certificate presented to the client, and what the instance received.
+fn ask_securely(proxy: &Proxy, name: &str) -> (Vec<u8>, String) {
+    let config = Arc::new(pki::external::insecure_client_config());
+    let client = rustls::ClientConnection::new(config, name.to_owned().try_into().unwrap()).unwrap();
+    let mut stream = rustls::StreamOwned::new(client, TcpStream::connect(proxy.address).unwrap());
+    stream.write_all(format!("GET / HTTP/1.1\r\nHost: {name}\r\nConnection: close\r\n\r\n").as_bytes()).unwrap();
+    let mut response = String::new();
+    let _ = stream.read_to_string(&mut response);
+    (stream.conn.peer_certificates().unwrap()[0].to_vec(), response)
+}
+
+#[test]
+fn clients_get_the_certificate_of_the_name_they_ask_for_and_a_new_one_when_it_is_there() {
+    let dir = tempfile::tempdir().unwrap();
+    let put = |file: &str, name: &str| {
+        let made = rcgen::generate_simple_self_signed([name.to_owned()]).unwrap();
+        std::fs::write(dir.path().join(file), made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+        made.cert.der().to_vec()
+    };
+    let (first, wide) = (put("a.pem", "a.example"), put("b.pem", "*.b.example"));
+    let certificates = Certificates::read(dir.path()).unwrap();
+    let proxy =
+        Proxy::with(Options::default(), Protocol::Tls(Some(Arc::new(certificates.server(&["h2", "http/1.1"])))));
+    proxy.route("/", &[instance(echo)]);
+    let (shown, response) = ask_securely(&proxy, "a.example");
+    assert!(
+        shown == first && response.contains("x-forwarded-proto: https") && response.contains("x-forwarded-port: 443"),
+        "{response}"
+    );
+    assert!(ask_securely(&proxy, "x.b.example").0 == wide && ask_securely(&proxy, "other.example").0 == first);
+    for file in ["b.pem", "c.pem"] {
+        std::fs::write(dir.path().join(file), "half a file").unwrap();
     }
+    let renewed = put("a.pem", "a.example");
+    assert!(certificates.reload().is_err() && certificates.reload().is_err(), "as long as it is so");
+    let mut reported = None;
+    let mut is_logged = || new_problem(&certificates, &mut reported).is_some();
+    assert_eq!([is_logged(), is_logged()], [true, false]);
+    assert!(ask_securely(&proxy, "a.example").0 == renewed && ask_securely(&proxy, "x.b.example").0 == wide);
+    std::fs::remove_file(dir.path().join("c.pem")).unwrap();
+    let wide = put("b.pem", "*.b.example");
+    certificates.reload().unwrap();
+    assert!(ask_securely(&proxy, "x.b.example").0 == wide);
+}
+
+/// The first message of a TLS client that asks for this name.
+fn hello(name: &str) -> Vec<u8> {
+    let config = Arc::new(pki::external::insecure_client_config());
+    let mut client = rustls::ClientConnection::new(config, name.to_owned().try_into().unwrap()).unwrap();
+    let mut hello = Vec::new();
+    client.write_tls(&mut hello).unwrap();
+    hello
+}
+
+/// Sends these pieces one after the other, and returns everything that comes back. The proxy may end the connection
+/// at any time.
+fn converse(proxy: &Proxy, pieces: &[&[u8]]) -> Vec<u8> {
+    let mut stream = proxy.open();
+    for chunk in pieces {
+        let _ = stream.get_mut().write_all(chunk);
+        thread::sleep(Duration::from_millis(5));
+    }
+    let _ = stream.get_mut().shutdown(std::net::Shutdown::Write);
+    let mut response = Vec::new();
+    let _ = stream.read_to_end(&mut response);
+    response
+}
+
+/// An instance that sends back everything once the client has finished.
+fn mirror() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let mut received = Vec::new();
+            let _ = stream.read_to_end(&mut received);
+            let _ = stream.write_all(&received);
+        }
+    });
+    address
+}
+
+#[test]
+fn a_tls_connection_comes_to_its_instance_as_it_was_sent() {
+    let proxy = Proxy::with(Options::default(), Protocol::Tls(None));
+    proxy.route("a.example/ proto=tcp", &[refusing(), mirror()]);
+    proxy.route("*.b.example/ proto=tcp pxyproto=true", &[mirror()]);
+    proxy.route("closed.example/ proto=tcp allow=ip:192.0.2.1", &[mirror()]);
+    let first = hello("a.example");
+    let bytes: Vec<&[u8]> = first.chunks(40).chain([&b"more"[..]]).collect();
+    assert_eq!(converse(&proxy, &bytes), [&first[..], b"more"].concat());
+    let second = hello("x.b.example");
+    let received = converse(&proxy, &[&second]);
+    let (header, rest) = received.split_at(received.len() - second.len());
+    let header = String::from_utf8_lossy(header);
+    assert!(header.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 ") && header.ends_with("\r\n"), "{header}");
+    assert_eq!(rest, second);
+    assert!(converse(&proxy, &[&hello("closed.example")]).is_empty());
+    let unrecognized_name = [21, 3, 3, 0, 2, 2, 112];
+    assert_eq!(converse(&proxy, &[&hello("else.example")]), unrecognized_name);
+    let mut counts = StatsByRoute::new();
+    proxy.tally.add_to(&mut counts);
+    assert_eq!((counts["tls://a.example/"].requests[&200], counts["tls://closed.example/"].requests[&403]), (1, 1));
+}
+
+#[test]
+fn non_tls_clients_are_rejected_quickly() {
+    let proxy = Proxy::with(Options::default(), Protocol::Tls(None));
+    proxy.route("a.example/ proto=tcp", &[mirror()]);
+    // A record that announces more than a ClientHello may have, and the beginning of one that would be endless.
+    let endless = [&[22, 3, 1, 0x40, 0, 1, 0xff, 0xff, 0xff][..], &[0; 17_000]].concat();
+    for junk in [&b"GET / HTTP/1.1\r\nHost: a.example\r\n\r\n"[..], &[22, 3, 1, 0xff, 0xff, 1], &endless, &[0x80; 50]] {
+        let answer = converse(&proxy, &[junk]);
+        assert!(answer.is_empty() || answer[0] == 21, "{answer:?}");
+    }
+    let fine = hello("a.example");
+    assert_eq!(converse(&proxy, &[&fine]), fine);
+}
+
+#[test]
+fn the_proxy_header_sets_the_client_address() {
+    let balancers = vec!["127.0.0.0/8".parse().unwrap()];
+    let proxy = Proxy::start(Options { introducing: balancers, ..Options::default() });
+    proxy.route("/", &[instance(echo)]);
+    let request = "GET / HTTP/1.1\r\nHost: h\r\nX-Forwarded-For: 10.1.1.1\r\n\r\n";
+    let (status, response) = proxy.ask(&format!("PROXY TCP4 192.0.2.7 198.51.100.1 4711 443\r\n{request}"));
+    assert!(status == 200 && response.contains("x-forwarded-for: 192.0.2.7\r\n"), "{response}");
+    let (status, response) = proxy.ask(&format!("\r\n\r\n\0\r\nQUIT\n\x20\0\0\0{request}"));
+    assert!(status == 200 && response.contains("x-forwarded-for: 10.1.1.1, 127.0.0.1"), "a health check: {response}");
+    assert!(converse(&proxy, &[request.as_bytes()]).is_empty(), "no header, no answer");
+}
+
+#[test]
+fn a_route_may_ask_for_a_password() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("staff");
+    std::fs::write(&file, format!("ann:{}\n", bcrypt::hash("secret", 4).unwrap())).unwrap();
+    let auth = [("staff".to_owned(), Scheme { file, realm: "staff".to_owned() })].into();
+    let proxy = Proxy::start(Options { auth, ..Options::default() });
+    proxy.route("/in auth=staff", &[instance(echo)]);
+    proxy.route("/lost auth=other", &[instance(echo)]);
+    let ask = |path: &str, login: &str| {
+        proxy.ask(&format!("GET {path} HTTP/1.1\r\nHost: h\r\nAuthorization: Basic {login}\r\n\r\n"))
+    };
+    let (status, response) = proxy.get("/in");
+    assert!(status == 401 && response.contains("www-authenticate: Basic realm=\"staff\""), "{response}");
+    assert_eq!(["YW5uOnNlY3JldA==", "YW5uOndyb25n"].map(|login| ask("/in", login).0), [200, 401]);
+    assert_eq!(ask("/lost", "YW5uOnNlY3JldA==").0, 503);
+}
+
+#[test]
+fn a_passthrough_port_sends_a_proxy_header() {
+    let proxy = Proxy::with(Options::default(), Protocol::Passthrough(5432));
+    assert!(converse(&proxy, &[b"early"]).is_empty());
+    proxy.route(":5432 proto=tcp pxyproto=true", &[mirror()]);
+    let received = String::from_utf8(converse(&proxy, &[b"hello"])).unwrap();
+    assert!(received.starts_with("PROXY TCP4 127.0.0.1 127.0.0.1 ") && received.ends_with("\r\nhello"), "{received}");
+}
+
+#[test]
+fn passthrough_connections_leave_capacity_for_http() {
+    let connections_max = 2 * Options::default().threads();
+    let proxy = Proxy::with(Options { connections_max, ..Options::default() }, Protocol::Passthrough(5432));
+    proxy.route(":5432 proto=tcp pxyproto=true", &[mirror()]);
+    let idle = proxy.open();
+    assert_eq!(proxy.open().read(&mut [0]).unwrap(), 0, "it is closed at once");
+    drop(idle);
+    assert!((0..1000).any(|_| converse(&proxy, &[b"hello"]).ends_with(b"hello")), "the place is free again");
+}
+
+#[test]
+fn requests_stop_waiting_for_a_lost_node() {
+    let proxy = Proxy::start(Options::default());
+    let silent = TcpListener::bind("127.0.0.2:0").unwrap();
+    let address = silent.local_addr().unwrap();
+    // So heavy that it gets every first attempt.
+    let behind = vec![Instance { address, weight: u16::MAX }, Instance { address: instance(echo), weight: 1 }];
+    let tags = [("urlprefix-/".to_owned(), behind)].into();
+    proxy
+        .table
+        .send_modify(|table| table.update(&ServiceTags { service: "web".to_owned(), tags, ..ServiceTags::default() }));
+    proxy.route("/alone", &[address]);
+    let begin = |request: &str| {
+        let mut client = proxy.open();
+        client.get_mut().write_all(format!("{request} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).unwrap();
+        let mut instance = BufReader::new(silent.accept().unwrap().0);
+        head(&mut instance).unwrap();
+        (client, instance)
+    };
+    let [mut get, mut post, mut alone, mut download] = ["GET /", "POST /", "GET /alone", "GET /alone"].map(begin);
+    download.1.get_mut().write_all(b"HTTP/1.1 200 OK\r\n\r\nhalf").unwrap();
+    head(&mut download.0).unwrap();
+
+    proxy.lost.send_replace([IpNet::from(address.ip())].into());
+    assert_eq!([&mut get, &mut post, &mut alone].map(|(client, _)| answer(client).0), [200, 502, 502]);
+    let mut rest = String::new();
+    download.0.read_to_string(&mut rest).unwrap();
+    assert!(!rest.ends_with("0\r\n\r\n"), "a truncated response must not look complete: {rest:?}");
+
+    let (mut client, mut instance) = begin("GET /alone");
+    instance.get_mut().write_all(ok("").unwrap().as_bytes()).unwrap();
+    assert_eq!(answer(&mut client).0, 200, "a route that still leads there is served");
 }

@@ -1,6 +1,6 @@
 //! Encoding of entries in the replicated log.
 
-use crate::convert::{self, At, ConvertError, ToModel};
+use crate::convert::{self, ConvertError, FieldContext, ToModel};
 use crate::pb;
 use model::{Envelope, FEATURE_LEVEL, Timestamp};
 use prost::Message;

@@ -24,17 +24,14 @@ pub mod csi {
     tonic::include_proto!("csi.v1");
 }
 
+pub mod chunks;
 pub mod command;
 mod convert;
-pub mod nomad;
 pub mod outcome;
-pub mod pieces;
-pub mod routes;
 pub mod session;
 pub mod snapshot;
-pub mod storage;
 
-pub use convert::{ConvertError, Problem};
+pub use convert::{ConvertError, ConvertErrorKind};
 
 #[cfg(test)]
 mod tests;

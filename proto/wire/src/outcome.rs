@@ -2,12 +2,12 @@
 //! proposal.
 
 use crate::convert::{
-    At, ConvertError, Result, ToModel, ToPb, enumeration, ip, list, number, present, to_ip, to_uuid, uuid,
+    ConvertError, FieldContext, Result, ToModel, ToPb, enumeration, ip, list, number, present, to_ip, to_uuid, uuid,
 };
 use crate::pb;
 use crate::pb::refusal::Refusal as Pb;
-use model::outcome::{Applied, Refusal};
-use model::{AllocId, Epoch, Index, JobId, ServerId, StepResult};
+use model::state::outcome::{Applied, Refusal};
+use model::{AllocId, Epoch, Index, JobId, ServerId, TxnResult};
 use prost::Message;
 use std::sync::Arc;
 use thiserror::Error;
@@ -44,8 +44,8 @@ impl ToPb<pb::Applied> for Applied {
         let mut applied = pb::Applied { index: self.index.0, dropped, ..Default::default() };
         for (position, result) in (0..).zip(&self.results) {
             match result {
-                StepResult::Key(entry) => applied.entries.push(entry.to_pb()),
-                StepResult::Outside(record) => applied.outside.push(pb::OutsideRecord { position, ..record.to_pb() }),
+                TxnResult::Key(entry) => applied.entries.push(entry.to_pb()),
+                TxnResult::External(record) => applied.outside.push(pb::OutsideRecord { position, ..record.to_pb() }),
             }
         }
         applied
@@ -56,12 +56,12 @@ impl ToModel<Applied> for pb::Applied {
     fn to_model(self) -> Result<Applied> {
         let dropped = |(position, id): (usize, &Vec<u8>)| uuid::<AllocId>(id, &format!("dropped[{position}]"));
         let dropped = self.dropped.iter().enumerate().map(dropped).collect::<Result<_>>()?;
-        let mut keys = list(self.entries, "entries")?.into_iter().map(|entry| StepResult::Key(Arc::new(entry)));
+        let mut keys = list(self.entries, "entries")?.into_iter().map(|entry| TxnResult::Key(Arc::new(entry)));
         let mut results = Vec::new();
         for record in self.outside {
             let before = (record.position as usize).saturating_sub(results.len());
             results.extend(keys.by_ref().take(before));
-            results.push(StepResult::Outside(record.to_model().at("outside")?));
+            results.push(TxnResult::External(record.to_model().at("outside")?));
         }
         results.extend(keys);
         Ok(Applied { index: Index(self.index), dropped, results })
@@ -80,14 +80,14 @@ impl ToPb<Pb> for Refusal {
             Refusal::FeatureLevelTooLow { cluster, needed } => {
                 Pb::FeatureLevelTooLow(pb::FeatureLevels { cluster: *cluster, other: *needed })
             }
-            Refusal::FeatureLevelLowered { cluster, asked } => {
+            Refusal::FeatureLevelLowered { cluster, requested: asked } => {
                 Pb::FeatureLevelLowered(pb::FeatureLevels { cluster: *cluster, other: *asked })
             }
             Refusal::ServerUnknown { id } => Pb::ServerUnknown(id.0),
             Refusal::TokenUnknown => Pb::TokenUnknown(pb::Nothing {}),
             Refusal::TokenSpent => Pb::TokenSpent(pb::Nothing {}),
             Refusal::TokenExpired => Pb::TokenExpired(pb::Nothing {}),
-            Refusal::TokenRole { asked } => Pb::TokenRole(asked.to_pb().into()),
+            Refusal::TokenRole { requested: asked } => Pb::TokenRole(asked.to_pb().into()),
             Refusal::TokenExists => Pb::TokenExists(pb::Nothing {}),
             Refusal::TooManyTokens { max } => Pb::TooManyTokens(*max),
             Refusal::NameTaken { name } => Pb::NameTaken(name.clone()),
@@ -110,17 +110,17 @@ impl ToPb<Pb> for Refusal {
             Refusal::DeploymentEnded { id, status } => {
                 Pb::DeploymentEnded(pb::DeploymentEnded { id: to_uuid(id.0), status: status.to_pb().into() })
             }
-            Refusal::NodeDrains { id } => Pb::NodeDrains(to_uuid(id.0)),
+            Refusal::NodeDraining { id } => Pb::NodeDrains(to_uuid(id.0)),
             Refusal::NotPromotable { reason } => Pb::NotPromotable(reason.clone()),
             Refusal::CasMismatch { name, expected, current } => {
                 Pb::CasMismatch(pb::CasMismatch { name: name.clone(), expected: expected.0, current: current.0 })
             }
-            Refusal::KeyHeld { key } => Pb::KeyHeld(key.clone()),
+            Refusal::KeyLocked { key } => Pb::KeyHeld(key.clone()),
             Refusal::SessionUnknown { id } => Pb::SessionUnknown(to_uuid(id.0)),
             Refusal::StoreInvalid { name, reason } => {
                 Pb::StoreInvalid(pb::StoreInvalid { name: name.clone(), reason: reason.clone() })
             }
-            Refusal::StepsFailed { failures } => {
+            Refusal::TransactionFailed { failures } => {
                 let failure = |(position, reason): &(u32, String)| pb::StepFailure {
                     position: *position,
                     reason: reason.clone(),
@@ -149,13 +149,13 @@ impl ToModel<Refusal> for Pb {
                 Refusal::FeatureLevelTooLow { cluster, needed: other }
             }
             Pb::FeatureLevelLowered(pb::FeatureLevels { cluster, other }) => {
-                Refusal::FeatureLevelLowered { cluster, asked: other }
+                Refusal::FeatureLevelLowered { cluster, requested: other }
             }
             Pb::ServerUnknown(id) => Refusal::ServerUnknown { id: ServerId(id) },
             Pb::TokenUnknown(_) => Refusal::TokenUnknown,
             Pb::TokenSpent(_) => Refusal::TokenSpent,
             Pb::TokenExpired(_) => Refusal::TokenExpired,
-            Pb::TokenRole(role) => Refusal::TokenRole { asked: enumeration::<pb::Role, _>(role, "token_role")? },
+            Pb::TokenRole(role) => Refusal::TokenRole { requested: enumeration::<pb::Role, _>(role, "token_role")? },
             Pb::TokenExists(_) => Refusal::TokenExists,
             Pb::TooManyTokens(max) => Refusal::TooManyTokens { max: number(max, "too_many_tokens")? },
             Pb::NameTaken(name) => Refusal::NameTaken { name },
@@ -181,15 +181,15 @@ impl ToModel<Refusal> for Pb {
                 id: uuid(&ended.id, "deployment_ended.id")?,
                 status: enumeration::<pb::DeploymentStatus, _>(ended.status, "deployment_ended.status")?,
             },
-            Pb::NodeDrains(id) => Refusal::NodeDrains { id: uuid(&id, "node_drains")? },
+            Pb::NodeDrains(id) => Refusal::NodeDraining { id: uuid(&id, "node_drains")? },
             Pb::NotPromotable(reason) => Refusal::NotPromotable { reason },
             Pb::CasMismatch(pb::CasMismatch { name, expected, current }) => {
                 Refusal::CasMismatch { name, expected: Index(expected), current: Index(current) }
             }
-            Pb::KeyHeld(key) => Refusal::KeyHeld { key },
+            Pb::KeyHeld(key) => Refusal::KeyLocked { key },
             Pb::SessionUnknown(id) => Refusal::SessionUnknown { id: uuid(&id, "session_unknown")? },
             Pb::StoreInvalid(pb::StoreInvalid { name, reason }) => Refusal::StoreInvalid { name, reason },
-            Pb::StepsFailed(pb::StepsFailed { failures }) => Refusal::StepsFailed {
+            Pb::StepsFailed(pb::StepsFailed { failures }) => Refusal::TransactionFailed {
                 failures: failures.into_iter().map(|failure| (failure.position, failure.reason)).collect(),
             },
             Pb::EvalMismatch(mismatch) => Refusal::EvalMismatch {

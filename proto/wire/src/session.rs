@@ -13,8 +13,8 @@
 
 use crate::convert::scalar::FromUuid;
 use crate::convert::{
-    At, ConvertError, Problem, Result, ToModel, ToPb, all, decoded, digest, from_alloc_set, list, optional, present,
-    required, span, to_alloc_set, to_digest, to_span, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, decoded, digest, from_alloc_set, list,
+    optional, present, required, span, to_alloc_set, to_digest, to_span, to_uuid, uuid,
 };
 use crate::pb;
 use crate::pb::agent_message::Message as PbAgent;
@@ -56,7 +56,7 @@ pub struct Hello {
     /// [`AgentMessage::Allocs`].
     pub allocs: Vec<AllocUpdate>,
     /// The agent accepts changes of single instances, and routing data in pieces.
-    pub takes_routing_steps: bool,
+    pub accepts_routing_deltas: bool,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -87,7 +87,7 @@ pub enum ServerMessage {
         generation: Generation,
         /// New or changed allocations.
         allocs: Vec<Allocation>,
-        gone: Vec<AllocId>,
+        removed: Vec<AllocId>,
     },
     /// A request for this node is waiting. The agent must open a connection on which it is forwarded. Sent to
     /// agents of feature level 2 and above.
@@ -168,7 +168,7 @@ impl ToPb<pb::Hello> for Hello {
             feature_level: self.feature_level,
             node: Some(self.node.to_pb()),
             allocs: all(&self.allocs),
-            takes_routing_steps: self.takes_routing_steps,
+            takes_routing_steps: self.accepts_routing_deltas,
         }
     }
 }
@@ -180,7 +180,7 @@ impl ToModel<Hello> for pb::Hello {
             feature_level: self.feature_level,
             node: required(self.node, "node")?,
             allocs: list(self.allocs, "allocs")?,
-            takes_routing_steps: self.takes_routing_steps,
+            accepts_routing_deltas: self.takes_routing_steps,
         })
     }
 }
@@ -213,7 +213,10 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
                 ServerMessage::RoutingDelta(decoded::<pb::RoutingDelta, _>(encoded, "routing_delta")?)
             }
             PbServer::RoutingPiece(_) | PbServer::Large(_) | PbServer::LargePiece(_) => {
-                return Err(ConvertError::new("message", Problem::Invalid("is a piece, which says nothing alone")));
+                return Err(ConvertError::new(
+                    "message",
+                    ConvertErrorKind::Invalid("is a piece, which says nothing alone"),
+                ));
             }
             PbServer::AllocationsDelta(delta) => from_delta(delta).at("allocations_delta")?,
             PbServer::OpenTunnel(open) => ServerMessage::OpenTunnel { id: open.id },
@@ -244,7 +247,7 @@ fn to_server_message(message: &ServerMessage) -> PbServer {
         }
         ServerMessage::Routing(routing) => PbServer::Routing(routing.to_pb().encode_to_vec().into()),
         ServerMessage::RoutingDelta(delta) => PbServer::RoutingDelta(delta.to_pb().encode_to_vec().into()),
-        ServerMessage::AllocationsDelta { base, generation, allocs, gone } => {
+        ServerMessage::AllocationsDelta { base, generation, allocs, removed: gone } => {
             PbServer::AllocationsDelta(pb::AllocationsDelta {
                 base: base.0,
                 generation: generation.0,
@@ -279,7 +282,7 @@ fn from_delta(delta: pb::AllocationsDelta) -> Result<ServerMessage> {
         base: Generation(delta.base),
         generation: Generation(delta.generation),
         allocs: from_alloc_set(present(delta.allocs, "allocs")?).at("allocs")?,
-        gone: uuids(&delta.gone, "gone")?,
+        removed: uuids(&delta.gone, "gone")?,
     })
 }
 

@@ -2,12 +2,12 @@
 
 use crate::convert::scalar::{ip, to_ip};
 use crate::convert::{
-    At, ConvertError, Problem, Read as Shared, ToModel, ToPb, all, enum_pairs, enumeration, from_alloc_part, list,
-    optional, present, required, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, FieldContext, ReadTables as Shared, ToModel, ToPb, all, enum_pairs, enumeration,
+    from_alloc_part, list, optional, present, required, shared_list, to_alloc_parts, to_alloc_set, to_uuid, uuid,
 };
 use crate::pb;
-use model::access::AccessRecords;
-use model::image::{CatalogImage, Founding, JobRecord, Table};
+use model::acl::AclRecords;
+use model::state::image::{BootstrapRecord, CatalogImage, JobRecord, Table};
 use model::{AllocId, Allocation, Index, NodeCheck, NodeId, Timestamp};
 use prost::Message;
 use std::io::{self, BufRead, Read, Write};
@@ -48,10 +48,10 @@ pub fn encode(image: &CatalogImage) -> Vec<u8> {
         deployments: all(&image.deployments),
         kv: all(&image.kv),
         variables: all(&image.variables),
-        ..few(image)
+        ..small_tables(image)
     };
-    let pieces = draft_pieces(image).flat_map(|piece| piece.encode_to_vec());
-    whole.encode_to_vec().into_iter().chain(pieces).collect()
+    let chunks = restore_chunks(image).flat_map(|chunk| chunk.encode_to_vec());
+    whole.encode_to_vec().into_iter().chain(chunks).collect()
 }
 
 /// Writes the image in parts that the reader joins again. There may be millions of allocations and jobs, so
@@ -61,7 +61,7 @@ pub fn write(image: &CatalogImage, to: &mut (impl Write + ?Sized)) -> io::Result
 }
 
 pub(crate) fn write_in_parts(image: &CatalogImage, part_max: usize, to: &mut (impl Write + ?Sized)) -> io::Result<()> {
-    let parts = iter::once(few(image)).chain(many(image, part_max)).chain(draft_pieces(image));
+    let parts = iter::once(small_tables(image)).chain(large_tables(image, part_max)).chain(restore_chunks(image));
     let mut bytes = Vec::new();
     for part in parts {
         bytes.clear();
@@ -72,7 +72,7 @@ pub(crate) fn write_in_parts(image: &CatalogImage, part_max: usize, to: &mut (im
     Ok(())
 }
 
-fn many(image: &CatalogImage, part_max: usize) -> impl Iterator<Item = pb::Snapshot> {
+fn large_tables(image: &CatalogImage, part_max: usize) -> impl Iterator<Item = pb::Snapshot> {
     type Part = pb::Snapshot;
     let nodes = image.nodes.chunks(part_max).map(|nodes| Part { nodes: all(nodes), ..Part::default() });
     let jobs = image.jobs.chunks(part_max).map(|jobs| Part { jobs: all(jobs), ..Part::default() });
@@ -88,17 +88,17 @@ fn many(image: &CatalogImage, part_max: usize) -> impl Iterator<Item = pb::Snaps
 }
 
 /// Yields the draft's pieces one by one: together they are as large as a whole state.
-fn draft_pieces(image: &CatalogImage) -> impl Iterator<Item = pb::Snapshot> {
-    let pieces = image.draft.iter().flat_map(|draft| &draft.pieces);
-    pieces.map(|piece| pb::Snapshot { draft_pieces: vec![Vec::clone(piece)], ..pb::Snapshot::default() })
+fn restore_chunks(image: &CatalogImage) -> impl Iterator<Item = pb::Snapshot> {
+    let chunks = image.pending_restore.iter().flat_map(|draft| &draft.chunks);
+    chunks.map(|chunk| pb::Snapshot { draft_pieces: vec![Vec::clone(chunk)], ..pb::Snapshot::default() })
 }
 
-fn few(image: &CatalogImage) -> pb::Snapshot {
+fn small_tables(image: &CatalogImage) -> pb::Snapshot {
     pb::Snapshot {
         format: FORMAT,
         index: image.index.0,
         feature_level: image.feature_level,
-        founding: image.founding.as_ref().map(ToPb::to_pb),
+        founding: image.bootstrap.as_ref().map(ToPb::to_pb),
         servers: all(&image.servers),
         tokens: all(&image.tokens),
         vips: all(&image.vips),
@@ -111,22 +111,22 @@ fn few(image: &CatalogImage) -> pb::Snapshot {
         scheduler: (image.scheduler != model::SchedulerSettings::default()).then(|| image.scheduler.to_pb()),
         pools: all(&image.pools),
         lock_sessions: all(&image.lock_sessions),
-        held_back: all(&image.held_back),
+        held_back: all(&image.lock_delays),
         volumes: all(&image.volumes),
-        outside: all(&image.outside),
-        outside_nodes: all(&image.outside_nodes),
-        outside_checks: all(&image.outside_checks),
+        outside: all(&image.external_services),
+        outside_nodes: all(&image.external_nodes),
+        outside_checks: all(&image.external_checks),
         node_services: all(&image.node_services),
         node_checks: all(&image.node_checks),
-        access: (image.access != AccessRecords::default()).then(|| image.access.to_pb()),
+        access: (image.acl != AclRecords::default()).then(|| image.acl.to_pb()),
         namespaces: all(&image.namespaces),
         quotas: all(&image.quotas),
         intentions: all(&image.intentions),
         links: all(&image.links),
         queries: all(&image.queries),
         user_events: all(&image.user_events),
-        succession: (image.succession != model::Succession::default()).then(|| image.succession.to_pb()),
-        draft: image.draft.as_ref().map(|draft| draft.id),
+        succession: (image.ca != model::CaState::default()).then(|| image.ca.to_pb()),
+        draft: image.pending_restore.as_ref().map(|draft| draft.id),
         signing_keys: all(&image.signing_keys),
         ..pb::Snapshot::default()
     }
@@ -207,7 +207,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
         Ok(CatalogImage {
             index: Index(self.index),
             feature_level: self.feature_level,
-            founding: optional(self.founding, "founding")?,
+            bootstrap: optional(self.founding, "founding")?,
             servers: list(self.servers, "servers")?,
             tokens: list(self.tokens, "tokens")?,
             nodes: shared_list(self.nodes, "nodes")?,
@@ -227,30 +227,30 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             scheduler: optional(self.scheduler, "scheduler")?.unwrap_or_default(),
             pools: list(self.pools, "pools")?,
             lock_sessions: list(self.lock_sessions, "lock_sessions")?,
-            held_back: list(self.held_back, "held_back")?,
+            lock_delays: list(self.held_back, "held_back")?,
             volumes: list(self.volumes, "volumes")?,
-            outside: list(self.outside, "outside")?,
-            outside_nodes: list(self.outside_nodes, "outside_nodes")?,
-            outside_checks: list(self.outside_checks, "outside_checks")?,
+            external_services: list(self.outside, "outside")?,
+            external_nodes: list(self.outside_nodes, "outside_nodes")?,
+            external_checks: list(self.outside_checks, "outside_checks")?,
             node_services: list(self.node_services, "node_services")?,
             node_checks: list(self.node_checks, "node_checks")?,
-            access: optional(self.access, "access")?.unwrap_or_default(),
+            acl: optional(self.access, "access")?.unwrap_or_default(),
             namespaces: list(self.namespaces, "namespaces")?,
             quotas: list(self.quotas, "quotas")?,
             intentions: list(self.intentions, "intentions")?,
             links: list(self.links, "links")?,
             queries: shared_list(self.queries, "queries")?,
             user_events: shared_list(self.user_events, "user_events")?,
-            succession: optional(self.succession, "succession")?.unwrap_or_default(),
+            ca: optional(self.succession, "succession")?.unwrap_or_default(),
             signing_keys: list(self.signing_keys, "signing_keys")?,
-            draft: self
+            pending_restore: self
                 .draft
-                .map(|id| model::Draft { id, pieces: self.draft_pieces.into_iter().map(Arc::new).collect() }),
+                .map(|id| model::PendingRestore { id, chunks: self.draft_pieces.into_iter().map(Arc::new).collect() }),
         })
     }
 }
 
-impl ToPb<pb::Founding> for Founding {
+impl ToPb<pb::Founding> for BootstrapRecord {
     fn to_pb(&self) -> pb::Founding {
         pb::Founding {
             authority: Some(self.authority.to_pb()),
@@ -260,9 +260,9 @@ impl ToPb<pb::Founding> for Founding {
     }
 }
 
-impl ToModel<Founding> for pb::Founding {
-    fn to_model(self) -> crate::convert::Result<Founding> {
-        Ok(Founding {
+impl ToModel<BootstrapRecord> for pb::Founding {
+    fn to_model(self) -> crate::convert::Result<BootstrapRecord> {
+        Ok(BootstrapRecord {
             authority: required(self.authority, "authority")?,
             alloc_range: required(self.alloc_range, "alloc_range")?,
             vip_range: required(self.vip_range, "vip_range")?,
@@ -278,8 +278,8 @@ impl ToPb<pb::JobRecord> for JobRecord {
             created_at_index: self.created_at_index.0,
             modified_at_index: self.modified_at_index.0,
             job_modified_at_index: self.job_modified_at_index.0,
-            launched_for: self.launched_for.0,
-            scalings: all(&self.scalings),
+            launched_for: self.last_launch.0,
+            scalings: all(&self.scaling_events),
             sources: self.sources.iter().map(|(version, source)| (*version, source.to_pb())).collect(),
         }
     }
@@ -288,7 +288,7 @@ impl ToPb<pb::JobRecord> for JobRecord {
 impl ToModel<JobRecord> for pb::JobRecord {
     fn to_model(self) -> crate::convert::Result<JobRecord> {
         if self.versions.is_empty() {
-            return Err(ConvertError::new("versions", Problem::Missing));
+            return Err(ConvertError::new("versions", ConvertErrorKind::Missing));
         }
         let sources = self.sources.into_iter().map(|(version, source)| Ok((version, Arc::new(source.to_model()?))));
         Ok(JobRecord {
@@ -297,8 +297,8 @@ impl ToModel<JobRecord> for pb::JobRecord {
             created_at_index: Index(self.created_at_index),
             modified_at_index: Index(self.modified_at_index),
             job_modified_at_index: Index(self.job_modified_at_index),
-            launched_for: Timestamp(self.launched_for),
-            scalings: list(self.scalings, "scalings")?,
+            last_launch: Timestamp(self.launched_for),
+            scaling_events: list(self.scalings, "scalings")?,
             sources: sources.collect::<crate::convert::Result<_>>()?,
         })
     }

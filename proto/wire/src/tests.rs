@@ -3,10 +3,10 @@
 mod older;
 mod strategies;
 
-use crate::nomad::{self, JobProblem};
 use crate::session::{AgentMessage, ServerMessage};
-use crate::{command, outcome, pb, pieces, snapshot};
+use crate::{chunks, command, outcome, pb, snapshot};
 use model::{Command, Envelope, FEATURE_LEVEL, Timestamp};
+use nomad_api::JobProblem;
 use proptest::prelude::*;
 use prost::Message;
 use serde_json::{Value, json};
@@ -15,12 +15,12 @@ use strategies as any;
 
 /// Cuts a message and reads its pieces. The last one must complete it.
 fn sent_in_pieces(message: pb::ServerMessage) -> Option<ServerMessage> {
-    let (mut pieces, mut read, mut rest) = (pieces::Pieces::default(), None, Some(message));
+    let (mut pieces, mut read, mut rest) = (chunks::Reassembler::default(), None, Some(message));
     while let Some(message) = rest {
         assert_eq!(read, None, "complete before its last piece");
-        let (piece, more) = pieces::cut(message);
+        let (piece, more) = chunks::split(message);
         assert!(piece.encoded_len() < 17 << 10);
-        read = pieces.read(piece).expect("reads");
+        read = pieces.push(piece).expect("reads");
         rest = more;
     }
     read
@@ -48,7 +48,7 @@ proptest! {
             ServerMessage::Refused { reason } => ServerMessage::Refused { reason: reason.repeat(times) },
             other => other,
         };
-        prop_assert_eq!(sent_in_pieces(pieces::pack(message.clone().into())), Some(message));
+        prop_assert_eq!(sent_in_pieces(chunks::pack(message.clone().into())), Some(message));
     }
 
     /// Servers that do not support changes of single instances send whole services.
@@ -65,7 +65,7 @@ proptest! {
         let read = ServerMessage::try_from(pb::ServerMessage { message: Some(message) }).expect("converts");
         let ServerMessage::RoutingDelta(delta) = read else { panic!("{read:?}") };
         let mut held = older;
-        prop_assert!(held.follow(delta));
+        prop_assert!(held.apply(delta));
         for mut service in services {
             std::sync::Arc::make_mut(&mut service).instances.sort_by_key(|one| (one.alloc_id, one.port));
             prop_assert_eq!(&held.services[&service.name], &service);
@@ -133,8 +133,8 @@ proptest! {
     #[test]
     fn a_job_survives_nomads_json(job in any::valid_job()) {
         let job = model::Job { source: None, ..job };
-        let text = serde_json::to_string(&nomad::Job::from(&job)).expect("serialises");
-        let read: nomad::Job = serde_json::from_str(&text).expect("parses");
+        let text = serde_json::to_string(&nomad_api::Job::from(&job)).expect("serialises");
+        let read: nomad_api::Job = serde_json::from_str(&text).expect("parses");
         prop_assert_eq!(model::Job::try_from(read).expect("converts"), model::Job { version: 0, stable: false, submitted_at: Timestamp::NEVER, ..job });
     }
 }
@@ -162,8 +162,8 @@ fn a_namespaces_bound_on_keys_waits_until_every_server_knows_it() {
         let namespace = model::Namespace { keys, ..model::Namespace::named("blue") };
         Command::ChangeNamespace(model::NamespaceChange::Set(Box::new(namespace))).feature_level()
     };
-    let bound = model::Choice { allowed: ["blue/*".to_owned()].into(), ..model::Choice::default() };
-    assert_eq!([level(model::Choice::default()), level(bound)], [3, 4]);
+    let bound = model::AllowDenyList { allowed: ["blue/*".to_owned()].into(), ..model::AllowDenyList::default() };
+    assert_eq!([level(model::AllowDenyList::default()), level(bound)], [3, 4]);
 }
 
 #[test]
@@ -271,7 +271,7 @@ fn minimal() -> Value {
 }
 
 fn read(job: Value) -> Result<model::Job, Vec<String>> {
-    let job: nomad::Job = serde_json::from_value(job).expect("parses");
+    let job: nomad_api::Job = serde_json::from_value(job).expect("parses");
     model::Job::try_from(job).map_err(|refusal| refusal.problems.iter().map(JobProblem::to_string).collect())
 }
 
@@ -289,7 +289,7 @@ fn a_disk_size_that_equals_the_default_is_explicit_unless_a_client_filled_it_in(
         given["TaskGroups"][0]["EphemeralDisk"] = disk.clone();
         let job = read(given).expect("is valid");
         assert_eq!(job.groups[0].sets_disk_size(), is_set, "{disk}");
-        assert_eq!(read(json!(nomad::Job::from(&job))).expect("is valid").groups, job.groups, "{disk}");
+        assert_eq!(read(json!(nomad_api::Job::from(&job))).expect("is valid").groups, job.groups, "{disk}");
     }
 }
 
@@ -310,7 +310,7 @@ fn a_port_of_a_host_network_is_read_and_written() {
         job.groups[0].ports().iter().map(|port| port.host_network.clone()).collect()
     };
     assert_eq!((networks(&taken), taken.feature_level()), (vec![Some("public".to_owned()), None], 4));
-    let again = model::Job::try_from(nomad::Job::from(&taken)).expect("taken");
+    let again = model::Job::try_from(nomad_api::Job::from(&taken)).expect("taken");
     assert_eq!(networks(&again), networks(&taken));
     job["TaskGroups"][0]["Networks"][0]["DynamicPorts"][0]["HostNetwork"] = json!("${meta.network}");
     let path = "Job.TaskGroups[0].Networks[0] port \"a\".HostNetwork";
@@ -439,8 +439,8 @@ fn a_job_that_says_everything_is_read_as_written() {
     let command = Command::RegisterJob { job: Box::new(job.clone()), eval, enforce_index: None };
     let envelope = Envelope { proposed_at: Timestamp(1), feature_level: FEATURE_LEVEL, command };
     assert_eq!(command::decode(&command::encode(&envelope)).expect("decodes"), envelope);
-    let json = serde_json::to_value(nomad::Job::from(&job)).expect("serialises");
-    match model::Job::try_from(serde_json::from_value::<nomad::Job>(json).expect("a job")) {
+    let json = serde_json::to_value(nomad_api::Job::from(&job)).expect("serialises");
+    match model::Job::try_from(serde_json::from_value::<nomad_api::Job>(json).expect("a job")) {
         Ok(read) => assert_eq!(model::Job { version: 3, submitted_at: job.submitted_at, ..read }, job),
         // Until all of it is built.
         Err(refusal) => {
@@ -526,8 +526,8 @@ fn podmans_own_config_is_read_as_dockers() {
 #[test]
 fn zeros_that_switch_something_off_are_not_taken_for_silence() {
     let mut job = minimal();
-    let given = model::RescheduleGiven { attempts: Some(0), unlimited: Some(false), ..Default::default() };
-    let off = given.over(model::ReschedulePolicy::SERVICE);
+    let given = model::RescheduleOverrides { attempts: Some(0), unlimited: Some(false), ..Default::default() };
+    let off = given.apply_to(model::ReschedulePolicy::SERVICE);
     assert_eq!((off.attempts, off.unlimited), (0, false));
     job["TaskGroups"][0]["ReschedulePolicy"] = json!({ "Attempts": 0, "Unlimited": false });
     match read(job) {
@@ -580,7 +580,7 @@ fn wrong_json_values_are_refused_by_their_path() {
 fn clients_read_how_a_task_ended_from_its_event() {
     let exit = model::TaskExit { code: 137, signal: 9, out_of_memory: true };
     let (at, kind, message) = (model::Timestamp(1), "Terminated".to_owned(), String::new());
-    let event = nomad::TaskEvent::from(&model::TaskEvent { at, kind, message, exit: Some(exit) });
+    let event = nomad_api::TaskEvent::from(&model::TaskEvent { at, kind, message, exit: Some(exit) });
     let event = serde_json::to_value(event).expect("serialises");
     assert_eq!((&event["ExitCode"], &event["Signal"]), (&json!(137), &json!(9)));
     assert_eq!(event["Details"], json!({ "exit_code": "137", "signal": "9", "oom_killed": "true" }));
@@ -589,7 +589,7 @@ fn clients_read_how_a_task_ended_from_its_event() {
 #[test]
 fn answers_carry_the_names_that_clients_read() {
     let alloc = any::fixed_alloc(1, std::sync::Arc::new(any::fixed_job()));
-    let stub = serde_json::to_value(nomad::AllocationListStub::from(&alloc)).expect("serialises");
+    let stub = serde_json::to_value(nomad_api::AllocationListStub::from(&alloc)).expect("serialises");
     assert_eq!(
         (&stub["Name"], &stub["JobVersion"], &stub["ClientStatus"]),
         (&json!("web.web[1]"), &json!(3), &json!("running"))
@@ -597,14 +597,14 @@ fn answers_carry_the_names_that_clients_read() {
     assert_eq!(stub["TaskStates"]["httpd"]["StartedAt"], json!("2001-09-09T01:46:40.5Z"));
     assert_eq!(stub["TaskStates"]["httpd"]["Events"][0]["Type"], json!("Started"));
     assert_eq!(stub["DeploymentStatus"], Value::Null);
-    let full = nomad::Allocation::from(&alloc).on([10, 0, 0, 7].into());
+    let full = nomad_api::Allocation::from(&alloc).on([10, 0, 0, 7].into());
     let full = serde_json::to_value(full).expect("serialises");
     let shared = &full["AllocatedResources"]["Shared"];
     assert_eq!(shared["Ports"][0], json!({ "Label": "http", "Value": 20001, "To": 80, "HostIP": "10.0.0.7" }));
     assert_eq!(shared["Networks"][0]["IP"], json!("10.0.0.7"));
     let mut elsewhere = alloc.clone();
     elsewhere.ports[0].address = Some([203, 0, 113, 7].into());
-    let shown = nomad::Allocation::from(&elsewhere).on([10, 0, 0, 7].into());
+    let shown = nomad_api::Allocation::from(&elsewhere).on([10, 0, 0, 7].into());
     assert_eq!(shown.allocated_resources.expect("it has some").shared.ports[0].host_ip, "203.0.113.7");
     for name in ["CPU", "MemoryMB", "DiskMB"] {
         assert!(full["Resources"][name].is_u64() && full["TaskResources"]["httpd"][name].is_u64(), "{name}");
@@ -612,17 +612,17 @@ fn answers_carry_the_names_that_clients_read() {
     assert_eq!(full["Job"]["TaskGroups"][0]["Tasks"][0]["Driver"], json!("exec"));
 
     let instance = any::fixed_instance();
-    let registration = serde_json::to_value(nomad::ServiceRegistration::from(&instance)).expect("serialises");
+    let registration = serde_json::to_value(nomad_api::ServiceRegistration::from(&instance)).expect("serialises");
     for name in
         ["ID", "ServiceName", "Namespace", "NodeID", "Datacenter", "JobID", "AllocID", "Tags", "Address", "Port"]
     {
         assert!(registration.get(name).is_some(), "{name} is absent");
     }
     let critical = model::Instance { health: model::Health::Critical, ..instance };
-    let registration = json!(nomad::ServiceRegistration::from(&critical));
+    let registration = json!(nomad_api::ServiceRegistration::from(&critical));
     assert_eq!(registration["MeshStatus"], "critical");
     assert_eq!(registration["AllocID"], critical.alloc_id.to_string());
-    assert_eq!(registration["Address"], critical.told_at().ip().to_string());
+    assert_eq!(registration["Address"], critical.advertised_addr().ip().to_string());
     let mut node = any::fixed_node();
     node.attributes.insert("unique.network.interface".to_owned(), "eth0".to_owned());
     let reserved = model::NodePorts { reserved: vec![22..=22, 8000..=8100], ..Default::default() };
@@ -633,11 +633,11 @@ fn answers_carry_the_names_that_clients_read() {
     };
     node.inventory.networks.insert("lan".to_owned(), network("eth0", [10, 77, 0, 12]));
     node.inventory.networks.insert("public".to_owned(), network("eth1", [203, 0, 113, 7]));
-    let stub = nomad::NodeListStub::from(&node);
+    let stub = nomad_api::NodeListStub::from(&node);
     let short = serde_json::to_value(stub.clone()).expect("serialises");
     assert_eq!((&short["Status"], &short["SchedulingEligibility"]), (&json!("disconnected"), &json!("eligible")));
     assert_eq!(short.get("NodeResources"), None);
-    let whole = serde_json::to_value(nomad::Node::from(&node)).expect("serialises");
+    let whole = serde_json::to_value(nomad_api::Node::from(&node)).expect("serialises");
     let public =
         json!({ "Name": "public", "CIDR": "203.0.113.7/32", "Interface": "eth1", "ReservedPorts": "22,8000-8100" });
     assert_eq!(whole["HostNetworks"]["public"], public);
@@ -655,7 +655,7 @@ fn answers_carry_the_names_that_clients_read() {
 
 #[test]
 fn dates_are_those_of_the_calendar() {
-    let date = |secs| nomad::rfc3339(Timestamp::from_secs(secs));
+    let date = |secs| nomad_api::rfc3339(Timestamp::from_secs(secs));
     assert_eq!(date(0), None);
     assert_eq!(date(1).as_deref(), Some("1970-01-01T00:00:01Z"));
     assert_eq!(date(951_782_400).as_deref(), Some("2000-02-29T00:00:00Z"));
@@ -704,5 +704,5 @@ fn the_proxies_that_nomads_servers_add_are_left_out() {
     let ports = group.network.take().expect("a network").ports;
     assert_eq!(ports.iter().map(|port| (port.label.as_str(), port.to)).collect::<Vec<_>>(), [("9001", Some(9001))]);
     let connect = group.services[0].connect.as_ref().expect("it is in the mesh");
-    assert_eq!(connect.upstreams[0].listens_at().to_string(), "127.0.0.1:5432");
+    assert_eq!(connect.upstreams[0].local_bind_addr().to_string(), "127.0.0.1:5432");
 }

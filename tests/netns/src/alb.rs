@@ -20,12 +20,12 @@ use crate::{Cluster, ClusterOptions, artifacts, wait_for};
 use anyhow::{Context, Result, ensure};
 use balancer::Balancer;
 use job::Job;
-use posts::{Answer, Posts, Tally};
+use posts::{Answer, Counts, Posts};
 use report::{Outcome, Row};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Within so many seconds' worth of requests, new instances have to get half of their share.
 const REBALANCE_SECONDS: u32 = 60;
 
@@ -118,7 +118,7 @@ struct Trial {
 
 impl Trial {
     fn start(scenario: Scenario) -> Result<Trial> {
-        let mut cluster = Cluster::lay("alb", ClusterOptions { servers: 1, nodes: 3 })?;
+        let mut cluster = Cluster::create("alb", ClusterOptions { servers: 1, nodes: 3 })?;
         let settings = cluster.lab.dir().join("volume.hcl");
         std::fs::write(&settings, Job::agent_settings()?)?;
         cluster.agent_flags = vec!["--config".to_owned(), settings.display().to_string()];
@@ -147,18 +147,18 @@ impl Trial {
     }
 
     /// What became of the requests that were sent since the last call.
-    fn take(&mut self) -> Result<[Tally; 2]> {
+    fn take(&mut self) -> Result<[Counts; 2]> {
         let [kernel, ingress] = self.posts.each_ref().map(Posts::end_period);
         let tallies = [kernel.wait()?, ingress.wait()?];
-        self.outcomes.iter_mut().zip(&tallies).for_each(|(outcome, tally)| outcome.add(tally));
+        self.outcomes.iter_mut().zip(&tallies).for_each(|(outcome, counts)| outcome.add(counts));
         Ok(tallies)
     }
 
     /// As [`Self::take`], after so many seconds' worth of further requests.
-    fn sample(&mut self, seconds: u32) -> Result<[Tally; 2]> {
+    fn sample(&mut self, seconds: u32) -> Result<[Counts; 2]> {
         let wanted = self.posts.each_ref().map(|posts| posts.ended() + u64::from(seconds * self.job.scenario.rate));
         let is_enough = || self.posts.iter().zip(wanted).all(|(posts, wanted)| posts.ended() >= wanted);
-        wait_for("more requests", PATIENCE, || Ok(is_enough().then_some(())))?;
+        wait_for("more requests", TIMEOUT, || Ok(is_enough().then_some(())))?;
         self.take()
     }
 
@@ -176,7 +176,7 @@ impl Trial {
         loop {
             let samples = self.sample(SAMPLE_SECONDS)?;
             for (outcome, sample) in self.outcomes.iter_mut().zip(&samples) {
-                outcome.judge_shares(sample, self.job.count);
+                outcome.check_shares(sample, self.job.count);
             }
             left = left.saturating_sub(samples[0].sent);
             if left < samples[0].sent || !self.outcomes.iter().any(Outcome::misses_target) {
@@ -191,21 +191,21 @@ impl Trial {
         let [kernel, _] = self.sample(1)?;
         let (busiest, _) = kernel.answered.iter().max_by_key(|(_, count)| **count).context("nothing was answered")?;
         let instance = job::address_of(&self.cluster, busiest)?;
-        self.tell(instance, "/fail")?;
+        self.set_health(instance, "/fail")?;
         job::wait_for_routes(&self.cluster, self.job.count - 1)?;
         let before = self.take()?;
-        let first_new = self.tell(instance, "/health")?.connection;
+        let first_new = self.set_health(instance, "/health")?.connection;
         let after = self.sample(2)?;
         for (outcome, (before, after)) in self.outcomes.iter_mut().zip(before.iter().zip(&after)) {
-            outcome.judge_failing(before, after, first_new);
+            outcome.check_failing(before, after, first_new);
         }
-        self.tell(instance, "/recover")?;
+        self.set_health(instance, "/recover")?;
         job::wait_for_routes(&self.cluster, self.job.count)
     }
 
     /// Sends a request from a node straight to an instance, over a new connection.
-    fn tell(&self, instance: SocketAddr, path: &'static str) -> Result<Answer> {
-        let post = move || Answer::of(&Connection::open(instance, PATIENCE)?.request("POST", path, "")?, "");
+    fn set_health(&self, instance: SocketAddr, path: &'static str) -> Result<Answer> {
+        let post = move || Answer::of(&Connection::open(instance, TIMEOUT)?.request("POST", path, "")?, "");
         self.cluster.nodes[0].machine.enter(post)?.join().ok().flatten().context("the request's thread ended early")?
     }
 
@@ -243,7 +243,7 @@ impl Trial {
         let status = self.cluster.nodes[node].agent.take().context("no agent runs")?.stop()?;
         ensure!(status.success(), "the agent ended with {status}");
         self.cluster.start_agent(node, None)?;
-        wait_for("the ingress to be replaced", PATIENCE, || {
+        wait_for("the ingress to be replaced", TIMEOUT, || {
             let listeners = self.cluster.nodes[node].machine.sh("ss -Hltnp sport = :9999")?;
             let pids = listeners.split("pid=").skip(1).filter_map(|rest| rest.split(',').next());
             let mut programs = pids.filter_map(|pid| std::fs::read_link(format!("/proc/{pid}/exe")).ok()).peekable();
@@ -256,14 +256,14 @@ impl Trial {
     fn drain_node(&mut self) -> Result<()> {
         let (node, id) = self.node_with_instance()?;
         self.cluster.meshctl(&["node", "drain", "-enable", "-detach", "-deadline", "2m", &id])?;
-        wait_for("the node to be empty", PATIENCE, || {
+        wait_for("the node to be empty", TIMEOUT, || {
             Ok(job::live_allocations(&self.cluster)?.iter().all(|alloc| alloc["NodeID"] != id).then_some(()))
         })?;
         self.job.wait_until_deployed(&self.cluster)?;
         let name = &self.cluster.nodes[node].name;
-        wait_for("the balancer to drop the node", PATIENCE, || Ok(self.balancer.has_dropped(name).then_some(())))?;
+        wait_for("the balancer to drop the node", TIMEOUT, || Ok(self.balancer.has_dropped(name).then_some(())))?;
         self.take()?;
-        self.cluster.cut_off(&self.cluster.nodes[node].machine)
+        self.cluster.disconnect(&self.cluster.nodes[node].machine)
     }
 
     /// Its index and its id.

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const DRIVER: &str = "http://127.0.0.1:9515/session";
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Browser {
     machine: Machine,
@@ -26,7 +26,7 @@ impl Browser {
             "unhandledPromptBehavior": "accept",
         });
         let open = json!({ "capabilities": { "alwaysMatch": wanted } });
-        let answer = wait_for("the browser", LIMIT, || Ok(send(machine, DRIVER, &open).ok()))?;
+        let answer = wait_for("the browser", TIMEOUT, || Ok(send(machine, DRIVER, &open).ok()))?;
         let id = answer["sessionId"].as_str().with_context(|| format!("no session in {answer}"))?;
         Ok(Browser { machine: machine.clone(), session: format!("{DRIVER}/{id}"), _driver: driver })
     }
@@ -38,7 +38,7 @@ impl Browser {
     /// Waits until the page shows a text. Cells of a table are separated by tabs.
     pub fn see(&self, text: &str) -> Result<()> {
         let mut shown = String::new();
-        let seen = wait_for(text, LIMIT, || {
+        let seen = wait_for(text, TIMEOUT, || {
             shown = self.evaluate("document.body.innerText")?.as_str().unwrap_or_default().to_owned();
             Ok(shown.contains(text).then_some(()))
         });
@@ -52,7 +52,7 @@ impl Browser {
             format!("[...document.querySelectorAll('a, button')].find((one) => one.textContent.trim() === {text:?})");
         let click =
             format!("(() => {{ const found = {find}; setTimeout(() => found?.click()); return Boolean(found); }})()");
-        wait_for(text, LIMIT, || Ok((self.evaluate(&click)? == json!(true)).then_some(())))
+        wait_for(text, TIMEOUT, || Ok((self.evaluate(&click)? == json!(true)).then_some(())))
     }
 
     /// Enters a value into the first field that a CSS selector finds.

@@ -12,7 +12,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const START_LIMIT: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Keeps agents from deleting files of terminated tasks, however full the machine's disk is: tests look at
 /// them.
@@ -91,7 +91,7 @@ impl Segment {
         if part(address, 1) == part(FAR.gateway, 1) { &FAR } else { &NEAR }
     }
 
-    fn lay(&self, router: &Machine) -> Result<()> {
+    fn create(&self, router: &Machine) -> Result<()> {
         let Segment { bridge, gateway, .. } = self;
         router.sh(&format!("ip link add {bridge} type bridge"))?;
         router.sh(&format!("ip addr add {gateway}/24 dev {bridge}"))?;
@@ -99,13 +99,13 @@ impl Segment {
         // A container engine on this machine may have set this for all bridges. Ours stand for switches.
         let values = ["iptables", "ip6tables", "arptables"].map(|call| format!("net.bridge.bridge-nf-call-{call}=0"));
         router.sh(&format!("sysctl -eqw {}", values.join(" ")))?;
-        speak_ipv6(router, bridge, &beside(gateway))
+        enable_ipv6(router, bridge, &beside(gateway))
     }
 }
 
 /// Enables IPv6, which is off by default to avoid its solicitations and its delay for duplicate address
 /// detection.
-fn speak_ipv6(machine: &Machine, interface: &str, address: &str) -> Result<()> {
+fn enable_ipv6(machine: &Machine, interface: &str, address: &str) -> Result<()> {
     let conf = format!("net.ipv6.conf.{interface}");
     // Packets from a machine to itself use `lo`.
     let values = "accept_dad=0 accept_ra=0 disable_ipv6=0".split(' ').map(|value| format!("{conf}.{value}"));
@@ -116,17 +116,17 @@ fn speak_ipv6(machine: &Machine, interface: &str, address: &str) -> Result<()> {
 
 impl Cluster {
     /// Creates machines and links, but starts nothing of ours.
-    pub fn lay(purpose: &str, options: ClusterOptions) -> Result<Cluster> {
-        Self::lay_apart(purpose, options, 0)
+    pub fn create(purpose: &str, options: ClusterOptions) -> Result<Cluster> {
+        Self::create_isolated(purpose, options, 0)
     }
 
-    /// As [`Self::lay`], with the last `apart` nodes in another zone behind the router.
-    pub fn lay_apart(purpose: &str, options: ClusterOptions, apart: usize) -> Result<Cluster> {
+    /// As [`Self::create`], with the last `apart` nodes in another zone behind the router.
+    pub fn create_isolated(purpose: &str, options: ClusterOptions, apart: usize) -> Result<Cluster> {
         let lab = Lab::new(purpose)?;
         let router = lab.machine("router")?;
-        NEAR.lay(&router)?;
+        NEAR.create(&router)?;
         if apart > 0 {
-            FAR.lay(&router)?;
+            FAR.create(&router)?;
         }
         router.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")?;
         let client = lab.machine("client")?;
@@ -134,8 +134,8 @@ impl Cluster {
         router.sh("ip addr add 10.78.0.1/24 dev client")?;
         client.sh("ip addr add 10.78.0.2/24 dev eth0")?;
         client.sh("ip route add default via 10.78.0.1")?;
-        speak_ipv6(&router, "client", "2001:db8:78::1")?;
-        speak_ipv6(&client, "eth0", "2001:db8:78::2")?;
+        enable_ipv6(&router, "client", "2001:db8:78::1")?;
+        enable_ipv6(&client, "eth0", "2001:db8:78::2")?;
         client.sh("ip -6 route add default via 2001:db8:78::1")?;
         let mut captures = vec![lab.capture(&router, "br0", "segment")?, lab.capture(&router, "client", "client")?];
         if apart > 0 {
@@ -163,7 +163,7 @@ impl Cluster {
     }
 
     /// Adds a machine to the segment on which nothing of ours runs. Its link is as fast as a veth can be.
-    pub fn bystander(&self, name: &str, address: &str) -> Result<Machine> {
+    pub fn add_machine(&self, name: &str, address: &str) -> Result<Machine> {
         let machine = self.lab.machine(name)?;
         wire(&machine, "eth0", &self.router, name)?;
         self.router.sh(&format!("ip link set {name} master br0"))?;
@@ -196,7 +196,7 @@ impl Cluster {
         self.router.sh(&format!("ip link set {name} master {bridge}"))?;
         machine.sh(&format!("ip addr add {address}/24 dev eth0"))?;
         machine.sh(&format!("ip route add default via {gateway}"))?;
-        speak_ipv6(machine, "eth0", &beside(address))?;
+        enable_ipv6(machine, "eth0", &beside(address))?;
         machine.sh(&format!("ip -6 route add default via {}", beside(gateway))).map(drop)
     }
 
@@ -222,13 +222,13 @@ impl Cluster {
                 }
             };
             self.start_server(index, &mode)?;
-            wait_for(&format!("{} voters", index + 1), START_LIMIT, || self.voters_are(index + 1))?;
+            wait_for(&format!("{} voters", index + 1), START_TIMEOUT, || self.wait_for_voters(index + 1))?;
         }
         Ok(())
     }
 
     /// Disconnects a machine from the network; its processes go on.
-    pub fn cut_off(&self, machine: &Machine) -> Result<()> {
+    pub fn disconnect(&self, machine: &Machine) -> Result<()> {
         self.router.sh(&format!("ip link set {} down", machine.name())).map(drop)
     }
 
@@ -251,7 +251,7 @@ impl Cluster {
         let (token, voters) = (self.token("server")?, self.voters()?);
         let mode = ["join".to_owned(), "--servers".into(), self.rpc(through), "--token".into(), token];
         self.start_wrapped(index, &mode, wrap)?;
-        wait_for("the new server to vote", START_LIMIT, || Ok((self.voters()? == voters + 1).then_some(())))
+        wait_for("the new server to vote", START_TIMEOUT, || Ok((self.voters()? == voters + 1).then_some(())))
     }
 
     /// Restarts a server from its data directory.
@@ -299,7 +299,7 @@ impl Cluster {
             self.start_agent(index, Some(&token))?;
         }
         let names: Vec<String> = self.nodes.iter().map(|node| node.name.clone()).collect();
-        wait_for("every node to be ready", START_LIMIT, || {
+        wait_for("every node to be ready", START_TIMEOUT, || {
             let status = self.meshctl(&["node", "status"])?;
             let is_ready =
                 |name: &String| status.lines().any(|line| line.contains(name.as_str()) && line.contains("ready"));
@@ -356,7 +356,7 @@ impl Cluster {
         index.with_context(|| format!("no server is the leader {leader:?}"))
     }
 
-    fn voters_are(&self, wanted: usize) -> Result<Option<()>> {
+    fn wait_for_voters(&self, wanted: usize) -> Result<Option<()>> {
         Ok((self.voters()? == wanted).then_some(()))
     }
 

@@ -2,7 +2,7 @@
 //! their namespaces instead.
 
 use crate::cluster::Cluster;
-use crate::echo::Echo;
+use crate::traffic::echo::Echo;
 use crate::wait_for;
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -10,7 +10,7 @@ use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Instance {
     pub id: String,
@@ -29,7 +29,7 @@ pub fn run(cluster: &Cluster, name: &str, text: &str, count: usize) -> Result<Ve
     let file = cluster.lab.dir().join(format!("{name}.nomad.hcl"));
     std::fs::write(&file, text)?;
     cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
-    let found = wait_for("every instance", LIMIT, || {
+    let found = wait_for("every instance", TIMEOUT, || {
         let found: Value =
             serde_json::from_str(&cluster.meshctl(&["operator", "api", &format!("/v1/service/{name}")])?)?;
         Ok(found.as_array().filter(|found| found.len() == count).cloned())
@@ -56,14 +56,16 @@ fn serve(cluster: &Cluster, found: &Value) -> Result<Instance> {
 /// Waits until every node's maps distribute new flows to `count` backends of a service.
 pub fn wait_for_backends(cluster: &Cluster, service: &str, count: usize) -> Result<()> {
     (0..cluster.nodes.len()).try_for_each(|node| {
-        wait_for("the maps to hold them", LIMIT, || Ok((taking(cluster, node, service)? == count).then_some(())))
+        wait_for("the maps to hold them", TIMEOUT, || {
+            Ok((active_backends(cluster, node, service)? == count).then_some(()))
+        })
     })
 }
 
 /// Number of backends of a service to which a node's maps send new flows.
-pub fn taking(cluster: &Cluster, node: usize, service: &str) -> Result<usize> {
-    let said = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "--json", service])?;
-    let report: Value = serde_json::from_str(&said)?;
+pub fn active_backends(cluster: &Cluster, node: usize, service: &str) -> Result<usize> {
+    let output = cluster.meshctl_on(&cluster.nodes[node].machine, &["route", "--json", service])?;
+    let report: Value = serde_json::from_str(&output)?;
     let backends = report["services"][0]["backends"].as_array().cloned().unwrap_or_default();
     Ok(backends.iter().filter(|backend| backend["ring_share"].as_f64() > Some(0.0)).count())
 }

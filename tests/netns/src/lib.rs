@@ -13,24 +13,19 @@
 
 pub mod alb;
 pub mod artifacts;
+pub mod background;
 pub mod browser;
 pub mod cluster;
-pub mod collide;
-pub mod echo;
-pub mod engine;
+pub mod docker;
 pub mod http;
 pub mod instances;
 mod lab;
 mod link;
-pub mod load;
 mod machine;
-pub mod names;
-pub mod ordeal;
 mod process;
-pub mod running;
+pub mod stress;
 pub mod tasks;
-pub mod wheel;
-pub mod writes;
+pub mod traffic;
 
 pub use cluster::{Cluster, ClusterOptions, beside};
 pub use lab::{LABS, Lab};

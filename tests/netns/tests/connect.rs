@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 /// What the upstream answers; it must not be seen on the wire.
 const SECRET: &str = "attack at dawn";
 /// The first listens on 127.0.0.1 alone, as most programs in meshes do. The second sends everything back.
@@ -108,8 +108,8 @@ fn run(cluster: &Cluster, name: &str, text: &str) -> Result<()> {
 
 /// Runs a script in the job's allocation.
 fn within(cluster: &Cluster, job: &str, script: &str) -> Result<String> {
-    let said = cluster.meshctl(&["alloc", "exec", "-job", job, "/bin/busybox", "sh", "-c", script])?;
-    Ok(said.trim().to_owned())
+    let output = cluster.meshctl(&["alloc", "exec", "-job", job, "/bin/busybox", "sh", "-c", script])?;
+    Ok(output.trim().to_owned())
 }
 
 /// What the job's allocation gets from its upstream; empty if it is refused.
@@ -118,7 +118,7 @@ fn fetched(cluster: &Cluster, job: &str) -> Result<String> {
 }
 
 fn fetches(cluster: &Cluster, job: &str, expected: &str) -> Result<()> {
-    wait_for(&format!("{job} to get {expected:?}"), LIMIT, || Ok((fetched(cluster, job)? == expected).then_some(())))
+    wait_for(&format!("{job} to get {expected:?}"), TIMEOUT, || Ok((fetched(cluster, job)? == expected).then_some(())))
 }
 
 /// The address of a service's allocation.
@@ -130,7 +130,7 @@ fn address(cluster: &Cluster, service: &str) -> Result<String> {
 
 #[test]
 fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<()> {
-    let mut cluster = Cluster::lay("connect", ClusterOptions { servers: 1, nodes: 2 })?;
+    let mut cluster = Cluster::create("connect", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;
     cluster.start_agents()?;
     let wire = cluster.lab.dir().join("wire.pcap");
@@ -165,7 +165,7 @@ fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<
     // Intentions also hold for a service without the mesh.
     cluster.meshctl(&["intention", "create", "web", "plain"])?;
     let plainly = |job: &str| within(&cluster, job, "curl -s -m 3 http://plain.cluster:9003/ || true");
-    wait_for("web to reach a service without the mesh", LIMIT, || Ok((plainly("web")? == SECRET).then_some(())))?;
+    wait_for("web to reach a service without the mesh", TIMEOUT, || Ok((plainly("web")? == SECRET).then_some(())))?;
     ensure!(plainly("other")?.is_empty(), "another service was let in without the mesh");
 
     // Connections outlive both agents, which find the mesh as they left it.
@@ -174,7 +174,7 @@ fn services_reach_their_upstreams_encrypted_and_as_intentions_allow() -> Result<
     let grows = || {
         let lines = || -> Result<usize> { Ok(fs::read_to_string(file.trim())?.lines().count()) };
         let before = lines()?;
-        wait_for("more to come back over the old connection", LIMIT, || Ok((lines()? > before + 3).then_some(())))
+        wait_for("more to come back over the old connection", TIMEOUT, || Ok((lines()? > before + 3).then_some(())))
     };
     grows()?;
     for index in 0..2 {

@@ -9,13 +9,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const PORT: u16 = 8125;
 const EDGE_PORT: u16 = 8126;
 
 #[test]
 fn sockets_of_a_node_and_its_allocations_reach_the_new_instance() -> Result<()> {
-    let mut cluster = Cluster::lay("udp", ClusterOptions { servers: 1, nodes: 2 })?;
+    let mut cluster = Cluster::create("udp", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;
     cluster.start_agents()?;
     let site = Site { lab: &cluster.lab, api: &cluster.servers[0].machine, node: &cluster.nodes[0].machine };
@@ -49,7 +49,7 @@ fn sockets_reach_the_new_instance_on_a_machine_without_an_uplink() -> Result<()>
     let words = [&artifacts::binary(), "dev", "--data-dir", &data_dir, "--pin-root", &pin_root];
     let _dev = lab.spawn(&machine, "dev", &words)?;
     let site = Site { lab: &lab, api: &machine, node: &machine };
-    wait_for("the node", LIMIT, || {
+    wait_for("the node", TIMEOUT, || {
         Ok(site.api("/v1/nodes")?.iter().any(|node| node["Status"] == "ready").then_some(()))
     })?;
     let allocation = site.run("client", ".", 1)?;
@@ -111,7 +111,7 @@ job "{name}" {{
         let earlier: Vec<Value> = self.api(&path).unwrap_or_default().iter().map(|alloc| alloc["ID"].clone()).collect();
         std::fs::write(&file, text)?;
         self.api.run(&[&artifacts::binary(), "job", "run", "-detach", &file.to_string_lossy()])?;
-        wait_for("the new allocation", LIMIT, || {
+        wait_for("the new allocation", TIMEOUT, || {
             let is_new = |alloc: &Value| alloc["ClientStatus"] == "running" && !earlier.contains(&alloc["ID"]);
             Ok(self.api(&path)?.into_iter().find(is_new).and_then(|alloc| {
                 let (node, id) = (alloc["NodeID"].as_str()?.get(..8)?, alloc["ID"].as_str()?.get(..8)?);
@@ -123,7 +123,7 @@ job "{name}" {{
     /// Stops the service, and waits until the node no longer knows it.
     fn stop(&self) -> Result<()> {
         self.api.run(&[&artifacts::binary(), "job", "stop", "-detach", "stats"])?;
-        wait_for("the service to go", LIMIT, || Ok(self.service()?["backends"][0].is_null().then_some(())))?;
+        wait_for("the service to go", TIMEOUT, || Ok(self.service()?["backends"][0].is_null().then_some(())))?;
         // Not a condition of the test: it only makes it likely that the agent looks at the sockets meanwhile.
         std::thread::sleep(Duration::from_secs(1));
         Ok(())
@@ -131,7 +131,7 @@ job "{name}" {{
 
     /// The service's virtual addresses, and its port at the node's IPv4 address.
     fn frontends(&self) -> Result<Vec<SocketAddr>> {
-        let service = wait_for("a backend", LIMIT, || {
+        let service = wait_for("a backend", TIMEOUT, || {
             Ok(Some(self.service()?).filter(|service| service["backends"][0]["ring_share"].as_f64() > Some(0.0)))
         })?;
         let udp = service["frontends"].as_array().into_iter().flatten().filter(|frontend| frontend["proto"] == "udp");
@@ -192,7 +192,7 @@ fn all_arrive(senders: &[Sender], instance: &Path) -> Result<()> {
     let answer = instance.to_string_lossy();
     let mut missing: BTreeMap<&str, &Sender> = senders.iter().map(|sender| (sender.name.as_str(), sender)).collect();
     let (mut buffer, mut errors) = ([0; 256], Vec::new());
-    wait_for("every sender's datagram", LIMIT, || {
+    wait_for("every sender's datagram", TIMEOUT, || {
         errors.extend(senders.iter().filter_map(|sender| sender.send().err()));
         while let Ok((length, from)) = receiver.recv_from(&mut buffer) {
             let name = std::str::from_utf8(&buffer[..length])?;

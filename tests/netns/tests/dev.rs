@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 use std::net::UdpSocket;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 /// The server of another region.
 const US: &str = "http://127.0.0.1:5646";
 
@@ -59,7 +59,7 @@ struct Dev {
 }
 
 impl Dev {
-    fn lay() -> Result<Dev> {
+    fn set_up() -> Result<Dev> {
         let lab = Lab::new("dev")?;
         let machine = lab.machine("m")?;
         let data_dir = lab.dir().join("m-dev").to_string_lossy().into_owned();
@@ -82,14 +82,14 @@ impl Dev {
     }
 
     fn run_web(&self) -> Result<String> {
-        wait_for("the node", LIMIT, || Ok(self.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+        wait_for("the node", TIMEOUT, || Ok(self.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
         let job = std::fs::read_to_string(artifacts::repository_file("examples/web.nomad.hcl"))?;
         let action =
             "action \"greet\" {\ncommand = \"/bin/sh\"\nargs = [\"-c\", \"echo hello from $NOMAD_TASK_NAME\"]\n}\n";
         let file = self.lab.dir().join("web.nomad.hcl");
         std::fs::write(&file, job.replace("task \"httpd\" {\n", &format!("task \"httpd\" {{\n{action}")))?;
         self.meshctl(&["job", "run", &file.to_string_lossy()])?;
-        wait_for("two active backends", LIMIT, || {
+        wait_for("two active backends", TIMEOUT, || {
             Ok((self.meshctl(&["route"])?.matches(" active ").count() == 2).then_some(()))
         })?;
         let vip = self.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "web.cluster"])?;
@@ -105,7 +105,7 @@ impl Dev {
 
     /// Runs commands in allocations and reads their files and logs. Only the node has these; the server
     /// forwards the requests.
-    fn look_inside(&self) -> Result<()> {
+    fn inspect_allocation(&self) -> Result<()> {
         let script = "echo in $NOMAD_TASK_NAME as $(id -u); echo oops >&2; exit 7";
         let ran = self.ask(&["alloc", "exec", "-job", "web", "sh", "-c", script])?;
         ensure!(ran == (Some(7), "in httpd as 65534".to_owned(), "oops".to_owned()), "alloc exec gave {ran:?}");
@@ -138,7 +138,7 @@ impl Dev {
         self.machine.sh(&format!("ip address add {server}/32 dev lo"))?;
         let socket =
             self.machine.enter(move || UdpSocket::bind((server, 53)))?.join().ok().flatten().context("thread")??;
-        socket.set_read_timeout(Some(LIMIT))?;
+        socket.set_read_timeout(Some(TIMEOUT))?;
         std::thread::spawn(move || answer_everything(&socket));
         let (_, found, trouble) =
             self.ask(&["alloc", "exec", "-job", "web", "/bin/busybox", "nslookup", "example.org"])?;
@@ -153,7 +153,7 @@ impl Dev {
         let ports = ["-rpc", "127.0.0.1:5647", "-http", "127.0.0.1:5646"];
         let process = self.lab.spawn(&self.machine, "us", &[&words[..], &ports].concat())?;
         let invite = || Ok(self.meshctl(&["-address", US, "region", "invite"]).ok());
-        let printed = wait_for("an invitation", LIMIT, invite)?;
+        let printed = wait_for("an invitation", TIMEOUT, invite)?;
         let join: Vec<&str> = printed.lines().last().context("no command")?.split(' ').skip(1).collect();
         let linked = self.meshctl(&join)?;
         ensure!(linked.starts_with("Linked: us"), "{join:?} gave {linked:?}");
@@ -161,7 +161,7 @@ impl Dev {
     }
 
     /// Runs a program in this region at the other one's server, which has no node.
-    fn look_inside_from_there(&self) -> Result<()> {
+    fn inspect_allocation_from_other_region(&self) -> Result<()> {
         let flags = ["-address", US, "-region", "eu"];
         let ran = self
             .ask(&[&flags[..], &["alloc", "exec", "-job", "web", "sh", "-c", "echo $NOMAD_REGION; exit 7"]].concat())?;
@@ -228,7 +228,7 @@ impl Dev {
         browser.see("Allocations")?;
         browser.evaluate("history.back()")?;
         let sought = "document.querySelector('main input[type=search]')?.value";
-        wait_for("the search", LIMIT, || Ok((browser.evaluate(sought)? == "we").then_some(())))?;
+        wait_for("the search", TIMEOUT, || Ok((browser.evaluate(sought)? == "we").then_some(())))?;
         browser.click("web")?;
         browser.click("+")?;
         browser.see("web\t3\t3\t")?;
@@ -246,7 +246,7 @@ impl Dev {
         browser.see("ended with code 0")?;
         browser.visit("http://127.0.0.1:4646/ui/jobs/web@default/definition")?;
         let file = std::fs::read_to_string(self.lab.dir().join("web.nomad.hcl"))?;
-        wait_for("the file", LIMIT, || {
+        wait_for("the file", TIMEOUT, || {
             Ok((browser.evaluate("document.querySelector('textarea')?.value")? == file.as_str()).then_some(()))
         })?;
         browser.enter("textarea", &file.replace("count = 2", "count = 1"))?;
@@ -279,7 +279,7 @@ impl Dev {
         browser.enter("main textarea", "one")?;
         browser.click("Add an item")?;
         let second = ".items div:nth-child(2) input";
-        wait_for("the second item", LIMIT, || Ok(browser.enter(second, "password").ok()))?;
+        wait_for("the second item", TIMEOUT, || Ok(browser.enter(second, "password").ok()))?;
         browser.click("Save")?;
         browser.see("Two items have the name password")?;
         browser.enter(second, "")?;
@@ -294,12 +294,12 @@ impl Dev {
         browser.click("Show values")?;
         browser.enter("main textarea", "two")?;
         browser.click("Save")?;
-        wait_for("the change", LIMIT, || Ok((read()?.trim() == "two").then_some(())))
+        wait_for("the change", TIMEOUT, || Ok((read()?.trim() == "two").then_some(())))
     }
 
     /// Waits until the machine gets a response with this text from the URL.
     fn expect_response(&self, url: &str, text: &str) -> Result<()> {
-        wait_for(&format!("{text:?} from {url}"), LIMIT, || {
+        wait_for(&format!("{text:?} from {url}"), TIMEOUT, || {
             let body = self.machine.run(&["curl", "-s", "--max-time", "3", url])?;
             ensure!(body.contains(text), "got {body:?}");
             Ok(Some(()))
@@ -314,13 +314,13 @@ impl Dev {
 
     /// The machine and a bridge allocation both reach the service by this name and port.
     fn expect_by_name(&self, name: &str, port: &str, text: &str) -> Result<()> {
-        let address = wait_for(name, LIMIT, || {
+        let address = wait_for(name, TIMEOUT, || {
             let found = self.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", name])?;
             Ok(found.lines().next().map(str::to_owned))
         })?;
         self.expect_response(&format!("http://{address}:{port}/"), text)?;
         let url = format!("http://{name}:{port}/");
-        wait_for(&url, LIMIT, || Ok(self.fetch_from_allocation(&url).filter(|body| body.contains(text)).map(drop)))
+        wait_for(&url, TIMEOUT, || Ok(self.fetch_from_allocation(&url).filter(|body| body.contains(text)).map(drop)))
     }
 
     fn run_job(&self, name: &str, text: &str) -> Result<()> {
@@ -401,7 +401,7 @@ fn answer_everything(socket: &UdpSocket) {
 
 #[test]
 fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()> {
-    let mut dev = Dev::lay()?;
+    let mut dev = Dev::set_up()?;
     let process = dev.start()?;
     let vip = dev.run_web()?;
     ensure!(vip.starts_with("10.43."), "web.cluster gave {vip:?}");
@@ -412,12 +412,12 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
     ensure!(answers.len() == 2, "20 connections to the virtual address gave {answers:?}");
     let instances = dev.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "web.service.cluster"])?;
     ensure!(instances.lines().count() == 2, "web.service.cluster gave {instances:?}");
-    dev.look_inside()?;
+    dev.inspect_allocation()?;
     dev.resolve_outside()?;
     dev.read_metrics()?;
     dev.ask_as_consuls_clients()?;
     dev.meshctl(&["job", "stop", "web"])?;
-    wait_for("the instances to leave", LIMIT, || Ok((!dev.meshctl(&["route"])?.contains(" active ")).then_some(())))?;
+    wait_for("the instances to leave", TIMEOUT, || Ok((!dev.meshctl(&["route"])?.contains(" active ")).then_some(())))?;
     let status = process.stop().context("dev did not stop")?;
     ensure!(status.success(), "dev ended with {status}");
     let left = dev.left_behind()?;
@@ -428,9 +428,9 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
 
 #[test]
 fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()> {
-    let mut dev = Dev::lay()?;
+    let mut dev = Dev::set_up()?;
     let process = dev.start_with(&["-example"])?;
-    let output = wait_for("the example", LIMIT, || Ok(Some(process.log()).filter(|log| log.contains("Ctrl-C"))))?;
+    let output = wait_for("the example", TIMEOUT, || Ok(Some(process.log()).filter(|log| log.contains("Ctrl-C"))))?;
     for text in ["called http://web.cluster/ and got: hello from web[", "127.0.0.1:9999/", "127.0.0.1:4646/ui/"] {
         ensure!(output.contains(text), "no {text:?} in {output}");
     }
@@ -442,7 +442,7 @@ fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()
     dev.meshctl(&["job", "stop", "hello"])?;
     dev.meshctl(&["job", "init", &file])?;
     dev.meshctl(&["job", "run", "-detach", &file])?;
-    wait_for("the job of `job init`", LIMIT, || {
+    wait_for("the job of `job init`", TIMEOUT, || {
         Ok((dev.meshctl(&["job", "allocs", "web"])?.matches("running").count() == 2).then_some(()))
     })?;
     let vip = dev.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "web.cluster"])?;
@@ -459,17 +459,17 @@ fn the_example_and_all_kinds_of_services_answer_without_an_uplink() -> Result<()
 
 #[test]
 fn python_clients_of_nomad_and_consul_understand_every_answer() -> Result<()> {
-    let mut dev = Dev::lay()?;
+    let mut dev = Dev::set_up()?;
     let process = dev.start()?;
     let (python, folder) = (artifacts::python(), artifacts::repository_file("tests/conformance"));
     let ask = |script: &str, about: &str| dev.machine.run(&[&python, &format!("{folder}/{script}"), about]);
-    wait_for("the node", LIMIT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+    wait_for("the node", TIMEOUT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
     ask("nomad_client.py", &artifacts::repository_file("examples/web.nomad.hcl"))?;
     dev.run_web()?;
     ask("consul_client.py", "web")?;
     let other = dev.link_another_region()?;
     ask("region_client.py", "web")?;
-    dev.look_inside_from_there()?;
+    dev.inspect_allocation_from_other_region()?;
     other.stop()?;
     process.stop()?;
     dev.lab.passed();
@@ -478,7 +478,7 @@ fn python_clients_of_nomad_and_consul_understand_every_answer() -> Result<()> {
 
 #[test]
 fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
-    let mut dev = Dev::lay()?;
+    let mut dev = Dev::set_up()?;
     let process = dev.start()?;
     dev.run_web()?;
     dev.use_the_web_interface()?;
@@ -489,8 +489,8 @@ fn the_web_interface_shows_what_runs_and_changes_it() -> Result<()> {
 
 /// Its terminal is closed, or the program that its output is piped to has ended.
 #[test]
-fn dev_that_nobody_hears_any_more_leaves_nothing() -> Result<()> {
-    let mut dev = Dev::lay()?;
+fn dev_with_closed_output_cleans_up() -> Result<()> {
+    let mut dev = Dev::set_up()?;
     let binary = artifacts::binary();
     let pipe = format!("{}.pipe", dev.data_dir);
     let script = format!(
@@ -498,9 +498,9 @@ fn dev_that_nobody_hears_any_more_leaves_nothing() -> Result<()> {
         dev.data_dir, dev.pin_root
     );
     let mut process = dev.lab.spawn(&dev.machine, "dev", &["sh", "-c", &script])?;
-    wait_for("the node", LIMIT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+    wait_for("the node", TIMEOUT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
     process.signal(Signal::SIGHUP)?;
-    let status = wait_for("the end", LIMIT, || process.ended())?;
+    let status = wait_for("the end", TIMEOUT, || process.ended())?;
     ensure!(status.success(), "dev ended with {status}");
     let left = dev.left_behind()?;
     ensure!(left.is_empty(), "left behind: {left}");
@@ -510,12 +510,12 @@ fn dev_that_nobody_hears_any_more_leaves_nothing() -> Result<()> {
 
 #[test]
 fn killed_dev_is_cleared_by_the_next() -> Result<()> {
-    let mut dev = Dev::lay()?;
+    let mut dev = Dev::set_up()?;
     let first = dev.start()?;
     dev.run_web()?;
     first.kill()?;
     let second = dev.start()?;
-    wait_for("the fresh node", LIMIT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+    wait_for("the fresh node", TIMEOUT, || Ok(dev.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
     ensure!(dev.meshctl(&["job", "status"])?.contains("No running jobs"), "the killed one's job is still there");
     second.stop()?;
     let left = dev.left_behind()?;

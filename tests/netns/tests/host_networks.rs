@@ -6,7 +6,7 @@ use netns::{Cluster, ClusterOptions, Machine, wait_for};
 use serde_json::Value;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const OWN: &str = "10.77.0.11";
 const PUBLIC: &str = "10.77.0.99";
 const SIDE: &str = "10.79.0.1";
@@ -76,7 +76,7 @@ fn get(from: &Machine, at: &str) -> Result<String> {
 }
 
 fn serves(from: &Machine, name: &str, at: &str) -> Result<()> {
-    wait_for(&format!("{name} at {at}"), LIMIT, || Ok((get(from, at)? == name).then_some(())))
+    wait_for(&format!("{name} at {at}"), TIMEOUT, || Ok((get(from, at)? == name).then_some(())))
 }
 
 fn is_closed(from: &Machine, at: &str) -> Result<()> {
@@ -93,7 +93,7 @@ fn registered(cluster: &Cluster, service: &str) -> Result<String> {
 
 #[test]
 fn a_port_is_at_the_address_of_its_host_network_alone() -> Result<()> {
-    let mut cluster = Cluster::lay("hosts", ClusterOptions { servers: 1, nodes: 1 })?;
+    let mut cluster = Cluster::create("hosts", ClusterOptions { servers: 1, nodes: 1 })?;
     let neighbour = cluster.behind(0, "neighbour", "10.79.0")?;
     let node = cluster.nodes[0].machine.clone();
     node.sh(&format!("ip addr add {PUBLIC}/24 dev eth0"))?;
@@ -136,7 +136,7 @@ fn a_port_is_at_the_address_of_its_host_network_alone() -> Result<()> {
     let file = cluster.lab.dir().join("lost.nomad.hcl");
     std::fs::write(&file, missing)?;
     let plan = cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
-    let status = wait_for("a reason", LIMIT, || {
+    let status = wait_for("a reason", TIMEOUT, || {
         let status = cluster.meshctl(&["job", "status", "lost"])?;
         Ok(status.contains("missing host network \"vpn\" for port \"public\"").then_some(()))
     });

@@ -21,7 +21,7 @@ fn configure(cluster: &Cluster) -> Result<[String; 2]> {
 
 #[test]
 fn other_machines_use_the_apis_over_tls_and_with_a_token() -> Result<()> {
-    let mut cluster = Cluster::lay("https", ClusterOptions { servers: 1, nodes: 1 })?;
+    let mut cluster = Cluster::create("https", ClusterOptions { servers: 1, nodes: 1 })?;
     let [certificate, config] = configure(&cluster)?;
     cluster.start_server(0, &["init".to_owned(), "--config".to_owned(), config.clone()])?;
     let token = wait_for("a token", Duration::from_secs(20), || Ok(cluster.servers[0].management_token().ok()))?;
@@ -59,7 +59,7 @@ fn other_machines_use_the_apis_over_tls_and_with_a_token() -> Result<()> {
 /// A node whose own configuration does not say that the servers have no access control.
 #[test]
 fn without_access_control_other_machines_need_a_certificate() -> Result<()> {
-    let mut cluster = Cluster::lay("open", ClusterOptions { servers: 1, nodes: 1 })?;
+    let mut cluster = Cluster::create("open", ClusterOptions { servers: 1, nodes: 1 })?;
     let open = cluster.lab.dir().join("open.hcl").to_string_lossy().into_owned();
     fs::write(&open, "acl {\n  enabled = false\n}\n")?;
     cluster.start_server(0, &["init".to_owned(), "--config".to_owned(), open])?;

@@ -7,7 +7,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One instance on each node, at `/NODE` and at port 80. `/cgi-bin/endless` begins a response and never ends it.
 const WEB: &str = r##"
@@ -54,12 +54,12 @@ job "web" {
 
 #[test]
 fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> {
-    let mut cluster = Cluster::lay("ingress", ClusterOptions { servers: 1, nodes: 2 })?;
+    let mut cluster = Cluster::create("ingress", ClusterOptions { servers: 1, nodes: 2 })?;
     let fabio = cluster.nodes[1].machine.enter(|| TcpListener::bind("0.0.0.0:9998"))?;
     let fabio = fabio.join().ok().flatten().context("the listener's thread ended early")??;
     cluster.start_servers()?;
     cluster.start_agents()?;
-    wait_for("the port in use to be reported", LIMIT, || {
+    wait_for("the port in use to be reported", TIMEOUT, || {
         Ok(route(&cluster, 1)?["notices"].to_string().contains("9998 is in use").then_some(()))
     })?;
     drop(fabio);
@@ -82,14 +82,14 @@ fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> 
 
 fn a_response_from_a_lost_node_ends(cluster: &Cluster) -> Result<()> {
     let ingress = SocketAddr::new(cluster.nodes[0].address.parse()?, 9999);
-    let opened = cluster.client.enter(move || TcpStream::connect_timeout(&ingress, LIMIT))?;
+    let opened = cluster.client.enter(move || TcpStream::connect_timeout(&ingress, TIMEOUT))?;
     let mut stream = opened.join().ok().flatten().context("the client ended early")??;
-    stream.set_read_timeout(Some(LIMIT))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(b"GET /n2/cgi-bin/endless HTTP/1.1\r\nHost: h\r\n\r\n")?;
     let mut status = [0; 12];
     stream.read_exact(&mut status)?;
     ensure!(&status == b"HTTP/1.1 200", "{}", String::from_utf8_lossy(&status));
-    cluster.cut_off(&cluster.nodes[1].machine)?;
+    cluster.disconnect(&cluster.nodes[1].machine)?;
     let ended = stream.read_to_end(&mut Vec::new());
     ensure!(!ended.is_err_and(|error| error.kind() == ErrorKind::WouldBlock), "the ingress is still waiting");
     Ok(())
@@ -97,7 +97,7 @@ fn a_response_from_a_lost_node_ends(cluster: &Cluster) -> Result<()> {
 
 fn a_node_restarts_without_a_server(cluster: &mut Cluster) -> Result<()> {
     cluster.servers[0].process.take().context("no server runs")?.kill()?;
-    wait_for("the routes to be saved", LIMIT, || {
+    wait_for("the routes to be saved", TIMEOUT, || {
         let saved = std::fs::read(cluster.agent_dir(0).join("routing.cache"))?;
         Ok(String::from_utf8_lossy(&saved).contains("urlprefix-/n1").then_some(()))
     })?;
@@ -120,9 +120,9 @@ fn kill_ingress(cluster: &Cluster) -> Result<()> {
     let directory = cluster.agent_dir(0).join("ingress");
     let running = || pids_with_argument(&directory.to_string_lossy());
     // One that has been replaced may still be exiting.
-    let pid = wait_for("a single ingress", LIMIT, || Ok(<[u32; 1]>::try_from(running()?).ok()))?[0];
+    let pid = wait_for("a single ingress", TIMEOUT, || Ok(<[u32; 1]>::try_from(running()?).ok()))?[0];
     netns::sh(&format!("kill -KILL {pid}"))?;
-    wait_for("the ingress to exit", LIMIT, || Ok((!running()?.contains(&pid)).then_some(())))
+    wait_for("the ingress to exit", TIMEOUT, || Ok((!running()?.contains(&pid)).then_some(())))
 }
 
 fn get(cluster: &Cluster, node: usize, port_and_path: &str) -> Result<String> {
@@ -130,7 +130,7 @@ fn get(cluster: &Cluster, node: usize, port_and_path: &str) -> Result<String> {
 }
 
 fn answers(cluster: &Cluster, node: usize, port_and_path: &str, text: &str) -> Result<()> {
-    wait_for(&format!("`{text}` from {port_and_path}"), LIMIT, || {
+    wait_for(&format!("`{text}` from {port_and_path}"), TIMEOUT, || {
         let body = get(cluster, node, port_and_path)?;
         ensure!(body.trim() == text, "{body}");
         Ok(Some(()))

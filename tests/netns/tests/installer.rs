@@ -34,7 +34,7 @@ struct Host {
 }
 
 impl Host {
-    fn lay() -> Result<Host> {
+    fn set_up() -> Result<Host> {
         let lab = Lab::new("install")?;
         let machine = lab.machine("m")?;
         for line in ["link add eth0 type veth", "address add 10.9.0.5/24 dev eth0", "link set eth0 up"] {
@@ -110,7 +110,7 @@ fn program(path: &Path, text: &str) -> Result<()> {
 
 #[test]
 fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
-    let mut host = Host::lay()?;
+    let mut host = Host::set_up()?;
     host.refuses_if(["id", "-u", "1000"], "needs root")?;
     host.refuses_if(["uname", "-m", "riscv64"], "architecture riscv64 is not supported")?;
     host.refuses_if(["uname", "-r", "5.4.0-200-generic"], "kernel 5.4.0-200-generic is too old")?;
@@ -140,7 +140,7 @@ fn bad_input_stops_the_installer_before_it_changes_anything() -> Result<()> {
 
 #[test]
 fn an_agent_is_installed_once_and_upgraded_only_on_request() -> Result<()> {
-    let mut host = Host::lay()?;
+    let mut host = Host::set_up()?;
     let token = format!("mesh1.{}", "A".repeat(66));
     let settings = [("MESHCTL_SERVERS", "10.9.0.1, s2.example:4647,"), ("MESHCTL_JOIN_TOKEN", &token)];
     host.install(&settings)?;
@@ -167,7 +167,7 @@ fn an_agent_is_installed_once_and_upgraded_only_on_request() -> Result<()> {
 
 #[test]
 fn servers_expect_as_many_as_are_named() -> Result<()> {
-    let mut host = Host::lay()?;
+    let mut host = Host::set_up()?;
     let secret = "ab".repeat(32);
     host.install(&[("MESHCTL_ROLE", "server"), ("MESHCTL_SERVERS", "a,b,c"), ("MESHCTL_JOIN_TOKEN", &secret)])?;
     let config = host.read("etc/meshctl/server.hcl")?;

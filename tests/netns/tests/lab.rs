@@ -8,7 +8,7 @@ use std::time::Duration;
 /// If this variable is set, the test below acts as the lab that will be killed.
 const VICTIM: &str = "NETNS_TEST_VICTIM";
 /// Another lab, whose links and programs come and go, can hold the kernel's lock on networks for seconds.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
 fn lab_of_a_killed_process_is_removed_by_the_next() -> Result<()> {
@@ -20,8 +20,8 @@ fn lab_of_a_killed_process_is_removed_by_the_next() -> Result<()> {
         .args(["--exact", "lab_of_a_killed_process_is_removed_by_the_next", "--nocapture"])
         .env(VICTIM, "1")
         .spawn()?;
-    let name = wait_for("the victim's lab", PATIENCE, || Ok(lab_of(child.id())))?;
-    wait_for("its process", PATIENCE, || Ok(sleepers(&name)?.then_some(())))?;
+    let name = wait_for("the victim's lab", TIMEOUT, || Ok(lab_of(child.id())))?;
+    wait_for("its process", TIMEOUT, || Ok(sleepers(&name)?.then_some(())))?;
     ensure!(!Lab::reap_dead()?.contains(&name), "a lab whose owner lives was removed");
     child.kill()?;
     child.wait()?;

@@ -7,7 +7,7 @@ use netns::{Cluster, ClusterOptions, wait_for};
 use nix::sys::socket::{getsockopt, sockopt};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// EC2's default, and the most that its driver allows with native XDP.
 const LARGE: u32 = 9_001;
 const SMALL: u32 = 3_498;
@@ -57,7 +57,7 @@ fn set_mtu(cluster: &Cluster, machine: &netns::Machine, mtu: u32) -> Result<()> 
 /// Waits until the whole file arrives through the first node, and the client may send segments of this size.
 fn wait_for_download(cluster: &Cluster, mss: u32) -> Result<()> {
     let entry = format!("{}:80", cluster.nodes[0].address);
-    wait_for(&format!("an MSS of {mss}"), LIMIT, || {
+    wait_for(&format!("an MSS of {mss}"), TIMEOUT, || {
         let to = entry.parse()?;
         let connect = move || std::net::TcpStream::connect_timeout(&to, Duration::from_secs(1));
         let stream = cluster.client.enter(connect)?.join().ok().flatten().transpose()?;
@@ -74,7 +74,7 @@ fn wait_for_download(cluster: &Cluster, mss: u32) -> Result<()> {
 fn a_download_passes_an_entry_node_with_a_smaller_mtu() -> Result<()> {
     /// The tunnel's headers, IPv4, and TCP with timestamps.
     const HEADERS: u32 = 62 + 20 + 32;
-    let mut cluster = Cluster::lay("mtu", ClusterOptions { servers: 1, nodes: 2 })?;
+    let mut cluster = Cluster::create("mtu", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.stop_captures();
     cluster.router.sh(&format!("ip link set br0 mtu {LARGE}"))?;
     set_mtu(&cluster, &cluster.client, LARGE)?;
@@ -85,7 +85,7 @@ fn a_download_passes_an_entry_node_with_a_smaller_mtu() -> Result<()> {
     let file = cluster.lab.dir().join("web.nomad.hcl");
     std::fs::write(&file, job())?;
     cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
-    wait_for("the instance", LIMIT, || wait_for_backends(&cluster, "web", 1).map(Some))?;
+    wait_for("the instance", TIMEOUT, || wait_for_backends(&cluster, "web", 1).map(Some))?;
     wait_for_download(&cluster, SMALL - HEADERS)?;
 
     // While the agents run.

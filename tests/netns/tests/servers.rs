@@ -1,7 +1,7 @@
 //! A short form of `cargo xtask torture`: one leader is stopped and one is killed while clients write.
 
 use netns::cluster::Server;
-use netns::writes::Writes;
+use netns::traffic::kv_writes::Writes;
 use netns::{Cluster, ClusterOptions, wait_for};
 use nix::sys::signal::Signal;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const REFUSED: &str = "meshctl_rpc_refused_total";
 
 #[test]
 fn what_was_acknowledged_outlives_its_leader() {
-    let mut cluster = Cluster::lay("writes", ClusterOptions { servers: 3, nodes: 0 }).unwrap();
+    let mut cluster = Cluster::create("writes", ClusterOptions { servers: 3, nodes: 0 }).unwrap();
     cluster.start_servers().unwrap();
     let writes = Writes::start(&cluster.servers, "test").unwrap();
     let paused = cluster.leader().unwrap();
@@ -39,7 +39,7 @@ fn what_was_acknowledged_outlives_its_leader() {
 }
 
 /// Number of handshakes that the servers refused, and of calls refused because of a certificate.
-fn turned_away(cluster: &Cluster) -> anyhow::Result<u64> {
+fn rejected_handshakes(cluster: &Cluster) -> anyhow::Result<u64> {
     let of_server = |server: &Server| {
         let metrics = cluster.meshctl_on(&server.machine, &["operator", "api", "/v1/metrics"])?;
         let metrics: serde_json::Value = serde_json::from_str(&metrics)?;
@@ -52,7 +52,7 @@ fn turned_away(cluster: &Cluster) -> anyhow::Result<u64> {
 
 #[test]
 fn another_certificate_authority_takes_over_without_a_refused_handshake() {
-    let mut cluster = Cluster::lay("ca", ClusterOptions { servers: 3, nodes: 2 }).unwrap();
+    let mut cluster = Cluster::create("ca", ClusterOptions { servers: 3, nodes: 2 }).unwrap();
     cluster.start_servers().unwrap();
     let [first, older, unused] = [(); 3].map(|()| cluster.token("agent").unwrap());
     cluster.start_agent(0, Some(&first)).unwrap();
@@ -62,7 +62,7 @@ fn another_certificate_authority_takes_over_without_a_refused_handshake() {
     };
     wait_for("the node to be ready", Duration::from_secs(30), || ready(&cluster, 1)).unwrap();
     let writes = Writes::start(&cluster.servers, "ca").unwrap();
-    let before = turned_away(&cluster).unwrap();
+    let before = rejected_handshakes(&cluster).unwrap();
 
     cluster.meshctl(&["operator", "ca", "rotate"]).unwrap();
     cluster.meshctl(&["operator", "raft", "transfer-leadership"]).unwrap();
@@ -89,7 +89,7 @@ fn another_certificate_authority_takes_over_without_a_refused_handshake() {
         Ok(cluster.meshctl_on(&leader, &["operator", "ca", "retire"]).ok())
     };
     wait_for("the old authority to be needed no more", Duration::from_secs(30), retired).unwrap();
-    assert_eq!(turned_away(&cluster).unwrap(), before);
+    assert_eq!(rejected_handshakes(&cluster).unwrap(), before);
 
     let server = cluster.leader().unwrap();
     cluster.servers[server].process.take().unwrap().stop().unwrap();

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use netns::{Cluster, ClusterOptions, wait_for};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 const JOB: &str = r#"
 job "web" {
@@ -65,16 +65,16 @@ job "web" {
 "#;
 
 /// The answer that the task gets through its socket, with the HTTP status at its end.
-fn asked(cluster: &Cluster, task: &str, token: &str, path: &str) -> Result<String> {
+fn request(cluster: &Cluster, task: &str, token: &str, path: &str) -> Result<String> {
     let curl = "curl -s -m 5 -w ' %{http_code}' --unix-socket ${NOMAD_UNIX_ADDR#unix://}";
     let script = format!("{curl} -H \"X-Nomad-Token: {token}\" http://cluster{path}");
     cluster.meshctl(&["alloc", "exec", "-task", task, "-job", "web", "/bin/busybox", "sh", "-c", &script])
 }
 
 fn lists_services(cluster: &Cluster, task: &str) -> Result<()> {
-    wait_for(&format!("{task} to find the service"), LIMIT, || {
+    wait_for(&format!("{task} to find the service"), TIMEOUT, || {
         // It may not run yet.
-        let found = asked(cluster, task, "$NOMAD_TOKEN", "/v1/services").unwrap_or_default();
+        let found = request(cluster, task, "$NOMAD_TOKEN", "/v1/services").unwrap_or_default();
         Ok((found.contains("\"shop\"") && found.ends_with(" 200")).then_some(()))
     })
 }
@@ -84,7 +84,7 @@ fn template_has_details(cluster: &Cluster) -> Result<()> {
     for (flags, is_modified) in [("1", false), ("2", true)] {
         cluster.meshctl(&["kv", "put", "-flags", flags, "app/a", "same"])?;
         let expected = format!("4 443 serfHealth shop {flags} {is_modified}");
-        wait_for(&format!("the template to show {expected}"), LIMIT, || {
+        wait_for(&format!("the template to show {expected}"), TIMEOUT, || {
             let text = cluster.meshctl(&["alloc", "fs", "-job", "web", "raw/local/details"])?;
             Ok(text.split_whitespace().eq(expected.split(' ')).then_some(()))
         })?;
@@ -94,7 +94,7 @@ fn template_has_details(cluster: &Cluster) -> Result<()> {
 
 #[test]
 fn tasks_ask_the_cluster_with_their_own_identity() -> Result<()> {
-    let mut cluster = Cluster::lay("task-api", ClusterOptions { servers: 1, nodes: 1 })?;
+    let mut cluster = Cluster::create("task-api", ClusterOptions { servers: 1, nodes: 1 })?;
     cluster.start_servers()?;
     let settings = cluster.lab.dir().join("raw_exec.hcl");
     std::fs::write(&settings, "plugin \"raw_exec\" {\nconfig {\nenabled = true\n}\n}\n")?;
@@ -106,16 +106,16 @@ fn tasks_ask_the_cluster_with_their_own_identity() -> Result<()> {
     lists_services(&cluster, "exec")?;
     lists_services(&cluster, "raw")?;
     template_has_details(&cluster)?;
-    let refused = asked(&cluster, "exec", "", "/v1/services")?;
+    let refused = request(&cluster, "exec", "", "/v1/services")?;
     ensure!(refused.ends_with(" 401"), "without a token: {refused}");
 
     // More than services and its own variables takes a policy.
-    let refused = asked(&cluster, "exec", "$NOMAD_TOKEN", "/v1/jobs")?;
+    let refused = request(&cluster, "exec", "$NOMAD_TOKEN", "/v1/jobs")?;
     ensure!(refused.ends_with(" 403"), "without a policy: {refused}");
     let rules = cluster.lab.dir().join("rules.hcl");
     std::fs::write(&rules, "namespace \"default\" { policy = \"read\" }")?;
     cluster.meshctl(&["acl", "policy", "apply", "-job", "web", "reader", &rules.display().to_string()])?;
-    let jobs = asked(&cluster, "exec", "$NOMAD_TOKEN", "/v1/jobs")?;
+    let jobs = request(&cluster, "exec", "$NOMAD_TOKEN", "/v1/jobs")?;
     ensure!(jobs.ends_with(" 200"), "with a policy: {jobs}");
 
     // Other users of the node do not get to the sockets. The next agent serves them again.

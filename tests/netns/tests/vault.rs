@@ -6,7 +6,7 @@ use netns::{Cluster, ClusterOptions, Machine, Process, artifacts, wait_for};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 const ADDRESS: &str = "https://10.77.0.21:8200";
 
 const JOB: &str = r#"
@@ -97,7 +97,7 @@ impl Vault {
         let words: Vec<&str> = words.into_iter().chain(flags.iter().map(String::as_str)).collect();
         let process = cluster.lab.spawn(&machine, "vault", &words)?;
         let vault = Vault { machine, ca_file: format!("{dir}/vault-ca.pem"), _process: process };
-        wait_for("Vault to start", LIMIT, || Ok(vault.ask("root", "GET", "sys/health", None).ok()))?;
+        wait_for("Vault to start", TIMEOUT, || Ok(vault.ask("root", "GET", "sys/health", None).ok()))?;
         Ok(vault)
     }
 
@@ -166,7 +166,7 @@ fn read_of(cluster: &Cluster, job: &str, file: &str) -> Result<String> {
 }
 
 fn becomes(cluster: &Cluster, file: &str, is_wanted: impl Fn(&str) -> bool) -> Result<String> {
-    wait_for(&format!("{file} to change"), LIMIT, || Ok(Some(read(cluster, file)?).filter(|text| is_wanted(text))))
+    wait_for(&format!("{file} to change"), TIMEOUT, || Ok(Some(read(cluster, file)?).filter(|text| is_wanted(text))))
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
         ensure!(std::env::var_os("CI").is_none(), "there is no Vault: put `vault` or `bao` on the PATH");
         return Ok(()); // `cargo xtask test` has said so.
     };
-    let mut cluster = Cluster::lay("vault", ClusterOptions { servers: 1, nodes: 1 })?;
+    let mut cluster = Cluster::create("vault", ClusterOptions { servers: 1, nodes: 1 })?;
     cluster.start_servers()?;
     let vault = Vault::start(&cluster, &binary)?;
     vault.trust_cluster()?;
@@ -186,7 +186,7 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
 
     // Nobody has configured Vault on the node yet.
     cluster.meshctl(&["job", "run", "-detach", &job])?;
-    wait_for("the reason why the job does not run", LIMIT, || {
+    wait_for("the reason why the job does not run", TIMEOUT, || {
         Ok(cluster.meshctl(&["job", "status", "shop"])?.contains("missing Vault").then_some(()))
     })?;
 
@@ -210,7 +210,7 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
     std::fs::write(&batch_job, BATCH_JOB)?;
     cluster.meshctl(&["job", "run", "-detach", &batch_job.display().to_string()])?;
     let batch_token =
-        wait_for("a batch token", LIMIT, || read_of(&cluster, "night", "/secrets/vault_token").map(Some))?;
+        wait_for("a batch token", TIMEOUT, || read_of(&cluster, "night", "/secrets/vault_token").map(Some))?;
 
     // What changes in Vault changes in the task. Its identity is replaced in time, its Vault token renewed.
     let identity = read(&cluster, "/secrets/nomad_cloud.jwt")?;
@@ -237,7 +237,7 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
     }
 
     // A token that cannot be renewed is replaced in time.
-    wait_for("another batch token", LIMIT, || {
+    wait_for("another batch token", TIMEOUT, || {
         Ok(Some(read_of(&cluster, "night", "/secrets/vault_token")?).filter(|token| *token != batch_token))
     })?;
     Ok(())

@@ -6,25 +6,25 @@ use netns::{Cluster, ClusterOptions, Lab, Machine, artifacts, wait_for};
 use std::process::Output;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Runs the binary and expects it to refuse.
 fn refusal(machine: &Machine, words: &[&str]) -> Result<String> {
     let Output { status, stdout, stderr } = machine.command(&[&[&*artifacts::binary()], words].concat()).output()?;
-    let said = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
-    ensure!(!status.success(), "{words:?} was not refused: {said}");
-    Ok(said)
+    let output = format!("{}{}", String::from_utf8_lossy(&stdout), String::from_utf8_lossy(&stderr));
+    ensure!(!status.success(), "{words:?} was not refused: {output}");
+    Ok(output)
 }
 
-fn expect(said: &str, parts: &[&str]) -> Result<()> {
+fn expect(output: &str, parts: &[&str]) -> Result<()> {
     for part in parts {
-        ensure!(said.contains(part), "{part:?} is not in what was said:\n{said}");
+        ensure!(output.contains(part), "{part:?} is not in what was said:\n{output}");
     }
     Ok(())
 }
 
 fn small() -> Result<Cluster> {
-    let mut cluster = Cluster::lay("wrong", ClusterOptions { servers: 1, nodes: 2 })?;
+    let mut cluster = Cluster::create("wrong", ClusterOptions { servers: 1, nodes: 2 })?;
     cluster.start_servers()?;
     Ok(cluster)
 }
@@ -41,9 +41,9 @@ fn job_file_is_refused_whole_with_every_place() -> Result<()> {
     let file = cluster.lab.dir().join("wrong.nomad.hcl");
     let source = "job \"a\" {\n  group \"g\" {\n    cuont = 2\n    prevent_reschedule_on_lost = true\n    task \"t\" {\n      driver = \"lxc\"\n    }\n  }\n}\n";
     std::fs::write(&file, source)?;
-    let said = refusal(&cluster.servers[0].machine, &["job", "run", &file.to_string_lossy()])?;
+    let output = refusal(&cluster.servers[0].machine, &["job", "run", &file.to_string_lossy()])?;
     expect(
-        &said,
+        &output,
         &[
             "wrong.nomad.hcl:3:5",
             "count",
@@ -68,7 +68,7 @@ fn tokens_names_and_authorities_are_checked_at_both_ends() -> Result<()> {
 
     let used = cluster.token("agent")?;
     cluster.start_agent(0, Some(&used))?;
-    wait_for("the first node", LIMIT, || Ok(cluster.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
+    wait_for("the first node", TIMEOUT, || Ok(cluster.meshctl(&["node", "status"])?.contains("ready").then_some(())))?;
 
     expect(&refusal(&machine, &agent_words(&spare, &pins, "n2", &used))?, &["token", "used"])?;
     let log = cluster.servers[0].process.as_ref().context("the server runs")?.log();

@@ -13,7 +13,7 @@ use model::{Epoch, NodeId};
 use rand::Rng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
-use crate::machine::node_id;
+use crate::state_machine::node_id;
 use crate::world::SERVERS;
 
 /// Virtual milliseconds between two steps of the agents.
@@ -170,7 +170,7 @@ impl Agent {
         let fault = std::mem::take(&mut self.fault);
         if matches!(fault, Fault::NoAgent | Fault::SwitchedOff) {
             self.prober = Prober::new(Duration::from_millis(ROUND), now);
-            self.hang_up(now);
+            self.disconnect(now);
         }
         if fault != Fault::None {
             self.well_since = Some(now.max(self.paused_until));
@@ -179,7 +179,7 @@ impl Agent {
     }
 
     /// Whether it has long been free of faults.
-    pub fn is_well(&self, now: u64, long: u64) -> bool {
+    pub fn is_healthy(&self, now: u64, long: u64) -> bool {
         self.fault == Fault::None && self.well_since.is_none_or(|since| now > since + long)
     }
 
@@ -189,12 +189,12 @@ impl Agent {
     }
 
     /// Dials again at this time, beginning with the next server.
-    pub fn hang_up(&mut self, until: u64) {
+    pub fn disconnect(&mut self, until: u64) {
         let (Link::Down { server, .. } | Link::Asks { server, .. } | Link::Up { server, .. }) = self.link;
         self.link = Link::Down { server: server % SERVERS.len() as u64 + 1, until };
     }
 
-    pub fn say_hello(&mut self, server: u64, now: u64) {
+    pub fn send_hello(&mut self, server: u64, now: u64) {
         self.epoch = Epoch(self.epoch.0 + 1);
         self.link = Link::Asks { server, until: now + HELLO_FOR };
     }
@@ -205,13 +205,13 @@ impl Agent {
 
     pub fn on_silence(&mut self, heard: u64, now: u64) {
         if now > heard + BROKEN_AFTER {
-            self.hang_up(now);
+            self.disconnect(now);
         }
     }
 
     /// Dials the next server after the connection could not be made.
     pub fn on_no_answer(&mut self, is_stopped: bool, now: u64) {
-        self.hang_up(now + if is_stopped { NO_HANDSHAKE_AFTER } else { NO_ANSWER_AFTER });
+        self.disconnect(now + if is_stopped { NO_HANDSHAKE_AFTER } else { NO_ANSWER_AFTER });
     }
 
     /// What it sends now: its report when that has changed, or with a heartbeat.

@@ -6,12 +6,12 @@ use consensus::MembershipChange;
 use rand::Rng;
 use rand::seq::{IndexedMutRandom, IndexedRandom};
 
-use crate::network::Weather;
+use crate::network::Conditions;
 use crate::world::{Outcome, SERVERS, World};
 use crate::{Focus, liveness};
 
 /// Causes faults and sends client requests for `duration` of virtual time.
-pub fn rage(world: &mut World, duration: u64) -> Outcome {
+pub fn inject_faults(world: &mut World, duration: u64) -> Outcome {
     let end = world.now + duration;
     let mut next_fault = world.now;
     while world.now < end {
@@ -34,7 +34,7 @@ pub fn rage(world: &mut World, duration: u64) -> Outcome {
 pub fn heal(world: &mut World) -> Outcome {
     world.calm_since = world.now;
     world.links.heal();
-    world.weather = Weather::CALM;
+    world.weather = Conditions::CALM;
     world.fsync_max_ms.clear();
     world.full_until.clear();
     world.broken_disks.clear();
@@ -75,15 +75,15 @@ fn fault(world: &mut World) -> Outcome {
         6..=8 => return SERVERS.iter().try_for_each(|server| world.start(*server)),
         9..=11 => split(world),
         12..=13 => world.links.heal(),
-        14 => world.weather = Weather::drawn(&mut world.rng),
-        15 if world.plan.focus != Focus::Elections => world.weather = Weather::CALM,
-        15 => world.weather = Weather::SLOW,
+        14 => world.weather = Conditions::random(&mut world.rng),
+        15 if world.plan.focus != Focus::Elections => world.weather = Conditions::CALM,
+        15 => world.weather = Conditions::SLOW,
         16 => slow_disk(world, server),
         17 => return world.transfer(server),
         18 => drop(world.broken_disks.insert(server)),
         19 => pause(world, server),
         20 => wrong_clock(world, server),
-        21 => world.hang_up(server),
+        21 => world.disconnect(server),
         22 => cut_link(world, server),
         23..=24 => slow_link(world, server),
         25 => fill_disk(world, server),
@@ -101,7 +101,7 @@ fn crash(world: &mut World, server: u64) {
 fn crash_leader(world: &mut World) {
     if let Some(leader) = world.leader() {
         world.crash(leader);
-        world.hang_up(leader);
+        world.disconnect(leader);
     }
 }
 
@@ -167,7 +167,7 @@ fn slow_disk(world: &mut World, server: u64) {
 /// Adds or removes one or more servers, usually depending on their current role.
 fn change(world: &mut World, server: u64) -> Outcome {
     let leader = world.leader().and_then(|leader| world.node(leader).running.as_ref());
-    let Some(standing) = leader.map(|running| running.core.current_standing()) else { return Ok(()) };
+    let Some(standing) = leader.map(|running| running.core.current_group_state()) else { return Ok(()) };
     let others: Vec<u64> = SERVERS.into_iter().filter(|other| *other != server && world.rng.random_bool(0.4)).collect();
     let mut changes = Vec::new();
     for server in std::iter::once(server).chain(others) {

@@ -8,8 +8,8 @@ mod state_machine_safety;
 use consensus::Applied;
 
 use crate::Violation;
+use crate::clients::oracle::Oracle;
 use crate::node::Node;
-use crate::oracle::Oracle;
 
 #[derive(Debug, Default)]
 pub struct Invariants {

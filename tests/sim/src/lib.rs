@@ -16,19 +16,16 @@
 
 pub mod agents;
 pub mod chaos;
-pub mod gaps;
-pub mod history;
+pub mod clients;
+pub mod failover;
 pub mod invariants;
 pub mod liveness;
-pub mod lockers;
-pub mod machine;
 pub mod network;
 pub mod node;
-pub mod oracle;
 pub mod runs;
 pub mod scheduling;
 pub mod sessions;
-pub mod watchers;
+pub mod state_machine;
 pub mod world;
 
 /// A violated invariant. Running `seed` again reproduces it.
@@ -93,7 +90,7 @@ impl Plan {
     }
 
     /// The same plan without the mutation, in which no violation may be found.
-    pub fn rightly(self) -> Plan {
+    pub fn without_mutation(self) -> Plan {
         Plan { mutation: Mutation::None, ..self }
     }
 }

@@ -2,14 +2,14 @@
 //! through the log. Lost nodes must be removed from every load balancer and replaced in time, and live ones must not be;
 //! whatever happens to servers and agents.
 
-use model::{Command, NodeStatus, Verdict};
+use model::{Command, NodeStatus, NodeStatusChange};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
 use crate::agents::{Agent, Fault, Link, STEP};
-use crate::machine::node;
 use crate::node::Running;
-use crate::world::{Event, FOUNDERS, Outcome, SERVERS, World, usual_paces};
+use crate::state_machine::node;
+use crate::world::{Event, FOUNDERS, Outcome, SERVERS, World, default_pacing};
 use crate::{Mutation, Plan, Violation, chaos};
 
 /// Time limits that the product promises: removed from every load balancer, and down.
@@ -26,7 +26,7 @@ const GONE_MAX: usize = 2;
 
 /// What was said of nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct Counts {
     pub suspects: u64,
     pub downs: u64,
 }
@@ -55,17 +55,17 @@ impl World {
             Link::Up { server, .. } if agent.fault == Fault::NoAgent => {
                 // Its kernel closes the connection.
                 let (id, epoch) = (agent.id, agent.epoch);
-                agent.hang_up(now);
+                agent.disconnect(now);
                 if let Some(running) = self.node(server).running.as_mut() {
                     running.sessions.close(id, epoch);
                 }
             }
             _ if !agent.thinks(now) => {}
             Link::Down { server, until } if now >= until => return self.dial(at, server),
-            Link::Asks { until, .. } if now >= until => agent.hang_up(now),
-            Link::Asks { server, .. } if !self.nodes[server as usize - 1].leads() => {
+            Link::Asks { until, .. } if now >= until => agent.disconnect(now),
+            Link::Asks { server, .. } if !self.nodes[server as usize - 1].is_leader() => {
                 let later = now + self.rng.random_range(50..1000);
-                self.agents.all[at].hang_up(later);
+                self.agents.all[at].disconnect(later);
             }
             Link::Up { server, heard } => self.exchange(at, server, heard),
             Link::Down { .. } | Link::Asks { .. } => {}
@@ -81,9 +81,9 @@ impl World {
             Answer::Nothing => agent.on_no_answer(false, now),
             Answer::Silence => agent.on_no_answer(true, now),
             Answer::NotLeader(Some(leader)) => agent.link = Link::Down { server: leader, until: now },
-            Answer::NotLeader(None) => agent.hang_up(later),
+            Answer::NotLeader(None) => agent.disconnect(later),
             Answer::Leader => {
-                agent.say_hello(server, now);
+                agent.send_hello(server, now);
                 let (number, epoch) = (self.oracle.new_number(), agent.epoch);
                 self.agents.hellos.insert(number, (at, epoch));
                 self.propose_as(server, number, Command::RegisterNode(Box::new(node(at, epoch))))?;
@@ -123,7 +123,7 @@ impl World {
         }
         agent.link = Link::Up { server, heard: now };
         if !running.sessions.holds(agent.id, agent.epoch) {
-            agent.hang_up(now);
+            agent.disconnect(now);
         } else if let Some(replica) = &running.machine.catalog {
             agent.ring = running.sessions.ring(&replica.state);
         }
@@ -133,7 +133,8 @@ impl World {
     pub fn welcome(&mut self, server: u64, number: u64) {
         let Some((at, epoch)) = self.agents.hellos.remove(&number) else { return };
         let agent = &self.agents.all[at];
-        let asks = agent.epoch == epoch && matches!(agent.link, Link::Asks { server: asked, .. } if asked == server);
+        let asks =
+            agent.epoch == epoch && matches!(agent.link, Link::Asks { server: request, .. } if request == server);
         let hears = matches!(self.answer(agent, server), Answer::Leader);
         let (id, now) = (agent.id, self.now);
         if let Some(running) = self.node(server).running.as_mut().filter(|_| asks) {
@@ -156,14 +157,18 @@ impl World {
             if let Some(running) = self.node(server).running.as_mut() {
                 running.sessions.pronounced = number;
             }
-            let Verdict { id: node_id, epoch, status, reason } = verdict;
-            self.propose_as(server, number, Command::JudgeNode { node_id, epoch, status, reason, evals: Vec::new() })?;
+            let NodeStatusChange { id: node_id, epoch, status, reason } = verdict;
+            self.propose_as(
+                server,
+                number,
+                Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals: Vec::new() },
+            )?;
         }
         Ok(())
     }
 
     /// Fails if a node that its peers have long been able to reach is taken for lost.
-    fn check_verdict(&mut self, verdict: &Verdict) -> Outcome {
+    fn check_verdict(&mut self, verdict: &NodeStatusChange) -> Outcome {
         self.tally.suspects += u64::from(verdict.status == NodeStatus::Suspect);
         self.tally.downs += u64::from(verdict.status == NodeStatus::Down);
         let is_lost = matches!(verdict.status, NodeStatus::Disconnected | NodeStatus::Down);
@@ -181,7 +186,7 @@ impl World {
         let (Some(judging), Some(replica)) = (&leading.sessions.judging, &leading.machine.catalog) else {
             return Ok(());
         };
-        if self.agents.gone() > GONE_MAX || leading.sessions.is_storm(leading.clock()) {
+        if self.agents.gone() > GONE_MAX || leading.sessions.is_mass_failure(leading.clock()) {
             return Ok(());
         }
         for agent in &self.agents.all {
@@ -211,7 +216,8 @@ impl World {
     fn witnesses(&self, leading: &Running, of: &Agent, long: u64) -> usize {
         let Some(replica) = &leading.machine.catalog else { return 0 };
         let ring = liveness::Ring::new(replica.state.nodes().map(|node| (node.id, node.status)));
-        let is_able = |agent: &Agent| agent.is_well(self.now, long) && leading.sessions.has_told(agent.id, of.id);
+        let is_able =
+            |agent: &Agent| agent.is_healthy(self.now, long) && leading.sessions.has_reported(agent.id, of.id);
         ring.probers(of.id).iter().filter(|id| self.agents.get(**id).is_some_and(is_able)).count()
     }
 
@@ -248,8 +254,8 @@ pub fn disturb(world: &mut World) {
 
 /// Lets nodes fail and leadership change while the servers work, and expects what the product promises. Once all faults are
 /// over, every node must be ready again.
-pub fn try_nodes(world: &mut World) -> Outcome {
-    world.paces = usual_paces();
+pub fn run_node_failures(world: &mut World) -> Outcome {
+    world.paces = default_pacing();
     world.agents.all.iter_mut().for_each(|agent| agent.pace = 100);
     if world.agents.gone() < GONE_MAX {
         world.agents.all[0].fail(Fault::CutFromAll, world.now);
@@ -301,7 +307,7 @@ fn settle(world: &mut World) -> Outcome {
 
 /// Most nodes fail at once. Their allocations must not be replaced while the storm lasts, and every node that returns must
 /// be ready again.
-pub fn run_storm(seed: u64) -> Outcome {
+pub fn run_mass_failure(seed: u64) -> Outcome {
     let (mut world, lost) = lose_most(seed, 10 + seed as usize % 100, 40_000)?;
     if world.tally.downs > 0 {
         return Err(violation("a storm holds replacement", format!("{} nodes went down", world.tally.downs)));
@@ -315,7 +321,7 @@ pub fn run_storm(seed: u64) -> Outcome {
 }
 
 /// A storm that lasts longer than its hold time counts as a real loss.
-pub fn run_lasting_storm(seed: u64, nodes: usize) -> Outcome {
+pub fn run_lasting_mass_failure(seed: u64, nodes: usize) -> Outcome {
     let (world, lost) = lose_most(seed, nodes, 70_000)?;
     match count(&world, |status, _| status == NodeStatus::Down) {
         down if down == lost => Ok(()),

@@ -42,10 +42,10 @@ fn main() -> ExitCode {
     }
 }
 
-const SEEDS_A_ROUND: u64 = 200;
+const SEEDS_PER_ROUND: u64 = 200;
 /// How many of them are also run for the loss of most nodes and for the scheduler, which take longer.
-const STORMS_A_ROUND: u64 = 4;
-const SCHEDULING_SEEDS_A_ROUND: u64 = 4;
+const MASS_FAILURES_PER_ROUND: u64 = 4;
+const SCHEDULING_SEEDS_PER_ROUND: u64 = 4;
 
 fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
     let plan = |seed: u64| Plan { catalog: Plan::of(seed).catalog && !consensus_only, ..Plan::of(seed) };
@@ -55,16 +55,19 @@ fn soak(length: Duration, from: Option<u64>, consensus_only: bool) -> ExitCode {
     let mut next = first;
     while begun.elapsed() < length {
         let found = [
-            ("faults", run_many(next, SEEDS_A_ROUND, plan)),
-            ("liveness", try_many(next, of_others(STORMS_A_ROUND), liveness::run_storm)),
-            ("scheduling", try_many(next, of_others(SCHEDULING_SEEDS_A_ROUND), |seed| scheduling::run(seed).map(drop))),
+            ("faults", run_many(next, SEEDS_PER_ROUND, plan)),
+            ("liveness", try_many(next, of_others(MASS_FAILURES_PER_ROUND), liveness::run_mass_failure)),
+            (
+                "scheduling",
+                try_many(next, of_others(SCHEDULING_SEEDS_PER_ROUND), |seed| scheduling::run(seed).map(drop)),
+            ),
         ];
         if let Some((test, (seed, violation))) = found.into_iter().find_map(|(test, found)| Some((test, found?))) {
             println!("seed {seed}: {}: {}", violation.invariant, violation.what);
             println!("repeat with: SEED={seed} cargo test -p sim --test {test}");
             return ExitCode::FAILURE;
         }
-        next += SEEDS_A_ROUND;
+        next += SEEDS_PER_ROUND;
     }
     let (seeds, seconds) = (next - first, begun.elapsed().as_secs_f64());
     println!("{seeds} seeds from {first}, {:.0} a second: no violation", seeds as f64 / seconds);
@@ -87,7 +90,7 @@ fn mutations(from: u64) -> ExitCode {
 fn judge(mutation: Mutation, from: u64, seeds: u64) -> Result<String, String> {
     let found = run_many(from, seeds, |_| Plan::with(mutation));
     let (seed, violation) = found.ok_or_else(|| format!("NOT FOUND by {seeds} seeds from {from}"))?;
-    match run_many(from, seeds, |_| Plan::with(mutation).rightly()) {
+    match run_many(from, seeds, |_| Plan::with(mutation).without_mutation()) {
         None => Ok(format!("found by seed {seed}, {seeds} from {from} allowed: {}", violation.invariant)),
         Some((seed, found)) => Err(format!("seed {seed} finds {} without the mistake, too", found.invariant)),
     }

@@ -7,7 +7,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 /// The quality of the network. Even a fault-free one delays messages, and so reorders them.
 #[derive(Clone, Copy, Debug)]
-pub struct Weather {
+pub struct Conditions {
     pub loss: f64,
     pub duplicates: f64,
     pub delay_max_ms: u64,
@@ -15,14 +15,14 @@ pub struct Weather {
     pub straggle_max_ms: u64,
 }
 
-impl Weather {
-    pub const CALM: Weather = Weather { loss: 0.0, duplicates: 0.0, delay_max_ms: 10, straggle_max_ms: 0 };
+impl Conditions {
+    pub const CALM: Conditions = Conditions { loss: 0.0, duplicates: 0.0, delay_max_ms: 10, straggle_max_ms: 0 };
 
     /// Nothing is lost, but requests may arrive in another order than they were sent.
-    pub const SLOW: Weather = Weather { delay_max_ms: 120, ..Weather::CALM };
+    pub const SLOW: Conditions = Conditions { delay_max_ms: 120, ..Conditions::CALM };
 
-    pub fn drawn(rng: &mut Xoshiro256PlusPlus) -> Weather {
-        Weather {
+    pub fn random(rng: &mut Xoshiro256PlusPlus) -> Conditions {
+        Conditions {
             loss: rng.random_range(0.0..0.2),
             duplicates: rng.random_range(0.0..0.1),
             delay_max_ms: rng.random_range(5..60),
@@ -75,16 +75,16 @@ impl Links {
 }
 
 /// The delay in milliseconds of each copy of a message. Empty if it is lost.
-pub fn arrivals(rng: &mut Xoshiro256PlusPlus, weather: &Weather) -> Vec<u64> {
-    if rng.random_bool(weather.loss) {
+pub fn arrivals(rng: &mut Xoshiro256PlusPlus, conditions: &Conditions) -> Vec<u64> {
+    if rng.random_bool(conditions.loss) {
         return Vec::new();
     }
-    let copies = 1 + usize::from(rng.random_bool(weather.duplicates));
-    (0..copies).map(|_| delay(rng, weather)).collect()
+    let copies = 1 + usize::from(rng.random_bool(conditions.duplicates));
+    (0..copies).map(|_| delay(rng, conditions)).collect()
 }
 
-fn delay(rng: &mut Xoshiro256PlusPlus, weather: &Weather) -> u64 {
-    let usual = rng.random_range(1..=weather.delay_max_ms);
-    let straggles = weather.straggle_max_ms > 0 && rng.random_bool(0.02);
-    usual + if straggles { rng.random_range(0..=weather.straggle_max_ms) } else { 0 }
+fn delay(rng: &mut Xoshiro256PlusPlus, conditions: &Conditions) -> u64 {
+    let usual = rng.random_range(1..=conditions.delay_max_ms);
+    let straggles = conditions.straggle_max_ms > 0 && rng.random_bool(0.02);
+    usual + if straggles { rng.random_range(0..=conditions.straggle_max_ms) } else { 0 }
 }

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use catalog::LockTimers;
 use consensus::{Core, CoreConfig, Effect, LogStore, MemoryStore, Write, genesis};
-use model::Verdict;
-use model::lock::LockChange;
+use model::NodeStatusChange;
+use model::store::lock::LockChange;
 use rand::Rng;
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::Mutation;
-use crate::lockers::HASTE;
-use crate::machine::Machine;
+use crate::clients::locks::SPEEDUP;
 use crate::sessions::Sessions;
+use crate::state_machine::SimStateMachine;
 
 pub const ELECTION_TICKS: usize = 10;
 pub const TICK_MS: u64 = 50;
@@ -40,7 +40,7 @@ pub enum Loss {
 
 pub struct Running {
     pub core: Core,
-    pub machine: Machine,
+    pub machine: SimStateMachine,
     /// Reads that wait until the state machine has reached an index.
     pub reads: Vec<(u64, u64)>,
     /// Ids of the writes handed to the disk, oldest first. The running fsync covers the first `fsync` of them.
@@ -60,7 +60,7 @@ impl Node {
         Node { id, disk: MemoryStore::default(), running: None, run: 0, reads_by_lease, knows }
     }
 
-    pub fn found(&mut self, voters: &[u64], machine: &Machine) {
+    pub fn bootstrap(&mut self, voters: &[u64], machine: &SimStateMachine) {
         self.write(genesis(voters, machine.encode()));
         self.disk.sync_first(usize::MAX);
     }
@@ -70,7 +70,7 @@ impl Node {
         self.run += 1;
         let loaded = self.disk.durable();
         let snapshot = loaded.snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.data);
-        let machine = Machine::decode(snapshot, self.knows)?;
+        let machine = SimStateMachine::decode(snapshot, self.knows)?;
         let lease = if self.reads_by_lease { LEASE } else { Duration::ZERO };
         let core = Core::new(config(self.id, seed, lease), loaded).map_err(|error| error.to_string())?;
         self.running = Some(Running {
@@ -114,7 +114,7 @@ impl Node {
         debug_assert!(buffered.is_ok(), "memory does not fail");
     }
 
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.running.as_ref().is_some_and(|running| running.core.is_leader())
     }
 }
@@ -139,7 +139,7 @@ impl Running {
     /// The lock sessions and lock delays that have expired, if this server leads.
     pub fn expired(&mut self) -> Vec<LockChange> {
         match &self.machine.catalog {
-            Some(replica) if self.core.is_leader() => self.timers.due(self.clock() * HASTE, &replica.state),
+            Some(replica) if self.core.is_leader() => self.timers.due(self.clock() * SPEEDUP, &replica.state),
             _ => {
                 self.timers = LockTimers::default();
                 Vec::new()
@@ -152,7 +152,7 @@ impl Running {
     }
 
     /// The verdicts on nodes, if this server leads. `now` is the world's time.
-    pub fn judge(&mut self, now: u64, waits: bool, forgets: bool) -> Vec<Verdict> {
+    pub fn judge(&mut self, now: u64, waits: bool, forgets: bool) -> Vec<NodeStatusChange> {
         let (clock, term) = (self.clock(), self.core.term());
         let Some(replica) = &self.machine.catalog else { return Vec::new() };
         self.sessions.follow_leadership(self.core.is_leader().then_some(term), forgets);

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread;
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::machine::Machine;
+use crate::state_machine::SimStateMachine;
 use crate::world::{FOUNDERS, Outcome, World};
 use crate::{Plan, Violation, chaos, liveness};
 
@@ -19,8 +19,8 @@ pub struct Summary {
     pub told: u64,
     /// How often a client got the lock.
     pub locked: u64,
-    pub nodes: liveness::Tally,
-    pub machine: Machine,
+    pub nodes: liveness::Counts,
+    pub machine: SimStateMachine,
 }
 
 const CHAOS_MS: u64 = 20_000;
@@ -82,11 +82,11 @@ pub fn seeds(count: u64) -> (u64, u64) {
 fn attempt(seed: u64, plan: Plan) -> Result<Summary, Violation> {
     let mut world = World::new(seed, plan);
     FOUNDERS.iter().try_for_each(|server| world.start(*server))?;
-    chaos::rage(&mut world, CHAOS_MS)?;
+    chaos::inject_faults(&mut world, CHAOS_MS)?;
     chaos::heal(&mut world)?;
     let mut machine = converge(&mut world)?;
     if plan.catalog {
-        liveness::try_nodes(&mut world)?;
+        liveness::run_node_failures(&mut world)?;
         machine = converge(&mut world)?;
     }
     world.invariants.on_interval(&world.nodes)?;
@@ -104,7 +104,7 @@ fn attempt(seed: u64, plan: Plan) -> Result<Summary, Violation> {
 }
 
 /// Sends writes until one is acknowledged and all members are equal, within a time limit.
-fn converge(world: &mut World) -> Result<Machine, Violation> {
+fn converge(world: &mut World) -> Result<SimStateMachine, Violation> {
     let end = world.now + CONVERGENCE_MS_MAX;
     let acked_before = world.oracle.acked().len();
     while world.now < end {
@@ -130,11 +130,11 @@ fn probe(world: &mut World) -> Outcome {
 }
 
 /// The state that all members have once they have applied the leader's log. `None` while they differ.
-fn agreement(world: &World) -> Result<Option<Machine>, Violation> {
+fn agreement(world: &World) -> Result<Option<SimStateMachine>, Violation> {
     let Some(leader) = world.leader() else { return Ok(None) };
     let leader = &world.nodes[leader as usize - 1];
     let Some(leading) = leader.running.as_ref() else { return Ok(None) };
-    let standing = leading.core.current_standing();
+    let standing = leading.core.current_group_state();
     for id in standing.voters.iter().chain(&standing.learners) {
         let Some(member) = world.nodes[*id as usize - 1].running.as_ref() else { return Ok(None) };
         if member.machine.index != leading.machine.index {
@@ -152,7 +152,13 @@ fn describe(world: &World) -> String {
     let one = |node: &crate::node::Node| {
         let running = node.running.as_ref()?;
         let core = &running.core;
-        Some(format!("{}: {:?} commit {} applied {}", node.id, core.current_standing(), core.commit(), core.applied()))
+        Some(format!(
+            "{}: {:?} commit {} applied {}",
+            node.id,
+            core.current_group_state(),
+            core.commit(),
+            core.applied()
+        ))
     };
     world.nodes.iter().filter_map(one).collect::<Vec<_>>().join("; ")
 }

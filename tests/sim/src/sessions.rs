@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use catalog::Catalog;
-use liveness::{Judge, Link, LinkState, Report, Ring, Rules, Seen};
-use model::Verdict;
+use liveness::{Config, FailureDetector, Link, LinkState, NodeObservation, Report, Ring};
+use model::NodeStatusChange;
 use model::{Epoch, Index, NodeId, NodeStatus, Table};
 
 use crate::agents::HEARTBEAT;
@@ -37,7 +37,7 @@ struct Session {
 }
 
 pub struct Judging {
-    judge: Judge,
+    judge: FailureDetector,
     judged_at: Duration,
     /// The world's time when it began.
     pub since: u64,
@@ -68,7 +68,7 @@ impl Sessions {
     }
 
     /// Whether the node has reported on that peer.
-    pub fn has_told(&self, node: NodeId, of: NodeId) -> bool {
+    pub fn has_reported(&self, node: NodeId, of: NodeId) -> bool {
         let report = self.open.get(&node).and_then(|session| session.report.as_ref());
         report.is_some_and(|report| report.answering.contains(&of) || report.unreachable.contains(&of))
     }
@@ -88,7 +88,7 @@ impl Sessions {
 
     /// Begins to judge, from zero, once everything that earlier leaders committed is applied.
     pub fn begin_judging(&mut self, clock: Duration, now: u64) {
-        let begin = || Judging { judge: Judge::new(Rules::default(), clock), judged_at: clock, since: now };
+        let begin = || Judging { judge: FailureDetector::new(Config::default(), clock), judged_at: clock, since: now };
         self.judging.get_or_insert_with(begin);
     }
 
@@ -104,7 +104,7 @@ impl Sessions {
         self.has_news |= self.open.len() != before;
     }
 
-    pub fn judge(&mut self, clock: Duration, catalog: &Catalog) -> Vec<Verdict> {
+    pub fn judge(&mut self, clock: Duration, catalog: &Catalog) -> Vec<NodeStatusChange> {
         let Some(judging) = &mut self.judging else { return Vec::new() };
         if !std::mem::take(&mut self.has_news) && clock < judging.judged_at + JUDGED_EVERY {
             return Vec::new();
@@ -117,13 +117,14 @@ impl Sessions {
             report: session.report.clone(),
         };
         let links: BTreeMap<NodeId, Link> = self.open.iter().map(|(id, session)| (*id, link(session))).collect();
-        let see = |node: &Arc<model::Node>| Seen::new(node, catalog.node_reason(node.id), links.get(&node.id));
-        let seen: Vec<Seen> = catalog.nodes().map(see).collect();
-        judging.judge.judge(clock, &seen)
+        let see =
+            |node: &Arc<model::Node>| NodeObservation::new(node, catalog.node_reason(node.id), links.get(&node.id));
+        let seen: Vec<NodeObservation> = catalog.nodes().map(see).collect();
+        judging.judge.evaluate(clock, &seen)
     }
 
-    pub fn is_storm(&self, clock: Duration) -> bool {
-        self.judging.as_ref().is_some_and(|judging| judging.judge.storm(clock).is_some())
+    pub fn is_mass_failure(&self, clock: Duration) -> bool {
+        self.judging.as_ref().is_some_and(|judging| judging.judge.mass_failure(clock).is_some())
     }
 
     /// The nodes that take part in probing, as agents learn it from the routing.

@@ -3,22 +3,22 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consensus::{Applied, Effect, MembershipChange, Standing};
+use consensus::{Applied, Effect, GroupState, MembershipChange};
 use model::Command;
-use model::lock::LockChange;
+use model::store::lock::LockChange;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::agents::{Agents, STEP};
+use crate::clients::locks::LockClients;
+use crate::clients::oracle::Oracle;
+use crate::clients::watches::Watchers;
 use crate::invariants::Invariants;
-use crate::liveness::Tally;
-use crate::lockers::Lockers;
-use crate::machine::{LEVEL_BEFORE, Levels, Machine, Slip, encode_as, encode_command};
-use crate::network::{Links, Weather, arrivals};
+use crate::liveness::Counts;
+use crate::network::{Conditions, Links, arrivals};
 use crate::node::{ELECTION_TICKS, Loss, Node, Running, TICK_MS};
-use crate::oracle::Oracle;
-use crate::watchers::Watchers;
+use crate::state_machine::{InjectedBug, LEVEL_BEFORE, Levels, SimStateMachine, encode_as, encode_command};
 use crate::{Focus, Mutation, Plan, Violation};
 
 pub const FOUNDERS: [u64; 3] = [1, 2, 3];
@@ -29,7 +29,7 @@ pub struct World {
     pub plan: Plan,
     pub now: u64,
     pub nodes: Vec<Node>,
-    pub weather: Weather,
+    pub weather: Conditions,
     pub links: Links,
     pub oracle: Oracle,
     pub invariants: Invariants,
@@ -46,11 +46,11 @@ pub struct World {
     /// The error of each server's wall clock.
     pub clock_errors: BTreeMap<u64, u64>,
     pub watchers: Watchers,
-    pub lockers: Lockers,
+    pub lockers: LockClients,
     pub agents: Agents,
     /// When the faults of servers ended.
     pub calm_since: u64,
-    pub tally: Tally,
+    pub tally: Counts,
     pub events: u64,
     queue: BTreeMap<(u64, u64), Event>,
     queued: u64,
@@ -90,7 +90,7 @@ impl Event {
 pub type Outcome = Result<(), Violation>;
 
 /// Up to a tenth off, like the clocks of bad machines.
-pub fn usual_paces() -> BTreeMap<u64, u64> {
+pub fn default_pacing() -> BTreeMap<u64, u64> {
     SERVERS.iter().map(|server| (*server, 90 + server * 4)).collect()
 }
 
@@ -98,9 +98,9 @@ impl World {
     pub fn new(seed: u64, plan: Plan) -> World {
         let level = if plan.upgrades { LEVEL_BEFORE } else { model::FEATURE_LEVEL };
         let mut nodes: Vec<Node> = SERVERS.iter().map(|id| Node::new(*id, plan.leases, level)).collect();
-        let machine = Machine::genesis(plan.catalog, level);
+        let machine = SimStateMachine::genesis(plan.catalog, level);
         let founders = nodes.iter_mut().filter(|node| FOUNDERS.contains(&node.id));
-        founders.for_each(|node| node.found(&FOUNDERS, &machine));
+        founders.for_each(|node| node.bootstrap(&FOUNDERS, &machine));
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         let agents = Agents::new(if plan.catalog { plan.nodes } else { 0 }, &mut rng);
         let mut world = World {
@@ -108,21 +108,21 @@ impl World {
             plan,
             now: 0,
             nodes,
-            weather: if plan.focus == Focus::Elections { Weather::SLOW } else { Weather::CALM },
+            weather: if plan.focus == Focus::Elections { Conditions::SLOW } else { Conditions::CALM },
             links: Links::default(),
             oracle: Oracle::default(),
             invariants: Invariants::default(),
             fsync_max_ms: BTreeMap::new(),
             full_until: BTreeMap::new(),
             broken_disks: BTreeSet::new(),
-            paces: usual_paces(),
+            paces: default_pacing(),
             paused: BTreeMap::new(),
             clock_errors: BTreeMap::new(),
             watchers: Watchers::new(if plan.catalog { SERVERS.len() } else { 0 }),
-            lockers: Lockers::default(),
+            lockers: LockClients::default(),
             agents,
             calm_since: 0,
-            tally: Tally::default(),
+            tally: Counts::default(),
             events: 0,
             queue: BTreeMap::new(),
             queued: 0,
@@ -164,7 +164,7 @@ impl World {
                 self.begin_fsync(server);
                 None
             }
-            Event::HangUp { from, to } => self.hear_hang_up(from, to),
+            Event::HangUp { from, to } => self.on_disconnect(from, to),
             Event::Reboot { server, run } => return self.reboot(server, run),
             Event::Agents => return self.let_agents_act(),
         };
@@ -233,12 +233,12 @@ impl World {
 
     pub fn leader(&self) -> Option<u64> {
         let term = |node: &&Node| node.running.as_ref().map(|running| running.core.term());
-        self.nodes.iter().filter(|node| node.leads()).max_by_key(term).map(|node| node.id)
+        self.nodes.iter().filter(|node| node.is_leader()).max_by_key(term).map(|node| node.id)
     }
 
     /// The server that a client asks to write: mostly a leader.
     fn writable(&mut self) -> u64 {
-        let leaders: Vec<u64> = self.nodes.iter().filter(|node| node.leads()).map(|node| node.id).collect();
+        let leaders: Vec<u64> = self.nodes.iter().filter(|node| node.is_leader()).map(|node| node.id).collect();
         let anyone = self.rng.random_bool(0.05);
         let candidates = if anyone || leaders.is_empty() { SERVERS.to_vec() } else { leaders };
         candidates.choose(&mut self.rng).copied().unwrap_or(1)
@@ -297,14 +297,14 @@ impl World {
 
     /// The feature levels for proposing commands of the catalog.
     fn levels(&self, server: u64) -> Option<Levels> {
-        let spoken = self.nodes[server as usize - 1].running.as_ref()?.machine.spoken();
+        let spoken = self.nodes[server as usize - 1].running.as_ref()?.machine.supported_level();
         let levels = self.nodes.iter().map(|node| node.knows);
         let common = if self.plan.mutation == Mutation::RaiseLevelEarly { levels.max() } else { levels.min() };
-        self.plan.catalog.then_some(Levels { spoken, common: common? })
+        self.plan.catalog.then_some(Levels { supported_level: spoken, common: common? })
     }
 
     pub fn read(&mut self) -> Outcome {
-        let leaders: Vec<u64> = self.nodes.iter().filter(|node| node.leads()).map(|node| node.id).collect();
+        let leaders: Vec<u64> = self.nodes.iter().filter(|node| node.is_leader()).map(|node| node.id).collect();
         // With leases, only leaders matter: one that was deposed without noticing may give a wrong answer.
         let candidates = if self.plan.leases && !leaders.is_empty() { leaders } else { SERVERS.to_vec() };
         let server = candidates.choose(&mut self.rng).copied().unwrap_or(1);
@@ -312,7 +312,7 @@ impl World {
             return Ok(());
         }
         let read = self.oracle.read_begins();
-        let skips_quorum = self.plan.mutation == Mutation::ReadWithoutQuorum && self.node(server).leads();
+        let skips_quorum = self.plan.mutation == Mutation::ReadWithoutQuorum && self.node(server).is_leader();
         let clock = Duration::from_millis(self.now * 100 / self.paces[&server]);
         if let Some(running) = self.node(server).running.as_mut() {
             if skips_quorum {
@@ -344,13 +344,13 @@ impl World {
 
     /// Breaks the connections from a server to the others, whether or not it keeps running. Messages in transit
     /// still arrive.
-    pub fn hang_up(&mut self, from: u64) {
+    pub fn disconnect(&mut self, from: u64) {
         let after = self.weather.delay_max_ms + 1;
         SERVERS.into_iter().filter(|to| *to != from).for_each(|to| self.schedule(after, Event::HangUp { from, to }));
     }
 
-    fn hear_hang_up(&mut self, from: u64, to: u64) -> Option<u64> {
-        self.node(to).running.as_mut()?.core.report_hung_up(from);
+    fn on_disconnect(&mut self, from: u64, to: u64) -> Option<u64> {
+        self.node(to).running.as_mut()?.core.report_disconnected(from);
         Some(to)
     }
 
@@ -371,7 +371,7 @@ impl World {
         }
         let server = self.writable();
         let number = self.oracle.new_number();
-        let change = self.lockers.ask(number, self.now, &mut self.rng);
+        let change = self.lockers.request(number, self.now, &mut self.rng);
         self.propose_as(server, number, Command::ChangeLock(change))?;
         let running = self.nodes.iter().filter_map(|node| node.running.as_ref());
         let mut replicas = running.filter_map(|running| running.machine.catalog.as_ref());
@@ -388,8 +388,8 @@ impl World {
             let number = self.oracle.new_number();
             self.ending.insert(server, number);
             let change = match change {
-                LockChange::End { id, .. } if self.plan.mutation == Mutation::EndRenewed => {
-                    LockChange::End { id, renewed_at: None }
+                LockChange::Destroy { id, .. } if self.plan.mutation == Mutation::EndRenewed => {
+                    LockChange::Destroy { id, renewed_at: None }
                 }
                 change => change,
             };
@@ -483,7 +483,7 @@ impl World {
             Effect::ReadReady { reads, index } => return self.read_ready(server, &reads, index),
             Effect::ReadFailed { .. } => {}
             Effect::Changed(standing) => self.on_changed(server, &standing),
-            Effect::Halt { reason } | Effect::Condemn { reason } => {
+            Effect::Halt { reason } | Effect::DataLost { reason } => {
                 return Err(Violation { invariant: "no server halts", what: reason });
             }
         }
@@ -523,15 +523,15 @@ impl World {
         for entry in entries {
             let mutation = self.plan.mutation;
             let twice = mutation == Mutation::ApplyTwice && self.rng.random_bool(0.001);
-            let slip = Slip {
+            let bug = InjectedBug {
                 drops_events: mutation == Mutation::DropEvent && self.rng.random_bool(0.01),
                 takes_stale_epochs: mutation == Mutation::TakeStaleEpoch,
             };
             if let Some(running) = self.node(server).running.as_mut() {
                 running.applied_term = entry.term;
-                running.machine.apply(entry, slip)?;
+                running.machine.apply(entry, bug)?;
                 if twice {
-                    running.machine.apply(entry, slip)?;
+                    running.machine.apply(entry, bug)?;
                 }
             }
             self.acknowledge(server, entry)?;
@@ -555,7 +555,7 @@ impl World {
     }
 
     fn restore(&mut self, server: u64, index: u64, data: &[u8]) -> Outcome {
-        let machine = Machine::decode(data, self.node(server).knows);
+        let machine = SimStateMachine::decode(data, self.node(server).knows);
         let machine = machine.map_err(|what| Violation { invariant: "snapshots are what they say", what })?;
         if machine.index != index {
             let what = format!("the snapshot said to be at {index} is at {}", machine.index);
@@ -600,7 +600,7 @@ impl World {
         reads.into_iter().try_for_each(|read| self.oracle.read_answered(read, &running.machine))
     }
 
-    fn on_changed(&mut self, server: u64, standing: &Standing) {
+    fn on_changed(&mut self, server: u64, standing: &GroupState) {
         let leads = standing.role == Some(consensus::Role::Leader);
         self.waiting.retain(|(at, _), (term, _)| *at != server || (leads && *term == standing.term));
     }

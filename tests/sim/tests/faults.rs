@@ -1,8 +1,8 @@
 //! The real consensus code under faults: no invariant is violated, and the group recovers.
 #![expect(clippy::panic, clippy::unwrap_used, reason = "a test stops at the first surprise")]
 
-use sim::gaps::{self, Loss};
-use sim::liveness::Tally;
+use sim::failover::{self, Loss};
+use sim::liveness::Counts;
 use sim::runs::{run, run_many, seeds};
 use sim::{Plan, Violation};
 
@@ -32,22 +32,22 @@ fn runs_get_work_done() {
     let summaries: Vec<_> = (0..12).map(|seed| run(seed, Plan::of(seed)).unwrap()).collect();
     let acknowledged: usize = summaries.iter().map(|summary| summary.acknowledged).sum();
     let reads: u64 = summaries.iter().map(|summary| summary.reads).sum();
-    let told: u64 = summaries.iter().map(|summary| summary.told).sum();
+    let reply: u64 = summaries.iter().map(|summary| summary.told).sum();
     let locked: u64 = summaries.iter().map(|summary| summary.locked).sum();
-    assert!(acknowledged > 600 && reads > 360 && told > 300, "{acknowledged} writes, {reads} reads, {told} changes");
+    assert!(acknowledged > 600 && reads > 360 && reply > 300, "{acknowledged} writes, {reads} reads, {reply} changes");
     assert!(locked > 3, "{locked} locks");
 }
 
 #[test]
-fn nodes_are_lost_and_said_to_be() {
-    let said: Vec<Tally> = (3..243).step_by(4).map(|seed| run(seed, Plan::of(seed)).unwrap().nodes).collect();
-    let total = |of: fn(&Tally) -> u64| said.iter().map(of).sum::<u64>();
-    let (suspects, downs) = (total(|said| said.suspects), total(|said| said.downs));
-    assert!(suspects > 10 && downs > 5, "{suspects} nodes were suspect, {downs} down: {said:?}");
+fn lost_nodes_are_marked_down() {
+    let output: Vec<Counts> = (3..243).step_by(4).map(|seed| run(seed, Plan::of(seed)).unwrap().nodes).collect();
+    let total = |of: fn(&Counts) -> u64| output.iter().map(of).sum::<u64>();
+    let (suspects, downs) = (total(|output| output.suspects), total(|output| output.downs));
+    assert!(suspects > 10 && downs > 5, "{suspects} nodes were suspect, {downs} down: {output:?}");
 }
 
 fn check_gaps(loss: Loss, middle_max: u64, longest_max: u64) {
-    let mut gaps: Vec<u64> = (0..30).map(|seed| gaps::longest(seed, loss).unwrap()).collect();
+    let mut gaps: Vec<u64> = (0..30).map(|seed| failover::longest(seed, loss).unwrap()).collect();
     gaps.sort_unstable();
     let (middle, longest) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
     println!("{loss:?}: middle {middle} ms, longest {longest} ms");

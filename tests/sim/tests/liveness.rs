@@ -3,7 +3,7 @@
 #![expect(clippy::panic, reason = "a test stops at the first surprise")]
 
 use sim::Violation;
-use sim::liveness::{run_lasting_storm, run_many, run_storm};
+use sim::liveness::{run_lasting_mass_failure, run_many, run_mass_failure};
 use sim::runs::seeds;
 
 fn each_seed(count: u64, one: impl Fn(u64) -> Result<(), Violation>) {
@@ -24,7 +24,7 @@ fn it_is_the_same_with_thousands_of_nodes_and_each_sends_as_few_probes() {
 }
 
 #[test]
-fn a_storm_holds_replacement_and_says_so() {
-    each_seed(8, run_storm);
-    each_seed(2, |seed| run_lasting_storm(seed, 10));
+fn mass_failure_delays_replacement() {
+    each_seed(8, run_mass_failure);
+    each_seed(2, |seed| run_lasting_mass_failure(seed, 10));
 }

@@ -4,7 +4,7 @@ use sim::runs::run_many;
 use sim::{MUTATIONS, Plan};
 
 #[test]
-fn what_is_built_wrong_is_found() {
+fn injected_bugs_are_detected() {
     // Raft's own assertions may fire by the hundred; their text is part of the violation.
     std::panic::set_hook(Box::new(|_| {}));
     let found =

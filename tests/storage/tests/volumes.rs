@@ -1,7 +1,7 @@
 //! CSI volumes with a plugin that runs as a job on two nodes, from `volume create` to `volume delete`.
 
 use anyhow::{Context, Result, ensure};
-use netns::engine::{Engine, IMAGE};
+use netns::docker::{Engine, IMAGE};
 use netns::{Cluster, ClusterOptions, wait_for};
 use serde_json::Value;
 use std::fs::{self, Permissions};
@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 const VOLUME: &str = r#"
 id        = "db"
@@ -30,14 +30,14 @@ struct Store {
 impl Store {
     /// A lab with a plugin that is both controller and node service, as a plain process on each node.
     fn open() -> Result<Store> {
-        let store = Self::lay("plugin \"raw_exec\" {\n  config { enabled = true }\n}")?;
+        let store = Self::set_up("plugin \"raw_exec\" {\n  config { enabled = true }\n}")?;
         store.run("directories", &plugin_job(&store.volumes()))?;
         store.ready()
     }
 
     /// A lab in which the plugin's controller and node service run in separate containers.
     fn open_split(engine: &Engine) -> Result<Store> {
-        let store = Self::lay(&format!(
+        let store = Self::set_up(&format!(
             r#"plugin "docker" {{
   config {{
     endpoint   = "unix://{}"
@@ -54,8 +54,8 @@ impl Store {
     }
 
     /// A lab whose nodes have this text in their configuration files.
-    fn lay(drivers: &str) -> Result<Store> {
-        let mut cluster = Cluster::lay("csi", ClusterOptions { servers: 1, nodes: 2 })?;
+    fn set_up(drivers: &str) -> Result<Store> {
+        let mut cluster = Cluster::create("csi", ClusterOptions { servers: 1, nodes: 2 })?;
         let file = cluster.lab.dir().join("agent.hcl");
         fs::write(&file, drivers)?;
         cluster.agent_flags = vec!["--config".to_owned(), file.display().to_string()];
@@ -65,7 +65,7 @@ impl Store {
     }
 
     fn ready(self) -> Result<Store> {
-        wait_for("a healthy plugin on both nodes", LIMIT, || {
+        wait_for("a healthy plugin on both nodes", TIMEOUT, || {
             let plugin = self.get("/v1/plugin/csi/directories")?;
             Ok((plugin["NodesHealthy"] == 2 && plugin["ControllersHealthy"] == 2).then_some(()))
         })?;
@@ -95,7 +95,9 @@ impl Store {
     /// Waits until the volume contains these lines, one from each job that has used it.
     fn holds(&self, lines: &str) -> Result<()> {
         let file = self.volumes().join("dir-db/log");
-        wait_for(&format!("{lines:?} on the volume"), LIMIT, || Ok((fs::read_to_string(&file)? == lines).then_some(())))
+        wait_for(&format!("{lines:?} on the volume"), TIMEOUT, || {
+            Ok((fs::read_to_string(&file)? == lines).then_some(()))
+        })
     }
 
     fn restart_agent(&mut self, node: usize) -> Result<()> {
@@ -216,12 +218,12 @@ const TRAVELLER: &str = r#"job "traveller" {
 fn a_disk_goes_along(store: &Store) -> Result<()> {
     store.run("traveller", TRAVELLER)?;
     let been = |lines: &str| {
-        wait_for(&format!("a disk with {lines:?}"), LIMIT, || {
+        wait_for(&format!("a disk with {lines:?}"), TIMEOUT, || {
             let disks = netns::sh(&format!("find {} -path */alloc/data/been", store.cluster.lab.dir().display()))?;
             Ok(disks.lines().any(|file| fs::read_to_string(file).is_ok_and(|text| text == lines)).then_some(()))
         })
     };
-    let first = wait_for("the traveller", LIMIT, || {
+    let first = wait_for("the traveller", TIMEOUT, || {
         Ok(store
             .get("/v1/job/traveller/allocations")?
             .get(0)
@@ -244,7 +246,7 @@ fn a_volume_goes_from_node_to_node_with_what_is_on_it() -> Result<()> {
     store.holds("first\n")?;
 
     store.run("second", &writer("second", "n2"))?;
-    wait_for("the reason why the second has to wait", LIMIT, || {
+    wait_for("the reason why the second has to wait", TIMEOUT, || {
         Ok(store.cluster.meshctl(&["job", "status", "second"])?.contains("CSI volume db is in use").then_some(()))
     })?;
     ensure!(store.cluster.meshctl(&["volume", "delete", "db"]).is_err(), "a volume was deleted while somebody had it");
@@ -256,7 +258,7 @@ fn a_volume_goes_from_node_to_node_with_what_is_on_it() -> Result<()> {
     ensure!(attached.as_array().is_some_and(|nodes| nodes.len() == 1 && nodes[0]["NodeName"] == "n2"), "{attached}");
 
     store.cluster.meshctl(&["job", "stop", "-detach", "second"])?;
-    wait_for("the volume to be free", LIMIT, || store.cluster.meshctl(&["volume", "delete", "db"]).map(Some))?;
+    wait_for("the volume to be free", TIMEOUT, || store.cluster.meshctl(&["volume", "delete", "db"]).map(Some))?;
     ensure!(!store.volumes().join("dir-db").exists(), "the plugin has not been asked to delete the volume");
     let mounted = store.mounted()?;
     ensure!(mounted.is_empty(), "still mounted: {mounted:?}");
@@ -287,10 +289,10 @@ fn a_volume_leaves_a_node_that_is_lost() -> Result<()> {
         "it was taken off while it was written to"
     );
     store.run("second", &writer("second", "n2"))?;
-    store.cluster.cut_off(&store.cluster.nodes[0].machine)?;
+    store.cluster.disconnect(&store.cluster.nodes[0].machine)?;
     store.holds("first\nsecond\n")?;
     store.cluster.reconnect(&store.cluster.nodes[0].machine)?;
-    wait_for("the node that is back to let go of the volume", LIMIT, || {
+    wait_for("the node that is back to let go of the volume", TIMEOUT, || {
         Ok(store.mounted()?.iter().all(|point| point.contains("/n2-agent/")).then_some(()))
     })?;
     store.cluster.lab.passed();

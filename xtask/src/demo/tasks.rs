@@ -1,13 +1,13 @@
 //! Further kinds of tasks in the demo: a web server in a container, one in Java, and a script.
 
 use anyhow::{Context, Result, ensure};
-use netns::engine::{Engine, IMAGE};
+use netns::docker::{Engine, IMAGE};
 use netns::{Cluster, wait_for};
 use serde_json::Value;
 use std::fs;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 const JAVA: &str = r#"
 import com.sun.net.httpserver.HttpServer;
@@ -78,16 +78,16 @@ EOT
     run(cluster, "container", "service", Some(81), &container)?;
     run(cluster, "java", "service", Some(82), &java)?;
     run(cluster, "script", "batch", None, &script)?;
-    let mut said = vec![output_of(cluster, "script", "three of script")?];
-    said.push(format!("{} after {:.1?}", answer(cluster, 81, "hello from a container, 0")?, began.elapsed()));
-    said.push(format!("{} after {:.1?}", answer(cluster, 82, "hello from Java")?, began.elapsed()));
+    let mut output = vec![output_of(cluster, "script", "three of script")?];
+    output.push(format!("{} after {:.1?}", answer(cluster, 81, "hello from a container, 0")?, began.elapsed()));
+    output.push(format!("{} after {:.1?}", answer(cluster, 82, "hello from Java")?, began.elapsed()));
     for name in ["container", "java", "script"] {
         cluster.meshctl(&["job", "stop", "-detach", "-purge", name])?;
     }
-    wait_for("the containers to be gone", PATIENCE, || {
+    wait_for("the containers to be gone", TIMEOUT, || {
         Ok((engine.docker(&["ps", "--all", "--quiet"])?.is_empty()).then_some(()))
     })?;
-    Ok(said.join("\n"))
+    Ok(output.join("\n"))
 }
 
 pub(super) fn run(cluster: &Cluster, name: &str, kind: &str, edge: Option<u16>, task: &str) -> Result<()> {
@@ -130,7 +130,7 @@ pub(super) fn run(cluster: &Cluster, name: &str, kind: &str, edge: Option<u16>, 
 
 fn answer(cluster: &Cluster, port: u16, wanted: &str) -> Result<String> {
     let url = format!("http://{}:{port}/", cluster.nodes[0].address);
-    let answer = wait_for(&format!("port {port} to answer"), PATIENCE, || {
+    let answer = wait_for(&format!("port {port} to answer"), TIMEOUT, || {
         cluster.client.run(&["curl", "-sf", "--max-time", "2", &url]).map(Some)
     })?;
     ensure!(answer.contains(wanted), "port {port} answered {answer:?}");
@@ -138,7 +138,7 @@ fn answer(cluster: &Cluster, port: u16, wanted: &str) -> Result<String> {
 }
 
 fn output_of(cluster: &Cluster, job: &str, wanted: &str) -> Result<String> {
-    let log = wait_for("the script's output", PATIENCE, || {
+    let log = wait_for("the script's output", TIMEOUT, || {
         let path = format!("/v1/job/{job}/allocations");
         let allocs: Value = serde_json::from_str(&cluster.meshctl(&["operator", "api", &path])?)?;
         let id = allocs[0]["ID"].as_str().context("no allocation")?.to_owned();

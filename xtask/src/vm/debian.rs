@@ -1,6 +1,6 @@
 //! Small Debian systems for virtual machines, kept under target/vm/.
 
-use crate::arch::Arch;
+use crate::build::arch::Arch;
 use crate::build::{empty_directory, root, run};
 use crate::setup::{self, Package};
 use anyhow::Result;

@@ -1,6 +1,6 @@
 //! Boots a virtual machine without a network, and reads its verdict from its console.
 
-use crate::arch::Arch;
+use crate::build::arch::Arch;
 use crate::setup::{self, Package};
 use anyhow::{Context, Result};
 use std::io::{BufRead, BufReader};

@@ -2,7 +2,7 @@
 
 use super::fixtures::*;
 use super::plan_of;
-use crate::{Catalog, Change, Feed, Overtaken};
+use crate::{Catalog, Change, Feed, Lagged};
 use model::{
     CatalogImage, ClientStatus, Command, Deployment, DeploymentId, Epoch, Index, JobKind, KvEntry, Plan, Retention,
     Timestamp,
@@ -37,7 +37,7 @@ fn states_with(count: u64, bytes: usize) -> Vec<Catalog> {
 }
 
 /// Reads all remaining batches and returns their indices.
-fn indices(feed: &Feed, seen: &mut u64) -> Result<Vec<u64>, Overtaken> {
+fn indices(feed: &Feed, seen: &mut u64) -> Result<Vec<u64>, Lagged> {
     let next = || {
         let batch = feed.after(*seen).transpose()?;
         Some(batch.map(|batch| {
@@ -49,10 +49,10 @@ fn indices(feed: &Feed, seen: &mut u64) -> Result<Vec<u64>, Overtaken> {
 }
 
 #[test]
-fn readers_see_every_batch_once_in_order_or_hear_that_they_missed_some() {
+fn readers_get_every_batch_in_order_or_a_lag_error() {
     let states = states(20);
     let mut feed = Feed::new(100);
-    let (mut from_start, mut from_now) = (feed.place(1), feed.place(0));
+    let (mut from_start, mut from_now) = (feed.start_position(1), feed.start_position(0));
     // Each state changes every entry, so batch n has n changes.
     for pair in states[..=10].windows(2) {
         feed.record(&pair[0], &pair[1], 0);
@@ -60,53 +60,53 @@ fn readers_see_every_batch_once_in_order_or_hear_that_they_missed_some() {
     assert_eq!(indices(&feed, &mut from_start).unwrap(), (1..=10).collect::<Vec<_>>());
     assert!(indices(&feed, &mut from_start).unwrap().is_empty());
     assert_eq!(indices(&feed, &mut from_now).unwrap().len(), 10);
-    assert_eq!(indices(&feed, &mut feed.place(7)).unwrap(), [7, 8, 9, 10]);
-    assert!(indices(&feed, &mut feed.place(0)).unwrap().is_empty());
+    assert_eq!(indices(&feed, &mut feed.start_position(7)).unwrap(), [7, 8, 9, 10]);
+    assert!(indices(&feed, &mut feed.start_position(0)).unwrap().is_empty());
     for pair in states[10..].windows(2) {
         feed.record(&pair[0], &pair[1], 0);
     }
-    assert_eq!(indices(&feed, &mut from_now), Err(Overtaken { seen: 10 }));
-    assert_eq!(feed.after(3), Err(Overtaken { seen: 3 }), "who resumes there has missed some");
+    assert_eq!(indices(&feed, &mut from_now), Err(Lagged { seen: 10 }));
+    assert_eq!(feed.after(3), Err(Lagged { seen: 3 }), "who resumes there has missed some");
     assert_eq!(feed.after(15).unwrap().unwrap().index, 16);
     // Who asks for a place nearby, as Nomad's clients do, starts at the oldest batch that is left.
-    assert_eq!(indices(&feed, &mut feed.place(3)).unwrap(), [16, 17, 18, 19, 20]);
-    let mut late = feed.place(20);
-    feed.forget(30);
-    assert_eq!(indices(&feed, &mut late), Err(Overtaken { seen: 19 }));
+    assert_eq!(indices(&feed, &mut feed.start_position(3)).unwrap(), [16, 17, 18, 19, 20]);
+    let mut late = feed.start_position(20);
+    feed.reset(30);
+    assert_eq!(indices(&feed, &mut late), Err(Lagged { seen: 19 }));
 }
 
 #[test]
 fn a_command_that_changes_more_than_the_ring_holds_is_read_by_those_who_keep_up() {
     let states = states(40);
     let mut feed = Feed::new(10);
-    let mut seen = feed.place(0);
+    let mut seen = feed.start_position(0);
     feed.record(&Catalog::default(), &states[30], 0);
     assert_eq!(indices(&feed, &mut seen).unwrap(), [30]);
     feed.record(&states[30], &states[40], 0);
     assert_eq!(indices(&feed, &mut seen).unwrap(), [40]);
-    assert_eq!(indices(&feed, &mut 29), Err(Overtaken { seen: 29 }));
+    assert_eq!(indices(&feed, &mut 29), Err(Lagged { seen: 29 }));
 }
 
 #[test]
-fn large_values_take_the_room_of_many_changes() {
+fn large_values_weigh_as_many_changes() {
     let states = states_with(8, 512 << 10);
     let mut feed = Feed::new(1000);
     for pair in states.windows(2) {
         feed.record(&pair[0], &pair[1], 0);
     }
     assert_eq!(feed.after(7).unwrap().unwrap().index, 8);
-    assert_eq!(feed.after(6), Err(Overtaken { seen: 6 }), "nobody keeps so much for readers");
+    assert_eq!(feed.after(6), Err(Lagged { seen: 6 }), "nobody keeps so much for readers");
 }
 
 #[test]
-fn large_commands_take_the_room_of_many_changes() {
+fn large_commands_weigh_as_many_changes() {
     let states = states(8);
     let mut feed = Feed::new(1100);
     for pair in states.windows(2) {
         feed.record(&pair[0], &pair[1], 2 << 20);
     }
     assert_eq!(feed.after(6).unwrap().unwrap().index, 7);
-    assert_eq!(feed.after(5), Err(Overtaken { seen: 5 }));
+    assert_eq!(feed.after(5), Err(Lagged { seen: 5 }));
 }
 
 /// Applies the command and returns whether it changed anything, and the kinds of records that its events tell of.
@@ -126,7 +126,7 @@ fn told(log: &mut Log, command: Command) -> (bool, Vec<&'static str>) {
 }
 
 #[test]
-fn what_is_removed_after_its_end_is_no_event() {
+fn removing_a_terminal_object_emits_no_event() {
     let mut log = Log::ready();
     log.register(model::Job { kind: JobKind::Batch, ..job("once", 0) });
     log.register(job("web", 0));
@@ -148,7 +148,7 @@ fn what_is_removed_after_its_end_is_no_event() {
 }
 
 #[test]
-fn a_purge_is_told_with_all_that_ends_by_it() {
+fn a_purge_emits_events_for_everything_that_it_ends() {
     let mut log = Log::running();
     let purge = |log: &mut Log, name: &str| {
         let eval = log.new_eval(name);

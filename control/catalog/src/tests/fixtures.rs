@@ -2,10 +2,10 @@
 
 use crate::Catalog;
 use model::{
-    AllocId, AllocUpdate, Allocation, Applied, Authority, Check, CheckKind, CheckState, ClientStatus, Command,
-    DriverStatus, Eligibility, Envelope, Epoch, EvalId, EvalTrigger, Evaluation, ExecConfig, Health, Index, Job, JobId,
-    Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus, PortRequest, Refusal, Resources, Service, Task,
-    TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Applied, CertificateAuthority, Check, CheckKind, CheckState, ClientStatus,
+    Command, DriverStatus, Eligibility, Envelope, Epoch, EvalId, EvalTrigger, Evaluation, ExecConfig, Health, Index,
+    Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources, NodeStatus, PortRequest, Refusal, Resources,
+    Service, Task, TaskDriver, TaskGroup, TaskPhase, TaskState, Timestamp,
 };
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -112,7 +112,7 @@ pub(super) fn alloc_id(n: u128) -> AllocId {
 
 pub(super) fn bootstrap(alloc_range: &str, vip_range: &str) -> Command {
     Command::Bootstrap {
-        authority: Authority { certificate_der: vec![1], sealed_key: vec![2] },
+        authority: CertificateAuthority { certificate_der: vec![1], sealed_key: vec![2] },
         alloc_range: alloc_range.parse().unwrap(),
         vip_range: vip_range.parse().unwrap(),
     }

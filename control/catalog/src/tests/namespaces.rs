@@ -3,8 +3,9 @@
 use super::fixtures::*;
 use crate::Catalog;
 use model::{
-    AllocatedPort, Allocation, Choice, ClientStatus, Command, ConfigValue, FEATURE_LEVEL, Job, JobId, Namespace,
-    NamespaceChange, Outside, OutsideChange, Plugin, PluginConfig, Refusal, TaskDriver, VariableChange, Weights,
+    AllocatedPort, Allocation, AllowDenyList, ClientStatus, Command, ConfigValue, ExternalChange, ExternalService,
+    FEATURE_LEVEL, Job, JobId, Namespace, NamespaceChange, Plugin, PluginConfig, Refusal, TaskDriver, VariableChange,
+    Weights,
 };
 
 fn cluster() -> Log {
@@ -58,7 +59,7 @@ fn the_same_name_in_two_namespaces_is_two_jobs_with_services_of_their_own() {
 }
 
 #[test]
-fn a_namespace_is_there_before_its_jobs_and_after_them() {
+fn a_namespace_must_exist_while_it_has_jobs() {
     let mut log = cluster();
     assert!(reason(log.refused(registration(job_in("prod", "web")))).contains("meshctl namespace apply prod"));
     log.register(job_in("dev", "web"));
@@ -79,7 +80,7 @@ fn a_namespace_is_there_before_its_jobs_and_after_them() {
     log.must(variable(Some(vec![1])));
     assert!(reason(log.refused(delete("dev"))).contains("app/db"));
     log.must(variable(None));
-    let outside = Outside {
+    let outside = ExternalService {
         service: "db@dev".to_owned(),
         address: [192, 0, 2, 7].into(),
         port: 5432,
@@ -87,12 +88,12 @@ fn a_namespace_is_there_before_its_jobs_and_after_them() {
         tags: Vec::new(),
         weights: Weights::default(),
         datacenter: "dc1".to_owned(),
-        listing: None,
+        catalog_entry: None,
     };
     let id = outside.id();
-    log.must(Command::ChangeOutside(OutsideChange::Register(outside)));
+    log.must(Command::ChangeExternal(ExternalChange::Register(outside)));
     assert!(reason(log.refused(delete("dev"))).contains("service \"db\""));
-    log.must(Command::ChangeOutside(OutsideChange::Deregister { id }));
+    log.must(Command::ChangeExternal(ExternalChange::Deregister { id }));
     log.must(delete("dev"));
     assert!(log.state.job(&dev).is_none() && log.state.evals_of_job(&dev).next().is_none());
     assert!(reason(log.refused(variable(Some(vec![1])))).contains("no namespace"));
@@ -102,9 +103,9 @@ fn a_namespace_is_there_before_its_jobs_and_after_them() {
 }
 
 #[test]
-fn what_a_namespace_does_not_allow_is_not_registered() {
+fn namespace_restrictions_reject_jobs() {
     let mut log = cluster();
-    let denied = |name: &str| Choice { denied: [name.to_owned()].into(), ..Choice::default() };
+    let denied = |name: &str| AllowDenyList { denied: [name.to_owned()].into(), ..AllowDenyList::default() };
     let dev = || Namespace::named("dev");
     let pool = |pool: &str| Job { node_pool: pool.to_owned(), ..job_in("dev", "web") };
     for (namespace, job, why) in [
@@ -123,10 +124,10 @@ fn what_a_namespace_does_not_allow_is_not_registered() {
 }
 
 #[test]
-fn a_container_chooses_its_nodes_network_only_where_that_is_allowed() {
+fn container_host_networking_follows_namespace_restrictions() {
     let mut log = cluster();
     log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
-    let network_modes = Choice { denied: ["host".to_owned()].into(), ..Choice::default() };
+    let network_modes = AllowDenyList { denied: ["host".to_owned()].into(), ..AllowDenyList::default() };
     log.must(set(Namespace { network_modes, ..Namespace::named("dev") }));
     let container = |mode: &str| {
         let config = [("network_mode".to_owned(), ConfigValue::Text(mode.to_owned()))].into();

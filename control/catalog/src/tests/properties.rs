@@ -6,8 +6,8 @@ use super::plan_of;
 use crate::{Catalog, Routing};
 use model::{
     AllocUpdate, Allocation, ClientStatus, Command, DesiredStatus, Epoch, EvalStatus, Evaluation, Index, JobId,
-    JoinToken, Node, NodeStatus, PlacementFailure, Plan, PlannedStop, Resources, Role, RoutingSnapshot, ServerId,
-    ServerRecord, Share, Timestamp,
+    JoinToken, Node, NodeStatus, PlacementFailure, Plan, PlannedStop, QuotaUsage, Resources, Role, RoutingSnapshot,
+    ServerId, ServerRecord, Timestamp,
 };
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -148,14 +148,14 @@ fn client(n: u32) -> ClientStatus {
 }
 
 #[test]
-fn unlimited_memory_that_is_given_back_leaves_what_others_use() {
+fn releasing_unlimited_memory_keeps_other_usage() {
     let share = |memory_max_mb| {
         let mut job = job("web", 1);
         job.groups[0].tasks[0].resources.memory_max_mb = memory_max_mb;
-        Share::of(&allocation(&Arc::new(job), 1))
+        QuotaUsage::of(&allocation(&Arc::new(job), 1))
     };
     let (limited, unlimited) = (share(512), share(Resources::MEMORY_UNLIMITED));
-    assert_ne!(limited, Share::default());
+    assert_ne!(limited, QuotaUsage::default());
     assert_eq!(limited.plus(unlimited).minus(unlimited), limited);
 }
 
@@ -166,7 +166,10 @@ fn indices_agree(catalog: &Catalog) {
     let evals: usize = catalog.evals_by_job.values().map(|ids| ids.len()).sum();
     assert_eq!((by_job, by_node, evals), (catalog.allocs.len(), catalog.allocs.len(), catalog.evals.len()));
     for (id, on_node) in &catalog.allocs_by_node {
-        assert_eq!(on_node.usage, model::capacity::Usage::of(catalog.allocs_of_node(*id).map(AsRef::as_ref)));
+        assert_eq!(
+            on_node.usage,
+            model::scheduling::capacity::Usage::of(catalog.allocs_of_node(*id).map(AsRef::as_ref))
+        );
     }
     assert!(catalog.allocs().all(|alloc| catalog.allocs_of_job(alloc.job_id()).any(|other| other.id == alloc.id)));
     let modified: BTreeMap<_, _> = catalog.instances_modified().collect();
@@ -222,7 +225,7 @@ proptest! {
             prop_assert!(routed == routing || routed.generation.0 == index.0, "routing changed without its generation");
             // Not after every command, so that some updates cover several commands.
             if i % 3 != 0 {
-                told.follow(followed.follow(&log.state));
+                told.apply(followed.update(&log.state));
                 prop_assert_eq!((followed.state(), &told), (&routed, &routed));
             }
             indices_agree(&log.state);

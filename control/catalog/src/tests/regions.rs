@@ -20,7 +20,7 @@ fn change(change: LinkChange) -> Command {
 }
 
 #[test]
-fn a_region_is_linked_once_and_news_of_it_do_not_bring_it_back() {
+fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     let added = log.must(change(LinkChange::Add(link(1, "us")))).index;

@@ -2,13 +2,13 @@
 
 use super::fixtures::*;
 use crate::{Catalog, Routing};
-use model::lock::{AtEnd, LockChange, LockSession, LockedWrite, variable_key};
 use model::store::KV_VALUE_BYTES_MAX;
+use model::store::lock::{LockChange, LockSession, LockedWrite, SessionBehavior, variable_key};
 use model::{
-    Autopilot, Command, Envelope, Epoch, EventId, Failover, Families, Health, Index, InstanceNetwork, KeyStep,
-    KvChange, Listing, LockSessionId, NodeCheck, NodeService, NodeStatus, Outside, OutsideChange, OutsideCheck,
-    OutsideId, OutsideNode, OutsideRecord, OutsideStep, PreparedQuery, QueryChange, QueryId, Refusal, Retention,
-    StepResult, Table, Timestamp, UserEvent, VariableChange, Verdict, Weights,
+    Autopilot, CatalogEntry, Command, Envelope, Epoch, EventId, ExternalChange, ExternalCheck, ExternalId,
+    ExternalNode, ExternalOp, ExternalRecord, ExternalService, Failover, Families, Health, Index, InstanceNetwork,
+    KvChange, LockSessionId, NodeCheck, NodeService, NodeStatus, NodeStatusChange, PreparedQuery, QueryChange, QueryId,
+    Refusal, Retention, Table, Timestamp, TxnOp, TxnResult, UserEvent, VariableChange, Weights,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -46,7 +46,7 @@ fn keys_are_set_compared_listed_and_deleted() {
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }
 
-fn lock_session(number: u128, at_end: AtEnd, node: Option<u128>) -> LockSession {
+fn lock_session(number: u128, at_end: SessionBehavior, node: Option<u128>) -> LockSession {
     LockSession {
         id: LockSessionId::from_random(number),
         name: "writer".to_owned(),
@@ -55,7 +55,7 @@ fn lock_session(number: u128, at_end: AtEnd, node: Option<u128>) -> LockSession 
         checks: BTreeSet::new(),
         ttl: Some(Duration::from_secs(15)),
         lock_delay: Duration::from_secs(15),
-        at_end,
+        behavior: at_end,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
     }
@@ -73,12 +73,12 @@ fn write(key: &str, session: &LockSession) -> LockedWrite {
 fn one_session_at_a_time_holds_a_key() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 2 });
-    let (one, two) = (lock_session(1, AtEnd::Release, None), lock_session(2, AtEnd::Delete, None));
-    log.must(lock(LockChange::Open(one.clone())));
-    log.must(lock(LockChange::Open(two.clone())));
+    let (one, two) = (lock_session(1, SessionBehavior::Release, None), lock_session(2, SessionBehavior::Delete, None));
+    log.must(lock(LockChange::Create(one.clone())));
+    log.must(lock(LockChange::Create(two.clone())));
     log.must(lock(LockChange::Acquire(write("leader", &one))));
-    assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &two)))), Refusal::KeyHeld { .. }));
-    assert!(matches!(log.refused(lock(LockChange::Release(write("leader", &two)))), Refusal::KeyHeld { .. }));
+    assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &two)))), Refusal::KeyLocked { .. }));
+    assert!(matches!(log.refused(lock(LockChange::Release(write("leader", &two)))), Refusal::KeyLocked { .. }));
     log.must(lock(LockChange::Acquire(write("leader", &one))));
     let held = |log: &Log| log.state.kv("leader").map(|entry| (entry.session, entry.lock_index));
     assert_eq!(held(&log), Some((Some(one.id), 1)), "taking it again is no new lock");
@@ -86,26 +86,26 @@ fn one_session_at_a_time_holds_a_key() {
     log.must(lock(LockChange::Acquire(write("leader", &two))));
     assert_eq!(held(&log), Some((Some(two.id), 2)));
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
-    log.must(lock(LockChange::End { id: two.id, renewed_at: None }));
+    log.must(lock(LockChange::Destroy { id: two.id, renewed_at: None }));
     assert_eq!(held(&log), None, "its keys go with it");
     assert_eq!(log.refused(lock(LockChange::Acquire(write("leader", &two)))), Refusal::SessionUnknown { id: two.id });
-    assert!(matches!(log.refused(lock(LockChange::Release(write("leader", &two)))), Refusal::KeyHeld { .. }));
+    assert!(matches!(log.refused(lock(LockChange::Release(write("leader", &two)))), Refusal::KeyLocked { .. }));
 }
 
 #[test]
 fn a_transaction_changes_all_of_its_keys_or_none() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 7 });
-    let session = lock_session(1, AtEnd::Release, None);
-    log.must(lock(LockChange::Open(session.clone())));
+    let session = lock_session(1, SessionBehavior::Release, None);
+    log.must(lock(LockChange::Create(session.clone())));
     let set = |key: &str, cas| {
         let key = key.to_owned();
-        KeyStep::Change(KvChange::Set { key, value: b"1".to_vec(), flags: 0, cas })
+        TxnOp::Change(KvChange::Set { key, value: b"1".to_vec(), flags: 0, cas })
     };
-    let read = |key: &str, must_exist| KeyStep::Read { key: key.to_owned(), must_exist };
-    let found = |results: &[StepResult]| {
-        let key = |result: &StepResult| match result {
-            StepResult::Key(entry) => (entry.key.clone(), entry.value.len()),
+    let read = |key: &str, must_exist| TxnOp::Read { key: key.to_owned(), must_exist };
+    let found = |results: &[TxnResult]| {
+        let key = |result: &TxnResult| match result {
+            TxnResult::Key(entry) => (entry.key.clone(), entry.value.len()),
             other => panic!("{other:?}"),
         };
         results.iter().map(key).collect::<Vec<_>>()
@@ -113,53 +113,54 @@ fn a_transaction_changes_all_of_its_keys_or_none() {
     let keys = |pairs: &[(&str, usize)]| pairs.iter().map(|(key, size)| ((*key).to_owned(), *size)).collect::<Vec<_>>();
     let steps = vec![
         set("a", Some(Index(0))),
-        KeyStep::Acquire(write("lock", &session)),
-        KeyStep::CheckSession { key: "lock".to_owned(), session: session.id },
+        TxnOp::Acquire(write("lock", &session)),
+        TxnOp::CheckSession { key: "lock".to_owned(), session: session.id },
         read("a", true),
         read("none", false),
-        KeyStep::CheckAbsent { key: "none".to_owned() },
+        TxnOp::CheckAbsent { key: "none".to_owned() },
     ];
-    let applied = log.must(Command::ChangeKeys(steps));
+    let applied = log.must(Command::Transaction(steps));
     assert_eq!(found(&applied.results), keys(&[("a", 0), ("lock", 0), ("lock", 0), ("a", 1), ("none", 0)]));
 
     let gone = KvChange::Delete { key: "none".to_owned(), cas: Some(Index(7)) };
-    log.must(Command::ChangeKeys(vec![KeyStep::Change(gone)]));
+    log.must(Command::Transaction(vec![TxnOp::Change(gone)]));
     let before = log.state.image();
     let index = applied.index;
-    let delete = KeyStep::Change(KvChange::Delete { key: "a".to_owned(), cas: None });
+    let delete = TxnOp::Change(KvChange::Delete { key: "a".to_owned(), cas: None });
     let steps = vec![delete, read("a", true), set("b", None), set("lock", Some(Index(1)))];
-    let Refusal::StepsFailed { failures } = log.refused(Command::ChangeKeys(steps)) else {
+    let Refusal::TransactionFailed { failures } = log.refused(Command::Transaction(steps)) else {
         panic!("refused otherwise")
     };
     assert_eq!(failures.iter().map(|(position, _)| *position).collect::<Vec<_>>(), [1, 3]);
     assert_eq!(log.state.image().kv, before.kv);
 
-    let all = KeyStep::ReadPrefix { prefix: String::new() };
-    let seen = log.state.read_steps(&[KeyStep::CheckIndex { key: "a".to_owned(), index }, all.clone()]);
+    let all = TxnOp::ReadPrefix { prefix: String::new() };
+    let seen = log.state.read_transaction(&[TxnOp::CheckIndex { key: "a".to_owned(), index }, all.clone()]);
     assert_eq!(found(&seen.expect("nothing fails")), keys(&[("a", 0), ("a", 1), ("lock", 2)]));
     let big = KvChange::Set { key: "big".to_owned(), value: vec![0; 500 << 10], flags: 0, cas: None };
     log.must(Command::ChangeKv(big));
-    let refused = log.state.read_steps(&vec![all; 5]);
-    assert!(matches!(refused, Err(Refusal::StepsFailed { .. })), "an outcome has room for so much only");
+    let refused = log.state.read_transaction(&vec![all; 5]);
+    assert!(matches!(refused, Err(Refusal::TransactionFailed { .. })), "an outcome has room for so much only");
 }
 
 #[test]
-fn a_lost_holders_key_is_held_back_until_its_delay_is_over() {
+fn a_key_cannot_be_acquired_during_its_lock_delay() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: 2 });
-    let (lost, next) = (lock_session(1, AtEnd::Release, Some(1)), lock_session(2, AtEnd::Release, None));
-    log.must(lock(LockChange::Open(lost.clone())));
-    log.must(lock(LockChange::Open(next.clone())));
+    let (lost, next) =
+        (lock_session(1, SessionBehavior::Release, Some(1)), lock_session(2, SessionBehavior::Release, None));
+    log.must(lock(LockChange::Create(lost.clone())));
+    log.must(lock(LockChange::Create(next.clone())));
     log.must(lock(LockChange::Acquire(write("leader", &lost))));
     let (status, evals) = (NodeStatus::Down, Vec::new());
     log.must(Command::SetNodeStatus { node_id: node_id(1), epoch: Epoch(1), status, evals });
     assert!(log.state.lock_session(lost.id).is_none());
     assert_eq!(log.state.kv("leader").unwrap().session, None);
-    assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &next)))), Refusal::KeyHeld { .. }));
-    let since = log.state.held_back().next().unwrap().since;
-    log.must(lock(LockChange::Free(vec![("leader".to_owned(), Index(since.0 - 1))])));
-    assert_eq!(log.state.held_back().count(), 1, "another delay was meant");
-    log.must(lock(LockChange::Free(vec![("leader".to_owned(), since)])));
+    assert!(matches!(log.refused(lock(LockChange::Acquire(write("leader", &next)))), Refusal::KeyLocked { .. }));
+    let since = log.state.lock_delays().next().unwrap().since;
+    log.must(lock(LockChange::ExpireDelays(vec![("leader".to_owned(), Index(since.0 - 1))])));
+    assert_eq!(log.state.lock_delays().count(), 1, "another delay was meant");
+    log.must(lock(LockChange::ExpireDelays(vec![("leader".to_owned(), since)])));
     log.must(lock(LockChange::Acquire(write("leader", &next))));
 }
 
@@ -167,23 +168,23 @@ fn a_lost_holders_key_is_held_back_until_its_delay_is_over() {
 fn a_session_that_survives_its_node_keeps_its_keys_while_that_is_down() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: 4 });
-    let session = LockSession { survives_node: true, ..lock_session(1, AtEnd::Release, Some(1)) };
-    log.must(lock(LockChange::Open(session.clone())));
+    let session = LockSession { survives_node: true, ..lock_session(1, SessionBehavior::Release, Some(1)) };
+    log.must(lock(LockChange::Create(session.clone())));
     log.must(lock(LockChange::Acquire(write("leader", &session))));
     log.must(status(1, 1, NodeStatus::Down));
     assert_eq!(log.state.kv("leader").unwrap().session, Some(session.id));
-    log.must(lock(LockChange::End { id: session.id, renewed_at: None }));
+    log.must(lock(LockChange::Destroy { id: session.id, renewed_at: None }));
     assert_eq!(log.state.kv("leader").unwrap().session, None);
 }
 
 #[test]
-fn a_session_outlives_a_forgotten_node_only_if_its_ttl_ends_it() {
+fn only_a_session_with_a_ttl_outlives_a_collected_node() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 4 });
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
-    let timed = LockSession { survives_node: true, ..lock_session(1, AtEnd::Release, Some(1)) };
+    let timed = LockSession { survives_node: true, ..lock_session(1, SessionBehavior::Release, Some(1)) };
     let endless = LockSession { id: LockSessionId::from_random(2), ttl: None, ..timed.clone() };
-    [&timed, &endless].into_iter().for_each(|session| drop(log.must(lock(LockChange::Open(session.clone())))));
+    [&timed, &endless].into_iter().for_each(|session| drop(log.must(lock(LockChange::Create(session.clone())))));
     log.must(status(1, 1, NodeStatus::Down));
     assert_eq!(log.state.lock_sessions().count(), 2);
     log.now += 24 * 3600;
@@ -196,19 +197,19 @@ fn a_session_outlives_a_forgotten_node_only_if_its_ttl_ends_it() {
 fn a_session_that_was_renewed_meanwhile_does_not_end() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 2 });
-    let session = lock_session(1, AtEnd::Release, None);
-    let opened = log.must(lock(LockChange::Open(session.clone()))).index;
+    let session = lock_session(1, SessionBehavior::Release, None);
+    let opened = log.must(lock(LockChange::Create(session.clone()))).index;
     log.must(lock(LockChange::Renew { id: session.id }));
-    log.must(lock(LockChange::End { id: session.id, renewed_at: Some(opened) }));
+    log.must(lock(LockChange::Destroy { id: session.id, renewed_at: Some(opened) }));
     assert!(log.state.lock_session(session.id).is_some());
     for wrong in [Duration::from_secs(1), Duration::from_secs(90_000)] {
-        let session = LockSession { ttl: Some(wrong), ..lock_session(2, AtEnd::Release, None) };
-        assert!(matches!(log.refused(lock(LockChange::Open(session))), Refusal::StoreInvalid { .. }));
+        let session = LockSession { ttl: Some(wrong), ..lock_session(2, SessionBehavior::Release, None) };
+        assert!(matches!(log.refused(lock(LockChange::Create(session))), Refusal::StoreInvalid { .. }));
     }
 }
 
 #[test]
-fn variables_keep_their_birth_and_are_compared_before_they_change() {
+fn variables_keep_their_create_index_and_support_cas() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 2 });
     let (namespace, path) = ("default".to_owned(), "app/db".to_owned());
@@ -239,9 +240,9 @@ fn a_locked_variable_is_changed_by_its_holder_alone() {
         Command::ChangeVariable(VariableChange::Set { namespace, path, sealed: vec![1], cas: None, lock })
     };
     let delete = VariableChange::Delete { namespace: namespace.clone(), path: path.clone(), cas: None };
-    let (holder, other) = (lock_session(1, AtEnd::Delete, None), LockSessionId::from_random(2));
+    let (holder, other) = (lock_session(1, SessionBehavior::Delete, None), LockSessionId::from_random(2));
     log.must(set(None));
-    log.must(lock(LockChange::Open(holder.clone())));
+    log.must(lock(LockChange::Create(holder.clone())));
     log.must(lock(LockChange::Acquire(write(&variable_key(&namespace, &path), &holder))));
     log.must(set(None));
     assert!(log.state.check_variable_lock(&delete).is_err(), "below level 4 the server asks that proposes the change");
@@ -250,10 +251,10 @@ fn a_locked_variable_is_changed_by_its_holder_alone() {
     log.must(Command::SetFeatureLevel { level: 8 });
     log.must(Command::ChangeKv(KvChange::DeletePrefix { prefix: String::new() }));
     for change in [set(None), set(Some(other)), Command::ChangeVariable(delete.clone())] {
-        assert!(matches!(log.refused(change), Refusal::KeyHeld { .. }));
+        assert!(matches!(log.refused(change), Refusal::KeyLocked { .. }));
     }
-    log.must(lock(LockChange::End { id: holder.id, renewed_at: None }));
-    assert!(matches!(log.refused(set(Some(holder.id))), Refusal::KeyHeld { .. }), "it has lost the lock");
+    log.must(lock(LockChange::Destroy { id: holder.id, renewed_at: None }));
+    assert!(matches!(log.refused(set(Some(holder.id))), Refusal::KeyLocked { .. }), "it has lost the lock");
     log.must(Command::ChangeVariable(delete));
 }
 
@@ -271,7 +272,7 @@ fn commands_of_level_2_wait_for_the_cluster_to_reach_it() {
 fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
     let mut log = Log::running();
     assert!(log.state.instances().count() > 0);
-    let judge = |status, reason: &str| Command::JudgeNode {
+    let judge = |status, reason: &str| Command::SetNodeStatusWithReason {
         node_id: node_id(1),
         epoch: Epoch(1),
         status,
@@ -288,28 +289,28 @@ fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
 }
 
 #[test]
-fn of_nodes_that_are_judged_together_those_with_a_newer_agent_keep_their_status() {
+fn batched_status_changes_skip_nodes_with_a_newer_epoch() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     for number in [1, 2] {
         log.must(Command::RegisterNode(Box::new(node(number, &format!("n{number}")))));
     }
-    let verdict = |(number, epoch)| {
+    let change = |(number, epoch)| {
         let (id, reason) = (node_id(number), "its agent is silent".to_owned());
-        Verdict { id, epoch: Epoch(epoch), status: NodeStatus::Suspect, reason }
+        NodeStatusChange { id, epoch: Epoch(epoch), status: NodeStatus::Suspect, reason }
     };
-    let verdicts = [(1, 0), (2, 1), (3, 1)].map(verdict).into();
-    log.must(Command::JudgeNodes { verdicts, evals: Vec::new() });
+    let changes = [(1, 0), (2, 1), (3, 1)].map(change).into();
+    log.must(Command::SetNodeStatuses { changes, evals: Vec::new() });
     let status = |number| log.state.node(node_id(number)).map(|node| node.status);
     assert_eq!([1, 2].map(status), [NodeStatus::Ready, NodeStatus::Suspect].map(Some));
     assert_eq!(log.state.node_reasons().collect::<Vec<_>>(), [(node_id(2), "its agent is silent")]);
 }
 
 #[test]
-fn an_address_outside_the_mesh_is_an_instance_until_it_is_taken_away() {
+fn an_external_service_is_an_instance_until_deregistered() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: 2 });
-    let outside = |address: [u8; 4], port| Outside {
+    let external = |address: [u8; 4], port| ExternalService {
         service: "db".to_owned(),
         address: address.into(),
         port,
@@ -317,38 +318,43 @@ fn an_address_outside_the_mesh_is_an_instance_until_it_is_taken_away() {
         tags: Vec::new(),
         weights: Weights::default(),
         datacenter: "dc1".to_owned(),
-        listing: None,
+        catalog_entry: None,
     };
-    let register = |one: Outside| Command::ChangeOutside(OutsideChange::Register(one));
+    let register = |one: ExternalService| Command::ChangeExternal(ExternalChange::Register(one));
     let before = log.state.routing_generation();
-    log.must(register(outside([192, 0, 2, 7], 5000)));
-    log.must(register(Outside { weights: Weights { passing: 3, warning: 3 }, ..outside([192, 0, 2, 7], 5000) }));
+    log.must(register(external([192, 0, 2, 7], 5000)));
+    log.must(register(ExternalService {
+        weights: Weights { passing: 3, warning: 3 },
+        ..external([192, 0, 2, 7], 5000)
+    }));
     let routing = log.state.routing();
     let db = &routing.services["db"];
     let [instance] = &db.instances[..] else { panic!("{db:?}") };
-    assert_eq!((instance.network, instance.weight, instance.vip_port), (InstanceNetwork::Outside, 3, Some(5432)));
+    assert_eq!((instance.network, instance.weight, instance.vip_port), (InstanceNetwork::External, 3, Some(5432)));
     assert!(routing.generation > before);
     assert_eq!(Catalog::from_image(log.state.image()).routing(), routing);
     for (address, port) in [([10, 64, 0, 2], 80), ([10, 43, 0, 2], 80), ([127, 0, 0, 1], 80), ([192, 0, 2, 7], 0)] {
-        assert!(matches!(log.refused(register(outside(address, port))), Refusal::StoreInvalid { .. }), "{address:?}");
+        assert!(matches!(log.refused(register(external(address, port))), Refusal::StoreInvalid { .. }), "{address:?}");
     }
-    let six = |address: &str| Outside { address: address.parse().expect("an address"), ..outside([0; 4], 5000) };
+    let six =
+        |address: &str| ExternalService { address: address.parse().expect("an address"), ..external([0; 4], 5000) };
     log.refused(register(six("2001:db8::7")));
     log.must(Command::SetFeatureLevel { level: model::features::OUTSIDE_IPV6 });
     log.must(register(six("2001:db8::7")));
     let families: Vec<Families> = log.state.instances_of_service("db").map(|one| one.steering.families).collect();
     assert!(families.len() == 2 && families.contains(&Families::Ipv4) && families.contains(&Families::Ipv6));
-    log.must(Command::ChangeOutside(OutsideChange::Deregister { id: six("2001:db8::7").id() }));
-    let twin = routing.twins.and_then(|twins| twins.twin_of(routing.services["db"].vip)).expect("the mesh has IPv6");
+    log.must(Command::ChangeExternal(ExternalChange::Deregister { id: six("2001:db8::7").id() }));
+    let twin =
+        routing.ipv6_prefix.and_then(|twins| twins.map_ip(routing.services["db"].vip)).expect("the mesh has IPv6");
     for address in [&twin.to_string(), "::1", "fe80::1", "ff02::1", "::ffff:192.0.2.7"] {
         assert!(matches!(log.refused(register(six(address))), Refusal::StoreInvalid { .. }), "{address}");
     }
-    log.must(Command::ChangeOutside(OutsideChange::Deregister { id: instance.alloc_id }));
+    log.must(Command::ChangeExternal(ExternalChange::Deregister { id: instance.alloc_id }));
     assert_eq!(log.state.instances_of_service("db").count(), 0);
 }
 
-fn machine(name: &str) -> OutsideNode {
-    OutsideNode {
+fn machine(name: &str) -> ExternalNode {
+    ExternalNode {
         name: name.to_owned(),
         address: "db.example".to_owned(),
         datacenter: "dc1".to_owned(),
@@ -360,31 +366,31 @@ fn machine(name: &str) -> OutsideNode {
 }
 
 #[test]
-fn a_transaction_answers_with_what_each_step_found() {
+fn a_transaction_returns_the_result_of_each_operation() {
     let mut log = Log::ready();
     log.must(Command::SetFeatureLevel { level: model::features::OUTSIDE_TRANSACTIONS });
-    let step = |step| KeyStep::Outside(Box::new(step));
-    let find = || step(OutsideStep::Find(OutsideId::Node { name: "legacy".to_owned() }));
-    let change = |change| step(OutsideStep::Change { change, cas: None });
-    let moved = OutsideNode { address: "new.example".to_owned(), ..machine("legacy") };
-    log.must(Command::ChangeOutside(OutsideChange::SetNode(machine("legacy"))));
-    let gone = OutsideChange::RemoveNode { name: "legacy".to_owned() };
-    let steps = vec![find(), change(OutsideChange::SetNode(moved)), find(), change(gone)];
-    let applied = log.must(Command::ChangeKeys(steps));
+    let step = |step| TxnOp::External(Box::new(step));
+    let find = || step(ExternalOp::Get(ExternalId::Node { name: "legacy".to_owned() }));
+    let change = |change| step(ExternalOp::Change { change, cas: None });
+    let moved = ExternalNode { address: "new.example".to_owned(), ..machine("legacy") };
+    log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("legacy"))));
+    let gone = ExternalChange::RemoveNode { name: "legacy".to_owned() };
+    let steps = vec![find(), change(ExternalChange::SetNode(moved)), find(), change(gone)];
+    let applied = log.must(Command::Transaction(steps));
     let addresses = applied.results.iter().map(|result| match result {
-        StepResult::Outside(OutsideRecord::Node(node)) => node.address.as_str(),
+        TxnResult::External(ExternalRecord::Node(node)) => node.address.as_str(),
         other => panic!("{other:?}"),
     });
     assert_eq!(addresses.collect::<Vec<_>>(), ["db.example", "new.example", "new.example"]);
-    assert!(matches!(log.refused(Command::ChangeKeys(vec![find()])), Refusal::StepsFailed { .. }), "it is gone");
+    assert!(matches!(log.refused(Command::Transaction(vec![find()])), Refusal::TransactionFailed { .. }), "it is gone");
 }
 
 #[test]
-fn what_is_listed_on_a_machine_without_an_agent_goes_with_it() {
+fn removing_an_external_node_removes_its_services() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: 7 });
-    let change = |change| Command::ChangeOutside(change);
-    let listed = |port| Outside {
+    let change = |change| Command::ChangeExternal(change);
+    let listed = |port| ExternalService {
         service: "db".to_owned(),
         address: [192, 0, 2, 7].into(),
         port,
@@ -392,30 +398,30 @@ fn what_is_listed_on_a_machine_without_an_agent_goes_with_it() {
         tags: Vec::new(),
         weights: Weights::default(),
         datacenter: "dc1".to_owned(),
-        listing: Some(Listing {
+        catalog_entry: Some(CatalogEntry {
             node: "legacy".to_owned(),
             id: "db-1".to_owned(),
             meta: BTreeMap::new(),
             tagged_addresses: BTreeMap::new(),
         }),
     };
-    log.refused(change(OutsideChange::Register(listed(5000))));
-    log.refused(change(OutsideChange::SetNode(machine("n1"))));
-    let index = log.must(change(OutsideChange::SetNode(machine("legacy")))).index;
-    log.must(change(OutsideChange::SetNode(machine("legacy"))));
+    log.refused(change(ExternalChange::Register(listed(5000))));
+    log.refused(change(ExternalChange::SetNode(machine("n1"))));
+    let index = log.must(change(ExternalChange::SetNode(machine("legacy")))).index;
+    log.must(change(ExternalChange::SetNode(machine("legacy"))));
     assert_eq!(log.state.table_index(Table::Nodes), index, "the same again is no change");
     for port in [5000, 5001] {
-        log.must(change(OutsideChange::Register(listed(port))));
+        log.must(change(ExternalChange::Register(listed(port))));
     }
     let ports = |state: &Catalog| state.instances_of_service("db").map(|instance| instance.port).collect::<Vec<_>>();
     assert_eq!(ports(&log.state), [5001], "a listing is replaced");
     let restored = Catalog::from_image(log.state.image());
     assert_eq!(restored.image(), log.state.image());
-    assert_eq!(restored.listed_on("legacy").collect::<Vec<_>>(), [listed(5001).id()]);
+    assert_eq!(restored.external_services_on("legacy").collect::<Vec<_>>(), [listed(5001).id()]);
 
     log.must(Command::SetFeatureLevel { level: model::features::NODE_CHECKS });
     let check = |id: &str, service_id: &str, health| {
-        change(OutsideChange::SetCheck(OutsideCheck {
+        change(ExternalChange::SetCheck(ExternalCheck {
             node: "legacy".to_owned(),
             service_id: service_id.to_owned(),
             check: check(id, health),
@@ -425,10 +431,10 @@ fn what_is_listed_on_a_machine_without_an_agent_goes_with_it() {
         }))
     };
     let health = |state: &Catalog| state.instances_of_service("db").next().map(|instance| instance.health);
-    let listing = Listing { id: "cache-1".to_owned(), ..listed(6379).listing.expect("is listed") };
+    let entry = CatalogEntry { id: "cache-1".to_owned(), ..listed(6379).catalog_entry.expect("is listed") };
     let weights = Weights { passing: 4, warning: 2 };
-    let cache = Outside { service: "cache".to_owned(), weights, listing: Some(listing), ..listed(6379) };
-    log.must(change(OutsideChange::Register(cache)));
+    let cache = ExternalService { service: "cache".to_owned(), weights, catalog_entry: Some(entry), ..listed(6379) };
+    log.must(change(ExternalChange::Register(cache)));
     let beside = |state: &Catalog| state.instances_of_service("cache").next().map(|instance| instance.health);
     log.refused(check("a", "db-2", Health::Critical));
     log.must(check("a", "db-1", Health::Warning));
@@ -437,17 +443,17 @@ fn what_is_listed_on_a_machine_without_an_agent_goes_with_it() {
     assert_eq!(health(&log.state), Some(Health::Critical), "no service is healthier than its machine");
     assert_eq!(beside(&log.state), Some(Health::Critical));
     assert_eq!(Catalog::from_image(log.state.image()).routing(), log.state.routing());
-    let modified = |state: &Catalog| state.outside_check("legacy", "node").map(|check| check.modified_at_index);
+    let modified = |state: &Catalog| state.external_check("legacy", "node").map(|check| check.modified_at_index);
     let before = modified(&log.state);
     log.must(check("node", "", Health::Critical));
     assert_eq!(modified(&log.state), before, "the same again is no change");
     log.must(check("node", "", Health::Warning));
     assert_eq!(log.state.instances_of_service("cache").next().map(|instance| instance.weight), Some(2));
-    log.must(change(OutsideChange::RemoveCheck { node: "legacy".to_owned(), id: "node".to_owned() }));
+    log.must(change(ExternalChange::RemoveCheck { node: "legacy".to_owned(), id: "node".to_owned() }));
     assert_eq!((health(&log.state), beside(&log.state)), (Some(Health::Warning), Some(Health::Passing)));
-    log.must(change(OutsideChange::RemoveNode { name: "legacy".to_owned() }));
-    assert!(ports(&log.state).is_empty() && log.state.outside_nodes().next().is_none());
-    assert_eq!(log.state.outside_checks("legacy").count(), 0);
+    log.must(change(ExternalChange::RemoveNode { name: "legacy".to_owned() }));
+    assert!(ports(&log.state).is_empty() && log.state.external_nodes().next().is_none());
+    assert_eq!(log.state.external_checks("legacy").count(), 0);
 }
 
 #[test]
@@ -455,7 +461,7 @@ fn prepared_queries_reach_the_nodes_and_end_with_their_session() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: model::features::PREPARED_QUERIES });
     let session = LockSessionId::from_random(1);
-    log.must(Command::ChangeLock(LockChange::Open(lock_session(1, AtEnd::Release, Some(1)))));
+    log.must(Command::ChangeLock(LockChange::Create(lock_session(1, SessionBehavior::Release, Some(1)))));
     let query = |number: u128, name: &str, session| PreparedQuery {
         id: QueryId::from_random(number),
         name: name.to_owned(),
@@ -474,19 +480,19 @@ fn prepared_queries_reach_the_nodes_and_end_with_their_session() {
     };
     let set = |query: PreparedQuery| Command::ChangeQuery(QueryChange::Set(Box::new(query)));
     let mut routing = Routing::default();
-    routing.follow(&log.state);
+    routing.update(&log.state);
     log.must(set(query(1, "a", None)));
     log.must(set(query(2, "b", Some(session))));
     log.refused(set(query(3, "A", None)));
     log.refused(set(query(3, "c", Some(LockSessionId::from_random(2)))));
     let mut names = |state: &Catalog| {
-        routing.follow(state);
+        routing.update(state);
         assert_eq!(routing.state(), &state.routing());
         routing.state().queries.values().map(|query| query.name.clone()).collect::<Vec<_>>()
     };
     assert_eq!(names(&log.state), ["a", "b"]);
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
-    log.must(Command::ChangeLock(LockChange::End { id: session, renewed_at: None }));
+    log.must(Command::ChangeLock(LockChange::Destroy { id: session, renewed_at: None }));
     assert_eq!(names(&log.state), ["a"]);
     log.must(Command::ChangeQuery(QueryChange::Delete { id: QueryId::from_random(1) }));
     assert!(names(&log.state).is_empty());
@@ -524,7 +530,7 @@ fn check(id: &str, health: Health) -> NodeCheck {
 }
 
 #[test]
-fn a_node_whose_own_check_fails_takes_all_its_instances_along() {
+fn a_failing_node_check_fails_all_instances_of_the_node() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: model::features::NODE_CHECKS });
     let set = |checks: Vec<NodeCheck>| Command::SetNodeServices {
@@ -535,8 +541,8 @@ fn a_node_whose_own_check_fails_takes_all_its_instances_along() {
     };
     let health = |state: &Catalog| state.instances_of_service("web").map(|one| one.health).collect::<Vec<_>>();
     let healthy = health(&log.state);
-    for (told, expect) in [(Health::Passing, healthy[0]), (Health::Critical, Health::Critical)] {
-        log.must(set(vec![check("disk", told)]));
+    for (routed, expect) in [(Health::Passing, healthy[0]), (Health::Critical, Health::Critical)] {
+        log.must(set(vec![check("disk", routed)]));
         assert_eq!(health(&log.state), [expect]);
     }
     assert_eq!((log.state.checks_index(), log.state.health_index("web")), (log.state.index(), log.state.index()));
@@ -559,8 +565,8 @@ fn a_session_ends_when_one_of_its_checks_fails_or_is_gone() {
         checks: vec![check("disk", disk)],
     };
     let checks = ["disk", "service:a"].map(str::to_owned).into();
-    let session = LockSession { checks, ..lock_session(1, AtEnd::Release, Some(1)) };
-    let open = || lock(LockChange::Open(session.clone()));
+    let session = LockSession { checks, ..lock_session(1, SessionBehavior::Release, Some(1)) };
+    let open = || lock(LockChange::Create(session.clone()));
     let service = |health| vec![node_service("a", 80, health)];
     for failing in [
         set(Health::Critical, service(Health::Passing)),
@@ -599,7 +605,7 @@ fn node_service(id: &str, port: u16, health: Health) -> NodeService {
 }
 
 #[test]
-fn what_programs_register_at_their_node_are_instances_while_it_is_reachable() {
+fn node_services_are_instances_while_the_node_is_reachable() {
     let mut log = Log::running();
     log.must(Command::SetFeatureLevel { level: 4 });
     let set = |services: Vec<NodeService>| Command::SetNodeServices {
@@ -615,7 +621,7 @@ fn what_programs_register_at_their_node_are_instances_while_it_is_reachable() {
     found.sort_by_key(|one| one.0);
     assert_eq!(found, [(80, 10, InstanceNetwork::Host), (81, 1, InstanceNetwork::Host)]);
     assert_eq!(Catalog::from_image(log.state.image()).routing(), routing);
-    let judge = |status| Command::JudgeNode {
+    let judge = |status| Command::SetNodeStatusWithReason {
         node_id: node_id(1),
         epoch: Epoch(1),
         status,

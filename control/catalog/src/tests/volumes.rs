@@ -69,7 +69,7 @@ impl Log {
 }
 
 #[test]
-fn a_volume_goes_from_node_to_node_by_way_of_its_controller() {
+fn a_volume_is_detached_before_it_moves() {
     let mut log = cluster();
     log.register(job_with("db", VolumeAccess::Writer, false));
     let (id, node_id) = ("db".to_owned(), node_id(1));
@@ -78,7 +78,7 @@ fn a_volume_goes_from_node_to_node_by_way_of_its_controller() {
     assert!(log.place_on("db", 0, alloc_id(1), 1));
     assert!(!log.place_on("db", 1, alloc_id(2), 1), "it has its only user");
     log.volume(attach).unwrap();
-    let leave = VolumeChange::Leave { id: id.clone(), node_id };
+    let leave = VolumeChange::BeginDetach { id: id.clone(), node_id };
     assert!(log.volume(leave.clone()).is_err(), "it is in use");
     assert!(log.volume(VolumeChange::Deregister { id: id.clone(), force: false }).is_err());
     log.end(alloc_id(1), ClientStatus::Complete);
@@ -95,7 +95,7 @@ fn a_volume_goes_from_node_to_node_by_way_of_its_controller() {
 }
 
 #[test]
-fn a_restored_state_knows_where_volumes_are_attached_now() {
+fn a_restore_keeps_current_attachments() {
     let mut log = cluster();
     log.must(Command::SetFeatureLevel { level: 4 });
     log.register(job_with("db", VolumeAccess::Writer, false));
@@ -176,11 +176,11 @@ fn happen(log: &mut Log, jobs: &[Job], step: Step, number: u128) {
         Step::Attach { node } => {
             log.volume(VolumeChange::Attach { id, node_id: node_id(node), node_name: format!("i-{node}") })
         }
-        Step::Leave { node } => log.volume(VolumeChange::Leave { id, node_id: node_id(node) }),
+        Step::Leave { node } => log.volume(VolumeChange::BeginDetach { id, node_id: node_id(node) }),
         // Only volumes that are being detached can become detached.
         Step::Detached { node } => {
             let known = log.state.volume("db").and_then(|volume| volume.attached.get(&node_id(node)).cloned());
-            match known.filter(|here| here.leaving) {
+            match known.filter(|here| here.detaching) {
                 Some(_) => log.volume(VolumeChange::Detached { id, node_id: node_id(node) }),
                 None => Ok(()),
             }
@@ -213,7 +213,7 @@ fn nobody_has_it_wrongly(log: &Log) {
         }
     }
     let volume = log.state.volume("db").unwrap();
-    let leaving = volume.attached.iter().filter(|(_, here)| here.leaving);
+    let leaving = volume.attached.iter().filter(|(_, here)| here.detaching);
     leaving.for_each(|(node, _)| assert!(!nodes.contains_key(node), "it is taken away from under its user"));
     let claims = log.state.claims("db").map_or(0, |claims| claims.holders().count());
     assert_eq!(claims, live().count());
@@ -223,7 +223,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_volume_is_never_had_against_its_access_mode(steps in prop::collection::vec(step(), 1..80)) {
+    fn claims_never_violate_the_access_mode(steps in prop::collection::vec(step(), 1..80)) {
         let mut log = cluster();
         let jobs = jobs();
         jobs.iter().cloned().for_each(|job| log.register(job));

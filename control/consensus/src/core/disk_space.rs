@@ -42,7 +42,7 @@ impl Core {
 
     /// Whether a leader may append commands.
     pub(super) fn check_disk_space(&self) -> Result<(), ProposeError> {
-        if self.lacks_majority_with_room() {
+        if self.lacks_quorum_with_space() {
             Err(ProposeError::DiskFull)
         } else if self.disk_space.is_full {
             Err(ProposeError::NotLeader { leader: None })
@@ -51,20 +51,20 @@ impl Core {
         }
     }
 
-    pub(super) fn hand_over_if_disk_is_full(&mut self) {
+    pub(super) fn transfer_if_disk_is_full(&mut self) {
         if !self.is_leader() {
             self.disk_space.reports.clear();
             self.disk_space.followed_until = self.now;
-        } else if self.disk_space.is_full && self.raw.raft.lead_transferee.is_none() && !self.lacks_majority_with_room()
+        } else if self.disk_space.is_full && self.raw.raft.lead_transferee.is_none() && !self.lacks_quorum_with_space()
         {
-            let with_room = self.disk_space.reports.iter().filter(|(_, is_full)| !**is_full);
-            let with_room: Vec<u64> = with_room.map(|(id, _)| *id).collect();
-            self.call_successor_among(|id| with_room.contains(&id));
+            let with_space = self.disk_space.reports.iter().filter(|(_, is_full)| !**is_full);
+            let with_space: Vec<u64> = with_space.map(|(id, _)| *id).collect();
+            self.transfer_to_best_of(|id| with_space.contains(&id));
         }
     }
 
     /// Whether full disks are a reason why no majority of the voters can store a command.
-    fn lacks_majority_with_room(&self) -> bool {
+    fn lacks_quorum_with_space(&self) -> bool {
         let DiskSpace { is_full, reports, followed_until } = &self.disk_space;
         let is_full = |id: &u64| if *id == self.config.id { *is_full } else { reports.get(id) == Some(&true) };
         // A new leader has not heard from all voters yet.

@@ -7,7 +7,7 @@ use super::membership::{is_voter, voters};
 use crate::api::Role;
 
 impl Core {
-    pub(super) fn lead_at_once_if_alone(&mut self) {
+    pub(super) fn campaign_if_single_voter(&mut self) {
         if voters(&self.conf_state) == [self.config.id] && self.commit() == self.last_index() {
             let _ = self.raw.campaign();
         }
@@ -16,36 +16,36 @@ impl Core {
     /// Advances the election timer, and starts an election earlier than raft-rs would when the leader's
     /// connection broke or the last vote was split. raft-rs has only one kind of election timeout.
     pub(super) fn tick_without_leading(&mut self) {
-        let stands = self.raw.tick();
+        let campaigns = self.raw.tick();
         let (full, elapsed) = (self.config.election_ticks, self.raw.raft.election_elapsed);
-        let hung_up = self.hung_up_in == self.term();
+        let disconnected = self.disconnected_in == self.term();
         // By now any lease of the old leader has expired (see `raft::core_config`).
-        if hung_up && elapsed >= full * 7 / 10 {
+        if disconnected && elapsed >= full * 7 / 10 {
             self.raw.raft.leader_id = 0;
         }
         let timeout = match self.role() {
-            Role::Follower if hung_up => full * 4 / 5,
+            Role::Follower if disconnected => full * 4 / 5,
             // Candidates that ran at the same time may have split the votes, so they retry soon.
             // After a few attempts they wait longer, in case the network or the disks are slow.
             Role::Candidate if self.candidacies < 3 => full * 2 / 5 * self.candidacies.max(1),
             _ => usize::MAX / 2,
         };
-        let early = !stands && elapsed >= timeout + self.draw(full / 2);
+        let early = !campaigns && elapsed >= timeout + self.draw(full / 2);
         if early {
             self.raw.raft.election_elapsed = 0;
             let _ = self.raw.campaign();
         }
-        self.candidacies += usize::from(stands || early);
+        self.candidacies += usize::from(campaigns || early);
     }
 
     /// Replaces the election timeout that raft-rs draws from a thread-local generator by one that
     /// depends only on the seed.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn update_election_timer(&mut self) {
         if self.leader().is_some() {
             self.candidacies = 0;
         }
         let role = self.role();
-        if self.standing.role != Some(role) || self.standing.term != self.term() {
+        if self.group_state.role != Some(role) || self.group_state.term != self.term() {
             self.role_changes += 1;
         }
         self.draw_election_timeout();
@@ -66,18 +66,18 @@ impl Core {
 
     /// Transfers leadership if this leader's disk hangs: it can no longer apply anything, and the
     /// others need not wait for an election timeout to continue.
-    pub(super) fn hand_over_if_disk_hangs(&mut self) {
+    pub(super) fn transfer_if_disk_hangs(&mut self) {
         let hangs = self.write_age() > self.config.election_ticks as u64;
         if hangs && self.is_leader() && self.raw.raft.lead_transferee.is_none() {
-            self.call_successor();
+            self.transfer_to_best_voter();
         }
     }
 
-    pub(super) fn call_successor(&mut self) {
-        self.call_successor_among(|_| true);
+    pub(super) fn transfer_to_best_voter(&mut self) {
+        self.transfer_to_best_of(|_| true);
     }
 
-    pub(super) fn call_successor_among(&mut self, is_suitable: impl Fn(u64) -> bool) {
+    pub(super) fn transfer_to_best_of(&mut self, is_suitable: impl Fn(u64) -> bool) {
         let others = self.conf_state.voters.iter().filter(|id| **id != self.config.id && self.is_active(**id));
         let others = others.filter(|id| is_suitable(**id));
         let matched = |id: &&u64| self.raw.raft.prs().get(**id).map_or(0, |progress| progress.matched);

@@ -41,7 +41,10 @@ impl Core {
             is_active: self.is_active(id),
             silent: match id == self.config.id {
                 true => Some(Duration::ZERO),
-                false => self.heard.get(&id).map(|heard| tick * u32::try_from(self.now - heard).unwrap_or(u32::MAX)),
+                false => self
+                    .last_contact
+                    .get(&id)
+                    .map(|last_contact| tick * u32::try_from(self.now - last_contact).unwrap_or(u32::MAX)),
             },
         };
         members.into_iter().map(state).collect()
@@ -123,8 +126,9 @@ impl Core {
     }
 
     pub(super) fn is_active(&self, id: u64) -> bool {
-        let patience = 2 * self.config.election_ticks as u64;
-        id == self.config.id || self.heard.get(&id).is_some_and(|heard| self.now - heard <= patience)
+        let timeout = 2 * self.config.election_ticks as u64;
+        id == self.config.id
+            || self.last_contact.get(&id).is_some_and(|last_contact| self.now - last_contact <= timeout)
     }
 
     pub(super) fn change_membership(&mut self, index: u64, change: Option<ConfChangeV2>) -> Payload {
@@ -147,7 +151,7 @@ impl Core {
     /// older entries are committed.
     fn step_down_if_removed(&mut self) {
         if self.is_leader() && self.raw.raft.prs().get(self.config.id).is_none() {
-            self.call_successor();
+            self.transfer_to_best_voter();
             self.raw.raft.become_follower(self.term(), 0);
         }
     }

@@ -8,7 +8,7 @@ use super::{Applied, Core, Effect, Payload, Position};
 use crate::store::{SnapshotWrite, Write};
 
 /// A write that is not acknowledged yet, and what waits for it.
-pub(super) struct Outstanding {
+pub(super) struct PendingWrite {
     pub(super) id: u64,
     pub(super) since: u64,
     term: u64,
@@ -42,7 +42,7 @@ impl Core {
         }
         let installed = (!ready.snapshot().is_empty()).then(|| ready.snapshot().clone());
         let entries = ready.take_entries();
-        let held = self.send_what_may_go(at_once, ready.take_persisted_messages());
+        let held = self.send_unless_vote_pending(at_once, ready.take_persisted_messages());
         let committed = ready.take_committed_entries();
         // A new commit index alone does not need an fsync: every later write includes it.
         let must_sync = ready.must_sync();
@@ -52,7 +52,7 @@ impl Core {
         if must_sync {
             self.persist(snapshot, entries, Some(number), held);
         } else {
-            self.ride_along(number, held);
+            self.attach_to_last_write(number, held);
         }
         self.apply(committed);
     }
@@ -63,7 +63,7 @@ impl Core {
     /// raft-rs lets a leader send at once, because its vote must be on disk if others answered it.
     /// A single voter asks nobody, though: after a crash it could lead the same term again and send
     /// learners different entries for it.
-    fn send_what_may_go(&mut self, at_once: Vec<Message>, held: Vec<Message>) -> Vec<Message> {
+    fn send_unless_vote_pending(&mut self, at_once: Vec<Message>, held: Vec<Message>) -> Vec<Message> {
         if self.term_on_disk < self.term() {
             return [at_once, held].concat();
         }
@@ -92,14 +92,14 @@ impl Core {
         let id = self.last_write;
         let installed = snapshot.as_ref().filter(|s| s.replaces_log).map(|s| s.snapshot.get_metadata().index);
         let term = self.hard_state.term;
-        self.writes.push_back(Outstanding { id, since: self.now, term, ready, installed, held });
+        self.writes.push_back(PendingWrite { id, since: self.now, term, ready, installed, held });
         let hard_state = Some(self.hard_state);
         self.effects.push(Effect::Persist(Write { id, hard_state, snapshot, entries }));
     }
 
     /// Handles a `Ready` with nothing to write. Its messages may depend on writes in progress, so
     /// they wait for the newest of those.
-    fn ride_along(&mut self, number: u64, held: Vec<Message>) {
+    fn attach_to_last_write(&mut self, number: u64, held: Vec<Message>) {
         match self.writes.back_mut() {
             Some(write) => {
                 write.ready = Some(number);
@@ -112,7 +112,7 @@ impl Core {
         }
     }
 
-    pub(super) fn on_durable(&mut self, write: Outstanding) {
+    pub(super) fn on_durable(&mut self, write: PendingWrite) {
         self.term_on_disk = write.term;
         if let Some(number) = write.ready {
             self.raw.on_persist_ready(number);
@@ -131,15 +131,15 @@ impl Core {
         let Some(last) = committed.last().map(|entry| Position { index: entry.index, term: entry.term }) else {
             return;
         };
-        let applied = committed.into_iter().map(|entry| self.admit(entry)).collect();
+        let applied = committed.into_iter().map(|entry| self.decode_entry(entry)).collect();
         self.effects.push(Effect::Apply(applied));
         self.applied = last;
         self.raw.advance_apply_to(last.index);
     }
 
-    fn admit(&mut self, entry: Entry) -> Applied {
+    fn decode_entry(&mut self, entry: Entry) -> Applied {
         let payload = match EntryType::from_i32(entry.entry_type) {
-            Some(EntryType::EntryNormal) if entry.data.is_empty() => Payload::Nothing,
+            Some(EntryType::EntryNormal) if entry.data.is_empty() => Payload::Noop,
             Some(EntryType::EntryNormal) => Payload::Command(entry.data),
             Some(EntryType::EntryConfChange) => {
                 self.change_membership(entry.index, ConfChange::decode(entry.data.as_slice()).ok().map(raft_v2))
@@ -154,6 +154,6 @@ impl Core {
 
     pub(super) fn halt(&mut self, reason: String) -> Payload {
         self.effects.push(Effect::Halt { reason });
-        Payload::Nothing
+        Payload::Noop
     }
 }

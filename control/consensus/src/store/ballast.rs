@@ -16,9 +16,9 @@ const BYTES: usize = 8 << 20;
 /// failures are only logged.
 pub(super) fn adjust(directory: &Path) {
     let path = directory.join(NAME);
-    if !files::has_room(directory, 0, 1) {
+    if !files::has_space(directory, 0, 1) {
         files::remove_where(directory, |name| name == NAME);
-    } else if !fs::metadata(&path).is_ok_and(|file| file.len() > 0) && files::has_room(directory, 8 * BYTES, 2) {
+    } else if !fs::metadata(&path).is_ok_and(|file| file.len() > 0) && files::has_space(directory, 8 * BYTES, 2) {
         let created = File::create(&path).and_then(|file| Ok(posix_fallocate(&file, 0, BYTES as _)?));
         if let Err(error) = created {
             tracing::warn!(path = %path.display(), %error, "failed to reserve space for starting on a full disk");

@@ -67,11 +67,11 @@ impl StorageBackend for DirectFile {
 }
 
 fn write_aligned(file: &File, offset: u64, data: &[u8]) -> io::Result<()> {
-    let mut room = Vec::<u8>::with_capacity(PAGE + data.len());
-    let begin = room.as_ptr().addr().wrapping_neg() % PAGE;
-    room.resize(begin, 0);
-    room.extend_from_slice(data);
-    file.write_all_at(&room[begin..], offset)
+    let mut buffer = Vec::<u8>::with_capacity(PAGE + data.len());
+    let begin = buffer.as_ptr().addr().wrapping_neg() % PAGE;
+    buffer.resize(begin, 0);
+    buffer.extend_from_slice(data);
+    file.write_all_at(&buffer[begin..], offset)
 }
 
 #[cfg(test)]

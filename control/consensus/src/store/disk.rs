@@ -34,8 +34,8 @@ const CACHE_BYTES: usize = 16 << 20;
 /// Upper bound for what an election adds to the journal, and for a new floor file.
 const ELECTION_BYTES: usize = 16 << 10;
 
-/// Whether so many bytes fit on the disk of this path and leave so many reserves free; see [`files::has_room`].
-pub(super) type RoomCheck = fn(&Path, usize, u64) -> bool;
+/// Whether so many bytes fit on the disk of this path and leave so many reserves free; see [`files::has_space`].
+pub(super) type SpaceCheck = fn(&Path, usize, u64) -> bool;
 
 pub struct DiskStore {
     id: u64,
@@ -46,7 +46,7 @@ pub struct DiskStore {
     journaled: VecDeque<Vec<Write>>,
     buffered: Vec<Write>,
     floor: Floor,
-    room: RoomCheck,
+    space_check: SpaceCheck,
     /// Set after an error. The contents of the disk are then unknown, so nothing more is written.
     failed: bool,
 }
@@ -62,7 +62,9 @@ impl Floor {
     fn after(self, write: &Write) -> Floor {
         Floor {
             term: self.term.max(write.hard_state.as_ref().map_or(0, |hard_state| hard_state.term)),
-            index: self.index.max(write.snapshot.as_ref().map_or(0, |taken| taken.snapshot.get_metadata().index)),
+            index: self
+                .index
+                .max(write.snapshot.as_ref().map_or(0, |installed| installed.snapshot.get_metadata().index)),
         }
     }
 }
@@ -74,9 +76,9 @@ impl DiskStore {
     pub fn open(directory: &Path, id: u64) -> Result<DiskStore, StoreError> {
         let database = |path: &Path| {
             ballast::adjust(directory);
-            builder().create(path).map_err(refusal(path))
+            builder().create(path).map_err(open_error(path))
         };
-        DiskStore::open_on(directory, id, database, journal::on_file, SEGMENT_BYTES, files::has_room)
+        DiskStore::open_on(directory, id, database, journal::on_file, SEGMENT_BYTES, files::has_space)
     }
 
     pub(super) fn open_on(
@@ -85,7 +87,7 @@ impl DiskStore {
         open_database: impl FnOnce(&Path) -> Result<Database, StoreError>,
         open_journal: impl FnOnce(&Path) -> Result<Medium, StoreError>,
         segment_bytes: usize,
-        room: RoomCheck,
+        space_check: SpaceCheck,
     ) -> Result<DiskStore, StoreError> {
         files::make_private(directory)?;
         let path = directory.join("raft.redb");
@@ -97,8 +99,9 @@ impl DiskStore {
         let (journaled, buffered) = (VecDeque::new(), Vec::new());
         let floor_known = floor.is_some();
         let floor = floor.unwrap_or_default();
-        let mut store = DiskStore { id, path, database, journal, journaled, buffered, floor, room, failed: true };
-        store.claim(floor_known)?;
+        let mut store =
+            DiskStore { id, path, database, journal, journaled, buffered, floor, space_check, failed: true };
+        store.check_or_write_identity(floor_known)?;
         store.resume()?;
         if !floor_known {
             store.refuse_lost_floor()?;
@@ -122,7 +125,7 @@ impl DiskStore {
         match self.format()? {
             Some(FORMAT_JOURNALED) => {
                 self.read_journal(generation, SEGMENTS, &self.full_segments()?)?;
-                if !self.can_take_over_all() {
+                if !self.can_checkpoint_all() {
                     return self.journal.reopen().map_err(|error| self.journal_error(error));
                 }
             }
@@ -131,7 +134,7 @@ impl DiskStore {
         }
         // In either ring, consecutive generations lie alternately in odd and even segments. So the next one spares this one.
         self.journal.resume(generation, SEGMENTS);
-        self.take_over_all(&[])
+        self.checkpoint_all(&[])
     }
 
     /// How many writes each segment before the current one holds, oldest first.
@@ -153,56 +156,56 @@ impl DiskStore {
     }
 
     /// Makes writes durable: in the journal, or in the database if they are too large for that.
-    fn keep(&mut self, writes: Vec<Write>) -> Result<(), StoreError> {
+    fn persist(&mut self, writes: Vec<Write>) -> Result<(), StoreError> {
         let record = journal::encode(&writes);
-        if !self.journal.could_take(&record) {
-            return self.take_over_all(&writes);
+        if !self.journal.fits_empty_segment(&record) {
+            return self.checkpoint_all(&writes);
         }
         while !self.journal.append(&record).map_err(|error| self.journal_error(error.into()))? {
             // The segment after the next has to be free, too, when it is emptied.
-            self.take_over((self.journaled.len() + 2).saturating_sub(SEGMENTS as usize), &[])?;
+            self.checkpoint((self.journaled.len() + 2).saturating_sub(SEGMENTS as usize), &[])?;
         }
         self.journaled.back_mut().expect("a segment is being filled").extend(writes);
         Ok(())
     }
 
     /// Whether the disk has room for the whole journal in the database, whose pages may be half empty.
-    fn can_take_over_all(&self) -> bool {
-        (self.room)(&self.path, 2 * self.journaled.iter().flatten().map(Write::bytes).sum::<usize>(), 1)
+    fn can_checkpoint_all(&self) -> bool {
+        (self.space_check)(&self.path, 2 * self.journaled.iter().flatten().map(Write::bytes).sum::<usize>(), 1)
     }
 
-    fn take_over_all(&mut self, more: &[Write]) -> Result<(), StoreError> {
-        self.take_over(self.journaled.len(), more)
+    fn checkpoint_all(&mut self, more: &[Write]) -> Result<(), StoreError> {
+        self.checkpoint(self.journaled.len(), more)
     }
 
     /// Writes the `oldest` segments and then `more` to the database, and begins a new segment.
-    fn take_over(&mut self, oldest: usize, more: &[Write]) -> Result<(), StoreError> {
+    fn checkpoint(&mut self, oldest: usize, more: &[Write]) -> Result<(), StoreError> {
         let next = self.journal.prepare().map_err(|error| self.journal_error(error.into()))?;
         let full = self.journaled.range(oldest..).flat_map(|writes| (writes.len() as u64).to_le_bytes());
         self.transaction(|tables| {
-            self.take_segments(oldest, tables)?;
-            tables.take_in(more, 0)?;
+            self.write_segments(oldest, tables)?;
+            tables.apply(more, 0)?;
             tables.put_meta("format", &FORMAT_JOURNALED.to_le_bytes())?;
             tables.put_meta("full segments", &full.collect::<Vec<u8>>())?;
             tables.put_meta("journal", &next.to_le_bytes())
         })?;
         self.journaled.drain(..oldest);
         self.journaled.push_back(Vec::new());
-        self.journal.turn_to(next);
+        self.journal.switch_to(next);
         Ok(())
     }
 
     /// Writes the `oldest` segments to the tables, without entries that a snapshot in the journal has replaced.
-    fn take_segments(&self, oldest: usize, tables: &mut Tables<'_>) -> Result<(), Boxed> {
+    fn write_segments(&self, oldest: usize, tables: &mut Tables<'_>) -> Result<(), Boxed> {
         let newest = self.journaled.iter().flatten().rev().find_map(|write| write.snapshot.as_ref());
-        let last_gone = newest.map_or(0, |taken| taken.base.index);
-        self.journaled.range(..oldest).try_for_each(|writes| tables.take_in(writes, last_gone))
+        let last_gone = newest.map_or(0, |installed| installed.base.index);
+        self.journaled.range(..oldest).try_for_each(|writes| tables.apply(writes, last_gone))
     }
 
     /// Moves everything into the database, where earlier releases find it.
     fn close(&self) -> Result<(), StoreError> {
         self.transaction(|tables| {
-            self.take_segments(self.journaled.len(), tables)?;
+            self.write_segments(self.journaled.len(), tables)?;
             tables.put_meta("format", &FORMAT.to_le_bytes())
         })
     }
@@ -222,7 +225,7 @@ impl DiskStore {
     }
 
     /// Records format and id in a new database, or checks them in an existing one.
-    fn claim(&self, has_floor: bool) -> Result<(), StoreError> {
+    fn check_or_write_identity(&self, has_floor: bool) -> Result<(), StoreError> {
         let format = self.format()?;
         let id = self.meta("id")?;
         match (format, id) {
@@ -230,12 +233,12 @@ impl DiskStore {
                 tables.put_meta("format", &FORMAT.to_le_bytes())?;
                 tables.put_meta("id", &self.id.to_le_bytes())
             }),
-            (Some(format), Some(id)) => self.check_claim(format, &id),
+            (Some(format), Some(id)) => self.check_identity(format, &id),
             _ => Err(self.damaged("it has lost its first records")),
         }
     }
 
-    fn check_claim(&self, found: u32, id: &[u8]) -> Result<(), StoreError> {
+    fn check_identity(&self, found: u32, id: &[u8]) -> Result<(), StoreError> {
         if !(FORMAT..=FORMAT_JOURNALED).contains(&found) {
             return Err(StoreError::Format { path: self.path.clone(), found, known: FORMAT_JOURNALED });
         }
@@ -342,19 +345,19 @@ impl DiskStore {
 }
 
 impl LogStore for DiskStore {
-    fn has_room(&self, bytes: usize) -> bool {
-        (self.room)(&self.path, bytes, 1)
+    fn has_space(&self, bytes: usize) -> bool {
+        (self.space_check)(&self.path, bytes, 1)
     }
 
-    fn has_room_for_election(&self) -> bool {
+    fn has_space_for_election(&self) -> bool {
         // The current segment's space is allocated already.
         let next_segment = if self.journal.bytes_left() >= ELECTION_BYTES { 0 } else { 3 * SEGMENT_BYTES };
-        (self.room)(&self.path, ELECTION_BYTES + next_segment, 0)
+        (self.space_check)(&self.path, ELECTION_BYTES + next_segment, 0)
     }
 
     fn load(&mut self) -> Result<Loaded, StoreError> {
-        if self.journaled.iter().any(|writes| !writes.is_empty()) && self.can_take_over_all() {
-            self.take_over_all(&[])?;
+        if self.journaled.iter().any(|writes| !writes.is_empty()) && self.can_checkpoint_all() {
+            self.checkpoint_all(&[])?;
         }
         let hard_state: HardState = self.decode_meta("hard state")?.unwrap_or_default();
         // The base is stored as an entry without data, which has both fields.
@@ -370,7 +373,7 @@ impl LogStore for DiskStore {
         if loaded.hard_state.term < self.floor.term || snapshot_index < self.floor.index {
             return Err(self.damaged("it is older than what this server has already promised"));
         }
-        match loaded.contradiction() {
+        match loaded.inconsistency() {
             Some(what) => Err(self.damaged(what)),
             None => Ok(loaded),
         }
@@ -390,7 +393,7 @@ impl LogStore for DiskStore {
         let snapshot =
             writes.iter().rev().find_map(|write| Some(write.snapshot.as_ref()?.snapshot.get_metadata().into()));
         self.failed = true;
-        self.keep(writes)?;
+        self.persist(writes)?;
         self.raise_floor(floor)?;
         self.failed = false;
         if let Some(at) = snapshot {
@@ -403,7 +406,7 @@ impl LogStore for DiskStore {
 impl Drop for DiskStore {
     fn drop(&mut self) {
         if !self.failed
-            && self.can_take_over_all()
+            && self.can_checkpoint_all()
             && let Err(error) = self.close()
         {
             tracing::warn!(%error, "the log was not closed in good order; the next start takes what is in its journal");
@@ -415,10 +418,10 @@ impl Drop for DiskStore {
 /// replaces, so entries are found by their index and not by their position.
 fn replay(loaded: &mut Loaded, write: &Write) {
     let count_to = |entries: &[Entry], last: u64| entries.partition_point(|entry| entry.index <= last);
-    if let Some(taken) = &write.snapshot {
-        let gone = count_to(&loaded.entries, if taken.replaces_log { u64::MAX } else { taken.base.index });
+    if let Some(installed) = &write.snapshot {
+        let gone = count_to(&loaded.entries, if installed.replaces_log { u64::MAX } else { installed.base.index });
         loaded.entries.drain(..gone);
-        (loaded.base, loaded.snapshot) = (taken.base, Some(taken.snapshot.clone()));
+        (loaded.base, loaded.snapshot) = (installed.base, Some(installed.snapshot.clone()));
     }
     if let Some(first) = write.entries.first() {
         loaded.entries.truncate(count_to(&loaded.entries, first.index.saturating_sub(1)));
@@ -435,9 +438,9 @@ struct Tables<'t> {
 
 impl Tables<'_> {
     /// Entries up to `last_gone` are left out.
-    fn take_in(&mut self, writes: &[Write], last_gone: u64) -> Result<(), Boxed> {
+    fn apply(&mut self, writes: &[Write], last_gone: u64) -> Result<(), Boxed> {
         for run in writes.chunk_by(|before, write| write.only_appends_to(before)) {
-            self.take_run(run, last_gone)?;
+            self.apply_run(run, last_gone)?;
         }
         match writes.iter().rev().find_map(|write| write.hard_state.as_ref()) {
             Some(hard_state) => self.put_meta("hard state", &hard_state.encode_to_vec()),
@@ -446,9 +449,9 @@ impl Tables<'_> {
     }
 
     /// Takes snapshot and entries of writes that only append to the first of them.
-    fn take_run(&mut self, run: &[Write], last_gone: u64) -> Result<(), Boxed> {
-        if let Some(taken) = run.first().and_then(|write| write.snapshot.as_ref()) {
-            self.take_snapshot(taken)?;
+    fn apply_run(&mut self, run: &[Write], last_gone: u64) -> Result<(), Boxed> {
+        if let Some(installed) = run.first().and_then(|write| write.snapshot.as_ref()) {
+            self.apply_snapshot(installed)?;
         }
         let mut entries = run.iter().flat_map(|write| &write.entries).peekable();
         if let Some(first) = entries.peek() {
@@ -461,13 +464,13 @@ impl Tables<'_> {
         Ok(())
     }
 
-    fn take_snapshot(&mut self, taken: &SnapshotWrite) -> Result<(), Boxed> {
-        let last_gone = if taken.replaces_log { u64::MAX } else { taken.base.index };
+    fn apply_snapshot(&mut self, installed: &SnapshotWrite) -> Result<(), Boxed> {
+        let last_gone = if installed.replaces_log { u64::MAX } else { installed.base.index };
         self.log.retain_in(..=last_gone, |_, _| false)?;
-        let base = Entry { index: taken.base.index, term: taken.base.term, ..Entry::default() };
+        let base = Entry { index: installed.base.index, term: installed.base.term, ..Entry::default() };
         self.put_meta("base", &base.encode_to_vec())?;
-        self.put_meta("snapshot data", &taken.snapshot.data)?;
-        self.put_meta("snapshot", &taken.snapshot.get_metadata().encode_to_vec())
+        self.put_meta("snapshot data", &installed.snapshot.data)?;
+        self.put_meta("snapshot", &installed.snapshot.get_metadata().encode_to_vec())
     }
 
     fn put_meta(&mut self, key: &'static str, value: &[u8]) -> Result<(), Boxed> {
@@ -482,7 +485,7 @@ pub(super) fn builder() -> Builder {
     builder
 }
 
-pub(super) fn refusal(path: &Path) -> impl FnOnce(DatabaseError) -> StoreError {
+pub(super) fn open_error(path: &Path) -> impl FnOnce(DatabaseError) -> StoreError {
     |error| match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path: path.to_owned() },
         DatabaseError::Storage(StorageError::Io(source)) if source.kind() != std::io::ErrorKind::InvalidData => {

@@ -27,12 +27,12 @@ pub(super) fn make_private(directory: &Path) -> Result<(), StoreError> {
 /// Replaces `path` atomically: after a crash it has the old or the new content, never a mixture.
 pub(super) fn replace(path: &Path, content: &[u8]) -> Result<(), StoreError> {
     // Every file has a temporary one of its own, because several threads write.
-    let beside = path.with_added_extension("tmp");
+    let temporary = path.with_added_extension("tmp");
     let write = || {
-        let mut file = File::create(&beside)?;
+        let mut file = File::create(&temporary)?;
         file.write_all(&crc::seal(b"", content))?;
         file.sync_all()?;
-        fs::rename(&beside, path)
+        fs::rename(&temporary, path)
     };
     write().map_err(io("writing", path))?;
     sync_parent(path)
@@ -87,7 +87,7 @@ pub(super) fn remove_where(directory: &Path, is_old: impl Fn(&str) -> bool) {
 }
 
 /// Whether `bytes` more fit on the disk and leave `reserves` times the reserve free.
-pub(super) fn has_room(path: &Path, bytes: usize, reserves: u64) -> bool {
+pub(super) fn has_space(path: &Path, bytes: usize, reserves: u64) -> bool {
     // If free space cannot be determined, try to write.
     let Ok(disk) = statvfs(path) else { return true };
     let of = |blocks| disk.fragment_size().saturating_mul(blocks);

@@ -69,13 +69,13 @@ impl Journal {
     }
 
     /// Continues after `generation` in a ring of this many segments, as a database says. Nothing can be appended until
-    /// [`Journal::turn_to`].
+    /// [`Journal::switch_to`].
     pub fn resume(&mut self, generation: u64, segments: u64) {
         (self.generation, self.segments, self.end) = (generation, segments, self.segment_bytes);
     }
 
     /// Empties the segment of the next generation and returns that generation's number. Records still
-    /// go to the current one until [`Journal::turn_to`].
+    /// go to the current one until [`Journal::switch_to`].
     pub fn prepare(&self) -> io::Result<u64> {
         let next = self.generation + 1;
         let mut segment = vec![0; self.segment_bytes];
@@ -88,7 +88,7 @@ impl Journal {
         Ok(next)
     }
 
-    pub fn turn_to(&mut self, generation: u64) {
+    pub fn switch_to(&mut self, generation: u64) {
         (self.generation, self.end) = (generation, SECTOR);
     }
 
@@ -110,7 +110,7 @@ impl Journal {
     }
 
     /// Whether a record with this content fits into an empty segment.
-    pub fn could_take(&self, content: &[u8]) -> bool {
+    pub fn fits_empty_segment(&self, content: &[u8]) -> bool {
         SECTOR + FRAME_BYTES + content.len() <= self.segment_bytes
     }
 
@@ -186,8 +186,8 @@ fn record(segment: &[u8], generation: u64, at: usize) -> Result<Option<Vec<u8>>,
     if lengths == 0 {
         return Ok(None);
     }
-    let (length, turned) = (lengths as u32, (lengths >> 32) as u32);
-    let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !turned);
+    let (length, complement) = (lengths as u32, (lengths >> 32) as u32);
+    let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !complement);
     let sealed = sealed.ok_or(ReadError::Damaged("the length of a record is wrong"))?;
     if let Some(masked) = crc::open(&key(generation, at), sealed) {
         return Ok(Some(masked.iter().map(|byte| byte ^ MASK).collect()));
@@ -211,7 +211,7 @@ pub(super) fn torn(writes: &[Write], is_lost: impl FnMut() -> bool) -> Result<Ve
     let content = encode(writes);
     let segment_bytes = (SECTOR + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
     let mut journal = Journal::new(Box::new(InMemoryBackend::new()), 1, segment_bytes);
-    journal.turn_to(journal.prepare()?);
+    journal.switch_to(journal.prepare()?);
     journal.append(&content)?;
     journal.lose_sectors(is_lost)?;
     journal.read(journal.generation)
@@ -232,9 +232,17 @@ const SNAPSHOT_REPLACES_LOG: u8 = 5;
 pub(super) fn encode(writes: &[Write]) -> Vec<u8> {
     let mut record = Vec::new();
     for write in writes {
-        if let Some(taken) = &write.snapshot {
-            put(&mut record, if taken.replaces_log { SNAPSHOT_REPLACES_LOG } else { SNAPSHOT }, &taken.snapshot);
-            put(&mut record, BASE, &Entry { index: taken.base.index, term: taken.base.term, ..Entry::default() });
+        if let Some(installed) = &write.snapshot {
+            put(
+                &mut record,
+                if installed.replaces_log { SNAPSHOT_REPLACES_LOG } else { SNAPSHOT },
+                &installed.snapshot,
+            );
+            put(
+                &mut record,
+                BASE,
+                &Entry { index: installed.base.index, term: installed.base.term, ..Entry::default() },
+            );
         }
         write.entries.iter().for_each(|entry| put(&mut record, ENTRY, entry));
         if let Some(hard_state) = &write.hard_state {
@@ -264,12 +272,12 @@ fn decode(mut record: &[u8]) -> Option<Vec<Write>> {
         let (length, rest) = record.split_first_chunk::<4>()?;
         let (content, rest) = rest.split_at_checked(u32::from_le_bytes(*length) as usize)?;
         record = rest;
-        take_part(&mut write, *kind, content)?;
+        decode_part(&mut write, *kind, content)?;
     }
     Some(writes)
 }
 
-fn take_part(write: &mut Write, kind: u8, content: &[u8]) -> Option<()> {
+fn decode_part(write: &mut Write, kind: u8, content: &[u8]) -> Option<()> {
     match kind {
         HARD_STATE => write.hard_state = Some(HardState::decode(content).ok()?),
         ENTRY => write.entries.push(Entry::decode(content).ok()?),

@@ -24,7 +24,7 @@ impl MemoryStore {
         let mut disk = self.disk();
         let kept = kept.min(disk.buffered.len());
         for write in disk.buffered.drain(..).take(kept).collect::<Vec<_>>() {
-            disk.durable.take_in(write);
+            disk.durable.apply(write);
         }
     }
 
@@ -35,7 +35,7 @@ impl MemoryStore {
         let batch: Vec<Write> = disk.buffered.drain(..).take(count).collect();
         let found = journal::torn(&batch, is_lost)
             .map_err(|error| StoreError::Damaged { path: "raft.journal".into(), what: error.to_string() })?;
-        found.into_iter().for_each(|write| disk.durable.take_in(write));
+        found.into_iter().for_each(|write| disk.durable.apply(write));
         Ok(())
     }
 
@@ -50,7 +50,7 @@ impl MemoryStore {
         let mut disk = self.disk();
         let count = count.min(disk.buffered.len());
         for write in disk.buffered.drain(..count).collect::<Vec<_>>() {
-            disk.durable.take_in(write);
+            disk.durable.apply(write);
         }
     }
 
@@ -81,7 +81,7 @@ impl LogStore for MemoryStore {
 }
 
 impl Loaded {
-    pub(super) fn take_in(&mut self, write: Write) {
+    pub(super) fn apply(&mut self, write: Write) {
         if let Some(taken) = write.snapshot {
             self.drop_entries(taken.base, taken.replaces_log);
             self.snapshot = Some(taken.snapshot);

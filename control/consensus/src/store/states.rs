@@ -20,20 +20,20 @@ use raft::eraftpb::Message;
 use tempfile::NamedTempFile;
 
 use super::files;
-use crate::api::{Frozen, StoreError};
+use crate::api::{SnapshotWriter, StoreError};
 use crate::core::Position;
 
 /// Bytes written between two syncs. This bounds how long an fsync of the log may have to wait for them.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;
 const SUM_BYTES: u64 = 4;
 /// How often a full disk is checked for free space.
-const ROOM_INTERVAL: Duration = Duration::from_millis(200);
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Reserves that must stay free when a state is written: twice that of the log, so that the log can
 /// still grow when states no longer fit.
 const RESERVES: u64 = 2;
-const DRAFT: &str = "draft-";
+const TEMP_PREFIX: &str = "draft-";
 /// Exists if this server's disk has lost what was synced. Contains what was noticed.
-const CONDEMNED: &str = "raft.lost";
+const DATA_LOST_MARKER: &str = "raft.lost";
 
 /// The directory of the state files.
 #[derive(Clone)]
@@ -45,18 +45,18 @@ impl StateFiles {
     /// Opens the directory and removes unfinished drafts of an earlier run.
     pub(crate) fn open(directory: &Path) -> Result<StateFiles, StoreError> {
         fs::create_dir_all(directory).map_err(files::io("making", directory))?;
-        files::remove_where(directory, |name| name.starts_with(DRAFT));
+        files::remove_where(directory, |name| name.starts_with(TEMP_PREFIX));
         Ok(StateFiles { directory: directory.to_owned() })
     }
 
     /// Records that this server must not start again.
-    pub(crate) fn condemn(&self, reason: &str) -> Result<(), StoreError> {
-        files::replace(&self.directory.join(CONDEMNED), reason.as_bytes())
+    pub(crate) fn mark_data_lost(&self, reason: &str) -> Result<(), StoreError> {
+        files::replace(&self.directory.join(DATA_LOST_MARKER), reason.as_bytes())
     }
 
-    /// Fails after [`StateFiles::condemn`].
-    pub(crate) fn refuse_condemned(&self) -> Result<(), StoreError> {
-        match files::read(&self.directory.join(CONDEMNED))? {
+    /// Fails after [`StateFiles::mark_data_lost`].
+    pub(crate) fn check_no_data_lost(&self) -> Result<(), StoreError> {
+        match files::read(&self.directory.join(DATA_LOST_MARKER))? {
             None => Ok(()),
             Some(_) => Err(StoreError::Damaged {
                 path: self.directory.clone(),
@@ -66,8 +66,8 @@ impl StateFiles {
     }
 
     /// Lets the server start again, after an operator has decided to continue with what is left.
-    pub(crate) fn pardon(&self) -> Result<(), StoreError> {
-        let path = self.directory.join(CONDEMNED);
+    pub(crate) fn clear_data_lost(&self) -> Result<(), StoreError> {
+        let path = self.directory.join(DATA_LOST_MARKER);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("removing", &path)(error)),
             _ => Ok(()),
@@ -76,37 +76,37 @@ impl StateFiles {
 
     /// Writes a state to its file and returns the stand-in for it. Waits until the disk has room; a draft
     /// that runs out of space is deleted, because the log needs the space more, and started again later.
-    pub(crate) fn write_out(&self, at: Position, state: &Frozen) -> Result<Vec<u8>, StoreError> {
-        let mut needed = PIECE_BYTES;
+    pub(crate) fn write_out(&self, at: Position, state: &SnapshotWriter) -> Result<Vec<u8>, StoreError> {
+        let mut needed = CHUNK_BYTES;
         loop {
-            while !files::has_room(&self.directory, needed, RESERVES) {
-                thread::sleep(ROOM_INTERVAL);
+            while !files::has_space(&self.directory, needed, RESERVES) {
+                thread::sleep(SPACE_CHECK_INTERVAL);
             }
-            let mut draft = self.draft(at)?;
-            match state(&mut draft).and_then(|()| draft.flush()) {
-                Ok(()) => return draft.finish().map(stand_in),
-                Err(error) if error.kind() == ErrorKind::StorageFull => needed = draft.bytes as usize + PIECE_BYTES,
-                Err(error) => return Err(files::io("writing", &draft.target)(error)),
+            let mut writer = self.writer(at)?;
+            match state(&mut writer).and_then(|()| writer.flush()) {
+                Ok(()) => return writer.finish().map(placeholder),
+                Err(error) if error.kind() == ErrorKind::StorageFull => needed = writer.bytes as usize + CHUNK_BYTES,
+                Err(error) => return Err(files::io("writing", &writer.target)(error)),
             }
         }
     }
 
     /// Like [`StateFiles::write_out`], but fails if the disk has no room.
-    pub(crate) fn write_once(&self, at: Position, state: &Frozen) -> Result<Vec<u8>, StoreError> {
-        let mut draft = self.draft(at)?;
-        match state(&mut draft).and_then(|()| draft.flush()) {
-            Ok(()) => draft.finish().map(stand_in),
-            Err(error) => Err(files::io("writing", &draft.target)(error)),
+    pub(crate) fn write_once(&self, at: Position, state: &SnapshotWriter) -> Result<Vec<u8>, StoreError> {
+        let mut writer = self.writer(at)?;
+        match state(&mut writer).and_then(|()| writer.flush()) {
+            Ok(()) => writer.finish().map(placeholder),
+            Err(error) => Err(files::io("writing", &writer.target)(error)),
         }
     }
 
     /// Creates the draft for the state that belongs to a peer's snapshot message.
-    pub(crate) fn receive(&self, message: &[u8]) -> Result<Draft, StoreError> {
-        let (at, bytes) = described(message);
-        let draft = Draft { expected: Some(bytes), ..self.draft(at)? };
-        match files::has_room(&self.directory, usize::try_from(bytes).unwrap_or(usize::MAX), RESERVES) {
-            true => Ok(draft),
-            false => Err(files::io("writing", &draft.target)(ErrorKind::StorageFull.into())),
+    pub(crate) fn receive(&self, message: &[u8]) -> Result<StateWriter, StoreError> {
+        let (at, bytes) = describe_snapshot(message);
+        let writer = StateWriter { expected: Some(bytes), ..self.writer(at)? };
+        match files::has_space(&self.directory, usize::try_from(bytes).unwrap_or(usize::MAX), RESERVES) {
+            true => Ok(writer),
+            false => Err(files::io("writing", &writer.target)(ErrorKind::StorageFull.into())),
         }
     }
 
@@ -122,24 +122,24 @@ impl StateFiles {
         read.map(drop).map_err(|error| damage_or(&files::snapshot_path(&self.directory, at), error))
     }
 
-    pub(crate) fn holds(&self, at: Position) -> bool {
+    pub(crate) fn contains(&self, at: Position) -> bool {
         files::snapshot_path(&self.directory, at).exists()
     }
 
-    fn draft(&self, at: Position) -> Result<Draft, StoreError> {
+    fn writer(&self, at: Position) -> Result<StateWriter, StoreError> {
         let target = files::snapshot_path(&self.directory, at);
         let begin = || {
-            let mut file = tempfile::Builder::new().prefix(DRAFT).tempfile_in(&self.directory)?;
+            let mut file = tempfile::Builder::new().prefix(TEMP_PREFIX).tempfile_in(&self.directory)?;
             file.write_all(&[0; SUM_BYTES as usize])?;
             Ok(file)
         };
         let file = begin().map_err(files::io("writing", &target))?;
-        Ok(Draft { file, target, sum: crc32fast::Hasher::new(), bytes: 0, unsynced: 0, expected: None })
+        Ok(StateWriter { file, target, sum: crc32fast::Hasher::new(), bytes: 0, unsynced: 0, expected: None })
     }
 }
 
-/// A state that is being written to its file. Dropping it before [`Draft::finish`] deletes the file.
-pub struct Draft {
+/// A state that is being written to its file. Dropping it before [`StateWriter::finish`] deletes the file.
+pub struct StateWriter {
     file: NamedTempFile,
     target: PathBuf,
     sum: crc32fast::Hasher,
@@ -149,11 +149,11 @@ pub struct Draft {
     expected: Option<u64>,
 }
 
-impl Draft {
+impl StateWriter {
     /// Appends a piece received from another server. `checksum` covers the whole state up to the
     /// end of this piece.
-    pub fn add(&mut self, piece: &[u8], checksum: u32) -> io::Result<()> {
-        self.write_all(piece)?;
+    pub fn add(&mut self, chunk: &[u8], checksum: u32) -> io::Result<()> {
+        self.write_all(chunk)?;
         match self.sum.clone().finalize() == checksum && self.expected.is_none_or(|expected| self.bytes <= expected) {
             true => Ok(()),
             false => Err(io::Error::new(ErrorKind::InvalidData, "a piece of the state is not what was sent")),
@@ -167,7 +167,7 @@ impl Draft {
 
     /// Syncs the file and gives it its final name. Returns the size of the state.
     pub fn finish(self) -> Result<u64, StoreError> {
-        let Draft { file, target, sum, bytes, .. } = self;
+        let StateWriter { file, target, sum, bytes, .. } = self;
         let finish = || {
             file.as_file().write_all_at(&sum.finalize().to_le_bytes(), 0)?;
             file.as_file().sync_all()?;
@@ -179,20 +179,20 @@ impl Draft {
     }
 }
 
-impl Write for Draft {
+impl Write for StateWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES - self.unsynced)];
-        if self.unsynced == 0 && !files::has_room(self.file.path(), PIECE_BYTES, RESERVES) {
+        let chunk = &bytes[..bytes.len().min(CHUNK_BYTES - self.unsynced)];
+        if self.unsynced == 0 && !files::has_space(self.file.path(), CHUNK_BYTES, RESERVES) {
             return Err(ErrorKind::StorageFull.into());
         }
-        self.file.write_all(piece)?;
-        self.sum.update(piece);
-        self.bytes += piece.len() as u64;
-        self.unsynced += piece.len();
-        if self.unsynced == PIECE_BYTES {
+        self.file.write_all(chunk)?;
+        self.sum.update(chunk);
+        self.bytes += chunk.len() as u64;
+        self.unsynced += chunk.len();
+        if self.unsynced == CHUNK_BYTES {
             self.flush()?;
         }
-        Ok(piece.len())
+        Ok(chunk.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -205,7 +205,7 @@ impl Write for Draft {
 /// matches, so a reader that reaches the end has read valid data.
 pub struct StateReader {
     file: File,
-    left: u64,
+    remaining: u64,
     sum: crc32fast::Hasher,
     expected: u32,
 }
@@ -216,12 +216,12 @@ impl StateReader {
         let mut expected = [0; SUM_BYTES as usize];
         file.read_exact(&mut expected)?;
         let left = file.metadata()?.len() - SUM_BYTES;
-        Ok(StateReader { file, left, sum: crc32fast::Hasher::new(), expected: u32::from_le_bytes(expected) })
+        Ok(StateReader { file, remaining: left, sum: crc32fast::Hasher::new(), expected: u32::from_le_bytes(expected) })
     }
 
     /// Number of bytes still to be read.
-    pub fn left(&self) -> u64 {
-        self.left
+    pub fn remaining(&self) -> u64 {
+        self.remaining
     }
 
     /// Checksum of everything read so far.
@@ -232,12 +232,12 @@ impl StateReader {
 
 impl Read for StateReader {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let read = (&self.file).take(self.left).read(into)?;
+        let read = (&self.file).take(self.remaining).read(into)?;
         self.sum.update(&into[..read]);
-        self.left -= read as u64;
+        self.remaining -= read as u64;
         match read {
-            0 if self.left > 0 && !into.is_empty() => Err(ErrorKind::UnexpectedEof.into()),
-            1.. if self.left == 0 && self.checksum() != self.expected => {
+            0 if self.remaining > 0 && !into.is_empty() => Err(ErrorKind::UnexpectedEof.into()),
+            1.. if self.remaining == 0 && self.checksum() != self.expected => {
                 Err(io::Error::new(ErrorKind::InvalidData, "its checksum does not match"))
             }
             read => Ok(read),
@@ -246,17 +246,17 @@ impl Read for StateReader {
 }
 
 /// The data that represents a state of this size in a snapshot.
-pub(crate) fn stand_in(bytes: u64) -> Vec<u8> {
+pub(crate) fn placeholder(bytes: u64) -> Vec<u8> {
     bytes.to_le_bytes().to_vec()
 }
 
 /// The size of the state that a stand-in represents.
-pub(crate) fn bytes_of(stand_in: &[u8]) -> usize {
-    stand_in.try_into().map_or(0, |bytes| u64::from_le_bytes(bytes) as usize)
+pub(crate) fn bytes_of(placeholder: &[u8]) -> usize {
+    placeholder.try_into().map_or(0, |bytes| u64::from_le_bytes(bytes) as usize)
 }
 
 /// Position and size of the state that a snapshot message refers to.
-pub(crate) fn described(message: &[u8]) -> (Position, u64) {
+pub(crate) fn describe_snapshot(message: &[u8]) -> (Position, u64) {
     let snapshot = Message::decode(message).map(|mut message| message.take_snapshot()).unwrap_or_default();
     (snapshot.get_metadata().into(), bytes_of(&snapshot.data) as u64)
 }
@@ -278,14 +278,14 @@ mod tests {
     const AT: Position = Position { index: 9, term: 2 };
 
     fn state() -> Vec<u8> {
-        (0..2 * PIECE_BYTES + 3).map(|at| (at % 251) as u8).collect()
+        (0..2 * CHUNK_BYTES + 3).map(|at| (at % 251) as u8).collect()
     }
 
     fn written(directory: &Path) -> StateFiles {
         let states = StateFiles::open(directory).unwrap();
-        let state: Frozen = Box::new(|to| to.write_all(&state()));
-        let stand_in = states.write_out(AT, &state).unwrap();
-        assert_eq!(bytes_of(&stand_in), 2 * PIECE_BYTES + 3);
+        let state: SnapshotWriter = Box::new(|to| to.write_all(&state()));
+        let placeholder = states.write_out(AT, &state).unwrap();
+        assert_eq!(bytes_of(&placeholder), 2 * CHUNK_BYTES + 3);
         states
     }
 
@@ -317,7 +317,7 @@ mod tests {
             Err(error @ StoreError::Damaged { .. }) => assert!(error.to_string().contains("join again")),
             other => panic!("expected damage, got {other:?}"),
         };
-        for at in [0, 4, PIECE_BYTES, whole.len() - 1] {
+        for at in [0, 4, CHUNK_BYTES, whole.len() - 1] {
             let mut changed = whole.clone();
             changed[at] ^= 1;
             fs::write(&path, changed).unwrap();
@@ -336,12 +336,12 @@ mod tests {
     fn a_state_from_a_peer_is_taken_in_whole_or_not_at_all() {
         let directory = tempfile::tempdir().unwrap();
         let states = StateFiles::open(directory.path()).unwrap();
-        let draft = || Draft { expected: Some(6), ..states.draft(AT).unwrap() };
-        assert!(draft().add(b"abc", crc32fast::hash(b"abd")).is_err());
-        assert!(draft().add(b"more than that", crc32fast::hash(b"more than that")).is_err());
-        let mut good = draft();
+        let writer = || StateWriter { expected: Some(6), ..states.writer(AT).unwrap() };
+        assert!(writer().add(b"abc", crc32fast::hash(b"abd")).is_err());
+        assert!(writer().add(b"more than that", crc32fast::hash(b"more than that")).is_err());
+        let mut good = writer();
         good.add(b"abc", crc32fast::hash(b"abc")).unwrap();
-        assert!(!good.is_complete() && !states.holds(AT));
+        assert!(!good.is_complete() && !states.contains(AT));
         good.add(b"def", crc32fast::hash(b"abcdef")).unwrap();
         assert!(good.is_complete());
         good.finish().unwrap();

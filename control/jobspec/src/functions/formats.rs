@@ -55,12 +55,13 @@ fn write_yaml(value: &Value, indent: usize, out: &mut String) {
 fn csv_rows(text: &str) -> Option<Value> {
     let mut reader = csv::Reader::from_reader(text.as_bytes());
     let names = reader.headers().ok()?.clone();
-    let mut room = BYTES_MAX;
+    let mut bytes_left = BYTES_MAX;
     let mut rows = Vec::new();
     for record in reader.records() {
         let record = record.ok()?;
         let fields = names.iter().zip(&record).map(|(name, field)| (name.to_owned(), Value::Text(field.to_owned())));
-        room = room.checked_sub(names.as_byte_record().as_slice().len() + names.len() * size_of::<Value>())?;
+        bytes_left =
+            bytes_left.checked_sub(names.as_byte_record().as_slice().len() + names.len() * size_of::<Value>())?;
         rows.push(Value::Map(fields.collect()));
     }
     Some(Value::List(rows))

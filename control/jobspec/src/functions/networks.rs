@@ -6,29 +6,29 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {
-        ("cidrhost", [net, number]) => Some(Value::Text(host(&range(net)?, whole(number)?)?.to_string())),
-        ("cidrnetmask", [net]) => match range(net)? {
+        ("cidrhost", [net, number]) => Some(Value::Text(host(&parse_cidr(net)?, integer(number)?)?.to_string())),
+        ("cidrnetmask", [net]) => match parse_cidr(net)? {
             IpNet::V4(net) => Some(Value::Text(net.netmask().to_string())),
             IpNet::V6(_) => None,
         },
         ("cidrsubnet", [net, bits, number]) => {
-            let net = range(net)?;
-            let number = u128::try_from(whole(number)?).ok()?;
-            let bits = u8::try_from(whole(bits)?).ok()?;
+            let net = parse_cidr(net)?;
+            let number = u128::try_from(integer(number)?).ok()?;
+            let bits = u8::try_from(integer(bits)?).ok()?;
             let last = 1_u128.checked_shl(bits.into()).map_or(u128::MAX, |count| count - 1);
             let length = net.prefix_len().checked_add(bits).filter(|_| number <= last)?;
-            part(&net, length, number.checked_mul(size(&net, length)?)?)
+            subnet(&net, length, number.checked_mul(size(&net, length)?)?)
         }
         ("cidrsubnets", [net, bits @ ..]) => {
-            let net = range(net)?;
+            let net = parse_cidr(net)?;
             let mut next = 0_u128;
             let mut parts = Vec::new();
             for bits in bits {
-                let length = net.prefix_len().checked_add(u8::try_from(whole(bits)?).ok()?)?;
+                let length = net.prefix_len().checked_add(u8::try_from(integer(bits)?).ok()?)?;
                 let size = size(&net, length)?;
                 // A range begins at a multiple of its size.
                 let start = next.div_ceil(size).checked_mul(size)?;
-                parts.push(part(&net, length, start)?);
+                parts.push(subnet(&net, length, start)?);
                 next = start.checked_add(size)?;
             }
             Some(Value::List(parts))
@@ -37,11 +37,11 @@ pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     }
 }
 
-fn range(value: &Value) -> Option<IpNet> {
+fn parse_cidr(value: &Value) -> Option<IpNet> {
     value.text()?.parse().ok().map(|net: IpNet| net.trunc())
 }
 
-fn whole(value: &Value) -> Option<i128> {
+fn integer(value: &Value) -> Option<i128> {
     value.number().filter(|number| number.fract() == 0.0).map(|number| number as i128)
 }
 
@@ -52,7 +52,7 @@ fn size(net: &IpNet, length: u8) -> Option<u128> {
 }
 
 /// The address `offset` places after the range's first; `None` beyond its last.
-fn at(net: &IpNet, offset: u128) -> Option<IpAddr> {
+fn address_at(net: &IpNet, offset: u128) -> Option<IpAddr> {
     let first = match net.network() {
         IpAddr::V4(address) => u32::from(address).into(),
         IpAddr::V6(address) => u128::from(address),
@@ -68,11 +68,11 @@ fn at(net: &IpNet, offset: u128) -> Option<IpAddr> {
 /// Negative numbers count from the range's end.
 fn host(net: &IpNet, number: i128) -> Option<IpAddr> {
     match u128::try_from(number) {
-        Ok(offset) => at(net, offset),
-        Err(_) => at(net, size(net, net.prefix_len())?.checked_sub(number.unsigned_abs())?),
+        Ok(offset) => address_at(net, offset),
+        Err(_) => address_at(net, size(net, net.prefix_len())?.checked_sub(number.unsigned_abs())?),
     }
 }
 
-fn part(net: &IpNet, length: u8, offset: u128) -> Option<Value> {
-    IpNet::new(at(net, offset)?, length).ok().map(|part| Value::Text(part.to_string()))
+fn subnet(net: &IpNet, length: u8, offset: u128) -> Option<Value> {
+    IpNet::new(address_at(net, offset)?, length).ok().map(|part| Value::Text(part.to_string()))
 }

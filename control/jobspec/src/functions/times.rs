@@ -10,11 +10,11 @@ use usertext::scalar::go_duration;
 pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     match (name, args) {
         ("formatdate", [format, time]) => {
-            let (time, offset) = read(&time.text()?)?;
-            written(&format.text()?, offset.to_datetime(time), offset).map(Value::Text)
+            let (time, offset) = parse_rfc3339(&time.text()?)?;
+            format_date(&format.text()?, offset.to_datetime(time), offset).map(Value::Text)
         }
         ("timeadd", [time, by]) => {
-            let (time, offset) = read(&time.text()?)?;
+            let (time, offset) = parse_rfc3339(&time.text()?)?;
             let by = by.text()?;
             let length = |text: &str| SignedDuration::try_from(go_duration(text).ok()?).ok();
             let by = match by.strip_prefix('-') {
@@ -22,14 +22,14 @@ pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
                 None => length(&by)?,
             };
             let time = time.checked_add(by).ok()?;
-            written("YYYY-MM-DD'T'hh:mm:ssZ", offset.to_datetime(time), offset).map(Value::Text)
+            format_date("YYYY-MM-DD'T'hh:mm:ssZ", offset.to_datetime(time), offset).map(Value::Text)
         }
         _ => None,
     }
 }
 
 /// Parses a time as in RFC 3339.
-fn read(text: &str) -> Option<(Timestamp, Offset)> {
+fn parse_rfc3339(text: &str) -> Option<(Timestamp, Offset)> {
     let pieces = Pieces::parse(text).ok()?;
     let offset = pieces.to_numeric_offset()?;
     let time = DateTime::from_parts(pieces.date(), pieces.time()?);
@@ -37,7 +37,7 @@ fn read(text: &str) -> Option<(Timestamp, Offset)> {
 }
 
 /// Writes a time in HCL's format: runs of one letter stand for parts of it, and `'…'` for itself.
-fn written(format: &str, time: DateTime, offset: Offset) -> Option<String> {
+fn format_date(format: &str, time: DateTime, offset: Offset) -> Option<String> {
     let mut out = String::new();
     let mut rest = format;
     while let Some(first) = rest.chars().next() {
@@ -49,13 +49,13 @@ fn written(format: &str, time: DateTime, offset: Offset) -> Option<String> {
         }
         let run = rest.len() - rest.trim_start_matches(first).len();
         let (run, after) = rest.split_at(run);
-        out.push_str(&if first.is_ascii_alphabetic() { part(run, time, offset)? } else { run.to_owned() });
+        out.push_str(&if first.is_ascii_alphabetic() { format_field(run, time, offset)? } else { run.to_owned() });
         rest = after;
     }
     Some(out)
 }
 
-fn part(run: &str, time: DateTime, offset: Offset) -> Option<String> {
+fn format_field(run: &str, time: DateTime, offset: Offset) -> Option<String> {
     let half = if time.hour() < 12 { "am" } else { "pm" };
     let of_twelve = (time.hour() + 11) % 12 + 1;
     let (sign, minutes) = (if offset.seconds() < 0 { '-' } else { '+' }, offset.seconds().unsigned_abs() / 60);

@@ -1,53 +1,53 @@
 //! Services' part in the mesh: the `connect` block.
 
 use super::Reader;
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
 use model::{Connect, Upstream};
 use std::net::IpAddr;
 
-pub(crate) const CONNECT: Shape = Shape {
+pub(crate) const CONNECT: BlockSchema = BlockSchema {
     name: "connect",
     keys: &[],
     blocks: &["sidecar_service", "sidecar_task"],
-    not_built: &["gateway"],
-    only: &[],
+    unsupported: &["gateway"],
+    default_only: &[],
 };
-pub(crate) const SIDECAR_SERVICE: Shape =
-    Shape { name: "sidecar_service", keys: &["port"], blocks: &["proxy"], not_built: &[], only: &[] };
+pub(crate) const SIDECAR_SERVICE: BlockSchema =
+    BlockSchema { name: "sidecar_service", keys: &["port"], blocks: &["proxy"], unsupported: &[], default_only: &[] };
 /// The node's mesh process takes the place of this task, so what changes the program is refused.
-pub(crate) const SIDECAR_TASK: Shape = Shape {
+pub(crate) const SIDECAR_TASK: BlockSchema = BlockSchema {
     name: "sidecar_task",
     keys: &[],
     blocks: &[],
-    not_built: &["config", "driver", "env", "identity", "meta", "name", "user", "volume_mount"],
-    only: &[],
+    unsupported: &["config", "driver", "env", "identity", "meta", "name", "user", "volume_mount"],
+    default_only: &[],
 };
-pub(crate) const PROXY: Shape = Shape {
+pub(crate) const PROXY: BlockSchema = BlockSchema {
     name: "proxy",
     keys: &["local_service_address", "local_service_port"],
     blocks: &["config", "upstreams"],
-    not_built: &["expose", "transparent_proxy"],
-    only: &[],
+    unsupported: &["expose", "transparent_proxy"],
+    default_only: &[],
 };
 /// Settings of Envoy. Those that change what passes through it are refused.
-pub(crate) const PROXY_CONFIG: Shape = Shape {
+pub(crate) const PROXY_CONFIG: BlockSchema = BlockSchema {
     name: "proxy's config",
     keys: &[],
     blocks: &[],
-    not_built: &["local_connect_timeout_ms", "local_request_timeout_ms", "max_inbound_connections", "protocol"],
-    only: &[],
+    unsupported: &["local_connect_timeout_ms", "local_request_timeout_ms", "max_inbound_connections", "protocol"],
+    default_only: &[],
 };
-pub(crate) const UPSTREAMS: Shape = Shape {
+pub(crate) const UPSTREAMS: BlockSchema = BlockSchema {
     name: "upstreams",
     keys: &["destination_name", "destination_namespace", "datacenter", "local_bind_address", "local_bind_port"],
     blocks: &["mesh_gateway"],
-    not_built: &["config", "destination_peer", "local_bind_socket_mode", "local_bind_socket_path"],
-    only: &[("destination_type", "service")],
+    unsupported: &["config", "destination_peer", "local_bind_socket_mode", "local_bind_socket_path"],
+    default_only: &[("destination_type", "service")],
 };
-pub(crate) const MESH_GATEWAY: Shape =
-    Shape { name: "mesh_gateway", keys: &[], blocks: &[], not_built: &[], only: &[("mode", "none")] };
+pub(crate) const MESH_GATEWAY: BlockSchema =
+    BlockSchema { name: "mesh_gateway", keys: &[], blocks: &[], unsupported: &[], default_only: &[("mode", "none")] };
 
 impl Reader<'_, '_, '_> {
     pub(super) fn connect(&mut self, service: &Section<'_>) -> Option<Connect> {
@@ -82,7 +82,7 @@ impl Reader<'_, '_, '_> {
         Connect {
             port_label: None,
             local_address: self.address(section.get("local_service_address")),
-            local_port: self.some_port(section.get("local_service_port")),
+            local_port: self.optional_port(section.get("local_service_port")),
             upstreams: upstreams.into_iter().map(|block| self.upstream(block)).collect(),
         }
     }
@@ -103,11 +103,11 @@ impl Reader<'_, '_, '_> {
             namespace: some(self.text(section.get("destination_namespace"))),
             datacenter: some(self.text(section.get("datacenter"))),
             bind_address: self.address(section.get("local_bind_address")),
-            bind_port: self.some_port(section.get("local_bind_port")).unwrap_or_default(),
+            bind_port: self.optional_port(section.get("local_bind_port")).unwrap_or_default(),
         }
     }
 
-    fn some_port(&mut self, at: Option<&Expression>) -> Option<u16> {
+    fn optional_port(&mut self, at: Option<&Expression>) -> Option<u16> {
         at.map(|at| self.number(Some(at), 1, u64::from(u16::MAX), 1))
     }
 

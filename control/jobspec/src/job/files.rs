@@ -1,24 +1,24 @@
 //! Artifacts, templates and volumes.
 
 use super::Reader;
-use crate::section::{Section, Shape};
-use ::template::Delimiters;
+use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
 use model::{
     Artifact, ArtifactMode, ChangeMode, ChangeScript, MountOptions, Propagation, Template, TemplateSource,
-    VolumeAccess, VolumeKind, VolumeMount, VolumeRequest, rules,
+    VolumeAccess, VolumeKind, VolumeMount, VolumeRequest, validation,
 };
 use std::time::Duration;
+use template::Delimiters;
 
-pub(crate) const ARTIFACT: Shape = Shape {
+pub(crate) const ARTIFACT: BlockSchema = BlockSchema {
     name: "artifact",
     keys: &["source", "destination", "mode", "options", "headers", "insecure", "chown"],
     blocks: &["options", "headers"],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const TEMPLATE: Shape = Shape {
+pub(crate) const TEMPLATE: BlockSchema = BlockSchema {
     name: "template",
     keys: &[
         "source",
@@ -37,32 +37,38 @@ pub(crate) const TEMPLATE: Shape = Shape {
         "error_on_missing_key",
     ],
     blocks: &["wait", "change_script"],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const WAIT: Shape = Shape { name: "wait", keys: &["min", "max"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const CHANGE_SCRIPT: Shape = Shape {
+pub(crate) const WAIT: BlockSchema =
+    BlockSchema { name: "wait", keys: &["min", "max"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const CHANGE_SCRIPT: BlockSchema = BlockSchema {
     name: "change_script",
     keys: &["command", "args", "timeout", "fail_on_error"],
     blocks: &[],
-    not_built: &["run_on_first_render"],
-    only: &[],
+    unsupported: &["run_on_first_render"],
+    default_only: &[],
 };
-pub(crate) const VOLUME: Shape = Shape {
+pub(crate) const VOLUME: BlockSchema = BlockSchema {
     name: "volume",
     keys: &["type", "source", "read_only", "per_alloc", "access_mode", "sticky"],
     blocks: &["mount_options"],
-    not_built: &[],
-    only: &[("attachment_mode", "file-system")],
+    unsupported: &[],
+    default_only: &[("attachment_mode", "file-system")],
 };
-pub(crate) const MOUNT_OPTIONS: Shape =
-    Shape { name: "mount_options", keys: &["fs_type", "mount_flags"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const VOLUME_MOUNT: Shape = Shape {
+pub(crate) const MOUNT_OPTIONS: BlockSchema = BlockSchema {
+    name: "mount_options",
+    keys: &["fs_type", "mount_flags"],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const VOLUME_MOUNT: BlockSchema = BlockSchema {
     name: "volume_mount",
     keys: &["volume", "destination", "read_only", "propagation_mode"],
     blocks: &[],
-    not_built: &["selinux_label"],
-    only: &[],
+    unsupported: &["selinux_label"],
+    default_only: &[],
 };
 
 impl Reader<'_, '_, '_> {
@@ -73,7 +79,7 @@ impl Reader<'_, '_, '_> {
     fn artifact(&mut self, block: &Block) -> Artifact {
         let section = Section::read(&block.body, &ARTIFACT, self.source);
         let known = ArtifactMode::ALL.map(|mode| (mode, mode.as_str()));
-        let source = self.needed(block, &section, "source");
+        let source = self.required_text(block, &section, "source");
         let mode = self.choice(section.get("mode"), ArtifactMode::Any, &known);
         Artifact {
             destination: self.path(section.get("destination"), &mode.default_destination(&source)),
@@ -101,7 +107,7 @@ impl Reader<'_, '_, '_> {
             source: self.template_source(block, &section),
             destination: self.path(section.get("destination"), "local/"),
             on_change: self.change_mode(&section),
-            splay: self.duration(section.get("splay"), rules::DEFAULT_SPLAY),
+            splay: self.duration(section.get("splay"), validation::DEFAULT_SPLAY),
             perms: self.perms(section.get("perms")),
             uid: section.get("uid").map(|at| self.number(Some(at), 0, id_max, 0)),
             gid: section.get("gid").map(|at| self.number(Some(at), 0, id_max, 0)),
@@ -115,11 +121,11 @@ impl Reader<'_, '_, '_> {
         if let (Some(at), TemplateSource::Inline(data)) = (section.get("data"), &template.source) {
             let delimiters = Delimiters { left: &template.left_delimiter, right: &template.right_delimiter };
             let read = ::template::Template::parse(data, delimiters);
-            if !has_vault && read.as_ref().is_ok_and(|template| template.asks_vault()) {
+            if !has_vault && read.as_ref().is_ok_and(|template| template.uses_vault()) {
                 let hint = "add a `vault` block to the task, its group or its job";
                 self.source.problem_with_hint(at, "the template asks Vault, which the task has no access to", hint);
             }
-            self.rule(at, "the template's", read.map(drop).map_err(|error| error.to_string()));
+            self.check_rule(at, "the template's", read.map(drop).map_err(|error| error.to_string()));
         }
         template
     }
@@ -159,9 +165,9 @@ impl Reader<'_, '_, '_> {
         };
         let section = Section::read(&block.body, &CHANGE_SCRIPT, self.source);
         ChangeMode::Script(ChangeScript {
-            command: self.needed(block, &section, "command"),
+            command: self.required_text(block, &section, "command"),
             args: self.texts(section.get("args")),
-            timeout: self.duration(section.get("timeout"), rules::DEFAULT_CHANGE_SCRIPT_TIMEOUT),
+            timeout: self.duration(section.get("timeout"), validation::DEFAULT_CHANGE_SCRIPT_TIMEOUT),
             fail_on_error: self.flag(section.get("fail_on_error"), false),
         })
     }
@@ -178,8 +184,8 @@ impl Reader<'_, '_, '_> {
     }
 
     fn perms(&mut self, at: Option<&Expression>) -> u32 {
-        let text = self.text(at).unwrap_or_else(|| rules::DEFAULT_PERMS.to_owned());
-        rules::perms(&text).unwrap_or_else(|reason| {
+        let text = self.text(at).unwrap_or_else(|| validation::DEFAULT_PERMS.to_owned());
+        validation::perms(&text).unwrap_or_else(|reason| {
             if let Some(at) = at {
                 self.source.problem(at, reason);
             }
@@ -188,7 +194,7 @@ impl Reader<'_, '_, '_> {
     }
 
     /// Reads a text that is required and must not be empty.
-    pub(super) fn needed(&mut self, block: &Block, section: &Section<'_>, key: &str) -> String {
+    pub(super) fn required_text(&mut self, block: &Block, section: &Section<'_>, key: &str) -> String {
         let text = self.text(section.get(key)).unwrap_or_default();
         match section.get(key) {
             None => self.source.problem(&block.ident, format!("`{}` needs `{key}`", block.ident.as_str())),
@@ -201,14 +207,14 @@ impl Reader<'_, '_, '_> {
     /// Reads a path inside the task's or the group's directory.
     fn path(&mut self, at: Option<&Expression>, default: &str) -> String {
         let Some(path) = self.text(at) else { return default.to_owned() };
-        if let (Some(at), Err(reason)) = (at, rules::inside_or_shared(&path)) {
+        if let (Some(at), Err(reason)) = (at, validation::task_or_alloc_path(&path)) {
             self.source.problem(at, reason);
         }
         path
     }
 
     pub(super) fn volumes(&mut self, section: &Section<'_>) -> Vec<VolumeRequest> {
-        self.unique(section.all("volume"), "volume");
+        self.check_unique_labels(section.all("volume"), "volume");
         section.all("volume").map(|block| self.volume(block)).collect()
     }
 
@@ -223,14 +229,14 @@ impl Reader<'_, '_, '_> {
         let volume = VolumeRequest {
             name: self.label(block),
             kind,
-            source: self.needed(block, &section, "source"),
+            source: self.required_text(block, &section, "source"),
             read_only: self.flag(section.get("read_only"), false),
             per_alloc: self.flag(section.get("per_alloc"), false),
             access: self.choice(section.get("access_mode"), VolumeAccess::default(), &access),
             mount: self.mount_options(&section),
             sticky: self.flag(section.get("sticky"), false),
         };
-        self.rule(&block.ident, "the volume:", rules::volume(&volume));
+        self.check_rule(&block.ident, "the volume:", validation::volume(&volume));
         volume
     }
 
@@ -249,13 +255,13 @@ impl Reader<'_, '_, '_> {
 
     fn volume_mount(&mut self, block: &Block) -> VolumeMount {
         let section = Section::read(&block.body, &VOLUME_MOUNT, self.source);
-        let destination = self.needed(block, &section, "destination");
-        if let (Some(at), Err(reason)) = (section.get("destination"), rules::mount_point(&destination)) {
+        let destination = self.required_text(block, &section, "destination");
+        if let (Some(at), Err(reason)) = (section.get("destination"), validation::mount_point(&destination)) {
             self.source.problem(at, reason);
         }
         let modes = Propagation::ALL.map(|mode| (mode, mode.as_str()));
         VolumeMount {
-            volume: self.needed(block, &section, "volume"),
+            volume: self.required_text(block, &section, "volume"),
             destination,
             read_only: self.flag(section.get("read_only"), false),
             propagation: self.choice(section.get("propagation_mode"), Propagation::default(), &modes),

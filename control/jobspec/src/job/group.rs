@@ -1,17 +1,17 @@
 //! Groups: count, restart policy, network and disk.
 
-use super::service::Place;
+use super::service::ServiceContext;
 use super::{Inherited, Reader};
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
 use model::{
-    CniNetwork, DnsConfig, JobKind, Naming, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, TaskGroup,
-    older, rules,
+    CniNetwork, DnsConfig, JobKind, Network, NetworkMode, PortRequest, RestartMode, RestartPolicy, ServiceNaming,
+    TaskGroup, job::legacy, validation,
 };
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-pub(crate) const GROUP: Shape = Shape {
+pub(crate) const GROUP: BlockSchema = BlockSchema {
     name: "group",
     keys: &[
         "count",
@@ -41,57 +41,68 @@ pub(crate) const GROUP: Shape = Shape {
         "secret",
         "consul",
     ],
-    not_built: &["prevent_reschedule_on_lost"],
-    only: &[],
+    unsupported: &["prevent_reschedule_on_lost"],
+    default_only: &[],
 };
-pub(crate) const RESTART: Shape = Shape {
+pub(crate) const RESTART: BlockSchema = BlockSchema {
     name: "restart",
     keys: &["attempts", "interval", "delay", "mode", "render_templates"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const DISK: Shape =
-    Shape { name: "ephemeral_disk", keys: &["size", "sticky", "migrate"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const NETWORK: Shape = Shape {
+pub(crate) const DISK: BlockSchema = BlockSchema {
+    name: "ephemeral_disk",
+    keys: &["size", "sticky", "migrate"],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const NETWORK: BlockSchema = BlockSchema {
     name: "network",
     keys: &["mode", "hostname"],
     blocks: &["port", "dns", "cni"],
-    not_built: &["device"],
-    only: &[],
+    unsupported: &["device"],
+    default_only: &[],
 };
-pub(crate) const DNS: Shape =
-    Shape { name: "dns", keys: &["servers", "searches", "options"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const CNI: Shape = Shape { name: "cni", keys: &["args"], blocks: &["args"], not_built: &[], only: &[] };
-pub(crate) const PORT: Shape = Shape {
+pub(crate) const DNS: BlockSchema = BlockSchema {
+    name: "dns",
+    keys: &["servers", "searches", "options"],
+    blocks: &[],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const CNI: BlockSchema =
+    BlockSchema { name: "cni", keys: &["args"], blocks: &["args"], unsupported: &[], default_only: &[] };
+pub(crate) const PORT: BlockSchema = BlockSchema {
     name: "port",
     keys: &["static", "to", "host_network"],
     blocks: &[],
-    not_built: &[],
-    only: &[("ignore_collision", "false")],
+    unsupported: &[],
+    default_only: &[("ignore_collision", "false")],
 };
 
 impl Reader<'_, '_, '_> {
-    pub(super) fn group(&mut self, block: &Block, job: &Naming, inherited: &Inherited) -> TaskGroup {
+    pub(super) fn group(&mut self, block: &Block, job: &ServiceNaming, inherited: &Inherited) -> TaskGroup {
         let section = Section::read(&block.body, &GROUP, self.source);
         let name = self.label(block);
-        self.rule(&block.ident, "the group's name", rules::group_name(&name));
+        self.check_rule(&block.ident, "the group's name", validation::group_name(&name));
         let network = section.one("network", self.source).map(|network| self.network(network));
         let restart = self.restart(&section, RestartPolicy::default_of(inherited.kind));
         let meta = self.strings_by_name(&section, "meta");
         let copies = 1 + section.all("task").count();
-        if !self.scope.afford(copies.saturating_mul(inherited.copy_work), &block.ident, self.source) {
+        if !self.scope.try_charge(copies.saturating_mul(inherited.copy_work), &block.ident, self.source) {
             return TaskGroup::named(&name);
         }
-        let place = Place { naming: job.in_group(&name, &meta), task: None, restart };
+        let context = ServiceContext { naming: job.in_group(&name, &meta), task: None, restart };
         if section.all("task").next().is_none() {
             self.source.problem(&block.ident, "a group needs at least one `task` block");
         }
-        self.unique(section.all("task"), "task");
+        self.check_unique_labels(section.all("task"), "task");
         let (count, scaling) = self.count(&section);
         let vault = self.vault(&section, inherited.vault.as_ref());
         let secrets = self.secrets(&section, &inherited.secrets);
-        if !self.scope.afford(copies.saturating_mul(super::copy_work(&meta, &secrets)), &block.ident, self.source) {
+        if !self.scope.try_charge(copies.saturating_mul(super::copy_work(&meta, &secrets)), &block.ident, self.source) {
             return TaskGroup::named(&name);
         }
         self.consul(&section);
@@ -108,11 +119,11 @@ impl Reader<'_, '_, '_> {
             volumes: self.volumes(&section),
             shutdown_delay: self.duration(section.get("shutdown_delay"), Duration::ZERO),
             max_run_duration: self.max_run_duration(&section, inherited.kind),
-            services: self.services(&section, &place),
-            tasks: section.all("task").map(|task| self.task(task, &place, vault.as_ref(), &secrets)).collect(),
+            services: self.services(&section, &context),
+            tasks: section.all("task").map(|task| self.task(task, &context, vault.as_ref(), &secrets)).collect(),
             meta,
-            disk_mb: disk_size.unwrap_or(rules::DEFAULT_DISK_MB),
-            disk_explicit: (disk_size == Some(rules::DEFAULT_DISK_MB)).then_some(true),
+            disk_mb: disk_size.unwrap_or(validation::DEFAULT_DISK_MB),
+            disk_explicit: (disk_size == Some(validation::DEFAULT_DISK_MB)).then_some(true),
             disk_sticky,
             disk_migrate,
             update: self.update(&section, inherited.kind, inherited.update),
@@ -120,23 +131,23 @@ impl Reader<'_, '_, '_> {
             network,
             ..TaskGroup::named(&name)
         };
-        if let Some(service) = older::give_address(&mut group) {
+        if let Some(service) = legacy::promote_to_bridge(&mut group) {
             let message = format!(
                 "service `{service}` is reached at an address of the allocation's own: no container publishes its port"
             );
             self.source.warn(&block.ident, message, "write `network { mode = \"bridge\" }` in the group");
         }
-        group.add_numbers();
-        group.tell_checks_apart();
+        group.add_numeric_ports();
+        group.deduplicate_check_names();
         self.check_named_ports(&group);
-        self.rule(&block.ident, "group:", rules::tasks(&group));
-        self.unbuilt(&section, block, rules::unbuilt_in_group(&group));
+        self.check_rule(&block.ident, "group:", validation::tasks(&group));
+        self.report_unsupported(&section, block, validation::unbuilt_in_group(&group));
         group
     }
 
     fn max_run_duration(&mut self, section: &Section<'_>, kind: JobKind) -> Option<Duration> {
         let at = section.get("max_run_duration")?;
-        self.rule(at, "max_run_duration", rules::max_run_duration(kind));
+        self.check_rule(at, "max_run_duration", validation::max_run_duration(kind));
         Some(self.duration(Some(at), Duration::ZERO))
     }
 
@@ -160,7 +171,7 @@ impl Reader<'_, '_, '_> {
                 _ => default.mode,
             },
         };
-        self.rule(&block.ident, "restart:", rules::restart(&policy));
+        self.check_rule(&block.ident, "restart:", validation::restart(&policy));
         policy
     }
 
@@ -177,12 +188,12 @@ impl Reader<'_, '_, '_> {
         let section = Section::read(&block.body, &NETWORK, self.source);
         let at = section.get("mode");
         let text = self.text(at);
-        let plugins = text.as_deref().and_then(|mode| mode.strip_prefix("cni/"));
+        let cni_name = text.as_deref().and_then(|mode| mode.strip_prefix("cni/"));
         let mode = match (at, text.as_deref()) {
             (_, None | Some("host")) => NetworkMode::Host,
             (_, Some("bridge")) => NetworkMode::Bridge,
             (_, Some("none")) => NetworkMode::None,
-            _ if plugins.is_some() => NetworkMode::Cni,
+            _ if cni_name.is_some() => NetworkMode::Cni,
             (at, Some(other)) => {
                 if let Some(at) = at {
                     let message =
@@ -193,11 +204,11 @@ impl Reader<'_, '_, '_> {
             }
         };
         let args = self.cni_args(&section, mode);
-        self.unique(section.all("port"), "port");
+        self.check_unique_labels(section.all("port"), "port");
         Network {
             hostname: self.text(section.get("hostname")),
             dns: self.dns(&section),
-            cni: plugins.map(|name| CniNetwork { name: name.to_owned(), args }),
+            cni: cni_name.map(|name| CniNetwork { name: name.to_owned(), args }),
             ..Network::of(mode, section.all("port").map(|port| self.port_request(port)).collect())
         }
     }
@@ -221,11 +232,11 @@ impl Reader<'_, '_, '_> {
     fn port_request(&mut self, block: &Block) -> PortRequest {
         let section = Section::read(&block.body, &PORT, self.source);
         let label = self.label(block);
-        self.rule(&block.ident, "the port's name", rules::port_label(&label));
+        self.check_rule(&block.ident, "the port's name", validation::port_label(&label));
         let named = section.get("host_network");
         let host_network = self.text(named).filter(|name| !matches!(&**name, "" | "default"));
         if let (Some(at), Some(name)) = (named, &host_network) {
-            self.rule(at, "host_network", rules::host_network(name));
+            self.check_rule(at, "host_network", validation::host_network(name));
         }
         let (static_port, to) = (self.port(section.get("static")), self.port(section.get("to")));
         PortRequest { label, static_port, to, host_network }

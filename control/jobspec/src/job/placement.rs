@@ -1,13 +1,13 @@
 //! Constraints, affinities, spreads, devices and dependencies.
 
 use super::Reader;
-use crate::section::{Section, Shape, nearest};
+use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
-use model::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread, rules};
+use model::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Operator, Spread, validation};
 use std::collections::BTreeMap;
 
-pub(crate) const CONSTRAINT: Shape = Shape {
+pub(crate) const CONSTRAINT: BlockSchema = BlockSchema {
     name: "constraint",
     keys: &[
         "attribute",
@@ -22,11 +22,11 @@ pub(crate) const CONSTRAINT: Shape = Shape {
         "set_contains_any",
     ],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
-pub(crate) const AFFINITY: Shape = Shape {
+pub(crate) const AFFINITY: BlockSchema = BlockSchema {
     name: "affinity",
     keys: &[
         "attribute",
@@ -41,19 +41,29 @@ pub(crate) const AFFINITY: Shape = Shape {
         "set_contains_all",
     ],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const SPREAD: Shape =
-    Shape { name: "spread", keys: &["attribute", "weight"], blocks: &["target"], not_built: &[], only: &[] };
-pub(crate) const TARGET: Shape =
-    Shape { name: "target", keys: &["percent"], blocks: &[], not_built: &["value"], only: &[] };
-pub(crate) const DEVICE: Shape =
-    Shape { name: "device", keys: &["count"], blocks: &["constraint", "affinity"], not_built: &[], only: &[] };
-pub(crate) const DEPENDS_ON: Shape =
-    Shape { name: "depends_on", keys: &["job", "group"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const DISRUPTION: Shape =
-    Shape { name: "disruption", keys: &["max_unavailable"], blocks: &[], not_built: &[], only: &[] };
+pub(crate) const SPREAD: BlockSchema = BlockSchema {
+    name: "spread",
+    keys: &["attribute", "weight"],
+    blocks: &["target"],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const TARGET: BlockSchema =
+    BlockSchema { name: "target", keys: &["percent"], blocks: &[], unsupported: &["value"], default_only: &[] };
+pub(crate) const DEVICE: BlockSchema = BlockSchema {
+    name: "device",
+    keys: &["count"],
+    blocks: &["constraint", "affinity"],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const DEPENDS_ON: BlockSchema =
+    BlockSchema { name: "depends_on", keys: &["job", "group"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const DISRUPTION: BlockSchema =
+    BlockSchema { name: "disruption", keys: &["max_unavailable"], blocks: &[], unsupported: &[], default_only: &[] };
 
 impl Reader<'_, '_, '_> {
     pub(super) fn constraints(&mut self, section: &Section<'_>) -> Vec<Constraint> {
@@ -66,22 +76,22 @@ impl Reader<'_, '_, '_> {
         if let Some(property) = section.get("distinct_property") {
             return self.distinct_property(&section, property);
         }
-        let short = CONSTRAINT.keys[4..].iter().find_map(|key| section.attribute_named(key));
-        let (operator, value) = match short {
-            Some(short) => (Operator::parse(short.key.as_str())?, self.text(Some(&short.value))?),
+        let shorthand = CONSTRAINT.keys[4..].iter().find_map(|key| section.attribute_named(key));
+        let (operator, value) = match shorthand {
+            Some(shorthand) => (Operator::parse(shorthand.key.as_str())?, self.text(Some(&shorthand.value))?),
             None => (self.operator(&section)?, self.text(section.get("value")).unwrap_or_default()),
         };
         if operator == Operator::DistinctHosts {
             return self.distinct_hosts(block, &value);
         }
-        let at = short.map(|short| &short.value).or_else(|| section.get("value"));
+        let at = shorthand.map(|shorthand| &shorthand.value).or_else(|| section.get("value"));
         at.into_iter().for_each(|at| self.check_operand(at, operator, &value));
         if attribute.as_deref().unwrap_or_default().is_empty() {
             let message = "a constraint needs `attribute`, for example \"${attr.kernel.name}\"";
             self.source.problem(&block.ident, message);
         }
         let needs_value = !matches!(operator, Operator::IsSet | Operator::IsNotSet | Operator::DistinctProperty);
-        if needs_value && short.is_none() && section.get("value").is_none() {
+        if needs_value && shorthand.is_none() && section.get("value").is_none() {
             self.source.problem(&block.ident, format!("a constraint by `{}` needs `value`", operator.as_str()));
         }
         Some(Constraint { attribute: attribute.unwrap_or_default(), operator, value })
@@ -91,7 +101,9 @@ impl Reader<'_, '_, '_> {
     fn distinct_property(&mut self, section: &Section<'_>, property: &Expression) -> Option<Constraint> {
         let attribute = self.text(Some(property))?;
         let value = self.text(section.get("value")).unwrap_or_default();
-        if let (Some(at), Err(reason)) = (section.get("value"), rules::constraint(Operator::DistinctProperty, &value)) {
+        if let (Some(at), Err(reason)) =
+            (section.get("value"), validation::constraint(Operator::DistinctProperty, &value))
+        {
             self.source.problem(at, reason);
         }
         Some(Constraint { attribute, operator: Operator::DistinctProperty, value })
@@ -115,7 +127,7 @@ impl Reader<'_, '_, '_> {
         if operator.is_none() {
             let known = || Operator::ALL.iter().map(|(_, spelling)| *spelling);
             let hint = match nearest(&text, known()) {
-                Some(near) => format!("did you mean `{near}`?"),
+                Some(similar) => format!("did you mean `{similar}`?"),
                 None => format!("there are {}", known().collect::<Vec<_>>().join(", ")),
             };
             self.source.problem_with_hint(expression, format!("`{text}` is not an operator"), hint);
@@ -130,9 +142,9 @@ impl Reader<'_, '_, '_> {
     fn affinity(&mut self, block: &Block) -> Option<Affinity> {
         let section = Section::read(&block.body, &AFFINITY, self.source);
         let attribute = self.text(section.get("attribute")).unwrap_or_default();
-        let short = AFFINITY.keys[4..].iter().find_map(|key| section.attribute_named(key));
-        let (operator, at) = match short {
-            Some(short) => (Operator::parse(short.key.as_str())?, Some(&short.value)),
+        let shorthand = AFFINITY.keys[4..].iter().find_map(|key| section.attribute_named(key));
+        let (operator, at) = match shorthand {
+            Some(shorthand) => (Operator::parse(shorthand.key.as_str())?, Some(&shorthand.value)),
             None => (self.operator(&section)?, section.get("value")),
         };
         let value = self.text(at).unwrap_or_default();
@@ -154,18 +166,18 @@ impl Reader<'_, '_, '_> {
         if is_pattern && self.scope.patterns.is_valid(value, &mut self.scope.budget) {
             return;
         }
-        if self.scope.afford(value.len(), at, self.source)
+        if self.scope.try_charge(value.len(), at, self.source)
             && !self.source.is_full()
-            && let Err(reason) = rules::constraint(operator, value)
+            && let Err(reason) = validation::constraint(operator, value)
         {
             self.source.problem(at, reason);
         }
     }
 
     fn affinity_weight(&mut self, at: Option<&Expression>) -> i8 {
-        const DEFAULT: i8 = rules::DEFAULT_WEIGHT as i8;
+        const DEFAULT: i8 = validation::DEFAULT_WEIGHT as i8;
         let Some(weight) = at.and_then(|at| self.integer(at)) else { return DEFAULT };
-        let weight = rules::affinity_weight(weight);
+        let weight = validation::affinity_weight(weight);
         if let (Some(at), Err(reason)) = (at, &weight) {
             self.source.problem(at, reason.clone());
         }
@@ -178,7 +190,7 @@ impl Reader<'_, '_, '_> {
 
     fn spread(&mut self, block: &Block) -> Spread {
         let section = Section::read(&block.body, &SPREAD, self.source);
-        self.unique(section.all("target"), "target");
+        self.check_unique_labels(section.all("target"), "target");
         let mut targets = BTreeMap::new();
         for target in section.all("target") {
             let label = self.label(target);
@@ -187,10 +199,10 @@ impl Reader<'_, '_, '_> {
         }
         let spread = Spread {
             attribute: self.text(section.get("attribute")).unwrap_or_default(),
-            weight: self.number(section.get("weight"), 1, 100, rules::DEFAULT_WEIGHT),
+            weight: self.number(section.get("weight"), 1, 100, validation::DEFAULT_WEIGHT),
             targets,
         };
-        self.rule(&block.ident, "spread:", rules::spread(&spread));
+        self.check_rule(&block.ident, "spread:", validation::spread(&spread));
         spread
     }
 
@@ -224,7 +236,7 @@ impl Reader<'_, '_, '_> {
     pub(super) fn disruption(&mut self, section: &Section<'_>) -> Option<DisruptionBudget> {
         let block = section.one("disruption", self.source)?;
         let section = Section::read(&block.body, &DISRUPTION, self.source);
-        let most = u64::from(rules::ALLOCS_PER_JOB_MAX);
-        Some(DisruptionBudget { max_unavailable: self.number(section.get("max_unavailable"), 0, most, 1) })
+        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        Some(DisruptionBudget { max_unavailable: self.number(section.get("max_unavailable"), 0, max, 1) })
     }
 }

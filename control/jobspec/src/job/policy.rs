@@ -1,41 +1,41 @@
 //! Rescheduling, disconnection, and periodic and parameterized jobs.
 
 use super::Reader;
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::Block;
 use model::{
-    DelayFunction, DisconnectPolicy, JobKind, Parameterized, PayloadRule, Periodic, Reconcile, RescheduleGiven,
-    ReschedulePolicy, rules,
+    DelayFunction, DisconnectPolicy, JobKind, Parameterized, PayloadRule, Periodic, Reconcile, RescheduleOverrides,
+    ReschedulePolicy, validation,
 };
 use std::time::Duration;
 
-pub(crate) const RESCHEDULE: Shape = Shape {
+pub(crate) const RESCHEDULE: BlockSchema = BlockSchema {
     name: "reschedule",
     keys: &["attempts", "interval", "delay", "delay_function", "max_delay", "unlimited"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const DISCONNECT: Shape = Shape {
+pub(crate) const DISCONNECT: BlockSchema = BlockSchema {
     name: "disconnect",
     keys: &["lost_after", "stop_on_client_after", "replace", "reconcile"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const PERIODIC: Shape = Shape {
+pub(crate) const PERIODIC: BlockSchema = BlockSchema {
     name: "periodic",
     keys: &["cron", "crons", "enabled", "prohibit_overlap", "time_zone"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const PARAMETERIZED: Shape = Shape {
+pub(crate) const PARAMETERIZED: BlockSchema = BlockSchema {
     name: "parameterized",
     keys: &["payload", "meta_required", "meta_optional"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
 impl Reader<'_, '_, '_> {
@@ -53,7 +53,7 @@ impl Reader<'_, '_, '_> {
         let (interval, delay, max_delay) = (time("interval"), time("delay"), time("max_delay"));
         let attempts = section.get("attempts");
         let unlimited = section.get("unlimited");
-        let given = RescheduleGiven {
+        let overrides = RescheduleOverrides {
             attempts: attempts.map(|at| self.number(Some(at), 0, u64::from(u32::MAX), 0)),
             interval,
             delay,
@@ -64,27 +64,27 @@ impl Reader<'_, '_, '_> {
             }),
             unlimited: unlimited.map(|at| self.flag(Some(at), false)),
         };
-        let policy = given.over(inherited);
-        self.rule(&block.ident, "reschedule:", rules::reschedule(&policy, kind));
+        let policy = overrides.apply_to(inherited);
+        self.check_rule(&block.ident, "reschedule:", validation::reschedule(&policy, kind));
         policy
     }
 
     /// Reads the `disconnect` block, or the older keys that it replaces.
     pub(super) fn disconnect(&mut self, group: &Section<'_>) -> DisconnectPolicy {
         let default = DisconnectPolicy::default();
-        let of_older = DisconnectPolicy {
+        let from_legacy_keys = DisconnectPolicy {
             lost_after: self.duration(group.get("max_client_disconnect"), default.lost_after),
-            stop_on_client_after: self.some_duration(group, "stop_after_client_disconnect"),
+            stop_on_client_after: self.optional_duration(group, "stop_after_client_disconnect"),
             ..default
         };
-        let Some(block) = group.one("disconnect", self.source) else { return of_older };
-        if of_older != default {
+        let Some(block) = group.one("disconnect", self.source) else { return from_legacy_keys };
+        if from_legacy_keys != default {
             self.source.problem(&block.ident, "`disconnect` says it all; leave out the older keys beside it");
         }
         let section = Section::read(&block.body, &DISCONNECT, self.source);
         DisconnectPolicy {
             lost_after: self.duration(section.get("lost_after"), default.lost_after),
-            stop_on_client_after: self.some_duration(&section, "stop_on_client_after"),
+            stop_on_client_after: self.optional_duration(&section, "stop_on_client_after"),
             replace: self.flag(section.get("replace"), default.replace),
             reconcile: self.choice(
                 section.get("reconcile"),
@@ -94,7 +94,7 @@ impl Reader<'_, '_, '_> {
         }
     }
 
-    pub(super) fn some_duration(&mut self, section: &Section<'_>, key: &str) -> Option<Duration> {
+    pub(super) fn optional_duration(&mut self, section: &Section<'_>, key: &str) -> Option<Duration> {
         section.get(key).map(|at| self.duration(Some(at), Duration::ZERO))
     }
 

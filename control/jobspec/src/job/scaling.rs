@@ -2,40 +2,42 @@
 
 use super::Reader;
 use crate::functions::to_json;
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use hcl_edit::structure::{Block, Body, Structure};
-use model::{Scaling, rules};
+use model::{Scaling, validation};
 use serde_json::{Map, Value};
 
-pub(crate) const SCALING: Shape = Shape {
+pub(crate) const SCALING: BlockSchema = BlockSchema {
     name: "scaling",
     keys: &["min", "max", "enabled"],
     blocks: &["policy"],
-    not_built: &[],
-    only: &[("type", "horizontal")],
+    unsupported: &[],
+    default_only: &[("type", "horizontal")],
 };
 
 impl Reader<'_, '_, '_> {
     /// The count and scaling of a group. Without `count`, the group starts with the minimum of
     /// `scaling`, and later registrations keep the count that scaling has set.
     pub(super) fn count(&mut self, section: &Section<'_>) -> (u32, Option<Scaling>) {
-        let most = u64::from(rules::ALLOCS_PER_JOB_MAX);
-        let given = section.get("count");
-        let Some(block) = section.one("scaling", self.source) else { return (self.number(given, 0, most, 1), None) };
+        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
+        let explicit_count = section.get("count");
+        let Some(block) = section.one("scaling", self.source) else {
+            return (self.number(explicit_count, 0, max, 1), None);
+        };
         let inner = Section::read(&block.body, &SCALING, self.source);
-        let count = self.number(given.or(inner.get("min")), 0, most, 1);
+        let count = self.number(explicit_count.or(inner.get("min")), 0, max, 1);
         if inner.get("max").is_none() {
             self.source.problem(&block.ident, "`scaling` needs `max`, the most that the count may become");
         }
         let policy = inner.one("policy", self.source).map_or_else(Map::new, |policy| self.fields(&policy.body));
         let scaling = Scaling {
-            min: self.number(inner.get("min"), 0, most, count),
-            max: self.number(inner.get("max"), 0, most, u32::MAX),
+            min: self.number(inner.get("min"), 0, max, count),
+            max: self.number(inner.get("max"), 0, max, u32::MAX),
             enabled: self.flag(inner.get("enabled"), true),
             policy: Value::Object(policy).to_string(),
-            keeps_count: given.is_none(),
+            keeps_count: explicit_count.is_none(),
         };
-        self.rule(&block.ident, "scaling:", rules::scaling(&scaling, count));
+        self.check_rule(&block.ident, "scaling:", validation::scaling(&scaling, count));
         (count, Some(scaling))
     }
 

@@ -1,19 +1,19 @@
 //! Services and their checks.
 
 use super::Reader;
-use crate::section::{Section, Shape, nearest};
+use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::Span;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
 use model::{
-    AddressMode, Check, CheckKind, CheckRestartGiven, CheckTls, Health, Naming, OnUpdate, RestartPolicy, Service, Task,
-    TaskDriver, TaskGroup, Weights, rules,
+    AddressMode, Check, CheckKind, CheckRestartOverrides, CheckTls, Health, OnUpdate, RestartPolicy, Service,
+    ServiceNaming, Task, TaskDriver, TaskGroup, Weights, validation,
 };
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-pub(crate) const SERVICE: Shape = Shape {
+pub(crate) const SERVICE: BlockSchema = BlockSchema {
     name: "service",
     keys: &[
         "name",
@@ -29,19 +29,19 @@ pub(crate) const SERVICE: Shape = Shape {
         "task",
     ],
     blocks: &["check", "meta", "canary_meta", "weights", "check_restart", "connect", "tagged_addresses"],
-    not_built: &["identity", "kind"],
-    only: &[("cluster", "default"), ("enable_tag_override", "false")],
+    unsupported: &["identity", "kind"],
+    default_only: &[("cluster", "default"), ("enable_tag_override", "false")],
 };
-pub(crate) const WEIGHTS: Shape =
-    Shape { name: "weights", keys: &["passing", "warning"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const CHECK_RESTART: Shape = Shape {
+pub(crate) const WEIGHTS: BlockSchema =
+    BlockSchema { name: "weights", keys: &["passing", "warning"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const CHECK_RESTART: BlockSchema = BlockSchema {
     name: "check_restart",
     keys: &["limit", "grace", "ignore_warnings"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const CHECK: Shape = Shape {
+pub(crate) const CHECK: BlockSchema = BlockSchema {
     name: "check",
     keys: &[
         "name",
@@ -70,14 +70,14 @@ pub(crate) const CHECK: Shape = Shape {
         "expose",
     ],
     blocks: &["header", "check_restart"],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
 /// Where a service block is located.
 #[derive(Clone)]
-pub(super) struct Place {
-    pub(super) naming: Naming,
+pub(super) struct ServiceContext {
+    pub(super) naming: ServiceNaming,
     pub(super) task: Option<String>,
     /// The restart policy of the group.
     pub(super) restart: RestartPolicy,
@@ -107,26 +107,26 @@ fn is_in_engine_network(group: &TaskGroup) -> bool {
 }
 
 /// Settings that a check takes from its service.
-struct OfService {
+struct CheckDefaults {
     name: String,
     has_port: bool,
     task: Option<String>,
-    restart: CheckRestartGiven,
+    restart: CheckRestartOverrides,
     on_update: OnUpdate,
 }
 
 impl Reader<'_, '_, '_> {
-    pub(super) fn services(&mut self, section: &Section<'_>, place: &Place) -> Vec<Service> {
-        section.all("service").map(|block| self.service(block, place)).collect()
+    pub(super) fn services(&mut self, section: &Section<'_>, context: &ServiceContext) -> Vec<Service> {
+        section.all("service").map(|block| self.service(block, context)).collect()
     }
 
-    fn service(&mut self, block: &Block, place: &Place) -> Service {
+    fn service(&mut self, block: &Block, context: &ServiceContext) -> Service {
         let section = Section::read(&block.body, &SERVICE, self.source);
         self.provider(section.get("provider"));
-        let name = self.service_name(block, &section, place);
+        let name = self.service_name(block, &section, context);
         let tags = self.texts(section.get("tags"));
         let meta = self.strings_by_name(&section, "meta");
-        if let Err(reason) = rules::vip_port(&meta) {
+        if let Err(reason) = validation::service_meta(&meta) {
             let written = section.all("meta").flat_map(|block| block.body.attributes());
             let of_block = written.filter(|attribute| attribute.key.as_str() == "vip_port").map(|port| &port.value);
             match of_block.last().or_else(|| section.get("meta")) {
@@ -136,15 +136,15 @@ impl Reader<'_, '_, '_> {
         }
         let connect = self.connect(&section);
         let port_label = self.port_label(section.get("port"));
-        let of_service = OfService {
+        let defaults = CheckDefaults {
             name: name.clone(),
             has_port: port_label.is_some(),
             task: self.text(section.get("task")),
             restart: self.check_restart(&section),
             on_update: self.on_update(section.get("on_update"), OnUpdate::RequireHealthy),
         };
-        let checks: Vec<Check> = section.all("check").map(|check| self.check(check, &of_service, place)).collect();
-        let (address_mode, address) = self.registered_at(&section);
+        let checks: Vec<Check> = section.all("check").map(|check| self.check(check, &defaults, context)).collect();
+        let (address_mode, address) = self.service_address(&section);
         let service = Service {
             tags,
             checks,
@@ -158,10 +158,10 @@ impl Reader<'_, '_, '_> {
             connect,
             ..Service::named(&name, port_label.as_deref())
         };
-        if let Err(reason) = rules::service_marks(&service) {
+        if let Err(reason) = validation::service_tags_and_meta(&service) {
             self.source.problem(&block.ident, reason);
         }
-        self.unbuilt(&section, block, rules::unbuilt_in_service(&service));
+        self.report_unsupported(&section, block, validation::unbuilt_in_service(&service));
         service
     }
 
@@ -169,10 +169,10 @@ impl Reader<'_, '_, '_> {
         let default = Weights::default();
         let Some(block) = section.one("weights", self.source) else { return default };
         let section = Section::read(&block.body, &WEIGHTS, self.source);
-        let most = u64::from(rules::WEIGHT_MAX);
+        let max = u64::from(validation::WEIGHT_MAX);
         Weights {
-            passing: self.number(section.get("passing"), 0, most, default.passing),
-            warning: self.number(section.get("warning"), 0, most, default.warning),
+            passing: self.number(section.get("passing"), 0, max, default.passing),
+            warning: self.number(section.get("warning"), 0, max, default.warning),
         }
     }
 
@@ -182,11 +182,11 @@ impl Reader<'_, '_, '_> {
     }
 
     /// The address mode of a service, and the address that it names itself.
-    fn registered_at(&mut self, section: &Section<'_>) -> (AddressMode, Option<String>) {
+    fn service_address(&mut self, section: &Section<'_>) -> (AddressMode, Option<String>) {
         let mode = self.address_mode(section);
         let Some(at) = section.get("address") else { return (mode, None) };
         let Some(address) = self.text(Some(at)).filter(|address| !address.is_empty()) else { return (mode, None) };
-        rules::service_address(&address, mode).unwrap_or_else(|reason| {
+        validation::service_address(&address, mode).unwrap_or_else(|reason| {
             self.source.problem(at, reason);
             (mode, None)
         })
@@ -196,10 +196,10 @@ impl Reader<'_, '_, '_> {
         self.choice(at, inherited, &OnUpdate::ALL.map(|rule| (rule, rule.as_str())))
     }
 
-    fn check_restart(&mut self, section: &Section<'_>) -> CheckRestartGiven {
-        let Some(block) = section.one("check_restart", self.source) else { return CheckRestartGiven::default() };
+    fn check_restart(&mut self, section: &Section<'_>) -> CheckRestartOverrides {
+        let Some(block) = section.one("check_restart", self.source) else { return CheckRestartOverrides::default() };
         let section = Section::read(&block.body, &CHECK_RESTART, self.source);
-        CheckRestartGiven {
+        CheckRestartOverrides {
             limit: self.number(section.get("limit"), 0, u64::from(u32::MAX), 0),
             grace: section.get("grace").map(|at| self.duration(Some(at), Duration::ZERO)),
             ignore_warnings: self.flag(section.get("ignore_warnings"), false),
@@ -214,12 +214,12 @@ impl Reader<'_, '_, '_> {
         }
     }
 
-    fn service_name(&mut self, block: &Block, section: &Section<'_>, place: &Place) -> String {
-        let name = place.naming.name(self.text(section.get("name")).as_deref());
+    fn service_name(&mut self, block: &Block, section: &Section<'_>, context: &ServiceContext) -> String {
+        let name = context.naming.name(self.text(section.get("name")).as_deref());
         let what = format!("the service's name `{name}`");
         match section.get("name") {
-            Some(at) => self.rule(at, &what, rules::service_name(&name)),
-            None => self.rule(&block.ident, &what, rules::service_name(&name)),
+            Some(at) => self.check_rule(at, &what, validation::service_name(&name)),
+            None => self.check_rule(&block.ident, &what, validation::service_name(&name)),
         }
         name
     }
@@ -233,37 +233,39 @@ impl Reader<'_, '_, '_> {
     /// Reports ports that services name, but that the group does not have.
     pub(super) fn check_named_ports(&mut self, group: &TaskGroup) {
         let ports = group.ports();
-        let is_elsewhere = is_in_engine_network(group);
+        let uses_engine_network = is_in_engine_network(group);
         let labels: std::collections::BTreeSet<&str> = ports.iter().map(|port| port.label.as_str()).collect();
         let is_known = |named: &NamedPort| labels.contains(named.label.as_str());
         for named in std::mem::take(&mut self.named_ports).into_iter().filter(|named| !is_known(named)) {
             let label = &named.label;
-            if !self.scope.afford(crate::section::nearest_work(label, labels.len()), &named, self.source) {
+            if !self.scope.try_charge(crate::section::nearest_work(label, labels.len()), &named, self.source) {
                 return;
             }
             let message = format!("`{label}` is not a port of the group's network");
             let hint = match nearest(label, ports.iter().map(|port| port.label.as_str())) {
-                _ if label.parse::<u16>().is_ok() && is_elsewhere => "leave out the container's `network_mode`: with \
+                _ if label.parse::<u16>().is_ok() && uses_engine_network => {
+                    "leave out the container's `network_mode`: with \
                      `address_mode = \"driver\"` it then has an address that the whole cluster reaches"
-                    .to_owned(),
+                        .to_owned()
+                }
                 _ if label.parse::<u16>().is_ok() => format!(
                     "an instance has ports of its own in network mode \"bridge\"; else write `port \"http\" {{ to = {label} }}` in the \
                      group's `network`, and `port = \"http\"` here"
                 ),
-                Some(near) => format!("did you mean `{near}`?"),
+                Some(similar) => format!("did you mean `{similar}`?"),
                 None => format!("add `port \"{label}\" {{}}` to the group's `network` block"),
             };
             self.source.problem_with_hint(&named, message, hint);
         }
     }
 
-    fn check(&mut self, block: &Block, service: &OfService, place: &Place) -> Check {
+    fn check(&mut self, block: &Block, service: &CheckDefaults, context: &ServiceContext) -> Check {
         let section = Section::read(&block.body, &CHECK, self.source);
         let port_label = self.port_label(section.get("port"));
         let task = self.text(section.get("task")).or_else(|| service.task.clone());
-        let kind = self.check_kind(block, &section, task.as_ref().or(place.task.as_ref()));
-        let dials = !matches!(kind, CheckKind::Script { .. } | CheckKind::Ttl);
-        if dials && port_label.is_none() && !service.has_port {
+        let kind = self.check_kind(block, &section, task.as_ref().or(context.task.as_ref()));
+        let needs_port = !matches!(kind, CheckKind::Script { .. } | CheckKind::Ttl);
+        if needs_port && port_label.is_none() && !service.has_port {
             self.source.problem(&block.ident, "a check needs `port`, here or in its service");
         }
         let name = self.text(section.get("name")).unwrap_or_else(|| format!("service: \"{}\" check", service.name));
@@ -272,22 +274,22 @@ impl Reader<'_, '_, '_> {
             CheckKind::Ttl => interval,
             _ => self.check_time(block, &section, "timeout"),
         };
-        let most = u64::from(u16::MAX);
+        let max = u64::from(u16::MAX);
         let check = Check {
             port_label,
             initial: self.initial(section.get("initial_status")),
-            successes_before_passing: self.number(section.get("success_before_passing"), 0, most, 0),
-            failures_before_critical: self.number(section.get("failures_before_critical"), 0, most, 0),
+            successes_before_passing: self.number(section.get("success_before_passing"), 0, max, 0),
+            failures_before_critical: self.number(section.get("failures_before_critical"), 0, max, 0),
             on_update: self.on_update(section.get("on_update"), service.on_update),
-            restart: self.check_restart(&section).over(service.restart),
+            restart: self.check_restart(&section).apply_to(service.restart),
             task,
-            failures_before_warning: self.number(section.get("failures_before_warning"), 0, most, 0),
+            failures_before_warning: self.number(section.get("failures_before_warning"), 0, max, 0),
             address_mode: self.address_mode(&section),
             expose: self.flag(section.get("expose"), false),
             ..Check::named(&name, kind, interval, timeout)
         };
-        self.rule(&block.ident, "check:", rules::thresholds(&check));
-        self.unbuilt(&section, block, rules::unbuilt_in_check(&check));
+        self.check_rule(&block.ident, "check:", validation::thresholds(&check));
+        self.report_unsupported(&section, block, validation::unbuilt_in_check(&check));
         check
     }
 
@@ -383,10 +385,10 @@ impl Reader<'_, '_, '_> {
     fn check_time(&mut self, block: &Block, section: &Section<'_>, key: &str) -> Duration {
         let Some(at) = section.get(key) else {
             self.source.problem(&block.ident, format!("a check needs `{key}`, for example \"5s\""));
-            return rules::CHECK_TIME_MIN;
+            return validation::CHECK_TIME_MIN;
         };
-        let time = self.duration(Some(at), rules::CHECK_TIME_MIN);
-        if time < rules::CHECK_TIME_MIN {
+        let time = self.duration(Some(at), validation::CHECK_TIME_MIN);
+        if time < validation::CHECK_TIME_MIN {
             self.source.problem(at, format!("`{key}` must be at least 1s"));
         }
         time

@@ -1,17 +1,17 @@
 //! Tasks: driver, resources, logs and signals.
 
 use super::Reader;
-use super::service::Place;
-use crate::section::{Section, Shape, nearest};
+use super::service::ServiceContext;
+use crate::section::{BlockSchema, Section, nearest};
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::Block;
 use model::{
     Action, CsiRole, CsiService, DeviceRequest, ExecConfig, Lifecycle, LifecycleHook, LogConfig, Plugin, PluginConfig,
-    Resources, Task, TaskDriver, TaskSecret, VaultAccess, rules,
+    Resources, Task, TaskDriver, TaskSecret, VaultAccess, validation,
 };
 use std::time::Duration;
 
-pub(crate) const TASK: Shape = Shape {
+pub(crate) const TASK: BlockSchema = BlockSchema {
     name: "task",
     keys: &["driver", "user", "kill_timeout", "kill_signal", "shutdown_delay", "leader", "env", "meta"],
     blocks: &[
@@ -36,59 +36,60 @@ pub(crate) const TASK: Shape = Shape {
         "action",
         "secret",
     ],
-    not_built: &["kind", "scaling", "schedule"],
-    only: &[],
+    unsupported: &["kind", "scaling", "schedule"],
+    default_only: &[],
 };
-pub(crate) const LIFECYCLE: Shape =
-    Shape { name: "lifecycle", keys: &["hook", "sidecar"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const CSI_PLUGIN: Shape = Shape {
+pub(crate) const LIFECYCLE: BlockSchema =
+    BlockSchema { name: "lifecycle", keys: &["hook", "sidecar"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const CSI_PLUGIN: BlockSchema = BlockSchema {
     name: "csi_plugin",
     keys: &["id", "type", "mount_dir", "stage_publish_base_dir", "health_timeout"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const ACTION: Shape =
-    Shape { name: "action", keys: &["command", "args"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const DISPATCH_PAYLOAD: Shape =
-    Shape { name: "dispatch_payload", keys: &["file"], blocks: &[], not_built: &[], only: &[] };
-pub(crate) const CONFIG: Shape = Shape {
+pub(crate) const ACTION: BlockSchema =
+    BlockSchema { name: "action", keys: &["command", "args"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const DISPATCH_PAYLOAD: BlockSchema =
+    BlockSchema { name: "dispatch_payload", keys: &["file"], blocks: &[], unsupported: &[], default_only: &[] };
+pub(crate) const CONFIG: BlockSchema = BlockSchema {
     name: "config",
     keys: &["command", "args", "work_dir", "cap_add", "cap_drop", "cpu_hard_limit", "pids_limit", "ulimit"],
     blocks: &["ulimit"],
-    not_built: &["cgroup_v1_override", "cgroup_v2_override", "denied_envvars", "oom_score_adj", "task_user"],
-    only: &[("ipc_mode", "private"), ("pid_mode", "private")],
+    unsupported: &["cgroup_v1_override", "cgroup_v2_override", "denied_envvars", "oom_score_adj", "task_user"],
+    default_only: &[("ipc_mode", "private"), ("pid_mode", "private")],
 };
-pub(crate) const RESOURCES: Shape = Shape {
+pub(crate) const RESOURCES: BlockSchema = BlockSchema {
     name: "resources",
     keys: &["cpu", "memory", "memory_max", "cores"],
     blocks: &["device"],
-    not_built: &["network", "numa", "secrets"],
-    only: &[],
+    unsupported: &["network", "numa", "secrets"],
+    default_only: &[],
 };
-pub(crate) const LOGS: Shape = Shape {
+pub(crate) const LOGS: BlockSchema = BlockSchema {
     name: "logs",
     keys: &["max_files", "max_file_size", "disabled", "enabled"],
     blocks: &[],
-    not_built: &["destination"],
-    only: &[],
+    unsupported: &["destination"],
+    default_only: &[],
 };
 
-const DRIVERS_NOT_BUILT: [&str; 1] = ["containerd-driver"];
+const UNSUPPORTED_DRIVERS: [&str; 1] = ["containerd-driver"];
 
 impl Reader<'_, '_, '_> {
     pub(super) fn task(
         &mut self,
         block: &Block,
-        group: &Place,
+        group: &ServiceContext,
         vault: Option<&VaultAccess>,
         secrets: &[TaskSecret],
     ) -> Task {
         let section = Section::read(&block.body, &TASK, self.source);
         let name = self.label(block);
-        self.rule(&block.ident, "the task's name", rules::task_name(&name));
+        self.check_rule(&block.ident, "the task's name", validation::task_name(&name));
         let meta = self.strings_by_name(&section, "meta");
-        let place = Place { naming: group.naming.in_task(&name, &meta), task: Some(name.clone()), ..group.clone() };
+        let context =
+            ServiceContext { naming: group.naming.in_task(&name, &meta), task: Some(name.clone()), ..group.clone() };
         let driver = self.driver(block, &section);
         let (resources, devices) = self.resources(&section);
         let csi = self.csi_service(&section, &driver);
@@ -112,9 +113,9 @@ impl Reader<'_, '_, '_> {
             vault,
             volume_mounts: self.volume_mounts(&section),
             payload_file: self.payload_file(&section),
-            kill_timeout: self.duration(section.get("kill_timeout"), rules::DEFAULT_KILL_TIMEOUT),
+            kill_timeout: self.duration(section.get("kill_timeout"), validation::DEFAULT_KILL_TIMEOUT),
             kill_signal: self.signal(section.get("kill_signal")),
-            services: self.services(&section, &place),
+            services: self.services(&section, &context),
             logs: self.logs(&section),
             meta,
             csi,
@@ -122,7 +123,7 @@ impl Reader<'_, '_, '_> {
             actions: section.all("action").map(|block| self.action(block)).collect(),
             ..Task::named(&name, driver)
         };
-        self.unbuilt(&section, block, rules::unbuilt_in_task(&task));
+        self.report_unsupported(&section, block, validation::unbuilt_in_task(&task));
         task
     }
 
@@ -147,14 +148,17 @@ impl Reader<'_, '_, '_> {
         let roles = CsiRole::ALL.map(|role| (role, role.as_str()));
         let dir = |text: Option<String>, default: &str| text.unwrap_or_else(|| default.to_owned());
         let service = CsiService {
-            plugin: self.needed(block, &section, "id"),
+            plugin: self.required_text(block, &section, "id"),
             role: self.choice(section.get("type"), CsiRole::Node, &roles),
-            mount_dir: dir(self.text(section.get("mount_dir")), rules::DEFAULT_CSI_MOUNT_DIR),
-            stage_publish_base_dir: dir(self.text(section.get("stage_publish_base_dir")), rules::DEFAULT_CSI_BASE_DIR),
-            health_timeout: self.duration(section.get("health_timeout"), rules::DEFAULT_CSI_HEALTH_TIMEOUT),
+            mount_dir: dir(self.text(section.get("mount_dir")), validation::DEFAULT_CSI_MOUNT_DIR),
+            stage_publish_base_dir: dir(
+                self.text(section.get("stage_publish_base_dir")),
+                validation::DEFAULT_CSI_BASE_DIR,
+            ),
+            health_timeout: self.duration(section.get("health_timeout"), validation::DEFAULT_CSI_HEALTH_TIMEOUT),
         };
         if !service.plugin.is_empty() {
-            self.rule(&block.ident, "the plugin:", rules::csi_service(&service, driver));
+            self.check_rule(&block.ident, "the plugin:", validation::csi_service(&service, driver));
         }
         Some(service)
     }
@@ -162,8 +166,8 @@ impl Reader<'_, '_, '_> {
     fn action(&mut self, block: &Block) -> Action {
         let section = Section::read(&block.body, &ACTION, self.source);
         let name = self.label(block);
-        self.rule(&block.ident, "an action", rules::action_name(&name));
-        Action { name, command: self.needed(block, &section, "command"), args: self.texts(section.get("args")) }
+        self.check_rule(&block.ident, "an action", validation::action_name(&name));
+        Action { name, command: self.required_text(block, &section, "command"), args: self.texts(section.get("args")) }
     }
 
     fn payload_file(&mut self, section: &Section<'_>) -> Option<String> {
@@ -174,7 +178,7 @@ impl Reader<'_, '_, '_> {
         }
         let at = section.get("file")?;
         let file = self.text(Some(at))?;
-        if let Err(reason) = rules::inside(&file) {
+        if let Err(reason) = validation::task_path(&file) {
             self.source.problem(at, reason);
         }
         Some(file)
@@ -188,11 +192,11 @@ impl Reader<'_, '_, '_> {
         match (section.get("driver"), name.as_deref()) {
             (_, Some("exec" | "raw_exec")) => {}
             (Some(at), Some(other)) => {
-                let known = DRIVERS_NOT_BUILT.contains(&other);
+                let known = UNSUPPORTED_DRIVERS.contains(&other);
                 let state = if known { "is not built yet" } else { "is not known" };
                 let message = format!("driver `{other}` {state}; use {}", drivers());
                 match nearest(other, Plugin::ALL.map(Plugin::as_str).into_iter().chain(["exec", "raw_exec"])) {
-                    Some(near) => self.source.problem_with_hint(at, message, format!("did you mean `{near}`?")),
+                    Some(similar) => self.source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
                     None => self.source.problem(at, message),
                 }
                 // Skip its config, which has another driver's schema.
@@ -237,7 +241,7 @@ impl Reader<'_, '_, '_> {
             ulimits: self.strings_by_name(&section, "ulimit"),
             pids_max: self.number(section.get("pids_limit"), 0, u64::from(u32::MAX), 0),
         };
-        self.rule(&block.ident, "config:", rules::exec(&read));
+        self.check_rule(&block.ident, "config:", validation::exec(&read));
         read
     }
 
@@ -253,11 +257,11 @@ impl Reader<'_, '_, '_> {
                 0
             }
             None if cores > 0 => 0,
-            None => self.number(section.get("cpu"), rules::CPU_MHZ_MIN, u64::MAX, default.cpu_mhz),
+            None => self.number(section.get("cpu"), validation::CPU_MHZ_MIN, u64::MAX, default.cpu_mhz),
         };
         let resources = Resources {
             cpu_mhz,
-            memory_mb: self.number(section.get("memory"), rules::MEMORY_MB_MIN, u64::MAX, default.memory_mb),
+            memory_mb: self.number(section.get("memory"), validation::MEMORY_MB_MIN, u64::MAX, default.memory_mb),
             memory_max_mb: self.memory_max(section.get("memory_max")),
             cores,
         };
@@ -288,7 +292,7 @@ impl Reader<'_, '_, '_> {
     pub(super) fn signal(&mut self, at: Option<&Expression>) -> Option<String> {
         let at = at?;
         let text = self.text(Some(at))?;
-        match rules::signal(&text) {
+        match validation::signal(&text) {
             Ok(name) => Some(name.to_owned()),
             Err(reason) => {
                 self.source.problem(at, format!("`{text}` {reason}"));

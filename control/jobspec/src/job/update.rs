@@ -1,11 +1,11 @@
 //! `update` and `migrate` blocks of jobs and groups. A group's block overrides the job's settings.
 
 use super::Reader;
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use hcl_edit::expr::Expression;
-use model::{HealthCheck, JobKind, MigratePolicy, UpdateOrder, UpdatePolicy, rules};
+use model::{HealthCheck, JobKind, MigratePolicy, UpdateOrder, UpdatePolicy, validation};
 
-pub(crate) const UPDATE: Shape = Shape {
+pub(crate) const UPDATE: BlockSchema = BlockSchema {
     name: "update",
     keys: &[
         "max_parallel",
@@ -21,15 +21,15 @@ pub(crate) const UPDATE: Shape = Shape {
         "resize",
     ],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
-pub(crate) const MIGRATE: Shape = Shape {
+pub(crate) const MIGRATE: BlockSchema = BlockSchema {
     name: "migrate",
     keys: &["max_parallel", "health_check", "min_healthy_time", "healthy_deadline"],
     blocks: &[],
-    not_built: &[],
-    only: &[],
+    unsupported: &[],
+    default_only: &[],
 };
 
 impl Reader<'_, '_, '_> {
@@ -45,7 +45,7 @@ impl Reader<'_, '_, '_> {
         };
         let default = inherited.unwrap_or_default();
         let section = Section::read(&block.body, &UPDATE, self.source);
-        let max = u64::from(rules::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
         let policy = UpdatePolicy {
             max_parallel: self.number(section.get("max_parallel"), 0, max, default.max_parallel),
             health_check: self.choice(
@@ -67,14 +67,14 @@ impl Reader<'_, '_, '_> {
             ),
             resize: self.flag(section.get("resize"), default.resize),
         };
-        self.rule(&block.ident, "update:", rules::update(&policy, kind));
+        self.check_rule(&block.ident, "update:", validation::update(&policy, kind));
         Some(policy)
     }
 
     pub(super) fn migrate(&mut self, section: &Section<'_>, default: MigratePolicy) -> MigratePolicy {
         let Some(block) = section.one("migrate", self.source) else { return default };
         let section = Section::read(&block.body, &MIGRATE, self.source);
-        let max = u64::from(rules::ALLOCS_PER_JOB_MAX);
+        let max = u64::from(validation::ALLOCS_PER_JOB_MAX);
         let policy = MigratePolicy {
             max_parallel: self.number(section.get("max_parallel"), 1, max, default.max_parallel),
             health_check: self.choice(
@@ -85,7 +85,7 @@ impl Reader<'_, '_, '_> {
             min_healthy_time: self.duration(section.get("min_healthy_time"), default.min_healthy_time),
             healthy_deadline: self.duration(section.get("healthy_deadline"), default.healthy_deadline),
         };
-        self.rule(&block.ident, "migrate:", rules::migrate(&policy));
+        self.check_rule(&block.ident, "migrate:", validation::migrate(&policy));
         policy
     }
 

@@ -60,12 +60,13 @@ impl Reader<'_, '_, '_> {
     ) -> T {
         let Some(expression) = expression else { return default };
         let Some(value) = self.value(expression) else { return default };
-        match whole(&value).filter(|number| (min..=max).contains(number)).map(T::try_from) {
+        match exact_integer(&value).filter(|number| (min..=max).contains(number)).map(T::try_from) {
             Some(Ok(number)) => number,
             _ => {
-                let is = value.text().unwrap_or_else(|| value.kind().to_owned());
-                let wanted = if max >= i64::MAX as u64 { format!("{min} or more") } else { format!("{min} to {max}") };
-                self.source.problem(expression, format!("must be a whole number, {wanted}, not {is}"));
+                let actual = value.text().unwrap_or_else(|| value.kind().to_owned());
+                let expected =
+                    if max >= i64::MAX as u64 { format!("{min} or more") } else { format!("{min} to {max}") };
+                self.source.problem(expression, format!("must be a whole number, {expected}, not {actual}"));
                 default
             }
         }
@@ -91,15 +92,17 @@ impl Reader<'_, '_, '_> {
             other => other.number().filter(|number| *number == 0.0).map(|_| Duration::ZERO),
         };
         parsed.unwrap_or_else(|| {
-            let is = value.text().map_or_else(|| value.kind().to_owned(), |text| format!("{text:?}"));
-            self.source
-                .problem(expression, format!("must be a duration with a unit, such as \"30s\" or \"1h30m\", not {is}"));
+            let actual = value.text().map_or_else(|| value.kind().to_owned(), |text| format!("{text:?}"));
+            self.source.problem(
+                expression,
+                format!("must be a duration with a unit, such as \"30s\" or \"1h30m\", not {actual}"),
+            );
             default
         })
     }
 }
 
-fn whole(value: &Value) -> Option<u64> {
+fn exact_integer(value: &Value) -> Option<u64> {
     let number = value.number()?;
     (number.fract() == 0.0 && (0.0..=EXACT_MAX).contains(&number)).then_some(number as u64)
 }

@@ -2,14 +2,14 @@
 
 use super::Reader;
 use crate::eval::Scope;
-use crate::section::{Section, Shape};
+use crate::section::{BlockSchema, Section};
 use crate::source::Source;
 use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Body};
-use model::{CsiVolume, Topology, VolumeAccess, VolumeSpec, rules};
+use model::{CsiVolume, Topology, VolumeAccess, VolumeSpec, validation};
 use std::collections::BTreeSet;
 
-pub(crate) const VOLUME: Shape = Shape {
+pub(crate) const VOLUME: BlockSchema = BlockSchema {
     name: "a volume's file",
     keys: &[
         "id",
@@ -25,22 +25,27 @@ pub(crate) const VOLUME: Shape = Shape {
         "namespace",
     ],
     blocks: &["capability", "mount_options", "topology_request", "secrets", "parameters", "context"],
-    not_built: &["clone_id", "snapshot_id"],
-    only: &[],
+    unsupported: &["clone_id", "snapshot_id"],
+    default_only: &[],
 };
-pub(crate) const CAPABILITY: Shape = Shape {
+pub(crate) const CAPABILITY: BlockSchema = BlockSchema {
     name: "capability",
     keys: &["access_mode"],
     blocks: &[],
-    not_built: &[],
-    only: &[("attachment_mode", "file-system")],
+    unsupported: &[],
+    default_only: &[("attachment_mode", "file-system")],
 };
-pub(crate) const TOPOLOGY_REQUEST: Shape =
-    Shape { name: "topology_request", keys: &[], blocks: &["required", "preferred"], not_built: &[], only: &[] };
-pub(crate) const TOPOLOGIES: Shape =
-    Shape { name: "topology_request", keys: &[], blocks: &["topology"], not_built: &[], only: &[] };
-pub(crate) const TOPOLOGY: Shape =
-    Shape { name: "topology", keys: &["segments"], blocks: &["segments"], not_built: &[], only: &[] };
+pub(crate) const TOPOLOGY_REQUEST: BlockSchema = BlockSchema {
+    name: "topology_request",
+    keys: &[],
+    blocks: &["required", "preferred"],
+    unsupported: &[],
+    default_only: &[],
+};
+pub(crate) const TOPOLOGIES: BlockSchema =
+    BlockSchema { name: "topology_request", keys: &[], blocks: &["topology"], unsupported: &[], default_only: &[] };
+pub(crate) const TOPOLOGY: BlockSchema =
+    BlockSchema { name: "topology", keys: &["segments"], blocks: &["segments"], unsupported: &[], default_only: &[] };
 
 const UNITS: [(&str, u64); 9] = [
     ("KIB", 1 << 10),
@@ -57,7 +62,7 @@ const UNITS: [(&str, u64); 9] = [
 pub(crate) fn read_volume(body: &Body, source: &mut Source<'_>) -> (VolumeSpec, Option<String>) {
     let section = Section::read(body, &VOLUME, source);
     for key in ["id", "plugin_id"].into_iter().filter(|key| section.get(key).is_none()) {
-        source.missing(&format!("a volume needs `{key}`"), "`meshctl volume init` writes an example");
+        source.file_problem(&format!("a volume needs `{key}`"), "`meshctl volume init` writes an example");
     }
     let mut scope = Scope::default();
     let mut reader = Reader { scope: &mut scope, source, named_ports: Vec::new() };
@@ -69,8 +74,8 @@ impl Reader<'_, '_, '_> {
     fn volume_spec(&mut self, section: &Section<'_>) -> VolumeSpec {
         self.choice(section.get("type"), (), &[((), "csi")]);
         let id = self.text(section.get("id")).unwrap_or_default();
-        let places = section.one("topology_request", self.source);
-        let places = places.map(|block| Section::read(&block.body, &TOPOLOGY_REQUEST, self.source));
+        let request = section.one("topology_request", self.source);
+        let request = request.map(|block| Section::read(&block.body, &TOPOLOGY_REQUEST, self.source));
         let volume = CsiVolume {
             name: self.text(section.get("name")).unwrap_or_else(|| id.clone()),
             id,
@@ -80,7 +85,7 @@ impl Reader<'_, '_, '_> {
             mount: self.mount_options(section),
             parameters: self.strings_by_name(section, "parameters"),
             context: self.strings_by_name(section, "context"),
-            topologies: self.topologies(places.as_ref(), "required"),
+            topologies: self.topologies(request.as_ref(), "required"),
             ..CsiVolume::default()
         };
         let spec = VolumeSpec {
@@ -88,10 +93,10 @@ impl Reader<'_, '_, '_> {
             secrets: self.strings_by_name(section, "secrets"),
             capacity_min: self.bytes(section.get("capacity_min")),
             capacity_max: self.bytes(section.get("capacity_max")),
-            preferred: self.topologies(places.as_ref(), "preferred"),
+            preferred: self.topologies(request.as_ref(), "preferred"),
         };
-        if let (true, Err(reason)) = (self.source.problems.is_empty(), rules::volume_spec(&spec)) {
-            self.source.missing(&format!("the volume: {reason}"), "`meshctl volume init` writes an example");
+        if let (true, Err(reason)) = (self.source.problems.is_empty(), validation::volume_spec(&spec)) {
+            self.source.file_problem(&format!("the volume: {reason}"), "`meshctl volume init` writes an example");
         }
         spec
     }
@@ -105,8 +110,8 @@ impl Reader<'_, '_, '_> {
         self.choice(section.get("access_mode"), VolumeAccess::default(), &known)
     }
 
-    fn topologies(&mut self, places: Option<&Section<'_>>, which: &str) -> Vec<Topology> {
-        let Some(block) = places.and_then(|places| places.one(which, self.source)) else { return Vec::new() };
+    fn topologies(&mut self, request: Option<&Section<'_>>, which: &str) -> Vec<Topology> {
+        let Some(block) = request.and_then(|request| request.one(which, self.source)) else { return Vec::new() };
         let section = Section::read(&block.body, &TOPOLOGIES, self.source);
         let segments = section.all("topology").map(|block| {
             let section = Section::read(&block.body, &TOPOLOGY, self.source);
@@ -138,7 +143,7 @@ mod tests {
     use crate::parse_volume;
 
     #[test]
-    fn sizes_have_the_units_that_people_write() {
+    fn sizes_accept_binary_and_decimal_units() {
         for (text, expected) in
             [("10GiB", Some(10 << 30)), ("500 mb", Some(500_000_000)), ("7", Some(7)), ("9TiBs", None), ("", None)]
         {
@@ -147,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_is_read_as_it_is_described() {
+    fn the_example_volume_parses() {
         let spec = parse_volume("db.hcl", include_str!("../../../../examples/volume.hcl")).unwrap().0;
         assert_eq!((spec.volume.id.as_str(), spec.volume.plugin.as_str()), ("database", "ebs0"));
         assert_eq!(spec.volume.access, BTreeSet::from([VolumeAccess::Writer]));
@@ -156,10 +161,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_volume_is_said_with_its_place() {
+    fn volume_errors_have_a_position() {
         let check = |text: &str, expected: &str| {
-            let refusal = parse_volume("v", text).unwrap_err().to_string();
-            assert!(refusal.contains(expected), "{refusal}");
+            let error = parse_volume("v", text).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         };
         check("id = \"a\"", "a volume needs `plugin_id`");
         check("id = \"a\"\nplugin_id = \"p\"", "at least one `capability`");

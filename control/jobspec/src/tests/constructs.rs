@@ -1,6 +1,6 @@
 //! Constructs that public job files for Nomad have, older ones included.
 
-use super::{MINIMAL, around, check, good, old_task, parse_hcl, tasks};
+use super::{MINIMAL, around, check, old_task, parse_hcl, tasks, valid_job};
 use model::{AddressMode, NetworkMode, TaskDriver, TaskGroup};
 
 fn container(config: &str, more: &str) -> String {
@@ -15,7 +15,7 @@ fn texts(group: &TaskGroup, task: usize, key: &str) -> String {
 }
 
 #[test]
-fn what_changes_nothing_is_taken() {
+fn settings_without_effect_are_accepted() {
     for (group, task) in [
         ("consul {}", "consul {\ncluster = \"default\"\nnamespace = \"default\"\n}"),
         ("service {\naddress = \"${attr.unique.network.ip-address}\"\n}", ""),
@@ -23,12 +23,12 @@ fn what_changes_nothing_is_taken() {
         ("", "template {\ndata = \"a\"\ndestination = \"traefik.toml\"\n}"),
         ("", "artifact {\nsource = \"https://h/a\"\ndestination = \"/opt/a\"\n}"),
     ] {
-        good(&around(group, task));
+        valid_job(&around(group, task));
     }
 }
 
 #[test]
-fn what_could_not_work_is_refused() {
+fn unworkable_settings_are_rejected() {
     let reason = "is not an IP address; write one, or a reference such as `${attr.unique.platform.aws.public-ipv4}`";
     check(&around("service {\naddress = \"db.example\"\n}", ""), &[&format!("4:11: `db.example` {reason}")]);
     let both = "service {\naddress = \"192.0.2.1\"\naddress_mode = \"host\"\n}";
@@ -45,7 +45,7 @@ fn what_could_not_work_is_refused() {
 fn a_service_may_name_its_address() {
     let of = |address: &str| {
         let mut service =
-            good(&around(&format!("service {{\naddress = \"{address}\"\n}}"), "")).groups[0].services.remove(0);
+            valid_job(&around(&format!("service {{\naddress = \"{address}\"\n}}"), "")).groups[0].services.remove(0);
         (service.address_mode, service.address.take())
     };
     assert_eq!(of("${attr.unique.network.ip-address}"), (AddressMode::Host, None));
@@ -55,13 +55,13 @@ fn a_service_may_name_its_address() {
 }
 
 #[test]
-fn variables_may_refuse_values() {
+fn variable_validation_rejects_values() {
     let variable = |value: &str| {
         let rule =
             "validation {\ncondition = contains([\"dev\", \"prod\"], var.env)\nerror_message = \"dev or prod\"\n}";
         format!("variable \"env\" {{\ndefault = \"{value}\"\n{rule}\n}}{MINIMAL}")
     };
-    good(&variable("dev"));
+    valid_job(&variable("dev"));
     check(&variable("test"), &["3:1: the value of variable `env` is refused: dev or prod"]);
 }
 
@@ -71,7 +71,7 @@ fn the_elements_of_a_set_are_their_own_keys() {
         let service =
             format!("dynamic \"service\" {{\nfor_each = {each}\ncontent {{\nname = \"s-${{service.key}}\"\n}}\n}}");
         let file = "locals {\nl = toset([\"a\"])\n}\nvariable \"s\" {\ntype = set(string)\ndefault = [\"a\"]\n}\n";
-        good(&(file.to_owned() + &around(&service, ""))).groups[0].services[0].name.clone()
+        valid_job(&(file.to_owned() + &around(&service, ""))).groups[0].services[0].name.clone()
     };
     assert_eq!(["toset([\"a\"])", "local.l", "var.s"].map(of), ["s-a", "s-a", "s-a"]);
     assert_eq!(of("[\"a\"]"), "s-0");
@@ -106,8 +106,8 @@ fn containers_whose_services_are_at_their_own_address_have_one() {
     assert_eq!((group.network_mode(), warnings.len()), (NetworkMode::Host, 0), "what is written counts by its value");
     assert_eq!(of_port("network_mode = \"macvlan\""), NetworkMode::Host, "the task has chosen");
     let task = container("network_mode = \"macvlan\"", &service("8080"));
-    let refusal = parse_hcl("f", &format!("job \"a\" {{\ngroup \"g\" {{\n{task}\n}}\n}}\n")).expect_err("refused");
-    assert!(refusal.to_string().contains("leave out the container's `network_mode`"), "{refusal}");
+    let error = parse_hcl("f", &format!("job \"a\" {{\ngroup \"g\" {{\n{task}\n}}\n}}\n")).expect_err("refused");
+    assert!(error.to_string().contains("leave out the container's `network_mode`"), "{error}");
 }
 
 #[test]
@@ -116,7 +116,7 @@ fn a_volume_may_be_mounted_below_a_directory_of_the_task() {
         let mount = format!("volume_mount {{\nvolume = \"v\"\ndestination = \"{destination}\"\n}}");
         around("volume \"v\" {\ntype = \"host\"\nsource = \"s\"\n}", &mount)
     };
-    let job = good(&at("${NOMAD_ALLOC_DIR}/v"));
+    let job = valid_job(&at("${NOMAD_ALLOC_DIR}/v"));
     assert_eq!(job.groups[0].tasks[0].volume_mounts[0].destination, "${NOMAD_ALLOC_DIR}/v");
     assert_eq!(job.feature_level(), 8, "older agents would take the path as it is written");
     let reason = "must be an absolute path without `..`";

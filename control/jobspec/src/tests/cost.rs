@@ -1,6 +1,6 @@
 //! Files that multiply work are refused by the budget, and large ordinary ones fit into it.
 
-use super::{around, good, problems};
+use super::{around, problems, valid_job};
 
 fn lines(count: usize, line: impl Fn(usize) -> String) -> String {
     (0..count).map(|number| line(number) + "\n").collect()
@@ -11,7 +11,7 @@ fn with_value(before: &str, expression: &str) -> String {
 }
 
 fn value_of(text: &str) -> String {
-    good(text).groups[0].tasks[0].env["A"].clone()
+    valid_job(text).groups[0].tasks[0].env["A"].clone()
 }
 
 #[track_caller]
@@ -91,7 +91,7 @@ fn a_huge_object_is_refused_before_it_is_parsed() {
 #[test]
 fn large_blocks_and_here_documents_are_not_taken_for_objects() {
     let env = format!("env {{\n{}}}", lines(11_000, |n| format!("K{n} = 1")));
-    assert_eq!(good(&around("", &env)).groups[0].tasks[0].env.len(), 11_000);
+    assert_eq!(valid_job(&around("", &env)).groups[0].tasks[0].env.len(), 11_000);
     let json = format!("{{{}}}", "\"k\": 1, ".repeat(11_000));
     let text = around("", &format!("env {{\nA = <<EOT\n${{1}}{json}\nEOT\n}}"));
     assert_eq!(value_of(&text), format!("1{json}\n"));

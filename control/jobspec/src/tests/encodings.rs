@@ -1,6 +1,6 @@
 //! Job files and variable files mean the same however an editor has saved them.
 
-use super::{around, good, parse_hcl_with};
+use super::{around, parse_hcl_with, valid_job};
 use crate::Inputs;
 
 fn windows(text: &str) -> String {
@@ -10,7 +10,7 @@ fn windows(text: &str) -> String {
 #[test]
 fn a_bom_and_crlf_do_not_change_a_job() {
     let text = around("", "env {\nA = <<EOT\none\ntwo\nEOT\n}");
-    assert_eq!(good(&windows(&text)), good(&text));
+    assert_eq!(valid_job(&windows(&text)), valid_job(&text));
     assert!(crate::is_job(&windows(&text)));
 }
 

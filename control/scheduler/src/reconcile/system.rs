@@ -5,14 +5,14 @@
 //! They replace the old allocation there, because a node has no room for two, and a failed version
 //! is reverted by registering the previous one again.
 
-use super::{DRAINED, Planner, REPLACED, stopped, was_replaced, works};
+use super::{DRAINED, REPLACED, Reconciler, is_healthy, stopped, was_replaced};
 use crate::ClusterView;
-use crate::change::GroupChange;
-use crate::feasible::{Feasibility, Memo, may_run, reason_not_placeable};
-use crate::place::Request;
-use crate::rollout::Tally;
-use crate::slots::{EmptySlot, Refill, newest_by};
-use crate::stage::{Rollout, Scope, Stage};
+use crate::deployment::max_parallel::SlotCounts;
+use crate::deployment::stage::{GroupUpdate, Scope, Stage};
+use crate::feasibility::{ClassCache, Feasibility, may_run, unschedulable_reason};
+use crate::placement::PlacementRequest;
+use crate::reconcile::job_diff::GroupChange;
+use crate::reconcile::slots::{EmptySlot, Refill, newest_by};
 use model::{AllocDeployment, Allocation, Job, JobKind, Node, NodeId, TaskGroup};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 const SLOT: u32 = 0;
 
 /// The allocations of a group on feasible nodes.
-struct Presence<'a> {
+struct SystemAllocs<'a> {
     /// Nodes without an allocation that accept new ones.
     free: Vec<&'a Node>,
     /// Allocations with the newest version, or that adopt it in place.
@@ -31,75 +31,75 @@ struct Presence<'a> {
     /// are and are in no list, so that the rollout does not wait for them.
     outdated: Vec<&'a Allocation>,
     /// Whether no node is feasible.
-    nowhere: bool,
+    no_feasible_node: bool,
 }
 
-impl<'a> Planner<'_, 'a> {
-    pub(super) fn fill_nodes(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
-        let presences: Vec<Presence<'a>> =
-            job.groups.iter().map(|group| self.hold_nodes(job, group, running, view)).collect();
+impl<'a> Reconciler<'_, 'a> {
+    pub(super) fn reconcile_nodes(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
+        let by_group: Vec<SystemAllocs<'a>> =
+            job.groups.iter().map(|group| self.assign_nodes(job, group, running, view)).collect();
         let scope = |name: &str| {
-            let of_group = job.groups.iter().zip(&presences).find(|(group, _)| group.name == name);
-            of_group.map_or(Scope::default(), |(_, presence)| presence.scope())
+            let of_group = job.groups.iter().zip(&by_group).find(|(group, _)| group.name == name);
+            of_group.map_or(Scope::default(), |(_, allocs)| allocs.scope())
         };
         let deployment = self.deployment(job, scope, view);
-        for (group, presence) in job.groups.iter().zip(presences) {
-            let rollout = Rollout::of(group, deployment.as_ref());
-            self.fill_group_on_nodes(job, group, &presence, &rollout, view);
+        for (group, allocs) in job.groups.iter().zip(by_group) {
+            let update = GroupUpdate::of(group, deployment.as_ref());
+            self.reconcile_system_group(job, group, &allocs, &update, view);
         }
-        self.begin(deployment);
+        self.start_deployment(deployment);
     }
 
-    fn fill_group_on_nodes(
+    fn reconcile_system_group(
         &mut self,
         job: &'a Job,
         group: &'a TaskGroup,
-        presence: &Presence<'a>,
-        rollout: &Rollout,
+        allocs: &SystemAllocs<'a>,
+        update: &GroupUpdate,
         view: &ClusterView<'a>,
     ) {
-        if !self.unmet.is_empty() {
-            return self.hold_back(group, presence.free.len());
+        if !self.unmet_dependencies.is_empty() {
+            return self.block_on_dependencies(group, allocs.free.len());
         }
         let (mut request, first) = (self.request(job, group), self.plan.placements.len());
-        if presence.nowhere {
-            return self.note_failure(group, request.why_nowhere(&self.fleet));
+        if allocs.no_feasible_node {
+            return self.record_failure(group, request.failure_on_all_nodes(&self.proposed));
         }
-        let mut canaries = presence.canaries_missing(rollout.stage);
+        let mut canaries = allocs.canaries_missing(update.stage);
         self.changes(&group.name).canary = canaries as u32;
-        self.note_postponed(group, rollout.stage, canaries);
-        let under_way = self.fill_free_nodes(&mut request, group, &presence.free, rollout, &mut canaries, view);
-        match rollout.stage {
+        self.count_postponed(group, update.stage, canaries);
+        let in_flight = self.fill_free_nodes(&mut request, group, &allocs.free, update, &mut canaries, view);
+        match update.stage {
             Stage::Rolling => {
-                let outdated = self.next_nodes(presence, rollout, under_way);
-                self.replace_on_nodes(&mut request, group, &outdated, rollout, false);
+                let outdated = self.next_nodes(allocs, update, in_flight);
+                self.replace_on_nodes(&mut request, group, &outdated, update, false);
             }
             Stage::Canaries(_) => {
-                let outdated = &presence.outdated[..canaries.min(presence.outdated.len())];
-                self.replace_on_nodes(&mut request, group, outdated, rollout, true);
+                let outdated = &allocs.outdated[..canaries.min(allocs.outdated.len())];
+                self.replace_on_nodes(&mut request, group, outdated, update, true);
             }
             Stage::Paused | Stage::Failed => {}
         }
-        request.explain(&mut self.plan.placements[first..]);
+        request.attach_metrics(&mut self.plan.placements[first..]);
     }
 
     /// Assigns one allocation to each node. Stops those on infeasible nodes, and duplicates.
-    fn hold_nodes(
+    fn assign_nodes(
         &mut self,
         job: &'a Job,
         group: &'a TaskGroup,
         running: &[&'a Allocation],
         view: &ClusterView<'a>,
-    ) -> Presence<'a> {
+    ) -> SystemAllocs<'a> {
         let feasibility = Feasibility::new(job, group);
-        let mut memo = Memo::default();
+        let mut cache = ClassCache::default();
         let feasible: BTreeMap<NodeId, &Node> = view
             .state
             .states()
-            .filter(|state| group.count > 0 && feasibility.allows_state(&mut memo, state))
+            .filter(|state| group.count > 0 && feasibility.allows_state(&mut cache, state))
             .map(|state| (state.node.id, state.node.as_ref()))
             .collect();
-        let mut held = BTreeMap::new();
+        let mut assigned = BTreeMap::new();
         let mut of_group: Vec<&Allocation> =
             running.iter().copied().filter(|alloc| alloc.group == group.name).collect();
         of_group.sort_by_key(|alloc| {
@@ -109,28 +109,36 @@ impl<'a> Planner<'_, 'a> {
             let may_stay = || view.state.node(alloc.node_id).is_some_and(|node| may_stay(&feasibility, alloc, node));
             if group.count == 0 || !(feasible.contains_key(&alloc.node_id) || may_stay()) {
                 self.stop(alloc, "the job does not want its node");
-            } else if self.leaves_last(alloc, view) {
+            } else if self.should_drain(alloc, view) {
                 self.stop(alloc, DRAINED);
                 self.changes(&group.name).migrate += 1;
-            } else if let Entry::Vacant(place) = held.entry(alloc.node_id) {
+            } else if let Entry::Vacant(place) = assigned.entry(alloc.node_id) {
                 place.insert(alloc);
             } else {
                 self.stop(alloc, "another allocation runs on its node");
             }
         }
-        let (outdated, current) = self.sort_out(&feasibility, &held);
-        let has_company = |node: &Node| {
-            self.fleet.room(node.id).is_some_and(|room| feasibility.allows_company(node, &|job| room.of_any_job(job)))
+        let (outdated, current) = self.partition_outdated(&feasibility, &assigned);
+        let allows_colocation = |node: &Node| {
+            self.proposed
+                .proposed_node(node.id)
+                .is_some_and(|room| feasibility.allows_colocated_jobs(node, &|job| room.of_any_job(job)))
         };
-        let nowhere = group.count > 0 && held.is_empty() && !feasible.values().any(|node| has_company(node));
-        let is_free =
-            |node: &&Node| !held.contains_key(&node.id) && reason_not_placeable(node).is_none() && has_company(node);
-        Presence { free: feasible.into_values().filter(is_free).collect(), current, outdated, nowhere }
+        let nowhere = group.count > 0 && assigned.is_empty() && !feasible.values().any(|node| allows_colocation(node));
+        let is_free = |node: &&Node| {
+            !assigned.contains_key(&node.id) && unschedulable_reason(node).is_none() && allows_colocation(node)
+        };
+        SystemAllocs {
+            free: feasible.into_values().filter(is_free).collect(),
+            current,
+            outdated,
+            no_feasible_node: nowhere,
+        }
     }
 
     /// Whether the allocation has to leave its draining node. System allocations are stopped after
     /// all others, or at the drain's deadline.
-    fn leaves_last(&mut self, alloc: &Allocation, view: &ClusterView<'_>) -> bool {
+    fn should_drain(&mut self, alloc: &Allocation, view: &ClusterView<'_>) -> bool {
         let Some(drain) = self.drain_of(alloc).filter(|drain| drain.moves(alloc)) else { return false };
         let on_node = view.state.allocs_of_node(alloc.node_id);
         on_node.iter().all(|other| other.job.kind == JobKind::System) || self.is_due(&drain)
@@ -138,24 +146,24 @@ impl<'a> Planner<'_, 'a> {
 
     /// Adopts the newest version in place where possible. Returns the outdated allocations to
     /// replace, and the current ones.
-    fn sort_out(
+    fn partition_outdated(
         &mut self,
         feasibility: &Feasibility<'_>,
-        held: &BTreeMap<NodeId, &'a Allocation>,
+        assigned: &BTreeMap<NodeId, &'a Allocation>,
     ) -> (Vec<&'a Allocation>, Vec<&'a Allocation>) {
         let (mut outdated, mut current) = (Vec::new(), Vec::new());
-        for alloc in held.values() {
+        for alloc in assigned.values() {
             let change = self.change_of(feasibility, alloc);
             if change == Some(GroupChange::Destructive) {
                 self.changes(&alloc.group).destructive += 1;
-                let takes_new = |node: &Node| reason_not_placeable(node).is_none() && feasibility.allows(node);
-                outdated.extend(self.fleet.node(alloc.node_id).is_some_and(takes_new).then_some(*alloc));
+                let takes_new = |node: &Node| unschedulable_reason(node).is_none() && feasibility.allows(node);
+                outdated.extend(self.proposed.node(alloc.node_id).is_some_and(takes_new).then_some(*alloc));
                 continue;
             }
             if change.is_none() {
                 self.changes(&alloc.group).ignore += 1;
             }
-            self.adopt(alloc);
+            self.update_in_place(alloc);
             current.push(*alloc);
         }
         (outdated, current)
@@ -165,109 +173,109 @@ impl<'a> Planner<'_, 'a> {
     /// without enough capacity is a failure, but does not hold up the others.
     fn fill_free_nodes(
         &mut self,
-        request: &mut Request<'a>,
+        request: &mut PlacementRequest<'a>,
         group: &'a TaskGroup,
         free: &[&'a Node],
-        rollout: &Rollout,
+        update: &GroupUpdate,
         canaries: &mut usize,
         view: &ClusterView<'a>,
     ) -> usize {
         let last = newest_by(&view.allocs, self.spec, group, |alloc| alloc.node_id);
-        let mut under_way = 0;
+        let mut in_flight = 0;
         for node in free {
             let last = last.get(&node.id).copied();
-            if last.is_none() && rollout.stage == Stage::Paused {
+            if last.is_none() && update.stage == Stage::Paused {
                 continue;
             }
             let canary = last.is_some_and(|last| match last.job.version == self.job.version {
                 // This also applies while the deployment is paused: the allocation must not count
                 // as more than a canary afterwards.
-                true => last.is_canary() && rollout.stage != Stage::Rolling,
+                true => last.is_canary() && update.stage != Stage::Rolling,
                 false => *canaries > 0 && was_replaced(last),
             });
             *canaries = canaries.saturating_sub(usize::from(canary));
-            let job = if canary { self.job.clone() } else { self.job_to_refill(SLOT, last, rollout) };
-            match self.past.refill(SLOT, last, &job) {
+            let job = if canary { self.job.clone() } else { self.job_to_refill(SLOT, last, update) };
+            match self.history.refill(SLOT, last, &job) {
                 Refill::Now(empty) => {
                     self.changes(&group.name).place += 1;
                     let request = self.request_of(request, &job);
-                    let part = self.part(rollout, canary);
-                    let fits = self.place_on(request, group, &empty, node.id, (&job, part));
+                    let membership = self.membership(update, canary);
+                    let fits = self.place_on(request, group, &empty, node.id, (&job, membership));
                     // The previous allocation on this node may still be ending.
-                    under_way += usize::from(fits || last.is_some_and(Allocation::is_live));
+                    in_flight += usize::from(fits || last.is_some_and(Allocation::is_live));
                     if !fits {
-                        self.make_room(group, &empty, &job, Some(node.id));
+                        self.preempt_or_wait(group, &empty, &job, Some(node.id));
                     }
                 }
                 Refill::NotBefore(time) => {
-                    self.look_again_at(time);
+                    self.follow_up_at(time);
                     // Without a deployment, which would eventually fail, one broken node would hold
                     // up all others for ever.
-                    under_way += usize::from(rollout.deployment.is_some());
+                    in_flight += usize::from(update.deployment.is_some());
                 }
                 Refill::Never => {}
             }
         }
-        under_way
+        in_flight
     }
 
     /// The outdated allocations to replace now, limited by the update policy.
-    fn next_nodes(&self, presence: &Presence<'a>, rollout: &Rollout, under_way: usize) -> Vec<&'a Allocation> {
-        let unproven = presence.current.iter().filter(|alloc| !works(alloc, rollout)).count();
-        let (working, broken): (Vec<&Allocation>, Vec<&Allocation>) =
-            presence.outdated.iter().copied().partition(|alloc| alloc.is_healthy());
-        let tally = Tally {
-            slots: presence.current.len() + presence.outdated.len() + under_way,
-            working: presence.current.len() - unproven + working.len(),
-            in_flight: unproven + under_way,
+    fn next_nodes(&self, allocs: &SystemAllocs<'a>, update: &GroupUpdate, in_flight: usize) -> Vec<&'a Allocation> {
+        let unproven = allocs.current.iter().filter(|alloc| !is_healthy(alloc, update)).count();
+        let (healthy, unhealthy): (Vec<&Allocation>, Vec<&Allocation>) =
+            allocs.outdated.iter().copied().partition(|alloc| alloc.is_healthy());
+        let counts = SlotCounts {
+            slots: allocs.current.len() + allocs.outdated.len() + in_flight,
+            healthy: allocs.current.len() - unproven + healthy.len(),
+            in_flight: unproven + in_flight,
         };
-        let room = tally.room(rollout.max_parallel, broken.len());
-        broken.into_iter().take(room.broken).chain(working.into_iter().take(room.working)).collect()
+        let room = counts.replace_limit(update.max_parallel, unhealthy.len());
+        unhealthy.into_iter().take(room.unhealthy).chain(healthy.into_iter().take(room.healthy)).collect()
     }
 
     fn replace_on_nodes(
         &mut self,
-        request: &mut Request<'_>,
+        request: &mut PlacementRequest<'_>,
         group: &TaskGroup,
         outdated: &[&'a Allocation],
-        rollout: &Rollout,
+        update: &GroupUpdate,
         canary: bool,
     ) {
         for old in outdated {
-            self.fleet.release_slot(old);
-            let empty = EmptySlot { slot: SLOT, last: Some(old), reschedules: 0, avoid: None, home: None };
-            let (job, part) = (self.job.clone(), self.part(rollout, canary));
-            let placed = self.place_on(request, group, &empty, old.node_id, (&job, part));
+            self.proposed.release_slot(old);
+            let empty = EmptySlot { slot: SLOT, last: Some(old), reschedules: 0, avoid: None, pinned_node: None };
+            let (job, membership) = (self.job.clone(), self.membership(update, canary));
+            let placed = self.place_on(request, group, &empty, old.node_id, (&job, membership));
             if placed || self.would_fit_without(request, group, old) {
                 self.plan.stops.push(stopped(old, REPLACED));
             } else {
-                self.fleet.hold_slot(old);
+                self.proposed.hold_slot(old);
             }
         }
     }
 
     fn place_on(
         &mut self,
-        request: &mut Request<'_>,
+        request: &mut PlacementRequest<'_>,
         group: &TaskGroup,
         empty: &EmptySlot<'_>,
         node: NodeId,
-        (job, part): (&Arc<Job>, Option<AllocDeployment>),
+        (job, membership): (&Arc<Job>, Option<AllocDeployment>),
     ) -> bool {
         let mut random = self.random(group, node.0.as_u128() as u64);
-        let id = random.alloc_id(self.common);
-        let found = request.find_here(&self.fleet, node, &mut random);
-        self.take(group, empty, job, part, id, found)
+        let id = random.alloc_id(self.plan_bits);
+        let found = request.find_pinned(&self.proposed, node, &mut random);
+        self.commit_placement(group, empty, job, membership, id, found)
     }
 }
 
 /// Whether an allocation may stay on a node that is not feasible for the group. The reason may be temporary,
 /// unless the node is feasible for the allocation's own job version: then the new version rules it out.
 fn may_stay(feasibility: &Feasibility<'_>, alloc: &Allocation, node: &Node) -> bool {
-    feasibility.keeps(node) && !alloc.task_group().is_some_and(|group| may_run(&alloc.job, group, node))
+    feasibility.allows_existing(node) && !alloc.task_group().is_some_and(|group| may_run(&alloc.job, group, node))
 }
 
-impl Presence<'_> {
+impl SystemAllocs<'_> {
     fn scope(&self) -> Scope {
         let total = self.free.len() + self.current.len() + self.outdated.len();
         Scope { total, outdated: self.outdated.len() }

@@ -2,13 +2,13 @@
 
 use catalog::Catalog;
 use model::{
-    AllocId, AllocUpdate, Allocation, Applied, Authority, CatalogImage, Check, CheckKind, CheckState, ClientStatus,
-    Command, Deployment, DeploymentUpdate, DriverStatus, Eligibility, Envelope, Epoch, EvalId, EvalTrigger, Evaluation,
-    ExecConfig, FEATURE_LEVEL, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId, NodeResources,
-    NodeStatus, Plan, PortRequest, Refusal, SchedulerSettings, Service, Task, TaskDriver, TaskGroup, TaskPhase,
-    TaskState, Timestamp,
+    AllocId, AllocUpdate, Allocation, Applied, CatalogImage, CertificateAuthority, Check, CheckKind, CheckState,
+    ClientStatus, Command, Deployment, DeploymentUpdate, DriverStatus, Eligibility, Envelope, Epoch, EvalId,
+    EvalTrigger, Evaluation, ExecConfig, FEATURE_LEVEL, Health, Index, Job, JobId, Network, NetworkMode, Node, NodeId,
+    NodeResources, NodeStatus, Plan, PortRequest, Refusal, SchedulerSettings, Service, Task, TaskDriver, TaskGroup,
+    TaskPhase, TaskState, Timestamp,
 };
-use scheduler::{Ahead, ClusterState, ClusterView};
+use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub struct Cluster {
     pub catalog: Catalog,
     pub now: Timestamp,
     /// By how much the clock was set forward.
-    pub ahead: Ahead,
+    pub ahead: ClockJump,
     pub seed: u64,
     pub settings: SchedulerSettings,
     /// Allocations that a rebalance wants to move.
@@ -35,7 +35,7 @@ impl Cluster {
         let mut cluster = Self {
             catalog: Catalog::from_image(CatalogImage { feature_level: FEATURE_LEVEL, ..Default::default() }),
             now: Timestamp::from_secs(1_700_000_000),
-            ahead: Ahead::default(),
+            ahead: ClockJump::default(),
             seed,
             settings: SchedulerSettings::default(),
             moving: Vec::new(),
@@ -44,7 +44,7 @@ impl Cluster {
             evals: 0,
         };
         cluster.must(Command::Bootstrap {
-            authority: Authority { certificate_der: Vec::new(), sealed_key: Vec::new() },
+            authority: CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() },
             alloc_range: "10.64.0.0/11".parse().unwrap(),
             vip_range: "10.43.0.0/16".parse().unwrap(),
         });
@@ -114,17 +114,18 @@ impl Cluster {
         let lookup = |id: &JobId| {
             Some((self.catalog.job(id)?.as_ref(), self.catalog.allocs_of_job(id).map(Arc::as_ref).collect()))
         };
-        let unmet = self.catalog.job(&eval.job_id).map(|job| scheduler::unmet(job, lookup)).unwrap_or_default();
+        let unmet =
+            self.catalog.job(&eval.job_id).map(|job| scheduler::unmet_dependencies(job, lookup)).unwrap_or_default();
         let (settings, moving) = (self.settings, self.moving.clone());
-        let allowance = self.catalog.allowance(eval.job_id.namespace());
+        let allowance = self.catalog.quota_budget(eval.job_id.namespace());
         let retries_failed = self.retries_failed;
         ClusterView {
             settings,
-            unmet,
-            moving,
-            retries_failed,
-            allowance,
-            ahead: self.ahead,
+            unmet_dependencies: unmet,
+            rebalance_allocs: moving,
+            force_reschedule: retries_failed,
+            quota: allowance,
+            clock_jump: self.ahead,
             ..ClusterView::new(state, self.catalog.job_versions(&eval.job_id), allocs, deployment)
         }
     }
@@ -134,13 +135,13 @@ impl Cluster {
         let versions = self.catalog.job_versions(&deployment.job_id);
         let allocs = self.catalog.allocs_of_job(&deployment.job_id).map(Arc::as_ref);
         let node = |id| self.catalog.node(id).map(Arc::as_ref);
-        scheduler::watch(deployment, versions, allocs, node, self.now)
+        scheduler::watch_deployment(deployment, versions, allocs, node, self.now)
     }
 
     pub fn state(&self) -> ClusterState {
         let state = ClusterState::of(self.catalog.index(), self.catalog.nodes(), self.catalog.allocs());
         let mut state = state.with_volumes(self.catalog.volumes());
-        state.held = self.held.clone();
+        state.mass_failure_nodes = self.held.clone();
         state
     }
 

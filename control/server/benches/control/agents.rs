@@ -18,12 +18,12 @@ pub struct Fleet {
 
 struct Agent {
     orders: mpsc::UnboundedSender<Vec<AllocId>>,
-    told: watch::Receiver<Told>,
+    told: watch::Receiver<Received>,
 }
 
 /// What an agent has been told.
 #[derive(Clone, Debug)]
-struct Told {
+struct Received {
     /// The service of each allocation.
     allocs: BTreeMap<AllocId, String>,
     /// Those that the agent has reported.
@@ -82,9 +82,9 @@ impl Fleet {
         support::put(server, "/v1/jobs", &job).await.json();
         let wanted = before.len() + groups * count;
         for agent in &self.agents {
-            let mut told = agent.told.clone();
+            let mut received = agent.told.clone();
             while self.allocs().len() < wanted {
-                let news = tokio::time::timeout(std::time::Duration::from_millis(100), told.changed()).await;
+                let news = tokio::time::timeout(std::time::Duration::from_millis(100), received.changed()).await;
                 news.map_or(Ok(()), |news| news).unwrap();
             }
         }
@@ -94,8 +94,8 @@ impl Fleet {
     /// Reports all waiting allocations as running.
     pub fn run_all(&self) {
         for agent in &self.agents {
-            let told = agent.told.borrow();
-            let waiting = told.allocs.keys().filter(|id| !told.running.contains(id)).copied().collect();
+            let received = agent.told.borrow();
+            let waiting = received.allocs.keys().filter(|id| !received.running.contains(id)).copied().collect();
             agent.orders.send(waiting).unwrap();
         }
     }
@@ -109,9 +109,9 @@ impl Fleet {
     pub async fn wait_for_instances(&self, agents: usize, instances: usize) -> Instant {
         let mut times = Vec::new();
         for agent in &self.agents {
-            let mut told = agent.told.clone();
-            let told = told.wait_for(|told| told.instances >= instances).await.unwrap();
-            times.push(told.since);
+            let mut received = agent.told.clone();
+            let received = received.wait_for(|received| received.instances >= instances).await.unwrap();
+            times.push(received.since);
         }
         times.sort_unstable();
         times[agents - 1]
@@ -163,7 +163,7 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
 impl Agent {
     fn start(mut session: FakeAgent) -> Agent {
         let (orders, mut asked) = mpsc::unbounded_channel::<Vec<AllocId>>();
-        let (tell, told) = watch::channel(Told {
+        let (tell, received) = watch::channel(Received {
             allocs: BTreeMap::new(),
             running: BTreeSet::new(),
             instances: 0,
@@ -174,12 +174,12 @@ impl Agent {
             loop {
                 tokio::select! {
                     message = session.message() => match message {
-                        Some(message) => take_in(message, &mut routing, &tell),
+                        Some(message) => receive(message, &mut routing, &tell),
                         None => return,
                     },
                     ids = asked.recv() => match ids {
                         Some(ids) => {
-                            tell.send_modify(|told| told.running.extend(&ids));
+                            tell.send_modify(|received| received.running.extend(&ids));
                             session.send(AgentMessage::Allocs(ids.into_iter().map(support::running).collect())).await;
                         }
                         None => return,
@@ -187,29 +187,29 @@ impl Agent {
                 }
             }
         });
-        Agent { orders, told }
+        Agent { orders, told: received }
     }
 }
 
-fn take_in(message: ServerMessage, routing: &mut RoutingSnapshot, tell: &watch::Sender<Told>) {
+fn receive(message: ServerMessage, routing: &mut RoutingSnapshot, tell: &watch::Sender<Received>) {
     let known = |alloc: &Allocation| {
         let service = alloc.task_group().and_then(|group| group.services.first());
         (alloc.id, service.map(|service| service.name.clone()).unwrap_or_default())
     };
     match message {
         ServerMessage::Allocations { allocs, .. } => {
-            tell.send_modify(|told| told.allocs = allocs.iter().map(known).collect());
+            tell.send_modify(|received| received.allocs = allocs.iter().map(known).collect());
         }
-        ServerMessage::AllocationsDelta { allocs, gone, .. } => tell.send_modify(|told| {
-            gone.iter().for_each(|id| drop(told.allocs.remove(id)));
-            told.allocs.extend(allocs.iter().map(known));
+        ServerMessage::AllocationsDelta { allocs, removed: gone, .. } => tell.send_modify(|received| {
+            gone.iter().for_each(|id| drop(received.allocs.remove(id)));
+            received.allocs.extend(allocs.iter().map(known));
         }),
         ServerMessage::Routing(state) => *routing = state,
-        ServerMessage::RoutingDelta(delta) => assert!(routing.follow(delta), "a change of another state"),
+        ServerMessage::RoutingDelta(delta) => assert!(routing.apply(delta), "a change of another state"),
         _ => return,
     }
     let instances = routing.services.values().map(|service| service.instances.len()).sum();
     if instances != tell.borrow().instances {
-        tell.send_modify(|told| (told.instances, told.since) = (instances, Instant::now()));
+        tell.send_modify(|received| (received.instances, received.since) = (instances, Instant::now()));
     }
 }

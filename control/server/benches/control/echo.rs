@@ -2,7 +2,7 @@
 //! that returns its input.
 
 use futures::StreamExt;
-use identity::Credentials;
+use pki::Credentials;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;

@@ -2,7 +2,9 @@
 //! and applying the two commands. Three servers in one process need at least three times the latter.
 
 use catalog::{Catalog, Change, Feed, Row};
-use model::{Authority, CatalogImage, Command, Envelope, Founding, Index, Job, Node, Resources, Timestamp};
+use model::{
+    BootstrapRecord, CatalogImage, CertificateAuthority, Command, Envelope, Index, Job, Node, Resources, Timestamp,
+};
 use model::{ExecConfig, Task, TaskDriver, TaskGroup};
 use scheduler::{ClusterState, ClusterView};
 use std::sync::Arc;
@@ -34,13 +36,18 @@ pub struct Replay {
 
 impl Replay {
     pub fn on(nodes: Vec<Node>) -> Self {
-        let authority = Authority { certificate_der: Vec::new(), sealed_key: Vec::new() };
+        let authority = CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() };
         let (alloc_range, vip_range) = ("10.64.0.0/11".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
-        let founding = Some(Founding { authority, alloc_range, vip_range });
+        let founding = Some(BootstrapRecord { authority, alloc_range, vip_range });
         let (index, feature_level) = (Index(1), model::FEATURE_LEVEL);
         let nodes = nodes.into_iter().map(Arc::new).collect();
-        let catalog =
-            Catalog::from_image(CatalogImage { index, feature_level, founding, nodes, ..CatalogImage::default() });
+        let catalog = Catalog::from_image(CatalogImage {
+            index,
+            feature_level,
+            bootstrap: founding,
+            nodes,
+            ..CatalogImage::default()
+        });
         let state = ClusterState::of(index, catalog.nodes(), []);
         Self { catalog, state, feed: Feed::new(8192) }
     }
@@ -48,17 +55,17 @@ impl Replay {
     pub fn job(&mut self, number: u32, spent: &mut Spent) {
         let job = job(number);
         let eval = super::evaluation(job.id.name());
-        self.take_in(Command::RegisterJob { job: Box::new(job), eval: eval.clone(), enforce_index: None }, spent);
+        self.apply(Command::RegisterJob { job: Box::new(job), eval: eval.clone(), enforce_index: None }, spent);
         let began = Instant::now();
         let view = ClusterView::new(&self.state, &[], Vec::new(), None);
         let mut plan = scheduler::plan(&view, &eval, self.catalog.job(&eval.job_id).map(AsRef::as_ref), NOW, 7);
         spent.planned += began.elapsed();
         assert_eq!(plan.placements.len(), COUNT as usize);
         plan.placements.iter_mut().for_each(|alloc| alloc.node_name.clear());
-        self.take_in(Command::ApplyPlan { plan: Box::new(plan), follow_up: None }, spent);
+        self.apply(Command::ApplyPlan { plan: Box::new(plan), follow_up: None }, spent);
     }
 
-    fn take_in(&mut self, command: Command, spent: &mut Spent) {
+    fn apply(&mut self, command: Command, spent: &mut Spent) {
         let bytes = wire::command::encode(&Envelope { proposed_at: NOW, feature_level: model::FEATURE_LEVEL, command });
         let began = Instant::now();
         let envelope = wire::command::decode(&bytes).unwrap();

@@ -1,6 +1,6 @@
 //! The `?filter` parameter, which clients without a token can send.
 
-use api::{Filter, FilterError};
+use http_util::{Filter, FilterError};
 use serde_json::json;
 
 /// Takes the bytes for a filter. It and its negation must divide the rows between them.

@@ -1,7 +1,7 @@
 //! What machines without a certificate send to join the cluster or to link theirs with it.
 
-use identity::{CertificateAuthority, Subject, Token};
 use model::ServerId;
+use pki::{CertificateAuthority, Subject, Token};
 use prost::Message;
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -20,17 +20,17 @@ pub fn stranger(bytes: &[u8]) {
         hello.authorities.iter().for_each(|der| read(der));
         sign(&hello.csr_pem.unwrap_or_default(), "");
     }
-    let certificate = identity::certificate_pem(bytes);
+    let certificate = pki::certificate_pem(bytes);
     sign(&certificate.replace("CERTIFICATE", "CERTIFICATE REQUEST"), &certificate);
     read(bytes);
 }
 
 fn sign(request_pem: &str, former_pem: &str) {
     let _ = AUTHORITY.sign(request_pem, Subject::Server(ServerId(1)), Duration::from_secs(60));
-    let _ = identity::former_identity(former_pem, request_pem, &[AUTHORITY.certificate_der().clone()]);
+    let _ = pki::expired_identity(former_pem, request_pem, &[AUTHORITY.certificate_der().clone()]);
 }
 
 fn read(der: &[u8]) {
-    let _ = identity::valid_until(der);
-    let _ = identity::peer_role(der);
+    let _ = pki::valid_until(der);
+    let _ = pki::peer_role(der);
 }

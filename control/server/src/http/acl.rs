@@ -5,23 +5,23 @@ use super::body::Whole;
 use super::needs::denied;
 use super::options::{EVERYWHERE, Options};
 use super::store::cas;
-use crate::callers::{Who, new_secret};
+use crate::auth::acl::{Principal, new_secret};
+use crate::auth::task_identity::TaskIdentity;
 use crate::clock;
-use crate::member::Member;
-use crate::task_identity::TaskIdentity;
-use access::{Ask, Kind, Verb};
-use api::{parse_duration, read_body};
+use crate::raft::replica::ServerState;
+use acl::{Ask, Kind, Verb};
 use axum::extract::{Path, State};
 use catalog::Catalog;
-use model::access::{AccessChange, AccessPolicy, AccessRole, AccessToken, TaskScope};
+use http_util::{parse_duration, read_body};
+use model::acl::{AclChange, AclPolicy, AclRole, AclToken, TaskScope};
 use model::{AccessorId, Command, Index, RoleId, Table, Timestamp};
+use nomad_api::rfc3339;
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use wire::nomad::rfc3339;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 const READ: Ask<'_> = Ask::Thing { kind: Kind::Acl, name: "", verb: Verb::Read };
 
@@ -30,7 +30,7 @@ const READ: Ask<'_> = Ask::Thing { kind: Kind::Acl, name: "", verb: Verb::Read }
 pub(super) async fn bootstrap(State(member): Shared, options: Options, body: Whole) -> Answer {
     let BootstrapBody { bootstrap_secret } = if body.is_empty() { BootstrapBody::default() } else { read_body(&body)? };
     member.read_barrier().await?;
-    let done_at = member.snapshot().access_bootstrapped_at();
+    let done_at = member.snapshot().acl_bootstrapped_at();
     if done_at != Index(0) {
         let text = format!(
             "ACL bootstrap already done (reset index: {done_at}); `meshctl acl token create -type management`, as root on a \
@@ -39,9 +39,9 @@ pub(super) async fn bootstrap(State(member): Shared, options: Options, body: Who
         return Err(HttpError::bad_request(text));
     }
     let secret = secret_for("BootstrapSecret", bootstrap_secret)?;
-    let token = AccessToken { is_global: true, ..new_token(&secret, "Bootstrap Token", true) };
+    let token = AclToken { is_global: true, ..new_token(&secret, "Bootstrap Token", true) };
     let accessor = token.accessor;
-    let index = member.propose(Command::ChangeAccess(AccessChange::Bootstrap(token))).await?.index;
+    let index = member.propose(Command::ChangeAcl(AclChange::Bootstrap(token))).await?.index;
     let catalog = member.snapshot();
     let mut answer = shown_token(&catalog, made(&catalog, accessor)?, &secret);
     // The same values under the names that Consul uses.
@@ -66,10 +66,10 @@ struct BootstrapBody {
     bootstrap_secret: String,
 }
 
-pub(super) fn new_token(secret: &str, name: &str, is_management: bool) -> AccessToken {
-    AccessToken {
+pub(super) fn new_token(secret: &str, name: &str, is_management: bool) -> AclToken {
+    AclToken {
         accessor: AccessorId::from_random(clock::random_bits()),
-        digest: identity::sha256(secret.as_bytes()),
+        digest: pki::sha256(secret.as_bytes()),
         name: name.to_owned(),
         is_management,
         is_global: false,
@@ -114,7 +114,7 @@ struct RoleLink {
 pub(super) async fn create_token(State(member): Shared, options: Options, body: Whole) -> Answer {
     let body: TokenBody = read_body(&body)?;
     if body.expiration_time.is_some() {
-        return Err(HttpError::not_built("ExpirationTime is not built yet; give ExpirationTTL, such as \"8h\""));
+        return Err(HttpError::not_implemented("ExpirationTime is not built yet; give ExpirationTTL, such as \"8h\""));
     }
     let is_management = match body.kind.as_str() {
         "management" => true,
@@ -124,7 +124,7 @@ pub(super) async fn create_token(State(member): Shared, options: Options, body: 
     member.read_barrier().await?;
     let secret = secret_for("SecretID", body.secret)?;
     let fresh = new_token(&secret, &body.name, is_management);
-    let token = AccessToken {
+    let token = AclToken {
         accessor: match body.accessor.as_str() {
             "" => fresh.accessor,
             given => given.parse().map_err(|_| HttpError::bad_request("AccessorID: it is no UUID"))?,
@@ -136,7 +136,7 @@ pub(super) async fn create_token(State(member): Shared, options: Options, body: 
         ..fresh
     };
     let accessor = token.accessor;
-    let index = member.propose(Command::ChangeAccess(AccessChange::AddToken(token))).await?.index;
+    let index = member.propose(Command::ChangeAcl(AclChange::AddToken(token))).await?.index;
     let catalog = member.snapshot();
     Ok(json(&member, &options, index, &shown_token(&catalog, made(&catalog, accessor)?, &secret)))
 }
@@ -158,13 +158,13 @@ fn expiry(ttl: Option<&Value>) -> Result<Timestamp, HttpError> {
 /// Resolves links to roles, by id or by name.
 fn roles(catalog: &Catalog, links: Option<Vec<RoleLink>>) -> Result<BTreeSet<RoleId>, HttpError> {
     let find = |link: RoleLink| {
-        let is_meant = |role: &&Arc<AccessRole>| match link.id.is_empty() {
+        let is_meant = |role: &&Arc<AclRole>| match link.id.is_empty() {
             true => role.name == link.name,
             false => role.id.to_string() == link.id,
         };
         let missing =
             || HttpError::bad_request(format!("Roles: there is no role {:?}", format!("{}{}", link.id, link.name)));
-        catalog.access_roles().find(is_meant).map(|role| role.id).ok_or_else(missing)
+        catalog.acl_roles().find(is_meant).map(|role| role.id).ok_or_else(missing)
     };
     links.unwrap_or_default().into_iter().map(find).collect()
 }
@@ -183,14 +183,14 @@ pub(super) async fn edit_token(
     if !matches!(body.kind.as_str(), "") && body.kind != kind {
         return Err(HttpError::bad_request(format!("Type: this is a {kind} token and stays one; create another")));
     }
-    let change = AccessChange::EditToken {
+    let change = AclChange::UpdateToken {
         accessor: known.accessor,
         name: body.name,
         policies: body.policies.unwrap_or_default().into_iter().collect(),
         roles: roles(&catalog, body.roles)?,
     };
     let accessor = known.accessor;
-    let index = member.propose(Command::ChangeAccess(change).if_unchanged(cas(&options)?)).await?.index;
+    let index = member.propose(Command::ChangeAcl(change).with_cas(cas(&options)?)).await?.index;
     let catalog = member.snapshot();
     Ok(json(&member, &options, index, &shown_token(&catalog, made(&catalog, accessor)?, "")))
 }
@@ -198,7 +198,7 @@ pub(super) async fn edit_token(
 pub(super) async fn delete_token(State(member): Shared, Path(accessor): Path<String>, options: Options) -> Answer {
     member.read_barrier().await?;
     let accessor = find_token(&member.snapshot(), &accessor)?.accessor;
-    let index = member.propose(Command::ChangeAccess(AccessChange::EndTokens(vec![accessor]))).await?.index;
+    let index = member.propose(Command::ChangeAcl(AclChange::DeleteTokens(vec![accessor]))).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
@@ -209,7 +209,7 @@ pub(super) async fn token(State(member): Shared, Path(accessor): Path<String>, o
 
 pub(super) async fn tokens(State(member): Shared, options: Options) -> Answer {
     show(&member, &options, &[Table::Access], |catalog| {
-        let wanted = catalog.access_tokens().filter(|token| options.admits(&token.accessor.to_string()));
+        let wanted = catalog.acl_tokens().filter(|token| options.admits(&token.accessor.to_string()));
         Ok(wanted.map(|token| shown_token(catalog, token, "")).collect::<Vec<_>>())
     })
     .await
@@ -218,10 +218,10 @@ pub(super) async fn tokens(State(member): Shared, options: Options) -> Answer {
 /// Shows the token that was used for the request.
 pub(super) async fn own_token(State(member): Shared, options: Options) -> Answer {
     let catalog = member.snapshot();
-    let answer = match &options.caller.who {
-        Who::Token(token) => shown_token(&catalog, token, ""),
-        Who::Task(task) => shown_identity(&catalog, task),
-        Who::Root => json_value!({
+    let answer = match &options.caller.principal {
+        Principal::Token(token) => shown_token(&catalog, token, ""),
+        Principal::Task(task) => shown_identity(&catalog, task),
+        Principal::Root => json_value!({
             "AccessorID": "",
             "SecretID": "",
             "Name": "root of this machine",
@@ -229,25 +229,25 @@ pub(super) async fn own_token(State(member): Shared, options: Options) -> Answer
             "Policies": null,
             "Roles": null,
         }),
-        Who::Nobody => return Err(denied(&options.caller, "a token of its own")),
-        Who::Anybody => return Err(HttpError::bad_request("ACL support disabled")),
+        Principal::Anonymous => return Err(denied(&options.caller, "a token of its own")),
+        Principal::Unrestricted => return Err(HttpError::bad_request("ACL support disabled")),
     };
     Ok(json(&member, &options, catalog.table_index(Table::Access), &answer))
 }
 
-fn find_token<'a>(catalog: &'a Catalog, accessor: &str) -> Result<&'a Arc<AccessToken>, HttpError> {
-    let found = accessor.parse().ok().and_then(|accessor| catalog.access_token(accessor));
+fn find_token<'a>(catalog: &'a Catalog, accessor: &str) -> Result<&'a Arc<AclToken>, HttpError> {
+    let found = accessor.parse().ok().and_then(|accessor| catalog.acl_token(accessor));
     found.ok_or_else(|| HttpError::not_found("ACL token not found"))
 }
 
-fn made(catalog: &Catalog, accessor: AccessorId) -> Result<&Arc<AccessToken>, HttpError> {
-    catalog.access_token(accessor).ok_or_else(|| HttpError::internal("the token has been deleted already"))
+fn made(catalog: &Catalog, accessor: AccessorId) -> Result<&Arc<AclToken>, HttpError> {
+    catalog.acl_token(accessor).ok_or_else(|| HttpError::internal("the token has been deleted already"))
 }
 
 /// Renders a token. `secret` is known only when the token has just been created.
-pub(super) fn shown_token(catalog: &Catalog, token: &AccessToken, secret: &str) -> Value {
+pub(super) fn shown_token(catalog: &Catalog, token: &AclToken, secret: &str) -> Value {
     let role = |id: &RoleId| {
-        let name = catalog.access_role(*id).map_or("", |role| role.name.as_str());
+        let name = catalog.acl_role(*id).map_or("", |role| role.name.as_str());
         json_value!({ "ID": id.to_string(), "Name": name })
     };
     let roles: Vec<Value> = token.roles.iter().map(role).collect();
@@ -296,8 +296,8 @@ fn sees_role(options: &Options, id: RoleId) -> bool {
 }
 
 fn shows_something(options: &Options) -> Result<(), HttpError> {
-    match options.caller.who {
-        Who::Nobody => Err(denied(&options.caller, "'acl:read'")),
+    match options.caller.principal {
+        Principal::Anonymous => Err(denied(&options.caller, "'acl:read'")),
         _ => Ok(()),
     }
 }
@@ -306,8 +306,8 @@ pub(super) async fn policies(State(member): Shared, options: Options) -> Answer 
     shows_something(&options)?;
     show(&member, &options, &[Table::Access], |catalog| {
         let seen =
-            |policy: &&Arc<AccessPolicy>| options.admits(&policy.name) && sees_policy(catalog, &options, &policy.name);
-        Ok(catalog.access_policies().filter(seen).map(|policy| shown_policy(policy, false)).collect::<Vec<_>>())
+            |policy: &&Arc<AclPolicy>| options.admits(&policy.name) && sees_policy(catalog, &options, &policy.name);
+        Ok(catalog.acl_policies().filter(seen).map(|policy| shown_policy(policy, false)).collect::<Vec<_>>())
     })
     .await
 }
@@ -317,13 +317,13 @@ pub(super) async fn policy(State(member): Shared, Path(name): Path<String>, opti
         if !sees_policy(catalog, &options, &name) {
             return Err(denied(&options.caller, "'acl:read'"));
         }
-        let found = catalog.access_policy(&name).ok_or_else(|| HttpError::not_found("ACL policy not found"))?;
+        let found = catalog.acl_policy(&name).ok_or_else(|| HttpError::not_found("ACL policy not found"))?;
         Ok(shown_policy(found, true))
     })
     .await
 }
 
-pub(super) fn shown_policy(policy: &AccessPolicy, with_rules: bool) -> Value {
+pub(super) fn shown_policy(policy: &AclPolicy, with_rules: bool) -> Value {
     let mut shown = json_value!({
         "Name": policy.name,
         "Description": policy.description,
@@ -394,14 +394,14 @@ pub(super) async fn set_policy(
         return Err(HttpError::bad_request("Name: it is not the name of the request"));
     }
     let tasks = body.tasks.map(JobAcl::scope).transpose()?.flatten();
-    if tasks.is_some() && name == AccessPolicy::ANONYMOUS {
+    if tasks.is_some() && name == AclPolicy::ANONYMOUS {
         return Err(HttpError::bad_request("JobACL: the policy `anonymous` is for requests without a token"));
     }
     if body.rules.trim().is_empty() {
         return Err(HttpError::bad_request("Rules: there are none; `meshctl acl policy delete` takes a policy away"));
     }
-    access::read(&body.rules).map_err(|refusal| HttpError::bad_request(format!("Rules: {refusal}")))?;
-    let policy = AccessPolicy {
+    acl::read(&body.rules).map_err(|refusal| HttpError::bad_request(format!("Rules: {refusal}")))?;
+    let policy = AclPolicy {
         name,
         description: body.description,
         rules: body.rules,
@@ -409,30 +409,25 @@ pub(super) async fn set_policy(
         created_at_index: Index(0),
         modified_at_index: Index(0),
     };
-    let index = member
-        .propose(Command::ChangeAccess(AccessChange::SetPolicy(policy)).if_unchanged(cas(&options)?))
-        .await?
-        .index;
+    let index = member.propose(Command::ChangeAcl(AclChange::SetPolicy(policy)).with_cas(cas(&options)?)).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
 pub(super) async fn delete_policy(State(member): Shared, Path(name): Path<String>, options: Options) -> Answer {
     member.read_barrier().await?;
-    if member.snapshot().access_policy(&name).is_none() {
+    if member.snapshot().acl_policy(&name).is_none() {
         return Err(HttpError::not_found("ACL policy not found"));
     }
-    let index = member
-        .propose(Command::ChangeAccess(AccessChange::DeletePolicy { name }).if_unchanged(cas(&options)?))
-        .await?
-        .index;
+    let index =
+        member.propose(Command::ChangeAcl(AclChange::DeletePolicy { name }).with_cas(cas(&options)?)).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
 pub(super) async fn list_roles(State(member): Shared, options: Options) -> Answer {
     shows_something(&options)?;
     show(&member, &options, &[Table::Access], |catalog| {
-        let seen = |role: &&Arc<AccessRole>| options.admits(&role.id.to_string()) && sees_role(&options, role.id);
-        Ok(catalog.access_roles().filter(seen).map(|role| shown_role(role)).collect::<Vec<_>>())
+        let seen = |role: &&Arc<AclRole>| options.admits(&role.id.to_string()) && sees_role(&options, role.id);
+        Ok(catalog.acl_roles().filter(seen).map(|role| shown_role(role)).collect::<Vec<_>>())
     })
     .await
 }
@@ -445,9 +440,9 @@ pub(super) async fn role_named(State(member): Shared, Path(name): Path<String>, 
     show_role(&member, &options, |role| role.name == name).await
 }
 
-async fn show_role(member: &Member, options: &Options, is_meant: impl Fn(&AccessRole) -> bool) -> Answer {
+async fn show_role(member: &ServerState, options: &Options, is_meant: impl Fn(&AclRole) -> bool) -> Answer {
     show(member, options, &[Table::Access], |catalog| {
-        let found = catalog.access_roles().find(|role| is_meant(role));
+        let found = catalog.acl_roles().find(|role| is_meant(role));
         match found.filter(|role| sees_role(options, role.id)) {
             Some(role) => Ok(shown_role(role)),
             None if options.may(READ) => Err(HttpError::not_found("ACL role not found")),
@@ -457,7 +452,7 @@ async fn show_role(member: &Member, options: &Options, is_meant: impl Fn(&Access
     .await
 }
 
-pub(super) fn shown_role(role: &AccessRole) -> Value {
+pub(super) fn shown_role(role: &AclRole) -> Value {
     let policies: Vec<Value> = role.policies.iter().map(|name| json_value!({ "Name": name })).collect();
     json_value!({
         "ID": role.id.to_string(),
@@ -498,8 +493,8 @@ pub(super) async fn edit_role(State(member): Shared, Path(id): Path<String>, opt
     put_role(&member, &options, id, body).await
 }
 
-async fn put_role(member: &Member, options: &Options, id: RoleId, body: RoleBody) -> Answer {
-    let role = AccessRole {
+async fn put_role(member: &ServerState, options: &Options, id: RoleId, body: RoleBody) -> Answer {
+    let role = AclRole {
         id,
         name: body.name,
         description: body.description,
@@ -507,25 +502,21 @@ async fn put_role(member: &Member, options: &Options, id: RoleId, body: RoleBody
         created_at_index: Index(0),
         modified_at_index: Index(0),
     };
-    let index =
-        member.propose(Command::ChangeAccess(AccessChange::SetRole(role)).if_unchanged(cas(options)?)).await?.index;
+    let index = member.propose(Command::ChangeAcl(AclChange::SetRole(role)).with_cas(cas(options)?)).await?.index;
     let catalog = member.snapshot();
-    let role = catalog.access_role(id).ok_or_else(|| HttpError::internal("the role has been deleted already"))?;
+    let role = catalog.acl_role(id).ok_or_else(|| HttpError::internal("the role has been deleted already"))?;
     Ok(json(member, options, index, &shown_role(role)))
 }
 
 pub(super) async fn delete_role(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
     let id = known_role(&member, &id).await?;
-    let index = member
-        .propose(Command::ChangeAccess(AccessChange::DeleteRole { id }).if_unchanged(cas(&options)?))
-        .await?
-        .index;
+    let index = member.propose(Command::ChangeAcl(AclChange::DeleteRole { id }).with_cas(cas(&options)?)).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
-async fn known_role(member: &Member, id: &str) -> Result<RoleId, HttpError> {
+async fn known_role(member: &ServerState, id: &str) -> Result<RoleId, HttpError> {
     member.read_barrier().await?;
     let catalog = member.snapshot();
-    let found = id.parse().ok().and_then(|id| catalog.access_role(id));
+    let found = id.parse().ok().and_then(|id| catalog.acl_role(id));
     found.map(|role| role.id).ok_or_else(|| HttpError::not_found("ACL role not found"))
 }

@@ -3,18 +3,17 @@
 use super::answer::{Answer, HttpError, json, matching, show, show_row};
 use super::options::Options;
 use super::prefix;
-use crate::evals;
-use crate::member::Member;
-use access::Capability;
-use api::Filter;
+use crate::raft::replica::ServerState;
+use crate::state::evals;
+use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::Filter;
 use model::{AllocId, Allocation, Check, CheckState, Command, DesiredStatus, EvalTrigger, Health, Service, Table};
 use serde_json::{Map, Value, json as json_value};
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer {
     let filter = options.filter.take();
@@ -101,18 +100,18 @@ fn check_json(alloc: &Allocation, task: &str, service: &Service, check: &Check, 
 }
 
 /// An allocation with the newest that has taken its place. Until it is to stop, others are only tried beside it.
-fn followed(catalog: &Catalog, alloc: &Allocation) -> nomad::Allocation {
+fn followed(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
     let is_over = !alloc.is_live() || alloc.desired != DesiredStatus::Run;
     let next = catalog.allocs_of_job(alloc.job_id()).filter(|other| is_over && other.previous == Some(alloc.id));
     let next = next.max_by_key(|next| next.created_at_index);
     let next_allocation = next.map(|next| next.id.to_string()).unwrap_or_default();
-    nomad::Allocation { next_allocation, ..whole(catalog, alloc) }
+    nomad_api::Allocation { next_allocation, ..whole(catalog, alloc) }
 }
 
 /// An allocation with the address of its node.
-pub(super) fn whole(catalog: &Catalog, alloc: &Allocation) -> nomad::Allocation {
+pub(super) fn whole(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
     let job = super::jobs::shown_job(catalog, &alloc.job);
-    let shown = nomad::Allocation { job: Some(job), ..nomad::Allocation::from(alloc) };
+    let shown = nomad_api::Allocation { job: Some(job), ..nomad_api::Allocation::from(alloc) };
     match catalog.node(alloc.node_id) {
         Some(node) => shown.on(node.address),
         None => shown,
@@ -120,8 +119,8 @@ pub(super) fn whole(catalog: &Catalog, alloc: &Allocation) -> nomad::Allocation 
 }
 
 /// An allocation as shown in lists, with the address of its node.
-pub(super) fn stub(catalog: &Catalog, alloc: &Allocation) -> nomad::AllocationListStub {
-    let shown = nomad::AllocationListStub::from(alloc);
+pub(super) fn stub(catalog: &Catalog, alloc: &Allocation) -> nomad_api::AllocationListStub {
+    let shown = nomad_api::AllocationListStub::from(alloc);
     match catalog.node(alloc.node_id) {
         Some(node) => shown.on(node.address),
         None => shown,
@@ -135,7 +134,7 @@ pub(super) fn find_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<A
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, node};
+    use crate::state::fixtures::{alloc, node};
     use model::{CatalogImage, ClientStatus, Job, JobKind, TaskGroup};
 
     #[test]

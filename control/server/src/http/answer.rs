@@ -2,14 +2,14 @@
 
 use super::options::Options;
 use super::page::Page;
-use crate::member::{Member, ProposeError, ReadUnavailable, shown_index};
-use crate::waits::Topic;
-use api::Filter;
-pub(crate) use api::HttpError;
+use crate::raft::replica::{ProposeError, ReadUnavailable, ServerState, api_index};
+use crate::state::watch::Topic;
 use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
+use http_util::Filter;
+pub(crate) use http_util::HttpError;
 use model::{Index, Refusal, Table};
 use serde::Serialize;
 use serde_json::Value;
@@ -43,12 +43,12 @@ impl From<ProposeError> for HttpError {
             ProposeError::TooLarge { .. } => Self::new(StatusCode::PAYLOAD_TOO_LARGE, text),
             ProposeError::NoLeader => Self::internal(format!("No cluster leader: {text}")),
             ProposeError::Overloaded => Self::new(StatusCode::TOO_MANY_REQUESTS, text),
-            ProposeError::NotTaken(_)
+            ProposeError::Rejected(_)
             | ProposeError::DiskStalled
             | ProposeError::DiskFull
             | ProposeError::DiskFullWithoutLeader
             | ProposeError::OutcomeUnknown
-            | ProposeError::Answer(_) => Self::internal(text),
+            | ProposeError::InvalidResponse(_) => Self::internal(text),
         }
     }
 }
@@ -56,7 +56,7 @@ impl From<ProposeError> for HttpError {
 /// Answers a read request: waits as `options` specify, then renders `view` of the newest catalog.
 /// `tables` determine the index.
 pub(crate) async fn show<T: Serialize>(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     tables: &[Table],
     view: impl FnOnce(&Catalog) -> Result<T, HttpError>,
@@ -68,7 +68,7 @@ pub(crate) async fn show<T: Serialize>(
 /// Like [`show`], for data with an index of their own, so that unrelated changes in the tables do
 /// not wake waiting clients.
 pub(crate) async fn show_by<T: Serialize>(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     topics: Vec<Topic>,
     index: impl Fn(&Catalog) -> Index,
@@ -102,7 +102,7 @@ indexed!(Allocation of Allocs, Deployment of Deployments, Node of Nodes);
 
 /// Like [`show`], for the single record that `find` returns for `id`.
 pub(crate) async fn show_row<R: Indexed, T: Serialize>(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     id: &str,
     find: impl for<'a> Fn(&'a Catalog, &str) -> Result<&'a Arc<R>, HttpError>,
@@ -138,11 +138,11 @@ pub(crate) fn matching<T, W: Serialize>(
 }
 
 /// Renders a response. For a list, this applies `?filter`, `?per_page`, `?next_token` and `?reverse`.
-pub(crate) fn json(member: &Member, options: &Options, index: Index, value: &impl Serialize) -> Response {
+pub(crate) fn json(member: &ServerState, options: &Options, index: Index, value: &impl Serialize) -> Response {
     select(member, options, index, value).unwrap_or_else(IntoResponse::into_response)
 }
 
-fn select(member: &Member, options: &Options, index: Index, value: &impl Serialize) -> Answer {
+fn select(member: &ServerState, options: &Options, index: Index, value: &impl Serialize) -> Answer {
     let is_reversed = options.is_true("reverse");
     let is_page = options.per_page.is_some() || is_reversed;
     if options.filter.is_none() && !is_page {
@@ -151,7 +151,7 @@ fn select(member: &Member, options: &Options, index: Index, value: &impl Seriali
     let mut rows = match serde_json::to_value(value).map_err(|error| HttpError::internal(error.to_string()))? {
         Value::Array(rows) => rows,
         _ if options.filter.is_some() => {
-            return Err(HttpError::not_built(
+            return Err(HttpError::not_implemented(
                 "filter: only lists are filtered yet, and this answer is none; leave it out",
             ));
         }
@@ -173,7 +173,7 @@ fn select(member: &Member, options: &Options, index: Index, value: &impl Seriali
 }
 
 /// Like [`json`], for data that are already filtered.
-pub(crate) fn write(member: &Member, options: &Options, index: Index, value: &impl Serialize) -> Answer {
+pub(crate) fn write(member: &ServerState, options: &Options, index: Index, value: &impl Serialize) -> Answer {
     let text = match options.pretty {
         true => serde_json::to_vec_pretty(value).map(|mut text| {
             text.push(b'\n');
@@ -185,7 +185,7 @@ pub(crate) fn write(member: &Member, options: &Options, index: Index, value: &im
     let last_contact = if options.is_stale() { member.raft.last_contact() } else { Duration::ZERO };
     let response = Response::builder()
         .header(header::CONTENT_TYPE, "application/json")
-        .header("X-Nomad-Index", shown_index(index))
+        .header("X-Nomad-Index", api_index(index))
         .header("X-Nomad-KnownLeader", member.leader().is_some().to_string())
         .header("X-Nomad-LastContact", last_contact.as_millis().to_string())
         .body(Body::from(text.map_err(|error| HttpError::internal(error.to_string()))?));

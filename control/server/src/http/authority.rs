@@ -2,18 +2,17 @@
 
 use super::answer::{Answer, HttpError, json};
 use super::options::Options;
-use crate::authority::{self, RetireError, Standing};
-use crate::datadir::hex;
-use crate::member::{Member, ProposeError};
+use crate::data_dir::hex;
+use crate::leader::ca_rotation::{self, Progress, RetireError};
+use crate::raft::replica::{ProposeError, ServerState};
 use axum::extract::State;
 use axum::http::StatusCode;
 use model::{RotationStage, Table};
 use serde_json::{Value, json as json_value};
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn status(State(member): Shared, options: Options) -> Answer {
     let catalog = options.settle(&member, &[Table::Cluster]).await?;
@@ -21,15 +20,15 @@ pub(super) async fn status(State(member): Shared, options: Options) -> Answer {
         .authorities()
         .map(|known| {
             json_value!({
-                "Digest": hex(&authority::digest(known)),
+                "Digest": hex(&ca_rotation::digest(known)),
                 "ValidUntil": valid_until(&known.certificate_der),
             })
         })
         .collect();
-    let rotation = catalog.succession().rotation.as_ref();
+    let rotation = catalog.ca_state().rotation.as_ref();
     // Only the leader hears from all others.
     let awaited = match rotation {
-        Some(rotation) if member.is_leader() => Some(Standing::of(&member, rotation).await.awaited),
+        Some(rotation) if member.is_leader() => Some(Progress::of(&member, rotation).await.pending),
         _ => None,
     };
     let stage = rotation.map(|rotation| rotation.stage);
@@ -37,7 +36,7 @@ pub(super) async fn status(State(member): Shared, options: Options) -> Answer {
         "Authorities": authorities,
         "Rotation": stage.map(name_of),
         "OldUntil": stage.and_then(|stage| match stage {
-            RotationStage::Settled { old_until } => nomad::rfc3339(old_until),
+            RotationStage::Settled { old_until } => nomad_api::rfc3339(old_until),
             _ => None,
         }),
         "WaitingFor": awaited,
@@ -46,7 +45,7 @@ pub(super) async fn status(State(member): Shared, options: Options) -> Answer {
 }
 
 pub(super) async fn rotate(State(member): Shared, options: Options) -> Answer {
-    authority::rotate(&member).await.map_err(|error| match error.downcast::<ProposeError>() {
+    ca_rotation::rotate(&member).await.map_err(|error| match error.downcast::<ProposeError>() {
         Ok(error) => error.into(),
         Err(error) => HttpError::internal(format!("{error:#}")),
     })?;
@@ -60,7 +59,7 @@ pub(super) async fn retire(State(member): Shared, options: Options) -> Answer {
             "only the leader knows who needs the old authority: {leader}; ask there"
         )));
     }
-    authority::retire(&member).await.map_err(|error| match error {
+    ca_rotation::retire(&member).await.map_err(|error| match error {
         RetireError::Propose(error) => error.into(),
         error => HttpError::new(StatusCode::CONFLICT, error.to_string()),
     })?;
@@ -76,6 +75,6 @@ fn name_of(stage: RotationStage) -> &'static str {
 }
 
 fn valid_until(certificate_der: &[u8]) -> Option<String> {
-    let end = identity::valid_until(certificate_der).ok()?.duration_since(UNIX_EPOCH).ok()?;
-    nomad::rfc3339(model::Timestamp::from_secs(end.as_secs()))
+    let end = pki::valid_until(certificate_der).ok()?.duration_since(UNIX_EPOCH).ok()?;
+    nomad_api::rfc3339(model::Timestamp::from_secs(end.as_secs()))
 }

@@ -5,20 +5,19 @@ use super::body::Whole;
 use super::options::Options;
 use super::scheduler::change_settings;
 use crate::clock;
-use crate::member::Member;
 use crate::pb::{ServerHealth, ServerHello};
-use api::{parse_duration, read_body};
+use crate::raft::replica::ServerState;
 use axum::extract::State;
 use axum::http::StatusCode;
 use catalog::Catalog;
 use futures::future::join_all;
+use http_util::{parse_duration, read_body};
 use model::{Autopilot, Command, ServerId, Table, Timestamp};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn settings(State(member): Shared, options: Options) -> Answer {
     show(&member, &options, &[Table::Cluster], |catalog| Ok(shown(catalog.autopilot()))).await
@@ -64,7 +63,7 @@ fn merged(known: &Autopilot, body: &Body) -> Result<Autopilot, HttpError> {
         ("DisableUpgradeMigration", body.disable_upgrade_migration),
     ];
     if let Some((name, _)) = unbuilt.iter().find(|(_, value)| *value == Some(true)) {
-        return Err(HttpError::not_built(format!("{name} is not built yet; leave it out")));
+        return Err(HttpError::not_implemented(format!("{name} is not built yet; leave it out")));
     }
     let millis = |name: &str, text: &Option<String>, known: u64| match text {
         None => Ok(known),
@@ -144,6 +143,6 @@ fn server_shown(server: &ServerHealth, hello: Option<ServerHello>, catalog: &Cat
         "LastIndex": server.last_index,
         "Behind": server.behind,
         "StableFor": format!("{}s", server.stable_ms / 1000),
-        "StableSince": nomad::rfc3339(Timestamp(clock::now().0.saturating_sub(server.stable_ms * 1_000_000))),
+        "StableSince": nomad_api::rfc3339(Timestamp(clock::now().0.saturating_sub(server.stable_ms * 1_000_000))),
     })
 }

@@ -2,7 +2,7 @@
 
 use super::answer::HttpError;
 use crate::config::REQUEST_BYTES_MAX;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use axum::body::{Body, Bytes, to_bytes};
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
@@ -22,10 +22,10 @@ impl Deref for Whole {
     }
 }
 
-impl FromRequest<Arc<Member>> for Whole {
+impl FromRequest<Arc<ServerState>> for Whole {
     type Rejection = HttpError;
 
-    async fn from_request(request: Request, member: &Arc<Member>) -> Result<Self, HttpError> {
+    async fn from_request(request: Request, member: &Arc<ServerState>) -> Result<Self, HttpError> {
         read(request.into_body(), member.request_bytes_max).await.map(Self)
     }
 }

@@ -5,9 +5,9 @@ use super::answer::{Answer, HttpError, json};
 use super::body;
 use super::nodes::find_node;
 use super::options::Options;
-use crate::callers::Caller;
-use crate::member::Member;
-use access::{Ask, Capability};
+use crate::auth::acl::Caller;
+use crate::raft::replica::ServerState;
+use acl::{Ask, Capability};
 use axum::body::to_bytes;
 use axum::extract::{Path, Request, State};
 use axum::http::uri::PathAndQuery;
@@ -18,7 +18,7 @@ use model::{Index, NodeId, namespace};
 use serde_json::Value;
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Some thousand allocations take a megabyte or two.
 const REPORT_BYTES_MAX: usize = 64 << 20;
@@ -130,7 +130,7 @@ pub(super) async fn monitor(State(member): Shared, options: Options, request: Re
         return node(State(member), options, request).await;
     }
     check_server(&member, &options)?;
-    api::monitor::monitor(options.get("log_level"), options.is_true("plain"))
+    http_util::monitor::monitor(options.get("log_level"), options.is_true("plain"))
 }
 
 /// Describes the machine of a node's agent or of this server.
@@ -139,19 +139,19 @@ pub(super) async fn host(State(member): Shared, options: Options, request: Reque
         return node(State(member), options, request).await;
     }
     check_server(&member, &options)?;
-    let described = tokio::task::spawn_blocking(api::host::describe).await;
+    let described = tokio::task::spawn_blocking(http_util::host::describe).await;
     let described = described.map_err(|error| HttpError::internal(error.to_string()))?;
     let answer = serde_json::json!({ "AgentID": member.id.to_string(), "HostData": described });
     Ok(json(&member, &options, Index::default(), &answer))
 }
 
 /// Refuses a request for another server.
-fn check_server(member: &Member, options: &Options) -> Result<(), HttpError> {
+fn check_server(member: &ServerState, options: &Options) -> Result<(), HttpError> {
     match options.get("server_id").unwrap_or_default() {
         "" => Ok(()),
         id if id == member.id.to_string() || id == member.name => Ok(()),
         "leader" if member.is_leader() => Ok(()),
-        other => Err(HttpError::not_built(format!("server_id: ask server `{other}` itself, at its own address"))),
+        other => Err(HttpError::not_implemented(format!("server_id: ask server `{other}` itself, at its own address"))),
     }
 }
 
@@ -165,7 +165,7 @@ fn only_node(catalog: &Catalog) -> Result<NodeId, HttpError> {
 }
 
 /// The node named in the request's body, where Nomad's clients put it.
-async fn named_in_body(member: &Member, request: Request) -> Result<(Option<String>, Request), HttpError> {
+async fn named_in_body(member: &ServerState, request: Request) -> Result<(Option<String>, Request), HttpError> {
     let (head, body) = request.into_parts();
     let body = body::read(body, member.request_bytes_max).await?;
     let value: Value = serde_json::from_slice(&body).unwrap_or_default();
@@ -174,7 +174,7 @@ async fn named_in_body(member: &Member, request: Request) -> Result<(Option<Stri
 }
 
 /// The node and the full id of an allocation.
-async fn place_of(member: &Member, options: &Options, id: &str) -> Result<(NodeId, String), HttpError> {
+async fn place_of(member: &ServerState, options: &Options, id: &str) -> Result<(NodeId, String), HttpError> {
     let catalog = options.settle(member, &[]).await?;
     let alloc = find_alloc(&catalog, id)?;
     Ok((alloc.node_id, alloc.id.to_string()))
@@ -187,12 +187,12 @@ fn with_part(path: &str, at: usize, id: &str) -> String {
     parts.join("/")
 }
 
-pub(super) async fn pass(member: &Member, node_id: NodeId, path: &str, mut request: Request) -> Answer {
+pub(super) async fn pass(member: &ServerState, node_id: NodeId, path: &str, mut request: Request) -> Answer {
     let offered = request.headers_mut().remove(header::SEC_WEBSOCKET_PROTOCOL);
     let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
     let target = PathAndQuery::try_from(format!("{path}{query}"));
     *request.uri_mut() = Uri::from(target.map_err(|error| HttpError::bad_request(error.to_string()))?);
-    let mut response = api::forward(member.reach(node_id).await?, request).await?;
+    let mut response = http_util::forward(member.open_tunnel(node_id).await?, request).await?;
     // Agents know nothing of protocols, but browsers close a websocket that agrees to none of those that they offer.
     if response.status() == StatusCode::SWITCHING_PROTOCOLS
         && let Some(protocol) = offered.and_then(|offered| first_of(&offered))
@@ -209,8 +209,8 @@ fn first_of(offered: &HeaderValue) -> Option<HeaderValue> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::callers::Callers;
-    use crate::fixtures::{alloc, node};
+    use crate::auth::acl::Callers;
+    use crate::state::fixtures::{alloc, node};
     use model::{CatalogImage, Job, TaskGroup};
 
     #[test]
@@ -229,7 +229,7 @@ mod tests {
         let id = allocs[0].id.to_string();
         let catalog = Catalog::from_image(CatalogImage { allocs, ..CatalogImage::default() });
         let everybody = Callers::new(false, None).find(&catalog, None).expect("anybody");
-        assert!(may_see(&catalog, &everybody, &id) && !may_see(&catalog, &Caller::nobody(), &id));
+        assert!(may_see(&catalog, &everybody, &id) && !may_see(&catalog, &Caller::anonymous(), &id));
         assert!(!may_see(&Catalog::default(), &everybody, &id));
     }
 
@@ -243,7 +243,7 @@ mod tests {
     fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
         let report = |id| serde_json::json!({ "services": [{ "name": "web@prod", "backends": [{ "alloc_id": id }] }] });
         let everybody = Callers::new(false, None).find(&Catalog::default(), None).expect("anybody");
-        for (caller, id) in [(&*everybody, "a1"), (&Caller::nobody(), "")] {
+        for (caller, id) in [(&*everybody, "a1"), (&Caller::anonymous(), "")] {
             let mut shown = report("a1");
             hide_alloc_ids(&mut shown, caller);
             assert_eq!(shown, report(id));

@@ -2,7 +2,7 @@
 //! thousands of them wait for news.
 
 use super::{event_rpc, needs, offload, regions};
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
@@ -12,7 +12,7 @@ use tonic::codegen::Service;
 /// Middleware that refuses web pages of others, sends requests for another region there, and checks the permission. It
 /// counts what is refused, also by handlers.
 pub(super) fn enter(
-    State(member): State<Arc<Member>>,
+    State(member): State<Arc<ServerState>>,
     request: Request,
     mut next: Next,
 ) -> impl Future<Output = Response> {
@@ -26,18 +26,18 @@ pub(super) fn enter(
             Ok((request, Some(watch))) => Box::pin(watch.run(request, next)).await,
             Err(answer) => answer,
         };
-        member.refusals.count_http(answer.status());
+        member.rejections.count_http(answer.status());
         answer
     }
 }
 
-async fn admit(member: Arc<Member>, request: Request) -> Result<(Request, Option<needs::Watch>), Response> {
-    api::check_host(&request).map_err(IntoResponse::into_response)?;
+async fn admit(member: Arc<ServerState>, request: Request) -> Result<(Request, Option<needs::Watch>), Response> {
+    http_util::check_host(&request).map_err(IntoResponse::into_response)?;
     let request = regions::pass_on(&member, request).await?;
     let followed = (request.uri().path() == event_rpc::FOLLOW).then(|| Arc::clone(&member));
     needs::let_in(member, request).await.map_err(|refusal| match followed {
         Some(member) => {
-            member.refusals.count_http(refusal.status());
+            member.rejections.count_http(refusal.status());
             event_rpc::status(refusal).into_http()
         }
         None => refusal.into_response(),

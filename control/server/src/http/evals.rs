@@ -1,21 +1,21 @@
-//! Evaluations as clients see them. See [`wire::nomad::waiting_id`] for those that wait for capacity.
+//! Evaluations as clients see them. See [`nomad_api::waiting_id`] for those that wait for capacity.
 
 use super::allocs::stub;
 use super::answer::{Answer, HttpError, show, show_by};
 use super::options::Options;
 use super::prefix::{IdPrefix, find};
-use crate::member::Member;
-use crate::waits::Topic;
-use access::Capability;
+use crate::raft::replica::ServerState;
+use crate::state::watch::Topic;
+use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use model::{Deployment, EvalId, EvalStatus, Evaluation, Table};
+use nomad_api::waiting_id;
 use serde_json::json as json_value;
 use std::sync::Arc;
 use uuid::Uuid;
-use wire::nomad::{self, waiting_id};
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
     show(&member, &options, &[Table::Evals], |catalog| {
@@ -23,11 +23,11 @@ pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
         let of_job = |eval: &&Arc<Evaluation>| {
             reach.has(eval.job_id.namespace()) && options.get("job").is_none_or(|job| eval.job_id.name() == job)
         };
-        let wanted = |eval: &nomad::Evaluation| {
+        let wanted = |eval: &nomad_api::Evaluation| {
             options.admits(&eval.id) && options.get("status").is_none_or(|status| eval.status == status)
         };
         let evals = catalog.evals().filter(of_job).flat_map(|eval| shown(catalog, eval)).filter(wanted);
-        let mut evals: Vec<nomad::Evaluation> = evals.collect();
+        let mut evals: Vec<nomad_api::Evaluation> = evals.collect();
         evals.sort_by_key(|eval| eval.create_index);
         Ok(evals)
     })
@@ -55,7 +55,7 @@ pub(super) async fn read(State(member): Shared, Path(id): Path<String>, options:
         let eval = find_eval(catalog, &id)?;
         let is_itself = IdPrefix::parse(&id).is_none_or(|prefix| prefix.begins(eval.id.0));
         let shown = if is_itself { shown(catalog, eval).into_iter().next() } else { None };
-        Ok(shown.unwrap_or_else(|| filled(catalog, eval, nomad::Evaluation::waiting(eval))))
+        Ok(shown.unwrap_or_else(|| filled(catalog, eval, nomad_api::Evaluation::waiting(eval))))
     })
     .await
 }
@@ -77,12 +77,12 @@ pub(super) fn find_eval<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Ev
 }
 
 /// The evaluations that clients see for this one.
-pub(super) fn shown(catalog: &Catalog, eval: &Evaluation) -> Vec<nomad::Evaluation> {
-    nomad::Evaluation::all_of(eval).into_iter().map(|shown| filled(catalog, eval, shown)).collect()
+pub(super) fn shown(catalog: &Catalog, eval: &Evaluation) -> Vec<nomad_api::Evaluation> {
+    nomad_api::Evaluation::all_of(eval).into_iter().map(|shown| filled(catalog, eval, shown)).collect()
 }
 
-fn filled(catalog: &Catalog, eval: &Evaluation, shown: nomad::Evaluation) -> nomad::Evaluation {
-    nomad::Evaluation {
+fn filled(catalog: &Catalog, eval: &Evaluation, shown: nomad_api::Evaluation) -> nomad_api::Evaluation {
+    nomad_api::Evaluation {
         kind: catalog.job(&eval.job_id).map_or(shown.kind, |job| job.kind.as_str().to_owned()),
         job_modify_index: catalog.job_indices(&eval.job_id).map_or(0, |indices| indices.job_modified.0),
         deployment_id: deployment_of(catalog, eval).map(|deployment| deployment.id.to_string()).unwrap_or_default(),

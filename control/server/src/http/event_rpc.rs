@@ -1,14 +1,14 @@
 //! The event stream as gRPC, for programs that want typed messages; see `events.proto`.
 
 use super::answer::HttpError;
+use super::consul::sessions::ForwardedBy;
 use super::event_stream::{Request as Wanted, Told, follow as read};
 use super::events::{Event, topic};
-use super::locks::Through;
-use crate::callers::Caller;
-use crate::member::Member;
+use crate::auth::acl::Caller;
 use crate::pb::events_server::{Events, EventsServer};
 use crate::pb::{ClusterEvent, ClusterEvents, FollowRequest};
-use crate::rpc_limits::MESSAGE_BYTES_MAX;
+use crate::raft::replica::ServerState;
+use crate::rpc::limits::MESSAGE_BYTES_MAX;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
@@ -24,13 +24,13 @@ pub(super) const FOLLOW: &str = "/meshctl.v1.Events/Follow";
 /// How much is put into one message, unless a single event is larger. Most clients refuse messages of more than 4 MiB.
 const PAYLOADS_BYTES_MAX: usize = 1 << 20;
 
-pub(super) async fn follow(State(member): State<Arc<Member>>, request: Request) -> Response {
+pub(super) async fn follow(State(member): State<Arc<ServerState>>, request: Request) -> Response {
     let mut service = EventsServer::new(Follow(member)).max_decoding_message_size(MESSAGE_BYTES_MAX);
     let Ok(answer) = service.call(request).await;
     answer.map(Body::new)
 }
 
-struct Follow(Arc<Member>);
+struct Follow(Arc<ServerState>);
 
 #[tonic::async_trait]
 impl Events for Follow {
@@ -41,8 +41,8 @@ impl Events for Follow {
         request: tonic::Request<FollowRequest>,
     ) -> Result<tonic::Response<Self::FollowStream>, Status> {
         let extensions = request.extensions();
-        let caller = extensions.get::<Arc<Caller>>().cloned().unwrap_or_else(|| Arc::new(Caller::nobody()));
-        let is_through_node = extensions.get::<Through>().is_some();
+        let caller = extensions.get::<Arc<Caller>>().cloned().unwrap_or_else(|| Arc::new(Caller::anonymous()));
+        let is_through_node = extensions.get::<ForwardedBy>().is_some();
         let wanted = wanted(request.into_inner()).map_err(status)?;
         let reading = wanted.begin(&self.0, &caller, is_through_node).await.map_err(status)?;
         let mut seen = reading.seen();

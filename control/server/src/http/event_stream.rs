@@ -6,18 +6,18 @@
 //! `?after=N` a stream misses nothing, or it is refused, and its idle lines say how far the client has read.
 
 use super::answer::HttpError;
+use super::consul::sessions::ForwardedBy;
 use super::events::{Event, Filter, select, topic};
-use super::locks::Through;
 use crate::NodeApi;
-use crate::callers::Caller;
-use crate::events::Reader;
-use crate::member::Member;
+use crate::auth::acl::Caller;
+use crate::raft::replica::ServerState;
+use crate::state::events::Reader;
 use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use catalog::{Catalog, Overtaken};
+use catalog::{Catalog, Lagged};
 use futures::{Stream, StreamExt, stream};
 use serde_json::{Value, json};
 use std::convert::Infallible;
@@ -29,9 +29,9 @@ use tokio::time::{Instant, sleep_until};
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
 pub(super) async fn open(
-    State(member): State<Arc<Member>>,
+    State(member): State<Arc<ServerState>>,
     Extension(caller): Extension<Arc<Caller>>,
-    through: Option<Extension<Through>>,
+    through: Option<Extension<ForwardedBy>>,
     Query(pairs): Query<Vec<(String, String)>>,
 ) -> Result<Response, HttpError> {
     let request = Request::read(&pairs)?;
@@ -82,20 +82,20 @@ impl Request {
     /// Begins to read what the caller may know. `is_through_node`: a node has passed the request on.
     pub async fn begin(
         mut self,
-        member: &Member,
+        member: &ServerState,
         caller: &Arc<Caller>,
         is_through_node: bool,
     ) -> Result<Reading, HttpError> {
         // A task gets through its node what its identity allows, as with other requests.
         let is_of_node = is_through_node && member.node_api != NodeApi::Everything && caller.task().is_none();
         self.filter.keep_to(caller, is_of_node)?;
-        let gone = |overtaken: Overtaken| HttpError::new(StatusCode::GONE, overtaken.to_string());
+        let gone = |overtaken: Lagged| HttpError::new(StatusCode::GONE, overtaken.to_string());
         let seen = self.after.unwrap_or(self.index.saturating_sub(1));
         if seen > member.snapshot().index().0 {
             // The position may come from another server, or from before the cluster was recovered to an older state.
             member.read_barrier().await?;
             if seen > member.snapshot().index().0 {
-                return Err(gone(Overtaken { seen }));
+                return Err(gone(Lagged { seen }));
             }
         }
         let reader = match self.after {
@@ -133,7 +133,7 @@ impl Reading {
     }
 
     /// `newest` is the catalog as of now.
-    async fn next(&mut self, newest: impl Fn() -> Catalog) -> Result<Told, Overtaken> {
+    async fn next(&mut self, newest: impl Fn() -> Catalog) -> Result<Told, Lagged> {
         let events = loop {
             let batch = tokio::select! {
                 // First, because others' events may come without a pause.
@@ -153,9 +153,9 @@ impl Reading {
 
 /// Reads until the reader was too slow, or this server stops.
 pub(super) fn follow(
-    member: Arc<Member>,
+    member: Arc<ServerState>,
     reading: Reading,
-) -> impl Stream<Item = Result<Told, Overtaken>> + Send + 'static {
+) -> impl Stream<Item = Result<Told, Lagged>> + Send + 'static {
     stream::unfold(Some((member, reading)), |state| async move {
         let (member, mut reading) = state?;
         let next = tokio::select! {
@@ -167,7 +167,7 @@ pub(super) fn follow(
     })
 }
 
-fn line(told: Result<Told, Overtaken>, wants_places: bool) -> Bytes {
+fn line(told: Result<Told, Lagged>, wants_places: bool) -> Bytes {
     let value = match told {
         Err(overtaken) => json!({ "Error": overtaken.to_string() }),
         Ok(Told { events, .. }) if events.is_empty() && !wants_places => json!({}),
@@ -182,8 +182,8 @@ fn line(told: Result<Told, Overtaken>, wants_places: bool) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::events::Events;
-    use crate::fixtures::node;
+    use crate::state::events::Events;
+    use crate::state::fixtures::node;
     use model::{CatalogImage, Index};
 
     fn read(pairs: &[(&str, &str)]) -> Result<Request, HttpError> {

@@ -6,15 +6,14 @@ use super::needs::denied;
 use super::options::EVERYWHERE;
 use super::scheduler::shown_pool;
 use super::services::is_registered;
-use crate::callers::Caller;
-use access::{Ask, Capability, Kind, Verb};
+use crate::auth::acl::Caller;
+use acl::{Ask, Capability, Kind, Verb};
 use catalog::{Batch, Catalog, Change, Row};
 use model::namespace::{self, DEFAULT};
 use model::{Allocation, CsiVolume, Deployment, DeploymentStatus, Instance, Job, Node};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use wire::nomad;
 
 const TOPICS: [&str; 12] = [
     "Job",
@@ -69,7 +68,7 @@ pub(super) struct Filter {
 
 impl Default for Filter {
     fn default() -> Self {
-        Self { topics: Vec::new(), namespace: DEFAULT.to_owned(), caller: Arc::new(Caller::nobody()) }
+        Self { topics: Vec::new(), namespace: DEFAULT.to_owned(), caller: Arc::new(Caller::anonymous()) }
     }
 }
 
@@ -262,7 +261,7 @@ fn events_of(change: &Change, newest: &Catalog) -> Vec<Event> {
                 kind: node_kind(row),
                 key: node.id.to_string(),
                 filter_keys: Vec::new(),
-                payload: json!({ "Node": nomad::Node::from(node.as_ref()) }),
+                payload: json!({ "Node": nomad_api::Node::from(node.as_ref()) }),
             });
             of_node.into_iter().chain(plugin_events(row, newest)).collect()
         }
@@ -296,22 +295,27 @@ fn events_of(change: &Change, newest: &Catalog) -> Vec<Event> {
         }),
         Change::Session(row) => one(row, |session| {
             let kind = if row.after.is_some() { "SessionCreated" } else { "SessionEnded" };
-            let event = of_cluster(topic, kind, session.id.to_string(), super::locks::shown(newest, session));
-            Event { filter_keys: vec![super::locks::node_name(newest, session).to_owned()], ..event }
+            let event =
+                of_cluster(topic, kind, session.id.to_string(), super::consul::sessions::shown(newest, session));
+            Event { filter_keys: vec![super::consul::sessions::node_name(newest, session).to_owned()], ..event }
         }),
         Change::Namespace(row) => one(row, |namespace| {
             let kind = if row.after.is_some() { "NamespaceUpserted" } else { "NamespaceDeleted" };
-            of_cluster(topic, kind, namespace.name.clone(), json!(nomad::Namespace::from(namespace.as_ref())))
+            of_cluster(topic, kind, namespace.name.clone(), json!(nomad_api::Namespace::from(namespace.as_ref())))
         }),
         Change::Quota(row) => one(row, |quota| {
             let kind = if row.after.is_some() { "QuotaUpserted" } else { "QuotaDeleted" };
-            of_cluster(topic, kind, quota.name.clone(), json!(nomad::QuotaSpec::from(quota.as_ref())))
+            of_cluster(topic, kind, quota.name.clone(), json!(nomad_api::QuotaSpec::from(quota.as_ref())))
         }),
         Change::Intention(row) => one(row, |intention| {
             let kind = if row.after.is_some() { "IntentionUpserted" } else { "IntentionDeleted" };
             let (source, destination) = (&intention.source, &intention.destination);
-            let event =
-                of_cluster(topic, kind, format!("{source} => {destination}"), super::intentions::view(intention));
+            let event = of_cluster(
+                topic,
+                kind,
+                format!("{source} => {destination}"),
+                super::consul::intentions::view(intention),
+            );
             Event { filter_keys: vec![source.clone(), destination.clone()], ..event }
         }),
         Change::Server(row) => one(row, |server| {
@@ -334,7 +338,7 @@ fn of_cluster(topic: &'static str, kind: &'static str, key: String, shown: Value
     Event { topic, namespace: String::new(), kind, key, filter_keys: Vec::new(), payload }
 }
 
-fn evaluation_event(eval: nomad::Evaluation) -> Event {
+fn evaluation_event(eval: nomad_api::Evaluation) -> Event {
     Event {
         topic: "Evaluation",
         namespace: eval.namespace.clone(),
@@ -351,7 +355,7 @@ fn one<T>(row: &Row<T>, event: impl Fn(&T) -> Event) -> Vec<Event> {
 
 fn alloc_event(row: &Row<Arc<Allocation>>, alloc: &Allocation) -> Event {
     let deployment = alloc.deployment.as_ref().map(|part| part.id.to_string()).unwrap_or_default();
-    let mut shown = json!(nomad::AllocationListStub::from(alloc));
+    let mut shown = json!(nomad_api::AllocationListStub::from(alloc));
     // Lists of allocations do not have it.
     shown["DeploymentID"] = json!(deployment);
     Event {
@@ -418,7 +422,7 @@ fn plugin_events(row: &Row<Arc<Node>>, newest: &Catalog) -> Vec<Event> {
 }
 
 /// The deployment after the change. One that was removed while it was active ended with its purged job.
-fn shown_deployment(row: &Row<Arc<Deployment>>, deployment: &Deployment) -> nomad::Deployment {
+fn shown_deployment(row: &Row<Arc<Deployment>>, deployment: &Deployment) -> nomad_api::Deployment {
     match row.after {
         Some(_) => deployment.into(),
         None => {
@@ -485,14 +489,14 @@ fn service_event(kind: &'static str, instance: &Instance) -> Event {
         kind,
         key: instance.id(),
         filter_keys: vec![instance.job_id.name().to_owned(), instance.service_name().to_owned()],
-        payload: json!({ "Service": nomad::ServiceRegistration::from(instance) }),
+        payload: json!({ "Service": nomad_api::ServiceRegistration::from(instance) }),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, node};
+    use crate::state::fixtures::{alloc, node};
     use model::{
         AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, Eligibility, EvalTrigger, NodeStatus, TaskGroup,
         Timestamp, UpdatePolicy,
@@ -540,7 +544,7 @@ mod tests {
 
     #[test]
     fn an_instance_is_gone_as_soon_as_it_is_to_stop() {
-        let outside = model::Outside {
+        let outside = model::ExternalService {
             service: "web".to_owned(),
             address: [192, 0, 2, 1].into(),
             port: 80,
@@ -548,7 +552,7 @@ mod tests {
             tags: Vec::new(),
             weights: model::Weights::default(),
             datacenter: "dc1".to_owned(),
-            listing: None,
+            catalog_entry: None,
         };
         let runs = outside.instance(model::Health::Passing, model::Index(1));
         let stops = Instance { draining: true, ..runs.clone() };
@@ -568,7 +572,7 @@ mod tests {
         let id = deployment.id;
         let part = AllocDeployment { id, healthy: None, changed_at: Timestamp(0), canary: false };
         let alloc = Allocation { deployment: Some(part), ..alloc(1, &job, &node(1)) };
-        let eval = crate::evals::for_job(&job, EvalTrigger::JobRegister);
+        let eval = crate::state::evals::for_job(&job, EvalTrigger::JobRegister);
         let changes = vec![
             Change::Allocation(Row { before: None, after: Some(Arc::new(alloc)) }),
             Change::Evaluation(Row { before: None, after: Some(Arc::new(eval)) }),
@@ -592,7 +596,7 @@ mod tests {
 
     #[test]
     fn what_happens_to_a_node_has_the_names_that_nomad_sends() {
-        let node = crate::fixtures::node(1);
+        let node = crate::state::fixtures::node(1);
         let kind = |change: fn(&mut Node)| node_kind(&changed(&node, change));
         assert_eq!(kind(|node| node.eligibility = Eligibility::Ineligible), "NodeDrain");
         assert_eq!(kind(|node| node.status = NodeStatus::Down), "NodeStreamEvent");
@@ -601,7 +605,7 @@ mod tests {
 
     #[test]
     fn a_plugin_is_told_of_when_a_node_that_runs_it_changes() {
-        let mut node = crate::fixtures::node(1);
+        let mut node = crate::state::fixtures::node(1);
         let healthy = |healthy| model::CsiPlugin {
             node: Some(model::CsiNode { healthy, ..Default::default() }),
             ..model::CsiPlugin::default()

@@ -8,8 +8,8 @@ use super::answer::HttpError;
 use super::needs::CONSULS;
 use super::options::EVERYWHERE;
 use catalog::Catalog;
-use model::lock::variable_key;
 use model::namespace::{self, DEFAULT};
+use model::store::lock::variable_key;
 use model::{JobId, Variable};
 use serde::Deserialize;
 use std::ops::Deref;
@@ -123,7 +123,10 @@ mod tests {
             let logged = JobId::from_text(namespace.job_id(name).to_text());
             assert_eq!((logged.namespace(), logged.name()), parts);
             assert_eq!(namespace::split(&namespace.key(name)), parts);
-            assert_eq!(namespace.lock_key(name)[model::lock::VARIABLES.len()..].split_once('/'), Some(parts));
+            assert_eq!(
+                namespace.lock_key(name)[model::store::lock::VARIABLE_LOCK_PREFIX.len()..].split_once('/'),
+                Some(parts)
+            );
         }
     }
 

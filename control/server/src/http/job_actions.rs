@@ -6,22 +6,21 @@ use super::body::Whole;
 use super::identifiers::Name;
 use super::jobs::find;
 use super::options::Options;
-use crate::evals;
-use crate::member::Member;
-use crate::scheduling::templates::{Dispatch, dispatched, forced_launch};
-use api::read_body;
+use crate::raft::replica::ServerState;
+use crate::scheduling::child_jobs::{Dispatch, dispatched, forced_launch};
+use crate::state::evals;
 use axum::extract::{Path, State};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use catalog::Catalog;
+use http_util::read_body;
 use model::{Command, EvalTrigger, Evaluation, Job, JobId};
 use serde::Deserialize;
 use serde_json::json as json_value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 #[derive(Deserialize, Default)]
 #[serde(rename_all = "PascalCase", default)]
@@ -114,7 +113,7 @@ pub(super) async fn evaluate(State(member): Shared, Path(id): Path<Name>, option
         return Err(HttpError::bad_request(format!("can't evaluate {kind} job")));
     }
     let eval = Evaluation {
-        retries_failed: request.eval_options.force_reschedule,
+        force_reschedule: request.eval_options.force_reschedule,
         ..evals::for_job(&job, EvalTrigger::JobRegister)
     };
     let eval_id = eval.id.to_string();
@@ -129,7 +128,7 @@ pub(super) async fn restart(State(member): Shared, Path(id): Path<Name>, options
     evaluated(&member, &options, Command::RestartJob { job_id: job.id.clone(), eval }, eval_id).await
 }
 
-async fn evaluated(member: &Member, options: &Options, command: Command, eval_id: String) -> Answer {
+async fn evaluated(member: &ServerState, options: &Options, command: Command, eval_id: String) -> Answer {
     let index = member.propose(command).await?.index;
     let answer = json_value!({
         "EvalID": eval_id,
@@ -147,7 +146,7 @@ pub(super) async fn set_stable(State(member): Shared, Path(id): Path<Name>, opti
 }
 
 pub(super) async fn revert(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobRevertRequest = read_body(&body)?;
+    let request: nomad_api::JobRevertRequest = read_body(&body)?;
     change_job(&member, &options, &id, |catalog, job| {
         if let Some(expected) = request.enforce_prior_version.filter(|expected| *expected != job.version) {
             let text = format!("Current job has version {}; enforcing version {expected}", job.version);
@@ -166,7 +165,7 @@ pub(super) async fn revert(State(member): Shared, Path(id): Path<Name>, options:
 
 /// Registers a job derived from the current one. Fails if somebody else changes the job in between.
 async fn change_job(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     id: &Name,
     make: impl FnOnce(&Catalog, &Arc<Job>) -> Result<Job, HttpError>,

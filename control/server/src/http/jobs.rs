@@ -8,26 +8,25 @@ use super::options::Options;
 use super::regions::check_job;
 use super::{namespaces, offload, scheduler};
 use crate::clock;
-use crate::evals;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use crate::scheduling::next_launch;
-use crate::waits::Topic;
-use access::{Ask, Capability};
-use api::{Filter, read_body};
+use crate::state::evals;
+use crate::state::watch::Topic;
+use acl::{Ask, Capability};
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::{Filter, read_body};
 use model::namespace::DEFAULT;
 use model::{
     Allocation, ClientStatus, Command, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Index, Job, JobId, JobKind,
-    REGION_DEFAULT, Table, rules,
+    REGION_DEFAULT, Table, validation,
 };
 use serde::Serialize;
 use serde_json::json as json_value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// The tables that determine a job's status and counts.
 pub(super) const JOB_TABLES: [Table; 3] = [Table::Jobs, Table::Allocs, Table::Evals];
@@ -52,10 +51,10 @@ pub(super) async fn read(State(member): Shared, Path(id): Path<Name>, options: O
 pub(super) async fn versions(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Jobs], |catalog| {
         let job = find(catalog, &options, &id)?;
-        let versions: Vec<nomad::Job> =
+        let versions: Vec<nomad_api::Job> =
             catalog.job_versions(&job.id).iter().map(|job| shown_job(catalog, job)).collect();
         let pairs = versions.iter().zip(versions.iter().skip(1));
-        let diffs: Vec<_> = pairs.map(|(newer, older)| nomad::diff_jobs(Some(older), newer)).collect();
+        let diffs: Vec<_> = pairs.map(|(newer, older)| nomad_api::diff_jobs(Some(older), newer)).collect();
         Ok(json_value!({ "Versions": versions, "Diffs": options.is_true("diffs").then_some(diffs) }))
     })
     .await
@@ -75,13 +74,13 @@ pub(super) async fn summary(State(member): Shared, Path(id): Path<Name>, options
         None => None,
     };
     let summary =
-        nomad::JobSummary { next_periodic_launch: next.and_then(nomad::rfc3339), ..job_summary(&catalog, job) };
+        nomad_api::JobSummary { next_periodic_launch: next.and_then(nomad_api::rfc3339), ..job_summary(&catalog, job) };
     Ok(json(&member, &options, index(&catalog), &summary))
 }
 
 /// Like [`show`], for a view of one job: it is updated only when the job or its records in these tables change.
 pub(super) async fn show_of<T: Serialize>(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     id: &Name,
     tables: &[Table],
@@ -125,7 +124,7 @@ pub(super) async fn evaluations(State(member): Shared, Path(id): Path<Name>, opt
 }
 
 pub(super) async fn register(State(member): Shared, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobRegisterRequest = read_body(&body)?;
+    let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     register_job(&member, &options, request).await
 }
 
@@ -135,14 +134,14 @@ pub(super) async fn register_at(
     options: Options,
     body: Whole,
 ) -> Answer {
-    let request: nomad::JobRegisterRequest = read_body(&body)?;
+    let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     match request.job.as_ref().and_then(|job| job.id.as_ref()) {
         Some(named) if *named != id => Err(HttpError::bad_request("Job ID does not match name")),
         _ => register_job(&member, &options, request).await,
     }
 }
 
-async fn register_job(member: &Member, options: &Options, request: nomad::JobRegisterRequest) -> Answer {
+async fn register_job(member: &ServerState, options: &Options, request: nomad_api::JobRegisterRequest) -> Answer {
     let priority = eval_priority(request.eval_priority)?;
     let mut job = read_job(member, options, request.job, Capability::RegisterJob).await?;
     let mut enforce_index = request.enforce_index.then_some(Index(request.job_modify_index));
@@ -159,9 +158,9 @@ async fn register_job(member: &Member, options: &Options, request: nomad::JobReg
 fn eval_priority(asked: i64) -> Result<Option<u8>, HttpError> {
     match u8::try_from(asked) {
         Ok(0) => Ok(None),
-        Ok(priority @ 1..=rules::PRIORITY_MAX) => Ok(Some(priority)),
+        Ok(priority @ 1..=validation::PRIORITY_MAX) => Ok(Some(priority)),
         _ => {
-            let most = rules::PRIORITY_MAX;
+            let most = validation::PRIORITY_MAX;
             Err(HttpError::bad_request(format!("the priority of an evaluation is from 1 to {most}, not {asked}")))
         }
     }
@@ -172,7 +171,7 @@ fn eval_of(job: &Job, trigger: EvalTrigger, priority: Option<u8>) -> Evaluation 
 }
 
 pub(super) async fn propose_job(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     mut job: Job,
     enforce_index: Option<Index>,
@@ -193,7 +192,7 @@ pub(super) async fn propose_job(
     // A template itself has no allocations, so there is no evaluation to follow.
     let eval_id = if template { String::new() } else { eval.id.to_string() };
     let index = member.propose(Command::RegisterJob { job: Box::new(job), eval, enforce_index }).await?.index;
-    let answer = nomad::JobRegisterResponse {
+    let answer = nomad_api::JobRegisterResponse {
         eval_id,
         eval_create_index: if template { 0 } else { index.0 },
         job_modify_index: index.0,
@@ -219,7 +218,7 @@ pub(super) async fn deregister(State(member): Shared, Path(id): Path<Name>, opti
     let eval_id = eval.id.to_string();
     let command = Command::DeregisterJob { job_id, purge: options.is_true("purge"), eval };
     let index = member.propose(command).await?.index;
-    let answer = nomad::JobDeregisterResponse {
+    let answer = nomad_api::JobDeregisterResponse {
         eval_id,
         eval_create_index: index.0,
         job_modify_index: index.0,
@@ -231,7 +230,7 @@ pub(super) async fn deregister(State(member): Shared, Path(id): Path<Name>, opti
 }
 
 pub(super) async fn parse(State(member): Shared, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobsParseRequest = read_body(&body)?;
+    let request: nomad_api::JobsParseRequest = read_body(&body)?;
     let mut inputs = jobspec::Inputs::default();
     inputs.namespace = options.namespace().to_owned();
     // As with Nomad, one set of values may serve several files.
@@ -242,21 +241,21 @@ pub(super) async fn parse(State(member): Shared, options: Options, body: Whole) 
         jobspec::parse_hcl_with("job", &text, &inputs).map_err(|refusal| HttpError::bad_request(refusal.to_string()))
     });
     let job = parsed.await??.job;
-    let written = nomad::Job::as_written(&job);
+    let written = nomad_api::Job::as_written(&job);
     let written = if request.canonicalize { written } else { without_defaults(written) };
     Ok(json(&member, &options, member.snapshot().table_index(Table::Jobs), &written))
 }
 
 /// Removes what the job file leaves to the servers. Clients fill in their own region or namespace only where the job
 /// has none.
-fn without_defaults(job: nomad::Job) -> nomad::Job {
+fn without_defaults(job: nomad_api::Job) -> nomad_api::Job {
     let unless = |default: &str, value: Option<String>| value.filter(|value| value != default);
-    nomad::Job {
+    nomad_api::Job {
         region: unless(REGION_DEFAULT, job.region),
         namespace: unless(DEFAULT, job.namespace),
         node_pool: unless("", job.node_pool),
         kind: unless(JobKind::Service.as_str(), job.kind),
-        priority: job.priority.filter(|priority| *priority != i64::from(rules::DEFAULT_PRIORITY)),
+        priority: job.priority.filter(|priority| *priority != i64::from(validation::DEFAULT_PRIORITY)),
         all_at_once: job.all_at_once.filter(|all| *all),
         parent_id: None,
         stop: None,
@@ -268,7 +267,7 @@ fn without_defaults(job: nomad::Job) -> nomad::Job {
 }
 
 pub(super) async fn validate(State(member): Shared, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobRegisterRequest = read_body(&body)?;
+    let request: nomad_api::JobRegisterRequest = read_body(&body)?;
     let job = request.job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
     let region = member.region.clone();
     let problems = offload::JOBS.run(move || match Job::try_from(job) {
@@ -291,8 +290,8 @@ pub(super) async fn validate(State(member): Shared, options: Options, body: Whol
 /// Checks the schedule of a periodic job, and that the job runs to completion.
 fn check_calendar(job: &Job) -> Result<(), HttpError> {
     let Some(periodic) = &job.periodic else { return Ok(()) };
-    crate::scheduling::Calendar::validate(periodic).map_err(HttpError::bad_request)?;
-    match job.kind.ends() {
+    crate::scheduling::CronSchedule::validate(periodic).map_err(HttpError::bad_request)?;
+    match job.kind.is_batch() {
         true => Ok(()),
         false => {
             Err(HttpError::bad_request("periodic: only a batch or sysbatch job ends, so that it can be launched again"))
@@ -303,16 +302,16 @@ fn check_calendar(job: &Job) -> Result<(), HttpError> {
 /// Validates a submitted job, if the caller has the capability in its namespace. As in Nomad, namespace and region in
 /// the query override those of the job.
 pub(super) async fn read_job(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
-    job: Option<nomad::Job>,
+    job: Option<nomad_api::Job>,
     capability: Capability,
 ) -> Result<Job, HttpError> {
     let mut job = job.ok_or_else(|| HttpError::bad_request("Job must be specified"))?;
     job.namespace = options.get("namespace").map(str::to_owned).or(job.namespace);
     job.region = options.get("region").map(str::to_owned).or(job.region);
     if job.stop == Some(true) {
-        return Err(HttpError::not_built("Job.Stop: to register a job stopped is not built yet; leave it out"));
+        return Err(HttpError::not_implemented("Job.Stop: to register a job stopped is not built yet; leave it out"));
     }
     let namespace = job.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT);
     options.require(Ask::In { namespace, capability })?;
@@ -335,15 +334,15 @@ pub(super) fn find<'a>(catalog: &'a Catalog, options: &Options, name: &Name) -> 
 
 /// Renders a job. All optional fields are set, even for a job that no longer exists, because Go
 /// clients dereference them without checking.
-pub(super) fn shown_job(catalog: &Catalog, job: &Job) -> nomad::Job {
+pub(super) fn shown_job(catalog: &Catalog, job: &Job) -> nomad_api::Job {
     let indices = catalog.job_indices(&job.id);
-    nomad::Job {
+    nomad_api::Job {
         status: Some(status(catalog, job).to_owned()),
         status_description: Some(String::new()),
         create_index: Some(indices.map_or(0, |indices| indices.created.0)),
         modify_index: Some(indices.map_or(0, |indices| indices.modified.0)),
         job_modify_index: Some(indices.map_or(0, |indices| indices.job_modified.0)),
-        ..nomad::Job::from(job)
+        ..nomad_api::Job::from(job)
     }
 }
 
@@ -353,15 +352,15 @@ pub(super) fn stubs<'a>(
     options: &Options,
     filter: Option<&Filter>,
     jobs: impl Iterator<Item = &'a Arc<Job>>,
-) -> Result<Vec<nomad::JobListStub>, HttpError> {
+) -> Result<Vec<nomad_api::JobListStub>, HttpError> {
     let meta = |job: &Job| options.is_true("meta").then(|| job.meta.clone());
     let jobs = matching(filter, jobs, |job| shown_job(catalog, job))?.into_iter();
-    Ok(jobs.map(|job| nomad::JobListStub { meta: meta(job), ..list_stub(catalog, job) }).collect())
+    Ok(jobs.map(|job| nomad_api::JobListStub { meta: meta(job), ..list_stub(catalog, job) }).collect())
 }
 
-fn list_stub(catalog: &Catalog, job: &Job) -> nomad::JobListStub {
+fn list_stub(catalog: &Catalog, job: &Job) -> nomad_api::JobListStub {
     let indices = catalog.job_indices(&job.id);
-    nomad::JobListStub {
+    nomad_api::JobListStub {
         id: job.id.name().to_owned(),
         name: job.name.clone(),
         namespace: job.id.namespace().to_owned(),
@@ -401,8 +400,8 @@ pub(super) fn status(catalog: &Catalog, job: &Job) -> &'static str {
     }
 }
 
-pub(super) fn job_summary(catalog: &Catalog, job: &Job) -> nomad::JobSummary {
-    let mut groups: BTreeMap<String, nomad::TaskGroupSummary> =
+pub(super) fn job_summary(catalog: &Catalog, job: &Job) -> nomad_api::JobSummary {
+    let mut groups: BTreeMap<String, nomad_api::TaskGroupSummary> =
         job.groups.iter().map(|group| (group.name.clone(), Default::default())).collect();
     for alloc in catalog.allocs_of_job(&job.id) {
         count(groups.entry(alloc.group.clone()).or_default(), alloc);
@@ -412,7 +411,7 @@ pub(super) fn job_summary(catalog: &Catalog, job: &Job) -> nomad::JobSummary {
         groups.entry(group.clone()).or_default().queued = *queued;
     }
     let indices = catalog.job_indices(&job.id);
-    nomad::JobSummary {
+    nomad_api::JobSummary {
         job_id: job.id.name().to_owned(),
         namespace: job.id.namespace().to_owned(),
         summary: groups,
@@ -424,11 +423,11 @@ pub(super) fn job_summary(catalog: &Catalog, job: &Job) -> nomad::JobSummary {
 }
 
 /// The numbers of pending, running and dead children of a periodic or parameterized job.
-fn children(catalog: &Catalog, id: &JobId) -> nomad::JobChildrenSummary {
-    let mut summary = nomad::JobChildrenSummary::default();
+fn children(catalog: &Catalog, id: &JobId) -> nomad_api::JobChildrenSummary {
+    let mut summary = nomad_api::JobChildrenSummary::default();
     for child in catalog.children(id) {
         let runs = catalog.allocs_of_job(&child.id).any(|alloc| alloc.is_live());
-        match (runs, catalog.is_over(child)) {
+        match (runs, catalog.is_finished(child)) {
             (true, _) => summary.running += 1,
             (false, true) => summary.dead += 1,
             (false, false) => summary.pending += 1,
@@ -437,7 +436,7 @@ fn children(catalog: &Catalog, id: &JobId) -> nomad::JobChildrenSummary {
     summary
 }
 
-fn count(summary: &mut nomad::TaskGroupSummary, alloc: &Allocation) {
+fn count(summary: &mut nomad_api::TaskGroupSummary, alloc: &Allocation) {
     match alloc.client {
         ClientStatus::Pending if alloc.desired == DesiredStatus::Run => summary.starting += 1,
         ClientStatus::Pending => {}
@@ -451,7 +450,7 @@ fn count(summary: &mut nomad::TaskGroupSummary, alloc: &Allocation) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, job_record, node};
+    use crate::state::fixtures::{alloc, job_record, node};
     use model::{CatalogImage, TaskGroup};
 
     /// Clients wait until the index exceeds the one they know.
@@ -459,7 +458,7 @@ mod tests {
     fn the_index_of_a_job_covers_what_was_removed_of_it() {
         let job = Arc::new(Job { groups: vec![TaskGroup::named("g")], ..Job::named("web") });
         let newest_when = |jobs: Vec<Arc<model::JobRecord>>| {
-            let eval = crate::evals::for_job(&job, EvalTrigger::JobRegister);
+            let eval = crate::state::evals::for_job(&job, EvalTrigger::JobRegister);
             let evals = vec![Arc::new(model::Evaluation { modified_at_index: Index(3), ..eval })];
             let (index, tables) = (Index(9), vec![(Table::Jobs, Index(8)), (Table::Allocs, Index(9))]);
             let catalog = Catalog::from_image(CatalogImage { index, jobs, evals, tables, ..CatalogImage::default() });
@@ -486,7 +485,7 @@ mod tests {
 
     #[test]
     fn an_evaluation_has_the_priority_that_its_request_names() {
-        let request: nomad::JobRegisterRequest = read_body(br#"{ "EvalPriority": 80 }"#).expect("a request");
+        let request: nomad_api::JobRegisterRequest = read_body(br#"{ "EvalPriority": 80 }"#).expect("a request");
         let job = Job { priority: 30, ..Job::named("web") };
         let priority =
             |asked| eval_priority(asked).map(|asked| eval_of(&job, EvalTrigger::JobRegister, asked).priority);

@@ -2,8 +2,8 @@
 
 use super::answer::{Answer, HttpError, json};
 use super::options::Options;
-use crate::member::{Member, ProposeError, shown_index};
-use crate::workload;
+use crate::auth::workload_identity;
+use crate::raft::replica::{ProposeError, ServerState, api_index};
 use axum::extract::{Path, State};
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
@@ -12,11 +12,11 @@ use model::{Command, SigningKey, SigningKeyChange, Table};
 use serde_json::{Value, json as json_value};
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// The public keys as a JSON Web Key Set (RFC 7517).
 pub(super) async fn published(State(member): Shared) -> Result<Response, HttpError> {
-    let catalog = workload::published(&member).await.map_err(refused)?;
+    let catalog = workload_identity::published(&member).await.map_err(refused)?;
     let jwk = |key: &SigningKey| {
         json_value!({
             "use": "sig",
@@ -59,8 +59,8 @@ fn described((age, key): (usize, &SigningKey)) -> Value {
         "KeyID": key.id,
         "State": if age == 0 { "active" } else { "inactive" },
         "CreateTime": key.created_at.0,
-        "CreateIndex": shown_index(key.created_at_index),
-        "ModifyIndex": shown_index(key.created_at_index),
+        "CreateIndex": api_index(key.created_at_index),
+        "ModifyIndex": api_index(key.created_at_index),
     })
 }
 
@@ -69,10 +69,10 @@ pub(super) async fn rotate(State(member): Shared, options: Options) -> Result<Re
         let why = "full: these keys only sign identities, and variables are encrypted with another one; leave it out";
         return Err(HttpError::bad_request(why));
     }
-    workload::rotate(&member).await.map_err(refused)?;
+    workload_identity::rotate(&member).await.map_err(refused)?;
     let catalog = member.snapshot();
     let key = catalog.signing_keys().first().map(|key| described((0, key)));
-    Ok(axum::Json(json_value!({ "Key": key, "Index": shown_index(catalog.index()) })).into_response())
+    Ok(axum::Json(json_value!({ "Key": key, "Index": api_index(catalog.index()) })).into_response())
 }
 
 pub(super) async fn remove(State(member): Shared, Path(id): Path<String>) -> Result<Response, HttpError> {
@@ -81,7 +81,7 @@ pub(super) async fn remove(State(member): Shared, Path(id): Path<String>) -> Res
     }
     let change = SigningKeyChange::Remove { ids: vec![id] };
     let applied = member.propose(Command::ChangeSigningKeys(change)).await?;
-    Ok(axum::Json(json_value!({ "Index": shown_index(applied.index) })).into_response())
+    Ok(axum::Json(json_value!({ "Index": api_index(applied.index) })).into_response())
 }
 
 fn refused(error: anyhow::Error) -> HttpError {

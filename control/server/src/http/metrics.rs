@@ -5,20 +5,20 @@ use super::answer::{Answer, HttpError, json};
 use super::jobs::{job_summary, status};
 use super::options::Options;
 use crate::clock;
-use crate::duty_stats::DutyStats;
-use crate::member::Member;
-use api::Page;
+use crate::raft::replica::ServerState;
+use crate::stats::duties::DutyStats;
 use axum::extract::State;
 use axum::http::header;
 use axum::response::IntoResponse;
 use catalog::Catalog;
+use http_util::Page;
 use model::{ClientStatus, EvalStatus, Job, NodeStatus, Timestamp};
+use nomad_api::TaskGroupSummary;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
-use wire::nomad::{self, TaskGroupSummary};
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -35,7 +35,7 @@ impl Gauge {
     }
 }
 
-pub(super) async fn read(State(member): State<Arc<Member>>, options: Options) -> Answer {
+pub(super) async fn read(State(member): State<Arc<ServerState>>, options: Options) -> Answer {
     let catalog = member.snapshot();
     let mut gauges = of_cluster(&member, &catalog);
     if member.is_leader() {
@@ -69,10 +69,10 @@ fn shown(gauges: &[Gauge], now: Timestamp) -> Value {
         let labels: BTreeMap<_, _> = gauge.labels.iter().cloned().collect();
         json_value!({ "Name": gauge.name, "Value": gauge.value, "Labels": labels })
     });
-    nomad::metrics(now, gauges.collect())
+    nomad_api::metrics(now, gauges.collect())
 }
 
-fn of_cluster(member: &Member, catalog: &Catalog) -> Vec<Gauge> {
+fn of_cluster(member: &ServerState, catalog: &Catalog) -> Vec<Gauge> {
     let raft = member.raft.status();
     let mut gauges = vec![
         Gauge::new("meshctl_raft_term", Vec::new(), raft.term),
@@ -83,24 +83,24 @@ fn of_cluster(member: &Member, catalog: &Catalog) -> Vec<Gauge> {
         Gauge::new("meshctl_disk_full", Vec::new(), member.raft.is_disk_full()),
         Gauge::new("meshctl_jobs", Vec::new(), catalog.jobs().count()),
     ];
-    if let Ok(until) = identity::valid_until(&member.credentials.current().leaf) {
+    if let Ok(until) = pki::valid_until(&member.credentials.current().leaf) {
         let seconds = until.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         gauges.push(Gauge::new("meshctl_certificate_valid_until", Vec::new(), seconds));
     }
-    for (reason, count) in member.refusals.counts() {
+    for (reason, count) in member.rejections.counts() {
         gauges.push(Gauge::new("meshctl_rpc_refused_total", vec![("reason", reason.to_string())], count));
     }
-    for (status, count) in member.refusals.http_counts() {
+    for (status, count) in member.rejections.http_counts() {
         gauges.push(Gauge::new("meshctl_http_refused_total", vec![("status", status.to_string())], count));
     }
-    let clients = member.clients.counts();
+    let clients = member.clients.stats();
     gauges.push(Gauge::new("meshctl_http_connections", Vec::new(), clients.open));
     let closed = [
-        ("idle", clients.dismissed),
+        ("idle", clients.evicted),
         ("too_many", clients.refused),
         ("no_tls", clients.without_tls),
-        ("unreadable", clients.unreadable),
-        ("silent", clients.silent),
+        ("unreadable", clients.malformed),
+        ("silent", clients.timed_out),
     ];
     for (reason, count) in closed {
         gauges.push(Gauge::new("meshctl_http_connections_closed_total", vec![("reason", reason.to_owned())], count));
@@ -168,7 +168,7 @@ fn groups_of(catalog: &Catalog, job: &Job) -> Vec<(Labels, TaskGroupSummary)> {
     let labels = |group: String| {
         let own =
             [("job", job.id.name().to_owned()), ("task_group", group), ("namespace", job.id.namespace().to_owned())];
-        own.into_iter().chain(nomad::labels_of_origin(job)).collect()
+        own.into_iter().chain(nomad_api::child_job_labels(job)).collect()
     };
     job_summary(catalog, job).summary.into_iter().map(|(name, group)| (labels(name), group)).collect()
 }
@@ -176,7 +176,7 @@ fn groups_of(catalog: &Catalog, job: &Job) -> Vec<(Labels, TaskGroupSummary)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, job_record, node};
+    use crate::state::fixtures::{alloc, job_record, node};
     use model::{Allocation, CatalogImage, TaskGroup};
 
     fn catalog() -> Catalog {

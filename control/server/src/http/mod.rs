@@ -8,18 +8,16 @@ mod authority;
 mod autopilot;
 mod body;
 mod client;
-mod consul;
+pub(crate) mod consul;
 mod entry;
 mod evals;
 mod event_rpc;
 mod event_stream;
 mod events;
 mod identifiers;
-mod intentions;
 mod job_actions;
 mod jobs;
 mod keyring;
-mod locks;
 mod metrics;
 mod namespaces;
 mod needs;
@@ -28,7 +26,6 @@ mod offload;
 mod one_time;
 mod operator;
 mod options;
-mod outside;
 mod page;
 mod placement;
 mod plan;
@@ -46,20 +43,18 @@ mod store;
 mod submission;
 mod system;
 mod task_actions;
-mod transactions;
 mod ui;
 mod unbuilt;
 mod variable_locks;
 mod volumes;
 
-pub(crate) use consul::details as instance_details;
+pub(crate) use consul::template_fields as instance_details;
 
 use crate::NodeApi;
-use crate::barred::{BARRED, is_barred, when_barred};
-use crate::member::Member;
-use crate::task_identity::is_identity;
+use crate::auth::revocation::{REVOKED, is_revoked, when_revoked};
+use crate::auth::task_identity::is_identity;
+use crate::raft::replica::ServerState;
 use answer::HttpError;
-use api::Until;
 use axum::extract::{Request, State};
 use axum::handler::Handler;
 use axum::http::{Method, StatusCode, Uri};
@@ -67,6 +62,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, any, delete, get, post, put};
 use axum::{Extension, Router};
+use http_util::Revocation;
 use model::{LinkId, NodeId};
 pub(crate) use needs::check_for_node;
 pub(crate) use one_time::OneTimeTokens;
@@ -75,7 +71,7 @@ use tokio::sync::watch;
 use tonic::codegen::Service;
 pub use unbuilt::routes;
 
-pub(crate) fn router(member: Arc<Member>) -> Router {
+pub(crate) fn router(member: Arc<ServerState>) -> Router {
     Router::new()
         .route("/v1/jobs", get(jobs::list).merge(write(jobs::register)))
         .route("/v1/jobs/statuses", get(statuses::list).merge(write(statuses::list)))
@@ -144,8 +140,8 @@ pub(crate) fn router(member: Arc<Member>) -> Router {
         .route("/v1/evaluation/{id}/allocations", get(evals::allocations))
         .route("/v1/services", get(services::list))
         .route("/v1/service/{name}", get(services::read))
-        .route("/v1/service/{name}/{id}", delete(outside::deregister))
-        .route("/v1/mesh/service/{name}", write(outside::register))
+        .route("/v1/service/{name}/{id}", delete(consul::external_services::deregister))
+        .route("/v1/mesh/service/{name}", write(consul::external_services::register))
         .merge(consul::checks())
         .route("/v1/status/leader", get(operator::leader))
         .route("/v1/status/peers", get(operator::peers))
@@ -186,7 +182,7 @@ pub(crate) fn router(member: Arc<Member>) -> Router {
         .route("/v1/operator/keyring/key/{id}", delete(keyring::remove))
         .route("/v1/operator/raft/peer", delete(operator::remove_peer))
         .route("/v1/operator/raft/transfer-leadership", write(operator::transfer_leadership))
-        .merge(consul::stored())
+        .merge(consul::kv_and_sessions())
         .route("/v1/vars", get(store::variables))
         .route("/v1/var/{*path}", get(store::variable).merge(write(store::set_variable)).delete(store::delete_variable))
         .route("/v1/volumes", get(volumes::list))
@@ -238,18 +234,18 @@ pub(crate) fn router(member: Arc<Member>) -> Router {
 }
 
 /// Consul's routes for intentions, which are in both APIs.
-fn intentions() -> Router<Arc<Member>> {
-    let exact = get(intentions::read).merge(write(intentions::set)).delete(intentions::delete);
+fn intentions() -> Router<Arc<ServerState>> {
+    let exact = get(consul::intentions::read).merge(write(consul::intentions::set)).delete(consul::intentions::delete);
     Router::new()
-        .route("/v1/connect/intentions", get(intentions::list))
-        .route("/v1/connect/intentions/check", get(intentions::check))
+        .route("/v1/connect/intentions", get(consul::intentions::list))
+        .route("/v1/connect/intentions/check", get(consul::intentions::check))
         .route("/v1/connect/intentions/exact", exact)
 }
 
 /// A handler for PUT and POST, because Nomad's clients use either for writes.
-fn write<H, T>(handler: H) -> MethodRouter<Arc<Member>>
+fn write<H, T>(handler: H) -> MethodRouter<Arc<ServerState>>
 where
-    H: Handler<T, Arc<Member>>,
+    H: Handler<T, Arc<ServerState>>,
     T: 'static,
 {
     put(handler.clone()).post(handler)
@@ -259,13 +255,13 @@ where
 /// mean something else in Nomad's. All requests share the routes, which take far more time and memory than an answer.
 #[derive(Clone)]
 pub(crate) struct PassedOn {
-    member: Arc<Member>,
+    member: Arc<ServerState>,
     by_nodes: Router,
     by_regions: Router,
 }
 
 impl PassedOn {
-    pub fn new(member: &Arc<Member>) -> Self {
+    pub fn new(member: &Arc<ServerState>) -> Self {
         let all = router(Arc::clone(member));
         let nomads = Router::new().fallback(for_node).with_state((Arc::clone(member), all.clone()));
         Self {
@@ -278,7 +274,9 @@ impl PassedOn {
     /// What answers the requests that come through this node.
     pub fn by_node(&self, through: NodeId) -> Router {
         let unless_barred = from_fn_with_state((Arc::clone(&self.member), through), refuse_barred);
-        Router::new().fallback_service(self.by_nodes.clone()).layer((unless_barred, Extension(locks::Through(through))))
+        Router::new()
+            .fallback_service(self.by_nodes.clone())
+            .layer((unless_barred, Extension(consul::sessions::ForwardedBy(through))))
     }
 
     /// What answers the requests that come over this link.
@@ -291,14 +289,14 @@ impl PassedOn {
 /// Answers what nodes may ask for. Tasks may ask for more through their own node, but only for what their identity
 /// allows, also while access control is off.
 async fn for_node(
-    State((member, mut all)): State<(Arc<Member>, Router)>,
+    State((member, mut all)): State<(Arc<ServerState>, Router)>,
     request: Request,
 ) -> Result<Response, HttpError> {
     let (mut parts, body) = request.into_parts();
     if let Some(hint) = closed_to_nodes(&member, &parts.method, parts.uri.path()) {
-        let token = api::take_token(&mut parts).filter(|token| is_identity(token));
+        let token = http_util::take_token(&mut parts).filter(|token| is_identity(token));
         let token = token.ok_or_else(|| HttpError::forbidden(hint))?;
-        api::show_token(&mut parts, &token);
+        http_util::set_token(&mut parts, &token);
         parts.extensions.insert(needs::AsTask);
     }
     let Ok(response) = all.call(Request::from_parts(parts, body)).await;
@@ -306,9 +304,9 @@ async fn for_node(
 }
 
 /// Why nodes may not ask for this; `None` if they may.
-fn closed_to_nodes(member: &Member, method: &Method, path: &str) -> Option<&'static str> {
-    match consul::is_stored(path) {
-        true => (!member.node_keys).then_some(consul::KEYS_CLOSED),
+fn closed_to_nodes(member: &ServerState, method: &Method, path: &str) -> Option<&'static str> {
+    match consul::requires_node_keys(path) {
+        true => (!member.node_keys).then_some(consul::NODE_KEYS_DISABLED),
         false => closed_by(member.node_api, method, path),
     }
 }
@@ -335,18 +333,18 @@ fn closed_by(node_api: NodeApi, method: &Method, path: &str) -> Option<&'static 
 /// read in progress is aborted when the node is barred. A write is not, because it may be the very
 /// request that bars the node.
 async fn refuse_barred(
-    State((member, through)): State<(Arc<Member>, NodeId)>,
+    State((member, through)): State<(Arc<ServerState>, NodeId)>,
     request: Request,
     next: Next,
 ) -> Response {
-    let refused = || HttpError::forbidden(BARRED).into_response();
-    if is_barred(&member.snapshot(), through) {
+    let refused = || HttpError::forbidden(REVOKED).into_response();
+    if is_revoked(&member.snapshot(), through) {
         return refused();
     }
     if !may_be_broken_off(request.method(), request.uri().path()) {
         return next.run(request).await;
     }
-    Until::new(when_barred(member, through)).run(request, next).await.unwrap_or_else(refused)
+    Revocation::new(when_revoked(member, through)).run(request, next).await.unwrap_or_else(refused)
 }
 
 /// Whether a request ends with the caller's right to it. Only reads do: a write completes, even if it deletes its own token.
@@ -374,7 +372,7 @@ fn may_be_read(method: &Method, path: &str) -> bool {
 }
 
 /// Serves until `stop` is set or dropped.
-pub(crate) async fn serve(member: Arc<Member>, listener: api::Listener, stop: watch::Receiver<bool>) {
+pub(crate) async fn serve(member: Arc<ServerState>, listener: http_util::Listener, stop: watch::Receiver<bool>) {
     tokio::select! {
         () = listener.serve(router(Arc::clone(&member)), Arc::clone(&member.clients)) => {}
         // Requests in progress are aborted, because blocking queries would delay the stop by minutes.

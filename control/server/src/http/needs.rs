@@ -7,10 +7,10 @@
 use super::allocs::find_alloc;
 use super::answer::HttpError;
 use super::closed_to_nodes;
+use super::consul::sessions::ForwardedBy;
 use super::evals::find_eval;
 use super::event_rpc;
 use super::identifiers::{self, Name, NamespaceName};
-use super::locks::Through;
 use super::may_be_broken_off;
 use super::nodes::find_node;
 use super::offload;
@@ -19,31 +19,31 @@ use super::options::{EVERYWHERE, Options};
 use super::regions::FromRegion;
 use super::rollouts::find_deployment;
 use super::task_actions;
-use crate::callers::{BadToken, Caller, Who};
-use crate::member::Member;
+use crate::auth::acl::{Caller, Principal, TokenError};
+use crate::auth::task_identity::{IdentityError, TaskIdentity};
 use crate::pb;
-use crate::task_identity::{BadIdentity, TaskIdentity};
-use crate::waits::Topic;
+use crate::raft::replica::ServerState;
+use crate::state::watch::Topic;
 use Need::{
     Any, Everybody, Exec, In, Key, KeysBelow, Management, Named, NodeNamed, NotBuilt, OfAlloc, OfDeployment, OfEval,
     OfService, OfVariable, OnNode, OwnCheck, Sent, Services, Thing,
 };
-use access::Capability::{
+use acl::Capability::{
     AllocExec, AllocLifecycle, AllocNodeExec, CollectAllocation, DeregisterJob, DispatchJob, EvaluateJob,
     FailDeployment, ForcePeriodicJob, ListJobs, ListVolumes, MountVolume, ParseJob, PauseDeployment, PlanJob,
     PromoteDeployment, ReadFs, ReadJob, ReadLogs, ReadScaling, ReadVolume, RegisterJob, RegisterPlugin, RevertJob,
     ScaleJob, SetAllocHealth, StableJob, WriteVolume,
 };
-use access::Verb::{Destroy, List, Read, Write};
-use access::{Ask, Capability, Kind, Verb};
-use api::Until;
+use acl::Verb::{Destroy, List, Read, Write};
+use acl::{Ask, Capability, Kind, Verb};
 use axum::extract::{FromRequestParts, MatchedPath, Query, RawPathParams, Request, State};
 use axum::http::Method;
 use axum::http::request::Parts;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
-use model::access::TaskScope;
+use http_util::Revocation;
+use model::acl::TaskScope;
 use model::namespace::DEFAULT;
 use model::{Allocation, Job, JobId, NodeId, Table, TaskDriver, VolumeKind};
 use std::collections::HashMap;
@@ -548,7 +548,7 @@ pub(super) struct AsTask;
 /// The token and the required permission of one request, which are checked again while it is in
 /// progress.
 struct Pass {
-    member: Arc<Member>,
+    member: Arc<ServerState>,
     secret: Option<String>,
     /// See [`AsTask`].
     as_task: bool,
@@ -558,7 +558,7 @@ struct Pass {
 }
 
 /// Middleware that checks the permission for every route.
-pub(super) async fn check(State(member): State<Arc<Member>>, request: Request, next: Next) -> Response {
+pub(super) async fn check(State(member): State<Arc<ServerState>>, request: Request, next: Next) -> Response {
     // Boxed, so that thousands of waiting requests do not keep room for its temporary data.
     match Box::pin(let_in(member, request)).await {
         Ok((request, watch)) if offload::has_filter(&request) => Box::pin(run_filtered(request, watch, next)).await,
@@ -584,21 +584,21 @@ pub(super) struct Watch {
 
 impl Watch {
     pub async fn run(self, request: Request, next: Next) -> Response {
-        let until = Until::new(Arc::clone(&self.pass).changes(self.caller));
+        let until = Revocation::new(Arc::clone(&self.pass).changes(self.caller));
         until.run(request, next).await.unwrap_or_else(|| self.pass.ended().into_response())
     }
 }
 
 /// Checks the request and finds its caller.
-pub(super) async fn let_in(member: Arc<Member>, request: Request) -> Result<(Request, Option<Watch>), HttpError> {
+pub(super) async fn let_in(member: Arc<ServerState>, request: Request) -> Result<(Request, Option<Watch>), HttpError> {
     identifiers::check_path(request.uri().path())?;
     let (mut parts, body) = request.into_parts();
-    let secret = api::take_token(&mut parts);
+    let secret = http_util::take_token(&mut parts);
     let as_task = parts.extensions.remove::<AsTask>().is_some();
-    let is_checked = as_task || member.callers.are_checked();
+    let is_checked = as_task || member.callers.is_acl_enabled();
     let wanted = if is_checked { Wanted::of(&mut parts).await } else { None };
     let Some(wanted) = wanted else {
-        let caller = member.callers.find(&member.snapshot(), None).unwrap_or_else(|_| Arc::new(Caller::nobody()));
+        let caller = member.callers.find(&member.snapshot(), None).unwrap_or_else(|_| Arc::new(Caller::anonymous()));
         parts.extensions.insert(caller);
         return Ok((Request::from_parts(parts, body), None));
     };
@@ -608,7 +608,7 @@ pub(super) async fn let_in(member: Arc<Member>, request: Request) -> Result<(Req
     let is_for_one_time = route == one_time::CREATE;
     let pass = Arc::new(Pass { member, secret, as_task, wanted, is_consuls });
     let caller = pass.caller().await?;
-    if let Some(Through(node_id)) = parts.extensions.get() {
+    if let Some(ForwardedBy(node_id)) = parts.extensions.get() {
         check_origin(&pass.member.snapshot(), &caller, *node_id)?;
     }
     pass.find_job().await?;
@@ -621,7 +621,7 @@ pub(super) async fn let_in(member: Arc<Member>, request: Request) -> Result<(Req
 }
 
 /// Checks for a node whether the holder of a token may use one of the node's routes.
-pub(crate) async fn check_for_node(member: &Arc<Member>, asked: pb::CheckRequest) -> pb::CheckReply {
+pub(crate) async fn check_for_node(member: &Arc<ServerState>, asked: pb::CheckRequest) -> pb::CheckReply {
     let pb::CheckRequest { token: secret, method, route, names, address: _, at_a_task } = asked;
     if at_a_task && route.is_empty() {
         return reply(holder(member, secret.as_deref().unwrap_or_default()).await.map(drop));
@@ -630,7 +630,7 @@ pub(crate) async fn check_for_node(member: &Arc<Member>, asked: pb::CheckRequest
         return reply(Err(HttpError::bad_request("method: it is none")));
     };
     let as_task = at_a_task && closed_to_nodes(member, &method, &route).is_some();
-    if !as_task && !member.callers.are_checked() {
+    if !as_task && !member.callers.is_acl_enabled() {
         return pb::CheckReply::default();
     }
     let need = need_of(&method, &route).unwrap_or(Management);
@@ -652,7 +652,7 @@ fn reply(checked: Result<(), HttpError>) -> pb::CheckReply {
 }
 
 /// The holder of the token, also while access control is off.
-async fn holder(member: &Member, secret: &str) -> Result<Arc<Caller>, HttpError> {
+async fn holder(member: &ServerState, secret: &str) -> Result<Arc<Caller>, HttpError> {
     let found = as_of_now(member, |catalog| member.callers.holder(catalog, secret)).await?;
     found.map_err(|bad| refusal(bad, false))
 }
@@ -668,11 +668,11 @@ fn check_origin(catalog: &Catalog, caller: &Caller, through: NodeId) -> Result<(
 
 /// Repeats a search that fails on a server that lags behind the one that created the token or the task.
 async fn as_of_now(
-    member: &Member,
-    find: impl Fn(&Catalog) -> Result<Arc<Caller>, BadToken>,
-) -> Result<Result<Arc<Caller>, BadToken>, HttpError> {
+    member: &ServerState,
+    find: impl Fn(&Catalog) -> Result<Arc<Caller>, TokenError>,
+) -> Result<Result<Arc<Caller>, TokenError>, HttpError> {
     match find(&member.snapshot()) {
-        Err(BadToken::Unknown | BadToken::Identity(BadIdentity::UnknownKey | BadIdentity::Ended)) => {
+        Err(TokenError::Unknown | TokenError::Identity(IdentityError::UnknownKey | IdentityError::AllocTerminal)) => {
             member.read_barrier().await?;
             Ok(find(&member.snapshot()))
         }
@@ -680,12 +680,12 @@ async fn as_of_now(
     }
 }
 
-fn refusal(bad: BadToken, is_consuls: bool) -> HttpError {
+fn refusal(bad: TokenError, is_consuls: bool) -> HttpError {
     HttpError::forbidden(match (bad, is_consuls) {
-        (BadToken::Unknown, true) => "ACL not found".to_owned(),
-        (BadToken::Unknown, false) => "ACL token not found".to_owned(),
-        (BadToken::Expired, _) => "ACL token expired".to_owned(),
-        (BadToken::Identity(reason), _) => format!("Permission denied: the task's identity is not valid: {reason}"),
+        (TokenError::Unknown, true) => "ACL not found".to_owned(),
+        (TokenError::Unknown, false) => "ACL token not found".to_owned(),
+        (TokenError::Expired, _) => "ACL token expired".to_owned(),
+        (TokenError::Identity(reason), _) => format!("Permission denied: the task's identity is not valid: {reason}"),
     })
 }
 
@@ -695,7 +695,7 @@ impl Pass {
         found.map_err(|bad| refusal(bad, self.is_consuls))
     }
 
-    fn find(&self, catalog: &Catalog) -> Result<Arc<Caller>, BadToken> {
+    fn find(&self, catalog: &Catalog) -> Result<Arc<Caller>, TokenError> {
         match &self.secret {
             Some(identity) if self.as_task => self.member.callers.holder(catalog, identity),
             secret => self.member.callers.find(catalog, secret.as_deref()),
@@ -723,10 +723,10 @@ impl Pass {
         // A task's identity ends with its allocation, and with the key that signed it.
         let of_task = caller.task().map(|task| [Topic::Row(task.alloc_id.0), Topic::Table(Table::Cluster)]);
         let topics = of_task.into_iter().flatten().chain([Topic::Table(Table::Access)]);
-        let waiter = self.member.waits.join(topics.collect());
+        let waiter = self.member.watches.subscribe(topics.collect());
         while self.find(&self.member.snapshot()).is_ok_and(|now| now == caller) {
             // Expiry changes nothing in the catalog, so it needs a timeout.
-            let _ = tokio::time::timeout(caller.good_for(), waiter.changed()).await;
+            let _ = tokio::time::timeout(caller.expires_in(), waiter.changed()).await;
         }
     }
 
@@ -742,11 +742,11 @@ impl Pass {
 
 /// The error for a missing permission. Clients check for its first two words.
 pub(super) fn denied(caller: &Caller, lacked: &str) -> HttpError {
-    HttpError::forbidden(match &caller.who {
-        Who::Token(token) => {
+    HttpError::forbidden(match &caller.principal {
+        Principal::Token(token) => {
             format!("Permission denied: token with AccessorID '{}' lacks permission {lacked}", token.accessor)
         }
-        Who::Task(TaskIdentity { task: TaskScope { namespace, job, task, .. }, .. }) => format!(
+        Principal::Task(TaskIdentity { task: TaskScope { namespace, job, task, .. }, .. }) => format!(
             "Permission denied: task {task:?} of job {job:?} lacks permission {lacked}; a policy can give it: \
              `meshctl -namespace {namespace} acl policy apply -job {job}`"
         ),
@@ -778,8 +778,8 @@ mod tests {
             include_str!("consul/mod.rs"),
             include_str!("../../../../node-agent/agent/src/http/mod.rs"),
             include_str!("../../../../node-agent/agent/src/http/client.rs"),
-            include_str!("../../../../node-agent/agent/src/http/consul.rs"),
-            include_str!("../../../../node-agent/agent/src/http/registry.rs"),
+            include_str!("../../../../node-agent/agent/src/http/consul/mod.rs"),
+            include_str!("../../../../node-agent/agent/src/http/consul/services.rs"),
         ];
         let mut count = 0;
         for route in sources.iter().flat_map(|source| source.split(".route(").skip(1)) {
@@ -805,7 +805,7 @@ mod tests {
 
     #[test]
     fn what_nodes_answer_without_asking_needs_nothing() {
-        for route in api::OPEN_ON_NODES {
+        for route in http_util::OPEN_AGENT_ROUTES {
             let needs: Vec<Need> =
                 [Method::GET, Method::PUT, Method::DELETE].iter().filter_map(|method| need_of(method, route)).collect();
             assert!(matches!(needs.as_slice(), [Everybody]), "{route}: {needs:?}");
@@ -833,7 +833,7 @@ mod tests {
             let names = vec![model::AllocId::from_random(1).to_string()];
             let need = OfAlloc(ReadLogs);
             let wanted = Wanted { need, names, namespace: None, recurses: false, is_of_node };
-            wanted.lacked(&Catalog::default(), &Caller::nobody())
+            wanted.lacked(&Catalog::default(), &Caller::anonymous())
         };
         assert_eq!(lacked(true).as_deref(), Some("'management'"));
         assert_eq!(lacked(false).as_deref(), Some("'read-logs' in namespace \"default\""));
@@ -843,7 +843,7 @@ mod tests {
     fn knowing_an_allocations_id_does_not_allow_updating_its_checks() {
         let names = vec![model::AllocId::from_random(1).to_string()];
         let wanted = Wanted { need: OwnCheck, names, namespace: None, recurses: false, is_of_node: false };
-        let lacked = wanted.lacked(&Catalog::default(), &Caller::nobody());
+        let lacked = wanted.lacked(&Catalog::default(), &Caller::anonymous());
         assert_eq!(lacked.as_deref(), Some("'alloc-lifecycle' in namespace \"default\""));
     }
 

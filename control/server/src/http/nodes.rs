@@ -6,23 +6,22 @@ use super::body::Whole;
 use super::options::Options;
 use super::prefix;
 use crate::clock;
-use crate::evals;
-use crate::member::Member;
-use crate::waits::Topic;
-use access::{Ask, Capability, Kind, Verb};
-use api::{Filter, read_body};
+use crate::raft::replica::ServerState;
+use crate::state::evals;
+use crate::state::watch::Topic;
+use acl::{Ask, Capability, Kind, Verb};
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::{Filter, read_body};
 use model::{
     Allocation, Command, Drain, Eligibility, EvalTrigger, Evaluation, Garbage, Index, Node, NodeId, NodeResources,
-    Retention, Table, Timestamp, capacity,
+    Retention, Table, Timestamp, scheduling::capacity,
 };
 use serde_json::{Value, json as json_value};
 use std::sync::Arc;
 use std::time::Duration;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer {
     let filter = options.filter.take();
@@ -39,10 +38,10 @@ pub(super) fn node_stubs<'a>(
     options: &Options,
     filter: Option<&Filter>,
     nodes: impl Iterator<Item = &'a Arc<Node>>,
-) -> Result<Vec<nomad::NodeListStub>, HttpError> {
+) -> Result<Vec<nomad_api::NodeListStub>, HttpError> {
     let may_see = |node: &&Arc<Node>| options.may(Ask::Thing { kind: Kind::Node, name: &node.name, verb: Verb::Read });
     let stub = |node: &Arc<Node>| {
-        let stub = nomad::NodeListStub::from(node.as_ref()).described(catalog.node_reason(node.id));
+        let stub = nomad_api::NodeListStub::from(node.as_ref()).described(catalog.node_reason(node.id));
         let stub = if options.is_true("resources") { stub.with_resources(node) } else { stub };
         if options.is_true("os") { stub.with_os(node) } else { stub }
     };
@@ -83,8 +82,8 @@ fn room_of(catalog: &Catalog, node: &Node) -> Value {
     })
 }
 
-fn whole_node(catalog: &Catalog, node: &Node) -> nomad::Node {
-    nomad::Node::from(node).described(catalog.node_reason(node.id))
+fn whole_node(catalog: &Catalog, node: &Node) -> nomad_api::Node {
+    nomad_api::Node::from(node).described(catalog.node_reason(node.id))
 }
 
 pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
@@ -105,7 +104,7 @@ pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, o
 }
 
 pub(super) async fn drain(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
-    let request: nomad::NodeDrainRequest = read_body(&body)?;
+    let request: nomad_api::NodeDrainRequest = read_body(&body)?;
     let drain = request.drain_spec.map(|spec| drain_of(&spec, clock::now()));
     let eligible = drain.is_none() && request.mark_eligible;
     let eligibility = if eligible { Eligibility::Eligible } else { Eligibility::Ineligible };
@@ -114,7 +113,7 @@ pub(super) async fn drain(State(member): Shared, Path(id): Path<String>, options
     change_node(&member, &options, &id, command).await
 }
 
-fn drain_of(spec: &nomad::DrainSpec, now: Timestamp) -> Drain {
+fn drain_of(spec: &nomad_api::DrainSpec, now: Timestamp) -> Drain {
     let deadline = match spec.deadline {
         0 => Timestamp::NEVER,
         length => now.plus(u64::try_from(length).map_or(Duration::ZERO, Duration::from_nanos)),
@@ -128,7 +127,7 @@ pub(super) async fn eligibility(
     options: Options,
     body: Whole,
 ) -> Answer {
-    let request: nomad::NodeEligibilityRequest = read_body(&body)?;
+    let request: nomad_api::NodeEligibilityRequest = read_body(&body)?;
     let eligibility = match request.eligibility.as_str() {
         "eligible" => Eligibility::Eligible,
         "ineligible" => Eligibility::Ineligible,
@@ -166,20 +165,20 @@ pub(super) async fn bar(State(member): Shared, Path(id): Path<String>, options: 
     member.read_barrier().await?;
     let known = find_node(&member.snapshot(), &id).map(|node| node.id);
     let id = known.or_else(|missing| id.parse().map_err(|_| missing))?;
-    crate::barred::bar(&member, id).await?;
+    crate::auth::revocation::revoke(&member, id).await?;
     Ok(json(&member, &options, member.snapshot().table_index(Table::Nodes), &json_value!({ "NodeID": id.to_string() })))
 }
 
 /// Replaces the work of all nodes of a lost cluster that have not joined this one.
 pub(super) async fn give_up(State(member): Shared, options: Options) -> Answer {
     member.read_barrier().await?;
-    let given_up = crate::nodes::give_up_awaited(&member, |_| true).await?;
+    let given_up = crate::nodes::status::give_up_awaited(&member, |_| true).await?;
     let ids: Vec<String> = given_up.iter().map(NodeId::to_string).collect();
     Ok(json(&member, &options, member.snapshot().table_index(Table::Nodes), &json_value!({ "NodeIDs": ids })))
 }
 
 async fn change_node(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     id: &str,
     command: impl FnOnce(NodeId, Vec<Evaluation>) -> Command,
@@ -205,7 +204,7 @@ pub(super) fn find_node<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<No
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, job_record, node};
+    use crate::state::fixtures::{alloc, job_record, node};
     use model::{CatalogImage, ClientStatus, ExecConfig, Job, Task, TaskDriver, TaskGroup};
 
     #[test]

@@ -1,7 +1,7 @@
 //! The queues for work whose cost a client chooses. Requests enter them only after their permission was checked.
 
-use api::Offload;
 use axum::extract::{Query, Request};
+use http_util::Offload;
 
 /// Requests with `?filter`.
 pub(super) static FILTERS: Offload = Offload::new();

@@ -8,21 +8,21 @@ use super::answer::{Answer, HttpError, json};
 use super::body::Whole;
 use super::needs::denied;
 use super::options::Options;
-use crate::callers::{Who, new_secret};
+use crate::auth::acl::{Principal, new_secret};
 use crate::clock;
-use crate::member::Member;
-use api::read_body;
+use crate::raft::replica::ServerState;
 use axum::Extension;
 use axum::extract::State;
-use model::access::{AccessChange, AccessToken};
+use http_util::read_body;
+use model::acl::{AclChange, AclToken};
 use model::{Command, Table};
+use nomad_api::rfc3339;
 use serde::Deserialize;
 use serde_json::json as json_value;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
-use wire::nomad::rfc3339;
 
 /// The route at which handlers get to see the caller's own secret.
 pub(super) const CREATE: &str = "/v1/acl/token/onetime";
@@ -66,7 +66,7 @@ impl OneTimeTokens {
         let of_holder = waiting.values().filter(|token| token.holder == holder).count();
         let has_room = waiting.len() < WAITING_MAX && of_holder < WAITING_OF_ONE_MAX;
         if has_room {
-            waiting.insert(identity::sha256(one_time.as_bytes()), Waiting { holder, until: now + VALID_FOR });
+            waiting.insert(pki::sha256(one_time.as_bytes()), Waiting { holder, until: now + VALID_FOR });
         }
         has_room
     }
@@ -74,23 +74,25 @@ impl OneTimeTokens {
     /// Who is signed in; told only once.
     fn take(&self, one_time: &str, now: Instant) -> Option<Holder> {
         let mut waiting = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let token = waiting.remove(&identity::sha256(one_time.as_bytes()))?;
+        let token = waiting.remove(&pki::sha256(one_time.as_bytes()))?;
         (token.until > now).then_some(token.holder)
     }
 }
 
 pub(super) async fn create(
-    State(member): State<Arc<Member>>,
+    State(member): State<Arc<ServerState>>,
     own: Option<Extension<OwnSecret>>,
     options: Options,
 ) -> Answer {
-    let (accessor, holder) = match (&options.caller.who, own) {
-        (Who::Token(token), Some(Extension(OwnSecret(secret)))) => {
+    let (accessor, holder) = match (&options.caller.principal, own) {
+        (Principal::Token(token), Some(Extension(OwnSecret(secret)))) => {
             (token.accessor.to_string(), Holder::OfToken(secret))
         }
-        (Who::Root, _) => (String::new(), Holder::Root),
-        (Who::Anybody, _) => return Err(HttpError::bad_request("ACL support disabled")),
-        (Who::Token(_) | Who::Task(_) | Who::Nobody, _) => return Err(denied(&options.caller, "a token of its own")),
+        (Principal::Root, _) => (String::new(), Holder::Root),
+        (Principal::Unrestricted, _) => return Err(HttpError::bad_request("ACL support disabled")),
+        (Principal::Token(_) | Principal::Task(_) | Principal::Anonymous, _) => {
+            return Err(denied(&options.caller, "a token of its own"));
+        }
     };
     let one_time = new_secret();
     if !member.one_time.add(&one_time, holder, Instant::now()) {
@@ -114,7 +116,7 @@ struct ExchangeBody {
     one_time: String,
 }
 
-pub(super) async fn exchange(State(member): State<Arc<Member>>, options: Options, body: Whole) -> Answer {
+pub(super) async fn exchange(State(member): State<Arc<ServerState>>, options: Options, body: Whole) -> Answer {
     let ExchangeBody { one_time } = read_body(&body)?;
     let gone = || {
         HttpError::forbidden(
@@ -129,18 +131,17 @@ pub(super) async fn exchange(State(member): State<Arc<Member>>, options: Options
         Holder::Root => token_of_root(&member).await?,
     };
     let catalog = member.snapshot();
-    let token = catalog.access_token_of(&identity::sha256(secret.as_bytes())).ok_or_else(gone)?;
+    let token = catalog.acl_token_by_digest(&pki::sha256(secret.as_bytes())).ok_or_else(gone)?;
     // The web interface deletes such a token when somebody signs out. Others are people's own.
     let answer = json_value!({ "Token": shown_token(&catalog, token, &secret), "MeshForBrowser": is_for_browser });
     Ok(json(&member, &options, catalog.table_index(Table::Access), &answer))
 }
 
-async fn token_of_root(member: &Member) -> Result<String, HttpError> {
+async fn token_of_root(member: &ServerState) -> Result<String, HttpError> {
     let secret = new_secret();
     let expires_at = clock::now().plus(ROOT_SIGNED_IN_FOR);
-    let token =
-        AccessToken { expires_at, ..new_token(&secret, &format!("root of {}, in a browser", member.name), true) };
-    member.propose(Command::ChangeAccess(AccessChange::AddToken(token))).await?;
+    let token = AclToken { expires_at, ..new_token(&secret, &format!("root of {}, in a browser", member.name), true) };
+    member.propose(Command::ChangeAcl(AclChange::AddToken(token))).await?;
     Ok(secret)
 }
 

@@ -3,25 +3,24 @@
 use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
 use super::options::Options;
-use crate::member::{Member, ProposeError};
-use crate::membership::MembershipError;
-use crate::regions;
-use crate::start::{TokenRequest, create_token as make_token};
-use api::{parse_duration, read_body};
+use crate::cluster::membership::MembershipError;
+use crate::cluster::regions;
+use crate::raft::replica::{ProposeError, ServerState};
+use crate::startup::{TokenRequest, create_token as make_token};
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use catalog::Catalog;
 use futures::future::join_all;
+use http_util::{parse_duration, read_body};
 use model::{Index, Role, ServerId, ServerRecord, Table};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn leader(State(member): Shared, options: Options) -> Answer {
     let address = member.leader_address().map(|address| address.to_string()).unwrap_or_default();
@@ -41,7 +40,7 @@ pub(super) async fn raft_configuration(State(member): Shared, options: Options) 
     show(&member, &options, &[Table::Servers], |catalog| {
         let status = member.raft.status();
         let servers = raft_servers(catalog, &status, |id| member.peers.address(id));
-        Ok(nomad::RaftConfiguration { servers, index: status.applied })
+        Ok(nomad_api::RaftConfiguration { servers, index: status.applied })
     })
     .await
 }
@@ -79,7 +78,7 @@ pub(super) async fn transfer_leadership(State(member): Shared, options: Options)
     Ok(json(&member, &options, Index::default(), &()))
 }
 
-async fn named_server(member: &Member, options: &Options) -> Result<Option<ServerId>, HttpError> {
+async fn named_server(member: &ServerState, options: &Options) -> Result<Option<ServerId>, HttpError> {
     match (options.get("id"), options.get("address")) {
         (Some(_), Some(_)) => Err(HttpError::bad_request("give either ?id or ?address, not both")),
         (Some(id), None) => match id.parse() {
@@ -114,8 +113,8 @@ fn raft_servers(
     catalog: &Catalog,
     status: &consensus::Status,
     address: impl Fn(ServerId) -> Option<SocketAddr>,
-) -> Vec<nomad::RaftServer> {
-    let show = |id: ServerId, node: &str, address: Option<SocketAddr>| nomad::RaftServer {
+) -> Vec<nomad_api::RaftServer> {
+    let show = |id: ServerId, node: &str, address: Option<SocketAddr>| nomad_api::RaftServer {
         id: id.to_string(),
         node: node.to_owned(),
         address: address.map(|address| address.to_string()).unwrap_or_default(),
@@ -134,7 +133,7 @@ fn raft_servers(
 pub(super) async fn members(State(member): Shared, options: Options) -> Answer {
     let members = known_servers(&member).await;
     let catalog = member.snapshot();
-    let answer = nomad::AgentMembers {
+    let answer = nomad_api::AgentMembers {
         server_name: member.name.clone(),
         server_region: member.region.clone(),
         server_dc: member.datacenter.clone(),
@@ -164,7 +163,7 @@ pub(super) async fn agent_self(State(member): Shared, options: Options) -> Answe
             "NodeName": member.name,
             "Version": { "Version": model::VERSION, "VersionPrerelease": "", "VersionMetadata": "", "Revision": "" },
             "Server": { "Enabled": true },
-            "ACL": { "Enabled": member.callers.are_checked() },
+            "ACL": { "Enabled": member.callers.is_acl_enabled() },
         },
         "member": agent_member(&member, &record).await,
         "stats": {
@@ -223,19 +222,19 @@ pub(super) async fn set_scheduler_config(State(member): Shared, options: Options
     }
     member.schedulers.send_replace(wanted);
     if let Some(planning) = member.planning() {
-        planning.fit_threads();
+        planning.resize_threads();
     }
     scheduler_config(State(member), options).await
 }
 
 /// The servers, and which of them are alive.
-pub(super) async fn known_servers(member: &Member) -> Vec<nomad::AgentMember> {
+pub(super) async fn known_servers(member: &ServerState) -> Vec<nomad_api::AgentMember> {
     let servers: Vec<ServerRecord> = member.snapshot().servers().cloned().collect();
     join_all(servers.iter().map(|server| agent_member(member, server))).await
 }
 
 /// A server as an agent member. There is no gossip, so each server is asked for its status and release.
-async fn agent_member(member: &Member, server: &ServerRecord) -> nomad::AgentMember {
+async fn agent_member(member: &ServerState, server: &ServerRecord) -> nomad_api::AgentMember {
     let hello = member.hello_of_any(server.id).await;
     let status = if hello.is_some() { "alive" } else { "failed" };
     let hello = hello.unwrap_or_default();
@@ -248,7 +247,7 @@ async fn agent_member(member: &Member, server: &ServerRecord) -> nomad::AgentMem
         ("feature_level", hello.feature_level.to_string()),
         ("port", server.rpc_address.port().to_string()),
     ];
-    nomad::AgentMember {
+    nomad_api::AgentMember {
         name: server.name.clone(),
         addr: server.rpc_address.ip().to_string(),
         port: server.rpc_address.port(),
@@ -282,7 +281,7 @@ pub(super) async fn create_token(State(member): Shared, options: Options, body: 
         "Token": text,
         "Role": record.role.as_str(),
         "Uses": record.uses_left,
-        "ExpiresAt": nomad::rfc3339(record.expires_at),
+        "ExpiresAt": nomad_api::rfc3339(record.expires_at),
     });
     Ok(json(&member, &options, Index::default(), &answer))
 }

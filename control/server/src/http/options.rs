@@ -3,15 +3,15 @@
 use super::answer::{HttpError, newest};
 use super::identifiers::{Name, NamespaceName};
 use super::needs::denied;
-use crate::callers::Caller;
-use crate::member::{Member, shown_index};
-use crate::waits::Topic;
-use access::{Ask, Capability};
-use api::{Filter, WAIT_MAX, parse_bool, parse_duration};
+use crate::auth::acl::Caller;
+use crate::raft::replica::{ServerState, api_index};
+use crate::state::watch::Topic;
+use acl::{Ask, Capability};
 use axum::extract::{FromRequestParts, Query};
 use axum::http::Method;
 use axum::http::request::Parts;
 use catalog::Catalog;
+use http_util::{Filter, WAIT_MAX, parse_bool, parse_duration};
 use model::{Index, JobId, Table, Variable};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,13 +75,13 @@ impl Parameters {
     }
 }
 
-impl FromRequestParts<Arc<Member>> for Options {
+impl FromRequestParts<Arc<ServerState>> for Options {
     type Rejection = HttpError;
 
-    async fn from_request_parts(parts: &mut Parts, member: &Arc<Member>) -> Result<Self, HttpError> {
+    async fn from_request_parts(parts: &mut Parts, member: &Arc<ServerState>) -> Result<Self, HttpError> {
         let query = Query::<Vec<(String, String)>>::from_request_parts(parts, member).await;
         let Query(pairs) = query.map_err(|error| HttpError::bad_request(error.body_text()))?;
-        let caller = parts.extensions.get().cloned().unwrap_or_else(|| Arc::new(Caller::nobody()));
+        let caller = parts.extensions.get().cloned().unwrap_or_else(|| Arc::new(Caller::anonymous()));
         let mut options = Self::read(Parameters(pairs), caller)?;
         // A write takes effect whatever part of the answer is wanted, and the caller's token is rechecked only while reads
         // wait. So writes have no filter and do not wait.
@@ -107,7 +107,7 @@ impl Options {
             Some(value) => value != default,
         };
         if let Some((name, _)) = NOT_BUILT.iter().find(|(name, default)| asks(name, default)) {
-            return Err(HttpError::not_built(format!("the parameter `{name}` is not built yet; leave it out")));
+            return Err(HttpError::not_implemented(format!("the parameter `{name}` is not built yet; leave it out")));
         }
         let index = match parameters.get("index").filter(|text| !text.is_empty()) {
             Some(text) => text.parse().map_err(|_| HttpError::bad_request(format!("Invalid index `{text}`")))?,
@@ -198,7 +198,7 @@ impl Options {
 
     /// Returns the catalog to answer from. It is as new as the request, unless `?stale` is set, and
     /// newer than `?index`, unless the wait time has passed.
-    pub async fn settle(&self, member: &Member, tables: &[Table]) -> Result<Catalog, HttpError> {
+    pub async fn settle(&self, member: &ServerState, tables: &[Table]) -> Result<Catalog, HttpError> {
         let topics = tables.iter().copied().map(Topic::Table).collect();
         self.settle_by(member, topics, |catalog| newest(catalog, tables)).await
     }
@@ -207,7 +207,7 @@ impl Options {
     /// of `topics` does.
     pub async fn settle_by(
         &self,
-        member: &Member,
+        member: &ServerState,
         topics: Vec<Topic>,
         index: impl Fn(&Catalog) -> Index,
     ) -> Result<Catalog, HttpError> {
@@ -216,15 +216,15 @@ impl Options {
         }
         // After a recovery the log may end before an index that the client has seen. Waiting for it
         // would be pointless.
-        let is_of_before = !self.stale && self.index > shown_index(member.snapshot().index());
+        let is_of_before = !self.stale && self.index > api_index(member.snapshot().index());
         // Index 0 means not to wait. Responses never contain an index below 1.
         let at_once = self.index == 0 || is_of_before;
         // A wait may take minutes, so do not keep an old catalog in memory, nor reserve space for one.
-        let news = || Some(member.snapshot()).filter(|catalog| at_once || shown_index(index(catalog)) > self.index);
+        let news = || Some(member.snapshot()).filter(|catalog| at_once || api_index(index(catalog)) > self.index);
         if let Some(catalog) = news() {
             return Ok(catalog);
         }
-        let waiter = member.waits.join(topics);
+        let waiter = member.watches.subscribe(topics);
         let deadline = Instant::now() + self.wait;
         loop {
             if let Some(catalog) = news() {
@@ -261,7 +261,7 @@ mod tests {
     #[test]
     fn what_would_change_the_answer_is_refused_rather_than_ignored() {
         let read = |name: &str, value: &str| {
-            Options::read(Parameters(vec![(name.to_owned(), value.to_owned())]), Arc::new(Caller::nobody()))
+            Options::read(Parameters(vec![(name.to_owned(), value.to_owned())]), Arc::new(Caller::anonymous()))
         };
         for (name, value) in [("filter", "Name ="), ("per_page", "x"), ("index", "-1"), ("wait", "x")] {
             assert!(read(name, value).is_err(), "{name}={value}");

@@ -5,16 +5,16 @@ use super::answer::{Answer, HttpError, json};
 use super::identifiers::Name;
 use super::jobs::find;
 use super::options::Options;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use crate::scheduling::{rebalance as moves, state_of};
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use model::Command;
-use scheduler::{ClusterView, Move, NodeVerdict};
+use scheduler::{ClusterView, Move, NodeExplanation};
 use serde_json::{Value, json as json_value};
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Default number of moves in a response, unless `max` is set.
 const MOVES_MAX: usize = 100;
@@ -32,7 +32,7 @@ pub(super) fn scores_of(catalog: &Catalog, job: &model::Job) -> Value {
     let settings = catalog.scheduler_settings_of(&job.node_pool);
     let view = ClusterView { settings, ..ClusterView::new(&state, catalog.job_versions(&job.id), allocs, None) };
     let of_group = |group: &model::TaskGroup| {
-        let verdicts = scheduler::scores(&view, job, group, 0);
+        let verdicts = scheduler::explain_nodes(&view, job, group, 0);
         (group.name.clone(), Value::Array(verdicts.iter().map(shown).collect()))
     };
     Value::Object(job.groups.iter().map(of_group).collect())
@@ -41,7 +41,7 @@ pub(super) fn scores_of(catalog: &Catalog, job: &model::Job) -> Value {
 /// The moves that a rebalance would make now, largest gain first.
 pub(super) async fn rebalance(State(member): Shared, options: Options) -> Answer {
     let catalog = member.snapshot();
-    let found = moves::chosen(catalog.clone(), most(&options)?).await;
+    let found = moves::best_moves(catalog.clone(), most(&options)?).await;
     let rows: Vec<Value> = found.iter().filter_map(|step| shown_move(&catalog, step)).collect();
     Ok(json(&member, &options, catalog.index(), &rows))
 }
@@ -50,7 +50,7 @@ pub(super) async fn rebalance(State(member): Shared, options: Options) -> Answer
 pub(super) async fn rebalance_now(State(member): Shared, options: Options) -> Answer {
     member.read_barrier().await?;
     let catalog = member.snapshot();
-    let found = moves::chosen(catalog.clone(), most(&options)?).await;
+    let found = moves::best_moves(catalog.clone(), most(&options)?).await;
     let evals = moves::evals(&catalog, &found);
     let eval_ids: Vec<String> = evals.iter().map(|eval| eval.id.to_string()).collect();
     let index = match evals.is_empty() {
@@ -67,9 +67,9 @@ fn most(options: &Options) -> Result<usize, HttpError> {
     Ok(number.unwrap_or(MOVES_MAX))
 }
 
-fn shown(verdict: &NodeVerdict) -> Value {
+fn shown(verdict: &NodeExplanation) -> Value {
     let parts: serde_json::Map<String, Value> =
-        verdict.parts.iter().map(|(part, score)| (part.as_str().to_owned(), (*score).into())).collect();
+        verdict.score_parts.iter().map(|(part, score)| (part.as_str().to_owned(), (*score).into())).collect();
     json_value!({
         "NodeID": verdict.node.to_string(),
         "NodeName": verdict.node_name,
@@ -89,7 +89,7 @@ fn shown_move(catalog: &Catalog, step: &Move) -> Option<Value> {
         "FromNodeName": alloc.node_name,
         "ToNodeID": step.to.to_string(),
         "ToNodeName": catalog.node(step.to)?.name,
-        "Score": step.now,
-        "ScoreThere": step.better,
+        "Score": step.current_score,
+        "ScoreThere": step.new_score,
     }))
 }

@@ -5,25 +5,24 @@ use super::body::Whole;
 use super::jobs::read_job;
 use super::offload;
 use super::options::Options;
-use crate::clock::{self, Reading};
-use crate::evals;
-use crate::member::Member;
-use access::Capability;
-use api::read_body;
+use crate::clock::{self, ClockReading};
+use crate::raft::replica::ServerState;
+use crate::state::evals;
+use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::read_body;
 use model::{Command, Envelope, EvalTrigger, Index, Job, Plan, Table};
+use nomad_api::DiffType;
 use scheduler::GroupChanges;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::nomad;
-use wire::nomad::DiffType;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Registers the job on a clone of the state and plans it there, with the same code as a real registration.
 pub(super) async fn plan(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobPlanRequest = read_body(&body)?;
+    let request: nomad_api::JobPlanRequest = read_body(&body)?;
     let mut job = read_job(&member, &options, request.job, Capability::PlanJob).await?;
     if job.id.name() != id {
         return Err(HttpError::bad_request("Job ID does not match name"));
@@ -39,7 +38,7 @@ pub(super) async fn plan(State(member): Shared, Path(id): Path<String>, options:
     let (time, seed) = (member.time(), clock::random_seed());
     let show = Show { diff: with_diff, scores: options.is_true("scores") };
     let planned = offload::DRY_RUNS.run(move || dry_run(catalog, &job, show, time, seed)).await??;
-    let answer = nomad::JobPlanResponse { warnings, ..planned };
+    let answer = nomad_api::JobPlanResponse { warnings, ..planned };
     Ok(json(&member, &options, member.snapshot().table_index(Table::Jobs), &answer))
 }
 
@@ -54,9 +53,9 @@ fn dry_run(
     mut catalog: Catalog,
     job: &Job,
     show: Show,
-    time: Reading,
+    time: ClockReading,
     seed: u64,
-) -> Result<nomad::JobPlanResponse, HttpError> {
+) -> Result<nomad_api::JobPlanResponse, HttpError> {
     let before = catalog.job(&job.id).filter(|job| !job.stopped).cloned();
     let modified = catalog.job_indices(&job.id).map_or(0, |indices| indices.job_modified.0);
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
@@ -69,14 +68,14 @@ fn dry_run(
     // The catalog may have kept counts set by scaling.
     let after = catalog.job(&job.id).map_or(job, |job| job.as_ref());
     let diff = show.diff.then(|| {
-        let shown = before.as_ref().map(|before| nomad::Job::from(before.as_ref()));
-        let diff = nomad::diff_jobs(shown.as_ref(), &nomad::Job::from(after));
+        let shown = before.as_ref().map(|before| nomad_api::Job::from(before.as_ref()));
+        let diff = nomad_api::diff_jobs(shown.as_ref(), &nomad_api::Job::from(after));
         annotated(diff, &changes, |group, task| {
             before.as_ref().is_some_and(|before| scheduler::keeps_task(before, after, group, task))
         })
     });
-    Ok(nomad::JobPlanResponse {
-        annotations: nomad::PlanAnnotations {
+    Ok(nomad_api::JobPlanResponse {
+        annotations: nomad_api::PlanAnnotations {
             desired_tg_updates: changes.iter().map(desired_updates).collect(),
             preempted_allocs: preempted(&catalog, &plan),
         },
@@ -84,20 +83,20 @@ fn dry_run(
         diff,
         node_scores: show.scores.then(|| super::placement::scores_of(&catalog, job)),
         job_modify_index: modified,
-        next_periodic_launch: crate::scheduling::next_launch(job, time.now).and_then(nomad::rfc3339),
+        next_periodic_launch: crate::scheduling::next_launch(job, time.now).and_then(nomad_api::rfc3339),
         ..Default::default()
     })
 }
 
 /// The allocations of other jobs that would be preempted.
-fn preempted(catalog: &Catalog, plan: &Plan) -> Vec<nomad::AllocationListStub> {
+fn preempted(catalog: &Catalog, plan: &Plan) -> Vec<nomad_api::AllocationListStub> {
     let stopped = plan.stops.iter().filter_map(|stop| catalog.alloc(stop.alloc_id));
     stopped.filter(|alloc| *alloc.job_id() != plan.job_id).map(|alloc| alloc.as_ref().into()).collect()
 }
 
-fn desired_updates((group, changes): (&String, &GroupChanges)) -> (String, nomad::DesiredUpdates) {
+fn desired_updates((group, changes): (&String, &GroupChanges)) -> (String, nomad_api::DesiredUpdates) {
     let GroupChanges { ignore, place, migrate, stop, in_place, destructive, canary, preemptions } = *changes;
-    let updates = nomad::DesiredUpdates {
+    let updates = nomad_api::DesiredUpdates {
         ignore,
         place,
         migrate,
@@ -113,10 +112,10 @@ fn desired_updates((group, changes): (&String, &GroupChanges)) -> (String, nomad
 /// Adds the annotations that Nomad's clients print next to groups and tasks. `keeps` tells whether
 /// a task could keep running.
 fn annotated(
-    mut diff: nomad::JobDiff,
+    mut diff: nomad_api::JobDiff,
     changes: &BTreeMap<String, GroupChanges>,
     keeps: impl Fn(&str, &str) -> bool,
-) -> nomad::JobDiff {
+) -> nomad_api::JobDiff {
     for group in &mut diff.task_groups {
         for task in group.tasks.iter_mut().filter(|task| task.kind != DiffType::None) {
             let forced = match group.kind {

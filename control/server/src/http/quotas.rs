@@ -5,16 +5,15 @@ use super::body::Whole;
 use super::options::Options;
 use super::regions::is_own;
 use super::store::cas;
-use crate::member::Member;
-use api::read_body;
+use crate::raft::replica::ServerState;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::read_body;
 use model::{Command, Quota, QuotaChange, Table};
 use serde_json::Value;
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Usage is derived from allocations.
 const USAGE_TABLES: [Table; 2] = [Table::Cluster, Table::Allocs];
@@ -44,14 +43,14 @@ pub(super) async fn usage(State(member): Shared, Path(name): Path<String>, optio
 }
 
 /// A quota as clients know it, which compare the region with their own description.
-fn shown(quota: &Quota, region: &str) -> nomad::QuotaSpec {
-    let mut spec = nomad::QuotaSpec::from(quota);
+fn shown(quota: &Quota, region: &str) -> nomad_api::QuotaSpec {
+    let mut spec = nomad_api::QuotaSpec::from(quota);
     spec.limits.iter_mut().flatten().for_each(|limit| limit.region = Some(region.to_owned()));
     spec
 }
 
-fn usage_of(catalog: &Catalog, quota: &Quota) -> nomad::QuotaUsage {
-    nomad::QuotaUsage::of(quota, catalog.used_of_quota(&quota.name))
+fn usage_of(catalog: &Catalog, quota: &Quota) -> nomad_api::QuotaUsage {
+    nomad_api::QuotaUsage::of(quota, catalog.quota_usage(&quota.name))
 }
 
 fn find<'a>(catalog: &'a Catalog, name: &str) -> Result<&'a Arc<Quota>, HttpError> {
@@ -68,21 +67,21 @@ pub(super) async fn set_named(
     options: Options,
     body: Whole,
 ) -> Answer {
-    let mut asked: nomad::QuotaSpec = read_body(&body)?;
+    let mut asked: nomad_api::QuotaSpec = read_body(&body)?;
     match asked.name.get_or_insert_with(|| name.clone()) == &name {
         true => set_as(&member, &options, asked).await,
         false => Err(HttpError::bad_request("Name: it is not the name of the request")),
     }
 }
 
-async fn set_as(member: &Member, options: &Options, asked: nomad::QuotaSpec) -> Answer {
+async fn set_as(member: &ServerState, options: &Options, asked: nomad_api::QuotaSpec) -> Answer {
     check_region(&member.region, &asked)?;
     let quota = Quota::try_from(asked).map_err(HttpError::bad_request)?;
     change(member, options, QuotaChange::Set(quota)).await
 }
 
 /// Refuses limits for other regions, which keep quotas of their own.
-fn check_region(own: &str, asked: &nomad::QuotaSpec) -> Result<(), HttpError> {
+fn check_region(own: &str, asked: &nomad_api::QuotaSpec) -> Result<(), HttpError> {
     let mut regions = asked.limits.iter().flatten().filter_map(|limit| limit.region.as_deref());
     match regions.find(|region| !is_own(own, region)) {
         None => Ok(()),
@@ -96,8 +95,8 @@ pub(super) async fn delete(State(member): Shared, Path(name): Path<String>, opti
     change(&member, &options, QuotaChange::Delete { name }).await
 }
 
-async fn change(member: &Member, options: &Options, change: QuotaChange) -> Answer {
-    let index = member.propose(Command::ChangeQuota(change).if_unchanged(cas(options)?)).await?.index;
+async fn change(member: &ServerState, options: &Options, change: QuotaChange) -> Answer {
+    let index = member.propose(Command::ChangeQuota(change).with_cas(cas(options)?)).await?.index;
     Ok(json(member, options, index, &Value::Null))
 }
 

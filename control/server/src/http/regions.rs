@@ -8,23 +8,22 @@ use super::body::{self, Whole};
 use super::may_be_broken_off;
 use super::needs::CONSULS;
 use super::options::Options;
-use crate::member::Member;
-use crate::regions::{self, ENDED, RegionError};
-use crate::task_identity::is_identity;
-use api::{Until, read_body};
+use crate::auth::task_identity::is_identity;
+use crate::cluster::regions::{self, ENDED, RegionError};
+use crate::raft::replica::ServerState;
 use axum::body::Body;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use http_util::{Revocation, read_body};
 use model::{Index, LinkId, REGION_DEFAULT, RegionLink, Table};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Longest answer of another region that is read as a whole.
 const ANSWER_BYTES_MAX: usize = 16 << 20;
@@ -52,17 +51,17 @@ pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
 }
 
 /// A linked region, as this server sees it.
-fn shown(member: &Member, link: &RegionLink) -> Value {
+fn shown(member: &ServerState, link: &RegionLink) -> Value {
     let contact = member.regions.contact(link.id);
-    let (since, reason) = contact.silent.clone().unzip();
-    let status = match (&contact.silent, contact.server) {
+    let (since, reason) = contact.unreachable.clone().unzip();
+    let status = match (&contact.unreachable, contact.server) {
         (Some(_), _) => "unreachable",
         (None, Some(_)) => "reachable",
         (None, None) => "not asked yet",
     };
     let mut shown = described(link);
     shown["Status"] = status.into();
-    shown["Since"] = since.and_then(nomad::rfc3339).into();
+    shown["Since"] = since.and_then(nomad_api::rfc3339).into();
     shown["Reason"] = reason.into();
     shown
 }
@@ -97,7 +96,7 @@ pub(super) async fn leave(State(member): Shared, Path(region): Path<String>, opt
 }
 
 /// Returns a request for this region, and sends one for another there: the error is its answer.
-pub(super) async fn pass_on(member: &Member, request: Request) -> Result<Request, Response> {
+pub(super) async fn pass_on(member: &ServerState, request: Request) -> Result<Request, Response> {
     let asked = match region_of(member, request).await {
         Ok((None, request)) => return Ok(request),
         Ok((Some(region), request)) => elsewhere(member, &region, "", request).await,
@@ -107,7 +106,7 @@ pub(super) async fn pass_on(member: &Member, request: Request) -> Result<Request
 }
 
 /// The other region that the request is for, if any. A job's own counts where the query names none.
-async fn region_of(member: &Member, request: Request) -> Result<(Option<String>, Request), HttpError> {
+async fn region_of(member: &ServerState, request: Request) -> Result<(Option<String>, Request), HttpError> {
     let others = |region: &String| !is_own(&member.region, region);
     if let Some(region) = named_in_query(request.uri(), "region") {
         return Ok((Some(region).filter(others), request));
@@ -176,7 +175,7 @@ pub(super) async fn pass_on_by_datacenter(State(member): Shared, request: Reques
 }
 
 /// What another region with this datacenter answers to an anonymous request for one of Consul's paths.
-pub(super) async fn ask_datacenter(member: &Member, datacenter: &str, path: &str) -> Result<Value, HttpError> {
+pub(super) async fn ask_datacenter(member: &ServerState, datacenter: &str, path: &str) -> Result<Value, HttpError> {
     let region = region_with(member, datacenter).ok_or_else(|| HttpError::internal("No path to datacenter"))?;
     let request =
         axum::http::Request::get(path).body(Body::empty()).map_err(|error| HttpError::internal(error.to_string()))?;
@@ -190,7 +189,7 @@ fn is_discovery(path: &str) -> bool {
     path.starts_with("/v1/catalog/") || path.starts_with("/v1/health/")
 }
 
-fn region_with(member: &Member, datacenter: &str) -> Option<String> {
+fn region_with(member: &ServerState, datacenter: &str) -> Option<String> {
     let catalog = member.snapshot();
     if regions::own_datacenters(member, &catalog).contains(datacenter) {
         return None;
@@ -202,7 +201,7 @@ fn region_with(member: &Member, datacenter: &str) -> Option<String> {
 }
 
 /// Sends the request to another region, below this prefix.
-async fn elsewhere(member: &Member, region: &str, prefix: &str, request: Request) -> Answer {
+async fn elsewhere(member: &ServerState, region: &str, prefix: &str, request: Request) -> Answer {
     let own = &member.region;
     if request.extensions().get::<FromRegion>().is_some() {
         let text =
@@ -210,7 +209,7 @@ async fn elsewhere(member: &Member, region: &str, prefix: &str, request: Request
         return Err(HttpError::bad_request(text));
     }
     let (mut parts, body) = request.into_parts();
-    let token = api::take_token(&mut parts);
+    let token = http_util::take_token(&mut parts);
     // A region without access control would let the task do everything, and any region could use the identity here.
     if token.as_deref().is_some_and(is_identity) {
         return Err(HttpError::forbidden(format!(
@@ -224,19 +223,19 @@ async fn elsewhere(member: &Member, region: &str, prefix: &str, request: Request
         ))
     })?;
     // A token of this region is good for nothing elsewhere, and whoever learns it could use it here.
-    if let Some(token) = token.filter(|token| !member.callers.is_ours(&member.snapshot(), token)) {
-        api::show_token(&mut parts, &token);
+    if let Some(token) = token.filter(|token| !member.callers.is_local_secret(&member.snapshot(), token)) {
+        http_util::set_token(&mut parts, &token);
     }
     let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
     let target = format!("{prefix}{target}").parse();
     parts.uri = target.map_err(|_| HttpError::bad_request("the path is too long"))?;
-    api::forward(regions::reach(member, &link).await?, Request::from_parts(parts, body)).await
+    http_util::forward(regions::open_stream(member, &link).await?, Request::from_parts(parts, body)).await
 }
 
 /// Middleware for requests that another region passes on. Its connections may outlive the link, so each request is
 /// checked. Reads in progress end with the link; a write may be the very one that ends it.
 pub(super) async fn while_linked(
-    State((member, link)): State<(Arc<Member>, LinkId)>,
+    State((member, link)): State<(Arc<ServerState>, LinkId)>,
     mut request: Request,
     next: Next,
 ) -> Response {
@@ -248,7 +247,7 @@ pub(super) async fn while_linked(
     if !may_be_broken_off(request.method(), request.uri().path()) {
         return next.run(request).await;
     }
-    Until::new(regions::when_removed(member, link)).run(request, next).await.unwrap_or_else(refused)
+    Revocation::new(regions::when_removed(member, link)).run(request, next).await.unwrap_or_else(refused)
 }
 
 impl From<RegionError> for HttpError {
@@ -258,7 +257,7 @@ impl From<RegionError> for HttpError {
             RegionError::Propose(error) => error.into(),
             RegionError::Unreachable { .. } => Self::new(StatusCode::BAD_GATEWAY, text),
             RegionError::NotLinked(_) => Self::not_found(text),
-            RegionError::Read(_) | RegionError::Own(_) => Self::internal(text),
+            RegionError::Read(_) | RegionError::Credentials(_) => Self::internal(text),
             _ => Self::bad_request(text),
         }
     }

@@ -7,17 +7,16 @@ use super::identifiers::Name;
 use super::jobs::show_of;
 use super::options::Options;
 use super::prefix::find;
-use crate::evals::new_eval;
-use crate::member::Member;
-use access::Capability;
-use api::read_body;
+use crate::raft::replica::ServerState;
+use crate::state::evals::new_eval;
+use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::read_body;
 use model::{AllocId, Command, Deployment, DeploymentId, DeploymentStatus, DeploymentUpdate, EvalTrigger, Table};
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
     show(&member, &options, &[Table::Deployments], |catalog| {
@@ -31,7 +30,7 @@ pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
 }
 
 pub(super) async fn read(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
-    show_row(&member, &options, &id, find_deployment, |_, deployment| nomad::Deployment::from(deployment)).await
+    show_row(&member, &options, &id, find_deployment, |_, deployment| nomad_api::Deployment::from(deployment)).await
 }
 
 pub(super) async fn allocations(State(member): Shared, Path(id): Path<String>, options: Options) -> Answer {
@@ -55,13 +54,13 @@ pub(super) async fn of_job(State(member): Shared, Path(id): Path<Name>, options:
 /// The newest deployment of a job; `null` if there is none, as in Nomad.
 pub(super) async fn latest_of_job(State(member): Shared, Path(id): Path<Name>, options: Options) -> Answer {
     show_of(&member, &options, &id, &[Table::Deployments], |catalog| {
-        Ok(catalog.latest_deployment(&options.job_id(&id)).map(|latest| nomad::Deployment::from(latest.as_ref())))
+        Ok(catalog.latest_deployment(&options.job_id(&id)).map(|latest| nomad_api::Deployment::from(latest.as_ref())))
     })
     .await
 }
 
 pub(super) async fn promote(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
-    let request: nomad::DeploymentPromoteRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentPromoteRequest = read_body(&body)?;
     let groups = request.groups.unwrap_or_default();
     change(&member, &options, &id, "promote", |_, deployment, update| {
         update.promote = match request.all {
@@ -82,7 +81,7 @@ fn waiting_groups(deployment: &Deployment) -> Vec<String> {
 }
 
 pub(super) async fn pause(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
-    let request: nomad::DeploymentPauseRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentPauseRequest = read_body(&body)?;
     let (verb, status, text) = match request.pause {
         true => ("pause", DeploymentStatus::Paused, "Deployment is paused"),
         false => ("resume", DeploymentStatus::Running, "Deployment is running"),
@@ -105,7 +104,7 @@ pub(super) async fn fail(State(member): Shared, Path(id): Path<String>, options:
 }
 
 pub(super) async fn set_health(State(member): Shared, Path(id): Path<String>, options: Options, body: Whole) -> Answer {
-    let request: nomad::DeploymentHealthRequest = read_body(&body)?;
+    let request: nomad_api::DeploymentHealthRequest = read_body(&body)?;
     let healthy = alloc_ids(request.healthy_allocation_ids)?;
     let unhealthy = alloc_ids(request.unhealthy_allocation_ids)?;
     change(&member, &options, &id, "set health of allocations for", |catalog, deployment, update| {
@@ -142,7 +141,7 @@ fn alloc_ids(ids: Option<Vec<String>>) -> Result<Vec<AllocId>, HttpError> {
 
 /// Changes a deployment. Clients compare the error for one that has ended word by word.
 async fn change(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     id: &str,
     verb: &str,
@@ -153,13 +152,13 @@ async fn change(
         let catalog = member.snapshot();
         let deployment = find_deployment(&catalog, id)?;
         let (update, reverted) = step(&catalog, deployment, verb, fill)?;
-        let priority = catalog.job(&deployment.job_id).map_or(model::rules::DEFAULT_PRIORITY, |job| job.priority);
+        let priority = catalog.job(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
         let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
         let eval_id = eval.id.to_string();
         (Command::UpdateDeployment { update, eval }, eval_id, reverted)
     };
     let index = member.propose(command).await?.index;
-    let answer = nomad::DeploymentUpdateResponse {
+    let answer = nomad_api::DeploymentUpdateResponse {
         eval_id,
         eval_create_index: index.0,
         deployment_modify_index: index.0,
@@ -189,10 +188,10 @@ fn step(
     Ok((update, reverted))
 }
 
-fn newest_first<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<nomad::Deployment> {
+fn newest_first<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<nomad_api::Deployment> {
     let mut sorted: Vec<&Deployment> = deployments.collect();
     sorted.sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
-    sorted.into_iter().map(nomad::Deployment::from).collect()
+    sorted.into_iter().map(nomad_api::Deployment::from).collect()
 }
 
 pub(super) fn find_deployment<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Deployment>, HttpError> {
@@ -203,7 +202,7 @@ pub(super) fn find_deployment<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{alloc, job_record, node};
+    use crate::state::fixtures::{alloc, job_record, node};
     use model::{AllocDeployment, Allocation, CatalogImage, DeploymentGroup, Job, TaskGroup, Timestamp, UpdatePolicy};
 
     /// Version 1 of a job that reverts to version 0 on failure, with one allocation in the

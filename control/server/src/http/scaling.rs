@@ -6,27 +6,26 @@ use super::body::Whole;
 use super::identifiers::Name;
 use super::jobs::{JOB_TABLES, find, show_of};
 use super::options::Options;
-use crate::evals;
-use crate::member::Member;
-use access::{Ask, Capability};
-use api::read_body;
+use crate::raft::replica::ServerState;
+use crate::state::evals;
+use acl::{Ask, Capability};
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::read_body;
 use model::{
     Allocation, ClientStatus, Command, DesiredStatus, EvalTrigger, Index, Job, Scaling, ScalingEvent, Table, TaskGroup,
     Timestamp,
 };
 use serde_json::{Map, Value, json as json_value};
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Maximum size of an event's message and metadata.
 const WORDS_BYTES_MAX: usize = 16 << 10;
 
 pub(super) async fn scale(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
-    let request: nomad::JobScaleRequest = read_body(&body)?;
+    let request: nomad_api::JobScaleRequest = read_body(&body)?;
     member.read_barrier().await?;
     let catalog = member.snapshot();
     let job = find(&catalog, &options, &id)?;
@@ -37,7 +36,7 @@ pub(super) async fn scale(State(member): Shared, Path(id): Path<Name>, options: 
     let eval = evals::for_job(job, EvalTrigger::JobRegister);
     let eval_id = if event.count.is_some() { eval.id.to_string() } else { String::new() };
     let index = member.propose(Command::ScaleJob { job_id: job.id.clone(), event, eval }).await?.index;
-    let answer = nomad::JobRegisterResponse {
+    let answer = nomad_api::JobRegisterResponse {
         eval_create_index: if eval_id.is_empty() { 0 } else { index.0 },
         eval_id,
         job_modify_index: index.0,
@@ -48,7 +47,7 @@ pub(super) async fn scale(State(member): Shared, Path(id): Path<Name>, options: 
     Ok(json(&member, &options, index, &answer))
 }
 
-fn event_of(job: &Job, request: nomad::JobScaleRequest) -> Result<ScalingEvent, HttpError> {
+fn event_of(job: &Job, request: nomad_api::JobScaleRequest) -> Result<ScalingEvent, HttpError> {
     let count =
         |count: i64| u32::try_from(count).map_err(|_| HttpError::bad_request(format!("Count {count} is out of range")));
     let count = match (request.count, request.error) {
@@ -112,7 +111,7 @@ fn status_of_group(catalog: &Catalog, job: &Job, group: &TaskGroup) -> Value {
         let of_group = catalog.allocs_of_job(&job.id).filter(|alloc| alloc.group == group.name);
         of_group.filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run && wanted(alloc)).count()
     };
-    let events = catalog.scalings(&job.id).iter().filter(|event| event.group == group.name);
+    let events = catalog.scaling_events(&job.id).iter().filter(|event| event.group == group.name);
     json_value!({
         "Desired": group.count,
         "Placed": count(|_| true),
@@ -180,7 +179,7 @@ pub(super) fn policies_of(catalog: &Catalog) -> impl Iterator<Item = Policy<'_>>
 impl Policy<'_> {
     pub fn id(&self) -> String {
         let whose = [self.job.id.namespace(), self.job.id.name(), &self.group.name].join("\n");
-        let digest = identity::sha256(whose.as_bytes());
+        let digest = pki::sha256(whose.as_bytes());
         let bits = digest.iter().take(16).fold(0, |bits: u128, byte| (bits << 8) | u128::from(*byte));
         uuid::Builder::from_random_bytes(bits.to_be_bytes()).into_uuid().to_string()
     }

@@ -4,23 +4,23 @@ use super::answer::{Answer, HttpError, json, show};
 use super::body::Whole;
 use super::options::Options;
 use super::store::cas;
-use crate::member::{Member, ProposeError, shown_index};
-use access::{Ask, Capability, Kind, Verb};
-use api::read_body;
+use crate::raft::replica::{ProposeError, ServerState, api_index};
+use acl::{Ask, Capability, Kind, Verb};
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use catalog::Catalog;
+use http_util::read_body;
 use model::{Algorithm, Command, Index, Job, NodePool, PoolChange, Rebalance, Refusal, SchedulerSettings, Table};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn settings(State(member): Shared, options: Options) -> Answer {
     show(&member, &options, &[Table::Cluster], |catalog| {
-        let index = shown_index(catalog.table_index(Table::Cluster));
+        let index = api_index(catalog.table_index(Table::Cluster));
         let settings = shown(catalog.scheduler_settings());
         Ok(json_value!({ "SchedulerConfig": settings, "Index": index, "KnownLeader": true, "LastContact": 0 }))
     })
@@ -73,7 +73,7 @@ pub(super) async fn set(State(member): Shared, options: Options, body: Whole) ->
 /// If others have changed them meanwhile, this begins again with their changes, unless `merges` is false. Returns
 /// whether the settings were changed, and their index.
 pub(super) async fn change_settings(
-    member: &Member,
+    member: &ServerState,
     command: impl Fn(&Catalog) -> Result<Command, HttpError>,
     merges: bool,
 ) -> Result<(bool, Index), HttpError> {
@@ -91,7 +91,7 @@ pub(super) async fn change_settings(
 
 fn merged(mut settings: SchedulerSettings, body: &Body) -> Result<SchedulerSettings, HttpError> {
     if body.node_limit_for_feasibility_checks != 0 {
-        return Err(HttpError::not_built("NodeLimitForFeasibilityChecks is not built yet; leave it out"));
+        return Err(HttpError::not_implemented("NodeLimitForFeasibilityChecks is not built yet; leave it out"));
     }
     if let Some(text) = body.scheduler_algorithm.as_ref().filter(|text| !text.is_empty()) {
         settings.algorithm = algorithm(text)?;
@@ -250,7 +250,7 @@ struct PoolSettings {
 pub(super) async fn set_pool(State(member): Shared, options: Options, body: Whole) -> Answer {
     let body: PoolBody = read_body(&body)?;
     if !body.node_identity_ttl.is_empty() {
-        return Err(HttpError::not_built("NodeIdentityTTL is not built yet; leave it out"));
+        return Err(HttpError::not_implemented("NodeIdentityTTL is not built yet; leave it out"));
     }
     options.require(Ask::Thing { kind: Kind::NodePool, name: &body.name, verb: Verb::Write })?;
     let named = body.scheduler_configuration.and_then(|settings| settings.scheduler_algorithm);
@@ -261,15 +261,14 @@ pub(super) async fn set_pool(State(member): Shared, options: Options, body: Whol
         algorithm: named.filter(|text| !text.is_empty()).map(|text| algorithm(&text)).transpose()?,
         ..NodePool::default()
     };
-    let index = member.propose(Command::ChangePool(PoolChange::Set(pool)).if_unchanged(cas(&options)?)).await?.index;
+    let index = member.propose(Command::ChangePool(PoolChange::Set(pool)).with_cas(cas(&options)?)).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
 pub(super) async fn delete_pool(State(member): Shared, Path(name): Path<String>, options: Options) -> Answer {
     member.read_barrier().await?;
     find(&member.snapshot(), &name)?;
-    let index =
-        member.propose(Command::ChangePool(PoolChange::Delete { name }).if_unchanged(cas(&options)?)).await?.index;
+    let index = member.propose(Command::ChangePool(PoolChange::Delete { name }).with_cas(cas(&options)?)).await?.index;
     Ok(json(&member, &options, index, &Value::Null))
 }
 
@@ -296,7 +295,7 @@ mod tests {
 
     #[test]
     fn who_names_a_pool_without_nodes_is_told() {
-        let gpu = model::Node { pool: "gpu".to_owned(), ..crate::fixtures::node(1) };
+        let gpu = model::Node { pool: "gpu".to_owned(), ..crate::state::fixtures::node(1) };
         let catalog = Catalog::from_image(CatalogImage { nodes: vec![Arc::new(gpu)], ..CatalogImage::default() });
         let warned = |pool: &str| as_allowed(&catalog, &mut Job { node_pool: pool.to_owned(), ..Job::named("web") });
         assert_eq!(["gpu", "default", "all"].map(warned), ["", "", ""]);

@@ -6,18 +6,18 @@ use super::body::Whole;
 use super::options::{EVERYWHERE, Options};
 use super::prefix::IdPrefix;
 use super::scaling::{Policy, policies_of};
-use crate::member::Member;
-use access::{Ask, Capability, Kind, Verb};
-use api::read_body;
+use crate::raft::replica::ServerState;
+use acl::{Ask, Capability, Kind, Verb};
 use axum::extract::State;
 use catalog::Catalog;
+use http_util::read_body;
 use model::{ConfigValue, Job, Table, Task, TaskDriver, Variable, namespace};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Maximum number of results per kind, as in Nomad.
 const BY_PREFIX_MAX: usize = 20;
@@ -105,7 +105,7 @@ fn kinds_of(context: &str, known: &'static [&'static str]) -> Result<Vec<&'stati
 }
 
 fn answer(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     catalog: &Catalog,
     matches: Value,

@@ -4,16 +4,15 @@ use super::allocs::find_alloc;
 use super::answer::{Answer, HttpError, json, matching, show};
 use super::identifiers::Name;
 use super::options::{EVERYWHERE, Options};
-use crate::member::Member;
-use crate::waits::Topic;
-use access::{Ask, Capability, Verb};
+use crate::raft::replica::ServerState;
+use crate::state::watch::Topic;
+use acl::{Ask, Capability, Verb};
 use axum::extract::{Path, State};
 use model::{Health, Instance, Table, namespace};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Whether the instance is listed. As in Nomad and Consul, one that is about to stop is not, so that clients leave it in
 /// time.
@@ -44,17 +43,17 @@ pub(super) async fn list(State(member): Shared, mut options: Options) -> Answer 
         if options.namespace() != EVERYWHERE {
             all.entry(options.namespace()).or_default();
         }
-        let stub = |(name, (tags, worst)): (&str, (BTreeSet<String>, Health))| nomad::ServiceStub {
+        let stub = |(name, (tags, worst)): (&str, (BTreeSet<String>, Health))| nomad_api::ServiceStub {
             service_name: name.to_owned(),
             tags: tags.into_iter().collect(),
             mesh_status: worst.as_str().to_owned(),
         };
         let of_namespace = |(namespace, services): (&str, Services<'_>)| {
             let services = matching(filter.as_ref(), services.into_iter().map(stub), Clone::clone)?;
-            Ok(nomad::ServiceRegistrationListStub { namespace: namespace.to_owned(), services })
+            Ok(nomad_api::ServiceRegistrationListStub { namespace: namespace.to_owned(), services })
         };
         let listed = all.into_iter().map(of_namespace).collect::<Result<Vec<_>, HttpError>>()?;
-        let is_asked_for = |one: &nomad::ServiceRegistrationListStub| one.namespace == options.namespace();
+        let is_asked_for = |one: &nomad_api::ServiceRegistrationListStub| one.namespace == options.namespace();
         Ok(listed.into_iter().filter(|one| !one.services.is_empty() || is_asked_for(one)).collect::<Vec<_>>())
     })
     .await
@@ -70,8 +69,8 @@ pub(super) async fn read(State(member): Shared, Path(name): Path<Name>, options:
     Ok(json(&member, &options, catalog.service_index(&name), &registrations(instances)))
 }
 
-fn registrations<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<nomad::ServiceRegistration<'a>> {
-    instances.into_iter().filter(is_registered).map(nomad::ServiceRegistration::from).collect()
+fn registrations<'a>(instances: impl IntoIterator<Item = &'a Instance>) -> Vec<nomad_api::ServiceRegistration<'a>> {
+    instances.into_iter().filter(is_registered).map(nomad_api::ServiceRegistration::from).collect()
 }
 
 /// `?choose=2|key`: requests with the same key get the same instances, as long as these exist.
@@ -90,8 +89,7 @@ impl Choice {
 
     /// Chooses by rendezvous hashing: the rank of an instance for a key does not depend on the other instances.
     fn make(&self, instances: &mut Vec<&Instance>) {
-        instances
-            .sort_by_cached_key(|instance| identity::sha256(format!("{}\0{}", self.key, instance.id()).as_bytes()));
+        instances.sort_by_cached_key(|instance| pki::sha256(format!("{}\0{}", self.key, instance.id()).as_bytes()));
         instances.truncate(self.count);
     }
 }

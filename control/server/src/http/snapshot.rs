@@ -3,9 +3,9 @@
 
 use super::answer::{Answer, HttpError, json, to_the_end};
 use super::options::Options;
-use crate::backup::{self, Backup, PieceWriter, SnapshotError, SnapshotMeta};
 use crate::clock;
-use crate::member::{Member, ProposeError, shown_index};
+use crate::raft::replica::{ProposeError, ServerState, api_index};
+use crate::snapshot::file::{self, ChunkWriter, SnapshotError, SnapshotFile, SnapshotMeta};
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::header;
@@ -13,16 +13,15 @@ use axum::response::Response;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use futures::StreamExt;
-use model::{Applied, Command, DraftChange, EvalId};
+use model::{Applied, Command, EvalId, RestoreStep};
 use serde_json::json as json_value;
 use std::io::{self, Read};
 use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
-use wire::nomad;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Number of pieces queued for the slower side.
 const AHEAD: usize = 2;
@@ -30,17 +29,17 @@ const AHEAD: usize = 2;
 pub(super) async fn save(State(member): Shared, options: Options) -> Answer {
     let catalog = options.settle(&member, &[]).await?;
     let (index, term) = (catalog.index(), member.status.borrow().term);
-    let taken_at = nomad::rfc3339(clock::now()).unwrap_or_default();
+    let taken_at = nomad_api::rfc3339(clock::now()).unwrap_or_default();
     let seal = member.seal.clone();
-    let made = spawn_blocking(move || Backup::of(&catalog, term, &seal, taken_at)).await;
+    let made = spawn_blocking(move || SnapshotFile::of(&catalog, term, &seal, taken_at)).await;
     let backup = made.map_err(io::Error::other).flatten().map_err(SnapshotError::from)?;
     let response = Response::builder()
         .header(header::CONTENT_TYPE, "application/octet-stream")
         .header(header::CONTENT_LENGTH, backup.bytes())
         // Nomad's clients reject a file without this header.
         .header("Digest", format!("sha-256={}", BASE64.encode(backup.digest)))
-        .header("X-Nomad-Index", shown_index(index));
-    let (writer, receiver) = PieceWriter::buffered();
+        .header("X-Nomad-Index", api_index(index));
+    let (writer, receiver) = ChunkWriter::buffered();
     // Stops early if the client disconnects.
     spawn_blocking(move || backup.write(writer));
     let response = response.body(Body::from_stream(ReceiverStream::new(receiver).map(io::Result::Ok)));
@@ -54,11 +53,11 @@ pub(super) async fn restore(State(member): Shared, options: Options, body: Body)
     to_the_end(replace(member, options, body)).await
 }
 
-async fn replace(member: Arc<Member>, options: Options, body: Body) -> Answer {
+async fn replace(member: Arc<ServerState>, options: Options, body: Body) -> Answer {
     let draft = clock::random_seed();
     let restored = take_in(&member, draft, body, options.is_true("force")).await;
     if restored.is_err() {
-        let dropped = member.propose(Command::ChangeDraft(DraftChange::Drop { draft })).await;
+        let dropped = member.propose(Command::ChunkedRestore(RestoreStep::Abort { restore_id: draft })).await;
         tracing::info!(dropped = dropped.is_ok(), "a snapshot was not restored");
     }
     let (applied, meta) = restored?;
@@ -66,7 +65,7 @@ async fn replace(member: Arc<Member>, options: Options, body: Body) -> Answer {
 }
 
 async fn take_in(
-    member: &Member,
+    member: &ServerState,
     draft: u64,
     body: Body,
     without_secrets: bool,
@@ -83,12 +82,14 @@ async fn take_in(
     };
     let read = spawn_blocking(move || {
         let on_piece = |piece| checked.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into());
-        backup::read_snapshot(Incoming { pieces: incoming, current: Bytes::new() }, on_piece)
+        file::read_snapshot(Incoming { pieces: incoming, current: Bytes::new() }, on_piece)
     });
     let propose = async move {
         let mut number = 0;
         while let Some(piece) = pieces.recv().await {
-            member.propose(Command::ChangeDraft(DraftChange::Add { draft, number, piece })).await?;
+            member
+                .propose(Command::ChunkedRestore(RestoreStep::AddChunk { restore_id: draft, number, chunk: piece }))
+                .await?;
             number += 1;
         }
         Ok::<u32, ProposeError>(number)
@@ -114,7 +115,9 @@ async fn take_in(
     }
     tracing::warn!(of = meta.taken_at, index = meta.index, "restoring a snapshot");
     let first_eval = EvalId::from_random(clock::random_bits());
-    let applied = member.propose(Command::ChangeDraft(DraftChange::Restore { draft, pieces, first_eval })).await?;
+    let applied = member
+        .propose(Command::ChunkedRestore(RestoreStep::Commit { restore_id: draft, chunks: pieces, first_eval }))
+        .await?;
     Ok((applied, meta))
 }
 

@@ -5,11 +5,11 @@ use super::body::Whole;
 use super::identifiers::{InvalidIdentifier, Name, NamespaceName};
 use super::jobs::{JOB_TABLES, shown_job, status};
 use super::options::{EVERYWHERE, Options};
-use crate::member::Member;
-use access::Capability;
-use api::read_body;
+use crate::raft::replica::ServerState;
+use acl::Capability;
 use axum::extract::State;
 use catalog::Catalog;
+use http_util::read_body;
 use model::{Allocation, Deployment, Job, JobId, Table};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -32,7 +32,7 @@ struct Named {
     namespace: String,
 }
 
-pub(super) async fn list(State(member): State<Arc<Member>>, mut options: Options, body: Whole) -> Answer {
+pub(super) async fn list(State(member): State<Arc<ServerState>>, mut options: Options, body: Whole) -> Answer {
     let Body { jobs, include_children } = if body.is_empty() { Body::default() } else { read_body(&body)? };
     let with_children = include_children || options.is_true("include_children") || !jobs.is_empty();
     let named: BTreeSet<JobId> = jobs.into_iter().map(|job| of(&options, job)).collect::<Result<_, _>>()?;

@@ -6,10 +6,9 @@ use super::body::Whole;
 use super::identifiers::Name;
 use super::options::{EVERYWHERE, Options};
 use super::variable_locks::{self, LockBody, Operation};
-use crate::member::{Member, ProposeError, shown_index};
-use crate::waits::Topic;
-use access::{Ask, Kind, Verb};
-use api::read_body;
+use crate::raft::replica::{ProposeError, ServerState, api_index};
+use crate::state::watch::Topic;
+use acl::{Ask, Kind, Verb};
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderValue, StatusCode, header};
@@ -17,15 +16,16 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use catalog::Catalog;
-use model::lock::{LockChange, LockedWrite, VARIABLES};
+use http_util::read_body;
 use model::store::VARIABLE_BYTES_MAX;
+use model::store::lock::{LockChange, LockedWrite, VARIABLE_LOCK_PREFIX};
 use model::{Command, Index, KvChange, KvEntry, LockSessionId, Refusal, Table, Variable, VariableChange};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn key(State(member): Shared, Path(key): Path<String>, options: Options) -> Answer {
     check_kv(&member, &options)?;
@@ -57,7 +57,7 @@ pub(super) async fn keys(State(member): Shared, options: Options) -> Answer {
     }
 }
 
-async fn list(member: &Member, prefix: &str, options: &Options) -> Answer {
+async fn list(member: &ServerState, prefix: &str, options: &Options) -> Answer {
     let topics = vec![Topic::Keys(prefix.to_owned())];
     let catalog = options.settle_by(member, topics, |catalog| catalog.kv_prefix_index(prefix)).await?;
     let index = catalog.kv_prefix_index(prefix);
@@ -75,7 +75,7 @@ async fn list(member: &Member, prefix: &str, options: &Options) -> Answer {
 }
 
 /// A 404 response without a body, but with the usual headers.
-fn nothing(member: &Member, options: &Options, index: Index) -> Answer {
+fn nothing(member: &ServerState, options: &Options, index: Index) -> Answer {
     let mut response = write(member, options, index, &())?;
     response.headers_mut().remove(header::CONTENT_TYPE);
     (*response.status_mut(), *response.body_mut()) = (StatusCode::NOT_FOUND, Body::empty());
@@ -116,7 +116,7 @@ pub(super) async fn set_key(State(member): Shared, Path(key): Path<String>, opti
     check_writable(&key)?;
     let (flags, cas) = (number(&options, "flags")?.unwrap_or(0), cas(&options)?);
     let value = body.to_vec();
-    let lock = |name: &str| given(&options, name)?.map(super::locks::parse).transpose();
+    let lock = |name: &str| given(&options, name)?.map(super::consul::sessions::parse_session_id).transpose();
     let command = match (lock("acquire")?, lock("release")?) {
         (None, None) => Command::ChangeKv(KvChange::Set { key, value, flags, cas }),
         (Some(session), None) if cas.is_none() => {
@@ -159,13 +159,13 @@ pub(super) async fn delete_all_keys(State(member): Shared, options: Options) -> 
 
 /// Proposes the change. As in Consul, responds with `true`, or with `false` if `?cas` did not match or
 /// another session holds the key.
-async fn change(member: &Member, options: &Options, command: Command) -> Answer {
+async fn change(member: &ServerState, options: &Options, command: Command) -> Answer {
     match member.propose(command).await {
         Ok(applied) => Ok(with_index(json(member, options, applied.index, &true), applied.index)),
         Err(ProposeError::Refused(Refusal::CasMismatch { current, .. })) => {
             Ok(with_index(json(member, options, current, &false), current))
         }
-        Err(ProposeError::Refused(Refusal::KeyHeld { key })) => {
+        Err(ProposeError::Refused(Refusal::KeyLocked { key })) => {
             let index = member.snapshot().kv_prefix_index(&key);
             Ok(with_index(json(member, options, index, &false), index))
         }
@@ -175,9 +175,9 @@ async fn change(member: &Member, options: &Options, command: Command) -> Answer 
 
 /// Refuses to change the lock of a variable as a key, because the right to write keys is none to the variable.
 pub(super) fn check_writable(key: &str) -> Result<(), HttpError> {
-    match key.starts_with(VARIABLES) {
+    match key.starts_with(VARIABLE_LOCK_PREFIX) {
         true => Err(HttpError::forbidden(format!(
-            "keys below `{VARIABLES}` are the locks of variables; acquire and release them at /v1/var/PATH"
+            "keys below `{VARIABLE_LOCK_PREFIX}` are the locks of variables; acquire and release them at /v1/var/PATH"
         ))),
         false => Ok(()),
     }
@@ -185,9 +185,9 @@ pub(super) fn check_writable(key: &str) -> Result<(), HttpError> {
 
 /// Refuses unsupported partitions and unknown datacenters. All datacenters of a cluster share its keys
 /// and sessions.
-pub(super) fn check_kv(member: &Member, options: &Options) -> Result<(), HttpError> {
+pub(super) fn check_kv(member: &ServerState, options: &Options) -> Result<(), HttpError> {
     if options.get("partition").is_some() {
-        return Err(HttpError::not_built("the parameter `partition` is not built yet; leave it out"));
+        return Err(HttpError::not_implemented("the parameter `partition` is not built yet; leave it out"));
     }
     let is_known =
         |wanted: &str| wanted == member.datacenter || member.snapshot().nodes().any(|node| node.datacenter == wanted);
@@ -224,7 +224,7 @@ pub(super) fn cas(options: &Options) -> Result<Option<Index>, HttpError> {
 }
 
 pub(super) fn with_index(mut response: Response, index: Index) -> Response {
-    let index = HeaderValue::from(shown_index(index));
+    let index = HeaderValue::from(api_index(index));
     response.headers_mut().insert("X-Consul-Index", index.clone());
     response.headers_mut().insert("X-Nomad-Index", index);
     response
@@ -298,7 +298,7 @@ pub(super) async fn set_variable(
 }
 
 /// Responds with the variable as it is after a change.
-pub(super) fn read_back(member: &Member, options: &Options, path: &Name) -> Answer {
+pub(super) fn read_back(member: &ServerState, options: &Options, path: &Name) -> Answer {
     let catalog = member.snapshot();
     let missing = || HttpError::not_found("variable not found: it has just been deleted");
     let found = options.find_variable(&catalog, path).ok_or_else(missing)?;
@@ -307,7 +307,7 @@ pub(super) fn read_back(member: &Member, options: &Options, path: &Name) -> Answ
 
 /// Encrypts the items and stores them in the variable. Returns the same as [`change_variable`].
 pub(super) async fn put_items(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     path: &Name,
     items: &BTreeMap<String, String>,
@@ -337,7 +337,7 @@ pub(super) async fn delete_variable(State(member): Shared, Path(path): Path<Name
 /// Proposes the change. If `?cas` did not match or somebody else holds the lock, returns a 409 response
 /// with the current variable.
 async fn change_variable(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     path: &Name,
     change: VariableChange,
@@ -362,7 +362,7 @@ async fn change_variable(
             *response.status_mut() = StatusCode::CONFLICT;
             Ok(Some(response))
         }
-        Err(ProposeError::Refused(Refusal::KeyHeld { .. })) => {
+        Err(ProposeError::Refused(Refusal::KeyLocked { .. })) => {
             Ok(Some(variable_locks::conflict(member, options, path)))
         }
         Err(error) => Err(error.into()),
@@ -392,7 +392,7 @@ pub(super) fn metadata(variable: &Variable) -> Value {
 
 /// The variable as shown to a caller who changed it or tried to. Its items are included only if the
 /// caller may read them.
-fn told(member: &Member, options: &Options, catalog: &Catalog, variable: &Variable) -> Result<Value, HttpError> {
+fn told(member: &ServerState, options: &Options, catalog: &Catalog, variable: &Variable) -> Result<Value, HttpError> {
     let ask = Ask::Variable { namespace: &variable.namespace, path: &variable.path, verb: Verb::Read };
     match options.may(ask) {
         true => opened(member, catalog, variable),
@@ -400,8 +400,8 @@ fn told(member: &Member, options: &Options, catalog: &Catalog, variable: &Variab
     }
 }
 
-fn opened(member: &Member, catalog: &Catalog, variable: &Variable) -> Result<Value, HttpError> {
-    let items = crate::variables::open(&member.seal, variable).map_err(HttpError::internal)?;
+fn opened(member: &ServerState, catalog: &Catalog, variable: &Variable) -> Result<Value, HttpError> {
+    let items = crate::auth::variables::open(&member.seal, variable).map_err(HttpError::internal)?;
     let mut value = with_lock(catalog, variable);
     value["Items"] = json_value!(items);
     Ok(value)
@@ -416,7 +416,7 @@ fn with_lock(catalog: &Catalog, variable: &Variable) -> Value {
 }
 
 fn purpose(namespace: &str, path: &str) -> Vec<u8> {
-    crate::variables::purpose(namespace, path)
+    crate::auth::variables::purpose(namespace, path)
 }
 
 #[cfg(test)]

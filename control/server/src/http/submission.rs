@@ -4,16 +4,15 @@ use super::answer::{Answer, HttpError};
 use super::identifiers::Name;
 use super::jobs::{find, show_of};
 use super::options::Options;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use model::{Job, JobSource, Table, features};
 use serde_json::json as json_value;
 use std::sync::Arc;
-use wire::nomad;
 
 /// Adds the source to a job that is about to be registered. Returns a warning if it cannot be kept.
-pub(super) fn add(catalog: &Catalog, job: &mut Job, submission: Option<nomad::JobSubmission>) -> Option<String> {
+pub(super) fn add(catalog: &Catalog, job: &mut Job, submission: Option<nomad_api::JobSubmission>) -> Option<String> {
     let submission = submission.filter(|submission| !submission.source.is_empty())?;
     let source = JobSource {
         text: submission.source,
@@ -32,7 +31,7 @@ pub(super) fn add(catalog: &Catalog, job: &mut Job, submission: Option<nomad::Jo
     None
 }
 
-pub(super) async fn read(State(member): State<Arc<Member>>, Path(id): Path<Name>, options: Options) -> Answer {
+pub(super) async fn read(State(member): State<Arc<ServerState>>, Path(id): Path<Name>, options: Options) -> Answer {
     let wrong = |text: &str| HttpError::bad_request(format!("version: `{text}` is no number"));
     let version = options.get("version").map(|text| text.parse::<u64>().map_err(|_| wrong(text))).transpose()?;
     show_of(&member, &options, &id, &[Table::Jobs], |catalog| {

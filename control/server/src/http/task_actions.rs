@@ -6,7 +6,7 @@ use super::client::pass;
 use super::identifiers::Name;
 use super::jobs::{find, show_of};
 use super::options::Options;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
 use axum::extract::{Path, Request, State};
 use axum::http::Uri;
 use model::{Allocation, Table};
@@ -14,7 +14,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::json;
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// The parameter with the allocation's id.
 pub(super) const ALLOC: &str = "allocID";

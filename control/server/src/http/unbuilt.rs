@@ -24,7 +24,7 @@ pub fn routes() -> Vec<(String, Option<&'static str>)> {
         unbuilt.iter().map(move |(path, instead)| (format!("{path} ({api}'s API)"), Some(*instead)))
     };
     let built = super::needs::routes().map(|(route, works)| (route, (!works).then_some("")));
-    built.chain(of("Nomad", &NOMADS)).chain(of("Consul", &super::consul::UNBUILT)).collect()
+    built.chain(of("Nomad", &NOMADS)).chain(of("Consul", &super::consul::UNSUPPORTED_ROUTES)).collect()
 }
 
 /// The answer to a path without a route, of an API that lacks these.
@@ -32,13 +32,13 @@ pub(super) fn not_there(unbuilt: &[Unbuilt], method: &Method, path: &str) -> Htt
     let plain = path.trim_end_matches('/');
     match unbuilt.iter().find(|(pattern, _)| matches(pattern, plain)) {
         Some((_, "")) => refusal(method, path),
-        Some((_, instead)) => HttpError::not_built(format!("{}; {instead}", refusal(method, path).text())),
+        Some((_, instead)) => HttpError::not_implemented(format!("{}; {instead}", refusal(method, path).text())),
         None => HttpError::new(StatusCode::NOT_FOUND, format!("Invalid path {path}: no such route")),
     }
 }
 
 pub(super) fn refusal(method: &Method, path: &str) -> HttpError {
-    HttpError::not_built(format!("{method} {path} is known but not built yet in meshctl {}", model::VERSION))
+    HttpError::not_implemented(format!("{method} {path} is known but not built yet in meshctl {}", model::VERSION))
 }
 
 fn matches(pattern: &str, path: &str) -> bool {

@@ -7,12 +7,12 @@ use super::identifiers::{Name, lock_key_of};
 use super::options::Options;
 use super::store::{VariableBody, check_variable, metadata, put_items, read_back};
 use crate::clock;
-use crate::member::{Member, ProposeError};
-use api::parse_duration;
+use crate::raft::replica::{ProposeError, ServerState};
 use axum::http::StatusCode;
 use axum::response::Response;
 use catalog::Catalog;
-use model::lock::{AtEnd, LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite};
+use http_util::parse_duration;
+use model::store::lock::{LOCK_DELAY_DEFAULT, LockChange, LockSession, LockedWrite, SessionBehavior};
 use model::{Command, Index, KvChange, LockSessionId, Refusal};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
@@ -64,14 +64,14 @@ impl Operation {
 
 /// The requested variable, with the key that represents its lock.
 struct Locked<'a> {
-    member: &'a Member,
+    member: &'a ServerState,
     options: &'a Options,
     path: &'a Name,
     key: String,
 }
 
 pub(super) async fn change(
-    member: &Member,
+    member: &ServerState,
     options: &Options,
     path: &Name,
     operation: Operation,
@@ -114,14 +114,14 @@ impl Locked<'_> {
     /// Acquires the lock with a new session. `None` if somebody else holds it, or held it until a moment ago.
     async fn take(&self, session: LockSession) -> Result<Option<LockSessionId>, HttpError> {
         let id = session.id;
-        self.member.propose(Command::ChangeLock(LockChange::Open(session))).await?;
+        self.member.propose(Command::ChangeLock(LockChange::Create(session))).await?;
         let write = LockedWrite { key: self.key.clone(), value: Vec::new(), flags: 0, session: id };
         match self.member.propose(Command::ChangeLock(LockChange::Acquire(write))).await {
             Ok(_) => Ok(Some(id)),
             Err(error) => {
                 self.end(id).await?;
                 match error {
-                    ProposeError::Refused(Refusal::KeyHeld { .. }) => Ok(None),
+                    ProposeError::Refused(Refusal::KeyLocked { .. }) => Ok(None),
                     error => Err(error.into()),
                 }
             }
@@ -159,7 +159,7 @@ impl Locked<'_> {
     }
 
     async fn end(&self, id: LockSessionId) -> Result<(), HttpError> {
-        self.member.propose(Command::ChangeLock(LockChange::End { id, renewed_at: None })).await?;
+        self.member.propose(Command::ChangeLock(LockChange::Destroy { id, renewed_at: None })).await?;
         Ok(())
     }
 
@@ -179,7 +179,7 @@ impl Locked<'_> {
 }
 
 /// The response for a conflict: the variable without its items, which the caller may not be allowed to read.
-pub(super) fn conflict(member: &Member, options: &Options, path: &Name) -> Response {
+pub(super) fn conflict(member: &ServerState, options: &Options, path: &Name) -> Response {
     let catalog = member.snapshot();
     let found = options.find_variable(&catalog, path);
     let index = found.map_or(Index(0), |variable| variable.modified_at_index);
@@ -223,7 +223,7 @@ fn session_of(path: &str, asked: Option<&LockBody>) -> Result<LockSession, HttpE
         checks: BTreeSet::new(),
         ttl: Some(duration("TTL", ttl, TTL_DEFAULT)?),
         lock_delay: duration("LockDelay", delay, LOCK_DELAY_DEFAULT)?,
-        at_end: AtEnd::Delete,
+        behavior: SessionBehavior::Delete,
         created_at_index: Index(0),
         renewed_at_index: Index(0),
     })

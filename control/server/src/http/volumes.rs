@@ -5,32 +5,32 @@ use super::body::Whole;
 use super::identifiers::Name;
 use super::nodes::find_node;
 use super::options::Options;
-use crate::member::Member;
-use crate::volumes::{self, evals_of_waiting};
-use access::Capability;
-use api::read_body;
+use crate::nodes::volumes::{self, evals_of_blocked};
+use crate::raft::replica::ServerState;
+use acl::Capability;
 use axum::extract::{Path, State};
 use catalog::Catalog;
+use http_util::read_body;
 use model::csi::Volumes;
 use model::{
     AllocId, Command, CsiController, CsiNode, CsiPlugin, CsiVolume, Index, Node, Table, VolumeChange, VolumeSpec,
     namespace,
 };
+use nomad_api::storage::{ControllerAnswer, ControllerCall, Wish};
+use nomad_api::{VolumeCapability, VolumeTopology};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use wire::nomad::{self, VolumeCapability, VolumeTopology};
-use wire::storage::{ControllerAnswer, ControllerCall, Wish};
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 /// Claims are derived from allocations, and availability from nodes.
 const VOLUME_TABLES: [Table; 3] = [Table::Volumes, Table::Allocs, Table::Nodes];
 
 pub(super) async fn list(State(member): Shared, options: Options) -> Answer {
     if options.get("type").is_some_and(|kind| kind != "csi") {
-        return Err(HttpError::not_built("type: only `csi` is built; `node status` shows a node's host volumes"));
+        return Err(HttpError::not_implemented("type: only `csi` is built; `node status` shows a node's host volumes"));
     }
     show(&member, &options, &VOLUME_TABLES, |catalog| {
         let reach = options.reach(catalog, Capability::ListVolumes)?;
@@ -54,7 +54,7 @@ pub(super) async fn read(State(member): Shared, Path(id): Path<Name>, options: O
         let holders = catalog.claims(&id).into_iter().flat_map(|claims| claims.holders());
         let allocs = holders.filter_map(|(id, _)| catalog.alloc(id));
         answer["Allocations"] =
-            allocs.map(|alloc| json_value!(nomad::AllocationListStub::from(alloc.as_ref()))).collect();
+            allocs.map(|alloc| json_value!(nomad_api::AllocationListStub::from(alloc.as_ref()))).collect();
         Ok(answer)
     })
     .await
@@ -63,7 +63,7 @@ pub(super) async fn read(State(member): Shared, Path(id): Path<Name>, options: O
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct VolumeBody {
-    volumes: Vec<nomad::Volume>,
+    volumes: Vec<nomad_api::Volume>,
 }
 
 pub(super) async fn register(State(member): Shared, Path(id): Path<Name>, options: Options, body: Whole) -> Answer {
@@ -83,7 +83,7 @@ pub(super) async fn create(State(member): Shared, Path(id): Path<Name>, options:
     to_the_end(make(member, id, options, body)).await
 }
 
-async fn make(member: Arc<Member>, id: Name, options: Options, body: Whole) -> Answer {
+async fn make(member: Arc<ServerState>, id: Name, options: Options, body: Whole) -> Answer {
     let mut spec = described(&options, &id, &body)?;
     let volume = &spec.volume;
     let wish = Wish {
@@ -97,7 +97,7 @@ async fn make(member: Arc<Member>, id: Name, options: Options, body: Whole) -> A
         preferred: spec.preferred.clone(),
     };
     let plugin = volume.plugin.clone();
-    match volumes::control(&member, &plugin, &ControllerCall::Create(Box::new(wish))).await? {
+    match volumes::call_controller(&member, &plugin, &ControllerCall::Create(Box::new(wish))).await? {
         ControllerAnswer::Created(made) => {
             spec.volume.external_id = made.volume;
             spec.volume.capacity_bytes = made.capacity_bytes;
@@ -126,17 +126,17 @@ pub(super) async fn delete(State(member): Shared, Path(id): Path<Name>, options:
 }
 
 /// Deletes a volume. It is deregistered first, so that no allocation can claim it meanwhile.
-async fn unmake(member: Arc<Member>, id: Name, options: Options) -> Answer {
+async fn unmake(member: Arc<ServerState>, id: Name, options: Options) -> Answer {
     let id = options.key(&id);
     member.read_barrier().await?;
     let volume = known(&member.snapshot(), &id)?.clone();
-    let secrets = volumes::open(&member.seal, &volume).map_err(HttpError::internal)?;
+    let secrets = volumes::open_secrets(&member.seal, &volume).map_err(HttpError::internal)?;
     let change = VolumeChange::Deregister { id: id.clone(), force: false };
     let index = member.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?.index;
     let call = ControllerCall::Delete { volume: volume.external_id.clone(), secrets };
-    if let Err(error) = volumes::control(&member, &volume.plugin, &call).await {
+    if let Err(error) = volumes::call_controller(&member, &volume.plugin, &call).await {
         let change = VolumeChange::Register(Box::new(volume));
-        member.propose(Command::ChangeVolume { change, evals: evals_of_waiting(&member.snapshot(), &id) }).await?;
+        member.propose(Command::ChangeVolume { change, evals: evals_of_blocked(&member.snapshot(), &id) }).await?;
         return Err(error);
     }
     Ok(json(&member, &options, index, &Value::Null))
@@ -169,10 +169,10 @@ fn described(options: &Options, id: &Name, body: &[u8]) -> Result<VolumeSpec, Ht
     Ok(spec)
 }
 
-async fn put(member: &Member, spec: VolumeSpec) -> Result<Index, HttpError> {
+async fn put(member: &ServerState, spec: VolumeSpec) -> Result<Index, HttpError> {
     let VolumeSpec { mut volume, secrets, .. } = spec;
-    volume.secrets = volumes::seal(&member.seal, &volume.id, &secrets).map_err(HttpError::internal)?;
-    let evals = evals_of_waiting(&member.snapshot(), &volume.id);
+    volume.secrets = volumes::seal_secrets(&member.seal, &volume.id, &secrets).map_err(HttpError::internal)?;
+    let evals = evals_of_blocked(&member.snapshot(), &volume.id);
     let change = VolumeChange::Register(Box::new(volume));
     Ok(member.propose(Command::ChangeVolume { change, evals }).await?.index)
 }
@@ -192,7 +192,7 @@ fn shown(catalog: &Catalog, volume: &CsiVolume) -> Value {
     let plugin = Plugin::of(catalog, &volume.plugin);
     let attached = volume.attached.iter().map(|(id, here)| {
         let name = catalog.node(*id).map(|node| node.name.as_str()).unwrap_or_default();
-        json_value!({ "NodeID": id.to_string(), "NodeName": name, "ExternalNodeID": here.node_name, "Leaving": here.leaving })
+        json_value!({ "NodeID": id.to_string(), "NodeName": name, "ExternalNodeID": here.node_name, "Leaving": here.detaching })
     });
     let mut shown = row(volume);
     let followed = json_value!({
@@ -226,7 +226,7 @@ pub(super) fn row(volume: &CsiVolume) -> Value {
         "ExternalID": volume.external_id,
         "PluginID": volume.plugin,
         "RequestedCapabilities": volume.access.iter().copied().map(VolumeCapability::of).collect::<Vec<_>>(),
-        "MountOptions": nomad::MountOptions::from(&volume.mount),
+        "MountOptions": nomad_api::MountOptions::from(&volume.mount),
         "Parameters": volume.parameters,
         "Context": volume.context,
         "Topologies": volume.topologies.iter().map(VolumeTopology::of).collect::<Vec<_>>(),

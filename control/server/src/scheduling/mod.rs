@@ -8,7 +8,7 @@
 //!                             workers ── plan on a thread of its own ──> ApplyPlan, in parts ──Raft──> catalog
 //! ```
 //!
-//! A new job is registered together with its first plan if possible ([`ahead`]), and then never
+//! A new job is registered together with its first plan if possible ([`eager_plan`]), and then never
 //! reaches the broker.
 //!
 //! Workers plan concurrently from views that may be outdated, on other servers as well if the
@@ -16,27 +16,26 @@
 //! and checks every part against the newest state. So plans can be proposed without waiting for
 //! earlier ones. Whatever no longer fits is left out, and the worker plans it again.
 
-mod ahead;
-mod calendar;
-pub(crate) mod garbage;
-pub(crate) mod helpers;
-mod parts;
-mod planning;
+pub(crate) mod child_jobs;
+mod cron;
+mod eager_plan;
+mod plan_chunks;
+mod planner;
 pub(crate) mod rebalance;
-pub(crate) mod templates;
+pub(crate) mod remote_workers;
 mod view;
 mod worker;
 
-pub(crate) use calendar::{Calendar, next_launch};
+pub(crate) use cron::{CronSchedule, next_launch};
 pub(crate) use view::{explain, state_of};
 
 use crate::clock;
-use crate::evals::new_eval;
-use crate::member::Member;
-use crate::waits::Topic;
+use crate::raft::replica::ServerState;
+use crate::state::evals::new_eval;
+use crate::state::watch::Topic;
 use catalog::Catalog;
 use model::{Command, EvalStatus, EvalTrigger, Evaluation, Table};
-pub(crate) use planning::Planning;
+pub(crate) use planner::Planner;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -48,26 +47,26 @@ const WORKERS: usize = 64;
 const WATCHED: [Table; 7] =
     [Table::Cluster, Table::Nodes, Table::Jobs, Table::Allocs, Table::Evals, Table::Deployments, Table::Volumes];
 /// Longest wait without checking the clock.
-const NAP_MAX: Duration = Duration::from_secs(5);
+const SLEEP_MAX: Duration = Duration::from_secs(5);
 /// Interval for handling evaluations that were delivered too often.
-const FAILED_EVERY: Duration = Duration::from_secs(1);
+const FAILED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs the scheduling tasks. Never returns while this server leads, and must be aborted
 /// afterwards. `term` is the term in which it leads.
-pub(crate) async fn run(member: Arc<Member>, term: u64) {
+pub(crate) async fn run(member: Arc<ServerState>, term: u64) {
     let opened = Arc::clone(&member);
-    let Ok(planning) = tokio::task::spawn_blocking(move || Arc::new(Planning::open(opened, term))).await else {
+    let Ok(planning) = tokio::task::spawn_blocking(move || Arc::new(Planner::for_leader(opened, term))).await else {
         return;
     };
     member.set_planning(&planning);
     let mut workers = JoinSet::new();
-    let hire = |workers: &mut JoinSet<()>| drop(workers.spawn(worker::work(Arc::clone(&planning))));
-    (0..WORKERS).for_each(|_| hire(&mut workers));
-    let changes = member.waits.join(WATCHED.map(Topic::Table).to_vec());
+    let spawn_worker = |workers: &mut JoinSet<()>| drop(workers.spawn(worker::work(Arc::clone(&planning))));
+    (0..WORKERS).for_each(|_| spawn_worker(&mut workers));
+    let changes = member.watches.subscribe(WATCHED.map(Topic::Table).to_vec());
     let mut followed_up = Instant::now();
     loop {
         planning.sync().await;
-        if followed_up.elapsed() >= FAILED_EVERY {
+        if followed_up.elapsed() >= FAILED_CHECK_INTERVAL {
             follow_up_failed(&member, &planning).await;
             followed_up = Instant::now();
         }
@@ -76,23 +75,23 @@ pub(crate) async fn run(member: Arc<Member>, term: u64) {
             // The broker hands out again what it was working on.
             Some(_) = workers.join_next() => {
                 tracing::error!("a planning worker has ended, which is a defect: another one begins");
-                hire(&mut workers);
+                spawn_worker(&mut workers);
             }
-            () = tokio::time::sleep(planning.until_next_due().min(NAP_MAX)) => {}
+            () = tokio::time::sleep(planning.until_next_due().min(SLEEP_MAX)) => {}
         }
     }
 }
 
 /// Marks evaluations that were delivered too often as failed, and evaluates their jobs again some
 /// minutes later.
-async fn follow_up_failed(member: &Member, planning: &Planning) {
+async fn follow_up_failed(member: &ServerState, planning: &Planner) {
     let failed = planning.failed();
     if failed.is_empty() {
         return;
     }
     let catalog = member.snapshot();
     let evals = failed.iter().flat_map(|eval| {
-        [ended(eval, "no worker came to an end with it"), asking_the_same(eval, follow_up(&catalog, eval))]
+        [mark_failed(eval, "no worker came to an end with it"), with_requests_of(eval, follow_up(&catalog, eval))]
     });
     if let Err(error) = member.propose(Command::UpsertEvals(evals.collect())).await {
         tracing::warn!(%error, "could not follow up on failed evaluations");
@@ -104,16 +103,16 @@ fn follow_up(catalog: &Catalog, eval: &Evaluation) -> Evaluation {
     let now = clock::now();
     let waits = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until > now;
     let waiting = catalog.evals_of_job(&eval.job_id).filter(waits).map(|other| other.wait_until);
-    let wait_until = waiting.fold(now.plus(broker::Rules::follow_up_after(clock::random_seed())), Ord::min);
+    let wait_until = waiting.fold(now.plus(broker::Config::follow_up_after(clock::random_seed())), Ord::min);
     Evaluation { wait_until, ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::FailedFollowUp) }
 }
 
 /// The next evaluation, with what the failed one was asked for: no plan has done it.
-fn asking_the_same(failed: &Evaluation, next: Evaluation) -> Evaluation {
-    Evaluation { retries_failed: failed.retries_failed, moving: failed.moving.clone(), ..next }
+fn with_requests_of(failed: &Evaluation, next: Evaluation) -> Evaluation {
+    Evaluation { force_reschedule: failed.force_reschedule, rebalance_allocs: failed.rebalance_allocs.clone(), ..next }
 }
 
-fn ended(eval: &Evaluation, reason: &str) -> Evaluation {
+fn mark_failed(eval: &Evaluation, reason: &str) -> Evaluation {
     tracing::error!(eval = %eval.id, job = %eval.job_id, reason, "evaluation failed");
     let (status, status_description) = (EvalStatus::Failed, reason.to_owned());
     Evaluation { status, status_description, modified_at: clock::now(), ..eval.clone() }

@@ -3,8 +3,8 @@
 //! move, and how much at once.
 
 use crate::clock;
-use crate::evals;
-use crate::member::Member;
+use crate::raft::replica::ServerState;
+use crate::state::evals;
 use catalog::Catalog;
 use model::{AllocId, Command, EvalTrigger, Evaluation, JobId, NodeId, Rebalance};
 use scheduler::Move;
@@ -13,38 +13,38 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Tracks new nodes, and the moves made because of them.
 #[derive(Default)]
-struct Watch {
+struct Tracker {
     nodes: BTreeSet<NodeId>,
     /// When the newest node joined, if nothing has been moved to it yet.
-    came: Option<Instant>,
-    under_way: BTreeSet<AllocId>,
+    joined_at: Option<Instant>,
+    in_progress: BTreeSet<AllocId>,
 }
 
 /// Rebalances the cluster. Runs while this server leads.
-pub(crate) async fn keep_balance(member: Arc<Member>) {
-    let settle = member.timing.rebalance_after;
-    let mut watch = Watch { nodes: placeable(&member.snapshot()), ..Watch::default() };
+pub(crate) async fn run(member: Arc<ServerState>) {
+    let delay = member.timing.rebalance_after;
+    let mut tracker = Tracker { nodes: placeable(&member.snapshot()), ..Tracker::default() };
     loop {
-        tokio::time::sleep(LOOK_EVERY.min(settle)).await;
+        tokio::time::sleep(CHECK_INTERVAL.min(delay)).await;
         let catalog = member.snapshot();
-        if !watch.is_due(&catalog, settle) {
+        if !tracker.is_due(&catalog, delay) {
             continue;
         }
         let at_once = catalog.scheduler_settings().rebalance_at_once as usize;
-        let moves = chosen(catalog.clone(), at_once).await;
+        let moves = best_moves(catalog.clone(), at_once).await;
         match catalog.scheduler_settings().rebalance {
-            Rebalance::Automatic if !moves.is_empty() && watch.is_new(&moves) => {
+            Rebalance::Automatic if !moves.is_empty() && tracker.is_new(&moves) => {
                 tracing::info!(allocations = moves.len(), "moving allocations to nodes that suit them better");
                 if let Err(error) = member.propose(Command::UpsertEvals(evals(&catalog, &moves))).await {
                     tracing::warn!(%error, "could not ask for allocations to be moved");
                 }
             }
             _ => {
-                watch.came = None;
+                tracker.joined_at = None;
                 if !moves.is_empty() {
                     let allocations = moves.len();
                     tracing::info!(
@@ -57,12 +57,12 @@ pub(crate) async fn keep_balance(member: Arc<Member>) {
     }
 }
 
-impl Watch {
+impl Tracker {
     /// Whether nodes have joined and stayed, and the allocations moved earlier have stopped on their old nodes.
-    fn is_due(&mut self, catalog: &Catalog, settle: Duration) -> bool {
+    fn is_due(&mut self, catalog: &Catalog, delay: Duration) -> bool {
         let nodes = placeable(catalog);
         if !nodes.is_subset(&self.nodes) {
-            (self.came, self.under_way) = (Some(Instant::now()), BTreeSet::new());
+            (self.joined_at, self.in_progress) = (Some(Instant::now()), BTreeSet::new());
         }
         self.nodes = nodes;
         let leaves = |id: &AllocId| {
@@ -70,31 +70,31 @@ impl Watch {
             alloc.is_some_and(|alloc| alloc.desired == model::DesiredStatus::Stop)
         };
         let wanted = catalog.scheduler_settings().rebalance != Rebalance::Off;
-        wanted && self.came.is_some_and(|at| at.elapsed() >= settle) && !self.under_way.iter().any(leaves)
+        wanted && self.joined_at.is_some_and(|at| at.elapsed() >= delay) && !self.in_progress.iter().any(leaves)
     }
 
     /// Whether the moves differ from the last ones. Moves that could not be carried out are not
     /// requested again and again.
     fn is_new(&mut self, moves: &[Move]) -> bool {
-        let asked: BTreeSet<AllocId> = moves.iter().map(|step| step.alloc).collect();
-        let is_new = asked != self.under_way;
-        self.under_way = asked;
+        let requested: BTreeSet<AllocId> = moves.iter().map(|step| step.alloc).collect();
+        let is_new = requested != self.in_progress;
+        self.in_progress = requested;
         is_new
     }
 }
 
 fn placeable(catalog: &Catalog) -> BTreeSet<NodeId> {
-    catalog.nodes().filter(|node| node.is_placeable()).map(|node| node.id).collect()
+    catalog.nodes().filter(|node| node.is_schedulable()).map(|node| node.id).collect()
 }
 
 /// The moves with the largest gain. Examines every job, so it runs on a blocking thread.
-pub(crate) async fn chosen(catalog: Catalog, most: usize) -> Vec<Move> {
-    let looked = tokio::task::spawn_blocking(move || {
+pub(crate) async fn best_moves(catalog: Catalog, limit: usize) -> Vec<Move> {
+    let result = tokio::task::spawn_blocking(move || {
         let jobs: Vec<_> = catalog.jobs().cloned().collect();
         let settings = catalog.scheduler_settings();
-        scheduler::rebalance(&super::state_of(&catalog), &jobs, settings, most, clock::random_seed())
+        scheduler::rebalance(&super::state_of(&catalog), &jobs, settings, limit, clock::random_seed())
     });
-    looked.await.unwrap_or_else(|_| {
+    result.await.unwrap_or_else(|_| {
         tracing::error!("looking for better nodes failed; this is a defect");
         Vec::new()
     })
@@ -108,7 +108,7 @@ pub(crate) fn evals(catalog: &Catalog, moves: &[Move]) -> Vec<Evaluation> {
     }
     let eval = |(id, moving): (&JobId, Vec<AllocId>)| {
         let job = catalog.job(id)?;
-        Some(Evaluation { moving, ..evals::for_job(job, EvalTrigger::NodeUpdate) })
+        Some(Evaluation { rebalance_allocs: moving, ..evals::for_job(job, EvalTrigger::NodeUpdate) })
     };
     by_job.into_iter().filter_map(eval).collect()
 }

@@ -1,12 +1,12 @@
 //! The state from which plans are made: a catalog with derived data, updated as the catalog
 //! changes, plus the placements of plans in progress.
 
-use crate::clock::Reading;
-use crate::evals;
-use crate::join::CERTIFICATE_UNTIL;
+use crate::clock::ClockReading;
+use crate::cluster::join::CERTIFICATE_UNTIL;
+use crate::state::evals;
 use broker::{Capacity, Class, Interest};
 use catalog::{Catalog, Change, Row};
-use model::capacity::{demand_of, exceeded};
+use model::scheduling::capacity::{demand_of, exceeded};
 use model::{
     Allocation, Constraint, DesiredStatus, EvalStatus, EvalTrigger, Evaluation, Job, JobId, Node, NodeId, Plan,
     TaskGroup, Timestamp,
@@ -56,7 +56,7 @@ impl View {
         }
         self.state.index = newest.index();
         if !newest.shares_node_reasons(&self.catalog) {
-            self.state.held = held_in_storm(&newest);
+            self.state.mass_failure_nodes = held_by_mass_failure(&newest);
         }
         self.catalog = newest;
     }
@@ -64,9 +64,9 @@ impl View {
     /// The capacity that a change has freed, if any.
     pub(super) fn capacity_in(&self, change: &Change) -> Option<Capacity> {
         let node = match change {
-            Change::Node(Row { before, after: Some(after) }) if after.is_placeable() => {
-                let same_room = |before: &Arc<Node>| before.is_placeable() && offer_alike(before, after);
-                (!before.as_ref().is_some_and(same_room)).then_some(after.id)
+            Change::Node(Row { before, after: Some(after) }) if after.is_schedulable() => {
+                let same_capacity = |before: &Arc<Node>| before.is_schedulable() && offer_same_capacity(before, after);
+                (!before.as_ref().is_some_and(same_capacity)).then_some(after.id)
             }
             Change::Allocation(Row { before: Some(before), after }) if before.is_live() => {
                 let holds_as_much = |after: &Arc<Allocation>| {
@@ -79,11 +79,11 @@ impl View {
             Change::Allocation(Row { before: None, after: Some(after) }) if !after.is_live() => Some(after.node_id),
             _ => None,
         }?;
-        self.room_on(node)
+        self.capacity_of(node)
     }
 
     /// The node as freed capacity, in the form in which the broker compares it with what evaluations wait for.
-    pub(super) fn room_on(&self, node: NodeId) -> Option<Capacity> {
+    pub(super) fn capacity_of(&self, node: NodeId) -> Option<Capacity> {
         Some(Capacity { node, class: self.classes.of_node.get(&node).copied()? })
     }
 
@@ -97,22 +97,22 @@ impl View {
         Some(newest.unwrap_or(eval).clone())
     }
 
-    pub(super) fn plan(&self, eval: &Evaluation, time: Reading, seed: u64) -> Plan {
+    pub(super) fn plan(&self, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
         self.plan_in(&self.catalog, eval, time, seed)
     }
 
     /// Plans from `catalog`, which must have the same nodes and allocations as the view's own.
-    pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: Reading, seed: u64) -> Plan {
+    pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
         let mut plan =
             with_view(&self.state, catalog, eval, time, |view, job| scheduler::plan(view, eval, job, time.now, seed));
         if catalog.feature_level() < model::features::PLACEMENT_METRICS {
             plan.placements.iter_mut().for_each(|alloc| alloc.metrics = None);
         }
-        Plan { victims: self.evals_of_victims(&plan), ..plan }
+        Plan { preemption_evals: self.evals_of_preempted(&plan), ..plan }
     }
 
     /// Evaluations for the other jobs whose allocations the plan stops, so that these are placed elsewhere.
-    fn evals_of_victims(&self, plan: &Plan) -> Vec<Evaluation> {
+    fn evals_of_preempted(&self, plan: &Plan) -> Vec<Evaluation> {
         let stopped = plan.stops.iter().filter_map(|stop| self.catalog.alloc(stop.alloc_id));
         let others: BTreeSet<&JobId> = stopped.map(|alloc| alloc.job_id()).filter(|id| **id != plan.job_id).collect();
         let jobs = others.into_iter().filter_map(|id| self.catalog.job(id));
@@ -142,22 +142,22 @@ impl View {
 
     fn interest_in_nodes(&self, eval: &Evaluation) -> Interest {
         let Some(job) = self.catalog.job(&eval.job_id) else { return Interest::anything() };
-        let without_room = eval.failures.iter().filter(|(_, failure)| failure.over_quota.is_none());
-        let groups: Vec<&TaskGroup> = without_room.filter_map(|(name, _)| job.group(name)).collect();
+        let unplaced = eval.failures.iter().filter(|(_, failure)| failure.over_quota.is_none());
+        let groups: Vec<&TaskGroup> = unplaced.filter_map(|(name, _)| job.group(name)).collect();
         // An allocation on any node may release the CSI volume.
         let mounts = groups.iter().any(|group| group.csi_volumes().next().is_some());
         if groups.is_empty() || mounts || names_single_nodes(job, &groups) {
             return Interest::anything();
         }
-        if job.kind.is_on_every_node() {
+        if job.kind.is_system() {
             return Interest::Nodes(self.nodes_without(job, &groups));
         }
-        let out_of_the_question = |nodes: &BTreeSet<NodeId>| {
-            let alike = nodes.first().and_then(|id| self.catalog.node(*id));
-            !alike.is_some_and(|node| groups.iter().any(|group| scheduler::may_run(job, group, node)))
+        let is_infeasible = |nodes: &BTreeSet<NodeId>| {
+            let representative = nodes.first().and_then(|id| self.catalog.node(*id));
+            !representative.is_some_and(|node| groups.iter().any(|group| scheduler::may_run(job, group, node)))
         };
-        let excluded = self.classes.nodes.iter().filter(|(_, nodes)| out_of_the_question(nodes));
-        Interest::AnyBut(excluded.map(|(class, _)| *class).collect())
+        let excluded = self.classes.nodes.iter().filter(|(_, nodes)| is_infeasible(nodes));
+        Interest::AnyClassExcept(excluded.map(|(class, _)| *class).collect())
     }
 
     fn nodes_without(&self, job: &Job, groups: &[&TaskGroup]) -> BTreeSet<NodeId> {
@@ -180,7 +180,7 @@ impl View {
 pub(crate) fn explain(
     catalog: &Catalog,
     eval: &Evaluation,
-    time: Reading,
+    time: ClockReading,
     seed: u64,
 ) -> (Plan, BTreeMap<String, GroupChanges>) {
     with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(view, eval, job, time.now, seed))
@@ -189,11 +189,11 @@ pub(crate) fn explain(
 pub(crate) fn state_of(catalog: &Catalog) -> ClusterState {
     let live = catalog.allocs().filter(|alloc| alloc.is_live());
     let mut state = ClusterState::of(catalog.index(), catalog.nodes(), live).with_volumes(catalog.volumes());
-    state.held = held_in_storm(catalog);
+    state.mass_failure_nodes = held_by_mass_failure(catalog);
     state
 }
 
-fn held_in_storm(catalog: &Catalog) -> BTreeSet<NodeId> {
+fn held_by_mass_failure(catalog: &Catalog) -> BTreeSet<NodeId> {
     catalog.node_reasons().filter(|(_, reason)| liveness::is_held(reason)).map(|(id, _)| id).collect()
 }
 
@@ -202,7 +202,7 @@ fn with_view<T>(
     state: &ClusterState,
     catalog: &Catalog,
     eval: &Evaluation,
-    time: Reading,
+    time: ClockReading,
     plan: impl FnOnce(&ClusterView<'_>, Option<&Job>) -> T,
 ) -> T {
     let allocs = catalog.allocs_of_job(&eval.job_id).map(AsRef::as_ref).collect();
@@ -211,12 +211,14 @@ fn with_view<T>(
     let unmet = job.map(|job| unmet(catalog, job)).unwrap_or_default();
     let settings = catalog.scheduler_settings_of(job.map_or("", |job| job.node_pool.as_str()));
     let view = ClusterView {
-        unmet,
+        unmet_dependencies: unmet,
         settings,
-        moving: covered(catalog, eval, time.now).flat_map(|eval| eval.moving.iter().copied()).collect(),
-        retries_failed: covered(catalog, eval, time.now).any(|eval| eval.retries_failed),
-        allowance: catalog.allowance(eval.job_id.namespace()),
-        ahead: time.ahead,
+        rebalance_allocs: covered(catalog, eval, time.now)
+            .flat_map(|eval| eval.rebalance_allocs.iter().copied())
+            .collect(),
+        force_reschedule: covered(catalog, eval, time.now).any(|eval| eval.force_reschedule),
+        quota: catalog.quota_budget(eval.job_id.namespace()),
+        clock_jump: time.ahead,
         ..ClusterView::new(state, catalog.job_versions(&eval.job_id), allocs, deployment)
     };
     plan(&view, job)
@@ -237,7 +239,7 @@ fn unmet(catalog: &Catalog, job: &Job) -> Vec<String> {
     if job.depends_on.is_empty() {
         return Vec::new();
     }
-    scheduler::unmet(job, |id| {
+    scheduler::unmet_dependencies(job, |id| {
         Some((catalog.job(id)?.as_ref(), catalog.allocs_of_job(id).map(AsRef::as_ref).collect()))
     })
 }
@@ -273,15 +275,15 @@ fn class_of(node: &Node) -> Class {
     for (name, driver) in &node.drivers {
         (name, driver.detected, driver.healthy).hash(&mut hasher);
     }
-    node.inventory.shape().hash(&mut hasher);
+    node.inventory.class_key().hash(&mut hasher);
     hasher.finish()
 }
 
 /// Whether both nodes offer the same, regardless of what runs on them. This includes attributes by
 /// which a job can ask for a single node.
-fn offer_alike(a: &Node, b: &Node) -> bool {
-    let same_room = a.resources == b.resources && a.blocks == b.blocks;
-    class_of(a) == class_of(b) && same_room && offered(a).eq(offered(b)) && a.meta == b.meta
+fn offer_same_capacity(a: &Node, b: &Node) -> bool {
+    let same_capacity = a.resources == b.resources && a.blocks == b.blocks;
+    class_of(a) == class_of(b) && same_capacity && offered(a).eq(offered(b)) && a.meta == b.meta
 }
 
 /// The attributes without the one that changes with every renewal of the node's certificate.
@@ -306,7 +308,7 @@ mod tests {
     use model::CatalogImage;
 
     #[test]
-    fn a_plan_does_what_is_asked_for_now_and_not_what_waits_for_a_later_time() {
+    fn a_plan_covers_due_evaluations_but_not_delayed_ones() {
         let now = Timestamp::from_secs(100);
         let eval = |id: u128, status, wait_until| {
             let (id, job_id) = (model::EvalId::from_random(id), JobId::in_default("web"));

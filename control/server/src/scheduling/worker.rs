@@ -1,12 +1,11 @@
 //! A planning worker: takes an evaluation, plans it on a thread, proposes the plan, and plans again
 //! what no longer fitted.
 
-use super::planning::{Planning, Thread};
-use super::{asking_the_same, ended, follow_up, parts};
-use crate::clock::{self, Reading};
-use crate::evals::new_eval;
-use crate::member::ProposeError;
-use broker::Done;
+use super::planner::{Planner, ThreadPermit};
+use super::{follow_up, mark_failed, plan_chunks, with_requests_of};
+use crate::clock::{self, ClockReading};
+use crate::raft::replica::ProposeError;
+use crate::state::evals::new_eval;
 use catalog::Catalog;
 use model::{
     AllocId, Allocation, Applied, Command, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, PlacementFailure, Plan,
@@ -26,11 +25,11 @@ const PAUSE: Duration = Duration::from_millis(5);
 #[derive(Debug, thiserror::Error)]
 enum Failure {
     #[error("planning failed; this is a defect, see the leader's log")]
-    Defect,
+    Panicked,
     #[error("{0}")]
     Refused(String),
     #[error("its plans were overtaken by other changes too often")]
-    Overtaken,
+    Conflicts,
 }
 
 /// A plan with the resources reserved until it has taken effect.
@@ -45,7 +44,7 @@ struct Planned {
 enum Outcome {
     Applied(Index),
     /// The plan took effect only in part or not at all. The state at index `seen` includes what did.
-    Overtaken {
+    Conflict {
         progress: bool,
         seen: Index,
     },
@@ -56,10 +55,10 @@ enum Outcome {
     Unknown,
 }
 
-pub(super) async fn work(planning: Arc<Planning>) {
+pub(super) async fn work(planning: Arc<Planner>) {
     loop {
         let (delivery, thread) = planning.next().await;
-        match work_off(&planning, delivery.eval_id, thread, || planning.extend(&delivery)).await {
+        match process(&planning, delivery.eval_id, thread, || planning.extend(&delivery)).await {
             Some(done) => planning.ack(&delivery, done),
             None => planning.nack(&delivery),
         }
@@ -68,12 +67,12 @@ pub(super) async fn work(planning: Arc<Planning>) {
 
 /// Plans until the evaluation is concluded. Returns `None` if it should be retried. `extend` asks
 /// the broker for more time, and returns whether the delivery is still valid.
-pub(super) async fn work_off(
-    planning: &Arc<Planning>,
+pub(super) async fn process(
+    planning: &Arc<Planner>,
     id: EvalId,
-    mut thread: Option<Thread>,
+    mut thread: Option<ThreadPermit>,
     extend: impl Fn() -> bool,
-) -> Option<Done> {
+) -> Option<broker::Outcome> {
     let mut attempts = 0;
     loop {
         let free = match thread.take() {
@@ -82,39 +81,39 @@ pub(super) async fn work_off(
         };
         let planned = match plan(planning, id, free).await {
             Ok(Some(planned)) => planned,
-            Ok(None) => return Some(Done::Concluded),
-            Err(Panicked(None)) => return Some(Done::Concluded),
-            Err(Panicked(Some(eval))) => return give_up(planning, id, &eval, Failure::Defect).await,
+            Ok(None) => return Some(broker::Outcome::Completed),
+            Err(Panicked(None)) => return Some(broker::Outcome::Completed),
+            Err(Panicked(Some(eval))) => return fail(planning, id, &eval, Failure::Panicked).await,
         };
         if changes_nothing(&planned) {
-            return Some(Done::StillBlocked(planned.plan.snapshot_index));
+            return Some(broker::Outcome::StillBlocked(planned.plan.snapshot_index));
         }
         let eval = Arc::clone(&planned.eval);
         let attempts_max = if planned.job_ends { ATTEMPTS_MAX_BATCH } else { ATTEMPTS_MAX };
-        match carry_out(planning, planned).await {
+        match submit(planning, planned).await {
             Outcome::Applied(index) => {
                 planning.sync_to(index).await;
                 // An empty plan of which the job was changed meanwhile drops nothing, but has concluded nothing either.
                 let known = planning.view().catalog.eval(eval.id).map(|eval| eval.status);
                 if known != Some(EvalStatus::Pending) {
-                    return Some(Done::Concluded);
+                    return Some(broker::Outcome::Completed);
                 }
             }
-            Outcome::Covered if eval.id == id => return Some(Done::Concluded),
+            Outcome::Covered if eval.id == id => return Some(broker::Outcome::Completed),
             Outcome::Covered => planning.sync_to(eval.modified_at_index.next()).await,
-            Outcome::Failed(reason) => return give_up(planning, id, &eval, Failure::Refused(reason)).await,
+            Outcome::Failed(reason) => return fail(planning, id, &eval, Failure::Refused(reason)).await,
             Outcome::Unknown => return None,
-            Outcome::Overtaken { progress, seen } => {
+            Outcome::Conflict { progress, seen } => {
                 attempts = if progress { 0 } else { attempts };
                 planning.sync_to(seen).await;
             }
         }
         attempts += 1;
         if attempts >= attempts_max {
-            return give_up(planning, id, &eval, Failure::Overtaken).await;
+            return fail(planning, id, &eval, Failure::Conflicts).await;
         }
         if !extend() {
-            return Some(Done::Concluded);
+            return Some(broker::Outcome::Completed);
         }
         tokio::time::sleep(PAUSE * attempts).await;
     }
@@ -124,7 +123,7 @@ pub(super) async fn work_off(
 struct Panicked(Option<Arc<Evaluation>>);
 
 /// Makes a plan and reserves its resources. `None` if the evaluation needs nothing any more.
-async fn plan(planning: &Arc<Planning>, id: EvalId, thread: Option<Thread>) -> Result<Option<Planned>, Panicked> {
+async fn plan(planning: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) -> Result<Option<Planned>, Panicked> {
     let shared = Arc::clone(planning);
     let planned = tokio::task::spawn_blocking(move || {
         let _thread = thread;
@@ -136,8 +135,8 @@ async fn plan(planning: &Arc<Planning>, id: EvalId, thread: Option<Thread>) -> R
             let due = view.catalog.eval(id).map(|eval| eval.wait_until).unwrap_or_default();
             let time = shared.member.time();
             let eval = view.representative(id, time.now.max(due))?;
-            let time = Reading { now: time.now.max(due.unless_ahead(time.now)), ..time };
-            let job_ends = view.catalog.job(&eval.job_id).is_some_and(|job| job.kind.ends());
+            let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
+            let job_ends = view.catalog.job(&eval.job_id).is_some_and(|job| job.kind.is_batch());
             let plan = view.plan(&eval, time, seed);
             let reserved = plan.placements.iter().cloned().map(Arc::new).collect();
             Planned { eval, job_ends, plan, reserved }
@@ -171,26 +170,26 @@ fn reasons(failure: &PlacementFailure) -> (Vec<String>, Vec<String>, Vec<String>
 }
 
 /// Proposes the plan part by part, and releases what it reserved but did not get.
-async fn carry_out(planning: &Arc<Planning>, planned: Planned) -> Outcome {
+async fn submit(planning: &Arc<Planner>, planned: Planned) -> Outcome {
     let Planned { eval, plan, reserved, .. } = planned;
     let (outcome, dropped) = propose(planning, &eval, plan).await;
     let lost: Vec<Arc<Allocation>> = match &outcome {
         Outcome::Applied(_) => Vec::new(),
-        Outcome::Overtaken { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),
+        Outcome::Conflict { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),
         Outcome::Covered | Outcome::Failed(_) | Outcome::Unknown => reserved,
     };
     planning.release(lost).await;
     outcome
 }
 
-async fn propose(planning: &Planning, eval: &Evaluation, plan: Plan) -> (Outcome, BTreeSet<AllocId>) {
-    let mut queue: Vec<Plan> = parts::split(plan, parts::PARTS_MAX);
+async fn propose(planning: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, BTreeSet<AllocId>) {
+    let mut queue: Vec<Plan> = plan_chunks::split(plan, plan_chunks::CHANGES_MAX);
     queue.reverse();
     let mut applied = Index::default();
     let mut progress = false;
-    while let Some(part) = queue.pop() {
-        let changes = parts::size(&part);
-        match planning.member.propose(parts::command(part.clone(), eval)).await {
+    while let Some(chunk) = queue.pop() {
+        let changes = plan_chunks::size(&chunk);
+        match planning.member.propose(plan_chunks::command(chunk.clone(), eval)).await {
             Ok(Applied { index, dropped, .. }) if dropped.is_empty() => {
                 applied = index;
                 progress |= changes > 0;
@@ -198,12 +197,12 @@ async fn propose(planning: &Planning, eval: &Evaluation, plan: Plan) -> (Outcome
             Ok(Applied { index, dropped, .. }) => {
                 tracing::info!(eval = %eval.id, job = %eval.job_id, dropped = dropped.len(), "parts of a plan no longer fitted");
                 progress |= dropped.len() < changes;
-                let unsent = queue.iter().flat_map(|part| &part.placements).map(|alloc| alloc.id);
+                let unsent = queue.iter().flat_map(|chunk| &chunk.placements).map(|alloc| alloc.id);
                 let dropped = dropped.into_iter().chain(unsent).collect();
-                return (Outcome::Overtaken { progress, seen: index }, dropped);
+                return (Outcome::Conflict { progress, seen: index }, dropped);
             }
             Err(ProposeError::TooLarge { .. }) if changes > 1 => {
-                queue.extend(parts::split(part, changes.div_ceil(2)).into_iter().rev());
+                queue.extend(plan_chunks::split(chunk, changes.div_ceil(2)).into_iter().rev());
             }
             Err(error) => return (outcome_of(eval, error), BTreeSet::new()),
         }
@@ -224,23 +223,23 @@ fn outcome_of(eval: &Evaluation, error: ProposeError) -> Outcome {
 }
 
 /// Marks the evaluation as failed, and sees to it that its job is evaluated again.
-async fn give_up(planning: &Planning, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<Done> {
+async fn fail(planning: &Planner, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<broker::Outcome> {
     let evals = after_failure(&planning.member.snapshot(), eval, &failure);
     let committed = planning.member.propose(Command::UpsertEvals(evals)).await.is_ok();
     // If a newer evaluation of the job was planned in place of `id`, then `id` still has to be processed.
-    (committed && eval.id == id).then_some(Done::Concluded)
+    (committed && eval.id == id).then_some(broker::Outcome::Completed)
 }
 
 /// The failed evaluation and those that follow it: one some minutes later and, if it was only overtaken by other changes,
 /// a blocked one that retries when something changes. That may never happen, although there is room.
 fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec<Evaluation> {
     let reason = failure.to_string();
-    let (failed, follow_up) = (ended(eval, &reason), follow_up(catalog, eval));
+    let (failed, follow_up) = (mark_failed(eval, &reason), follow_up(catalog, eval));
     match failure {
         // What it was asked for may be what the planner cannot do.
-        Failure::Defect => vec![failed, follow_up],
-        Failure::Refused(_) => vec![failed, asking_the_same(eval, follow_up)],
-        Failure::Overtaken => {
+        Failure::Panicked => vec![failed, follow_up],
+        Failure::Refused(_) => vec![failed, with_requests_of(eval, follow_up)],
+        Failure::Conflicts => {
             let blocked = Evaluation {
                 status: EvalStatus::Blocked,
                 status_description: reason,
@@ -249,7 +248,7 @@ fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec
                 ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::MaxPlanAttempts)
             };
             // The first plan covers the blocked one. If both asked, failed allocations would be retried twice.
-            vec![failed, follow_up, asking_the_same(eval, blocked)]
+            vec![failed, follow_up, with_requests_of(eval, blocked)]
         }
     }
 }
@@ -260,27 +259,27 @@ mod tests {
     use model::{CatalogImage, JobId, Timestamp};
 
     #[test]
-    fn a_job_is_looked_at_again_after_a_failure_even_if_nothing_changes() {
+    fn a_failed_evaluation_always_gets_a_follow_up() {
         let eval =
-            Evaluation { retries_failed: true, ..new_eval(JobId::in_default("web"), 50, EvalTrigger::JobRegister) };
+            Evaluation { force_reschedule: true, ..new_eval(JobId::in_default("web"), 50, EvalTrigger::JobRegister) };
         let after = |failure| {
             let evals = after_failure(&Catalog::default(), &eval, &failure).into_iter();
-            let told = |eval: Evaluation| (eval.status, eval.wait_until != Timestamp::NEVER, eval.retries_failed);
-            evals.map(told).collect::<Vec<_>>()
+            let summary = |eval: Evaluation| (eval.status, eval.wait_until != Timestamp::NEVER, eval.force_reschedule);
+            evals.map(summary).collect::<Vec<_>>()
         };
         use EvalStatus::{Blocked, Failed, Pending};
-        assert_eq!(after(Failure::Defect), [(Failed, false, true), (Pending, true, false)]);
+        assert_eq!(after(Failure::Panicked), [(Failed, false, true), (Pending, true, false)]);
         assert_eq!(after(Failure::Refused(String::new())), [(Failed, false, true), (Pending, true, true)]);
         let overtaken = [(Failed, false, true), (Pending, true, false), (Blocked, false, true)];
-        assert_eq!(after(Failure::Overtaken), overtaken);
+        assert_eq!(after(Failure::Conflicts), overtaken);
     }
 
     #[test]
-    fn a_failure_puts_off_nothing_that_is_due_earlier() {
+    fn a_follow_up_does_not_postpone_an_earlier_evaluation() {
         let eval = || new_eval(JobId::in_default("web"), 50, EvalTrigger::JobRegister);
         let wait_until = clock::now().plus(Duration::from_secs(50));
         let evals = vec![Arc::new(Evaluation { wait_until, ..eval() })];
         let catalog = Catalog::from_image(CatalogImage { evals, ..CatalogImage::default() });
-        assert_eq!(after_failure(&catalog, &eval(), &Failure::Defect)[1].wait_until, wait_until);
+        assert_eq!(after_failure(&catalog, &eval(), &Failure::Panicked)[1].wait_until, wait_until);
     }
 }

@@ -1,10 +1,10 @@
 //! Test support: servers on loopback ports in this process, a minimal HTTP client, and a simulated agent.
 
-use identity::{Credentials, KeyAndRequest, SERVER_NAME, Token};
 use model::{
     AllocUpdate, ByName, ClientStatus, DriverStatus, Eligibility, Epoch, Index, Node, NodeId, NodeResources,
     NodeStatus, Role, TaskPhase, TaskState, Timestamp,
 };
+use pki::{Credentials, KeyAndRequest, SERVER_NAME, Token};
 use serde_json::Value;
 use server::{Mode, Server, ServerConfig, Timing, TokenRequest};
 use std::collections::BTreeMap;
@@ -18,11 +18,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
+use wire::chunks::Reassembler;
 use wire::pb;
-use wire::pieces::Pieces;
 use wire::session::{AgentMessage, Hello, ServerMessage};
 
-pub const PATIENCE: Duration = Duration::from_secs(45);
+pub const TIMEOUT: Duration = Duration::from_secs(45);
 
 pub fn config(dir: &Path, name: &str, mode: Mode) -> ServerConfig {
     let mut config = ServerConfig::new(dir.join(name), name, mode);
@@ -66,7 +66,7 @@ pub async fn token(server: &Server, role: Role) -> String {
 
 /// Repeats `check` until it returns a value.
 pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
-    let deadline = tokio::time::Instant::now() + PATIENCE;
+    let deadline = tokio::time::Instant::now() + TIMEOUT;
     loop {
         if let Some(found) = check().await {
             return found;
@@ -120,7 +120,7 @@ pub async fn request(server: &Server, method: &str, path: &str, body: &str, host
 
 /// The token that root's `meshctl` sends on this machine.
 pub fn root_of(server: &Server) -> String {
-    api::root_key(server.http_address().unwrap()).expect("this test is run by root")
+    http_util::root_key(server.http_address().unwrap()).expect("this test is run by root")
 }
 
 pub async fn with_token(server: &Server, token: &str, method: &str, path: &str, body: &Value) -> Reply {
@@ -136,7 +136,7 @@ pub fn node(id: NodeId, name: &str, epoch: u64) -> Node {
         pool: "default".to_owned(),
         class: String::new(),
         address: "127.0.0.1".parse().unwrap(),
-        attributes: [("kernel.name", "linux"), (model::node::IDENTITIES, "true")]
+        attributes: [("kernel.name", "linux"), (model::node::IDENTITIES_ATTRIBUTE, "true")]
             .map(|(name, value)| (name.to_owned(), value.to_owned()))
             .into(),
         meta: BTreeMap::new(),
@@ -170,11 +170,11 @@ pub async fn enrol_again(
     former: Option<&Credentials>,
 ) -> Result<Credentials, Status> {
     let ca = match (Token::parse(token), former) {
-        (Ok(token), _) => identity::fetch_ca(server, token.ca_digest).await.unwrap(),
+        (Ok(token), _) => pki::fetch_ca(server, token.ca_digest).await.unwrap(),
         (Err(_), former) => former.unwrap().roots[0].clone(),
     };
-    let key = former.map_or_else(KeyAndRequest::generate, KeyAndRequest::again).unwrap();
-    let channel = identity::channel(server, SERVER_NAME, identity::anonymous_client_config(&ca).unwrap()).unwrap();
+    let key = former.map_or_else(KeyAndRequest::generate, KeyAndRequest::for_existing_key).unwrap();
+    let channel = pki::channel(server, SERVER_NAME, pki::anonymous_client_config(&ca).unwrap()).unwrap();
     let request = pb::JoinRequest {
         token: token.to_owned(),
         csr_pem: key.request_pem,
@@ -183,18 +183,18 @@ pub async fn enrol_again(
         rpc_address: None,
         node_id: id.map(|id| id.to_string()),
         feature_level: 1,
-        former_certificate_pem: former.map(|former| identity::certificate_pem(&former.leaf)),
+        former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
     };
     let reply = pb::join_client::JoinClient::new(channel).join(request).await?.into_inner();
     Ok(Credentials::from_pem(&reply.ca_pem, &reply.certificate_pem, &key.key_pem).unwrap())
 }
 
 pub fn channel(server: SocketAddr, credentials: &Credentials) -> Channel {
-    identity::channel(server, SERVER_NAME, credentials.client_config().unwrap()).unwrap()
+    pki::channel(server, SERVER_NAME, credentials.client_config().unwrap()).unwrap()
 }
 
 /// The credentials of the server `name` in `dir`.
-pub fn papers_of(dir: &Path, name: &str) -> Credentials {
+pub fn credentials_of(dir: &Path, name: &str) -> Credentials {
     let read = |file: &str| std::fs::read_to_string(dir.join(name).join(file)).unwrap();
     let both = read("server.pem");
     Credentials::from_pem(&read("ca.pem"), &both, &both).unwrap()
@@ -204,7 +204,7 @@ pub fn papers_of(dir: &Path, name: &str) -> Credentials {
 pub struct FakeAgent {
     outbox: mpsc::Sender<pb::AgentMessage>,
     inbox: Streaming<pb::ServerMessage>,
-    pieces: Pieces,
+    pieces: Reassembler,
     _heart: Arc<()>,
 }
 
@@ -237,11 +237,11 @@ impl FakeAgent {
             feature_level,
             node,
             allocs: Vec::new(),
-            takes_routing_steps: feature_level >= model::FEATURE_LEVEL,
+            accepts_routing_deltas: feature_level >= model::FEATURE_LEVEL,
         };
         outbox.send(AgentMessage::Hello(Box::new(hello)).into()).await.unwrap();
         let mut client = pb::agents_client::AgentsClient::new(channel(server, credentials))
-            .max_decoding_message_size(identity::RPC_MESSAGE_BYTES_MAX);
+            .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
         let inbox = client.session(ReceiverStream::new(receiver)).await?.into_inner();
         let heart = Arc::new(());
         let (alive, beats) = (Arc::downgrade(&heart), outbox.clone());
@@ -250,7 +250,7 @@ impl FakeAgent {
                 tokio::time::sleep(every).await;
             }
         });
-        Ok(Self { outbox, inbox, pieces: Pieces::default(), _heart: heart })
+        Ok(Self { outbox, inbox, pieces: Reassembler::default(), _heart: heart })
     }
 
     pub async fn send(&self, message: AgentMessage) {
@@ -259,14 +259,14 @@ impl FakeAgent {
 
     /// The next message; `None` if the server ended the stream.
     pub async fn next(&mut self) -> Option<ServerMessage> {
-        tokio::time::timeout(PATIENCE, self.message()).await.expect("no message came in time")
+        tokio::time::timeout(TIMEOUT, self.message()).await.expect("no message came in time")
     }
 
     /// Like [`FakeAgent::next`], but without a time limit.
     pub async fn message(&mut self) -> Option<ServerMessage> {
         loop {
             let message = self.unread().await?;
-            if let Some(message) = self.pieces.read(message).unwrap() {
+            if let Some(message) = self.pieces.push(message).unwrap() {
                 return Some(message);
             }
         }
@@ -304,7 +304,7 @@ pub async fn answer_tunnel(server: SocketAddr, credentials: &Credentials, id: u6
     to.send(pb::TunnelPart { id: Some(id), ..pb::TunnelPart::default() }).await.unwrap();
     let mut client = pb::agents_client::AgentsClient::new(channel(server, credentials));
     let inbound = client.tunnel(ReceiverStream::new(parts)).await.unwrap().into_inner();
-    api::answer(api::bytes(inbound, to), router).await;
+    http_util::serve_connection(http_util::byte_stream(inbound, to), router).await;
 }
 
 /// Sends a request through a node, as its agent does for requests that a server has to answer.
@@ -329,7 +329,7 @@ pub async fn send_over(channel: Channel, method: &str, path: &str, body: String)
     let inbound = agents.api(ReceiverStream::new(parts)).await.unwrap().into_inner();
     let request = axum::http::Request::builder().method(method).uri(path).header("Host", "127.0.0.1");
     let request = request.body(axum::body::Body::from(body)).unwrap();
-    let answer = api::forward(api::bytes(inbound, to), request).await.unwrap();
+    let answer = http_util::forward(http_util::byte_stream(inbound, to), request).await.unwrap();
     let status = answer.status().as_u16();
     let body = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
     Reply { status, head: String::new(), body: String::from_utf8_lossy(&body).into_owned() }
@@ -382,7 +382,7 @@ impl Events {
     /// The index after which the stream has every event. Asked before the first event.
     pub async fn begins(&mut self) -> u64 {
         loop {
-            let line = tokio::time::timeout(PATIENCE, self.0.next_line()).await.expect("no answer came in time");
+            let line = tokio::time::timeout(TIMEOUT, self.0.next_line()).await.expect("no answer came in time");
             if let Some(index) = line.unwrap().unwrap().to_lowercase().strip_prefix("x-nomad-index: ") {
                 return index.parse().unwrap();
             }
@@ -392,7 +392,7 @@ impl Events {
     /// The next event; `None` at the end of the stream.
     pub async fn next(&mut self) -> Option<Value> {
         loop {
-            let line = tokio::time::timeout(PATIENCE, self.0.next_line()).await.expect("no event came in time");
+            let line = tokio::time::timeout(TIMEOUT, self.0.next_line()).await.expect("no event came in time");
             match line.ok().flatten()? {
                 line if line.starts_with('{') => return Some(serde_json::from_str(&line).unwrap()),
                 line if line == "0" => return None,

@@ -18,7 +18,7 @@ pub fn check(frame: &[u8], ip: &Ipv4) {
     let asked = &frame[MESSAGE..L3 + ip.total_len as usize];
     let question = &asked[HEADER..asked.len() - EDNS * usize::from(asked[HEADER - 1])];
     let words = SOA.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().expect("eight bytes")));
-    let mut zone = DnsZone { twins: Ip6::MAPPED, soa: [0; 7] };
+    let mut zone = DnsZone { ipv6_prefix: Ip6::MAPPED, soa: [0; 7] };
     zone.soa.iter_mut().zip(words).for_each(|(to, word)| *to = word);
     for (count, families) in [(0, 0), (1, DNS_IPV4), (DNS_ADDRESSES_MAX as u8, DNS_IPV4 | DNS_IPV6)] {
         let addresses = [Be32::from_bytes([10, 64, 0, 2]); DNS_ADDRESSES_MAX];

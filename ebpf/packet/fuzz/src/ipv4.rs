@@ -2,9 +2,9 @@
 
 use super::{ADDRESS, PORT, answered, changed, dns, sums::*};
 use packet::{
-    Cut, IPV4, Ipv4, L3, Rewrite, TCP_RST, Transport, age_ipv4, clamp_mss,
-    icmp::{self, ErrorEnds, Icmp, IcmpError},
-    is_piece, lead, reset, rewrite,
+    Fragmentation, IPV4, Ipv4, L3, Rewrite, TCP_RST, Transport, clamp_mss, decrement_ttl, has_more_fragments,
+    icmp::{self, ErrorRewrite, Icmp, IcmpError},
+    reset, rewrite, rewrite_addrs,
 };
 
 pub fn check(frame: &[u8]) {
@@ -12,9 +12,9 @@ pub fn check(frame: &[u8]) {
     let whole = Ipv4::parse(frame, L3).is_ok();
     let frame = &finished(frame, &ip, whole)[..];
     if ip.ttl > 0 {
-        assert_sound(&changed(frame, |frame| age_ipv4(frame, L3)), whole);
+        assert_sound(&changed(frame, |frame| decrement_ttl(frame, L3)), whole);
     }
-    assert_sound(&changed(frame, |frame| lead(frame, L3, &ip, ip.src, ip.dst)), whole);
+    assert_sound(&changed(frame, |frame| rewrite_addrs(frame, L3, &ip, ip.src, ip.dst)), whole);
     pieces(frame, &ip);
     if whole && ip.proto == Ipv4::PROTO_ICMP {
         return message(frame, &ip);
@@ -33,7 +33,7 @@ pub fn check(frame: &[u8]) {
         dns::check(frame, &ip);
     }
     for (error, mtu) in [(IcmpError::TTL_EXPIRED, None), (IcmpError::too_big(1_438), Some(1_438))] {
-        let told = answered(frame, icmp::ERROR_ROOM, icmp::ERROR_LEN, |frame| icmp::tell(frame, &ip, error));
+        let told = answered(frame, icmp::ERROR_HEADROOM, icmp::ERROR_LEN, |frame| icmp::make_error(frame, &ip, error));
         assert_sound(&told, true);
         assert!(told.is_empty() || icmp::mtu_of(&told[..], L3) == mtu);
     }
@@ -41,11 +41,11 @@ pub fn check(frame: &[u8]) {
 
 fn message(frame: &[u8], ip: &Ipv4) {
     match Icmp::parse(frame, L3, ip) {
-        Ok(Icmp::Echo) => assert_sound(&changed(frame, |frame| icmp::answer_echo(frame, L3, ip)), true),
+        Ok(Icmp::Echo) => assert_sound(&changed(frame, |frame| icmp::make_echo_reply(frame, L3, ip)), true),
         Ok(Icmp::Error(quoted)) => {
             let sent = Rewrite { src: ADDRESS, dst: quoted.dst, src_port: PORT, dst_port: quoted.dst_port };
-            let ends = ErrorEnds { src: ip.src, dst: ADDRESS, quoted: sent };
-            let led = changed(frame, |frame| icmp::lead_error(frame, L3, ip, &quoted, &ends));
+            let ends = ErrorRewrite { src: ip.src, dst: ADDRESS, quoted: sent };
+            let led = changed(frame, |frame| icmp::rewrite_error(frame, L3, ip, &quoted, &ends));
             // The message's own checksum can only be right afterwards if the quoted header's was right before.
             let quoted = L3 + IPV4 + 8..L3 + IPV4 + 8 + IPV4;
             if sum(&frame[quoted], 0) == 0xffff {
@@ -60,7 +60,7 @@ fn message(frame: &[u8], ip: &Ipv4) {
 fn pieces(frame: &[u8], ip: &Ipv4) {
     for too_long in [1, 62, 700] {
         let len_max = ip.total_len.saturating_sub(too_long);
-        let Some(cut) = Cut::of(frame, L3, ip, len_max) else { continue };
+        let Some(cut) = Fragmentation::of(frame, L3, ip, len_max) else { continue };
         assert!(cut.first + IPV4 as u16 <= len_max, "{cut:?}");
         assert_eq!(cut.first + cut.rest + IPV4 as u16, ip.total_len);
         let first = changed(frame, |frame| cut.put_first(frame, L3));
@@ -71,6 +71,9 @@ fn pieces(frame: &[u8], ip: &Ipv4) {
         }
         let place = |frame: &[u8]| u16::from_be_bytes([frame[L3 + 6], frame[L3 + 7]]) & 0x1fff;
         assert_eq!([place(&first), place(&rest)], [0, cut.first / 8].map(|behind| (place(frame) + behind) & 0x1fff));
-        assert_eq!([is_piece(&first[..], L3), is_piece(&rest[..], L3)], [true, is_piece(frame, L3)]);
+        assert_eq!(
+            [has_more_fragments(&first[..], L3), has_more_fragments(&rest[..], L3)],
+            [true, has_more_fragments(frame, L3)]
+        );
     }
 }

@@ -3,9 +3,9 @@
 use super::{ADDRESS_IPV6, PORT, answered, changed, sums::*};
 use packet::{
     ETHERNET, L3,
-    six::{
+    ipv6::{
         self, IPV6, Ipv6,
-        icmp::{self, Icmp, Piece, Quoted},
+        icmp::{self, FragmentHeader, Icmp, Quoted},
     },
     swap_macs,
 };
@@ -14,17 +14,19 @@ pub fn check(frame: &[u8]) {
     let Ok(header) = Ipv6::parse(frame, L3) else { return };
     message(frame, &header);
     piece(frame, &header);
-    let Ok((ip, l4)) = header.behind(frame, L3) else { return };
+    let Ok((ip, l4)) = header.parse_transport(frame, L3) else { return };
     let frame = &finished_ipv6(frame, &ip)[..];
     let ports = [PORT, l4.src_port];
-    assert_sound_ipv6(&changed(frame, |frame| six::lead_to(frame, L3, &ip, &l4, ADDRESS_IPV6, ports)));
-    assert_sound_ipv6(&changed(frame, |frame| six::come_from(frame, L3, &ip, &l4, ADDRESS_IPV6)));
-    assert_sound_ipv6(&changed(frame, |frame| six::age(frame, L3, &ip).and_then(|()| swap_macs(frame))));
+    assert_sound_ipv6(&changed(frame, |frame| ipv6::dnat(frame, L3, &ip, &l4, ADDRESS_IPV6, ports)));
+    assert_sound_ipv6(&changed(frame, |frame| ipv6::snat(frame, L3, &ip, &l4, ADDRESS_IPV6)));
+    assert_sound_ipv6(&changed(frame, |frame| {
+        ipv6::decrement_hop_limit(frame, L3, &ip).and_then(|()| swap_macs(frame))
+    }));
     if l4.is_tcp() {
-        assert_sound_ipv6(&answered(frame, 0, six::RESET_LEN, |frame| six::reset(frame, L3, &ip, &l4)));
+        assert_sound_ipv6(&answered(frame, 0, ipv6::RESET_LEN, |frame| ipv6::reset(frame, L3, &ip, &l4)));
     }
-    let told = |frame: &mut [u8]| six::error(frame, &ip, six::Error::TooBig(1_280));
-    let told = answered(frame, six::ERROR_ROOM, six::ERROR_LEN, told);
+    let told = |frame: &mut [u8]| ipv6::make_error(frame, &ip, ipv6::Error::TooBig(1_280));
+    let told = answered(frame, ipv6::ERROR_HEADROOM, ipv6::ERROR_LEN, told);
     if let Ok(error) = Ipv6::parse(&told[..], L3) {
         assert_eq!(sum_ipv6(&told, &error), 0xffff);
     }
@@ -38,9 +40,9 @@ fn message(frame: &[u8], ip: &Ipv6) {
     let after = changed(&finished_ipv6(frame, ip), |frame| match kind {
         Icmp::Error(quoted) => {
             let sent = Quoted { src: ADDRESS_IPV6, src_port: PORT, ..quoted };
-            icmp::lead_error(frame, L3, ip, &quoted, [ip.src, ADDRESS_IPV6], &sent)
+            icmp::rewrite_error(frame, L3, ip, &quoted, [ip.src, ADDRESS_IPV6], &sent)
         }
-        _ => icmp::answer_echo(frame, L3, ip),
+        _ => icmp::make_echo_reply(frame, L3, ip),
     });
     let ip = Ipv6::parse(&after[..], L3).expect("it stays a packet");
     assert_eq!(sum_ipv6(&after, &ip), 0xffff, "{after:02x?}");
@@ -48,14 +50,14 @@ fn message(frame: &[u8], ip: &Ipv6) {
 
 /// Fragments have no checksum of their own, so nothing but their addresses may change.
 fn piece(frame: &[u8], ip: &Ipv6) {
-    let Some(piece) = Piece::parse(frame, L3, ip) else { return };
+    let Some(piece) = FragmentHeader::parse(frame, L3, ip) else { return };
     let led = changed(frame, |frame| {
         icmp::put_source(frame, L3, ip.dst)?;
         icmp::put_destination(frame, L3, ADDRESS_IPV6)
     });
     let seen = Ipv6::parse(&led[..], L3).expect("it stays a packet");
     assert_eq!(
-        (seen, Piece::parse(&led[..], L3, &seen)),
+        (seen, FragmentHeader::parse(&led[..], L3, &seen)),
         (Ipv6 { src: ip.dst, dst: ADDRESS_IPV6, ..*ip }, Some(piece))
     );
     assert!(led[ETHERNET + IPV6..] == frame[ETHERNET + IPV6..]);

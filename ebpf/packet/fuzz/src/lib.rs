@@ -13,8 +13,7 @@ mod sums;
 
 use abi::{Be16, Be32, Ip6};
 use packet::{
-    ETHERNET, IPV4, Inner, Ipv4, Kind, L3, OUTER, TAG, Transport, answer_probe, put_tag,
-    six::{self, Ipv6},
+    ETHERNET, IPV4, Inner, Ipv4, Kind, L3, OUTER, TAG, Transport, ipv6::Ipv6, make_probe_reply, put_tag,
     without_options, without_tags,
 };
 use sums::sum;
@@ -52,20 +51,20 @@ fn answered(frame: &[u8], room: usize, len: usize, answer: impl FnOnce(&mut [u8]
 
 /// The one-look parsers for usual packets must agree with the header-by-header parsers.
 fn usual(frame: &[u8]) {
-    if let Some((ip, l4)) = packet::usual(frame) {
+    if let Some((ip, l4)) = packet::parse_fast_ipv4(frame) {
         assert_eq!((packet::ether_type(frame), Ipv4::parse(frame, L3)), (Ok(()), Ok(ip)));
         assert_eq!(Transport::parse(frame, L3, &ip), Ok(l4));
         assert!(!l4.changes_state() && ip.ttl > 1);
     }
-    if let Some((ip, l4)) = packet::usual_six(frame) {
-        assert_eq!(Ipv6::parse(frame, L3).and_then(|header| header.behind(frame, L3)), Ok((ip, l4)));
+    if let Some((ip, l4)) = packet::parse_fast_ipv6(frame) {
+        assert_eq!(Ipv6::parse(frame, L3).and_then(|header| header.parse_transport(frame, L3)), Ok((ip, l4)));
         assert!(!l4.changes_state() && ip.hop_limit > 1);
     }
 }
 
 fn tags(frame: &[u8]) {
     let Some(plain) = without_tags(frame) else { return };
-    let mut bare = frame[plain.shorter as usize..].to_vec();
+    let mut bare = frame[plain.removed_len as usize..].to_vec();
     bare[..ETHERNET].copy_from_slice(&plain.header);
     if plain.tag != 0 {
         let back = answered(&bare, TAG, usize::MAX, |frame| put_tag(frame, plain.tag));
@@ -75,7 +74,7 @@ fn tags(frame: &[u8]) {
 
 fn options(frame: &[u8]) {
     let Ok((plain, transport)) = without_options(frame) else { return };
-    let mut bare = frame[plain.shorter..].to_vec();
+    let mut bare = frame[plain.removed_len..].to_vec();
     bare[..plain.headers.len()].copy_from_slice(&plain.headers);
     let ip = Ipv4::parse(&bare[..], L3).expect("it has no options now");
     assert_eq!(Transport::parse(&bare[..], L3, &ip), Ok(transport));
@@ -83,15 +82,16 @@ fn options(frame: &[u8]) {
 }
 
 fn tunnel(frame: &[u8]) {
-    let Ok(Inner { kind, target }) = packet::inner(frame) else { return };
+    let Ok(Inner { kind, target }) = packet::parse_tunnel(frame) else { return };
     if kind == Kind::Probe {
-        let answer = changed(frame, answer_probe);
-        assert!(packet::inner(&answer[..]).is_err(), "two nodes would answer each other forever");
+        let answer = changed(frame, make_probe_reply);
+        assert!(packet::parse_tunnel(&answer[..]).is_err(), "two nodes would answer each other forever");
     }
     if frame.len() >= OUTER + ETHERNET {
-        let told = changed(frame, |frame| six::put_half(frame, ADDRESS_IPV6, six::FIRST));
-        assert_eq!(packet::inner(&told[..]), Ok(Inner { kind, target }));
-        let half = six::with_half(&told[OUTER..], six::half_in(&told[..]), Ip6::default());
+        let told = changed(frame, |frame| packet::ipv6::put_dsr_half(frame, ADDRESS_IPV6, packet::ipv6::FIRST_HALF));
+        assert_eq!(packet::parse_tunnel(&told[..]), Ok(Inner { kind, target }));
+        let half =
+            packet::ipv6::merge_dsr_half(&told[OUTER..], packet::ipv6::dsr_half_index(&told[..]), Ip6::default());
         assert_eq!(half, Some(Ip6 { low: 0, ..ADDRESS_IPV6 }));
     }
 }

@@ -2,7 +2,7 @@
 
 use packet::{
     IPV4, Ipv4, L3,
-    six::{IPV6, Ipv6},
+    ipv6::{IPV6, Ipv6},
 };
 
 /// Offset of the checksum field in the transport header.
@@ -55,7 +55,7 @@ pub fn assert_sound(frame: &[u8], whole: bool) {
 }
 
 pub fn assert_sound_ipv6(frame: &[u8]) {
-    let (ip, _) = Ipv6::parse(frame, L3).and_then(|ip| ip.behind(frame, L3)).expect("it stays a packet");
+    let (ip, _) = Ipv6::parse(frame, L3).and_then(|ip| ip.parse_transport(frame, L3)).expect("it stays a packet");
     assert_eq!(sum_ipv6(frame, &ip), 0xffff, "{frame:02x?}");
 }
 

@@ -126,8 +126,8 @@ proptest! {
         let mut connection = waiting();
         let first = send(&mut connection, SEQ, response.as_bytes());
         prop_assert_eq!(&first, &response.replace(DATE, CLOSE_FOR_DATE).into_bytes());
-        let pieces = response.as_bytes().chunks(cut).enumerate();
-        let again = pieces.flat_map(|(index, piece)| send(&mut connection, SEQ.wrapping_add((index * cut) as u32), piece));
+        let segments = response.as_bytes().chunks(cut).enumerate();
+        let again = segments.flat_map(|(index, segment)| send(&mut connection, SEQ.wrapping_add((index * cut) as u32), segment));
         prop_assert_eq!(again.collect::<Vec<u8>>(), first);
     }
 

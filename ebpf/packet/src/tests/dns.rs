@@ -33,14 +33,14 @@ fn answer(count: u8, families: u8, zone_at: u16) -> DnsAnswer {
     DnsAnswer { addresses, ttl: Be32::new(5), zone_at, count, families }
 }
 
-fn respond(asked: &[u8], answer: &DnsAnswer, first: u32) -> Option<Vec<u8>> {
+fn respond(request: &[u8], answer: &DnsAnswer, first: u32) -> Option<Vec<u8>> {
     let twins = Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     // Zeroes where the zone's name belongs.
-    let zone = DnsZone { twins, soa: [0, 0, 0, 0, 0x0102_0304_0506_0708, 9, 10] };
-    let ip = Ipv4::parse(asked, L3).expect("a packet");
-    let query = Query::parse(asked, &ip)?;
-    let mut f = asked.to_vec();
-    f.resize(asked.len() + query.growth(answer), 0xff);
+    let zone = DnsZone { ipv6_prefix: twins, soa: [0, 0, 0, 0, 0x0102_0304_0506_0708, 9, 10] };
+    let ip = Ipv4::parse(request, L3).expect("a packet");
+    let query = Query::parse(request, &ip)?;
+    let mut f = request.to_vec();
+    f.resize(request.len() + query.growth(answer), 0xff);
     query.respond(&mut f[..], &ip, answer, &zone, first).expect("a response");
     Some(f)
 }
@@ -48,8 +48,8 @@ fn respond(asked: &[u8], answer: &DnsAnswer, first: u32) -> Option<Vec<u8>> {
 #[test]
 fn a_query_becomes_its_response() {
     let name = b"\x03wEb\x07cluster\0";
-    let asked = query(name, 1, &EDNS);
-    let response = respond(&asked, &answer(2, DNS_IPV4, 4), 1).expect("an answer");
+    let request = query(name, 1, &EDNS);
+    let response = respond(&request, &answer(2, DNS_IPV4, 4), 1).expect("an answer");
     let record = |last| [&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4, 10, 64, 0][..], &[last]].concat();
     let wanted = [
         &[7, 7, 0x85, 0, 0, 1, 0, 2, 0, 0, 0, 1],
@@ -61,7 +61,7 @@ fn a_query_becomes_its_response() {
     ];
     assert_eq!(response[42..], wanted.concat());
     assert_eq!(
-        Query::parse(&asked[..], &Ipv4::parse(&asked[..], L3).expect("a packet"))
+        Query::parse(&request[..], &Ipv4::parse(&request[..], L3).expect("a packet"))
             .map(|query| query.name.words[..4].to_vec()),
         {
             let words = [*b"\x03web", *b"\x07clu", *b"ster", [0; 4]];
@@ -91,13 +91,13 @@ fn what_is_no_plain_query_for_an_address_is_left_alone() {
 proptest! {
     #[test]
     fn responses_have_the_right_checksums(
-        label in 1..50_u8, is_six: bool, has_edns: bool, count in 1..=16_u8, families in 0..4_u8, first in 0..16_u32
+        label in 1..50_u8, is_aaaa: bool, has_edns: bool, count in 1..=16_u8, families in 0..4_u8, first in 0..16_u32
     ) {
         let name = [&[label][..], &vec![b'X'; label.into()], b"\x07cluster\0"].concat();
-        let asked = query(&name, if is_six { 28 } else { 1 }, if has_edns { &EDNS } else { &[] });
-        let response = respond(&asked, &answer(count, families, label as u16 + 1), first % count as u32).expect("an answer");
+        let request = query(&name, if is_aaaa { 28 } else { 1 }, if has_edns { &EDNS } else { &[] });
+        let response = respond(&request, &answer(count, families, label as u16 + 1), first % count as u32).expect("an answer");
         prop_assert_eq!((sum(&response[14..34], 0), udp_sum(&response)), (0xffff, 0xffff));
-        let family = if is_six { DNS_IPV6 } else { DNS_IPV4 };
+        let family = if is_aaaa { DNS_IPV6 } else { DNS_IPV4 };
         let found = if families & family == 0 { [0, 1] } else { [count, 0] };
         prop_assert_eq!([response[49], response[51]], found);
     }

@@ -9,7 +9,7 @@
 use abi::http::{
     CONNECTIONS_MAX, Connection, ConnectionKey, Counters, LISTENERS_MAX, Listener, ListenerKey, PHASE_WAITING,
 };
-use abi::{Be16, Be32, PROTO_TCP, hidden, hidden_word};
+use abi::{Be16, Be32, PROTO_TCP, barrier_var, barrier_var_u64};
 use aya_ebpf::{
     bindings::{BPF_F_NO_PREALLOC, TC_ACT_UNSPEC},
     btf_maps::{HashMap, LruHashMap, PerCpuHashMap},
@@ -180,15 +180,15 @@ impl<'a> Segment<'a> {
         // Once this has succeeded, the writes cannot fail half-way.
         self.ctx.pull_data(self.payload_at + patch.offset + patch.len as u32).ok()?;
         for index in 0..PATCH_LEN_MAX {
-            if hidden(index) >= patch.len as u32 {
+            if barrier_var(index) >= patch.len as u32 {
                 break;
             }
             let at = self.payload_at + patch.offset + index;
             let old: u8 = self.ctx.load(at as usize).ok()?;
-            let new = PATCH_TEXT[hidden(patch.from as u32 + index) as usize % PATCH_TEXT.len()];
+            let new = PATCH_TEXT[barrier_var(patch.from as u32 + index) as usize % PATCH_TEXT.len()];
             self.ctx.store(at as usize, &new, 0).ok()?;
             // The byte's place in its 16-bit word of the checksum.
-            let shift = hidden(at & 1) * 8;
+            let shift = barrier_var(at & 1) * 8;
             let checksum_at = self.tcp_at as usize + TCP_CHECKSUM_AT;
             self.ctx.l4_csum_replace(checksum_at, (old as u64) << shift, (new as u64) << shift, 2).ok()?;
         }
@@ -214,10 +214,10 @@ impl Payload for Segment<'_> {
             return None;
         }
         // The smaller of the rest and the window, less one, without a branch.
-        let excess = hidden((self.len - offset).wrapping_sub(WINDOW as u32));
-        let last = hidden((WINDOW as u32 - 1).wrapping_add(excess & hidden((excess as i32 >> 31) as u32)));
+        let excess = barrier_var((self.len - offset).wrapping_sub(WINDOW as u32));
+        let last = barrier_var((WINDOW as u32 - 1).wrapping_add(excess & barrier_var((excess as i32 >> 31) as u32)));
         // The verifier learns the length's range from the mask, so the buffer is as long as that allows.
-        let (mut buffer, len) = ([hidden_word(0); 8], (last & 63) + 1);
+        let (mut buffer, len) = ([barrier_var_u64(0); 8], (last & 63) + 1);
         // SAFETY: the context is the one the program was called with, and the buffer has room for `len` bytes.
         let result = unsafe {
             bpf_skb_load_bytes(self.ctx.skb.skb.cast(), self.payload_at + offset, buffer.as_mut_ptr().cast(), len)

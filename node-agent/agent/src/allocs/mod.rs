@@ -6,54 +6,48 @@
 //!  session <--watch of all reports--- manager <-report-  runner <--ends---
 //! ```
 
-mod actions;
-mod contact;
+pub(crate) mod cleanup;
+pub(crate) mod cni;
 mod cores;
-mod disk;
+pub(crate) mod csi;
+mod disk_migration;
 #[cfg(test)]
 pub mod fixtures;
-mod garbage;
-mod health;
-mod inherit;
-mod launch;
-mod leaks;
-mod lifecycle;
-mod machine;
-mod manager;
-mod owners;
-pub(crate) mod ports;
-mod reconcile;
-mod restart;
-mod runner;
+pub mod fs;
+pub(crate) mod manager;
+pub(crate) mod runner;
+pub(crate) mod state_machine;
+pub mod task_files;
 mod usage;
+pub(crate) mod vault;
 
-pub use actions::{AllocAction, AllocAnswer, TaskUsage};
+pub use crate::checks::tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
+pub use crate::node::disk_usage::used_by_live_allocs_mb;
+pub use cleanup::gc::GcLimits;
 pub use cores::Cores;
-pub use disk::disk_taken_mb;
-pub use garbage::GarbageLimits;
-pub use health::{CHECK_OUTPUT_BYTES_MAX, CheckRun};
-pub use inherit::parts_in;
-pub use launch::Launches;
-pub use machine::{CheckPlan, LocalState, Protocol};
-pub use restart::RestartCount;
-pub use usage::{Shares, Usage};
+pub use disk_migration::migrated_dirs_in;
+pub use runner::actions::{ActionResult, AllocAction, TaskUsage};
+pub use runner::launch::LaunchLimiter;
+pub use state_machine::restart_policy::RestartCount;
+pub use state_machine::{CheckPlan, CheckProtocol, LocalState};
+pub use usage::{CpuPercent, Usage};
 
+use crate::allocs::cni::Cni;
+use crate::allocs::csi::Csi;
+use crate::allocs::task_files::Sources;
 use crate::checks::CheckPool;
-use crate::cni::Cni;
-use crate::csi::Csi;
-use crate::datadir::DataDir;
+use crate::daemons::service_mesh::ServiceMesh;
 use crate::datapath::DataPath;
-use crate::entropy::Jitter;
-use crate::files::Sources;
-use crate::service_mesh::ServiceMesh;
-use crate::store::{Store, StoreError};
-use crate::task_api::TaskApi;
-use actions::AllocRequest;
-use api::HttpError;
+use crate::node::data_dir::DataDir;
+use crate::node::store::{Store, StoreError};
+use crate::util::api_socket::TaskApi;
+use crate::util::random::Jitter;
 use drivers::{Driver, Launcher};
+use http_util::HttpError;
 use manager::{Inbox, Manager};
 use model::{AllocId, AllocUpdate, Allocation, Generation, Node};
-use runner::Stopping;
+use runner::ShutdownGuard;
+use runner::actions::AllocRequest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,10 +55,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// Everything that runners share to act on the node.
-pub struct Shell {
+pub struct AllocContext {
     /// The node's current description.
     pub node: watch::Receiver<Arc<Node>>,
-    pub data: DataDir,
+    pub data_dir: DataDir,
     pub launcher: Launcher,
     pub drivers: Vec<Box<dyn Driver>>,
     /// Capabilities that isolated tasks may have, by driver, replacing the default set.
@@ -75,11 +69,11 @@ pub struct Shell {
     pub kill_timeout_max: Duration,
     pub jitter: Jitter,
     pub checks: CheckPool,
-    pub launches: Launches,
+    pub launches: LaunchLimiter,
     pub cores: Cores,
-    pub garbage: GarbageLimits,
+    pub gc: GcLimits,
     /// Which allocations are ended when they exceed their group's disk size.
-    pub disk_limits: settings::DiskLimits,
+    pub disk_limits: config::DiskLimits,
     /// Whether containers' writable layers count towards the disk limit.
     pub container_disk_limits: bool,
     pub csi: Csi,
@@ -87,13 +81,13 @@ pub struct Shell {
     pub service_mesh: ServiceMesh,
     pub task_api: TaskApi,
     /// Data sources of templates and artifacts.
-    pub files: Sources,
+    pub sources: Sources,
     /// The machine's new boot id if it rebooted since the last agent ran. Tasks that vanished with the
     /// reboot have not failed.
     pub rebooted: Option<String>,
 }
 
-impl Shell {
+impl AllocContext {
     pub fn node(&self) -> Arc<Node> {
         Arc::clone(&self.node.borrow())
     }
@@ -104,7 +98,7 @@ impl Shell {
 }
 
 /// The latest report of every allocation on the node.
-pub type Reports = Arc<BTreeMap<AllocId, Arc<AllocUpdate>>>;
+pub type AllocReports = Arc<BTreeMap<AllocId, Arc<AllocUpdate>>>;
 
 /// Handle to the node's allocations: passes on what the servers want, and reads the results.
 #[derive(Clone)]
@@ -112,26 +106,26 @@ pub struct Allocs {
     pushes: mpsc::Sender<Push>,
     alloc_requests: mpsc::Sender<(AllocId, AllocRequest)>,
     node_requests: mpsc::Sender<NodeRequest>,
-    contact: watch::Sender<bool>,
-    reports: watch::Receiver<Reports>,
+    connected: watch::Sender<bool>,
+    reports: watch::Receiver<AllocReports>,
     /// Ends the manager and the runners when the last clone is dropped.
     _work: Arc<JoinSet<()>>,
 }
 
 /// An allocation that is on the node, or was until recently.
 #[derive(Clone, Debug)]
-pub struct Known {
-    pub told: Allocation,
+pub struct AllocSnapshot {
+    pub alloc: Allocation,
     pub report: Arc<AllocUpdate>,
 }
 
 /// Requests that concern all allocations.
 enum NodeRequest {
     /// Remove the files of everything that has ended; answered when that is done.
-    Collect(oneshot::Sender<()>),
-    All(oneshot::Sender<Vec<Known>>),
+    CollectGarbage(oneshot::Sender<()>),
+    List(oneshot::Sender<Vec<AllocSnapshot>>),
     /// Stop all tasks, because the machine shuts down.
-    ShutDown(Stopping),
+    ShutDown(ShutdownGuard),
 }
 
 struct Push {
@@ -142,21 +136,21 @@ struct Push {
 impl Allocs {
     /// Starts managing the allocations, continuing those of an earlier run: adopts their tasks and removes
     /// unused networks.
-    pub async fn start(shell: Shell, store: Store) -> Result<Self, StoreError> {
-        let (pushes_to, pushes) = mpsc::channel(4);
-        let (alloc_requests_to, alloc_requests) = mpsc::channel(64);
-        let (node_requests_to, node_requests) = mpsc::channel(1);
-        let (contact_to, contact) = watch::channel(false);
-        let (published, reports) = watch::channel(Reports::default());
-        let inbox = Inbox { pushes, alloc_requests, node_requests, contact };
-        let manager = Manager::start(shell, store, inbox, published).await?;
+    pub async fn start(context: AllocContext, store: Store) -> Result<Self, StoreError> {
+        let (pushes_tx, pushes) = mpsc::channel(4);
+        let (alloc_requests_tx, alloc_requests) = mpsc::channel(64);
+        let (node_requests_tx, node_requests) = mpsc::channel(1);
+        let (connected_tx, connected) = watch::channel(false);
+        let (published, reports) = watch::channel(AllocReports::default());
+        let inbox = Inbox { pushes, alloc_requests, node_requests, connected };
+        let manager = Manager::start(context, store, inbox, published).await?;
         let mut work = JoinSet::new();
         work.spawn(manager.run());
         Ok(Self {
-            pushes: pushes_to,
-            alloc_requests: alloc_requests_to,
-            node_requests: node_requests_to,
-            contact: contact_to,
+            pushes: pushes_tx,
+            alloc_requests: alloc_requests_tx,
+            node_requests: node_requests_tx,
+            connected: connected_tx,
             reports,
             _work: Arc::new(work),
         })
@@ -168,29 +162,29 @@ impl Allocs {
         let _ = self.pushes.send(Push { generation, allocs }).await;
     }
 
-    pub fn reports(&self) -> watch::Receiver<Reports> {
+    pub fn reports(&self) -> watch::Receiver<AllocReports> {
         self.reports.clone()
     }
 
     /// Sets whether the node has a session with a server; `stop_on_client_after` depends on it.
-    pub fn set_contact(&self, connected: bool) {
-        self.contact.send_replace(connected);
+    pub fn set_connected(&self, connected: bool) {
+        self.connected.send_replace(connected);
     }
 
-    pub async fn ask(&self, alloc_id: AllocId, action: AllocAction) -> AllocAnswer {
-        self.put(alloc_id, |reply| AllocRequest::Action { action, reply }).await?
+    pub async fn perform(&self, alloc_id: AllocId, action: AllocAction) -> ActionResult {
+        self.request(alloc_id, |reply| AllocRequest::Action { action, reply }).await?
     }
 
     /// Handle of the named task, or of the only running one.
     pub async fn task(&self, alloc_id: AllocId, task: Option<String>) -> Result<drivers::TaskHandle, HttpError> {
-        self.put(alloc_id, |reply| AllocRequest::Handle { task, reply }).await?
+        self.request(alloc_id, |reply| AllocRequest::Handle { task, reply }).await?
     }
 
     /// Removes the files of all allocations that have ended.
     pub async fn collect_garbage(&self) {
-        let (done, over) = oneshot::channel();
-        if self.node_requests.send(NodeRequest::Collect(done)).await.is_ok() {
-            let _ = over.await;
+        let (done, finished) = oneshot::channel();
+        if self.node_requests.send(NodeRequest::CollectGarbage(done)).await.is_ok() {
+            let _ = finished.await;
         }
     }
 
@@ -208,22 +202,26 @@ impl Allocs {
         self.node_requests.closed().await;
     }
 
-    pub async fn all(&self) -> Vec<Known> {
-        let (reply, answer) = oneshot::channel();
+    pub async fn list(&self) -> Vec<AllocSnapshot> {
+        let (reply, response) = oneshot::channel();
         // The manager only goes away when the agent ends.
-        let _ = self.node_requests.send(NodeRequest::All(reply)).await;
-        answer.await.unwrap_or_default()
+        let _ = self.node_requests.send(NodeRequest::List(reply)).await;
+        response.await.unwrap_or_default()
     }
 
     /// Resource usage of the allocation's tasks; empty once it has ended.
     pub async fn usage(&self, alloc_id: AllocId) -> Vec<TaskUsage> {
-        self.put(alloc_id, |reply| AllocRequest::Usage { reply }).await.unwrap_or_default()
+        self.request(alloc_id, |reply| AllocRequest::Usage { reply }).await.unwrap_or_default()
     }
 
-    async fn put<T>(&self, id: AllocId, ask: impl FnOnce(oneshot::Sender<T>) -> AllocRequest) -> Result<T, HttpError> {
-        let (reply, answer) = oneshot::channel();
-        let gone = || HttpError::not_found(format!("allocation {id} is not on this node, or has ended"));
-        self.alloc_requests.send((id, ask(reply))).await.map_err(|_| gone())?;
-        answer.await.map_err(|_| gone())
+    async fn request<T>(
+        &self,
+        id: AllocId,
+        make_request: impl FnOnce(oneshot::Sender<T>) -> AllocRequest,
+    ) -> Result<T, HttpError> {
+        let (reply, response) = oneshot::channel();
+        let not_found = || HttpError::not_found(format!("allocation {id} is not on this node, or has ended"));
+        self.alloc_requests.send((id, make_request(reply))).await.map_err(|_| not_found())?;
+        response.await.map_err(|_| not_found())
     }
 }

@@ -26,34 +26,34 @@ pub struct Usage {
 
 /// CPU usage in percent of one core.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Shares {
-    pub all: f64,
+pub struct CpuPercent {
+    pub total: f64,
     pub user: f64,
     pub system: f64,
 }
 
 /// Minimum time between two samples; an earlier reader gets the previous result.
-const APART: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 /// Keeps the previous sample, from which rates are calculated.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Meter {
+pub struct CpuMeter {
     /// Time in nanoseconds since 1970, the usage then, and the resulting shares.
-    last: Option<(u64, Usage, Shares)>,
+    last: Option<(u64, Usage, CpuPercent)>,
 }
 
-impl Meter {
+impl CpuMeter {
     /// CPU usage since the last sample, or since the task's start at `started_at_ns` for the first.
-    pub fn shares(&mut self, at_ns: u64, started_at_ns: u64, usage: &Usage) -> Shares {
+    pub fn sample(&mut self, at_ns: u64, started_at_ns: u64, usage: &Usage) -> CpuPercent {
         let (since, before) = match self.last {
-            Some((at, _, shares)) if at_ns.saturating_sub(at) < APART.as_nanos() as u64 => return shares,
+            Some((at, _, shares)) if at_ns.saturating_sub(at) < SAMPLE_INTERVAL_MIN.as_nanos() as u64 => return shares,
             Some((at, before, _)) => (at, before),
             None => (started_at_ns, Usage::default()),
         };
         let elapsed = at_ns.saturating_sub(since).max(1) as f64;
         let share = |now: Duration, before: Duration| now.saturating_sub(before).as_nanos() as f64 * 100.0 / elapsed;
-        let shares = Shares {
-            all: share(usage.cpu, before.cpu),
+        let shares = CpuPercent {
+            total: share(usage.cpu, before.cpu),
             user: share(usage.cpu_user, before.cpu_user),
             system: share(usage.cpu_system, before.cpu_system),
         };
@@ -62,9 +62,9 @@ impl Meter {
     }
 }
 
-impl Shares {
+impl CpuPercent {
     pub fn add(&mut self, other: &Self) {
-        self.all += other.all;
+        self.total += other.total;
         self.user += other.user;
         self.system += other.system;
     }
@@ -149,14 +149,14 @@ impl Usage {
     }
 
     /// Formats as Nomad's `ResourceUsage`.
-    pub fn to_json(self, shares: &Shares, core_mhz: f64) -> Value {
+    pub fn to_json(self, shares: &CpuPercent, core_mhz: f64) -> Value {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         json!({
             "CpuStats": {
                 "SystemMode": shares.system,
                 "UserMode": shares.user,
-                "TotalTicks": shares.all / 100.0 * core_mhz,
-                "Percent": shares.all,
+                "TotalTicks": shares.total / 100.0 * core_mhz,
+                "Percent": shares.total,
                 "ThrottledPeriods": self.throttled_periods,
                 "ThrottledTime": nanos(self.throttled),
                 "Measured": ["System Mode", "User Mode", "Percent", "Throttled Periods", "Throttled Time"],
@@ -175,7 +175,7 @@ impl Usage {
 }
 
 /// Traffic counters of the network namespace that a process is in, without loopback.
-pub fn network(pid: i32) -> Option<Value> {
+pub fn network_stats(pid: i32) -> Option<Value> {
     let table = fs::read_to_string(format!("/proc/{pid}/net/dev")).ok()?;
     let [rx_bytes, rx_packets, rx_errors, rx_dropped, tx_bytes, tx_packets, tx_errors, tx_dropped] = traffic(&table);
     Some(json!({
@@ -240,16 +240,16 @@ mod tests {
         let usage = Usage::read(&cgroup);
         assert_eq!((usage.cpu.as_millis(), usage.throttled_periods, usage.pids), (1500, 3, 2));
         assert_eq!((usage.memory_bytes, usage.memory_rss_bytes, usage.memory_cache_bytes), (4096, 1000, 3000));
-        let mut meter = Meter::default();
-        let since_start = meter.shares(3_000_000_000, 0, &usage);
-        assert_eq!(since_start.all, 50.0);
+        let mut meter = CpuMeter::default();
+        let since_start = meter.sample(3_000_000_000, 0, &usage);
+        assert_eq!(since_start.total, 50.0);
         let later = Usage { cpu: Duration::from_millis(2500), cpu_user: Duration::from_millis(1250), ..usage };
-        assert_eq!(meter.shares(3_999_999_999, 0, &later), since_start, "somebody else has just looked");
-        assert_eq!(meter.shares(4_000_000_000, 0, &later), Shares { all: 100.0, user: 25.0, system: 0.0 });
+        assert_eq!(meter.sample(3_999_999_999, 0, &later), since_start, "somebody else has just looked");
+        assert_eq!(meter.sample(4_000_000_000, 0, &later), CpuPercent { total: 100.0, user: 25.0, system: 0.0 });
     }
 
     #[test]
-    fn v1_files_go_before_a_v2_group_that_cannot_limit() {
+    fn v1_files_take_precedence_over_v2() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| fs::write(dir.path().join(name), text).unwrap();
         write("cpuacct.usage", "1500000000\n");

@@ -1,7 +1,7 @@
 //! Connections of probes: TCP, and TLS according to the check's options.
 
-use identity::outside::{trusting, verifying};
 use model::CheckTls;
+use pki::external::{insecure_client_config, system_client_config};
 use rustls::pki_types::ServerName;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// Resolves `name:port` to its first address.
-pub async fn look_up(host: &str) -> Result<SocketAddr, String> {
+pub async fn resolve(host: &str) -> Result<SocketAddr, String> {
     let found = tokio::net::lookup_host(host).await;
     let first = found.map_err(|error| format!("cannot look up {host}: {error}"))?.next();
     first.ok_or_else(|| format!("{host} has no address"))
@@ -34,7 +34,7 @@ pub async fn connect(
     let stream = tcp(target).await?;
     let Some(options) = tls else { return Ok(Box::new(stream)) };
     let name = server_name(target, options)?;
-    let mut config = if options.skip_verify { trusting() } else { verifying()? };
+    let mut config = if options.skip_verify { insecure_client_config() } else { system_client_config()? };
     config.alpn_protocols = protocol.into_iter().map(<[u8]>::to_vec).collect();
     let tls = TlsConnector::from(Arc::new(config)).connect(name, stream).await;
     Ok(Box::new(tls.map_err(|error| format!("no TLS with {target}: {error}"))?))

@@ -1,7 +1,7 @@
 //! gRPC probes: `grpc.health.v1.Health/Check` of `grpc/doc/health-checking.md`. The two messages are
 //! defined here, because a generated client would be larger than both.
 
-use super::Verdict;
+use super::ProbeResult;
 use super::connect::{Io, connect};
 use hyper_util::rt::TokioIo;
 use model::CheckTls;
@@ -19,7 +19,7 @@ use tonic::{Code, Request};
 use tonic_prost::ProstCodec;
 
 /// Largest response that is read; a valid one contains a single number.
-const ANSWER_BYTES_MAX: usize = 1024;
+const RESPONSE_BYTES_MAX: usize = 1024;
 const SERVING: i32 = 1;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -35,31 +35,31 @@ pub struct HealthCheckResponse {
     pub status: i32,
 }
 
-pub async fn check(target: SocketAddr, service: &str, tls: Option<&CheckTls>) -> Result<Verdict, String> {
+pub async fn check(target: SocketAddr, service: &str, tls: Option<&CheckTls>) -> Result<ProbeResult, String> {
     let endpoint = Endpoint::from_shared(format!("http://{target}")).map_err(|error| error.to_string())?;
     let connector = Connector { target, tls: tls.cloned() };
     let channel = endpoint.connect_with_connector(connector).await;
     let channel = channel.map_err(|error| format!("no gRPC with {target}: {}", innermost(&error)))?;
-    let mut client = Grpc::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+    let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
     client.ready().await.map_err(|error| format!("no gRPC with {target}: {}", innermost(&error)))?;
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
     let request = Request::new(HealthCheckRequest { service: service.to_owned() });
     match client.unary(request, path, codec).await {
-        Ok(answer) => Ok(judge(target, service, answer.into_inner().status)),
+        Ok(response) => Ok(evaluate(target, service, response.into_inner().status)),
         Err(status) if status.code() == Code::NotFound => Err(format!("{target} knows no service {service:?}")),
         Err(status) => Err(format!("gRPC {target}: {:?}: {}", status.code(), status.message())),
     }
 }
 
-fn judge(target: SocketAddr, service: &str, status: i32) -> Verdict {
-    let word = match status {
-        SERVING => return Verdict::passing(format!("gRPC {target}: {service:?} is serving")),
+fn evaluate(target: SocketAddr, service: &str, status: i32) -> ProbeResult {
+    let state = match status {
+        SERVING => return ProbeResult::passing(format!("gRPC {target}: {service:?} is serving")),
         2 => "not serving",
         3 => "unknown to the server",
         _ => "of unknown state",
     };
-    Verdict::critical(format!("gRPC {target}: {service:?} is {word}"))
+    ProbeResult::critical(format!("gRPC {target}: {service:?} is {state}"))
 }
 
 fn innermost(error: &dyn std::error::Error) -> String {

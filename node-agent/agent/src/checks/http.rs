@@ -1,7 +1,7 @@
 //! HTTP probes: each request has a connection of its own, also after a redirect. Bodies are not read.
 
-use super::Verdict;
-use super::connect::{connect, look_up};
+use super::ProbeResult;
+use super::connect::{connect, resolve};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -18,7 +18,7 @@ pub const REDIRECTS_MAX: usize = 10;
 /// Largest response head that is accepted.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 
-pub struct Question<'a> {
+pub struct HttpProbe<'a> {
     pub target: SocketAddr,
     pub method: &'a str,
     pub path: &'a str,
@@ -28,34 +28,34 @@ pub struct Question<'a> {
     pub redirects_max: usize,
 }
 
-impl Question<'_> {
+impl HttpProbe<'_> {
     /// Sends the request, follows redirects, and judges the last response.
-    pub async fn ask(&self) -> Result<Verdict, String> {
-        let answer = self.answer().await?;
-        match self.redirect(&answer).filter(|_| self.redirects_max > 0) {
+    pub async fn run(&self) -> Result<ProbeResult, String> {
+        let response = self.send().await?;
+        match self.redirect(&response).filter(|_| self.redirects_max > 0) {
             Some(url) => Box::pin(self.follow(&url)).await,
-            None => Ok(self.judge(answer.status())),
+            None => Ok(self.evaluate(response.status())),
         }
     }
 
-    async fn answer(&self) -> Result<Response<Incoming>, String> {
+    async fn send(&self) -> Result<Response<Incoming>, String> {
         let (target, request) = (self.target, self.request()?);
         let stream = TokioIo::new(connect(target, self.tls, Some(b"http/1.1")).await?);
         let handshake = http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(stream).await;
         let (mut sender, connection) = handshake.map_err(|error| format!("no HTTP from {target}: {error}"))?;
-        let answer = sender.send_request(request);
-        tokio::pin!(answer);
-        let answer = tokio::select! {
-            answer = &mut answer => answer,
+        let response = sender.send_request(request);
+        tokio::pin!(response);
+        let response = tokio::select! {
+            response = &mut response => response,
             // The response may have arrived with the end of the connection.
-            _ = connection => answer.await,
+            _ = connection => response.await,
         };
-        answer.map_err(|error| format!("no HTTP answer from {target}: {error}"))
+        response.map_err(|error| format!("no HTTP answer from {target}: {error}"))
     }
 
-    fn redirect(&self, answer: &Response<Incoming>) -> Option<Url> {
-        let is_redirect = matches!(answer.status().as_u16(), 301 | 302 | 303 | 307 | 308);
-        let location = answer.headers().get(header::LOCATION).filter(|_| is_redirect)?.to_str().ok()?;
+    fn redirect(&self, response: &Response<Incoming>) -> Option<Url> {
+        let is_redirect = matches!(response.status().as_u16(), 301 | 302 | 303 | 307 | 308);
+        let location = response.headers().get(header::LOCATION).filter(|_| is_redirect)?.to_str().ok()?;
         let url = self.url()?.join(location).ok()?;
         matches!(url.scheme(), "http" | "https").then_some(url)
     }
@@ -69,21 +69,21 @@ impl Question<'_> {
 
     /// Follows a redirect. The target is chosen by the server, so it gets no body, and another host gets
     /// none of the check's headers.
-    async fn follow(&self, url: &Url) -> Result<Verdict, String> {
+    async fn follow(&self, url: &Url) -> Result<ProbeResult, String> {
         let method = if self.method == "HEAD" { "HEAD" } else { "GET" };
         let path = &url[Position::BeforePath..Position::AfterQuery];
-        let next = Question { method, path, body: "", redirects_max: self.redirects_max - 1, ..*self };
+        let next = HttpProbe { method, path, body: "", redirects_max: self.redirects_max - 1, ..*self };
         if self.url().is_some_and(|own| own.origin() == url.origin()) {
-            return next.ask().await;
+            return next.run().await;
         }
         let (host, port) = (url.host_str().unwrap_or_default(), url.port_or_known_default().unwrap_or_default());
-        let target = look_up(&format!("{host}:{port}")).await?;
+        let target = resolve(&format!("{host}:{port}")).await?;
         let headers =
             BTreeMap::from([("Host".to_owned(), vec![url[Position::BeforeHost..Position::AfterPort].to_owned()])]);
         let skip_verify = self.tls.is_some_and(|tls| tls.skip_verify);
         let tls = CheckTls { server_name: url.domain().unwrap_or_default().to_owned(), skip_verify };
         let tls = Some(&tls).filter(|_| url.scheme() == "https");
-        Question { target, headers: &headers, tls, ..next }.ask().await
+        HttpProbe { target, headers: &headers, tls, ..next }.run().await
     }
 
     fn request(&self) -> Result<Request<Full<Bytes>>, String> {
@@ -105,14 +105,14 @@ impl Question<'_> {
     }
 
     /// Status 2xx is passing, 429 a warning, everything else critical.
-    fn judge(&self, status: StatusCode) -> Verdict {
+    fn evaluate(&self, status: StatusCode) -> ProbeResult {
         let health = match status {
             status if status.is_success() => Health::Passing,
             StatusCode::TOO_MANY_REQUESTS => Health::Warning,
             _ => Health::Critical,
         };
         let Self { target, method, path, .. } = self;
-        Verdict { health, output: format!("HTTP {method} {}://{target}{path}: {status}", self.scheme()) }
+        ProbeResult { health, output: format!("HTTP {method} {}://{target}{path}: {status}", self.scheme()) }
     }
 
     fn scheme(&self) -> &'static str {

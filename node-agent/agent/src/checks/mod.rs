@@ -7,6 +7,7 @@ mod connect;
 mod grpc;
 mod http;
 mod probe;
+pub(crate) mod tracker;
 
 pub(crate) use connect::Io;
 pub use probe::probe;
@@ -28,10 +29,10 @@ const PROBES_MAX: usize = 256;
 
 /// Longest interval of a check that has not passed yet, so that a new service receives traffic as soon
 /// as it is up.
-const UNTIL_PASSING: Duration = Duration::from_secs(1);
+const UNHEALTHY_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Verdict {
+pub struct ProbeResult {
     pub health: Health,
     pub output: String,
 }
@@ -42,13 +43,13 @@ pub struct Verdict {
 pub struct CheckResult {
     pub id: String,
     pub run: u64,
-    pub verdict: Verdict,
+    pub outcome: ProbeResult,
 }
 
 /// Schedules the node's checks for as long as a clone of it exists. Cheap to clone.
 #[derive(Clone)]
 pub struct CheckPool {
-    orders: mpsc::UnboundedSender<Order>,
+    commands: mpsc::UnboundedSender<Command>,
     runs: Arc<AtomicU64>,
 }
 
@@ -56,12 +57,12 @@ pub struct CheckPool {
 pub struct RunningCheck {
     pub plan: CheckPlan,
     pub run: u64,
-    orders: mpsc::UnboundedSender<Order>,
+    commands: mpsc::UnboundedSender<Command>,
 }
 
-enum Order {
+enum Command {
     Watch { run: u64, entry: Box<Entry>, first: Duration },
-    Set { run: u64, verdict: Verdict },
+    Set { run: u64, verdict: ProbeResult },
     Drop { run: u64 },
 }
 
@@ -82,7 +83,7 @@ struct Pace {
     streak: (Health, u32),
 }
 
-impl Verdict {
+impl ProbeResult {
     pub fn passing(output: impl Into<String>) -> Self {
         Self { health: Health::Passing, output: output.into() }
     }
@@ -95,9 +96,9 @@ impl Verdict {
 impl CheckPool {
     /// Starts the pool; must be called in a Tokio runtime.
     pub fn start() -> Self {
-        let (orders, inbox) = mpsc::unbounded_channel();
+        let (commands, inbox) = mpsc::unbounded_channel();
         tokio::spawn(Pool::new(inbox).run());
-        Self { orders, runs: Arc::default() }
+        Self { commands, runs: Arc::default() }
     }
 
     /// Registers a check. `known` is its last known health. `stagger` in 0.0..1.0 spreads the first probes
@@ -105,7 +106,7 @@ impl CheckPool {
     pub fn watch(
         &self,
         plan: CheckPlan,
-        known: Health,
+        last_health: Health,
         task: Option<TaskHandle>,
         stagger: f64,
         results: mpsc::Sender<Box<CheckResult>>,
@@ -113,29 +114,30 @@ impl CheckPool {
         let run = self.runs.fetch_add(1, Ordering::Relaxed) + 1;
         let first = match plan.check.kind {
             CheckKind::Ttl => plan.check.interval,
-            _ => plan.check.interval.min(UNTIL_PASSING).mul_f64(stagger.clamp(0.0, 1.0) / 2.0),
+            _ => plan.check.interval.min(UNHEALTHY_INTERVAL_MAX).mul_f64(stagger.clamp(0.0, 1.0) / 2.0),
         };
-        let entry = Box::new(Entry { plan: plan.clone(), task, results, due: Instant::now(), pace: Pace::of(known) });
-        let _ = self.orders.send(Order::Watch { run, entry, first });
-        RunningCheck { plan, run, orders: self.orders.clone() }
+        let entry =
+            Box::new(Entry { plan: plan.clone(), task, results, due: Instant::now(), pace: Pace::new(last_health) });
+        let _ = self.commands.send(Command::Watch { run, entry, first });
+        RunningCheck { plan, run, commands: self.commands.clone() }
     }
 }
 
 impl RunningCheck {
     /// Sets the status of a ttl check, as its task reports it. It is valid for one interval.
     pub fn set(&self, health: Health, output: String) {
-        let _ = self.orders.send(Order::Set { run: self.run, verdict: Verdict { health, output } });
+        let _ = self.commands.send(Command::Set { run: self.run, verdict: ProbeResult { health, output } });
     }
 }
 
 impl Drop for RunningCheck {
     fn drop(&mut self) {
-        let _ = self.orders.send(Order::Drop { run: self.run });
+        let _ = self.commands.send(Command::Drop { run: self.run });
     }
 }
 
 struct Pool {
-    inbox: mpsc::UnboundedReceiver<Order>,
+    inbox: mpsc::UnboundedReceiver<Command>,
     entries: HashMap<u64, Entry>,
     due: BinaryHeap<Reverse<(Instant, u64)>>,
     /// Checks that are due, but wait for running probes to finish.
@@ -144,7 +146,7 @@ struct Pool {
 }
 
 impl Pool {
-    fn new(inbox: mpsc::UnboundedReceiver<Order>) -> Self {
+    fn new(inbox: mpsc::UnboundedReceiver<Command>) -> Self {
         let (entries, due, ready) = (HashMap::new(), BinaryHeap::new(), VecDeque::new());
         Self { inbox, entries, due, ready, probes: JoinSet::new() }
     }
@@ -153,8 +155,8 @@ impl Pool {
         loop {
             let next = self.due.peek().map(|Reverse((at, _))| *at);
             tokio::select! {
-                order = self.inbox.recv() => match order {
-                    Some(order) => self.on_order(order),
+                command = self.inbox.recv() => match command {
+                    Some(command) => self.on_command(command),
                     None => return,
                 },
                 Some(done) = self.probes.join_next() => {
@@ -168,18 +170,18 @@ impl Pool {
         }
     }
 
-    fn on_order(&mut self, order: Order) {
-        match order {
-            Order::Watch { run, entry, first } => {
+    fn on_command(&mut self, command: Command) {
+        match command {
+            Command::Watch { run, entry, first } => {
                 self.entries.insert(run, *entry);
                 self.schedule(run, first);
             }
-            Order::Set { run, verdict } => {
+            Command::Set { run, verdict: outcome } => {
                 let Some(interval) = self.entries.get(&run).map(|entry| entry.plan.check.interval) else { return };
-                self.tell(run, verdict);
+                self.send_result(run, outcome);
                 self.schedule(run, interval);
             }
-            Order::Drop { run } => drop(self.entries.remove(&run)),
+            Command::Drop { run } => drop(self.entries.remove(&run)),
         }
     }
 
@@ -197,7 +199,7 @@ impl Pool {
             let Some(entry) = self.entries.get(&run).filter(|entry| entry.due == at) else { continue };
             if entry.plan.check.kind == CheckKind::Ttl {
                 let interval = entry.plan.check.interval;
-                self.tell(run, Verdict::critical(format!("nothing was said for {interval:?}")));
+                self.send_result(run, ProbeResult::critical(format!("nothing was said for {interval:?}")));
                 self.schedule(run, interval);
             } else {
                 self.ready.push_back(run);
@@ -211,10 +213,10 @@ impl Pool {
             let Some(entry) = self.entries.get(&run) else { continue };
             let (plan, task, results) = (entry.plan.clone(), entry.task.clone(), entry.results.clone());
             self.probes.spawn(async move {
-                let verdict = probe(&plan, task.as_ref()).await;
-                let health = verdict.health;
+                let outcome = probe(&plan, task.as_ref()).await;
+                let health = outcome.health;
                 // The check may have been dropped meanwhile.
-                let _ = results.send(Box::new(CheckResult { id: plan.id, run, verdict })).await;
+                let _ = results.send(Box::new(CheckResult { id: plan.id, run, outcome })).await;
                 (run, health)
             });
         }
@@ -222,35 +224,39 @@ impl Pool {
 
     fn on_probed(&mut self, run: u64, health: Health) {
         if let Some(entry) = self.entries.get_mut(&run) {
-            let pause = entry.pace.pause(&entry.plan.check, health);
-            self.schedule(run, pause);
+            let delay = entry.pace.next_delay(&entry.plan.check, health);
+            self.schedule(run, delay);
         }
     }
 
     /// Sends a result to the check's runner. Dropped if the runner's queue is full: the next result will
     /// do.
-    fn tell(&self, run: u64, verdict: Verdict) {
+    fn send_result(&self, run: u64, outcome: ProbeResult) {
         if let Some(entry) = self.entries.get(&run) {
-            let _ = entry.results.try_send(Box::new(CheckResult { id: entry.plan.id.clone(), run, verdict }));
+            let _ = entry.results.try_send(Box::new(CheckResult { id: entry.plan.id.clone(), run, outcome }));
         }
     }
 }
 
 impl Pace {
-    fn of(known: Health) -> Self {
-        Self { has_passed: known == Health::Passing, streak: (Health::Passing, 0) }
+    fn new(last_health: Health) -> Self {
+        Self { has_passed: last_health == Health::Passing, streak: (Health::Passing, 0) }
     }
 
     /// Time until the next probe. Thresholds count results at the check's interval, so a check that has
     /// passed before is repeated faster only once its failures have reached the threshold.
-    fn pause(&mut self, check: &Check, health: Health) -> Duration {
+    fn next_delay(&mut self, check: &Check, health: Health) -> Duration {
         self.has_passed |= health == Health::Passing;
         self.streak = match self.streak {
             (last, count) if last == health => (last, count.saturating_add(1)),
             _ => (health, 1),
         };
         let is_certain = !self.has_passed || self.streak.1 >= check.failures_before_critical;
-        if health != Health::Passing && is_certain { check.interval.min(UNTIL_PASSING) } else { check.interval }
+        if health != Health::Passing && is_certain {
+            check.interval.min(UNHEALTHY_INTERVAL_MAX)
+        } else {
+            check.interval
+        }
     }
 }
 

@@ -1,5 +1,5 @@
 use super::*;
-use crate::allocs::Protocol;
+use crate::allocs::CheckProtocol;
 use model::CheckTls;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,7 +11,7 @@ fn plan(kind: CheckKind, target: Option<SocketAddr>) -> CheckPlan {
     CheckPlan {
         id: "web/alive".into(),
         check,
-        protocol: Protocol::OfKind,
+        protocol: CheckProtocol::FromKind,
         target,
         ipv6: false,
         host: None,
@@ -21,28 +21,28 @@ fn plan(kind: CheckKind, target: Option<SocketAddr>) -> CheckPlan {
 }
 
 /// A server that sends these bytes on each connection, keeps it open, and reports the requests.
-async fn serve(answer: &'static [u8]) -> (SocketAddr, mpsc::UnboundedReceiver<Vec<u8>>) {
+async fn serve(response: &'static [u8]) -> (SocketAddr, mpsc::UnboundedReceiver<Vec<u8>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let (heard, hears) = mpsc::unbounded_channel();
+    let (request, requests) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         let mut open = Vec::new();
         while let Ok((mut stream, _)) = listener.accept().await {
             let mut head = vec![0; 2048];
             let count = stream.read(&mut head).await.unwrap_or(0);
             head.truncate(count);
-            let _ = heard.send(head);
-            let _ = stream.write_all(answer).await;
+            let _ = request.send(head);
+            let _ = stream.write_all(response).await;
             open.push(stream);
         }
     });
-    (address, hears)
+    (address, requests)
 }
 
-async fn health(answer: &'static [u8]) -> (Health, String) {
-    let (address, _hears) = serve(answer).await;
-    let verdict = probe(&plan(CheckKind::http("/health"), Some(address)), None).await;
-    (verdict.health, verdict.output)
+async fn health(response: &'static [u8]) -> (Health, String) {
+    let (address, _requests) = serve(response).await;
+    let result = probe(&plan(CheckKind::http("/health"), Some(address)), None).await;
+    (result.health, result.output)
 }
 
 #[tokio::test]
@@ -54,20 +54,21 @@ async fn status_decides_and_the_body_is_not_waited_for() {
 }
 
 #[tokio::test]
-async fn a_datagram_is_refused_or_taken() {
-    let ask =
-        async |target| probe(&CheckPlan { protocol: Protocol::Udp, ..plan(CheckKind::Tcp, Some(target)) }, None).await;
+async fn udp_check_fails_only_if_the_datagram_is_refused() {
+    let run = async |target| {
+        probe(&CheckPlan { protocol: CheckProtocol::Udp, ..plan(CheckKind::Tcp, Some(target)) }, None).await
+    };
     let silent = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let target = silent.local_addr().unwrap();
-    assert_eq!(ask(target).await.health, Health::Passing);
+    assert_eq!(run(target).await.health, Health::Passing);
     drop(silent);
-    assert_eq!(ask(target).await.health, Health::Critical);
+    assert_eq!(run(target).await.health, Health::Critical);
 }
 
 #[tokio::test]
 async fn a_server_of_http_2_answers_a_ping_and_others_do_not() {
-    let ask = async |target| {
-        let mut plan = CheckPlan { protocol: Protocol::Http2Ping(None), ..plan(CheckKind::Tcp, Some(target)) };
+    let run = async |target| {
+        let mut plan = CheckPlan { protocol: CheckProtocol::Http2Ping(None), ..plan(CheckKind::Tcp, Some(target)) };
         plan.check.timeout = Duration::from_secs(5);
         probe(&plan, None).await
     };
@@ -78,32 +79,32 @@ async fn a_server_of_http_2_answers_a_ping_and_others_do_not() {
         let mut served = h2::server::handshake(stream).await.unwrap();
         while served.accept().await.is_some() {}
     });
-    let verdict = ask(target).await;
-    assert_eq!(verdict.health, Health::Passing, "{}", verdict.output);
-    let (other, _hears) = serve(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
-    assert_eq!(ask(other).await.health, Health::Critical);
+    let result = run(target).await;
+    assert_eq!(result.health, Health::Passing, "{}", result.output);
+    let (other, _requests) = serve(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
+    assert_eq!(run(other).await.health, Health::Critical);
 }
 
 #[tokio::test]
-async fn the_answer_behind_a_redirect_counts() {
-    let (healthy, mut asked) = serve(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+async fn redirects_are_followed() {
+    let (healthy, mut requests) = serve(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
     let text = format!("HTTP/1.1 302 Away\r\nlocation: http://localhost:{}/there?now\r\n\r\n", healthy.port());
-    let (moved, _hears) = serve(Box::leak(text.into_boxed_str()).as_bytes()).await;
+    let (moved, _requests) = serve(Box::leak(text.into_boxed_str()).as_bytes()).await;
     let mut plan = plan(CheckKind::http("/health"), Some(moved));
     plan.check.timeout = Duration::from_secs(5);
-    let verdict = probe(&plan, None).await;
-    assert!(verdict.health == Health::Passing && verdict.output.contains("/there"), "{}", verdict.output);
-    let heard = String::from_utf8(asked.recv().await.unwrap()).unwrap().to_ascii_lowercase();
+    let result = probe(&plan, None).await;
+    assert!(result.health == Health::Passing && result.output.contains("/there"), "{}", result.output);
+    let request = String::from_utf8(requests.recv().await.unwrap()).unwrap().to_ascii_lowercase();
     let host = format!("host: localhost:{}", healthy.port());
-    assert!(heard.starts_with("get /there?now http/1.1") && heard.contains(&host), "{heard}");
+    assert!(request.starts_with("get /there?now http/1.1") && request.contains(&host), "{request}");
     plan.disable_redirects = true;
     assert_eq!(probe(&plan, None).await.health, Health::Critical);
 
-    let (round, mut asked) = serve(b"HTTP/1.1 307 Round\r\nlocation: next\r\ncontent-length: 0\r\n\r\n").await;
+    let (round, mut requests) = serve(b"HTTP/1.1 307 Round\r\nlocation: next\r\ncontent-length: 0\r\n\r\n").await;
     (plan.target, plan.disable_redirects) = (Some(round), false);
     assert_eq!(probe(&plan, None).await.health, Health::Critical);
     let mut count = 0;
-    while asked.try_recv().is_ok() {
+    while requests.try_recv().is_ok() {
         count += 1;
     }
     assert_eq!(count, 11, "and no more");
@@ -122,7 +123,7 @@ async fn silence_garbage_and_huge_heads_are_critical_in_time() {
 
 #[tokio::test]
 async fn method_headers_and_body_are_sent() {
-    let (address, mut hears) = serve(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+    let (address, mut requests) = serve(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
     let kind = CheckKind::Http {
         method: "POST".into(),
         path: "/ready?deep=1".into(),
@@ -134,26 +135,26 @@ async fn method_headers_and_body_are_sent() {
         tls: None,
     };
     assert_eq!(probe(&plan(kind, Some(address)), None).await.health, Health::Passing);
-    let heard = String::from_utf8(hears.recv().await.unwrap()).unwrap().to_ascii_lowercase();
+    let request = String::from_utf8(requests.recv().await.unwrap()).unwrap().to_ascii_lowercase();
     for part in ["post /ready?deep=1 http/1.1", "host: shop.example", "x-key: a", "x-key: b", "content-length: 4"] {
-        assert!(heard.contains(part), "{part}: {heard}");
+        assert!(request.contains(part), "{part}: {request}");
     }
-    assert!(heard.ends_with("\r\n\r\nping"), "{heard}");
-    assert_eq!(heard.matches("host:").count(), 1, "{heard}");
+    assert!(request.ends_with("\r\n\r\nping"), "{request}");
+    assert_eq!(request.matches("host:").count(), 1, "{request}");
 }
 
 #[tokio::test]
 async fn tcp_needs_a_listener() {
-    let (address, _hears) = serve(b"").await;
+    let (address, _requests) = serve(b"").await;
     assert_eq!(probe(&plan(CheckKind::Tcp, Some(address)), None).await.health, Health::Passing);
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
-    let verdict = probe(&plan(CheckKind::Tcp, Some(closed)), None).await;
-    assert_eq!(verdict.health, Health::Critical);
-    assert!(verdict.output.contains("cannot connect"), "{}", verdict.output);
+    let result = probe(&plan(CheckKind::Tcp, Some(closed)), None).await;
+    assert_eq!(result.health, Health::Critical);
+    assert!(result.output.contains("cannot connect"), "{}", result.output);
 }
 
 /// A TLS server with a self-signed certificate.
-async fn serve_tls(answer: &'static [u8]) -> SocketAddr {
+async fn serve_tls(response: &'static [u8]) -> SocketAddr {
     let own = rcgen::generate_simple_self_signed(vec!["shop.example".to_owned()]).unwrap();
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(own.signing_key.serialize_der().into());
     let provider = std::sync::Arc::new(rustls::crypto::ring::default_provider());
@@ -167,7 +168,7 @@ async fn serve_tls(answer: &'static [u8]) -> SocketAddr {
             let Ok(mut stream) = acceptor.accept(stream).await else { continue };
             let mut head = [0; 512];
             let _ = stream.read(&mut head).await;
-            let _ = stream.write_all(answer).await;
+            let _ = stream.write_all(response).await;
             let _ = stream.shutdown().await;
         }
     });
@@ -175,7 +176,7 @@ async fn serve_tls(answer: &'static [u8]) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn tls_verifies_unless_told_not_to() {
+async fn tls_is_verified_unless_skip_verify_is_set() {
     let address = serve_tls(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
     let over_tls = |skip_verify| {
         let CheckKind::Http { method, path, headers, body, .. } = CheckKind::http("/") else { unreachable!() };
@@ -193,12 +194,12 @@ async fn tls_verifies_unless_told_not_to() {
 }
 
 #[test]
-fn what_does_not_pass_is_asked_again_soon_unless_its_failures_are_counted() {
+fn unhealthy_checks_are_probed_faster_unless_failures_are_counted() {
     use Health::{Critical, Passing, Warning};
     let pauses_after = |known, failures_before_critical, results: &[Health]| {
         let check = Check { failures_before_critical, ..plan(CheckKind::Tcp, None).check };
-        let mut pace = Pace::of(known);
-        results.iter().map(|health| pace.pause(&check, *health).as_secs()).collect::<Vec<_>>()
+        let mut pace = Pace::new(known);
+        results.iter().map(|health| pace.next_delay(&check, *health).as_secs()).collect::<Vec<_>>()
     };
     let pauses =
         |failures_before_critical, results: &[Health]| pauses_after(Critical, failures_before_critical, results);
@@ -211,9 +212,9 @@ fn what_does_not_pass_is_asked_again_soon_unless_its_failures_are_counted() {
 
 #[tokio::test]
 async fn thousands_of_checks_share_one_pool_and_stop_when_dropped() {
-    let (address, _hears) = serve(b"").await;
+    let (address, _requests) = serve(b"").await;
     let pool = CheckPool::start();
-    let (results, mut told) = mpsc::channel(4096);
+    let (results, mut received) = mpsc::channel(4096);
     let watch = |number: usize| {
         let plan = CheckPlan { id: format!("web/{number}"), ..plan(CheckKind::Tcp, Some(address)) };
         pool.watch(plan, Health::Critical, None, number as f64 / 2000.0, results.clone())
@@ -222,28 +223,28 @@ async fn thousands_of_checks_share_one_pool_and_stop_when_dropped() {
     let mut seen = std::collections::BTreeSet::new();
     let all = async {
         while seen.len() < running.len() {
-            seen.insert(told.recv().await.unwrap().id);
+            seen.insert(received.recv().await.unwrap().id);
         }
     };
     tokio::time::timeout(Duration::from_secs(20), all).await.unwrap();
     drop(running);
     drop(results);
-    let quiet = async { while told.recv().await.is_some() {} };
+    let quiet = async { while received.recv().await.is_some() {} };
     tokio::time::timeout(Duration::from_secs(5), quiet).await.expect("nothing is watched any more");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_ttl_check_holds_for_an_interval_and_fails_then() {
     let pool = CheckPool::start();
-    let (results, mut told) = mpsc::channel(16);
+    let (results, mut received) = mpsc::channel(16);
     let check = pool.watch(plan(CheckKind::Ttl, None), Health::Critical, None, 0.0, results);
     let began = Instant::now();
     check.set(Health::Passing, "fine".into());
-    assert_eq!(told.recv().await.unwrap().verdict, Verdict::passing("fine"));
-    let silent = told.recv().await.unwrap().verdict;
+    assert_eq!(received.recv().await.unwrap().outcome, ProbeResult::passing("fine"));
+    let silent = received.recv().await.unwrap().outcome;
     assert_eq!((silent.health, began.elapsed()), (Health::Critical, Duration::from_secs(10)), "{}", silent.output);
     check.set(Health::Warning, "slow".into());
-    assert_eq!(told.recv().await.unwrap().verdict.health, Health::Warning);
+    assert_eq!(received.recv().await.unwrap().outcome.health, Health::Warning);
 }
 
 /// Knows the service `web`, with this status.
@@ -265,8 +266,8 @@ impl tonic::codegen::Service<tonic::Request<grpc::HealthCheckRequest>> for Servi
 
     fn call(&mut self, request: tonic::Request<grpc::HealthCheckRequest>) -> Self::Future {
         let known = request.into_inner().service == "web";
-        let answer = grpc::HealthCheckResponse { status: self.0 };
-        std::future::ready(if known { Ok(tonic::Response::new(answer)) } else { Err(tonic::Status::not_found("no")) })
+        let response = grpc::HealthCheckResponse { status: self.0 };
+        std::future::ready(if known { Ok(tonic::Response::new(response)) } else { Err(tonic::Status::not_found("no")) })
     }
 }
 
@@ -289,8 +290,8 @@ impl tonic::codegen::Service<tonic::codegen::http::Request<tonic::body::Body>> f
 }
 
 #[tokio::test]
-async fn grpc_asks_the_health_service() {
-    let ask = |status: i32, service: &'static str| async move {
+async fn grpc_check_calls_the_health_service() {
+    let run = |status: i32, service: &'static str| async move {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
@@ -298,17 +299,17 @@ async fn grpc_asks_the_health_service() {
         let server = tokio::spawn(server);
         let mut plan = plan(CheckKind::Grpc { service: service.into(), tls: None }, Some(address));
         plan.check.timeout = Duration::from_secs(5);
-        let verdict = probe(&plan, None).await;
+        let result = probe(&plan, None).await;
         server.abort();
-        (verdict.health, verdict.output)
+        (result.health, result.output)
     };
-    let serving = ask(1, "web").await;
+    let serving = run(1, "web").await;
     assert_eq!(serving.0, Health::Passing, "{}", serving.1);
-    let not_serving = ask(2, "web").await;
+    let not_serving = run(2, "web").await;
     assert!(not_serving.0 == Health::Critical && not_serving.1.contains("not serving"), "{}", not_serving.1);
-    let unknown = ask(1, "other").await;
+    let unknown = run(1, "other").await;
     assert!(unknown.0 == Health::Critical && unknown.1.contains("knows no service"), "{}", unknown.1);
-    let (plain, _hears) = serve(b"HTTP/1.1 200 OK\r\n\r\n").await;
+    let (plain, _requests) = serve(b"HTTP/1.1 200 OK\r\n\r\n").await;
     let mut wrong = self::plan(CheckKind::Grpc { service: String::new(), tls: None }, Some(plain));
     wrong.check.timeout = Duration::from_secs(2);
     assert_eq!(probe(&wrong, None).await.health, Health::Critical);

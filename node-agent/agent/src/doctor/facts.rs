@@ -1,11 +1,14 @@
 //! Collects facts about the machine.
 
 use crate::config::AgentConfig;
-use crate::given::{Given, Looks};
 use crate::net::TUNNEL_PORT;
-use crate::{driver_set, host_networks, preflight};
+use crate::node::host_resources::{DirProber, HostResources};
+use crate::{
+    node::{driver_set, host_networks},
+    preflight,
+};
+use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use drivers::cgroup::Hierarchies;
-use kernel::card::{self, Card, Trial, XdpMode};
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
@@ -14,7 +17,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug)]
 pub struct Facts {
@@ -35,7 +38,7 @@ pub struct Facts {
     /// Host networks of the configuration that no address matches.
     pub networks_missing: Vec<String>,
     /// Host volumes and devices of the configuration that the machine lacks, as sentences.
-    pub given_missing: Vec<String>,
+    pub host_resources_missing: Vec<String>,
     pub drivers: BTreeMap<String, DriverStatus>,
     /// Time that the connection took.
     pub servers: Vec<(String, Result<Duration, String>)>,
@@ -54,14 +57,14 @@ pub struct Uplink {
     pub reverse_path_filter: u8,
     pub queues: usize,
     /// The XDP program of a node on this machine runs in generic mode.
-    pub behind_driver: bool,
+    pub is_generic_xdp: bool,
     /// Whether the network card distributes UDP flows over its queues by port; `None` if it does not tell.
-    pub spreads_by_port: Option<bool>,
+    pub hashes_udp_ports: Option<bool>,
     /// `None` if the driver does not tell.
-    pub card: Option<Card>,
+    pub card: Option<Nic>,
     pub xdp_mode: Option<XdpMode>,
     /// The outcome of attaching a native XDP program, if that was tried.
-    pub trial: Option<Result<Trial, String>>,
+    pub trial: Option<Result<NativeXdpTrial, String>>,
 }
 
 #[derive(Clone, Debug)]
@@ -86,7 +89,7 @@ pub struct Port {
 /// because it has the client. `try_xdp`: also attach a native XDP program to the uplink for a moment.
 pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
     let uplink_name = config.uplink.clone().or_else(default_interface);
-    let drivers = driver_set::of(config);
+    let drivers = driver_set::from_config(config);
     Facts {
         is_root: nix::unistd::geteuid().is_root(),
         kernel: read("/proc/sys/kernel/osrelease").unwrap_or_default(),
@@ -94,16 +97,16 @@ pub fn gather(config: &AgentConfig, is_running: bool, try_xdp: bool) -> Facts {
         pin_root: config.pin_root.clone(),
         has_bpffs: preflight::is_on_bpffs(&config.pin_root),
         cgroup_problem: cgroup_problem(),
-        clock_error: kernel::clock_error(),
+        clock_error: bpf_loader::clock_error(),
         uplink: uplink_name.map(|name| uplink(&name, &config.pin_root, try_xdp)),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
         files_max: getrlimit(Resource::RLIMIT_NOFILE).map_or(0, |(_, hard)| hard),
         disk: disk(&config.data_dir),
         ports: ports(config),
         networks_missing: host_networks::missing(config).into_iter().map(str::to_owned).collect(),
-        given_missing: Given::look(config, &Looks::default()).missing,
+        host_resources_missing: HostResources::detect(config, &DirProber::default()).missing,
         drivers: drivers.iter().map(|driver| (driver.name().to_owned(), driver.fingerprint())).collect(),
-        servers: reach(&config.servers),
+        servers: probe_servers(&config.servers),
         is_running,
         tune_uplink: config.tune_uplink,
     }
@@ -129,9 +132,9 @@ fn default_interface() -> Option<String> {
 }
 
 fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
-    let behind_driver = kernel::is_behind_driver(pin_root);
+    let is_generic_xdp = bpf_loader::uses_generic_xdp(pin_root);
     // A node that has fallen back has had its answer from the driver, and is forwarding packets.
-    let trial = (try_xdp && !behind_driver).then(|| card::try_native_xdp(name));
+    let trial = (try_xdp && !is_generic_xdp).then(|| nic::try_native_xdp(name));
     let of_interface = Path::new("/sys/class/net").join(name);
     let filter = |name: &str| {
         read(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter")).and_then(|value| value.parse().ok()).unwrap_or(0)
@@ -146,11 +149,11 @@ fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
         mtu: read(of_interface.join("mtu")).and_then(|value| value.parse().ok()).unwrap_or(0),
         reverse_path_filter: filter("all").max(filter(name)),
         queues: queues.filter(|entry| entry.file_name().to_string_lossy().starts_with("rx-")).count(),
-        behind_driver,
-        spreads_by_port: kernel::spreads_udp_by_port(name),
-        card: card::read(name).ok(),
-        xdp_mode: card::xdp_mode(name).ok().flatten(),
-        trial: trial.map(|outcome| outcome.map_err(|error| kernel::one_line(&error))),
+        is_generic_xdp,
+        hashes_udp_ports: bpf_loader::rss_hashes_udp_ports(name),
+        card: nic::read(name).ok(),
+        xdp_mode: nic::xdp_mode(name).ok().flatten(),
+        trial: trial.map(|outcome| outcome.map_err(|error| bpf_loader::one_line(&error))),
     }
 }
 
@@ -187,24 +190,26 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     .collect()
 }
 
-fn reach(places: &[String]) -> Vec<(String, Result<Duration, String>)> {
-    let at_once = |place: &String| {
-        let place = place.clone();
-        std::thread::spawn(move || knock(&place))
+fn probe_servers(servers: &[String]) -> Vec<(String, Result<Duration, String>)> {
+    let spawn_probe = |entry: &String| {
+        let entry = entry.clone();
+        std::thread::spawn(move || probe_server(&entry))
     };
-    let knocks: Vec<_> = places.iter().map(at_once).collect();
-    knocks.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
+    let threads: Vec<_> = servers.iter().map(spawn_probe).collect();
+    threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
 }
 
 /// Tries every address of a name, and every machine that a cloud is asked for. Blocks.
-fn knock(place: &str) -> Vec<(String, Result<Duration, String>)> {
+fn probe_server(entry: &str) -> Vec<(String, Result<Duration, String>)> {
     let connect = |server: SocketAddr| {
-        let began = Instant::now();
-        TcpStream::connect_timeout(&server, CONNECT_WITHIN).map(|_| began.elapsed()).map_err(|error| error.to_string())
+        let started = Instant::now();
+        TcpStream::connect_timeout(&server, CONNECT_TIMEOUT)
+            .map(|_| started.elapsed())
+            .map_err(|error| error.to_string())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.and_then(|runtime| runtime.block_on(cloud::look_up(place))) {
+    match runtime.and_then(|runtime| runtime.block_on(cloud::resolve(entry))) {
         Ok(found) => found.into_iter().map(|server| (server.to_string(), connect(server))).collect(),
-        Err(error) => vec![(cloud::shown(place), Err(format!("it cannot be looked up: {error}")))],
+        Err(error) => vec![(cloud::redact(entry), Err(format!("it cannot be looked up: {error}")))],
     }
 }

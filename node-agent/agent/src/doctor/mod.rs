@@ -1,9 +1,9 @@
 //! Checks whether a machine is fit to be a node, and advises what to do about it. `facts` collects,
 //! `judge` evaluates. Nothing is changed, except that a trial of native XDP attaches a program for a moment.
 
+mod evaluate;
 mod facts;
-mod judge;
 mod xdp;
 
+pub use evaluate::{Finding, Level, evaluate};
 pub use facts::{Facts, gather};
-pub use judge::{Finding, Level, judge};

@@ -1,9 +1,9 @@
 //! Evaluates whether the uplink's driver runs XDP natively, and what would make it.
 
+use super::evaluate::Finding;
 use super::facts::Uplink;
-use super::judge::Finding;
 use crate::net::limits::{self, Adjustment, Support};
-use kernel::card::{Card, Trial, XdpMode};
+use bpf_loader::netdev::nic::{NativeXdpTrial, Nic, XdpMode};
 
 const CHECK: &str = "xdp";
 const TRY: &str = "`meshctl doctor -try-xdp`";
@@ -13,7 +13,7 @@ pub fn native_xdp(uplink: &Uplink, will_be_tuned: bool) -> Finding {
     let name = &uplink.name;
     match (&uplink.trial, uplink.xdp_mode) {
         (_, Some(XdpMode::Native)) => return Finding::good(CHECK, format!("a program runs in the driver of {name}")),
-        (Some(Ok(Trial::Accepted)), _) => {
+        (Some(Ok(NativeXdpTrial::Accepted)), _) => {
             return Finding::good(CHECK, format!("the driver of {name} accepted a native program"));
         }
         (Some(Err(error)), _) => return Finding::warning(CHECK, error, "run this command as root"),
@@ -52,11 +52,11 @@ pub fn native_xdp(uplink: &Uplink, will_be_tuned: bool) -> Finding {
 fn refusal(uplink: &Uplink) -> Option<(String, &'static str)> {
     let name = &uplink.name;
     match &uplink.trial {
-        Some(Ok(Trial::Refused(reason))) => Some((
+        Some(Ok(NativeXdpTrial::Refused(reason))) => Some((
             format!("the driver of {name} refused a native program: {reason}"),
             "`dmesg` may say more; without native XDP the node works, but forwards more slowly",
         )),
-        _ if uplink.behind_driver => Some((
+        _ if uplink.is_generic_xdp => Some((
             format!("the program at {name} runs behind the driver, several times slower than in it"),
             "`meshctl route` says why; correct that, and restart the agent",
         )),
@@ -75,13 +75,13 @@ fn without_limits(name: &str, refusal: Option<(String, &str)>) -> Finding {
 /// The finding for an interface that has a generic program of other software, beside which none can be attached.
 pub fn foreign_program(uplink: &Uplink) -> Option<Finding> {
     let name = &uplink.name;
-    (uplink.xdp_mode == Some(XdpMode::Generic) && !uplink.behind_driver).then(|| {
+    (uplink.xdp_mode == Some(XdpMode::Generic) && !uplink.is_generic_xdp).then(|| {
         let found = format!("{name} has a generic XDP program that is not this node's");
         Finding::warning(CHECK, found, format!("`bpftool net show dev {name}` names it; remove it"))
     })
 }
 
-fn reasons(card: &Card, changes: &[Adjustment]) -> String {
+fn reasons(card: &Nic, changes: &[Adjustment]) -> String {
     changes.iter().map(|change| change.reason(card)).collect::<Vec<_>>().join("; ")
 }
 

@@ -1,12 +1,11 @@
 //! Nomad's `client/` routes: operations on this node and its allocations.
 
-use super::asked::{Answer, Asked, alloc_id, json};
-use super::{exec, files};
+use super::params::{HttpResult, QueryParams, alloc_id, json};
+use super::{exec, fs};
 use crate::AgentHandle;
 use crate::allocs::AllocAction;
-use crate::description::{Meta, MetaChanges, MetaError};
-use crate::host;
-use api::{HttpError, read_body};
+use crate::node::description::{Meta, MetaChanges, MetaError};
+use crate::node::host_stats;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
@@ -14,6 +13,7 @@ use axum::http::header;
 use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use futures::future::join_all;
+use http_util::{HttpError, read_body};
 use model::{AllocId, Health};
 use serde::Deserialize;
 use serde_json::{Value, json as json_value};
@@ -22,9 +22,9 @@ use std::collections::BTreeMap;
 type Shared = State<AgentHandle>;
 
 /// Routes for requests that arrive through the servers' tunnel; some are available only there.
-pub fn for_servers(agent: AgentHandle) -> Router {
+pub fn tunnel_router(agent: AgentHandle) -> Router {
     let control = post(control_volumes).with_state(agent.clone());
-    let snapshot = get(files::snapshot).with_state(agent.clone());
+    let snapshot = get(fs::snapshot).with_state(agent.clone());
     let usage = get(usage).with_state(agent.clone());
     router(agent)
         .route("/v1/client/csi/{plugin}", control)
@@ -44,15 +44,15 @@ pub fn router(agent: AgentHandle) -> Router {
         .route("/v1/client/stats", get(host_stats))
         .route("/v1/client/routes", get(super::routes))
         .route("/v1/agent/monitor", get(monitor))
-        .route("/v1/agent/host", get(machine))
+        .route("/v1/agent/host", get(host_info))
         .route("/v1/client/gc", get(collect_all).post(collect_all).put(collect_all))
         .route("/v1/client/metadata", get(metadata).post(change_metadata).put(change_metadata))
-        .route("/v1/client/fs/ls/{id}", get(files::list))
-        .route("/v1/client/fs/stat/{id}", get(files::stat))
-        .route("/v1/client/fs/cat/{id}", get(files::cat))
-        .route("/v1/client/fs/readat/{id}", get(files::read_at))
-        .route("/v1/client/fs/stream/{id}", get(files::stream))
-        .route("/v1/client/fs/logs/{id}", get(files::logs))
+        .route("/v1/client/fs/ls/{id}", get(fs::list))
+        .route("/v1/client/fs/stat/{id}", get(fs::stat))
+        .route("/v1/client/fs/cat/{id}", get(fs::cat))
+        .route("/v1/client/fs/readat/{id}", get(fs::read_at))
+        .route("/v1/client/fs/stream/{id}", get(fs::stream))
+        .route("/v1/client/fs/logs/{id}", get(fs::logs))
         .with_state(agent)
 }
 
@@ -78,62 +78,63 @@ struct CheckBody {
     output: String,
 }
 
-async fn restart(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> Answer {
-    let asked: RestartBody = if body.is_empty() { RestartBody::default() } else { read_body(&body)? };
-    act(&agent, &id, AllocAction::Restart { task: named(asked.task_name), whole: asked.all_tasks }).await
+async fn restart(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> HttpResult {
+    let params: RestartBody = if body.is_empty() { RestartBody::default() } else { read_body(&body)? };
+    run_action(&agent, &id, AllocAction::Restart { task: non_empty(params.task_name), all_tasks: params.all_tasks })
+        .await
 }
 
-async fn signal(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> Answer {
-    let asked: SignalBody = read_body(&body)?;
-    if asked.signal.is_empty() {
+async fn signal(State(agent): Shared, Path(id): Path<String>, body: Bytes) -> HttpResult {
+    let params: SignalBody = read_body(&body)?;
+    if params.signal.is_empty() {
         return Err(HttpError::bad_request("Signal: name one, for example SIGHUP"));
     }
-    act(&agent, &id, AllocAction::Signal { task: named(asked.task), signal: asked.signal }).await
+    run_action(&agent, &id, AllocAction::Signal { task: non_empty(params.task), signal: params.signal }).await
 }
 
-async fn stats(State(agent): Shared, Path(id): Path<String>, asked: Asked) -> Answer {
-    let task = asked.get("task").map(str::to_owned);
-    let body = agent.allocs.ask(alloc_id(&id)?, AllocAction::Stats { task }).await?;
+async fn stats(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
+    let task = params.get("task").map(str::to_owned);
+    let body = agent.allocs.perform(alloc_id(&id)?, AllocAction::Stats { task }).await?;
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from(body)).into_response())
 }
 
-async fn host_stats(State(agent): Shared) -> Answer {
-    json(&usage_of_host(&agent).await)
+async fn host_stats(State(agent): Shared) -> HttpResult {
+    json(&host_usage(&agent).await)
 }
 
-async fn usage_of_host(agent: &AgentHandle) -> Value {
-    let core_mhz = host::core_mhz(&agent.description.node());
-    host::look(agent.data.root()).await.to_json(core_mhz)
+async fn host_usage(agent: &AgentHandle) -> Value {
+    let core_mhz = host_stats::core_mhz(&agent.description.node());
+    host_stats::collect(agent.data_dir.root()).await.to_json(core_mhz)
 }
 
 /// The statistics of the node and of all that runs there. The servers leave out what the caller may not see.
-async fn usage(State(agent): Shared) -> Answer {
+async fn usage(State(agent): Shared) -> HttpResult {
     let ids: Vec<AllocId> = agent.reports.borrow().keys().copied().collect();
-    let asked = ids.iter().map(async |id| {
+    let params = ids.iter().map(async |id| {
         // One that has ended, or is just ending, uses nothing.
-        let stats = agent.allocs.ask(*id, AllocAction::Stats { task: None }).await.ok()?;
+        let stats = agent.allocs.perform(*id, AllocAction::Stats { task: None }).await.ok()?;
         Some((id.to_string(), serde_json::from_slice::<Value>(&stats).ok()?))
     });
-    let of_allocations: BTreeMap<String, Value> = join_all(asked).await.into_iter().flatten().collect();
-    json(&json_value!({ "Node": usage_of_host(&agent).await, "Allocations": of_allocations }))
+    let allocations: BTreeMap<String, Value> = join_all(params).await.into_iter().flatten().collect();
+    json(&json_value!({ "Node": host_usage(&agent).await, "Allocations": allocations }))
 }
 
-async fn control_volumes(State(agent): Shared, Path(plugin): Path<String>, body: Bytes) -> Answer {
-    let answer = agent.csi.control(&plugin, read_body(&body)?).await;
-    json(&answer.map_err(HttpError::internal)?)
+async fn control_volumes(State(agent): Shared, Path(plugin): Path<String>, body: Bytes) -> HttpResult {
+    let response = agent.csi.control(&plugin, read_body(&body)?).await;
+    json(&response.map_err(HttpError::internal)?)
 }
 
-async fn monitor(asked: Asked) -> Answer {
-    api::monitor::monitor(asked.get("log_level"), asked.flag("plain", false)?)
+async fn monitor(params: QueryParams) -> HttpResult {
+    http_util::monitor::monitor(params.get("log_level"), params.flag("plain", false)?)
 }
 
-async fn machine(State(agent): Shared) -> Answer {
-    let described = tokio::task::spawn_blocking(api::host::describe).await;
-    let described = described.map_err(|error| HttpError::internal(error.to_string()))?;
-    json(&json_value!({ "AgentID": agent.description.node().id.to_string(), "HostData": described }))
+async fn host_info(State(agent): Shared) -> HttpResult {
+    let host_data = tokio::task::spawn_blocking(http_util::host::describe).await;
+    let host_data = host_data.map_err(|error| HttpError::internal(error.to_string()))?;
+    json(&json_value!({ "AgentID": agent.description.node().id.to_string(), "HostData": host_data }))
 }
 
-async fn metadata(State(agent): Shared) -> Answer {
+async fn metadata(State(agent): Shared) -> HttpResult {
     json(&meta_json(&agent.description.meta()))
 }
 
@@ -144,13 +145,13 @@ struct MetaBody {
     meta: MetaChanges,
 }
 
-async fn change_metadata(State(agent): Shared, body: Bytes) -> Answer {
+async fn change_metadata(State(agent): Shared, body: Bytes) -> HttpResult {
     let MetaBody { meta } = read_body(&body)?;
     let changed = tokio::task::spawn_blocking(move || agent.description.change_meta(meta)).await;
     let changed = changed.map_err(|error| HttpError::internal(error.to_string()))?;
     let changed = changed.map_err(|error| match error {
         MetaError::Store(_) => HttpError::internal(error.to_string()),
-        MetaError::Key(_) | MetaError::TooMuch => HttpError::bad_request(error.to_string()),
+        MetaError::InvalidKey(_) | MetaError::TooLarge => HttpError::bad_request(error.to_string()),
     });
     json(&meta_json(&changed?))
 }
@@ -164,8 +165,8 @@ async fn collect_all(State(agent): Shared) {
     agent.allocs.collect_garbage().await;
 }
 
-async fn collect_garbage(State(agent): Shared, Path(id): Path<String>) -> Answer {
-    act(&agent, &id, AllocAction::CollectGarbage).await
+async fn collect_garbage(State(agent): Shared, Path(id): Path<String>) -> HttpResult {
+    run_action(&agent, &id, AllocAction::CollectGarbage).await
 }
 
 /// Sets the status of a ttl check, as reported by its task.
@@ -173,26 +174,26 @@ async fn set_check(
     State(agent): Shared,
     Path((id, service, check)): Path<(String, String, String)>,
     body: Bytes,
-) -> Answer {
-    let asked: CheckBody = read_body(&body)?;
-    let health = match asked.status.as_str() {
+) -> HttpResult {
+    let params: CheckBody = read_body(&body)?;
+    let health = match params.status.as_str() {
         "passing" => Health::Passing,
         "warning" => Health::Warning,
         "critical" => Health::Critical,
         other => {
-            let text = format!("Status: `{other}` is none of passing, warning, critical");
-            return Err(HttpError::bad_request(text));
+            let message = format!("Status: `{other}` is none of passing, warning, critical");
+            return Err(HttpError::bad_request(message));
         }
     };
-    let action = AllocAction::SetCheck { check: format!("{service}/{check}"), health, output: asked.output };
-    act(&agent, &id, action).await
+    let action = AllocAction::SetCheck { check: format!("{service}/{check}"), health, output: params.output };
+    run_action(&agent, &id, action).await
 }
 
-async fn act(agent: &AgentHandle, id: &str, action: AllocAction) -> Answer {
-    agent.allocs.ask(alloc_id(id)?, action).await?;
+async fn run_action(agent: &AgentHandle, id: &str, action: AllocAction) -> HttpResult {
+    agent.allocs.perform(alloc_id(id)?, action).await?;
     json(&json_value!({}))
 }
 
-fn named(task: String) -> Option<String> {
+fn non_empty(task: String) -> Option<String> {
     Some(task).filter(|task| !task.is_empty())
 }

@@ -3,9 +3,8 @@
 //!
 //! The program ends when the websocket closes, or when the client stops answering pings.
 
-use super::asked::{Answer, Asked, alloc_id};
+use super::params::{HttpResult, QueryParams, alloc_id};
 use crate::AgentHandle;
-use api::{HttpError, Until};
 use axum::Extension;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
@@ -14,45 +13,46 @@ use base64::engine::general_purpose::STANDARD;
 use drivers::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams, HandleError};
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt, stream};
+use http_util::{HttpError, Revocation};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{interval, timeout};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
-const PING_EVERY: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 /// Clients answer pings; one that has been silent for this long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(35);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// How long to wait for the client to receive the exit code.
-const PARTING: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn open(
     State(agent): State<AgentHandle>,
     Path(id): Path<String>,
-    asked: Asked,
-    until: Option<Extension<Until>>,
+    params: QueryParams,
+    until: Option<Extension<Revocation>>,
     upgrade: WebSocketUpgrade,
-) -> Answer {
-    let wanted = ExecRequest { argv: argv(&asked)?, tty: asked.flag("tty", false)?, ..ExecRequest::default() };
-    let place = agent.reader()?;
-    let task = agent.allocs.task(alloc_id(&id)?, asked.get("task").map(str::to_owned)).await?;
-    let streams = task.exec(&wanted).await.map_err(|error| match error {
+) -> HttpResult {
+    let request = ExecRequest { argv: argv(&params)?, tty: params.flag("tty", false)?, ..ExecRequest::default() };
+    let permit = agent.acquire_reader_permit()?;
+    let task = agent.allocs.task(alloc_id(&id)?, params.get("task").map(str::to_owned)).await?;
+    let streams = task.exec(&request).await.map_err(|error| match error {
         HandleError::Refused(reason) => HttpError::bad_request(reason),
-        error => HttpError::internal(kernel::one_line(&error)),
+        error => HttpError::internal(bpf_loader::one_line(&error)),
     })?;
     Ok(upgrade.max_message_size(FRAME_BYTES_MAX).on_upgrade(async move |socket| {
-        let Extension(until) = until.unwrap_or_else(|| Extension(Until::never()));
+        let Extension(until) = until.unwrap_or_else(|| Extension(Revocation::never()));
         tokio::select! {
-            () = carry(socket, streams) => {}
+            () = relay(socket, streams) => {}
             () = until => {}
         }
-        drop(place);
+        drop(permit);
     }))
 }
 
 /// Parses the command line, which Nomad's clients send as JSON.
-fn argv(asked: &Asked) -> Result<Vec<String>, HttpError> {
-    let text = asked.get("command").unwrap_or("[]");
+fn argv(params: &QueryParams) -> Result<Vec<String>, HttpError> {
+    let text = params.get("command").unwrap_or("[]");
     let words: Result<Vec<String>, _> = serde_json::from_str(text);
     match words {
         Ok(words) if words.first().is_some_and(|word| !word.is_empty()) => Ok(words),
@@ -61,21 +61,21 @@ fn argv(asked: &Asked) -> Result<Vec<String>, HttpError> {
 }
 
 /// Transfers data until either the program or the client ends, and then ends the other.
-async fn carry(socket: WebSocket, streams: ExecStreams) {
-    let (to_asker, mut from_asker) = socket.split();
+async fn relay(socket: WebSocket, streams: ExecStreams) {
+    let (to_client, mut from_client) = socket.split();
     let (sender, receiver) = streams.split();
     tokio::select! {
-        () = tell(to_asker, receiver) => {}
-        () = hear(&mut from_asker, sender) => return,
+        () = send_output(to_client, receiver) => {}
+        () = receive_input(&mut from_client, sender) => return,
     }
     // Closing a connection with unread data resets it, and the client would lose the last frames.
-    let _ = timeout(PARTING, async { while let Some(Ok(_)) = from_asker.next().await {} }).await;
+    let _ = timeout(CLOSE_TIMEOUT, async { while let Some(Ok(_)) = from_client.next().await {} }).await;
 }
 
-async fn tell(mut to: SplitSink<WebSocket, Message>, receiver: ExecReceiver) {
+async fn send_output(mut to: SplitSink<WebSocket, Message>, receiver: ExecReceiver) {
     let outputs = stream::unfold(receiver, async |mut receiver| Some((receiver.next().await?, receiver)));
     tokio::pin!(outputs);
-    let mut pings = interval(PING_EVERY);
+    let mut pings = interval(PING_INTERVAL);
     loop {
         let output = tokio::select! {
             output = outputs.next() => output,
@@ -106,8 +106,8 @@ fn data(bytes: &[u8]) -> Value {
     json!({ "data": STANDARD.encode(bytes) })
 }
 
-async fn hear(from: &mut SplitStream<WebSocket>, mut sender: ExecSender) {
-    while let Ok(Some(Ok(message))) = timeout(SILENCE_MAX, from.next()).await {
+async fn receive_input(from: &mut SplitStream<WebSocket>, mut sender: ExecSender) {
+    while let Ok(Some(Ok(message))) = timeout(IDLE_TIMEOUT, from.next()).await {
         let text = match &message {
             Message::Text(text) => text.as_bytes(),
             Message::Binary(bytes) => bytes,

@@ -5,8 +5,8 @@
 //! have it open.
 
 use crate::AgentHandle;
-use crate::datadir::processes;
-use api::{Endpoints, Offload};
+use crate::node::data_dir::processes;
+use http_util::{Endpoints, Offload};
 use model::AllocId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -20,11 +20,11 @@ static SEARCHES: Offload = Offload::new();
 pub(super) async fn is_allocation(agent: &AgentHandle, id: AllocId, endpoints: Endpoints) -> bool {
     let Some(address) = agent.reports.borrow().get(&id).map(|report| report.address) else { return false };
     let client = endpoints.client.ip().to_canonical();
-    let is_nodes = client.is_loopback() || client == agent.description.node().address;
-    if address == Some(client) && !is_nodes {
+    let is_node_address = client.is_loopback() || client == agent.description.node().address;
+    if address == Some(client) && !is_node_address {
         return true;
     }
-    let directory = agent.data.alloc(id);
+    let directory = agent.data_dir.alloc(id);
     SEARCHES.run(move || has_socket(&processes::of_alloc(&directory), endpoints)).await.unwrap_or(false)
 }
 

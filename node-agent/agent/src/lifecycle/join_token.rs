@@ -1,7 +1,7 @@
 //! Fetches the join token that the servers publish in Secrets Manager.
 
 use crate::AgentConfig;
-use crate::datadir::DataDir;
+use crate::node::data_dir::DataDir;
 use cloud::{AwsClient, Secret};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 const RETRY_FIRST: Duration = Duration::from_millis(500);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 /// How long a node that has joined waits for the token. It needs one only after a restore or a long absence.
-const REFRESH_WITHIN: Duration = Duration::from_secs(3);
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds the token to a configuration that has none. A new node waits for it, because the servers may boot later.
 pub(crate) async fn with_join_token(mut config: AgentConfig) -> anyhow::Result<AgentConfig> {
@@ -25,10 +25,10 @@ pub(crate) async fn with_join_token(mut config: AgentConfig) -> anyhow::Result<A
 }
 
 async fn refresh(secret: &Secret) -> Option<String> {
-    let error = match timeout(REFRESH_WITHIN, secret.get()).await {
+    let error = match timeout(REFRESH_TIMEOUT, secret.get()).await {
         Ok(Ok(token)) => return token,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {REFRESH_WITHIN:?}"),
+        Err(_) => format!("no answer within {REFRESH_TIMEOUT:?}"),
     };
     tracing::warn!(%secret, error, "failed to fetch the join token; starting with this node's certificate");
     None

@@ -10,14 +10,15 @@
 
 mod join_token;
 mod self_drain;
+pub(crate) mod shutdown;
 
 pub(crate) use join_token::with_join_token;
 
 use crate::AgentHandle;
-use crate::session::LinkStatus;
+use crate::cluster::session::SessionStatus;
 use cloud::{AwsClient, Instance, Notices};
+use config::{Aws, DrainOnShutdown, LeaveOn};
 use self_drain::{DrainSpec, SelfDrain};
-use settings::{Aws, DrainOnShutdown, LeaveOn};
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::{Duration, SystemTime};
@@ -28,7 +29,7 @@ const HOOK_DEADLINE_DEFAULT: Duration = Duration::from_secs(600);
 /// Time for the tasks to stop between the drain's deadline and a spot interruption.
 const SPOT_MARGIN: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for servers that do not answer. The tasks still need time to stop after it.
-const SHUTDOWN_PATIENCE: Duration = Duration::from_secs(15);
+const SHUTDOWN_SERVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LifecycleConfig {
@@ -41,14 +42,14 @@ pub(crate) struct Lifecycle {
     config: LifecycleConfig,
     instance: Instance,
     drain: SelfDrain,
-    link: watch::Receiver<LinkStatus>,
+    session: watch::Receiver<SessionStatus>,
 }
 
 impl Lifecycle {
     pub fn new(config: LifecycleConfig, agent: &AgentHandle) -> Self {
         let instance = Instance::new(&AwsClient::from_env(config.aws.region.clone()), &config.aws);
-        let drain = SelfDrain::new(agent.servers.clone(), agent.data.root());
-        Self { config, instance, drain, link: agent.link.clone() }
+        let drain = SelfDrain::new(agent.servers.clone(), agent.data_dir.root());
+        Self { config, instance, drain, session: agent.session.clone() }
     }
 
     /// Follows the instance's notices while the agent runs.
@@ -65,7 +66,7 @@ impl Lifecycle {
         let Some(DrainOnShutdown { deadline, ignore_system_jobs }) = self.config.drain_on_shutdown else { return };
         let deadline = deadline.and_then(|deadline| Instant::now().checked_add(deadline));
         let spec = DrainSpec { deadline, ignore_system_jobs, message: "shutting down" };
-        self.drain.run(|| spec, SHUTDOWN_PATIENCE).await;
+        self.drain.run(|| spec, SHUTDOWN_SERVER_TIMEOUT).await;
     }
 
     async fn follow(&self, notices: watch::Receiver<Option<Notices>>) -> Infallible {
@@ -90,18 +91,18 @@ impl Lifecycle {
     /// Waits for the metadata service first: an agent that restarts during a termination must not end the drain.
     async fn enter_service(&self, notices: &watch::Receiver<Option<Notices>>) -> Infallible {
         until(notices, |now| now == Notices::default()).await;
-        let _ = self.link.clone().wait_for(|link| link.connected_to.is_some()).await;
+        let _ = self.session.clone().wait_for(|link| link.connected_to.is_some()).await;
         self.drain.end().await;
         self.instance.complete_launch().await;
         pending().await
     }
 
     async fn drain_for_termination(&self, notices: &watch::Receiver<Option<Notices>>) {
-        let (began, clock) = (Instant::now(), SystemTime::now());
+        let (started, clock) = (Instant::now(), SystemTime::now());
         let limit = self.config.aws.drain_deadline.unwrap_or(HOOK_DEADLINE_DEFAULT);
         let spec = || {
             let (time, message) = time_to_drain(notices.borrow().unwrap_or_default(), limit, clock);
-            DrainSpec { deadline: began.checked_add(time), ignore_system_jobs: false, message }
+            DrainSpec { deadline: started.checked_add(time), ignore_system_jobs: false, message }
         };
         self.drain.run(spec, Duration::MAX).await;
     }
@@ -118,11 +119,11 @@ async fn until(notices: &watch::Receiver<Option<Notices>>, holds: impl Fn(Notice
 }
 
 /// How long a drain that began at `began` may take, and the reason for it.
-fn time_to_drain(notices: Notices, hook_limit: Duration, began: SystemTime) -> (Duration, &'static str) {
+fn time_to_drain(notices: Notices, hook_limit: Duration, started: SystemTime) -> (Duration, &'static str) {
     let Some(interruption) = notices.interruption else {
         return (hook_limit, "the Auto Scaling group terminates the instance");
     };
-    let left = interruption.duration_since(began).unwrap_or_default().saturating_sub(SPOT_MARGIN);
+    let left = interruption.duration_since(started).unwrap_or_default().saturating_sub(SPOT_MARGIN);
     (if notices.is_terminating { left.min(hook_limit) } else { left }, "spot interruption")
 }
 
@@ -132,10 +133,10 @@ mod tests {
 
     #[test]
     fn the_earlier_of_hook_and_spot_notice_sets_the_deadline() {
-        let (began, seconds) = (SystemTime::UNIX_EPOCH, Duration::from_secs);
+        let (started, seconds) = (SystemTime::UNIX_EPOCH, Duration::from_secs);
         let time = |is_terminating, spot: Option<u64>| {
-            let notices = Notices { is_terminating, interruption: spot.map(|after| began + seconds(after)) };
-            time_to_drain(notices, seconds(60), began).0.as_secs()
+            let notices = Notices { is_terminating, interruption: spot.map(|after| started + seconds(after)) };
+            time_to_drain(notices, seconds(60), started).0.as_secs()
         };
         assert_eq!([time(true, None), time(false, Some(120)), time(true, Some(120))], [60, 90, 60]);
         assert_eq!([time(true, Some(50)), time(false, Some(10))], [20, 0]);

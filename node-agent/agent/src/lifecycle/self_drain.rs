@@ -1,9 +1,9 @@
 //! Asks the servers to drain this node, and to make it eligible again at the next start. A file holds the drain's id in
 //! between.
 
-use crate::datadir::write_private;
-use crate::entropy::entropy;
-use crate::lookup::ClusterData;
+use crate::cluster::client::ServerClient;
+use crate::node::data_dir::write_private;
+use crate::util::random::random_bits;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
@@ -12,11 +12,11 @@ use tonic::{Code, Status};
 use wire::pb;
 use wire::pb::self_drain_client::SelfDrainClient;
 
-const POLL_EVERY: Duration = Duration::from_secs(1);
-const RETRY_END_EVERY: Duration = Duration::from_secs(5);
-const CALL_WITHIN: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const END_RETRY: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long tasks may take to stop after the deadline.
-const STOP_WITHIN: Duration = Duration::from_secs(120);
+const STOP_GRACE: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy)]
 pub(super) struct DrainSpec {
@@ -26,26 +26,26 @@ pub(super) struct DrainSpec {
 }
 
 pub(super) struct SelfDrain {
-    servers: ClusterData,
+    servers: ServerClient,
     file: PathBuf,
 }
 
 impl SelfDrain {
-    pub fn new(servers: ClusterData, data_dir: &Path) -> Self {
+    pub fn new(servers: ServerClient, data_dir: &Path) -> Self {
         Self { servers, file: data_dir.join("self-drain") }
     }
 
     /// Drains the node, and returns when it is empty, well after the deadline, or when no server has answered for
     /// `patience`. `spec` is read anew for each request.
-    pub async fn run(&self, spec: impl Fn() -> DrainSpec, patience: Duration) {
+    pub async fn run(&self, spec: impl Fn() -> DrainSpec, server_timeout: Duration) {
         tracing::info!(reason = spec().message, "draining this node");
         let id = self.stored_id().unwrap_or_else(|| self.new_id());
         let (mut answered_at, mut last_error) = (Instant::now(), String::new());
-        while spec().deadline.is_none_or(|deadline| deadline.elapsed() < STOP_WITHIN) {
+        while spec().deadline.is_none_or(|deadline| deadline.elapsed() < STOP_GRACE) {
             match self.request(id, spec()).await {
                 Ok(0) => return tracing::info!("this node is drained"),
                 Ok(_) => answered_at = Instant::now(),
-                Err(status) if is_final(&status) || answered_at.elapsed() > patience => {
+                Err(status) if is_final(&status) || answered_at.elapsed() > server_timeout => {
                     return tracing::error!(error = describe(&status), "failed to drain this node");
                 }
                 Err(status) if status.message() == last_error => {}
@@ -54,9 +54,9 @@ impl SelfDrain {
                     last_error = status.message().to_owned();
                 }
             }
-            sleep(POLL_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
-        tracing::error!("this node is not empty {STOP_WITHIN:?} after the drain's deadline; giving up");
+        tracing::error!("this node is not empty {STOP_GRACE:?} after the drain's deadline; giving up");
     }
 
     /// Makes the node eligible again, if it has drained itself before.
@@ -66,14 +66,14 @@ impl SelfDrain {
             SelfDrainClient::new(channel).end_drain(pb::EndSelfDrainRequest { id }).await
         };
         loop {
-            match within_limit(self.servers.call_any(call)).await {
+            match with_timeout(self.servers.call_any(call)).await {
                 Ok(_) => break tracing::info!("ended the drain that this node had started"),
                 Err(status) if is_final(&status) => {
                     break tracing::warn!(error = describe(&status), "failed to end this node's drain");
                 }
                 Err(status) => tracing::warn!(error = status.message(), "failed to end this node's drain; will retry"),
             }
-            sleep(RETRY_END_EVERY).await;
+            sleep(END_RETRY).await;
         }
         if let Err(error) = std::fs::remove_file(&self.file) {
             tracing::warn!(file = %self.file.display(), %error, "failed to remove the record of a drain");
@@ -92,7 +92,7 @@ impl SelfDrain {
             };
             SelfDrainClient::new(channel).drain(request).await
         };
-        Ok(within_limit(self.servers.call_any(call)).await?.0.remaining_allocs)
+        Ok(with_timeout(self.servers.call_any(call)).await?.0.remaining_allocs)
     }
 
     fn stored_id(&self) -> Option<u64> {
@@ -101,7 +101,7 @@ impl SelfDrain {
 
     /// A full disk must not prevent the drain.
     fn new_id(&self) -> u64 {
-        let id = entropy().unwrap_or_default() as u64;
+        let id = random_bits().unwrap_or_default() as u64;
         if let Err(error) = write_private(&self.file, id.to_string().as_bytes()) {
             tracing::warn!(%error, "failed to record the drain; run `meshctl node eligibility -enable` after the next start");
         }
@@ -109,8 +109,8 @@ impl SelfDrain {
     }
 }
 
-async fn within_limit<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(CALL_WITHIN, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no server answered in time")))
+async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
+    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no server answered in time")))
 }
 
 fn is_final(status: &Status) -> bool {

@@ -11,50 +11,31 @@
 //! delay anything else. Changes that arrive together are published together. When the agent ends,
 //! everything stays in the kernel.
 
-mod addresses;
-mod answers;
-mod clients;
-mod connections;
-mod endpoints;
-mod events;
-mod flows;
-mod guard;
-mod guests;
-mod hops;
-mod intentions;
-mod ipam;
-mod led;
-mod loopback;
-mod mesh;
-mod metrics;
-mod names;
-mod networks;
-mod offloads;
-mod orphans;
-mod plain;
-mod ports;
-mod pressure;
+pub(crate) mod allocs;
+pub(crate) mod connections;
+pub(crate) mod host;
+pub(crate) mod maps;
+pub(crate) mod overlay;
+pub(crate) mod policy;
 mod problem;
-mod publish;
-mod report;
-mod source_check;
+pub(crate) mod report;
 mod stack;
 #[cfg(test)]
 mod tests;
-mod trace;
-mod uplink;
+pub(crate) mod uplink;
 
-use crate::datapath::{DataPath, Needs, Place};
-use crate::host_networks::NetworkRule;
-use crate::resolver::Recursion;
-use drivers::daemon::Home;
+use crate::daemons::resolver::Recursion;
+use crate::datapath::{AllocNetwork, DataPath, NetworkRequest};
+pub(crate) use crate::http::metrics::datapath::prometheus;
+use crate::node::host_networks::NetworkRule;
+use bpf_loader::one_line;
+use drivers::daemon::DaemonDir;
 use futures::future::BoxFuture;
-pub use intentions::{Rules, follow_intentions};
 use ipnet::IpNet;
-use kernel::one_line;
-pub(crate) use metrics::prometheus;
 use model::{AllocId, NodeId, RoutingSnapshot};
-pub use names::{Names, Shown, follow_names};
+use nomad_api::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
+pub use policy::dns_acl::{DnsAcl, DnsAclWatch, watch_dns_acl};
+pub use policy::intentions::{IntentionsWatch, watch_intentions};
 use stack::Command;
 pub(crate) use stack::cgroup2_root;
 use std::collections::BTreeMap;
@@ -66,7 +47,6 @@ use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::{mpsc, oneshot, watch};
 pub(crate) use uplink::limits;
-use wire::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
 
 /// Commands that may wait while the stack is busy; further senders block.
 const QUEUE_MAX: usize = 256;
@@ -98,7 +78,7 @@ pub struct NetConfig {
     /// machine's size.
     pub flows: Option<u32>,
     /// The first of the node's ports for connections to instances outside the mesh; they may have all above it.
-    pub outside_from: u16,
+    pub external_port_min: u16,
     pub pin_root: PathBuf,
     pub dns_bind: Option<SocketAddr>,
     pub dns_domain: String,
@@ -106,24 +86,24 @@ pub struct NetConfig {
     pub dns_consul: Vec<SocketAddr>,
     pub dns_recursion: Recursion,
     pub has_ingress: bool,
-    pub resolver: Home,
+    pub resolver: DaemonDir,
     /// Other addresses on which this agent listens.
     pub binds: Vec<SocketAddr>,
     /// Ports that the operator withholds from jobs.
     pub withheld_ports: Vec<RangeInclusive<u16>>,
     /// Which names DNS may reveal.
-    pub names: Names,
-    pub rules: Rules,
+    pub dns_acl: DnsAclWatch,
+    pub intentions: IntentionsWatch,
 }
 
 #[derive(Debug, Error)]
 pub enum NetError {
     #[error(transparent)]
-    Network(#[from] network::Error),
+    Network(#[from] netlink::Error),
     #[error(transparent)]
-    Kernel(#[from] kernel::KernelError),
+    Kernel(#[from] bpf_loader::KernelError),
     #[error(transparent)]
-    Interface(#[from] kernel::InterfaceError),
+    Interface(#[from] bpf_loader::InterfaceError),
     #[error(transparent)]
     Zone(#[from] dns::ZoneError),
     #[error("no cgroup2 hierarchy is mounted; mount one with `mount -t cgroup2 cgroup2 /sys/fs/cgroup`")]
@@ -131,12 +111,12 @@ pub enum NetError {
     #[error(
         "the uplink {uplink} does not carry the address {address}; give it that one, or --advertise one that it has"
     )]
-    ForeignAddress { uplink: String, address: IpAddr },
+    AddressNotOnUplink { uplink: String, address: IpAddr },
     #[error(
         "the uplink {uplink} has the address {to} now in place of {from}, at which other nodes reach this one; the agent has to be started \
          anew to take it over, which its service manager does if there is one, while tasks go on"
     )]
-    Moved { uplink: String, from: IpAddr, to: IpAddr },
+    AddressChanged { uplink: String, from: IpAddr, to: IpAddr },
     #[error("cannot serve DNS on {address}; stop what listens there or choose another address with --dns")]
     DnsBind {
         address: SocketAddr,
@@ -150,7 +130,7 @@ pub enum NetError {
     #[error("cannot start the networking thread")]
     Thread(#[source] io::Error),
     #[error("the servers have given this node no address block yet; wait until it has joined")]
-    NoBlock,
+    NoAddressBlock,
     #[error(
         "port {0} is the node's own, or another program listens there, which `ss -ltunp sport = :{0}` names; choose another port for the \
          job, or keep this one from jobs with `reserved_ports` in the node's configuration"
@@ -159,15 +139,15 @@ pub enum NetError {
     #[error("all addresses of this node's blocks are in use; stop an allocation or add a node")]
     AddressesExhausted,
     #[error("the allocation's network was taken away while it was waited for")]
-    Withdrawn,
+    Cancelled,
     #[error("the kernel's maps could not be written ({0}); the agent tries again")]
-    Unpublished(String),
+    MapWrite(String),
     #[error("cannot trace {0}")]
-    Untraceable(String),
+    InvalidTrace(String),
     #[error(
         "`verdict={0}`: there are led, dropped, answered, passed, noted, and the reasons of `meshctl route drops --json`"
     )]
-    Verdict(String),
+    InvalidVerdict(String),
     #[error("the networking thread has ended; restart the agent")]
     Stopped,
 }
@@ -189,24 +169,24 @@ impl NetStack {
     /// two for that, and commands wait for it.
     ///
     /// The stack's thread finishes what it is doing after the last handle is dropped. `held` is dropped when it has.
-    pub async fn start(config: NetConfig, held: impl Send + 'static) -> Result<Self, NetError> {
+    pub async fn start(config: NetConfig, on_exit: impl Send + 'static) -> Result<Self, NetError> {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let (checked, check) = oneshot::channel();
         let (outcome, attached) = watch::channel(None);
         let thread = std::thread::Builder::new().name("net".to_owned());
         let run = move || {
             stack::run(config, queue, checked, &outcome);
-            drop(held);
+            drop(on_exit);
         };
         thread.spawn(run).map_err(NetError::Thread)?;
         check.await.map_err(|_| NetError::Stopped)??;
         Ok(Self { commands, attached })
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, NetError> {
-        let (reply, answer) = oneshot::channel();
+    async fn request<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, NetError> {
+        let (reply, response) = oneshot::channel();
         self.commands.send(command(reply)).await.map_err(|_| NetError::Stopped)?;
-        answer.await.map_err(|_| NetError::Stopped)?
+        response.await.map_err(|_| NetError::Stopped)?
     }
 
     /// Like `ask`, with errors as text.
@@ -214,7 +194,7 @@ impl NetStack {
         &'a self,
         command: impl FnOnce(Reply<T>) -> Command + Send + 'a,
     ) -> BoxFuture<'a, Result<T, String>> {
-        Box::pin(async move { self.ask(command).await.map_err(|error| one_line(&error)) })
+        Box::pin(async move { self.request(command).await.map_err(|error| one_line(&error)) })
     }
 }
 
@@ -239,27 +219,27 @@ impl DataPath for NetStack {
         })
     }
 
-    fn create(&self, id: AllocId, needs: Needs) -> BoxFuture<'_, Result<Place, String>> {
-        self.call(move |reply| Command::Create { id, needs, reply })
+    fn create_network(&self, id: AllocId, request: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, String>> {
+        self.call(move |reply| Command::Create { id, request, reply })
     }
 
-    fn seclude(&self, id: AllocId) -> BoxFuture<'_, Result<Place, String>> {
-        self.call(move |reply| Command::Seclude { id, reply })
+    fn create_netns(&self, id: AllocId) -> BoxFuture<'_, Result<AllocNetwork, String>> {
+        self.call(move |reply| Command::CreateNetns { id, reply })
     }
 
-    fn admit(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), String>> {
-        self.call(move |reply| Command::Admit { netns, reply })
+    fn add_container_netns(&self, netns: PathBuf) -> BoxFuture<'_, Result<(), String>> {
+        self.call(move |reply| Command::AddContainer { netns, reply })
     }
 
-    fn introduce(&self, id: AllocId, is_guarded: bool) -> BoxFuture<'_, Result<(), String>> {
-        self.call(move |reply| Command::Introduce { id, is_guarded, reply })
+    fn wait_for_intentions(&self, id: AllocId, enforces_intentions: bool) -> BoxFuture<'_, Result<(), String>> {
+        self.call(move |reply| Command::WaitForIntentions { id, enforces_intentions, reply })
     }
 
-    fn remove(&self, id: AllocId) -> BoxFuture<'_, Result<(), String>> {
+    fn remove_network(&self, id: AllocId) -> BoxFuture<'_, Result<(), String>> {
         self.call(move |reply| Command::Remove { id, reply })
     }
 
-    fn retain(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
+    fn retain_networks(&self, ids: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
         self.call(move |reply| Command::Retain { ids: ids.iter().map(AllocId::short).collect(), reply })
     }
 
@@ -283,16 +263,16 @@ impl DataPath for NetStack {
         self.call(move |reply| Command::Connections(connections::Request::Drain { alloc_id, grace, reply }))
     }
 
-    fn flows(&self, asked: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
-        self.call(move |reply| Command::Flows { asked, reply })
+    fn flows(&self, query: FlowQuestion) -> BoxFuture<'_, Result<FlowReport, String>> {
+        self.call(move |reply| Command::Flows { query, reply })
     }
 
-    fn subscribe(&self, asked: EventQuestion) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, String>> {
-        self.call(move |reply| Command::Subscribe { asked, reply })
+    fn subscribe(&self, query: EventQuestion) -> BoxFuture<'_, Result<mpsc::Receiver<RouteEvent>, String>> {
+        self.call(move |reply| Command::Subscribe { query, reply })
     }
 
-    fn trace(&self, asked: TraceQuestion) -> BoxFuture<'_, Result<TraceReport, String>> {
-        self.call(move |reply| Command::Trace { asked, reply })
+    fn trace(&self, query: TraceQuestion) -> BoxFuture<'_, Result<TraceReport, String>> {
+        self.call(move |reply| Command::Trace { query, reply })
     }
 }
 
@@ -300,15 +280,15 @@ impl DataPath for NetStack {
 /// firewall rules. Restores the forwarding and offload settings that were changed for it. The node's
 /// agent must not be running.
 pub async fn purge(node_id: NodeId, pin_root: &Path) -> Result<(), NetError> {
-    kernel::detach_all(pin_root, &node_id.to_string())?;
-    kernel::remove_stale_http_filters(&node_id.to_string(), kernel::Features::probe());
-    let network = network::Network::open(node_id)?;
+    bpf_loader::detach_all(pin_root, &node_id.to_string())?;
+    bpf_loader::remove_stale_http_filters(&node_id.to_string(), bpf_loader::Features::probe());
+    let network = netlink::Network::open(node_id)?;
     for leftover in network.list().await?.values() {
-        network.remove_leftover(leftover).await?;
+        network.remove_existing(leftover).await?;
     }
-    network.remove_mesh_link().await?;
+    network.remove_overlay_link().await?;
     network.remove_plain_routes().await?;
-    network.remove_mesh_addresses().await?;
-    offloads::restore(&network.switched_off().unwrap_or_default());
-    Ok(network.unguard()?)
+    network.remove_overlay_addresses().await?;
+    uplink::offloads::restore(&network.disabled_offloads().unwrap_or_default());
+    Ok(network.remove_firewall()?)
 }

@@ -1,6 +1,6 @@
 //! Problems of the node's network, as the operator sees them.
 
-use kernel::one_line;
+use bpf_loader::one_line;
 use std::error::Error;
 
 /// A problem that is logged when it appears or changes, and listed in reports for as long as it lasts.
@@ -9,7 +9,7 @@ pub struct Problem(Option<String>);
 
 impl Problem {
     /// Notes whether something works. `effect` says what happens if not.
-    pub fn note<E: Error>(&mut self, outcome: Result<(), E>, effect: &str) {
+    pub fn record<E: Error>(&mut self, outcome: Result<(), E>, effect: &str) {
         self.set(outcome.err().map(|error| format!("{effect}: {}", one_line(&error))));
     }
 
@@ -20,7 +20,7 @@ impl Problem {
         self.0 = problem;
     }
 
-    pub fn is_solved(&self) -> bool {
+    pub fn is_clear(&self) -> bool {
         self.0.is_none()
     }
 

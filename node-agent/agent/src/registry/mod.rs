@@ -3,20 +3,20 @@
 //! The node persists them across restarts of the agent. They are sent to the servers when they change,
 //! and again every minute, in case the servers refused or forgot them.
 
-mod names;
+mod hostnames;
 mod request;
 
-pub use names::Located;
+pub use hostnames::ResolvedRegistration;
 pub use request::{CheckRequest, ServiceRequest, health};
 
-use crate::allocs::{CHECK_OUTPUT_BYTES_MAX, CheckRun};
+use crate::allocs::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
 use crate::checks::{CheckPool, CheckResult, RunningCheck};
-use crate::clock::now;
-use crate::store::{Store, StoreError};
-use kernel::one_line;
-use model::{CheckState, Health, NodeCheck, NodeId, NodeService, Registrations, Timestamp, rules};
-use names::HostName;
-use request::{ALIAS, Watched};
+use crate::node::store::{Store, StoreError};
+use crate::util::clock::now;
+use bpf_loader::one_line;
+use hostnames::HostName;
+use model::{CheckState, Health, NodeCheck, NodeId, NodeService, Registrations, Timestamp, validation};
+use request::{ALIAS, CheckSpec};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -25,16 +25,16 @@ use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 
 /// Interval for removing services that have been critical for too long.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
+const REAP_INTERVAL: Duration = Duration::from_secs(10);
 const RESULTS_MAX: usize = 256;
-const CHECKS_MAX: usize = 4 * rules::NODE_SERVICES_MAX;
+const CHECKS_MAX: usize = 4 * validation::NODE_SERVICES_MAX;
 /// One less than the servers take, for maintenance mode.
-const NODE_CHECKS_MAX: usize = rules::NODE_CHECKS_MAX - 1;
-const MAINTENANCE: &str = "_service_maintenance:";
+const NODE_CHECKS_MAX: usize = validation::NODE_CHECKS_MAX - 1;
+const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 const NODE_MAINTENANCE: &str = "_node_maintenance";
-const ADDRESS: &str = "_service_address:";
+const SERVICE_ADDRESS_PREFIX: &str = "_service_address:";
 /// The id of the service that is this agent itself.
-const AGENT: &str = "_nomad-client";
+const AGENT_SERVICE_ID: &str = "_nomad-client";
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
@@ -61,22 +61,22 @@ pub struct Registry {
     store: Store,
     pool: CheckPool,
     results: (mpsc::Sender<Box<CheckResult>>, Arc<tokio::sync::Mutex<Results>>),
-    table: Arc<Mutex<Table>>,
-    told: Arc<watch::Sender<Arc<Registrations>>>,
+    state: Arc<Mutex<State>>,
+    published: Arc<watch::Sender<Arc<Registrations>>>,
     /// The content on disk. Locked while writing, so that the newest state is written last.
-    kept: Arc<tokio::sync::Mutex<Vec<u8>>>,
+    on_disk: Arc<tokio::sync::Mutex<Vec<u8>>>,
 }
 
 #[derive(Default)]
-struct Table {
-    services: BTreeMap<String, Registered>,
+struct State {
+    services: BTreeMap<String, RegisteredService>,
     /// Checks by their id, which is unique on the node.
-    checks: BTreeMap<String, Active>,
+    checks: BTreeMap<String, ActiveCheck>,
     /// Reason for the whole node's maintenance mode, if it is enabled.
     maintenance: Option<String>,
 }
 
-struct Registered {
+struct RegisteredService {
     request: ServiceRequest,
     service: NodeService,
     /// Reason for maintenance mode, if it is enabled.
@@ -85,10 +85,10 @@ struct Registered {
     name: Option<HostName>,
 }
 
-struct Active {
+struct ActiveCheck {
     request: CheckRequest,
-    watched: Watched,
-    run: CheckRun,
+    spec: CheckSpec,
+    run: CheckTracker,
     /// Output of the latest result. Servers receive only the first output after a change of health:
     /// otherwise a page that contains the time would cause a write to the cluster with every probe.
     latest: String,
@@ -98,9 +98,9 @@ struct Active {
 
 /// Format on disk.
 #[derive(Default, Serialize, Deserialize)]
-struct Kept {
+struct PersistedState {
     services: Vec<(ServiceRequest, Option<String>)>,
-    checks: Vec<KeptCheck>,
+    checks: Vec<PersistedCheck>,
     /// The host names that services have as their addresses, by service id.
     #[serde(default)]
     names: BTreeMap<String, HostName>,
@@ -109,7 +109,7 @@ struct Kept {
 }
 
 #[derive(Serialize, Deserialize)]
-struct KeptCheck {
+struct PersistedCheck {
     request: CheckRequest,
     status: String,
     output: String,
@@ -119,7 +119,7 @@ struct KeptCheck {
 impl Registry {
     /// Restores the services of an earlier agent. Must be called in a Tokio runtime.
     pub fn start(node_id: NodeId, name: &str, address: IpAddr, store: Store) -> Result<Self, StoreError> {
-        let kept = store.registrations()?.unwrap_or_default();
+        let persisted = store.registrations()?.unwrap_or_default();
         let (sender, inbox) = mpsc::channel(RESULTS_MAX);
         let registry = Self {
             node_id,
@@ -128,33 +128,33 @@ impl Registry {
             store,
             pool: CheckPool::start(),
             results: (sender, Arc::new(tokio::sync::Mutex::new(inbox))),
-            table: Arc::default(),
-            told: Arc::new(watch::channel(Arc::default()).0),
-            kept: Arc::default(),
+            state: Arc::default(),
+            published: Arc::new(watch::channel(Arc::default()).0),
+            on_disk: Arc::default(),
         };
-        match serde_json::from_slice(&kept) {
-            Ok(kept) => registry.restore(kept),
-            Err(_) if kept.is_empty() => {}
+        match serde_json::from_slice(&persisted) {
+            Ok(persisted) => registry.restore(persisted),
+            Err(_) if persisted.is_empty() => {}
             Err(error) => {
                 tracing::warn!(%error, "programs have to register anew: what they had registered is unreadable")
             }
         }
-        registry.tell();
+        registry.broadcast();
         Ok(registry)
     }
 
     /// What to report to the servers.
     pub fn watch(&self) -> watch::Receiver<Arc<Registrations>> {
-        self.told.subscribe()
+        self.published.subscribe()
     }
 
     /// All services and checks, with the latest output.
     pub fn all(&self) -> Registrations {
-        let table = self.lock();
-        let mut all = table.all();
+        let state = self.lock();
+        let mut all = state.all();
         let Registrations { services, checks } = &mut all;
         for check in services.iter_mut().flat_map(|service| &mut service.checks).chain(checks) {
-            if let Some(active) = table.checks.get(&check.id) {
+            if let Some(active) = state.checks.get(&check.id) {
                 check.output.clone_from(&active.latest);
             }
         }
@@ -163,30 +163,30 @@ impl Registry {
 
     /// Registers a service, replacing one with the same id. Existing checks that the request does
     /// not name are kept, unless `replace_checks` is set.
-    pub async fn register(&self, located: Located, replace_checks: bool) -> Result<(), RegistryError> {
-        let Located { request, mut name } = located;
+    pub async fn register(&self, resolved: ResolvedRegistration, replace_checks: bool) -> Result<(), RegistryError> {
+        let ResolvedRegistration { request, mut name } = resolved;
         let (mut request, checks) = request.complete().map_err(RegistryError::Invalid)?;
-        let checks = checks.into_iter().map(read).collect::<Result<Vec<_>, _>>()?;
+        let checks = checks.into_iter().map(with_spec).collect::<Result<Vec<_>, _>>()?;
         checks.iter().try_for_each(|(check, _)| self.check_alias(check))?;
         {
-            let mut table = self.lock();
-            table.keep_address(&mut request, &mut name);
+            let mut state = self.lock();
+            state.keep_address(&mut request, &mut name);
             let service = request.service(self.node_id).map_err(RegistryError::Invalid)?;
-            let known = table.services.get(&request.id);
-            if known.is_none() && table.services.len() >= rules::NODE_SERVICES_MAX {
-                let text = format!("{} services are registered here already", table.services.len());
-                return Err(RegistryError::Invalid(text));
+            let existing = state.services.get(&request.id);
+            if existing.is_none() && state.services.len() >= validation::NODE_SERVICES_MAX {
+                let message = format!("{} services are registered here already", state.services.len());
+                return Err(RegistryError::Invalid(message));
             }
-            let maintenance = known.and_then(|known| known.maintenance.clone());
-            table.check_room(checks.iter().map(|(check, _)| check))?;
+            let maintenance = existing.and_then(|existing| existing.maintenance.clone());
+            state.check_limits(checks.iter().map(|(check, _)| check))?;
             let named: BTreeSet<String> = checks.iter().map(|(check, _)| check.id.clone()).collect();
-            for (request, watched) in checks {
-                self.put_check(&mut table, request, watched, None);
+            for (request, spec) in checks {
+                self.insert_check(&mut state, request, spec, None);
             }
             if replace_checks {
-                table.checks.retain(|id, check| check.request.service_id != request.id || named.contains(id));
+                state.checks.retain(|id, check| check.request.service_id != request.id || named.contains(id));
             }
-            table.services.insert(request.id.clone(), Registered { request, service, maintenance, name });
+            state.services.insert(request.id.clone(), RegisteredService { request, service, maintenance, name });
         }
         self.publish().await
     }
@@ -194,13 +194,13 @@ impl Registry {
     /// Registers this agent's API as `nomad-client`, as Nomad's clients do with Consul, if it answers other machines at the
     /// node's address. Scrapers and proxies look for it.
     pub async fn register_agent(&self, http: Option<SocketAddr>) -> Result<(), RegistryError> {
-        let is_listed = self.lock().services.contains_key(AGENT);
+        let is_registered = self.lock().services.contains_key(AGENT_SERVICE_ID);
         match http.filter(|http| http.ip().is_unspecified() || http.ip() == self.address) {
             Some(http) => {
-                let request = ServiceRequest::of_agent(AGENT, http.port());
-                self.register(Located { request, name: None }, true).await
+                let request = ServiceRequest::of_agent(AGENT_SERVICE_ID, http.port());
+                self.register(ResolvedRegistration { request, name: None }, true).await
             }
-            None if is_listed => self.deregister(AGENT).await,
+            None if is_registered => self.deregister(AGENT_SERVICE_ID).await,
             None => Ok(()),
         }
     }
@@ -215,19 +215,19 @@ impl Registry {
         if request.id.is_empty() {
             request.id.clone_from(&request.name);
         }
-        let (request, watched) = read(request)?;
+        let (request, spec) = with_spec(request)?;
         self.check_alias(&request)?;
         if request.service_id.is_empty() {
             // The servers take all checks of a node or none.
-            rules::node_check(&request.unknown(watched.kind)).map_err(RegistryError::Invalid)?;
+            validation::node_check(&request.unknown(spec.kind)).map_err(RegistryError::Invalid)?;
         }
         {
-            let mut table = self.lock();
+            let mut state = self.lock();
             if !request.service_id.is_empty() {
-                table.service(&request.service_id)?;
+                state.service(&request.service_id)?;
             }
-            table.check_room([&request])?;
-            self.put_check(&mut table, request, watched, None);
+            state.check_limits([&request])?;
+            self.insert_check(&mut state, request, spec, None);
         }
         self.publish().await
     }
@@ -240,12 +240,12 @@ impl Registry {
     /// Sets the status of a ttl check, as the program reports it.
     pub async fn set_check(&self, id: &str, health: Health, output: String) -> Result<(), RegistryError> {
         {
-            let mut table = self.lock();
-            let check = table.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
-            if check.watched.kind != "ttl" {
+            let mut state = self.lock();
+            let check = state.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
+            if check.spec.kind != "ttl" {
                 return Err(RegistryError::Invalid(format!("CheckID \"{id}\" does not have associated TTL")));
             }
-            check.take(health, &output);
+            check.record_result(health, &output);
             check.running.iter().for_each(|running| running.set(health, output.clone()));
         }
         self.publish().await
@@ -253,16 +253,16 @@ impl Registry {
 
     /// Enables maintenance mode with a reason, or disables it with `None`. The service receives no traffic
     /// meanwhile.
-    pub async fn maintain(&self, id: &str, reason: Option<String>) -> Result<(), RegistryError> {
+    pub async fn set_service_maintenance(&self, id: &str, reason: Option<String>) -> Result<(), RegistryError> {
         self.lock().services.get_mut(id).ok_or_else(|| unknown("service", id))?.maintenance = reason;
         self.publish().await
     }
 
-    /// As [`Registry::maintain`], for everything on this node.
-    pub async fn maintain_node(&self, reason: Option<String>) -> Result<(), RegistryError> {
+    /// As [`Registry::set_service_maintenance`], for everything on this node.
+    pub async fn set_node_maintenance(&self, reason: Option<String>) -> Result<(), RegistryError> {
         // The servers take all checks of a node or none.
         let check = reason.as_deref().map(node_maintenance);
-        check.iter().try_for_each(rules::node_check).map_err(RegistryError::Invalid)?;
+        check.iter().try_for_each(validation::node_check).map_err(RegistryError::Invalid)?;
         self.lock().maintenance = reason;
         self.publish().await
     }
@@ -279,78 +279,81 @@ impl Registry {
     }
 
     /// Whether the program has asked that others may change the service's tags.
-    pub fn lets_others_tag(&self, id: &str) -> bool {
-        self.lock().services.get(id).is_some_and(|known| known.request.enable_tag_override)
+    pub fn enables_tag_override(&self, id: &str) -> bool {
+        self.lock().services.get(id).is_some_and(|existing| existing.request.enable_tag_override)
     }
 
     /// Everything that the registration would affect: its own service, and whatever currently has its ids.
-    pub fn subjects_touched(&self, request: &ServiceRequest) -> Result<BTreeSet<Subject>, RegistryError> {
+    pub fn affected_subjects(&self, request: &ServiceRequest) -> Result<BTreeSet<Subject>, RegistryError> {
         let (request, checks) = request.clone().complete().map_err(RegistryError::Invalid)?;
-        let table = self.lock();
-        let of_checks = checks.iter().filter_map(|check| table.checks.get(&check.id));
-        let of_checks = of_checks.filter_map(|check| table.subject(&check.request).ok());
-        let known = table.services.get(&request.id).map(|known| Some(known.service.service.clone()));
-        Ok(of_checks.chain(known).chain([Some(request.name.clone())]).collect())
+        let state = self.lock();
+        let of_checks = checks.iter().filter_map(|check| state.checks.get(&check.id));
+        let of_checks = of_checks.filter_map(|check| state.subject(&check.request).ok());
+        let existing = state.services.get(&request.id).map(|existing| Some(existing.service.service.clone()));
+        Ok(of_checks.chain(existing).chain([Some(request.name.clone())]).collect())
     }
 
     /// The name of the service with this id.
-    pub fn name_of(&self, id: &str) -> Result<String, RegistryError> {
+    pub fn service_name(&self, id: &str) -> Result<String, RegistryError> {
         self.lock().service(id).map(|registered| registered.service.service.clone())
     }
 
     /// What the check with this id is about.
     pub fn subject_of_check(&self, id: &str) -> Result<Subject, RegistryError> {
-        let table = self.lock();
-        table.subject(&table.checks.get(id).ok_or_else(|| unknown("check", id))?.request)
+        let state = self.lock();
+        state.subject(&state.checks.get(id).ok_or_else(|| unknown("check", id))?.request)
     }
 
-    fn put_check(&self, table: &mut Table, request: CheckRequest, watched: Watched, before: Option<CheckState>) {
+    fn insert_check(&self, table: &mut State, request: CheckRequest, spec: CheckSpec, before: Option<CheckState>) {
         // Many programs register again whenever they start. They keep their health as in Consul, even if a newer version has
         // another check; otherwise they would lose their traffic until the next result.
-        let known = table.checks.get(&request.id).filter(|known| known.request.service_id == request.service_id);
-        let state = before.or_else(|| known.map(|known| known.run.state.clone()));
+        let existing =
+            table.checks.get(&request.id).filter(|existing| existing.request.service_id == request.service_id);
+        let state = before.or_else(|| existing.map(|existing| existing.run.state.clone()));
         let run = match state {
             // Nothing was checked while the agent was down, and whoever registers again may just be starting: the time for
             // which the service has been critical starts again.
             Some(state) if state.health == Health::Critical => {
-                CheckRun::restore(CheckState { changed_at: now(), ..state })
+                CheckTracker::restore(CheckState { changed_at: now(), ..state })
             }
-            Some(state) => CheckRun::restore(state),
-            None => CheckRun::new(&watched.plan.check, true, now()),
+            Some(state) => CheckTracker::restore(state),
+            None => CheckTracker::new(&spec.plan.check, true, now()),
         };
         // Multiples of the golden ratio spread any number of checks evenly.
         let stagger = (table.checks.len() as f64 * 0.618_034).fract();
-        let (known, results) = (run.state.health, self.results.0.clone());
-        let watch = || self.pool.watch(watched.plan.clone(), known, None, stagger, results);
-        let running = (watched.kind != ALIAS).then(watch);
+        let (existing, results) = (run.state.health, self.results.0.clone());
+        let watch = || self.pool.watch(spec.plan.clone(), existing, None, stagger, results);
+        let running = (spec.kind != ALIAS).then(watch);
         let latest = run.state.output.clone();
-        table.checks.insert(request.id.clone(), Active { request, watched, run, latest, running });
+        table.checks.insert(request.id.clone(), ActiveCheck { request, spec, run, latest, running });
     }
 
     /// Restores persisted services. Entries of a newer agent that this version does not understand are
     /// skipped and logged.
-    fn restore(&self, kept: Kept) {
+    fn restore(&self, persisted: PersistedState) {
         let mut table = self.lock();
-        table.maintenance = kept.maintenance;
-        let mut names = kept.names;
-        for (request, maintenance) in kept.services {
+        table.maintenance = persisted.maintenance;
+        let mut names = persisted.names;
+        for (request, maintenance) in persisted.services {
             let name = names.remove(&request.id);
             match request.service(self.node_id) {
                 Ok(service) => {
-                    table.services.insert(request.id.clone(), Registered { request, service, maintenance, name });
+                    table
+                        .services
+                        .insert(request.id.clone(), RegisteredService { request, service, maintenance, name });
                 }
                 Err(reason) => tracing::warn!(service = request.id, reason, "a registered service is forgotten"),
             }
         }
-        for KeptCheck { request, status, output, changed_at } in kept.checks {
+        for PersistedCheck { request, status, output, changed_at } in persisted.checks {
             if table.subject(&request).is_err() {
                 continue;
             }
             let health = health(&status).unwrap_or(Health::Critical);
             let state = CheckState { health, output, changed_at: Timestamp(changed_at) };
             let id = request.id.clone();
-            match read(request) {
-                Ok((request, watched)) => self.put_check(&mut table, request, watched, Some(state)),
+            match with_spec(request) {
+                Ok((request, spec)) => self.insert_check(&mut table, request, spec, Some(state)),
                 Err(error) => tracing::warn!(check = id, %error, "a registered check is forgotten"),
             }
         }
@@ -358,30 +361,30 @@ impl Registry {
 
     /// Processes check results for as long as the agent runs.
     pub async fn run(self) {
-        let news = Notify::new();
-        tokio::join!(self.take_results(&news), self.write_news(&news));
+        let changed = Notify::new();
+        tokio::join!(self.process_results(&changed), self.persist_changes(&changed));
     }
 
     /// Receives check results; never waits for the disk.
-    async fn take_results(&self, news: &Notify) {
+    async fn process_results(&self, changed: &Notify) {
         let mut results = self.results.1.lock().await;
-        let mut looks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(REAP_INTERVAL);
         loop {
-            let is_news = tokio::select! {
-                Some(result) = results.recv() => self.lock().take(*result),
-                _ = looks.tick() => self.lock().end_failed(now()),
+            let has_changed = tokio::select! {
+                Some(result) = results.recv() => self.lock().on_result(*result),
+                _ = ticks.tick() => self.lock().reap_critical_services(now()),
             };
-            if is_news {
-                self.tell();
-                news.notify_one();
+            if has_changed {
+                self.broadcast();
+                changed.notify_one();
             }
         }
     }
 
-    async fn write_news(&self, news: &Notify) {
+    async fn persist_changes(&self, changed: &Notify) {
         loop {
-            news.notified().await;
-            if let Err(error) = self.write().await {
+            changed.notified().await;
+            if let Err(error) = self.persist().await {
                 tracing::warn!(error = one_line(&error), "registered services are not written down");
             }
         }
@@ -389,42 +392,42 @@ impl Registry {
 
     /// Sends the current state to the servers and persists it.
     async fn publish(&self) -> Result<(), RegistryError> {
-        self.tell();
-        self.write().await
+        self.broadcast();
+        self.persist().await
     }
 
-    fn tell(&self) {
+    fn broadcast(&self) {
         // Keep the lock until the state is sent, so that the newest one is sent last.
-        let mut table = self.lock();
-        table.settle_aliases();
-        let all = table.all();
-        self.told.send_if_modified(|told| {
-            let is_news = **told != all;
-            *told = Arc::new(all);
-            is_news
+        let mut state = self.lock();
+        state.update_aliases();
+        let all = state.all();
+        self.published.send_if_modified(|published| {
+            let has_changed = **published != all;
+            *published = Arc::new(all);
+            has_changed
         });
     }
 
-    async fn write(&self) -> Result<(), RegistryError> {
-        let mut on_disk = self.kept.lock().await;
-        let kept = self.lock().kept();
-        if *on_disk != kept {
-            let (store, written) = (self.store.clone(), kept.clone());
-            let written = tokio::task::spawn_blocking(move || store.keep_registrations(&written)).await;
+    async fn persist(&self) -> Result<(), RegistryError> {
+        let mut on_disk = self.on_disk.lock().await;
+        let persisted = self.lock().serialize();
+        if *on_disk != persisted {
+            let (store, written) = (self.store.clone(), persisted.clone());
+            let written = tokio::task::spawn_blocking(move || store.save_registrations(&written)).await;
             written.map_err(|error| RegistryError::Invalid(error.to_string()))??;
-            *on_disk = kept;
+            *on_disk = persisted;
         }
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn read(request: CheckRequest) -> Result<(CheckRequest, Watched), RegistryError> {
-    let watched = request.watched().map_err(RegistryError::Invalid)?;
-    Ok((request, watched))
+fn with_spec(request: CheckRequest) -> Result<(CheckRequest, CheckSpec), RegistryError> {
+    let spec = request.watched().map_err(RegistryError::Invalid)?;
+    Ok((request, spec))
 }
 
 /// Maintenance mode of the whole node, as it is reported to the servers.
@@ -443,8 +446,8 @@ fn unknown(what: &'static str, id: &str) -> RegistryError {
     RegistryError::Unknown { what, id: id.to_owned() }
 }
 
-impl Table {
-    fn service(&self, id: &str) -> Result<&Registered, RegistryError> {
+impl State {
+    fn service(&self, id: &str) -> Result<&RegisteredService, RegistryError> {
         self.services.get(id).ok_or_else(|| unknown("service", id))
     }
 
@@ -456,19 +459,19 @@ impl Table {
     }
 
     /// Checks the limits before anything is changed.
-    fn check_room<'a>(&self, checks: impl IntoIterator<Item = &'a CheckRequest>) -> Result<(), RegistryError> {
+    fn check_limits<'a>(&self, checks: impl IntoIterator<Item = &'a CheckRequest>) -> Result<(), RegistryError> {
         let of_node = |request: &CheckRequest| request.service_id.is_empty();
         let (mut new, mut new_of_node) = (0, 0);
         for check in checks {
-            let known = self.checks.get(&check.id);
-            new += usize::from(known.is_none());
+            let existing = self.checks.get(&check.id);
+            new += usize::from(existing.is_none());
             // A check of a service may become one of the node.
-            new_of_node += usize::from(of_node(check) && !known.is_some_and(|known| of_node(&known.request)));
+            new_of_node += usize::from(of_node(check) && !existing.is_some_and(|existing| of_node(&existing.request)));
         }
         let known_of_node = self.checks.values().filter(|check| of_node(&check.request)).count();
         if new_of_node > 0 && known_of_node + new_of_node > NODE_CHECKS_MAX {
-            let text = format!("a node may have {NODE_CHECKS_MAX} checks beside those of its services");
-            return Err(RegistryError::Invalid(text));
+            let message = format!("a node may have {NODE_CHECKS_MAX} checks beside those of its services");
+            return Err(RegistryError::Invalid(message));
         }
         match self.checks.len() + new > CHECKS_MAX {
             true => Err(RegistryError::Invalid(format!(
@@ -486,20 +489,21 @@ impl Table {
     }
 
     /// Applies a check result; returns whether the reported status has changed.
-    fn take(&mut self, result: CheckResult) -> bool {
-        let is_of_it = |check: &&mut Active| check.running.as_ref().is_some_and(|running| running.run == result.run);
-        let Some(check) = self.checks.get_mut(&result.id).filter(is_of_it) else { return false };
+    fn on_result(&mut self, result: CheckResult) -> bool {
+        let is_current_run =
+            |check: &&mut ActiveCheck| check.running.as_ref().is_some_and(|running| running.run == result.run);
+        let Some(check) = self.checks.get_mut(&result.id).filter(is_current_run) else { return false };
         let before = check.run.state.changed_at;
-        check.take(result.verdict.health, &result.verdict.output);
+        check.record_result(result.outcome.health, &result.outcome.output);
         check.run.state.changed_at != before
     }
 
     /// Removes services that have been critical for longer than they allow. Returns whether there were any.
-    fn end_failed(&mut self, now: Timestamp) -> bool {
-        let has_failed = |check: &&Active| {
+    fn reap_critical_services(&mut self, now: Timestamp) -> bool {
+        let has_failed = |check: &&ActiveCheck| {
             let state = &check.run.state;
             let since = now.since(state.changed_at);
-            state.health == Health::Critical && check.watched.deregister_after.is_some_and(|after| since >= after)
+            state.health == Health::Critical && check.spec.deregister_after.is_some_and(|after| since >= after)
         };
         let failed = self.checks.values().filter(has_failed).map(|check| check.request.service_id.clone());
         // Checks of the whole node end no service.
@@ -513,35 +517,37 @@ impl Table {
 
     /// Gives the checks that stand for others the health of those. They stand for none that do so themselves, so that no
     /// two can wait for each other.
-    fn settle_aliases(&mut self) {
-        let aliases: Vec<&Active> = self.checks.values().filter(|check| check.is_alias()).collect();
+    fn update_aliases(&mut self) {
+        let aliases: Vec<&ActiveCheck> = self.checks.values().filter(|check| check.is_alias()).collect();
         if aliases.is_empty() {
             return;
         }
         let worst = self.worst_by_service();
-        let found = |check: &Active| (check.request.id.clone(), health_of(check.request.stands_for().0, &worst));
+        let found =
+            |check: &ActiveCheck| (check.request.id.clone(), alias_health(check.request.stands_for().0, &worst));
         let found: Vec<_> = aliases.into_iter().map(found).collect();
-        for (id, Found { health, output }) in found {
-            self.checks.get_mut(&id).into_iter().for_each(|check| check.take(health, &output));
+        for (id, AliasHealth { health, output }) in found {
+            self.checks.get_mut(&id).into_iter().for_each(|check| check.record_result(health, &output));
         }
     }
 
     /// What is worst about each service, by its id, and about the whole node, under an empty one.
-    fn worst_by_service(&self) -> BTreeMap<String, Found> {
-        let of_node = self.maintenance.as_ref().map(|reason| Found::failing("Node Maintenance Mode", reason));
-        let of_service = |(id, service): (&String, &Registered)| {
+    fn worst_by_service(&self) -> BTreeMap<String, AliasHealth> {
+        let of_node = self.maintenance.as_ref().map(|reason| AliasHealth::failing("Node Maintenance Mode", reason));
+        let of_service = |(id, service): (&String, &RegisteredService)| {
             let maintained = service.maintenance.as_ref();
             (
                 id.clone(),
-                maintained.map(|reason| Found::failing("Service Maintenance Mode", reason)).unwrap_or_default(),
+                maintained.map(|reason| AliasHealth::failing("Service Maintenance Mode", reason)).unwrap_or_default(),
             )
         };
-        let mut worst: BTreeMap<String, Found> = self.services.iter().map(of_service).collect();
+        let mut worst: BTreeMap<String, AliasHealth> = self.services.iter().map(of_service).collect();
         worst.insert(String::new(), of_node.unwrap_or_default());
         for check in self.checks.values().filter(|check| !check.is_alias()) {
             let (request, state) = (&check.request, &check.run.state);
-            if let Some(known) = worst.get_mut(&request.service_id).filter(|known| state.health > known.health) {
-                *known = Found { health: state.health, ..Found::failing(&request.name, &state.output) };
+            if let Some(existing) = worst.get_mut(&request.service_id).filter(|existing| state.health > existing.health)
+            {
+                *existing = AliasHealth { health: state.health, ..AliasHealth::failing(&request.name, &state.output) };
             }
         }
         worst
@@ -550,37 +556,40 @@ impl Table {
     fn all(&self) -> Registrations {
         let maintenance = self.maintenance.as_deref().map(node_maintenance).into_iter();
         let of_node = self.checks.values().filter(|check| check.request.service_id.is_empty());
-        Registrations { services: self.services(), checks: maintenance.chain(of_node.map(Active::told)).collect() }
+        Registrations {
+            services: self.services(),
+            checks: maintenance.chain(of_node.map(ActiveCheck::to_node_check)).collect(),
+        }
     }
 
     fn services(&self) -> Vec<NodeService> {
         let mut services: BTreeMap<&str, NodeService> =
-            self.services.iter().map(|(id, registered)| (id.as_str(), registered.told())).collect();
+            self.services.iter().map(|(id, registered)| (id.as_str(), registered.to_node_service())).collect();
         for check in self.checks.values() {
             if let Some(service) = services.get_mut(check.request.service_id.as_str()) {
-                service.checks.push(check.told());
+                service.checks.push(check.to_node_check());
             }
         }
         services.into_values().collect()
     }
 
-    fn kept(&self) -> Vec<u8> {
-        let services = self.services.values().map(|known| (known.request.clone(), known.maintenance.clone()));
-        let named = |(id, known): (&String, &Registered)| Some((id.clone(), known.name.clone()?));
-        let kept = Kept {
+    fn serialize(&self) -> Vec<u8> {
+        let services = self.services.values().map(|existing| (existing.request.clone(), existing.maintenance.clone()));
+        let named = |(id, existing): (&String, &RegisteredService)| Some((id.clone(), existing.name.clone()?));
+        let persisted = PersistedState {
             services: services.collect(),
-            checks: self.checks.values().map(Active::kept).collect(),
+            checks: self.checks.values().map(ActiveCheck::to_persisted).collect(),
             names: self.services.iter().filter_map(named).collect(),
             maintenance: self.maintenance.clone(),
         };
-        serde_json::to_vec(&kept).unwrap_or_default()
+        serde_json::to_vec(&persisted).unwrap_or_default()
     }
 }
 
-impl Registered {
+impl RegisteredService {
     /// The service as reported to the servers, without its checks. Maintenance mode is reported as a
     /// critical check, and so is a host name without an address.
-    fn told(&self) -> NodeService {
+    fn to_node_service(&self) -> NodeService {
         let critical = |prefix: &str, name: &str, kind: &str, notes: &str| NodeCheck {
             id: format!("{prefix}{}", self.service.id),
             name: name.to_owned(),
@@ -592,61 +601,61 @@ impl Registered {
         let maintenance = self
             .maintenance
             .iter()
-            .map(|reason| critical(MAINTENANCE, "Service Maintenance Mode", "maintenance", reason));
-        let lost = self.name.iter().filter_map(|name| name.lost.as_ref());
-        let lost = lost.map(|reason| critical(ADDRESS, "Service Address", "", reason));
-        NodeService { checks: maintenance.chain(lost).collect(), ..self.service.clone() }
+            .map(|reason| critical(SERVICE_MAINTENANCE_PREFIX, "Service Maintenance Mode", "maintenance", reason));
+        let unresolved = self.name.iter().filter_map(|name| name.lost.as_ref());
+        let unresolved = unresolved.map(|reason| critical(SERVICE_ADDRESS_PREFIX, "Service Address", "", reason));
+        NodeService { checks: maintenance.chain(unresolved).collect(), ..self.service.clone() }
     }
 }
 
 /// The health of what an alias stands for, in Consul's words if it is well.
-struct Found {
+struct AliasHealth {
     health: Health,
     output: String,
 }
 
-impl Default for Found {
+impl Default for AliasHealth {
     fn default() -> Self {
         Self { health: Health::Passing, output: "All checks passing.".to_owned() }
     }
 }
 
-impl Found {
+impl AliasHealth {
     fn failing(check: &str, output: &str) -> Self {
         Self { health: Health::Critical, output: format!("check {check:?} fails: {output}") }
     }
 }
 
 /// As in Consul, a service is no healthier than its node.
-fn health_of(service: &str, worst: &BTreeMap<String, Found>) -> Found {
+fn alias_health(service: &str, worst: &BTreeMap<String, AliasHealth>) -> AliasHealth {
     let Some(of_service) = worst.get(service) else {
         let output = format!("no service with the id {service} is registered here");
-        return Found { health: Health::Critical, output };
+        return AliasHealth { health: Health::Critical, output };
     };
     let found = worst.get("").filter(|of_node| of_node.health > of_service.health).unwrap_or(of_service);
-    Found { health: found.health, output: found.output.clone() }
+    AliasHealth { health: found.health, output: found.output.clone() }
 }
 
-impl Active {
+impl ActiveCheck {
     fn is_alias(&self) -> bool {
-        self.watched.kind == ALIAS
+        self.spec.kind == ALIAS
     }
 
-    fn take(&mut self, health: Health, output: &str) {
-        self.run.on_result(&self.watched.plan.check, now(), health, output.to_owned());
+    fn record_result(&mut self, health: Health, output: &str) {
+        self.run.on_result(&self.spec.plan.check, now(), health, output.to_owned());
         if self.run.state.health == health {
             self.latest = output[..output.floor_char_boundary(CHECK_OUTPUT_BYTES_MAX)].to_owned();
         }
     }
 
-    fn told(&self) -> NodeCheck {
+    fn to_node_check(&self) -> NodeCheck {
         let CheckState { health, output, .. } = self.run.state.clone();
-        NodeCheck { health, output, ..self.request.unknown(self.watched.kind) }
+        NodeCheck { health, output, ..self.request.unknown(self.spec.kind) }
     }
 
-    fn kept(&self) -> KeptCheck {
+    fn to_persisted(&self) -> PersistedCheck {
         let CheckState { health, output, changed_at } = self.run.state.clone();
-        KeptCheck {
+        PersistedCheck {
             request: self.request.clone(),
             status: health.as_str().to_owned(),
             output,

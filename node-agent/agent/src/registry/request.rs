@@ -1,9 +1,9 @@
 //! Requests of programs that register themselves, in the format of Consul's agent, and their
 //! conversion to services and checks. Pure functions without I/O.
 
-use crate::allocs::{CheckPlan, Protocol};
+use crate::allocs::{CheckPlan, CheckProtocol};
 use axum::http::Uri;
-use model::{Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, Weights, rules};
+use model::{Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, Weights, validation};
 use serde::de::{Error as _, IgnoredAny};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
@@ -148,7 +148,7 @@ pub struct CheckRequest {
 
 /// A check in the form in which the agent runs it.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Watched {
+pub struct CheckSpec {
     pub plan: CheckPlan,
     /// `http`, `ttl` ...; [`ALIAS`] for one that is not run, but stands for others.
     pub kind: &'static str,
@@ -225,7 +225,7 @@ impl ServiceRequest {
             checks: Vec::new(),
             tagged_addresses: self.tagged_addresses.iter().filter_map(|(name, tagged)| tagged.of(name)).collect(),
         };
-        rules::node_service(&service)?;
+        validation::node_service(&service)?;
         Ok(service)
     }
 }
@@ -239,38 +239,38 @@ impl TaggedRequest {
 }
 
 fn refuse(unbuilt: &[(&str, bool)]) -> Read<()> {
-    match unbuilt.iter().find(|(_, given)| *given) {
+    match unbuilt.iter().find(|(_, provided)| *provided) {
         Some((name, _)) => Err(format!("{name} is not built yet; leave it out")),
         None => Ok(()),
     }
 }
 
 impl CheckRequest {
-    pub fn watched(&self) -> Read<Watched> {
+    pub fn watched(&self) -> Read<CheckSpec> {
         self.refuse_unbuilt()?;
-        let Asked { kind, check_kind, protocol, whom } = self.asked()?;
+        let Probe { kind, check_kind, protocol, target: whom } = self.asked()?;
         let interval = match kind {
-            "ttl" => span("TTL", &self.ttl)?,
-            ALIAS => rules::CHECK_TIME_MIN,
-            _ => span("Interval", &self.interval)?,
+            "ttl" => parse_duration("TTL", &self.ttl)?,
+            ALIAS => validation::CHECK_TIME_MIN,
+            _ => parse_duration("Interval", &self.interval)?,
         };
-        let timeout = if self.timeout.is_empty() { DEFAULT_TIMEOUT } else { span("Timeout", &self.timeout)? };
+        let timeout = if self.timeout.is_empty() { DEFAULT_TIMEOUT } else { parse_duration("Timeout", &self.timeout)? };
         let mut check = Check::named(&self.name, check_kind, interval, timeout);
         check.initial = if self.status.is_empty() { None } else { Some(health(&self.status)?) };
         check.successes_before_passing = self.success_before_passing;
         check.failures_before_critical = self.failures_before_critical;
         check.failures_before_warning = self.failures_before_warning;
-        rules::thresholds(&check)?;
+        validation::thresholds(&check)?;
         let (target, host) = match whom {
             None => (None, None),
-            Some(Whom::Address(address)) => (Some(address), None),
-            Some(Whom::Name(name)) => (None, Some(name)),
+            Some(Target::Address(address)) => (Some(address), None),
+            Some(Target::Name(name)) => (None, Some(name)),
         };
         let deregister_after = match self.deregister_critical_service_after.as_str() {
             "" | "0" | "0s" => None,
-            text => Some(span("DeregisterCriticalServiceAfter", text)?.max(DEREGISTER_AFTER_MIN)),
+            text => Some(parse_duration("DeregisterCriticalServiceAfter", text)?.max(DEREGISTER_AFTER_MIN)),
         };
-        Ok(Watched {
+        Ok(CheckSpec {
             plan: CheckPlan {
                 id: self.id.clone(),
                 check,
@@ -316,7 +316,7 @@ impl CheckRequest {
         (&self.alias_service, &self.alias_node)
     }
 
-    fn asked(&self) -> Read<Asked> {
+    fn asked(&self) -> Read<Probe> {
         let alias = if self.alias_service.is_empty() { &self.alias_node } else { &self.alias_service };
         let all = [
             ("http", &self.http),
@@ -327,87 +327,87 @@ impl CheckRequest {
             ("ttl", &self.ttl),
             (ALIAS, alias),
         ];
-        let given: Vec<_> = all.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-        let [(kind, text)] = given[..] else {
+        let provided: Vec<_> = all.into_iter().filter(|(_, text)| !text.is_empty()).collect();
+        let [(kind, text)] = provided[..] else {
             let all = "HTTP, TCP, UDP, GRPC, H2PING, TTL and AliasService";
             return Err(format!("check `{}`: say one of {all}", self.name));
         };
-        let to = |field: &str, check_kind| -> Read<Asked> {
-            Ok(Asked { whom: Some(whom(field, text)?), ..Asked::of(kind, check_kind) })
+        let to = |field: &str, check_kind| -> Read<Probe> {
+            Ok(Probe { target: Some(parse_target(field, text)?), ..Probe::of(kind, check_kind) })
         };
         match kind {
             "http" => self.http_check(),
             "grpc" => self.grpc_check(),
             "tcp" => {
                 let asked = to("TCP", CheckKind::Tcp)?;
-                let tls = self.tcp_use_tls.then(|| self.tls(asked.whom.as_ref()));
-                Ok(Asked { protocol: tls.map_or(Protocol::OfKind, Protocol::Tls), ..asked })
+                let tls = self.tcp_use_tls.then(|| self.tls(asked.target.as_ref()));
+                Ok(Probe { protocol: tls.map_or(CheckProtocol::FromKind, CheckProtocol::Tls), ..asked })
             }
-            "udp" => Ok(Asked { protocol: Protocol::Udp, ..to("UDP", CheckKind::Tcp)? }),
+            "udp" => Ok(Probe { protocol: CheckProtocol::Udp, ..to("UDP", CheckKind::Tcp)? }),
             "h2ping" => {
                 let asked = to("H2PING", CheckKind::Tcp)?;
-                let tls = self.h2_ping_use_tls.unwrap_or(true).then(|| self.tls(asked.whom.as_ref()));
-                Ok(Asked { protocol: Protocol::Http2Ping(tls), ..asked })
+                let tls = self.h2_ping_use_tls.unwrap_or(true).then(|| self.tls(asked.target.as_ref()));
+                Ok(Probe { protocol: CheckProtocol::Http2Ping(tls), ..asked })
             }
-            _ => Ok(Asked::of(kind, CheckKind::Ttl)),
+            _ => Ok(Probe::of(kind, CheckKind::Ttl)),
         }
     }
 
     /// The TLS options for a target, whose own name its certificate has to contain unless the program names another.
-    fn tls(&self, whom: Option<&Whom>) -> CheckTls {
+    fn tls(&self, target: Option<&Target>) -> CheckTls {
         let asked = &self.tls_server_name;
-        let server_name = whom.map_or_else(|| asked.clone(), |whom| whom.name_for(asked));
+        let server_name = target.map_or_else(|| asked.clone(), |target| target.server_name(asked));
         CheckTls { server_name, skip_verify: self.tls_skip_verify }
     }
 
-    fn http_check(&self) -> Read<Asked> {
-        let (secure, whom, path) = read_url(&self.http)?;
-        let tls = secure.then(|| self.tls(Some(&whom)));
+    fn http_check(&self) -> Read<Probe> {
+        let (secure, target, path) = parse_url(&self.http)?;
+        let tls = secure.then(|| self.tls(Some(&target)));
         let (mut headers, method) = (self.header.clone(), self.method.to_ascii_uppercase());
-        if let Whom::Name(name) = &whom
+        if let Target::Name(name) = &target
             && !headers.keys().any(|key| key.eq_ignore_ascii_case("host"))
         {
             headers.insert("Host".to_owned(), vec![name.clone()]);
         }
         let method = if method.is_empty() { "GET".to_owned() } else { method };
         let check_kind = CheckKind::Http { method, path, headers, body: self.body.clone(), tls };
-        Ok(Asked { whom: Some(whom), ..Asked::of("http", check_kind) })
+        Ok(Probe { target: Some(target), ..Probe::of("http", check_kind) })
     }
 
-    fn grpc_check(&self) -> Read<Asked> {
+    fn grpc_check(&self) -> Read<Probe> {
         let (target, service) = self.grpc.split_once('/').unwrap_or((&self.grpc, ""));
-        let whom = whom("GRPC", target)?;
+        let whom = parse_target("GRPC", target)?;
         let tls = self.grpc_use_tls.then(|| self.tls(Some(&whom)));
-        Ok(Asked { whom: Some(whom), ..Asked::of("grpc", CheckKind::Grpc { service: service.to_owned(), tls }) })
+        Ok(Probe { target: Some(whom), ..Probe::of("grpc", CheckKind::Grpc { service: service.to_owned(), tls }) })
     }
 }
 
 /// What a check asks, and whom.
-struct Asked {
+struct Probe {
     kind: &'static str,
     check_kind: CheckKind,
-    protocol: Protocol,
-    whom: Option<Whom>,
+    protocol: CheckProtocol,
+    target: Option<Target>,
 }
 
-impl Asked {
+impl Probe {
     fn of(kind: &'static str, check_kind: CheckKind) -> Self {
-        Self { kind, check_kind, protocol: Protocol::OfKind, whom: None }
+        Self { kind, check_kind, protocol: CheckProtocol::FromKind, target: None }
     }
 }
 
 #[derive(Clone, Debug, PartialEq)]
-enum Whom {
+enum Target {
     Address(SocketAddr),
     /// A host name with its port.
     Name(String),
 }
 
-impl Whom {
+impl Target {
     /// The name that the target's certificate has to contain.
-    fn name_for(&self, asked: &str) -> String {
+    fn server_name(&self, asked: &str) -> String {
         match self {
-            Whom::Name(name) if asked.is_empty() => {
+            Target::Name(name) if asked.is_empty() => {
                 name.rsplit_once(':').map_or(name.clone(), |(name, _)| name.to_owned())
             }
             _ => asked.to_owned(),
@@ -415,19 +415,19 @@ impl Whom {
     }
 }
 
-fn whom(field: &str, text: &str) -> Read<Whom> {
+fn parse_target(field: &str, text: &str) -> Read<Target> {
     if let Ok(address) = text.parse() {
-        return Ok(Whom::Address(address));
+        return Ok(Target::Address(address));
     }
     let named = text.rsplit_once(':').filter(|(name, port)| !name.is_empty() && port.parse::<u16>().is_ok());
     let (name, port) = named.ok_or_else(|| format!("{field}: `{text}` is no address with its port"))?;
     // Some programs put any address into brackets, though URLs have them only for IPv6.
     if let (Some(Ok(address)), Ok(port)) = (in_brackets(name).map(str::parse::<Ipv4Addr>), port.parse()) {
-        return Ok(Whom::Address((address, port).into()));
+        return Ok(Target::Address((address, port).into()));
     }
     Ok(match (name, port.parse()) {
-        ("localhost", Ok(port)) => Whom::Address(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)),
-        _ => Whom::Name(text.to_owned()),
+        ("localhost", Ok(port)) => Target::Address(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)),
+        _ => Target::Name(text.to_owned()),
     })
 }
 
@@ -436,23 +436,23 @@ fn in_brackets(text: &str) -> Option<&str> {
 }
 
 /// Parses a URL into whether it uses HTTPS, the target, and the path.
-fn read_url(text: &str) -> Read<(bool, Whom, String)> {
-    let wrong = || format!("HTTP: `{text}` is no URL such as http://localhost:8080/health");
-    let url: Uri = text.parse().map_err(|_| wrong())?;
+fn parse_url(text: &str) -> Read<(bool, Target, String)> {
+    let invalid = || format!("HTTP: `{text}` is no URL such as http://localhost:8080/health");
+    let url: Uri = text.parse().map_err(|_| invalid())?;
     let secure = match url.scheme_str() {
         Some("http") => false,
         Some("https") => true,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    let authority = url.authority().ok_or_else(wrong)?;
+    let authority = url.authority().ok_or_else(invalid)?;
     let port = authority.port_u16().unwrap_or(if secure { 443 } else { 80 });
     let path = url.path_and_query().map_or("/", |path| path.as_str());
-    Ok((secure, whom("HTTP", &format!("{}:{port}", authority.host()))?, path.to_owned()))
+    Ok((secure, parse_target("HTTP", &format!("{}:{port}", authority.host()))?, path.to_owned()))
 }
 
 /// Reads a time as Consul takes it: as text, or as a number of nanoseconds.
-fn time<'de, D: Deserializer<'de>>(given: D) -> Result<String, D::Error> {
-    match Value::deserialize(given)? {
+fn time<'de, D: Deserializer<'de>>(provided: D) -> Result<String, D::Error> {
+    match Value::deserialize(provided)? {
         Value::String(text) => Ok(text),
         Value::Number(number) if number.as_u64() == Some(0) => Ok(String::new()),
         Value::Number(number) if number.is_u64() => Ok(format!("{number}ns")),
@@ -460,10 +460,10 @@ fn time<'de, D: Deserializer<'de>>(given: D) -> Result<String, D::Error> {
     }
 }
 
-fn span(field: &str, text: &str) -> Read<Duration> {
+fn parse_duration(field: &str, text: &str) -> Read<Duration> {
     let read = usertext::scalar::duration(text)
         .map_err(|_| format!("{field}: invalid duration `{text}`: expected for example 10s"))?;
-    Ok(read.max(rules::CHECK_TIME_MIN))
+    Ok(read.max(validation::CHECK_TIME_MIN))
 }
 
 pub fn health(text: &str) -> Read<Health> {
@@ -474,14 +474,14 @@ pub fn health(text: &str) -> Read<Health> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use api::read_body;
+    use http_util::read_body;
 
-    fn check(text: &str) -> Read<Watched> {
+    fn check(text: &str) -> Read<CheckSpec> {
         read_body::<CheckRequest>(text.as_bytes()).map_err(|error| error.text().to_owned())?.watched()
     }
 
     #[test]
-    fn names_that_are_left_out_are_made() {
+    fn missing_ids_and_names_get_defaults() {
         let body = br#"{"Name": "web", "Port": 80, "Check": {"TTL": "15s"}, "Checks": [{"TCP": "localhost:80", "Interval": "5s"}]}"#;
         let (service, checks) = read_body::<ServiceRequest>(body).unwrap().complete().unwrap();
         assert_eq!(service.id, "web");
@@ -497,11 +497,10 @@ mod tests {
     }
 
     #[test]
-    fn a_url_says_whom_to_ask_for_what() {
-        let watched =
-            check(r#"{"HTTP": "https://example.org/up?deep=1", "Interval": "10s", "Method": "head"}"#).unwrap();
-        assert_eq!(watched.plan.host.as_deref(), Some("example.org:443"));
-        let CheckKind::Http { method, path, tls, headers, .. } = watched.plan.check.kind else { panic!("not http") };
+    fn a_url_sets_target_and_path() {
+        let spec = check(r#"{"HTTP": "https://example.org/up?deep=1", "Interval": "10s", "Method": "head"}"#).unwrap();
+        assert_eq!(spec.plan.host.as_deref(), Some("example.org:443"));
+        let CheckKind::Http { method, path, tls, headers, .. } = spec.plan.check.kind else { panic!("not http") };
         assert_eq!((method.as_str(), path.as_str()), ("HEAD", "/up?deep=1"));
         assert_eq!(
             (tls.unwrap().server_name.as_str(), headers["Host"][0].as_str()),
@@ -520,7 +519,7 @@ mod tests {
     fn times_are_text_or_nanoseconds() {
         let text = r#"{"TCP": "localhost:80", "Interval": 30000000000, "Timeout": 0, "Token": "", "OutputMaxSize": 4096,
                        "DeregisterCriticalServiceAfter": 90000000000}"#;
-        let Watched { plan, deregister_after, .. } = check(text).unwrap();
+        let CheckSpec { plan, deregister_after, .. } = check(text).unwrap();
         assert_eq!((plan.check.interval, plan.check.timeout), (Duration::from_secs(30), DEFAULT_TIMEOUT));
         assert_eq!(deregister_after, Some(Duration::from_secs(90)));
         assert_eq!(check(r#"{"TTL": 15000000000}"#).unwrap().plan.check.interval, Duration::from_secs(15));
@@ -528,18 +527,18 @@ mod tests {
     }
 
     #[test]
-    fn a_ping_is_encrypted_unless_the_program_says_otherwise() {
+    fn h2ping_uses_tls_by_default() {
         let protocol = |text: &str| check(text).unwrap().plan.protocol;
         let ping = r#""H2PING": "localhost:50051", "Interval": "1s""#;
-        assert_eq!(protocol(&format!("{{{ping}}}")), Protocol::Http2Ping(Some(CheckTls::default())));
-        assert_eq!(protocol(&format!(r#"{{{ping}, "H2PingUseTLS": false}}"#)), Protocol::Http2Ping(None));
+        assert_eq!(protocol(&format!("{{{ping}}}")), CheckProtocol::Http2Ping(Some(CheckTls::default())));
+        assert_eq!(protocol(&format!(r#"{{{ping}, "H2PingUseTLS": false}}"#)), CheckProtocol::Http2Ping(None));
         let tls = CheckTls { server_name: "db.example".to_owned(), skip_verify: false };
         let tcp = r#"{"TCP": "db.example:5432", "TCPUseTLS": true, "Interval": "1s"}"#;
-        assert_eq!(protocol(tcp), Protocol::Tls(tls));
+        assert_eq!(protocol(tcp), CheckProtocol::Tls(tls));
     }
 
     #[test]
-    fn what_is_wrong_or_not_built_is_named() {
+    fn invalid_and_unsupported_fields_are_named() {
         for (text, word) in [
             (r#"{"HTTP": "ftp://x/", "Interval": "1s"}"#, "HTTP"),
             (r#"{"HTTP": "http://x/"}"#, "Interval"),
@@ -554,8 +553,8 @@ mod tests {
             (r#"{"OSService": "sshd", "Interval": "1s"}"#, "OSService"),
             (r#"{"Tll": "1s"}"#, "Tll"),
         ] {
-            let refused = check(text).expect_err(text);
-            assert!(refused.contains(word), "{text}: {refused}");
+            let error = check(text).expect_err(text);
+            assert!(error.contains(word), "{text}: {error}");
         }
         let proxied = ServiceRequest { kind: "connect-proxy".to_owned(), ..ServiceRequest::default() };
         assert!(proxied.complete().unwrap_err().contains("Kind"));

@@ -1,5 +1,5 @@
 use super::*;
-use api::read_body;
+use http_util::read_body;
 
 fn registry(dir: &tempfile::TempDir) -> Registry {
     let store = Store::open(&dir.path().join("state.redb")).expect("it opens");
@@ -7,8 +7,8 @@ fn registry(dir: &tempfile::TempDir) -> Registry {
 }
 
 async fn register(registry: &Registry, body: &str) -> Result<(), RegistryError> {
-    let located = registry.located(read_body(body.as_bytes()).expect("it is read")).await?;
-    registry.register(located, false).await
+    let resolved = registry.resolve_address(read_body(body.as_bytes()).expect("it is read")).await?;
+    registry.register(resolved, false).await
 }
 
 fn states(registry: &Registry) -> Vec<(String, Health)> {
@@ -18,28 +18,28 @@ fn states(registry: &Registry) -> Vec<(String, Health)> {
 const WEB: &str = r#"{"ID": "web-1", "Name": "web", "Port": 80, "Check": {"TTL": "1h"}}"#;
 
 #[tokio::test]
-async fn a_service_works_when_it_says_so_and_not_while_it_is_maintained() {
+async fn health_follows_ttl_updates_and_maintenance_mode() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
-    let mut told = registry.watch();
+    let mut published = registry.watch();
     register(&registry, WEB).await.expect("registers");
-    assert!(told.has_changed().expect("it is watched"));
+    assert!(published.has_changed().expect("it is watched"));
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
     registry.set_check("service:web-1", Health::Passing, "well".to_owned()).await.expect("is set");
-    assert_eq!(told.borrow_and_update().services[0].checks[0].output, "well");
-    registry.maintain("web-1", Some("upgrade".to_owned())).await.expect("is out");
+    assert_eq!(published.borrow_and_update().services[0].checks[0].output, "well");
+    registry.set_service_maintenance("web-1", Some("upgrade".to_owned())).await.expect("is out");
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
-    registry.maintain("web-1", None).await.expect("is back");
+    registry.set_service_maintenance("web-1", None).await.expect("is back");
     register(&registry, WEB).await.expect("registers again, as it does at each start");
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Passing)]);
     registry.deregister("web-1").await.expect("is gone");
-    assert!(told.borrow_and_update().services.is_empty());
-    let refused = registry.set_check("service:web-1", Health::Passing, String::new()).await;
-    assert!(matches!(refused, Err(RegistryError::Unknown { what: "check", .. })));
+    assert!(published.borrow_and_update().services.is_empty());
+    let result = registry.set_check("service:web-1", Health::Passing, String::new()).await;
+    assert!(matches!(result, Err(RegistryError::Unknown { what: "check", .. })));
 }
 
 #[tokio::test]
-async fn an_agent_that_answers_other_machines_is_a_service() {
+async fn an_agent_with_a_public_listener_registers_itself() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     for (http, port) in [("127.0.0.1:4646", None), ("0.0.0.0:4646", Some(4646)), ("10.0.0.1:80", Some(80)), ("", None)]
@@ -51,7 +51,7 @@ async fn an_agent_that_answers_other_machines_is_a_service() {
 }
 
 #[tokio::test]
-async fn a_check_goes_on_when_its_service_is_registered_again_and_says_what_was_found_last() {
+async fn a_check_keeps_its_state_across_registrations_and_has_the_latest_output() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
@@ -61,7 +61,10 @@ async fn a_check_goes_on_when_its_service_is_registered_again_and_says_what_was_
         registry.set_check("service:web-1", Health::Warning, output.to_owned()).await.expect("is set");
     }
     let request = read_body(WEB.as_bytes()).expect("it is read");
-    registry.register(Located { request, name: None }, true).await.expect("registers, in the place of all its checks");
+    registry
+        .register(ResolvedRegistration { request, name: None }, true)
+        .await
+        .expect("registers, in the place of all its checks");
     let services = registry.all().services;
     let checks: Vec<_> = services[0].checks.iter().map(|check| (check.id.as_str(), check.health)).collect();
     assert_eq!(checks, [("service:web-1", Health::Warning)]);
@@ -84,14 +87,14 @@ async fn a_newer_version_of_a_program_keeps_the_health_of_the_last() {
 }
 
 #[tokio::test]
-async fn everything_outlives_the_agent() {
+async fn registrations_survive_an_agent_restart() {
     let dir = tempfile::tempdir().expect("a directory");
     {
         let before = registry(&dir);
         register(&before, WEB).await.expect("registers");
         register(&before, r#"{"Name": "db"}"#).await.expect("registers");
         before.set_check("service:web-1", Health::Warning, "tired".to_owned()).await.expect("is set");
-        before.maintain("db", Some("moves".to_owned())).await.expect("is out");
+        before.set_service_maintenance("db", Some("moves".to_owned())).await.expect("is out");
     }
     let after = registry(&dir);
     let services = after.watch().borrow().services.clone();
@@ -100,56 +103,56 @@ async fn everything_outlives_the_agent() {
 }
 
 #[tokio::test]
-async fn who_fails_for_long_is_taken_away_when_it_asked_for_that() {
+async fn critical_services_are_deregistered_after_their_timeout() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
-    let ending = r#"{"Name": "a", "Check": {"TTL": "1h", "DeregisterCriticalServiceAfter": "2m"}}"#;
-    register(&registry, ending).await.expect("registers");
+    let expiring = r#"{"Name": "a", "Check": {"TTL": "1h", "DeregisterCriticalServiceAfter": "2m"}}"#;
+    register(&registry, expiring).await.expect("registers");
     register(&registry, r#"{"Name": "b", "Check": {"TTL": "1h"}}"#).await.expect("registers");
     let later = |seconds: u64| Timestamp(now().0 + seconds * 1_000_000_000);
     registry.lock().checks.values_mut().for_each(|check| check.run.state.changed_at = Timestamp::from_secs(1));
-    register(&registry, ending).await.expect("registers again, as it does at each start");
-    assert!(!registry.lock().end_failed(later(100)));
-    assert!(registry.lock().end_failed(later(130)));
+    register(&registry, expiring).await.expect("registers again, as it does at each start");
+    assert!(!registry.lock().reap_critical_services(later(100)));
+    assert!(registry.lock().reap_critical_services(later(130)));
     assert_eq!(states(&registry), [("b".to_owned(), Health::Critical)]);
 }
 
 #[tokio::test]
-async fn the_time_that_the_agent_was_away_counts_as_no_failure() {
+async fn agent_downtime_does_not_count_as_critical_time() {
     let dir = tempfile::tempdir().expect("a directory");
-    let ending = r#"{"Name": "a", "Check": {"TTL": "1h", "DeregisterCriticalServiceAfter": "2m"}}"#;
+    let expiring = r#"{"Name": "a", "Check": {"TTL": "1h", "DeregisterCriticalServiceAfter": "2m"}}"#;
     {
         let before = registry(&dir);
-        register(&before, ending).await.expect("registers");
-        let mut table = before.lock();
-        table.checks.values_mut().for_each(|check| check.run.state.changed_at = Timestamp::from_secs(1));
-        let kept = table.kept();
-        drop(table);
-        before.store.keep_registrations(&kept).expect("writes");
+        register(&before, expiring).await.expect("registers");
+        let mut state = before.lock();
+        state.checks.values_mut().for_each(|check| check.run.state.changed_at = Timestamp::from_secs(1));
+        let persisted = state.serialize();
+        drop(state);
+        before.store.save_registrations(&persisted).expect("writes");
     }
     let after = registry(&dir);
-    assert!(!after.lock().end_failed(now()));
+    assert!(!after.lock().reap_critical_services(now()));
 }
 
 #[tokio::test]
-async fn a_disk_that_hangs_holds_no_health_back() {
+async fn a_stalled_disk_does_not_delay_health_updates() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
-    let mut told = registry.watch();
-    let hanging = registry.kept.lock().await;
+    let mut published = registry.watch();
+    let hanging = registry.on_disk.lock().await;
     let running = tokio::spawn(registry.clone().run());
     for health in [Health::Passing, Health::Critical] {
         registry.lock().checks["service:web-1"].running.iter().for_each(|running| running.set(health, String::new()));
-        let is_told = told.wait_for(|told| told.services[0].health() == health);
-        tokio::time::timeout(Duration::from_secs(10), is_told).await.expect("in time").expect("is told");
+        let is_published = published.wait_for(|published| published.services[0].health() == health);
+        tokio::time::timeout(Duration::from_secs(10), is_published).await.expect("in time").expect("is told");
     }
     drop(hanging);
     running.abort();
 }
 
 #[tokio::test]
-async fn what_cannot_be_is_refused_whole() {
+async fn an_invalid_registration_changes_nothing() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     for body in [
@@ -165,10 +168,10 @@ async fn what_cannot_be_is_refused_whole() {
 }
 
 #[tokio::test]
-async fn a_program_says_where_it_is_by_address_or_name() {
+async fn the_address_may_be_an_ip_or_a_hostname() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
-    for (told, address) in [
+    for (published, address) in [
         ("", None),
         ("0.0.0.0", None),
         ("localhost", None),
@@ -176,8 +179,8 @@ async fn a_program_says_where_it_is_by_address_or_name() {
         ("10.0.0.1", None),
         ("10.0.0.2", Some([10, 0, 0, 2].into())),
     ] {
-        register(&registry, &format!(r#"{{"Name": "web", "Address": "{told}"}}"#)).await.expect(told);
-        assert_eq!(registry.all().services[0].address, address, "{told}");
+        register(&registry, &format!(r#"{{"Name": "web", "Address": "{published}"}}"#)).await.expect(published);
+        assert_eq!(registry.all().services[0].address, address, "{published}");
     }
 }
 
@@ -188,22 +191,22 @@ async fn a_service_gets_traffic_once_its_host_name_has_an_address_and_follows_it
         let registry = registry(&dir);
         let name = HostName { name: "app-1.example".to_owned(), lost: Some("nobody knows it".to_owned()) };
         let request = read_body(br#"{"Name": "web", "Port": 80}"#).expect("it is read");
-        registry.register(Located { request, name: Some(name) }, false).await.expect("registers");
+        registry.register(ResolvedRegistration { request, name: Some(name) }, false).await.expect("registers");
     }
     let registry = registry(&dir);
     assert_eq!(registry.all().services[0].checks[0].notes, "nobody knows it");
-    let mut table = registry.lock();
-    assert!(!table.follow("other.example", "", "192.0.2.1"));
+    let mut state = registry.lock();
+    assert!(!state.update_address("other.example", "", "192.0.2.1"));
     for (from, to) in [("", "192.0.2.1"), ("192.0.2.1", "192.0.2.2")] {
-        assert!(table.follow("app-1.example", from, to));
-        let service = &table.services()[0];
+        assert!(state.update_address("app-1.example", from, to));
+        let service = &state.services()[0];
         assert_eq!((service.address, service.health()), (to.parse().ok(), Health::Passing));
     }
-    assert!(!table.follow("app-1.example", "192.0.2.2", "192.0.2.2"));
+    assert!(!state.update_address("app-1.example", "192.0.2.2", "192.0.2.2"));
 }
 
 #[tokio::test]
-async fn a_service_that_registers_again_stays_where_it_is_while_its_name_is_unknown() {
+async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolve() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     let register = async |name: &str, address: &str| {
@@ -211,7 +214,7 @@ async fn a_service_that_registers_again_stays_where_it_is_while_its_name_is_unkn
         let lost = address.is_empty().then(|| "no server answers".to_owned());
         let name = Some(HostName { name: name.to_owned(), lost });
         let request = read_body(body.as_bytes()).expect("it is read");
-        registry.register(Located { request, name }, false).await.expect("registers");
+        registry.register(ResolvedRegistration { request, name }, false).await.expect("registers");
         let service = registry.all().services.remove(0);
         (service.address, service.health())
     };
@@ -219,21 +222,21 @@ async fn a_service_that_registers_again_stays_where_it_is_while_its_name_is_unkn
     assert_eq!(register("app-1.example", "192.0.2.1").await, known);
     assert_eq!(register("app-1.example", "").await, known);
     assert_eq!(register("app-2.example", "").await, (None, Health::Critical), "another machine is elsewhere");
-    assert!(registry.lets_others_tag("web"));
+    assert!(registry.enables_tag_override("web"));
 }
 
 #[tokio::test]
-async fn whoever_takes_an_id_needs_leave_for_what_has_it() {
+async fn reusing_an_id_needs_permission_for_its_current_owner() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
-    let touched = |body: &str| {
+    let affected = |body: &str| {
         let request = read_body(body.as_bytes()).expect("it is read");
-        registry.subjects_touched(&request).expect("it can be").into_iter().flatten().collect::<Vec<_>>()
+        registry.affected_subjects(&request).expect("it can be").into_iter().flatten().collect::<Vec<_>>()
     };
-    assert_eq!(touched(r#"{"Name": "db"}"#), ["db"]);
-    assert_eq!(touched(r#"{"Name": "db", "ID": "web-1"}"#), ["db", "web"]);
-    assert_eq!(touched(r#"{"Name": "db", "Check": {"CheckID": "service:web-1", "TTL": "1s"}}"#), ["db", "web"]);
+    assert_eq!(affected(r#"{"Name": "db"}"#), ["db"]);
+    assert_eq!(affected(r#"{"Name": "db", "ID": "web-1"}"#), ["db", "web"]);
+    assert_eq!(affected(r#"{"Name": "db", "Check": {"CheckID": "service:web-1", "TTL": "1s"}}"#), ["db", "web"]);
 }
 
 async fn check(registry: &Registry, body: &str) -> Result<(), RegistryError> {
@@ -241,9 +244,9 @@ async fn check(registry: &Registry, body: &str) -> Result<(), RegistryError> {
 }
 
 #[tokio::test]
-async fn a_node_has_checks_of_its_own_and_a_reason_to_be_out_of_service() {
+async fn a_node_has_its_own_checks_and_maintenance_mode() {
     let dir = tempfile::tempdir().expect("a directory");
-    let told = |registry: &Registry| {
+    let published = |registry: &Registry| {
         let checks = registry.watch().borrow().checks.clone();
         checks.into_iter().map(|check| (check.id, check.health)).collect::<Vec<_>>()
     };
@@ -251,16 +254,16 @@ async fn a_node_has_checks_of_its_own_and_a_reason_to_be_out_of_service() {
         let registry = registry(&dir);
         register(&registry, WEB).await.expect("registers");
         check(&registry, r#"{"Name": "disk", "TTL": "1h", "Status": "passing"}"#).await.expect("registers");
-        assert_eq!(told(&registry), [("disk".to_owned(), Health::Passing)]);
+        assert_eq!(published(&registry), [("disk".to_owned(), Health::Passing)]);
         assert_eq!(registry.subject_of_check("disk").expect("it is known"), None);
-        registry.maintain_node(Some("new memory".to_owned())).await.expect("is out");
+        registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("is out");
     }
     let registry = registry(&dir);
-    assert_eq!(told(&registry)[0], (NODE_MAINTENANCE.to_owned(), Health::Critical));
-    registry.maintain_node(None).await.expect("is back");
+    assert_eq!(published(&registry)[0], (NODE_MAINTENANCE.to_owned(), Health::Critical));
+    registry.set_node_maintenance(None).await.expect("is back");
     registry.set_check("disk", Health::Critical, "full".to_owned()).await.expect("is set");
-    assert_eq!(told(&registry), [("disk".to_owned(), Health::Critical)]);
-    assert!(!registry.lock().end_failed(Timestamp(now().0 * 2)) && states(&registry).len() == 1);
+    assert_eq!(published(&registry), [("disk".to_owned(), Health::Critical)]);
+    assert!(!registry.lock().reap_critical_services(Timestamp(now().0 * 2)) && states(&registry).len() == 1);
     for number in 1..NODE_CHECKS_MAX {
         check(&registry, &format!(r#"{{"Name": "{number}", "TTL": "1h"}}"#)).await.expect("registers");
     }
@@ -268,7 +271,7 @@ async fn a_node_has_checks_of_its_own_and_a_reason_to_be_out_of_service() {
 }
 
 #[tokio::test]
-async fn an_alias_is_as_well_as_what_it_stands_for() {
+async fn an_alias_check_mirrors_its_target() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
     let proxy = r#"{"Name": "proxy", "Check": {"AliasService": "web-1"}}"#;
@@ -283,7 +286,7 @@ async fn an_alias_is_as_well_as_what_it_stands_for() {
     }
     assert!(output().ends_with("said so"), "{}", output());
     registry.set_check("service:web-1", Health::Passing, String::new()).await.expect("is set");
-    registry.maintain_node(Some("new memory".to_owned())).await.expect("is out");
+    registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("is out");
     assert!(alias().health() == Health::Critical && output().contains("new memory"), "{}", output());
     let elsewhere = r#"{"Name": "b", "Check": {"AliasNode": "n2", "AliasService": "web-1"}}"#;
     assert!(register(&registry, elsewhere).await.is_err_and(|error| error.to_string().contains("n2")));

@@ -3,11 +3,11 @@
 //! not have restarted. Repeated with a state file that loses unsynced writes each time, as in a power
 //! failure.
 
-use super::{Bench, forgetful, shell};
+use super::{Harness, alloc_context, forgetful};
 use agent::allocs::Allocs;
-use agent::datadir::DataDir;
-use agent::entropy::Jitter;
-use agent::store::Store;
+use agent::node::data_dir::DataDir;
+use agent::node::store::Store;
+use agent::util::random::Jitter;
 use drivers::TaskHandle;
 use model::{AllocId, Allocation, DesiredStatus, Generation, NodeId};
 use prost::Message;
@@ -21,47 +21,47 @@ use tokio::runtime::Builder;
 use wire::pb;
 use wire::session::ServerMessage;
 
-const HALF: &str = "half";
-const FORGETFUL_HALF: &str = "half-forgetful";
+const AGENT: &str = "half";
+const VOLATILE_AGENT: &str = "half-forgetful";
 
-const SETTLES_WITHIN: Duration = Duration::from_secs(60);
+const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-pub fn twenty_kills(bench: &Bench) {
-    kills(bench, HALF, 20, 12);
+pub fn twenty_kills(harness: &Harness) {
+    kills(harness, AGENT, 20, 12);
 }
 
-pub fn twenty_cuts(bench: &Bench) {
-    kills(bench, FORGETFUL_HALF, 20, 12);
+pub fn twenty_cuts(harness: &Harness) {
+    kills(harness, VOLATILE_AGENT, 20, 12);
 }
 
-pub fn two_hundred_kills(bench: &Bench) {
-    kills(bench, HALF, 200, 50);
+pub fn two_hundred_kills(harness: &Harness) {
+    kills(harness, AGENT, 200, 50);
 }
 
-pub fn two_hundred_cuts(bench: &Bench) {
-    kills(bench, FORGETFUL_HALF, 200, 50);
+pub fn two_hundred_cuts(harness: &Harness) {
+    kills(harness, VOLATILE_AGENT, 200, 50);
 }
 
-fn kills(bench: &Bench, half: &str, kills: u64, allocs: usize) {
+fn kills(harness: &Harness, mode: &str, kills: u64, allocs: usize) {
     let seed = u64::from(std::process::id());
     println!("seed {seed}");
     let mut servers =
-        Servers { bench, jitter: Jitter::seeded(seed), wanted: BTreeMap::new(), generation: 0, number: 100 };
+        Servers { harness, jitter: Jitter::seeded(seed), desired: BTreeMap::new(), generation: 0, number: 100 };
     let steady: BTreeSet<AllocId> = (0..allocs / 2).map(|_| servers.add()).collect();
     for _ in allocs / 2..allocs {
         servers.add();
     }
-    servers.tell();
-    let mut agent = Killed::start(bench, half);
+    servers.push();
+    let mut agent = AgentProcess::start(harness, mode);
     for _ in 0..kills {
         std::thread::sleep(Duration::from_millis(servers.jitter.fraction_of(400)));
         servers.shuffle(&steady);
         std::thread::sleep(Duration::from_millis(servers.jitter.fraction_of(150)));
         agent.kill();
-        agent = Killed::start(bench, half);
+        agent = AgentProcess::start(harness, mode);
     }
-    servers.settle(&mut agent);
-    let starts: BTreeMap<AllocId, usize> = servers.wanted.keys().map(|id| (*id, servers.starts(*id))).collect();
+    servers.wait_until_converged(&mut agent);
+    let starts: BTreeMap<AllocId, usize> = servers.desired.keys().map(|id| (*id, servers.starts(*id))).collect();
     assert!(steady.iter().all(|id| starts[id] == 1), "what was wanted all along restarted: {starts:?}");
     assert!(starts.values().all(|starts| *starts == 1), "something ran twice: {starts:?}");
     agent.kill();
@@ -69,20 +69,20 @@ fn kills(bench: &Bench, half: &str, kills: u64, allocs: usize) {
 
 /// Runs the part of the agent that manages allocations, in a separate process. Reads the wanted
 /// allocations from a file until it is killed.
-pub fn half(word: &str, dir: &Path, node: NodeId) -> ! {
+pub fn run_agent(mode: &str, dir: &Path, node: NodeId) -> ! {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let data = DataDir::open(dir).unwrap();
-        let open = if word == FORGETFUL_HALF { forgetful::open } else { Store::open };
+        let open = if mode == VOLATILE_AGENT { forgetful::open } else { Store::open };
         let store = open(&data.state_file()).unwrap();
-        let allocs = Allocs::start(shell(&data, node), store).await.unwrap();
+        let allocs = Allocs::start(alloc_context(&data, node), store).await.unwrap();
         let mut seen = Generation(0);
         loop {
-            if let Some((generation, wanted)) = read(&dir.with_extension("wanted"))
+            if let Some((generation, desired)) = read(&dir.with_extension("wanted"))
                 && generation > seen
             {
                 seen = generation;
-                allocs.push(generation, wanted).await;
+                allocs.push(generation, desired).await;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
@@ -98,13 +98,13 @@ fn read(path: &Path) -> Option<(Generation, Vec<Allocation>)> {
 }
 
 /// Such a process. Killed when dropped, even if the test fails.
-struct Killed(Child);
+struct AgentProcess(Child);
 
-impl Killed {
-    fn start(bench: &Bench, half: &str) -> Self {
-        let node = NodeId::from_random(bench.bits(0)).to_string();
+impl AgentProcess {
+    fn start(harness: &Harness, mode: &str) -> Self {
+        let node = NodeId::from_random(harness.bits(0)).to_string();
         let mut command = Command::new("/proc/self/exe");
-        command.arg(half).arg(bench.data.root()).arg(node).stdout(Stdio::null());
+        command.arg(mode).arg(harness.data.root()).arg(node).stdout(Stdio::null());
         Self(command.spawn().unwrap())
     }
 
@@ -114,7 +114,7 @@ impl Killed {
     }
 }
 
-impl Drop for Killed {
+impl Drop for AgentProcess {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -123,9 +123,9 @@ impl Drop for Killed {
 
 /// The allocations that the servers want, and how they send them.
 struct Servers<'a> {
-    bench: &'a Bench,
+    harness: &'a Harness,
     jitter: Jitter,
-    wanted: BTreeMap<AllocId, Allocation>,
+    desired: BTreeMap<AllocId, Allocation>,
     generation: u64,
     number: u128,
 }
@@ -134,56 +134,56 @@ impl Servers<'_> {
     fn add(&mut self) -> AllocId {
         self.number += 1;
         let text = "echo start >> $NOMAD_ALLOC_DIR/data/starts; exec sleep 600";
-        let mut alloc = self.bench.alloc(self.number, text, 1);
+        let mut alloc = self.harness.alloc(self.number, text, 1);
         let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
         group.services.clear();
         let id = alloc.id;
-        self.wanted.insert(id, alloc);
+        self.desired.insert(id, alloc);
         id
     }
 
     /// Stops an allocation, adds another, and updates one in place.
     fn shuffle(&mut self, steady: &BTreeSet<AllocId>) {
         let going =
-            self.wanted.values().find(|alloc| !steady.contains(&alloc.id) && alloc.desired == DesiredStatus::Run);
+            self.desired.values().find(|alloc| !steady.contains(&alloc.id) && alloc.desired == DesiredStatus::Run);
         if let Some(id) = going.map(|alloc| alloc.id) {
             // A server that was restored from an older state omits allocations that it does not know.
             match self.jitter.fraction() < 0.5 {
-                true => drop(self.wanted.remove(&id)),
-                false => self.wanted.get_mut(&id).unwrap().desired = DesiredStatus::Stop,
+                true => drop(self.desired.remove(&id)),
+                false => self.desired.get_mut(&id).unwrap().desired = DesiredStatus::Stop,
             }
         }
         self.add();
-        if let Some(alloc) = self.wanted.values_mut().find(|alloc| alloc.desired == DesiredStatus::Run) {
+        if let Some(alloc) = self.desired.values_mut().find(|alloc| alloc.desired == DesiredStatus::Run) {
             let job = Arc::make_mut(&mut alloc.job);
             (job.version, job.priority) = (job.version + 1, 51);
         }
-        self.tell();
+        self.push();
     }
 
-    fn tell(&mut self) {
+    fn push(&mut self) {
         self.generation += 1;
         let generation = Generation(self.generation);
-        let message = ServerMessage::Allocations { generation, allocs: self.wanted.values().cloned().collect() };
-        let path = self.bench.data.root().with_extension("wanted");
+        let message = ServerMessage::Allocations { generation, allocs: self.desired.values().cloned().collect() };
+        let path = self.harness.data.root().with_extension("wanted");
         let fresh = path.with_extension("fresh");
         fs::write(&fresh, pb::ServerMessage::from(message).encode_to_vec()).unwrap();
         fs::rename(fresh, path).unwrap();
     }
 
     /// Waits until exactly the wanted allocations run.
-    fn settle(&mut self, agent: &mut Killed) {
-        self.wanted.retain(|_, alloc| alloc.desired == DesiredStatus::Run);
-        self.tell();
-        let deadline = Instant::now() + SETTLES_WITHIN;
+    fn wait_until_converged(&mut self, agent: &mut AgentProcess) {
+        self.desired.retain(|_, alloc| alloc.desired == DesiredStatus::Run);
+        self.push();
+        let deadline = Instant::now() + CONVERGE_TIMEOUT;
         loop {
             let (running, left) = (self.running(), self.left_over());
-            if left.is_empty() && running.len() == self.wanted.len() {
+            if left.is_empty() && running.len() == self.desired.len() {
                 return;
             }
             assert!(agent.0.try_wait().unwrap().is_none(), "the agent ended by itself");
-            let (running, wanted) = (running.len(), self.wanted.len());
-            assert!(Instant::now() < deadline, "{running} of {wanted} run, and these are left: {left:?}");
+            let (running, desired) = (running.len(), self.desired.len());
+            assert!(Instant::now() < deadline, "{running} of {desired} run, and these are left: {left:?}");
             std::thread::sleep(Duration::from_millis(50));
         }
     }
@@ -191,7 +191,7 @@ impl Servers<'_> {
     fn running(&self) -> BTreeSet<AllocId> {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let runs = |alloc: &Allocation| {
-            let control = self.bench.control(alloc);
+            let control = self.harness.control(alloc);
             runtime.block_on(async {
                 let Ok(Some(handle)) = TaskHandle::adopt(&control).await else { return false };
                 let running =
@@ -199,29 +199,29 @@ impl Servers<'_> {
                 running && self.starts(alloc.id) > 0
             })
         };
-        self.wanted.values().filter(|alloc| runs(alloc)).map(|alloc| alloc.id).collect()
+        self.desired.values().filter(|alloc| runs(alloc)).map(|alloc| alloc.id).collect()
     }
 
     /// Control directories and cgroups of allocations that are not wanted.
     fn left_over(&self) -> Vec<PathBuf> {
-        let node = NodeId::from_random(self.bench.bits(0)).short();
+        let node = NodeId::from_random(self.harness.bits(0)).short();
         let mounts = drivers::cgroup::Hierarchies::detect().unwrap();
         let groups =
             mounts.v1.values().chain(&mounts.v2).flat_map(|mount| children(&mount.join("meshctl").join(&node)));
         let groups = groups.filter(|path| path.is_dir() && !path.ends_with("supervisors"));
         let controls =
-            children(&self.bench.data.allocs()).into_iter().filter(|dir| dir.join("server/control").exists());
-        let wanted: BTreeSet<String> = self.wanted.keys().map(ToString::to_string).collect();
+            children(&self.harness.data.allocs()).into_iter().filter(|dir| dir.join("server/control").exists());
+        let desired: BTreeSet<String> = self.desired.keys().map(ToString::to_string).collect();
         // The name of a cgroup also contains its task.
         let is_wanted = |path: &PathBuf| {
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            name.split('.').next().is_some_and(|alloc| wanted.contains(alloc))
+            name.split('.').next().is_some_and(|alloc| desired.contains(alloc))
         };
         groups.chain(controls).filter(|path| !is_wanted(path)).collect()
     }
 
     fn starts(&self, id: AllocId) -> usize {
-        let trace = self.bench.data.alloc(id).join("alloc/data/starts");
+        let trace = self.harness.data.alloc(id).join("alloc/data/starts");
         fs::read_to_string(trace).unwrap_or_default().lines().count()
     }
 }

@@ -47,31 +47,31 @@ fn artifact(source: String) -> Artifact {
 
 /// The file is rendered before the task starts, its variables are in the environment, a change restarts
 /// the task, and the secrets are unmounted in the end.
-pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
-    std::fs::write(bench.dir.path().join("run.sh"), "cat \"$NOMAD_SECRETS_DIR/conf\"; echo $FROM; exec sleep 600\n")
+pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness) {
+    std::fs::write(harness.dir.path().join("run.sh"), "cat \"$NOMAD_SECRETS_DIR/conf\"; echo $FROM; exec sleep 600\n")
         .unwrap();
     let (routes, watched) = watch::channel(None);
-    let half = bench.agent_with(|shell| {
-        shell.files.routing = watched;
-        shell.files.policy.file_roots = vec![bench.dir.path().to_owned()];
+    let agent = harness.agent_with(|shell| {
+        shell.sources.routing = watched;
+        shell.sources.policy.file_roots = vec![harness.dir.path().to_owned()];
     });
-    let mut alloc = bench.alloc(1, "exec sh \"$NOMAD_TASK_DIR/run.sh\"", 1);
+    let mut alloc = harness.alloc(1, "exec sh \"$NOMAD_TASK_DIR/run.sh\"", 1);
     let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
     group.services.clear();
-    group.tasks[0].artifacts = vec![artifact(format!("file://{}/run.sh", bench.dir.path().display()))];
+    group.tasks[0].artifacts = vec![artifact(format!("file://{}/run.sh", harness.dir.path().display()))];
     group.tasks[0].templates = vec![
         template("secrets/conf", "{{with node \"gone\"}}{{else}}{{nodes | len}}{{end}}", ChangeMode::Restart, false),
         template("local/env", "FROM={{env \"NOMAD_TASK_NAME\"}}", ChangeMode::Noop, true),
     ];
-    half.push(1, std::slice::from_ref(&alloc));
+    agent.push(1, std::slice::from_ref(&alloc));
     let waits = |update: &AllocUpdate| {
         let events = &update.task_states["server"].events;
         events.iter().any(|event| event.message.starts_with("Missing: ") && event.message.contains("node gone"))
     };
-    half.wait_one(&alloc, "word of what is missing", waits);
+    agent.wait_one(&alloc, "word of what is missing", waits);
     routes.send_replace(Some(routing(1, &["a"])));
-    half.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
-    wait_for_output(bench, &half, &alloc, "0server\n");
+    agent.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
+    wait_for_output(harness, &agent, &alloc, "0server\n");
     let mut more = routing(2, &["a"]);
     more.nodes = [Arc::new(model::RoutedNode {
         id: NodeId::from_random(1),
@@ -91,28 +91,28 @@ pub fn templates_are_there_at_the_start_and_followed(bench: &Bench) {
         state.phase == model::TaskPhase::Running
             && state.events.iter().any(|event| event.message.contains("re-rendered"))
     };
-    half.wait_one(&alloc, "a restart", restarted);
-    wait_for_output(bench, &half, &alloc, "0server\n1server\n");
+    agent.wait_one(&alloc, "a restart", restarted);
+    wait_for_output(harness, &agent, &alloc, "0server\n1server\n");
     alloc.desired = model::DesiredStatus::Stop;
-    half.push(2, std::slice::from_ref(&alloc));
-    half.wait_one(&alloc, "an end", |update| update.client.is_terminal());
-    half.gone(&bench.control(&alloc));
-    let secrets = bench.data.alloc(alloc.id).join("server/secrets/conf");
+    agent.push(2, std::slice::from_ref(&alloc));
+    agent.wait_one(&alloc, "an end", |update| update.client.is_terminal());
+    agent.wait_removed(&harness.control(&alloc));
+    let secrets = harness.data.alloc(alloc.id).join("server/secrets/conf");
     let deadline = Instant::now() + Duration::from_secs(10);
     while secrets.exists() {
         assert!(Instant::now() < deadline, "the secrets are still mounted");
-        half.settle(Duration::from_millis(20));
+        agent.sleep(Duration::from_millis(20));
     }
 }
 
 /// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that user,
 /// and nothing is for any other.
-pub fn a_program_that_gives_up_root_still_opens_its_files(bench: &Bench) {
+pub fn a_program_that_gives_up_root_still_opens_its_files(harness: &Harness) {
     // The test's own directory is in the way, which a node's data directory is not.
-    std::fs::set_permissions(bench.dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
+    std::fs::set_permissions(harness.dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
     let read = "cat $NOMAD_TASK_DIR/page; cat $NOMAD_SECRETS_DIR/key || echo closed";
     let script = format!("exec setpriv --reuid=65534 --regid=65534 --clear-groups sh -c '{read}; exec sleep 600'");
-    let mut alloc = bench.alloc(1, &script, 1);
+    let mut alloc = harness.alloc(1, &script, 1);
     let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
     group.services.clear();
     group.tasks[0].templates = vec![
@@ -122,58 +122,61 @@ pub fn a_program_that_gives_up_root_still_opens_its_files(bench: &Bench) {
     let driver = TaskDriver::RawExec(ExecConfig { command: "/bin/true".to_owned(), ..ExecConfig::default() });
     let lifecycle = Some(model::Lifecycle { hook: model::LifecycleHook::Prestart, sidecar: false });
     group.tasks.push(model::Task { user: Some("65534".to_owned()), lifecycle, ..model::Task::named("admit", driver) });
-    let half = bench.agent();
-    half.push(1, std::slice::from_ref(&alloc));
-    half.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
-    wait_for_output(bench, &half, &alloc, "hello\nclosed\n");
-    let log = bench.data.logs(alloc.id).join("server.stdout.0");
+    let agent = harness.agent();
+    agent.push(1, std::slice::from_ref(&alloc));
+    agent.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
+    wait_for_output(harness, &agent, &alloc, "hello\nclosed\n");
+    let log = harness.data.logs(alloc.id).join("server.stdout.0");
     let reads = |id| std::process::Command::new("cat").arg(&log).uid(id).gid(id).output().unwrap().status.success();
     assert_eq!([65534, 7001].map(reads), [true, false]);
 }
 
-fn wait_for_output(bench: &Bench, half: &Half, alloc: &Allocation, wanted: &str) {
-    let output = bench.data.logs(alloc.id).join("server.stdout.0");
+fn wait_for_output(harness: &Harness, agent: &TestAgent, alloc: &Allocation, wanted: &str) {
+    let output = harness.data.logs(alloc.id).join("server.stdout.0");
     let deadline = Instant::now() + Duration::from_secs(10);
     while std::fs::read_to_string(&output).unwrap_or_default() != wanted {
         assert!(Instant::now() < deadline, "{:?}", std::fs::read_to_string(&output));
-        half.settle(Duration::from_millis(20));
+        agent.sleep(Duration::from_millis(20));
     }
 }
 
 /// Waits until the allocation has failed, and returns its task history. Checks that no temporary files
 /// are left.
-fn failure(bench: &Bench, half: &Half, generation: u64, mut alloc: Allocation) -> String {
+fn failure(harness: &Harness, agent: &TestAgent, generation: u64, mut alloc: Allocation) -> String {
     let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
     group.services.clear();
     group.restart.attempts = 0;
-    half.push(generation, std::slice::from_ref(&alloc));
-    let update = half.wait_one(&alloc, "a failure", |update| update.client == ClientStatus::Failed);
-    let local = bench.data.alloc(alloc.id).join("server/local");
+    agent.push(generation, std::slice::from_ref(&alloc));
+    let update = agent.wait_one(&alloc, "a failure", |update| update.client == ClientStatus::Failed);
+    let local = harness.data.alloc(alloc.id).join("server/local");
     assert_eq!(std::fs::read_dir(local).map_or(0, Iterator::count), 0, "something is left half made");
     update.task_states["server"].events.iter().map(|event| event.message.as_str()).collect::<Vec<_>>().join("\n")
 }
 
-pub fn a_wrong_checksum_or_user_fails_the_task_by_name(bench: &Bench) {
-    std::fs::write(bench.dir.path().join("run.sh"), "exit 0\n").unwrap();
-    let half = bench.agent_with(|shell| shell.files.policy.file_roots = vec![bench.dir.path().to_owned()]);
-    let mut changed = bench.alloc(1, "exec sleep 600", 1);
-    let mut wanted = artifact(format!("file://{}/run.sh", bench.dir.path().display()));
+pub fn a_wrong_checksum_or_user_fails_the_task_by_name(harness: &Harness) {
+    std::fs::write(harness.dir.path().join("run.sh"), "exit 0\n").unwrap();
+    let agent = harness.agent_with(|shell| shell.sources.policy.file_roots = vec![harness.dir.path().to_owned()]);
+    let mut changed = harness.alloc(1, "exec sleep 600", 1);
+    let mut wanted = artifact(format!("file://{}/run.sh", harness.dir.path().display()));
     wanted.options.insert("checksum".to_owned(), format!("sha256:{}", "0".repeat(64)));
     Arc::make_mut(&mut changed.job).groups[0].tasks[0].artifacts = vec![wanted];
-    let told = failure(bench, &half, 1, changed);
-    assert!(told.contains("run.sh") && told.contains("the checksum is") && told.contains("older one"), "{told}");
-    let mut foreign = bench.alloc(2, "exec sleep 600", 1);
+    let events = failure(harness, &agent, 1, changed);
+    assert!(
+        events.contains("run.sh") && events.contains("the checksum is") && events.contains("older one"),
+        "{events}"
+    );
+    let mut foreign = harness.alloc(2, "exec sleep 600", 1);
     Arc::make_mut(&mut foreign.job).groups[0].tasks[0].user = Some("no-such-user".to_owned());
-    let told = failure(bench, &half, 2, foreign);
-    assert!(told.contains("no-such-user") && told.contains("create it, or give a number"), "{told}");
+    let events = failure(harness, &agent, 2, foreign);
+    assert!(events.contains("no-such-user") && events.contains("create it, or give a number"), "{events}");
 }
 
 /// The task does not start, and the history says what is missing and what to do.
-pub fn a_missing_artifact_fails_its_task_by_name(bench: &Bench) {
-    let half = bench.agent();
-    let mut alloc = bench.alloc(1, "exec sleep 600", 1);
+pub fn a_missing_artifact_fails_its_task_by_name(harness: &Harness) {
+    let agent = harness.agent();
+    let mut alloc = harness.alloc(1, "exec sleep 600", 1);
     let missing = vec![artifact("http://127.0.0.1:1/none.tar.gz".to_owned())];
     Arc::make_mut(&mut alloc.job).groups[0].tasks[0].artifacts = missing;
-    let told = failure(bench, &half, 1, alloc);
-    assert!(told.contains("none.tar.gz") && told.contains("cannot be reached"), "{told}");
+    let events = failure(harness, &agent, 1, alloc);
+    assert!(events.contains("none.tar.gz") && events.contains("cannot be reached"), "{events}");
 }

@@ -1,8 +1,8 @@
 //! A state file on a disk with a volatile cache. If the process is killed, unsynced writes are lost
 //! completely or in part, as in a power failure.
 
-use agent::entropy::Jitter;
-use agent::store::{Store, StoreError};
+use agent::node::store::{Store, StoreError};
+use agent::util::random::Jitter;
 use redb::{Builder, StorageBackend};
 use std::fs::File;
 use std::io::{self, Read};
@@ -21,13 +21,15 @@ struct Disk {
 struct Cache {
     seen: Vec<u8>,
     unsynced: Vec<Range<usize>>,
-    chance: Jitter,
+    random: Jitter,
 }
 
 pub fn open(path: &Path) -> Result<Store, StoreError> {
     let file = path.to_owned();
     // The store gets no real path, because reserving space there would bypass the cache.
-    Store::over(Path::new("a disk with a cache"), move || Builder::new().create_with_backend(Disk::open(&file)?))
+    Store::with_backend(Path::new("a disk with a cache"), move || {
+        Builder::new().create_with_backend(Disk::open(&file)?)
+    })
 }
 
 impl Disk {
@@ -35,8 +37,8 @@ impl Disk {
         let mut file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         let mut seen = Vec::new();
         file.read_to_end(&mut seen)?;
-        let chance = Jitter::seeded(u64::from(std::process::id()));
-        Ok(Self { file, cache: Mutex::new(Cache { seen, unsynced: Vec::new(), chance }) })
+        let random = Jitter::seeded(u64::from(std::process::id()));
+        Ok(Self { file, cache: Mutex::new(Cache { seen, unsynced: Vec::new(), random }) })
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
@@ -58,7 +60,7 @@ impl StorageBackend for Disk {
     fn set_len(&self, length: u64) -> io::Result<()> {
         let mut cache = self.cache();
         cache.seen.resize(length as usize, 0);
-        if cache.chance.fraction() < 0.5 { self.file.set_len(length) } else { Ok(()) }
+        if cache.random.fraction() < 0.5 { self.file.set_len(length) } else { Ok(()) }
     }
 
     fn sync_data(&self) -> io::Result<()> {
@@ -77,7 +79,7 @@ impl StorageBackend for Disk {
         let (mut cache, at) = (self.cache(), offset as usize);
         let range = at..at + data.len();
         cache.seen.get_mut(range.clone()).ok_or(io::ErrorKind::UnexpectedEof)?.copy_from_slice(data);
-        if cache.chance.fraction() < 0.5 {
+        if cache.random.fraction() < 0.5 {
             return self.file.write_all_at(data, offset);
         }
         cache.unsynced.push(range);

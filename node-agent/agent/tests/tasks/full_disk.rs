@@ -1,6 +1,6 @@
 //! A node whose disk is full while tasks are running.
 
-use super::{Bench, restarts};
+use super::{Harness, restarts};
 use model::{AllocUpdate, Allocation, ClientStatus, DesiredStatus};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::{Signal, kill};
@@ -59,8 +59,8 @@ fn full(disk: &SmallDisk) -> bool {
     nix::sys::statvfs::statvfs(disk.0.path()).unwrap().blocks_available() == 0
 }
 
-fn alloc(bench: &Bench, number: u128, script: &str) -> Allocation {
-    let mut alloc = bench.alloc(number, script, 1);
+fn alloc(harness: &Harness, number: u128, script: &str) -> Allocation {
+    let mut alloc = harness.alloc(number, script, 1);
     let group = &mut Arc::make_mut(&mut alloc.job).groups[0];
     group.services.clear();
     (group.restart.attempts, group.restart.delay) = (20, Duration::from_millis(500));
@@ -78,17 +78,17 @@ fn reasons(update: &AllocUpdate) -> Vec<&str> {
 
 /// Running tasks continue, even if they write; ends are recorded; new tasks report why they do not
 /// start. When there is space again, everything is as wanted.
-pub fn a_full_disk_holds_up_only_what_is_to_start(_: &Bench) {
+pub fn a_full_disk_blocks_only_new_tasks(_: &Harness) {
     let disk = SmallDisk::mount();
-    let bench = Bench::on(tempfile::tempdir_in(disk.0.path()).unwrap());
-    let steady = alloc(&bench, 1, "while :; do echo tick; sleep 0.01; done");
-    let mortal = alloc(&bench, 2, "exec sleep 600");
-    let mut wanted = vec![steady.clone(), mortal.clone()];
-    let agent = bench.agent();
-    agent.push(1, &wanted);
+    let harness = Harness::on(tempfile::tempdir_in(disk.0.path()).unwrap());
+    let steady = alloc(&harness, 1, "while :; do echo tick; sleep 0.01; done");
+    let mortal = alloc(&harness, 2, "exec sleep 600");
+    let mut desired = vec![steady.clone(), mortal.clone()];
+    let agent = harness.agent();
+    agent.push(1, &desired);
     let pids = [&steady, &mortal].map(|alloc| {
         agent.wait_one(alloc, "running", runs);
-        agent.pid(&bench.control(alloc))
+        agent.pid(&harness.control(alloc))
     });
 
     let filler = disk.fill();
@@ -97,11 +97,11 @@ pub fn a_full_disk_holds_up_only_what_is_to_start(_: &Bench) {
     }
     // The agent's own file may free some space, which a fast task may still use to start.
     let refused = (3..30).find_map(|number| {
-        wanted.push(alloc(&bench, number, "exec sleep 600"));
-        agent.push(number as u64, &wanted);
-        let told =
-            agent.wait_one(&wanted[wanted.len() - 1], "a reason", |told| runs(told) || !reasons(told).is_empty());
-        (!runs(&told)).then_some(told)
+        desired.push(alloc(&harness, number, "exec sleep 600"));
+        agent.push(number as u64, &desired);
+        let report = agent
+            .wait_one(&desired[desired.len() - 1], "a reason", |report| runs(report) || !reasons(report).is_empty());
+        (!runs(&report)).then_some(report)
     });
     let refused = refused.expect("the disk is full");
     assert!(reasons(&refused)[0].contains("is full; make room there"), "{refused:#?}");
@@ -111,15 +111,15 @@ pub fn a_full_disk_holds_up_only_what_is_to_start(_: &Bench) {
     agent.wait_one(&steady, "still running", |update| runs(update) && restarts(update) == 0);
 
     drop(filler);
-    wanted.iter().for_each(|alloc| drop(agent.wait_one(alloc, "a start after all", runs)));
+    desired.iter().for_each(|alloc| drop(agent.wait_one(alloc, "a start after all", runs)));
     let again = agent.wait_one(&mortal, "a new life", |update| restarts(update) >= 1);
     let events = &again.task_states["server"].events;
     assert!(events.iter().any(|event| event.message.contains("Signal: 9")), "its end was lost: {events:#?}");
-    assert_eq!(agent.pid(&bench.control(&steady)), pids[0]);
+    assert_eq!(agent.pid(&harness.control(&steady)), pids[0]);
     let stop = |alloc: &Allocation| Allocation { desired: DesiredStatus::Stop, ..alloc.clone() };
-    agent.push(30, &wanted.iter().map(stop).collect::<Vec<_>>());
-    for alloc in &wanted {
+    agent.push(30, &desired.iter().map(stop).collect::<Vec<_>>());
+    for alloc in &desired {
         agent.wait_one(alloc, "the end", |update| update.client.is_terminal());
-        agent.gone(&bench.control(alloc));
+        agent.wait_removed(&harness.control(alloc));
     }
 }

@@ -1,12 +1,13 @@
 //! Unpacks archives into an empty directory, refusing entries that could lead out of it.
 
 mod compression;
+pub(crate) mod header_limit;
 
 pub use compression::Compression;
 
+use crate::archive::header_limit::HeaderLimit;
 use crate::cancel::CancelToken;
-use crate::preamble::Allowance;
-use crate::source::{Plan, inside};
+use crate::source::{Plan, check_relative};
 use crate::{ArtifactError, Policy, Staging};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -45,7 +46,7 @@ pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelTo
             out.tar(&mut content)?;
             // What follows a gzip stream, such as a signature, is ignored by `tar` too.
             if compression != Compression::Gzip {
-                io::copy(&mut content.take(PADDING_BYTES_MAX), &mut io::sink()).map_err(broken)?;
+                io::copy(&mut content.take(PADDING_BYTES_MAX), &mut io::sink()).map_err(archive_error)?;
             }
         }
         Some(Archive::Zip) => out.zip(&file)?,
@@ -86,7 +87,7 @@ fn guess_mode(content: &mut impl Read) -> io::Result<(Vec<u8>, u32)> {
     Ok((head, if is_program { 0o755 } else { 0o644 }))
 }
 
-fn broken(error: impl ToString) -> ArtifactError {
+fn archive_error(error: impl ToString) -> ArtifactError {
     ArtifactError::Archive(error.to_string())
 }
 
@@ -109,7 +110,7 @@ pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
             files += 1;
             bytes = bytes.saturating_add(meta.len());
             if files > policy.files_max {
-                return Err(ArtifactError::TooMany(policy.files_max));
+                return Err(ArtifactError::TooManyEntries(policy.files_max));
             }
             if bytes > policy.bytes_max {
                 return Err(ArtifactError::TooLarge { what: "what was unpacked", bytes: policy.bytes_max });
@@ -194,20 +195,24 @@ impl<'a> Unpacker<'a> {
     }
 
     fn count(&mut self) -> Result<(), ArtifactError> {
-        self.cancel.check().map_err(broken)?;
+        self.cancel.check().map_err(archive_error)?;
         self.files += 1;
-        if self.files > self.policy.files_max { Err(ArtifactError::TooMany(self.policy.files_max)) } else { Ok(()) }
+        if self.files > self.policy.files_max {
+            Err(ArtifactError::TooManyEntries(self.policy.files_max))
+        } else {
+            Ok(())
+        }
     }
 
     fn single(&mut self, name: &str, content: &mut impl Read) -> Result<(), ArtifactError> {
-        let name = checked(Path::new(name))?;
-        let (head, mode) = guess_mode(content).map_err(broken)?;
+        let name = entry_path(Path::new(name))?;
+        let (head, mode) = guess_mode(content).map_err(archive_error)?;
         self.file(&name, Attributes { mode, modified: None }, &mut head.as_slice().chain(content))
     }
 
     /// Counts an entry other than a directory and frees its name. An earlier file is unlinked, not overwritten, so
     /// that its hard links keep their content.
-    fn make_room(&mut self, name: &Path) -> Result<PathBuf, ArtifactError> {
+    fn clear_path(&mut self, name: &Path) -> Result<PathBuf, ArtifactError> {
         self.count()?;
         self.make_directories(name.parent().unwrap_or(Path::new("")))?;
         self.links.remove(name);
@@ -219,7 +224,7 @@ impl<'a> Unpacker<'a> {
     }
 
     fn file(&mut self, name: &Path, attributes: Attributes, content: &mut impl Read) -> Result<(), ArtifactError> {
-        let path = self.make_room(name)?;
+        let path = self.clear_path(name)?;
         let fail = ArtifactError::io("unpacking", name);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(&fail)?;
         let left = self.policy.bytes_max.saturating_sub(self.bytes);
@@ -264,7 +269,7 @@ impl<'a> Unpacker<'a> {
 
     fn link(&mut self, name: PathBuf, target: PathBuf) -> Result<(), ArtifactError> {
         check_link(&name, &target)?;
-        self.make_room(&name)?;
+        self.clear_path(&name)?;
         self.links.insert(name, target);
         Ok(())
     }
@@ -272,7 +277,7 @@ impl<'a> Unpacker<'a> {
     /// The target must be an earlier entry. No symbolic links exist yet, so its path stays in the tree.
     fn hard_link(&mut self, name: PathBuf, target: &Path) -> Result<(), ArtifactError> {
         let invalid = || entry_error(&name, "is a hard link to something that is not an earlier file of the archive");
-        let target = checked(target).map_err(|_| invalid())?;
+        let target = entry_path(target).map_err(|_| invalid())?;
         if let Some(destination) = self.links.get(&target).cloned() {
             return self.link(name, destination);
         }
@@ -281,21 +286,21 @@ impl<'a> Unpacker<'a> {
         if target == name {
             return self.count();
         }
-        fs::hard_link(original, self.make_room(&name)?).map_err(ArtifactError::io("unpacking", &name))
+        fs::hard_link(original, self.clear_path(&name)?).map_err(ArtifactError::io("unpacking", &name))
     }
 
     fn tar(&mut self, content: &mut impl Read) -> Result<(), ArtifactError> {
-        let allowance = Allowance::of_mib(PREAMBLE_MIB_MAX);
+        let allowance = HeaderLimit::of_mib(PREAMBLE_MIB_MAX);
         let mut archive = allowance.over(content);
-        let mut entries = archive.entries().map_err(broken)?;
+        let mut entries = archive.entries().map_err(archive_error)?;
         while let Some(entry) = allowance.next(&mut entries) {
-            let mut entry = entry.map_err(broken)?;
+            let mut entry = entry.map_err(archive_error)?;
             let kind = entry.header().entry_type();
             if kind.is_pax_global_extensions() {
                 continue;
             }
-            let name = checked(&entry.path().map_err(broken)?)?;
-            let mode = entry.header().mode().map_err(broken)?;
+            let name = entry_path(&entry.path().map_err(archive_error)?)?;
+            let mode = entry.header().mode().map_err(archive_error)?;
             // Directories lose these bits. Many have them from where they were made, such as Debian's /usr/local.
             if mode & 0o7000 != 0 && !kind.is_symlink() && !kind.is_dir() {
                 return Err(entry_error(&name, "has a setuid, setgid or sticky bit; clear it"));
@@ -310,11 +315,11 @@ impl<'a> Unpacker<'a> {
                     self.file(&name, attributes, &mut entry)?;
                 }
                 tar::EntryType::Symlink => {
-                    let target = entry.link_name().map_err(broken)?.unwrap_or_default().into_owned();
+                    let target = entry.link_name().map_err(archive_error)?.unwrap_or_default().into_owned();
                     self.link(name, target)?;
                 }
                 tar::EntryType::Link => {
-                    self.hard_link(name, &entry.link_name().map_err(broken)?.unwrap_or_default())?
+                    self.hard_link(name, &entry.link_name().map_err(archive_error)?.unwrap_or_default())?
                 }
                 tar::EntryType::Block | tar::EntryType::Char => {
                     return Err(entry_error(&name, "is a device; leave it out"));
@@ -327,13 +332,13 @@ impl<'a> Unpacker<'a> {
     }
 
     fn zip(&mut self, file: &File) -> Result<(), ArtifactError> {
-        let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(broken)?;
+        let mut archive = zip::ZipArchive::new(BufReader::new(file)).map_err(archive_error)?;
         if archive.len() > self.policy.files_max {
-            return Err(ArtifactError::TooMany(self.policy.files_max));
+            return Err(ArtifactError::TooManyEntries(self.policy.files_max));
         }
         for index in 0..archive.len() {
-            let mut entry = archive.by_index(index).map_err(broken)?;
-            let name = checked(Path::new(entry.name()))?;
+            let mut entry = archive.by_index(index).map_err(archive_error)?;
+            let name = entry_path(Path::new(entry.name()))?;
             let mode = entry.unix_mode();
             if mode.is_some_and(|mode| mode & 0o6000 != 0) && !entry.is_dir() {
                 return Err(entry_error(&name, "has a setuid or setgid bit; clear it"));
@@ -346,7 +351,7 @@ impl<'a> Unpacker<'a> {
                 self.directory(name, Attributes { mode: mode.unwrap_or(0o755), modified })?;
             } else if kind == 0o120_000 {
                 let mut target = String::new();
-                entry.by_ref().take(4096).read_to_string(&mut target).map_err(broken)?;
+                entry.by_ref().take(4096).read_to_string(&mut target).map_err(archive_error)?;
                 self.link(name, PathBuf::from(target))?;
             } else if kind == 0 || kind == 0o100_000 {
                 let mode = mode.filter(|mode| mode & 0o777 != 0).unwrap_or(0o644);
@@ -373,12 +378,12 @@ fn zip_time(entry: &zip::read::ZipFile<'_, impl Read>) -> Option<u64> {
 }
 
 /// Validates an entry's name and makes it relative to the archive's root.
-pub fn checked(name: &Path) -> Result<PathBuf, ArtifactError> {
+pub fn entry_path(name: &Path) -> Result<PathBuf, ArtifactError> {
     let text = name.to_str().ok_or_else(|| entry_error(name, "has a name that is not UTF-8"))?;
     if name.is_absolute() {
         return Err(entry_error(name, "has an absolute path; pack it relative"));
     }
-    if inside(text).is_err() {
+    if check_relative(text).is_err() {
         return Err(entry_error(name, "leads out of the archive with `..`"));
     }
     Ok(name.components().filter(|part| matches!(part, Component::Normal(_))).collect())

@@ -21,8 +21,8 @@ impl Compilation {
             problems: Vec::new(),
             host_ports: Default::default(),
             edges: Default::default(),
-            guards: Default::default(),
-            outward: Default::default(),
+            allowlists: Default::default(),
+            snat_services: Default::default(),
             next_changes: Default::default(),
             peers: Default::default(),
         }
@@ -45,7 +45,7 @@ fn services(image: &MapImage, names: &RoutingSnapshot) -> Vec<ServiceRoutes> {
             frontends.iter().find(|frontend| frontend.source == FrontendSource::Vip).map(|frontend| frontend.address);
         let vip = vip.or(named.map(|service| service.vip)).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         let name = named.map_or_else(|| format!("<unknown {tag:08x}>"), |service| service.name.clone());
-        ServiceRoutes { name, vip, frontends, backends, dialled: Vec::new() }
+        ServiceRoutes { name, vip, frontends, backends, vip_keys: Vec::new() }
     };
     let mut services: Vec<ServiceRoutes> = backends.into_iter().map(service).collect();
     services.sort_by(|one, other| one.name.cmp(&other.name));
@@ -69,8 +69,8 @@ fn frontends(image: &MapImage) -> BTreeMap<u32, Vec<FrontendRoute>> {
 }
 
 fn backend_route(image: &MapImage, id: u32, backend: &Backend, service: Option<&RoutedService>) -> BackendRoute {
-    let outsider = image.outsiders.get(&backend.addr).map(|address| IpAddr::V6((*address).into()));
-    let (address, port) = (outsider.unwrap_or(IpAddr::V4(backend.addr.into())), backend.port.get());
+    let external = image.external_ipv6.get(&backend.addr).map(|address| IpAddr::V6((*address).into()));
+    let (address, port) = (external.unwrap_or(IpAddr::V4(backend.addr.into())), backend.port.get());
     let mut instances = service.into_iter().flat_map(|service| &service.instances);
     let instance = instances.find(|one| one.address == address && (one.port == port || port == EVERY_PORT));
     let state = match backend.flags {

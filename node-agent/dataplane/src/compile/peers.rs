@@ -35,7 +35,7 @@ impl Peers {
     }
 
     /// Services with instances on nodes that differ in `newer`. `None` if all services are affected.
-    pub fn concerned(&self, newer: &Self, routing: &RoutingSnapshot) -> Option<Vec<String>> {
+    pub fn affected_services(&self, newer: &Self, routing: &RoutingSnapshot) -> Option<Vec<String>> {
         if self.zoned != newer.zoned {
             return None;
         }
@@ -44,9 +44,9 @@ impl Peers {
         if others.is_empty() {
             return Some(Vec::new());
         }
-        let concerned = routing.services.values();
-        let concerned = concerned.filter(|one| one.instances.iter().any(|on| others.contains(&on.node_id)));
-        Some(concerned.map(|service| service.name.clone()).collect())
+        let affected = routing.services.values();
+        let affected = affected.filter(|one| one.instances.iter().any(|on| others.contains(&on.node_id)));
+        Some(affected.map(|service| service.name.clone()).collect())
     }
 
     pub fn index(&self, node: NodeId) -> Option<u32> {

@@ -2,7 +2,7 @@
 //! precedence.
 
 use super::{Compilation, Compiler, EdgePort, be32, family_flag, policy_flag, vip_key};
-use crate::indices::{BackendKey, Full, RingMember};
+use crate::indices::{BackendKey, RingMember, TableFull};
 use crate::intentions::Intentions;
 use crate::maglev::Member;
 use crate::problem::RouteProblemKind;
@@ -33,8 +33,8 @@ pub(super) struct HostPorts {
 impl HostPorts {
     pub fn to(&self, backend: &BackendRoute) -> impl Iterator<Item = &FrontendRoute> {
         let (port, proto) = (backend.port, backend.proto);
-        let leads = move |(to, frontend): &&(u16, FrontendRoute)| *to == port && frontend.proto == proto;
-        self.frontends.iter().filter(leads).map(|(_, frontend)| frontend)
+        let targets = move |(to, frontend): &&(u16, FrontendRoute)| *to == port && frontend.proto == proto;
+        self.frontends.iter().filter(targets).map(|(_, frontend)| frontend)
     }
 
     pub fn numbers(&self) -> impl Iterator<Item = u16> + '_ {
@@ -45,12 +45,12 @@ impl HostPorts {
 /// Client restrictions of services, by the address and port of their local instances. They also apply
 /// to host ports of those instances, which would otherwise bypass them.
 #[derive(Clone, Debug, PartialEq, Default)]
-pub(super) struct Guards(BTreeMap<Guarded, Vec<IpNet>>);
+pub(super) struct Allowlists(BTreeMap<AllowlistKey, Vec<IpNet>>);
 
 /// Address and port of an instance, and its service. The port [`EVERY_PORT`] stands for all ports.
-type Guarded = (IpAddr, u16, String);
+type AllowlistKey = (IpAddr, u16, String);
 
-impl Guards {
+impl Allowlists {
     /// Adds the restrictions of a service. They apply whatever the health of its instances, because their
     /// host ports can always be dialled.
     pub fn add(&mut self, service: &RoutedService, node: NodeId, allow: Vec<IpNet>) {
@@ -68,10 +68,10 @@ impl Guards {
     /// The restrictions at an instance's address that belong to other services.
     pub fn of_others(&self, address: IpAddr, services: &BTreeSet<String>) -> Self {
         let others = self.at(address).filter(|((.., service), _)| !services.contains(service));
-        Self(others.map(|(guarded, allow)| (guarded.clone(), allow.clone())).collect())
+        Self(others.map(|(key, allow)| (key.clone(), allow.clone())).collect())
     }
 
-    pub fn forget(&mut self, services: &BTreeSet<String>) {
+    pub fn remove(&mut self, services: &BTreeSet<String>) {
         self.0.retain(|(.., service), _| !services.contains(service));
     }
 
@@ -83,34 +83,34 @@ impl Guards {
     /// Clients that may reach the port. As in [`Steering::merge`], that is everybody whom any of the
     /// restricting services allows. `unlisted`: what services ask for that the routing does not list.
     fn allow(&self, address: IpAddr, port: u16, unlisted: &[(u16, Vec<IpNet>)]) -> Vec<IpNet> {
-        let listed = self.at(address).map(|((_, guarded, _), allow)| (guarded, allow));
-        let all = listed.chain(unlisted.iter().map(|(guarded, allow)| (guarded, allow)));
-        let here = all.filter(|(guarded, _)| [port, EVERY_PORT].contains(guarded));
+        let listed = self.at(address).map(|((_, key, _), allow)| (key, allow));
+        let all = listed.chain(unlisted.iter().map(|(key, allow)| (key, allow)));
+        let here = all.filter(|(key, _)| [port, EVERY_PORT].contains(key));
         let allow: BTreeSet<IpNet> = here.flat_map(|(_, allow)| allow).copied().collect();
         allow.into_iter().collect()
     }
 
-    fn at(&self, address: IpAddr) -> impl Iterator<Item = (&Guarded, &Vec<IpNet>)> {
-        self.0.range((address, 0, String::new())..).take_while(move |((guarded, ..), _)| *guarded == address)
+    fn at(&self, address: IpAddr) -> impl Iterator<Item = (&AllowlistKey, &Vec<IpNet>)> {
+        self.0.range((address, 0, String::new())..).take_while(move |((key, ..), _)| *key == address)
     }
 }
 
 /// A host port of an allocation. There is one for each protocol, because a job file does not specify
 /// it.
 #[derive(Clone, Copy)]
-pub(super) struct Mapped {
+pub(super) struct PortMapping {
     to: u16,
     port: EdgePort,
     pub dialled: VipKey,
 }
 
 /// All addresses and ports at which outside clients reach an allocation's own ports.
-pub(super) fn mapped(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<Mapped> {
+pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<PortMapping> {
     let of_port = |port: &AllocatedPort| {
         let (to, addresses) = (port.to, addresses_of(uplink, port));
         let by = |proto| {
             let port = EdgePort { port: port.host_port, proto };
-            addresses.iter().map(move |addr| Mapped { to, port, dialled: vip_key(*addr, port) })
+            addresses.iter().map(move |addr| PortMapping { to, port, dialled: vip_key(*addr, port) })
         };
         [Proto::Tcp, Proto::Udp].into_iter().flat_map(by).collect::<Vec<_>>()
     };
@@ -141,12 +141,12 @@ pub struct ForwardedPort {
 impl Compilation {
     /// The host ports at all of their addresses.
     pub fn forwarded_ports(&self) -> BTreeSet<ForwardedPort> {
-        let of_alloc = |(address, held): (&IpAddr, &HostPorts)| {
-            let forwarded = held.frontends.iter().map(|(to, frontend)| ForwardedPort {
+        let of_alloc = |(address, ports): (&IpAddr, &HostPorts)| {
+            let forwarded = ports.frontends.iter().map(|(to, frontend)| ForwardedPort {
                 at: SocketAddr::new(frontend.address, frontend.port),
                 proto: frontend.proto,
                 to: SocketAddr::new(*address, *to),
-                allow: clients_of(&self.guards, &self.indices.intentions, (*address, *to), &held.allow),
+                allow: clients_of(&self.allowlists, &self.indices.intentions, (*address, *to), &ports.allow),
             });
             forwarded.collect::<Vec<_>>()
         };
@@ -163,43 +163,43 @@ impl Compiler<'_> {
         self.image.endpoints.insert(addr, Endpoint { ifindex, mac, host_mac });
         let Some(uplink) = &self.snapshot.uplink else { return };
         let (frontends, dialled, backends) = Default::default();
-        let mut held = HostPorts { alloc_id, frontends, dialled, backends, allow: endpoint.allow.clone() };
-        for mapped in mapped(uplink, endpoint) {
-            if self.is_hidden(alloc_id, &mapped) {
+        let mut ports = HostPorts { alloc_id, frontends, dialled, backends, allow: endpoint.allow.clone() };
+        for mapping in port_mappings(uplink, endpoint) {
+            if self.is_shadowed(alloc_id, &mapping) {
                 continue;
             }
-            let Some(families) = self.left_over(alloc_id, uplink, &mapped) else { continue };
-            let allow = clients_of(&self.guards, &self.intentions, (address, mapped.to), &held.allow);
-            match self.add_host_port(alloc_id, addr, &mapped, families, allow) {
+            let Some(families) = self.available_families(alloc_id, uplink, &mapping) else { continue };
+            let allow = clients_of(&self.allowlists, &self.intentions, (address, mapping.to), &ports.allow);
+            match self.add_host_port(alloc_id, addr, &mapping, families, allow) {
                 Ok((backend, frontend)) => {
-                    held.backends.insert(backend);
-                    held.frontends.push((mapped.to, frontend));
+                    ports.backends.insert(backend);
+                    ports.frontends.push((mapping.to, frontend));
                 }
                 Err(full) => {
-                    let kind = self.full(full);
+                    let kind = self.on_table_full(full);
                     self.report(&name_of(alloc_id), kind);
                 }
             }
         }
-        held.dialled = std::mem::take(&mut self.dialled_now);
-        self.host_ports.insert(address, held);
+        ports.dialled = std::mem::take(&mut self.pending_keys);
+        self.host_ports.insert(address, ports);
     }
 
     /// Whether an edge port hides the host port. Reported, unless the edge port leads to the same
     /// allocation.
-    fn is_hidden(&mut self, alloc_id: AllocId, mapped: &Mapped) -> bool {
-        let Some(edge) = self.edges.get(&mapped.dialled) else { return false };
+    fn is_shadowed(&mut self, alloc_id: AllocId, mapping: &PortMapping) -> bool {
+        let Some(edge) = self.edges.get(&mapping.dialled) else { return false };
         if !edge.allocs.contains(&alloc_id) {
             let service = edge.service.clone();
-            self.report(&service, RouteProblemKind::HostPortHidden { port: mapped.port.port, alloc_id });
+            self.report(&service, RouteProblemKind::HostPortShadowed { port: mapping.port.port, alloc_id });
         }
         true
     }
 
     /// The address families whose packets to the port can reach the allocation. The node itself may use the port, or a
     /// program at this address alone, which is reported.
-    fn left_over(&mut self, alloc_id: AllocId, uplink: &Uplink, mapped: &Mapped) -> Option<Families> {
-        let Mapped { port, dialled, .. } = *mapped;
+    fn available_families(&mut self, alloc_id: AllocId, uplink: &Uplink, mapping: &PortMapping) -> Option<Families> {
+        let PortMapping { port, dialled, .. } = *mapping;
         if uplink.reserved_ports.contains(&port) {
             self.report(&name_of(alloc_id), RouteProblemKind::PortReserved { port: port.port });
             return None;
@@ -211,22 +211,22 @@ impl Compiler<'_> {
         &mut self,
         alloc_id: AllocId,
         addr: Be32,
-        mapped: &Mapped,
+        mapping: &PortMapping,
         families: Families,
         allow: Vec<IpNet>,
-    ) -> Result<(u32, FrontendRoute), Full> {
-        let proto = mapped.port.proto.number();
-        let key = BackendKey { addr, port: Be16::new(mapped.to), proto, service: HOST_PORT };
+    ) -> Result<(u32, FrontendRoute), TableFull> {
+        let proto = mapping.port.proto.number();
+        let key = BackendKey { addr, port: Be16::new(mapping.to), proto, service: HOST_PORT };
         let id = self.assigner.backend(key)?;
         let flags = abi::BACKEND_LOCAL;
         let backend = Backend { addr, port: key.port, proto, flags, node: abi::NODE_SELF, service: HOST_PORT };
         self.image.backends.insert(id, backend);
         let members = vec![RingMember { member: Member { key: key.member_key(), weight: 1 }, id }];
         let (name, source) = (name_of(alloc_id), FrontendSource::HostPort);
-        let asked = Steering { allow, ..Steering::default() };
-        let flags = abi::VIP_EDGE | family_flag(families) | policy_flag(&asked);
-        let frontend = self.add_frontend(&name, mapped.dialled, flags, members, source)?;
-        self.add_policy(&name, mapped.dialled, frontend.ring, &asked);
+        let settings = Steering { allow, ..Steering::default() };
+        let flags = abi::VIP_EDGE | family_flag(families) | policy_flag(&settings);
+        let frontend = self.add_frontend(&name, mapping.dialled, flags, members, source)?;
+        self.add_policy(&name, mapping.dialled, frontend.ring, &settings);
         Ok((id, frontend))
     }
 }
@@ -235,12 +235,12 @@ impl Compiler<'_> {
 /// is only for this node's own: other clients, even allocations, come with a node's address, and nobody could tell who
 /// they are. Whoever `mesh.allow` names may come all the same.
 fn clients_of(
-    guards: &Guards,
+    allowlists: &Allowlists,
     intentions: &Intentions,
     (address, port): (IpAddr, u16),
     unlisted: &[(u16, Vec<IpNet>)],
 ) -> Vec<IpNet> {
-    let mut allow = guards.allow(address, port, unlisted);
+    let mut allow = allowlists.allow(address, port, unlisted);
     if intentions.protects(address, port) {
         allow.extend(intentions.own_ranges());
     }

@@ -4,14 +4,14 @@
 //! and inserted; the difference is what has to be written. So the cost depends on the size of the
 //! change, not on what else the node serves.
 
-use super::ports::{mapped, name_of};
+use super::ports::{name_of, port_mappings};
 use super::{Compilation, Compiler};
 use crate::image::{MapDelta, MapImage};
-use crate::intentions::Concerned;
+use crate::intentions::Affected;
 use crate::problem::{RouteProblem, RouteProblemKind};
 use crate::routes::ServiceRoutes;
 use crate::snapshot::Snapshot;
-use abi::{Attempt, Be16, Be32, Ip6, Source, VipKey};
+use abi::{Be16, Be32, IntentionKey, Ip6, Source, VipKey};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -37,56 +37,56 @@ impl Changes {
 
 /// Updates `held` and returns what must be written. `None`, with `held` unchanged, if the changes
 /// affect more than `changes` lists: then a full compilation is needed.
-pub fn update(snapshot: &Snapshot, held: &mut Compilation, changes: &Changes) -> Option<MapDelta> {
-    let mut compiler = Compiler::new(snapshot, &held.indices);
+pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes) -> Option<MapDelta> {
+    let mut compiler = Compiler::new(snapshot, &current.indices);
     compiler.add_uplink();
     // These follow from other entries.
-    let derived = abi::UPLINK_EVERY_PORT | abi::UPLINK_INTENTIONS;
+    let derived = abi::UPLINK_WILDCARD_PORTS | abi::UPLINK_INTENTIONS;
     let own = |uplink: abi::Uplink| abi::Uplink { flags: uplink.flags | derived, ..uplink };
-    if own(compiler.image.uplink) != own(held.image().uplink) || compiler.image.edges != held.image().edges {
+    if own(compiler.image.uplink) != own(current.image().uplink) || compiler.image.edges != current.image().edges {
         return None;
     }
-    let concerned = match changes.intentions || changes.nodes {
-        true => compiler.intentions.follow(snapshot),
-        false => Concerned::default(),
+    let affected = match changes.intentions || changes.nodes {
+        true => compiler.intentions.update(snapshot),
+        false => Affected::default(),
     };
-    let has_moved = !compiler.intentions.own_ranges().eq(held.indices.intentions.own_ranges());
+    let has_moved = !compiler.intentions.own_ranges().eq(current.indices.intentions.own_ranges());
     if has_moved && compiler.intentions.is_needed() {
         return None;
     }
     let mut services = changes.services.clone();
     if changes.nodes {
         compiler.add_nodes();
-        services.extend(held.peers.concerned(&compiler.peers, &snapshot.routing)?);
+        services.extend(current.peers.affected_services(&compiler.peers, &snapshot.routing)?);
     } else {
-        compiler.peers = Arc::clone(&held.peers);
+        compiler.peers = Arc::clone(&current.peers);
     }
-    if is_contested(held, &services) {
+    if has_port_conflict(current, &services) {
         return None;
     }
     services.iter().filter_map(|name| snapshot.routing.services.get(name)).for_each(|one| compiler.add_service(one));
-    let mut endpoints = endpoints(snapshot, held, &services, changes, &compiler);
+    let mut endpoints = endpoints(snapshot, current, &services, changes, &compiler);
     // Their host ports may have become, or ceased to be, for this node alone.
     endpoints.extend(
-        concerned
+        affected
             .addresses
             .iter()
             .map(|address| IpAddr::V4((*address).into()))
             .filter(|address| snapshot.endpoints.contains_key(address)),
     );
     for (address, endpoint) in endpoints.iter().filter_map(|address| snapshot.endpoints.get_key_value(address)) {
-        let ports = snapshot.uplink.iter().flat_map(|uplink| mapped(uplink, endpoint));
-        for (dialled, edge) in ports.filter_map(|port| held.edges.get_key_value(&port.dialled)) {
+        let ports = snapshot.uplink.iter().flat_map(|uplink| port_mappings(uplink, endpoint));
+        for (dialled, edge) in ports.filter_map(|port| current.edges.get_key_value(&port.dialled)) {
             if !services.contains(&edge.service) {
                 compiler.edges.entry(*dialled).or_insert_with(|| edge.clone());
             }
         }
-        compiler.guards.extend(held.guards.of_others(*address, &services));
+        compiler.allowlists.extend(current.allowlists.of_others(*address, &services));
         compiler.add_endpoint(*address, endpoint);
     }
-    let mut old = piece(held, &services, &endpoints, changes.nodes)?;
-    compiler.replace_intentions(held.image(), &concerned, &mut old)?;
-    if touches_others(held.image(), &old, &compiler) {
+    let mut old = extract_entries(current, &services, &endpoints, changes.nodes)?;
+    compiler.replace_intentions(current.image(), &affected, &mut old)?;
+    if affects_others(current.image(), &old, &compiler) {
         return None;
     }
     let Compiler {
@@ -94,67 +94,67 @@ pub fn update(snapshot: &Snapshot, held: &mut Compilation, changes: &Changes) ->
         assigner,
         intentions,
         problems,
-        services: made,
+        services: compiled,
         host_ports,
         edges,
-        guards,
-        outward,
+        allowlists,
+        snat_services,
         next_changes,
         peers,
         ..
     } = compiler;
     image.uplink = old.uplink;
-    let delta = held.indices.replace(&old, assigner.piece(image));
-    held.indices.intentions = intentions;
-    held.forget(&services, &endpoints);
-    held.problems.extend(problems);
+    let delta = current.indices.replace(&old, assigner.finish_partial(image));
+    current.indices.intentions = intentions;
+    current.forget(&services, &endpoints);
+    current.problems.extend(problems);
     // Those that stay are replaced where they are: moving ten thousand others for each would take a second.
-    let gone = services.iter().filter(|name| snapshot.routing.services.get(*name).is_none());
-    gone.for_each(|name| held.remove(name));
-    made.into_iter().for_each(|service| held.put(service));
-    held.host_ports.extend(host_ports);
-    held.edges.extend(edges);
-    held.guards.extend(guards);
-    held.outward.extend(outward);
-    held.next_changes.extend(next_changes);
-    held.peers = peers;
+    let removed = services.iter().filter(|name| snapshot.routing.services.get(*name).is_none());
+    removed.for_each(|name| current.remove(name));
+    compiled.into_iter().for_each(|service| current.put(service));
+    current.host_ports.extend(host_ports);
+    current.edges.extend(edges);
+    current.allowlists.extend(allowlists);
+    current.snat_services.extend(snat_services);
+    current.next_changes.extend(next_changes);
+    current.peers = peers;
     Some(delta)
 }
 
 impl Compiler<'_> {
     /// Adds the entries that a change concerns, the present ones to `old`. `None` if there may not be room for all.
-    fn replace_intentions(&mut self, held: &MapImage, concerned: &Concerned, old: &mut MapImage) -> Option<()> {
+    fn replace_intentions(&mut self, current: &MapImage, affected: &Affected, old: &mut MapImage) -> Option<()> {
         if !self.intentions.is_known() {
             return Some(());
         }
-        if self.intentions.is_needed() == held.intentions.is_empty() {
+        if self.intentions.is_needed() == current.intentions.is_empty() {
             return None;
         }
-        let entries = match concerned.all {
+        let entries = match affected.all {
             true => {
-                (old.workloads, old.intentions) = (held.workloads.clone(), held.intentions.clone());
+                (old.workloads, old.intentions) = (current.workloads.clone(), current.intentions.clone());
                 let local = self.snapshot.endpoints.keys().filter_map(|address| super::be32(*address)).collect();
                 self.intentions.entries(&local)
             }
             false => {
-                for address in &concerned.addresses {
-                    let attempt = |port| Attempt { addr: *address, port: Be16::new(port), pad: 0, source: 0 };
-                    let last = Attempt { source: u32::MAX, ..attempt(u16::MAX) };
-                    let verdicts = held.intentions.range((attempt(0), 0)..=(last, u8::MAX));
+                for address in &affected.addresses {
+                    let attempt = |port| IntentionKey { addr: *address, port: Be16::new(port), pad: 0, source: 0 };
+                    let last = IntentionKey { source: u32::MAX, ..attempt(u16::MAX) };
+                    let verdicts = current.intentions.range((attempt(0), 0)..=(last, u8::MAX));
                     old.intentions.extend(verdicts.map(|(attempt, allowed)| (*attempt, *allowed)));
-                    let identity = held.workloads.get_key_value(&(*address, u32::BITS as u8));
+                    let identity = current.workloads.get_key_value(&(*address, u32::BITS as u8));
                     old.workloads.extend(identity.map(|(address, identity)| (*address, *identity)));
                 }
-                self.intentions.entries_of(&concerned.addresses)
+                self.intentions.entries_of(&affected.addresses)
             }
         };
-        let grown = |held: usize, old: usize, new: usize| held - old + new;
-        let workloads = grown(held.workloads.len(), old.workloads.len(), entries.workloads.len());
-        let intentions = grown(held.intentions.len(), old.intentions.len(), entries.verdicts.len());
+        let grown = |current: usize, old: usize, new: usize| current - old + new;
+        let workloads = grown(current.workloads.len(), old.workloads.len(), entries.workloads.len());
+        let intentions = grown(current.intentions.len(), old.intentions.len(), entries.verdicts.len());
         // In a full table, clients may lack an entry, which changes what is said of all others.
         let fits = workloads < abi::maps::WORKLOADS_MAX as usize && intentions <= abi::maps::INTENTIONS_MAX as usize;
         (self.image.workloads, self.image.intentions) = (entries.workloads, entries.verdicts);
-        (fits && entries.crowded_out.is_empty()).then_some(())
+        (fits && entries.overflowed.is_empty()).then_some(())
     }
 }
 
@@ -165,32 +165,32 @@ impl Compilation {
     }
 
     /// Whether something did not fit into a table. Any change may make room for it.
-    pub fn waits_for_room(&self) -> bool {
-        self.problems.iter().any(|problem| problem.kind.is_want_of_room())
+    pub fn waits_for_capacity(&self) -> bool {
+        self.problems.iter().any(|problem| problem.kind.is_capacity_problem())
     }
 
     /// Whether a ring had no room, and replaced ones have made some since.
-    pub fn has_new_room(&self, now: model::Timestamp) -> bool {
-        self.indices.has_new_room(now) && self.problems.iter().any(|problem| problem.kind.is_want_of_slots())
+    pub fn has_freed_slots(&self, now: model::Timestamp) -> bool {
+        self.indices.has_freed_slots(now) && self.problems.iter().any(|problem| problem.kind.is_out_of_slots())
     }
 
     fn service(&self, name: &str) -> Option<&ServiceRoutes> {
-        self.services.get(self.place_of(name).ok()?)
+        self.services.get(self.position_of(name).ok()?)
     }
 
-    fn place_of(&self, name: &str) -> Result<usize, usize> {
+    fn position_of(&self, name: &str) -> Result<usize, usize> {
         self.services.binary_search_by(|service| service.name.as_str().cmp(name))
     }
 
     fn put(&mut self, service: ServiceRoutes) {
-        match self.place_of(&service.name) {
+        match self.position_of(&service.name) {
             Ok(at) => self.services[at] = service,
             Err(at) => self.services.insert(at, service),
         }
     }
 
     fn remove(&mut self, name: &str) {
-        if let Ok(at) = self.place_of(name) {
+        if let Ok(at) = self.position_of(name) {
             self.services.remove(at);
         }
     }
@@ -201,13 +201,13 @@ impl Compilation {
             endpoints.iter().filter_map(|address| Some(self.host_ports.remove(address)?.alloc_id)).collect();
         let names: BTreeSet<String> = allocs.iter().copied().map(name_of).collect();
         let is_old = |problem: &RouteProblem| match &problem.kind {
-            RouteProblemKind::HostPortHidden { alloc_id, .. } => allocs.contains(alloc_id),
+            RouteProblemKind::HostPortShadowed { alloc_id, .. } => allocs.contains(alloc_id),
             _ => services.contains(&problem.service) || names.contains(&problem.service),
         };
         self.problems.retain(|problem| !is_old(problem));
         self.edges.retain(|_, edge| !services.contains(&edge.service));
-        self.guards.forget(services);
-        self.outward.retain(|service| !services.contains(service));
+        self.allowlists.remove(services);
+        self.snat_services.retain(|service| !services.contains(service));
         for name in services {
             self.next_changes.remove(name);
         }
@@ -216,7 +216,7 @@ impl Compilation {
 
 /// Whether a service competes with another one for an address or port. A change of one may then affect
 /// the other.
-fn is_contested(held: &Compilation, services: &BTreeSet<String>) -> bool {
+fn has_port_conflict(current: &Compilation, services: &BTreeSet<String>) -> bool {
     use RouteProblemKind::{AddressTaken, PortTaken};
     let of = |problem: &RouteProblem| match &problem.kind {
         AddressTaken { holder, .. } | PortTaken { holder, .. } => {
@@ -224,69 +224,69 @@ fn is_contested(held: &Compilation, services: &BTreeSet<String>) -> bool {
         }
         _ => false,
     };
-    held.waits_for_room() || held.problems.iter().any(of)
+    current.waits_for_capacity() || current.problems.iter().any(of)
 }
 
 /// Allocations to compile again: changed ones, and those whose host ports are, or were, hidden or
 /// restricted by the changed services.
 fn endpoints(
     snapshot: &Snapshot,
-    held: &Compilation,
+    current: &Compilation,
     services: &BTreeSet<String>,
     changes: &Changes,
     compiler: &Compiler<'_>,
 ) -> BTreeSet<IpAddr> {
-    let before = held.edges.iter().filter(|(_, edge)| services.contains(&edge.service));
+    let before = current.edges.iter().filter(|(_, edge)| services.contains(&edge.service));
     let edges: BTreeSet<u16> =
         before.map(|(dialled, _)| dialled).chain(compiler.edges.keys()).map(|dialled| dialled.port.get()).collect();
-    let mut concerned = changes.endpoints.clone();
-    let guarded = held.guards.addresses_of(services).chain(compiler.guards.addresses_of(services));
-    concerned.extend(guarded.filter(|address| snapshot.endpoints.contains_key(address)));
+    let mut affected = changes.endpoints.clone();
+    let restricted = current.allowlists.addresses_of(services).chain(compiler.allowlists.addresses_of(services));
+    affected.extend(restricted.filter(|address| snapshot.endpoints.contains_key(address)));
     if !edges.is_empty() {
         let hidden = snapshot
             .endpoints
             .iter()
             .filter(|(_, endpoint)| endpoint.ports.iter().any(|port| edges.contains(&port.host_port)));
-        concerned.extend(hidden.map(|(address, _)| *address));
+        affected.extend(hidden.map(|(address, _)| *address));
     }
-    concerned
+    affected
 }
 
 /// The entries of the services, the allocations and, if requested, the nodes in the current image.
 /// `None` if some of them have been taken over by others.
-fn piece(
-    held: &Compilation,
+fn extract_entries(
+    current: &Compilation,
     services: &BTreeSet<String>,
     endpoints: &BTreeSet<IpAddr>,
     nodes: bool,
 ) -> Option<MapImage> {
-    let image = held.image();
-    let mut piece = MapImage { uplink: image.uplink, edges: image.edges.clone(), ..MapImage::default() };
+    let image = current.image();
+    let mut entries = MapImage { uplink: image.uplink, edges: image.edges.clone(), ..MapImage::default() };
     if nodes {
-        (piece.nodes, piece.node_by_addr, piece.blocks) =
+        (entries.nodes, entries.node_by_addr, entries.blocks) =
             (image.nodes.clone(), image.node_by_addr.clone(), image.blocks.clone());
     }
-    let services = || services.iter().filter_map(|name| held.service(name));
-    let ports = || endpoints.iter().filter_map(|address| held.host_ports.get(address));
+    let services = || services.iter().filter_map(|name| current.service(name));
+    let ports = || endpoints.iter().filter_map(|address| current.host_ports.get(address));
     let addresses = endpoints.iter().filter_map(|address| super::be32(*address));
-    piece.endpoints.extend(addresses.filter_map(|address| Some((address, *image.endpoints.get(&address)?))));
+    entries.endpoints.extend(addresses.filter_map(|address| Some((address, *image.endpoints.get(&address)?))));
     let backends = services().flat_map(|service| service.backends.iter().map(|backend| backend.id));
     let backends = backends.chain(ports().flat_map(|ports| ports.backends.iter().copied()));
-    piece.backends.extend(backends.filter_map(|id| Some((id, *image.backends.get(&id)?))));
-    let outsiders = piece.backends.values().filter_map(|backend| image.outsiders.get_key_value(&backend.addr));
-    let unshared = outsiders.filter(|(stand_in, _)| !held.indices.has_others_at(**stand_in, &piece.backends));
-    piece.outsiders = unshared.map(|(stand_in, address)| (*stand_in, *address)).collect();
-    let dialled = services().flat_map(|service| &service.dialled).chain(ports().flat_map(|ports| &ports.dialled));
+    entries.backends.extend(backends.filter_map(|id| Some((id, *image.backends.get(&id)?))));
+    let external = entries.backends.values().filter_map(|backend| image.external_ipv6.get_key_value(&backend.addr));
+    let unshared = external.filter(|(surrogate, _)| !current.indices.has_others_at(**surrogate, &entries.backends));
+    entries.external_ipv6 = unshared.map(|(surrogate, address)| (*surrogate, *address)).collect();
+    let dialled = services().flat_map(|service| &service.vip_keys).chain(ports().flat_map(|ports| &ports.dialled));
     for (key, ring) in dialled {
         let value = image.vips.get(key).filter(|value| value.ring == *ring)?;
-        piece.vips.insert(*key, *value);
-        if let Some(held) = image.rings.get(ring) {
-            piece.rings.insert(*ring, held.clone());
-            piece.policies.extend(image.policies.get(ring).map(|policy| (*ring, *policy)));
-            piece.sources.extend(sources(image, *ring));
+        entries.vips.insert(*key, *value);
+        if let Some(current) = image.rings.get(ring) {
+            entries.rings.insert(*ring, current.clone());
+            entries.policies.extend(image.policies.get(ring).map(|policy| (*ring, *policy)));
+            entries.sources.extend(sources(image, *ring));
         }
     }
-    Some(piece)
+    Some(entries)
 }
 
 fn sources(image: &MapImage, frontend: u32) -> impl Iterator<Item = &(Source, u8)> {
@@ -296,31 +296,32 @@ fn sources(image: &MapImage, frontend: u32) -> impl Iterator<Item = &(Source, u8
 
 /// Whether the new entries conflict with existing ones, or the old ones include entries that others
 /// share.
-fn touches_others(held: &MapImage, old: &MapImage, compiler: &Compiler<'_>) -> bool {
+fn affects_others(current: &MapImage, old: &MapImage, compiler: &Compiler<'_>) -> bool {
     use RouteProblemKind::{AddressTaken, PortTaken};
     let new = &compiler.image;
     let is_taken_by_others = |kind: &RouteProblemKind| matches!(kind, AddressTaken { .. } | PortTaken { .. });
-    let refused = |problem: &RouteProblem| is_taken_by_others(&problem.kind) || problem.kind.is_want_of_room();
-    let is_taken = |key: &VipKey| held.vips.contains_key(key) && !old.vips.contains_key(key);
+    let refused = |problem: &RouteProblem| is_taken_by_others(&problem.kind) || problem.kind.is_capacity_problem();
+    let is_taken = |key: &VipKey| current.vips.contains_key(key) && !old.vips.contains_key(key);
     // Services at the same address share the entry that answers pings.
     let echoes = || old.vips.keys().chain(new.vips.keys()).filter(|key| key.proto == abi::PROTO_ICMP);
     let is_shared = |echo: &VipKey| {
         let first = VipKey { port: Be16::new(0), proto: 0, ..*echo };
         let last = VipKey { port: Be16::new(u16::MAX), proto: u8::MAX, ..*echo };
-        held.vips.range(first..=last).any(|(key, _)| !old.vips.contains_key(key))
+        current.vips.range(first..=last).any(|(key, _)| !old.vips.contains_key(key))
     };
     // The uplink's entry has a flag that says whether there are any such services.
     let of_every_port = |image: &MapImage| -> BTreeMap<VipKey, u16> {
-        let flags = image.vips.iter().map(|(key, value)| (*key, value.flags & abi::VIP_EVERY_PORT));
+        let flags = image.vips.iter().map(|(key, value)| (*key, value.flags & abi::VIP_WILDCARD_PORT));
         flags.filter(|(_, flag)| *flag != 0).collect()
     };
-    let is_alike =
-        |(stand_in, address): (&Be32, &Ip6)| held.outsiders.get(stand_in).is_some_and(|held| held != address);
-    let outsiders = held.outsiders.len() - old.outsiders.len() + new.outsiders.len();
-    let sources = held.sources.len() - old.sources.len() + new.sources.len();
+    let collides = |(surrogate, address): (&Be32, &Ip6)| {
+        current.external_ipv6.get(surrogate).is_some_and(|current| current != address)
+    };
+    let external = current.external_ipv6.len() - old.external_ipv6.len() + new.external_ipv6.len();
+    let sources = current.sources.len() - old.sources.len() + new.sources.len();
     compiler.problems.iter().any(refused)
-        || new.outsiders.iter().any(is_alike)
-        || outsiders > abi::maps::OUTSIDERS_MAX as usize
+        || new.external_ipv6.iter().any(collides)
+        || external > abi::maps::EXTERNAL_BACKENDS_MAX as usize
         || sources > abi::maps::SOURCES_MAX as usize
         || new.vips.keys().any(is_taken)
         || echoes().any(is_shared)

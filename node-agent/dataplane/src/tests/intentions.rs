@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::intentions::verdict;
-use model::connect::ANY;
+use model::service::connect::ANY;
 use model::{ConnectRules, GuardedPort, RoutedAlloc};
 
 type Rule = ((String, String), bool);
@@ -87,7 +87,7 @@ proptest! {
 
     /// Also while the maps are being written, nobody is refused or let in for a moment.
     #[test]
-    fn the_maps_let_in_whom_the_rules_do(
+    fn the_maps_agree_with_the_intentions(
         history in prop::collection::vec(prop_oneof![
             arbitrary_allocs().prop_map(Ok),
             arbitrary_rules().prop_map(Err),
@@ -97,27 +97,27 @@ proptest! {
         let mut snapshot = snapshot(Vec::new());
         snapshot.rules = rules([]);
         snapshot.endpoints.insert(ip("10.64.1.2"), endpoint(1, 2, &[(23_000, 80)]));
-        let mut held = fresh(&snapshot);
-        let mut maps = Maps { image: held.image().clone(), slots: BTreeMap::new(), heads: BTreeMap::new() };
+        let mut current = fresh(&snapshot);
+        let mut maps = Maps { image: current.image().clone(), slots: BTreeMap::new(), heads: BTreeMap::new() };
         let ways = || ends().flat_map(|client| ends().flat_map(move |to| [80, 81].map(move |port| (client, to, port))));
         for (number, step) in history.into_iter().enumerate() {
             let before = snapshot.clone();
             match step {
                 // Nothing else changes when all get new numbers.
-                _ if number == restart => held.indices = Indices::adopt(held.image().clone(), NOW),
+                _ if number == restart => current.indices = Indices::adopt(current.image().clone(), NOW),
                 Ok(allocs) => with_allocs(&mut snapshot, allocs),
                 Err(changed) => snapshot.rules = rules(changed),
             }
-            let whole = compile(&snapshot, &held.indices);
+            let whole = compile(&snapshot, &current.indices);
             let changes = Changes { intentions: true, ..Changes::default() };
-            let delta = match update(&snapshot, &mut held, &changes).filter(|_| number != restart) {
+            let delta = match update(&snapshot, &mut current, &changes).filter(|_| number != restart) {
                 Some(delta) => {
-                    prop_assert_eq!(held.image(), whole.image());
+                    prop_assert_eq!(current.image(), whole.image());
                     delta
                 }
                 None => {
                     let delta = diff(&maps.image, whole.image());
-                    held = whole;
+                    current = whole;
                     delta
                 }
             };
@@ -142,14 +142,14 @@ proptest! {
             for (client, to, port) in ways() {
                 prop_assert_eq!(may_connect(&maps.image, client, to, port), naive(&snapshot, client, to, port), "{} to {}:{}", client, to, port);
             }
-            prop_assert_eq!(&maps.image.intentions, &held.image().intentions);
-            prop_assert_eq!(&maps.image.workloads, &held.image().workloads);
+            prop_assert_eq!(&maps.image.intentions, &current.image().intentions);
+            prop_assert_eq!(&maps.image.workloads, &current.image().workloads);
         }
     }
 }
 
 #[test]
-fn without_a_service_that_asks_there_is_nothing_in_the_maps() {
+fn the_maps_are_empty_unless_a_service_enforces_intentions() {
     let mut snapshot = snapshot(web());
     snapshot.rules = rules([rule(ANY, ANY, false)]);
     with_allocs(&mut snapshot, [alloc(1, 1, 2, &["web"], &[])]);
@@ -187,10 +187,10 @@ fn a_host_port_of_a_protected_port_is_for_this_node_alone() {
     let open = fresh(&snapshot);
     assert!(open.image().sources.is_empty());
     with_allocs(&mut snapshot, [alloc(1, 1, 2, &["db"], &[(8080, "db")])]);
-    let mut held = open;
+    let mut current = open;
     let changes = Changes { intentions: true, ..Changes::default() };
-    assert_eq!(update(&snapshot, &mut held, &changes), None, "the first one changes what sockets ask");
-    let closed = compile(&snapshot, &held.indices);
+    assert_eq!(update(&snapshot, &mut current, &changes), None, "the first one changes what sockets ask");
+    let closed = compile(&snapshot, &current.indices);
     let ranges: BTreeSet<String> =
         closed.image().sources.iter().map(|(source, len)| format!("{}/{len}", Ipv6Addr::from(source.addr))).collect();
     assert_eq!(ranges, ["::ffff:10.64.1.0/122", "::ffff:10.77.0.11/128"].map(str::to_owned).into());
@@ -199,7 +199,7 @@ fn a_host_port_of_a_protected_port_is_for_this_node_alone() {
 }
 
 #[test]
-fn what_does_not_fit_is_closed_and_said() {
+fn overflow_fails_closed_and_is_reported() {
     let mut snapshot = snapshot(Vec::new());
     // Each of these clients has an entry for each port.
     let client = |number: u32| {

@@ -1,14 +1,14 @@
 //! The protocol of daemon sockets: frames with a length (4 bytes, big endian), a kind and a body.
-//! [`HAND_OVER`] and [`END`] are the same for all daemons and versions; other kinds are specific to a
+//! [`HAND_OVER`] and [`STOP`] are the same for all daemons and versions; other kinds are specific to a
 //! daemon.
 
 use serde::Serialize;
 use std::io::{self, Read};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Requests everything that a successor needs: see [`super::Legacy`].
+/// Requests everything that a successor needs: see [`super::Handover`].
 pub const HAND_OVER: u8 = 3;
-pub const END: u8 = 4;
+pub const STOP: u8 = 4;
 
 /// Largest frame; has room for the routing of a whole cluster.
 const BYTES_MAX: usize = 256 << 20;

@@ -12,19 +12,19 @@
 //! it was replaced there, it finishes its active work and exits. So no coordination is needed, and a
 //! successor that fails to start changes nothing.
 
+mod client;
 mod control;
 mod frame;
-mod home;
-mod legacy;
+mod handover;
 
-pub use control::{Control, Estate, Order};
+pub use client::{DaemonConnection, DaemonDir, DaemonError};
+pub use control::{ControlEvent, ControlSocket, HandoverState};
 pub use frame::{frame, json_frame};
-pub use home::{Home, Link, ReachError};
-pub use legacy::Legacy;
+pub use handover::Handover;
 
 use crate::protocol::short_path;
-use crate::{cgroup, outlive};
-use kernel::one_line;
+use crate::{cgroup, detach};
+use bpf_loader::one_line;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::error::Error;
@@ -39,20 +39,20 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const SOCKET: &str = "socket";
-const ENDS_WITHIN: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub type Failure = Box<dyn Error + Send + Sync>;
+pub type DaemonFailure = Box<dyn Error + Send + Sync>;
 
 /// A kind of daemon that this program can run as.
 #[derive(Clone, Copy, Debug)]
-pub struct Kind {
+pub struct DaemonKind {
     /// The hidden command, which is also the name of the daemon's cgroup.
     pub command: &'static str,
     /// Serves from a directory with these settings until told to end.
-    pub run: fn(&Path, &str) -> Result<(), Failure>,
+    pub run: fn(&Path, &str) -> Result<(), DaemonFailure>,
 }
 
-impl Kind {
+impl DaemonKind {
     /// Runs the daemon if the process was started for that. Call this in `main`, before any thread exists.
     pub fn hidden_main(&self, args: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
         let args: Vec<OsString> = args.into_iter().skip(1).collect();
@@ -63,8 +63,8 @@ impl Kind {
     }
 
     fn main(&self, directory: &Path, node: &str, settings: &str) -> ExitCode {
-        let detached = outlive::detach().map_err(Failure::from);
-        outlive::leave_the_agent(node, self.command);
+        let detached = detach::detach().map_err(DaemonFailure::from);
+        detach::leave_agent_cgroups(node, self.command);
         match detached.and_then(|()| (self.run)(directory, settings)) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) => {
@@ -75,22 +75,22 @@ impl Kind {
     }
 
     /// Ends the daemon of a directory, and replaced ones that are still finishing their work.
-    pub fn end(&self, directory: &Path, node: Option<&str>) -> io::Result<()> {
+    pub fn stop(&self, directory: &Path, node: Option<&str>) -> io::Result<()> {
         if let Ok(mut stream) = connect(directory) {
-            stream.write_all(&frame(frame::END, &[]))?;
-            let deadline = Instant::now() + ENDS_WITHIN;
-            while is_there(directory) && Instant::now() < deadline {
+            stream.write_all(&frame(frame::STOP, &[]))?;
+            let deadline = Instant::now() + STOP_TIMEOUT;
+            while is_running(directory) && Instant::now() < deadline {
                 sleep(Duration::from_millis(5));
             }
         }
         if let Some(node) = node {
-            cgroup::end_group(node, self.command).map_err(io::Error::other)?;
+            cgroup::kill_group(node, self.command).map_err(io::Error::other)?;
         }
         // One that was only just started neither serves yet nor is in its cgroup.
         for process in processes_of(self.command, directory) {
             let _ = kill(process, Signal::SIGKILL);
         }
-        if is_there(directory) { Err(io::Error::new(io::ErrorKind::TimedOut, "it does not end")) } else { Ok(()) }
+        if is_running(directory) { Err(io::Error::new(io::ErrorKind::TimedOut, "it does not end")) } else { Ok(()) }
     }
 }
 
@@ -98,8 +98,8 @@ impl Kind {
 fn processes_of(command: &str, directory: &Path) -> Vec<Pid> {
     let wanted = [command.as_bytes(), directory.as_os_str().as_bytes()];
     let is_wanted = |pid: &Pid| {
-        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).skip(1).take(2).eq(wanted)
+        let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        cmdline.split(|byte| *byte == 0).skip(1).take(2).eq(wanted)
     };
     let pids = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok().map(Pid::from_raw));
@@ -107,7 +107,7 @@ fn processes_of(command: &str, directory: &Path) -> Vec<Pid> {
 }
 
 /// Whether a daemon serves from the directory.
-pub fn is_there(directory: &Path) -> bool {
+pub fn is_running(directory: &Path) -> bool {
     connect(directory).is_ok()
 }
 
@@ -126,16 +126,16 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn a_daemon_that_does_not_serve_yet_is_ended_too() {
+    fn a_daemon_that_is_still_starting_is_stopped_too() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::write(dir.path().join("serve"), "read line").expect("a script");
-        let mut begins = Command::new("sh");
-        begins.current_dir(dir.path()).arg("serve").arg(dir.path()).stdin(Stdio::piped());
-        let mut begun = begins.spawn().expect("a shell");
-        let kind = Kind { command: "serve", run: |_, _| Ok(()) };
-        kind.end(&dir.path().join("other"), None).expect("there is none");
-        assert!(begun.try_wait().expect("a child").is_none(), "it is another directory's");
-        kind.end(dir.path(), None).expect("ends");
-        assert!(!begun.wait().expect("a child").success());
+        let mut command = Command::new("sh");
+        command.current_dir(dir.path()).arg("serve").arg(dir.path()).stdin(Stdio::piped());
+        let mut child = command.spawn().expect("a shell");
+        let kind = DaemonKind { command: "serve", run: |_, _| Ok(()) };
+        kind.stop(&dir.path().join("other"), None).expect("there is none");
+        assert!(child.try_wait().expect("a child").is_none(), "it is another directory's");
+        kind.stop(dir.path(), None).expect("ends");
+        assert!(!child.wait().expect("a child").success());
     }
 }

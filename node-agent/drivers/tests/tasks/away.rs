@@ -65,7 +65,7 @@ async fn a_container_is_ended_without_its_engine() {
     assert!(matches!(status.outcome, Outcome::Lost(_)) && !runs(&sleep), "{status}");
     engine.bring_back();
     for bench in [&mild, &deaf] {
-        driver.tidy(&bench.node.id.short(), &|_| false).await;
+        driver.collect_garbage(&bench.node.id.short(), &|_| false).await;
     }
     assert_eq!(engine.containers(), "");
 }

@@ -496,7 +496,7 @@ async fn joins_the_allocations_network(driver: &Docker, kind: Plugin, tag: &str)
     let once = format!("eth0\nnameserver 10.64.0.1\n10.64.0.9 {short}\n{short}\n1\nkept\n");
     assert_eq!(bench.log("stdout", 0), once.repeat(2));
     driver.release(bench.alloc_id).await.expect("releases");
-    driver.tidy(&bench.node.id.short(), &|_| false).await
+    driver.collect_garbage(&bench.node.id.short(), &|_| false).await
 }
 
 #[tokio::test]
@@ -521,8 +521,8 @@ async fn what_nobody_owns_is_removed_and_what_somebody_owns_is_not() {
     let spec = bench.prepare(&driver, docker_config(shell("sleep 600"))).expect("prepares");
     let handle = bench.start(&spec).await;
     let node = bench.node.id.short();
-    assert_eq!(driver.tidy(&node, &|id| id == bench.alloc_id).await, Vec::<String>::new());
-    assert_eq!(driver.tidy(&node, &|_| false).await.len(), 1);
+    assert_eq!(driver.collect_garbage(&node, &|id| id == bench.alloc_id).await, Vec::<String>::new());
+    assert_eq!(driver.collect_garbage(&node, &|_| false).await.len(), 1);
     let status = handle.wait().await.expect("waits");
     assert!(!status.success(), "{status}");
 }
@@ -534,7 +534,7 @@ async fn what_a_container_writes_over_its_image_is_told() {
     let spec = bench.prepare(&driver, docker_config(shell(script))).expect("prepares");
     let handle = bench.start(&spec).await;
     bench.saw("wrote").await;
-    let written = driver.written(&bench.node.id.short()).await;
+    let written = driver.disk_usage(&bench.node.id.short()).await;
     assert!((3_000 << 10..4_000 << 10).contains(&written[&bench.alloc_id]), "{written:?}");
     handle.kill("SIGKILL", Duration::ZERO).await.expect("kills");
 }
@@ -559,7 +559,7 @@ async fn an_image_from_a_file_is_loaded_once_and_collected_when_unused() {
     let handle = bench.start(&spec).await;
     assert_eq!(handle.wait().await.expect("waits").outcome, Outcome::Exited(0));
     assert!(docker(&["image", "inspect", "--format", ".", &name]));
-    let gone = driver.tidy(&bench.node.id.short(), &|id| id == bench.alloc_id).await;
+    let gone = driver.collect_garbage(&bench.node.id.short(), &|id| id == bench.alloc_id).await;
     assert_eq!(gone.len(), 1, "{gone:?}");
     assert!(
         !docker(&["image", "inspect", "--format", ".", &name]) && docker(&["image", "inspect", "--format", ".", IMAGE])

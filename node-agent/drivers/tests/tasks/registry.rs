@@ -150,9 +150,9 @@ async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
     registry.content.lock().expect("no test failed").clear();
     let doubt = driver.fetch(&wanted).await.expect("has one").expect("says so");
     assert!(doubt.contains("however old") && doubt.contains(&registry.image()), "{doubt}");
-    driver.tidy(&bench.node.id.short(), &|_| true).await;
+    driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
     // An image that still had a name during the first pass is removed by the next one.
-    driver.tidy(&bench.node.id.short(), &|_| true).await;
+    driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
     let (named, left) = ids();
     assert!(named.is_empty() && !left.contains(&first) && !left.contains(&second), "{named} {left}");
     assert_eq!(
@@ -177,5 +177,5 @@ async fn a_registry_token_in_the_nodes_file_is_sent_as_a_bearer_token() {
     let driver = Docker::new(Plugin::Docker, options);
     registry.publish("for the bearer");
     assert_eq!(driver.fetch(&spec(&bench, &driver, &registry.image())).await, Ok(None));
-    driver.tidy(&bench.node.id.short(), &|_| true).await;
+    driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
 }

@@ -1,23 +1,23 @@
 //! The replicated commands.
 
-use super::eval::to_short_plan;
 use super::scalar::{span, time, to_span};
+use super::scheduling::eval::to_compact_plan;
 use super::{
-    ConvertError, Problem, Result, ToModel, ToPb, all, digest, enum_pairs, enumeration, list, optional, present,
-    required, socket_addr, to_digest, to_endpoint, to_uuid, uuid,
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, digest, enum_pairs, enumeration, list, optional,
+    present, required, socket_addr, to_digest, to_endpoint, to_uuid, uuid,
 };
 use crate::pb;
 use crate::pb::envelope::Command as Pb;
 use model::{
-    Authority, CatalogImage, Command, Epoch, Garbage, Index, JobId, JoinToken, Retention, Role, ServerId, ServerRecord,
-    Verdict, features,
+    CatalogImage, CertificateAuthority, Command, Epoch, Garbage, Index, JobId, JoinToken, NodeStatusChange, Retention,
+    Role, ServerId, ServerRecord, features,
 };
 
 /// Encodes a command for a cluster of this feature level.
 pub(crate) fn to_command(command: &Command, feature_level: u32) -> Pb {
     match command {
         Command::ApplyPlan { plan, follow_up } if feature_level >= features::SHORT_PLANS => {
-            let (plan, follow_up) = (Some(to_short_plan(plan)), follow_up.as_ref().map(ToPb::to_pb));
+            let (plan, follow_up) = (Some(to_compact_plan(plan)), follow_up.as_ref().map(ToPb::to_pb));
             Pb::ApplyPlan(pb::ApplyPlan { plan, follow_up })
         }
         command => command.to_pb(),
@@ -59,7 +59,7 @@ impl ToPb<Pb> for Command {
                     eval: Some(eval.to_pb()),
                     enforce_index: enforce_index.map(|index| index.0),
                 }),
-                plan: Some(to_short_plan(plan)),
+                plan: Some(to_compact_plan(plan)),
             }),
             Command::DeregisterJob { job_id, purge, eval } => Pb::DeregisterJob(pb::DeregisterJob {
                 job_id: job_id.to_text(),
@@ -128,14 +128,16 @@ impl ToPb<Pb> for Command {
             Command::UpdateDeployment { update, eval } => {
                 Pb::UpdateDeployment(pb::UpdateDeployment { update: Some(update.to_pb()), eval: Some(eval.to_pb()) })
             }
-            Command::JudgeNode { node_id, epoch, status, reason, evals } => Pb::JudgeNode(pb::JudgeNode {
-                node_id: to_uuid(node_id.0),
-                epoch: epoch.0,
-                status: status.to_pb().into(),
-                reason: reason.clone(),
-                evals: all(evals),
-            }),
-            Command::JudgeNodes { verdicts, evals } => {
+            Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals } => {
+                Pb::JudgeNode(pb::JudgeNode {
+                    node_id: to_uuid(node_id.0),
+                    epoch: epoch.0,
+                    status: status.to_pb().into(),
+                    reason: reason.clone(),
+                    evals: all(evals),
+                })
+            }
+            Command::SetNodeStatuses { changes: verdicts, evals } => {
                 Pb::JudgeNodes(pb::JudgeNodes { verdicts: all(verdicts), evals: all(evals) })
             }
             Command::ChangeLock(change) => Pb::ChangeLock(change.to_pb()),
@@ -151,24 +153,24 @@ impl ToPb<Pb> for Command {
             Command::ChangeVolume { change, evals } => {
                 Pb::ChangeVolume(pb::ChangeVolume { change: Some(change.to_pb()), evals: all(evals) })
             }
-            Command::ChangeOutside(change) => Pb::ChangeOutside(change.to_pb()),
-            Command::ChangeAccess(change) => Pb::ChangeAccess(change.to_pb()),
+            Command::ChangeExternal(change) => Pb::ChangeOutside(change.to_pb()),
+            Command::ChangeAcl(change) => Pb::ChangeAccess(change.to_pb()),
             Command::ChangeNamespace(change) => Pb::ChangeNamespace(change.to_pb()),
             Command::ChangeQuota(change) => Pb::ChangeQuota(change.to_pb()),
             Command::ChangeIntention(change) => Pb::ChangeIntention(change.to_pb()),
             Command::ChangeLink(change) => Pb::ChangeLink(change.to_pb()),
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
             Command::ChangeQuery(change) => Pb::ChangeQuery(change.to_pb()),
-            Command::ChangeKeys(steps) => Pb::ChangeKeys(pb::KeySteps { steps: all(steps) }),
-            Command::ChangeIfUnchanged { since, change } => {
+            Command::Transaction(steps) => Pb::ChangeKeys(pb::KeySteps { steps: all(steps) }),
+            Command::CheckAndSet { since, change } => {
                 let change = pb::Envelope { command: Some(change.to_pb()), ..Default::default() };
                 Pb::ChangeIfUnchanged(Box::new(pb::ChangeIfUnchanged {
                     since: since.0,
                     change: Some(Box::new(change)),
                 }))
             }
-            Command::ChangeAuthority(change) => Pb::ChangeAuthority(change.to_pb()),
-            Command::ChangeDraft(change) => Pb::ChangeDraft(change.to_pb()),
+            Command::ChangeCa(change) => Pb::ChangeAuthority(change.to_pb()),
+            Command::ChunkedRestore(change) => Pb::ChangeDraft(change.to_pb()),
             Command::ChangeSigningKeys(change) => Pb::ChangeSigningKeys(change.to_pb()),
             Command::SetFeatureLevel { level } => Pb::SetFeatureLevel(pb::SetFeatureLevel { level: *level }),
         }
@@ -283,15 +285,15 @@ impl ToModel<Command> for Pb {
                 update: required(command.update, "update")?,
                 eval: required(command.eval, "eval")?,
             },
-            Pb::JudgeNode(command) => Command::JudgeNode {
+            Pb::JudgeNode(command) => Command::SetNodeStatusWithReason {
                 node_id: uuid(&command.node_id, "node_id")?,
                 epoch: Epoch(command.epoch),
                 status: enumeration::<pb::NodeStatus, _>(command.status, "status")?,
                 reason: command.reason,
                 evals: list(command.evals, "evals")?,
             },
-            Pb::JudgeNodes(command) => Command::JudgeNodes {
-                verdicts: list(command.verdicts, "verdicts")?,
+            Pb::JudgeNodes(command) => Command::SetNodeStatuses {
+                changes: list(command.verdicts, "verdicts")?,
                 evals: list(command.evals, "evals")?,
             },
             Pb::ChangeLock(change) => Command::ChangeLock(change.to_model()?),
@@ -309,21 +311,21 @@ impl ToModel<Command> for Pb {
                 change: required(command.change, "change")?,
                 evals: list(command.evals, "evals")?,
             },
-            Pb::ChangeOutside(change) => Command::ChangeOutside(change.to_model()?),
-            Pb::ChangeAccess(change) => Command::ChangeAccess(change.to_model()?),
+            Pb::ChangeOutside(change) => Command::ChangeExternal(change.to_model()?),
+            Pb::ChangeAccess(change) => Command::ChangeAcl(change.to_model()?),
             Pb::ChangeNamespace(change) => Command::ChangeNamespace(change.to_model()?),
             Pb::ChangeQuota(change) => Command::ChangeQuota(change.to_model()?),
             Pb::ChangeIntention(change) => Command::ChangeIntention(change.to_model()?),
             Pb::ChangeLink(change) => Command::ChangeLink(change.to_model()?),
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
             Pb::ChangeQuery(change) => Command::ChangeQuery(change.to_model()?),
-            Pb::ChangeKeys(pb::KeySteps { steps }) => Command::ChangeKeys(list(steps, "steps")?),
+            Pb::ChangeKeys(pb::KeySteps { steps }) => Command::Transaction(list(steps, "steps")?),
             Pb::ChangeIfUnchanged(command) => {
                 let change = present(command.change.and_then(|envelope| envelope.command), "change")?;
-                Command::ChangeIfUnchanged { since: Index(command.since), change: Box::new(change.to_model()?) }
+                Command::CheckAndSet { since: Index(command.since), change: Box::new(change.to_model()?) }
             }
-            Pb::ChangeAuthority(change) => Command::ChangeAuthority(change.to_model()?),
-            Pb::ChangeDraft(change) => Command::ChangeDraft(change.to_model()?),
+            Pb::ChangeAuthority(change) => Command::ChangeCa(change.to_model()?),
+            Pb::ChangeDraft(change) => Command::ChunkedRestore(change.to_model()?),
             Pb::ChangeSigningKeys(change) => Command::ChangeSigningKeys(change.to_model()?),
             Pb::SetFeatureLevel(command) => Command::SetFeatureLevel { level: command.level },
         })
@@ -335,10 +337,10 @@ fn image(bytes: &[u8]) -> Result<CatalogImage> {
     crate::snapshot::decode(bytes).map_err(|error| match error {
         DecodeError::Convert(error) => error.within("snapshot"),
         DecodeError::UnknownFormat(_) => {
-            ConvertError::new("snapshot", Problem::Invalid("is of a format not known here"))
+            ConvertError::new("snapshot", ConvertErrorKind::Invalid("is of a format not known here"))
         }
         DecodeError::Malformed(_) | DecodeError::Read(_) => {
-            ConvertError::new("snapshot", Problem::Invalid("is no snapshot"))
+            ConvertError::new("snapshot", ConvertErrorKind::Invalid("is no snapshot"))
         }
     })
 }
@@ -394,16 +396,16 @@ impl ToModel<Retention> for pb::Retention {
     }
 }
 
-impl ToPb<pb::Verdict> for Verdict {
+impl ToPb<pb::Verdict> for NodeStatusChange {
     fn to_pb(&self) -> pb::Verdict {
         let (status, reason) = (self.status.to_pb().into(), self.reason.clone());
         pb::Verdict { node_id: to_uuid(self.id.0), epoch: self.epoch.0, status, reason }
     }
 }
 
-impl ToModel<Verdict> for pb::Verdict {
-    fn to_model(self) -> Result<Verdict> {
-        Ok(Verdict {
+impl ToModel<NodeStatusChange> for pb::Verdict {
+    fn to_model(self) -> Result<NodeStatusChange> {
+        Ok(NodeStatusChange {
             id: uuid(&self.node_id, "node_id")?,
             epoch: Epoch(self.epoch),
             status: enumeration::<pb::NodeStatus, _>(self.status, "status")?,
@@ -412,15 +414,15 @@ impl ToModel<Verdict> for pb::Verdict {
     }
 }
 
-impl ToPb<pb::Authority> for Authority {
+impl ToPb<pb::Authority> for CertificateAuthority {
     fn to_pb(&self) -> pb::Authority {
         pb::Authority { certificate_der: self.certificate_der.clone(), sealed_key: self.sealed_key.clone() }
     }
 }
 
-impl ToModel<Authority> for pb::Authority {
-    fn to_model(self) -> Result<Authority> {
-        Ok(Authority { certificate_der: self.certificate_der, sealed_key: self.sealed_key })
+impl ToModel<CertificateAuthority> for pb::Authority {
+    fn to_model(self) -> Result<CertificateAuthority> {
+        Ok(CertificateAuthority { certificate_der: self.certificate_der, sealed_key: self.sealed_key })
     }
 }
 

@@ -3,57 +3,36 @@
 //! All use two small traits. Encoding ([`ToPb`]) cannot fail. Decoding ([`ToModel`]) can fail anywhere, and
 //! [`ConvertError`] says where and why.
 
-mod access;
-mod alloc;
+pub(crate) mod cluster;
 mod command;
-mod connect;
-mod csi;
-mod deployment;
-mod draft;
-mod driver;
-mod eval;
-mod files;
-mod fresh;
-mod inventory;
-mod job;
-mod lock;
-mod metrics;
-mod namespace;
-mod node;
-mod placement;
-mod policy;
-mod query;
-mod region;
-mod routing;
+pub(crate) mod job;
+pub(crate) mod node;
 pub(crate) mod scalar;
-mod scaling;
-mod service;
-mod settings;
-mod store;
-mod succession;
-mod workload;
+pub(crate) mod scheduling;
+pub(crate) mod service;
+pub(crate) mod store;
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 use thiserror::Error;
 
-pub(crate) use alloc::{Read, from_alloc_part, from_alloc_set, to_alloc_parts, to_alloc_set};
 pub(crate) use command::to_command;
 pub(crate) use scalar::{digest, ip, port, socket_addr, span, span_or_zero, to_digest, to_endpoint, to_ip, to_span};
 pub(crate) use scalar::{to_span_unless_zero, to_uuid, uuid};
+pub(crate) use scheduling::alloc::{ReadTables, from_alloc_part, from_alloc_set, to_alloc_parts, to_alloc_set};
 
 /// Why a message cannot be converted to a value of the model.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{path}: {problem}")]
+#[error("{path}: {kind}")]
 pub struct ConvertError {
     /// Path of field names and positions from the message's root, e.g. `plan.placements.allocations[3].client`.
     pub path: String,
-    pub problem: Problem,
+    pub kind: ConvertErrorKind,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum ConvertErrorKind {
     /// A required field is absent.
     Missing,
     /// An enum value that this version does not know; 0 is never valid.
@@ -66,15 +45,15 @@ pub enum Problem {
     Invalid(&'static str),
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for ConvertErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Problem::Missing => f.write_str("is required and absent"),
-            Problem::UnknownEnum(number) => write!(f, "has the unknown value {number}; is the sender newer?"),
-            Problem::OutOfRange(number) => write!(f, "{number} is out of range"),
-            Problem::Length(bytes) => write!(f, "cannot be {bytes} bytes long"),
-            Problem::Dangling(position) => write!(f, "points at position {position}, where nothing is"),
-            Problem::Invalid(why) => f.write_str(why),
+            ConvertErrorKind::Missing => f.write_str("is required and absent"),
+            ConvertErrorKind::UnknownEnum(number) => write!(f, "has the unknown value {number}; is the sender newer?"),
+            ConvertErrorKind::OutOfRange(number) => write!(f, "{number} is out of range"),
+            ConvertErrorKind::Length(bytes) => write!(f, "cannot be {bytes} bytes long"),
+            ConvertErrorKind::Dangling(position) => write!(f, "points at position {position}, where nothing is"),
+            ConvertErrorKind::Invalid(why) => f.write_str(why),
         }
     }
 }
@@ -98,23 +77,23 @@ impl<M: ToPb<P>, P> ToPb<P> for Arc<M> {
 }
 
 impl ConvertError {
-    pub(crate) fn new(field: &str, problem: Problem) -> Self {
-        Self { path: field.to_owned(), problem }
+    pub(crate) fn new(field: &str, problem: ConvertErrorKind) -> Self {
+        Self { path: field.to_owned(), kind: problem }
     }
 
     fn within(mut self, outer: &str) -> Self {
-        let joint = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
-        self.path = format!("{outer}{joint}{}", self.path);
+        let separator = if self.path.is_empty() || self.path.starts_with('[') { "" } else { "." };
+        self.path = format!("{outer}{separator}{}", self.path);
         self
     }
 }
 
 /// Adds the name of the field to a conversion error.
-pub(crate) trait At<T> {
+pub(crate) trait FieldContext<T> {
     fn at(self, field: &str) -> Result<T>;
 }
 
-impl<T> At<T> for Result<T> {
+impl<T> FieldContext<T> for Result<T> {
     fn at(self, field: &str) -> Result<T> {
         self.map_err(|error| error.within(field))
     }
@@ -136,7 +115,7 @@ where
 }
 
 pub(crate) fn present<T>(value: Option<T>, field: &str) -> Result<T> {
-    value.ok_or_else(|| ConvertError::new(field, Problem::Missing))
+    value.ok_or_else(|| ConvertError::new(field, ConvertErrorKind::Missing))
 }
 
 /// Converts a field that holds an encoded message.
@@ -144,7 +123,8 @@ pub(crate) fn decoded<P: prost::Message + Default + ToModel<M>, M>(
     encoded: prost::bytes::Bytes,
     field: &'static str,
 ) -> Result<M> {
-    let message = P::decode(encoded).map_err(|_| ConvertError::new(field, Problem::Invalid("is no such message")))?;
+    let message =
+        P::decode(encoded).map_err(|_| ConvertError::new(field, ConvertErrorKind::Invalid("is no such message")))?;
     message.to_model().at(field)
 }
 
@@ -186,13 +166,13 @@ pub(crate) fn enumeration<P, M>(number: i32, field: &str) -> Result<M>
 where
     P: TryFrom<i32> + ToModel<M>,
 {
-    let unknown = || ConvertError::new(field, Problem::UnknownEnum(number));
+    let unknown = || ConvertError::new(field, ConvertErrorKind::UnknownEnum(number));
     P::try_from(number).map_err(|_| unknown())?.to_model().map_err(|_| unknown())
 }
 
 pub(crate) fn number<T: TryFrom<u64>>(value: impl Into<u64>, field: &str) -> Result<T> {
     let value = value.into();
-    T::try_from(value).map_err(|_| ConvertError::new(field, Problem::OutOfRange(value)))
+    T::try_from(value).map_err(|_| ConvertError::new(field, ConvertErrorKind::OutOfRange(value)))
 }
 
 pub(crate) fn all<M: ToPb<P>, P>(values: &[M]) -> Vec<P> {
@@ -219,7 +199,7 @@ macro_rules! enum_pairs {
                 match self {
                     $(Self::$variant => Ok(<$model>::$variant),)+
                     Self::Unspecified => {
-                        Err($crate::convert::ConvertError::new("", $crate::convert::Problem::UnknownEnum(0)))
+                        Err($crate::convert::ConvertError::new("", $crate::convert::ConvertErrorKind::UnknownEnum(0)))
                     }
                 }
             }

@@ -1,6 +1,6 @@
 //! Conversions of ids, addresses and times.
 
-use super::{At, ConvertError, Problem, Result, ToModel, ToPb, present};
+use super::{ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, present};
 use crate::pb;
 use ipnet::IpNet;
 use model::{
@@ -15,7 +15,7 @@ pub(crate) fn to_uuid(id: Uuid) -> Vec<u8> {
 }
 
 pub(crate) fn uuid<T: FromUuid>(bytes: &[u8], field: &str) -> Result<T> {
-    let length = || ConvertError::new(field, Problem::Length(bytes.len()));
+    let length = || ConvertError::new(field, ConvertErrorKind::Length(bytes.len()));
     Uuid::from_slice(bytes).map(T::from_uuid).map_err(|_| length())
 }
 
@@ -45,7 +45,8 @@ pub(crate) fn ip(bytes: &[u8], field: &str) -> Result<IpAddr> {
     if let Ok(v4) = <[u8; 4]>::try_from(bytes) {
         return Ok(IpAddr::from(v4));
     }
-    let v6 = <[u8; 16]>::try_from(bytes).map_err(|_| ConvertError::new(field, Problem::Length(bytes.len())))?;
+    let v6 =
+        <[u8; 16]>::try_from(bytes).map_err(|_| ConvertError::new(field, ConvertErrorKind::Length(bytes.len())))?;
     Ok(IpAddr::from(v6))
 }
 
@@ -81,7 +82,7 @@ impl ToPb<pb::Prefix> for IpNet {
 
 impl ToModel<IpNet> for pb::Prefix {
     fn to_model(self) -> Result<IpNet> {
-        let out_of_range = || ConvertError::new("length", Problem::OutOfRange(u64::from(self.length)));
+        let out_of_range = || ConvertError::new("length", ConvertErrorKind::OutOfRange(u64::from(self.length)));
         let length = u8::try_from(self.length).map_err(|_| out_of_range())?;
         IpNet::new(ip(&self.address, "address")?, length).map_err(|_| out_of_range())
     }
@@ -94,7 +95,7 @@ pub(crate) fn to_span(duration: Duration) -> pb::Span {
 pub(crate) fn span(value: Option<pb::Span>, field: &str) -> Result<Duration> {
     let value = present(value, field)?;
     if value.nanos >= 1_000_000_000 {
-        return Err(ConvertError::new("nanos", Problem::OutOfRange(u64::from(value.nanos)))).at(field);
+        return Err(ConvertError::new("nanos", ConvertErrorKind::OutOfRange(u64::from(value.nanos)))).at(field);
     }
     Ok(Duration::new(value.seconds, value.nanos))
 }
@@ -113,7 +114,7 @@ pub(crate) fn to_digest(digest: &[u8; 32]) -> Vec<u8> {
 }
 
 pub(crate) fn digest(bytes: &[u8], field: &str) -> Result<[u8; 32]> {
-    <[u8; 32]>::try_from(bytes).map_err(|_| ConvertError::new(field, Problem::Length(bytes.len())))
+    <[u8; 32]>::try_from(bytes).map_err(|_| ConvertError::new(field, ConvertErrorKind::Length(bytes.len())))
 }
 
 pub(crate) fn time(nanos: u64) -> Timestamp {

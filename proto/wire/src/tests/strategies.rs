@@ -3,8 +3,8 @@
 use crate::outcome::Outcome;
 use crate::session::{AgentMessage, Hello, ServerMessage};
 use ipnet::IpNet;
-use model::access::{AccessChange, AccessPolicy, AccessRecords, AccessRole, AccessToken, TaskScope};
-use model::lock::{AtEnd, HeldBack, LockChange, LockSession, LockedWrite};
+use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
 use model::*;
 use proptest::collection::{btree_map, vec};
 use proptest::option;
@@ -83,7 +83,7 @@ fn check() -> impl Strategy<Value = Check> {
     })
 }
 
-/// A service on the port `http`, which [`network`] has.
+/// A service on the port `http`, which [`netlink`] has.
 fn service() -> impl Strategy<Value = Service> {
     (word(), vec("[a-z:= ]{0,6}", 0..3), option::of(check()), btree_map(word(), word(), 0..2)).prop_map(
         |(name, tags, check, meta)| Service {
@@ -197,7 +197,7 @@ fn job_source(text: &str) -> model::JobSource {
 pub(super) fn valid_job() -> impl Strategy<Value = Job> {
     (word(), 1..=100u8, vec(constraint(), 0..2), texts(), group(), any::<(u64, bool)>(), time()).prop_map(
         |(id, priority, constraints, meta, mut group, (version, stopped), submitted_at)| {
-            group.tell_checks_apart();
+            group.deduplicate_check_names();
             let mut job = Job {
                 priority,
                 constraints,
@@ -360,8 +360,8 @@ fn eval() -> impl Strategy<Value = Evaluation> {
             wait_until: Timestamp(numbers[0]),
             failures,
             queued,
-            moving: Vec::new(),
-            retries_failed: numbers[0].is_multiple_of(2),
+            rebalance_allocs: Vec::new(),
+            force_reschedule: numbers[0].is_multiple_of(2),
             snapshot_index: Index(numbers[5]),
             created_at: Timestamp(numbers[1]),
             modified_at: Timestamp(numbers[2]),
@@ -433,8 +433,8 @@ fn plan() -> impl Strategy<Value = Plan> {
             eval_id: EvalId(eval),
             job_id: job_id(job),
             snapshot_index: Index(index),
-            goes_on: index % 2 == 1,
-            victims: Vec::new(),
+            is_partial: index % 2 == 1,
+            preemption_evals: Vec::new(),
             stops,
             placements,
             in_place: in_place.into_iter().map(AllocId).collect(),
@@ -470,8 +470,8 @@ fn with_fresh_placements(mut plan: Plan) -> Plan {
     plan
 }
 
-fn verdict() -> impl Strategy<Value = Verdict> {
-    (uuid(), any::<u64>(), node_status(), text()).prop_map(|(id, epoch, status, reason)| Verdict {
+fn verdict() -> impl Strategy<Value = NodeStatusChange> {
+    (uuid(), any::<u64>(), node_status(), text()).prop_map(|(id, epoch, status, reason)| NodeStatusChange {
         id: NodeId(id),
         epoch: Epoch(epoch),
         status,
@@ -552,9 +552,9 @@ fn server() -> impl Strategy<Value = ServerRecord> {
     })
 }
 
-fn authority() -> impl Strategy<Value = Authority> {
+fn authority() -> impl Strategy<Value = CertificateAuthority> {
     (vec(any::<u8>(), 0..40), vec(any::<u8>(), 0..40))
-        .prop_map(|(certificate_der, sealed_key)| Authority { certificate_der, sealed_key })
+        .prop_map(|(certificate_der, sealed_key)| CertificateAuthority { certificate_der, sealed_key })
 }
 
 fn command() -> impl Strategy<Value = Command> {
@@ -651,12 +651,13 @@ fn command() -> impl Strategy<Value = Command> {
         evals().prop_map(Command::UpsertEvals),
         any::<u32>().prop_map(|level| Command::SetFeatureLevel { level }),
         (uuid(), any::<u64>(), node_status(), text(), evals()).prop_map(|(id, epoch, status, reason, evals)| {
-            Command::JudgeNode { node_id: NodeId(id), epoch: Epoch(epoch), status, reason, evals }
+            Command::SetNodeStatusWithReason { node_id: NodeId(id), epoch: Epoch(epoch), status, reason, evals }
         }),
-        (vec(verdict(), 0..3), evals()).prop_map(|(verdicts, evals)| Command::JudgeNodes { verdicts, evals }),
+        (vec(verdict(), 0..3), evals())
+            .prop_map(|(verdicts, evals)| Command::SetNodeStatuses { changes: verdicts, evals }),
         kv_change().prop_map(Command::ChangeKv),
         lock_change().prop_map(Command::ChangeLock),
-        vec(key_step(), 0..4).prop_map(Command::ChangeKeys),
+        vec(key_step(), 0..4).prop_map(Command::Transaction),
         variable_change().prop_map(Command::ChangeVariable),
         (any::<[u64; 6]>(), option::of(any::<u64>()))
             .prop_map(|(numbers, cas)| Command::SetAutopilot { autopilot: autopilot(numbers), cas: cas.map(Index) }),
@@ -688,13 +689,13 @@ fn command() -> impl Strategy<Value = Command> {
             .prop_map(|(number, evals)| Command::ChangeVolume { change: volume_change(number), evals }),
         (0..6u8, any::<u16>()).prop_map(|(kind, number)| {
             let outside = outside(number);
-            Command::ChangeOutside(match kind {
-                0 => OutsideChange::Register(outside),
-                1 => OutsideChange::Deregister { id: outside.id() },
-                2 => OutsideChange::SetNode(outside_node(number)),
-                3 => OutsideChange::RemoveNode { name: outside_node(number).name },
-                4 => OutsideChange::SetCheck(outside_check(number)),
-                _ => OutsideChange::RemoveCheck { node: "legacy".to_owned(), id: format!("c{number}") },
+            Command::ChangeExternal(match kind {
+                0 => ExternalChange::Register(outside),
+                1 => ExternalChange::Deregister { id: outside.id() },
+                2 => ExternalChange::SetNode(outside_node(number)),
+                3 => ExternalChange::RemoveNode { name: outside_node(number).name },
+                4 => ExternalChange::SetCheck(outside_check(number)),
+                _ => ExternalChange::RemoveCheck { node: "legacy".to_owned(), id: format!("c{number}") },
             })
         }),
         any::<u64>().prop_map(|number| Command::SetNodeServices {
@@ -703,7 +704,7 @@ fn command() -> impl Strategy<Value = Command> {
             services: (0..number % 3).map(node_service).collect(),
             checks: (0..number % 2).map(node_check).collect(),
         }),
-        any::<u64>().prop_map(|number| Command::ChangeAccess(access_change(number))),
+        any::<u64>().prop_map(|number| Command::ChangeAcl(access_change(number))),
         any::<u64>().prop_map(|number| Command::FireEvent(user_event(number))),
         any::<u64>().prop_map(|number| {
             Command::ChangeQuery(match number.is_multiple_of(3) {
@@ -717,15 +718,16 @@ fn command() -> impl Strategy<Value = Command> {
                 false => NamespaceChange::Delete { name },
             })
         }),
-        any::<u64>().prop_map(|number| {
-            Command::ChangeQuota(QuotaChange::Set(quota(number))).if_unchanged(Some(Index(number)))
-        }),
-        any::<u64>().prop_map(|number| Command::ChangeAuthority(authority_change(number))),
+        any::<u64>()
+            .prop_map(|number| { Command::ChangeQuota(QuotaChange::Set(quota(number))).with_cas(Some(Index(number))) }),
+        any::<u64>().prop_map(|number| Command::ChangeCa(authority_change(number))),
         (any::<u64>(), any::<u32>(), vec(any::<u8>(), 0..9)).prop_map(|(draft, number, piece)| {
-            Command::ChangeDraft(match number % 3 {
-                0 => DraftChange::Add { draft, number, piece },
-                1 => DraftChange::Restore { draft, pieces: number, first_eval: EvalId(id(u128::from(draft))) },
-                _ => DraftChange::Drop { draft },
+            Command::ChunkedRestore(match number % 3 {
+                0 => RestoreStep::AddChunk { restore_id: draft, number, chunk: piece },
+                1 => {
+                    RestoreStep::Commit { restore_id: draft, chunks: number, first_eval: EvalId(id(u128::from(draft))) }
+                }
+                _ => RestoreStep::Abort { restore_id: draft },
             })
         }),
         any::<u64>().prop_map(|number| {
@@ -747,23 +749,23 @@ fn signing_key(number: u64) -> SigningKey {
     }
 }
 
-fn authority_change(number: u64) -> AuthorityChange {
+fn authority_change(number: u64) -> CaChange {
     let announced_at = Index(number);
     match number % 3 {
-        0 => AuthorityChange::Announce { next: numbered_authority(number), cross_certificate_der: vec![3; 3] },
-        1 => AuthorityChange::Advance { announced_at, stage: rotation_stage(number / 3) },
-        _ => AuthorityChange::Retire { announced_at },
+        0 => CaChange::Announce { next: numbered_authority(number), cross_certificate_der: vec![3; 3] },
+        1 => CaChange::Advance { announced_at, stage: rotation_stage(number / 3) },
+        _ => CaChange::Retire { announced_at },
     }
 }
 
-fn succession(number: u64) -> Succession {
-    let rotation = Rotation {
+fn succession(number: u64) -> CaState {
+    let rotation = CaRotation {
         next: numbered_authority(number),
         cross_certificate_der: vec![4; 2],
         stage: rotation_stage(number / 4),
         announced_at: Index(number),
     };
-    Succession {
+    CaState {
         successor: number.is_multiple_of(2).then(|| numbered_authority(number / 2)),
         rotation: (number % 4 > 1).then_some(rotation),
     }
@@ -777,8 +779,8 @@ fn rotation_stage(number: u64) -> RotationStage {
     }
 }
 
-fn numbered_authority(number: u64) -> Authority {
-    Authority { certificate_der: number.to_be_bytes().to_vec(), sealed_key: vec![1, 2] }
+fn numbered_authority(number: u64) -> CertificateAuthority {
+    CertificateAuthority { certificate_der: number.to_be_bytes().to_vec(), sealed_key: vec![1, 2] }
 }
 
 fn kv_change() -> impl Strategy<Value = KvChange> {
@@ -794,28 +796,28 @@ fn kv_change() -> impl Strategy<Value = KvChange> {
     )
 }
 
-fn key_step() -> impl Strategy<Value = KeyStep> {
+fn key_step() -> impl Strategy<Value = TxnOp> {
     (kv_change(), text(), any::<u64>(), 0..13).prop_map(|(change, key, number, kind)| {
-        let outside = |step| KeyStep::Outside(Box::new(step));
+        let outside = |step| TxnOp::External(Box::new(step));
         let node = "legacy".to_owned();
         let session = LockSessionId(id(u128::from(number)));
         let write = LockedWrite { key: key.clone(), value: vec![7; 3], flags: number, session };
         match kind {
-            0 => KeyStep::Change(change),
-            1 => KeyStep::Acquire(write),
-            2 => KeyStep::Release(write),
-            3 => KeyStep::Read { key, must_exist: true },
-            4 => KeyStep::Read { key, must_exist: false },
-            5 => KeyStep::ReadPrefix { prefix: key },
-            6 => KeyStep::CheckIndex { key, index: Index(number) },
-            7 => KeyStep::CheckSession { key, session },
-            8 => KeyStep::CheckAbsent { key },
-            9 => outside(OutsideStep::Find(OutsideId::Node { name: node })),
-            10 => outside(OutsideStep::Find(OutsideId::Service { node, id: key })),
-            11 => outside(OutsideStep::Find(OutsideId::Check { node, id: key })),
+            0 => TxnOp::Change(change),
+            1 => TxnOp::Acquire(write),
+            2 => TxnOp::Release(write),
+            3 => TxnOp::Read { key, must_exist: true },
+            4 => TxnOp::Read { key, must_exist: false },
+            5 => TxnOp::ReadPrefix { prefix: key },
+            6 => TxnOp::CheckIndex { key, index: Index(number) },
+            7 => TxnOp::CheckSession { key, session },
+            8 => TxnOp::CheckAbsent { key },
+            9 => outside(ExternalOp::Get(ExternalId::Node { name: node })),
+            10 => outside(ExternalOp::Get(ExternalId::Service { node, id: key })),
+            11 => outside(ExternalOp::Get(ExternalId::Check { node, id: key })),
             _ => {
-                let (change, cas) = (OutsideChange::RemoveNode { name: node }, Some(Index(number)));
-                outside(OutsideStep::Change { change, cas })
+                let (change, cas) = (ExternalChange::RemoveNode { name: node }, Some(Index(number)));
+                outside(ExternalOp::Change { change, cas })
             }
         }
     })
@@ -826,12 +828,12 @@ fn lock_change() -> impl Strategy<Value = LockChange> {
         let session = LockSessionId(id(u128::from(number)));
         let write = LockedWrite { key: key.clone(), value: vec![7; 3], flags: number, session };
         match kind {
-            0 => LockChange::Open(lock_session(number)),
+            0 => LockChange::Create(lock_session(number)),
             1 => LockChange::Renew { id: session },
-            2 => LockChange::End { id: session, renewed_at: flag.then_some(Index(number)) },
+            2 => LockChange::Destroy { id: session, renewed_at: flag.then_some(Index(number)) },
             3 => LockChange::Acquire(write),
             4 => LockChange::Release(write),
-            _ => LockChange::Free(vec![(key, Index(number))]),
+            _ => LockChange::ExpireDelays(vec![(key, Index(number))]),
         }
     })
 }
@@ -846,14 +848,14 @@ fn lock_session(number: u64) -> LockSession {
         checks: (0..number % 3).map(|check| format!("service:{check}")).collect(),
         ttl: (!is_even).then(|| Duration::from_millis(number % 100_000)),
         lock_delay: Duration::from_secs(number % 60),
-        at_end: if is_even { AtEnd::Delete } else { AtEnd::Release },
+        behavior: if is_even { SessionBehavior::Delete } else { SessionBehavior::Release },
         created_at_index: Index(number),
         renewed_at_index: Index(number / 2),
     }
 }
 
-fn held_back(number: u64) -> HeldBack {
-    HeldBack { key: format!("key/{number}"), delay: Duration::from_secs(number), since: Index(number) }
+fn held_back(number: u64) -> LockDelay {
+    LockDelay { key: format!("key/{number}"), delay: Duration::from_secs(number), since: Index(number) }
 }
 
 fn variable_change() -> impl Strategy<Value = VariableChange> {
@@ -895,7 +897,7 @@ fn scheduler_settings(number: u32) -> SchedulerSettings {
 }
 
 fn volume(number: u64) -> CsiVolume {
-    let attachment = Attachment { node_name: "i-1".to_owned(), leaving: number.is_multiple_of(2) };
+    let attachment = Attachment { node_name: "i-1".to_owned(), detaching: number.is_multiple_of(2) };
     CsiVolume {
         id: format!("db[{number}]"),
         name: "db".to_owned(),
@@ -920,7 +922,7 @@ fn volume_change(number: u64) -> VolumeChange {
         0 => VolumeChange::Register(Box::new(volume(number))),
         1 => VolumeChange::Deregister { id, force: true },
         2 => VolumeChange::Attach { id, node_id, node_name: "i-1".to_owned() },
-        3 => VolumeChange::Leave { id, node_id },
+        3 => VolumeChange::BeginDetach { id, node_id },
         _ => VolumeChange::Detached { id, node_id },
     }
 }
@@ -978,16 +980,16 @@ fn quota(number: u64) -> Quota {
 }
 
 fn namespace(number: u64) -> Namespace {
-    let choice = |name: &str| Choice { allowed: [name.to_owned()].into(), denied: Default::default() };
+    let choice = |name: &str| AllowDenyList { allowed: [name.to_owned()].into(), denied: Default::default() };
     Namespace {
         name: format!("team-{number}"),
         description: "fast".to_owned(),
         meta: pair("a", "b"),
-        drivers: if number.is_multiple_of(2) { Choice::default() } else { choice("exec") },
-        network_modes: Choice { denied: ["host".to_owned()].into(), ..Choice::default() },
+        drivers: if number.is_multiple_of(2) { AllowDenyList::default() } else { choice("exec") },
+        network_modes: AllowDenyList { denied: ["host".to_owned()].into(), ..AllowDenyList::default() },
         pools: choice("gpu-*"),
         default_pool: "gpu-a".to_owned(),
-        keys: if number.is_multiple_of(2) { Choice::default() } else { choice("app/*") },
+        keys: if number.is_multiple_of(2) { AllowDenyList::default() } else { choice("app/*") },
         quota: number.is_multiple_of(3).then(|| "small".to_owned()),
         created_at_index: Index(number),
         modified_at_index: Index(number / 2),
@@ -1025,8 +1027,8 @@ pub(super) fn node_service(number: u64) -> NodeService {
     }
 }
 
-fn outside(number: u16) -> Outside {
-    Outside {
+fn outside(number: u16) -> ExternalService {
+    ExternalService {
         service: format!("db-{number}"),
         address: IpAddr::from([192, 0, 2, number as u8]),
         port: number,
@@ -1034,7 +1036,7 @@ fn outside(number: u16) -> Outside {
         tags: vec!["proto=udp".to_owned()],
         weights: Weights { passing: number, warning: number / 2 },
         datacenter: "dc1".to_owned(),
-        listing: number.is_multiple_of(2).then(|| Listing {
+        catalog_entry: number.is_multiple_of(2).then(|| CatalogEntry {
             node: "legacy".to_owned(),
             id: format!("db-{number}"),
             meta: [("a".to_owned(), "b".to_owned())].into(),
@@ -1043,8 +1045,8 @@ fn outside(number: u16) -> Outside {
     }
 }
 
-fn outside_check(number: u16) -> OutsideCheck {
-    OutsideCheck {
+fn outside_check(number: u16) -> ExternalCheck {
+    ExternalCheck {
         node: "legacy".to_owned(),
         service_id: format!("db-{number}"),
         check: node_check(number.into()),
@@ -1054,8 +1056,8 @@ fn outside_check(number: u16) -> OutsideCheck {
     }
 }
 
-fn outside_node(number: u16) -> OutsideNode {
-    OutsideNode {
+fn outside_node(number: u16) -> ExternalNode {
+    ExternalNode {
         name: format!("legacy-{number}"),
         address: "db.example".to_owned(),
         datacenter: "dc1".to_owned(),
@@ -1099,8 +1101,8 @@ fn query(number: u64) -> PreparedQuery {
     }
 }
 
-fn access_token(number: u64) -> AccessToken {
-    AccessToken {
+fn access_token(number: u64) -> AclToken {
+    AclToken {
         accessor: AccessorId(id(u128::from(number))),
         digest: [number as u8; 32],
         name: format!("t{number}"),
@@ -1115,8 +1117,8 @@ fn access_token(number: u64) -> AccessToken {
     }
 }
 
-fn access_policy(number: u64) -> AccessPolicy {
-    AccessPolicy {
+fn access_policy(number: u64) -> AclPolicy {
+    AclPolicy {
         name: format!("p{number}"),
         description: "d".to_owned(),
         rules: "node { policy = \"read\" }".to_owned(),
@@ -1131,8 +1133,8 @@ fn access_policy(number: u64) -> AccessPolicy {
     }
 }
 
-fn access_role(number: u64) -> AccessRole {
-    AccessRole {
+fn access_role(number: u64) -> AclRole {
+    AclRole {
         id: RoleId(id(u128::from(number))),
         name: format!("r{number}"),
         description: "d".to_owned(),
@@ -1142,17 +1144,17 @@ fn access_role(number: u64) -> AccessRole {
     }
 }
 
-fn access_change(number: u64) -> AccessChange {
-    let AccessToken { accessor, name, policies, roles, .. } = access_token(number);
+fn access_change(number: u64) -> AclChange {
+    let AclToken { accessor, name, policies, roles, .. } = access_token(number);
     match number % 8 {
-        0 => AccessChange::Bootstrap(access_token(number)),
-        1 => AccessChange::AddToken(access_token(number)),
-        2 => AccessChange::EditToken { accessor, name, policies, roles },
-        3 => AccessChange::EndTokens(vec![accessor]),
-        4 => AccessChange::SetPolicy(access_policy(number)),
-        5 => AccessChange::DeletePolicy { name },
-        6 => AccessChange::SetRole(access_role(number)),
-        _ => AccessChange::DeleteRole { id: RoleId(id(7)) },
+        0 => AclChange::Bootstrap(access_token(number)),
+        1 => AclChange::AddToken(access_token(number)),
+        2 => AclChange::UpdateToken { accessor, name, policies, roles },
+        3 => AclChange::DeleteTokens(vec![accessor]),
+        4 => AclChange::SetPolicy(access_policy(number)),
+        5 => AclChange::DeletePolicy { name },
+        6 => AclChange::SetRole(access_role(number)),
+        _ => AclChange::DeleteRole { id: RoleId(id(7)) },
     }
 }
 
@@ -1168,15 +1170,15 @@ fn kv_entry(number: u64) -> KvEntry {
     }
 }
 
-fn step_result(number: u64) -> StepResult {
+fn step_result(number: u64) -> TxnResult {
     let outside = |number| Arc::new(outside(number));
     let check = Arc::new(outside_check(number as u16));
-    StepResult::Outside(match number % 6 {
-        0 => OutsideRecord::Node(Arc::new(outside_node(number as u16))),
-        1 => OutsideRecord::Service { service: outside(number as u16), modified_at_index: Index(number) },
-        2 => OutsideRecord::Check { check, service: None },
-        3 => OutsideRecord::Check { check, service: Some(outside(number as u16)) },
-        _ => return StepResult::Key(Arc::new(kv_entry(number))),
+    TxnResult::External(match number % 6 {
+        0 => ExternalRecord::Node(Arc::new(outside_node(number as u16))),
+        1 => ExternalRecord::Service { service: outside(number as u16), modified_at_index: Index(number) },
+        2 => ExternalRecord::Check { check, service: None },
+        3 => ExternalRecord::Check { check, service: Some(outside(number as u16)) },
+        _ => return TxnResult::Key(Arc::new(kv_entry(number))),
     })
 }
 
@@ -1205,7 +1207,7 @@ fn shared<T>(values: Vec<T>) -> Vec<Arc<T>> {
 }
 
 pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
-    let founding = (authority(), net(), net()).prop_map(|(authority, alloc_range, vip_range)| Founding {
+    let founding = (authority(), net(), net()).prop_map(|(authority, alloc_range, vip_range)| BootstrapRecord {
         authority,
         alloc_range,
         vip_range,
@@ -1213,13 +1215,13 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
     let record = (vec(valid_job(), 1..3), any::<(bool, [u64; 3])>(), vec(scaling_event(), 0..2));
     let record = record.prop_map(|(versions, (purge, at), scalings)| JobRecord {
         versions: versions.into_iter().map(Arc::new).collect(),
-        scalings,
+        scaling_events: scalings,
         sources: [(at[0], Arc::new(job_source("job")))].into(),
         purge,
         created_at_index: Index(at[0]),
         modified_at_index: Index(at[1]),
         job_modified_at_index: Index(at[2]),
-        launched_for: Timestamp(at[0]),
+        last_launch: Timestamp(at[0]),
     });
     let members = (vec(server(), 0..2), vec(token(), 0..2), vec(node(), 0..2));
     let work = (vec(record, 0..2), vec(alloc(), 0..3), vec(eval(), 0..2));
@@ -1228,7 +1230,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
         |(numbers, founding, (servers, tokens, nodes), (jobs, allocs, evals), (vips, instances))| CatalogImage {
             index: Index(numbers.0),
             feature_level: numbers.1,
-            founding,
+            bootstrap: founding,
             servers,
             tokens,
             nodes: shared(nodes),
@@ -1248,14 +1250,14 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             scheduler: scheduler_settings(numbers.0 as u32),
             pools: (0..numbers.0 % 3).map(pool).collect(),
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
-            held_back: (0..numbers.2 % 2).map(held_back).collect(),
+            lock_delays: (0..numbers.2 % 2).map(held_back).collect(),
             volumes: (0..numbers.2 % 3).map(volume).collect(),
-            outside: (0..(numbers.0 % 3) as u16).map(outside).collect(),
-            outside_nodes: (0..(numbers.0 % 3) as u16).map(outside_node).collect(),
-            outside_checks: (0..(numbers.0 % 3) as u16).map(outside_check).collect(),
+            external_services: (0..(numbers.0 % 3) as u16).map(outside).collect(),
+            external_nodes: (0..(numbers.0 % 3) as u16).map(outside_node).collect(),
+            external_checks: (0..(numbers.0 % 3) as u16).map(outside_check).collect(),
             node_services: (0..numbers.2 % 3).map(node_service).collect(),
             node_checks: (0..numbers.2 % 2).map(|number| (NodeId(id(5)), vec![node_check(number)])).collect(),
-            access: AccessRecords {
+            acl: AclRecords {
                 tokens: (0..numbers.0 % 3).map(access_token).collect(),
                 policies: (0..numbers.0 % 2).map(access_policy).collect(),
                 roles: (0..numbers.2 % 2).map(access_role).collect(),
@@ -1267,11 +1269,11 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             links: (0..numbers.2 % 3).map(link).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
             user_events: (0..numbers.2 % 3).map(user_event).map(Arc::new).collect(),
-            succession: succession(numbers.0),
+            ca: succession(numbers.0),
             signing_keys: (0..numbers.0 % 3).map(signing_key).collect(),
-            draft: numbers.2.is_multiple_of(2).then(|| Draft {
+            pending_restore: numbers.2.is_multiple_of(2).then(|| PendingRestore {
                 id: numbers.2,
-                pieces: (0..numbers.2 % 3).map(|number| Arc::new(vec![number as u8; 2])).collect(),
+                chunks: (0..numbers.2 % 3).map(|number| Arc::new(vec![number as u8; 2])).collect(),
             }),
         },
     )
@@ -1296,9 +1298,9 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
         any::<u64>().prop_map(|at| Refusal::OldIndex { applied: Index(at) }),
         (text(), text()).prop_map(|(range, reason)| Refusal::RangeInvalid { range, reason }),
         any::<(u32, u32)>().prop_map(|(cluster, needed)| Refusal::FeatureLevelTooLow { cluster, needed }),
-        any::<(u32, u32)>().prop_map(|(cluster, asked)| Refusal::FeatureLevelLowered { cluster, asked }),
+        any::<(u32, u32)>().prop_map(|(cluster, asked)| Refusal::FeatureLevelLowered { cluster, requested: asked }),
         any::<u64>().prop_map(|id| Refusal::ServerUnknown { id: ServerId(id) }),
-        role().prop_map(|asked| Refusal::TokenRole { asked }),
+        role().prop_map(|asked| Refusal::TokenRole { requested: asked }),
         any::<u32>().prop_map(|max| Refusal::TooManyTokens { max }),
         text().prop_map(|name| Refusal::NameTaken { name }),
         any::<IpAddr>().prop_map(|address| Refusal::AddressTaken { address }),
@@ -1315,11 +1317,11 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
         }),
         uuid().prop_map(|id| Refusal::DeploymentUnknown { id: DeploymentId(id) }),
         uuid().prop_map(|id| Refusal::DeploymentEnded { id: DeploymentId(id), status: DeploymentStatus::Cancelled }),
-        uuid().prop_map(|id| Refusal::NodeDrains { id: NodeId(id) }),
+        uuid().prop_map(|id| Refusal::NodeDraining { id: NodeId(id) }),
         text().prop_map(|reason| Refusal::NotPromotable { reason }),
         (text(), text()).prop_map(|(name, reason)| Refusal::StoreInvalid { name, reason }),
-        text().prop_map(|key| Refusal::KeyHeld { key }),
-        vec((any::<u32>(), text()), 0..3).prop_map(|failures| Refusal::StepsFailed { failures }),
+        text().prop_map(|key| Refusal::KeyLocked { key }),
+        vec((any::<u32>(), text()), 0..3).prop_map(|failures| Refusal::TransactionFailed { failures }),
         uuid().prop_map(|id| Refusal::SessionUnknown { id: LockSessionId(id) }),
         (text(), any::<(u64, u64)>()).prop_map(|(name, (expected, current))| Refusal::CasMismatch {
             name,
@@ -1349,7 +1351,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
     let hello =
         (word(), any::<u32>(), node(), vec(update(), 0..2)).prop_map(|(version, feature_level, node, allocs)| {
             AgentMessage::Hello(Box::new(Hello {
-                takes_routing_steps: feature_level % 2 == 0,
+                accepts_routing_deltas: feature_level % 2 == 0,
                 version,
                 feature_level,
                 node,
@@ -1371,7 +1373,7 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
 
 fn instance() -> impl Strategy<Value = Instance> {
     let network =
-        prop_oneof![Just(InstanceNetwork::Bridge), Just(InstanceNetwork::Host), Just(InstanceNetwork::Outside)];
+        prop_oneof![Just(InstanceNetwork::Bridge), Just(InstanceNetwork::Host), Just(InstanceNetwork::External)];
     (word(), uuid(), uuid(), any::<(IpAddr, u16, Option<u16>, u16, bool, u64)>(), network, health()).prop_map(
         |(name, alloc, node, numbers, network, health)| Instance {
             service: name.clone(),
@@ -1397,9 +1399,9 @@ fn instance() -> impl Strategy<Value = Instance> {
                 direct: numbers.4,
                 affinity: Duration::from_millis(u64::from(numbers.3)),
                 allow: ["10.0.0.0/8", "192.0.2.7/32"].iter().filter_map(|range| range.parse().ok()).collect(),
-                packets: numbers.4,
+                per_packet: numbers.4,
             },
-            told_at: numbers.4.then(|| SocketAddr::new(numbers.0, numbers.1)),
+            advertised_addr: numbers.4.then(|| SocketAddr::new(numbers.0, numbers.1)),
             connect_port: numbers.2,
         },
     )
@@ -1422,7 +1424,10 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
     let ports = vec((any::<u16>(), any::<bool>()), 0..3);
     let service = (word(), any::<IpAddr>(), vec(instance().prop_map(Arc::new), 0..3), ports).prop_map(
         |(name, vip, instances, ports)| {
-            let ports = ports.into_iter().map(|(port, takes_datagrams)| VipPort { port, takes_datagrams }).collect();
+            let ports = ports
+                .into_iter()
+                .map(|(port, takes_datagrams)| VipPort { port, accepts_udp: takes_datagrams })
+                .collect();
             RoutedService { name, vip, instances, ports }
         },
     );
@@ -1433,7 +1438,7 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
             services: RoutedService::by_name(services),
             allocs: allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: (0..generation % 3).map(query).map(|query| (query.id, Arc::new(query))).collect(),
-            twins: (generation % 2 == 0).then(|| TwinPrefix::of_cluster(&generation.to_le_bytes())),
+            ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
         },
     )
 }
@@ -1447,7 +1452,7 @@ fn routed_alloc() -> impl Strategy<Value = RoutedAlloc> {
 fn service_delta(service: &RoutedService) -> ServiceDelta {
     let RoutedService { name, vip, instances, ports } = service.clone();
     let gone = instances.iter().map(|instance| instance.alloc_id).collect();
-    ServiceDelta { is_whole: name.len() % 2 == 0, name, vip, instances, gone, ports }
+    ServiceDelta { is_full: name.len() % 2 == 0, name, vip, instances, removed: gone, ports }
 }
 
 pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
@@ -1473,14 +1478,14 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 base: Generation(base),
                 generation: state.generation,
                 nodes: state.nodes.iter().map(|node| RoutedNode::clone(node)).collect(),
-                nodes_gone: nodes.into_iter().map(NodeId).collect(),
+                removed_nodes: nodes.into_iter().map(NodeId).collect(),
                 services: state.services.values().map(|service| service_delta(service)).collect(),
-                services_gone: services,
+                removed_services: services,
                 allocs: state.allocs.values().map(|alloc| RoutedAlloc::clone(alloc)).collect(),
-                allocs_gone: state.allocs.keys().copied().collect(),
+                removed_allocs: state.allocs.keys().copied().collect(),
                 queries: state.queries.values().map(|query| PreparedQuery::clone(query)).collect(),
-                queries_gone: state.queries.keys().copied().collect(),
-                twins: state.twins,
+                removed_queries: state.queries.keys().copied().collect(),
+                ipv6_prefix: state.ipv6_prefix,
             })
         }),
         (any::<(u64, u64)>(), vec(alloc(), 0..3), vec(uuid(), 0..3)).prop_map(|((base, generation), allocs, gone)| {
@@ -1488,7 +1493,7 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 base: Generation(base),
                 generation: Generation(generation),
                 allocs,
-                gone: gone.into_iter().map(AllocId).collect(),
+                removed: gone.into_iter().map(AllocId).collect(),
             }
         }),
     ]
@@ -1636,8 +1641,8 @@ pub(super) fn fixed_eval() -> Evaluation {
         wait_until: Timestamp::NEVER,
         failures: BTreeMap::from([("web".to_owned(), failure)]),
         queued: BTreeMap::from([("web".to_owned(), 1)]),
-        moving: Vec::new(),
-        retries_failed: false,
+        rebalance_allocs: Vec::new(),
+        force_reschedule: false,
         snapshot_index: Index(0),
         created_at: Timestamp(1),
         modified_at: Timestamp(2),
@@ -1736,14 +1741,14 @@ pub(super) fn fixed_instance() -> Instance {
         draining: false,
         modified_at_index: Index(9),
         steering: Steering::default(),
-        told_at: None,
+        advertised_addr: None,
         connect_port: None,
     }
 }
 
-fn fixed_founding() -> Founding {
-    Founding {
-        authority: Authority { certificate_der: vec![1, 2, 3], sealed_key: vec![4, 5] },
+fn fixed_founding() -> BootstrapRecord {
+    BootstrapRecord {
+        authority: CertificateAuthority { certificate_der: vec![1, 2, 3], sealed_key: vec![4, 5] },
         alloc_range: "10.64.0.0/11".parse().expect("a prefix"),
         vip_range: "fd00::/64".parse().expect("a prefix"),
     }
@@ -1760,7 +1765,7 @@ fn fixed_token() -> JoinToken {
 
 /// One example of every command.
 pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
-    let Founding { authority, alloc_range, vip_range } = fixed_founding();
+    let BootstrapRecord { authority, alloc_range, vip_range } = fixed_founding();
     let job = Arc::new(fixed_job());
     let alloc = fixed_alloc(0, job.clone());
     let update = AllocUpdate {
@@ -1776,8 +1781,8 @@ pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
         eval_id: EvalId(id(2)),
         job_id: JobId::in_default("web"),
         snapshot_index: Index(4),
-        goes_on: false,
-        victims: Vec::new(),
+        is_partial: false,
+        preemption_evals: Vec::new(),
         stops: vec![stop],
         placements: vec![alloc, fixed_alloc(1, job.clone())],
         in_place: vec![AllocId(id(8))],
@@ -1815,14 +1820,14 @@ pub(super) fn fixed_image() -> CatalogImage {
         created_at_index: Index(1),
         modified_at_index: Index(2),
         job_modified_at_index: Index(3),
-        launched_for: Timestamp::NEVER,
-        scalings: Vec::new(),
+        last_launch: Timestamp::NEVER,
+        scaling_events: Vec::new(),
         sources: Default::default(),
     };
     CatalogImage {
         index: Index(42),
         feature_level: 1,
-        founding: Some(fixed_founding()),
+        bootstrap: Some(fixed_founding()),
         servers: vec![fixed_server()],
         tokens: vec![fixed_token()],
         nodes: shared(vec![fixed_node()]),
@@ -1843,23 +1848,23 @@ pub(super) fn fixed_image() -> CatalogImage {
         scheduler: SchedulerSettings::default(),
         pools: Vec::new(),
         lock_sessions: Vec::new(),
-        held_back: Vec::new(),
+        lock_delays: Vec::new(),
         volumes: Vec::new(),
-        outside: Vec::new(),
-        outside_nodes: Vec::new(),
-        outside_checks: Vec::new(),
+        external_services: Vec::new(),
+        external_nodes: Vec::new(),
+        external_checks: Vec::new(),
         node_services: Vec::new(),
         node_checks: Vec::new(),
-        access: AccessRecords::default(),
+        acl: AclRecords::default(),
         namespaces: Vec::new(),
         quotas: Vec::new(),
         intentions: Vec::new(),
         links: Vec::new(),
         queries: Vec::new(),
         user_events: Vec::new(),
-        succession: Succession::default(),
+        ca: CaState::default(),
         signing_keys: Vec::new(),
-        draft: None,
+        pending_restore: None,
         node_reasons: Vec::new(),
     }
 }

@@ -40,12 +40,12 @@ pub struct Balancer {
 impl Balancer {
     /// Starts it on a machine of its own, with a listener for each path, whose targets are all nodes.
     pub fn start(cluster: &Cluster) -> Result<Balancer> {
-        let machine = cluster.bystander("alb", &ADDRESS.to_string())?;
+        let machine = cluster.add_machine("alb", &ADDRESS.to_string())?;
         let file = cluster.lab.dir().join("haproxy.cfg");
         std::fs::write(&file, DEFAULTS.to_owned() + &Path::ALL.map(|path| listener(cluster, path)).concat())?;
         let process = cluster.lab.spawn(&machine, "haproxy", &["haproxy", "-db", "-f", &file.to_string_lossy()])?;
         let listens = || Ok((machine.sh("ss -Hltn")?.lines().count() == Path::ALL.len()).then_some(()));
-        crate::wait_for("HAProxy to listen", super::PATIENCE, listens)
+        crate::wait_for("HAProxy to listen", super::TIMEOUT, listens)
             .with_context(|| format!("`cargo xtask setup` installs HAProxy; its log: {}", process.log()))?;
         Ok(Balancer { machine, process })
     }

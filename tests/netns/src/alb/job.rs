@@ -1,7 +1,7 @@
 //! The job behind the load balancer, and what the cluster says about it.
 
-use super::{Exit, PATIENCE, Scenario};
-use crate::instances::taking;
+use super::{Exit, Scenario, TIMEOUT};
+use crate::instances::active_backends;
 use crate::{Cluster, artifacts, wait_for};
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -33,14 +33,14 @@ impl Job {
 
     /// Waits for the canaries to be healthy, and promotes them.
     pub fn promote(&self, cluster: &Cluster) -> Result<()> {
-        wait_for("the promotion of healthy canaries", PATIENCE, || cluster.meshctl(&["job", "promote", NAME]).map(Some))
+        wait_for("the promotion of healthy canaries", TIMEOUT, || cluster.meshctl(&["job", "promote", NAME]).map(Some))
             .map(drop)
     }
 
     /// Waits until only this version's instances run, and every node sends requests to them.
     pub fn wait_until_deployed(&self, cluster: &Cluster) -> Result<()> {
         let version = api(cluster, &format!("/v1/job/{NAME}"))?["Version"].clone();
-        wait_for("the job's allocations to be replaced", PATIENCE, || {
+        wait_for("the job's allocations to be replaced", TIMEOUT, || {
             let live = live_allocations(cluster)?;
             let is_wanted = |alloc: &Value| {
                 alloc["JobVersion"] == version && alloc["DesiredStatus"] == "run" && alloc["ClientStatus"] == "running"
@@ -123,10 +123,10 @@ job "{NAME}" {{
 /// Waits until the kernel and the ingress of every node send new requests to `count` instances.
 pub fn wait_for_routes(cluster: &Cluster, count: usize) -> Result<()> {
     for (index, node) in cluster.nodes.iter().enumerate() {
-        wait_for(&format!("{} to route to {count} instances", node.name), PATIENCE, || {
+        wait_for(&format!("{} to route to {count} instances", node.name), TIMEOUT, || {
             let routes: Vec<Value> = serde_json::from_str(&node.machine.sh("curl -sf 127.0.0.1:9998/api/routes")?)?;
             let routed = routes.iter().filter(|route| route["weight"].as_f64() > Some(0.0)).count();
-            Ok((routed == count && taking(cluster, index, NAME)? == count).then_some(()))
+            Ok((routed == count && active_backends(cluster, index, NAME)? == count).then_some(()))
         })?;
     }
     Ok(())

@@ -2,8 +2,8 @@
 //!
 //! Requests are due by the clock, and the next free client sends each, so slow answers do not lower the rate.
 
+use crate::background::Background;
 use crate::http::{Connection, Response};
-use crate::running::Running;
 use crate::{Machine, wait_for};
 use anyhow::{Context, Result, ensure};
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Longer than the balancer waits: a late answer is no failure.
-const ANSWER_LIMIT: Duration = Duration::from_secs(75);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(75);
 /// After the machine has stalled, requests that are later than this are left out instead of sent in a burst.
 const LATE_MAX: Duration = Duration::from_secs(1);
 /// Twice as many clients as it takes to keep the rate.
@@ -22,15 +22,15 @@ const REQUESTS_PER_CLIENT: u32 = 8;
 /// Runs until it is dropped.
 pub struct Posts {
     schedule: Arc<Schedule>,
-    _clients: Vec<Running<()>>,
+    _clients: Vec<Background<()>>,
 }
 
 /// A period in which no more requests are sent.
-pub struct Period(Arc<Mutex<Tally>>);
+pub struct Period(Arc<Mutex<Counts>>);
 
 /// What became of the requests that were sent in some period.
 #[derive(Clone, Debug, Default)]
-pub struct Tally {
+pub struct Counts {
     pub sent: u64,
     /// Requests with no answer, an answer of the balancer's own, or the answer to another request.
     pub failed: u64,
@@ -53,7 +53,7 @@ struct Schedule {
     start: Instant,
     next: AtomicU32,
     /// Each request holds the tally of the period in which it was sent.
-    period: Mutex<Arc<Mutex<Tally>>>,
+    period: Mutex<Arc<Mutex<Counts>>>,
 }
 
 impl Posts {
@@ -62,7 +62,7 @@ impl Posts {
         let schedule = Arc::new(Schedule { target, rate, start, next, period });
         let client = |_| {
             let schedule = Arc::clone(&schedule);
-            Running::start(machine, move |stop| {
+            Background::start(machine, move |stop| {
                 schedule.follow(stop);
                 Ok(())
             })
@@ -84,9 +84,9 @@ impl Posts {
 
 impl Period {
     /// Waits for its requests to end.
-    pub fn wait(self) -> Result<Tally> {
+    pub fn wait(self) -> Result<Counts> {
         let complete = || Ok((Arc::strong_count(&self.0) == 1).then(|| lock(&self.0).clone()));
-        wait_for("open requests to end", ANSWER_LIMIT * 2, complete)
+        wait_for("open requests to end", RESPONSE_TIMEOUT * 2, complete)
     }
 }
 
@@ -108,7 +108,7 @@ impl Schedule {
 
     /// Keeps the connection unless the request has failed.
     fn post(&self, kept: &mut Option<Connection>, number: u32) -> Result<(u16, Answer)> {
-        let mut connection = kept.take().map_or_else(|| Connection::open(self.target, ANSWER_LIMIT), Ok)?;
+        let mut connection = kept.take().map_or_else(|| Connection::open(self.target, RESPONSE_TIMEOUT), Ok)?;
         // Some requests are long, so that an instance hardly ever has none open.
         let milliseconds = if number.is_multiple_of(10) { 300 } else { 30 };
         let body = format!("request-{number}");
@@ -134,7 +134,7 @@ impl Answer {
     }
 }
 
-impl Tally {
+impl Counts {
     fn count(&mut self, outcome: Result<(u16, Answer)>) {
         self.sent += 1;
         match outcome {

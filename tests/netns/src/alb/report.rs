@@ -1,7 +1,7 @@
 //! Judges what the clients saw during each event, and prints it as a table.
 
 use super::Path;
-use super::posts::Tally;
+use super::posts::Counts;
 use anyhow::{Result, ensure};
 use std::fmt;
 use std::time::Duration;
@@ -42,14 +42,14 @@ impl Report {
 }
 
 impl Outcome {
-    pub fn add(&mut self, tally: &Tally) {
-        self.sent += tally.sent;
-        self.failed += tally.failed;
-        self.first_error = self.first_error.take().or_else(|| tally.first_error.clone());
+    pub fn add(&mut self, counts: &Counts) {
+        self.sent += counts.sent;
+        self.failed += counts.failed;
+        self.first_error = self.first_error.take().or_else(|| counts.first_error.clone());
     }
 
     /// Judges a sample of the answers of `instances` instances, of which each has to give half of its share.
-    pub fn judge_shares(&mut self, sample: &Tally, instances: usize) {
+    pub fn check_shares(&mut self, sample: &Counts, instances: usize) {
         let mut counts: Vec<u64> = sample.answered.values().copied().collect();
         counts.sort_unstable_by(|a, b| b.cmp(a));
         counts.resize(instances.max(counts.len()), 0);
@@ -59,9 +59,9 @@ impl Outcome {
 
     /// Judges the requests that reached a failing instance after its check had failed: at most one on each connection that
     /// was open then, which are those with numbers below `first_new`.
-    pub fn judge_failing(&mut self, before: &Tally, after: &Tally, first_new: u64) {
+    pub fn check_failing(&mut self, before: &Counts, after: &Counts, first_new: u64) {
         self.misses_target = after.of_failing.iter().any(|(connection, count)| *count > 1 || *connection >= first_new);
-        let [early, late] = [before, after].map(|tally| tally.of_failing.values().sum::<u64>());
+        let [early, late] = [before, after].map(|counts| counts.of_failing.values().sum::<u64>());
         let connections = after.of_failing.len();
         self.remark = format!("it got {early}, then {late} on {connections} connections");
     }
@@ -104,7 +104,7 @@ mod tests {
         let misses = |counts: &[u64]| {
             let answered = counts.iter().enumerate().map(|(id, count)| (id.to_string(), *count)).collect();
             let mut outcome = Outcome::default();
-            outcome.judge_shares(&Tally { sent: counts.iter().sum(), answered, ..Tally::default() }, 3);
+            outcome.check_shares(&Counts { sent: counts.iter().sum(), answered, ..Counts::default() }, 3);
             outcome.misses_target
         };
         assert_eq!([&[40, 10, 10][..], &[41, 10, 9], &[30, 30]].map(misses), [false, true, true]);
@@ -113,9 +113,9 @@ mod tests {
     #[test]
     fn a_failing_instance_may_get_one_request_on_each_open_connection() {
         let misses = |of_failing: &[(u64, u64)]| {
-            let after = Tally { of_failing: of_failing.iter().copied().collect(), ..Tally::default() };
+            let after = Counts { of_failing: of_failing.iter().copied().collect(), ..Counts::default() };
             let mut outcome = Outcome::default();
-            outcome.judge_failing(&Tally::default(), &after, 5);
+            outcome.check_failing(&Counts::default(), &after, 5);
             outcome.misses_target
         };
         assert_eq!([&[(1, 1), (4, 1)][..], &[(1, 2)], &[(5, 1)]].map(misses), [false, true, true]);

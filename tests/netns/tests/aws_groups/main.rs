@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(90);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 const SERVER: &str = r#"
 server {
@@ -78,7 +78,7 @@ struct Account {
 impl Account {
     /// Creates the machines. Without a destination, snapshots go to a directory.
     fn new(options: ClusterOptions, expect: usize, destination: Option<&str>) -> Result<Self> {
-        let (mut cluster, aws) = (Cluster::lay("aws", options)?, mock::Aws::default());
+        let (mut cluster, aws) = (Cluster::create("aws", options)?, mock::Aws::default());
         cluster.stop_captures();
         cluster.machines().try_for_each(|machine| aws.serve(machine))?;
         aws.state().servers = cluster.servers.iter().map(|server| server.address.clone()).collect();
@@ -156,7 +156,7 @@ impl Account {
 
     /// Waits until the service job runs on one node, and returns its index and name.
     fn service_node(&self) -> Result<(usize, String)> {
-        let name = wait_for("the service to run", LIMIT, || Ok(self.nodes_of("service")?.pop()))?;
+        let name = wait_for("the service to run", TIMEOUT, || Ok(self.nodes_of("service")?.pop()))?;
         Ok((self.cluster.nodes.iter().position(|node| node.name == name).context("unknown node")?, name))
     }
 
@@ -172,7 +172,7 @@ impl Account {
 }
 
 fn until(what: &str, mut holds: impl FnMut() -> Result<bool>) -> Result<()> {
-    wait_for(what, LIMIT, || Ok(holds()?.then_some(())))
+    wait_for(what, TIMEOUT, || Ok(holds()?.then_some(())))
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn servers_form_one_cluster_are_replaced_and_are_restored_from_s3_and_the_seal_k
     (0..3).try_for_each(|index| account.start_server(index))?;
     ["s1", "s2", "s3", "n1"].iter().try_for_each(|instance| account.wait_for_hook("launch", instance))?;
     ensure!(account.cluster.voters()? == 3);
-    let management = wait_for("the management token", LIMIT, || Ok(account.aws.secret("management")))?;
+    let management = wait_for("the management token", TIMEOUT, || Ok(account.aws.secret("management")))?;
     account.cluster.meshctl(&["var", "put", "-token", &management, "app", "password=sealed"])?;
     account.run_job("service")?;
     account.service_node()?;
@@ -214,7 +214,7 @@ fn servers_form_one_cluster_are_replaced_and_are_restored_from_s3_and_the_seal_k
 fn replace_the_leader(account: &mut Account) -> Result<()> {
     account.start_server(3)?;
     account.wait_for_hook("launch", "s4")?;
-    let leader = wait_for("a leader", LIMIT, || account.cluster.leader().map(Some))?;
+    let leader = wait_for("a leader", TIMEOUT, || account.cluster.leader().map(Some))?;
     let (name, address) =
         (account.cluster.servers[leader].name.clone(), account.cluster.servers[leader].address.clone());
     account.aws.state().terminating.insert(name.clone());
@@ -222,7 +222,7 @@ fn replace_the_leader(account: &mut Account) -> Result<()> {
     account.kill_server(leader)?;
     account.aws.state().terminating.clear();
     let voters =
-        wait_for("three voters", LIMIT, || Ok(Some(account.list("/v1/status/peers")?).filter(|all| all.len() == 3)))?;
+        wait_for("three voters", TIMEOUT, || Ok(Some(account.list("/v1/status/peers")?).filter(|all| all.len() == 3)))?;
     ensure!(!voters.contains(&format!("{address}:4647").into()), "{voters:?}");
     Ok(())
 }

@@ -3,9 +3,9 @@
 //! Covers replies through the entry node and direct ones, both address families, and every entry node on both
 //! sides of the router.
 
-use super::{LIMIT, Lab, NODES, edge_ipv6, frontend, twin_of_vip};
+use super::{Lab, NODES, TIMEOUT, edge_ipv6, frontend, mapped_ipv6_vip};
 use anyhow::{Context, Result, ensure};
-use netns::engine::IMAGE;
+use netns::docker::IMAGE;
 use netns::instances::wait_for_backends;
 use netns::{enter, wait_for};
 use serde_json::Value;
@@ -22,7 +22,7 @@ const LINES: u32 = 100_000;
 /// How often the file must be repeated for a gigabyte.
 const TIMES: u32 = 1_560;
 /// Time limit for starting a container on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(120);
 const PERF: u16 = 5201;
 /// The port at which the same servers are reached with direct replies.
 const PERF_DIRECT: u16 = 5202;
@@ -162,7 +162,7 @@ pub fn all(lab: &Lab) -> Result<()> {
         lab.cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
     }
     for service in FILES {
-        wait_for(service, PATIENCE, || wait_for_backends(&lab.cluster, service, NODES.len()).map(Some))?;
+        wait_for(service, TRANSFER_TIMEOUT, || wait_for_backends(&lab.cluster, service, NODES.len()).map(Some))?;
     }
     // Both TCP and UDP.
     for service in ["perf", "perf-direct", "names"] {
@@ -172,7 +172,7 @@ pub fn all(lab: &Lab) -> Result<()> {
     downloads_inside(lab).context("curl at virtual addresses")?;
     narrower_uplinks(lab).context("another MTU")?;
     throughput(lab).context("iperf3")?;
-    questions(lab).context("dig")?;
+    dns_queries(lab).context("dig")?;
     own_names(lab).context("dig in allocations")?;
     echoes(lab).context("ping")?;
     for (name, _) in &jobs {
@@ -188,8 +188,8 @@ fn shell(lab: &Lab, line: &str) -> Result<String> {
 /// Runs a shell's line in a network namespace.
 fn inside(namespace: &Path, line: &str) -> Result<String> {
     let inside = format!("--net={}", namespace.display());
-    let said = netns::run(Command::new("nsenter").args([&inside, "bash", "-o", "pipefail", "-c", line]))?;
-    Ok(said.trim().to_owned())
+    let output = netns::run(Command::new("nsenter").args([&inside, "bash", "-o", "pipefail", "-c", line]))?;
+    Ok(output.trim().to_owned())
 }
 
 /// The checksum of the file, repeated so many times.
@@ -269,7 +269,7 @@ fn narrower_uplinks(lab: &Lab) -> Result<()> {
         }
         for allocation in &lab.bridged {
             let show = || inside(&allocation.namespace, "ip route show default");
-            wait_for("allocations to follow", LIMIT, || Ok(show()?.contains(inner).then_some(())))?;
+            wait_for("allocations to follow", TIMEOUT, || Ok(show()?.contains(inner).then_some(())))?;
         }
         for address in NODES {
             let got = shell(lab, &format!("curl -sSf -m 30 http://{address}:7010/numbers | sha256sum"))?;
@@ -290,7 +290,7 @@ fn throughput(lab: &Lab) -> Result<()> {
         "-n 600K -u -b 20M -l 8000 -R",
     ];
     let edges: Vec<IpAddr> = (0..NODES.len()).flat_map(|node| [NODES[node].into(), edge_ipv6(node)]).collect();
-    let vips = [IpAddr::V4(*frontend(&lab.cluster, "perf")?.ip()), twin_of_vip(lab, "perf")?.into()];
+    let vips = [IpAddr::V4(*frontend(&lab.cluster, "perf")?.ip()), mapped_ipv6_vip(lab, "perf")?.into()];
     // By an IPv6 client's first large datagram, its kernel learns what fits between nodes.
     for edge in edges.iter().filter(|edge| edge.is_ipv6()) {
         shell(lab, &format!("head -c 4000 /dev/zero > /dev/udp/{edge}/{PERF}"))?;
@@ -325,11 +325,11 @@ fn received(lab: &Lab) -> Result<u64> {
 /// Returns how many bytes arrived. Tries again, as sockets overflow when the machine stalls for a moment.
 fn measure(from: &Path, server: SocketAddr, how: &str) -> Result<u64> {
     let line = format!("iperf3 -J -c {} -p {} {how}", server.ip(), server.port());
-    wait_for(&line, LIMIT, || {
-        let said: Value = serde_json::from_str(&inside(from, &line)?)?;
-        let end = &said["end"];
+    wait_for(&line, TIMEOUT, || {
+        let output: Value = serde_json::from_str(&inside(from, &line)?)?;
+        let end = &output["end"];
         let bytes = end["sum_received"]["bytes"].as_u64().or(end["sum"]["bytes"].as_u64()).unwrap_or_default();
-        ensure!(bytes > 500_000, "{said}");
+        ensure!(bytes > 500_000, "{output}");
         let [all, lost] = ["packets", "lost_packets"].map(|key| end["sum"][key].as_u64().unwrap_or_default());
         ensure!(lost * 20 <= all, "lost {lost} of {all}: {end}");
         Ok(Some(bytes))
@@ -337,7 +337,7 @@ fn measure(from: &Path, server: SocketAddr, how: &str) -> Result<u64> {
 }
 
 /// Sends DNS queries through every entry node, to name servers that run in allocations.
-fn questions(lab: &Lab) -> Result<()> {
+fn dns_queries(lab: &Lab) -> Result<()> {
     let allocs: Value =
         serde_json::from_str(&lab.cluster.meshctl(&["operator", "api", "/v1/job/perf/allocations"])?)?;
     let stop = Arc::<AtomicBool>::default();
@@ -348,10 +348,10 @@ fn questions(lab: &Lab) -> Result<()> {
         enter(&namespace, move || name_server(&stop))?;
     }
     for address in NODES {
-        let asked = || shell(lab, &format!("dig +short +tries=1 +time=1 @{address} some.example A"));
-        wait_for("an answer", LIMIT, || asked().map(Some))?;
+        let request = || shell(lab, &format!("dig +short +tries=1 +time=1 @{address} some.example A"));
+        wait_for("an answer", TIMEOUT, || request().map(Some))?;
         for _ in 0..10 {
-            let answer = asked()?;
+            let answer = request()?;
             ensure!(answer == "192.0.2.53", "{address} answered {answer:?}");
         }
     }
@@ -377,8 +377,8 @@ fn own_names(lab: &Lab) -> Result<()> {
             ensure!(kernels == resolvers, "{name}: the kernel says {kernels:?}, the resolver {resolvers:?}");
         }
     }
-    let (answered, asked) = (answered()? - before, 3 * lab.bridged.len() as u64);
-    ensure!(answered >= asked, "the kernels answered {answered} of {asked} queries");
+    let (answered, request) = (answered()? - before, 3 * lab.bridged.len() as u64);
+    ensure!(answered >= request, "the kernels answered {answered} of {request} queries");
     Ok(())
 }
 

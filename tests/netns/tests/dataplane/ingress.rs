@@ -2,9 +2,9 @@
 //! nodes, too: hosts and paths, weights, protocol upgrades, instances that stop, and an agent that is killed
 //! during requests.
 
-use super::{LIMIT, Lab, NODES};
+use super::{Lab, NODES, TIMEOUT};
 use anyhow::{Context, Result, ensure};
-use netns::load::Load;
+use netns::traffic::http_load::Load;
 use netns::wait_for;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
@@ -84,7 +84,7 @@ pub fn all(lab: &mut Lab) -> Result<()> {
     let file = lab.cluster.lab.dir().join("shop.nomad.hcl");
     std::fs::write(&file, SHOP)?;
     lab.cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()])?;
-    wait_for("every instance", LIMIT, || Ok((answers(lab, 30)?.len() == 3).then_some(())))?;
+    wait_for("every instance", TIMEOUT, || Ok((answers(lab, 30)?.len() == 3).then_some(())))?;
     hosts_and_paths(lab).context("hosts and paths")?;
     connections_are_passed_on(lab).context("TLS by server name, and a port")?;
     what_operators_add(lab).context("a weight")?;
@@ -104,9 +104,9 @@ fn status(lab: &Lab, host: &str, path: &str) -> Result<String> {
 
 /// The number of answers by instance. Errors are not counted.
 fn answers(lab: &Lab, times: u32) -> Result<BTreeMap<String, u32>> {
-    let said = curl(lab, "shop.example", &format!("/?[1-{times}]"), &["-f"]).unwrap_or_default();
+    let output = curl(lab, "shop.example", &format!("/?[1-{times}]"), &["-f"]).unwrap_or_default();
     let mut answers = BTreeMap::new();
-    said.lines().for_each(|line| *answers.entry(line.to_owned()).or_default() += 1);
+    output.lines().for_each(|line| *answers.entry(line.to_owned()).or_default() += 1);
     Ok(answers)
 }
 
@@ -117,16 +117,16 @@ fn hosts_and_paths(lab: &Lab) -> Result<()> {
         ("old.example", "/a?b=c", "301 https://shop.example/a?b=c"),
         ("any.example", "/guarded/x", "503 "),
     ] {
-        let said = status(lab, host, path)?;
-        ensure!(said == expect, "{host}{path}: {said}");
+        let output = status(lab, host, path)?;
+        ensure!(output == expect, "{host}{path}: {output}");
     }
-    let said = lab.route(0, &["shop"])?;
-    let service = &said["services"][0];
+    let output = lab.route(0, &["shop"])?;
+    let service = &output["services"][0];
     let routes: Vec<&str> =
         service["http"].as_array().into_iter().flatten().filter_map(|route| route["route"].as_str()).collect();
-    ensure!(routes == ["/", "/api/shop", "/guarded", "old.example/", "shop.example/"], "{said}");
-    ensure!(service["http"][0]["instances"].as_object().map(|all| all.len()) == Some(3), "{said}");
-    ensure!(service["problems"].as_array().map(Vec::len) == Some(2), "{said}");
+    ensure!(routes == ["/", "/api/shop", "/guarded", "old.example/", "shop.example/"], "{output}");
+    ensure!(service["http"][0]["instances"].as_object().map(|all| all.len()) == Some(3), "{output}");
+    ensure!(service["problems"].as_array().map(Vec::len) == Some(2), "{output}");
     Ok(())
 }
 
@@ -140,9 +140,9 @@ fn connections_are_passed_on(lab: &Lab) -> Result<()> {
     ensure!(https("tls.example").is_err() && https("else.example").is_err());
     let port = format!("http://{}:9444/", NODES[0]);
     let _ = lab.cluster.client.run(&["curl", "-s", "--max-time", "1", &port]);
-    wait_for("the connections to be counted", LIMIT, || {
-        let said = lab.route(0, &["socket"])?;
-        let routes = said["services"][0]["http"].as_array().into_iter().flatten();
+    wait_for("the connections to be counted", TIMEOUT, || {
+        let output = lab.route(0, &["socket"])?;
+        let routes = output["services"][0]["http"].as_array().into_iter().flatten();
         let passed = routes.filter(|route| route["requests"] == 1 && route["failures"] == 0);
         let names: Vec<&str> = passed.filter_map(|route| route["route"].as_str()).collect();
         Ok((names == ["tcp://:9444", "tls://tls.example/"]).then_some(()))
@@ -152,7 +152,7 @@ fn connections_are_passed_on(lab: &Lab) -> Result<()> {
 fn what_operators_add(lab: &Lab) -> Result<()> {
     let command = "route weight shop shop.example/ weight 0.1 tags \"canary\"";
     lab.cluster.meshctl(&["kv", "put", "fabio/config/canary", command])?;
-    wait_for("the canary's share to shrink", LIMIT, || {
+    wait_for("the canary's share to shrink", TIMEOUT, || {
         let canary: u32 = answers(lab, 300)?.iter().filter(|(who, _)| who.starts_with("canary")).map(|one| one.1).sum();
         Ok((1..60).contains(&canary).then_some(()))
     })?;
@@ -167,11 +167,11 @@ fn an_instance_that_stops(lab: &Lab) -> Result<()> {
         let slow = scope.spawn(|| curl(lab, "shop.example", "/cgi-bin/slow?[1-20]", &["-f", "-Z"]));
         std::thread::sleep(Duration::from_millis(300));
         lab.cluster.meshctl(&["alloc", "stop", "-detach", id])?;
-        wait_for("it to be left out", LIMIT, || {
+        wait_for("it to be left out", TIMEOUT, || {
             Ok((!answers(lab, 30)?.keys().any(|who| who.ends_with(id))).then_some(()))
         })?;
-        let said = slow.join().ok().context("the client ended early")??;
-        ensure!(said == "slow\n".repeat(20), "{said:?}");
+        let output = slow.join().ok().context("the client ended early")??;
+        ensure!(output == "slow\n".repeat(20), "{output:?}");
         Ok(())
     })
 }
@@ -181,19 +181,19 @@ fn nobody_notices(lab: &mut Lab) -> Result<()> {
     let ingress = SocketAddr::from((NODES[0], 9999));
     let mut socket = Socket::open(lab, ingress)?;
     let load = Load::of_clients(CLIENTS, &lab.cluster.client, ingress, 400)?;
-    load.wait_for(120, LIMIT)?;
+    load.wait_for(120, TIMEOUT)?;
     lab.cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
-    load.wait_for(280, LIMIT)?;
+    load.wait_for(280, TIMEOUT)?;
     // A change of its options requires a new process.
     lab.cluster.agent_flags.extend(["--ingress-admin", "0.0.0.0:9997"].map(str::to_owned));
     lab.cluster.start_agent(0, None)?;
     let health = ["curl", "-s", "--max-time", "3", "http://127.0.0.1:9997/health"];
-    wait_for("the next ingress", LIMIT, || {
-        Ok(lab.node(0).run(&health).is_ok_and(|said| said == "OK\n").then_some(()))
+    wait_for("the next ingress", TIMEOUT, || {
+        Ok(lab.node(0).run(&health).is_ok_and(|output| output == "OK\n").then_some(()))
     })?;
-    load.wait_for(200, LIMIT)?;
-    let tally = load.stop();
-    ensure!(tally.failures == 0, "{tally:?}");
+    load.wait_for(200, TIMEOUT)?;
+    let counts = load.stop();
+    ensure!(counts.failures == 0, "{counts:?}");
     socket.ask("still here").context("a connection that began before all this")
 }
 
@@ -202,9 +202,9 @@ struct Socket(BufReader<TcpStream>);
 
 impl Socket {
     fn open(lab: &Lab, ingress: SocketAddr) -> Result<Socket> {
-        let opened = lab.cluster.client.enter(move || TcpStream::connect_timeout(&ingress, LIMIT))?;
+        let opened = lab.cluster.client.enter(move || TcpStream::connect_timeout(&ingress, TIMEOUT))?;
         let stream = opened.join().ok().flatten().context("the client ended early")??;
-        stream.set_read_timeout(Some(LIMIT))?;
+        stream.set_read_timeout(Some(TIMEOUT))?;
         let mut socket = Socket(BufReader::new(stream));
         let request = "GET /socket HTTP/1.1\r\nHost: h\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\r\n";
         socket.0.get_mut().write_all(request.as_bytes())?;
@@ -218,10 +218,10 @@ impl Socket {
     }
 
     fn ask(&mut self, text: &str) -> Result<()> {
-        let (line, mut said) = (format!("{text}\n"), String::new());
+        let (line, mut output) = (format!("{text}\n"), String::new());
         self.0.get_mut().write_all(line.as_bytes())?;
-        self.0.read_line(&mut said)?;
-        ensure!(said == line, "{said:?}");
+        self.0.read_line(&mut output)?;
+        ensure!(output == line, "{output:?}");
         Ok(())
     }
 }

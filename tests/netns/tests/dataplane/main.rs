@@ -7,9 +7,9 @@ mod ingress;
 mod reports;
 
 use anyhow::{Context, Result, ensure};
-use netns::echo::{Echo, Line, Told, by_tcp, by_udp};
-use netns::engine::Engine;
+use netns::docker::Engine;
 use netns::instances::{self, Instance};
+use netns::traffic::echo::{Echo, EchoReply, Line, by_tcp, by_udp};
 use netns::{Cluster, ClusterOptions, Machine, wait_for};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV4};
 use std::path::PathBuf;
 use std::time::Duration;
 
-const LIMIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CLIENT: Ipv4Addr = Ipv4Addr::new(10, 78, 0, 2);
 /// The last node is behind the router.
 const NODES: [Ipv4Addr; 3] = [Ipv4Addr::new(10, 77, 0, 11), Ipv4Addr::new(10, 77, 0, 12), Ipv4Addr::new(10, 76, 0, 13)];
@@ -96,8 +96,8 @@ struct Lab {
 }
 
 impl Lab {
-    fn lay() -> Result<Lab> {
-        let mut cluster = Cluster::lay_apart("route", ClusterOptions { servers: 1, nodes: NODES.len() }, 1)?;
+    fn set_up() -> Result<Lab> {
+        let mut cluster = Cluster::create_isolated("route", ClusterOptions { servers: 1, nodes: NODES.len() }, 1)?;
         let engine = Engine::start()?;
         cluster.agent_flags = vec!["--docker-socket".to_owned(), engine.socket().display().to_string()];
         cluster.start_servers()?;
@@ -119,8 +119,8 @@ impl Lab {
     }
 
     fn route(&self, node: usize, words: &[&str]) -> Result<Value> {
-        let said = self.cluster.meshctl_on(self.node(node), &[&["route"], words, &["--json"]].concat())?;
-        serde_json::from_str(&said).with_context(|| format!("no JSON: {said}"))
+        let output = self.cluster.meshctl_on(self.node(node), &[&["route"], words, &["--json"]].concat())?;
+        serde_json::from_str(&output).with_context(|| format!("no JSON: {output}"))
     }
 
     fn drops(&self, node: usize, reason: &str) -> Result<u64> {
@@ -139,8 +139,8 @@ fn run(cluster: &Cluster, name: &str, text: &str) -> Result<Vec<Instance>> {
 }
 
 fn frontend(cluster: &Cluster, service: &str) -> Result<SocketAddrV4> {
-    let said = cluster.meshctl_on(&cluster.nodes[0].machine, &["route", "--json", service])?;
-    let report: Value = serde_json::from_str(&said)?;
+    let output = cluster.meshctl_on(&cluster.nodes[0].machine, &["route", "--json", service])?;
+    let report: Value = serde_json::from_str(&output)?;
     let vip = report["services"][0]["vip"].as_str().context("no VIP")?;
     Ok(SocketAddrV4::new(vip.parse()?, 7000))
 }
@@ -150,23 +150,23 @@ fn names(instances: &[Instance]) -> BTreeSet<String> {
 }
 
 /// The names of the instances that answer thirty requests. The first may be delayed by address resolution.
-fn answering(what: &str, mut ask: impl FnMut(u16) -> Result<Told>) -> Result<Vec<Told>> {
-    wait_for(what, LIMIT, || ask(0).map(Some))?;
+fn answering(what: &str, mut ask: impl FnMut(u16) -> Result<EchoReply>) -> Result<Vec<EchoReply>> {
+    wait_for(what, TIMEOUT, || ask(0).map(Some))?;
     // A machine may stall for longer than a question waits, so each may be repeated once, from the same port.
     let mut twice = |port| ask(port).or_else(|_| ask(port));
     (0..30).map(|number| twice(22_000 + number).with_context(|| format!("{what}, question {number}"))).collect()
 }
 
-fn served_by(told: &[Told]) -> BTreeSet<String> {
-    told.iter().map(|told| told.by.clone()).collect()
+fn served_by(reply: &[EchoReply]) -> BTreeSet<String> {
+    reply.iter().map(|reply| reply.by.clone()).collect()
 }
 
 #[test]
-fn the_data_path_from_outside_from_inside_and_as_it_is_told() -> Result<()> {
-    let mut lab = Lab::lay()?;
+fn external_and_internal_traffic_is_forwarded_and_reported() -> Result<()> {
+    let mut lab = Lab::set_up()?;
     world_sees_the_nodes_address(&mut lab).context("what allocations send outside")?;
     allocations_see_each_other(&lab).context("between allocations")?;
-    nothing_comes_in_unasked(&lab).context("from outside")?;
+    unsolicited_traffic_is_dropped(&lab).context("from outside")?;
     every_edge(&lab).context("the nodes' addresses")?;
     virtual_addresses(&lab).context("virtual addresses")?;
     every_port_of_an_address(&lab).context("a service with every port")?;
@@ -180,8 +180,8 @@ fn the_data_path_from_outside_from_inside_and_as_it_is_told() -> Result<()> {
     reports::all(&lab).context("what operators see")?;
     clients::all(&lab).context("what people use")?;
     ingress::all(&mut lab).context("HTTP routes")?;
-    trace_foretells(&lab).context("route trace")?;
-    drops_are_told(&lab).context("route drops")?;
+    trace_predicts_forwarding(&lab).context("route trace")?;
+    drops_are_reported(&lab).context("route drops")?;
     replaced_uplink_forwards(&lab).context("a replaced uplink")?;
     nothing_is_left(&mut lab).context("after the agents")?;
     foreign_program_is_left_alone(&mut lab).context("an uplink with another program")?;
@@ -191,31 +191,34 @@ fn the_data_path_from_outside_from_inside_and_as_it_is_told() -> Result<()> {
 
 fn world_sees_the_nodes_address(lab: &mut Lab) -> Result<()> {
     for allocation in &lab.bridged {
-        for told in [by_tcp(&allocation.namespace, 0, WORLD)?, by_udp(&allocation.namespace, 0, WORLD)?] {
-            ensure!(told.client.ip() == NODES[allocation.node], "the world saw {told:?}");
+        for reply in [by_tcp(&allocation.namespace, 0, WORLD)?, by_udp(&allocation.namespace, 0, WORLD)?] {
+            ensure!(reply.client.ip() == NODES[allocation.node], "the world saw {reply:?}");
         }
         // This port could belong to one of the node's services.
-        let told = by_tcp(&allocation.namespace, 7000 + 1, WORLD)?;
-        ensure!(told.client.port() > 32_767, "the answers would have met a route: {told:?}");
+        let reply = by_tcp(&allocation.namespace, 7000 + 1, WORLD)?;
+        ensure!(reply.client.port() > 32_767, "the answers would have met a route: {reply:?}");
     }
     let node = lab.bridged[0].node;
     let mut held = Line::open(&lab.bridged[0].namespace, 0, WORLD)?;
-    let before = held.ask()?;
+    let before = held.request()?;
     lab.cluster.nodes[node].agent.take().context("no agent runs")?.kill()?;
-    ensure!(held.ask()? == before && by_tcp(&lab.bridged[0].namespace, 0, WORLD).is_ok(), "while the agent is away");
+    ensure!(
+        held.request()? == before && by_tcp(&lab.bridged[0].namespace, 0, WORLD).is_ok(),
+        "while the agent is away"
+    );
     lab.cluster.start_agent(node, None)?;
-    wait_for("the agent to be back", LIMIT, || {
-        Ok(lab.route(node, &[]).is_ok_and(|said| said["generation"].as_u64() > Some(0)).then_some(()))
+    wait_for("the agent to be back", TIMEOUT, || {
+        Ok(lab.route(node, &[]).is_ok_and(|output| output["generation"].as_u64() > Some(0)).then_some(()))
     })?;
-    ensure!(held.ask()? == before, "after the agent's restart");
+    ensure!(held.request()? == before, "after the agent's restart");
     Ok(())
 }
 
 fn allocations_see_each_other(lab: &Lab) -> Result<()> {
     let pairs = lab.bridged.iter().flat_map(|from| lab.bridged.iter().map(move |to| (from, to)));
     for (from, to) in pairs.filter(|(from, to)| from.node != to.node) {
-        for told in [by_tcp(&from.namespace, 0, to.address)?, by_udp(&from.namespace, 0, to.address)?] {
-            ensure!(told.by == to.name && told.client.ip() == *from.address.ip(), "{told:?}");
+        for reply in [by_tcp(&from.namespace, 0, to.address)?, by_udp(&from.namespace, 0, to.address)?] {
+            ensure!(reply.by == to.name && reply.client.ip() == *from.address.ip(), "{reply:?}");
         }
     }
     Ok(())
@@ -223,14 +226,14 @@ fn allocations_see_each_other(lab: &Lab) -> Result<()> {
 
 /// Traffic from outside does not reach allocations, even if the router has a route to them, as a neighbour on
 /// the segment could add.
-fn nothing_comes_in_unasked(lab: &Lab) -> Result<()> {
+fn unsolicited_traffic_is_dropped(lab: &Lab) -> Result<()> {
     for allocation in &lab.bridged {
-        let way = format!("{}/32 via {}", allocation.address.ip(), NODES[allocation.node]);
-        lab.cluster.router.sh(&format!("ip route add {way}"))?;
+        let route = format!("{}/32 via {}", allocation.address.ip(), NODES[allocation.node]);
+        lab.cluster.router.sh(&format!("ip route add {route}"))?;
         let reached = by_tcp(&lab.client(), 0, allocation.address);
         ensure!(reached.is_err(), "{reached:?}");
         ensure!(by_udp(&lab.client(), 0, allocation.address).is_err(), "a datagram came in");
-        lab.cluster.router.sh(&format!("ip route del {way}"))?;
+        lab.cluster.router.sh(&format!("ip route del {route}"))?;
     }
     Ok(())
 }
@@ -249,12 +252,12 @@ fn every_edge(lab: &Lab) -> Result<()> {
 
 fn serves(lab: &Lab, edge: SocketAddr, serving: &[Instance]) -> Result<()> {
     let client: IpAddr = if edge.is_ipv4() { CLIENT.into() } else { CLIENT_IPV6.into() };
-    for told in [
+    for reply in [
         answering(&format!("{edge}, TCP"), |port| by_tcp(&lab.client(), port, edge))?,
         answering(&format!("{edge}, UDP"), |port| by_udp(&lab.client(), port, edge))?,
     ] {
-        ensure!(served_by(&told) == names(serving), "{edge}: {told:?}");
-        ensure!(told.iter().all(|told| told.client.ip() == client && told.from == edge), "{told:?}");
+        ensure!(served_by(&reply) == names(serving), "{edge}: {reply:?}");
+        ensure!(reply.iter().all(|reply| reply.client.ip() == client && reply.from == edge), "{reply:?}");
     }
     Ok(())
 }
@@ -265,17 +268,17 @@ fn virtual_addresses(lab: &Lab) -> Result<()> {
     let allocations = lab.bridged.iter().chain(&lab.whole).map(|instance| instance.namespace.clone());
     let clients: Vec<PathBuf> = allocations.chain((0..NODES.len()).map(|node| lab.node(node).path())).collect();
     for (service, serving) in [("bridged", &lab.bridged), ("hosted", &lab.hosted)] {
-        let addresses = [IpAddr::V4(*frontend(&lab.cluster, service)?.ip()), twin_of_vip(lab, service)?.into()];
+        let addresses = [IpAddr::V4(*frontend(&lab.cluster, service)?.ip()), mapped_ipv6_vip(lab, service)?.into()];
         for (vip, from) in
             addresses.iter().flat_map(|vip| clients.iter().map(|from| (SocketAddr::new(*vip, 7000), from)))
         {
             let what = format!("{vip} from {}", from.display());
-            for told in [
+            for reply in [
                 answering(&format!("{what}, TCP"), |_| by_tcp(from, 0, vip))?,
                 answering(&format!("{what}, UDP"), |_| by_udp(from, 0, vip))?,
             ] {
-                ensure!(served_by(&told) == names(serving), "{what}: {told:?}");
-                ensure!(told.iter().all(|told| told.from == vip), "{what}: {told:?}");
+                ensure!(served_by(&reply) == names(serving), "{what}: {reply:?}");
+                ensure!(reply.iter().all(|reply| reply.from == vip), "{what}: {reply:?}");
             }
         }
     }
@@ -290,7 +293,7 @@ fn every_port_of_an_address(lab: &Lab) -> Result<()> {
     for from in [&lab.bridged[0].namespace, &lab.whole[0].namespace, &lab.node(0).path()] {
         for ask in [by_tcp::<SocketAddrV4>, by_udp::<SocketAddrV4>] {
             let ends = [7000, 7100].map(|port| SocketAddrV4::new(vip, port));
-            wait_for("an answer", LIMIT, || ask(from, 0, ends[0]).map(Some))?;
+            wait_for("an answer", TIMEOUT, || ask(from, 0, ends[0]).map(Some))?;
             let [one, other] = [ask(from, 0, ends[0])?, ask(from, 0, ends[1])?];
             ensure!(one.by == other.by && [one.from, other.from] == ends.map(Into::into), "{one:?}, {other:?}");
         }
@@ -310,15 +313,15 @@ fn one_port_towards_every_entry(lab: &Lab) -> Result<()> {
     for port in 25_000..25_020 {
         for edge in &edges {
             let mut line = Line::open(&lab.client(), port, *edge).with_context(|| format!("{port} to {edge}"))?;
-            let told = line.ask().with_context(|| format!("{port} to {edge}"))?;
-            held.push((line, told));
+            let reply = line.request().with_context(|| format!("{port} to {edge}"))?;
+            held.push((line, reply));
         }
     }
-    let replaced = held.iter().filter(|(_, told)| !(25_000..25_020).contains(&told.client.port())).count();
+    let replaced = held.iter().filter(|(_, reply)| !(25_000..25_020).contains(&reply.client.port())).count();
     ensure!(replaced > 0, "no two of {} connections met", held.len());
     held.iter_mut().try_for_each(|(line, before)| {
-        let told = line.ask()?;
-        ensure!(told == *before, "{before:?} became {told:?}");
+        let reply = line.request()?;
+        ensure!(reply == *before, "{before:?} became {reply:?}");
         Ok(())
     })
 }
@@ -328,12 +331,12 @@ fn one_port_towards_every_entry(lab: &Lab) -> Result<()> {
 fn edge_address_dialled_from_inside(lab: &Lab) -> Result<()> {
     for (allocation, port) in lab.bridged.iter().flat_map(|one| [(one, 7000), (one, 7000 + DIRECT)]) {
         let edge = SocketAddrV4::new(NODES[(allocation.node + 1) % NODES.len()], port);
-        for told in [
+        for reply in [
             answering("another node's edge, TCP", |port| by_tcp(&allocation.namespace, port, edge))?,
             answering("another node's edge, UDP", |port| by_udp(&allocation.namespace, port, edge))?,
         ] {
-            ensure!(served_by(&told) == names(&lab.bridged), "{edge}: {told:?}");
-            ensure!(told.iter().all(|told| told.client.ip() == NODES[allocation.node]), "{told:?}");
+            ensure!(served_by(&reply) == names(&lab.bridged), "{edge}: {reply:?}");
+            ensure!(reply.iter().all(|reply| reply.client.ip() == NODES[allocation.node]), "{reply:?}");
         }
     }
     Ok(())
@@ -345,12 +348,12 @@ fn ports_at_localhost(lab: &Lab) -> Result<()> {
     let (node, allocation) = (lab.node(0).path(), &lab.bridged[0]);
     let addresses = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
     for localhost in addresses.map(|address| SocketAddr::new(address, 7000)) {
-        for told in [
+        for reply in [
             answering("localhost, TCP", |_| by_tcp(&node, 0, localhost))?,
             answering("localhost, UDP", |_| by_udp(&node, 0, localhost))?,
         ] {
-            ensure!(served_by(&told) == names(&lab.bridged), "{told:?}");
-            ensure!(told.iter().all(|told| told.from == localhost), "{told:?}");
+            ensure!(served_by(&reply) == names(&lab.bridged), "{reply:?}");
+            ensure!(reply.iter().all(|reply| reply.from == localhost), "{reply:?}");
         }
         ensure!(by_tcp(&allocation.namespace, 0, localhost)?.by == allocation.name, "an allocation was led away");
     }
@@ -374,14 +377,14 @@ fn an_instance_without_an_agent(lab: &Lab) -> Result<()> {
         "a node's agent passes it on, and the servers say what they take: {refused}"
     );
     lab.cluster.meshctl(&words)?;
-    let told = answering("the edge", |port| by_tcp(&lab.client(), port, edge))?;
-    ensure!(served_by(&told) == ["world".to_owned()].into(), "{told:?}");
-    ensure!(told.iter().all(|told| told.client.ip() == NODES[0]), "the node stands in for its client: {told:?}");
+    let reply = answering("the edge", |port| by_tcp(&lab.client(), port, edge))?;
+    ensure!(served_by(&reply) == ["world".to_owned()].into(), "{reply:?}");
+    ensure!(reply.iter().all(|reply| reply.client.ip() == NODES[0]), "the node stands in for its client: {reply:?}");
     let src = format!("{CLIENT}:23200");
-    let said = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string()])?;
-    ensure!(said.to_string().contains("outside the mesh"), "{said}");
+    let output = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string()])?;
+    ensure!(output.to_string().contains("outside the mesh"), "{output}");
     lab.cluster.meshctl(&["service", "deregister", "world", "--instance", &instance])?;
-    wait_for("the instance to be gone", LIMIT, || Ok(by_tcp(&lab.client(), 0, edge).is_err().then_some(())))
+    wait_for("the instance to be gone", TIMEOUT, || Ok(by_tcp(&lab.client(), 0, edge).is_err().then_some(())))
 }
 
 /// An instance outside the mesh with an IPv6 address. Sockets inside the mesh are led there themselves; clients outside
@@ -390,19 +393,19 @@ fn an_ipv6_instance_without_an_agent(lab: &Lab) -> Result<()> {
     let (instance, edge) = (format!("[{CLIENT_IPV6}]:{}", WORLD.port()), SocketAddr::new(edge_ipv6(0), 7004));
     let tags = ["--tag", "urlprefix-:7004 proto=tcp", "--tag", "urlprefix-:7004 proto=udp"];
     lab.cluster.meshctl(&[&["service", "register", "far", "--instance", &instance], &tags[..]].concat())?;
-    let vip = wait_for("the node to know of it", LIMIT, || Ok(twin_of_vip(lab, "far").ok()))?;
+    let vip = wait_for("the node to know of it", TIMEOUT, || Ok(mapped_ipv6_vip(lab, "far").ok()))?;
     let vip = SocketAddr::new(vip.into(), WORLD.port());
     for (namespace, dialled) in
         [(lab.client(), edge), (lab.bridged[0].namespace.clone(), vip), (lab.node(0).path(), vip)]
     {
-        for told in [
+        for reply in [
             answering("TCP", |_| by_tcp(&namespace, 0, dialled))?,
             answering("UDP", |_| by_udp(&namespace, 0, dialled))?,
         ] {
-            ensure!(served_by(&told) == ["world".to_owned()].into(), "{told:?}");
+            ensure!(served_by(&reply) == ["world".to_owned()].into(), "{reply:?}");
             let node = if dialled == vip && namespace != lab.node(0).path() { lab.bridged[0].node } else { 0 };
-            let seen = |told: &Told| (told.client.ip(), told.from) == (edge_ipv6(node), dialled);
-            ensure!(told.iter().all(seen), "{told:?}");
+            let seen = |reply: &EchoReply| (reply.client.ip(), reply.from) == (edge_ipv6(node), dialled);
+            ensure!(reply.iter().all(seen), "{reply:?}");
         }
     }
     let from_ipv4 = by_tcp(&lab.client(), 0, SocketAddrV4::new(NODES[0], 7004));
@@ -411,7 +414,7 @@ fn an_ipv6_instance_without_an_agent(lab: &Lab) -> Result<()> {
     let mut backends = flows["flows"].as_array().into_iter().flatten().filter_map(|flow| flow["backend"].as_str());
     ensure!(backends.any(|backend| backend == CLIENT_IPV6.to_string()), "{flows}");
     lab.cluster.meshctl(&["service", "deregister", "far", "--instance", &instance])?;
-    wait_for("the instance to be gone", LIMIT, || Ok(by_tcp(&lab.client(), 0, edge).is_err().then_some(())))
+    wait_for("the instance to be gone", TIMEOUT, || Ok(by_tcp(&lab.client(), 0, edge).is_err().then_some(())))
 }
 
 /// The node's IPv6 address.
@@ -425,7 +428,7 @@ fn edge_ipv6(node: usize) -> IpAddr {
 /// Repeats over IPv6 what concerns allocations' own addresses: between them, from the node itself, to the outside, and
 /// from outside, which must be refused.
 fn allocations_by_ipv6(lab: &Lab) -> Result<()> {
-    let vip = twin_of_vip(lab, "bridged")?;
+    let vip = mapped_ipv6_vip(lab, "bridged")?;
     let twin = |address: &Ipv4Addr| {
         let mut octets = vip.octets();
         octets[12..].copy_from_slice(&address.octets());
@@ -434,19 +437,19 @@ fn allocations_by_ipv6(lab: &Lab) -> Result<()> {
     let from = lab.bridged.iter().map(|instance| instance.namespace.clone()).chain([lab.node(0).path()]);
     for namespace in from {
         for to in lab.bridged.iter().chain(&lab.hosted) {
-            let told = by_tcp(&namespace, 0, SocketAddr::new(twin(to.address.ip()), to.address.port()))?;
-            ensure!(told.by == to.name, "{told:?}");
+            let reply = by_tcp(&namespace, 0, SocketAddr::new(twin(to.address.ip()), to.address.port()))?;
+            ensure!(reply.by == to.name, "{reply:?}");
         }
     }
     for allocation in &lab.bridged {
-        let told = by_tcp(&allocation.namespace, 0, SocketAddr::new(CLIENT_IPV6.into(), WORLD.port()))?;
-        ensure!(told.client.ip() == edge_ipv6(allocation.node), "the world saw {told:?}");
+        let reply = by_tcp(&allocation.namespace, 0, SocketAddr::new(CLIENT_IPV6.into(), WORLD.port()))?;
+        ensure!(reply.client.ip() == edge_ipv6(allocation.node), "the world saw {reply:?}");
         let own = twin(allocation.address.ip());
-        let way = format!("{own}/128 via {}", edge_ipv6(allocation.node));
-        lab.cluster.router.sh(&format!("ip -6 route add {way}"))?;
+        let route = format!("{own}/128 via {}", edge_ipv6(allocation.node));
+        lab.cluster.router.sh(&format!("ip -6 route add {route}"))?;
         let reached = by_tcp(&lab.client(), 0, SocketAddr::new(own, allocation.address.port()));
         ensure!(reached.is_err(), "came in unasked: {reached:?}");
-        lab.cluster.router.sh(&format!("ip -6 route del {way}"))?;
+        lab.cluster.router.sh(&format!("ip -6 route del {route}"))?;
     }
     Ok(())
 }
@@ -462,7 +465,7 @@ fn another_ipv6_address(lab: &Lab) -> Result<()> {
 }
 
 /// The virtual address in IPv6, taken from the service's frontends.
-fn twin_of_vip(lab: &Lab, service: &str) -> Result<Ipv6Addr> {
+fn mapped_ipv6_vip(lab: &Lab, service: &str) -> Result<Ipv6Addr> {
     let report = lab.route(0, &[service])?;
     let frontends = report["services"][0]["frontends"].as_array().cloned().unwrap_or_default();
     let mut addresses = frontends.iter().filter(|one| one["source"] == "vip").filter_map(|one| one["address"].as_str());
@@ -470,18 +473,19 @@ fn twin_of_vip(lab: &Lab, service: &str) -> Result<Ipv6Addr> {
 }
 
 /// `meshctl route trace` predicts what really happens to a packet.
-fn trace_foretells(lab: &Lab) -> Result<()> {
+fn trace_predicts_forwarding(lab: &Lab) -> Result<()> {
     for (proto, port) in [("tcp", 23_000_u16), ("udp", 23_100)]
         .into_iter()
         .flat_map(|(proto, first)| (first..first + 8).map(move |port| (proto, port)))
     {
         let (src, edge) = (format!("{CLIENT}:{port}"), SocketAddrV4::new(NODES[0], 7000));
-        let said = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string(), "--proto", proto])?;
-        let said_of = said.to_string();
-        let told = if proto == "tcp" { by_tcp(&lab.client(), port, edge)? } else { by_udp(&lab.client(), port, edge)? };
-        ensure!(said_of.contains(&format!("allocation {}", told.by)), "{} served, but {said_of}", told.by);
-        let local = lab.bridged.iter().any(|instance| instance.name == told.by && instance.node == 0);
-        let verdict = said["verdict"].as_str().unwrap_or_default();
+        let output = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string(), "--proto", proto])?;
+        let said_of = output.to_string();
+        let reply =
+            if proto == "tcp" { by_tcp(&lab.client(), port, edge)? } else { by_udp(&lab.client(), port, edge)? };
+        ensure!(said_of.contains(&format!("allocation {}", reply.by)), "{} served, but {said_of}", reply.by);
+        let local = lab.bridged.iter().any(|instance| instance.name == reply.by && instance.node == 0);
+        let verdict = output["verdict"].as_str().unwrap_or_default();
         ensure!(
             verdict.contains(if local { "delivered to the allocation" } else { "through the tunnel" }),
             "{verdict}"
@@ -490,9 +494,9 @@ fn trace_foretells(lab: &Lab) -> Result<()> {
     let edge = SocketAddr::new(edge_ipv6(0), 7000);
     for port in 23_200..23_204 {
         let src = SocketAddr::new(CLIENT_IPV6.into(), port).to_string();
-        let said = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string(), "--proto", "tcp"])?.to_string();
-        let told = by_tcp(&lab.client(), port, edge)?;
-        ensure!(said.contains(&format!("allocation {}", told.by)), "{} served, but {said}", told.by);
+        let output = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string(), "--proto", "tcp"])?.to_string();
+        let reply = by_tcp(&lab.client(), port, edge)?;
+        ensure!(output.contains(&format!("allocation {}", reply.by)), "{} served, but {output}", reply.by);
     }
     let nothing = lab.route(0, &["trace", "--src", "10.78.0.2:1", "--dst", "10.77.0.11:9", "--proto", "tcp"])?;
     ensure!(nothing["verdict"].as_str().unwrap_or_default().contains("own network stack"), "{nothing}");
@@ -500,13 +504,13 @@ fn trace_foretells(lab: &Lab) -> Result<()> {
 }
 
 /// A tunnelled packet from an unknown peer is dropped, and the drop is counted.
-fn drops_are_told(lab: &Lab) -> Result<()> {
+fn drops_are_reported(lab: &Lab) -> Result<()> {
     const HEADERS: &str = r"\x03\0\x65\x58\0\0\0\0\xff\x4d\x02\x02\0\0\0\0\0\0\0\0";
     let before = lab.drops(0, "tunnel_peer_unknown")?;
     lab.cluster.client.run(&["bash", "-c", &format!("printf '{HEADERS}' > /dev/udp/{}/6081", NODES[0])])?;
-    wait_for("it to be counted", LIMIT, || Ok((lab.drops(0, "tunnel_peer_unknown")? > before).then_some(())))?;
-    let said = lab.cluster.meshctl_on(lab.node(0), &["route", "drops"])?;
-    let line = said.lines().find(|line| line.contains("tunnel_peer_unknown")).context("not told")?;
+    wait_for("it to be counted", TIMEOUT, || Ok((lab.drops(0, "tunnel_peer_unknown")? > before).then_some(())))?;
+    let output = lab.cluster.meshctl_on(lab.node(0), &["route", "drops"])?;
+    let line = output.lines().find(|line| line.contains("tunnel_peer_unknown")).context("not told")?;
     ensure!(line.contains("dropped"), "{line}");
     Ok(())
 }
@@ -516,13 +520,13 @@ fn drops_are_told(lab: &Lab) -> Result<()> {
 fn replaced_uplink_forwards(lab: &Lab) -> Result<()> {
     let agent = lab.cluster.nodes[0].agent.as_ref().context("no agent runs")?;
     lab.node(0).sh("ip link del eth0")?;
-    wait_for("the agent to notice", LIMIT, || Ok(agent.log().contains("no traffic from outside").then_some(())))?;
+    wait_for("the agent to notice", TIMEOUT, || Ok(agent.log().contains("no traffic from outside").then_some(())))?;
     ensure!(lab.route(0, &["bridged"])?["services"][0]["backends"].is_array(), "the agent does not go on");
     lab.cluster.replace_uplink(0)?;
     let edge = SocketAddrV4::new(NODES[0], 7000);
-    wait_for("the node to follow", LIMIT, || {
-        let told: Result<Vec<Told>> = (0..10).map(|port| by_udp(&lab.client(), 24_000 + port, edge)).collect();
-        Ok((served_by(&told?) == names(&lab.bridged)).then_some(()))
+    wait_for("the node to follow", TIMEOUT, || {
+        let reply: Result<Vec<EchoReply>> = (0..10).map(|port| by_udp(&lab.client(), 24_000 + port, edge)).collect();
+        Ok((served_by(&reply?) == names(&lab.bridged)).then_some(()))
     })?;
     let forwarding = lab.node(0).sh("sysctl -n net.ipv4.conf.eth0.forwarding")?;
     ensure!(forwarding.trim() == "1", "{forwarding}");
@@ -554,9 +558,9 @@ fn foreign_program_is_left_alone(lab: &mut Lab) -> Result<()> {
     lab.cluster.occupy_uplink(1)?;
     lab.cluster.start_agent(1, None)?;
     let agent = lab.cluster.nodes[1].agent.as_mut().context("no agent runs")?;
-    wait_for("the agent to give up", LIMIT, || agent.ended())?;
-    let said = agent.log();
-    ensure!(said.contains("eth0: look for another program there"), "{said}");
+    wait_for("the agent to give up", TIMEOUT, || agent.ended())?;
+    let output = agent.log();
+    ensure!(output.contains("eth0: look for another program there"), "{output}");
     ensure!(lab.node(1).sh("ip link show eth0")?.contains("xdp"), "the other program is gone");
     Ok(())
 }

@@ -1,8 +1,8 @@
 //! What operators see of traffic while it happens: `meshctl route` with its subcommands, and the agent's metrics.
 
-use super::{APPLIANCE, CLIENT, CLIENT_IPV6, LIMIT, Lab, NODES, edge_ipv6};
+use super::{APPLIANCE, CLIENT, CLIENT_IPV6, Lab, NODES, TIMEOUT, edge_ipv6};
 use anyhow::{Context, Result, ensure};
-use netns::echo::{Line, Told, by_tcp};
+use netns::traffic::echo::{EchoReply, Line, by_tcp};
 use netns::wait_for;
 use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
@@ -38,8 +38,8 @@ fn services(lab: &Lab) -> Result<()> {
 fn flows(lab: &Lab, client: IpAddr, edge: SocketAddr) -> Result<()> {
     let mut line = Line::open(&lab.client(), 26_000, edge)?;
     // The third packet confirms the flow.
-    let told = [line.ask()?, line.ask()?];
-    let Told { by, .. } = &told[0];
+    let reply = [line.request()?, line.request()?];
+    let EchoReply { by, .. } = &reply[0];
     let instance = lab.bridged.iter().find(|one| one.name == *by).context("an unknown instance")?;
     for filter in [&["--client", &client.to_string()][..], &["--backend", &instance.address.ip().to_string()]] {
         let report = lab.route(instance.node, &[&["flows", "--limit", "100000"], filter].concat())?;
@@ -56,9 +56,9 @@ fn flows(lab: &Lab, client: IpAddr, edge: SocketAddr) -> Result<()> {
 fn rates(lab: &Lab) -> Result<()> {
     for (what, name) in [("top", "busiest instance"), ("watch", "service")] {
         let words = ["route", what, "--interval", "300ms", "--count", "1", "--json", SERVICE];
-        let said = under_traffic(|| dial_edge(lab), || lab.cluster.meshctl_on(lab.node(0), &words))?;
-        let rates: Value = serde_json::from_str(said.trim())?;
-        ensure!(rates[0]["service"] == SERVICE && rates[0]["new_flows"].as_f64() > Some(0.0), "no {name}: {said}");
+        let output = under_traffic(|| dial_edge(lab), || lab.cluster.meshctl_on(lab.node(0), &words))?;
+        let rates: Value = serde_json::from_str(output.trim())?;
+        ensure!(rates[0]["service"] == SERVICE && rates[0]["new_flows"].as_f64() > Some(0.0), "no {name}: {output}");
     }
     Ok(())
 }
@@ -67,21 +67,21 @@ fn rates(lab: &Lab) -> Result<()> {
 fn from_inside(lab: &Lab) -> Result<()> {
     let task = &lab.bridged[0];
     let mut line = Line::open(&task.namespace, 0, lab.vip)?;
-    let told = line.ask()?;
+    let reply = line.request()?;
     let report = lab.route(task.node, &["flows", "--limit", "100000", "--client", &task.address.ip().to_string()])?;
     let mut flows = report["flows"].as_array().into_iter().flatten();
-    let flow = flows.find(|flow| flow["client_port"] == told.client.port() && flow["sent"].is_u64());
-    let flow = flow.with_context(|| format!("{told:?} is not in {report}"))?;
+    let flow = flows.find(|flow| flow["client_port"] == reply.client.port() && flow["sent"].is_u64());
+    let flow = flow.with_context(|| format!("{reply:?} is not in {report}"))?;
     ensure!(flow["sent"] == "who?\n".len() && flow["dialled"] == lab.vip.ip().to_string(), "{flow}");
     // A busy node lists open connections less often than it is asked.
     let words = ["route", "top", "--interval", "1s", "--count", "5", "--json", SERVICE];
     let has_traffic =
         |rates: &str| serde_json::from_str::<Value>(rates).is_ok_and(|rates| rates[0]["bytes"].as_f64() > Some(0.0));
     let look = || -> Result<Option<()>> {
-        let told = lab.cluster.meshctl_on(lab.node(task.node), &words)?;
-        Ok(told.lines().any(has_traffic).then_some(()))
+        let reply = lab.cluster.meshctl_on(lab.node(task.node), &words)?;
+        Ok(reply.lines().any(has_traffic).then_some(()))
     };
-    under_traffic(|| line.ask().map(drop), || wait_for("its traffic to be counted", LIMIT, look))
+    under_traffic(|| line.request().map(drop), || wait_for("its traffic to be counted", TIMEOUT, look))
 }
 
 /// A task dials a service whose instance does not listen.
@@ -89,11 +89,11 @@ fn refused(lab: &Lab) -> Result<()> {
     let (task, instance) = (&lab.bridged[0], format!("{}:9", APPLIANCE.ip()));
     lab.cluster.meshctl(&["service", "register", "deaf", "--instance", &instance])?;
     let look = || Ok(lab.route(task.node, &["show", "deaf"]).ok().map(|mut report| report["services"][0].take()));
-    let service = wait_for("the node to know of it", LIMIT, look)?;
+    let service = wait_for("the node to know of it", TIMEOUT, look)?;
     let vip: IpAddr = service["vip"].as_str().context("no VIP")?.parse()?;
     ensure!(by_tcp(&task.namespace, 0, SocketAddr::new(vip, 9)).is_err(), "who listens there?");
-    let told = lab.route(task.node, &["show", "deaf"])?;
-    ensure!(told["services"][0]["backends"][0]["resets"] == 1, "{told}");
+    let reply = lab.route(task.node, &["show", "deaf"])?;
+    ensure!(reply["services"][0]["backends"][0]["resets"] == 1, "{reply}");
     lab.cluster.meshctl(&["service", "deregister", "deaf", "--instance", &instance]).map(drop)
 }
 

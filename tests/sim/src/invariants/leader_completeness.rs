@@ -4,9 +4,9 @@
 use std::collections::BTreeSet;
 
 use crate::Violation;
-use crate::machine::command;
+use crate::clients::oracle::{Acked, Oracle};
 use crate::node::{Node, Running};
-use crate::oracle::{Acked, Oracle};
+use crate::state_machine::command;
 
 #[derive(Debug, Default)]
 pub struct LeaderCompleteness {

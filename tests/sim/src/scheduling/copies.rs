@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// Checks every group of every job that has a count.
 pub(super) fn check(catalog: &Catalog) -> Result<(), Violation> {
-    let mut jobs = catalog.jobs().filter(|job| !job.kind.is_on_every_node());
+    let mut jobs = catalog.jobs().filter(|job| !job.kind.is_system());
     jobs.try_for_each(|job| job.groups.iter().try_for_each(|group| check_group(catalog, job, group)))
 }
 

@@ -3,14 +3,14 @@
 use super::oracles::{self, Seen, Step};
 use super::{Proposal, START, VIEWS, Worker, World};
 use crate::Violation;
-use broker::{Delivery, Done};
+use broker::{Delivery, Outcome};
 use catalog::Catalog;
 use model::{
     Applied, Command, DeploymentStatus, Drain, Eligibility, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId,
     NodeId, Plan, Refusal, Retention, Timestamp,
 };
 use rand::Rng;
-use scheduler::{Ahead, ClusterState, ClusterView};
+use scheduler::{ClockJump, ClusterState, ClusterView};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +22,8 @@ impl World {
         (self.now, self.wall) = (self.now.plus(super::STEP), self.wall.plus(super::STEP));
         self.broker.tick(self.now);
         self.follow_up_failed();
-        self.follow_rollouts();
-        self.follow_drains();
+        self.watch_deployments();
+        self.watch_drains();
         self.forget();
         self.report();
         self.deliver();
@@ -51,7 +51,7 @@ impl World {
             match proposed {
                 _ if dies => {}
                 Some(proposed) => self.workers.push(Worker { delivery, proposed }),
-                None => drop(self.broker.ack(delivery.eval_id, delivery.token, Done::Concluded)),
+                None => drop(self.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed)),
             }
         }
     }
@@ -80,10 +80,10 @@ impl World {
         let state = ClusterState::of(seen, view.nodes(), view.allocs().filter(|alloc| alloc.is_live()));
         let allocs = view.allocs_of_job(&eval.job_id).map(Arc::as_ref).collect();
         let deployment = view.latest_deployment(&eval.job_id).map(Arc::as_ref);
-        let allowance = view.allowance(eval.job_id.namespace());
+        let allowance = view.quota_budget(eval.job_id.namespace());
         let cluster = ClusterView {
-            allowance,
-            ahead: self.ahead(),
+            quota: allowance,
+            clock_jump: self.ahead(),
             ..ClusterView::new(&state, view.job_versions(&eval.job_id), allocs, deployment)
         };
         let job = view.job(&eval.job_id).map(Arc::as_ref);
@@ -91,14 +91,14 @@ impl World {
     }
 
     /// By how much the leader knows its clock to have jumped.
-    fn ahead(&mut self) -> Ahead {
-        self.jumps.ahead(self.wall, self.now.since(START))
+    fn ahead(&mut self) -> ClockJump {
+        self.jumps.observe(self.wall, self.now.since(START))
     }
 
     /// The time that an evaluation is planned for, as on the servers: one that was delivered is due, unless the clock was
     /// set back far.
     pub(super) fn time_of(&self, eval: &Evaluation) -> Timestamp {
-        self.wall.max(eval.wait_until.unless_ahead(self.wall))
+        self.wall.max(eval.wait_until.unless_future(self.wall))
     }
 
     /// Commits plans that are due: once, twice or never.
@@ -136,14 +136,14 @@ impl World {
         let _ = match outcome {
             Ok(applied) if applied.dropped.is_empty() && !is_pending => {
                 self.summary.placed += placed;
-                self.broker.ack(id, token, Done::Concluded)
+                self.broker.ack(id, token, Outcome::Completed)
             }
             // The parts that no longer fit are planned again.
             Ok(applied) => {
                 self.summary.dropped += applied.dropped.len();
                 self.broker.nack(id, token, self.now)
             }
-            Err(_) => self.broker.ack(id, token, Done::Concluded),
+            Err(_) => self.broker.ack(id, token, Outcome::Completed),
         };
     }
 
@@ -152,11 +152,11 @@ impl World {
         Proposal { view, planned_for, plan, follow_up, .. }: Proposal,
     ) -> Result<Applied, Refusal> {
         let job_id = plan.job_id.clone();
-        self.carry_out(&job_id, (&view, planned_for), Command::ApplyPlan { plan: Box::new(plan), follow_up })
+        self.apply_proposal(&job_id, (&view, planned_for), Command::ApplyPlan { plan: Box::new(plan), follow_up })
     }
 
     /// Commits a command that may contain a plan for the job, made from a state for a time, and checks its effects.
-    pub(super) fn carry_out(
+    pub(super) fn apply_proposal(
         &mut self,
         job_id: &JobId,
         (view, planned_for): (&Catalog, Timestamp),
@@ -189,14 +189,14 @@ impl World {
     }
 
     /// Applies the steps of deployments that are due.
-    fn follow_rollouts(&mut self) {
+    fn watch_deployments(&mut self) {
         let ahead = self.ahead();
         for deployment in self.catalog.deployments().filter(|known| known.is_active()).cloned().collect::<Vec<_>>() {
             let versions = self.catalog.job_versions(&deployment.job_id);
             let node = |id| self.catalog.node(id).map(Arc::as_ref);
-            let update = ahead.judge(&deployment, self.wall, |now| {
+            let update = ahead.adjust_update(&deployment, self.wall, |now| {
                 let allocs = self.catalog.allocs_of_job(&deployment.job_id).map(Arc::as_ref);
-                scheduler::watch(&deployment, versions, allocs, node, now)
+                scheduler::watch_deployment(&deployment, versions, allocs, node, now)
             });
             let lasted = self.now.since(*self.begun.entry(deployment.id).or_insert(self.now));
             if update.changes_nothing() {
@@ -214,7 +214,7 @@ impl World {
     }
 
     /// Ends the drains of empty nodes. For other draining nodes, evaluates their jobs when something has changed.
-    fn follow_drains(&mut self) {
+    fn watch_drains(&mut self) {
         let draining: Vec<(NodeId, Drain)> =
             self.catalog.nodes().filter_map(|node| Some((node.id, node.drain?))).collect();
         let ahead = self.ahead();

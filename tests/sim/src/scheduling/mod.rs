@@ -14,32 +14,32 @@
 //! canaries or start-first, nodes are drained, and important jobs preempt others.
 
 mod copies;
+mod faults;
 mod jobs;
 mod leader;
 mod nodes;
 mod oracles;
-mod trouble;
 
 use crate::Violation;
-use broker::{Broker, Capacity, Class, Delivery, Interest, Rules};
+use broker::{Broker, Capacity, Class, Config, Delivery, Interest};
 use catalog::{Catalog, Change, Row};
 use jobs::TEAM;
 use model::{
-    Authority, Command, DeploymentId, Envelope, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId, Limits,
-    Namespace, NamespaceChange, NodeId, Plan, Quota, QuotaChange, Refusal, Timestamp,
+    CertificateAuthority, Command, DeploymentId, Envelope, EvalId, EvalStatus, EvalTrigger, Evaluation, Index, JobId,
+    Limits, Namespace, NamespaceChange, NodeId, Plan, Quota, QuotaChange, Refusal, Timestamp,
 };
 use nodes::{node, node_id};
 use oracles::{Deadlines, Seen};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use scheduler::Jumps;
+use scheduler::ClockJumpDetector;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 const START: Timestamp = Timestamp(1_700_000_000_000_000_000);
 const STEP: Duration = Duration::from_millis(250);
-const TROUBLE_STEPS: u32 = 600;
+const FAULT_STEPS: u32 = 600;
 /// Time limit from the end of the last fault until nothing changes any more. Longer than every delay that was
 /// started before.
 const CALM_STEPS: u32 = 8000;
@@ -95,7 +95,7 @@ struct World {
     wall: Timestamp,
     /// Whether anybody sets them in this run.
     sets_clocks: bool,
-    jumps: Jumps,
+    jumps: ClockJumpDetector,
     /// When each rollout began.
     begun: BTreeMap<DeploymentId, Timestamp>,
     due: Deadlines,
@@ -119,11 +119,11 @@ struct World {
 /// Runs faults, then an undisturbed phase, then the final checks.
 pub fn run(seed: u64) -> Result<Summary, Violation> {
     let mut world = World::new(seed);
-    for _ in 0..TROUBLE_STEPS {
-        world.cause_trouble();
+    for _ in 0..FAULT_STEPS {
+        world.inject_faults();
         world.step()?;
     }
-    world.end_trouble();
+    world.end_faults();
     let mut quiet = 0;
     for _ in 0..CALM_STEPS {
         let before = world.catalog.index();
@@ -155,12 +155,12 @@ impl World {
             now,
             wall: now,
             sets_clocks: seed.is_multiple_of(3),
-            jumps: Jumps::watch(now, Duration::ZERO),
+            jumps: ClockJumpDetector::new(now, Duration::ZERO),
             begun: BTreeMap::new(),
             due: Deadlines::new(),
             catalog: Catalog::default(),
             views: VecDeque::new(),
-            broker: Broker::new(Rules::DEFAULT, 1, Index(0)),
+            broker: Broker::new(Config::DEFAULT, 1, Index(0)),
             term: 1,
             workers: Vec::new(),
             strays: Vec::new(),
@@ -170,7 +170,7 @@ impl World {
             ids: 0,
             summary: Summary::default(),
         };
-        let authority = Authority { certificate_der: Vec::new(), sealed_key: Vec::new() };
+        let authority = CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() };
         let range = |text: &str| text.parse().expect("a range");
         let founded =
             Command::Bootstrap { authority, alloc_range: range("10.64.0.0/11"), vip_range: range("10.43.0.0/16") };
@@ -213,7 +213,7 @@ impl World {
         for change in self.catalog.changes_since(&before) {
             match &change {
                 Change::Evaluation(Row { after: Some(eval), .. }) => {
-                    self.tell(eval);
+                    self.notify_broker(eval);
                 }
                 Change::Evaluation(Row { before: Some(eval), after: None }) => self.broker.observe_end(eval.id),
                 _ => {}
@@ -226,10 +226,10 @@ impl World {
     }
 
     /// Tells the broker of an evaluation, with its delay on the broker's clock.
-    fn tell(&mut self, eval: &Evaluation) {
+    fn notify_broker(&mut self, eval: &Evaluation) {
         let wait_until = match eval.wait_until {
             Timestamp::NEVER => Timestamp::NEVER,
-            _ => self.now.plus(broker::left(eval, self.wall)),
+            _ => self.now.plus(broker::remaining_delay(eval, self.wall)),
         };
         self.broker.observe(&Evaluation { wait_until, ..eval.clone() }, self.now, || interest(eval));
     }
@@ -259,7 +259,7 @@ fn interest(eval: &Evaluation) -> Interest {
 /// The node on which the change has freed resources.
 fn freed(change: &Change) -> Option<NodeId> {
     match change {
-        Change::Node(Row { after: Some(after), .. }) => after.is_placeable().then_some(after.id),
+        Change::Node(Row { after: Some(after), .. }) => after.is_schedulable().then_some(after.id),
         Change::Allocation(Row { before: Some(before), after }) => {
             let ended = before.is_live() && !after.as_ref().is_some_and(|after| after.is_live());
             ended.then_some(before.node_id)

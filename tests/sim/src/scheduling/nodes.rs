@@ -34,14 +34,14 @@ impl World {
         let client = match (alloc.desired, alloc.client) {
             (DesiredStatus::Stop, _) => ClientStatus::Complete,
             (_, ClientStatus::Running) if fails => ClientStatus::Failed,
-            (_, ClientStatus::Running) if alloc.job.kind.ends() => ClientStatus::Complete,
+            (_, ClientStatus::Running) if alloc.job.kind.is_batch() => ClientStatus::Complete,
             (_, ClientStatus::Pending) if is_broken(&alloc.job) => ClientStatus::Failed,
             (_, ClientStatus::Pending) => ClientStatus::Running,
             _ => return None,
         };
         self.chance(40).then(|| {
             let mut update = update(alloc, client, self.now);
-            update.date(Some(alloc), self.now, self.wall);
+            update.adjust_for_clock_skew(Some(alloc), self.now, self.wall);
             update
         })
     }

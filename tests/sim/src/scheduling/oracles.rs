@@ -5,12 +5,12 @@ use super::jobs::{TEAM, is_broken};
 use super::{STEP, World, violation};
 use crate::Violation;
 use catalog::Catalog;
-use model::capacity::Usage;
+use model::scheduling::capacity::Usage;
 use model::{
     Allocation, ClientStatus, Deployment, DeploymentStatus, DeploymentUpdate, DesiredStatus, Drain, EvalStatus,
     Evaluation, Index, Job, JobId, JobKind, Node, NodeId, Table, TaskGroup, Timestamp, UpdateOrder, UpdatePolicy,
 };
-use scheduler::Ahead;
+use scheduler::ClockJump;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -148,8 +148,8 @@ impl Step<'_> {
 /// A rollout that ends because it made no progress must have had the time for it.
 pub(super) fn fails_early(deployment: &Deployment, update: &DeploymentUpdate, lasted: Duration) -> Option<Violation> {
     let is_late = update.status_description.contains("progress deadline");
-    let patience = deployment.groups.values().map(|group| group.progress_deadline).min()?;
-    let early = is_late && lasted + STEP < patience;
+    let timeout = deployment.groups.values().map(|group| group.progress_deadline).min()?;
+    let early = is_late && lasted + STEP < timeout;
     early.then(|| violation("rollouts get their time", format!("{deployment:?} failed after {lasted:?}")))
 }
 
@@ -157,7 +157,7 @@ pub(super) fn fails_early(deployment: &Deployment, update: &DeploymentUpdate, la
 pub(super) fn ends_late(
     due: &Deadlines,
     drains: &[(NodeId, Drain)],
-    ahead: Ahead,
+    ahead: ClockJump,
     now: Timestamp,
 ) -> Option<Violation> {
     // The others' deadlines were set by a wrong clock.
@@ -200,9 +200,9 @@ fn working(catalog: &Catalog, id: &JobId, group: &TaskGroup) -> BTreeSet<u32> {
 
 /// A quota may be lowered below its current usage, but then the usage must not grow.
 pub(super) fn quota_overrun(before: &Catalog, after: &Catalog) -> Option<Violation> {
-    let allowance = after.allowance(TEAM)?;
+    let allowance = after.quota_budget(TEAM)?;
     let (used, limit) = (allowance.used.allocs, allowance.quota.limits.allocs);
-    let overrun = used > before.used_of_quota(TEAM).allocs && limit.is_some_and(|limit| used > limit);
+    let overrun = used > before.quota_usage(TEAM).allocs && limit.is_some_and(|limit| used > limit);
     overrun.then(|| violation("no quota is exceeded", format!("{allowance:?}")))
 }
 
@@ -241,7 +241,7 @@ impl World {
         };
         let mut slots = BTreeMap::<_, Vec<&Allocation>>::new();
         for alloc in self.catalog.allocs().filter(reachable) {
-            let everywhere = alloc.job.kind.is_on_every_node().then_some(alloc.node_id);
+            let everywhere = alloc.job.kind.is_system().then_some(alloc.node_id);
             slots.entry((alloc.job_id(), &alloc.group, alloc.slot, everywhere)).or_default().push(alloc);
         }
         let wrong = slots.into_values().find(|holders| !may_share(holders));
@@ -259,13 +259,13 @@ impl World {
         });
         for eval in catalog.evals().filter(is_held_up) {
             if !self.plan_from(catalog.index(), &catalog, eval).placements.is_empty() {
-                return Err(violation("no wake-up is lost", format!("{eval:?}: {:?}", catalog.allowance(TEAM))));
+                return Err(violation("no wake-up is lost", format!("{eval:?}: {:?}", catalog.quota_budget(TEAM))));
             }
         }
         if let Some(node) = catalog.nodes().find(|node| node.drain.is_some()) {
             return Err(violation("drains end", format!("{node:?}")));
         }
-        let nodes = catalog.nodes().filter(|node| node.is_placeable()).count();
+        let nodes = catalog.nodes().filter(|node| node.is_schedulable()).count();
         let jobs: Vec<Arc<Job>> = self.catalog.jobs().cloned().collect();
         for job in jobs {
             let running = self.catalog.allocs_of_job(&job.id).filter(|alloc| alloc.is_live()).count();
@@ -309,12 +309,12 @@ fn nothing_is_given_twice(node: &Node, live: &[&Allocation]) -> Result<(), &'sta
     let grants = || live.iter().filter_map(|alloc| alloc.grants.as_deref());
     let cores: usize = grants().map(|grants| grants.all_cores().count()).sum();
     let units: usize = grants().map(|grants| grants.all_units().count()).sum();
-    let only_writers = usage.taken.writers.values().all(|writers| writers.only == 0 || writers.all == 1);
+    let only_writers = usage.inventory.writers.values().all(|writers| writers.exclusive == 0 || writers.all == 1);
     let checks = [
         (usage.resources.fits_in(node.resources), "cpu, memory or disk"),
         (ports == usage.ports.len(), "a port"),
-        (cores == usage.taken.cores.len(), "a core"),
-        (units == usage.taken.units.len(), "a device"),
+        (cores == usage.inventory.cores.len(), "a core"),
+        (units == usage.inventory.units.len(), "a device"),
         (only_writers, "a volume"),
     ];
     checks.into_iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, what)| Err(what))

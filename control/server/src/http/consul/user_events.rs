@@ -1,15 +1,15 @@
 //! `/v1/event`: messages from clients to whoever watches for them.
 
-use super::asked::Asked;
-use super::reads::registrations_of;
+use super::discovery::registrations_of;
+use super::params::ConsulParams;
 use super::view::Host;
 use crate::clock;
 use crate::http::answer::{Answer, HttpError, json};
 use crate::http::body::Whole;
 use crate::http::options::Options;
-use crate::member::Member;
-use crate::waits::Topic;
-use access::{Ask, Kind, Verb};
+use crate::raft::replica::ServerState;
+use crate::state::watch::Topic;
+use acl::{Ask, Kind, Verb};
 use axum::extract::{Path, State};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -18,7 +18,7 @@ use model::{Command, EventId, Index, Table, UserEvent};
 use serde_json::{Value, json as value};
 use std::sync::Arc;
 
-type Shared = State<Arc<Member>>;
+type Shared = State<Arc<ServerState>>;
 
 pub(super) async fn fire(State(member): Shared, Path(name): Path<String>, options: Options, body: Whole) -> Answer {
     let filter = |name: &str| options.get(name).unwrap_or_default().to_owned();
@@ -37,35 +37,40 @@ pub(super) async fn fire(State(member): Shared, Path(name): Path<String>, option
 }
 
 /// The last events for the node that asks, oldest first. With `?index`, waits for another one.
-pub(super) async fn list(State(member): Shared, asked: Asked) -> Answer {
+pub(super) async fn list(State(member): Shared, params: ConsulParams) -> Answer {
     // Consul's clients look for an event with this index in the answer, and take what comes after it for new.
     let index = |newest: Option<&Arc<UserEvent>>| newest.map(|event| event.fired_at_index).unwrap_or_default();
     let topics = vec![Topic::Table(Table::Cluster)];
-    let catalog =
-        asked.options.settle_by(&member, topics, |catalog| index(wanted(catalog, &asked).next_back())).await?;
-    let events: Vec<&Arc<UserEvent>> = wanted(&catalog, &asked).collect();
-    let answer: Vec<Value> = events.iter().map(|event| shown(event)).collect();
-    Ok(json(&member, &asked.options, index(events.last().copied()), &answer))
+    let catalog = params
+        .options
+        .settle_by(&member, topics, |catalog| index(matching_events(catalog, &params).next_back()))
+        .await?;
+    let events: Vec<&Arc<UserEvent>> = matching_events(&catalog, &params).collect();
+    let body: Vec<Value> = events.iter().map(|event| shown(event)).collect();
+    Ok(json(&member, &params.options, index(events.last().copied()), &body))
 }
 
 /// The events with the name that the request asks for, as far as they are for the node and the caller may see them.
-fn wanted<'a>(catalog: &'a Catalog, asked: &'a Asked) -> impl DoubleEndedIterator<Item = &'a Arc<UserEvent>> {
-    let name = asked.options.get("name");
-    let client = asked.client_node(catalog);
+fn matching_events<'a>(
+    catalog: &'a Catalog,
+    params: &'a ConsulParams,
+) -> impl DoubleEndedIterator<Item = &'a Arc<UserEvent>> {
+    let name = params.options.get("name");
+    let client = params.client_node(catalog);
     let has_filters = catalog.user_events().any(|event| !event.service.is_empty());
-    let registered = client.filter(|_| has_filters).map(|node| registrations_of(catalog, asked, &Host::Node(node)));
+    let registered = client.filter(|_| has_filters).map(|node| registrations_of(catalog, params, &Host::Node(node)));
     let registered = registered.unwrap_or_default();
     catalog.user_events().filter(move |event| {
         let services = registered.iter().map(|one| (one.instance.service.as_str(), &one.instance.tags[..]));
         name.is_none_or(|name| event.name == name)
             && client.is_none_or(|node| event.is_for(&node.name, services))
-            && asked.options.may(Ask::Thing { kind: Kind::Event, name: &event.name, verb: Verb::Read })
+            && params.options.may(Ask::Thing { kind: Kind::Event, name: &event.name, verb: Verb::Read })
     })
 }
 
 fn shown(event: &UserEvent) -> Value {
     value!({
-        "ID": event.shown_id().to_string(),
+        "ID": event.public_id().to_string(),
         "Name": event.name,
         "Payload": (!event.payload.is_empty()).then(|| BASE64.encode(&event.payload)),
         "NodeFilter": event.node,

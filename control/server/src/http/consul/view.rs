@@ -2,8 +2,8 @@
 
 use catalog::{Catalog, Declaration};
 use model::{
-    CheckKind, Health, Index, Instance, Listing, Node, NodeCheck, NodeService, Outside, OutsideCheck, OutsideNode,
-    Weights,
+    CatalogEntry, CheckKind, ExternalCheck, ExternalNode, ExternalService, Health, Index, Instance, Node, NodeCheck,
+    NodeService, Weights,
 };
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
@@ -17,15 +17,15 @@ const NODE_CHECK: &str = "serfHealth";
 #[derive(Clone, Copy)]
 pub(super) enum Host<'a> {
     Node(&'a Node),
-    Listed(&'a OutsideNode),
-    Outside(&'a Instance),
+    ExternalNode(&'a ExternalNode),
+    AddressOnly(&'a Instance),
 }
 
 pub(super) fn host_of<'a>(catalog: &'a Catalog, instance: &'a Instance) -> Host<'a> {
-    let listed = || catalog.outside_node(&catalog.outside(instance)?.listing.as_ref()?.node);
+    let external = || catalog.external_node(&catalog.external_service(instance)?.catalog_entry.as_ref()?.node);
     match catalog.node(instance.node_id) {
         Some(node) => Host::Node(node),
-        None => listed().map_or(Host::Outside(instance), |node| Host::Listed(node)),
+        None => external().map_or(Host::AddressOnly(instance), |node| Host::ExternalNode(node)),
     }
 }
 
@@ -33,52 +33,52 @@ impl Host<'_> {
     pub fn name(&self) -> String {
         match self {
             Host::Node(node) => node.name.clone(),
-            Host::Listed(node) => node.name.clone(),
-            Host::Outside(instance) => instance.address.to_string(),
+            Host::ExternalNode(node) => node.name.clone(),
+            Host::AddressOnly(instance) => instance.address.to_string(),
         }
     }
 
     fn address(&self) -> String {
         match self {
             Host::Node(node) => node.address.to_string(),
-            Host::Listed(node) => node.address.clone(),
-            Host::Outside(instance) => instance.address.to_string(),
+            Host::ExternalNode(node) => node.address.clone(),
+            Host::AddressOnly(instance) => instance.address.to_string(),
         }
     }
 
     pub fn datacenter(&self) -> &str {
         match self {
             Host::Node(node) => &node.datacenter,
-            Host::Listed(node) => &node.datacenter,
-            Host::Outside(instance) => &instance.datacenter,
+            Host::ExternalNode(node) => &node.datacenter,
+            Host::AddressOnly(instance) => &instance.datacenter,
         }
     }
 
     pub fn meta(&self) -> BTreeMap<String, String> {
         match self {
             Host::Node(node) => node.meta.clone(),
-            Host::Listed(node) => node.meta.clone(),
-            Host::Outside(_) => [("external-node".to_owned(), "true".to_owned())].into(),
+            Host::ExternalNode(node) => node.meta.clone(),
+            Host::AddressOnly(_) => [("external-node".to_owned(), "true".to_owned())].into(),
         }
     }
 
     /// The host's addresses by name. Those that nobody has chosen are its only one.
     fn tagged_addresses(&self) -> BTreeMap<String, String> {
         let address = self.address();
-        let usual = ["lan", "wan", "lan_ipv4", "wan_ipv4"].map(|name| (name.to_owned(), address.clone()));
-        let chosen = if let Host::Listed(node) = self { node.tagged_addresses.clone() } else { BTreeMap::new() };
-        usual.into_iter().chain(chosen).collect()
+        let defaults = ["lan", "wan", "lan_ipv4", "wan_ipv4"].map(|name| (name.to_owned(), address.clone()));
+        let custom = if let Host::ExternalNode(node) = self { node.tagged_addresses.clone() } else { BTreeMap::new() };
+        defaults.into_iter().chain(custom).collect()
     }
 
     fn indices(&self) -> (Index, Index) {
         match self {
             Host::Node(node) => (node.created_at_index, node.modified_at_index),
-            Host::Listed(node) => (node.created_at_index, node.modified_at_index),
-            Host::Outside(instance) => (instance.modified_at_index, instance.modified_at_index),
+            Host::ExternalNode(node) => (node.created_at_index, node.modified_at_index),
+            Host::AddressOnly(instance) => (instance.modified_at_index, instance.modified_at_index),
         }
     }
 
-    pub fn shown(&self) -> Value {
+    pub fn to_node(&self) -> Value {
         let (created, modified) = self.indices();
         let id = if let Host::Node(node) = self { node.id.to_string() } else { String::new() };
         json!({
@@ -102,7 +102,7 @@ pub(super) struct Registration<'a> {
     /// Set if a program registered the service at its node's agent.
     registered: Option<&'a NodeService>,
     /// Set if it is outside the mesh.
-    outside: Option<&'a Outside>,
+    external: Option<&'a ExternalService>,
     vip: Option<IpAddr>,
     catalog: &'a Catalog,
 }
@@ -112,30 +112,30 @@ impl<'a> Registration<'a> {
         let vip = catalog.vip(&instance.service);
         let (host, declared) = (host_of(catalog, instance), catalog.declaration(instance));
         let registered = catalog.node_service(instance).map(|service| &**service);
-        let outside = catalog.outside(instance).map(|outside| &**outside);
-        Self { instance, host, declared, registered, outside, vip, catalog }
+        let external = catalog.external_service(instance).map(|external| &**external);
+        Self { instance, host, declared, registered, external, vip, catalog }
     }
 
     /// A service outside the mesh as a transaction has found it.
-    pub fn found(catalog: &'a Catalog, outside: &'a Outside, instance: &'a Instance) -> Self {
-        let (host, vip) = (Host::Outside(instance), catalog.vip(&instance.service));
-        Self { instance, host, declared: None, registered: None, outside: Some(outside), vip, catalog }
+    pub fn from_external(catalog: &'a Catalog, external: &'a ExternalService, instance: &'a Instance) -> Self {
+        let (host, vip) = (Host::AddressOnly(instance), catalog.vip(&instance.service));
+        Self { instance, host, declared: None, registered: None, external: Some(external), vip, catalog }
     }
 
     /// Set if it was registered through the catalog.
-    fn listing(&self) -> Option<&'a Listing> {
-        self.outside?.listing.as_ref()
+    fn listing(&self) -> Option<&'a CatalogEntry> {
+        self.external?.catalog_entry.as_ref()
     }
 
     pub fn id(&self) -> String {
-        let chosen = self.registered.map(|service| &service.id).or(self.listing().map(|listing| &listing.id));
-        chosen.cloned().unwrap_or_else(|| self.instance.id())
+        let custom = self.registered.map(|service| &service.id).or(self.listing().map(|listing| &listing.id));
+        custom.cloned().unwrap_or_else(|| self.instance.id())
     }
 
     pub fn weights(&self) -> Value {
         let declared = self.declared.as_ref().map(|declared| declared.service.weights);
         let registered = self.registered.map(|service| service.weights);
-        let known = declared.or(registered).or(self.outside.map(|outside| outside.weights));
+        let known = declared.or(registered).or(self.external.map(|external| external.weights));
         let Weights { passing, warning } = known.unwrap_or_default();
         json!({ "Passing": passing, "Warning": warning })
     }
@@ -144,16 +144,16 @@ impl<'a> Registration<'a> {
     /// shared by all instances.
     pub fn addresses(&self) -> Value {
         let at = |address: IpAddr, port: u16| json!({ "Address": address.to_string(), "Port": port });
-        let own = self.instance.told_at();
+        let own = self.instance.advertised_addr();
         let family = if own.is_ipv4() { "lan_ipv4" } else { "lan_ipv6" };
         let mut addresses = Map::from_iter([(family.to_owned(), at(own.ip(), own.port()))]);
-        let chosen = match self.listing() {
+        let custom = match self.listing() {
             // The catalog may have another one by now.
             Some(listing) => listing.tagged_addresses.clone(),
             None => self.catalog.tagged_addresses(self.instance),
         };
-        let chosen = chosen.into_iter().map(|(name, at)| (name, json!({ "Address": at.address, "Port": at.port })));
-        addresses.extend(chosen);
+        let custom = custom.into_iter().map(|(name, at)| (name, json!({ "Address": at.address, "Port": at.port })));
+        addresses.extend(custom);
         if let (Some(vip), Some(port)) = (self.vip, self.instance.vip_port) {
             addresses.insert("consul-virtual".to_owned(), at(vip, port));
         }
@@ -161,15 +161,15 @@ impl<'a> Registration<'a> {
     }
 
     /// The format of `/v1/health/service` and `/v1/agent/services`.
-    pub fn service(&self) -> Value {
+    pub fn to_service(&self) -> Value {
         let instance = self.instance;
         json!({
             "ID": self.id(),
             "Service": instance.service,
             "Tags": instance.tags,
             "Meta": instance.meta,
-            "Address": instance.told_at().ip().to_string(),
-            "Port": instance.told_at().port(),
+            "Address": instance.advertised_addr().ip().to_string(),
+            "Port": instance.advertised_addr().port(),
             "TaggedAddresses": self.addresses(),
             "Weights": self.weights(),
             "EnableTagOverride": false,
@@ -185,9 +185,9 @@ impl<'a> Registration<'a> {
     }
 
     /// The format of `/v1/catalog/service`: a node with fields of its service.
-    pub fn flat(&self) -> Value {
+    pub fn to_catalog_service(&self) -> Value {
         let instance = self.instance;
-        let mut row = self.host.shown();
+        let mut row = self.host.to_node();
         let fields = json!({
             "NodeMeta": self.host.meta(),
             "ServiceKind": "",
@@ -195,8 +195,8 @@ impl<'a> Registration<'a> {
             "ServiceName": instance.service,
             "ServiceTags": instance.tags,
             "ServiceMeta": instance.meta,
-            "ServiceAddress": instance.told_at().ip().to_string(),
-            "ServicePort": instance.told_at().port(),
+            "ServiceAddress": instance.advertised_addr().ip().to_string(),
+            "ServicePort": instance.advertised_addr().port(),
             "ServiceTaggedAddresses": self.addresses(),
             "ServiceWeights": self.weights(),
             "ServiceEnableTagOverride": false,
@@ -224,8 +224,8 @@ impl<'a> Registration<'a> {
                 .collect();
         }
         if let Some(listing) = self.listing() {
-            let of_it = self.catalog.outside_checks(&listing.node).filter(|check| check.service_id == listing.id);
-            return of_it.map(|check| Check::listed(check, self.service_id())).collect();
+            let own = self.catalog.external_checks(&listing.node).filter(|check| check.service_id == listing.id);
+            return own.map(|check| Check::external(check, self.service_id())).collect();
         }
         let Some(&Declaration { alloc, service, .. }) = self.declared.as_ref() else { return Vec::new() };
         let single = service.checks.len() == 1;
@@ -291,11 +291,11 @@ impl<'a> Check<'a> {
                 let registered = registered.map(|check| Self::registered(node.name.clone(), check, None, index));
                 [Self::liveness(node)].into_iter().chain(registered).collect()
             }
-            Host::Listed(node) => {
-                let of_node = catalog.outside_checks(&node.name).filter(|check| check.service_id.is_empty());
-                of_node.map(|check| Self::listed(check, None)).collect()
+            Host::ExternalNode(node) => {
+                let of_node = catalog.external_checks(&node.name).filter(|check| check.service_id.is_empty());
+                of_node.map(|check| Self::external(check, None)).collect()
             }
-            Host::Outside(_) => Vec::new(),
+            Host::AddressOnly(_) => Vec::new(),
         }
     }
 
@@ -315,9 +315,9 @@ impl<'a> Check<'a> {
     }
 
     /// One of a machine without an agent.
-    pub fn listed(listed: &'a OutsideCheck, service: Option<(&'a Instance, String)>) -> Self {
-        let check = Self::registered(listed.node.clone(), &listed.check, service, listed.modified_at_index);
-        Self { definition: &listed.definition, ..check }
+    pub fn external(external: &'a ExternalCheck, service: Option<(&'a Instance, String)>) -> Self {
+        let check = Self::registered(external.node.clone(), &external.check, service, external.modified_at_index);
+        Self { definition: &external.definition, ..check }
     }
 
     fn liveness(node: &Node) -> Self {
@@ -336,7 +336,7 @@ impl<'a> Check<'a> {
         }
     }
 
-    pub fn shown(&self) -> Value {
+    pub fn to_health_check(&self) -> Value {
         let service = self.service.as_ref().map(|(instance, _)| *instance);
         json!({
             "Node": self.node,

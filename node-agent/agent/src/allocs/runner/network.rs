@@ -1,11 +1,11 @@
 //! The network of an allocation and of its containers, as far as it concerns the tasks.
 
 use super::{Message, Runner, task_of};
-use crate::allocs::Shell;
-use crate::allocs::machine::Event;
-use crate::datapath::{Needs, Place};
+use crate::allocs::AllocContext;
+use crate::allocs::state_machine::Event;
+use crate::datapath::{AllocNetwork, NetworkRequest};
+use bpf_loader::one_line;
 use drivers::{Phase, State, TaskHandle};
-use kernel::one_line;
 use model::{Allocation, NetworkMode, Task, TaskDriver, TaskGroup};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -14,37 +14,37 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// How long a container may be refused by the data path, which may still be starting.
-const ADMISSION_PATIENCE: Duration = Duration::from_secs(30);
+const ATTACH_CONTAINER_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY: Duration = Duration::from_millis(250);
 /// Every attempt starts several programs.
-const PLUGINS_RETRY: Duration = Duration::from_secs(2);
+const CNI_RETRY: Duration = Duration::from_secs(2);
 
 impl Runner {
     pub(in crate::allocs) fn has_own_network(&self) -> bool {
-        self.place.address.is_some()
+        self.network.address.is_some()
     }
 
     /// Lets a container in its engine's default network reach services as allocations do. Containers in
     /// user-defined networks cannot.
-    pub(super) fn admit(&mut self, task: &str, handle: TaskHandle) {
-        let told = self.machine.told();
-        let in_nodes_network = told.task_group().is_none_or(|group| group.network_mode() == NetworkMode::Host);
+    pub(super) fn attach_container(&mut self, task: &str, handle: TaskHandle) {
+        let alloc = self.machine.alloc();
+        let in_nodes_network = alloc.task_group().is_none_or(|group| group.network_mode() == NetworkMode::Host);
         let is_in_default = |task: &Task| match &task.driver {
             TaskDriver::Plugin(config) => matches!(config.text("network_mode"), None | Some("" | "default" | "bridge")),
             _ => false,
         };
-        if in_nodes_network && task_of(told, task).is_some_and(is_in_default) {
-            self.work.spawn(admit(Arc::clone(&self.shell), handle));
+        if in_nodes_network && task_of(alloc, task).is_some_and(is_in_default) {
+            self.work.spawn(attach_container(Arc::clone(&self.context), handle));
         }
     }
 
     /// Checks whether an adopted task still lives in a network namespace that has been replaced since. The
     /// task itself is examined, because the agent that replaced the namespace may have died right after.
-    pub(super) fn follow_network(&mut self, task: &str, handle: TaskHandle) {
-        let Some(netns) = self.place.netns.clone() else { return };
+    pub(super) fn restart_if_netns_replaced(&mut self, task: &str, handle: TaskHandle) {
+        let Some(netns) = self.network.netns.clone() else { return };
         let (task, outbox) = (task.to_owned(), self.outbox.clone());
         self.work.spawn(async move {
-            if running(&handle).await.is_some_and(|(pid, _)| lives_elsewhere(pid, &netns)) {
+            if wait_for_pid(&handle).await.is_some_and(|(pid, _)| is_in_other_netns(pid, &netns)) {
                 let reason = "the allocation's network was taken away and has been made anew".to_owned();
                 outbox.send(Message::Event(Event::RestartTask { task, reason })).await;
             }
@@ -52,50 +52,54 @@ impl Runner {
     }
 }
 
-pub async fn set_up_network(shell: &Shell, told: &Allocation, patience: Duration) -> Result<Place, String> {
-    let mode = told.task_group().map_or(NetworkMode::Host, |group| group.network_mode());
-    let began = Instant::now();
+pub async fn set_up_network(
+    context: &AllocContext,
+    alloc: &Allocation,
+    timeout: Duration,
+) -> Result<AllocNetwork, String> {
+    let mode = alloc.task_group().map_or(NetworkMode::Host, |group| group.network_mode());
+    let started = Instant::now();
     loop {
-        let made = match mode {
-            NetworkMode::Host => return Ok(Place::default()),
-            NetworkMode::Bridge => bridge(shell, told).await,
-            NetworkMode::None => shell.data_path.seclude(told.id).await,
-            NetworkMode::Cni => plugged(shell, told).await,
+        let result = match mode {
+            NetworkMode::Host => return Ok(AllocNetwork::default()),
+            NetworkMode::Bridge => bridge(context, alloc).await,
+            NetworkMode::None => context.data_path.create_netns(alloc.id).await,
+            NetworkMode::Cni => cni(context, alloc).await,
         };
-        match made {
-            Ok(place) => return Ok(place),
-            Err(reason) if began.elapsed() >= patience => return Err(reason),
-            Err(reason) => tracing::info!(alloc = %told.id, reason, "no network yet"),
+        match result {
+            Ok(network) => return Ok(network),
+            Err(reason) if started.elapsed() >= timeout => return Err(reason),
+            Err(reason) => tracing::info!(alloc = %alloc.id, reason, "no network yet"),
         }
-        sleep(if mode == NetworkMode::Cni { PLUGINS_RETRY } else { RETRY }).await;
+        sleep(if mode == NetworkMode::Cni { CNI_RETRY } else { RETRY }).await;
     }
 }
 
-async fn bridge(shell: &Shell, told: &Allocation) -> Result<Place, String> {
-    let place = shell.data_path.create(told.id, needs(told)).await?;
-    shell.service_mesh.enter(told, &place).await?;
-    Ok(place)
+async fn bridge(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, String> {
+    let network = context.data_path.create_network(alloc.id, network_request(alloc)).await?;
+    context.service_mesh.join(alloc, &network).await?;
+    Ok(network)
 }
 
 /// Lets the node's CNI plugins connect a new namespace.
-async fn plugged(shell: &Shell, told: &Allocation) -> Result<Place, String> {
-    let place = shell.data_path.seclude(told.id).await?;
-    let netns = place.netns.as_ref().ok_or("the node makes no network namespaces")?;
-    let joined = shell.cni.enter(told, netns).await?;
-    Ok(Place { address: Some(joined.address), dns: joined.dns, ..place })
+async fn cni(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, String> {
+    let network = context.data_path.create_netns(alloc.id).await?;
+    let netns = network.netns.as_ref().ok_or("the node makes no network namespaces")?;
+    let attachment = context.cni.attach(alloc, netns).await?;
+    Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
 }
 
-fn needs(told: &Allocation) -> Needs {
-    let keeps_sockets = told.task_group().is_some_and(TaskGroup::keeps_sockets);
-    Needs { ports: told.ports.clone(), keeps_sockets, guards: told.port_guards() }
+fn network_request(alloc: &Allocation) -> NetworkRequest {
+    let keeps_sockets = alloc.task_group().is_some_and(TaskGroup::socket_lb_disabled);
+    NetworkRequest { ports: alloc.ports.clone(), disable_socket_lb: keeps_sockets, guards: alloc.port_guards() }
 }
 
-async fn admit(shell: Arc<Shell>, handle: TaskHandle) {
-    let Some((pid, State { container: Some(_), .. })) = running(&handle).await else { return };
-    let began = Instant::now();
-    while let Err(refused) = shell.data_path.admit(format!("/proc/{pid}/ns/net").into()).await {
-        if began.elapsed() >= ADMISSION_PATIENCE {
-            return tracing::warn!(refused, "a container does not reach services by their virtual addresses");
+async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
+    let Some((pid, State { container: Some(_), .. })) = wait_for_pid(&handle).await else { return };
+    let started = Instant::now();
+    while let Err(error) = context.data_path.add_container_netns(format!("/proc/{pid}/ns/net").into()).await {
+        if started.elapsed() >= ATTACH_CONTAINER_TIMEOUT {
+            return tracing::warn!(error, "a container does not reach services by their virtual addresses");
         }
         sleep(RETRY).await;
     }
@@ -103,7 +107,7 @@ async fn admit(shell: Arc<Shell>, handle: TaskHandle) {
 
 /// Waits until the task has a first process, which an adopted container may lack while its engine
 /// starts it. `None` after the task's end.
-async fn running(handle: &TaskHandle) -> Option<(i32, State)> {
+async fn wait_for_pid(handle: &TaskHandle) -> Option<(i32, State)> {
     while handle.control().exists() {
         match handle.status().await {
             Ok(state) => match state.phase {
@@ -119,7 +123,7 @@ async fn running(handle: &TaskHandle) -> Option<(i32, State)> {
     None
 }
 
-fn lives_elsewhere(pid: i32, netns: &Path) -> bool {
+fn is_in_other_netns(pid: i32, netns: &Path) -> bool {
     let identity = |path: &Path| std::fs::metadata(path).map(|namespace| (namespace.dev(), namespace.ino()));
     // A task that has just ended has no namespace.
     let own = identity(Path::new(&format!("/proc/{pid}/ns/net")));

@@ -1,12 +1,12 @@
 //! Starts, watches and kills the tasks of an allocation.
 
-use super::{Message, Runner, WAIT_RETRY, catch_panic, history_writer, task_of};
-use crate::allocs::launch::{Failure, Job, Started, wanted};
-use crate::allocs::machine::{End, Event};
-use crate::allocs::{garbage, ports};
-use crate::task_api::Door;
+use super::{Message, Runner, SUPERVISOR_RETRY, catch_panic, event_emitter, task_of};
+use crate::allocs::runner::launch::{LaunchFailure, StartedTask, TaskLaunch, task_inputs};
+use crate::allocs::state_machine::{Event, TaskEnd};
+use crate::util::api_socket::TaskSocket;
+use crate::{allocs::cleanup::gc, node::listeners};
+use bpf_loader::one_line;
 use drivers::{ExitStatus, Outcome, TaskHandle};
-use kernel::one_line;
 use model::{DesiredStatus, Task, TaskExit};
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,41 +24,41 @@ impl Runner {
         let (cancel, canceled) = oneshot::channel();
         self.starting.insert(task.clone(), cancel);
         self.resize_pending.remove(&task);
-        let job = self.job(&task);
+        let launch = self.task_launch(&task);
         let outbox = self.outbox.clone();
         self.background(async move {
-            let tell = |event| {
+            let emit = |event| {
                 let outbox = outbox.clone();
                 async move { outbox.send(Message::Event(event)).await }
             };
-            let launched = catch_panic(job.run(canceled, tell)).await;
-            Message::Launched { task, launched: launched.map_err(Failure::Unknown).flatten() }
+            let launched = catch_panic(launch.run(canceled, emit)).await;
+            Message::Launched { task, launched: launched.map_err(LaunchFailure::Unknown).flatten() }
         });
         None
     }
 
-    fn job(&self, task: &str) -> Job {
-        Job {
-            shell: Arc::clone(&self.shell),
-            told: self.machine.told().clone(),
+    fn task_launch(&self, task: &str) -> TaskLaunch {
+        TaskLaunch {
+            context: Arc::clone(&self.context),
+            alloc: self.machine.alloc().clone(),
             task: task.to_owned(),
-            place: self.place.clone(),
+            network: self.network.clone(),
         }
     }
 
     /// Applies changed resource limits. A task whose limits cannot change while it runs is restarted.
     pub(super) fn resize(&mut self, task: String) -> Option<Event> {
-        let Some(handle) = self.handles.get(&task).filter(|_| self.is_placed).cloned() else {
+        let Some(handle) = self.handles.get(&task).filter(|_| self.has_network).cloned() else {
             self.resize_pending.insert(task);
             return None;
         };
-        let (job, outbox) = (self.job(&task), self.outbox.clone());
+        let (launch, outbox) = (self.task_launch(&task), self.outbox.clone());
         self.work.spawn(async move {
-            let event = match job.resize(&handle).await {
+            let event = match launch.resize(&handle).await {
                 Ok(false) => return,
                 Ok(true) => {
                     let message = "Task was given other shares of its node as it runs".to_owned();
-                    Event::Note { task, kind: "Resized", message }
+                    Event::TaskEvent { task, kind: "Resized", message }
                 }
                 Err(reason) => Event::RestartTask { task, reason },
             };
@@ -67,27 +67,27 @@ impl Runner {
         None
     }
 
-    pub(super) async fn on_launched(&mut self, task: String, launched: Result<Started, Failure>) {
+    pub(super) async fn on_launched(&mut self, task: String, launched: Result<StartedTask, LaunchFailure>) {
         self.starting.remove(&task);
         match launched {
             Ok(started) => self.on_started(task, started).await,
-            Err(Failure::Unknown(reason)) => {
-                tracing::warn!(alloc = %self.machine.told().id, task, reason, "it is not known whether a task started");
+            Err(LaunchFailure::Unknown(reason)) => {
+                tracing::warn!(alloc = %self.machine.alloc().id, task, reason, "it is not known whether a task started");
                 self.find_later(&task);
-                self.apply(Event::Unanswered { task }).await;
+                self.apply(Event::Unresponsive { task }).await;
             }
-            Err(Failure::GivenUp) => {
+            Err(LaunchFailure::Canceled) => {
                 self.kill_pending.remove(&task);
-                let end = End::failure("it was stopped before it started");
+                let end = TaskEnd::failure("it was stopped before it started");
                 self.apply(Event::Ended { task, end }).await;
             }
-            Err(Failure::NotReady { reason, fatal }) => {
+            Err(LaunchFailure::NotReady { reason, fatal }) => {
                 self.kill_pending.remove(&task);
                 self.apply(Event::NotReady { task, reason, fatal }).await;
             }
-            Err(Failure::NotStarted { reason, fatal }) => {
+            Err(LaunchFailure::NotStarted { reason, fatal }) => {
                 self.kill_pending.remove(&task);
-                let (reason, fatal) = match self.full_disk().await {
+                let (reason, fatal) = match self.disk_full_message().await {
                     Some(full) => (format!("{full} ({reason})"), false),
                     None => (reason, fatal),
                 };
@@ -96,8 +96,8 @@ impl Runner {
         }
     }
 
-    async fn on_started(&mut self, task: String, Started { handle, door }: Started) {
-        self.watch(&task, handle, Some(door));
+    async fn on_started(&mut self, task: String, StartedTask { handle, api_socket }: StartedTask) {
+        self.watch(&task, handle, Some(api_socket));
         self.apply(Event::Started { task: task.clone() }).await;
         let resize_pending = self.resize_pending.remove(&task);
         if self.kill_pending.remove(&task) {
@@ -109,15 +109,15 @@ impl Runner {
 
     /// Begins everything that lasts as long as the task, and waits for its end. Without a `door`, an earlier agent has
     /// started the task.
-    pub(super) fn watch(&mut self, task: &str, handle: TaskHandle, door: Option<Door>) {
+    pub(super) fn watch(&mut self, task: &str, handle: TaskHandle, api_socket: Option<TaskSocket>) {
         self.handles.insert(task.to_owned(), handle.clone());
         self.watch_files(task, handle.clone());
-        self.attend_door(task, door);
-        self.attend_plugin(task);
-        self.admit(task, handle.clone());
+        self.serve_api_socket(task, api_socket);
+        self.monitor_csi_plugin(task);
+        self.attach_container(task, handle.clone());
         let task = task.to_owned();
         self.background(async move {
-            let end = end_of(&handle).await;
+            let end = wait_for_exit(&handle).await;
             Message::Ended { task, end }
         });
     }
@@ -125,54 +125,55 @@ impl Runner {
     /// Keeps the task's tokens and templates up to date. Adopted tasks wait for the network first, because the
     /// allocation's address is part of what templates are rendered with.
     pub(super) fn watch_files(&mut self, task: &str, handle: TaskHandle) {
-        if !self.is_placed {
+        if !self.has_network {
             return;
         }
         let changes = |task: &&Task| !task.templates.is_empty() || task.has_tokens();
-        let Some(found) = task_of(self.machine.told(), task).filter(changes) else { return };
-        let (wanted, sources) =
-            (wanted(&self.shell, self.machine.told(), found, &self.place), self.shell.files.clone());
+        let Some(found) = task_of(self.machine.alloc(), task).filter(changes) else { return };
+        let (inputs, sources) =
+            (task_inputs(&self.context, self.machine.alloc(), found, &self.network), self.context.sources.clone());
         let (outbox, fraction, name) = (self.outbox.clone(), self.jitter.fraction(), task.to_owned());
         let watching = self.work.spawn(async move {
-            let tell = |(kind, message)| {
+            let emit = |(kind, message)| {
                 let (outbox, task) = (outbox.clone(), name.clone());
-                async move { outbox.send(Message::Event(Event::Note { task, kind, message })).await }
+                async move { outbox.send(Message::Event(Event::TaskEvent { task, kind, message })).await }
             };
-            let event = match catch_panic(crate::files::watch(wanted, sources, handle, fraction, tell)).await {
-                Ok(reason) => Event::RestartTask { task: name, reason },
-                Err(message) => Event::Note { task: name, kind: "Template", message },
-            };
+            let event =
+                match catch_panic(crate::allocs::task_files::watch(inputs, sources, handle, fraction, emit)).await {
+                    Ok(reason) => Event::RestartTask { task: name, reason },
+                    Err(message) => Event::TaskEvent { task: name, kind: "Template", message },
+                };
             outbox.send(Message::Event(event)).await;
         });
         self.abort_at_end(task, watching);
     }
 
     /// Lets the task use the API through its socket.
-    fn attend_door(&mut self, task: &str, door: Option<Door>) {
-        match door.map_or_else(|| Door::open(&self.directories(task).secrets), Ok) {
-            Ok(door) => {
-                let attending = self.work.spawn(self.shell.task_api.clone().attend(door));
-                self.abort_at_end(task, attending);
+    fn serve_api_socket(&mut self, task: &str, api_socket: Option<TaskSocket>) {
+        match api_socket.map_or_else(|| TaskSocket::open(&self.directories(task).secrets), Ok) {
+            Ok(api_socket) => {
+                let serving = self.work.spawn(self.context.task_api.clone().accept_loop(api_socket));
+                self.abort_at_end(task, serving);
             }
             Err(reason) => {
-                tracing::warn!(alloc = %self.machine.told().id, task, reason, "the task cannot use the API through its socket")
+                tracing::warn!(alloc = %self.machine.alloc().id, task, reason, "the task cannot use the API through its socket")
             }
         }
     }
 
     /// Probes a task that is a CSI plugin. If it stops answering, it is restarted.
-    fn attend_plugin(&mut self, task: &str) {
-        let found = task_of(self.machine.told(), task);
+    fn monitor_csi_plugin(&mut self, task: &str) {
+        let found = task_of(self.machine.alloc(), task);
         let Some((service, driver)) = found.and_then(|task| Some((task.csi.clone()?, task.driver.clone()))) else {
             return;
         };
-        let (csi, outbox, name) = (self.shell.csi.clone(), self.outbox.clone(), task.to_owned());
-        let attending = self.work.spawn(async move {
-            let tell = history_writer(&outbox, vec![name.clone()]);
-            let reason = csi.attend(service, &driver, tell).await;
+        let (csi, outbox, name) = (self.context.csi.clone(), self.outbox.clone(), task.to_owned());
+        let serving = self.work.spawn(async move {
+            let emit = event_emitter(&outbox, vec![name.clone()]);
+            let reason = csi.monitor_plugin(service, &driver, emit).await;
             outbox.send(Message::Event(Event::RestartTask { task: name, reason })).await;
         });
-        self.abort_at_end(task, attending);
+        self.abort_at_end(task, serving);
     }
 
     /// Orders a running task's end. One that is being started or searched for is killed as soon as it is found.
@@ -180,75 +181,75 @@ impl Runner {
         let Some(handle) = self.handles.get(&task).cloned() else {
             // Cancels the start as far as that is still possible.
             if self.starting.remove(&task).is_some()
-                || self.unanswered.contains(&task)
+                || self.unresponsive.contains(&task)
                 || self.kill_pending.contains(&task)
             {
                 self.kill_pending.insert(task);
                 return None;
             }
-            return Some(Event::Ended { task, end: End::failure("it did not run") });
+            return Some(Event::Ended { task, end: TaskEnd::failure("it did not run") });
         };
-        let told = task_of(self.machine.told(), &task);
-        let (signal, timeout) = kill_policy(told, self.shell.kill_timeout_max);
-        let is_asked_for = told.is_some_and(|task| task.kill_signal.is_some());
+        let spec = task_of(self.machine.alloc(), &task);
+        let (signal, timeout) = kill_policy(spec, self.context.kill_timeout_max);
+        let has_kill_signal = spec.is_some_and(|task| task.kill_signal.is_some());
         // The task that waits for its end reports the exit.
         let killing = self.work.spawn(async move {
             // SIGTERM lets PostgreSQL wait for its clients, and nginx drop them, so their images name other signals.
-            let of_image = if is_asked_for { None } else { handle.stop_signal().await };
-            order_kill(handle, of_image.unwrap_or(signal), timeout).await;
+            let image_signal = if has_kill_signal { None } else { handle.stop_signal().await };
+            send_kill(handle, image_signal.unwrap_or(signal), timeout).await;
         });
         self.abort_at_end(&task, killing);
         None
     }
 
     /// Handles a task's end. The supervisor keeps the exit status until the agent has persisted it.
-    pub(super) async fn on_ended(&mut self, task: String, end: End) {
+    pub(super) async fn on_ended(&mut self, task: String, end: TaskEnd) {
         let handle = self.handles.remove(&task);
         // Pending kill orders must not reach the task's successor.
         self.kill_pending.remove(&task);
-        let directory = self.shell.data.alloc(self.machine.told().id);
+        let directory = self.context.data_dir.alloc(self.machine.alloc().id);
         // In the background, as for all files here: on a disk that hangs, it would hold up a thread of the runtime.
-        let _ = spawn_blocking(move || garbage::note_end(&directory)).await;
+        let _ = spawn_blocking(move || gc::record_end_time(&directory)).await;
         self.meters.remove(&task);
         self.task_work.remove(&task).iter().flatten().for_each(AbortHandle::abort);
-        let has_failed = !end.success && self.machine.told().desired == DesiredStatus::Run;
-        if has_failed && let Some((kind, message)) = self.suspicion().await {
-            self.apply(Event::Note { task: task.clone(), kind, message }).await;
+        let has_failed = !end.success && self.machine.alloc().desired == DesiredStatus::Run;
+        if has_failed && let Some((kind, message)) = self.likely_cause().await {
+            self.apply(Event::TaskEvent { task: task.clone(), kind, message }).await;
         }
         let event = Event::Ended { task: task.clone(), end };
-        self.apply_and_clear(event, &task, handle).await;
+        self.apply_and_remove_supervisor(event, &task, handle).await;
     }
 
     /// Applies an event and removes the ended supervisor's files before performing what follows, which may
     /// start the task again in the same directory.
-    pub(super) async fn apply_and_clear(&mut self, event: Event, task: &str, ended: Option<TaskHandle>) {
-        let actions = self.take_in(event);
+    pub(super) async fn apply_and_remove_supervisor(&mut self, event: Event, task: &str, ended: Option<TaskHandle>) {
+        let actions = self.feed(event);
         self.publish().await;
         if let Some(ended) = ended {
-            self.clear_away(task, ended).await;
+            self.remove_supervisor(task, ended).await;
         }
-        self.follow(actions).await;
+        self.perform_all(actions).await;
     }
 
-    async fn clear_away(&mut self, task: &str, handle: TaskHandle) {
-        self.await_stored().await;
+    async fn remove_supervisor(&mut self, task: &str, handle: TaskHandle) {
+        self.wait_until_persisted().await;
         if let Err(error) = handle.forget().await {
-            tracing::warn!(alloc = %self.machine.told().id, task, error = %one_line(&error), "an ended task cannot be cleared away");
+            tracing::warn!(alloc = %self.machine.alloc().id, task, error = %one_line(&error), "an ended task cannot be cleared away");
         }
     }
 
-    async fn full_disk(&self) -> Option<String> {
-        let root = self.shell.data.root().to_owned();
+    async fn disk_full_message(&self) -> Option<String> {
+        let root = self.context.data_dir.root().to_owned();
         let text =
             format!("the disk of {} on the node is full; make room there, or stop what fills it", root.display());
-        let is_full = spawn_blocking(move || garbage::has_no_room(&root)).await;
+        let is_full = spawn_blocking(move || gc::is_disk_full(&root)).await;
         is_full.unwrap_or(false).then_some(text)
     }
 
     /// A condition of the node that may explain a task's failure: a full disk or a port in use.
-    async fn suspicion(&self) -> Option<(&'static str, String)> {
-        let taken = || ports::taken_by_others(self.machine.told(), self.shell.node().address);
-        let full = self.full_disk().await.map(|text| ("Disk Full", text));
+    async fn likely_cause(&self) -> Option<(&'static str, String)> {
+        let taken = || listeners::port_conflict(self.machine.alloc(), self.context.node().address);
+        let full = self.disk_full_message().await.map(|text| ("Disk Full", text));
         full.or_else(|| self.handles.is_empty().then(taken).flatten().map(|text| ("Port In Use", text)))
     }
 }
@@ -264,9 +265,9 @@ fn kill_policy(task: Option<&Task>, timeout_max: Duration) -> (String, Duration)
 
 /// Orders the task's end, retrying until its supervisor has received it: otherwise the task would run
 /// forever.
-async fn order_kill(handle: TaskHandle, signal: String, timeout: Duration) {
-    let mut pause = WAIT_RETRY;
-    while let Err(error) = handle.order_kill(&signal, timeout).await {
+async fn send_kill(handle: TaskHandle, signal: String, timeout: Duration) {
+    let mut pause = SUPERVISOR_RETRY;
+    while let Err(error) = handle.request_kill(&signal, timeout).await {
         tracing::warn!(control = %handle.control().display(), error = %one_line(&error), "a task could not be signalled; trying again");
         sleep(pause).await;
         pause = (2 * pause).min(KILL_RETRY_MAX);
@@ -274,17 +275,17 @@ async fn order_kill(handle: TaskHandle, signal: String, timeout: Duration) {
 }
 
 /// Waits for the task's end, retrying while its supervisor does not answer.
-async fn end_of(handle: &TaskHandle) -> End {
+async fn wait_for_exit(handle: &TaskHandle) -> TaskEnd {
     loop {
         match handle.wait().await {
             Ok(status) => {
-                return End { how: status.to_string(), success: status.success(), exit: exit_of(&status) };
+                return TaskEnd { description: status.to_string(), success: status.success(), exit: exit_of(&status) };
             }
             Err(error) => {
                 tracing::warn!(control = %handle.control().display(), error = %one_line(&error), "waiting for a task")
             }
         }
-        sleep(WAIT_RETRY).await;
+        sleep(SUPERVISOR_RETRY).await;
     }
 }
 

@@ -1,9 +1,9 @@
 //! The connections of one instance.
 
 use super::stats::InstanceStats;
+use bpf_loader::{AcceptedSocket, HttpHooks, HttpListener, HttpPhase, InterfaceError, KernelError};
 use dataplane::BackendState;
 use dataplane::connections::ManagedInstance;
-use kernel::{AcceptedSocket, HttpHooks, HttpListener, HttpPhase, InterfaceError, KernelError};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::time::Instant;
 /// Interval for counting requests and comparing them with those of other instances.
 pub const ROUND: Duration = Duration::from_secs(2);
 /// How long a count of open connections is reused, so that questions cannot keep the node listing sockets.
-const COUNT_LASTS: Duration = Duration::from_millis(500);
+const OPEN_COUNT_TTL: Duration = Duration::from_millis(500);
 
 pub struct Instance {
     pub service: String,
@@ -20,7 +20,7 @@ pub struct Instance {
     netns: PathBuf,
     id: u32,
     /// When `spec.state` last changed.
-    since: Instant,
+    state_since: Instant,
     /// What the programs were last told, without a surplus.
     written: Option<HttpListener>,
     /// The total of requests at the end of the last round, and when that was.
@@ -40,7 +40,7 @@ impl Instance {
             spec,
             netns,
             id,
-            since: Instant::now(),
+            state_since: Instant::now(),
             written: None,
             counted: None,
             requests: None,
@@ -54,20 +54,20 @@ impl Instance {
     pub fn update(&mut self, service: String, spec: ManagedInstance) {
         if spec.state != self.spec.state {
             self.is_reset_due = spec.policy.resets_when_critical && spec.state == BackendState::Critical;
-            (self.since, self.requests) = (Instant::now(), None);
+            (self.state_since, self.requests) = (Instant::now(), None);
         }
         (self.service, self.spec) = (service, spec);
     }
 
     /// Tells the programs which connections to close, if that has changed.
     pub fn write(&mut self, hooks: &mut HttpHooks) -> Result<(), KernelError> {
-        let wanted = self.spec.policy.is_http.then(|| self.listener(0));
-        if self.written != wanted {
-            match wanted {
+        let desired = self.spec.policy.is_http.then(|| self.listener(0));
+        if self.written != desired {
+            match desired {
                 Some(listener) => hooks.set(self.spec.address, listener)?,
                 None => hooks.remove(self.spec.address),
             }
-            self.written = wanted;
+            self.written = desired;
         }
         Ok(())
     }
@@ -80,9 +80,10 @@ impl Instance {
     /// Ends a round, and returns its requests if the instance was to get its full share throughout.
     pub fn count_requests(&mut self, hooks: &HttpHooks) -> Option<u64> {
         let (total, now) = (hooks.counters(self.spec.address)?.requests, Instant::now());
-        let (before, began) = self.counted.replace((total, now))?;
-        let is_settled = self.spec.state == BackendState::Active && self.since + self.spec.slow_start <= began;
-        let rounds = (now - began).div_duration_f64(ROUND).max(f64::EPSILON);
+        let (before, round_start) = self.counted.replace((total, now))?;
+        let is_settled =
+            self.spec.state == BackendState::Active && self.state_since + self.spec.slow_start <= round_start;
+        let rounds = (now - round_start).div_duration_f64(ROUND).max(f64::EPSILON);
         self.requests = is_settled.then(|| (total.saturating_sub(before) as f64 / rounds) as u64);
         self.requests
     }
@@ -93,13 +94,13 @@ impl Instance {
     }
 
     /// Has this part of the connections that were busy in the last round close after their next response.
-    pub fn shed(&self, hooks: &mut HttpHooks, part: f64) -> Result<(), kernel::HookError> {
+    pub fn shed(&self, hooks: &mut HttpHooks, fraction: f64) -> Result<(), bpf_loader::HookError> {
         let busy = self.sockets()?.iter().filter(|socket| socket.idle() <= ROUND).count();
-        Ok(hooks.set(self.spec.address, self.listener((busy as f64 * part).ceil() as u32))?)
+        Ok(hooks.set(self.spec.address, self.listener((busy as f64 * fraction).ceil() as u32))?)
     }
 
     pub fn stats(&mut self, hooks: Option<&HttpHooks>, count_open: bool) -> InstanceStats {
-        if count_open && self.open.is_none_or(|(_, at)| at.elapsed() > COUNT_LASTS) {
+        if count_open && self.open.is_none_or(|(_, at)| at.elapsed() > OPEN_COUNT_TTL) {
             self.open = self.sockets().ok().map(|sockets| (sockets.len() as u64, Instant::now()));
         }
         let rewritten = hooks.and_then(|hooks| hooks.counters(self.spec.address)).unwrap_or_default().moved;
@@ -128,7 +129,7 @@ impl Instance {
     pub fn drain(&mut self, hooks: &HttpHooks, grace: Duration) -> Result<bool, InterfaceError> {
         let timeout = self.spec.policy.drain_timeout;
         let is_draining = self.spec.policy.is_http && self.spec.state == BackendState::Draining;
-        if !is_draining || self.since.elapsed() > timeout + timeout.max(grace) {
+        if !is_draining || self.state_since.elapsed() > timeout + timeout.max(grace) {
             return Ok(false);
         }
         let (mut idle, mut is_busy) = (Vec::new(), false);
@@ -149,11 +150,11 @@ impl Instance {
     }
 
     fn sockets(&self) -> Result<Vec<AcceptedSocket>, InterfaceError> {
-        kernel::accepted_sockets(&self.netns, self.spec.address)
+        bpf_loader::accepted_sockets(&self.netns, self.spec.address)
     }
 
     fn reset(&mut self, sockets: &[AcceptedSocket]) -> Result<(), InterfaceError> {
-        self.resets += kernel::reset_sockets(&self.netns, sockets)?;
+        self.resets += bpf_loader::reset_sockets(&self.netns, sockets)?;
         Ok(())
     }
 }

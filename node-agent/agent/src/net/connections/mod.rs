@@ -9,17 +9,18 @@
 //! It has a thread of its own, because attaching programs and listing sockets block.
 
 mod instance;
+pub(crate) mod orphans;
 mod stats;
 mod worker;
 
 use super::{NetError, Reply};
 use model::{AllocId, NodeId, RoutingSnapshot};
+use nomad_api::routes::RouteReport;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use wire::routes::RouteReport;
 use worker::Worker;
 
 /// What the network stack knows of the node.

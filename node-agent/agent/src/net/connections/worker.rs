@@ -1,17 +1,18 @@
 //! The thread behind [`super::Connections`].
 
 use super::instance::{Instance, ROUND};
-use super::stats::{self, Answer, DATAGRAM_MAX, INSTANCES_PER_QUESTION_MAX, Question};
+use super::stats::{self, DATAGRAM_MAX, INSTANCES_PER_REQUEST_MAX, StatsRequest, StatsResponse};
 use super::{NodeView, Request};
-use crate::clock::every;
 use crate::net::Reply;
 use crate::net::problem::Problem;
 use crate::net::stack::{ALLOC_LINK, OWN_NETNS};
+use crate::util::clock::every;
+use bpf_loader::{Features, HookError, HookedInterface, HttpHooks, one_line};
 use dataplane::BackendState;
 use dataplane::connections::{self, Load, ManagedInstance, Peer};
-use kernel::{Features, HookError, HookedInterface, HttpHooks, one_line};
-use model::{AllocId, NodeId, mesh_address};
+use model::{AllocId, NodeId, overlay_address};
 use nix::net::if_::if_indextoname;
+use nomad_api::routes::RouteReport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
@@ -20,7 +21,6 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use wire::routes::RouteReport;
 
 /// Interval for listing the connections of instances whose stop waits for them.
 const DRAIN_POLL: Duration = Duration::from_millis(200);
@@ -49,7 +49,7 @@ pub struct Worker {
     socket: Option<UdpSocket>,
     drains: Vec<Drain>,
     rounds: usize,
-    comparing: JoinSet<(Comparisons, Answer)>,
+    comparing: JoinSet<(Comparisons, StatsResponse)>,
     hooks_problem: Problem,
     socket_problem: Problem,
 }
@@ -57,7 +57,7 @@ pub struct Worker {
 impl Worker {
     pub fn new(node_id: NodeId) -> Self {
         let features = Features::probe();
-        kernel::remove_stale_http_filters(&node_id.to_string(), features);
+        bpf_loader::remove_stale_http_filters(&node_id.to_string(), features);
         Self {
             node_id,
             features,
@@ -95,8 +95,8 @@ impl Worker {
                     }
                     self.on_request(request);
                 }
-                Ok((len, from)) = receive(self.socket.as_ref(), &mut buffer) => self.on_question(&buffer[..len], from),
-                Some(Ok((comparisons, answer))) = self.comparing.join_next() => self.rebalance(&comparisons, &answer),
+                Ok((len, from)) = receive(self.socket.as_ref(), &mut buffer) => self.on_stats_request(&buffer[..len], from),
+                Some(Ok((comparisons, response))) = self.comparing.join_next() => self.rebalance(&comparisons, &response),
                 _ = rounds.tick(), if !self.instances.is_empty() => self.on_round().await,
                 _ = polls.tick(), if !self.drains.is_empty() => {
                     std::mem::take(&mut self.drains).into_iter().for_each(|drain| self.drain(drain));
@@ -114,7 +114,7 @@ impl Worker {
             };
         }
         self.view = view;
-        self.follow_instances();
+        self.sync_instances();
         self.sync().await;
         for instance in self.instances.values_mut() {
             let outcome = instance.reset_if_critical();
@@ -122,22 +122,22 @@ impl Worker {
         }
     }
 
-    fn follow_instances(&mut self) {
+    fn sync_instances(&mut self) {
         let mut listed: Vec<_> =
             self.by_service.iter().flat_map(|(name, specs)| specs.iter().map(move |spec| (name, spec))).collect();
         // Connections do not say which of a port's services they are for, so the last one in this order decides.
         listed.sort_by_key(|(_, spec)| (spec.policy.is_http, spec.state != BackendState::Active));
-        let wanted: BTreeMap<_, _> = listed
+        let desired: BTreeMap<_, _> = listed
             .into_iter()
             .filter_map(|(name, spec)| Some((spec.address, (name, spec, self.netns(spec)?))))
             .collect();
         let is_gone = |address: &SocketAddrV4, instance: &mut Instance| {
-            wanted.get(address).is_none_or(|(_, spec, _)| spec.alloc_id != instance.spec.alloc_id)
+            desired.get(address).is_none_or(|(_, spec, _)| spec.alloc_id != instance.spec.alloc_id)
         };
         for (address, _) in self.instances.extract_if(.., is_gone) {
             self.hooks.iter_mut().for_each(|hooks| hooks.remove(address));
         }
-        for (address, (name, spec, netns)) in wanted {
+        for (address, (name, spec, netns)) in desired {
             if let Some(instance) = self.instances.get_mut(&address) {
                 instance.update(name.clone(), spec.clone());
             } else {
@@ -157,10 +157,10 @@ impl Worker {
     /// Brings the programs and the socket in line with the instances. What fails is tried again in the next round.
     async fn sync(&mut self) {
         let outcome = self.sync_hooks();
-        self.hooks_problem.note(outcome, "HTTP connections stay with critical and draining instances");
+        self.hooks_problem.record(outcome, "HTTP connections stay with critical and draining instances");
         let outcome = self.sync_socket().await;
         let effect = format!("connections are not rebalanced: failed to bind UDP port {} in the overlay", stats::PORT);
-        self.socket_problem.note(outcome, &effect);
+        self.socket_problem.record(outcome, &effect);
     }
 
     fn sync_hooks(&mut self) -> Result<(), HookError> {
@@ -192,11 +192,11 @@ impl Worker {
     }
 
     async fn sync_socket(&mut self) -> io::Result<()> {
-        let wanted = self.view.overlay_address.filter(|_| !self.instances.is_empty());
+        let desired = self.view.overlay_address.filter(|_| !self.instances.is_empty());
         let bound = self.socket.as_ref().and_then(|socket| socket.local_addr().ok()).map(|address| address.ip());
-        if bound != wanted {
+        if bound != desired {
             self.socket = None;
-            if let Some(address) = wanted {
+            if let Some(address) = desired {
                 self.socket = Some(UdpSocket::bind((address, stats::PORT)).await?);
             }
         }
@@ -230,19 +230,19 @@ impl Worker {
         report.notices.extend([&self.hooks_problem, &self.socket_problem].into_iter().filter_map(Problem::notice));
         self.add_unmovable(&mut report);
         let hooks = self.hooks.as_ref();
-        let mut known: Answer =
+        let mut all_stats: StatsResponse =
             self.instances.iter_mut().map(|(address, instance)| (*address, instance.stats(hooks, true))).collect();
         let (routing, own) = (&self.view.routing, self.view.overlay_address);
         let counted = routing.services.values().flat_map(|service| connections::counted(service, &routing.nodes));
         let remote: Vec<Peer> = counted.filter(|peer| Some(peer.node) != own).collect();
         tokio::spawn(async move {
             if let Some(own) = own {
-                known.extend(stats::ask(own, remote, true).await);
+                all_stats.extend(stats::query_peers(own, remote, true).await);
             }
             let backends = report.services.iter_mut().flat_map(|service| &mut service.backends);
             for backend in backends.filter(|backend| backend.proto == "tcp") {
                 let IpAddr::V4(address) = backend.address else { continue };
-                if let Some(stats) = known.get(&SocketAddrV4::new(address, backend.port)) {
+                if let Some(stats) = all_stats.get(&SocketAddrV4::new(address, backend.port)) {
                     (backend.connections, backend.moved) = (stats.open, Some(stats.moved));
                 }
             }
@@ -263,16 +263,17 @@ impl Worker {
         }
     }
 
-    fn on_question(&mut self, datagram: &[u8], from: SocketAddr) {
-        let is_node = self.view.routing.nodes.iter().any(|node| mesh_address(&node.blocks) == Some(from.ip()));
-        let Some(question) = serde_json::from_slice::<Question>(datagram).ok().filter(|_| is_node) else { return };
+    fn on_stats_request(&mut self, datagram: &[u8], from: SocketAddr) {
+        let is_node = self.view.routing.nodes.iter().any(|node| overlay_address(&node.blocks) == Some(from.ip()));
+        let Some(request) = serde_json::from_slice::<StatsRequest>(datagram).ok().filter(|_| is_node) else { return };
         let stats = |address: &SocketAddrV4| {
-            Some((*address, self.instances.get_mut(address)?.stats(self.hooks.as_ref(), question.count_open)))
+            Some((*address, self.instances.get_mut(address)?.stats(self.hooks.as_ref(), request.count_open)))
         };
-        let answer: Answer = question.instances.iter().take(INSTANCES_PER_QUESTION_MAX).filter_map(stats).collect();
-        if let (Some(socket), Ok(answer)) = (&self.socket, serde_json::to_vec(&answer)) {
+        let response: StatsResponse =
+            request.instances.iter().take(INSTANCES_PER_REQUEST_MAX).filter_map(stats).collect();
+        if let (Some(socket), Ok(response)) = (&self.socket, serde_json::to_vec(&response)) {
             // As if it was lost on the way.
-            let _ = socket.try_send_to(&answer, from);
+            let _ = socket.try_send_to(&response, from);
         }
     }
 
@@ -291,21 +292,21 @@ impl Worker {
         }
         let Some(own) = self.view.overlay_address.filter(|_| !comparisons.is_empty()) else { return };
         let remote = comparisons.iter().flat_map(|(_, peers)| peers).filter(|peer| peer.node != own).copied().collect();
-        self.comparing.spawn(async move { (comparisons, stats::ask(own, remote, false).await) });
+        self.comparing.spawn(async move { (comparisons, stats::query_peers(own, remote, false).await) });
     }
 
-    fn rebalance(&mut self, comparisons: &Comparisons, answer: &Answer) {
+    fn rebalance(&mut self, comparisons: &Comparisons, response: &StatsResponse) {
         let Some(hooks) = &mut self.hooks else { return };
         let load_of = |peer: &Peer| {
             let local = self.instances.get(&peer.address).and_then(Instance::requests);
-            Some(Load { requests: local.or_else(|| answer.get(&peer.address)?.requests)?, weight: peer.weight })
+            Some(Load { requests: local.or_else(|| response.get(&peer.address)?.requests)?, weight: peer.weight })
         };
         for (address, peers) in comparisons {
             let Some(instance) = self.instances.get(address).filter(|own| own.spec.policy.is_http) else { continue };
             let own = instance.requests().map(|requests| Load { requests, weight: instance.spec.weight });
             let peers: Vec<Load> = peers.iter().filter_map(load_of).collect();
-            if let Some(part) = own.and_then(|own| connections::part_to_close(own, &peers)) {
-                warn(instance.shed(hooks, part), instance, "failed to rebalance connections");
+            if let Some(fraction) = own.and_then(|own| connections::fraction_to_close(own, &peers)) {
+                warn(instance.shed(hooks, fraction), instance, "failed to rebalance connections");
             }
         }
     }

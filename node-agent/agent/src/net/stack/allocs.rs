@@ -1,10 +1,10 @@
 //! Creates and removes the networks of allocations.
 
-use super::{ALLOC_LINK, OWN_NETNS, Stack, answer};
-use crate::datapath::{Needs, Place};
-use crate::net::endpoints::LocalAlloc;
-use crate::net::{NetError, Reply, orphans};
-use kernel::one_line;
+use super::{ALLOC_LINK, OWN_NETNS, Stack, send_reply};
+use crate::datapath::{AllocNetwork, NetworkRequest};
+use crate::net::allocs::endpoints::LocalAlloc;
+use crate::net::{NetError, Reply, connections::orphans};
+use bpf_loader::one_line;
 use model::AllocId;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -13,80 +13,82 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How long a request waits for the first routing, which brings the node its address block.
-const BLOCK_WAIT: Duration = Duration::from_secs(15);
+const ADDRESS_BLOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A request for an allocation's network.
 pub struct CreateRequest {
     since: Instant,
     id: AllocId,
-    needs: Needs,
-    reply: Reply<Place>,
+    spec: NetworkRequest,
+    reply: Reply<AllocNetwork>,
 }
 
 impl CreateRequest {
-    pub fn new(id: AllocId, needs: Needs, reply: Reply<Place>) -> Self {
-        Self { since: Instant::now(), id, needs, reply }
+    pub fn new(id: AllocId, spec: NetworkRequest, reply: Reply<AllocNetwork>) -> Self {
+        Self { since: Instant::now(), id, spec, reply }
     }
 }
 
 impl Stack {
     pub(super) async fn on_create(&mut self, request: CreateRequest) {
-        if self.mesh.address().is_none() {
-            return self.waiting.push(request);
+        if self.overlay.address().is_none() {
+            return self.pending_creates.push(request);
         }
-        match self.create(request.id, request.needs).await {
-            Ok(place) => self.answer_after_publish(request.reply, place),
-            Err(error) => answer(request.reply, Err(error)),
+        match self.create(request.id, request.spec).await {
+            Ok(network) => self.reply_after_publish(request.reply, network),
+            Err(error) => send_reply(request.reply, Err(error)),
         }
     }
 
-    pub(super) async fn create_waiting(&mut self) {
-        for request in std::mem::take(&mut self.waiting).into_iter().filter(|request| !request.reply.is_closed()) {
+    pub(super) async fn create_pending(&mut self) {
+        for request in
+            std::mem::take(&mut self.pending_creates).into_iter().filter(|request| !request.reply.is_closed())
+        {
             self.on_create(request).await;
         }
     }
 
     /// Refuses requests that have waited too long.
-    pub(super) fn refuse_late(&mut self) {
-        for late in self.waiting.extract_if(.., |request| request.since.elapsed() > BLOCK_WAIT) {
-            answer(late.reply, Err(NetError::NoBlock));
+    pub(super) fn expire_pending(&mut self) {
+        for expired in self.pending_creates.extract_if(.., |request| request.since.elapsed() > ADDRESS_BLOCK_TIMEOUT) {
+            send_reply(expired.reply, Err(NetError::NoAddressBlock));
         }
     }
 
-    async fn create(&mut self, id: AllocId, needs: Needs) -> Result<Place, NetError> {
-        self.check_ports(id, &needs)?;
+    async fn create(&mut self, id: AllocId, spec: NetworkRequest) -> Result<AllocNetwork, NetError> {
+        self.check_ports(id, &spec)?;
         let address = self.address_for(id).await?;
-        let attachment = self.mesh.attachment(id, address, &self.uplink).ok_or(NetError::NoBlock)?;
+        let attachment = self.overlay.attachment(id, address, &self.uplink).ok_or(NetError::NoAddressBlock)?;
         let attached = self.network.attach(&attachment).await?;
         // Frames that XDP sends into a veth are received through its peer's NAPI, which needs GRO; and
         // rewriting packets requires completed checksums.
-        kernel::set_gro(&attached.netns, ALLOC_LINK, true)?;
-        kernel::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
+        bpf_loader::set_gro(&attached.netns, ALLOC_LINK, true)?;
+        bpf_loader::set_tx_checksum_offload(&attached.netns, ALLOC_LINK, false)?;
         self.datapath.attach_veth(attached.ifindex)?;
-        let cookie = kernel::netns_cookie(&attached.netns)?;
+        let cookie = bpf_loader::netns_cookie(&attached.netns)?;
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.
-        match needs.keeps_sockets && self.uplink.get().is_some() {
+        match spec.disable_socket_lb && self.uplink.get().is_some() {
             true => self.datapath.forbid_netns(cookie)?,
             false => self.datapath.allow_netns(cookie, address)?,
         }
         let netns = Some(attached.netns.clone());
-        let alloc = LocalAlloc::new(id, address, attached, cookie, needs);
+        let alloc = LocalAlloc::new(id, address, attached, cookie, spec);
         let before = self.allocs.get(&id.short());
         self.publisher.changed.intentions |= [Some(&alloc), before].into_iter().flatten().any(LocalAlloc::is_enforcing);
         if self.allocs.set(id, alloc) {
             self.publisher.changed.endpoints.insert(address);
         }
-        Ok(Place { netns, address: Some(address), resolver: self.mesh.address(), dns: None })
+        Ok(AllocNetwork { netns, address: Some(address), resolver: self.overlay.address(), dns: None })
     }
 
     /// Refuses host ports on which another program listens, because packets to them would go to the
     /// allocation instead. An allocation that already runs keeps its ports.
-    fn check_ports(&self, id: AllocId, needs: &Needs) -> Result<(), NetError> {
-        if self.uplink.get().is_none() || needs.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
+    fn check_ports(&self, id: AllocId, spec: &NetworkRequest) -> Result<(), NetError> {
+        if self.uplink.get().is_none() || spec.ports.is_empty() || self.allocs.get(&id.short()).is_some() {
             return Ok(());
         }
-        self.ports.conflict(&needs.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
+        self.ports.conflict(&spec.ports).map_or(Ok(()), |port| Err(NetError::PortInUse(port)))
     }
 
     /// The allocation's existing address, if anything of its network exists, or a free one.
@@ -95,30 +97,30 @@ impl Stack {
             return Ok(alloc.address);
         }
         let found = self.network.list().await?;
-        self.allocs.choose_address(id, &found, &self.mesh.blocks).ok_or(NetError::AddressesExhausted)
+        self.allocs.choose_address(id, &found, &self.overlay.blocks).ok_or(NetError::AddressesExhausted)
     }
 
-    pub(super) async fn seclude(&mut self, id: AllocId) -> Result<Place, NetError> {
-        let netns = Some(self.network.seclude(id).await?);
-        Ok(Place { netns, ..Place::default() })
+    pub(super) async fn create_netns(&mut self, id: AllocId) -> Result<AllocNetwork, NetError> {
+        let netns = Some(self.network.create_isolated_netns(id).await?);
+        Ok(AllocNetwork { netns, ..AllocNetwork::default() })
     }
 
     pub(super) async fn remove(&mut self, id: AllocId) -> Result<(), NetError> {
-        for withdrawn in self.waiting.extract_if(.., |request| request.id == id) {
-            answer(withdrawn.reply, Err(NetError::Withdrawn));
+        for cancelled in self.pending_creates.extract_if(.., |request| request.id == id) {
+            send_reply(cancelled.reply, Err(NetError::Cancelled));
         }
-        let short = &id.short();
+        let short_id = &id.short();
         let found = self.network.list().await?;
-        let known = self.allocs.get(short).and_then(|alloc| alloc.id);
-        let owner = known.or_else(|| found.get(short).and_then(|leftover| leftover.owner));
+        let known = self.allocs.get(short_id).and_then(|alloc| alloc.id);
+        let owner = known.or_else(|| found.get(short_id).and_then(|existing| existing.owner));
         if owner.is_some_and(|owner| owner != id) {
             // It belongs to another allocation whose id begins with the same characters.
             return Ok(());
         }
-        self.forget(short)?;
+        self.unregister(short_id)?;
         self.publish_changes();
-        if let Some(leftover) = found.get(short) {
-            self.take_down(leftover).await?;
+        if let Some(existing) = found.get(short_id) {
+            self.delete_network(existing).await?;
         }
         Ok(())
     }
@@ -127,35 +129,35 @@ impl Stack {
     /// error.
     pub(super) async fn retain(&mut self, ids: &BTreeSet<String>) -> Result<(), NetError> {
         let mut done = Ok(());
-        for short in self.allocs.others(ids) {
-            done = done.and(self.forget(&short));
+        for short_id in self.allocs.others(ids) {
+            done = done.and(self.unregister(&short_id));
         }
         self.publish_changes();
-        for (_, leftover) in self.network.list().await?.iter().filter(|(short, _)| !ids.contains(*short)) {
-            tracing::info!(alloc = leftover.alloc, "removing the network of an allocation that is no more");
-            done = done.and(self.take_down(leftover).await);
+        for (_, existing) in self.network.list().await?.iter().filter(|(short_id, _)| !ids.contains(*short_id)) {
+            tracing::info!(alloc = existing.short_id, "removing the network of an allocation that is no more");
+            done = done.and(self.delete_network(existing).await);
         }
-        done.and(self.forbid_others())
+        done.and(self.revoke_stale_namespaces())
     }
 
-    fn forget(&mut self, short: &str) -> Result<(), NetError> {
-        let Some(alloc) = self.allocs.remove(short) else { return Ok(()) };
+    fn unregister(&mut self, short_id: &str) -> Result<(), NetError> {
+        let Some(alloc) = self.allocs.remove(short_id) else { return Ok(()) };
         self.publisher.changed.endpoints.insert(alloc.address);
         self.publisher.changed.intentions |= alloc.is_enforcing();
-        let cookie = alloc.cookie.or_else(|| kernel::netns_cookie(&alloc.netns).ok());
+        let cookie = alloc.cookie.or_else(|| bpf_loader::netns_cookie(&alloc.netns).ok());
         cookie.map_or(Ok(()), |cookie| Ok(self.datapath.forbid_netns(cookie)?))
     }
 
-    async fn take_down(&mut self, leftover: &network::Leftover) -> Result<(), NetError> {
-        if let Some((_, ifindex)) = &leftover.link {
+    async fn delete_network(&mut self, existing: &netlink::ExistingNetwork) -> Result<(), NetError> {
+        if let Some((_, ifindex)) = &existing.link {
             self.datapath.detach_veth(*ifindex)?;
         }
-        Ok(self.network.remove_leftover(leftover).await?)
+        Ok(self.network.remove_existing(existing).await?)
     }
 
     /// Revokes the access of namespaces that no longer belong to this node's allocations or containers.
-    fn forbid_others(&mut self) -> Result<(), NetError> {
-        let ours: BTreeSet<u64> = self.namespaces().filter_map(|netns| kernel::netns_cookie(netns).ok()).collect();
+    fn revoke_stale_namespaces(&mut self) -> Result<(), NetError> {
+        let ours: BTreeSet<u64> = self.namespaces().filter_map(|netns| bpf_loader::netns_cookie(netns).ok()).collect();
         for cookie in self.datapath.allowed_netns()?.difference(&ours) {
             self.datapath.forbid_netns(*cookie)?;
         }
@@ -166,7 +168,7 @@ impl Stack {
     pub(super) fn handle_orphans(&mut self) {
         let backends = self.orphans.take_due(|backend| {
             let (present, gone) = self.publisher.indices().backends_at(backend);
-            self.datapath.pass_sockets_on(&gone, &present).unwrap_or(true) && present.is_empty()
+            self.datapath.reassign_sockets(&gone, &present).unwrap_or(true) && present.is_empty()
         });
         let peers = self.orphans.take_udp_peers(self.publisher.image());
         if !peers.is_empty() {
@@ -175,8 +177,8 @@ impl Stack {
         if backends.is_empty() {
             return;
         }
-        match self.datapath.socket_ender() {
-            Ok(ender) => orphans::end(ender, self.namespaces().map(PathBuf::from).collect(), backends),
+        match self.datapath.socket_terminator() {
+            Ok(closer) => orphans::close_tcp(closer, self.namespaces().map(PathBuf::from).collect(), backends),
             Err(error) => tracing::warn!(error = one_line(&error), "sockets of gone backends stay"),
         }
     }
@@ -184,14 +186,14 @@ impl Stack {
     /// Network namespaces whose sockets reach services: the allocations', the containers' and the node's own.
     pub(super) fn namespaces(&self) -> impl Iterator<Item = &Path> {
         let own = [Path::new(OWN_NETNS)];
-        self.allocs.all().map(|alloc| alloc.netns.as_path()).chain(self.guests.namespaces()).chain(own)
+        self.allocs.all().map(|alloc| alloc.netns.as_path()).chain(self.containers.namespaces()).chain(own)
     }
 
     /// Applies the uplink's new MTU to running allocations, whose packets could otherwise be too large for
     /// the tunnel. Adopted ones that were not requested again since the restart get it when they are.
-    pub(super) async fn resize_allocs(&self) {
+    pub(super) async fn update_alloc_mtus(&self) {
         for alloc in self.allocs.all() {
-            let attachment = alloc.id.and_then(|id| self.mesh.attachment(id, alloc.address, &self.uplink));
+            let attachment = alloc.id.and_then(|id| self.overlay.attachment(id, alloc.address, &self.uplink));
             if let Some(attachment) = attachment
                 && let Err(error) = self.network.attach(&attachment).await
             {

@@ -1,11 +1,11 @@
 //! Follows the routing that the servers push, and the uplink: names, the node's own addresses, and the ways
 //! to other nodes.
 
-use super::{DNS_PORT, OWN_NETNS, Stack, answer};
-use crate::net::source_check::{Origin, ipv4};
+use super::{DNS_PORT, OWN_NETNS, Stack, send_reply};
+use crate::net::overlay::source_check::{Origin, ipv4};
 use crate::net::uplink::Change;
-use crate::net::{NetError, Reply, loopback};
-use kernel::one_line;
+use crate::net::{NetError, Reply, host::loopback};
+use bpf_loader::one_line;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -13,56 +13,57 @@ use std::path::Path;
 
 impl Stack {
     pub(super) async fn on_routing(&mut self, mut routing: RoutingSnapshot, reply: Reply<()>) {
-        if self.routing.as_ref().is_some_and(|held| held.generation > routing.generation) {
-            return answer(reply, Ok(()));
+        if self.routing.as_ref().is_some_and(|current| current.generation > routing.generation) {
+            return send_reply(reply, Ok(()));
         }
-        routing.twins = routing.twins.filter(|_| network::has_ipv6());
+        routing.ipv6_prefix = routing.ipv6_prefix.filter(|_| netlink::has_ipv6());
         if self.is_loopback_only() {
-            self.loopback = loopback::use_mesh_address(&mut routing, self.config.node_id);
+            self.loopback = loopback::use_overlay_address(&mut routing, self.config.node_id);
         }
-        let same_nodes = |held: &RoutingSnapshot| held.nodes == routing.nodes && held.twins == routing.twins;
+        let same_nodes =
+            |current: &RoutingSnapshot| current.nodes == routing.nodes && current.ipv6_prefix == routing.ipv6_prefix;
         let has_new_nodes = !self.routing.as_ref().is_some_and(same_nodes);
         match &self.routing {
-            Some(held) => self.publisher.changed.services.extend(services_changed(held, &routing)),
+            Some(current) => self.publisher.changed.services.extend(services_changed(current, &routing)),
             None => self.publisher.all_changed = true,
         }
         let candidates = self.routing.as_ref().map(|_| &self.publisher.changed.services);
-        let has_other_needs = self.source_check.follow_services(self.config.node_id, &routing, candidates);
+        let needs_new_probes = self.source_check.update_services(self.config.node_id, &routing, candidates);
         // An allocation's own guards stand in for instances that are not listed any more.
         let changed = &mut self.publisher.changed;
-        let concerned = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
-        changed.endpoints.extend(concerned.map(|alloc| alloc.address));
+        let affected = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
+        changed.endpoints.extend(affected.map(|alloc| alloc.address));
         self.publisher.changed.nodes |= has_new_nodes;
         self.publisher.changed.intentions |=
-            !self.routing.as_ref().is_some_and(|held| held.allocs.ptr_eq(&routing.allocs));
+            !self.routing.as_ref().is_some_and(|current| current.allocs.ptr_eq(&routing.allocs));
         if has_new_nodes {
             self.on_nodes(&routing).await;
         }
         self.publish_zone(&routing);
         self.routing = Some(routing);
         if has_new_nodes {
-            self.route_plainly().await;
-        } else if has_other_needs {
+            self.sync_plain_routes().await;
+        } else if needs_new_probes {
             self.choose_probes();
         }
-        self.answer_after_publish(reply, ());
+        self.reply_after_publish(reply, ());
     }
 
     /// Passes the names to the resolver, once it is known which of them may be revealed: the resolver
     /// answers with everything that it has.
     fn publish_zone(&mut self, routing: &RoutingSnapshot) {
-        if let Some(names) = &*self.config.names.borrow_and_update() {
-            let server = self.mesh.address().unwrap_or(self.config.address);
+        if let Some(names) = &*self.config.dns_acl.borrow_and_update() {
+            let server = self.overlay.address().unwrap_or(self.config.address);
             // Names are not about allocations.
-            let named = RoutingSnapshot { allocs: RoutedAllocs::default(), ..names.of(routing).into_owned() };
-            self.answers.follow(named.clone(), server);
-            self.resolver.tell(named, server);
+            let named = RoutingSnapshot { allocs: RoutedAllocs::default(), ..names.filter(routing).into_owned() };
+            self.dns_names.set_names(named.clone(), server);
+            self.resolver.set_names(named, server);
         }
     }
 
     /// Publishes the names again after the policy for them has changed.
-    pub(super) fn follow_names(&mut self) {
-        if self.config.names.has_changed().unwrap_or(false)
+    pub(super) fn check_dns_acl(&mut self) {
+        if self.config.dns_acl.has_changed().unwrap_or(false)
             && let Some(routing) = self.routing.clone()
         {
             self.publish_zone(&routing);
@@ -71,27 +72,27 @@ impl Stack {
 
     /// Applies the routing's list of nodes: this node's own addresses, and the routes to the others.
     async fn on_nodes(&mut self, routing: &RoutingSnapshot) {
-        self.mesh.twin_prefix = routing.twins;
+        self.overlay.ipv6_prefix = routing.ipv6_prefix;
         let own = routing.nodes.iter().find(|node| node.id == self.config.node_id);
         let blocks = own.map(|node| node.blocks.clone()).unwrap_or_default();
         if !blocks.is_empty() {
-            self.resolver.serve_allocs(blocks.iter().copied());
-            self.mesh.blocks = blocks;
+            self.resolver.set_alloc_ranges(blocks.iter().copied());
+            self.overlay.blocks = blocks;
         }
-        self.take_addresses().await;
+        self.assign_addresses().await;
         if self.uplink.get().is_some() {
             let peers: Vec<IpAddr> = self.peers(routing).map(|node| node.address).collect();
-            self.publisher.changed.nodes |= self.hops.follow(&self.network, &peers).await;
+            self.publisher.changed.nodes |= self.next_hops.set_nodes(&self.network, &peers).await;
         }
-        self.route_mesh(routing).await;
-        self.create_waiting().await;
+        self.route_overlay(routing).await;
+        self.create_pending().await;
     }
 
     /// Updates the routes to other nodes' allocations, for the node's own processes.
-    async fn route_mesh(&self, routing: &RoutingSnapshot) {
+    async fn route_overlay(&self, routing: &RoutingSnapshot) {
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
         let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).collect();
-        if let Err(error) = self.mesh.route(&self.network, &blocks).await {
+        if let Err(error) = self.overlay.route(&self.network, &blocks).await {
             tracing::error!(error = one_line(&error), "the node itself does not reach every allocation");
         }
     }
@@ -103,70 +104,70 @@ impl Stack {
 
     /// Assigns the node's addresses in the mesh, logging failures. They are retried at every tick; the data
     /// path works without them meanwhile, and IPv4 without IPv6.
-    pub(super) async fn take_addresses(&mut self) {
-        if let Err(error) = self.take_mesh_address().await {
+    pub(super) async fn assign_addresses(&mut self) {
+        if let Err(error) = self.assign_overlay_address().await {
             tracing::error!(error = one_line(&error), "the node has no mesh address yet, and no DNS there");
         }
-        if let Err(error) = self.take_twins().await {
+        if let Err(error) = self.assign_ipv6().await {
             tracing::error!(error = one_line(&error), "the node itself does not speak IPv6 in the mesh yet");
         }
     }
 
     /// Puts the mesh address back if it is gone: programs that manage `lo` may remove addresses that they have not set.
     /// The kernel then removes the routes that name it, too.
-    pub(super) async fn keep_mesh_address(&self) -> Result<(), NetError> {
-        let Some(address) = self.mesh.address() else { return Ok(()) };
-        if self.network.mesh_addresses().await?.contains(&address) {
+    pub(super) async fn restore_overlay_address(&self) -> Result<(), NetError> {
+        let Some(address) = self.overlay.address() else { return Ok(()) };
+        if self.network.overlay_addresses().await?.contains(&address) {
             return Ok(());
         }
         tracing::warn!(%address, "somebody has taken the node's mesh address from lo; it is put back");
-        self.network.add_mesh_address(address).await?;
+        self.network.add_overlay_address(address).await?;
         if let Some(routing) = &self.routing {
-            self.route_mesh(routing).await;
+            self.route_overlay(routing).await;
         }
         Ok(())
     }
 
     pub(super) async fn retry_addresses(&mut self) {
-        if self.mesh.address().is_none() {
-            let retried = self.take_mesh_address().await;
+        if self.overlay.address().is_none() {
+            let retried = self.assign_overlay_address().await;
             retried.unwrap_or_else(|error| tracing::debug!(error = one_line(&error), "no mesh address yet"));
-            self.create_waiting().await;
+            self.create_pending().await;
         }
-        if !self.mesh.has_twins() {
-            let retried = self.take_twins().await;
+        if !self.overlay.has_ipv6() {
+            let retried = self.assign_ipv6().await;
             retried.unwrap_or_else(|error| tracing::debug!(error = one_line(&error), "no IPv6 of the node's own yet"));
         }
     }
 
     /// Assigns the mesh address and serves DNS on it.
-    async fn take_mesh_address(&mut self) -> Result<(), NetError> {
-        if let Some(address) = self.mesh.take_address(&self.network).await? {
+    async fn assign_overlay_address(&mut self) -> Result<(), NetError> {
+        if let Some(address) = self.overlay.assign_address(&self.network).await? {
             let own = SocketAddr::new(address, DNS_PORT);
             self.resolver.listen(self.config.dns_bind.into_iter().chain([own]));
             // The mesh address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {
                 // The socket hooks recognize the node's own programs by the address that has its edge ports.
-                self.datapath.allow_netns(kernel::netns_cookie(Path::new(OWN_NETNS))?, address)?;
+                self.datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, address)?;
             }
         }
         Ok(())
     }
 
     /// Assigns the IPv6 addresses, and writes firewall rules for them.
-    async fn take_twins(&mut self) -> Result<(), NetError> {
-        if self.mesh.take_twins(&self.network, self.config.address).await? {
-            self.guard.guard_ipv6(&self.network);
+    async fn assign_ipv6(&mut self) -> Result<(), NetError> {
+        if self.overlay.assign_ipv6(&self.network, self.config.address).await? {
+            self.firewall.enable_ipv6(&self.network);
         }
         Ok(())
     }
 
     /// Updates direct routes between nodes that need no tunnel, if the configuration enables them.
-    async fn route_plainly(&mut self) {
+    async fn sync_plain_routes(&mut self) {
         let (Some(uplink), Some(routing)) = (self.uplink.get(), &self.routing) else { return };
         let peers = self.peers(routing).filter(|node| self.config.plain_routes && node.status.is_reachable());
-        match self.plain.follow(&self.network, uplink.ifindex, peers, self.hops.towards()).await {
+        match self.plain_routes.sync(&self.network, uplink.ifindex, peers, self.next_hops.by_destination()).await {
             Ok(changed) => self.publisher.changed.nodes |= changed,
             Err(error) => {
                 tracing::error!(error = one_line(&error), "no plain routes; tunnels serve all nodes until there are")
@@ -180,66 +181,69 @@ impl Stack {
         let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
         let mut peers: Vec<&RoutedNode> = self.peers(routing).filter(|node| node.status.is_reachable()).collect();
         // Nodes on the uplink's own link first: a router may drop mesh addresses, and yet carry those of nodes.
-        peers.sort_by_key(|node| self.hops.towards().get(&node.address).is_none_or(|hop| hop.address != node.address));
-        let (neighbours, had_direct) = (self.plain.neighbours(), self.source_check.allows_direct_replies());
-        self.source_check.follow_nodes(&peers, &neighbours);
+        peers.sort_by_key(|node| {
+            self.next_hops.by_destination().get(&node.address).is_none_or(|hop| hop.address != node.address)
+        });
+        let (neighbours, had_direct) = (self.plain_routes.neighbours(), self.source_check.allows_direct_replies());
+        self.source_check.update_nodes(&peers, &neighbours);
         self.publisher.changed.nodes |= had_direct != self.source_check.allows_direct_replies();
     }
 
     /// Sends the source check's probes, and follows its verdicts.
     pub(super) fn check_sources(&mut self) {
-        let (Some(uplink), Some(address), Some(mesh_address)) =
-            (self.uplink.get(), ipv4(self.config.address), self.mesh.address().and_then(ipv4))
+        let (Some(uplink), Some(address), Some(overlay_address)) =
+            (self.uplink.get(), ipv4(self.config.address), self.overlay.address().and_then(ipv4))
         else {
             return;
         };
-        let origin = Origin { uplink: uplink.name.clone(), ifindex: uplink.ifindex, address, mesh_address };
+        let origin = Origin { uplink: uplink.name.clone(), ifindex: uplink.ifindex, address, overlay_address };
         self.publisher.changed.nodes |= self.source_check.poll(origin);
     }
 
     /// Nodes that are reached without a tunnel. The kernel's routes to the others stay: only the programs use them.
     pub(super) fn routed_nodes(&self) -> BTreeSet<IpAddr> {
-        self.plain.neighbours().into_iter().filter(|node| self.source_check.allows_plain_route(*node)).collect()
+        self.plain_routes.neighbours().into_iter().filter(|node| self.source_check.allows_plain_route(*node)).collect()
     }
 
     /// Finds the ways to all nodes again.
     pub(super) async fn resolve_peers_again(&mut self) {
         let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
         let peers: Vec<IpAddr> = self.peers(routing).map(|node| node.address).collect();
-        self.hops.resolve_again(&self.network, &peers).await;
-        self.plain.invalidate();
-        self.route_plainly().await;
+        self.next_hops.resolve_again(&self.network, &peers).await;
+        self.plain_routes.invalidate();
+        self.sync_plain_routes().await;
     }
 
     /// Checks the uplink for a new MAC address, MTU or index. While it is missing or lacks the node's
     /// address, the maps stay unchanged. Fails if the node has moved to another address.
-    pub(super) async fn follow_uplink(&mut self) -> Result<(), NetError> {
-        self.publisher.all_changed |= self.other_addresses.look(&self.config);
-        let Some(Change { resized, replaced }) = self.uplink.look(&self.network, &self.config).await? else {
+    pub(super) async fn check_uplink(&mut self) -> Result<(), NetError> {
+        self.publisher.all_changed |= self.host_networks.refresh(&self.config);
+        let Some(Change { mtu_changed: resized, replaced }) = self.uplink.refresh(&self.network, &self.config).await?
+        else {
             self.uplink.retry_attach(&mut self.datapath, &self.config);
             return Ok(());
         };
         self.publisher.all_changed = true;
         // Programs that listen at every address have their ports at a new one, too, before services get them there.
-        self.look_at_ports();
+        self.check_ports_in_use();
         if resized {
-            self.resize().await;
+            self.update_mtu().await;
         }
         if replaced {
             self.uplink.attach(&mut self.datapath, &self.config);
             // The new interface has kernel parameters of its own.
-            self.guard.renew(&self.network);
-            self.hops.forget();
-            self.hops.resolve_outside(&self.network).await;
+            self.firewall.apply(&self.network);
+            self.next_hops.clear();
+            self.next_hops.resolve_default_routers(&self.network).await;
             self.resolve_peers_again().await;
         }
         Ok(())
     }
 
     /// Applies the uplink's new MTU.
-    async fn resize(&mut self) {
-        self.resize_allocs().await;
-        if let Err(error) = self.mesh.resize(&self.network, &self.uplink).await {
+    async fn update_mtu(&mut self) {
+        self.update_alloc_mtus().await;
+        if let Err(error) = self.overlay.update_mtu(&self.network, &self.uplink).await {
             tracing::error!(error = one_line(&error), "the node's way into the mesh keeps its old MTU");
         }
         if let Some(routing) = self.routing.clone() {
@@ -247,16 +251,16 @@ impl Stack {
         }
     }
 
-    pub(super) async fn follow_offloads(&mut self) {
-        if self.uplink.follow_offloads(&self.network, &self.datapath, &self.config).await {
-            self.guard.remember(&self.network);
+    pub(super) async fn sync_offloads(&mut self) {
+        if self.uplink.sync_offloads(&self.network, &self.datapath, &self.config).await {
+            self.firewall.save_state(&self.network);
         }
     }
 }
 
 /// Names of services that were added, changed or removed.
-fn services_changed(held: &RoutingSnapshot, new: &RoutingSnapshot) -> Vec<String> {
+fn services_changed(current: &RoutingSnapshot, new: &RoutingSnapshot) -> Vec<String> {
     let name =
         |change: (Option<&RoutedService>, Option<&RoutedService>)| change.0.or(change.1).map(|one| one.name.clone());
-    held.services_changed(new).filter_map(name).collect()
+    current.services_changed(new).filter_map(name).collect()
 }

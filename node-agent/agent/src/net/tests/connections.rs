@@ -4,7 +4,7 @@ use super::*;
 use std::io::ErrorKind;
 
 const HTTP: &str = "urlprefix-:80 proto=tcp app_protocol=http drain_timeout=1s";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Answers each request with the instance's name, and never closes a connection itself.
 fn serve_http(netns: &Path, name: &'static str) {
@@ -33,7 +33,7 @@ impl Client {
     fn get(&mut self) -> std::io::Result<String> {
         let connect = || TcpStream::connect("10.77.0.11:80").map(BufReader::new);
         let mut stream = self.stream.take().map_or_else(|| within(&self.netns, connect), Ok)?;
-        stream.get_mut().set_read_timeout(Some(PATIENCE))?;
+        stream.get_mut().set_read_timeout(Some(TIMEOUT))?;
         stream.get_mut().write_all(b"GET / HTTP/1.1\r\n\r\n")?;
         let lines = stream.by_ref().lines().take(4).collect::<Result<Vec<_>, _>>()?;
         self.stream = (lines[1].trim_end() != "Connection: close").then_some(stream);
@@ -55,7 +55,7 @@ impl Client {
 fn eventually(mut holds: impl FnMut() -> bool) {
     let started = Instant::now();
     while !holds() {
-        assert!(started.elapsed() < PATIENCE, "timed out");
+        assert!(started.elapsed() < TIMEOUT, "timed out");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
@@ -76,11 +76,11 @@ impl Service {
         for stack in &stacks {
             stack.set_routing(lab.routing(1, Vec::new())).await.expect("routed");
         }
-        let place = stacks[0].create(ids[0], port(23_001)).await.expect("a network");
-        serve_http(&place.netns.expect("a namespace"), "a1");
+        let alloc_net = stacks[0].create_network(ids[0], port(23_001)).await.expect("a network");
+        serve_http(&alloc_net.netns.expect("a namespace"), "a1");
         serve_http(&lab.netns("n2"), "a2");
         let in_host = Instance { network: InstanceNetwork::Host, ..lab.instance(2, ids[1], [10, 77, 0, 12].into()) };
-        let instances = [lab.instance(1, ids[0], place.address.expect("an address")), in_host];
+        let instances = [lab.instance(1, ids[0], alloc_net.address.expect("an address")), in_host];
         Self { stacks, instances, generation: 1, lab }
     }
 
@@ -132,7 +132,7 @@ async fn http_connections_leave_critical_draining_and_overloaded_instances() {
     client.reach("a1");
     service.set(HTTP, ["draining", "active"]).await;
     let id = service.instances[0].alloc_id;
-    service.stacks[0].drain_connections(id, PATIENCE).await.expect("drained");
+    service.stacks[0].drain_connections(id, TIMEOUT).await.expect("drained");
     assert!(client.is_reset(), "an idle connection is closed before the instance stops");
     assert_eq!(service.counts().await[0].0, Some(0));
 }

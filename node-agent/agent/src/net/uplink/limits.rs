@@ -3,8 +3,8 @@
 //! Each entry of the table names the function in the driver's source that checks it. Kernel versions are those of
 //! mainline Linux.
 
-use crate::preflight::parse_kernel;
-use kernel::card::{Card, Queues};
+use crate::preflight::parse_kernel_version;
+use bpf_loader::netdev::nic::{Nic, Queues};
 
 /// What a page that holds a frame loses to XDP's headroom and to `struct skb_shared_info`.
 const PAGE_OVERHEAD: u32 = 256 + 320;
@@ -47,10 +47,10 @@ pub enum Adjustment {
 }
 
 /// The table.
-pub fn support(card: &Card) -> Support {
-    let kernel = parse_kernel(&card.kernel_release).unwrap_or_default();
+pub fn support(card: &Nic) -> Support {
+    let kernel = parse_kernel_version(&card.kernel_release).unwrap_or_default();
     // A driver that comes with the kernel has the kernel's version.
-    let own_version = parse_kernel(&card.driver_version).filter(|version| *version != kernel);
+    let own_version = parse_kernel_version(&card.driver_version).filter(|version| *version != kernel);
     let one_page = |headers: u32| card.page_size.saturating_sub(PAGE_OVERHEAD + headers);
     let before = |multi_buffer, mtu| if kernel < multi_buffer { MtuLimit::Fixed(mtu) } else { MtuLimit::None };
     // Buffers of 3 KiB, or of 2 KiB with larger pages, less Ethernet's header, two VLAN tags and the checksum.
@@ -90,7 +90,7 @@ pub fn support(card: &Card) -> Support {
 
 impl Limits {
     /// The changes without which the driver refuses.
-    pub fn required(&self, card: &Card) -> Vec<Adjustment> {
+    pub fn required(&self, card: &Nic) -> Vec<Adjustment> {
         let mtu = match self.mtu {
             MtuLimit::Fixed(max) if card.mtu > max => Some(Adjustment::Mtu(max)),
             _ => None,
@@ -103,7 +103,7 @@ impl Limits {
     }
 
     /// The change that helps if the driver refuses even with the required ones.
-    pub fn if_refused(&self, card: &Card) -> Option<Adjustment> {
+    pub fn if_refused(&self, card: &Nic) -> Option<Adjustment> {
         match self.mtu {
             MtuLimit::IfRefused(max) if card.mtu > max => Some(Adjustment::Mtu(max)),
             _ => None,
@@ -111,14 +111,14 @@ impl Limits {
     }
 
     /// The most queues in each direction that allow native XDP.
-    pub fn queues_max(&self, card: &Card) -> u32 {
+    pub fn queues_max(&self, card: &Nic) -> u32 {
         let Queues { tx, combined, .. } = card.queues_max;
         if self.half_of_queues { tx.max(combined) / 2 } else { tx.max(combined) }
     }
 }
 
 /// `count` queues in each direction, of the kind that the card has.
-pub fn queues(card: &Card, count: u32) -> Queues {
+pub fn queues(card: &Nic, count: u32) -> Queues {
     if card.queues_max.combined > 0 {
         Queues { combined: count, ..card.queues }
     } else {
@@ -138,7 +138,7 @@ impl Adjustment {
     }
 
     /// What the driver objects to.
-    pub fn reason(self, card: &Card) -> String {
+    pub fn reason(self, card: &Nic) -> String {
         match self {
             Self::Mtu(max) => format!("MTU {} is above {max}", card.mtu),
             Self::Queues(Queues { combined: 0, .. }) => {
@@ -152,9 +152,9 @@ impl Adjustment {
 
 /// A card as EC2 sets it up, MTU 9001 and all of eight queues, with a driver that comes with the kernel.
 #[cfg(test)]
-pub fn jumbo_card(driver: &str, kernel: &str) -> Card {
+pub fn jumbo_card(driver: &str, kernel: &str) -> Nic {
     let queues = Queues { combined: 8, ..Queues::default() };
-    Card {
+    Nic {
         ifindex: 2,
         driver: driver.to_owned(),
         driver_version: kernel.to_owned(),
@@ -176,15 +176,15 @@ mod tests {
 
     /// Compares the commands. The one for a refusal comes last, after `or `.
     #[track_caller]
-    fn check(card: Card, expected: &[&str]) {
+    fn check(card: Nic, expected: &[&str]) {
         let Support::Limited(limits) = support(&card) else { panic!("{:?}", support(&card)) };
         let required = limits.required(&card).into_iter().map(|change| change.command("eth0"));
         let if_refused = limits.if_refused(&card).map(|change| format!("or {}", change.command("eth0")));
         assert_eq!(required.chain(if_refused).collect::<Vec<_>>(), expected);
     }
 
-    fn with(feature: &str, card: Card) -> Card {
-        Card { features: vec![feature.to_owned()], ..card }
+    fn with(feature: &str, card: Nic) -> Nic {
+        Nic { features: vec![feature.to_owned()], ..card }
     }
 
     #[test]
@@ -192,35 +192,35 @@ mod tests {
         let card = || jumbo_card("ena", "6.12.48+deb13-cloud-amd64");
         let used = |combined| Queues { combined, ..Queues::default() };
         check(card(), &[MTU_3498, HALF]);
-        check(Card { mtu: 3499, queues: used(4), ..card() }, &[MTU_3498]);
-        check(Card { mtu: 3498, queues: used(5), ..card() }, &[HALF]);
-        check(Card { mtu: 1500, queues: used(2), ..card() }, &[]);
-        check(Card { page_size: 65_536, ..card() }, &[HALF]);
-        check(Card { mtu: 1500, queues: used(3), queues_max: used(3), ..card() }, &["ethtool -L eth0 combined 1"]);
-        assert!(matches!(support(&Card { queues: used(1), queues_max: used(1), ..card() }), Support::Impossible(_)));
+        check(Nic { mtu: 3499, queues: used(4), ..card() }, &[MTU_3498]);
+        check(Nic { mtu: 3498, queues: used(5), ..card() }, &[HALF]);
+        check(Nic { mtu: 1500, queues: used(2), ..card() }, &[]);
+        check(Nic { page_size: 65_536, ..card() }, &[HALF]);
+        check(Nic { mtu: 1500, queues: used(3), queues_max: used(3), ..card() }, &["ethtool -L eth0 combined 1"]);
+        assert!(matches!(support(&Nic { queues: used(1), queues_max: used(1), ..card() }), Support::Impossible(_)));
     }
 
     #[test]
     fn amazon_ena_depends_on_its_own_version() {
-        let card = |version: &str, kernel| Card { driver_version: version.to_owned(), ..jumbo_card("ena", kernel) };
+        let card = |version: &str, kernel| Nic { driver_version: version.to_owned(), ..jumbo_card("ena", kernel) };
         let if_refused = format!("or {MTU_3498}");
         check(card("2.13.3g", "6.1.131-143.221.amzn2023.x86_64"), &[MTU_3498, HALF]);
         check(card("2.14.0g", "6.1.140"), &[HALF, &if_refused]);
         check(card("2.17.2g", "6.18.38"), &[&if_refused]);
         check(card("2.17.2g", "5.15.0"), &[MTU_3498]);
-        check(Card { mtu: 1500, ..card("2.17.0g", "6.12.0") }, &[]);
+        check(Nic { mtu: 1500, ..card("2.17.0g", "6.12.0") }, &[]);
     }
 
     #[test]
     fn virtio_net_takes_jumbo_frames_from_linux_6_3() {
         check(jumbo_card("virtio_net", "6.1.0"), &["ip link set dev eth0 mtu 3506"]);
-        check(Card { driver_version: "1.0.0".to_owned(), ..jumbo_card("virtio_net", "6.3.0") }, &[]);
+        check(Nic { driver_version: "1.0.0".to_owned(), ..jumbo_card("virtio_net", "6.3.0") }, &[]);
     }
 
     #[test]
     fn gve_needs_equal_halves_of_its_separate_queues() {
         let apart = |rx, tx| Queues { rx, tx, combined: 0 };
-        let card = |kernel, mtu, queues| Card {
+        let card = |kernel, mtu, queues| Nic {
             driver_version: "1.0.0".to_owned(),
             mtu,
             queues,
@@ -243,7 +243,7 @@ mod tests {
     fn intel_drivers_are_limited_by_their_buffers() {
         let lower = "ip link set dev eth0 mtu 3046";
         check(with("rx-lro", jumbo_card("ixgbe", "6.12.0")), &[lower, "ethtool -K eth0 rx-lro off"]);
-        check(Card { page_size: 65_536, ..jumbo_card("ixgbe", "6.12.0") }, &["ip link set dev eth0 mtu 2022"]);
+        check(Nic { page_size: 65_536, ..jumbo_card("ixgbe", "6.12.0") }, &["ip link set dev eth0 mtu 2022"]);
         check(jumbo_card("i40e", "6.3.0"), &[lower]);
         check(jumbo_card("i40e", "6.4.0"), &[]);
         check(jumbo_card("ice", "6.2.0"), &[lower]);

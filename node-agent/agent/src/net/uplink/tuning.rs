@@ -3,30 +3,30 @@
 
 use super::limits::{self, Adjustment, Limits, Support};
 use crate::net::problem::Problem;
-use kernel::card::{self, Card, Trial, XdpMode};
-use kernel::{InterfaceError, one_line};
+use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
+use bpf_loader::{InterfaceError, one_line};
 
 #[derive(Debug, Default)]
 pub struct Tuner {
     /// The card as the last attempt left it. A change that has failed is not repeated until the card differs, because
     /// each attempt may take the link down.
-    settled: Option<Card>,
+    last_attempt: Option<Nic>,
     failure: Problem,
 }
 
 impl Tuner {
     pub fn tune(&mut self, interface: &str) {
-        self.tune_by(interface, limits::support);
+        self.tune_with(interface, limits::support);
     }
 
     /// As [`Self::tune`], with another table of drivers.
-    pub fn tune_by(&mut self, interface: &str, table: impl Fn(&Card) -> Support) {
-        let card = match card::read(interface) {
-            Ok(card) if self.settled.as_ref() == Some(&card) => return,
+    pub fn tune_with(&mut self, interface: &str, table: impl Fn(&Nic) -> Support) {
+        let card = match nic::read(interface) {
+            Ok(card) if self.last_attempt.as_ref() == Some(&card) => return,
             Ok(card) => card,
             Err(error) => {
-                self.settled = None;
-                return self.failure.note(Err(error), "tune_uplink has no effect");
+                self.last_attempt = None;
+                return self.failure.record(Err(error), "tune_uplink has no effect");
             }
         };
         let driver = &card.driver;
@@ -40,7 +40,7 @@ impl Tuner {
                 None
             }
         });
-        self.settled = card::read(interface).ok();
+        self.last_attempt = nic::read(interface).ok();
     }
 
     pub fn notice(&self) -> Option<String> {
@@ -49,7 +49,7 @@ impl Tuner {
 }
 
 /// Stops at the first failure, because the driver needs all of the changes. Returns a message for the operator then.
-fn apply(interface: &str, card: &Card, limits: &Limits) -> Result<(), String> {
+fn apply(interface: &str, card: &Nic, limits: &Limits) -> Result<(), String> {
     let adjust = |adjustment: Adjustment| {
         let (command, reason) = (adjustment.command(interface), adjustment.reason(card));
         set(interface, adjustment).map_err(|error| {
@@ -60,18 +60,18 @@ fn apply(interface: &str, card: &Card, limits: &Limits) -> Result<(), String> {
     };
     limits.required(card).into_iter().try_for_each(adjust)?;
     let Some(adjustment) = limits.if_refused(card) else { return Ok(()) };
-    match card::try_native_xdp(interface) {
-        Ok(Trial::Accepted | Trial::Occupied(XdpMode::Native)) => Ok(()),
+    match nic::try_native_xdp(interface) {
+        Ok(NativeXdpTrial::Accepted | NativeXdpTrial::Occupied(XdpMode::Native)) => Ok(()),
         // An earlier agent has fallen back to generic mode.
-        Ok(Trial::Refused(_) | Trial::Occupied(XdpMode::Generic)) => adjust(adjustment),
+        Ok(NativeXdpTrial::Refused(_) | NativeXdpTrial::Occupied(XdpMode::Generic)) => adjust(adjustment),
         Err(error) => Err(format!("tune_uplink failed: {}; see `meshctl doctor`", one_line(&error))),
     }
 }
 
 fn set(interface: &str, adjustment: Adjustment) -> Result<(), InterfaceError> {
     match adjustment {
-        Adjustment::Mtu(mtu) => card::set_mtu(interface, mtu),
-        Adjustment::Queues(queues) => card::set_queues(interface, queues),
-        Adjustment::FeatureOff(feature) => kernel::set_feature(interface, feature, false),
+        Adjustment::Mtu(mtu) => nic::set_mtu(interface, mtu),
+        Adjustment::Queues(queues) => nic::set_queues(interface, queues),
+        Adjustment::FeatureOff(feature) => bpf_loader::set_feature(interface, feature, false),
     }
 }

@@ -2,7 +2,7 @@
 //! them: it has ended by then. Pure.
 
 /// How the names of such counters end. Intel's drivers have none.
-const ENDINGS: [&str; 9] = [
+const SUFFIXES: [&str; 9] = [
     // veth, gve
     "xdp_tx_errors",
     "xdp_xmit_errors",
@@ -20,12 +20,12 @@ const ENDINGS: [&str; 9] = [
 
 /// The sum over all queues; `None` if the driver has no such counter.
 pub fn count(statistics: &[(String, u64)]) -> Option<u64> {
-    ENDINGS.iter().filter_map(|ending| count_of(ending, statistics)).reduce(u64::saturating_add)
+    SUFFIXES.iter().filter_map(|suffix| count_of(suffix, statistics)).reduce(u64::saturating_add)
 }
 
-fn count_of(ending: &str, statistics: &[(String, u64)]) -> Option<u64> {
+fn count_of(suffix: &str, statistics: &[(String, u64)]) -> Option<u64> {
     // gve has the queue's number at the end, in brackets.
-    let matching = statistics.iter().filter(|(name, _)| name.split('[').next().is_some_and(|it| it.ends_with(ending)));
+    let matching = statistics.iter().filter(|(name, _)| name.split('[').next().is_some_and(|it| it.ends_with(suffix)));
     // Some drivers list a total, which has no number, beside the queues' counters.
     let total = matching.clone().find(|(name, _)| !name.contains(|c: char| c.is_ascii_digit()));
     total.map(|(_, count)| *count).or_else(|| matching.map(|(_, count)| *count).reduce(u64::saturating_add))

@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod acl;
+pub(crate) mod namespace;
+pub(crate) mod quota;

@@ -1,0 +1,319 @@
+//! `meshctl compat`: what of Nomad's, Consul's and fabio's works here. Without files, it lists the names that this
+//! program itself knows; with files, it says what in them would be refused.
+
+use crate::commands::workloads::job::file::{self, Variables};
+use crate::output::json::print_json;
+use crate::output::table::{columns, row};
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, CommandFactory};
+use jobspec::Support;
+use serde::Serialize;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+#[derive(Args)]
+pub struct Options {
+    /// Print JSON
+    #[arg(long)]
+    json: bool,
+    /// Take everything as words, even if there are files with these names
+    #[arg(long)]
+    words: bool,
+    #[command(flatten)]
+    variables: Variables,
+    /// Job files, settings of Nomad's agents, or directories with job files; or words that the listed names contain
+    #[arg(value_name = "FILE|WORD")]
+    asked: Vec<String>,
+}
+
+/// A name of the old stack, and what becomes of it.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct Feature {
+    kind: &'static str,
+    name: String,
+    support: &'static str,
+    instead: String,
+}
+
+/// What would be refused in one file.
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FileReport {
+    file: String,
+    /// `job` or `settings`.
+    kind: &'static str,
+    problems: Vec<FileProblem>,
+    warnings: Vec<String>,
+}
+
+#[derive(Debug, PartialEq, Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct FileProblem {
+    /// Lines and columns count from 1. Both are 0 if the place is not known, as in JSON.
+    line: usize,
+    column: usize,
+    message: String,
+    instead: String,
+}
+
+/// Exit code 1: something is refused, or no name fits.
+pub fn run(options: &Options) -> Result<ExitCode> {
+    let is_file = |argument: &String| !options.words && (argument == "-" || Path::new(argument).exists());
+    let (files, words): (Vec<String>, Vec<String>) = options.asked.iter().cloned().partition(is_file);
+    let is_ok = match files.first() {
+        None => list(&words, options.json)?,
+        Some(file) => {
+            ensure!(words.is_empty(), "{}: there is no such file, but {file} is one; {WORDS_HINT}", words[0]);
+            files
+                .iter()
+                .filter(|file| is_word(file) && !Path::new(file).is_dir())
+                .for_each(|file| eprintln!("{file} is taken as a file; {WORDS_HINT}"));
+            check_paths(&files.iter().map(PathBuf::from).collect::<Vec<_>>(), options)?
+        }
+    };
+    Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+const WORDS_HINT: &str = "to look for names that contain the word, add -words";
+
+/// Whether somebody who writes this may mean a word, though there is such a file.
+fn is_word(file: &str) -> bool {
+    file.chars().all(|letter| letter.is_alphanumeric() || letter == '_')
+}
+
+/// Lists the names that contain all of the words.
+fn list(words: &[String], json: bool) -> Result<bool> {
+    let looks_like_a_file = |word: &&String| [".hcl", ".nomad", ".json"].iter().any(|end| word.ends_with(end));
+    if let Some(missing) = words.iter().find(looks_like_a_file) {
+        bail!("{missing}: there is no such file");
+    }
+    let words: Vec<String> = words.iter().map(|word| word.to_lowercase()).collect();
+    let mut names = features();
+    names.retain(|name| {
+        let text = format!("{} {}", name.kind, name.name).to_lowercase();
+        words.iter().all(|word| text.contains(word))
+    });
+    match json {
+        true => print_json(&json!(names)),
+        false if names.is_empty() => println!("Nothing that is known here contains `{}`", words.join("` and `")),
+        false => println!("{}", table(&names)),
+    }
+    Ok(!names.is_empty())
+}
+
+fn table(features: &[Feature]) -> String {
+    let mut rows = vec![row(["Kind", "Name", "Support", "Instead"])];
+    rows.extend(features.iter().map(|name| row([name.kind, &name.name, name.support, &name.instead])));
+    columns(&rows)
+}
+
+/// Everything that the parts of this program know by name, from their own tables.
+fn features() -> Vec<Feature> {
+    let mut features: Vec<Feature> = supported_commands(&crate::Options::command(), "");
+    features.extend(
+        crate::commands::unsupported::commands()
+            .map(|(name, instead)| feature("command", name.to_owned(), Some(instead))),
+    );
+    features.extend(server::routes().into_iter().map(|(route, instead)| feature("route", route, instead)));
+    features.extend(jobspec::known_keys().into_iter().map(|(name, support)| match support {
+        Support::Supported => feature("job file", name, None),
+        Support::Unsupported(instead) => feature("job file", name, Some(&instead)),
+        Support::Ignored => Feature { support: "no effect", ..feature("job file", name, None) },
+    }));
+    let tags = route_tags::FORMS.into_iter().chain(dataplane::tags::FORMS);
+    features.extend(tags.map(|tag| feature("tag", tag.to_owned(), None)));
+    features.extend(config::known_keys().into_iter().map(|(name, instead)| feature("setting", name, instead)));
+    features
+}
+
+/// `instead`: `None` if the name works, and empty if there is nothing in its place yet.
+fn feature(kind: &'static str, name: String, instead: Option<&str>) -> Feature {
+    let support = match instead {
+        None => "works",
+        Some("") => "not yet",
+        Some(_) => "refused",
+    };
+    Feature { kind, name, support, instead: instead.unwrap_or_default().to_owned() }
+}
+
+fn supported_commands(group: &clap::Command, path: &str) -> Vec<Feature> {
+    let inner = group.get_subcommands().filter(|command| !command.is_hide_set()).flat_map(|command| {
+        let path = format!("{path} {}", command.get_name()).trim_start().to_owned();
+        match command.has_subcommands() {
+            true => supported_commands(command, &path),
+            false => vec![feature("command", path, None)],
+        }
+    });
+    inner.collect()
+}
+
+fn check_paths(paths: &[PathBuf], options: &Options) -> Result<bool> {
+    let mut reports = Vec::new();
+    for path in paths {
+        match path.is_dir() {
+            true => reports.extend(check_directory(path, &options.variables)?),
+            false => reports.push(check_file(path, &options.variables)?),
+        }
+    }
+    let rejected = reports.iter().filter(|report| !report.problems.is_empty()).count();
+    if options.json {
+        print_json(&json!(reports));
+    } else {
+        reports.iter().for_each(|report| println!("{}", report.text()));
+        println!("\n{} accepted, {rejected} refused", reports.len() - rejected);
+    }
+    Ok(rejected == 0)
+}
+
+/// The job files in a directory. Other files there may belong to any program.
+fn check_directory(dir: &Path, variables: &Variables) -> Result<Vec<FileReport>> {
+    let mut reports = Vec::new();
+    for name in file::list_files(dir)?.iter().filter(|name| usertext::encoding::has_extension(name, &["hcl", "nomad"]))
+    {
+        let path = dir.join(name);
+        if jobspec::is_job(&file::read(&path)?.1) {
+            reports.push(check_file(&path, variables)?);
+        }
+    }
+    ensure!(
+        !reports.is_empty(),
+        "{}: there is no job file in this directory; name other files one by one, or, {WORDS_HINT}",
+        dir.display()
+    );
+    Ok(reports)
+}
+
+fn check_file(path: &Path, variables: &Variables) -> Result<FileReport> {
+    let (file, text) = file::read(path)?;
+    if usertext::json::is_object(&text) {
+        return check_json(file, text);
+    }
+    if !jobspec::is_job(&text) {
+        return Ok(check_config(file, text));
+    }
+    let (problems, warnings) = file::check(path, &file, &text, variables)?;
+    let problems =
+        problems.into_iter().map(|found| FileProblem::at((found.line, found.column), found.message, found.hint));
+    Ok(FileReport { kind: "job", problems: problems.collect(), warnings, file })
+}
+
+fn check_json(file: String, text: String) -> Result<FileReport> {
+    let value: Value = usertext::json::parse(&text).with_context(|| format!("{file} is not JSON"))?;
+    let fields = value.as_object().into_iter().flatten();
+    if !fields.into_iter().any(|(name, _)| name.eq_ignore_ascii_case("Job") || name.eq_ignore_ascii_case("TaskGroups"))
+    {
+        return Ok(check_config(file, text));
+    }
+    let (problems, warnings) = match file::from_json(&file, &text, None) {
+        Ok(job) => (Vec::new(), file::invalid_route_tags(&job)),
+        Err(error) => (vec![FileProblem::at((0, 0), error.root_cause().to_string(), None)], Vec::new()),
+    };
+    Ok(FileReport { kind: "job", problems, warnings, file })
+}
+
+fn check_config(file: String, text: String) -> FileReport {
+    let error = config::read(&[(file.clone(), text)]).err();
+    let problems = error.into_iter().flat_map(|error| error.problems);
+    let problems =
+        problems.map(|found| FileProblem::at((found.line, found.column), found.message, found.hint)).collect();
+    FileReport { kind: "settings", problems, warnings: Vec::new(), file }
+}
+
+impl FileProblem {
+    fn at((line, column): (usize, usize), message: String, hint: Option<String>) -> Self {
+        Self { line, column, message, instead: hint.unwrap_or_default() }
+    }
+
+    fn text(&self, file: &str) -> String {
+        let place = if self.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", self.line, self.column) };
+        let instead = if self.instead.is_empty() { String::new() } else { format!("\n  {}", self.instead) };
+        format!("{place}: {}{instead}", self.message)
+    }
+}
+
+impl FileReport {
+    fn text(&self) -> String {
+        let Self { file, kind, problems, warnings } = self;
+        let report = if problems.is_empty() { "accepted" } else { "refused" };
+        let problems = problems.iter().map(|found| found.text(file));
+        let warnings = warnings.iter().map(|warning| format!("warning: {warning}"));
+        std::iter::once(format!("{file}: {kind}, {report}"))
+            .chain(problems)
+            .chain(warnings)
+            .collect::<Vec<_>>()
+            .join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(name: &str, text: &str) -> FileReport {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(name);
+        std::fs::write(&path, text).unwrap();
+        check_file(&path, &Variables::default()).unwrap()
+    }
+
+    #[test]
+    fn each_kind_of_file_is_checked_by_its_own_parser() {
+        let job = include_str!("../../../../examples/web.nomad.hcl");
+        let accepted = check("web.hcl", job);
+        assert_eq!((accepted.kind, accepted.problems.as_slice()), ("job", [].as_slice()));
+        let rejected = check("web.hcl", &job.replacen("{\n", "{\n  multiregion {}\n", 1));
+        let expected =
+            FileProblem::at((rejected.problems[0].line, 3), "block `multiregion` is not built yet".into(), None);
+        assert_eq!(rejected.problems, [expected]);
+        let settings = check("client.hcl", "client {\n  state_dir = \"/opt\"\n}\n");
+        assert_eq!(settings.kind, "settings");
+        assert!(
+            settings
+                .text()
+                .ends_with("client.hcl:2:3: `state_dir` is not built yet\n  it lies in `data_dir`: leave it out")
+        );
+        assert_eq!(check("a.json", "{\"client\": {\"enabled\": true}}").kind, "settings");
+        let json = check("a.json", "{\"Job\": {\"ID\": \"a\", \"TaskGroups\": []}}");
+        assert_eq!((json.kind, json.problems.len()), ("job", 1));
+    }
+
+    #[test]
+    fn search_words_are_distinguished_from_paths() {
+        assert!(["volume", "job_file"].into_iter().all(is_word));
+        assert!(!["./volume", "jobs/", "web.hcl", "-"].into_iter().any(is_word));
+    }
+
+    #[test]
+    fn a_directory_without_jobs_may_be_meant_as_a_word() {
+        let dir = tempfile::tempdir().unwrap();
+        let error = check_directory(dir.path(), &Variables::default()).unwrap_err();
+        assert!(error.to_string().ends_with(WORDS_HINT), "{error}");
+    }
+
+    #[test]
+    fn features_come_from_every_subsystem() {
+        let all = features();
+        let find = |kind: &str, name: &str| {
+            let found = all.iter().find(|known| known.kind == kind && known.name == name);
+            found.map(|known| known.support)
+        };
+        for (kind, name, support) in [
+            ("command", "job run", "works"),
+            ("command", "members", "refused"),
+            ("command", "license", "not yet"),
+            ("route", "GET /v1/jobs", "works"),
+            ("job file", "group.count", "works"),
+            ("job file", "network.mbits", "no effect"),
+            ("tag", "urlprefix-HOST/PATH auth=NAME", "works"),
+            ("tag", "urlprefix-HOST/ proto=tcp pxyproto=true", "works"),
+            ("tag", "urlprefix-:PORT proto=tcp", "works"),
+            ("setting", "client.enabled", "works"),
+            ("setting", "ingress.proxy_protocol", "works"),
+            ("setting", "consul", "refused"),
+        ] {
+            assert_eq!(find(kind, name), Some(support), "{kind} {name}");
+        }
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod compat;
+pub(crate) mod doctor;
+pub(crate) mod fmt;

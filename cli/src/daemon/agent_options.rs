@@ -1,0 +1,423 @@
+//! The options of `meshctl agent run`, and the configuration that they make with the files.
+
+use super::{http_address, join_addresses, parse_key_value, per_client_max, read_secret, tls_files};
+use crate::daemon::config_files::{ConfigFiles, resolve};
+use agent::{AgentConfig, AuthScheme, HostLabel, IngressOptions, Matcher, Recursion, Secure, Strategy, VaultConfig};
+use anyhow::{Context, Result, ensure};
+use clap::Args;
+use cloud::Cloud;
+use config::{ClientGc, ContainerEngine, HostPort, JoinAddress, Settings};
+use model::NodePorts;
+use model::scheduling::capacity::DYNAMIC_PORTS;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+#[derive(Args, Clone, Default)]
+pub struct AgentOptions {
+    #[command(flatten)]
+    pub(super) files: ConfigFiles,
+    /// The data directory [default: /var/lib/meshctl/agent]
+    #[arg(long)]
+    data_dir: Option<PathBuf>,
+    /// Unique in the cluster [default: the host name]
+    #[arg(long)]
+    name: Option<String>,
+    /// The node's datacenter [default: dc1]
+    #[arg(long)]
+    datacenter: Option<String>,
+    /// The node's class, which constraints read as ${node.class}
+    #[arg(long)]
+    class: Option<String>,
+    /// The node's pool, which jobs choose with `node_pool` [default: default]
+    #[arg(long)]
+    pool: Option<String>,
+    /// Metadata as KEY=VALUE, which constraints read as ${meta.KEY}; may be given several times
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
+    meta: Vec<(String, String)>,
+    /// Names or addresses of servers, separated by commas, e.g. 10.0.0.1 or s1.example:4647; needed here or in a file. Or a
+    /// cloud to ask: "provider=aws tag_key=… tag_value=…"
+    #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = JoinAddress::parse)]
+    servers: Vec<JoinAddress>,
+    /// From `meshctl token create -role agent`; needed at the first start only
+    #[arg(long, env = "MESHCTL_JOIN_TOKEN", hide_env_values = true)]
+    token: Option<String>,
+    /// The file with the token. Only its owner may read it; it may be gone once the node has joined
+    #[arg(long, value_name = "FILE")]
+    token_file: Option<PathBuf>,
+    /// The interface to other nodes and clients, which gets the XDP program. Needed here or as
+    /// `network_interface` in a file
+    #[arg(long)]
+    uplink: Option<String>,
+    /// The node's own address [default: the uplink's first IPv4 address; if that changes, the agent ends, to be started
+    /// anew]
+    #[arg(long, value_name = "IP")]
+    advertise: Option<IpAddr>,
+    /// A directory on bpffs for maps and links, which stay when the agent stops [default: /sys/fs/bpf/meshctl]
+    #[arg(long)]
+    pin_root: Option<PathBuf>,
+    /// The address that the node's own HTTP API listens on; others than loopback need `tls` in the configuration
+    /// [default: 127.0.0.1:4646]
+    #[arg(long, value_name = "IP:PORT")]
+    http: Option<SocketAddr>,
+    /// The address that Consul's API listens on; others than loopback need `tls` in the configuration [default:
+    /// 127.0.0.1:8500]
+    #[arg(long, value_name = "IP:PORT")]
+    consul: Option<SocketAddr>,
+    /// The address that DNS listens on, in addition to port 53 of the node's mesh address [default:
+    /// 127.0.0.1:8600]
+    #[arg(long, value_name = "IP:PORT")]
+    dns: Option<SocketAddr>,
+    /// The address of HTTP for services with `urlprefix-` tags, served once there are some [default: port 9999 of
+    /// every address]
+    #[arg(long, value_name = "IP:PORT")]
+    ingress: Option<SocketAddr>,
+    /// The address at which the ingress shows its health and, only to this machine, its routes [default: port
+    /// 9998 of every address]
+    #[arg(long, value_name = "IP:PORT")]
+    ingress_admin: Option<SocketAddr>,
+    /// The socket of the docker driver's engine [default: /var/run/docker.sock]
+    #[arg(long, value_name = "SOCKET")]
+    docker_socket: Option<PathBuf>,
+    /// The socket of the podman driver's engine [default: /run/podman/podman.sock]
+    #[arg(long, value_name = "SOCKET")]
+    podman_socket: Option<PathBuf>,
+    /// Let containers mount directories of this node and named volumes
+    #[arg(long)]
+    docker_volumes: bool,
+    /// Allow privileged containers, and containers that use devices and namespaces of this node
+    #[arg(long)]
+    docker_allow_privileged: bool,
+    /// A directory of this node that artifacts may be copied from; may be repeated
+    #[arg(long = "artifact-dir", value_name = "DIR")]
+    artifact_dirs: Vec<PathBuf>,
+    /// A directory of this node that tasks may mount by this name; with `:ro`, read-only. May be repeated
+    #[arg(long = "host-volume", value_name = "NAME=PATH[:ro]", value_parser = parse_host_volume)]
+    host_volumes: Vec<(String, model::HostVolume)>,
+    /// A device file that tasks may reserve, such as nvidia/gpu/1080ti=/dev/nvidia0; may be repeated
+    #[arg(long = "device", value_name = "VENDOR/TYPE/MODEL=PATH", value_parser = parse_device)]
+    devices: Vec<(model::DeviceName, String)>,
+    /// The cloud whose metadata service describes this machine: aws, gce or azure. Jobs read the answers as
+    /// ${attr.platform.…}
+    #[arg(long, value_name = "NAME", value_parser = parse_cloud)]
+    cloud: Option<Cloud>,
+    /// Allow the raw_exec driver, which isolates nothing
+    #[arg(long)]
+    raw_exec: bool,
+}
+
+impl AgentOptions {
+    /// A configuration to examine the machine with, for which no option is required.
+    pub fn doctor_config(
+        settings: &Settings,
+        uplink: Option<String>,
+        servers: Vec<JoinAddress>,
+    ) -> Result<AgentConfig> {
+        let named = uplink.or_else(|| settings.client.as_ref()?.network_interface.clone());
+        // Not taken from the interface, as that may be what is wrong.
+        let advertise = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
+        let uplink = Some(named.clone().unwrap_or_default());
+        // The file with the token is not read: whoever looks may not be allowed to.
+        let token = Some(String::new());
+        let config = Self { uplink, servers, advertise, token, ..Self::default() }.config(settings)?;
+        Ok(AgentConfig { uplink: named, ..config })
+    }
+
+    /// The agent's configuration: flags take precedence over files, and files over defaults.
+    pub(super) fn config(self, settings: &Settings) -> Result<AgentConfig> {
+        let own = settings.client.clone().unwrap_or_default();
+        ensure!(own.enabled != Some(false), "client: the configuration says `enabled = false`");
+        let uplink = self.uplink.or(own.network_interface);
+        let uplink =
+            uplink.context("uplink: name the interface that other machines are reached through, for example eth0")?;
+        let servers = join_addresses(if self.servers.is_empty() { &own.servers } else { &self.servers });
+        let advertised = settings.advertise.http.as_ref().map(resolve_advertise).transpose()?;
+        let explicit_address = self.advertise.or(advertised);
+        let address = explicit_address.map_or_else(|| interface_address(&uplink), Ok)?;
+        let defaults = AgentConfig::for_address(address);
+        let engine = |options, socket, file: &ContainerEngine| {
+            engine(options, socket, file, self.docker_volumes, self.docker_allow_privileged)
+        };
+        let listen_address = |default: SocketAddr, address: Option<IpAddr>, port: Option<u16>| {
+            SocketAddr::new(address.unwrap_or(default.ip()), port.unwrap_or(default.port()))
+        };
+        let (addresses, ports) = (settings.addresses, settings.ports);
+        Ok(AgentConfig {
+            data_dir: self.data_dir.or_else(|| settings.data_dir.clone()).unwrap_or(defaults.data_dir),
+            name: self.name.or_else(|| settings.name.clone()).unwrap_or(defaults.name),
+            datacenter: self.datacenter.or_else(|| settings.datacenter.clone()).unwrap_or(defaults.datacenter),
+            class: self.class.or(own.class).unwrap_or(defaults.class),
+            pool: self.pool.or(own.pool).unwrap_or(defaults.pool),
+            meta: own.meta.into_iter().chain(self.meta).collect(),
+            limits: agent::NodeLimits {
+                cpu_mhz: own.cpu_mhz,
+                memory_mb: own.memory_mb,
+                reserved_cpu_mhz: own.reserved.cpu_mhz.unwrap_or(0),
+                reserved_memory_mb: own.reserved.memory_mb.unwrap_or(defaults.limits.reserved_memory_mb),
+                reserved_disk_mb: own.reserved.disk_mb.unwrap_or(0),
+            },
+            reserved_cores: own.reserved.cores,
+            host_volumes: own.host_volumes.into_iter().map(convert_host_volume).chain(self.host_volumes).collect(),
+            host_networks: own.host_networks.into_iter().map(convert_host_network).collect(),
+            ports: NodePorts::new(own.dynamic_ports.unwrap_or(DYNAMIC_PORTS), &own.reserved.ports),
+            cni: agent::CniDirectories {
+                networks: own.cni_config_dir.unwrap_or(defaults.cni.networks),
+                plugins: own.cni_path.unwrap_or(defaults.cni.plugins),
+            },
+            devices: group_devices(self.devices),
+            telemetry: telemetry(settings.telemetry),
+            gc: gc_limits(&own.gc, defaults.gc),
+            vault: settings.vault.clone().filter(|vault| vault.enabled == Some(true)).map(vault).transpose()?,
+            cloud: self.cloud.or(own.cloud.as_deref().and_then(Cloud::parse)),
+            disk_limits: own.disk_limits.unwrap_or(defaults.disk_limits),
+            container_disk_limits: own.container_disk_limits.unwrap_or(defaults.container_disk_limits),
+            servers,
+            token: token(self.token, self.token_file.or(own.token_file).as_deref())?,
+            lifecycle: agent::LifecycleConfig {
+                aws: settings.aws.clone().unwrap_or_default(),
+                drain_on_shutdown: own.drain_on_shutdown,
+                leave_on: settings.leave_on,
+            },
+            uplink: Some(uplink),
+            follows_uplink: explicit_address.is_none(),
+            plain_routes: own.plain_routes.unwrap_or(defaults.plain_routes),
+            tune_uplink: own.tune_uplink.unwrap_or(defaults.tune_uplink),
+            vip_clients: own.vip_clients,
+            flows: own.flows,
+            external_ports_from: own.min_outside_port.unwrap_or(defaults.external_ports_from),
+            pin_root: self.pin_root.or(own.pin_root).unwrap_or(defaults.pin_root),
+            http_bind: Some(self.http.unwrap_or_else(|| http_address(settings))),
+            http_tls: tls_files(settings),
+            http_per_client_max: per_client_max(settings),
+            acl: settings.acl.unwrap_or(defaults.acl),
+            consul_bind: self.consul.unwrap_or(listen_address(defaults.consul_bind, addresses.consul, ports.consul)),
+            dns_bind: self.dns.unwrap_or(listen_address(defaults.dns_bind, addresses.dns, ports.dns)),
+            ingress: ingress(settings, self.ingress, self.ingress_admin),
+            dns_domain: settings.dns.domain.clone().unwrap_or(defaults.dns_domain),
+            dns_consul: resolve_consul_dns(&settings.dns.consul),
+            dns_recursion: Recursion {
+                servers: settings.dns.recursors.clone(),
+                clients: settings.dns.allow_recursion.iter().map(|range| (range.addr(), range.prefix_len())).collect(),
+            },
+            kill_timeout_max: own.kill_timeout_max.unwrap_or(defaults.kill_timeout_max),
+            raw_exec: self.raw_exec || settings.plugins.raw_exec.unwrap_or(false),
+            allow_caps: settings.plugins.allow_caps.clone(),
+            docker: engine(defaults.docker, self.docker_socket, &settings.plugins.docker),
+            podman: engine(defaults.podman, self.podman_socket, &settings.plugins.podman),
+            artifact_dirs: own.artifact_dirs.into_iter().chain(self.artifact_dirs).collect(),
+            ..defaults
+        })
+    }
+}
+
+fn token(explicit_address: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
+    match file.filter(|file| explicit_address.is_none() && file.exists()) {
+        Some(file) => read_secret(file, "token_file").map(Some),
+        None => Ok(explicit_address),
+    }
+}
+
+/// A Consul that cannot be found is left out, as it may have been switched off after a migration.
+fn resolve_consul_dns(servers: &[HostPort]) -> Vec<SocketAddr> {
+    const PORT: u16 = 8600;
+    let found = servers.iter().flat_map(|server| {
+        resolve(server, PORT).inspect_err(|error| tracing::warn!("dns.consul: {error:#}; going on without it"))
+    });
+    found.flatten().collect()
+}
+
+fn vault(file: config::Vault) -> Result<VaultConfig> {
+    let address = file.address.as_deref().unwrap_or("https://vault.service.consul:8200");
+    Ok(VaultConfig {
+        address: address.parse().with_context(|| format!("vault: {address} is no address"))?,
+        namespace: file.namespace.unwrap_or_default(),
+        auth_path: file.jwt_auth_backend_path.map_or("jwt-nomad".to_owned(), |path| path.trim_matches('/').to_owned()),
+        role: file.create_from_role.unwrap_or_default(),
+        ca_file: file.ca_file,
+        certificate: file.certificate,
+        server_name: file.tls_server_name,
+        skip_verify: file.tls_skip_verify.unwrap_or(false),
+    })
+}
+
+/// The ingress: flags take precedence over files, and files over defaults. `None` if the files disable it.
+fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<SocketAddr>) -> Option<IngressOptions> {
+    let (file, defaults) = (settings.ingress.clone(), IngressOptions::default());
+    let listen_address = |default: SocketAddr, address: Option<IpAddr>, port: Option<u16>| {
+        SocketAddr::new(address.unwrap_or(default.ip()), port.unwrap_or(default.port()))
+    };
+    let (addresses, ports) = (settings.addresses, settings.ports);
+    let secure = SocketAddr::new(defaults.listen.ip(), INGRESS_TLS_PORT);
+    let secure = listen_address(secure, addresses.ingress_tls, ports.ingress_tls);
+    // Without certificates the port serves passthrough alone, so it is opened only if somebody asked for it.
+    let is_secure = file.certificates.is_some() || ports.ingress_tls.is_some() || addresses.ingress_tls.is_some();
+    let options = IngressOptions {
+        secure: is_secure.then_some(Secure { listen: secure, certificates: file.certificates }),
+        tcp_ports: file.tcp_ports.unwrap_or_default(),
+        listen: listen.unwrap_or(listen_address(defaults.listen, addresses.ingress, ports.ingress)),
+        admin: admin.unwrap_or(listen_address(defaults.admin, addresses.ingress_admin, ports.ingress_admin)),
+        matcher: file.matcher.as_deref().map_or(defaults.matcher, matcher),
+        strategy: file.strategy.as_deref().map_or(defaults.strategy, strategy),
+        request_id: file.request_id_header,
+        trusted: file.trusted_proxies.unwrap_or(defaults.trusted),
+        derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
+        is_health_only: false,
+        auth: file.auth.into_iter().map(auth_scheme).collect(),
+        introducing: file.proxy_protocol.unwrap_or_default(),
+        idle_timeout: file.idle_timeout,
+        response_within: file.response_timeout,
+        body_bytes_max: file.max_body_bytes,
+        connections_max: file.max_connections.unwrap_or(defaults.connections_max),
+        access_log: file.access_log,
+        shutdown_delay: file.shutdown_delay.unwrap_or(defaults.shutdown_delay),
+    };
+    (file.enabled != Some(false)).then_some(options)
+}
+
+const INGRESS_TLS_PORT: u16 = 9443;
+
+fn auth_scheme((name, scheme): (String, config::AuthScheme)) -> (String, AuthScheme) {
+    let realm = scheme.realm.unwrap_or_else(|| name.clone());
+    (name, AuthScheme { file: scheme.file, realm })
+}
+
+fn matcher(name: &str) -> Matcher {
+    match name {
+        "glob" => Matcher::Glob,
+        "iprefix" => Matcher::IPrefix,
+        _ => Matcher::Prefix,
+    }
+}
+
+fn strategy(name: &str) -> Strategy {
+    match name {
+        "rr" => Strategy::RoundRobin,
+        "least" => Strategy::Least,
+        _ => Strategy::Random,
+    }
+}
+
+fn convert_host_volume((name, volume): (String, config::HostVolume)) -> (String, model::HostVolume) {
+    (name, model::HostVolume { path: volume.path.to_string_lossy().into_owned(), read_only: volume.read_only })
+}
+
+fn convert_host_network((name, network): (String, config::HostNetwork)) -> (String, agent::NetworkRule) {
+    let config::HostNetwork { cidr, interface, reserved_ports } = network;
+    (name, agent::NetworkRule { cidr, interface, reserved_ports })
+}
+
+fn telemetry(file: config::Telemetry) -> agent::Telemetry {
+    let host = match file {
+        config::Telemetry { disable_hostname: true, .. } => HostLabel::None,
+        config::Telemetry { use_node_name: true, .. } => HostLabel::NodeName,
+        _ => HostLabel::Hostname,
+    };
+    agent::Telemetry { tasks: file.allocation_metrics, node: file.node_metrics, host }
+}
+
+fn gc_limits(file: &ClientGc, defaults: agent::GcLimits) -> agent::GcLimits {
+    agent::GcLimits {
+        interval: file.interval.unwrap_or(defaults.interval),
+        disk_usage_max: file.disk_usage_max.unwrap_or(defaults.disk_usage_max),
+        inode_usage_max: file.inode_usage_max.unwrap_or(defaults.inode_usage_max),
+        allocs_max: file.allocs_max.unwrap_or(defaults.allocs_max),
+    }
+}
+
+fn engine(
+    defaults: agent::DockerOptions,
+    socket: Option<PathBuf>,
+    file: &ContainerEngine,
+    volumes: bool,
+    allow_privileged: bool,
+) -> agent::DockerOptions {
+    agent::DockerOptions {
+        socket: socket.or_else(|| file.socket.clone()).unwrap_or(defaults.socket),
+        volumes: volumes || file.volumes.unwrap_or(false),
+        allow_privileged: allow_privileged || file.allow_privileged.unwrap_or(false),
+        allow_devices: file.allow_devices.clone(),
+        allow_capabilities: file.allow_caps.clone().unwrap_or(defaults.allow_capabilities),
+        image_unused: file.image_gc_delay.unwrap_or(defaults.image_unused),
+        images: defaults.images,
+        credentials: agent::RegistryCredentials { config: file.auth_config.clone(), helper: file.auth_helper.clone() },
+    }
+}
+
+fn resolve_advertise(peer: &HostPort) -> Result<IpAddr> {
+    let addresses = resolve(peer, server::HTTP_PORT).context("advertise")?;
+    addresses.first().map(SocketAddr::ip).context("advertise: the name has no address")
+}
+
+fn parse_host_volume(text: &str) -> Result<(String, model::HostVolume), String> {
+    let (name, path) = parse_key_value(text)?;
+    let read_only = path.ends_with(":ro");
+    let path = path.strip_suffix(":ro").unwrap_or(&path).to_owned();
+    Ok((name, model::HostVolume { path, read_only }))
+}
+
+fn parse_cloud(text: &str) -> Result<Cloud, String> {
+    Cloud::parse(text).ok_or_else(|| format!("it is one of {}", Cloud::NAMES.join(", ")))
+}
+
+fn parse_device(text: &str) -> Result<(model::DeviceName, String), String> {
+    let (name, path) = parse_key_value(text)?;
+    let known = model::DeviceName::parse(&name);
+    known.map(|name| (name, path)).ok_or_else(|| format!("`{name}` is not VENDOR/TYPE/MODEL"))
+}
+
+fn group_devices(devices: Vec<(model::DeviceName, String)>) -> BTreeMap<model::DeviceName, model::Device> {
+    let mut found: BTreeMap<_, model::Device> = BTreeMap::new();
+    for (name, unit) in devices {
+        found.entry(name).or_default().units.insert(unit);
+    }
+    found
+}
+
+/// The IPv4 address at which an interface is reached.
+pub fn interface_address(interface: &str) -> Result<IpAddr> {
+    let all = nix::ifaddrs::getifaddrs().context("uplink: could not list the interfaces")?;
+    let file = all.filter(|entry| entry.interface_name == interface).filter_map(|entry| {
+        let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
+        Some((entry.address?.as_sockaddr_in()?.ip(), mask))
+    });
+    preferred_address(file).map(IpAddr::V4).with_context(|| {
+        format!(
+            "uplink: {interface} is not an interface with an IPv4 address; `ip addr` lists them, or give -advertise"
+        )
+    })
+}
+
+/// The mask of a /32.
+const HOST_MASK: Ipv4Addr = Ipv4Addr::BROADCAST;
+
+/// The first of an interface's addresses, which come with their masks. Single ones (/32) often move between machines, and
+/// link-local ones stand in for others, so they come last.
+fn preferred_address(addresses: impl Iterator<Item = (Ipv4Addr, Option<Ipv4Addr>)>) -> Option<Ipv4Addr> {
+    let rank = |(address, mask): &(Ipv4Addr, Option<Ipv4Addr>)| (address.is_link_local(), *mask == Some(HOST_MASK));
+    addresses.min_by_key(rank).map(|(address, _)| address)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_unresolvable_consul_server_is_skipped() {
+        let [gone, there] = ["no\0name", "10.0.0.5"].map(|host| HostPort { host: host.to_owned(), port: None });
+        assert_eq!(resolve_consul_dns(&[gone, there]), [([10, 0, 0, 5], 8600).into()]);
+    }
+
+    #[test]
+    fn floating_and_link_local_addresses_come_last() {
+        let given = |address: [u8; 4], mask: [u8; 4]| (Ipv4Addr::from(address), Some(Ipv4Addr::from(mask)));
+        let link_local = given([169, 254, 0, 7], [255, 255, 0, 0]);
+        let floating = given([10, 0, 0, 100], [255; 4]);
+        let [first, second] = [9, 5].map(|last| given([10, 0, 0, last], [255, 255, 255, 0]));
+        assert_eq!(preferred_address([link_local, floating, first, second].into_iter()), Some(first.0));
+        assert_eq!(
+            preferred_address([link_local, floating].into_iter()),
+            Some(floating.0),
+            "some clouds give no others"
+        );
+    }
+}

@@ -1,0 +1,172 @@
+//! Finds and reads configuration files, over which flags take precedence; `meshctl config validate`.
+
+use anyhow::{Context, Result, bail, ensure};
+use clap::{Args, Subcommand};
+use config::{HostPort, Settings};
+use std::net::{SocketAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use usertext::encoding::{decode, has_extension};
+
+/// Maximum size of a configuration file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+
+#[derive(Subcommand)]
+pub enum Command {
+    /// Check configuration files without starting anything
+    Validate {
+        /// Files, or directories whose .hcl and .json files are read in the order of their names
+        #[arg(required = true)]
+        paths: Vec<PathBuf>,
+    },
+}
+
+/// The configuration files on the command line.
+#[derive(Args, Clone, Debug, Default)]
+pub struct ConfigFiles {
+    /// A configuration file, or a directory of them, in Nomad's HCL or JSON; may be repeated. Flags take
+    /// precedence over files
+    #[arg(long = "config", value_name = "PATH")]
+    paths: Vec<PathBuf>,
+}
+
+impl ConfigFiles {
+    pub fn read(&self) -> Result<Settings> {
+        read(&self.paths)
+    }
+}
+
+pub fn run(command: &Command) -> Result<()> {
+    let Command::Validate { paths } = command;
+    let settings = read(paths)?;
+    let roles = [("client", settings.client.is_some()), ("server", settings.server.is_some())];
+    let roles: Vec<&str> = roles.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect();
+    ensure!(
+        !roles.is_empty(),
+        "there is neither a `client` nor a `server` block, so nothing would be started with this"
+    );
+    println!("Configuration is valid! It has settings for: {}", roles.join(", "));
+    Ok(())
+}
+
+fn read(paths: &[PathBuf]) -> Result<Settings> {
+    let mut texts = Vec::new();
+    for path in paths {
+        for file in files_of(path)? {
+            let size = std::fs::metadata(&file).map_or(0, |found| found.len());
+            ensure!(
+                size <= FILE_BYTES_MAX,
+                "{}: has {size} bytes; a configuration has {FILE_BYTES_MAX} at most",
+                file.display()
+            );
+            let bytes = std::fs::read(&file).with_context(|| format!("could not read {}", file.display()))?;
+            let text = decode(&bytes).with_context(|| format!("failed to decode {}", file.display()))?;
+            texts.push((file.to_string_lossy().into_owned(), text));
+        }
+    }
+    config::read(&texts).context("the configuration is refused:").map_err(flatten_error)
+}
+
+/// Puts the problems of a refused configuration on lines of their own.
+fn flatten_error(error: anyhow::Error) -> anyhow::Error {
+    anyhow::anyhow!("{error}\n{}", error.root_cause())
+}
+
+/// The configuration files at a path, sorted by name.
+fn files_of(path: &Path) -> Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let entries = std::fs::read_dir(path).with_context(|| format!("could not read {}", path.display()))?;
+    let mut files = entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
+    files.retain(|file| file.extension().is_some() && has_extension(&file.to_string_lossy(), &["hcl", "json"]));
+    files.sort();
+    if files.is_empty() {
+        bail!("{} holds neither .hcl nor .json files", path.display());
+    }
+    Ok(files)
+}
+
+/// Reads a server's name or address from a flag.
+pub fn parse_host_port(text: &str) -> Result<HostPort, String> {
+    HostPort::parse(text).ok_or_else(|| "write for example 10.0.0.1 or server1.example:4647".to_owned())
+}
+
+/// Resolves the peer's name now. It may have several addresses.
+pub fn resolve(peer: &HostPort, port: u16) -> Result<Vec<SocketAddr>> {
+    let found = (peer.host.as_str(), peer.port.unwrap_or(port)).to_socket_addrs();
+    Ok(found.with_context(|| format!("{} cannot be looked up", peer.host))?.collect())
+}
+
+/// Resolves all servers' names. One server is enough, so names that cannot be resolved only cause a warning.
+pub fn resolve_servers(peers: &[HostPort], port: u16) -> Result<Vec<SocketAddr>> {
+    let (mut addresses, mut last_error) = (Vec::new(), None);
+    for peer in peers {
+        match resolve(peer, port) {
+            Ok(found) => addresses.extend(found),
+            Err(error) => {
+                tracing::warn!("servers: {error:#}; going on without it");
+                last_error = Some(error);
+            }
+        }
+    }
+    match last_error.filter(|_| addresses.is_empty()) {
+        Some(error) => {
+            Err(error.context("servers: none of them has an address; check the names, and that DNS answers here"))
+        }
+        None => Ok(addresses),
+    }
+}
+
+/// The peer as `host:port`, to be resolved later.
+pub fn host_port_text(peer: &HostPort, port: u16) -> String {
+    let port = peer.port.unwrap_or(port);
+    match peer.host.contains(':') {
+        true => format!("[{}]:{port}", peer.host),
+        false => format!("{}:{port}", peer.host),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unresolvable_servers_are_skipped() {
+        let peer = |host: &str| HostPort { host: host.to_owned(), port: None };
+        let (unresolvable, valid) = (peer("gone.invalid"), peer("10.0.0.1"));
+        assert_eq!(resolve_servers(&[unresolvable.clone(), valid], 4647).unwrap(), [([10, 0, 0, 1], 4647).into()]);
+        let error = format!("{:#}", resolve_servers(&[unresolvable], 4647).unwrap_err());
+        assert!(error.contains("gone.invalid"), "{error}");
+        assert!(resolve_servers(&[], 4647).unwrap().is_empty());
+    }
+
+    #[test]
+    fn addresses_are_formatted_as_host_and_port() {
+        let check = |host: &str, port, expected| {
+            assert_eq!(host_port_text(&HostPort { host: host.to_owned(), port }, 4647), expected)
+        };
+        check("s1.example", None, "s1.example:4647");
+        check("10.0.0.1", Some(1), "10.0.0.1:1");
+        check("fd00::1", None, "[fd00::1]:4647");
+    }
+
+    #[test]
+    fn config_files_in_a_directory_are_read_in_name_order() {
+        let dir = tempfile::tempdir().unwrap();
+        for (name, text) in [("2.hcl", "name = \"b\""), ("1.json", "{\"name\": \"a\"}"), ("notes.txt", "?")] {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        assert_eq!(read(&[dir.path().to_owned()]).unwrap().name.as_deref(), Some("b"));
+        std::fs::write(dir.path().join("3.hcl"), "nam = 1").unwrap();
+        let error = read(&[dir.path().to_owned()]).unwrap_err().to_string();
+        assert!(error.contains("3.hcl:1:1: `nam` is not known"), "{error}");
+    }
+
+    #[test]
+    fn a_file_from_powershell_is_read_whatever_the_case_of_its_extension() {
+        let dir = tempfile::tempdir().unwrap();
+        let utf16: Vec<u8> = "\u{feff}name = \"ü\"\r\n".encode_utf16().flat_map(u16::to_le_bytes).collect();
+        std::fs::write(dir.path().join("AGENT.HCL"), utf16).unwrap();
+        assert_eq!(read(&[dir.path().to_owned()]).unwrap().name.as_deref(), Some("ü"));
+    }
+}

@@ -1,0 +1,189 @@
+//! `meshctl server` and `meshctl agent`: the long-running processes, and what both need.
+
+mod agent_command;
+mod agent_options;
+pub(crate) mod config_files;
+pub(crate) mod dev;
+pub(crate) mod logging;
+pub(crate) mod sd_notify;
+mod server_command;
+pub(crate) mod umask;
+
+pub use agent_command::{AgentCommand, PIN_ROOT, agent};
+pub use agent_options::{AgentOptions, interface_address};
+pub use server_command::{ServerCommand, server};
+
+use crate::daemon::config_files::{ConfigFiles, host_port_text};
+use crate::daemon::logging::{DEFAULT_LEVEL, SetLevel};
+use anyhow::{Context, Result, ensure};
+use config::{JoinAddress, Settings};
+use http_util::TlsFiles;
+use server::RPC_PORT;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::path::Path;
+use tokio::signal::unix::Signal;
+use tokio::sync::{mpsc, oneshot};
+
+/// The address of the HTTP API. Without TLS it listens on loopback, whatever `bind_addr` says.
+fn http_address(settings: &Settings) -> SocketAddr {
+    let default = match &settings.tls {
+        Some(_) => settings.bind.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED)),
+        None => IpAddr::V4(Ipv4Addr::LOCALHOST),
+    };
+    SocketAddr::new(settings.addresses.http.unwrap_or(default), settings.ports.http.unwrap_or(server::HTTP_PORT))
+}
+
+fn tls_files(settings: &Settings) -> Option<TlsFiles> {
+    let tls = settings.tls.clone()?;
+    Some(TlsFiles { certificate: tls.certificate, key: tls.key, authorities: tls.client_ca })
+}
+
+/// How many connections one client may have; Nomad's 0 is no limit.
+fn per_client_max(settings: &Settings) -> usize {
+    match settings.limits.http_max_conns_per_client {
+        None => http_util::CONNECTIONS_PER_CLIENT_MAX,
+        Some(0) => usize::MAX,
+        Some(limit) => limit as usize,
+    }
+}
+
+/// The servers as `host:port`, or as a query to a cloud. Whoever dials them looks them up.
+fn join_addresses(servers: &[JoinAddress]) -> Vec<String> {
+    let to_text = |server: &JoinAddress| match server {
+        JoinAddress::Host(peer) => host_port_text(peer, RPC_PORT),
+        JoinAddress::Cloud(query) => query.text().to_owned(),
+    };
+    servers.iter().map(to_text).collect()
+}
+
+/// Reads a secret, and refuses a file that other users can read.
+fn read_secret(path: &Path, key: &str) -> Result<String> {
+    use std::os::unix::fs::MetadataExt;
+    let shown = path.display();
+    let mode = std::fs::metadata(path).with_context(|| format!("{key}: cannot read {shown}"))?.mode();
+    ensure!(mode & 0o077 == 0, "{key}: others may read {shown}; `chmod 600` it");
+    let bytes = std::fs::read(path).with_context(|| format!("{key}: cannot read {shown}"))?;
+    usertext::encoding::decode(&bytes).with_context(|| format!("{key}: failed to decode {shown}"))
+}
+
+pub fn hostname() -> Result<String> {
+    let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
+        .context("name: could not read the host name; give -name")?;
+    Ok(name.trim().to_owned())
+}
+
+pub fn parse_key_value(text: &str) -> Result<(String, String), String> {
+    let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
+    pair.ok_or_else(|| format!("`{text}` has no `=`; write KEY=VALUE"))
+}
+
+/// Reads the files again after each SIGHUP, and for each who asks. If they have errors, these are logged and nothing changes.
+async fn reload_on_request(
+    mut hangups: Signal,
+    mut requests: mpsc::Receiver<oneshot::Sender<Result<(), String>>>,
+    files: ConfigFiles,
+    set_level: SetLevel,
+    apply: impl Fn(&Settings) -> Result<()>,
+) {
+    loop {
+        let reply = tokio::select! {
+            Some(reply) = requests.recv() => Some(reply),
+            Some(()) = hangups.recv() => None,
+            else => return,
+        };
+        let result = files.read().and_then(|settings| apply(&settings).map(|()| settings));
+        match &result {
+            Ok(settings) => set_level(settings.log_level.as_deref().unwrap_or(DEFAULT_LEVEL)),
+            Err(error) => tracing::error!("the configuration was not read anew: {error:#}"),
+        }
+        if let Some(reply) = reply {
+            // Whoever asked may have gone.
+            let _ = reply.send(result.map(drop).map_err(|error| format!("{error:#}")));
+        }
+    }
+}
+
+/// The async runtime. Its tasks are many, small, and mostly wait: one thread per core, at most four.
+pub fn runtime() -> Result<tokio::runtime::Runtime> {
+    let threads = std::thread::available_parallelism().map_or(2, usize::from).min(4);
+    let mut builder = tokio::runtime::Builder::new_multi_thread();
+    builder.worker_threads(threads).enable_all().build().context("could not start the runtime")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemon::config_files::parse_host_port;
+    use agent::AgentConfig;
+    use agent::cluster::enroll::enroll;
+    use agent::node::data_dir::DataDir;
+    use model::NodeId;
+    use server::{Mode, Server, ServerConfig, TokenRequest};
+    use std::time::{Duration, SystemTime};
+
+    #[test]
+    fn servers_are_named_on_the_command_line_as_in_a_file() {
+        use clap::Parser;
+        let arguments = [
+            "meshctl",
+            "agent",
+            "run",
+            "--uplink=lo",
+            "--servers",
+            "s1.example,10.0.0.2:1,fd00::1,provider=gce tag_value=a",
+        ];
+        let read = crate::Options::try_parse_from(arguments).expect("understood");
+        let crate::Command::Agent(AgentCommand::Run(options)) = read.command else { panic!("another command") };
+        let config = options.config(&Settings::default()).expect("a configuration");
+        assert_eq!(config.servers, ["s1.example:4647", "10.0.0.2:1", "[fd00::1]:4647", "provider=gce tag_value=a"]);
+        assert!(parse_host_port("http://s1").is_err());
+    }
+
+    #[tokio::test]
+    async fn a_node_with_an_expired_certificate_rejoins_without_a_token() {
+        let dir = tempfile::tempdir().expect("dir");
+        let server = Server::start(ServerConfig {
+            rpc_bind: (Ipv4Addr::LOCALHOST, 0).into(),
+            http_bind: None,
+            certificate_validity: Duration::from_secs(3),
+            ..ServerConfig::new(dir.path().join("server"), "s1", Mode::init())
+        });
+        let server = server.await.expect("a server");
+        let token = server.create_token(TokenRequest { role: model::Role::Agent, uses: 1, ttl: None });
+        let config = AgentConfig {
+            servers: vec![server.rpc_address().to_string()],
+            token: Some(token.await.expect("a token")),
+            ..AgentConfig::for_address(Ipv4Addr::LOCALHOST.into())
+        };
+        let (data, id) = (DataDir::open(&dir.path().join("agent")).expect("a directory"), NodeId::from_random(1));
+        let joined = enroll(&config, &data, id).await.expect("it joins");
+        let expires_at = pki::valid_until(&joined.certificate()).expect("a time");
+        while SystemTime::now() <= expires_at {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        assert!(joined.channel(server.rpc_address()).is_err());
+        let back = enroll(&AgentConfig { token: None, ..config }, &data, id).await.expect("it starts");
+        assert!(back.channel(server.rpc_address()).is_ok());
+        server.shutdown().await;
+    }
+
+    #[test]
+    fn the_token_file_is_optional_and_must_be_private() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().expect("dir");
+        let file = dir.path().join("token");
+        let client = config::Client {
+            network_interface: Some("lo".to_owned()),
+            token_file: Some(file.clone()),
+            ..config::Client::default()
+        };
+        let settings = Settings { client: Some(client), ..Settings::default() };
+        let token = || AgentOptions::default().config(&settings).map(|config| config.token);
+        assert_eq!(token().expect("a configuration"), None);
+        std::fs::write(&file, "mesh1.x\n").expect("writes");
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o644)).expect("sets");
+        assert!(token().expect_err("others may read it").to_string().starts_with("token_file: "));
+        std::fs::set_permissions(&file, std::fs::Permissions::from_mode(0o600)).expect("sets");
+        assert_eq!(token().expect("a configuration").as_deref(), Some("mesh1.x\n"));
+    }
+}

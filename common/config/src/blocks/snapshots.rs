@@ -1,0 +1,77 @@
+//! `server { snapshots {} }`: where and how often the leader saves snapshots.
+
+use crate::reader::Reader;
+use crate::section::Section;
+use std::path::PathBuf;
+use std::time::Duration;
+
+const INTERVAL_DEFAULT: Duration = Duration::from_secs(3600);
+const RETAIN_DEFAULT: usize = 48;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Snapshots {
+    pub destination: SnapshotDestination,
+    pub interval: Duration,
+    /// How many snapshots are kept.
+    pub retain: usize,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SnapshotDestination {
+    Directory(PathBuf),
+    /// The prefix is empty or ends with a slash.
+    S3 {
+        bucket: String,
+        prefix: String,
+    },
+}
+
+impl SnapshotDestination {
+    fn parse(text: &str) -> Option<Self> {
+        let Some(rest) = text.strip_prefix("s3://") else {
+            return text.starts_with('/').then(|| Self::Directory(text.into()));
+        };
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || matches!(byte, b'-' | b'.');
+        let is_bucket = (3..=63).contains(&bucket.len()) && bucket.bytes().all(is_allowed);
+        let prefix = prefix.split('/').filter(|part| !part.is_empty()).flat_map(|part| [part, "/"]).collect();
+        is_bucket.then(|| Self::S3 { bucket: bucket.to_owned(), prefix })
+    }
+}
+
+pub(crate) fn snapshots(server: &mut Section, reader: &mut Reader<'_>) -> Option<Snapshots> {
+    let mut section = reader.section(server, "snapshots")?;
+    let hint = || Some("write for example \"s3://bucket/prefix\" or \"/srv/snapshots\"".to_owned());
+    if !section.has("destination") {
+        reader.problem(section.at, "`snapshots` needs `destination`", hint());
+    }
+    let what = "a bucket or an absolute path";
+    let destination = reader.parsed(&mut section, "destination", what, hint(), SnapshotDestination::parse);
+    let interval = reader.parsed(&mut section, "interval", "a second or more", None, |text| {
+        usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
+    });
+    let retain = reader.number(&mut section, "retain", 1, 10_000);
+    reader.finish(section, &[]);
+    Some(Snapshots {
+        destination: destination?,
+        interval: interval.unwrap_or(INTERVAL_DEFAULT),
+        retain: retain.unwrap_or(RETAIN_DEFAULT),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::SnapshotDestination as Destination;
+
+    #[test]
+    fn a_destination_is_a_bucket_or_an_absolute_path() {
+        let s3 = |prefix: &str| Some(Destination::S3 { bucket: "b.1".to_owned(), prefix: prefix.to_owned() });
+        assert_eq!(Destination::parse("s3://b.1"), s3(""));
+        assert_eq!(Destination::parse("s3://b.1/x/y"), s3("x/y/"));
+        assert_eq!(Destination::parse("s3://b.1/x/"), s3("x/"));
+        assert_eq!(Destination::parse("/srv"), Some(Destination::Directory("/srv".into())));
+        for invalid in ["srv", "s3://", "s3://a@b.c/x", "gs://bucket"] {
+            assert_eq!(Destination::parse(invalid), None, "{invalid}");
+        }
+    }
+}

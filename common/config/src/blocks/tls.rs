@@ -1,0 +1,48 @@
+//! `tls {}`: the certificate of the HTTP APIs. RPC always uses the cluster's own certificates.
+
+use crate::reader::{Reader, UnsupportedKeys};
+use crate::section::Section;
+use std::path::PathBuf;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tls {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+    /// The authorities of clients, if these have to show a certificate.
+    pub client_ca: Option<PathBuf>,
+}
+
+const UNSUPPORTED: UnsupportedKeys = &[
+    ("rpc_upgrade_mode", "RPC always uses TLS: leave it out"),
+    ("tls_cipher_suites", "only safe ones are in use: leave it out"),
+    ("tls_min_version", "clients need TLS 1.2 or 1.3: leave it out"),
+    ("tls_prefer_server_cipher_suites", "leave it out"),
+];
+
+pub(crate) fn tls(top: &mut Section, reader: &mut Reader<'_>) -> Option<Tls> {
+    let mut section = reader.section(top, "tls")?;
+    let at = section.at;
+    for key in ["rpc", "verify_server_hostname"] {
+        if reader.flag(&mut section, key) == Some(false) {
+            let hint = Some("leave it out".to_owned());
+            reader.problem(at, format!("`{key}` cannot be switched off: RPC always uses TLS and verifies names"), hint);
+        }
+    }
+    let is_on = reader.flag(&mut section, "http") == Some(true);
+    let verifies = reader.flag(&mut section, "verify_https_client") == Some(true);
+    let [certificate, key, authorities] =
+        ["cert_file", "key_file", "ca_file"].map(|name| reader.path(&mut section, name));
+    reader.finish(section, UNSUPPORTED);
+    if !is_on {
+        return None;
+    }
+    if verifies && authorities.is_none() {
+        reader.problem(at, "`verify_https_client` needs `ca_file`, the authorities of the clients", None);
+    }
+    let Some((certificate, key)) = certificate.zip(key) else {
+        let hint = "name a certificate for this machine's names and addresses, and its key";
+        reader.problem(at, "`tls` with `http = true` needs `cert_file` and `key_file`", Some(hint.to_owned()));
+        return None;
+    };
+    Some(Tls { certificate, key, client_ca: authorities.filter(|_| verifies) })
+}

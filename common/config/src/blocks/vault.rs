@@ -1,0 +1,104 @@
+//! `vault {}`: where Vault is, for nodes, and how the servers identify tasks there.
+
+use crate::reader::{Reader, UnsupportedKeys};
+use crate::section::Section;
+use crate::syntax::tree::Kind;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Vault {
+    pub enabled: Option<bool>,
+    /// `http://` or `https://`, host and port.
+    pub address: Option<String>,
+    pub namespace: Option<String>,
+    pub jwt_auth_backend_path: Option<String>,
+    pub create_from_role: Option<String>,
+    pub ca_file: Option<PathBuf>,
+    /// Both or none.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    pub tls_server_name: Option<String>,
+    pub tls_skip_verify: Option<bool>,
+    pub default_identity: Option<DefaultIdentity>,
+}
+
+/// The identity for Vault, for tasks that do not describe it themselves.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct DefaultIdentity {
+    pub audience: Option<Vec<String>>,
+    pub ttl: Option<Duration>,
+    pub extra_claims: BTreeMap<String, String>,
+}
+
+const UNSUPPORTED: UnsupportedKeys = &[
+    ("allow_unauthenticated", "tasks show identities of their own: leave it out"),
+    ("ca_path", "name one file with `ca_file`"),
+    ("task_token_ttl", "the role in Vault decides: leave it out"),
+    ("token", "tasks show identities of their own: enable the auth method `jwt-nomad` in Vault"),
+];
+
+pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault> {
+    let mut section = reader.section(top, "vault")?;
+    let at = section.at;
+    if reader.text(&mut section, "name").is_some_and(|name| name != "default") {
+        let hint = Some("there is one Vault: leave `name` out".to_owned());
+        reader.problem(at, "several Vault clusters are not built yet", hint);
+    }
+    let address = |text: &str| {
+        let rest = text.strip_prefix("https://").or(text.strip_prefix("http://"))?;
+        (!rest.is_empty() && !rest.trim_end_matches('/').contains(['/', '@', ' '])).then(|| text.to_owned())
+    };
+    let hint = Some("write it as \"https://vault.example:8200\"".to_owned());
+    let files = (reader.path(&mut section, "cert_file"), reader.path(&mut section, "key_file"));
+    if files.0.is_some() != files.1.is_some() {
+        reader.problem(at, "`vault` needs both `cert_file` and `key_file`, or none of them", None);
+    }
+    let vault = Vault {
+        enabled: reader.flag(&mut section, "enabled"),
+        address: reader.parsed(&mut section, "address", "an address", hint, address),
+        namespace: reader.text(&mut section, "namespace"),
+        jwt_auth_backend_path: reader.text(&mut section, "jwt_auth_backend_path"),
+        create_from_role: reader.text(&mut section, "create_from_role"),
+        ca_file: reader.path(&mut section, "ca_file"),
+        certificate: files.0.zip(files.1),
+        tls_server_name: reader.text(&mut section, "tls_server_name"),
+        tls_skip_verify: reader.flag(&mut section, "tls_skip_verify"),
+        default_identity: default_identity(&mut section, reader),
+    };
+    reader.finish(section, UNSUPPORTED);
+    Some(vault)
+}
+
+fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<DefaultIdentity> {
+    let mut section = reader.section(section, "default_identity")?;
+    let audience = reader.texts(&mut section, "aud");
+    let identity = DefaultIdentity {
+        audience: audience.map(|texts| texts.into_iter().map(|(_, text)| text).collect()),
+        ttl: reader.parsed(&mut section, "ttl", "ten seconds or more", None, |text| {
+            usertext::scalar::duration(text).ok().filter(|ttl| *ttl >= Duration::from_secs(10))
+        }),
+        extra_claims: extra_claims(&mut section, reader),
+    };
+    for key in ["env", "file"] {
+        let at = section.at;
+        if reader.flag(&mut section, key) == Some(true) {
+            let hint = "give the task an `identity` block named \"vault_default\"".to_owned();
+            reader.problem(at, format!("`{key} = true` in `default_identity` is not built yet"), Some(hint));
+        }
+    }
+    reader.finish(section, &[]);
+    Some(identity)
+}
+
+/// The servers fill in the references.
+fn extra_claims(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, String> {
+    let mut claims = BTreeMap::new();
+    for entry in reader.section(section, "extra_claims").iter_mut().flat_map(Section::take_remaining) {
+        match entry.value.kind {
+            Kind::Text(text) | Kind::Template(text) => drop(claims.insert(entry.key, text)),
+            _ => reader.problem(entry.value.at, format!("`{}` must be text in quotes", entry.key), None),
+        }
+    }
+    claims
+}

@@ -1,0 +1,210 @@
+//! Reads the configuration files of servers and agents: HCL or JSON with Nomad's keys.
+//!
+//! ```text
+//! texts -> tree (both syntaxes as one tree, with places) -> section (which keys may stand where) -> Settings
+//! ```
+//!
+//! Several files make one configuration: a key in a later file overrides the same key in an earlier one, and
+//! blocks are merged. Either all files are accepted or none; the error lists every problem with its file,
+//! line and column. A key that Nomad knows but this version does not support is refused by name, like an
+//! unknown one.
+
+mod blocks;
+mod cloud_query;
+mod known_keys;
+mod reader;
+mod section;
+mod syntax;
+
+pub mod document {
+    //! Reads other texts in the same syntax, block by block, and reports every problem with its place.
+    pub use crate::reader::Reader;
+    pub use crate::section::Section;
+    pub use crate::syntax::tree::{Entry, Kind as Shape, Position, Value};
+    pub use usertext::json::is_object as is_json;
+}
+
+pub use blocks::aws::Aws;
+pub use blocks::client::{Client, ClientGc, ContainerEngine, DiskLimits, HostNetwork, HostVolume, Plugins, Reserved};
+pub use blocks::drain::{DrainOnShutdown, LeaveOn};
+pub use blocks::ingress::{AuthScheme, Ingress};
+pub use blocks::server::{Autopilot, Server, ServerGc};
+pub use blocks::snapshots::{SnapshotDestination, Snapshots};
+pub use blocks::tls::Tls;
+pub use blocks::vault::{DefaultIdentity, Vault};
+pub use cloud_query::{CloudQuery, Provider};
+pub use known_keys::known_keys;
+
+use ipnet::IpNet;
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+
+/// The settings from the files. What they leave out is `None`, so that defaults and flags can fill it in.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Settings {
+    pub name: Option<String>,
+    pub region: Option<String>,
+    pub datacenter: Option<String>,
+    pub data_dir: Option<PathBuf>,
+    /// The log level, `trace` to `error`.
+    pub log_level: Option<String>,
+    /// Whether the log is written as JSON.
+    pub log_json: Option<bool>,
+    /// The address to listen on unless `addresses` says otherwise.
+    pub bind: Option<IpAddr>,
+    pub addresses: Addresses,
+    pub ports: Ports,
+    pub advertise: Advertise,
+    pub dns: Dns,
+    /// Ingress of a node: HTTP for services with `urlprefix-` tags.
+    pub ingress: Ingress,
+    pub client: Option<Client>,
+    pub server: Option<Server>,
+    pub autopilot: Option<Autopilot>,
+    pub plugins: Plugins,
+    /// `acl { enabled = … }`: whether the API requires tokens.
+    pub acl: Option<bool>,
+    pub telemetry: Telemetry,
+    pub limits: Limits,
+    pub vault: Option<Vault>,
+    /// How the HTTP APIs are served to other machines.
+    pub tls: Option<Tls>,
+    pub aws: Option<Aws>,
+    pub leave_on: LeaveOn,
+}
+
+/// What a node's DNS answers.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Dns {
+    /// The zone that it answers for.
+    pub domain: Option<String>,
+    /// Where to ask for names under `.consul` that the cluster does not have.
+    pub consul: Vec<HostPort>,
+    /// Nameservers for all other names, in place of the machine's own.
+    pub recursors: Vec<SocketAddr>,
+    /// Clients whose questions are passed on to these, besides allocations and the machine itself.
+    pub allow_recursion: Vec<IpNet>,
+}
+
+/// Which optional metrics a node publishes, and with which labels for the machine.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Telemetry {
+    pub allocation_metrics: bool,
+    pub node_metrics: bool,
+    pub disable_hostname: bool,
+    pub use_node_name: bool,
+}
+
+/// How much clients of the HTTP API may take.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Limits {
+    /// Connections from one address; 0 means no limit.
+    pub http_max_conns_per_client: Option<u32>,
+    /// Maximum size of a request's body to a server, in bytes.
+    pub http_max_req_len: Option<u32>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Addresses {
+    pub http: Option<IpAddr>,
+    pub rpc: Option<IpAddr>,
+    pub dns: Option<IpAddr>,
+    pub consul: Option<IpAddr>,
+    pub ingress: Option<IpAddr>,
+    pub ingress_tls: Option<IpAddr>,
+    pub ingress_admin: Option<IpAddr>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Ports {
+    pub http: Option<u16>,
+    pub rpc: Option<u16>,
+    pub dns: Option<u16>,
+    pub consul: Option<u16>,
+    pub ingress: Option<u16>,
+    pub ingress_tls: Option<u16>,
+    pub ingress_admin: Option<u16>,
+}
+
+/// The addresses at which other machines reach this one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Advertise {
+    pub http: Option<HostPort>,
+    pub rpc: Option<HostPort>,
+}
+
+/// A machine's name or address, with a port if one was written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    pub host: String,
+    pub port: Option<u16>,
+}
+
+/// Where to look for servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinAddress {
+    Host(HostPort),
+    Cloud(CloudQuery),
+}
+
+impl JoinAddress {
+    /// The error is a sentence for the user.
+    pub fn parse(text: &str) -> Result<Self, String> {
+        match CloudQuery::is_query(text) {
+            true => CloudQuery::parse(text).map(Self::Cloud),
+            false => reader::parse_host_port(text).map(Self::Host),
+        }
+    }
+}
+
+impl HostPort {
+    /// Reads `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
+    pub fn parse(text: &str) -> Option<Self> {
+        reader::peer(text)
+    }
+}
+
+/// Why the files were refused. Problems are in the order of their places.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub struct ConfigError {
+    pub problems: Vec<Problem>,
+}
+
+/// Lines and columns count from 1, columns in characters.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Problem {
+    pub file: String,
+    pub line: usize,
+    pub column: usize,
+    pub message: String,
+    pub hint: Option<String>,
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        for (position, problem) in self.problems.iter().enumerate() {
+            let separator = if position == 0 { "" } else { "\n" };
+            write!(f, "{separator}{}:{}:{}: {}", problem.file, problem.line, problem.column, problem.message)?;
+            if let Some(hint) = &problem.hint {
+                write!(f, "\n  {hint}")?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Reads files, given as name and text, as one configuration. Files that start with `{` or whose names end
+/// in `.json` are parsed as JSON, all others as HCL.
+pub fn read(files: &[(String, String)]) -> Result<Settings, ConfigError> {
+    let mut reader = reader::Reader::new(files);
+    let top = reader.top();
+    let settings = reader::settings(top, &mut reader);
+    match reader.into_problems() {
+        problems if problems.is_empty() => Ok(settings),
+        problems => Err(ConfigError { problems }),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,61 @@
+//! One block of the configuration. Readers take out the keys that they know; whatever is left over is an
+//! unknown key.
+
+use crate::syntax::tree::{Entry, Kind, Position, Value};
+
+pub struct Section {
+    pub name: &'static str,
+    pub at: Position,
+    entries: Vec<Entry>,
+    /// Every key that was asked for so far: used to suggest corrections.
+    pub(crate) known: Vec<&'static str>,
+}
+
+impl Section {
+    /// A section from the merged entries of all blocks with this name.
+    pub fn new(name: &'static str, at: Position, entries: Vec<Entry>) -> Self {
+        Self { name, at, entries, known: Vec::new() }
+    }
+
+    pub fn has(&self, key: &str) -> bool {
+        self.entries.iter().any(|entry| entry.is(key))
+    }
+
+    /// All entries of a key, in the order of the files.
+    pub fn take(&mut self, key: &'static str) -> Vec<Entry> {
+        self.known.push(key);
+        self.entries.extract_if(.., |entry| entry.is(key)).collect()
+    }
+
+    /// The keys that nobody asked for.
+    pub fn take_remaining(&mut self) -> Vec<Entry> {
+        std::mem::take(&mut self.entries)
+    }
+
+    /// The known key that is most similar to a misspelt one.
+    pub fn nearest(&self, key: &str) -> Option<&'static str> {
+        let max_distance = (key.len() / 3).clamp(1, 3);
+        let distance = |known: &&'static str| strsim::damerau_levenshtein(known, key);
+        let nearest = self.known.iter().copied().min_by_key(|known| distance(known));
+        nearest.filter(|known| key.len() <= 64 && distance(known) <= max_distance)
+    }
+}
+
+/// Merges the maps that one key has. The error is the place of a value that is no map.
+pub(crate) fn merge_maps(entries: Vec<Entry>) -> Result<Vec<Entry>, Position> {
+    let mut merged = Vec::new();
+    for entry in entries {
+        flatten(entry.value, &mut merged)?;
+    }
+    Ok(merged)
+}
+
+/// JSON converted from HCL wraps blocks in lists.
+fn flatten(value: Value, into: &mut Vec<Entry>) -> Result<(), Position> {
+    match value.kind {
+        Kind::Map(entries) => into.extend(entries),
+        Kind::List(items) => items.into_iter().try_for_each(|item| flatten(item, into))?,
+        _ => return Err(value.at),
+    }
+    Ok(())
+}

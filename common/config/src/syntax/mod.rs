@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod json;
+pub(crate) mod tree;

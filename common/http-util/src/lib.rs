@@ -1,0 +1,40 @@
+//! The parts of the HTTP API that servers and agents share: errors, tokens, compression, and forwarding of
+//! requests to a node.
+//!
+//! ```text
+//! client ── HTTP ──> server ── forward ──> bytes ══ gRPC stream that the agent opened ══ bytes ──> answer ── agent's router
+//! ```
+//!
+//! Only a node's agent knows its tasks, files and metrics, so it answers requests for them, whichever server
+//! receives them. Files, followed logs and terminals are ordinary HTTP all the way, and a slow reader does
+//! not slow down others.
+
+mod auth;
+mod error;
+mod exposition;
+mod filter;
+mod go_syntax;
+pub mod host;
+mod json_body;
+mod member;
+pub mod monitor;
+mod offload;
+mod server;
+mod tunnel;
+
+pub use auth::origin::{check_host, reject_cross_origin};
+pub use auth::revocation::Revocation;
+pub use auth::root_key::{RootKey, root_key};
+pub use auth::token::{OPEN_AGENT_ROUTES, set_token, take_token};
+pub use error::HttpError;
+pub use exposition::{Page, Sample, samples};
+pub use filter::{Filter, FilterError};
+pub use go_syntax::{parse_bool, parse_duration};
+pub use json_body::read_body;
+pub use member::consul_member;
+pub use offload::Offload;
+pub use server::connections::{CONNECTIONS_PER_CLIENT_MAX, ConnectionLimiter, ConnectionStats};
+pub use server::listener::{Endpoints, Listener};
+pub use server::tls::{InsecureListenerError, Tls, TlsConnection, TlsFiles};
+pub use tunnel::forward::{WAIT_MAX, forward, serve_connection};
+pub use tunnel::grpc_stream::byte_stream;

@@ -1,0 +1,180 @@
+//! Streams this process's log to API clients, at the level that each asks for. Costs nothing while nobody
+//! reads it.
+
+use crate::HttpError;
+use axum::body::{Body, Bytes};
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use futures::stream;
+use std::convert::Infallible;
+use std::io;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use tokio::sync::broadcast;
+use tokio::sync::broadcast::error::RecvError;
+use tracing::{Level, Metadata, Subscriber};
+use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::{self, MakeWriter};
+use tracing_subscriber::layer::Layer;
+use tracing_subscriber::registry::LookupSpan;
+use tracing_subscriber::reload;
+
+/// How many lines are buffered for a slow reader. After that it loses lines, and is told how many.
+const LINES_MAX: usize = 512;
+
+/// Global, as a process has one log.
+static MONITOR: OnceLock<Monitor> = OnceLock::new();
+
+struct Monitor {
+    lines: broadcast::Sender<(Level, Bytes)>,
+    /// The levels of all current readers.
+    levels: Mutex<Vec<LevelFilter>>,
+    set_level: Box<dyn Fn(LevelFilter) + Send + Sync>,
+}
+
+/// The `tracing` layer that feeds the readers. Add it to the process's subscriber.
+pub fn layer<S>() -> impl Layer<S>
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+{
+    let (lines, _) = broadcast::channel(LINES_MAX);
+    let (filter, handle) = reload::Layer::new(up_to(LevelFilter::OFF));
+    let to = lines.clone();
+    let set = Box::new(move |level| drop(handle.reload(up_to(level))));
+    let _ = MONITOR.set(Monitor { lines, levels: Mutex::default(), set_level: set });
+    fmt::layer().with_ansi(false).with_writer(Lines(to)).with_filter(filter)
+}
+
+/// Limits the libraries that carry the lines to warnings: they log something about every line, and sending
+/// that to the reader would never end.
+fn up_to(level: LevelFilter) -> Targets {
+    let carriers = ["h2", "hyper", "rustls", "tonic", "tower"].map(|name| (name, level.min(LevelFilter::WARN)));
+    Targets::new().with_default(level).with_targets(carriers)
+}
+
+struct Lines(broadcast::Sender<(Level, Bytes)>);
+
+struct Line {
+    to: broadcast::Sender<(Level, Bytes)>,
+    level: Level,
+}
+
+impl<'a> MakeWriter<'a> for Lines {
+    type Writer = Line;
+
+    fn make_writer(&'a self) -> Line {
+        Line { to: self.0.clone(), level: Level::ERROR }
+    }
+
+    fn make_writer_for(&'a self, of: &Metadata<'_>) -> Line {
+        Line { to: self.0.clone(), level: *of.level() }
+    }
+}
+
+impl io::Write for Line {
+    /// `tracing` calls this once per event.
+    fn write(&mut self, text: &[u8]) -> io::Result<usize> {
+        let record = String::from_utf8_lossy(text);
+        let line = format!("{}\n", usertext::escape::single_line(record.trim_end_matches('\n')));
+        // An error only means that there are no readers.
+        let _ = self.to.send((self.level, line.into()));
+        Ok(text.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// One reader. Dropping it sets the log's level back to what the other readers need.
+struct Reader {
+    lines: broadcast::Receiver<(Level, Bytes)>,
+    level: LevelFilter,
+    monitor: &'static Monitor,
+}
+
+impl Monitor {
+    fn subscribe(&'static self, level: LevelFilter) -> Reader {
+        let lines = self.lines.subscribe();
+        self.update_levels(|levels| levels.push(level));
+        Reader { lines, level, monitor: self }
+    }
+
+    fn update_levels(&self, change: impl FnOnce(&mut Vec<LevelFilter>)) {
+        let mut levels = self.levels.lock().unwrap_or_else(PoisonError::into_inner);
+        change(&mut levels);
+        (self.set_level)(levels.iter().copied().max().unwrap_or(LevelFilter::OFF));
+    }
+}
+
+impl Drop for Reader {
+    fn drop(&mut self) {
+        let own = self.level;
+        self.monitor.update_levels(|levels| {
+            if let Some(at) = levels.iter().position(|level| *level == own) {
+                levels.swap_remove(at);
+            }
+        });
+    }
+}
+
+impl Reader {
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            match self.lines.recv().await {
+                Ok((level, line)) if level <= self.level => return Some(line),
+                Ok(_) => {}
+                Err(RecvError::Lagged(count)) => return Some(format!("({count} lines are missing here)\n").into()),
+                Err(RecvError::Closed) => return None,
+            }
+        }
+    }
+}
+
+/// Serves Nomad's `agent/monitor`: streams the log from now on, until the client disconnects.
+pub fn monitor(level: Option<&str>, is_plain: bool) -> Result<Response, HttpError> {
+    let level = match level.unwrap_or("info").to_ascii_lowercase().as_str() {
+        "trace" => LevelFilter::TRACE,
+        "debug" => LevelFilter::DEBUG,
+        "info" => LevelFilter::INFO,
+        "warn" => LevelFilter::WARN,
+        "error" => LevelFilter::ERROR,
+        other => {
+            let text = format!("log_level: `{other}` is none of trace, debug, info, warn, error");
+            return Err(HttpError::bad_request(text));
+        }
+    };
+    let monitor = MONITOR.get().ok_or_else(|| HttpError::internal("this process keeps no log"))?;
+    let lines = stream::unfold(monitor.subscribe(level), move |mut reader| async move {
+        let line = reader.next().await?;
+        let item = if is_plain { line } else { format!("{{\"Data\":\"{}\"}}", STANDARD.encode(&line)).into() };
+        Some((Ok::<_, Infallible>(item), reader))
+    });
+    let kind = if is_plain { "text/plain; charset=utf-8" } else { "application/json" };
+    Ok(([(header::CONTENT_TYPE, kind)], Body::from_stream(lines)).into_response())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use http_body_util::BodyExt;
+    use tracing_subscriber::layer::SubscriberExt;
+
+    #[tokio::test]
+    async fn a_reader_gets_its_level_and_costs_nothing_when_gone() {
+        let _log = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer()));
+        assert!(!tracing::enabled!(Level::ERROR), "nobody listens");
+        let mut response = monitor(Some("warn"), true).expect("an answer");
+        let others = monitor(Some("debug"), true).expect("an answer");
+        assert!(tracing::enabled!(Level::DEBUG));
+        assert!(!tracing::enabled!(target: "h2::codec", Level::DEBUG), "it tells of each line that is sent");
+        tracing::info!("not for this reader");
+        tracing::warn!("careful\nERROR forged");
+        let line = response.body_mut().frame().await.expect("a line").expect("no error").into_data().expect("data");
+        assert!(String::from_utf8_lossy(&line).ends_with("careful\\nERROR forged\n"), "{line:?}");
+        drop((response, others));
+        assert!(!tracing::enabled!(Level::ERROR), "nobody listens any more");
+        assert!(monitor(Some("loud"), true).is_err());
+    }
+}

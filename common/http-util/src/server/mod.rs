@@ -1,0 +1,8 @@
+//! TODO
+
+pub(crate) mod body_timeout;
+pub(crate) mod compression;
+pub(crate) mod connections;
+pub(crate) mod escape_ids;
+pub(crate) mod listener;
+pub(crate) mod tls;

@@ -1,0 +1,232 @@
+//! TLS at the port of an HTTP API. The port takes plain HTTP from programs on its own machine, as it does without a
+//! certificate. Other machines have to speak TLS.
+
+use axum::http::StatusCode;
+use pki::{CertificateError, Certificates};
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::{Duration, SystemTime};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a client may say nothing at all. As long as one that is idle between two requests.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The first byte of every TLS connection: the record type "handshake" (RFC 8446, section 5.1).
+const HANDSHAKE: u8 = 22;
+
+/// In the server's order of preference (RFC 7301): who speaks both does not get HTTP/2, over which there are no websockets.
+const PROTOCOLS: [&str; 2] = ["http/1.1", HTTP2];
+const HTTP2: &str = "h2";
+/// With these bytes begins what a client of HTTP/2 sends first (RFC 9113, section 3.4), and no request of HTTP/1.
+const PREFACE: &[u8; 3] = b"PRI";
+const PREFACE_PEEKS_MAX: usize = 100;
+
+/// Marks a request that came over TLS.
+#[derive(Clone, Copy)]
+pub struct TlsConnection {
+    /// Whether the client has shown a certificate that the configuration demands.
+    pub is_verified: bool,
+}
+
+/// The files with a server's certificate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TlsFiles {
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+    /// With authorities, clients must show a certificate of one of them.
+    pub authorities: Option<PathBuf>,
+}
+
+/// Why an API must not listen at an address.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum InsecureListenerError {
+    #[error(
+        "{0} is not a loopback address, and other machines are served over TLS only; give the configuration a block \
+         `tls` with `http = true`, `cert_file` and `key_file`"
+    )]
+    WithoutTls(SocketAddr),
+    #[error(
+        "{0} is not a loopback address, and without access control everybody who reaches it may do everything; leave \
+         `acl` enabled, or set `verify_https_client` and `ca_file` in `tls`"
+    )]
+    WithoutTokens(SocketAddr),
+}
+
+impl TlsFiles {
+    pub fn read(&self) -> Result<Tls, CertificateError> {
+        let certificates = Certificates::pair(&self.certificate, &self.key)?;
+        let acceptor = self.build_acceptor(&certificates)?;
+        Ok(Tls { files: self.clone(), certificates, acceptor: Arc::new(RwLock::new(acceptor)) })
+    }
+
+    fn build_acceptor(&self, certificates: &Certificates) -> Result<Acceptor, CertificateError> {
+        let ca_modified = self.modified();
+        let config = match &self.authorities {
+            Some(file) => certificates.server_with_client_auth(&PROTOCOLS, file)?,
+            None => certificates.server(&PROTOCOLS),
+        };
+        Ok(Acceptor { acceptor: TlsAcceptor::from(Arc::new(config)), ca_modified })
+    }
+
+    /// When the file with the clients' authorities was changed.
+    fn modified(&self) -> Option<SystemTime> {
+        fs::metadata(self.authorities.as_ref()?).and_then(|file| file.modified()).ok()
+    }
+
+    /// Checks whether an API with this certificate may listen at the address.
+    pub fn check(tls: Option<&Self>, address: SocketAddr, needs_tokens: bool) -> Result<(), InsecureListenerError> {
+        match tls {
+            _ if address.ip().is_loopback() => Ok(()),
+            None => Err(InsecureListenerError::WithoutTls(address)),
+            Some(tls) if !needs_tokens && tls.authorities.is_none() => {
+                Err(InsecureListenerError::WithoutTokens(address))
+            }
+            Some(_) => Ok(()),
+        }
+    }
+}
+
+/// A server's certificate, in use.
+#[derive(Clone)]
+pub struct Tls {
+    files: TlsFiles,
+    certificates: Certificates,
+    acceptor: Arc<RwLock<Acceptor>>,
+}
+
+struct Acceptor {
+    acceptor: TlsAcceptor,
+    ca_modified: Option<SystemTime>,
+}
+
+/// Whether the client of a connection without TLS speaks HTTP/2. It stays unread.
+pub(crate) async fn begins_http2(tcp: &TcpStream) -> bool {
+    let mut first = [0; PREFACE.len()];
+    for _ in 0..PREFACE_PEEKS_MAX {
+        match tokio::time::timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await {
+            Ok(Ok(read @ 1..)) if first[..read] == PREFACE[..read] => match read == first.len() {
+                true => return true,
+                // The rest is on its way.
+                false => tokio::time::sleep(Duration::from_millis(10)).await,
+            },
+            _ => return false,
+        }
+    }
+    false
+}
+
+/// Whether a client and this server have agreed on HTTP/2.
+pub(crate) fn chose_http2(stream: &TlsStream<TcpStream>) -> bool {
+    stream.get_ref().1.alpn_protocol() == Some(HTTP2.as_bytes())
+}
+
+/// What a client speaks.
+pub(crate) enum Transport {
+    Plain(TcpStream),
+    Tls(Box<TlsStream<TcpStream>>),
+    /// No TLS, which this client needs.
+    Rejected,
+}
+
+impl Tls {
+    /// Reads the files again if they have changed. What cannot be read stays as it was in use. Returns what is wrong, except
+    /// for what was `told` the last time.
+    pub(crate) fn reload(&self, reported: &mut Vec<String>) -> Vec<String> {
+        let renewed = [self.certificates.reload(), self.reload_client_cas()];
+        let problems = renewed.into_iter().filter_map(Result::err).map(|error| error.to_string());
+        let before = std::mem::replace(reported, problems.collect());
+        reported.iter().filter(|problem| !before.contains(problem)).cloned().collect()
+    }
+
+    fn reload_client_cas(&self) -> Result<(), CertificateError> {
+        let known = self.acceptor.read().unwrap_or_else(PoisonError::into_inner).ca_modified;
+        if self.files.modified() != known {
+            let fresh = self.files.build_acceptor(&self.certificates)?;
+            *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+        }
+        Ok(())
+    }
+
+    /// How requests are marked that come over TLS.
+    pub(crate) fn request_extension(&self) -> TlsConnection {
+        TlsConnection { is_verified: self.files.authorities.is_some() }
+    }
+
+    /// Returns `None` if the client sent nothing.
+    pub(crate) async fn accept(&self, mut tcp: TcpStream, peer: IpAddr) -> Option<Transport> {
+        let mut first = [0];
+        if tokio::time::timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await.ok()?.ok()? == 0 {
+            return None;
+        }
+        if first == [HANDSHAKE] {
+            let acceptor = self.acceptor.read().unwrap_or_else(PoisonError::into_inner).acceptor.clone();
+            return Some(match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
+                Ok(Ok(stream)) => Transport::Tls(Box::new(stream)),
+                Ok(Err(error)) => {
+                    tracing::debug!(%peer, %error, "no TLS connection");
+                    Transport::Rejected
+                }
+                Err(_) => Transport::Rejected,
+            });
+        }
+        if peer.to_canonical().is_loopback() {
+            return Some(Transport::Plain(tcp));
+        }
+        let _ = tcp.write_all(plaintext_rejection().as_bytes()).await;
+        Some(Transport::Rejected)
+    }
+}
+
+fn plaintext_rejection() -> String {
+    let text = "this port takes plain HTTP from its own machine only; use https://\n";
+    let (status, length) = (StatusCode::BAD_REQUEST, text.len());
+    format!(
+        "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{text}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn client_cas_reload_independently_and_errors_are_reported_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let [certificate, key, authorities] = ["c.pem", "k.pem", "ca.pem"].map(|name| dir.path().join(name));
+        let generated = rcgen::generate_simple_self_signed(["a.example".to_owned()]).unwrap();
+        fs::write(&key, generated.signing_key.serialize_pem()).unwrap();
+        for file in [&certificate, &authorities] {
+            fs::write(file, generated.cert.pem()).unwrap();
+        }
+        let tls = TlsFiles { certificate, key, authorities: Some(authorities) }.read().unwrap();
+        let mut reported = Vec::new();
+        assert_eq!(tls.reload(&mut reported), [""; 0]);
+        for file in ["c.pem", "ca.pem"] {
+            fs::remove_file(dir.path().join(file)).unwrap();
+        }
+        let problems = tls.reload(&mut reported);
+        assert!(problems.len() == 2 && problems[1].contains("ca.pem"), "{problems:?}");
+        assert_eq!(tls.reload(&mut reported), [""; 0]);
+    }
+
+    #[test]
+    fn other_machines_need_tls_and_tokens_or_certificates() {
+        let files = |authorities: Option<&str>| TlsFiles {
+            certificate: "c.pem".into(),
+            key: "k.pem".into(),
+            authorities: authorities.map(Into::into),
+        };
+        let (loopback, public) = (SocketAddr::from(([127, 0, 0, 1], 1)), SocketAddr::from(([0, 0, 0, 0], 1)));
+        let check = |tls: Option<TlsFiles>, address, needs_tokens| TlsFiles::check(tls.as_ref(), address, needs_tokens);
+        assert_eq!(check(None, loopback, false), Ok(()));
+        assert_eq!(check(None, public, true), Err(InsecureListenerError::WithoutTls(public)));
+        assert_eq!(check(Some(files(None)), public, true), Ok(()));
+        assert_eq!(check(Some(files(None)), public, false), Err(InsecureListenerError::WithoutTokens(public)));
+        assert_eq!(check(Some(files(Some("ca.pem"))), public, false), Ok(()));
+    }
+}

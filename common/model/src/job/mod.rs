@@ -1,0 +1,684 @@
+//! Job specifications: job > group > task, with Nomad's defaults.
+
+pub mod driver;
+pub mod environment;
+pub mod files;
+pub mod launch;
+pub mod legacy;
+pub mod placement;
+pub mod policy;
+pub mod scaling;
+pub(crate) mod service_naming;
+pub mod source;
+pub mod version;
+pub mod workload;
+
+use crate::csi::CsiService;
+use crate::features;
+use crate::ids::JobId;
+use crate::job::driver::{Plugin, TaskDriver};
+use crate::job::environment::has_references;
+use crate::job::files::{Artifact, Template, VolumeKind, VolumeMount, VolumeRequest};
+use crate::job::launch::{Parameterized, Periodic};
+use crate::job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Spread};
+use crate::job::policy::{DisconnectPolicy, MigratePolicy, ReschedulePolicy, RestartPolicy, UpdatePolicy};
+use crate::job::scaling::Scaling;
+use crate::job::source::JobSource;
+use crate::job::workload::{TaskSecret, VaultAccess, WorkloadIdentity};
+use crate::service::connection_policy::ConnectionPolicy;
+use crate::service::steering;
+use crate::service::{AddressMode, Check, Service};
+use crate::time::Timestamp;
+use crate::validation;
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU16;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// A registered job. Two jobs have the same specification if they only differ in `version`, `stopped`,
+/// `stable` and the times.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Job {
+    pub id: JobId,
+    pub name: String,
+    pub region: String,
+    pub kind: JobKind,
+    /// 1 to 100; jobs with higher priority are placed first.
+    pub priority: u8,
+    /// Datacenter names or globs (`*`, `eu-*`); never empty.
+    pub datacenters: Vec<String>,
+    pub node_pool: String,
+    pub constraints: Vec<Constraint>,
+    pub affinities: Vec<Affinity>,
+    pub spreads: Vec<Spread>,
+    pub meta: BTreeMap<String, String>,
+    /// Never empty; names are unique.
+    pub groups: Vec<TaskGroup>,
+    /// The job is a template that is launched on a schedule. It is never placed itself.
+    pub periodic: Option<Periodic>,
+    /// The job is a template that users dispatch. It is never placed itself.
+    pub parameterized: Option<Parameterized>,
+    /// The periodic or parameterized job that this one was made from.
+    pub parent: Option<JobId>,
+    /// The payload of a dispatch; at most [`validation::PAYLOAD_BYTES_MAX`].
+    pub payload: Vec<u8>,
+    /// Idempotency token: a repeated dispatch with the same token creates no second job. Empty: none.
+    pub dispatch_token: String,
+    /// How often the whole job was restarted without a change of its specification.
+    pub restarts: u32,
+    /// Jobs that must be healthy before this one is placed.
+    pub depends_on: Vec<Dependency>,
+    /// If any part of a plan no longer fits when it is applied, nothing of it is applied.
+    pub all_at_once: bool,
+    /// How many allocations drains, preemption and rebalancing may take away at once. `None`: they decide
+    /// themselves.
+    pub disruption: Option<DisruptionBudget>,
+    /// Increases with every registration that changes the specification. Assigned by the catalog.
+    pub version: u64,
+    /// All allocations of a stopped job are stopped.
+    pub stopped: bool,
+    /// This version was deployed successfully, so a failed deployment may revert to it.
+    pub stable: bool,
+    pub submitted_at: Timestamp,
+    /// Only on the way to the catalog, which keeps it apart from the job: agents and plans have no use for it.
+    pub source: Option<Arc<JobSource>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JobKind {
+    /// Runs until it is stopped. Allocations that end are replaced.
+    Service,
+    /// Runs until it succeeds.
+    Batch,
+    /// One allocation of every group on every eligible node.
+    System,
+    /// Runs once to completion on every eligible node.
+    Sysbatch,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TaskGroup {
+    pub name: String,
+    pub count: u32,
+    pub constraints: Vec<Constraint>,
+    pub affinities: Vec<Affinity>,
+    pub spreads: Vec<Spread>,
+    pub restart: RestartPolicy,
+    pub reschedule: ReschedulePolicy,
+    pub disconnect: DisconnectPolicy,
+    pub network: Option<Network>,
+    pub services: Vec<Service>,
+    /// Never empty; names are unique.
+    pub tasks: Vec<Task>,
+    pub meta: BTreeMap<String, String>,
+    /// Volume names are unique.
+    pub volumes: Vec<VolumeRequest>,
+    /// Disk space reserved for the allocation's directory, in MiB.
+    pub disk_mb: u64,
+    /// Whether the job sets `disk_mb` although it equals the default. `None` for all other sizes, and for jobs
+    /// registered below feature level 9. See [`TaskGroup::sets_disk_size`].
+    pub disk_explicit: Option<bool>,
+    /// A replacement on the same node takes over the shared data directory.
+    pub disk_sticky: bool,
+    /// A replacement on another node copies the shared data directory.
+    pub disk_migrate: bool,
+    /// Time between deregistering the services and sending the kill signal.
+    pub shutdown_delay: Duration,
+    /// The allocation is stopped after this time (batch and sysbatch jobs).
+    pub max_run_duration: Option<Duration>,
+    /// How a new version replaces an older one. `None`: one allocation at a time, each as soon as the previous
+    /// one is healthy, without a deployment.
+    pub update: Option<UpdatePolicy>,
+    pub migrate: MigratePolicy,
+    pub scaling: Option<Scaling>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Task {
+    pub name: String,
+    pub driver: TaskDriver,
+    /// Name or numeric id of the user that the task runs as. `None`: the driver's default (`exec`: nobody,
+    /// `raw_exec`: the agent's user).
+    pub user: Option<String>,
+    pub env: BTreeMap<String, String>,
+    pub constraints: Vec<Constraint>,
+    pub affinities: Vec<Affinity>,
+    pub resources: Resources,
+    pub devices: Vec<DeviceRequest>,
+    /// `None`: the group's policy.
+    pub restart: Option<RestartPolicy>,
+    /// `None`: the task runs for as long as the allocation.
+    pub lifecycle: Option<Lifecycle>,
+    /// When this task ends, all others are stopped.
+    pub leader: bool,
+    /// Time between deregistering the services and sending the kill signal.
+    pub shutdown_delay: Duration,
+    pub artifacts: Vec<Artifact>,
+    pub templates: Vec<Template>,
+    pub identities: Vec<WorkloadIdentity>,
+    pub vault: Option<VaultAccess>,
+    pub volume_mounts: Vec<VolumeMount>,
+    /// Set if the task is a CSI plugin, which mounts volumes for other tasks.
+    pub csi: Option<CsiService>,
+    /// The file below `local/` that the payload of a dispatch is written to.
+    pub payload_file: Option<String>,
+    /// Time between the kill signal and SIGKILL.
+    pub kill_timeout: Duration,
+    /// A signal name such as `SIGTERM`. `None`: SIGINT, as in Nomad's exec drivers.
+    pub kill_signal: Option<String>,
+    pub services: Vec<Service>,
+    pub logs: LogConfig,
+    pub meta: BTreeMap<String, String>,
+    /// Names are unique. Since feature level 8.
+    pub actions: Vec<Action>,
+    /// Names are unique. Since feature level 8.
+    pub secrets: Vec<TaskSecret>,
+}
+
+/// A command that operators may run in a task by its name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Action {
+    pub name: String,
+    pub command: String,
+    pub args: Vec<String>,
+}
+
+/// When a task runs that does not run for the allocation's whole life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lifecycle {
+    pub hook: LifecycleHook,
+    /// The task keeps running beside the main tasks instead of ending before them.
+    pub sidecar: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LifecycleHook {
+    Prestart,
+    Poststart,
+    Poststop,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resources {
+    /// MHz, at least 1; 0 if `cores` is set.
+    pub cpu_mhz: u64,
+    /// Reserved memory in MiB, at least 10.
+    pub memory_mb: u64,
+    /// Memory limit in MiB while the node has room; 0: `memory_mb`; [`Resources::MEMORY_UNLIMITED`]: all that the node
+    /// has.
+    pub memory_max_mb: u64,
+    /// Number of cores reserved for the task; 0: it shares cores according to `cpu_mhz`.
+    pub cores: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LogConfig {
+    /// Discard everything that the task prints.
+    pub disabled: bool,
+    pub files_max: u32,
+    pub file_size_mb_max: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Network {
+    pub mode: NetworkMode,
+    /// Labels are unique.
+    pub ports: Vec<PortRequest>,
+    /// The hostname inside the allocation's namespace.
+    pub hostname: Option<String>,
+    /// Replaces the node's resolver in `/etc/resolv.conf`.
+    pub dns: Option<DnsConfig>,
+    /// Given in mode [`NetworkMode::Cni`], and only there.
+    pub cni: Option<CniNetwork>,
+}
+
+/// A network that the node's CNI plugins make. Since feature level 8.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CniNetwork {
+    pub name: String,
+    /// For the plugins, beside what they are told about the allocation.
+    pub args: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct DnsConfig {
+    pub servers: Vec<String>,
+    pub searches: Vec<String>,
+    pub options: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkMode {
+    /// The node's network namespace, with the node's ports.
+    Host,
+    /// A network namespace with a veth pair and a mesh address of its own.
+    Bridge,
+    /// A network namespace with only loopback.
+    None,
+    /// A network namespace that the node's CNI plugins connect to a network of theirs.
+    Cni,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PortRequest {
+    pub label: String,
+    /// The requested node port. `None`: the scheduler chooses one from the node's dynamic range.
+    pub static_port: Option<u16>,
+    /// The port inside the allocation's namespace. `None`: the same as the node port.
+    pub to: Option<u16>,
+    /// The [`crate::HostNetwork`] that the port belongs to. `None`: the node's own address. Since feature level
+    /// 4.
+    pub host_network: Option<String>,
+}
+
+impl Job {
+    /// A service job with default values and no groups; the id is also its name.
+    pub fn named(id: &str) -> Self {
+        Self {
+            id: JobId::in_default(id),
+            name: id.to_owned(),
+            region: crate::REGION_DEFAULT.to_owned(),
+            kind: JobKind::Service,
+            priority: validation::DEFAULT_PRIORITY,
+            datacenters: vec!["*".to_owned()],
+            node_pool: "default".to_owned(),
+            constraints: Vec::new(),
+            affinities: Vec::new(),
+            spreads: Vec::new(),
+            meta: BTreeMap::new(),
+            groups: Vec::new(),
+            periodic: None,
+            parameterized: None,
+            parent: None,
+            payload: Vec::new(),
+            dispatch_token: String::new(),
+            restarts: 0,
+            all_at_once: false,
+            depends_on: Vec::new(),
+            disruption: None,
+            version: 0,
+            stopped: false,
+            stable: false,
+            submitted_at: Timestamp::NEVER,
+            source: None,
+        }
+    }
+
+    /// The feature level that a cluster must have so that every server stores all of the job.
+    pub fn feature_level(&self) -> u32 {
+        let names_addresses = |service: &Service| service.address.is_some() || !service.tagged_addresses.is_empty();
+        let any_task = |is: fn(&Task) -> bool| self.groups.iter().flat_map(|group| &group.tasks).any(is);
+        let has_policy =
+            |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
+        let of_the_newest = [
+            (self.groups.iter().flat_map(TaskGroup::all_services).any(has_policy), features::CONNECTION_POLICIES),
+            (self.groups.iter().any(|group| group.disk_explicit.is_some()), features::EXPLICIT_DISK_SIZES),
+            (self.groups.iter().flat_map(TaskGroup::all_services).any(names_addresses), features::SERVICE_ADDRESSES),
+            (self.groups.iter().any(|group| group.network_mode() == NetworkMode::Cni), features::CNI_NETWORKS),
+            (any_task(|task| !task.actions.is_empty()), features::ACTIONS),
+            (any_task(|task| !task.secrets.is_empty()), features::TASK_SECRETS),
+            (
+                any_task(|task| task.volume_mounts.iter().any(|mount| has_references(&mount.destination))),
+                features::REFERRING_MOUNTS,
+            ),
+            (any_task(|task| task.driver.name() == Plugin::Qemu.as_str()), features::QEMU),
+            (any_task(|task| task.resources.is_memory_unlimited()), features::UNLIMITED_MEMORY),
+        ];
+        if let Some((_, level)) = of_the_newest.into_iter().find(|(is_used, _)| *is_used) {
+            return level;
+        }
+        if self.source.is_some() {
+            return features::JOB_SOURCES;
+        }
+        let times = |policy: MigratePolicy| MigratePolicy { max_parallel: 1, ..policy };
+        let limited = |task: &Task| match &task.driver {
+            TaskDriver::Exec(config) | TaskDriver::RawExec(config) => config.cpu_hard_limit,
+            TaskDriver::Plugin(_) => false,
+        };
+        let has_references = |service: &Service| {
+            let tags = service.tags.iter().chain(service.canary_tags.iter().flatten());
+            tags.chain(service.meta.values()).chain(service.canary_meta.values()).any(|text| has_references(text))
+                || service
+                    .checks
+                    .iter()
+                    .any(|check| check.kind.clone().texts_mut().iter().any(|text| has_references(text)))
+        };
+        let is_elsewhere = |service: &Service| {
+            let of_check = |check: &Check| check.address_mode != AddressMode::Auto || check.failures_before_warning > 0;
+            service.address_mode != AddressMode::Auto || service.checks.iter().any(of_check)
+        };
+        let says_more = |group: &TaskGroup| {
+            group.scaling.is_some()
+                // Older servers would use the references as literal text.
+                || group.all_services().any(|service| has_references(service) || is_elsewhere(service))
+                || group.tasks.iter().any(|task| task.logs.disabled)
+                || group.resizes()
+                || times(group.migrate) != times(MigratePolicy::default())
+                || group.tasks.iter().any(limited)
+        };
+        if self.groups.iter().any(TaskGroup::is_guarded) {
+            return features::GUARDED_SERVICES;
+        }
+        if self.groups.iter().flat_map(TaskGroup::all_services).any(|service| service.connect.is_some()) {
+            return features::CONNECT;
+        }
+        if self.groups.iter().flat_map(|group| &group.tasks).any(Task::has_tokens) {
+            // An older server would start the tasks without their tokens.
+            return features::WORKLOAD_IDENTITIES;
+        }
+        if self.groups.iter().any(TaskGroup::names_networks) {
+            // An older server would assign ports of the node's own address instead.
+            return features::HOST_NETWORKS;
+        }
+        if self.all_at_once || self.groups.iter().any(says_more) { features::RICHER_JOBS } else { features::FIRST }
+    }
+
+    /// Whether other jobs are made from this one, instead of allocations.
+    pub fn is_template(&self) -> bool {
+        self.periodic.is_some() || self.parameterized.is_some()
+    }
+
+    pub fn group(&self, name: &str) -> Option<&TaskGroup> {
+        self.groups.iter().find(|group| group.name == name)
+    }
+
+    /// Whether both jobs are equal in everything but version, marks, submission time and source.
+    pub fn same_specification(&self, other: &Job) -> bool {
+        let normal = |job: &Job| Job {
+            version: 0,
+            stopped: false,
+            stable: false,
+            submitted_at: Timestamp::NEVER,
+            source: None,
+            ..job.clone()
+        };
+        normal(self) == normal(other)
+    }
+}
+
+impl TaskGroup {
+    /// A group with one instance, no tasks, and the defaults of a service job; but without an update policy.
+    pub fn named(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            count: 1,
+            constraints: Vec::new(),
+            affinities: Vec::new(),
+            spreads: Vec::new(),
+            restart: RestartPolicy::SERVICE,
+            reschedule: ReschedulePolicy::SERVICE,
+            disconnect: DisconnectPolicy::default(),
+            network: None,
+            services: Vec::new(),
+            tasks: Vec::new(),
+            meta: BTreeMap::new(),
+            volumes: Vec::new(),
+            disk_mb: validation::DEFAULT_DISK_MB,
+            disk_explicit: None,
+            disk_sticky: false,
+            disk_migrate: false,
+            shutdown_delay: Duration::ZERO,
+            max_run_duration: None,
+            update: None,
+            migrate: MigratePolicy::default(),
+            scaling: None,
+        }
+    }
+
+    /// Whether the job is known to set the size of the group's disk.
+    pub fn sets_disk_size(&self) -> bool {
+        self.disk_mb != validation::DEFAULT_DISK_MB || self.disk_explicit == Some(true)
+    }
+
+    /// Whether new processor and memory limits are applied to running allocations.
+    pub fn resizes(&self) -> bool {
+        self.update.is_some_and(|policy| policy.resize)
+    }
+
+    /// The restart policy that applies to a task of the group.
+    pub fn restart_of(&self, task: &Task) -> RestartPolicy {
+        task.restart.unwrap_or(self.restart)
+    }
+
+    /// What one allocation of the group uses on a node.
+    pub fn resources(&self) -> Resources {
+        let none = Resources { cpu_mhz: 0, memory_mb: 0, memory_max_mb: 0, cores: 0 };
+        self.tasks.iter().map(|task| task.resources).fold(none, |sum, task| Resources {
+            cpu_mhz: sum.cpu_mhz.saturating_add(task.cpu_mhz),
+            memory_mb: sum.memory_mb.saturating_add(task.memory_mb),
+            memory_max_mb: sum.memory_max_mb.saturating_add(task.memory_max_mb.max(task.memory_mb)),
+            cores: sum.cores.saturating_add(task.cores),
+        })
+    }
+
+    /// The group's services and its tasks' services.
+    pub fn all_services(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().chain(self.tasks.iter().flat_map(|task| &task.services))
+    }
+
+    /// Adds the ports that services refer to by number.
+    pub fn add_numeric_ports(&mut self) {
+        let Some(mut network) = self.network.take() else { return };
+        let mut known: BTreeSet<String> = network.ports.iter().map(|port| port.label.clone()).collect();
+        for service in self.all_services() {
+            let checks = service.checks.iter().filter_map(|check| check.port_label.as_ref());
+            let new = service.port_label.iter().chain(checks).filter(|label| known.insert((*label).clone()));
+            new.for_each(|label| network.add_numeric_port(label));
+        }
+        self.network = Some(network);
+    }
+
+    /// Numbers checks that have the name of an earlier one. Results are kept by the names of service and check, and a
+    /// group may have several services of one name, each on a port of its own.
+    pub fn deduplicate_check_names(&mut self) {
+        let mut last_numbers: BTreeMap<String, u32> = BTreeMap::new();
+        for service in self.services.iter_mut().chain(self.tasks.iter_mut().flat_map(|task| &mut task.services)) {
+            for check in &mut service.checks {
+                let (id, name) = (check.id(&service.name), check.name.clone());
+                while last_numbers.contains_key(&check.id(&service.name)) {
+                    let number = last_numbers.entry(id.clone()).or_insert(1);
+                    *number += 1;
+                    check.name = format!("{name} {number}");
+                }
+                last_numbers.insert(check.id(&service.name), 1);
+            }
+        }
+    }
+
+    pub fn host_volumes(&self) -> impl Iterator<Item = &VolumeRequest> {
+        self.volumes.iter().filter(|volume| volume.kind == VolumeKind::Host)
+    }
+
+    pub fn csi_volumes(&self) -> impl Iterator<Item = &VolumeRequest> {
+        self.volumes.iter().filter(|volume| volume.kind == VolumeKind::Csi)
+    }
+
+    pub fn network_mode(&self) -> NetworkMode {
+        self.network.as_ref().map_or(NetworkMode::Host, |network| network.mode)
+    }
+
+    pub fn ports(&self) -> &[PortRequest] {
+        self.network.as_ref().map_or(&[], |network| &network.ports)
+    }
+
+    /// Whether any port belongs to a host network.
+    fn names_networks(&self) -> bool {
+        self.ports().iter().any(|port| port.host_network.is_some())
+    }
+
+    /// Whether a task may listen on another port than the node's, because the port is mapped.
+    pub fn maps_port(&self, label: &str) -> bool {
+        match self.network_mode() {
+            NetworkMode::Bridge | NetworkMode::Cni => true,
+            NetworkMode::Host => self.tasks.iter().any(|task| task.driver.publishes(label)),
+            NetworkMode::None => false,
+        }
+    }
+
+    /// Whether the sockets of the group's tasks are not redirected to backends. Each of their packets is balanced
+    /// instead.
+    pub fn socket_lb_disabled(&self) -> bool {
+        // Jobs registered before this was validated may contain anything.
+        steering::socket_lb_disabled(&self.meta).unwrap_or(false)
+    }
+}
+
+impl Network {
+    /// Adds a port that a service refers to by number. Only where each allocation has an address of its own.
+    /// The network must not have a port with this label yet.
+    pub(crate) fn add_numeric_port(&mut self, label: &str) {
+        if let (Ok(to), true) = (label.parse::<NonZeroU16>(), self.mode.has_address()) {
+            let port =
+                PortRequest { label: label.to_owned(), static_port: None, to: Some(to.get()), host_network: None };
+            self.ports.push(port);
+        }
+    }
+
+    pub fn of(mode: NetworkMode, ports: Vec<PortRequest>) -> Self {
+        Self { mode, ports, hostname: None, dns: None, cni: None }
+    }
+
+    /// The mode as job files write it.
+    pub fn mode_name(&self) -> String {
+        self.cni.as_ref().map_or_else(|| self.mode.as_str().to_owned(), |network| format!("cni/{}", network.name))
+    }
+}
+
+impl Task {
+    pub fn named(name: &str, driver: TaskDriver) -> Self {
+        Self {
+            name: name.to_owned(),
+            driver,
+            user: None,
+            env: BTreeMap::new(),
+            constraints: Vec::new(),
+            affinities: Vec::new(),
+            resources: Resources::default(),
+            devices: Vec::new(),
+            restart: None,
+            lifecycle: None,
+            leader: false,
+            shutdown_delay: Duration::ZERO,
+            artifacts: Vec::new(),
+            templates: Vec::new(),
+            identities: Vec::new(),
+            vault: None,
+            volume_mounts: Vec::new(),
+            csi: None,
+            payload_file: None,
+            kill_timeout: validation::DEFAULT_KILL_TIMEOUT,
+            kill_signal: None,
+            services: Vec::new(),
+            logs: LogConfig::default(),
+            meta: BTreeMap::new(),
+            actions: Vec::new(),
+            secrets: Vec::new(),
+        }
+    }
+}
+
+impl Task {
+    /// The identity with this name that the job describes.
+    pub fn identity(&self, name: &str) -> Option<&WorkloadIdentity> {
+        self.identities.iter().find(|identity| identity.name == name)
+    }
+
+    /// Whether the task has identities or access to Vault.
+    pub fn has_tokens(&self) -> bool {
+        self.vault.is_some() || !self.identities.is_empty()
+    }
+
+    /// Whether the task runs for as long as its allocation: main tasks and sidecars.
+    pub fn is_long_running(&self) -> bool {
+        self.lifecycle.is_none_or(|lifecycle| lifecycle.sidecar && lifecycle.hook != LifecycleHook::Poststop)
+    }
+}
+
+impl Resources {
+    pub const MEMORY_UNLIMITED: u64 = u64::MAX;
+
+    pub fn is_memory_unlimited(&self) -> bool {
+        self.memory_max_mb == Self::MEMORY_UNLIMITED
+    }
+
+    /// The task's memory limit in MiB; without one, what is reserved for it.
+    pub fn memory_ceiling_mb(self) -> u64 {
+        if self.is_memory_unlimited() { self.memory_mb } else { self.memory_max_mb.max(self.memory_mb) }
+    }
+
+    /// `memory_max_mb` as users write it: -1 for no limit.
+    pub fn memory_max_signed(&self) -> i64 {
+        i64::try_from(self.memory_max_mb).unwrap_or(-1)
+    }
+}
+
+impl NetworkMode {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            NetworkMode::Host => "host",
+            NetworkMode::Bridge => "bridge",
+            NetworkMode::None => "none",
+            NetworkMode::Cni => "cni",
+        }
+    }
+
+    /// Whether each allocation has an address of its own.
+    pub fn has_address(self) -> bool {
+        matches!(self, NetworkMode::Bridge | NetworkMode::Cni)
+    }
+}
+
+impl LifecycleHook {
+    pub const ALL: [LifecycleHook; 3] = [LifecycleHook::Prestart, LifecycleHook::Poststart, LifecycleHook::Poststop];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            LifecycleHook::Prestart => "prestart",
+            LifecycleHook::Poststart => "poststart",
+            LifecycleHook::Poststop => "poststop",
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|hook| hook.as_str() == text)
+    }
+}
+
+impl JobKind {
+    pub const ALL: [JobKind; 4] = [JobKind::Service, JobKind::Batch, JobKind::System, JobKind::Sysbatch];
+
+    /// Whether tasks of this kind of job are expected to end by themselves.
+    pub fn is_batch(self) -> bool {
+        matches!(self, JobKind::Batch | JobKind::Sysbatch)
+    }
+
+    /// Whether every eligible node gets one allocation of each group.
+    pub fn is_system(self) -> bool {
+        matches!(self, JobKind::System | JobKind::Sysbatch)
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            JobKind::Service => "service",
+            JobKind::Batch => "batch",
+            JobKind::System => "system",
+            JobKind::Sysbatch => "sysbatch",
+        }
+    }
+
+    pub fn parse(text: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|kind| kind.as_str() == text)
+    }
+}
+
+impl Default for Resources {
+    fn default() -> Self {
+        Self { cpu_mhz: 100, memory_mb: 300, memory_max_mb: 0, cores: 0 }
+    }
+}
+
+impl Default for LogConfig {
+    fn default() -> Self {
+        Self { disabled: false, files_max: 10, file_size_mb_max: 10 }
+    }
+}

@@ -1,0 +1,244 @@
+//! A machine with an agent, as the catalog sees it.
+
+pub mod inventory;
+
+use crate::alloc::Allocation;
+use crate::ids::{Epoch, Index, NodeId};
+use crate::job::JobKind;
+use crate::node::inventory::{Inventory, NodePorts};
+use crate::time::Timestamp;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Node {
+    pub id: NodeId,
+    /// Unique among nodes that are not down.
+    pub name: String,
+    pub datacenter: String,
+    pub pool: String,
+    pub class: String,
+    /// The uplink's address. Tunnels end here, and edge services may listen here.
+    pub address: IpAddr,
+    /// Values for `${attr.…}`, such as `kernel.name`, `cpu.arch` and `driver.exec`.
+    pub attributes: BTreeMap<String, String>,
+    /// Values for `${meta.…}`.
+    pub meta: BTreeMap<String, String>,
+    /// Resources for allocations: the machine's, less those that the node reserves for itself.
+    pub resources: NodeResources,
+    /// What the node assigns in whole units, such as cores and devices.
+    pub inventory: Inventory,
+    pub drivers: BTreeMap<String, DriverStatus>,
+    pub status: NodeStatus,
+    pub eligibility: Eligibility,
+    /// The active drain, which moves the node's allocations elsewhere.
+    pub drain: Option<Drain>,
+    /// The state of the newest drain, whether active or ended. Since feature level 3.
+    pub last_drain: Option<Box<LastDrain>>,
+    pub epoch: Epoch,
+    /// Address blocks (/26 for IPv4) from which the node assigns addresses to its allocations. The catalog
+    /// hands them out.
+    pub blocks: Vec<IpNet>,
+    pub version: String,
+    pub status_changed_at: Timestamp,
+    pub created_at_index: Index,
+    pub modified_at_index: Index,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct NodeResources {
+    pub cpu_mhz: u64,
+    pub memory_mb: u64,
+    pub disk_mb: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DriverStatus {
+    pub detected: bool,
+    pub healthy: bool,
+    pub description: String,
+}
+
+/// Start of the status reason of a node that is known only from another cluster's snapshot. Its allocations
+/// may still be running, but its agent has not joined this cluster yet.
+pub const AWAITING_REJOIN: &str = "known from a restored snapshot, its agent has not joined yet";
+
+/// The attribute of nodes whose agents give tasks their identities.
+pub const IDENTITIES_ATTRIBUTE: &str = "meshctl.identities";
+
+/// The attribute of nodes that have a network of CNI plugins, which is true.
+pub fn cni_attribute(network: &str) -> String {
+    format!("{CNI_ATTRIBUTE_PREFIX}{network}")
+}
+
+pub const CNI_ATTRIBUTE_PREFIX: &str = "plugins.cni.network.";
+
+/// A node's health, as the leader sees it. A suspect node keeps its flows and its allocations, a disconnected
+/// one loses its flows, and a down one loses both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NodeStatus {
+    /// Joined, but its agent has not opened a session yet.
+    Initializing,
+    Ready,
+    /// The agent's stream is lost, but the node may still forward traffic and run its allocations.
+    Suspect,
+    /// Neither the node's agent nor its kernel program answers. Its instances are removed from all maps, but
+    /// its allocations are not given up.
+    Disconnected,
+    /// The node was given up. Its allocations are lost and replaced, or once `lost_after` has passed if their
+    /// group sets it.
+    Down,
+}
+
+/// A node's new status, as the leader has judged it, with the reason in words. It holds for the agent of this epoch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeStatusChange {
+    pub id: NodeId,
+    pub epoch: Epoch,
+    pub status: NodeStatus,
+    pub reason: String,
+}
+
+/// How a node is drained. Service allocations move as their job's `migrate` allows, batch allocations may
+/// finish, and system allocations stop last.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Drain {
+    pub started_at: Timestamp,
+    /// Allocations that are left at this time are stopped at once. `NEVER` means no deadline.
+    pub deadline: Timestamp,
+    /// Allocations of system jobs stay.
+    pub ignore_system: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LastDrain {
+    pub started_at: Timestamp,
+    pub updated_at: Timestamp,
+    pub status: DrainStatus,
+    /// Metadata from the drain request, such as a `message`.
+    pub meta: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DrainStatus {
+    Draining,
+    Complete,
+    /// Ended before all allocations had moved.
+    Canceled,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Eligibility {
+    Eligible,
+    Ineligible,
+}
+
+impl Node {
+    /// Whether new allocations may be placed here.
+    pub fn is_schedulable(&self) -> bool {
+        self.status == NodeStatus::Ready && self.eligibility == Eligibility::Eligible
+    }
+
+    /// Whether the node is being drained, or was drained and is still ineligible.
+    pub fn is_drained(&self) -> bool {
+        let was_emptied = self.last_drain.as_ref().is_some_and(|drain| drain.status == DrainStatus::Complete);
+        self.drain.is_some() || (was_emptied && self.eligibility == Eligibility::Ineligible)
+    }
+
+    /// Checks the sizes in an agent's report about its node, and returns the reason if one is implausible.
+    /// Oversized reports would slow down every server and every plan.
+    pub fn check_limits(&self) -> Option<String> {
+        const SIZE_MAX: u64 = 1 << 40;
+        const ENTRIES_MAX: usize = 4096;
+        const BYTES_MAX: usize = 256 << 10;
+        let NodeResources { cpu_mhz, memory_mb, disk_mb } = self.resources;
+        let sizes = [("cpu", cpu_mhz), ("memory", memory_mb), ("disk", disk_mb)];
+        let texts = self.attributes.iter().chain(&self.meta);
+        let bytes: usize = texts.clone().map(|(key, value)| key.len() + value.len()).sum();
+        let units = self.inventory.devices.values().map(|device| device.units.len()).sum();
+        let counts = [
+            ("attributes and meta entries", texts.count()),
+            ("drivers", self.drivers.len()),
+            ("cores", self.inventory.cores.len()),
+            ("devices", units),
+            ("volumes", self.inventory.volumes.len()),
+            ("storage plugins", self.inventory.plugins.len()),
+            ("host networks", self.inventory.networks.len()),
+        ];
+        let size = sizes.into_iter().find(|(_, size)| *size > SIZE_MAX);
+        let size = size.map(|(name, size)| format!("{size} of {name} is more than any machine has"));
+        let count = counts.into_iter().find(|(_, count)| *count > ENTRIES_MAX);
+        let count =
+            || count.map(|(name, count)| format!("{count} {name} are more than the {ENTRIES_MAX} that are taken"));
+        let long =
+            || (bytes > BYTES_MAX).then(|| format!("its attributes and meta are {bytes} bytes, {BYTES_MAX} are taken"));
+        size.or_else(count).or_else(long)
+    }
+
+    /// The address of a host network as [`crate::AllocatedPort::address`] has it: `None` for the node's own, also
+    /// if there is no such network.
+    pub fn address_of(&self, network: Option<&str>) -> Option<IpAddr> {
+        let network = self.inventory.networks.get(network?)?;
+        (network.address != self.address).then_some(network.address)
+    }
+
+    /// Which ports the scheduler may assign at an address; `None` is the node's own.
+    pub fn ports_at(&self, address: Option<IpAddr>) -> &NodePorts {
+        let networks = address.map(|address| (address, self.inventory.networks.values()));
+        let found = networks.and_then(|(address, mut all)| all.find(|network| network.address == address));
+        found.map_or(&self.inventory.ports, |network| &network.ports)
+    }
+
+    /// The share of [`NodeResources::cpu_mhz`] that one core provides.
+    pub fn core_mhz(&self) -> u64 {
+        self.resources.cpu_mhz.checked_div(self.inventory.cores.len() as u64).unwrap_or(0)
+    }
+}
+
+impl Drain {
+    /// Whether the drain removes this allocation from the node.
+    pub fn moves(&self, alloc: &Allocation) -> bool {
+        !(self.ignore_system && alloc.job.kind == JobKind::System)
+    }
+
+    pub fn is_due(&self, now: Timestamp) -> bool {
+        self.deadline != Timestamp::NEVER && self.deadline <= now
+    }
+}
+
+impl DrainStatus {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            DrainStatus::Draining => "draining",
+            DrainStatus::Complete => "complete",
+            DrainStatus::Canceled => "canceled",
+        }
+    }
+}
+
+impl Eligibility {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Eligibility::Eligible => "eligible",
+            Eligibility::Ineligible => "ineligible",
+        }
+    }
+}
+
+impl NodeStatus {
+    /// Whether other nodes can send traffic to the node, so that its instances may be in their maps.
+    pub fn is_reachable(self) -> bool {
+        !matches!(self, NodeStatus::Disconnected | NodeStatus::Down)
+    }
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            NodeStatus::Initializing => "initializing",
+            NodeStatus::Ready => "ready",
+            NodeStatus::Suspect => "suspect",
+            NodeStatus::Disconnected => "disconnected",
+            NodeStatus::Down => "down",
+        }
+    }
+}

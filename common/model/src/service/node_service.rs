@@ -1,0 +1,122 @@
+//! Services and checks that programs register at their node's agent, as with Consul's agents, with the results of
+//! the checks. They are listed beside the services of allocations.
+
+use crate::alloc::Health;
+use crate::ids::{AllocId, Index, JobId, NodeId};
+use crate::node::Node;
+use crate::service::external::derived_id;
+use crate::service::steering::{Families, Steering};
+use crate::service::{Instance, InstanceNetwork, TaggedAddress, Weights};
+use crate::validation;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+/// Everything that programs have registered at one node.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Registrations {
+    pub services: Vec<NodeService>,
+    /// Checks of the node as a whole. Since feature level 8.
+    pub checks: Vec<NodeCheck>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeService {
+    pub node_id: NodeId,
+    /// Chosen by the program, and unique on its node.
+    pub id: String,
+    pub service: String,
+    pub tags: Vec<String>,
+    pub meta: BTreeMap<String, String>,
+    /// `None`: the node's address.
+    pub address: Option<IpAddr>,
+    /// 0: no port.
+    pub port: u16,
+    pub weights: Weights,
+    pub checks: Vec<NodeCheck>,
+    /// Further addresses by name, such as `wan`. Since feature level 8.
+    pub tagged_addresses: BTreeMap<String, TaggedAddress>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeCheck {
+    pub id: String,
+    pub name: String,
+    /// The type as in Consul: `http`, `ttl`, …; empty for checks that nobody runs.
+    pub kind: String,
+    pub notes: String,
+    pub health: Health,
+    /// At most 4 KiB.
+    pub output: String,
+}
+
+impl Registrations {
+    /// Cuts the output of each check to this many bytes.
+    pub fn truncate_output(&mut self, output_bytes_max: usize) {
+        let of_services = self.services.iter_mut().flat_map(|service| &mut service.checks);
+        for check in of_services.chain(&mut self.checks) {
+            check.output.truncate(check.output.floor_char_boundary(output_bytes_max));
+        }
+    }
+}
+
+/// The worst health among the checks.
+pub fn worst_health<'a>(checks: impl IntoIterator<Item = &'a NodeCheck>) -> Health {
+    checks.into_iter().map(|check| check.health).max().unwrap_or(Health::Passing)
+}
+
+impl NodeService {
+    /// The id that takes the place of an allocation's id in [`Instance`].
+    pub fn instance_id(&self) -> AllocId {
+        derived_id(&format!("{}/{}", self.node_id, self.id))
+    }
+
+    pub fn health(&self) -> Health {
+        worst_health(&self.checks)
+    }
+
+    /// `of_node` is the health that the checks of the whole node leave.
+    pub fn instance(&self, node: &Node, node_health: Health, modified: Index) -> Instance {
+        let (address, network) = self.address_and_network(node);
+        let health = self.health().max(node_health);
+        // Validated when it was registered, possibly by a release that knew fewer settings.
+        let mut steering = Steering::parse(&self.meta).unwrap_or_default();
+        if network == InstanceNetwork::External {
+            steering.families = Families::of_address(address);
+        }
+        let vip_port =
+            validation::requested_vip_port(&self.meta).unwrap_or_default().or((self.port > 0).then_some(self.port));
+        Instance {
+            service: self.service.clone(),
+            job_id: JobId::in_default(""),
+            alloc_id: self.instance_id(),
+            node_id: node.id,
+            node_name: node.name.clone(),
+            datacenter: node.datacenter.clone(),
+            address,
+            port: self.port,
+            vip_port,
+            tags: self.tags.clone(),
+            meta: self.meta.clone(),
+            weight: self.weights.of(health),
+            network,
+            health,
+            draining: false,
+            modified_at_index: modified,
+            steering,
+            advertised_addr: None,
+            connect_port: None,
+        }
+    }
+
+    /// The address of the program, which may run on the node, in one of its allocations, or on a machine without
+    /// an agent.
+    fn address_and_network(&self, node: &Node) -> (IpAddr, InstanceNetwork) {
+        match self.address.filter(|address| *address != node.address) {
+            None => (node.address, InstanceNetwork::Host),
+            Some(address) if node.blocks.iter().any(|block| block.contains(&address)) => {
+                (address, InstanceNetwork::Bridge)
+            }
+            Some(address) => (address, InstanceNetwork::External),
+        }
+    }
+}

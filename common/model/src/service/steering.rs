@@ -1,0 +1,325 @@
+//! How clients of a service are distributed over its instances, configured in the service's meta.
+//!
+//! | key | value | means |
+//! |---|---|---|
+//! | `mesh.zone` | `prefer` | new connections stay in the zone where they come in, if an instance there takes them |
+//! | `mesh.zone_spill` | 0 to 100 | percentage of them that goes to other zones anyway |
+//! | `mesh.slow_start` | a duration | time in which a new instance's share of connections grows to its weight |
+//! | `mesh.families` | `ipv4`, `ipv6` | the only address family that the instances listen on and names resolve to |
+//! | `mesh.mode` | `via-entry`, `direct` | replies go through the node where the connection came in, or straight back |
+//! | `mesh.affinity` | a duration | for this long, new connections of a client go to the instance of its last one |
+//! | `mesh.allow` | addresses and ranges | only these clients are accepted |
+//! | `mesh.intentions` | `enforce`, `off` | intentions apply to every connection, not only to those through the service mesh |
+//! | `mesh.sockets` | `on`, `off` | allocations' traffic is balanced per connection, as sockets dial, or per packet |
+//!
+//! The keys of [`ConnectionPolicy`] have the same prefix, and are validated here.
+
+use crate::service::connection_policy::ConnectionPolicy;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::time::Duration;
+
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct Steering {
+    /// Percentage of new connections that leaves a zone with instances of its own. `None`: zones are ignored.
+    pub zone_spill: Option<u8>,
+    /// Zero: a new instance gets its whole share at once.
+    pub slow_start: Duration,
+    pub families: Families,
+    /// Replies go from the backend's node straight to the client.
+    pub direct: bool,
+    /// Zero: no affinity.
+    pub affinity: Duration,
+    /// Allowed clients, sorted and without duplicates. Empty: everybody.
+    pub allow: Vec<IpNet>,
+    /// Balance allocations' connections packet by packet instead of redirecting their sockets.
+    pub per_packet: bool,
+}
+
+/// The address families that a service's instances listen on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub enum Families {
+    #[default]
+    Both,
+    Ipv4,
+    Ipv6,
+}
+
+impl Families {
+    pub fn has_ipv4(self) -> bool {
+        self != Self::Ipv6
+    }
+
+    pub fn has_ipv6(self) -> bool {
+        self != Self::Ipv4
+    }
+
+    /// The family of an address: that of clients whose packets nodes can lead there.
+    pub fn of_address(address: IpAddr) -> Self {
+        if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
+    }
+
+    /// The families that appear in a list of ranges. An empty list means both.
+    fn of(ranges: &[IpNet]) -> Self {
+        let has = |ipv4: bool| ranges.iter().any(|range| range.addr().is_ipv4() == ipv4);
+        match (has(true), has(false)) {
+            (true, false) => Self::Ipv4,
+            (false, true) => Self::Ipv6,
+            _ => Self::Both,
+        }
+    }
+
+    /// The families that at least one of two instances accepts.
+    pub fn merge(self, other: Self) -> Self {
+        if self == other { self } else { Self::Both }
+    }
+}
+
+pub(crate) const PREFIX: &str = "mesh.";
+const ZONE: &str = "zone";
+const ZONE_SPILL: &str = "zone_spill";
+const SLOW_START: &str = "slow_start";
+const FAMILIES: &str = "families";
+const MODE: &str = "mode";
+const AFFINITY: &str = "affinity";
+const ALLOW: &str = "allow";
+const SOCKETS: &str = "sockets";
+const INTENTIONS: &str = "intentions";
+
+/// Longer times are probably mistakes: the share would hardly grow.
+const SLOW_START_MAX: Duration = Duration::from_secs(3600);
+/// A client that must stay with one instance for longer needs state, not affinity.
+const AFFINITY_MAX: Duration = Duration::from_secs(24 * 3600);
+const AFFINITY_MIN: Duration = Duration::from_secs(1);
+
+impl Steering {
+    /// Parses the meta keys that start with `mesh.`. Unknown keys are errors.
+    pub fn parse(meta: &BTreeMap<String, String>) -> Result<Self, String> {
+        let mut steering = Self::default();
+        let (mut prefers, mut spill) = (false, None);
+        for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
+            let invalid = |what: &str| Err(format!("{PREFIX}{key}: `{value}` {what}"));
+            match (key, value) {
+                (ZONE, "prefer") => prefers = true,
+                (ZONE, _) => return invalid("is not known; write \"prefer\" or leave it out"),
+                (ZONE_SPILL, _) => match value.parse() {
+                    Ok(percent @ 0..=100) => spill = Some(percent),
+                    _ => return invalid("is no percentage; write a number from 0 to 100"),
+                },
+                (SLOW_START, _) => match duration(value) {
+                    Some(time) if time <= SLOW_START_MAX => steering.slow_start = time,
+                    _ => return invalid("is no duration up to an hour; write for example \"30s\""),
+                },
+                (FAMILIES, "ipv4") => steering.families = Families::Ipv4,
+                (FAMILIES, "ipv6") => steering.families = Families::Ipv6,
+                (FAMILIES, _) => return invalid("is no family; write \"ipv4\" or \"ipv6\", or leave it out for both"),
+                (MODE, "via-entry") => {}
+                (MODE, "direct") => steering.direct = true,
+                (MODE, _) => return invalid("is not known; write \"via-entry\" or \"direct\""),
+                (AFFINITY, _) => match duration(value) {
+                    Some(time) if (AFFINITY_MIN..=AFFINITY_MAX).contains(&time) => steering.affinity = time,
+                    _ => return invalid("is no duration from a second to a day; write for example \"10m\""),
+                },
+                (ALLOW, _) => match ranges(value) {
+                    Ok(ranges) => steering.allow = ranges,
+                    Err(text) => {
+                        return Err(format!(
+                            "{PREFIX}{key}: `{text}` is no address or range; write for example \"10.0.0.0/8, 2001:db8::/32\""
+                        ));
+                    }
+                },
+                (SOCKETS, "on") => {}
+                (SOCKETS, "off") => steering.per_packet = true,
+                (SOCKETS, _) => return invalid("is not known; write \"on\" or \"off\""),
+                // Does not steer clients; see `enforces_intentions`.
+                (INTENTIONS, "enforce" | "off") => {}
+                (INTENTIONS, _) => return invalid("is not known; write \"enforce\" or \"off\""),
+                _ if ConnectionPolicy::KEYS.contains(&key) => {
+                    if let Err(error) = ConnectionPolicy::default().with(key, value) {
+                        return Err(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
+                    }
+                }
+                _ => {
+                    let keys = [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
+                    let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).map(|key| format!("{PREFIX}{key}"));
+                    let keys = keys.collect::<Vec<_>>().join(", ");
+                    return Err(format!("{PREFIX}{key} is not known; there are {keys}"));
+                }
+            }
+        }
+        // An allow list with ranges of only one family also excludes the other family.
+        let families = match (steering.families, Families::of(&steering.allow)) {
+            (Families::Both, listed) => listed,
+            (requested, listed) if listed == requested || listed == Families::Both => requested,
+            _ => return Err(format!("{PREFIX}{ALLOW} lets in nobody whom {PREFIX}{FAMILIES} does")),
+        };
+        match (prefers, spill) {
+            (false, Some(_)) => Err(format!("{PREFIX}{ZONE_SPILL} needs {PREFIX}{ZONE} = \"prefer\"")),
+            (prefers, spill) => Ok(Self { zone_spill: prefers.then(|| spill.unwrap_or(0)), families, ..steering }),
+        }
+    }
+
+    /// Combines the settings of instances that were registered with different ones, as during a rollout: the
+    /// largest spill, the longest times, and the clients on either allow list. An empty allow list adds nobody
+    /// here.
+    pub fn merge(self, other: Self) -> Self {
+        let mut allow = [self.allow, other.allow].concat();
+        allow.sort_unstable();
+        allow.dedup();
+        Self {
+            zone_spill: self.zone_spill.max(other.zone_spill),
+            slow_start: self.slow_start.max(other.slow_start),
+            families: self.families.merge(other.families),
+            direct: self.direct || other.direct,
+            affinity: self.affinity.max(other.affinity),
+            allow,
+            per_packet: self.per_packet || other.per_packet,
+        }
+    }
+}
+
+/// Whether a service's meta asks that intentions apply to all of its connections.
+pub fn enforces_intentions(meta: &BTreeMap<String, String>) -> bool {
+    meta.iter().any(|(key, value)| key.strip_prefix(PREFIX) == Some(INTENTIONS) && value.trim() == "enforce")
+}
+
+/// The clients that a service's meta names in `mesh.allow`, even if other settings refer to the node's attributes, which
+/// only the servers fill in.
+pub fn allowed_clients(meta: &BTreeMap<String, String>) -> Vec<IpNet> {
+    let named = meta.iter().filter(|(key, _)| key.strip_prefix(PREFIX) == Some(ALLOW));
+    named.flat_map(|(_, value)| ranges(value.trim()).unwrap_or_default()).collect()
+}
+
+/// Whether a group's meta disables socket redirection for its tasks, so that their packets to services are
+/// balanced one by one.
+pub fn socket_lb_disabled(meta: &BTreeMap<String, String>) -> Result<bool, String> {
+    for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
+        match (key, value) {
+            (SOCKETS, "on") => {}
+            (SOCKETS, "off") => return Ok(true),
+            (SOCKETS, _) => return Err(format!("{PREFIX}{key}: `{value}` is not known; write \"on\" or \"off\"")),
+            _ => return Err(format!("{PREFIX}{key} is nothing that a group asks for; there is {PREFIX}{SOCKETS}")),
+        }
+    }
+    Ok(false)
+}
+
+/// Parses a Go duration that is a whole number with one unit. Servers derive replicated state from these settings, so
+/// accepting further forms would need a new feature level.
+fn duration(text: &str) -> Option<Duration> {
+    let unit = text.trim_start_matches(|c: char| c.is_ascii_digit());
+    scalar::go_duration(text).ok().filter(|_| matches!(unit, "ms" | "s" | "m" | "h"))
+}
+
+/// Parses a comma-separated list; the error is the invalid part. An empty list is an error, because it would
+/// allow everybody.
+fn ranges(text: &str) -> Result<Vec<IpNet>, &str> {
+    let range = |text: &str| text.parse().ok().or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from));
+    let named = text.split(',').map(str::trim);
+    let mut ranges =
+        named.map(|text| range(text).map(|range| range.trunc()).ok_or(text)).collect::<Result<Vec<_>, _>>()?;
+    ranges.sort_unstable();
+    ranges.dedup();
+    Ok(ranges)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(pairs: &[(&str, &str)]) -> Result<Steering, String> {
+        Steering::parse(&pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect())
+    }
+
+    #[test]
+    fn known_keys_are_parsed_and_others_ignored() {
+        assert_eq!(parse(&[("vip_port", "80"), ("mesh", "x")]), Ok(Steering::default()));
+        let requested = [("mesh.zone", "prefer"), ("mesh.zone_spill", "20"), ("mesh.slow_start", "30s")];
+        let expected = Steering { zone_spill: Some(20), slow_start: Duration::from_secs(30), ..Steering::default() };
+        assert_eq!(parse(&requested), Ok(expected));
+        assert_eq!(parse(&[("mesh.zone", "prefer")]).map(|steering| steering.zone_spill), Ok(Some(0)));
+        assert_eq!(parse(&[("mesh.mode", "via-entry")]), Ok(Steering::default()));
+        assert_eq!(parse(&[("mesh.families", "ipv4")]).map(|steering| steering.families), Ok(Families::Ipv4));
+        let requested =
+            [("mesh.mode", "direct"), ("mesh.affinity", "2h"), ("mesh.allow", "192.0.2.7, 10.1.2.3/8,10.0.0.0/8")];
+        let allow = ["10.0.0.0/8", "192.0.2.7/32"].map(|range| range.parse().expect("a range")).to_vec();
+        let (direct, affinity, families) = (true, Duration::from_secs(7200), Families::Ipv4);
+        let expected = Steering { direct, affinity, allow, families, ..Steering::default() };
+        assert_eq!(parse(&requested), Ok(expected));
+    }
+
+    #[test]
+    fn durations_are_an_integer_with_one_unit() {
+        let read = ["0s", "1500ms", "007s", "10m", "24h"].map(duration);
+        assert_eq!(read, [0, 1500, 7000, 600_000, 86_400_000].map(Duration::from_millis).map(Some));
+        for text in ["", "0", "s", "+1s", "1.5s", "1m30s", "1000us", "1d", "1 s", "99999999999999999999h"] {
+            assert_eq!(duration(text), None, "{text}");
+        }
+    }
+
+    #[test]
+    fn an_allow_list_restricts_address_families() {
+        let families = |pairs: &[(&str, &str)]| parse(pairs).map(|steering| steering.families);
+        assert_eq!(families(&[("mesh.allow", "2001:db8::1")]), Ok(Families::Ipv6));
+        assert_eq!(families(&[("mesh.allow", "10.0.0.0/8, 2001:db8::/32")]), Ok(Families::Both));
+        let both = [("mesh.allow", "10.0.0.0/8, 2001:db8::/32"), ("mesh.families", "ipv6")];
+        assert_eq!(families(&both), Ok(Families::Ipv6));
+    }
+
+    #[test]
+    fn a_service_accepts_what_any_of_its_instances_does() {
+        let of = |families| Steering { families, ..Steering::default() };
+        let merged = |a, b| of(a).merge(of(b)).families;
+        assert_eq!(merged(Families::Both, Families::Ipv4), Families::Both);
+        assert_eq!(merged(Families::Ipv6, Families::Ipv6), Families::Ipv6);
+        assert_eq!(merged(Families::Ipv4, Families::Ipv6), Families::Both);
+    }
+
+    #[test]
+    fn errors_name_the_invalid_key() {
+        for (key, value) in [
+            ("mesh.mode", "dsr"),
+            ("mesh.zone", "only"),
+            ("mesh.families", "ipx"),
+            ("mesh.zone_spill", "20"),
+            ("mesh.slow_start", "soon"),
+            ("mesh.slow_start", "61m"),
+            ("mesh.affinity", "client"),
+            ("mesh.affinity", "25h"),
+            ("mesh.allow", ""),
+            ("mesh.allow", "10.0.0.0/8,"),
+            ("mesh.allow", "10.0.0.0/33"),
+            ("mesh.allow", "2001:db8::/129"),
+            ("mesh.allow", "office"),
+            ("mesh.sockets", "no"),
+            ("mesh.intentions", "allow"),
+            ("mesh.colour", "red"),
+        ] {
+            let error = parse(&[(key, value)]).expect_err(value);
+            assert!(error.contains(key), "{error}");
+        }
+        assert!(parse(&[("mesh.zone", "prefer"), ("mesh.zone_spill", "101")]).is_err());
+        assert!(parse(&[("mesh.allow", "10.0.0.0/8"), ("mesh.families", "ipv6")]).is_err());
+        assert!(parse(&[("mesh.allow", "2001:db8::/32"), ("mesh.families", "ipv4")]).is_err());
+    }
+
+    #[test]
+    fn group_meta_accepts_only_the_sockets_key() {
+        let of = |key: &str, value: &str| socket_lb_disabled(&BTreeMap::from([(key.to_owned(), value.to_owned())]));
+        assert_eq!(
+            (of("mesh.sockets", "off"), of("mesh.sockets", "on"), of("team", "off")),
+            (Ok(true), Ok(false), Ok(false))
+        );
+        assert!(of("mesh.sockets", "none").is_err() && of("mesh.mode", "direct").is_err());
+        assert_eq!(parse(&[("mesh.sockets", "off")]).map(|steering| steering.per_packet), Ok(true));
+    }
+
+    #[test]
+    fn merged_allow_lists_are_a_union() {
+        let of = |allow: &str| parse(&[("mesh.allow", allow)]).expect("ranges");
+        assert_eq!(of("10.0.0.0/8").merge(of("192.0.2.0/24, 10.0.0.0/8")), of("10.0.0.0/8, 192.0.2.0/24"));
+        let allowed = of("10.0.0.0/8").merge(Steering::default()).allow;
+        assert_eq!(allowed, of("10.0.0.0/8").allow, "one that names nobody opens nothing");
+    }
+}

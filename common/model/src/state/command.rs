@@ -1,0 +1,440 @@
+//! The replicated commands, which are the only way to change the catalog.
+//!
+//! A command carries everything that its application needs, including time and ids: applying must be
+//! deterministic, so it has neither a clock nor random numbers. `feature_level` is the lowest of the
+//! [`features`] levels that understands the command. A server refuses to propose commands above the cluster's level,
+//! and halts on a committed command that it does not understand.
+
+use crate::acl::AclChange;
+use crate::alloc::AllocUpdate;
+use crate::cluster::ca::CaChange;
+use crate::cluster::quota::QuotaChange;
+use crate::cluster::region::LinkChange;
+use crate::csi::VolumeChange;
+use crate::features;
+use crate::ids::{AllocId, Epoch, Index, JobId, NodeId, ServerId};
+use crate::job::Job;
+use crate::job::scaling::ScalingEvent;
+use crate::job::workload::SigningKeyChange;
+use crate::namespace::{AllowDenyList, NamespaceChange};
+use crate::node::{Drain, Eligibility, Node, NodeStatus, NodeStatusChange};
+use crate::scheduling::deployment::DeploymentUpdate;
+use crate::scheduling::eval::{Evaluation, Plan};
+use crate::scheduling::settings::{PoolChange, SchedulerSettings};
+use crate::service::connect::IntentionChange;
+use crate::service::external::ExternalChange;
+use crate::service::node_service::{NodeCheck, NodeService};
+use crate::service::prepared_query::QueryChange;
+use crate::state::chunked_restore::RestoreStep;
+use crate::state::gc::Garbage;
+use crate::state::image::CatalogImage;
+use crate::store::lock::LockChange;
+use crate::store::user_event::UserEvent;
+use crate::store::{Autopilot, KvChange, TxnOp, VariableChange};
+use crate::time::Timestamp;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// A command with the proposer's wall-clock time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Envelope {
+    pub proposed_at: Timestamp,
+    pub feature_level: u32,
+    pub command: Command,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    /// The first command of a cluster: sets its certificate authority and address ranges.
+    Bootstrap {
+        authority: CertificateAuthority,
+        alloc_range: IpNet,
+        vip_range: IpNet,
+    },
+    UpsertServer(ServerRecord),
+    RemoveServer {
+        id: ServerId,
+    },
+    CreateToken(JoinToken),
+    /// Uses a join token once, for the named node or server. Refused if the token is unknown, used up, expired or
+    /// for another role.
+    UseToken {
+        digest: [u8; 32],
+        role: Role,
+        name: String,
+        /// See [`JoinToken::last_user`].
+        user: Option<[u8; 32]>,
+    },
+    /// A node's session has started: adds or updates the node, with a new epoch. Refused if another live node has
+    /// the name, or if the epoch is not newer.
+    RegisterNode(Box<Node>),
+    SetNodeStatus {
+        node_id: NodeId,
+        epoch: Epoch,
+        status: NodeStatus,
+        evals: Vec<Evaluation>,
+    },
+    RegisterJob {
+        job: Box<Job>,
+        eval: Evaluation,
+        /// If set, refused unless the job's specification last changed at this index. 0: the job must not exist yet.
+        enforce_index: Option<Index>,
+    },
+    /// Registers a job and applies the first plan for it, which the scheduler made in advance: one log entry
+    /// instead of two. If parts of the plan no longer fit, the evaluation stays open. Since feature level 2.
+    PlaceJob {
+        job: Box<Job>,
+        eval: Evaluation,
+        enforce_index: Option<Index>,
+        plan: Box<Plan>,
+    },
+    /// Marks the job as stopped. With `purge`, it is removed once nothing of it runs.
+    DeregisterJob {
+        job_id: JobId,
+        purge: bool,
+        eval: Evaluation,
+    },
+    /// Applies a plan: stops and places allocations, and completes or blocks the evaluation. Placements that no
+    /// longer fit are left out and reported.
+    ApplyPlan {
+        plan: Box<Plan>,
+        follow_up: Option<Evaluation>,
+    },
+    /// Stores a node's reports about its allocations. Refused if the epoch is not the node's newest; reports
+    /// about other nodes' allocations are ignored.
+    UpdateAllocs {
+        node_id: NodeId,
+        epoch: Epoch,
+        updates: Vec<AllocUpdate>,
+        evals: Vec<Evaluation>,
+    },
+    /// Restores an operator's snapshot: replaces what people configured, and keeps facts (servers, certificate
+    /// authority, live nodes, tokens). Refused if the address ranges differ.
+    RestoreCatalog {
+        image: Box<CatalogImage>,
+        evals: Vec<Evaluation>,
+    },
+    UpsertEvals(Vec<Evaluation>),
+    /// Stops these allocations on a user's request; the evaluations replace them. Since feature level 2.
+    StopAllocs {
+        alloc_ids: Vec<AllocId>,
+        evals: Vec<Evaluation>,
+    },
+    SetFeatureLevel {
+        level: u32,
+    },
+    SetNodeEligibility {
+        node_id: NodeId,
+        eligibility: Eligibility,
+        evals: Vec<Evaluation>,
+    },
+    /// Starts or changes a node's drain; `None` ends it. A draining node gets no new allocations.
+    SetNodeDrain {
+        node_id: NodeId,
+        drain: Option<Drain>,
+        /// The node's eligibility when it no longer drains.
+        eligibility: Eligibility,
+        /// Stored in [`crate::LastDrain`]. If empty, the stored values stay.
+        meta: BTreeMap<String, String>,
+        evals: Vec<Evaluation>,
+    },
+    /// Refused if the deployment has ended.
+    UpdateDeployment {
+        update: DeploymentUpdate,
+        eval: Evaluation,
+    },
+    /// As `SetNodeStatus`, with the reason in words. Since feature level 2.
+    SetNodeStatusWithReason {
+        node_id: NodeId,
+        epoch: Epoch,
+        status: NodeStatus,
+        reason: String,
+        evals: Vec<Evaluation>,
+    },
+    /// As `SetNodeStatusWithReason` for each of the nodes. What is said of an outdated agent has no effect. Since feature level 8.
+    SetNodeStatuses {
+        changes: Vec<NodeStatusChange>,
+        evals: Vec<Evaluation>,
+    },
+    /// Since feature level 2.
+    ChangeKv(KvChange),
+    /// Since feature level 2.
+    ChangeVariable(VariableChange),
+    /// Since feature level 2. If `cas` is set, refused unless the settings last changed at this index.
+    SetAutopilot {
+        autopilot: Autopilot,
+        cas: Option<Index>,
+    },
+    /// Registers a job that was dispatched from a parameterized one, unless a job with the same token exists.
+    /// Since feature level 2.
+    DispatchJob {
+        child: Box<Job>,
+        eval: Evaluation,
+    },
+    /// A periodic job is due: registers the job made from it. Without one, only the time is noted. Since feature
+    /// level 2.
+    LaunchPeriodic {
+        parent: JobId,
+        launch: Timestamp,
+        child: Option<Box<Job>>,
+        eval: Evaluation,
+    },
+    /// Marks a job version as stable or not. A failed deployment reverts to the newest stable version. Since
+    /// feature level 2.
+    MarkStable {
+        job_id: JobId,
+        version: u64,
+        stable: bool,
+    },
+    /// Restarts a job: creates a new version with the same specification, so that all its allocations are
+    /// replaced according to its update policy. Since feature level 2.
+    RestartJob {
+        job_id: JobId,
+        eval: Evaluation,
+    },
+    /// Since feature level 2.
+    CollectGarbage(Box<Garbage>),
+    /// Since feature level 2. If `cas` is set, refused unless the settings last changed at this index.
+    SetScheduler {
+        settings: SchedulerSettings,
+        cas: Option<Index>,
+    },
+    /// Since feature level 2.
+    ChangePool(PoolChange),
+    /// Since feature level 2.
+    ChangeLock(LockChange),
+    /// Carries evaluations of the jobs that wait for the volume. Since feature level 2.
+    ChangeVolume {
+        change: VolumeChange,
+        evals: Vec<Evaluation>,
+    },
+    /// Since feature level 2.
+    ChangeExternal(ExternalChange),
+    /// Since feature level 2.
+    ChangeAcl(AclChange),
+    /// Since feature level 3.
+    ChangeNamespace(NamespaceChange),
+    /// Since feature level 3.
+    ChangeQuota(QuotaChange),
+    /// Changes a group's count, or only records a scaling event. Since feature level 3.
+    ScaleJob {
+        job_id: JobId,
+        event: ScalingEvent,
+        /// Added only if the count changes.
+        eval: Evaluation,
+    },
+    /// Since feature level 3.
+    ChangeCa(CaChange),
+    /// Since feature level 3.
+    ChunkedRestore(RestoreStep),
+    /// Replaces everything that programs on the node have registered at its agent. Since feature level 3.
+    SetNodeServices {
+        node_id: NodeId,
+        epoch: Epoch,
+        services: Vec<NodeService>,
+        /// Checks of the node as a whole. Since feature level 8.
+        checks: Vec<NodeCheck>,
+    },
+    /// Since feature level 5.
+    ChangeSigningKeys(SigningKeyChange),
+    /// Since feature level 5.
+    ChangeIntention(IntentionChange),
+    /// Since feature level 6.
+    ChangeLink(LinkChange),
+    /// Changes several keys and machines without an agent, or nothing. Since feature level 7.
+    Transaction(Vec<TxnOp>),
+    /// Since feature level 8.
+    ChangeQuery(QueryChange),
+    /// Since feature level 8.
+    FireEvent(UserEvent),
+    /// Changes a namespace, quota, node pool, policy, role, token, intention or link. Refused unless that was last changed
+    /// at this index; 0: unless it does not exist yet. Since feature level 8.
+    CheckAndSet {
+        since: Index,
+        change: Box<Command>,
+    },
+}
+
+impl Command {
+    /// The same change, but only of what was last changed at this index. `None`: whatever others have done.
+    pub fn with_cas(self, since: Option<Index>) -> Command {
+        match since {
+            Some(since) => Command::CheckAndSet { since, change: Box::new(self) },
+            None => self,
+        }
+    }
+
+    /// The lowest feature level that a cluster must have for this command, so that every server understands it.
+    pub fn feature_level(&self) -> u32 {
+        match self {
+            Command::SetNodeServices { services, .. }
+                if services.iter().any(|service| crate::ConnectionPolicy::is_in(&service.meta)) =>
+            {
+                features::CONNECTION_POLICIES
+            }
+            // An older server would keep it while they fail.
+            Command::ChangeLock(LockChange::Create(session)) if !session.checks.is_empty() => features::SESSION_CHECKS,
+            Command::ChangeLock(LockChange::Create(session)) if session.survives_node => {
+                features::SESSIONS_OUTLIVE_NODES
+            }
+            // An older server would drop the `keys` restriction.
+            Command::ChangeNamespace(NamespaceChange::Set(namespace)) if namespace.keys != AllowDenyList::default() => {
+                features::NAMESPACE_KEYS
+            }
+            // An older server would take it for an ordinary policy.
+            Command::ChangeAcl(AclChange::SetPolicy(policy)) if policy.tasks.is_some() => features::JOB_POLICIES,
+            // An older server would refuse it.
+            Command::ChangeExternal(ExternalChange::Register(external)) if external.address.is_ipv6() => {
+                features::OUTSIDE_IPV6
+            }
+            // An older server would drop them.
+            Command::ChangeExternal(ExternalChange::Register(external))
+                if external.catalog_entry.as_ref().is_some_and(|listing| !listing.tagged_addresses.is_empty()) =>
+            {
+                features::TAGGED_ADDRESSES
+            }
+            Command::ChangeExternal(ExternalChange::SetNode(node)) if !node.tagged_addresses.is_empty() => {
+                features::TAGGED_ADDRESSES
+            }
+            Command::ChangeExternal(ExternalChange::Register(external))
+                if external.weights.warning != external.weights.passing =>
+            {
+                features::NODE_CHECKS
+            }
+            Command::SetNodeServices { services, .. }
+                if services.iter().any(|service| !service.tagged_addresses.is_empty()) =>
+            {
+                features::TAGGED_ADDRESSES
+            }
+            Command::SetNodeServices { checks, .. } if !checks.is_empty() => features::NODE_CHECKS,
+            Command::ChangeExternal(ExternalChange::SetCheck(_) | ExternalChange::RemoveCheck { .. }) => {
+                features::NODE_CHECKS
+            }
+            // An older server would drop the listing, and derive another id.
+            Command::ChangeExternal(ExternalChange::Register(external)) if external.catalog_entry.is_some() => {
+                features::OUTSIDE_NODES
+            }
+            Command::ChangeExternal(ExternalChange::SetNode(_) | ExternalChange::RemoveNode { .. }) => {
+                features::OUTSIDE_NODES
+            }
+            Command::SetNodeStatusWithReason { .. } => features::DISCONNECTED_NODES,
+            Command::SetNodeStatuses { .. } => features::NODES_JUDGED_TOGETHER,
+            Command::StopAllocs { .. }
+            | Command::ChangeKv(_)
+            | Command::ChangeVariable(_)
+            | Command::SetAutopilot { .. }
+            | Command::MarkStable { .. }
+            | Command::RestartJob { .. }
+            | Command::CollectGarbage(_)
+            | Command::SetScheduler { .. }
+            | Command::ChangePool(_)
+            | Command::ChangeLock(_)
+            | Command::ChangeVolume { .. }
+            | Command::ChangeExternal(_)
+            | Command::ChangeAcl(_) => features::STORES,
+            Command::LaunchPeriodic { child, .. } => {
+                child.as_ref().map_or(features::FIRST, |child| child.feature_level()).max(features::STORES)
+            }
+            Command::DispatchJob { child, .. } => child.feature_level().max(features::STORES),
+            Command::PlaceJob { job, .. } => job.feature_level().max(features::PLACED_REGISTRATIONS),
+            Command::ChangeNamespace(_)
+            | Command::ChangeQuota(_)
+            | Command::ScaleJob { .. }
+            | Command::ChunkedRestore(_) => features::TENANTS,
+            Command::ChangeCa(_) => features::AUTHORITIES,
+            Command::ChangeSigningKeys(_) => features::WORKLOAD_IDENTITIES,
+            Command::SetNodeServices { .. } => features::NODE_SERVICES,
+            Command::ChangeIntention(_) => features::CONNECT,
+            Command::ChangeLink(_) => features::REGIONS,
+            Command::Transaction(steps) if steps.iter().any(|step| matches!(step, TxnOp::External(_))) => {
+                features::OUTSIDE_TRANSACTIONS
+            }
+            Command::Transaction(_) => features::KEY_TRANSACTIONS,
+            Command::ChangeQuery(_) => features::PREPARED_QUERIES,
+            Command::FireEvent(_) => features::USER_EVENTS,
+            Command::CheckAndSet { change, .. } => change.feature_level().max(features::CHECKED_CHANGES),
+            Command::CreateToken(token) if token.role == Role::Region => features::REGIONS,
+            Command::UseToken { user: Some(_), .. } => features::REPEATED_JOINS,
+            Command::RegisterJob { job, .. } => job.feature_level(),
+            Command::SetNodeDrain { meta, .. } if !meta.is_empty() => features::LAST_DRAINS,
+            Command::UpsertEvals(evals) if evals.iter().any(|eval| eval.force_reschedule) => {
+                features::FORCED_RESCHEDULING
+            }
+            // An older server does not know of grants and would give the same cores to others.
+            Command::ApplyPlan { plan, .. } if plan.placements.iter().any(|alloc| alloc.grants.is_some()) => {
+                features::GRANTS
+            }
+            // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
+            // level of each new one.
+            Command::Bootstrap { .. }
+            | Command::UpsertServer(_)
+            | Command::RemoveServer { .. }
+            | Command::CreateToken(_)
+            | Command::UseToken { .. }
+            | Command::SetFeatureLevel { .. }
+            | Command::RegisterNode(_)
+            | Command::SetNodeStatus { .. }
+            | Command::SetNodeEligibility { .. }
+            | Command::SetNodeDrain { .. }
+            | Command::DeregisterJob { .. }
+            | Command::ApplyPlan { .. }
+            | Command::UpdateAllocs { .. }
+            | Command::UpdateDeployment { .. }
+            | Command::UpsertEvals(_)
+            | Command::RestoreCatalog { .. } => features::FIRST,
+        }
+    }
+}
+
+/// The cluster's certificate authority. Its private key is sealed under the servers' seal key, so that Raft
+/// never stores it in the clear.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateAuthority {
+    pub certificate_der: Vec<u8>,
+    pub sealed_key: Vec<u8>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ServerRecord {
+    pub id: ServerId,
+    pub name: String,
+    /// The address of its gRPC listener, as other machines reach it.
+    pub rpc_address: SocketAddr,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Role {
+    Server,
+    Agent,
+    /// The servers of a linked cluster.
+    Region,
+}
+
+/// A join token. Only the digest of its secret is stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinToken {
+    pub digest: [u8; 32],
+    pub role: Role,
+    pub uses_left: u32,
+    pub expires_at: Timestamp,
+    /// A digest of the last request that used the token. Its answer may have been lost, so repeating it costs no
+    /// further use. Since feature level 8.
+    pub last_user: Option<[u8; 32]>,
+}
+
+impl JoinToken {
+    pub fn was_last_used_by(&self, user: Option<[u8; 32]>) -> bool {
+        user.is_some() && self.last_user == user
+    }
+}
+
+impl Role {
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Role::Server => "server",
+            Role::Agent => "agent",
+            Role::Region => "region",
+        }
+    }
+}

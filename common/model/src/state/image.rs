@@ -1,0 +1,202 @@
+//! The catalog as plain values, for snapshots. Contains everything that cannot be derived from the rest.
+
+use crate::acl::AclRecords;
+use crate::alloc::Allocation;
+use crate::cluster::ca::CaState;
+use crate::cluster::quota::Quota;
+use crate::cluster::region::RegionLink;
+use crate::csi::CsiVolume;
+use crate::ids::{AllocId, Index, NodeId};
+use crate::job::Job;
+use crate::job::scaling::ScalingEvent;
+use crate::job::source::JobSource;
+use crate::job::workload::SigningKey;
+use crate::namespace::Namespace;
+use crate::node::Node;
+use crate::scheduling::deployment::Deployment;
+use crate::scheduling::eval::Evaluation;
+use crate::scheduling::settings::{NodePool, SchedulerSettings};
+use crate::service::connect::Intention;
+use crate::service::external::{ExternalCheck, ExternalNode, ExternalService};
+use crate::service::node_service::{NodeCheck, NodeService};
+use crate::service::prepared_query::PreparedQuery;
+use crate::state::chunked_restore::PendingRestore;
+use crate::state::command::{CertificateAuthority, JoinToken, ServerRecord};
+use crate::store::lock::{LockDelay, LockSession};
+use crate::store::user_event::UserEvent;
+use crate::store::{Autopilot, KvEntry, Variable};
+use crate::time::Timestamp;
+use ipnet::IpNet;
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// All lists are sorted by key. Large tables are shared with the catalog instead of copied.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct CatalogImage {
+    /// The log index of the last command that the image includes.
+    pub index: Index,
+    pub feature_level: u32,
+    pub bootstrap: Option<BootstrapRecord>,
+    pub servers: Vec<ServerRecord>,
+    pub tokens: Vec<JoinToken>,
+    pub nodes: Vec<Arc<Node>>,
+    pub jobs: Vec<Arc<JobRecord>>,
+    /// Each allocation with the job that it was placed for. Equal jobs are shared again when the image is
+    /// restored.
+    pub allocs: Vec<Arc<Allocation>>,
+    pub evals: Vec<Arc<Evaluation>>,
+    pub deployments: Vec<Arc<Deployment>>,
+    /// Virtual addresses by service name.
+    pub vips: Vec<(String, IpAddr)>,
+    /// When each table last changed.
+    pub tables: Vec<(Table, Index)>,
+    /// When an allocation's service instances last changed. The instances themselves are derived.
+    pub instances_modified: Vec<(AllocId, Index)>,
+    /// When nodes or services last changed in a way that matters for routing.
+    pub routing_modified: Index,
+    pub kv: Vec<Arc<KvEntry>>,
+    /// When a key was last deleted.
+    pub kv_deleted: Index,
+    pub variables: Vec<Arc<Variable>>,
+    pub autopilot: Autopilot,
+    /// The reasons for the nodes' statuses, where there is one.
+    pub node_reasons: Vec<(NodeId, String)>,
+    pub scheduler: SchedulerSettings,
+    /// Only pools that somebody has configured.
+    pub pools: Vec<NodePool>,
+    pub lock_sessions: Vec<LockSession>,
+    pub lock_delays: Vec<LockDelay>,
+    pub volumes: Vec<CsiVolume>,
+    /// Service instances outside the mesh.
+    pub external_services: Vec<ExternalService>,
+    pub external_nodes: Vec<ExternalNode>,
+    pub external_checks: Vec<ExternalCheck>,
+    /// Services that programs have registered at their nodes' agents.
+    pub node_services: Vec<NodeService>,
+    /// Checks of whole nodes that programs have registered there.
+    pub node_checks: Vec<(NodeId, Vec<NodeCheck>)>,
+    pub acl: AclRecords,
+    /// Only namespaces that somebody has configured.
+    pub namespaces: Vec<Namespace>,
+    pub quotas: Vec<Quota>,
+    pub intentions: Vec<Intention>,
+    pub links: Vec<RegionLink>,
+    pub queries: Vec<Arc<PreparedQuery>>,
+    /// Oldest first.
+    pub user_events: Vec<Arc<UserEvent>>,
+    pub ca: CaState,
+    /// The keys that sign workload identities, newest first, unlike the other lists.
+    pub signing_keys: Vec<SigningKey>,
+    /// An operator's snapshot that is still being transferred.
+    pub pending_restore: Option<PendingRestore>,
+}
+
+/// What the first command fixes for good. Another certificate authority may replace this one for signing, but
+/// this one still identifies the cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BootstrapRecord {
+    pub authority: CertificateAuthority,
+    pub alloc_range: IpNet,
+    pub vip_range: IpNet,
+}
+
+/// A registered job with its retained versions.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JobRecord {
+    /// Newest first, never empty, at most [`JobRecord::VERSIONS_MAX`].
+    pub versions: Vec<Arc<Job>>,
+    /// Delete the job once nothing of it runs.
+    pub purge: bool,
+    pub created_at_index: Index,
+    pub modified_at_index: Index,
+    /// When the specification or the stop mark last changed.
+    pub job_modified_at_index: Index,
+    /// The latest due time for which a periodic job was launched or skipped; `NEVER` before the first.
+    pub last_launch: Timestamp,
+    /// Newest first, at most [`ScalingEvent::KEPT_MAX`] per group.
+    pub scaling_events: Vec<ScalingEvent>,
+    /// What versions were submitted as, as far as it is known. Since feature level 6.
+    pub sources: BTreeMap<u64, Arc<JobSource>>,
+}
+
+/// The indices at which a job was created, last changed in any way, and last changed in its specification or
+/// stop mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
+pub struct JobIndices {
+    pub created: Index,
+    pub modified: Index,
+    pub job_modified: Index,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Table {
+    Cluster,
+    Servers,
+    Tokens,
+    Nodes,
+    Jobs,
+    Allocs,
+    Evals,
+    Services,
+    Deployments,
+    Kv,
+    Variables,
+    LockSessions,
+    Volumes,
+    Access,
+}
+
+impl JobRecord {
+    pub const VERSIONS_MAX: usize = 6;
+
+    pub fn newest(&self) -> &Arc<Job> {
+        &self.versions[0]
+    }
+
+    pub fn indices(&self) -> JobIndices {
+        JobIndices {
+            created: self.created_at_index,
+            modified: self.modified_at_index,
+            job_modified: self.job_modified_at_index,
+        }
+    }
+}
+
+impl Table {
+    pub const ALL: [Table; 14] = [
+        Table::Cluster,
+        Table::Servers,
+        Table::Tokens,
+        Table::Nodes,
+        Table::Jobs,
+        Table::Allocs,
+        Table::Evals,
+        Table::Services,
+        Table::Deployments,
+        Table::Kv,
+        Table::Variables,
+        Table::LockSessions,
+        Table::Volumes,
+        Table::Access,
+    ];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Table::Cluster => "cluster",
+            Table::Servers => "servers",
+            Table::Tokens => "tokens",
+            Table::Nodes => "nodes",
+            Table::Jobs => "jobs",
+            Table::Allocs => "allocs",
+            Table::Evals => "evals",
+            Table::Services => "services",
+            Table::Deployments => "deployments",
+            Table::Kv => "kv",
+            Table::Variables => "variables",
+            Table::LockSessions => "sessions",
+            Table::Volumes => "volumes",
+            Table::Access => "access",
+        }
+    }
+}

@@ -1,0 +1,106 @@
+//! Certificates of services, by which allocations know each other in the service mesh.
+//!
+//! The cluster's CA signs them as it signs those of machines, but neither can take the other's place: a machine is
+//! known by its `mesh://` URI and servers also by their DNS name, a service by its SPIFFE URI.
+
+use crate::cluster::ca::{CertificateAuthority, SignError, service_params};
+use crate::cluster::credentials::{
+    Credentials, CredentialsError, MtlsConfigs, client_builder_with, provider, root_store, server_builder,
+};
+use crate::cluster::peer::{PeerError, uris};
+use model::ServiceIdentity;
+use rustls::client::Resumption;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::server::danger::ClientCertVerifier;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::{DigitallySignedStruct, SignatureScheme};
+use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The protocol within TLS. Its number changes with what both sides say before the connection's own bytes.
+const ALPN: &[u8] = b"meshctl-connect/1";
+
+impl CertificateAuthority {
+    /// Signs the request's public key for a service, as [`CertificateAuthority::sign`] does for a machine.
+    pub fn sign_service(
+        &self,
+        request_pem: &str,
+        service: &ServiceIdentity,
+        validity: Duration,
+    ) -> Result<String, SignError> {
+        self.sign_with(request_pem, || service_params(service, validity))
+    }
+}
+
+/// The service that a certificate names.
+pub fn service_of(certificate_der: &[u8]) -> Result<ServiceIdentity, PeerError> {
+    match uris(certificate_der, "spiffe://")?.as_slice() {
+        [] => Err(PeerError::NoService),
+        [uri] => ServiceIdentity::parse(uri).ok_or_else(|| PeerError::Service(uri.clone())),
+        _ => Err(PeerError::ManyIdentities),
+    }
+}
+
+impl Credentials {
+    /// For connections between services. Both sides verify that the cluster's CA signed the other's certificate;
+    /// callers have to check with [`service_of`] whose it is before they send anything.
+    pub fn service_mtls(&self) -> Result<MtlsConfigs, CredentialsError> {
+        let roots = root_store(&self.roots)?;
+        let peers = WebPkiClientVerifier::builder_with_provider(roots, provider()).build();
+        let peers = peers.map_err(CredentialsError::Verifier)?;
+        let mut server = server_builder(Arc::clone(&peers))
+            .with_single_cert(self.client_chain(), self.key())
+            .map_err(CredentialsError::KeyPair)?;
+        server.alpn_protocols = vec![ALPN.to_vec()];
+        // A resumed session would skip the check of whether the peer's certificate has expired.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        let mut client = client_builder_with(Arc::new(AnyService(peers)))
+            .with_client_auth_cert(self.client_chain(), self.key())
+            .map_err(CredentialsError::KeyPair)?;
+        client.alpn_protocols = vec![ALPN.to_vec()];
+        client.resumption = Resumption::disabled();
+        client.enable_sni = false;
+        Ok(MtlsConfigs { server: Arc::new(server), client: Arc::new(client) })
+    }
+}
+
+/// Verifies what a listening service presents. Its certificate has no DNS name that could be compared.
+#[derive(Debug)]
+struct AnyService(Arc<dyn ClientCertVerifier>);
+
+impl ServerCertVerifier for AnyService {
+    fn verify_server_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        _server_name: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.0.verify_client_cert(end_entity, intermediates, now).map(|_| ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls12_signature(message, certificate, signature)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        self.0.verify_tls13_signature(message, certificate, signature)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
+    }
+}

@@ -1,0 +1,217 @@
+//! Operators' changes to the routes from tags, in fabio's language, from the keys below `fabio/config`:
+//!
+//! ```text
+//! route add <service> <host/path> <url> [weight <w>] [tags "a,b"] [opts "strip=/x proto=https"]
+//! route del <service> [<host/path> [<url>]]            route del [<service>] tags "a,b"
+//! route weight <service> <host/path> weight <w> [tags "a,b"]
+//! ```
+//!
+//! Commands are applied in order, after the tags. An invalid command is reported and skipped.
+
+use crate::route::Route;
+use crate::service_tags::{Entry, Instance};
+use crate::tag::Excerpt;
+use std::net::SocketAddr;
+
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct Overrides {
+    commands: Vec<Command>,
+    /// Lines that are not valid commands, with the reason.
+    pub problems: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+enum Command {
+    Add { service: String, entry: Entry },
+    Remove { selector: Selector, to: Option<SocketAddr> },
+    Weight { selector: Selector, weight: f64 },
+}
+
+/// Selects routes; missing criteria match everything.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Selector {
+    service: Option<String>,
+    /// Host and path as written in a tag.
+    location: Option<(String, String)>,
+    /// Tags that the instance must have, all of them.
+    tags: Vec<String>,
+}
+
+impl Overrides {
+    /// Parses the texts, which must be sorted by their keys.
+    pub fn parse<'a>(texts: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
+        let mut overrides = Self::default();
+        for (key, text) in texts {
+            for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line.trim())) {
+                if line.is_empty() || line.starts_with('#') || line.starts_with("//") {
+                    continue;
+                }
+                match command(line) {
+                    Ok(command) => overrides.commands.push(command),
+                    Err(reason) => {
+                        overrides.problems.push(format!("{key}, line {number}: `{}`: {reason}", Excerpt::of(line)))
+                    }
+                }
+            }
+        }
+        overrides
+    }
+
+    /// Services to which commands add routes, whether or not they have instances.
+    pub fn services(&self) -> impl Iterator<Item = &str> {
+        self.commands.iter().filter_map(|command| match command {
+            Command::Add { service, .. } => Some(service.as_str()),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn apply(&self, service: &str, entries: &mut Vec<Entry>) {
+        for command in &self.commands {
+            match command {
+                Command::Add { service: of, entry } if of == service => entries.push(entry.clone()),
+                Command::Add { .. } => {}
+                Command::Remove { selector, to } => {
+                    let has_target =
+                        |entry: &Entry| to.is_none() || entry.instance.as_ref().map(|instance| instance.address) == *to;
+                    entries.retain(|entry| !(selector.matches(service, entry) && has_target(entry)));
+                }
+                Command::Weight { selector, weight } => {
+                    set_weight(entries, |entry| selector.matches(service, entry), *weight)
+                }
+            }
+        }
+    }
+}
+
+/// Sets the total weight of all matching entries, divided equally.
+fn set_weight(entries: &mut [Entry], fits: impl Fn(&Entry) -> bool, weight: f64) {
+    let number = entries.iter().filter(|entry| fits(entry) && entry.instance.is_some()).count();
+    for entry in entries.iter_mut().filter(|entry| fits(entry)) {
+        let words = entry.tag.split_whitespace().filter(|word| !word.starts_with("weight="));
+        let words: Vec<&str> = words.collect();
+        entry.tag = format!("{} weight={}", words.join(" "), weight / number.max(1) as f64);
+    }
+}
+
+impl Selector {
+    fn matches(&self, service: &str, entry: &Entry) -> bool {
+        let location = || parse_location(entry.tag.strip_prefix("urlprefix-")?.split_whitespace().next()?);
+        self.service.as_ref().is_none_or(|wanted| wanted == service)
+            && (self.location.is_none() || self.location == location())
+            && self.tags.iter().all(|tag| entry.labels.contains(tag))
+    }
+}
+
+fn parse_location(target: &str) -> Option<(String, String)> {
+    let Route { host, path, .. } = Route::parse(&format!("urlprefix-{target}"))?.ok()?;
+    Some((host, path))
+}
+
+/// Splits a line into words; quotes group several of them.
+fn words(line: &str) -> Result<Vec<String>, &'static str> {
+    let mut words = Vec::new();
+    for (index, part) in line.split('"').enumerate() {
+        match index % 2 {
+            0 => words.extend(part.split_whitespace().map(str::to_owned)),
+            _ => words.push(part.to_owned()),
+        }
+    }
+    if line.matches('"').count().is_multiple_of(2) { Ok(words) } else { Err("a quote is not closed") }
+}
+
+/// Optional clauses at the end of a command: `weight 0.5 tags "a,b" opts "strip=/x"`.
+#[derive(Default)]
+struct Clauses {
+    weight: Option<f64>,
+    tags: Vec<String>,
+    options: String,
+}
+
+impl Clauses {
+    /// Removes the clauses from the end of the words. They are preceded by `route`, a verb and a service,
+    /// whose name may be any word. `tags` in its place means all services.
+    fn take(words: &mut Vec<String>) -> Result<Self, &'static str> {
+        let mut clauses = Self::default();
+        let first = if words.get(2).is_some_and(|word| word == "tags") { 2 } else { 3 };
+        let is_clause = |word: &String| ["weight", "tags", "opts"].contains(&word.as_str());
+        let start = words.iter().skip(first).position(is_clause).map_or(words.len(), |index| first + index);
+        let rest = words.split_off(start);
+        for pair in rest.chunks(2) {
+            match pair {
+                [key, value] if key == "weight" => {
+                    let weight = value.parse().ok().filter(|weight| (0.0..=1.0).contains(weight));
+                    clauses.weight = Some(weight.ok_or("a weight is a number from 0 to 1")?);
+                }
+                [key, value] if key == "tags" => {
+                    clauses.tags = value.split(',').map(|tag| tag.trim().to_owned()).collect()
+                }
+                [key, value] if key == "opts" => clauses.options.clone_from(value),
+                _ => return Err("behind the route stand `weight 0.5`, `tags \"a,b\"` and `opts \"strip=/x\"`"),
+            }
+        }
+        Ok(clauses)
+    }
+}
+
+fn command(line: &str) -> Result<Command, &'static str> {
+    let mut words = words(line)?;
+    let clauses = Clauses::take(&mut words)?;
+    let args: Vec<&str> = words.iter().map(String::as_str).collect();
+    let selector = |service: Option<&&str>, src: Option<&&str>| {
+        let location = src.map(|src| parse_location(src).ok_or("a route is `host/path` or `/path`")).transpose()?;
+        let service = service.map(|name| (*name).to_owned());
+        Ok::<_, &'static str>(Selector { service, location, tags: clauses.tags.clone() })
+    };
+    match args.as_slice() {
+        ["route", "add", service, src, dst] => add(service, src, dst, &clauses),
+        ["route", "del", args @ ..] if args.len() <= 3 && !(args.is_empty() && clauses.tags.is_empty()) => {
+            let to = args.get(2).map(|dst| target(dst).map(|(_, address)| address)).transpose()?;
+            Ok(Command::Remove { selector: selector(args.first(), args.get(1))?, to })
+        }
+        ["route", "weight", service, src] => {
+            let weight = clauses.weight.ok_or("it says no weight; write `weight 0.5`")?;
+            Ok(Command::Weight { selector: selector(Some(service), Some(src))?, weight })
+        }
+        _ => Err(
+            "write `route add SERVICE HOST/PATH URL`, `route del SERVICE` or `route weight SERVICE HOST/PATH weight 0.5`",
+        ),
+    }
+}
+
+fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command, &'static str> {
+    parse_location(src).ok_or("a route is `host/path` or `/path`")?;
+    let redirect = clauses.options.split_whitespace().find_map(|option| option.strip_prefix("redirect="));
+    let mut words = vec![format!("urlprefix-{src}")];
+    words.extend(
+        clauses.options.split_whitespace().filter(|option| !option.starts_with("redirect=")).map(str::to_owned),
+    );
+    words.extend(clauses.weight.map(|weight| format!("weight={weight}")));
+    let instance = match redirect {
+        Some(status) => {
+            words.push(format!("redirect={status},{dst}"));
+            None
+        }
+        None => {
+            let (scheme, address) = target(dst)?;
+            if !clauses.options.contains("proto=") {
+                words.push(format!("proto={scheme}"));
+            }
+            Some(Instance { address, weight: 1 })
+        }
+    };
+    let tag = words.join(" ");
+    match Route::parse(&tag) {
+        Some(Ok(Route { rules: Ok(_), .. })) => Ok(Command::Add {
+            service: service.to_owned(),
+            entry: Entry { tag, instance, labels: clauses.tags.clone() },
+        }),
+        _ => Err("its options are not those of an HTTP route"),
+    }
+}
+
+fn target(url: &str) -> Result<(&str, SocketAddr), &'static str> {
+    let invalid = "where it leads is `http://10.0.0.1:8080/`, https or tcp, with an address and a port";
+    let (scheme, rest) = url.split_once("://").ok_or(invalid)?;
+    let address = rest.strip_suffix('/').unwrap_or(rest).parse().map_err(|_| invalid)?;
+    if ["http", "https", "grpc", "grpcs", "tcp"].contains(&scheme) { Ok((scheme, address)) } else { Err(invalid) }
+}

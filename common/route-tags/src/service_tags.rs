@@ -1,0 +1,132 @@
+//! The HTTP routes of one service: its tags and the instances behind each. Tags are transferred
+//! unparsed, because agent and proxy may have different versions.
+
+use crate::overrides::Overrides;
+use crate::route::{Route, TagProblem};
+use crate::tag::{Excerpt, Tag};
+use ipnet::IpNet;
+use model::{NodeId, RoutedService, Steering};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServiceTags {
+    pub service: String,
+    pub tags: BTreeMap<String, Vec<Instance>>,
+    /// Clients that the service accepts, whatever the route; empty for all.
+    #[serde(default, with = "as_text")]
+    pub allow: Vec<IpNet>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Instance {
+    pub address: SocketAddr,
+    /// Weight among the service's instances; 0 for no requests.
+    pub weight: u16,
+}
+
+/// A tag of an instance.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct Entry {
+    pub tag: String,
+    /// `None` if the instance takes no requests.
+    pub instance: Option<Instance>,
+    /// All tags of the instance.
+    pub labels: Vec<String>,
+}
+
+impl ServiceTags {
+    /// Collects a service's HTTP routes; `None` if it has none. Instances that take no new requests are
+    /// omitted, but not their tags. So are instances on loopback, unless they run on `loopback_node`: the ingress's
+    /// own node, if loopback is its only address.
+    pub fn of(
+        name: &str,
+        service: Option<&RoutedService>,
+        overrides: &Overrides,
+        loopback_node: Option<NodeId>,
+    ) -> Option<Self> {
+        let instances = service.into_iter().flat_map(|service| &service.instances);
+        let mut entries: Vec<Entry> = instances.flat_map(|instance| entries(instance, loopback_node)).collect();
+        overrides.apply(name, &mut entries);
+        let mut tags: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
+        for Entry { tag, instance, .. } in entries {
+            tags.entry(tag).or_default().extend(instance);
+        }
+        let steering = service.into_iter().flat_map(|service| &service.instances).map(|one| one.steering.clone());
+        let allow = steering.reduce(Steering::merge).unwrap_or_default().allow;
+        (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow })
+    }
+
+    /// Problems of tags that ask for what a node's settings do not provide: a port, or a scheme of `auth`.
+    pub fn node_problems(
+        &self,
+        has_tls: bool,
+        tcp_ports: &[u16],
+        has_scheme: impl Fn(&str) -> bool,
+    ) -> impl Iterator<Item = (Excerpt, TagProblem)> {
+        self.tags.keys().filter_map(move |tag| {
+            let route = Route::parse(tag)?.ok()?;
+            let unknown = route.rules.ok()?.auth.filter(|scheme| !has_scheme(scheme));
+            let problem = match unknown {
+                Some(scheme) => TagProblem::NoScheme(Excerpt::of(&scheme)),
+                None if !route.is_passthrough => return None,
+                None => match route.host.strip_prefix(':') {
+                    Some(port) if !tcp_ports.iter().any(|own| own.to_string() == port) => TagProblem::NotListening,
+                    None if !has_tls => TagProblem::NoTls,
+                    _ => return None,
+                },
+            };
+            Some((Excerpt::of(tag), problem))
+        })
+    }
+
+    /// Problems of all tags that are not served as written.
+    pub fn problems(&self) -> impl Iterator<Item = (Excerpt, TagProblem)> {
+        self.tags.keys().filter_map(|tag| {
+            let problem = match Route::parse(tag)? {
+                Ok(route) => route.rules.err()?,
+                Err(problem) => problem,
+            };
+            Some((Excerpt::of(tag), problem))
+        })
+    }
+}
+
+fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl Iterator<Item = Entry> {
+    let address = SocketAddr::new(instance.address, instance.port);
+    // Each node's loopback is another place.
+    let is_foreign_loopback = instance.address.is_loopback() && loopback_node != Some(instance.node_id);
+    let has_address = !instance.address.is_unspecified() && !is_foreign_loopback;
+    let is_routable = instance.is_active() && instance.port != 0 && has_address;
+    let tags = instance.tags.iter().filter(|tag| Tag::parse(tag).is_some_and(|tag| tag.is_for_ingress()));
+    tags.map(move |tag| Entry {
+        tag: expand_datacenter(tag.trim(), &instance.datacenter),
+        instance: is_routable.then_some(Instance { address, weight: instance.weight }),
+        labels: instance.tags.clone(),
+    })
+}
+
+/// Replaces fabio's variables `$DC` and `${DC}` in hosts and paths.
+fn expand_datacenter(tag: &str, datacenter: &str) -> String {
+    match tag.split_once(char::is_whitespace) {
+        None => tag.replace("${DC}", datacenter).replace("$DC", datacenter),
+        Some((target, options)) => format!("{} {options}", expand_datacenter(target, datacenter)),
+    }
+}
+
+/// Serializes ranges as text. An invalid one makes the whole offer invalid: ignoring it could admit
+/// everybody.
+mod as_text {
+    use ipnet::IpNet;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub fn serialize<S: Serializer>(ranges: &[IpNet], to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(ranges.iter().map(ToString::to_string))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<IpNet>, D::Error> {
+        let texts = Vec::<String>::deserialize(from)?;
+        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
+    }
+}

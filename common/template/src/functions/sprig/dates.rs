@@ -1,0 +1,107 @@
+//! Functions on times and durations. The local zone is UTC, and a number of seconds since 1970 counts as a time.
+
+use crate::eval::context::{Context, EvalError};
+use crate::eval::value::Value;
+use crate::functions::args::{expected, string, text};
+use crate::functions::{Cost, Outcome, Table, time};
+use ::time::Duration;
+
+pub const TABLES: &[Table] = &[(
+    Cost::Scan,
+    &[
+        ("now", 0, 0, |c, _| Ok(Value::Int(time::now(c)?.unix_timestamp()))),
+        ("unixEpoch", 1, 1, |_, args| text(time::of(&args[0])?.unix_timestamp().to_string())),
+        ("date", 2, 2, |c, args| time::formatted(c, time::in_utc(&args[1])?, string(&args[0])?)),
+        ("htmlDate", 1, 1, |c, args| time::formatted(c, time::in_utc(&args[0])?, "2006-01-02")),
+        ("toDate", 2, 2, to_date),
+        ("dateModify", 2, 2, |c, args| {
+            let modified = time::of(&args[1])?.checked_add(parse_duration(string(&args[0])?)?);
+            time::value(c, modified.ok_or_else(time::out_of_range)?)
+        }),
+        ("ago", 1, 1, |c, args| {
+            text(format_seconds((time::now(c)? - time::of(&args[0])?).as_seconds_f64().round() as i64))
+        }),
+        ("duration", 1, 1, duration),
+        ("durationRound", 1, 1, duration_round),
+    ],
+)];
+
+const SECOND: i128 = 1_000_000_000;
+
+fn to_date(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    let (layout, text) = (string(&args[0])?, string(&args[1])?);
+    context.budget.step(layout.len() * 8)?;
+    let parsed = time::parse(layout, text)
+        .ok_or_else(|| EvalError(format!("invalid time {text:?}: expected the layout {layout:?}")));
+    time::value(context, parsed?)
+}
+
+/// Formats a number of seconds, which may be text.
+fn duration(_: &mut Context<'_>, args: &[Value]) -> Outcome {
+    let seconds = match &args[0] {
+        Value::Int(seconds) => Some(*seconds),
+        other => string(other)?.parse().ok(),
+    };
+    text(format_seconds(seconds.ok_or_else(|| expected("a number of seconds", &args[0]))?))
+}
+
+/// Like Go's `Duration.String`.
+fn format_seconds(seconds: i64) -> String {
+    let (sign, total) = (if seconds < 0 { "-" } else { "" }, seconds.unsigned_abs());
+    match (total / 3600, total / 60 % 60, total % 60) {
+        (0, 0, seconds) => format!("{sign}{seconds}s"),
+        (0, minutes, seconds) => format!("{sign}{minutes}m{seconds}s"),
+        (hours, minutes, seconds) => format!("{sign}{hours}h{minutes}m{seconds}s"),
+    }
+}
+
+/// Rounds down to the largest unit that the duration exceeds. It is text, nanoseconds, or the time since a time.
+fn duration_round(context: &mut Context<'_>, args: &[Value]) -> Outcome {
+    const DAY: i128 = 86_400;
+    let duration = match &args[0] {
+        Value::Int(nanos) => Duration::nanoseconds(*nanos),
+        Value::Text(_) => parse_duration(string(&args[0])?)?,
+        other => time::now(context)? - time::of(other)?,
+    };
+    let nanos = duration.whole_nanoseconds().abs();
+    let units = [(365 * DAY, "y"), (30 * DAY, "mo"), (DAY, "d"), (3600, "h"), (60, "m"), (1, "s")];
+    let unit = units.into_iter().find(|(seconds, _)| nanos > seconds * SECOND);
+    text(unit.map_or_else(|| "0s".to_owned(), |(seconds, name)| format!("{}{name}", nanos / (seconds * SECOND))))
+}
+
+/// Like Go's `time.ParseDuration`.
+fn parse_duration(text: &str) -> Result<Duration, EvalError> {
+    let magnitude = nanos_of(text.strip_prefix(['+', '-']).unwrap_or(text));
+    let nanos = magnitude.and_then(|nanos| i64::try_from(if text.starts_with('-') { -nanos } else { nanos }).ok());
+    nanos
+        .map(Duration::nanoseconds)
+        .ok_or_else(|| EvalError(format!("invalid duration {text:?}: expected one like -1h30m")))
+}
+
+fn nanos_of(mut rest: &str) -> Option<i128> {
+    let is_numeric = |c: char| c.is_ascii_digit() || c == '.';
+    if rest == "0" {
+        return Some(0);
+    }
+    let mut total = 0_i128;
+    loop {
+        let (number, after) = rest.split_at(rest.find(|c| !is_numeric(c))?);
+        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
+        let unit = match unit {
+            "ns" => 1,
+            "us" | "µs" | "μs" => 1000,
+            "ms" => 1_000_000,
+            "s" => SECOND,
+            "m" => 60 * SECOND,
+            "h" => 3600 * SECOND,
+            _ => return None,
+        };
+        let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+        let scaled = format!("{whole}{fraction}").parse::<i128>().ok()?.checked_mul(unit)?;
+        total = total.checked_add(scaled / 10_i128.checked_pow(fraction.len().try_into().ok()?)?)?;
+        rest = after;
+        if rest.is_empty() {
+            return Some(total);
+        }
+    }
+}

@@ -1,0 +1,67 @@
+//! Changes that are made only if nobody else has changed the same record meanwhile. Whoever reads a record, edits it and
+//! writes it back would otherwise undo what others wrote in between.
+
+use crate::Catalog;
+use crate::store::{check_cas, invalid};
+use model::acl::{AclChange, AclPolicy, AclRole};
+use model::{
+    Command, Index, Intention, IntentionChange, LinkChange, NamespaceChange, NodePool, PoolChange, Quota, QuotaChange,
+    Refusal,
+};
+
+impl Catalog {
+    /// Checks that the record that the command changes was last changed at this index; 0: that it does not exist yet.
+    pub fn check_unchanged(&self, since: Index, change: &Command) -> Result<(), Refusal> {
+        let (name, modified) =
+            self.last_change(change).ok_or_else(|| invalid("cas", "is not known for changes of this kind"))?;
+        check_cas(&name, Some(since), modified)
+    }
+
+    /// The name of the record that the command changes, and when it was last changed, if it exists. `None` for commands
+    /// that do not change such a record.
+    fn last_change(&self, change: &Command) -> Option<(String, Option<Index>)> {
+        let (name, modified) = match change {
+            Command::ChangeNamespace(change) => {
+                let name = match change {
+                    NamespaceChange::Set(namespace) => &namespace.name,
+                    NamespaceChange::Delete { name } => name,
+                };
+                (name.clone(), self.namespaces.get(name).map(|existing| existing.modified_at_index))
+            }
+            Command::ChangeQuota(QuotaChange::Set(Quota { name, .. }) | QuotaChange::Delete { name }) => {
+                (name.clone(), self.quota(name).map(|existing| existing.modified_at_index))
+            }
+            Command::ChangePool(PoolChange::Set(NodePool { name, .. }) | PoolChange::Delete { name }) => {
+                (name.clone(), self.pools.get(name).map(|existing| existing.modified_at_index))
+            }
+            Command::ChangeIntention(
+                IntentionChange::Set(Intention { source, destination, .. })
+                | IntentionChange::Delete { source, destination },
+            ) => {
+                let existing = self.intention(source, destination);
+                (format!("{source} => {destination}"), existing.map(|existing| existing.modified_at_index))
+            }
+            Command::ChangeLink(LinkChange::Update(link)) => {
+                (link.region.clone(), self.link(link.id).map(|existing| existing.modified_at_index))
+            }
+            Command::ChangeAcl(change) => return self.last_acl_change(change),
+            _ => return None,
+        };
+        Some((name, modified))
+    }
+
+    fn last_acl_change(&self, change: &AclChange) -> Option<(String, Option<Index>)> {
+        Some(match change {
+            AclChange::SetPolicy(AclPolicy { name, .. }) | AclChange::DeletePolicy { name } => {
+                (name.clone(), self.acl_policy(name).map(|existing| existing.modified_at_index))
+            }
+            AclChange::SetRole(AclRole { id, .. }) | AclChange::DeleteRole { id } => {
+                (id.to_string(), self.acl_role(*id).map(|existing| existing.modified_at_index))
+            }
+            AclChange::UpdateToken { accessor, .. } => {
+                (accessor.to_string(), self.acl_token(*accessor).map(|existing| existing.modified_at_index))
+            }
+            AclChange::Bootstrap(_) | AclChange::AddToken(_) | AclChange::DeleteTokens(_) => return None,
+        })
+    }
+}

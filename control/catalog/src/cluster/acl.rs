@@ -1,0 +1,249 @@
+//! API access control: tokens, policies and roles.
+
+use crate::store::invalid;
+use crate::watch::changes::diff_rows;
+use crate::{ApplyContext, Catalog, Change};
+use imbl::OrdMap;
+use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use model::{AccessorId, Index, Refusal, RoleId, Table};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Limits on the number of entries, so that a runaway client is stopped here and not by the server's memory.
+const TOKENS_MAX: usize = 1 << 16;
+const POLICIES_MAX: usize = 1 << 12;
+const RULES_BYTES_MAX: usize = 64 << 10;
+const NAME_BYTES_MAX: usize = 128;
+const TEXT_BYTES_MAX: usize = 256;
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct AclTables {
+    tokens: OrdMap<AccessorId, Arc<AclToken>>,
+    policies: OrdMap<String, Arc<AclPolicy>>,
+    roles: OrdMap<RoleId, Arc<AclRole>>,
+    bootstrapped_at: Index,
+    /// Derived from the tokens.
+    by_digest: OrdMap<[u8; 32], AccessorId>,
+}
+
+impl Catalog {
+    pub fn acl_token(&self, accessor: AccessorId) -> Option<&Arc<AclToken>> {
+        self.acl.tokens.get(&accessor)
+    }
+
+    /// Looks a token up by the digest of its secret, so that timing reveals nothing about other secrets.
+    pub fn acl_token_by_digest(&self, digest: &[u8; 32]) -> Option<&Arc<AclToken>> {
+        self.acl_token(*self.acl.by_digest.get(digest)?)
+    }
+
+    pub fn acl_tokens(&self) -> impl Iterator<Item = &Arc<AclToken>> {
+        self.acl.tokens.values()
+    }
+
+    pub fn acl_policy(&self, name: &str) -> Option<&Arc<AclPolicy>> {
+        self.acl.policies.get(name)
+    }
+
+    pub fn acl_policies(&self) -> impl Iterator<Item = &Arc<AclPolicy>> {
+        self.acl.policies.values()
+    }
+
+    pub fn acl_role(&self, id: RoleId) -> Option<&Arc<AclRole>> {
+        self.acl.roles.get(&id)
+    }
+
+    pub fn acl_roles(&self) -> impl Iterator<Item = &Arc<AclRole>> {
+        self.acl.roles.values()
+    }
+
+    /// The index at which the first management token was created; zero before that.
+    pub fn acl_bootstrapped_at(&self) -> Index {
+        self.acl.bootstrapped_at
+    }
+
+    pub(crate) fn change_acl(&mut self, at: ApplyContext, change: &AclChange) -> Result<(), Refusal> {
+        match change {
+            AclChange::Bootstrap(token) => {
+                if self.acl.bootstrapped_at != Index(0) {
+                    return Err(invalid("acl", "was bootstrapped already"));
+                }
+                self.add_acl_token(at, token)?;
+                self.acl.bootstrapped_at = at.index;
+            }
+            AclChange::AddToken(token) => self.add_acl_token(at, token)?,
+            AclChange::UpdateToken { accessor, name, policies, roles } => {
+                let existing =
+                    self.acl_token(*accessor).ok_or_else(|| invalid(&accessor.to_string(), "is no token"))?;
+                let edited = AclToken {
+                    name: name.clone(),
+                    policies: policies.clone(),
+                    roles: roles.clone(),
+                    modified_at_index: at.index,
+                    ..AclToken::clone(existing)
+                };
+                self.check_acl_token(&edited)?;
+                self.acl.insert(edited);
+            }
+            AclChange::DeleteTokens(accessors) => {
+                for token in accessors.iter().filter_map(|accessor| self.acl.tokens.remove(accessor)) {
+                    self.acl.by_digest.remove(&token.digest);
+                }
+            }
+            AclChange::SetPolicy(policy) => self.set_acl_policy(at, policy)?,
+            AclChange::DeletePolicy { name } => drop(self.acl.policies.remove(name)),
+            AclChange::SetRole(role) => self.set_acl_role(at, role)?,
+            AclChange::DeleteRole { id } => drop(self.acl.roles.remove(id)),
+        }
+        self.touch(Table::Access, at);
+        Ok(())
+    }
+
+    fn add_acl_token(&mut self, at: ApplyContext, token: &AclToken) -> Result<(), Refusal> {
+        if self.acl.tokens.contains_key(&token.accessor) || self.acl.by_digest.contains_key(&token.digest) {
+            return Err(invalid(&token.accessor.to_string(), "is a token that exists already"));
+        }
+        if self.acl.tokens.len() >= TOKENS_MAX {
+            return Err(invalid(&token.name, "is one token too many: 65536 are kept at most; delete some first"));
+        }
+        self.check_acl_token(token)?;
+        self.acl.insert(AclToken {
+            created_at: at.time,
+            created_at_index: at.index,
+            modified_at_index: at.index,
+            ..token.clone()
+        });
+        Ok(())
+    }
+
+    fn check_acl_token(&self, token: &AclToken) -> Result<(), Refusal> {
+        check_text(&token.name, &token.name)?;
+        let has_grants = !token.policies.is_empty() || !token.roles.is_empty();
+        match token.is_management {
+            true if has_grants => {
+                Err(invalid(&token.name, "is a management token, which has neither policies nor roles"))
+            }
+            false if !has_grants => Err(invalid(&token.name, "is a client token without policies or roles; name some")),
+            _ => self.check_references(&token.policies, &token.roles),
+        }
+    }
+
+    fn check_references(&self, policies: &BTreeSet<String>, roles: &BTreeSet<RoleId>) -> Result<(), Refusal> {
+        if let Some(missing) = policies.iter().find(|name| self.acl_policy(name).is_none()) {
+            return Err(invalid(missing, "is no policy that exists; apply it first"));
+        }
+        match roles.iter().find(|id| self.acl_role(**id).is_none()) {
+            Some(missing) => Err(invalid(&missing.to_string(), "is no role that exists; create it first")),
+            None => Ok(()),
+        }
+    }
+
+    fn set_acl_policy(&mut self, at: ApplyContext, policy: &AclPolicy) -> Result<(), Refusal> {
+        check_name(&policy.name)?;
+        check_text(&policy.name, &policy.description)?;
+        if policy.rules.len() > RULES_BYTES_MAX {
+            return Err(invalid(&policy.name, "has rules of more than 64 KiB"));
+        }
+        policy.tasks.iter().try_for_each(|tasks| check_scope(&policy.name, tasks))?;
+        let existing = self.acl_policy(&policy.name);
+        if existing.is_none() && self.acl.policies.len() >= POLICIES_MAX {
+            return Err(invalid(&policy.name, "is one policy too many: 4096 are kept at most; delete some first"));
+        }
+        let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
+        let policy = AclPolicy { created_at_index, modified_at_index: at.index, ..policy.clone() };
+        self.acl.policies.insert(policy.name.clone(), Arc::new(policy));
+        Ok(())
+    }
+
+    fn set_acl_role(&mut self, at: ApplyContext, role: &AclRole) -> Result<(), Refusal> {
+        check_name(&role.name)?;
+        check_text(&role.name, &role.description)?;
+        if role.policies.is_empty() {
+            return Err(invalid(&role.name, "is a role without policies; name some"));
+        }
+        if self.acl_roles().any(|existing| existing.name == role.name && existing.id != role.id) {
+            return Err(invalid(&role.name, "is the name of another role"));
+        }
+        let existing = self.acl_role(role.id);
+        if existing.is_none() && self.acl.roles.len() >= POLICIES_MAX {
+            return Err(invalid(&role.name, "is one role too many: 4096 are kept at most; delete some first"));
+        }
+        self.check_references(&role.policies, &BTreeSet::new())?;
+        let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
+        let role = AclRole { created_at_index, modified_at_index: at.index, ..role.clone() };
+        self.acl.roles.insert(role.id, Arc::new(role));
+        Ok(())
+    }
+}
+
+impl AclTables {
+    fn insert(&mut self, token: AclToken) {
+        self.by_digest.insert(token.digest, token.accessor);
+        self.tokens.insert(token.accessor, Arc::new(token));
+    }
+
+    pub fn changes_since(&self, older: &AclTables, changes: &mut Vec<Change>) {
+        diff_rows(&older.policies, &self.policies, |row| changes.push(Change::Policy(row)));
+        diff_rows(&older.roles, &self.roles, |row| changes.push(Change::Role(row)));
+        diff_rows(&older.tokens, &self.tokens, |row| changes.push(Change::Token(row)));
+    }
+
+    pub fn records(&self) -> AclRecords {
+        AclRecords {
+            tokens: self.tokens.values().map(|token| AclToken::clone(token)).collect(),
+            policies: self.policies.values().map(|policy| AclPolicy::clone(policy)).collect(),
+            roles: self.roles.values().map(|role| AclRole::clone(role)).collect(),
+            bootstrapped_at: self.bootstrapped_at,
+        }
+    }
+
+    pub fn from_records(records: AclRecords) -> Self {
+        let mut acl = AclTables {
+            policies: records.policies.into_iter().map(|policy| (policy.name.clone(), Arc::new(policy))).collect(),
+            roles: records.roles.into_iter().map(|role| (role.id, Arc::new(role))).collect(),
+            bootstrapped_at: records.bootstrapped_at,
+            ..AclTables::default()
+        };
+        records.tokens.into_iter().for_each(|token| acl.insert(token));
+        acl
+    }
+}
+
+fn check_name(name: &str) -> Result<(), Refusal> {
+    let usable = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(usable) {
+        true => Ok(()),
+        false => Err(invalid(name, "is not usable; choose 1 to 128 letters, digits, `-` or `_`")),
+    }
+}
+
+/// A scope has no gaps: whoever names a task names its group, too.
+fn check_scope(name: &str, tasks: &TaskScope) -> Result<(), Refusal> {
+    let path = [&tasks.namespace, &tasks.job, &tasks.group, &tasks.task];
+    path.iter().try_for_each(|part| check_text(name, part))?;
+    let has_gap = tasks.namespace.is_empty() || path.windows(2).any(|pair| pair[0].is_empty() && !pair[1].is_empty());
+    match has_gap {
+        true => Err(invalid(name, "names some tasks, but not the namespace, job and group that they are in")),
+        false => Ok(()),
+    }
+}
+
+fn check_text(name: &str, text: &str) -> Result<(), Refusal> {
+    match text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control) {
+        true => Ok(()),
+        false => Err(invalid(name, "has a name or description with more than 256 bytes or control characters")),
+    }
+}
+
+/// Adjusts the indices of restored records, so that none is later than the restore.
+pub(crate) fn rebase_indexes(at: Index, records: &mut AclRecords) {
+    let past = |index: Index| index.min(at);
+    for token in &mut records.tokens {
+        (token.created_at_index, token.modified_at_index) = (past(token.created_at_index), at);
+    }
+    for policy in &mut records.policies {
+        (policy.created_at_index, policy.modified_at_index) = (past(policy.created_at_index), at);
+    }
+    for role in &mut records.roles {
+        (role.created_at_index, role.modified_at_index) = (past(role.created_at_index), at);
+    }
+}

@@ -1,0 +1,103 @@
+//! The certificate authorities: the one that signs and, during a rotation, also the previous or the next one.
+
+use crate::{ApplyContext, Catalog};
+use model::{CaChange, CaRotation, CaState, CertificateAuthority, Index, Refusal, RotationStage, Table};
+use std::sync::Arc;
+
+impl Catalog {
+    /// The authority that signs certificates; `None` before the cluster is bootstrapped.
+    pub fn authority(&self) -> Option<&CertificateAuthority> {
+        self.authorities().next()
+    }
+
+    /// All trusted authorities, with the one that signs first.
+    pub fn authorities(&self) -> impl Iterator<Item = &CertificateAuthority> {
+        let CaState { successor, rotation } = &*self.ca;
+        let settled = successor.as_ref().or(self.bootstrap_record().map(|bootstrap| &bootstrap.authority));
+        let next = rotation.as_ref().map(|rotation| &rotation.next);
+        let [first, second] = match self.ca.stage() {
+            None | Some(RotationStage::Announced) => [settled, next],
+            Some(RotationStage::Issuing | RotationStage::Settled { .. }) => [next, settled],
+        };
+        first.into_iter().chain(second)
+    }
+
+    /// The authority from which every server has a valid certificate chain, even during a rotation.
+    /// Join tokens refer to this one.
+    pub fn established_authority(&self) -> Option<&CertificateAuthority> {
+        match self.ca.stage() {
+            Some(RotationStage::Issuing) => self.authorities().nth(1),
+            _ => self.authority(),
+        }
+    }
+
+    /// The cross-signed certificate that links new certificates to the previous authority.
+    pub fn cross_certificate_der(&self) -> Option<&[u8]> {
+        let rotation = self.ca.rotation.as_ref()?;
+        (rotation.stage != RotationStage::Announced).then_some(&rotation.cross_certificate_der)
+    }
+
+    pub fn ca_state(&self) -> &Arc<CaState> {
+        &self.ca
+    }
+
+    pub(crate) fn change_ca(&mut self, at: ApplyContext, change: &CaChange) -> Result<(), Refusal> {
+        let state = match change {
+            CaChange::Announce { next, cross_certificate_der } => self.announce(at, next, cross_certificate_der)?,
+            CaChange::Advance { announced_at, stage } => self.advance(*announced_at, *stage)?,
+            CaChange::Retire { announced_at } => {
+                let successor = self.rotation(*announced_at)?.next.clone();
+                match self.ca.stage() {
+                    Some(RotationStage::Settled { .. }) => CaState { successor: Some(successor), rotation: None },
+                    _ => {
+                        return Err(refusal(
+                            "cannot be retired yet: not every server has a certificate of the next one",
+                        ));
+                    }
+                }
+            }
+        };
+        self.ca = Arc::new(state);
+        self.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    fn announce(
+        &self,
+        at: ApplyContext,
+        next: &CertificateAuthority,
+        cross_certificate_der: &[u8],
+    ) -> Result<CaState, Refusal> {
+        if self.ca.rotation.is_some() {
+            return Err(refusal("is being replaced already; `meshctl operator ca status` shows how far that is"));
+        }
+        let rotation = CaRotation {
+            next: next.clone(),
+            cross_certificate_der: cross_certificate_der.to_vec(),
+            stage: RotationStage::Announced,
+            announced_at: at.index,
+        };
+        Ok(CaState { rotation: Some(rotation), ..CaState::clone(&self.ca) })
+    }
+
+    fn advance(&self, announced_at: Index, stage: RotationStage) -> Result<CaState, Refusal> {
+        let rotation = self.rotation(announced_at)?;
+        match (rotation.stage, stage) {
+            (RotationStage::Announced, RotationStage::Issuing)
+            | (RotationStage::Issuing, RotationStage::Settled { .. }) => {
+                let rotation = Some(CaRotation { stage, ..rotation.clone() });
+                Ok(CaState { rotation, ..CaState::clone(&self.ca) })
+            }
+            _ => Err(refusal("is at another stage of its replacement already")),
+        }
+    }
+
+    fn rotation(&self, announced_at: Index) -> Result<&CaRotation, Refusal> {
+        let known = self.ca.rotation.as_ref().filter(|rotation| rotation.announced_at == announced_at);
+        known.ok_or_else(|| refusal("is not being replaced, or not by the one that was meant"))
+    }
+}
+
+fn refusal(reason: &str) -> Refusal {
+    Refusal::StoreInvalid { name: "CA".to_owned(), reason: reason.to_owned() }
+}

@@ -1,0 +1,92 @@
+//! Resource quotas. Usage is updated as allocations come and go, so every plan is checked against
+//! the newest state.
+
+use crate::store::invalid;
+use crate::{ApplyContext, Catalog};
+use model::{Index, Namespace, Quota, QuotaBudget, QuotaChange, QuotaUsage, Refusal, Table, validation};
+use std::sync::Arc;
+
+const DESCRIPTION_BYTES_MAX: usize = 256;
+const QUOTAS_MAX: usize = 1 << 12;
+
+impl Catalog {
+    pub fn quota(&self, name: &str) -> Option<&Arc<Quota>> {
+        self.quotas.get(name)
+    }
+
+    /// Ordered by name.
+    pub fn quotas(&self) -> impl Iterator<Item = &Arc<Quota>> {
+        self.quotas.values()
+    }
+
+    /// Total usage of all namespaces that have this quota.
+    pub fn quota_usage(&self, name: &str) -> QuotaUsage {
+        let shares = self.namespaces_with(name).filter_map(|namespace| self.usage_by_namespace.get(&namespace.name));
+        shares.fold(QuotaUsage::default(), |sum, share| sum.plus(*share))
+    }
+
+    /// The quota of the namespace with its current usage, if the namespace has one.
+    pub fn quota_budget(&self, namespace: &str) -> Option<QuotaBudget> {
+        let name = self.namespaces.get(namespace)?.quota.as_ref()?;
+        Some(QuotaBudget { quota: Arc::clone(self.quotas.get(name)?), used: self.quota_usage(name) })
+    }
+
+    /// The quotas that may have gained room since `older`, with the index at which they did.
+    pub fn quotas_freed_since<'a>(&'a self, older: &'a Catalog) -> impl Iterator<Item = (&'a str, Index)> {
+        let is_new = |name: &String, index: &Index| older.quotas_freed.get(name) != Some(index);
+        self.quotas_freed.iter().filter(move |(name, at)| is_new(name, at)).map(|(name, at)| (name.as_str(), *at))
+    }
+
+    pub(crate) fn change_quota(&mut self, at: ApplyContext, change: &QuotaChange) -> Result<(), Refusal> {
+        match change {
+            QuotaChange::Set(quota) => {
+                let name = &quota.name;
+                validation::name(name).map_err(|reason| invalid(name, &reason))?;
+                if quota.description.len() > DESCRIPTION_BYTES_MAX {
+                    return Err(invalid(name, "has a description of more than 256 bytes"));
+                }
+                let existing = self.quotas.get(name);
+                if existing.is_none() && self.quotas.len() >= QUOTAS_MAX {
+                    return Err(invalid(name, "is one quota too many: 4096 are kept at most; delete some first"));
+                }
+                let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
+                let quota = Quota { created_at_index, modified_at_index: at.index, ..quota.clone() };
+                self.quotas.insert(name.clone(), Arc::new(quota));
+                self.quotas_freed.insert(name.clone(), at.index);
+            }
+            QuotaChange::Delete { name } => {
+                if let Some(user) = self.namespaces_with(name).next() {
+                    let reason =
+                        format!("cannot be deleted: namespace {:?} has it; give that another first", user.name);
+                    return Err(invalid(name, &reason));
+                }
+                self.quotas.remove(name).ok_or_else(|| invalid(name, "is no quota; see `meshctl quota list`"))?;
+                self.quotas_freed.remove(name);
+            }
+        }
+        self.touch(Table::Cluster, at);
+        Ok(())
+    }
+
+    fn namespaces_with<'a>(&'a self, quota: &'a str) -> impl Iterator<Item = &'a Arc<Namespace>> {
+        self.namespaces.values().filter(move |namespace| namespace.quota.as_deref() == Some(quota))
+    }
+
+    /// Updates the usage of a namespace after its allocations changed from `before` to `after`.
+    pub(crate) fn update_usage(&mut self, namespace: &str, before: QuotaUsage, after: QuotaUsage, index: Index) {
+        if before == after {
+            return;
+        }
+        let used = self.usage_by_namespace.get(namespace).copied().unwrap_or_default().plus(after).minus(before);
+        self.usage_by_namespace.insert(namespace.to_owned(), used);
+        if before != QuotaUsage::default() {
+            self.mark_quota_freed(self.namespaces.get(namespace).and_then(|namespace| namespace.quota.clone()), index);
+        }
+    }
+
+    pub(crate) fn mark_quota_freed(&mut self, quota: Option<String>, index: Index) {
+        if let Some(quota) = quota.filter(|quota| self.quotas.contains_key(quota)) {
+            self.quotas_freed.insert(quota, index);
+        }
+    }
+}

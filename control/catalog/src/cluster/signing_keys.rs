@@ -1,0 +1,50 @@
+//! The keys that sign workload identities.
+
+use crate::{ApplyContext, Catalog};
+use model::{Refusal, SigningKey, SigningKeyChange, Table};
+use std::sync::Arc;
+
+/// Maximum number of keys, which everybody who verifies tokens reads.
+const KEYS_MAX: usize = 32;
+
+impl Catalog {
+    /// The keys whose signatures are valid, newest first. The newest one signs.
+    pub fn signing_keys(&self) -> &[SigningKey] {
+        &self.signing_keys
+    }
+
+    /// Replaced keys that no longer matter, because every allocation from their time has ended.
+    pub fn unused_signing_keys(&self) -> Vec<String> {
+        let oldest = self.allocs.values().filter(|alloc| alloc.is_live()).map(|alloc| alloc.created_at_index).min();
+        let pairs = self.signing_keys.windows(2).filter_map(|pair| <&[SigningKey; 2]>::try_from(pair).ok());
+        let is_unused = |next: &SigningKey| oldest.is_none_or(|oldest| oldest > next.created_at_index);
+        pairs.filter(|[next, _]| is_unused(next)).map(|[_, old]| old.id.clone()).collect()
+    }
+
+    pub(crate) fn change_signing_keys(&mut self, at: ApplyContext, change: &SigningKeyChange) -> Result<(), Refusal> {
+        let mut keys = Vec::clone(&self.signing_keys);
+        let newest = keys.first().map(|key| key.id.clone());
+        match change {
+            SigningKeyChange::Add { replaced, .. } if *replaced != newest => {
+                return Err(refusal("have changed in the meantime; look again"));
+            }
+            SigningKeyChange::Add { .. } if keys.len() >= KEYS_MAX => {
+                return Err(refusal("are too many; remove some that are no longer needed"));
+            }
+            SigningKeyChange::Add { key, .. } => {
+                keys.insert(0, SigningKey { created_at: at.time, created_at_index: at.index, ..key.clone() });
+            }
+            SigningKeyChange::Remove { ids } if newest.is_some_and(|newest| ids.contains(&newest)) => {
+                return Err(refusal("cannot lose the newest one, which signs; rotate them first"));
+            }
+            SigningKeyChange::Remove { ids } => keys.retain(|key| !ids.contains(&key.id)),
+        }
+        self.signing_keys = Arc::new(keys);
+        self.touch(Table::Cluster, at);
+        Ok(())
+    }
+}
+
+fn refusal(reason: &str) -> Refusal {
+    Refusal::StoreInvalid { name: "signing keys".to_owned(), reason: reason.to_owned() }
+}

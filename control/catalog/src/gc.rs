@@ -1,0 +1,284 @@
+//! Garbage collection of ended jobs, evaluations, allocations, deployments and nodes. The leader
+//! searches for candidates from time to time. Each candidate is checked again when the command is
+//! applied, in case it is needed again by then.
+
+use crate::{ApplyContext, Catalog};
+use model::{
+    AllocId, Allocation, ClientStatus, Deployment, EvalStatus, Evaluation, Garbage, Index, Job, JobId, JobKind,
+    JobRecord, Node, NodeStatus, Retention, Table, TaskGroup, Timestamp, features,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How many ended jobs and allocations are kept at most, regardless of their age. Otherwise a
+/// cluster that ends thousands of jobs per second would run out of memory before they expire.
+#[derive(Clone, Copy)]
+pub(crate) struct RetainedMax {
+    pub(crate) jobs: usize,
+    pub(crate) allocs: usize,
+}
+
+const RETAINED_MAX: RetainedMax = RetainedMax { jobs: 50_000, allocs: 250_000 };
+
+impl Catalog {
+    /// Returns what may be removed at `now`, at most `most` of each kind. Scans every record.
+    pub fn garbage(&self, now: Timestamp, retention: Retention, limit: usize) -> Garbage {
+        let retention = self.capped_retention(now, retention, RETAINED_MAX);
+        let dependencies = self.depended_on(now, retention);
+        let jobs: Vec<JobId> = self
+            .jobs
+            .iter()
+            .filter(|(id, stored)| !dependencies.contains(*id) && self.is_collectable_job(stored, now, retention))
+            .map(|(id, _)| id.clone())
+            .collect();
+        let gone: BTreeSet<&JobId> = jobs.iter().take(limit).collect();
+        let of_others = |id: &JobId| !gone.contains(id);
+        let evals = self
+            .evals
+            .values()
+            .filter(|eval| of_others(&eval.job_id) && self.is_collectable_eval(eval, now, retention));
+        let mut slots = SlotHistory::default();
+        let mut old = |alloc: &&Arc<Allocation>| {
+            of_others(alloc.job_id()) && self.is_collectable_alloc(alloc, &mut slots, now, retention)
+        };
+        let deployments = self.deployments.values();
+        let nodes = self.nodes.values().filter(|node| self.is_collectable_node(node, now, retention));
+        Garbage {
+            evals: evals.take(limit).map(|eval| eval.id).collect(),
+            allocs: self.allocs.values().filter(|alloc| old(alloc)).take(limit).map(|alloc| alloc.id).collect(),
+            deployments: deployments
+                .filter(|deployment| {
+                    of_others(&deployment.job_id) && self.is_collectable_deployment(deployment, now, retention)
+                })
+                .take(limit)
+                .map(|deployment| deployment.id)
+                .collect(),
+            nodes: nodes.take(limit).map(|node| node.id).collect(),
+            jobs: jobs.iter().take(limit).cloned().collect(),
+            retention,
+        }
+    }
+
+    /// Shortens the retention so that at most `kept` ended jobs and allocations remain.
+    pub(crate) fn capped_retention(&self, now: Timestamp, retention: Retention, kept: RetainedMax) -> Retention {
+        let dead = self.jobs.values().filter(|stored| self.is_collectable_job(stored, now, Retention::NONE));
+        let jobs = dead.map(|stored| self.last_activity(stored.newest())).collect();
+        let allocs = self.allocs.values().filter(|alloc| !alloc.is_live()).map(|alloc| alloc.modified_at).collect();
+        let (of_jobs, of_allocs) = (age_of_surplus(now, jobs, kept.jobs), age_of_surplus(now, allocs, kept.allocs));
+        Retention {
+            job: retention.job.min(of_jobs),
+            eval: retention.eval.min(of_allocs),
+            batch_eval: retention.batch_eval.min(of_allocs),
+            ..retention
+        }
+    }
+
+    pub(crate) fn collect_garbage(&mut self, at: ApplyContext, garbage: &Garbage) {
+        let (now, retention) = (at.time, garbage.retention);
+        for id in &garbage.jobs {
+            if self.jobs.get(id).is_some_and(|stored| self.is_collectable_job(stored, now, retention)) {
+                self.purge_job(at, id);
+            }
+        }
+        for id in &garbage.evals {
+            if self.evals.get(id).is_some_and(|eval| self.is_collectable_eval(eval, now, retention)) {
+                self.remove_eval(at, *id);
+            }
+        }
+        let mut slots = SlotHistory::default();
+        let old = |id: &&AllocId| {
+            let known = self.allocs.get(*id);
+            known.is_some_and(|alloc| self.is_collectable_alloc(alloc, &mut slots, now, retention))
+        };
+        let allocs: Vec<AllocId> = garbage.allocs.iter().filter(old).copied().collect();
+        allocs.into_iter().for_each(|id| self.remove_alloc(at, id));
+        for id in &garbage.deployments {
+            if self.deployments.get(id).is_some_and(|known| self.is_collectable_deployment(known, now, retention)) {
+                self.remove_deployment(at, *id);
+            }
+        }
+        for id in &garbage.nodes {
+            if let Some(node) =
+                self.nodes.get(id).filter(|node| self.is_collectable_node(node, now, retention)).cloned()
+            {
+                self.node_index.remove(&node);
+                self.put_node_services(at, *id, Vec::new());
+                self.node_checks.remove(id);
+                self.nodes.remove(id);
+                self.clear_node_removals(*id);
+                if self.feature_level >= features::REASONS_END_WITH_NODES {
+                    self.node_reasons.remove(id);
+                }
+                self.routing_modified = at.index;
+                self.touch(Table::Nodes, at);
+            }
+        }
+        self.invalidate_sessions_of_lost_nodes(at);
+    }
+
+    /// Removes a job including its evaluations.
+    pub(crate) fn purge_job(&mut self, at: ApplyContext, id: &JobId) {
+        let evals: Vec<_> = self.evals_of_job(id).map(|eval| eval.id).collect();
+        self.remove_job(at, id);
+        evals.into_iter().for_each(|id| self.remove_eval(at, id));
+    }
+
+    /// Whether the job is stopped or completed and has not changed for the retention time.
+    fn is_collectable_job(&self, stored: &JobRecord, now: Timestamp, retention: Retention) -> bool {
+        let job = stored.newest();
+        let ends = job.kind.is_batch() && !job.is_template();
+        if !(job.stopped || ends) || !self.is_finished(job) || self.children(&job.id).next().is_some() {
+            return false;
+        }
+        is_older(self.last_activity(job), now, retention.job)
+    }
+
+    /// The jobs that others name in `depends_on`, unless those are garbage themselves. Whenever one of these starts anew,
+    /// such as a periodic job, it would wait forever for a job that is forgotten.
+    fn depended_on(&self, now: Timestamp, retention: Retention) -> BTreeSet<JobId> {
+        let mut dependencies = BTreeSet::new();
+        for stored in self.jobs.values() {
+            let job = stored.newest();
+            if !job.depends_on.is_empty() && !self.is_collectable_job(stored, now, retention) {
+                dependencies.extend(job.depends_on.iter().map(|other| job.id.sibling(&other.job)));
+            }
+        }
+        dependencies
+    }
+
+    /// When the job was submitted or any of its evaluations or allocations last changed. The
+    /// submission counts because a job that was never evaluated has yet to start.
+    fn last_activity(&self, job: &Job) -> Timestamp {
+        let (evals, allocs) = (self.evals_of_job(&job.id), self.allocs_of_job(&job.id));
+        let touched = evals.map(|eval| eval.modified_at).chain(allocs.map(|alloc| alloc.modified_at)).max();
+        touched.unwrap_or_default().max(job.submitted_at)
+    }
+
+    fn is_collectable_eval(&self, eval: &Evaluation, now: Timestamp, retention: Retention) -> bool {
+        let ended = matches!(eval.status, EvalStatus::Complete | EvalStatus::Failed | EvalStatus::Canceled);
+        ended && is_older(eval.modified_at, now, self.eval_retention(&eval.job_id, retention))
+    }
+
+    /// Whether the allocation has ended long enough ago. Those that determine whether and when their slot is filled again
+    /// are kept.
+    fn is_collectable_alloc(
+        &self,
+        alloc: &Allocation,
+        slots: &mut SlotHistory,
+        now: Timestamp,
+        retention: Retention,
+    ) -> bool {
+        let threshold = self.eval_retention(alloc.job_id(), retention);
+        !alloc.is_live()
+            && is_older(alloc.modified_at, now, threshold)
+            && !slots.of(self, alloc.job_id()).contains(&alloc.id)
+            && !self.is_in_reschedule_history(alloc, now)
+    }
+
+    /// The maximum number of allocations that [`Self::is_in_reschedule_history`] keeps for a job.
+    pub(crate) fn reschedule_history_max(&self, id: &JobId) -> usize {
+        let keeps = self.feature_level >= features::COUNTED_FAILURES_STAY;
+        let groups = self.job(id).filter(|_| keeps).into_iter().flat_map(|job| &job.groups);
+        let limited = groups.filter(|group| !group.reschedule.unlimited);
+        limited.map(|group| group.count as usize * group.reschedule.attempts as usize).fold(0, usize::saturating_add)
+    }
+
+    /// Whether the failed allocation still counts towards the reschedule policy's limit of attempts
+    /// within an interval.
+    pub(crate) fn is_in_reschedule_history(&self, alloc: &Allocation, now: Timestamp) -> bool {
+        let counts = |group: &TaskGroup| {
+            let policy = group.reschedule;
+            !policy.unlimited && policy.attempts > 0 && now.since(alloc.created_at) < policy.interval
+        };
+        self.feature_level >= features::COUNTED_FAILURES_STAY
+            && matches!(alloc.client, ClientStatus::Failed | ClientStatus::Lost)
+            && self
+                .job(alloc.job_id())
+                .filter(|job| !job.stopped)
+                .and_then(|job| job.group(&alloc.group))
+                .is_some_and(counts)
+    }
+
+    /// Whether the deployment has ended long enough ago. The newest one of a job is kept, because
+    /// it shows whether the newest version is rolled out.
+    fn is_collectable_deployment(&self, deployment: &Deployment, now: Timestamp, retention: Retention) -> bool {
+        let latest = self.latest_deployment(&deployment.job_id).map(|latest| latest.id);
+        let needed = latest == Some(deployment.id) && self.jobs.contains_key(&deployment.job_id);
+        !deployment.is_active() && !needed && is_older(deployment.modified_at, now, retention.deployment)
+    }
+
+    fn is_collectable_node(&self, node: &Node, now: Timestamp, retention: Retention) -> bool {
+        node.status == NodeStatus::Down
+            && is_older(node.status_changed_at, now, retention.node)
+            && !self.allocs_of_node(node.id).any(|alloc| alloc.is_live())
+    }
+
+    fn eval_retention(&self, job_id: &JobId, retention: Retention) -> Duration {
+        let ends = self.job(job_id).is_some_and(|job| job.kind.is_batch());
+        if ends { retention.batch_eval } else { retention.eval }
+    }
+}
+
+/// The allocations that tell what becomes of each job's slots, computed once per job.
+#[derive(Default)]
+struct SlotHistory {
+    known: BTreeMap<JobId, BTreeSet<AllocId>>,
+}
+
+impl SlotHistory {
+    fn of(&mut self, catalog: &Catalog, id: &JobId) -> &BTreeSet<AllocId> {
+        if !self.known.contains_key(id) {
+            self.known.insert(id.clone(), latest_per_slot(catalog, id));
+        }
+        &self.known[id]
+    }
+}
+
+/// The newest allocation of every slot. For batch work, also those before it back to the one that did the work: it may have
+/// outlived its replacement on a node that was unreachable, and the scheduler looks for it from one to the one before.
+fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
+    let Some(job) = catalog.job(id).filter(|job| !job.stopped) else { return BTreeSet::new() };
+    let is_system = job.kind.is_system();
+    // Nodes come and go while a system job stays. One that is forgotten and returns is a new one.
+    let follows_nodes = job.kind == JobKind::System && catalog.feature_level >= features::ALLOCATIONS_FOLLOW_NODES;
+    let mut newest = BTreeMap::new();
+    for alloc in catalog.allocs_of_job(id) {
+        let exists = job.group(&alloc.group).is_some_and(|group| is_system || alloc.slot < group.count);
+        if exists && (!follows_nodes || catalog.nodes.contains_key(&alloc.node_id)) {
+            let slot = (alloc.group.as_str(), alloc.slot, is_system.then_some(alloc.node_id));
+            let age = (alloc.created_at_index, alloc.id);
+            newest.entry(slot).and_modify(|known: &mut (Index, AllocId)| *known = age.max(*known)).or_insert(age);
+        }
+    }
+    let newest = newest.into_values().map(|(_, id)| id);
+    match job.kind.is_batch() && catalog.feature_level >= features::DONE_WORK_STAYS {
+        true => newest.flat_map(|id| back_to_completed(catalog, id)).collect(),
+        false => newest.collect(),
+    }
+}
+
+/// How far back [`back_to_completed`] looks. If a job's work was changed after it was done and now fails again and again,
+/// all those failures would be kept otherwise.
+const REPLACEMENTS_MAX: usize = 32;
+
+/// The allocation and those before it, up to the last that has completed. Only itself if none has.
+fn back_to_completed(catalog: &Catalog, newest: AllocId) -> Vec<AllocId> {
+    let before = |alloc: &&Arc<Allocation>| catalog.alloc(alloc.previous?);
+    let chain: Vec<&Arc<Allocation>> =
+        std::iter::successors(catalog.alloc(newest), before).take(REPLACEMENTS_MAX).collect();
+    let completed = chain.iter().position(|alloc| alloc.has_completed()).unwrap_or(0);
+    chain.iter().take(completed + 1).map(|alloc| alloc.id).collect()
+}
+
+/// The minimum age of entries to remove so that `kept` of them remain.
+fn age_of_surplus(now: Timestamp, mut ended: Vec<Timestamp>, kept: usize) -> Duration {
+    match ended.len().checked_sub(kept + 1) {
+        Some(last) => now.since(*ended.select_nth_unstable(last).1),
+        None => Duration::MAX,
+    }
+}
+
+fn is_older(than: Timestamp, now: Timestamp, by: Duration) -> bool {
+    now >= than.plus(by)
+}

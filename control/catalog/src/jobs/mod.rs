@@ -1,0 +1,395 @@
+//! Jobs: registration and versions, dispatched and periodic children, restarting, stopping and purging.
+
+pub(crate) mod allocs;
+pub(crate) mod deployments;
+pub(crate) mod evals;
+pub(crate) mod plans;
+pub(crate) mod scaling;
+
+use crate::jobs::allocs::remove_member;
+use crate::services::vip_ports;
+use crate::{ApplyContext, Catalog};
+use model::{
+    AllocId, CLOCK_SLACK, Evaluation, Index, Job, JobId, JobKind, JobRecord, JobSource, Refusal, Table, TaskGroup,
+    Timestamp, VipPort, features, validation,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Nomad's `job_max_count`.
+const COUNT_MAX: u64 = 50_000;
+
+impl Catalog {
+    /// Checks the job's index if the request enforces one. Commands are applied in order, so of two
+    /// changes planned from the same state of the job the second is refused.
+    pub(crate) fn check_job_index(&self, id: &JobId, enforced: Option<Index>) -> Result<(), Refusal> {
+        let current = self.jobs.get(id).map_or(Index(0), |stored| stored.job_modified_at_index);
+        match enforced {
+            Some(expected) if expected != current => {
+                Err(Refusal::JobIndexConflict { id: id.clone(), expected, current })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(crate) fn register_job(&mut self, at: ApplyContext, submitted: &Job, eval: &Evaluation) -> Result<(), Refusal> {
+        let mut requested = self.with_scaled_counts(submitted);
+        if submitted.source.is_some() {
+            requested.to_mut().source = None;
+        }
+        let requested = &*requested;
+        check_job(requested)?;
+        check_source(submitted)?;
+        check_eval(&requested.id, eval)?;
+        self.check_kind(requested)?;
+        self.assign_vips(requested)?;
+        let mut stored = match self.jobs.get(&requested.id) {
+            Some(existing) => reregister(existing, requested, at.index, self.feature_level),
+            None => first_registration(requested, at.index),
+        };
+        let version = stored.newest().version;
+        let is_new = self.job(&requested.id).is_none_or(|existing| existing.version != version);
+        match &submitted.source {
+            Some(source) => drop(stored.sources.insert(version, Arc::clone(source))),
+            None if is_new => drop(stored.sources.remove(&version)),
+            None => {}
+        }
+        self.put_job(at, stored);
+        self.cancel_deployments(at, &requested.id, Some(version), "a newer version of the job took its place");
+        // A template itself has no allocations, so there is nothing to evaluate.
+        if !requested.is_template() {
+            self.upsert_eval(at, eval);
+        }
+        Ok(())
+    }
+
+    /// Creates a child of a parameterized job. A repeated request with the same dispatch token
+    /// changes nothing, and the caller finds the existing job.
+    pub(crate) fn dispatch_job(&mut self, at: ApplyContext, child: &Job, eval: &Evaluation) -> Result<(), Refusal> {
+        let refuse = |reason: &str| Err(Refusal::JobInvalid { id: child.id.clone(), reason: reason.to_owned() });
+        let Some(parent) = child.parent.as_ref().and_then(|id| self.job(id)).cloned() else {
+            return Err(Refusal::JobUnknown { id: child.parent.clone().unwrap_or_else(|| child.id.clone()) });
+        };
+        if parent.parameterized.is_none() || child.is_template() {
+            return refuse("only a parameterized job can be dispatched");
+        }
+        if parent.stopped {
+            return refuse("the parameterized job is stopped; register it again first");
+        }
+        if child.payload.len() > validation::PAYLOAD_BYTES_MAX {
+            return refuse("the payload must not be larger than 16 KiB");
+        }
+        let token = &child.dispatch_token;
+        let is_repeated = !token.is_empty() && self.children(&parent.id).any(|other| other.dispatch_token == *token);
+        if is_repeated {
+            return Ok(());
+        }
+        if self.jobs.contains_key(&child.id) {
+            return refuse("a job with this id exists; dispatch again");
+        }
+        self.register_job(at, child, eval)
+    }
+
+    /// Launches a periodic job for the time `launch`. Two leaders may do so for the same time; the
+    /// second launch changes nothing.
+    pub(crate) fn launch_periodic(
+        &mut self,
+        at: ApplyContext,
+        parent: &JobId,
+        launch: Timestamp,
+        child: Option<&Job>,
+        eval: &Evaluation,
+    ) -> Result<(), Refusal> {
+        let existing = self.jobs.get(parent).ok_or_else(|| Refusal::JobUnknown { id: parent.clone() })?.clone();
+        let refuse = |reason: &str| Err(Refusal::JobInvalid { id: parent.clone(), reason: reason.to_owned() });
+        if existing.newest().periodic.is_none() || existing.newest().stopped {
+            return refuse("it is not periodic, or stopped");
+        }
+        if child.is_some_and(|child| child.parent.as_ref() != Some(parent) || child.is_template()) {
+            return refuse("what is launched has to be a job made from it");
+        }
+        // A clock that was ahead may have launched the job for a time that is still in the future.
+        let repeats = self.feature_level >= features::LAUNCHES_AHEAD_ARE_REPEATED;
+        let is_in_future = repeats && existing.last_launch > at.time.plus(CLOCK_SLACK);
+        if launch > existing.last_launch || is_in_future {
+            self.put_job(at, JobRecord { last_launch: launch, ..JobRecord::clone(&existing) });
+        }
+        match child.filter(|child| !self.jobs.contains_key(&child.id)) {
+            Some(child) => self.register_job(at, child, eval),
+            None => Ok(()),
+        }
+    }
+
+    pub(crate) fn mark_version(
+        &mut self,
+        at: ApplyContext,
+        id: &JobId,
+        version: u64,
+        stable: bool,
+    ) -> Result<(), Refusal> {
+        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let mut stored = JobRecord::clone(existing);
+        let Some(job) = stored.versions.iter_mut().find(|job| job.version == version) else {
+            let reason = format!("version {version} is not kept; see `meshctl job history`");
+            return Err(Refusal::JobInvalid { id: id.clone(), reason });
+        };
+        if job.stable != stable {
+            *job = Arc::new(Job { stable, ..Job::clone(job) });
+            self.put_job(at, stored);
+        }
+        Ok(())
+    }
+
+    /// Registers the same specification as a new version, so that all allocations are replaced.
+    pub(crate) fn restart_job(&mut self, at: ApplyContext, id: &JobId, eval: &Evaluation) -> Result<(), Refusal> {
+        check_eval(id, eval)?;
+        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let newest = existing.newest();
+        let refuse = |reason: &str| Err(Refusal::JobInvalid { id: id.clone(), reason: reason.to_owned() });
+        if newest.stopped || newest.is_template() {
+            return refuse("nothing of it runs that could be restarted");
+        }
+        let restarts = newest.restarts.wrapping_add(1);
+        let again = Job { version: newest.version + 1, restarts, submitted_at: at.time, ..Job::clone(newest) };
+        let stored =
+            with_version(JobRecord::clone(existing), Job { stable: false, ..again }, at.index, self.feature_level);
+        let version = stored.newest().version;
+        self.put_job(at, stored);
+        self.cancel_deployments(at, id, Some(version), "the job was restarted");
+        self.upsert_eval(at, eval);
+        Ok(())
+    }
+
+    /// Refuses changes of a running job's type, or of whether it is periodic or parameterized.
+    fn check_kind(&self, requested: &Job) -> Result<(), Refusal> {
+        let Some(existing) = self.job(&requested.id).filter(|existing| !existing.stopped) else { return Ok(()) };
+        let refuse = |reason: &str| Err(Refusal::JobInvalid { id: requested.id.clone(), reason: reason.to_owned() });
+        match () {
+            () if existing.periodic.is_some() != requested.periodic.is_some() => {
+                refuse("a job that runs cannot become periodic or cease to be; stop it first, or choose another id")
+            }
+            () if existing.parameterized.is_some() != requested.parameterized.is_some() => refuse(
+                "a job that runs cannot become parameterized or cease to be; stop it first, or choose another id",
+            ),
+            () if existing.kind != requested.kind => {
+                refuse("the type of a job cannot change; stop it first, or choose another id")
+            }
+            () => Ok(()),
+        }
+    }
+
+    pub(crate) fn deregister_job(
+        &mut self,
+        at: ApplyContext,
+        id: &JobId,
+        purge: bool,
+        eval: &Evaluation,
+    ) -> Result<(), Refusal> {
+        check_eval(id, eval)?;
+        let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
+        let mut stored = JobRecord { purge: existing.purge || purge, ..JobRecord::clone(existing) };
+        if !stored.newest().stopped {
+            stored.versions[0] = Arc::new(Job { stopped: true, ..Job::clone(stored.newest()) });
+            stored.job_modified_at_index = at.index;
+        }
+        self.put_job(at, stored);
+        self.cancel_deployments(at, id, None, "the job was stopped");
+        self.upsert_eval(at, eval);
+        self.purge_if_done(at, id);
+        self.remove_orphaned_evals(at);
+        Ok(())
+    }
+
+    pub(crate) fn put_job(&mut self, at: ApplyContext, mut stored: JobRecord) {
+        stored.modified_at_index = at.index;
+        let id = stored.newest().id.clone();
+        let level = self.feature_level;
+        let before = self.jobs.get(&id).map(|existing| declared(existing.newest(), level)).unwrap_or_default();
+        if before != declared(stored.newest(), level) {
+            self.on_services_changed(at);
+        }
+        self.insert_job(Arc::new(stored));
+        self.touch(Table::Jobs, at);
+    }
+
+    /// Stores the job and updates the indices derived from it.
+    pub(crate) fn insert_job(&mut self, stored: Arc<JobRecord>) {
+        let job = stored.newest();
+        let id = job.id.clone();
+        if let Some(parent) = &job.parent {
+            self.children.entry(parent.clone()).or_default().insert(id.clone());
+        }
+        match job.periodic {
+            Some(_) => drop(self.periodic.insert(id.clone())),
+            None => drop(self.periodic.remove(&id)),
+        }
+        self.jobs.insert(id, stored);
+    }
+
+    /// Removes the job with its allocations and deployments.
+    pub(crate) fn remove_job(&mut self, at: ApplyContext, id: &JobId) {
+        let allocs: Vec<AllocId> = self.allocs_of_job(id).map(|alloc| alloc.id).collect();
+        allocs.into_iter().for_each(|id| self.remove_alloc(at, id));
+        self.remove_deployments(at, id);
+        if let Some(parent) = self.jobs.remove(id).and_then(|stored| stored.newest().parent.clone()) {
+            remove_member(&mut self.children, &parent, id.clone());
+            self.record_removal_from_job(at, &parent);
+        }
+        self.record_job_removal(at, id);
+        self.periodic.remove(id);
+        self.touch(Table::Jobs, at);
+    }
+
+    /// Removes a job that is being purged once none of its allocations are live.
+    pub(crate) fn purge_if_done(&mut self, at: ApplyContext, id: &JobId) {
+        let requested = self.jobs.get(id).is_some_and(|stored| stored.purge && stored.newest().stopped);
+        if !requested || self.allocs_of_job(id).any(|alloc| alloc.is_live()) {
+            return;
+        }
+        self.remove_job(at, id);
+    }
+}
+
+/// The services that the job declares now, with their ports. Older servers know only the names.
+fn declared(job: &Job, feature_level: u32) -> BTreeMap<String, BTreeSet<VipPort>> {
+    let mut declared = if job.stopped { BTreeMap::new() } else { vip_ports(job) };
+    if feature_level < features::VIP_PORTS {
+        declared.values_mut().for_each(BTreeSet::clear);
+    }
+    declared
+}
+
+fn first_registration(requested: &Job, index: Index) -> JobRecord {
+    JobRecord {
+        versions: vec![Arc::new(Job { version: 0, stopped: false, stable: false, ..requested.clone() })],
+        purge: false,
+        created_at_index: index,
+        modified_at_index: index,
+        job_modified_at_index: index,
+        last_launch: Timestamp::NEVER,
+        scaling_events: Vec::new(),
+        sources: BTreeMap::new(),
+    }
+}
+
+/// Registers a known job again. This creates a new version if the specification changed or the job
+/// was stopped, since none of its allocations continue then. `level` is the cluster's feature level.
+pub(crate) fn reregister(existing: &JobRecord, requested: &Job, index: Index, level: u32) -> JobRecord {
+    let newest = existing.newest();
+    let restarts_stopped = newest.stopped && level >= features::STOPPED_JOBS_BEGIN_ANEW;
+    // The number of restarts is kept by the catalog and ignored in a submitted job.
+    let restarts = newest.restarts.wrapping_add(u32::from(restarts_stopped));
+    let requested = Job { restarts, ..requested.clone() };
+    let mut stored = JobRecord { purge: false, ..existing.clone() };
+    if restarts_stopped || !is_unchanged(newest, &requested) {
+        let version = Job { version: newest.version + 1, stopped: false, stable: false, ..requested };
+        return with_version(stored, version, index, level);
+    }
+    if newest.stopped {
+        stored.versions[0] =
+            Arc::new(Job { stopped: false, submitted_at: requested.submitted_at, ..Job::clone(newest) });
+        stored.job_modified_at_index = index;
+    }
+    stored
+}
+
+/// Whether a submitted job has the specification of the stored one. A job registered below feature level 9 does not
+/// record whether its disk sizes are explicit, so that cannot have changed.
+fn is_unchanged(stored: &Job, requested: &Job) -> bool {
+    if stored.groups.iter().any(|group| group.disk_explicit.is_some()) {
+        return stored.same_specification(requested);
+    }
+    let mut requested = requested.clone();
+    requested.groups.iter_mut().for_each(|group| group.disk_explicit = None);
+    stored.same_specification(&requested)
+}
+
+/// Adds a version and drops the oldest ones beyond the limit. The newest stable version is always
+/// kept, because failed deployments revert to it. The source is that of the version that this one repeats or, after
+/// scaling and restarting, of the last one.
+fn with_version(mut stored: JobRecord, job: Job, index: Index, level: u32) -> JobRecord {
+    if !stored.sources.is_empty() {
+        let repeats =
+            |existing: &&Arc<Job>| existing.same_specification(&Job { restarts: existing.restarts, ..job.clone() });
+        let repeated = stored.versions.iter().find(repeats);
+        let source = stored.sources.get(&repeated.unwrap_or(stored.newest()).version).cloned();
+        stored.sources.extend(source.map(|source| (job.version, source)));
+    }
+    stored.versions.insert(0, Arc::new(job));
+    let dropped = stored.versions.split_off(stored.versions.len().min(JobRecord::VERSIONS_MAX));
+    let stable = dropped.into_iter().find(|job| job.stable && level >= features::STABLE_VERSIONS_STAY);
+    let has_stable = stored.versions.iter().any(|job| job.stable);
+    if let (Some(stable), Some(last)) = (stable.filter(|_| !has_stable), stored.versions.last_mut()) {
+        *last = stable;
+    }
+    stored.sources.retain(|version, _| stored.versions.iter().any(|job| job.version == *version));
+    stored.job_modified_at_index = index;
+    stored
+}
+
+pub(crate) fn check_eval(id: &JobId, eval: &Evaluation) -> Result<(), Refusal> {
+    if eval.job_id != *id {
+        return Err(Refusal::EvalMismatch { id: eval.id, job_id: eval.job_id.clone() });
+    }
+    Ok(())
+}
+
+/// Checks the invariants documented in `model::job`, on which the catalog and the scheduler rely.
+pub(crate) fn check_job(job: &Job) -> Result<(), Refusal> {
+    let refuse = |reason: &str| Err(Refusal::JobInvalid { id: job.id.clone(), reason: reason.to_owned() });
+    let count: u64 = job.groups.iter().map(|group| u64::from(group.count)).sum();
+    if job.id.name().is_empty() || job.id.name().len() > 255 {
+        return refuse("a job id has 1 to 255 bytes");
+    }
+    if !(1..=100).contains(&job.priority) {
+        return refuse("the priority must be from 1 to 100");
+    }
+    if job.datacenters.is_empty() {
+        return refuse("at least one datacenter is needed; `[\"*\"]` is all of them");
+    }
+    if job.groups.is_empty() {
+        return refuse("at least one group is needed");
+    }
+    if count > COUNT_MAX {
+        return refuse("the counts of its groups must not add up to more than 50000");
+    }
+    if has_duplicates(job.groups.iter().map(|group| group.name.as_str())) {
+        return refuse("group names must differ");
+    }
+    match job.groups.iter().find_map(|group| group_problem(group, job.kind)) {
+        Some(reason) => refuse(&reason),
+        None => Ok(()),
+    }
+}
+
+fn check_source(job: &Job) -> Result<(), Refusal> {
+    match job.source.as_ref().is_some_and(|source| source.size() > JobSource::BYTES_MAX) {
+        true => Err(Refusal::JobInvalid { id: job.id.clone(), reason: "its source has more than 256 KiB".to_owned() }),
+        false => Ok(()),
+    }
+}
+
+fn group_problem(group: &TaskGroup, kind: JobKind) -> Option<String> {
+    let ports = group.network.iter().flat_map(|network| &network.ports);
+    if let Some(Err(reason)) = group.update.map(|policy| validation::update(&policy, kind)) {
+        return Some(format!("the update of group {:?}: {reason}", group.name));
+    }
+    if group.tasks.is_empty() {
+        return Some(format!("group {:?} needs at least one task", group.name));
+    }
+    if has_duplicates(group.tasks.iter().map(|task| task.name.as_str())) {
+        return Some(format!("the task names of group {:?} must differ", group.name));
+    }
+    if has_duplicates(ports.map(|port| port.label.as_str())) {
+        return Some(format!("the port labels of group {:?} must differ", group.name));
+    }
+    let checks_clash =
+        |service: &model::Service| has_duplicates(service.checks.iter().map(|check| check.name.as_str()));
+    let service = group.all_services().find(|service| checks_clash(service))?;
+    Some(format!("the check names of service {:?} must differ", service.name))
+}
+
+fn has_duplicates<'a>(names: impl Iterator<Item = &'a str>) -> bool {
+    let mut seen = BTreeSet::new();
+    names.into_iter().any(|name| !seen.insert(name))
+}

@@ -1,0 +1,78 @@
+//! Which node has which name, address and address blocks. With this index, a registering node need
+//! not be compared with every other node.
+
+use crate::cluster::BLOCK_PREFIX;
+use imbl::{OrdMap, OrdSet};
+use ipnet::{IpNet, Ipv4Net};
+use model::{Node, NodeId, NodeStatus, Refusal};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Derived from the nodes.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeIndex {
+    /// Names and addresses of nodes that are not down.
+    names: OrdMap<String, NodeId>,
+    addresses: OrdMap<IpAddr, NodeId>,
+    blocks: OrdSet<IpNet>,
+    /// All blocks below this address are taken.
+    free_from: u32,
+}
+
+impl NodeIndex {
+    pub(crate) fn insert(&mut self, node: &Node) {
+        if node.status != NodeStatus::Down {
+            self.names.insert(node.name.clone(), node.id);
+            self.addresses.insert(node.address, node.id);
+        }
+        self.blocks.extend(node.blocks.iter().copied());
+    }
+
+    pub(crate) fn remove(&mut self, node: &Node) {
+        if self.names.get(&node.name) == Some(&node.id) {
+            self.names.remove(&node.name);
+        }
+        if self.addresses.get(&node.address) == Some(&node.id) {
+            self.addresses.remove(&node.address);
+        }
+        for block in &node.blocks {
+            self.blocks.remove(block);
+            if let IpNet::V4(block) = block {
+                self.free_from = self.free_from.min(block.network().into());
+            }
+        }
+    }
+
+    /// The node with this name, among those that are not down.
+    pub(crate) fn named(&self, name: &str) -> Option<NodeId> {
+        self.names.get(name).copied()
+    }
+
+    /// Checks that no other node that is not down has the same name or address. Names are used for
+    /// DNS, addresses as tunnel endpoints.
+    pub(crate) fn check(&self, node: &Node) -> Result<(), Refusal> {
+        let by_another = |holder: Option<&NodeId>| holder.is_some_and(|id| *id != node.id);
+        if by_another(self.names.get(&node.name)) {
+            return Err(Refusal::NameTaken { name: node.name.clone() });
+        }
+        if by_another(self.addresses.get(&node.address)) {
+            return Err(Refusal::AddressTaken { address: node.address });
+        }
+        Ok(())
+    }
+
+    pub(crate) fn is_half_allocated(&self, range: Ipv4Net) -> bool {
+        let all = 1_usize << BLOCK_PREFIX.saturating_sub(range.prefix_len());
+        self.blocks.len() >= all / 2
+    }
+
+    /// Finds the lowest block of the range that no node holds.
+    pub(crate) fn free_block(&mut self, range: Ipv4Net) -> Result<IpNet, Refusal> {
+        let first = self.free_from.max(range.network().into());
+        let mut starts = (first..=range.broadcast().into()).step_by(1 << (32 - BLOCK_PREFIX));
+        let block = |start| Ipv4Net::new(Ipv4Addr::from(start), BLOCK_PREFIX).map(IpNet::V4).ok();
+        let free = starts.find_map(|start| Some((start, block(start).filter(|block| !self.blocks.contains(block))?)));
+        let (start, block) = free.ok_or_else(|| Refusal::AddressesExhausted { range: range.to_string() })?;
+        self.free_from = start;
+        Ok(block)
+    }
+}

@@ -1,0 +1,329 @@
+//! Service instances outside the mesh, registered by users in addition to the instances of allocations.
+
+use crate::jobs::allocs::remove_member;
+use crate::store::invalid;
+use crate::{ApplyContext, Catalog};
+use model::service::external::external_instance_id;
+use model::service::node_service::worst_health;
+use model::store::key_problem;
+use model::{
+    AllocId, CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService,
+    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, features, validation,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Like the limits for keys and sessions, these stop a script that runs wild.
+const NODES_MAX: usize = 1 << 14;
+const META_BYTES_MAX: usize = 16 << 10;
+const CHECKS_MAX: usize = 1 << 15;
+
+pub(crate) fn keyed(check: ExternalCheck) -> ((String, String), Arc<ExternalCheck>) {
+    ((check.node.clone(), check.check.id.clone()), Arc::new(check))
+}
+
+impl Catalog {
+    /// The registration behind an instance; `None` if the instance is inside the mesh.
+    pub fn external_service(&self, instance: &Instance) -> Option<&Arc<ExternalService>> {
+        self.external_services.get(&instance.alloc_id)
+    }
+
+    /// Machines without an agent that are listed as nodes, ordered by name.
+    pub fn external_nodes(&self) -> impl Iterator<Item = &Arc<ExternalNode>> {
+        self.external_nodes.values()
+    }
+
+    pub fn external_node(&self, name: &str) -> Option<&Arc<ExternalNode>> {
+        self.external_nodes.get(name)
+    }
+
+    /// The ids of what is listed on such a node.
+    pub fn external_services_on(&self, node: &str) -> impl Iterator<Item = AllocId> {
+        self.external_by_node.get(node).into_iter().flatten().copied()
+    }
+
+    /// The checks of such a node and of its services, ordered by id.
+    pub fn external_checks<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<ExternalCheck>> {
+        let from_here = self.external_checks.range((node.to_owned(), String::new())..);
+        from_here.map(|(_, check)| check).take_while(move |check| check.node == node)
+    }
+
+    pub fn external_check(&self, node: &str, id: &str) -> Option<&Arc<ExternalCheck>> {
+        self.external_checks.get(&(node.to_owned(), id.to_owned()))
+    }
+
+    /// The worst that somebody has found of the service or of its machine.
+    pub(crate) fn external_health(&self, external: &ExternalService) -> Health {
+        let Some(CatalogEntry { node, id, .. }) = &external.catalog_entry else { return Health::Passing };
+        let applies = |check: &&Arc<ExternalCheck>| check.service_id.is_empty() || check.service_id == *id;
+        worst_health(self.external_checks(node).filter(applies).map(|check| &check.check))
+    }
+
+    pub(crate) fn external_record(&self, id: &ExternalId) -> Option<ExternalRecord> {
+        let service = |node: &str, id: &str| self.external_services.get(&external_instance_id(node, id)).cloned();
+        Some(match id {
+            ExternalId::Node { name } => ExternalRecord::Node(self.external_node(name)?.clone()),
+            ExternalId::Service { node, id } => {
+                let modified_at_index =
+                    self.instances_of_alloc(external_instance_id(node, id)).first()?.modified_at_index;
+                ExternalRecord::Service { service: service(node, id)?, modified_at_index }
+            }
+            ExternalId::Check { node, id } => {
+                let check = self.external_check(node, id)?.clone();
+                ExternalRecord::Check { service: service(node, &check.service_id), check }
+            }
+        })
+    }
+
+    /// The name of what the change is about, and when it last changed, if it exists.
+    pub(crate) fn last_external_change(&self, change: &ExternalChange) -> (String, Option<Index>) {
+        let service = |id: AllocId| self.instances_of_alloc(id).first().map(|instance| instance.modified_at_index);
+        let node = |name: &String| self.external_node(name).map(|node| node.modified_at_index);
+        let check = |node: &str, id: &str| self.external_check(node, id).map(|check| check.modified_at_index);
+        match change {
+            ExternalChange::Register(external) => (external.service.clone(), service(external.id())),
+            ExternalChange::Deregister { id } => (id.to_string(), service(*id)),
+            ExternalChange::SetNode(ExternalNode { name, .. }) | ExternalChange::RemoveNode { name } => {
+                (name.clone(), node(name))
+            }
+            ExternalChange::SetCheck(one) => (one.check.id.clone(), check(&one.node, &one.check.id)),
+            ExternalChange::RemoveCheck { node, id } => (id.clone(), check(node, id)),
+        }
+    }
+
+    pub(crate) fn change_external(&mut self, at: ApplyContext, change: &ExternalChange) -> Result<(), Refusal> {
+        match change {
+            ExternalChange::Register(external) => {
+                self.check_external(external)?;
+                self.assign_vips_to([external.service.as_str().into()].into())?;
+                self.insert_external(external.clone());
+                self.refresh_instances(at, external.id());
+            }
+            ExternalChange::Deregister { id } => {
+                let removed = self.remove_external(*id);
+                self.refresh_instances(at, *id);
+                if let Some(CatalogEntry { node, id, .. }) =
+                    removed.as_ref().and_then(|removed| removed.catalog_entry.as_ref())
+                {
+                    self.remove_checks(at, node, |check| check.service_id == *id);
+                }
+            }
+            ExternalChange::SetNode(node) => self.set_external_node(at, node)?,
+            ExternalChange::SetCheck(check) => self.set_external_check(at, check)?,
+            ExternalChange::RemoveCheck { node, id } => self.remove_checks(at, node, |check| check.check.id == *id),
+            ExternalChange::RemoveNode { name } => {
+                let ids: Vec<AllocId> = self.external_services_on(name).collect();
+                for id in ids {
+                    self.remove_external(id);
+                    self.refresh_instances(at, id);
+                }
+                self.remove_checks(at, name, |_| true);
+                if self.external_nodes.remove(name).is_some() {
+                    self.touch(Table::Nodes, at);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub(crate) fn insert_external(&mut self, external: ExternalService) {
+        let id = external.id();
+        self.remove_external(id);
+        if let Some(entry) = &external.catalog_entry {
+            self.external_by_node.entry(entry.node.clone()).or_default().insert(id);
+        }
+        self.external_services.insert(id, Arc::new(external));
+    }
+
+    fn remove_external(&mut self, id: AllocId) -> Option<Arc<ExternalService>> {
+        let removed = self.external_services.remove(&id)?;
+        if let Some(entry) = &removed.catalog_entry {
+            remove_member(&mut self.external_by_node, &entry.node, id);
+        }
+        Some(removed)
+    }
+
+    fn set_external_node(&mut self, at: ApplyContext, node: &ExternalNode) -> Result<(), Refusal> {
+        let name = &node.name;
+        validation::name(name).map_err(|reason| invalid(name, &reason))?;
+        if node_bytes(node) > META_BYTES_MAX {
+            return Err(invalid(name, "has more than 16 KiB of metadata"));
+        }
+        if self.node_named(name).is_some() {
+            return Err(invalid(name, "is a node with an agent, which registers it itself"));
+        }
+        let existing = self.external_nodes.get(name);
+        if existing.is_none() && self.external_nodes.len() >= NODES_MAX {
+            return Err(invalid(name, "is one node too many: 16384 without an agent are kept at most"));
+        }
+        let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
+        let node = ExternalNode { created_at_index, modified_at_index: at.index, ..node.clone() };
+        // Tools register the same again and again, and every change of a node wakes the scheduler.
+        if existing.is_some_and(|existing| {
+            ExternalNode { modified_at_index: at.index, ..ExternalNode::clone(existing) } == node
+        }) {
+            return Ok(());
+        }
+        self.external_nodes.insert(name.clone(), Arc::new(node));
+        self.touch(Table::Nodes, at);
+        Ok(())
+    }
+
+    fn set_external_check(&mut self, at: ApplyContext, check: &ExternalCheck) -> Result<(), Refusal> {
+        let ExternalCheck { node, service_id, check: node_check, definition, .. } = check;
+        let refuse = |reason: &str| Err(invalid(&node_check.id, reason));
+        validation::node_check(node_check).map_err(|reason| invalid(&node_check.id, &reason))?;
+        if !self.external_nodes.contains_key(node) {
+            return refuse("is of a node that is not registered");
+        }
+        if !service_id.is_empty() && !self.external_services.contains_key(&external_instance_id(node, service_id)) {
+            return refuse("is of a service that its node does not have");
+        }
+        if definition.len() > validation::CHECK_BYTES_MAX {
+            return refuse("has a definition of more than 4 KiB");
+        }
+        let existing = self.external_check(node, &node_check.id);
+        if existing.is_none() && self.external_checks.len() >= CHECKS_MAX {
+            return refuse("is one check too many: machines without an agent have 32768 at most");
+        }
+        let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
+        let check = ExternalCheck { created_at_index, modified_at_index: at.index, ..check.clone() };
+        // Whoever probes often writes the same again.
+        if existing.is_some_and(|existing| {
+            ExternalCheck { modified_at_index: at.index, ..ExternalCheck::clone(existing) } == check
+        }) {
+            return Ok(());
+        }
+        // It may have been of another service before.
+        let service_ids =
+            existing.map(|existing| existing.service_id.clone()).into_iter().chain([service_id.clone()]).collect();
+        let (key, check) = keyed(check);
+        self.external_checks.insert(key, check);
+        self.refresh_external_health(at, node, &service_ids);
+        Ok(())
+    }
+
+    /// Services that are removed along with them are removed before, so that nobody derives their health once more.
+    fn remove_checks(&mut self, at: ApplyContext, node: &str, is_gone: impl Fn(&ExternalCheck) -> bool) {
+        let gone = self.external_checks(node).filter(|check| is_gone(check));
+        let gone: Vec<Arc<ExternalCheck>> = gone.cloned().collect();
+        if !gone.is_empty() {
+            for check in &gone {
+                self.external_checks.remove(&(check.node.clone(), check.check.id.clone()));
+            }
+            self.refresh_external_health(at, node, &gone.iter().map(|check| check.service_id.clone()).collect());
+        }
+    }
+
+    /// Derives the health of these services of the node after checks of theirs have changed. An empty id stands for all of
+    /// them.
+    fn refresh_external_health(&mut self, at: ApplyContext, node: &str, service_ids: &BTreeSet<String>) {
+        for (id, health) in self.external_health_on(node, service_ids) {
+            let derived = self.external_services.get(&id).map(|external| external.instance(health, at.index));
+            self.replace_instances(at, id, derived.into_iter().collect());
+            self.bump_health_index(at, id);
+        }
+        self.bump_checks_index(at);
+    }
+
+    /// The health of everything that is listed on a node.
+    pub(crate) fn external_health_by_id(&self) -> BTreeMap<AllocId, Health> {
+        let all = BTreeSet::from([String::new()]);
+        self.external_by_node.keys().flat_map(|node| self.external_health_on(node, &all)).collect()
+    }
+
+    /// What [`Catalog::external_health`] finds for each of them. A node may have thousands of services and of checks, so this
+    /// goes through the checks only once.
+    fn external_health_on(&self, node: &str, service_ids: &BTreeSet<String>) -> Vec<(AllocId, Health)> {
+        let mut worst: BTreeMap<&str, Health> = BTreeMap::new();
+        for check in self.external_checks(node) {
+            let existing = worst.entry(check.service_id.as_str()).or_insert(Health::Passing);
+            *existing = check.check.health.max(*existing);
+        }
+        let health = |service_id: &str| worst.get(service_id).copied().unwrap_or(Health::Passing);
+        let ids: Vec<AllocId> = match service_ids.contains("") {
+            true => self.external_services_on(node).collect(),
+            false => service_ids.iter().map(|id| external_instance_id(node, id)).collect(),
+        };
+        let with_health = |id: AllocId| {
+            let entry = self.external_services.get(&id)?.catalog_entry.as_ref()?;
+            Some((id, health("").max(health(&entry.id))))
+        };
+        ids.into_iter().filter_map(with_health).collect()
+    }
+
+    fn check_external(&self, external: &ExternalService) -> Result<(), Refusal> {
+        let ExternalService { service, address, port, vip_port, weights, .. } = external;
+        let refuse = |reason: &str| Err(invalid(&format!("{address}:{port}"), reason));
+        validation::name(service).map_err(|reason| invalid(service, &reason))?;
+        if let Some(reason) = self.unroutable(*address) {
+            return refuse(reason);
+        }
+        if *port == 0 || *vip_port == 0 {
+            return refuse("needs a port from 1 to 65535, and one on the virtual address");
+        }
+        if let Some(entry) = &external.catalog_entry {
+            self.check_catalog_entry(entry)?;
+        }
+        if weights.passing == 0 { refuse("needs a weight from 1 to 65535") } else { Ok(()) }
+    }
+
+    fn check_catalog_entry(&self, entry: &CatalogEntry) -> Result<(), Refusal> {
+        let problem = match key_problem(&entry.id) {
+            None if !self.external_nodes.contains_key(&entry.node) => Some("is of a node that is not registered"),
+            None if entry_bytes(entry) > META_BYTES_MAX => Some("has more than 16 KiB of metadata"),
+            problem => problem,
+        };
+        problem.map_or(Ok(()), |problem| Err(invalid(&entry.id, problem)))
+    }
+
+    /// Why the address cannot belong to an instance outside the mesh, or `None` if it can.
+    pub(crate) fn unroutable(&self, address: IpAddr) -> Option<&'static str> {
+        if address.is_ipv6() && self.feature_level < features::OUTSIDE_IPV6 {
+            return Some("is no IPv4 address; others are possible once all servers of the cluster are upgraded");
+        }
+        let is_special = match address {
+            IpAddr::V4(v4) => v4.is_broadcast() || v4.is_link_local(),
+            IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some(),
+        };
+        if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
+            return Some("is no address that every node can reach");
+        }
+        let inside = |founding: &model::BootstrapRecord| {
+            let mapped = MappedIpv6Prefix::of_cluster(&founding.authority.certificate_der).network();
+            [founding.alloc_range, founding.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
+        };
+        self.bootstrap_record()
+            .is_some_and(inside)
+            .then_some("is inside the mesh, where allocations register their services themselves")
+    }
+}
+
+/// The bytes of the texts in the record that may be long.
+pub(crate) fn record_bytes(record: &ExternalRecord) -> usize {
+    match record {
+        ExternalRecord::Node(node) => node_bytes(node),
+        ExternalRecord::Service { service, .. } => service_bytes(service),
+        ExternalRecord::Check { check, service } => {
+            check.definition.len() + check.check.output.len() + service.as_deref().map_or(0, service_bytes)
+        }
+    }
+}
+
+fn node_bytes(node: &ExternalNode) -> usize {
+    node.address.len() + node.datacenter.len() + size(&node.meta) + size(&node.tagged_addresses)
+}
+
+fn service_bytes(service: &ExternalService) -> usize {
+    service.tags.iter().map(String::len).sum::<usize>() + service.catalog_entry.as_ref().map_or(0, entry_bytes)
+}
+
+fn entry_bytes(entry: &CatalogEntry) -> usize {
+    let tagged = entry.tagged_addresses.iter().map(|(name, tagged)| name.len() + tagged.address.len());
+    size(&entry.meta) + tagged.sum::<usize>()
+}
+
+fn size(meta: &BTreeMap<String, String>) -> usize {
+    meta.iter().map(|(key, value)| key.len() + value.len()).sum()
+}

@@ -1,0 +1,175 @@
+//! The routing data for agents, kept up to date incrementally: the cost of an update depends only
+//! on what changed. Only the first one covers everything.
+
+use crate::services::{routed_node, vip_ports};
+use crate::watch::changes::diff_rows;
+use crate::{Catalog, Row};
+use imbl::ordmap::DiffItem;
+use model::{
+    AllocId, JobId, JobRecord, MappedIpv6Prefix, NodeId, PreparedQuery, RoutedAlloc, RoutedNode, RoutingDelta,
+    RoutingSnapshot, ServiceDelta, VipPort,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Routing data: all nodes, and all services that are declared or have instances.
+#[derive(Default)]
+pub struct Routing {
+    state: RoutingSnapshot,
+    /// The catalog from which `state` was made.
+    seen: Catalog,
+    /// For each service, the running jobs that declare it, with the ports that each declares.
+    declared: BTreeMap<String, BTreeMap<JobId, BTreeSet<VipPort>>>,
+}
+
+impl Catalog {
+    /// Builds the routing data from scratch. To do so repeatedly, keep a [`Routing`] instead.
+    pub fn routing(&self) -> RoutingSnapshot {
+        let mut routing = Routing::default();
+        routing.update(self);
+        routing.state
+    }
+}
+
+impl Routing {
+    pub fn state(&self) -> &RoutingSnapshot {
+        &self.state
+    }
+
+    /// Updates the routing data to the catalog's state, and returns the difference.
+    pub fn update(&mut self, catalog: &Catalog) -> RoutingDelta {
+        let mut delta = RoutingDelta {
+            base: self.state.generation,
+            generation: catalog.routing_generation(),
+            ipv6_prefix: catalog
+                .bootstrap_record()
+                .map(|founding| MappedIpv6Prefix::of_cluster(&founding.authority.certificate_der)),
+            ..RoutingDelta::default()
+        };
+        (delta.nodes, delta.removed_nodes) = self.nodes(catalog);
+        for (name, allocs) in self.affected_services(catalog) {
+            let exists = self.declared.contains_key(&name) || catalog.instances_of_service(&name).next().is_some();
+            match catalog.vip(&name).filter(|_| exists) {
+                Some(vip) => delta.services.extend(self.service(catalog, name, vip, allocs)),
+                None if self.state.services.contains_key(&name) => delta.removed_services.push(name),
+                None => {}
+            }
+        }
+        (delta.allocs, delta.removed_allocs) = self.allocs(catalog);
+        diff_rows(&self.seen.queries, &catalog.queries, |Row { before, after }| match after {
+            Some(query) => delta.queries.push(PreparedQuery::clone(&query)),
+            None => delta.removed_queries.extend(before.map(|query| query.id)),
+        });
+        self.state.apply(delta.clone());
+        self.seen = catalog.clone();
+        delta
+    }
+
+    /// The new or changed nodes, and the ids of those that are gone.
+    fn nodes(&self, catalog: &Catalog) -> (Vec<RoutedNode>, Vec<NodeId>) {
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        diff_rows(&self.seen.nodes, &catalog.nodes, |Row { before, after }| {
+            match (before.map(|node| routed_node(&node)), after.map(|node| routed_node(&node))) {
+                (Some(before), None) => removed.push(before.id),
+                (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
+                _ => {}
+            }
+        });
+        (changed, removed)
+    }
+
+    /// The new or changed allocations, and the ids of those that are gone. All are, when no service wants intentions
+    /// enforced any more.
+    fn allocs(&self, catalog: &Catalog) -> (Vec<RoutedAlloc>, Vec<AllocId>) {
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        if !catalog.routes_allocs() {
+            return (changed, self.state.allocs.keys().copied().collect());
+        }
+        if !self.seen.routes_allocs() {
+            return (catalog.allocs.values().filter_map(|alloc| alloc.routed()).collect(), removed);
+        }
+        diff_rows(&self.seen.allocs, &catalog.allocs, |Row { before, after }| {
+            match (before.and_then(|alloc| alloc.routed()), after.and_then(|alloc| alloc.routed())) {
+                (Some(before), None) => removed.push(before.id),
+                (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
+                _ => {}
+            }
+        });
+        (changed, removed)
+    }
+
+    /// Services that may have changed, each with the allocations whose instances changed.
+    fn affected_services(&mut self, catalog: &Catalog) -> BTreeMap<String, BTreeSet<AllocId>> {
+        let mut affected = self.redeclared_services(catalog);
+        let addresses = self.seen.vips.diff(&catalog.vips);
+        for name in addresses.map(|change| match change {
+            DiffItem::Add(name, _) | DiffItem::Remove(name, _) | DiffItem::Update { new: (name, _), .. } => name,
+        }) {
+            affected.entry(name.clone()).or_default();
+        }
+        diff_rows(&self.seen.instances, &catalog.instances, |row| {
+            for instance in row.before.iter().chain(&row.after).flat_map(|instances| instances.iter()) {
+                affected.entry(instance.service.clone()).or_default().insert(instance.alloc_id);
+            }
+        });
+        affected
+    }
+
+    /// Services whose declaration by a job was added, changed its ports or was removed since the last update.
+    fn redeclared_services(&mut self, catalog: &Catalog) -> BTreeMap<String, BTreeSet<AllocId>> {
+        let mut affected = BTreeMap::new();
+        diff_rows(&self.seen.jobs, &catalog.jobs, |row| {
+            let Some(job) = row.before.iter().chain(&row.after).map(|record| record.newest().id.clone()).next() else {
+                return;
+            };
+            let (before, after) = (declared_by(row.before), declared_by(row.after));
+            for name in before.keys().chain(after.keys()).filter(|name| before.get(*name) != after.get(*name)) {
+                let jobs = self.declared.entry(name.clone()).or_default();
+                match after.get(name) {
+                    Some(ports) => drop(jobs.insert(job.clone(), ports.clone())),
+                    None => drop(jobs.remove(&job)),
+                }
+                if jobs.is_empty() {
+                    self.declared.remove(name);
+                }
+                affected.insert(name.clone(), BTreeSet::new());
+            }
+        });
+        affected
+    }
+
+    /// The change of one service; `None` if nothing changed.
+    fn service(
+        &self,
+        catalog: &Catalog,
+        name: String,
+        vip: IpAddr,
+        mut allocs: BTreeSet<AllocId>,
+    ) -> Option<ServiceDelta> {
+        let declared = self.declared.get(&name).into_iter().flat_map(|jobs| jobs.values());
+        let ports: BTreeSet<VipPort> = declared.flatten().copied().collect();
+        let ports = Vec::from_iter(ports);
+        match self.state.services.get(&name) {
+            Some(known) if known.vip == vip && known.ports == ports && allocs.is_empty() => return None,
+            Some(_) => {}
+            None => allocs = catalog.instances_of_service(&name).map(|instance| instance.alloc_id).collect(),
+        }
+        let mut delta = ServiceDelta { name, vip, instances: Vec::new(), removed: Vec::new(), is_full: false, ports };
+        for id in allocs {
+            let instances = catalog.instances_of_alloc(id).iter().filter(|instance| instance.service == delta.name);
+            let count_before = delta.instances.len();
+            delta.instances.extend(instances.cloned().map(Arc::new));
+            if delta.instances.len() == count_before {
+                delta.removed.push(id);
+            }
+        }
+        Some(delta)
+    }
+}
+
+/// The services that the newest version declares, unless the job is stopped.
+fn declared_by(record: Option<Arc<JobRecord>>) -> BTreeMap<String, BTreeSet<VipPort>> {
+    let newest = record.as_ref().map(|record| record.newest()).filter(|job| !job.stopped);
+    newest.map(|job| vip_ports(job)).unwrap_or_default()
+}

@@ -1,0 +1,257 @@
+//! Restores an operator's snapshot. This is a replicated command, so every server does it at the same
+//! log index.
+//!
+//! The snapshot replaces what users decided: jobs with their versions, allocations, evaluations,
+//! deployments and virtual addresses. Facts about the present are kept: servers, certificate
+//! authorities, signing keys, links to other regions, nodes with their epochs and address blocks, and where
+//! volumes are attached. Join tokens
+//! are kept too, because older ones would have spent uses again.
+//!
+//! A cluster that replaces a lost one also takes over its nodes. Their allocations keep running, and
+//! belong to the nodes again when these join.
+
+use crate::{ApplyContext, Catalog};
+use model::{
+    AWAITING_REJOIN, BootstrapRecord, CatalogImage, ClientStatus, CsiVolume, Evaluation, Index, JobIndices, Node,
+    NodeId, NodeStatus, Refusal, Table, features,
+};
+use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+impl Catalog {
+    pub(crate) fn restore(
+        &mut self,
+        at: ApplyContext,
+        image: &CatalogImage,
+        evals: &[Evaluation],
+    ) -> Result<(), Refusal> {
+        let bootstrap = self.bootstrap_record.clone().ok_or(Refusal::NotBootstrapped)?;
+        check_ranges(&bootstrap, image)?;
+        let awaited = self.nodes_to_await(&bootstrap, image);
+        let nodes = self.merged_nodes(at, &image.nodes, &awaited);
+        let known: BTreeSet<NodeId> = nodes.iter().map(|node| node.id).collect();
+        let awaited: BTreeSet<NodeId> = awaited.intersection(&known).copied().collect();
+        let volumes = self.merged_volumes(&image.volumes);
+        let of_awaited = image.node_services.iter().filter(|service| awaited.contains(&service.node_id));
+        let node_services = of_awaited.cloned().collect();
+        let of_awaited = image.node_checks.iter().filter(|(id, _)| awaited.contains(id)).cloned();
+        let known_checks = self.node_checks.iter().map(|(id, checks)| (*id, checks.to_vec()));
+        let node_checks = of_awaited.chain(known_checks).collect();
+        let merged = CatalogImage { nodes, volumes, node_services, node_checks, ..image.clone() };
+        let mut restored = Catalog::from_image(rebase_indexes(at, merged, &known));
+        restored.index = at.index;
+        restored.health_indexes = crate::watch::health_indexes::HealthIndexes::since(at.index);
+        restored.removal_indexes = crate::watch::removal_indexes::RemovalIndexes::since(at.index);
+        restored.restored_at = at.index;
+        restored.routing_modified = at.index;
+        restored.feature_level = self.feature_level.max(image.feature_level);
+        restored.bootstrap_record = Some(bootstrap);
+        restored.ca = self.ca.clone();
+        restored.signing_keys = self.signing_keys.clone();
+        restored.links = self.links.clone();
+        restored.servers = self.servers.clone();
+        restored.tokens = self.tokens.clone();
+        restored.kv_deleted = at.index;
+        restored.node_reasons = self.node_reasons.clone();
+        restored.node_reasons.extend(awaited.into_iter().map(|id| (id, AWAITING_REJOIN.to_owned())));
+        Table::ALL.into_iter().for_each(|table| restored.touch(table, at));
+        restored.invalidate_sessions_of_lost_nodes(at);
+        restored.keep_vips(self);
+        restored.keep_node_services(at, self);
+        restored.invalidate_restored_sessions(at);
+        restored.upsert_evals(at, evals);
+        *self = restored;
+        Ok(())
+    }
+
+    /// Keeps virtual addresses assigned since the snapshot. Clients may still use them, so they must not go
+    /// to other services.
+    fn keep_vips(&mut self, before: &Catalog) {
+        if before.feature_level < features::RESTORE_KEEPS_FACTS {
+            return;
+        }
+        let taken: BTreeSet<IpAddr> = self.vips.values().copied().collect();
+        for (name, vip) in before.vips.iter().filter(|(_, vip)| !taken.contains(vip)) {
+            self.vips.entry(name.clone()).or_insert(*vip);
+        }
+    }
+
+    /// Keeps the services that programs registered at their nodes, because a restore does not change them.
+    fn keep_node_services(&mut self, at: ApplyContext, before: &Catalog) {
+        for (id, _) in &before.node_services_by_node {
+            let services: Vec<_> = before.node_services(*id).cloned().collect();
+            let names = services.iter().map(|service| Cow::Borrowed(service.service.as_str())).collect();
+            // If no virtual address is free, the services are kept without one. Agents soon report all of them
+            // again.
+            let _ = self.assign_vips_to(names);
+            self.put_node_services(at, *id, services);
+        }
+    }
+
+    /// Merges the snapshot's volumes with the current ones, whose attachments are kept. An attached volume
+    /// that the snapshot lacks, or has as a different volume, is kept, because otherwise it would never be
+    /// detached from its nodes.
+    fn merged_volumes(&self, of_image: &[CsiVolume]) -> Vec<CsiVolume> {
+        let mut volumes: BTreeMap<&str, CsiVolume> =
+            of_image.iter().map(|volume| (volume.id.as_str(), volume.clone())).collect();
+        let keeps = self.feature_level >= features::RESTORE_KEEPS_FACTS;
+        for known in self.volumes.values().filter(|_| keeps) {
+            let same =
+                |volume: &&mut CsiVolume| (&volume.plugin, &volume.external_id) == (&known.plugin, &known.external_id);
+            match volumes.get_mut(known.id.as_str()).filter(same) {
+                Some(volume) => volume.attached = known.attached.clone(),
+                None if known.attached.is_empty() => {}
+                None => drop(volumes.insert(&known.id, CsiVolume::clone(known))),
+            }
+        }
+        volumes.into_values().collect()
+    }
+
+    /// Raises all indexes to `index`. Used when a cluster is recovered from the state of one server: nodes
+    /// that saw newer generations from the lost servers must accept the new state as newer.
+    pub fn advance_indexes_to(&mut self, index: Index) {
+        (self.index, self.routing_modified, self.kv_deleted) = (index, index, index);
+        self.tables = [index; Table::ALL.len()];
+    }
+
+    /// Index of the last restore seen by this server's process. Agents and others who reported something
+    /// before it must report it again.
+    pub fn restored_at(&self) -> Index {
+        self.restored_at
+    }
+
+    /// If the snapshot is of another cluster, returns its nodes that may still exist and run their
+    /// allocations.
+    fn nodes_to_await(&self, bootstrap: &BootstrapRecord, image: &CatalogImage) -> BTreeSet<NodeId> {
+        let of_this_cluster =
+            |theirs: &BootstrapRecord| theirs.authority.certificate_der == bootstrap.authority.certificate_der;
+        if self.feature_level < features::AWAITED_NODES || image.bootstrap.as_ref().is_none_or(of_this_cluster) {
+            return BTreeSet::new();
+        }
+        let may_rejoin = |node: &&Arc<Node>| {
+            node.status != NodeStatus::Down && !self.nodes.contains_key(&node.id) && self.node_index.check(node).is_ok()
+        };
+        image.nodes.iter().filter(may_rejoin).map(|node| node.id).collect()
+    }
+
+    /// The current nodes, and those of the snapshot that are missing here, unless their address blocks are
+    /// taken.
+    fn merged_nodes(&self, at: ApplyContext, of_image: &[Arc<Node>], awaited: &BTreeSet<NodeId>) -> Vec<Arc<Node>> {
+        let taken: BTreeSet<_> = self.nodes.values().flat_map(|node| node.blocks.iter().copied()).collect();
+        let missing = |node: &&Arc<Node>| {
+            !self.nodes.contains_key(&node.id) && !node.blocks.iter().any(|block| taken.contains(block))
+        };
+        // The state of such a node is unknown until its agent registers.
+        let new = |node: &Arc<Node>| {
+            let (status, status_changed_at) = match self.feature_level {
+                _ if awaited.contains(&node.id) => (NodeStatus::Suspect, at.time),
+                features::RESTORED_NODES_ARE_DOWN.. => (NodeStatus::Down, at.time),
+                _ => (node.status, node.status_changed_at),
+            };
+            Arc::new(Node { status, status_changed_at, modified_at_index: at.index, ..Node::clone(node) })
+        };
+        let added = of_image.iter().filter(missing).map(new);
+        let mut nodes: Vec<_> = self.nodes.values().cloned().chain(added).collect();
+        nodes.sort_by_key(|node| node.id);
+        nodes
+    }
+}
+
+/// Checks that the snapshot has this cluster's address ranges, which can never change.
+fn check_ranges(own: &Arc<BootstrapRecord>, image: &CatalogImage) -> Result<(), Refusal> {
+    let refuse = |range: String, reason: &str| Err(Refusal::RangeInvalid { range, reason: reason.to_owned() });
+    match &image.bootstrap {
+        None => refuse("none".to_owned(), "the snapshot is of a cluster that was never bootstrapped"),
+        Some(theirs) if theirs.alloc_range != own.alloc_range || theirs.vip_range != own.vip_range => refuse(
+            format!("{} and {}", theirs.alloc_range, theirs.vip_range),
+            &format!(
+                "the snapshot's ranges are not this cluster's {} and {}; restore into a cluster with the same ranges",
+                own.alloc_range, own.vip_range
+            ),
+        ),
+        Some(_) => Ok(()),
+    }
+}
+
+/// Marks every row as modified by the restore. Indexes beyond it are lowered, because the snapshot may
+/// come from another log.
+fn rebase_indexes(at: ApplyContext, mut image: CatalogImage, nodes: &BTreeSet<NodeId>) -> CatalogImage {
+    let clamp = |index: Index| index.min(at.index);
+    for record in image.jobs.iter_mut().map(Arc::make_mut) {
+        record.created_at_index = clamp(record.created_at_index);
+        record.job_modified_at_index = clamp(record.job_modified_at_index);
+        record.modified_at_index = at.index;
+    }
+    for alloc in image.allocs.iter_mut().map(Arc::make_mut) {
+        alloc.created_at_index = clamp(alloc.created_at_index);
+        alloc.modified_at_index = at.index;
+        if alloc.is_live() && !nodes.contains(&alloc.node_id) {
+            alloc.client = ClientStatus::Lost;
+            alloc.client_description = "its node was gone when the state was restored".to_owned();
+        }
+    }
+    for eval in image.evals.iter_mut().map(Arc::make_mut) {
+        eval.created_at_index = clamp(eval.created_at_index);
+        eval.modified_at_index = at.index;
+    }
+    for deployment in image.deployments.iter_mut().map(Arc::make_mut) {
+        let job = deployment.job_indices;
+        deployment.job_indices = JobIndices {
+            created: clamp(job.created),
+            modified: clamp(job.modified),
+            job_modified: clamp(job.job_modified),
+        };
+        deployment.created_at_index = clamp(deployment.created_at_index);
+        deployment.modified_at_index = at.index;
+    }
+    for entry in image.kv.iter_mut().map(Arc::make_mut) {
+        entry.created_at_index = clamp(entry.created_at_index);
+        entry.modified_at_index = at.index;
+    }
+    for variable in image.variables.iter_mut().map(Arc::make_mut) {
+        variable.created_at_index = clamp(variable.created_at_index);
+        variable.modified_at_index = at.index;
+    }
+    image.lock_sessions.iter_mut().for_each(|session| crate::store::locks::rebase_indexes(at.index, session));
+    crate::cluster::acl::rebase_indexes(at.index, &mut image.acl);
+    image.autopilot.modified_at_index = at.index;
+    image.scheduler.modified_at_index = at.index;
+    for pool in &mut image.pools {
+        pool.created_at_index = clamp(pool.created_at_index);
+        pool.modified_at_index = at.index;
+    }
+    for namespace in &mut image.namespaces {
+        namespace.created_at_index = clamp(namespace.created_at_index);
+        namespace.modified_at_index = at.index;
+    }
+    for quota in &mut image.quotas {
+        quota.created_at_index = clamp(quota.created_at_index);
+        quota.modified_at_index = at.index;
+    }
+    for intention in &mut image.intentions {
+        intention.created_at_index = clamp(intention.created_at_index);
+        intention.modified_at_index = at.index;
+    }
+    for node in &mut image.external_nodes {
+        node.created_at_index = clamp(node.created_at_index);
+        node.modified_at_index = at.index;
+    }
+    // They are news of before.
+    image.user_events.clear();
+    for query in image.queries.iter_mut().map(Arc::make_mut) {
+        query.created_at_index = clamp(query.created_at_index);
+        query.modified_at_index = at.index;
+    }
+    for check in &mut image.external_checks {
+        check.created_at_index = clamp(check.created_at_index);
+        check.modified_at_index = at.index;
+    }
+    for volume in &mut image.volumes {
+        volume.created_at_index = clamp(volume.created_at_index);
+        volume.modified_at_index = at.index;
+    }
+    image.instances_modified.iter_mut().for_each(|(_, index)| *index = at.index);
+    image
+}

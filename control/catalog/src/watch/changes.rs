@@ -1,0 +1,163 @@
+//! Differences between two states, from which events are made. The tables share structure between
+//! states, so the cost depends on the size of the difference, not of the tables.
+
+use crate::Catalog;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
+use model::acl::{AclPolicy, AclRole, AclToken};
+use model::store::lock::LockSession;
+use model::{
+    Allocation, CsiVolume, Deployment, Evaluation, Instance, Intention, Job, JobRecord, KvEntry, Namespace, Node,
+    NodePool, Quota, RegionLink, ServerRecord, Template, TemplateSource, Variable,
+};
+use std::sync::Arc;
+
+/// So many bytes count as another change.
+pub(crate) const WEIGHT_BYTES: usize = 4096;
+/// A rough estimate of what a task takes without its templates.
+const TASK_BYTES: usize = 512;
+
+/// A record before and after the change. At least one of the two is present.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row<T> {
+    pub before: Option<T>,
+    pub after: Option<T>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Change {
+    Node(Row<Arc<Node>>),
+    Job(Row<Arc<Job>>),
+    Evaluation(Row<Arc<Evaluation>>),
+    Deployment(Row<Arc<Deployment>>),
+    Allocation(Row<Arc<Allocation>>),
+    /// The service instances of one allocation.
+    Instances(Row<Arc<Vec<Instance>>>),
+    Kv(Row<Arc<KvEntry>>),
+    Variable(Row<Arc<Variable>>),
+    /// Renewals are left out: there are many, and nobody follows them.
+    Session(Row<Arc<LockSession>>),
+    Namespace(Row<Arc<Namespace>>),
+    Quota(Row<Arc<Quota>>),
+    Volume(Row<Arc<CsiVolume>>),
+    Pool(Row<Arc<NodePool>>),
+    Policy(Row<Arc<AclPolicy>>),
+    Role(Row<Arc<AclRole>>),
+    Token(Row<Arc<AclToken>>),
+    Intention(Row<Arc<Intention>>),
+    Server(Row<ServerRecord>),
+    Region(Row<Arc<RegionLink>>),
+}
+
+impl Change {
+    /// How much of the room for recent changes it takes, in addition to the command's size. Values that came with the
+    /// command count in both. Most records are small, or shared with the catalog for long.
+    pub(crate) fn weight(&self) -> usize {
+        let bytes: usize = match self {
+            Change::Kv(row) => row.before.iter().chain(&row.after).map(|entry| entry.value.len()).sum(),
+            Change::Variable(row) => row.before.iter().chain(&row.after).map(|entry| entry.sealed.len()).sum(),
+            // Small commands copy the whole job, for example to scale it.
+            Change::Job(row) => row.after.as_deref().map_or(0, bytes_of),
+            _ => 0,
+        };
+        1 + bytes / WEIGHT_BYTES
+    }
+
+    /// Whether it is an event for those who follow the cluster. Records that are removed after their end are none:
+    /// their last state was told when they reached it. Those of a purged job may be removed by the very command that
+    /// ends them.
+    pub(crate) fn is_event(&self, newer: &Catalog) -> bool {
+        match self {
+            Change::Evaluation(row) => row.after.is_some(),
+            Change::Deployment(Row { before: Some(before), after: None }) => before.is_active(),
+            Change::Allocation(Row { before: Some(before), after: None }) => before.is_live(),
+            Change::Job(Row { before: Some(before), after: Some(after) }) => {
+                // Launches and successful deployments also change the record of a job.
+                (before.version, before.stopped) != (after.version, after.stopped)
+            }
+            // A purge brings an evaluation, garbage collection does not. If a purge has to wait for allocations, the
+            // job's stop is told instead.
+            Change::Job(Row { before: Some(before), after: None }) => {
+                newer.evals_of_job(&before.id).any(|eval| eval.created_at_index == newer.index())
+            }
+            _ => true,
+        }
+    }
+
+    pub(crate) fn removes_alloc(&self) -> bool {
+        matches!(self, Change::Allocation(Row { after: None, .. }))
+    }
+
+    /// The same change, but an allocation that one command has both ended and removed is only ended.
+    pub(crate) fn with_final_state(&self, newer: &Catalog) -> Change {
+        match self {
+            Change::Allocation(Row { before: Some(before), after: None }) => {
+                let after = newer.ended_by_last_command(before.id).cloned();
+                Change::Allocation(Row { before: Some(Arc::clone(before)), after })
+            }
+            change => change.clone(),
+        }
+    }
+}
+
+fn bytes_of(job: &Job) -> usize {
+    let of_template = |template: &Template| match &template.source {
+        TemplateSource::Inline(text) => text.len(),
+        TemplateSource::File(_) => 0,
+    };
+    let tasks = job.groups.iter().flat_map(|group| &group.tasks);
+    tasks.map(|task| TASK_BYTES + task.templates.iter().map(of_template).sum::<usize>()).sum()
+}
+
+impl Catalog {
+    /// Everything that changed since `older`, with causes before their effects.
+    pub fn changes_since(&self, older: &Catalog) -> Vec<Change> {
+        let mut changes = Vec::new();
+        diff_rows(&older.nodes, &self.nodes, |row| changes.push(Change::Node(row)));
+        diff_rows(&older.jobs, &self.jobs, |row| {
+            let newest = |stored: Option<Arc<JobRecord>>| stored.map(|stored| Arc::clone(stored.newest()));
+            changes.push(Change::Job(Row { before: newest(row.before), after: newest(row.after) }));
+        });
+        diff_rows(&older.evals, &self.evals, |row| changes.push(Change::Evaluation(row)));
+        diff_rows(&older.deployments, &self.deployments, |row| changes.push(Change::Deployment(row)));
+        diff_rows(&older.allocs, &self.allocs, |row| changes.push(Change::Allocation(row)));
+        diff_rows(&older.instances, &self.instances, |row| changes.push(Change::Instances(row)));
+        diff_rows(&older.kv, &self.kv, |row| changes.push(Change::Kv(row)));
+        diff_rows(&older.variables, &self.variables, |row| changes.push(Change::Variable(row)));
+        diff_rows(&older.lock_sessions, &self.lock_sessions, |row| {
+            if row.before.is_none() || row.after.is_none() {
+                changes.push(Change::Session(row));
+            }
+        });
+        diff_rows(&older.namespaces, &self.namespaces, |row| changes.push(Change::Namespace(row)));
+        diff_rows(&older.quotas, &self.quotas, |row| changes.push(Change::Quota(row)));
+        diff_rows(&older.volumes, &self.volumes, |row| changes.push(Change::Volume(row)));
+        diff_rows(&older.pools, &self.pools, |row| changes.push(Change::Pool(row)));
+        self.acl.changes_since(&older.acl, &mut changes);
+        diff_rows(&older.intentions, &self.intentions, |row| changes.push(Change::Intention(row)));
+        diff_rows(&older.servers, &self.servers, |row| changes.push(Change::Server(row)));
+        diff_rows(&older.links, &self.links, |row| changes.push(Change::Region(row)));
+        changes
+    }
+}
+
+/// Calls `found` for each difference between two tables. The comparison also visits neighbours of
+/// changed records; identical `Arc`s are recognized by pointer because their contents are sized and implement `Eq`.
+pub(crate) fn diff_rows<K: Ord, V: Clone + Eq>(
+    older: &OrdMap<K, V>,
+    newer: &OrdMap<K, V>,
+    mut found: impl FnMut(Row<V>),
+) {
+    if older.ptr_eq(newer) {
+        return;
+    }
+    for item in older.diff(newer) {
+        found(match item {
+            DiffItem::Add(_, after) => Row { before: None, after: Some(after.clone()) },
+            DiffItem::Update { old: (_, before), new: (_, after) } => {
+                Row { before: Some(before.clone()), after: Some(after.clone()) }
+            }
+            DiffItem::Remove(_, before) => Row { before: Some(before.clone()), after: None },
+        });
+    }
+}

@@ -1,0 +1,97 @@
+//! Every block of job files and of volumes' files, to list what may stand in them.
+
+use super::{FILE, JOB, connect, files, group, identity, placement, policy, scaling, service, task, update, volume};
+use crate::section::BlockSchema;
+use crate::{dynamic, variables};
+
+pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
+    &FILE,
+    &JOB,
+    &group::GROUP,
+    &task::TASK,
+    &task::CONFIG,
+    &task::RESOURCES,
+    &placement::DEVICE,
+    &task::LOGS,
+    &task::LIFECYCLE,
+    &task::DISPATCH_PAYLOAD,
+    &task::CSI_PLUGIN,
+    &task::ACTION,
+    &group::NETWORK,
+    &group::PORT,
+    &group::DNS,
+    &group::CNI,
+    &service::SERVICE,
+    &service::CHECK,
+    &service::CHECK_RESTART,
+    &service::WEIGHTS,
+    &connect::CONNECT,
+    &connect::SIDECAR_SERVICE,
+    &connect::SIDECAR_TASK,
+    &connect::PROXY,
+    &connect::PROXY_CONFIG,
+    &connect::UPSTREAMS,
+    &connect::MESH_GATEWAY,
+    &placement::CONSTRAINT,
+    &placement::AFFINITY,
+    &placement::SPREAD,
+    &placement::TARGET,
+    &placement::DEPENDS_ON,
+    &placement::DISRUPTION,
+    &group::RESTART,
+    &policy::RESCHEDULE,
+    &policy::DISCONNECT,
+    &update::UPDATE,
+    &update::MIGRATE,
+    &policy::PERIODIC,
+    &policy::PARAMETERIZED,
+    &scaling::SCALING,
+    &group::DISK,
+    &files::VOLUME,
+    &files::VOLUME_MOUNT,
+    &files::MOUNT_OPTIONS,
+    &files::ARTIFACT,
+    &files::TEMPLATE,
+    &files::WAIT,
+    &files::CHANGE_SCRIPT,
+    &identity::IDENTITY,
+    &identity::VAULT,
+    &identity::SECRET,
+    &identity::SECRET_CONFIG,
+    &identity::CONSUL,
+    &variables::VARIABLE,
+    &variables::VALIDATION,
+    &dynamic::DYNAMIC,
+    &volume::VOLUME,
+    &volume::CAPABILITY,
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Those of topologies are for volumes' files alone, and their names say nothing without their places.
+    const OMITTED: usize = 3;
+
+    #[test]
+    fn no_block_is_missing() {
+        let sources = [
+            include_str!("connect.rs"),
+            include_str!("files.rs"),
+            include_str!("group.rs"),
+            include_str!("placement.rs"),
+            include_str!("policy.rs"),
+            include_str!("scaling.rs"),
+            include_str!("service.rs"),
+            include_str!("task.rs"),
+            include_str!("update.rs"),
+            include_str!("volume.rs"),
+            include_str!("identity.rs"),
+            include_str!("../dynamic.rs"),
+            include_str!("../job.rs"),
+            include_str!("../variables.rs"),
+        ];
+        let defined: usize = sources.iter().map(|source| source.matches(": Shape =").count()).sum();
+        assert_eq!(SCHEMAS.len() + OMITTED, defined);
+    }
+}

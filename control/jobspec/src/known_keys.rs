@@ -1,0 +1,92 @@
+//! The names that job files may contain, as the parser itself knows them.
+
+use crate::job::SCHEMAS;
+use crate::section::{BlockSchema, IGNORED, alternative_to};
+use model::{ConfigKey, ConfigKind, Plugin};
+
+/// What becomes of a name in a job file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Support {
+    Supported,
+    /// It is accepted with a warning.
+    Ignored,
+    /// What to write instead; empty if there is nothing yet.
+    Unsupported(String),
+}
+
+/// All names as `block.key`, in the order of a job file. Those at the top of the file stand alone.
+pub fn known_keys() -> Vec<(String, Support)> {
+    let configs = Plugin::ALL.into_iter();
+    let configs = configs.flat_map(|driver| driver.schema().iter().map(move |key| config_key(driver.as_str(), key)));
+    let ignored = IGNORED.iter().map(|(block, key)| (format!("{block}.{key}"), Support::Ignored));
+    SCHEMAS.into_iter().flat_map(names).chain(configs).chain(ignored).collect()
+}
+
+fn config_key(driver: &str, key: &ConfigKey) -> (String, Support) {
+    let support = match key.kind {
+        ConfigKind::Unsupported(why) => Support::Unsupported(why.to_owned()),
+        _ => Support::Supported,
+    };
+    (format!("config.{} ({driver})", key.name), support)
+}
+
+fn names(schema: &'static BlockSchema) -> impl Iterator<Item = (String, Support)> {
+    let qualified = |name: &str| match schema.name {
+        "the file" => name.to_owned(),
+        block => format!("{block}.{name}"),
+    };
+    // Some may be written as a key or as a block.
+    let blocks = schema.blocks.iter().filter(move |name| !schema.keys.contains(name));
+    let supported = schema.keys.iter().chain(blocks).map(move |name| (qualified(name), Support::Supported));
+    let unsupported = schema
+        .unsupported
+        .iter()
+        .map(move |name| (qualified(name), Support::Unsupported(alternative_to(name).to_owned())));
+    let only = schema.default_only.iter().map(move |(name, value)| {
+        (qualified(name), Support::Unsupported(format!("leave it out, or give its default, {value}")))
+    });
+    supported.chain(unsupported).chain(only)
+}
+
+/// Whether a text in HCL is a job file rather than settings, also if its syntax is wrong.
+pub fn is_job(text: &str) -> bool {
+    let begins_a_job = |line: &str| {
+        let rest = line.trim_start().strip_prefix("job");
+        rest.is_some_and(|rest| rest.starts_with([' ', '\t', '"']) && !rest.trim_start().starts_with('='))
+    };
+    usertext::encoding::normalize(text).lines().any(begins_a_job)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(name: &str, expected: &Support) {
+        let all = known_keys();
+        let found: Vec<&Support> = all.iter().filter(|(known, _)| known == name).map(|(_, support)| support).collect();
+        assert_eq!(found, [expected], "{name}");
+    }
+
+    #[test]
+    fn support_matches_the_parser() {
+        check("job", &Support::Supported);
+        check("job.meta", &Support::Supported);
+        check("config.image (docker)", &Support::Supported);
+        check("network.mbits", &Support::Ignored);
+        check("network.device", &Support::Unsupported(String::new()));
+        check("config.isolation (docker)", &Support::Unsupported("is for Windows; leave it out".to_owned()));
+        check("resources.disk", &Support::Ignored);
+        let upstreams = "name each upstream in an `upstreams` block".to_owned();
+        check("proxy.transparent_proxy", &Support::Unsupported(upstreams));
+    }
+
+    #[test]
+    fn job_files_are_distinguished_from_agent_configuration() {
+        for text in ["job \"web\" {\n}", "variable \"a\" {}\n  job web {", "job\"a\"{ oops"] {
+            assert!(is_job(text), "{text}");
+        }
+        for text in ["client {\n  enabled = true\n}", "jobs = 1", "job = 1", "name = \"job\""] {
+            assert!(!is_job(text), "{text}");
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! Rewrites older syntax to today's before anything else is read.
+//!
+//! Until Nomad 0.12 each task had its own ports: `resources { network { port "http" {} } }`, and
+//! `port_map { http = 80 }` in its container's `config`. They become ports of the group's network,
+//! which all of its tasks share. A task directly in the job gets a group of its own.
+
+mod port_conflicts;
+
+use crate::eval::Scope;
+use crate::source::Source;
+use hcl_edit::expr::{Expression, ObjectKey};
+use hcl_edit::structure::{Attribute, Block, Body, Structure};
+use hcl_edit::{Ident, Span};
+use model::job::legacy::{PortNames, refers_to_own_port};
+
+const WORK_PER_SEARCHED_BYTE: usize = 8;
+
+/// Rewrites a job's body to today's syntax and warns the author.
+pub(crate) fn modernize(job: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
+    let tasks = take_blocks(job, "task");
+    job.extend(tasks.into_iter().map(group_of));
+    for group in job.get_blocks_mut("group") {
+        move_ports_to_group(&mut group.body, scope, source);
+    }
+}
+
+/// Removes and returns the blocks of one type, in one pass: the library's `remove_blocks` takes quadratic time.
+fn take_blocks(body: &mut Body, name: &str) -> Vec<Block> {
+    if !body.has_blocks(name) {
+        return Vec::new();
+    }
+    let (mut removed, mut kept) = (Vec::new(), Vec::new());
+    for structure in std::mem::take(body) {
+        match structure {
+            Structure::Block(block) if block.ident.as_str() == name => removed.push(block),
+            other => kept.push(other),
+        }
+    }
+    *body = Body::from(kept);
+    removed
+}
+
+/// Wraps a task in a group with the same name.
+fn group_of(task: Block) -> Block {
+    let mut group = task.clone();
+    group.body = Body::new();
+    *group.ident.value_mut() = Ident::new_unchecked("group");
+    group.body.push(task);
+    group
+}
+
+fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
+    let (mut networks, mut names) = (Vec::new(), PortNames::default());
+    for task in group.get_blocks_mut("task") {
+        // For each port, the whole task may be searched for references to it.
+        let networks_in = task.body.get_blocks("resources").flat_map(|resources| resources.body.get_blocks("network"));
+        let ports: usize = networks_in.map(|network| network.body.get_blocks("port").count()).sum();
+        let bytes = task.span().map_or(0, |span| span.len());
+        if !scope.try_charge(ports.saturating_mul(bytes).saturating_mul(WORK_PER_SEARCHED_BYTE), &task.ident, source) {
+            return;
+        }
+        let mut own = take_networks(&mut task.body, source);
+        port_conflicts::rename(task, &mut own, &mut names);
+        networks.append(&mut own);
+    }
+    let mut networks = networks.into_iter();
+    let Some(mut shared) = networks.next() else { return };
+    if group.has_blocks("network") {
+        let message = "the ports of a task's `resources` and the group's `network` exclude each other";
+        return source.problem_with_hint(&shared.ident, message, "write them all in the group's `network`");
+    }
+    shared.body.extend(networks.flat_map(|network| network.body.into_blocks()));
+    group.push(shared);
+}
+
+/// Removes and returns a task's networks, after moving the port settings of its `config` into them.
+/// Networks that only set a bandwidth are dropped.
+fn take_networks(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
+    let resources = task.get_blocks_mut("resources");
+    let mut networks: Vec<Block> =
+        resources.flat_map(|resources| take_blocks(&mut resources.body, "network")).collect();
+    for network in &mut networks {
+        let hint = "write `network { port \"http\" { to = 80 } }` in the group, and `ports = [\"http\"]` in a container's `config`";
+        source.warn(&network.ident, "`network` in `resources` is old: it is read as the group's", hint);
+        network.body.remove_attribute("mbits");
+    }
+    if !networks.is_empty() && is_container(task) {
+        for config in task.get_blocks_mut("config") {
+            publish(&mut config.body, &mut networks, source);
+        }
+    }
+    networks.retain(|network| !network.body.is_empty());
+    networks
+}
+
+fn is_container(task: &Body) -> bool {
+    task.get_attribute("driver").is_some_and(|driver| matches!(driver.value.as_str(), Some("docker" | "podman")))
+}
+
+/// Publishes all ports of the task to its container. Those in `port_map` lead to a different port there.
+fn publish(config: &mut Body, networks: &mut [Block], source: &mut Source<'_>) {
+    let mut map = port_map(config);
+    let mut labels = Vec::new();
+    for port in networks.iter_mut().flat_map(|network| network.body.get_blocks_mut("port")) {
+        let Some(label) = port.labels.first().map(|label| label.as_str().to_owned()) else { continue };
+        if let Some(at) = map.iter().position(|(mapped, _)| *mapped == label) {
+            let to = map.swap_remove(at).1;
+            let written = source.slice(to.span().unwrap_or_default()).trim_matches('"');
+            if !refers_to_own_port(written, &label) {
+                port.body.push(Attribute::new(Ident::new_unchecked("to"), to));
+            }
+        }
+        labels.push(label);
+    }
+    for (label, to) in map {
+        source.problem(&to, format!("`port_map`: the task's `network` has no port `{label}`"));
+    }
+    if !labels.is_empty() {
+        config.push(Attribute::new(Ident::new_unchecked("ports"), labels));
+    }
+}
+
+/// Removes and returns `port_map { http = 80 }`, which may also be a map or a list of maps. Any
+/// other form is left in place and refused later.
+fn port_map(config: &mut Body) -> Vec<(String, Expression)> {
+    let blocks = take_blocks(config, "port_map").into_iter().flat_map(|block| block.body.into_attributes());
+    let mut map: Vec<_> = blocks.map(|port| (port.key.as_str().to_owned(), port.value)).collect();
+    let written = config.get_attribute("port_map").and_then(|written| entries(&written.value));
+    if let Some(entries) = written {
+        config.remove_attribute("port_map");
+        map.extend(entries);
+    }
+    map
+}
+
+fn entries(written: &Expression) -> Option<Vec<(String, Expression)>> {
+    match written {
+        Expression::Array(maps) => Some(maps.iter().map(entries).collect::<Option<Vec<_>>>()?.concat()),
+        Expression::Object(map) => map.iter().map(|(key, to)| Some((name(key)?, to.expr().clone()))).collect(),
+        _ => None,
+    }
+}
+
+fn name(key: &ObjectKey) -> Option<String> {
+    match key {
+        ObjectKey::Ident(name) => Some(name.as_str().to_owned()),
+        ObjectKey::Expression(text) => text.as_str().map(str::to_owned),
+    }
+}

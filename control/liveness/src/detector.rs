@@ -1,0 +1,684 @@
+//! Decides the status of each node on the leader, from agent sessions (links) and the probe reports of
+//! other nodes.
+//!
+//! A node that only lost its link becomes suspect: its agent may be down while the node still forwards
+//! and serves traffic. If its peers' probes get no answer, it becomes disconnected and is removed from
+//! all routing maps. If this lasts and its agent is silent too, it is down and its allocations are
+//! replaced. If many nodes are lost at once (a storm), replacement is held, because the fault is
+//! probably on the servers' side.
+//!
+//! Nodes known only from a restored snapshot have not joined yet, so silence proves nothing. The time
+//! they are given starts when the first node has a session.
+
+use crate::prober::Report;
+use crate::ring::Ring;
+use model::{AWAITING_REJOIN, Epoch, Node, NodeId, NodeStatus, NodeStatusChange};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Write as _;
+use std::time::Duration;
+
+/// How long a prober must have probed a node in vain before this counts, if it has never had an answer. Longer than
+/// the session of a prober that was cut off itself seems live.
+const PROBED_FOR: Duration = Duration::from_secs(4);
+/// How long a prober that may have been cut off itself is not believed when it says that a peer is gone. Its
+/// next two rounds correct what it says.
+const DOUBTED_FOR: Duration = Duration::from_secs(1);
+/// Minimum number of lost nodes for a storm, whatever their share.
+const MASS_FAILURE_NODES_MIN: usize = 3;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Config {
+    /// Time from the loss of the link until a node that answers probes is suspect. A restarting agent is
+    /// back sooner.
+    pub suspect_after: Duration,
+    /// Time after an election during which agents may still be looking for the new leader.
+    pub election_grace: Duration,
+    /// Time without a link and without an answer to any peer until a node that nobody probes is down.
+    pub down_after: Duration,
+    /// Time from disconnected to down.
+    pub disconnected_for: Duration,
+    /// Share of all nodes above which simultaneous losses are a storm.
+    pub mass_failure_share: f64,
+    /// Whether every server supports [`NodeStatus::Disconnected`]. If not, only the time without a link
+    /// makes a node down.
+    pub knows_disconnected: bool,
+    /// How long a storm delays the replacement of allocations.
+    pub mass_failure_hold: Duration,
+    /// How long nodes of a lost cluster are awaited, counted from the first session of any node.
+    pub await_for: Duration,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Config {
+            suspect_after: Duration::from_secs(1),
+            election_grace: Duration::from_secs(5),
+            down_after: Duration::from_secs(30),
+            disconnected_for: Duration::from_millis(2500),
+            mass_failure_share: 0.35,
+            knows_disconnected: true,
+            mass_failure_hold: Duration::from_secs(60),
+            await_for: Duration::from_secs(3600),
+        }
+    }
+}
+
+/// State of the session between a node's agent and the server that holds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LinkState {
+    Live,
+    /// The session is open, but heartbeats are overdue.
+    Silent,
+}
+
+impl LinkState {
+    /// The state of a session in which nothing was heard for `silence`: one heartbeat may be missing, and the next late
+    /// by three quarters of an interval.
+    pub fn after(silence: Duration, heartbeat_interval: Duration) -> LinkState {
+        match silence < heartbeat_interval.mul_f64(1.75) {
+            true => LinkState::Live,
+            false => LinkState::Silent,
+        }
+    }
+}
+
+/// A session with an agent.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Link {
+    pub epoch: Epoch,
+    pub state: LinkState,
+    /// The node's report on the peers that it probes.
+    pub report: Option<Report>,
+}
+
+/// What the leader currently knows about a node.
+#[derive(Clone, Debug, PartialEq)]
+pub struct NodeObservation {
+    pub id: NodeId,
+    pub epoch: Epoch,
+    /// Status in the catalog.
+    pub status: NodeStatus,
+    /// Reason for the status, in the catalog.
+    pub reason: String,
+    /// `None` if no server has a session with this epoch of the node.
+    pub link: Option<LinkState>,
+    /// The node's report on the peers that it probes.
+    pub report: Option<Report>,
+}
+
+impl NodeObservation {
+    /// Combines what the catalog says of the node with its session, which does not count if it is of another epoch.
+    pub fn new(node: &Node, reason: &str, link: Option<&Link>) -> NodeObservation {
+        let link = link.filter(|link| link.epoch == node.epoch);
+        NodeObservation {
+            id: node.id,
+            epoch: node.epoch,
+            status: node.status,
+            reason: reason.to_owned(),
+            link: link.map(|link| link.state),
+            report: link.and_then(|link| link.report.clone()),
+        }
+    }
+}
+
+/// A loss of many nodes at once, during which allocations are not replaced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MassFailure {
+    pub lost: usize,
+    pub nodes: usize,
+    pub ends_at: Duration,
+}
+
+/// Failure detector of one leader. A new leader starts with an empty one.
+#[derive(Clone, Debug)]
+pub struct FailureDetector {
+    config: Config,
+    started: Duration,
+    ring: Ring,
+    members: BTreeMap<NodeId, NodeStatus>,
+    /// When the node, with this epoch, lost its link, and when it became disconnected.
+    gone_since: BTreeMap<(NodeId, Epoch), Duration>,
+    disconnected_since: BTreeMap<(NodeId, Epoch), Duration>,
+    /// For a prober and a node without a link: since when the prober has had nothing to report on the node.
+    no_result_since: BTreeMap<(NodeId, NodeId), Duration>,
+    /// When a node was last disconnected or without a live link, and since when it has reached none of the nodes
+    /// that it probes. It may blame them for its own fault.
+    cut_off_at: BTreeMap<NodeId, Duration>,
+    isolated_since: BTreeMap<NodeId, Duration>,
+    /// Nodes that this leader has had no reason to take for cut off, at least once.
+    trusted: BTreeSet<NodeId>,
+    /// Since when the only prober with a result on a node has had no answer from it.
+    single_report_since: BTreeMap<NodeId, Duration>,
+    /// When a node without a link last answered a peer.
+    last_answer_at: BTreeMap<(NodeId, Epoch), Duration>,
+    mass_failure: Option<MassFailure>,
+    /// When the first node got a session.
+    first_session_at: Option<Duration>,
+}
+
+/// Summary of what a node's probers report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ProbeSummary {
+    reporting: usize,
+    unanswered: usize,
+    /// Probers that never had an answer from the node: either their probing just started, or the node does
+    /// not support probes.
+    never_answered: usize,
+    /// Probers that get no answer, but may have been cut off themselves.
+    doubted: usize,
+}
+
+impl FailureDetector {
+    pub fn new(config: Config, now: Duration) -> FailureDetector {
+        FailureDetector {
+            config,
+            started: now,
+            ring: Ring::default(),
+            members: BTreeMap::new(),
+            gone_since: BTreeMap::new(),
+            disconnected_since: BTreeMap::new(),
+            no_result_since: BTreeMap::new(),
+            cut_off_at: BTreeMap::new(),
+            isolated_since: BTreeMap::new(),
+            trusted: BTreeSet::new(),
+            single_report_since: BTreeMap::new(),
+            last_answer_at: BTreeMap::new(),
+            mass_failure: None,
+            first_session_at: None,
+        }
+    }
+
+    /// Sets whether every server supports [`NodeStatus::Disconnected`].
+    pub fn learn_disconnected(&mut self, knows: bool) {
+        self.config.knows_disconnected = knows;
+    }
+
+    /// Returns the status changes to write to the catalog.
+    pub fn evaluate(&mut self, now: Duration, nodes: &[NodeObservation]) -> Vec<NodeStatusChange> {
+        self.track_members(nodes);
+        self.track_links(now, nodes);
+        let reports: BTreeMap<NodeId, &Report> = nodes.iter().filter_map(report_of).collect();
+        self.track_missing_results(now, nodes, &reports);
+        self.track_doubted_probers(now, nodes);
+        let mut summaries: Vec<ProbeSummary> =
+            nodes.iter().map(|node| self.summarize(now, node.id, &reports)).collect();
+        self.delay_single_reports(now, nodes, &mut summaries);
+        self.track_answers(now, nodes, &summaries);
+        self.track_mass_failure(now, nodes, &summaries);
+        let unreachable = nodes.iter().zip(&summaries).filter(|(node, probes)| is_cut_off_alone(node, probes)).count();
+        let distrusts_probes = self.is_large(unreachable, self.members.len());
+        let mut verdicts = Vec::new();
+        for (node, probes) in nodes.iter().zip(&summaries) {
+            let (status, reason) = self.verdict(now, node, *probes, distrusts_probes);
+            if status != node.status || (reason != node.reason && status != NodeStatus::Down) {
+                verdicts.push(NodeStatusChange { id: node.id, epoch: node.epoch, status, reason });
+            }
+        }
+        verdicts
+    }
+
+    /// The storm that currently delays replacement, if any.
+    pub fn mass_failure(&self, now: Duration) -> Option<MassFailure> {
+        self.mass_failure.filter(|failure| now < failure.ends_at)
+    }
+
+    fn track_members(&mut self, nodes: &[NodeObservation]) {
+        let is_member = |node: &&NodeObservation| !matches!(node.status, NodeStatus::Down | NodeStatus::Initializing);
+        let members: BTreeMap<NodeId, NodeStatus> =
+            nodes.iter().filter(is_member).map(|node| (node.id, node.status)).collect();
+        if members != self.members {
+            self.ring = Ring::new(members.iter().map(|(id, status)| (*id, *status)));
+            self.members = members;
+        }
+    }
+
+    fn track_links(&mut self, now: Duration, nodes: &[NodeObservation]) {
+        if nodes.iter().any(|node| node.link.is_some()) {
+            self.first_session_at.get_or_insert(now);
+        }
+        let gone = |node: &&NodeObservation| node.link.is_none() && node.status != NodeStatus::Down;
+        track_since(&mut self.gone_since, now, nodes.iter().filter(gone).map(incarnation));
+        let disconnected = |node: &&NodeObservation| node.status == NodeStatus::Disconnected;
+        track_since(&mut self.disconnected_since, now, nodes.iter().filter(disconnected).map(incarnation));
+    }
+
+    fn track_missing_results(&mut self, now: Duration, nodes: &[NodeObservation], reports: &BTreeMap<NodeId, &Report>) {
+        let mut pairs = BTreeSet::new();
+        for node in nodes.iter().filter(|node| node.link.is_none()) {
+            let probers = self.ring.probers(node.id);
+            let without_result = probers
+                .iter()
+                .filter(|id| reports.get(id).is_some_and(|existing| probe_result(existing, node.id).is_none()));
+            pairs.extend(without_result.map(|prober| (*prober, node.id)));
+        }
+        self.no_result_since.retain(|pair, _| pairs.contains(pair));
+        for pair in pairs {
+            self.no_result_since.entry(pair).or_insert(now);
+        }
+    }
+
+    /// A prober that was cut off blames its peers until its next rounds are answered. It is recognized by its
+    /// link, or, if the cut was too short for that, by reaching nobody. Who comes from a lost leader and reaches a peer
+    /// was not cut off. Later that proves nothing: nodes that were cut off together reach each other.
+    fn track_doubted_probers(&mut self, now: Duration, nodes: &[NodeObservation]) {
+        let is_cut_off =
+            |node: &NodeObservation| node.link != Some(LinkState::Live) || node.status == NodeStatus::Disconnected;
+        let reaches_some =
+            |node: &NodeObservation| node.report.as_ref().is_some_and(|report| !report.answering.is_empty());
+        for node in nodes {
+            if is_cut_off(node) {
+                self.cut_off_at.insert(node.id, now);
+            } else if !self.trusted.contains(&node.id) && reaches_some(node) {
+                self.cut_off_at.remove(&node.id);
+            }
+        }
+        self.cut_off_at.retain(|_, at| now.saturating_sub(*at) < DOUBTED_FOR);
+        let is_trusted = |id: &NodeId| self.trusted.contains(id) || !self.cut_off_at.contains_key(id);
+        self.trusted = nodes.iter().map(|node| node.id).filter(is_trusted).collect();
+        let reaches_none = |report: &Report| report.answering.is_empty() && !report.unreachable.is_empty();
+        let isolated = nodes.iter().filter(|node| node.report.as_ref().is_some_and(reaches_none));
+        track_since(&mut self.isolated_since, now, isolated.map(|node| node.id));
+    }
+
+    fn is_doubted(&self, now: Duration, prober: NodeId) -> bool {
+        let isolated = self.isolated_since.get(&prober);
+        self.cut_off_at.contains_key(&prober) || isolated.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR)
+    }
+
+    /// A lossy network may swallow three probes in a row, and there is no second prober that contradicts.
+    fn delay_single_reports(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &mut [ProbeSummary]) {
+        // Both doubts begin together.
+        let is_alone =
+            |probes: &ProbeSummary| probes.reporting == probes.unanswered && probes.reporting + probes.doubted == 1;
+        let blamed = nodes.iter().zip(&*summaries).filter(|(_, probes)| is_alone(probes));
+        track_since(&mut self.single_report_since, now, blamed.map(|(node, _)| node.id));
+        for (node, probes) in nodes.iter().zip(summaries) {
+            let since = self.single_report_since.get(&node.id);
+            if since.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR) {
+                (probes.reporting, probes.unanswered) = (0, 0);
+            }
+        }
+    }
+
+    fn track_answers(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &[ProbeSummary]) {
+        let answers = |(node, probes): &(&NodeObservation, &ProbeSummary)| {
+            node.link.is_none() && probes.reporting > probes.unanswered
+        };
+        let answered_at = nodes.iter().zip(summaries).filter(answers);
+        self.last_answer_at.extend(answered_at.map(|(node, _)| ((node.id, node.epoch), now)));
+        self.last_answer_at.retain(|key, _| self.gone_since.contains_key(key));
+    }
+
+    fn summarize(&self, now: Duration, node: NodeId, reports: &BTreeMap<NodeId, &Report>) -> ProbeSummary {
+        let probers = self.ring.probers(node);
+        let results = probers.iter().filter_map(|prober| Some((*prober, probe_result(reports.get(prober)?, node)?)));
+        let (answered, unanswered): (Vec<_>, Vec<_>) = results.partition(|(_, answers)| *answers);
+        let doubted = unanswered.iter().filter(|(prober, _)| self.is_doubted(now, *prober)).count();
+        let unanswered = unanswered.len() - doubted;
+        let has_probed = |prober: &&NodeId| {
+            let since = self.no_result_since.get(&(**prober, node));
+            since.is_some_and(|since| now.saturating_sub(*since) >= PROBED_FOR)
+        };
+        let never_answered = probers.iter().filter(has_probed).count();
+        ProbeSummary { reporting: answered.len() + unanswered, unanswered, never_answered, doubted }
+    }
+
+    /// Starts a storm when a large share of the nodes is lost, and ends it when the share is no longer
+    /// large.
+    fn track_mass_failure(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &[ProbeSummary]) {
+        let is_lost = |(node, probes): &(&NodeObservation, &ProbeSummary)| {
+            // Probe reports on all lost nodes arrive before their sessions go silent one by one, so they count even
+            // if the link still seems live.
+            let member = self.members.contains_key(&node.id);
+            let settling = now.saturating_sub(self.started) < self.config.election_grace;
+            let unconfirmed = node.link != Some(LinkState::Live) && probes.reporting == 0 && !settling;
+            member
+                && !is_awaited(node)
+                && (unconfirmed
+                    || probes.is_unreachable()
+                    || node.status == NodeStatus::Disconnected
+                    || self.is_overdue(now, node))
+        };
+        let lost = nodes.iter().zip(summaries).filter(is_lost).count();
+        let ends_at = self.mass_failure.map_or(now + self.config.mass_failure_hold, |failure| failure.ends_at);
+        let failure = MassFailure { lost, nodes: self.members.len(), ends_at };
+        self.mass_failure = self.is_large(lost, failure.nodes).then_some(failure);
+    }
+
+    /// Whether the node has had no link and answered no peer for so long that it counts as lost even if
+    /// nobody probes it, for example after an election when most agents cannot reach the new leader.
+    fn is_overdue(&self, now: Duration, node: &NodeObservation) -> bool {
+        let answered_at = self.last_answer_at.get(&(node.id, node.epoch)).map(|at| now.saturating_sub(*at));
+        let gone = self.gone_for(now, node);
+        gone.is_some_and(|gone| answered_at.unwrap_or(gone).min(gone) >= self.config.down_after)
+    }
+
+    fn is_large(&self, part: usize, of: usize) -> bool {
+        part >= MASS_FAILURE_NODES_MIN && part as f64 > self.config.mass_failure_share * of as f64
+    }
+
+    fn gone_for(&self, now: Duration, node: &NodeObservation) -> Option<Duration> {
+        self.gone_since.get(&(node.id, node.epoch)).map(|since| now.saturating_sub(*since))
+    }
+
+    fn verdict(
+        &self,
+        now: Duration,
+        node: &NodeObservation,
+        probes: ProbeSummary,
+        distrusts_probes: bool,
+    ) -> (NodeStatus, String) {
+        let stays = || (node.status, node.reason.clone());
+        if matches!(node.status, NodeStatus::Down) {
+            return stays();
+        }
+        if is_awaited(node) && !self.was_awaited_for_long(now, node) {
+            return self.awaited(now, node, probes);
+        }
+        match node.link {
+            Some(LinkState::Live)
+                if is_cut_off_alone(node, &probes) && !distrusts_probes && self.config.knows_disconnected =>
+            {
+                match node.status == NodeStatus::Disconnected && node.reason.starts_with(AGENT_CONNECTED) {
+                    true => stays(),
+                    false => (NodeStatus::Disconnected, format!("{AGENT_CONNECTED}, but {probes}")),
+                }
+            }
+            Some(LinkState::Live) if node.status == NodeStatus::Initializing => stays(),
+            Some(LinkState::Live) => (NodeStatus::Ready, String::new()),
+            _ if probes.is_unreachable() => self.unanswered(now, node, probes),
+            Some(LinkState::Silent) if node.status == NodeStatus::Disconnected && probes.reporting > 0 => {
+                (NodeStatus::Suspect, format!("its agent is late; {probes}"))
+            }
+            Some(LinkState::Silent) => stays(),
+            None if probes.reporting == 0 && probes.never_answered > 0 && self.is_long_gone(now, node) => {
+                self.unanswered(now, node, probes)
+            }
+            None => self.without_link(now, node, probes),
+        }
+    }
+
+    /// Status of a node that has not joined yet. Its allocations may still run, so they are not replaced,
+    /// and it stays in the routing maps unless its peers' probes get no answer.
+    fn awaited(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
+        let hold = self.config.await_for.as_secs();
+        match probes.is_unreachable()
+            || (probes.reporting == 0 && probes.never_answered > 0 && self.is_long_gone(now, node))
+        {
+            true => (NodeStatus::Disconnected, format!("{AWAITING_REJOIN}, its peers get no answer{HELD}{hold} s")),
+            false => (NodeStatus::Suspect, AWAITING_REJOIN.to_owned()),
+        }
+    }
+
+    fn was_awaited_for_long(&self, now: Duration, node: &NodeObservation) -> bool {
+        let since_first_session = self.first_session_at.map(|since| now.saturating_sub(since));
+        since_first_session.min(self.gone_for(now, node)).is_some_and(|waited| waited >= self.config.await_for)
+    }
+
+    /// Whether the node has been without a link for long enough to treat it as lost although its probers
+    /// never had an answer. It may be a node that does not support probes.
+    fn is_long_gone(&self, now: Duration, node: &NodeObservation) -> bool {
+        self.gone_for(now, node).is_some_and(|gone| gone >= self.config.election_grace)
+    }
+
+    /// Status of a node whose agent is silent and which does not answer probes.
+    fn unanswered(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
+        if !self.config.knows_disconnected {
+            let overdue = self.is_overdue(now, node) && self.mass_failure(now).is_none();
+            let status = if overdue { NodeStatus::Down } else { NodeStatus::Suspect };
+            return (status, String::new());
+        }
+        let since = self.disconnected_since.get(&(node.id, node.epoch));
+        let waited = since.is_some_and(|since| now.saturating_sub(*since) >= self.config.disconnected_for)
+            && (probes.reporting > 0 || self.is_overdue(now, node));
+        let mut reason = match node.status {
+            // The first reason is kept, because its numbers would change whenever peers come and go.
+            NodeStatus::Disconnected if node.reason.starts_with(AGENT_SILENT) => without_hold(&node.reason).to_owned(),
+            _ => format!("{AGENT_SILENT} and {probes}"),
+        };
+        match self.mass_failure(now) {
+            Some(failure) => {
+                let hold = self.config.mass_failure_hold.as_secs();
+                let existing = node.reason.split_once(HELD).map(|(_, existing)| existing.to_owned());
+                let fresh = || format!("{hold} s: {} of {} nodes were lost at once", failure.lost, failure.nodes);
+                let _ = write!(reason, "{HELD}{}", existing.unwrap_or_else(fresh));
+                (NodeStatus::Disconnected, reason)
+            }
+            None if waited => (NodeStatus::Down, reason),
+            None => (NodeStatus::Disconnected, reason),
+        }
+    }
+
+    fn without_link(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
+        let stays = (node.status, node.reason.clone());
+        let Some(gone) = self.gone_for(now, node) else { return stays };
+        let settling = now.saturating_sub(self.started) < self.config.election_grace;
+        let grace = match probes.reporting {
+            // Nobody probes the node, so an agent that is slow to reconnect must not look like a lost node.
+            0 => self.config.election_grace.min(self.config.down_after / 2),
+            _ if settling => self.config.election_grace,
+            _ => self.config.suspect_after,
+        };
+        match node.status {
+            _ if probes.reporting == 0 && self.is_overdue(now, node) => self.unanswered(now, node, probes),
+            NodeStatus::Ready if gone >= grace => (NodeStatus::Suspect, no_session(probes)),
+            NodeStatus::Disconnected if probes.reporting > 0 => (NodeStatus::Suspect, no_session(probes)),
+            _ => stays,
+        }
+    }
+}
+
+// Stored in the catalog, and compared by servers of other releases: never reword.
+const AGENT_CONNECTED: &str = "its agent speaks";
+const AGENT_SILENT: &str = "its agent is silent";
+const HELD: &str = "; replacement is held for ";
+
+/// Why a node is suspect: its agent, and what the probes said at that moment.
+fn no_session(probes: ProbeSummary) -> String {
+    format!("its agent has no session; {probes}")
+}
+
+/// Whether the reason says that replacement of the node's allocations is held.
+pub fn is_held(reason: &str) -> bool {
+    reason.contains(HELD)
+}
+
+fn is_awaited(node: &NodeObservation) -> bool {
+    node.link.is_none() && node.reason.starts_with(AWAITING_REJOIN)
+}
+
+fn without_hold(reason: &str) -> &str {
+    reason.split_once(HELD).map_or(reason, |(before, _)| before)
+}
+
+/// The node's probe report, if its own link is live. A node that is cut off would report all others as
+/// unreachable.
+fn report_of(node: &NodeObservation) -> Option<(NodeId, &Report)> {
+    let report = node.report.as_ref().filter(|_| node.link == Some(LinkState::Live))?;
+    Some((node.id, report))
+}
+
+fn probe_result(report: &Report, node: NodeId) -> Option<bool> {
+    match (report.answering.contains(&node), report.unreachable.contains(&node)) {
+        (true, _) => Some(true),
+        (false, true) => Some(false),
+        (false, false) => None,
+    }
+}
+
+/// Whether the session seems live, but most of the node's probers, and at least two, get no answer.
+/// Either the node was just lost and its heartbeat is not overdue yet, or only the path between it and
+/// its peers is broken.
+fn is_cut_off_alone(node: &NodeObservation, probes: &ProbeSummary) -> bool {
+    node.link == Some(LinkState::Live) && probes.unanswered >= 2 && probes.is_unreachable()
+}
+
+/// A node from one registration to the next.
+fn incarnation(node: &NodeObservation) -> (NodeId, Epoch) {
+    (node.id, node.epoch)
+}
+
+/// Keeps in `since` what the keys stand for, with the time at which each came.
+fn track_since<K: Ord + Copy>(since: &mut BTreeMap<K, Duration>, now: Duration, keys: impl Iterator<Item = K>) {
+    let keys: BTreeSet<K> = keys.collect();
+    since.retain(|key, _| keys.contains(key));
+    for key in keys {
+        since.entry(key).or_insert(now);
+    }
+}
+
+impl ProbeSummary {
+    /// Whether most probers with a result get no answer.
+    fn is_unreachable(self) -> bool {
+        self.unanswered * 2 > self.reporting
+    }
+}
+
+impl std::fmt::Display for ProbeSummary {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.reporting, self.never_answered) {
+            (0, 0) => f.write_str("no peer can tell whether it answers"),
+            (0, never_answered) => write!(f, "none of {never_answered} peers that began to probe it has had an answer"),
+            (reporting, _) if self.is_unreachable() => {
+                write!(f, "{} of {reporting} peers that probe it get no answer", self.unanswered)
+            }
+            (reporting, _) => {
+                write!(f, "{} of {reporting} peers that probe it get an answer", reporting - self.unanswered)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const HOUR: Duration = Duration::from_secs(3600);
+
+    /// The first node has joined and answers the probes of the given nodes. All others are known only from
+    /// a snapshot.
+    fn restored(answering: &[u128]) -> Vec<NodeObservation> {
+        let id = NodeId::from_random;
+        let others = (2..=4).map(id);
+        let (answering, unreachable) = others.partition(|node| answering.iter().any(|number| id(*number) == *node));
+        let see = |number: u128| NodeObservation {
+            id: id(number),
+            epoch: Epoch(1),
+            status: NodeStatus::Suspect,
+            reason: AWAITING_REJOIN.to_owned(),
+            link: None,
+            report: None,
+        };
+        let report = Some(Report { answering, unreachable });
+        let joined = NodeObservation { status: NodeStatus::Ready, link: Some(LinkState::Live), report, ..see(1) };
+        [NodeObservation { reason: String::new(), ..joined }].into_iter().chain((2..=4).map(see)).collect()
+    }
+
+    /// The statuses in the catalog after repeated checks between the two times.
+    fn evaluated(
+        detector: &mut FailureDetector,
+        nodes: &mut [NodeObservation],
+        from: Duration,
+        until: Duration,
+    ) -> Vec<NodeStatus> {
+        for step in 0..=200 {
+            for verdict in detector.evaluate(from + (until - from) * step / 200, nodes) {
+                let node = nodes.iter_mut().find(|node| node.id == verdict.id).unwrap();
+                (node.status, node.reason) = (verdict.status, verdict.reason);
+            }
+        }
+        nodes.iter().map(|node| node.status).collect()
+    }
+
+    #[test]
+    fn the_reason_of_a_suspect_node_says_what_the_probes_found() {
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        let mut nodes = restored(&[2, 3, 4]);
+        nodes.iter_mut().skip(1).for_each(|node| (node.status, node.reason) = (NodeStatus::Ready, String::new()));
+        evaluated(&mut detector, &mut nodes, Duration::ZERO, Duration::from_secs(60));
+        assert_eq!(
+            (nodes[1].status, nodes[1].reason.as_str()),
+            (NodeStatus::Suspect, "its agent has no session; 1 of 1 peers that probe it get an answer")
+        );
+    }
+
+    /// The only prober of nodes whose agents are down loses its connection, and comes back.
+    #[test]
+    fn a_partitioned_prober_is_not_trusted_at_once() {
+        use NodeStatus::{Disconnected, Ready, Suspect};
+        let at = Duration::from_millis;
+        let (mut detector, mut nodes) = (FailureDetector::new(Config::default(), Duration::ZERO), restored(&[2, 3, 4]));
+        nodes.iter_mut().skip(1).for_each(|node| (node.status, node.reason) = (NodeStatus::Ready, String::new()));
+        evaluated(&mut detector, &mut nodes, Duration::ZERO, at(60_000));
+        nodes[0].link = Some(LinkState::Silent);
+        assert_eq!(evaluated(&mut detector, &mut nodes, at(60_000), at(63_000)), [Ready, Suspect, Suspect, Suspect]);
+        (nodes[0].link, nodes[0].report) = (Some(LinkState::Live), restored(&[])[0].report.clone());
+        assert_eq!(evaluated(&mut detector, &mut nodes, at(63_000), at(63_900)), [Ready, Suspect, Suspect, Suspect]);
+        let later = evaluated(&mut detector, &mut nodes, at(64_100), at(66_000));
+        assert_eq!(later, [Ready, Disconnected, Disconnected, Disconnected], "it still says so");
+    }
+
+    /// The agents had no session either, but only because the leader is lost, too.
+    #[test]
+    fn a_prober_that_reaches_a_peer_is_trusted_once_it_connects_to_the_new_leader() {
+        let (mut detector, mut nodes) = (FailureDetector::new(Config::default(), Duration::ZERO), restored(&[2]));
+        nodes.truncate(3);
+        nodes.iter_mut().for_each(|node| (node.status, node.reason) = (NodeStatus::Ready, String::new()));
+        let probes = nodes[0].clone();
+        (nodes[0].link, nodes[0].report) = (None, None);
+        evaluated(&mut detector, &mut nodes, Duration::ZERO, Duration::from_secs(2));
+        let other = Report { answering: [nodes[0].id].into(), unreachable: [nodes[2].id].into() };
+        (nodes[1].link, nodes[1].report) = (probes.link, Some(other));
+        nodes[0] = probes;
+        let soon = evaluated(&mut detector, &mut nodes, Duration::from_secs(2), Duration::from_millis(2100));
+        assert_eq!(soon, [NodeStatus::Ready, NodeStatus::Ready, NodeStatus::Disconnected]);
+    }
+
+    #[test]
+    fn probers_partitioned_together_are_not_trusted_at_once() {
+        use NodeStatus::{Disconnected, Ready};
+        let at = Duration::from_millis;
+        let (mut detector, mut nodes) = (FailureDetector::new(Config::default(), Duration::ZERO), restored(&[]));
+        nodes.truncate(3);
+        for node in &mut nodes {
+            (node.status, node.reason, node.link, node.report) = (Ready, String::new(), Some(LinkState::Live), None);
+        }
+        evaluated(&mut detector, &mut nodes, Duration::ZERO, at(10_000));
+        let [first, second, third] = [0, 1, 2].map(|place: usize| nodes[place].id);
+        for (node, other) in nodes.iter_mut().zip([second, first]) {
+            node.link = Some(LinkState::Silent);
+            node.report = Some(Report { answering: [other].into(), unreachable: [third].into() });
+        }
+        assert_eq!(evaluated(&mut detector, &mut nodes, at(10_000), at(11_000)), [Ready; 3]);
+        nodes.iter_mut().for_each(|node| node.link = Some(LinkState::Live));
+        assert_eq!(evaluated(&mut detector, &mut nodes, at(11_000), at(11_900)), [Ready; 3]);
+        let later = evaluated(&mut detector, &mut nodes, at(12_100), at(13_000));
+        assert_eq!(later, [Ready, Ready, Disconnected], "they still say so");
+    }
+
+    #[test]
+    fn a_mass_failure_counts_nodes_before_their_status_changes() {
+        let mut nodes = restored(&[]);
+        nodes
+            .iter_mut()
+            .for_each(|node| (node.status, node.reason, node.link) = (NodeStatus::Ready, String::new(), None));
+        let mut detector = FailureDetector::new(Config::default(), Duration::ZERO);
+        detector.evaluate(HOUR, &nodes);
+        assert_eq!(detector.mass_failure(HOUR).map(|failure| (failure.lost, failure.nodes)), Some((4, 4)));
+    }
+
+    #[test]
+    fn nodes_of_a_lost_cluster_are_awaited_from_when_others_have_come() {
+        use NodeStatus::{Disconnected, Down, Ready, Suspect};
+        let (mut detector, mut nodes) = (FailureDetector::new(Config::default(), Duration::ZERO), restored(&[2, 3]));
+        let joined = nodes.remove(0);
+        assert_eq!(evaluated(&mut detector, &mut nodes, Duration::ZERO, 5 * HOUR), [Suspect; 3]);
+        nodes.insert(0, joined);
+        let came = 5 * HOUR;
+        let before = evaluated(&mut detector, &mut nodes, came, came + HOUR - Duration::from_secs(1));
+        assert_eq!(before, [Ready, Suspect, Suspect, Disconnected]);
+        assert!(is_held(&nodes[3].reason) && detector.mass_failure(came + HOUR / 2).is_none());
+        let after = evaluated(&mut detector, &mut nodes, came + HOUR, came + 2 * HOUR);
+        assert_eq!(after, [Ready, Suspect, Suspect, Down], "what answers its peers is never given up");
+    }
+}

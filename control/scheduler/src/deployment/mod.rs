@@ -1,0 +1,6 @@
+//! TODO
+
+pub(crate) mod clock_jump;
+pub(crate) mod max_parallel;
+pub(crate) mod stage;
+pub(crate) mod watcher;

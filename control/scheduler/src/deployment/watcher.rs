@@ -1,0 +1,289 @@
+//! Deployment health: decides which allocations are healthy, whether canaries are promoted, and
+//! whether the deployment has succeeded or failed. A pure function of the reported state and the time.
+
+use crate::feasibility::Feasibility;
+use crate::reconcile::slots::{AllocHistory, Refill, newest_by};
+use crate::reconcile::was_replaced;
+use model::{
+    AllocDeployment, Allocation, ClientStatus, Deployment, DeploymentGroup, DeploymentStatus, DeploymentUpdate,
+    DesiredStatus, HealthCheck, Job, Node, NodeId, TaskGroup, TaskPhase, Timestamp, UpdatePolicy,
+};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// Returns the next update of a deployment, which may change nothing. `versions` are those of the job, and
+/// `allocs` all of its allocations. A system job does not wait for nodes that accept no new allocations.
+pub fn watch_deployment<'a>(
+    deployment: &Deployment,
+    versions: &[Arc<Job>],
+    allocs: impl Iterator<Item = &'a Allocation>,
+    node: impl Fn(NodeId) -> Option<&'a Node>,
+    now: Timestamp,
+) -> DeploymentUpdate {
+    let mut update = DeploymentUpdate::of(deployment.id);
+    let system = versions.first().filter(|job| job.kind.is_system());
+    let all: Vec<&Allocation> = allocs.collect();
+    let running: Vec<&Allocation> = all.iter().copied().filter(|alloc| alloc.desired == DesiredStatus::Run).collect();
+    let members: Vec<&Allocation> = running.iter().copied().filter(|alloc| is_member(alloc, deployment)).collect();
+    for alloc in &members {
+        match health_change(alloc, now) {
+            Some(true) => update.healthy.push(alloc.id),
+            Some(false) => update.unhealthy.push(alloc.id),
+            None => {}
+        }
+    }
+    if deployment.status != DeploymentStatus::Running {
+        return update;
+    }
+    let on_each_node = system.map(|job| on_each_node(job, deployment, &all, node));
+    let after = Projection { deployment, members: &members, on_each_node, update: &update };
+    let given_up = || versions.first().is_some_and(|job| has_failed_permanently(job, deployment, &all, now));
+    if let Some(reason) = after.failure(now).or_else(|| given_up().then_some(UNHEALTHY)) {
+        (update.status, update.status_description) = (Some(DeploymentStatus::Failed), reason.to_owned());
+        roll_back(deployment, versions, &mut update);
+        return update;
+    }
+    if after.is_complete() {
+        update.status = Some(DeploymentStatus::Successful);
+        update.status_description = "Deployment completed successfully".to_owned();
+    } else {
+        update.promote = after.to_promote();
+    }
+    update
+}
+
+pub const UNHEALTHY: &str = "Failed due to unhealthy allocations";
+
+/// Whether an allocation of the new version has failed and its slot will not be filled again.
+/// Waiting for the deadline would be pointless then.
+fn has_failed_permanently(job: &Job, deployment: &Deployment, allocs: &[&Allocation], now: Timestamp) -> bool {
+    let failed = |alloc: &&Allocation| is_member(alloc, deployment) && alloc.client == ClientStatus::Failed;
+    if !allocs.iter().any(failed) {
+        return false;
+    }
+    let system = job.kind.is_system();
+    let (history, watched) =
+        (AllocHistory::of(allocs, now), |group: &&TaskGroup| deployment.groups.contains_key(&group.name));
+    job.groups.iter().filter(watched).any(|group| {
+        let newest = newest_by(allocs, job, group, |alloc| (alloc.slot, system.then_some(alloc.node_id)));
+        let is_permanent = |alloc: &&Allocation| matches!(history.refill(alloc.slot, Some(alloc), job), Refill::Never);
+        newest.into_values().filter(failed).any(|alloc| is_permanent(&alloc))
+    })
+}
+
+/// The newest allocation of each group on each node that accepts the newest version, whatever its
+/// own version. Includes those that this deployment has stopped in order to replace them.
+fn on_each_node<'a>(
+    job: &Job,
+    deployment: &Deployment,
+    allocs: &[&'a Allocation],
+    node: impl Fn(NodeId) -> Option<&'a Node>,
+) -> Vec<&'a Allocation> {
+    let counts = |alloc: &Allocation| match alloc.desired {
+        DesiredStatus::Run => alloc.is_live() || is_member(alloc, deployment),
+        _ => was_replaced(alloc) && alloc.modified_at_index >= deployment.created_at_index,
+    };
+    let of_group = |group| {
+        let feasibility = Feasibility::new(job, group);
+        let mut last: Vec<_> = newest_by(allocs, job, group, |alloc| alloc.node_id).into_values().collect();
+        last.retain(|alloc| {
+            let takes_new = |node: &Node| node.is_schedulable() && feasibility.allows(node);
+            counts(alloc) && node(alloc.node_id).is_some_and(takes_new)
+        });
+        last
+    };
+    job.groups.iter().flat_map(of_group).collect()
+}
+
+fn is_member(alloc: &Allocation, deployment: &Deployment) -> bool {
+    alloc.health_in(deployment.id).is_some()
+}
+
+/// The new health verdict for an allocation, if it differs from the previous one. An allocation
+/// that missed its deadline may still become healthy.
+fn health_change(alloc: &Allocation, now: Timestamp) -> Option<bool> {
+    let membership = alloc.deployment.as_ref()?;
+    let policy = alloc.task_group()?.update.unwrap_or_default();
+    let decided = match alloc.client {
+        ClientStatus::Failed | ClientStatus::Complete | ClientStatus::Lost => Some(false),
+        _ if policy.health_check == HealthCheck::Manual => None,
+        _ => health_by_deadline(alloc, membership, &policy, now),
+    };
+    let final_already = membership.healthy == Some(true);
+    decided.filter(|_| !final_already).filter(|decided| membership.healthy != Some(*decided))
+}
+
+fn health_by_deadline(
+    alloc: &Allocation,
+    membership: &AllocDeployment,
+    policy: &UpdatePolicy,
+    now: Timestamp,
+) -> Option<bool> {
+    let joined = if membership.healthy.is_none() { membership.changed_at } else { Timestamp::NEVER };
+    let works_since = healthy_since(alloc, policy.health_check).map(|since| since.unless_future(now));
+    let since = works_since.map(|since| since.max(joined.unless_future(now)));
+    if since.is_some_and(|since| now >= since.plus(policy.min_healthy_time)) {
+        return Some(true);
+    }
+    (membership.healthy.is_none() && now >= membership.changed_at.plus(policy.healthy_deadline)).then_some(false)
+}
+
+/// The time since when all long-running tasks run and, if checks count, all checks pass. `None` if
+/// that is not the case now. This is at most the time of the last report, as the node's clock may be ahead.
+pub(crate) fn healthy_since(alloc: &Allocation, health_check: HealthCheck) -> Option<Timestamp> {
+    let group = alloc.task_group()?;
+    let staying = group.tasks.iter().filter(|task| task.is_long_running());
+    let states: Option<Vec<_>> = staying.map(|task| alloc.task_states.get(&task.name)).collect();
+    let states = states?;
+    let runs = alloc.client == ClientStatus::Running && states.iter().all(|state| state.phase == TaskPhase::Running);
+    let checks_count = health_check == HealthCheck::Checks;
+    if !runs || (checks_count && !alloc.is_healthy()) {
+        return None;
+    }
+    let started = states.iter().map(|state| state.started_at);
+    let passing = alloc.checks.values().filter(|_| checks_count).map(|check| check.changed_at);
+    started.chain(passing).max().map(|since| since.min(alloc.modified_at))
+}
+
+/// The deployment as it will be once the verdicts in `update` are applied.
+struct Projection<'a> {
+    deployment: &'a Deployment,
+    members: &'a [&'a Allocation],
+    /// For system jobs: the newest allocation on each node. These change during the update.
+    on_each_node: Option<Vec<&'a Allocation>>,
+    update: &'a DeploymentUpdate,
+}
+
+impl Projection<'_> {
+    fn health(&self, alloc: &Allocation) -> Option<bool> {
+        if self.update.healthy.contains(&alloc.id) {
+            return Some(true);
+        }
+        if self.update.unhealthy.contains(&alloc.id) {
+            return Some(false);
+        }
+        alloc.deployment.as_ref().and_then(|membership| membership.healthy)
+    }
+
+    fn count(&self, group: &str, wanted: impl Fn(&Allocation) -> bool) -> u32 {
+        let of_group = self.members.iter().filter(|alloc| alloc.group == group && wanted(alloc));
+        u32::try_from(of_group.count()).unwrap_or(u32::MAX)
+    }
+
+    fn healthy(&self, group: &str) -> u32 {
+        self.count(group, |alloc| alloc.is_live() && self.health(alloc) == Some(true))
+    }
+
+    /// The number of slots in which the new version works. While a node is unreachable, a slot can have two allocations.
+    fn healthy_slots(&self, group: &str) -> usize {
+        let works = |alloc: &&&Allocation| alloc.group == group && alloc.is_live() && self.health(alloc) == Some(true);
+        self.members.iter().filter(works).map(|alloc| alloc.slot).collect::<BTreeSet<u32>>().len()
+    }
+
+    /// Whether the group runs the new version everywhere and is healthy.
+    fn is_fully_healthy(&self, name: &str, group: &DeploymentGroup) -> bool {
+        let works = |alloc: &Allocation| {
+            alloc.is_live() && is_member(alloc, self.deployment) && self.health(alloc) == Some(true)
+        };
+        let done = match &self.on_each_node {
+            Some(last) => {
+                // A group that matches no node does not hold up the others.
+                let has_no_node = group.desired_total == 0 && !last.is_empty();
+                let has_begun = has_no_node || self.healthy(name) > 0;
+                has_begun && last.iter().filter(|alloc| alloc.group == name).all(|alloc| works(alloc))
+            }
+            None => self.healthy_slots(name) >= group.desired_total as usize,
+        };
+        done && !group.awaits_promotion()
+    }
+
+    fn canaries_are_healthy(&self, name: &str, group: &DeploymentGroup) -> bool {
+        let healthy = |alloc: &Allocation| alloc.is_canary() && alloc.is_live() && self.health(alloc) == Some(true);
+        self.count(name, healthy) >= group.desired_canaries
+    }
+
+    fn is_complete(&self) -> bool {
+        self.deployment.groups.iter().all(|(name, group)| self.is_fully_healthy(name, group))
+    }
+
+    fn failure(&self, now: Timestamp) -> Option<&'static str> {
+        self.deployment.groups.iter().find_map(|(name, group)| self.group_failure(name, group, now))
+    }
+
+    fn group_failure(&self, name: &str, group: &DeploymentGroup, now: Timestamp) -> Option<&'static str> {
+        if group.progress_deadline.is_zero() {
+            let unhealthy = self.count(name, |alloc| self.health(alloc) == Some(false));
+            return (unhealthy > 0).then_some(UNHEALTHY);
+        }
+        let awaits_operator = group.awaits_promotion() && self.canaries_are_healthy(name, group);
+        let done = self.is_fully_healthy(name, group);
+        let progressed = self.healthy(name) > group.healthy;
+        let late = self.is_past_deadline(name, group, now) && !awaits_operator && !done && !progressed;
+        late.then_some("Failed due to progress deadline")
+    }
+
+    /// Whether the group's progress deadline has passed. Groups that still wait for capacity have no deadline.
+    fn is_past_deadline(&self, name: &str, group: &DeploymentGroup, now: Timestamp) -> bool {
+        now >= group.require_progress_by && (group.placed > 0 || self.count(name, |_| true) > 0)
+    }
+
+    /// The groups to promote automatically: all that await promotion, once each has `auto_promote`
+    /// and healthy canaries, or none.
+    fn to_promote(&self) -> Vec<String> {
+        let waiting = self.deployment.groups.iter().filter(|(_, group)| group.awaits_promotion());
+        let waiting: Vec<(&String, &DeploymentGroup)> = waiting.collect();
+        let all = waiting.iter().all(|(name, group)| group.auto_promote && self.canaries_are_healthy(name, group));
+        if all { waiting.into_iter().map(|(name, _)| name.clone()).collect() } else { Vec::new() }
+    }
+}
+
+/// Completes the update that marks a deployment as failed: if `auto_revert` is set, the job returns
+/// to its newest stable version. Returns that version.
+pub fn roll_back(deployment: &Deployment, versions: &[Arc<Job>], update: &mut DeploymentUpdate) -> Option<u64> {
+    if !deployment.groups.values().any(|group| group.auto_revert) {
+        return None;
+    }
+    let stable = versions.iter().find(|job| job.stable && job.version < deployment.job_version);
+    let newest = versions.first();
+    // The number of restarts is not part of what can be reverted.
+    let differs = |stable: &&Arc<Job>, newest: &Arc<Job>| {
+        !Job { restarts: newest.restarts, ..Job::clone(stable) }.same_specification(newest)
+    };
+    let target = stable.filter(|stable| newest.is_some_and(|newest| differs(stable, newest))).map(|job| job.version);
+    update.status_description += &match target {
+        Some(version) => format!(" - rolling back to job version {version}"),
+        None => " - no stable job version to auto revert to".to_owned(),
+    };
+    update.revert = target.is_some();
+    target
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{AllocId, DeploymentId, EvalId};
+
+    #[test]
+    fn two_healthy_allocations_in_one_slot_count_once() {
+        let policy = UpdatePolicy::default();
+        let group = TaskGroup { count: 2, update: Some(policy), ..TaskGroup::named("g") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
+        let began = Timestamp::from_secs(1000);
+        let groups = [("g".to_owned(), DeploymentGroup::new(&policy, 2, 0, began))].into();
+        let deployment = Deployment::begin(DeploymentId::from_random(1), &job, groups, began);
+        let healthy_in = |slot: u32, number: u128| {
+            let (id, eval_id, node_id) =
+                (AllocId::from_random(number), EvalId::from_random(number), NodeId::from_random(number));
+            let membership =
+                AllocDeployment { id: deployment.id, healthy: Some(true), changed_at: began, canary: false };
+            let alloc = Allocation::pending(id, eval_id, node_id, Arc::clone(&job), "g", began);
+            Allocation { slot, deployment: Some(membership), ..alloc }
+        };
+        let status = |slots: [u32; 2]| {
+            let allocs = [healthy_in(slots[0], 1), healthy_in(slots[1], 2)];
+            watch_deployment(&deployment, std::slice::from_ref(&job), allocs.iter(), |_| None, began).status
+        };
+        assert_eq!(status([0, 0]), None);
+        assert_eq!(status([0, 1]), Some(DeploymentStatus::Successful));
+    }
+}

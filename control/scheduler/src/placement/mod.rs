@@ -1,0 +1,379 @@
+//! Finds the node for one allocation: of all feasible nodes with enough capacity, the one with the best score.
+//!
+//! A [`PlacementRequest`] holds everything that is the same for all slots of a group. Scores are computed
+//! once; after each placement, only the score of the changed node is updated.
+
+pub(crate) mod explain;
+pub(crate) mod metrics;
+pub(crate) mod node_stats;
+pub(crate) mod ports;
+pub(crate) mod preemption;
+
+use crate::cluster::proposed::{ProposedNode, ProposedState};
+use crate::feasibility::{
+    ClassCache, Feasibility, constraints, distinct_hosts, group_constraints, unschedulable_reason,
+};
+use crate::placement::node_stats::add;
+use crate::placement::ports::{PortDemand, Ports};
+use crate::random::Random;
+use crate::rank::Ranking;
+use crate::rank::score::{self, Affinities, Score};
+use crate::rank::spread::PropertySets;
+use crate::reconcile::slots::EmptySlot;
+use model::Algorithm;
+use model::scheduling::capacity::{self, Exhausted};
+use model::{
+    AllocatedPort, Allocation, Eligibility, Grants, Job, Node, NodeCounts, NodeId, NodeResources, NodeStatus,
+    PlacementFailure, PlacementMetrics, TaskGroup,
+};
+use std::collections::BTreeMap;
+
+/// A group to place, with everything that is the same for all of its slots.
+pub(crate) struct PlacementRequest<'a> {
+    pub(crate) job: &'a Job,
+    pub(crate) group: &'a TaskGroup,
+    pub(crate) group_number: Option<usize>,
+    pub(crate) demand: NodeResources,
+    pub(crate) feasibility: Feasibility<'a>,
+    pub(crate) affinities: Affinities<'a>,
+    pub(crate) algorithm: Algorithm,
+    pub(crate) seed: u64,
+    needs_address: bool,
+    ports: PortDemand<'a>,
+    distinct_in_job: bool,
+    distinct_in_group: bool,
+    pub(crate) ranking: Option<Ranking<'a>>,
+    /// Requests for older versions of the job, for allocations that are restored as they were.
+    pub(crate) older: BTreeMap<u64, PlacementRequest<'a>>,
+    /// The last placement failure, with the number of fleet changes at that time.
+    failure: Option<(usize, Box<PlacementFailure>)>,
+    /// Why allocations were placed where they were.
+    pub(crate) metrics: PlacementMetrics,
+}
+
+/// A node and its ports, or why there is none.
+pub(crate) type PlacementResult<'a> = Result<Placement<'a>, Box<PlacementFailure>>;
+
+pub(crate) struct Placement<'a> {
+    pub(crate) node: &'a Node,
+    pub(crate) ports: Vec<AllocatedPort>,
+    pub(crate) grants: Option<Box<Grants>>,
+}
+
+/// Why a node was rejected.
+pub(crate) enum Rejection {
+    Filtered(Vec<String>),
+    Exhausted(Vec<Exhausted>),
+}
+
+impl<'a> PlacementRequest<'a> {
+    pub(crate) fn new(
+        proposed: &ProposedState<'_>,
+        job: &'a Job,
+        group: &'a TaskGroup,
+        algorithm: Algorithm,
+        seed: u64,
+    ) -> Self {
+        Self {
+            job,
+            group,
+            group_number: proposed.group_number(&group.name),
+            demand: capacity::demand(group),
+            feasibility: Feasibility::new(job, group),
+            affinities: Affinities::of(job, group),
+            algorithm,
+            seed,
+            needs_address: capacity::needs_address(group),
+            ports: PortDemand::of(group),
+            distinct_in_job: distinct_hosts(job.constraints.iter()),
+            distinct_in_group: distinct_hosts(group_constraints(group)),
+            ranking: None,
+            older: BTreeMap::new(),
+            failure: None,
+            metrics: PlacementMetrics::default(),
+        }
+    }
+
+    /// Finds the best node with room for the slot, and ports on it.
+    pub(crate) fn find(
+        &mut self,
+        proposed: &ProposedState<'a>,
+        empty: &EmptySlot<'_>,
+        random: &mut Random,
+    ) -> PlacementResult<'a> {
+        let found = self.select(proposed, empty, random)?;
+        self.record_scores(proposed, found.node.id, empty.avoid);
+        Ok(found)
+    }
+
+    fn select(
+        &mut self,
+        proposed: &ProposedState<'a>,
+        empty: &EmptySlot<'_>,
+        random: &mut Random,
+    ) -> PlacementResult<'a> {
+        self.select_slot(empty.slot);
+        if let Some(node) = empty.pinned_node.or_else(|| self.sticky_volume_node(proposed, empty)) {
+            return self.find_on(proposed, node, random);
+        }
+        if let Some(placement) = self.try_sticky_node(proposed, empty, random) {
+            return Ok(placement);
+        }
+        if let Some((_, failure)) = self.failure.as_ref().filter(|(seen, _)| *seen == proposed.changes()) {
+            return Err(failure.clone());
+        }
+        match self.best(proposed, empty.avoid).and_then(|id| self.placement_on(proposed, id, random)) {
+            Some(placement) => Ok(placement),
+            None => {
+                let failure = Box::new(self.failure_on_all_nodes(proposed));
+                self.failure = Some((proposed.changes(), failure.clone()));
+                Err(failure)
+            }
+        }
+    }
+
+    fn select_slot(&mut self, slot: u32) {
+        if self.feasibility.inventory.select_slot(slot) {
+            (self.ranking, self.failure) = (None, None);
+        }
+    }
+
+    /// The node that has the sticky disk of an allocation about to end, if its end makes room
+    /// there. On any other node, its successor would start without the data.
+    pub(crate) fn sticky_node_after(
+        &mut self,
+        proposed: &mut ProposedState<'_>,
+        leaving: &Allocation,
+    ) -> Option<NodeId> {
+        if !self.group.disk_sticky {
+            return None;
+        }
+        self.select_slot(leaving.slot);
+        // A suspect node may return; its status is decided soon.
+        let may_return = |node: &Node| node.status == NodeStatus::Suspect && node.eligibility == Eligibility::Eligible;
+        let waits = proposed.node(leaving.node_id).is_some_and(may_return);
+        (waits || self.would_fit_without(proposed, leaving)).then_some(leaving.node_id)
+    }
+
+    /// The node that has the slot's sticky volume, if it still exists.
+    fn sticky_volume_node(&self, proposed: &ProposedState<'_>, empty: &EmptySlot<'_>) -> Option<NodeId> {
+        let last = empty.last.filter(|_| self.group.volumes.iter().any(|volume| volume.sticky))?;
+        proposed.node(last.node_id).map(|node| node.id)
+    }
+
+    /// Tries the node that has the slot's sticky disk, even if the slot failed there. On any other
+    /// node it would start without the data.
+    fn try_sticky_node<'f>(
+        &self,
+        proposed: &ProposedState<'f>,
+        empty: &EmptySlot<'_>,
+        random: &mut Random,
+    ) -> Option<Placement<'f>> {
+        let last = empty.last.filter(|_| self.group.disk_sticky)?;
+        self.find_on(proposed, last.node_id, random).ok()
+    }
+
+    /// Finds room and ports on this node only.
+    pub(crate) fn find_on<'f>(
+        &self,
+        proposed: &ProposedState<'f>,
+        node: NodeId,
+        random: &mut Random,
+    ) -> PlacementResult<'f> {
+        let candidate = proposed.proposed_node(node);
+        match candidate.filter(|candidate| self.rejection(candidate, None).is_none()) {
+            Some(_) => self.placement_on(proposed, node, random).ok_or_else(Box::default),
+            None => Err(Box::new(self.failure_on(proposed, candidate.into_iter()))),
+        }
+    }
+
+    /// Whether the node of `leaving` would have room if that allocation were gone.
+    pub(crate) fn would_fit_without(&self, proposed: &mut ProposedState<'_>, leaving: &Allocation) -> bool {
+        proposed.free_resources(leaving);
+        let fits =
+            proposed.proposed_node(leaving.node_id).is_some_and(|candidate| self.rejection(&candidate, None).is_none());
+        proposed.reclaim_resources(leaving);
+        fits
+    }
+
+    fn best(&mut self, proposed: &ProposedState<'a>, avoid: Option<NodeId>) -> Option<NodeId> {
+        let mut ranking = self.ranking.take().unwrap_or_else(|| Ranking::new(self, proposed));
+        let mut best = ranking.best(self, proposed, avoid);
+        if best.is_none() && !ranking.is_complete() {
+            ranking = Ranking::complete(self, proposed);
+            best = ranking.best(self, proposed, avoid);
+        }
+        self.ranking = Some(ranking);
+        best
+    }
+
+    fn placement_on<'f>(&self, proposed: &ProposedState<'f>, id: NodeId, random: &mut Random) -> Option<Placement<'f>> {
+        let candidate = proposed.proposed_node(id)?;
+        let ports = self.ports.choose(&candidate, random);
+        let grants = self.feasibility.inventory.choose(candidate.node(), candidate.inventory_usage());
+        Some(Placement { node: proposed.node(id)?, ports, grants })
+    }
+
+    /// Whether the node qualifies, apart from the constraints of its class and the balance over all nodes.
+    pub(crate) fn fits(&self, candidate: &ProposedNode<'_>) -> bool {
+        let inventory = &self.feasibility.inventory;
+        candidate.node().is_schedulable()
+            && !self.violates_distinct_hosts(candidate)
+            && self.used_after(candidate).fits_in(candidate.node().resources)
+            && !self.ports.statics(candidate).any(|port| candidate.is_taken(port))
+            && self.ports.duplicate_static_port(candidate).is_none()
+            && !self.ports.exceeds_dynamic(candidate)
+            && !self.lacks_address(candidate)
+            && (inventory.is_empty()
+                || (inventory.exhausted(candidate.node(), candidate.inventory_usage()).is_empty()
+                    && inventory.unmountable(candidate).next().is_none()))
+            && (self.feasibility.depends_only_on_class()
+                || self.feasibility.allows_node_specific(candidate.node(), &|job| candidate.of_any_job(job)))
+    }
+
+    /// The part of the score that depends on this node alone.
+    pub(crate) fn score(&self, candidate: &ProposedNode<'_>, affinity: f64) -> Score {
+        let collisions = candidate.of_job(self.group_number);
+        let mut score =
+            Score::NONE.with(score::fit(self.algorithm, self.used_after(candidate), candidate.node().resources));
+        if collisions > 0 {
+            score = score.with(score::anti_affinity(collisions, self.group.count));
+        }
+        if affinity != 0.0 {
+            score = score.with(affinity);
+        }
+        match self.feasibility.inventory.affinity(candidate.node()) {
+            0.0 => score,
+            devices => score.with(devices),
+        }
+    }
+
+    /// Resources in use on the node with one more allocation of the group.
+    pub(crate) fn used_after(&self, candidate: &ProposedNode<'_>) -> NodeResources {
+        let used = candidate.used().plus(self.demand);
+        NodeResources {
+            cpu_mhz: used.cpu_mhz.saturating_add(self.feasibility.inventory.cpu_mhz(candidate.node())),
+            ..used
+        }
+    }
+
+    /// All reasons why the group may not be placed on the node now, or `None`.
+    pub(crate) fn rejection(
+        &self,
+        candidate: &ProposedNode<'_>,
+        properties: Option<&PropertySets<'_>>,
+    ) -> Option<Rejection> {
+        let fixed = unschedulable_reason(candidate.node())
+            .into_iter()
+            .chain(self.feasibility.filter_reasons(candidate.node(), &|job| candidate.of_any_job(job)));
+        let distinct = self.violates_distinct_hosts(candidate).then(|| "distinct_hosts".to_owned());
+        let limits = properties.map(|properties| properties.filter_reasons(candidate.node())).unwrap_or_default();
+        let volumes = self.feasibility.inventory.unmountable(candidate);
+        let filtered: Vec<String> = fixed.chain(volumes).chain(distinct).chain(limits).collect();
+        if !filtered.is_empty() {
+            return Some(Rejection::Filtered(filtered));
+        }
+        let exhausted = self.exhausted_dimensions(candidate);
+        (!exhausted.is_empty()).then_some(Rejection::Exhausted(exhausted))
+    }
+
+    pub(crate) fn exhausted_dimensions(&self, candidate: &ProposedNode<'_>) -> Vec<Exhausted> {
+        let resources = capacity::exceeded(self.used_after(candidate), candidate.node().resources);
+        let statics = self.ports.statics(candidate).filter(|port| candidate.is_taken(*port)).map(|(_, port)| port);
+        let ports = statics.chain(self.ports.duplicate_static_port(candidate)).map(Exhausted::Port);
+        let dynamic = self.ports.exceeds_dynamic(candidate).then_some(Exhausted::DynamicPorts);
+        let address = self.lacks_address(candidate).then_some(Exhausted::Addresses);
+        let inventory = self.feasibility.inventory.exhausted(candidate.node(), candidate.inventory_usage());
+        resources.chain(ports).chain(dynamic).chain(address).chain(inventory).collect()
+    }
+
+    pub(crate) fn property_sets(&self, proposed: &ProposedState<'_>) -> PropertySets<'a> {
+        let mut properties = PropertySets::of(self.job, self.group);
+        if !properties.is_empty() {
+            for (id, all) in proposed.counts(None) {
+                let Some(node) = proposed.node(id) else { continue };
+                let own = proposed.proposed_node(id).map_or(0, |candidate| candidate.of_job(self.group_number));
+                properties.count(node, true, own as i32);
+                properties.count(node, false, (all - own) as i32);
+            }
+        }
+        properties.refresh();
+        properties
+    }
+
+    /// The placement failure with the reasons against every node.
+    pub(crate) fn failure_on_all_nodes(&self, proposed: &ProposedState<'_>) -> PlacementFailure {
+        self.failure_on(proposed, proposed.state.states().map(|state| proposed.proposed(state)))
+    }
+
+    fn failure_on<'r>(
+        &self,
+        proposed: &ProposedState<'_>,
+        candidates: impl Iterator<Item = ProposedNode<'r>>,
+    ) -> PlacementFailure {
+        let properties = self.property_sets(proposed);
+        let mut nodes = NodeCounts::default();
+        for candidate in candidates {
+            nodes.evaluated += 1;
+            count_rejection(&mut nodes, candidate.node(), self.rejection(&candidate, Some(&properties)));
+        }
+        PlacementFailure { nodes, ..PlacementFailure::default() }
+    }
+
+    /// Whether the allocation occupies a static port that the group needs on its node, so that only stopping it
+    /// makes room.
+    pub(crate) fn holds_static_port(&self, candidate: &ProposedNode<'_>, alloc: &Allocation) -> bool {
+        self.ports.statics(candidate).any(|port| alloc.ports.iter().any(|held| held.as_host_port() == port))
+    }
+
+    fn violates_distinct_hosts(&self, candidate: &ProposedNode<'_>) -> bool {
+        (self.distinct_in_job && candidate.of_job(None) > 0)
+            || (self.distinct_in_group && candidate.of_job(self.group_number) > 0)
+    }
+
+    fn lacks_address(&self, candidate: &ProposedNode<'_>) -> bool {
+        self.needs_address && candidate.addresses_used() >= capacity::addresses_of(candidate.node())
+    }
+
+    /// Whether nodes differ only in free capacity for this group. A sample of nodes is sufficient then.
+    pub(crate) fn can_sample(&self) -> bool {
+        let inventory = &self.feasibility.inventory;
+        self.feasibility.depends_only_on_class()
+            && self.affinities.is_empty()
+            && inventory.is_empty()
+            && !self.has_property_rules()
+    }
+
+    /// Whether a node of a feasible class can be rejected only for lack of capacity.
+    pub(crate) fn needs_only_capacity(&self) -> bool {
+        let distinct = self.distinct_in_job || self.distinct_in_group;
+        self.feasibility.depends_only_on_class() && !distinct && self.feasibility.inventory.is_empty()
+    }
+
+    fn has_property_rules(&self) -> bool {
+        let limits = constraints(self.job, self.group).any(|one| one.operator == model::Operator::DistinctProperty);
+        limits || !self.job.spreads.is_empty() || !self.group.spreads.is_empty()
+    }
+
+    /// Feasibility of the node's class, remembered in `memo`.
+    pub(crate) fn allows_class(&self, cache: &mut ClassCache, candidate: &ProposedNode<'_>) -> bool {
+        self.feasibility.allows_class(cache, candidate.state.class, candidate.node())
+    }
+}
+
+/// Counts a rejected node with its reasons.
+pub(crate) fn count_rejection(nodes: &mut NodeCounts, node: &Node, rejection: Option<Rejection>) {
+    match rejection {
+        Some(Rejection::Filtered(reasons)) => {
+            nodes.filtered += 1;
+            add(&mut nodes.classes_filtered, &node.class, 1);
+            reasons.iter().for_each(|reason| add(&mut nodes.constraints_filtered, reason, 1));
+        }
+        Some(Rejection::Exhausted(exhausted)) => {
+            nodes.exhausted += 1;
+            add(&mut nodes.classes_exhausted, &node.class, 1);
+            exhausted.iter().for_each(|dimension| add(&mut nodes.dimensions_exhausted, &dimension.to_string(), 1));
+        }
+        None => {}
+    }
+}

@@ -1,0 +1,58 @@
+//! `depends_on`: the other jobs that must work before the first allocation of a job is placed.
+
+use model::{Allocation, Dependency, DesiredStatus, Job, JobId, TaskGroup};
+use std::time::Duration;
+
+/// How often a job that waits for others is evaluated again.
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The unmet dependencies of a job as sentences; empty if it may start. `lookup` returns another job with
+/// its allocations, including ended ones. A batch job has to complete, any other has to run and be healthy.
+pub fn unmet_dependencies<'a>(
+    job: &Job,
+    lookup: impl Fn(&JobId) -> Option<(&'a Job, Vec<&'a Allocation>)>,
+) -> Vec<String> {
+    let reason = |dependency: &Dependency| {
+        let id = job.id.sibling(&dependency.job);
+        let name = name_of(dependency);
+        let Some((other, allocs)) = lookup(&id) else {
+            return Some(format!("depends_on {name}: no such job is registered"));
+        };
+        if other.stopped {
+            return Some(format!("depends_on {name}: the job is stopped"));
+        }
+        let groups: Vec<&TaskGroup> = other.groups.iter().filter(|group| includes_group(dependency, group)).collect();
+        if groups.is_empty() {
+            return Some(format!("depends_on {name}: the job has no such group"));
+        }
+        groups
+            .into_iter()
+            .find_map(|group| shortfall(other, group, &allocs))
+            .map(|lack| format!("depends_on {name}: {lack}"))
+    };
+    job.depends_on.iter().filter_map(reason).collect()
+}
+
+fn name_of(dependency: &Dependency) -> String {
+    match &dependency.group {
+        Some(group) => format!("{}/{group}", dependency.job),
+        None => dependency.job.clone(),
+    }
+}
+
+fn includes_group(dependency: &Dependency, group: &TaskGroup) -> bool {
+    dependency.group.as_ref().is_none_or(|name| *name == group.name)
+}
+
+fn shortfall(job: &Job, group: &TaskGroup, allocs: &[&Allocation]) -> Option<String> {
+    let of_group: Vec<&&Allocation> = allocs.iter().filter(|alloc| alloc.group == group.name).collect();
+    let (done, verb) = match job.kind.is_batch() {
+        true => (of_group.iter().filter(|alloc| alloc.has_completed()).count(), "are done"),
+        false => (of_group.iter().filter(|alloc| alloc.is_healthy()).count(), "work"),
+    };
+    let wanted = match job.kind.is_system() {
+        true => of_group.iter().filter(|alloc| alloc.desired == DesiredStatus::Run).count().max(1),
+        false => group.count as usize,
+    };
+    (done < wanted).then(|| format!("{done} of {wanted} allocations of {} {verb}", group.name))
+}

@@ -1,0 +1,701 @@
+//! Reconciles a job's allocations with its specification: which to stop, which to keep, and which
+//! slots to fill and when.
+//!
+//! An allocation on a suspect node keeps its slot. One on a node that is down is lost, and its slot
+//! is filled at once. After a failure, the slot stays empty for a while. Allocations on draining
+//! nodes are moved in [`migrate`].
+
+pub(crate) mod dependencies;
+mod disconnect;
+pub(crate) mod job_diff;
+mod migrate;
+mod preempt;
+pub(crate) mod slots;
+mod system;
+
+use crate::cluster::proposed::ProposedState;
+use crate::deployment::max_parallel::SlotCounts;
+use crate::deployment::stage::{GroupUpdate, Scope, Stage, deployment_of};
+use crate::feasibility::Feasibility;
+use crate::placement::preemption::Victims;
+use crate::placement::{Placement, PlacementRequest, PlacementResult};
+use crate::random::Random;
+use crate::reconcile::job_diff::{GroupChange, group_change};
+use crate::reconcile::slots::{AllocHistory, EmptySlot, Refill, Slot, newest_by};
+use crate::{ClockJump, ClusterView};
+use disconnect::{Connectivity, connectivity};
+use model::{
+    AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentId, DesiredStatus, Job, JobKind,
+    NodeCounts, NodeId, PlacementFailure, Plan, PlannedStop, SchedulerSettings, TaskGroup, Timestamp, UpdateOrder,
+};
+use preempt::AfterStops;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Reasons for stopping an allocation. They are stored in the catalog and compared by servers of
+/// other releases, so they must never change.
+const REPLACED: &str = "a newer version of the job replaces it";
+const DRAINED: &str = "its node drains";
+const MOVED: &str = "another node suits it better";
+
+/// What a plan changes in a group, and what remains to be done; for dry runs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GroupChanges {
+    pub ignore: u32,
+    pub place: u32,
+    pub migrate: u32,
+    pub stop: u32,
+    pub in_place: u32,
+    /// All allocations that the newest version replaces, now or later in the same rollout without anybody's word.
+    pub destructive: u32,
+    pub canary: u32,
+    /// Allocations of other jobs that are preempted for this group.
+    pub preemptions: u32,
+}
+
+struct Reconciler<'p, 'a> {
+    plan: &'p mut Plan,
+    changes: BTreeMap<String, GroupChanges>,
+    job: Arc<Job>,
+    spec: &'a Job,
+    proposed: ProposedState<'a>,
+    settings: SchedulerSettings,
+    history: AllocHistory<'a>,
+    /// Unmet dependencies, without which the first allocation is not placed.
+    unmet_dependencies: &'a [String],
+    rebalance_allocs: &'a [AllocId],
+    versions: &'a [Arc<Job>],
+    /// The cluster as it will be once everything that is stopping has ended. Computed only if room
+    /// has to be made.
+    expected: Option<AfterStops<'a>>,
+    victims: Victims,
+    /// Working allocations that this plan stops in order to move them.
+    disrupted: u32,
+    now: Timestamp,
+    clock_jump: ClockJump,
+    seed: u64,
+    /// What the ids assigned by this plan have in common; see [`AllocId`].
+    plan_bits: u64,
+}
+
+/// A group's slots, from 0 to count - 1.
+struct GroupSlots<'a> {
+    slots: Vec<Slot<'a>>,
+}
+
+/// A replacement for an outdated allocation, placed beside it or after its end.
+struct Replacement<'a> {
+    slot: u32,
+    old: &'a Allocation,
+    stop_old: bool,
+    canary: bool,
+}
+
+/// Stops all allocations of a job that is not to run.
+pub(crate) fn stop_all(plan: &mut Plan, view: &ClusterView<'_>, reason: &str, now: Timestamp) {
+    let live = live_of_job(plan, view);
+    schedule_loss_checks(plan, view, &live, now);
+    for alloc in live {
+        if connectivity(alloc, view.state, (now, view.clock_jump)) == Connectivity::Lost {
+            plan.stops.push(lost(alloc));
+        } else if alloc.desired == DesiredStatus::Run {
+            plan.stops.push(stopped(alloc, reason));
+        }
+    }
+}
+
+/// Schedules another evaluation for when the first of the allocations on unreachable nodes is lost. Those that are
+/// being stopped count, too: nobody else would ever end them if their node does not return.
+fn schedule_loss_checks(plan: &mut Plan, view: &ClusterView<'_>, live: &[&Allocation], now: Timestamp) {
+    for alloc in live {
+        if let Connectivity::Disconnected { until: Some(time), .. } =
+            connectivity(alloc, view.state, (now, view.clock_jump))
+        {
+            follow_up_at(plan, time);
+        }
+    }
+}
+
+fn follow_up_at(plan: &mut Plan, time: Timestamp) {
+    plan.follow_up_at = Some(plan.follow_up_at.map_or(time, |earlier| earlier.min(time)));
+}
+
+/// Plans the changes that bring the allocations to what the job asks for.
+pub(crate) fn reconcile<'a>(
+    plan: &mut Plan,
+    view: &'a ClusterView<'a>,
+    job: &'a Job,
+    now: Timestamp,
+    seed: u64,
+) -> BTreeMap<String, GroupChanges> {
+    let live = live_of_job(plan, view);
+    schedule_loss_checks(plan, view, &live, now);
+    let is_lost = |alloc: &&Allocation| connectivity(alloc, view.state, (now, view.clock_jump)) == Connectivity::Lost;
+    let gone: Vec<&Allocation> = live.iter().copied().filter(is_lost).collect();
+    plan.stops.extend(gone.iter().copied().map(lost));
+    let stays = |alloc: &&Allocation| alloc.desired == DesiredStatus::Run && !is_lost(alloc);
+    let running: Vec<&Allocation> = live.into_iter().filter(stays).collect();
+    let changes = job.groups.iter().map(|group| (group.name.clone(), GroupChanges::default())).collect();
+    let plan_bits = Random::new(seed, &[plan.eval_id.0.as_u128(), u128::from(plan.snapshot_index.0)]).next();
+    // Dependencies matter only at the start. A batch job that was waited for then may have been forgotten long since.
+    let has_begun = view.allocs.iter().any(|alloc| alloc.job.restarts == job.restarts);
+    let is_blocked =
+        !view.unmet_dependencies.is_empty() && !has_begun && !running.iter().any(|alloc| alloc.is_healthy());
+    let mut reconciler = Reconciler {
+        plan,
+        changes,
+        job: Arc::new(job.clone()),
+        spec: job,
+        proposed: ProposedState::new(view.state, job, &running).with_quota(view.quota.clone(), gone.into_iter()),
+        settings: view.settings,
+        history: AllocHistory::of(&view.allocs, now).with(view.versions).forcing_reschedule(view.force_reschedule),
+        unmet_dependencies: if is_blocked { &view.unmet_dependencies } else { &[] },
+        rebalance_allocs: &view.rebalance_allocs,
+        versions: view.versions,
+        expected: None,
+        victims: Victims::default(),
+        disrupted: 0,
+        now,
+        clock_jump: view.clock_jump,
+        seed,
+        plan_bits,
+    };
+    for alloc in running.iter().filter(|alloc| job.group(&alloc.group).is_none()) {
+        reconciler.stop(alloc, "its group is no longer part of the job");
+    }
+    match job.kind {
+        JobKind::System | JobKind::Sysbatch => reconciler.reconcile_nodes(job, &running, view),
+        JobKind::Service | JobKind::Batch => reconciler.reconcile_slots(job, &running, view),
+    }
+    reconciler.changes
+}
+
+impl<'a> Reconciler<'_, 'a> {
+    fn reconcile_slots(&mut self, job: &'a Job, running: &[&'a Allocation], view: &ClusterView<'a>) {
+        let slots_of: Vec<GroupSlots<'a>> = job.groups.iter().map(|group| self.assign_slots(group, running)).collect();
+        let scope = |name: &str| {
+            let of_group = job.groups.iter().zip(&slots_of).find(|(group, _)| group.name == name);
+            of_group.map_or(Scope::default(), |(_, slots_of)| Scope {
+                total: slots_of.slots.len(),
+                outdated: slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count(),
+            })
+        };
+        let deployment = self.deployment(job, scope, view);
+        for (group, slots_of) in job.groups.iter().zip(slots_of) {
+            let update = GroupUpdate::of(group, deployment.as_ref());
+            self.reconcile_group(job, group, slots_of, &update, view);
+        }
+        self.start_deployment(deployment);
+    }
+
+    /// The deployment of the job's newest version, existing or new.
+    fn deployment(&self, job: &Job, scope: impl Fn(&str) -> Scope, view: &ClusterView<'_>) -> Option<Deployment> {
+        deployment_of(job, self.versions, view.deployment, self.deployment_id(), scope, self.now)
+    }
+
+    /// Adds a new deployment to the plan, once a plan places, updates or fails to place something for it.
+    fn start_deployment(&mut self, deployment: Option<Deployment>) {
+        let is_new = deployment.as_ref().is_some_and(|deployment| deployment.id == self.deployment_id());
+        let does_something = !self.plan.placements.is_empty() || !self.plan.in_place.is_empty();
+        if is_new && (does_something || !self.plan.failures.is_empty()) {
+            self.plan.deployment = deployment;
+        }
+    }
+
+    fn deployment_id(&self) -> DeploymentId {
+        let bits = Random::new(self.seed, &[self.plan.eval_id.0.as_u128(), name_bits("deployment")]).bits();
+        DeploymentId::from_random(bits)
+    }
+
+    /// Assigns the group's allocations to slots and stops those without one. Allocations that need
+    /// no restart adopt the newest version.
+    fn assign_slots(&mut self, group: &'a TaskGroup, running: &[&'a Allocation]) -> GroupSlots<'a> {
+        let mut slots = vec![Slot::default(); group.count as usize];
+        let mut of_group: Vec<&Allocation> =
+            running.iter().copied().filter(|alloc| alloc.group == group.name).collect();
+        let (state, time) = (self.proposed.state, (self.now, self.clock_jump));
+        let is_reached = |alloc: &Allocation| connectivity(alloc, state, time) == Connectivity::Connected;
+        // If two allocations claim a slot, reachable ones come first, then established ones before
+        // canaries, then healthy ones, then the newest.
+        of_group.sort_by_cached_key(|alloc| {
+            let newest = alloc.job.version == self.job.version;
+            let established = newest || !alloc.is_canary();
+            let age = (alloc.job.version, alloc.created_at_index, alloc.id);
+            std::cmp::Reverse((is_reached(alloc), established, alloc.is_healthy(), age))
+        });
+        let job = self.job.clone();
+        let feasibility = Feasibility::new(&job, group);
+        self.reconcile_reconnected(group, &mut of_group);
+        for alloc in of_group {
+            if self.is_replaced_while_disconnected(alloc) && (alloc.slot as usize) < slots.len() {
+                continue;
+            }
+            if alloc.is_canary() && alloc.job.version != self.job.version {
+                self.stop(alloc, "its version was never promoted");
+                continue;
+            }
+            let change = self.change_of(&feasibility, alloc);
+            let Some(slot) = slots.get_mut(alloc.slot as usize) else {
+                self.stop(alloc, "the job asks for fewer");
+                continue;
+            };
+            let place = if change == Some(GroupChange::Destructive) { &mut slot.outdated } else { &mut slot.current };
+            match place {
+                Some(_) if is_reached(alloc) => self.stop(alloc, "another allocation holds its slot"),
+                Some(_) => self.proposed.release_slot(alloc),
+                None => *place = Some(alloc),
+            }
+        }
+        slots.iter().filter_map(|slot| slot.current).for_each(|alloc| self.update_in_place(alloc));
+        GroupSlots { slots }
+    }
+
+    /// How an allocation gets to the newest version; `None` if it already has it.
+    fn change_of(&self, feasibility: &Feasibility<'_>, alloc: &Allocation) -> Option<GroupChange> {
+        if alloc.job.version == self.job.version {
+            return None;
+        }
+        let in_place = match group_change(&alloc.job, &self.job, &alloc.group) {
+            GroupChange::InPlace => true,
+            GroupChange::Resized => self.proposed.can_resize(alloc, &self.updated(alloc)),
+            GroupChange::Destructive => false,
+        };
+        let allowed = self.proposed.node(alloc.node_id).is_some_and(|node| feasibility.allows_existing(node));
+        Some(if in_place && allowed { GroupChange::InPlace } else { GroupChange::Destructive })
+    }
+
+    /// The allocation as it will be with the newest version.
+    fn updated(&self, alloc: &Allocation) -> Allocation {
+        Allocation { job: Arc::clone(&self.job), ..alloc.clone() }
+    }
+
+    fn update_in_place(&mut self, alloc: &Allocation) {
+        if alloc.job.version != self.job.version {
+            if alloc.task_group().map(TaskGroup::resources) != self.job.group(&alloc.group).map(TaskGroup::resources) {
+                self.proposed.resize(alloc, &self.updated(alloc));
+            }
+            self.plan.in_place.push(alloc.id);
+            self.changes(&alloc.group).in_place += 1;
+        }
+    }
+
+    fn reconcile_group(
+        &mut self,
+        job: &'a Job,
+        group: &'a TaskGroup,
+        mut slots_of: GroupSlots<'a>,
+        update: &GroupUpdate,
+        view: &ClusterView<'a>,
+    ) {
+        self.resolve_pairs(&mut slots_of, update);
+        self.count_kept(group, &slots_of);
+        self.count_postponed(group, update.stage, 0);
+        if slots_of.slots.iter().all(|slot| slot.alone().is_some_and(|alloc| self.is_settled(slot, alloc))) {
+            return;
+        }
+        if !self.unmet_dependencies.is_empty() {
+            return self.block_on_dependencies(group, slots_of.slots.iter().filter(|slot| slot.is_empty()).count());
+        }
+        let (mut request, first) = (self.request(job, group), self.plan.placements.len());
+        let last = newest_by(&view.allocs, job, group, |alloc| alloc.slot);
+        let established: Vec<&Allocation> = view.allocs.iter().copied().filter(|alloc| !alloc.is_canary()).collect();
+        let established = newest_by(&established, job, group, |alloc| alloc.slot);
+        self.fill_empty(&mut request, group, &mut slots_of, update, &established);
+        match update.stage {
+            Stage::Canaries(wanted) => self.place_canaries(&mut request, group, &mut slots_of, update, wanted, &last),
+            Stage::Rolling => self.replace_outdated(&mut request, group, &mut slots_of, update, &last),
+            Stage::Paused | Stage::Failed => {}
+        }
+        self.migrate(&mut request, group, &mut slots_of, update);
+        request.attach_metrics(&mut self.plan.placements[first..]);
+    }
+
+    /// Records that nothing is placed because the job's dependencies are unmet, and schedules
+    /// another evaluation.
+    fn block_on_dependencies(&mut self, group: &TaskGroup, empty: usize) {
+        let nodes = u32::try_from(self.proposed.state.len()).unwrap_or(u32::MAX);
+        let reasons = self.unmet_dependencies.iter().map(|reason| (reason.clone(), nodes)).collect();
+        let nodes =
+            NodeCounts { evaluated: nodes, filtered: nodes, constraints_filtered: reasons, ..NodeCounts::default() };
+        let failure = PlacementFailure { nodes, ..PlacementFailure::default() };
+        (0..empty).for_each(|_| self.record_failure(group, failure.clone()));
+        self.follow_up_at(self.now.plus(dependencies::RETRY_INTERVAL));
+    }
+
+    fn is_settled(&self, slot: &Slot<'_>, alloc: &Allocation) -> bool {
+        slot.outdated.is_none() && !alloc.is_canary() && !self.should_migrate(alloc)
+    }
+
+    /// Resolves slots that hold an old and a new allocation: once the new one works, the old one is stopped.
+    fn resolve_pairs(&mut self, slots_of: &mut GroupSlots<'a>, update: &GroupUpdate) {
+        for slot in &mut slots_of.slots {
+            let Some(new) = slot.current else { continue };
+            let Some(old) = slot.outdated else {
+                if update.stage == Stage::Failed && new.is_canary() {
+                    self.stop(new, "its deployment failed");
+                    slot.current = None;
+                }
+                continue;
+            };
+            if !new.is_canary() && is_healthy(new, update) {
+                self.stop(old, REPLACED);
+                slot.outdated = None;
+            } else if update.stage == Stage::Failed || (new.is_canary() && update.deployment.is_none()) {
+                self.stop(new, "its deployment failed");
+                slot.current = None;
+            }
+        }
+    }
+
+    fn count_kept(&mut self, group: &TaskGroup, slots_of: &GroupSlots<'a>) {
+        let version = self.job.version;
+        let unchanged =
+            slots_of.slots.iter().filter_map(|slot| slot.current).filter(|alloc| alloc.job.version == version);
+        let (ignore, destructive) =
+            (unchanged.count(), slots_of.slots.iter().filter(|slot| slot.outdated.is_some()).count());
+        let changes = self.changes(&group.name);
+        changes.ignore = ignore as u32;
+        changes.destructive = destructive as u32;
+    }
+
+    /// Until canaries are promoted, the others stay as they are; `replaced` of them make room for canaries.
+    fn count_postponed(&mut self, group: &TaskGroup, stage: Stage, replaced: usize) {
+        if stage != Stage::Rolling {
+            let changes = self.changes(&group.name);
+            changes.ignore += std::mem::take(&mut changes.destructive).saturating_sub(replaced as u32);
+        }
+    }
+
+    fn fill_empty(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &'a TaskGroup,
+        slots_of: &mut GroupSlots<'a>,
+        update: &GroupUpdate,
+        established: &BTreeMap<u32, &'a Allocation>,
+    ) {
+        // A canary alone does not take over the slot: the older version that it ran beside is restored.
+        let lacks_old = |number: &u32, slot: &Slot<'_>| {
+            let before = || self.job_to_refill(*number, established.get(number).copied(), update);
+            slot.alone().is_some_and(Allocation::is_canary) && before().version < self.job.version
+        };
+        let slots = (0..group.count).zip(&slots_of.slots);
+        let empty = slots.filter(|(number, slot)| slot.is_empty() || lacks_old(number, slot)).map(|(number, _)| number);
+        for slot in empty.collect::<Vec<u32>>() {
+            let last = established.get(&slot).copied();
+            if last.is_none() && matches!(update.stage, Stage::Canaries(_) | Stage::Paused) {
+                // An empty slot without history could only run the version that is being tested or paused.
+                continue;
+            }
+            let job = self.job_to_refill(slot, last, update);
+            match self.history.refill(slot, last, &job) {
+                Refill::Now(empty) => {
+                    self.changes(&group.name).place += 1;
+                    let request = self.request_of(request, &job);
+                    let empty = EmptySlot { pinned_node: self.sticky_node_after(request, last), ..empty };
+                    let placed = self.place(request, group, &empty, &job, self.membership(update, false));
+                    slots_of.slots[slot as usize].busy = placed;
+                    if !placed {
+                        self.preempt_or_wait(group, &empty, &job, empty.pinned_node);
+                    }
+                }
+                Refill::NotBefore(time) => self.follow_up_at(time),
+                Refill::Never => {}
+            }
+        }
+    }
+
+    /// The request for the job version to place. An allocation that is restored in an older version
+    /// has the requirements of that version.
+    fn request_of<'r>(&self, newest: &'r mut PlacementRequest<'a>, job: &Job) -> &'r mut PlacementRequest<'a> {
+        let is_wanted = |older: &&Arc<Job>| older.version == job.version && older.version != self.job.version;
+        let older = self.versions.iter().find(is_wanted);
+        let older = older.and_then(|older| Some((&**older, older.group(&newest.group.name)?)));
+        match older {
+            Some((job, group)) => newest.older.entry(job.version).or_insert_with(|| self.request(job, group)),
+            None => newest,
+        }
+    }
+
+    /// The node on which an allocation that is still stopping will leave its sticky disk.
+    fn sticky_node_after(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        leaving: Option<&Allocation>,
+    ) -> Option<NodeId> {
+        leaving
+            .filter(|leaving| leaving.is_live())
+            .and_then(|leaving| request.sticky_node_after(&mut self.proposed, leaving))
+    }
+
+    /// The job version for an empty slot. While canaries are tested, a lost allocation is restored
+    /// in its previous version, or in the newest stable one if the catalog no longer has that.
+    fn job_to_refill(&self, slot: u32, last: Option<&Allocation>, update: &GroupUpdate) -> Arc<Job> {
+        let is_outdated = |last: &&Allocation| update.stage != Stage::Rolling && last.job.version < self.job.version;
+        let before = last.filter(is_outdated).and_then(|last| {
+            let older = || self.versions.iter().filter(|job| job.version < self.job.version);
+            let same = older().find(|job| job.version == last.job.version);
+            let known = same.or_else(|| older().find(|job| job.stable))?;
+            known.group(&last.group).filter(|group| slot < group.count).map(|_| known)
+        });
+        Arc::clone(before.unwrap_or(&self.job))
+    }
+
+    fn place_canaries(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &'a TaskGroup,
+        slots_of: &mut GroupSlots<'a>,
+        update: &GroupUpdate,
+        wanted: u32,
+        last: &BTreeMap<u32, &'a Allocation>,
+    ) {
+        let placed = slots_of.slots.iter().filter(|slot| slot.current.is_some_and(Allocation::is_canary)).count();
+        let missing = (wanted as usize).saturating_sub(placed);
+        self.changes(&group.name).canary = missing as u32;
+        let free = outdated_alone(slots_of).take(missing);
+        for (slot, old) in free.collect::<Vec<_>>() {
+            let canary = Replacement { slot, old, stop_old: false, canary: true };
+            slots_of.slots[slot as usize].busy = self.replace(request, group, update, &canary, last);
+        }
+    }
+
+    fn replace_outdated(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &'a TaskGroup,
+        slots_of: &mut GroupSlots<'a>,
+        update: &GroupUpdate,
+        last: &BTreeMap<u32, &'a Allocation>,
+    ) {
+        let (healthy, unhealthy): (Vec<_>, Vec<_>) =
+            outdated_alone(slots_of).partition(|(_, alloc)| alloc.is_healthy());
+        let limit = count_slots(slots_of, |alloc| is_healthy(alloc, update))
+            .replace_limit(update.max_parallel, unhealthy.len());
+        let stop_first = update.order == UpdateOrder::StopFirst;
+        let unhealthy = unhealthy.into_iter().take(limit.unhealthy).map(|chosen| (chosen, true));
+        let healthy = healthy.into_iter().take(limit.healthy).map(|chosen| (chosen, stop_first));
+        for ((slot, old), stop_old) in unhealthy.chain(healthy) {
+            let replacement = Replacement { slot, old, stop_old, canary: false };
+            slots_of.slots[slot as usize].busy = self.replace(request, group, update, &replacement, last);
+        }
+    }
+
+    /// Replaces an outdated allocation. Returns whether its successor was placed or, if it fits
+    /// only after the old one has ended, whether the old one is being stopped.
+    fn replace(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &TaskGroup,
+        update: &GroupUpdate,
+        replacement: &Replacement<'a>,
+        last: &BTreeMap<u32, &'a Allocation>,
+    ) -> bool {
+        let Replacement { slot, old, stop_old, canary } = *replacement;
+        // If a replacement was already tried in this slot and failed, the usual reschedule delay applies.
+        let tried = last.get(&slot).copied().filter(|tried| tried.id != old.id);
+        let (reschedules, avoid) = match self.history.refill(slot, tried, &self.job) {
+            Refill::NotBefore(time) => {
+                self.follow_up_at(time);
+                return false;
+            }
+            Refill::Now(empty) => (empty.reschedules, empty.avoid),
+            Refill::Never => return false,
+        };
+        if stop_old {
+            self.proposed.release_slot(old);
+        }
+        let pinned = self.sticky_node_after(request, Some(old).filter(|_| stop_old));
+        let empty = EmptySlot { slot, last: Some(old), reschedules, avoid, pinned_node: pinned };
+        let job = self.job.clone();
+        let placed = self.place(request, group, &empty, &job, self.membership(update, canary));
+        // If there is no room for both at once, stop the old one first; the slot is filled after its end.
+        if stop_old && (placed || self.would_fit_without(request, group, old)) {
+            self.plan.stops.push(stopped(old, REPLACED));
+            return true;
+        }
+        if stop_old {
+            self.proposed.hold_slot(old);
+        }
+        placed
+    }
+
+    /// Whether stopping the old allocation would make room for its successor. It would not help
+    /// with a quota, where the old one no longer counts.
+    fn would_fit_without(&mut self, request: &PlacementRequest<'_>, group: &TaskGroup, old: &Allocation) -> bool {
+        !self.is_over_quota(group) && request.would_fit_without(&mut self.proposed, old)
+    }
+
+    /// Whether an allocation of the group could not be placed because of the quota.
+    fn is_over_quota(&self, group: &TaskGroup) -> bool {
+        self.plan.failures.get(&group.name).is_some_and(|failure| failure.over_quota.is_some())
+    }
+
+    fn request(&self, job: &'a Job, group: &'a TaskGroup) -> PlacementRequest<'a> {
+        PlacementRequest::new(&self.proposed, job, group, self.settings.algorithm, self.seed)
+    }
+
+    fn membership(&self, update: &GroupUpdate, canary: bool) -> Option<AllocDeployment> {
+        update.deployment.map(|id| AllocDeployment { id, healthy: None, changed_at: self.now, canary })
+    }
+
+    /// Fills the slot, or records the failure. Returns whether it was filled.
+    fn place(
+        &mut self,
+        request: &mut PlacementRequest<'a>,
+        group: &TaskGroup,
+        empty: &EmptySlot<'_>,
+        job: &Arc<Job>,
+        membership: Option<AllocDeployment>,
+    ) -> bool {
+        let mut random = self.random(group, u64::from(empty.slot));
+        let id = random.alloc_id(self.plan_bits);
+        let found = request.find(&self.proposed, empty, &mut random);
+        self.commit_placement(group, empty, job, membership, id, found)
+    }
+
+    fn random(&self, group: &TaskGroup, place: u64) -> Random {
+        let purpose = [self.plan.eval_id.0.as_u128(), u128::from(self.plan.snapshot_index.0), name_bits(&group.name)];
+        Random::new(self.seed.wrapping_add(place), &purpose)
+    }
+
+    fn commit_placement(
+        &mut self,
+        group: &TaskGroup,
+        empty: &EmptySlot<'_>,
+        job: &Arc<Job>,
+        membership: Option<AllocDeployment>,
+        id: AllocId,
+        found: PlacementResult<'_>,
+    ) -> bool {
+        match found {
+            Ok(placement) => {
+                let membership = membership.filter(|_| job.version == self.job.version);
+                let alloc = Allocation { deployment: membership, ..self.allocation(id, group, empty, job, placement) };
+                if let Err(over_quota) = self.proposed.admit(&alloc) {
+                    let evaluated = u32::try_from(self.proposed.state.len()).unwrap_or(u32::MAX);
+                    let nodes = NodeCounts { evaluated, ..NodeCounts::default() };
+                    let over_quota = Some(over_quota);
+                    let failure = PlacementFailure { nodes, over_quota, ..PlacementFailure::default() };
+                    self.record_failure(group, failure);
+                    return false;
+                }
+                self.proposed.add(&alloc);
+                self.plan.placements.push(alloc);
+                true
+            }
+            Err(failure) => {
+                self.record_failure(group, *failure);
+                false
+            }
+        }
+    }
+
+    fn allocation(
+        &self,
+        id: AllocId,
+        group: &TaskGroup,
+        empty: &EmptySlot<'_>,
+        job: &Arc<Job>,
+        placement: Placement<'_>,
+    ) -> Allocation {
+        Allocation {
+            node_name: placement.node.name.clone(),
+            slot: empty.slot,
+            ports: placement.ports,
+            grants: placement.grants,
+            previous: empty.last.map(|last| last.id),
+            reschedules: empty.reschedules,
+            ..Allocation::pending(
+                id.on(placement.node.id),
+                self.plan.eval_id,
+                placement.node.id,
+                job.clone(),
+                &group.name,
+                self.now,
+            )
+        }
+    }
+
+    fn stop(&mut self, alloc: &Allocation, reason: &str) {
+        self.proposed.release_slot(alloc);
+        self.plan.stops.push(stopped(alloc, reason));
+        self.changes(&alloc.group).stop += 1;
+    }
+
+    fn changes(&mut self, group: &str) -> &mut GroupChanges {
+        self.changes.entry(group.to_owned()).or_default()
+    }
+
+    fn record_failure(&mut self, group: &TaskGroup, failure: PlacementFailure) {
+        *self.plan.queued.entry(group.name.clone()).or_default() += 1;
+        match self.plan.failures.get_mut(&group.name) {
+            Some(first) => {
+                first.coalesced += 1;
+                first.over_quota = first.over_quota.take().or(failure.over_quota);
+            }
+            None => drop(self.plan.failures.insert(group.name.clone(), failure)),
+        }
+    }
+
+    fn follow_up_at(&mut self, time: Timestamp) {
+        follow_up_at(self.plan, time);
+    }
+}
+
+/// Whether the allocation works: within a deployment, if it was declared healthy; otherwise, if it
+/// runs and its checks pass.
+fn is_healthy(alloc: &Allocation, update: &GroupUpdate) -> bool {
+    match update.deployment.and_then(|id| alloc.health_in(id)) {
+        Some(decided) => decided == Some(true),
+        None => alloc.is_healthy(),
+    }
+}
+
+fn count_slots(slots_of: &GroupSlots<'_>, is_healthy: impl Fn(&Allocation) -> bool) -> SlotCounts {
+    // A slot whose allocation was just replaced is about to stop working.
+    let works_at_all = |slot: &&Slot<'_>| {
+        let current = slot.current.is_some_and(&is_healthy);
+        !slot.busy && (current || slot.outdated.is_some_and(Allocation::is_healthy))
+    };
+    let in_flight =
+        |slot: &&Slot<'_>| slot.busy || slot.is_empty() || slot.current.is_some_and(|alloc| !is_healthy(alloc));
+    SlotCounts {
+        slots: slots_of.slots.len(),
+        healthy: slots_of.slots.iter().filter(works_at_all).count(),
+        in_flight: slots_of.slots.iter().filter(in_flight).count(),
+    }
+}
+
+/// Slots with only an outdated allocation and nothing newer beside it, by number.
+fn outdated_alone<'a>(slots_of: &GroupSlots<'a>) -> impl Iterator<Item = (u32, &'a Allocation)> {
+    (0..).zip(&slots_of.slots).filter_map(|(number, slot)| Some((number, slot.outdated_alone()?)))
+}
+
+/// The live allocations of the job, ordered by group, slot and id, so that the plan does not depend
+/// on the order in the view.
+fn live_of_job<'a>(plan: &Plan, view: &ClusterView<'a>) -> Vec<&'a Allocation> {
+    let of_job = view.allocs.iter().copied().filter(|alloc| *alloc.job_id() == plan.job_id && alloc.is_live());
+    let mut live: Vec<&Allocation> = of_job.collect();
+    live.sort_by(|a, b| (&a.group, a.slot, a.id).cmp(&(&b.group, b.slot, b.id)));
+    live
+}
+
+fn lost(alloc: &Allocation) -> PlannedStop {
+    PlannedStop { alloc_id: alloc.id, reason: "its node is down".to_owned(), client: Some(ClientStatus::Lost) }
+}
+
+fn stopped(alloc: &Allocation, reason: &str) -> PlannedStop {
+    PlannedStop { alloc_id: alloc.id, reason: reason.to_owned(), client: None }
+}
+
+/// Whether the allocation was stopped to be replaced by a newer version.
+pub(crate) fn was_replaced(alloc: &Allocation) -> bool {
+    alloc.desired == DesiredStatus::Stop && alloc.desired_description == REPLACED
+}
+
+/// A hash that gives each group its own random stream.
+fn name_bits(name: &str) -> u128 {
+    name.bytes()
+        .fold(0xcbf2_9ce4_8422_2325, |bits: u128, byte| (bits ^ u128::from(byte)).wrapping_mul(0x1_0000_0000_01b3))
+}

@@ -1,0 +1,84 @@
+//! Preemption and waiting for room: when a group finds no place, this stops less important
+//! allocations, or waits for those that are about to end anyway.
+
+use super::{Reconciler, stopped};
+use crate::cluster::proposed::ProposedState;
+use crate::placement::PlacementRequest;
+use crate::placement::preemption;
+use crate::reconcile::slots::EmptySlot;
+use model::{AllocId, DesiredStatus, Job, NodeId, TaskGroup};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The cluster as it will be once everything that is stopping has stopped.
+pub(super) struct AfterStops<'a> {
+    proposed: ProposedState<'a>,
+    request: PlacementRequest<'a>,
+}
+
+impl<'a> Reconciler<'_, 'a> {
+    /// Makes room for a slot that could not be placed, if this kind of job may preempt others. If
+    /// the slot fits once allocations that are already stopping have ended, it waits for them;
+    /// otherwise less important ones are preempted. `job` is the version that the slot will run.
+    pub(super) fn preempt_or_wait(
+        &mut self,
+        group: &'a TaskGroup,
+        empty: &EmptySlot<'a>,
+        job: &Arc<Job>,
+        only: Option<NodeId>,
+    ) {
+        let may_preempt =
+            self.settings.preemption.is_allowed(self.job.kind) && self.job.priority > preemption::PRIORITY_DELTA;
+        if !may_preempt || self.is_over_quota(group) {
+            return;
+        }
+        let mut expected = match self.expected.take().filter(|expected| expected.request.group.name == group.name) {
+            Some(expected) => expected,
+            None => self.state_after_stops(group),
+        };
+        let AfterStops { proposed, request } = &mut expected;
+        let request = self.request_of(request, job);
+        let mut random = self.random(group, u64::from(empty.slot));
+        let found = match only {
+            Some(node) => request.find_on(proposed, node, &mut random),
+            None => request.find(proposed, empty, &mut random),
+        };
+        let mut victims = Vec::new();
+        let placement = found.ok().or_else(|| {
+            let choice = preemption::choose(proposed, request, only, &self.victims)?;
+            choice.victims.iter().for_each(|victim| proposed.free_resources(victim));
+            victims = choice.victims;
+            request.find_on(proposed, choice.node, &mut random).ok()
+        });
+        if let Some(placement) = placement {
+            let alloc = self.allocation(random.alloc_id(self.plan_bits), group, empty, job, placement);
+            // Do not preempt anything if the quota would refuse the allocation anyway.
+            if let Err(over_quota) = proposed.admit(&alloc) {
+                if let Some(failure) = self.plan.failures.get_mut(&group.name) {
+                    failure.over_quota = Some(over_quota);
+                }
+                return;
+            }
+            proposed.add(&alloc);
+        }
+        for victim in victims {
+            self.victims.add(&victim);
+            let reason = format!("preempted by {}.{}[{}]", self.job.id, group.name, empty.slot);
+            self.plan.stops.push(stopped(&victim, &reason));
+            self.changes(&group.name).preemptions += 1;
+        }
+        self.expected = Some(expected);
+    }
+
+    fn state_after_stops(&self, group: &'a TaskGroup) -> AfterStops<'a> {
+        let mut proposed = self.proposed.clone();
+        let stops: BTreeSet<AllocId> = self.plan.stops.iter().map(|stop| stop.alloc_id).collect();
+        for alloc in self.proposed.state.states().flat_map(|state| &state.live.allocs) {
+            if alloc.desired == DesiredStatus::Stop || stops.contains(&alloc.id) {
+                proposed.free_resources(alloc);
+            }
+        }
+        let request = PlacementRequest::new(&proposed, self.spec, group, self.settings.algorithm, self.seed);
+        AfterStops { proposed, request }
+    }
+}

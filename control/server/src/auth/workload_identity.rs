@@ -1,0 +1,279 @@
+//! Workload identities: signs the tokens by which tasks prove to others who they are, and keeps the keys.
+//!
+//! The first key is made when somebody first asks for a token or for the public keys. A replaced key stays valid
+//! until all allocations from before its replacement have ended, because their tokens may not expire.
+
+use crate::raft::replica::{ProposeError, ServerState};
+use crate::rpc::watch::{job_of, live_alloc};
+use crate::{clock, pb};
+use anyhow::Context;
+use catalog::Catalog;
+use model::{
+    AccessorId, Allocation, Command, Index, Node, SigningKey, SigningKeyChange, Task, Timestamp, VaultAccess,
+    WorkloadIdentity,
+};
+use pki::Signer;
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::Status;
+
+/// The context to which the keys' private parts are bound.
+const PURPOSE: &[u8] = b"meshctl workload key 1";
+
+/// How the servers make workload identities, apart from what jobs say.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct IdentityConfig {
+    /// The URL under which others reach `/.well-known/openid-configuration`, as tokens name it.
+    pub issuer: Option<String>,
+    /// Of the identity for Vault, for tasks that do not describe it themselves.
+    pub vault_audience: Vec<String>,
+    pub vault_ttl: Duration,
+    /// Added to that identity; `${job.id}` and the like are filled in.
+    pub vault_claims: BTreeMap<String, String>,
+}
+
+impl Default for IdentityConfig {
+    fn default() -> Self {
+        Self {
+            issuer: None,
+            vault_audience: vec!["vault.io".to_owned()],
+            vault_ttl: Duration::from_secs(3600),
+            vault_claims: BTreeMap::new(),
+        }
+    }
+}
+
+/// Signs a token for a task of the calling node.
+pub(crate) async fn issue(
+    member: &ServerState,
+    node_id: model::NodeId,
+    request: pb::IdentifyRequest,
+) -> Result<pb::IdentifyReply, Status> {
+    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let signer = signer(member).await.map_err(|error| Status::unavailable(format!("{error:#}")))?;
+    let catalog = member.snapshot();
+    let alloc = live_alloc(&catalog, node_id, &request.alloc_id)?;
+    let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
+    let task =
+        task.ok_or_else(|| Status::not_found(format!("allocation {} has no task {:?}", alloc.id, request.task)))?;
+    let known = identity_of(task, &request.identity, &member.identities);
+    let (identity, extra) = known.ok_or_else(|| {
+        Status::not_found(format!(
+            "task {:?} has no identity {:?}; add an `identity` block",
+            task.name, request.identity
+        ))
+    })?;
+    let bearer = Bearer { alloc, task, node: catalog.node(node_id).map(AsRef::as_ref), config: &member.identities };
+    let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
+    let token = signer.sign(&claims.to_string()).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(pb::IdentifyReply { token })
+}
+
+/// The identity with this name and the claims that the configuration adds to it.
+fn identity_of(
+    task: &Task,
+    name: &str,
+    config: &IdentityConfig,
+) -> Option<(WorkloadIdentity, BTreeMap<String, String>)> {
+    if let Some(known) = task.identity(name) {
+        return Some((known.clone(), BTreeMap::new()));
+    }
+    let is_implied = name == WorkloadIdentity::VAULT && task.vault.is_some();
+    let audience: Vec<&str> = config.vault_audience.iter().map(String::as_str).collect();
+    let implied = || (WorkloadIdentity::named(name, &audience, Some(config.vault_ttl)), config.vault_claims.clone());
+    is_implied.then(implied)
+}
+
+/// The task that a token is for.
+struct Bearer<'a> {
+    alloc: &'a Allocation,
+    task: &'a Task,
+    node: Option<&'a Node>,
+    config: &'a IdentityConfig,
+}
+
+impl Bearer<'_> {
+    /// The claims, with Nomad's names.
+    fn claims(
+        &self,
+        identity: &WorkloadIdentity,
+        extra: &BTreeMap<String, String>,
+        now: Timestamp,
+        id: &AccessorId,
+    ) -> Value {
+        let Self { alloc, task, config, .. } = self;
+        let (job, namespace, seconds) = (job_of(&alloc.job), alloc.job_id().namespace(), now.0 / 1_000_000_000);
+        let subject = [alloc.job.region.as_str(), namespace, job, &alloc.group, &task.name, &identity.name].join(":");
+        let mut claims = json!({
+            "sub": subject,
+            "iat": seconds,
+            "nbf": seconds,
+            "jti": id.to_string(),
+            "nomad_namespace": namespace,
+            "nomad_job_id": job,
+            "nomad_allocation_id": alloc.id.to_string(),
+            "nomad_task": task.name,
+        });
+        let audience = match identity.audience.as_slice() {
+            // Nomad's clients leave the audience to the servers.
+            [] if identity.name == WorkloadIdentity::DEFAULT => json!(WorkloadIdentity::DEFAULT_AUDIENCE),
+            [] => Value::Null,
+            [only] => json!(only),
+            several => json!(several),
+        };
+        let vault = task.vault.as_ref().filter(|_| identity.name == WorkloadIdentity::VAULT);
+        let vault_field = |text: fn(&VaultAccess) -> &String| json!(vault.map(text).filter(|text| !text.is_empty()));
+        let extra: BTreeMap<&String, String> = extra.iter().map(|(name, text)| (name, self.fill(text))).collect();
+        for (name, value) in [
+            ("aud", audience),
+            ("iss", json!(config.issuer)),
+            ("exp", json!(identity.ttl.map(|ttl| seconds + ttl.as_secs()))),
+            ("vault_role", vault_field(|vault| &vault.role)),
+            ("vault_namespace", vault_field(|vault| &vault.namespace)),
+            ("extra_claims", if extra.is_empty() { Value::Null } else { json!(extra) }),
+        ] {
+            if !value.is_null() {
+                claims[name] = value;
+            }
+        }
+        claims
+    }
+
+    /// Replaces the references that `extra_claims` may have.
+    fn fill(&self, text: &str) -> String {
+        let Self { alloc, task, node, .. } = self;
+        let of_node = |value: fn(&Node) -> String| node.map(value).unwrap_or_default();
+        let vault = task.vault.clone().unwrap_or_default();
+        let values = [
+            ("job.region", alloc.job.region.clone()),
+            ("job.namespace", alloc.job_id().namespace().to_owned()),
+            ("job.id", job_of(&alloc.job).to_owned()),
+            ("job.node_pool", alloc.job.node_pool.clone()),
+            ("group.name", alloc.group.clone()),
+            ("alloc.id", alloc.id.to_string()),
+            ("task.name", task.name.clone()),
+            ("node.id", of_node(|node| node.id.to_string())),
+            ("node.datacenter", of_node(|node| node.datacenter.clone())),
+            ("node.pool", of_node(|node| node.pool.clone())),
+            ("node.class", of_node(|node| node.class.clone())),
+            ("vault.cluster", "default".to_owned()),
+            ("vault.namespace", vault.namespace),
+            ("vault.role", vault.role),
+        ];
+        let values = values.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
+        model::job::environment::interpolate(text, &values, &BTreeMap::new())
+    }
+}
+
+/// The newest key, which is made if there is none.
+async fn signer(member: &ServerState) -> anyhow::Result<Arc<Signer>> {
+    let mut cached = member.signer.lock().await;
+    if member.snapshot().signing_keys().is_empty() {
+        add_key(member, None).await?;
+    }
+    let catalog = member.snapshot();
+    let newest = catalog.signing_keys().first().context("the new signing key is not here yet; try again")?;
+    if let Some(known) = cached.as_ref().filter(|known| known.id() == newest.id) {
+        return Ok(Arc::clone(known));
+    }
+    let signer = Signer::load(&member.seal.open_as(PURPOSE, &newest.sealed_key)?)?;
+    Ok(Arc::clone(cached.insert(Arc::new(signer))))
+}
+
+/// Adds a key that signs from now on.
+async fn add_key(member: &ServerState, replaced: Option<String>) -> anyhow::Result<()> {
+    let (signer, key_der) = tokio::task::spawn_blocking(Signer::create).await??;
+    let key = SigningKey {
+        id: signer.id().to_owned(),
+        modulus: signer.modulus(),
+        sealed_key: member.seal.seal_as(PURPOSE, &key_der)?,
+        created_at: Timestamp::NEVER,
+        created_at_index: Index::default(),
+    };
+    let change = SigningKeyChange::Add { key, replaced: replaced.clone() };
+    match member.propose(Command::ChangeSigningKeys(change)).await {
+        Err(ProposeError::Refused(refusal)) => {
+            member.read_barrier().await?;
+            // Another server may have been faster.
+            if newest_key(member) == replaced { Err(ProposeError::Refused(refusal).into()) } else { Ok(()) }
+        }
+        outcome => Ok(outcome.map(drop)?),
+    }
+}
+
+fn newest_key(member: &ServerState) -> Option<String> {
+    member.snapshot().signing_keys().first().map(|key| key.id.clone())
+}
+
+/// Replaces the key that signs.
+pub(crate) async fn rotate(member: &ServerState) -> anyhow::Result<()> {
+    member.read_barrier().await?;
+    add_key(member, newest_key(member)).await
+}
+
+/// The public keys. There is always one, so that Vault can be configured before the first job.
+pub(crate) async fn published(member: &ServerState) -> anyhow::Result<Catalog> {
+    if member.snapshot().signing_keys().is_empty() {
+        signer(member).await?;
+    }
+    Ok(member.snapshot())
+}
+
+/// Removes replaced keys that are no longer needed. Runs while this server leads.
+pub(crate) async fn remove_unused_keys(member: &ServerState) {
+    let ids = member.snapshot().unused_signing_keys();
+    if ids.is_empty() {
+        return;
+    }
+    if let Err(error) = member.propose(Command::ChangeSigningKeys(SigningKeyChange::Remove { ids })).await {
+        tracing::warn!(%error, "replaced signing keys are not removed yet");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixtures::{alloc, node};
+    use model::{ExecConfig, Job, JobId, TaskDriver, TaskGroup};
+
+    #[test]
+    fn claims_have_nomads_names_and_the_job_itself_cannot_add_any() {
+        let vault = VaultAccess { role: "prod".to_owned(), ..VaultAccess::default() };
+        let identities = vec![WorkloadIdentity::named(WorkloadIdentity::DEFAULT, &[], None)];
+        let task =
+            Task { vault: Some(vault), identities, ..Task::named("api", TaskDriver::Exec(ExecConfig::default())) };
+        let groups = vec![TaskGroup { tasks: vec![task.clone()], ..TaskGroup::named("main") }];
+        let parent = Some(JobId::new("blue", "batch"));
+        let job = Arc::new(Job { groups, parent, id: JobId::new("blue", "batch/dispatch-1"), ..Job::named("batch") });
+        let (node, extra) = (node(1), "${job.region}:${job.id}:${node.id}");
+        let config = IdentityConfig {
+            vault_claims: [("unique".to_owned(), extra.to_owned())].into(),
+            ..IdentityConfig::default()
+        };
+        let alloc = alloc(1, &job, &node);
+        let bearer = Bearer { alloc: &alloc, task: &task, node: Some(&node), config: &config };
+        let claims = |name: &str| {
+            let (identity, extra) = identity_of(&task, name, &config)?;
+            Some(bearer.claims(&identity, &extra, Timestamp::from_secs(1000), &AccessorId::from_random(1)))
+        };
+        let expected = json!({
+            "sub": "global:blue:batch:main:api:vault_default",
+            "aud": "vault.io",
+            "iat": 1000,
+            "nbf": 1000,
+            "exp": 4600,
+            "jti": AccessorId::from_random(1).to_string(),
+            "nomad_namespace": "blue",
+            "nomad_job_id": "batch",
+            "nomad_allocation_id": alloc.id.to_string(),
+            "nomad_task": "api",
+            "vault_role": "prod",
+            "extra_claims": { "unique": format!("global:batch:{}", node.id) },
+        });
+        assert_eq!(claims("vault_default"), Some(expected));
+        assert_eq!(claims("aws"), None, "the job describes no such identity");
+        assert_eq!(claims("default").unwrap()["aud"], "nomadproject.io", "a job in JSON need not say so");
+    }
+}

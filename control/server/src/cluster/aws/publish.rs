@@ -1,0 +1,163 @@
+//! A duty of the leader: keeps the seal key, a join token for nodes and a management token in Secrets Manager.
+
+use super::AwsConfig;
+use super::bootstrap::{SealKeyError, store_seal_key};
+use crate::raft::replica::ServerState;
+use crate::startup::{TokenRequest, create_token};
+use crate::{auth::acl, clock, leader::ca_rotation};
+use anyhow::Context;
+use catalog::Catalog;
+use cloud::Secret;
+use model::acl::{AclChange, AclToken};
+use model::{AccessorId, Command, Index, JoinToken, Role, Timestamp};
+use pki::Token;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const RETRY_FIRST: Duration = Duration::from_secs(1);
+const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
+
+pub(crate) async fn run(member: Arc<ServerState>, config: AwsConfig) {
+    // The founder sets the feature level last.
+    let _ = member.catalog.clone().wait_for(|catalog| catalog.feature_level() >= model::features::STORES).await;
+    let mut tokens = [(Kind::Join, &config.join_token), (Kind::Management, &config.management_token)]
+        .map(|(kind, secret)| secret.as_ref().map(|secret| Published { kind, secret, unpublished: None }));
+    let mut retry = RETRY_FIRST;
+    loop {
+        let errors = publish(&member, &config, &mut tokens).await;
+        for error in &errors {
+            member.duty_stats.secrets_failures.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(error = format!("{error:#}"), "failed to update Secrets Manager; will retry");
+        }
+        tokio::time::sleep(if errors.is_empty() { CHECK_INTERVAL } else { retry }).await;
+        retry = if errors.is_empty() { RETRY_FIRST } else { CHECK_INTERVAL.min(retry * 2) };
+    }
+}
+
+async fn publish(member: &ServerState, config: &AwsConfig, tokens: &mut [Option<Published<'_>>]) -> Vec<anyhow::Error> {
+    if let Some(secret) = &config.seal_key {
+        match store_seal_key(secret, &member.seal).await {
+            Ok(true) => {}
+            // The tokens there are the other cluster's, too.
+            Ok(false) => return vec![SealKeyError::Foreign(secret.to_string()).into()],
+            Err(error) => return vec![error.into()],
+        }
+    }
+    let mut errors = Vec::new();
+    for token in tokens.iter_mut().flatten() {
+        let renewed = token.renew(member).await;
+        errors.extend(renewed.with_context(|| format!("secret {}", token.secret)).err());
+    }
+    errors
+}
+
+struct Published<'a> {
+    kind: Kind,
+    secret: &'a Secret,
+    /// A token that could not be stored yet. Creating one for each attempt would fill the catalog.
+    unpublished: Option<String>,
+}
+
+impl Published<'_> {
+    async fn renew(&mut self, member: &ServerState) -> anyhow::Result<()> {
+        let stored = self.secret.get().await?;
+        member.read_barrier().await?;
+        let kind = self.kind;
+        let is_current = |text: &String| kind.is_current(&member.snapshot(), text, clock::now());
+        if stored.as_ref().is_some_and(is_current) {
+            return Ok(());
+        }
+        let token = match self.unpublished.take().filter(is_current) {
+            Some(token) => token,
+            None => kind.create(member).await?,
+        };
+        self.secret.put(self.unpublished.insert(token)).await?;
+        self.unpublished = None;
+        tracing::info!(secret = %self.secret, ?kind, "published a new token");
+        Ok(())
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    Join,
+    Management,
+}
+
+impl Kind {
+    /// Whether the text is a token of this cluster that needs no replacement yet.
+    fn is_current(self, catalog: &Catalog, text: &str, now: Timestamp) -> bool {
+        match self {
+            Self::Join => Token::parse(text).is_ok_and(|token| {
+                catalog.established_authority().map(ca_rotation::digest) == Some(token.ca_digest)
+                    && catalog.token(&token.digest()).is_some_and(|record| is_fresh(record, now))
+            }),
+            Self::Management => catalog
+                .acl_token_by_digest(&pki::sha256(text.as_bytes()))
+                .is_some_and(|token| token.is_management && !token.has_expired(now)),
+        }
+    }
+
+    async fn create(self, member: &ServerState) -> anyhow::Result<String> {
+        match self {
+            Self::Join => {
+                let request = TokenRequest { role: Role::Agent, uses: u32::MAX, ttl: Some(JOIN_TOKEN_TTL) };
+                Ok(create_token(member, request).await?.0)
+            }
+            Self::Management => {
+                let secret = acl::new_secret();
+                member.propose(Command::ChangeAcl(AclChange::AddToken(management_token(&secret)))).await?;
+                Ok(secret)
+            }
+        }
+    }
+}
+
+/// Whether nodes can join with the token for more than half of its lifetime.
+fn is_fresh(token: &JoinToken, now: Timestamp) -> bool {
+    token.role == Role::Agent && token.uses_left > 0 && token.expires_at.since(now) > JOIN_TOKEN_TTL / 2
+}
+
+fn management_token(secret: &str) -> AclToken {
+    AclToken {
+        accessor: AccessorId::from_random(clock::random_bits()),
+        digest: pki::sha256(secret.as_bytes()),
+        name: "AWS Secrets Manager".to_owned(),
+        is_management: true,
+        is_global: false,
+        policies: Default::default(),
+        roles: Default::default(),
+        created_at: Timestamp::NEVER,
+        expires_at: Timestamp::NEVER,
+        created_at_index: Index(0),
+        modified_at_index: Index(0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Mode, Server, ServerConfig};
+
+    #[tokio::test]
+    async fn a_token_is_replaced_when_it_is_half_expired_or_unknown() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ServerConfig::new(dir.path(), "s1", Mode::init());
+        let config = ServerConfig { rpc_bind: ([127, 0, 0, 1], 0).into(), http_bind: None, ..config };
+        let server = Server::start(config).await.unwrap();
+        let member = server.member();
+        let before = member.snapshot();
+        let (join, management) =
+            (Kind::Join.create(member).await.unwrap(), Kind::Management.create(member).await.unwrap());
+        let (after, now) = (member.snapshot(), clock::now());
+        let hours = |hours: u64| now.plus(Duration::from_secs(hours * 3600));
+        assert!(Kind::Join.is_current(&after, &join, hours(11)));
+        assert!(!Kind::Join.is_current(&after, &join, hours(13)));
+        assert!(!Kind::Join.is_current(&before, &join, now));
+        assert!(Kind::Management.is_current(&after, &management, hours(10_000)));
+        assert!(!Kind::Management.is_current(&before, &management, now));
+        server.shutdown().await;
+    }
+}

@@ -1,0 +1,6 @@
+//! TODO
+
+pub(crate) mod aws;
+pub(crate) mod join;
+pub(crate) mod membership;
+pub(crate) mod regions;

@@ -1,0 +1,302 @@
+//! Commands that become due because time has passed or something was reported, without anybody
+//! asking: deployment steps, progress and end of drains, system jobs on new nodes. They are derived
+//! from a snapshot and the time, and proposed by the leader.
+
+use crate::clock::ClockReading;
+use crate::state::evals::{self, new_eval};
+use catalog::Catalog;
+use model::{
+    Allocation, Command, Deployment, DesiredStatus, Drain, Eligibility, EvalStatus, EvalTrigger, Evaluation, Index,
+    Job, JobId, JobKind, Node, NodeId, Timestamp,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Maximum number of evaluations in a command, which so stays far below its size limit however many jobs there are.
+const EVALS_MAX: usize = 4096;
+
+pub(crate) fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
+    let steps = catalog.deployments().filter_map(|deployment| deployment_step(catalog, deployment, time));
+    let drained = catalog.nodes().filter_map(|node| end_of_drain(catalog, node));
+    let jobs = candidate_jobs(catalog)
+        .into_iter()
+        .filter_map(|id| catalog.job(id))
+        .filter(|job| needs_eval(catalog, job, time));
+    // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would otherwise
+    // find that a drain's deadline has not come, and nobody would ask again.
+    let evals: Vec<_> =
+        jobs.map(|job| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(job)) }).collect();
+    let upserts = evals.chunks(EVALS_MAX).map(|chunk| Command::UpsertEvals(chunk.to_vec()));
+    steps.chain(drained).chain(upserts).collect()
+}
+
+/// Whether the state still requires the command. An operator may have changed or ended a drain
+/// since the command was made.
+pub(crate) fn is_current(catalog: &Catalog, command: &Command) -> bool {
+    let Command::SetNodeDrain { node_id, .. } = command else { return true };
+    catalog.node(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
+}
+
+/// Jobs that may be affected by drains, new nodes or other jobs. Checking all jobs at every tick
+/// would be wasteful.
+fn candidate_jobs(catalog: &Catalog) -> BTreeSet<&JobId> {
+    let draining = catalog.nodes().filter(|node| node.drain.is_some());
+    let leaving = draining.flat_map(|node| catalog.allocs_of_node(node.id)).map(|alloc| alloc.job_id());
+    let follows = |job: &&Arc<Job>| job.kind == JobKind::System || !scheduler::referenced_jobs(job).is_empty();
+    leaving.chain(catalog.jobs().filter(follows).map(|job| &job.id)).collect()
+}
+
+fn trigger(job: &Job) -> EvalTrigger {
+    match job.kind {
+        JobKind::System | JobKind::Sysbatch => EvalTrigger::NodeUpdate,
+        JobKind::Service | JobKind::Batch => EvalTrigger::NodeDrain,
+    }
+}
+
+fn deployment_step(catalog: &Catalog, deployment: &Deployment, time: ClockReading) -> Option<Command> {
+    if !deployment.is_active() {
+        return None;
+    }
+    let versions = catalog.job_versions(&deployment.job_id);
+    let node = |id| catalog.node(id).map(AsRef::as_ref);
+    let update = time.ahead.adjust_update(deployment, time.now, |now| {
+        let allocs = catalog.allocs_of_job(&deployment.job_id).map(AsRef::as_ref);
+        scheduler::watch_deployment(deployment, versions, allocs, node, now)
+    });
+    if update.changes_nothing() {
+        return None;
+    }
+    let priority = versions.first().map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
+    let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
+    Some(Command::UpdateDeployment { update, eval })
+}
+
+/// Ends a drain when nothing that it moves is left. The node stays ineligible.
+fn end_of_drain(catalog: &Catalog, node: &Node) -> Option<Command> {
+    let drain = node.drain?;
+    let left = catalog.allocs_of_node(node.id).any(|alloc| alloc.is_live() && drain.moves(alloc));
+    (!left).then_some(Command::SetNodeDrain {
+        node_id: node.id,
+        drain: None,
+        eligibility: Eligibility::Ineligible,
+        meta: Default::default(),
+        evals: Vec::new(),
+    })
+}
+
+/// Whether a change since the job's last evaluation requires a new one that nobody has requested.
+fn needs_eval(catalog: &Catalog, job: &Job, time: ClockReading) -> bool {
+    let now = time.now;
+    let waits = catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Pending && eval.wait_until <= now);
+    if job.stopped || waits {
+        return false;
+    }
+    let last_eval =
+        catalog.evals_of_job(&job.id).filter(|eval| eval.wait_until <= now).filter_map(|eval| LastEval::of(eval));
+    let last_eval = last_eval.max().unwrap_or_default();
+    (job.kind == JobKind::System && is_missing_on_a_node(catalog, job, last_eval))
+        || companions_changed(catalog, job, last_eval)
+        || drain_has_progressed(catalog, job, last_eval, time)
+}
+
+/// What the last evaluation of a job had seen. Its plan took effect later, so changes by others in
+/// between still count as news.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct LastEval {
+    snapshot_index: Index,
+    completed_index: Index,
+    /// When the evaluation was created. It was planned at this time or later.
+    created_at: Timestamp,
+}
+
+impl LastEval {
+    fn of(eval: &Evaluation) -> Option<Self> {
+        let concluded = eval.modified_at_index;
+        let seen = match eval.status {
+            // An evaluation from a restored snapshot may have an index that this log has not reached yet.
+            EvalStatus::Complete | EvalStatus::Blocked if eval.snapshot_index != Index::default() => {
+                eval.snapshot_index.min(concluded)
+            }
+            // Evaluating again at once would probably fail again.
+            EvalStatus::Complete | EvalStatus::Blocked | EvalStatus::Failed => concluded,
+            EvalStatus::Pending | EvalStatus::Canceled => return None,
+        };
+        Some(Self { snapshot_index: seen, completed_index: concluded, created_at: eval.created_at })
+    }
+
+    fn is_newer(self, changed: Index) -> bool {
+        changed > self.snapshot_index && changed != self.completed_index
+    }
+}
+
+/// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters
+/// if this job runs on every node for good or is still waiting for a place.
+fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
+    let waits = || catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
+    let changed = |alloc: &Arc<Allocation>| {
+        last_eval.is_newer(alloc.created_at_index) || (!alloc.is_live() && last_eval.is_newer(alloc.modified_at_index))
+    };
+    let of_job = |id: &JobId| catalog.allocs_of_job(id).any(changed);
+    let changed = |id: &JobId| of_job(id) || catalog.children(id).any(|child| of_job(&child.id));
+    (job.kind == JobKind::System || waits()) && scheduler::referenced_jobs(job).iter().any(changed)
+}
+
+/// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes that
+/// were there when they began: a new node would otherwise run all past launches of a periodic one at once.
+fn is_missing_on_a_node(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
+    let changed = |node: &&Arc<Node>| node.is_schedulable() && last_eval.is_newer(node.modified_at_index);
+    let is_newest =
+        |alloc: &Arc<Allocation>| alloc.is_live() && *alloc.job_id() == job.id && alloc.job.version == job.version;
+    catalog.nodes().filter(changed).any(|node| !catalog.allocs_of_node(node.id).any(is_newest))
+}
+
+/// Whether a drain that affects the job has progressed since its last evaluation: allocations of
+/// the job or the node changed, or the drain's deadline has passed.
+fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time: ClockReading) -> bool {
+    let to_move = |alloc: &&Arc<Allocation>| alloc.is_live() && alloc.desired == DesiredStatus::Run;
+    let draining = catalog.allocs_of_job(&job.id).filter(to_move).filter_map(|alloc| {
+        let node = catalog.node(alloc.node_id)?;
+        node.drain.filter(|drain| drain.moves(alloc)).map(|drain| (node.id, (node, drain)))
+    });
+    // A large job may have thousands of allocations on these nodes, and each of them shows the same.
+    let draining: BTreeMap<NodeId, (&Arc<Node>, Drain)> = draining.collect();
+    let is_newer = |alloc: &Arc<Allocation>| last_eval.is_newer(alloc.modified_at_index);
+    let changed =
+        |node: &Node| last_eval.is_newer(node.modified_at_index) || catalog.allocs_of_node(node.id).any(is_newer);
+    let due = |drain: Drain| time.ahead.is_due(&drain, time.now) && !time.ahead.is_due(&drain, last_eval.created_at);
+    !draining.is_empty()
+        && (catalog.allocs_of_job(&job.id).any(is_newer)
+            || draining.into_values().any(|(node, drain)| changed(node) || due(drain)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixtures::{alloc, job_record, node};
+    use model::{AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, TaskGroup, UpdatePolicy};
+    use scheduler::ClockJump;
+    use std::time::Duration;
+
+    fn at(now: Timestamp) -> ClockReading {
+        ClockReading { now, ahead: ClockJump::default() }
+    }
+
+    #[test]
+    fn a_clock_jump_does_not_fail_a_deployment() {
+        let policy = UpdatePolicy::default();
+        let group = TaskGroup { update: Some(policy), ..TaskGroup::named("g") };
+        let job = Arc::new(Job { groups: vec![group], ..Job::named("web") });
+        let began = Timestamp::from_secs(1000);
+        let part =
+            AllocDeployment { id: DeploymentId::from_random(1), healthy: None, changed_at: began, canary: false };
+        let group = DeploymentGroup { placed: 1, ..DeploymentGroup::new(&policy, 1, 0, began) };
+        let begun = Deployment::begin(part.id, &job, [("g".to_owned(), group)].into(), began);
+        let deployment = Deployment { created_at_index: Index(5), ..begun };
+        let started = Allocation { deployment: Some(part), ..alloc(1, &job, &node(1)) };
+        let catalog = Catalog::from_image(CatalogImage {
+            nodes: vec![Arc::new(node(1))],
+            jobs: vec![Arc::new(job_record(vec![Arc::clone(&job)]))],
+            allocs: vec![Arc::new(started)],
+            deployments: vec![Arc::new(deployment)],
+            ..CatalogImage::default()
+        });
+        let hour = Duration::from_secs(3600);
+        let late = began.plus(hour);
+        let after_jump =
+            |until| ClockReading { now: late, ahead: ClockJump { by: hour, from: Timestamp::NEVER, until } };
+        assert_eq!(commands(&catalog, after_jump(late)), []);
+        // Neither a correct clock nor one that jumped before the deployment began extends the deadline.
+        for time in [at(late), after_jump(began)] {
+            let steps = commands(&catalog, time);
+            assert!(matches!(&steps[..], [Command::UpdateDeployment { .. }]), "{steps:?}");
+        }
+    }
+
+    /// Whether a job on node 1 gets a new evaluation at that time, if its last plan was made from the state at
+    /// index `seen` and took effect at index 9.
+    fn is_evaluated(time: ClockReading, kind: JobKind, seen: u64, nodes: Vec<Node>) -> bool {
+        let job = Arc::new(Job { kind, groups: vec![TaskGroup::named("g")], ..Job::named("web") });
+        let planned = Evaluation {
+            status: EvalStatus::Complete,
+            snapshot_index: Index(seen),
+            created_at: Timestamp(100),
+            modified_at: Timestamp(200),
+            modified_at_index: Index(9),
+            ..new_eval(job.id.clone(), 50, EvalTrigger::JobRegister)
+        };
+        let running = alloc(1, &job, &node(1));
+        let catalog = Catalog::from_image(CatalogImage {
+            nodes: nodes.into_iter().map(Arc::new).collect(),
+            jobs: vec![Arc::new(job_record(vec![Arc::clone(&job)]))],
+            allocs: vec![Arc::new(running)],
+            evals: vec![Arc::new(planned)],
+            ..CatalogImage::default()
+        });
+        !commands(&catalog, time).is_empty()
+    }
+
+    #[test]
+    fn however_many_jobs_a_drain_moves_each_command_is_small() {
+        let drain = Drain { started_at: Timestamp(1), deadline: Timestamp(2), ignore_system: false };
+        let node = Node { drain: Some(drain), ..node(1) };
+        let job =
+            |number| Arc::new(Job { groups: vec![TaskGroup::named("g")], ..Job::named(&format!("job-{number}")) });
+        let jobs: Vec<Arc<Job>> = (0..=EVALS_MAX).map(job).collect();
+        let allocs = (1..).zip(&jobs).map(|(number, job)| Arc::new(alloc(number, job, &node)));
+        let catalog = Catalog::from_image(CatalogImage {
+            allocs: allocs.collect(),
+            jobs: jobs.iter().map(|job| Arc::new(job_record(vec![Arc::clone(job)]))).collect(),
+            nodes: vec![Arc::new(node.clone())],
+            ..CatalogImage::default()
+        });
+        let sizes = commands(&catalog, at(Timestamp(3))).into_iter().map(|command| match command {
+            Command::UpsertEvals(evals) => evals.len(),
+            other => panic!("{other:?}"),
+        });
+        assert_eq!(sizes.collect::<Vec<_>>(), [EVALS_MAX, 1]);
+    }
+
+    #[test]
+    fn a_change_during_planning_triggers_another_evaluation() {
+        let joined_at = |seen, index| {
+            let joined = Node { modified_at_index: Index(index), ..node(2) };
+            is_evaluated(at(Timestamp(300)), JobKind::System, seen, vec![node(1), joined])
+        };
+        assert_eq!([4, 7, 10].map(|index| joined_at(5, index)), [false, true, true]);
+        assert!(joined_at(1_000_000, 10), "the plan was made in a cluster whose state was restored here");
+    }
+
+    #[test]
+    fn a_new_node_does_not_rerun_sysbatch_jobs() {
+        let joined = || vec![node(1), Node { modified_at_index: Index(10), ..node(2) }];
+        let is_looked_at = |kind| is_evaluated(at(Timestamp(300)), kind, 5, joined());
+        assert_eq!([JobKind::System, JobKind::Sysbatch].map(is_looked_at), [true, false]);
+    }
+
+    #[test]
+    fn a_drain_deadline_that_passed_during_planning_is_enforced() {
+        let due_at = |time, deadline| {
+            let drain = Drain { started_at: Timestamp(1), deadline: Timestamp(deadline), ignore_system: false };
+            is_evaluated(time, JobKind::Service, 5, vec![Node { drain: Some(drain), ..node(1) }])
+        };
+        assert_eq!([50, 150, 250, 350].map(|time| due_at(at(Timestamp(300)), time)), [false, true, true, false]);
+        // Also if the clock has jumped since: its 1300 is really 300.
+        let ahead = ClockJump { by: Duration::from_nanos(1000), from: Timestamp::NEVER, until: Timestamp(1290) };
+        let jumped = ClockReading { now: Timestamp(1300), ahead };
+        assert_eq!([250, 350].map(|time| due_at(jumped, time)), [true, false]);
+    }
+
+    #[test]
+    fn completing_a_drain_does_not_override_a_later_change() {
+        let drain = Drain { started_at: Timestamp(1), deadline: Timestamp::NEVER, ignore_system: false };
+        let with = |drain| {
+            Catalog::from_image(CatalogImage {
+                nodes: vec![Arc::new(Node { drain, ..node(1) })],
+                ..CatalogImage::default()
+            })
+        };
+        let end = commands(&with(Some(drain)), at(Timestamp(2))).remove(0);
+        assert!(is_current(&with(Some(drain)), &end));
+        assert!(!is_current(&with(None), &end));
+    }
+}

@@ -1,0 +1,434 @@
+//! Incoming messages of a session: heartbeats take effect at once, and reports of allocations and
+//! services go into the log.
+
+use super::{Session, Trusted};
+use crate::auth::revocation::{REVOKED, is_revoked};
+use crate::clock;
+use crate::pb;
+use crate::raft::replica::{ProposeError, ServerState};
+use crate::state::evals;
+use crate::stats::rejections::Rejection;
+use catalog::Catalog;
+use liveness::{PROBERS, Report};
+use model::{
+    AllocId, AllocUpdate, Allocation, Command, DesiredStatus, Epoch, EvalTrigger, Job, JobId, Node, NodeCheck, NodeId,
+    NodeService, NodeStatus, Registrations, Timestamp, features, validation,
+};
+use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, watch};
+use tonic::Streaming;
+use wire::session::AgentMessage;
+
+/// Delay before the next attempt when the log accepts no more commands.
+const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
+/// How long the log may take for the last reports of a session that has ended.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
+/// If the services of a node are too large for one command, the output of their checks is cut to
+/// this many bytes, then to fewer.
+const CHECK_OUTPUT_MAX: usize = 1024;
+/// Number of allocations reported by one command. If it is still too large for the log, it is split in half.
+const UPDATES_MAX: usize = 256;
+
+/// Why a session with this epoch must end. After a node was declared down its allocations have been
+/// replaced, and only a new hello brings it back. An agent that was suspended for some seconds does
+/// not know that it has to send one.
+fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<&'static str> {
+    let is_down = |node: &Arc<Node>| node.epoch == epoch && node.status == NodeStatus::Down;
+    match catalog.node(node_id) {
+        _ if is_revoked(catalog, node_id) => Some(REVOKED),
+        Some(node) if is_down(node) => Some("its node counts as down; the agent is to say hello again"),
+        _ => None,
+    }
+}
+
+/// Reports of a node that are not in the log yet. Only the newest one for each allocation is kept,
+/// so the size is limited by what the node runs, however long the log takes.
+#[derive(Default)]
+struct Inbox {
+    pending: Mutex<PendingReports>,
+    changed: Notify,
+}
+
+#[derive(Default)]
+struct PendingReports {
+    allocs: BTreeMap<AllocId, AllocUpdate>,
+    registered: Option<Registrations>,
+    /// The session has ended, so nothing follows.
+    is_last: bool,
+}
+
+impl Inbox {
+    fn change(&self, change: impl FnOnce(&mut PendingReports)) {
+        change(&mut self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        self.changed.notify_one();
+    }
+
+    async fn next(&self) -> PendingReports {
+        self.changed.notified().await;
+        std::mem::take(&mut self.pending.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// Reads a message. The times of its reports on allocations become those of this server's clock.
+pub(super) fn decode(message: pb::AgentMessage, member: &ServerState) -> Result<AgentMessage, wire::ConvertError> {
+    let (sent_at, now) = (Timestamp(message.sent_at), clock::now());
+    let mut message = AgentMessage::try_from(message)?;
+    let updates = match &mut message {
+        AgentMessage::Hello(hello) => &mut hello.allocs[..],
+        AgentMessage::Allocs(updates) => updates,
+        _ => &mut [],
+    };
+    if !updates.is_empty() {
+        // A copy, because nothing can be applied while the state itself is borrowed.
+        let catalog = member.snapshot();
+        for update in updates {
+            update.adjust_for_clock_skew(catalog.alloc(update.alloc_id).map(AsRef::as_ref), sent_at, now);
+        }
+    }
+    Ok(message)
+}
+
+impl Session {
+    /// Processes the stream until it ends, goes silent or is cancelled. Reading does not wait for
+    /// the log, because a node whose reports take long to commit is still alive.
+    pub(super) async fn listen(
+        self,
+        member: Arc<ServerState>,
+        inbound: Streaming<pb::AgentMessage>,
+        canceled: watch::Receiver<bool>,
+    ) {
+        let inbox = Inbox::default();
+        let mut committing = pin!(self.commit(&member, &inbox));
+        let reason = tokio::select! {
+            reason = self.receive(&member, inbound, canceled, &inbox) => reason,
+            reason = &mut committing => return self.end(&member, &reason),
+        };
+        self.end(&member, &reason);
+        // A node may hang up for good right after it reported that its work is done. If it is back already, the log refuses
+        // what this session still has.
+        if member.is_leader() {
+            inbox.change(|pending| pending.is_last = true);
+            let _ = tokio::time::timeout(FLUSH_TIMEOUT, committing).await;
+        }
+    }
+
+    async fn receive(
+        &self,
+        member: &ServerState,
+        mut inbound: Streaming<pb::AgentMessage>,
+        mut canceled: watch::Receiver<bool>,
+        inbox: &Inbox,
+    ) -> String {
+        let silence_max = member.timing.heartbeat_interval * 4;
+        loop {
+            let message = tokio::select! {
+                message = tokio::time::timeout(silence_max, inbound.message()) => message,
+                _ = canceled.changed() => return "replaced or this server leads no more".to_owned(),
+            };
+            match message {
+                Ok(Ok(Some(message))) => {
+                    member.sessions.on_message(self.node_id, self.serial);
+                    if let Err(reason) = self.handle(member, message, inbox) {
+                        return reason;
+                    }
+                }
+                Ok(Ok(None)) => return "the agent ended it".to_owned(),
+                Ok(Err(status)) => {
+                    member.rejections.count_status(&status);
+                    return status.message().to_owned();
+                }
+                Err(_) => return format!("nothing heard for {silence_max:?}"),
+            }
+        }
+    }
+
+    fn handle(&self, member: &ServerState, message: pb::AgentMessage, inbox: &Inbox) -> Result<(), String> {
+        if !member.is_leader() {
+            return Err("this server leads no more".to_owned());
+        }
+        if let Some(reason) = reason_to_end(&member.catalog.borrow(), self.node_id, self.epoch) {
+            return Err(reason.to_owned());
+        }
+        let message = decode(message, member).map_err(|error| {
+            member.rejections.count(Rejection::Malformed);
+            error.to_string()
+        });
+        match message? {
+            AgentMessage::Heartbeat => {}
+            AgentMessage::Probes { answering, unreachable } => {
+                let unreachable: BTreeSet<NodeId> = unreachable.into_iter().take(PROBERS * 2).collect();
+                let answering =
+                    answering.into_iter().filter(|id| !unreachable.contains(id)).take(PROBERS * 2).collect();
+                member.sessions.on_report(self.node_id, self.serial, Report { answering, unreachable });
+            }
+            AgentMessage::Trusted { authorities, is_renewed } => {
+                let trusted = Some(Trusted { authorities, is_renewed });
+                member.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
+            }
+            AgentMessage::Hello(_) => return Err("a second hello".to_owned()),
+            AgentMessage::Allocs(updates) => {
+                let catalog = member.snapshot();
+                let is_its_own = |update: &AllocUpdate| {
+                    let node_id = catalog.alloc(update.alloc_id).map(|alloc| alloc.node_id);
+                    if node_id.is_some_and(|node_id| node_id != self.node_id) {
+                        member.rejections.count(Rejection::Denied);
+                    }
+                    node_id == Some(self.node_id)
+                };
+                let known = updates.into_iter().filter(is_its_own);
+                inbox.change(|pending| pending.allocs.extend(known.map(|update| (update.alloc_id, update))));
+            }
+            AgentMessage::Services(registered) => inbox.change(|pending| pending.registered = Some(registered)),
+        }
+        Ok(())
+    }
+
+    /// Commits reports. Returns the reason if that fails; the agent then reports everything again
+    /// in its next hello.
+    async fn commit(&self, member: &ServerState, inbox: &Inbox) -> String {
+        let mut skipped = BTreeSet::new();
+        loop {
+            let PendingReports { allocs, registered, is_last } = inbox.next().await;
+            let updates: Vec<AllocUpdate> = allocs.into_values().collect();
+            while let Err(error) = report(member, self.node_id, self.epoch, &updates).await {
+                // The same report again does no harm.
+                if !matches!(
+                    error,
+                    ProposeError::Overloaded
+                        | ProposeError::DiskStalled
+                        | ProposeError::DiskFull
+                        | ProposeError::DiskFullWithoutLeader
+                        | ProposeError::OutcomeUnknown
+                ) {
+                    return error.to_string();
+                }
+                tokio::time::sleep(OVERLOAD_DELAY).await;
+            }
+            if let Some(registered) = registered {
+                self.register(member, registered, &mut skipped).await;
+            }
+            if is_last {
+                return "everything is reported".to_owned();
+            }
+        }
+    }
+
+    /// Commits what is registered at the node. Failures are only logged, because the agent periodically reports
+    /// everything again.
+    async fn register(
+        &self,
+        member: &ServerState,
+        mut registered: Registrations,
+        skipped: &mut BTreeSet<(String, String)>,
+    ) {
+        let catalog = member.snapshot();
+        let Some(node) = catalog.node(self.node_id) else { return };
+        let mut invalid = BTreeSet::new();
+        // An invalid service or check does not keep the others out.
+        registered.services.retain(|service| {
+            let checked = catalog.check_node_service(node, service);
+            checked.map_err(|reason| invalid.insert((service.id.clone(), reason))).is_ok()
+        });
+        invalid.extend(remove_invalid(&mut registered.checks));
+        // The agent repeats its list; each reason is logged once.
+        for (id, reason) in invalid.difference(skipped) {
+            tracing::warn!(node = node.name, id, reason, "a service or check of the node is left out");
+        }
+        *skipped = invalid;
+        if catalog.feature_level() < features::NODE_CHECKS {
+            registered.checks.clear();
+        }
+        if catalog.feature_level() < features::TAGGED_ADDRESSES {
+            registered.services.iter_mut().for_each(|service| service.tagged_addresses.clear());
+        }
+        if is_unchanged(&catalog, self.node_id, &registered) {
+            return;
+        }
+        let (node_id, epoch) = (self.node_id, self.epoch);
+        let mut output_max = CHECK_OUTPUT_MAX;
+        loop {
+            let Registrations { services, checks } = registered.clone();
+            let command = Command::SetNodeServices { node_id, epoch, services, checks };
+            match member.propose(command).await {
+                Ok(_) => return,
+                Err(ProposeError::Overloaded) => tokio::time::sleep(OVERLOAD_DELAY).await,
+                // The output of checks matters less than whether they pass.
+                Err(ProposeError::TooLarge { .. }) if output_max > 0 => {
+                    registered.truncate_output(output_max);
+                    output_max /= 4;
+                    // The agent periodically repeats the full report, so there may be nothing new
+                    // after shortening.
+                    if is_unchanged(&member.snapshot(), node_id, &registered) {
+                        return;
+                    }
+                }
+                Err(error) => {
+                    tracing::warn!(node = %node_id, %error, "services that are registered at the node are not taken in");
+                    return;
+                }
+            }
+        }
+    }
+
+    fn end(self, member: &ServerState, reason: &str) {
+        // The leader decides whether the node becomes suspect. An agent that restarts is back soon.
+        member.sessions.close(self.node_id, self.serial);
+        tracing::info!(node = %self.node_id, epoch = self.epoch.0, reason, "session ended");
+    }
+}
+
+/// Whether a program that registers itself at the node may use the address. The node alone cannot tell.
+pub(crate) fn check_address(member: &ServerState, node_id: NodeId, address: &str) -> pb::CheckReply {
+    let catalog = member.snapshot();
+    let Some(node) = catalog.node(node_id) else { return pb::CheckReply::default() };
+    let checked = match address.parse() {
+        Ok(address) => catalog.check_address(node, address),
+        Err(_) => Err("it is no IP address".to_owned()),
+    };
+    checked.map_or_else(
+        |reason| pb::CheckReply { status: 400, refusal: Some(format!("Address: {reason}")) },
+        |()| pb::CheckReply::default(),
+    )
+}
+
+/// Removes the checks of a node for which the catalog would refuse all of them. Returns their ids and the reasons.
+fn remove_invalid(checks: &mut Vec<NodeCheck>) -> Vec<(String, String)> {
+    let (mut kept, mut invalid) = (0, Vec::new());
+    checks.retain(|check| {
+        let checked = match validation::node_check(check) {
+            Ok(()) if kept == validation::NODE_CHECKS_MAX => {
+                Err(format!("the node has more than {} checks of its own", validation::NODE_CHECKS_MAX))
+            }
+            checked => checked,
+        };
+        kept += usize::from(checked.is_ok());
+        checked.map_err(|reason| invalid.push((check.id.clone(), reason))).is_ok()
+    });
+    invalid
+}
+
+/// Whether the catalog has exactly this.
+fn is_unchanged(catalog: &Catalog, node_id: NodeId, registered: &Registrations) -> bool {
+    catalog.node_services(node_id).map(|known| &**known).eq(in_order(&registered.services))
+        && catalog.node_checks(node_id) == registered.checks
+}
+
+/// Sorted like the services in the catalog.
+fn in_order(services: &[NodeService]) -> Vec<&NodeService> {
+    let mut services: Vec<&NodeService> = services.iter().collect();
+    services.sort_by_key(|service| service.instance_id());
+    services
+}
+
+/// Commits a node's reports on its allocations, with evaluations for the jobs that need them.
+pub(super) async fn report(
+    member: &ServerState,
+    node_id: NodeId,
+    epoch: Epoch,
+    updates: &[AllocUpdate],
+) -> Result<(), ProposeError> {
+    let mut parts: Vec<&[AllocUpdate]> = updates.chunks(UPDATES_MAX).rev().collect();
+    while let Some(part) = parts.pop() {
+        match report_part(member, node_id, epoch, part.to_vec()).await {
+            Err(ProposeError::TooLarge { .. }) if part.len() > 1 => {
+                let (first, second) = part.split_at(part.len() / 2);
+                parts.extend([second, first]);
+            }
+            other => other?,
+        }
+    }
+    Ok(())
+}
+
+async fn report_part(
+    member: &ServerState,
+    node_id: NodeId,
+    epoch: Epoch,
+    updates: Vec<AllocUpdate>,
+) -> Result<(), ProposeError> {
+    let evaluation = |job: &Arc<Job>| evals::for_job(job, EvalTrigger::AllocUpdate);
+    let evals = jobs_to_evaluate(&member.snapshot(), &updates).into_iter().map(evaluation).collect();
+    member.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
+}
+
+/// Jobs to evaluate: an allocation that should run has ended, or one became healthy while outdated
+/// ones wait to be replaced.
+fn jobs_to_evaluate<'a>(catalog: &'a Catalog, updates: &[AllocUpdate]) -> Vec<&'a Arc<Job>> {
+    let (mut ended, mut turned_healthy) = (BTreeSet::new(), BTreeSet::new());
+    for (alloc, update) in updates.iter().filter_map(|update| Some((catalog.alloc(update.alloc_id)?, update))) {
+        if ended_early(alloc, update) {
+            ended.insert(alloc.job_id());
+        } else if !turned_healthy.contains(alloc.job_id()) && turns_healthy(alloc, update) {
+            turned_healthy.insert(alloc.job_id());
+        }
+    }
+    // Checked once per job, because it looks at all of the job's allocations.
+    turned_healthy.retain(|job_id| has_outdated(catalog, job_id));
+    ended.union(&turned_healthy).filter_map(|job_id| catalog.job(job_id)).collect()
+}
+
+fn ended_early(alloc: &Allocation, update: &AllocUpdate) -> bool {
+    alloc.desired == DesiredStatus::Run && alloc.is_live() && update.client.is_terminal()
+}
+
+fn turns_healthy(alloc: &Allocation, update: &AllocUpdate) -> bool {
+    !alloc.is_healthy()
+        && Allocation { client: update.client, checks: update.checks.clone(), ..alloc.clone() }.is_healthy()
+}
+
+fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
+    let Some(newest) = catalog.job(job_id).map(|job| job.version).filter(|version| *version > 0) else { return false };
+    let mut live = catalog.allocs_of_job(job_id).filter(|alloc| alloc.is_live());
+    live.any(|alloc| alloc.job.version != newest && alloc.desired == DesiredStatus::Run)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixtures::node;
+    use model::{CatalogImage, Health};
+
+    #[test]
+    fn a_session_ends_when_its_node_is_marked_down() {
+        let with = |status| {
+            let nodes = vec![Arc::new(Node { status, ..node(1) })];
+            Catalog::from_image(CatalogImage { nodes, ..CatalogImage::default() })
+        };
+        let ends = |status, epoch| reason_to_end(&with(status), node(1).id, Epoch(epoch)).is_some();
+        assert!(ends(NodeStatus::Down, 1));
+        assert!(!ends(NodeStatus::Disconnected, 1) && !ends(NodeStatus::Down, 2));
+    }
+
+    #[tokio::test]
+    async fn reports_sent_just_before_a_disconnect_are_kept() {
+        let inbox = Inbox::default();
+        inbox.change(|pending| pending.registered = Some(Registrations::default()));
+        inbox.change(|pending| pending.is_last = true);
+        let pending = inbox.next().await;
+        assert!(pending.registered.is_some() && pending.is_last);
+    }
+
+    #[test]
+    fn only_invalid_node_checks_are_skipped() {
+        let check = |id: &str| NodeCheck {
+            id: id.to_owned(),
+            name: String::new(),
+            kind: String::new(),
+            notes: String::new(),
+            health: Health::Passing,
+            output: String::new(),
+        };
+        let mut checks = vec![check("disk"), check("a\nb"), check("load")];
+        let invalid = remove_invalid(&mut checks);
+        assert_eq!(checks, [check("disk"), check("load")]);
+        assert_eq!(invalid.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a\nb"]);
+
+        let mut checks: Vec<NodeCheck> =
+            (0..=validation::NODE_CHECKS_MAX).map(|number| check(&number.to_string())).collect();
+        assert_eq!(remove_invalid(&mut checks).len(), 1);
+        assert_eq!(validation::node_checks(&checks), Ok(()));
+    }
+}

@@ -1,0 +1,117 @@
+//! What has become of the commands that this server has sent. Every server applies every command, so this one sees the
+//! outcome by itself if the leader's answer is lost.
+
+use model::Timestamp;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use wire::outcome::Outcome;
+
+/// The commands whose answers are awaited, by the time of their proposal, which no two of them share.
+#[derive(Default)]
+pub(crate) struct PendingProposals(Mutex<BTreeMap<Timestamp, Entry>>);
+
+#[derive(Default)]
+struct Entry {
+    /// As it is in the log. Another server may have sent another one at the same time.
+    bytes: Arc<Vec<u8>>,
+    status: ProposalStatus,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) enum ProposalStatus {
+    /// It is not among the commands that this server has applied.
+    #[default]
+    NotApplied,
+    /// If it was applied twice, this is the outcome of the first time.
+    Applied(Outcome),
+    /// A snapshot took the place of commands, perhaps of this one.
+    Unknown,
+}
+
+/// A command that is remembered until this is dropped.
+pub(crate) struct PendingProposal {
+    proposals: Arc<PendingProposals>,
+    pub proposed_at: Timestamp,
+}
+
+impl PendingProposals {
+    /// Begins to wait for a command that is proposed now, or in the next moment that is free.
+    pub fn register(self: &Arc<Self>, now: Timestamp) -> PendingProposal {
+        let mut commands = self.lock();
+        let mut proposed_at = now;
+        while commands.contains_key(&proposed_at) {
+            proposed_at.0 += 1;
+        }
+        commands.insert(proposed_at, Entry::default());
+        PendingProposal { proposals: Arc::clone(self), proposed_at }
+    }
+
+    pub fn on_applied(&self, proposed_at: Timestamp, bytes: &[u8], outcome: &Outcome) {
+        let mut commands = self.lock();
+        let command = commands.get_mut(&proposed_at).filter(|command| *command.bytes == bytes);
+        if let Some(command) = command.filter(|command| command.status == ProposalStatus::NotApplied) {
+            command.status = ProposalStatus::Applied(outcome.clone());
+        }
+    }
+
+    /// A snapshot has replaced the state.
+    pub fn on_restored(&self) {
+        for command in self.lock().values_mut().filter(|command| command.status == ProposalStatus::NotApplied) {
+            command.status = ProposalStatus::Unknown;
+        }
+    }
+
+    /// A panic elsewhere cannot leave the commands in an inconsistent state, so a poisoned lock is ignored.
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Timestamp, Entry>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl PendingProposal {
+    /// Says what the command looks like in the log. To be called before it is sent.
+    pub fn set_encoding(&self, bytes: &Arc<Vec<u8>>) {
+        self.proposals
+            .lock()
+            .insert(self.proposed_at, Entry { bytes: Arc::clone(bytes), status: ProposalStatus::NotApplied });
+    }
+
+    pub fn status(&self) -> ProposalStatus {
+        self.proposals.lock().get(&self.proposed_at).map(|command| command.status.clone()).unwrap_or_default()
+    }
+}
+
+impl Drop for PendingProposal {
+    fn drop(&mut self) {
+        self.proposals.lock().remove(&self.proposed_at);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{Applied, Refusal};
+
+    #[test]
+    fn each_proposal_gets_its_own_first_outcome() {
+        let (proposals, now) = (Arc::<PendingProposals>::default(), Timestamp(5));
+        let [one, other, third] = [1, 2, 3].map(|byte| {
+            let pending = proposals.register(now);
+            pending.set_encoding(&Arc::new(vec![byte]));
+            pending
+        });
+        assert_eq!([one.proposed_at, other.proposed_at, third.proposed_at], [5, 6, 7].map(Timestamp));
+        let (applied, refused) = (Ok(Applied::default()), Err(Refusal::TokenSpent));
+        proposals.on_applied(now, &[9], &applied);
+        assert_eq!(one.status(), ProposalStatus::NotApplied, "another server sent that one at the same time");
+        proposals.on_applied(now, &[1], &applied);
+        proposals.on_applied(now, &[1], &refused);
+        proposals.on_applied(other.proposed_at, &[2], &refused);
+        proposals.on_restored();
+        assert_eq!(
+            [&one, &other, &third].map(PendingProposal::status),
+            [ProposalStatus::Applied(applied), ProposalStatus::Applied(refused), ProposalStatus::Unknown]
+        );
+        drop((one, other, third));
+        assert!(proposals.lock().is_empty());
+    }
+}

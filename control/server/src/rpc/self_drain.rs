@@ -1,0 +1,123 @@
+//! Drains that a node starts itself before its machine goes away. A node can only hasten a drain of an operator, and
+//! becomes eligible again only if its own drain made it ineligible.
+
+use crate::raft::replica::ServerState;
+use crate::{clock, pb, state::evals};
+use model::{Command, Drain, Eligibility, EvalTrigger, Node, NodeId, Timestamp};
+use std::collections::BTreeMap;
+use std::time::Duration;
+use tonic::Status;
+
+/// The key in a drain's metadata under which it has the agent's id for it.
+const ID: &str = "self_drain_id";
+const MESSAGE_CHARS_MAX: usize = 200;
+/// Agents repeat their request with the time that is left, so the deadline varies by the delays of the network.
+const DEADLINE_SLACK: Duration = Duration::from_secs(2);
+
+pub(crate) async fn drain(
+    member: &ServerState,
+    node_id: NodeId,
+    request: pb::SelfDrainRequest,
+) -> Result<pb::SelfDrainReply, Status> {
+    member.read_barrier().await.map_err(unavailable)?;
+    let (catalog, now) = (member.snapshot(), clock::now());
+    let Some(node) = catalog.node(node_id) else { return Ok(pb::SelfDrainReply { remaining_allocs: 0 }) };
+    let deadline = request.deadline_ms.map_or(Timestamp::NEVER, |ms| now.plus(Duration::from_millis(ms)));
+    let wanted = Drain { started_at: now, deadline, ignore_system: request.ignore_system_jobs };
+    let remaining = |catalog: &catalog::Catalog| {
+        catalog.allocs_of_node(node_id).filter(|alloc| alloc.is_live() && wanted.moves(alloc)).count() as u64
+    };
+    if let Some(drain) = next_drain(node, wanted, remaining(&catalog)) {
+        tracing::info!(node = node.name, "a node drains itself");
+        let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);
+        let (drain, eligibility, meta) = (Some(drain), Eligibility::Ineligible, meta(node, &request));
+        member
+            .propose(Command::SetNodeDrain { node_id, drain, eligibility, meta, evals })
+            .await
+            .map_err(unavailable)?;
+    }
+    // Counted again, because the node got allocations until it was ineligible.
+    Ok(pb::SelfDrainReply { remaining_allocs: remaining(&member.snapshot()) })
+}
+
+pub(crate) async fn end(member: &ServerState, node_id: NodeId, id: u64) -> Result<(), Status> {
+    member.read_barrier().await.map_err(unavailable)?;
+    let catalog = member.snapshot();
+    if !catalog.node(node_id).is_some_and(|node| node.eligibility == Eligibility::Ineligible && is_own(node, id)) {
+        return Ok(());
+    }
+    let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);
+    let (eligibility, meta) = (Eligibility::Eligible, BTreeMap::new());
+    let command = Command::SetNodeDrain { node_id, drain: None, eligibility, meta, evals };
+    member.propose(command).await.map(drop).map_err(unavailable)
+}
+
+/// The drain to set, if the node's state does not satisfy the request yet.
+fn next_drain(node: &Node, wanted: Drain, remaining_allocs: u64) -> Option<Drain> {
+    let Some(active) = node.drain else {
+        return (node.eligibility == Eligibility::Eligible || remaining_allocs > 0).then_some(wanted);
+    };
+    let is_sooner = wanted.deadline != Timestamp::NEVER
+        && (active.deadline == Timestamp::NEVER || wanted.deadline.plus(DEADLINE_SLACK) < active.deadline);
+    let next = Drain {
+        started_at: active.started_at,
+        deadline: if is_sooner { wanted.deadline } else { active.deadline },
+        ignore_system: active.ignore_system && wanted.ignore_system,
+    };
+    (next != active).then_some(next)
+}
+
+fn meta(node: &Node, request: &pb::SelfDrainRequest) -> BTreeMap<String, String> {
+    if node.drain.is_some() {
+        // The active drain keeps its own.
+        return BTreeMap::new();
+    }
+    let mut meta = BTreeMap::from([("message".to_owned(), request.message.chars().take(MESSAGE_CHARS_MAX).collect())]);
+    if node.eligibility == Eligibility::Eligible || is_own(node, request.id) {
+        meta.insert(ID.to_owned(), request.id.to_string());
+    }
+    meta
+}
+
+fn is_own(node: &Node, id: u64) -> bool {
+    node.last_drain.as_ref().is_some_and(|drain| drain.meta.get(ID) == Some(&id.to_string()))
+}
+
+fn unavailable(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixtures::node;
+
+    fn until(seconds: u64) -> Drain {
+        Drain { started_at: Timestamp(1), deadline: Timestamp::from_secs(seconds), ignore_system: false }
+    }
+
+    #[test]
+    fn a_node_can_only_hasten_an_active_drain() {
+        let draining = |drain| Node { drain: Some(drain), eligibility: Eligibility::Ineligible, ..node(1) };
+        assert_eq!(next_drain(&draining(until(100)), until(50), 1), Some(until(50)));
+        assert_eq!(next_drain(&draining(until(0)), until(50), 1), Some(until(50)), "0 means unlimited");
+        for later in [until(99), until(200), until(0), Drain { ignore_system: true, ..until(100) }] {
+            assert_eq!(next_drain(&draining(until(100)), later, 1), None, "{later:?}");
+        }
+    }
+
+    #[test]
+    fn a_repeated_request_starts_no_second_drain() {
+        let drained = Node { eligibility: Eligibility::Ineligible, ..node(1) };
+        assert_eq!(next_drain(&node(1), until(50), 0), Some(until(50)));
+        assert_eq!(next_drain(&drained, until(50), 0), None);
+        assert_eq!(next_drain(&drained, until(50), 1), Some(until(50)));
+    }
+
+    #[test]
+    fn a_node_that_an_operator_made_ineligible_stays_so() {
+        let request = pb::SelfDrainRequest { id: 7, ..Default::default() };
+        assert_eq!(meta(&node(1), &request)[ID], "7");
+        assert!(!meta(&Node { eligibility: Eligibility::Ineligible, ..node(1) }, &request).contains_key(ID));
+    }
+}

@@ -1,0 +1,344 @@
+//! Lookups by agents: keys, variables and details of services for the templates of their tasks, what anonymous callers
+//! may read, and whether their node is being drained.
+
+use crate::auth::revocation::{REVOKED, is_revoked};
+use crate::http::instance_details;
+use crate::pb::watch_request::What;
+use crate::raft::replica::{ServerState, api_index};
+use crate::state::watch::Topic;
+use crate::{
+    auth::{connect, variables},
+    pb,
+};
+use catalog::Catalog;
+use model::acl::AclPolicy;
+use model::{AllocId, Allocation, Index, Job, KvEntry, Namespace, NodeId, Table, Variable};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+
+const WAIT_MAX: Duration = Duration::from_secs(300);
+/// Maximum size of an answer. A prefix with more data has to be split over several templates.
+const BYTES_MAX: usize = 2 << 20;
+/// The prefix that agents read for themselves, and not for a task: operators' changes of HTTP
+/// routes. The prefixes of templates end in `/`.
+const ROUTE_OVERRIDES: &str = "fabio/config";
+
+/// Answers when the requested data differ from what the agent has seen, at the latest after the wait time.
+pub(crate) async fn watch(
+    member: &ServerState,
+    node_id: NodeId,
+    request: pb::WatchRequest,
+) -> Result<pb::WatchReply, Status> {
+    let what = request.what.ok_or_else(|| Status::invalid_argument("what: missing"))?;
+    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let subscription = member.watches.subscribe(vec![topic_of(node_id, &what)]);
+    let deadline = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
+    loop {
+        let catalog = member.snapshot();
+        check(&catalog, node_id, &what)?;
+        let readers = readers(&catalog, node_id, &what, &request.alloc_id)?;
+        let index = api_index(index_of(&catalog, node_id, &what));
+        // After a restore, the state may be older than what the caller has seen, so compare for equality.
+        if request.index == 0 || index != request.index || Instant::now() >= deadline {
+            return reply(member, &catalog, node_id, &what, index, &readers);
+        }
+        drop(catalog);
+        let _ = timeout_at(deadline, subscription.changed()).await;
+    }
+}
+
+/// Checks that the agent may read this. A task may read the variables for all jobs, for its own
+/// job, and below that. The node may have been barred while the request waited.
+fn check(catalog: &Catalog, node_id: NodeId, what: &What) -> Result<(), Status> {
+    if is_revoked(catalog, node_id) {
+        return Err(Status::permission_denied(REVOKED));
+    }
+    let (What::Variable(query) | What::Variables(query)) = what else { return Ok(()) };
+    let job = job_of(&live_alloc(catalog, node_id, &query.alloc_id)?.job);
+    match matches!(what, What::Variables(_)) || may_read(&query.path, job) {
+        true => Ok(()),
+        false => Err(Status::permission_denied(format!(
+            "job {job:?} may not read {:?}; a task reads nomad/jobs, nomad/jobs/{job} and what is below that",
+            query.path
+        ))),
+    }
+}
+
+/// The allocation, if it runs on this node and the node is not barred.
+pub(crate) fn live_alloc<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Result<&'a Allocation, Status> {
+    if is_revoked(catalog, node_id) {
+        return Err(Status::permission_denied(REVOKED));
+    }
+    let id = uuid::Uuid::from_slice(id).map_err(|_| Status::invalid_argument("alloc_id: is no UUID"))?;
+    let alloc = catalog.alloc(AllocId(id)).filter(|alloc| alloc.node_id == node_id && alloc.is_live());
+    alloc.map(Arc::as_ref).ok_or_else(|| Status::permission_denied(format!("no allocation {id} runs on this node")))
+}
+
+/// The namespaces on whose behalf keys are read; all of them have to allow each key. Agents below
+/// feature level 4 do not say which allocation asks, so it may be any on their node.
+fn readers(catalog: &Catalog, node_id: NodeId, what: &What, alloc_id: &[u8]) -> Result<Vec<Arc<Namespace>>, Status> {
+    let of = |alloc: &Allocation| catalog.namespace(alloc.job_id().namespace());
+    let readers = match what {
+        What::Key(_) | What::Prefix(_) if !alloc_id.is_empty() => {
+            of(live_alloc(catalog, node_id, alloc_id)?).into_iter().collect()
+        }
+        What::Prefix(prefix) if prefix == ROUTE_OVERRIDES => Vec::new(),
+        What::Key(_) | What::Prefix(_) => {
+            catalog.allocs_of_node(node_id).filter(|alloc| alloc.is_live()).filter_map(|alloc| of(alloc)).collect()
+        }
+        _ => Vec::new(),
+    };
+    if let What::Key(key) = what {
+        readers.iter().try_for_each(|namespace| check_key(namespace, key))?;
+    }
+    Ok(readers)
+}
+
+fn check_key(namespace: &Namespace, key: &str) -> Result<(), Status> {
+    let name = &namespace.name;
+    match namespace.allows_key(key) {
+        true => Ok(()),
+        false => Err(Status::permission_denied(format!(
+            "jobs of namespace {name:?} may not read the key {key:?}; see `meshctl namespace status {name}`"
+        ))),
+    }
+}
+
+/// The job name that determines which variables are the job's own, and that identities carry. Children of a
+/// periodic or parameterized job use their parent's.
+pub(crate) fn job_of(job: &Job) -> &str {
+    job.parent.as_ref().unwrap_or(&job.id).name()
+}
+
+/// Whether tasks of the job may read the variable.
+pub(crate) fn may_read(path: &str, job: &str) -> bool {
+    let Some(rest) = path.strip_prefix("nomad/jobs") else { return false };
+    let Some(rest) = rest.strip_prefix('/') else { return rest.is_empty() };
+    rest.strip_prefix(job).is_some_and(|below| below.is_empty() || below.starts_with('/'))
+}
+
+/// The variable in the allocation's own namespace.
+fn variable_of<'a>(catalog: &'a Catalog, query: &pb::VariablePath) -> Option<&'a Arc<Variable>> {
+    let alloc = catalog.alloc(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
+    catalog.variable(alloc.job_id().namespace(), &query.path)
+}
+
+/// The paths with the requested prefix that the allocation's job may read.
+fn list_variables(catalog: &Catalog, query: &pb::VariablePath) -> Option<Vec<pb::KeyValue>> {
+    let alloc = catalog.alloc(AllocId(uuid::Uuid::from_slice(&query.alloc_id).ok()?))?;
+    let (namespace, job) = (alloc.job_id().namespace(), job_of(&alloc.job));
+    let matches_query = |variable: &&Arc<Variable>| {
+        variable.namespace == namespace && variable.path.starts_with(&query.path) && may_read(&variable.path, job)
+    };
+    let found = catalog.variables().filter(matches_query);
+    Some(found.map(|variable| variable_entry(variable, &variable.path, &[])).collect())
+}
+
+/// The details of a service's instances.
+fn instances(catalog: &Catalog, node_id: NodeId, query: &pb::ServiceQuery) -> Result<Vec<pb::KeyValue>, Status> {
+    let reader = live_alloc(catalog, node_id, &query.alloc_id)?.job_id().namespace();
+    let entries = catalog.instances_of_service(&query.name).map(|instance| {
+        let details = if query.checks {
+            instance_details::checks(catalog, instance, reader)
+        } else {
+            instance_details::registration(catalog, instance)
+        };
+        pair(&instance.id(), details.to_string().as_bytes())
+    });
+    Ok(entries.collect())
+}
+
+fn topic_of(node_id: NodeId, what: &What) -> Topic {
+    match what {
+        What::Key(key) | What::Prefix(key) => Topic::Keys(key.clone()),
+        What::Variable(_) | What::Variables(_) => Topic::Table(Table::Variables),
+        What::Anonymous(_) => Topic::Table(Table::Access),
+        What::Drained(_) => Topic::Row(node_id.0),
+        What::Intentions(_) => Topic::Table(Table::Cluster),
+        What::Service(query) => Topic::service(&query.name),
+    }
+}
+
+fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
+    match what {
+        What::Key(key) => match catalog.kv(key) {
+            Some(entry) => entry.modified_at_index,
+            None => catalog.kv_prefix_index(key),
+        },
+        What::Prefix(prefix) => catalog.kv_prefix_index(prefix),
+        What::Variable(asked) => match variable_of(catalog, asked) {
+            Some(variable) => variable.modified_at_index,
+            None => catalog.table_index(Table::Variables),
+        },
+        What::Variables(_) => catalog.table_index(Table::Variables),
+        What::Anonymous(_) => catalog.table_index(Table::Access),
+        What::Intentions(_) => index_of_intentions(catalog),
+        What::Service(query) if query.checks => catalog.health_index(&query.name),
+        What::Service(query) => catalog.service_index(&query.name),
+        What::Drained(_) => match catalog.node(node_id) {
+            Some(node) => node.modified_at_index,
+            None => catalog.table_index(Table::Nodes),
+        },
+    }
+}
+
+/// A number that each change of an intention changes, and no other change of the cluster's settings, of which thousands of
+/// nodes would hear. The newest intention does not tell when an older one was deleted.
+fn index_of_intentions(catalog: &Catalog) -> Index {
+    let newest = catalog.intentions().map(|intention| intention.modified_at_index.0).max().unwrap_or_default();
+    Index(newest | ((catalog.intentions().count() as u64) << 44))
+}
+
+fn reply(
+    member: &ServerState,
+    catalog: &Catalog,
+    node_id: NodeId,
+    what: &What,
+    index: u64,
+    readers: &[Arc<Namespace>],
+) -> Result<pb::WatchReply, Status> {
+    let entries = match what {
+        What::Key(key) => catalog.kv(key).map(|entry| vec![key_entry(entry)]),
+        What::Prefix(prefix) => {
+            let is_visible = |key: &str| readers.iter().all(|namespace| namespace.allows_key(key));
+            let visible = catalog.kv_prefix(prefix).filter(|entry| is_visible(&entry.key));
+            let entries: Vec<_> = visible.map(|entry| key_entry(entry)).collect();
+            Some(entries).filter(|entries| !entries.is_empty())
+        }
+        What::Variable(asked) => {
+            let found = variable_of(catalog, asked);
+            found.map(|variable| items(member, variable)).transpose()?
+        }
+        What::Variables(asked) => list_variables(catalog, asked),
+        What::Service(query) => Some(instances(catalog, node_id, query)?),
+        What::Anonymous(_) => {
+            let policy = catalog.acl_policy(AclPolicy::ANONYMOUS).filter(|_| member.callers.is_acl_enabled());
+            policy.map(|policy| vec![pair("rules", policy.rules.as_bytes())])
+        }
+        What::Drained(_) => catalog.node(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
+        What::Intentions(_) => {
+            let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
+            let rules = connect::rules(member, catalog);
+            Some(rules.iter().map(|(from, to, allow)| pair(&format!("{from} {to}"), verdict(allow))).collect())
+        }
+    };
+    let bytes: usize = entries.iter().flatten().map(|entry| entry.key.len() + entry.value.len()).sum();
+    if bytes > BYTES_MAX {
+        return Err(Status::out_of_range(format!("{bytes} bytes are asked for, the limit is {BYTES_MAX}")));
+    }
+    Ok(pb::WatchReply { index, found: entries.is_some(), entries: entries.unwrap_or_default() })
+}
+
+fn items(member: &ServerState, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
+    let items = variables::open(&member.seal, variable).map_err(Status::internal)?;
+    Ok(items.iter().map(|(key, value)| variable_entry(variable, key, value.as_bytes())).collect())
+}
+
+fn pair(key: &str, value: &[u8]) -> pb::KeyValue {
+    pb::KeyValue { key: key.to_owned(), value: value.to_vec(), metadata: None }
+}
+
+fn key_entry(entry: &KvEntry) -> pb::KeyValue {
+    let metadata = pb::EntryMetadata {
+        create_index: entry.created_at_index.0,
+        modify_index: entry.modified_at_index.0,
+        lock_index: entry.lock_index,
+        flags: entry.flags,
+        session: entry.session.map(|id| id.to_string()).unwrap_or_default(),
+        ..pb::EntryMetadata::default()
+    };
+    pb::KeyValue { metadata: Some(metadata), ..pair(&entry.key, &entry.value) }
+}
+
+fn variable_entry(variable: &Variable, key: &str, value: &[u8]) -> pb::KeyValue {
+    let metadata = pb::EntryMetadata {
+        create_index: variable.created_at_index.0,
+        modify_index: variable.modified_at_index.0,
+        create_time: variable.created_at.0,
+        modify_time: variable.modified_at.0,
+        ..pb::EntryMetadata::default()
+    };
+    pb::KeyValue { metadata: Some(metadata), ..pair(key, value) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::fixtures::{alloc, node};
+    use model::{AllowDenyList, CatalogImage, Intention, JobId, TaskGroup};
+
+    fn job_in(namespace: &str) -> Arc<Job> {
+        let groups = vec![TaskGroup::named("main")];
+        Arc::new(Job { id: JobId::new(namespace, "web"), groups, ..Job::named("web") })
+    }
+
+    #[test]
+    fn templates_read_the_keys_that_their_namespace_allows() {
+        let (shared, empty) = (node(1), node(2));
+        let allocs = [("default", 1), ("blue", 2)].map(|(name, id)| alloc(id, &job_in(name), &shared));
+        let [open, blue] = allocs.each_ref().map(|alloc| alloc.id.0.as_bytes().to_vec());
+        let keys = AllowDenyList { allowed: ["blue/*".to_owned()].into(), ..AllowDenyList::default() };
+        let catalog = Catalog::from_image(CatalogImage {
+            nodes: vec![Arc::new(shared.clone()), Arc::new(empty.clone())],
+            allocs: allocs.map(Arc::new).into(),
+            namespaces: vec![Namespace { keys, ..Namespace::named("blue") }],
+            ..CatalogImage::default()
+        });
+        let key = |key: &str| What::Key(key.to_owned());
+        let prefix = |prefix: &str| What::Prefix(prefix.to_owned());
+        let ask = |node: &model::Node, what: &What, alloc: &[u8]| readers(&catalog, node.id, what, alloc);
+        for (what, alloc, expected) in [
+            (key("blue/a"), &blue, true),
+            (key("red/a"), &blue, false),
+            (key("red/a"), &open, true),
+            // An older agent does not say which allocation asks.
+            (key("blue/a"), &Vec::new(), true),
+            (key("red/a"), &Vec::new(), false),
+        ] {
+            assert_eq!(ask(&shared, &what, alloc).is_ok(), expected, "{what:?} {alloc:?}");
+        }
+        assert!(ask(&empty, &key("blue/a"), &blue).is_err(), "it runs on another node");
+        let bound =
+            |what: &What, alloc: &[u8]| ask(&shared, what, alloc).unwrap().iter().any(|one| !one.allows_key("red/a"));
+        assert!(bound(&prefix("red/"), &blue) && !bound(&prefix("red/"), &open) && bound(&prefix("red/"), &[]));
+        assert!(!bound(&prefix(ROUTE_OVERRIDES), &[]), "the node's own question");
+    }
+
+    #[test]
+    fn the_intentions_index_changes_with_intentions_only() {
+        let index = |modified: &[u64], cluster| {
+            let intention = |at: &u64| Intention {
+                source: format!("s{at}"),
+                destination: "web".to_owned(),
+                allow: true,
+                description: String::new(),
+                created_at_index: Index(*at),
+                modified_at_index: Index(*at),
+            };
+            let (intentions, tables) =
+                (modified.iter().map(intention).collect(), vec![(Table::Cluster, Index(cluster))]);
+            let catalog = Catalog::from_image(CatalogImage { intentions, tables, ..CatalogImage::default() });
+            index_of(&catalog, NodeId::from_random(1), &What::Intentions(pb::Done {}))
+        };
+        assert_eq!(index(&[3, 5], 5), index(&[3, 5], 6));
+        assert!(index(&[5], 7) != index(&[3, 5], 6) && index(&[3], 7) != index(&[3, 5], 6));
+    }
+
+    #[test]
+    fn a_task_reads_what_is_of_its_job() {
+        for path in ["nomad/jobs", "nomad/jobs/web", "nomad/jobs/web/main/task"] {
+            assert!(may_read(path, "web"), "{path}");
+        }
+        for path in ["nomad/jobs/webx", "nomad/jobs/we", "nomad/jobsx", "app/db", "", "nomad/jobs/other/web"] {
+            assert!(!may_read(path, "web"), "{path}");
+        }
+    }
+
+    #[test]
+    fn what_a_periodic_job_starts_has_its_variables() {
+        let child = Job { parent: Some(JobId::in_default("backup")), ..Job::named("backup/periodic-1700000000") };
+        assert_eq!([job_of(&child), job_of(&Job::named("web"))], ["backup", "web"]);
+    }
+}

@@ -1,0 +1,98 @@
+//! Plans a job while its registration is being proposed. Registration and first plan share one log
+//! entry, so submitting a job takes one commit instead of two.
+//!
+//! The plan is based on the state that the registration will produce, and the catalog checks it like any
+//! other. Parts that it rejects, and jobs that are not planned here, are handled by the broker as usual.
+
+use super::plan_chunks;
+use super::planner::Planner;
+use crate::clock;
+use crate::raft::replica::COMMAND_BYTES_MAX;
+use model::{Allocation, Command, Envelope, Job, Plan};
+use std::sync::Arc;
+use tokio::runtime::Handle;
+use wire::outcome::Outcome;
+
+/// A registration with its plan, and the resources reserved until it has taken effect. Dropping it releases them,
+/// because the caller may be gone before the plan is made.
+pub(crate) struct EagerPlan {
+    pub envelope: Vec<u8>,
+    reserved: Vec<Arc<Allocation>>,
+    planning: Arc<Planner>,
+}
+
+impl EagerPlan {
+    /// Releases what the plan reserved but did not get. If the outcome is unknown everything is
+    /// released, and the state will show whether the plan took effect.
+    pub(crate) fn finish(mut self, outcome: Option<Outcome>) {
+        if let Some(Ok(applied)) = outcome {
+            self.reserved.retain(|alloc| applied.dropped.contains(&alloc.id));
+        }
+    }
+}
+
+impl Drop for EagerPlan {
+    fn drop(&mut self) {
+        let (planning, reserved) = (Arc::clone(&self.planning), std::mem::take(&mut self.reserved));
+        // Without a runtime the server has stopped.
+        if let Ok(runtime) = Handle::try_current()
+            && !reserved.is_empty()
+        {
+            runtime.spawn(async move { planning.release(reserved).await });
+        }
+    }
+}
+
+impl Planner {
+    /// Plans the job that the command registers. Returns `None` if the command should be proposed
+    /// without a plan.
+    pub(crate) async fn plan_eagerly(self: &Arc<Self>, envelope: &Envelope) -> Option<EagerPlan> {
+        let Command::RegisterJob { job, .. } = &envelope.command else { return None };
+        if !self.may_plan_eagerly(job) || count(job) > plan_chunks::CHANGES_MAX as u64 {
+            return None;
+        }
+        let (planning, thread, envelope) = (Arc::clone(self), self.thread().await, envelope.clone());
+        let planned = tokio::task::spawn_blocking(move || {
+            let _thread = thread;
+            planning.plan_with(envelope)
+        });
+        planned.await.ok().flatten()
+    }
+
+    fn plan_with(self: &Arc<Self>, registration: Envelope) -> Option<EagerPlan> {
+        let (time, seed) = (self.member.time(), clock::random_seed());
+        let plan = {
+            let view = self.view();
+            let mut next = view.catalog.clone();
+            next.apply(next.index().next(), &registration).ok()?;
+            let Command::RegisterJob { eval, .. } = &registration.command else { return None };
+            // A template itself has no allocations, so there is no evaluation.
+            let eval = next.eval(eval.id).filter(|_| next.feature_level() >= model::features::PLACED_REGISTRATIONS)?;
+            view.plan_in(&next, eval, time, seed)
+        };
+        // Capacity that is missing in this view may exist in a newer state, so leave such jobs to the broker.
+        if plan_chunks::size(&plan) > plan_chunks::CHANGES_MAX
+            || plan.follow_up_at.is_some()
+            || !plan.failures.is_empty()
+        {
+            return None;
+        }
+        let reserved: Vec<_> = plan.placements.iter().cloned().map(Arc::new).collect();
+        let envelope = wire::command::encode(&with_plan(registration, plan)?);
+        if envelope.len() > COMMAND_BYTES_MAX {
+            return None;
+        }
+        self.view_mut().reserve(&reserved);
+        Some(EagerPlan { envelope, reserved, planning: Arc::clone(self) })
+    }
+}
+
+fn with_plan(registration: Envelope, plan: Plan) -> Option<Envelope> {
+    let Command::RegisterJob { job, eval, enforce_index } = registration.command else { return None };
+    let command = Command::PlaceJob { job, eval, enforce_index, plan: Box::new(plan_chunks::without_names(plan)) };
+    Some(Envelope { feature_level: command.feature_level(), command, ..registration })
+}
+
+fn count(job: &Job) -> u64 {
+    job.groups.iter().map(|group| u64::from(group.count)).sum()
+}

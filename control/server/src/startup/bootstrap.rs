@@ -1,0 +1,638 @@
+//! Automatic formation of a cluster: servers that know a shared secret, how many of them to expect,
+//! and addresses where some of the others may be.
+//!
+//! ```text
+//!   fetch the other's certificate ─> Introduce(who, whom I met, proof over that certificate) ─> who, whom it met, proof
+//!     a cluster is there: the reply has a token, and this server joins with it
+//!     the other has met a server that this one has not: the reply says where, and this one contacts it as well
+//!     all have met the same servers, as many as are expected: the first of them by name founds the cluster
+//! ```
+//!
+//! The founder has heard from each of the others that it has met exactly the same servers. So two groups
+//! that cannot reach each other can both form a cluster only if each has the expected number of servers.
+
+use crate::cluster::aws::bootstrap::BootstrapClaim;
+use crate::config::ServerConfig;
+use crate::pb;
+use crate::pb::join_client::JoinClient;
+use crate::pb::join_server::{Join, JoinServer};
+use crate::raft::replica::ServerState;
+use crate::rpc::connections::{self, ServerPhase};
+use crate::startup::{TokenRequest, create_token};
+use anyhow::{Context, anyhow, bail};
+use futures::future::join_all;
+use model::Role;
+use pki::{ClusterSecret, SERVER_NAME};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(700);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const TOKEN_TTL: Duration = Duration::from_secs(600);
+/// Time limit for creating a join token. A cluster without a leader cannot create one; the caller
+/// is then told that a cluster exists, before its own timeout.
+const TOKEN_TIMEOUT: Duration = Duration::from_secs(3);
+const PEERS_MAX: usize = 64;
+/// A server silent for this long is assumed to have been replaced by another one. Restarting a
+/// machine takes less.
+const SILENT_MAX: Duration = Duration::from_secs(600);
+/// If a server appears at another address and the old one has been silent for this long, it has
+/// moved. Before that, they count as two servers with the same name.
+const MOVED_AFTER: Duration = Duration::from_secs(30);
+const NO_TOKEN: &str = "belongs to a cluster and gives no token now; its log says why";
+
+/// The result of cluster formation.
+pub(crate) enum Outcome {
+    /// This server has to found the cluster.
+    CreateCluster,
+    /// A cluster exists; join it through this server.
+    Join { server: SocketAddr, token: String },
+}
+
+/// How a server introduces itself: its identity and the servers it has met.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Introduction {
+    name: String,
+    rpc_address: String,
+    expect: u32,
+    met: Vec<String>,
+    /// The addresses of the servers it has met.
+    met_at: Vec<String>,
+    token: String,
+}
+
+/// Forms or finds a cluster. Waits for as long as that takes, because servers may be started hours apart.
+pub(crate) async fn run(
+    config: &ServerConfig,
+    advertise: SocketAddr,
+    listener: TcpListener,
+    expect: u32,
+    claim: BootstrapClaim<'_>,
+) -> anyhow::Result<Outcome> {
+    let secret = config.cluster_secret.clone().context("cluster_secret: forming a cluster needs one")?;
+    let credentials = pki::provisional_credentials()?;
+    let bootstrap = Arc::new(Bootstrap {
+        secret,
+        leaf: pki::sha256(&credentials.leaf),
+        own: Introduction {
+            name: config.name.clone(),
+            rpc_address: advertise.to_string(),
+            expect,
+            met: Vec::new(),
+            met_at: Vec::new(),
+            token: String::new(),
+        },
+        met: Mutex::default(),
+    });
+    let (stop, stopped) = watch::channel(false);
+    let tls = credentials.server_config()?;
+    let served = tonic::transport::Server::builder()
+        .add_service(JoinServer::new(BootstrapService(Arc::clone(&bootstrap))))
+        .serve_with_incoming_shutdown(
+            connections::incoming(listener, tls, ServerPhase::Bootstrapping, Arc::default()),
+            crate::rpc::until(stopped),
+        );
+    tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");
+    let outcome = tokio::select! {
+        outcome = bootstrap.create_or_join(advertise, &config.retry_join, claim) => outcome,
+        ended = served => match ended {
+            Ok(()) => Err(anyhow!("the RPC listener ended")),
+            Err(error) => Err(error.into()),
+        },
+    };
+    drop(stop);
+    outcome
+}
+
+/// The state of a server that has no cluster yet: its identity and the servers it has met.
+struct Bootstrap {
+    secret: ClusterSecret,
+    leaf: [u8; 32],
+    own: Introduction,
+    met: Mutex<KnownPeers>,
+}
+
+#[derive(Default)]
+struct KnownPeers {
+    /// By name.
+    by_name: BTreeMap<String, KnownPeer>,
+    /// This server is founding the cluster with these servers. It accepts no further introductions,
+    /// because a newcomer would believe it is still waiting and might found another cluster.
+    is_final: bool,
+}
+
+struct KnownPeer {
+    introduction: Introduction,
+    last_contact: Instant,
+    /// Whether this server may have founded a cluster already: it knew of enough servers and is the
+    /// first of them by name.
+    may_have_founded: bool,
+}
+
+impl Bootstrap {
+    async fn create_or_join(
+        &self,
+        advertise: SocketAddr,
+        retry_join: &[String],
+        mut claim: BootstrapClaim<'_>,
+    ) -> anyhow::Result<Outcome> {
+        let (mut failures, mut logged, mut discovery) = (FailureLog::default(), None, Discovery::default());
+        loop {
+            self.met().by_name.retain(|_, other| other.is_awaited(other.last_contact.elapsed()));
+            let are_all_looked_up = discovery.look_up(retry_join, &mut failures).await;
+            let mut addresses = self.known_addresses();
+            addresses.extend(discovery.found.values().flatten());
+            addresses.remove(&advertise);
+            // Contact all at once, because one that is down takes long to time out.
+            let introduction = self.introduction();
+            let ask = async |address| (address, introduce(&self.secret, address, &introduction).await);
+            for (address, response) in join_all(addresses.into_iter().map(ask)).await {
+                if let Some(token) = self.on_response(address, response, &mut failures)? {
+                    return Ok(Outcome::Join { server: address, token });
+                }
+            }
+            // There may be a cluster at a place that is still being looked up.
+            if !are_all_looked_up {
+                continue;
+            }
+            let blocker = match self.decide() {
+                None => claim.blocker().await.inspect(|_| self.met().is_final = false),
+                blocker => blocker,
+            };
+            let Some(reason) = blocker else { return Ok(Outcome::CreateCluster) };
+            if logged.as_ref() != Some(&reason) {
+                tracing::info!(reason, "the cluster cannot be founded yet");
+                logged = Some(reason);
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Processes an answer. Returns the token to join with, if it came from a cluster that issues one.
+    fn on_response(
+        &self,
+        address: SocketAddr,
+        response: anyhow::Result<Introduction>,
+        failures: &mut FailureLog,
+    ) -> anyhow::Result<Option<String>> {
+        match response {
+            Ok(other) if !other.token.is_empty() => return Ok(Some(other.token)),
+            Ok(other) => {
+                if other.met.is_empty() {
+                    failures.log(address.to_string(), format!("{} {NO_TOKEN}", other.name));
+                }
+                self.record(other)?;
+            }
+            Err(error) => failures.log(address.to_string(), format!("{error:#}")),
+        }
+        Ok(None)
+    }
+
+    /// Decides whether this server founds the cluster. Returns why not, or `None` if it does; it
+    /// then accepts no further introductions.
+    fn decide(&self) -> Option<String> {
+        let mut met = self.met();
+        let others = met.introductions();
+        let obstacle = blocker(&self.introduction_with(&others), &others);
+        met.is_final = obstacle.is_none();
+        obstacle
+    }
+
+    /// Addresses of the servers that were met, and of those that they have met.
+    fn known_addresses(&self) -> BTreeSet<SocketAddr> {
+        let others = self.met().introductions();
+        let reported = others.iter().flat_map(|other| other.met_at.iter().chain([&other.rpc_address]));
+        reported.filter_map(|address| address.parse().ok()).collect()
+    }
+
+    fn record(&self, other: Introduction) -> anyhow::Result<()> {
+        if other.expect != self.own.expect {
+            bail!(
+                "bootstrap_expect: this server expects {} servers, {} expects {}; start all with the same number",
+                self.own.expect,
+                other.name,
+                other.expect
+            );
+        }
+        if other.name == self.own.name && other.rpc_address != self.own.rpc_address {
+            bail!("name: {} at {} has it as well; give each server its own", other.name, other.rpc_address);
+        }
+        let mut met = self.met();
+        if met.is_final {
+            bail!("{} founds the cluster now; ask again in a moment", self.own.name);
+        }
+        if other.name != self.own.name {
+            met.insert(other, &self.own);
+        }
+        Ok(())
+    }
+
+    /// This server's current introduction.
+    fn introduction(&self) -> Introduction {
+        self.introduction_with(&self.met().introductions())
+    }
+
+    fn introduction_with(&self, others: &[Introduction]) -> Introduction {
+        let names: BTreeSet<&String> = others.iter().map(|other| &other.name).chain([&self.own.name]).collect();
+        let met_at = others.iter().map(|other| other.rpc_address.clone()).collect();
+        Introduction { met: names.into_iter().cloned().collect(), met_at, ..self.own.clone() }
+    }
+
+    fn met(&self) -> MutexGuard<'_, KnownPeers> {
+        self.met.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The addresses that the names and queries in `retry_join` had last. A cloud may take long to answer; servers that are
+/// known already are contacted meanwhile.
+#[derive(Default)]
+struct Discovery {
+    found: BTreeMap<String, Vec<SocketAddr>>,
+    running: JoinSet<(String, io::Result<Vec<SocketAddr>>)>,
+}
+
+impl Discovery {
+    /// Looks all up again, or goes on with it. Returns whether that is done; if not, it goes on by itself.
+    async fn look_up(&mut self, retry_join: &[String], failures: &mut FailureLog) -> bool {
+        if self.running.is_empty() {
+            for query in retry_join.iter().cloned() {
+                self.running.spawn(async move {
+                    let found = cloud::resolve(&query).await;
+                    (query, found)
+                });
+            }
+        }
+        let all = async {
+            while let Some(ended) = self.running.join_next().await {
+                match ended {
+                    Ok((query, Ok(found))) => drop(self.found.insert(query, found)),
+                    Ok((query, Err(error))) => {
+                        failures.log(cloud::redact(&query), format!("it cannot be looked up: {error}"));
+                    }
+                    Err(error) => failures.log("retry_join".to_owned(), format!("a look-up crashed: {error}")),
+                }
+            }
+        };
+        tokio::time::timeout(RETRY_INTERVAL, all).await.is_ok()
+    }
+}
+
+/// Why other servers do not let this one join yet, by address. Each reason is logged only once,
+/// although the servers are asked repeatedly.
+#[derive(Default)]
+struct FailureLog(BTreeMap<String, String>);
+
+impl FailureLog {
+    fn log(&mut self, address: String, reason: String) {
+        if self.0.insert(address.clone(), reason.clone()).as_ref() != Some(&reason) {
+            tracing::info!(address, reason, "a server lets nobody join yet");
+        }
+    }
+}
+
+impl KnownPeers {
+    fn introductions(&self) -> Vec<Introduction> {
+        self.by_name.values().map(|other| other.introduction.clone()).collect()
+    }
+
+    /// Records a server. If two waiting servers share a name, the first one is kept, and the second
+    /// learns its address.
+    fn insert(&mut self, introduction: Introduction, own: &Introduction) {
+        let (name, last_contact) = (introduction.name.clone(), Instant::now());
+        let known = self.by_name.get(&name);
+        let is_duplicate = known.filter(|_| !introduction.met.is_empty()).is_some_and(|known| {
+            known.introduction.rpc_address != introduction.rpc_address && known.last_contact.elapsed() < MOVED_AFTER
+        });
+        if is_duplicate || (known.is_none() && self.by_name.len() >= PEERS_MAX) {
+            return;
+        }
+        let is_first = name < own.name && self.by_name.keys().next().is_none_or(|first| name <= *first);
+        let are_enough = self.by_name.len() + usize::from(known.is_none()) + 1 >= own.expect as usize;
+        let may_have_founded = (is_first && are_enough) || known.is_some_and(|known| known.may_have_founded);
+        self.by_name.insert(name, KnownPeer { introduction, last_contact, may_have_founded });
+    }
+}
+
+impl KnownPeer {
+    /// Whether the cluster cannot be founded without this server after such a silence. A server
+    /// that may belong to a cluster is always awaited; otherwise a second cluster could be founded.
+    fn is_awaited(&self, silent_for: Duration) -> bool {
+        self.may_have_founded || self.introduction.met.is_empty() || silent_for < SILENT_MAX
+    }
+}
+
+/// Why `own` does not found the cluster now, or `None` if it does: there are enough servers, each
+/// has met the same ones, and `own` is the first by name.
+fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
+    if own.met.len() < own.expect as usize {
+        return Some(format!("{} servers are to come, and {} are here", own.expect, own.met.join(", ")));
+    }
+    let all = || others.iter().chain([own]);
+    let everyone: BTreeSet<&String> = all().flat_map(|server| &server.met).collect();
+    for server in all() {
+        if let Some(missed) = everyone.iter().find(|name| !server.met.contains(name)) {
+            let minutes = SILENT_MAX.as_secs() / 60;
+            return Some(format!(
+                "{} has not met {missed}: each has to reach every other one. One that is gone is waited for for {minutes} minutes; \
+                 if it may have founded the cluster, until the others are started anew",
+                server.name
+            ));
+        }
+    }
+    // The previous release does not report the addresses of the servers it has met.
+    let met_duplicate = |other: &&Introduction| !other.met_at.is_empty() && !other.met_at.contains(&own.rpc_address);
+    if let Some(other) = others.iter().find(met_duplicate) {
+        return Some(format!(
+            "{} has met a {} at another address; give each server its own name",
+            other.name, own.name
+        ));
+    }
+    let first = everyone.first().filter(|first| ***first != own.name);
+    first.map(|first| format!("{first} does it, as the first by name; if it is lost for ever, start the others anew"))
+}
+
+/// Introduces this server to the one at `address`. The answer is proven to come from that server.
+async fn introduce(secret: &ClusterSecret, address: SocketAddr, own: &Introduction) -> anyhow::Result<Introduction> {
+    let leaf = pki::fetch_leaf(address).await?;
+    let digest = pki::sha256(&leaf);
+    let nonce = pki::nonce()?;
+    let channel = pki::channel(address, SERVER_NAME, pki::pinned_client_config(&leaf))?;
+    let request = pb::IntroduceRequest {
+        nonce: nonce.to_vec(),
+        name: own.name.clone(),
+        rpc_address: own.rpc_address.clone(),
+        expect: own.expect,
+        met: own.met.clone(),
+        mac: prove(secret, "asks", &nonce, &digest, own),
+        met_at: own.met_at.clone(),
+    };
+    let reply = tokio::time::timeout(CALL_TIMEOUT, JoinClient::new(channel).introduce(request)).await;
+    let reply = reply.map_err(|_| anyhow!("it did not answer"))?.map_err(|status| anyhow!("{}", status.message()))?;
+    let pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at } = reply.into_inner();
+    let other = Introduction { name, rpc_address, expect, met, met_at, token };
+    match verify(secret, "answers", &nonce, &digest, &other, &mac) {
+        true => Ok(other),
+        false => bail!("it does not know the cluster's secret, or somebody answers in its place"),
+    }
+}
+
+fn prove(secret: &ClusterSecret, side: &str, nonce: &[u8], leaf: &[u8; 32], introduction: &Introduction) -> Vec<u8> {
+    with_parts(side, nonce, leaf, introduction, |parts| secret.prove(parts))
+}
+
+fn verify(
+    secret: &ClusterSecret,
+    side: &str,
+    nonce: &[u8],
+    leaf: &[u8; 32],
+    introduction: &Introduction,
+    mac: &[u8],
+) -> bool {
+    with_parts(side, nonce, leaf, introduction, |parts| secret.verify(parts, mac))
+}
+
+fn with_parts<T>(
+    side: &str,
+    nonce: &[u8],
+    leaf: &[u8; 32],
+    introduction: &Introduction,
+    of: impl FnOnce(&[&[u8]]) -> T,
+) -> T {
+    let (expect, met) = (introduction.expect.to_be_bytes(), introduction.met.join("\n"));
+    of(&[
+        side.as_bytes(),
+        nonce,
+        leaf,
+        introduction.name.as_bytes(),
+        introduction.rpc_address.as_bytes(),
+        &expect,
+        met.as_bytes(),
+        introduction.token.as_bytes(),
+    ])
+}
+
+/// Parses a request after verifying that it was made for the certificate with this digest.
+fn verify_request(
+    secret: &ClusterSecret,
+    leaf: &[u8; 32],
+    request: pb::IntroduceRequest,
+) -> Result<(Vec<u8>, Introduction), Status> {
+    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at } = request;
+    if met.len().max(met_at.len()) > PEERS_MAX
+        || !crate::config::is_valid_name(&name)
+        || rpc_address.parse::<SocketAddr>().is_err()
+    {
+        return Err(Status::invalid_argument("this is no introduction of a server"));
+    }
+    let introduction = Introduction { name, rpc_address, expect, met, met_at, token: String::new() };
+    match nonce.len() == 32 && verify(secret, "asks", &nonce, leaf, &introduction, &mac) {
+        true => Ok((nonce, introduction)),
+        false => Err(Status::permission_denied("the caller does not know this cluster's secret")),
+    }
+}
+
+fn reply(secret: &ClusterSecret, leaf: &[u8; 32], nonce: &[u8], introduction: Introduction) -> pb::IntroduceReply {
+    let mac = prove(secret, "answers", nonce, leaf, &introduction);
+    let Introduction { name, rpc_address, expect, met, met_at, token } = introduction;
+    pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at }
+}
+
+/// The answer of a server that belongs to a cluster, with a join token for the caller. Without a
+/// token, the empty list of met servers still prevents the caller from founding another cluster.
+pub(crate) async fn on_introduction(
+    member: &ServerState,
+    request: pb::IntroduceRequest,
+) -> Result<pb::IntroduceReply, Status> {
+    let Some(secret) = &member.cluster_secret else {
+        return Err(Status::failed_precondition("this server was started without the cluster's secret"));
+    };
+    let leaf = pki::sha256(&member.credentials.current().leaf);
+    let (nonce, other) = verify_request(secret, &leaf, request)?;
+    if member.catalog.borrow().bootstrap_record().is_none() {
+        return Err(Status::unavailable("this server is about to found the cluster, or to join it"));
+    }
+    let token = token_for(member).await.unwrap_or_default();
+    let may_join = !token.is_empty();
+    tracing::info!(
+        name = other.name,
+        address = other.rpc_address,
+        may_join,
+        "a server that knows the secret asks to join"
+    );
+    let (name, rpc_address) = (member.name.clone(), member.rpc_address.to_string());
+    let introduction =
+        Introduction { name, rpc_address, expect: other.expect, met: Vec::new(), met_at: Vec::new(), token };
+    Ok(reply(secret, &leaf, &nonce, introduction))
+}
+
+async fn token_for(member: &ServerState) -> Option<String> {
+    let _place = member.joins.try_acquire().ok()?;
+    let wanted = TokenRequest { role: Role::Server, uses: 1, ttl: Some(TOKEN_TTL) };
+    let reason = match tokio::time::timeout(TOKEN_TIMEOUT, create_token(member, wanted)).await {
+        Ok(Ok((token, _))) => return Some(token),
+        Ok(Err(error)) => format!("{error:#}"),
+        Err(_) => {
+            "no majority of the servers answers: start the others, or, if they are lost for ever, run `meshctl server \
+                   recover` here"
+                .to_owned()
+        }
+    };
+    tracing::warn!(reason, "a server that wants to join gets no token");
+    None
+}
+
+fn waiting() -> Status {
+    Status::unavailable("this server waits for others to form a cluster with; try again")
+}
+
+struct BootstrapService(Arc<Bootstrap>);
+
+#[tonic::async_trait]
+impl Join for BootstrapService {
+    async fn join(&self, _request: Request<pb::JoinRequest>) -> Result<Response<pb::JoinReply>, Status> {
+        Err(waiting())
+    }
+
+    async fn link(&self, _request: Request<pb::LinkRequest>) -> Result<Response<pb::LinkReply>, Status> {
+        Err(waiting())
+    }
+
+    async fn introduce(&self, request: Request<pb::IntroduceRequest>) -> Result<Response<pb::IntroduceReply>, Status> {
+        let bootstrap = &self.0;
+        let (nonce, other) = verify_request(&bootstrap.secret, &bootstrap.leaf, request.into_inner())?;
+        bootstrap.record(other).map_err(|error| Status::failed_precondition(error.to_string()))?;
+        Ok(Response::new(reply(&bootstrap.secret, &bootstrap.leaf, &nonce, bootstrap.introduction())))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn server(name: &str, met: &[&str]) -> Introduction {
+        Introduction {
+            name: name.to_owned(),
+            rpc_address: "10.0.0.1:4647".to_owned(),
+            expect: 3,
+            met: met.iter().map(|name| (*name).to_owned()).collect(),
+            met_at: Vec::new(),
+            token: String::new(),
+        }
+    }
+
+    #[test]
+    fn one_server_bootstraps_and_only_when_all_know_each_other() {
+        let all = ["a", "b", "c"];
+        let everyone = |own: &str| -> Vec<Introduction> {
+            all.iter().filter(|name| **name != own).map(|name| server(name, &all)).collect()
+        };
+        assert_eq!(blocker(&server("a", &all), &everyone("a")), None);
+        let check = |own: Introduction, others: &[Introduction], reason: &str| {
+            let found = blocker(&own, others).expect("it must not found a cluster");
+            assert!(found.contains(reason), "{found}");
+        };
+        for other in ["b", "c"] {
+            check(server(other, &all), &everyone(other), "a does it");
+        }
+        check(server("a", &all), &[server("b", &all), server("c", &["b", "c"])], "c has not met a");
+        check(server("a", &["a", "b"]), &[server("b", &["a", "b"])], "3 servers are to come");
+        let four = ["a", "b", "c", "old"];
+        let with_old = [server("b", &four), server("c", &four), server("old", &[])];
+        check(server("a", &four), &with_old, "old has not met");
+    }
+
+    #[test]
+    fn no_server_bootstraps_while_peers_know_a_server_that_it_does_not() {
+        // Of five servers, a and b have not met each other.
+        let (all, without_a, without_b) = (["a", "b", "c", "d", "e"], ["b", "c", "d", "e"], ["a", "c", "d", "e"]);
+        let others = ["c", "d", "e"].map(|name| server(name, &all));
+        assert!(blocker(&server("a", &without_b), &others).unwrap().contains("a has not met b"));
+        assert!(blocker(&server("b", &without_a), &others).unwrap().contains("b has not met a"));
+        // b does not listen while it creates the certificate authority, and a has just arrived.
+        let others = [server("c", &["a", "b", "c", "d"]), server("d", &["a", "b", "c", "d"])];
+        assert!(blocker(&server("a", &["a", "c", "d"]), &others).unwrap().contains("a has not met b"));
+    }
+
+    #[tokio::test]
+    async fn static_addresses_do_not_wait_for_cloud_discovery() {
+        let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = silent.local_addr().unwrap();
+        let query = format!(
+            "provider=aws tag_key=a tag_value=b region=r access_key_id=k secret_access_key=s endpoint=http://{endpoint}"
+        );
+        let (mut discovery, mut failures) = (Discovery::default(), FailureLog::default());
+        let retry_join = [query, "10.0.0.1:4647".to_owned()];
+        while discovery.found.is_empty() {
+            assert!(!discovery.look_up(&retry_join, &mut failures).await);
+        }
+        assert_eq!(discovery.found["10.0.0.1:4647"], [SocketAddr::from(([10, 0, 0, 1], 4647))]);
+    }
+
+    #[test]
+    fn a_server_that_arrives_after_the_decision_is_not_recorded() {
+        let bootstrap = Bootstrap {
+            secret: ClusterSecret::generate().unwrap(),
+            leaf: [0; 32],
+            own: Introduction { expect: 1, ..server("b", &[]) },
+            met: Mutex::default(),
+        };
+        assert_eq!(bootstrap.decide(), None);
+        let late = Introduction { expect: 1, ..server("a", &["a"]) };
+        assert!(bootstrap.record(late).unwrap_err().to_string().contains("founds the cluster now"));
+        assert_eq!(bootstrap.introduction().met, ["b"]);
+    }
+
+    #[test]
+    fn a_silent_peer_expires_unless_it_may_belong_to_a_cluster() {
+        let (late, gone) = (SILENT_MAX - Duration::from_secs(1), SILENT_MAX);
+        let own = server("c", &["c"]);
+        let mut met = KnownPeers::default();
+        met.insert(server("a", &["a"]), &own);
+        met.insert(server("d", &["a", "c", "d"]), &own);
+        met.insert(server("old", &[]), &own);
+        let is_awaited = |met: &KnownPeers, name: &str, silent_for| met.by_name[name].is_awaited(silent_for);
+        for name in ["a", "d"] {
+            assert!(is_awaited(&met, name, late) && !is_awaited(&met, name, gone), "{name}");
+        }
+        assert!(is_awaited(&met, "old", gone));
+        met.insert(server("a", &["a", "c", "d"]), &own);
+        assert!(is_awaited(&met, "a", gone), "it was told of enough servers to found a cluster");
+    }
+
+    #[test]
+    fn servers_with_the_same_name_do_not_both_bootstrap() {
+        let all = ["a", "b", "c"];
+        let at = |address: &str| Introduction { rpc_address: address.to_owned(), ..server("a", &all) };
+        let (first, second) = (at("10.0.0.1:4647"), at("10.0.0.9:4647"));
+        let mut met = KnownPeers::default();
+        met.insert(first.clone(), &server("b", &all));
+        met.insert(second.clone(), &server("b", &all));
+        assert_eq!(met.by_name["a"].introduction.rpc_address, first.rpc_address);
+        met.insert(Introduction { met: Vec::new(), ..second.clone() }, &server("b", &all));
+        assert!(met.by_name["a"].introduction.met.is_empty(), "that one belongs to a cluster");
+        let others =
+            ["b", "c"].map(|name| Introduction { met_at: vec![first.rpc_address.clone()], ..server(name, &all) });
+        assert_eq!(blocker(&first, &others), None);
+        assert!(blocker(&second, &others).unwrap().contains("give each server its own name"));
+    }
+
+    #[test]
+    fn a_proof_is_for_one_certificate_one_side_and_one_content() {
+        let secret = ClusterSecret::generate().unwrap();
+        let (nonce, leaf) = ([1; 32], [2; 32]);
+        let introduction = server("a", &["a"]);
+        let mac = prove(&secret, "asks", &nonce, &leaf, &introduction);
+        assert!(verify(&secret, "asks", &nonce, &leaf, &introduction, &mac));
+        assert!(!verify(&secret, "answers", &nonce, &leaf, &introduction, &mac));
+        assert!(!verify(&secret, "asks", &nonce, &[3; 32], &introduction, &mac), "somebody in between");
+        assert!(!verify(&secret, "asks", &nonce, &leaf, &Introduction { token: "x".to_owned(), ..introduction }, &mac));
+    }
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod duties;
+pub(crate) mod rejections;

@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod gc;
+pub(crate) mod leaks;
+pub(crate) mod owners;

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod browse;
+pub mod logs;

@@ -1,0 +1,359 @@
+//! Requests data from the servers that tasks need: keys, variables and details of services for templates, the
+//! parameters for mounting CSI volumes, and disks of earlier allocations on other nodes.
+//!
+//! Lookups of keys and variables are blocking queries: they wait until there is a newer version than the caller has.
+
+use crate::cluster::enroll::NodeCredentials;
+use crate::cluster::session::SessionStatus;
+use crate::daemons::ingress::OVERRIDES;
+use futures::{Stream, StreamExt};
+use model::{AllocId, MountOptions};
+use pki::ConnectionPool;
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use template::EntryMetadata;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+use wire::pb;
+use wire::pb::agents_client::AgentsClient;
+use wire::pb::watch_request::What;
+
+/// Added to the timeout of a blocking query for network latency.
+const QUERY_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
+/// Timeout of access checks; short, because a user may be waiting.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
+const CERTIFY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for claiming a volume, which a CSI controller may have to attach first.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(150);
+/// Timeout for a task's token; the first one has to wait for a new key.
+const IDENTIFY_TIMEOUT: Duration = Duration::from_secs(15);
+/// Duration of each blocking query when following a value, and the delay before the next one after a failure.
+const FOLLOW_WAIT: Duration = Duration::from_secs(300);
+const FOLLOW_RETRY: Duration = Duration::from_secs(5);
+
+/// What to look up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Lookup {
+    /// A key, if the namespace of the allocation allows its jobs to read it.
+    Key {
+        key: String,
+        alloc_id: AllocId,
+    },
+    Keys {
+        prefix: String,
+        alloc_id: AllocId,
+    },
+    /// Overrides of HTTP routes by operators. Requested for the node itself, not for an allocation.
+    RouteOverrides,
+    /// A variable. Nodes may read only variables of jobs that they run, which the allocation identifies.
+    Variable {
+        path: String,
+        alloc_id: AllocId,
+    },
+    /// The paths of all variables with this prefix.
+    Variables {
+        prefix: String,
+        alloc_id: AllocId,
+    },
+    /// For each instance of a service, its checks or else its weights and tagged addresses, as JSON.
+    Service {
+        name: String,
+        checks: bool,
+        alloc_id: AllocId,
+    },
+    /// The access rules for callers without a token.
+    Anonymous,
+    /// Whether this node is being drained: if so, the result has entries.
+    Drained,
+    /// Which services may connect to which: `<source> <destination>` with `allow` or `deny`.
+    Intentions,
+}
+
+pub type Entries = BTreeMap<String, Vec<u8>>;
+
+/// The result of a lookup, and the index to pass to the next one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LookupResult {
+    pub index: u64,
+    /// `None` if the key or variable does not exist.
+    pub entries: Option<Entries>,
+    /// By the same names. Empty if the server does not send any.
+    pub metadata: BTreeMap<String, EntryMetadata>,
+}
+
+/// A CSI volume claimed for an allocation, and attached to this node if its plugin requires that.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClaimedVolume {
+    pub plugin: String,
+    pub external_id: String,
+    pub mount: MountOptions,
+    pub context: BTreeMap<String, String>,
+    pub publish_context: BTreeMap<String, String>,
+    pub secrets: BTreeMap<String, String>,
+}
+
+/// Why the disk of the previous allocation cannot be transferred. Each reason is a full sentence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskTransferError {
+    /// The previous allocation still writes to the disk.
+    InUse(String),
+    /// The node that has the disk cannot be reached now.
+    Unreachable(String),
+    /// The disk is lost; retrying does not help.
+    Lost(String),
+}
+
+impl From<Status> for DiskTransferError {
+    fn from(status: Status) -> Self {
+        let reason = status.message().to_owned();
+        match status.code() {
+            Code::FailedPrecondition => Self::InUse(reason),
+            Code::NotFound | Code::PermissionDenied | Code::Unimplemented => Self::Lost(reason),
+            _ => Self::Unreachable(reason),
+        }
+    }
+}
+
+/// Client for the servers' data. Clones share their connections.
+#[derive(Clone, Debug)]
+pub struct ServerClient {
+    credentials: NodeCredentials,
+    session: watch::Receiver<SessionStatus>,
+    /// Connections by server and this node's certificate.
+    connections: ConnectionPool<(SocketAddr, Vec<u8>), Channel>,
+}
+
+impl ServerClient {
+    pub fn new(credentials: NodeCredentials, session_rx: watch::Receiver<SessionStatus>) -> Self {
+        Self { credentials, session: session_rx, connections: ConnectionPool::default() }
+    }
+
+    /// Looks up a value. Returns at once if `index` is 0, otherwise when there is a newer version
+    /// or `wait` has passed.
+    pub async fn look_up(&self, what: &Lookup, index: u64, wait: Duration) -> Result<LookupResult, Status> {
+        let message = request_of(what, index, wait);
+        let reply = self.call(|mut client| {
+            let request = with_timeout(wait + QUERY_TIMEOUT_MARGIN, message.clone());
+            async move { client.watch(request).await }
+        });
+        reply.await.map(lookup_result)
+    }
+
+    /// Calls `tell` with the current value and again after each change; with `None` if the servers
+    /// do not support the lookup.
+    pub async fn follow(&self, what: &Lookup, on_change: impl Fn(Option<Entries>)) {
+        let (mut index, mut has_value) = (0, false);
+        loop {
+            let session = self.session.borrow().connected_to;
+            match self.look_up(what, index, FOLLOW_WAIT).await {
+                Ok(found) => {
+                    (index, has_value) = (found.index, true);
+                    on_change(found.entries);
+                }
+                Err(status) => {
+                    tracing::debug!(?what, reason = status.message(), "no server says what there is");
+                    if !has_value && is_final(status.code()) {
+                        has_value = true;
+                        on_change(None);
+                    }
+                    self.wait_for_other_session(session).await;
+                }
+            }
+        }
+    }
+
+    /// Waits for a session with another server, for a limited time.
+    async fn wait_for_other_session(&self, last: Option<SocketAddr>) {
+        let mut session_rx = self.session.clone();
+        tokio::select! {
+            () = sleep(FOLLOW_RETRY) => {}
+            Ok(_) = session_rx.wait_for(|session_rx| session_rx.connected_to != last) => {}
+        }
+    }
+
+    /// Claims a CSI volume for an allocation. The error is a full sentence.
+    pub async fn claim_volume(&self, alloc_id: AllocId, volume: &str) -> Result<ClaimedVolume, String> {
+        let message = pb::ClaimRequest { alloc_id: alloc_id.0.as_bytes().to_vec(), volume: volume.to_owned() };
+        let reply = self.call(|mut client| {
+            let request = with_timeout(CLAIM_TIMEOUT, message.clone());
+            async move { client.claim(request).await }
+        });
+        let reply = reply.await.map_err(|status| status.message().to_owned())?;
+        let pb::MountOptions { fs_type, flags } = reply.mount.unwrap_or_default();
+        Ok(ClaimedVolume {
+            plugin: reply.plugin,
+            external_id: reply.external_id,
+            mount: MountOptions { fs_type, flags },
+            context: reply.context,
+            publish_context: reply.publish_context,
+            secrets: reply.secrets,
+        })
+    }
+
+    /// Fetches a token for one of the identities of a task.
+    pub async fn fetch_identity(&self, alloc_id: AllocId, task: &str, identity: &str) -> Result<String, Status> {
+        let alloc_id = alloc_id.0.as_bytes().to_vec();
+        let message = pb::IdentifyRequest { alloc_id, task: task.to_owned(), identity: identity.to_owned() };
+        let reply = self.call(|mut client| {
+            let request = with_timeout(IDENTIFY_TIMEOUT, message.clone());
+            async move { client.identify(request).await }
+        });
+        reply.await.map(|reply| reply.token)
+    }
+
+    /// Requests a certificate for a service of an allocation on this node. The error is a full sentence.
+    pub async fn sign_service_certificate(
+        &self,
+        alloc_id: AllocId,
+        service: &str,
+        request_pem: &str,
+    ) -> Result<String, String> {
+        let message = pb::CertifyRequest {
+            alloc_id: alloc_id.0.as_bytes().to_vec(),
+            service: service.to_owned(),
+            csr_pem: request_pem.to_owned(),
+        };
+        let reply = self.call(|mut client| {
+            let request = with_timeout(CERTIFY_TIMEOUT, message.clone());
+            async move { client.certify(request).await }
+        });
+        reply.await.map(|reply| reply.certificate_pem).map_err(|status| status.message().to_owned())
+    }
+
+    /// The cluster's CAs in PEM, the signing one first.
+    pub fn ca_pem(&self) -> String {
+        self.credentials.ca_pem()
+    }
+
+    /// Streams what the previous allocation kept on its disk, on another node, as an archive in parts.
+    pub async fn fetch_previous_disk(
+        &self,
+        alloc_id: AllocId,
+    ) -> Result<impl Stream<Item = io::Result<Vec<u8>>> + use<>, DiskTransferError> {
+        let server = self.servers().into_iter().next();
+        let server = server.ok_or_else(|| DiskTransferError::Unreachable("no server is known".to_owned()))?;
+        // Use a separate connection, so that a large disk does not delay other calls.
+        let channel =
+            self.credentials.channel(server).map_err(|error| DiskTransferError::Unreachable(error.to_string()))?;
+        let message = pb::InheritRequest { alloc_id: alloc_id.0.as_bytes().to_vec() };
+        let parts = AgentsClient::new(channel).inherit(message).await?.into_inner();
+        Ok(parts.map(|part| part.map(|part| part.data).map_err(|status| io::Error::other(status.message().to_owned()))))
+    }
+
+    /// Whether this node has a session with a server. Without one, calls may take seconds and then fail.
+    pub fn has_session(&self) -> bool {
+        self.session.borrow().connected_to.is_some()
+    }
+
+    /// Asks a server whether the caller with this token may use a route of this node's API.
+    pub async fn check_access(&self, message: pb::CheckRequest) -> Result<pb::CheckReply, Status> {
+        let reply = self.call(|mut client| {
+            let request = with_timeout(CHECK_TIMEOUT, message.clone());
+            async move { client.check(request).await }
+        });
+        reply.await
+    }
+
+    async fn call<T, F>(&self, call: impl Fn(AgentsClient<Channel>) -> F) -> Result<T, Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_streaming(call).await.map(|(response, _)| response)
+    }
+
+    /// Calls the servers in turn until one is available. Returns its answer and the connection,
+    /// which streaming calls have to hold until they end.
+    pub(crate) async fn call_streaming<T, F>(
+        &self,
+        call: impl Fn(AgentsClient<Channel>) -> F,
+    ) -> Result<(T, Arc<Channel>), Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        self.call_any(|channel| call(AgentsClient::new(channel))).await
+    }
+
+    /// Like [`ServerClient::call_streaming`], for any of the servers' services.
+    pub(crate) async fn call_any<T, F>(&self, call: impl Fn(Channel) -> F) -> Result<(T, Arc<Channel>), Status>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let mut last = Status::unavailable("no server is known");
+        for server in self.servers() {
+            let connection = self.connections.acquire((server, self.credentials.certificate()), || {
+                self.credentials.channel(server).map_err(|error| Status::unavailable(error.to_string()))
+            })?;
+            match call(Channel::clone(&connection)).await {
+                Ok(reply) => return Ok((reply.into_inner(), connection)),
+                Err(status) if status.code() == Code::Unavailable => {
+                    last = Status::unavailable(format!("{server}: {}", status.message()));
+                }
+                Err(status) => return Err(status),
+            }
+        }
+        Err(last)
+    }
+
+    /// The server that holds the session, or all servers if there is no session.
+    fn servers(&self) -> Vec<SocketAddr> {
+        let session_rx = self.session.borrow();
+        session_rx.connected_to.map_or_else(|| session_rx.servers.clone(), |server| vec![server])
+    }
+}
+
+fn with_timeout<T>(limit: Duration, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(limit);
+    request
+}
+
+/// Whether asking another server is pointless: the server does not support the call, or the answer
+/// would be too large.
+fn is_final(code: Code) -> bool {
+    matches!(code, Code::Unimplemented | Code::InvalidArgument | Code::OutOfRange)
+}
+
+fn request_of(what: &Lookup, index: u64, wait: Duration) -> pb::WatchRequest {
+    let requester = match what {
+        Lookup::Key { alloc_id, .. } | Lookup::Keys { alloc_id, .. } => alloc_id.0.as_bytes().to_vec(),
+        _ => Vec::new(),
+    };
+    let what = match what.clone() {
+        Lookup::Key { key, .. } => What::Key(key),
+        Lookup::Keys { prefix, .. } => What::Prefix(prefix),
+        Lookup::RouteOverrides => What::Prefix(OVERRIDES.to_owned()),
+        Lookup::Anonymous => What::Anonymous(pb::Done {}),
+        Lookup::Drained => What::Drained(pb::Done {}),
+        Lookup::Intentions => What::Intentions(pb::Done {}),
+        Lookup::Variable { path, alloc_id } => {
+            What::Variable(pb::VariablePath { path, alloc_id: alloc_id.0.as_bytes().to_vec() })
+        }
+        Lookup::Service { name, checks, alloc_id } => {
+            What::Service(pb::ServiceQuery { name, checks, alloc_id: alloc_id.0.as_bytes().to_vec() })
+        }
+        Lookup::Variables { prefix, alloc_id } => {
+            What::Variables(pb::VariablePath { path: prefix, alloc_id: alloc_id.0.as_bytes().to_vec() })
+        }
+    };
+    let wait_ms = u64::try_from(wait.as_millis()).unwrap_or(u64::MAX);
+    pb::WatchRequest { index, wait_ms, what: Some(what), alloc_id: requester }
+}
+
+fn lookup_result(reply: pb::WatchReply) -> LookupResult {
+    let (mut entries, mut metadata) = (Entries::new(), BTreeMap::new());
+    for entry in reply.entries {
+        metadata.extend(entry.metadata.map(|sent| (entry.key.clone(), metadata_of(sent))));
+        entries.insert(entry.key, entry.value);
+    }
+    LookupResult { index: reply.index, entries: reply.found.then_some(entries), metadata }
+}
+
+fn metadata_of(sent: pb::EntryMetadata) -> EntryMetadata {
+    let pb::EntryMetadata { create_index, modify_index, lock_index, flags, session, create_time, modify_time } = sent;
+    EntryMetadata { create_index, modify_index, lock_index, flags, session, create_time, modify_time }
+}

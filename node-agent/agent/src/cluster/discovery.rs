@@ -1,0 +1,101 @@
+//! Where the configured servers are. A name may have several addresses, and others after a while; so may the machines
+//! that a cloud is asked for.
+
+use futures::future::join_all;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+type Resolved = Vec<(String, std::io::Result<Vec<SocketAddr>>)>;
+
+/// The servers as they are configured, `host:port` or a query to a cloud each, with the addresses that are known of them.
+#[derive(Debug)]
+pub struct ServerDiscovery {
+    names: Vec<String>,
+    known: BTreeMap<String, Vec<SocketAddr>>,
+    /// Names that had no address at the last look-up.
+    unresolved: BTreeSet<String>,
+    /// A look-up that took longer than its caller could wait.
+    running: Option<JoinHandle<Resolved>>,
+}
+
+impl ServerDiscovery {
+    pub fn new(names: Vec<String>) -> Self {
+        Self { names, known: BTreeMap::new(), unresolved: BTreeSet::new(), running: None }
+    }
+
+    /// Looks up all names again, and returns the addresses. If name servers do not answer within this time, they are
+    /// those from before.
+    pub async fn resolve(&mut self, limit: Duration) -> Vec<SocketAddr> {
+        let names = &self.names;
+        let running = self.running.get_or_insert_with(|| tokio::spawn(resolve_all(names.clone())));
+        if let Ok(results) = timeout(limit, running).await {
+            self.running = None;
+            self.apply(results.unwrap_or_default());
+        }
+        self.addresses()
+    }
+
+    fn apply(&mut self, results: Resolved) {
+        for (name, result) in results {
+            match result {
+                Ok(found) => {
+                    self.unresolved.remove(&name);
+                    self.known.insert(name, found);
+                }
+                Err(error) => {
+                    if self.unresolved.insert(name.clone()) {
+                        let name = cloud::redact(&name);
+                        tracing::warn!(name, %error, "servers: the address cannot be looked up; it is tried again");
+                    }
+                }
+            }
+        }
+    }
+
+    pub fn addresses(&self) -> Vec<SocketAddr> {
+        self.names.iter().filter_map(|name| self.known.get(name)).flatten().copied().collect()
+    }
+}
+
+async fn resolve_all(names: Vec<String>) -> Resolved {
+    join_all(names.into_iter().map(|name| async move {
+        // Name servers change the order with each answer.
+        let found = cloud::resolve(&name).await.map(|mut found| {
+            found.sort_unstable();
+            found
+        });
+        (name, found)
+    }))
+    .await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(last: u8) -> SocketAddr {
+        ([10, 0, 0, last], 4647).into()
+    }
+
+    #[tokio::test]
+    async fn names_and_addresses_are_looked_up() {
+        let mut discovery =
+            ServerDiscovery::new(["gone.invalid:4647", "10.0.0.1:4647", "localhost:1"].map(str::to_owned).to_vec());
+        let found = discovery.resolve(Duration::from_secs(60)).await;
+        assert_eq!(found[0], at(1));
+        assert!(found.len() > 1 && found[1..].iter().all(|found| found.ip().is_loopback() && found.port() == 1));
+    }
+
+    #[test]
+    fn a_name_keeps_its_addresses_until_it_has_others() {
+        let mut discovery = ServerDiscovery::new(vec!["a".to_owned(), "b".to_owned()]);
+        discovery.apply(vec![("b".to_owned(), Ok(vec![at(3)])), ("a".to_owned(), Ok(vec![at(1), at(2)]))]);
+        assert_eq!(discovery.addresses(), [at(1), at(2), at(3)]);
+        discovery
+            .apply(vec![("a".to_owned(), Err(std::io::ErrorKind::TimedOut.into())), ("b".to_owned(), Ok(vec![at(4)]))]);
+        assert_eq!(discovery.addresses(), [at(1), at(2), at(4)]);
+    }
+}

@@ -1,0 +1,114 @@
+//! Passes the newest routing from the session to the data path and other consumers.
+
+use crate::datapath::DataPath;
+use crate::util::clock::every;
+use model::{Generation, RoutingDelta, RoutingSnapshot};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Holds the newest routing, whichever server it came from. Older states are ignored.
+#[derive(Debug)]
+pub struct LatestRouting {
+    generation: Generation,
+    sender: watch::Sender<Option<RoutingSnapshot>>,
+}
+
+impl LatestRouting {
+    pub fn new(sender: watch::Sender<Option<RoutingSnapshot>>) -> Self {
+        Self { generation: Generation(0), sender }
+    }
+
+    /// Applies a delta. It is refused if it is based on another state; the server then has to send the
+    /// whole routing.
+    pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), String> {
+        let current = self.sender.borrow().clone();
+        let mut next = current.filter(|current| current.generation == delta.base).ok_or_else(|| {
+            format!("it sent a change of routing {}, this node holds {}", delta.base, self.generation)
+        })?;
+        next.apply(delta);
+        self.apply_snapshot(next);
+        Ok(())
+    }
+
+    pub fn apply_snapshot(&mut self, snapshot: RoutingSnapshot) {
+        if snapshot.generation < self.generation {
+            tracing::warn!(held = %self.generation, refused = %snapshot.generation, "refused an older routing state");
+            return;
+        }
+        self.generation = snapshot.generation;
+        self.sender.send_replace(Some(snapshot));
+    }
+}
+
+/// Shortest time between two states that are forwarded. Where much changes, what is done once for each state is then done
+/// once for many changes. A change after a pause is forwarded at once.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Forwards the routing to the data path in the background: publishing takes a while, and heartbeats
+/// must not wait for it. Newer states replace a waiting one.
+pub fn forward(data_path: Arc<dyn DataPath>, receiver: watch::Receiver<Option<RoutingSnapshot>>) {
+    tokio::spawn(throttle(receiver, move |snapshot| {
+        let (data_path, generation) = (Arc::clone(&data_path), snapshot.generation);
+        async move {
+            if let Err(reason) = data_path.set_routing(snapshot).await {
+                tracing::error!(%generation, reason, "the data path does not follow yet");
+            }
+        }
+    }));
+}
+
+async fn throttle<F: Future<Output = ()>>(
+    mut receiver: watch::Receiver<Option<RoutingSnapshot>>,
+    publish: impl Fn(RoutingSnapshot) -> F,
+) {
+    let mut ticks = every(MIN_INTERVAL);
+    while receiver.changed().await.is_ok() {
+        ticks.tick().await;
+        let Some(snapshot) = receiver.borrow_and_update().clone() else { continue };
+        publish(snapshot).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::ready;
+    use std::sync::Mutex;
+    use tokio::time::{Instant, sleep};
+
+    fn state(generation: u64) -> RoutingSnapshot {
+        RoutingSnapshot { generation: Generation(generation), ..RoutingSnapshot::default() }
+    }
+
+    #[test]
+    fn older_routing_is_refused() {
+        let (sender, receiver) = watch::channel(None);
+        let mut latest = LatestRouting::new(sender);
+        let current = [3, 5, 4, 5, 6].map(|number| {
+            latest.apply_snapshot(state(number));
+            receiver.borrow().as_ref().map_or(0, |current: &RoutingSnapshot| current.generation.0)
+        });
+        assert_eq!(current, [3, 5, 5, 5, 6]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bursts_are_coalesced_and_a_change_after_a_pause_is_immediate() {
+        let (began, (sender, receiver)) = (Instant::now(), watch::channel(None));
+        let forwarded = Arc::<Mutex<Vec<_>>>::default();
+        let seen = Arc::clone(&forwarded);
+        let forwarding = tokio::spawn(throttle(receiver, move |snapshot| {
+            seen.lock().expect("nobody panics").push((began.elapsed().as_millis(), snapshot.generation.0));
+            ready(())
+        }));
+        for change in 1..=9 {
+            sleep(Duration::from_millis(3)).await;
+            sender.send_replace(Some(state(change)));
+        }
+        sleep(Duration::from_millis(73)).await;
+        sender.send_replace(Some(state(10)));
+        drop(sender);
+        forwarding.await.expect("it ends with the session");
+        assert_eq!(*forwarded.lock().expect("nobody panics"), [(10, 3), (20, 6), (30, 9), (100, 10)]);
+    }
+}

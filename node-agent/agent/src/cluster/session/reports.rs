@@ -1,0 +1,171 @@
+//! What this node tells the servers of its allocations and services. Everything that it has to say may be long, and a
+//! leader hears thousands of nodes, so it is said in messages of limited size.
+
+use crate::allocs::AllocReports;
+use model::{AllocId, AllocUpdate, Registrations};
+use prost::Message;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+use wire::pb;
+use wire::session::AgentMessage;
+
+/// Maximum size of the reports in one message. Only a single report may be longer.
+const REPORT_BYTES_MAX: usize = 512 << 10;
+/// Maximum size of what is registered at a node, which are sent together. Servers cannot store more.
+const SERVICES_BYTES_MAX: usize = 2 << 20;
+
+/// The reports on allocations, and which of them the servers have been told in this session.
+pub struct ReportTracker {
+    sent: BTreeMap<AllocId, Arc<AllocUpdate>>,
+    reports: watch::Receiver<AllocReports>,
+}
+
+impl ReportTracker {
+    pub fn new(reports: watch::Receiver<AllocReports>) -> Self {
+        Self { sent: BTreeMap::new(), reports }
+    }
+
+    /// Takes what has not been told yet, as much as one message may contain. It counts as told.
+    pub fn take_unsent(&mut self) -> Vec<AllocUpdate> {
+        let newest = Arc::clone(&self.reports.borrow_and_update());
+        self.sent.retain(|id, _| newest.contains_key(id));
+        let unsent: Vec<_> = newest.iter().filter(|(id, update)| self.sent.get(id) != Some(update)).collect();
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        for (id, update) in unsent {
+            let report = AgentMessage::Allocs(vec![AllocUpdate::clone(update)]);
+            bytes += encoded_len(&report);
+            if bytes > REPORT_BYTES_MAX && !batch.is_empty() {
+                // The rest is the next news.
+                self.reports.mark_changed();
+                break;
+            }
+            self.sent.insert(*id, Arc::clone(update));
+            batch.push(AllocUpdate::clone(update));
+        }
+        batch
+    }
+
+    /// Waits until there is something to tell, and until `not_before`, and takes it.
+    /// Cancel safe: a cancelled call loses nothing.
+    pub async fn next_updates(&mut self, not_before: Instant) -> Result<Vec<AllocUpdate>, String> {
+        loop {
+            self.reports.changed().await.map_err(|_| "the agent ends".to_owned())?;
+            // Mark the change as seen only when it is taken, so that a cancelled wait starts over.
+            self.reports.mark_changed();
+            sleep_until(not_before).await;
+            let unsent = self.take_unsent();
+            if !unsent.is_empty() {
+                return Ok(unsent);
+            }
+        }
+    }
+}
+
+/// The message about everything that programs have registered here. If it would be too long, the output of checks is
+/// cut: it matters less than whether they pass. `None` if that does not help.
+pub fn services_message(mut registered: Registrations) -> Option<AgentMessage> {
+    [usize::MAX, 1024, 64, 0].into_iter().find_map(|output_max| {
+        registered.truncate_output(output_max);
+        let message = AgentMessage::Services(registered.clone());
+        (encoded_len(&message) <= SERVICES_BYTES_MAX).then_some(message)
+    })
+}
+
+fn encoded_len(message: &AgentMessage) -> usize {
+    pb::AgentMessage::from(message).encoded_len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{CheckState, ClientStatus, Health, NodeCheck, NodeId, NodeService, Timestamp, Weights};
+
+    fn report(number: u128, client: ClientStatus, output_bytes: usize) -> (AllocId, Arc<AllocUpdate>) {
+        let output = "x".repeat(output_bytes);
+        let check = CheckState { health: Health::Passing, output, changed_at: Timestamp(1) };
+        let update = AllocUpdate {
+            alloc_id: AllocId::from_random(number),
+            client,
+            client_description: String::new(),
+            task_states: model::ByName::default(),
+            address: None,
+            checks: [("c".to_owned(), check)].into(),
+        };
+        (update.alloc_id, Arc::new(update))
+    }
+
+    fn ids(unsent: &[AllocUpdate]) -> Vec<AllocId> {
+        unsent.iter().map(|update| update.alloc_id).collect()
+    }
+
+    #[test]
+    fn only_what_changed_is_reported() {
+        let all = |second, third| [report(1, ClientStatus::Running, 0)].into_iter().chain([second]).chain(third);
+        let before: BTreeMap<_, _> = all(report(2, ClientStatus::Running, 0), None).collect();
+        let (to, reports) = watch::channel(Arc::new(before));
+        let mut tracker = ReportTracker::new(reports);
+        assert_eq!(tracker.take_unsent().len(), 2);
+        let after = all(report(2, ClientStatus::Pending, 0), Some(report(3, ClientStatus::Running, 0)));
+        to.send_replace(Arc::new(after.collect()));
+        let mut expected = vec![AllocId::from_random(2), AllocId::from_random(3)];
+        expected.sort();
+        assert_eq!(ids(&tracker.take_unsent()), expected);
+    }
+
+    #[tokio::test]
+    async fn a_long_report_comes_in_several_messages() {
+        const COUNT: u128 = 400;
+        let all: BTreeMap<_, _> = (0..COUNT).map(|number| report(number, ClientStatus::Running, 4096)).collect();
+        let (_to, reports) = watch::channel(Arc::new(all.clone()));
+        let mut tracker = ReportTracker::new(reports);
+        let (mut sent, mut messages) = (tracker.take_unsent(), 1);
+        while sent.len() < all.len() {
+            let unsent = tracker.next_updates(Instant::now()).await.unwrap();
+            assert!(encoded_len(&AgentMessage::Allocs(unsent.clone())) < 1 << 20);
+            sent.extend(unsent);
+            messages += 1;
+        }
+        assert_eq!((ids(&sent), messages), (all.into_keys().collect(), 4));
+        assert_eq!(tracker.take_unsent(), []);
+    }
+
+    #[test]
+    fn services_that_are_too_long_lose_the_output_of_their_checks() {
+        let service = |number: usize, tag: &str| {
+            let check = NodeCheck {
+                id: "c".to_owned(),
+                name: String::new(),
+                kind: "ttl".to_owned(),
+                notes: String::new(),
+                health: Health::Passing,
+                output: "ä".repeat(2000),
+            };
+            NodeService {
+                node_id: NodeId::from_random(1),
+                id: number.to_string(),
+                service: "web".to_owned(),
+                tags: vec![tag.to_owned()],
+                meta: BTreeMap::new(),
+                address: None,
+                port: 80,
+                weights: Weights::default(),
+                checks: vec![check],
+                tagged_addresses: BTreeMap::new(),
+            }
+        };
+        let check = |tag: &str, output_bytes: Option<usize>| {
+            let services = (0..1000).map(|number| service(number, tag)).collect();
+            let message = services_message(Registrations { services, checks: Vec::new() });
+            let services = message.map(|message| match message {
+                AgentMessage::Services(registered) => registered.services,
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(services.map(|services| services[999].checks[0].output.len()), output_bytes);
+        };
+        check("", Some(1024));
+        check(&"x".repeat(1500), Some(64));
+        check(&"x".repeat(3000), None);
+    }
+}

@@ -1,0 +1,175 @@
+//! Keeps this node's ingress up to date with the routing. The ingress is a separate process. It answers health checks
+//! from the agent's start, serves HTTP from the first HTTP route, and is found again after a restart of the agent.
+//!
+//! ```text
+//! servers ──> inputs ──> Known ──> supervisor ── changes ──> ingress
+//!               ^          │
+//!               └─ saved <─┘
+//! ```
+
+mod backoff;
+mod inputs;
+mod routing_cache;
+mod state;
+mod supervisor;
+#[cfg(test)]
+mod tests;
+
+use crate::allocs::AllocReports;
+use crate::cluster::client::ServerClient;
+use crate::cluster::session::SessionStatus;
+use crate::datapath::DataPath;
+use ingress::{Keeper, Report, RouteStats, StatsByRoute};
+use inputs::{CacheFallback, ServerInputs};
+use model::RoutingSnapshot;
+use nomad_api::routes::{HttpRoute, RouteReport, RouteService};
+use route_tags::tag::Excerpt;
+use route_tags::{ServiceTags, TagProblem, host_conflicts};
+pub(crate) use routing_cache::path as saved_routing;
+use state::IngressState;
+pub use state::OwnNode;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use supervisor::Supervisor;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+
+/// Key-value prefix with operators' route overrides, as in fabio.
+pub(crate) const OVERRIDES: &str = "fabio/config";
+
+/// The ingress process's directory.
+pub(crate) fn directory(data: &Path) -> PathBuf {
+    data.join("ingress")
+}
+
+/// Handle to the node's ingress; clones share it.
+#[derive(Clone)]
+pub struct Ingress {
+    /// `None` if the node's ingress is disabled.
+    daemon: Option<Keeper>,
+    state: watch::Receiver<Option<IngressState>>,
+    problem: watch::Receiver<Option<String>>,
+    data_path: Arc<dyn DataPath>,
+}
+
+/// Where the routes come from.
+pub struct RouteSources<'a> {
+    pub own: OwnNode,
+    pub data_dir: &'a Path,
+    pub routing: watch::Receiver<Option<RoutingSnapshot>>,
+    pub cluster: &'a ServerClient,
+    pub link: watch::Receiver<SessionStatus>,
+    pub data_path: Arc<dyn DataPath>,
+    pub allocs: watch::Receiver<AllocReports>,
+}
+
+/// Starts to keep the ingress up to date. Without a `keeper`, the node's ingress is disabled.
+pub fn start(daemon: Option<Keeper>, sources: RouteSources<'_>, tasks: &mut JoinSet<()>) -> Ingress {
+    let RouteSources { own, data_dir, routing, cluster, link, data_path, allocs } = sources;
+    let (overrides_tx, overrides) = watch::channel(None);
+    let (drained_tx, is_drained) = watch::channel(None);
+    let (state_tx, state) = watch::channel(None);
+    let (problem_tx, problem) = watch::channel(None);
+    let fallback =
+        CacheFallback { path: routing_cache::path(data_dir), link, data_path: Arc::clone(&data_path), allocs };
+    tasks.spawn(inputs::watch_overrides(cluster.clone(), overrides_tx));
+    tasks.spawn(inputs::watch_drain(cluster.clone(), drained_tx));
+    tasks.spawn(inputs::publish_state(own, ServerInputs { routing, overrides, is_drained }, fallback, state_tx));
+    tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone()));
+    if let Some(daemon) = &daemon {
+        tasks.spawn(Supervisor::new(daemon.clone(), problem_tx).run(state.clone()));
+    }
+    Ingress { daemon, state, problem, data_path }
+}
+
+impl Ingress {
+    /// Adds the ingress's routes to a report of the data path, and problems with tags that ask for HTTP
+    /// routes.
+    pub async fn add_to_report(&self, report: &mut RouteReport) {
+        let state = self.state.borrow().clone();
+        if report.generation == 0 {
+            self.add_adopted(report, state.as_ref()).await;
+        }
+        report.notices.extend(self.problem.borrow().clone());
+        report.notices.extend(state.iter().flat_map(|state| state.overrides.parsed.problems.iter().cloned()));
+        let daemon_report = match &self.daemon {
+            Some(daemon) => daemon.report().await.unwrap_or_default(),
+            None => Report::default(),
+        };
+        let mut services = by_service(&daemon_report);
+        let offers = state.as_ref().map(IngressState::service_routes).unwrap_or_default();
+        let mut conflicts = host_conflicts(&offers);
+        for offer in &offers {
+            let others = conflicts.remove(offer.service.as_str()).unwrap_or_default();
+            services.entry(offer.service.clone()).or_default().problems = self.problems(offer, others);
+        }
+        for service in &mut report.services {
+            if let Some(own) = services.remove(&service.name) {
+                service.http = own.http;
+                service.problems.extend(own.problems);
+            }
+        }
+        report.services.extend(services.into_iter().map(|(name, own)| RouteService { name, ..own }));
+    }
+
+    /// Lists what the kernel still forwards for an earlier agent. Its maps have no names, so those come from the saved state.
+    async fn add_adopted(&self, report: &mut RouteReport, state: Option<&IngressState>) {
+        let saved = state.map(|state| state.routing.clone()).unwrap_or_default();
+        let notice = "no server has sent routes since the agent started; these are the routes that the node had before";
+        report.notices.push(notice.to_owned());
+        match self.data_path.report_adopted(saved).await {
+            Ok(adopted) => report.services = adopted.services,
+            Err(reason) => report.notices.push(format!("failed to read the kernel's routes: {reason}")),
+        }
+    }
+
+    /// Problems of a service's HTTP tags, in the same form as those of other tags.
+    fn problems(&self, offer: &ServiceTags, others: Vec<(Excerpt, TagProblem)>) -> Vec<String> {
+        match &self.daemon {
+            Some(daemon) => {
+                let ingress::Options { secure, auth, tcp_ports, .. } = &daemon.options;
+                let here = offer.node_problems(secure.is_some(), tcp_ports, |scheme| auth.contains_key(scheme));
+                let problems = offer.problems().chain(here).chain(others);
+                problems.map(|(tag, problem)| format!("tag `{tag}`: {problem}")).collect()
+            }
+            None => vec!["HTTP routes: this node has no ingress; see `ingress` in its configuration".to_owned()],
+        }
+    }
+
+    pub async fn counts(&self) -> StatsByRoute {
+        match &self.daemon {
+            Some(daemon) => daemon.report().await.unwrap_or_default().counts,
+            None => StatsByRoute::default(),
+        }
+    }
+}
+
+/// The ingress's routes by service, with no other fields filled in.
+fn by_service(daemon_report: &Report) -> BTreeMap<String, RouteService> {
+    let mut services: BTreeMap<String, RouteService> = BTreeMap::new();
+    for entry in &daemon_report.routes {
+        let routes = &mut services.entry(entry.service.clone()).or_default().http;
+        if routes.last().is_none_or(|route| route.route != entry.src) {
+            let count = daemon_report.counts.get(&entry.src).cloned().unwrap_or_default();
+            routes.push(http_route(&entry.src, &count));
+        }
+        if let Some(route) = routes.last_mut().filter(|_| !entry.dst.is_empty()) {
+            route.instances.insert(entry.dst.clone(), entry.weight);
+        }
+    }
+    services
+}
+
+fn http_route(name: &str, count: &RouteStats) -> HttpRoute {
+    let requests = |classes: std::ops::Range<u16>| {
+        count.requests.iter().filter(|(status, _)| classes.contains(status)).map(|(_, requests)| requests).sum()
+    };
+    HttpRoute {
+        route: name.to_owned(),
+        instances: BTreeMap::new(),
+        requests: requests(0..1000),
+        failures: requests(500..1000),
+        seconds: count.seconds,
+    }
+}

@@ -1,0 +1,155 @@
+//! Tests what the ingress is sent, from the servers' state and from the saved one.
+
+use super::inputs::ServerInputs;
+use super::routing_cache;
+use super::state::{IngressState, OwnNode, RouteOverrides};
+use model::{
+    AllocId, AllocUpdate, ClientStatus, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId,
+    NodeStatus, RoutedNode, RoutedService, RoutingSnapshot,
+};
+use std::net::IpAddr;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+fn node(number: u8, status: NodeStatus) -> RoutedNode {
+    RoutedNode {
+        id: NodeId::from_random(number.into()),
+        name: format!("n{number}"),
+        datacenter: "dc1".to_owned(),
+        address: IpAddr::from([10, 0, 0, number]),
+        blocks: vec![format!("10.64.{number}.0/26").parse().unwrap()],
+        status,
+        zone: String::new(),
+        meta: Default::default(),
+        mtu: None,
+    }
+}
+
+fn instance(node: u8, host: u8) -> Instance {
+    Instance {
+        service: "web".to_owned(),
+        job_id: JobId::in_default("web"),
+        alloc_id: AllocId::from_random(host.into()),
+        node_id: NodeId::from_random(node.into()),
+        node_name: format!("n{node}"),
+        datacenter: "dc1".to_owned(),
+        address: IpAddr::from([10, 64, node, host]),
+        port: 80,
+        vip_port: None,
+        tags: vec!["urlprefix-/".to_owned()],
+        meta: Default::default(),
+        weight: 1,
+        network: InstanceNetwork::Bridge,
+        health: Health::Passing,
+        draining: false,
+        modified_at_index: Index(1),
+        steering: Default::default(),
+        advertised_addr: None,
+        connect_port: None,
+    }
+}
+
+/// What node 1 knows.
+fn ingress_state(instances: impl IntoIterator<Item = Instance>) -> IngressState {
+    let services = RoutedService::by_name([RoutedService::new("web", [10, 43, 0, 1], instances)]);
+    IngressState {
+        own: OwnNode { id: NodeId::from_random(1), is_loopback_only: false },
+        routing: RoutingSnapshot { generation: Generation(7), services, ..RoutingSnapshot::default() },
+        overrides: Arc::default(),
+        is_drained: false,
+        is_restored: false,
+        lacks_kernel_routes: false,
+    }
+}
+
+fn targets(state: &IngressState) -> Vec<String> {
+    state.service_routes()[0].tags["urlprefix-/"].iter().map(|target| target.address.ip().to_string()).collect()
+}
+
+#[test]
+fn services_without_http_routes_have_a_health_too() {
+    let by_port = |node, host| Instance { tags: vec!["urlprefix-:80 proto=tcp".to_owned()], ..instance(node, host) };
+    let healthy = ingress_state([by_port(2, 2), by_port(3, 3), by_port(4, 4), by_port(1, 5)]);
+    let whole = healthy.full_update();
+    let health = whole.health["web"].clone().unwrap();
+    assert!(whole.offers.is_empty() && health.has_healthy_instance);
+    assert_eq!((health.probes.len(), health.probes[0].ip()), (3, IpAddr::from([10, 64, 1, 5])));
+    assert!(healthy.update_from(&healthy).is_none());
+
+    let sick = ingress_state([
+        Instance { health: Health::Critical, ..by_port(2, 2) },
+        Instance { draining: true, ..by_port(3, 3) },
+    ]);
+    assert_eq!(sick.update_from(&healthy).unwrap().health["web"], Some(ingress::ServiceHealth::default()));
+    let gone = IngressState { routing: RoutingSnapshot::default(), ..sick.clone() };
+    assert_eq!(gone.update_from(&sick).unwrap().health["web"], None);
+}
+
+#[test]
+fn unreachable_nodes_are_reported_unless_their_address_is_taken_over() {
+    let before = ingress_state([]);
+    let mut after = before.clone();
+    let successor = RoutedNode { address: IpAddr::from([10, 0, 0, 3]), ..node(4, NodeStatus::Suspect) };
+    let nodes =
+        [node(1, NodeStatus::Disconnected), node(2, NodeStatus::Disconnected), node(3, NodeStatus::Down), successor];
+    after.routing.nodes = nodes.map(Arc::new).into();
+    let lost: Vec<String> = after.update_from(&before).unwrap().node.lost.iter().map(ToString::to_string).collect();
+    assert_eq!(lost, ["10.0.0.2/32", "10.64.2.0/26", "10.64.3.0/26"]);
+}
+
+#[test]
+fn the_cache_is_loaded_unless_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = routing_cache::path(dir.path());
+    let overrides = RouteOverrides::parse([("fabio/config".to_owned(), b"route del web".to_vec())].into());
+    let written = IngressState { overrides: Arc::new(overrides), is_drained: true, ..ingress_state([instance(1, 2)]) };
+    routing_cache::save(&path, &written).unwrap();
+    let read = routing_cache::load(&path, written.own).unwrap();
+    assert!(read.is_restored && read.is_drained);
+    assert_eq!((&read.routing, &read.overrides), (&written.routing, &written.overrides));
+
+    let bytes = std::fs::read(&path).unwrap();
+    for length in [0, 4, bytes.len() - 2] {
+        std::fs::write(&path, &bytes[..length]).unwrap();
+        assert!(routing_cache::load(&path, written.own).is_err(), "{length} bytes");
+    }
+    std::fs::create_dir(path.with_extension("new")).unwrap();
+    assert!(routing_cache::save(&path, &written).is_err() && !path.exists(), "a failed write leaves no old state");
+}
+
+#[test]
+fn cached_instances_are_drained_if_their_address_may_be_reused() {
+    let on_host = Instance { address: IpAddr::from([10, 0, 0, 2]), network: InstanceNetwork::Host, ..instance(2, 7) };
+    let restored =
+        ingress_state([instance(1, 2), instance(1, 3), instance(1, 4), instance(1, 5), instance(2, 6), on_host]);
+    let alloc = |id: u8, client, host| {
+        let (alloc_id, address) = (AllocId::from_random(id.into()), Some(IpAddr::from([10, 64, 1, host])));
+        let (client_description, task_states, checks) = Default::default();
+        (alloc_id, Arc::new(AllocUpdate { alloc_id, client, client_description, task_states, address, checks }))
+    };
+    // 2 is unchanged, 3 has moved to the address of 4, which has ended, and 5 is forgotten.
+    let allocs =
+        [alloc(2, ClientStatus::Running, 2), alloc(3, ClientStatus::Running, 4), alloc(4, ClientStatus::Failed, 4)];
+    let allocs = Arc::new(allocs.into());
+    assert_eq!(
+        targets(&routing_cache::drain_stale_instances(&restored, &allocs)),
+        ["10.64.1.2", "10.64.2.6", "10.0.0.2"]
+    );
+    let rebooted = IngressState { lacks_kernel_routes: true, ..restored };
+    assert_eq!(targets(&routing_cache::drain_stale_instances(&rebooted, &allocs)), ["10.0.0.2"]);
+    assert!(
+        targets(&routing_cache::drain_stale_instances(&ingress_state([instance(1, 5)]), &allocs)).is_empty(),
+        "the route stays, without targets"
+    );
+}
+
+#[test]
+fn servers_override_a_cache_with_a_higher_generation() {
+    let restored = IngressState { is_drained: true, lacks_kernel_routes: true, ..ingress_state([instance(2, 2)]) };
+    let older = RoutingSnapshot { generation: Generation(3), ..ingress_state([instance(3, 3)]).routing };
+    let (routing, overrides, is_drained) =
+        (watch::channel(Some(older)).1, watch::channel(None).1, watch::channel(None).1);
+    let merged = ServerInputs { routing, overrides, is_drained }.apply_to(restored);
+    assert_eq!(targets(&merged), ["10.64.3.3"]);
+    assert!(merged.is_drained && !merged.lacks_kernel_routes);
+}

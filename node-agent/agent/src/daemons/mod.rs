@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod ingress;
+pub(crate) mod resolver;
+pub mod service_mesh;

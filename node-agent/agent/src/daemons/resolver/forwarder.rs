@@ -1,0 +1,183 @@
+//! Forwards queries for names outside the cluster to the machine's own nameservers, for the node's
+//! allocations, which have no other nameserver.
+//!
+//! By default, only allocations are served: the machine uses its own nameservers, and one of those may forward
+//! queries to this resolver. Names that a configured Consul may know are asked there for every client.
+
+use super::client_limit::{ClientLimit, ClientPermit};
+use super::server::{framed, read_message};
+use dns::{ForwardedQuery, Transport, is_conclusive};
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt;
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// Timeout for one nameserver. C libraries retry after five seconds; by then a second one has been
+/// tried.
+const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERIES_MAX: usize = 512;
+const QUERIES_PER_CLIENT_MAX: usize = 128;
+/// Limits for prepared queries that the servers are asked, which may take seconds.
+const FAILOVERS_MAX: usize = 64;
+const FAILOVERS_PER_CLIENT_MAX: usize = 16;
+/// Number of nameservers to try; C libraries use no more either.
+const NAMESERVERS_MAX: usize = 3;
+const RESOLV_CONF: &str = "/etc/resolv.conf";
+const DNS_PORT: u16 = 53;
+
+/// Limits the number of concurrent queries.
+#[derive(Clone)]
+pub struct Forwarder {
+    forwarded: QueryLimit,
+    failovers: QueryLimit,
+    nameservers: fn() -> Vec<SocketAddr>,
+}
+
+/// Places for queries, of which one client cannot take all.
+#[derive(Clone)]
+struct QueryLimit {
+    total: Arc<Semaphore>,
+    per_client: ClientLimit,
+}
+
+impl QueryLimit {
+    fn new(max: usize, max_per_client: usize) -> Self {
+        Self { total: Arc::new(Semaphore::new(max)), per_client: ClientLimit::new(max_per_client) }
+    }
+
+    fn try_acquire(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, ClientPermit)> {
+        let permit = Arc::clone(&self.total).try_acquire_owned().ok();
+        permit.zip(self.per_client.try_acquire(client))
+    }
+}
+
+/// A query that counts towards the limit until it is answered.
+pub struct PendingForward {
+    query: ForwardedQuery,
+    nameservers: Vec<SocketAddr>,
+    _permit: (OwnedSemaphorePermit, ClientPermit),
+}
+
+impl Forwarder {
+    pub fn new(nameservers: fn() -> Vec<SocketAddr>) -> Self {
+        let forwarded = QueryLimit::new(QUERIES_MAX, QUERIES_PER_CLIENT_MAX);
+        Self { forwarded, failovers: QueryLimit::new(FAILOVERS_MAX, FAILOVERS_PER_CLIENT_MAX), nameservers }
+    }
+
+    /// The nameservers for names outside the cluster.
+    pub fn nameservers(&self) -> Vec<SocketAddr> {
+        (self.nameservers)()
+    }
+
+    /// Takes a place for a prepared query that the servers are asked, unless the limit is reached.
+    pub fn acquire_failover(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, ClientPermit)> {
+        self.failovers.try_acquire(client)
+    }
+
+    /// Accepts a query for these nameservers, or returns it if the limit is reached.
+    pub fn try_forward(
+        &self,
+        query: ForwardedQuery,
+        nameservers: Vec<SocketAddr>,
+        client: IpAddr,
+    ) -> Result<PendingForward, ForwardedQuery> {
+        match self.forwarded.try_acquire(client) {
+            Some(permit) => Ok(PendingForward { query, nameservers, _permit: permit }),
+            None => Err(query),
+        }
+    }
+}
+
+impl PendingForward {
+    /// Tries one nameserver after the other. If none knows the name, returns the last response.
+    pub async fn answer(self, transport: Transport, id: u16) -> Vec<u8> {
+        let mut answer = None;
+        for server in &self.nameservers {
+            let exchange = async {
+                match transport {
+                    Transport::Udp => query_udp(&self.query, id, *server).await,
+                    Transport::Tcp => query_tcp(&self.query, id, *server).await,
+                }
+            };
+            match timeout(UPSTREAM_TIMEOUT, exchange).await {
+                Ok(Ok(found)) if is_conclusive(&found) => return found,
+                Ok(Ok(refusal)) => answer = Some(refusal),
+                Ok(Err(error)) => tracing::debug!(%server, %error, "a nameserver does not answer"),
+                Err(_) => tracing::debug!(%server, "a nameserver does not answer in time"),
+            }
+        }
+        answer.unwrap_or_else(|| self.query.servfail())
+    }
+}
+
+/// Queries by UDP. Each query uses a new socket with a random source port, which makes forged responses
+/// harder.
+async fn query_udp(query: &ForwardedQuery, id: u16, server: SocketAddr) -> io::Result<Vec<u8>> {
+    let any = if server.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(server).await?;
+    socket.send(&query.with_id(id)).await?;
+    let mut buffer = vec![0; usize::from(u16::MAX)];
+    loop {
+        let length = socket.recv(&mut buffer).await?;
+        if let Some(answer) = query.accept_response(id, &buffer[..length]) {
+            return Ok(answer);
+        }
+    }
+}
+
+async fn query_tcp(query: &ForwardedQuery, id: u16, server: SocketAddr) -> io::Result<Vec<u8>> {
+    let mut stream = TcpStream::connect(server).await?;
+    stream.write_all(&framed(&query.with_id(id))).await?;
+    let answer = read_message(&mut stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    query.accept_response(id, &answer).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+/// The machine's nameservers. They are read for each query, because they change with its networks.
+pub fn nameservers() -> Vec<SocketAddr> {
+    parse_resolv_conf(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
+}
+
+fn parse_resolv_conf(resolv_conf: &str) -> Vec<SocketAddr> {
+    let lines = resolv_conf.lines().map(str::split_whitespace);
+    let named = lines.filter_map(|mut words| words.next().filter(|word| *word == "nameserver").and(words.next()));
+    named.filter_map(parse_nameserver).take(NAMESERVERS_MAX).collect()
+}
+
+/// Parses an address. Routers may announce themselves by a link-local one with an interface, such as
+/// `fe80::1%eth0`.
+fn parse_nameserver(address: &str) -> Option<SocketAddr> {
+    let Some((address, interface)) = address.split_once('%') else {
+        return Some(SocketAddr::new(address.parse().ok()?, DNS_PORT));
+    };
+    let interface = nix::net::if_::if_nametoindex(interface).ok()?;
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, interface).into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn failover_queries_do_not_starve_forwarding() {
+        let forwarder = Forwarder::new(Vec::new);
+        let client = |number: usize| IpAddr::from([10, 0, 0, number as u8]);
+        let permit: Vec<_> =
+            (0..2 * FAILOVERS_MAX).filter_map(|number| forwarder.acquire_failover(client(number))).collect();
+        assert_eq!(permit.len(), FAILOVERS_MAX);
+        assert!(forwarder.forwarded.try_acquire(client(0)).is_some());
+    }
+
+    #[test]
+    fn resolv_conf_is_parsed_as_libc_does() {
+        let text = "# nameserver 9.9.9.9\nsearch lan\nnameserver 127.0.0.53\nnameserver\nnameserver\tfe80::1%lo\n\
+                    nameserver fe80::1%gone\nnameserver 2001:db8::1 x\nnameserver 1.1.1.1\n";
+        let servers: Vec<String> = parse_resolv_conf(text).iter().map(ToString::to_string).collect();
+        assert_eq!(servers, ["127.0.0.53:53", "[fe80::1%1]:53", "[2001:db8::1]:53"]);
+    }
+}

@@ -1,0 +1,158 @@
+//! The agent's side of the resolver: sends it the names and the addresses to listen on, and starts
+//! another one if it has ended.
+
+use super::DAEMON;
+use super::protocol::{BIND_ERRORS, BindErrors, SETTINGS, Settings, names_frame, snapshot_frame};
+use drivers::daemon::{DaemonConnection, DaemonDir, json_frame};
+use ipnet::IpNet;
+use model::RoutingSnapshot;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use wire::session::ServerMessage;
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Handle to the node's DNS resolver. When it is dropped, the resolver continues to answer with what it
+/// has.
+#[derive(Debug)]
+pub struct Resolver {
+    desired: watch::Sender<DesiredState>,
+}
+
+#[derive(Clone, Debug)]
+struct DesiredState {
+    settings: Settings,
+    names: Option<RoutingSnapshot>,
+    /// Incremented whenever the names change, because comparing them all would be slow.
+    version: u64,
+}
+
+impl Resolver {
+    /// Connects to the resolver, starting it if necessary. Also returns the addresses on which it cannot
+    /// listen. Must be called in a Tokio runtime.
+    pub async fn start(home: DaemonDir, settings: Settings) -> io::Result<(Self, BindErrors)> {
+        let mut sync = DaemonSync::open(&home).await?;
+        let bind_errors = sync.send_settings(&settings).await?;
+        let (desired, updates) = watch::channel(DesiredState { settings, names: None, version: 0 });
+        tokio::spawn(keep_in_sync(home, sync, updates));
+        Ok((Self { desired }, bind_errors))
+    }
+
+    /// Makes the resolver listen on exactly these addresses, as soon as possible.
+    pub fn listen(&self, addresses: impl IntoIterator<Item = SocketAddr>) {
+        self.desired.send_modify(|desired| desired.settings.addresses = addresses.into_iter().collect());
+    }
+
+    /// Sets the address ranges of allocations, which may also query names outside the cluster.
+    pub fn set_alloc_ranges(&self, ranges: impl IntoIterator<Item = IpNet>) {
+        let allocs = ranges.into_iter().map(|range| (range.addr(), range.prefix_len())).collect();
+        self.desired.send_if_modified(|desired| {
+            std::mem::replace(&mut desired.settings.allocs, allocs) != desired.settings.allocs
+        });
+    }
+
+    /// Sets the names to answer. `server` is the resolver's own address.
+    pub fn set_names(&self, names: RoutingSnapshot, server: IpAddr) {
+        self.desired.send_modify(|desired| {
+            desired.settings.server = server;
+            desired.names = Some(names);
+            desired.version += 1;
+        });
+    }
+}
+
+/// Keeps the resolver up to date until the handle is dropped.
+async fn keep_in_sync(home: DaemonDir, mut sync: DaemonSync, mut desired: watch::Receiver<DesiredState>) {
+    loop {
+        let Err(error) = sync.sync(&mut desired).await else { return };
+        tracing::warn!(%error, "the process that answers DNS has gone; starting another one");
+        sync = loop {
+            match DaemonSync::open(&home).await {
+                Ok(sync) => break sync,
+                Err(error) => tracing::error!(%error, "DNS is not answered; trying again"),
+            }
+            sleep(RETRY_INTERVAL).await;
+        };
+    }
+}
+
+/// A connection to the resolver, with what was sent over it.
+struct DaemonSync {
+    connection: DaemonConnection,
+    settings: Option<Settings>,
+    names: Option<(u64, RoutingSnapshot)>,
+}
+
+impl DaemonSync {
+    async fn open(home: &DaemonDir) -> io::Result<Self> {
+        let connection = home.reach(&DAEMON, "").await.map_err(io::Error::other)?;
+        Ok(Self { connection, settings: None, names: None })
+    }
+
+    /// Sends changes; returns without an error when the handle is dropped.
+    async fn sync(&mut self, desired: &mut watch::Receiver<DesiredState>) -> io::Result<()> {
+        loop {
+            let DesiredState { settings, names, version } = desired.borrow_and_update().clone();
+            if self.settings.as_ref() != Some(&settings) {
+                self.send_settings(&settings).await?;
+            }
+            if let Some(names) = names {
+                self.send_names(version, names).await?;
+            }
+            tokio::select! {
+                changed = desired.changed() => if changed.is_err() { return Ok(()) },
+                () = self.connection.closed() => return Err(io::ErrorKind::UnexpectedEof.into()),
+            }
+        }
+    }
+
+    async fn send_settings(&mut self, settings: &Settings) -> io::Result<BindErrors> {
+        let (BIND_ERRORS, bind_errors) = self.connection.request(&json_frame(SETTINGS, settings)?).await? else {
+            return Err(io::ErrorKind::InvalidData.into());
+        };
+        self.settings = Some(settings.clone());
+        let bind_errors: BindErrors = serde_json::from_slice(&bind_errors)?;
+        for (address, code) in &bind_errors {
+            let error = io::Error::from_raw_os_error(*code);
+            tracing::error!(%address, %error, "DNS is not answered there yet");
+        }
+        Ok(bind_errors)
+    }
+
+    async fn send_names(&mut self, version: u64, names: RoutingSnapshot) -> io::Result<()> {
+        let frame = match &self.names {
+            Some((sent, _)) if *sent == version => return Ok(()),
+            Some((_, sent)) => names_frame(ServerMessage::RoutingDelta(sent.delta_to(&names))),
+            None => snapshot_frame(&names),
+        };
+        self.connection.send(&frame).await?;
+        self.names = Some((version, names));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+    use tokio::time::timeout;
+
+    #[tokio::test]
+    async fn the_connection_stays_open_until_the_resolver_exits() {
+        let dir = tempfile::tempdir().expect("dir");
+        let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+        let server = IpAddr::from([127, 0, 0, 1]);
+        let (domain, datacenter) = ("cluster".to_owned(), "dc1".to_owned());
+        let mut sync = DaemonSync::open(&home).await.expect("opens");
+        let (addresses, allocs, consul) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
+        let recursion = Default::default();
+        let settings = Settings { domain, datacenter, server, addresses, allocs, consul, recursion, has_ingress: true };
+        sync.send_settings(&settings).await.expect("settles");
+        timeout(Duration::from_millis(100), sync.connection.closed()).await.expect_err("it has not ended");
+        DAEMON.stop(&home.directory, None).expect("ends");
+        timeout(Duration::from_secs(5), sync.connection.closed()).await.expect("it has ended");
+    }
+}

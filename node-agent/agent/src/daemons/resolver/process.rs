@@ -1,0 +1,217 @@
+//! The resolver's process: a single thread that listens, caches and answers.
+
+use super::forwarder::{Forwarder, nameservers};
+use super::protocol::{ADDRESSES, BIND_ERRORS, BindErrors, NAMES, SETTINGS, Settings, decode_names, snapshot_frame};
+use super::server::{Listener, ResolverState, Responder, Sockets};
+use dns::{Zone, ZoneError};
+use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
+use ipnet::IpNet;
+use model::RoutingSnapshot;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use wire::session::ServerMessage;
+
+/// Consul's domain is answered too, so that programs which use its names keep working.
+const CONSUL_DOMAIN: &str = "consul";
+/// Interval for retrying to listen: an address may be added later, or its port become free.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// How long open connections are still served after another process has taken over.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
+    let handover = Handover::request(directory);
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    runtime.block_on(async {
+        let mut process = Process::restore(&handover, directory)?;
+        let events = ControlSocket::take_over(directory, handover)?;
+        process.serve(events).await;
+        Ok(())
+    })
+}
+
+struct Process {
+    settings: Option<Settings>,
+    names: Option<RoutingSnapshot>,
+    /// The zone for the configured domains; updated when the names change.
+    zone: Option<Zone>,
+    state: watch::Sender<Option<Arc<ResolverState>>>,
+    responder: Responder,
+    serving: BTreeMap<SocketAddr, Listener>,
+    tasks: JoinSet<()>,
+}
+
+impl Process {
+    /// Continues from the state of the previous process. If this version understands only a part of
+    /// that state, the agent sends all of it again.
+    fn restore(handover: &Handover, directory: &Path) -> io::Result<Self> {
+        let (state_tx, state) = watch::channel(None);
+        let mut process = Self {
+            settings: None,
+            names: None,
+            zone: None,
+            state: state_tx,
+            responder: Responder::new(state, Forwarder::new(nameservers), directory),
+            serving: BTreeMap::new(),
+            tasks: JoinSet::new(),
+        };
+        for (kind, body) in &handover.frames {
+            match *kind {
+                ADDRESSES => process.adopt_sockets(&serde_json::from_slice::<Vec<SocketAddr>>(body)?, handover)?,
+                SETTINGS => process.settings = serde_json::from_slice(body).ok(),
+                NAMES => {
+                    if let Ok(ServerMessage::Routing(names)) = decode_names(body) {
+                        process.names = Some(names);
+                    }
+                }
+                _ => {}
+            }
+        }
+        process.publish();
+        Ok(process)
+    }
+
+    fn adopt_sockets(&mut self, addresses: &[SocketAddr], handover: &Handover) -> io::Result<()> {
+        for (address, pair) in addresses.iter().zip(handover.sockets.chunks_exact(2)) {
+            let sockets = Sockets { udp: pair[0].try_clone()?.into(), tcp: pair[1].try_clone()?.into() };
+            self.serving.insert(*address, sockets.serve(self.responder.clone(), &mut self.tasks)?);
+        }
+        Ok(())
+    }
+
+    async fn serve(&mut self, mut events: mpsc::Receiver<ControlEvent>) {
+        let mut retry = interval(BIND_RETRY_INTERVAL);
+        retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            tokio::select! {
+                Some(event) = events.recv() => match event {
+                    // The sender may have disconnected meanwhile.
+                    ControlEvent::Request { kind, body, reply } => drop(self.on_request(kind, &body).map(|answer| reply.send(answer))),
+                    ControlEvent::HandOver(successor) => drop(self.handover_state().map(|state| successor.send(state))),
+                    ControlEvent::Replaced => return self.drain().await,
+                    ControlEvent::Stop => return,
+                },
+                Some(_) = self.tasks.join_next() => {}
+                _ = retry.tick() => drop(self.listen()),
+            }
+        }
+    }
+
+    /// Handles a message. Returns `None` if it cannot be parsed, or if it is a change to a state
+    /// that this process does not have.
+    fn on_request(&mut self, kind: u8, body: &[u8]) -> Option<Vec<u8>> {
+        match kind {
+            SETTINGS => json_frame(BIND_ERRORS, &self.apply_settings(serde_json::from_slice(body).ok()?)).ok(),
+            NAMES => self.apply_names(decode_names(body).ok()?).then(Vec::new),
+            _ => None,
+        }
+    }
+
+    fn apply_settings(&mut self, settings: Settings) -> BindErrors {
+        let domains = |settings: &Settings| (settings.domain.clone(), settings.datacenter.clone());
+        if self.settings.as_ref().map(domains) != Some(domains(&settings)) {
+            self.zone = None;
+        }
+        for own in
+            settings.consul.iter().chain(&settings.recursion.servers).filter(|own| settings.addresses.contains(*own))
+        {
+            drivers::complain!("dns: at {own} this resolver itself answers, so it is not asked; name another server");
+        }
+        self.settings = Some(settings);
+        self.publish();
+        self.listen()
+    }
+
+    fn apply_names(&mut self, names: ServerMessage) -> bool {
+        let applied = match (names, &mut self.names) {
+            (ServerMessage::Routing(snapshot), names) => {
+                *names = Some(snapshot);
+                true
+            }
+            (ServerMessage::RoutingDelta(delta), Some(names)) => names.apply(delta),
+            _ => false,
+        };
+        self.publish();
+        applied
+    }
+
+    fn publish(&mut self) {
+        let Some(settings) = &self.settings else { return };
+        let zone = self.zone.take().map_or_else(|| empty_zone(&settings.domain, &settings.datacenter), Ok);
+        match zone {
+            Ok(mut zone) => {
+                if let Some(names) = &self.names {
+                    zone.update(names);
+                }
+                // Programs here may come from the node's address, though the resolver listens on all.
+                let own = settings.addresses.iter().map(SocketAddr::ip).chain([settings.server]).collect();
+                let state = ResolverState {
+                    zone: zone.clone().with_server(settings.server).with_ingress(settings.has_ingress),
+                    has_names: self.names.is_some(),
+                    own_addresses: own,
+                    allocs: ranges(&settings.allocs),
+                    consul: settings.without_self(&settings.consul),
+                    recursors: settings.without_self(&settings.recursion.servers),
+                    recursion_clients: ranges(&settings.recursion.clients),
+                };
+                self.state.send_replace(Some(Arc::new(state)));
+                self.zone = Some(zone);
+            }
+            Err(error) => drivers::complain!("{error}"),
+        }
+    }
+
+    /// Listens on the configured addresses where it does not do so yet. Returns those that failed.
+    fn listen(&mut self) -> BindErrors {
+        let Some(settings) = &self.settings else { return BindErrors::new() };
+        self.serving.retain(|address, _| settings.addresses.contains(address));
+        let mut bind_errors = BindErrors::new();
+        for address in &settings.addresses {
+            if self.serving.contains_key(address) {
+                continue;
+            }
+            let bound = Sockets::bind(*address);
+            match bound.and_then(|sockets| sockets.serve(self.responder.clone(), &mut self.tasks)) {
+                Ok(serving) => drop(self.serving.insert(*address, serving)),
+                Err(error) => drop(bind_errors.insert(*address, error.raw_os_error().unwrap_or_default())),
+            }
+        }
+        bind_errors
+    }
+
+    fn handover_state(&self) -> io::Result<HandoverState> {
+        let addresses: Vec<SocketAddr> = self.serving.keys().copied().collect();
+        let mut frames = json_frame(ADDRESSES, &addresses)?;
+        if let Some(settings) = &self.settings {
+            frames.extend(json_frame(SETTINGS, settings)?);
+        }
+        frames.extend(self.names.as_ref().map(snapshot_frame).unwrap_or_default());
+        let sockets = self.serving.values().map(Listener::sockets);
+        let sockets = sockets.flat_map(|pair| [pair.udp.as_fd(), pair.tcp.as_fd()]);
+        Ok(HandoverState {
+            sockets: sockets.map(|socket| socket.try_clone_to_owned()).collect::<io::Result<_>>()?,
+            frames,
+        })
+    }
+
+    async fn drain(&mut self) {
+        self.serving.clear();
+        let _ = timeout(DRAIN_TIMEOUT, async { while self.tasks.join_next().await.is_some() {} }).await;
+    }
+}
+
+fn ranges(frames: &BTreeSet<(IpAddr, u8)>) -> Vec<IpNet> {
+    frames.iter().filter_map(|(address, bits)| IpNet::new(*address, *bits).ok()).collect()
+}
+
+/// The zone for these settings, without names yet.
+pub fn empty_zone(domain: &str, datacenter: &str) -> Result<Zone, ZoneError> {
+    Zone::from_routing(&RoutingSnapshot::default(), domain, datacenter)?.with_consul_domain(CONSUL_DOMAIN)
+}

@@ -1,0 +1,71 @@
+//! Messages between agent and resolver, sent as frames of the daemon protocol.
+
+use drivers::daemon::frame;
+use model::RoutingSnapshot;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use wire::session::ServerMessage;
+
+/// [`Settings`] as JSON; answered with [`BIND_ERRORS`].
+pub const SETTINGS: u8 = 1;
+/// All names or only changes, in the format that servers use for agents.
+pub const NAMES: u8 = 2;
+/// [`BindErrors`] as JSON.
+pub const BIND_ERRORS: u8 = 5;
+/// Addresses as JSON, whose sockets are handed over to a successor: two for each address.
+pub const ADDRESSES: u8 = 6;
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Settings {
+    pub domain: String,
+    pub datacenter: String,
+    /// The address that the name `ns` in the zone resolves to.
+    pub server: IpAddr,
+    pub addresses: BTreeSet<SocketAddr>,
+    /// Address ranges of the node's allocations, as address and prefix length.
+    #[serde(default)]
+    pub allocs: BTreeSet<(IpAddr, u8)>,
+    /// Where Consul's DNS is, for names in its domain that are not the cluster's.
+    #[serde(default)]
+    pub consul: Vec<SocketAddr>,
+    #[serde(default)]
+    pub recursion: Recursion,
+    /// Whether the node has an ingress, to which services can give names.
+    #[serde(default)]
+    pub has_ingress: bool,
+}
+
+impl Settings {
+    /// Those of the nameservers that are not this resolver, which would ask itself without end. The agent refuses its
+    /// configured address, but learns the mesh address only from the servers.
+    pub fn without_self(&self, nameservers: &[SocketAddr]) -> Vec<SocketAddr> {
+        nameservers.iter().copied().filter(|server| !self.addresses.contains(server)).collect()
+    }
+}
+
+/// Who else may ask for names outside the cluster, and where those are looked up.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recursion {
+    /// Nameservers in place of the machine's own, which may ask this one. Without any, only allocations are served.
+    pub servers: Vec<SocketAddr>,
+    /// Address ranges of clients besides allocations and the machine itself, as address and prefix length.
+    pub clients: BTreeSet<(IpAddr, u8)>,
+}
+
+/// Addresses on which the resolver cannot listen, with the `errno`. They are retried periodically.
+pub type BindErrors = BTreeMap<SocketAddr, i32>;
+
+pub fn names_frame(names: ServerMessage) -> Vec<u8> {
+    frame(NAMES, &prost::Message::encode_to_vec(&wire::pb::ServerMessage::from(names)))
+}
+
+pub fn snapshot_frame(names: &RoutingSnapshot) -> Vec<u8> {
+    names_frame(ServerMessage::Routing(names.clone()))
+}
+
+pub fn decode_names(body: &[u8]) -> io::Result<ServerMessage> {
+    let message = <wire::pb::ServerMessage as prost::Message>::decode(body).map_err(io::Error::other)?;
+    ServerMessage::try_from(message).map_err(io::Error::other)
+}

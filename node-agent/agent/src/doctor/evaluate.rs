@@ -1,0 +1,463 @@
+//! Evaluates the facts. Pure functions, so that every sentence shown to users can be tested.
+
+use super::facts::{Disk, Facts, Port, Uplink};
+use super::xdp;
+use crate::net::limits::{self, Adjustment, Support};
+use crate::preflight::KERNEL_MIN;
+use bpf_loader::netdev::nic::Nic;
+use model::DriverStatus;
+use std::time::Duration;
+
+/// Size of the headers that the tunnel adds to a packet.
+const TUNNEL_BYTES: u32 = 62;
+const MTU_USUAL: u32 = 1500;
+const OPEN_FILES_MIN: u64 = 65_536;
+const DISK_FREE_MB_MIN: u64 = 1024;
+/// Largest tolerable clock error: certificates, leases and log lines depend on the time.
+const CLOCK_ERROR_MAX: Duration = Duration::from_secs(1);
+/// Latency above which a server counts as far away; consensus waits for it with every write.
+const SERVER_LATENCY_MAX: Duration = Duration::from_millis(50);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Level {
+    Good,
+    /// The node works, but worse than it could.
+    Warning,
+    /// A node does not work like this.
+    Problem,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Finding {
+    pub check: String,
+    pub level: Level,
+    pub found: String,
+    /// What to do; empty if all is well.
+    pub advice: String,
+}
+
+impl Finding {
+    pub(super) fn good(check: &str, found: impl Into<String>) -> Self {
+        Self { check: check.to_owned(), level: Level::Good, found: found.into(), advice: String::new() }
+    }
+
+    pub(super) fn warning(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { check: check.to_owned(), level: Level::Warning, found: found.into(), advice: advice.into() }
+    }
+
+    fn problem(check: &str, found: impl Into<String>, advice: impl Into<String>) -> Self {
+        Self { level: Level::Problem, ..Self::warning(check, found, advice) }
+    }
+}
+
+pub fn evaluate(facts: &Facts) -> Vec<Finding> {
+    let mut findings = vec![privileges(facts), kernel(facts), jit(facts), bpffs(facts), cgroups(facts), clock(facts)];
+    findings.extend(match &facts.uplink {
+        Some(uplink) => network(uplink, facts),
+        None => vec![Finding::warning("uplink", "no interface was named or found", "name it with -uplink")],
+    });
+    findings.push(files(facts));
+    findings.extend(facts.disk.as_ref().map(disk));
+    findings.extend(facts.ports.iter().map(|found| port(found, facts.is_running)));
+    findings.extend(facts.networks_missing.iter().map(|name| network_missing(name)));
+    findings.extend(facts.host_resources_missing.iter().map(|missing| host_resource_missing(missing)));
+    findings.extend(facts.drivers.iter().map(|(name, status)| driver(name, status)));
+    findings.extend(facts.servers.iter().map(|(address, result)| server(address, result)));
+    findings
+}
+
+fn privileges(facts: &Facts) -> Finding {
+    match facts.is_root {
+        true => Finding::good("rights", "root"),
+        false => Finding::problem("rights", "not root", "run the agent, and this command, as root"),
+    }
+}
+
+fn kernel(facts: &Facts) -> Finding {
+    let (major, minor) = KERNEL_MIN;
+    let found = format!("kernel {}", facts.kernel);
+    match crate::preflight::parse_kernel_version(&facts.kernel) {
+        Some(version) if version < KERNEL_MIN => Finding::problem(
+            "kernel",
+            found,
+            format!("the data path needs {major}.{minor} or newer; install a newer kernel and boot it"),
+        ),
+        _ => Finding::good("kernel", found),
+    }
+}
+
+fn jit(facts: &Facts) -> Finding {
+    match facts.has_jit {
+        Some(false) => Finding::warning(
+            "bpf jit",
+            "programs are interpreted",
+            "`sysctl -w net.core.bpf_jit_enable=1`: forwarding is several times faster",
+        ),
+        _ => Finding::good("bpf jit", "programs are compiled"),
+    }
+}
+
+fn bpffs(facts: &Facts) -> Finding {
+    let path = facts.pin_root.display();
+    match facts.has_bpffs {
+        true => Finding::good("bpffs", format!("{path} can hold maps and links")),
+        false => Finding::problem(
+            "bpffs",
+            format!("{path} is not on a BPF file system"),
+            "`mount -t bpf bpf /sys/fs/bpf`, and add it to /etc/fstab",
+        ),
+    }
+}
+
+fn cgroups(facts: &Facts) -> Finding {
+    match &facts.cgroup_problem {
+        None => Finding::good("cgroups", "tasks can be limited"),
+        Some(problem) => Finding::problem(
+            "cgroups",
+            problem.clone(),
+            "mount cgroup2 at /sys/fs/cgroup, as systemd does; in a container give it the host's",
+        ),
+    }
+}
+
+fn clock(facts: &Facts) -> Finding {
+    let sync = "run chrony or systemd-timesyncd: certificates are not taken by machines whose clocks differ";
+    match facts.clock_error {
+        Some(error) if error <= CLOCK_ERROR_MAX => Finding::good("clock", format!("right to {error:?}")),
+        Some(error) => Finding::warning("clock", format!("may be wrong by {error:?}"), sync),
+        None => Finding::warning("clock", "is not synchronised", sync),
+    }
+}
+
+fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
+    let name = &uplink.name;
+    if !uplink.exists {
+        return vec![Finding::problem("uplink", format!("there is no interface {name}"), "`ip link` lists them")];
+    }
+    let Some(address) = uplink.address else {
+        let advice = format!("give it one: `ip address add ADDRESS/LENGTH dev {name}`");
+        return vec![Finding::problem("uplink", format!("{name} has no IPv4 address"), advice)];
+    };
+    vec![
+        Finding::good("uplink", format!("{name} has {address}")),
+        mtu(uplink),
+        reverse_path(uplink, facts.is_running),
+        queues(uplink, facts.cpus),
+        xdp::foreign_program(uplink).unwrap_or_else(|| xdp::native_xdp(uplink, facts.tune_uplink && !facts.is_running)),
+    ]
+}
+
+fn network_missing(name: &str) -> Finding {
+    Finding::warning(
+        "host network",
+        format!("no IPv4 address of this machine belongs to host_network {name:?}"),
+        "jobs that ask for it run elsewhere: compare its `cidr` and `interface` with `ip -4 addr`",
+    )
+}
+
+fn host_resource_missing(missing: &str) -> Finding {
+    let advice = "mount the disk, bring back its file server, load the device's driver, or correct the path; \
+                  jobs that ask for it run elsewhere";
+    Finding::warning("host resources", missing, advice)
+}
+
+fn mtu(uplink: &Uplink) -> Finding {
+    let (name, mtu) = (&uplink.name, uplink.mtu);
+    let inner = mtu.saturating_sub(TUNNEL_BYTES);
+    let found = format!("{name} carries {mtu} bytes, allocations {inner}");
+    match mtu {
+        ..MTU_USUAL => Finding::warning(
+            "mtu",
+            found,
+            "clients that ignore path MTU discovery hang on large answers; raise the MTU of the link if you can",
+        ),
+        _ => Finding::good("mtu", found),
+    }
+}
+
+/// Checks the reverse path filter. An agent corrects it within seconds, so while one is running, a
+/// strict filter means that it cannot, or that something keeps resetting it.
+fn reverse_path(uplink: &Uplink, is_running: bool) -> Finding {
+    let name = &uplink.name;
+    match uplink.reverse_path_filter {
+        1 if is_running => Finding::warning(
+            "rp_filter",
+            format!("{name} is strict: processes of this node do not reach services on other nodes"),
+            format!("`sysctl -w net.ipv4.conf.{name}.rp_filter=2`, and so in the files that set it to 1"),
+        ),
+        1 => Finding::good("rp_filter", format!("{name} is strict, until an agent sets it to 2")),
+        _ => Finding::good("rp_filter", format!("{name} takes packets that are answered through another interface")),
+    }
+}
+
+/// Checks whether tunnel traffic is spread over the card's queues. All packets from one node have the
+/// same source address; only their ports differ.
+fn queues(uplink: &Uplink, cpus: usize) -> Finding {
+    let (name, queues) = (&uplink.name, uplink.queues);
+    if queues > 1 && uplink.hashes_udp_ports == Some(false) {
+        let found = format!("{name} hands all that a node sends here to one processor");
+        return Finding::warning("queues", found, format!("`ethtool -N {name} rx-flow-hash udp4 sdfn`"));
+    }
+    let found = format!("{name} spreads over {queues} of {cpus} processors");
+    let most = uplink.card.as_ref().and_then(queues_max);
+    let wanted = most.map_or(cpus, |most| cpus.min(most as usize));
+    if queues >= wanted {
+        return Finding::good("queues", found);
+    }
+    let command = match uplink.card.as_ref().filter(|_| most.is_some()) {
+        Some(card) => format!("`{}`", Adjustment::Queues(limits::queues(card, wanted as u32)).command(name)),
+        None => format!("`ethtool -L {name} combined {cpus}`, if the card can"),
+    };
+    Finding::warning("queues", found, format!("{command}: one queue is one processor's work"))
+}
+
+/// The most queues that the card can have without losing native XDP; `None` if it does not tell.
+fn queues_max(card: &Nic) -> Option<u32> {
+    let most = match limits::support(card) {
+        Support::Limited(limits) => limits.queues_max(card),
+        Support::Impossible(_) | Support::Unknown => card.queues_max.rx.max(card.queues_max.combined),
+    };
+    (most > 0).then_some(most)
+}
+
+fn files(facts: &Facts) -> Finding {
+    let found = format!("{} may be open in one process", facts.files_max);
+    match facts.files_max < OPEN_FILES_MIN {
+        true => Finding::warning("open files", found, "set LimitNOFILE=1048576 in the agent's unit"),
+        false => Finding::good("open files", found),
+    }
+}
+
+fn disk(disk: &Disk) -> Finding {
+    let (path, free) = (disk.path.display(), disk.free_mb);
+    let found = format!("{free} MB and {} % of the inodes are free at {path}", disk.inodes_free_percent);
+    match free < DISK_FREE_MB_MIN || disk.inodes_free_percent < 5 {
+        true => Finding::warning("disk", found, "make room, or name another data_dir: tasks' files and logs lie there"),
+        false => Finding::good("disk", found),
+    }
+}
+
+fn port(port: &Port, is_running: bool) -> Finding {
+    let number = port.address.port();
+    let (check, place) = (format!("port {number}"), format!("{} for {}", port.address, port.purpose));
+    if port.is_free {
+        return Finding::good(&check, format!("{place} is free"));
+    }
+    if is_running && port.is_held_by_agent {
+        return Finding::good(&check, format!("{place} is in use; an agent or server runs here"));
+    }
+    let who = format!("`ss -lntup 'sport = :{number}'` tells by whom; stop it");
+    let found = format!("{place} is in use");
+    match (port.is_needed, port.is_held_by_agent) {
+        (true, true) => Finding::problem(&check, found, format!("{who}, or choose another port")),
+        (true, false) => Finding::problem(&check, found, format!("{who}: a machine has one user of this port")),
+        (false, _) => Finding::warning(
+            &check,
+            found,
+            format!("{who}, or choose another port: without one the node does without {}", port.purpose),
+        ),
+    }
+}
+
+/// Judges a driver. A node can do without most drivers: jobs are placed where theirs is available.
+fn driver(name: &str, status: &DriverStatus) -> Finding {
+    let check = format!("driver {name}");
+    match status.healthy {
+        true => Finding::good(&check, status.description.clone()),
+        false if name == "exec" => {
+            Finding::problem(&check, status.description.clone(), "tasks cannot be isolated here until that is mended")
+        }
+        false => Finding::good(&check, format!("not here: {}", status.description)),
+    }
+}
+
+fn server(address: &str, result: &Result<Duration, String>) -> Finding {
+    let check = format!("server {address}");
+    match result {
+        Ok(took) if *took > SERVER_LATENCY_MAX => {
+            Finding::warning(&check, format!("answers after {took:.0?}"), "servers belong near their nodes")
+        }
+        Ok(took) => Finding::good(&check, format!("answers after {took:.1?}")),
+        Err(reason) => Finding::problem(
+            &check,
+            format!("does not answer: {reason}"),
+            "check the address, that the server runs, and that firewalls let this machine reach its port",
+        ),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bpf_loader::netdev::nic::{NativeXdpTrial, Queues, XdpMode};
+    use std::collections::BTreeMap;
+
+    fn healthy_facts() -> Facts {
+        let status = DriverStatus { detected: true, healthy: true, description: "isolated tasks".to_owned() };
+        Facts {
+            is_root: true,
+            kernel: "6.12.1-amd64".to_owned(),
+            has_jit: Some(true),
+            pin_root: "/sys/fs/bpf/meshctl".into(),
+            has_bpffs: true,
+            cgroup_problem: None,
+            clock_error: Some(Duration::from_millis(2)),
+            uplink: Some(Uplink {
+                name: "eth0".to_owned(),
+                exists: true,
+                address: Some([10, 0, 0, 5].into()),
+                mtu: 1500,
+                reverse_path_filter: 0,
+                queues: 4,
+                is_generic_xdp: false,
+                hashes_udp_ports: Some(true),
+                card: None,
+                xdp_mode: None,
+                trial: None,
+            }),
+            cpus: 4,
+            files_max: 1 << 20,
+            disk: Some(Disk { path: "/var/lib".into(), free_mb: 50_000, inodes_free_percent: 90 }),
+            ports: vec![
+                port(4646, "HTTP", true, true),
+                port(6081, "the tunnel between nodes", false, true),
+                port(8500, "Consul's API", true, false),
+            ],
+            networks_missing: Vec::new(),
+            host_resources_missing: Vec::new(),
+            drivers: BTreeMap::from([("exec".to_owned(), status)]),
+            servers: vec![("10.0.0.1:4647".to_owned(), Ok(Duration::from_millis(1)))],
+            is_running: false,
+            tune_uplink: false,
+        }
+    }
+
+    fn port(number: u16, purpose: &'static str, is_held_by_agent: bool, is_needed: bool) -> Port {
+        Port { address: ([127, 0, 0, 1], number).into(), purpose, is_free: true, is_held_by_agent, is_needed }
+    }
+
+    /// Compares the findings that are not good, as `check: advice`.
+    fn check(change: impl FnOnce(&mut Facts), expect: &[(&str, Level, &str)]) {
+        let mut facts = healthy_facts();
+        change(&mut facts);
+        let found: Vec<Finding> = evaluate(&facts).into_iter().filter(|finding| finding.level != Level::Good).collect();
+        assert_eq!(found.len(), expect.len(), "{found:#?}");
+        for (finding, (name, level, word)) in found.iter().zip(expect) {
+            assert_eq!((finding.check.as_str(), finding.level), (*name, *level));
+            assert!(finding.advice.contains(word), "{finding:?}");
+        }
+    }
+
+    fn uplink(change: impl FnOnce(&mut Uplink)) -> impl FnOnce(&mut Facts) {
+        |facts| change(facts.uplink.as_mut().expect("it has one"))
+    }
+
+    #[test]
+    fn a_healthy_machine_has_no_findings() {
+        check(|_| {}, &[]);
+    }
+
+    #[test]
+    fn missing_host_networks_and_volumes_are_reported() {
+        let missing = |facts: &mut Facts| facts.networks_missing = vec!["public".to_owned()];
+        check(missing, &[("host network", Level::Warning, "ip -4 addr")]);
+        let unmounted =
+            |facts: &mut Facts| facts.host_resources_missing = vec!["host_volume data: it is away".to_owned()];
+        check(unmounted, &[("host resources", Level::Warning, "mount the disk")]);
+    }
+
+    #[test]
+    fn fatal_conditions_are_problems_with_advice() {
+        use Level::Problem;
+        check(|facts| facts.is_root = false, &[("rights", Problem, "as root")]);
+        check(|facts| facts.kernel = "5.10.0-13-amd64".to_owned(), &[("kernel", Problem, "5.15 or newer")]);
+        check(|facts| facts.has_bpffs = false, &[("bpffs", Problem, "mount -t bpf")]);
+        check(|facts| facts.cgroup_problem = Some("no pids".to_owned()), &[("cgroups", Problem, "cgroup2")]);
+        check(uplink(|uplink| uplink.exists = false), &[("uplink", Problem, "ip link")]);
+        check(uplink(|uplink| uplink.address = None), &[("uplink", Problem, "ip address add")]);
+        check(|facts| facts.ports[0].is_free = false, &[("port 4646", Problem, "ss -lntup")]);
+        check(|facts| facts.ports[1].is_free = false, &[("port 6081", Problem, "one user")]);
+        check(
+            |facts| facts.servers[0].1 = Err("refused".to_owned()),
+            &[("server 10.0.0.1:4647", Problem, "firewalls")],
+        );
+    }
+
+    #[test]
+    fn degraded_conditions_are_warnings() {
+        use Level::Warning;
+        check(|facts| facts.has_jit = Some(false), &[("bpf jit", Warning, "bpf_jit_enable")]);
+        check(|facts| facts.clock_error = None, &[("clock", Warning, "chrony")]);
+        check(uplink(|uplink| uplink.mtu = 1400), &[("mtu", Warning, "MTU")]);
+        check(uplink(|uplink| uplink.reverse_path_filter = 1), &[]);
+        check(
+            |facts| {
+                facts.is_running = true;
+                uplink(|uplink| uplink.reverse_path_filter = 1)(facts);
+            },
+            &[("rp_filter", Warning, "rp_filter=2")],
+        );
+        check(uplink(|uplink| uplink.queues = 1), &[("queues", Warning, "ethtool -L eth0")]);
+        check(uplink(|uplink| uplink.hashes_udp_ports = Some(false)), &[("queues", Warning, "ethtool -N eth0")]);
+        check(uplink(|uplink| uplink.is_generic_xdp = true), &[("xdp", Warning, "meshctl route")]);
+        check(|facts| facts.files_max = 1024, &[("open files", Warning, "LimitNOFILE")]);
+        check(|facts| facts.ports[2].is_free = false, &[("port 8500", Warning, "without Consul's API")]);
+        check(|facts| facts.uplink = None, &[("uplink", Warning, "-uplink")]);
+    }
+
+    /// A machine with eight processors on EC2, changed by `change`.
+    fn ec2(version: &str, change: impl FnOnce(&mut Uplink)) -> impl FnOnce(&mut Facts) {
+        let card = Nic { driver_version: version.to_owned(), ..limits::jumbo_card("ena", "6.12.0") };
+        |facts| {
+            facts.cpus = 8;
+            uplink(|uplink| {
+                (uplink.queues, uplink.card) = (8, Some(card));
+                change(uplink);
+            })(facts);
+        }
+    }
+
+    #[test]
+    fn ec2_defaults_get_exact_commands_and_no_advice_that_undoes_them() {
+        let both = "`ip link set dev eth0 mtu 3498 && ethtool -L eth0 combined 4`";
+        check(ec2("6.12.0", |_| {}), &[("xdp", Level::Warning, both)]);
+        let tuned = |combined| {
+            ec2("6.12.0", move |uplink| {
+                let card = uplink.card.as_mut().expect("it has one");
+                (card.mtu, card.queues) = (3498, Queues { combined, ..Queues::default() });
+                uplink.queues = combined as usize;
+            })
+        };
+        check(tuned(4), &[]);
+        check(tuned(2), &[("queues", Level::Warning, "`ethtool -L eth0 combined 4`")]);
+        let before_the_first_start = |facts: &mut Facts| {
+            facts.tune_uplink = true;
+            ec2("6.12.0", |_| {})(facts);
+        };
+        check(before_the_first_start, &[]);
+    }
+
+    #[test]
+    fn the_drivers_own_answer_counts_more_than_the_table() {
+        use Level::Warning;
+        let refused = |uplink: &mut Uplink| uplink.trial = Some(Ok(NativeXdpTrial::Refused("no".to_owned())));
+        check(ec2("2.17.2g", |_| {}), &[("xdp", Warning, "-try-xdp")]);
+        check(ec2("2.17.2g", refused), &[("xdp", Warning, "run `ip link set dev eth0 mtu 3498`")]);
+        check(ec2("6.12.0", |uplink| uplink.trial = Some(Ok(NativeXdpTrial::Accepted))), &[]);
+        check(ec2("6.12.0", |uplink| uplink.xdp_mode = Some(XdpMode::Native)), &[]);
+        check(uplink(refused), &[("xdp", Warning, "dmesg")]);
+        check(uplink(|uplink| uplink.trial = Some(Err("not permitted".to_owned()))), &[("xdp", Warning, "root")]);
+        check(uplink(|uplink| uplink.xdp_mode = Some(XdpMode::Generic)), &[("xdp", Warning, "bpftool net")]);
+    }
+
+    #[test]
+    fn ports_held_by_a_running_agent_are_fine() {
+        check(
+            |facts| {
+                facts.ports.iter_mut().for_each(|port| port.is_free = false);
+                facts.is_running = true;
+            },
+            &[("port 6081", Level::Problem, "one user")],
+        );
+    }
+}

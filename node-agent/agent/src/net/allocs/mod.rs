@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod containers;
+pub(crate) mod endpoints;
+pub(crate) mod ipam;

@@ -1,0 +1,240 @@
+//! Next hops towards other nodes and clients, and their MAC addresses.
+//!
+//! The eBPF programs send frames to MAC addresses from the kernel's neighbour table, but cannot resolve an
+//! address themselves. So the kernel is made to keep every next hop resolved that they need.
+
+use super::client_hops::ClientHops;
+use bpf_loader::one_line;
+use netlink::{Mac, Neighbour, Network, NextHop};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// An arbitrary outside address. Its next hop is the default router, behind which clients are.
+pub const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+const DEFAULT_ROUTE_PROBE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
+/// Minimum time between two reads of the neighbour table. A single change is read at once; later ones
+/// of a burst wait for the next tick.
+const READ_INTERVAL_MIN: Duration = Duration::from_millis(50);
+
+#[derive(Debug)]
+pub struct NextHops {
+    /// Next hops towards other nodes and, for packets to the outside, the default router.
+    by_destination: BTreeMap<IpAddr, NextHop>,
+    /// Next hops of clients that replies were dropped for.
+    clients: ClientHops,
+    neighbours: BTreeMap<NextHop, Neighbour>,
+    /// The MAC address of the next hop towards each node, as of the last read.
+    macs: BTreeMap<IpAddr, Mac>,
+    read_at: Instant,
+    /// The neighbour table, or a next hop, has changed since the table was last read.
+    is_stale: bool,
+}
+
+impl Default for NextHops {
+    fn default() -> Self {
+        Self {
+            by_destination: BTreeMap::new(),
+            clients: ClientHops::default(),
+            neighbours: BTreeMap::new(),
+            macs: BTreeMap::new(),
+            read_at: Instant::now(),
+            is_stale: false,
+        }
+    }
+}
+
+impl NextHops {
+    pub fn by_destination(&self) -> &BTreeMap<IpAddr, NextHop> {
+        &self.by_destination
+    }
+
+    /// The MAC address of the next hop towards each node.
+    pub fn macs(&self) -> &BTreeMap<IpAddr, Mac> {
+        &self.macs
+    }
+
+    /// Keeps the next hops towards these nodes resolved, and no longer those towards others. Returns whether a
+    /// node's MAC address has changed.
+    pub async fn set_nodes(&mut self, network: &Network, nodes: &[IpAddr]) -> bool {
+        if let Err(error) = network.grow_neighbour_table(nodes.len()) {
+            tracing::warn!(
+                error = one_line(&error),
+                "the kernel may not hold all nodes' addresses, and lose packets to them"
+            );
+        }
+        self.release_others(network, nodes).await;
+        for node in nodes {
+            if !self.by_destination.contains_key(node) {
+                self.resolve(network, *node).await;
+            }
+        }
+        self.read(network).await
+    }
+
+    /// Lets the kernel forget next hops that lead to none of these nodes.
+    async fn release_others(&mut self, network: &Network, nodes: &[IpAddr]) {
+        let is_other = |address: &IpAddr| {
+            ![DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6].contains(address) && !nodes.contains(address)
+        };
+        let unused: Vec<NextHop> =
+            self.by_destination.extract_if(.., |address, _| is_other(address)).map(|(_, hop)| hop).collect();
+        for hop in unused.into_iter().filter(|hop| !self.is_managed(hop)) {
+            if let Err(error) = network.release(hop).await {
+                tracing::debug!(error = one_line(&error), "a next hop that nobody needs stays");
+            }
+        }
+    }
+
+    /// Whether the kernel keeps the next hop without its being a client's.
+    fn is_managed(&self, hop: &NextHop) -> bool {
+        self.is_permanent(hop) || self.by_destination.values().any(|kept| kept == hop)
+    }
+
+    fn is_permanent(&self, hop: &NextHop) -> bool {
+        matches!(self.neighbours.get(hop), Some(Neighbour::Permanent(_)))
+    }
+
+    /// Makes the kernel resolve the next hop towards an address and keep it resolved.
+    async fn resolve(&mut self, network: &Network, address: IpAddr) {
+        let outcome = match network.next_hop(address).await {
+            Ok(hop) if self.is_permanent(&hop) => Ok(self.by_destination.insert(address, hop)),
+            Ok(hop) => network.resolve(hop).await.map(|()| self.by_destination.insert(address, hop)),
+            Err(error) => Err(error),
+        };
+        match outcome {
+            Ok(before) => self.is_stale |= before.as_ref() != self.by_destination.get(&address),
+            Err(error) => tracing::debug!(%address, error = one_line(&error), "next hop not resolved"),
+        }
+    }
+
+    /// Resolves next hops again: routes may have changed, and unreachable nodes may be up.
+    pub async fn resolve_again(&mut self, network: &Network, nodes: &[IpAddr]) {
+        for node in nodes {
+            self.resolve(network, *node).await;
+        }
+    }
+
+    /// Resolves the default routers.
+    pub async fn resolve_default_routers(&mut self, network: &Network) {
+        self.resolve_again(network, &[DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6]).await;
+    }
+
+    /// Resolves a next hop that a packet was dropped for, and keeps it resolved from now on.
+    pub async fn resolve_dropped(&mut self, network: &Network, address: IpAddr) {
+        if self.by_destination.contains_key(&address) {
+            return self.resolve(network, address).await;
+        }
+        let outcome = match network.next_hop(address).await {
+            // Resolving it just once would end its being kept.
+            Ok(hop) if self.is_managed(&hop) => Ok(()),
+            Ok(hop) if self.clients.insert(hop, Instant::now()) => network.resolve(hop).await,
+            Ok(hop) => network.resolve_once(hop).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = outcome {
+            tracing::debug!(%address, error = one_line(&error), "next hop not resolved");
+        }
+    }
+
+    /// Returns clients' next hops to the kernel's normal expiry once they have not been needed for long
+    /// enough.
+    pub async fn release_clients(&mut self, network: &Network) {
+        for hop in self.clients.expired(Instant::now()) {
+            if !self.is_managed(&hop)
+                && let Err(error) = network.resolve_once(hop).await
+            {
+                tracing::debug!(error = one_line(&error), "a client's next hop is kept on");
+            }
+        }
+    }
+
+    /// Forgets the next hops towards nodes, after the uplink was replaced.
+    pub fn clear(&mut self) {
+        self.by_destination.clear();
+        self.is_stale = true;
+    }
+
+    /// Notes that changes of the neighbour table may have been missed.
+    pub fn mark_stale(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Reads the neighbour table after a change. Returns whether a node's MAC address has changed.
+    pub async fn on_changed(&mut self, network: &Network) -> bool {
+        self.is_stale = true;
+        self.read_at.elapsed() >= READ_INTERVAL_MIN && self.read(network).await
+    }
+
+    /// Reads the neighbour table if that is due. Returns whether a node's MAC address has changed.
+    pub async fn catch_up(&mut self, network: &Network) -> bool {
+        self.is_stale && self.read(network).await
+    }
+
+    /// Reads the neighbour table. Returns whether a node's MAC address has changed.
+    pub async fn read(&mut self, network: &Network) -> bool {
+        (self.read_at, self.is_stale) = (Instant::now(), false);
+        match network.neighbours().await {
+            Ok(found) => self.on_read(found),
+            Err(error) => {
+                tracing::warn!(error = one_line(&error), "neighbours not read");
+                false
+            }
+        }
+    }
+
+    fn on_read(&mut self, found: BTreeMap<NextHop, Neighbour>) -> bool {
+        self.neighbours = with_last_known(found, &self.neighbours, self.by_destination.values());
+        let mac = |hop| self.neighbours.get(hop)?.mac();
+        let macs = self.by_destination.iter().filter_map(|(address, hop)| Some((*address, mac(hop)?))).collect();
+        std::mem::replace(&mut self.macs, macs) != self.macs
+    }
+}
+
+/// Adds needed neighbours that the kernel has just forgotten or is resolving again. They keep their
+/// last address until the kernel knows that they do not answer.
+fn with_last_known<'a>(
+    mut found: BTreeMap<NextHop, Neighbour>,
+    previous: &BTreeMap<NextHop, Neighbour>,
+    needed: impl Iterator<Item = &'a NextHop>,
+) -> BTreeMap<NextHop, Neighbour> {
+    for hop in needed {
+        if let Some(mac) = previous.get(hop).and_then(|neighbour| neighbour.mac()) {
+            found.entry(*hop).or_insert(Neighbour::Resolved(mac));
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_behind_a_new_router_has_another_mac_even_if_the_router_was_known() {
+        let router = |last| NextHop { ifindex: 2, address: IpAddr::from([10, 0, 0, last]) };
+        let routers = BTreeMap::from([1, 2].map(|last| (router(last), Neighbour::Resolved([last; 6]))));
+        let (mut hops, node) = (NextHops::default(), IpAddr::from([10, 9, 0, 1]));
+        hops.by_destination.insert(node, router(1));
+        assert!(hops.on_read(routers.clone()) && !hops.on_read(routers.clone()));
+        hops.by_destination.insert(node, router(2));
+        assert!(hops.on_read(routers));
+        assert_eq!(hops.macs()[&node], [2; 6]);
+    }
+
+    #[test]
+    fn a_next_hop_keeps_its_mac_until_resolution_fails() {
+        let hop = |last| NextHop { ifindex: 2, address: IpAddr::from([10, 0, 0, last]) };
+        let previous = BTreeMap::from([
+            (hop(1), Neighbour::Resolved([1; 6])),
+            (hop(2), Neighbour::Resolved([2; 6])),
+            (hop(3), Neighbour::Permanent([3; 6])),
+            (hop(4), Neighbour::Resolved([4; 6])),
+        ]);
+        let found = BTreeMap::from([(hop(1), Neighbour::Resolved([9; 6])), (hop(2), Neighbour::Failed)]);
+        let now = with_last_known(found, &previous, [hop(1), hop(2), hop(3)].iter());
+        let expected = [(1, Neighbour::Resolved([9; 6])), (2, Neighbour::Failed), (3, Neighbour::Resolved([3; 6]))];
+        assert_eq!(now, expected.map(|(last, neighbour)| (hop(last), neighbour)).into());
+    }
+}

@@ -1,0 +1,67 @@
+//! Maintains direct routes to other nodes' allocations, if the configuration enables them. Nodes that
+//! are not on the uplink's own link are still reached by tunnels, and reported.
+
+use ipnet::IpNet;
+use model::RoutedNode;
+use netlink::{Network, NextHop};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
+#[derive(Debug, Default)]
+pub struct PlainRoutes {
+    /// Address blocks and the nodes that they are routed to; `None` if the kernel's state is unknown.
+    installed: Option<BTreeMap<IpNet, IpAddr>>,
+    off_link: Vec<String>,
+}
+
+impl PlainRoutes {
+    /// Updates the routes; returns whether anything has changed. `hops` are the next hops towards the
+    /// nodes' addresses.
+    pub async fn sync<'a>(
+        &mut self,
+        network: &Network,
+        uplink: u32,
+        nodes: impl Iterator<Item = &'a RoutedNode>,
+        hops: &BTreeMap<IpAddr, NextHop>,
+    ) -> Result<bool, netlink::Error> {
+        let (mut desired, mut off_link) = (BTreeMap::new(), Vec::new());
+        for node in nodes {
+            match hops.get(&node.address) {
+                Some(NextHop { ifindex, address }) if *ifindex == uplink && *address == node.address => {
+                    desired.extend(node.blocks.iter().map(|block| (*block, node.address)));
+                }
+                Some(hop) => off_link.push(format!(
+                    "node {} ({}) is behind {} and not on the uplink's own link, so its allocations are reached by tunnels; \
+                     plain_routes is for nodes that share a link",
+                    node.name, node.address, hop.address
+                )),
+                None => {}
+            }
+        }
+        off_link.iter().filter(|reason| !self.off_link.contains(reason)).for_each(|reason| tracing::warn!("{reason}"));
+        self.off_link = off_link;
+        if self.installed.as_ref() == Some(&desired) {
+            return Ok(false);
+        }
+        self.installed = None;
+        network.set_plain_routes(uplink, &desired).await?;
+        self.installed = Some(desired);
+        Ok(true)
+    }
+
+    /// Discards what is known of the kernel's routes: somebody may have changed them, or the uplink was
+    /// replaced.
+    pub fn invalidate(&mut self) {
+        self.installed = None;
+    }
+
+    /// Nodes that have a direct route.
+    pub fn neighbours(&self) -> BTreeSet<IpAddr> {
+        self.installed.iter().flat_map(BTreeMap::values).copied().collect()
+    }
+
+    /// Messages for the operator.
+    pub fn notices(&self) -> &[String] {
+        &self.off_link
+    }
+}

@@ -1,0 +1,32 @@
+//! Which services may connect to which, for services that want intentions enforced in the kernel.
+
+use crate::cluster::client::{Entries, Lookup, ServerClient};
+use crate::daemons::service_mesh::parse_intentions;
+use model::{ConnectRules, RoutingSnapshot};
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// `None` until a server has sent them.
+pub type IntentionsWatch = watch::Receiver<Option<Arc<ConnectRules>>>;
+
+/// Follows the servers' intentions from the moment that some service wants them enforced.
+pub async fn watch_intentions(
+    servers: ServerClient,
+    mut routing: watch::Receiver<Option<RoutingSnapshot>>,
+    rules: watch::Sender<Option<Arc<ConnectRules>>>,
+) {
+    let is_needed =
+        |routing: &Option<RoutingSnapshot>| routing.as_ref().is_some_and(|routing| !routing.allocs.is_empty());
+    if routing.wait_for(is_needed).await.is_err() {
+        return;
+    }
+    drop(routing);
+    let on_update = |found: Option<Entries>| {
+        let Some(entries) = found else { return };
+        let parsed =
+            parse_intentions(&entries).into_iter().map(|(source, destination, allow)| ((source, destination), allow));
+        let fresh = Some(Arc::new(ConnectRules::of(parsed)));
+        rules.send_if_modified(|current| std::mem::replace(current, fresh.clone()) != fresh);
+    };
+    servers.follow(&Lookup::Intentions, on_update).await;
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod dns_acl;
+pub(crate) mod intentions;

@@ -1,0 +1,128 @@
+//! `meshctl route trace`: explains step by step what the kernel program would do with a packet.
+
+use crate::net::NetError;
+use bpf_loader::{Reason, Simulation, TraceAction, TraceQuery};
+use dataplane::{Compilation, MapImage, Observed, Proto, explain, is_refused};
+use nomad_api::routes::{TraceQuestion, TraceReport, TraceStep};
+
+/// Translates the request for the kernel; unsupported protocols are refused by name.
+pub fn test_packet(query: &TraceQuestion) -> Result<TraceQuery, NetError> {
+    let proto = proto(query)?;
+    let opens = proto == Proto::Tcp && !query.established;
+    if query.src.is_ipv4() != query.dst.is_ipv4() {
+        let ends = format!("{} to {}: one is of IPv4, the other of IPv6", query.src, query.dst);
+        return Err(NetError::InvalidTrace(ends));
+    }
+    Ok(TraceQuery { src: query.src, dst: query.dst, proto: proto.number(), is_syn: opens })
+}
+
+fn proto(query: &TraceQuestion) -> Result<Proto, NetError> {
+    match query.proto.as_str() {
+        "tcp" => Ok(Proto::Tcp),
+        "udp" => Ok(Proto::Udp),
+        other => Err(NetError::InvalidTrace(format!("`proto={other}`: only tcp and udp can be traced"))),
+    }
+}
+
+/// Formats the result. `compilation` is `None` until the first routing arrives; the maps may then be an
+/// earlier agent's.
+pub fn report(
+    node: &str,
+    query: &TraceQuestion,
+    packet: &TraceQuery,
+    run: &Simulation,
+    image: &MapImage,
+    compilation: Option<&Compilation>,
+) -> TraceReport {
+    let proto = if query.proto == "udp" { Proto::Udp } else { Proto::Tcp };
+    let tracer = Tracer { packet, proto, run, image, compilation };
+    let kind = match (query.proto.as_str(), query.established) {
+        ("tcp", false) => "SYN",
+        ("tcp", true) => "segment of an established connection",
+        _ => "datagram",
+    };
+    TraceReport {
+        node: node.to_owned(),
+        packet: format!("{} {kind} from {} to {}", query.proto, query.src, query.dst),
+        steps: tracer.steps(),
+        verdict: tracer.verdict(),
+        side_effects: "none: the loaded program ran over this node's tables with copies of what it remembers"
+            .to_owned(),
+    }
+}
+
+struct Tracer<'a> {
+    packet: &'a TraceQuery,
+    proto: Proto,
+    run: &'a Simulation,
+    image: &'a MapImage,
+    compilation: Option<&'a Compilation>,
+}
+
+impl Tracer<'_> {
+    fn steps(&self) -> Vec<TraceStep> {
+        let observed = self.observed();
+        let origin = self.run.from_alloc.then(|| ("origin", "an allocation here, past its sockets' hooks".to_owned()));
+        let explained = origin.into_iter().chain(explain(&observed, self.image, self.compilation));
+        let counts = self.run.reasons.iter().map(|reason| ("counts", reason.name().to_owned()));
+        explained.chain(counts).map(|(what, found)| TraceStep { what: what.to_owned(), found }).collect()
+    }
+
+    fn observed(&self) -> Observed {
+        let TraceQuery { src, dst, is_syn: opens, .. } = *self.packet;
+        let &Simulation { hash, client_hash, affinity_backend: last, cached_backend: remembered, .. } = self.run;
+        Observed {
+            src: src.ip(),
+            dst,
+            proto: self.proto,
+            is_syn: opens,
+            hash,
+            client_hash,
+            affinity_backend: last,
+            flow_backend: remembered,
+        }
+    }
+
+    fn sent_icmp_error(&self) -> bool {
+        let is_icmp_error = |reason: &Reason| matches!(reason, Reason::IcmpTooBigSent | Reason::IcmpTtlExpiredSent);
+        self.run.reasons.iter().any(is_icmp_error)
+    }
+
+    /// Whether the allocation would get the packet back itself.
+    fn is_hairpin(&self) -> bool {
+        let Simulation { from_alloc: inside, ends, .. } = self.run;
+        *inside && ends.is_some_and(|(src, _)| src.ip() == self.packet.dst.ip())
+    }
+
+    fn verdict(&self) -> String {
+        let refused = is_refused(&self.observed(), self.image);
+        format!(
+            "{}{}",
+            self.outcome(),
+            if refused { "; there the connection is refused, as no intention allows it" } else { "" }
+        )
+    }
+
+    fn outcome(&self) -> String {
+        let Simulation { action, tunnel, ends, reset, .. } = self.run;
+        let ends = ends.map_or(String::new(), |(src, dst)| format!("{src} -> {dst}"));
+        match (action, tunnel) {
+            (_, None) if *reset => format!("answered with a reset, {ends}"),
+            (TraceAction::Redirected, _) if self.is_hairpin() => {
+                format!("given back to the allocation, which sees the service as its client: {ends}")
+            }
+            (TraceAction::Transmitted, None) if self.sent_icmp_error() => "answered with an ICMP error".to_owned(),
+            (TraceAction::Transmitted, Some(tunnel)) => {
+                format!(
+                    "sent through the tunnel from {} to {} for backend {}: {ends}",
+                    tunnel.from, tunnel.to, tunnel.backend
+                )
+            }
+            (TraceAction::Transmitted, None) => format!("sent out of the uplink: {ends}"),
+            (TraceAction::Redirected, _) => format!("delivered to the allocation: {ends}"),
+            (TraceAction::ToStack, _) => format!("given to this node's own network stack: {ends}"),
+            (TraceAction::Dropped, _) => "dropped".to_owned(),
+            (TraceAction::Aborted, _) => "the program failed: please report this".to_owned(),
+        }
+    }
+}

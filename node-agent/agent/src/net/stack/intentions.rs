@@ -1,0 +1,81 @@
+//! Allocations whose services want intentions enforced, and those that wait to be known as clients.
+
+use super::{Stack, send_reply};
+use crate::net::{NetError, Reply};
+use model::{AllocId, RoutingSnapshot};
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Default)]
+pub struct Enforcement {
+    /// The veths of guarded allocations. `None`: an earlier agent may have left others.
+    attached: Option<BTreeSet<u32>>,
+    waiting: Vec<Waiter>,
+}
+
+/// An allocation whose tasks wait for the servers' routing to name it.
+struct Waiter {
+    id: AllocId,
+    enforces_intentions: bool,
+    reply: Reply<()>,
+}
+
+impl Enforcement {
+    pub fn wait(&mut self, id: AllocId, enforces_intentions: bool, reply: Reply<()>) {
+        self.waiting.push(Waiter { id, enforces_intentions, reply });
+    }
+}
+
+impl Stack {
+    /// Attaches the program that asks the intentions, now that its tables are written.
+    pub(super) fn attach_enforcement(&mut self) -> Result<(), NetError> {
+        let Some(compilation) = self.publisher.compilation().filter(|compilation| compilation.knows_intentions())
+        else {
+            return Ok(());
+        };
+        let protected = self.allocs.all().filter(|alloc| compilation.protects_any_at(alloc.address));
+        let desired: BTreeMap<_, _> = protected.map(|alloc| (alloc.ifindex, alloc.netns.as_path())).collect();
+        let attached = desired.keys().copied().collect();
+        if self.enforcement.attached.as_ref() != Some(&attached) {
+            self.enforcement.attached = None;
+            // Has the next turn try again if this one fails.
+            self.publisher.changed.intentions = true;
+            self.datapath.enforce_intentions(&desired)?;
+            self.publisher.changed.intentions = false;
+            self.enforcement.attached = Some(attached);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_intentions(&mut self) {
+        if self.config.intentions.has_changed().unwrap_or(false) {
+            self.config.intentions.mark_unchanged();
+            self.publisher.changed.intentions = true;
+        }
+    }
+
+    /// Answers for allocations that are known now.
+    pub(super) fn release_waiters(&mut self) {
+        let waiting = std::mem::take(&mut self.enforcement.waiting);
+        let (ready, others) = waiting.into_iter().partition::<Vec<_>, _>(|waiter| self.is_ready(waiter));
+        ready.into_iter().for_each(|waiter| send_reply(waiter.reply, Ok(())));
+        self.enforcement.waiting = others.into_iter().filter(|waiter| !waiter.reply.is_closed()).collect();
+    }
+
+    fn is_ready(&self, waiter: &Waiter) -> bool {
+        let Some(routing) = &self.routing else {
+            // The agent was restarted, and no server has answered yet: the maps are as they were.
+            let own = self.allocs.get(&waiter.id.short());
+            return !waiter.enforces_intentions
+                || own.is_some_and(|own| self.datapath.enforces_intentions(own.ifindex));
+        };
+        let is_settled = self.publisher.compilation().is_some_and(|compilation| compilation.knows_intentions());
+        let is_needed = waiter.enforces_intentions || !routing.allocs.is_empty();
+        !is_needed || is_settled && self.enforcement.attached.is_some() && self.is_in_routing(routing, waiter.id)
+    }
+
+    /// Whether the routing has the allocation's present address, which may change when the machine restarts.
+    fn is_in_routing(&self, routing: &RoutingSnapshot, id: AllocId) -> bool {
+        let own = self.allocs.get(&id.short()).map(|alloc| alloc.address);
+        own.is_some() && own == routing.allocs.get(&id).map(|routed| routed.address)
+    }
+}

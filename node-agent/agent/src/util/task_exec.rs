@@ -1,0 +1,57 @@
+//! Runs a program inside a task until it exits: scripts of checks and of templates.
+
+use bpf_loader::one_line;
+use drivers::{ExecOutput, ExecRequest, TaskHandle};
+use model::job::environment::interpolate;
+use std::collections::BTreeMap;
+
+/// Maximum size of the returned output. The end is kept, because it is more informative than the
+/// beginning.
+const OUTPUT_BYTES_MAX: usize = 4096;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExecResult {
+    /// Exit code by shell convention: 128 plus the signal's number for a signal, 127 if the command does
+    /// not exist.
+    pub code: i32,
+    /// The last part of the output.
+    pub output: String,
+}
+
+/// Runs a program in the task, with references to the task's environment in `argv` replaced. Dropping
+/// the future ends the program.
+pub async fn run(task: &TaskHandle, argv: impl IntoIterator<Item = &String>) -> Result<ExecResult, String> {
+    let spec = task.spec().map_err(|error| one_line(&error))?.ok_or("the task is not known any more")?;
+    let argv = argv.into_iter().map(|word| interpolate(word, &spec.env, &BTreeMap::new())).collect();
+    let request = ExecRequest { argv, ..ExecRequest::default() };
+    // The input stays open: a closed one would mean that the client is gone.
+    let (_input, mut output) = task.exec(&request).await.map_err(|error| one_line(&error))?.split();
+    let mut printed = Vec::new();
+    loop {
+        match output.next().await {
+            Some(ExecOutput::Stdout(bytes) | ExecOutput::Stderr(bytes)) => append_keeping_tail(&mut printed, &bytes),
+            Some(ExecOutput::Exited(code)) => {
+                return Ok(ExecResult { code, output: String::from_utf8_lossy(&printed).trim().to_owned() });
+            }
+            None => return Err("its supervisor went away".to_owned()),
+        }
+    }
+}
+
+fn append_keeping_tail(buffer: &mut Vec<u8>, more: &[u8]) {
+    buffer.extend_from_slice(more);
+    buffer.drain(..buffer.len().saturating_sub(OUTPUT_BYTES_MAX));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_is_truncated_to_its_tail() {
+        let mut buffer = Vec::new();
+        append_keeping_tail(&mut buffer, b"first ");
+        append_keeping_tail(&mut buffer, &[b'x'; OUTPUT_BYTES_MAX - 2]);
+        assert_eq!((buffer.len(), &buffer[..3]), (OUTPUT_BYTES_MAX, &b"t x"[..]));
+    }
+}

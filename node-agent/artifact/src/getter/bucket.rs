@@ -1,0 +1,175 @@
+//! Downloads an object, or all objects below a prefix, from S3 or Google Cloud Storage.
+
+use crate::getter::http::{Authorization, Client};
+use crate::url::redacted;
+use crate::{
+    ArtifactError, Fetched, Policy, Staging, archive,
+    getter::{gcs, s3},
+};
+use cloud::AwsCredentials;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// Everything but the characters that signatures leave as they are.
+pub const ESCAPED: AsciiSet = NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
+const PAGE_BYTES_MAX: u64 = 16 << 20;
+/// The limit of both S3 and Cloud Storage.
+const KEY_BYTES_MAX: usize = 1024;
+/// Stores may answer with pages that are empty; a full one has 1,000 objects.
+const PAGES_MAX: usize = 1000;
+
+/// An object or a directory in a bucket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Location {
+    pub api: Api,
+    /// The bucket's URL, without a slash at its end.
+    pub bucket: String,
+    /// Not escaped.
+    pub key: String,
+    pub version: Option<String>,
+    pub credentials: Credentials,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Api {
+    S3,
+    Gcs,
+}
+
+/// The node's credentials are used only after a refusal, because a cloud may refuse them even what is public.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Credentials {
+    None,
+    Job(AwsCredentials),
+    NodeAws { region: String },
+    NodeGoogle,
+}
+
+/// A part of a listing.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Page {
+    pub keys: Vec<String>,
+    pub next: Option<String>,
+}
+
+impl Location {
+    pub fn is_directory(&self) -> bool {
+        self.key.is_empty() || self.key.ends_with('/')
+    }
+
+    pub fn object_url(&self, key: &str) -> String {
+        match self.api {
+            Api::S3 => s3::object_url(&self.bucket, key, self.version.as_deref()),
+            Api::Gcs => gcs::object_url(&self.bucket, key, self.version.as_deref()),
+        }
+    }
+}
+
+/// Fetches the object with the location's key. If there is none and `may_be_directory`, the key is tried as a prefix.
+pub async fn get(
+    location: &Location,
+    client: Client<'_>,
+    may_be_directory: bool,
+    staging: &Staging,
+    policy: &Policy,
+) -> Result<Fetched, ArtifactError> {
+    let mut session = Session::new(location, client, staging);
+    let (prefix, keys) = if location.is_directory() {
+        (location.key.clone(), session.list(&location.key, policy).await?)
+    } else {
+        match session.download(&location.object_url(&location.key), policy.bytes_max).await {
+            // S3 answers 403 for a missing key to those who may not list the whole bucket.
+            Err(missing @ ArtifactError::Status { status: 403 | 404, .. }) if may_be_directory => {
+                let prefix = format!("{}/", location.key);
+                match session.list(&prefix, policy).await {
+                    Ok(keys) => (prefix, keys),
+                    Err(ArtifactError::Status { .. } | ArtifactError::Get { .. }) => return Err(missing),
+                    Err(error) => return Err(error),
+                }
+            }
+            downloaded => return downloaded.map(|_| Fetched::File),
+        }
+    };
+    let mut bytes_left = policy.bytes_max;
+    for key in keys {
+        let name = archive::entry_path(key[prefix.len()..].as_ref())?;
+        bytes_left -= session.download(&location.object_url(&key), bytes_left).await.map_err(|error| match error {
+            ArtifactError::TooLarge { what, .. } => ArtifactError::TooLarge { what, bytes: policy.bytes_max },
+            other => other,
+        })?;
+        archive::adopt(&staging.download, &staging.tree, &name)?;
+    }
+    Ok(Fetched::Tree)
+}
+
+/// Fields as a query, in their order.
+pub fn query<'a>(fields: impl IntoIterator<Item = (&'a str, Option<&'a str>)>) -> String {
+    let field = |(name, value): (&str, Option<&str>)| Some(format!("{name}={}", utf8_percent_encode(value?, &ESCAPED)));
+    fields.into_iter().filter_map(field).collect::<Vec<_>>().join("&")
+}
+
+struct Session<'a> {
+    location: &'a Location,
+    client: Client<'a>,
+    staging: &'a Staging,
+    authorization: Option<Authorization>,
+}
+
+impl<'a> Session<'a> {
+    fn new(location: &'a Location, client: Client<'a>, staging: &'a Staging) -> Self {
+        let authorization = match &location.credentials {
+            Credentials::Job(access) => Some(Authorization::S3(access.clone())),
+            _ => None,
+        };
+        Self { location, client, staging, authorization }
+    }
+
+    /// Returns the number of bytes.
+    async fn download(&mut self, url: &str, bytes_max: u64) -> Result<u64, ArtifactError> {
+        let to = &self.staging.download;
+        let first = self.client.get(url, self.authorization.as_ref(), bytes_max, to).await;
+        if self.authorization.is_some() || !matches!(first, Err(ArtifactError::Status { status: 401 | 403, .. })) {
+            return first;
+        }
+        let of_node = match &self.location.credentials {
+            Credentials::NodeAws { region } => {
+                cloud::aws_credentials(region.clone(), "s3:GetObject").await.map(Authorization::S3)
+            }
+            Credentials::NodeGoogle => cloud::google_storage_token().await.map(Authorization::Bearer),
+            Credentials::None | Credentials::Job(_) => return first,
+        };
+        self.authorization = Some(of_node.map_err(|error| {
+            let reason = format!("it is not public, and the node has no credentials for it: {error}");
+            ArtifactError::Get { url: redacted(url), reason }
+        })?);
+        self.client.get(url, self.authorization.as_ref(), bytes_max, to).await
+    }
+
+    /// The keys of the files below `prefix`; at least one.
+    async fn list(&mut self, prefix: &str, policy: &Policy) -> Result<Vec<String>, ArtifactError> {
+        let Location { api, bucket, .. } = self.location;
+        let failed = |reason: String| ArtifactError::Get { url: redacted(bucket), reason };
+        let (mut keys, mut next) = (Vec::new(), None::<String>);
+        for _ in 0..PAGES_MAX {
+            let url = match api {
+                Api::S3 => s3::list_url(bucket, prefix, next.as_deref()),
+                Api::Gcs => gcs::list_url(bucket, prefix, next.as_deref()),
+            };
+            self.download(&url, PAGE_BYTES_MAX).await?;
+            let text = std::fs::read_to_string(&self.staging.download).ok();
+            let page = text.and_then(|text| if *api == Api::S3 { s3::page(&text) } else { gcs::page(&text) });
+            let is_valid = |key: &String| key.starts_with(prefix) && key.len() <= KEY_BYTES_MAX;
+            let page = page.filter(|page| page.keys.iter().all(is_valid));
+            let page = page.ok_or_else(|| failed(format!("failed to list {prefix:?}: invalid response")))?;
+            // Consoles create empty objects that stand for folders.
+            keys.extend(page.keys.into_iter().filter(|key| !key.ends_with('/')));
+            next = page.next;
+            match next {
+                _ if keys.len() > policy.files_max => return Err(ArtifactError::TooManyEntries(policy.files_max)),
+                None if keys.is_empty() => return Err(failed(format!("there are no objects below {prefix:?}"))),
+                None => return Ok(keys),
+                Some(_) => {}
+            }
+        }
+        Err(failed(format!("failed to list {prefix:?}: more than {PAGES_MAX} pages")))
+    }
+}

@@ -1,0 +1,532 @@
+//! Loads and attaches the programs, and gives access to their maps.
+
+mod attach;
+pub(crate) mod clsact;
+pub(crate) mod config;
+pub(crate) mod features;
+pub(crate) mod migrate;
+pub(crate) mod pins;
+pub(crate) mod vlans;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    os::fd::OwnedFd,
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+    sync::{Mutex, PoisonError},
+    thread,
+};
+
+use abi::{BackendCounters, Be32, EventFilter, Flow, FlowEvent, FlowKey, Reason, Vlan, maps, programs as name};
+use aya::{
+    Ebpf, EbpfLoader, TestRun, TestRunOptions,
+    programs::{Program, ProgramError, SchedClassifier, TcAttachType, Xdp, tc::qdisc_add_clsact},
+};
+use dataplane::{MapDelta, MapImage};
+
+use crate::{
+    Config, FlowPressure, KernelError, PreflightError,
+    datapath::{
+        clsact::Hook,
+        pins::{Found, Pins, Tables},
+    },
+    error,
+    maps::{Maps, dns::DnsTable, events::EventSelector, flows},
+    sock_diag::{
+        SocketTerminator,
+        ipv6_clients::{self, Ipv6Clients},
+        socket_lb::SocketLbConnections,
+    },
+    sys,
+    trace::{self, Simulation, query::TraceQuery},
+};
+
+/// Most threads that load programs. A node's work needs its processors, too.
+const LOADERS_MAX: usize = 4;
+
+/// Where the uplink's XDP program runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum UplinkMode {
+    /// In the driver, before the kernel allocates a packet buffer.
+    Native,
+    /// After the driver, which is several times slower. `reason` says why native mode is impossible.
+    Generic { reason: String },
+    /// There is no uplink.
+    Absent,
+}
+
+/// What the uplink's program decided about a frame.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Trace {
+    pub action: TraceAction,
+    /// The frame after the program has modified it.
+    pub frame: Vec<u8>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TraceAction {
+    Aborted,
+    Dropped,
+    ToStack,
+    /// Sent out of the interface that it arrived at.
+    Transmitted,
+    Redirected,
+}
+
+/// The attached programs and their maps. Both stay in the kernel when this is dropped.
+pub struct Datapath {
+    object: Ebpf,
+    maps: Maps,
+    pins: Pins,
+    mode: UplinkMode,
+    adopted: bool,
+    config: Config,
+    /// Older programs still use maps of another layout: the new programs are attached once the new maps are
+    /// filled.
+    is_migrating: bool,
+    /// The loaded programs are the variant that reports events.
+    events_enabled: bool,
+    /// Somebody has removed the uplink's filter for outgoing packets, and it is not back yet.
+    egress_missing: bool,
+}
+
+impl Datapath {
+    /// Checks the requirements on this machine; changes nothing.
+    pub fn preflight(config: &Config) -> Result<(), PreflightError> {
+        config::preflight(config)
+    }
+
+    /// Loads the programs with the node's pinned maps, or new ones, and attaches them.
+    pub fn attach(config: &Config) -> Result<Self, KernelError> {
+        let mut datapath = Self::attach_variant(config, false)?;
+        datapath.retry_native_mode()?;
+        Ok(datapath)
+    }
+
+    fn attach_variant(config: &Config, events_enabled: bool) -> Result<Self, KernelError> {
+        config::preflight(config)?;
+        let mut pins = Pins::of(&config.pin_root, &config.node_id);
+        let tables = pins.size_tables(config.sizes);
+        let found = pins.prepare()?;
+        let mut object = load(&pins, tables, config, events_enabled)?;
+        pins.pin_load_state(&object)?;
+        let mut maps = Maps::take(&mut object)?;
+        for (index, program) in name::XDP_TAIL_CALLS {
+            let xdp: &mut Xdp = self::program(&mut object, program)?;
+            maps.set_program(index, xdp.fd().map_err(|e| error::load(program, e))?)?;
+        }
+        for (index, program) in name::TC_TAIL_CALLS {
+            let tc: &mut SchedClassifier = self::program(&mut object, program)?;
+            maps.set_tc_program(index, tc.fd().map_err(|e| error::load(program, e))?)?;
+        }
+        let (adopted, waiting) = (found != Found::Nothing, found == Found::OldLayout);
+        if waiting {
+            pins.migrate_index_tables()?;
+        }
+        if waiting && pins.old_pin(maps::BACKEND_COUNTERS).is_some() {
+            maps.mark_all_used()?;
+        }
+        let (config, mode) = (config.clone(), UplinkMode::Absent);
+        let mut datapath = Self {
+            object,
+            maps,
+            pins,
+            mode,
+            adopted,
+            config,
+            is_migrating: waiting,
+            events_enabled,
+            egress_missing: false,
+        };
+        if !waiting {
+            datapath.attach_all()?;
+        }
+        Ok(datapath)
+    }
+
+    /// Whether an earlier agent left its programs running, with maps that this version can read.
+    pub fn adopted(&self) -> bool {
+        self.adopted
+    }
+
+    pub fn uplink_mode(&self) -> &UplinkMode {
+        &self.mode
+    }
+
+    /// Attaches to a new interface that has replaced the uplink under the same name.
+    pub fn reattach_uplink(&mut self, interface: &str) -> Result<(), KernelError> {
+        self.attach_egress(interface)?;
+        self.mode = self.attach_uplink(interface)?;
+        Ok(())
+    }
+
+    /// Puts the filter for outgoing packets back if somebody has removed the uplink's clsact qdisc. Newer kernels have a
+    /// link in its place, which stays.
+    pub fn restore_egress(&mut self) -> Result<(), KernelError> {
+        let has_filter = !self.config.features.tcx && !self.is_migrating;
+        let Some(uplink) = self.config.uplink.clone().filter(|_| has_filter) else { return Ok(()) };
+        // The kernel refuses a second one.
+        if qdisc_add_clsact(&uplink).is_ok() {
+            tracing::warn!("somebody has removed the uplink's clsact qdisc; it is put back with our filter");
+            self.egress_missing = true;
+        }
+        if self.egress_missing {
+            self.attach_egress(&uplink)?;
+            self.egress_missing = false;
+        }
+        Ok(())
+    }
+
+    /// Updates the list of VLANs on the uplink, so that clients in them get replies.
+    pub fn refresh_vlans(&mut self) -> Result<(), KernelError> {
+        let uplink = self.config.uplink.as_deref();
+        self.set_vlans(&uplink.map(vlans::on).unwrap_or_default())
+    }
+
+    /// Sets the interfaces that represent VLANs on the uplink, which [`Self::refresh_vlans`] determines.
+    pub fn set_vlans(&mut self, vlans: &BTreeMap<u32, Vlan>) -> Result<(), KernelError> {
+        self.maps.set_vlans(vlans)
+    }
+
+    pub fn has_vlans(&self) -> bool {
+        self.maps.has_vlans()
+    }
+
+    /// Performs the writes in order; stops at the first error.
+    pub fn publish(&mut self, delta: &MapDelta) -> Result<(), KernelError> {
+        self.maps.publish(delta)?;
+        if !std::mem::take(&mut self.is_migrating) {
+            return Ok(());
+        }
+        let migrated = self.pins.migrate_flows().and_then(|()| self.attach_all());
+        migrated.inspect_err(|_| self.is_migrating = true)?;
+        self.retry_native_mode()
+    }
+
+    /// Pinned objects that this version does not know, probably of another version. They are not touched.
+    pub fn unknown_pins(&self) -> Vec<PathBuf> {
+        self.pins.unknown()
+    }
+
+    /// Reads the kernel's maps, for [`dataplane::diff`].
+    pub fn load_image(&self) -> Result<MapImage, KernelError> {
+        self.maps.image()
+    }
+
+    /// Attaches to an allocation's veth, for traffic in both directions. `ifindex` is the veth's host side.
+    /// Does nothing if already attached.
+    pub fn attach_veth(&mut self, ifindex: u32) -> Result<(), KernelError> {
+        // The old program keeps serving it until the new maps are filled; then all programs are replaced.
+        let filter = Hook { ifindex, direction: TcAttachType::Ingress }.pin();
+        if self.is_migrating && (self.pins.veths()?.contains(&ifindex) || self.pins.link(&filter).exists()) {
+            return Ok(());
+        }
+        self.attach_tcx(name::TC_VETH, ifindex, TcAttachType::Ingress, &self.pins.veth(ifindex))?;
+        self.attach_veth_egress(ifindex)
+    }
+
+    /// Detaches from an allocation's veth. Does nothing if not attached, because the interface may be gone.
+    pub fn detach_veth(&mut self, ifindex: u32) -> Result<(), KernelError> {
+        for direction in [TcAttachType::Ingress, TcAttachType::Egress] {
+            clsact::detach(&self.pins.link(&Hook { ifindex, direction }.pin()), &self.config.node_id)?;
+        }
+        pins::remove(&self.pins.intentions_link(ifindex))?;
+        pins::remove(&self.pins.veth_out(ifindex))?;
+        pins::remove(&self.pins.veth(ifindex))
+    }
+
+    /// Has intentions decide about new connections to exactly these allocations: network namespaces by the index of
+    /// the veth's host side.
+    pub fn enforce_intentions(&mut self, wanted: &BTreeMap<u32, &Path>) -> Result<(), KernelError> {
+        let attached = self.pins.intentions_links()?;
+        for (ifindex, netns) in wanted.iter().filter(|(ifindex, _)| !attached.contains(ifindex)) {
+            self.attach_intentions_hook(*ifindex, netns)?;
+        }
+        let surplus = attached.iter().filter(|ifindex| !wanted.contains_key(ifindex));
+        surplus.into_iter().try_for_each(|ifindex| pins::remove(&self.pins.intentions_link(*ifindex)))
+    }
+
+    /// Whether intentions decide about new connections to the allocation with this veth.
+    pub fn enforces_intentions(&self, ifindex: u32) -> bool {
+        self.pins.intentions_link(ifindex).exists()
+    }
+
+    /// Returns a handle that closes sockets of removed backends.
+    pub fn socket_terminator(&self) -> Result<SocketTerminator, KernelError> {
+        Ok(SocketTerminator { peers: self.peers()? })
+    }
+
+    /// Returns a handle that lists the connections which the socket programs have led to backends.
+    pub fn socket_lb_connections(&self) -> Result<SocketLbConnections, KernelError> {
+        Ok(SocketLbConnections { peers: self.peers()?, backends: self.maps.backends_by_id() })
+    }
+
+    fn peers(&self) -> Result<OwnedFd, KernelError> {
+        let path = self.pins.map(maps::PEERS);
+        sys::pinned(&path).map_err(|source| KernelError::Path { path, source })
+    }
+
+    /// Whether sockets may be connected to one of these backends, which are gone. From now on, they count as the `heirs`'
+    /// sockets: those are other services' backends at the same address.
+    pub fn reassign_sockets(&mut self, gone: &[u32], successors: &[u32]) -> Result<bool, KernelError> {
+        self.maps.reassign_traffic(gone, successors)
+    }
+
+    /// Enables the socket programs in a network namespace. `source` is the namespace's own address, for
+    /// services that restrict their clients.
+    pub fn allow_netns(&mut self, cookie: u64, source: IpAddr) -> Result<(), KernelError> {
+        let source = if let IpAddr::V4(source) = source { source.into() } else { Be32::default() };
+        self.maps.allow_netns(cookie, source)
+    }
+
+    pub fn forbid_netns(&mut self, cookie: u64) -> Result<(), KernelError> {
+        self.maps.forbid_netns(cookie)
+    }
+
+    /// The namespaces that are enabled. A restarted agent disables those that it does not know.
+    pub fn allowed_netns(&self) -> Result<BTreeSet<u64>, KernelError> {
+        self.maps.allowed_netns()
+    }
+
+    /// Traffic to each backend since its id was assigned. A connection that was led at its socket is counted when it is
+    /// opened, and what it has sent when it has ended.
+    pub fn backend_counters(&self) -> Result<BTreeMap<u32, BackendCounters>, KernelError> {
+        self.maps.backend_counters()
+    }
+
+    /// Connections to a frontend that were reset or refused because it had no backend.
+    pub fn resets_of(&self, frontend: u32) -> Result<u64, KernelError> {
+        self.maps.resets_of(frontend)
+    }
+
+    /// Connections that this node's instances have reset, and those cut off that its sockets were led into, by instance
+    /// address.
+    pub fn backend_resets(&self) -> BTreeMap<SocketAddr, u64> {
+        self.maps.backend_resets()
+    }
+
+    /// Number of packets that were dropped or handled specially, for every reason, including those with
+    /// zero.
+    pub fn drop_counters(&self) -> Result<BTreeMap<Reason, u64>, KernelError> {
+        self.maps.reasons()
+    }
+
+    /// Fill level of the table of flows to this node's backends.
+    pub fn flow_pressure(&self) -> Result<FlowPressure, KernelError> {
+        Ok(flows::pressure(&self.maps.flows()?))
+    }
+
+    /// How many of this node's ports for one instance outside the mesh are taken: of the instance with the most.
+    pub fn snat_pressure(&self) -> Result<FlowPressure, KernelError> {
+        Ok(flows::snat_pressure(&self.maps.flows()?, self.maps.uplink()?.addr, self.config.snat_port_min))
+    }
+
+    /// How many clients have a backend that their next connection will go to, because of their service's affinity.
+    pub fn affinity_pressure(&self) -> Result<FlowPressure, KernelError> {
+        self.maps.affinities()
+    }
+
+    /// Fill level of the table of backend choices.
+    pub fn backend_cache_pressure(&self) -> Result<FlowPressure, KernelError> {
+        Ok(flows::backend_cache_pressure(&self.maps.backend_cache()?))
+    }
+
+    /// The flows to this node's backends.
+    pub fn flows(&self) -> Result<BTreeMap<FlowKey, Flow>, KernelError> {
+        Ok(flows::all(&self.maps.flows()?))
+    }
+
+    /// The IPv6 clients of flows, as far as sockets in these network namespaces know them or `asked` is one.
+    pub fn clients_ipv6<'a>(
+        &self,
+        flows: &BTreeMap<FlowKey, Flow>,
+        client: Option<IpAddr>,
+        namespaces: impl Iterator<Item = &'a Path>,
+    ) -> Result<Ipv6Clients, KernelError> {
+        let mut seen = ipv6_clients::of_external_backends(flows, |key| self.maps.snat_client(key));
+        if !flows.keys().any(ipv6_clients::is_digest) {
+            return Ok(seen);
+        }
+        let uplink = self.maps.uplink()?;
+        seen.extend(ipv6_clients::from_sockets(&uplink, namespaces));
+        if let Some(IpAddr::V6(client)) = client {
+            seen.extend(ipv6_clients::of_client(&uplink, client, flows, self.maps.backends()));
+        }
+        Ok(seen)
+    }
+
+    /// The names that the kernel answers DNS queries for.
+    pub fn dns_table(&mut self) -> &mut DnsTable {
+        &mut self.maps.dns
+    }
+
+    /// Number of names that the kernel answers DNS queries for, and how many it has room for.
+    pub fn dns_table_usage(&self) -> (u32, u32) {
+        self.maps.dns.usage()
+    }
+
+    /// Unresolved next hops that packets were dropped for since the last call.
+    pub fn take_unresolved(&mut self) -> BTreeSet<IpAddr> {
+        self.maps.take_unresolved()
+    }
+
+    /// Enables events for the wanted packets; `None` disables them. The programs are replaced by a variant
+    /// with or without events, so that disabled events cost nothing. No packets are lost.
+    pub fn set_event_filter(&mut self, to: Option<&EventSelector>) -> Result<(), KernelError> {
+        self.maps.event_filter(to.map(EventFilter::from).unwrap_or_default())?;
+        if self.events_enabled != to.is_some() {
+            let mode = self.mode.clone();
+            *self = Self::attach_variant(&self.config, to.is_some())?;
+            self.mode = mode;
+        }
+        Ok(())
+    }
+
+    /// The events since the last call.
+    pub fn take_events(&mut self) -> Vec<FlowEvent> {
+        self.maps.take_events()
+    }
+
+    /// Runs the uplink's actual program on a frame. This has the same effects on counters and flows as a
+    /// real packet.
+    pub fn trace(&mut self, frame: &[u8]) -> Result<Trace, KernelError> {
+        let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
+        let (value, frame) = run(program, frame)?;
+        Ok(Trace { action: action_of(value), frame })
+    }
+
+    /// Predicts what the uplink's program would do with a packet, without affecting the node's flows,
+    /// counters or events.
+    pub fn simulate(&self, query: &TraceQuery) -> Result<Simulation, KernelError> {
+        trace::simulate(&self.pins, &self.config, query)
+    }
+
+    /// Runs the veths' program on a frame. Returns its verdict (linux/pkt_cls.h) and the modified frame.
+    pub fn trace_reply(&mut self, frame: &[u8]) -> Result<(u32, Vec<u8>), KernelError> {
+        let program: &mut SchedClassifier = program(&mut self.object, name::TC_VETH)?;
+        run(program, frame)
+    }
+
+    /// Runs the uplink's egress program on a frame, like [`Self::trace_reply`].
+    pub fn trace_egress(&mut self, frame: &[u8]) -> Result<(u32, Vec<u8>), KernelError> {
+        let program: &mut SchedClassifier = program(&mut self.object, name::TC_UPLINK)?;
+        run(program, frame)
+    }
+
+    /// Number of instructions that the kernel's verifier processed for each program.
+    pub fn verified_instructions(&self) -> Result<BTreeMap<&'static str, u32>, KernelError> {
+        let verified = |name: &'static str| {
+            let program = self.object.program(name).ok_or(KernelError::Missing { what: "program", name })?;
+            let info = program.info().map_err(|e| error::load(name, e))?;
+            Ok((name, info.verified_instruction_count().unwrap_or(0)))
+        };
+        program_names().map(verified).collect()
+    }
+}
+
+fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> Result<Ebpf, KernelError> {
+    let features = config.features;
+    let [fragments, set_retval, events_enabled] =
+        [features.multi_buffer, features.set_retval, events_enabled].map(u32::from);
+    let [cache, flows] = [tables.backend_cache, tables.flows].map(|bits| 1_u32 << bits);
+    let mut loader = EbpfLoader::new();
+    loader.map_max_entries(maps::ENTRY_FLOWS, cache).map_max_entries(maps::FLOWS, flows);
+    loader.map_max_entries(maps::AFFINITIES, 1 << tables.affinities);
+    let [entry_mask, flow_mask] = [cache - 1, flows - 1];
+    loader.override_global("ENTRY_MASK", &entry_mask, true).override_global("FLOW_MASK", &flow_mask, true);
+    let unit_bits = abi::Stamp::bits(sys::jiffy());
+    loader.override_global("HAS_FRAGMENTS", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
+    let snat_port_min = u32::from(config.snat_port_min);
+    loader.override_global("HAS_SET_RETVAL", &set_retval, true).override_global("LISTENED", &events_enabled, true);
+    loader.override_global("OUTSIDE_FROM", &snat_port_min, true);
+    for map in pins::persistent_maps() {
+        loader.map_pin_path(map, pins.map(map));
+    }
+    let mut object = loader.load(&crate::object_for(features))?;
+    load_programs(&mut object)?;
+    Ok(object)
+}
+
+/// The programs that serve packets and sockets. The largest come first.
+fn program_names() -> impl Iterator<Item = &'static str> {
+    let tail_calls = name::TC_TAIL_CALLS.into_iter().chain(name::XDP_TAIL_CALLS).map(|(_, name)| name);
+    let others = [name::TC_VETH, name::TC_UPLINK, name::SOCKET_STATS, name::INTENTIONS_HOOK];
+    tail_calls.chain(name::SOCKET_HOOKS).chain(others)
+}
+
+/// Loads several programs at a time. The kernel verifies each on the thread that loads it, which takes most of an agent's
+/// start.
+fn load_programs(object: &mut Ebpf) -> Result<(), KernelError> {
+    let mut programs: BTreeMap<&str, &mut Program> = object.programs_mut().collect();
+    let take = |name| Ok((name, programs.remove(name).ok_or(KernelError::Missing { what: "program", name })?));
+    let waiting = program_names().map(take).collect::<Result<Vec<_>, KernelError>>()?;
+    let threads = thread::available_parallelism().map_or(1, usize::from).min(LOADERS_MAX);
+    let waiting = Mutex::new(waiting.into_iter());
+    let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let work = || {
+        while let Some((name, program)) = next() {
+            load_program(program).map_err(|e| error::load(name, e))?;
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let loaders: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
+        loaders.into_iter().try_for_each(|loader| loader.join().unwrap_or_else(|panic| resume_unwind(panic)))
+    })
+}
+
+fn load_program(program: &mut Program) -> Result<(), ProgramError> {
+    match program {
+        Program::Xdp(program) => program.load(),
+        Program::SchedClassifier(program) => program.load(),
+        Program::CgroupSockAddr(program) => program.load(),
+        Program::SockOps(program) => program.load(),
+        Program::SkLookup(program) => program.load(),
+        _ => Err(ProgramError::UnexpectedProgramType),
+    }
+}
+
+fn program<'a, P>(object: &'a mut Ebpf, name: &'static str) -> Result<P, KernelError>
+where
+    P: TryFrom<&'a mut Program, Error = ProgramError>,
+{
+    let program = object.program_mut(name).ok_or(KernelError::Missing { what: "program", name })?;
+    P::try_from(program).map_err(|e| error::load(name, e))
+}
+
+pub(crate) fn action_of(value: u32) -> TraceAction {
+    match value {
+        1 => TraceAction::Dropped,
+        2 => TraceAction::ToStack,
+        3 => TraceAction::Transmitted,
+        4 => TraceAction::Redirected,
+        _ => TraceAction::Aborted,
+    }
+}
+
+pub(crate) fn run<P>(program: &P, frame: &[u8]) -> Result<(u32, Vec<u8>), KernelError>
+where
+    P: for<'a> TestRun<Opts<'a> = TestRunOptions<'a>, Result = aya::TestRunResult>,
+{
+    let mut out = vec![0; frame.len() + 512];
+    let options = TestRunOptions { data_in: Some(frame), data_out: Some(&mut out), ..TestRunOptions::new() };
+    let result = program.test_run(options).map_err(|e| KernelError::Trace(Box::new(e)))?;
+    out.truncate(result.data_size_out as usize);
+    Ok((result.return_value, out))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// BPF is the same on every machine, so this one's verifier can judge the other architecture's object.
+    #[test]
+    fn the_object_for_arm64_has_barriers_and_passes_the_verifier() {
+        static ARM64: &crate::Aligned<[u8]> = &crate::Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
+        // BPF_STX | BPF_ATOMIC | BPF_DW, with BPF_XCHG as the operation.
+        let is_exchange = |instruction: &[u8]| instruction[0] == 0xdb && instruction[4..] == [0xe1, 0, 0, 0];
+        assert!(ARM64.0.chunks_exact(8).any(is_exchange));
+        load_programs(&mut Ebpf::load(&ARM64.0).unwrap()).unwrap();
+    }
+}

@@ -1,0 +1,282 @@
+//! Attaches the programs to interfaces and to the root cgroup, replacing those of an earlier agent.
+
+use std::{
+    fs::File,
+    os::fd::AsFd,
+    path::{Path, PathBuf},
+};
+
+use abi::programs as name;
+use aya::programs::{
+    CgroupAttachMode, CgroupSockAddr, ProgramError, SchedClassifier, SkLookup, SockOps, TcAttachType, Xdp, XdpMode,
+    links::FdLink, tc::TcAttachOptions,
+};
+use nix::{
+    errno::Errno,
+    net::if_::{if_indextoname, if_nametoindex},
+};
+
+use super::{Datapath, UplinkMode, program};
+use crate::{
+    KernelError, PreflightError,
+    datapath::{
+        clsact::{self, Hook},
+        pins,
+    },
+    error,
+    netdev::{rtnetlink, settings},
+    sys,
+};
+
+/// In this mode, links of several agents can coexist at a cgroup; the kernel refuses the other modes for links.
+const CGROUP_ATTACH_MODE: CgroupAttachMode = CgroupAttachMode::Single;
+
+impl Datapath {
+    /// Attaches the programs, replacing older ones.
+    pub(super) fn attach_all(&mut self) -> Result<(), KernelError> {
+        self.pins.commit()?;
+        // Before those that lead connections, so that it hears of each.
+        self.attach_socket_stats()?;
+        for hook in name::SOCKET_HOOKS {
+            self.attach_hook(hook)?;
+        }
+        self.reattach_intentions_hooks()?;
+        self.reattach_veths()?;
+        match self.config.uplink.clone() {
+            Some(uplink) => self.reattach_uplink(&uplink)?,
+            None => self.mode = self.detach_uplink()?,
+        }
+        self.refresh_vlans()?;
+        self.pins.remove_stale()
+    }
+
+    fn attach_hook(&mut self, hook: &'static str) -> Result<(), KernelError> {
+        let path = self.pins.link(hook);
+        let program: &mut CgroupSockAddr = program(&mut self.object, hook)?;
+        if let Some(link) = pins::existing(&path)? {
+            let fd = program.fd().map_err(|e| error::load(hook, e))?;
+            return pins::replace(&path, link, fd);
+        }
+        let (cgroup, to) = open_cgroup(&self.config.cgroup_root, hook)?;
+        let failed = |e| error::attach(hook, &to, e);
+        let link = program.attach(cgroup, CGROUP_ATTACH_MODE).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        pins::pin(link.try_into().map_err(|_| KernelError::NoLink(hook))?, &path)
+    }
+
+    fn attach_socket_stats(&mut self) -> Result<(), KernelError> {
+        let path = self.pins.link(name::SOCKET_STATS);
+        let program: &mut SockOps = program(&mut self.object, name::SOCKET_STATS)?;
+        if let Some(link) = pins::existing(&path)? {
+            let fd = program.fd().map_err(|e| error::load(name::SOCKET_STATS, e))?;
+            return pins::replace(&path, link, fd);
+        }
+        let (cgroup, to) = open_cgroup(&self.config.cgroup_root, name::SOCKET_STATS)?;
+        let failed = |e| error::attach(name::SOCKET_STATS, &to, e);
+        let link = program.attach(cgroup, CGROUP_ATTACH_MODE).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name::SOCKET_STATS))?, &path)
+    }
+
+    /// For packets from the node's own stack. An existing link may belong to an earlier uplink.
+    pub(super) fn attach_egress(&mut self, interface: &str) -> Result<(), KernelError> {
+        let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
+        self.attach_tcx(name::TC_UPLINK, ifindex, TcAttachType::Egress, &self.pins.link(pins::EGRESS))
+    }
+
+    /// Attaches a program to an interface, unless it is attached already.
+    pub(super) fn attach_tcx(
+        &mut self,
+        name: &'static str,
+        ifindex: u32,
+        direction: TcAttachType,
+        path: &Path,
+    ) -> Result<(), KernelError> {
+        let program: &mut SchedClassifier = program(&mut self.object, name)?;
+        if !self.config.features.tcx {
+            let place = Hook { ifindex, direction };
+            return clsact::attach(program, name, place, &self.config.node_id, &self.pins.link(&place.pin()));
+        }
+        let fd = program.fd().map_err(|e| error::load(name, e))?;
+        if pins::replace_at(path, ifindex, fd)? {
+            return Ok(());
+        }
+        let interface = if_indextoname(ifindex).map_err(|_| KernelError::NoInterface(ifindex))?;
+        let interface = interface.to_string_lossy().into_owned();
+        let failed = |e| error::attach(name, &interface, e);
+        let options = TcAttachOptions::TcxOrder(aya::programs::LinkOrder::default());
+        let link = program.attach_with_options(&interface, direction, options).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        pins::pin(link.try_into().map_err(|_| KernelError::NoLink(name))?, path)
+    }
+
+    pub(super) fn attach_veth_egress(&mut self, ifindex: u32) -> Result<(), KernelError> {
+        self.attach_tcx(name::TC_UPLINK, ifindex, TcAttachType::Egress, &self.pins.veth_out(ifindex))
+    }
+
+    pub(super) fn attach_intentions_hook(&mut self, ifindex: u32, netns: &Path) -> Result<(), KernelError> {
+        let program: &mut SkLookup = program(&mut self.object, name::INTENTIONS_HOOK)?;
+        let fd = program.fd().map_err(|e| error::load(name::INTENTIONS_HOOK, e))?;
+        let attached =
+            File::open(netns).and_then(|to| sys::attach_to_netns(to, fd.as_fd(), &self.pins.intentions_link(ifindex)));
+        attached.map_err(|source| {
+            error::attach(name::INTENTIONS_HOOK, &netns.display().to_string(), ProgramError::IOError(source))
+        })
+    }
+
+    /// Also removes links whose network namespace is gone.
+    fn reattach_intentions_hooks(&mut self) -> Result<(), KernelError> {
+        let program: &mut SkLookup = program(&mut self.object, name::INTENTIONS_HOOK)?;
+        let fd = program.fd().map_err(|e| error::load(name::INTENTIONS_HOOK, e))?;
+        for path in self.pins.intentions_links()?.into_iter().map(|ifindex| self.pins.intentions_link(ifindex)) {
+            let Some(link) = pins::existing(&path)? else { continue };
+            match pins::replace(&path, link, fd) {
+                Err(KernelError::Replace { source, .. }) if source.raw_os_error() == Some(Errno::ENOLINK as i32) => {
+                    pins::remove(&path)?;
+                }
+                replaced => replaced?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Also removes links of interfaces that vanished while no agent was running.
+    fn reattach_veths(&mut self) -> Result<(), KernelError> {
+        let program: &mut SchedClassifier = program(&mut self.object, name::TC_VETH)?;
+        let fd = program.fd().and_then(|fd| Ok(fd.try_clone()?)).map_err(|e| error::load(name::TC_VETH, e))?;
+        for ifindex in self.pins.veths()? {
+            if pins::replace_at(&self.pins.veth(ifindex), ifindex, &fd)? {
+                self.attach_veth_egress(ifindex)?;
+            } else {
+                pins::remove(&self.pins.veth_out(ifindex))?;
+            }
+        }
+        let places = self.pins.filters().into_iter().filter_map(|pin| Hook::of_pin(&pin));
+        for Hook { ifindex, .. } in places.filter(|place| place.direction == TcAttachType::Ingress) {
+            match self.attach_veth(ifindex) {
+                Err(KernelError::NoInterface(_)) => self.detach_veth(ifindex)?,
+                attached => attached?,
+            }
+        }
+        Ok(())
+    }
+
+    /// An earlier agent may have had an uplink.
+    fn detach_uplink(&mut self) -> Result<UplinkMode, KernelError> {
+        for mode in [UplinkMode::Native, UplinkMode::Generic { reason: String::new() }] {
+            pins::remove(&self.pins.link(mode.pin()))?;
+        }
+        pins::remove(&self.pins.link(pins::EGRESS))?;
+        let outgoing = |pin: &PathBuf| Hook::of_pin(pin).is_some_and(|place| place.direction == TcAttachType::Egress);
+        self.pins
+            .filters()
+            .iter()
+            .filter(|pin| outgoing(pin))
+            .try_for_each(|pin| clsact::detach(pin, &self.config.node_id))?;
+        Ok(UplinkMode::Absent)
+    }
+
+    pub(super) fn attach_uplink(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
+        let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
+        let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
+        for mode in [UplinkMode::Native, UplinkMode::Generic { reason: String::new() }] {
+            let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
+            if pins::replace_at(&self.pins.link(mode.pin()), ifindex, fd)? {
+                return Ok(mode);
+            }
+        }
+        self.attach_best_mode(interface, ifindex)
+    }
+
+    /// Attaches the uplink's program in native mode if the driver supports it, else in generic mode.
+    fn attach_best_mode(&mut self, interface: &str, ifindex: u32) -> Result<UplinkMode, KernelError> {
+        let settings = self.settings_of(interface);
+        let program: &mut Xdp = program(&mut self.object, name::XDP_UPLINK)?;
+        let (mode, link) = match attach_xdp(program, ifindex, interface, XdpMode::Driver) {
+            Ok(link) => {
+                self.pins.clear_native_xdp_error()?;
+                (UplinkMode::Native, link)
+            }
+            Err(refused) => {
+                let fd = program.fd().map_err(|e| error::load(name::XDP_UPLINK, e))?;
+                let reason =
+                    rtnetlink::native_xdp_error(ifindex, fd.as_fd()).unwrap_or_else(|| error::one_line(&refused));
+                let link = attach_xdp(program, ifindex, interface, XdpMode::Skb)?;
+                self.pins.record_native_xdp_error(&settings, &reason)?;
+                (UplinkMode::Generic { reason }, link)
+            }
+        };
+        pins::pin(link, &self.pins.link(mode.pin()))?;
+        Ok(mode)
+    }
+
+    /// Retries native mode after an earlier agent had to use generic mode, but only if the interface's
+    /// settings have changed since.
+    pub(super) fn retry_native_mode(&mut self) -> Result<(), KernelError> {
+        let was_adopted = matches!(&self.mode, UplinkMode::Generic { reason } if reason.is_empty());
+        let Some(uplink) = self.config.uplink.clone().filter(|_| was_adopted) else { return Ok(()) };
+        self.mode = match self.pins.native_xdp_error(&self.settings_of(&uplink)) {
+            Some(reason) => UplinkMode::Generic { reason },
+            None => self.detach_and_attach(&uplink)?,
+        };
+        Ok(())
+    }
+
+    /// Everything that may influence whether the driver accepts the program, including the program's
+    /// version.
+    fn settings_of(&self, interface: &str) -> String {
+        let (version, fragments) = (env!("CARGO_PKG_VERSION"), self.config.features.multi_buffer);
+        format!("{version},fragments={fragments},{}", settings(interface))
+    }
+
+    /// Attaches the program anew. An existing generic program must be detached first, because the kernel
+    /// refuses native mode beside it.
+    fn detach_and_attach(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
+        let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
+        let path = self.pins.link(pins::XDP_GENERIC);
+        let _dropping = self.drop_ingress(interface)?;
+        if let Some(link) = pins::existing(&path)? {
+            sys::detach_link(link).map_err(|source| KernelError::Path { path: path.clone(), source })?;
+            pins::remove(&path)?;
+        }
+        self.attach_best_mode(interface, ifindex)
+    }
+
+    /// Drops all incoming packets until the returned link is dropped, even if this process is killed.
+    /// `None` if the kernel does not support such links.
+    fn drop_ingress(&mut self, interface: &str) -> Result<Option<FdLink>, KernelError> {
+        if !self.config.features.tcx {
+            return Ok(None);
+        }
+        let program: &mut SchedClassifier = program(&mut self.object, name::TC_DROP_ALL)?;
+        let failed = |e| error::attach(name::TC_DROP_ALL, interface, e);
+        program.load().map_err(failed)?;
+        let options = TcAttachOptions::TcxOrder(aya::programs::LinkOrder::default());
+        let link = program.attach_with_options(interface, TcAttachType::Ingress, options).map_err(failed)?;
+        let link = program.take_link(link).map_err(failed)?;
+        link.try_into().map(Some).map_err(|_| KernelError::NoLink(name::TC_DROP_ALL))
+    }
+}
+
+impl UplinkMode {
+    fn pin(&self) -> &'static str {
+        match self {
+            Self::Generic { .. } => pins::XDP_GENERIC,
+            Self::Native | Self::Absent => pins::XDP_NATIVE,
+        }
+    }
+}
+
+/// Also returns the path as text, for errors.
+fn open_cgroup(root: &Path, hook: &'static str) -> Result<(File, String), KernelError> {
+    let to = root.display().to_string();
+    let cgroup = File::open(root).map_err(|e| error::attach(hook, &to, ProgramError::IOError(e)))?;
+    Ok((cgroup, to))
+}
+
+fn attach_xdp(program: &mut Xdp, ifindex: u32, interface: &str, mode: XdpMode) -> Result<FdLink, KernelError> {
+    let failed = |e| error::attach(name::XDP_UPLINK, interface, e);
+    let link = program.attach_to_if_index(ifindex, mode).map_err(failed)?;
+    let link = program.take_link(link).map_err(failed)?;
+    link.try_into().map_err(|_| KernelError::NoLink(name::XDP_UPLINK))
+}

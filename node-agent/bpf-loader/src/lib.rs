@@ -1,0 +1,87 @@
+//! The eBPF data path from the side of user space: loads, pins and attaches the programs, writes their
+//! maps and reads their counters. Also manages the interface settings that the data path depends on.
+//!
+//! ```text
+//! <pin_root>/<node id>/maps/<map>-<layout>      the programs' data
+//! <pin_root>/<node id>/links/<link>             attachments to interfaces and cgroups
+//! ```
+//!
+//! Everything is pinned, so that packets are forwarded while the agent is down. The next
+//! [`Datapath::attach`] adopts the maps and atomically replaces each program by its own version. If the
+//! layout of a map has changed, only that map is created anew: the old programs continue with the old one
+//! until the first [`Datapath::publish`] has filled it. Flow tables are copied.
+//!
+//! Invariant: this is the only user-space crate with `unsafe` code, in `mapped` and `sys`.
+
+use std::borrow::Cow;
+
+mod datapath;
+mod device_cgroup;
+mod error;
+mod http_hooks;
+mod maps;
+pub mod netdev;
+mod netlink;
+mod sock_diag;
+mod sys;
+mod trace;
+
+pub use abi::http::Listener as HttpListener;
+pub use abi::{BackendCounters, Flow, FlowEvent, FlowKey, Kind as ReasonKind, Reason};
+pub use datapath::config::{Config, OLDEST_KERNEL, PreflightError, Sizes};
+pub use datapath::features::Features;
+pub use datapath::pins::{detach_all, process_using_maps, program_of, uses_generic_xdp};
+pub use datapath::{Datapath, Trace, TraceAction, UplinkMode};
+pub use device_cgroup::{DeviceRule, allow_devices};
+pub use error::{KernelError, one_line};
+pub use http_hooks::{HookError, HookedInterface, HttpHooks, HttpPhase, remove_stale_http_filters};
+pub use maps::dns::DnsTable;
+pub use maps::events::EventSelector;
+pub use maps::flows::{FlowPhase, FlowPressure};
+pub use netdev::iptables_legacy::legacy_chain_needing_rule;
+pub use netdev::mtu::interface_mtu;
+pub use netdev::{
+    InterfaceError, enabled_features, netns_cookie, rss_hashes_udp_ports, set_feature, set_gro, set_tx_checksum_offload,
+};
+pub use sock_diag::SocketTerminator;
+pub use sock_diag::accepted::{AcceptedSocket, accepted_sockets, reset_sockets};
+pub use sock_diag::ipv6_clients::{Ipv6Client, Ipv6Clients};
+pub use sock_diag::socket_lb::{SocketLbConnection, SocketLbConnections};
+pub use sock_diag::udp_reconnect::{Reconnected, StaleUdpPeers, reconnect_udp};
+pub use sys::{clock_error, release_memory, reset_signal_handlers};
+pub use trace::query::TraceQuery;
+pub use trace::{Simulation, Tunnel};
+
+/// The first port for flows to instances outside the mesh, unless the configuration names another one.
+pub const SNAT_PORT_MIN: u16 = *abi::SNAT_PORTS.start();
+
+/// The eBPF object file, for tests and benchmarks that load it without [`Datapath`].
+pub fn object() -> &'static [u8] {
+    &OBJECT.0
+}
+
+/// The object file for a kernel with these features. A kernel without multi-buffer XDP refuses programs
+/// that ask for it by their section's name, so the sections are renamed.
+fn object_for(features: Features) -> Cow<'static, [u8]> {
+    const FRAGS_SECTION: &[u8] = b"xdp.frags\0";
+    let mut object = Cow::Borrowed(object());
+    if !features.multi_buffer {
+        let offsets = object.windows(FRAGS_SECTION.len()).enumerate().filter(|(_, name)| *name == FRAGS_SECTION);
+        for at in offsets.map(|(at, _)| at).collect::<Vec<_>>() {
+            object.to_mut()[at + b"xdp".len()] = 0;
+        }
+    }
+    object
+}
+
+/// ELF structures are read in place and need their natural alignment.
+#[repr(align(8))]
+struct Aligned<T: ?Sized>(T);
+
+// `cargo xtask ebpf` builds the objects. That of arm64 has memory barriers.
+#[cfg(target_arch = "x86_64")]
+static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/x86_64.bpf.o"));
+#[cfg(target_arch = "aarch64")]
+static OBJECT: &Aligned<[u8]> = &Aligned(*include_bytes!("../objects/aarch64.bpf.o"));
+#[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+compile_error!("meshctl supports amd64 and arm64 only");

@@ -1,0 +1,150 @@
+//! Interface and namespace settings that the data path needs, in any network namespace.
+
+pub(crate) mod iptables_legacy;
+pub(crate) mod mtu;
+pub mod nic;
+pub(crate) mod rtnetlink;
+
+use std::{
+    fs::File,
+    io,
+    net::UdpSocket,
+    path::{Path, PathBuf},
+    thread,
+};
+
+use nix::sched::{CloneFlags, setns};
+
+use crate::sys;
+
+#[derive(Debug, thiserror::Error)]
+pub enum InterfaceError {
+    #[error("cannot enter the network namespace {path}")]
+    Netns {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error("cannot read the cookie of the network namespace: SO_NETNS_COOKIE needs kernel 5.14")]
+    Cookie(#[source] io::Error),
+    #[error("cannot end sockets whose backend is gone: the kernel needs CONFIG_INET_DIAG_DESTROY")]
+    Sockets(#[source] io::Error),
+    #[error("cannot read or set {setting} of {interface}")]
+    Setting {
+        setting: &'static str,
+        interface: String,
+        #[source]
+        source: io::Error,
+    },
+    #[error(
+        "the driver of {interface} keeps {feature} as it was: `ethtool -k {interface}` shows what it lets nobody change"
+    )]
+    FixedFeature { interface: String, feature: String },
+}
+
+// linux/ethtool.h
+const ETHTOOL_SET_TX_CHECKSUM: u32 = 0x17;
+const ETHTOOL_SET_GRO: u32 = 0x2c;
+/// Flags for source and destination port among the packet fields by which a card can distribute flows.
+const PORTS: u64 = 1 << 6 | 1 << 7;
+
+/// The cookie by which programs identify a network namespace.
+pub fn netns_cookie(netns: &Path) -> Result<u64, InterfaceError> {
+    in_netns(netns, || socket().and_then(sys::socket_netns_cookie).map_err(InterfaceError::Cookie))?
+}
+
+/// Enables or disables GRO. A veth receives frames redirected by XDP only if its peer polls for them,
+/// which GRO causes.
+pub fn set_gro(netns: &Path, interface: &str, on: bool) -> Result<(), InterfaceError> {
+    set(netns, interface, "generic receive offload", ETHTOOL_SET_GRO, on)
+}
+
+/// Enables or disables checksum offload. Without it, packets are sent with complete checksums, which
+/// rewriting by XDP requires.
+pub fn set_tx_checksum_offload(netns: &Path, interface: &str, on: bool) -> Result<(), InterfaceError> {
+    set(netns, interface, "transmit checksum offload", ETHTOOL_SET_TX_CHECKSUM, on)
+}
+
+/// The enabled offload features of an interface, by the kernel's names.
+pub fn enabled_features(interface: &str) -> Result<Vec<String>, InterfaceError> {
+    let read = |socket: &UdpSocket| -> io::Result<Vec<String>> {
+        let offloads = sys::ethtool_offloads(socket, interface)?;
+        let names = sys::ethtool_feature_names(socket, interface)?;
+        Ok(names.into_iter().enumerate().filter(|(bit, _)| offloads.has(*bit)).map(|(_, name)| name).collect())
+    };
+    socket().and_then(|socket| read(&socket)).map_err(setting_error("features", interface))
+}
+
+/// Enables or disables an offload feature. Fails if the driver keeps it as it was, which the kernel does not
+/// count as an error.
+pub fn set_feature(interface: &str, feature: &str, on: bool) -> Result<(), InterfaceError> {
+    let write = |socket: &UdpSocket| -> io::Result<bool> {
+        let names = sys::ethtool_feature_names(socket, interface)?;
+        let bit = names.iter().position(|name| name == feature).ok_or(io::ErrorKind::Unsupported)?;
+        sys::ethtool_set_feature(socket, interface, bit, on)?;
+        Ok(sys::ethtool_offloads(socket, interface)?.has(bit) == on)
+    };
+    match socket().and_then(|socket| write(&socket)).map_err(setting_error("features", interface))? {
+        true => Ok(()),
+        false => Err(InterfaceError::FixedFeature { interface: interface.to_owned(), feature: feature.to_owned() }),
+    }
+}
+
+/// Whether a card uses ports to distribute UDP flows over IPv4 to its queues, which tunnels need.
+/// `None` if it does not tell.
+pub fn rss_hashes_udp_ports(interface: &str) -> Option<bool> {
+    let spread = socket().and_then(|socket| sys::ethtool_udp_rss_fields(socket, interface)).ok()?;
+    Some(spread & PORTS == PORTS)
+}
+
+/// The interface settings that influence whether its driver accepts an XDP program, as a single word.
+pub(crate) fn settings(interface: &str) -> String {
+    // If a driver does not report a value, the default is the same each time.
+    let mtu = socket().and_then(|socket| sys::interface_mtu(socket, interface)).unwrap_or_default();
+    let queues = socket().and_then(|socket| sys::nic::Channels::read(socket, interface)).unwrap_or_default().used;
+    let sys::Offloads(offloads) =
+        socket().and_then(|socket| sys::ethtool_offloads(socket, interface)).unwrap_or_default();
+    format!("mtu={mtu},queues={queues:?},offloads={offloads:x?}").replace(' ', "")
+}
+
+fn set(netns: &Path, interface: &str, setting: &'static str, command: u32, on: bool) -> Result<(), InterfaceError> {
+    let change = || socket().and_then(|socket| sys::ethtool_set(socket, interface, command, on.into()));
+    in_netns(netns, change)?.map_err(setting_error(setting, interface))
+}
+
+pub(crate) fn setting_error(setting: &'static str, interface: &str) -> impl FnOnce(io::Error) -> InterfaceError {
+    let interface = interface.to_owned();
+    move |source| InterfaceError::Setting { setting, interface, source }
+}
+
+// Any socket works: these calls only use its network namespace.
+pub(crate) fn socket() -> io::Result<UdpSocket> {
+    UdpSocket::bind("0.0.0.0:0")
+}
+
+/// Runs `work` in another network namespace, on a separate thread that is not reused.
+pub(crate) fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> Result<T, InterfaceError> {
+    let failed = |source: io::Error| InterfaceError::Netns { path: netns.to_path_buf(), source };
+    let target = File::open(netns).map_err(failed)?;
+    let entered = thread::scope(|scope| {
+        let thread = scope.spawn(|| setns(target, CloneFlags::CLONE_NEWNET).map(|()| work()));
+        thread.join().map_err(|_| io::Error::other("the work in it panicked"))
+    });
+    entered.and_then(|result| result.map_err(io::Error::from)).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Requires root. The kernel fixes this feature of `lo`, so the test changes nothing.
+    #[test]
+    fn an_offload_that_its_driver_keeps_is_named() {
+        let is_on = || enabled_features("lo").unwrap().contains(&"loopback".to_owned());
+        assert!(is_on());
+        let kept = set_feature("lo", "loopback", false).unwrap_err();
+        assert!(matches!(&kept, InterfaceError::FixedFeature { feature, .. } if feature == "loopback"), "{kept:?}");
+        assert!(is_on());
+        set_feature("lo", "loopback", true).unwrap();
+    }
+}

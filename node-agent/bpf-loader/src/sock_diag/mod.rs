@@ -1,0 +1,173 @@
+//! Closes TCP connections to a removed backend.
+//!
+//! No packet would do that: a connection may wait for hours. So the kernel is asked to abort them (sock_diag(7),
+//! `SOCK_DESTROY`).
+//!
+//! Each redirected socket records its backend in its own storage, which the kernel includes when
+//! listing TCP sockets. Sockets that dialled an instance directly are not affected.
+
+pub(crate) mod accepted;
+pub(crate) mod ipv6_clients;
+pub(crate) mod socket_lb;
+pub(crate) mod udp_reconnect;
+
+use std::{
+    collections::BTreeSet,
+    io,
+    net::{Ipv4Addr, SocketAddrV4},
+    os::fd::{AsFd, AsRawFd, OwnedFd},
+    path::Path,
+};
+
+use abi::{Ip6, PROTO_TCP, Peer, Peers};
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket};
+
+use crate::{
+    InterfaceError,
+    netdev::in_netns,
+    netlink::{ACK, DONE, DUMP, ERROR, HEADER, NESTED, REQUEST, attribute, find, message},
+};
+
+// linux/sock_diag.h
+pub(crate) const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const DESTROY: u16 = 21;
+
+// linux/inet_diag.h: attributes of requests and responses, and those nested in them.
+pub(crate) const REQ_SK_BPF_STORAGES: u16 = 2;
+pub(crate) const REQ_STORAGE_MAP_FD: u16 = 1;
+pub(crate) const STORAGES: u16 = 20;
+pub(crate) const STORAGE: u16 = 1;
+pub(crate) const STORAGE_VALUE: u16 = 3;
+
+/// `struct inet_diag_msg`. The four bytes before the socket's identity contain its type.
+pub(crate) const DIAG_MSG_LEN: usize = 72;
+/// `struct inet_diag_sockid`: ports, addresses, interface, cookie.
+pub(crate) const SOCKID_LEN: usize = 48;
+
+pub(crate) const AF_INET: u8 = 2;
+pub(crate) const AF_INET6: u8 = 10;
+/// States connected, connecting, or waiting for the other side to finish. In all others the process
+/// already knows that the connection has ended.
+const TCP_STATES: u32 = 1 << 1 | 1 << 2 | 1 << 4 | 1 << 5;
+
+/// Closes sockets, independently of the data path and its thread.
+#[derive(Debug)]
+pub struct SocketTerminator {
+    pub(crate) peers: OwnedFd,
+}
+
+impl SocketTerminator {
+    /// Closes the sockets in a network namespace that were redirected to one of these backends. Port 0
+    /// stands for every port. Returns the number of closed sockets. The kernel searches its tables of all sockets on the
+    /// machine, which takes a millisecond or more.
+    pub fn terminate(&self, netns: &Path, gone: &BTreeSet<SocketAddrV4>) -> Result<u32, InterfaceError> {
+        in_netns(netns, || terminate_in_current_netns(&self.peers, gone))?.map_err(InterfaceError::Sockets)
+    }
+}
+
+fn terminate_in_current_netns(peers: &OwnedFd, gone: &BTreeSet<SocketAddrV4>) -> io::Result<u32> {
+    let diag = open_sock_diag()?;
+    let mut closed = 0;
+    let is_gone = |to: &SocketAddrV4| gone.contains(to) || gone.contains(&SocketAddrV4::new(*to.ip(), 0));
+    let attributes =
+        attribute(REQ_SK_BPF_STORAGES | NESTED, &attribute(REQ_STORAGE_MAP_FD, &peers.as_raw_fd().to_ne_bytes()));
+    for family in [AF_INET, AF_INET6] {
+        let request = request(
+            SOCK_DIAG_BY_FAMILY,
+            REQUEST | DUMP,
+            [family, PROTO_TCP],
+            TCP_STATES,
+            &[0; SOCKID_LEN],
+            &attributes,
+        );
+        let mut found = Vec::new();
+        exchange(&diag, &request, |socket| found.extend(sockid_if_gone(socket, is_gone)))?;
+        for identity in found {
+            closed += u32::from(destroy(&diag, [family, PROTO_TCP], &identity)?);
+        }
+    }
+    Ok(closed)
+}
+
+/// Returns `false` if the socket has ended meanwhile.
+pub(crate) fn destroy(diag: &OwnedFd, kind: [u8; 2], identity: &[u8; SOCKID_LEN]) -> io::Result<bool> {
+    match exchange(diag, &request(DESTROY, REQUEST | ACK, kind, u32::MAX, identity, &[]), |_| {}) {
+        Ok(()) => Ok(true),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// The identity of a socket that was redirected to a backend that is gone.
+fn sockid_if_gone(socket: &[u8], is_gone: impl Fn(&SocketAddrV4) -> bool) -> Option<[u8; SOCKID_LEN]> {
+    let identity: [u8; SOCKID_LEN] = *socket.get(4..)?.first_chunk()?;
+    let port = u16::from_be_bytes([identity[2], identity[3]]);
+    let names = ipv4_keys(socket[0], identity.get(20..)?.first_chunk()?).map(|name| SocketAddrV4::new(name, port));
+    let to = names.into_iter().find(is_gone)?;
+    let storages = find(socket.get(DIAG_MSG_LEN..)?, STORAGES)?;
+    let value = find(find(storages, STORAGE)?, STORAGE_VALUE)?;
+    backends(value).any(|backend| backend == to).then_some(identity)
+}
+
+/// The IPv4 addresses by which backends at a socket's peer address may be known.
+pub(crate) fn ipv4_keys(family: u8, address: &[u8; 16]) -> [Ipv4Addr; 2] {
+    match (family, address) {
+        (AF_INET, &[a, b, c, d, ..]) => [[a, b, c, d].into(); 2],
+        _ => Ip6::from_bytes(*address).ipv4_keys().map(Into::into),
+    }
+}
+
+/// Backends in a socket's storage.
+fn backends(value: &[u8]) -> impl Iterator<Item = SocketAddrV4> + '_ {
+    const { assert!(std::mem::offset_of!(Peers, peers) == 0) };
+    let peers = value.chunks_exact(size_of::<Peer>()).take(4);
+    peers.filter_map(|peer| {
+        let address: [u8; 4] = *peer.get(std::mem::offset_of!(Peer, backend)..)?.first_chunk()?;
+        let port: [u8; 2] = *peer.get(std::mem::offset_of!(Peer, backend_port)..)?.first_chunk()?;
+        Some(SocketAddrV4::new(address.into(), u16::from_be_bytes(port)))
+    })
+}
+
+fn request(
+    kind: u16,
+    flags: u16,
+    [family, proto]: [u8; 2],
+    states: u32,
+    identity: &[u8; SOCKID_LEN],
+    attributes: &[u8],
+) -> Vec<u8> {
+    message(kind, flags, &[&[family, proto, 0, 0], &states.to_ne_bytes(), identity, attributes])
+}
+
+pub(crate) fn open_sock_diag() -> io::Result<OwnedFd> {
+    Ok(socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkSockDiag)?)
+}
+
+/// Sends a request and processes all parts of the response.
+pub(crate) fn exchange(diag: &OwnedFd, request: &[u8], mut each: impl FnMut(&[u8])) -> io::Result<()> {
+    send(diag.as_fd().as_raw_fd(), request, MsgFlags::empty())?;
+    let mut buffer = vec![0; 1 << 16];
+    loop {
+        let length = recv(diag.as_fd().as_raw_fd(), &mut buffer, MsgFlags::empty())?;
+        let mut rest = buffer.get(..length).unwrap_or_default();
+        while let Some(&[a, b, c, d, e, f, ..]) = rest.first_chunk::<HEADER>() {
+            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+            let payload = rest.get(HEADER..length).ok_or(io::ErrorKind::UnexpectedEof)?;
+            match u16::from_ne_bytes([e, f]) {
+                DONE => return Ok(()),
+                ERROR => return outcome(payload),
+                _ => each(payload),
+            }
+            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+        }
+    }
+}
+
+/// Converts an error response; error 0 is an acknowledgement.
+fn outcome(payload: &[u8]) -> io::Result<()> {
+    match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
+        Some(0) => Ok(()),
+        Some(number) => Err(io::Error::from_raw_os_error(-number)),
+        None => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}

@@ -1,0 +1,502 @@
+//! System calls that the libraries in use do not provide.
+#![expect(unsafe_code, reason = "system calls")]
+
+pub(crate) mod nic;
+
+use std::{
+    ffi::CString,
+    fs, io,
+    ops::Range,
+    os::{
+        fd::{AsFd, AsRawFd, FromRawFd, OwnedFd},
+        unix::ffi::OsStrExt,
+    },
+    path::Path,
+    time::Duration,
+};
+
+use aya::Pod;
+use nix::libc;
+
+// Commands of bpf(2), from linux/bpf.h.
+const BPF_PROG_LOAD: libc::c_long = 5;
+const BPF_OBJ_PIN: libc::c_long = 6;
+const BPF_OBJ_GET: libc::c_long = 7;
+const BPF_PROG_ATTACH: libc::c_long = 8;
+const BPF_OBJ_GET_INFO_BY_FD: libc::c_long = 15;
+const BPF_MAP_LOOKUP_BATCH: libc::c_long = 24;
+const BPF_LINK_CREATE: libc::c_long = 28;
+const BPF_LINK_UPDATE: libc::c_long = 29;
+const BPF_LINK_DETACH: libc::c_long = 34;
+
+/// Attach type of programs for socket lookups.
+const BPF_SK_LOOKUP: u32 = 36;
+
+/// For pinning, too.
+#[repr(C)]
+#[derive(Default)]
+struct ObjGet {
+    path: u64,
+    fd: u32,
+    flags: u32,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct InfoByFd {
+    fd: u32,
+    len: u32,
+    info: u64,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct LinkCreate {
+    program: u32,
+    target: u32,
+    kind: u32,
+    flags: u32,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct LinkUpdate {
+    link: u32,
+    program: u32,
+    flags: u32,
+    old_program: u32,
+}
+
+/// Beginning of `struct bpf_link_info`, and of its part for XDP and tcx links.
+#[repr(C)]
+#[derive(Default)]
+struct LinkInfo {
+    kind: u32,
+    id: u32,
+    program: u32,
+    pad: u32,
+    ifindex: u32,
+    attach_type: u32,
+}
+
+/// The kernel's estimate of the maximum clock error; `None` if the clock is not synchronized.
+pub fn clock_error() -> Option<Duration> {
+    // SAFETY: a struct of numbers may be all zeros; so it asks and changes nothing.
+    let mut timex: libc::timex = unsafe { std::mem::zeroed() };
+    // SAFETY: the kernel writes to the struct and to nothing else.
+    let state = unsafe { libc::adjtimex(&raw mut timex) };
+    let is_kept = (0..libc::TIME_ERROR).contains(&state) && timex.status & libc::STA_UNSYNC == 0;
+    is_kept.then(|| Duration::from_micros(u64::try_from(timex.maxerror).unwrap_or(u64::MAX)))
+}
+
+/// Reads an IPv4 socket option. `value` contains the request and is overwritten by the result.
+pub(crate) fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
+    let mut length = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let (socket, start, length) = (socket.as_fd().as_raw_fd(), value.as_mut_ptr().cast(), &raw mut length);
+    // SAFETY: the kernel writes to the slice, and no more than it is told that there is room for.
+    match unsafe { libc::getsockopt(socket, libc::IPPROTO_IP, option, start, length) } {
+        0 => Ok(()),
+        _ => Err(io::Error::last_os_error()),
+    }
+}
+
+/// Length of the kernel's clock tick in nanoseconds, which is the resolution of its coarse clocks.
+pub(crate) fn jiffy() -> u64 {
+    let mut tick = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel writes to the struct and to nothing else; a clock that is not there leaves it as it is.
+    unsafe { libc::clock_getres(libc::CLOCK_MONOTONIC_COARSE, &raw mut tick) };
+    u64::try_from(tick.tv_nsec).unwrap_or_default()
+}
+
+/// Seconds of the clock that the programs read.
+pub(crate) fn seconds() -> u32 {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the kernel writes to the struct and to nothing else.
+    unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC_COARSE, &raw mut now) };
+    now.tv_sec as u32
+}
+
+/// Returns memory to the kernel after a burst of work: unused heap pages that the allocator keeps, and
+/// the program's own code pages. The kernel loads code again from the page cache when needed.
+pub fn release_memory() {
+    // SAFETY: it may be called at any time and by any thread.
+    unsafe { libc::malloc_trim(0) };
+    for part in unwritten_parts(
+        &fs::read_to_string("/proc/self/maps").unwrap_or_default(),
+        release_memory as *const () as usize,
+    ) {
+        // SAFETY: the program's file is mapped there for reading alone, so that all of it can be read again.
+        unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(part.start), part.len(), libc::MADV_DONTNEED) };
+    }
+}
+
+/// Mappings of the executable that are never written: the code, which contains the address `here`, and
+/// the constants before it. The sections after the code were modified by the loader.
+fn unwritten_parts(maps: &str, here: usize) -> Vec<Range<usize>> {
+    let mapped = |line: &str| {
+        let [range, permissions, offset, device, inode] =
+            *line.split_ascii_whitespace().take(5).collect::<Vec<_>>().first_chunk()?;
+        let (start, end) = range.split_once('-')?;
+        let [start, end] = [start, end].map(|at| usize::from_str_radix(at, 16));
+        let is_unwritten = permissions == "r-xp" || permissions == "r--p" && offset.bytes().all(|digit| digit == b'0');
+        Some((start.ok()?..end.ok()?, is_unwritten, format!("{device} {inode}")))
+    };
+    let mapped: Vec<_> = maps.lines().filter_map(mapped).collect();
+    let Some((.., program)) = mapped.iter().find(|(range, ..)| range.contains(&here)) else { return Vec::new() };
+    mapped
+        .iter()
+        .filter(|(_, unwritten, file)| *unwritten && file == program)
+        .map(|(range, ..)| range.clone())
+        .collect()
+}
+
+/// Resets ignored signals to their default. `nohup` and shells may start this process with ignored
+/// signals, and its children would inherit that. Signals used by Rust's runtime and by the C library
+/// are not changed.
+pub fn reset_signal_handlers() {
+    let of_runtime = [libc::SIGPIPE, libc::SIGSEGV, libc::SIGBUS];
+    for signal in (1..=libc::SIGRTMAX()).filter(|signal| !of_runtime.contains(signal)) {
+        // SAFETY: the default disposition runs no code of ours; for numbers that have none the call fails and changes
+        // nothing.
+        unsafe { libc::signal(signal, libc::SIG_DFL) };
+    }
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct ProgLoad {
+    kind: u32,
+    len: u32,
+    instructions: u64,
+    license: u64,
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct ProgAttach {
+    target: u32,
+    program: u32,
+    kind: u32,
+    flags: u32,
+}
+
+/// Loads a short BPF program.
+pub(crate) fn load_program(kind: u32, instructions: &[u64]) -> io::Result<OwnedFd> {
+    let len = u32::try_from(instructions.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
+    let license = c"Apache-2.0".as_ptr() as u64;
+    let mut attr = ProgLoad { kind, len, instructions: instructions.as_ptr() as u64, license };
+    let fd = bpf(BPF_PROG_LOAD, &mut attr)?;
+    // SAFETY: the call returned a new descriptor that nobody else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Attaches a program to a cgroup, in addition to existing ones, until the cgroup is removed.
+pub(crate) fn attach_to_cgroup(cgroup: impl AsFd, program: impl AsFd, kind: u32) -> io::Result<()> {
+    const ALLOW_MULTI: u32 = 2;
+    let mut attr = ProgAttach { target: raw(&cgroup), program: raw(&program), kind, flags: ALLOW_MULTI };
+    bpf(BPF_PROG_ATTACH, &mut attr).map(drop)
+}
+
+/// Opens the object pinned at `path`.
+pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let mut attr = ObjGet { path: path.as_ptr() as u64, ..ObjGet::default() };
+    let fd = bpf(BPF_OBJ_GET, &mut attr)?;
+    // SAFETY: the call returned a new descriptor that nobody else owns.
+    Ok(unsafe { OwnedFd::from_raw_fd(fd) })
+}
+
+/// Attaches a program for socket lookups to a network namespace, by a link that is pinned at `path`. aya does not let
+/// such a link be pinned.
+pub(crate) fn attach_to_netns(netns: impl AsFd, program: impl AsFd, path: &Path) -> io::Result<()> {
+    let path = CString::new(path.as_os_str().as_bytes())?;
+    let mut attr = LinkCreate { program: raw(&program), target: raw(&netns), kind: BPF_SK_LOOKUP, flags: 0 };
+    let fd = bpf(BPF_LINK_CREATE, &mut attr)?;
+    // SAFETY: the call returned a new descriptor that nobody else owns.
+    let link = unsafe { OwnedFd::from_raw_fd(fd) };
+    let mut attr = ObjGet { path: path.as_ptr() as u64, fd: raw(&link), ..ObjGet::default() };
+    bpf(BPF_OBJ_PIN, &mut attr).map(drop)
+}
+
+/// Atomically replaces the program of a link.
+pub(crate) fn update_link(link: impl AsFd, program: impl AsFd) -> io::Result<()> {
+    let mut attr = LinkUpdate { link: raw(&link), program: raw(&program), ..LinkUpdate::default() };
+    bpf(BPF_LINK_UPDATE, &mut attr).map(drop)
+}
+
+/// Detaches an XDP or tcx link immediately, even if other processes hold it.
+pub(crate) fn detach_link(link: impl AsFd) -> io::Result<()> {
+    bpf(BPF_LINK_DETACH, &mut raw(&link)).map(drop)
+}
+
+/// The interface that an XDP or tcx link is attached to; 0 once that interface is gone.
+pub(crate) fn link_ifindex(link: impl AsFd) -> io::Result<u32> {
+    link_info(link).map(|info| info.ifindex)
+}
+
+/// Id of a link's program.
+pub(crate) fn link_program(link: impl AsFd) -> io::Result<u32> {
+    link_info(link).map(|info| info.program)
+}
+
+fn link_info(link: impl AsFd) -> io::Result<LinkInfo> {
+    let mut info = LinkInfo::default();
+    let mut attr = InfoByFd { fd: raw(&link), len: size_of::<LinkInfo>() as u32, info: &raw mut info as u64 };
+    bpf(BPF_OBJ_GET_INFO_BY_FD, &mut attr)?;
+    Ok(info)
+}
+
+#[repr(C)]
+#[derive(Default)]
+struct Batch {
+    in_batch: u64,
+    out_batch: u64,
+    keys: u64,
+    values: u64,
+    count: u32,
+    map: u32,
+    flags: [u64; 2],
+}
+
+/// Reads a hash table until `enough` entries were seen. Returns how many of its buckets that took: the kernel's place
+/// in such a table is the number of the next bucket. One call for each entry would take seconds for a large table.
+pub(crate) fn each_entry<K: Pod + Default, V: Pod + Default>(
+    map: impl AsFd,
+    enough: usize,
+    mut visit: impl FnMut(K, V),
+) -> io::Result<u32> {
+    const BATCH_LEN: usize = 4_096;
+    let (mut keys, mut values) = (vec![K::default(); BATCH_LEN], vec![V::default(); BATCH_LEN]);
+    let (mut cursor, mut next, mut is_first, mut seen) = (0_u32, 0_u32, true, 0);
+    loop {
+        let mut attr = Batch {
+            in_batch: if is_first { 0 } else { &raw const cursor as u64 },
+            out_batch: &raw mut next as u64,
+            keys: keys.as_mut_ptr() as u64,
+            values: values.as_mut_ptr() as u64,
+            count: BATCH_LEN as u32,
+            map: raw(&map),
+            ..Batch::default()
+        };
+        let read = bpf(BPF_MAP_LOOKUP_BATCH, &mut attr);
+        let is_last = match read {
+            Ok(_) => false,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => true,
+            Err(error) => return Err(error),
+        };
+        keys.iter().zip(&values).take(attr.count as usize).for_each(|(key, value)| visit(*key, *value));
+        seen += attr.count as usize;
+        if is_last || seen >= enough {
+            return Ok(next);
+        }
+        (cursor, is_first) = (next, false);
+    }
+}
+
+fn raw(fd: &impl AsFd) -> u32 {
+    fd.as_fd().as_raw_fd().cast_unsigned()
+}
+
+fn bpf<T>(command: libc::c_long, attr: &mut T) -> io::Result<i32> {
+    // SAFETY: `attr` is a prefix of `union bpf_attr` of the given size; what it points to lives across the call.
+    let result = unsafe { libc::syscall(libc::SYS_bpf, command, &raw mut *attr, size_of::<T>()) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
+}
+
+/// Effective capabilities of this thread as a bit set; empty if `/proc` cannot be read.
+pub(crate) fn effective_capabilities() -> u64 {
+    let status = fs::read_to_string("/proc/thread-self/status").unwrap_or_default();
+    let line = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    line.and_then(|hex| u64::from_str_radix(hex.trim(), 16).ok()).unwrap_or(0)
+}
+
+/// Cookie of the network namespace that `socket` is in.
+pub(crate) fn socket_netns_cookie(socket: impl AsFd) -> io::Result<u64> {
+    let mut cookie = 0_u64;
+    let mut len = size_of::<u64>() as libc::socklen_t;
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: the buffer is as long as `len` says.
+    let result = unsafe {
+        libc::getsockopt(fd, libc::SOL_SOCKET, libc::SO_NETNS_COOKIE, (&raw mut cookie).cast(), &raw mut len)
+    };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(cookie) }
+}
+
+/// Requests error messages from the kernel for this netlink socket, without a copy of the failed
+/// request.
+pub(crate) fn enable_extended_ack(socket: impl AsFd) -> io::Result<()> {
+    let (on, fd) = (1_i32, socket.as_fd().as_raw_fd());
+    [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK].into_iter().try_for_each(|option| {
+        // SAFETY: the value is a number of the given size, and lives across the call.
+        let result = unsafe {
+            libc::setsockopt(fd, libc::SOL_NETLINK, option, (&raw const on).cast(), size_of::<i32>() as libc::socklen_t)
+        };
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+    })
+}
+
+/// Sets an ethtool option that has a single value.
+pub(crate) fn ethtool_set(socket: impl AsFd, interface: &str, command: u32, value: u32) -> io::Result<()> {
+    #[repr(C)]
+    struct Value {
+        command: u32,
+        value: u32,
+    }
+    ethtool(socket, interface, &mut Value { command, value })
+}
+
+/// Packet fields by which an interface distributes UDP flows over its queues: `RXH_` bits of
+/// linux/ethtool.h.
+pub(crate) fn ethtool_udp_rss_fields(socket: impl AsFd, interface: &str) -> io::Result<u64> {
+    const GET_RX_FLOW_HASH: u32 = 0x29;
+    const UDP_OVER_IPV4: u32 = 2;
+    /// Beginning of `struct ethtool_rxnfc`, the only part that this command uses.
+    #[repr(C)]
+    struct RxFlowHash {
+        command: u32,
+        flows: u32,
+        by: u64,
+    }
+    let mut spread = RxFlowHash { command: GET_RX_FLOW_HASH, flows: UDP_OVER_IPV4, by: 0 };
+    ethtool(socket, interface, &mut spread).map(|()| spread.by)
+}
+
+/// Number of 32-bit words with an interface's offload flags.
+const WORDS: usize = 2;
+
+/// The enabled offloads of an interface as bits.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Offloads(pub [u32; WORDS]);
+
+impl Offloads {
+    pub fn has(&self, bit: usize) -> bool {
+        self.0.get(bit / 32).is_some_and(|word| word >> (bit % 32) & 1 == 1)
+    }
+}
+
+pub(crate) fn ethtool_offloads(socket: impl AsFd, interface: &str) -> io::Result<Offloads> {
+    const GET_FEATURES: u32 = 0x3a;
+    /// `struct ethtool_gfeatures` with all blocks of current kernels. The third word of each contains the
+    /// enabled features.
+    #[repr(C)]
+    struct Features {
+        command: u32,
+        blocks: u32,
+        words: [[u32; 4]; WORDS],
+    }
+    let mut features = Features { command: GET_FEATURES, blocks: WORDS as u32, words: [[0; 4]; WORDS] };
+    ethtool(socket, interface, &mut features).map(|()| Offloads(features.words.map(|block| block[2])))
+}
+
+/// Names of the offloads, in the order of their bits.
+pub(crate) fn ethtool_feature_names(socket: impl AsFd + Copy, interface: &str) -> io::Result<Vec<String>> {
+    const GET_SET_INFO: u32 = 0x37;
+    const GET_STRINGS: u32 = 0x1b;
+    const FEATURES: u32 = 4;
+    const NAMES_MAX: usize = 32 * WORDS;
+    /// `struct ethtool_sset_info` for one set.
+    #[repr(C)]
+    struct Info {
+        command: u32,
+        reserved: u32,
+        sets: u64,
+        count: u32,
+    }
+    #[repr(C)]
+    struct Names {
+        command: u32,
+        set: u32,
+        count: u32,
+        names: [[u8; 32]; NAMES_MAX],
+    }
+    let mut info = Info { command: GET_SET_INFO, reserved: 0, sets: 1 << FEATURES, count: 0 };
+    ethtool(socket, interface, &mut info)?;
+    // The kernel writes all names, regardless of the buffer's size.
+    if info.count as usize > NAMES_MAX {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let mut found = Names { command: GET_STRINGS, set: FEATURES, count: info.count, names: [[0; 32]; NAMES_MAX] };
+    ethtool(socket, interface, &mut found)?;
+    let text = |name: &[u8; 32]| String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
+    Ok(found.names.iter().take(found.count as usize).map(text).collect())
+}
+
+/// Asks for a feature to be on or off. The kernel reports success even if the driver does not allow the change.
+pub(crate) fn ethtool_set_feature(socket: impl AsFd, interface: &str, bit: usize, on: bool) -> io::Result<()> {
+    const SET_FEATURES: u32 = 0x3b;
+    /// `struct ethtool_sfeatures`: for each block the bits to change and their new values.
+    #[repr(C)]
+    struct Features {
+        command: u32,
+        blocks: u32,
+        words: [[u32; 2]; WORDS],
+    }
+    let mut features = Features { command: SET_FEATURES, blocks: WORDS as u32, words: [[0; 2]; WORDS] };
+    let mask = 1 << (bit % 32);
+    let word = features.words.get_mut(bit / 32).ok_or(io::ErrorKind::Unsupported)?;
+    *word = [mask, if on { mask } else { 0 }];
+    ethtool(socket, interface, &mut features)
+}
+
+pub(crate) fn interface_mtu(socket: impl AsFd, interface: &str) -> io::Result<i32> {
+    let mut of_interface = request_for(interface)?;
+    // SAFETY: the request lives across the call, which fills the field that is read.
+    unsafe {
+        let result = libc::ioctl(socket.as_fd().as_raw_fd(), libc::SIOCGIFMTU as libc::Ioctl, &raw mut of_interface);
+        if result < 0 { Err(io::Error::last_os_error()) } else { Ok(of_interface.ifr_ifru.ifru_mtu) }
+    }
+}
+
+fn request_for(interface: &str) -> io::Result<libc::ifreq> {
+    if interface.len() >= libc::IFNAMSIZ {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    // SAFETY: plain integers and a pointer: all zeroes is a value.
+    let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
+    for (slot, byte) in request.ifr_name.iter_mut().zip(interface.bytes()) {
+        *slot = byte as libc::c_char;
+    }
+    Ok(request)
+}
+
+/// Sends an ethtool request. `request` must begin with the command, and have the length that it
+/// requires.
+fn ethtool<T>(socket: impl AsFd, interface: &str, request: &mut T) -> io::Result<()> {
+    let mut of_interface = request_for(interface)?;
+    of_interface.ifr_ifru.ifru_data = (&raw mut *request).cast();
+    let fd = socket.as_fd().as_raw_fd();
+    // SAFETY: the request and what it points to live across the call.
+    let result = unsafe { libc::ioctl(fd, libc::SIOCETHTOOL as libc::Ioctl, &raw mut of_interface) };
+    if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_nobody_writes_of_the_program_is_given_back() {
+        let maps = "\
+7f0000000000-7f0000100000 r--p 00000000 fe:00 7 /usr/bin/meshctl
+7f0000100000-7f0000300000 r-xp 00100000 fe:00 7 /usr/bin/meshctl
+7f0000300000-7f0000310000 r--p 00300000 fe:00 7 /usr/bin/meshctl
+7f0000310000-7f0000320000 rw-p 00310000 fe:00 7 /usr/bin/meshctl
+7f0000400000-7f0000500000 r-xp 00000000 fe:00 8 /usr/lib/other.so
+7f0000600000-7f0000700000 r-xp 00000000 00:00 0 [vdso]";
+        let parts = unwritten_parts(maps, 0x7f00_0010_0010);
+        assert_eq!(parts, [0x7f00_0000_0000..0x7f00_0010_0000, 0x7f00_0010_0000..0x7f00_0030_0000]);
+        assert!(unwritten_parts(maps, 0).is_empty());
+    }
+
+    #[test]
+    fn a_program_goes_on_without_the_pages_it_gave_back() {
+        let of_files = || {
+            let status = fs::read_to_string("/proc/self/status").unwrap();
+            let line = status.lines().find_map(|line| line.strip_prefix("RssFile:")).unwrap();
+            line.trim().trim_end_matches(" kB").parse::<u64>().unwrap()
+        };
+        let before = of_files();
+        release_memory();
+        assert!(of_files() < before);
+    }
+}

@@ -1,0 +1,1273 @@
+//! Tests the loaded programs with IPv6 packets: the input, the verdict and the output.
+
+#![expect(clippy::unwrap_used, reason = "helpers of tests fail as tests do")]
+
+mod common;
+
+use abi::{BACKEND_DOWN, Be16, Endpoint, Ip6, Policy, Reason, VIP_ONLY_IPV4, VIP_POLICY};
+use bpf_loader::{Datapath, TraceAction, TraceQuery};
+use common::{
+    ACK, LOCAL, NODE, PEER, REMOTE, RST, Rig, SYN, TCP, VIP, add_service, addr, backend, count, image, key, ring_of,
+};
+use dataplane::{MapImage, diff};
+use packet::{Inner, Kind, Target};
+use std::net::{Ipv6Addr, TcpListener, TcpStream};
+
+const UDP: u8 = 17;
+const TC_NEXT: u32 = u32::MAX;
+const TC_REDIRECT: u32 = 7;
+const CLIENT: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 78, 0, 0, 0, 0, 2);
+const EDGE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
+/// Another address of the node's uplink.
+const EDGE_TOO: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 99);
+
+fn twins() -> Ip6 {
+    Ip6::from(Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0))
+}
+
+/// The IPv6 counterpart of an IPv4 address.
+fn twin(address: [u8; 4]) -> Ipv6Addr {
+    twins().map_ipv4(addr(address)).into()
+}
+
+/// A dialled address as the mesh has it: nobody else knows a node's addresses outside.
+fn inside(dialled: Ipv6Addr) -> Ipv6Addr {
+    match dialled {
+        EDGE => twin(NODE),
+        EDGE_TOO => twin(Ip6::from(EDGE_TOO).surrogate().to_bytes()),
+        _ => dialled,
+    }
+}
+
+type End = (Ipv6Addr, u16);
+
+/// A TCP segment or UDP datagram, optionally with extension headers as (type, content).
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Packet {
+    src: End,
+    dst: End,
+    proto: u8,
+    flags: u8,
+    hops: u8,
+    payload: usize,
+    extensions: Vec<(u8, Vec<u8>)>,
+}
+
+fn tcp(src: End, dst: End, flags: u8) -> Packet {
+    Packet { src, dst, proto: TCP, flags, hops: 64, payload: 0, extensions: Vec::new() }
+}
+
+/// A segment from the client to a port of the service's virtual address.
+fn dialled(port: u16, flags: u8) -> Packet {
+    tcp((CLIENT, 40_000), (twin(VIP), port), flags)
+}
+
+impl Packet {
+    fn frame(&self) -> Vec<u8> {
+        let kinds: Vec<u8> = self.extensions.iter().map(|(kind, _)| *kind).chain([self.proto]).collect();
+        let mut behind: Vec<u8> = Vec::new();
+        for ((_, bytes), next) in self.extensions.iter().zip(&kinds[1..]) {
+            behind.push(*next);
+            behind.extend(&bytes[1..]);
+        }
+        let at = behind.len();
+        let mut l4 = vec![0_u8; if self.proto == TCP { 20 } else { 8 } + self.payload];
+        l4[0..2].copy_from_slice(&self.src.1.to_be_bytes());
+        l4[2..4].copy_from_slice(&self.dst.1.to_be_bytes());
+        if self.proto == TCP {
+            (l4[12], l4[13]) = (0x50, self.flags);
+        } else {
+            let len = l4.len() as u16;
+            l4[4..6].copy_from_slice(&len.to_be_bytes());
+        }
+        behind.extend(l4);
+        let mut f = vec![2, 0, 0, 0, 0, 11, 2, 0, 0, 0, 0, 1, 0x86, 0xdd, 0x60, 0, 0, 0];
+        f.extend((behind.len() as u16).to_be_bytes());
+        f.extend([kinds[0], self.hops]);
+        f.extend(self.src.0.octets());
+        f.extend(self.dst.0.octets());
+        f.extend(behind);
+        let (l4, sum_at) = (54 + at, 54 + at + if self.proto == TCP { 16 } else { 6 });
+        let sum = !transport_sum(&f, l4, self.proto);
+        f[sum_at..sum_at + 2].copy_from_slice(&sum.to_be_bytes());
+        f
+    }
+
+    /// Parses a frame; fails if the checksum is wrong.
+    fn read(f: &[u8]) -> Self {
+        assert_eq!((&f[12..14], f[14] >> 4), (&[0x86, 0xdd][..], 6), "{f:?}");
+        let (mut kind, mut at, mut extensions) = (f[20], 54, Vec::new());
+        while [0, 43, 44, 60].contains(&kind) {
+            let len = if kind == 44 { 8 } else { (f[at + 1] as usize + 1) * 8 };
+            let mut bytes = f[at..at + len].to_vec();
+            bytes[0] = 0;
+            extensions.push((kind, bytes));
+            (kind, at) = (f[at], at + len);
+        }
+        assert_eq!(transport_sum(f, at, kind), 0xffff, "transport checksum");
+        let end = |address: usize, port: usize| {
+            let octets: [u8; 16] = f[address..address + 16].try_into().unwrap();
+            (Ipv6Addr::from(octets), u16::from_be_bytes([f[port], f[port + 1]]))
+        };
+        let len = 54 + usize::from(u16::from_be_bytes([f[18], f[19]]));
+        let (header, flags) = if kind == TCP { (20, f[at + 13]) } else { (8, 0) };
+        let (src, dst) = (end(22, at), end(38, at + 2));
+        Self { src, dst, proto: kind, flags, hops: f[21], payload: len - at - header, extensions }
+    }
+}
+
+/// Checksum over the header at `at` and everything after it, with the pseudo header of RFC 8200,
+/// section 8.1.
+fn transport_sum(f: &[u8], at: usize, proto: u8) -> u16 {
+    let end = 54 + usize::from(u16::from_be_bytes([f[18], f[19]]));
+    let mut bytes = f[22..54].to_vec();
+    bytes.extend([0, proto]);
+    bytes.extend(((end - at) as u16).to_be_bytes());
+    bytes.extend(&f[at..end]);
+    let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(pair.get(1).copied().unwrap_or(0));
+    let mut sum: u32 = bytes.chunks(2).map(word).sum();
+    while sum > 0xffff {
+        sum = (sum & 0xffff) + (sum >> 16);
+    }
+    sum as u16
+}
+
+/// Port 80 and 81 of the virtual address lead to the local allocation, 82 to one of the peer, 83 to no
+/// backend. The same ports of the node's own addresses do, too.
+fn services() -> MapImage {
+    let mut image = image();
+    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (twins(), EDGE.into(), 0x5eed);
+    let stand_in = Ip6::from(EDGE_TOO).surrogate();
+    image.edges.insert(stand_in, EDGE_TOO.into());
+    image.uplink.flags |= abi::UPLINK_EXTERNAL_ADDRS;
+    image.endpoints.insert(addr(LOCAL), Endpoint { ifindex: 1, mac: [6; 6], host_mac: [8; 6] });
+    image.backends.insert(1, backend(LOCAL, 8080, 0));
+    image.backends.insert(2, backend(REMOTE, 8080, 1));
+    let of_vip = [(VIP, 80, &[1][..]), (VIP, 81, &[1]), (VIP, 82, &[2]), (VIP, 83, &[])];
+    let of_node = [NODE, stand_in.to_bytes()].map(|own| [(own, 80, &[1][..]), (own, 82, &[2])]);
+    for (ring, (address, port, ids)) in of_vip.into_iter().chain(of_node.into_iter().flatten()).enumerate() {
+        add_service(&mut image, key(address, port), ring as u32 + 1, ids);
+    }
+    let datagrams = image.vips.iter().map(|(key, value)| (abi::VipKey { proto: UDP, ..*key }, *value));
+    let datagrams: Vec<_> = datagrams.collect();
+    image.vips.extend(datagrams);
+    image
+}
+
+fn published(image: &MapImage) -> (Rig, Datapath) {
+    let rig = Rig::new(None);
+    let mut datapath = rig.attach();
+    datapath.publish(&diff(&MapImage::default(), image)).unwrap();
+    (rig, datapath)
+}
+
+/// A frame in a tunnel from another node.
+fn tunnelled(kind: Kind, target: ([u8; 4], u16), packet: &Packet) -> Vec<u8> {
+    let mut frame = wrapped(kind, target, &packet.frame());
+    frame[60] = packet.proto;
+    frame
+}
+
+/// Any frame in a tunnel, for a TCP backend.
+fn wrapped(kind: Kind, target: ([u8; 4], u16), inner: &[u8]) -> Vec<u8> {
+    let outer = packet::Outer {
+        src_mac: [2, 0, 0, 0, 0, 12],
+        dst_mac: [2, 0, 0, 0, 0, 11],
+        src: addr(PEER),
+        dst: addr(NODE),
+        src_port: Be16::new(50_000),
+        inner_len: (inner.len() - 14) as u16,
+        kind,
+        target: Target { addr: addr(target.0), port: Be16::new(target.1), proto: TCP },
+    };
+    [&outer.bytes()[..], inner].concat()
+}
+
+#[test]
+fn connections_of_the_nodes_own_stack_stay_where_they_are() {
+    let listener = TcpListener::bind((Ipv6Addr::LOCALHOST, 0)).unwrap();
+    let port = listener.local_addr().unwrap().port();
+    let client = TcpStream::connect((Ipv6Addr::LOCALHOST, port)).unwrap();
+    let mut image = services();
+    image.uplink.external_ipv6 = Ipv6Addr::LOCALHOST.into();
+    add_service(&mut image, key(NODE, port), 50, &[2]);
+    image.vips.get_mut(&key(NODE, port)).unwrap().flags = abi::VIP_EDGE | abi::VIP_HOST_LISTENER;
+    let (_rig, mut datapath) = published(&image);
+    let own = client.local_addr().unwrap().port();
+    for (from, action) in [(own, TraceAction::ToStack), (own ^ 1, TraceAction::Transmitted)] {
+        let sent = tcp((Ipv6Addr::LOCALHOST, from), (Ipv6Addr::LOCALHOST, port), ACK);
+        assert_eq!(datapath.trace(&sent.frame()).unwrap().action, action);
+    }
+}
+
+/// This happens when an instance outside the mesh is registered for the service.
+#[test]
+fn connections_outlive_that_their_service_takes_new_ones_of_ipv4_alone() {
+    let before = services();
+    let (_rig, mut datapath) = published(&before);
+    let mut after = before.clone();
+    for (port, action) in [(80, TraceAction::Redirected), (82, TraceAction::Transmitted)] {
+        assert_eq!(datapath.trace(&dialled(port, SYN).frame()).unwrap().action, action);
+        after.vips.get_mut(&key(VIP, port)).unwrap().flags |= VIP_ONLY_IPV4;
+    }
+    datapath.publish(&diff(&before, &after)).unwrap();
+    for (port, action) in [(80, TraceAction::Redirected), (82, TraceAction::Transmitted)] {
+        for _ in 0..3 {
+            let went = datapath.trace(&dialled(port, ACK).frame()).unwrap();
+            let inner = if port == 80 { &went.frame[..] } else { &went.frame[packet::OUTER..] };
+            assert_eq!((went.action, Packet::read(inner).flags), (action, ACK), "{port}");
+        }
+        datapath.trace(&dialled(port, SYN).frame()).unwrap();
+    }
+    assert_eq!(count(&datapath, Reason::ResetNoBackend), 2, "new ones are refused");
+}
+
+/// A program that listens at the node's first IPv6 address alone keeps its port there.
+#[test]
+fn a_port_of_the_node_that_leads_nowhere_by_ipv6_is_left_to_the_stack() {
+    let (mut image, port) = (services(), key(NODE, 8443));
+    add_service(&mut image, port, 60, &[1]);
+    image.vips.get_mut(&port).unwrap().flags = abi::VIP_EDGE;
+    let (_rig, mut datapath) = published(&image);
+    let sent = |from, flags| tcp((CLIENT, from), (EDGE, 8443), flags).frame();
+    assert_eq!(datapath.trace(&sent(40_000, SYN)).unwrap().action, TraceAction::Redirected);
+    let mut held = image.clone();
+    held.vips.get_mut(&port).unwrap().flags |= VIP_ONLY_IPV4;
+    datapath.publish(&diff(&image, &held)).unwrap();
+    for (from, action) in [(40_001, TraceAction::ToStack), (40_000, TraceAction::Redirected)] {
+        assert_eq!(datapath.trace(&sent(from, ACK)).unwrap().action, action, "{from}");
+    }
+    assert_eq!(datapath.trace(&sent(40_001, SYN)).unwrap().action, TraceAction::ToStack);
+}
+
+#[test]
+fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others() {
+    let mut image = services();
+    let vip = key(VIP, 80);
+    image.vips.get_mut(&vip).unwrap().flags |= VIP_ONLY_IPV4;
+    image.rings.insert(1, ring_of(1_000, 1, &[2]));
+    add_service(&mut image, vip.for_ipv6(), 60, &[1]);
+    let (_rig, mut datapath) = published(&image);
+    for flags in [SYN, ACK, ACK] {
+        assert_eq!(datapath.trace(&dialled(80, flags).frame()).unwrap().action, TraceAction::Redirected);
+    }
+    assert_eq!(datapath.backend_counters().unwrap()[&1].packets, 3);
+}
+
+#[test]
+fn a_rehearsal_knows_the_last_backend_of_a_client_whose_family_has_a_ring_of_its_own() {
+    let mut before = services();
+    let vip = key(VIP, 80);
+    add_service(&mut before, vip.for_ipv6(), 60, &[1]);
+    before.vips.get_mut(&vip).unwrap().flags = VIP_ONLY_IPV4 | VIP_POLICY;
+    before.vips.get_mut(&vip.for_ipv6()).unwrap().flags = VIP_POLICY;
+    for frontend in [1, 60] {
+        before.policies.insert(frontend, Policy { affinity: 60, flags: 0, service: 1, dialled: frontend });
+    }
+    let (_rig, mut datapath) = published(&before);
+    assert_eq!(datapath.trace(&dialled(80, SYN).frame()).unwrap().action, TraceAction::Redirected);
+    let mut after = before.clone();
+    after.rings.insert(60, ring_of(9_000, 2, &[2]));
+    datapath.publish(&diff(&before, &after)).unwrap();
+    let question = TraceQuery { src: (CLIENT, 40_001).into(), dst: (twin(VIP), 80).into(), proto: TCP, is_syn: true };
+    let rehearsal = datapath.simulate(&question).unwrap();
+    assert_eq!((rehearsal.affinity_backend, rehearsal.action), (Some(1), TraceAction::Redirected));
+}
+
+#[test]
+fn packets_for_a_service_reach_its_backend_whatever_stands_before_the_transport() {
+    let (_rig, mut datapath) = published(&services());
+    let options = |kind: u8, len: usize| (kind, [&[0, (len / 8 - 1) as u8][..], &vec![0; len - 2]].concat());
+    let whole_fragment = (44, vec![0, 0, 0, 0, 1, 2, 3, 4]);
+    let cases: [(&str, Packet); 8] = [
+        ("a segment", dialled(80, SYN)),
+        ("with data", Packet { payload: 33, ..dialled(80, ACK) }),
+        ("a datagram", Packet { proto: UDP, flags: 0, payload: 5, ..dialled(80, 0) }),
+        ("destination options", Packet { extensions: vec![options(60, 8)], ..dialled(80, SYN) }),
+        ("two headers", Packet { extensions: vec![options(0, 16), options(60, 24)], ..dialled(80, SYN) }),
+        ("one fragment that is whole", Packet { extensions: vec![whole_fragment], ..dialled(80, SYN) }),
+        ("the node's own address", Packet { dst: (EDGE, 80), src: (CLIENT, 40_001), ..dialled(80, SYN) }),
+        ("another one", Packet { dst: (EDGE_TOO, 80), src: (CLIENT, 40_002), ..dialled(80, SYN) }),
+    ];
+    for (name, packet) in cases {
+        let trace = datapath.trace(&packet.frame()).unwrap();
+        assert_eq!(trace.action, TraceAction::Redirected, "{name}");
+        let wanted = Packet { dst: (twin(LOCAL), 8080), hops: 63, ..packet };
+        assert_eq!(Packet::read(&trace.frame), wanted, "{name}");
+        assert_eq!(trace.frame[0..12], [6, 6, 6, 6, 6, 6, 8, 8, 8, 8, 8, 8], "{name}");
+    }
+}
+
+#[test]
+fn what_is_for_no_service_or_cannot_be_read_is_the_stacks() {
+    let (_rig, mut datapath) = published(&services());
+    let route = (43, vec![0, 0, 4, 1, 0, 0, 0, 0]);
+    let solicitation = {
+        let mut frame = Packet { proto: UDP, payload: 16, ..dialled(80, 0) }.frame();
+        frame[20] = 58;
+        frame
+    };
+    let cases = [
+        ("another port", dialled(443, SYN).frame(), None),
+        ("another address", Packet { dst: (CLIENT, 80), ..dialled(80, SYN) }.frame(), None),
+        ("the node's twin", Packet { dst: (twin(NODE), 80), ..dialled(80, SYN) }.frame(), None),
+        ("ICMP", solicitation, None),
+        ("a later fragment that is the first to come", piece(8, &dialled(80, ACK)).frame(), Some(Reason::Fragment)),
+        (
+            "a route with a stop left",
+            Packet { extensions: vec![route], ..dialled(80, SYN) }.frame(),
+            Some(Reason::Ipv6Extensions),
+        ),
+        ("cut off", dialled(80, SYN).frame()[..60].to_vec(), Some(Reason::Truncated)),
+    ];
+    for (name, frame, reason) in cases {
+        let before = reason.map(|reason| count(&datapath, reason));
+        let trace = datapath.trace(&frame).unwrap();
+        assert_eq!((trace.action, trace.frame), (TraceAction::ToStack, frame), "{name}");
+        assert_eq!(reason.map(|reason| count(&datapath, reason)), before.map(|n| n + 1), "{name}");
+    }
+}
+
+#[test]
+fn a_service_lets_in_ranges_of_either_family() {
+    let mut image = services();
+    let vip = image.vips.get_mut(&key(VIP, 80)).unwrap();
+    vip.flags = abi::VIP_POLICY;
+    let frontend = u64::from(vip.frontend);
+    image.policies.insert(vip.ring, abi::Policy { flags: abi::POLICY_SOURCES, ..abi::Policy::default() });
+    for (network, len) in [(Ipv6Addr::new(0x2001, 0xdb8, 78, 0, 0, 0, 0, 0), 48), (LOOKALIKES.to_ipv6_mapped(), 97)] {
+        image.sources.insert((abi::Source { frontend, addr: network.into() }, len));
+    }
+    let (_rig, mut datapath) = published(&image);
+    let mut dial = |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap();
+    assert_eq!(dial(CLIENT).action, TraceAction::Redirected);
+    for host in 0..200 {
+        let stranger = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, host);
+        assert_eq!(dial(stranger).action, TraceAction::Dropped, "whatever stands for it in tables of IPv4");
+    }
+    assert_eq!(count(&datapath, Reason::SourceDenied), 200);
+}
+
+/// Base address of a range that contains half of all IPv4 addresses.
+const LOOKALIKES: std::net::Ipv4Addr = std::net::Ipv4Addr::UNSPECIFIED;
+
+/// A fragment. `offset` is 1 for the first of several, 8 for the last.
+fn piece(offset: u8, of: &Packet) -> Packet {
+    Packet { extensions: vec![(44, vec![0, 0, 0, offset, 0, 0, 0, 1])], ..of.clone() }
+}
+
+/// An ICMPv6 message, for example from a router.
+fn icmp(src: Ipv6Addr, dst: Ipv6Addr, [kind, code]: [u8; 2], behind: &[u8]) -> Vec<u8> {
+    let mut f = Packet { payload: behind.len(), proto: UDP, ..tcp((src, 0), (dst, 0), 0) }.frame();
+    f[20] = 58;
+    f[54..62].copy_from_slice(&[kind, code, 0, 0, 0, 0, 5, 0]);
+    f[62..].copy_from_slice(behind);
+    let sum = !transport_sum(&f, 54, 58);
+    f[56..58].copy_from_slice(&sum.to_be_bytes());
+    f
+}
+
+const ROUTER: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 1);
+
+/// Source and destination of an ICMPv6 error, and of the packet that it quotes.
+fn ends(f: &[u8]) -> [End; 4] {
+    assert_eq!((f[20], transport_sum(f, 54, 58)), (58, 0xffff), "checksum");
+    let address = |at: usize| Ipv6Addr::from(<[u8; 16]>::try_from(&f[at..at + 16]).unwrap());
+    let port = |at: usize| u16::from_be_bytes([f[at], f[at + 1]]);
+    [(address(22), 0), (address(38), 0), (address(70), port(102)), (address(86), port(104))]
+}
+
+#[test]
+fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
+    let (_rig, mut datapath) = published(&{
+        let mut image = services();
+        let echo = abi::VipKey { port: Be16::default(), proto: abi::PROTO_ICMP, ..key(VIP, 0) };
+        image.vips.insert(echo, abi::VipValue { frontend: 0, flags: abi::VIP_ECHO, ring: 0 });
+        image
+    });
+    let asked = |from| icmp(from, twin(VIP), [128, 0], b"0123456789");
+    let answers = [
+        (CLIENT, datapath.trace(&asked(CLIENT)).unwrap().frame),
+        (twin(LOCAL), datapath.trace_reply(&asked(twin(LOCAL))).unwrap().1),
+    ];
+    for (from, frame) in answers {
+        assert_eq!((frame[54], transport_sum(&frame, 54, 58)), (129, 0xffff));
+        assert_eq!((&frame[22..38], &frame[38..54]), (&twin(VIP).octets()[..], &from.octets()[..]));
+        assert_eq!(frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11]);
+        assert_eq!(frame[62..], asked(from)[62..]);
+    }
+    let own = icmp(CLIENT, EDGE, [128, 0], b"the node itself");
+    assert_eq!(datapath.trace(&own).unwrap().frame, own, "its own stack answers");
+}
+
+#[test]
+fn errors_reach_whom_they_concern_both_ways() {
+    let (_rig, mut datapath) = published(&services());
+    for (number, dst) in [(twin(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)].into_iter().enumerate() {
+        let client = (CLIENT, 41_000 + number as u16);
+        datapath.trace(&Packet { src: client, dst, ..dialled(80, SYN) }.frame()).unwrap();
+        let error = icmp(ROUTER, dst.0, [2, 0], &tcp(dst, client, ACK).frame()[14..]);
+        let trace = datapath.trace(&error).unwrap();
+        assert_eq!(trace.action, TraceAction::Redirected);
+        assert_eq!(ends(&trace.frame), [(ROUTER, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), client]);
+
+        let taken = tcp(client, (twin(LOCAL), 8080), ACK).frame();
+        let said = icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..]);
+        let (verdict, frame) = datapath.trace_reply(&said).unwrap();
+        assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(dst.0, 0), (CLIENT, 0), client, dst]));
+
+        // Through the backend's node, and back.
+        let there = (dst.0, 82);
+        let error = icmp(ROUTER, dst.0, [2, 0], &tcp(there, client, ACK).frame()[14..]);
+        let trace = datapath.trace(&error).unwrap();
+        let inside = inside(dst.0);
+        assert_eq!(packet::parse_tunnel(&trace.frame[..]).unwrap().kind, Kind::Forward);
+        assert_eq!(ends(&trace.frame[packet::OUTER..]), [(ROUTER, 0), (inside, 0), (inside, 82), client]);
+    }
+    let stray = icmp(ROUTER, twin(VIP), [2, 0], &tcp((twin(VIP), 80), (CLIENT, 9), ACK).frame()[14..]);
+    assert_eq!(datapath.trace(&stray).unwrap().action, TraceAction::Dropped);
+    assert_eq!(count(&datapath, Reason::StrayIcmpError), 1);
+
+    // A flow that the peer forwarded here, and its reply.
+    let client = (CLIENT, 42_000);
+    datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, (twin(PEER), 80), SYN))).unwrap();
+    let quoted = tcp((twin(PEER), 80), client, ACK).frame();
+    let error = wrapped(Kind::Forward, (LOCAL, 8080), &icmp(ROUTER, twin(PEER), [3, 0], &quoted[14..]));
+    let trace = datapath.trace(&error).unwrap();
+    assert_eq!(ends(&trace.frame), [(ROUTER, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), client]);
+    let taken = tcp(client, (twin(LOCAL), 8080), ACK).frame();
+    let (_, frame) = datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
+    assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
+    assert_eq!(ends(&frame[packet::OUTER..]), [(twin(PEER), 0), (CLIENT, 0), client, (twin(PEER), 80)]);
+}
+
+#[test]
+fn later_fragments_follow_the_first_both_ways() {
+    let (_rig, mut datapath) = published(&services());
+    let datagram = |dst| Packet { proto: UDP, payload: 24, ..tcp((CLIENT, 43_000), dst, 0) };
+    for dst in [(twin(VIP), 80), (EDGE, 82), (EDGE_TOO, 82)] {
+        let there = if dst.1 == 82 { inside(dst.0) } else { twin(LOCAL) };
+        for offset in [1, 8] {
+            let sent = piece(offset, &datagram(dst)).frame();
+            let frame = datapath.trace(&sent).unwrap().frame;
+            let inner = if dst.1 == 82 { &frame[packet::OUTER..] } else { &frame[..] };
+            assert_eq!((&inner[38..54], &inner[70..]), (&there.octets()[..], &sent[70..]), "{offset}");
+        }
+        let answer = Packet { src: (twin(LOCAL), 8080), dst: (CLIENT, 43_000), ..datagram(dst) };
+        if dst.1 == 80 {
+            for offset in [1, 8] {
+                let (verdict, frame) = datapath.trace_reply(&piece(offset, &answer).frame()).unwrap();
+                assert_eq!((verdict, &frame[22..38]), (TC_REDIRECT, &twin(VIP).octets()[..]), "{offset}");
+            }
+        }
+    }
+}
+
+/// The services, and a process of the node itself behind port 84 of another of its addresses.
+fn with_process() -> MapImage {
+    let mut image = services();
+    image.backends.insert(3, abi::Backend { flags: abi::BACKEND_HOST, ..backend(PROCESS.0, PROCESS.1, 0) });
+    let dialled = key(Ip6::from(EDGE_TOO).surrogate().to_bytes(), 84);
+    add_service(&mut image, abi::VipKey { proto: UDP, ..dialled }, 70, &[3]);
+    image
+}
+
+const PROCESS: ([u8; 4], u16) = (NODE, 20_000);
+
+/// A process that listens at all addresses answers from one that the kernel chooses.
+#[test]
+fn a_process_of_the_node_answers_whole_and_in_pieces_from_what_was_dialled() {
+    let (_rig, mut datapath) = published(&with_process());
+    let (client, dialled) = ((CLIENT, 45_000), (EDGE_TOO, 84));
+    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let taken = datapath.trace(&asked.frame()).unwrap();
+    assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::ToStack, (twin(NODE), PROCESS.1)));
+    let answer = Packet { src: (EDGE, PROCESS.1), dst: client, ..asked };
+    let (verdict, frame) = datapath.trace_egress(&answer.frame()).unwrap();
+    assert_eq!((verdict, Packet::read(&frame)), (TC_NEXT, Packet { src: dialled, ..answer.clone() }));
+    for offset in [1, 8] {
+        let sent = piece(offset, &answer).frame();
+        let (verdict, frame) = datapath.trace_egress(&sent).unwrap();
+        assert_eq!((verdict, &frame[22..38], &frame[70..]), (TC_NEXT, &EDGE_TOO.octets()[..], &sent[70..]), "{offset}");
+        let port = if offset == 1 { dialled.1 } else { PROCESS.1 };
+        assert_eq!(frame[62..64], port.to_be_bytes(), "only the first piece has ports");
+    }
+    let foreign = piece(1, &Packet { dst: (CLIENT, 45_001), ..answer }).frame();
+    assert_eq!(datapath.trace_egress(&foreign).unwrap(), (TC_NEXT, foreign), "none of ours");
+}
+
+#[test]
+fn an_allocation_hears_that_no_process_of_the_node_takes_its_datagrams() {
+    let mut image = with_process();
+    image.uplink.host_veth_peer = 9;
+    let (_rig, mut datapath) = published(&image);
+    let (client, dialled) = ((twin(LOCAL), 47_000), (EDGE_TOO, 84));
+    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let (_, taken) = datapath.trace_reply(&asked.frame()).unwrap();
+    let said = icmp(twin(NODE), client.0, [1, 4], &taken[14..]);
+    let (verdict, frame) = datapath.trace_egress(&said).unwrap();
+    assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(dialled.0, 0), (client.0, 0), client, dialled]));
+    let ping = icmp(twin(NODE), client.0, [128, 0], &[1; 24]);
+    assert_eq!(datapath.trace_egress(&ping).unwrap(), (TC_NEXT, ping), "from the node itself");
+}
+
+#[test]
+fn a_process_of_the_node_is_told_what_the_way_to_its_clients_entry_takes() {
+    let (_rig, mut datapath) = published(&with_process());
+    let (client, dialled) = ((CLIENT, 46_000), (twin(PEER), 84));
+    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    datapath.trace(&tunnelled(Kind::Forward, (NODE, PROCESS.1), &asked)).unwrap();
+    let answer = |payload| Packet { src: (EDGE, PROCESS.1), dst: client, payload, ..asked.clone() };
+    let (verdict, frame) = datapath.trace_egress(&answer(1_390).frame()).unwrap();
+    assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_NEXT, Kind::Reply));
+    assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: dialled, ..answer(1_390) });
+    for sent in [answer(1_391), piece(1, &answer(1_384))] {
+        let (verdict, f) = datapath.trace_egress(&sent.frame()).unwrap();
+        assert_eq!((verdict, f.len()), (TC_REDIRECT, packet::ipv6::ERROR_LEN + 12), "back up the node's own stack");
+        assert_eq!((&f[..6], &f[54..56], &f[58..62]), (&[2, 0, 0, 0, 0, 11][..], &[2, 0][..], &[0, 0, 5, 158][..]));
+        assert_eq!(ends(&f), [(CLIENT, 0), (EDGE, 0), (EDGE, PROCESS.1), client], "as the process had sent it");
+        assert_eq!(f[68], UDP, "the kernel looks for the socket by ports right behind the header");
+    }
+    for offset in [1, 8] {
+        let sent = piece(offset, &answer(1_376)).frame();
+        let (_, frame) = datapath.trace_egress(&sent).unwrap();
+        assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply, "{offset}");
+        assert_eq!(frame[packet::OUTER..][22..38], dialled.0.octets(), "{offset}");
+    }
+    assert_eq!(count(&datapath, Reason::IcmpTooBigSent), 2);
+}
+
+#[test]
+fn pieces_of_an_allocations_datagram_follow_the_first() {
+    let (_rig, mut datapath) = published(&services());
+    let mut send = |frame: &[u8]| datapath.trace_reply(frame).unwrap();
+    for from in [twin([10, 64, 0, 3]), twin(LOCAL)] {
+        for (port, dst) in (38_000..).zip([(twin(VIP), 80), (twin(VIP), 82), (EDGE, 80), (EDGE_TOO, 82)]) {
+            let asked = Packet { proto: UDP, payload: 24, ..tcp((from, port), dst, 0) };
+            let there = if dst.1 == 82 { inside(dst.0) } else { twin(LOCAL) };
+            let seen = if from == there { dst.0 } else { from };
+            for offset in [1, 8] {
+                let sent = piece(offset, &asked).frame();
+                let (verdict, frame) = send(&sent);
+                let inner = if dst.1 == 82 { &frame[packet::OUTER..] } else { &frame[..] };
+                assert_eq!((verdict, &inner[70..]), (TC_REDIRECT, &sent[70..]), "{dst:?} {offset}");
+                assert_eq!(
+                    (&inner[22..38], &inner[38..54]),
+                    (&seen.octets()[..], &there.octets()[..]),
+                    "{dst:?} {offset}"
+                );
+            }
+            if dst.1 == 80 {
+                let answer = Packet { src: (there, 8080), dst: (seen, port), ..asked };
+                for offset in [1, 8] {
+                    let (_, frame) = send(&piece(offset, &answer).frame());
+                    assert_eq!((&frame[22..38], &frame[38..54]), (&dst.0.octets()[..], &from.octets()[..]), "{offset}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_narrower_network_between_nodes_is_told_to_who_sent_too_much() {
+    let (_rig, mut datapath) = published(&services());
+    for edge in [EDGE, EDGE_TOO] {
+        let sent = datapath.trace(&Packet { payload: 1_300, dst: (edge, 82), ..dialled(82, ACK) }.frame()).unwrap();
+        let mut error =
+            common::Segment { payload: 188, ..common::Segment::new(([10, 77, 0, 1], 0), (NODE, 0), 0) }.frame();
+        error[23] = 1;
+        error[34..42].copy_from_slice(&[3, 4, 0, 0, 0, 0, 5, 120]);
+        error[42..].copy_from_slice(&sent.frame[14..214]);
+        let trace = datapath.trace(&error).unwrap();
+        // A quoted frame may tell another node what was dialled where its MAC addresses were.
+        assert_ne!(trace.action, TraceAction::Transmitted, "routes lead to the client, which there are none of here");
+        let f = &trace.frame;
+        assert_eq!((&f[54..56], &f[58..62]), (&[2, 0][..], &1_338_u32.to_be_bytes()[..]), "1400 less the tunnel");
+        assert_eq!(ends(f), [(edge, 0), (CLIENT, 0), (CLIENT, 40_000), (edge, 82)]);
+    }
+}
+
+#[test]
+fn a_backend_is_told_what_the_way_to_its_clients_entry_takes() {
+    let (_rig, mut datapath) = published(&services());
+    for (number, dialled) in [(twin(VIP), 80), (twin(PEER), 80)].into_iter().enumerate() {
+        // The second connection would look the same to the backend, so it gets another source port.
+        let client = (CLIENT, 43_000);
+        let there = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, dialled, SYN))).unwrap();
+        let seen = Packet::read(&there.frame).src;
+        assert_eq!(seen == client, number == 0);
+        let answer = Packet { payload: 1_300, ..tcp((twin(LOCAL), 8080), seen, ACK) };
+        let (_, reply) = datapath.trace_reply(&answer.frame()).unwrap();
+        assert_eq!(Packet::read(&reply[packet::OUTER..]).src, dialled);
+        let mut error = common::icmp(NODE, [3, 4], &reply[14..220]);
+        error[40..42].copy_from_slice(&1_400_u16.to_be_bytes());
+        let told = datapath.trace(&error).unwrap();
+        assert_eq!((told.action, &told.frame[54..56]), (TraceAction::Redirected, &[2, 0][..]));
+        assert_eq!(u32::from_be_bytes(told.frame[58..62].try_into().unwrap()), 1_400 - 62, "less the tunnel");
+        assert_eq!(ends(&told.frame), [(CLIENT, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), seen]);
+    }
+    assert_eq!((count(&datapath, Reason::IcmpTooBigSent), count(&datapath, Reason::StrayIcmpError)), (2, 0));
+}
+
+#[test]
+fn datagrams_that_nobody_takes_any_more_choose_anew() {
+    let before = services();
+    let (_rig, mut datapath) = published(&before);
+    let ask = |datapath: &mut Datapath, dst: End| {
+        // A separate port for each, so that no two look the same to a backend.
+        let src = (CLIENT, 44_000 + u16::from(dst.0 == EDGE) + 2 * u16::from(dst.0 == EDGE_TOO));
+        let sent = Packet { proto: UDP, flags: 0, payload: 5, src, dst, ..dialled(80, 0) };
+        (datapath.trace(&sent.frame()).unwrap().action, sent)
+    };
+    // Local and remote instances, through the virtual address and the node's own.
+    let dialled = [twin(VIP), EDGE, EDGE_TOO].map(|dst| [(dst, 80), (dst, 82)]).concat();
+    let at_first: Vec<_> = dialled.iter().map(|dst| ask(&mut datapath, *dst).0).collect();
+    let mut after = before.clone();
+    for (ring, id) in [(1, 2), (3, 1), (5, 2), (6, 1), (7, 2), (8, 1)] {
+        after.rings.insert(ring, ring_of(50_000 + 300 * ring, 2, &[id]));
+    }
+    datapath.publish(&diff(&before, &after)).unwrap();
+    for (dst, first) in dialled.into_iter().zip(at_first) {
+        let (still, sent) = ask(&mut datapath, dst);
+        assert_eq!(still, first, "{dst:?}");
+        if dst.1 == 80 {
+            let taken = Packet { dst: (twin(LOCAL), 8080), ..sent }.frame();
+            datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
+        } else {
+            let inside = inside(dst.0);
+            let taken = Packet { dst: (inside, dst.1), ..sent }.frame();
+            datapath.trace(&wrapped(Kind::Reply, ([0; 4], 0), &icmp(inside, CLIENT, [1, 4], &taken[14..]))).unwrap();
+        }
+        assert_ne!(ask(&mut datapath, dst).0, first, "{dst:?}");
+    }
+}
+
+#[test]
+fn virtual_addresses_are_for_the_mesh_and_whom_the_operator_lets_in() {
+    let mut image = services();
+    image.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_CLUSTER_IP;
+    let friends = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 0);
+    image.sources.insert((abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: friends.into() }, 48));
+    let (_rig, mut datapath) = published(&image);
+    let mut dial =
+        |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap().action;
+    assert_eq!(dial(CLIENT), TraceAction::Dropped);
+    assert_eq!(dial(twin(REMOTE)), TraceAction::Redirected);
+    assert_eq!(dial(Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 7)), TraceAction::Redirected);
+    assert_eq!(count(&datapath, Reason::SourceDenied), 1);
+}
+
+#[test]
+fn a_backend_elsewhere_is_reached_through_the_tunnel_under_the_dialled_twin() {
+    let (_rig, mut datapath) = published(&services());
+    for dst in [(twin(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
+        let packet = Packet { dst, payload: 7, ..dialled(82, SYN) };
+        let trace = datapath.trace(&packet.frame()).unwrap();
+        assert_eq!(trace.action, TraceAction::Transmitted);
+        assert_eq!(trace.frame[0..12], [2, 0, 0, 0, 0, 12, 2, 0, 0, 0, 0, 11]);
+        let target = Target { addr: addr(REMOTE), port: Be16::new(8080), proto: TCP };
+        assert_eq!(packet::parse_tunnel(&trace.frame[..]), Ok(Inner { kind: Kind::Forward, target }));
+        assert_eq!(
+            Packet::read(&trace.frame[packet::OUTER..]),
+            Packet { dst: (inside(dst.0), 82), hops: 63, ..packet }
+        );
+    }
+}
+
+#[test]
+fn packets_of_a_remembered_flow_leave_as_its_first_ones_did() {
+    let (_rig, mut datapath) = published(&services());
+    for (client, proto, dst) in
+        [(1, TCP, twin(VIP)), (2, TCP, EDGE), (3, UDP, twin(VIP)), (4, UDP, EDGE), (5, TCP, EDGE_TOO)]
+    {
+        let packet =
+            Packet { proto, payload: 12, ..tcp((CLIENT, client), (dst, 82), if proto == TCP { ACK } else { 0 }) };
+        let first = datapath.trace(&packet.frame()).unwrap();
+        assert_eq!((first.action, Packet::read(&first.frame[packet::OUTER..]).hops), (TraceAction::Transmitted, 63));
+        for turn in 0..4 {
+            assert_eq!(datapath.trace(&packet.frame()).unwrap(), first, "{proto} {dst} {turn}");
+        }
+    }
+}
+
+#[test]
+fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
+    let (_rig, mut datapath) = published(&services());
+    // Connections that entered through the peer, to which replies return.
+    for (dialled_at, port) in [(twin(VIP), 40_000), (twin(PEER), 40_001)] {
+        let asked = tcp((CLIENT, port), (dialled_at, 82), SYN);
+        let trace = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &asked)).unwrap();
+        assert_eq!(trace.action, TraceAction::Redirected);
+        assert_eq!(Packet::read(&trace.frame), Packet { dst: (twin(LOCAL), 8080), hops: 63, ..asked });
+        let reply = Packet { payload: 9, ..tcp((twin(LOCAL), 8080), (CLIENT, port), SYN | ACK) };
+        let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
+        assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_REDIRECT, Kind::Reply));
+        let outer = packet::Ipv4::parse(&frame[..], packet::L3).unwrap();
+        assert_eq!((outer.src, outer.dst), (addr(NODE), addr(PEER)));
+        assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: (dialled_at, 82), hops: 63, ..reply });
+    }
+    // Connections that entered here. Replies to the client must come from the address that it dialled.
+    let by = |proto, first: u16| {
+        [EDGE, EDGE_TOO, twin(VIP)].into_iter().zip(first..).map(move |(to, port)| (to, port, proto))
+    };
+    for (dst, port, proto) in by(TCP, 50_000).chain(by(UDP, 50_010)) {
+        let dst = (dst, 80);
+        let asked = Packet { proto, ..tcp((CLIENT, port), dst, if proto == TCP { SYN } else { 0 }) };
+        datapath.trace(&asked.frame()).unwrap();
+        let reply = Packet { src: (twin(LOCAL), 8080), dst: (CLIENT, port), payload: 30, ..asked };
+        let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
+        assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, Packet { src: dst, hops: 63, ..reply }));
+    }
+    // The same for instances of another node, which knows what was dialled by another name.
+    for dst in [EDGE, EDGE_TOO, twin(VIP)] {
+        let reply = tcp((inside(dst), 82), (CLIENT, 40_000), ACK);
+        let home = datapath.trace(&tunnelled(Kind::Reply, ([0; 4], 0), &reply)).unwrap();
+        assert_eq!(Packet::read(&home.frame).src, (dst, 82));
+    }
+}
+
+/// Port 82 of all addresses has direct replies.
+fn with_direct_replies() -> MapImage {
+    let mut image = services();
+    for (key, vip) in image.vips.iter_mut().filter(|(key, _)| key.port.get() == 82) {
+        vip.flags = abi::VIP_POLICY;
+        vip.frontend += u16::from(key.proto == UDP) * 100;
+        let policy = abi::Policy { flags: abi::POLICY_DSR, ..abi::Policy::default() };
+        image.policies.insert(vip.frontend.into(), policy);
+    }
+    image
+}
+
+/// The peer as it sees itself, with its allocation.
+fn peer() -> MapImage {
+    let mut image = services();
+    image.uplink.addr = addr(PEER);
+    image.uplink.external_ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 12).into();
+    image.uplink.seed = 0xbee;
+    image.edges.clear();
+    image.nodes.insert(1, abi::Node { addr: addr(NODE), dmac: [2, 0, 0, 0, 0, 11], flags: 0 });
+    image.node_by_addr = [(addr(NODE), 1)].into();
+    image.blocks = [(addr([10, 64, 0, 0]), 1), (addr([10, 64, 0, 64]), 0)].into();
+    image.endpoints = [(addr(REMOTE), image.endpoints[&addr(LOCAL)])].into();
+    image
+}
+
+#[test]
+fn direct_replies_come_from_the_entrys_own_address_once_it_is_told() {
+    let (_one, mut entry) = published(&with_direct_replies());
+    let (_two, mut there) = published(&peer());
+    for (number, dst) in [(EDGE, 82), (EDGE_TOO, 82)].into_iter().enumerate() {
+        for proto in [TCP, UDP] {
+            let client = (CLIENT, 51_000 + number as u16);
+            let mut ask = |client: End, flags| {
+                let asked = Packet { proto, ..tcp(client, dst, if proto == TCP { flags } else { 0 }) };
+                let sent = entry.trace(&asked.frame()).unwrap().frame;
+                assert_eq!(packet::parse_tunnel(&sent[..]).unwrap().kind, Kind::Forward, "as earlier versions take it");
+                let taken = there.trace(&sent).unwrap();
+                let answer = Packet { src: (twin(REMOTE), 8080), dst: client, ..asked };
+                assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::Redirected, answer.src));
+                let (verdict, frame) = there.trace_reply(&answer.frame()).unwrap();
+                assert_eq!(verdict, TC_REDIRECT);
+                let by_entry = packet::parse_tunnel(&frame[..]).is_ok();
+                let reply = Packet::read(if by_entry { &frame[packet::OUTER..] } else { &frame[..] });
+                assert_eq!(reply.src, if by_entry { (inside(dst.0), 82) } else { dst });
+                by_entry
+            };
+            let is_known = proto == UDP;
+            assert_eq!(ask(client, SYN), !is_known, "{dst:?}: only half of it is told");
+            assert_eq!([ask(client, ACK), ask((CLIENT, 52_000 + number as u16), SYN)], [false; 2], "{dst:?}");
+        }
+        let client = (CLIENT, 51_000 + number as u16);
+        // What the backend says of a packet goes straight, what others say of a reply comes by the entry.
+        let taken = tcp(client, (twin(REMOTE), 8080), ACK).frame();
+        let (_, frame) = there.trace_reply(&icmp(twin(REMOTE), CLIENT, [1, 4], &taken[14..])).unwrap();
+        assert_eq!(ends(&frame), [(dst.0, 0), (CLIENT, 0), client, dst]);
+        let error = icmp(ROUTER, dst.0, [2, 0], &tcp(dst, client, ACK).frame()[14..]);
+        let frame = there.trace(&entry.trace(&error).unwrap().frame).unwrap().frame;
+        assert_eq!(ends(&frame), [(ROUTER, 0), (twin(REMOTE), 0), (twin(REMOTE), 8080), client]);
+        let answer = Packet { proto: UDP, payload: 24, ..tcp((twin(REMOTE), 8080), client, 0) };
+        for offset in [1, 8] {
+            let (_, frame) = there.trace_reply(&piece(offset, &answer).frame()).unwrap();
+            assert_eq!(frame[22..38], dst.0.octets(), "{offset}");
+        }
+    }
+    // An entry node of an earlier version tells nothing.
+    let asked = tcp((CLIENT, 53_000), (inside(EDGE), 82), SYN);
+    let mut sent = tunnelled(Kind::Forward, (REMOTE, 8080), &asked);
+    sent[26..34].copy_from_slice(&[NODE, PEER].concat());
+    common::finish_header(&mut sent);
+    there.trace(&sent).unwrap();
+    let (_, frame) = there.trace_reply(&tcp((twin(REMOTE), 8080), (CLIENT, 53_000), SYN | ACK).frame()).unwrap();
+    assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
+}
+
+#[test]
+fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
+    let (_rig, mut datapath) = published(&with_direct_replies());
+    let sent = datapath.trace(&dialled(82, SYN).frame()).unwrap();
+    assert_eq!(packet::parse_tunnel(&sent.frame[..]).unwrap().kind, Kind::ForwardDsr);
+    let asked = tcp((CLIENT, 44_000), (twin(VIP), 82), SYN);
+    datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &asked)).unwrap();
+    let reply = tcp((twin(LOCAL), 8080), (CLIENT, 44_000), SYN | ACK);
+    let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
+    let restored = Packet { src: (twin(VIP), 82), hops: 63, ..reply.clone() };
+    assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, restored));
+    for own in [(EDGE, 44_000), (EDGE_TOO, 44_000)] {
+        let asked = Packet { src: own, ..asked.clone() };
+        datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &asked)).unwrap();
+        let (_, frame) = datapath.trace_reply(&Packet { dst: own, ..reply.clone() }.frame()).unwrap();
+        assert_eq!(
+            packet::parse_tunnel(&frame[..]).unwrap().kind,
+            Kind::Reply,
+            "to itself, the node would send nothing"
+        );
+    }
+}
+
+#[test]
+fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
+    let (rig, mut datapath) = published(&services());
+    let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(port, flags));
+    let mut seen = |frame: &[u8]| Packet::read(&datapath.trace(frame).unwrap().frame).src;
+    seen(&by_peer(80, SYN));
+    assert_ne!(seen(&by_peer(81, SYN)), (CLIENT, 40_000));
+    for port in [80, 81] {
+        seen(&by_peer(port, RST));
+    }
+    common::forget_aliases(&rig);
+    assert_eq!(seen(&dialled(81, SYN).frame()), (CLIENT, 40_000));
+    assert_eq!(seen(&by_peer(81, ACK)), (CLIENT, 40_000), "also when it comes by another node");
+}
+
+#[test]
+fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
+    let (_rig, mut datapath) = published(&services());
+    let mut deliver = |port, flags| Packet::read(&datapath.trace(&dialled(port, flags).frame()).unwrap().frame).src;
+    let (first, second) = (deliver(80, SYN), deliver(81, SYN));
+    assert_eq!(first, (CLIENT, 40_000));
+    assert_eq!(second.0, CLIENT, "never the address");
+    assert_ne!(second.1, 40_000);
+    assert_eq!((deliver(80, ACK), deliver(81, ACK)), (first, second), "for the connections' whole lives");
+    for (to, port) in [(first.1, 80), (second.1, 81)] {
+        let reply = tcp((twin(LOCAL), 8080), (CLIENT, to), SYN | ACK);
+        let got = Packet::read(&datapath.trace_reply(&reply.frame()).unwrap().1);
+        assert_eq!((got.src, got.dst), ((twin(VIP), port), (CLIENT, 40_000)));
+    }
+    assert_eq!(count(&datapath, Reason::FlowAliased), 1);
+}
+
+#[test]
+fn a_connection_that_leads_nowhere_is_reset() {
+    let before = services();
+    let (_rig, mut datapath) = published(&before);
+    for dst in [(twin(VIP), 82), (EDGE, 82)] {
+        datapath.trace(&Packet { dst, ..dialled(82, SYN) }.frame()).unwrap();
+    }
+    let mut after = before.clone();
+    after.backends.get_mut(&2).unwrap().flags |= BACKEND_DOWN;
+    after.rings.insert(3, ring_of(9_000, 2, &[1]));
+    let only_four = after.vips.get_mut(&key(VIP, 81)).unwrap();
+    only_four.flags |= VIP_ONLY_IPV4;
+    datapath.publish(&diff(&before, &after)).unwrap();
+    let cases = [
+        (dialled(83, SYN), Reason::ResetNoBackend),
+        (dialled(82, ACK), Reason::ResetBackendGone),
+        (dialled(81, SYN), Reason::ResetNoBackend),
+        (Packet { payload: 100, dst: (EDGE, 82), ..dialled(0, ACK) }, Reason::ResetBackendGone),
+    ];
+    for (packet, reason) in &cases {
+        let before = count(&datapath, *reason);
+        let trace = datapath.trace(&packet.frame()).unwrap();
+        assert_eq!(
+            (trace.action, trace.frame.len()),
+            (TraceAction::Transmitted, packet::ipv6::RESET_LEN),
+            "{reason:?}"
+        );
+        let got = Packet::read(&trace.frame);
+        assert_eq!((got.src, got.dst, got.flags & RST), (packet.dst, packet.src, RST));
+        assert_eq!(trace.frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11], "to whom it came from");
+        assert_eq!(count(&datapath, *reason), before + 1);
+    }
+    let stray = tunnelled(Kind::Forward, (REMOTE, 8080), &Packet { dst: (twin(PEER), 80), ..dialled(0, ACK) });
+    let trace = datapath.trace(&stray).unwrap();
+    assert_eq!(packet::parse_tunnel(&trace.frame[..]).unwrap().kind, Kind::Reply, "by way of its entry");
+    assert_eq!(Packet::read(&trace.frame[packet::OUTER..]).src, (twin(PEER), 80));
+    assert_eq!(datapath.trace(&dialled(83, RST).frame()).unwrap().action, TraceAction::Dropped);
+}
+
+#[test]
+fn who_sends_too_much_or_from_too_far_is_told() {
+    let (_rig, mut datapath) = published(&services());
+    let cases = [
+        (Packet { payload: 1_400, ..dialled(82, ACK) }, [2, 0], 1_438, Reason::IcmpTooBigSent),
+        (Packet { hops: 1, dst: (EDGE, 82), ..dialled(82, SYN) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
+        (Packet { hops: 1, proto: UDP, ..dialled(80, 0) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
+    ];
+    for (packet, kind, parameter, reason) in cases {
+        let frame = packet.frame();
+        let trace = datapath.trace(&frame).unwrap();
+        assert_eq!(
+            (trace.action, trace.frame.len()),
+            (TraceAction::Transmitted, packet::ipv6::ERROR_LEN),
+            "{reason:?}"
+        );
+        let f = &trace.frame;
+        assert_eq!(f[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11]);
+        assert_eq!((f[20], &f[54..56], &f[58..62]), (58, &kind[..], &u32::to_be_bytes(parameter)[..]));
+        assert_eq!((&f[22..38], &f[38..54]), (&packet.dst.0.octets()[..], &packet.src.0.octets()[..]));
+        assert_eq!(transport_sum(f, 54, 58), 0xffff, "checksum");
+        assert_eq!(f[62..], frame[14..62], "the packet it is about");
+        assert_eq!(count(&datapath, reason), if packet.proto == UDP { 2 } else { 1 });
+    }
+}
+
+#[test]
+fn allocations_and_nodes_reach_each_other_by_their_twins() {
+    let mut image = services();
+    image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
+    let (_rig, mut datapath) = published(&image);
+    let from = (twin(LOCAL), 50_000);
+    for to in [REMOTE, PEER] {
+        let packet = tcp(from, (twin(to), 443), SYN);
+        let (verdict, frame) = datapath.trace_reply(&packet.frame()).unwrap();
+        assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_REDIRECT, Kind::Plain), "{to:?}");
+        assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { hops: 63, ..packet });
+        let (_, other) = datapath.trace_reply(&tcp((from.0, 50_001), (twin(to), 443), SYN).frame()).unwrap();
+        assert_ne!(frame[34..36], other[34..36], "networks spread them");
+    }
+    for stacks in [(twin(NODE), 22), (twin([10, 64, 0, 1]), 53), (CLIENT, 443)] {
+        let frame = tcp(from, stacks, SYN).frame();
+        assert_eq!(datapath.trace_reply(&frame).unwrap(), (TC_NEXT, frame), "{stacks:?}");
+    }
+    let neighbour = tcp((twin([10, 64, 0, 9]), 1), (twin(LOCAL), 443), SYN);
+    let (verdict, frame) = datapath.trace_reply(&neighbour.frame()).unwrap();
+    assert_eq!((verdict, &frame[..6]), (TC_REDIRECT, &[6; 6][..]));
+    let (verdict, _) = datapath.trace_reply(&tcp(from, (twin([10, 99, 0, 1]), 443), SYN).frame()).unwrap();
+    assert_eq!((verdict, count(&datapath, Reason::NoRoute)), (2, 1), "it would come round again");
+
+    for kind in [Kind::Plain, Kind::Reply] {
+        let mut send = |to: [u8; 4]| {
+            let packet = tcp((twin(REMOTE), 443), (twin(to), 50_000), ACK);
+            datapath.trace(&tunnelled(kind, ([0; 4], 0), &packet)).unwrap()
+        };
+        for (to, action) in
+            [(LOCAL, TraceAction::Redirected), ([10, 64, 0, 1], TraceAction::ToStack), (NODE, TraceAction::ToStack)]
+        {
+            let trace = send(to);
+            assert_eq!((trace.action, Packet::read(&trace.frame).dst.0), (action, twin(to)));
+        }
+        assert_eq!(send([10, 64, 0, 9]).action, TraceAction::Dropped);
+    }
+}
+
+#[test]
+fn an_allocation_speaks_neither_as_another_one_nor_as_a_node() {
+    let mut image = services();
+    image.uplink.host_veth_peer = 9;
+    let (_rig, mut datapath) = published(&image);
+    let sources = [twin(LOCAL), CLIENT, twin([10, 64, 0, 9]), twin(REMOTE), twin(PEER), twin(NODE), EDGE, EDGE_TOO];
+    let went = sources.map(|from| {
+        let sent = tcp((from, 50_000), (twin(REMOTE), 443), SYN).frame();
+        datapath.trace_reply(&sent).unwrap().0 == TC_REDIRECT
+    });
+    assert_eq!(went, [true, true, true, false, false, false, false, false]);
+    assert_eq!(count(&datapath, Reason::SourceSpoofed), 5);
+    let mut guarded = image.clone();
+    guarded.uplink.flags |= abi::UPLINK_INTENTIONS;
+    datapath.publish(&diff(&image, &guarded)).unwrap();
+    let outsider = tcp((CLIENT, 50_000), (twin(REMOTE), 443), SYN).frame();
+    assert_ne!(datapath.trace_reply(&outsider).unwrap().0, TC_REDIRECT, "intentions do not apply to clients outside");
+    assert_eq!(count(&datapath, Reason::SourceSpoofed), 6);
+}
+
+#[test]
+fn an_allocation_complains_of_no_packets_that_another_one_got() {
+    const BESIDE: [u8; 4] = [10, 64, 0, 5];
+    let mut image = services();
+    image.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
+    image.backends.insert(9, backend(BESIDE, 8080, 0));
+    add_service(&mut image, key(VIP, 99), 9, &[9]);
+    image.uplink.host_veth_peer = 9;
+    let (_rig, mut datapath) = published(&image);
+    let went = [(80, LOCAL), (99, BESIDE)].map(|(port, instance)| {
+        let client = (CLIENT, 41_000 + port);
+        datapath.trace(&Packet { src: client, ..dialled(port, SYN) }.frame()).unwrap();
+        let got = tcp(client, (twin(instance), 8080), SYN).frame();
+        datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &got[14..])).unwrap().0 == TC_REDIRECT
+    });
+    assert_eq!((went, count(&datapath, Reason::SourceSpoofed)), ([true, false], 1));
+}
+
+/// The kernel refuses packets from outside if it would have to reply to its own address.
+#[test]
+fn a_node_reaches_its_own_instance_by_way_of_another_node() {
+    let (_rig, mut datapath) = published(&services());
+    let (client, dialled, instance) = ((EDGE, 50_000), (twin(PEER), 80), (twin(NODE), 20_000));
+    let asked = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, dialled, SYN));
+    let trace = datapath.trace(&asked).unwrap();
+    let seen = Packet::read(&trace.frame);
+    assert_eq!((trace.action, seen.src, seen.dst), (TraceAction::ToStack, (dialled.0, client.1), instance));
+    let (_, frame) = datapath.trace_reply(&tcp(instance, seen.src, SYN | ACK).frame()).unwrap();
+    assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
+    let back = Packet::read(&frame[packet::OUTER..]);
+    assert_eq!((back.src, back.dst), (dialled, client));
+}
+
+#[test]
+fn an_allocations_packets_to_a_service_are_led_and_may_come_back_to_itself() {
+    let (_rig, mut datapath) = published(&services());
+    let alloc = twin([10, 64, 0, 3]);
+    let mut send = |packet: &Packet| datapath.trace_reply(&packet.frame()).unwrap();
+    for proto in [TCP, UDP] {
+        let asked =
+            |from: Ipv6Addr, dst: End| Packet { proto, ..tcp((from, 38_000), dst, if proto == TCP { SYN } else { 0 }) };
+        for dst in [(twin(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)] {
+            // First another local allocation, then the allocation itself.
+            for (from, seen) in [(alloc, alloc), (twin(LOCAL), dst.0)] {
+                let packet = asked(from, dst);
+                let (verdict, frame) = send(&packet);
+                let got = Packet::read(&frame);
+                assert_eq!((verdict, got.src.0, got.dst), (TC_REDIRECT, seen, (twin(LOCAL), 8080)), "{dst:?}");
+                let reply = Packet { src: got.dst, dst: got.src, ..packet.clone() };
+                let (_, frame) = send(&reply);
+                let back = Packet::read(&frame);
+                assert_eq!((back.src, back.dst), (dst, (from, 38_000)), "{dst:?}");
+            }
+        }
+        for dst in [(twin(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
+            let (verdict, frame) = send(&asked(alloc, dst));
+            let kind = packet::parse_tunnel(&frame[..]).unwrap().kind;
+            assert_eq!((verdict, kind), (TC_REDIRECT, Kind::Forward));
+            assert_eq!(Packet::read(&frame[packet::OUTER..]).dst, (inside(dst.0), 82));
+        }
+    }
+    let (_, frame) = send(&tcp((alloc, 38_001), (twin(VIP), 83), SYN));
+    let refused = Packet::read(&frame);
+    assert_eq!((refused.src, refused.dst, refused.flags & RST), ((twin(VIP), 83), (alloc, 38_001), RST));
+}
+
+/// An instance outside the mesh.
+const OUTSIDER: End = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 9), 5432);
+
+/// Port 90 of the virtual address and of the node's own leads to an instance outside the mesh.
+fn outside_services() -> MapImage {
+    let (mut image, stand_in) = (services(), Ip6::from(OUTSIDER.0).surrogate());
+    image.external_ipv6.insert(stand_in, OUTSIDER.0.into());
+    let outside = backend(stand_in.to_bytes(), OUTSIDER.1, abi::NODE_EXTERNAL);
+    image.backends.insert(9, abi::Backend { flags: abi::BACKEND_EXTERNAL, ..outside });
+    for (ring, address) in (70..).zip([VIP, NODE, Ip6::from(EDGE_TOO).surrogate().to_bytes()]) {
+        add_service(&mut image, key(address, 90), ring, &[9]);
+        image.vips.insert(abi::VipKey { proto: UDP, ..key(address, 90) }, image.vips[&key(address, 90)]);
+    }
+    image
+}
+
+/// A network namespace with a neighbour, behind which everybody else is.
+struct Street(String);
+
+impl Street {
+    fn new() -> Self {
+        let street = Self(format!("mk{}street", std::process::id()));
+        let commands = format!(
+            "ip netns add {0}; ip -n {0} link add e0 type veth peer name e1; ip -n {0} link set e0 up
+             ip -n {0} link set e1 up; ip -n {0} addr add {EDGE}/128 dev e0 nodad
+             ip -6 -n {0} neigh add {ROUTER} lladdr 02:00:00:00:00:01 dev e0 nud permanent
+             ip -6 -n {0} route add {ROUTER} dev e0; ip -6 -n {0} route add default via {ROUTER} dev e0",
+            street.0
+        );
+        let status = std::process::Command::new("sh").args(["-ec", &commands]).status().unwrap();
+        assert!(status.success());
+        street.within(|| std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
+        street
+    }
+
+    fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
+        let netns = std::fs::File::open(format!("/run/netns/{}", self.0)).unwrap();
+        let there = || {
+            nix::sched::setns(netns, nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
+            work()
+        };
+        std::thread::scope(|scope| scope.spawn(there).join().unwrap())
+    }
+
+    fn ifindex(&self) -> u32 {
+        self.within(|| nix::net::if_::if_nametoindex("e0").unwrap())
+    }
+}
+
+impl Drop for Street {
+    fn drop(&mut self) {
+        let _ = std::process::Command::new("ip").args(["netns", "del", &self.0]).status();
+    }
+}
+
+/// Compares what is expected, what the host build of `packet` makes of the frame, and what the programs do. An end with
+/// port 0 may have any. Returns the packet's source, and the frame.
+fn led(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End; 2]) -> (End, Vec<u8>) {
+    let trace = street.within(|| datapath.trace(&sent.frame()).unwrap());
+    assert_eq!(trace.action, TraceAction::Transmitted, "{sent:?}: {:?}", datapath.drop_counters());
+    let found = Packet::read(&trace.frame);
+    let src = if src.1 == 0 { (src.0, found.src.1) } else { src };
+    assert_eq!(found, Packet { src, dst, hops: 63, ..sent.clone() });
+    let mut by_host = sent.frame();
+    let ip = packet::ipv6::Ipv6::parse(&by_host[..], packet::L3).unwrap();
+    let (ip, l4) = ip.parse_first_transport(&by_host[..], packet::L3).unwrap();
+    let [src_port, dst_port] = [src.1, dst.1].map(Be16::new);
+    let ends = packet::ipv6::Rewrite { src: src.0.into(), dst: dst.0.into(), src_port, dst_port };
+    packet::ipv6::rewrite(&mut by_host[..], packet::L3, &ip, &l4, &ends).unwrap();
+    assert_eq!(trace.frame[12..], by_host[12..], "the host build differs");
+    (src, trace.frame)
+}
+
+#[test]
+fn an_instance_outside_and_its_clients_see_the_node_and_the_service() {
+    let (street, mut image) = (Street::new(), outside_services());
+    image.uplink.ifindex = street.ifindex();
+    let (_rig, mut datapath) = published(&image);
+    let dialled = [TCP, UDP].into_iter().flat_map(|proto| [twin(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
+    for (port, (proto, dialled)) in (47_000..).zip(dialled) {
+        let (client, flags) = ((CLIENT, port), |flags| if proto == TCP { flags } else { 0 });
+        let asked = |flag| Packet { proto, payload: 5, ..tcp(client, dialled, flags(flag)) };
+        let (seen, sent) = led(&street, &mut datapath, &asked(SYN), [(EDGE, 0), OUTSIDER]);
+        assert!(abi::SNAT_PORTS.contains(&seen.1), "{seen:?}");
+        let answer = Packet { proto, payload: 1_400, ..tcp(OUTSIDER, seen, flags(SYN | ACK)) };
+        let (_, back) = led(&street, &mut datapath, &answer, [dialled, client]);
+        led(&street, &mut datapath, &asked(ACK), [seen, OUTSIDER]);
+        led(&street, &mut datapath, &piece(1, &asked(ACK)), [seen, OUTSIDER]);
+        led(&street, &mut datapath, &piece(1, &answer), [dialled, client]);
+
+        // What has no ports follows what has them.
+        let later = |from, to| piece(8, &Packet { src: (from, 1), dst: (to, 2), ..asked(ACK) }).frame();
+        let follow = [
+            (later(CLIENT, dialled.0), [EDGE, OUTSIDER.0], None),
+            (later(OUTSIDER.0, EDGE), [dialled.0, CLIENT], None),
+            (icmp(ROUTER, EDGE, [2, 0], &sent[14..]), [ROUTER, CLIENT], Some([client, dialled])),
+            (icmp(ROUTER, dialled.0, [2, 0], &back[14..]), [EDGE, OUTSIDER.0], Some([OUTSIDER, seen])),
+        ];
+        for (frame, [src, dst], quoted) in follow {
+            let trace = street.within(|| datapath.trace(&frame).unwrap());
+            let found = &trace.frame;
+            assert_eq!((trace.action, found[21]), (TraceAction::Transmitted, 63), "{frame:02x?}");
+            assert_eq!((&found[22..38], &found[38..54]), (&src.octets()[..], &dst.octets()[..]));
+            match quoted {
+                Some([from, to]) => {
+                    assert_eq!((ends(found), &found[58..62]), ([(src, 0), (dst, 0), from, to], &frame[58..62]));
+                }
+                None => assert_eq!(found[54..], frame[54..]),
+            }
+        }
+    }
+}
+
+#[test]
+fn nobody_else_gets_through_to_the_clients_of_an_instance_outside() {
+    let (_rig, mut datapath) = published(&outside_services());
+    datapath.trace(&tcp((CLIENT, 48_000), (EDGE, 90), SYN).frame()).unwrap();
+    let port = datapath.flows().unwrap().keys().next().unwrap().client_port.get();
+    let other = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 10), OUTSIDER.1);
+    for (from, to) in [(other, (EDGE, port)), (OUTSIDER, (EDGE, port ^ 1)), (OUTSIDER, (EDGE_TOO, port))] {
+        let frame = tcp(from, to, ACK).frame();
+        let trace = datapath.trace(&frame).unwrap();
+        assert_eq!((trace.action, trace.frame), (TraceAction::ToStack, frame), "{from:?} {to:?}");
+    }
+    let clients = datapath.clients_ipv6(&datapath.flows().unwrap(), None, std::iter::empty()).unwrap();
+    assert_eq!(clients.values().map(|seen| *seen.client.ip()).collect::<Vec<_>>(), [CLIENT]);
+}
+
+#[test]
+fn nothing_happens_to_ipv6_before_the_mesh_speaks_it() {
+    let mut image = services();
+    image.uplink.ipv6_prefix = Ip6::default();
+    let (_rig, mut datapath) = published(&image);
+    for packet in [dialled(80, SYN), Packet { dst: (EDGE, 80), ..dialled(80, SYN) }] {
+        let frame = packet.frame();
+        assert_eq!(datapath.trace(&frame).unwrap().action, TraceAction::ToStack);
+        assert_eq!(datapath.trace_reply(&frame).unwrap(), (TC_NEXT, frame));
+    }
+}
+
+#[test]
+fn hostile_frames_neither_crash_nor_abort() {
+    let (_rig, mut datapath) = published(&services());
+    let mut state = 0x2545_f491_4f6c_dd1d_u64;
+    let mut random = move || {
+        state ^= state << 13;
+        state ^= state >> 7;
+        state ^= state << 17;
+        state
+    };
+    let options = (60, vec![0; 8]);
+    let seeds = [
+        dialled(80, SYN).frame(),
+        Packet { extensions: vec![options.clone(), options], ..dialled(82, ACK) }.frame(),
+        tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(82, SYN)),
+    ];
+    for round in 0..12_000 {
+        let mut frame = seeds[round % 3].clone();
+        for _ in 0..random() % 4 {
+            let at = random() as usize % frame.len();
+            frame[at] = random() as u8;
+        }
+        frame.truncate(14 + random() as usize % (frame.len() - 13));
+        assert_ne!(datapath.trace(&frame).unwrap().action, TraceAction::Aborted, "{frame:?}");
+        if frame.len() >= 74 {
+            common::model::observe_veth(&mut datapath, &frame);
+        }
+    }
+}
+
+/// From just an Ethernet header to more than any MTU, with valid and invalid headers.
+#[test]
+fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
+    let (_rig, mut datapath) = published(&services());
+    let mut state = 0x9e37_79b9_7f4a_7c15_u64;
+    let mut noise = || {
+        state = (state ^ state >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9).wrapping_add(1);
+        (state >> 32) as u8
+    };
+    for len in packet::ETHERNET..1_700 {
+        let port = 80 + len as u16 % 4;
+        let sent = Packet { payload: len, ..dialled(port, SYN) };
+        let from_inside = Packet { src: (twin([10, 64, 0, 3]), 1), ..sent.clone() }.frame();
+        let in_tunnel = tunnelled(Kind::Forward, (LOCAL, 8080), &sent);
+        let random: Vec<u8> = sent.frame()[..14].iter().copied().chain((14..len).map(|_| noise())).collect();
+        for frame in [&random[..], &sent.frame()[..len], &in_tunnel[..len], &from_inside[..len]] {
+            assert_ne!(
+                common::model::observe_uplink(&mut datapath, frame).action,
+                TraceAction::Aborted,
+                "{frame:02x?}"
+            );
+            if len >= 74 {
+                common::model::observe_veth(&mut datapath, frame);
+            }
+        }
+    }
+}
+
+#[test]
+fn random_frames_meet_the_same_fate_in_the_kernel_and_on_the_host() {
+    let image = services();
+    let (_rig, mut datapath) = published(&image);
+    let datagram = |port| Packet { proto: UDP, payload: 30, ..dialled(port, 0) };
+    let packets = [
+        dialled(80, SYN),
+        dialled(82, ACK),
+        dialled(83, SYN),
+        datagram(80),
+        datagram(82),
+        Packet { dst: (EDGE, 80), ..dialled(80, ACK) },
+        Packet { dst: (EDGE_TOO, 82), ..dialled(82, ACK) },
+        Packet { dst: (EDGE, 82), payload: 1_400, ..dialled(82, ACK) },
+        Packet { hops: 1, ..dialled(82, SYN) },
+        Packet { extensions: vec![(60, vec![0; 8])], ..dialled(82, SYN) },
+        Packet { src: (twin([10, 64, 0, 3]), 40_000), ..dialled(82, SYN) },
+        Packet { src: (twin([10, 64, 0, 3]), 40_000), ..datagram(80) },
+    ];
+    let in_tunnel = [(LOCAL, Kind::Forward), (NODE, Kind::Forward), (REMOTE, Kind::Forward), (LOCAL, Kind::Plain)];
+    let from_node = in_tunnel.map(|(to, kind)| {
+        let dst = if kind == Kind::Plain { (twin(to), 80) } else { (twin(PEER), 80) };
+        tunnelled(kind, (to, 8080), &Packet { dst, ..dialled(80, ACK) })
+    });
+    let seeds = packets.iter().map(Packet::frame).chain(from_node).collect();
+    common::model::hold_against(&mut datapath, &image, seeds, 2_000);
+}

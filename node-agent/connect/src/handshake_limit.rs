@@ -1,0 +1,58 @@
+//! Limits the handshakes in progress. Everybody in the cluster's network can begin one, and must not keep the clients
+//! with a certificate out.
+
+use std::collections::VecDeque;
+use std::future::Future;
+use std::sync::{Mutex, PoisonError};
+use tokio::sync::oneshot;
+
+/// Far less than the connections at an address, so that there is always room for others.
+const HANDSHAKES_MAX: usize = 512;
+
+/// The handshakes at one address, the oldest first. Dropping a sender ends the handshake.
+#[derive(Default)]
+pub struct HandshakeLimit(Mutex<VecDeque<oneshot::Sender<()>>>);
+
+impl HandshakeLimit {
+    /// Waits for a handshake. `None` if it has given way to newer ones: honest ones take milliseconds.
+    pub async fn run<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
+        let evicted = self.register();
+        tokio::select! {
+            done = handshake => Some(done),
+            _ = evicted => None,
+        }
+    }
+
+    fn register(&self) -> oneshot::Receiver<()> {
+        let (slot, evicted) = oneshot::channel();
+        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if slots.len() >= HANDSHAKES_MAX {
+            slots.retain(|slot| !slot.is_closed());
+        }
+        if slots.len() >= HANDSHAKES_MAX {
+            slots.pop_front();
+        }
+        slots.push_back(slot);
+        evicted
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    #[tokio::test]
+    async fn stalled_handshakes_are_evicted_oldest_first() {
+        let handshakes = HandshakeLimit::default();
+        let mut stalled: Vec<_> = (0..HANDSHAKES_MAX).map(|_| handshakes.register()).collect();
+        for _ in 0..3 {
+            assert_eq!(handshakes.run(ready("shaken")).await, Some("shaken"));
+        }
+        let gone: Vec<bool> = stalled.iter_mut().map(|one| one.try_recv() == Err(TryRecvError::Closed)).collect();
+        assert!(gone[0] && !gone[1..].contains(&true), "only the oldest has to go");
+        let flood = async { (0..HANDSHAKES_MAX).map(|_| handshakes.register()).collect::<Vec<_>>() };
+        assert_eq!(tokio::join!(handshakes.run(pending::<()>()), flood).0, None);
+    }
+}

@@ -1,0 +1,78 @@
+//! Answers prepared queries from the pushed routing. Those with failover may find more in other regions, which only the
+//! servers can ask.
+
+use crate::answer::shuffle;
+use crate::forward::question_of;
+use crate::name::{self, Target};
+use crate::zone::{Zone, lower};
+use hickory_proto::op::ResponseCode;
+use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
+use std::collections::BTreeMap;
+
+/// Machines without an agent have none here.
+static NO_META: BTreeMap<String, String> = BTreeMap::new();
+
+impl Zone {
+    /// Finds the prepared query for a name or id.
+    pub(crate) fn query(&self, name: &str) -> Option<PreparedQuery> {
+        prepared_query::find(self.routing.queries.iter().map(|(_, one)| one), name, |one| {
+            self.patterns.get(&one.id).cloned()
+        })
+    }
+
+    /// The instances that answer the query, the nearest first. If the client asks for a datacenter, the search begins there.
+    pub(crate) fn instances_for(
+        &self,
+        query: &PreparedQuery,
+        datacenter_hint: Option<&str>,
+        seed: u64,
+    ) -> Vec<&Instance> {
+        if let Some(found) = &self.failover_instances {
+            return found.iter().collect();
+        }
+        let Some(service) = self.service(&lower(&query.service)) else { return Vec::new() };
+        let node = |instance: &Instance| self.node_by_id(instance.node_id);
+        let fits = |instance: &&Instance| query.matches(instance, node(instance).map_or(&NO_META, |node| &node.meta));
+        let mut fitting: Vec<&Instance> = service.instances.iter().map(AsRef::as_ref).filter(fits).collect();
+        shuffle(&mut fitting, seed);
+        if let Some(near) = self.near(&query.near) {
+            fitting.sort_by_key(|instance| node(instance).map_or(u8::MAX, |node| near.distance_to(node)));
+        }
+        let others: Vec<String> = self.datacenters().map(str::to_owned).collect();
+        let is_there = |instance: &Instance, candidate: Option<&str>| {
+            candidate.is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
+        };
+        let mut candidates = query.datacenters_to_try(datacenter_hint, self.datacenter(), &others).into_iter();
+        let found = candidates.find(|candidate| fitting.iter().any(|instance| is_there(instance, *candidate)));
+        found.map_or_else(Vec::new, |candidate| fitting.into_iter().filter(|one| is_there(one, candidate)).collect())
+    }
+
+    /// The node whose neighbours a query prefers. Clients are on this server's own node, or ask it because it is near.
+    fn near(&self, name: &str) -> Option<&RoutedNode> {
+        match name {
+            "" => None,
+            "_agent" | "_ip" => self.own_node(),
+            name => self.routing.named_nodes().find(|node| node.name.eq_ignore_ascii_case(name)),
+        }
+    }
+
+    /// The name of the prepared query that the request is for, if `answer` says that nothing was found, and datacenters of
+    /// other regions may have something.
+    pub fn failover_query(&self, request: &[u8], answer: &[u8]) -> Option<String> {
+        if self.routing.queries.is_empty() || ResponseCode::from_low(*answer.get(3)?) != ResponseCode::NXDomain {
+            return None;
+        }
+        let (question, _) = question_of(request)?;
+        let target = name::parse(question.name(), self.origin_of(question.name())?, self);
+        let Target::Query { name, datacenter: None } = target else { return None };
+        let failover = self.query(&name)?.failover;
+        let is_foreign = |candidate: &String| !self.has_datacenter(&lower(candidate));
+        (failover.nearest > 0 || failover.datacenters.iter().any(is_foreign)).then_some(name)
+    }
+
+    /// The zone for the answer to one request, which was found elsewhere.
+    pub fn with_failover_instances(mut self, found: Vec<Instance>) -> Self {
+        self.failover_instances = Some(found);
+        self
+    }
+}

@@ -1,0 +1,38 @@
+//! Detaches a process from the agent that started it, so that it can outlive the agent. Closes
+//! inherited files and leaves the agent's cgroups, which end with its systemd unit.
+
+use crate::cgroup::{Cgroup, Hierarchies};
+use bpf_loader::one_line;
+use nix::unistd::setsid;
+use std::fs;
+use std::io;
+
+/// Call this before opening any files.
+pub fn detach() -> io::Result<()> {
+    close_inherited();
+    bpf_loader::reset_signal_handlers();
+    std::env::set_current_dir("/")?;
+    // Fails for a process group leader, which means that the process was started manually.
+    let _ = setsid();
+    Ok(())
+}
+
+/// Closes files that the agent itself inherited without close-on-exec; they would be passed on to every
+/// task.
+fn close_inherited() {
+    let open: Vec<i32> = fs::read_dir("/proc/self/fd")
+        .map(|dir| dir.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+        .unwrap_or_default();
+    for fd in open.into_iter().filter(|fd| *fd > 2) {
+        // The descriptor of the directory listing itself is already closed.
+        let _ = nix::unistd::close(fd);
+    }
+}
+
+/// Moves this process from the agent's cgroups to one of the node's own. On failure it logs that and
+/// stays.
+pub fn leave_agent_cgroups(node: &str, group: &str) {
+    if let Err(error) = Hierarchies::detect().and_then(|on| Cgroup::join_group(&on, node, group)) {
+        complain!("stays in the agent's cgroup: {}", one_line(&error));
+    }
+}

@@ -1,0 +1,66 @@
+//! Builds a task's environment with Nomad's variable names.
+
+use crate::cgroup;
+use crate::driver::resources::core_list;
+use model::job::environment::{Scope, Values, node_values, variable_name, with_task_env};
+use model::{Allocation, Node, Task};
+use std::net::IpAddr;
+use std::path::Path;
+
+/// The socket of the task API, in the task's directory of secrets.
+pub const API_SOCKET: &str = "api.sock";
+
+/// Input for the variables. Directories are given as the task sees them.
+#[derive(Clone, Copy, Debug)]
+pub struct EnvInputs<'a> {
+    pub node: &'a Node,
+    pub alloc: &'a Allocation,
+    pub task: &'a Task,
+    pub alloc_dir: &'a Path,
+    pub task_dir: &'a Path,
+    pub secrets_dir: &'a Path,
+    /// The allocation's own address in bridge mode.
+    pub address: Option<IpAddr>,
+}
+
+/// Nomad's variables, overridden by the task's own `env` with variables replaced.
+pub fn task_env(inputs: &EnvInputs<'_>) -> Values {
+    full_task_env(inputs, &Values::new(), &node_values(inputs.node, &inputs.alloc.job.region))
+}
+
+/// The same with the variables that the agent has `prepared`. The task's own may refer to them, but they are taken as
+/// they are.
+pub(crate) fn full_task_env(inputs: &EnvInputs<'_>, prepared: &Values, values: &Values) -> Values {
+    let EnvInputs { node, alloc, task, address, .. } = *inputs;
+    let prepared: Values = prepared.iter().map(|(name, value)| (variable_name(name), value.clone())).collect();
+    let mut env = Scope { node, alloc, task: Some(task), address }.variables();
+    env.extend(resource_env(inputs));
+    env.extend(prepared.clone());
+    let mut env = with_task_env(env, Some(task), values);
+    env.extend(prepared);
+    env
+}
+
+/// Variables for the task's directories and resources.
+fn resource_env(inputs: &EnvInputs<'_>) -> Values {
+    let EnvInputs { node, alloc, task, .. } = inputs;
+    let cores = alloc.grants.as_ref().and_then(|grants| grants.cores_of(&task.name));
+    let memory_max_mb = Some(task.resources.memory_max_signed()).filter(|limit| *limit != 0);
+    let optional = [
+        ("NOMAD_CPU_CORES", cores.map(core_list)),
+        ("NOMAD_MEMORY_MAX_LIMIT", memory_max_mb.map(|limit| limit.to_string())),
+    ];
+    [
+        ("NOMAD_ALLOC_DIR", inputs.alloc_dir.display().to_string()),
+        ("NOMAD_TASK_DIR", inputs.task_dir.display().to_string()),
+        ("NOMAD_SECRETS_DIR", inputs.secrets_dir.display().to_string()),
+        ("NOMAD_UNIX_ADDR", format!("unix://{}", inputs.secrets_dir.join(API_SOCKET).display())),
+        ("NOMAD_CPU_LIMIT", alloc.cpu_mhz_of(task).to_string()),
+        ("NOMAD_MEMORY_LIMIT", task.resources.memory_mb.to_string()),
+        ("NOMAD_PARENT_CGROUP", cgroup::of_node(&node.id.short())),
+    ]
+    .into_iter()
+    .chain(optional.into_iter().filter_map(|(key, value)| Some((key, value?))))
+    .map(|(key, value)| (key.to_owned(), value))
+    .collect()
+}

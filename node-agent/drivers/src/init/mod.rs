@@ -1,0 +1,652 @@
+//! `task-init`: the last steps between a supervisor and a task, each in the process that it changes.
+//!
+//! - `isolate` is pid 1 in the pid namespace of an exec task. It enters the cgroup and the namespaces,
+//!   builds the root file system, drops privileges and starts `enter`. Then it only forwards signals and
+//!   reaps processes until the task has ended.
+//! - `enter` switches to the task's user and executes the task's program.
+//! - `join` becomes an additional command in a running task. Its standard streams are those of the
+//!   command, and errors are written to them.
+//! - `hold` is the only process of a sandbox container: it enters the allocation's network namespace and waits.
+//!
+//! Standard input is a socket for orders and reports; the task's own standard input is `/dev/null`.
+
+pub(crate) mod rootfs;
+pub(crate) mod seccomp;
+
+use crate::cgroup::{Cgroup, CgroupError};
+use crate::init::rootfs::RootError;
+use crate::protocol::{read_frame, write_frame};
+use crate::supervisor::exec::JoinRequest;
+use crate::task::spec::{Isolation, RootSpec, TaskSpec, VolumeBind};
+use crate::users::Identity;
+use bpf_loader::one_line;
+use caps::{CapSet, Capability, CapsHashSet};
+use landlock::{Ruleset, RulesetAttr, RulesetError, Scope};
+use nix::errno::Errno;
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::sys::stat::{Mode, umask};
+use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::unistd::{AccessFlags, Gid, Pid, Uid, access, chdir, setgid, setgroups, sethostname, setsid, setuid};
+use serde::{Deserialize, Serialize};
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
+use std::os::unix::process::CommandExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode, Stdio};
+
+/// Capabilities needed to become the task's user. `CAP_SETPCAP` allows narrowing the bounding set.
+const SETUID_CAPABILITIES: [Capability; 3] = [Capability::CAP_SETGID, Capability::CAP_SETUID, Capability::CAP_SETPCAP];
+
+pub(crate) const ISOLATE: &str = "isolate";
+pub(crate) const ENTER: &str = "enter";
+pub(crate) const JOIN: &str = "join";
+const HOLD: &str = "hold";
+
+/// Path at which a sandbox container finds the namespace to enter.
+const SANDBOX_NETNS: &str = "/netns";
+
+const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// Capabilities that a task running as root keeps, as in Nomad. Other users have none.
+pub(crate) const DEFAULT_CAPABILITIES: [Capability; 13] = [
+    Capability::CAP_AUDIT_WRITE,
+    Capability::CAP_CHOWN,
+    Capability::CAP_DAC_OVERRIDE,
+    Capability::CAP_FOWNER,
+    Capability::CAP_FSETID,
+    Capability::CAP_KILL,
+    Capability::CAP_MKNOD,
+    Capability::CAP_NET_BIND_SERVICE,
+    Capability::CAP_SETFCAP,
+    Capability::CAP_SETGID,
+    Capability::CAP_SETPCAP,
+    Capability::CAP_SETUID,
+    Capability::CAP_SYS_CHROOT,
+];
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct InitRequest {
+    pub spec: TaskSpec,
+    /// `None` keeps the agent's own user.
+    pub identity: Option<Identity>,
+    pub cgroup: Cgroup,
+    /// For `enter`: the task is isolated except for the network.
+    #[serde(default)]
+    pub in_nodes_network: bool,
+}
+
+/// Messages to the supervisor. `enter` sends none if it succeeds: its end of the socket closes when the
+/// task's program is executed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Report {
+    /// `isolate` has entered a user namespace without id mappings. The supervisor writes them and answers
+    /// with `Started`.
+    WithoutUsers,
+    Started,
+    Failed(String),
+    Exited(i32),
+    Signaled(i32),
+}
+
+#[derive(Debug, thiserror::Error)]
+enum InitError {
+    #[error("task-init: cannot {action}")]
+    System {
+        action: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
+    #[error(transparent)]
+    Root(#[from] RootError),
+    #[error("network namespace {path}: cannot be entered")]
+    Netns {
+        path: PathBuf,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Seccomp(#[from] crate::init::seccomp::SeccompError),
+    #[error("the task cannot be kept from the sockets of the node's services")]
+    Landlock(#[from] RulesetError),
+    #[error("capabilities cannot be given up: {0}")]
+    Capabilities(#[from] caps::errors::CapsError),
+    #[error("command {program:?} {problem}")]
+    Command { program: String, problem: String },
+    #[error("{0}")]
+    Reported(String),
+}
+
+/// Runs a stage. Only supervisors start this.
+pub fn main(stage: &str, request: Option<&Path>) -> ExitCode {
+    if let (JOIN, Some(request)) = (stage, request) {
+        return join(request);
+    }
+    let Ok(supervisor) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else {
+        return ExitCode::FAILURE;
+    };
+    let done = match stage {
+        ISOLATE => isolate(&supervisor),
+        ENTER => enter(&supervisor).map(|never| match never {}),
+        HOLD => return hold().unwrap_or(ExitCode::from(3)),
+        _ => {
+            complain!("task-init is started by tasks' supervisors only");
+            return ExitCode::from(2);
+        }
+    };
+    done.unwrap_or_else(|error| {
+        // If the supervisor is gone, nobody needs the report.
+        let _ = write_frame(&supervisor, &Report::Failed(one_line(&error)));
+        ExitCode::FAILURE
+    })
+}
+
+fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
+    // The task dies with its supervisor. If the supervisor has already died, reading the order fails.
+    system("follow the supervisor", prctl::set_pdeathsig(Signal::SIGKILL))?;
+    let request = read_request(supervisor)?;
+    let Isolation::Exec(root) = &request.spec.isolation else {
+        return Err(InitError::Reported("the task is not to be isolated".to_owned()));
+    };
+    raise_limits(&request.spec)?;
+    enter_namespaces(&request, root)?;
+    let owner = request.identity.clone().unwrap_or(Identity { uid: 0, gid: 0, groups: Vec::new() });
+    rootfs::enter(root, &request.spec.dirs, &owner)?;
+    // Not for root in the node's network, who would lose access to low ports there, nor if the job added
+    // capabilities that are ineffective in a user namespace.
+    if (owner.uid != 0 || request.spec.netns.is_some()) && !needs_host_capabilities(root, request.spec.netns.is_some())
+    {
+        enter_user_namespace(supervisor)?;
+    }
+    drop_privileges(root)?;
+    system("follow the supervisor", prctl::set_pdeathsig(Signal::SIGKILL))?;
+    let signals = SigSet::all();
+    system("block signals", signals.thread_block())?;
+    let task = start_task(&request)?;
+    system_io("report", write_frame(supervisor, &Report::Started))?;
+    let end = reap_until(task, &signals);
+    let _ = write_frame(supervisor, &end);
+    Ok(exit_code(&end))
+}
+
+fn join(request: &Path) -> ExitCode {
+    let error = match try_join(request) {
+        Ok(never) => match never {},
+        Err(error) => error,
+    };
+    complain!("{}", one_line(&error));
+    ExitCode::from(if matches!(error, InitError::Command { .. }) { 127 } else { 126 })
+}
+
+fn try_join(file: &Path) -> Result<Never, InitError> {
+    let text = system_io("read the order", fs::read(file))?;
+    system_io("remove the order", fs::remove_file(file))?;
+    let request: JoinRequest =
+        system_io("understand the order", serde_json::from_slice(&text).map_err(io::Error::other))?;
+    system("make a session", setsid())?;
+    if request.tty {
+        // Opening a terminal makes it the controlling terminal of a session leader without one.
+        drop(system_io("open the terminal", File::options().read(true).write(true).open("/proc/self/fd/0"))?);
+    }
+    request.cgroup.enter()?;
+    raise_limits(&request.spec)?;
+    match (&request.spec.isolation, request.beside) {
+        (Isolation::Exec(root), Some(pid)) => {
+            enter_namespaces_of(pid)?;
+            drop_privileges(root)?;
+        }
+        _ => join_netns(request.spec.netns.as_deref())?,
+    }
+    exec_program(&request.spec, request.identity.as_ref())
+}
+
+/// Enters the namespaces of a process of the task. The pid namespace was already entered.
+fn enter_namespaces_of(pid: i32) -> Result<(), InitError> {
+    let names = [
+        ("cgroup", CloneFlags::CLONE_NEWCGROUP),
+        ("ipc", CloneFlags::CLONE_NEWIPC),
+        ("uts", CloneFlags::CLONE_NEWUTS),
+        ("net", CloneFlags::CLONE_NEWNET),
+        ("mnt", CloneFlags::CLONE_NEWNS),
+        // Last, because it removes the privileges needed for the others.
+        ("user", CloneFlags::CLONE_NEWUSER),
+    ];
+    // The kernel refuses to enter the current user namespace again.
+    let is_other = |name: &str| {
+        let of = |whose: &dyn std::fmt::Display| fs::read_link(format!("/proc/{whose}/ns/{name}")).ok();
+        of(&"self") != of(&pid)
+    };
+    let open = |(name, kind)| Ok((File::open(format!("/proc/{pid}/ns/{name}"))?, kind));
+    let all: io::Result<Vec<_>> = names.into_iter().filter(|(name, _)| is_other(name)).map(open).collect();
+    // All are opened before the first is entered, because after that `/proc` is a different one.
+    for (namespace, kind) in system_io("find the task's namespaces", all)? {
+        system("enter the task's namespaces", setns(namespace, kind))?;
+    }
+    Ok(())
+}
+
+/// The only process of a sandbox. As pid 1 it receives only signals that it handles, so it waits for
+/// them explicitly.
+fn hold() -> Result<ExitCode, InitError> {
+    join_netns(Some(Path::new(SANDBOX_NETNS)))?;
+    let signals = SigSet::all();
+    system("block signals", signals.thread_block())?;
+    // The process may not narrow its bounding set, which is harmless because it cannot gain new
+    // privileges.
+    for set in [CapSet::Ambient, CapSet::Inheritable, CapSet::Effective, CapSet::Permitted] {
+        caps::clear(None, set)?;
+    }
+    system("forbid new privileges", prctl::set_no_new_privs())?;
+    loop {
+        if let Ok(Signal::SIGTERM | Signal::SIGINT) = signals.wait() {
+            return Ok(ExitCode::SUCCESS);
+        }
+    }
+}
+
+fn enter_namespaces(request: &InitRequest, root: &RootSpec) -> Result<(), InitError> {
+    request.cgroup.enter()?;
+    join_netns(request.spec.netns.as_deref())?;
+    let fresh =
+        CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWCGROUP;
+    system("make namespaces", unshare(fresh))?;
+    system("set the host name", sethostname(&root.hostname))
+}
+
+/// Enters a new user namespace, so that the task's capabilities have no effect on anything outside.
+/// Some kernels and administrators forbid user namespaces; then the task runs without one.
+fn enter_user_namespace(supervisor: &UnixStream) -> Result<(), InitError> {
+    if unshare(CloneFlags::CLONE_NEWUSER).is_err() {
+        return Ok(());
+    }
+    system_io("ask for its users", write_frame(supervisor, &Report::WithoutUsers))?;
+    system_io("wait for its users", read_frame::<Report>(supervisor)).map(drop)
+}
+
+fn join_netns(path: Option<&Path>) -> Result<(), InitError> {
+    let Some(path) = path else { return Ok(()) };
+    let fail = |source| InitError::Netns { path: path.to_owned(), source };
+    let netns = File::open(path).map_err(fail)?;
+    setns(netns, CloneFlags::CLONE_NEWNET).map_err(|errno| fail(errno.into()))
+}
+
+/// Whether the job has added a capability that has to be effective outside the task, and so would be
+/// lost in a user namespace.
+fn needs_host_capabilities(root: &RootSpec, has_network: bool) -> bool {
+    let is_default = |cap: &Capability| {
+        let of_the_node = *cap == Capability::CAP_NET_BIND_SERVICE && !has_network;
+        DEFAULT_CAPABILITIES.contains(cap) && !of_the_node
+    };
+    added_capabilities(root).iter().any(|cap| !is_default(cap))
+}
+
+fn added_capabilities(root: &RootSpec) -> CapsHashSet {
+    root.added_capabilities.iter().filter_map(|name| name.parse().ok()).collect()
+}
+
+fn kept_capabilities(root: &RootSpec) -> CapsHashSet {
+    match &root.capabilities {
+        Some(names) => names.iter().filter_map(|name| name.parse().ok()).collect(),
+        None => DEFAULT_CAPABILITIES.into(),
+    }
+}
+
+/// Drops all capabilities except those of the task and those needed to become its user. The process
+/// stays undumpable, so that not even a root task can access the node's files through `/proc/1`.
+fn drop_privileges(root: &RootSpec) -> Result<(), InitError> {
+    let kept = kept_capabilities(root).into_iter().chain(SETUID_CAPABILITIES).collect();
+    bound_capabilities(&kept)?;
+    set_capabilities(&kept)?;
+    system("forbid new privileges", prctl::set_no_new_privs())?;
+    system("become undumpable", prctl::set_dumpable(false))
+}
+
+/// Restricts the bounding set, so that neither this process nor its children can regain other
+/// capabilities.
+fn bound_capabilities(kept: &CapsHashSet) -> Result<(), InitError> {
+    let others = caps::read(None, CapSet::Bounding)?;
+    Ok(others.difference(kept).try_for_each(|capability| caps::drop(None, CapSet::Bounding, *capability))?)
+}
+
+fn set_capabilities(kept: &CapsHashSet) -> Result<(), InitError> {
+    let own: CapsHashSet = caps::read(None, CapSet::Permitted)?.intersection(kept).copied().collect();
+    caps::clear(None, CapSet::Ambient)?;
+    caps::clear(None, CapSet::Inheritable)?;
+    caps::set(None, CapSet::Effective, &own)?;
+    Ok(caps::set(None, CapSet::Permitted, &own)?)
+}
+
+/// Starts `enter` inside the prepared environment, and waits until it has executed the task's program.
+fn start_task(request: &InitRequest) -> Result<Pid, InitError> {
+    let (ours, theirs) = system_io("make a socket", UnixStream::pair())?;
+    let child = Command::new("/proc/self/exe")
+        .arg0("meshctl")
+        .args(["task-init", ENTER])
+        .env_clear()
+        .stdin(Stdio::from(OwnedFd::from(theirs)))
+        .spawn();
+    let child = system_io("start a process", child)?;
+    let spec = TaskSpec { netns: None, ..request.spec.clone() };
+    let in_nodes_network = request.spec.netns.is_none();
+    let rest = InitRequest { spec, identity: request.identity.clone(), cgroup: Cgroup::default(), in_nodes_network };
+    system_io("hand on the order", write_frame(&ours, &rest))?;
+    match read_frame(&ours) {
+        Ok(Report::Failed(reason)) => Err(InitError::Reported(reason)),
+        _ => Ok(Pid::from_raw(child.id().cast_signed())),
+    }
+}
+
+/// Reaps orphaned processes of the namespace and forwards signals until the task's first process has
+/// ended.
+fn reap_until(task: Pid, signals: &SigSet) -> Report {
+    loop {
+        match signals.wait() {
+            Ok(Signal::SIGCHLD) => {
+                if let Some(end) = reap(task) {
+                    return end;
+                }
+            }
+            // The task may just have ended; it is reaped in the next iteration.
+            Ok(signal) => drop(kill(task, signal)),
+            Err(_) => {}
+        }
+    }
+}
+
+fn reap(task: Pid) -> Option<Report> {
+    let mut end = None;
+    loop {
+        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
+            Ok(WaitStatus::Exited(pid, code)) if pid == task => end = Some(Report::Exited(code)),
+            Ok(WaitStatus::Signaled(pid, signal, _)) if pid == task => end = Some(Report::Signaled(signal as i32)),
+            Ok(WaitStatus::StillAlive) | Err(Errno::ECHILD) => return end,
+            _ => {}
+        }
+    }
+}
+
+fn exit_code(end: &Report) -> ExitCode {
+    match end {
+        Report::Exited(code) => ExitCode::from(code.to_le_bytes()[0]),
+        Report::Signaled(signal) => ExitCode::from(signal.to_le_bytes()[0] | 128),
+        Report::WithoutUsers | Report::Started | Report::Failed(_) => ExitCode::FAILURE,
+    }
+}
+
+enum Never {}
+
+fn enter(parent: &UnixStream) -> Result<Never, InitError> {
+    let request = read_request(parent)?;
+    request.cgroup.enter()?;
+    join_netns(request.spec.netns.as_deref())?;
+    system("make a session", setsid())?;
+    let mut program = program(&request.spec, request.identity.as_ref())?;
+    check_volumes(&request.spec)?;
+    check_files(&request.spec)?;
+    if request.in_nodes_network {
+        restrict_abstract_sockets()?;
+    }
+    execute(program.stdin(Stdio::null()), &request.spec)
+}
+
+/// Checks as the task's user whether writable volumes can be written. The program's own error message
+/// would be harder to find.
+fn check_volumes(spec: &TaskSpec) -> Result<(), InitError> {
+    let Isolation::Exec(root) = &spec.isolation else { return Ok(()) };
+    root.volumes.iter().filter(|volume| !volume.read_only).try_for_each(|VolumeBind { source, target, .. }| {
+        access(target, AccessFlags::W_OK).map_err(|errno| {
+            InitError::Reported(format!(
+                "the volume at {} cannot be written by the task's user: {errno}; give that user {} on the node, or say \
+                 `read_only = true`",
+                target.display(),
+                source.display()
+            ))
+        })
+    })
+}
+
+/// Checks as the task's user whether required files can be read. The program would report that only in
+/// its own log.
+fn check_files(spec: &TaskSpec) -> Result<(), InitError> {
+    spec.needs.iter().try_for_each(|file| {
+        access(Path::new(file), AccessFlags::R_OK).map_err(|errno| {
+            let problem = match errno {
+                Errno::ENOENT => "does not exist where the task runs; an artifact can bring it to local/".to_owned(),
+                _ => format!("cannot be read by the task's user: {errno}"),
+            };
+            InitError::Reported(format!("{file} {problem}"))
+        })
+    })
+}
+
+/// Prevents access to abstract Unix sockets outside the task. They belong to a network namespace and
+/// have no file permissions, so in the node's network the task could connect to those of its services.
+/// Requires Linux 6.12.
+fn restrict_abstract_sockets() -> Result<(), InitError> {
+    let rules = Ruleset::default().scope(Scope::AbstractUnixSocket)?.create()?;
+    Ok(rules.restrict_self().map(drop)?)
+}
+
+fn exec_program(spec: &TaskSpec, identity: Option<&Identity>) -> Result<Never, InitError> {
+    execute(&mut program(spec, identity)?, spec)
+}
+
+/// Becomes the task's user and prepares the command, which only has to be executed.
+fn program(spec: &TaskSpec, identity: Option<&Identity>) -> Result<Command, InitError> {
+    // Pid 1 blocks all signals, and its children inherit that.
+    system("unblock signals", SigSet::all().thread_unblock())?;
+    umask(Mode::from_bits_truncate(0o022));
+    limit_resources();
+    apply_limits(spec)?;
+    system("change to the task's directory", chdir(working_dir(spec)))?;
+    match &spec.isolation {
+        Isolation::Exec(root) => become_confined(identity, root)?,
+        _ => identity.map_or(Ok(()), become_user)?,
+    }
+    spec.work_dir.as_deref().map_or(Ok(()), change_to)?;
+    let path = spec.env.get("PATH").map_or(DEFAULT_PATH, String::as_str);
+    let program = find_program(&spec.argv[0], path, [&local_dir(spec), working_dir(spec)])?;
+    let mut command = Command::new(&program);
+    command.arg0(&spec.argv[0]).args(&spec.argv[1..]).env_clear().env("PATH", path).envs(&spec.env);
+    Ok(command)
+}
+
+fn execute(command: &mut Command, spec: &TaskSpec) -> Result<Never, InitError> {
+    if let Isolation::Exec(root) = &spec.isolation {
+        // Last, so that the filter need not allow the steps before.
+        crate::init::seccomp::apply(&kept_capabilities(root))?;
+    }
+    let error = command.exec();
+    let program = PathBuf::from(command.get_program());
+    let problem = explain_exec_error(&program, &error, matches!(spec.isolation, Isolation::Exec(_)));
+    Err(InitError::Command { program: spec.argv[0].clone(), problem })
+}
+
+/// The task's working directory, as in Nomad, so that relative paths such as `local/run.sh` work with
+/// all drivers.
+fn working_dir(spec: &TaskSpec) -> &Path {
+    match spec.isolation {
+        Isolation::Exec(_) => Path::new("/"),
+        Isolation::Raw | Isolation::Container(_) => spec.dirs.local.parent().unwrap_or(Path::new("/")),
+    }
+}
+
+/// Changes to the configured directory, as the task's user, who must have access to it.
+fn change_to(work_dir: &str) -> Result<(), InitError> {
+    let refused =
+        |errno| InitError::Reported(format!("work_dir {work_dir:?}: {errno}; it must be there for the task's user"));
+    chdir(work_dir).map_err(refused)
+}
+
+fn local_dir(spec: &TaskSpec) -> PathBuf {
+    match spec.isolation {
+        Isolation::Exec(_) => PathBuf::from("/local"),
+        Isolation::Raw | Isolation::Container(_) => spec.dirs.local.clone(),
+    }
+}
+
+/// Sets default limits. Core files are disabled, because a crash loop would fill the disk. The limit of
+/// open files is reset from the agent's high one to the usual one, because some programs close or poll
+/// every possible file descriptor. If raising a limit is refused, it stays. The agent's protection from
+/// the OOM killer is removed.
+fn limit_resources() {
+    const OOM_SCORE_ADJ: &str = "/proc/self/oom_score_adj";
+    if fs::read_to_string(OOM_SCORE_ADJ).is_ok_and(|score| score.starts_with('-')) {
+        let _ = fs::write(OOM_SCORE_ADJ, "0");
+    }
+    let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
+    if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
+        let _ = setrlimit(Resource::RLIMIT_NOFILE, hard.min(65_536), hard);
+    }
+}
+
+/// Raises hard limits, which is possible only while the process still has the privilege.
+fn raise_limits(spec: &TaskSpec) -> Result<(), InitError> {
+    for (name, (_, hard)) in &spec.rlimits {
+        let resource = resource(name)?;
+        let (soft, current) = system("read the task's limits", getrlimit(resource))?;
+        limit(name, resource, soft, current.max(*hard))?;
+    }
+    Ok(())
+}
+
+fn apply_limits(spec: &TaskSpec) -> Result<(), InitError> {
+    spec.rlimits.iter().try_for_each(|(name, (soft, hard))| limit(name, resource(name)?, *soft, *hard))
+}
+
+fn limit(name: &str, resource: Resource, soft: u64, hard: u64) -> Result<(), InitError> {
+    let refused =
+        |errno| InitError::Reported(format!("ulimit {name}: the node refuses {soft}:{hard}: {errno}; ask for less"));
+    setrlimit(resource, soft, hard).map_err(refused)
+}
+
+fn resource(name: &str) -> Result<Resource, InitError> {
+    Ok(match name {
+        "as" => Resource::RLIMIT_AS,
+        "core" => Resource::RLIMIT_CORE,
+        "cpu" => Resource::RLIMIT_CPU,
+        "data" => Resource::RLIMIT_DATA,
+        "fsize" => Resource::RLIMIT_FSIZE,
+        "locks" => Resource::RLIMIT_LOCKS,
+        "memlock" => Resource::RLIMIT_MEMLOCK,
+        "msgqueue" => Resource::RLIMIT_MSGQUEUE,
+        "nice" => Resource::RLIMIT_NICE,
+        "nofile" => Resource::RLIMIT_NOFILE,
+        "nproc" => Resource::RLIMIT_NPROC,
+        "rss" => Resource::RLIMIT_RSS,
+        "rttime" => Resource::RLIMIT_RTTIME,
+        "sigpending" => Resource::RLIMIT_SIGPENDING,
+        "stack" => Resource::RLIMIT_STACK,
+        _ => return Err(InitError::Reported(format!("ulimit {name} is not known"))),
+    })
+}
+
+fn become_confined(identity: Option<&Identity>, root: &RootSpec) -> Result<(), InitError> {
+    let kept = kept_capabilities(root);
+    bound_capabilities(&kept)?;
+    let Some(user) = identity.filter(|user| user.uid != 0) else {
+        identity.map_or(Ok(()), become_user)?;
+        return set_capabilities(&kept);
+    };
+    // The kernel drops all capabilities when a process stops being root, and again when it executes a
+    // program.
+    system("keep the task's rights", prctl::set_keepcaps(true))?;
+    become_user(user)?;
+    let added = added_capabilities(root);
+    set_capabilities(&added)?;
+    caps::set(None, CapSet::Inheritable, &added)?;
+    Ok(caps::set(None, CapSet::Ambient, &added)?)
+}
+
+fn become_user(identity: &Identity) -> Result<(), InitError> {
+    let groups: Vec<Gid> = identity.groups.iter().copied().map(Gid::from_raw).collect();
+    system("set the task's groups", setgroups(&groups))?;
+    system("set the task's group", setgid(Gid::from_raw(identity.gid)))?;
+    system("set the task's user", setuid(Uid::from_raw(identity.uid)))
+}
+
+/// Looks for a program in the task's own directories, in this order, and then in `PATH`. As in Nomad, a name may have
+/// directories of its own: `tool-1.2/tool` is what an archive left in `local`.
+fn find_program(name: &str, path: &str, own: [&Path; 2]) -> Result<PathBuf, InitError> {
+    let in_own = own.into_iter().map(|dir| dir.join(name)).find(|file| is_program(file));
+    if in_own.is_some() || name.contains('/') {
+        return Ok(in_own.unwrap_or_else(|| PathBuf::from(name)));
+    }
+    let dirs = path.split(':').filter(|dir| !dir.is_empty()).map(Path::new);
+    let found = dirs.map(|dir| dir.join(name)).find(|file| is_program(file));
+    found.ok_or_else(|| {
+        let problem = format!("is neither in the task's local directory nor in PATH ({path}); give its full path");
+        InitError::Command { program: name.to_owned(), problem }
+    })
+}
+
+fn is_program(file: &Path) -> bool {
+    file.metadata().is_ok_and(|meta| meta.is_file() && meta.permissions().mode() & 0o111 != 0)
+}
+
+fn explain_exec_error(program: &Path, error: &io::Error, isolated: bool) -> String {
+    match error.kind() {
+        io::ErrorKind::NotFound if program.exists() => {
+            "exists, but the interpreter or loader that it names does not; install that too".to_owned()
+        }
+        io::ErrorKind::NotFound if !isolated => {
+            "does not exist on the node; install it, or name another one".to_owned()
+        }
+        io::ErrorKind::NotFound => {
+            "does not exist where the task runs; exec tasks see /usr, /bin, /lib*, /etc, /alloc and /local".to_owned()
+        }
+        io::ErrorKind::PermissionDenied => {
+            "may not be executed by the task's user; check its mode, and that of its directories".to_owned()
+        }
+        _ => format!("cannot be executed: {error}"),
+    }
+}
+
+fn read_request(from: &UnixStream) -> Result<InitRequest, InitError> {
+    system_io("read the supervisor's order", read_frame(from))
+}
+
+fn system<T>(action: &'static str, done: nix::Result<T>) -> Result<T, InitError> {
+    system_io(action, done.map_err(Into::into))
+}
+
+fn system_io<T>(action: &'static str, done: io::Result<T>) -> Result<T, InitError> {
+    done.map_err(|source| InitError::System { action, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_program_is_what_its_name_means_in_the_tasks_directories() {
+        let dir = tempfile::tempdir().expect("dir");
+        let [task, local, bin] = ["", "local", "bin"].map(|name| dir.path().join(name));
+        for file in ["local/tool", "local/pack-1.2/run", "tool", "script", "bin/tool", "bin/other"] {
+            let file = dir.path().join(file);
+            fs::create_dir_all(file.parent().expect("a directory")).expect("makes");
+            fs::write(&file, "").expect("writes");
+            fs::set_permissions(&file, fs::Permissions::from_mode(0o755)).expect("opens");
+        }
+        let path = bin.display().to_string();
+        for (name, expect) in [
+            ("tool", local.join("tool")),
+            ("pack-1.2/run", local.join("pack-1.2/run")),
+            ("local/tool", local.join("tool")),
+            ("script", task.join("script")),
+            ("other", bin.join("other")),
+            ("/usr/none", PathBuf::from("/usr/none")),
+            ("none/here", PathBuf::from("none/here")),
+        ] {
+            assert_eq!(find_program(name, &path, [&local, &task]).expect("is found"), expect, "{name}");
+        }
+        assert!(find_program("none", &path, [&local, &task]).is_err());
+    }
+}

@@ -1,0 +1,174 @@
+//! Writes a task's output to files `<task>.stdout.0`, `.1`, … with Nomad's names. When a file is full,
+//! the next number follows, and the lowest ones are deleted.
+
+use crate::task::spec::LogLimits;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc::O_NOFOLLOW;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, PipeReader, Read};
+use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+
+/// Capacity of the pipe, which buffers output while the disk is slow, and of the read buffer. Memory is
+/// only allocated when needed.
+const PIPE_BYTES: usize = 256 << 10;
+
+pub struct Rotator {
+    dir: PathBuf,
+    /// `<task>.stdout`
+    name: String,
+    limits: LogLimits,
+    index: u64,
+    file: File,
+}
+
+impl Rotator {
+    /// Continues with the newest existing file.
+    pub fn open(dir: &Path, name: &str, limits: LogLimits) -> io::Result<Self> {
+        let index = indices(dir, name)?.into_iter().max().unwrap_or(0);
+        let file = open(dir, name, index)?;
+        Ok(Self { dir: dir.to_owned(), name: name.to_owned(), limits, index, file })
+    }
+
+    /// Writes data, splitting it where a file is full, even within a line: a file never exceeds its maximum
+    /// size.
+    pub fn write(&mut self, mut data: &[u8]) -> io::Result<()> {
+        while !data.is_empty() {
+            let (end, remaining) = self.remaining()?;
+            let (now, later) = data.split_at(remaining.min(data.len()));
+            self.file.write_all_at(now, end)?;
+            data = later;
+        }
+        Ok(())
+    }
+
+    /// The end of the current file, which may have been truncated by somebody, and the remaining space in
+    /// it.
+    fn remaining(&mut self) -> io::Result<(u64, usize)> {
+        let mut end = self.file.metadata()?.len();
+        if end >= self.limits.file_bytes_max {
+            self.rotate()?;
+            end = self.file.metadata()?.len();
+        }
+        let remaining = self.limits.file_bytes_max.saturating_sub(end).max(1);
+        Ok((end, usize::try_from(remaining).unwrap_or(usize::MAX)))
+    }
+
+    fn rotate(&mut self) -> io::Result<()> {
+        let next = self.index + 1;
+        self.file = open(&self.dir, &self.name, next)?;
+        self.index = next;
+        let keep = u64::from(self.limits.files_max.max(1));
+        for old in indices(&self.dir, &self.name)?.into_iter().filter(|index| index + keep <= next) {
+            fs::remove_file(self.dir.join(format!("{}.{old}", self.name)))?;
+        }
+        Ok(())
+    }
+}
+
+/// Copies from the pipe to the files until all writers have closed it. If the disk is full, output is
+/// lost, but the task is not blocked.
+///
+/// Uses read and write: `splice` moves single pages to a file and takes 50 % longer.
+pub fn spawn_copier(mut from: PipeReader, mut to: Rotator) -> io::Result<JoinHandle<()>> {
+    // Fails for users who already have many large pipes.
+    let _ = fcntl(&from, FcntlArg::F_SETPIPE_SZ(PIPE_BYTES as i32));
+    std::thread::Builder::new().stack_size(128 << 10).spawn(move || {
+        let mut buffer = vec![0; PIPE_BYTES];
+        let mut is_dropping = false;
+        while let Ok(count @ 1..) = from.read(&mut buffer) {
+            let failed = to.write(&buffer[..count]).err();
+            if let Some(error) = failed.as_ref().filter(|_| !is_dropping) {
+                complain!("{}: output is being lost: {error}; make room on the disk", to.name);
+            }
+            is_dropping = failed.is_some();
+        }
+    })
+}
+
+fn open(dir: &Path, name: &str, index: u64) -> io::Result<File> {
+    let path = dir.join(format!("{name}.{index}"));
+    OpenOptions::new().write(true).create(true).truncate(false).mode(0o644).custom_flags(O_NOFOLLOW).open(path)
+}
+
+fn indices(dir: &Path, name: &str) -> io::Result<Vec<u64>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let file = entry?.file_name();
+        let rest = file.to_str().and_then(|file| file.strip_prefix(name)).and_then(|rest| rest.strip_prefix('.'));
+        found.extend(rest.and_then(|index| index.parse::<u64>().ok()));
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    const LIMITS: LogLimits = LogLimits { files_max: 2, file_bytes_max: 4 };
+
+    fn contents(dir: &Path) -> Vec<(String, String)> {
+        let mut all: Vec<_> = fs::read_dir(dir)
+            .expect("lists")
+            .map(|entry| entry.expect("entry"))
+            .map(|entry| {
+                (entry.file_name().into_string().expect("utf-8"), fs::read_to_string(entry.path()).expect("reads"))
+            })
+            .collect();
+        all.sort();
+        all
+    }
+
+    fn file(name: &str, text: &str) -> (String, String) {
+        (name.to_owned(), text.to_owned())
+    }
+
+    #[test]
+    fn full_files_are_followed_and_the_oldest_go() {
+        let dir = tempfile::tempdir().expect("dir");
+        let mut log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
+        log.write(b"abcdefghij").expect("writes");
+        assert_eq!(contents(dir.path()), [file("t.stdout.1", "efgh"), file("t.stdout.2", "ij")]);
+    }
+
+    #[test]
+    fn a_restart_goes_on_in_the_newest_file() {
+        let dir = tempfile::tempdir().expect("dir");
+        Rotator::open(dir.path(), "t.stdout", LIMITS).and_then(|mut log| log.write(b"abcde")).expect("writes");
+        fs::write(dir.path().join("t.stdout.x"), "").expect("writes");
+        Rotator::open(dir.path(), "t.stdout", LIMITS).and_then(|mut log| log.write(b"f")).expect("writes");
+        let expect = [file("t.stdout.0", "abcd"), file("t.stdout.1", "ef"), file("t.stdout.x", "")];
+        assert_eq!(contents(dir.path()), expect);
+    }
+
+    #[test]
+    fn what_somebody_has_emptied_is_filled_from_its_beginning() {
+        let dir = tempfile::tempdir().expect("dir");
+        let mut log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
+        log.write(b"abc").expect("writes");
+        fs::write(dir.path().join("t.stdout.0"), "").expect("writes");
+        log.write(b"d").expect("writes");
+        assert_eq!(contents(dir.path()), [file("t.stdout.0", "d")]);
+    }
+
+    #[test]
+    fn a_pipe_ends_in_files() {
+        let dir = tempfile::tempdir().expect("dir");
+        let log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
+        let (reader, mut writer) = io::pipe().expect("a pipe");
+        let pump = spawn_copier(reader, log).expect("a thread");
+        writer.write_all(b"abcdef").expect("writes");
+        drop(writer);
+        pump.join().expect("ends");
+        assert_eq!(contents(dir.path()), [file("t.stdout.0", "abcd"), file("t.stdout.1", "ef")]);
+    }
+
+    #[test]
+    fn a_planted_link_is_not_followed() {
+        let dir = tempfile::tempdir().expect("dir");
+        std::os::unix::fs::symlink("/dev/null", dir.path().join("t.stdout.0")).expect("links");
+        assert!(Rotator::open(dir.path(), "t.stdout", LIMITS).is_err());
+    }
+}

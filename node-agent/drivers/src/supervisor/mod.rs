@@ -1,0 +1,442 @@
+//! `supervise`: a process per task that outlives the agent. It owns the task's cgroup, namespaces, pipes
+//! and log files, and persists the exit status before reporting it.
+//!
+//! ```text
+//! main thread    cgroup, log threads ─> waits for keeper ─> cleans up ─> writes the exit status ─> lingers
+//! keeper         creates the pid namespace, starts task-init, waits for its end (must live as long as the task:
+//!                the kernel kills task-init when the thread that started it ends)
+//! log threads    pipe -> rotated files
+//! clients        one thread for each connection of the agent
+//! ```
+
+pub(crate) mod container;
+pub(crate) mod exec;
+pub(crate) mod logs;
+pub(crate) mod mount_check;
+pub(crate) mod oom;
+pub(crate) mod pinned_mounts;
+pub(crate) mod shared_state;
+
+use crate::cgroup::{Cgroup, CgroupError, Hierarchies, SUPERVISORS};
+use crate::detach;
+use crate::init::{ENTER, ISOLATE, InitRequest, Report};
+use crate::protocol::{self, Reply, Request, read_frame, write_frame};
+use crate::supervisor::logs::{Rotator, spawn_copier};
+use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedState, Target};
+use crate::task::lock::Lock;
+use crate::task::spec::{Isolation, SpecError, TaskSpec};
+use crate::task::state::{ExitStatus, Outcome, Phase, State, now_ns};
+use crate::users::{self, Identity, UserError};
+use bpf_loader::one_line;
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::wait::{Id, WaitPidFlag, waitid};
+use nix::unistd::Pid;
+use std::fs;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitCode, Stdio};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+const CLIENTS_MAX: usize = 64;
+/// Connections that may run a program in the task; the others are reserved for stopping it.
+const EXECS_MAX: usize = 48;
+
+#[derive(Debug, thiserror::Error)]
+enum SuperviseError {
+    #[error("{0}: another supervisor has it")]
+    Locked(PathBuf),
+    #[error("{0}: there is no task; the agent writes it before it starts a supervisor")]
+    NoTask(PathBuf),
+    #[error("{0}: its task was started before and never runs twice; forget it first")]
+    AlreadyStarted(PathBuf),
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    #[error("cannot {action}")]
+    Io {
+        action: &'static str,
+        #[source]
+        source: io::Error,
+    },
+}
+
+/// Why a task did not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum LaunchError {
+    #[error(transparent)]
+    Cgroup(#[from] CgroupError),
+    #[error(transparent)]
+    User(#[from] UserError),
+    #[error("cannot {action}")]
+    Io {
+        action: &'static str,
+        #[source]
+        source: io::Error,
+    },
+    #[error(transparent)]
+    Engine(#[from] containers::EngineError),
+    #[error(transparent)]
+    MountSource(#[from] crate::supervisor::mount_check::MountSourceError),
+    #[error("{0}")]
+    Reported(String),
+}
+
+/// Runs the task of a control directory until it ends.
+pub fn main(control: &Path) -> ExitCode {
+    match run(control) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            complain!("{}", one_line(&error));
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run(control: &Path) -> Result<(), SuperviseError> {
+    act("change to the root directory", detach::detach())?;
+    act("outlast a shutdown's signal", block_sigterm())?;
+    let lock = act("lock the control directory", Lock::try_acquire(control))?;
+    let _lock = lock.ok_or_else(|| SuperviseError::Locked(control.to_owned()))?;
+    let spec = TaskSpec::read(control)?.ok_or_else(|| SuperviseError::NoTask(control.to_owned()))?;
+    if act("read the state", State::read(control))?.is_some() {
+        return Err(SuperviseError::AlreadyStarted(control.to_owned()));
+    }
+    leave_agent_cgroups(&spec.node);
+    let shared = Arc::new(act("write the state", SharedState::open(control))?);
+    act("serve the agent", serve(&shared))?;
+    let status = match &spec.isolation {
+        Isolation::Container(task) => container::run(&spec, task, &shared),
+        Isolation::Exec(_) | Isolation::Raw => run_task(&spec, &shared),
+    };
+    let interrupted = shared.is_kill_requested() || has_sigterm();
+    shared.finish(ExitStatus { interrupted, ..status });
+    shared.linger();
+    let _ = fs::remove_file(control.join(protocol::SOCKET));
+    Ok(())
+}
+
+/// Lets the supervisor stay until its task has ended. At the end of the machine's shutdown, every process gets SIGTERM
+/// at once, and the task would be killed with its supervisor. All threads inherit this; `task-init` undoes it.
+fn block_sigterm() -> io::Result<()> {
+    let mut signals = SigSet::empty();
+    signals.add(Signal::SIGTERM);
+    Ok(signals.thread_block()?)
+}
+
+/// Whether this process was sent the SIGTERM that [`block_sigterm`] blocks.
+fn has_sigterm() -> bool {
+    fs::read_to_string("/proc/self/status").is_ok_and(|status| is_pending(&status, Signal::SIGTERM))
+}
+
+/// Reads the signals that wait for a process from its `/proc/PID/status`. The lowest bit is signal 1.
+fn is_pending(status: &str, signal: Signal) -> bool {
+    let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
+    let pending = pending.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+    pending.is_some_and(|set| set >> (signal as i32 - 1) & 1 == 1)
+}
+
+/// Leaves the agent's cgroups in the background: on version 1 each hierarchy waits for all CPUs. The
+/// task is not affected, because its first process enters its own cgroup in any case.
+fn leave_agent_cgroups(node: &str) {
+    let node = node.to_owned();
+    let leave = move || detach::leave_agent_cgroups(&node, SUPERVISORS);
+    if let Err(error) = thread::Builder::new().stack_size(STACK).spawn(leave) {
+        complain!("stays in the agent's cgroup: {error}");
+    }
+}
+
+/// Runs the task. Its cgroup is persisted before the first process enters it, so that it can be cleaned
+/// up if this supervisor dies.
+fn run_task(spec: &TaskSpec, shared: &Arc<SharedState>) -> ExitStatus {
+    let outcome = prepare(spec, shared).and_then(|prepared| supervise(prepared, shared));
+    let cgroup = shared.lock().state.cgroup.clone();
+    let oom_killed = cgroup.oom_kills() > 0;
+    if let Err(error) = cgroup.kill_all().and_then(|()| cgroup.remove()) {
+        complain!("{}", one_line(&error));
+    }
+    exit_status(outcome, oom_killed, shared)
+}
+
+pub(crate) fn exit_status(outcome: Result<Outcome, LaunchError>, oom_killed: bool, shared: &SharedState) -> ExitStatus {
+    let outcome = outcome.unwrap_or_else(|error| Outcome::NotStarted(one_line(&error)));
+    let started_at_ns = match shared.lock().state.phase {
+        Phase::Running { started_at_ns, .. } => started_at_ns,
+        _ => 0,
+    };
+    let finished_at_ns = now_ns();
+    ExitStatus { outcome, oom_killed, started_at_ns, finished_at_ns, suspicion: None, interrupted: false }
+}
+
+struct Prepared {
+    request: InitRequest,
+    stdout: Stdio,
+    stderr: Stdio,
+    pumps: Vec<JoinHandle<()>>,
+}
+
+fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchError> {
+    let identity = identity(spec)?;
+    let hierarchies = Hierarchies::detect()?;
+    let path = spec.cgroup_path();
+    let cgroup = Cgroup::claim(&hierarchies, &path)?;
+    step("write the state", shared.record(|state| state.cgroup = cgroup.clone()))?;
+    cgroup.create(&hierarchies, &path, &spec.limits)?;
+    step("give the task its directories", identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)))?;
+    if let Isolation::Exec(root) = &spec.isolation {
+        cgroup.restrict_devices(&root.devices)?;
+        step("open the task's directories", spec.dirs.make_writable_for_task())?;
+    }
+    let (stdout, first) = step("open the task's stdout log", log(spec, "stdout"))?;
+    let (stderr, second) = step("open the task's stderr log", log(spec, "stderr"))?;
+    let request = InitRequest { spec: spec.clone(), identity, cgroup, in_nodes_network: false };
+    Ok(Prepared { request, stdout, stderr, pumps: first.into_iter().chain(second).collect() })
+}
+
+pub(crate) fn identity(spec: &TaskSpec) -> Result<Option<Identity>, UserError> {
+    let default = match spec.isolation {
+        Isolation::Exec(_) => Some("nobody"),
+        Isolation::Raw | Isolation::Container(_) => None,
+    };
+    spec.user.as_deref().or(default).map(users::resolve).transpose()
+}
+
+/// An output stream for the task, and the thread that copies it to the log files.
+fn log(spec: &TaskSpec, stream: &str) -> io::Result<(Stdio, Option<JoinHandle<()>>)> {
+    if spec.logs.files_max == 0 {
+        return Ok((Stdio::null(), None));
+    }
+    let to = Rotator::open(&spec.dirs.logs, &format!("{}.{stream}", spec.task), spec.logs)?;
+    let (reader, writer) = io::pipe()?;
+    Ok((writer.into(), Some(spawn_copier(reader, to)?)))
+}
+
+fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<Outcome, LaunchError> {
+    let Prepared { request, stdout, stderr, pumps } = prepared;
+    let parent = {
+        let (shared, request) = (Arc::clone(shared), request.clone());
+        thread::Builder::new().stack_size(STACK).spawn(move || run_init(&request, stdout, stderr, &shared))
+    };
+    let outcome = step("start a thread", parent)?.join();
+    let outcome = outcome.unwrap_or_else(|_| Err(LaunchError::Reported("the supervisor's keeper failed".to_owned())));
+    // Processes left behind by the task would keep the pipes open.
+    if let Err(error) = request.cgroup.kill_all() {
+        complain!("{}", one_line(&error));
+    }
+    drain(pumps);
+    outcome
+}
+
+/// Waits for the last output, but not indefinitely: a process that has left the cgroup may still hold
+/// the pipe.
+fn drain(pumps: Vec<JoinHandle<()>>) {
+    let deadline = Instant::now() + Duration::from_secs(2);
+    while pumps.iter().any(|pump| !pump.is_finished()) && Instant::now() < deadline {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Starts the task's first process and waits for its end.
+fn run_init(request: &InitRequest, stdout: Stdio, stderr: Stdio, shared: &SharedState) -> Result<Outcome, LaunchError> {
+    if shared.is_start_cancelled() {
+        return Err(LaunchError::Reported("it was killed before it began".to_owned()));
+    }
+    let isolated = matches!(request.spec.isolation, Isolation::Exec(_));
+    if isolated {
+        // From now on, this thread's children are created in a new pid namespace, the first one as its pid 1.
+        step("make a pid namespace", unshare(CloneFlags::CLONE_NEWPID).map_err(Into::into))?;
+    }
+    let (reports, theirs) = step("make a socket", UnixStream::pair())?;
+    let stage = if isolated { ISOLATE } else { ENTER };
+    let mut child = step("start task-init", spawn_init(stage, theirs, stdout, stderr))?;
+    if let Err(error) = await_task(request, &reports, child.id(), isolated) {
+        // It has failed by itself, or has not received its order.
+        let _ = child.kill();
+        let _ = child.wait();
+        return Err(error);
+    }
+    let pid = child.id().cast_signed();
+    shared.set_main(Some(Target::Process(Pid::from_raw(pid))));
+    if let Err(error) = shared.record(|state| state.phase = Phase::Running { pid, started_at_ns: now_ns() }) {
+        // Without a persisted state, nobody could find the task after this supervisor's death, so it must not
+        // run.
+        shared.set_main(None);
+        let _ = request.cgroup.kill_all();
+        let _ = child.wait();
+        return step("write the state", Err(error));
+    }
+    shared.apply_pending_kill(&request.cgroup);
+    let reported = if isolated { read_frame(&reports).ok() } else { None };
+    step("wait for the task", collect(&mut child, reported, shared))
+}
+
+fn spawn_init(stage: &str, orders: UnixStream, stdout: Stdio, stderr: Stdio) -> io::Result<Child> {
+    Command::new("/proc/self/exe")
+        .arg0("meshctl")
+        .args(["task-init", stage])
+        .env_clear()
+        .stdin(Stdio::from(OwnedFd::from(orders)))
+        .stdout(stdout)
+        .stderr(stderr)
+        .spawn()
+}
+
+fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, isolated: bool) -> Result<(), LaunchError> {
+    step("give task-init its order", write_frame(reports, request))?;
+    let mut report = read_frame(reports);
+    if matches!(report, Ok(Report::WithoutUsers)) {
+        step("give the task its users", write_id_maps(init).and_then(|()| write_frame(reports, &Report::Started)))?;
+        report = read_frame(reports);
+    }
+    match report {
+        Ok(Report::Failed(reason)) => Err(LaunchError::Reported(reason)),
+        Ok(Report::Started) if isolated => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !isolated => Ok(()),
+        _ => Err(LaunchError::Reported(
+            "task-init ended before the task began; if it was out of memory, raise the task's memory limit".to_owned(),
+        )),
+    }
+}
+
+/// Maps every user and group to itself, so that file owners are unchanged. Only capabilities are
+/// confined to the namespace.
+fn write_id_maps(init: u32) -> io::Result<()> {
+    ["uid_map", "gid_map"].iter().try_for_each(|map| fs::write(format!("/proc/{init}/{map}"), "0 0 4294967295"))
+}
+
+/// Waits for the end. The process stays a zombie until nobody can signal it any more, so that its id is
+/// not reused.
+fn collect(child: &mut Child, reported: Option<Report>, shared: &SharedState) -> io::Result<Outcome> {
+    let pid = Pid::from_raw(child.id().cast_signed());
+    while let Err(errno) = waitid(Id::Pid(pid), WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT) {
+        if errno != nix::errno::Errno::EINTR {
+            return Err(errno.into());
+        }
+    }
+    shared.set_main(None);
+    let status = child.wait()?;
+    Ok(match (reported, status.signal(), status.code()) {
+        (Some(Report::Exited(code)), ..) => Outcome::Exited(code),
+        (Some(Report::Signaled(signal)), ..) | (_, Some(signal), _) => Outcome::Signaled(signal),
+        (_, _, code) => Outcome::Exited(code.unwrap_or(-1)),
+    })
+}
+
+fn serve(shared: &Arc<SharedState>) -> io::Result<()> {
+    let (_dir, path) = protocol::socket_path(&shared.control)?;
+    let listener = UnixListener::bind(path)?;
+    let shared = Arc::clone(shared);
+    let accept = move || {
+        for stream in listener.incoming() {
+            match stream {
+                Ok(stream) => accept_client(stream, &shared),
+                // Out of file descriptors or memory; the agent tries again.
+                Err(_) => thread::sleep(Duration::from_millis(100)),
+            }
+        }
+    };
+    thread::Builder::new().stack_size(STACK).spawn(accept).map(drop)
+}
+
+fn accept_client(stream: UnixStream, shared: &Arc<SharedState>) {
+    if shared.lock().clients >= CLIENTS_MAX {
+        return;
+    }
+    shared.lock().clients += 1;
+    let client = Arc::clone(shared);
+    let started = thread::Builder::new().stack_size(STACK).spawn(move || {
+        // A client that disconnects or sends invalid data only loses its connection.
+        let _ = serve_client(&stream, &client);
+        client.lock().clients -= 1;
+        client.changed.notify_all();
+    });
+    if started.is_err() {
+        shared.lock().clients -= 1;
+    }
+}
+
+fn serve_client(stream: &UnixStream, shared: &Arc<SharedState>) -> io::Result<()> {
+    stream.set_read_timeout(Some(LONG_POLL_TIMEOUT))?;
+    stream.set_write_timeout(Some(Duration::from_secs(10)))?;
+    let greeting: Request = read_frame(stream)?;
+    let Request::Hello { version: requested } = greeting else { return Ok(()) };
+    let version = protocol::negotiate(&protocol::SUPPORTED_VERSIONS, requested);
+    write_frame(stream, &Reply::Hello { version })?;
+    if version != requested {
+        return Ok(());
+    }
+    loop {
+        let request = read_frame(stream)?;
+        if let Request::Exec(requested) = &request {
+            let slot = shared.claim_exec(EXECS_MAX);
+            let started = match slot {
+                None => Err(format!("{EXECS_MAX} programs run in the task already: end one first")),
+                Some(_) => exec::start(shared, requested),
+            };
+            let reply =
+                started.as_ref().map_or_else(|reason| Reply::Refused { reason: reason.clone() }, |_| Reply::Done);
+            let reported = write_frame(stream, &reply);
+            let Ok(started) = started else { return reported };
+            // If the client has already gone, this ends the command.
+            return reported.and(exec::relay(started, stream));
+        }
+        let reply = handle_request(&request, shared);
+        write_frame(stream, &reply)?;
+        if request == Request::Forget && reply == Reply::Done {
+            shared.lock().forgotten = true;
+            shared.changed.notify_all();
+            return Ok(());
+        }
+    }
+}
+
+fn handle_request(request: &Request, shared: &Arc<SharedState>) -> Reply {
+    match request {
+        Request::Hello { version } => {
+            Reply::Hello { version: protocol::negotiate(&protocol::SUPPORTED_VERSIONS, *version) }
+        }
+        Request::Status => Reply::Status(shared.lock().state.clone()),
+        Request::AwaitStart => {
+            let started = |inner: &Inner| inner.state.phase != Phase::Starting;
+            Reply::Status(shared.wait_until(LONG_POLL_TIMEOUT, started).state.clone())
+        }
+        Request::Signal { signal } => done(shared.signal(signal)),
+        Request::Kill { signal, timeout_ms } => done(shared.kill(signal, Duration::from_millis(*timeout_ms))),
+        Request::Wait => {
+            let inner = shared.wait_until(LONG_POLL_TIMEOUT, |inner| inner.ended().is_some());
+            inner.ended().cloned().map_or(Reply::StillRunning, Reply::Exited)
+        }
+        Request::Exec(_) => Reply::Refused { reason: "not in the middle of something else".to_owned() },
+        Request::Forget if shared.lock().ended().is_some() => Reply::Done,
+        Request::Forget => Reply::Refused { reason: "the task still runs; kill it first".to_owned() },
+    }
+}
+
+fn done(result: Result<(), String>) -> Reply {
+    result.map_or_else(|reason| Reply::Refused { reason }, |()| Reply::Done)
+}
+
+fn act<T>(action: &'static str, done: io::Result<T>) -> Result<T, SuperviseError> {
+    done.map_err(|source| SuperviseError::Io { action, source })
+}
+
+pub(crate) fn step<T>(action: &'static str, done: io::Result<T>) -> Result<T, LaunchError> {
+    done.map_err(|source| LaunchError::Io { action, source })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_signal_that_waits_for_the_process_is_seen() {
+        let status = "Name:\tmeshctl\nSigPnd:\t0000000000000000\nShdPnd:\t0000000000004000\n";
+        assert!(is_pending(status, Signal::SIGTERM));
+        assert!(!is_pending(status, Signal::SIGINT));
+        assert!(!is_pending(&status.replace('4', "0"), Signal::SIGTERM));
+    }
+}

@@ -1,0 +1,479 @@
+//! Describes a task for its supervisor. Written once to the task's control directory.
+
+use crate::users::Identity;
+use nix::fcntl::OFlag;
+use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// Newest file format that this build writes and reads.
+pub const FORMAT: u32 = 1;
+
+const FILE: &str = "spec.json";
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskSpec {
+    pub format: u32,
+    /// The node's short id. Part of the cgroup's path, so that several agents can share a machine.
+    pub node: String,
+    pub alloc_id: String,
+    pub task: String,
+    /// Command line; never empty. A program name without `/` is searched for in the task's `local`
+    /// directory, then along its `PATH`.
+    pub argv: Vec<String>,
+    /// The complete environment. Only a `PATH` is added if it is missing.
+    pub env: BTreeMap<String, String>,
+    /// A name from `/etc/passwd` or a number. `None` means `nobody` for exec and the agent's own user for
+    /// raw_exec.
+    pub user: Option<String>,
+    pub limits: Limits,
+    /// The network namespace to join; `None` for the agent's own.
+    pub netns: Option<PathBuf>,
+    pub isolation: Isolation,
+    /// Working directory as the task sees it. `None` means `/` for exec and the task's directory for
+    /// raw_exec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub work_dir: Option<String>,
+    /// Soft and hard limits by their `getrlimit(2)` names; others have default values.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub rlimits: BTreeMap<String, (u64, u64)>,
+    /// Files that the program needs, as the task sees them. If one cannot be read, the task is not started.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub needs: Vec<String>,
+    pub dirs: Directories,
+    pub logs: LogLimits,
+    pub kill_signal: String,
+    pub kill_timeout_ms: u64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Limits {
+    /// CPU share relative to other tasks, not a limit.
+    pub cpu_mhz: u64,
+    /// Hard CPU limit: CPU time per period on all cores together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpu_quota: Option<CpuQuota>,
+    /// Cores that the task may run on, such as `0-3,6`; `None` for all.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cpuset: Option<String>,
+    pub memory_bytes: u64,
+    /// Hard memory limit. If set, `memory_bytes` is only the amount reserved for the task when memory runs
+    /// short.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_max_bytes: Option<u64>,
+    pub pids_max: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CpuQuota {
+    pub us: u64,
+    pub period_us: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Isolation {
+    /// Own pid, mount, ipc, uts and cgroup namespaces, own root file system, few capabilities, no new
+    /// privileges.
+    Exec(RootSpec),
+    /// Only its own session and cgroup.
+    Raw,
+    /// A container of an engine with Docker's API.
+    Container(Box<ContainerTask>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ContainerTask {
+    pub container: containers::ContainerSpec,
+    /// Contents that replace files of the image, by path.
+    pub files: BTreeMap<String, String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RootSpec {
+    pub hostname: String,
+    /// Content of `/etc/resolv.conf`; `None` for the node's own.
+    pub resolv_conf: Option<String>,
+    pub hosts: Option<String>,
+    /// Directories of the node that the task sees read-only. Missing ones are skipped.
+    pub read_only: Vec<PathBuf>,
+    /// Capabilities of a task that runs as root, such as `CAP_CHOWN`; `None` for the default set.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capabilities: Option<BTreeSet<String>>,
+    /// Capabilities that the job has added, which the task has as any user.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub added_capabilities: BTreeSet<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub volumes: Vec<VolumeBind>,
+    /// Additional device files below `/dev`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<PathBuf>,
+}
+
+/// A directory of the node that is mounted for the task.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct VolumeBind {
+    pub source: PathBuf,
+    /// Path as the task sees it.
+    pub target: PathBuf,
+    pub read_only: bool,
+    pub sharing: Sharing,
+}
+
+/// Whether mounts that are later added below the directory are visible on the other side.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Sharing {
+    None,
+    /// The task sees mounts that the node adds.
+    FromNode,
+    Both,
+}
+
+impl From<model::Propagation> for Sharing {
+    fn from(mode: model::Propagation) -> Self {
+        match mode {
+            model::Propagation::Private => Sharing::None,
+            model::Propagation::HostToTask => Sharing::FromNode,
+            model::Propagation::Bidirectional => Sharing::Both,
+        }
+    }
+}
+
+/// Directories of a task on the node, with Nomad's layout.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Directories {
+    /// State, lock and socket of the supervisor; accessible only to root.
+    pub control: PathBuf,
+    /// Shared by the allocation's tasks: `data`, `tmp`, `logs`.
+    pub alloc: PathBuf,
+    pub local: PathBuf,
+    /// Only used by raw_exec; an exec task gets a private tmpfs.
+    pub secrets: PathBuf,
+    /// Directory of the log files. Tasks must never be able to write to it, because the supervisor writes
+    /// there as root.
+    pub logs: PathBuf,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LogLimits {
+    /// 0 discards all output.
+    pub files_max: u32,
+    pub file_bytes_max: u64,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SpecError {
+    #[error("task {task:?}: {problem}")]
+    Invalid { task: String, problem: String },
+    #[error("{path}: cannot be read as a task of format {FORMAT}: {problem}")]
+    Corrupt { path: PathBuf, problem: String },
+    #[error("{path}: cannot be {action}")]
+    Io {
+        path: PathBuf,
+        action: &'static str,
+        #[source]
+        source: io::Error,
+    },
+}
+
+impl Limits {
+    /// The hard memory limit, at which the task is killed.
+    pub fn memory_ceiling(&self) -> u64 {
+        self.memory_max_bytes.map_or(self.memory_bytes, |limit| limit.max(self.memory_bytes))
+    }
+}
+
+impl RootSpec {
+    /// Directories in Nomad's default `chroot_env`.
+    pub const READ_ONLY: [&'static str; 9] =
+        ["/bin", "/etc", "/lib", "/lib32", "/lib64", "/run/resolvconf", "/run/systemd/resolve", "/sbin", "/usr"];
+
+    pub fn new(hostname: impl Into<String>) -> Self {
+        let read_only = Self::READ_ONLY.iter().map(PathBuf::from).collect();
+        Self {
+            hostname: hostname.into(),
+            resolv_conf: None,
+            hosts: None,
+            read_only,
+            capabilities: None,
+            added_capabilities: BTreeSet::new(),
+            volumes: Vec::new(),
+            devices: Vec::new(),
+        }
+    }
+}
+
+impl Directories {
+    /// The directories for a task of an allocation: `<root>/alloc` is shared, `<root>/<task>` is the task's
+    /// own.
+    pub fn under(root: &Path, task: &str) -> Self {
+        let own = root.join(task);
+        Self {
+            control: own.join("control"),
+            alloc: root.join("alloc"),
+            local: own.join("local"),
+            secrets: own.join("secrets"),
+            logs: root.join("alloc/logs"),
+        }
+    }
+
+    /// Creates missing directories. `alloc` is writable for everybody, because tasks of a group may run as
+    /// different users; the root-owned directories in it are not.
+    pub fn create(&self) -> Result<(), SpecError> {
+        for (dir, mode) in [
+            (self.alloc.clone(), 0o1777),
+            (self.alloc.join("data"), 0o777),
+            (self.alloc.join("tmp"), 0o1777),
+            (self.logs.clone(), 0o755),
+            (self.local.clone(), 0o755),
+            (self.secrets.clone(), 0o700),
+            (self.control.clone(), 0o700),
+        ] {
+            make_dir(&dir, mode).map_err(|source| SpecError::Io { path: dir, action: "made", source })?;
+        }
+        // If data was taken over from a previous allocation, the directory already exists with another mode.
+        let opened = fs::set_permissions(&self.alloc, Permissions::from_mode(0o1777));
+        opened.map_err(|source| SpecError::Io { path: self.alloc.clone(), action: "opened to all tasks", source })
+    }
+
+    /// What an isolated task sees as `/`, under the directories that are mounted there. It stays from one start to
+    /// the next.
+    pub fn root(&self) -> PathBuf {
+        self.local.with_file_name("root")
+    }
+
+    /// `/tmp` of an isolated task; on disk, because programs may need more temporary space than memory.
+    pub fn tmp(&self) -> PathBuf {
+        self.local.with_file_name("tmp")
+    }
+
+    /// Makes the directories that an isolated task sees as `/` and `/tmp`, before anything is put there for its next
+    /// run. What an earlier one left in `/tmp`, such as lock files, is removed.
+    pub fn create_root(&self) -> Result<(), SpecError> {
+        let io = |action, path: &Path, source| SpecError::Io { path: path.to_owned(), action, source };
+        let tmp = self.tmp();
+        match fs::remove_dir_all(&tmp) {
+            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(io("emptied", &tmp, source)),
+            _ => {}
+        }
+        [tmp, self.root()].iter().try_for_each(|dir| make_dir(dir, 0o1777).map_err(|source| io("made", dir, source)))
+    }
+
+    pub(crate) fn chown_to(&self, user: &Identity) -> io::Result<()> {
+        [&self.local, &self.secrets].into_iter().try_for_each(|dir| chown(dir, Some(user.uid), Some(user.gid)))
+    }
+
+    /// Makes an isolated task's own directories writable for all users inside it, because programs in many
+    /// images start as root and continue as another user. Other users of the node cannot pass the parent
+    /// directory.
+    pub(crate) fn make_writable_for_task(&self) -> io::Result<()> {
+        let own = self.local.parent().unwrap_or(&self.local);
+        fs::set_permissions(own, Permissions::from_mode(0o700))?;
+        let mut dirs = [&self.local, &self.secrets].into_iter();
+        dirs.try_for_each(|dir| fs::set_permissions(dir, Permissions::from_mode(0o777)))
+    }
+}
+
+impl TaskSpec {
+    /// Applies the limits in the task's `config`. `pids_max` of 0 keeps the default.
+    pub(crate) fn apply_limits<'a>(
+        &mut self,
+        ulimits: impl Iterator<Item = (&'a str, &'a str)>,
+        pids_max: u64,
+    ) -> Result<(), SpecError> {
+        let parse = |(name, text)| Ok((str::to_owned(name), model::validation::ulimit(name, text)?));
+        let limits = ulimits.map(parse).collect::<Result<_, String>>();
+        self.rlimits = limits.map_err(|problem| SpecError::Invalid { task: self.task.clone(), problem })?;
+        if pids_max > 0 {
+            self.limits.pids_max = pids_max;
+        }
+        Ok(())
+    }
+
+    /// Records that the driver has fetched everything.
+    pub fn mark_fetched(&mut self) {
+        if let Isolation::Container(task) = &mut self.isolation {
+            task.container.pull.done = task.container.pull.load.is_none();
+        }
+    }
+
+    pub fn kill_timeout(&self) -> Duration {
+        Duration::from_millis(self.kill_timeout_ms)
+    }
+
+    /// The task's cgroup path in every hierarchy. Tasks are siblings even across allocations: with a cgroup
+    /// per allocation, each allocation would get the same share of the CPU, whatever its tasks ask for.
+    pub fn cgroup_path(&self) -> PathBuf {
+        ["meshctl", &self.node, &format!("{}.{}", self.alloc_id, self.task)].iter().collect()
+    }
+
+    /// Validates the description: refuses names that could lead outside the task's directories, and strings
+    /// that cannot be passed to `exec(2)`.
+    pub fn check(&self) -> Result<(), SpecError> {
+        let refuse = |problem: &str| Err(SpecError::Invalid { task: self.task.clone(), problem: problem.to_owned() });
+        if [&self.node, &self.alloc_id, &self.task].into_iter().any(|name| !is_file_name(name)) {
+            return refuse(
+                "node, allocation and task must be plain names, without '/' and not '.' or '..'; rename the task",
+            );
+        }
+        if self.task == "alloc" {
+            return refuse("the name \"alloc\" is the shared directory's; rename the task");
+        }
+        // A container can use its image's command.
+        let is_container = matches!(self.isolation, Isolation::Container(_));
+        if !is_container && self.argv.first().is_none_or(String::is_empty) {
+            return refuse("has no command; set `command` in its config block");
+        }
+        let words = self.argv.iter().chain(self.env.keys()).chain(self.env.values());
+        if words.into_iter().any(|word| word.contains('\0')) {
+            return refuse("a NUL byte in its command, arguments or environment");
+        }
+        if self.env.keys().any(|key| key.is_empty() || key.contains('=')) {
+            return refuse("an environment variable's name is empty or contains '='");
+        }
+        match parse_signal(&self.kill_signal) {
+            Some(_) => Ok(()),
+            None => refuse(&format!("kill_signal {:?} is no signal; write for example \"SIGTERM\"", self.kill_signal)),
+        }
+    }
+
+    /// Writes the file atomically. After a power failure it may be damaged, and then the task is not
+    /// started from it.
+    pub(crate) fn write(&self) -> Result<(), SpecError> {
+        let control = &self.dirs.control;
+        let (fresh, path) = (control.join("spec.json.new"), control.join(FILE));
+        let text = serde_json::to_vec_pretty(self).map_err(io::Error::other);
+        text.and_then(|text| {
+            // The environment may contain secrets.
+            let mut file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&fresh)?;
+            file.write_all(&text)?;
+            fs::rename(&fresh, &path)
+        })
+        .map_err(|source| SpecError::Io { path, action: "written", source })
+    }
+
+    /// Reads the description; `None` if no task was prepared in this directory.
+    pub fn read(control: &Path) -> Result<Option<Self>, SpecError> {
+        let path = control.join(FILE);
+        let text = match fs::read(&path) {
+            Ok(text) => text,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(source) => return Err(SpecError::Io { path, action: "read", source }),
+        };
+        let spec: Self = serde_json::from_slice(&text)
+            .map_err(|error| SpecError::Corrupt { path: path.clone(), problem: error.to_string() })?;
+        if spec.format != FORMAT {
+            return Err(SpecError::Corrupt { path, problem: format!("it has format {}", spec.format) });
+        }
+        Ok(Some(spec))
+    }
+}
+
+/// Parses a signal's name, with or without `SIG`, in any case.
+pub fn parse_signal(text: &str) -> Option<Signal> {
+    let upper = text.to_ascii_uppercase();
+    let name = if upper.starts_with("SIG") { upper } else { format!("SIG{upper}") };
+    name.parse().ok()
+}
+
+/// Whether it is a real-time signal, by name or number. Engines can send those to containers.
+pub(crate) fn is_real_time(text: &str) -> bool {
+    let upper = text.to_ascii_uppercase();
+    let name = upper.strip_prefix("SIG").unwrap_or(&upper);
+    name.starts_with("RTMIN")
+        || name.starts_with("RTMAX")
+        || name.parse::<u8>().is_ok_and(|number| (34..=64).contains(&number))
+}
+
+fn is_file_name(name: &str) -> bool {
+    !name.is_empty() && name.len() <= 128 && name != "." && name != ".." && !name.contains(['/', '\0'])
+}
+
+/// Creates a directory. The mode is set separately, because the umask would restrict it.
+fn make_dir(path: &Path, mode: u32) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    DirBuilder::new().recursive(true).mode(0o755).create(path)?;
+    // A task that can write to the parent directory may have replaced it by a link.
+    let dir = fs::OpenOptions::new()
+        .read(true)
+        .custom_flags(OFlag::O_NOFOLLOW.bits() | OFlag::O_DIRECTORY.bits())
+        .open(path)?;
+    dir.set_permissions(Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn spec() -> TaskSpec {
+        TaskSpec {
+            format: FORMAT,
+            node: "0a0b0c0d".into(),
+            alloc_id: "11111111-2222-4333-8444-555555555555".into(),
+            task: "web".into(),
+            argv: vec!["/bin/true".into()],
+            env: BTreeMap::new(),
+            user: None,
+            limits: Limits { cpu_mhz: 100, memory_bytes: 64 << 20, pids_max: 64, ..Limits::default() },
+            netns: None,
+            isolation: Isolation::Raw,
+            work_dir: None,
+            rlimits: BTreeMap::new(),
+            needs: Vec::new(),
+            dirs: Directories::under(Path::new("/nowhere"), "web"),
+            logs: LogLimits { files_max: 2, file_bytes_max: 1 << 20 },
+            kill_signal: "SIGINT".into(),
+            kill_timeout_ms: 5_000,
+        }
+    }
+
+    fn refused(change: impl FnOnce(&mut TaskSpec)) -> String {
+        let mut spec = spec();
+        change(&mut spec);
+        spec.check().expect_err("must be refused").to_string()
+    }
+
+    #[test]
+    fn cgroup_path_names_node_allocation_and_task() {
+        assert_eq!(spec().cgroup_path(), Path::new("meshctl/0a0b0c0d/11111111-2222-4333-8444-555555555555.web"));
+    }
+
+    #[test]
+    fn names_that_leave_their_directory_are_refused() {
+        assert!(spec().check().is_ok());
+        for name in ["..", ".", "a/b", "", "nul\0"] {
+            assert!(refused(|spec| spec.task = name.into()).contains("plain names"), "{name:?}");
+        }
+        assert!(refused(|spec| spec.task = "alloc".into()).contains("rename"));
+    }
+
+    #[test]
+    fn what_exec_cannot_take_is_refused() {
+        assert!(refused(|spec| spec.argv.clear()).contains("no command"));
+        assert!(refused(|spec| spec.argv.push("a\0b".into())).contains("NUL"));
+        assert!(refused(|spec| drop(spec.env.insert("A=B".into(), String::new()))).contains("'='"));
+        assert!(refused(|spec| spec.kill_signal = "SIGNOPE".into()).contains("SIGNOPE"));
+    }
+
+    #[test]
+    fn the_shared_directory_is_everyones_whoever_made_it() {
+        let root = tempfile::tempdir().expect("dir");
+        let dirs = Directories::under(root.path(), "web");
+        fs::create_dir_all(dirs.alloc.join("data")).expect("makes");
+        dirs.create().expect("makes the rest");
+        assert_eq!(fs::metadata(&dirs.alloc).expect("is there").permissions().mode() & 0o7777, 0o1777);
+    }
+
+    #[test]
+    fn signals_are_read_with_and_without_prefix() {
+        assert_eq!(parse_signal("SIGTERM"), Some(Signal::SIGTERM));
+        assert_eq!(parse_signal("hup"), Some(Signal::SIGHUP));
+        assert_eq!(parse_signal("9"), None);
+    }
+}

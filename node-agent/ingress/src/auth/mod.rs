@@ -1,0 +1,337 @@
+//! Passwords for routes (RFC 7617). A route names a scheme of the node's settings, and that a file with users, which is
+//! read again when it changes.
+//!
+//! Checking a password takes a tenth of a second by design. So it happens beside the threads that answer requests, a few
+//! at a time, and only once for each password: what came out is remembered.
+
+pub(crate) mod htpasswd;
+
+use crate::auth::htpasswd::Hash;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use hyper::header::HeaderValue;
+use ring::hmac;
+use ring::rand::SystemRandom;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::fs;
+use std::io;
+use std::net::{IpAddr, Ipv6Addr};
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+
+/// Number of passwords of a scheme that are checked at the same time.
+const CONCURRENT_CHECKS: usize = 2;
+/// Number of requests of a client that may wait for a check. Browsers send many at once with a new password.
+const WAITING_PER_CLIENT_MAX: usize = 64;
+/// Most right and most wrong passwords that are remembered for a scheme.
+const CACHED_MAX: usize = 4096;
+const LOGIN_BYTES_MAX: usize = 1024;
+
+/// The settings of a scheme.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Scheme {
+    /// Users with their passwords, as `htpasswd` writes them.
+    pub file: PathBuf,
+    /// What clients are told that the password is for.
+    pub realm: String,
+}
+
+/// All schemes of the node.
+#[derive(Default)]
+pub struct BasicAuth(BTreeMap<String, Authenticator>);
+
+struct Authenticator {
+    file: PathBuf,
+    /// The header that asks for a password.
+    challenge: HeaderValue,
+    /// The key of what is remembered, which so tells nothing about passwords.
+    key: hmac::Key,
+    checks: Arc<Semaphore>,
+    /// Number of requests that wait for a check, by client.
+    waiting: Mutex<HashMap<IpAddr, usize>>,
+    cache: Mutex<UserCache>,
+}
+
+#[derive(Default)]
+struct UserCache {
+    /// When the file was changed last, or why that cannot be found out. `None` before the first look.
+    file: Option<Result<FileVersion, String>>,
+    users: Arc<Users>,
+    valid: HashSet<Fingerprint>,
+    invalid: HashSet<Fingerprint>,
+}
+
+type Users = BTreeMap<String, Hash>;
+
+/// When the content was changed, which tools that replace a file may keep, and the inode (seconds, nanoseconds).
+type FileVersion = (SystemTime, i64, i64);
+
+/// A name and password under the guard's key.
+type Fingerprint = Vec<u8>;
+
+/// Why a request is not admitted.
+#[derive(Debug, PartialEq)]
+pub enum AuthError {
+    /// The client has to send a name and a password. Contains the header that asks for them.
+    Unauthorized(HeaderValue),
+    /// The node does not have the scheme.
+    UnknownScheme,
+    /// Too many passwords of the client wait to be checked.
+    TooManyPending,
+}
+
+impl BasicAuth {
+    pub fn new(schemes: &BTreeMap<String, Scheme>) -> io::Result<Self> {
+        let auth = schemes.iter().map(|(name, scheme)| Ok((name.clone(), Authenticator::new(scheme)?)));
+        let auth = Self(auth.collect::<io::Result<_>>()?);
+        auth.reload();
+        Ok(auth)
+    }
+
+    /// Reads files that have changed. Without its file, a scheme admits nobody, as in fabio.
+    pub fn reload(&self) {
+        for (name, authenticator) in &self.0 {
+            if let Some(problem) = authenticator.reload() {
+                drivers::complain!("auth \"{name}\": {}: {problem}", authenticator.file.display());
+            }
+        }
+    }
+
+    /// `given` is the request's `Authorization`.
+    pub async fn authenticate(
+        &self,
+        scheme: &str,
+        client: IpAddr,
+        authorization: Option<&HeaderValue>,
+    ) -> Result<(), AuthError> {
+        let authenticator = self.0.get(scheme).ok_or(AuthError::UnknownScheme)?;
+        let unknown = || AuthError::Unauthorized(authenticator.challenge.clone());
+        let login = authorization.and_then(Login::parse).ok_or_else(unknown)?;
+        if authenticator.verify(login, client).await? { Ok(()) } else { Err(unknown()) }
+    }
+}
+
+impl Authenticator {
+    fn new(scheme: &Scheme) -> io::Result<Self> {
+        let key = hmac::Key::generate(hmac::HMAC_SHA256, &SystemRandom::new());
+        let challenge = format!("Basic realm=\"{}\", charset=\"UTF-8\"", scheme.realm.replace(['"', '\\'], ""));
+        Ok(Self {
+            file: scheme.file.clone(),
+            challenge: HeaderValue::try_from(challenge).map_err(io::Error::other)?,
+            key: key.map_err(|_| io::Error::other("no random numbers"))?,
+            checks: Arc::new(Semaphore::new(CONCURRENT_CHECKS)),
+            waiting: Mutex::default(),
+            cache: Mutex::default(),
+        })
+    }
+
+    fn cache(&self) -> MutexGuard<'_, UserCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns what is wrong with the file, if it is new.
+    fn reload(&self) -> Option<String> {
+        let changed = |file: fs::Metadata| Ok((file.modified()?, file.ctime(), file.ctime_nsec()));
+        let found = fs::metadata(&self.file).and_then(changed).map_err(|error| error.to_string());
+        if self.cache().file.as_ref() == Some(&found) {
+            return None;
+        }
+        let read = || {
+            let bytes = fs::read(&self.file).map_err(|error| error.to_string())?;
+            usertext::encoding::decode_lossy(&bytes).map_err(|error| error.to_string())
+        };
+        let text = found.clone().and_then(|_| read());
+        let (users, invalid_lines) = htpasswd::parse(text.as_deref().unwrap_or_default());
+        *self.cache() = UserCache { file: Some(found), users: Arc::new(users), ..UserCache::default() };
+        match text {
+            Err(reason) => Some(format!("{reason}; nobody is admitted")),
+            Ok(_) if invalid_lines.is_empty() => None,
+            Ok(_) => Some(format!(
+                "no password that can be checked in lines {invalid_lines:?}; write them with `htpasswd -B`, in UTF-8"
+            )),
+        }
+    }
+
+    async fn verify(&self, login: Login, client: IpAddr) -> Result<bool, AuthError> {
+        let fingerprint = hmac::sign(&self.key, &login.0).as_ref().to_vec();
+        let cached = || self.cache().verdict(&fingerprint);
+        if let Some(verdict) = cached() {
+            return Ok(verdict);
+        }
+        let _waiting = Waiting::enter(&self.waiting, client).ok_or(AuthError::TooManyPending)?;
+        let Ok(permit) = Arc::clone(&self.checks).acquire_owned().await else { return Ok(false) };
+        // Another request of the same client may have been first.
+        if let Some(verdict) = cached() {
+            return Ok(verdict);
+        }
+        let users = Arc::clone(&self.cache().users);
+        let requested = Arc::clone(&users);
+        // The check goes on if the client leaves, and keeps its turn. Otherwise clients could start any number of them.
+        let checked = spawn_blocking(move || (login.is_valid(&requested), permit)).await;
+        let Ok((verdict, _permit)) = checked else { return Ok(false) };
+        self.cache().insert(&users, fingerprint, verdict);
+        Ok(verdict)
+    }
+}
+
+/// A request that waits for a check, which is counted until this is dropped.
+struct Waiting<'a> {
+    counts: &'a Mutex<HashMap<IpAddr, usize>>,
+    client: IpAddr,
+}
+
+impl<'a> Waiting<'a> {
+    fn enter(counts: &'a Mutex<HashMap<IpAddr, usize>>, client: IpAddr) -> Option<Self> {
+        let client = match client.to_canonical() {
+            // Clients have whole networks of IPv6 addresses.
+            IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX))),
+            ipv4 => ipv4,
+        };
+        let mut all = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let count = all.entry(client).or_default();
+        (*count < WAITING_PER_CLIENT_MAX).then(|| {
+            *count += 1;
+            Self { counts, client }
+        })
+    }
+}
+
+impl Drop for Waiting<'_> {
+    fn drop(&mut self) {
+        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count) = all.get_mut(&self.client) {
+            *count -= 1;
+            if *count == 0 {
+                all.remove(&self.client);
+            }
+        }
+    }
+}
+
+impl UserCache {
+    fn verdict(&self, fingerprint: &Fingerprint) -> Option<bool> {
+        if self.valid.contains(fingerprint) { Some(true) } else { self.invalid.contains(fingerprint).then_some(false) }
+    }
+
+    /// Keeps the verdict, unless the users have changed meanwhile.
+    fn insert(&mut self, users: &Arc<Users>, fingerprint: Fingerprint, verdict: bool) {
+        if !Arc::ptr_eq(users, &self.users) {
+            return;
+        }
+        let fingerprints = if verdict { &mut self.valid } else { &mut self.invalid };
+        if fingerprints.len() == CACHED_MAX {
+            fingerprints.clear();
+        }
+        fingerprints.insert(fingerprint);
+    }
+}
+
+/// What a client has sent: `name:password`.
+struct Login(Vec<u8>);
+
+impl Login {
+    fn parse(header: &HeaderValue) -> Option<Self> {
+        let (kind, encoded) = header.to_str().ok()?.split_once(' ')?;
+        let login = STANDARD.decode(encoded.trim()).ok().filter(|login| login.len() <= LOGIN_BYTES_MAX)?;
+        kind.eq_ignore_ascii_case("basic").then_some(Self(login))
+    }
+
+    fn is_valid(&self, users: &Users) -> bool {
+        let Some(colon) = self.0.iter().position(|byte| *byte == b':') else { return false };
+        let (name, password) = (String::from_utf8_lossy(&self.0[..colon]), &self.0[colon + 1..]);
+        // An unknown name takes as long as a wrong password, so that nobody can find out who exists. Only a file with
+        // several kinds of hashes tells.
+        let (is_known, hash) = match users.get(&*name) {
+            Some(hash) => (true, Some(hash)),
+            None => (false, users.values().next()),
+        };
+        hash.is_some_and(|hash| hash.verify(password)) && is_known
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+
+    const CLIENT: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
+
+    fn basic(login: &str) -> HeaderValue {
+        HeaderValue::try_from(format!("Basic {}", STANDARD.encode(login))).unwrap()
+    }
+
+    #[tokio::test]
+    async fn the_encoding_of_the_file_locks_nobody_out() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("staff");
+        let line = "ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\r\n";
+        let utf16 = format!("\u{feff}{line}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        for bytes in [format!("\u{feff}{line}").into_bytes(), [b"# f\xfcr\n", line.as_bytes()].concat(), utf16] {
+            fs::write(&file, &bytes).unwrap();
+            let schemes = [("staff".to_owned(), Scheme { file: file.clone(), realm: String::new() })].into();
+            let admitted =
+                BasicAuth::new(&schemes).unwrap().authenticate("staff", CLIENT, Some(&basic("ann:secret"))).await;
+            assert_eq!(admitted, Ok(()), "{bytes:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn users_are_authenticated_and_the_file_is_reloaded() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("staff");
+        let write = |text: &str, seconds| {
+            fs::write(&file, text).unwrap();
+            let time = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            fs::File::options().write(true).open(&file).unwrap().set_modified(time).unwrap();
+        };
+        let schemes = [("staff".to_owned(), Scheme { file: file.clone(), realm: "The \"staff\"".to_owned() })].into();
+        let auth = BasicAuth::new(&schemes).unwrap();
+        let requested = HeaderValue::from_static("Basic realm=\"The staff\", charset=\"UTF-8\"");
+        let unauthorized = Err(AuthError::Unauthorized(requested));
+        assert_eq!(
+            auth.authenticate("staff", CLIENT, Some(&basic("ann:secret"))).await,
+            unauthorized,
+            "there is no file"
+        );
+        write("ann:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n", 1);
+        auth.reload();
+        for _ in 0..2 {
+            assert_eq!(auth.authenticate("staff", CLIENT, Some(&basic("ann:secret"))).await, Ok(()));
+            for wrong in [basic("ann:Secret"), basic("bob:secret"), basic("ann"), HeaderValue::from_static("Basic ?")] {
+                assert_eq!(auth.authenticate("staff", CLIENT, Some(&wrong)).await, unauthorized, "{wrong:?}");
+            }
+        }
+        assert_eq!(auth.authenticate("staff", CLIENT, None).await, unauthorized);
+        assert_eq!(auth.authenticate("other", CLIENT, None).await, Err(AuthError::UnknownScheme));
+        write("bob:{SHA}5en6G6MezRroT3XKqkdPOmY/BfQ=\n", 2);
+        auth.reload();
+        assert_eq!(auth.authenticate("staff", CLIENT, Some(&basic("ann:secret"))).await, unauthorized);
+        assert_eq!(auth.authenticate("staff", CLIENT, Some(&basic("bob:secret"))).await, Ok(()));
+    }
+
+    #[test]
+    fn one_client_cannot_make_all_others_wait() {
+        let counts = Mutex::default();
+        let enter = |client: &str| Waiting::enter(&counts, client.parse().unwrap());
+        let waiting: Vec<_> = (0..WAITING_PER_CLIENT_MAX).map(|_| enter("2001:db8::1")).collect();
+        assert!(waiting.iter().all(Option::is_some) && enter("2001:db8::2").is_none());
+        assert!(enter("2001:db8:0:1::1").is_some() && enter("192.0.2.1").is_some());
+        drop(waiting);
+        assert!(counts.lock().unwrap().is_empty());
+    }
+
+    #[test]
+    fn the_cache_is_bounded_and_tied_to_the_current_users() {
+        let mut cache = UserCache::default();
+        let users = Arc::clone(&cache.users);
+        (0..2 * CACHED_MAX).for_each(|number| cache.insert(&users, number.to_be_bytes().to_vec(), false));
+        assert!(cache.invalid.len() <= CACHED_MAX && cache.valid.is_empty());
+        cache.insert(&Arc::default(), Vec::new(), true);
+        assert_eq!(cache.verdict(&Vec::new()), None);
+    }
+}

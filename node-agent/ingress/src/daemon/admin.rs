@@ -1,0 +1,115 @@
+//! The admin port: `/health` and `/health/SERVICE` for load balancers, and `/api/routes` and `/metrics` only for
+//! this machine.
+
+use crate::daemon::coordinator::Coordinator;
+use crate::daemon::health::Unhealthy;
+use crate::downstream::preamble::skip_proxy_header;
+use crate::telemetry::stats::prometheus;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::body::Incoming;
+use hyper::header::{CONTENT_TYPE, HeaderValue};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::net::SocketAddr;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::timeout;
+
+/// Maximum number of connections. Health checks of many load balancers may open one each time.
+const CONNECTIONS_MAX: usize = 256;
+const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+/// Serves until the ingress ends.
+pub async fn serve(listener: TcpListener, coordinator: Arc<Coordinator>) {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let mut shutdown = coordinator.shutdown.subscribe();
+    loop {
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
+        tokio::select! {
+            () = until_shutdown(&mut shutdown) => return,
+            accepted = listener.accept() => match accepted {
+                Ok((stream, peer)) => drop(tokio::spawn(serve_connection(stream, peer, Arc::clone(&coordinator), permit))),
+                Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            },
+        }
+    }
+}
+
+async fn until_shutdown(shutdown: &mut watch::Receiver<bool>) {
+    let _ = shutdown.wait_for(|shutdown| *shutdown).await;
+}
+
+async fn serve_connection(
+    mut stream: TcpStream,
+    peer: SocketAddr,
+    coordinator: Arc<Coordinator>,
+    _permit: OwnedSemaphorePermit,
+) {
+    let mut shutdown = coordinator.shutdown.subscribe();
+    if coordinator.options.expects_proxy_header(peer.ip()) {
+        let Ok(Ok(())) = timeout(IDLE_TIMEOUT, skip_proxy_header(&mut stream)).await else { return };
+    }
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (coordinator, uri) = (Arc::clone(&coordinator), request.uri().clone());
+        async move { Ok::<_, Infallible>(handle(&coordinator, peer, uri.path()).await) }
+    });
+    let mut http = http1::Builder::new();
+    let http = http.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+    tokio::select! {
+        _ = connection.as_mut() => return,
+        // Clients with persistent connections reach the successor when they connect again.
+        () = until_shutdown(&mut shutdown) => connection.as_mut().graceful_shutdown(),
+    }
+    let _ = connection.await;
+}
+
+async fn handle(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Response<Full<Bytes>> {
+    if let Some(service) = path.strip_prefix("/health/") {
+        // The separator of namespaces is the only character of a name that clients may escape.
+        let checked = async { coordinator.service_health(&service.replace("%40", "@"))?.check().await };
+        return health(checked.await);
+    }
+    let is_local = peer.ip().to_canonical().is_loopback();
+    match (path, is_local) {
+        ("/health", _) => health(coordinator.node_health()),
+        ("/api/routes" | "/metrics", false) => text_response(
+            StatusCode::FORBIDDEN,
+            "text/plain",
+            "only this machine itself may ask: by a loopback address\n",
+        ),
+        ("/api/routes", true) => match serde_json::to_string(&coordinator.routes()) {
+            Ok(routes) => text_response(StatusCode::OK, "application/json", routes),
+            Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
+        },
+        ("/metrics", true) => {
+            text_response(StatusCode::OK, "text/plain; version=0.0.4", prometheus(&coordinator.counts()))
+        }
+        _ => text_response(
+            StatusCode::NOT_FOUND,
+            "text/plain",
+            "there are /health, /health/SERVICE, /api/routes and /metrics\n",
+        ),
+    }
+}
+
+fn health(outcome: Result<(), Unhealthy>) -> Response<Full<Bytes>> {
+    let Err(reason) = outcome else { return text_response(StatusCode::OK, "text/plain", "OK\n") };
+    let is_unknown = reason == Unhealthy::UnknownService;
+    let status = if is_unknown { StatusCode::NOT_FOUND } else { StatusCode::SERVICE_UNAVAILABLE };
+    text_response(status, "text/plain", format!("{reason}\n"))
+}
+
+fn text_response(status: StatusCode, content_type: &'static str, text: impl Into<Bytes>) -> Response<Full<Bytes>> {
+    let mut response = Response::new(Full::new(text.into()));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
+    response
+}

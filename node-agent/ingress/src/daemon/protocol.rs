@@ -1,0 +1,99 @@
+//! Messages between the agent and the ingress: frames of the daemon protocol with JSON.
+
+use crate::daemon::health::ServiceHealth;
+use crate::telemetry::stats::StatsByRoute;
+use ipnet::IpNet;
+use route_tags::{RouteNode, ServiceTags};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A [`Update`]. Answered with the same kind and an empty body once it is in effect.
+pub const UPDATE: u8 = 1;
+/// Requests a [`Report`]; also the kind of its response.
+pub const REPORT: u8 = 2;
+/// The address of each socket that a successor receives.
+pub const LISTENING: u8 = 5;
+
+/// A change of services' routes.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Update {
+    /// The routing generation to which this change leads.
+    pub generation: u64,
+    /// Whether the change replaces everything that was sent before.
+    pub is_whole: bool,
+    pub offers: Vec<ServiceTags>,
+    /// Services that no longer have any routes.
+    pub gone: Vec<String>,
+    /// The node is drained, so load balancers should send requests elsewhere.
+    #[serde(default)]
+    pub is_drained: bool,
+    /// The services whose health has changed, with or without routes. `None`: the service is gone.
+    #[serde(default)]
+    pub health: BTreeMap<String, Option<ServiceHealth>>,
+    #[serde(default)]
+    pub node: NodeState,
+}
+
+/// What is sent in full with every change.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeState {
+    /// The addresses and address blocks of other nodes that are unreachable.
+    #[serde(with = "crate::options::ranges")]
+    pub lost: BTreeSet<IpNet>,
+    /// The routes are those that the agent has saved, as no server has answered yet.
+    pub is_restored: bool,
+    /// The kernel serves no ports and reaches no allocations, as after a reboot without a server.
+    pub lacks_kernel_routes: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Report {
+    pub generation: u64,
+    pub routes: Vec<RouteEntry>,
+    pub counts: StatsByRoute,
+    /// See [`NodeState::is_restored`].
+    #[serde(default)]
+    pub is_restored: bool,
+    /// See [`crate::Options::is_health_only`].
+    #[serde(default)]
+    pub is_health_only: bool,
+}
+
+/// A route to one instance, in the format of fabio's `/api/routes`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct RouteEntry {
+    pub service: String,
+    pub host: String,
+    pub path: String,
+    pub src: String,
+    pub dst: String,
+    /// Share of the route's requests, 0 to 1.
+    pub weight: f64,
+    pub cmd: String,
+}
+
+impl RouteEntry {
+    /// Entries for all instances and redirects of a place. A service with neither gets one entry without a
+    /// target.
+    pub fn of(route: &RouteNode) -> Vec<Self> {
+        let entry = |service: &str, dst: String, weight| Self {
+            service: service.to_owned(),
+            host: route.host.clone(),
+            path: route.path.clone(),
+            src: route.name.to_string(),
+            dst,
+            weight,
+            cmd: "route add".to_owned(),
+        };
+        let instances = route.targets.iter().map(|target| {
+            entry(&target.service, format!("{}://{}/", target.rules.upstream.as_str(), target.address), target.share)
+        });
+        let redirects = route.redirects().map(|(service, redirect, _)| entry(service, redirect.url.clone(), 1.0));
+        let mut entries: Vec<Self> = instances.chain(redirects).collect();
+        if entries.is_empty() {
+            entries.extend(route.services().map(|service| entry(service, String::new(), 0.0)));
+        }
+        entries
+    }
+}

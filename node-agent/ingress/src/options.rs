@@ -1,0 +1,193 @@
+//! Settings of the ingress.
+
+use crate::auth::Scheme;
+use ipnet::IpNet;
+use route_tags::Matcher;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Settings, which correspond to fabio's, mostly with the same defaults.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Options {
+    /// Address for HTTP.
+    pub listen: SocketAddr,
+    /// Address for TLS, which is ended here or passed on.
+    pub secure: Option<Secure>,
+    /// Ports of `listen` whose connections are passed on.
+    pub tcp_ports: Vec<u16>,
+    /// Address for `/health`, which is public, and for `/api/routes` and `/metrics`, which only this
+    /// machine can read.
+    pub admin: SocketAddr,
+    pub matcher: Matcher,
+    pub strategy: Strategy,
+    /// Name of the header to which a unique request id is written.
+    pub request_id: Option<String>,
+    /// Addresses of trusted proxies, whose forwarding headers are believed.
+    #[serde(with = "ranges")]
+    pub trusted: Vec<IpNet>,
+    /// Whether to believe only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
+    /// `X-Forwarded-Proto`. All other forwarding headers are derived from these and `Host`.
+    pub derives_forwarded: bool,
+    /// Whether to listen on `admin` only, as a node does until the first HTTP route.
+    pub is_health_only: bool,
+    /// Addresses of load balancers that begin each connection with a header of the PROXY protocol.
+    #[serde(with = "ranges")]
+    pub introducing: Vec<IpNet>,
+    /// Ways to ask for passwords, by the names that tags use.
+    pub auth: BTreeMap<String, Scheme>,
+    /// Maximum idle time between requests. `None` uses a default that depends on the client.
+    pub idle_timeout: Option<Duration>,
+    /// Time limit for the instance to send the response's header; `None` for no limit.
+    pub response_within: Option<Duration>,
+    pub body_bytes_max: Option<u64>,
+    pub connections_max: u32,
+    /// File for the access log.
+    pub access_log: Option<PathBuf>,
+    /// How long to continue serving, but report unhealthy, when the machine shuts down. Load balancers
+    /// check only every few seconds.
+    pub shutdown_delay: Duration,
+}
+
+/// Cloud load balancers keep idle connections for up to ten minutes. If they close them first, a
+/// request can never arrive at a closed connection.
+const BALANCER_IDLE_TIMEOUT: Duration = Duration::from_secs(620);
+const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Secure {
+    pub listen: SocketAddr,
+    /// Directory with the certificates for HTTPS. Without one, TLS connections can only be passed on.
+    pub certificates: Option<PathBuf>,
+}
+
+/// How to select the instance for a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Strategy {
+    #[default]
+    #[serde(rename = "rnd")]
+    Random,
+    #[serde(rename = "rr")]
+    RoundRobin,
+    /// Of two random instances, the one with fewer active requests.
+    #[serde(rename = "least")]
+    Least,
+}
+
+/// Limits for a request.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    pub response_timeout: Option<Duration>,
+    pub body_bytes_max: u64,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        let everywhere = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
+        let private = ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "::1/128", "fc00::/7"];
+        Self {
+            listen: everywhere(9999),
+            secure: None,
+            tcp_ports: Vec::new(),
+            admin: everywhere(9998),
+            matcher: Matcher::Prefix,
+            strategy: Strategy::Random,
+            request_id: None,
+            trusted: private.iter().map(|range| range.parse().expect("a constant range")).collect(),
+            derives_forwarded: false,
+            is_health_only: false,
+            introducing: Vec::new(),
+            auth: BTreeMap::new(),
+            idle_timeout: None,
+            response_within: None,
+            body_bytes_max: None,
+            connections_max: 10_000,
+            access_log: None,
+            shutdown_delay: Duration::from_secs(20),
+        }
+    }
+}
+
+impl Options {
+    pub fn trusts(&self, address: IpAddr) -> bool {
+        contains(&self.trusted, address)
+    }
+
+    /// Whether connections from this address begin with a header of the PROXY protocol.
+    pub fn expects_proxy_header(&self, address: IpAddr) -> bool {
+        contains(&self.introducing, address)
+    }
+
+    /// Maximum idle time of a client's connection.
+    pub fn idle_max(&self, address: IpAddr) -> Duration {
+        let usual = if self.trusts(address) { BALANCER_IDLE_TIMEOUT } else { CLIENT_IDLE_TIMEOUT };
+        self.idle_timeout.unwrap_or(usual)
+    }
+
+    /// All addresses on which the ingress listens.
+    pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> + use<> {
+        let secure = self.secure.as_ref().map(|secure| secure.listen);
+        let ports: Vec<SocketAddr> =
+            self.tcp_ports.iter().map(|port| SocketAddr::new(self.listen.ip(), *port)).collect();
+        let only = self.is_health_only.then_some(self.admin);
+        let all = [Some(self.listen), secure, Some(self.admin)].into_iter().flatten().chain(ports);
+        all.filter(move |address| only.is_none_or(|only| only == *address))
+    }
+
+    /// The settings of an ingress that answers health checks only, and so needs no certificates or other files.
+    pub fn health_only(&self) -> Self {
+        Self {
+            is_health_only: true,
+            admin: self.admin,
+            introducing: self.introducing.clone(),
+            shutdown_delay: self.shutdown_delay,
+            ..Self::default()
+        }
+    }
+
+    /// Whether connections to this address are passed on. Then all threads share one socket, as not many can be handed
+    /// over to a successor.
+    pub fn is_passthrough(&self, address: SocketAddr) -> bool {
+        address.ip() == self.listen.ip() && self.tcp_ports.contains(&address.port())
+    }
+
+    pub fn limits(&self) -> Limits {
+        Limits { response_timeout: self.response_within, body_bytes_max: self.body_bytes_max.unwrap_or(u64::MAX) }
+    }
+
+    /// Number of worker threads: one per core, limited by the number of sockets that can be handed over to
+    /// a successor.
+    pub fn threads(&self) -> u32 {
+        if self.is_health_only {
+            return 1;
+        }
+        std::thread::available_parallelism().map_or(1, |cores| u32::try_from(cores.get()).unwrap_or(1)).min(120)
+    }
+}
+
+fn contains(ranges: &[IpNet], address: IpAddr) -> bool {
+    let address = address.to_canonical();
+    ranges.iter().any(|range| range.contains(&address))
+}
+
+/// The address and, for the IPv6 wildcard address, the IPv4 one to use on machines without IPv6.
+pub fn alternatives(address: SocketAddr) -> impl Iterator<Item = SocketAddr> {
+    let ipv4 = SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port()));
+    [Some(address), (address.ip() == Ipv6Addr::UNSPECIFIED).then_some(ipv4)].into_iter().flatten()
+}
+
+pub mod ranges {
+    use super::IpNet;
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub fn serialize<'a, S: Serializer>(ranges: impl IntoIterator<Item = &'a IpNet>, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_seq(ranges.into_iter().map(ToString::to_string))
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>, C: FromIterator<IpNet>>(from: D) -> Result<C, D::Error> {
+        let texts = Vec::<String>::deserialize(from)?;
+        texts.iter().map(|text| text.parse().map_err(D::Error::custom)).collect()
+    }
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod access_log;
+pub(crate) mod stats;

@@ -1,0 +1,245 @@
+//! Tests the proxy as a separate process, and how the agent reaches it: found again, replaced while
+//! serving, ended.
+
+#![expect(clippy::unwrap_used, reason = "a test, though one with its own main")]
+
+use drivers::daemon::DaemonDir;
+use ingress::{Keeper, Options, ServiceHealth, Strategy, Update};
+use route_tags::{Instance, ServiceTags};
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::thread;
+use std::time::Duration;
+
+fn main() -> ExitCode {
+    // The proxy is this program, which starts itself.
+    if let Some(code) = ingress::DAEMON.hidden_main(std::env::args_os()) {
+        return code;
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(a_proxy_is_found_again_and_replaced_without_a_failed_request());
+    println!("test a_proxy_is_found_again_and_replaced_without_a_failed_request ... ok");
+    runtime.block_on(health_checks_fail_before_shutdown());
+    println!("test balancers_hear_of_the_end_before_it_comes ... ok");
+    runtime.block_on(health_is_served_before_any_route_and_says_why_it_fails());
+    println!("test health_is_served_before_any_route_and_says_why_it_fails ... ok");
+    ExitCode::SUCCESS
+}
+
+/// A change with a service that accepts every request.
+fn update(is_drained: bool) -> Update {
+    let behind = vec![Instance { address: server(), weight: 1 }];
+    let offer = ServiceTags {
+        service: "web".to_owned(),
+        tags: [("urlprefix-/".to_owned(), behind)].into(),
+        ..ServiceTags::default()
+    };
+    Update { generation: 7, is_whole: true, offers: vec![offer], is_drained, ..Update::default() }
+}
+
+/// Waits until all threads have the routes, because each updates its table separately.
+fn await_routes(address: SocketAddr) {
+    let answers = || ask(address, "/").is_ok_and(|status| status == "200");
+    assert!((0..500).any(|_| answers() || {
+        thread::sleep(Duration::from_millis(10));
+        false
+    }));
+}
+
+async fn health_is_served_before_any_route_and_says_why_it_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let fabio = TcpListener::bind("127.0.0.1:0").unwrap();
+    let options = Options { listen: fabio.local_addr().unwrap(), admin: free(), ..Options::default() };
+    let (own, node) = (dir.path().join("ingress"), format!("health{}", std::process::id()));
+    let home = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let keeper = Keeper::new(home, &options);
+    let check = |path: &str, status: &str, text: &str| {
+        let response = get(options.admin, path).unwrap();
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text), "{path}: {response}");
+    };
+    let mut link = keeper.health_only().reach().await.unwrap();
+    check("/health", "503", "no routes yet");
+
+    let health = |has_healthy_instance, probes| Some(ServiceHealth { has_healthy_instance, probes });
+    // TCP refuses to connect to a multicast address, without sending anything.
+    let nowhere = SocketAddr::from(([224, 0, 0, 1], 1));
+    let services = [
+        ("db@team", health(true, vec![nowhere, free()])),
+        ("sick", health(false, Vec::new())),
+        ("far", health(true, vec![nowhere])),
+        ("web", health(true, Vec::new())),
+    ];
+    let health = services.map(|(name, health)| (name.to_owned(), health)).into();
+    let ports_only = Update { generation: 7, health, ..Update::default() };
+    link.follow(&ports_only).await.unwrap();
+    check("/health", "200", "OK");
+    check("/health/db%40team", "200", "OK");
+    check("/health/sick", "503", "no healthy instance");
+    check("/health/far", "503", "cannot reach");
+    check("/health/db", "404", "unknown service");
+    link.follow(&Update { is_drained: true, ..ports_only }).await.unwrap();
+    check("/health", "503", "drained");
+    check("/health/db@team", "503", "drained");
+
+    assert!(keeper.reach().await.is_err(), "the port for HTTP is in use");
+    link.follow(&Update { is_whole: false, ..update(false) }).await.unwrap();
+    check("/health", "503", "HTTP routes");
+    check("/health/web", "503", "HTTP routes");
+    check("/health/db@team", "200", "OK");
+    drop(fabio);
+    keeper.reach().await.unwrap();
+    await_routes(options.listen);
+    tokio::time::timeout(Duration::from_secs(20), link.ended()).await.unwrap();
+    // The replaced process closes the admin port a moment after its link.
+    assert!((0..2000).any(|_| ask(options.admin, "/health/web").is_ok_and(|status| status == "200")));
+    ingress::end(&own, Some(&node)).unwrap();
+    drivers::cgroup::remove_node(&node).unwrap();
+}
+
+async fn health_checks_fail_before_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let options =
+        Options { listen: free(), admin: free(), shutdown_delay: Duration::from_secs(1), ..Options::default() };
+    let node = format!("ends{}", std::process::id());
+    let home =
+        DaemonDir { directory: dir.path().join("ingress"), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let keeper = Keeper::new(home, &options);
+    let mut link = keeper.reach().await.unwrap();
+    let says = || (ask(options.admin, "/health").unwrap(), ask(options.listen, "/").unwrap());
+    let status = |health: &str| (health.to_owned(), "200".to_owned());
+    link.follow(&update(true)).await.unwrap();
+    await_routes(options.listen);
+    assert_eq!(says(), status("503"), "the node is drained");
+    link.follow(&update(false)).await.unwrap();
+    assert_eq!(says(), status("200"));
+
+    let own = dir.path().join("ingress");
+    // Keeps the process running for longer than the agent may wait for a new one.
+    let _client = TcpStream::connect(options.listen).unwrap();
+    let pid = rustix::process::Pid::from_raw(pids(&own)[0].parse().unwrap()).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+    thread::sleep(Duration::from_millis(200));
+    assert_eq!(says(), status("503"), "it serves on");
+    tokio::time::timeout(Duration::from_secs(5), link.ended()).await.unwrap();
+    assert_eq!(pids(&own).len(), 1, "it finishes what it has begun");
+    keeper.reach().await.unwrap().follow(&update(false)).await.unwrap();
+    await_routes(options.listen);
+    assert_eq!(says(), status("200"));
+    ingress::end(&own, Some(&node)).unwrap();
+    drivers::cgroup::remove_node(&node).unwrap();
+}
+
+async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
+    let dir = tempfile::tempdir().unwrap();
+    let own = dir.path().join("ingress");
+    let options = Options { listen: free(), admin: free(), ..Options::default() };
+    let node = format!("test{}", std::process::id());
+    let keeper = |options: &Options| {
+        let home = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+        Keeper::new(home, options)
+    };
+    let first = keeper(&options);
+    first.reach().await.unwrap().follow(&update(false)).await.unwrap();
+    await_routes(options.listen);
+    let pid = pids(&own);
+
+    // As after a restart of the agent.
+    first.reach().await.unwrap();
+    assert_eq!((pids(&own), pid.len()), (pid, 1));
+
+    let mut balancer = TcpStream::connect(options.admin).unwrap();
+    balancer.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    balancer.write_all(b"GET /health HTTP/1.1\r\nHost: h\r\n\r\n").unwrap();
+    assert!(balancer.read(&mut [0; 4096]).unwrap() > 0);
+    let load = Load::start(options.listen);
+    let changed = Options { strategy: Strategy::RoundRobin, ..options.clone() };
+    let second = keeper(&changed);
+    second.reach().await.unwrap();
+    let report = second.report().await.unwrap();
+    assert_eq!((report.generation, report.routes.len()), (7, 1), "it was left what the first one knew");
+    assert_eq!(balancer.read(&mut [0]).unwrap(), 0, "who keeps a connection comes again");
+    assert_eq!(ask(options.admin, "/health").unwrap(), "200");
+    let (answered, failed) = load.stop();
+    assert!(failed.is_empty(), "{answered} answered, then {failed:?}");
+
+    ingress::end(&own, Some(&node)).unwrap();
+    assert!(ask(options.listen, "/").is_err() && pids(&own).is_empty() && !own.exists());
+    drivers::cgroup::remove_node(&node).unwrap();
+}
+
+fn free() -> SocketAddr {
+    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap()
+}
+
+fn server() -> SocketAddr {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    thread::spawn(move || {
+        for mut stream in listener.incoming().flatten() {
+            let _ = stream.read(&mut [0; 4096]);
+            let _ = stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
+        }
+    });
+    address
+}
+
+/// Sends a request and returns the response's status.
+fn ask(address: SocketAddr, path: &str) -> std::io::Result<String> {
+    Ok(get(address, path)?.split(' ').nth(1).unwrap_or("nothing").to_owned())
+}
+
+fn get(address: SocketAddr, path: &str) -> std::io::Result<String> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(Duration::from_secs(10)))?;
+    write!(stream, "GET {path} HTTP/1.1\r\nHost: h\r\nConnection: close\r\n\r\n")?;
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    Ok(answer)
+}
+
+/// Processes that serve from the directory.
+fn pids(dir: &std::path::Path) -> Vec<String> {
+    let wanted = dir.to_string_lossy().into_owned();
+    let serves = |pid: &String| {
+        let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split(|byte| *byte == 0).any(|word| word == wanted.as_bytes())
+    };
+    let entries = std::fs::read_dir("/proc").unwrap().flatten();
+    entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).filter(serves).collect()
+}
+
+const REQUESTS_AFTER_STOP: usize = 200;
+
+/// Sends one request after the other, each on a new connection.
+struct Load {
+    ending: Arc<AtomicBool>,
+    thread: thread::JoinHandle<(usize, Vec<String>)>,
+}
+
+impl Load {
+    fn start(address: SocketAddr) -> Self {
+        let ending = Arc::new(AtomicBool::new(false));
+        let reported = Arc::clone(&ending);
+        let thread = thread::spawn(move || {
+            let (mut answered, mut failed) = (0, Vec::new());
+            let mut left = REQUESTS_AFTER_STOP;
+            while left > 0 {
+                left -= usize::from(reported.load(Relaxed));
+                match ask(address, "/") {
+                    Ok(status) if status == "200" => answered += 1,
+                    other => failed.push(format!("{other:?}")),
+                }
+            }
+            (answered, failed)
+        });
+        Self { ending, thread }
+    }
+
+    fn stop(self) -> (usize, Vec<String>) {
+        self.ending.store(true, Relaxed);
+        self.thread.join().unwrap()
+    }
+}

@@ -1,0 +1,5 @@
+//! TODO
+
+pub(crate) mod isolated;
+pub(crate) mod netns;
+pub(crate) mod veth;

@@ -1,0 +1,111 @@
+//! Forwards host ports to allocations by destination NAT, for clients that come by other interfaces than the uplink.
+//! The rules have a table of their own, which exists only while there are such ports.
+//!
+//! ```text
+//! another interface, also a container's ─ prerouting: destination NAT ─ forward ─ veth mc… ─ allocation
+//! ```
+
+use super::nftables::{Batch, Chain, FORWARD, Hook, PREROUTING};
+use super::rules::{Action, Match, Rule};
+use super::{
+    FILTER_PRIORITY, FORWARD_CHAIN, ForwardingMarks, IPV4, NFPROTO_IPV4, drop_transit, forwarding_marks, from,
+    from_link, list,
+};
+use crate::Network;
+use crate::error::Error;
+use ipnet::Ipv4Net;
+use std::collections::BTreeSet;
+use std::net::SocketAddrV4;
+
+const INCOMING: &str = "incoming";
+pub(super) const DESTINATION_NAT_PRIORITY: i32 = -100;
+
+/// A port of the node that is forwarded to an allocation.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ForwardedPort {
+    /// The interface that has the address.
+    pub link: String,
+    /// Whether that is the uplink. Our programs serve what comes in there, and what allocations send.
+    pub is_uplink: bool,
+    pub at: SocketAddrV4,
+    /// UDP instead of TCP.
+    pub is_udp: bool,
+    pub to: SocketAddrV4,
+    /// The only clients that may use the port; `None` for all.
+    pub allow: Option<Vec<Ipv4Net>>,
+}
+
+impl ForwardedPort {
+    fn rules(&self) -> Vec<Rule> {
+        let at = Match::Destination { at: self.at, is_udp: self.is_udp };
+        let rule = |matches| Rule { matches, action: Action::DestinationNat(self.to) };
+        match &self.allow {
+            None => vec![rule(vec![at])],
+            Some(ranges) => ranges.iter().map(|range| rule(vec![at.clone(), Match::Source(*range)])).collect(),
+        }
+    }
+
+    /// The interface from which forwarding has to be enabled, unless that is the uplink, from which it always is.
+    pub(crate) fn extra_link(&self) -> Option<&str> {
+        (!self.is_uplink).then_some(&*self.link)
+    }
+}
+
+/// Rules for new connections. `prefix`: of the allocations' interfaces.
+fn incoming(prefix: &str, ports: &BTreeSet<ForwardedPort>) -> Vec<Rule> {
+    let (at_uplink, elsewhere_ports): (Vec<_>, Vec<_>) = ports.iter().partition(|port| port.is_uplink);
+    let served = at_uplink.first().map(|port| [from_link(&port.link), from(prefix, true)]);
+    let leave = |from| Rule { matches: vec![from], action: Action::Accept };
+    let mut rules: Vec<Rule> = elsewhere_ports.into_iter().flat_map(ForwardedPort::rules).collect();
+    rules.extend(served.into_iter().flatten().map(leave));
+    rules.extend(at_uplink.into_iter().flat_map(ForwardedPort::rules));
+    rules
+}
+
+impl Network {
+    /// Forwards exactly these ports to allocations, and enables forwarding from their interfaces. Established
+    /// connections continue. Must be called in the node's network namespace, after [`Self::guard`].
+    pub fn forward_ports(&self, ports: &BTreeSet<ForwardedPort>) -> Result<(), Error> {
+        let chains = match self.dnat_chains() {
+            // If the kernel cannot list rules, it has none of ours.
+            Err(_) if ports.is_empty() => return Ok(()),
+            chains => chains?,
+        };
+        if ports.is_empty() && chains.is_empty() {
+            return Ok(());
+        }
+        let (table, before) = (self.dnat_table(), forwarding_marks(&chains));
+        let links: BTreeSet<&str> = ports.iter().filter_map(ForwardedPort::extra_link).collect();
+        let marked = |link: &&str| Some(((*link).to_owned(), IPV4.mark(link, before.get(*link).copied())?));
+        let opened: ForwardingMarks = links.iter().filter_map(marked).collect();
+        let mut batch = Batch::begin(NFPROTO_IPV4);
+        batch.add_table(&table);
+        batch.remove_table(&table);
+        if !ports.is_empty() {
+            batch.add_table(&table);
+            let hook = |number, priority, kind| Some(Hook { number, priority, kind });
+            batch.add_chain(&table, INCOMING, hook(PREROUTING, DESTINATION_NAT_PRIORITY, "nat"));
+            batch.add_chain(&table, FORWARD_CHAIN, hook(FORWARD, FILTER_PRIORITY, "filter"));
+            opened.iter().for_each(|(link, mark)| batch.add_chain(&table, &format!("{mark}{link}"), None));
+            let incoming = incoming(&self.link_prefix(), ports);
+            incoming.iter().for_each(|rule| batch.add_rule(&table, INCOMING, rule.expressions()));
+            let others = opened.keys().map(|link| drop_transit(&self.link_prefix(), link));
+            others.for_each(|rule| batch.add_rule(&table, FORWARD_CHAIN, rule.expressions()));
+        }
+        batch.commit().map_err(Error::firewall("forward ports to allocations"))?;
+        before
+            .iter()
+            .filter(|(link, _)| !opened.contains_key(*link))
+            .try_for_each(|entry| IPV4.restore_forwarding(entry))?;
+        links.into_iter().try_for_each(IPV4.enable_forwarding)
+    }
+
+    pub(super) fn dnat_chains(&self) -> Result<Vec<Chain>, Error> {
+        let table = self.dnat_table();
+        Ok(list()?.into_iter().filter(|chain| chain.table == table && chain.family == NFPROTO_IPV4).collect())
+    }
+
+    fn dnat_table(&self) -> String {
+        format!("{}-ports", self.table())
+    }
+}

@@ -1,0 +1,422 @@
+//! Firewall rules for the allocations' packets. Those that leave the mesh are masqueraded with the
+//! node's address, and from outside only replies are accepted. The rules are in nf_tables tables of the
+//! node's own; only `doors` modifies another one.
+//!
+//! ```text
+//! allocation ─ veth mc… ─ forward: invalid? drop ─ postrouting: leaves by no mc… ─> masquerade ─> uplink
+//! uplink ─ forward: known? accept : drop ─> veth mc… ─ allocation
+//! another interface ─ `dnat` ─ forward: translated? accept : drop ─> veth mc… ─ allocation
+//! container in Docker's own network ─ forward: accept ─ postrouting ─> masquerade ─> veth mc… ─ allocation
+//! ```
+//!
+//! Packets that the eBPF programs forward (services, tunnels, replies) bypass these hooks. The programs
+//! also handle declared ports, so an unsolicited packet for an allocation that arrives here is for a
+//! port that was not declared.
+
+mod dnat;
+mod iptables;
+mod loopback;
+mod nftables;
+mod offloads;
+mod ports;
+mod reverse_path;
+mod rules;
+
+use crate::error::Error;
+use crate::node::{forward_from, forwarding_path, is_forwarding, is_router, sysctl};
+use crate::{LINK_PREFIX, Network, ipv6, node};
+pub use dnat::ForwardedPort;
+use nftables::{Batch, Chain, FORWARD, Hook, INPUT, POSTROUTING, chains, mentions_interfaces};
+pub use offloads::Offload;
+use rules::{Action, Match, Rule, State};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+use std::path::Path;
+
+const POSTROUTING_CHAIN: &str = "outgoing";
+const FORWARD_CHAIN: &str = "passing";
+/// Prefix of chains that record, for as long as the kernel runs, that forwarding from an interface was
+/// off originally.
+const OPENED: &str = "opened-";
+/// Prefix of chains that record the same for an interface that was excluded from forwarding while all
+/// others forwarded. That was intentional, so only our traffic may pass it.
+const EXCEPTED: &str = "excepted-";
+
+/// Default networks of Docker and Podman. Their containers belong to the node, like allocations; other
+/// interfaces may lead outside.
+const ENGINES: [&str; 3] = ["docker0", "podman0", "cni-podman0"];
+
+/// Prefix of our own tables, and of the comments on our rules in foreign ones.
+const TABLE_PREFIX: &str = "meshctl-";
+
+/// The table of firewalld.
+const FIREWALLD: &str = "firewalld";
+
+const FILTER_PRIORITY: i32 = 0;
+const SOURCE_NAT_PRIORITY: i32 = 100;
+
+const LOCAL_PORT_RANGE: &str = "/proc/sys/net/ipv4/ip_local_port_range";
+/// The kernel's default range of local ports.
+const LOCAL_PORTS: RangeInclusive<u16> = 32_768..=60_999;
+
+// linux/netfilter.h
+const NFPROTO_INET: u8 = 1;
+const NFPROTO_IPV4: u8 = 2;
+const NFPROTO_IPV6: u8 = 10;
+
+/// A chain that drops packets from allocations.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BlockingChain {
+    pub chain: String,
+    pub table: String,
+    /// Whether it drops packets to the node itself, as opposed to forwarded ones.
+    pub is_input: bool,
+}
+
+impl BlockingChain {
+    /// Whether the chain belongs to firewalld, which is configured by zones instead of rules.
+    pub fn is_firewalld(&self) -> bool {
+        self.table == FIREWALLD
+    }
+}
+
+/// The machine's original settings, as recorded in the firewall table. If somebody flushes all rules,
+/// this record is lost, and the settings could not be restored.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct SavedState(Vec<Chain>);
+
+/// Interfaces for which forwarding was enabled, with the prefix under which each is recorded.
+type ForwardingMarks = BTreeMap<String, &'static str>;
+
+/// Differences between IPv4 and IPv6, each of which has its own table.
+struct Family {
+    number: u8,
+    /// Whether somebody else has enabled forwarding for all interfaces, and so also needs those that we
+    /// enabled before.
+    is_router: fn(&str) -> bool,
+    /// The interface on which forwarding has to be enabled to forward packets that arrive at another one.
+    forwarding_link: fn(&str) -> String,
+    is_forwarding: fn(&str) -> bool,
+    enable_forwarding: fn(&str) -> Result<(), Error>,
+    disable_forwarding: fn(&str) -> Result<(), Error>,
+}
+
+const IPV4: Family = Family {
+    number: NFPROTO_IPV4,
+    is_router: |_| is_router(),
+    forwarding_link: str::to_owned,
+    is_forwarding,
+    enable_forwarding: forward_from,
+    disable_forwarding,
+};
+const IPV6: Family = Family {
+    number: NFPROTO_IPV6,
+    is_router: ipv6::is_router,
+    forwarding_link: ipv6::forwarding_link,
+    is_forwarding: ipv6::is_forwarding,
+    enable_forwarding: ipv6::enable_forwarding,
+    disable_forwarding: ipv6::disable_forwarding,
+};
+
+impl Family {
+    /// The prefix under which to record that an interface was opened, or `None`. `held` is the current
+    /// record.
+    fn mark(&self, link: &str, recorded: Option<&'static str>) -> Option<&'static str> {
+        match ((self.is_forwarding)(link), (self.is_router)(link)) {
+            (false, false) => Some(OPENED),
+            // With IPv6 forwarding enabled globally, every interface forwards, whatever its own setting.
+            (false, true) => (self.number == NFPROTO_IPV4).then_some(EXCEPTED),
+            (true, is_router) => recorded.filter(|mark| *mark == EXCEPTED || !is_router),
+        }
+    }
+
+    /// Disables forwarding again, unless somebody else needs it by now.
+    fn restore_forwarding(&self, (link, mark): (&String, &&'static str)) -> Result<(), Error> {
+        if *mark == EXCEPTED || !(self.is_router)(link) { (self.disable_forwarding)(link) } else { Ok(()) }
+    }
+}
+
+impl Network {
+    /// Writes the firewall rules, replacing existing ones, and enables forwarding from the uplink to
+    /// allocations. Does not enable any other forwarding. Must be called in the node's network namespace.
+    pub fn apply_firewall(&self, uplink: Option<&str>) -> Result<(), Error> {
+        self.apply_family(&IPV4, uplink)?;
+        self.enable_own_forwarding()
+    }
+
+    /// Like [`Self::apply_firewall`], for IPv6.
+    pub fn apply_firewall_ipv6(&self, uplink: Option<&str>) -> Result<(), Error> {
+        self.apply_family(&IPV6, uplink)?;
+        self.alloc_links(&self.own_links()).try_for_each(ipv6::forward_ipv6_from)
+    }
+
+    fn apply_family(&self, family: &Family, uplink: Option<&str>) -> Result<(), Error> {
+        let gate = uplink.map(family.forwarding_link);
+        let before = self.forwarding_marks(family)?;
+        let marked = |link: &String| Some((link.clone(), family.mark(link, before.get(link).copied())?));
+        let marks_by_link: ForwardingMarks = gate.iter().filter_map(marked).collect();
+        self.write_rules(family, &marks_by_link, &self.reserved_ports()?)?;
+        before
+            .iter()
+            .filter(|(link, _)| !marks_by_link.contains_key(*link))
+            .try_for_each(|recorded| family.restore_forwarding(recorded))?;
+        gate.map_or(Ok(()), |gate| (family.enable_forwarding)(&gate))
+    }
+
+    /// Whether somebody else has enabled forwarding, for IPv4 and IPv6. Docker does that when it starts,
+    /// and the rules then have to be rewritten.
+    pub fn is_router(&self, uplink: Option<&str>) -> [bool; 2] {
+        let by = |family: &Family| uplink.is_some_and(|uplink| (family.is_router)(&(family.forwarding_link)(uplink)));
+        [by(&IPV4), by(&IPV6)]
+    }
+
+    /// Enables forwarding on our own interfaces. Disabling it globally would disable it there, too.
+    fn enable_own_forwarding(&self) -> Result<(), Error> {
+        self.own_links().iter().try_for_each(|link| forward_from(link))
+    }
+
+    /// The recorded settings, to keep while the rules exist, for [`Self::restore`].
+    pub fn saved_state(&self) -> Result<SavedState, Error> {
+        let own = [self.own_chains(&IPV4)?, self.own_chains(&IPV6)?, self.dnat_chains()?].concat();
+        Ok(SavedState(own.into_iter().filter(|chain| chain.hook.is_none()).collect()))
+    }
+
+    /// Restores the recorded settings after somebody has deleted the table. The rules are written by the
+    /// next [`Self::apply_firewall`].
+    pub fn restore(&self, marks: &SavedState) -> Result<(), Error> {
+        [&IPV4, &IPV6].into_iter().try_for_each(|family| self.restore_family(family, marks))
+    }
+
+    fn restore_family(&self, family: &Family, SavedState(marks): &SavedState) -> Result<(), Error> {
+        let mut lost = marks.iter().filter(|chain| chain.family == family.number).peekable();
+        if lost.peek().is_none() || !self.own_chains(family)?.is_empty() {
+            return Ok(());
+        }
+        let mut batch = Batch::begin(family.number);
+        batch.add_table(&self.table());
+        lost.for_each(|chain| {
+            batch.add_table(&chain.table);
+            batch.add_chain(&chain.table, &chain.name, None);
+        });
+        batch.commit().map_err(Error::firewall("put back what the node's rules remember"))
+    }
+
+    /// Excludes these ports from the source ports of outgoing connections, in addition to those that the
+    /// operator has reserved. Only ports in the kernel's range for automatic assignment matter. Must be
+    /// called in the node's network namespace, after [`Self::apply_firewall`].
+    pub fn reserve_ports(&self, ports: &BTreeSet<u16>) -> Result<(), Error> {
+        let ephemeral = ephemeral_ports();
+        let (before, reserved) = (self.reserved_ports()?, ports::reserved());
+        let others = &reserved - &before;
+        let kept: BTreeSet<u16> = ports.range(ephemeral).copied().filter(|port| !others.contains(port)).collect();
+        if kept == before && kept.is_subset(&reserved) {
+            return Ok(());
+        }
+        ports::reserve(&(&others | &kept))?;
+        for family in [&IPV4, &IPV6] {
+            if !self.own_chains(family)?.is_empty() {
+                self.write_rules(family, &self.forwarding_marks(family)?, &kept)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Enables forwarding from the uplink without any rules, for kernels that do not support them; services
+    /// need it in any case.
+    pub fn forward_without_firewall(&self, uplink: &str) -> Result<(), Error> {
+        forward_from(uplink)
+    }
+
+    /// Whether the rules exist; somebody may have flushed them.
+    pub fn has_firewall(&self) -> Result<bool, Error> {
+        let own: Vec<Chain> = self.own_chains(&IPV4)?;
+        Ok([POSTROUTING_CHAIN, FORWARD_CHAIN].iter().all(|name| own.iter().any(|chain| chain.name == *name)))
+    }
+
+    /// Removes the rules, and disables forwarding where it was enabled for them.
+    pub fn remove_firewall(&self) -> Result<(), Error> {
+        self.remove_iptables_rules()?;
+        self.remove_loopback_rules()?;
+        self.forward_ports(&BTreeSet::new())?;
+        [&IPV4, &IPV6].into_iter().try_for_each(|family| self.remove_family(family))
+    }
+
+    fn remove_family(&self, family: &Family) -> Result<(), Error> {
+        // If the kernel cannot list rules, it has none of ours.
+        let Ok(own) = self.own_chains(family) else { return Ok(()) };
+        if own.is_empty() {
+            return Ok(());
+        }
+        forwarding_marks(&own).iter().try_for_each(|recorded| family.restore_forwarding(recorded))?;
+        reverse_path::restore(&own)?;
+        let kept = ports::recorded(&own);
+        if !kept.is_empty() {
+            ports::reserve(&(&ports::reserved() - &kept))?;
+        }
+        let table = self.table();
+        let mut batch = Batch::begin(family.number);
+        batch.add_table(&table);
+        batch.remove_table(&table);
+        batch.commit().map_err(Error::firewall("remove the node's rules"))
+    }
+
+    /// Foreign chains that drop packets from allocations by default. Only their owners can change that.
+    pub fn blocking_chains(&self) -> Result<Vec<BlockingChain>, Error> {
+        let all = list()?;
+        let is_blocking = |chain: &&Chain| {
+            [NFPROTO_INET, NFPROTO_IPV4].contains(&chain.family)
+                && self.drops_by_default(chain)
+                && iptables::accept_chain(chain, &all).is_none()
+                && !mentions_interfaces(LINK_PREFIX, chain, TABLE_PREFIX).unwrap_or(false)
+        };
+        let describe = |chain: &Chain| BlockingChain {
+            chain: chain.name.clone(),
+            table: chain.table.clone(),
+            is_input: chain.hook == Some(INPUT),
+        };
+        Ok(all.iter().filter(is_blocking).map(describe).collect())
+    }
+
+    /// Whether a chain drops packets by default, which our own table cannot prevent. firewalld's chains do
+    /// so by their last rule.
+    fn drops_by_default(&self, chain: &Chain) -> bool {
+        let is_relevant = [Some(FORWARD), Some(INPUT)].contains(&chain.hook);
+        is_relevant && (chain.drops || chain.table == FIREWALLD) && chain.table != self.table()
+    }
+
+    fn write_rules(&self, family: &Family, marks_by_link: &ForwardingMarks, kept: &BTreeSet<u16>) -> Result<(), Error> {
+        let (table, prefix) = (self.table(), self.link_prefix());
+        let before = self.own_chains(family)?;
+        let mut batch = Batch::begin(family.number);
+        // Adding the table first allows removing it unconditionally. The batch is atomic, and connections
+        // survive it.
+        batch.add_table(&table);
+        batch.remove_table(&table);
+        batch.add_table(&table);
+        let hook = |number, priority, kind| Some(Hook { number, priority, kind });
+        batch.add_chain(&table, POSTROUTING_CHAIN, hook(POSTROUTING, SOURCE_NAT_PRIORITY, "nat"));
+        batch.add_chain(&table, FORWARD_CHAIN, hook(FORWARD, FILTER_PRIORITY, "filter"));
+        marks_by_link.iter().for_each(|(link, mark)| batch.add_chain(&table, &format!("{mark}{link}"), None));
+        if family.number == NFPROTO_IPV4 {
+            ports::chains(kept).for_each(|name| batch.add_chain(&table, &name, None));
+        }
+        let others = offloads::chains(&before).chain(reverse_path::chains(&before));
+        others.for_each(|name| batch.add_chain(&table, name, None));
+        for rule in masquerade_rules(&prefix, &ports::free(&(&ports::reserved() | kept))) {
+            batch.add_rule(&table, POSTROUTING_CHAIN, rule.expressions());
+        }
+        for rule in forward_rules(&prefix, marks_by_link) {
+            batch.add_rule(&table, FORWARD_CHAIN, rule.expressions());
+        }
+        batch.commit().map_err(Error::firewall("write the node's rules"))
+    }
+
+    fn forwarding_marks(&self, family: &Family) -> Result<ForwardingMarks, Error> {
+        Ok(forwarding_marks(&self.own_chains(family)?))
+    }
+
+    /// The ports that [`Self::reserve_ports`] has reserved in addition to the operator's.
+    fn reserved_ports(&self) -> Result<BTreeSet<u16>, Error> {
+        Ok(ports::recorded(&self.own_chains(&IPV4)?))
+    }
+
+    fn own_chains(&self, family: &Family) -> Result<Vec<Chain>, Error> {
+        let table = self.table();
+        Ok(list()?.into_iter().filter(|chain| chain.table == table && chain.family == family.number).collect())
+    }
+
+    fn table(&self) -> String {
+        format!("{TABLE_PREFIX}{}", self.node)
+    }
+}
+
+/// The kernel's range for automatically assigned ports.
+fn ephemeral_ports() -> RangeInclusive<u16> {
+    node::port_range(LOCAL_PORT_RANGE).unwrap_or(LOCAL_PORTS)
+}
+
+/// The kernel parameter in which some of these ports are no longer reserved.
+pub(crate) fn missing_reservation(ports: &BTreeSet<u16>) -> Option<&'static str> {
+    let mut ephemeral = ports.range(ephemeral_ports()).peekable();
+    ephemeral.peek()?;
+    let reserved = ports::reserved();
+    ephemeral.any(|port| !reserved.contains(port)).then_some(ports::RESERVED)
+}
+
+fn forwarding_marks(own: &[Chain]) -> ForwardingMarks {
+    let marked = |chain: &Chain| {
+        [OPENED, EXCEPTED].into_iter().find_map(|mark| Some((chain.name.strip_prefix(mark)?.to_owned(), mark)))
+    };
+    own.iter().filter_map(marked).collect()
+}
+
+fn list() -> Result<Vec<Chain>, Error> {
+    chains().map_err(Error::firewall("list the chains of nf_tables"))
+}
+
+/// Rules for masquerading. Replies arrive at the node's address, where ports of services take
+/// precedence, so `ports` must not contain any of those. Packets from an engine's containers into the
+/// mesh also get the node's address there, because other nodes have a route to it.
+fn masquerade_rules(prefix: &str, ports: &RangeInclusive<u16>) -> Vec<Rule> {
+    let masquerade = |matches| Rule { matches, action: Action::Masquerade(ports.clone()) };
+    let leaving = masquerade(vec![from(prefix, true), to(prefix, false)]);
+    let entering = ENGINES.map(|engine| masquerade(vec![from_link(engine), to(prefix, true)]));
+    [leaving].into_iter().chain(entering).collect()
+}
+
+fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
+    let rule = |matches: Vec<Match>, action| Rule { matches, action };
+    let inwards = || vec![from(prefix, false), to(prefix, true)];
+    let wanted = [State::Established, State::Translated];
+    let mut rules = wanted.map(|state| rule([inwards(), vec![Match::State(state)]].concat(), Action::Accept)).to_vec();
+    rules.extend(ENGINES.map(|engine| rule(vec![from_link(engine), to(prefix, true)], Action::Accept)));
+    rules.push(rule(inwards(), Action::Drop));
+    // Such a packet would leave with a source address that is unknown outside.
+    rules.push(rule(vec![from(prefix, true), to(prefix, false), Match::State(State::Invalid)], Action::Drop));
+    rules.extend(marks_by_link.keys().map(|link| drop_transit(prefix, link)));
+    rules
+}
+
+/// Keeps an interface that forwards for us from forwarding to anybody else.
+fn drop_transit(prefix: &str, link: &str) -> Rule {
+    let from = if link == ipv6::ALL { from(prefix, false) } else { from_link(link) };
+    Rule { matches: vec![from, to(prefix, false)], action: Action::Drop }
+}
+
+fn from(prefix: &str, equal: bool) -> Match {
+    Match::From { prefix: prefix.to_owned(), equal }
+}
+
+fn from_link(link: &str) -> Match {
+    Match::FromLink(link.to_owned())
+}
+
+fn to(prefix: &str, equal: bool) -> Match {
+    Match::To { prefix: prefix.to_owned(), equal }
+}
+
+/// Disables forwarding from an interface, if that still exists.
+fn disable_forwarding(link: &str) -> Result<(), Error> {
+    let path = forwarding_path(link);
+    if Path::new(&path).exists() { sysctl(&path, "0") } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rules_compile_to_nftables_expressions() {
+        let names = |rule: &Rule| rule.expressions().into_iter().map(|(name, _)| name).collect::<Vec<_>>();
+        for masquerade in masquerade_rules("mc12", &LOCAL_PORTS) {
+            assert_eq!(
+                names(&masquerade),
+                ["meta", "cmp", "meta", "cmp", "counter", "immediate", "immediate", "masq"],
+                "{masquerade:?}"
+            );
+        }
+        let rules = forward_rules("mc12", &ForwardingMarks::from([("eth0".to_owned(), OPENED)]));
+        assert_eq!(names(&rules[0])[4..7], ["ct", "bitwise", "cmp"]);
+        assert_eq!(names(&rules[2]), ["meta", "cmp", "meta", "cmp", "counter", "immediate"]);
+    }
+}

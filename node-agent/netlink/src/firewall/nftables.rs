@@ -1,0 +1,334 @@
+//! Encodes nf_tables messages (linux/netfilter/nf_tables.h, nfnetlink.h): attributes, atomic batches,
+//! and the list of chains. Independent of the purpose of the rules.
+
+use nix::sys::socket::{setsockopt, sockopt};
+use rtnetlink::packet_core::{Emitable, NetlinkBuffer, NetlinkHeader, NlaBuffer, NlasIterator};
+use rtnetlink::sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
+use std::io;
+
+// Message types, with the subsystem in the high byte.
+const SUBSYSTEM: u16 = 10;
+const NEW_TABLE: u16 = SUBSYSTEM << 8;
+const DEL_TABLE: u16 = SUBSYSTEM << 8 | 2;
+const NEW_CHAIN: u16 = SUBSYSTEM << 8 | 3;
+const GET_CHAIN: u16 = SUBSYSTEM << 8 | 4;
+const DEL_CHAIN: u16 = SUBSYSTEM << 8 | 5;
+const NEW_RULE: u16 = SUBSYSTEM << 8 | 6;
+const GET_RULE: u16 = SUBSYSTEM << 8 | 7;
+const DEL_RULE: u16 = SUBSYSTEM << 8 | 8;
+const BATCH_BEGIN: u16 = 0x10;
+const BATCH_END: u16 = 0x11;
+const ERROR: u16 = 2;
+const DONE: u16 = 3;
+
+// linux/netlink.h
+const REQUEST: u16 = 1;
+const ACK: u16 = 4;
+const DUMP: u16 = 0x300;
+const CREATE: u16 = 0x400;
+const APPEND: u16 = 0x800;
+const NESTED: u16 = 0x8000;
+
+const HEADER: usize = 16;
+/// `struct nfgenmsg`
+const FAMILY_HEADER: usize = 4;
+
+// Attributes of tables, chains and rules.
+const NAME_OF_TABLE: u16 = 1;
+const CHAIN_TABLE: u16 = 1;
+const CHAIN_NAME: u16 = 3;
+const CHAIN_HOOK: u16 = 4;
+const CHAIN_POLICY: u16 = 5;
+const CHAIN_TYPE: u16 = 7;
+const HOOK_NUMBER: u16 = 1;
+const HOOK_PRIORITY: u16 = 2;
+const RULE_TABLE: u16 = 1;
+const RULE_CHAIN: u16 = 2;
+const RULE_HANDLE: u16 = 3;
+const RULE_EXPRESSIONS: u16 = 4;
+const RULE_USER_DATA: u16 = 7;
+const LIST_ELEMENT: u16 = 1;
+const EXPRESSION_NAME: u16 = 1;
+const EXPRESSION_DATA: u16 = 2;
+pub const DATA_VALUE: u16 = 1;
+
+/// A sequence of encoded attributes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Attributes(Vec<u8>);
+
+impl Attributes {
+    pub fn bytes(mut self, kind: u16, value: &[u8]) -> Self {
+        let length = (4 + value.len()) as u16;
+        self.0.extend(length.to_ne_bytes());
+        self.0.extend(kind.to_ne_bytes());
+        self.0.extend(value);
+        self.0.resize(self.0.len().next_multiple_of(4), 0);
+        self
+    }
+
+    pub fn text(self, kind: u16, value: &str) -> Self {
+        self.bytes(kind, &[value.as_bytes(), &[0]].concat())
+    }
+
+    pub fn number(self, kind: u16, value: u32) -> Self {
+        self.bytes(kind, &value.to_be_bytes())
+    }
+
+    pub fn nested(self, kind: u16, inner: Self) -> Self {
+        self.bytes(kind | NESTED, &inner.0)
+    }
+}
+
+/// An expression of a rule: the kernel's name for it and its parameters.
+pub type Expression = (&'static str, Attributes);
+
+/// Where a base chain is attached.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Hook {
+    pub number: u32,
+    pub priority: i32,
+    /// `filter` or `nat`.
+    pub kind: &'static str,
+}
+
+/// Hook numbers, the same for IPv4 and IPv6.
+pub const PREROUTING: u32 = 0;
+pub const INPUT: u32 = 1;
+pub const FORWARD: u32 = 2;
+pub const OUTPUT: u32 = 3;
+pub const POSTROUTING: u32 = 4;
+
+/// Changes that the kernel applies atomically.
+#[derive(Debug)]
+pub struct Batch {
+    /// Address family of the tables, as in linux/netfilter.h.
+    family: u8,
+    bytes: Vec<u8>,
+    messages: u32,
+}
+
+impl Batch {
+    pub fn begin(family: u8) -> Self {
+        let mut batch = Self { family, bytes: Vec::new(), messages: 0 };
+        batch.push(BATCH_BEGIN, REQUEST, 0, SUBSYSTEM, Attributes::default());
+        batch
+    }
+
+    pub fn add_table(&mut self, table: &str) {
+        self.change(NEW_TABLE, CREATE, Attributes::default().text(NAME_OF_TABLE, table));
+    }
+
+    pub fn remove_table(&mut self, table: &str) {
+        self.change(DEL_TABLE, 0, Attributes::default().text(NAME_OF_TABLE, table));
+    }
+
+    /// Adds a chain. Without a hook it never processes packets.
+    pub fn add_chain(&mut self, table: &str, name: &str, hook: Option<Hook>) {
+        let mut chain = Attributes::default().text(CHAIN_TABLE, table).text(CHAIN_NAME, name);
+        if let Some(Hook { number, priority, kind }) = hook {
+            let position =
+                Attributes::default().number(HOOK_NUMBER, number).number(HOOK_PRIORITY, priority.cast_unsigned());
+            chain = chain.nested(CHAIN_HOOK, position).text(CHAIN_TYPE, kind);
+        }
+        self.change(NEW_CHAIN, CREATE, chain);
+    }
+
+    pub fn remove_chain(&mut self, table: &str, name: &str) {
+        self.change(DEL_CHAIN, 0, Attributes::default().text(CHAIN_TABLE, table).text(CHAIN_NAME, name));
+    }
+
+    /// Appends a rule to a chain. The kernel answers only if it refuses the rule: the acknowledgements of some
+    /// hundred rules would overflow the socket's buffer.
+    pub fn add_rule(&mut self, table: &str, chain: &str, expressions: Vec<Expression>) {
+        let rule = rule(table, chain).nested(RULE_EXPRESSIONS, elements(expressions));
+        self.push(NEW_RULE, REQUEST | CREATE | APPEND, self.family, 0, rule);
+    }
+
+    /// Inserts a rule at the beginning of a chain, with a comment that identifies it.
+    pub fn insert_rule(&mut self, table: &str, chain: &str, expressions: Vec<Expression>, comment: &str) {
+        let rule = rule(table, chain).nested(RULE_EXPRESSIONS, elements(expressions));
+        self.change(NEW_RULE, CREATE, rule.bytes(RULE_USER_DATA, &user_data(comment)));
+    }
+
+    pub fn remove_rule(&mut self, table: &str, chain: &str, handle: u64) {
+        self.change(DEL_RULE, 0, rule(table, chain).bytes(RULE_HANDLE, &handle.to_be_bytes()));
+    }
+
+    /// Applies the changes in the calling thread's network namespace.
+    pub fn commit(mut self) -> io::Result<()> {
+        self.push(BATCH_END, REQUEST, 0, SUBSYSTEM, Attributes::default());
+        let socket = connect()?;
+        // The kernel accepts only what fits into the socket's buffer, by default some hundred rules. If that
+        // cannot be enlarged, sending a longer batch fails.
+        let _ = setsockopt(&socket, sockopt::SndBufForce, &self.bytes.len());
+        socket.send(&self.bytes, 0)?;
+        // The kernel has responded to all messages when sending returns.
+        socket.set_non_blocking(true)?;
+        let mut answered = false;
+        loop {
+            match socket.recv_from_full() {
+                Ok((datagram, _)) => each_message(&datagram, |kind, payload| {
+                    answered = true;
+                    if kind == ERROR { check_ack(payload) } else { Ok(()) }
+                })?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock && answered => return Ok(()),
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn change(&mut self, kind: u16, flags: u16, attributes: Attributes) {
+        self.push(kind, REQUEST | ACK | flags, self.family, 0, attributes);
+    }
+
+    fn push(&mut self, kind: u16, flags: u16, family: u8, resource: u16, attributes: Attributes) {
+        self.messages += 1;
+        self.bytes.extend(message(kind, flags, self.messages, family, resource, &attributes));
+    }
+}
+
+fn rule(table: &str, chain: &str) -> Attributes {
+    Attributes::default().text(RULE_TABLE, table).text(RULE_CHAIN, chain)
+}
+
+fn elements(expressions: Vec<Expression>) -> Attributes {
+    expressions.into_iter().fold(Attributes::default(), |elements, (name, parameters)| {
+        let expression = Attributes::default().text(EXPRESSION_NAME, name).nested(EXPRESSION_DATA, parameters);
+        elements.nested(LIST_ELEMENT, expression)
+    })
+}
+
+/// Encodes a comment like `nft` and `iptables`: type 0, length, and a zero-terminated text.
+fn user_data(comment: &str) -> Vec<u8> {
+    let length = u8::try_from(comment.len() + 1).expect("our comments are short");
+    [&[0, length], comment.as_bytes(), &[0]].concat()
+}
+
+/// A chain as the kernel lists it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Chain {
+    /// Address family of the table, as in linux/netfilter.h.
+    pub family: u8,
+    pub table: String,
+    pub name: String,
+    /// Number of the hook; `None` if this is not a base chain.
+    pub hook: Option<u32>,
+    /// Whether packets that reach the end of the chain are dropped.
+    pub drops: bool,
+}
+
+/// Lists all chains in the calling thread's network namespace.
+pub fn chains() -> io::Result<Vec<Chain>> {
+    dump(&message(GET_CHAIN, REQUEST | DUMP, 1, 0, 0, &Attributes::default()), NEW_CHAIN, chain)
+}
+
+/// Handles of the rules in a chain that have this comment.
+pub fn rules_with(comment: &str, of: &Chain) -> io::Result<Vec<u64>> {
+    let wanted = user_data(comment);
+    let handle = |payload: &[u8]| {
+        let (_, attributes) = payload.split_at_checked(FAMILY_HEADER)?;
+        let value = |kind| {
+            let mut attributes = NlasIterator::new(attributes).map_while(Result::ok);
+            attributes.find(|attribute| attribute.kind() == kind).map(|attribute| attribute.value().to_vec())
+        };
+        let is_wanted = value(RULE_USER_DATA).is_some_and(|data| data == wanted);
+        value(RULE_HANDLE)?.first_chunk().filter(|_| is_wanted).map(|bytes| u64::from_be_bytes(*bytes))
+    };
+    dump(&message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &rule(&of.table, &of.name)), NEW_RULE, handle)
+}
+
+/// Whether any rule in the chain's table mentions interfaces with this prefix. Rules whose comment
+/// begins with `own` are ignored.
+pub fn mentions_interfaces(start: &str, of: &Chain, own: &str) -> io::Result<bool> {
+    let compared = [&DATA_VALUE.to_ne_bytes(), start.as_bytes()].concat();
+    let holds = |payload: &[u8], part: &[u8]| payload.windows(part.len()).any(|window| window == part);
+    let is_about = |payload: &[u8]| (holds(payload, &compared) && !holds(payload, own.as_bytes())).then_some(());
+    let all = Attributes::default().text(RULE_TABLE, &of.table);
+    Ok(!dump(&message(GET_RULE, REQUEST | DUMP, 1, of.family, 0, &all), NEW_RULE, is_about)?.is_empty())
+}
+
+/// Sends a request, and returns all response messages of one type.
+fn dump<T>(request: &[u8], wanted: u16, read: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    let socket = connect()?;
+    socket.send(request, 0)?;
+    let (mut found, mut done) = (Vec::new(), false);
+    while !done {
+        let (datagram, _) = socket.recv_from_full()?;
+        each_message(&datagram, |kind, payload| {
+            match kind {
+                DONE => done = true,
+                ERROR => check_ack(payload)?,
+                kind if kind == wanted => found.extend(read(payload)),
+                _ => {}
+            }
+            Ok(())
+        })?;
+    }
+    Ok(found)
+}
+
+fn connect() -> io::Result<Socket> {
+    let mut socket = Socket::new(NETLINK_NETFILTER)?;
+    socket.bind_auto()?;
+    socket.connect(&SocketAddr::new(0, 0))?;
+    Ok(socket)
+}
+
+fn message(kind: u16, flags: u16, sequence: u32, family: u8, resource: u16, attributes: &Attributes) -> Vec<u8> {
+    let mut header = NetlinkHeader::default();
+    let length = HEADER + FAMILY_HEADER + attributes.0.len();
+    (header.length, header.message_type, header.flags) = (length as u32, kind, flags);
+    header.sequence_number = sequence;
+    let mut bytes = vec![0; HEADER];
+    header.emit(&mut bytes);
+    let [high, low] = resource.to_be_bytes();
+    bytes.extend([family, 0, high, low]);
+    bytes.extend(&attributes.0);
+    bytes
+}
+
+fn each_message(mut datagram: &[u8], mut visit: impl FnMut(u16, &[u8]) -> io::Result<()>) -> io::Result<()> {
+    while datagram.len() >= HEADER {
+        let message = NetlinkBuffer::new_checked(datagram).map_err(io::Error::other)?;
+        visit(message.message_type(), message.payload())?;
+        let length = (message.length() as usize).next_multiple_of(4);
+        datagram = datagram.get(length..).unwrap_or_default();
+    }
+    Ok(())
+}
+
+/// Parses an error response. `struct nlmsgerr` begins with the negative error number, or 0 for an
+/// acknowledgement.
+fn check_ack(payload: &[u8]) -> io::Result<()> {
+    match payload.first_chunk().map(|bytes| i32::from_ne_bytes(*bytes)) {
+        Some(0) => Ok(()),
+        Some(number) => Err(io::Error::from_raw_os_error(-number)),
+        None => Err(io::ErrorKind::UnexpectedEof.into()),
+    }
+}
+
+fn chain(payload: &[u8]) -> Option<Chain> {
+    let (header, attributes) = payload.split_at_checked(FAMILY_HEADER)?;
+    let mut chain = Chain { family: header[0], ..Chain::default() };
+    for attribute in NlasIterator::new(attributes).map_while(Result::ok) {
+        match attribute.kind() {
+            CHAIN_TABLE => chain.table = text(&attribute),
+            CHAIN_NAME => chain.name = text(&attribute),
+            CHAIN_POLICY => chain.drops = number(attribute.value()) == Some(0),
+            CHAIN_HOOK => {
+                let mut inner = NlasIterator::new(attribute.value()).map_while(Result::ok);
+                chain.hook = inner.find(|inner| inner.kind() == HOOK_NUMBER).and_then(|hook| number(hook.value()));
+            }
+            _ => {}
+        }
+    }
+    Some(chain)
+}
+
+fn text(attribute: &NlaBuffer<&[u8]>) -> String {
+    String::from_utf8_lossy(attribute.value()).trim_end_matches('\0').to_owned()
+}
+
+fn number(value: &[u8]) -> Option<u32> {
+    value.first_chunk().map(|bytes| u32::from_be_bytes(*bytes))
+}

@@ -1,0 +1,248 @@
+//! The firewall rules as values, and their translation to nf_tables expressions.
+
+use super::NFPROTO_IPV4;
+use super::nftables::{Attributes, DATA_VALUE, Expression};
+use ipnet::Ipv4Net;
+use std::net::SocketAddrV4;
+use std::ops::RangeInclusive;
+
+/// A condition for packets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Match {
+    /// The name of the incoming interface has this prefix, or does not.
+    From { prefix: String, equal: bool },
+    /// The name of the outgoing interface has this prefix, or does not.
+    To { prefix: String, equal: bool },
+    /// The incoming interface has exactly this name.
+    FromLink(String),
+    /// The packet's connection has one of these states.
+    State(State),
+    /// The packet is for this address and port, by UDP or by TCP.
+    Destination { at: SocketAddrV4, is_udp: bool },
+    /// The packet comes from this range of addresses.
+    Source(Ipv4Net),
+    /// The packet is for this range of addresses.
+    DestinationRange(Ipv4Net),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum State {
+    /// Belongs to an accepted connection, or is an error message about one.
+    Established,
+    /// Belongs to no connection that could be tracked.
+    Invalid,
+    /// Belongs to a connection whose destination was translated.
+    Translated,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Action {
+    Accept,
+    Drop,
+    /// Replaces the source address by that of the outgoing interface, and the source port by one in this
+    /// range.
+    Masquerade(RangeInclusive<u16>),
+    /// Replaces the destination address and port.
+    DestinationNat(SocketAddrV4),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    pub matches: Vec<Match>,
+    pub action: Action,
+}
+
+// linux/netfilter/nf_tables.h
+const VERDICT_REGISTER: u32 = 0;
+const REGISTER: u32 = 1;
+const SECOND_REGISTER: u32 = 2;
+const META_DESTINATION: u16 = 1;
+const META_KEY: u16 = 2;
+const IIFNAME: u32 = 6;
+const OIFNAME: u32 = 7;
+const L4PROTO: u32 = 16;
+const PAYLOAD_DESTINATION: u16 = 1;
+const PAYLOAD_BASE: u16 = 2;
+const PAYLOAD_OFFSET: u16 = 3;
+const PAYLOAD_LENGTH: u16 = 4;
+const NETWORK_HEADER: u32 = 1;
+const TRANSPORT_HEADER: u32 = 2;
+const COMPARE_SOURCE: u16 = 1;
+const COMPARE_OPERATION: u16 = 2;
+const COMPARE_DATA: u16 = 3;
+const EQUAL: u32 = 0;
+const NOT_EQUAL: u32 = 1;
+const DATA_VERDICT: u16 = 2;
+const VERDICT_CODE: u16 = 1;
+const CT_DESTINATION: u16 = 1;
+const CT_KEY: u16 = 2;
+const CT_STATE: u32 = 0;
+const CT_STATUS: u32 = 2;
+const BITWISE_SOURCE: u16 = 1;
+const BITWISE_DESTINATION: u16 = 2;
+const BITWISE_LENGTH: u16 = 3;
+const BITWISE_MASK: u16 = 4;
+const BITWISE_XOR: u16 = 5;
+const IMMEDIATE_DESTINATION: u16 = 1;
+const IMMEDIATE_DATA: u16 = 2;
+const NAT_TYPE: u16 = 1;
+const NAT_FAMILY: u16 = 2;
+const NAT_ADDRESS: u16 = 3;
+const NAT_PORT: u16 = 5;
+/// `NFT_NAT_DNAT`
+const DESTINATION_NAT: u32 = 1;
+const MASQUERADE_FLAGS: u16 = 1;
+const MASQUERADE_PORT_MIN: u16 = 2;
+const MASQUERADE_PORT_MAX: u16 = 3;
+/// `NF_NAT_RANGE_PROTO_SPECIFIED`
+const WITH_PORTS: u32 = 2;
+const NF_DROP: u32 = 0;
+const NF_ACCEPT: u32 = 1;
+
+// Bits of a connection's state, in host byte order.
+const INVALID: u32 = 1;
+const ESTABLISHED: u32 = 2;
+const RELATED: u32 = 4;
+/// `IPS_DST_NAT`, a bit of a connection's status.
+const DESTINATION_TRANSLATED: u32 = 1 << 5;
+
+// Offsets and lengths in the headers of IPv4, TCP and UDP.
+const SOURCE: (u32, u32) = (12, 4);
+const DESTINATION: (u32, u32) = (16, 4);
+const DESTINATION_PORT: (u32, u32) = (2, 2);
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+
+/// `IFNAMSIZ`
+const NAME_MAX: usize = 16;
+
+impl Rule {
+    pub fn expressions(&self) -> Vec<Expression> {
+        let mut expressions: Vec<Expression> = self.matches.iter().flat_map(Match::expressions).collect();
+        expressions.push(("counter", Attributes::default()));
+        expressions.extend(self.action.expressions());
+        expressions
+    }
+}
+
+impl Match {
+    fn expressions(&self) -> Vec<Expression> {
+        match self {
+            Self::From { prefix, equal } => name(IIFNAME, prefix.as_bytes(), *equal),
+            Self::To { prefix, equal } => name(OIFNAME, prefix.as_bytes(), *equal),
+            Self::FromLink(link) => {
+                let mut whole = link.clone().into_bytes();
+                whole.resize(NAME_MAX, 0);
+                name(IIFNAME, &whole, true)
+            }
+            Self::State(State::Established) => connection(CT_STATE, ESTABLISHED | RELATED),
+            Self::State(State::Invalid) => connection(CT_STATE, INVALID),
+            Self::State(State::Translated) => connection(CT_STATUS, DESTINATION_TRANSLATED),
+            Self::Destination { at, is_udp } => {
+                let load = Attributes::default().number(META_KEY, L4PROTO).number(META_DESTINATION, REGISTER);
+                vec![
+                    header(NETWORK_HEADER, DESTINATION),
+                    compare(EQUAL, &at.ip().octets()),
+                    ("meta", load),
+                    compare(EQUAL, &[if *is_udp { UDP } else { TCP }]),
+                    header(TRANSPORT_HEADER, DESTINATION_PORT),
+                    compare(EQUAL, &at.port().to_be_bytes()),
+                ]
+            }
+            Self::Source(range) => address_in(SOURCE, range),
+            Self::DestinationRange(range) => address_in(DESTINATION, range),
+        }
+    }
+}
+
+impl Action {
+    fn expressions(&self) -> Vec<Expression> {
+        match self {
+            Self::Accept => vec![verdict(NF_ACCEPT)],
+            Self::Drop => vec![verdict(NF_DROP)],
+            Self::Masquerade(ports) => vec![
+                immediate(REGISTER, value(&ports.start().to_be_bytes())),
+                immediate(SECOND_REGISTER, value(&ports.end().to_be_bytes())),
+                ("masq", masquerade()),
+            ],
+            Self::DestinationNat(to) => vec![
+                immediate(REGISTER, value(&to.ip().octets())),
+                immediate(SECOND_REGISTER, value(&to.port().to_be_bytes())),
+                ("nat", destination_nat()),
+            ],
+        }
+    }
+}
+
+/// Whether an address field of the IP header is in the range.
+fn address_in(field: (u32, u32), range: &Ipv4Net) -> Vec<Expression> {
+    vec![header(NETWORK_HEADER, field), masked(&range.netmask().octets()), compare(EQUAL, &range.network().octets())]
+}
+
+/// Compares the beginning of an interface name.
+fn name(key: u32, start: &[u8], equal: bool) -> Vec<Expression> {
+    let load = Attributes::default().number(META_KEY, key).number(META_DESTINATION, REGISTER);
+    vec![("meta", load), compare(if equal { EQUAL } else { NOT_EQUAL }, start)]
+}
+
+/// Whether the packet's connection has any of these bits.
+fn connection(key: u32, bits: u32) -> Vec<Expression> {
+    let load = Attributes::default().number(CT_KEY, key).number(CT_DESTINATION, REGISTER);
+    vec![("ct", load), masked(&bits.to_ne_bytes()), compare(NOT_EQUAL, &[0; 4])]
+}
+
+/// Loads a field of a header.
+fn header(base: u32, (offset, length): (u32, u32)) -> Expression {
+    let parameters = Attributes::default()
+        .number(PAYLOAD_DESTINATION, REGISTER)
+        .number(PAYLOAD_BASE, base)
+        .number(PAYLOAD_OFFSET, offset)
+        .number(PAYLOAD_LENGTH, length);
+    ("payload", parameters)
+}
+
+fn masked(mask: &[u8; 4]) -> Expression {
+    let parameters = Attributes::default()
+        .number(BITWISE_SOURCE, REGISTER)
+        .number(BITWISE_DESTINATION, REGISTER)
+        .number(BITWISE_LENGTH, 4)
+        .nested(BITWISE_MASK, value(mask))
+        .nested(BITWISE_XOR, value(&[0; 4]));
+    ("bitwise", parameters)
+}
+
+fn compare(operation: u32, with: &[u8]) -> Expression {
+    let parameters = Attributes::default()
+        .number(COMPARE_SOURCE, REGISTER)
+        .number(COMPARE_OPERATION, operation)
+        .nested(COMPARE_DATA, value(with));
+    ("cmp", parameters)
+}
+
+fn verdict(code: u32) -> Expression {
+    let code = Attributes::default().number(VERDICT_CODE, code);
+    immediate(VERDICT_REGISTER, Attributes::default().nested(DATA_VERDICT, code))
+}
+
+fn immediate(register: u32, data: Attributes) -> Expression {
+    ("immediate", Attributes::default().number(IMMEDIATE_DESTINATION, register).nested(IMMEDIATE_DATA, data))
+}
+
+fn value(bytes: &[u8]) -> Attributes {
+    Attributes::default().bytes(DATA_VALUE, bytes)
+}
+
+fn destination_nat() -> Attributes {
+    Attributes::default()
+        .number(NAT_TYPE, DESTINATION_NAT)
+        .number(NAT_FAMILY, u32::from(NFPROTO_IPV4))
+        .number(NAT_ADDRESS, REGISTER)
+        .number(NAT_PORT, SECOND_REGISTER)
+}
+
+fn masquerade() -> Attributes {
+    Attributes::default()
+        .number(MASQUERADE_FLAGS, WITH_PORTS)
+        .number(MASQUERADE_PORT_MIN, REGISTER)
+        .number(MASQUERADE_PORT_MAX, SECOND_REGISTER)
+}

@@ -1,0 +1,4 @@
+//! TODO
+
+pub(crate) mod link;
+pub(crate) mod plain_routes;

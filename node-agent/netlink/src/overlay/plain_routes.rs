@@ -1,0 +1,61 @@
+//! Direct routes to allocations on neighbouring nodes, which need no tunnel.
+//!
+//! They have a lower priority than the routes into the mesh link, so nothing changes for the node's own
+//! processes. The programs on allocations' veths find them, because they look only for routes through
+//! the uplink. The metric contains the node's short id.
+
+use crate::error::Error;
+use crate::overlay::link::destination;
+use crate::{Network, alloc::veth::v4};
+use futures::TryStreamExt;
+use ipnet::{IpNet, Ipv4Net};
+use rtnetlink::RouteMessageBuilder;
+use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+
+impl Network {
+    /// Creates direct routes through the uplink for exactly these blocks, each with the neighbour that has
+    /// it.
+    pub async fn set_plain_routes(&self, uplink: u32, blocks: &BTreeMap<IpNet, IpAddr>) -> Result<(), Error> {
+        let mut present = self.plain_routes().await?;
+        for (block, neighbour) in blocks {
+            let IpNet::V4(block) = block else { continue };
+            let route = RouteMessageBuilder::<Ipv4Addr>::new()
+                .destination_prefix(block.network(), block.prefix_len())
+                .gateway(v4(*neighbour)?)
+                .output_interface(uplink)
+                .priority(self.metric());
+            present.remove(&block.trunc());
+            let added = self.handle.route().add(route.build()).replace().execute().await;
+            added.map_err(Error::netlink(format!("route {block} by {neighbour}")))?;
+        }
+        self.remove_routes(present).await
+    }
+
+    pub async fn remove_plain_routes(&self) -> Result<(), Error> {
+        self.remove_routes(self.plain_routes().await?).await
+    }
+
+    async fn remove_routes(&self, routes: BTreeMap<Ipv4Net, RouteMessage>) -> Result<(), Error> {
+        for (block, route) in routes {
+            let removed = self.handle.route().del(route).execute().await;
+            removed.map_err(Error::netlink(format!("remove the route to {block}")))?;
+        }
+        Ok(())
+    }
+
+    async fn plain_routes(&self) -> Result<BTreeMap<Ipv4Net, RouteMessage>, Error> {
+        let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
+        let all: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
+        let own = RouteAttribute::Priority(self.metric());
+        let own = all.into_iter().filter(|route| route.attributes.contains(&own));
+        Ok(own.filter_map(|route| Some((destination(&route)?, route))).collect())
+    }
+
+    /// Metric of this node's routes. It is higher than those in common use, so that any other route takes
+    /// precedence.
+    fn metric(&self) -> u32 {
+        u32::from_str_radix(&self.node, 16).unwrap_or(0) | 1 << 31
+    }
+}

@@ -1,0 +1,52 @@
+//! Checks kernel parameters that the mesh needs but others may change. Writing a global parameter, as
+//! `sysctl --system` does for each of its files, also resets those of single interfaces, even if the
+//! global value stays the same.
+
+use crate::firewall::{ForwardedPort, missing_reservation};
+use crate::node::{forwarding_path, links};
+use crate::{Network, ipv6, overlay::link};
+use std::collections::BTreeSet;
+use std::fs;
+
+/// What the node needs.
+#[derive(Clone, Copy, Debug)]
+pub struct RequiredSysctls<'a> {
+    /// The interface that leads outside.
+    pub egress_link: Option<&'a str>,
+    /// Whether that interface also receives replies from the mesh.
+    pub is_uplink: bool,
+    pub ipv6: bool,
+    /// Ports that lead to allocations.
+    pub ports: Option<&'a BTreeSet<u16>>,
+    /// Ports that are forwarded to allocations.
+    pub forwarded: Option<&'a BTreeSet<ForwardedPort>>,
+}
+
+impl Network {
+    /// The parameters without the required value. Reads each of them; [`Network::guard`] and similar
+    /// functions correct them.
+    pub fn drifted_sysctls(&self, required: RequiredSysctls<'_>) -> BTreeSet<String> {
+        let own = self.own_links();
+        let others = required.forwarded.into_iter().flatten().filter_map(ForwardedPort::extra_link);
+        let forwarding = own.iter().map(String::as_str).chain(required.egress_link).chain(others).map(forwarding_path);
+        let ipv6 = required.egress_link.map(ipv6::forwarding_paths).into_iter().flatten();
+        let ipv6 = ipv6.chain(self.alloc_links(&own).map(ipv6::force_forwarding_path)).filter(|_| required.ipv6);
+        let strict = required.egress_link.filter(|uplink| required.is_uplink && link::is_strict(uplink));
+        let is_off = |path: &String| fs::read_to_string(path).is_ok_and(|value| value.trim() == "0");
+        let mut drifted: BTreeSet<String> = forwarding.chain(ipv6).filter(is_off).collect();
+        drifted.extend(strict.map(link::reverse_path));
+        drifted.extend(required.ports.and_then(missing_reservation).map(str::to_owned));
+        drifted
+    }
+
+    /// Our own interfaces in the node's namespace that have kernel parameters.
+    pub(crate) fn own_links(&self) -> Vec<String> {
+        links().into_iter().filter(|link| link.starts_with(&self.link_prefix())).collect()
+    }
+
+    /// The interfaces among `own` that lead to allocations.
+    pub(crate) fn alloc_links<'a>(&self, own: &'a [String]) -> impl Iterator<Item = &'a str> {
+        let overlay = self.overlay_link_names();
+        own.iter().map(String::as_str).filter(move |link| *link != overlay.0 && *link != overlay.1)
+    }
+}

@@ -1,0 +1,162 @@
+//! Conversion of a task's driver and its `Config` to JSON and back.
+
+use super::job::Others;
+use model::{ConfigKey, ConfigKind, ConfigValue, ExecConfig, Plugin, PluginConfig, TaskDriver};
+use serde_json::{Map, Value, json};
+use std::collections::BTreeMap;
+
+/// The `Config` of a task in the form that clients read.
+pub(super) fn of_driver(driver: &TaskDriver) -> Map<String, Value> {
+    match driver {
+        TaskDriver::Exec(config) | TaskDriver::RawExec(config) => of_exec(config),
+        TaskDriver::Plugin(plugin) => plugin.config.iter().map(|(key, value)| (key.clone(), to_json(value))).collect(),
+    }
+}
+
+fn of_exec(config: &ExecConfig) -> Map<String, Value> {
+    let optional = [
+        ("work_dir", config.work_dir.as_ref().map(|dir| json!(dir))),
+        ("cap_add", (!config.cap_add.is_empty()).then(|| json!(config.cap_add))),
+        ("cap_drop", (!config.cap_drop.is_empty()).then(|| json!(config.cap_drop))),
+        ("cpu_hard_limit", config.cpu_hard_limit.then_some(json!(true))),
+        ("ulimit", (!config.ulimits.is_empty()).then(|| json!(config.ulimits))),
+        ("pids_limit", (config.pids_max > 0).then(|| json!(config.pids_max))),
+    ];
+    let always = [("command", json!(config.command)), ("args", json!(config.args))];
+    let given = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));
+    always.into_iter().chain(given).map(|(key, value)| (key.to_owned(), value)).collect()
+}
+
+fn to_json(value: &ConfigValue) -> Value {
+    match value {
+        ConfigValue::Bool(value) => json!(value),
+        ConfigValue::Integer(value) => json!(value),
+        ConfigValue::Text(text) => json!(text),
+        ConfigValue::List(items) => items.iter().map(to_json).collect(),
+        ConfigValue::Map(fields) => {
+            Value::Object(fields.iter().map(|(key, value)| (key.clone(), to_json(value))).collect())
+        }
+    }
+}
+
+/// A problem in a driver's `Config`, with its path there.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum ConfigProblem {
+    Missing(String),
+    Invalid(String, &'static str),
+}
+
+/// Reads a driver's `Config` by its schema, and reports every problem.
+pub(super) fn plugin(driver: Plugin, config: &Others, problems: &mut Vec<ConfigProblem>) -> PluginConfig {
+    let config = fields(config, driver.schema(), "", problems);
+    PluginConfig::read(driver, config).unwrap_or_else(|wrong| {
+        problems.push(ConfigProblem::Invalid(wrong.key.to_owned(), wrong.reason));
+        PluginConfig { driver, config: BTreeMap::new() }
+    })
+}
+
+fn fields(
+    config: &Others,
+    schema: &[ConfigKey],
+    path: &str,
+    problems: &mut Vec<ConfigProblem>,
+) -> BTreeMap<String, ConfigValue> {
+    for key in schema.iter().filter(|key| key.required && config.get(key.name).is_none_or(Value::is_null)) {
+        problems.push(ConfigProblem::Missing(format!("{path}{}", key.name)));
+    }
+    let mut read = BTreeMap::new();
+    for (name, value) in config.iter().filter(|(_, value)| !value.is_null()) {
+        let at = format!("{path}{name}");
+        match schema.iter().find(|key| key.name == name) {
+            None => problems.push(ConfigProblem::Invalid(at, "is not a key of this driver")),
+            Some(key) => {
+                if let Some(value) = self::value(value, key.kind, &at, problems) {
+                    read.insert(name.clone(), value);
+                }
+            }
+        }
+    }
+    read
+}
+
+fn value(value: &Value, kind: ConfigKind, at: &str, problems: &mut Vec<ConfigProblem>) -> Option<ConfigValue> {
+    let wrong = |what| ConfigProblem::Invalid(at.to_owned(), what);
+    let plain = match (kind, value) {
+        (ConfigKind::Unsupported(why), _) => Err(wrong(why)),
+        (ConfigKind::Block(schema), _) => return block(value, schema, at, problems),
+        (ConfigKind::Blocks(schema), _) => return Some(blocks(value, schema, at, problems)),
+        (ConfigKind::BlocksOrList(schema), _) => {
+            return text_list(value).or_else(|| Some(blocks(value, schema, at, problems)));
+        }
+        (ConfigKind::TextOrList, value) => text_list(value)
+            .or_else(|| text(value).map(|word| ConfigValue::List(vec![word])))
+            .ok_or(wrong("must be a string")),
+        (ConfigKind::Bool, value) => flag(value).map(ConfigValue::Bool).ok_or(wrong("must be true or false")),
+        (ConfigKind::Integer, value) => whole(value).map(ConfigValue::Integer).ok_or(wrong("must be a whole number")),
+        (ConfigKind::Text, value) => text(value).ok_or(wrong("must be a string")),
+        (ConfigKind::TextList, value) => text_list(value).ok_or(wrong("must be a list of strings")),
+        (ConfigKind::TextMap, value) => text_map(value).ok_or(wrong("must be a map of strings")),
+    };
+    plain.map_err(|problem| problems.push(problem)).ok()
+}
+
+/// A block. Clients that parse Nomad's HCL send it as a list with one element.
+fn block(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<ConfigProblem>) -> Option<ConfigValue> {
+    let only = match value {
+        Value::Array(items) if items.len() == 1 => items.first(),
+        other => Some(other),
+    };
+    match only {
+        Some(Value::Object(inner)) => Some(ConfigValue::Map(fields(inner, schema, &format!("{at}."), problems))),
+        _ => {
+            problems.push(ConfigProblem::Invalid(at.to_owned(), "must be one block"));
+            None
+        }
+    }
+}
+
+fn blocks(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<ConfigProblem>) -> ConfigValue {
+    let items = match value {
+        Value::Array(items) => items.as_slice(),
+        other => std::slice::from_ref(other),
+    };
+    let read = |item: &Value| block(item, schema, at, problems);
+    ConfigValue::List(items.iter().filter_map(read).collect())
+}
+
+/// Text. Numbers and booleans are converted, as HCL does.
+pub(super) fn plain(value: &Value) -> Option<String> {
+    match value {
+        Value::String(text) => Some(text.clone()),
+        Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
+        _ => None,
+    }
+}
+
+/// A boolean, which may be written as text, as in HCL.
+pub(super) fn flag(value: &Value) -> Option<bool> {
+    plain(value)?.parse().ok()
+}
+
+/// A whole number, which may be written as text, as in HCL.
+pub(super) fn whole(value: &Value) -> Option<i64> {
+    plain(value)?.parse().ok()
+}
+
+fn text(value: &Value) -> Option<ConfigValue> {
+    plain(value).map(ConfigValue::Text)
+}
+
+fn text_list(value: &Value) -> Option<ConfigValue> {
+    value.as_array()?.iter().map(text).collect::<Option<Vec<_>>>().map(ConfigValue::List)
+}
+
+/// A map of texts. HCL1 turns a block of keys into `[{a = "1"}, {b = "2"}]`.
+pub(super) fn text_map(value: &Value) -> Option<ConfigValue> {
+    let objects = match value {
+        Value::Array(items) => items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?,
+        other => vec![other.as_object()?],
+    };
+    let pairs = objects.into_iter().flatten().map(|(key, value)| Some((key.clone(), text(value)?)));
+    pairs.collect::<Option<BTreeMap<_, _>>>().map(ConfigValue::Map)
+}

@@ -1,0 +1,115 @@
+//! Reads older jobs as today's, as `jobspec` does with files: the ports of tasks become those of the group.
+
+use super::config::text_map;
+use super::job::{NetworkResource, Port, Task, TaskGroup};
+use model::ConfigValue;
+use model::job::legacy::{PortNames, RenamedPort, refers_to_own_port};
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// Makes the ports of tasks the group's. Returns what is wrong with them, each with its path in the group.
+pub(super) fn share_ports(group: &mut TaskGroup) -> Vec<(String, String)> {
+    let (mut shared, mut names, mut problems) = (Vec::new(), PortNames::default(), Vec::new());
+    for (at, task) in group.tasks.iter_mut().flatten().enumerate() {
+        let mut networks = networks_of(task);
+        if is_container(task) && !networks.is_empty() {
+            let wrong = publish(task, &mut networks).err();
+            problems.extend(wrong.map(|reason| (format!("Tasks[{at}].Config.port_map"), reason)));
+        }
+        networks.iter_mut().flat_map(ports_of).for_each(|port| rename(task, port, &mut names));
+        shared.append(&mut networks);
+    }
+    let mut shared = shared.into_iter();
+    let Some(mut first) = shared.next() else { return problems };
+    if group.networks.as_ref().is_some_and(|networks| !networks.is_empty()) {
+        let reason = "excludes the ports in the Resources of Tasks; write them all here";
+        problems.push(("Networks".to_owned(), reason.to_owned()));
+        return problems;
+    }
+    for other in shared {
+        first.dynamic_ports.get_or_insert_default().extend(other.dynamic_ports.into_iter().flatten());
+        first.reserved_ports.get_or_insert_default().extend(other.reserved_ports.into_iter().flatten());
+    }
+    group.networks = Some(vec![first]);
+    problems
+}
+
+fn ports_of(network: &mut NetworkResource) -> impl Iterator<Item = &mut Port> {
+    network.reserved_ports.iter_mut().chain(&mut network.dynamic_ports).flatten()
+}
+
+/// Removes and returns the networks of a task that have ports.
+fn networks_of(task: &mut Task) -> Vec<NetworkResource> {
+    let Some(resources) = &mut task.resources else { return Vec::new() };
+    let read = resources.others.get("Networks").cloned().map(serde_json::from_value::<Vec<NetworkResource>>);
+    // What cannot be read is refused later.
+    let Some(Ok(mut networks)) = read else { return Vec::new() };
+    resources.others.remove("Networks");
+    networks.retain_mut(|network| ports_of(network).next().is_some());
+    networks
+}
+
+fn is_container(task: &Task) -> bool {
+    matches!(task.driver.as_deref(), Some("docker" | "podman"))
+}
+
+/// Publishes all ports. Those in `port_map` lead to a different port of the container. Returns an error if it says
+/// something else.
+fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Result<(), String> {
+    let config = task.config.get_or_insert_default();
+    let written = config.remove("port_map").filter(|written| !written.is_null());
+    let read = written.as_ref().map_or(Some(ConfigValue::Map(BTreeMap::new())), text_map);
+    let (mut map, mut problem) = match read {
+        Some(ConfigValue::Map(map)) => (map, None),
+        _ => (BTreeMap::new(), Some("must be a map of port labels to numbers".to_owned())),
+    };
+    let mut labels = Vec::new();
+    for port in networks.iter_mut().flat_map(ports_of) {
+        let Some(label) = port.label.clone() else { continue };
+        let to = map.remove(&label);
+        if let Some(to) = to.as_ref().and_then(ConfigValue::as_text).filter(|to| !refers_to_own_port(to, &label)) {
+            match to.parse() {
+                Ok(to) => port.to = Some(to),
+                Err(_) => problem = Some(format!("{label:?} leads to {to:?}, which is not a port; write a number")),
+            }
+        }
+        labels.push(Value::from(label));
+    }
+    config.insert("ports".to_owned(), Value::Array(labels));
+    let unknown = map.into_keys().next().map(|label| format!("the task's network has no port {label:?}"));
+    problem.or(unknown).map_or(Ok(()), Err)
+}
+
+/// Renames a port whose name an earlier task has taken, wherever its task mentions it.
+fn rename(task: &mut Task, port: &mut Port, names: &mut PortNames) {
+    let (Some(name), Some(label)) = (task.name.clone(), port.label.clone()) else { return };
+    let Some(namesake) = names.take(&name, &label) else { return };
+    let mut whole = serde_json::json!(task);
+    for_each_text(&mut whole, &mut |text| namesake.replace_in(text));
+    if let Ok(renamed) = serde_json::from_value(whole) {
+        *task = renamed;
+    }
+    for service in task.services.iter_mut().flatten() {
+        let checks = service.checks.iter_mut().flatten().map(|check| &mut check.port_label);
+        checks.chain([&mut service.port_label]).for_each(|port| rename_port(port, &label, &namesake));
+    }
+    let published = task.config.iter_mut().filter_map(|config| config.get_mut("ports")?.as_array_mut()).flatten();
+    published.filter(|port| **port == label).for_each(|port| *port = namesake.label.as_str().into());
+    task.env.get_or_insert_default().extend(namesake.env());
+    port.label = Some(namesake.label);
+}
+
+fn rename_port(port: &mut Option<String>, from: &str, to: &RenamedPort) {
+    if port.as_deref() == Some(from) {
+        *port = Some(to.label.clone());
+    }
+}
+
+fn for_each_text(value: &mut Value, change: &mut impl FnMut(&mut String)) {
+    match value {
+        Value::String(text) => change(text),
+        Value::Array(items) => items.iter_mut().for_each(|item| for_each_text(item, change)),
+        Value::Object(fields) => fields.values_mut().for_each(|field| for_each_text(field, change)),
+        _ => {}
+    }
+}

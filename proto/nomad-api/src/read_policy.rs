@@ -1,0 +1,244 @@
+//! Reads restart, reschedule, update and disconnect policies from JSON.
+
+use super::job::*;
+use super::read_job::{Policies, Reader, says_nothing};
+use model::{
+    DelayFunction, DisconnectPolicy, HealthCheck, PayloadRule, Reconcile, RescheduleOverrides, RestartMode,
+    UpdateOrder, UpdatePolicy, validation,
+};
+use serde_json::Value;
+use std::time::Duration;
+
+impl Reader {
+    pub(super) fn restart(
+        &mut self,
+        policy: Option<RestartPolicy>,
+        default: model::RestartPolicy,
+        path: &str,
+    ) -> model::RestartPolicy {
+        let Some(policy) = policy else { return default };
+        // `RenderTemplates` has no effect: templates are rendered at every start.
+        let mode = match policy.mode.as_deref() {
+            None | Some("") => default.mode,
+            Some("fail") => RestartMode::Fail,
+            Some("delay") => RestartMode::Delay,
+            Some(other) => {
+                self.invalid(&format!("{path}.Mode"), format!("{other:?} is not a mode; use \"fail\" or \"delay\""));
+                default.mode
+            }
+        };
+        let attempts = &format!("{path}.Attempts");
+        let policy = model::RestartPolicy {
+            attempts: self.number(policy.attempts, default.attempts, 0, i64::from(u32::MAX), attempts),
+            interval: self.duration(policy.interval, default.interval, &format!("{path}.Interval")),
+            delay: self.duration(policy.delay, default.delay, &format!("{path}.Delay")),
+            mode,
+        };
+        self.rule(path, validation::restart(&policy));
+        policy
+    }
+
+    /// The update policy: the group's values, then the job's, then defaults. If neither has any, the default for
+    /// the kind of job.
+    pub(super) fn update(
+        &mut self,
+        group: Option<UpdateStrategy>,
+        of_job: &Policies,
+        path: &str,
+    ) -> Option<UpdatePolicy> {
+        let of_group = group.filter(|update| !is_empty(update));
+        let of_job = (of_job.update.clone().filter(|update| !is_empty(update)), of_job.kind);
+        let (update, kind) = match (of_group, of_job) {
+            (None, (None, kind)) => return UpdatePolicy::default_of(kind),
+            (Some(update), (None, kind)) | (None, (Some(update), kind)) => (update, kind),
+            (Some(group), (Some(job), kind)) => (group.or(job), kind),
+        };
+        let policy = self.update_policy(update, path);
+        self.rule(path, validation::update(&policy, kind));
+        Some(policy)
+    }
+
+    pub(super) fn update_policy(&mut self, update: UpdateStrategy, path: &str) -> UpdatePolicy {
+        let default = UpdatePolicy::default();
+        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let at = |field: &str| format!("{path}.{field}");
+        UpdatePolicy {
+            max_parallel: self.number(update.max_parallel, default.max_parallel, 0, max, &at("MaxParallel")),
+            health_check: self.choice(
+                update.health_check,
+                default.health_check,
+                HealthCheck::parse,
+                &at("HealthCheck"),
+            ),
+            min_healthy_time: self.duration(update.min_healthy_time, default.min_healthy_time, &at("MinHealthyTime")),
+            healthy_deadline: self.duration(update.healthy_deadline, default.healthy_deadline, &at("HealthyDeadline")),
+            progress_deadline: self.duration(
+                update.progress_deadline,
+                default.progress_deadline,
+                &at("ProgressDeadline"),
+            ),
+            canary: self.number(update.canary, default.canary, 0, max, &at("Canary")),
+            auto_revert: update.auto_revert.unwrap_or(default.auto_revert),
+            auto_promote: update.auto_promote.unwrap_or(default.auto_promote),
+            stagger: self.duration(update.stagger, default.stagger, &at("Stagger")),
+            order: self.choice(update.order, default.order, UpdateOrder::parse, &at("Order")),
+            resize: update.resize.unwrap_or(default.resize),
+        }
+    }
+
+    pub(super) fn choice<T>(
+        &mut self,
+        text: Option<String>,
+        default: T,
+        parse: fn(&str) -> Option<T>,
+        path: &str,
+    ) -> T {
+        let Some(text) = text.filter(|text| !text.is_empty()) else { return default };
+        parse(&text).unwrap_or_else(|| {
+            self.invalid(path, format!("{text:?} is not one of the values it may have"));
+            default
+        })
+    }
+
+    pub(super) fn migrate(
+        &mut self,
+        group: Option<MigrateStrategy>,
+        of_job: &Policies,
+        path: &str,
+    ) -> model::MigratePolicy {
+        let default = model::MigratePolicy::default();
+        let Some(migrate) = group.or_else(|| of_job.migrate.clone()) else { return default };
+        let at = |field: &str| format!("{path}.{field}");
+        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        // Clients send a block of zeros if the user wrote none.
+        let given = |value: Option<i64>| value.filter(|value| *value != 0);
+        let policy = model::MigratePolicy {
+            max_parallel: self.number(given(migrate.max_parallel), default.max_parallel, 1, max, &at("MaxParallel")),
+            health_check: self.choice(
+                migrate.health_check,
+                default.health_check,
+                HealthCheck::parse,
+                &at("HealthCheck"),
+            ),
+            min_healthy_time: self.duration(
+                given(migrate.min_healthy_time),
+                default.min_healthy_time,
+                &at("MinHealthyTime"),
+            ),
+            healthy_deadline: self.duration(
+                given(migrate.healthy_deadline),
+                default.healthy_deadline,
+                &at("HealthyDeadline"),
+            ),
+        };
+        self.rule(path, validation::migrate(&policy));
+        policy
+    }
+
+    /// Here zeros are real values: they disable rescheduling.
+    pub(super) fn reschedule(
+        &mut self,
+        policy: Option<ReschedulePolicy>,
+        inherited: model::ReschedulePolicy,
+        path: &str,
+    ) -> model::ReschedulePolicy {
+        let Some(policy) = policy else { return inherited };
+        let at = |field: &str| format!("{path}.{field}");
+        let attempts =
+            policy.attempts.map(|value| self.number(Some(value), 0, 0, i64::from(u32::MAX), &at("Attempts")));
+        let mut time =
+            |value: Option<i64>, field| value.map(|value| self.duration(Some(value), Duration::ZERO, &at(field)));
+        let (interval, delay) = (time(policy.interval, "Interval"), time(policy.delay, "Delay"));
+        let max_delay = time(policy.max_delay, "MaxDelay");
+        let function = policy.delay_function.filter(|text| !text.is_empty());
+        let delay_function = function
+            .map(|text| self.choice(Some(text), inherited.delay_function, DelayFunction::parse, &at("DelayFunction")));
+        let given =
+            RescheduleOverrides { attempts, interval, delay, delay_function, max_delay, unlimited: policy.unlimited };
+        given.apply_to(inherited)
+    }
+
+    pub(super) fn disconnect(
+        &mut self,
+        strategy: Option<DisconnectStrategy>,
+        (lost_after, stop_after): (Option<i64>, Option<i64>),
+        path: &str,
+    ) -> DisconnectPolicy {
+        let default = DisconnectPolicy::default();
+        let given = |nanos: Option<i64>| nanos.filter(|nanos| *nanos != 0);
+        let strategy = strategy.unwrap_or_default();
+        let stop = given(strategy.stop_on_client_after).or(given(stop_after));
+        DisconnectPolicy {
+            lost_after: self.duration(
+                given(strategy.lost_after).or(given(lost_after)),
+                default.lost_after,
+                &format!("{path}.LostAfter"),
+            ),
+            stop_on_client_after: stop
+                .map(|nanos| self.duration(Some(nanos), Duration::ZERO, &format!("{path}.StopOnClientAfter"))),
+            replace: strategy.replace.unwrap_or(default.replace),
+            reconcile: self.choice(
+                strategy.reconcile,
+                default.reconcile,
+                Reconcile::parse,
+                &format!("{path}.Reconcile"),
+            ),
+        }
+    }
+
+    pub(super) fn periodic(&mut self, periodic: PeriodicConfig) -> Option<model::Periodic> {
+        let path = "Job.Periodic";
+        let one = periodic.spec.filter(|spec| !spec.is_empty());
+        let mut crons = periodic.specs.unwrap_or_default();
+        crons.extend(one.filter(|_| crons.is_empty()));
+        if !matches!(periodic.spec_type.as_deref(), None | Some("" | "cron")) {
+            self.invalid(&format!("{path}.SpecType"), "use \"cron\"");
+        }
+        if crons.is_empty() {
+            self.missing(format!("{path}.Specs"));
+        }
+        Some(model::Periodic {
+            enabled: periodic.enabled.unwrap_or(true),
+            crons,
+            prohibit_overlap: periodic.prohibit_overlap.unwrap_or(false),
+            time_zone: periodic.time_zone.filter(|zone| !zone.is_empty()).unwrap_or_else(|| "UTC".to_owned()),
+        })
+    }
+
+    pub(super) fn parameterized(&mut self, config: ParameterizedJobConfig) -> Option<model::Parameterized> {
+        let payload =
+            self.choice(config.payload, PayloadRule::Optional, PayloadRule::parse, "Job.ParameterizedJob.Payload");
+        Some(model::Parameterized {
+            payload,
+            meta_required: config.meta_required.unwrap_or_default().into_iter().collect(),
+            meta_optional: config.meta_optional.unwrap_or_default().into_iter().collect(),
+        })
+    }
+}
+
+impl UpdateStrategy {
+    /// Fills in fields that are not set from `other`.
+    fn or(self, other: Self) -> Self {
+        Self {
+            stagger: self.stagger.or(other.stagger),
+            max_parallel: self.max_parallel.or(other.max_parallel),
+            health_check: self.health_check.or(other.health_check),
+            min_healthy_time: self.min_healthy_time.or(other.min_healthy_time),
+            healthy_deadline: self.healthy_deadline.or(other.healthy_deadline),
+            progress_deadline: self.progress_deadline.or(other.progress_deadline),
+            canary: self.canary.or(other.canary),
+            auto_revert: self.auto_revert.or(other.auto_revert),
+            auto_promote: self.auto_promote.or(other.auto_promote),
+            order: self.order.or(other.order),
+            resize: self.resize.or(other.resize),
+            others: self.others,
+        }
+    }
+}
+
+/// Clients send a block of zeros if the user wrote none. A block with only `MaxParallel: 0`, in contrast,
+/// disables updates.
+fn is_empty(update: &UpdateStrategy) -> bool {
+    let alone = update.max_parallel.is_some() && update.health_check.is_none();
+    !alone && serde_json::to_value(update).is_ok_and(|value| says_nothing(&value, &Value::Null))
+}

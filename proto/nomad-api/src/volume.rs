@@ -1,0 +1,157 @@
+//! CSI volumes in the JSON form of Nomad's API.
+
+use super::job::*;
+use super::read_job::{JobProblem, Reader, or_default};
+use model::{CsiVolume, VolumeAccess, VolumeKind, VolumeSpec, validation};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use thiserror::Error;
+
+nomad_struct!(Volume {
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    namespace: String,
+    #[serde(rename = "PluginID")]
+    plugin_id: String,
+    #[serde(rename = "ExternalID")]
+    external_id: String,
+    requested_capabilities: Vec<VolumeCapability>,
+    mount_options: MountOptions,
+    secrets: BTreeMap<String, String>,
+    parameters: BTreeMap<String, String>,
+    context: BTreeMap<String, String>,
+    requested_capacity_min: i64,
+    requested_capacity_max: i64,
+    requested_topologies: VolumeTopologies,
+    topologies: Vec<VolumeTopology>,
+});
+
+nomad_struct!(VolumeCapability { access_mode: String, attachment_mode: String });
+nomad_struct!(VolumeTopologies { required: Vec<VolumeTopology>, preferred: Vec<VolumeTopology> });
+nomad_struct!(VolumeTopology { segments: BTreeMap<String, String> });
+
+/// Why a volume was refused.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub struct VolumeRefusal {
+    pub problems: Vec<JobProblem>,
+}
+
+impl fmt::Display for VolumeRefusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("the volume is refused:")?;
+        self.problems.iter().try_for_each(|problem| write!(f, "\n* {problem}"))
+    }
+}
+
+impl TryFrom<Volume> for VolumeSpec {
+    type Error = VolumeRefusal;
+
+    fn try_from(volume: Volume) -> Result<Self, VolumeRefusal> {
+        let mut reader = Reader::default();
+        let spec = reader.volume_spec(volume);
+        if reader.problems.is_empty() { Ok(spec) } else { Err(VolumeRefusal { problems: reader.problems }) }
+    }
+}
+
+impl Reader {
+    fn volume_spec(&mut self, volume: Volume) -> VolumeSpec {
+        self.not_built("Volume", &["CloneID", "SnapshotID"], &volume.others);
+        let id = self.text(volume.id, "Volume.ID");
+        let requested = volume.requested_topologies.unwrap_or_default();
+        let required = volume.topologies.filter(|known| !known.is_empty()).or(requested.required);
+        let read = CsiVolume {
+            name: or_default(volume.name, &id),
+            id,
+            plugin: self.text(volume.plugin_id, "Volume.PluginID"),
+            external_id: volume.external_id.unwrap_or_default(),
+            access: self.capabilities(volume.requested_capabilities.unwrap_or_default()),
+            mount: volume.mount_options.unwrap_or_default().into(),
+            parameters: volume.parameters.unwrap_or_default(),
+            context: volume.context.unwrap_or_default(),
+            topologies: segments(required),
+            ..CsiVolume::default()
+        };
+        let mut bytes = |value, field| self.number(value, 0, 0, i64::MAX, &format!("Volume.{field}"));
+        let spec = VolumeSpec {
+            capacity_min: bytes(volume.requested_capacity_min, "RequestedCapacityMin"),
+            capacity_max: bytes(volume.requested_capacity_max, "RequestedCapacityMax"),
+            volume: read,
+            secrets: volume.secrets.unwrap_or_default(),
+            preferred: segments(requested.preferred),
+        };
+        if self.problems.is_empty() {
+            self.rule("Volume", validation::volume_spec(&spec));
+        }
+        spec
+    }
+
+    fn capabilities(&mut self, capabilities: Vec<VolumeCapability>) -> BTreeSet<VolumeAccess> {
+        let mut access = BTreeSet::new();
+        for (at, capability) in capabilities.into_iter().enumerate() {
+            let path = format!("Volume.RequestedCapabilities[{at}]");
+            if !matches!(capability.attachment_mode.as_deref(), None | Some("" | "file-system")) {
+                let path = format!("{path}.AttachmentMode other than \"file-system\"");
+                self.problems.push(JobProblem::NotBuilt { path });
+            }
+            let mode = self.text(capability.access_mode, &format!("{path}.AccessMode"));
+            match VolumeKind::Csi.parse_access(&mode) {
+                Some(mode) => drop(access.insert(mode)),
+                None => self.invalid(&format!("{path}.AccessMode"), format!("{mode:?} is no access mode")),
+            }
+        }
+        access
+    }
+}
+
+fn segments(topologies: Option<Vec<VolumeTopology>>) -> Vec<model::Topology> {
+    let topologies = topologies.unwrap_or_default().into_iter();
+    topologies.filter_map(|topology| topology.segments).filter(|segments| !segments.is_empty()).collect()
+}
+
+impl From<&VolumeSpec> for Volume {
+    fn from(spec: &VolumeSpec) -> Self {
+        let volume = &spec.volume;
+        let bytes = |bytes: u64| i64::try_from(bytes).ok();
+        let topologies = |places: &[model::Topology]| Some(places.iter().map(VolumeTopology::of).collect());
+        Self {
+            id: Some(volume.id.clone()),
+            name: Some(volume.name.clone()),
+            // Taken from the request instead.
+            namespace: None,
+            plugin_id: Some(volume.plugin.clone()),
+            external_id: Some(volume.external_id.clone()),
+            requested_capabilities: Some(volume.access.iter().copied().map(VolumeCapability::of).collect()),
+            mount_options: Some((&volume.mount).into()),
+            secrets: Some(spec.secrets.clone()),
+            parameters: Some(volume.parameters.clone()),
+            context: Some(volume.context.clone()),
+            requested_capacity_min: bytes(spec.capacity_min),
+            requested_capacity_max: bytes(spec.capacity_max),
+            requested_topologies: Some(VolumeTopologies {
+                required: topologies(&volume.topologies),
+                preferred: topologies(&spec.preferred),
+                others: Others::new(),
+            }),
+            topologies: None,
+            others: Others::new(),
+        }
+    }
+}
+
+impl VolumeCapability {
+    pub fn of(access: VolumeAccess) -> Self {
+        Self {
+            access_mode: Some(access.as_str().to_owned()),
+            attachment_mode: Some("file-system".to_owned()),
+            others: Others::new(),
+        }
+    }
+}
+
+impl VolumeTopology {
+    pub fn of(segments: &model::Topology) -> Self {
+        Self { segments: Some(segments.clone()), others: Others::new() }
+    }
+}

@@ -1,0 +1,80 @@
+//! Splits messages to agents that are too large to be sent at once. A stream keeps a buffer of the size of its largest
+//! message for as long as it lives, and a leader has thousands of streams. A single message has a maximum size, too, while a
+//! node may run any number of large jobs.
+
+use crate::convert::ConvertError;
+use crate::pb;
+use crate::pb::server_message::Message;
+use crate::session::ServerMessage;
+use prost::Message as _;
+
+/// The default size of an HTTP/2 frame (RFC 9113, section 4.2).
+const CHUNK_BYTES: usize = 16 << 10;
+/// Maximum size of a whole message: enough for millions of instances.
+const MESSAGE_BYTES_MAX: usize = 512 << 20;
+
+/// Prepares a message for [`split`]. Routing is encoded already.
+pub fn pack(message: pb::ServerMessage) -> pb::ServerMessage {
+    match message.encoded_len() > CHUNK_BYTES {
+        true => pb::ServerMessage { message: Some(Message::Large(message.encode_to_vec().into())) },
+        false => message,
+    }
+}
+
+/// Splits a message into one to send now and, if it was too large, the rest to split next. Other messages may be sent in
+/// between, but no second one of these that is split, too.
+pub fn split(mut message: pb::ServerMessage) -> (pb::ServerMessage, Option<pb::ServerMessage>) {
+    let chunk = match &mut message.message {
+        Some(Message::Routing(bytes) | Message::RoutingDelta(bytes)) if bytes.len() > CHUNK_BYTES => {
+            Message::RoutingPiece(bytes.split_to(CHUNK_BYTES))
+        }
+        Some(Message::Large(bytes)) if bytes.len() > CHUNK_BYTES => Message::LargePiece(bytes.split_to(CHUNK_BYTES)),
+        _ => return (message, None),
+    };
+    (pb::ServerMessage { message: Some(chunk) }, Some(message))
+}
+
+/// The pieces received so far.
+#[derive(Debug, Default)]
+pub struct Reassembler {
+    routing: Vec<u8>,
+    large: Vec<u8>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ChunkError {
+    #[error(transparent)]
+    Convert(#[from] ConvertError),
+    #[error("a message of the server cannot be read: {0}")]
+    Malformed(#[from] prost::DecodeError),
+    #[error("a message of the server is larger than {} MiB", MESSAGE_BYTES_MAX >> 20)]
+    TooLarge,
+}
+
+impl Reassembler {
+    /// Adds a message. `None` while pieces are still missing.
+    pub fn push(&mut self, mut message: pb::ServerMessage) -> Result<Option<ServerMessage>, ChunkError> {
+        match &mut message.message {
+            Some(Message::RoutingPiece(chunk)) => return append(&mut self.routing, chunk).map(|()| None),
+            Some(Message::LargePiece(chunk)) => return append(&mut self.large, chunk).map(|()| None),
+            Some(Message::Routing(last) | Message::RoutingDelta(last)) if !self.routing.is_empty() => {
+                self.routing.extend_from_slice(last);
+                *last = std::mem::take(&mut self.routing).into();
+            }
+            Some(Message::Large(last)) => {
+                append(&mut self.large, last)?;
+                message = pb::ServerMessage::decode(&*std::mem::take(&mut self.large))?;
+            }
+            _ => {}
+        }
+        Ok(Some(message.try_into()?))
+    }
+}
+
+fn append(buffer: &mut Vec<u8>, chunk: &[u8]) -> Result<(), ChunkError> {
+    if buffer.len() + chunk.len() > MESSAGE_BYTES_MAX {
+        return Err(ChunkError::TooLarge);
+    }
+    buffer.extend_from_slice(chunk);
+    Ok(())
+}

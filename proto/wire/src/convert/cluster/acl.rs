@@ -1,0 +1,187 @@
+//! Conversions of API tokens, policies and roles.
+
+use crate::convert::scalar::time;
+use crate::convert::{FieldContext, Result, ToModel, ToPb, all, digest, list, present, to_digest, to_uuid, uuid};
+use crate::pb;
+use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope};
+use model::{Index, RoleId};
+use std::collections::BTreeSet;
+
+impl ToPb<pb::AccessToken> for AclToken {
+    fn to_pb(&self) -> pb::AccessToken {
+        pb::AccessToken {
+            accessor: to_uuid(self.accessor.0),
+            digest: to_digest(&self.digest),
+            name: self.name.clone(),
+            is_management: self.is_management,
+            is_global: self.is_global,
+            policies: self.policies.iter().cloned().collect(),
+            roles: to_roles(&self.roles),
+            created_at: self.created_at.0,
+            expires_at: self.expires_at.0,
+            created_at_index: self.created_at_index.0,
+            modified_at_index: self.modified_at_index.0,
+        }
+    }
+}
+
+impl ToModel<AclToken> for pb::AccessToken {
+    fn to_model(self) -> Result<AclToken> {
+        Ok(AclToken {
+            accessor: uuid(&self.accessor, "accessor")?,
+            digest: digest(&self.digest, "digest")?,
+            name: self.name,
+            is_management: self.is_management,
+            is_global: self.is_global,
+            policies: self.policies.into_iter().collect(),
+            roles: roles(&self.roles)?,
+            created_at: time(self.created_at),
+            expires_at: time(self.expires_at),
+            created_at_index: Index(self.created_at_index),
+            modified_at_index: Index(self.modified_at_index),
+        })
+    }
+}
+
+fn to_roles(roles: &BTreeSet<RoleId>) -> Vec<Vec<u8>> {
+    roles.iter().map(|id| to_uuid(id.0)).collect()
+}
+
+fn roles(ids: &[Vec<u8>]) -> Result<BTreeSet<RoleId>> {
+    ids.iter().map(|id| uuid(id, "roles")).collect()
+}
+
+impl ToPb<pb::AccessPolicy> for AclPolicy {
+    fn to_pb(&self) -> pb::AccessPolicy {
+        pb::AccessPolicy {
+            name: self.name.clone(),
+            description: self.description.clone(),
+            rules: self.rules.clone(),
+            tasks: self.tasks.as_ref().map(ToPb::to_pb),
+            created_at_index: self.created_at_index.0,
+            modified_at_index: self.modified_at_index.0,
+        }
+    }
+}
+
+impl ToModel<AclPolicy> for pb::AccessPolicy {
+    fn to_model(self) -> Result<AclPolicy> {
+        Ok(AclPolicy {
+            name: self.name,
+            description: self.description,
+            rules: self.rules,
+            tasks: self.tasks.map(|tasks| tasks.to_model()).transpose()?,
+            created_at_index: Index(self.created_at_index),
+            modified_at_index: Index(self.modified_at_index),
+        })
+    }
+}
+
+impl ToPb<pb::TaskScope> for TaskScope {
+    fn to_pb(&self) -> pb::TaskScope {
+        let Self { namespace, job, group, task } = self.clone();
+        pb::TaskScope { namespace, job, group, task }
+    }
+}
+
+impl ToModel<TaskScope> for pb::TaskScope {
+    fn to_model(self) -> Result<TaskScope> {
+        let Self { namespace, job, group, task } = self;
+        Ok(TaskScope { namespace, job, group, task })
+    }
+}
+
+impl ToPb<pb::AccessRole> for AclRole {
+    fn to_pb(&self) -> pb::AccessRole {
+        pb::AccessRole {
+            id: to_uuid(self.id.0),
+            name: self.name.clone(),
+            description: self.description.clone(),
+            policies: self.policies.iter().cloned().collect(),
+            created_at_index: self.created_at_index.0,
+            modified_at_index: self.modified_at_index.0,
+        }
+    }
+}
+
+impl ToModel<AclRole> for pb::AccessRole {
+    fn to_model(self) -> Result<AclRole> {
+        Ok(AclRole {
+            id: uuid(&self.id, "id")?,
+            name: self.name,
+            description: self.description,
+            policies: self.policies.into_iter().collect(),
+            created_at_index: Index(self.created_at_index),
+            modified_at_index: Index(self.modified_at_index),
+        })
+    }
+}
+
+impl ToPb<pb::AccessChange> for AclChange {
+    fn to_pb(&self) -> pb::AccessChange {
+        use pb::access_change::Change;
+        let change = match self {
+            AclChange::Bootstrap(token) => Change::Bootstrap(token.to_pb()),
+            AclChange::AddToken(token) => Change::AddToken(token.to_pb()),
+            AclChange::UpdateToken { accessor, name, policies, roles } => Change::EditToken(pb::EditAccessToken {
+                accessor: to_uuid(accessor.0),
+                name: name.clone(),
+                policies: policies.iter().cloned().collect(),
+                roles: to_roles(roles),
+            }),
+            AclChange::DeleteTokens(ids) => {
+                Change::EndTokens(pb::Accessors { ids: ids.iter().map(|id| to_uuid(id.0)).collect() })
+            }
+            AclChange::SetPolicy(policy) => Change::SetPolicy(policy.to_pb()),
+            AclChange::DeletePolicy { name } => Change::DeletePolicy(name.clone()),
+            AclChange::SetRole(role) => Change::SetRole(role.to_pb()),
+            AclChange::DeleteRole { id } => Change::DeleteRole(to_uuid(id.0)),
+        };
+        pb::AccessChange { change: Some(change) }
+    }
+}
+
+impl ToModel<AclChange> for pb::AccessChange {
+    fn to_model(self) -> Result<AclChange> {
+        use pb::access_change::Change;
+        Ok(match present(self.change, "change")? {
+            Change::Bootstrap(token) => AclChange::Bootstrap(token.to_model().at("bootstrap")?),
+            Change::AddToken(token) => AclChange::AddToken(token.to_model().at("add_token")?),
+            Change::EditToken(edit) => AclChange::UpdateToken {
+                accessor: uuid(&edit.accessor, "edit_token.accessor")?,
+                name: edit.name,
+                policies: edit.policies.into_iter().collect(),
+                roles: roles(&edit.roles).at("edit_token")?,
+            },
+            Change::EndTokens(ended) => {
+                AclChange::DeleteTokens(ended.ids.iter().map(|id| uuid(id, "end_tokens")).collect::<Result<_>>()?)
+            }
+            Change::SetPolicy(policy) => AclChange::SetPolicy(policy.to_model().at("set_policy")?),
+            Change::DeletePolicy(name) => AclChange::DeletePolicy { name },
+            Change::SetRole(role) => AclChange::SetRole(role.to_model().at("set_role")?),
+            Change::DeleteRole(id) => AclChange::DeleteRole { id: uuid(&id, "delete_role")? },
+        })
+    }
+}
+
+impl ToPb<pb::AccessRecords> for AclRecords {
+    fn to_pb(&self) -> pb::AccessRecords {
+        pb::AccessRecords {
+            tokens: all(&self.tokens),
+            policies: all(&self.policies),
+            roles: all(&self.roles),
+            bootstrapped_at: self.bootstrapped_at.0,
+        }
+    }
+}
+
+impl ToModel<AclRecords> for pb::AccessRecords {
+    fn to_model(self) -> Result<AclRecords> {
+        Ok(AclRecords {
+            tokens: list(self.tokens, "tokens")?,
+            policies: list(self.policies, "policies")?,
+            roles: list(self.roles, "roles")?,
+            bootstrapped_at: Index(self.bootstrapped_at),
+        })
+    }
+}

@@ -1,0 +1,99 @@
+//! Conversions of certificate authorities and their replacement.
+
+use crate::convert::{Result, ToModel, ToPb, optional, present, required};
+use crate::pb;
+use crate::pb::authority_change::Change;
+use model::{CaChange, CaRotation, CaState, Index, RotationStage, Timestamp};
+
+impl ToPb<pb::AuthorityChange> for CaChange {
+    fn to_pb(&self) -> pb::AuthorityChange {
+        let change = match self {
+            CaChange::Announce { next, cross_certificate_der } => Change::Announce(pb::AnnounceAuthority {
+                next: Some(next.to_pb()),
+                cross_certificate_der: cross_certificate_der.clone(),
+            }),
+            CaChange::Advance { announced_at, stage } => {
+                Change::Advance(pb::AdvanceRotation { announced_at: announced_at.0, stage: Some(stage.to_pb()) })
+            }
+            CaChange::Retire { announced_at } => Change::Retire(announced_at.0),
+        };
+        pb::AuthorityChange { change: Some(change) }
+    }
+}
+
+impl ToModel<CaChange> for pb::AuthorityChange {
+    fn to_model(self) -> Result<CaChange> {
+        Ok(match present(self.change, "change")? {
+            Change::Announce(announce) => CaChange::Announce {
+                next: required(announce.next, "next")?,
+                cross_certificate_der: announce.cross_certificate_der,
+            },
+            Change::Advance(advance) => CaChange::Advance {
+                announced_at: Index(advance.announced_at),
+                stage: required(advance.stage, "stage")?,
+            },
+            Change::Retire(announced_at) => CaChange::Retire { announced_at: Index(announced_at) },
+        })
+    }
+}
+
+impl ToPb<pb::RotationStage> for RotationStage {
+    fn to_pb(&self) -> pb::RotationStage {
+        let (issuing, old_until) = match self {
+            RotationStage::Announced => (false, None),
+            RotationStage::Issuing => (true, None),
+            RotationStage::Settled { old_until } => (true, Some(old_until.0)),
+        };
+        pb::RotationStage { issuing, old_until }
+    }
+}
+
+impl ToModel<RotationStage> for pb::RotationStage {
+    fn to_model(self) -> Result<RotationStage> {
+        Ok(match (self.issuing, self.old_until) {
+            (false, _) => RotationStage::Announced,
+            (true, None) => RotationStage::Issuing,
+            (true, Some(old_until)) => RotationStage::Settled { old_until: Timestamp(old_until) },
+        })
+    }
+}
+
+impl ToPb<pb::Succession> for CaState {
+    fn to_pb(&self) -> pb::Succession {
+        pb::Succession {
+            successor: self.successor.as_ref().map(ToPb::to_pb),
+            rotation: self.rotation.as_ref().map(ToPb::to_pb),
+        }
+    }
+}
+
+impl ToModel<CaState> for pb::Succession {
+    fn to_model(self) -> Result<CaState> {
+        Ok(CaState {
+            successor: optional(self.successor, "successor")?,
+            rotation: optional(self.rotation, "rotation")?,
+        })
+    }
+}
+
+impl ToPb<pb::Rotation> for CaRotation {
+    fn to_pb(&self) -> pb::Rotation {
+        pb::Rotation {
+            next: Some(self.next.to_pb()),
+            cross_certificate_der: self.cross_certificate_der.clone(),
+            stage: Some(self.stage.to_pb()),
+            announced_at: self.announced_at.0,
+        }
+    }
+}
+
+impl ToModel<CaRotation> for pb::Rotation {
+    fn to_model(self) -> Result<CaRotation> {
+        Ok(CaRotation {
+            next: required(self.next, "next")?,
+            cross_certificate_der: self.cross_certificate_der,
+            stage: required(self.stage, "stage")?,
+            announced_at: Index(self.announced_at),
+        })
+    }
+}

@@ -1,0 +1,56 @@
+//! Conversions of scaling bounds and scaling events.
+
+use crate::convert::{Result, ToModel, ToPb, to_uuid, uuid};
+use crate::pb;
+use model::{Index, Scaling, ScalingEvent, Timestamp};
+
+impl ToPb<pb::Scaling> for Scaling {
+    fn to_pb(&self) -> pb::Scaling {
+        pb::Scaling {
+            min: self.min,
+            max: self.max,
+            enabled: self.enabled,
+            policy: self.policy.clone(),
+            keeps_count: self.keeps_count,
+        }
+    }
+}
+
+impl ToModel<Scaling> for pb::Scaling {
+    fn to_model(self) -> Result<Scaling> {
+        let pb::Scaling { min, max, enabled, policy, keeps_count } = self;
+        Ok(Scaling { min, max, enabled, policy, keeps_count })
+    }
+}
+
+impl ToPb<pb::ScalingEvent> for ScalingEvent {
+    fn to_pb(&self) -> pb::ScalingEvent {
+        pb::ScalingEvent {
+            group: self.group.clone(),
+            count: self.count,
+            previous_count: self.previous_count,
+            message: self.message.clone(),
+            is_error: self.is_error,
+            meta: self.meta.clone(),
+            eval_id: self.eval_id.map(|id| to_uuid(id.0)),
+            at: self.at.0,
+            index: self.index.0,
+        }
+    }
+}
+
+impl ToModel<ScalingEvent> for pb::ScalingEvent {
+    fn to_model(self) -> Result<ScalingEvent> {
+        Ok(ScalingEvent {
+            group: self.group,
+            count: self.count,
+            previous_count: self.previous_count,
+            message: self.message,
+            is_error: self.is_error,
+            meta: self.meta,
+            eval_id: self.eval_id.map(|id| uuid(&id, "eval_id")).transpose()?,
+            at: Timestamp(self.at),
+            index: Index(self.index),
+        })
+    }
+}

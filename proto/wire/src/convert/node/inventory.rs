@@ -1,0 +1,157 @@
+//! Conversions of cores, devices and host volumes, of nodes and of allocations.
+
+use crate::convert::scalar::{ip, to_ip};
+use crate::convert::{
+    ConvertError, ConvertErrorKind, FieldContext, Result, ToModel, ToPb, all, all_by_name, list, map, number, optional,
+    required,
+};
+use crate::pb;
+use model::{Device, DeviceName, GrantedDevice, Grants, HostNetwork, HostVolume, Inventory, NodePorts};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
+
+impl ToPb<pb::Inventory> for Inventory {
+    fn to_pb(&self) -> pb::Inventory {
+        let device = |(name, device): (&DeviceName, &Device)| pb::Device {
+            name: name.to_string(),
+            units: device.units.iter().cloned().collect(),
+            attributes: device.attributes.clone(),
+        };
+        pb::Inventory {
+            cores: to_cores(&self.cores),
+            devices: self.devices.iter().map(device).collect(),
+            volumes: all_by_name(&self.volumes),
+            plugins: all_by_name(&self.plugins),
+            ports: (self.ports != NodePorts::default()).then(|| self.ports.to_pb()),
+            networks: all_by_name(&self.networks),
+        }
+    }
+}
+
+impl ToModel<Inventory> for pb::Inventory {
+    fn to_model(self) -> Result<Inventory> {
+        let device = |(at, device): (usize, pb::Device)| {
+            let name = device_name(&device.name).at(&format!("devices[{at}]"))?;
+            Ok((name, Device { units: device.units.into_iter().collect(), attributes: device.attributes }))
+        };
+        Ok(Inventory {
+            cores: cores(self.cores)?,
+            devices: self.devices.into_iter().enumerate().map(device).collect::<Result<_>>()?,
+            volumes: map(self.volumes, "volumes")?,
+            plugins: map(self.plugins, "plugins")?,
+            ports: optional(self.ports, "ports")?.unwrap_or_default(),
+            networks: map(self.networks, "networks")?,
+        })
+    }
+}
+
+impl ToPb<pb::HostNetwork> for HostNetwork {
+    fn to_pb(&self) -> pb::HostNetwork {
+        pb::HostNetwork {
+            interface: self.interface.clone(),
+            address: to_ip(self.address),
+            ports: Some(self.ports.to_pb()),
+        }
+    }
+}
+
+impl ToModel<HostNetwork> for pb::HostNetwork {
+    fn to_model(self) -> Result<HostNetwork> {
+        Ok(HostNetwork {
+            interface: self.interface,
+            address: ip(&self.address, "address")?,
+            ports: required(self.ports, "ports")?,
+        })
+    }
+}
+
+impl ToPb<pb::NodePorts> for NodePorts {
+    fn to_pb(&self) -> pb::NodePorts {
+        pb::NodePorts { dynamic: Some(self.dynamic.to_pb()), reserved: all(&self.reserved) }
+    }
+}
+
+impl ToModel<NodePorts> for pb::NodePorts {
+    fn to_model(self) -> Result<NodePorts> {
+        Ok(NodePorts { dynamic: required(self.dynamic, "dynamic")?, reserved: list(self.reserved, "reserved")? })
+    }
+}
+
+impl ToPb<pb::PortRange> for RangeInclusive<u16> {
+    fn to_pb(&self) -> pb::PortRange {
+        pb::PortRange { first: u32::from(*self.start()), last: u32::from(*self.end()) }
+    }
+}
+
+impl ToModel<RangeInclusive<u16>> for pb::PortRange {
+    fn to_model(self) -> Result<RangeInclusive<u16>> {
+        let range: RangeInclusive<u16> = number(self.first, "first")?..=number(self.last, "last")?;
+        if range.is_empty() {
+            return Err(ConvertError::new("last", ConvertErrorKind::Invalid("lies before the first")));
+        }
+        Ok(range)
+    }
+}
+
+impl ToPb<pb::HostVolume> for HostVolume {
+    fn to_pb(&self) -> pb::HostVolume {
+        pb::HostVolume { path: self.path.clone(), read_only: self.read_only }
+    }
+}
+
+impl ToModel<HostVolume> for pb::HostVolume {
+    fn to_model(self) -> Result<HostVolume> {
+        Ok(HostVolume { path: self.path, read_only: self.read_only })
+    }
+}
+
+impl ToPb<pb::Grants> for Grants {
+    fn to_pb(&self) -> pb::Grants {
+        let of_task = |(task, cores): (&String, &BTreeSet<u16>)| (task.clone(), pb::Cores { cores: to_cores(cores) });
+        pb::Grants {
+            cpu_mhz: self.cpu_mhz,
+            cores: self.cores.iter().map(of_task).collect(),
+            devices: all(&self.devices),
+        }
+    }
+}
+
+impl ToModel<Grants> for pb::Grants {
+    fn to_model(self) -> Result<Grants> {
+        let of_task = |(task, of_task): (String, pb::Cores)| Ok((task, cores(of_task.cores)?));
+        Ok(Grants {
+            cpu_mhz: self.cpu_mhz,
+            cores: self.cores.into_iter().map(of_task).collect::<Result<BTreeMap<_, _>>>()?,
+            devices: list(self.devices, "devices")?,
+        })
+    }
+}
+
+impl ToPb<pb::GrantedDevice> for GrantedDevice {
+    fn to_pb(&self) -> pb::GrantedDevice {
+        pb::GrantedDevice {
+            task: self.task.clone(),
+            device: self.device.to_string(),
+            units: self.units.iter().cloned().collect(),
+        }
+    }
+}
+
+impl ToModel<GrantedDevice> for pb::GrantedDevice {
+    fn to_model(self) -> Result<GrantedDevice> {
+        let device = device_name(&self.device).at("device")?;
+        Ok(GrantedDevice { task: self.task, device, units: self.units.into_iter().collect() })
+    }
+}
+
+fn to_cores(cores: &BTreeSet<u16>) -> Vec<u32> {
+    cores.iter().copied().map(u32::from).collect()
+}
+
+fn cores(cores: Vec<u32>) -> Result<BTreeSet<u16>> {
+    cores.into_iter().map(|core| number(core, "cores")).collect()
+}
+
+fn device_name(text: &str) -> Result<DeviceName> {
+    DeviceName::parse(text).ok_or(ConvertError::new("", ConvertErrorKind::Invalid("is not vendor/type/model")))
+}

@@ -1,0 +1,519 @@
+//! Conversions of services, checks and instances.
+
+pub(crate) mod connect;
+pub(crate) mod prepared_query;
+pub(crate) mod routing;
+
+use super::scalar::{ip, to_ip};
+use super::{
+    FieldContext, Result, ToModel, ToPb, all, all_by_name, enum_pairs, enumeration, list, map, number, optional, port,
+    present, required, span, to_span, to_uuid, uuid,
+};
+use crate::pb;
+use model::{
+    AddressMode, CatalogEntry, Check, CheckKind, CheckRestart, CheckTls, ExternalChange, ExternalCheck, ExternalNode,
+    ExternalService, Families, Health, Index, Instance, InstanceNetwork, JobId, NodeCheck, NodeService, OnUpdate,
+    Service, Steering, TaggedAddress, Weights,
+};
+use std::net::SocketAddr;
+use std::time::Duration;
+
+impl ToPb<pb::Service> for Service {
+    fn to_pb(&self) -> pb::Service {
+        pb::Service {
+            name: self.name.clone(),
+            tags: self.tags.clone(),
+            port_label: self.port_label.clone(),
+            checks: all(&self.checks),
+            meta: self.meta.clone(),
+            canary_tags: self.canary_tags.as_ref().map(|tags| pb::TextList { items: tags.clone() }),
+            canary_meta: self.canary_meta.clone(),
+            weights: (self.weights != Weights::default()).then(|| self.weights.to_pb()),
+            address_mode: to_address_mode(self.address_mode),
+            address: self.address.clone(),
+            tagged_addresses: self.tagged_addresses.clone(),
+            connect: self.connect.as_ref().map(ToPb::to_pb),
+        }
+    }
+}
+
+impl ToModel<Service> for pb::Service {
+    fn to_model(self) -> Result<Service> {
+        Ok(Service {
+            name: self.name,
+            tags: self.tags,
+            port_label: self.port_label,
+            checks: list(self.checks, "checks")?,
+            meta: self.meta,
+            canary_tags: self.canary_tags.map(|tags| tags.items),
+            canary_meta: self.canary_meta,
+            weights: optional(self.weights, "weights")?.unwrap_or_default(),
+            address_mode: address_mode(self.address_mode)?,
+            address: self.address,
+            tagged_addresses: self.tagged_addresses,
+            connect: optional(self.connect, "connect")?,
+        })
+    }
+}
+
+fn to_address_mode(mode: AddressMode) -> i32 {
+    match mode {
+        AddressMode::Auto => pb::AddressMode::Unspecified.into(),
+        other => other.to_pb().into(),
+    }
+}
+
+fn address_mode(number: i32) -> Result<AddressMode> {
+    if number == 0 { Ok(AddressMode::Auto) } else { enumeration::<pb::AddressMode, _>(number, "address_mode") }
+}
+
+impl ToPb<pb::Weights> for Weights {
+    fn to_pb(&self) -> pb::Weights {
+        pb::Weights { passing: u32::from(self.passing), warning: u32::from(self.warning) }
+    }
+}
+
+impl ToModel<Weights> for pb::Weights {
+    fn to_model(self) -> Result<Weights> {
+        Ok(Weights { passing: number(self.passing, "passing")?, warning: number(self.warning, "warning")? })
+    }
+}
+
+impl ToPb<pb::Check> for Check {
+    fn to_pb(&self) -> pb::Check {
+        pb::Check {
+            name: self.name.clone(),
+            kind: Some(self.kind.to_pb()),
+            interval: Some(to_span(self.interval)),
+            timeout: Some(to_span(self.timeout)),
+            port_label: self.port_label.clone(),
+            initial: self.initial.map_or(pb::Health::Unspecified, |health| health.to_pb()).into(),
+            successes_before_passing: self.successes_before_passing,
+            failures_before_critical: self.failures_before_critical,
+            on_update: match self.on_update {
+                OnUpdate::RequireHealthy => pb::OnUpdate::Unspecified.into(),
+                other => other.to_pb().into(),
+            },
+            restart: self.restart.as_ref().map(ToPb::to_pb),
+            task: self.task.clone(),
+            failures_before_warning: self.failures_before_warning,
+            address_mode: to_address_mode(self.address_mode),
+            expose: self.expose,
+        }
+    }
+}
+
+impl ToModel<Check> for pb::Check {
+    fn to_model(self) -> Result<Check> {
+        Ok(Check {
+            name: self.name,
+            kind: present(self.kind, "kind")?.to_model().at("kind")?,
+            interval: span(self.interval, "interval")?,
+            timeout: span(self.timeout, "timeout")?,
+            port_label: self.port_label,
+            initial: match self.initial {
+                0 => None,
+                number => Some(enumeration::<pb::Health, _>(number, "initial")?),
+            },
+            successes_before_passing: self.successes_before_passing,
+            failures_before_critical: self.failures_before_critical,
+            on_update: match self.on_update {
+                0 => OnUpdate::RequireHealthy,
+                number => enumeration::<pb::OnUpdate, _>(number, "on_update")?,
+            },
+            restart: optional(self.restart, "restart")?,
+            task: self.task,
+            failures_before_warning: self.failures_before_warning,
+            address_mode: address_mode(self.address_mode)?,
+            expose: self.expose,
+        })
+    }
+}
+
+impl ToPb<pb::check::Kind> for CheckKind {
+    fn to_pb(&self) -> pb::check::Kind {
+        match self {
+            CheckKind::Http { method, path, headers, body, tls } => pb::check::Kind::Http(pb::HttpCheck {
+                method: method.clone(),
+                path: path.clone(),
+                headers: headers
+                    .iter()
+                    .map(|(name, values)| (name.clone(), pb::TextList { items: values.clone() }))
+                    .collect(),
+                body: body.clone(),
+                tls: tls.as_ref().map(ToPb::to_pb),
+            }),
+            CheckKind::Tcp => pb::check::Kind::Tcp(pb::TcpCheck {}),
+            CheckKind::Grpc { service, tls } => {
+                pb::check::Kind::Grpc(pb::GrpcCheck { service: service.clone(), tls: tls.as_ref().map(ToPb::to_pb) })
+            }
+            CheckKind::Script { command, args } => {
+                pb::check::Kind::Script(pb::ScriptCheck { command: command.clone(), args: args.clone() })
+            }
+            CheckKind::Ttl => pb::check::Kind::Ttl(pb::TtlCheck {}),
+        }
+    }
+}
+
+impl ToModel<CheckKind> for pb::check::Kind {
+    fn to_model(self) -> Result<CheckKind> {
+        Ok(match self {
+            pb::check::Kind::Http(http) => CheckKind::Http {
+                method: http.method,
+                path: http.path,
+                headers: http.headers.into_iter().map(|(name, values)| (name, values.items)).collect(),
+                body: http.body,
+                tls: optional(http.tls, "tls")?,
+            },
+            pb::check::Kind::Tcp(_) => CheckKind::Tcp,
+            pb::check::Kind::Grpc(grpc) => CheckKind::Grpc { service: grpc.service, tls: optional(grpc.tls, "tls")? },
+            pb::check::Kind::Script(script) => CheckKind::Script { command: script.command, args: script.args },
+            pb::check::Kind::Ttl(_) => CheckKind::Ttl,
+        })
+    }
+}
+
+impl ToPb<pb::CheckTls> for CheckTls {
+    fn to_pb(&self) -> pb::CheckTls {
+        pb::CheckTls { server_name: self.server_name.clone(), skip_verify: self.skip_verify }
+    }
+}
+
+impl ToModel<CheckTls> for pb::CheckTls {
+    fn to_model(self) -> Result<CheckTls> {
+        Ok(CheckTls { server_name: self.server_name, skip_verify: self.skip_verify })
+    }
+}
+
+impl ToPb<pb::CheckRestart> for CheckRestart {
+    fn to_pb(&self) -> pb::CheckRestart {
+        pb::CheckRestart { limit: self.limit, grace: Some(to_span(self.grace)), ignore_warnings: self.ignore_warnings }
+    }
+}
+
+impl ToModel<CheckRestart> for pb::CheckRestart {
+    fn to_model(self) -> Result<CheckRestart> {
+        Ok(CheckRestart { limit: self.limit, grace: span(self.grace, "grace")?, ignore_warnings: self.ignore_warnings })
+    }
+}
+
+impl ToPb<pb::Instance> for Instance {
+    fn to_pb(&self) -> pb::Instance {
+        pb::Instance {
+            service: self.service.clone(),
+            job_id: self.job_id.to_text(),
+            alloc_id: to_uuid(self.alloc_id.0),
+            node_id: to_uuid(self.node_id.0),
+            node_name: self.node_name.clone(),
+            datacenter: self.datacenter.clone(),
+            address: to_ip(self.address),
+            port: u32::from(self.port),
+            vip_port: self.vip_port.map(u32::from),
+            tags: self.tags.clone(),
+            meta: self.meta.clone(),
+            weight: u32::from(self.weight),
+            network: self.network.to_pb().into(),
+            health: self.health.to_pb().into(),
+            draining: self.draining,
+            modified_at_index: self.modified_at_index.0,
+            steering: (self.steering != Steering::default()).then(|| self.steering.to_pb()),
+            told_address: self.advertised_addr.map(|at| to_ip(at.ip())).unwrap_or_default(),
+            told_port: self.advertised_addr.map_or(0, |at| u32::from(at.port())),
+            connect_port: self.connect_port.map(u32::from),
+        }
+    }
+}
+
+impl ToModel<Instance> for pb::Instance {
+    fn to_model(self) -> Result<Instance> {
+        Ok(Instance {
+            service: self.service,
+            job_id: JobId::from_text(self.job_id),
+            alloc_id: uuid(&self.alloc_id, "alloc_id")?,
+            node_id: uuid(&self.node_id, "node_id")?,
+            node_name: self.node_name,
+            datacenter: self.datacenter,
+            address: ip(&self.address, "address")?,
+            port: port(self.port, "port")?,
+            vip_port: self.vip_port.map(|value| port(value, "vip_port")).transpose()?,
+            tags: self.tags,
+            meta: self.meta,
+            weight: number(self.weight, "weight")?,
+            network: enumeration::<pb::InstanceNetwork, _>(self.network, "network")?,
+            health: enumeration::<pb::Health, _>(self.health, "health")?,
+            draining: self.draining,
+            modified_at_index: Index(self.modified_at_index),
+            steering: optional(self.steering, "steering")?.unwrap_or_default(),
+            advertised_addr: match self.told_address.is_empty() {
+                true => None,
+                false => {
+                    Some(SocketAddr::new(ip(&self.told_address, "told_address")?, port(self.told_port, "told_port")?))
+                }
+            },
+            connect_port: self.connect_port.map(|value| port(value, "connect_port")).transpose()?,
+        })
+    }
+}
+
+impl ToPb<pb::Outside> for ExternalService {
+    fn to_pb(&self) -> pb::Outside {
+        let Weights { passing, warning } = self.weights;
+        pb::Outside {
+            service: self.service.clone(),
+            address: to_ip(self.address),
+            port: u32::from(self.port),
+            vip_port: u32::from(self.vip_port),
+            tags: self.tags.clone(),
+            weight: u32::from(passing),
+            datacenter: self.datacenter.clone(),
+            listing: self.catalog_entry.as_ref().map(ToPb::to_pb),
+            warning_weight: (warning != passing).then(|| u32::from(warning)),
+        }
+    }
+}
+
+impl ToPb<pb::Listing> for CatalogEntry {
+    fn to_pb(&self) -> pb::Listing {
+        pb::Listing {
+            node: self.node.clone(),
+            id: self.id.clone(),
+            meta: self.meta.clone(),
+            tagged_addresses: all_by_name(&self.tagged_addresses),
+        }
+    }
+}
+
+impl ToModel<CatalogEntry> for pb::Listing {
+    fn to_model(self) -> Result<CatalogEntry> {
+        Ok(CatalogEntry {
+            node: self.node,
+            id: self.id,
+            meta: self.meta,
+            tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
+        })
+    }
+}
+
+impl ToPb<pb::TaggedAddress> for TaggedAddress {
+    fn to_pb(&self) -> pb::TaggedAddress {
+        pb::TaggedAddress { address: self.address.clone(), port: u32::from(self.port) }
+    }
+}
+
+impl ToModel<TaggedAddress> for pb::TaggedAddress {
+    fn to_model(self) -> Result<TaggedAddress> {
+        Ok(TaggedAddress { address: self.address, port: port(self.port, "port")? })
+    }
+}
+
+impl ToPb<pb::OutsideCheck> for ExternalCheck {
+    fn to_pb(&self) -> pb::OutsideCheck {
+        pb::OutsideCheck {
+            node: self.node.clone(),
+            service_id: self.service_id.clone(),
+            check: Some(self.check.to_pb()),
+            definition: self.definition.clone(),
+            created_at_index: self.created_at_index.0,
+            modified_at_index: self.modified_at_index.0,
+        }
+    }
+}
+
+impl ToModel<ExternalCheck> for pb::OutsideCheck {
+    fn to_model(self) -> Result<ExternalCheck> {
+        Ok(ExternalCheck {
+            node: self.node,
+            service_id: self.service_id,
+            check: required(self.check, "check")?,
+            definition: self.definition,
+            created_at_index: Index(self.created_at_index),
+            modified_at_index: Index(self.modified_at_index),
+        })
+    }
+}
+
+impl ToPb<pb::OutsideNode> for ExternalNode {
+    fn to_pb(&self) -> pb::OutsideNode {
+        pb::OutsideNode {
+            name: self.name.clone(),
+            address: self.address.clone(),
+            datacenter: self.datacenter.clone(),
+            meta: self.meta.clone(),
+            tagged_addresses: self.tagged_addresses.clone(),
+            created_at_index: self.created_at_index.0,
+            modified_at_index: self.modified_at_index.0,
+        }
+    }
+}
+
+impl ToModel<ExternalNode> for pb::OutsideNode {
+    fn to_model(self) -> Result<ExternalNode> {
+        Ok(ExternalNode {
+            name: self.name,
+            address: self.address,
+            datacenter: self.datacenter,
+            meta: self.meta,
+            tagged_addresses: self.tagged_addresses,
+            created_at_index: Index(self.created_at_index),
+            modified_at_index: Index(self.modified_at_index),
+        })
+    }
+}
+
+impl ToModel<ExternalService> for pb::Outside {
+    fn to_model(self) -> Result<ExternalService> {
+        let passing = number(self.weight, "weight")?;
+        let warning = self.warning_weight.map(|weight| number(weight, "warning_weight")).transpose()?;
+        Ok(ExternalService {
+            service: self.service,
+            address: ip(&self.address, "address")?,
+            port: port(self.port, "port")?,
+            vip_port: port(self.vip_port, "vip_port")?,
+            tags: self.tags,
+            weights: Weights { passing, warning: warning.unwrap_or(passing) },
+            datacenter: self.datacenter,
+            catalog_entry: optional(self.listing, "listing")?,
+        })
+    }
+}
+
+impl ToPb<pb::NodeService> for NodeService {
+    fn to_pb(&self) -> pb::NodeService {
+        pb::NodeService {
+            node_id: to_uuid(self.node_id.0),
+            id: self.id.clone(),
+            service: self.service.clone(),
+            tags: self.tags.clone(),
+            meta: self.meta.clone(),
+            address: self.address.map(to_ip),
+            port: u32::from(self.port),
+            weights: (self.weights != Weights::default()).then(|| self.weights.to_pb()),
+            checks: all(&self.checks),
+            tagged_addresses: all_by_name(&self.tagged_addresses),
+        }
+    }
+}
+
+impl ToModel<NodeService> for pb::NodeService {
+    fn to_model(self) -> Result<NodeService> {
+        Ok(NodeService {
+            node_id: uuid(&self.node_id, "node_id")?,
+            id: self.id,
+            service: self.service,
+            tags: self.tags,
+            meta: self.meta,
+            address: self.address.map(|bytes| ip(&bytes, "address")).transpose()?,
+            port: port(self.port, "port")?,
+            weights: optional(self.weights, "weights")?.unwrap_or_default(),
+            checks: list(self.checks, "checks")?,
+            tagged_addresses: map(self.tagged_addresses, "tagged_addresses")?,
+        })
+    }
+}
+
+impl ToPb<pb::NodeCheck> for NodeCheck {
+    fn to_pb(&self) -> pb::NodeCheck {
+        pb::NodeCheck {
+            id: self.id.clone(),
+            name: self.name.clone(),
+            kind: self.kind.clone(),
+            notes: self.notes.clone(),
+            health: self.health.to_pb().into(),
+            output: self.output.clone(),
+        }
+    }
+}
+
+impl ToModel<NodeCheck> for pb::NodeCheck {
+    fn to_model(self) -> Result<NodeCheck> {
+        Ok(NodeCheck {
+            id: self.id,
+            name: self.name,
+            kind: self.kind,
+            notes: self.notes,
+            health: enumeration::<pb::Health, _>(self.health, "health")?,
+            output: self.output,
+        })
+    }
+}
+
+impl ToPb<pb::OutsideChange> for ExternalChange {
+    fn to_pb(&self) -> pb::OutsideChange {
+        use pb::outside_change::Change;
+        pb::OutsideChange {
+            change: Some(match self {
+                ExternalChange::Register(external) => Change::Register(external.to_pb()),
+                ExternalChange::Deregister { id } => Change::Deregister(to_uuid(id.0)),
+                ExternalChange::SetNode(node) => Change::SetNode(node.to_pb()),
+                ExternalChange::RemoveNode { name } => Change::RemoveNode(name.clone()),
+                ExternalChange::SetCheck(check) => Change::SetCheck(check.to_pb()),
+                ExternalChange::RemoveCheck { node, id } => {
+                    Change::RemoveCheck(pb::OutsideCheckId { node: node.clone(), id: id.clone() })
+                }
+            }),
+        }
+    }
+}
+
+impl ToModel<ExternalChange> for pb::OutsideChange {
+    fn to_model(self) -> Result<ExternalChange> {
+        use pb::outside_change::Change;
+        Ok(match present(self.change, "change")? {
+            Change::Register(external) => ExternalChange::Register(external.to_model()?),
+            Change::Deregister(id) => ExternalChange::Deregister { id: uuid(&id, "id")? },
+            Change::SetNode(node) => ExternalChange::SetNode(node.to_model()?),
+            Change::RemoveNode(name) => ExternalChange::RemoveNode { name },
+            Change::SetCheck(check) => ExternalChange::SetCheck(check.to_model()?),
+            Change::RemoveCheck(pb::OutsideCheckId { node, id }) => ExternalChange::RemoveCheck { node, id },
+        })
+    }
+}
+
+impl ToPb<pb::Steering> for Steering {
+    fn to_pb(&self) -> pb::Steering {
+        pb::Steering {
+            zone_spill: self.zone_spill.map(u32::from),
+            slow_start_ms: millis(self.slow_start),
+            families: match self.families {
+                Families::Both => pb::Families::Unspecified,
+                Families::Ipv4 => pb::Families::Ipv4,
+                Families::Ipv6 => pb::Families::Ipv6,
+            }
+            .into(),
+            direct: self.direct,
+            affinity_ms: millis(self.affinity),
+            allow: all(&self.allow),
+            packets: self.per_packet,
+        }
+    }
+}
+
+impl ToModel<Steering> for pb::Steering {
+    fn to_model(self) -> Result<Steering> {
+        let zone_spill = self.zone_spill.map(|percent| number(percent, "zone_spill")).transpose()?;
+        // A value from a newer server that this version does not know restricts nothing.
+        let families = match pb::Families::try_from(self.families) {
+            Ok(pb::Families::Ipv4) => Families::Ipv4,
+            Ok(pb::Families::Ipv6) => Families::Ipv6,
+            _ => Families::Both,
+        };
+        Ok(Steering {
+            zone_spill,
+            slow_start: Duration::from_millis(self.slow_start_ms),
+            families,
+            direct: self.direct,
+            affinity: Duration::from_millis(self.affinity_ms),
+            allow: list(self.allow, "allow")?,
+            per_packet: self.packets,
+        })
+    }
+}
+
+fn millis(time: Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+enum_pairs!(AddressMode, pb::AddressMode, Auto, Alloc, Driver, Host);
+enum_pairs!(OnUpdate, pb::OnUpdate, RequireHealthy, IgnoreWarnings, Ignore);
+enum_pairs!(InstanceNetwork, pb::InstanceNetwork, Bridge, Host, External);
+enum_pairs!(Health, pb::Health, Passing, Warning, Critical);

@@ -1,0 +1,238 @@
+//! Conversions of the routing data for agents.
+
+use crate::convert::scalar::{ip, port, to_ip};
+use crate::convert::{
+    ConvertError, ConvertErrorKind, Result, ToModel, ToPb, all, decoded, enumeration, list, to_uuid, uuid,
+};
+use crate::pb;
+use model::{
+    Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode, RoutedService,
+    RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
+};
+use prost::Message;
+use prost::bytes::Bytes;
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
+    fn to_pb(&self) -> pb::RoutingSnapshot {
+        pb::RoutingSnapshot {
+            generation: self.generation.0,
+            nodes: all(&self.nodes),
+            services: self.services.values().map(|service| service.to_pb()).collect(),
+            twins: to_ipv6_prefix(self.ipv6_prefix),
+            allocs: self.allocs.values().map(|alloc| alloc.to_pb()).collect(),
+            queries: self.queries.values().map(|query| query.to_pb()).collect(),
+        }
+    }
+}
+
+impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
+    fn to_model(self) -> Result<RoutingSnapshot> {
+        let allocs = list::<_, RoutedAlloc>(self.allocs, "allocs")?.into_iter();
+        let queries = list::<_, PreparedQuery>(self.queries, "queries")?.into_iter();
+        Ok(RoutingSnapshot {
+            generation: Generation(self.generation),
+            nodes: list::<_, RoutedNode>(self.nodes, "nodes")?.into_iter().map(Arc::new).collect(),
+            services: RoutedService::by_name(list::<_, RoutedService>(self.services, "services")?),
+            allocs: allocs.map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
+            queries: queries.map(|query| (query.id, Arc::new(query))).collect(),
+            ipv6_prefix: ipv6_prefix(&self.twins)?,
+        })
+    }
+}
+
+fn to_ipv6_prefix(prefix: Option<MappedIpv6Prefix>) -> Vec<u8> {
+    prefix.map(|prefix| prefix.bytes().to_vec()).unwrap_or_default()
+}
+
+fn ipv6_prefix(bytes: &[u8]) -> Result<Option<MappedIpv6Prefix>> {
+    let length = |_| ConvertError::new("twins", ConvertErrorKind::Length(bytes.len()));
+    match bytes {
+        [] => Ok(None),
+        _ => <[u8; 12]>::try_from(bytes).map(|bytes| Some(MappedIpv6Prefix::from_bytes(bytes))).map_err(length),
+    }
+}
+
+impl ToPb<pb::RoutingDelta> for RoutingDelta {
+    fn to_pb(&self) -> pb::RoutingDelta {
+        pb::RoutingDelta {
+            base: self.base.0,
+            generation: self.generation.0,
+            nodes: all(&self.nodes),
+            nodes_gone: self.removed_nodes.iter().map(|id| to_uuid(id.0)).collect(),
+            services: Vec::new(),
+            services_gone: self.removed_services.clone(),
+            twins: to_ipv6_prefix(self.ipv6_prefix),
+            steps: all(&self.services),
+            allocs: all(&self.allocs),
+            allocs_gone: self.removed_allocs.iter().map(|id| to_uuid(id.0)).collect(),
+            queries: all(&self.queries),
+            queries_gone: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
+        }
+    }
+}
+
+impl ToModel<RoutingDelta> for pb::RoutingDelta {
+    fn to_model(self) -> Result<RoutingDelta> {
+        let mut services: Vec<ServiceDelta> = list(self.steps, "steps")?;
+        let full = list::<_, RoutedService>(self.services, "services")?.into_iter();
+        services.extend(full.map(|RoutedService { name, vip, instances, ports }| ServiceDelta {
+            name,
+            vip,
+            instances,
+            removed: Vec::new(),
+            is_full: true,
+            ports,
+        }));
+        Ok(RoutingDelta {
+            base: Generation(self.base),
+            generation: Generation(self.generation),
+            nodes: list(self.nodes, "nodes")?,
+            removed_nodes: self.nodes_gone.iter().map(|id| uuid(id, "nodes_gone")).collect::<Result<_>>()?,
+            services,
+            removed_services: self.services_gone,
+            allocs: list(self.allocs, "allocs")?,
+            removed_allocs: self.allocs_gone.iter().map(|id| uuid(id, "allocs_gone")).collect::<Result<_>>()?,
+            queries: list(self.queries, "queries")?,
+            removed_queries: self.queries_gone.iter().map(|id| uuid(id, "queries_gone")).collect::<Result<_>>()?,
+            ipv6_prefix: ipv6_prefix(&self.twins)?,
+        })
+    }
+}
+
+impl ToPb<pb::ServiceDelta> for ServiceDelta {
+    fn to_pb(&self) -> pb::ServiceDelta {
+        pb::ServiceDelta {
+            name: self.name.clone(),
+            vip: to_ip(self.vip),
+            instances: to_instances(&self.instances),
+            gone: self.removed.iter().map(|id| to_uuid(id.0)).collect(),
+            is_whole: self.is_full,
+            ports: all(&self.ports),
+        }
+    }
+}
+
+impl ToModel<ServiceDelta> for pb::ServiceDelta {
+    fn to_model(self) -> Result<ServiceDelta> {
+        Ok(ServiceDelta {
+            name: self.name,
+            vip: ip(&self.vip, "vip")?,
+            instances: list(self.instances, "instances")?,
+            removed: self.gone.iter().map(|id| uuid(id, "gone")).collect::<Result<_>>()?,
+            is_full: self.is_whole,
+            ports: list(self.ports, "ports")?,
+        })
+    }
+}
+
+impl ToPb<pb::RoutedNode> for RoutedNode {
+    fn to_pb(&self) -> pb::RoutedNode {
+        pb::RoutedNode {
+            id: to_uuid(self.id.0),
+            name: self.name.clone(),
+            datacenter: self.datacenter.clone(),
+            address: to_ip(self.address),
+            blocks: all(&self.blocks),
+            status: self.status.to_pb().into(),
+            zone: self.zone.clone(),
+            meta: self.meta.clone(),
+            mtu: self.mtu.map_or(0, NonZeroU32::get),
+        }
+    }
+}
+
+impl ToModel<RoutedNode> for pb::RoutedNode {
+    fn to_model(self) -> Result<RoutedNode> {
+        Ok(RoutedNode {
+            id: uuid(&self.id, "id")?,
+            name: self.name,
+            datacenter: self.datacenter,
+            address: ip(&self.address, "address")?,
+            blocks: list(self.blocks, "blocks")?,
+            status: enumeration::<pb::NodeStatus, _>(self.status, "status")?,
+            zone: self.zone,
+            meta: self.meta,
+            mtu: NonZeroU32::new(self.mtu),
+        })
+    }
+}
+
+impl ToPb<pb::RoutedService> for RoutedService {
+    fn to_pb(&self) -> pb::RoutedService {
+        pb::RoutedService {
+            name: self.name.clone(),
+            vip: to_ip(self.vip),
+            instances: to_instances(&self.instances),
+            ports: all(&self.ports),
+        }
+    }
+}
+
+impl ToModel<RoutedService> for pb::RoutedService {
+    fn to_model(self) -> Result<RoutedService> {
+        Ok(RoutedService {
+            name: self.name,
+            vip: ip(&self.vip, "vip")?,
+            instances: list(self.instances, "instances")?,
+            ports: list(self.ports, "ports")?,
+        })
+    }
+}
+
+impl ToPb<pb::RoutedAlloc> for RoutedAlloc {
+    fn to_pb(&self) -> pb::RoutedAlloc {
+        pb::RoutedAlloc {
+            id: to_uuid(self.id.0),
+            address: to_ip(self.address),
+            services: self.services.clone(),
+            guarded: all(&self.guarded),
+        }
+    }
+}
+
+impl ToModel<RoutedAlloc> for pb::RoutedAlloc {
+    fn to_model(self) -> Result<RoutedAlloc> {
+        Ok(RoutedAlloc {
+            id: uuid(&self.id, "id")?,
+            address: ip(&self.address, "address")?,
+            services: self.services,
+            guarded: list(self.guarded, "guarded")?,
+        })
+    }
+}
+
+impl ToPb<pb::GuardedPort> for GuardedPort {
+    fn to_pb(&self) -> pb::GuardedPort {
+        pb::GuardedPort { port: self.port.into(), service: self.service.clone() }
+    }
+}
+
+impl ToModel<GuardedPort> for pb::GuardedPort {
+    fn to_model(self) -> Result<GuardedPort> {
+        Ok(GuardedPort { port: port(self.port, "port")?, service: self.service })
+    }
+}
+
+impl ToPb<pb::VipPort> for VipPort {
+    fn to_pb(&self) -> pb::VipPort {
+        pb::VipPort { port: self.port.into(), takes_datagrams: self.accepts_udp }
+    }
+}
+
+impl ToModel<VipPort> for pb::VipPort {
+    fn to_model(self) -> Result<VipPort> {
+        Ok(VipPort { port: port(self.port, "port")?, accepts_udp: self.takes_datagrams })
+    }
+}
+
+fn to_instances(instances: &[Arc<Instance>]) -> Vec<Bytes> {
+    instances.iter().map(|instance| ToPb::<pb::Instance>::to_pb(&**instance).encode_to_vec().into()).collect()
+}
+
+impl ToModel<Arc<Instance>> for Bytes {
+    fn to_model(self) -> Result<Arc<Instance>> {
+        decoded::<pb::Instance, _>(self, "instance").map(Arc::new)
+    }
+}

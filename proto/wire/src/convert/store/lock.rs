@@ -1,0 +1,103 @@
+//! Conversions of sessions and locks.
+
+use crate::convert::scalar::{span, to_span};
+use crate::convert::{FieldContext, Result, ToModel, ToPb, present, to_uuid, uuid};
+use crate::pb;
+use model::Index;
+use model::store::lock::{LockChange, LockDelay, LockSession, LockedWrite, SessionBehavior};
+
+impl ToPb<pb::LockSession> for LockSession {
+    fn to_pb(&self) -> pb::LockSession {
+        pb::LockSession {
+            id: to_uuid(self.id.0),
+            name: self.name.clone(),
+            node_id: self.node_id.map(|id| to_uuid(id.0)),
+            ttl: self.ttl.map(to_span),
+            lock_delay: Some(to_span(self.lock_delay)),
+            deletes_keys: self.behavior == SessionBehavior::Delete,
+            created_at_index: self.created_at_index.0,
+            renewed_at_index: self.renewed_at_index.0,
+            survives_node: self.survives_node,
+            checks: self.checks.iter().cloned().collect(),
+        }
+    }
+}
+
+impl ToModel<LockSession> for pb::LockSession {
+    fn to_model(self) -> Result<LockSession> {
+        Ok(LockSession {
+            id: uuid(&self.id, "id")?,
+            name: self.name,
+            node_id: self.node_id.map(|id| uuid(&id, "node_id")).transpose()?,
+            survives_node: self.survives_node,
+            checks: self.checks.into_iter().collect(),
+            ttl: self.ttl.map(|ttl| span(Some(ttl), "ttl")).transpose()?,
+            lock_delay: span(self.lock_delay, "lock_delay")?,
+            behavior: if self.deletes_keys { SessionBehavior::Delete } else { SessionBehavior::Release },
+            created_at_index: Index(self.created_at_index),
+            renewed_at_index: Index(self.renewed_at_index),
+        })
+    }
+}
+
+impl ToPb<pb::HeldBack> for LockDelay {
+    fn to_pb(&self) -> pb::HeldBack {
+        pb::HeldBack { key: self.key.clone(), delay: Some(to_span(self.delay)), since: self.since.0 }
+    }
+}
+
+impl ToModel<LockDelay> for pb::HeldBack {
+    fn to_model(self) -> Result<LockDelay> {
+        Ok(LockDelay { key: self.key, delay: span(self.delay, "delay")?, since: Index(self.since) })
+    }
+}
+
+impl ToPb<pb::LockedWrite> for LockedWrite {
+    fn to_pb(&self) -> pb::LockedWrite {
+        let LockedWrite { key, value, flags, session } = self.clone();
+        pb::LockedWrite { key, value, flags, session: to_uuid(session.0) }
+    }
+}
+
+impl ToModel<LockedWrite> for pb::LockedWrite {
+    fn to_model(self) -> Result<LockedWrite> {
+        let pb::LockedWrite { key, value, flags, session } = self;
+        Ok(LockedWrite { key, value, flags, session: uuid(&session, "session")? })
+    }
+}
+
+impl ToPb<pb::LockChange> for LockChange {
+    fn to_pb(&self) -> pb::LockChange {
+        use pb::lock_change::Change;
+        let free = |(key, since): &(String, Index)| pb::FreeKey { key: key.clone(), since: since.0 };
+        let change = match self {
+            LockChange::Create(session) => Change::Open(session.to_pb()),
+            LockChange::Renew { id } => Change::Renew(to_uuid(id.0)),
+            LockChange::Destroy { id, renewed_at } => {
+                Change::End(pb::EndLockSession { id: to_uuid(id.0), renewed_at: renewed_at.map(|index| index.0) })
+            }
+            LockChange::Acquire(write) => Change::Acquire(write.to_pb()),
+            LockChange::Release(write) => Change::Release(write.to_pb()),
+            LockChange::ExpireDelays(keys) => Change::Free(pb::FreeKeys { keys: keys.iter().map(free).collect() }),
+        };
+        pb::LockChange { change: Some(change) }
+    }
+}
+
+impl ToModel<LockChange> for pb::LockChange {
+    fn to_model(self) -> Result<LockChange> {
+        use pb::lock_change::Change;
+        Ok(match present(self.change, "change")? {
+            Change::Open(session) => LockChange::Create(session.to_model().at("open")?),
+            Change::Renew(id) => LockChange::Renew { id: uuid(&id, "renew")? },
+            Change::End(pb::EndLockSession { id, renewed_at }) => {
+                LockChange::Destroy { id: uuid(&id, "end")?, renewed_at: renewed_at.map(Index) }
+            }
+            Change::Acquire(write) => LockChange::Acquire(write.to_model().at("acquire")?),
+            Change::Release(write) => LockChange::Release(write.to_model().at("release")?),
+            Change::Free(free) => {
+                LockChange::ExpireDelays(free.keys.into_iter().map(|key| (key.key, Index(key.since))).collect())
+            }
+        })
+    }
+}

@@ -1,0 +1,381 @@
+//! Measures the cost of a node's agent, in a lab of three servers and one node with the real binary. Every
+//! figure is shown beside a baseline from the same run and its limit, as absolute figures depend on the
+//! machine.
+//!
+//! Writes target/bench/agent.json.
+
+use anyhow::{Context, Result, ensure};
+use netns::docker::{Engine, IMAGE};
+use netns::{Cluster, ClusterOptions, Lab, artifacts, wait_for};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+const MANY: usize = 1000;
+const SOME: usize = 200;
+const SAMPLES: usize = 15;
+const LOG_MB: u64 = 512;
+/// A sleep time that no other process on the machine uses, by which ours are recognized.
+const OWN_SLEEP: &str = "36007";
+const TIMEOUT: Duration = Duration::from_secs(180);
+
+pub fn run() -> Result<()> {
+    Lab::reap_dead()?;
+    let mut bench = Bench::start()?;
+    let done = bench.measure();
+    if done.is_err() {
+        eprintln!("{}", bench.cluster.logs());
+    } else {
+        bench.cluster.lab.passed();
+    }
+    let reported = done.and_then(|()| bench.report());
+    drop(bench.cluster);
+    bench.engine.stop().and(reported)
+}
+
+struct Bench {
+    cluster: Cluster,
+    engine: Engine,
+    rows: Vec<Row>,
+}
+
+struct Row {
+    what: &'static str,
+    value: f64,
+    unit: &'static str,
+    /// The limit: an upper one, or a lower one with `at_least`.
+    bar: f64,
+    at_least: bool,
+    /// The same work without the agent.
+    baseline: Option<(&'static str, f64)>,
+}
+
+impl Row {
+    fn most(what: &'static str, value: f64, unit: &'static str, bar: f64) -> Self {
+        Self { what, value, unit, bar, at_least: false, baseline: None }
+    }
+
+    fn beside(self, name: &'static str, value: f64) -> Self {
+        Self { baseline: Some((name, value)), ..self }
+    }
+
+    fn meets_target(&self) -> bool {
+        if self.at_least { self.value >= self.bar } else { self.value <= self.bar }
+    }
+}
+
+impl Bench {
+    fn start() -> Result<Self> {
+        let engine = Engine::start()?;
+        let mut cluster = Cluster::create("bagent", ClusterOptions { servers: 3, nodes: 1 })?;
+        cluster.start_servers()?;
+        let socket = engine.socket().display().to_string();
+        cluster.agent_flags = vec!["--raw-exec".to_owned(), "--docker-socket".to_owned(), socket];
+        cluster.start_agents()?;
+        Ok(Self { cluster, engine, rows: Vec::new() })
+    }
+
+    fn measure(&mut self) -> Result<()> {
+        self.first_task_of_dev()?;
+        std::thread::sleep(Duration::from_secs(5));
+        let idle = self.agent_memory()?;
+        self.rows.push(Row::most("idle agent, RSS", idle, "MB", 40.0));
+        let (exec, bare) = (self.single("exec", "bridge")?, repeated(bare_isolation)?);
+        let row = Row::most("exec allocation in mode bridge, received to running, p50", exec, "ms", 60.0);
+        self.rows.push(row.beside("bare unshare and exec", bare));
+        let (docker, bare) = (self.single("docker", "host")?, repeated(|| self.bare_container())?);
+        let row = Row::most("docker allocation, received to running, p50", docker, "ms", bare + 30.0);
+        self.rows.push(row.beside("bare docker run", bare));
+        self.submitted()?;
+        self.logs()?;
+        self.restart_and_stop()?;
+        self.many()
+    }
+
+    /// Starts one task after the other. Measures the time from the node receiving it to it running.
+    fn single(&self, driver: &str, mode: &str) -> Result<f64> {
+        let mut took = Vec::new();
+        for number in 0..SAMPLES {
+            let name = format!("one-{driver}-{number}");
+            self.register(&job(&name, 1, driver, mode, "/bin/sleep", "\"600\""))?;
+            self.wait_running(&name, 1)?;
+            let events = self.events(&name)?;
+            took.push(events["Started"] - events["Received"]);
+            self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name])?;
+        }
+        Ok(median(took))
+    }
+
+    /// The time in ms to start the same container with the engine's own command.
+    fn bare_container(&self) -> Result<f64> {
+        let began = Instant::now();
+        let id = self.engine.docker(&["run", "--detach", "--network", "host", IMAGE, "/bin/sleep", "600"])?;
+        let took = began.elapsed().as_secs_f64() * 1000.0;
+        self.engine.docker(&["rm", "--force", id.trim()])?;
+        Ok(took)
+    }
+
+    /// The time from the server accepting the job to the task running.
+    fn submitted(&mut self) -> Result<()> {
+        let mut took = Vec::new();
+        for number in 0..SAMPLES {
+            let name = format!("submitted-{number}");
+            self.register(&job(&name, 1, "raw_exec", "host", "/bin/sleep", "\"600\""))?;
+            self.wait_running(&name, 1)?;
+            let submitted = self.api(&format!("/v1/job/{name}"))?["SubmitTime"].as_f64().context("no SubmitTime")?;
+            took.push(self.events(&name)?["Started"] - submitted / 1e6);
+            self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name])?;
+        }
+        let what = "raw_exec job submitted to running, 3 servers, p50";
+        self.rows.push(Row::most(what, median(took), "ms", 60.0));
+        Ok(())
+    }
+
+    /// Compares a task that only writes output with the same program writing to a file, and measures the cost of
+    /// an idle task.
+    fn logs(&mut self) -> Result<()> {
+        let script = format!("\"-c\", \"head -c {LOG_MB}M /dev/zero\"");
+        let text = job("writer", 1, "raw_exec", "host", "/bin/sh", &script);
+        self.register(&text.replace("type = \"service\"", "type = \"batch\""))?;
+        wait_for("the writer's end", TIMEOUT, || {
+            Ok(self.events("writer").is_ok_and(|events| events.contains_key("Terminated")).then_some(()))
+        })?;
+        let events = self.events("writer")?;
+        let rate = |ms: f64| LOG_MB as f64 * 1000.0 / ms;
+        let to_file = self.cluster.lab.dir().join("direct");
+        let began = Instant::now();
+        netns::run(Command::new("sh").args(["-c", &format!("head -c {LOG_MB}M /dev/zero > {}", to_file.display())]))?;
+        let direct = rate(began.elapsed().as_secs_f64() * 1000.0);
+        fs::remove_file(to_file)?;
+        let logged = rate(events["Terminated"] - events["Started"]);
+        let row = Row { at_least: true, ..Row::most("log throughput, of a file's", logged / direct, "x", 0.7) };
+        self.rows.push(row.beside("MB/s to a file", direct));
+        self.register(&job("idle", 10, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
+        self.wait_running("idle", 10)?;
+        std::thread::sleep(Duration::from_secs(2));
+        let before = self.wake_ups()?;
+        std::thread::sleep(Duration::from_secs(5));
+        let woken = (self.wake_ups()? - before) / 50.0;
+        self.rows.push(Row::most("wake-ups of an idle supervisor", woken, "/s", 0.1));
+        self.cluster.meshctl(&["job", "stop", "-detach", "-purge", "idle"]).map(drop)
+    }
+
+    fn restart_and_stop(&mut self) -> Result<()> {
+        self.register(&job("some", SOME, "raw_exec", "host", "/bin/sleep", &format!("\"{OWN_SLEEP}\"")))?;
+        self.wait_running("some", SOME)?;
+        let agent = self.cluster.nodes[0].agent.take().context("no agent runs")?;
+        agent.kill()?;
+        let log = self.cluster.lab.dir().join("n1.log");
+        let adopted = || fs::read_to_string(&log).map(|text| text.matches("adopted a task that was there").count());
+        let before = adopted()?;
+        let began = Instant::now();
+        self.cluster.start_agent(0, None)?;
+        wait_for("every task to be adopted", TIMEOUT, || Ok((adopted()? - before >= SOME).then_some(())))?;
+        let took = began.elapsed().as_secs_f64();
+        self.rows.push(Row::most("agent restart with 200 allocations, all adopted", took, "s", 2.0));
+        let pids = sleepers()?;
+        let began = Instant::now();
+        self.cluster.meshctl(&["job", "stop", "-detach", "some"])?;
+        wait_for("every task to end", TIMEOUT, || Ok((sleepers()? + SOME <= pids).then_some(())))?;
+        let took = began.elapsed().as_secs_f64();
+        self.rows.push(Row::most("stopping 200 allocations at once", took, "s", 1.0));
+        self.cluster.meshctl(&["job", "stop", "-purge", "-detach", "some"]).map(drop)
+    }
+
+    fn many(&mut self) -> Result<()> {
+        let bare = bare_starts(MANY)?;
+        let began = Instant::now();
+        self.register(&job("many", MANY, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
+        self.wait_running("many", MANY)?;
+        let took = began.elapsed().as_secs_f64();
+        self.rows.push(Row::most("1,000 raw_exec allocations, all running", took, "s", 15.0).beside("s, bare", bare));
+        // Wait until the servers have found all of them healthy and reported so.
+        std::thread::sleep(Duration::from_secs(20));
+        let memory = self.agent_memory()?;
+        self.rows.push(Row::most("agent with 1,000 allocations, RSS", memory, "MB", 80.0));
+        let own = self.supervisors()?.into_iter().map(private_memory).collect::<Result<Vec<f64>>>()?;
+        ensure!(own.len() >= MANY, "{} supervisors for {MANY} tasks", own.len());
+        self.rows.push(Row::most("supervisor, private memory, p50", median(own), "MB", 4.0));
+        Ok(())
+    }
+
+    /// Runs on a separate machine.
+    fn first_task_of_dev(&mut self) -> Result<()> {
+        let lab = Lab::new("bdev")?;
+        let machine = lab.machine("m")?;
+        let (data, pins) = (lab.dir().join("m-dev"), lab.pin_root());
+        let (proof, file) = (lab.dir().join("ran"), lab.dir().join("first.nomad.hcl"));
+        let touch = format!("\"-c\", \"touch {}; sleep 600\"", proof.display());
+        fs::write(&file, job("first", 1, "raw_exec", "host", "/bin/sh", &touch))?;
+        let (data, pins, file) = (data.to_string_lossy(), pins.to_string_lossy(), file.to_string_lossy());
+        let binary = binary();
+        let began = Instant::now();
+        let dev = lab.spawn(&machine, "dev", &[&*binary, "dev", "--data-dir", &data, "--pin-root", &pins])?;
+        while machine.run(&[&*binary, "job", "run", "-detach", &file]).is_err() {
+            ensure!(began.elapsed() < TIMEOUT, "dev takes no job: {}", dev.log());
+            std::thread::sleep(Duration::from_millis(5));
+        }
+        while !proof.exists() {
+            ensure!(began.elapsed() < TIMEOUT, "the first task does not run: {}", dev.log());
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        let took = began.elapsed().as_secs_f64() * 1000.0;
+        self.rows.push(Row::most("`meshctl dev` to the first raw_exec task running", took, "ms", 300.0));
+        dev.stop()?;
+        let mut lab = lab;
+        lab.passed();
+        Ok(())
+    }
+
+    fn register(&self, text: &str) -> Result<()> {
+        let file = self.cluster.lab.dir().join("job.nomad.hcl");
+        fs::write(&file, text)?;
+        self.cluster.meshctl(&["job", "run", "-detach", &file.to_string_lossy()]).map(drop)
+    }
+
+    fn wait_running(&self, job: &str, count: usize) -> Result<()> {
+        wait_for(&format!("{count} running allocations of {job}"), TIMEOUT, || {
+            let summary = self.api(&format!("/v1/job/{job}/summary"))?;
+            Ok((summary["Summary"]["g"]["Running"].as_u64() == Some(count as u64)).then_some(()))
+        })
+    }
+
+    /// The latest events of the job's first allocation: time in ms by type.
+    fn events(&self, job: &str) -> Result<BTreeMap<String, f64>> {
+        let stubs = self.api(&format!("/v1/job/{job}/allocations"))?;
+        let events = stubs[0]["TaskStates"]["t"]["Events"].as_array().context("no events")?.clone();
+        let event = |event: &Value| Some((event["Type"].as_str()?.to_owned(), event["Time"].as_f64()? / 1e6));
+        Ok(events.iter().filter_map(event).collect())
+    }
+
+    fn api(&self, path: &str) -> Result<Value> {
+        Ok(serde_json::from_str(&self.cluster.meshctl(&["operator", "api", path])?)?)
+    }
+
+    fn agent_memory(&self) -> Result<f64> {
+        let agent = self.cluster.nodes[0].agent.as_ref().context("no agent runs")?;
+        memory(&format!("/proc/{}/status", agent.pid()), &["VmRSS:"])
+    }
+
+    /// The supervisors on this lab's node.
+    fn supervisors(&self) -> Result<Vec<u32>> {
+        netns::pids_with_argument(&self.cluster.lab.dir().join("n1-agent").to_string_lossy())
+            .map(|pids| pids.into_iter().filter(|pid| is_supervisor(*pid)).collect())
+    }
+
+    fn wake_ups(&self) -> Result<f64> {
+        let switches = |pid: &u32| -> f64 {
+            let tasks = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+            let counts = tasks.filter_map(|task| field(&task.path().join("status"), "voluntary_ctxt_switches:"));
+            counts.sum()
+        };
+        Ok(self.supervisors()?.iter().map(switches).sum())
+    }
+
+    fn report(&self) -> Result<()> {
+        println!("{:<62} {:>10} {:>12}  baseline", "what", "measured", "bar");
+        for row in &self.rows {
+            let baseline = row.baseline.map(|(name, value)| format!("{value:.1} {name}")).unwrap_or_default();
+            let (mark, sign) = (if row.meets_target() { ' ' } else { '!' }, if row.at_least { ">=" } else { "<=" });
+            let bar = format!("{sign} {}", row.bar);
+            println!("{:<62} {:>7.1} {:<3}{mark} {bar:>10}  {baseline}", row.what, row.value, row.unit);
+        }
+        let row = |row: &Row| {
+            json!({ "what": row.what, "value": row.value, "unit": row.unit, "bar": row.bar, "holds": row.meets_target(),
+            "baseline": row.baseline.map(|(name, value)| json!({ "what": name, "value": value })) })
+        };
+        let file = crate::build::root().join("target/bench/agent.json");
+        fs::create_dir_all(file.parent().context("a directory")?)?;
+        fs::write(&file, serde_json::to_vec_pretty(&self.rows.iter().map(row).collect::<Vec<_>>())?)?;
+        let missed = self.rows.iter().filter(|row| !row.meets_target()).count();
+        println!("{missed} of {} bars missed; written to {}", self.rows.len(), file.display());
+        Ok(())
+    }
+}
+
+fn binary() -> String {
+    artifacts::binary()
+}
+
+fn job(name: &str, count: usize, driver: &str, mode: &str, command: &str, args: &str) -> String {
+    let image = if driver == "docker" { format!("image = \"{IMAGE}\"") } else { String::new() };
+    format!(
+        r#"job "{name}" {{
+  type = "service"
+  group "g" {{
+    count = {count}
+    ephemeral_disk {{ size = 10 }}
+    network {{ mode = "{mode}" }}
+    task "t" {{
+      driver = "{driver}"
+      config {{
+        {image}
+        command = "{command}"
+        args    = [{args}]
+      }}
+      logs {{
+        max_files     = 2
+        max_file_size = 4
+      }}
+      resources {{
+        cpu    = 1
+        memory = 10
+      }}
+    }}
+  }}
+}}
+"#
+    )
+}
+
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
+}
+
+fn repeated(measure: impl Fn() -> Result<f64>) -> Result<f64> {
+    (0..SAMPLES).map(|_| measure()).collect::<Result<_>>().map(median)
+}
+
+/// The minimum time in ms to isolate a program.
+fn bare_isolation() -> Result<f64> {
+    let began = Instant::now();
+    let words = ["--fork", "--pid", "--mount", "--ipc", "--uts", "--net", "--mount-proc", "/bin/true"];
+    netns::run(Command::new("unshare").args(words))?;
+    Ok(began.elapsed().as_secs_f64() * 1000.0)
+}
+
+/// The time in seconds for a shell to start as many programs one after the other.
+fn bare_starts(count: usize) -> Result<f64> {
+    let began = Instant::now();
+    let script = format!("i=0; while [ $i -lt {count} ]; do /bin/sleep 1000 & i=$((i+1)); done; kill $(jobs -p)");
+    netns::run(Command::new("bash").args(["-c", &script]))?;
+    Ok(began.elapsed().as_secs_f64())
+}
+
+fn sleepers() -> Result<usize> {
+    netns::pids_with_argument(&format!("sleep\0{OWN_SLEEP}\0")).map(|pids| pids.len())
+}
+
+fn is_supervisor(pid: u32) -> bool {
+    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"meshctl\0supervise\0"))
+}
+
+fn private_memory(pid: u32) -> Result<f64> {
+    memory(&format!("/proc/{pid}/smaps_rollup"), &["Private_Clean:", "Private_Dirty:"])
+}
+
+/// The sum of these fields, in MB.
+fn memory(file: &str, names: &[&str]) -> Result<f64> {
+    let kib: Option<f64> = names.iter().map(|name| field(Path::new(file), name)).sum();
+    kib.map(|kib| kib / 1024.0).with_context(|| format!("{file} lacks one of {names:?}"))
+}
+
+fn field(file: &Path, name: &str) -> Option<f64> {
+    let text = fs::read_to_string(file).ok()?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name))?;
+    line.split_whitespace().next()?.parse().ok()
+}

@@ -1,0 +1,6 @@
+//! TODO
+
+pub(crate) mod agent;
+pub(crate) mod alb;
+pub(crate) mod dns;
+pub(crate) mod lab;
