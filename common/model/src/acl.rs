@@ -1,14 +1,13 @@
-//! API tokens, and the policies and roles that they refer to, as the cluster stores them. The `access` crate
-//! interprets the rules of a policy.
+//! ACL tokens, policies and roles, as the cluster stores them. The `acl` crate interprets the rules of a policy.
 
 use crate::ids::{AccessorId, Index, RoleId};
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
-/// An API token. Only the digest of its secret is stored.
+/// An ACL token. Only the digest of its secret is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AclToken {
-    /// Identifies the token to everybody who does not hold it.
+    /// The token's public identifier.
     pub accessor: AccessorId,
     pub digest: [u8; 32],
     pub name: String,
@@ -38,7 +37,7 @@ pub struct AclPolicy {
     pub modified_at_index: Index,
 }
 
-/// Some tasks of a namespace. An empty `job`, `group` or `task` stands for all of them.
+/// A set of tasks in a namespace. An empty `job`, `group` or `task` is a wildcard.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct TaskScope {
     pub namespace: String,
@@ -70,7 +69,7 @@ pub enum AclChange {
         policies: BTreeSet<String>,
         roles: BTreeSet<RoleId>,
     },
-    /// Deletes tokens that have expired or that somebody revokes.
+    /// Deletes expired or revoked tokens.
     DeleteTokens(Vec<AccessorId>),
     SetPolicy(AclPolicy),
     DeletePolicy {
@@ -82,7 +81,7 @@ pub enum AclChange {
     },
 }
 
-/// All access records, for snapshots, in the order of their keys.
+/// All ACL records, for snapshots, in the order of their keys.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct AclRecords {
     pub tokens: Vec<AclToken>,

@@ -14,7 +14,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What nodes say of allocations that they stopped because of `stop_on_client_after`. Servers compare it: never reword.
+/// The client description of allocations stopped by `stop_on_client_after`. Servers compare it, so it must not change.
 pub const STOPPED_AFTER_DISCONNECT: &str = "the node reached no server for stop_on_client_after";
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,14 +41,14 @@ pub struct Allocation {
     pub client: ClientStatus,
     pub client_description: String,
     pub task_states: ByName<TaskState>,
-    /// The allocation's own mesh address (network mode bridge), once the node has chosen it.
+    /// The allocation's own overlay address (network mode bridge), once the node has chosen it.
     pub address: Option<IpAddr>,
     /// Results of health checks, by check id: `<service>/<check name>`.
     pub checks: ByName<CheckState>,
     /// The deployment that the allocation is part of.
     pub deployment: Option<AllocDeployment>,
-    /// Why the scheduler chose this node. Shared by all allocations of the group that one plan placed, and not
-    /// sent to nodes. Since feature level 3.
+    /// Why the scheduler chose this node. Shared by all allocations of the group that one plan placed, and not sent to
+    /// nodes.
     pub metrics: Option<Arc<PlacementMetrics>>,
     pub created_at: Timestamp,
     pub modified_at: Timestamp,
@@ -64,8 +64,7 @@ pub struct AllocatedPort {
     /// The port that the task listens on. Equal to `host_port` unless something maps one to the other, see
     /// [`TaskGroup::maps_port`].
     pub to: u16,
-    /// The address of the host network that the port belongs to, unless that is the node's own address. Since
-    /// feature level 4.
+    /// The address of the host network that the port belongs to, unless that is the node's own address.
     pub address: Option<IpAddr>,
 }
 
@@ -115,7 +114,7 @@ pub struct TaskEvent {
     pub at: Timestamp,
     pub kind: String,
     pub message: String,
-    /// Set for `Terminated`. Since feature level 4.
+    /// Set for `Terminated`.
     pub exit: Option<TaskExit>,
 }
 
@@ -155,15 +154,15 @@ pub struct AllocUpdate {
     pub checks: ByName<CheckState>,
 }
 
-/// Clocks that differ by less count as equal: a message may take that long, too.
+/// A smaller skew cannot be told from network delay.
 const CLOCK_SKEW_TOLERANCE: Duration = Duration::from_secs(1);
-/// How much translations of one time may differ, as some messages take longer than others.
+/// How much two conversions of one timestamp may differ because of varying network delay.
 const SAME_EVENT_TOLERANCE: Duration = Duration::from_secs(5);
 
 impl AllocUpdate {
-    /// Translates times from the node's clock to that of the server that got the report, as health and delays are judged
-    /// by the latter. The clocks showed `sent_at` and `now`; a `sent_at` of `NEVER` says nothing. What was `known` of the
-    /// same event stays as it is, because the translation is never twice quite the same. No time is later than `now`.
+    /// Converts timestamps from the node's clock to the receiving server's, which measures health and delays. The
+    /// clocks showed `sent_at` and `now`; a `sent_at` of `NEVER` is unknown. A `stored` timestamp of the same event is
+    /// kept, because two conversions never agree exactly. No result is later than `now`.
     pub fn adjust_for_clock_skew(&mut self, stored: Option<&Allocation>, sent_at: Timestamp, now: Timestamp) {
         let differs = now.since(sent_at).max(sent_at.since(now)) > CLOCK_SKEW_TOLERANCE;
         let skewed = (sent_at != Timestamp::NEVER && differs).then_some(sent_at);
@@ -243,8 +242,8 @@ impl Allocation {
         !self.client.is_terminal()
     }
 
-    /// Whether a later record of this allocation asks the same of its node. It may differ in what the node has reported, and
-    /// in what the servers have concluded from that.
+    /// Whether a later record of this allocation requires no action from its node. It may differ in the reported state,
+    /// and in what the servers derive from that.
     pub fn has_same_desired_state(&self, later: &Allocation) -> bool {
         Arc::ptr_eq(&self.job, &later.job)
             && (self.desired, self.is_canary(), self.previous) == (later.desired, later.is_canary(), later.previous)
@@ -252,15 +251,15 @@ impl Allocation {
                 == (&later.ports, &later.grants, &later.desired_description)
     }
 
-    /// Whether the allocation has ended and nobody stopped it: neither the servers nor, while it did not reach them, its
-    /// node.
+    /// Whether the allocation terminated without being stopped, either by the servers or by `stop_on_client_after`.
     pub fn ended_by_itself(&self) -> bool {
         self.desired == DesiredStatus::Run
             && matches!(self.client, ClientStatus::Failed | ClientStatus::Complete)
             && self.client_description != STOPPED_AFTER_DISCONNECT
     }
 
-    /// Whether the allocation has done its work. The catalog goes by it, so changing it needs a new feature level.
+    /// Whether the allocation completed successfully. The catalog depends on this, so changing it needs a new feature
+    /// level.
     pub fn has_completed(&self) -> bool {
         self.client == ClientStatus::Complete && self.ended_by_itself()
     }
@@ -413,7 +412,7 @@ mod tests {
         assert_eq!(report((410, 1012), 0, Health::Passing, 390), [990, 992]);
         assert_eq!(report((430, 1030), 0, Health::Passing, 425), [1025, 1025]);
         assert_eq!(report((1700, 1100), 1, Health::Passing, 1690), [1090, 1090]);
-        // One that is right, and one of which nothing is known.
+        // A correct clock, then an unknown one.
         assert_eq!(report((1200, 1200), 2, Health::Critical, 1190), [1190, 1190]);
         assert_eq!(report((0, 1300), 3, Health::Critical, 9000), [1300, 1190]);
         assert_eq!(report((0, 1400), 4, Health::Critical, 1350), [1350, 1350]);

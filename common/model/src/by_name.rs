@@ -6,8 +6,8 @@ use std::ops::Index;
 /// More tasks or checks than this are rare in one allocation.
 const PREALLOCATED_MAX: usize = 16;
 
-/// Values in the order of their names, each name once, in exactly the memory that they need. A `BTreeMap` has room for
-/// eleven from the first on, which would be most of what an allocation takes on every server.
+/// Values in the order of their names, each name once, in exactly the memory that they need. A `BTreeMap` allocates
+/// space for eleven entries at once, which would be most of an allocation's memory on every server.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ByName<T>(Box<[(String, T)]>);
 
@@ -73,7 +73,7 @@ impl<T, const N: usize> From<[(String, T); N]> for ByName<T> {
 
 impl<T> FromIterator<(String, T)> for ByName<T> {
     fn from_iter<I: IntoIterator<Item = (String, T)>>(values: I) -> Self {
-        // Filters know only how many there are at most. Giving back room is slower than never taking it.
+        // Filters give only an upper bound. Shrinking a vector is slower than allocating the right size.
         let values = values.into_iter();
         let mut all = Vec::with_capacity(values.size_hint().1.unwrap_or_default().min(PREALLOCATED_MAX));
         all.extend(values);
@@ -95,7 +95,7 @@ impl<T> Index<&str> for ByName<T> {
     type Output = T;
 
     fn index(&self, name: &str) -> &T {
-        self.get(name).expect("no value has this name")
+        self.get(name).expect("no entry with this name")
     }
 }
 

@@ -1,9 +1,9 @@
 //! CSI, the Container Storage Interface: the storage plugins on nodes, the registered volumes, and the rules
 //! for sharing a volume.
 //!
-//! Claims are not stored separately. A live allocation has the volumes that its group asks for, and it stays
-//! live until its node has released them. [`unavailable_volumes`] decides whether an allocation can get its volumes. The
-//! scheduler calls it when it plans, and the catalog when it applies a plan.
+//! Claims are not stored separately. A live allocation has the volumes that its group asks for, and it stays live until
+//! its node has released them. [`unavailable_volumes`] decides whether an allocation can get its volumes. The scheduler
+//! calls it when it plans, and the catalog when it applies a plan.
 
 use crate::alloc::Allocation;
 use crate::ids::{AllocId, Index, NodeId};
@@ -183,10 +183,10 @@ impl fmt::Display for VolumeUnavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             VolumeUnavailable::Unknown { volume } => write!(f, "CSI volume {volume} is not registered"),
-            VolumeUnavailable::NoPlugin { plugin } => write!(f, "CSI plugin {plugin} does not run on the node"),
+            VolumeUnavailable::NoPlugin { plugin } => write!(f, "CSI plugin {plugin} is not running on the node"),
             VolumeUnavailable::Unhealthy { plugin } => write!(f, "CSI plugin {plugin} is not healthy on the node"),
             VolumeUnavailable::Full { plugin, volumes_max } => {
-                write!(f, "CSI plugin {plugin} takes {volumes_max} volumes a node")
+                write!(f, "CSI plugin {plugin} has reached its limit of {volumes_max} volumes per node")
             }
             VolumeUnavailable::Unreachable { volume } => {
                 write!(f, "CSI volume {volume} cannot be reached from the node")
@@ -393,7 +393,7 @@ mod tests {
         check(SharedWriter, &[true, true], true, true);
         let other = Claim { node: NodeId::from_random(1), access: SharedReader, writes: false };
         let claims = Claims { holders: BTreeMap::from([(AllocId::from_random(1), other)]) };
-        assert!(!claims.admit(Claim { access: SharedWriter, ..other }), "two ways at once");
+        assert!(!claims.admit(Claim { access: SharedWriter, ..other }), "access modes must not be mixed");
     }
 
     #[test]

@@ -49,19 +49,20 @@ macro_rules! uuid_id {
 uuid_id!(/// A machine with an agent; chosen by the agent at its first start and kept in its data directory.
     #[derive(PartialOrd, Ord)]
     NodeId);
-uuid_id!(/// One placed instance of a task group. The second half tells of the plan and then the node, and is compared first: what
-    /// one plan placed lies together in ordered maps, and within that what it placed on one node.
+uuid_id!(/// One placed instance of a task group. The second half encodes the plan and then the node,
+    /// and is compared first. So the allocations of one plan are adjacent in ordered maps, and within them those of
+    /// one node.
     AllocId);
 uuid_id!(/// A request to reconcile a job.
     #[derive(PartialOrd, Ord)]
     EvalId);
-uuid_id!(/// One version of a job on its way out to its allocations.
+uuid_id!(/// The rolling update of a job to one version.
     #[derive(PartialOrd, Ord)]
     DeploymentId);
 uuid_id!(/// Holds locks on keys; see [`crate::store::lock`].
     #[derive(PartialOrd, Ord)]
     LockSessionId);
-uuid_id!(/// Names a token of the API without being its secret.
+uuid_id!(/// The public identifier of an ACL token.
     #[derive(PartialOrd, Ord)]
     AccessorId);
 uuid_id!(/// A link between two clusters; the same on both sides.
@@ -72,7 +73,7 @@ uuid_id!(/// A [`crate::UserEvent`].
 uuid_id!(/// A [`crate::PreparedQuery`].
     #[derive(PartialOrd, Ord)]
     QueryId);
-uuid_id!(/// Policies under one name.
+uuid_id!(/// An ACL role.
     #[derive(PartialOrd, Ord)]
     RoleId);
 
@@ -167,8 +168,7 @@ impl JobId {
         self.namespace.as_deref().unwrap_or(DEFAULT)
     }
 
-    /// The id as one text, for the replicated log and messages. Ids in `default` consist of the name alone, as
-    /// they did before there were namespaces.
+    /// The id as one text, for the replicated log and messages. Ids in `default` consist of the name alone.
     pub fn to_text(&self) -> String {
         match &self.namespace {
             None => self.name.clone(),
@@ -222,7 +222,7 @@ mod tests {
         }
         assert_ne!(JobId::new("dev", "web"), JobId::in_default("web"));
         assert_eq!(JobId::new("dev", "web").sibling("db"), JobId::new("dev", "db"));
-        // The form from before there were namespaces.
+        // The text of a job in `default` is its name.
         assert_eq!(JobId::from_text("web".to_owned()), JobId::in_default("web"));
     }
 }

@@ -1,5 +1,4 @@
-//! The platform's data model: typed ids, jobs, nodes, allocations, evaluations, plans, services and
-//! replicated commands.
+//! The data model: typed ids, jobs, nodes, allocations, evaluations, plans, services and replicated commands.
 //!
 //! This crate has only plain values, and every other crate may depend on it. It uses no serialisation format
 //! (`wire` defines those), runtime, kernel interface or clock: callers pass in the time.
@@ -96,6 +95,7 @@ pub use state::outcome::{Applied, Refusal};
 pub use store::user_event::UserEvent;
 pub use store::{Autopilot, KvChange, KvEntry, TxnOp, TxnResult, Variable, VariableChange};
 pub use time::{CLOCK_SLACK, Timestamp};
+pub use validation::ValidationError;
 
 /// The region's name for jobs and clients that configure none.
 pub const REGION_DEFAULT: &str = "global";

@@ -1,12 +1,12 @@
 //! Namespaces separate the jobs, variables, volumes and services of users who share a cluster. Names and
 //! defaults are Nomad's.
 
-use crate::features::CONTAINERS_NETWORK_MODES;
 use crate::ids::Index;
 use crate::job::driver::TaskDriver;
 use crate::job::environment::has_references;
 use crate::job::placement::matches_glob;
 use crate::job::{Job, Network, Task, TaskGroup};
+use crate::validation::{ValidationError, invalid};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,9 +63,10 @@ pub enum NamespaceChange {
 pub fn key<'a>(namespace: &str, name: &'a str) -> Cow<'a, str> {
     let namespace = if namespace.is_empty() { DEFAULT } else { namespace };
     // A name that looks like a key must not reach another namespace.
-    match namespace == DEFAULT && !name.contains(SEPARATOR) {
-        true => Cow::Borrowed(name),
-        false => Cow::Owned(format!("{name}{SEPARATOR}{namespace}")),
+    if namespace == DEFAULT && !name.contains(SEPARATOR) {
+        Cow::Borrowed(name)
+    } else {
+        Cow::Owned(format!("{name}{SEPARATOR}{namespace}"))
     }
 }
 
@@ -84,7 +85,7 @@ impl AllowDenyList {
 impl Namespace {
     /// A namespace with default values.
     pub fn named(name: &str) -> Self {
-        let description = if name == DEFAULT { "Everything that names no namespace" } else { "" };
+        let description = if name == DEFAULT { "Default shared namespace" } else { "" };
         Self { name: name.to_owned(), description: description.to_owned(), ..Self::default() }
     }
 
@@ -92,21 +93,22 @@ impl Namespace {
         if self.default_pool.is_empty() { "default" } else { &self.default_pool }
     }
 
-    /// Checks the description; the error says what is wrong.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates the namespace's specification.
+    pub fn check(&self) -> Result<(), ValidationError> {
         check_name(&self.name)?;
         if self.description.len() > DESCRIPTION_BYTES_MAX || self.description.chars().any(char::is_control) {
-            return Err("has a description with more than 256 bytes or control characters".to_owned());
+            return invalid("description must not exceed 256 bytes or contain control characters");
         }
         let texts = self.meta.iter().flat_map(|(key, value)| [key, value]);
         let choices = [&self.drivers, &self.network_modes, &self.pools, &self.keys];
         let texts = texts.chain(choices.into_iter().flat_map(|choice| choice.allowed.iter().chain(&choice.denied)));
         if texts.map(String::len).sum::<usize>() > SPEC_BYTES_MAX {
-            return Err("says more than the 16 KiB that are kept of a namespace".to_owned());
+            return invalid("meta and allow and deny lists exceed the limit of 16 KiB");
         }
-        match self.pools.allowed.is_empty() || self.pools.denied.is_empty() {
-            true => Ok(()),
-            false => Err("allows and denies node pools; say one of both".to_owned()),
+        if self.pools.allowed.is_empty() || self.pools.denied.is_empty() {
+            Ok(())
+        } else {
+            invalid("cannot both allow and deny node pools; set only one of the lists")
         }
     }
 
@@ -116,8 +118,8 @@ impl Namespace {
         self.keys.allows(key)
     }
 
-    /// Why the job is not allowed in this namespace, with a contact. `None` if it is allowed.
-    pub fn refusal_of(&self, job: &Job, feature_level: u32) -> Option<String> {
+    /// Why the job is not allowed in this namespace. `None` if it is allowed.
+    pub fn refusal_of(&self, job: &Job) -> Option<String> {
         let refuse = |what: String| {
             let name = &self.name;
             Some(format!("{what} is not allowed in namespace {name:?}; see `meshctl namespace status {name}`"))
@@ -130,7 +132,7 @@ impl Namespace {
             return refuse(format!("network mode {:?} of group {:?}", mode(group), group.name));
         }
         let tasks = || job.groups.iter().flat_map(|group| &group.tasks);
-        let is_open = feature_level < CONTAINERS_NETWORK_MODES || self.network_modes.allows(HOST);
+        let is_open = self.network_modes.allows(HOST);
         if let Some((task, mode)) = tasks().filter(|_| !is_open).find_map(|task| Some((task, host_network_mode(task)?)))
         {
             return refuse(format!("network_mode {mode:?} of task {:?}", task.name));
@@ -140,18 +142,19 @@ impl Namespace {
     }
 }
 
-/// The network mode of a container that may be in its node's network, whatever its group says. What a reference stands
-/// for is known only there.
+/// The network mode of a container that may be in its node's network, whatever its group says. A reference counts too,
+/// because only the node resolves it.
 fn host_network_mode(task: &Task) -> Option<&str> {
     let TaskDriver::Plugin(config) = &task.driver else { return None };
     config.text("network_mode").filter(|mode| *mode == HOST || has_references(mode))
 }
 
-pub fn check_name(name: &str) -> Result<(), String> {
+pub fn check_name(name: &str) -> Result<(), ValidationError> {
     let usable = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-';
-    match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(usable) {
-        true => Ok(()),
-        false => Err("is no name for a namespace; choose 1 to 63 letters, digits and `-`".to_owned()),
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(usable) {
+        Ok(())
+    } else {
+        invalid("is not a valid namespace name: expected 1 to 63 letters, digits and `-`")
     }
 }
 

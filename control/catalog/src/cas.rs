@@ -1,5 +1,5 @@
-//! Changes that are made only if nobody else has changed the same record meanwhile. Whoever reads a record, edits it and
-//! writes it back would otherwise undo what others wrote in between.
+//! Check-and-set for configuration objects: a change applies only if the record's modify index still matches. A
+//! read-modify-write would otherwise undo concurrent writes.
 
 use crate::Catalog;
 use crate::store::{check_cas, invalid};
@@ -11,9 +11,9 @@ use model::{
 
 impl Catalog {
     /// Checks that the record that the command changes was last changed at this index; 0: that it does not exist yet.
-    pub fn check_unchanged(&self, since: Index, change: &Command) -> Result<(), Refusal> {
+    pub(crate) fn check_unchanged(&self, since: Index, change: &Command) -> Result<(), Refusal> {
         let (name, modified) =
-            self.last_change(change).ok_or_else(|| invalid("cas", "is not known for changes of this kind"))?;
+            self.last_change(change).ok_or_else(|| invalid("cas", "is not supported for this command"))?;
         check_cas(&name, Some(since), modified)
     }
 

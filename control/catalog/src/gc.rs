@@ -5,7 +5,7 @@
 use crate::{ApplyContext, Catalog};
 use model::{
     AllocId, Allocation, ClientStatus, Deployment, EvalStatus, Evaluation, Garbage, Index, Job, JobId, JobKind,
-    JobRecord, Node, NodeStatus, Retention, Table, TaskGroup, Timestamp, features,
+    JobRecord, Node, NodeStatus, Retention, Table, TaskGroup, Timestamp,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ pub(crate) struct RetainedMax {
 const RETAINED_MAX: RetainedMax = RetainedMax { jobs: 50_000, allocs: 250_000 };
 
 impl Catalog {
-    /// Returns what may be removed at `now`, at most `most` of each kind. Scans every record.
+    /// Returns what may be removed at `now`, at most `limit` of each kind. Scans every record.
     pub fn garbage(&self, now: Timestamp, retention: Retention, limit: usize) -> Garbage {
         let retention = self.capped_retention(now, retention, RETAINED_MAX);
         let dependencies = self.depended_on(now, retention);
@@ -107,9 +107,7 @@ impl Catalog {
                 self.node_checks.remove(id);
                 self.nodes.remove(id);
                 self.clear_node_removals(*id);
-                if self.feature_level >= features::REASONS_END_WITH_NODES {
-                    self.node_reasons.remove(id);
-                }
+                self.node_reasons.remove(id);
                 self.routing_modified = at.index;
                 self.touch(Table::Nodes, at);
             }
@@ -134,8 +132,8 @@ impl Catalog {
         is_older(self.last_activity(job), now, retention.job)
     }
 
-    /// The jobs that others name in `depends_on`, unless those are garbage themselves. Whenever one of these starts anew,
-    /// such as a periodic job, it would wait forever for a job that is forgotten.
+    /// The jobs that others name in `depends_on`, unless those are garbage themselves. A dependent job that starts
+    /// again, such as a periodic one, would wait forever for a job that was collected.
     fn depended_on(&self, now: Timestamp, retention: Retention) -> BTreeSet<JobId> {
         let mut dependencies = BTreeSet::new();
         for stored in self.jobs.values() {
@@ -160,8 +158,8 @@ impl Catalog {
         ended && is_older(eval.modified_at, now, self.eval_retention(&eval.job_id, retention))
     }
 
-    /// Whether the allocation has ended long enough ago. Those that determine whether and when their slot is filled again
-    /// are kept.
+    /// Whether the allocation has ended long enough ago. Those that determine whether and when their slot is filled
+    /// again are kept.
     fn is_collectable_alloc(
         &self,
         alloc: &Allocation,
@@ -178,7 +176,7 @@ impl Catalog {
 
     /// The maximum number of allocations that [`Self::is_in_reschedule_history`] keeps for a job.
     pub(crate) fn reschedule_history_max(&self, id: &JobId) -> usize {
-        let keeps = self.feature_level >= features::COUNTED_FAILURES_STAY;
+        let keeps = self.rules().keeps_reschedule_history;
         let groups = self.job(id).filter(|_| keeps).into_iter().flat_map(|job| &job.groups);
         let limited = groups.filter(|group| !group.reschedule.unlimited);
         limited.map(|group| group.count as usize * group.reschedule.attempts as usize).fold(0, usize::saturating_add)
@@ -191,7 +189,7 @@ impl Catalog {
             let policy = group.reschedule;
             !policy.unlimited && policy.attempts > 0 && now.since(alloc.created_at) < policy.interval
         };
-        self.feature_level >= features::COUNTED_FAILURES_STAY
+        self.rules().keeps_reschedule_history
             && matches!(alloc.client, ClientStatus::Failed | ClientStatus::Lost)
             && self
                 .job(alloc.job_id())
@@ -220,7 +218,7 @@ impl Catalog {
     }
 }
 
-/// The allocations that tell what becomes of each job's slots, computed once per job.
+/// The allocations that determine whether each job's slots are refilled, computed once per job.
 #[derive(Default)]
 struct SlotHistory {
     known: BTreeMap<JobId, BTreeSet<AllocId>>,
@@ -235,13 +233,13 @@ impl SlotHistory {
     }
 }
 
-/// The newest allocation of every slot. For batch work, also those before it back to the one that did the work: it may have
-/// outlived its replacement on a node that was unreachable, and the scheduler looks for it from one to the one before.
+/// The newest allocation of every slot. For batch work, also those before it back to the one that did the work: it may
+/// have outlived its replacement on a node that was unreachable, and the scheduler finds it by following `previous`.
 fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
     let Some(job) = catalog.job(id).filter(|job| !job.stopped) else { return BTreeSet::new() };
     let is_system = job.kind.is_system();
-    // Nodes come and go while a system job stays. One that is forgotten and returns is a new one.
-    let follows_nodes = job.kind == JobKind::System && catalog.feature_level >= features::ALLOCATIONS_FOLLOW_NODES;
+    // Nodes come and go while a system job stays. A node that returns after it was collected counts as new.
+    let follows_nodes = job.kind == JobKind::System;
     let mut newest = BTreeMap::new();
     for alloc in catalog.allocs_of_job(id) {
         let exists = job.group(&alloc.group).is_some_and(|group| is_system || alloc.slot < group.count);
@@ -252,14 +250,11 @@ fn latest_per_slot(catalog: &Catalog, id: &JobId) -> BTreeSet<AllocId> {
         }
     }
     let newest = newest.into_values().map(|(_, id)| id);
-    match job.kind.is_batch() && catalog.feature_level >= features::DONE_WORK_STAYS {
-        true => newest.flat_map(|id| back_to_completed(catalog, id)).collect(),
-        false => newest.collect(),
-    }
+    if job.kind.is_batch() { newest.flat_map(|id| back_to_completed(catalog, id)).collect() } else { newest.collect() }
 }
 
-/// How far back [`back_to_completed`] looks. If a job's work was changed after it was done and now fails again and again,
-/// all those failures would be kept otherwise.
+/// How far back [`back_to_completed`] looks. If a job's work was changed after it was done and now fails again and
+/// again, all those failures would be kept otherwise.
 const REPLACEMENTS_MAX: usize = 32;
 
 /// The allocation and those before it, up to the last that has completed. Only itself if none has.

@@ -13,6 +13,7 @@
 mod cas;
 mod cluster;
 mod gc;
+mod initial_level;
 mod jobs;
 mod nodes;
 mod services;
@@ -63,9 +64,9 @@ pub struct Catalog {
     variables: OrdMap<(String, String), Arc<Variable>>,
     autopilot: Autopilot,
     scheduler: SchedulerSettings,
-    /// Pools with a description. Others exist only because nodes name them.
+    /// Configured pools. Others exist only because nodes name them.
     pools: OrdMap<String, Arc<NodePool>>,
-    /// Namespaces with a description. `default` exists even without one.
+    /// Configured namespaces. `default` exists even if it is not.
     namespaces: OrdMap<String, Arc<Namespace>>,
     quotas: OrdMap<String, Arc<Quota>>,
     /// By source and destination.
@@ -73,7 +74,7 @@ pub struct Catalog {
     /// At most one to each region.
     links: OrdMap<LinkId, Arc<RegionLink>>,
     queries: OrdMap<QueryId, Arc<PreparedQuery>>,
-    /// The last ones, by when they were fired.
+    /// The most recent events, by index.
     user_events: OrdMap<Index, Arc<UserEvent>>,
     /// Keyed by [`model::namespace::key()`], like services.
     volumes: OrdMap<String, Arc<CsiVolume>>,
@@ -84,7 +85,7 @@ pub struct Catalog {
     external_checks: OrdMap<(String, String), Arc<ExternalCheck>>,
     /// Keyed by the id that their instances have in place of an allocation id.
     node_services: OrdMap<AllocId, Arc<NodeService>>,
-    /// Checks of whole nodes. Only nodes that have any.
+    /// Node-level checks. Only nodes that have any.
     node_checks: OrdMap<NodeId, Arc<[NodeCheck]>>,
     acl: cluster::acl::AclTables,
     ca: Arc<CaState>,
@@ -106,12 +107,12 @@ pub struct Catalog {
     allocs_by_job: OrdMap<JobId, OrdSet<AllocId>>,
     allocs_by_node: OrdMap<NodeId, Arc<jobs::allocs::NodeAllocs>>,
     node_services_by_node: OrdMap<NodeId, OrdSet<AllocId>>,
-    /// What is listed on each machine without an agent.
+    /// The services of each external node.
     external_by_node: OrdMap<String, OrdSet<AllocId>>,
     /// Resources that the allocations of each namespace count for, whether or not it has a quota.
     usage_by_namespace: OrdMap<String, QuotaUsage>,
-    /// The index at which each quota last may have gained room: something was released, or the
-    /// quota or one of its namespaces changed.
+    /// The index at which each quota may last have gained headroom: something was released, or the quota or one of its
+    /// namespaces changed.
     quotas_freed: OrdMap<String, Index>,
     /// Live allocations with services that want intentions enforced.
     guarded: OrdSet<AllocId>,
@@ -127,7 +128,7 @@ pub struct Catalog {
     /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see [`watch::changes::rows`].
     instances: OrdMap<AllocId, Arc<Vec<Instance>>>,
     by_service: OrdMap<String, ServiceRow>,
-    /// Where the history in `registered` begins. A service that is missing there last changed at
+    /// Where the history in `by_service` begins. A service that is missing there last changed at
     /// this index or earlier.
     by_service_since: Index,
     health_indexes: watch::health_indexes::HealthIndexes,
@@ -153,7 +154,7 @@ impl Default for Catalog {
     fn default() -> Self {
         Self {
             index: Index::default(),
-            feature_level: 1,
+            feature_level: model::features::INITIAL,
             bootstrap_record: None,
             servers: OrdMap::new(),
             tokens: OrdMap::new(),
@@ -267,9 +268,9 @@ impl Catalog {
                 self.set_node_status(at, *node_id, *epoch, *status, reason)?;
                 self.upsert_evals(at, evals);
             }
-            Command::SetNodeStatuses { changes: verdicts, evals } => {
-                for NodeStatusChange { id, epoch, status, reason } in verdicts {
-                    // One that is refused has changed nothing: the node has a newer agent.
+            Command::SetNodeStatuses { changes, evals } => {
+                for NodeStatusChange { id, epoch, status, reason } in changes {
+                    // A refused change has no effect: the node has a newer epoch.
                     let _ = self.set_node_status(at, *id, *epoch, *status, reason);
                 }
                 self.upsert_evals(at, evals);

@@ -15,6 +15,7 @@ mod volumes;
 
 use crate::Catalog;
 use fixtures::*;
+use model::features::{BASELINE, INITIAL};
 use model::{
     AddressMode, AllocDeployment, AllocId, AllocUpdate, Allocation, ByName, CertificateAuthority, CheckState,
     ClientStatus, Command, Dependency, Deployment, DeploymentId, DesiredStatus, Epoch, EvalStatus, Evaluation, Health,
@@ -53,14 +54,14 @@ fn an_old_index_is_refused() {
 
 #[test]
 fn feature_levels_grow_and_bound_commands() {
-    let mut log = Log::ready();
+    let mut log = Log::ready().at_initial_level();
     let mut envelope = at(1, Command::UpsertEvals(Vec::new()));
-    envelope.feature_level = 2;
-    let refusal = Refusal::FeatureLevelTooLow { cluster: 1, needed: 2 };
+    envelope.feature_level = BASELINE;
+    let refusal = Refusal::FeatureLevelTooLow { cluster: INITIAL, needed: BASELINE };
     assert_eq!(log.state.clone().apply(Index(100), &envelope), Err(refusal));
-    log.must(Command::SetFeatureLevel { level: 2 });
+    log.raise_level();
     assert!(log.state.clone().apply(Index(100), &envelope).is_ok());
-    assert!(matches!(log.refused(Command::SetFeatureLevel { level: 1 }), Refusal::FeatureLevelLowered { .. }));
+    assert!(matches!(log.refused(Command::SetFeatureLevel { level: INITIAL }), Refusal::FeatureLevelLowered { .. }));
 }
 
 #[test]
@@ -93,7 +94,6 @@ fn tokens_are_spent_expire_and_have_a_role() {
 #[test]
 fn only_the_last_user_may_reuse_a_spent_token() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 8 });
     let (digest, role) = ([1; 32], Role::Agent);
     let token = JoinToken { digest, role, uses_left: 1, expires_at: Timestamp::NEVER, last_user: None };
     log.must(Command::CreateToken(token));
@@ -181,9 +181,9 @@ fn a_new_node_gets_the_lowest_block_that_nobody_holds() {
 
 #[test]
 fn deployments_record_the_indices_of_their_job() {
-    for (level, records) in [(3, false), (4, true)] {
+    for (level, records) in [(INITIAL, false), (BASELINE, true)] {
         let mut log = Log::ready();
-        log.must(Command::SetFeatureLevel { level });
+        log.state.feature_level = level;
         log.register(job("web", 1));
         let (web, indices) = (log.state.job(&job_id("web")).unwrap().clone(), log.state.job_indices(&job_id("web")));
         let eval = log.new_eval("web");
@@ -199,7 +199,6 @@ fn deployments_record_the_indices_of_their_job() {
 #[test]
 fn only_specification_changes_create_versions() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let version = |log: &Log| log.state.job(&JobId::in_default("web")).map(|job| (job.version, job.stopped));
     log.register(job("web", 1));
     log.register(job("web", 1));
@@ -207,7 +206,7 @@ fn only_specification_changes_create_versions() {
     log.deregister("web", false);
     assert_eq!(version(&log), Some((0, true)));
     log.register(job("web", 1));
-    assert_eq!(version(&log), Some((1, false)), "it begins anew");
+    assert_eq!(version(&log), Some((1, false)), "a stopped job gets a new version");
     (2..10).for_each(|count| log.register(job("web", count)));
     assert_eq!(version(&log), Some((9, false)));
     let kept = |log: &Log| -> Vec<u64> {
@@ -216,13 +215,12 @@ fn only_specification_changes_create_versions() {
     assert_eq!(kept(&log), [9, 8, 7, 6, 5, 4]);
     log.must(Command::MarkStable { job_id: JobId::in_default("web"), version: 9, stable: true });
     (10..20).for_each(|count| log.register(job("web", count)));
-    assert_eq!(kept(&log), [19, 18, 17, 16, 15, 9], "what works can be gone back to");
+    assert_eq!(kept(&log), [19, 18, 17, 16, 15, 9], "the stable version is kept for reverts");
 }
 
 #[test]
 fn versions_keep_the_files_that_they_were_submitted_as() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     let id = JobId::in_default("web");
     let submitted = |count: u32, text: &str| {
         let source = model::JobSource { text: text.to_owned(), ..Default::default() };
@@ -304,7 +302,7 @@ fn the_second_of_two_plans_for_the_same_capacity_is_dropped() {
     // 4000 MHz are enough for 20 allocations of 200 MHz.
     assert_eq!((web_dropped.len(), db_dropped.len()), (0, 20));
     let eval = log.state.evals_of_job(&JobId::in_default("db")).find(|eval| eval.status == EvalStatus::Pending);
-    assert!(eval.is_some(), "an evaluation whose plan was dropped has to be looked at again");
+    assert!(eval.is_some(), "an evaluation whose plan was dropped must be retried");
 }
 
 #[test]
@@ -383,9 +381,9 @@ fn only_the_oldest_and_newest_evaluations_stay_pending() {
 
 #[test]
 fn the_newest_evaluation_inherits_requests_of_canceled_ones() {
-    for (level, passes) in [(7, false), (8, true)] {
+    for (level, passes) in [(INITIAL, false), (BASELINE, true)] {
         let mut log = Log::running();
-        log.must(Command::SetFeatureLevel { level });
+        log.state.feature_level = level;
         let in_progress = log.new_eval("web");
         let retries = Evaluation { force_reschedule: true, ..log.new_eval("web") };
         let moves = Evaluation { rebalance_allocs: vec![alloc_id(1)], ..log.new_eval("web") };
@@ -438,7 +436,6 @@ fn a_plan_for_an_older_job_version_has_no_effect() {
 #[test]
 fn a_node_gets_a_further_block_before_its_addresses_run_out() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let room = NodeResources { cpu_mhz: 1 << 20, memory_mb: 1 << 20, disk_mb: 1 << 20 };
     log.must(Command::RegisterNode(Box::new(Node { resources: room, ..node(1, "n1") })));
     log.must(Command::RegisterNode(Box::new(node(2, "n2"))));
@@ -453,7 +450,7 @@ fn a_node_gets_a_further_block_before_its_addresses_run_out() {
     let routed = log.state.routing_generation();
     assert_eq!(place(&mut log, 45..61), 0);
     assert_eq!(blocks(&log), ["10.64.0.0/26", "10.64.0.128/26"]);
-    assert!(log.state.routing_generation() > routed, "all nodes hear of it");
+    assert!(log.state.routing_generation() > routed, "routing includes the new block");
     assert_eq!(place(&mut log, 61..200), 139 - 62, "as many as there are addresses");
     assert_eq!(blocks(&log).len(), 3);
     log.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), resources: room, ..node(1, "n1") })));
@@ -462,8 +459,7 @@ fn a_node_gets_a_further_block_before_its_addresses_run_out() {
 
 #[test]
 fn a_node_that_was_full_before_the_level_gets_its_further_block_with_it() {
-    let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
+    let mut log = Log::ready().at_initial_level();
     let room = NodeResources { cpu_mhz: 1 << 20, memory_mb: 1 << 20, disk_mb: 1 << 20 };
     log.must(Command::RegisterNode(Box::new(Node { resources: room, ..node(1, "n1") })));
     log.register(job("web", 61));
@@ -471,7 +467,7 @@ fn a_node_that_was_full_before_the_level_gets_its_further_block_with_it() {
     assert_eq!(log.apply_plan("web", placed, Vec::new()), []);
     let blocks = |log: &Log| log.state.node(node_id(1)).unwrap().blocks.len();
     assert_eq!(blocks(&log), 1);
-    log.must(Command::SetFeatureLevel { level: 4 });
+    log.raise_level();
     assert_eq!(blocks(&log), 2);
 }
 
@@ -479,7 +475,6 @@ fn a_node_that_was_full_before_the_level_gets_its_further_block_with_it() {
 fn half_of_the_blocks_are_reserved_for_new_nodes() {
     let mut log = Log::default();
     log.must(bootstrap("10.64.0.0/24", "10.43.0.0/16"));
-    log.must(Command::SetFeatureLevel { level: 4 });
     let room = NodeResources { cpu_mhz: 1 << 20, memory_mb: 1 << 20, disk_mb: 1 << 20 };
     log.must(Command::RegisterNode(Box::new(Node { resources: room, ..node(1, "n1") })));
     log.must(Command::RegisterNode(Box::new(node(2, "n2"))));
@@ -585,7 +580,7 @@ fn reports_are_limited_to_what_the_job_declares() {
 
 #[test]
 fn task_exit_details_are_stored() {
-    let mut log = Log::running();
+    let mut log = Log::running().at_initial_level();
     let exit = TaskExit { code: 42, signal: 0, out_of_memory: false };
     let kept = |log: &mut Log| {
         let (at, kind, message) = (Timestamp(1), "Terminated".to_owned(), "Exit Code: 42".to_owned());
@@ -595,8 +590,8 @@ fn task_exit_details_are_stored() {
         log.update(1, vec![report]);
         log.state.alloc(alloc_id(1)).unwrap().task_states["main"].events[0].exit
     };
-    assert_eq!(kept(&mut log), None, "a server of before keeps the same");
-    log.must(Command::SetFeatureLevel { level: 4 });
+    assert_eq!(kept(&mut log), None, "not stored at the initial level");
+    log.raise_level();
     assert_eq!(kept(&mut log), Some(exit));
 }
 
@@ -671,7 +666,7 @@ fn a_group_service_keeps_its_connections_while_one_task_restarts() {
     let mut web = job("web", 1);
     let shipper = model::Task { name: "shipper".to_owned(), ..web.groups[0].tasks[0].clone() };
     web.groups[0].tasks.push(shipper);
-    let mut log = Log::running_job(web);
+    let mut log = Log::running_job(web).at_initial_level();
     let report = |log: &mut Log, started_at, phases: [TaskPhase; 2]| {
         let mut report = update(log, 1, ClientStatus::Running);
         let states = phases.map(|phase| TaskState { phase, started_at, ..TaskState::default() });
@@ -680,8 +675,8 @@ fn a_group_service_keeps_its_connections_while_one_task_restarts() {
         log.state.instances().map(|instance| instance.draining).collect::<Vec<_>>()
     };
     let (dead, running, pending, began) = (TaskPhase::Dead, TaskPhase::Running, TaskPhase::Pending, Timestamp(1));
-    assert_eq!(report(&mut log, began, [running, pending]), [false; 0], "as servers of before have it");
-    log.must(Command::SetFeatureLevel { level: 4 });
+    assert_eq!(report(&mut log, began, [running, pending]), [false; 0], "deregistered at the initial level");
+    log.raise_level();
     assert_eq!(report(&mut log, Timestamp::NEVER, [running, pending]), [false; 0], "it has not begun yet");
     assert_eq!(report(&mut log, began, [running, running]), [false]);
     assert_eq!(report(&mut log, began, [running, pending]), [true]);
@@ -693,7 +688,6 @@ fn a_group_service_keeps_its_connections_while_one_task_restarts() {
 #[test]
 fn declared_ports_are_routed_without_instances() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let mut routing = crate::Routing::default();
     let mut dns = job("dns", 1);
     dns.groups[0].services[0].tags = vec!["urlprefix-:53 proto=udp".to_owned()];
@@ -750,7 +744,7 @@ fn an_explicit_address_is_advertised_if_it_resolves_on_the_node() {
         let state = Catalog::from_image(image);
         let (instance, alloc) = (state.instances().next().expect("runs"), state.allocs().next().expect("is there"));
         let at = instance.advertised_addr();
-        assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080), "the mesh leads there");
+        assert_eq!((Some(instance.address), instance.port), (alloc.address, 8080), "traffic goes to the allocation");
         (at.ip().to_string(), at.port() == alloc.ports[0].host_port)
     };
     let public = "${attr.unique.platform.aws.public-ipv4}";
@@ -800,12 +794,12 @@ fn the_routing_generation_moves_only_when_routing_does() {
     let before = log.state.routing();
     assert_eq!(before.services.len(), 1);
     let mut event = update(&log, 1, ClientStatus::Running);
-    event.client_description = "the same, with news".to_owned();
+    event.client_description = "only the report changed".to_owned();
     log.update(1, vec![event]);
     log.register(job("db", 1));
     assert_eq!(log.state.table_index(Table::Jobs), log.state.index());
     let with_db = log.state.routing();
-    assert!(with_db.generation > before.generation, "a newly declared service has an address to be told");
+    assert!(with_db.generation > before.generation, "a newly declared service has a VIP to publish");
     log.must(Command::UpsertEvals(vec![eval(900, "db")]));
     assert_eq!(log.state.routing(), with_db);
     log.must(status(1, 1, NodeStatus::Suspect));
@@ -815,11 +809,10 @@ fn the_routing_generation_moves_only_when_routing_does() {
 #[test]
 fn routing_includes_allocations_while_intentions_are_enforced() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     let mut routing = crate::Routing::default();
     let mut advertised = |log: &Log| -> Vec<(String, Vec<u16>)> {
         routing.update(&log.state);
-        assert_eq!(*routing.state(), log.state.routing(), "followed or made anew");
+        assert_eq!(*routing.state(), log.state.routing(), "incremental and full routing agree");
         let allocs = routing.state().allocs.values();
         allocs.map(|one| (one.services.join(","), one.guarded.iter().map(|one| one.port).collect())).collect()
     };
@@ -894,10 +887,14 @@ fn a_port_of_a_host_network_is_at_the_networks_address() {
         (NetworkMode::Host, (public, 443, InstanceNetwork::External, None)),
         (NetworkMode::Bridge, ([10, 64, 0, 5].into(), 8443, InstanceNetwork::Bridge, Some((public, 443).into()))),
     ] {
-        let mut log = Log::ready();
+        let mut log = Log::ready().at_initial_level();
         log.must(Command::RegisterNode(Box::new(n1.clone())));
-        assert_eq!(log.state.node(node_id(1)).unwrap().inventory, Default::default(), "older servers know no networks");
-        log.must(Command::SetFeatureLevel { level: 4 });
+        assert_eq!(
+            log.state.node(node_id(1)).unwrap().inventory,
+            Default::default(),
+            "not stored at the initial level"
+        );
+        log.raise_level();
         log.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), ..n1.clone() })));
         let mut job = job("web", 1);
         let host_network = Some("public".to_owned());
@@ -943,13 +940,12 @@ fn a_recovered_state_has_a_newer_generation_than_agents_saw() {
     assert_eq!((state.index(), state.routing_generation().0), (later, later.0));
     assert_eq!((state.routing().services, state.table_index(Table::Jobs)), (known.services, later));
     assert_eq!(state.kv_prefix_index("config/"), later);
-    assert!(state.apply(Index(later.0 + 1), &at(11, Command::SetFeatureLevel { level: 4 })).is_ok());
+    assert!(state.apply(Index(later.0 + 1), &at(11, Command::SetFeatureLevel { level: model::FEATURE_LEVEL })).is_ok());
 }
 
 #[test]
 fn a_restore_does_not_reassign_newer_vips() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let image = Box::new(log.state.image());
     log.register(job("late", 1));
     let assigned = log.state.vip("late");
@@ -966,7 +962,6 @@ fn heir() -> Log {
     let authority = CertificateAuthority { certificate_der: vec![7], sealed_key: vec![2] };
     let (alloc_range, vip_range) = ("10.64.0.0/11".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
     log.must(Command::Bootstrap { authority, alloc_range, vip_range });
-    log.must(Command::SetFeatureLevel { level: 4 });
     log
 }
 
@@ -1003,10 +998,9 @@ fn restored_nodes_that_cannot_rejoin_are_not_awaited() {
         .for_each(|(name, n)| drop(lost.must(Command::RegisterNode(Box::new(node(n, name))))));
     heir.must(Command::RegisterNode(Box::new(node(3, "n2"))));
     heir.must(restore(&lost));
-    assert_eq!(standing(&heir, 2), (NodeStatus::Down, false), "its name is another's");
-    same.must(Command::SetFeatureLevel { level: 4 });
+    assert_eq!(standing(&heir, 2), (NodeStatus::Down, false), "another node has its name");
     same.must(restore(&lost));
-    assert_eq!(standing(&same, 1), (NodeStatus::Down, false), "its own cluster has forgotten it");
+    assert_eq!(standing(&same, 1), (NodeStatus::Down, false), "its own cluster has collected it");
 }
 
 #[test]
@@ -1027,7 +1021,6 @@ fn a_full_vip_range_reclaims_unused_vips() {
 fn a_full_vip_range_keeps_the_vips_of_the_registering_job() {
     let mut log = Log::default();
     log.must(bootstrap("10.64.0.0/11", "10.43.0.0/30"));
-    log.must(Command::SetFeatureLevel { level: 4 });
     log.register(job("one", 0));
     log.register(job("two", 0));
     log.deregister("one", true);
@@ -1047,7 +1040,7 @@ fn service_lookup_ignores_case_but_prefers_an_exact_match() {
     let mut log = Log::running_job(web);
     assert_eq!(["web", "Web", "db"].map(|name| log.state.registered_name(name).to_owned()), ["Web", "Web", "db"]);
     log.report(1, ClientStatus::Complete);
-    assert_eq!(log.state.registered_name("web"), "Web", "whoever waits for it is told that it has no instances left");
+    assert_eq!(log.state.registered_name("web"), "Web", "blocking queries see that it has no instances left");
 }
 
 #[test]
@@ -1270,7 +1263,7 @@ fn each_version_keeps_the_file_that_it_was_submitted_as() {
 
     // A failed deployment registers an old version again.
     let known = &log.state.jobs[&id];
-    let reverted = crate::jobs::reregister(known, &known.versions[2], Index(100), model::FEATURE_LEVEL);
+    let reverted = crate::jobs::reregister(known, &known.versions[2], Index(100), log.state.rules());
     assert_eq!(reverted.sources[&reverted.newest().version].text, "a");
 
     log.register(job("web", 3));
@@ -1297,7 +1290,7 @@ fn gc_removes_old_terminal_objects_and_keeps_needed_ones() {
     log.now += 3600;
     let garbage = collect(&mut log, Retention::DEFAULT);
     assert!(!garbage.evals.is_empty() && garbage.jobs.is_empty() && garbage.allocs.is_empty());
-    assert!(log.state.job(&JobId::in_default("once")).is_some(), "batch work can be asked for longer");
+    assert!(log.state.job(&JobId::in_default("once")).is_some(), "batch jobs are retained longer");
     log.now += 4 * 3600;
     assert_eq!(collect(&mut log, Retention::DEFAULT).jobs, [JobId::in_default("once")]);
     assert!(log.state.alloc(alloc_id(50)).is_none());
@@ -1318,7 +1311,6 @@ fn gc_removes_old_terminal_objects_and_keeps_needed_ones() {
 #[test]
 fn system_allocations_are_collected_after_their_node() {
     let mut log = Log::running_job(Job { kind: JobKind::System, ..job("web", 1) });
-    log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     log.report(1, ClientStatus::Complete);
     let collect = |log: &mut Log| {
         log.now += 25 * 3600;
@@ -1351,10 +1343,10 @@ fn a_job_that_has_ended_is_kept_while_others_depend_on_it() {
 
 #[test]
 fn a_completed_allocation_is_kept_despite_a_newer_replacement() {
-    // Many replacements are of work that was changed since.
-    for (level, newest, is_kept) in [(7, 52, false), (8, 52, true), (8, 90, false)] {
+    // A long chain of replacements belongs to a job that has changed since.
+    for (newest, is_kept) in [(52, true), (90, false)] {
         let mut log = Log::running();
-        log.must(Command::SetFeatureLevel { level });
+
         log.register(Job { kind: JobKind::Batch, ..job("once", 1) });
         log.register(Job { depends_on: vec![Dependency { job: "once".to_owned(), group: None }], ..job("web", 1) });
         let first = placement(&log, "once", 0, 50);
@@ -1370,7 +1362,7 @@ fn a_completed_allocation_is_kept_despite_a_newer_replacement() {
         log.now += 25 * 3600;
         let garbage = log.state.garbage(Timestamp::from_secs(log.now), Retention::DEFAULT, 100);
         let forgotten: Vec<AllocId> = if is_kept { Vec::new() } else { (50..newest).map(alloc_id).collect() };
-        assert_eq!((garbage.jobs, garbage.allocs), (vec![], forgotten), "level {level}, newest {newest}");
+        assert_eq!((garbage.jobs, garbage.allocs), (vec![], forgotten), "newest {newest}");
     }
 }
 
@@ -1461,7 +1453,6 @@ fn an_explicit_disk_size_is_a_change_only_if_the_stored_job_records_it() {
         (Some(true), Some(false), 1),
     ] {
         let mut log = Log::ready();
-        log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
         for disk_explicit in [stored, submitted] {
             let mut web = job("web", 1);
             (web.groups[0].disk_mb, web.groups[0].disk_explicit) = (300, disk_explicit);

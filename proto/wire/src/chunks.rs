@@ -1,6 +1,6 @@
 //! Splits messages to agents that are too large to be sent at once. A stream keeps a buffer of the size of its largest
-//! message for as long as it lives, and a leader has thousands of streams. A single message has a maximum size, too, while a
-//! node may run any number of large jobs.
+//! message for as long as it lives, and a leader has thousands of streams. A single message has a maximum size, too,
+//! while a node may run any number of large jobs.
 
 use crate::convert::ConvertError;
 use crate::pb;
@@ -15,14 +15,15 @@ const MESSAGE_BYTES_MAX: usize = 512 << 20;
 
 /// Prepares a message for [`split`]. Routing is encoded already.
 pub fn pack(message: pb::ServerMessage) -> pb::ServerMessage {
-    match message.encoded_len() > CHUNK_BYTES {
-        true => pb::ServerMessage { message: Some(Message::Large(message.encode_to_vec().into())) },
-        false => message,
+    if message.encoded_len() > CHUNK_BYTES {
+        pb::ServerMessage { message: Some(Message::Large(message.encode_to_vec().into())) }
+    } else {
+        message
     }
 }
 
-/// Splits a message into one to send now and, if it was too large, the rest to split next. Other messages may be sent in
-/// between, but no second one of these that is split, too.
+/// Splits a message into one to send now and, if it was too large, the rest to split next. Other messages may be sent
+/// in between, but no other chunked message of the same kind.
 pub fn split(mut message: pb::ServerMessage) -> (pb::ServerMessage, Option<pb::ServerMessage>) {
     let chunk = match &mut message.message {
         Some(Message::Routing(bytes) | Message::RoutingDelta(bytes)) if bytes.len() > CHUNK_BYTES => {
@@ -34,7 +35,7 @@ pub fn split(mut message: pb::ServerMessage) -> (pb::ServerMessage, Option<pb::S
     (pb::ServerMessage { message: Some(chunk) }, Some(message))
 }
 
-/// The pieces received so far.
+/// The chunks received so far.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     routing: Vec<u8>,
@@ -45,14 +46,14 @@ pub struct Reassembler {
 pub enum ChunkError {
     #[error(transparent)]
     Convert(#[from] ConvertError),
-    #[error("a message of the server cannot be read: {0}")]
+    #[error("failed to decode a server message: {0}")]
     Malformed(#[from] prost::DecodeError),
-    #[error("a message of the server is larger than {} MiB", MESSAGE_BYTES_MAX >> 20)]
+    #[error("a server message exceeds the limit of {} MiB", MESSAGE_BYTES_MAX >> 20)]
     TooLarge,
 }
 
 impl Reassembler {
-    /// Adds a message. `None` while pieces are still missing.
+    /// Adds a message. `None` while chunks are still missing.
     pub fn push(&mut self, mut message: pb::ServerMessage) -> Result<Option<ServerMessage>, ChunkError> {
         match &mut message.message {
             Some(Message::RoutingPiece(chunk)) => return append(&mut self.routing, chunk).map(|()| None),

@@ -1,6 +1,6 @@
 //! Encoding of entries in the replicated log.
 
-use crate::convert::{self, ConvertError, FieldContext, ToModel};
+use crate::convert::{ConvertError, FieldContext, ToModel, ToPb};
 use crate::pb;
 use model::{Envelope, FEATURE_LEVEL, Timestamp};
 use prost::Message;
@@ -11,20 +11,21 @@ use thiserror::Error;
 pub enum DecodeError {
     /// A server that finds this in the committed log must halt: skipping the command would make its state differ
     /// from the others'.
-    #[error("the command needs feature level {feature_level} and this version does not know it; upgrade this server")]
+    #[error(
+        "the command requires feature level {feature_level}, which this version does not support; upgrade this server"
+    )]
     UnknownCommand { feature_level: u32 },
-    #[error("the command is not valid protobuf; the log may be damaged")]
+    #[error("the command is not valid protobuf; the log may be corrupt")]
     Malformed(#[source] prost::DecodeError),
-    #[error("the command cannot be read: {0}")]
+    #[error("failed to decode the command: {0}")]
     Convert(#[from] ConvertError),
 }
 
-/// Encodes a command for the envelope's feature level, which every server of the cluster understands.
 pub fn encode(envelope: &Envelope) -> Vec<u8> {
     let message = pb::Envelope {
         proposed_at: envelope.proposed_at.0,
         feature_level: envelope.feature_level,
-        command: Some(convert::to_command(&envelope.command, envelope.feature_level)),
+        command: Some(envelope.command.to_pb()),
     };
     message.encode_to_vec()
 }

@@ -1,10 +1,9 @@
-//! Encoding of all data that leave a process: protobuf between our own processes and on disk, JSON for
-//! Nomad's clients.
+//! The protobuf encoding of everything that meshctl's processes send to each other or store.
 //!
 //! ```text
-//! pb (generated) <-> convert -> model          command, snapshot, outcome: bytes <-> model
-//!                                              session: what agent and server say to each other
-//! nomad, routes, storage: JSON
+//! pb (generated) <-> convert <-> model
+//! command, outcome, snapshot    Raft log entries, their results and snapshots, to and from bytes
+//! session, chunks               messages between an agent and a server, and their splitting into chunks
 //! ```
 //!
 //! Decoding is strict: a missing required field, an unknown enum value or a number out of range is an error

@@ -18,7 +18,7 @@ pub type Outcome = std::result::Result<Applied, Refusal>;
 pub enum DecodeError {
     #[error("the outcome is not valid protobuf")]
     Malformed(#[source] prost::DecodeError),
-    #[error("the outcome cannot be read: {0}")]
+    #[error("failed to decode the outcome: {0}")]
     Convert(#[from] ConvertError),
 }
 
@@ -80,14 +80,14 @@ impl ToPb<Pb> for Refusal {
             Refusal::FeatureLevelTooLow { cluster, needed } => {
                 Pb::FeatureLevelTooLow(pb::FeatureLevels { cluster: *cluster, other: *needed })
             }
-            Refusal::FeatureLevelLowered { cluster, requested: asked } => {
-                Pb::FeatureLevelLowered(pb::FeatureLevels { cluster: *cluster, other: *asked })
+            Refusal::FeatureLevelLowered { cluster, requested } => {
+                Pb::FeatureLevelLowered(pb::FeatureLevels { cluster: *cluster, other: *requested })
             }
             Refusal::ServerUnknown { id } => Pb::ServerUnknown(id.0),
             Refusal::TokenUnknown => Pb::TokenUnknown(pb::Nothing {}),
             Refusal::TokenSpent => Pb::TokenSpent(pb::Nothing {}),
             Refusal::TokenExpired => Pb::TokenExpired(pb::Nothing {}),
-            Refusal::TokenRole { requested: asked } => Pb::TokenRole(asked.to_pb().into()),
+            Refusal::TokenRole { requested } => Pb::TokenRole(requested.to_pb().into()),
             Refusal::TokenExists => Pb::TokenExists(pb::Nothing {}),
             Refusal::TooManyTokens { max } => Pb::TooManyTokens(*max),
             Refusal::NameTaken { name } => Pb::NameTaken(name.clone()),

@@ -5,7 +5,7 @@
 //!   Hello            ->
 //!                    <-     Welcome | NotLeader | Refused
 //!   Heartbeat, Allocs, Services, Probes, Trusted  ->
-//!                    <-     Allocations, Routing (whole or what changed, newest wins), OpenTunnel, Trust
+//!                    <-     Allocations, Routing (full or delta, newest wins), OpenTunnel, Trust
 //! ```
 //!
 //! Requests that only the node can answer do not use the session: `OpenTunnel` asks the agent to open a
@@ -30,10 +30,9 @@ pub enum AgentMessage {
     Hello(Box<Hello>),
     Heartbeat,
     Allocs(Vec<AllocUpdate>),
-    /// Everything that programs on the node have registered at its agent. Sent to servers of feature level 3 and
-    /// above.
+    /// All services and checks that are registered at the agent.
     Services(Registrations),
-    /// What this node knows about the peers that it probes. Sent to servers of feature level 2 and above.
+    /// What this node knows about the peers that it probes.
     Probes {
         answering: Vec<NodeId>,
         unreachable: Vec<NodeId>,
@@ -55,7 +54,7 @@ pub struct Hello {
     /// Reports on the node's allocations. If they are too many for one message, the others follow as
     /// [`AgentMessage::Allocs`].
     pub allocs: Vec<AllocUpdate>,
-    /// The agent accepts changes of single instances, and routing data in pieces.
+    /// The agent accepts changes of single instances, and routing data in chunks.
     pub accepts_routing_deltas: bool,
 }
 
@@ -80,7 +79,7 @@ pub enum ServerMessage {
         allocs: Vec<Allocation>,
     },
     Routing(RoutingSnapshot),
-    /// Changes since the state of generation `base`. Only sent to agents with `takes_routing_steps`.
+    /// Changes since the state of generation `base`. Only sent to agents with `accepts_routing_deltas`.
     RoutingDelta(RoutingDelta),
     AllocationsDelta {
         base: Generation,
@@ -89,14 +88,12 @@ pub enum ServerMessage {
         allocs: Vec<Allocation>,
         removed: Vec<AllocId>,
     },
-    /// A request for this node is waiting. The agent must open a connection on which it is forwarded. Sent to
-    /// agents of feature level 2 and above.
+    /// A request for this node is waiting. The agent must open a connection on which it is forwarded.
     OpenTunnel {
         id: u64,
     },
     /// The certificate authorities that the node must trust from now on; the first one signs. An agent whose
-    /// certificate is from another one requests a new one within the given time. Sent to agents of feature level
-    /// 3 and above.
+    /// certificate is from another one requests a new one within the given time.
     Trust {
         certificates_der: Vec<Vec<u8>>,
         renew_within: Duration,
@@ -215,7 +212,7 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
             PbServer::RoutingPiece(_) | PbServer::Large(_) | PbServer::LargePiece(_) => {
                 return Err(ConvertError::new(
                     "message",
-                    ConvertErrorKind::Invalid("is a piece, which says nothing alone"),
+                    ConvertErrorKind::Invalid("unexpected chunk outside a chunked message"),
                 ));
             }
             PbServer::AllocationsDelta(delta) => from_delta(delta).at("allocations_delta")?,

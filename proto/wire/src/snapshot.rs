@@ -28,13 +28,11 @@ const ALLOCS_KEY: u64 = 9 << 3 | 2;
 pub enum DecodeError {
     #[error("the snapshot has format {0} and this version reads up to {FORMAT}; upgrade this server")]
     UnknownFormat(u32),
-    #[error(
-        "the snapshot is not valid protobuf; it may be damaged: let this server join again with an empty directory"
-    )]
+    #[error("the snapshot is not valid protobuf; it may be corrupt: rejoin this server with an empty data directory")]
     Malformed(#[source] prost::DecodeError),
-    #[error("the snapshot cannot be read: {0}")]
+    #[error("failed to decode the snapshot: {0}")]
     Convert(#[from] ConvertError),
-    #[error("the snapshot cannot be read to its end: {0}")]
+    #[error("failed to read the snapshot: {0}")]
     Read(#[from] io::Error),
 }
 
@@ -65,7 +63,7 @@ pub(crate) fn write_in_parts(image: &CatalogImage, part_max: usize, to: &mut (im
     let mut bytes = Vec::new();
     for part in parts {
         bytes.clear();
-        // Writing to memory cannot fail for lack of room.
+        // Encoding into a `Vec` cannot fail.
         part.encode(&mut bytes).map_err(io::Error::other)?;
         to.write_all(&bytes)?;
     }
@@ -87,9 +85,9 @@ fn large_tables(image: &CatalogImage, part_max: usize) -> impl Iterator<Item = p
     nodes.chain(jobs).chain(allocs).chain(evals).chain(deployments).chain(kv).chain(variables)
 }
 
-/// Yields the draft's pieces one by one: together they are as large as a whole state.
+/// Yields the chunks of a pending restore one by one: together they are as large as a whole state.
 fn restore_chunks(image: &CatalogImage) -> impl Iterator<Item = pb::Snapshot> {
-    let chunks = image.pending_restore.iter().flat_map(|draft| &draft.chunks);
+    let chunks = image.pending_restore.iter().flat_map(|pending| &pending.chunks);
     chunks.map(|chunk| pb::Snapshot { draft_pieces: vec![Vec::clone(chunk)], ..pb::Snapshot::default() })
 }
 
@@ -126,7 +124,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         queries: all(&image.queries),
         user_events: all(&image.user_events),
         succession: (image.ca != model::CaState::default()).then(|| image.ca.to_pb()),
-        draft: image.pending_restore.as_ref().map(|draft| draft.id),
+        draft: image.pending_restore.as_ref().map(|pending| pending.id),
         signing_keys: all(&image.signing_keys),
         ..pb::Snapshot::default()
     }
@@ -169,7 +167,7 @@ fn read_value(from: &mut impl BufRead, key: u64, into: &mut Vec<u8>) -> io::Resu
         1 => 8,
         2 => read_varint(from, into)?,
         5 => 4,
-        _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "a field has a form that none of ours has")),
+        _ => return Err(io::Error::new(io::ErrorKind::InvalidData, "unsupported protobuf wire type")),
     };
     from.take(length).read_to_end(into).map(drop)
 }

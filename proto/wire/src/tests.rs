@@ -1,6 +1,6 @@
 //! Encoding and decoding are inverse, and no input makes a decoder panic.
 
-mod older;
+mod legacy_jobs;
 mod strategies;
 
 use crate::session::{AgentMessage, ServerMessage};
@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use strategies as any;
 
-/// Cuts a message and reads its pieces. The last one must complete it.
-fn sent_in_pieces(message: pb::ServerMessage) -> Option<ServerMessage> {
-    let (mut pieces, mut read, mut rest) = (chunks::Reassembler::default(), None, Some(message));
+/// Splits a message and reassembles its chunks. The last one must complete it.
+fn send_in_chunks(message: pb::ServerMessage) -> Option<ServerMessage> {
+    let (mut reassembler, mut read, mut rest) = (chunks::Reassembler::default(), None, Some(message));
     while let Some(message) = rest {
-        assert_eq!(read, None, "complete before its last piece");
-        let (piece, more) = chunks::split(message);
-        assert!(piece.encoded_len() < 17 << 10);
-        read = pieces.push(piece).expect("reads");
+        assert_eq!(read, None, "complete before its last chunk");
+        let (chunk, more) = chunks::split(message);
+        assert!(chunk.encoded_len() < 17 << 10);
+        read = reassembler.push(chunk).expect("reads");
         rest = more;
     }
     read
@@ -36,24 +36,24 @@ proptest! {
     }
 
     #[test]
-    fn routing_is_whole_again_however_much_it_is(mut state in any::routing(), times in 0..400_usize) {
+    fn routing_state_of_any_size_is_reassembled(mut state in any::routing(), times in 0..400_usize) {
         state.nodes = state.nodes.iter().cycle().take(state.nodes.len() * times).cloned().collect();
         let message = ServerMessage::Routing(state);
-        prop_assert_eq!(sent_in_pieces(message.clone().into()), Some(message));
+        prop_assert_eq!(send_in_chunks(message.clone().into()), Some(message));
     }
 
     #[test]
-    fn any_message_is_whole_again_however_large_it_is(message in any::server_message(), times in 0..4000_usize) {
+    fn messages_of_any_size_are_reassembled(message in any::server_message(), times in 0..4000_usize) {
         let message = match message {
             ServerMessage::Refused { reason } => ServerMessage::Refused { reason: reason.repeat(times) },
             other => other,
         };
-        prop_assert_eq!(sent_in_pieces(chunks::pack(message.clone().into())), Some(message));
+        prop_assert_eq!(send_in_chunks(chunks::pack(message.clone().into())), Some(message));
     }
 
     /// Servers that do not support changes of single instances send whole services.
     #[test]
-    fn services_that_are_told_whole_replace_what_was_known(older in any::routing(), newer in any::routing()) {
+    fn complete_services_in_a_delta_replace_the_known_ones(older in any::routing(), newer in any::routing()) {
         let services = newer.services.values().cloned();
         let whole = pb::RoutingSnapshot::decode(match pb::ServerMessage::from(ServerMessage::Routing(newer.clone())).message {
             Some(pb::server_message::Message::Routing(bytes)) => bytes,
@@ -64,11 +64,11 @@ proptest! {
         let message = pb::server_message::Message::RoutingDelta(delta.encode_to_vec().into());
         let read = ServerMessage::try_from(pb::ServerMessage { message: Some(message) }).expect("converts");
         let ServerMessage::RoutingDelta(delta) = read else { panic!("{read:?}") };
-        let mut held = older;
-        prop_assert!(held.apply(delta));
+        let mut stored = older;
+        prop_assert!(stored.apply(delta));
         for mut service in services {
             std::sync::Arc::make_mut(&mut service).instances.sort_by_key(|one| (one.alloc_id, one.port));
-            prop_assert_eq!(&held.services[&service.name], &service);
+            prop_assert_eq!(&stored.services[&service.name], &service);
         }
     }
 
@@ -157,16 +157,6 @@ fn a_command_of_a_newer_level_is_unknown() {
 }
 
 #[test]
-fn a_namespaces_bound_on_keys_waits_until_every_server_knows_it() {
-    let level = |keys| {
-        let namespace = model::Namespace { keys, ..model::Namespace::named("blue") };
-        Command::ChangeNamespace(model::NamespaceChange::Set(Box::new(namespace))).feature_level()
-    };
-    let bound = model::AllowDenyList { allowed: ["blue/*".to_owned()].into(), ..model::AllowDenyList::default() };
-    assert_eq!([level(model::AllowDenyList::default()), level(bound)], [3, 4]);
-}
-
-#[test]
 fn refusals_name_the_field() {
     let convert = |command| {
         let bytes = pb::Envelope { proposed_at: 1, feature_level: 1, command: Some(command) }.encode_to_vec();
@@ -174,13 +164,13 @@ fn refusals_name_the_field() {
     };
     use pb::envelope::Command as C;
     let role = C::UseToken(pb::UseToken { digest: vec![0; 32], role: 9, name: String::new(), user: None });
-    assert!(convert(role).contains("command.role: has the unknown value 9"));
+    assert!(convert(role).contains("command.role: unknown enum value 9"));
     let unset = C::UseToken(pb::UseToken { digest: vec![0; 32], role: 0, name: String::new(), user: None });
-    assert!(convert(unset).contains("command.role: has the unknown value 0"));
+    assert!(convert(unset).contains("command.role: unknown enum value 0"));
     let digest = C::UseToken(pb::UseToken { digest: vec![0; 31], role: 1, name: String::new(), user: None });
-    assert!(convert(digest).contains("command.digest: cannot be 31 bytes long"));
+    assert!(convert(digest).contains("command.digest: invalid length of 31 bytes"));
     let eval = C::RegisterJob(pb::RegisterJob { job: None, eval: None, enforce_index: None });
-    assert!(convert(eval).contains("command.job: is required and absent"));
+    assert!(convert(eval).contains("command.job: missing required field"));
     let port = pb::PortRequest { static_port: Some(70_000), ..Default::default() };
     let network = pb::Network { mode: 1, ports: vec![port], ..Default::default() };
     let restart =
@@ -194,7 +184,7 @@ fn refusals_name_the_field() {
     let placements = pb::AllocationSet { allocations: vec![alloc], ..Default::default() };
     let plan = pb::Plan { eval_id: vec![0; 16], placements: Some(placements), ..Default::default() };
     let dangling = C::ApplyPlan(pb::ApplyPlan { plan: Some(plan), follow_up: None });
-    assert!(convert(dangling).contains("placements.allocations[0].job: points at position 4"));
+    assert!(convert(dangling).contains("placements.allocations[0].job: index 4 is out of bounds"));
 }
 
 #[test]
@@ -205,7 +195,7 @@ fn a_snapshot_of_another_format_is_refused() {
 }
 
 #[test]
-fn allocations_of_one_job_share_it_after_the_journey() {
+fn allocations_of_one_job_share_it_after_decoding() {
     let job = std::sync::Arc::new(any::fixed_job());
     let allocs = (0..3).map(|slot| any::fixed_alloc(slot, job.clone())).collect::<Vec<_>>();
     let set = crate::convert::to_alloc_set(&allocs);
@@ -223,23 +213,23 @@ fn fixtures_of_format_1_are_read() {
         if std::env::var_os("MESHCTL_WRITE_FIXTURES").is_some() && !std::path::Path::new(&path).exists() {
             std::fs::write(&path, &bytes).expect("the fixture is written");
         }
-        let held = std::fs::read(&path).expect("the fixture is there");
-        assert_eq!(held, bytes, "{name}: the encoding of format 1 changed");
-        held
+        let stored = std::fs::read(&path).expect("the fixture is there");
+        assert_eq!(stored, bytes, "{name}: the encoding of format 1 changed");
+        stored
     };
     for (name, envelope) in any::fixed_commands() {
-        let held = golden(&format!("command-1-{name}.bin"), command::encode(&envelope));
-        assert_eq!(command::decode(&held).expect("decodes"), envelope, "{name}");
+        let stored = golden(&format!("command-1-{name}.bin"), command::encode(&envelope));
+        assert_eq!(command::decode(&stored).expect("decodes"), envelope, "{name}");
     }
     let image = any::fixed_image();
-    let held = golden("snapshot-1.bin", snapshot::encode(&image));
-    assert_eq!(snapshot::decode(&held).expect("decodes"), image);
+    let stored = golden("snapshot-1.bin", snapshot::encode(&image));
+    assert_eq!(snapshot::decode(&stored).expect("decodes"), image);
 }
 
 /// Commands and a snapshot with values in nearly every field, as each feature level wrote them. Nothing of them may be
 /// lost. `MESHCTL_WRITE_FIXTURES=1` creates those of this level if there are none.
 #[test]
-fn what_earlier_levels_wrote_is_read_and_written_again() {
+fn fixtures_of_every_level_survive_reencoding() {
     let directory = format!("{}/tests/fixtures", env!("CARGO_MANIFEST_DIR"));
     let path = |name: &str| format!("{directory}/{name}.bin");
     let snapshot_of_this_level = path(&format!("snapshot-{FEATURE_LEVEL}"));
@@ -251,12 +241,13 @@ fn what_earlier_levels_wrote_is_read_and_written_again() {
     }
     for entry in std::fs::read_dir(&directory).expect("there are fixtures") {
         let path = entry.expect("is listed").path();
-        let (name, held) = (path.display(), std::fs::read(&path).expect("is there"));
-        let again = match path.to_string_lossy().contains("/snapshot-") {
-            true => snapshot::encode(&snapshot::decode(&held).unwrap_or_else(|error| panic!("{name}: {error}"))),
-            false => command::encode(&command::decode(&held).unwrap_or_else(|error| panic!("{name}: {error}"))),
+        let (name, stored) = (path.display(), std::fs::read(&path).expect("is there"));
+        let again = if path.to_string_lossy().contains("/snapshot-") {
+            snapshot::encode(&snapshot::decode(&stored).unwrap_or_else(|error| panic!("{name}: {error}")))
+        } else {
+            command::encode(&command::decode(&stored).unwrap_or_else(|error| panic!("{name}: {error}")))
         };
-        assert!(again == held, "{name} is not written as it was read");
+        assert!(again == stored, "{name} is not written as it was read");
     }
 }
 
@@ -285,9 +276,9 @@ fn a_disk_size_that_equals_the_default_is_explicit_unless_a_client_filled_it_in(
         (json!({ "SizeMB": 300, "Sticky": true, "Migrate": true, "MeshSizeExplicit": true }), true),
         (json!({ "SizeMB": 301, "Sticky": false, "Migrate": false }), true),
     ] {
-        let mut given = minimal();
-        given["TaskGroups"][0]["EphemeralDisk"] = disk.clone();
-        let job = read(given).expect("is valid");
+        let mut input = minimal();
+        input["TaskGroups"][0]["EphemeralDisk"] = disk.clone();
+        let job = read(input).expect("is valid");
         assert_eq!(job.groups[0].sets_disk_size(), is_set, "{disk}");
         assert_eq!(read(json!(nomad_api::Job::from(&job))).expect("is valid").groups, job.groups, "{disk}");
     }
@@ -295,7 +286,7 @@ fn a_disk_size_that_equals_the_default_is_explicit_unless_a_client_filled_it_in(
 
 #[test]
 fn a_minimal_json_job_gets_the_defaults() {
-    let job = read(minimal()).expect("taken");
+    let job = read(minimal()).expect("is valid");
     assert_eq!((job.name.as_str(), job.priority, job.datacenters.len()), ("a", 50, 1));
     assert_eq!((job.groups[0].count, job.groups[0].restart), (1, model::RestartPolicy::SERVICE));
 }
@@ -305,16 +296,16 @@ fn a_port_of_a_host_network_is_read_and_written() {
     let mut job = minimal();
     let port = |label: &str, network: &str| json!({ "Label": label, "HostNetwork": network });
     job["TaskGroups"][0]["Networks"] = json!([{ "DynamicPorts": [port("a", "public"), port("b", "default")] }]);
-    let taken = read(job.clone()).expect("taken");
+    let parsed = read(job.clone()).expect("is valid");
     let networks = |job: &model::Job| -> Vec<Option<String>> {
         job.groups[0].ports().iter().map(|port| port.host_network.clone()).collect()
     };
-    assert_eq!((networks(&taken), taken.feature_level()), (vec![Some("public".to_owned()), None], 4));
-    let again = model::Job::try_from(nomad_api::Job::from(&taken)).expect("taken");
-    assert_eq!(networks(&again), networks(&taken));
+    assert_eq!(networks(&parsed), [Some("public".to_owned()), None]);
+    let again = model::Job::try_from(nomad_api::Job::from(&parsed)).expect("is valid");
+    assert_eq!(networks(&again), networks(&parsed));
     job["TaskGroups"][0]["Networks"][0]["DynamicPorts"][0]["HostNetwork"] = json!("${meta.network}");
     let path = "Job.TaskGroups[0].Networks[0] port \"a\".HostNetwork";
-    let refusal = format!("{path}: must be a name; references are not filled in there yet");
+    let refusal = format!("{path}: must be a literal name; interpolation is not supported here yet");
     assert_eq!(read(job).expect_err("refused"), [refusal]);
 }
 
@@ -324,8 +315,8 @@ fn names_match_in_any_case_as_with_go() {
         json!({ "name": "t", "driver": "exec", "config": { "command": "/bin/true" }, "Env": { "a": "1", "A": "2" } });
     let group = json!({ "NAME": "g", "count": 3, "Count": 2, "tasks": [task] });
     let mut job = json!({ "id": "a", "taskGroups": [group], "TaskGroups": null });
-    let taken = read(job.clone()).expect("taken");
-    assert_eq!((taken.groups[0].count, taken.groups[0].tasks[0].env.len()), (2, 2));
+    let parsed = read(job.clone()).expect("is valid");
+    assert_eq!((parsed.groups[0].count, parsed.groups[0].tasks[0].env.len()), (2, 2));
     job["taskGroups"][0]["tasks"][0]["kind"] = json!("a");
     assert_eq!(read(job).expect_err("refused"), ["Job.TaskGroups[0].Tasks[0].Kind is not built yet; leave it out"]);
 }
@@ -353,7 +344,7 @@ fn what_clients_fill_in_is_taken_as_absent() {
     group["Tasks"][0]["Leader"] = json!(false);
     group["Tasks"][0]["Templates"] = json!([]);
     job["SomethingOfALaterVersion"] = json!({ "A": 1 });
-    assert_eq!(read(job).expect("taken").groups[0].restart.attempts, 1);
+    assert_eq!(read(job).expect("is valid").groups[0].restart.attempts, 1);
 }
 
 /// The input is what `nomad job inspect` prints.
@@ -371,7 +362,7 @@ fn what_nomads_servers_add_is_taken_as_absent() {
     task["Identities"] = json!([identity("consul_default", "consul.io", 3_600_000_000_000)]);
     task["Services"] =
         json!([{ "Name": "a", "Identity": identity("consul-service_t-a-http", "consul.io", 3_600_000_000_000) }]);
-    let identities = |job: serde_json::Value| read(job).expect("taken").groups[0].tasks[0].identities.clone();
+    let identities = |job: serde_json::Value| read(job).expect("is valid").groups[0].tasks[0].identities.clone();
     assert_eq!(identities(job.clone()), []);
     job["TaskGroups"][0]["Tasks"][0]["Identity"]["File"] = json!(true);
     job["TaskGroups"][0]["Tasks"][0]["Identities"][0]["Env"] = json!(true);
@@ -391,11 +382,8 @@ fn access_to_vault_has_the_defaults_of_job_files() {
         "AllowTokenExpiration": false, "ChangeMode": "restart", "ChangeSignal": "", "Cluster": "default", "DisableFile": false, "Env": true,
         "Namespace": "", "Policies": null, "Role": "",
     });
-    let taken = read(job.clone()).expect("taken");
-    assert_eq!(
-        (&taken.groups[0].tasks[0].vault, taken.feature_level()),
-        (&Some(model::VaultAccess::default()), model::features::WORKLOAD_IDENTITIES)
-    );
+    let parsed = read(job.clone()).expect("is valid");
+    assert_eq!(parsed.groups[0].tasks[0].vault, Some(model::VaultAccess::default()));
     job["TaskGroups"][0]["Tasks"][0]["Vault"]["Cluster"] = json!("prod");
     let refusal = "Job.TaskGroups[0].Tasks[0].Vault.Cluster other than \"default\" is not built yet; leave it out";
     assert_eq!(read(job).expect_err("refused"), [refusal]);
@@ -415,7 +403,7 @@ fn services_and_artifacts_have_the_defaults_of_job_files() {
     group["Tasks"][0]["Artifacts"] = json!([{ "GetterSource": "https://example.com/a/app.jar", "GetterMode": "file" }]);
     group["Tasks"][0]["Services"] = json!([{ "Name": "shop-g", "PortLabel": "a-port", "Checks": [check] }]);
     job["Name"] = json!("shop");
-    let group = read(job).expect("taken").groups.remove(0);
+    let group = read(job).expect("is valid").groups.remove(0);
     assert_eq!(group.services[0].name, "shop-g");
     let names = group.all_services().map(|service| service.checks[0].name.as_str()).collect::<Vec<_>>();
     assert_eq!(names, ["service: \"shop-g\" check", "service: \"shop-g\" check 2"]);
@@ -428,7 +416,9 @@ fn services_and_artifacts_have_the_defaults_of_job_files() {
 fn numbers_among_a_programs_arguments_are_text() {
     let mut job = minimal();
     job["TaskGroups"][0]["Tasks"][0]["Config"]["args"] = json!(["-u", 999, true, 0.5]);
-    let model::TaskDriver::Exec(config) = &read(job).expect("taken").groups[0].tasks[0].driver else { panic!("exec") };
+    let model::TaskDriver::Exec(config) = &read(job).expect("is valid").groups[0].tasks[0].driver else {
+        panic!("exec")
+    };
     assert_eq!(config.args, ["-u", "999", "true", "0.5"]);
 }
 
@@ -465,7 +455,7 @@ fn a_job_has_at_most_a_hundred_different_regular_expressions() {
 }
 
 #[test]
-fn what_is_not_built_is_refused_by_its_path() {
+fn unsupported_fields_are_refused_by_their_path() {
     let mut job = minimal();
     job["Multiregion"] = json!({ "Regions": [{ "Name": "eu" }] });
     job["TaskGroups"][0]["Consul"] = json!({ "Namespace": "a" });
@@ -524,10 +514,10 @@ fn podmans_own_config_is_read_as_dockers() {
 }
 
 #[test]
-fn zeros_that_switch_something_off_are_not_taken_for_silence() {
+fn explicit_zeros_are_not_treated_as_unset() {
     let mut job = minimal();
-    let given = model::RescheduleOverrides { attempts: Some(0), unlimited: Some(false), ..Default::default() };
-    let off = given.apply_to(model::ReschedulePolicy::SERVICE);
+    let input = model::RescheduleOverrides { attempts: Some(0), unlimited: Some(false), ..Default::default() };
+    let off = input.apply_to(model::ReschedulePolicy::SERVICE);
     assert_eq!((off.attempts, off.unlimited), (0, false));
     job["TaskGroups"][0]["ReschedulePolicy"] = json!({ "Attempts": 0, "Unlimited": false });
     match read(job) {
@@ -538,13 +528,13 @@ fn zeros_that_switch_something_off_are_not_taken_for_silence() {
     }
     let mut job = minimal();
     job["Update"] = json!({ "MaxParallel": 0 });
-    let update = read(job.clone()).expect("taken").groups[0].update;
+    let update = read(job.clone()).expect("is valid").groups[0].update;
     assert_eq!(update.map(|update| update.max_parallel), Some(0));
     job["Update"] = json!({
         "Stagger": 0, "MaxParallel": 0, "HealthCheck": "", "MinHealthyTime": 0, "HealthyDeadline": 0,
         "ProgressDeadline": 0, "AutoRevert": false, "AutoPromote": false, "Canary": 0,
     });
-    assert_eq!(read(job).expect("taken").groups[0].update, Some(model::UpdatePolicy::default()));
+    assert_eq!(read(job).expect("is valid").groups[0].update, Some(model::UpdatePolicy::default()));
 }
 
 #[test]
@@ -587,7 +577,7 @@ fn clients_read_how_a_task_ended_from_its_event() {
 }
 
 #[test]
-fn answers_carry_the_names_that_clients_read() {
+fn responses_have_the_field_names_that_clients_read() {
     let alloc = any::fixed_alloc(1, std::sync::Arc::new(any::fixed_job()));
     let stub = serde_json::to_value(nomad_api::AllocationListStub::from(&alloc)).expect("serialises");
     assert_eq!(
@@ -654,7 +644,7 @@ fn answers_carry_the_names_that_clients_read() {
 }
 
 #[test]
-fn dates_are_those_of_the_calendar() {
+fn timestamps_are_formatted_as_rfc3339() {
     let date = |secs| nomad_api::rfc3339(Timestamp::from_secs(secs));
     assert_eq!(date(0), None);
     assert_eq!(date(1).as_deref(), Some("1970-01-01T00:00:01Z"));
@@ -664,11 +654,11 @@ fn dates_are_those_of_the_calendar() {
 }
 
 #[test]
-fn an_update_of_the_job_holds_for_groups_that_say_nothing_else() {
+fn groups_inherit_the_update_block_of_the_job() {
     let mut job = minimal();
     job["Update"] = json!({ "MaxParallel": 2, "MinHealthyTime": 1_000_000_000, "Canary": 0 });
     job["TaskGroups"][0]["Update"] = json!({ "Canary": 1, "Order": "start-first" });
-    let policy = read(job).expect("taken").groups[0].update.expect("a policy");
+    let policy = read(job).expect("is valid").groups[0].update.expect("a policy");
     assert_eq!((policy.max_parallel, policy.canary, policy.min_healthy_time.as_secs()), (2, 1, 1));
     assert_eq!((policy.order, policy.health_check), (model::UpdateOrder::StartFirst, model::HealthCheck::Checks));
     let mut job = minimal();
@@ -677,7 +667,7 @@ fn an_update_of_the_job_holds_for_groups_that_say_nothing_else() {
     assert_eq!(refused, ["Job.TaskGroups[0].Update: min_healthy_time must be less than healthy_deadline"]);
     let mut job = minimal();
     job["Update"] = json!({ "MaxParallel": 0, "Stagger": 0, "HealthCheck": "" });
-    assert_eq!(read(job).expect("taken").groups[0].update, Some(model::UpdatePolicy::default()));
+    assert_eq!(read(job).expect("is valid").groups[0].update, Some(model::UpdatePolicy::default()));
 }
 
 /// The input is what `nomad job inspect` prints for a job with `connect`.
@@ -699,7 +689,7 @@ fn the_proxies_that_nomads_servers_add_are_left_out() {
     }]);
     let sidecar = json!({ "Name": "connect-proxy-api", "Kind": "connect-proxy:api", "Driver": "docker", "Config": { "image": "${meta.connect.sidecar_image}" } });
     group["Tasks"].as_array_mut().expect("tasks").push(sidecar);
-    let mut group = read(job).expect("taken").groups.remove(0);
+    let mut group = read(job).expect("is valid").groups.remove(0);
     assert_eq!(group.tasks.len(), 1);
     let ports = group.network.take().expect("a network").ports;
     assert_eq!(ports.iter().map(|port| (port.label.as_str(), port.to)).collect::<Vec<_>>(), [("9001", Some(9001))]);

@@ -10,7 +10,7 @@ use crate::ids::Index;
 use crate::state::command::CertificateAuthority;
 use crate::time::Timestamp;
 
-/// The CA that signs instead of the founding one. By default there is none.
+/// The CA that signs instead of the bootstrap CA. By default there is none.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct CaState {
     pub successor: Option<CertificateAuthority>,

@@ -1,4 +1,4 @@
-//! TODO
+//! Cluster-wide configuration: the certificate authority, quotas and links to other regions.
 
 pub mod ca;
 pub mod quota;

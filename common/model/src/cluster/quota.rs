@@ -4,8 +4,8 @@ use crate::alloc::{Allocation, DesiredStatus};
 use crate::ids::Index;
 use std::sync::Arc;
 
-/// What a group without a memory limit uses of `memory_max`. More than anybody allows, but sums of it stay below the
-/// greatest number: a sum that stopped there would lose what others use once something is subtracted from it.
+/// What a group without a memory limit uses of `memory_max`. It exceeds every real limit, but sums of it do not
+/// saturate: a saturated sum would lose other usage once something is subtracted.
 const UNLIMITED_MB: u64 = 1 << 40;
 
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -101,7 +101,7 @@ impl QuotaUsage {
 }
 
 impl QuotaBudget {
-    /// Uses `share` of the quota if there is room for it.
+    /// Reserves `share` unless that exceeds a limit.
     pub fn reserve(&mut self, share: QuotaUsage) -> Result<(), OverQuota> {
         let total = self.used.plus(share);
         let limits = self.quota.limits;

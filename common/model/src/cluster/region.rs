@@ -24,7 +24,7 @@ pub struct RegionLink {
 pub enum LinkChange {
     /// Refused if the region is linked already.
     Add(RegionLink),
-    /// Refused if the link was removed, so that news of the other side cannot bring it back.
+    /// Refused if the link was removed, so that an update from the other side cannot recreate it.
     Update(RegionLink),
     Remove(LinkId),
 }

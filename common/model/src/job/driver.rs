@@ -77,7 +77,6 @@ pub enum Plugin {
     Docker,
     Podman,
     Java,
-    /// Since feature level 8.
     Qemu,
 }
 
@@ -107,7 +106,7 @@ pub enum ConfigKind {
     Blocks(&'static [ConfigKey]),
     /// As [`ConfigKind::Blocks`], or a list of texts instead.
     BlocksOrList(&'static [ConfigKey]),
-    /// A known key that is refused. The text completes the error message after the key's name.
+    /// A known key that is not supported. The text completes the error message after the key's name.
     Unsupported(&'static str),
 }
 
@@ -149,7 +148,7 @@ const DOCKER: &[ConfigKey] = &[
     key("network_aliases", ConfigKind::TextList),
     key("ipv4_address", ConfigKind::Text),
     key("ipv6_address", ConfigKind::Text),
-    key("mac_address", ConfigKind::Unsupported("is for the container's network to choose; leave it out")),
+    key("mac_address", ConfigKind::Unsupported("is not supported: the container's network assigns it; remove it")),
     key("dns_servers", ConfigKind::TextList),
     key("dns_search_domains", ConfigKind::TextList),
     key("dns_options", ConfigKind::TextList),
@@ -170,7 +169,7 @@ const DOCKER: &[ConfigKey] = &[
     key("userns_mode", ConfigKind::Text),
     key("cgroupns", ConfigKind::Text),
     key("runtime", ConfigKind::Text),
-    key("isolation", ConfigKind::Unsupported("is for Windows; leave it out")),
+    key("isolation", ConfigKind::Unsupported("is only valid on Windows; remove it")),
     key("pids_limit", ConfigKind::Integer),
     key("cpu_hard_limit", ConfigKind::Bool),
     key("cpu_cfs_period", ConfigKind::Integer),
@@ -181,7 +180,7 @@ const DOCKER: &[ConfigKey] = &[
     key("container_exists_attempts", ConfigKind::Integer),
     key(
         "advertise_ipv6_address",
-        ConfigKind::Unsupported("is not needed: instances of services have addresses of both families; leave it out"),
+        ConfigKind::Unsupported("is not needed: service instances have both IPv4 and IPv6 addresses; remove it"),
     ),
     key("healthchecks", ConfigKind::Block(&[key("disable", ConfigKind::Bool)])),
     key("load", ConfigKind::Text),
@@ -189,7 +188,7 @@ const DOCKER: &[ConfigKey] = &[
     key(
         "port_map",
         ConfigKind::Unsupported(
-            "is written as `to` of a `port` of the group's `network`, whose label goes into `ports`",
+            "is not supported here: set `to` on a `port` of the group's `network`, and list its label in `ports`",
         ),
     ),
     key("volume_driver", ConfigKind::Text),
@@ -250,9 +249,15 @@ const QEMU: &[ConfigKey] = &[
     key("accelerator", ConfigKind::Text),
     key("port_map", ConfigKind::TextMap),
     key("args", ConfigKind::TextList),
-    key("graceful_shutdown", ConfigKind::Unsupported("is not built; shut the guest down from within, or leave it out")),
-    key("guest_agent", ConfigKind::Unsupported("is not built; leave it out")),
-    key("emulator", ConfigKind::Unsupported("is not built: it is qemu-system-x86_64; leave it out")),
+    key(
+        "graceful_shutdown",
+        ConfigKind::Unsupported("is not supported yet; shut the guest down from within, or remove it"),
+    ),
+    key("guest_agent", ConfigKind::Unsupported("is not supported yet; remove it")),
+    key(
+        "emulator",
+        ConfigKind::Unsupported("is not supported yet: the emulator is always qemu-system-x86_64; remove it"),
+    ),
 ];
 
 impl Plugin {
@@ -287,7 +292,7 @@ impl Plugin {
     }
 }
 
-/// A value of the right kind that makes no sense.
+/// A value that has the right type but is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InvalidConfig {
     pub key: &'static str,

@@ -59,7 +59,7 @@ pub fn with_task_env(mut env: Values, task: Option<&Task>, node: &Values) -> Val
     env
 }
 
-/// Returns `filled` if it fits into the remaining `room`, else the text as written.
+/// Returns `interpolated` if it fits into the remaining `budget`, else the text as written.
 pub fn within_budget(budget: &mut usize, written: &str, interpolated: String) -> String {
     match budget.checked_sub(interpolated.len()) {
         Some(left) => {
@@ -171,7 +171,7 @@ impl Scope<'_> {
     }
 
     /// `PORT` is the port that the task listens on. `IP`, `ADDR` and `HOST_…` are where others reach it on the
-    /// node, and `ALLOC_…` is its mesh address.
+    /// node, and `ALLOC_…` is its overlay address.
     fn ports(&self) -> Values {
         let mut env = self.ports_by_task();
         for port in &self.alloc.ports {
@@ -192,8 +192,7 @@ impl Scope<'_> {
         env
     }
 
-    /// Ports under the names of the group's other tasks. Older job files expect those, from when each task had
-    /// ports of its own.
+    /// Ports under the names of the group's other tasks. Legacy job files with task-level networks expect those.
     fn ports_by_task(&self) -> Values {
         let tasks = self.alloc.task_group().into_iter().flat_map(|group| &group.tasks);
         let others = tasks.filter(|task| self.task.is_none_or(|own| own.name != task.name));

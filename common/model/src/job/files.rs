@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A file or archive to download into the task's directory.
+///
+/// Agents store the `Debug` form of this type to recognize finished downloads. If that form changes, an upgrade
+/// downloads every artifact again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Artifact {
     /// A URL in one of go-getter's forms.

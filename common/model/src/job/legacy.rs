@@ -1,11 +1,11 @@
-//! What older jobs mean, whatever format they are written in: ports of tasks, and containers' own addresses.
+//! Translation of legacy job constructs, shared by HCL and JSON: task-level ports, and containers' own addresses.
 
 use crate::job::driver::TaskDriver;
 use crate::job::{Network, NetworkMode, TaskGroup};
 use crate::service::{AddressMode, Service};
 use std::collections::BTreeSet;
 
-/// What a task learns of a port, in variables such as `NOMAD_PORT_http`.
+/// The kinds of port variables, such as `NOMAD_PORT_http`.
 const PORT_VARIABLES: [&str; 6] = ["ADDR", "IP", "PORT", "HOST_ADDR", "HOST_IP", "HOST_PORT"];
 
 /// Settings of a container that apply in a network of its engine only.
@@ -16,8 +16,7 @@ pub fn refers_to_own_port(value: &str, label: &str) -> bool {
     ["PORT", "HOST_PORT"].iter().any(|kind| value == format!("${{{}}}", variable(kind, label)))
 }
 
-/// Maximum number of ports of a group that get other names: each costs a search in all texts of its task, and may
-/// lengthen them.
+/// Maximum number of renamed ports in a group: each costs a search in all texts of its task, and may lengthen them.
 const RENAMED_MAX: usize = 16;
 
 /// The names that ports of a group's tasks have taken so far.
@@ -38,8 +37,8 @@ impl PortNames {
     }
 }
 
-/// A port of a task whose name another task of the group has taken. It gets the task's name before its own, as other
-/// tasks have always known it: `http` of the task `db` is `db_http`.
+/// A port of a task whose name another task of the group has taken. It is prefixed with the task's name, which is how
+/// other tasks refer to it: `http` of the task `db` is `db_http`.
 pub struct RenamedPort {
     pub label: String,
     /// The variables of the port as its task writes them, and as they are now.
@@ -72,8 +71,8 @@ impl RenamedPort {
     }
 }
 
-/// Gives the containers of a group an address of their own if a service or check is to be reached at one, by a port that
-/// no container publishes. Returns that service's name.
+/// Gives the containers of a group an address of their own if a service or check is to be reached at one, by a port
+/// that no container publishes. Returns that service's name.
 ///
 /// Nomad registers the address that Docker's default network gives, which only its node can reach. Here containers have
 /// addresses that the whole cluster can reach, in network mode `bridge`.

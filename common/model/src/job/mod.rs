@@ -16,8 +16,7 @@ pub mod workload;
 use crate::csi::CsiService;
 use crate::features;
 use crate::ids::JobId;
-use crate::job::driver::{Plugin, TaskDriver};
-use crate::job::environment::has_references;
+use crate::job::driver::TaskDriver;
 use crate::job::files::{Artifact, Template, VolumeKind, VolumeMount, VolumeRequest};
 use crate::job::launch::{Parameterized, Periodic};
 use crate::job::placement::{Affinity, Constraint, Dependency, DeviceRequest, DisruptionBudget, Spread};
@@ -25,9 +24,9 @@ use crate::job::policy::{DisconnectPolicy, MigratePolicy, ReschedulePolicy, Rest
 use crate::job::scaling::Scaling;
 use crate::job::source::JobSource;
 use crate::job::workload::{TaskSecret, VaultAccess, WorkloadIdentity};
+use crate::service::Service;
 use crate::service::connection_policy::ConnectionPolicy;
 use crate::service::steering;
-use crate::service::{AddressMode, Check, Service};
 use crate::time::Timestamp;
 use crate::validation;
 use std::collections::{BTreeMap, BTreeSet};
@@ -169,9 +168,9 @@ pub struct Task {
     pub services: Vec<Service>,
     pub logs: LogConfig,
     pub meta: BTreeMap<String, String>,
-    /// Names are unique. Since feature level 8.
+    /// Names are unique.
     pub actions: Vec<Action>,
-    /// Names are unique. Since feature level 8.
+    /// Names are unique.
     pub secrets: Vec<TaskSecret>,
 }
 
@@ -204,8 +203,8 @@ pub struct Resources {
     pub cpu_mhz: u64,
     /// Reserved memory in MiB, at least 10.
     pub memory_mb: u64,
-    /// Memory limit in MiB while the node has room; 0: `memory_mb`; [`Resources::MEMORY_UNLIMITED`]: all that the node
-    /// has.
+    /// Memory limit in MiB while the node has free memory; 0: `memory_mb`; [`Resources::MEMORY_UNLIMITED`]: all that
+    /// the node has.
     pub memory_max_mb: u64,
     /// Number of cores reserved for the task; 0: it shares cores according to `cpu_mhz`.
     pub cores: u32,
@@ -228,15 +227,15 @@ pub struct Network {
     pub hostname: Option<String>,
     /// Replaces the node's resolver in `/etc/resolv.conf`.
     pub dns: Option<DnsConfig>,
-    /// Given in mode [`NetworkMode::Cni`], and only there.
+    /// Set exactly in mode [`NetworkMode::Cni`].
     pub cni: Option<CniNetwork>,
 }
 
-/// A network that the node's CNI plugins make. Since feature level 8.
+/// A network that the node's CNI plugins make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CniNetwork {
     pub name: String,
-    /// For the plugins, beside what they are told about the allocation.
+    /// Passed to the plugins in addition to the allocation's own arguments.
     pub args: BTreeMap<String, String>,
 }
 
@@ -251,7 +250,7 @@ pub struct DnsConfig {
 pub enum NetworkMode {
     /// The node's network namespace, with the node's ports.
     Host,
-    /// A network namespace with a veth pair and a mesh address of its own.
+    /// A network namespace with a veth pair and a overlay address of its own.
     Bridge,
     /// A network namespace with only loopback.
     None,
@@ -266,8 +265,7 @@ pub struct PortRequest {
     pub static_port: Option<u16>,
     /// The port inside the allocation's namespace. `None`: the same as the node port.
     pub to: Option<u16>,
-    /// The [`crate::HostNetwork`] that the port belongs to. `None`: the node's own address. Since feature level
-    /// 4.
+    /// The [`crate::HostNetwork`] that the port belongs to. `None`: the node's own address.
     pub host_network: Option<String>,
 }
 
@@ -306,71 +304,15 @@ impl Job {
 
     /// The feature level that a cluster must have so that every server stores all of the job.
     pub fn feature_level(&self) -> u32 {
-        let names_addresses = |service: &Service| service.address.is_some() || !service.tagged_addresses.is_empty();
-        let any_task = |is: fn(&Task) -> bool| self.groups.iter().flat_map(|group| &group.tasks).any(is);
         let has_policy =
             |service: &Service| [&service.meta, &service.canary_meta].into_iter().any(ConnectionPolicy::is_in);
-        let of_the_newest = [
-            (self.groups.iter().flat_map(TaskGroup::all_services).any(has_policy), features::CONNECTION_POLICIES),
-            (self.groups.iter().any(|group| group.disk_explicit.is_some()), features::EXPLICIT_DISK_SIZES),
-            (self.groups.iter().flat_map(TaskGroup::all_services).any(names_addresses), features::SERVICE_ADDRESSES),
-            (self.groups.iter().any(|group| group.network_mode() == NetworkMode::Cni), features::CNI_NETWORKS),
-            (any_task(|task| !task.actions.is_empty()), features::ACTIONS),
-            (any_task(|task| !task.secrets.is_empty()), features::TASK_SECRETS),
-            (
-                any_task(|task| task.volume_mounts.iter().any(|mount| has_references(&mount.destination))),
-                features::REFERRING_MOUNTS,
-            ),
-            (any_task(|task| task.driver.name() == Plugin::Qemu.as_str()), features::QEMU),
-            (any_task(|task| task.resources.is_memory_unlimited()), features::UNLIMITED_MEMORY),
-        ];
-        if let Some((_, level)) = of_the_newest.into_iter().find(|(is_used, _)| *is_used) {
-            return level;
+        if self.groups.iter().flat_map(TaskGroup::all_services).any(has_policy) {
+            features::CONNECTION_POLICIES
+        } else if self.groups.iter().any(|group| group.disk_explicit.is_some()) {
+            features::EXPLICIT_DISK_SIZES
+        } else {
+            features::BASELINE
         }
-        if self.source.is_some() {
-            return features::JOB_SOURCES;
-        }
-        let times = |policy: MigratePolicy| MigratePolicy { max_parallel: 1, ..policy };
-        let limited = |task: &Task| match &task.driver {
-            TaskDriver::Exec(config) | TaskDriver::RawExec(config) => config.cpu_hard_limit,
-            TaskDriver::Plugin(_) => false,
-        };
-        let has_references = |service: &Service| {
-            let tags = service.tags.iter().chain(service.canary_tags.iter().flatten());
-            tags.chain(service.meta.values()).chain(service.canary_meta.values()).any(|text| has_references(text))
-                || service
-                    .checks
-                    .iter()
-                    .any(|check| check.kind.clone().texts_mut().iter().any(|text| has_references(text)))
-        };
-        let is_elsewhere = |service: &Service| {
-            let of_check = |check: &Check| check.address_mode != AddressMode::Auto || check.failures_before_warning > 0;
-            service.address_mode != AddressMode::Auto || service.checks.iter().any(of_check)
-        };
-        let says_more = |group: &TaskGroup| {
-            group.scaling.is_some()
-                // Older servers would use the references as literal text.
-                || group.all_services().any(|service| has_references(service) || is_elsewhere(service))
-                || group.tasks.iter().any(|task| task.logs.disabled)
-                || group.resizes()
-                || times(group.migrate) != times(MigratePolicy::default())
-                || group.tasks.iter().any(limited)
-        };
-        if self.groups.iter().any(TaskGroup::is_guarded) {
-            return features::GUARDED_SERVICES;
-        }
-        if self.groups.iter().flat_map(TaskGroup::all_services).any(|service| service.connect.is_some()) {
-            return features::CONNECT;
-        }
-        if self.groups.iter().flat_map(|group| &group.tasks).any(Task::has_tokens) {
-            // An older server would start the tasks without their tokens.
-            return features::WORKLOAD_IDENTITIES;
-        }
-        if self.groups.iter().any(TaskGroup::names_networks) {
-            // An older server would assign ports of the node's own address instead.
-            return features::HOST_NETWORKS;
-        }
-        if self.all_at_once || self.groups.iter().any(says_more) { features::RICHER_JOBS } else { features::FIRST }
     }
 
     /// Whether other jobs are made from this one, instead of allocations.
@@ -501,11 +443,6 @@ impl TaskGroup {
         self.network.as_ref().map_or(&[], |network| &network.ports)
     }
 
-    /// Whether any port belongs to a host network.
-    fn names_networks(&self) -> bool {
-        self.ports().iter().any(|port| port.host_network.is_some())
-    }
-
     /// Whether a task may listen on another port than the node's, because the port is mapped.
     pub fn maps_port(&self, label: &str) -> bool {
         match self.network_mode() {
@@ -518,7 +455,7 @@ impl TaskGroup {
     /// Whether the sockets of the group's tasks are not redirected to backends. Each of their packets is balanced
     /// instead.
     pub fn socket_lb_disabled(&self) -> bool {
-        // Jobs registered before this was validated may contain anything.
+        // The catalog does not validate this, so a stored job may contain anything.
         steering::socket_lb_disabled(&self.meta).unwrap_or(false)
     }
 }
@@ -575,9 +512,7 @@ impl Task {
             secrets: Vec::new(),
         }
     }
-}
 
-impl Task {
     /// The identity with this name that the job describes.
     pub fn identity(&self, name: &str) -> Option<&WorkloadIdentity> {
         self.identities.iter().find(|identity| identity.name == name)

@@ -81,7 +81,7 @@ pub struct UpdatePolicy {
     /// Accepted and stored as in Nomad, but without effect: the health of allocations sets the pace.
     pub stagger: Duration,
     pub order: UpdateOrder,
-    /// Apply new processor and memory limits to running allocations without a restart, if their node has room.
+    /// Apply new processor and memory limits to running allocations without a restart, if their node has capacity.
     pub resize: bool,
 }
 
@@ -156,9 +156,7 @@ impl UpdatePolicy {
     pub fn deploys(&self) -> bool {
         self.max_parallel > 0
     }
-}
 
-impl UpdatePolicy {
     /// The policy of jobs without an `update` block, as in Nomad: only service jobs have one.
     pub fn default_of(kind: JobKind) -> Option<Self> {
         (kind == JobKind::Service).then(Self::default)

@@ -1,4 +1,4 @@
-//! The text that a job was submitted as. It is kept for people, and nothing reads it to run the job.
+//! The source that a job was submitted as. It is kept for display only.
 
 use std::collections::BTreeMap;
 

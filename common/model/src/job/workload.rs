@@ -1,5 +1,4 @@
-//! How tasks prove to others who they are: workload identities, which the servers sign, and access to Vault,
-//! which is gained with one of them.
+//! Workload identities, which the servers sign, and access to Vault, to which tasks log in with one of them.
 
 use crate::ids::Index;
 use crate::time::Timestamp;
@@ -10,7 +9,7 @@ use std::time::Duration;
 pub struct WorkloadIdentity {
     /// Unique within the task.
     pub name: String,
-    /// For whom the token is.
+    /// The `aud` claim.
     pub audience: Vec<String>,
     /// `None`: the token does not expire.
     pub ttl: Option<Duration>,
@@ -57,7 +56,7 @@ impl SecretProvider {
     pub const ALL: [(Self, &'static str); 2] = [(Self::Vault, "vault"), (Self::Variables, "nomad")];
 }
 
-/// What the task gets to know when a new token replaces one that it has.
+/// How the task is notified when one of its tokens is replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OnNewToken {
     Noop,
@@ -123,7 +122,7 @@ impl WorkloadIdentity {
         }
     }
 
-    /// Whether anybody reads the tokens: the task or, for Vault, the node.
+    /// Whether the tokens have a consumer: the task or, for Vault, the node.
     pub fn has_effect(&self) -> bool {
         self.env || self.file.is_some() || self.name == Self::VAULT
     }

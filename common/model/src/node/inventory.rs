@@ -31,7 +31,7 @@ pub struct Inventory {
     pub plugins: BTreeMap<String, CsiPlugin>,
     /// Which ports of the node's own address the scheduler may assign.
     pub ports: NodePorts,
-    /// Host networks by the names that jobs use. Since feature level 4.
+    /// Host networks by the names that jobs use.
     pub networks: BTreeMap<String, HostNetwork>,
 }
 

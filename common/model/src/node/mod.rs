@@ -7,6 +7,7 @@ use crate::ids::{Epoch, Index, NodeId};
 use crate::job::JobKind;
 use crate::node::inventory::{Inventory, NodePorts};
 use crate::time::Timestamp;
+use crate::validation::{ValidationError, invalid};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -34,7 +35,7 @@ pub struct Node {
     pub eligibility: Eligibility,
     /// The active drain, which moves the node's allocations elsewhere.
     pub drain: Option<Drain>,
-    /// The state of the newest drain, whether active or ended. Since feature level 3.
+    /// The state of the newest drain, whether active or ended.
     pub last_drain: Option<Box<LastDrain>>,
     pub epoch: Epoch,
     /// Address blocks (/26 for IPv4) from which the node assigns addresses to its allocations. The catalog
@@ -67,7 +68,7 @@ pub const AWAITING_REJOIN: &str = "known from a restored snapshot, its agent has
 /// The attribute of nodes whose agents give tasks their identities.
 pub const IDENTITIES_ATTRIBUTE: &str = "meshctl.identities";
 
-/// The attribute of nodes that have a network of CNI plugins, which is true.
+/// The attribute that is `true` on nodes that have this CNI network.
 pub fn cni_attribute(network: &str) -> String {
     format!("{CNI_ATTRIBUTE_PREFIX}{network}")
 }
@@ -91,7 +92,8 @@ pub enum NodeStatus {
     Down,
 }
 
-/// A node's new status, as the leader has judged it, with the reason in words. It holds for the agent of this epoch.
+/// A node's new status, as the leader determined it, with a reason for operators. Valid only for the agent of this
+/// epoch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeStatusChange {
     pub id: NodeId,
@@ -146,9 +148,9 @@ impl Node {
         self.drain.is_some() || (was_emptied && self.eligibility == Eligibility::Ineligible)
     }
 
-    /// Checks the sizes in an agent's report about its node, and returns the reason if one is implausible.
-    /// Oversized reports would slow down every server and every plan.
-    pub fn check_limits(&self) -> Option<String> {
+    /// Validates the sizes in an agent's report about its node. Oversized reports would slow down every server and
+    /// every plan.
+    pub fn check_limits(&self) -> Result<(), ValidationError> {
         const SIZE_MAX: u64 = 1 << 40;
         const ENTRIES_MAX: usize = 4096;
         const BYTES_MAX: usize = 256 << 10;
@@ -167,13 +169,12 @@ impl Node {
             ("host networks", self.inventory.networks.len()),
         ];
         let size = sizes.into_iter().find(|(_, size)| *size > SIZE_MAX);
-        let size = size.map(|(name, size)| format!("{size} of {name} is more than any machine has"));
+        let size = size.map(|(name, size)| format!("implausible {name} size {size}"));
         let count = counts.into_iter().find(|(_, count)| *count > ENTRIES_MAX);
-        let count =
-            || count.map(|(name, count)| format!("{count} {name} are more than the {ENTRIES_MAX} that are taken"));
+        let count = || count.map(|(name, count)| format!("{count} {name} exceed the limit of {ENTRIES_MAX}"));
         let long =
-            || (bytes > BYTES_MAX).then(|| format!("its attributes and meta are {bytes} bytes, {BYTES_MAX} are taken"));
-        size.or_else(count).or_else(long)
+            || (bytes > BYTES_MAX).then(|| format!("attributes and meta have {bytes} bytes; the limit is {BYTES_MAX}"));
+        size.or_else(count).or_else(long).map_or(Ok(()), invalid)
     }
 
     /// The address of a host network as [`crate::AllocatedPort::address`] has it: `None` for the node's own, also

@@ -138,7 +138,7 @@ fn changed_host_networks(node: &Node, group: &TaskGroup, alloc: &Allocation) -> 
     named.filter(move |(port, name)| !is_there(port, name)).map(|(_, name)| Exhausted::Network(name.clone()))
 }
 
-/// The resources in which `total` exceeds `room`.
+/// The resources in which `total` exceeds `capacity`.
 pub fn exceeded(total: NodeResources, capacity: NodeResources) -> impl Iterator<Item = Exhausted> {
     let over = [
         (total.cpu_mhz > capacity.cpu_mhz, Exhausted::Cpu),

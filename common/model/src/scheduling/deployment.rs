@@ -14,7 +14,7 @@ pub struct Deployment {
     pub id: DeploymentId,
     pub job_id: JobId,
     pub job_version: u64,
-    /// The job's indices when the deployment began. Zero for deployments from before feature level 4.
+    /// The job's indices when the deployment began.
     pub job_indices: JobIndices,
     pub status: DeploymentStatus,
     pub status_description: String,

@@ -23,7 +23,7 @@ pub struct Evaluation {
     pub queued: BTreeMap<String, u32>,
     /// Allocations to move to more suitable nodes, as far as the job's disruption budget allows.
     pub rebalance_allocs: Vec<AllocId>,
-    /// Failed allocations are replaced at once, whatever the reschedule policy says. Since feature level 3.
+    /// Failed allocations are replaced at once, whatever the reschedule policy says.
     pub force_reschedule: bool,
     /// The state that its newest plan was made from; capacity freed later was not considered. 0 before the first
     /// plan.
@@ -90,7 +90,7 @@ pub struct PlacementFailure {
     pub nodes: NodeCounts,
     /// How many more allocations failed for the same reason.
     pub coalesced: u32,
-    /// Set if nodes had room, but the namespace's quota did not.
+    /// Set if nodes had capacity, but the namespace's quota was exhausted.
     pub over_quota: Option<OverQuota>,
 }
 

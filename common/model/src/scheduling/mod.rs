@@ -1,4 +1,4 @@
-//! TODO
+//! Inputs and outputs of the scheduler: evaluations, plans, deployments, scores, capacity and settings.
 
 pub mod capacity;
 pub mod deployment;

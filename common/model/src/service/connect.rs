@@ -7,21 +7,21 @@ use crate::job::{NetworkMode, TaskGroup};
 use crate::namespace::{DEFAULT, check_name, key, split};
 use crate::service::{Check, CheckKind, Service};
 use crate::validation;
+use crate::validation::{ValidationError, invalid};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 /// The port in an allocation's network at which the mesh accepts connections to its first service, unless the job
 /// names another one. Those of further services follow. Consul's sidecars begin there, too.
 const FIRST_SIDECAR_PORT: u16 = 21000;
-/// The port in an allocation's network at which the mesh leads its first check to its service.
+/// The port in an allocation's network at which the service mesh exposes its first check.
 const FIRST_EXPOSED_PORT: u16 = 22000;
-type Rule = Result<(), String>;
 
 /// Stands for every service in an intention.
 pub const ANY: &str = "*";
 const DESCRIPTION_BYTES_MAX: usize = 512;
 
-/// A service's part in the mesh.
+/// A service's `connect` block.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Connect {
     /// The port at which the mesh accepts connections to the service. `None`: it picks one.
@@ -77,7 +77,7 @@ pub enum IntentionChange {
     },
 }
 
-/// Decides about connections. What no rule concerns is denied.
+/// Authorizes connections. One that matches no rule is denied.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct ConnectRules(BTreeMap<(String, String), bool>);
 
@@ -108,7 +108,7 @@ impl TaskGroup {
 }
 
 impl Allocation {
-    /// The port at which the mesh leads this check to its service.
+    /// The port at which the service mesh exposes this check.
     pub fn exposed_port(&self, service: &Service, check: &Check) -> Option<u16> {
         let mut exposed = self.task_group()?.exposed_checks();
         exposed.find(|(of, known, _)| *known == check && *of == service).map(|(_, _, port)| port)
@@ -131,10 +131,10 @@ impl Allocation {
 }
 
 /// Validates the `connect` blocks of a group.
-pub fn check(group: &TaskGroup) -> Rule {
+pub fn check(group: &TaskGroup) -> Result<(), ValidationError> {
     if let Some(service) = group.tasks.iter().flat_map(|task| &task.services).find(|one| one.connect.is_some()) {
-        return Err(format!(
-            "service `{}`: `connect` belongs into a service of the group, not of a task",
+        return invalid(format!(
+            "service `{}`: `connect` is only valid in group services, not in task services",
             service.name
         ));
     }
@@ -144,8 +144,9 @@ pub fn check(group: &TaskGroup) -> Rule {
     let mut checks = group.all_services().flat_map(|service| service.checks.iter().map(move |check| (service, check)));
     if let Some((service, check)) = checks.find(|(service, check)| check.expose && !is_exposable(service, check)) {
         let (service, check) = (&service.name, &check.name);
-        return Err(format!(
-            "check `{check}` of service `{service}`: `expose` is for checks of type \"http\" or \"grpc\" of services with `connect`"
+        return invalid(format!(
+            "check `{check}` of service `{service}`: `expose` requires a check of type \"http\" or \"grpc\" and a \
+             service with `connect`"
         ));
     }
     let (mut bound, mut ports) = (BTreeSet::new(), BTreeSet::new());
@@ -154,14 +155,14 @@ pub fn check(group: &TaskGroup) -> Rule {
     // The port in the allocation's network, or the label if the scheduler chooses the port.
     let port_of = |label: &String| numbers.get(label).map_or_else(|| label.clone(), u16::to_string);
     for (service, connect, port) in group.connect_services() {
-        let refuse = |reason: String| Err(format!("service `{}`: {reason}", service.name));
+        let refuse = |reason: String| invalid(format!("service `{}`: {reason}", service.name));
         if group.network_mode() != NetworkMode::Bridge {
-            return refuse("`connect` needs network mode \"bridge\"".to_owned());
+            return refuse("`connect` requires network mode \"bridge\"".to_owned());
         }
         let port = connect.port_label.as_ref().map_or(port.to_string(), port_of);
         if !ports.insert(port.clone()) {
             return refuse(format!(
-                "the mesh has another service at port {port}; name another one in `sidecar_service`"
+                "sidecar port {port} is used by another service; set a different port in `sidecar_service`"
             ));
         }
         for upstream in &connect.upstreams {
@@ -206,12 +207,14 @@ impl ServiceIdentity {
 }
 
 impl Intention {
-    pub fn check(&self) -> Rule {
-        check_endpoint(&self.source).map_err(|reason| format!("source {:?} {reason}", self.source))?;
-        check_endpoint(&self.destination).map_err(|reason| format!("destination {:?} {reason}", self.destination))?;
+    pub fn check(&self) -> Result<(), ValidationError> {
+        check_endpoint(&self.source)
+            .map_err(|reason| ValidationError::new(format!("source {:?}: {reason}", self.source)))?;
+        check_endpoint(&self.destination)
+            .map_err(|reason| ValidationError::new(format!("destination {:?}: {reason}", self.destination)))?;
         match self.description.len() {
             ..=DESCRIPTION_BYTES_MAX => Ok(()),
-            _ => Err(format!("its description has more than {DESCRIPTION_BYTES_MAX} bytes")),
+            _ => invalid(format!("description exceeds {DESCRIPTION_BYTES_MAX} bytes")),
         }
     }
 
@@ -226,20 +229,21 @@ impl Intention {
     }
 }
 
-fn check_endpoint(side: &str) -> Rule {
+fn check_endpoint(side: &str) -> Result<(), ValidationError> {
     if side == ANY {
         return Ok(());
     }
     let (namespace, name) = split(side);
     check_name(namespace)?;
-    match namespace == DEFAULT && side.contains('@') {
-        true => Err("names the namespace `default`, which is left out".to_owned()),
-        false => validation::service_name(name),
+    if namespace == DEFAULT && side.contains('@') {
+        invalid("must omit the namespace `default`")
+    } else {
+        validation::service_name(name)
     }
 }
 
 impl ConnectRules {
-    /// `default` decides about everything that no intention concerns.
+    /// `default` applies to connections that match no intention.
     pub fn new<'a>(intentions: impl IntoIterator<Item = &'a Intention>, default: bool) -> Self {
         let of_default = ((ANY.to_owned(), ANY.to_owned()), default);
         let own = intentions.into_iter().map(|one| ((one.source.clone(), one.destination.clone()), one.allow));
@@ -333,12 +337,12 @@ mod tests {
             }
         };
         assert_eq!(check(&group(NetworkMode::Bridge, &[5432, 5433])), Ok(()));
-        assert!(check(&group(NetworkMode::Bridge, &[5432, 5432])).unwrap_err().contains("127.0.0.1:5432"));
-        assert!(check(&group(NetworkMode::Host, &[])).unwrap_err().contains("bridge"));
+        assert!(check(&group(NetworkMode::Bridge, &[5432, 5432])).unwrap_err().as_str().contains("127.0.0.1:5432"));
+        assert!(check(&group(NetworkMode::Host, &[])).unwrap_err().as_str().contains("bridge"));
         let mut colliding = group(NetworkMode::Bridge, &[]);
         colliding.network.iter_mut().for_each(|network| network.add_numeric_port("21000"));
         let at_first_port = Some(Connect { port_label: Some("21000".to_owned()), ..Connect::default() });
         colliding.services.push(Service { connect: at_first_port, ..Service::named("api", Some("9002")) });
-        assert!(check(&colliding).unwrap_err().contains("another service at port 21000"));
+        assert!(check(&colliding).unwrap_err().as_str().contains("port 21000 is used by another service"));
     }
 }

@@ -131,7 +131,7 @@ mod tests {
             ("mesh.on_critical", "true"),
         ] {
             let error = Steering::parse(&meta(&[(key, value)])).unwrap_err();
-            assert!(error.contains(key) && error.contains("expected"), "{error}");
+            assert!(error.as_str().contains(key) && error.as_str().contains("expected"), "{error}");
         }
     }
 }

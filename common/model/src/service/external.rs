@@ -1,5 +1,5 @@
-//! Service instances outside the mesh: addresses registered by users, on machines without an agent. Nobody checks them
-//! here. Programs that do so, such as consul-esm, write the results into the catalog.
+//! External services, nodes and checks: addresses that users register for machines that run no agent. The cluster does
+//! not run their checks; programs such as consul-esm write the results into the catalog.
 
 use crate::alloc::Health;
 use crate::ids::{AllocId, Index, JobId, NodeId};
@@ -14,20 +14,18 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalService {
     pub service: String,
-    /// May be an IPv6 address since feature level 8.
     pub address: IpAddr,
     pub port: u16,
     /// The port at which clients dial the service's virtual address.
     pub vip_port: u16,
     pub tags: Vec<String>,
-    /// Below feature level 8, both are the same.
     pub weights: Weights,
     pub datacenter: String,
-    /// Set if it was registered through Consul's catalog. Since feature level 7.
+    /// Set if it was registered through Consul's catalog.
     pub catalog_entry: Option<CatalogEntry>,
 }
 
-/// What Consul's clients call an instance outside the mesh.
+/// The identity of an external service in Consul's catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CatalogEntry {
     /// The name of its [`ExternalNode`].
@@ -35,29 +33,27 @@ pub struct CatalogEntry {
     /// Unique on that node.
     pub id: String,
     pub meta: BTreeMap<String, String>,
-    /// Since feature level 8.
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
 }
 
-/// A machine without an agent, as Consul's clients list it.
+/// A node without an agent, registered through Consul's catalog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalNode {
     pub name: String,
-    /// As it was given: an address of any kind, or a host name. Nobody connects to it.
+    /// An address or a host name, as registered. The cluster never connects to it.
     pub address: String,
     pub datacenter: String,
     pub meta: BTreeMap<String, String>,
-    /// Since feature level 8.
     pub tagged_addresses: BTreeMap<String, String>,
     pub created_at_index: Index,
     pub modified_at_index: Index,
 }
 
-/// A check of a machine without an agent, or of a service there, with the result that somebody else found.
+/// A check of an external node or of a service on it, with the result that an external monitor reported.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExternalCheck {
     pub node: String,
-    /// The id of the service on the node. Empty: the check is of the whole machine.
+    /// The id of the service on the node. Empty for a node-level check.
     pub service_id: String,
     /// Its id is unique on the node.
     pub check: NodeCheck,
@@ -69,27 +65,26 @@ pub struct ExternalCheck {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExternalChange {
-    /// Replaces an instance with the same service, address and port, or with the same listing.
+    /// Replaces an instance with the same service, address and port, or with the same catalog entry.
     Register(ExternalService),
     Deregister {
         id: AllocId,
     },
     /// Adds or replaces a node.
     SetNode(ExternalNode),
-    /// Also deregisters what is listed on the node.
+    /// Also deregisters the node's services and checks.
     RemoveNode {
         name: String,
     },
-    /// Adds or replaces a check. Since feature level 8.
+    /// Adds or replaces a check.
     SetCheck(ExternalCheck),
-    /// Since feature level 8.
     RemoveCheck {
         node: String,
         id: String,
     },
 }
 
-/// What is registered of machines without an agent, by name.
+/// Identifies an external node, service or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExternalId {
     Node { name: String },
@@ -107,7 +102,7 @@ impl fmt::Display for ExternalId {
     }
 }
 
-/// A step of a transaction over machines without an agent.
+/// A transaction's operation on an external node, service or check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExternalOp {
     /// If `cas` is set, refused unless the record last changed at this index; 0: it must not exist.
@@ -116,7 +111,7 @@ pub enum ExternalOp {
     Get(ExternalId),
 }
 
-/// What a step of a transaction has found or written, as it was then.
+/// The record that an operation read or wrote, as it was at that point.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ExternalRecord {
     Node(Arc<ExternalNode>),
@@ -126,7 +121,7 @@ pub enum ExternalRecord {
     },
     Check {
         check: Arc<ExternalCheck>,
-        /// `None`: the check is of the whole machine.
+        /// `None` for a node-level check.
         service: Option<Arc<ExternalService>>,
     },
 }
@@ -153,7 +148,7 @@ impl ExternalChange {
 }
 
 impl ExternalService {
-    /// The id that takes the place of an allocation's id in [`Instance`]. Derived from the listing, or else from
+    /// The id that takes the place of an allocation's id in [`Instance`]. Derived from the catalog entry, or else from
     /// service, address and port.
     pub fn id(&self) -> AllocId {
         match &self.catalog_entry {
@@ -174,7 +169,7 @@ impl ExternalService {
             port: self.port,
             vip_port: Some(self.vip_port),
             tags: self.tags.clone(),
-            meta: self.catalog_entry.as_ref().map(|listing| listing.meta.clone()).unwrap_or_default(),
+            meta: self.catalog_entry.as_ref().map(|entry| entry.meta.clone()).unwrap_or_default(),
             weight: self.weights.of(health),
             network: InstanceNetwork::External,
             health,
@@ -187,7 +182,7 @@ impl ExternalService {
     }
 }
 
-/// The id of what is listed on a node under this id. No node's name has a line break.
+/// The instance id of an external service. The separator cannot occur in a node's name.
 pub fn external_instance_id(node: &str, id: &str) -> AllocId {
     derived_id(&format!("{node}\n{id}"))
 }

@@ -1,4 +1,4 @@
-//! What services ask of the clients of their ports. Intentions may apply to every connection, not only to those through
+//! Access restrictions on the ports of services. Intentions may apply to every connection, not only to those through
 //! the service mesh (`mesh.intentions = "enforce"`), and `mesh.allow` names clients.
 
 use crate::alloc::Allocation;
@@ -22,7 +22,7 @@ pub struct RoutedAlloc {
     pub guarded: Vec<GuardedPort>,
 }
 
-/// A port that only clients may reach which an intention lets connect to the service.
+/// A port that accepts only clients that an intention allows.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GuardedPort {
     /// [`EVERY_PORT`] stands for all ports.
@@ -31,13 +31,13 @@ pub struct GuardedPort {
     pub service: String,
 }
 
-/// What a service asks of the clients of its port.
+/// The access restrictions on a service's port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PortGuard {
     pub at: GuardedPort,
     /// Intentions apply to all connections.
     pub is_enforced: bool,
-    /// The only clients that may use the port from outside the mesh; empty for all.
+    /// The only clients that may use the port from outside the overlay; empty for all.
     pub allow: Vec<IpNet>,
 }
 
@@ -69,8 +69,8 @@ impl Allocation {
         (!services.is_empty()).then_some(RoutedAlloc { id: self.id, address: self.address?, services, guarded })
     }
 
-    /// What the allocation's services ask of their clients, for its own node: the servers say so only while instances are
-    /// listed. A `mesh.allow` that refers to the node's attributes is left to them.
+    /// The access restrictions of the allocation's services, for its own node: routing data has them only while
+    /// instances are registered. A `mesh.allow` that refers to node attributes is resolved by the servers only.
     pub fn port_guards(&self) -> Vec<PortGuard> {
         let services = self.task_group().into_iter().flat_map(TaskGroup::all_services);
         let guards = services.filter_map(|service| {

@@ -1,12 +1,12 @@
-//! The mesh's IPv6 addresses.
+//! The overlay's IPv6 addresses.
 //!
-//! Everything with an IPv4 address in the mesh also has an IPv6 address, its twin: the cluster's 96-bit
-//! prefix followed by the IPv4 address. So IPv6 needs no address assignment, storage or lookups of its own.
+//! Every IPv4 address of the overlay has a mapped IPv6 address: the cluster's 96-bit prefix followed by the IPv4
+//! address. So IPv6 needs no address assignment, storage or lookups of its own.
 
 use ipnet::Ipv6Net;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// The 96-bit prefix of a cluster's twins.
+/// The 96-bit prefix of a cluster's mapped IPv6 addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct MappedIpv6Prefix([u8; 12]);
 
@@ -30,7 +30,7 @@ impl MappedIpv6Prefix {
         self.0
     }
 
-    /// The network that contains all twins.
+    /// The network that contains all mapped addresses.
     pub fn network(self) -> Ipv6Net {
         Ipv6Net::new_assert(self.map(Ipv4Addr::UNSPECIFIED), Self::LENGTH)
     }
@@ -42,7 +42,7 @@ impl MappedIpv6Prefix {
         octets.into()
     }
 
-    /// The twin of an IPv4 address. `None` for IPv6 addresses.
+    /// The mapped address of an IPv4 address. `None` for IPv6 addresses.
     pub fn map_ip(self, address: IpAddr) -> Option<Ipv6Addr> {
         match address {
             IpAddr::V4(address) => Some(self.map(address)),

@@ -3,6 +3,7 @@
 
 pub mod connect;
 pub(crate) mod connection_policy;
+mod declaration;
 pub mod external;
 pub mod guard;
 pub mod mapped_ipv6;
@@ -39,7 +40,7 @@ pub struct Service {
     pub address_mode: AddressMode,
     /// The address to advertise instead, with the port on the node. References may make another one on each node.
     pub address: Option<String>,
-    /// Further addresses by name, such as `wan`, with or without a port. Since feature level 8.
+    /// Further addresses by name, such as `wan`, with or without a port.
     pub tagged_addresses: BTreeMap<String, String>,
     /// `None`: the service is not in the service mesh.
     pub connect: Option<Connect>,
@@ -53,8 +54,8 @@ pub struct TaggedAddress {
     pub port: u16,
 }
 
-/// The address at which a service is advertised and checked. Connections through the mesh always go to the
-/// allocation itself.
+/// The address at which a service is advertised and checked. Load-balanced connections always go to the allocation
+/// itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum AddressMode {
     /// The allocation's own address; the node's if it has none.
@@ -95,7 +96,7 @@ pub struct Check {
     /// Consecutive failures after which a passing check warns on its way to critical. 0: it never warns.
     pub failures_before_warning: u32,
     pub address_mode: AddressMode,
-    /// The service mesh leads the check to its port at 127.0.0.1 in the allocation.
+    /// The service mesh forwards the check to its port at 127.0.0.1 in the allocation.
     pub expose: bool,
     pub on_update: OnUpdate,
     /// Restart the task if the check keeps failing.
@@ -215,7 +216,7 @@ pub struct Instance {
     /// The port at `address` that the instance listens on.
     pub port: u16,
     /// The service's port on its virtual address: meta `vip_port`, else the port that the label has inside the
-    /// allocation. `None` if there is neither. [`EVERY_PORT`]: each port leads to the same port of the instance.
+    /// allocation. `None` if there is neither. [`EVERY_PORT`]: each port is forwarded to the same port of the instance.
     pub vip_port: Option<u16>,
     pub tags: Vec<String>,
     /// With all references resolved.
@@ -240,7 +241,7 @@ pub enum InstanceNetwork {
     Bridge,
     /// `address` is the node's own.
     Host,
-    /// `address` is outside the mesh.
+    /// `address` is outside the overlay.
     External,
 }
 

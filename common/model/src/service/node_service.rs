@@ -11,11 +11,11 @@ use crate::validation;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-/// Everything that programs have registered at one node.
+/// All services and checks registered at one agent.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Registrations {
     pub services: Vec<NodeService>,
-    /// Checks of the node as a whole. Since feature level 8.
+    /// Node-level checks.
     pub checks: Vec<NodeCheck>,
 }
 
@@ -33,7 +33,7 @@ pub struct NodeService {
     pub port: u16,
     pub weights: Weights,
     pub checks: Vec<NodeCheck>,
-    /// Further addresses by name, such as `wan`. Since feature level 8.
+    /// Further addresses by name, such as `wan`.
     pub tagged_addresses: BTreeMap<String, TaggedAddress>,
 }
 
@@ -74,7 +74,7 @@ impl NodeService {
         worst_health(&self.checks)
     }
 
-    /// `of_node` is the health that the checks of the whole node leave.
+    /// `node_health` is the worst result of the node-level checks.
     pub fn instance(&self, node: &Node, node_health: Health, modified: Index) -> Instance {
         let (address, network) = self.address_and_network(node);
         let health = self.health().max(node_health);

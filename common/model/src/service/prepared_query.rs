@@ -1,10 +1,11 @@
-//! Prepared queries: questions for instances of a service, which Consul's clients store under a name. Servers answer them
-//! over HTTP, and every node by DNS.
+//! Prepared queries: service lookups that Consul's clients store under a name. Servers answer them over HTTP, and every
+//! node by DNS.
 
 use crate::alloc::Health;
 use crate::ids::{Index, LockSessionId, QueryId};
 use crate::service::Instance;
 use crate::validation;
+use crate::validation::{ValidationError, invalid};
 use regex::{Captures, Regex};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,8 +18,8 @@ pub const QUERIES_MAX: usize = 512;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PreparedQuery {
     pub id: QueryId,
-    /// Unique among queries, and among templates, which answer for all names that begin like this. Empty, a query is known
-    /// by its id alone.
+    /// Unique among queries, and among templates, which answer for all names that begin like this. Empty, a query is
+    /// known by its id alone.
     pub name: String,
     pub template: Option<NameTemplate>,
     /// The query is deleted when the session ends.
@@ -29,7 +30,7 @@ pub struct PreparedQuery {
     pub tags: Vec<String>,
     pub node_meta: BTreeMap<String, String>,
     pub service_meta: BTreeMap<String, String>,
-    /// The node whose neighbours come first; `_agent` and `_ip`: that of whoever asks.
+    /// The node by whose distance results are sorted; `_agent` and `_ip`: the client's node.
     pub near: String,
     pub failover: Failover,
     /// Leave out instances with warnings.
@@ -50,7 +51,7 @@ pub struct NameTemplate {
 /// Where else to look if the own datacenter has no instances.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct Failover {
-    /// So many other datacenters, before those that are named.
+    /// How many of the nearest datacenters to try before the named ones.
     pub nearest: u32,
     pub datacenters: Vec<String>,
 }
@@ -65,20 +66,20 @@ pub enum QueryChange {
 }
 
 impl PreparedQuery {
-    /// Validates all but the template's pattern. Only the server that is asked does that: releases may differ in the regular
-    /// expressions that they accept, but not in what they store.
-    pub fn check(&self) -> Result<(), String> {
+    /// Validates all but the template's pattern. Only the server that receives the request does that: releases may
+    /// differ in the regular expressions that they accept, but not in what they store.
+    pub fn check(&self) -> Result<(), ValidationError> {
         if self.name.len() > 256 || self.name.chars().any(char::is_control) {
-            return Err("Name: it has more than 256 bytes, or control characters".to_owned());
+            return invalid("Name: must not exceed 256 bytes or contain control characters");
         }
         if self.service.is_empty() {
-            return Err("Service.Service: name the service to look for".to_owned());
+            return invalid("Service.Service: a service name is required");
         }
         if self.template.is_some() {
             let mut texts = self.clone();
             if let Some(text) = texts.texts_mut().into_iter().find(|text| interpolate(text, &|_| None).contains("${")) {
-                let known = "${name.full}, ${name.prefix}, ${name.suffix} and ${match(N)}";
-                return Err(format!("`{text}` has a reference that is not known; there are {known}"));
+                let known = "${name.full}, ${name.prefix}, ${name.suffix} or ${match(N)}";
+                return invalid(format!("unknown reference in `{text}`: expected {known}"));
             }
         }
         let pairs = self.node_meta.iter().chain(&self.service_meta).map(|(key, value)| key.len() + value.len());
@@ -86,7 +87,7 @@ impl PreparedQuery {
         let pattern = self.template.as_ref().map_or(0, |template| template.pattern.len());
         match pairs.chain(texts.map(String::len)).sum::<usize>() + pattern {
             ..=QUERY_BYTES_MAX => Ok(()),
-            bytes => Err(format!("the query takes {bytes} bytes; {QUERY_BYTES_MAX} are the most")),
+            bytes => invalid(format!("the query has {bytes} bytes; the limit is {QUERY_BYTES_MAX}")),
         }
     }
 
@@ -115,7 +116,7 @@ impl PreparedQuery {
         rendered
     }
 
-    /// Whether the instance is an answer, wherever it is. `node_meta` is that of its node.
+    /// Whether the instance matches, regardless of its datacenter. `node_meta` is that of its node.
     pub fn matches(&self, instance: &Instance, node_meta: &BTreeMap<String, String>) -> bool {
         let healthy = match instance.health {
             Health::Passing => true,
@@ -136,7 +137,7 @@ impl PreparedQuery {
     }
 
     /// The datacenters to look in, one after the other until there are answers; `None` stands for all of the cluster.
-    /// `asked` is one that the client names, `own` is its own, and `others` are all others, the nearest first.
+    /// `requested` is the one that the client names, `own` is its own, and `others` are all others, the nearest first.
     pub fn datacenters_to_try<'a>(
         &'a self,
         requested: Option<&'a str>,
@@ -165,7 +166,7 @@ fn group(groups: Option<&Captures<'_>>, reference: &str) -> Option<String> {
     Some(groups.and_then(|groups| groups.get(number)).map(|found| found.as_str().to_owned()).unwrap_or_default())
 }
 
-/// Fills references in. Without a value, those that are known become empty, and others stay.
+/// Resolves references. Without a value, those that are known become empty, and others stay.
 fn interpolate(text: &str, value: &dyn Fn(&str) -> Option<String>) -> String {
     let (mut filled, mut rest) = (String::new(), text);
     while let Some((before, (reference, after))) =
@@ -180,8 +181,8 @@ fn interpolate(text: &str, value: &dyn Fn(&str) -> Option<String>) -> String {
     filled + rest
 }
 
-/// The query for a name or id. Names match in any case, as in DNS. If no query has the name, the template with the longest
-/// beginning of it makes one. `pattern` compiles a template's pattern, or knows it already.
+/// The query for a name or id. Names match in any case, as in DNS. If no query has the name, the template with the
+/// longest matching prefix is rendered. `pattern` compiles a template's pattern, or knows it already.
 pub fn find<'a>(
     queries: impl Iterator<Item = &'a Arc<PreparedQuery>> + Clone,
     requested: &str,
@@ -256,9 +257,9 @@ mod tests {
     #[test]
     fn invalid_templates_are_rejected() {
         let check = |service: &str, pattern: &str| query(1, "a", service, Some(pattern)).check();
-        assert!(check("${name.ful}", "").is_err_and(|reason| reason.contains("${name.ful}")));
+        assert!(check("${name.ful}", "").is_err_and(|reason| reason.as_str().contains("${name.ful}")));
         assert!(check("", "").is_err());
-        assert!(check(&"x".repeat(QUERY_BYTES_MAX), "").is_err_and(|reason| reason.contains("bytes")));
+        assert!(check(&"x".repeat(QUERY_BYTES_MAX), "").is_err_and(|reason| reason.as_str().contains("bytes")));
     }
 
     #[test]

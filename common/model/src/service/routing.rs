@@ -111,7 +111,7 @@ pub struct ServiceDelta {
     pub ports: Vec<VipPort>,
 }
 
-/// A node's own address in the mesh: the first host address of its first block.
+/// A node's own address in the overlay: the first host address of its first block.
 pub fn overlay_address(blocks: &[IpNet]) -> Option<IpAddr> {
     blocks.first()?.hosts().next()
 }

@@ -15,6 +15,7 @@
 //! The keys of [`ConnectionPolicy`] have the same prefix, and are validated here.
 
 use crate::service::connection_policy::ConnectionPolicy;
+use crate::validation::{self, ValidationError};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -55,7 +56,7 @@ impl Families {
         self != Self::Ipv4
     }
 
-    /// The family of an address: that of clients whose packets nodes can lead there.
+    /// The family of an address. Only clients of that family can be forwarded to it.
     pub fn of_address(address: IpAddr) -> Self {
         if address.is_ipv4() { Self::Ipv4 } else { Self::Ipv6 }
     }
@@ -95,56 +96,57 @@ const AFFINITY_MIN: Duration = Duration::from_secs(1);
 
 impl Steering {
     /// Parses the meta keys that start with `mesh.`. Unknown keys are errors.
-    pub fn parse(meta: &BTreeMap<String, String>) -> Result<Self, String> {
+    pub fn parse(meta: &BTreeMap<String, String>) -> Result<Self, ValidationError> {
         let mut steering = Self::default();
         let (mut prefers, mut spill) = (false, None);
         for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
-            let invalid = |what: &str| Err(format!("{PREFIX}{key}: `{value}` {what}"));
+            let invalid = |what: &str| validation::invalid(format!("invalid {PREFIX}{key} `{value}`: {what}"));
             match (key, value) {
                 (ZONE, "prefer") => prefers = true,
-                (ZONE, _) => return invalid("is not known; write \"prefer\" or leave it out"),
+                (ZONE, _) => return invalid("expected \"prefer\""),
                 (ZONE_SPILL, _) => match value.parse() {
                     Ok(percent @ 0..=100) => spill = Some(percent),
-                    _ => return invalid("is no percentage; write a number from 0 to 100"),
+                    _ => return invalid("expected a percentage from 0 to 100"),
                 },
                 (SLOW_START, _) => match duration(value) {
                     Some(time) if time <= SLOW_START_MAX => steering.slow_start = time,
-                    _ => return invalid("is no duration up to an hour; write for example \"30s\""),
+                    _ => return invalid("expected a duration of up to 1h, such as \"30s\""),
                 },
                 (FAMILIES, "ipv4") => steering.families = Families::Ipv4,
                 (FAMILIES, "ipv6") => steering.families = Families::Ipv6,
-                (FAMILIES, _) => return invalid("is no family; write \"ipv4\" or \"ipv6\", or leave it out for both"),
+                (FAMILIES, _) => return invalid("expected \"ipv4\" or \"ipv6\"; omit it for both"),
                 (MODE, "via-entry") => {}
                 (MODE, "direct") => steering.direct = true,
-                (MODE, _) => return invalid("is not known; write \"via-entry\" or \"direct\""),
+                (MODE, _) => return invalid("expected \"via-entry\" or \"direct\""),
                 (AFFINITY, _) => match duration(value) {
                     Some(time) if (AFFINITY_MIN..=AFFINITY_MAX).contains(&time) => steering.affinity = time,
-                    _ => return invalid("is no duration from a second to a day; write for example \"10m\""),
+                    _ => return invalid("expected a duration from 1s to 24h, such as \"10m\""),
                 },
                 (ALLOW, _) => match ranges(value) {
                     Ok(ranges) => steering.allow = ranges,
                     Err(text) => {
-                        return Err(format!(
-                            "{PREFIX}{key}: `{text}` is no address or range; write for example \"10.0.0.0/8, 2001:db8::/32\""
+                        return validation::invalid(format!(
+                            "invalid {PREFIX}{key} `{text}`: expected addresses or ranges, such as \"10.0.0.0/8, \
+                             2001:db8::/32\""
                         ));
                     }
                 },
                 (SOCKETS, "on") => {}
                 (SOCKETS, "off") => steering.per_packet = true,
-                (SOCKETS, _) => return invalid("is not known; write \"on\" or \"off\""),
+                (SOCKETS, _) => return invalid("expected \"on\" or \"off\""),
                 // Does not steer clients; see `enforces_intentions`.
                 (INTENTIONS, "enforce" | "off") => {}
-                (INTENTIONS, _) => return invalid("is not known; write \"enforce\" or \"off\""),
+                (INTENTIONS, _) => return invalid("expected \"enforce\" or \"off\""),
                 _ if ConnectionPolicy::KEYS.contains(&key) => {
                     if let Err(error) = ConnectionPolicy::default().with(key, value) {
-                        return Err(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
+                        return validation::invalid(format!("{PREFIX}{key}: invalid value `{value}`: {error}"));
                     }
                 }
                 _ => {
                     let keys = [ZONE, ZONE_SPILL, SLOW_START, FAMILIES, MODE, AFFINITY, ALLOW, SOCKETS, INTENTIONS];
                     let keys = keys.into_iter().chain(ConnectionPolicy::KEYS).map(|key| format!("{PREFIX}{key}"));
                     let keys = keys.collect::<Vec<_>>().join(", ");
-                    return Err(format!("{PREFIX}{key} is not known; there are {keys}"));
+                    return validation::invalid(format!("unknown key {PREFIX}{key}: expected one of {keys}"));
                 }
             }
         }
@@ -152,15 +154,21 @@ impl Steering {
         let families = match (steering.families, Families::of(&steering.allow)) {
             (Families::Both, listed) => listed,
             (requested, listed) if listed == requested || listed == Families::Both => requested,
-            _ => return Err(format!("{PREFIX}{ALLOW} lets in nobody whom {PREFIX}{FAMILIES} does")),
+            _ => {
+                return validation::invalid(format!(
+                    "{PREFIX}{ALLOW} has no range of the family in {PREFIX}{FAMILIES}"
+                ));
+            }
         };
         match (prefers, spill) {
-            (false, Some(_)) => Err(format!("{PREFIX}{ZONE_SPILL} needs {PREFIX}{ZONE} = \"prefer\"")),
+            (false, Some(_)) => {
+                validation::invalid(format!("{PREFIX}{ZONE_SPILL} requires {PREFIX}{ZONE} = \"prefer\""))
+            }
             (prefers, spill) => Ok(Self { zone_spill: prefers.then(|| spill.unwrap_or(0)), families, ..steering }),
         }
     }
 
-    /// Combines the settings of instances that were registered with different ones, as during a rollout: the
+    /// Combines the settings of instances that were registered with different ones, as during a deployment: the
     /// largest spill, the longest times, and the clients on either allow list. An empty allow list adds nobody
     /// here.
     pub fn merge(self, other: Self) -> Self {
@@ -184,8 +192,8 @@ pub fn enforces_intentions(meta: &BTreeMap<String, String>) -> bool {
     meta.iter().any(|(key, value)| key.strip_prefix(PREFIX) == Some(INTENTIONS) && value.trim() == "enforce")
 }
 
-/// The clients that a service's meta names in `mesh.allow`, even if other settings refer to the node's attributes, which
-/// only the servers fill in.
+/// The clients that a service's meta names in `mesh.allow`, even if other settings refer to the node's attributes,
+/// which only the servers resolve.
 pub fn allowed_clients(meta: &BTreeMap<String, String>) -> Vec<IpNet> {
     let named = meta.iter().filter(|(key, _)| key.strip_prefix(PREFIX) == Some(ALLOW));
     named.flat_map(|(_, value)| ranges(value.trim()).unwrap_or_default()).collect()
@@ -193,13 +201,15 @@ pub fn allowed_clients(meta: &BTreeMap<String, String>) -> Vec<IpNet> {
 
 /// Whether a group's meta disables socket redirection for its tasks, so that their packets to services are
 /// balanced one by one.
-pub fn socket_lb_disabled(meta: &BTreeMap<String, String>) -> Result<bool, String> {
+pub fn socket_lb_disabled(meta: &BTreeMap<String, String>) -> Result<bool, ValidationError> {
     for (key, value) in meta.iter().filter_map(|(key, value)| Some((key.strip_prefix(PREFIX)?, value.trim()))) {
         match (key, value) {
             (SOCKETS, "on") => {}
             (SOCKETS, "off") => return Ok(true),
-            (SOCKETS, _) => return Err(format!("{PREFIX}{key}: `{value}` is not known; write \"on\" or \"off\"")),
-            _ => return Err(format!("{PREFIX}{key} is nothing that a group asks for; there is {PREFIX}{SOCKETS}")),
+            (SOCKETS, _) => {
+                return validation::invalid(format!("invalid {PREFIX}{key} `{value}`: expected \"on\" or \"off\""));
+            }
+            _ => return validation::invalid(format!("unknown group key {PREFIX}{key}: expected {PREFIX}{SOCKETS}")),
         }
     }
     Ok(false)
@@ -228,7 +238,7 @@ fn ranges(text: &str) -> Result<Vec<IpNet>, &str> {
 mod tests {
     use super::*;
 
-    fn parse(pairs: &[(&str, &str)]) -> Result<Steering, String> {
+    fn parse(pairs: &[(&str, &str)]) -> Result<Steering, ValidationError> {
         Steering::parse(&pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect())
     }
 
@@ -297,7 +307,7 @@ mod tests {
             ("mesh.colour", "red"),
         ] {
             let error = parse(&[(key, value)]).expect_err(value);
-            assert!(error.contains(key), "{error}");
+            assert!(error.as_str().contains(key), "{error}");
         }
         assert!(parse(&[("mesh.zone", "prefer"), ("mesh.zone_spill", "101")]).is_err());
         assert!(parse(&[("mesh.allow", "10.0.0.0/8"), ("mesh.families", "ipv6")]).is_err());
@@ -320,6 +330,6 @@ mod tests {
         let of = |allow: &str| parse(&[("mesh.allow", allow)]).expect("ranges");
         assert_eq!(of("10.0.0.0/8").merge(of("192.0.2.0/24, 10.0.0.0/8")), of("10.0.0.0/8, 192.0.2.0/24"));
         let allowed = of("10.0.0.0/8").merge(Steering::default()).allow;
-        assert_eq!(allowed, of("10.0.0.0/8").allow, "one that names nobody opens nothing");
+        assert_eq!(allowed, of("10.0.0.0/8").allow, "an empty list must not widen the other");
     }
 }

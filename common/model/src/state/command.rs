@@ -16,7 +16,7 @@ use crate::ids::{AllocId, Epoch, Index, JobId, NodeId, ServerId};
 use crate::job::Job;
 use crate::job::scaling::ScalingEvent;
 use crate::job::workload::SigningKeyChange;
-use crate::namespace::{AllowDenyList, NamespaceChange};
+use crate::namespace::NamespaceChange;
 use crate::node::{Drain, Eligibility, Node, NodeStatus, NodeStatusChange};
 use crate::scheduling::deployment::DeploymentUpdate;
 use crate::scheduling::eval::{Evaluation, Plan};
@@ -81,8 +81,8 @@ pub enum Command {
         /// If set, refused unless the job's specification last changed at this index. 0: the job must not exist yet.
         enforce_index: Option<Index>,
     },
-    /// Registers a job and applies the first plan for it, which the scheduler made in advance: one log entry
-    /// instead of two. If parts of the plan no longer fit, the evaluation stays open. Since feature level 2.
+    /// Registers a job and applies the first plan for it, which the scheduler made in advance: one log entry instead of
+    /// two. If parts of the plan no longer fit, the evaluation stays open.
     PlaceJob {
         job: Box<Job>,
         eval: Evaluation,
@@ -109,14 +109,14 @@ pub enum Command {
         updates: Vec<AllocUpdate>,
         evals: Vec<Evaluation>,
     },
-    /// Restores an operator's snapshot: replaces what people configured, and keeps facts (servers, certificate
-    /// authority, live nodes, tokens). Refused if the address ranges differ.
+    /// Restores an operator's snapshot: replaces what users configured, and keeps the cluster's current infrastructure
+    /// (servers, certificate authority, live nodes, tokens). Refused if the address ranges differ.
     RestoreCatalog {
         image: Box<CatalogImage>,
         evals: Vec<Evaluation>,
     },
     UpsertEvals(Vec<Evaluation>),
-    /// Stops these allocations on a user's request; the evaluations replace them. Since feature level 2.
+    /// Stops these allocations on a user's request; the evaluations replace them.
     StopAllocs {
         alloc_ids: Vec<AllocId>,
         evals: Vec<Evaluation>,
@@ -144,7 +144,7 @@ pub enum Command {
         update: DeploymentUpdate,
         eval: Evaluation,
     },
-    /// As `SetNodeStatus`, with the reason in words. Since feature level 2.
+    /// As `SetNodeStatus`, with a reason for operators.
     SetNodeStatusWithReason {
         node_id: NodeId,
         epoch: Epoch,
@@ -152,104 +152,85 @@ pub enum Command {
         reason: String,
         evals: Vec<Evaluation>,
     },
-    /// As `SetNodeStatusWithReason` for each of the nodes. What is said of an outdated agent has no effect. Since feature level 8.
+    /// As `SetNodeStatusWithReason` for several nodes at once. Changes with a stale epoch are skipped.
     SetNodeStatuses {
         changes: Vec<NodeStatusChange>,
         evals: Vec<Evaluation>,
     },
-    /// Since feature level 2.
     ChangeKv(KvChange),
-    /// Since feature level 2.
     ChangeVariable(VariableChange),
-    /// Since feature level 2. If `cas` is set, refused unless the settings last changed at this index.
+    /// If `cas` is set, refused unless the settings last changed at this index.
     SetAutopilot {
         autopilot: Autopilot,
         cas: Option<Index>,
     },
     /// Registers a job that was dispatched from a parameterized one, unless a job with the same token exists.
-    /// Since feature level 2.
     DispatchJob {
         child: Box<Job>,
         eval: Evaluation,
     },
-    /// A periodic job is due: registers the job made from it. Without one, only the time is noted. Since feature
-    /// level 2.
+    /// A periodic job is due: registers the job made from it. Without one, only the time is noted.
     LaunchPeriodic {
         parent: JobId,
         launch: Timestamp,
         child: Option<Box<Job>>,
         eval: Evaluation,
     },
-    /// Marks a job version as stable or not. A failed deployment reverts to the newest stable version. Since
-    /// feature level 2.
+    /// Marks a job version as stable or not. A failed deployment reverts to the newest stable version.
     MarkStable {
         job_id: JobId,
         version: u64,
         stable: bool,
     },
-    /// Restarts a job: creates a new version with the same specification, so that all its allocations are
-    /// replaced according to its update policy. Since feature level 2.
+    /// Restarts a job: creates a new version with the same specification, so that all its allocations are replaced
+    /// according to its update policy.
     RestartJob {
         job_id: JobId,
         eval: Evaluation,
     },
-    /// Since feature level 2.
     CollectGarbage(Box<Garbage>),
-    /// Since feature level 2. If `cas` is set, refused unless the settings last changed at this index.
+    /// If `cas` is set, refused unless the settings last changed at this index.
     SetScheduler {
         settings: SchedulerSettings,
         cas: Option<Index>,
     },
-    /// Since feature level 2.
     ChangePool(PoolChange),
-    /// Since feature level 2.
     ChangeLock(LockChange),
-    /// Carries evaluations of the jobs that wait for the volume. Since feature level 2.
+    /// Carries evaluations of the jobs that wait for the volume.
     ChangeVolume {
         change: VolumeChange,
         evals: Vec<Evaluation>,
     },
-    /// Since feature level 2.
     ChangeExternal(ExternalChange),
-    /// Since feature level 2.
     ChangeAcl(AclChange),
-    /// Since feature level 3.
     ChangeNamespace(NamespaceChange),
-    /// Since feature level 3.
     ChangeQuota(QuotaChange),
-    /// Changes a group's count, or only records a scaling event. Since feature level 3.
+    /// Changes a group's count, or only records a scaling event.
     ScaleJob {
         job_id: JobId,
         event: ScalingEvent,
         /// Added only if the count changes.
         eval: Evaluation,
     },
-    /// Since feature level 3.
     ChangeCa(CaChange),
-    /// Since feature level 3.
     ChunkedRestore(RestoreStep),
-    /// Replaces everything that programs on the node have registered at its agent. Since feature level 3.
+    /// Replaces all services and checks that are registered at the node's agent.
     SetNodeServices {
         node_id: NodeId,
         epoch: Epoch,
         services: Vec<NodeService>,
-        /// Checks of the node as a whole. Since feature level 8.
+        /// Node-level checks.
         checks: Vec<NodeCheck>,
     },
-    /// Since feature level 5.
     ChangeSigningKeys(SigningKeyChange),
-    /// Since feature level 5.
     ChangeIntention(IntentionChange),
-    /// Since feature level 6.
     ChangeLink(LinkChange),
-    /// Changes several keys and machines without an agent, or nothing. Since feature level 7.
+    /// Changes keys and external services atomically.
     Transaction(Vec<TxnOp>),
-    /// Since feature level 8.
     ChangeQuery(QueryChange),
-    /// Since feature level 8.
     FireEvent(UserEvent),
-    /// Changes a namespace, quota, node pool, policy, role, token, intention or link. Refused unless that was last changed
-    /// at this index; 0: unless it does not exist yet. Since feature level 8.
+    /// Changes a namespace, quota, node pool, policy, role, token, intention or link. Refused unless that was last
+    /// changed at this index; 0: unless it does not exist yet.
     CheckAndSet {
         since: Index,
         change: Box<Command>,
@@ -257,7 +238,7 @@ pub enum Command {
 }
 
 impl Command {
-    /// The same change, but only of what was last changed at this index. `None`: whatever others have done.
+    /// Makes the command conditional on its object's modify index. `None`: unconditional.
     pub fn with_cas(self, since: Option<Index>) -> Command {
         match since {
             Some(since) => Command::CheckAndSet { since, change: Box::new(self) },
@@ -268,121 +249,62 @@ impl Command {
     /// The lowest feature level that a cluster must have for this command, so that every server understands it.
     pub fn feature_level(&self) -> u32 {
         match self {
+            Command::Bootstrap { .. }
+            | Command::UpsertServer(_)
+            | Command::RemoveServer { .. }
+            | Command::SetFeatureLevel { .. } => features::INITIAL,
+            Command::RegisterJob { job, .. }
+            | Command::PlaceJob { job, .. }
+            | Command::DispatchJob { child: job, .. }
+            | Command::LaunchPeriodic { child: Some(job), .. } => job.feature_level(),
             Command::SetNodeServices { services, .. }
                 if services.iter().any(|service| crate::ConnectionPolicy::is_in(&service.meta)) =>
             {
                 features::CONNECTION_POLICIES
             }
-            // An older server would keep it while they fail.
-            Command::ChangeLock(LockChange::Create(session)) if !session.checks.is_empty() => features::SESSION_CHECKS,
-            Command::ChangeLock(LockChange::Create(session)) if session.survives_node => {
-                features::SESSIONS_OUTLIVE_NODES
-            }
-            // An older server would drop the `keys` restriction.
-            Command::ChangeNamespace(NamespaceChange::Set(namespace)) if namespace.keys != AllowDenyList::default() => {
-                features::NAMESPACE_KEYS
-            }
-            // An older server would take it for an ordinary policy.
-            Command::ChangeAcl(AclChange::SetPolicy(policy)) if policy.tasks.is_some() => features::JOB_POLICIES,
-            // An older server would refuse it.
-            Command::ChangeExternal(ExternalChange::Register(external)) if external.address.is_ipv6() => {
-                features::OUTSIDE_IPV6
-            }
-            // An older server would drop them.
-            Command::ChangeExternal(ExternalChange::Register(external))
-                if external.catalog_entry.as_ref().is_some_and(|listing| !listing.tagged_addresses.is_empty()) =>
-            {
-                features::TAGGED_ADDRESSES
-            }
-            Command::ChangeExternal(ExternalChange::SetNode(node)) if !node.tagged_addresses.is_empty() => {
-                features::TAGGED_ADDRESSES
-            }
-            Command::ChangeExternal(ExternalChange::Register(external))
-                if external.weights.warning != external.weights.passing =>
-            {
-                features::NODE_CHECKS
-            }
-            Command::SetNodeServices { services, .. }
-                if services.iter().any(|service| !service.tagged_addresses.is_empty()) =>
-            {
-                features::TAGGED_ADDRESSES
-            }
-            Command::SetNodeServices { checks, .. } if !checks.is_empty() => features::NODE_CHECKS,
-            Command::ChangeExternal(ExternalChange::SetCheck(_) | ExternalChange::RemoveCheck { .. }) => {
-                features::NODE_CHECKS
-            }
-            // An older server would drop the listing, and derive another id.
-            Command::ChangeExternal(ExternalChange::Register(external)) if external.catalog_entry.is_some() => {
-                features::OUTSIDE_NODES
-            }
-            Command::ChangeExternal(ExternalChange::SetNode(_) | ExternalChange::RemoveNode { .. }) => {
-                features::OUTSIDE_NODES
-            }
-            Command::SetNodeStatusWithReason { .. } => features::DISCONNECTED_NODES,
-            Command::SetNodeStatuses { .. } => features::NODES_JUDGED_TOGETHER,
-            Command::StopAllocs { .. }
-            | Command::ChangeKv(_)
-            | Command::ChangeVariable(_)
-            | Command::SetAutopilot { .. }
-            | Command::MarkStable { .. }
-            | Command::RestartJob { .. }
-            | Command::CollectGarbage(_)
-            | Command::SetScheduler { .. }
-            | Command::ChangePool(_)
-            | Command::ChangeLock(_)
-            | Command::ChangeVolume { .. }
-            | Command::ChangeExternal(_)
-            | Command::ChangeAcl(_) => features::STORES,
-            Command::LaunchPeriodic { child, .. } => {
-                child.as_ref().map_or(features::FIRST, |child| child.feature_level()).max(features::STORES)
-            }
-            Command::DispatchJob { child, .. } => child.feature_level().max(features::STORES),
-            Command::PlaceJob { job, .. } => job.feature_level().max(features::PLACED_REGISTRATIONS),
-            Command::ChangeNamespace(_)
-            | Command::ChangeQuota(_)
-            | Command::ScaleJob { .. }
-            | Command::ChunkedRestore(_) => features::TENANTS,
-            Command::ChangeCa(_) => features::AUTHORITIES,
-            Command::ChangeSigningKeys(_) => features::WORKLOAD_IDENTITIES,
-            Command::SetNodeServices { .. } => features::NODE_SERVICES,
-            Command::ChangeIntention(_) => features::CONNECT,
-            Command::ChangeLink(_) => features::REGIONS,
-            Command::Transaction(steps) if steps.iter().any(|step| matches!(step, TxnOp::External(_))) => {
-                features::OUTSIDE_TRANSACTIONS
-            }
-            Command::Transaction(_) => features::KEY_TRANSACTIONS,
-            Command::ChangeQuery(_) => features::PREPARED_QUERIES,
-            Command::FireEvent(_) => features::USER_EVENTS,
-            Command::CheckAndSet { change, .. } => change.feature_level().max(features::CHECKED_CHANGES),
-            Command::CreateToken(token) if token.role == Role::Region => features::REGIONS,
-            Command::UseToken { user: Some(_), .. } => features::REPEATED_JOINS,
-            Command::RegisterJob { job, .. } => job.feature_level(),
-            Command::SetNodeDrain { meta, .. } if !meta.is_empty() => features::LAST_DRAINS,
-            Command::UpsertEvals(evals) if evals.iter().any(|eval| eval.force_reschedule) => {
-                features::FORCED_RESCHEDULING
-            }
-            // An older server does not know of grants and would give the same cores to others.
-            Command::ApplyPlan { plan, .. } if plan.placements.iter().any(|alloc| alloc.grants.is_some()) => {
-                features::GRANTS
-            }
+            Command::CheckAndSet { change, .. } => change.feature_level().max(features::BASELINE),
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.
-            Command::Bootstrap { .. }
-            | Command::UpsertServer(_)
-            | Command::RemoveServer { .. }
-            | Command::CreateToken(_)
+            Command::CreateToken(_)
             | Command::UseToken { .. }
-            | Command::SetFeatureLevel { .. }
             | Command::RegisterNode(_)
             | Command::SetNodeStatus { .. }
+            | Command::SetNodeStatusWithReason { .. }
+            | Command::SetNodeStatuses { .. }
             | Command::SetNodeEligibility { .. }
             | Command::SetNodeDrain { .. }
+            | Command::SetNodeServices { .. }
             | Command::DeregisterJob { .. }
+            | Command::LaunchPeriodic { child: None, .. }
+            | Command::MarkStable { .. }
+            | Command::RestartJob { .. }
+            | Command::ScaleJob { .. }
             | Command::ApplyPlan { .. }
             | Command::UpdateAllocs { .. }
-            | Command::UpdateDeployment { .. }
+            | Command::StopAllocs { .. }
             | Command::UpsertEvals(_)
-            | Command::RestoreCatalog { .. } => features::FIRST,
+            | Command::UpdateDeployment { .. }
+            | Command::CollectGarbage(_)
+            | Command::RestoreCatalog { .. }
+            | Command::ChunkedRestore(_)
+            | Command::SetAutopilot { .. }
+            | Command::SetScheduler { .. }
+            | Command::ChangePool(_)
+            | Command::ChangeKv(_)
+            | Command::ChangeVariable(_)
+            | Command::ChangeLock(_)
+            | Command::Transaction(_)
+            | Command::ChangeVolume { .. }
+            | Command::ChangeExternal(_)
+            | Command::ChangeAcl(_)
+            | Command::ChangeNamespace(_)
+            | Command::ChangeQuota(_)
+            | Command::ChangeCa(_)
+            | Command::ChangeSigningKeys(_)
+            | Command::ChangeIntention(_)
+            | Command::ChangeLink(_)
+            | Command::ChangeQuery(_)
+            | Command::FireEvent(_) => features::BASELINE,
         }
     }
 }
@@ -418,8 +340,8 @@ pub struct JoinToken {
     pub role: Role,
     pub uses_left: u32,
     pub expires_at: Timestamp,
-    /// A digest of the last request that used the token. Its answer may have been lost, so repeating it costs no
-    /// further use. Since feature level 8.
+    /// A digest of the last request that used the token. Its response may have been lost, so repeating it costs no
+    /// further use.
     pub last_user: Option<[u8; 32]>,
 }
 

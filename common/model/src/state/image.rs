@@ -63,21 +63,21 @@ pub struct CatalogImage {
     /// The reasons for the nodes' statuses, where there is one.
     pub node_reasons: Vec<(NodeId, String)>,
     pub scheduler: SchedulerSettings,
-    /// Only pools that somebody has configured.
+    /// Only configured pools.
     pub pools: Vec<NodePool>,
     pub lock_sessions: Vec<LockSession>,
     pub lock_delays: Vec<LockDelay>,
     pub volumes: Vec<CsiVolume>,
-    /// Service instances outside the mesh.
+    /// Services on external nodes.
     pub external_services: Vec<ExternalService>,
     pub external_nodes: Vec<ExternalNode>,
     pub external_checks: Vec<ExternalCheck>,
     /// Services that programs have registered at their nodes' agents.
     pub node_services: Vec<NodeService>,
-    /// Checks of whole nodes that programs have registered there.
+    /// Node-level checks registered there.
     pub node_checks: Vec<(NodeId, Vec<NodeCheck>)>,
     pub acl: AclRecords,
-    /// Only namespaces that somebody has configured.
+    /// Only configured namespaces.
     pub namespaces: Vec<Namespace>,
     pub quotas: Vec<Quota>,
     pub intentions: Vec<Intention>,
@@ -92,8 +92,8 @@ pub struct CatalogImage {
     pub pending_restore: Option<PendingRestore>,
 }
 
-/// What the first command fixes for good. Another certificate authority may replace this one for signing, but
-/// this one still identifies the cluster.
+/// The immutable settings from the bootstrap command. Another certificate authority may replace this one for signing,
+/// but this one still identifies the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BootstrapRecord {
     pub authority: CertificateAuthority,
@@ -116,7 +116,7 @@ pub struct JobRecord {
     pub last_launch: Timestamp,
     /// Newest first, at most [`ScalingEvent::KEPT_MAX`] per group.
     pub scaling_events: Vec<ScalingEvent>,
-    /// What versions were submitted as, as far as it is known. Since feature level 6.
+    /// The submitted source of each version, where known.
     pub sources: BTreeMap<u64, Arc<JobSource>>,
 }
 

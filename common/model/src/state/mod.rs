@@ -1,4 +1,4 @@
-//! TODO
+//! The replicated state machine's vocabulary: commands, their outcomes, and snapshots of the state.
 
 pub mod chunked_restore;
 pub mod command;

@@ -14,7 +14,7 @@ pub struct Applied {
     pub index: Index,
     /// Parts of a plan or report that no longer fit the newest state and were left out.
     pub dropped: Vec<AllocId>,
-    /// What the steps of a transaction have read or written, in their order. Deletions have no result.
+    /// What the operations of a transaction read or wrote, in order. Deletions have no result.
     pub results: Vec<TxnResult>,
 }
 
@@ -48,7 +48,7 @@ pub enum Refusal {
     TokenUnknown,
     TokenSpent,
     TokenExpired,
-    /// The token is for another role than `asked`.
+    /// The token is for another role than `requested`.
     TokenRole {
         requested: Role,
     },
@@ -128,7 +128,7 @@ pub enum Refusal {
         name: String,
         reason: String,
     },
-    /// Steps of a transaction over keys failed: the position of each, and why.
+    /// Operations of a transaction failed: the position of each, and why.
     TransactionFailed {
         failures: Vec<(u32, String)>,
     },
@@ -150,49 +150,53 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::OldIndex { applied } => write!(f, "the log is applied up to index {applied} already"),
+            Refusal::OldIndex { applied } => write!(f, "the log is already applied up to index {applied}"),
             Refusal::NotBootstrapped => f.write_str("the cluster is not bootstrapped; run `meshctl server init` first"),
             Refusal::AlreadyBootstrapped => f.write_str(
-                "the cluster is bootstrapped already; join it with a token instead of initialising it again",
+                "the cluster is already bootstrapped; join it with a token instead of initializing it again",
             ),
-            Refusal::RangeInvalid { range, reason } => write!(f, "address range {range}: {reason}"),
+            Refusal::RangeInvalid { range, reason } => write!(f, "invalid address range {range}: {reason}"),
             Refusal::FeatureLevelTooLow { cluster, needed } => {
-                write!(f, "needs feature level {needed}, the cluster is at {cluster}; upgrade every server first")
+                write!(
+                    f,
+                    "requires feature level {needed}, but the cluster is at {cluster}; upgrade every server first"
+                )
             }
-            Refusal::FeatureLevelLowered { cluster, requested: asked } => {
-                write!(f, "the feature level is {cluster} and cannot go back to {asked}")
+            Refusal::FeatureLevelLowered { cluster, requested } => {
+                write!(f, "cannot lower the feature level from {cluster} to {requested}")
             }
-            Refusal::ServerUnknown { id } => write!(f, "no server has id {id}; see the list of servers"),
+            Refusal::ServerUnknown { id } => write!(f, "server {id} not found; see `meshctl server members`"),
             Refusal::TokenUnknown => {
-                f.write_str("the join token is unknown here; create one with `meshctl token create`")
+                f.write_str("the join token is unknown to this cluster; create one with `meshctl token create`")
             }
             Refusal::TokenSpent => f.write_str("the join token is used up; create another with `meshctl token create`"),
             Refusal::TokenExpired => {
                 f.write_str("the join token has expired; create another with `meshctl token create`")
             }
-            Refusal::TokenRole { requested: asked } => {
-                let role = asked.as_str();
+            Refusal::TokenRole { requested } => {
+                let role = requested.as_str();
                 write!(f, "the join token is not for role {role}; create one with `meshctl token create --role {role}`")
             }
-            Refusal::TokenExists => f.write_str("a join token with this digest exists already; create another"),
+            Refusal::TokenExists => f.write_str("a join token with this digest already exists; create another"),
             Refusal::TooManyTokens { max } => {
-                write!(f, "{max} join tokens are open; let some expire or be used before creating more")
+                write!(f, "reached the limit of {max} unused join tokens; wait until some are used or expire")
             }
             Refusal::NameTaken { name } => {
                 write!(
                     f,
-                    "the name {name:?} is taken by a live member; choose another with `--name` or stop that member"
+                    "the name {name:?} is already in use by a live member; choose another with `--name` or stop that \
+                     member"
                 )
             }
             Refusal::AddressTaken { address } => {
                 write!(
                     f,
-                    "the address {address} is taken by a live node; give this one its own with `--advertise` or stop that \
-                     node"
+                    "the address {address} is already in use by a live node; set another with `--advertise` or stop \
+                     that node"
                 )
             }
             Refusal::NameInvalid { name } => {
-                write!(f, "the name {name:?} is not usable; choose 1 to 63 letters, digits, `-`, `_` or `.`")
+                write!(f, "invalid name {name:?}: expected 1 to 63 letters, digits, `-`, `_` or `.`")
             }
             Refusal::NodeUnknown { id } => {
                 write!(f, "node {id} is not registered; its agent must open a session first")
@@ -201,57 +205,57 @@ impl fmt::Display for Refusal {
                 write!(f, "epoch {got} is not newer than the node's {known}; restart the agent")
             }
             Refusal::EpochStale { known, got } => {
-                write!(f, "epoch {got} is not the node's newest, {known}; a newer agent has taken over")
+                write!(f, "stale epoch {got}: the node is at epoch {known}; a newer agent has taken over")
             }
             Refusal::AddressesExhausted { range } => {
                 write!(
                     f,
-                    "no address is left in {range}; a larger range must be chosen when the cluster is initialised"
+                    "address range {range} is exhausted; a larger range can only be set when a cluster is initialized"
                 )
             }
             Refusal::JobUnknown { id } => {
                 let (name, namespace) = (id.name(), id.namespace());
-                write!(f, "no job {name:?} is registered in namespace {namespace:?}; see `meshctl job status`")
+                write!(f, "job {name:?} not found in namespace {namespace:?}; see `meshctl job status`")
             }
             Refusal::JobInvalid { id, reason } => write!(f, "job {:?}: {reason}", id.name()),
             Refusal::JobIndexConflict { expected, current, .. } => write!(
                 f,
-                "Enforcing job modify index {expected}: job exists with conflicting job modify index: {current}; look at \
-                 the newer job and plan again"
+                "Enforcing job modify index {expected}: job exists with conflicting job modify index: {current}; \
+                 review the newer job and plan again"
             ),
             Refusal::NodeDraining { id } => {
-                write!(f, "node {id} drains; end that with `meshctl node drain -disable` first")
+                write!(f, "node {id} is draining; stop the drain with `meshctl node drain -disable` first")
             }
             Refusal::DeploymentUnknown { id } => {
-                write!(f, "no deployment has id {id}; see `meshctl deployment list`")
+                write!(f, "deployment {id} not found; see `meshctl deployment list`")
             }
             Refusal::DeploymentEnded { id, status } => {
-                write!(f, "deployment {id} is {} and changes no more", status.as_str())
+                write!(f, "deployment {id} is {} and can no longer be changed", status.as_str())
             }
             Refusal::NotPromotable { reason } => f.write_str(reason),
             Refusal::CasMismatch { name, expected, current } => write!(
                 f,
-                "cas error: {name:?} changed last at index {current}, not at {expected}; read it again and decide anew"
+                "cas error: {name:?} was last modified at index {current}, not at {expected}; read it again and retry"
             ),
             Refusal::KeyLocked { key } => {
-                write!(f, "the key {key:?} is held by another session; wait for it to change")
+                write!(f, "key {key:?} is locked by another session; retry when it is released")
             }
             // Consul's clients recognize this error by its first words.
             Refusal::SessionUnknown { id } => {
-                write!(f, "invalid session \"{id}\": it has ended, or there never was one; create another")
+                write!(f, "invalid session \"{id}\": not found or expired; create a new one")
             }
-            Refusal::StoreInvalid { name, reason } => write!(f, "{name:?} {reason}"),
+            Refusal::StoreInvalid { name, reason } => write!(f, "{name:?}: {reason}"),
             Refusal::TransactionFailed { failures } => {
                 let failures: Vec<String> =
                     failures.iter().map(|(position, reason)| format!("operation {position}: {reason}")).collect();
-                write!(f, "nothing was changed: {}", failures.join("; "))
+                write!(f, "transaction rolled back: {}", failures.join("; "))
             }
             Refusal::EvalMismatch { id, job_id } => {
-                write!(f, "evaluation {id} is of job {:?}, not of this command's", job_id.to_string())
+                write!(f, "evaluation {id} belongs to another job, {:?}", job_id.to_string())
             }
-            Refusal::EvalUnknown { id } => write!(f, "evaluation {id} is not known"),
+            Refusal::EvalUnknown { id } => write!(f, "evaluation {id} not found"),
             Refusal::EvalNotPending { id, status } => {
-                write!(f, "evaluation {id} is {}; a newer one covers its job", status.as_str())
+                write!(f, "evaluation {id} is {}; a newer one supersedes it", status.as_str())
             }
         }
     }

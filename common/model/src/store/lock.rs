@@ -21,10 +21,9 @@ pub struct LockSession {
     pub id: LockSessionId,
     pub name: String,
     pub node_id: Option<NodeId>,
-    /// Keep the session while its node is down. Since feature level 4.
+    /// Keep the session while its node is down.
     pub survives_node: bool,
     /// Ids of checks that programs have registered at the node. The session ends when one of them is critical or gone.
-    /// Since feature level 8.
     pub checks: BTreeSet<String>,
     /// The session must be renewed within this time. `None`: it never expires.
     pub ttl: Option<Duration>,

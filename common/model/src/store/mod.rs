@@ -55,8 +55,7 @@ pub enum KvChange {
     },
 }
 
-/// One step of a transaction, which sees what the steps before it have done. If any step fails, none
-/// takes effect.
+/// One operation of a transaction, which sees the effects of those before it. If any fails, none takes effect.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnOp {
     Change(KvChange),
@@ -83,16 +82,14 @@ pub enum TxnOp {
     CheckAbsent {
         key: String,
     },
-    /// Since feature level 8.
     External(Box<ExternalOp>),
 }
 
-/// What a step of a transaction has read or written.
+/// What an operation of a transaction read or wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TxnResult {
-    /// Without its value if the step did not read that.
+    /// Without its value unless the operation read it.
     Key(Arc<KvEntry>),
-    /// Since feature level 8.
     External(ExternalRecord),
 }
 
@@ -179,7 +176,7 @@ pub fn key_problem(key: &str) -> Option<&'static str> {
     } else if key.len() > KEY_BYTES_MAX {
         Some("is longer than 512 bytes")
     } else if key.chars().any(char::is_control) {
-        Some("has control characters")
+        Some("must not contain control characters")
     } else {
         None
     }
@@ -191,12 +188,14 @@ pub fn path_problem(path: &str) -> Option<&'static str> {
     match key_problem(path) {
         Some(problem) => Some(problem),
         None if path.len() > 128 => Some("is longer than 128 bytes"),
-        None if !path.bytes().all(usable) => Some("has other characters than letters, digits and `-_~/`"),
-        None if path.starts_with('/') || path.ends_with('/') || path.contains("//") => Some("has an empty part"),
+        None if !path.bytes().all(usable) => Some("may only contain letters, digits and `-_~/`"),
+        None if path.starts_with('/') || path.ends_with('/') || path.contains("//") => {
+            Some("has an empty path segment")
+        }
         None if path == "nomad"
             || path.starts_with("nomad/") && path != "nomad/jobs" && !path.starts_with("nomad/jobs/") =>
         {
-            Some("is reserved; below `nomad/`, only `nomad/jobs` is open")
+            Some("is reserved; below `nomad/`, only `nomad/jobs` is allowed")
         }
         None => None,
     }

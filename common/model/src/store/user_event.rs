@@ -2,6 +2,7 @@
 
 use crate::ids::{EventId, Index};
 use crate::validation;
+use crate::validation::{ValidationError, invalid};
 use uuid::Uuid;
 
 /// Consul's limit, which counts everything that a client sends.
@@ -14,8 +15,8 @@ pub struct UserEvent {
     pub id: EventId,
     pub name: String,
     pub payload: Vec<u8>,
-    /// Whom the event is for, as regular expressions: nodes with such a name and, on them, with such a service, of which an
-    /// instance has such a tag. Empty: all.
+    /// Filters, as regular expressions on the node's name, a service on it, and a tag of that service. Empty matches
+    /// all.
     pub node: String,
     pub service: String,
     pub tag: String,
@@ -24,24 +25,25 @@ pub struct UserEvent {
 
 impl UserEvent {
     /// Validates all but the filters, as every server does.
-    pub fn check(&self) -> Result<(), String> {
+    pub fn check(&self) -> Result<(), ValidationError> {
         let Self { name, payload, node, service, tag, .. } = self;
         if name.is_empty() || name.chars().any(char::is_control) {
-            return Err("has no name, or one with control characters".to_owned());
+            return invalid("the event name must not be empty or contain control characters");
         }
         if !tag.is_empty() && service.is_empty() {
-            return Err("has a filter for tags, which needs one for services".to_owned());
+            return invalid("a tag filter requires a service filter");
         }
         let bytes = [name, node, service, tag].map(String::len).iter().sum::<usize>() + payload.len();
-        match bytes > EVENT_BYTES_MAX {
-            true => Err(format!("takes {bytes} bytes; {EVENT_BYTES_MAX} are the most")),
-            false => Ok(()),
+        if bytes > EVENT_BYTES_MAX {
+            invalid(format!("the event has {bytes} bytes; the limit is {EVENT_BYTES_MAX}"))
+        } else {
+            Ok(())
         }
     }
 
-    /// Only the server that is asked does this: releases may differ in the regular expressions that they accept, but not in
-    /// what they store.
-    pub fn check_filters(&self) -> Result<(), String> {
+    /// Only the server that receives the request does this: releases may differ in the regular expressions that they
+    /// accept, but not in what they store.
+    pub fn check_filters(&self) -> Result<(), ValidationError> {
         [&self.node, &self.service, &self.tag].into_iter().try_for_each(|filter| validation::regex(filter).map(drop))
     }
 
@@ -57,8 +59,8 @@ impl UserEvent {
         of_nodes.is_match(node) && (self.service.is_empty() || services.into_iter().any(serves))
     }
 
-    /// The id that clients get. Consul's find the event that they saw last by the index of the answer, which has to be the
-    /// exclusive or of both halves.
+    /// The id that clients get. Consul's clients find the event that they saw last by the index of the answer, which
+    /// has to be the exclusive or of both halves.
     pub fn public_id(&self) -> EventId {
         let (upper, _) = self.id.0.as_u64_pair();
         EventId(Uuid::from_u64_pair(upper, upper ^ self.fired_at_index.0))

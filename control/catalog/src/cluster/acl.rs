@@ -1,4 +1,4 @@
-//! API access control: tokens, policies and roles.
+//! ACL tokens, policies and roles.
 
 use crate::store::invalid;
 use crate::watch::changes::diff_rows;
@@ -65,7 +65,7 @@ impl Catalog {
         match change {
             AclChange::Bootstrap(token) => {
                 if self.acl.bootstrapped_at != Index(0) {
-                    return Err(invalid("acl", "was bootstrapped already"));
+                    return Err(invalid("acl", "bootstrap already done"));
                 }
                 self.add_acl_token(at, token)?;
                 self.acl.bootstrapped_at = at.index;
@@ -73,7 +73,7 @@ impl Catalog {
             AclChange::AddToken(token) => self.add_acl_token(at, token)?,
             AclChange::UpdateToken { accessor, name, policies, roles } => {
                 let existing =
-                    self.acl_token(*accessor).ok_or_else(|| invalid(&accessor.to_string(), "is no token"))?;
+                    self.acl_token(*accessor).ok_or_else(|| invalid(&accessor.to_string(), "ACL token not found"))?;
                 let edited = AclToken {
                     name: name.clone(),
                     policies: policies.clone(),
@@ -100,10 +100,10 @@ impl Catalog {
 
     fn add_acl_token(&mut self, at: ApplyContext, token: &AclToken) -> Result<(), Refusal> {
         if self.acl.tokens.contains_key(&token.accessor) || self.acl.by_digest.contains_key(&token.digest) {
-            return Err(invalid(&token.accessor.to_string(), "is a token that exists already"));
+            return Err(invalid(&token.accessor.to_string(), "ACL token already exists"));
         }
         if self.acl.tokens.len() >= TOKENS_MAX {
-            return Err(invalid(&token.name, "is one token too many: 65536 are kept at most; delete some first"));
+            return Err(invalid(&token.name, "reached the limit of 65536 ACL tokens; delete some first"));
         }
         self.check_acl_token(token)?;
         self.acl.insert(AclToken {
@@ -118,21 +118,21 @@ impl Catalog {
     fn check_acl_token(&self, token: &AclToken) -> Result<(), Refusal> {
         check_text(&token.name, &token.name)?;
         let has_grants = !token.policies.is_empty() || !token.roles.is_empty();
-        match token.is_management {
-            true if has_grants => {
-                Err(invalid(&token.name, "is a management token, which has neither policies nor roles"))
-            }
-            false if !has_grants => Err(invalid(&token.name, "is a client token without policies or roles; name some")),
-            _ => self.check_references(&token.policies, &token.roles),
+        if token.is_management && has_grants {
+            return Err(invalid(&token.name, "a management token cannot have policies or roles"));
         }
+        if !token.is_management && !has_grants {
+            return Err(invalid(&token.name, "a client token requires at least one policy or role"));
+        }
+        self.check_references(&token.policies, &token.roles)
     }
 
     fn check_references(&self, policies: &BTreeSet<String>, roles: &BTreeSet<RoleId>) -> Result<(), Refusal> {
         if let Some(missing) = policies.iter().find(|name| self.acl_policy(name).is_none()) {
-            return Err(invalid(missing, "is no policy that exists; apply it first"));
+            return Err(invalid(missing, "ACL policy not found; apply it first"));
         }
         match roles.iter().find(|id| self.acl_role(**id).is_none()) {
-            Some(missing) => Err(invalid(&missing.to_string(), "is no role that exists; create it first")),
+            Some(missing) => Err(invalid(&missing.to_string(), "ACL role not found; create it first")),
             None => Ok(()),
         }
     }
@@ -141,12 +141,12 @@ impl Catalog {
         check_name(&policy.name)?;
         check_text(&policy.name, &policy.description)?;
         if policy.rules.len() > RULES_BYTES_MAX {
-            return Err(invalid(&policy.name, "has rules of more than 64 KiB"));
+            return Err(invalid(&policy.name, "rules exceed the limit of 64 KiB"));
         }
         policy.tasks.iter().try_for_each(|tasks| check_scope(&policy.name, tasks))?;
         let existing = self.acl_policy(&policy.name);
         if existing.is_none() && self.acl.policies.len() >= POLICIES_MAX {
-            return Err(invalid(&policy.name, "is one policy too many: 4096 are kept at most; delete some first"));
+            return Err(invalid(&policy.name, "reached the limit of 4096 ACL policies; delete some first"));
         }
         let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
         let policy = AclPolicy { created_at_index, modified_at_index: at.index, ..policy.clone() };
@@ -158,14 +158,14 @@ impl Catalog {
         check_name(&role.name)?;
         check_text(&role.name, &role.description)?;
         if role.policies.is_empty() {
-            return Err(invalid(&role.name, "is a role without policies; name some"));
+            return Err(invalid(&role.name, "a role requires at least one policy"));
         }
         if self.acl_roles().any(|existing| existing.name == role.name && existing.id != role.id) {
-            return Err(invalid(&role.name, "is the name of another role"));
+            return Err(invalid(&role.name, "another role has this name"));
         }
         let existing = self.acl_role(role.id);
         if existing.is_none() && self.acl.roles.len() >= POLICIES_MAX {
-            return Err(invalid(&role.name, "is one role too many: 4096 are kept at most; delete some first"));
+            return Err(invalid(&role.name, "reached the limit of 4096 ACL roles; delete some first"));
         }
         self.check_references(&role.policies, &BTreeSet::new())?;
         let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
@@ -210,27 +210,30 @@ impl AclTables {
 
 fn check_name(name: &str) -> Result<(), Refusal> {
     let usable = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
-    match (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(usable) {
-        true => Ok(()),
-        false => Err(invalid(name, "is not usable; choose 1 to 128 letters, digits, `-` or `_`")),
+    if (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(usable) {
+        Ok(())
+    } else {
+        Err(invalid(name, "invalid name: expected 1 to 128 letters, digits, `-` or `_`"))
     }
 }
 
-/// A scope has no gaps: whoever names a task names its group, too.
+/// A scope has no gaps: one that names a task must name its group, too.
 fn check_scope(name: &str, tasks: &TaskScope) -> Result<(), Refusal> {
     let path = [&tasks.namespace, &tasks.job, &tasks.group, &tasks.task];
     path.iter().try_for_each(|part| check_text(name, part))?;
     let has_gap = tasks.namespace.is_empty() || path.windows(2).any(|pair| pair[0].is_empty() && !pair[1].is_empty());
-    match has_gap {
-        true => Err(invalid(name, "names some tasks, but not the namespace, job and group that they are in")),
-        false => Ok(()),
+    if has_gap {
+        Err(invalid(name, "incomplete job ACL: a task requires its group, a group its job, and a job its namespace"))
+    } else {
+        Ok(())
     }
 }
 
 fn check_text(name: &str, text: &str) -> Result<(), Refusal> {
-    match text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control) {
-        true => Ok(()),
-        false => Err(invalid(name, "has a name or description with more than 256 bytes or control characters")),
+    if text.len() <= TEXT_BYTES_MAX && !text.chars().any(char::is_control) {
+        Ok(())
+    } else {
+        Err(invalid(name, "names and descriptions must not exceed 256 bytes or contain control characters"))
     }
 }
 

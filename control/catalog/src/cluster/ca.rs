@@ -51,7 +51,7 @@ impl Catalog {
                     Some(RotationStage::Settled { .. }) => CaState { successor: Some(successor), rotation: None },
                     _ => {
                         return Err(refusal(
-                            "cannot be retired yet: not every server has a certificate of the next one",
+                            "cannot be retired yet: not every server has a certificate from the new CA",
                         ));
                     }
                 }
@@ -69,7 +69,7 @@ impl Catalog {
         cross_certificate_der: &[u8],
     ) -> Result<CaState, Refusal> {
         if self.ca.rotation.is_some() {
-            return Err(refusal("is being replaced already; `meshctl operator ca status` shows how far that is"));
+            return Err(refusal("a rotation is already in progress; see `meshctl operator ca status`"));
         }
         let rotation = CaRotation {
             next: next.clone(),
@@ -88,13 +88,13 @@ impl Catalog {
                 let rotation = Some(CaRotation { stage, ..rotation.clone() });
                 Ok(CaState { rotation, ..CaState::clone(&self.ca) })
             }
-            _ => Err(refusal("is at another stage of its replacement already")),
+            _ => Err(refusal("the rotation is at a different stage")),
         }
     }
 
     fn rotation(&self, announced_at: Index) -> Result<&CaRotation, Refusal> {
         let known = self.ca.rotation.as_ref().filter(|rotation| rotation.announced_at == announced_at);
-        known.ok_or_else(|| refusal("is not being replaced, or not by the one that was meant"))
+        known.ok_or_else(|| refusal("this rotation is not in progress"))
     }
 }
 

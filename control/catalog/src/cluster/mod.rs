@@ -1,4 +1,4 @@
-//! State of the cluster as a whole: its founding, servers, join tokens and feature level.
+//! State of the cluster as a whole: its bootstrap record, servers, join tokens and feature level.
 
 pub(crate) mod acl;
 pub(crate) mod ca;
@@ -139,11 +139,11 @@ pub(crate) fn check_name(name: &str) -> Result<(), Refusal> {
 
 fn check_range(range: IpNet, prefix_max: u8) -> Result<(), Refusal> {
     match range {
-        IpNet::V6(_) => Err(invalid(range, "IPv6 ranges are not built yet; give an IPv4 range")),
+        IpNet::V6(_) => Err(invalid(range, "IPv6 ranges are not supported yet; use an IPv4 range")),
         IpNet::V4(net) if net.prefix_len() > prefix_max => {
-            Err(invalid(range, &format!("is too small; give at least a /{prefix_max}")))
+            Err(invalid(range, &format!("too small; use at least a /{prefix_max}")))
         }
-        IpNet::V4(net) if net.prefix_len() < 8 => Err(invalid(range, "is too large; give at most a /8")),
+        IpNet::V4(net) if net.prefix_len() < 8 => Err(invalid(range, "too large; use at most a /8")),
         IpNet::V4(_) => Ok(()),
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::store::invalid;
 use crate::{ApplyContext, Catalog};
+use model::ValidationError;
 use model::namespace::{self, DEFAULT};
 use model::{Job, JobId, Namespace, NamespaceChange, Refusal, Table};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 const NAMESPACES_MAX: usize = 1 << 12;
 
 impl Catalog {
-    /// The namespace with this name. `default` exists even if it was never described.
+    /// The namespace with this name. `default` exists even if it was never configured.
     pub fn namespace(&self, name: &str) -> Option<Arc<Namespace>> {
         let configured = self.namespaces.get(name).cloned();
         configured.or_else(|| (name == DEFAULT).then(|| Arc::new(Namespace::named(DEFAULT))))
@@ -40,26 +41,25 @@ impl Catalog {
 
     fn set_namespace(&mut self, at: ApplyContext, requested: &Namespace) -> Result<(), Refusal> {
         let name = &requested.name;
-        requested.check().map_err(|reason| invalid(name, &reason))?;
+        requested.check().map_err(|reason| invalid(name, reason.as_str()))?;
         // DNS names are case-insensitive, so such namespaces could not be told apart.
         let differs_in_case = |other: &&Arc<Namespace>| other.name != *name && other.name.eq_ignore_ascii_case(name);
         if let Some(other) = self.namespaces().iter().find(differs_in_case) {
-            return Err(invalid(name, &format!("differs from namespace {:?} in nothing but capitals", other.name)));
+            return Err(invalid(name, &format!("differs from namespace {:?} only in letter case", other.name)));
         }
         let existing = self.namespaces.get(name);
         if existing.is_none() && self.namespaces.len() >= NAMESPACES_MAX {
-            return Err(invalid(name, "is one namespace too many: 4096 are kept at most; delete some first"));
+            return Err(invalid(name, "reached the limit of 4096 namespaces; delete some first"));
         }
         if let Some(quota) = requested.quota.as_ref().filter(|quota| !self.quotas.contains_key(*quota)) {
-            let reason = format!("cannot have quota {quota:?}: there is none; `meshctl quota apply` makes it");
+            let reason = format!("quota {quota:?} not found; create it with `meshctl quota apply`");
             return Err(invalid(name, &reason));
         }
         let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
         let old_quota = existing.and_then(|existing| existing.quota.clone());
         let namespace = Namespace { created_at_index, modified_at_index: at.index, ..requested.clone() };
         self.namespaces.insert(name.clone(), Arc::new(namespace));
-        // The other namespaces of the old quota have more room now, and this namespace may have
-        // more room in the new one.
+        // The other namespaces of the old quota have more headroom now, and this one may have more in the new quota.
         self.mark_quota_freed(old_quota, at.index);
         self.mark_quota_freed(requested.quota.clone(), at.index);
         Ok(())
@@ -67,10 +67,10 @@ impl Catalog {
 
     fn delete_namespace(&mut self, at: ApplyContext, name: &str) -> Result<(), Refusal> {
         if name == DEFAULT {
-            return Err(invalid(name, "cannot be deleted: it is always there"));
+            return Err(invalid(name, "the default namespace cannot be deleted"));
         }
         if !self.namespaces.contains_key(name) {
-            return Err(invalid(name, "is no namespace; see `meshctl namespace list`"));
+            return Err(invalid(name, "namespace not found; see `meshctl namespace list`"));
         }
         if let Some(by) = self.namespace_in_use(name) {
             return Err(invalid(name, &format!("cannot be deleted: {by}")));
@@ -84,18 +84,18 @@ impl Catalog {
     fn namespace_in_use(&self, name: &str) -> Option<String> {
         let is_dead = |job: &Job| (job.stopped || (job.kind.is_batch() && !job.is_template())) && self.is_finished(job);
         let job = self.jobs_in(name).find(|job| !is_dead(job)).map(|job| match (job.id.name(), job.stopped) {
-            (id, true) => format!("job {id:?} is in it and has not ended yet; try again in a moment"),
+            (id, true) => format!("job {id:?} is still stopping; retry shortly"),
             (id, false) => {
-                format!("job {id:?} is in it; stop it first with `meshctl job stop -namespace {name} {id}`")
+                format!("it contains job {id:?}; stop it first with `meshctl job stop -namespace {name} {id}`")
             }
         });
         let here = |key| Some(namespace::split(key)).filter(|(namespace, _)| *namespace == name).map(|(_, name)| name);
         let variable = || self.variables().find(|variable| variable.namespace == name);
         let volume = || self.volumes().find_map(|volume| here(&volume.id));
         let external = || self.external_services.values().find_map(|external| here(&external.service));
-        job.or_else(|| Some(format!("variable {:?} is in it; purge it first", variable()?.path)))
-            .or_else(|| Some(format!("volume {:?} is in it; deregister it first", volume()?)))
-            .or_else(|| Some(format!("service {:?} in it has an address that was registered by hand", external()?)))
+        job.or_else(|| Some(format!("it contains variable {:?}; purge it first", variable()?.path)))
+            .or_else(|| Some(format!("it contains volume {:?}; deregister it first", volume()?)))
+            .or_else(|| Some(format!("it contains external service {:?}; deregister it first", external()?)))
     }
 
     fn jobs_in(&self, name: &str) -> impl Iterator<Item = &Arc<Job>> {
@@ -106,19 +106,19 @@ impl Catalog {
     pub(crate) fn admit_job(&self, job: &Job) -> Result<(), Refusal> {
         let refuse = |reason: String| Err(Refusal::JobInvalid { id: job.id.clone(), reason });
         match self.namespaces.get(job.id.namespace()) {
-            Some(namespace) => namespace.refusal_of(job, self.feature_level).map_or(Ok(()), refuse),
-            None => self.check_namespace(job.id.namespace()).or_else(refuse),
+            Some(namespace) => namespace.refusal_of(job).map_or(Ok(()), refuse),
+            None => self.check_namespace(job.id.namespace()).or_else(|error| refuse(error.into())),
         }
     }
 
-    /// Checks that the namespace exists. The error text says how to create it.
-    pub fn check_namespace(&self, name: &str) -> Result<(), String> {
-        match self.has_namespace(name) {
-            true => Ok(()),
-            false => Err(format!(
-                "there is no namespace {name:?}; `meshctl namespace list` shows those there are, `meshctl namespace apply \
-                 {name}` makes it"
-            )),
+    /// Checks that the namespace exists. The error says how to create it.
+    pub fn check_namespace(&self, name: &str) -> Result<(), ValidationError> {
+        if self.has_namespace(name) {
+            return Ok(());
         }
+        Err(ValidationError::new(format!(
+            "namespace {name:?} not found; see `meshctl namespace list`, or create it with `meshctl namespace apply \
+             {name}`"
+        )))
     }
 }

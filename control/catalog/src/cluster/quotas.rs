@@ -31,7 +31,7 @@ impl Catalog {
         Some(QuotaBudget { quota: Arc::clone(self.quotas.get(name)?), used: self.quota_usage(name) })
     }
 
-    /// The quotas that may have gained room since `older`, with the index at which they did.
+    /// The quotas that may have gained headroom since `older`, with the index at which they did.
     pub fn quotas_freed_since<'a>(&'a self, older: &'a Catalog) -> impl Iterator<Item = (&'a str, Index)> {
         let is_new = |name: &String, index: &Index| older.quotas_freed.get(name) != Some(index);
         self.quotas_freed.iter().filter(move |(name, at)| is_new(name, at)).map(|(name, at)| (name.as_str(), *at))
@@ -41,13 +41,13 @@ impl Catalog {
         match change {
             QuotaChange::Set(quota) => {
                 let name = &quota.name;
-                validation::name(name).map_err(|reason| invalid(name, &reason))?;
+                validation::name(name).map_err(|reason| invalid(name, reason.as_str()))?;
                 if quota.description.len() > DESCRIPTION_BYTES_MAX {
-                    return Err(invalid(name, "has a description of more than 256 bytes"));
+                    return Err(invalid(name, "the description exceeds the limit of 256 bytes"));
                 }
                 let existing = self.quotas.get(name);
                 if existing.is_none() && self.quotas.len() >= QUOTAS_MAX {
-                    return Err(invalid(name, "is one quota too many: 4096 are kept at most; delete some first"));
+                    return Err(invalid(name, "reached the limit of 4096 quotas; delete some first"));
                 }
                 let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
                 let quota = Quota { created_at_index, modified_at_index: at.index, ..quota.clone() };
@@ -56,11 +56,13 @@ impl Catalog {
             }
             QuotaChange::Delete { name } => {
                 if let Some(user) = self.namespaces_with(name).next() {
-                    let reason =
-                        format!("cannot be deleted: namespace {:?} has it; give that another first", user.name);
+                    let reason = format!(
+                        "cannot be deleted: namespace {:?} uses it; change that namespace's quota first",
+                        user.name
+                    );
                     return Err(invalid(name, &reason));
                 }
-                self.quotas.remove(name).ok_or_else(|| invalid(name, "is no quota; see `meshctl quota list`"))?;
+                self.quotas.remove(name).ok_or_else(|| invalid(name, "quota not found; see `meshctl quota list`"))?;
                 self.quotas_freed.remove(name);
             }
         }

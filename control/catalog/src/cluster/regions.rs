@@ -27,7 +27,10 @@ impl Catalog {
                 self.check_region_free(&link.region)?;
                 // The other side chooses the id.
                 if self.links.contains_key(&link.id) {
-                    return Err(invalid(&link.region, "uses the link of another region; make a new invitation there"));
+                    return Err(invalid(
+                        &link.region,
+                        "the link id belongs to another region; create a new invitation",
+                    ));
                 }
                 let link = RegionLink { created_at_index: at.index, modified_at_index: at.index, ..link.clone() };
                 self.links.insert(link.id, Arc::new(link));
@@ -50,22 +53,20 @@ impl Catalog {
     pub(crate) fn check_region_free(&self, region: &str) -> Result<(), Refusal> {
         check_name(region)?;
         if region == REGION_DEFAULT {
-            return Err(invalid(
-                region,
-                "is what clients call whichever region they ask; give the region another name",
-            ));
+            return Err(invalid(region, "is reserved for the local region; give the region another name"));
         }
         if self.link_to(region).is_some() {
-            let reason = format!("is linked already; `meshctl region leave {region}` ends that");
+            let reason = format!("region is already linked; unlink it with `meshctl region leave {region}`");
             return Err(invalid(region, &reason));
         }
-        match self.links.len() < LINKS_MAX {
-            true => Ok(()),
-            false => Err(invalid(region, &format!("is one region too many: {LINKS_MAX} are linked at most"))),
+        if self.links.len() < LINKS_MAX {
+            Ok(())
+        } else {
+            Err(invalid(region, &format!("reached the limit of {LINKS_MAX} linked regions")))
         }
     }
 }
 
 fn not_linked(what: &str) -> Refusal {
-    invalid(what, "is not linked; `meshctl region list` shows what is")
+    invalid(what, "region is not linked; see `meshctl region list`")
 }

@@ -19,7 +19,7 @@ impl Catalog {
         SchedulerSettings { algorithm: own.unwrap_or(self.scheduler.algorithm), ..self.scheduler }
     }
 
-    /// All pools by name: the built-in ones, those with a description, and those that a node is in.
+    /// All pools by name: the built-in ones, configured ones, and those that a node is in.
     pub fn pools(&self) -> BTreeMap<&str, NodePool> {
         let named = [NodePool::DEFAULT, NodePool::ALL].into_iter().chain(self.nodes().map(|node| node.pool.as_str()));
         let mut pools: BTreeMap<&str, NodePool> = named.map(|name| (name, NodePool::named(name))).collect();
@@ -60,21 +60,21 @@ impl Catalog {
 
     fn pool_in_use(&self, name: &str) -> Option<String> {
         if NodePool::is_built_in(name) {
-            return Some("it is always there".to_owned());
+            return Some("it is built in".to_owned());
         }
-        let node = self.nodes().find(|node| node.pool == name).map(|node| format!("node {:?} is in it", node.name));
+        let node = self.nodes().find(|node| node.pool == name).map(|node| format!("it contains node {:?}", node.name));
         let job = || self.jobs().find(|job| job.node_pool == name && !job.stopped);
-        node.or_else(|| job().map(|job| format!("job {:?} is for it", job.id.to_string())))
+        node.or_else(|| job().map(|job| format!("job {:?} uses it", job.id.to_string())))
     }
 }
 
 fn check_pool(pool: &NodePool) -> Result<(), Refusal> {
     if NodePool::is_built_in(&pool.name) {
-        return Err(invalid(&pool.name, "is always there and nobody's to change"));
+        return Err(invalid(&pool.name, "built-in node pools cannot be modified"));
     }
-    validation::name(&pool.name).map_err(|reason| invalid(&pool.name, &reason))?;
+    validation::name(&pool.name).map_err(|reason| invalid(&pool.name, reason.as_str()))?;
     if pool.description.len() > DESCRIPTION_BYTES_MAX {
-        return Err(invalid(&pool.name, "has a description of more than 256 bytes"));
+        return Err(invalid(&pool.name, "the description exceeds the limit of 256 bytes"));
     }
     Ok(())
 }

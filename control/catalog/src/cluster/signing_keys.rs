@@ -4,7 +4,7 @@ use crate::{ApplyContext, Catalog};
 use model::{Refusal, SigningKey, SigningKeyChange, Table};
 use std::sync::Arc;
 
-/// Maximum number of keys, which everybody who verifies tokens reads.
+/// Maximum number of keys. Every verifier downloads all of them.
 const KEYS_MAX: usize = 32;
 
 impl Catalog {
@@ -26,16 +26,16 @@ impl Catalog {
         let newest = keys.first().map(|key| key.id.clone());
         match change {
             SigningKeyChange::Add { replaced, .. } if *replaced != newest => {
-                return Err(refusal("have changed in the meantime; look again"));
+                return Err(refusal("were modified concurrently; retry"));
             }
             SigningKeyChange::Add { .. } if keys.len() >= KEYS_MAX => {
-                return Err(refusal("are too many; remove some that are no longer needed"));
+                return Err(refusal("reached the limit of 32 keys; remove unused ones"));
             }
             SigningKeyChange::Add { key, .. } => {
                 keys.insert(0, SigningKey { created_at: at.time, created_at_index: at.index, ..key.clone() });
             }
             SigningKeyChange::Remove { ids } if newest.is_some_and(|newest| ids.contains(&newest)) => {
-                return Err(refusal("cannot lose the newest one, which signs; rotate them first"));
+                return Err(refusal("cannot remove the active key; rotate first"));
             }
             SigningKeyChange::Remove { ids } => keys.retain(|key| !ids.contains(&key.id)),
         }

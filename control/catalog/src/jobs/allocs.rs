@@ -1,11 +1,12 @@
 //! Allocation records: updates from nodes, and how many ended allocations are kept.
 
+use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog};
 use imbl::OrdSet;
 use model::scheduling::capacity::Usage;
 use model::{
     AllocId, AllocUpdate, Allocation, ByName, CheckState, Epoch, JobId, NetworkMode, Node, NodeId, QuotaUsage, Refusal,
-    Table, TaskGroup, TaskState, features,
+    Table, TaskGroup, TaskState,
 };
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -44,7 +45,7 @@ impl Catalog {
                             .address
                             .filter(|own| self.is_valid_alloc_address(&alloc, &node, *own))
                             .or(alloc.address),
-                        ..merge(&alloc, update, self.feature_level)
+                        ..merge(&alloc, update, self.rules())
                     };
                     if !merged.is_live() {
                         ended_jobs.insert(alloc.job_id().clone());
@@ -90,11 +91,11 @@ impl Catalog {
 
     /// Whether agents have to know which services each allocation has.
     pub(crate) fn routes_allocs(&self) -> bool {
-        self.feature_level >= features::GUARDED_SERVICES && !self.guarded.is_empty()
+        !self.guarded.is_empty()
     }
 
     fn update_routing_index(&mut self, at: ApplyContext, before: Option<&Allocation>, id: AllocId) {
-        // Whoever guards a service knows of its own end only afterwards.
+        // The last guarded allocation must still advance the generation when it ends.
         let guards = before.and_then(Allocation::task_group).is_some_and(TaskGroup::is_guarded);
         let routed = || before.and_then(Allocation::routed);
         if (guards || self.routes_allocs()) && routed() != self.allocs.get(&id).and_then(|alloc| alloc.routed()) {
@@ -214,8 +215,8 @@ impl Catalog {
         }
     }
 
-    /// Whether a node may say that its allocation has this address: one of the node's blocks, or what CNI plugins gave it
-    /// outside of the mesh.
+    /// Whether a node may report this address for its allocation: one from the node's blocks or, in a CNI network, one
+    /// outside the overlay.
     pub(crate) fn is_valid_alloc_address(&self, alloc: &Allocation, node: &Node, address: IpAddr) -> bool {
         let is_cni = alloc.task_group().is_some_and(|group| group.network_mode() == NetworkMode::Cni);
         let is_of_node = || node.blocks.iter().any(|block| block.contains(&address));
@@ -246,31 +247,31 @@ pub(crate) fn remove_member<K: Ord + Clone, V: Ord + Clone>(
     }
 }
 
-/// Merges a node's report into the allocation, limited to the tasks and checks that its job declares. The address is left
-/// out.
-fn merge(alloc: &Allocation, update: &AllocUpdate, feature_level: u32) -> Allocation {
+/// Merges a node's report into the allocation, limited to the tasks and checks that its job declares. The address is
+/// left out.
+fn merge(alloc: &Allocation, update: &AllocUpdate, rules: LevelRules) -> Allocation {
     let group = alloc.task_group();
     Allocation {
         client: update.client,
         client_description: truncated(&update.client_description),
-        task_states: declared_tasks(group, &update.task_states, feature_level),
+        task_states: declared_tasks(group, &update.task_states, rules),
         checks: declared_checks(group, &update.checks),
         ..alloc.clone()
     }
 }
 
-fn declared_tasks(group: Option<&TaskGroup>, reported: &ByName<TaskState>, feature_level: u32) -> ByName<TaskState> {
+fn declared_tasks(group: Option<&TaskGroup>, reported: &ByName<TaskState>, rules: LevelRules) -> ByName<TaskState> {
     let names = group.into_iter().flat_map(|group| &group.tasks).map(|task| &task.name);
-    names.filter_map(|name| Some((name.clone(), bounded_task(reported.get(name)?, feature_level)))).collect()
+    names.filter_map(|name| Some((name.clone(), bounded_task(reported.get(name)?, rules)))).collect()
 }
 
-fn bounded_task(state: &TaskState, feature_level: u32) -> TaskState {
+fn bounded_task(state: &TaskState, rules: LevelRules) -> TaskState {
     let surplus = state.events.len().saturating_sub(TaskState::EVENTS_MAX);
     let mut events = state.events[surplus..].to_vec();
     for event in &mut events {
         event.kind = truncated(&event.kind);
         event.message = truncated(&event.message);
-        event.exit = event.exit.filter(|_| feature_level >= features::TASK_EXITS);
+        event.exit = event.exit.filter(|_| rules.stores_task_exits);
     }
     TaskState { events, ..state.clone() }
 }

@@ -6,7 +6,7 @@ use crate::jobs::allocs::remove_member;
 use crate::{ApplyContext, Catalog};
 use model::{
     AllocDeployment, AllocId, Allocation, ClientStatus, Deployment, DeploymentGroup, DeploymentId, DeploymentStatus,
-    DeploymentUpdate, DesiredStatus, Evaluation, Job, JobId, JobRecord, Refusal, Table, features,
+    DeploymentUpdate, DesiredStatus, Evaluation, Job, JobId, JobRecord, Refusal, Table,
 };
 use std::sync::Arc;
 
@@ -24,11 +24,11 @@ impl Catalog {
         if existing || exists || requested.job_id != *job_id || Some(requested.job_version) != current {
             return;
         }
-        let records = self.feature_level >= features::DEPLOYED_INDICES;
+        let records = self.rules().records_job_indices;
         let job_indices = self.job_indices(job_id).filter(|_| records).unwrap_or_default();
         let mut started =
             Deployment { job_indices, created_at: at.time, created_at_index: at.index, ..requested.clone() };
-        if self.feature_level >= features::DEADLINES_BEGIN_WITH_ROLLOUTS {
+        if self.rules().resets_progress_deadlines {
             reset_deadlines(&mut started, at);
         }
         self.put_deployment(at, started);
@@ -54,7 +54,7 @@ impl Catalog {
         extend_deadlines(&existing, &mut next, at);
         self.promote(at, &mut next, &update.promote)?;
         if let Some(status) = update.status {
-            if self.feature_level >= features::LATER_DEADLINES
+            if self.rules().resets_progress_deadlines
                 && existing.status == DeploymentStatus::Paused
                 && status == DeploymentStatus::Running
             {
@@ -153,7 +153,7 @@ impl Catalog {
             return;
         };
         let requested = Job { submitted_at: at.time, ..Job::clone(stable) };
-        let stored = crate::jobs::reregister(existing, &requested, at.index, self.feature_level);
+        let stored = crate::jobs::reregister(existing, &requested, at.index, self.rules());
         self.put_job(at, stored);
     }
 
@@ -172,10 +172,9 @@ impl Catalog {
     pub(crate) fn update_deployment_counts(&mut self, at: ApplyContext, job_id: &JobId) {
         let Some(deployment) = self.active_deployment(job_id).cloned() else { return };
         let mut counted = self.with_current_counts(&deployment);
-        if self.feature_level >= features::LATER_DEADLINES {
+        if self.rules().resets_progress_deadlines {
             start_deadline_on_first_placement(&deployment, &mut counted, at);
-        }
-        if self.feature_level >= features::CANARIES_ARE_REPLACED_IN_TIME {
+
             reset_deadline_on_canary_loss(&deployment, &mut counted, at);
         }
         if counted != *deployment {

@@ -3,7 +3,7 @@
 use crate::jobs::allocs::remove_member;
 use crate::{ApplyContext, Catalog};
 use imbl::OrdSet;
-use model::{AllocId, EvalId, EvalStatus, Evaluation, Index, JobId, Table, Timestamp, features};
+use model::{AllocId, EvalId, EvalStatus, Evaluation, Index, JobId, Table, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,12 +56,12 @@ impl Catalog {
         let oldest = others.map(|other| (other.created_at_index, other.id)).min().filter(|_| !delayed);
         let kept = oldest.map(|(_, id)| id);
         let canceled = self.cancel_others(at, newer, |other| pending(other) && Some(other.id) != kept);
-        if self.feature_level >= features::REQUESTS_OUTLAST_EVALUATIONS {
+        if self.rules().inherits_eval_requests {
             self.inherit_requests(at, newer.id, &canceled);
         }
     }
 
-    /// Adds to an evaluation what those canceled for it were asked for: no plan has done it yet.
+    /// Adds the requests of canceled evaluations to their successor, as no plan has fulfilled them yet.
     fn inherit_requests(&mut self, at: ApplyContext, id: EvalId, canceled: &[Arc<Evaluation>]) {
         let has_request = |eval: &Arc<Evaluation>| eval.force_reschedule || !eval.rebalance_allocs.is_empty();
         let Some(existing) = self.evals.get(&id).filter(|_| canceled.iter().any(has_request)) else { return };

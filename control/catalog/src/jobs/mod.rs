@@ -6,12 +6,13 @@ pub(crate) mod evals;
 pub(crate) mod plans;
 pub(crate) mod scaling;
 
+use crate::initial_level::LevelRules;
 use crate::jobs::allocs::remove_member;
 use crate::services::vip_ports;
 use crate::{ApplyContext, Catalog};
 use model::{
     AllocId, CLOCK_SLACK, Evaluation, Index, Job, JobId, JobKind, JobRecord, JobSource, Refusal, Table, TaskGroup,
-    Timestamp, VipPort, features, validation,
+    Timestamp, VipPort, validation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,7 +45,7 @@ impl Catalog {
         self.check_kind(requested)?;
         self.assign_vips(requested)?;
         let mut stored = match self.jobs.get(&requested.id) {
-            Some(existing) => reregister(existing, requested, at.index, self.feature_level),
+            Some(existing) => reregister(existing, requested, at.index, self.rules()),
             None => first_registration(requested, at.index),
         };
         let version = stored.newest().version;
@@ -103,14 +104,14 @@ impl Catalog {
         let existing = self.jobs.get(parent).ok_or_else(|| Refusal::JobUnknown { id: parent.clone() })?.clone();
         let refuse = |reason: &str| Err(Refusal::JobInvalid { id: parent.clone(), reason: reason.to_owned() });
         if existing.newest().periodic.is_none() || existing.newest().stopped {
-            return refuse("it is not periodic, or stopped");
+            return refuse("the job is not periodic, or is stopped");
         }
         if child.is_some_and(|child| child.parent.as_ref() != Some(parent) || child.is_template()) {
-            return refuse("what is launched has to be a job made from it");
+            return refuse("the launched job must be a child of the periodic job");
         }
         // A clock that was ahead may have launched the job for a time that is still in the future.
-        let repeats = self.feature_level >= features::LAUNCHES_AHEAD_ARE_REPEATED;
-        let is_in_future = repeats && existing.last_launch > at.time.plus(CLOCK_SLACK);
+
+        let is_in_future = existing.last_launch > at.time.plus(CLOCK_SLACK);
         if launch > existing.last_launch || is_in_future {
             self.put_job(at, JobRecord { last_launch: launch, ..JobRecord::clone(&existing) });
         }
@@ -130,7 +131,7 @@ impl Catalog {
         let existing = self.jobs.get(id).ok_or_else(|| Refusal::JobUnknown { id: id.clone() })?;
         let mut stored = JobRecord::clone(existing);
         let Some(job) = stored.versions.iter_mut().find(|job| job.version == version) else {
-            let reason = format!("version {version} is not kept; see `meshctl job history`");
+            let reason = format!("version {version} not found; see `meshctl job history`");
             return Err(Refusal::JobInvalid { id: id.clone(), reason });
         };
         if job.stable != stable {
@@ -147,12 +148,11 @@ impl Catalog {
         let newest = existing.newest();
         let refuse = |reason: &str| Err(Refusal::JobInvalid { id: id.clone(), reason: reason.to_owned() });
         if newest.stopped || newest.is_template() {
-            return refuse("nothing of it runs that could be restarted");
+            return refuse("cannot restart a stopped, periodic or parameterized job");
         }
         let restarts = newest.restarts.wrapping_add(1);
         let again = Job { version: newest.version + 1, restarts, submitted_at: at.time, ..Job::clone(newest) };
-        let stored =
-            with_version(JobRecord::clone(existing), Job { stable: false, ..again }, at.index, self.feature_level);
+        let stored = with_version(JobRecord::clone(existing), Job { stable: false, ..again }, at.index, self.rules());
         let version = stored.newest().version;
         self.put_job(at, stored);
         self.cancel_deployments(at, id, Some(version), "the job was restarted");
@@ -164,18 +164,16 @@ impl Catalog {
     fn check_kind(&self, requested: &Job) -> Result<(), Refusal> {
         let Some(existing) = self.job(&requested.id).filter(|existing| !existing.stopped) else { return Ok(()) };
         let refuse = |reason: &str| Err(Refusal::JobInvalid { id: requested.id.clone(), reason: reason.to_owned() });
-        match () {
-            () if existing.periodic.is_some() != requested.periodic.is_some() => {
-                refuse("a job that runs cannot become periodic or cease to be; stop it first, or choose another id")
-            }
-            () if existing.parameterized.is_some() != requested.parameterized.is_some() => refuse(
-                "a job that runs cannot become parameterized or cease to be; stop it first, or choose another id",
-            ),
-            () if existing.kind != requested.kind => {
-                refuse("the type of a job cannot change; stop it first, or choose another id")
-            }
-            () => Ok(()),
-        }
+        let change = if existing.periodic.is_some() != requested.periodic.is_some() {
+            "add or remove `periodic` in"
+        } else if existing.parameterized.is_some() != requested.parameterized.is_some() {
+            "add or remove `parameterized` in"
+        } else if existing.kind != requested.kind {
+            "change the type of"
+        } else {
+            return Ok(());
+        };
+        refuse(&format!("cannot {change} a running job; stop it first, or choose another id"))
     }
 
     pub(crate) fn deregister_job(
@@ -203,9 +201,9 @@ impl Catalog {
     pub(crate) fn put_job(&mut self, at: ApplyContext, mut stored: JobRecord) {
         stored.modified_at_index = at.index;
         let id = stored.newest().id.clone();
-        let level = self.feature_level;
-        let before = self.jobs.get(&id).map(|existing| declared(existing.newest(), level)).unwrap_or_default();
-        if before != declared(stored.newest(), level) {
+        let rules = self.rules();
+        let before = self.jobs.get(&id).map(|existing| declared(existing.newest(), rules)).unwrap_or_default();
+        if before != declared(stored.newest(), rules) {
             self.on_services_changed(at);
         }
         self.insert_job(Arc::new(stored));
@@ -250,10 +248,10 @@ impl Catalog {
     }
 }
 
-/// The services that the job declares now, with their ports. Older servers know only the names.
-fn declared(job: &Job, feature_level: u32) -> BTreeMap<String, BTreeSet<VipPort>> {
+/// The services that the job declares now, with their ports.
+fn declared(job: &Job, rules: LevelRules) -> BTreeMap<String, BTreeSet<VipPort>> {
     let mut declared = if job.stopped { BTreeMap::new() } else { vip_ports(job) };
-    if feature_level < features::VIP_PORTS {
+    if !rules.tracks_vip_ports {
         declared.values_mut().for_each(BTreeSet::clear);
     }
     declared
@@ -272,18 +270,18 @@ fn first_registration(requested: &Job, index: Index) -> JobRecord {
     }
 }
 
-/// Registers a known job again. This creates a new version if the specification changed or the job
-/// was stopped, since none of its allocations continue then. `level` is the cluster's feature level.
-pub(crate) fn reregister(existing: &JobRecord, requested: &Job, index: Index, level: u32) -> JobRecord {
+/// Registers a known job again. This creates a new version if the specification changed or the job was stopped, since
+/// none of its allocations continue then.
+pub(crate) fn reregister(existing: &JobRecord, requested: &Job, index: Index, rules: LevelRules) -> JobRecord {
     let newest = existing.newest();
-    let restarts_stopped = newest.stopped && level >= features::STOPPED_JOBS_BEGIN_ANEW;
+    let restarts_stopped = newest.stopped && rules.versions_restarted_jobs;
     // The number of restarts is kept by the catalog and ignored in a submitted job.
     let restarts = newest.restarts.wrapping_add(u32::from(restarts_stopped));
     let requested = Job { restarts, ..requested.clone() };
     let mut stored = JobRecord { purge: false, ..existing.clone() };
     if restarts_stopped || !is_unchanged(newest, &requested) {
         let version = Job { version: newest.version + 1, stopped: false, stable: false, ..requested };
-        return with_version(stored, version, index, level);
+        return with_version(stored, version, index, rules);
     }
     if newest.stopped {
         stored.versions[0] =
@@ -307,7 +305,7 @@ fn is_unchanged(stored: &Job, requested: &Job) -> bool {
 /// Adds a version and drops the oldest ones beyond the limit. The newest stable version is always
 /// kept, because failed deployments revert to it. The source is that of the version that this one repeats or, after
 /// scaling and restarting, of the last one.
-fn with_version(mut stored: JobRecord, job: Job, index: Index, level: u32) -> JobRecord {
+fn with_version(mut stored: JobRecord, job: Job, index: Index, rules: LevelRules) -> JobRecord {
     if !stored.sources.is_empty() {
         let repeats =
             |existing: &&Arc<Job>| existing.same_specification(&Job { restarts: existing.restarts, ..job.clone() });
@@ -317,7 +315,7 @@ fn with_version(mut stored: JobRecord, job: Job, index: Index, level: u32) -> Jo
     }
     stored.versions.insert(0, Arc::new(job));
     let dropped = stored.versions.split_off(stored.versions.len().min(JobRecord::VERSIONS_MAX));
-    let stable = dropped.into_iter().find(|job| job.stable && level >= features::STABLE_VERSIONS_STAY);
+    let stable = dropped.into_iter().find(|job| job.stable && rules.keeps_stable_version);
     let has_stable = stored.versions.iter().any(|job| job.stable);
     if let (Some(stable), Some(last)) = (stable.filter(|_| !has_stable), stored.versions.last_mut()) {
         *last = stable;
@@ -339,22 +337,22 @@ pub(crate) fn check_job(job: &Job) -> Result<(), Refusal> {
     let refuse = |reason: &str| Err(Refusal::JobInvalid { id: job.id.clone(), reason: reason.to_owned() });
     let count: u64 = job.groups.iter().map(|group| u64::from(group.count)).sum();
     if job.id.name().is_empty() || job.id.name().len() > 255 {
-        return refuse("a job id has 1 to 255 bytes");
+        return refuse("the job id must have 1 to 255 bytes");
     }
     if !(1..=100).contains(&job.priority) {
         return refuse("the priority must be from 1 to 100");
     }
     if job.datacenters.is_empty() {
-        return refuse("at least one datacenter is needed; `[\"*\"]` is all of them");
+        return refuse("at least one datacenter is required; use `[\"*\"]` for all");
     }
     if job.groups.is_empty() {
-        return refuse("at least one group is needed");
+        return refuse("at least one group is required");
     }
     if count > COUNT_MAX {
         return refuse("the counts of its groups must not add up to more than 50000");
     }
     if has_duplicates(job.groups.iter().map(|group| group.name.as_str())) {
-        return refuse("group names must differ");
+        return refuse("group names must be unique");
     }
     match job.groups.iter().find_map(|group| group_problem(group, job.kind)) {
         Some(reason) => refuse(&reason),
@@ -363,9 +361,13 @@ pub(crate) fn check_job(job: &Job) -> Result<(), Refusal> {
 }
 
 fn check_source(job: &Job) -> Result<(), Refusal> {
-    match job.source.as_ref().is_some_and(|source| source.size() > JobSource::BYTES_MAX) {
-        true => Err(Refusal::JobInvalid { id: job.id.clone(), reason: "its source has more than 256 KiB".to_owned() }),
-        false => Ok(()),
+    if job.source.as_ref().is_some_and(|source| source.size() > JobSource::BYTES_MAX) {
+        Err(Refusal::JobInvalid {
+            id: job.id.clone(),
+            reason: "the job source exceeds the limit of 256 KiB".to_owned(),
+        })
+    } else {
+        Ok(())
     }
 }
 
@@ -378,15 +380,15 @@ fn group_problem(group: &TaskGroup, kind: JobKind) -> Option<String> {
         return Some(format!("group {:?} needs at least one task", group.name));
     }
     if has_duplicates(group.tasks.iter().map(|task| task.name.as_str())) {
-        return Some(format!("the task names of group {:?} must differ", group.name));
+        return Some(format!("the task names of group {:?} must be unique", group.name));
     }
     if has_duplicates(ports.map(|port| port.label.as_str())) {
-        return Some(format!("the port labels of group {:?} must differ", group.name));
+        return Some(format!("the port labels of group {:?} must be unique", group.name));
     }
     let checks_clash =
         |service: &model::Service| has_duplicates(service.checks.iter().map(|check| check.name.as_str()));
     let service = group.all_services().find(|service| checks_clash(service))?;
-    Some(format!("the check names of service {:?} must differ", service.name))
+    Some(format!("the check names of service {:?} must be unique", service.name))
 }
 
 fn has_duplicates<'a>(names: impl Iterator<Item = &'a str>) -> bool {

@@ -6,13 +6,13 @@ use crate::jobs::deployments::deployment_membership;
 use crate::{ApplyContext, Catalog};
 use model::{
     AllocId, Allocation, ClientStatus, Deployment, DesiredStatus, EvalId, EvalStatus, Evaluation, Index, Job, JobId,
-    JobRecord, Node, NodeId, NodeStatus, Plan, PlannedStop, QuotaUsage, Refusal, TaskGroup, UpdateOrder, csi, features,
+    JobRecord, Node, NodeId, NodeStatus, Plan, PlannedStop, QuotaUsage, Refusal, TaskGroup, UpdateOrder, csi,
     scheduling::capacity,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Minimum priority difference between a preempted allocation and the job it makes room for; Nomad's value.
+/// Minimum priority difference between a preempted allocation and the job it frees capacity for; Nomad's value.
 const PREEMPTION_PRIORITY_DELTA: u8 = 10;
 
 impl Catalog {
@@ -32,9 +32,10 @@ impl Catalog {
         self.register_job(at, job, eval)?;
         // A plan with a follow-up time needs a follow-up evaluation, and there is none here.
         let is_self_contained = plan.follow_up_at.is_none() && !job.is_template();
-        match !is_outdated && is_self_contained && (plan.eval_id, &plan.job_id) == (eval.id, &job.id) {
-            true => self.commit_plan(at, plan, None),
-            false => Ok(affected_allocs(plan)),
+        if !is_outdated && is_self_contained && (plan.eval_id, &plan.job_id) == (eval.id, &job.id) {
+            self.commit_plan(at, plan, None)
+        } else {
+            Ok(affected_allocs(plan))
         }
     }
 
@@ -48,10 +49,7 @@ impl Catalog {
         if let Some(follow_up) = follow_up.filter(|follow_up| follow_up.job_id != plan.job_id) {
             return Err(Refusal::EvalMismatch { id: follow_up.id, job_id: follow_up.job_id.clone() });
         }
-        match self.is_outdated(plan) {
-            true => Ok(affected_allocs(plan)),
-            false => self.commit_plan(at, plan, follow_up),
-        }
+        if self.is_outdated(plan) { Ok(affected_allocs(plan)) } else { self.commit_plan(at, plan, follow_up) }
     }
 
     /// Applies the plan in part if necessary, or all or nothing if the job wants that (`all_at_once`).
@@ -111,8 +109,7 @@ impl Catalog {
     fn is_outdated(&self, plan: &Plan) -> bool {
         let job_changed = |stored: &Arc<JobRecord>| stored.job_modified_at_index > plan.snapshot_index;
         self.jobs.get(&plan.job_id).is_some_and(job_changed)
-            || self.is_superseded(plan)
-            || self.predates_promotion(plan)
+            || (self.rules().rejects_stale_plans && (self.is_superseded(plan) || self.predates_promotion(plan)))
     }
 
     /// Whether canaries may have been promoted after the state that the plan was made from. It would stop them as mere
@@ -122,9 +119,7 @@ impl Catalog {
             let mut groups = deployment.groups.values();
             deployment.modified_at_index > plan.snapshot_index && groups.any(|group| group.promoted)
         };
-        self.feature_level >= features::PROMOTIONS_OUTDATE_PLANS
-            && !plan.stops.is_empty()
-            && self.latest_deployment(&plan.job_id).is_some_and(promoted)
+        !plan.stops.is_empty() && self.latest_deployment(&plan.job_id).is_some_and(promoted)
     }
 
     /// Whether another plan for the job took effect, at least in part, after the state that this one
@@ -134,9 +129,7 @@ impl Catalog {
         let is_later = |eval: &Arc<Evaluation>| {
             eval.snapshot_index != Index::default() && eval.modified_at_index > plan.snapshot_index
         };
-        self.feature_level >= features::OVERTAKEN_PLANS_END
-            && !plan.is_noop()
-            && self.evals_of_job(&plan.job_id).any(is_later)
+        !plan.is_noop() && self.evals_of_job(&plan.job_id).any(is_later)
     }
 
     /// The evaluation that the plan belongs to. It may still be blocked, because waking an
@@ -222,8 +215,8 @@ impl Catalog {
         true
     }
 
-    /// Whether the allocation can become `grown` while it runs: it needs the same resources, or its
-    /// group can be resized and node and quota have room for the difference.
+    /// Whether the allocation can become `updated` while it runs: it needs the same resources, or its group can be
+    /// resized and node and quota have capacity for the difference.
     fn can_resize(&self, alloc: &Allocation, updated: &Allocation) -> bool {
         let (has, wants) = (capacity::demand_of(alloc), capacity::demand_of(updated));
         let more = QuotaUsage::of(updated).minus(QuotaUsage::of(alloc));
@@ -338,18 +331,18 @@ impl Catalog {
     }
 }
 
-/// The job versions that hold each place of the plan's job: a slot, or for system jobs a slot on a node.
+/// The job versions that hold each slot of the plan's job. Slots of system jobs are per node.
 struct SlotHolders {
-    /// Whether an older version may return beside its canary. Older servers do not let it.
+    /// Whether an older version may be placed again beside its canary.
     old_may_return: bool,
-    /// Group names; places refer to them by position.
+    /// Group names; keys refer to them by position.
     groups: Vec<String>,
     slots: BTreeMap<SlotKey, Versions>,
 }
 
 type SlotKey = (usize, u32, Option<NodeId>);
 
-/// The version that holds a place, and the number of allocations there.
+/// The version that holds a slot, and the number of allocations there.
 struct Versions {
     first: u64,
     /// Whether the holder is a canary.
@@ -360,7 +353,7 @@ struct Versions {
 impl SlotHolders {
     /// Collects the holders once for all placements of a plan.
     fn of(plan: &Plan, catalog: &Catalog) -> Self {
-        let old_may_return = catalog.feature_level >= features::OLD_VERSIONS_RETURN;
+        let old_may_return = catalog.rules().restores_beside_canary;
         let mut holders = Self { old_may_return, groups: Vec::new(), slots: BTreeMap::new() };
         // Allocations on unreachable nodes do not prevent a replacement elsewhere.
         let reachable = |id| catalog.node(id).is_some_and(|node| node.status.is_reachable());
@@ -379,9 +372,9 @@ impl SlotHolders {
         self.slots.entry(place).or_insert(first).count += 1;
     }
 
-    /// Whether the place is free for `asked`. An allocation that is being stopped has already given
-    /// up its slot, though not its resources. A canary, or the new allocation of a start-first
-    /// update, may run beside one older version that still holds the slot.
+    /// Whether the slot is free for `planned`. An allocation that is being stopped has already given up its slot,
+    /// though not its resources. A canary, or the new allocation of a start-first update, may run beside one older
+    /// version that still holds the slot.
     fn admits(&self, group: &TaskGroup, planned: &Allocation) -> bool {
         let starts_first = group.update.is_some_and(|policy| policy.order == UpdateOrder::StartFirst);
         match self.key_of(planned).and_then(|place| self.slots.get(&place)) {

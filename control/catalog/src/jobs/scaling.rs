@@ -3,6 +3,7 @@
 
 use crate::jobs::{check_eval, check_job, reregister};
 use crate::{ApplyContext, Catalog};
+use model::ValidationError;
 use model::{Deployment, Evaluation, Job, JobId, JobRecord, Refusal, ScalingEvent, TaskGroup};
 use std::borrow::Cow;
 
@@ -27,11 +28,11 @@ impl Catalog {
                 return refuse("the job is stopped; register it again before scaling it".to_owned());
             }
             Some(count) => {
-                within_bounds(group, count).or_else(refuse)?;
+                within_bounds(group, count).or_else(|error| refuse(error.into()))?;
                 self.check_no_pending_canaries(id)?;
                 let scaled = with_count(existing.newest(), &event.group, count);
                 check_job(&scaled)?;
-                reregister(&existing, &scaled, at.index, self.feature_level)
+                reregister(&existing, &scaled, at.index, self.rules())
             }
         };
         let eval_id = event.count.map(|_| eval.id);
@@ -80,14 +81,16 @@ impl Catalog {
 }
 
 /// Checks the bounds. The error texts are those that autoscalers know.
-fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), String> {
+fn within_bounds(group: &TaskGroup, count: u32) -> Result<(), ValidationError> {
     match &group.scaling {
-        Some(scaling) if count > scaling.max => {
-            Err(format!("group count was greater than scaling policy maximum: {count} > {}", scaling.max))
-        }
-        Some(scaling) if count < scaling.min => {
-            Err(format!("group count was less than scaling policy minimum: {count} < {}", scaling.min))
-        }
+        Some(scaling) if count > scaling.max => Err(ValidationError::new(format!(
+            "group count was greater than scaling policy maximum: {count} > {}",
+            scaling.max
+        ))),
+        Some(scaling) if count < scaling.min => Err(ValidationError::new(format!(
+            "group count was less than scaling policy minimum: {count} < {}",
+            scaling.min
+        ))),
         _ => Ok(()),
     }
 }

@@ -7,8 +7,7 @@ use crate::cluster::check_name;
 use crate::{ApplyContext, Catalog};
 use ipnet::IpNet;
 use model::{
-    Drain, DrainStatus, Eligibility, Epoch, LastDrain, Node, NodeId, NodeStatus, Refusal, Table, features,
-    scheduling::capacity,
+    Drain, DrainStatus, Eligibility, Epoch, LastDrain, Node, NodeId, NodeStatus, Refusal, Table, scheduling::capacity,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,8 +32,7 @@ impl Catalog {
             },
         };
         node.status = NodeStatus::Ready;
-        if self.feature_level < features::HOST_NETWORKS {
-            // Older servers do not store them.
+        if !self.rules().stores_host_networks {
             node.inventory.networks.clear();
         }
         self.set_node_reason(requested.id, "");
@@ -96,9 +94,10 @@ impl Catalog {
     ) -> Result<(), Refusal> {
         let existing = self.existing_node(id)?.clone();
         let eligibility = if drain.is_some() { Eligibility::Ineligible } else { eligibility };
-        let last_drain = match self.feature_level >= features::LAST_DRAINS {
-            true => self.last_drain(at, &existing, drain, meta).map(Box::new),
-            false => None,
+        let last_drain = if self.rules().records_last_drain {
+            self.last_drain(at, &existing, drain, meta).map(Box::new)
+        } else {
+            None
         };
         self.put_node(at, Node { drain, eligibility, last_drain, ..Node::clone(&existing) });
         Ok(())
@@ -146,7 +145,7 @@ impl Catalog {
         self.node_reasons.iter().map(|(id, reason)| (*id, reason.as_str()))
     }
 
-    /// Whether no command since `older` has touched [`Catalog::node_reasons`]. Takes no time, however many there are.
+    /// Whether no command since `older` has touched [`Catalog::node_reasons`]. Takes constant time.
     pub fn shares_node_reasons(&self, older: &Catalog) -> bool {
         self.node_reasons.ptr_eq(&older.node_reasons)
     }
@@ -194,7 +193,7 @@ impl Catalog {
 
     /// Gives further address blocks to those of the nodes that run out of addresses.
     pub(crate) fn grow_address_blocks(&mut self, at: ApplyContext, ids: BTreeSet<NodeId>) {
-        if self.feature_level >= features::WIDER_NODES {
+        if self.rules().grows_address_blocks {
             ids.into_iter().for_each(|id| self.grow_blocks_of(at, id));
         }
     }
@@ -205,7 +204,7 @@ impl Catalog {
         let used = self.allocs_by_node.get(&id).map_or(0, |on_node| on_node.usage.addresses);
         let is_full = |node: &&Arc<Node>| used.saturating_add(FREE_ADDRESSES_MIN) > capacity::addresses_of(node);
         let Some(node) = self.nodes.get(&id).filter(is_full).cloned() else { return };
-        let Some(IpNet::V4(range)) = self.bootstrap_record().map(|founding| founding.alloc_range) else { return };
+        let Some(IpNet::V4(range)) = self.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) else { return };
         if self.node_index.is_half_allocated(range) {
             return;
         }
@@ -216,7 +215,7 @@ impl Catalog {
     }
 
     fn free_block(&mut self) -> Result<IpNet, Refusal> {
-        match self.bootstrap_record().map(|founding| founding.alloc_range) {
+        match self.bootstrap_record().map(|bootstrap| bootstrap.alloc_range) {
             Some(IpNet::V4(range)) => self.node_index.free_block(range),
             _ => Err(Refusal::NotBootstrapped),
         }

@@ -38,7 +38,7 @@ impl Catalog {
             VolumeChange::Attach { id, node_id, node_name } => {
                 let existing = self.existing_volume(id)?.clone();
                 if !self.has_volume(id, *node_id) {
-                    return Err(invalid(id, "is asked for by no allocation of the node"));
+                    return Err(invalid(id, "no allocation on the node claims this volume"));
                 }
                 let attachment = Attachment { node_name: node_name.clone(), detaching: false };
                 self.set_attached(at, existing, |attached| drop(attached.insert(*node_id, attachment)));
@@ -66,14 +66,14 @@ impl Catalog {
         let (namespace, id) = namespace::split(&requested.id);
         self.check_namespace(namespace).map_err(|reason| invalid(id, &format!("cannot be registered: {reason}")))?;
         let spec = VolumeSpec { volume: CsiVolume { id: id.to_owned(), ..requested.clone() }, ..VolumeSpec::default() };
-        validation::volume_spec(&spec).map_err(|reason| invalid(id, &reason))?;
+        validation::volume_spec(&spec).map_err(|reason| invalid(id, reason.as_str()))?;
         let existing = self.volumes.get(&requested.id);
         let differs = |existing: &&Arc<CsiVolume>| {
             (&existing.plugin, &existing.external_id, &existing.access)
                 != (&requested.plugin, &requested.external_id, &requested.access)
         };
         if let Some(by) = existing.filter(differs).and_then(|existing| self.volume_in_use(existing)) {
-            let reason = format!("cannot become another volume, or be used in other ways: {by}");
+            let reason = format!("cannot change its plugin, external id or access modes: {by}");
             return Err(invalid(&requested.id, &reason));
         }
         let volume = CsiVolume {
@@ -98,7 +98,7 @@ impl Catalog {
     }
 
     fn existing_volume(&self, id: &str) -> Result<&Arc<CsiVolume>, Refusal> {
-        self.volumes.get(id).ok_or_else(|| invalid(id, "is no registered volume; see `meshctl volume status`"))
+        self.volumes.get(id).ok_or_else(|| invalid(id, "volume not found; see `meshctl volume status`"))
     }
 
     fn has_volume(&self, id: &str, node: NodeId) -> bool {
@@ -107,7 +107,7 @@ impl Catalog {
 
     fn volume_in_use(&self, volume: &CsiVolume) -> Option<String> {
         let holder = self.claims(&volume.id).and_then(|claims| claims.holders().next());
-        let holder = holder.map(|(alloc, _)| format!("allocation {} has it; stop its job first", alloc.short()));
+        let holder = holder.map(|(alloc, _)| format!("allocation {} claims it; stop its job first", alloc.short()));
         let attached = || volume.attached.values().next();
         holder.or_else(|| attached().map(|node| format!("it is still attached to node {:?}", node.node_name)))
     }

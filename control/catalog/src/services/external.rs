@@ -1,4 +1,4 @@
-//! Service instances outside the mesh, registered by users in addition to the instances of allocations.
+//! External nodes with their services and checks, which users register through the catalog API.
 
 use crate::jobs::allocs::remove_member;
 use crate::store::invalid;
@@ -8,13 +8,13 @@ use model::service::node_service::worst_health;
 use model::store::key_problem;
 use model::{
     AllocId, CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService,
-    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, features, validation,
+    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, validation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Like the limits for keys and sessions, these stop a script that runs wild.
+/// Like the limits for keys and sessions, these stop a runaway client.
 const NODES_MAX: usize = 1 << 14;
 const META_BYTES_MAX: usize = 16 << 10;
 const CHECKS_MAX: usize = 1 << 15;
@@ -24,12 +24,12 @@ pub(crate) fn keyed(check: ExternalCheck) -> ((String, String), Arc<ExternalChec
 }
 
 impl Catalog {
-    /// The registration behind an instance; `None` if the instance is inside the mesh.
+    /// The registration behind an instance; `None` unless the instance is external.
     pub fn external_service(&self, instance: &Instance) -> Option<&Arc<ExternalService>> {
         self.external_services.get(&instance.alloc_id)
     }
 
-    /// Machines without an agent that are listed as nodes, ordered by name.
+    /// Ordered by name.
     pub fn external_nodes(&self) -> impl Iterator<Item = &Arc<ExternalNode>> {
         self.external_nodes.values()
     }
@@ -38,12 +38,12 @@ impl Catalog {
         self.external_nodes.get(name)
     }
 
-    /// The ids of what is listed on such a node.
+    /// The instance ids of an external node's services.
     pub fn external_services_on(&self, node: &str) -> impl Iterator<Item = AllocId> {
         self.external_by_node.get(node).into_iter().flatten().copied()
     }
 
-    /// The checks of such a node and of its services, ordered by id.
+    /// The checks of an external node and of its services, ordered by id.
     pub fn external_checks<'a>(&'a self, node: &'a str) -> impl Iterator<Item = &'a Arc<ExternalCheck>> {
         let from_here = self.external_checks.range((node.to_owned(), String::new())..);
         from_here.map(|(_, check)| check).take_while(move |check| check.node == node)
@@ -53,7 +53,7 @@ impl Catalog {
         self.external_checks.get(&(node.to_owned(), id.to_owned()))
     }
 
-    /// The worst that somebody has found of the service or of its machine.
+    /// The worst result among the checks of the service and of its node.
     pub(crate) fn external_health(&self, external: &ExternalService) -> Health {
         let Some(CatalogEntry { node, id, .. }) = &external.catalog_entry else { return Health::Passing };
         let applies = |check: &&Arc<ExternalCheck>| check.service_id.is_empty() || check.service_id == *id;
@@ -146,20 +146,20 @@ impl Catalog {
 
     fn set_external_node(&mut self, at: ApplyContext, node: &ExternalNode) -> Result<(), Refusal> {
         let name = &node.name;
-        validation::name(name).map_err(|reason| invalid(name, &reason))?;
+        validation::name(name).map_err(|reason| invalid(name, reason.as_str()))?;
         if node_bytes(node) > META_BYTES_MAX {
-            return Err(invalid(name, "has more than 16 KiB of metadata"));
+            return Err(invalid(name, "metadata exceeds the limit of 16 KiB"));
         }
         if self.node_named(name).is_some() {
-            return Err(invalid(name, "is a node with an agent, which registers it itself"));
+            return Err(invalid(name, "this node has an agent and cannot be registered through the catalog"));
         }
         let existing = self.external_nodes.get(name);
         if existing.is_none() && self.external_nodes.len() >= NODES_MAX {
-            return Err(invalid(name, "is one node too many: 16384 without an agent are kept at most"));
+            return Err(invalid(name, "reached the limit of 16384 external nodes"));
         }
         let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
         let node = ExternalNode { created_at_index, modified_at_index: at.index, ..node.clone() };
-        // Tools register the same again and again, and every change of a node wakes the scheduler.
+        // Tools re-register unchanged nodes all the time, and every change of a node wakes the scheduler.
         if existing.is_some_and(|existing| {
             ExternalNode { modified_at_index: at.index, ..ExternalNode::clone(existing) } == node
         }) {
@@ -173,29 +173,29 @@ impl Catalog {
     fn set_external_check(&mut self, at: ApplyContext, check: &ExternalCheck) -> Result<(), Refusal> {
         let ExternalCheck { node, service_id, check: node_check, definition, .. } = check;
         let refuse = |reason: &str| Err(invalid(&node_check.id, reason));
-        validation::node_check(node_check).map_err(|reason| invalid(&node_check.id, &reason))?;
+        validation::node_check(node_check).map_err(|reason| invalid(&node_check.id, reason.as_str()))?;
         if !self.external_nodes.contains_key(node) {
-            return refuse("is of a node that is not registered");
+            return refuse("its node is not registered");
         }
         if !service_id.is_empty() && !self.external_services.contains_key(&external_instance_id(node, service_id)) {
-            return refuse("is of a service that its node does not have");
+            return refuse("its service is not registered on the node");
         }
         if definition.len() > validation::CHECK_BYTES_MAX {
-            return refuse("has a definition of more than 4 KiB");
+            return refuse("the check definition exceeds the limit of 4 KiB");
         }
         let existing = self.external_check(node, &node_check.id);
         if existing.is_none() && self.external_checks.len() >= CHECKS_MAX {
-            return refuse("is one check too many: machines without an agent have 32768 at most");
+            return refuse("reached the limit of 32768 external checks");
         }
         let created_at_index = existing.map_or(at.index, |existing| existing.created_at_index);
         let check = ExternalCheck { created_at_index, modified_at_index: at.index, ..check.clone() };
-        // Whoever probes often writes the same again.
+        // Monitors often write an unchanged result.
         if existing.is_some_and(|existing| {
             ExternalCheck { modified_at_index: at.index, ..ExternalCheck::clone(existing) } == check
         }) {
             return Ok(());
         }
-        // It may have been of another service before.
+        // The check may have belonged to another service before.
         let service_ids =
             existing.map(|existing| existing.service_id.clone()).into_iter().chain([service_id.clone()]).collect();
         let (key, check) = keyed(check);
@@ -204,7 +204,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Services that are removed along with them are removed before, so that nobody derives their health once more.
+    /// Remove the checks' services first if they go too, so that their health is not derived again.
     fn remove_checks(&mut self, at: ApplyContext, node: &str, is_gone: impl Fn(&ExternalCheck) -> bool) {
         let gone = self.external_checks(node).filter(|check| is_gone(check));
         let gone: Vec<Arc<ExternalCheck>> = gone.cloned().collect();
@@ -216,8 +216,8 @@ impl Catalog {
         }
     }
 
-    /// Derives the health of these services of the node after checks of theirs have changed. An empty id stands for all of
-    /// them.
+    /// Derives the health of these services of the node after checks of theirs have changed. An empty id stands for all
+    /// of them.
     fn refresh_external_health(&mut self, at: ApplyContext, node: &str, service_ids: &BTreeSet<String>) {
         for (id, health) in self.external_health_on(node, service_ids) {
             let derived = self.external_services.get(&id).map(|external| external.instance(health, at.index));
@@ -227,14 +227,14 @@ impl Catalog {
         self.bump_checks_index(at);
     }
 
-    /// The health of everything that is listed on a node.
+    /// The health of all services on external nodes.
     pub(crate) fn external_health_by_id(&self) -> BTreeMap<AllocId, Health> {
         let all = BTreeSet::from([String::new()]);
         self.external_by_node.keys().flat_map(|node| self.external_health_on(node, &all)).collect()
     }
 
-    /// What [`Catalog::external_health`] finds for each of them. A node may have thousands of services and of checks, so this
-    /// goes through the checks only once.
+    /// What [`Catalog::external_health`] finds for each of them. A node may have thousands of services and of checks,
+    /// so this goes through the checks only once.
     fn external_health_on(&self, node: &str, service_ids: &BTreeSet<String>) -> Vec<(AllocId, Health)> {
         let mut worst: BTreeMap<&str, Health> = BTreeMap::new();
         for check in self.external_checks(node) {
@@ -242,9 +242,10 @@ impl Catalog {
             *existing = check.check.health.max(*existing);
         }
         let health = |service_id: &str| worst.get(service_id).copied().unwrap_or(Health::Passing);
-        let ids: Vec<AllocId> = match service_ids.contains("") {
-            true => self.external_services_on(node).collect(),
-            false => service_ids.iter().map(|id| external_instance_id(node, id)).collect(),
+        let ids: Vec<AllocId> = if service_ids.contains("") {
+            self.external_services_on(node).collect()
+        } else {
+            service_ids.iter().map(|id| external_instance_id(node, id)).collect()
         };
         let with_health = |id: AllocId| {
             let entry = self.external_services.get(&id)?.catalog_entry.as_ref()?;
@@ -256,47 +257,44 @@ impl Catalog {
     fn check_external(&self, external: &ExternalService) -> Result<(), Refusal> {
         let ExternalService { service, address, port, vip_port, weights, .. } = external;
         let refuse = |reason: &str| Err(invalid(&format!("{address}:{port}"), reason));
-        validation::name(service).map_err(|reason| invalid(service, &reason))?;
+        validation::name(service).map_err(|reason| invalid(service, reason.as_str()))?;
         if let Some(reason) = self.unroutable(*address) {
             return refuse(reason);
         }
         if *port == 0 || *vip_port == 0 {
-            return refuse("needs a port from 1 to 65535, and one on the virtual address");
+            return refuse("the port and the VIP port must be from 1 to 65535");
         }
         if let Some(entry) = &external.catalog_entry {
             self.check_catalog_entry(entry)?;
         }
-        if weights.passing == 0 { refuse("needs a weight from 1 to 65535") } else { Ok(()) }
+        if weights.passing == 0 { refuse("the weight must be from 1 to 65535") } else { Ok(()) }
     }
 
     fn check_catalog_entry(&self, entry: &CatalogEntry) -> Result<(), Refusal> {
         let problem = match key_problem(&entry.id) {
-            None if !self.external_nodes.contains_key(&entry.node) => Some("is of a node that is not registered"),
-            None if entry_bytes(entry) > META_BYTES_MAX => Some("has more than 16 KiB of metadata"),
+            None if !self.external_nodes.contains_key(&entry.node) => Some("its node is not registered"),
+            None if entry_bytes(entry) > META_BYTES_MAX => Some("metadata exceeds the limit of 16 KiB"),
             problem => problem,
         };
         problem.map_or(Ok(()), |problem| Err(invalid(&entry.id, problem)))
     }
 
-    /// Why the address cannot belong to an instance outside the mesh, or `None` if it can.
+    /// Why the address cannot belong to an instance outside the overlay, or `None` if it can.
     pub(crate) fn unroutable(&self, address: IpAddr) -> Option<&'static str> {
-        if address.is_ipv6() && self.feature_level < features::OUTSIDE_IPV6 {
-            return Some("is no IPv4 address; others are possible once all servers of the cluster are upgraded");
-        }
         let is_special = match address {
             IpAddr::V4(v4) => v4.is_broadcast() || v4.is_link_local(),
             IpAddr::V6(v6) => v6.is_unicast_link_local() || v6.to_ipv4_mapped().is_some(),
         };
         if is_special || address.is_unspecified() || address.is_loopback() || address.is_multicast() {
-            return Some("is no address that every node can reach");
+            return Some("is not a routable unicast address");
         }
-        let inside = |founding: &model::BootstrapRecord| {
-            let mapped = MappedIpv6Prefix::of_cluster(&founding.authority.certificate_der).network();
-            [founding.alloc_range, founding.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
+        let inside = |bootstrap: &model::BootstrapRecord| {
+            let mapped = MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der).network();
+            [bootstrap.alloc_range, bootstrap.vip_range, mapped.into()].iter().any(|range| range.contains(&address))
         };
         self.bootstrap_record()
             .is_some_and(inside)
-            .then_some("is inside the mesh, where allocations register their services themselves")
+            .then_some("is inside the overlay, where only allocations register services")
     }
 }
 

@@ -23,11 +23,10 @@ impl Catalog {
             IntentionChange::Set(intention) => {
                 let key = intention_key(intention);
                 let named = format!("{} => {}", key.0, key.1);
-                intention.check().map_err(|reason| invalid(&named, &reason))?;
+                intention.check().map_err(|reason| invalid(&named, reason.as_str()))?;
                 let existing = self.intentions.get(&key).map(|existing| existing.created_at_index);
                 if existing.is_none() && self.intentions.len() >= INTENTIONS_MAX {
-                    let reason =
-                        format!("is one intention too many: {INTENTIONS_MAX} are kept at most; delete some first");
+                    let reason = format!("reached the limit of {INTENTIONS_MAX} intentions; delete some first");
                     return Err(invalid(&named, &reason));
                 }
                 let created_at_index: Index = existing.unwrap_or(at.index);
@@ -37,7 +36,7 @@ impl Catalog {
             IntentionChange::Delete { source, destination } => {
                 let removed = self.intentions.remove(&(source.clone(), destination.clone()));
                 let named = format!("{source} => {destination}");
-                removed.ok_or_else(|| invalid(&named, "is no intention; see `meshctl intention list`"))?;
+                removed.ok_or_else(|| invalid(&named, "intention not found; see `meshctl intention list`"))?;
             }
         }
         self.touch(Table::Cluster, at);

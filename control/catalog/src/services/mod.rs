@@ -10,6 +10,7 @@ pub(crate) mod node_services;
 pub(crate) mod prepared_queries;
 pub(crate) mod routing;
 
+use crate::initial_level::LevelRules;
 use crate::{ApplyContext, Catalog, ServiceRow};
 use ipnet::IpNet;
 use model::job::environment::{References, Scope, has_references, within_budget};
@@ -17,7 +18,7 @@ use model::validation::SERVICE_BYTES_MAX;
 use model::{
     AddressMode, AllocId, Allocation, ClientStatus, DesiredStatus, Families, Generation, Health, Index, Instance,
     InstanceNetwork, Job, NetworkMode, Node, NodeId, Refusal, RoutedNode, Service, Steering, Table, TaggedAddress,
-    Task, TaskGroup, TaskPhase, Timestamp, VipPort, features, namespace, validation,
+    Task, TaskGroup, TaskPhase, Timestamp, VipPort, namespace, validation,
 };
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,18 +59,13 @@ impl Catalog {
         allocs.flat_map(|id| self.instances_of_alloc(*id)).filter(move |instance| instance.service == name)
     }
 
-    /// The service block behind an instance; `None` for an instance outside the mesh.
+    /// The service block behind an instance; `None` for an instance without an allocation.
     pub fn declaration(&self, instance: &Instance) -> Option<Declaration<'_>> {
         let alloc = self.allocs.get(&instance.alloc_id)?;
-        let matches = |service: &&Service| {
-            service.name == instance.service_name()
-                && backend_port(alloc, service, instance.address) == Some(instance.port)
-        };
-        let service = alloc.task_group()?.all_services().find(matches)?;
-        Some(Declaration { alloc, service })
+        Some(Declaration { alloc, service: alloc.declared_service(instance)? })
     }
 
-    /// The addresses under names of their own that the instance's service has, beside those that all have.
+    /// The tagged addresses that the instance's service declares, without the default ones.
     pub fn tagged_addresses(&self, instance: &Instance) -> BTreeMap<String, TaggedAddress> {
         if let Some(service) = self.node_service(instance) {
             return service.tagged_addresses.clone();
@@ -77,15 +73,10 @@ impl Catalog {
         if let Some(entry) = self.external_service(instance).and_then(|external| external.catalog_entry.as_ref()) {
             return entry.tagged_addresses.clone();
         }
-        let declared = self.declaration(instance).filter(|declared| !declared.service.tagged_addresses.is_empty());
-        let Some((Declaration { alloc, service }, node)) = declared.zip(self.nodes.get(&instance.node_id)) else {
-            return BTreeMap::new();
-        };
-        let references = References::of(&Scope { node, alloc, task: None, address: alloc.address });
-        // References may make no address on this node.
-        let read =
-            |text: &String| TaggedAddress::parse(&references.interpolate(text), instance.advertised_addr().port());
-        service.tagged_addresses.iter().filter_map(|(name, text)| Some((name.clone(), read(text)?))).collect()
+        let declared = self.declaration(instance).zip(self.nodes.get(&instance.node_id));
+        let resolved =
+            declared.map(|(Declaration { alloc, service }, node)| alloc.tagged_addresses(node, service, instance));
+        resolved.unwrap_or_default()
     }
 
     /// The exact name of a service that was asked for in any case, as in DNS queries. A service
@@ -153,7 +144,7 @@ impl Catalog {
         let live = self.allocs.values().filter(|alloc| alloc.is_live()).map(|alloc| &alloc.job);
         let external = self.external_services.values().map(|external| Cow::Borrowed(external.service.as_str()));
         let of_nodes = self.node_services.values().map(|service| Cow::Borrowed(service.service.as_str()));
-        let wanted = wanted.iter().filter(|_| self.feature_level >= features::WANTED_VIPS_STAY).cloned();
+        let wanted = wanted.iter().filter(|_| self.rules().protects_wanted_vips).cloned();
         let used = jobs.chain(live).flat_map(|job| service_keys(job)).chain(external).chain(of_nodes).chain(wanted);
         let used: BTreeSet<String> = used.map(Cow::into_owned).collect();
         self.vips = std::mem::take(&mut self.vips).into_iter().filter(|(name, _)| used.contains(name)).collect();
@@ -162,7 +153,7 @@ impl Catalog {
     }
 
     fn vips_exhausted(&self) -> Refusal {
-        let range = self.bootstrap_record().map(|founding| founding.vip_range.to_string()).unwrap_or_default();
+        let range = self.bootstrap_record().map(|bootstrap| bootstrap.vip_range.to_string()).unwrap_or_default();
         Refusal::AddressesExhausted { range }
     }
 
@@ -192,9 +183,10 @@ impl Catalog {
     pub(crate) fn store_instances(&mut self, id: AllocId, derived: Vec<Instance>, modified: Index) {
         derived.iter().for_each(|instance| self.index_by_service(&instance.service, id, true, modified));
         let derived = Arc::new(derived);
-        let before = match derived.is_empty() {
-            true => self.instances.remove(&id),
-            false => self.instances.insert(id, Arc::clone(&derived)),
+        let before = if derived.is_empty() {
+            self.instances.remove(&id)
+        } else {
+            self.instances.insert(id, Arc::clone(&derived))
         };
         let has_left = |old: &&Instance| derived.iter().all(|new| new.service != old.service);
         for old in before.iter().flat_map(|before| before.iter()).filter(has_left) {
@@ -209,9 +201,10 @@ impl Catalog {
         }
         let Some(row) = self.by_service.get_mut(name) else { return };
         row.modified = row.modified.max(modified);
-        match has_instances {
-            true => drop(row.allocs.insert(id)),
-            false => drop(row.allocs.remove(&id)),
+        if has_instances {
+            row.allocs.insert(id);
+        } else {
+            row.allocs.remove(&id);
         }
         if row.allocs.is_empty() {
             self.remove_health_index(name);
@@ -237,11 +230,11 @@ impl Catalog {
         if !node.status.is_reachable() || alloc.client != ClientStatus::Running {
             return Vec::new();
         }
-        let of_group = group.services.iter().filter(|_| serves(alloc, group, self.feature_level));
+        let of_group = group.services.iter().filter(|_| serves(alloc, group, self.rules()));
         let running_tasks = group.tasks.iter().filter(|task| is_running(alloc, &task.name));
         let services = of_group.chain(running_tasks.flat_map(|task| &task.services));
         let node_health = self.node_health(node.id);
-        // They are kept, and collecting them would leave room for four.
+        // The vector is stored, and `collect` would allocate at least four entries.
         let mut instances = Vec::with_capacity(services.clone().count());
         instances.extend(services.filter_map(|service| instance(alloc, (node, node_health), group, service, modified)));
         instances.sort_by(|a, b| (a.port, &a.service).cmp(&(b.port, &b.service)));
@@ -298,10 +291,10 @@ fn same_instances(before: &[Instance], after: &[Instance]) -> bool {
 
 /// Whether the allocation serves its group's services: once all of its long-running tasks run, and afterwards
 /// as long as one of them runs while others restart. The running one may hold the open connections.
-fn serves(alloc: &Allocation, group: &TaskGroup, feature_level: u32) -> bool {
+fn serves(alloc: &Allocation, group: &TaskGroup, rules: LevelRules) -> bool {
     let long_running = || group.tasks.iter().filter(|task| task.is_long_running());
     let runs = |task: &Task| is_running(alloc, &task.name);
-    let some_run = || feature_level >= features::SERVICES_OUTLAST_RESTARTS && long_running().any(runs);
+    let some_run = || rules.serves_during_restarts && long_running().any(runs);
     long_running().all(runs) || some_run() && long_running().all(|task| runs(task) || is_restarting(alloc, &task.name))
 }
 
@@ -325,8 +318,8 @@ fn is_leaving(alloc: &Allocation, group: &TaskGroup, service: &Service) -> bool 
     }
 }
 
-/// Builds the service instance; `None` while its address or port is not known. `of_node` is the health that the checks of
-/// the whole node leave.
+/// Builds the service instance; `None` while its address or port is not known. `node_health` is the worst result of the
+/// node-level checks.
 fn instance(
     alloc: &Allocation,
     (node, node_health): (&Node, Health),
@@ -352,7 +345,7 @@ fn instance(
         node_name: node.name.clone(),
         datacenter: node.datacenter.clone(),
         address,
-        port: backend_port(alloc, service, address)?,
+        port: alloc.backend_port(service, address)?,
         vip_port: vip_port(group, service, &meta),
         tags: tags.into_owned(),
         weight: service.weights.of(health),
@@ -367,8 +360,8 @@ fn instance(
     })
 }
 
-/// The address of an instance in its node's network. At the address of a host network, it is reached like one
-/// outside the mesh: nodes know each other by their own addresses only.
+/// The address of an instance in its node's network. At the address of a host network, it is reached like an external
+/// one: nodes know each other by their own addresses only.
 fn host_address(alloc: &Allocation, node: &Node, service: &Service) -> (IpAddr, InstanceNetwork) {
     let port = service.port_label.as_ref().and_then(|label| alloc.port(label));
     match port.and_then(|port| port.address) {
@@ -378,7 +371,7 @@ fn host_address(alloc: &Allocation, node: &Node, service: &Service) -> (IpAddr, 
 }
 
 fn steering(meta: &BTreeMap<String, String>, address: IpAddr, network: InstanceNetwork) -> Steering {
-    // Jobs stored by releases that did not validate this may contain anything.
+    // Interpolated values are not validated, so this may be anything.
     let requested = Steering::parse(meta).unwrap_or_default();
     match network {
         InstanceNetwork::External => Steering { families: Families::of_address(address), ..requested },
@@ -386,8 +379,8 @@ fn steering(meta: &BTreeMap<String, String>, address: IpAddr, network: InstanceN
     }
 }
 
-/// The address at which clients outside the mesh reach the instance, if it differs: the one that the service names or,
-/// with `address_mode` `host`, the node's, through which a bridged allocation is reachable.
+/// The address at which clients outside the overlay reach the instance, if it differs: the one that the service names
+/// or, with `address_mode` `host`, the node's, through which a bridged allocation is reachable.
 fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: InstanceNetwork) -> Option<SocketAddr> {
     let port = service.port_label.as_ref().and_then(|label| alloc.port(label));
     if let Some(address) = explicit_address(alloc, node, service) {
@@ -397,7 +390,7 @@ fn advertised_addr(alloc: &Allocation, node: &Node, service: &Service, network: 
     Some(port.filter(|_| is_elsewhere)?.socket_addr(node.address))
 }
 
-/// The address that the service names. `None` if its references make none on this node.
+/// The address that the service names. `None` if it does not resolve to an IP address on this node.
 fn explicit_address(alloc: &Allocation, node: &Node, service: &Service) -> Option<IpAddr> {
     let text = service.address.as_ref()?;
     References::of(&Scope { node, alloc, task: None, address: alloc.address }).interpolate(text).parse().ok()
@@ -426,19 +419,12 @@ fn raw_tags_and_meta<'a>(alloc: &Allocation, service: &'a Service) -> (&'a [Stri
     (tags, alloc.meta_of(service))
 }
 
-/// The port of the service at an address; zero if it registers no port.
-fn backend_port(alloc: &Allocation, service: &Service, address: IpAddr) -> Option<u16> {
-    let Some(label) = &service.port_label else { return Some(0) };
-    let port = alloc.port(label)?;
-    Some(if alloc.address == Some(address) { port.to } else { port.host_port })
-}
-
 /// The port on the virtual address: the service's meta `vip_port`, else the port label's `to`, else
 /// its static port.
 fn vip_port(group: &TaskGroup, service: &Service, meta: &BTreeMap<String, String>) -> Option<u16> {
     let label = service.port_label.as_ref()?;
     let request = group.network.as_ref()?.ports.iter().find(|port| port.label == *label)?;
-    // Jobs stored by releases that did not validate this may contain anything.
+    // Interpolated values are not validated, so this may be anything.
     let requested = validation::requested_vip_port(meta).unwrap_or_default();
     requested.or(request.to).or(request.static_port)
 }

@@ -2,6 +2,7 @@
 
 use crate::store::invalid;
 use crate::{ApplyContext, Catalog};
+use model::ValidationError;
 use model::service::node_service::worst_health;
 use model::{AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, Refusal, validation};
 use std::borrow::Cow;
@@ -21,7 +22,7 @@ impl Catalog {
         self.node_services.get(&instance.alloc_id)
     }
 
-    /// The checks of the node as a whole, except for whether it is alive.
+    /// The node-level checks, except for liveness.
     pub fn node_checks(&self, id: NodeId) -> &[NodeCheck] {
         self.node_checks.get(&id).map_or(&[], |checks| checks)
     }
@@ -40,7 +41,7 @@ impl Catalog {
         checks: &[NodeCheck],
     ) -> Result<(), Refusal> {
         let node = Arc::clone(self.current_node(id, epoch)?);
-        validation::node_checks(checks).map_err(|reason| invalid(&node.name, &reason))?;
+        validation::node_checks(checks).map_err(|reason| invalid(&node.name, reason.as_str()))?;
         self.check_node_services(&node, services)?;
         self.assign_vips_to(services.iter().map(|service| Cow::Borrowed(service.service.as_str())).collect())?;
         self.put_node_checks(at, id, checks);
@@ -49,7 +50,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Replaces the checks of the whole node, on which the health of its instances depends.
+    /// Replaces the node-level checks, on which the health of its instances depends.
     pub(crate) fn put_node_checks(&mut self, at: ApplyContext, id: NodeId, checks: &[NodeCheck]) {
         if self.node_checks(id) == checks {
             return;
@@ -86,35 +87,36 @@ impl Catalog {
     fn check_node_services(&self, node: &Node, services: &[NodeService]) -> Result<(), Refusal> {
         if services.len() > validation::NODE_SERVICES_MAX {
             let reason =
-                format!("registers {} services; a node may have {}", services.len(), validation::NODE_SERVICES_MAX);
+                format!("{} services exceed the limit of {} per node", services.len(), validation::NODE_SERVICES_MAX);
             return Err(invalid(&node.name, &reason));
         }
         if let Some(duplicate) = validation::duplicate(services.iter().map(|service| service.id.as_str())) {
             return Err(invalid(duplicate, "is registered twice"));
         }
         services.iter().try_for_each(|service| {
-            self.check_node_service(node, service).map_err(|reason| invalid(&service.id, &reason))
+            self.check_node_service(node, service).map_err(|reason| invalid(&service.id, reason.as_str()))
         })
     }
 
-    /// Checks whether the node can have this service. The error is a sentence.
-    pub fn check_node_service(&self, node: &Node, service: &NodeService) -> Result<(), String> {
+    /// Checks whether the node can have this service.
+    pub fn check_node_service(&self, node: &Node, service: &NodeService) -> Result<(), ValidationError> {
         if service.node_id != node.id {
-            return Err("is of another node".to_owned());
+            return Err(ValidationError::new("belongs to another node"));
         }
         validation::node_service(service)?;
         let unreachable = service.address.and_then(|address| self.unroutable_from(node, address));
-        unreachable.map_or(Ok(()), |reason| Err(reason.to_owned()))
+        unreachable.map_or(Ok(()), |reason| Err(ValidationError::new(reason)))
     }
 
-    /// Checks whether a program that registers itself at the node may use the address. The error is a
-    /// sentence.
-    pub fn check_address(&self, node: &Node, address: IpAddr) -> Result<(), String> {
+    /// Checks whether a program that registers itself at the node may use the address.
+    pub fn check_address(&self, node: &Node, address: IpAddr) -> Result<(), ValidationError> {
         let Some(reason) = self.unroutable_from(node, address) else { return Ok(()) };
-        Err(match self.nodes().find(|other| other.address == address) {
-            Some(other) => format!("{address} is node {}: register it at that node's own agent", other.name),
+        Err(ValidationError::new(match self.nodes().find(|other| other.address == address) {
+            Some(other) => {
+                format!("{address} belongs to node {}; register the service at that node's agent", other.name)
+            }
             None => format!("{address} {reason}"),
-        })
+        }))
     }
 
     fn unroutable_from(&self, node: &Node, address: IpAddr) -> Option<&'static str> {

@@ -23,7 +23,7 @@ impl Catalog {
     }
 
     pub(crate) fn fire_event(&mut self, at: ApplyContext, event: &UserEvent) -> Result<(), Refusal> {
-        event.check().map_err(|reason| invalid(&event.name, &reason))?;
+        event.check().map_err(|reason| invalid(&event.name, reason.as_str()))?;
         self.user_events.insert(at.index, Arc::new(UserEvent { fired_at_index: at.index, ..event.clone() }));
         if self.user_events.len() > EVENTS_MAX {
             self.user_events = self.user_events.without_min().1;
@@ -37,7 +37,7 @@ impl Catalog {
             QueryChange::Set(query) => self.set_query(at, query)?,
             QueryChange::Delete { id } => {
                 let removed = self.queries.remove(id);
-                removed.ok_or_else(|| invalid(&id.to_string(), "is the id of no query"))?;
+                removed.ok_or_else(|| invalid(&id.to_string(), "prepared query not found"))?;
             }
         }
         self.on_queries_changed(at);
@@ -46,10 +46,10 @@ impl Catalog {
 
     fn set_query(&mut self, at: ApplyContext, query: &PreparedQuery) -> Result<(), Refusal> {
         let refuse = |reason: &str| Err(invalid(&query.name, reason));
-        query.check().map_err(|reason| invalid(&query.name, &reason))?;
+        query.check().map_err(|reason| invalid(&query.name, reason.as_str()))?;
         let existing = self.queries.get(&query.id);
         if existing.is_none() && self.queries.len() >= QUERIES_MAX {
-            return refuse("is one query too many: 512 are kept at most; delete some first");
+            return refuse("reached the limit of 512 prepared queries; delete some first");
         }
         let has_same_name = |other: &&Arc<PreparedQuery>| {
             let same_kind = other.template.is_some() == query.template.is_some();
@@ -57,7 +57,7 @@ impl Catalog {
         };
         let is_named = query.template.is_some() || !query.name.is_empty();
         if is_named && self.queries().any(|other| has_same_name(&other)) {
-            return refuse("is the name of another query");
+            return refuse("another query has this name");
         }
         if let Some(id) = query.session.filter(|id| self.lock_session(*id).is_none()) {
             return Err(Refusal::SessionUnknown { id });

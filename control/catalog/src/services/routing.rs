@@ -44,7 +44,7 @@ impl Routing {
             generation: catalog.routing_generation(),
             ipv6_prefix: catalog
                 .bootstrap_record()
-                .map(|founding| MappedIpv6Prefix::of_cluster(&founding.authority.certificate_der)),
+                .map(|bootstrap| MappedIpv6Prefix::of_cluster(&bootstrap.authority.certificate_der)),
             ..RoutingDelta::default()
         };
         (delta.nodes, delta.removed_nodes) = self.nodes(catalog);

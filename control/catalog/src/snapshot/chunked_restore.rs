@@ -1,4 +1,4 @@
-//! A snapshot that an operator restores, uploaded in pieces through the log. It is not read until
+//! A snapshot that an operator restores, uploaded in chunks through the log. It is not read until
 //! it is complete: then the server's state machine replaces the command that completes it by
 //! [`model::Command::RestoreCatalog`] with the whole snapshot.
 
@@ -20,32 +20,32 @@ impl Catalog {
         Some(PendingRestore { id: pending.id, chunks: pending.chunks.iter().cloned().collect() })
     }
 
-    /// The id of the current draft and its number of pieces.
+    /// The id of the pending restore and its number of chunks.
     pub fn pending_restore_progress(&self) -> Option<(u64, usize)> {
         self.pending_restore.as_ref().map(|pending| (pending.id, pending.chunks.len()))
     }
 
     pub(crate) fn apply_restore_step(&mut self, change: &RestoreStep) -> Result<(), Refusal> {
         match change {
-            RestoreStep::AddChunk { restore_id: draft, number: 0, chunk: piece } => {
+            RestoreStep::AddChunk { restore_id, number: 0, chunk } => {
                 self.pending_restore =
-                    Some(RestoreChunks { id: *draft, chunks: Vector::unit(Arc::new(piece.clone())) });
+                    Some(RestoreChunks { id: *restore_id, chunks: Vector::unit(Arc::new(chunk.clone())) });
                 Ok(())
             }
-            RestoreStep::AddChunk { restore_id: draft, number, chunk: piece } => {
+            RestoreStep::AddChunk { restore_id, number, chunk } => {
                 let pending =
-                    self.pending_restore.as_mut().filter(|pending| pending.id == *draft).ok_or_else(incomplete)?;
+                    self.pending_restore.as_mut().filter(|pending| pending.id == *restore_id).ok_or_else(incomplete)?;
                 match pending.chunks.len().checked_sub(*number as usize) {
-                    Some(0) => pending.chunks.push_back(Arc::new(piece.clone())),
-                    // The piece was sent again, because the sender got no answer.
+                    Some(0) => pending.chunks.push_back(Arc::new(chunk.clone())),
+                    // The chunk was sent again, because the sender got no response.
                     Some(_) => {}
                     None => return Err(incomplete()),
                 }
                 Ok(())
             }
             RestoreStep::Commit { .. } => Err(incomplete()),
-            RestoreStep::Abort { restore_id: draft } => {
-                self.pending_restore = self.pending_restore.take().filter(|pending| pending.id != *draft);
+            RestoreStep::Abort { restore_id } => {
+                self.pending_restore = self.pending_restore.take().filter(|pending| pending.id != *restore_id);
                 Ok(())
             }
         }
@@ -53,12 +53,12 @@ impl Catalog {
 }
 
 impl RestoreChunks {
-    pub fn from_pending(draft: PendingRestore) -> Self {
-        Self { id: draft.id, chunks: draft.chunks.into_iter().collect() }
+    pub fn from_pending(pending: PendingRestore) -> Self {
+        Self { id: pending.id, chunks: pending.chunks.into_iter().collect() }
     }
 }
 
 fn incomplete() -> Refusal {
-    let reason = "is not whole: somebody else restores another one, or the servers changed leaders; restore it again";
+    let reason = "upload is incomplete: another restore started, or the leader changed; retry the restore";
     Refusal::StoreInvalid { name: "snapshot".to_owned(), reason: reason.to_owned() }
 }

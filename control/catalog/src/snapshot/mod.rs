@@ -66,7 +66,7 @@ impl Catalog {
     pub fn from_image(image: CatalogImage) -> Self {
         let mut catalog = Catalog {
             index: image.index,
-            feature_level: image.feature_level.max(1),
+            feature_level: image.feature_level.max(model::features::INITIAL),
             bootstrap_record: image.bootstrap.map(Arc::new),
             servers: image.servers.into_iter().map(|server| (server.id, server)).collect(),
             tokens: image.tokens.into_iter().map(|token| (token.digest, token)).collect(),

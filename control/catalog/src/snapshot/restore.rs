@@ -1,11 +1,10 @@
 //! Restores an operator's snapshot. This is a replicated command, so every server does it at the same
 //! log index.
 //!
-//! The snapshot replaces what users decided: jobs with their versions, allocations, evaluations,
-//! deployments and virtual addresses. Facts about the present are kept: servers, certificate
-//! authorities, signing keys, links to other regions, nodes with their epochs and address blocks, and where
-//! volumes are attached. Join tokens
-//! are kept too, because older ones would have spent uses again.
+//! The snapshot replaces what users decided: jobs with their versions, allocations, evaluations, deployments and
+//! virtual addresses. The current infrastructure is kept: servers, certificate authorities, signing keys, links to
+//! other regions, nodes with their epochs and address blocks, and where volumes are attached. Join tokens are kept too,
+//! because older ones would have spent uses again.
 //!
 //! A cluster that replaces a lost one also takes over its nodes. Their allocations keep running, and
 //! belong to the nodes again when these join.
@@ -13,7 +12,7 @@
 use crate::{ApplyContext, Catalog};
 use model::{
     AWAITING_REJOIN, BootstrapRecord, CatalogImage, ClientStatus, CsiVolume, Evaluation, Index, JobIndices, Node,
-    NodeId, NodeStatus, Refusal, Table, features,
+    NodeId, NodeStatus, Refusal, Table,
 };
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -69,9 +68,6 @@ impl Catalog {
     /// Keeps virtual addresses assigned since the snapshot. Clients may still use them, so they must not go
     /// to other services.
     fn keep_vips(&mut self, before: &Catalog) {
-        if before.feature_level < features::RESTORE_KEEPS_FACTS {
-            return;
-        }
         let taken: BTreeSet<IpAddr> = self.vips.values().copied().collect();
         for (name, vip) in before.vips.iter().filter(|(_, vip)| !taken.contains(vip)) {
             self.vips.entry(name.clone()).or_insert(*vip);
@@ -96,8 +92,8 @@ impl Catalog {
     fn merged_volumes(&self, of_image: &[CsiVolume]) -> Vec<CsiVolume> {
         let mut volumes: BTreeMap<&str, CsiVolume> =
             of_image.iter().map(|volume| (volume.id.as_str(), volume.clone())).collect();
-        let keeps = self.feature_level >= features::RESTORE_KEEPS_FACTS;
-        for known in self.volumes.values().filter(|_| keeps) {
+
+        for known in self.volumes.values() {
             let same =
                 |volume: &&mut CsiVolume| (&volume.plugin, &volume.external_id) == (&known.plugin, &known.external_id);
             match volumes.get_mut(known.id.as_str()).filter(same) {
@@ -116,8 +112,8 @@ impl Catalog {
         self.tables = [index; Table::ALL.len()];
     }
 
-    /// Index of the last restore seen by this server's process. Agents and others who reported something
-    /// before it must report it again.
+    /// Index of the last restore seen by this server's process. Agents must repeat the reports that they sent before
+    /// it.
     pub fn restored_at(&self) -> Index {
         self.restored_at
     }
@@ -127,7 +123,7 @@ impl Catalog {
     fn nodes_to_await(&self, bootstrap: &BootstrapRecord, image: &CatalogImage) -> BTreeSet<NodeId> {
         let of_this_cluster =
             |theirs: &BootstrapRecord| theirs.authority.certificate_der == bootstrap.authority.certificate_der;
-        if self.feature_level < features::AWAITED_NODES || image.bootstrap.as_ref().is_none_or(of_this_cluster) {
+        if image.bootstrap.as_ref().is_none_or(of_this_cluster) {
             return BTreeSet::new();
         }
         let may_rejoin = |node: &&Arc<Node>| {
@@ -145,12 +141,8 @@ impl Catalog {
         };
         // The state of such a node is unknown until its agent registers.
         let new = |node: &Arc<Node>| {
-            let (status, status_changed_at) = match self.feature_level {
-                _ if awaited.contains(&node.id) => (NodeStatus::Suspect, at.time),
-                features::RESTORED_NODES_ARE_DOWN.. => (NodeStatus::Down, at.time),
-                _ => (node.status, node.status_changed_at),
-            };
-            Arc::new(Node { status, status_changed_at, modified_at_index: at.index, ..Node::clone(node) })
+            let status = if awaited.contains(&node.id) { NodeStatus::Suspect } else { NodeStatus::Down };
+            Arc::new(Node { status, status_changed_at: at.time, modified_at_index: at.index, ..Node::clone(node) })
         };
         let added = of_image.iter().filter(missing).map(new);
         let mut nodes: Vec<_> = self.nodes.values().cloned().chain(added).collect();
@@ -163,11 +155,12 @@ impl Catalog {
 fn check_ranges(own: &Arc<BootstrapRecord>, image: &CatalogImage) -> Result<(), Refusal> {
     let refuse = |range: String, reason: &str| Err(Refusal::RangeInvalid { range, reason: reason.to_owned() });
     match &image.bootstrap {
-        None => refuse("none".to_owned(), "the snapshot is of a cluster that was never bootstrapped"),
+        None => refuse("none".to_owned(), "the snapshot is from a cluster that was never bootstrapped"),
         Some(theirs) if theirs.alloc_range != own.alloc_range || theirs.vip_range != own.vip_range => refuse(
             format!("{} and {}", theirs.alloc_range, theirs.vip_range),
             &format!(
-                "the snapshot's ranges are not this cluster's {} and {}; restore into a cluster with the same ranges",
+                "the snapshot's ranges differ from this cluster's {} and {}; restore into a cluster with the same \
+                 ranges",
                 own.alloc_range, own.vip_range
             ),
         ),
@@ -238,7 +231,7 @@ fn rebase_indexes(at: ApplyContext, mut image: CatalogImage, nodes: &BTreeSet<No
         node.created_at_index = clamp(node.created_at_index);
         node.modified_at_index = at.index;
     }
-    // They are news of before.
+    // Old events must not be delivered again.
     image.user_events.clear();
     for query in image.queries.iter_mut().map(Arc::make_mut) {
         query.created_at_index = clamp(query.created_at_index);

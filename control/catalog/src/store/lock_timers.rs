@@ -85,8 +85,8 @@ mod tests {
         }
     }
 
-    fn catalog(sessions: Vec<LockSession>, held_back: Vec<LockDelay>) -> Catalog {
-        Catalog::from_image(CatalogImage { lock_sessions: sessions, lock_delays: held_back, ..CatalogImage::default() })
+    fn catalog(sessions: Vec<LockSession>, lock_delays: Vec<LockDelay>) -> Catalog {
+        Catalog::from_image(CatalogImage { lock_sessions: sessions, lock_delays, ..CatalogImage::default() })
     }
 
     #[test]

@@ -66,22 +66,22 @@ impl Catalog {
     fn create_lock_session(&mut self, at: ApplyContext, session: &LockSession) -> Result<(), Refusal> {
         let refuse = |reason: &str| Err(invalid(&session.name, reason));
         if session.name.len() > KEY_BYTES_MAX || session.name.chars().any(char::is_control) {
-            return refuse("is no name for a session: it has more than 512 bytes or control characters");
+            return refuse("invalid session name: must not exceed 512 bytes or contain control characters");
         }
         if session.ttl.is_some_and(|ttl| !(TTL_MIN..=TTL_MAX).contains(&ttl)) || session.lock_delay > LOCK_DELAY_MAX {
-            return refuse("is a session whose TTL is not between 10s and 24h, or whose lock delay is over 60s");
+            return refuse("invalid session: the TTL must be between 10s and 24h, and the lock delay at most 60s");
         }
         if self.lock_sessions.len() >= SESSIONS_MAX {
-            return refuse("is one session too many: 16384 are kept at most; destroy some, or give them a TTL");
+            return refuse("reached the limit of 16384 sessions; destroy some, or give them a TTL");
         }
         if let Some(id) = session.node_id.filter(|id| self.is_invalidated_by_node(session, *id)) {
             return Err(Refusal::NodeUnknown { id });
         }
         if session.checks.len() > CHECKS_MAX {
-            return refuse("is a session with more than 64 checks");
+            return refuse("a session may have at most 64 checks");
         }
         if let Some(check) = self.failed_check(session) {
-            return Err(invalid(check, "is critical, or no check that a program has registered at the session's node"));
+            return Err(invalid(check, "check is critical, or is not registered at the session's node"));
         }
         let session =
             LockSession { created_at_index: at.index, renewed_at_index: at.index, ..LockSession::clone(session) };
@@ -99,7 +99,7 @@ impl Catalog {
         }
     }
 
-    /// The ids of the checks that programs have registered at the node, without those that are critical.
+    /// The ids of the non-critical checks that are registered at the node's agent.
     fn non_critical_checks(&self, id: NodeId) -> BTreeSet<&str> {
         let of_services = self.node_services(id).flat_map(|service| &service.checks);
         let all = self.node_checks(id).iter().chain(of_services);

@@ -7,7 +7,7 @@ pub(crate) mod transactions;
 use crate::{ApplyContext, Catalog};
 use model::store::lock::{VARIABLE_LOCK_PREFIX, variable_key};
 use model::store::{KV_VALUE_BYTES_MAX, VARIABLE_BYTES_MAX, key_problem, path_problem};
-use model::{Autopilot, Index, KvChange, KvEntry, Refusal, Table, Variable, VariableChange, features};
+use model::{Autopilot, Index, KvChange, KvEntry, Refusal, Table, Variable, VariableChange};
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -57,9 +57,9 @@ impl Catalog {
                 self.delete_keys(at, vec![key.clone()]);
             }
             KvChange::DeletePrefix { prefix } => {
-                let locks_stay = self.feature_level >= features::VARIABLE_LOCKS_STAY;
+                // The locks of variables are not keys to clients.
                 let keys = self.kv_prefix(prefix).map(|entry| &entry.key);
-                let keys = keys.filter(|key| !locks_stay || !key.starts_with(VARIABLE_LOCK_PREFIX)).cloned().collect();
+                let keys = keys.filter(|key| !key.starts_with(VARIABLE_LOCK_PREFIX)).cloned().collect();
                 self.delete_keys(at, keys);
             }
         }
@@ -97,7 +97,7 @@ impl Catalog {
         }
         let existing = self.kv.get(key);
         if existing.is_none() && self.kv.len() >= KEYS_MAX {
-            return Err(invalid(key, "is one key too many: 1048576 are kept at most; delete some first"));
+            return Err(invalid(key, "reached the limit of 1048576 keys; delete some first"));
         }
         Ok(KvEntry {
             key: key.to_owned(),
@@ -133,9 +133,7 @@ impl Catalog {
             change;
         let key = (namespace.clone(), path.clone());
         let existing = self.variables.get(&key);
-        if self.feature_level >= features::VARIABLE_LOCKS {
-            self.check_variable_lock(change)?;
-        }
+        self.check_variable_lock(change)?;
         check_cas(path, *cas, existing.map(|variable| variable.modified_at_index))?;
         match change {
             VariableChange::Set { sealed, .. } => {
@@ -152,7 +150,7 @@ impl Catalog {
 
     /// Checks that the change comes from the holder of the variable's lock. Only when the command
     /// is applied is it certain who that is.
-    pub fn check_variable_lock(&self, change: &VariableChange) -> Result<(), Refusal> {
+    fn check_variable_lock(&self, change: &VariableChange) -> Result<(), Refusal> {
         let (namespace, path, claimed) = match change {
             VariableChange::Set { namespace, path, lock, .. } => (namespace, path, *lock),
             VariableChange::Delete { namespace, path, .. } => (namespace, path, None),
@@ -193,7 +191,7 @@ fn written(
         return Err(invalid(path, problem));
     }
     if sealed.len() > VARIABLE_BYTES_MAX + SEAL_BYTES_MAX {
-        return Err(invalid(path, "has items of more than 64 KiB"));
+        return Err(invalid(path, "items exceed the limit of 64 KiB"));
     }
     Ok(Variable {
         namespace: namespace.clone(),

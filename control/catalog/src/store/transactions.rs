@@ -1,4 +1,4 @@
-//! Transactions over keys and machines without an agent: every step takes effect, or none.
+//! Transactions over keys and external services: every operation takes effect, or none.
 
 use crate::services::external::record_bytes;
 use crate::store::check_cas;
@@ -10,7 +10,29 @@ use std::sync::Arc;
 /// Counted for each result, beside its texts.
 const RESULT_BYTES: usize = 64;
 
-/// What the steps so far have read, within the limit for one transaction.
+/// Why one operation failed. Clients get the text, with the operation's position.
+#[derive(Debug, thiserror::Error)]
+enum TxnError {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("the transaction's results exceed the limit of 2 MiB; read fewer keys at once")]
+    TooLarge,
+    // Consul's wording.
+    #[error("key {0:?} doesn't exist")]
+    KeyNotFound(String),
+    #[error("key {0:?} exists")]
+    KeyExists(String),
+    #[error("key {key:?} was last modified at index {current}, not at {expected}")]
+    IndexMismatch { key: String, current: Index, expected: Index },
+    #[error("key {key:?} is held by no session, not by session {expected}")]
+    NotLocked { key: String, expected: LockSessionId },
+    #[error("key {key:?} is held by session {holder}, not by session {expected}")]
+    WrongHolder { key: String, holder: LockSessionId, expected: LockSessionId },
+    #[error("{0} is not registered through the catalog")]
+    ExternalNotFound(ExternalId),
+}
+
+/// What the operations so far have read, within the limit for one transaction.
 #[derive(Default)]
 struct TxnResults {
     results: Vec<TxnResult>,
@@ -18,14 +40,14 @@ struct TxnResults {
 }
 
 impl TxnResults {
-    fn add(&mut self, entry: &Arc<KvEntry>) -> Result<(), String> {
+    fn add(&mut self, entry: &Arc<KvEntry>) -> Result<(), TxnError> {
         self.push(entry.key.len() + entry.value.len(), TxnResult::Key(Arc::clone(entry)))
     }
 
-    fn push(&mut self, bytes: usize, result: TxnResult) -> Result<(), String> {
+    fn push(&mut self, bytes: usize, result: TxnResult) -> Result<(), TxnError> {
         self.bytes += bytes + RESULT_BYTES;
         if self.bytes > READ_BYTES_MAX {
-            return Err("this and the operations before it read more than 2 MiB; read less at once".to_owned());
+            return Err(TxnError::TooLarge);
         }
         self.results.push(result);
         Ok(())
@@ -33,67 +55,68 @@ impl TxnResults {
 }
 
 impl Catalog {
-    /// What a transaction finds that changes nothing.
+    /// Runs a read-only transaction.
     pub fn read_transaction(&self, ops: &[TxnOp]) -> Result<Vec<TxnResult>, Refusal> {
         self.clone().apply_transaction(ApplyContext { index: self.index, time: Timestamp::default() }, ops)
     }
 
-    /// Takes all steps, also after one has failed, so that the caller learns of every failure. The caller discards
-    /// this catalog if there is any.
+    /// Applies all operations, also after one has failed, so that the caller learns of every failure. The caller
+    /// discards this catalog if there is any.
     pub(crate) fn apply_transaction(&mut self, at: ApplyContext, ops: &[TxnOp]) -> Result<Vec<TxnResult>, Refusal> {
         let (mut results, mut failures) = (TxnResults::default(), Vec::new());
         for (position, op) in (0..).zip(ops) {
             if let Err(reason) = self.apply_op(at, op, &mut results) {
-                failures.push((position, reason));
+                failures.push((position, reason.to_string()));
             }
         }
         if failures.is_empty() { Ok(results.results) } else { Err(Refusal::TransactionFailed { failures }) }
     }
 
-    fn apply_op(&mut self, at: ApplyContext, op: &TxnOp, results: &mut TxnResults) -> Result<(), String> {
-        let text = |refusal: Refusal| refusal.to_string();
+    fn apply_op(&mut self, at: ApplyContext, op: &TxnOp, results: &mut TxnResults) -> Result<(), TxnError> {
         match op {
             TxnOp::Change(change) => {
-                self.change_kv(at, change).map_err(text)?;
+                self.change_kv(at, change)?;
                 match change {
                     KvChange::Set { key, .. } => self.add_key_metadata(key, results),
                     KvChange::Delete { .. } | KvChange::DeletePrefix { .. } => Ok(()),
                 }
             }
             TxnOp::Acquire(write) => {
-                self.acquire(at, write).map_err(text)?;
+                self.acquire(at, write)?;
                 self.add_key_metadata(&write.key, results)
             }
             TxnOp::Release(write) => {
-                self.release(at, write).map_err(text)?;
+                self.release(at, write)?;
                 self.add_key_metadata(&write.key, results)
             }
             TxnOp::Read { key, must_exist } => match self.kv(key) {
                 Some(entry) => results.add(entry),
-                None if *must_exist => Err(format!("key {key:?} doesn't exist")),
+                None if *must_exist => Err(TxnError::KeyNotFound(key.clone())),
                 None => results.add(&Arc::new(absent(key))),
             },
             TxnOp::ReadPrefix { prefix } => self.kv_prefix(prefix).try_for_each(|entry| results.add(entry)),
             TxnOp::CheckIndex { key, index } => {
                 let current = self.existing(key)?.modified_at_index;
-                match current == *index {
-                    true => self.add_key_metadata(key, results),
-                    false => Err(format!("key {key:?} changed last at index {current}, not at {index}")),
+                if current == *index {
+                    self.add_key_metadata(key, results)
+                } else {
+                    Err(TxnError::IndexMismatch { key: key.clone(), current, expected: *index })
                 }
             }
             TxnOp::CheckSession { key, session } => match self.existing(key)?.session {
                 Some(holder) if holder == *session => self.add_key_metadata(key, results),
-                holder => Err(wrong_holder(key, holder, *session)),
+                Some(holder) => Err(TxnError::WrongHolder { key: key.clone(), holder, expected: *session }),
+                None => Err(TxnError::NotLocked { key: key.clone(), expected: *session }),
             },
             TxnOp::CheckAbsent { key } => match self.kv(key) {
-                Some(_) => Err(format!("key {key:?} exists")),
+                Some(_) => Err(TxnError::KeyExists(key.clone())),
                 None => Ok(()),
             },
             TxnOp::External(op) => match &**op {
                 ExternalOp::Change { change, cas } => {
                     let (name, modified) = self.last_external_change(change);
-                    check_cas(&name, *cas, modified).map_err(text)?;
-                    self.change_external(at, change).map_err(text)?;
+                    check_cas(&name, *cas, modified)?;
+                    self.change_external(at, change)?;
                     change.written_id().map_or(Ok(()), |id| self.add_external(&id, results))
                 }
                 ExternalOp::Get(id) => self.add_external(id, results),
@@ -101,25 +124,20 @@ impl Catalog {
         }
     }
 
-    fn existing(&self, key: &str) -> Result<&Arc<KvEntry>, String> {
-        self.kv(key).ok_or_else(|| format!("key {key:?} doesn't exist"))
+    fn existing(&self, key: &str) -> Result<&Arc<KvEntry>, TxnError> {
+        self.kv(key).ok_or_else(|| TxnError::KeyNotFound(key.to_owned()))
     }
 
     /// Adds a key without its value, which the caller knows or did not ask for.
-    fn add_key_metadata(&self, key: &str, results: &mut TxnResults) -> Result<(), String> {
+    fn add_key_metadata(&self, key: &str, results: &mut TxnResults) -> Result<(), TxnError> {
         let entry = KvEntry { value: Vec::new(), ..KvEntry::clone(self.existing(key)?) };
         results.add(&Arc::new(entry))
     }
 
-    fn add_external(&self, id: &ExternalId, results: &mut TxnResults) -> Result<(), String> {
-        let record = self.external_record(id).ok_or_else(|| format!("{id} is not registered through the catalog"))?;
+    fn add_external(&self, id: &ExternalId, results: &mut TxnResults) -> Result<(), TxnError> {
+        let record = self.external_record(id).ok_or_else(|| TxnError::ExternalNotFound(id.clone()))?;
         results.push(record_bytes(&record), TxnResult::External(record))
     }
-}
-
-fn wrong_holder(key: &str, holder: Option<LockSessionId>, wanted: LockSessionId) -> String {
-    let holder = holder.map_or_else(|| "no session".to_owned(), |holder| format!("session {holder}"));
-    format!("key {key:?} is held by {holder}, not by session {wanted}")
 }
 
 fn absent(key: &str) -> KvEntry {

@@ -1,4 +1,4 @@
-//! Tests of API access control: tokens, policies and roles.
+//! Tests of ACL tokens, policies and roles.
 
 use super::fixtures::*;
 use crate::Catalog;
@@ -47,10 +47,9 @@ fn refusal(log: &mut Log, asked: AclChange) -> String {
 #[test]
 fn tokens_keep_their_secret_and_kind_until_deleted() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     log.must(change(AclChange::Bootstrap(token(1, &[]))));
-    assert!(refusal(&mut log, AclChange::Bootstrap(token(2, &[]))).contains("bootstrapped already"));
-    assert!(refusal(&mut log, AclChange::AddToken(token(2, &["ops"]))).contains("no policy"));
+    assert!(refusal(&mut log, AclChange::Bootstrap(token(2, &[]))).contains("bootstrap already done"));
+    assert!(refusal(&mut log, AclChange::AddToken(token(2, &["ops"]))).contains("policy not found"));
     log.must(change(AclChange::SetPolicy(policy("ops"))));
     log.must(change(AclChange::AddToken(token(2, &["ops"]))));
     let accessor = token(2, &[]).accessor;
@@ -58,20 +57,19 @@ fn tokens_keep_their_secret_and_kind_until_deleted() {
         let AclToken { policies, roles, .. } = token(2, policies);
         AclChange::UpdateToken { accessor, name: "new".to_owned(), policies, roles }
     };
-    assert!(refusal(&mut log, edit(&[])).contains("without policies"));
+    assert!(refusal(&mut log, edit(&[])).contains("requires at least one policy"));
     log.must(change(edit(&["ops"])));
     let found = log.state.acl_token_by_digest(&[2; 32]).unwrap();
     assert_eq!((found.name.as_str(), found.is_management, found.expires_at), ("new", false, Timestamp(7)));
     log.must(change(AclChange::DeleteTokens(vec![accessor])));
     assert!(log.state.acl_token_by_digest(&[2; 32]).is_none());
-    assert!(refusal(&mut log, edit(&["ops"])).contains("is no token"), "an edit brings none back");
+    assert!(refusal(&mut log, edit(&["ops"])).contains("ACL token not found"), "an edit brings none back");
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }
 
 #[test]
 fn a_role_needs_policies_and_a_unique_name() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     log.must(change(AclChange::SetPolicy(policy("ops"))));
     let role = |number: u128, name: &str, policy: &str| {
         AclChange::SetRole(AclRole {
@@ -85,8 +83,8 @@ fn a_role_needs_policies_and_a_unique_name() {
     };
     log.must(change(role(1, "team", "ops")));
     assert!(refusal(&mut log, role(2, "team", "ops")).contains("another role"));
-    assert!(refusal(&mut log, role(2, "other", "none")).contains("no policy"));
-    assert!(refusal(&mut log, role(2, "a b", "ops")).contains("not usable"));
+    assert!(refusal(&mut log, role(2, "other", "none")).contains("policy not found"));
+    assert!(refusal(&mut log, role(2, "a b", "ops")).contains("invalid name"));
     log.must(change(role(1, "crew", "ops")));
     assert_eq!(log.state.acl_roles().map(|role| role.name.as_str()).collect::<Vec<_>>(), ["crew"]);
 }
@@ -94,7 +92,6 @@ fn a_role_needs_policies_and_a_unique_name() {
 #[test]
 fn a_task_scope_has_no_gaps() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     let of = |[namespace, job, group, task]: [&str; 4]| {
         let [namespace, job, group, task] = [namespace, job, group, task].map(str::to_owned);
         AclChange::SetPolicy(AclPolicy { tasks: Some(TaskScope { namespace, job, group, task }), ..policy("ops") })
@@ -102,7 +99,7 @@ fn a_task_scope_has_no_gaps() {
     log.must(change(of(["default", "web", "", ""])));
     log.must(change(of(["default", "web", "main", "api"])));
     for gap in [["", "web", "", ""], ["default", "", "main", ""], ["default", "web", "", "api"], [""; 4]] {
-        assert!(refusal(&mut log, of(gap)).contains("names some tasks"), "{gap:?}");
+        assert!(refusal(&mut log, of(gap)).contains("incomplete job ACL"), "{gap:?}");
     }
     assert_eq!(Catalog::from_image(log.state.image()).image(), log.state.image());
 }

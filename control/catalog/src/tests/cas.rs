@@ -1,4 +1,4 @@
-//! Tests of changes that depend on nobody else having changed the same.
+//! Tests of check-and-set.
 
 use super::fixtures::Log;
 use super::{acl, intentions, namespaces, regions};
@@ -8,8 +8,7 @@ use model::{
 };
 
 fn ready() -> Log {
-    let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
+    let log = Log::ready();
     log
 }
 

@@ -66,9 +66,9 @@ fn readers_get_every_batch_in_order_or_a_lag_error() {
         feed.record(&pair[0], &pair[1], 0);
     }
     assert_eq!(indices(&feed, &mut from_now), Err(Lagged { seen: 10 }));
-    assert_eq!(feed.after(3), Err(Lagged { seen: 3 }), "who resumes there has missed some");
+    assert_eq!(feed.after(3), Err(Lagged { seen: 3 }), "a reader that resumes there has a gap");
     assert_eq!(feed.after(15).unwrap().unwrap().index, 16);
-    // Who asks for a place nearby, as Nomad's clients do, starts at the oldest batch that is left.
+    // A reader that asks for an approximate index, as Nomad's clients do, starts at the oldest batch that is left.
     assert_eq!(indices(&feed, &mut feed.start_position(3)).unwrap(), [16, 17, 18, 19, 20]);
     let mut late = feed.start_position(20);
     feed.reset(30);
@@ -95,7 +95,7 @@ fn large_values_weigh_as_many_changes() {
         feed.record(&pair[0], &pair[1], 0);
     }
     assert_eq!(feed.after(7).unwrap().unwrap().index, 8);
-    assert_eq!(feed.after(6), Err(Lagged { seen: 6 }), "nobody keeps so much for readers");
+    assert_eq!(feed.after(6), Err(Lagged { seen: 6 }), "the ring does not hold that much");
 }
 
 #[test]
@@ -109,7 +109,7 @@ fn large_commands_weigh_as_many_changes() {
     assert_eq!(feed.after(5), Err(Lagged { seen: 5 }));
 }
 
-/// Applies the command and returns whether it changed anything, and the kinds of records that its events tell of.
+/// Applies the command and returns whether it changed anything, and the kinds of records in its events.
 fn told(log: &mut Log, command: Command) -> (bool, Vec<&'static str>) {
     let (before, mut feed) = (log.state.clone(), Feed::new(100));
     log.must(command);
@@ -132,7 +132,7 @@ fn removing_a_terminal_object_emits_no_event() {
     log.register(job("web", 0));
     let eval = log.new_eval("web");
     let (changed, events) = told(&mut log, Command::DeregisterJob { job_id: job_id("web"), purge: true, eval });
-    assert!(changed && events.contains(&"job"), "somebody has to hear of it: {events:?}");
+    assert!(changed && events.contains(&"job"), "an event is required: {events:?}");
     let stable = Command::MarkStable { job_id: job_id("once"), version: 0, stable: true };
     assert_eq!(told(&mut log, stable), (true, Vec::new()), "nobody registered anything");
     let done: Vec<_> = log

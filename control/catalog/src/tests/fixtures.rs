@@ -21,7 +21,8 @@ pub(super) struct Log {
 
 impl Default for Log {
     fn default() -> Self {
-        Self { state: Catalog::default(), now: 10, evals: 1 << 64 }
+        let state = Catalog { feature_level: model::FEATURE_LEVEL, ..Catalog::default() };
+        Self { state, now: 10, evals: 1 << 64 }
     }
 }
 
@@ -30,6 +31,16 @@ impl Log {
         let mut log = Self::default();
         log.must(bootstrap("10.64.0.0/11", "10.43.0.0/16"));
         log
+    }
+
+    /// As a log is before its first server has raised the feature level.
+    pub(super) fn at_initial_level(mut self) -> Self {
+        self.state.feature_level = model::features::INITIAL;
+        self
+    }
+
+    pub(super) fn raise_level(&mut self) {
+        self.must(Command::SetFeatureLevel { level: model::features::BASELINE });
     }
 
     pub(super) fn apply(&mut self, command: Command) -> Result<Applied, Refusal> {
@@ -93,7 +104,7 @@ impl Log {
 }
 
 pub(super) fn at(now: u64, command: Command) -> Envelope {
-    Envelope { proposed_at: Timestamp::from_secs(now), feature_level: 1, command }
+    Envelope { proposed_at: Timestamp::from_secs(now), feature_level: model::features::INITIAL, command }
 }
 
 /// Parses `web`, or `web@dev` for a job in another namespace.

@@ -1,6 +1,6 @@
 use super::fixtures::Log;
 use crate::Catalog;
-use model::{Command, FEATURE_LEVEL, Index, Intention, IntentionChange};
+use model::{Command, Index, Intention, IntentionChange};
 
 pub(super) fn set(source: &str, destination: &str, allow: bool) -> Command {
     Command::ChangeIntention(IntentionChange::Set(Intention {
@@ -21,7 +21,6 @@ fn delete(source: &str, destination: &str) -> Command {
 #[test]
 fn there_is_one_intention_between_two_services() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     let created = log.must(set("web", "db", true)).index;
     log.must(set("*", "db@blue", false));
     let changed = log.must(set("web", "db", false)).index;

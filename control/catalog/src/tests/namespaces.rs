@@ -3,14 +3,12 @@
 use super::fixtures::*;
 use crate::Catalog;
 use model::{
-    AllocatedPort, Allocation, AllowDenyList, ClientStatus, Command, ConfigValue, ExternalChange, ExternalService,
-    FEATURE_LEVEL, Job, JobId, Namespace, NamespaceChange, Plugin, PluginConfig, Refusal, TaskDriver, VariableChange,
-    Weights,
+    AllocatedPort, Allocation, AllowDenyList, ClientStatus, Command, ConfigValue, ExternalChange, ExternalService, Job,
+    JobId, Namespace, NamespaceChange, Plugin, PluginConfig, Refusal, TaskDriver, VariableChange, Weights,
 };
 
 fn cluster() -> Log {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 4 });
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     log.must(set(Namespace::named("dev")));
     log
@@ -96,8 +94,8 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id }));
     log.must(delete("dev"));
     assert!(log.state.job(&dev).is_none() && log.state.evals_of_job(&dev).next().is_none());
-    assert!(reason(log.refused(variable(Some(vec![1])))).contains("no namespace"));
-    for (name, why) in [("default", "always there"), ("dev", "is no namespace")] {
+    assert!(reason(log.refused(variable(Some(vec![1])))).contains("not found"));
+    for (name, why) in [("default", "always there"), ("dev", "namespace not found")] {
         assert!(reason(log.refused(delete(name))).contains(why), "{name}");
     }
 }
@@ -118,7 +116,7 @@ fn namespace_restrictions_reject_jobs() {
     }
     log.must(set(Namespace { pools: denied("*"), ..dev() }));
     log.must(registration(pool("default")));
-    for (name, why) in [("a b", "letters"), ("Dev", "capitals"), (&"a".repeat(64), "63")] {
+    for (name, why) in [("a b", "letters"), ("Dev", "letter case"), (&"a".repeat(64), "63")] {
         assert!(reason(log.refused(set(Namespace::named(name)))).contains(why), "{name}");
     }
 }
@@ -126,7 +124,6 @@ fn namespace_restrictions_reject_jobs() {
 #[test]
 fn container_host_networking_follows_namespace_restrictions() {
     let mut log = cluster();
-    log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     let network_modes = AllowDenyList { denied: ["host".to_owned()].into(), ..AllowDenyList::default() };
     log.must(set(Namespace { network_modes, ..Namespace::named("dev") }));
     let container = |mode: &str| {

@@ -88,7 +88,7 @@ fn command(log: &mut Log, dice: Dice) -> Command {
             updates.iter_mut().for_each(|update| update.address = Some(address));
             Command::UpdateAllocs { node_id: node, epoch, updates, evals: Vec::new() }
         }
-        _ => Command::SetFeatureLevel { level: u32::from(b % 2) },
+        _ => Command::SetFeatureLevel { level: model::FEATURE_LEVEL - u32::from(b % 2) },
     }
 }
 

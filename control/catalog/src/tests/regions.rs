@@ -1,6 +1,6 @@
 use super::fixtures::Log;
 use crate::Catalog;
-use model::{Command, FEATURE_LEVEL, Index, JoinToken, LinkChange, LinkId, RegionLink, Role, Timestamp};
+use model::{Command, Index, JoinToken, LinkChange, LinkId, RegionLink, Role, Timestamp};
 
 pub(super) fn link(id: u128, region: &str) -> RegionLink {
     RegionLink {
@@ -22,7 +22,6 @@ fn change(change: LinkChange) -> Command {
 #[test]
 fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     let added = log.must(change(LinkChange::Add(link(1, "us")))).index;
     for wrong in ["us", "global", "", "a b"] {
         log.refused(change(LinkChange::Add(link(2, wrong))));
@@ -44,7 +43,6 @@ fn a_region_is_linked_once_and_updates_do_not_recreate_it() {
 #[test]
 fn a_token_is_not_spent_on_a_region_that_cannot_be_linked() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: FEATURE_LEVEL });
     log.must(change(LinkChange::Add(link(1, "us"))));
     let digest = [5; 32];
     let token = JoinToken { digest, role: Role::Region, uses_left: 1, expires_at: Timestamp::NEVER, last_user: None };

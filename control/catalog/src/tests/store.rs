@@ -1,4 +1,4 @@
-//! Tests of keys, variables, settings, and the node fields added in feature level 2.
+//! Tests of keys, locks, variables, settings, and services without allocations.
 
 use super::fixtures::*;
 use crate::{Catalog, Routing};
@@ -16,7 +16,6 @@ use std::time::Duration;
 #[test]
 fn keys_are_set_compared_listed_and_deleted() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let set = |key: &str, value: &str, cas: Option<u64>| {
         let (key, value) = (key.to_owned(), value.as_bytes().to_vec());
         Command::ChangeKv(KvChange::Set { key, value, flags: 7, cas: cas.map(Index) })
@@ -36,7 +35,7 @@ fn keys_are_set_compared_listed_and_deleted() {
     let before = log.state.kv_prefix_index("app/");
     log.must(Command::ChangeKv(KvChange::DeletePrefix { prefix: "app/".to_owned() }));
     assert!(keys(&log, "app/").is_empty() && keys(&log, "") == ["other"]);
-    assert!(log.state.kv_prefix_index("app/") > before, "whoever waits for the prefix hears of its end");
+    assert!(log.state.kv_prefix_index("app/") > before, "blocking queries see the deletion");
     log.must(Command::ChangeKv(KvChange::Delete { key: "app/a".to_owned(), cas: Some(first) }));
     for bad in ["", "a\nb"] {
         assert!(matches!(log.refused(set(bad, "", None)), Refusal::StoreInvalid { .. }), "{bad:?}");
@@ -72,7 +71,6 @@ fn write(key: &str, session: &LockSession) -> LockedWrite {
 #[test]
 fn one_session_at_a_time_holds_a_key() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let (one, two) = (lock_session(1, SessionBehavior::Release, None), lock_session(2, SessionBehavior::Delete, None));
     log.must(lock(LockChange::Create(one.clone())));
     log.must(lock(LockChange::Create(two.clone())));
@@ -95,7 +93,6 @@ fn one_session_at_a_time_holds_a_key() {
 #[test]
 fn a_transaction_changes_all_of_its_keys_or_none() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 7 });
     let session = lock_session(1, SessionBehavior::Release, None);
     log.must(lock(LockChange::Create(session.clone())));
     let set = |key: &str, cas| {
@@ -140,13 +137,12 @@ fn a_transaction_changes_all_of_its_keys_or_none() {
     let big = KvChange::Set { key: "big".to_owned(), value: vec![0; 500 << 10], flags: 0, cas: None };
     log.must(Command::ChangeKv(big));
     let refused = log.state.read_transaction(&vec![all; 5]);
-    assert!(matches!(refused, Err(Refusal::TransactionFailed { .. })), "an outcome has room for so much only");
+    assert!(matches!(refused, Err(Refusal::TransactionFailed { .. })), "results are limited in size");
 }
 
 #[test]
 fn a_key_cannot_be_acquired_during_its_lock_delay() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let (lost, next) =
         (lock_session(1, SessionBehavior::Release, Some(1)), lock_session(2, SessionBehavior::Release, None));
     log.must(lock(LockChange::Create(lost.clone())));
@@ -167,7 +163,6 @@ fn a_key_cannot_be_acquired_during_its_lock_delay() {
 #[test]
 fn a_session_that_survives_its_node_keeps_its_keys_while_that_is_down() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let session = LockSession { survives_node: true, ..lock_session(1, SessionBehavior::Release, Some(1)) };
     log.must(lock(LockChange::Create(session.clone())));
     log.must(lock(LockChange::Acquire(write("leader", &session))));
@@ -180,7 +175,6 @@ fn a_session_that_survives_its_node_keeps_its_keys_while_that_is_down() {
 #[test]
 fn only_a_session_with_a_ttl_outlives_a_collected_node() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 4 });
     log.must(Command::RegisterNode(Box::new(node(1, "n1"))));
     let timed = LockSession { survives_node: true, ..lock_session(1, SessionBehavior::Release, Some(1)) };
     let endless = LockSession { id: LockSessionId::from_random(2), ttl: None, ..timed.clone() };
@@ -196,7 +190,6 @@ fn only_a_session_with_a_ttl_outlives_a_collected_node() {
 #[test]
 fn a_session_that_was_renewed_meanwhile_does_not_end() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let session = lock_session(1, SessionBehavior::Release, None);
     let opened = log.must(lock(LockChange::Create(session.clone()))).index;
     log.must(lock(LockChange::Renew { id: session.id }));
@@ -211,7 +204,6 @@ fn a_session_that_was_renewed_meanwhile_does_not_end() {
 #[test]
 fn variables_keep_their_create_index_and_support_cas() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let (namespace, path) = ("default".to_owned(), "app/db".to_owned());
     let change = |sealed: Option<&[u8]>, cas: Option<Index>| {
         let (namespace, path) = (namespace.clone(), path.clone());
@@ -244,11 +236,8 @@ fn a_locked_variable_is_changed_by_its_holder_alone() {
     log.must(set(None));
     log.must(lock(LockChange::Create(holder.clone())));
     log.must(lock(LockChange::Acquire(write(&variable_key(&namespace, &path), &holder))));
-    log.must(set(None));
-    assert!(log.state.check_variable_lock(&delete).is_err(), "below level 4 the server asks that proposes the change");
-    log.must(Command::SetFeatureLevel { level: 4 });
+
     log.must(set(Some(holder.id)));
-    log.must(Command::SetFeatureLevel { level: 8 });
     log.must(Command::ChangeKv(KvChange::DeletePrefix { prefix: String::new() }));
     for change in [set(None), set(Some(other)), Command::ChangeVariable(delete.clone())] {
         assert!(matches!(log.refused(change), Refusal::KeyLocked { .. }));
@@ -259,13 +248,13 @@ fn a_locked_variable_is_changed_by_its_holder_alone() {
 }
 
 #[test]
-fn commands_of_level_2_wait_for_the_cluster_to_reach_it() {
-    let mut log = Log::ready();
+fn commands_are_refused_until_the_level_is_raised() {
+    let mut log = Log::ready().at_initial_level();
     let autopilot = Command::SetAutopilot { autopilot: Autopilot::default(), cas: None };
     let envelope = Envelope { proposed_at: Timestamp(1), feature_level: autopilot.feature_level(), command: autopilot };
     let index = Index(log.state.index().0 + 1);
     let refused = log.state.apply(index, &envelope).unwrap_err();
-    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: 2 });
+    assert_eq!(refused, Refusal::FeatureLevelTooLow { cluster: 1, needed: model::features::BASELINE });
 }
 
 #[test]
@@ -279,7 +268,6 @@ fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
         reason: reason.to_owned(),
         evals: Vec::new(),
     };
-    log.must(Command::SetFeatureLevel { level: 2 });
     log.must(judge(NodeStatus::Disconnected, "2 of 2 peers get no answer"));
     assert_eq!(log.state.instances().count(), 0);
     assert_eq!(log.state.node_reason(node_id(1)), "2 of 2 peers get no answer");
@@ -291,7 +279,6 @@ fn a_disconnected_node_keeps_its_allocations_and_has_no_instances() {
 #[test]
 fn batched_status_changes_skip_nodes_with_a_newer_epoch() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: model::FEATURE_LEVEL });
     for number in [1, 2] {
         log.must(Command::RegisterNode(Box::new(node(number, &format!("n{number}")))));
     }
@@ -309,7 +296,6 @@ fn batched_status_changes_skip_nodes_with_a_newer_epoch() {
 #[test]
 fn an_external_service_is_an_instance_until_deregistered() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: 2 });
     let external = |address: [u8; 4], port| ExternalService {
         service: "db".to_owned(),
         address: address.into(),
@@ -336,18 +322,17 @@ fn an_external_service_is_an_instance_until_deregistered() {
     for (address, port) in [([10, 64, 0, 2], 80), ([10, 43, 0, 2], 80), ([127, 0, 0, 1], 80), ([192, 0, 2, 7], 0)] {
         assert!(matches!(log.refused(register(external(address, port))), Refusal::StoreInvalid { .. }), "{address:?}");
     }
-    let six =
+    let ipv6 =
         |address: &str| ExternalService { address: address.parse().expect("an address"), ..external([0; 4], 5000) };
-    log.refused(register(six("2001:db8::7")));
-    log.must(Command::SetFeatureLevel { level: model::features::OUTSIDE_IPV6 });
-    log.must(register(six("2001:db8::7")));
+
+    log.must(register(ipv6("2001:db8::7")));
     let families: Vec<Families> = log.state.instances_of_service("db").map(|one| one.steering.families).collect();
     assert!(families.len() == 2 && families.contains(&Families::Ipv4) && families.contains(&Families::Ipv6));
-    log.must(Command::ChangeExternal(ExternalChange::Deregister { id: six("2001:db8::7").id() }));
-    let twin =
-        routing.ipv6_prefix.and_then(|twins| twins.map_ip(routing.services["db"].vip)).expect("the mesh has IPv6");
-    for address in [&twin.to_string(), "::1", "fe80::1", "ff02::1", "::ffff:192.0.2.7"] {
-        assert!(matches!(log.refused(register(six(address))), Refusal::StoreInvalid { .. }), "{address}");
+    log.must(Command::ChangeExternal(ExternalChange::Deregister { id: ipv6("2001:db8::7").id() }));
+    let mapped =
+        routing.ipv6_prefix.and_then(|mapped| mapped.map_ip(routing.services["db"].vip)).expect("the overlay has IPv6");
+    for address in [&mapped.to_string(), "::1", "fe80::1", "ff02::1", "::ffff:192.0.2.7"] {
+        assert!(matches!(log.refused(register(ipv6(address))), Refusal::StoreInvalid { .. }), "{address}");
     }
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id: instance.alloc_id }));
     assert_eq!(log.state.instances_of_service("db").count(), 0);
@@ -368,7 +353,6 @@ fn machine(name: &str) -> ExternalNode {
 #[test]
 fn a_transaction_returns_the_result_of_each_operation() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: model::features::OUTSIDE_TRANSACTIONS });
     let step = |step| TxnOp::External(Box::new(step));
     let find = || step(ExternalOp::Get(ExternalId::Node { name: "legacy".to_owned() }));
     let change = |change| step(ExternalOp::Change { change, cas: None });
@@ -388,7 +372,6 @@ fn a_transaction_returns_the_result_of_each_operation() {
 #[test]
 fn removing_an_external_node_removes_its_services() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: 7 });
     let change = |change| Command::ChangeExternal(change);
     let listed = |port| ExternalService {
         service: "db".to_owned(),
@@ -414,12 +397,11 @@ fn removing_an_external_node_removes_its_services() {
         log.must(change(ExternalChange::Register(listed(port))));
     }
     let ports = |state: &Catalog| state.instances_of_service("db").map(|instance| instance.port).collect::<Vec<_>>();
-    assert_eq!(ports(&log.state), [5001], "a listing is replaced");
+    assert_eq!(ports(&log.state), [5001], "the catalog entry is replaced");
     let restored = Catalog::from_image(log.state.image());
     assert_eq!(restored.image(), log.state.image());
     assert_eq!(restored.external_services_on("legacy").collect::<Vec<_>>(), [listed(5001).id()]);
 
-    log.must(Command::SetFeatureLevel { level: model::features::NODE_CHECKS });
     let check = |id: &str, service_id: &str, health| {
         change(ExternalChange::SetCheck(ExternalCheck {
             node: "legacy".to_owned(),
@@ -459,7 +441,6 @@ fn removing_an_external_node_removes_its_services() {
 #[test]
 fn prepared_queries_reach_the_nodes_and_end_with_their_session() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: model::features::PREPARED_QUERIES });
     let session = LockSessionId::from_random(1);
     log.must(Command::ChangeLock(LockChange::Create(lock_session(1, SessionBehavior::Release, Some(1)))));
     let query = |number: u128, name: &str, session| PreparedQuery {
@@ -502,7 +483,6 @@ fn prepared_queries_reach_the_nodes_and_end_with_their_session() {
 #[test]
 fn the_last_user_events_are_kept() {
     let mut log = Log::ready();
-    log.must(Command::SetFeatureLevel { level: model::features::USER_EVENTS });
     for number in 0..260u32 {
         log.must(Command::FireEvent(UserEvent {
             id: EventId::from_random(u128::from(number)),
@@ -532,7 +512,6 @@ fn check(id: &str, health: Health) -> NodeCheck {
 #[test]
 fn a_failing_node_check_fails_all_instances_of_the_node() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: model::features::NODE_CHECKS });
     let set = |checks: Vec<NodeCheck>| Command::SetNodeServices {
         node_id: node_id(1),
         epoch: Epoch(1),
@@ -550,14 +529,13 @@ fn a_failing_node_check_fails_all_instances_of_the_node() {
     assert_eq!(Catalog::from_image(image.clone()).routing(), log.state.routing());
     log.must(set(Vec::new()));
     log.must(Command::RestoreCatalog { image: Box::new(image), evals: Vec::new() });
-    assert_eq!(health(&log.state), healthy, "what is true now stays");
+    assert_eq!(health(&log.state), healthy, "current registrations are kept");
     log.refused(set((0..65).map(|number| check(&number.to_string(), Health::Passing)).collect()));
 }
 
 #[test]
 fn a_session_ends_when_one_of_its_checks_fails_or_is_gone() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: model::features::SESSION_CHECKS });
     let set = |disk: Health, services: Vec<NodeService>| Command::SetNodeServices {
         node_id: node_id(1),
         epoch: Epoch(1),
@@ -607,7 +585,6 @@ fn node_service(id: &str, port: u16, health: Health) -> NodeService {
 #[test]
 fn node_services_are_instances_while_the_node_is_reachable() {
     let mut log = Log::running();
-    log.must(Command::SetFeatureLevel { level: 4 });
     let set = |services: Vec<NodeService>| Command::SetNodeServices {
         node_id: node_id(1),
         epoch: Epoch(1),
@@ -641,7 +618,7 @@ fn node_services_are_instances_while_the_node_is_reachable() {
     let image = Box::new(log.state.image());
     log.must(set(vec![node_service("b", 81, Health::Warning)]));
     log.must(Command::RestoreCatalog { image, evals: Vec::new() });
-    assert_eq!(log.state.instances_of_service("bat").count(), 1, "what is true now stays");
+    assert_eq!(log.state.instances_of_service("bat").count(), 1, "current registrations are kept");
     log.must(set(Vec::new()));
     assert_eq!(log.state.instances_of_service("bat").count(), 0);
 }

@@ -74,7 +74,7 @@ fn a_volume_is_detached_before_it_moves() {
     log.register(job_with("db", VolumeAccess::Writer, false));
     let (id, node_id) = ("db".to_owned(), node_id(1));
     let attach = VolumeChange::Attach { id: id.clone(), node_id, node_name: "i-1".to_owned() };
-    assert!(log.volume(attach.clone()).is_err(), "nobody there asks for it");
+    assert!(log.volume(attach.clone()).is_err(), "no allocation there claims it");
     assert!(log.place_on("db", 0, alloc_id(1), 1));
     assert!(!log.place_on("db", 1, alloc_id(2), 1), "it has its only user");
     log.volume(attach).unwrap();
@@ -84,7 +84,7 @@ fn a_volume_is_detached_before_it_moves() {
     log.end(alloc_id(1), ClientStatus::Complete);
     assert!(!log.place_on("db", 0, alloc_id(3), 2), "it is still attached to the first node");
     log.volume(leave).unwrap();
-    assert!(!log.place_on("db", 0, alloc_id(4), 1), "it is on its way off");
+    assert!(!log.place_on("db", 0, alloc_id(4), 1), "it is being detached");
     log.volume(VolumeChange::Detached { id: id.clone(), node_id }).unwrap();
     assert!(log.place_on("db", 0, alloc_id(5), 2));
     let other = CsiVolume { external_id: "another".to_owned(), ..volume("db") };
@@ -97,7 +97,6 @@ fn a_volume_is_detached_before_it_moves() {
 #[test]
 fn a_restore_keeps_current_attachments() {
     let mut log = cluster();
-    log.must(Command::SetFeatureLevel { level: 4 });
     log.register(job_with("db", VolumeAccess::Writer, false));
     let attach = |id: &str, node| VolumeChange::Attach {
         id: id.to_owned(),
@@ -200,7 +199,7 @@ fn nobody_has_it_wrongly(log: &Log) {
         ways.insert(request.access);
         *nodes.entry(alloc.node_id).or_default() += 1;
     }
-    assert!(ways.len() <= 1, "it is had in several ways: {ways:?}");
+    assert!(ways.len() <= 1, "claimed with several access modes: {ways:?}");
     let attached = log.attached();
     match ways.first() {
         None => {}
@@ -214,7 +213,7 @@ fn nobody_has_it_wrongly(log: &Log) {
     }
     let volume = log.state.volume("db").unwrap();
     let leaving = volume.attached.iter().filter(|(_, here)| here.detaching);
-    leaving.for_each(|(node, _)| assert!(!nodes.contains_key(node), "it is taken away from under its user"));
+    leaving.for_each(|(node, _)| assert!(!nodes.contains_key(node), "detached while in use"));
     let claims = log.state.claims("db").map_or(0, |claims| claims.holders().count());
     assert_eq!(claims, live().count());
 }

@@ -12,7 +12,7 @@ use model::{
 };
 use std::sync::Arc;
 
-/// So many bytes count as another change.
+/// This many bytes weigh as much as one change.
 pub(crate) const WEIGHT_BYTES: usize = 4096;
 /// A rough estimate of what a task takes without its templates.
 const TASK_BYTES: usize = 512;
@@ -35,7 +35,7 @@ pub enum Change {
     Instances(Row<Arc<Vec<Instance>>>),
     Kv(Row<Arc<KvEntry>>),
     Variable(Row<Arc<Variable>>),
-    /// Renewals are left out: there are many, and nobody follows them.
+    /// Renewals are left out: they are frequent and have no subscribers.
     Session(Row<Arc<LockSession>>),
     Namespace(Row<Arc<Namespace>>),
     Quota(Row<Arc<Quota>>),
@@ -50,8 +50,8 @@ pub enum Change {
 }
 
 impl Change {
-    /// How much of the room for recent changes it takes, in addition to the command's size. Values that came with the
-    /// command count in both. Most records are small, or shared with the catalog for long.
+    /// Its weight in the feed's ring, in addition to the command's size. Values that came with the command count in
+    /// both. Most records are small, or shared with the catalog for long.
     pub(crate) fn weight(&self) -> usize {
         let bytes: usize = match self {
             Change::Kv(row) => row.before.iter().chain(&row.after).map(|entry| entry.value.len()).sum(),
@@ -63,9 +63,8 @@ impl Change {
         1 + bytes / WEIGHT_BYTES
     }
 
-    /// Whether it is an event for those who follow the cluster. Records that are removed after their end are none:
-    /// their last state was told when they reached it. Those of a purged job may be removed by the very command that
-    /// ends them.
+    /// Whether subscribers get an event for it. Removing a terminal record emits none, because its final state was
+    /// already published. Records of a purged job may be ended and removed by one command.
     pub(crate) fn is_event(&self, newer: &Catalog) -> bool {
         match self {
             Change::Evaluation(row) => row.after.is_some(),
@@ -76,7 +75,7 @@ impl Change {
                 (before.version, before.stopped) != (after.version, after.stopped)
             }
             // A purge brings an evaluation, garbage collection does not. If a purge has to wait for allocations, the
-            // job's stop is told instead.
+            // job's stop is published instead.
             Change::Job(Row { before: Some(before), after: None }) => {
                 newer.evals_of_job(&before.id).any(|eval| eval.created_at_index == newer.index())
             }

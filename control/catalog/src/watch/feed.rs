@@ -29,15 +29,15 @@ pub struct Feed {
 /// The reader fell behind the ring, or the state was replaced by a snapshot.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "events after index {seen} are gone: the reader was too slow, or the state was restored; open a stream of new events, \
-     then read again what you follow"
+    "events after index {seen} are no longer available: the reader was too slow, or the state was restored; \
+     resubscribe for new events, then read the current state"
 )]
 pub struct Lagged {
     pub seen: u64,
 }
 
 impl Feed {
-    /// Creates a ring with room for this many changes, or fewer large ones.
+    /// Creates a ring that holds this many changes, or fewer large ones.
     pub fn new(weight_max: usize) -> Feed {
         Feed { batches: VecDeque::new(), weight: 0, weight_max, floor: 0, newest: 0 }
     }
@@ -95,9 +95,9 @@ impl Feed {
         self.newest
     }
 
-    /// The value to pass to [`Feed::after`] for a reader that starts at `index`, or at the oldest
-    /// batch that is left. With 0 the reader gets only new batches. A reader that resumes, and must
-    /// hear what it has missed, passes the last index that it has read instead.
+    /// The value to pass to [`Feed::after`] for a reader that starts at `index`, or at the oldest batch that is left.
+    /// With 0 the reader gets only new batches. A reader that resumes, and must learn of a gap, passes the last index
+    /// that it has read instead.
     pub fn start_position(&self, index: u64) -> u64 {
         match index {
             0 => self.newest,

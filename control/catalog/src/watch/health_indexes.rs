@@ -54,7 +54,7 @@ impl Catalog {
         }
     }
 
-    /// Records a change of a check that may be of no service.
+    /// Records a change of a check that may belong to no service.
     pub(crate) fn bump_checks_index(&mut self, at: ApplyContext) {
         self.health_indexes.newest = at.index;
     }
@@ -67,7 +67,7 @@ impl Catalog {
         ids.for_each(|id| self.bump_health_index(at, id));
     }
 
-    /// Forgets the service, whose own index is newer from now on.
+    /// Drops the service's entry, whose own index is newer from now on.
     pub(crate) fn remove_health_index(&mut self, service: &str) {
         self.health_indexes.by_service.remove(service);
     }

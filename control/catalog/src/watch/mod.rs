@@ -1,4 +1,4 @@
-//! TODO
+//! What readers need to follow the catalog: diffs between states, the event feed, and indexes for blocking queries.
 
 pub(crate) mod changes;
 pub(crate) mod feed;

@@ -10,19 +10,8 @@ use crate::pb;
 use crate::pb::envelope::Command as Pb;
 use model::{
     CatalogImage, CertificateAuthority, Command, Epoch, Garbage, Index, JobId, JoinToken, NodeStatusChange, Retention,
-    Role, ServerId, ServerRecord, features,
+    Role, ServerId, ServerRecord,
 };
-
-/// Encodes a command for a cluster of this feature level.
-pub(crate) fn to_command(command: &Command, feature_level: u32) -> Pb {
-    match command {
-        Command::ApplyPlan { plan, follow_up } if feature_level >= features::SHORT_PLANS => {
-            let (plan, follow_up) = (Some(to_compact_plan(plan)), follow_up.as_ref().map(ToPb::to_pb));
-            Pb::ApplyPlan(pb::ApplyPlan { plan, follow_up })
-        }
-        command => command.to_pb(),
-    }
-}
 
 impl ToPb<Pb> for Command {
     fn to_pb(&self) -> Pb {
@@ -67,7 +56,7 @@ impl ToPb<Pb> for Command {
                 eval: Some(eval.to_pb()),
             }),
             Command::ApplyPlan { plan, follow_up } => Pb::ApplyPlan(pb::ApplyPlan {
-                plan: Some(plan.to_pb()),
+                plan: Some(to_compact_plan(plan)),
                 follow_up: follow_up.as_ref().map(ToPb::to_pb),
             }),
             Command::UpdateAllocs { node_id, epoch, updates, evals } => Pb::UpdateAllocs(pb::UpdateAllocs {
@@ -137,8 +126,8 @@ impl ToPb<Pb> for Command {
                     evals: all(evals),
                 })
             }
-            Command::SetNodeStatuses { changes: verdicts, evals } => {
-                Pb::JudgeNodes(pb::JudgeNodes { verdicts: all(verdicts), evals: all(evals) })
+            Command::SetNodeStatuses { changes, evals } => {
+                Pb::JudgeNodes(pb::JudgeNodes { verdicts: all(changes), evals: all(evals) })
             }
             Command::ChangeLock(change) => Pb::ChangeLock(change.to_pb()),
             Command::ChangeKv(change) => Pb::ChangeKv(change.to_pb()),
@@ -337,10 +326,10 @@ fn image(bytes: &[u8]) -> Result<CatalogImage> {
     crate::snapshot::decode(bytes).map_err(|error| match error {
         DecodeError::Convert(error) => error.within("snapshot"),
         DecodeError::UnknownFormat(_) => {
-            ConvertError::new("snapshot", ConvertErrorKind::Invalid("is of a format not known here"))
+            ConvertError::new("snapshot", ConvertErrorKind::Invalid("unsupported snapshot format"))
         }
         DecodeError::Malformed(_) | DecodeError::Read(_) => {
-            ConvertError::new("snapshot", ConvertErrorKind::Invalid("is no snapshot"))
+            ConvertError::new("snapshot", ConvertErrorKind::Invalid("invalid snapshot"))
         }
     })
 }

@@ -17,7 +17,6 @@ use std::fmt;
 use std::sync::Arc;
 use thiserror::Error;
 
-pub(crate) use command::to_command;
 pub(crate) use scalar::{digest, ip, port, socket_addr, span, span_or_zero, to_digest, to_endpoint, to_ip, to_span};
 pub(crate) use scalar::{to_span_unless_zero, to_uuid, uuid};
 pub(crate) use scheduling::alloc::{ReadTables, from_alloc_part, from_alloc_set, to_alloc_parts, to_alloc_set};
@@ -48,11 +47,13 @@ pub enum ConvertErrorKind {
 impl fmt::Display for ConvertErrorKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ConvertErrorKind::Missing => f.write_str("is required and absent"),
-            ConvertErrorKind::UnknownEnum(number) => write!(f, "has the unknown value {number}; is the sender newer?"),
+            ConvertErrorKind::Missing => f.write_str("missing required field"),
+            ConvertErrorKind::UnknownEnum(number) => {
+                write!(f, "unknown enum value {number}; the sender may be a newer version")
+            }
             ConvertErrorKind::OutOfRange(number) => write!(f, "{number} is out of range"),
-            ConvertErrorKind::Length(bytes) => write!(f, "cannot be {bytes} bytes long"),
-            ConvertErrorKind::Dangling(position) => write!(f, "points at position {position}, where nothing is"),
+            ConvertErrorKind::Length(bytes) => write!(f, "invalid length of {bytes} bytes"),
+            ConvertErrorKind::Dangling(position) => write!(f, "index {position} is out of bounds"),
             ConvertErrorKind::Invalid(why) => f.write_str(why),
         }
     }
@@ -123,8 +124,8 @@ pub(crate) fn decoded<P: prost::Message + Default + ToModel<M>, M>(
     encoded: prost::bytes::Bytes,
     field: &'static str,
 ) -> Result<M> {
-    let message =
-        P::decode(encoded).map_err(|_| ConvertError::new(field, ConvertErrorKind::Invalid("is no such message")))?;
+    let message = P::decode(encoded)
+        .map_err(|_| ConvertError::new(field, ConvertErrorKind::Invalid("invalid protobuf message")))?;
     message.to_model().at(field)
 }
 
@@ -132,7 +133,7 @@ pub(crate) fn list<P, M>(values: Vec<P>, field: &str) -> Result<Vec<M>>
 where
     P: ToModel<M>,
 {
-    // Collected through `Result`, a list would have room for four values at least, and most have one.
+    // Collected through `Result`, a list would allocate at least four values, and most have one.
     let mut converted = Vec::with_capacity(values.len());
     for (position, value) in values.into_iter().enumerate() {
         converted.push(value.to_model().map_err(|error| error.within(&format!("{field}[{position}]")))?);

@@ -673,9 +673,10 @@ fn command() -> impl Strategy<Value = Command> {
         }),
         (any::<u64>(), any::<bool>()).prop_map(|(number, set)| {
             let Intention { source, destination, .. } = intention(number);
-            Command::ChangeIntention(match set {
-                true => IntentionChange::Set(intention(number)),
-                false => IntentionChange::Delete { source, destination },
+            Command::ChangeIntention(if set {
+                IntentionChange::Set(intention(number))
+            } else {
+                IntentionChange::Delete { source, destination }
             })
         }),
         (any::<u64>(), 0..3u8).prop_map(|(number, kind)| {
@@ -707,15 +708,17 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>().prop_map(|number| Command::ChangeAcl(access_change(number))),
         any::<u64>().prop_map(|number| Command::FireEvent(user_event(number))),
         any::<u64>().prop_map(|number| {
-            Command::ChangeQuery(match number.is_multiple_of(3) {
-                true => QueryChange::Delete { id: query(number).id },
-                false => QueryChange::Set(Box::new(query(number))),
+            Command::ChangeQuery(if number.is_multiple_of(3) {
+                QueryChange::Delete { id: query(number).id }
+            } else {
+                QueryChange::Set(Box::new(query(number)))
             })
         }),
         (word(), any::<bool>(), any::<u64>()).prop_map(|(name, set, number)| {
-            Command::ChangeNamespace(match set {
-                true => NamespaceChange::Set(Box::new(namespace(number))),
-                false => NamespaceChange::Delete { name },
+            Command::ChangeNamespace(if set {
+                NamespaceChange::Set(Box::new(namespace(number)))
+            } else {
+                NamespaceChange::Delete { name }
             })
         }),
         any::<u64>()

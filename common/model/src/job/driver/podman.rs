@@ -7,21 +7,21 @@ use std::sync::LazyLock;
 
 type Config = BTreeMap<String, ConfigValue>;
 
-const NO_SWAP: ConfigKind = ConfigKind::Unsupported("is of no use: containers get no swap here; leave it out");
+const NO_SWAP: ConfigKind = ConfigKind::Unsupported("is not supported: containers have no swap; remove it");
 
 const PODMAN: &[ConfigKey] = &[
     key("apparmor_profile", ConfigKind::Text),
     key("auth", ConfigKind::Block(AUTH)),
     key("devices", ConfigKind::BlocksOrList(DOCKER_DEVICE)),
     key("entrypoint", ConfigKind::TextOrList),
-    key("init_path", ConfigKind::Unsupported("is the engine's to choose; leave it out")),
+    key("init_path", ConfigKind::Unsupported("is not supported: the engine chooses it; remove it")),
     key("logging", ConfigKind::Block(LOGGING)),
     key("memory_reservation", ConfigKind::Text),
     key("memory_swap", NO_SWAP),
     key("memory_swappiness", NO_SWAP),
     key("selinux_opts", ConfigKind::TextList),
     key("shm_size", ConfigKind::Text),
-    key("socket", ConfigKind::Unsupported("chooses among several Podmans; a node has one here: leave it out")),
+    key("socket", ConfigKind::Unsupported("is not supported: a node has one Podman socket; remove it")),
     key("tmpfs", ConfigKind::TextList),
     key("userns", ConfigKind::Text),
     key("working_dir", ConfigKind::Text),
@@ -32,7 +32,10 @@ const AUTH: &[ConfigKey] = &[
     key("password", ConfigKind::Text),
     key("email", ConfigKind::Text),
     key("server_address", ConfigKind::Text),
-    key("tls_verify", ConfigKind::Unsupported("is for the node to say, in Podman's registries.conf; leave it out")),
+    key(
+        "tls_verify",
+        ConfigKind::Unsupported("is not supported in jobs; set it in Podman's registries.conf on the node"),
+    ),
 ];
 
 const LOGGING: &[ConfigKey] = &[
@@ -60,13 +63,14 @@ pub(super) fn to_docker_config(mut config: Config) -> Result<Config, InvalidConf
     }
     for key in ["shm_size", "memory_reservation"] {
         if let Some(ConfigValue::Text(size)) = config.get(key) {
-            let invalid = InvalidConfig { key, reason: "is a number of bytes, or one with a unit such as \"64m\"" };
+            let invalid =
+                InvalidConfig { key, reason: "must be a number of bytes, optionally with a unit such as \"64m\"" };
             let size = bytes(size).ok_or(invalid)?;
             config.insert(key.to_owned(), ConfigValue::Integer(size));
         }
     }
     for text in texts(config.remove("tmpfs")) {
-        let invalid = InvalidConfig { key: "tmpfs", reason: "takes \"/path\" or \"/path:size=64m,mode=1777\"" };
+        let invalid = InvalidConfig { key: "tmpfs", reason: "must be \"/path\" or \"/path:size=64m,mode=1777\"" };
         append(&mut config, "mount", tmpfs(&text).ok_or(invalid)?);
     }
     let labels = texts(config.remove("selinux_opts")).into_iter().map(|label| format!("label={label}"));
@@ -92,10 +96,10 @@ fn logging(config: &mut Config) {
 /// Parses `/dev/a:/dev/b:rw`. Only the first part is required.
 fn device(written: &mut ConfigValue) {
     let ConfigValue::Text(text) = written else { return };
-    let name = |(at, part): (usize, &str)| match part.starts_with('/') {
-        _ if at == 0 => "host_path",
-        true => "container_path",
-        false => "cgroup_permissions",
+    let name = |(at, part): (usize, &str)| match at {
+        0 => "host_path",
+        _ if part.starts_with('/') => "container_path",
+        _ => "cgroup_permissions",
     };
     let parts = text.split(':').enumerate().map(|part| (name(part).to_owned(), ConfigValue::Text(part.1.to_owned())));
     *written = ConfigValue::Map(parts.collect());
@@ -182,7 +186,7 @@ mod tests {
         assert_eq!(
             to_docker_config(Config::from([("logging".to_owned(), log)])),
             Ok(Config::new()),
-            "which it has anyway"
+            "the default log driver needs no config"
         );
     }
 }

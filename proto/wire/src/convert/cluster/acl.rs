@@ -1,4 +1,4 @@
-//! Conversions of API tokens, policies and roles.
+//! Conversions of ACL tokens, policies and roles.
 
 use crate::convert::scalar::time;
 use crate::convert::{FieldContext, Result, ToModel, ToPb, all, digest, list, present, to_digest, to_uuid, uuid};

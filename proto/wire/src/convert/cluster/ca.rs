@@ -1,4 +1,4 @@
-//! Conversions of certificate authorities and their replacement.
+//! Conversions of certificate authorities and their rotation.
 
 use crate::convert::{Result, ToModel, ToPb, optional, present, required};
 use crate::pb;

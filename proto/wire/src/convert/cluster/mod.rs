@@ -1,4 +1,4 @@
-//! TODO
+//! Conversions of cluster-wide configuration: ACLs, the certificate authority, namespaces, regions and restores.
 
 pub(crate) mod acl;
 pub(crate) mod ca;

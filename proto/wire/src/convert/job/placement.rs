@@ -39,7 +39,7 @@ impl ToPb<pb::Affinity> for Affinity {
 
 impl ToModel<Affinity> for pb::Affinity {
     fn to_model(self) -> Result<Affinity> {
-        let out_of_range = |_| ConvertError::new("weight", ConvertErrorKind::Invalid("is not within -100 to 100"));
+        let out_of_range = |_| ConvertError::new("weight", ConvertErrorKind::Invalid("expected -100 to 100"));
         Ok(Affinity {
             attribute: self.attribute,
             operator: enumeration::<pb::Operator, _>(self.operator, "operator")?,

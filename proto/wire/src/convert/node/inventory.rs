@@ -87,7 +87,7 @@ impl ToModel<RangeInclusive<u16>> for pb::PortRange {
     fn to_model(self) -> Result<RangeInclusive<u16>> {
         let range: RangeInclusive<u16> = number(self.first, "first")?..=number(self.last, "last")?;
         if range.is_empty() {
-            return Err(ConvertError::new("last", ConvertErrorKind::Invalid("lies before the first")));
+            return Err(ConvertError::new("last", ConvertErrorKind::Invalid("must not be less than `first`")));
         }
         Ok(range)
     }
@@ -153,5 +153,5 @@ fn cores(cores: Vec<u32>) -> Result<BTreeSet<u16>> {
 }
 
 fn device_name(text: &str) -> Result<DeviceName> {
-    DeviceName::parse(text).ok_or(ConvertError::new("", ConvertErrorKind::Invalid("is not vendor/type/model")))
+    DeviceName::parse(text).ok_or(ConvertError::new("", ConvertErrorKind::Invalid("expected vendor/type/model")))
 }

@@ -125,9 +125,10 @@ impl ToModel<Plan> for pb::Plan {
     fn to_model(self) -> Result<Plan> {
         let in_place = |(position, id): (usize, &Vec<u8>)| uuid::<AllocId>(id, &format!("in_place[{position}]"));
         let (eval_id, placements) = (uuid(&self.eval_id, "eval_id")?, present(self.placements, "placements")?);
-        let placements = match self.fresh.is_empty() {
-            true => from_alloc_set(placements),
-            false => from_compact(placements.jobs, self.fresh, eval_id),
+        let placements = if self.fresh.is_empty() {
+            from_alloc_set(placements)
+        } else {
+            from_compact(placements.jobs, self.fresh, eval_id)
         };
         Ok(Plan {
             eval_id,

@@ -1,4 +1,4 @@
-//! TODO
+//! Conversions of what the scheduler reads and writes: allocations, evaluations, plans, deployments and settings.
 
 pub(crate) mod alloc;
 pub(crate) mod compact_placements;

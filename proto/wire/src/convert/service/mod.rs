@@ -244,11 +244,10 @@ impl ToModel<Instance> for pb::Instance {
             draining: self.draining,
             modified_at_index: Index(self.modified_at_index),
             steering: optional(self.steering, "steering")?.unwrap_or_default(),
-            advertised_addr: match self.told_address.is_empty() {
-                true => None,
-                false => {
-                    Some(SocketAddr::new(ip(&self.told_address, "told_address")?, port(self.told_port, "told_port")?))
-                }
+            advertised_addr: if self.told_address.is_empty() {
+                None
+            } else {
+                Some(SocketAddr::new(ip(&self.told_address, "told_address")?, port(self.told_port, "told_port")?))
             },
             connect_port: self.connect_port.map(|value| port(value, "connect_port")).transpose()?,
         })
