@@ -297,7 +297,7 @@ fn node(number: usize) -> Node {
     }
 }
 
-/// A node with room for the most crowded growth test.
+/// A node with capacity for the most crowded growth test.
 fn big(node: &Node) -> Node {
     let resources = NodeResources { cpu_mhz: 96 * 2_400, memory_mb: 768 * 1024, disk_mb: 10_000_000 };
     Node { resources, ..node.clone() }

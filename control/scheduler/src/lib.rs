@@ -2,9 +2,9 @@
 //! returns the changes to make.
 //!
 //! ```text
-//!   job + allocations ──slots──> which allocation holds which slot ──stage, rollout──> how much may change now
+//!   job + allocations ──reconcile::slots──> which allocation holds which slot ──deployment──> what may change now
 //!                     ──reconcile──> stops, in-place updates, slots to fill (system: nodes to fill)
-//!   slots + state ──place──> feasible (by class) ──> fits (capacity, ports) ──> ranking by score ──> allocation
+//!   slots + cluster ──placement──> feasibility (by class) ──> fit (capacity, ports) ──> rank ──> allocation
 //! ```
 //!
 //! The same inputs and the same seed give the same plan on every machine. A plan is only a proposal:
@@ -53,7 +53,7 @@ pub struct ClusterView<'a> {
     pub force_reschedule: bool,
     /// What is left of the quota of the job's namespace.
     pub quota: Option<QuotaBudget>,
-    /// By how much the clock that shows `now` has jumped.
+    /// A recent jump of the clock that `now` was read from.
     pub clock_jump: ClockJump,
 }
 
@@ -106,7 +106,7 @@ pub fn explain(
             (plan, changes)
         }
         Some(_) => (stop_all(view, eval, "the job is stopped", now), BTreeMap::new()),
-        None => (stop_all(view, eval, "the job is gone", now), BTreeMap::new()),
+        None => (stop_all(view, eval, "the job was removed", now), BTreeMap::new()),
     }
 }
 

@@ -29,7 +29,7 @@ pub struct Move {
     pub new_score: f64,
 }
 
-/// Suggests at most `most` moves, those with the largest gain first. `jobs` are the newest versions.
+/// Suggests at most `limit` moves, those with the largest gain first. `jobs` are the newest versions.
 pub fn rebalance(
     state: &ClusterState,
     jobs: &[Arc<Job>],
@@ -60,7 +60,7 @@ fn of_job(
     seed: u64,
 ) -> Vec<Move> {
     let allowed = disruptions_allowed(state, job);
-    // Allocations of two versions mean that a rollout is in progress, which places them by itself.
+    // Allocations of two versions mean that a deployment is in progress, which places them by itself.
     if allowed == 0 || allocs.iter().any(|alloc| alloc.job.version != job.version) {
         return Vec::new();
     }

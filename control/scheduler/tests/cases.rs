@@ -1,6 +1,6 @@
 //! Scripts under tests/cases: commands, a line of four dashes, what they print, a blank line. A command that starts
 //! with white space continues the line before. `SCHEDULER_CASES=update cargo test -p scheduler --test cases` records
-//! anew what is printed; review it as you would review code.
+//! the output again; review it as you would review code.
 //!
 //! ```text
 //! new             an empty cluster
@@ -10,7 +10,7 @@
 //! csi NAME plugin=NAME [access=MODE,… zone=NAME]     registers a CSI volume        csi NAME gone
 //! attached|leaving|detached NAME NODE     what became of a CSI volume and a node by its plugin's controller
 //! quota NAME [allocs= cpu= cores= memory= memory_max=]          namespace NAME [quota=NAME]       jobs there are called JOB@NAME
-//! status NODE ready|suspect|disconnected|held|down         held: disconnected in a storm
+//! status NODE ready|suspect|disconnected|held|down         held: disconnected in a mass failure
 //! eligible NODE yes|no
 //! set algorithm|preemption VALUE…     spread or binpack; the kinds that may preempt, or none
 //! job NAME [type=system|batch|sysbatch dc=a,b pool= priority= constraint=LEFT|OP|RIGHT affinity=LEFT|OP|RIGHT|WEIGHT
@@ -230,7 +230,7 @@ fn execute(cluster: &mut Cluster, line: &str) -> String {
         ["rebalance", most] => return rebalance(cluster, most.parse().unwrap()),
         ["move", names @ ..] => return moved(cluster, names),
         ["scores", job] => return scores(cluster, job),
-        _ => panic!("what is {line:?}?"),
+        _ => panic!("unknown command {line:?}"),
     }
     String::new()
 }
@@ -244,7 +244,7 @@ fn described_quota(name: &str, settings: &[&str]) -> Quota {
             "cores" => &mut limits.cores,
             "memory" => &mut limits.memory_mb,
             "memory_max" => &mut limits.memory_max_mb,
-            _ => panic!("what is {key}={value} of a quota?"),
+            _ => panic!("unknown quota option {key}={value}"),
         };
         *limit = Some(value.parse().unwrap());
     }
@@ -264,7 +264,7 @@ fn described_volume(name: &str, settings: &[&str]) -> CsiVolume {
                 volume.access = value.split(',').map(|mode| VolumeKind::Csi.parse_access(mode).unwrap()).collect()
             }
             "zone" => volume.topologies.push(BTreeMap::from([("zone".to_owned(), value.to_owned())])),
-            _ => panic!("what is {key}={value} of a CSI volume?"),
+            _ => panic!("unknown CSI volume option {key}={value}"),
         }
     }
     volume
@@ -346,7 +346,7 @@ fn set_node(node: &mut Node, key: &str, value: &str) {
             node.inventory.plugins.insert(parts[0].to_owned(), plugin(&parts[1..]));
         }
         "eligible" if value == "no" => node.eligibility = Eligibility::Ineligible,
-        _ => panic!("what is {key}={value} of a node?"),
+        _ => panic!("unknown node option {key}={value}"),
     }
 }
 
@@ -402,7 +402,7 @@ fn set_update(policy: &mut UpdatePolicy, key: &str, value: &str) {
         "resize" => policy.resize = value == "yes",
         "auto_revert" => policy.auto_revert = value == "yes",
         "auto_promote" => policy.auto_promote = value == "yes",
-        _ => panic!("what is update.{key}={value}?"),
+        _ => panic!("unknown option update.{key}={value}"),
     }
 }
 
@@ -517,7 +517,7 @@ fn set_group(group: &mut TaskGroup, key: &str, value: &str) {
         "replace" => group.disconnect.replace = value != "no",
         "reconcile" => group.disconnect.reconcile = Reconcile::parse(value).unwrap(),
         "service" => group.services.push(checked_service(value)),
-        _ => panic!("what is {key}={value} of a group?"),
+        _ => panic!("unknown group option {key}={value}"),
     }
 }
 
@@ -617,7 +617,7 @@ fn set(cluster: &mut Cluster, what: &str, values: &[&str]) {
                 sysbatch: allowed(JobKind::Sysbatch),
             };
         }
-        _ => panic!("what is {what:?}?"),
+        _ => panic!("unknown setting {what:?}"),
     }
 }
 
@@ -701,7 +701,7 @@ fn node_status(text: &str) -> NodeStatus {
         "suspect" => NodeStatus::Suspect,
         "disconnected" | "held" => NodeStatus::Disconnected,
         "down" => NodeStatus::Down,
-        _ => panic!("what is status {text:?}?"),
+        _ => panic!("unknown status {text:?}"),
     }
 }
 
@@ -718,7 +718,7 @@ fn report(cluster: &mut Cluster, name: &str, status: &str) {
         "unhealthy" => (ClientStatus::Running, Health::Critical),
         "failed" => (ClientStatus::Failed, Health::Critical),
         "complete" | "cut-off" => (ClientStatus::Complete, Health::Critical),
-        _ => panic!("what is status {status:?}?"),
+        _ => panic!("unknown status {status:?}"),
     };
     let wanted: Vec<_> = match name {
         "*" => cluster.live().iter().map(|alloc| alloc.id).collect(),

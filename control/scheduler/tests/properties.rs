@@ -173,7 +173,7 @@ fn settle(cluster: &mut Cluster, count: u32, floor: u32, surge: u32) {
             return;
         }
     }
-    panic!("the rollout does not end");
+    panic!("the deployment does not end");
 }
 
 fn take_step(cluster: &mut Cluster) -> bool {
@@ -453,7 +453,7 @@ proptest! {
                 return Ok(());
             }
         }
-        prop_assert!(false, "it goes round in circles");
+        prop_assert!(false, "preemption does not terminate");
     }
 
     #[test]

@@ -103,7 +103,7 @@ impl<'a> ProposedState<'a> {
         self
     }
 
-    /// Takes the allocation's share of the quota, or fails if there is no room. Call this before
+    /// Takes the allocation's share of the quota, or fails if there is no capacity. Call this before
     /// [`ProposedState::add`].
     pub(crate) fn admit(&mut self, alloc: &Allocation) -> Result<(), OverQuota> {
         self.quota.as_mut().map_or(Ok(()), |quota| quota.reserve(QuotaUsage::of(alloc)))
@@ -146,7 +146,7 @@ impl<'a> ProposedState<'a> {
         self.count(alloc.node_id, &alloc.group, 1);
     }
 
-    /// Whether node and quota have room to turn `alloc` into `grown`.
+    /// Whether node and quota have capacity to turn `alloc` into `resized`.
     pub(crate) fn can_resize(&self, alloc: &Allocation, resized: &Allocation) -> bool {
         let Some(node) = self.proposed_node(alloc.node_id) else { return false };
         let used = node.used().plus(capacity::demand_of(resized)).minus(capacity::demand_of(alloc));

@@ -14,7 +14,7 @@ use std::sync::Arc;
 pub struct ClusterState {
     /// The catalog index that this state corresponds to. Plans include it.
     pub index: Index,
-    /// Nodes that were lost together with so many others that their allocations are not replaced yet.
+    /// Nodes that were lost in a mass failure. Their allocations are not replaced yet.
     pub mass_failure_nodes: BTreeSet<NodeId>,
     nodes: BTreeMap<NodeId, Arc<NodeState>>,
     /// Live allocations whose node is not known yet.

@@ -1,27 +1,27 @@
-//! Jumps of the wall clock. Rollouts, drains and unreachable nodes have their deadlines in the replicated state as times of
-//! day, and shall still get the time that was asked for.
+//! Jumps of the wall clock. Deadlines of deployments, drains and disconnected nodes are stored as wall-clock times, and
+//! a jump must not shorten them.
 
 use model::{CLOCK_SLACK, Deployment, DeploymentUpdate, Drain, Timestamp};
 use std::time::Duration;
 
-/// How long a jump of the clock is taken into account. Hardly anything that was pending before the jump is still undecided
-/// then.
+/// How long a jump of the clock is taken into account. Hardly anything that was pending before the jump is still
+/// undecided then.
 const JUMP_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
-/// A recent forward jump of the wall clock, and what had its time from another clock than the one that is read now: all that
-/// began from `from` until `until`.
+/// A recent forward jump of the wall clock. It delays the deadlines of everything that began in `from..until`, because
+/// those were computed with the clock before the jump.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ClockJump {
     pub by: Duration,
     /// `NEVER` as long as the clock may be wrong since the jump.
     pub from: Timestamp,
-    /// At first the earliest time that the clock can have shown after the jump. Deadlines come late, not early, if it was
-    /// set back before.
+    /// At first the earliest time that the clock can have shown after the jump. Deadlines come late, not early, if it
+    /// was set back before.
     pub until: Timestamp,
 }
 
 impl ClockJump {
-    /// Whether nobody knows if the clock was put right or wrong.
+    /// Whether it is still unknown if the jump corrected the clock or broke it.
     pub fn is_unconfirmed(self) -> bool {
         !self.by.is_zero() && self.from == Timestamp::NEVER
     }
@@ -36,15 +36,15 @@ impl ClockJump {
         drain.is_due(now.minus(self.delays(drain.started_at)))
     }
 
-    /// The next update of a deployment, of which `update_at` tells what it would be at a time. Allocations may become
-    /// healthy by the time that the wall clock shows, but deadlines are judged by the time that really passed.
+    /// The next update of a deployment, given `update_at`, which computes it for a time. Allocations may become healthy
+    /// by the time that the wall clock shows, but deadlines are judged by the time that really passed.
     pub fn adjust_update(
         self,
         deployment: &Deployment,
         now: Timestamp,
         update_at: impl Fn(Timestamp) -> DeploymentUpdate,
     ) -> DeploymentUpdate {
-        // Progress sets the deadlines anew, perhaps by another clock than the one that dated the deployment.
+        // Progress resets the deadlines, possibly with another clock than the deployment's creation time had.
         let progressed =
             deployment.groups.values().map(|group| group.require_progress_by.minus(group.progress_deadline));
         let delay = progressed.map(|at| self.delays(at)).fold(self.delays(deployment.created_at), Duration::max);
@@ -63,7 +63,7 @@ pub struct ClockJumpDetector {
     seen: (Timestamp, Duration),
     /// What the clock showed after it was last set, or first read.
     set_to: Timestamp,
-    /// From when to when it went on without being set, before the last forward jump.
+    /// The range of times that the clock showed without interruption before the last forward jump.
     before: (Timestamp, Timestamp),
     jump: ClockJump,
     jumped: Duration,
@@ -80,7 +80,7 @@ impl ClockJumpDetector {
         let expected = self.seen.0.plus(passed);
         self.seen = (wall, at);
         if wall.since(expected) > CLOCK_SLACK {
-            // What was put right counts no more for all that is older.
+            // A confirmed correction does not add to this jump.
             let before = if self.jump.is_unconfirmed() { self.jump.by } else { Duration::ZERO };
             let (by, landed) = (before + wall.since(expected), wall.minus(passed));
             self.before = (self.set_to, expected);
@@ -95,8 +95,8 @@ impl ClockJumpDetector {
         self.jump
     }
 
-    /// To be called when clocks that have not jumped agree with this one after the given jump: it was behind, and was put
-    /// right. Then only what had its time from this clock meanwhile began later than it says.
+    /// Call this when clocks without a jump agree with this one after the given jump: it was behind and was corrected.
+    /// Then only timestamps that this clock produced meanwhile are too early.
     pub fn confirm_correction(&mut self, jump: ClockJump) {
         if self.jump == jump {
             (self.jump.from, self.jump.until) = self.before;
@@ -104,8 +104,8 @@ impl ClockJumpDetector {
     }
 }
 
-/// Whether most of the other servers' clocks agree with this one. Those that have jumped themselves do not count: all may
-/// have been set wrong together.
+/// Whether most of the other servers' clocks agree with this one. Those that have jumped themselves do not count: all
+/// may have been set wrong together.
 pub fn clock_agrees_with_majority(now: Timestamp, others: &[Timestamp]) -> bool {
     let known: Vec<Timestamp> = others.iter().copied().filter(|clock| *clock != Timestamp::NEVER).collect();
     let agrees = |clock: &&Timestamp| now.since(**clock).max(clock.since(now)) <= CLOCK_SLACK;
@@ -178,7 +178,11 @@ mod tests {
         let jump = detector.observe(at(4611), Duration::from_secs(11));
         assert_eq!((delays(jump), jump.is_unconfirmed()), ([3600, 3600, 3600, 0], true));
         detector.confirm_correction(ClockJump::default());
-        assert_eq!(detector.observe(at(4612), Duration::from_secs(12)), jump, "that was said of another jump");
+        assert_eq!(
+            detector.observe(at(4612), Duration::from_secs(12)),
+            jump,
+            "the earlier notice concerned another jump"
+        );
         detector.confirm_correction(jump);
         let jump = detector.observe(at(4613), Duration::from_secs(13));
         assert_eq!((delays(jump), jump.is_unconfirmed()), ([0, 3600, 0, 0], false));

@@ -1,17 +1,16 @@
-//! How many allocations may be replaced now: the rules of `max_parallel`, with its lower bound on
-//! working allocations.
+//! How many allocations may be replaced now: the rules of `max_parallel`, with its lower bound on healthy allocations.
 
-/// The state of a group during a rollout. Every slot counts once.
+/// The state of a group during a deployment. Every slot counts once.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SlotCounts {
     pub(crate) slots: usize,
-    /// Slots with a working allocation of any version.
+    /// Slots with a healthy allocation of any version.
     pub(crate) healthy: usize,
-    /// Slots that are empty or whose newest allocation is not yet known to work.
+    /// Slots that are empty or whose newest allocation is not yet known to be healthy.
     pub(crate) in_flight: usize,
 }
 
-/// How many allocations may be replaced: of those that do not work anyway, and of those that do.
+/// How many unhealthy and how many healthy allocations may be replaced.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReplaceLimit {
     pub(crate) unhealthy: usize,
@@ -19,8 +18,8 @@ pub(crate) struct ReplaceLimit {
 }
 
 impl SlotCounts {
-    /// Computes how many may be replaced so that at most `max_parallel` slots are in flight, and at
-    /// least `slots - max_parallel` keep working as far as this is up to us.
+    /// Computes how many may be replaced so that at most `max_parallel` slots are in flight, and at least `slots -
+    /// max_parallel` stay healthy, as far as the update controls that.
     pub(crate) fn replace_limit(&self, max_parallel: usize, unhealthy: usize) -> ReplaceLimit {
         let free = max_parallel.saturating_sub(self.in_flight);
         let unhealthy = unhealthy.min(free);

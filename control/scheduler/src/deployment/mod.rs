@@ -1,4 +1,4 @@
-//! TODO
+//! Rolling updates: how far a deployment may proceed, and when it succeeds or fails.
 
 pub(crate) mod clock_jump;
 pub(crate) mod max_parallel;

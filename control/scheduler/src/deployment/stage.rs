@@ -1,4 +1,4 @@
-//! The stage of a group's rollout: whether a deployment watches it, and which changes are allowed now.
+//! The stage of a group's deployment: whether a deployment watches it, and which changes are allowed now.
 
 use model::{Deployment, DeploymentGroup, DeploymentId, DeploymentStatus, Job, TaskGroup, Timestamp, UpdateOrder};
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(crate) struct GroupUpdate {
 }
 
 impl GroupUpdate {
-    /// Determines the rollout. `deployment` is that of the job's newest version.
+    /// Determines the deployment. `deployment` is that of the job's newest version.
     pub(crate) fn of(group: &TaskGroup, deployment: Option<&Deployment>) -> Self {
         let deployed = deployment.and_then(|deployment| Some((deployment, deployment.groups.get(&group.name)?)));
         let max_parallel = match group.update.map(|policy| policy.max_parallel) {
@@ -53,7 +53,7 @@ fn stage(status: DeploymentStatus, group: &DeploymentGroup) -> Stage {
     }
 }
 
-/// The extent of a rollout in one group.
+/// The extent of a deployment in one group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Scope {
     /// Number of allocations that the group should have.
@@ -105,11 +105,13 @@ fn new_deployment(
         let Scope { total, outdated } = scope(&group.name);
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
         // For system jobs, `canary` is a percentage of the nodes.
-        let canaries = match job.kind.is_system() {
+        let canaries = if is_revert {
             // The stable version needs no trial, and waiting for a promotion would keep the failed one running.
-            _ if is_revert => 0,
-            true => (outdated * policy.canary as usize).div_ceil(100),
-            false => outdated.min(policy.canary as usize),
+            0
+        } else if job.kind.is_system() {
+            (outdated * policy.canary as usize).div_ceil(100)
+        } else {
+            outdated.min(policy.canary as usize)
         };
         Some((group.name.clone(), DeploymentGroup::new(&policy, count(total), count(canaries), now)))
     });

@@ -99,8 +99,8 @@ fn is_member(alloc: &Allocation, deployment: &Deployment) -> bool {
     alloc.health_in(deployment.id).is_some()
 }
 
-/// The new health verdict for an allocation, if it differs from the previous one. An allocation
-/// that missed its deadline may still become healthy.
+/// The new health of an allocation, if it differs from the previous one. An allocation that missed its deadline may
+/// still become healthy.
 fn health_change(alloc: &Allocation, now: Timestamp) -> Option<bool> {
     let membership = alloc.deployment.as_ref()?;
     let policy = alloc.task_group()?.update.unwrap_or_default();
@@ -145,7 +145,7 @@ pub(crate) fn healthy_since(alloc: &Allocation, health_check: HealthCheck) -> Op
     started.chain(passing).max().map(|since| since.min(alloc.modified_at))
 }
 
-/// The deployment as it will be once the verdicts in `update` are applied.
+/// The deployment as it will be once the health changes in `update` are applied.
 struct Projection<'a> {
     deployment: &'a Deployment,
     members: &'a [&'a Allocation],
@@ -174,7 +174,8 @@ impl Projection<'_> {
         self.count(group, |alloc| alloc.is_live() && self.health(alloc) == Some(true))
     }
 
-    /// The number of slots in which the new version works. While a node is unreachable, a slot can have two allocations.
+    /// The number of slots in which the new version is healthy. While a node is unreachable, a slot can have two
+    /// allocations.
     fn healthy_slots(&self, group: &str) -> usize {
         let works = |alloc: &&&Allocation| alloc.group == group && alloc.is_live() && self.health(alloc) == Some(true);
         self.members.iter().filter(works).map(|alloc| alloc.slot).collect::<BTreeSet<u32>>().len()

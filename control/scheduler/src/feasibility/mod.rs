@@ -49,10 +49,10 @@ pub fn may_run(job: &Job, group: &TaskGroup, node: &Node) -> bool {
 
 impl<'a> Feasibility<'a> {
     pub(crate) fn new(job: &'a Job, group: &'a TaskGroup) -> Self {
-        // Agents from before feature level 5 would run the group without its upstreams.
+        // An agent without the service mesh would run the group without its upstreams.
         let is_connected = group.connect_services().next().is_some();
         let in_mesh = is_connected.then(|| Checker::new("${attr.consul.connect}", Operator::Equal, "true"));
-        // Those from before feature level 6 would let everybody connect.
+        // One that cannot enforce intentions would let every client connect.
         let guards = group.is_guarded().then(|| Checker::new("${attr.mesh.intentions}", Operator::Equal, "true"));
         let has_secrets = group.tasks.iter().any(|task| !task.secrets.is_empty());
         let secrets = has_secrets.then(|| Checker::new("${attr.meshctl.secrets}", Operator::Equal, "true"));
@@ -168,8 +168,8 @@ impl<'a> Feasibility<'a> {
         self.needs_vault && !node.attributes.contains_key("vault.version")
     }
 
-    /// Whether the agent would start the tasks without their identities. The first release whose agents know them said
-    /// only that it has a service mesh.
+    /// Whether the agent would start the tasks without their identities. Support for the service mesh implies support
+    /// for identities.
     fn lacks_identities(&self, node: &Node) -> bool {
         let knows = |attribute| node.attributes.contains_key(attribute);
         self.needs_identities && !knows(model::node::IDENTITIES_ATTRIBUTE) && !knows("consul.connect")
@@ -183,7 +183,7 @@ impl<'a> Feasibility<'a> {
             .map(|(name, _)| *name)
     }
 
-    /// Host networks that the node does not have, or that do not lead into the group's allocations.
+    /// Host networks that the node does not have, or from which the group's allocations are unreachable.
     fn missing_host_networks(&self, node: &Node) -> impl Iterator<Item = String> {
         self.networks.iter().filter_map(|(port, name)| {
             let label = &port.label;

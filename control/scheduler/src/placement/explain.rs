@@ -22,7 +22,7 @@ pub struct NodeExplanation {
     pub score: Option<f64>,
 }
 
-/// The verdicts for all nodes: best first, rejected ones last.
+/// The results for all nodes: best first, rejected ones last.
 pub fn explain_nodes(view: &ClusterView<'_>, job: &Job, group: &TaskGroup, seed: u64) -> Vec<NodeExplanation> {
     let holds = |alloc: &&&Allocation| alloc.is_live() && alloc.desired == DesiredStatus::Run;
     let kept: Vec<&Allocation> = view.allocs.iter().filter(holds).copied().collect();

@@ -45,7 +45,7 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) ranking: Option<Ranking<'a>>,
     /// Requests for older versions of the job, for allocations that are restored as they were.
     pub(crate) older: BTreeMap<u64, PlacementRequest<'a>>,
-    /// The last placement failure, with the number of fleet changes at that time.
+    /// The last placement failure, with the number of proposed changes at that time.
     failure: Option<(usize, Box<PlacementFailure>)>,
     /// Why allocations were placed where they were.
     pub(crate) metrics: PlacementMetrics,
@@ -94,7 +94,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// Finds the best node with room for the slot, and ports on it.
+    /// Finds the best node with capacity for the slot, and ports on it.
     pub(crate) fn find(
         &mut self,
         proposed: &ProposedState<'a>,
@@ -138,7 +138,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// The node that has the sticky disk of an allocation about to end, if its end makes room
+    /// The node that has the sticky disk of an allocation about to end, if its end frees capacity
     /// there. On any other node, its successor would start without the data.
     pub(crate) fn sticky_node_after(
         &mut self,
@@ -173,7 +173,7 @@ impl<'a> PlacementRequest<'a> {
         self.find_on(proposed, last.node_id, random).ok()
     }
 
-    /// Finds room and ports on this node only.
+    /// Finds capacity and ports on this node only.
     pub(crate) fn find_on<'f>(
         &self,
         proposed: &ProposedState<'f>,
@@ -187,7 +187,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// Whether the node of `leaving` would have room if that allocation were gone.
+    /// Whether the node of `leaving` would have capacity if that allocation were gone.
     pub(crate) fn would_fit_without(&self, proposed: &mut ProposedState<'_>, leaving: &Allocation) -> bool {
         proposed.free_resources(leaving);
         let fits =
@@ -214,7 +214,7 @@ impl<'a> PlacementRequest<'a> {
         Some(Placement { node: proposed.node(id)?, ports, grants })
     }
 
-    /// Whether the node qualifies, apart from the constraints of its class and the balance over all nodes.
+    /// Whether the node qualifies, apart from the constraints of its class and the limits of `distinct_property`.
     pub(crate) fn fits(&self, candidate: &ProposedNode<'_>) -> bool {
         let inventory = &self.feasibility.inventory;
         candidate.node().is_schedulable()
@@ -321,7 +321,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Whether the allocation occupies a static port that the group needs on its node, so that only stopping it
-    /// makes room.
+    /// frees capacity.
     pub(crate) fn holds_static_port(&self, candidate: &ProposedNode<'_>, alloc: &Allocation) -> bool {
         self.ports.statics(candidate).any(|port| alloc.ports.iter().any(|held| held.as_host_port() == port))
     }
@@ -355,7 +355,7 @@ impl<'a> PlacementRequest<'a> {
         limits || !self.job.spreads.is_empty() || !self.group.spreads.is_empty()
     }
 
-    /// Feasibility of the node's class, remembered in `memo`.
+    /// Feasibility of the node's class, remembered in `cache`.
     pub(crate) fn allows_class(&self, cache: &mut ClassCache, candidate: &ProposedNode<'_>) -> bool {
         self.feasibility.allows_class(cache, candidate.state.class, candidate.node())
     }

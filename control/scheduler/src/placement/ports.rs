@@ -165,7 +165,7 @@ mod tests {
         assert!(PortDemand::of(&group).exceeds_dynamic(&Crowded));
     }
 
-    /// For a group that asks for port 80: the port at which its task is told to listen, and the node's port.
+    /// For a group that asks for port 80: the port at which its task listens, and the node's port.
     fn listens(mode: NetworkMode, config: &[(&str, ConfigValue)]) -> (u16, u16) {
         let config = config.iter().map(|(key, value)| ((*key).to_owned(), value.clone())).collect();
         let driver = TaskDriver::Plugin(PluginConfig { driver: Plugin::Docker, config });

@@ -49,7 +49,7 @@ impl Victims {
             && self.budget_allows(alloc, healthy)
     }
 
-    /// Whether the disruption budget allows to stop the allocation. One that does not work costs nothing.
+    /// Whether the disruption budget allows to stop the allocation. An unhealthy one costs nothing.
     fn budget_allows(&self, alloc: &Allocation, healthy: u32) -> bool {
         let Some(budget) = alloc.job.disruption.filter(|_| alloc.is_healthy()) else { return true };
         let wanted: u32 = alloc.job.groups.iter().map(|group| group.count).sum();

@@ -2,12 +2,12 @@
 //! score takes logarithmic time.
 //!
 //! ```text
-//!   share of the balance ── lane per number of parts ── heap by the sum of the node's own parts
+//!   partition of the spreads ── lane per number of parts ── heap by the sum of the node's own parts
 //! ```
 //!
-//! A score is the mean of several parts. The spread part is the same for all nodes of a share, so
-//! it does not affect the order within a heap. A mean orders nodes like their sum only if they have
-//! the same number of parts, so there is one lane for each number.
+//! A score is the mean of several parts. The spread part is the same for all nodes of a partition, so it does not
+//! affect the order within a heap. A mean orders nodes like their sum only if they have the same number of parts, so
+//! there is one lane for each number.
 
 pub(crate) mod score;
 pub(crate) mod spread;
@@ -38,10 +38,10 @@ const SCAN_FACTOR: usize = 4;
 pub(crate) struct Ranking<'a> {
     candidates: Vec<Candidate<'a>>,
     by_node: HashMap<NodeId, usize>,
-    /// [`LANES`] heaps for each share.
+    /// [`LANES`] heaps for each partition.
     lanes: Vec<BinaryHeap<Entry>>,
     properties: PropertySets<'a>,
-    /// Number of fleet changes that the scores include.
+    /// Number of proposed changes that the scores include.
     seen: usize,
     complete: bool,
     pub(crate) stats: NodeStats<'a>,
@@ -102,9 +102,10 @@ impl<'a> Ranking<'a> {
             }
             let affinity = || request.affinities.score(&state.node, &|job| node.of_any_job(job));
             let affinity = if of_class { *affinities.entry(state.class).or_insert_with(affinity) } else { affinity() };
-            match ranking.add_candidate(request, proposed, state, affinity) {
-                true => ranking.stats.count_feasible(),
-                false => ranking.stats.count_exhausted(request, state, &node),
+            if ranking.add_candidate(request, proposed, state, affinity) {
+                ranking.stats.count_feasible()
+            } else {
+                ranking.stats.count_exhausted(request, state, &node)
             }
         }
         ranking.properties.refresh();
@@ -173,11 +174,11 @@ impl<'a> Ranking<'a> {
     ) -> Option<f64> {
         self.apply_changes(request, proposed);
         let candidate = &self.candidates[*self.by_node.get(&node)?];
-        let room = proposed.proposed(candidate.state);
-        if !request.fits(&room) || !self.properties.is_open(candidate.partition) {
+        let node = proposed.proposed(candidate.state);
+        if !request.fits(&node) || !self.properties.is_open(candidate.partition) {
             return None;
         }
-        let score = request.score(&room, candidate.affinity);
+        let score = request.score(&node, candidate.affinity);
         let spread = self.properties.has_spreads().then(|| self.properties.boost(candidate.partition));
         Some(spread.map_or(score, |boost| score.with(boost)).mean())
     }
@@ -235,7 +236,7 @@ impl<'a> Ranking<'a> {
         self.rescore(request, proposed, self.candidates.len() - 1)
     }
 
-    /// Updates the scores with all fleet changes since the last call.
+    /// Updates the scores with all proposed changes since the last call.
     fn apply_changes(&mut self, request: &PlacementRequest<'a>, proposed: &ProposedState<'a>) {
         let changes = proposed.changes_after(self.seen);
         self.seen = proposed.changes();

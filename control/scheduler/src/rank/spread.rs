@@ -1,8 +1,8 @@
 //! Balances the allocations of a group over the values of node attributes: `spread`, which is a
 //! preference, and `distinct_property`, which is a limit.
 //!
-//! Nodes with the same values form a share. One more allocation has the same effect on the balance
-//! for every node of a share, so it is computed once per share and not once per node.
+//! Nodes with the same values form a partition. One more allocation has the same effect for every node of a partition,
+//! so it is computed once per partition and not once per node.
 
 use crate::feasibility::constraint::{NO_JOBS, resolve};
 use crate::feasibility::group_constraints;
@@ -62,7 +62,7 @@ impl<'a> PropertySets<'a> {
         self.weights > 0.0
     }
 
-    /// The share that a candidate node belongs to.
+    /// The partition that a candidate node belongs to.
     pub(crate) fn partition_of(&mut self, node: &Node) -> usize {
         let values: Vec<Option<usize>> = self.rules.iter_mut().map(|rule| rule.offer(node)).collect();
         if let Some(known) = self.partitions.get(&values) {
@@ -90,13 +90,13 @@ impl<'a> PropertySets<'a> {
         self.rules.iter_mut().for_each(Rule::refresh);
     }
 
-    /// Whether the share has reached no limit.
+    /// Whether the partition has reached no limit.
     pub(crate) fn is_open(&self, partition: usize) -> bool {
         let members = self.members.get(partition).into_iter().flatten();
         self.rules.iter().zip(members).all(|(rule, value)| rule.is_open(*value))
     }
 
-    /// The spreads' part of the score for one more allocation in the share.
+    /// The spreads' part of the score for one more allocation in the partition.
     pub(crate) fn boost(&self, partition: usize) -> f64 {
         let members = self.members.get(partition).into_iter().flatten();
         let weighted = self.rules.iter().zip(members).map(|(rule, value)| rule.weight() * rule.boost(*value));
@@ -120,10 +120,8 @@ impl<'a> Rule<'a> {
 
     fn spread(spread: &'a Spread, count: u32) -> Self {
         let (weight, count) = (f64::from(spread.weight), f64::from(count));
-        let kind = match spread.targets.is_empty() {
-            true => Kind::Even { weight },
-            false => Kind::Targets { weight, spread, count },
-        };
+        let kind =
+            if spread.targets.is_empty() { Kind::Even { weight } } else { Kind::Targets { weight, spread, count } };
         Rule::new(&spread.attribute, kind, false)
     }
 

@@ -1,4 +1,4 @@
-//! `depends_on`: the other jobs that must work before the first allocation of a job is placed.
+//! `depends_on`: the other jobs that must be healthy before the first allocation of a job is placed.
 
 use model::{Allocation, Dependency, DesiredStatus, Job, JobId, TaskGroup};
 use std::time::Duration;
@@ -16,7 +16,7 @@ pub fn unmet_dependencies<'a>(
         let id = job.id.sibling(&dependency.job);
         let name = name_of(dependency);
         let Some((other, allocs)) = lookup(&id) else {
-            return Some(format!("depends_on {name}: no such job is registered"));
+            return Some(format!("depends_on {name}: job not found"));
         };
         if other.stopped {
             return Some(format!("depends_on {name}: the job is stopped"));
@@ -46,13 +46,15 @@ fn includes_group(dependency: &Dependency, group: &TaskGroup) -> bool {
 
 fn shortfall(job: &Job, group: &TaskGroup, allocs: &[&Allocation]) -> Option<String> {
     let of_group: Vec<&&Allocation> = allocs.iter().filter(|alloc| alloc.group == group.name).collect();
-    let (done, verb) = match job.kind.is_batch() {
-        true => (of_group.iter().filter(|alloc| alloc.has_completed()).count(), "are done"),
-        false => (of_group.iter().filter(|alloc| alloc.is_healthy()).count(), "work"),
+    let (done, verb) = if job.kind.is_batch() {
+        (of_group.iter().filter(|alloc| alloc.has_completed()).count(), "are complete")
+    } else {
+        (of_group.iter().filter(|alloc| alloc.is_healthy()).count(), "are healthy")
     };
-    let wanted = match job.kind.is_system() {
-        true => of_group.iter().filter(|alloc| alloc.desired == DesiredStatus::Run).count().max(1),
-        false => group.count as usize,
+    let wanted = if job.kind.is_system() {
+        of_group.iter().filter(|alloc| alloc.desired == DesiredStatus::Run).count().max(1)
+    } else {
+        group.count as usize
     };
     (done < wanted).then(|| format!("{done} of {wanted} allocations of {} {verb}", group.name))
 }

@@ -39,7 +39,7 @@ pub(super) fn connectivity(
     }
 }
 
-const RECONNECTED: &str = "the node of another allocation in its slot is back";
+const RECONNECTED: &str = "not needed after a disconnected node reconnected";
 
 /// Chooses which allocation to stop when a node returns: the original or its replacement. `better`
 /// tells whether the first of two suits its node better than the second.
@@ -61,9 +61,10 @@ fn alloc_to_stop<'a>(
 /// When the allocation started to run. One that does not run counts as the newest.
 fn running_since(alloc: &Allocation) -> Timestamp {
     let started = alloc.task_states.values().map(|state| state.started_at).max();
-    match alloc.is_healthy() {
-        true => started.filter(|at| *at != Timestamp::NEVER).unwrap_or(alloc.created_at),
-        false => Timestamp(u64::MAX),
+    if alloc.is_healthy() {
+        started.filter(|at| *at != Timestamp::NEVER).unwrap_or(alloc.created_at)
+    } else {
+        Timestamp(u64::MAX)
     }
 }
 
@@ -106,11 +107,11 @@ impl<'a> Reconciler<'_, 'a> {
 
     /// How well an allocation suits its current node.
     fn node_score(&self, group: &'a TaskGroup, alloc: &Allocation) -> f64 {
-        let Some(room) = self.proposed.proposed_node(alloc.node_id) else { return f64::MIN };
+        let Some(node) = self.proposed.proposed_node(alloc.node_id) else { return f64::MIN };
         let affinities = Affinities::of(self.spec, group);
-        let affinity = affinities.score(room.node(), &|job| room.of_any_job(job));
-        let room = score::fit(self.settings.algorithm, room.used(), room.node().resources);
-        let score = Score::NONE.with(room);
+        let affinity = affinities.score(node.node(), &|job| node.of_any_job(job));
+        let fit = score::fit(self.settings.algorithm, node.used(), node.node().resources);
+        let score = Score::NONE.with(fit);
         let score = if affinity == 0.0 { score } else { score.with(affinity) };
         if alloc.is_healthy() { score.mean() } else { score.with(score::RESCHEDULE_PENALTY).mean() }
     }

@@ -8,7 +8,7 @@ pub enum GroupChange {
     /// Only counts, services, checks, constraints, policies or the priority differ. The allocation
     /// adopts the new version while it runs.
     InPlace,
-    /// Only CPU and memory differ. The allocation can be resized while it runs if its node has room.
+    /// Only CPU and memory differ. The allocation can be resized while it runs if its node has capacity.
     Resized,
     /// Something that the processes were started with differs, so the allocation is replaced.
     Destructive,
@@ -19,10 +19,12 @@ pub enum GroupChange {
 pub fn group_change(old: &Job, new: &Job, group: &str) -> GroupChange {
     match old.group(group).zip(new.group(group)) {
         Some((before, after)) if started_with(old, before) == started_with(new, after) => {
-            match task_resources(before) == task_resources(after) {
-                true => GroupChange::InPlace,
-                false if after.resizes() => GroupChange::Resized,
-                false => GroupChange::Destructive,
+            if task_resources(before) == task_resources(after) {
+                GroupChange::InPlace
+            } else if after.resizes() {
+                GroupChange::Resized
+            } else {
+                GroupChange::Destructive
             }
         }
         _ => GroupChange::Destructive,

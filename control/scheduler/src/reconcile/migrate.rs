@@ -10,7 +10,7 @@ use crate::placement::PlacementRequest;
 use crate::reconcile::slots::EmptySlot;
 use model::{Allocation, Drain, JobKind, MigratePolicy, TaskGroup, Timestamp};
 
-/// When the allocation counts as healthy, so that others may be moved; `None` if it does not work.
+/// When the allocation counts as healthy, so that others may be moved; `None` if it is not running healthily.
 fn healthy_at(alloc: &Allocation, policy: &MigratePolicy, update: &GroupUpdate, now: Timestamp) -> Option<Timestamp> {
     match update.deployment.and_then(|id| alloc.health_in(id)) {
         Some(decided) => (decided == Some(true)).then_some(Timestamp::NEVER),
@@ -74,8 +74,8 @@ impl<'a> Reconciler<'_, 'a> {
         chosen.into_iter().for_each(|leaving| self.migrate_alloc(request, group, update, leaving, false));
     }
 
-    /// The next allocation to move off a draining node although a canary shares its slot: that waits for promotion, perhaps
-    /// for days. As the canary is no replacement, they move one by one, each when all other slots have proven to work.
+    /// The next allocation to move off a draining node although a canary shares its slot: that waits for promotion,
+    /// perhaps for days. As the canary is no replacement, they move one by one, each when all other slots are healthy.
     fn next_beside_canary(
         &mut self,
         assigned: &GroupSlots<'a>,
@@ -101,8 +101,8 @@ impl<'a> Reconciler<'_, 'a> {
         (self.disruptions_allowed() > 0).then_some(next)
     }
 
-    /// How many of the leaving allocations may move now. Nothing waits for those that do not work, because their node may
-    /// be why, and moving them takes nothing from the disruption budget.
+    /// How many of the leaving allocations may move now. Unhealthy ones do not wait, because their node may be the
+    /// cause, and moving them takes nothing from the disruption budget.
     fn migration_limit(
         &self,
         assigned: &GroupSlots<'_>,
@@ -110,15 +110,15 @@ impl<'a> Reconciler<'_, 'a> {
         at_once: usize,
         is_healthy: impl Fn(&Allocation) -> bool + Copy,
     ) -> ReplaceLimit {
-        let mut tally = count_slots(assigned, is_healthy);
+        let mut slot_counts = count_slots(assigned, is_healthy);
         let counts = |(slot, alloc): &&(u32, &Allocation)| {
             assigned.slots[*slot as usize].current.is_some() && !is_healthy(alloc)
         };
-        tally.in_flight -= unhealthy.iter().filter(counts).count();
-        let unhealthy = tally.replace_limit(at_once, unhealthy.len()).unhealthy;
+        slot_counts.in_flight -= unhealthy.iter().filter(counts).count();
+        let unhealthy = slot_counts.replace_limit(at_once, unhealthy.len()).unhealthy;
         ReplaceLimit {
             unhealthy,
-            healthy: tally.replace_limit(at_once.min(self.disruptions_allowed() as usize), unhealthy).healthy,
+            healthy: slot_counts.replace_limit(at_once.min(self.disruptions_allowed() as usize), unhealthy).healthy,
         }
     }
 
@@ -154,7 +154,7 @@ impl<'a> Reconciler<'_, 'a> {
         self.drain_of(alloc).is_some() || self.rebalance_allocs.contains(&alloc.id)
     }
 
-    /// How many working allocations the job's disruption budget allows to stop now.
+    /// How many healthy allocations the job's disruption budget allows to stop now.
     fn disruptions_allowed(&self) -> u32 {
         let Some(budget) = self.job.disruption else { return u32::MAX };
         let wanted: u32 = self.job.groups.iter().map(|group| group.count).sum();
@@ -166,8 +166,8 @@ impl<'a> Reconciler<'_, 'a> {
         self.drain_of(alloc).is_some_and(|drain| self.is_due(&drain))
     }
 
-    /// Whether a drain's deadline has come. If it is put off because this server's clock has jumped, another evaluation is
-    /// scheduled for it: the leader requests one only once, by its own clock.
+    /// Whether a drain's deadline has come. If it is delayed because this server's clock has jumped, another evaluation
+    /// is scheduled for it: the leader requests one only once, by its own clock.
     pub(super) fn is_due(&mut self, drain: &Drain) -> bool {
         let is_due = self.clock_jump.is_due(drain, self.now);
         if !is_due && drain.is_due(self.now) {

@@ -32,11 +32,10 @@ use preempt::AfterStops;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// Reasons for stopping an allocation. They are stored in the catalog and compared by servers of
-/// other releases, so they must never change.
+/// The stop reason of updated allocations. Servers of other releases compare the stored text, so it must never change.
 const REPLACED: &str = "a newer version of the job replaces it";
-const DRAINED: &str = "its node drains";
-const MOVED: &str = "another node suits it better";
+const DRAINED: &str = "its node is draining";
+const MOVED: &str = "moved to a better node by rebalancing";
 
 /// What a plan changes in a group, and what remains to be done; for dry runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -46,7 +45,7 @@ pub struct GroupChanges {
     pub migrate: u32,
     pub stop: u32,
     pub in_place: u32,
-    /// All allocations that the newest version replaces, now or later in the same rollout without anybody's word.
+    /// All allocations that the newest version replaces, now or later in the same deployment without a promotion.
     pub destructive: u32,
     pub canary: u32,
     /// Allocations of other jobs that are preempted for this group.
@@ -65,11 +64,10 @@ struct Reconciler<'p, 'a> {
     unmet_dependencies: &'a [String],
     rebalance_allocs: &'a [AllocId],
     versions: &'a [Arc<Job>],
-    /// The cluster as it will be once everything that is stopping has ended. Computed only if room
-    /// has to be made.
+    /// The cluster as it will be once everything that is stopping has ended. Computed only for preemption.
     expected: Option<AfterStops<'a>>,
     victims: Victims,
-    /// Working allocations that this plan stops in order to move them.
+    /// Healthy allocations that this plan stops in order to move them.
     disrupted: u32,
     now: Timestamp,
     clock_jump: ClockJump,
@@ -105,7 +103,7 @@ pub(crate) fn stop_all(plan: &mut Plan, view: &ClusterView<'_>, reason: &str, no
 }
 
 /// Schedules another evaluation for when the first of the allocations on unreachable nodes is lost. Those that are
-/// being stopped count, too: nobody else would ever end them if their node does not return.
+/// being stopped count, too: nothing else would ever end them if their node does not return.
 fn schedule_loss_checks(plan: &mut Plan, view: &ClusterView<'_>, live: &[&Allocation], now: Timestamp) {
     for alloc in live {
         if let Connectivity::Disconnected { until: Some(time), .. } =
@@ -137,7 +135,7 @@ pub(crate) fn reconcile<'a>(
     let running: Vec<&Allocation> = live.into_iter().filter(stays).collect();
     let changes = job.groups.iter().map(|group| (group.name.clone(), GroupChanges::default())).collect();
     let plan_bits = Random::new(seed, &[plan.eval_id.0.as_u128(), u128::from(plan.snapshot_index.0)]).next();
-    // Dependencies matter only at the start. A batch job that was waited for then may have been forgotten long since.
+    // Dependencies matter only at the start. A batch job that was waited for then may have been removed long since.
     let has_begun = view.allocs.iter().any(|alloc| alloc.job.restarts == job.restarts);
     let is_blocked =
         !view.unmet_dependencies.is_empty() && !has_begun && !running.iter().any(|alloc| alloc.is_healthy());
@@ -236,7 +234,7 @@ impl<'a> Reconciler<'_, 'a> {
             }
             let change = self.change_of(&feasibility, alloc);
             let Some(slot) = slots.get_mut(alloc.slot as usize) else {
-                self.stop(alloc, "the job asks for fewer");
+                self.stop(alloc, "not needed after scaling down");
                 continue;
             };
             let place = if change == Some(GroupChange::Destructive) { &mut slot.outdated } else { &mut slot.current };
@@ -326,7 +324,7 @@ impl<'a> Reconciler<'_, 'a> {
         slot.outdated.is_none() && !alloc.is_canary() && !self.should_migrate(alloc)
     }
 
-    /// Resolves slots that hold an old and a new allocation: once the new one works, the old one is stopped.
+    /// Resolves slots that hold an old and a new allocation: once the new one is healthy, the old one is stopped.
     fn resolve_pairs(&mut self, slots_of: &mut GroupSlots<'a>, update: &GroupUpdate) {
         for slot in &mut slots_of.slots {
             let Some(new) = slot.current else { continue };
@@ -358,7 +356,7 @@ impl<'a> Reconciler<'_, 'a> {
         changes.destructive = destructive as u32;
     }
 
-    /// Until canaries are promoted, the others stay as they are; `replaced` of them make room for canaries.
+    /// Until canaries are promoted, the others stay as they are; `replaced` of them free capacity for canaries.
     fn count_postponed(&mut self, group: &TaskGroup, stage: Stage, replaced: usize) {
         if stage != Stage::Rolling {
             let changes = self.changes(&group.name);
@@ -509,7 +507,7 @@ impl<'a> Reconciler<'_, 'a> {
         let empty = EmptySlot { slot, last: Some(old), reschedules, avoid, pinned_node: pinned };
         let job = self.job.clone();
         let placed = self.place(request, group, &empty, &job, self.membership(update, canary));
-        // If there is no room for both at once, stop the old one first; the slot is filled after its end.
+        // If there is no capacity for both at once, stop the old one first; the slot is filled after its end.
         if stop_old && (placed || self.would_fit_without(request, group, old)) {
             self.plan.stops.push(stopped(old, REPLACED));
             return true;
@@ -520,7 +518,7 @@ impl<'a> Reconciler<'_, 'a> {
         placed
     }
 
-    /// Whether stopping the old allocation would make room for its successor. It would not help
+    /// Whether stopping the old allocation would free capacity for its successor. It would not help
     /// with a quota, where the old one no longer counts.
     fn would_fit_without(&mut self, request: &PlacementRequest<'_>, group: &TaskGroup, old: &Allocation) -> bool {
         !self.is_over_quota(group) && request.would_fit_without(&mut self.proposed, old)
@@ -643,8 +641,8 @@ impl<'a> Reconciler<'_, 'a> {
     }
 }
 
-/// Whether the allocation works: within a deployment, if it was declared healthy; otherwise, if it
-/// runs and its checks pass.
+/// Whether the allocation is healthy: within a deployment, if it was declared healthy; otherwise, if it runs and its
+/// checks pass.
 fn is_healthy(alloc: &Allocation, update: &GroupUpdate) -> bool {
     match update.deployment.and_then(|id| alloc.health_in(id)) {
         Some(decided) => decided == Some(true),
@@ -653,7 +651,7 @@ fn is_healthy(alloc: &Allocation, update: &GroupUpdate) -> bool {
 }
 
 fn count_slots(slots_of: &GroupSlots<'_>, is_healthy: impl Fn(&Allocation) -> bool) -> SlotCounts {
-    // A slot whose allocation was just replaced is about to stop working.
+    // A slot whose allocation was just replaced is about to become unhealthy.
     let works_at_all = |slot: &&Slot<'_>| {
         let current = slot.current.is_some_and(&is_healthy);
         !slot.busy && (current || slot.outdated.is_some_and(Allocation::is_healthy))

@@ -1,5 +1,5 @@
-//! Preemption and waiting for room: when a group finds no place, this stops less important
-//! allocations, or waits for those that are about to end anyway.
+//! Preemption: when a group cannot be placed, this stops less important allocations, or waits for those that are about
+//! to end anyway.
 
 use super::{Reconciler, stopped};
 use crate::cluster::proposed::ProposedState;
@@ -17,9 +17,9 @@ pub(super) struct AfterStops<'a> {
 }
 
 impl<'a> Reconciler<'_, 'a> {
-    /// Makes room for a slot that could not be placed, if this kind of job may preempt others. If
-    /// the slot fits once allocations that are already stopping have ended, it waits for them;
-    /// otherwise less important ones are preempted. `job` is the version that the slot will run.
+    /// Frees capacity for a slot that could not be placed, if this kind of job may preempt others. If the slot fits
+    /// once allocations that are already stopping have ended, it waits for them; otherwise less important ones are
+    /// preempted. `job` is the version that the slot will run.
     pub(super) fn preempt_or_wait(
         &mut self,
         group: &'a TaskGroup,

@@ -21,14 +21,14 @@ pub(crate) struct Slot<'a> {
     pub(crate) busy: bool,
 }
 
-/// A slot without an allocation, with what its last one tells about it.
+/// A slot without an allocation, with the history of its last one.
 pub(crate) struct EmptySlot<'a> {
     pub(crate) slot: u32,
     pub(crate) last: Option<&'a Allocation>,
     /// The number of reschedules to record in the new allocation.
     pub(crate) reschedules: u32,
     pub(crate) avoid: Option<NodeId>,
-    /// The only node on which the slot may be placed, even if it has to wait for room there.
+    /// The only node on which the slot may be placed, even if it has to wait for capacity there.
     pub(crate) pinned_node: Option<NodeId>,
 }
 
@@ -100,8 +100,8 @@ impl<'a> AllocHistory<'a> {
         }
     }
 
-    /// Whether the slot's work is done. While a node was unreachable, an earlier allocation may have gone on there and have
-    /// outlived its replacement.
+    /// Whether the slot's work is done. While a node was unreachable, an earlier allocation may have gone on there and
+    /// have outlived its replacement.
     fn is_done(&self, last: &Allocation, job: &Job) -> bool {
         let before = |alloc: &&Allocation| alloc.previous.and_then(|id| self.allocs.get(&id)).copied();
         let completed = |alloc: &Allocation| alloc.has_completed() && self.is_same_work(alloc, job);
@@ -109,7 +109,7 @@ impl<'a> AllocHistory<'a> {
     }
 
     /// Whether the job still asks for the work that the allocation did. It does not if a version in between asked for
-    /// other work: who then returns to an earlier version wants it to be tried again.
+    /// other work: a user who reverts to an earlier version wants it to run again.
     fn is_same_work(&self, last: &Allocation, job: &Job) -> bool {
         let same = |version: &Job| group_change(&last.job, version, &last.group) == GroupChange::InPlace;
         let mut between = self.versions.iter().filter(|other| (last.job.version..job.version).contains(&other.version));

@@ -2,7 +2,7 @@
 //! failure only if no node is feasible; a node without enough capacity always is.
 //!
 //! A new version replaces the old one node by node. Canaries run on the first share of the nodes.
-//! They replace the old allocation there, because a node has no room for two, and a failed version
+//! They replace the old allocation there, because a node has no capacity for two, and a failed version
 //! is reverted by registering the previous one again.
 
 use super::{DRAINED, REPLACED, Reconciler, is_healthy, stopped, was_replaced};
@@ -28,7 +28,7 @@ struct SystemAllocs<'a> {
     /// Allocations with the newest version, or that adopt it in place.
     current: Vec<&'a Allocation>,
     /// Allocations to be replaced. Those on nodes that accept no new allocations now stay as they
-    /// are and are in no list, so that the rollout does not wait for them.
+    /// are and are in no list, so that the deployment does not wait for them.
     outdated: Vec<&'a Allocation>,
     /// Whether no node is feasible.
     no_feasible_node: bool,
@@ -108,7 +108,7 @@ impl<'a> Reconciler<'_, 'a> {
         for alloc in of_group {
             let may_stay = || view.state.node(alloc.node_id).is_some_and(|node| may_stay(&feasibility, alloc, node));
             if group.count == 0 || !(feasible.contains_key(&alloc.node_id) || may_stay()) {
-                self.stop(alloc, "the job does not want its node");
+                self.stop(alloc, "its node is not feasible for the job");
             } else if self.should_drain(alloc, view) {
                 self.stop(alloc, DRAINED);
                 self.changes(&group.name).migrate += 1;
@@ -122,7 +122,7 @@ impl<'a> Reconciler<'_, 'a> {
         let allows_colocation = |node: &Node| {
             self.proposed
                 .proposed_node(node.id)
-                .is_some_and(|room| feasibility.allows_colocated_jobs(node, &|job| room.of_any_job(job)))
+                .is_some_and(|proposed| feasibility.allows_colocated_jobs(node, &|job| proposed.of_any_job(job)))
         };
         let nowhere = group.count > 0 && assigned.is_empty() && !feasible.values().any(|node| allows_colocation(node));
         let is_free = |node: &&Node| {
@@ -187,11 +187,14 @@ impl<'a> Reconciler<'_, 'a> {
             if last.is_none() && update.stage == Stage::Paused {
                 continue;
             }
-            let canary = last.is_some_and(|last| match last.job.version == self.job.version {
-                // This also applies while the deployment is paused: the allocation must not count
-                // as more than a canary afterwards.
-                true => last.is_canary() && update.stage != Stage::Rolling,
-                false => *canaries > 0 && was_replaced(last),
+            let canary = last.is_some_and(|last| {
+                if last.job.version == self.job.version {
+                    // This also applies while the deployment is paused: the allocation must not count
+                    // as more than a canary afterwards.
+                    last.is_canary() && update.stage != Stage::Rolling
+                } else {
+                    *canaries > 0 && was_replaced(last)
+                }
             });
             *canaries = canaries.saturating_sub(usize::from(canary));
             let job = if canary { self.job.clone() } else { self.job_to_refill(SLOT, last, update) };
@@ -229,8 +232,8 @@ impl<'a> Reconciler<'_, 'a> {
             healthy: allocs.current.len() - unproven + healthy.len(),
             in_flight: unproven + in_flight,
         };
-        let room = counts.replace_limit(update.max_parallel, unhealthy.len());
-        unhealthy.into_iter().take(room.unhealthy).chain(healthy.into_iter().take(room.healthy)).collect()
+        let limit = counts.replace_limit(update.max_parallel, unhealthy.len());
+        unhealthy.into_iter().take(limit.unhealthy).chain(healthy.into_iter().take(limit.healthy)).collect()
     }
 
     fn replace_on_nodes(

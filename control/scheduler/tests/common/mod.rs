@@ -23,7 +23,7 @@ pub struct Cluster {
     pub settings: SchedulerSettings,
     /// Allocations that a rebalance wants to move.
     pub moving: Vec<AllocId>,
-    /// Nodes lost in a storm.
+    /// Nodes lost in a mass failure.
     pub held: BTreeSet<NodeId>,
     /// Whether to retry failed allocations now.
     pub retries_failed: bool,
