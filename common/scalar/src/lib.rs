@@ -42,7 +42,8 @@ pub fn go_duration(text: &str) -> Result<Duration, ScalarError> {
     nanos.map(|nanos| Duration::from_nanos(nanos.unsigned_abs())).ok_or(ScalarError::Duration)
 }
 
-/// A duration in a flag or a configuration file: Go's notation, or with longer units and spaces, such as `7d` or `1h 30min`.
+/// A duration in a flag or a configuration file: Go's notation, or with longer units and spaces, such as `7d` or `1h
+/// 30min`.
 pub fn duration(text: &str) -> Result<Duration, ScalarError> {
     go_duration(text).or_else(|error| humantime::parse_duration(text).map_err(|_| error))
 }

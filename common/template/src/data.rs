@@ -44,12 +44,12 @@ pub enum Dependency {
     Nodes,
     /// The addresses of the task's node.
     Addresses,
-    /// A secret in Vault. With `data`, they are written to the path, and the answer is the secret.
+    /// A secret in Vault. With `data`, they are written to the path, and the response is the secret.
     Secret {
         path: String,
         data: BTreeMap<String, String>,
     },
-    /// The answer to a write without data.
+    /// The response to a write without data.
     EmptyWrite(String),
     /// The names below a path in Vault.
     Secrets(String),
@@ -132,7 +132,7 @@ pub enum Content {
     Scope(Scope),
     Nodes(Vec<NodeEntry>),
     Addresses(Vec<InterfaceAddress>),
-    /// Vault's answer, an object from [`crate::exact_json::parse`].
+    /// Vault's response, an object from [`crate::exact_json::parse`].
     Secret(serde_json::Value),
     /// By instance ID, an object with `Checks`, or with `Weights` and `TaggedAddresses`, as in Consul's API.
     InstanceDetails(BTreeMap<String, serde_json::Value>),

@@ -13,10 +13,9 @@
 //! [`Outcome::Pending`] with everything that is missing; consul-template waits in the same way. There
 //! is no access to clocks, files or the network: time and environment are inputs.
 //!
-//! Templates and their data are untrusted, so each rendering has one budget for time and memory
-//! (`budget.rs`), and nesting is limited. The existing crate `gtmpl` is not used because it has no such
-//! limits, supports neither `break` nor `else with`, and cannot distinguish missing data from data that
-//! is not available yet.
+//! Templates and their data are untrusted, so each rendering has one budget for time and memory (`eval/budget.rs`), and
+//! nesting is limited. The existing crate `gtmpl` is not used because it has no such limits, supports neither `break`
+//! nor `else with`, and cannot distinguish missing data from data that is not available yet.
 
 mod data;
 pub mod env_file;

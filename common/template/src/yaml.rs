@@ -10,13 +10,13 @@ const DEPTH_MAX: usize = 64;
 /// Maximum number of values and bytes of text that a document may become.
 const SIZE_MAX: usize = 1 << 20;
 
-/// Parses a single document; `None` if it is no YAML or becomes too large.
+/// Parses a single document; `None` if it is invalid or becomes too large.
 pub fn parse(text: &str) -> Option<Value> {
     parse_within(text, core_scalar, SIZE_MAX, 1).map(|(value, _)| value)
 }
 
-/// Like [`parse`], for a caller with its own schema and limit. Each value counts as `value_size` bytes beside its text. Also returns
-/// the size that the document has become.
+/// Like [`parse`], for a caller with its own schema and limit. Each value counts as `value_size` bytes beside its text.
+/// Also returns the size that the document has become.
 pub(crate) fn parse_within(text: &str, schema: Schema, size_max: usize, value_size: usize) -> Option<(Value, usize)> {
     let events = Parser::new_from_str(text);
     let mut reader = Reader { events, schema, anchors: BTreeMap::new(), budget: size_max, value_size, depth: 0 };

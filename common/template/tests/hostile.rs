@@ -1,4 +1,5 @@
-//! Runs the fuzz targets without a fuzzer: on their corpus, on seeded mutations of it, and on random mixtures of tokens.
+//! Runs the fuzz targets without a fuzzer: on their corpus, on seeded mutations of it, and on random mixtures of
+//! tokens.
 
 use proptest::collection::vec;
 use proptest::prelude::*;

@@ -1,6 +1,7 @@
 //! Text that users supply: how it is decoded and parsed on the way in, and escaped on the way out.
 //!
-//! Every text file goes through [`encoding`], so that a file saved by Notepad or PowerShell means the same as the clean one.
+//! Every text file goes through [`encoding`], so that a file saved by Notepad or PowerShell means the same as the clean
+//! one.
 
 pub mod encoding;
 pub mod escape;

@@ -57,8 +57,8 @@ pub fn template(bytes: &[u8]) {
     assert_eq!(template.render(&inputs), rendering);
 }
 
-/// Parses an env file. The result fits into a process's environment, is no larger than the file, and comes back the same
-/// from a file that is written from it.
+/// Parses an env file. The result fits into a process's environment, is no larger than the file, and comes back the
+/// same from a file that is written from it.
 pub fn env_file(bytes: &[u8]) {
     let env = match env_file::parse(bytes) {
         Ok(env) => env,

@@ -115,7 +115,7 @@ impl<'a> Walker<'a> {
         self.context.budget.step(3 + name.len() / 8)?;
         let nodes = self.template.defined.get(name);
         let nodes =
-            nodes.ok_or_else(|| EvalError::new(format!("there is no template {name:?}; add a define for it")))?;
+            nodes.ok_or_else(|| EvalError::new(format!("template {name:?} is not defined; add a `define` for it")))?;
         let outer = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
         self.nested(|walker| walker.nodes(nodes, &dot))?;
         self.variables = outer;
@@ -125,10 +125,10 @@ impl<'a> Walker<'a> {
     fn branch(&mut self, branch: &'a Branch, dot: &Value, sets_dot: bool) -> Result<Flow, EvalError> {
         let variables = self.variables.len();
         let value = self.pipe(&branch.pipe, dot)?;
-        let flow = match value.is_true() {
-            true if sets_dot => self.nodes(&branch.then, &value)?,
-            true => self.nodes(&branch.then, dot)?,
-            false => self.nodes(&branch.otherwise, dot)?,
+        let flow = if value.is_true() {
+            self.nodes(&branch.then, if sets_dot { &value } else { dot })?
+        } else {
+            self.nodes(&branch.otherwise, dot)?
         };
         self.variables.truncate(variables);
         Ok(flow)
@@ -167,7 +167,7 @@ impl<'a> Walker<'a> {
                 self.run_iterations(branch, &mut pairs.into_iter().map(|(key, item)| (Value::Int(key), item.clone())))
             }
             Value::Int(_) if branch.pipe.names.len() > 1 => {
-                Err(EvalError::new("a range over a number sets one variable only"))
+                Err(EvalError::new("a range over a number can set only one variable"))
             }
             Value::Int(count) => {
                 self.run_iterations(branch, &mut (0..*count).map(|number| (Value::Nil, Value::Int(number))))
@@ -236,7 +236,7 @@ impl<'a> Walker<'a> {
             self.context.budget.step(1)?;
             passed = Some(self.command(command, dot, passed)?);
         }
-        passed.ok_or_else(|| EvalError::new("an empty pipeline"))
+        passed.ok_or_else(|| EvalError::new("empty pipeline"))
     }
 
     fn command(&mut self, command: &'a Command, dot: &Value, passed: Option<Value>) -> Result<Value, EvalError> {
@@ -324,7 +324,7 @@ impl<'a> Walker<'a> {
         let (name, dot) = match args {
             [Value::Text(name)] => (name, Value::Nil),
             [Value::Text(name), dot] => (name, dot.clone()),
-            _ => return Err(EvalError::new("takes a template's name and what is to be its `.`")),
+            _ => return Err(EvalError::new("expected a template name and an optional value for `.`")),
         };
         let outer = std::mem::take(&mut self.out);
         self.template(&String::from_utf8_lossy(name), dot)?;
@@ -379,7 +379,7 @@ impl<'a> Walker<'a> {
                 Err(EvalError::new(format!("nil data; no entry for key {name:?}")))
             }
             Value::Nil => Ok(Value::Nil),
-            other => Err(EvalError::new(format!("can't take field {name} of a {}", other.kind()))),
+            other => Err(EvalError::new(format!("can't evaluate field {name} in type {}", other.kind()))),
         }
     }
 }

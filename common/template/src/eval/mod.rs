@@ -1,4 +1,4 @@
-//! TODO
+//! The interpreter: executes a parsed template within a budget, with Go's values and formatting.
 
 pub(crate) mod budget;
 pub(crate) mod context;

@@ -6,8 +6,9 @@
 
 use crate::data::Dependency;
 use crate::eval::format;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// JSON may be nested 128 levels deep, and functions may add a few more.
 pub(crate) const DEPTH_MAX: u16 = 160;
@@ -263,7 +264,7 @@ impl Map {
     }
 
     pub(crate) fn modify<T>(&self, change: impl FnOnce(&mut Arc<Entries>) -> T) -> T {
-        change(&mut self.entries.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.entries.lock())
     }
 
     /// Approximate memory in bytes of a copy of the entries. Even one takes a whole node of the tree.
@@ -299,7 +300,7 @@ impl Record {
 
 impl Scratch {
     pub fn with<T>(&self, change: impl FnOnce(&mut BTreeMap<String, Value>) -> T) -> T {
-        change(&mut self.values.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.values.lock())
     }
 }
 

@@ -56,9 +56,9 @@ fn not(_: &mut Context<'_>, args: &[Value]) -> Outcome {
 }
 
 fn eq(_: &mut Context<'_>, args: &[Value]) -> Outcome {
-    let [first, others @ ..] = args else { return Err(EvalError::new("needs something to compare")) };
+    let [first, others @ ..] = args else { return Err(EvalError::new("missing argument for comparison")) };
     if others.is_empty() {
-        return Err(EvalError::new("needs something to compare with"));
+        return Err(EvalError::new("missing argument for comparison"));
     }
     for other in others {
         if same(first, other)? {
@@ -140,7 +140,7 @@ fn slice(_: &mut Context<'_>, args: &[Value]) -> Outcome {
         other => return Err(EvalError::new(format!("can't slice a {}", other.kind()))),
     };
     if matches!(args[0], Value::Text(_)) && args.len() == 4 {
-        return Err(EvalError::new("a string is sliced by two indexes at most"));
+        return Err(EvalError::new("cannot slice a string with three indexes"));
     }
     let mut bounds = [0, length, length];
     for (slot, arg) in bounds.iter_mut().zip(&args[1..]) {

@@ -182,7 +182,7 @@ fn enclosed<'a>(
 /// Formats a number like Go's `encoding/json`: without an exponent between 1e-6 and 1e21.
 fn number_text(number: f64) -> Result<String, EvalError> {
     if !number.is_finite() {
-        return Err(EvalError::new("JSON has no such number"));
+        return Err(EvalError::new("NaN and infinity cannot be represented in JSON"));
     }
     let magnitude = number.abs();
     if magnitude != 0.0 && !(1e-6..1e21).contains(&magnitude) {
@@ -326,7 +326,9 @@ fn toml_value(out: &mut String, value: &Value) -> Result<(), EvalError> {
             }
             out.push(']');
         }
-        Value::Map(_) | Value::Nil => return Err(EvalError::new("a list of maps has no place in this TOML")),
+        Value::Map(_) | Value::Nil => {
+            return Err(EvalError::new("lists of maps or nil are not supported in TOML output"));
+        }
         plain => write(out, plain, UNESCAPED)?,
     }
     Ok(())

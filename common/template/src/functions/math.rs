@@ -41,7 +41,7 @@ fn two(args: &[Value], ints: fn(i64, i64) -> Option<i64>, floats: fn(f64, f64) -
     match (a, b) {
         (Value::Int(_), Value::Int(0)) if ints(1, 0).is_none() => Err(EvalError::new("division by zero")),
         (Value::Int(a), Value::Int(b)) => {
-            ints(*a, *b).map(Value::Int).ok_or_else(|| EvalError::new("the result does not fit into 64 bits"))
+            ints(*a, *b).map(Value::Int).ok_or_else(|| EvalError::new("integer overflow: the result exceeds 64 bits"))
         }
         _ => Ok(Value::Float(floats(float(a)?, float(b)?))),
     }

@@ -78,8 +78,8 @@ const UNSUPPORTED: [(&str, &str); 9] = [
         "random values are not supported, because each rendering would differ; store the value in a variable",
     ),
     (
-        "genPrivateKey genCA genCAWithKey genSelfSignedCert genSelfSignedCertWithKey genSignedCert genSignedCertWithKey \
-         buildCustomCert",
+        "genPrivateKey genCA genCAWithKey genSelfSignedCert genSelfSignedCertWithKey genSignedCert \
+         genSignedCertWithKey buildCustomCert",
         "templates cannot create keys and certificates; get them from Vault with pkiCert",
     ),
     ("decryptAES derivePassword", "this function is not supported; store the value in a variable or in Vault"),

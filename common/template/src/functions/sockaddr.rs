@@ -1,4 +1,5 @@
-//! `sockaddr "…"`: addresses of the node, chosen by a pipeline in go-sockaddr's language. Its most common functions work.
+//! `sockaddr "…"`: addresses of the node, chosen by a pipeline in go-sockaddr's language. Its most common functions
+//! work.
 
 use super::args::{string, text};
 use super::{Cost, MANY, Outcome, Table};
@@ -77,7 +78,7 @@ fn filtered(context: &mut Context<'_>, mut found: Addresses, command: &[&str]) -
     Ok(found)
 }
 
-/// What the last command of a pipeline makes of the addresses.
+/// The output of a pipeline's last command.
 fn shown(context: &mut Context<'_>, found: Addresses, command: &[&str]) -> Result<String, EvalError> {
     let first = |found: Addresses, name| found.first().map_or(Ok(String::new()), |one| attribute(one, name));
     match command {
@@ -95,8 +96,8 @@ fn shown(context: &mut Context<'_>, found: Addresses, command: &[&str]) -> Resul
 
 fn unsupported_command(command: &[&str]) -> EvalError {
     EvalError::new(format!(
-        "{:?} is not supported; write GetPrivateIP, GetPublicIP, GetInterfaceIP \"eth0\", or a list such as GetPrivateInterfaces, \
-         then include or exclude, and at the end attr or join",
+        "{:?} is not supported; write GetPrivateIP, GetPublicIP, GetInterfaceIP \"eth0\", or a list such as \
+         GetPrivateInterfaces, then include or exclude, and at the end attr or join",
         command.join(" ")
     ))
 }
@@ -121,7 +122,8 @@ fn is_private(address: IpAddr) -> bool {
     }
 }
 
-/// For each address, whether `include` and `exclude` mean it. Names and addresses are regular expressions.
+/// For each address, whether the selector of `include` or `exclude` matches it. Names and addresses are regular
+/// expressions.
 fn matching(context: &mut Context<'_>, found: &Addresses, property: &str, value: &str) -> Result<Vec<bool>, EvalError> {
     match property {
         "name" | "address" => {
@@ -135,13 +137,13 @@ fn matching(context: &mut Context<'_>, found: &Addresses, property: &str, value:
             let networks = value.split('|').map(network).collect::<Result<Vec<_>, _>>()?;
             Ok(found.iter().map(|one| networks.iter().any(|network| network.contains(&one.address.addr()))).collect())
         }
-        other => Err(EvalError::new(format!("addresses are not chosen by {other:?}; use name, address or network"))),
+        other => Err(EvalError::new(format!("unsupported selector {other:?}: expected name, address or network"))),
     }
 }
 
 fn network(text: &str) -> Result<IpNet, EvalError> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| EvalError::new(format!("{text:?} is no network; write for example \"10.0.0.0/8\"")))
+    network.map_err(|_| EvalError::new(format!("invalid network {text:?}: expected one such as \"10.0.0.0/8\"")))
 }
 
 fn attribute(one: &InterfaceAddress, name: &str) -> Result<String, EvalError> {
@@ -152,7 +154,7 @@ fn attribute(one: &InterfaceAddress, name: &str) -> Result<String, EvalError> {
         "netmask" => Ok(one.address.netmask().to_string()),
         "mask_bits" => Ok(one.address.prefix_len().to_string()),
         other => Err(EvalError::new(format!(
-            "addresses have no {other:?} here; there are name, address, network, netmask and mask_bits"
+            "unsupported attribute {other:?}: expected name, address, network, netmask or mask_bits"
         ))),
     }
 }

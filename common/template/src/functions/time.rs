@@ -190,7 +190,7 @@ fn fraction_length(layout: &str) -> Option<usize> {
 }
 
 fn format(time: OffsetDateTime, layout: &str) -> String {
-    let piece = |token| match token {
+    let render = |token| match token {
         Token::Literal(literal) => String::from(literal),
         Token::Element(element) => format_element(time, element),
         Token::Fraction(fraction) => {
@@ -200,7 +200,7 @@ fn format(time: OffsetDateTime, layout: &str) -> String {
             (if is_trimmed { cut.trim_end_matches('0').trim_end_matches(['.', ',']) } else { cut }).to_owned()
         }
     };
-    tokens(layout).map(piece).collect()
+    tokens(layout).map(render).collect()
 }
 
 fn format_element(time: OffsetDateTime, element: &str) -> String {

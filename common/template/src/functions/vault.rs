@@ -20,7 +20,7 @@ fn secret(context: &mut Context<'_>, args: &[Value]) -> Outcome {
         [path] => Dependency::Secret { path: path_of(path)?, data: BTreeMap::new() },
         _ => write_of(args)?,
     };
-    // A write may have no answer, which is kept as an empty object.
+    // A write may have no response, which is kept as an empty object.
     let response = response_of(context.require(&dependency)?)?
         .filter(|response| response.as_object().is_some_and(|fields| !fields.is_empty()));
     response.map_or(Ok(Value::Nil), |response| secret_record(&response))
@@ -41,7 +41,7 @@ fn pki_cert(context: &mut Context<'_>, args: &[Value]) -> Outcome {
     let first = |name: &str, label: &str| first_pem_block(data[name].as_str().unwrap_or_default(), label);
     let certificate = first("certificate", "CERTIFICATE").ok_or_else(|| {
         EvalError::new(
-            "Vault's answer has no certificate in PEM format; use a path such as pki/issue/ROLE without format=der",
+            "Vault's response has no certificate in PEM format; use a path such as pki/issue/ROLE without format=der",
         )
     })?;
     let issuer = first("issuing_ca", "CERTIFICATE");
@@ -104,7 +104,7 @@ fn write_of(args: &[Value]) -> Result<Dependency, EvalError> {
     Ok(if data.is_empty() { Dependency::EmptyWrite(path) } else { Dependency::Secret { path, data } })
 }
 
-/// The answer with the field names of Vault's Go client.
+/// The response with the field names of Vault's Go client.
 fn secret_record(response: &Json) -> Outcome {
     let value = |json: &Json| value_of(json, |json| exact_json::number_text(json).as_deref().map(Value::exact_number));
     let text = |json: &Json| Value::text(json.as_str().unwrap_or_default());

@@ -101,10 +101,10 @@ impl<'a> Lexer<'a> {
     }
 
     fn comment(&mut self) -> Result<(), ParseError> {
-        let Some(end) = self.rest.find("*/") else { return self.fail("a comment does not end; close it with */") };
+        let Some(end) = self.rest.find("*/") else { return self.fail("unclosed comment; close it with */") };
         self.take(end + 2);
         let Some(trims) = self.right_delimiter() else {
-            return self.fail("a comment must fill its action: put the closing delimiter right after */");
+            return self.fail("comment ends before the closing delimiter: put the closing delimiter right after */");
         };
         self.close(trims);
         Ok(())
@@ -135,14 +135,14 @@ impl<'a> Lexer<'a> {
         loop {
             if let Some(trims) = self.right_delimiter() {
                 if self.parens > 0 {
-                    return self.fail("a parenthesis is not closed");
+                    return self.fail("unclosed left parenthesis");
                 }
                 self.push(Token::Close);
                 self.close(trims);
                 return Ok(());
             }
             let Some(first) = self.rest.chars().next() else {
-                return self.fail(format!("an action is not closed; end it with {}", self.right));
+                return self.fail(format!("unclosed action; end it with {}", self.right));
             };
             self.token(first)?;
         }
@@ -164,7 +164,7 @@ impl<'a> Lexer<'a> {
                 self.parens += 1;
                 self.simple(1, Token::LeftParen);
             }
-            ')' if self.parens == 0 => return self.fail("a closing parenthesis without its opening one"),
+            ')' if self.parens == 0 => return self.fail("unexpected right parenthesis"),
             ')' => {
                 self.parens -= 1;
                 self.simple(1, Token::RightParen);
@@ -209,7 +209,7 @@ impl<'a> Lexer<'a> {
         match self.rest.chars().next() {
             None => Ok(()),
             Some(next) if ends(next) || self.rest.starts_with(self.right) => Ok(()),
-            Some(next) => self.fail(format!("unexpected character {next:?} after a name; put a space between")),
+            Some(next) => self.fail(format!("unexpected character {next:?} after a name; add a space")),
         }
     }
 
@@ -259,18 +259,18 @@ impl<'a> Lexer<'a> {
                 '"' => {
                     let body = self.take(at + 1);
                     let text = crate::syntax::literal::unescape(&body[1..at], '"');
-                    let Some(text) = text else { return self.fail(format!("{body} has an escape that is none")) };
+                    let Some(text) = text else { return self.fail(format!("invalid escape sequence in {body}")) };
                     self.push(Token::Text(text));
                     return Ok(());
                 }
                 _ => {}
             }
         }
-        self.fail("a quoted string does not end on its line")
+        self.fail("unterminated quoted string")
     }
 
     fn raw(&mut self) -> Result<(), ParseError> {
-        let Some(end) = self.rest[1..].find('`') else { return self.fail("a raw string does not end") };
+        let Some(end) = self.rest[1..].find('`') else { return self.fail("unterminated raw string") };
         let line = self.line;
         let body = self.take(end + 2);
         let text = body[1..=end].replace('\r', "");
@@ -290,7 +290,7 @@ impl<'a> Lexer<'a> {
             escaped = c == '\\' && !escaped;
             ends.then_some(at)
         });
-        let Some(end) = end else { return self.fail("a character constant does not end") };
+        let Some(end) = end else { return self.fail("unterminated character constant") };
         let body = self.take(end + 1);
         let bytes = crate::syntax::literal::unescape(&body[1..end], '\'');
         let text = bytes.as_deref().and_then(|bytes| std::str::from_utf8(bytes).ok());
@@ -300,7 +300,7 @@ impl<'a> Lexer<'a> {
                 self.push(Token::Int(i64::from(u32::from(only))));
                 Ok(())
             }
-            _ => self.fail(format!("{body} is not one character")),
+            _ => self.fail(format!("invalid character constant {body}")),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! TODO
+//! Turns a template's text into a tree: lexer, literals and parser.
 
 pub(crate) mod lex;
 pub(crate) mod literal;

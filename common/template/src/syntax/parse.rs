@@ -89,13 +89,13 @@ pub fn parse(text: &str, delimiters: Delimiters<'_>) -> Result<Template, ParseEr
         defined: BTreeMap::new(),
         has_content: BTreeSet::new(),
         is_top: true,
-        asks_vault: false,
+        uses_vault: false,
     };
     let (root, ending) = parser.nodes()?;
     match ending {
-        Ending::Eof => Ok(Template { root, defined: parser.defined, uses_vault: parser.asks_vault }),
-        Ending::End => parser.fail("`end` without anything to end"),
-        Ending::Else => parser.fail("`else` without its `if`, `with` or `range`"),
+        Ending::Eof => Ok(Template { root, defined: parser.defined, uses_vault: parser.uses_vault }),
+        Ending::End => parser.fail("unexpected `end`"),
+        Ending::Else => parser.fail("unexpected `else` outside of `if`, `with` or `range`"),
     }
 }
 
@@ -110,7 +110,7 @@ struct Parser {
     /// The defined templates that are more than white space.
     has_content: BTreeSet<String>,
     is_top: bool,
-    asks_vault: bool,
+    uses_vault: bool,
 }
 
 /// The variables in scope.
@@ -312,7 +312,7 @@ impl Parser {
 
     fn define(&mut self) -> Parsed<()> {
         if !self.is_top || self.depth > 1 {
-            return self.fail("`define` stands at the top level only");
+            return self.fail("`define` is only allowed at the top level");
         }
         let name = self.name_of_template("define")?;
         self.close("define")?;
@@ -366,7 +366,7 @@ impl Parser {
                 }
             }
             match self.next() {
-                Token::Bar if self.peek() == end => return self.fail("something must follow `|`"),
+                Token::Bar if self.peek() == end => return self.fail("missing command after `|`"),
                 Token::Bar => {}
                 token if token == *end => return self.checked(context, pipe),
                 other => return self.fail(format!("unexpected {} in {context}", describe(&other))),
@@ -381,7 +381,7 @@ impl Parser {
             return self.fail(format!("{context} is empty"));
         }
         if pipe.commands.iter().skip(1).any(|command| is_constant(&command.first)) {
-            return self.fail(format!("{context} passes a value on to something that takes none"));
+            return self.fail(format!("{context} pipes a value into a constant"));
         }
         for name in &pipe.names {
             if pipe.assigns && !self.variables.contains(name) {
@@ -450,7 +450,7 @@ impl Parser {
             Token::Variable(name) => self.variable(name)?,
             Token::Name(name) => match functions::find(&name) {
                 Some(function) => {
-                    self.asks_vault |= function.uses_vault();
+                    self.uses_vault |= function.uses_vault();
                     Operand::Function(function)
                 }
                 None => return self.fail(functions::undefined_reason(&name)),
@@ -503,7 +503,7 @@ fn describe(token: &Token) -> String {
         Token::Variable(name) => format!("`{name}`"),
         Token::Text(_) => "a string".to_owned(),
         Token::Int(_) | Token::Float(_) => "a number".to_owned(),
-        Token::Bool(_) => "a truth value".to_owned(),
+        Token::Bool(_) => "a boolean".to_owned(),
         Token::Nil => "`nil`".to_owned(),
         Token::Dot => "`.`".to_owned(),
         Token::Bar => "`|`".to_owned(),

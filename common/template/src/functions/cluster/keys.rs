@@ -31,7 +31,7 @@ fn file(context: &mut Context<'_>, args: &[Value]) -> Outcome {
         Some(Content::Bytes(bytes)) => text(bytes),
         Some(_) => Err(EvalError::unexpected_content()),
         None if context.pending.contains(&wanted) => text(""),
-        None => Err(EvalError(format!("there is no file {path:?} in the task's directory"))),
+        None => Err(EvalError(format!("file {path:?} not found in the task's directory"))),
     }
 }
 

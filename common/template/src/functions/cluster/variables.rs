@@ -58,8 +58,8 @@ pub fn parent(context: &mut Context<'_>, item: &Value) -> Outcome {
     Ok(metadata(&scope(context)?.namespace, path).with_source(&Arc::new(Dependency::Variable(path.to_owned()))))
 }
 
-/// Parses `path@namespace.region`. The servers give a task only the variables of its job's namespace, which is therefore
-/// also what `*` means.
+/// Parses `path@namespace.region`. The servers give a task only the variables of its job's namespace, which is
+/// therefore also what `*` means.
 fn parse<'a>(context: &mut Context<'_>, text: &'a str) -> Result<Query<'a>, EvalError> {
     let text = text.trim();
     let (text, star_region) = text.split_once("@*.").map_or((text, None), |(path, region)| (path, Some(region)));
@@ -72,7 +72,8 @@ fn parse<'a>(context: &mut Context<'_>, text: &'a str) -> Result<Query<'a>, Eval
         let own = scope(context)?.namespace;
         if namespace != own {
             return Err(EvalError(format!(
-                "cannot read variables of namespace {namespace:?}; a task reads only those of its job's namespace, {own:?}"
+                "cannot read variables of namespace {namespace:?}; a task reads only those of its job's namespace, \
+                 {own:?}"
             )));
         }
     }

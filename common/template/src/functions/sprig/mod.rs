@@ -1,4 +1,5 @@
-//! The functions of sprig: as `sprig_<name>`, and by their plain name unless consul-template has a function of that name.
+//! The functions of sprig: as `sprig_<name>`, and by their plain name unless consul-template has a function of that
+//! name.
 //!
 //! Where sprig hides an error behind an empty result or returns the error's message as the result, these fail, like its
 //! `must…` forms. Only the conversions to numbers yield 0 for other text, which templates rely on for defaults.
@@ -32,9 +33,9 @@ pub const TABLES: [&[Table]; 11] = [
 ];
 
 /// Functions that also have a `must…` form.
-const WITH_MUST_FORM: &str = "append chunk compact dateModify deepCopy first fromJson has initial last merge mergeOverwrite \
-     prepend push regexFind regexFindAll regexMatch regexReplaceAll regexReplaceAllLiteral regexSplit rest reverse slice \
-     toDate toJson toPrettyJson toRawJson uniq without";
+const WITH_MUST_FORM: &str = "append chunk compact dateModify deepCopy first fromJson has initial last merge \
+     mergeOverwrite prepend push regexFind regexFindAll regexMatch regexReplaceAll regexReplaceAllLiteral regexSplit \
+     rest reverse slice toDate toJson toPrettyJson toRawJson uniq without";
 
 /// Functions with another name.
 const ALIASES: [(&str, &str); 11] = [

@@ -65,7 +65,7 @@ fn integers(first: &Value, rest: &[Value], operation: fn(i64, i64) -> Option<i64
     let apply = |a, b| match operation(a, b) {
         Some(result) => Ok(result),
         None if b == 0 => Err(EvalError::new("division by zero")),
-        None => Err(EvalError::new("the result does not fit into 64 bits")),
+        None => Err(EvalError::new("integer overflow: the result exceeds 64 bits")),
     };
     rest.iter().map(to_int).try_fold(to_int(first), apply).map(Value::Int)
 }
