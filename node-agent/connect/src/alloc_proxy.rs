@@ -1,5 +1,5 @@
-//! An allocation in the mesh: a thread in its network namespace that listens for its programs and for their clients
-//! on other nodes.
+//! The proxy of one allocation: a thread in its network namespace, with listeners for its upstreams, its services and
+//! their health checks.
 
 use crate::connection::{serve_exposed, serve_inbound, serve_outbound, set_socket_options};
 use crate::handshake_limit::HandshakeLimit;
@@ -33,7 +33,7 @@ const BACKLOG: u32 = 1024;
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What all connections need to know at their start.
+/// State that all connections share.
 pub struct Context {
     pub config: watch::Receiver<Arc<MeshConfig>>,
     pub stats: Arc<Stats>,
@@ -48,7 +48,7 @@ pub struct MeshConfig {
     pub tls: BTreeMap<String, MtlsConfigs>,
 }
 
-/// Handle to an allocation's thread. When it is dropped, the allocation's connections end.
+/// Handle to an allocation's thread. When it is dropped, the allocation's connections are closed.
 pub struct AllocProxy {
     /// The network namespace's device and inode.
     netns: (u64, u64),
@@ -60,13 +60,13 @@ pub struct AllocProxy {
 struct Desired {
     listeners: AllocListeners,
     version: u64,
-    /// Take no more connections, and end with the last one.
+    /// Stop accepting, and exit after the last connection.
     drain: bool,
 }
 
 #[derive(Clone, Default)]
 struct Applied {
-    /// The edition of [`Desired`] that is in effect.
+    /// The version of [`Desired`] that is in effect.
     version: u64,
     problem: Option<String>,
 }
@@ -118,18 +118,18 @@ impl AllocProxy {
         });
     }
 
-    /// Waits until the allocation is served as wanted. Returns what does not work.
+    /// Waits until the last update has been applied. Returns the problem, if there is one.
     pub async fn wait_applied(&mut self) -> Option<String> {
         let version = self.desired.borrow().version;
         let settled = timeout(APPLY_TIMEOUT, self.applied.wait_for(|applied| applied.version >= version)).await;
         match settled {
             Ok(Ok(applied)) => applied.problem.clone(),
-            Ok(Err(_)) => Some("its thread has ended".to_owned()),
-            Err(_) => Some("its network does not answer".to_owned()),
+            Ok(Err(_)) => Some("the proxy thread has exited".to_owned()),
+            Err(_) => Some("timed out waiting for the proxy thread".to_owned()),
         }
     }
 
-    /// Takes no more connections. Resolves when the last one has ended.
+    /// Stops accepting connections. Resolves when the last one has ended.
     pub async fn drain(mut self) {
         self.desired.send_modify(|desired| desired.drain = true);
         while self.applied.changed().await.is_ok() {}
@@ -149,13 +149,16 @@ fn run(
 ) {
     if let Err(errno) = setns(netns, CloneFlags::CLONE_NEWNET) {
         let version = updates.borrow().version;
-        report.send_replace(Applied { version, problem: Some(format!("cannot enter its network: {errno}")) });
+        report.send_replace(Applied {
+            version,
+            problem: Some(format!("failed to enter the network namespace: {errno}")),
+        });
         return;
     }
     runtime.block_on(serve_listeners(&mut updates, report, &context));
 }
 
-/// Serves until the handle is dropped, or until the last connection after an order to finish.
+/// Serves until the handle is dropped, or until the last connection of a drain.
 async fn serve_listeners(
     updates: &mut watch::Receiver<Desired>,
     report: &watch::Sender<Applied>,
@@ -184,7 +187,7 @@ async fn serve_listeners(
             }
             match Listener::open(&spec, context, &connected) {
                 Ok(listening) => drop(open.insert(spec, listening)),
-                Err(error) => problem = Some(format!("cannot listen on {}: {error}", spec.address())),
+                Err(error) => problem = Some(format!("failed to listen on {}: {error}", spec.address())),
             }
         }
         let retry = problem.is_some();
@@ -238,7 +241,7 @@ impl Listener {
         Ok(Self { closing, task })
     }
 
-    /// Closes the socket, after accepting who waits there already.
+    /// Closes the socket, after accepting the connections in its backlog.
     async fn close(self) {
         self.closing.send_replace(true);
         let _ = self.task.await;

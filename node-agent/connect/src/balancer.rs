@@ -1,4 +1,4 @@
-//! Chooses among the instances of a destination.
+//! Weighted random load balancing among the instances of an upstream.
 
 use crate::protocol::Endpoint;
 use std::net::SocketAddr;
@@ -20,8 +20,8 @@ pub fn weighted_order<'a>(
     keyed.into_iter().map(|(_, address)| address).collect()
 }
 
-/// Efraimidis and Spirakis, "Weighted random sampling with a reservoir" (2006): the largest of `u^(1/w)` falls to each
-/// by its weight.
+/// Efraimidis and Spirakis, "Weighted random sampling with a reservoir" (2006): each item has the largest `u^(1/w)`
+/// with a probability proportional to its weight.
 fn key(weight: u16, random: u64) -> f64 {
     let unit = ((random >> 11) as f64 + 0.5) / (1u64 << 53) as f64;
     if weight == 0 { unit - 1.0 } else { unit.powf(1.0 / f64::from(weight)) }

@@ -1,6 +1,6 @@
-//! One connection between two services. After the TLS handshake, the accepting side says with one byte whether the
-//! connection is let in and its service answers; so the dialling side can try another instance before a byte of the
-//! client's is sent.
+//! Proxies one connection between two services. After the TLS handshake, the inbound side sends one status byte:
+//! whether intentions allow the connection and the local service has accepted it. The outbound side can therefore try
+//! another instance before it has sent any of the client's data.
 
 use crate::alloc_proxy::Context;
 use crate::balancer;
@@ -21,36 +21,46 @@ const ACCEPTED: u8 = 0;
 const DENIED: u8 = 1;
 const UNREACHABLE: u8 = 2;
 
-/// Time limit for reaching one instance, or the service behind the mesh.
+/// Timeout for connecting to one instance, or to the local service.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for the handshake and the accepting side's word.
+/// Timeout for the TLS handshake and the status byte.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Instances to try before the client is refused.
 const ATTEMPTS_MAX: usize = 3;
-/// A TLS record's most. There are two such buffers for each connection.
+/// The maximum size of a TLS record. There are two such buffers for each connection.
 const BUFFER_BYTES: usize = 16 << 10;
-/// Quiet connections are probed, so that one whose other node has died ends after two minutes.
+/// With TCP keepalive, an idle connection to a dead node ends after two minutes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 const KEEPALIVE_PROBES: u32 = 4;
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
-    #[error("no intention allows it")]
+    #[error("denied by intentions")]
     Denied,
     #[error("this node has no certificate for the service yet")]
     NoCertificate,
-    #[error("no healthy instance is in the mesh")]
+    #[error("no healthy instance in the service mesh")]
     NoInstance,
-    #[error("{address}: {source}")]
+    #[error("failed to connect to {address}: {source}")]
     Io { address: SocketAddr, source: io::Error },
-    #[error("{address}: the service behind the mesh does not answer")]
+    #[error("the proxy at {address} failed to connect to its local service")]
     Unreachable { address: SocketAddr },
-    #[error("{address} is not `{expected}` but `{found}`")]
+    #[error("wrong identity at {address}: expected `{expected}`, found `{found}`")]
     WrongIdentity { address: SocketAddr, expected: String, found: String },
+    #[error("the peer at {address} has no service identity: {source}")]
+    NoIdentity { address: SocketAddr, source: IdentityError },
 }
 
-/// Connects a client in the allocation to an upstream, until one of both ends it.
+#[derive(Debug, thiserror::Error)]
+enum IdentityError {
+    #[error("it presented no certificate")]
+    NoCertificate,
+    #[error(transparent)]
+    Invalid(#[from] pki::PeerError),
+}
+
+/// Connects a client in the allocation to an upstream, until either side closes.
 pub async fn serve_outbound(mut client: TcpStream, listener: &Outbound, context: &Context) {
     let record = |outcome| context.stats.record(&listener.service, &listener.destination, true, outcome);
     match dial(listener, context).await {
@@ -85,7 +95,7 @@ async fn dial(listener: &Outbound, context: &Context) -> Result<client::TlsStrea
     Err(last_error)
 }
 
-/// Connects to an instance, verifies whose it is, and awaits its word.
+/// Connects to an instance, verifies its identity, and reads the status byte.
 async fn handshake(
     address: SocketAddr,
     tls: TlsConnector,
@@ -97,9 +107,8 @@ async fn handshake(
         let mut stream = tls.connect(ServerName::IpAddress(address.ip().into()), stream).await.map_err(failed)?;
         match service_of(stream.get_ref().1.peer_certificates()) {
             Ok(found) if found == expected => {}
-            Ok(found) | Err(found) => {
-                return Err(DialError::WrongIdentity { address, expected: expected.to_owned(), found });
-            }
+            Ok(found) => return Err(DialError::WrongIdentity { address, expected: expected.to_owned(), found }),
+            Err(source) => return Err(DialError::NoIdentity { address, source }),
         }
         match stream.read_u8().await.map_err(failed)? {
             ACCEPTED => Ok(stream),
@@ -110,11 +119,11 @@ async fn handshake(
     timeout(HANDSHAKE_TIMEOUT, exchange).await.map_err(|elapsed| failed(elapsed.into()))?
 }
 
-/// Connects a client from the mesh to the service behind it, if an intention allows that.
+/// Connects a client from the service mesh to the local service, if an intention allows that.
 pub async fn serve_inbound(client: TcpStream, listener: &Inbound, context: &Context, handshakes: &HandshakeLimit) {
     let Some(tls) = context.config.borrow().tls.get(&listener.service).cloned() else { return };
     let accepted = timeout(HANDSHAKE_TIMEOUT, handshakes.run(TlsAcceptor::from(tls.server).accept(client))).await;
-    // Scanners and clients without a certificate of the cluster end here.
+    // This rejects port scanners and clients without a certificate of the cluster.
     let Ok(Some(Ok(mut client))) = accepted else { return };
     let Ok(source) = service_of(client.get_ref().1.peer_certificates()) else { return };
     let record = |outcome| context.stats.record(&source, &listener.service, false, outcome);
@@ -132,13 +141,13 @@ pub async fn serve_inbound(client: TcpStream, listener: &Inbound, context: &Cont
             reset_unless(ended.await.is_ok(), &service);
         }
         Err(error) => {
-            record(Outcome::Failed(format!("{}: {error}", listener.to)));
+            record(Outcome::Failed(format!("failed to connect to {}: {error}", listener.to)));
             refuse(client, UNREACHABLE).await;
         }
     }
 }
 
-/// Connects one of the node's checks to the service.
+/// Connects one of the node's health checks to the service.
 pub async fn serve_exposed(mut client: TcpStream, listener: &Exposed) {
     if !client.peer_addr().is_ok_and(|from| listener.clients.contains(&from.ip())) {
         return reset_unless(false, &client);
@@ -157,10 +166,10 @@ async fn refuse(mut client: server::TlsStream<TcpStream>, reason: u8) {
     let _ = timeout(HANDSHAKE_TIMEOUT, send_status).await;
 }
 
-/// The service that the peer's certificate names; the error says what it names instead.
-fn service_of(presented: Option<&[CertificateDer<'_>]>) -> Result<String, String> {
-    let leaf = presented.and_then(<[_]>::first).ok_or("nobody")?;
-    pki::service_of(leaf).map(|service| service.service_key()).map_err(|error| error.to_string())
+/// The service that the peer's certificate names.
+fn service_of(presented: Option<&[CertificateDer<'_>]>) -> Result<String, IdentityError> {
+    let leaf = presented.and_then(<[_]>::first).ok_or(IdentityError::NoCertificate)?;
+    Ok(pki::service_of(leaf)?.service_key())
 }
 
 async fn connect(address: SocketAddr, limit: Duration) -> io::Result<TcpStream> {
@@ -178,12 +187,12 @@ pub fn set_socket_options(stream: &TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies both ways until both sides have ended. One may end long before the other.
+/// Copies in both directions until both are closed. Connections may stay half-closed for a long time.
 async fn relay(plain: &mut TcpStream, other: &mut (impl AsyncRead + AsyncWrite + Unpin)) -> io::Result<()> {
     copy_bidirectional_with_sizes(plain, other, BUFFER_BYTES, BUFFER_BYTES).await.map(drop)
 }
 
-/// What was cut off must not look complete: the program gets a reset instead of an end.
+/// A truncated stream must not look complete, so the application gets a reset instead of a FIN.
 fn reset_unless(complete: bool, plain: &TcpStream) {
     if !complete {
         let _ = sockopt::set_socket_linger(plain, Some(Duration::ZERO));

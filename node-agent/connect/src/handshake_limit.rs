@@ -1,20 +1,20 @@
-//! Limits the handshakes in progress. Everybody in the cluster's network can begin one, and must not keep the clients
-//! with a certificate out.
+//! Limits concurrent TLS handshakes. Any host in the cluster's network can start one, and must not be able to lock out
+//! clients that have a certificate.
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::future::Future;
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::oneshot;
 
-/// Far less than the connections at an address, so that there is always room for others.
+/// Far below the connection limit of a listener, so that handshakes cannot exhaust that.
 const HANDSHAKES_MAX: usize = 512;
 
-/// The handshakes at one address, the oldest first. Dropping a sender ends the handshake.
+/// The handshakes at one address, the oldest first. Dropping a sender aborts the handshake.
 #[derive(Default)]
 pub struct HandshakeLimit(Mutex<VecDeque<oneshot::Sender<()>>>);
 
 impl HandshakeLimit {
-    /// Waits for a handshake. `None` if it has given way to newer ones: honest ones take milliseconds.
+    /// Runs a handshake. `None` if it was evicted by newer ones; legitimate handshakes take milliseconds.
     pub async fn run<T>(&self, handshake: impl Future<Output = T>) -> Option<T> {
         let evicted = self.register();
         tokio::select! {
@@ -25,7 +25,7 @@ impl HandshakeLimit {
 
     fn register(&self) -> oneshot::Receiver<()> {
         let (slot, evicted) = oneshot::channel();
-        let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.0.lock();
         if slots.len() >= HANDSHAKES_MAX {
             slots.retain(|slot| !slot.is_closed());
         }
@@ -51,7 +51,7 @@ mod tests {
             assert_eq!(handshakes.run(ready("shaken")).await, Some("shaken"));
         }
         let gone: Vec<bool> = stalled.iter_mut().map(|one| one.try_recv() == Err(TryRecvError::Closed)).collect();
-        assert!(gone[0] && !gone[1..].contains(&true), "only the oldest has to go");
+        assert!(gone[0] && !gone[1..].contains(&true), "only the oldest is evicted");
         let flood = async { (0..HANDSHAKES_MAX).map(|_| handshakes.register()).collect::<Vec<_>>() };
         assert_eq!(tokio::join!(handshakes.run(pending::<()>()), flood).0, None);
     }

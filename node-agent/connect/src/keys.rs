@@ -1,10 +1,27 @@
 //! The keys and certificates of this node's services.
 
 use crate::protocol::Status;
-use pki::{Credentials, KeyAndRequest, MtlsConfigs, is_valid_at, renew_at, service_of, sha256};
+use pki::{
+    Credentials, CredentialsError, KeyAndRequest, MtlsConfigs, PeerError, is_valid_at, renew_at, service_of, sha256,
+};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
+
+/// Why a signed certificate cannot be installed.
+#[derive(Debug, thiserror::Error)]
+pub enum InstallError {
+    #[error("the service is no longer on this node")]
+    UnknownService,
+    #[error("there is no pending signing request")]
+    NotRequested,
+    #[error("the certificate is for `{0}`")]
+    WrongService(String),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
+    #[error(transparent)]
+    Identity(#[from] PeerError),
+}
 
 #[derive(Default)]
 pub struct KeyStore {
@@ -34,7 +51,7 @@ pub struct StoredKey {
 }
 
 impl KeyStore {
-    /// Continues from what a predecessor had.
+    /// Restores the keys that the previous process has handed over.
     pub fn restore(authorities: String, stored: BTreeMap<String, StoredKey>) -> Self {
         let leaf =
             |(service, stored)| (service, ServiceKey { current: Leaf::new(&authorities, stored).ok(), pending: None });
@@ -66,14 +83,14 @@ impl KeyStore {
         }
     }
 
-    /// Takes a certificate that was requested. The error says why it is of no use.
-    pub fn install_certificate(&mut self, service: &str, certificate: String) -> Result<(), String> {
-        let key = self.services.get_mut(service).ok_or("its service has gone")?;
-        let pending = key.pending.take().ok_or("nobody asked for it")?;
+    /// Installs the certificate for a pending signing request.
+    pub fn install_certificate(&mut self, service: &str, certificate: String) -> Result<(), InstallError> {
+        let key = self.services.get_mut(service).ok_or(InstallError::UnknownService)?;
+        let pending = key.pending.take().ok_or(InstallError::NotRequested)?;
         let leaf = Leaf::new(&self.authorities, StoredKey { key: pending.key_pem, certificate })?;
-        let identity = service_of(&leaf.credentials.leaf).map_err(|error| error.to_string())?;
+        let identity = service_of(&leaf.credentials.leaf)?;
         if identity.service_key() != service {
-            return Err(format!("it is for {}", identity.service_key()));
+            return Err(InstallError::WrongService(identity.service_key()));
         }
         key.current = Some(leaf);
         Ok(())
@@ -85,7 +102,7 @@ impl KeyStore {
         leaf.collect()
     }
 
-    /// Adds which services need a certificate, and the requests for them.
+    /// Adds the services without a valid certificate to the status, and signing requests for those that need a new one.
     pub fn add_signing_requests(&mut self, now: SystemTime, status: &mut Status) {
         for (name, key) in &mut self.services {
             if !key.current.as_ref().is_some_and(|leaf| leaf.is_valid(now)) {
@@ -97,7 +114,7 @@ impl KeyStore {
             if key.pending.is_none() {
                 match KeyAndRequest::generate() {
                     Ok(pending) => key.pending = Some(pending),
-                    Err(error) => drivers::complain!("{name}: no key: {error}"),
+                    Err(error) => drivers::complain!("{name}: failed to generate a key: {error}"),
                 }
             }
             status.requests.extend(key.pending.as_ref().map(|pending| (name.clone(), pending.request_pem.clone())));
@@ -106,10 +123,9 @@ impl KeyStore {
 }
 
 impl Leaf {
-    fn new(authorities: &str, stored: StoredKey) -> Result<Self, String> {
-        let credentials = Credentials::from_pem(authorities, &stored.certificate, &stored.key);
-        let credentials = credentials.map_err(|error| error.to_string())?;
-        let tls = credentials.service_mtls().map_err(|error| error.to_string())?;
+    fn new(authorities: &str, stored: StoredKey) -> Result<Self, CredentialsError> {
+        let credentials = Credentials::from_pem(authorities, &stored.certificate, &stored.key)?;
+        let tls = credentials.service_mtls()?;
         Ok(Self { stored, credentials, tls })
     }
 
@@ -117,8 +133,7 @@ impl Leaf {
         is_valid_at(&self.credentials.leaf, now).unwrap_or(false) && self.credentials.is_issued_by_trusted_ca()
     }
 
-    /// Whether it is time for another certificate: after half of its life, at a moment of its own, or when another
-    /// CA signs.
+    /// Whether the certificate is due for renewal: after half of its lifetime plus jitter, or after a CA rotation.
     fn needs_renewal(&self, now: SystemTime) -> bool {
         let jitter = f64::from(sha256(&self.credentials.leaf)[0]) / 256.0;
         let is_old = renew_at(&self.credentials.leaf, jitter).map_or(true, |due| due <= now);

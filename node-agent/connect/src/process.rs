@@ -1,4 +1,4 @@
-//! `meshctl connect`: the process. It keeps what the agent has sent, and a thread for each allocation.
+//! The `meshctl connect` process: holds the state that the agent has sent, and runs a proxy thread for each allocation.
 
 use crate::alloc_proxy::{AllocProxy, Context, MeshConfig};
 use crate::keys::{KeyStore, StoredKey};
@@ -69,7 +69,7 @@ impl Process {
                     drop(json_frame(UPDATE, &status).map(|status| reply.send(status)));
                 }
                 ControlEvent::Request { .. } => {}
-                ControlEvent::HandOver(successor) => drop(self.handover_state().map(|estate| successor.send(estate))),
+                ControlEvent::HandOver(successor) => drop(self.handover_state().map(|state| successor.send(state))),
                 ControlEvent::Replaced => return self.drain().await,
                 ControlEvent::Stop => return,
             }
@@ -97,7 +97,7 @@ impl Process {
         self.keys.set_authorities(&authorities);
         for (service, certificate) in certificates {
             if let Err(reason) = self.keys.install_certificate(&service, certificate) {
-                drivers::complain!("{service}: a certificate is of no use: {reason}");
+                drivers::complain!("{service}: failed to install a certificate: {reason}");
             }
         }
         let problems = self.sync_proxies().await;
@@ -121,7 +121,7 @@ impl Process {
         self.state.allocs.values().flat_map(|listeners| &listeners.outbound).map(|listener| &listener.destination)
     }
 
-    /// Puts the state into effect. Returns what does not work, by allocation.
+    /// Applies the state. Returns the problems by allocation.
     async fn sync_proxies(&mut self) -> BTreeMap<String, String> {
         self.keys.retain(&self.services());
         self.config.send_replace(Arc::new(MeshConfig {
@@ -137,7 +137,10 @@ impl Process {
                 Some(proxy) => proxy.update(listeners),
                 None => match AllocProxy::start(listeners.clone(), Arc::clone(&self.context)) {
                     Ok(proxy) => drop(self.proxies.insert(id.clone(), proxy)),
-                    Err(error) => drop(problems.insert(id.clone(), format!("its network: {error}"))),
+                    Err(error) => drop(problems.insert(
+                        id.clone(),
+                        format!("failed to start the proxy in the allocation's network namespace: {error}"),
+                    )),
                 },
             }
         }
@@ -160,7 +163,7 @@ impl Process {
         Ok(HandoverState { sockets: Vec::new(), frames: json_frame(STATE, &state)? })
     }
 
-    /// Serves the connections that there are to their end, however long that takes.
+    /// Serves the open connections until they end, without a timeout.
     async fn drain(self) {
         let mut draining: JoinSet<()> = self.proxies.into_values().map(AllocProxy::drain).collect();
         while draining.join_next().await.is_some() {}

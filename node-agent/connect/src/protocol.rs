@@ -1,16 +1,18 @@
-//! Messages between the agent and the mesh: frames of the daemon protocol with JSON.
+//! Messages between the agent and the service mesh daemon: frames of the daemon protocol with JSON.
 
+use drivers::daemon::{Request, json_frame};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// A [`Update`]. Answered with the same kind and an [`Status`] once it is in effect.
+/// An [`Update`]. Answered with the same kind and a [`Status`] once it is in effect.
 pub const UPDATE: u8 = 1;
-/// What a successor continues from.
+/// The state that is handed over to a successor.
 pub const STATE: u8 = 5;
 
-/// Services are written as [`model::namespace::key()`] writes them.
+/// The desired state. Service names have the form of [`model::namespace::key()`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Update {
@@ -22,11 +24,11 @@ pub struct Update {
     pub rules: Option<Vec<(String, String, bool)>>,
     /// The trusted CAs, the signing one first, in PEM.
     pub authorities: String,
-    /// The answers to [`Status::requests`].
+    /// Signed certificates, in response to [`Status::requests`].
     pub certificates: BTreeMap<String, String>,
 }
 
-/// An allocation's part in the mesh.
+/// The listeners of an allocation.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllocListeners {
@@ -36,7 +38,7 @@ pub struct AllocListeners {
     pub exposed: Vec<Exposed>,
 }
 
-/// Leads the node's own checks, unencrypted, to a service that listens at 127.0.0.1 alone.
+/// Forwards the node's health checks, unencrypted, to a service that listens only on 127.0.0.1.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Exposed {
     pub listen: SocketAddr,
@@ -76,11 +78,11 @@ pub struct Endpoint {
 pub struct Status {
     /// Certificate requests (PEM) by service, for those that need a first or a new certificate.
     pub requests: BTreeMap<String, String>,
-    /// Whether rules were ever sent. Before, everything is denied.
+    /// Whether intentions were ever sent. Until then, everything is denied.
     pub has_rules: bool,
     /// Services without a valid certificate. They cannot connect yet.
     pub uncertified: Vec<String>,
-    /// What does not work, by allocation.
+    /// Problems by allocation.
     pub problems: BTreeMap<String, String>,
     pub counts: Vec<ConnectionStats>,
 }
@@ -99,4 +101,16 @@ pub struct ConnectionStats {
     pub failed: u64,
     /// Why the last connection failed.
     pub reason: String,
+}
+
+impl Request for Update {
+    type Response = Status;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(UPDATE, self)
+    }
+
+    fn decode(_: u8, body: &[u8]) -> io::Result<Status> {
+        Ok(serde_json::from_slice(body)?)
+    }
 }

@@ -1,13 +1,13 @@
-//! Counts connections by the services at their ends.
+//! Connection counters by source and destination service.
 
 use crate::protocol::ConnectionStats;
+use metrics::{Family, Labels};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// How long two services are remembered after their last connection. Services with names of their own, such as those of
-/// a branch, come and go.
+/// How long the counters of a pair of services are kept after its last connection. Short-lived services, such as those
+/// of a branch, would otherwise accumulate.
 const RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 /// Outcome of an attempt to connect two services.
@@ -27,7 +27,7 @@ pub struct Stats(Mutex<BTreeMap<ServicePair, (ConnectionStats, Instant)>>);
 
 impl Stats {
     pub fn record(&self, source: &str, destination: &str, outbound: bool, outcome: Outcome) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let (pair, now) = ((source.to_owned(), destination.to_owned(), outbound), Instant::now());
         let (count, last) = counts.entry(pair).or_insert_with(|| (ConnectionStats::default(), now));
         *last = now;
@@ -41,9 +41,9 @@ impl Stats {
         }
     }
 
-    /// Forgets the connections of services that are not on this node any more, and those of long ago.
+    /// Removes the counters of services that have left this node, and expired ones.
     pub fn retain(&self, services: &BTreeSet<String>, now: Instant) {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         counts.retain(|(source, destination, outbound), (_, last)| {
             let own = if *outbound { source } else { destination };
             services.contains(own) && now.duration_since(*last) < RETENTION
@@ -51,7 +51,7 @@ impl Stats {
     }
 
     pub fn snapshot(&self) -> Vec<ConnectionStats> {
-        let counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.0.lock();
         let named = counts.iter().map(|((source, destination, outbound), (count, _))| ConnectionStats {
             source: source.clone(),
             destination: destination.clone(),
@@ -62,28 +62,28 @@ impl Stats {
     }
 }
 
-type Value = fn(&ConnectionStats) -> u64;
-
-/// Formats the counts for Prometheus (text exposition format 0.0.4). Services' names need no escaping.
-pub fn prometheus(counts: &[ConnectionStats]) -> String {
-    let metrics: [(&str, &str, Value); 3] = [
-        ("connections", "Connections between services of the mesh.", |count| count.connections),
-        ("denied", "Connections that no intention allows.", |count| count.denied),
-        ("failed", "Connections that failed for another reason.", |count| count.failed),
-    ];
-    let mut page = String::new();
-    for (name, help, value) in metrics.into_iter().filter(|_| !counts.is_empty()) {
-        let name = format!("meshctl_connect_{name}_total");
-        // Writing to a string cannot fail.
-        let _ = writeln!(page, "# HELP {name} {help}\n# TYPE {name} counter");
-        for count in counts {
-            let ConnectionStats { source, destination, .. } = count;
-            let end = if count.outbound { "source" } else { "destination" };
-            let labels = format!("source=\"{source}\",destination=\"{destination}\",end=\"{end}\"");
-            let _ = writeln!(page, "{name}{{{labels}}} {}", value(count));
-        }
+/// The counters as metrics; none if there have been no connections.
+pub fn metric_families(stats: &[ConnectionStats]) -> Vec<Family> {
+    if stats.is_empty() {
+        return Vec::new();
     }
-    page
+    let counter = |name: &str, help, value: fn(&ConnectionStats) -> u64| {
+        Family::counter(name, help).series(stats.iter().map(|pair| (labels(pair), value(pair) as f64)))
+    };
+    vec![
+        counter("meshctl_connect_connections_total", "Connections between services in the service mesh.", |pair| {
+            pair.connections
+        }),
+        counter("meshctl_connect_denied_total", "Service mesh connections that intentions denied.", |pair| pair.denied),
+        counter("meshctl_connect_failed_total", "Service mesh connections that failed for another reason.", |pair| {
+            pair.failed
+        }),
+    ]
+}
+
+fn labels(pair: &ConnectionStats) -> Labels {
+    let end = if pair.outbound { "source" } else { "destination" };
+    vec![("source", pair.source.clone()), ("destination", pair.destination.clone()), ("end", end.to_owned())]
 }
 
 #[cfg(test)]

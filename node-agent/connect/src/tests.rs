@@ -1,9 +1,8 @@
 //! The whole process, with allocations that share this machine's own network namespace. They need root.
 
-use crate::process;
 use crate::protocol::{AllocListeners, Endpoint, Inbound, Outbound, Status, Update};
-use crate::{DAEMON, Keeper, Link};
-use drivers::daemon::DaemonDir;
+use crate::{DAEMON, process};
+use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir};
 use model::{NodeId, ServiceIdentity, namespace};
 use pki::{CertificateAuthority, Credentials, KeyAndRequest, Subject};
 use rustls::pki_types::ServerName;
@@ -19,7 +18,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 struct Harness {
     dir: tempfile::TempDir,
-    link: Link,
+    connection: DaemonConnection,
     authority: CertificateAuthority,
     change: Update,
 }
@@ -37,8 +36,8 @@ fn free() -> SocketAddr {
 impl Harness {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("dir");
-        let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
-        let link = Keeper::new(home).reach().await.expect("starts");
+        let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+        let connection = DaemonClient::new(DAEMON, daemon_dir).connect().await.expect("starts");
         let authority = CertificateAuthority::create().expect("a CA");
         let change = Update {
             authorities: authority.certificate_pem(),
@@ -46,7 +45,7 @@ impl Harness {
             destinations: Some(BTreeMap::new()),
             ..Update::default()
         };
-        Self { dir, link, authority, change }
+        Self { dir, connection, authority, change }
     }
 
     fn alloc(&mut self, name: &str) -> &mut AllocListeners {
@@ -55,7 +54,7 @@ impl Harness {
         served
     }
 
-    /// Adds a service to the mesh. Returns what listens behind it.
+    /// Adds a service to the mesh. Returns its local listener.
     fn service(&mut self, name: &str) -> TcpListener {
         let behind = TcpListener::bind("127.0.0.1:0").expect("binds");
         let (listen, to) = (free(), behind.local_addr().expect("bound"));
@@ -87,7 +86,7 @@ impl Harness {
 
     /// Puts everything into effect, as an agent and a server do.
     async fn sync(&mut self) -> Status {
-        let answer = self.link.follow(&self.change).await.expect("follows");
+        let answer = self.connection.call(&self.change).await.expect("the update is applied");
         let signed = answer.requests.iter().map(|(service, request)| {
             let (namespace, name) = namespace::split(service);
             let identity = ServiceIdentity {
@@ -99,7 +98,7 @@ impl Harness {
             (service.clone(), self.authority.sign_service(request, &identity, HOUR).expect("signs"))
         });
         let change = Update { certificates: signed.collect(), ..self.change.clone() };
-        let answer = self.link.follow(&change).await.expect("follows");
+        let answer = self.connection.call(&change).await.expect("the update is applied");
         assert_eq!((answer.problems.len(), answer.uncertified.len()), (0, 0), "{answer:?}");
         answer
     }
@@ -158,7 +157,7 @@ async fn denied_clients_and_wrong_identities_get_a_reset() {
     harness.add_endpoint("cache", address);
     harness.sync().await;
     for at in [denied, deceived] {
-        assert!(exchanged(at, b"hello").await.is_err(), "an end instead of a reset");
+        assert!(exchanged(at, b"hello").await.is_err(), "a FIN instead of a reset");
     }
     other.set_nonblocking(true).expect("a socket");
     let counts = harness.sync().await.counts;
@@ -167,7 +166,7 @@ async fn denied_clients_and_wrong_identities_get_a_reset() {
         found.next().cloned().unwrap_or_default()
     };
     assert_eq!((of("db", true).denied, of("db", false).denied), (1, 1), "{counts:?}");
-    assert!(of("cache", true).reason.contains("not `cache` but `other`"), "{counts:?}");
+    assert!(of("cache", true).reason.contains("expected `cache`, found `other`"), "{counts:?}");
     harness.allow("web", "db", true);
     harness.sync().await;
     assert_eq!(exchanged(denied, b"abc").await.expect("allowed now"), b"cba");
@@ -186,7 +185,7 @@ async fn a_nodes_certificate_opens_no_service() {
     let tls = TlsConnector::from(node.service_mtls().expect("a configuration").client);
     let stream = tokio::net::TcpStream::connect(at).await.expect("connects");
     let mut stream = tls.connect(ServerName::IpAddress(at.ip().into()), stream).await.expect("its CA is trusted");
-    assert!(stream.read_u8().await.is_err(), "it is let in");
+    assert!(stream.read_u8().await.is_err(), "it is accepted");
 }
 
 #[tokio::test]
@@ -206,7 +205,7 @@ async fn connections_survive_a_handover() {
     .expect("no panic");
     let directory = harness.dir.path().to_owned();
     thread::spawn(move || process::run(&directory, ""));
-    harness.link.ended().await;
+    harness.connection.closed().await;
     for _ in 0..20 {
         assert_eq!(exchanged(at, b"abc").await.expect("the successor serves"), b"cba");
     }
@@ -226,11 +225,11 @@ async fn certificates_are_renewed_after_a_ca_rotation() {
     let next = harness.authority.successor().expect("another CA");
     harness.change.authorities = next.certificate_pem() + &harness.authority.certificate_pem();
     harness.authority = next;
-    let requested = harness.link.follow(&harness.change).await.expect("follows").requests;
+    let requested = harness.connection.call(&harness.change).await.expect("the update is applied").requests;
     assert_eq!(requested.keys().collect::<Vec<_>>(), ["db", "web"], "each needs a certificate of the new one");
-    assert_eq!(exchanged(at, b"abc").await.expect("the old ones hold"), b"cba");
+    assert_eq!(exchanged(at, b"abc").await.expect("the old certificates are valid"), b"cba");
     harness.sync().await;
     harness.change.authorities = harness.authority.certificate_pem();
     assert_eq!(harness.sync().await.requests.len(), 0);
-    assert_eq!(exchanged(at, b"abc").await.expect("the new ones hold"), b"cba");
+    assert_eq!(exchanged(at, b"abc").await.expect("the new certificates are valid"), b"cba");
 }

@@ -9,7 +9,7 @@
 //! must reach 90 % of nginx's throughput.
 
 use drivers::daemon::DaemonDir;
-use ingress::{Keeper, Options, Update};
+use ingress::{Options, Update};
 use route_tags::{Instance, ServiceTags};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -56,7 +56,7 @@ struct Served<'a>(&'a Path);
 
 impl Drop for Served<'_> {
     fn drop(&mut self) {
-        if let Err(error) = ingress::end(self.0, Some(&node())) {
+        if let Err(error) = ingress::DAEMON.remove(self.0, Some(&node())) {
             eprintln!("{error}");
         }
     }
@@ -93,17 +93,17 @@ fn serve(dir: &Path) -> Result<(), Box<dyn Error>> {
     let options = Options { listen: address(WAYS[0].1), admin: address(18_084), ..Options::default() };
     // The proxy uses one thread per available core, and child processes inherit their parent's cores.
     Command::new("taskset").args(["-p", "-c", "0", &std::process::id().to_string()]).stdout(Stdio::null()).status()?;
-    let home = DaemonDir { directory: dir.to_owned(), node: node(), program: Some("/proc/self/exe".into()) };
-    let keeper = Keeper::new(home, &options);
+    let daemon_dir = DaemonDir { directory: dir.to_owned(), node: node(), program: Some("/proc/self/exe".into()) };
+    let daemon = ingress::client(daemon_dir, &options);
     let behind = vec![Instance { address: address(SERVER), weight: 1 }];
-    let offer = ServiceTags {
+    let tags = ServiceTags {
         service: "web".to_owned(),
         tags: [("urlprefix-/".to_owned(), behind)].into(),
         ..ServiceTags::default()
     };
-    let update = Update { generation: 1, is_whole: true, offers: vec![offer], ..Update::default() };
+    let update = Update { generation: 1, is_full: true, services: vec![tags], ..Update::default() };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    runtime.block_on(async { keeper.reach().await?.follow(&update).await })?;
+    runtime.block_on(async { daemon.connect().await?.call(&update).await })?;
     Ok(())
 }
 
@@ -176,16 +176,16 @@ fn measure(port: u16) -> Result<Sample, Box<dyn Error>> {
     let url = format!("http://127.0.0.1:{port}/");
     let words = ["-c", "1", "wrk", "-t1", &connections, &seconds, "--latency", &url];
     let output = Command::new("taskset").args(words).output()?;
-    let said = String::from_utf8_lossy(&output.stdout).into_owned();
-    if said.contains("Non-2xx") || said.contains("Socket errors") {
-        return Err(format!("not every request was answered: {said}").into());
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    if stdout.contains("Non-2xx") || stdout.contains("Socket errors") {
+        return Err(format!("not every request was answered: {stdout}").into());
     }
-    let word = |key: &str| said.lines().find_map(|line| line.trim().strip_prefix(key)).map(str::trim);
+    let word = |key: &str| stdout.lines().find_map(|line| line.trim().strip_prefix(key)).map(str::trim);
     let figures =
         [word("Requests/sec:").and_then(|rate| rate.parse().ok()), word("50%").and_then(ms), word("99%").and_then(ms)];
     match figures {
         [Some(rate), Some(half), Some(most)] => Ok(Sample([rate, half, most])),
-        _ => Err(format!("wrk said {said}").into()),
+        _ => Err(format!("unexpected output of wrk: {stdout}").into()),
     }
 }
 

@@ -1,20 +1,19 @@
-//! The nodes' ingress: an HTTP proxy whose routes are defined by tags of services.
+//! The node's ingress: an HTTP and TLS proxy whose routes are defined by the `urlprefix-` tags of services.
 //!
 //! ```text
-//! agent ── Keeper ── daemon's socket ──> coordinator ── table ──> worker (one thread per core, nothing shared)
-//!                                                            listener ─> connection ─> exchange ─> upstream ─> instance
+//! agent ── DaemonClient ──> daemon::coordinator ── routing table ──> worker (one thread per core, nothing shared)
+//!                                                  client ─> downstream ─> http::exchange ─> upstream ─> instance
 //! ```
 //!
-//! TLS connections go to instances as they are if their server name has a route for that (`passthrough`).
+//! TLS connections are passed through unmodified if their server name has a route for that.
 //!
-//! It is a daemon ([`drivers::daemon`]), `meshctl ingress`, which continues with its last routing table
-//! while the agent is down. The crate `ingress` implements the routing decisions.
+//! It is a daemon ([`drivers::daemon`]), `meshctl ingress`, which keeps serving its last routing table while the agent
+//! is down. The crate `route-tags` makes the routing decisions.
 
 mod auth;
 mod daemon;
 mod downstream;
 mod http;
-mod keeper;
 mod options;
 mod telemetry;
 #[cfg(test)]
@@ -24,12 +23,18 @@ mod worker;
 
 pub use auth::Scheme;
 pub use daemon::health::ServiceHealth;
-pub use daemon::protocol::{NodeState, Report, RouteEntry, Update};
-pub use keeper::{Keeper, KeeperError, Link, end};
+pub use daemon::protocol::{GetReport, NodeState, Report, RouteEntry, Update};
 pub use options::{Options, Secure, Strategy};
 pub use route_tags::Matcher;
-pub use telemetry::stats::{RouteStats, StatsByRoute, prometheus};
+pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};
+
+use drivers::daemon::{DaemonClient, DaemonDir, DaemonKind};
 
 /// The daemon's description. Its settings are [`Options`] as JSON.
-pub const DAEMON: drivers::daemon::DaemonKind =
-    drivers::daemon::DaemonKind { command: "ingress", run: daemon::process::run };
+pub const DAEMON: DaemonKind = DaemonKind { command: "ingress", run: daemon::process::run };
+
+/// A client for the ingress in `dir` that runs with these options.
+pub fn client(dir: DaemonDir, options: &Options) -> DaemonClient {
+    let settings = serde_json::to_string(options).expect("paths in a configuration are valid UTF-8");
+    DaemonClient::new(DAEMON, dir).with_settings(settings)
+}

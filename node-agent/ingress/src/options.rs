@@ -14,9 +14,9 @@ use std::time::Duration;
 pub struct Options {
     /// Address for HTTP.
     pub listen: SocketAddr,
-    /// Address for TLS, which is ended here or passed on.
+    /// Address for TLS, which is terminated here or passed through.
     pub secure: Option<Secure>,
-    /// Ports of `listen` whose connections are passed on.
+    /// Passthrough ports, on the IP address of `listen`.
     pub tcp_ports: Vec<u16>,
     /// Address for `/health`, which is public, and for `/api/routes` and `/metrics`, which only this
     /// machine can read.
@@ -25,18 +25,18 @@ pub struct Options {
     pub strategy: Strategy,
     /// Name of the header to which a unique request id is written.
     pub request_id: Option<String>,
-    /// Addresses of trusted proxies, whose forwarding headers are believed.
+    /// Addresses of trusted proxies, whose forwarding headers are accepted.
     #[serde(with = "ranges")]
     pub trusted: Vec<IpNet>,
-    /// Whether to believe only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
+    /// Whether to trust only what a trusted proxy itself writes: the last entry of `X-Forwarded-For`, and
     /// `X-Forwarded-Proto`. All other forwarding headers are derived from these and `Host`.
     pub derives_forwarded: bool,
     /// Whether to listen on `admin` only, as a node does until the first HTTP route.
     pub is_health_only: bool,
     /// Addresses of load balancers that begin each connection with a header of the PROXY protocol.
-    #[serde(with = "ranges")]
-    pub introducing: Vec<IpNet>,
-    /// Ways to ask for passwords, by the names that tags use.
+    #[serde(with = "ranges", rename = "introducing")]
+    pub proxy_protocol_peers: Vec<IpNet>,
+    /// Basic authentication schemes, by the names that tags use.
     pub auth: BTreeMap<String, Scheme>,
     /// Maximum idle time between requests. `None` uses a default that depends on the client.
     pub idle_timeout: Option<Duration>,
@@ -59,7 +59,7 @@ const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Secure {
     pub listen: SocketAddr,
-    /// Directory with the certificates for HTTPS. Without one, TLS connections can only be passed on.
+    /// Directory with the certificates for HTTPS. Without one, TLS connections can only be passed through.
     pub certificates: Option<PathBuf>,
 }
 
@@ -98,7 +98,7 @@ impl Default for Options {
             trusted: private.iter().map(|range| range.parse().expect("a constant range")).collect(),
             derives_forwarded: false,
             is_health_only: false,
-            introducing: Vec::new(),
+            proxy_protocol_peers: Vec::new(),
             auth: BTreeMap::new(),
             idle_timeout: None,
             response_within: None,
@@ -117,7 +117,7 @@ impl Options {
 
     /// Whether connections from this address begin with a header of the PROXY protocol.
     pub fn expects_proxy_header(&self, address: IpAddr) -> bool {
-        contains(&self.introducing, address)
+        contains(&self.proxy_protocol_peers, address)
     }
 
     /// Maximum idle time of a client's connection.
@@ -141,13 +141,13 @@ impl Options {
         Self {
             is_health_only: true,
             admin: self.admin,
-            introducing: self.introducing.clone(),
+            proxy_protocol_peers: self.proxy_protocol_peers.clone(),
             shutdown_delay: self.shutdown_delay,
             ..Self::default()
         }
     }
 
-    /// Whether connections to this address are passed on. Then all threads share one socket, as not many can be handed
+    /// Whether this is a passthrough port. All threads share its socket, because only a limited number can be handed
     /// over to a successor.
     pub fn is_passthrough(&self, address: SocketAddr) -> bool {
         address.ip() == self.listen.ip() && self.tcp_ports.contains(&address.port())

@@ -30,7 +30,7 @@ struct Proxy {
     address: SocketAddr,
     table: watch::Sender<Table>,
     lost: watch::Sender<BTreeSet<IpNet>>,
-    tally: Stats,
+    stats: Stats,
     ending: watch::Sender<bool>,
     worker: Option<thread::JoinHandle<()>>,
 }
@@ -57,7 +57,7 @@ impl Proxy {
             stats: stats.clone(),
         };
         let worker = thread::spawn(move || run(config).unwrap());
-        Self { address, table, lost, tally: stats, ending, worker: Some(worker) }
+        Self { address, table, lost, stats: stats, ending, worker: Some(worker) }
     }
 
     fn route(&self, tag: &str, instances: &[SocketAddr]) {
@@ -199,7 +199,7 @@ fn requests_come_to_instances_as_their_route_says() {
     assert_eq!(statuses, [403, 301, 503, 404]);
     assert!(proxy.get("/old/x?y").1.contains("https://new/old/x?y"));
     let mut counts = StatsByRoute::new();
-    proxy.tally.add_to(&mut counts);
+    proxy.stats.add_to(&mut counts);
     assert_eq!((counts["h/a"].requests[&200], counts[""].requests[&404]), (1, 1));
     drop(proxy);
     let log = std::fs::read_to_string(dir.path().join("log")).unwrap();
@@ -429,7 +429,7 @@ fn hello(name: &str) -> Vec<u8> {
     hello
 }
 
-/// Sends these pieces one after the other, and returns everything that comes back. The proxy may end the connection
+/// Sends these chunks one after the other, and returns everything that comes back. The proxy may end the connection
 /// at any time.
 fn converse(proxy: &Proxy, pieces: &[&[u8]]) -> Vec<u8> {
     let mut stream = proxy.open();
@@ -476,7 +476,7 @@ fn a_tls_connection_comes_to_its_instance_as_it_was_sent() {
     let unrecognized_name = [21, 3, 3, 0, 2, 2, 112];
     assert_eq!(converse(&proxy, &[&hello("else.example")]), unrecognized_name);
     let mut counts = StatsByRoute::new();
-    proxy.tally.add_to(&mut counts);
+    proxy.stats.add_to(&mut counts);
     assert_eq!((counts["tls://a.example/"].requests[&200], counts["tls://closed.example/"].requests[&403]), (1, 1));
 }
 
@@ -497,7 +497,7 @@ fn non_tls_clients_are_rejected_quickly() {
 #[test]
 fn the_proxy_header_sets_the_client_address() {
     let balancers = vec!["127.0.0.0/8".parse().unwrap()];
-    let proxy = Proxy::start(Options { introducing: balancers, ..Options::default() });
+    let proxy = Proxy::start(Options { proxy_protocol_peers: balancers, ..Options::default() });
     proxy.route("/", &[instance(echo)]);
     let request = "GET / HTTP/1.1\r\nHost: h\r\nX-Forwarded-For: 10.1.1.1\r\n\r\n";
     let (status, response) = proxy.ask(&format!("PROXY TCP4 192.0.2.7 198.51.100.1 4711 443\r\n{request}"));
@@ -542,7 +542,7 @@ fn passthrough_connections_leave_capacity_for_http() {
     let idle = proxy.open();
     assert_eq!(proxy.open().read(&mut [0]).unwrap(), 0, "it is closed at once");
     drop(idle);
-    assert!((0..1000).any(|_| converse(&proxy, &[b"hello"]).ends_with(b"hello")), "the place is free again");
+    assert!((0..1000).any(|_| converse(&proxy, &[b"hello"]).ends_with(b"hello")), "the permit is released");
 }
 
 #[test]

@@ -42,8 +42,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum size of a request's or response's header. Larger requests are refused with status 431.
 pub const HEAD_BYTES_MAX: usize = 64 << 10;
-/// How long an ending worker waits for idle clients. Clients that send another request are told to
-/// close the connection.
+/// How long a worker that shuts down waits for idle clients. Clients that send another request get `Connection: close`.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 /// Maximum number of instances that are tried for a request or connection.
 const ATTEMPTS_MAX: usize = 3;
@@ -65,8 +64,7 @@ pub struct Worker {
     request_id: Option<HeaderName>,
     shutdown: watch::Receiver<bool>,
     connection_permits: Arc<Semaphore>,
-    /// Places that connections may have that are passed on. They may be idle for as long as they like, so HTTP keeps the
-    /// others.
+    /// Limits passthrough connections. They have no idle timeout, so the remaining capacity is reserved for HTTP.
     pub passthrough_permits: Semaphore,
 }
 
@@ -86,17 +84,17 @@ pub struct Listener {
     pub protocol: Protocol,
 }
 
-/// What clients of a listener speak.
+/// The protocol of a listener.
 #[derive(Clone)]
 pub enum Protocol {
     Http,
-    /// TLS, which is ended here if there are certificates, unless it is to be passed on.
+    /// TLS, which is terminated here if there are certificates, unless the server name has a passthrough route.
     Tls(Option<Arc<ServerConfig>>),
-    /// Anything: connections to this port are passed on.
+    /// Any protocol: connections to this port are passed through.
     Passthrough(u16),
 }
 
-/// Runs the worker. Returns after the order to end, when the last client has gone.
+/// Runs the worker. Returns after shutdown, when the last connection has closed.
 pub fn run(config: WorkerConfig) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let local = LocalSet::new();
@@ -112,7 +110,7 @@ pub fn run(config: WorkerConfig) -> io::Result<()> {
             spawn_local(accept(Rc::clone(&worker), listener, protocol));
         }
         let mut shutdown = config.shutdown.clone();
-        // A closed channel also means the end.
+        // A closed channel also means shutdown.
         let _ = shutdown.wait_for(|shutdown| *shutdown).await;
         let _ = worker.connection_permits.acquire_many(u32::try_from(connections_max).unwrap_or(u32::MAX)).await;
         worker.log.iter().for_each(AccessLog::flush);
@@ -126,7 +124,7 @@ async fn watch_routes(
     mut lost: watch::Receiver<BTreeSet<IpNet>>,
 ) {
     loop {
-        // In this order, the table that goes with a loss is in place before any request is aborted.
+        // In this order, the table that goes with a loss is in node before any request is aborted.
         worker.upstreams.lost.update(&lost.borrow_and_update());
         *worker.table.borrow_mut() = tables.borrow_and_update().clone();
         tokio::select! {
@@ -143,10 +141,10 @@ async fn maintain(worker: Rc<Worker>) {
         worker.log.iter().for_each(AccessLog::flush);
         worker.responses.abort_stalled(now());
         let table = worker.table.borrow().clone();
-        let targets = table.routes().flat_map(|place| place.targets.iter());
+        let targets = table.routes().flat_map(|route| route.targets.iter());
         let known: BTreeSet<SocketAddr> = targets.map(|target| target.address).collect();
         worker.upstreams.prune(|address| known.contains(&address));
-        let names: BTreeSet<&str> = table.routes().map(|place| &*place.name).collect();
+        let names: BTreeSet<&str> = table.routes().map(|node| &*node.name).collect();
         worker.stats.retain(|route| names.contains(route));
     }
 }
@@ -170,7 +168,8 @@ async fn accept(worker: Rc<Worker>, listener: TcpListener, protocol: Protocol) {
     }
 }
 
-/// Finds out who the client is and what it wants. Clients that do not say so in time are disconnected.
+/// Reads the PROXY header and the ClientHello, if any, and dispatches the connection. Clients that do not send them in
+/// time are disconnected.
 async fn on_connection(
     worker: Rc<Worker>,
     mut stream: TcpStream,
@@ -252,7 +251,7 @@ async fn serve_http<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         () = activity.timed_out(&worker.connection_permits) => {}
         () = ends => {}
     }
-    // Clients of HTTP/2 are told, and what they have sent meanwhile is still answered.
+    // HTTP/2 clients get a GOAWAY, and what they have sent meanwhile is still answered.
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         _ = connection => {}
@@ -296,7 +295,7 @@ impl Worker {
     /// Selects an instance that was not tried yet. One that recently refused a connection is used only if
     /// there is no better one.
     pub fn choose<'a>(&self, route: &'a RouteNode, tried: &[SocketAddr]) -> Option<&'a Target> {
-        // At a retry, `place` may be older than the loss of a node.
+        // At a retry, `route` may be older than the loss of a node.
         let is_available = |target: &&Target| tried.is_empty() || !self.is_lost(target);
         let is_good = |target: &&Target| {
             !tried.contains(&target.address) && !self.upstreams.is_ejected(target.address) && is_available(target)
@@ -368,7 +367,7 @@ mod tests {
     use std::task::{Context, Waker};
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-    /// A worker with room for one client, and that client's place.
+    /// A worker with a limit of one client, and that client's permit.
     async fn worker(shutdown: &watch::Sender<bool>) -> (Rc<Worker>, OwnedSemaphorePermit) {
         let (_table, table) = watch::channel(Table::default());
         let (options, stats) = (Arc::new(Options::default()), Stats::default());
@@ -376,11 +375,11 @@ mod tests {
         let lost = watch::Sender::default().subscribe();
         let config = WorkerConfig { options, listeners: Vec::new(), table, lost_nodes: lost, shutdown, stats, auth };
         let worker = Rc::new(Worker::new(&config, 1).expect("a worker"));
-        let permit = Arc::clone(&worker.connection_permits).acquire_owned().await.expect("a place");
+        let permit = Arc::clone(&worker.connection_permits).acquire_owned().await.expect("a node");
         (worker, permit)
     }
 
-    /// A worker with room for one client, and that client's first request.
+    /// A worker with a limit of one client, and that client's first request.
     async fn busy_worker() -> (Rc<Worker>, Exchange) {
         let (worker, permit) = worker(&watch::Sender::new(false)).await;
         let exchange = Exchange::begin(&worker, &Activity::new(permit, Duration::ZERO), true);

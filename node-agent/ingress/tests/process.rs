@@ -1,10 +1,9 @@
-//! Tests the proxy as a separate process, and how the agent reaches it: found again, replaced while
-//! serving, ended.
+//! Tests the proxy as a separate process, and how the agent manages it: adopted, replaced while serving, stopped.
 
 #![expect(clippy::unwrap_used, reason = "a test, though one with its own main")]
 
 use drivers::daemon::DaemonDir;
-use ingress::{Keeper, Options, ServiceHealth, Strategy, Update};
+use ingress::{GetReport, Options, ServiceHealth, Strategy, Update};
 use route_tags::{Instance, ServiceTags};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -32,12 +31,12 @@ fn main() -> ExitCode {
 /// A change with a service that accepts every request.
 fn update(is_drained: bool) -> Update {
     let behind = vec![Instance { address: server(), weight: 1 }];
-    let offer = ServiceTags {
+    let tags = ServiceTags {
         service: "web".to_owned(),
         tags: [("urlprefix-/".to_owned(), behind)].into(),
         ..ServiceTags::default()
     };
-    Update { generation: 7, is_whole: true, offers: vec![offer], is_drained, ..Update::default() }
+    Update { generation: 7, is_full: true, services: vec![tags], is_drained, ..Update::default() }
 }
 
 /// Waits until all threads have the routes, because each updates its table separately.
@@ -54,13 +53,13 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     let fabio = TcpListener::bind("127.0.0.1:0").unwrap();
     let options = Options { listen: fabio.local_addr().unwrap(), admin: free(), ..Options::default() };
     let (own, node) = (dir.path().join("ingress"), format!("health{}", std::process::id()));
-    let home = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
-    let keeper = Keeper::new(home, &options);
+    let daemon_dir = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+    let daemon = ingress::client(daemon_dir.clone(), &options);
     let check = |path: &str, status: &str, text: &str| {
         let response = get(options.admin, path).unwrap();
         assert!(response.starts_with(&format!("HTTP/1.1 {status}")) && response.contains(text), "{path}: {response}");
     };
-    let mut link = keeper.health_only().reach().await.unwrap();
+    let mut control = ingress::client(daemon_dir, &options.health_only()).connect().await.unwrap();
     check("/health", "503", "no routes yet");
 
     let health = |has_healthy_instance, probes| Some(ServiceHealth { has_healthy_instance, probes });
@@ -74,28 +73,28 @@ async fn health_is_served_before_any_route_and_says_why_it_fails() {
     ];
     let health = services.map(|(name, health)| (name.to_owned(), health)).into();
     let ports_only = Update { generation: 7, health, ..Update::default() };
-    link.follow(&ports_only).await.unwrap();
+    control.call(&ports_only).await.unwrap();
     check("/health", "200", "OK");
     check("/health/db%40team", "200", "OK");
     check("/health/sick", "503", "no healthy instance");
     check("/health/far", "503", "cannot reach");
     check("/health/db", "404", "unknown service");
-    link.follow(&Update { is_drained: true, ..ports_only }).await.unwrap();
+    control.call(&Update { is_drained: true, ..ports_only }).await.unwrap();
     check("/health", "503", "drained");
     check("/health/db@team", "503", "drained");
 
-    assert!(keeper.reach().await.is_err(), "the port for HTTP is in use");
-    link.follow(&Update { is_whole: false, ..update(false) }).await.unwrap();
+    assert!(daemon.connect().await.is_err(), "the port for HTTP is in use");
+    control.call(&Update { is_full: false, ..update(false) }).await.unwrap();
     check("/health", "503", "HTTP routes");
     check("/health/web", "503", "HTTP routes");
     check("/health/db@team", "200", "OK");
     drop(fabio);
-    keeper.reach().await.unwrap();
+    daemon.connect().await.unwrap();
     await_routes(options.listen);
-    tokio::time::timeout(Duration::from_secs(20), link.ended()).await.unwrap();
-    // The replaced process closes the admin port a moment after its link.
+    tokio::time::timeout(Duration::from_secs(20), control.closed()).await.unwrap();
+    // The replaced process closes the admin port a moment after its control connection.
     assert!((0..2000).any(|_| ask(options.admin, "/health/web").is_ok_and(|status| status == "200")));
-    ingress::end(&own, Some(&node)).unwrap();
+    ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     drivers::cgroup::remove_node(&node).unwrap();
 }
 
@@ -104,16 +103,16 @@ async fn health_checks_fail_before_shutdown() {
     let options =
         Options { listen: free(), admin: free(), shutdown_delay: Duration::from_secs(1), ..Options::default() };
     let node = format!("ends{}", std::process::id());
-    let home =
+    let daemon_dir =
         DaemonDir { directory: dir.path().join("ingress"), node: node.clone(), program: Some("/proc/self/exe".into()) };
-    let keeper = Keeper::new(home, &options);
-    let mut link = keeper.reach().await.unwrap();
+    let daemon = ingress::client(daemon_dir, &options);
+    let mut control = daemon.connect().await.unwrap();
     let says = || (ask(options.admin, "/health").unwrap(), ask(options.listen, "/").unwrap());
     let status = |health: &str| (health.to_owned(), "200".to_owned());
-    link.follow(&update(true)).await.unwrap();
+    control.call(&update(true)).await.unwrap();
     await_routes(options.listen);
     assert_eq!(says(), status("503"), "the node is drained");
-    link.follow(&update(false)).await.unwrap();
+    control.call(&update(false)).await.unwrap();
     assert_eq!(says(), status("200"));
 
     let own = dir.path().join("ingress");
@@ -123,12 +122,12 @@ async fn health_checks_fail_before_shutdown() {
     rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
     thread::sleep(Duration::from_millis(200));
     assert_eq!(says(), status("503"), "it serves on");
-    tokio::time::timeout(Duration::from_secs(5), link.ended()).await.unwrap();
-    assert_eq!(pids(&own).len(), 1, "it finishes what it has begun");
-    keeper.reach().await.unwrap().follow(&update(false)).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(5), control.closed()).await.unwrap();
+    assert_eq!(pids(&own).len(), 1, "it drains active requests");
+    daemon.connect().await.unwrap().call(&update(false)).await.unwrap();
     await_routes(options.listen);
     assert_eq!(says(), status("200"));
-    ingress::end(&own, Some(&node)).unwrap();
+    ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     drivers::cgroup::remove_node(&node).unwrap();
 }
 
@@ -137,17 +136,18 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     let own = dir.path().join("ingress");
     let options = Options { listen: free(), admin: free(), ..Options::default() };
     let node = format!("test{}", std::process::id());
-    let keeper = |options: &Options| {
-        let home = DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
-        Keeper::new(home, options)
+    let daemon = |options: &Options| {
+        let daemon_dir =
+            DaemonDir { directory: own.clone(), node: node.clone(), program: Some("/proc/self/exe".into()) };
+        ingress::client(daemon_dir, options)
     };
-    let first = keeper(&options);
-    first.reach().await.unwrap().follow(&update(false)).await.unwrap();
+    let first = daemon(&options);
+    first.connect().await.unwrap().call(&update(false)).await.unwrap();
     await_routes(options.listen);
     let pid = pids(&own);
 
     // As after a restart of the agent.
-    first.reach().await.unwrap();
+    first.connect().await.unwrap();
     assert_eq!((pids(&own), pid.len()), (pid, 1));
 
     let mut balancer = TcpStream::connect(options.admin).unwrap();
@@ -156,16 +156,16 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     assert!(balancer.read(&mut [0; 4096]).unwrap() > 0);
     let load = Load::start(options.listen);
     let changed = Options { strategy: Strategy::RoundRobin, ..options.clone() };
-    let second = keeper(&changed);
-    second.reach().await.unwrap();
-    let report = second.report().await.unwrap();
-    assert_eq!((report.generation, report.routes.len()), (7, 1), "it was left what the first one knew");
-    assert_eq!(balancer.read(&mut [0]).unwrap(), 0, "who keeps a connection comes again");
+    let second = daemon(&changed);
+    second.connect().await.unwrap();
+    let report = second.query(&GetReport).await.unwrap();
+    assert_eq!((report.generation, report.routes.len()), (7, 1), "it inherited the first one's routes");
+    assert_eq!(balancer.read(&mut [0]).unwrap(), 0, "keep-alive clients reconnect");
     assert_eq!(ask(options.admin, "/health").unwrap(), "200");
     let (answered, failed) = load.stop();
     assert!(failed.is_empty(), "{answered} answered, then {failed:?}");
 
-    ingress::end(&own, Some(&node)).unwrap();
+    ingress::DAEMON.remove(&own, Some(&node)).unwrap();
     assert!(ask(options.listen, "/").is_err() && pids(&own).is_empty() && !own.exists());
     drivers::cgroup::remove_node(&node).unwrap();
 }

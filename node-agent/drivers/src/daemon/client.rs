@@ -1,4 +1,4 @@
-//! The agent's side: connects to a node's daemon, starting it if necessary.
+//! The agent's side of a daemon: starts it if necessary, connects to its control socket, and sends requests.
 
 use super::frame::receive;
 use super::{DaemonKind, connect, socket_path};
@@ -22,17 +22,25 @@ const LOG: &str = "log";
 
 #[derive(Debug, thiserror::Error)]
 pub enum DaemonError {
-    #[error("{directory}: cannot {action}")]
+    #[error("{directory}: failed to {action}")]
     Io {
         directory: PathBuf,
         action: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("`meshctl {command}` ended at once: {reason}")]
+    #[error("`meshctl {command}` exited during startup: {reason}")]
     Exited { command: &'static str, reason: String },
-    #[error("`meshctl {command}` does not answer; look at {log}")]
+    #[error("timed out waiting for `meshctl {command}` to start; see {log}")]
     StartTimeout { command: &'static str, log: PathBuf },
+    #[error("`meshctl {command}` closed the connection")]
+    Closed { command: &'static str },
+    #[error("failed to send a request to `meshctl {command}`")]
+    Request {
+        command: &'static str,
+        #[source]
+        source: io::Error,
+    },
 }
 
 /// Location and owner of a daemon.
@@ -45,116 +53,168 @@ pub struct DaemonDir {
     pub program: Option<PathBuf>,
 }
 
-/// A connection to a daemon.
+/// A request in the protocol of one kind of daemon.
+pub trait Request {
+    type Response;
+
+    /// Encodes the request as a frame.
+    fn encode(&self) -> io::Result<Vec<u8>>;
+
+    /// Decodes the kind and body of the response's frame.
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Self::Response>;
+}
+
+/// Starts and connects to one daemon of a node.
+#[derive(Clone, Debug)]
+pub struct DaemonClient {
+    kind: DaemonKind,
+    dir: DaemonDir,
+    settings: String,
+}
+
+/// A connection to a daemon's control socket.
 #[derive(Debug)]
 pub struct DaemonConnection {
+    command: &'static str,
     stream: UnixStream,
 }
 
-impl DaemonDir {
-    /// Connects to a daemon that runs this program with these settings, replacing any other.
-    pub async fn reach(&self, kind: &DaemonKind, settings: &str) -> Result<DaemonConnection, DaemonError> {
-        if let Some(link) = self.find(kind, settings).await {
-            return Ok(link);
+impl DaemonClient {
+    /// `dir.program` must be a binary that can run this kind of daemon.
+    pub fn new(kind: DaemonKind, dir: DaemonDir) -> Self {
+        Self { kind, dir, settings: String::new() }
+    }
+
+    /// A client for the same daemon with these settings, which are passed on its command line.
+    pub fn with_settings(self, settings: String) -> Self {
+        Self { settings, ..self }
+    }
+
+    pub fn is_running(&self) -> bool {
+        super::is_running(&self.dir.directory)
+    }
+
+    /// Connects to a daemon that runs this program with these settings, starting one or replacing any other.
+    pub async fn connect(&self) -> Result<DaemonConnection, DaemonError> {
+        if let Some(connection) = self.find().await {
+            return Ok(connection);
         }
-        let mut child = self.launch(kind, settings).map_err(self.io("start a process for it"))?;
+        let mut child = self.launch().map_err(self.io("start the daemon"))?;
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let has_ended = match &mut child {
-                Some(child) => child.try_wait().map_err(self.io("wait for its process"))?.is_some(),
+            let has_exited = match &mut child {
+                Some(child) => child.try_wait().map_err(self.io("wait for the daemon"))?.is_some(),
                 None => false,
             };
-            match self.find(kind, settings).await {
-                Some(link) => {
+            match self.find().await {
+                Some(connection) => {
                     // The process has to be waited for, or it remains a zombie when it ends.
                     if let Some(mut child) = child {
                         tokio::spawn(async move { child.wait().await });
                     }
-                    return Ok(link);
+                    return Ok(connection);
                 }
-                None if has_ended => {
-                    return Err(DaemonError::Exited { command: kind.command, reason: self.last_log_line() });
+                None if has_exited => {
+                    return Err(DaemonError::Exited { command: self.kind.command, reason: self.last_log_line() });
                 }
                 None if Instant::now() > deadline => {
                     if let Some(mut child) = child {
                         let _ = child.start_kill();
                     }
-                    return Err(DaemonError::StartTimeout { command: kind.command, log: self.directory.join(LOG) });
+                    return Err(DaemonError::StartTimeout {
+                        command: self.kind.command,
+                        log: self.dir.directory.join(LOG),
+                    });
                 }
                 None => sleep(POLL_INTERVAL).await,
             }
         }
     }
 
-    /// Connects to whichever daemon is running.
-    pub fn link(&self) -> io::Result<DaemonConnection> {
-        let stream = connect(&self.directory)?;
-        stream.set_nonblocking(true)?;
-        Ok(DaemonConnection { stream: UnixStream::from_std(stream)? })
+    /// Connects to whichever daemon is running, whatever its program and settings.
+    pub fn attach(&self) -> Option<DaemonConnection> {
+        let stream = connect(&self.dir.directory).ok()?;
+        stream.set_nonblocking(true).ok()?;
+        Some(DaemonConnection { command: self.kind.command, stream: UnixStream::from_std(stream).ok()? })
     }
 
-    async fn find(&self, kind: &DaemonKind, settings: &str) -> Option<DaemonConnection> {
-        let (_held, path) = socket_path(&self.directory).ok()?;
+    /// Sends one request to whichever daemon is running. `None` if there is none, or if the request fails.
+    pub async fn query<R: Request>(&self, request: &R) -> Option<R::Response> {
+        self.attach()?.call(request).await.ok()
+    }
+
+    async fn find(&self) -> Option<DaemonConnection> {
+        let (_dir, path) = socket_path(&self.dir.directory).ok()?;
         let stream = UnixStream::connect(path).await.ok()?;
-        self.is_up_to_date(&stream, kind, settings).then_some(DaemonConnection { stream })
+        self.is_up_to_date(&stream).then_some(DaemonConnection { command: self.kind.command, stream })
     }
 
     /// Whether the daemon's process has the expected binary and command line.
-    fn is_up_to_date(&self, stream: &UnixStream, kind: &DaemonKind, settings: &str) -> bool {
-        let Some(program) = &self.program else { return true };
+    fn is_up_to_date(&self, stream: &UnixStream) -> bool {
+        let Some(program) = &self.dir.program else { return true };
         let Some(pid) = stream.peer_cred().ok().and_then(|peer| peer.pid()) else { return false };
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
-        let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        let wanted = self.args(kind, settings).into_iter().flat_map(|word| [word.into_vec(), vec![0]].concat());
-        file(Path::new(&format!("/proc/{pid}/exe"))) == file(program) && words.ends_with(&wanted.collect::<Vec<u8>>())
+        let cmdline = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        let expected = self.args().into_iter().flat_map(|arg| [arg.into_vec(), vec![0]].concat());
+        file(Path::new(&format!("/proc/{pid}/exe"))) == file(program)
+            && cmdline.ends_with(&expected.collect::<Vec<u8>>())
     }
 
-    fn args(&self, kind: &DaemonKind, settings: &str) -> [OsString; 4] {
-        [kind.command.into(), self.directory.clone().into(), self.node.clone().into(), settings.into()]
+    fn args(&self) -> [OsString; 4] {
+        [
+            self.kind.command.into(),
+            self.dir.directory.clone().into(),
+            self.dir.node.clone().into(),
+            self.settings.clone().into(),
+        ]
     }
 
-    fn launch(&self, kind: &DaemonKind, settings: &str) -> io::Result<Option<Child>> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let Some(program) = &self.program else {
-            let (directory, settings, run) = (self.directory.clone(), settings.to_owned(), kind.run);
-            let thread = std::thread::Builder::new().name(kind.command.to_owned());
+    fn launch(&self) -> io::Result<Option<Child>> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir.directory)?;
+        let Some(program) = &self.dir.program else {
+            let (directory, settings, run) = (self.dir.directory.clone(), self.settings.clone(), self.kind.run);
+            let thread = std::thread::Builder::new().name(self.kind.command.to_owned());
             return thread.spawn(move || run(&directory, &settings)).map(|_| None);
         };
         let child = Command::new(program)
             .arg0("meshctl")
-            .args(self.args(kind, settings))
+            .args(self.args())
             .env_clear()
             .stdin(Stdio::null())
             .stdout(Stdio::null())
-            .stderr(File::create(self.directory.join(LOG))?)
+            .stderr(File::create(self.dir.directory.join(LOG))?)
             .spawn();
         child.map(Some)
     }
 
     fn last_log_line(&self) -> String {
-        let log = fs::read_to_string(self.directory.join(LOG)).unwrap_or_default();
-        log.lines().last().unwrap_or("it said nothing").to_owned()
+        let log = fs::read_to_string(self.dir.directory.join(LOG)).unwrap_or_default();
+        log.lines().last().unwrap_or("its log is empty").to_owned()
     }
 
     fn io(&self, action: &'static str) -> impl Fn(io::Error) -> DaemonError {
-        let directory = self.directory.clone();
+        let directory = self.dir.directory.clone();
         move |source| DaemonError::Io { directory: directory.clone(), action, source }
     }
 }
 
 impl DaemonConnection {
-    pub async fn send(&mut self, frame: &[u8]) -> io::Result<()> {
-        timeout(REQUEST_TIMEOUT, self.stream.write_all(frame)).await.map_err(io::Error::from)?
+    /// Sends a request and waits for its response.
+    pub async fn call<R: Request>(&mut self, request: &R) -> Result<R::Response, DaemonError> {
+        let exchange = async {
+            self.write(&request.encode()?).await?;
+            let (kind, body) = self.read().await?;
+            R::decode(kind, &body)
+        };
+        exchange.await.map_err(|source| self.error(source))
     }
 
-    /// Sends a frame, and returns the kind and body of the response.
-    pub async fn request(&mut self, frame: &[u8]) -> io::Result<(u8, Vec<u8>)> {
-        self.send(frame).await?;
-        let answer = timeout(REQUEST_TIMEOUT, receive(&mut self.stream)).await.map_err(io::Error::from)?;
-        answer?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    /// Sends a frame that has no response.
+    pub async fn send(&mut self, frame: &[u8]) -> Result<(), DaemonError> {
+        self.write(frame).await.map_err(|source| self.error(source))
     }
 
-    /// Returns when the daemon has ended. Relies on it never sending anything unrequested.
+    /// Resolves when the daemon has closed the connection. Relies on it never sending anything unrequested.
     pub async fn closed(&self) {
         // After a response, the socket may be reported as readable once more.
         while self.stream.readable().await.is_ok() {
@@ -163,5 +223,18 @@ impl DaemonConnection {
                 _ => return,
             }
         }
+    }
+
+    async fn write(&mut self, frame: &[u8]) -> io::Result<()> {
+        timeout(REQUEST_TIMEOUT, self.stream.write_all(frame)).await?
+    }
+
+    async fn read(&mut self) -> io::Result<(u8, Vec<u8>)> {
+        let response = timeout(REQUEST_TIMEOUT, receive(&mut self.stream)).await??;
+        response.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+    }
+
+    fn error(&self, source: io::Error) -> DaemonError {
+        DaemonError::Request { command: self.command, source }
     }
 }

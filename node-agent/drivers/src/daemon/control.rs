@@ -21,8 +21,8 @@ const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
 pub enum ControlEvent {
-    /// A message of the agent. `reply` takes the response, which may be empty. Dropping it closes the
-    /// connection, so that the agent starts over.
+    /// A request from the agent. `reply` takes the response, which may be empty. Dropping it closes the connection, so
+    /// that the agent starts over.
     Request {
         kind: u8,
         body: Vec<u8>,
@@ -30,7 +30,7 @@ pub enum ControlEvent {
     },
     /// A successor wants to take over. Continue to serve, because it may fail.
     HandOver(oneshot::Sender<HandoverState>),
-    /// A successor serves now; finish what was begun and exit.
+    /// A successor serves now; drain active work and exit.
     Replaced,
     Stop,
 }
@@ -39,7 +39,7 @@ pub enum ControlEvent {
 #[derive(Debug, Default)]
 pub struct HandoverState {
     pub sockets: Vec<OwnedFd>,
-    /// Frames with what the agent has sent.
+    /// The state that the agent has sent, as frames.
     pub frames: Vec<u8>,
 }
 
@@ -51,8 +51,8 @@ pub struct ControlSocket {
 }
 
 impl ControlSocket {
-    /// Takes over the control socket. Dropping `legacy` tells the previous daemon that it was replaced.
-    /// Must be called in a Tokio runtime; orders arrive on the returned channel.
+    /// Takes over the control socket. Dropping `handover` tells the previous daemon that it was replaced.
+    /// Must be called in a Tokio runtime; events arrive on the returned channel.
     pub fn take_over(directory: &Path, handover: Handover) -> io::Result<mpsc::Receiver<ControlEvent>> {
         let (_dir, path) = socket_path(directory)?;
         let own = path.with_extension(std::process::id().to_string());
@@ -79,7 +79,9 @@ impl ControlSocket {
         while self.owns_path() {
             tokio::select! {
                 accepted = self.listener.accept() => match accepted {
-                    Ok((stream, _)) => drop(connections.spawn(serve_connection(stream, events.clone(), Arc::clone(&handed_over)))),
+                    Ok((stream, _)) => {
+                        drop(connections.spawn(serve_connection(stream, events.clone(), Arc::clone(&handed_over))));
+                    }
                     Err(_) => tokio::time::sleep(Duration::from_millis(10)).await,
                 },
                 Some(_) = connections.join_next() => {}
@@ -92,7 +94,7 @@ impl ControlSocket {
         let _ = events.send(ControlEvent::Replaced).await;
     }
 
-    /// Whether the socket's path still leads to this daemon. The inode number cannot be reused while the
+    /// Whether the socket's path still refers to this daemon's socket. The inode number cannot be reused while the
     /// socket is open.
     fn owns_path(&self) -> bool {
         let found = socket_path(&self.directory).and_then(|(_dir, path)| fs::metadata(path));

@@ -26,7 +26,7 @@ pub fn json_frame(kind: u8, body: &impl Serialize) -> io::Result<Vec<u8>> {
 fn length(header: [u8; 4]) -> io::Result<usize> {
     let length = u32::from_be_bytes(header) as usize;
     let is_frame = (1..=BYTES_MAX).contains(&length);
-    is_frame.then_some(length).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no frame of a daemon"))
+    is_frame.then_some(length).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid frame length"))
 }
 
 /// Receives a frame; `None` at the end of the stream.

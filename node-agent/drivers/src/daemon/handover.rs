@@ -23,17 +23,17 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(5);
 pub struct Handover {
     /// Sockets in their original order, with any data waiting in them.
     pub sockets: Vec<OwnedFd>,
-    /// Frames with what the agent had sent, by kind.
+    /// The state that the agent had sent, as frame kinds and bodies.
     pub frames: Vec<(u8, Vec<u8>)>,
     _predecessor: Option<UnixStream>,
 }
 
 impl Handover {
-    /// Requests the state of a running daemon. Empty if there is none, or if it cannot be understood.
+    /// Requests the state of a running daemon. Empty if there is none, or if the handover fails.
     pub fn request(directory: &Path) -> Self {
         let Ok(stream) = connect(directory) else { return Self::default() };
         Self::receive(stream).unwrap_or_else(|error| {
-            complain!("nothing is taken over: {error}");
+            complain!("failed to take over from the previous daemon; starting without its state: {error}");
             Self::default()
         })
     }
@@ -66,7 +66,7 @@ pub fn send_sockets(to: impl AsFd, sockets: &[OwnedFd]) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(SOCKETS_MAX))];
     let mut control = SendAncillaryBuffer::new(&mut space);
     if !sockets.is_empty() && !control.push(SendAncillaryMessage::ScmRights(&sockets)) {
-        return Err(io::Error::other("more sockets than can be handed over"));
+        return Err(io::Error::other("too many sockets to hand over"));
     }
     sendmsg(to, &[IoSlice::new(&[HAND_OVER])], &mut control, SendFlags::NOSIGNAL)?;
     Ok(())

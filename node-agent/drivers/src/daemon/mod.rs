@@ -3,9 +3,9 @@
 //! changed, the new daemon takes over the sockets of the old one.
 //!
 //! ```text
-//! agent ── Home::reach ── <directory>/socket ──> `meshctl <command> <directory> <node> <settings>` ── Control ─> Order
-//!                                   ^                                           │
-//!                                   └── successor ── Legacy: sockets, and what the agent had sent
+//! agent ── DaemonClient ──> <directory>/socket ──> ControlSocket ──> ControlEvent
+//!                                   ^              in `meshctl <command> <directory> <node> <settings>`
+//!                                   └── successor ── Handover: sockets, and the state that the agent had sent
 //! ```
 //!
 //! The daemon whose socket is at the directory's path is the one that serves. When a daemon finds that
@@ -17,7 +17,7 @@ mod control;
 mod frame;
 mod handover;
 
-pub use client::{DaemonConnection, DaemonDir, DaemonError};
+pub use client::{DaemonClient, DaemonConnection, DaemonDir, DaemonError, Request};
 pub use control::{ControlEvent, ControlSocket, HandoverState};
 pub use frame::{frame, json_frame};
 pub use handover::Handover;
@@ -48,7 +48,7 @@ pub type DaemonFailure = Box<dyn Error + Send + Sync>;
 pub struct DaemonKind {
     /// The hidden command, which is also the name of the daemon's cgroup.
     pub command: &'static str,
-    /// Serves from a directory with these settings until told to end.
+    /// Serves from a directory with these settings until it is stopped.
     pub run: fn(&Path, &str) -> Result<(), DaemonFailure>,
 }
 
@@ -74,7 +74,16 @@ impl DaemonKind {
         }
     }
 
-    /// Ends the daemon of a directory, and replaced ones that are still finishing their work.
+    /// Like [`Self::stop`], and deletes the directory. Does nothing if the directory does not exist.
+    pub fn remove(&self, directory: &Path, node: Option<&str>) -> io::Result<()> {
+        if !directory.exists() {
+            return Ok(());
+        }
+        self.stop(directory, node)?;
+        fs::remove_dir_all(directory)
+    }
+
+    /// Stops the daemon of a directory, and replaced ones that are still draining.
     pub fn stop(&self, directory: &Path, node: Option<&str>) -> io::Result<()> {
         if let Ok(mut stream) = connect(directory) {
             stream.write_all(&frame(frame::STOP, &[]))?;
@@ -86,11 +95,15 @@ impl DaemonKind {
         if let Some(node) = node {
             cgroup::kill_group(node, self.command).map_err(io::Error::other)?;
         }
-        // One that was only just started neither serves yet nor is in its cgroup.
+        // A daemon that is still starting has no socket yet and is not in its cgroup.
         for process in processes_of(self.command, directory) {
             let _ = kill(process, Signal::SIGKILL);
         }
-        if is_running(directory) { Err(io::Error::new(io::ErrorKind::TimedOut, "it does not end")) } else { Ok(()) }
+        if is_running(directory) {
+            Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for the daemon to stop"))
+        } else {
+            Ok(())
+        }
     }
 }
 
@@ -112,7 +125,7 @@ pub fn is_running(directory: &Path) -> bool {
 }
 
 fn connect(directory: &Path) -> io::Result<UnixStream> {
-    let (_held, path) = socket_path(directory)?;
+    let (_dir, path) = socket_path(directory)?;
     UnixStream::connect(path)
 }
 
@@ -134,7 +147,7 @@ mod tests {
         let mut child = command.spawn().expect("a shell");
         let kind = DaemonKind { command: "serve", run: |_, _| Ok(()) };
         kind.stop(&dir.path().join("other"), None).expect("there is none");
-        assert!(child.try_wait().expect("a child").is_none(), "it is another directory's");
+        assert!(child.try_wait().expect("a child").is_none(), "it belongs to another directory");
         kind.stop(dir.path(), None).expect("ends");
         assert!(!child.wait().expect("a child").success());
     }

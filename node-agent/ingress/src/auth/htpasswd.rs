@@ -26,7 +26,7 @@ pub enum Hash {
     },
 }
 
-/// Parses a file. Also returns the numbers of lines that are no user with a password that can be checked.
+/// Parses a file. Also returns the numbers of invalid or unsupported lines.
 pub fn parse(text: &str) -> (BTreeMap<String, Hash>, Vec<usize>) {
     let (mut users, mut problems) = (BTreeMap::new(), Vec::new());
     let text = usertext::encoding::normalize(text);
@@ -62,7 +62,7 @@ impl Hash {
         is_whole.then(|| Self::Bcrypt(text.to_owned()))
     }
 
-    /// Whether this is the password. Takes the same time whatever is wrong with it.
+    /// Verifies a password, in time that does not depend on where it differs.
     pub fn verify(&self, password: &[u8]) -> bool {
         match self {
             // As in Apache, bytes after the 72nd do not count.

@@ -1,8 +1,8 @@
-//! Passwords for routes (RFC 7617). A route names a scheme of the node's settings, and that a file with users, which is
-//! read again when it changes.
+//! Basic authentication for routes (RFC 7617). A route names a scheme in the node's settings, and the scheme names an
+//! htpasswd file, which is reloaded when it changes.
 //!
-//! Checking a password takes a tenth of a second by design. So it happens beside the threads that answer requests, a few
-//! at a time, and only once for each password: what came out is remembered.
+//! Verifying a password takes a tenth of a second by design. It therefore runs outside the worker threads, a few at a
+//! time, and the result is cached.
 
 pub(crate) mod htpasswd;
 
@@ -10,17 +10,17 @@ use crate::auth::htpasswd::Hash;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::HeaderValue;
+use parking_lot::{Mutex, MutexGuard};
 use ring::hmac;
 use ring::rand::SystemRandom;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::fs;
-use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
+use std::{fs, io};
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
@@ -28,7 +28,7 @@ use tokio::task::spawn_blocking;
 const CONCURRENT_CHECKS: usize = 2;
 /// Number of requests of a client that may wait for a check. Browsers send many at once with a new password.
 const WAITING_PER_CLIENT_MAX: usize = 64;
-/// Most right and most wrong passwords that are remembered for a scheme.
+/// Maximum number of valid, and of invalid, credentials that are cached for a scheme.
 const CACHED_MAX: usize = 4096;
 const LOGIN_BYTES_MAX: usize = 1024;
 
@@ -37,7 +37,7 @@ const LOGIN_BYTES_MAX: usize = 1024;
 pub struct Scheme {
     /// Users with their passwords, as `htpasswd` writes them.
     pub file: PathBuf,
-    /// What clients are told that the password is for.
+    /// The realm in the challenge.
     pub realm: String,
 }
 
@@ -47,9 +47,9 @@ pub struct BasicAuth(BTreeMap<String, Authenticator>);
 
 struct Authenticator {
     file: PathBuf,
-    /// The header that asks for a password.
+    /// The value of `WWW-Authenticate`.
     challenge: HeaderValue,
-    /// The key of what is remembered, which so tells nothing about passwords.
+    /// The key for fingerprints, so that the cache reveals nothing about passwords.
     key: hmac::Key,
     checks: Arc<Semaphore>,
     /// Number of requests that wait for a check, by client.
@@ -59,8 +59,8 @@ struct Authenticator {
 
 #[derive(Default)]
 struct UserCache {
-    /// When the file was changed last, or why that cannot be found out. `None` before the first look.
-    file: Option<Result<FileVersion, String>>,
+    /// The version of the file, or why it cannot be read. `None` before the first load.
+    file: Option<Result<FileVersion, io::ErrorKind>>,
     users: Arc<Users>,
     valid: HashSet<Fingerprint>,
     invalid: HashSet<Fingerprint>,
@@ -68,20 +68,20 @@ struct UserCache {
 
 type Users = BTreeMap<String, Hash>;
 
-/// When the content was changed, which tools that replace a file may keep, and the inode (seconds, nanoseconds).
+/// The mtime, which tools that replace a file may preserve, and the ctime (seconds, nanoseconds).
 type FileVersion = (SystemTime, i64, i64);
 
-/// A name and password under the guard's key.
+/// The HMAC of a user name and password.
 type Fingerprint = Vec<u8>;
 
-/// Why a request is not admitted.
+/// Why authentication has failed.
 #[derive(Debug, PartialEq)]
 pub enum AuthError {
-    /// The client has to send a name and a password. Contains the header that asks for them.
+    /// The credentials are missing or wrong. Contains the challenge.
     Unauthorized(HeaderValue),
     /// The node does not have the scheme.
     UnknownScheme,
-    /// Too many passwords of the client wait to be checked.
+    /// The client has too many pending password checks.
     TooManyPending,
 }
 
@@ -93,7 +93,7 @@ impl BasicAuth {
         Ok(auth)
     }
 
-    /// Reads files that have changed. Without its file, a scheme admits nobody, as in fabio.
+    /// Reads files that have changed. Without its file, a scheme denies all requests, as in fabio.
     pub fn reload(&self) {
         for (name, authenticator) in &self.0 {
             if let Some(problem) = authenticator.reload() {
@@ -102,7 +102,7 @@ impl BasicAuth {
         }
     }
 
-    /// `given` is the request's `Authorization`.
+    /// Checks the request's `Authorization` header.
     pub async fn authenticate(
         &self,
         scheme: &str,
@@ -123,7 +123,7 @@ impl Authenticator {
         Ok(Self {
             file: scheme.file.clone(),
             challenge: HeaderValue::try_from(challenge).map_err(io::Error::other)?,
-            key: key.map_err(|_| io::Error::other("no random numbers"))?,
+            key: key.map_err(|_| io::Error::other("failed to generate a random key"))?,
             checks: Arc::new(Semaphore::new(CONCURRENT_CHECKS)),
             waiting: Mutex::default(),
             cache: Mutex::default(),
@@ -131,29 +131,30 @@ impl Authenticator {
     }
 
     fn cache(&self) -> MutexGuard<'_, UserCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     /// Returns what is wrong with the file, if it is new.
     fn reload(&self) -> Option<String> {
         let changed = |file: fs::Metadata| Ok((file.modified()?, file.ctime(), file.ctime_nsec()));
-        let found = fs::metadata(&self.file).and_then(changed).map_err(|error| error.to_string());
-        if self.cache().file.as_ref() == Some(&found) {
+        let found = fs::metadata(&self.file).and_then(changed);
+        let version = Some(found.as_ref().copied().map_err(io::Error::kind));
+        if self.cache().file == version {
             return None;
         }
-        let read = || {
-            let bytes = fs::read(&self.file).map_err(|error| error.to_string())?;
-            usertext::encoding::decode_lossy(&bytes).map_err(|error| error.to_string())
-        };
-        let text = found.clone().and_then(|_| read());
+        let text = found.and_then(|_| fs::read(&self.file));
+        let text = text.and_then(|bytes| usertext::encoding::decode_lossy(&bytes).map_err(io::Error::other));
         let (users, invalid_lines) = htpasswd::parse(text.as_deref().unwrap_or_default());
-        *self.cache() = UserCache { file: Some(found), users: Arc::new(users), ..UserCache::default() };
+        *self.cache() = UserCache { file: version, users: Arc::new(users), ..UserCache::default() };
         match text {
-            Err(reason) => Some(format!("{reason}; nobody is admitted")),
+            Err(error) => Some(format!("{error}; all requests are denied")),
             Ok(_) if invalid_lines.is_empty() => None,
-            Ok(_) => Some(format!(
-                "no password that can be checked in lines {invalid_lines:?}; write them with `htpasswd -B`, in UTF-8"
-            )),
+            Ok(_) => {
+                let lines = invalid_lines.iter().map(usize::to_string).collect::<Vec<_>>().join(", ");
+                Some(format!(
+                    "invalid or unsupported entries in lines {lines}; write them with `htpasswd -B`, in UTF-8"
+                ))
+            }
         }
     }
 
@@ -171,7 +172,8 @@ impl Authenticator {
         }
         let users = Arc::clone(&self.cache().users);
         let requested = Arc::clone(&users);
-        // The check goes on if the client leaves, and keeps its turn. Otherwise clients could start any number of them.
+        // The check continues if the client disconnects, and keeps its permit. Otherwise clients could start any number
+        // of them.
         let checked = spawn_blocking(move || (login.is_valid(&requested), permit)).await;
         let Ok((verdict, _permit)) = checked else { return Ok(false) };
         self.cache().insert(&users, fingerprint, verdict);
@@ -192,7 +194,7 @@ impl<'a> Waiting<'a> {
             IpAddr::V6(address) => IpAddr::V6(Ipv6Addr::from_bits(address.to_bits() & !u128::from(u64::MAX))),
             ipv4 => ipv4,
         };
-        let mut all = counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = counts.lock();
         let count = all.entry(client).or_default();
         (*count < WAITING_PER_CLIENT_MAX).then(|| {
             *count += 1;
@@ -203,7 +205,7 @@ impl<'a> Waiting<'a> {
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        let mut all = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.counts.lock();
         if let Some(count) = all.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {
@@ -218,7 +220,7 @@ impl UserCache {
         if self.valid.contains(fingerprint) { Some(true) } else { self.invalid.contains(fingerprint).then_some(false) }
     }
 
-    /// Keeps the verdict, unless the users have changed meanwhile.
+    /// Caches the verdict, unless the users have changed meanwhile.
     fn insert(&mut self, users: &Arc<Users>, fingerprint: Fingerprint, verdict: bool) {
         if !Arc::ptr_eq(users, &self.users) {
             return;
@@ -244,8 +246,8 @@ impl Login {
     fn is_valid(&self, users: &Users) -> bool {
         let Some(colon) = self.0.iter().position(|byte| *byte == b':') else { return false };
         let (name, password) = (String::from_utf8_lossy(&self.0[..colon]), &self.0[colon + 1..]);
-        // An unknown name takes as long as a wrong password, so that nobody can find out who exists. Only a file with
-        // several kinds of hashes tells.
+        // An unknown user takes as long as a wrong password, which prevents user enumeration, unless the file mixes
+        // several kinds of hashes.
         let (is_known, hash) = match users.get(&*name) {
             Some(hash) => (true, Some(hash)),
             None => (false, users.values().next()),
@@ -322,7 +324,7 @@ mod tests {
         assert!(waiting.iter().all(Option::is_some) && enter("2001:db8::2").is_none());
         assert!(enter("2001:db8:0:1::1").is_some() && enter("192.0.2.1").is_some());
         drop(waiting);
-        assert!(counts.lock().unwrap().is_empty());
+        assert!(counts.lock().is_empty());
     }
 
     #[test]

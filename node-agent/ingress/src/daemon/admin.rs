@@ -4,7 +4,7 @@
 use crate::daemon::coordinator::Coordinator;
 use crate::daemon::health::Unhealthy;
 use crate::downstream::preamble::skip_proxy_header;
-use crate::telemetry::stats::prometheus;
+use crate::telemetry::stats::metric_families;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
@@ -26,7 +26,7 @@ use tokio::time::timeout;
 const CONNECTIONS_MAX: usize = 256;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// Serves until the ingress ends.
+/// Serves until the ingress shuts down.
 pub async fn serve(listener: TcpListener, coordinator: Arc<Coordinator>) {
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut shutdown = coordinator.shutdown.subscribe();
@@ -35,7 +35,9 @@ pub async fn serve(listener: TcpListener, coordinator: Arc<Coordinator>) {
         tokio::select! {
             () = until_shutdown(&mut shutdown) => return,
             accepted = listener.accept() => match accepted {
-                Ok((stream, peer)) => drop(tokio::spawn(serve_connection(stream, peer, Arc::clone(&coordinator), permit))),
+                Ok((stream, peer)) => {
+                    drop(tokio::spawn(serve_connection(stream, peer, Arc::clone(&coordinator), permit)));
+                }
                 Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
             },
         }
@@ -83,19 +85,21 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Resp
         ("/api/routes" | "/metrics", false) => text_response(
             StatusCode::FORBIDDEN,
             "text/plain",
-            "only this machine itself may ask: by a loopback address\n",
+            "forbidden: this endpoint is available only from a loopback address\n",
         ),
         ("/api/routes", true) => match serde_json::to_string(&coordinator.routes()) {
             Ok(routes) => text_response(StatusCode::OK, "application/json", routes),
             Err(error) => text_response(StatusCode::INTERNAL_SERVER_ERROR, "text/plain", error.to_string()),
         },
-        ("/metrics", true) => {
-            text_response(StatusCode::OK, "text/plain; version=0.0.4", prometheus(&coordinator.counts()))
-        }
+        ("/metrics", true) => text_response(
+            StatusCode::OK,
+            "text/plain; version=0.0.4",
+            metrics::encode(metric_families(&coordinator.counts())),
+        ),
         _ => text_response(
             StatusCode::NOT_FOUND,
             "text/plain",
-            "there are /health, /health/SERVICE, /api/routes and /metrics\n",
+            "not found; the endpoints are /health, /health/SERVICE, /api/routes and /metrics\n",
         ),
     }
 }

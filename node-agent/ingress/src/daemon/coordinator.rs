@@ -1,4 +1,4 @@
-//! Shared state of the ingress: passes the agent's changes to all workers, collects counts, and keeps
+//! Shared state of the ingress: passes the agent's updates to all workers, collects counters, and keeps
 //! everything that a successor needs.
 
 use crate::auth::BasicAuth;
@@ -8,12 +8,13 @@ use crate::options::Options;
 use crate::telemetry::stats::{Stats, StatsByRoute};
 use drivers::daemon::{HandoverState, frame, json_frame};
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use route_tags::{ServiceTags, Table};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::watch;
 
 pub struct Coordinator {
@@ -32,9 +33,9 @@ struct State {
     sockets: Vec<(SocketAddr, TcpListener)>,
     generation: u64,
     is_drained: bool,
-    /// The process is ending without a successor.
+    /// The process is shutting down without a successor.
     is_shutting_down: bool,
-    /// Somebody has asked this process for the node's health.
+    /// This process has received a health check.
     was_checked: bool,
     services: BTreeMap<String, ServiceTags>,
     health: BTreeMap<String, ServiceHealth>,
@@ -42,7 +43,7 @@ struct State {
 }
 
 impl State {
-    /// Checks what concerns all services.
+    /// Checks the conditions that apply to all services.
     fn check(&mut self) -> Result<(), Unhealthy> {
         self.was_checked = true;
         let failures = [
@@ -70,10 +71,10 @@ impl Coordinator {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
-    /// Handles a message of the agent; `None` if it is invalid.
+    /// Handles a request from the agent; `None` if it is invalid.
     pub fn on_request(&self, kind: u8, body: &[u8]) -> Option<Vec<u8>> {
         match kind {
             UPDATE => {
@@ -85,34 +86,34 @@ impl Coordinator {
         }
     }
 
-    pub fn apply(&self, change: Update) {
+    pub fn apply(&self, update: Update) {
         let mut state = self.state();
-        let mut table = if change.is_whole { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
-        if change.is_whole {
+        let mut table = if update.is_full { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
+        if update.is_full {
             state.services.clear();
             state.health.clear();
         }
-        for (service, health) in change.health {
+        for (service, health) in update.health {
             match health {
                 Some(health) => state.health.insert(service, health),
                 None => state.health.remove(&service),
             };
         }
-        for service in change.gone {
+        for service in update.removed {
             table.remove(&service);
             state.services.remove(&service);
         }
-        for tags in change.offers {
+        for tags in update.services {
             table.update(&tags);
             state.services.insert(tags.service.clone(), tags);
         }
-        state.generation = change.generation;
-        state.is_drained = change.is_drained;
+        state.generation = update.generation;
+        state.is_drained = update.is_drained;
         self.table.send_replace(table);
-        if state.node.lost != change.node.lost {
-            self.lost_nodes.send_replace(change.node.lost.clone());
+        if state.node.lost != update.node.lost {
+            self.lost_nodes.send_replace(update.node.lost.clone());
         }
-        state.node = change.node;
+        state.node = update.node;
     }
 
     /// Whether load balancers should send to this node. A replaced process answers for its successor.
@@ -162,11 +163,11 @@ impl Coordinator {
     pub fn handover_state(&self) -> io::Result<HandoverState> {
         let state = self.state();
         let listening: Vec<SocketAddr> = state.sockets.iter().map(|(address, _)| *address).collect();
-        let offers = state.services.values().cloned().collect();
+        let services = state.services.values().cloned().collect();
         let (generation, is_drained) = (state.generation, state.is_drained);
         let health = state.health.iter().map(|(service, health)| (service.clone(), Some(health.clone()))).collect();
         let node = state.node.clone();
-        let update = Update { generation, is_whole: true, offers, gone: Vec::new(), is_drained, health, node };
+        let update = Update { generation, is_full: true, services, removed: Vec::new(), is_drained, health, node };
         let sockets = state.sockets.iter().map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
         let frames = [json_frame(LISTENING, &listening)?, json_frame(UPDATE, &update)?].concat();
         Ok(HandoverState { sockets: sockets.collect::<io::Result<_>>()?, frames })

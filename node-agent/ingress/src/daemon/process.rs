@@ -1,7 +1,7 @@
-//! `meshctl ingress`: the process.
+//! The `meshctl ingress` process: startup, handover and shutdown.
 //!
 //! ```text
-//! main      messages of the agent, admin port, changed certificates       worker    one per core: requests
+//! main      requests of the agent, admin port, certificate reloads       worker    one per core: requests
 //! ```
 
 use crate::auth::BasicAuth;
@@ -26,25 +26,25 @@ use tokio::time::{Instant, interval, sleep};
 
 /// Maximum number of connections waiting to be accepted.
 const BACKLOG: i32 = 4096;
-/// Interval for checking for changed certificates, passwords and ended threads.
+/// Interval for checking for changed certificates, passwords and exited threads.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit for active requests after the process was replaced. Remaining uploads and websockets are
 /// aborted.
 const REPLACED_DRAIN_TIMEOUT: Duration = Duration::from_secs(600);
 /// The same limit when the machine shuts down, which has to wait for it.
 const SHUTDOWN_DRAIN_TIMEOUT: Duration = Duration::from_secs(15);
-/// The same limit when the end was ordered. The caller kills the process after five seconds.
+/// The same limit after a stop request. The caller kills the process after five seconds.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Io {
         action: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("cannot listen on {address}; stop what listens there, or give the ingress another port")]
+    #[error("failed to listen on {address}; stop the program that uses it, or give the ingress another port")]
     Listen {
         address: SocketAddr,
         #[source]
@@ -65,10 +65,11 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
         .access_log
         .as_deref()
         .map_or(Ok(()), |path| context("open the access log", AccessLog::open(path).map(drop)))?;
-    let auth = context("prepare to check passwords", BasicAuth::new(&options.auth))?;
+    let auth = context("set up basic authentication", BasicAuth::new(&options.auth))?;
     let mut handover = Handover::request(directory);
     let sockets = listen(&options, inherited(&mut handover))?;
-    let coordinator = Arc::new(Coordinator::new(options, auth, context("keep its sockets", copies(&sockets))?));
+    let coordinator =
+        Arc::new(Coordinator::new(options, auth, context("duplicate the listening sockets", copies(&sockets))?));
     let update = handover.frames.iter().find(|(kind, _)| *kind == UPDATE);
     if let Some(change) = update.and_then(|(_, body)| serde_json::from_slice(body).ok()) {
         coordinator.apply(change);
@@ -76,8 +77,8 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let workers = start(&coordinator, sockets, certificates.as_ref())?;
-        let terminated = context("hear signals", signal(SignalKind::terminate()))?;
-        let events = context("serve the agent", ControlSocket::take_over(directory, handover))?;
+        let terminated = context("install the signal handler", signal(SignalKind::terminate()))?;
+        let events = context("take over the control socket", ControlSocket::take_over(directory, handover))?;
         serve_control(&coordinator, events, terminated, workers, certificates.as_ref()).await;
         Ok(())
     })
@@ -106,7 +107,7 @@ fn start(
         }
         if coordinator.options.is_passthrough(address) {
             for thread_listeners in &mut listeners_by_thread {
-                let listener = context("share a port", listener.try_clone())?;
+                let listener = context("duplicate a listening socket", listener.try_clone())?;
                 thread_listeners.push(Listener { socket: listener, protocol: Protocol::Passthrough(address.port()) });
             }
             continue;
@@ -127,10 +128,10 @@ fn start(
         };
         thread::Builder::new().name("worker".to_owned()).spawn(move || worker::run(events))
     });
-    context("start a thread", workers.collect())
+    context("start a worker thread", workers.collect())
 }
 
-/// Handles orders until the last request has been answered, or the time limit for that has passed.
+/// Handles control events until the last request has been answered, or the time limit for that has passed.
 async fn serve_control(
     coordinator: &Coordinator,
     mut events: mpsc::Receiver<ControlEvent>,
@@ -148,7 +149,9 @@ async fn serve_control(
                 Some(ControlEvent::Request { kind, body, reply }) => {
                     drop(coordinator.on_request(kind, &body).map(|answer| reply.send(answer)));
                 }
-                Some(ControlEvent::HandOver(successor)) => drop(coordinator.handover_state().map(|state| successor.send(state))),
+                Some(ControlEvent::HandOver(successor)) => {
+                    drop(coordinator.handover_state().map(|state| successor.send(state)));
+                }
                 Some(ControlEvent::Replaced) => break None,
                 Some(ControlEvent::Stop) => break Some(STOP_DRAIN_TIMEOUT),
                 None => return,
@@ -162,13 +165,14 @@ async fn serve_control(
                 break Some(SHUTDOWN_DRAIN_TIMEOUT);
             }
             _ = poll.tick() => {
-                if let Some(problem) = certificates.and_then(|certificates| new_problem(certificates, &mut last_problem)) {
+                let problem = certificates.and_then(|certificates| new_problem(certificates, &mut last_problem));
+                if let Some(problem) = problem {
                     drivers::complain!("{problem}");
                 }
                 coordinator.auth.reload();
                 if workers.iter().any(Worker::is_finished) {
                     // The agent starts another process.
-                    return drivers::complain!("a thread has ended early");
+                    return drivers::complain!("a worker thread exited unexpectedly");
                 }
             }
         }
@@ -183,7 +187,7 @@ async fn serve_control(
     }
 }
 
-/// Reads changed certificates. Returns what is wrong with them, unless that was `told` the last time: the log has no limit.
+/// Reloads changed certificates. Returns the error unless it equals `last_problem`, because the log is not rotated.
 pub fn new_problem(certificates: &Certificates, last_problem: &mut Option<String>) -> Option<String> {
     let problem = certificates.reload().err().map(|error| error.to_string());
     let before = std::mem::replace(last_problem, problem.clone());

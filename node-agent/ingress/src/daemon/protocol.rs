@@ -2,28 +2,33 @@
 
 use crate::daemon::health::ServiceHealth;
 use crate::telemetry::stats::StatsByRoute;
+use drivers::daemon::{Request, frame, json_frame};
 use ipnet::IpNet;
 use route_tags::{RouteNode, ServiceTags};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 
-/// A [`Update`]. Answered with the same kind and an empty body once it is in effect.
+/// An [`Update`]. Answered with the same kind and an empty body once it is in effect.
 pub const UPDATE: u8 = 1;
 /// Requests a [`Report`]; also the kind of its response.
 pub const REPORT: u8 = 2;
 /// The address of each socket that a successor receives.
 pub const LISTENING: u8 = 5;
 
-/// A change of services' routes.
+/// An update of services' routes.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Update {
-    /// The routing generation to which this change leads.
+    /// The routing generation after this update.
     pub generation: u64,
-    /// Whether the change replaces everything that was sent before.
-    pub is_whole: bool,
-    pub offers: Vec<ServiceTags>,
+    /// Whether the update replaces everything that was sent before.
+    #[serde(rename = "is_whole")]
+    pub is_full: bool,
+    #[serde(rename = "offers")]
+    pub services: Vec<ServiceTags>,
     /// Services that no longer have any routes.
-    pub gone: Vec<String>,
+    #[serde(rename = "gone")]
+    pub removed: Vec<String>,
     /// The node is drained, so load balancers should send requests elsewhere.
     #[serde(default)]
     pub is_drained: bool,
@@ -34,7 +39,7 @@ pub struct Update {
     pub node: NodeState,
 }
 
-/// What is sent in full with every change.
+/// What is sent in full with every update.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NodeState {
@@ -73,8 +78,39 @@ pub struct RouteEntry {
     pub cmd: String,
 }
 
+/// Requests the ingress's routes and counters.
+#[derive(Clone, Copy, Debug)]
+pub struct GetReport;
+
+impl Request for Update {
+    type Response = ();
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(UPDATE, self)
+    }
+
+    fn decode(_: u8, _: &[u8]) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Request for GetReport {
+    type Response = Report;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(REPORT, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Report> {
+        if kind != REPORT {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
 impl RouteEntry {
-    /// Entries for all instances and redirects of a place. A service with neither gets one entry without a
+    /// Entries for all instances and redirects of a route. A service with neither gets one entry without a
     /// target.
     pub fn of(route: &RouteNode) -> Vec<Self> {
         let entry = |service: &str, dst: String, weight| Self {

@@ -77,13 +77,10 @@ impl Activity {
             return;
         }
         // HTTP/2 begins with this (RFC 9113 section 3.4). Its clients may connect long before their first request.
-        match bytes.starts_with(b"PRI ") {
-            true => self.is_http2.store(true, Relaxed),
-            false => mark(&self.header_since),
-        }
+        if bytes.starts_with(b"PRI ") { self.is_http2.store(true, Relaxed) } else { mark(&self.header_since) }
     }
 
-    /// Resolves when the connection should be closed. `places` counts the free connections.
+    /// Resolves when the connection should be closed. `permits` counts the free connections.
     pub async fn timed_out(&self, permits: &Semaphore) {
         loop {
             sleep(CHECK_INTERVAL).await;
@@ -100,9 +97,10 @@ impl Activity {
         };
         let idle_max = if is_full { self.idle_max.min(IDLE_SECS_WHEN_FULL) } else { self.idle_max };
         exceeds(&self.unread_since, STALL_TIMEOUT_SECS)
-            || match self.is_idle() {
-                true => exceeds(&self.header_since, HEADER_TIMEOUT_SECS) || exceeds(&self.idle_since, idle_max),
-                false => exceeds(&self.body_since, STALL_TIMEOUT_SECS),
+            || if self.is_idle() {
+                exceeds(&self.header_since, HEADER_TIMEOUT_SECS) || exceeds(&self.idle_since, idle_max)
+            } else {
+                exceeds(&self.body_since, STALL_TIMEOUT_SECS)
             }
     }
 }

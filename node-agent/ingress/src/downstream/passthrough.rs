@@ -1,5 +1,5 @@
-//! Connections that instances answer themselves. Their port or, over TLS, the server name decides which service gets
-//! them, and from then on bytes are copied in both directions.
+//! Layer 4 passthrough. The port, or the TLS server name, selects the service; bytes are then copied in both
+//! directions.
 
 use crate::telemetry::access_log::LogEntry;
 use crate::upstream::Lease;
@@ -20,8 +20,8 @@ pub struct Client {
     pub sent: Vec<u8>,
 }
 
-/// Connects the client to an instance, and returns when both have finished. Counted as a request, with the status that
-/// one would get. While too many are passed on, further ones are closed.
+/// Connects the client to an instance, and returns when both have finished. Counted as a request, with the equivalent
+/// status. Connections beyond the passthrough limit are closed.
 pub async fn serve(worker: &Rc<Worker>, route: &RouteNode, endpoints: Endpoints, client: Client) {
     let started = Instant::now();
     let entry = worker.log.as_ref().map(|_| LogEntry::of_connection(endpoints.client.ip().to_canonical(), &route.host));

@@ -1,5 +1,5 @@
-//! How a client's connection begins: who it is, if a load balancer in front speaks the PROXY protocol, and which
-//! server name it asks for over TLS.
+//! Reads what precedes the requests of a connection: the PROXY protocol header of a load balancer, and the TLS
+//! ClientHello with the server name.
 
 use crate::downstream::passthrough::Client;
 use route_tags::proxy_protocol::{BYTES_MAX, Endpoints, Header};
@@ -14,14 +14,14 @@ use tokio::time::sleep;
 use tokio_rustls::StartHandshake;
 use tokio_rustls::server::TlsStream;
 
-/// Largest beginning of a TLS connection. With post-quantum keys, browsers send about 2 KiB.
+/// Maximum size of a ClientHello. With post-quantum keys, browsers send about 2 KiB.
 const HELLO_BYTES_MAX: usize = 16 << 10;
-/// Time between two looks at an incomplete PROXY header, which load balancers send in one piece.
+/// Interval for peeking at an incomplete PROXY header, which load balancers send in one piece.
 const PEEK_INTERVAL: Duration = Duration::from_millis(10);
 /// A fatal alert: `unrecognized_name` (RFC 6066 section 3), in a record of TLS 1.2, which all versions read.
 const UNRECOGNIZED_NAME_ALERT: [u8; 7] = [21, 3, 3, 0, 2, 2, 112];
 
-/// Reads the header that a load balancer sends first. `None` if the balancer speaks for itself.
+/// Reads the PROXY protocol header. `None` for the load balancer's own connections.
 pub async fn read_proxy_header(stream: &mut TcpStream) -> io::Result<Option<Endpoints>> {
     let mut seen = [0; BYTES_MAX];
     loop {
@@ -39,7 +39,7 @@ pub async fn read_proxy_header(stream: &mut TcpStream) -> io::Result<Option<Endp
     }
 }
 
-/// Skips that header where it may be missing: of the requests for health, none begins with its first byte.
+/// Skips an optional PROXY protocol header. No health check request begins with the same byte.
 pub async fn skip_proxy_header(stream: &mut TcpStream) -> io::Result<()> {
     let mut first = [0];
     stream.peek(&mut first).await?;
@@ -49,7 +49,7 @@ pub async fn skip_proxy_header(stream: &mut TcpStream) -> io::Result<()> {
     Ok(())
 }
 
-/// A TLS client that has said what it wants, and has not been answered.
+/// A connection whose ClientHello has been read, but not answered.
 pub struct ClientHello {
     stream: TcpStream,
     accepted: Accepted,
@@ -58,7 +58,7 @@ pub struct ClientHello {
 }
 
 impl ClientHello {
-    /// Reads a client's first message, in however many pieces it comes. Clients that send something else get an alert.
+    /// Reads the ClientHello, which may span several segments. Clients that send anything else get an alert.
     pub async fn read(mut stream: TcpStream) -> io::Result<Self> {
         let (mut acceptor, mut sent) = (Acceptor::default(), Vec::new());
         while sent.len() < HELLO_BYTES_MAX {
@@ -84,19 +84,19 @@ impl ClientHello {
                 }
             }
         }
-        Err(io::Error::other("the first message is too long"))
+        Err(io::Error::other("the ClientHello is too large"))
     }
 
     pub fn server_name(&self) -> Option<String> {
         self.accepted.client_hello().server_name().map(str::to_owned)
     }
 
-    /// Answers the client with one of our certificates.
+    /// Terminates TLS with one of our certificates.
     pub async fn accept(self, tls: Arc<ServerConfig>) -> io::Result<TlsStream<TcpStream>> {
         StartHandshake::from_parts(self.accepted, self.stream).into_stream(tls).await
     }
 
-    /// Returns the connection for another server, which has to receive everything.
+    /// Returns the connection and the bytes read so far, for passthrough.
     pub fn into_passthrough(self) -> Client {
         Client { stream: self.stream, sent: self.sent }
     }

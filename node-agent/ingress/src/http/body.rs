@@ -29,11 +29,11 @@ pub struct RequestBody {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the request's body is larger than this ingress takes")]
+#[error("the request body exceeds the size limit")]
 pub struct TooLarge;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the request's body is malformed, or ended early")]
+#[error("the request body is malformed or truncated")]
 pub struct Malformed(#[source] hyper::Error);
 
 impl RequestBody {
@@ -141,7 +141,7 @@ enum Content {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("the client has taken nothing of the answer for {STALL_TIMEOUT_SECS} seconds")]
+#[error("timed out: the client has not read any of the response for {STALL_TIMEOUT_SECS} seconds")]
 pub struct ClientStalled;
 
 impl ResponseBody {

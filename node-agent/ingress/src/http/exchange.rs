@@ -29,7 +29,7 @@ use tokio::time::{sleep, timeout};
 
 /// Counted for requests whose client leaves before there is an answer, as by fabio and nginx.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
-const TOO_LARGE: &str = "the request's body is larger than this ingress takes\n";
+const TOO_LARGE: &str = "request body too large\n";
 
 /// A request in progress, from its arrival to the end of its response. Updates the counters and
 /// writes the access log when dropped.
@@ -85,16 +85,17 @@ impl Drop for Exchange {
 
 pub async fn handle(mut exchange: Exchange, peer: &Peer, request: Request<Incoming>) -> Response<ResponseBody> {
     let Some(host) = host_of(&request) else {
-        return exchange.respond(StatusCode::BAD_REQUEST, "the request names no host\n");
+        return exchange.respond(StatusCode::BAD_REQUEST, "missing Host header\n");
     };
     if exchange.worker.log.is_some() {
         exchange.log_entry = Some(Box::new(LogEntry::new(peer.address, host.to_str().unwrap_or_default(), &request)));
     }
     if request.method() == Method::CONNECT {
-        return exchange.respond(StatusCode::METHOD_NOT_ALLOWED, "this is no proxy for others\n");
+        return exchange.respond(StatusCode::METHOD_NOT_ALLOWED, "CONNECT is not supported\n");
     }
     if headers::has_unsupported_coding(request.headers()) {
-        return exchange.respond(StatusCode::NOT_IMPLEMENTED, "of transfer codings only `chunked` is taken\n");
+        return exchange
+            .respond(StatusCode::NOT_IMPLEMENTED, "unsupported transfer coding: only `chunked` is supported\n");
     }
     match find(&exchange.worker, peer, &host, &request) {
         RouteMatch::NotFound => exchange.respond(StatusCode::NOT_FOUND, "no route\n"),
@@ -118,7 +119,7 @@ fn find(worker: &Worker, peer: &Peer, host: &HeaderValue, request: &Request<Inco
 
 fn redirect(exchange: Exchange, status: u16, location: &str) -> Response<ResponseBody> {
     let Ok(location) = HeaderValue::from_str(location) else {
-        return exchange.respond(StatusCode::BAD_REQUEST, "the request's path cannot be sent back\n");
+        return exchange.respond(StatusCode::BAD_REQUEST, "invalid path for a redirect\n");
     };
     let mut response = exchange.respond(StatusCode::from_u16(status).unwrap_or(StatusCode::FOUND), "");
     response.headers_mut().insert(header::LOCATION, location);
@@ -170,7 +171,7 @@ async fn forward(
 struct ErrorResponse {
     status: StatusCode,
     text: &'static str,
-    /// Asks for a password.
+    /// The value of `WWW-Authenticate`.
     challenge: Option<HeaderValue>,
 }
 
@@ -189,7 +190,7 @@ fn respond_error(
     response
 }
 
-/// Checks whether the target is for this client.
+/// Applies the target's address restrictions and authentication.
 async fn authorize(
     worker: &Worker,
     target: &Target,
@@ -206,14 +207,14 @@ async fn authorize(
     match worker.auth.authenticate(scheme, client, authorization).await {
         Ok(()) => Ok(()),
         Err(AuthError::Unauthorized(challenge)) => {
-            let text = "this needs a name and a password\n";
+            let text = "authentication required\n";
             Err(ErrorResponse { status: StatusCode::UNAUTHORIZED, text, challenge: Some(challenge) })
         }
         Err(AuthError::TooManyPending) => {
-            Err((StatusCode::TOO_MANY_REQUESTS, "too many passwords of this client wait to be checked\n").into())
+            Err((StatusCode::TOO_MANY_REQUESTS, "too many pending authentication attempts\n").into())
         }
         Err(AuthError::UnknownScheme) => {
-            Err((StatusCode::SERVICE_UNAVAILABLE, "this node cannot ask for the route's password\n").into())
+            Err((StatusCode::SERVICE_UNAVAILABLE, "the route's auth scheme is not configured on this node\n").into())
         }
     }
 }
@@ -228,13 +229,13 @@ async fn send_with_retries(
     let worker = &exchange.worker;
     let mut tried = Vec::new();
     loop {
-        let no_target = (StatusCode::SERVICE_UNAVAILABLE, "no instance of this route takes requests\n");
+        let no_target = (StatusCode::SERVICE_UNAVAILABLE, "no healthy instance for this route\n");
         let target = worker.choose(route, &tried).ok_or(no_target)?;
         authorize(worker, target, context, request.headers().get(header::AUTHORIZATION)).await?;
         prepare_for_target(&mut request, target, &context.uri, context.host);
         let client_wait = request.body_mut().watch_client_wait();
         let answered = worker.upstreams.send(target, request, context.retry_copy.is_some());
-        let timed_out = (StatusCode::GATEWAY_TIMEOUT, "the instance did not answer in time\n");
+        let timed_out = (StatusCode::GATEWAY_TIMEOUT, "timed out waiting for the instance\n");
         let SendFailure { error, unsent } =
             match with_response_timeout(worker.options.limits().response_timeout, client_wait, answered).await {
                 Some(Ok(answered)) => return Ok(answered),
@@ -253,10 +254,10 @@ fn error_status(error: &SendError) -> (StatusCode, &'static str) {
     let mut causes = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
     let of_client = causes.find_map(|cause| match () {
         () if cause.is::<TooLarge>() => Some((StatusCode::PAYLOAD_TOO_LARGE, TOO_LARGE)),
-        () if cause.is::<Malformed>() => Some((StatusCode::BAD_REQUEST, "the request's body is malformed\n")),
+        () if cause.is::<Malformed>() => Some((StatusCode::BAD_REQUEST, "malformed request body\n")),
         () => None,
     });
-    of_client.unwrap_or((StatusCode::BAD_GATEWAY, "the instance did not answer\n"))
+    of_client.unwrap_or((StatusCode::BAD_GATEWAY, "failed to get a response from the instance\n"))
 }
 
 /// Applies a timeout to the instance only: time spent waiting for the client's upload does not count.
@@ -343,8 +344,8 @@ fn prepare_for_target(request: &mut Request<RequestBody>, target: &Target, origi
     *request.uri_mut() = Uri::from_parts(parts).unwrap_or_default();
 }
 
-/// Says how long the body is if the client has not. Otherwise one of unknown length would be left out for a GET, and many
-/// programs fail on a POST that says nothing.
+/// Adds framing headers if the client has sent none. Otherwise a body of unknown length would be dropped from a GET,
+/// and many servers reject a POST without a length.
 fn declare_body(request: &mut Request<RequestBody>) {
     if request.headers().contains_key(header::CONTENT_LENGTH) {
         return;
@@ -382,7 +383,8 @@ fn proxy_response(
     exchange.status = response.status();
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let Some(client) = client else {
-            return exchange.respond(StatusCode::BAD_GATEWAY, "the instance went on with another protocol, unasked\n");
+            return exchange
+                .respond(StatusCode::BAD_GATEWAY, "the instance switched protocols without an upgrade request\n");
         };
         return upgrade_connection(exchange, response, lease, client);
     }

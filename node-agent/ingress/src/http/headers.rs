@@ -1,5 +1,5 @@
 //! Headers that the proxy adds and removes. Hop-by-hop headers are removed (RFC 9110 section
-//! 7.6.1), and instances are told about the client in the same headers that fabio sends.
+//! 7.6.1), and instances get the client's address in the same headers that fabio sends.
 //!
 //! Forwarding headers from a client are trusted only if its address is in a range configured for
 //! load balancers in front of this proxy. Any other client could claim any address.
@@ -18,7 +18,7 @@ static X_REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 static KEEP_ALIVE: HeaderName = HeaderName::from_static("keep-alive");
 static PROXY_CONNECTION: HeaderName = HeaderName::from_static("proxy-connection");
 
-/// Which of a peer's forwarding headers are believed.
+/// Which of a peer's forwarding headers are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Trust {
     Nothing,
@@ -100,13 +100,14 @@ impl Peer {
     }
 }
 
-/// The entries of a list. Each load balancer on the way may have added a header line of its own.
+/// The entries of a list. Each load balancer in the chain may have added a header line of its own.
 fn entries<'a>(headers: &'a HeaderMap, name: &HeaderName) -> impl DoubleEndedIterator<Item = &'a [u8]> + use<'a> {
     let lines = headers.get_all(name).into_iter();
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b',')).map(<[u8]>::trim_ascii)
 }
 
-/// The address that the peer has appended. If that is invalid, an earlier entry does not stand in: a client wrote it.
+/// The address that the peer has appended. If that is invalid, earlier entries are not used instead, because a client
+/// wrote them.
 fn last_forwarded_for(headers: &HeaderMap) -> Option<IpAddr> {
     let last = str::from_utf8(entries(headers, &X_FORWARDED_FOR).next_back()?).ok()?;
     route_tags::forwarded_for(last).next().map(|address| address.to_canonical())

@@ -1,4 +1,4 @@
-//! TODO
+//! Proxying of HTTP requests: routing, retries, headers and bodies.
 
 pub(crate) mod body;
 pub(crate) mod exchange;

@@ -1,4 +1,4 @@
-//! The access log, with one line of JSON per answered request, or per connection that was passed on. Each thread
+//! The access log, with one line of JSON per answered request, or per passthrough connection. Each thread
 //! buffers its lines and appends them to a shared file. If the file is moved away, a new one is created.
 
 use hyper::Request;
@@ -40,7 +40,7 @@ struct LogRecord<'a> {
 }
 
 impl LogEntry {
-    /// For a connection that is passed on, of whose requests nothing is known.
+    /// The entry for a passthrough connection, whose requests are not visible.
     pub fn of_connection(client: IpAddr, host: &str) -> Self {
         let (time, host) = (humantime::format_rfc3339_millis(SystemTime::now()).to_string(), host.to_owned());
         Self { time, client, method: String::new(), host, path: String::new() }

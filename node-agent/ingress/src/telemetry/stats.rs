@@ -1,10 +1,11 @@
 //! Request counts by route and status. Each thread has its own, so its lock is contended only while
 //! metrics are being read.
 
+use metrics::{Family, Histogram};
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
-use std::fmt::Write;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Upper bounds of the latency buckets in milliseconds. There is an additional bucket for longer times.
@@ -21,6 +22,11 @@ pub struct RouteStats {
 }
 
 impl RouteStats {
+    fn histogram(&self) -> Histogram {
+        let bounds = BUCKETS.iter().map(|ms| f64::from(*ms) / 1000.0).chain([f64::INFINITY]);
+        Histogram { sum: self.seconds, buckets: bounds.zip(self.buckets).collect() }
+    }
+
     fn add(&mut self, other: &RouteStats) {
         for (status, requests) in &other.requests {
             *self.requests.entry(*status).or_default() += requests;
@@ -63,42 +69,20 @@ impl Stats {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, RouteStats>> {
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.routes.lock()
     }
 }
 
-/// Formats the counts for Prometheus (text exposition format 0.0.4).
-pub fn prometheus(counts: &StatsByRoute) -> String {
-    let mut page = String::from(
-        "# HELP meshctl_ingress_requests_total Requests of HTTP, by route and status.\n\
-         # TYPE meshctl_ingress_requests_total counter\n",
-    );
-    // Writing to a string cannot fail.
-    for (route, count) in counts {
-        let route = escaped(route);
-        for (status, requests) in &count.requests {
-            let _ =
-                writeln!(page, "meshctl_ingress_requests_total{{route=\"{route}\",status=\"{status}\"}} {requests}");
-        }
-    }
-    page.push_str(
-        "# HELP meshctl_ingress_request_seconds How long requests took, to the end of the answer.\n\
-         # TYPE meshctl_ingress_request_seconds histogram\n",
-    );
-    for (route, count) in counts {
-        let (route, mut sum) = (escaped(route), 0);
-        let ends = BUCKETS.iter().map(|bound| (f64::from(*bound) / 1000.0).to_string()).chain(["+Inf".to_owned()]);
-        for (end, requests) in ends.zip(count.buckets) {
-            sum += requests;
-            let _ = writeln!(page, "meshctl_ingress_request_seconds_bucket{{route=\"{route}\",le=\"{end}\"}} {sum}");
-        }
-        let _ = writeln!(page, "meshctl_ingress_request_seconds_sum{{route=\"{route}\"}} {}", count.seconds);
-        let _ = writeln!(page, "meshctl_ingress_request_seconds_count{{route=\"{route}\"}} {sum}");
-    }
-    page
-}
-
-/// Escapes a label's value.
-fn escaped(text: &str) -> String {
-    text.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+/// The counters as metrics.
+pub fn metric_families(stats: &StatsByRoute) -> Vec<Family> {
+    let requests = stats.iter().flat_map(|(route, stats)| {
+        let labels = move |status: &u16| vec![("route", route.clone()), ("status", status.to_string())];
+        stats.requests.iter().map(move |(status, requests)| (labels(status), *requests as f64))
+    });
+    let durations = stats.iter().map(|(route, stats)| (vec![("route", route.clone())], stats.histogram()));
+    vec![
+        Family::counter("meshctl_ingress_requests_total", "HTTP requests by route and status.").series(requests),
+        Family::histogram("meshctl_ingress_request_seconds", "Duration of requests until the end of the response.")
+            .distributions(durations),
+    ]
 }

@@ -29,7 +29,7 @@ pub struct Abortable {
 enum State {
     Watching(oneshot::Receiver<()>),
     Aborted,
-    /// The thread is ending, and nobody can abort the connection any more.
+    /// The thread is exiting, so the connection can no longer be aborted.
     Unwatched,
 }
 
@@ -39,7 +39,7 @@ impl LostNodes {
     }
 
     /// Aborts the connections to nodes that were not lost before. Later connections are left alone: an operator's route
-    /// may lead to a machine that only its agent has left.
+    /// may point to a machine on which only the agent is down.
     pub fn update(&self, ranges: &BTreeSet<IpNet>) {
         if *self.ranges.borrow() == *ranges {
             return;
@@ -91,7 +91,8 @@ impl Abortable {
         if !matches!(self.state, State::Aborted) {
             return Poll::Pending;
         }
-        // Discards unsent data at the close. Otherwise a request that has failed could be delivered when the node is back.
+        // Discards unsent data at the close. Otherwise a request that has failed could be delivered when the node is
+        // back.
         let _ = rustix::net::sockopt::set_socket_linger(&self.stream, Some(std::time::Duration::ZERO));
         Poll::Ready(Err(node_lost()))
     }

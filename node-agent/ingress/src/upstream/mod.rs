@@ -1,5 +1,5 @@
 //! Connections to instances. Each thread has its own pool, so that nothing is shared or locked.
-//! Instances that refuse connections are avoided for a while.
+//! Instances that refuse connections are ejected for a while.
 
 pub(crate) mod lost_nodes;
 pub(crate) mod tls;
@@ -44,7 +44,7 @@ const TCP_USER_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_mul(KEEPALIVE_P
 /// Requests that cannot be repeated only use connections that were active this recently. Many servers
 /// close idle connections after a few seconds, and the request could be lost.
 const FRESH_SECONDS_MAX: u32 = 1;
-/// Longest time for which a refusing instance is avoided. It begins with one second and doubles each
+/// Longest time for which a refusing instance is ejected. It begins with one second and doubles each
 /// time.
 const EJECTION_SECONDS_MAX: u32 = 16;
 
@@ -106,13 +106,13 @@ pub struct Lease {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    #[error("cannot connect to {address}: {source}")]
+    #[error("failed to connect to {address}: {source}")]
     Connect {
         address: SocketAddr,
         #[source]
         source: io::Error,
     },
-    #[error("{address}: {source}")]
+    #[error("request to {address} failed: {source}")]
     Exchange {
         address: SocketAddr,
         #[source]
@@ -127,7 +127,7 @@ pub struct SendFailure {
 }
 
 impl Upstreams {
-    /// Whether the instance is avoided because it recently refused a connection.
+    /// Whether the instance is ejected because it recently refused a connection.
     pub fn is_ejected(&self, address: SocketAddr) -> bool {
         self.endpoints.borrow().get(&address).is_some_and(|endpoint| endpoint.ejected_until > now())
     }
@@ -145,9 +145,10 @@ impl Upstreams {
     ) -> Result<(Response<Incoming>, Lease), SendFailure> {
         let key = PoolKey::of(target);
         let lease = Lease::take(self, target.address);
-        match target.rules.upstream.is_http2() {
-            true => self.send_http2(&key, request, lease).await,
-            false => self.send_http1(key, request, lease, can_retry).await,
+        if target.rules.upstream.is_http2() {
+            self.send_http2(&key, request, lease).await
+        } else {
+            self.send_http1(key, request, lease, can_retry).await
         }
     }
 
@@ -223,7 +224,7 @@ impl Upstreams {
         }
     }
 
-    /// An open HTTP/2 connection with room for another request.
+    /// An open HTTP/2 connection with capacity for another request.
     fn http2_sender(&self, key: &PoolKey) -> Option<(http2::SendRequest<RequestBody>, Rc<()>)> {
         let pools = self.pools.borrow();
         let has_capacity = |shared: &&Http2Connection| !shared.sender.is_closed() && shared.streams() < STREAMS_MAX;
@@ -337,7 +338,7 @@ async fn open(key: &PoolKey, lost: &LostNodes) -> io::Result<Box<dyn tls::Io>> {
     let stream = lost.connect(key.address).await?;
     stream.socket().set_nodelay(true)?;
     keep_alive(stream.socket())?;
-    // Of a connection that is passed on nobody knows how long the instance may let it stand.
+    // On a passthrough connection, the instance may legitimately stop reading for any length of time.
     if key.upstream != Upstream::Tcp {
         sockopt::set_tcp_user_timeout(stream.socket(), TCP_USER_TIMEOUT.as_millis() as u32)?;
     }
