@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// Restriction by address. As in fabio, all addresses on the way must be admitted: the peer and all in
+/// Restriction by address. As in fabio, the addresses of all hops must be allowed: the peer and all in
 /// `X-Forwarded-For`. A client can add addresses to that header, but cannot remove the one that a load
 /// balancer in front of us adds.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]

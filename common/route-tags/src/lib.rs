@@ -1,14 +1,13 @@
-//! HTTP routes, and those for TLS by server name: what the `urlprefix-` tags of services request from the nodes'
-//! ingress, and where it sends a request.
+//! HTTP and TLS passthrough routes: parses the `urlprefix-` tags of services, and finds the route for a request.
 //!
 //! ```text
-//! RoutedService ── Offer::of ──> Offer ── Table::follow ──> Table ── find(&Asked) ──> Found { redirect | forward | nothing }
-//!                 (the agent)      │        (the proxy)
-//!                                  └── problems ──> `meshctl route`
+//! RoutedService ── ServiceTags::of ──> ServiceTags ── Table::update ──> Table ── find(&RouteRequest) ──> RouteMatch
+//!                    (the agent)            │         (the ingress)
+//!                                           └── problems ──> `meshctl route`
 //! ```
 //!
-//! A pure library; the proxy (`node-agent/proxy`) handles connections. Successive tables share
-//! everything that has not changed. A problem with one tag affects only that tag.
+//! A pure library; the crate `ingress` handles connections. Successive tables share everything that has not changed. A
+//! problem with one tag affects only that tag.
 
 mod access;
 mod glob;

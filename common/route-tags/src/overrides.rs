@@ -37,6 +37,33 @@ struct Selector {
     tags: Vec<String>,
 }
 
+/// Why a line is not a valid command.
+#[derive(Clone, Copy, Debug, thiserror::Error)]
+enum CommandError {
+    #[error("unterminated quote")]
+    UnterminatedQuote,
+    #[error("invalid weight: expected a number from 0 to 1")]
+    Weight,
+    #[error("invalid clause: expected `weight 0.5`, `tags \"a,b\"` or `opts \"strip=/x\"`")]
+    Clause,
+    #[error("invalid source: expected `host/path` or `/path`")]
+    Source,
+    #[error("missing weight: write `weight 0.5`")]
+    MissingWeight,
+    #[error(
+        "invalid command: expected `route add SERVICE HOST/PATH URL`, `route del SERVICE` or `route weight SERVICE \
+         HOST/PATH weight 0.5`"
+    )]
+    Command,
+    #[error("invalid options for an HTTP route")]
+    Options,
+    #[error(
+        "invalid destination: expected an http, https or tcp URL with an IP address and a port, such as \
+         `http://10.0.0.1:8080/`"
+    )]
+    Destination,
+}
+
 impl Overrides {
     /// Parses the texts, which must be sorted by their keys.
     pub fn parse<'a>(texts: impl IntoIterator<Item = (&'a str, &'a str)>) -> Self {
@@ -108,7 +135,7 @@ fn parse_location(target: &str) -> Option<(String, String)> {
 }
 
 /// Splits a line into words; quotes group several of them.
-fn words(line: &str) -> Result<Vec<String>, &'static str> {
+fn words(line: &str) -> Result<Vec<String>, CommandError> {
     let mut words = Vec::new();
     for (index, part) in line.split('"').enumerate() {
         match index % 2 {
@@ -116,7 +143,7 @@ fn words(line: &str) -> Result<Vec<String>, &'static str> {
             _ => words.push(part.to_owned()),
         }
     }
-    if line.matches('"').count().is_multiple_of(2) { Ok(words) } else { Err("a quote is not closed") }
+    if line.matches('"').count().is_multiple_of(2) { Ok(words) } else { Err(CommandError::UnterminatedQuote) }
 }
 
 /// Optional clauses at the end of a command: `weight 0.5 tags "a,b" opts "strip=/x"`.
@@ -130,7 +157,7 @@ struct Clauses {
 impl Clauses {
     /// Removes the clauses from the end of the words. They are preceded by `route`, a verb and a service,
     /// whose name may be any word. `tags` in its place means all services.
-    fn take(words: &mut Vec<String>) -> Result<Self, &'static str> {
+    fn take(words: &mut Vec<String>) -> Result<Self, CommandError> {
         let mut clauses = Self::default();
         let first = if words.get(2).is_some_and(|word| word == "tags") { 2 } else { 3 };
         let is_clause = |word: &String| ["weight", "tags", "opts"].contains(&word.as_str());
@@ -140,27 +167,27 @@ impl Clauses {
             match pair {
                 [key, value] if key == "weight" => {
                     let weight = value.parse().ok().filter(|weight| (0.0..=1.0).contains(weight));
-                    clauses.weight = Some(weight.ok_or("a weight is a number from 0 to 1")?);
+                    clauses.weight = Some(weight.ok_or(CommandError::Weight)?);
                 }
                 [key, value] if key == "tags" => {
                     clauses.tags = value.split(',').map(|tag| tag.trim().to_owned()).collect()
                 }
                 [key, value] if key == "opts" => clauses.options.clone_from(value),
-                _ => return Err("behind the route stand `weight 0.5`, `tags \"a,b\"` and `opts \"strip=/x\"`"),
+                _ => return Err(CommandError::Clause),
             }
         }
         Ok(clauses)
     }
 }
 
-fn command(line: &str) -> Result<Command, &'static str> {
+fn command(line: &str) -> Result<Command, CommandError> {
     let mut words = words(line)?;
     let clauses = Clauses::take(&mut words)?;
     let args: Vec<&str> = words.iter().map(String::as_str).collect();
     let selector = |service: Option<&&str>, src: Option<&&str>| {
-        let location = src.map(|src| parse_location(src).ok_or("a route is `host/path` or `/path`")).transpose()?;
+        let location = src.map(|src| parse_location(src).ok_or(CommandError::Source)).transpose()?;
         let service = service.map(|name| (*name).to_owned());
-        Ok::<_, &'static str>(Selector { service, location, tags: clauses.tags.clone() })
+        Ok::<_, CommandError>(Selector { service, location, tags: clauses.tags.clone() })
     };
     match args.as_slice() {
         ["route", "add", service, src, dst] => add(service, src, dst, &clauses),
@@ -169,17 +196,15 @@ fn command(line: &str) -> Result<Command, &'static str> {
             Ok(Command::Remove { selector: selector(args.first(), args.get(1))?, to })
         }
         ["route", "weight", service, src] => {
-            let weight = clauses.weight.ok_or("it says no weight; write `weight 0.5`")?;
+            let weight = clauses.weight.ok_or(CommandError::MissingWeight)?;
             Ok(Command::Weight { selector: selector(Some(service), Some(src))?, weight })
         }
-        _ => Err(
-            "write `route add SERVICE HOST/PATH URL`, `route del SERVICE` or `route weight SERVICE HOST/PATH weight 0.5`",
-        ),
+        _ => Err(CommandError::Command),
     }
 }
 
-fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command, &'static str> {
-    parse_location(src).ok_or("a route is `host/path` or `/path`")?;
+fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command, CommandError> {
+    parse_location(src).ok_or(CommandError::Source)?;
     let redirect = clauses.options.split_whitespace().find_map(|option| option.strip_prefix("redirect="));
     let mut words = vec![format!("urlprefix-{src}")];
     words.extend(
@@ -205,12 +230,12 @@ fn add(service: &str, src: &str, dst: &str, clauses: &Clauses) -> Result<Command
             service: service.to_owned(),
             entry: Entry { tag, instance, labels: clauses.tags.clone() },
         }),
-        _ => Err("its options are not those of an HTTP route"),
+        _ => Err(CommandError::Options),
     }
 }
 
-fn target(url: &str) -> Result<(&str, SocketAddr), &'static str> {
-    let invalid = "where it leads is `http://10.0.0.1:8080/`, https or tcp, with an address and a port";
+fn target(url: &str) -> Result<(&str, SocketAddr), CommandError> {
+    let invalid = CommandError::Destination;
     let (scheme, rest) = url.split_once("://").ok_or(invalid)?;
     let address = rest.strip_suffix('/').unwrap_or(rest).parse().map_err(|_| invalid)?;
     if ["http", "https", "grpc", "grpcs", "tcp"].contains(&scheme) { Ok((scheme, address)) } else { Err(invalid) }

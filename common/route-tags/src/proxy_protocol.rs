@@ -1,5 +1,5 @@
-//! The PROXY protocol: one header before the first byte of a connection, by which a load balancer names its client.
-//! Versions 1 and 2 are read; version 1 is written, as by fabio.
+//! The PROXY protocol: one header before the first byte of a connection, in which a load balancer passes on its
+//! client's address. Versions 1 and 2 are read; version 1 is written, as by fabio.
 //! <https://www.haproxy.org/download/3.0/doc/proxy-protocol.txt>
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,7 +16,7 @@ const FIXED: usize = 16;
 pub struct Header {
     /// Bytes before those of the client.
     pub length: usize,
-    /// `None` if the load balancer speaks for itself, as in its health checks.
+    /// `None` for the load balancer's own connections, as in its health checks.
     pub endpoints: Option<Endpoints>,
 }
 
@@ -28,7 +28,7 @@ pub struct Endpoints {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("the connection does not begin with a header of the PROXY protocol")]
+#[error("invalid PROXY protocol header")]
 pub struct Malformed;
 
 impl Header {

@@ -1,5 +1,5 @@
-//! Parses an HTTP `urlprefix-` tag with fabio's options: `urlprefix-<host>/<path> strip=/x proto=https …`, and those for
-//! TLS connections that are passed on by server name: `urlprefix-<host>/ proto=tcp`.
+//! Parses an HTTP `urlprefix-` tag with fabio's options: `urlprefix-<host>/<path> strip=/x proto=https …`, and those
+//! for TLS passthrough by server name: `urlprefix-<host>/ proto=tcp`.
 //!
 //! Tags are untrusted input. fabio ignores unknown options, but here a misspelt `allow=` must not open
 //! a route to everybody, nor may a less specific route answer instead. So a route with invalid options
@@ -18,8 +18,8 @@ pub struct Route {
     pub host: String,
     /// Begins with a slash, but is empty for connections to a port.
     pub path: String,
-    /// Whether the route is for connections that instances get as they come: those to a port, or those over TLS to a
-    /// host, whose path is `/`.
+    /// Whether connections are passed through unmodified: those to a port, or TLS connections to a host, whose path is
+    /// `/`.
     pub is_passthrough: bool,
     pub rules: Result<Rules, TagProblem>,
 }
@@ -45,9 +45,9 @@ pub struct Rules {
     /// Share of the route's requests for each instance with this tag. `None` divides what is left by the
     /// instances' weights.
     pub weight: Option<f64>,
-    /// Ask for a password, by this scheme of the node.
+    /// Require basic authentication with this scheme of the node.
     pub auth: Option<String>,
-    /// Begin connections with a header of the PROXY protocol, which names the client. Only for passthrough.
+    /// Send a PROXY protocol header with the client's address. Only for passthrough.
     pub proxy_protocol: bool,
     /// A name for the ingress, which DNS answers.
     pub register: Option<String>,
@@ -111,43 +111,37 @@ pub const FORMS: [&str; 17] = [
 pub enum TagProblem {
     #[error("`{0}` has no path; write `urlprefix-/path` or `urlprefix-host/path`, and `proto=tcp` for a port")]
     NoPath(Excerpt),
-    #[error("`{0}` is no host that a request can name")]
+    #[error("invalid host `{0}`")]
     Host(Excerpt),
-    #[error("`{0}` is no pattern: a bracket is not closed, or it is too long")]
+    #[error("invalid pattern `{0}`: it has an unclosed bracket or is too long")]
     Pattern(Excerpt),
-    #[error("`{0}`: a weight is a number from 0 to 1, the share of all requests")]
+    #[error("invalid weight `{0}`: expected a share of all requests from 0 to 1")]
     Weight(Excerpt),
-    #[error("`{0}`: write `redirect=301,https://example.com$path`, with 301, 302, 303, 307 or 308")]
+    #[error("invalid redirect `{0}`: write `redirect=301,https://example.com$path`, with 301, 302, 303, 307 or 308")]
     Redirect(Excerpt),
-    #[error("`{0}` is no range; write `allow=ip:10.0.0.0/8,ip:192.0.2.1`")]
+    #[error("invalid address range `{0}`: write `allow=ip:10.0.0.0/8,ip:192.0.2.1`")]
     Range(Excerpt),
-    #[error("`allow` and `deny` do not go together: one of them decides")]
+    #[error("`allow` and `deny` are mutually exclusive")]
     AllowAndDeny,
     #[error("`{0}` must be true or false")]
     Flag(Excerpt),
-    #[error("namespace `{0}` has routes for this host, and no other one gets any there")]
+    #[error("this host belongs to namespace `{0}`; other namespaces cannot add routes to it")]
     HostOwned(Excerpt),
-    #[error(
-        "`{0}`: only the host decides about TLS connections that are passed on; write `urlprefix-example.com/ proto=tcp`"
-    )]
+    #[error("invalid target `{0}`: TLS passthrough is routed by host only; write `urlprefix-example.com/ proto=tcp`")]
     PassthroughPath(Excerpt),
-    #[error("`{0}` cannot be done with a TLS connection that is passed on; until it is left out, the route takes none")]
+    #[error("`{0}` is not supported with passthrough; the route refuses connections until it is removed")]
     NotForPassthrough(Excerpt),
-    #[error(
-        "`{0}` is for `proto=tcp`; instances of HTTP routes read the client's address from `X-Forwarded-For`: leave it out"
-    )]
+    #[error("`{0}` requires `proto=tcp`; remove it, and read the client's address from `X-Forwarded-For`")]
     NotForHttp(Excerpt),
-    #[error("this node has no scheme `{0}`; see `auth` in `ingress`. Until then the route answers 503 here")]
+    #[error("this node has no auth scheme `{0}`, so the route answers 503 here; add it to `auth` in `ingress`")]
     NoScheme(Excerpt),
-    #[error("`{0}` is no port from 1 to 65535")]
+    #[error("invalid port `{0}`: expected a number from 1 to 65535")]
     Port(Excerpt),
-    #[error("this node's ingress does not listen there; add the port to `tcp_ports` in `ingress`")]
+    #[error("this node's ingress does not listen on the port; add it to `tcp_ports` in `ingress`")]
     NotListening,
     #[error("this node has no port for TLS; set `ingress_tls` in `ports`")]
     NoTls,
-    #[error(
-        "the option `{0}` is not known; until it is mended the route answers 503, so that it opens nothing by mistake"
-    )]
+    #[error("unknown option `{0}`; the route answers 503 until it is fixed, so that it exposes nothing by mistake")]
     Unknown(Excerpt),
 }
 
@@ -222,7 +216,7 @@ impl Rules {
         Ok(())
     }
 
-    /// Whether both restrictions admit all addresses on the way.
+    /// Whether both restrictions allow the addresses of all hops.
     pub fn allows(&self, peer: IpAddr, forwarded_for: impl Iterator<Item = IpAddr> + Clone) -> bool {
         self.access.allows(peer, forwarded_for.clone()) && self.service_access.allows(peer, forwarded_for)
     }

@@ -58,7 +58,7 @@ impl ServiceTags {
         (!tags.is_empty()).then(|| Self { service: name.to_owned(), tags, allow })
     }
 
-    /// Problems of tags that ask for what a node's settings do not provide: a port, or a scheme of `auth`.
+    /// Problems of tags that need a port or an `auth` scheme that this node's settings lack.
     pub fn node_problems(
         &self,
         has_tls: bool,
@@ -95,7 +95,7 @@ impl ServiceTags {
 
 fn entries(instance: &model::Instance, loopback_node: Option<NodeId>) -> impl Iterator<Item = Entry> {
     let address = SocketAddr::new(instance.address, instance.port);
-    // Each node's loopback is another place.
+    // A loopback address is reachable only on its own node.
     let is_foreign_loopback = instance.address.is_loopback() && loopback_node != Some(instance.node_id);
     let has_address = !instance.address.is_unspecified() && !is_foreign_loopback;
     let is_routable = instance.is_active() && instance.port != 0 && has_address;
@@ -115,8 +115,7 @@ fn expand_datacenter(tag: &str, datacenter: &str) -> String {
     }
 }
 
-/// Serializes ranges as text. An invalid one makes the whole offer invalid: ignoring it could admit
-/// everybody.
+/// Serializes ranges as text. An invalid one makes the whole message invalid: ignoring it could allow every client.
 mod as_text {
     use ipnet::IpNet;
     use serde::{Deserialize, Deserializer, Serializer, de::Error};

@@ -62,7 +62,7 @@ struct Key {
     is_passthrough: bool,
 }
 
-/// Stands for a port in the routes for connections that are passed on. No request has it.
+/// Takes the place of the port in passthrough routes. No request has this port.
 const PASSTHROUGH: &str = "tls";
 
 impl Key {
@@ -101,7 +101,7 @@ pub struct RouteNode {
 
 #[derive(Clone, Debug, Default)]
 struct Member {
-    /// The rules and instances of each tag that leads here.
+    /// The rules and instances of each tag for this host and path.
     tags: Vec<(Arc<Rules>, Vec<crate::Instance>)>,
 }
 
@@ -135,7 +135,7 @@ pub enum RouteMatch {
         location: String,
         route: Arc<RouteNode>,
     },
-    /// The place may have no targets at the moment.
+    /// The route may have no targets at the moment.
     Forward(Arc<RouteNode>),
 }
 
@@ -144,7 +144,7 @@ impl Table {
         Self { matcher, ..Self::default() }
     }
 
-    /// Applies a service's current routes. Only the places that it had or has are rebuilt.
+    /// Applies a service's current routes. Only the nodes that it had or has are rebuilt.
     pub fn update(&mut self, tags: &ServiceTags) {
         let declared = self.read(tags);
         let previous = self.keys_by_service.get(&tags.service).cloned().unwrap_or_default();
@@ -155,10 +155,11 @@ impl Table {
         for (key, member) in declared {
             self.change(&key, &tags.service, Some(member));
         }
-        match keys.is_empty() {
-            true => self.keys_by_service.remove(&tags.service),
-            false => self.keys_by_service.insert(tags.service.clone(), Arc::new(keys)),
-        };
+        if keys.is_empty() {
+            self.keys_by_service.remove(&tags.service);
+        } else {
+            self.keys_by_service.insert(tags.service.clone(), Arc::new(keys));
+        }
     }
 
     pub fn remove(&mut self, service: &str) {
@@ -169,7 +170,7 @@ impl Table {
         self.keys_by_service.keys()
     }
 
-    /// All places, sorted by host and path.
+    /// All routes, sorted by host and path.
     pub fn routes(&self) -> impl Iterator<Item = &Arc<RouteNode>> {
         self.hosts.values().filter_map(owner_ports).flat_map(|ports| ports.values()).flat_map(|paths| paths.values())
     }
@@ -201,7 +202,7 @@ impl Table {
         RouteMatch::NotFound
     }
 
-    /// Where to pass on a TLS connection to this server name. `None` if it is for HTTP, or for nobody. As with requests,
+    /// The passthrough route for a TLS server name. `None` if the name has only HTTP routes, or none. As with requests,
     /// the most specific host decides.
     pub fn find_passthrough(&self, name: &str) -> Option<Arc<RouteNode>> {
         let name = name.to_lowercase();
@@ -210,7 +211,7 @@ impl Table {
         owner_ports(claims)?.get(PASSTHROUGH)?.values().next().cloned()
     }
 
-    /// Where to pass on a connection to this port.
+    /// The passthrough route for a port.
     pub fn find_port(&self, port: u16) -> Option<Arc<RouteNode>> {
         owner_ports(self.hosts.get(&format!(":{port}"))?)?.get(PASSTHROUGH)?.values().next().cloned()
     }
@@ -265,19 +266,22 @@ impl Table {
             Some(route) => drop(paths.insert(path, Arc::new(route))),
             None => drop(paths.remove(&path)),
         }
-        match paths.is_empty() {
-            true => ports.remove(port),
-            false => ports.insert(port.to_owned(), paths),
-        };
-        match ports.is_empty() {
-            true => claims.remove(rank(service)),
-            false => claims.insert(rank(service).to_owned(), ports),
-        };
+        if paths.is_empty() {
+            ports.remove(port);
+        } else {
+            ports.insert(port.to_owned(), paths);
+        }
+        if ports.is_empty() {
+            claims.remove(rank(service));
+        } else {
+            claims.insert(rank(service).to_owned(), ports);
+        }
         let is_gone = claims.is_empty();
-        match is_gone {
-            true => self.hosts.remove(host),
-            false => self.hosts.insert(host.to_owned(), claims),
-        };
+        if is_gone {
+            self.hosts.remove(host);
+        } else {
+            self.hosts.insert(host.to_owned(), claims);
+        }
         if is_new_host != is_gone && glob::is_pattern(host) {
             self.patterns = patterns(self.hosts.keys());
         }
@@ -294,7 +298,7 @@ fn owner_ports(claims: &Claims) -> Option<&Ports> {
 }
 
 /// Tags that have no effect because their host belongs to another namespace, by service.
-pub fn host_conflicts(offers: &[ServiceTags]) -> BTreeMap<&str, Vec<(Excerpt, TagProblem)>> {
+pub fn host_conflicts(services: &[ServiceTags]) -> BTreeMap<&str, Vec<(Excerpt, TagProblem)>> {
     let hosts_of = |tags: &'_ ServiceTags| -> Vec<(String, String)> {
         let host = |tag: &String| {
             let Route { host, path, is_passthrough, .. } = Route::parse(tag)?.ok()?;
@@ -303,14 +307,14 @@ pub fn host_conflicts(offers: &[ServiceTags]) -> BTreeMap<&str, Vec<(Excerpt, Ta
         tags.tags.keys().filter_map(|tag| Some((host(tag)?, tag.clone()))).collect()
     };
     let mut owners: BTreeMap<String, &str> = BTreeMap::new();
-    for tags in offers {
+    for tags in services {
         for (host, _) in hosts_of(tags) {
             let owner = owners.entry(host).or_insert(&tags.service);
             *owner = if rank(&tags.service) < rank(owner) { &tags.service } else { owner };
         }
     }
     let mut conflicts: BTreeMap<&str, Vec<_>> = BTreeMap::new();
-    for tags in offers {
+    for tags in services {
         for (host, tag) in hosts_of(tags) {
             let owner = namespace::split(owners[&host]).0;
             if namespace::split(&tags.service).0 != owner {
@@ -377,7 +381,7 @@ fn split_port(host: &str) -> (&str, &str) {
 }
 
 impl RouteNode {
-    /// Builds a place; `None` if no service has a route there any more.
+    /// Builds the node; `None` if no service has a route there any more.
     fn of(key: &Key, members: BTreeMap<String, Member>, matcher: Matcher) -> Option<Self> {
         if members.is_empty() {
             return None;

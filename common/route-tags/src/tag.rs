@@ -27,11 +27,11 @@ impl<'a> Tag<'a> {
     }
 
     /// Whether this is a route for the ingress: for HTTP, for TLS connections to a host, or for a port whose instances
-    /// expect a header before the client's bytes. All others are layer 4 routes, which the kernel serves.
+    /// expect a PROXY protocol header. All others are layer 4 routes, which the kernel serves.
     pub fn is_for_ingress(&self) -> bool {
         match self.proto() {
             None | Some("http" | "https" | "grpc" | "grpcs" | "tcp+sni") => true,
-            // fabio's tag for a connection that it passes on by server name; a port has no slash.
+            // fabio's tag for passthrough by server name; a port has no slash.
             Some("tcp") => self.target.contains('/') || self.options.contains(&"pxyproto=true"),
             Some(_) => false,
         }

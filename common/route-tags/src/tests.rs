@@ -173,7 +173,7 @@ fn a_bad_tag_is_named_and_harms_no_other_route() {
     let RouteMatch::Forward(route) =
         table.find(&RouteRequest { host: "h", path: "/8/x", query: None, is_secure: false })
     else {
-        panic!("the place is not kept")
+        panic!("the route is removed")
     };
     assert!(route.path == "/8" && route.pick(0).is_none());
 }
@@ -304,7 +304,7 @@ fn a_node_may_lack_what_tags_need() {
             .map(|(tag, problem)| format!("{tag}: {problem}"))
             .collect()
     };
-    assert!(problems(true)[0].starts_with("urlprefix-/2 auth=guests: this node has no scheme `guests`"));
+    assert!(problems(true)[0].starts_with("urlprefix-/2 auth=guests: this node has no auth scheme `guests`"));
     assert!(problems(true)[1].starts_with("urlprefix-:1 proto=tcp pxyproto=true: this node's ingress does not listen"));
     assert_eq!((problems(true).len(), problems(false).len()), (2, 3));
 }
@@ -412,7 +412,7 @@ fn only_active_instances_are_targets() {
     Arc::make_mut(&mut service.instances[0]).health = Health::Critical;
     Arc::make_mut(&mut service.instances[1]).draining = true;
     let offer = ServiceTags::of("shop", Some(&service), &Overrides::default(), None).unwrap();
-    assert_eq!(offer.tags, [(tag, Vec::new())].into(), "the route is known, and nobody serves it");
+    assert_eq!(offer.tags, [(tag, Vec::new())].into(), "the route exists, without targets");
     assert_eq!(ServiceTags::of("shop", None, &Overrides::default(), None), None);
 }
 
@@ -429,7 +429,8 @@ fn operators_commands_change_what_tags_ask_for() {
     assert_eq!(tags("route del shop"), []);
     assert_eq!(
         tags(
-            "route add shop /old https://192.0.2.1:443/ weight 0.5 opts \"strip=/old\"\nroute add other / http://192.0.2.1:1"
+            "route add shop /old https://192.0.2.1:443/ weight 0.5 opts \"strip=/old\"\nroute add other / \
+             http://192.0.2.1:1"
         ),
         [("urlprefix-/old strip=/old weight=0.5 proto=https".to_owned(), vec![443]), (tag(""), vec![1, 2])]
     );
@@ -441,8 +442,8 @@ fn operators_commands_change_what_tags_ask_for() {
 
 #[test]
 fn an_invalid_command_is_reported_and_the_others_apply() {
-    let text = "route add shop / http://192.0.2.1:1/\nroute add shop / http://shop:80/\nroute del\nroute weight a / weight 2\n\
-                rm -rf /\nroute add shop / http://192.0.2.1:1/ opts \"alow=x\"\nroute add shop \"/";
+    let text = "route add shop / http://192.0.2.1:1/\nroute add shop / http://shop:80/\nroute del\nroute weight a / weight \
+         2\nrm -rf /\nroute add shop / http://192.0.2.1:1/ opts \"alow=x\"\nroute add shop \"/";
     let overrides = Overrides::parse([("fabio/config/a", text)]);
     assert_eq!(overrides.problems.len(), 6, "{:#?}", overrides.problems);
     assert!(overrides.problems[0].starts_with("fabio/config/a, line 2: "), "{}", overrides.problems[0]);

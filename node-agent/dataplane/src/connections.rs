@@ -1,8 +1,8 @@
 //! Decides about the established connections of this node's instances: which instances have a policy for them, and how
 //! many HTTP connections an overloaded instance has to give up.
 //!
-//! An instance gives up its excess. A client that reconnects is sent to an instance by the ring, possibly the same one, so
-//! the next rounds correct what chance has left.
+//! An instance sheds its excess load. A client that reconnects is sent to an instance by the ring, possibly the same
+//! one, so the next rounds correct the remaining imbalance.
 
 use crate::routes::BackendState;
 use crate::tags;
@@ -76,7 +76,7 @@ pub fn counted<'a>(service: &'a RoutedService, nodes: &'a [Arc<RoutedNode>]) -> 
 }
 
 /// The other active instances that the clients of the one at `own` could just as well be sent to. There are none if the
-/// service wants its clients to stay.
+/// service has affinity.
 pub fn peers(service: &RoutedService, nodes: &[Arc<RoutedNode>], own: SocketAddrV4) -> Vec<Peer> {
     let own = service.instances.iter().find(|instance| address_of(instance) == Some(own));
     let Some(own) = own.filter(|own| own.steering.affinity.is_zero()) else { return Vec::new() };
@@ -91,7 +91,7 @@ pub fn peers(service: &RoutedService, nodes: &[Arc<RoutedNode>], own: SocketAddr
     service.instances.iter().filter(is_alike).filter_map(|instance| peer(instance, nodes)).collect()
 }
 
-/// The part of its busy connections that an instance should give up now. `None` if the load is balanced well enough.
+/// The fraction of its busy connections that an instance should close now. `None` if the load is balanced well enough.
 pub fn fraction_to_close(own: Load, peers: &[Load]) -> Option<f64> {
     let all = || peers.iter().chain([&own]);
     let requests: f64 = all().map(|load| load.requests as f64).sum();

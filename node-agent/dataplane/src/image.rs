@@ -16,7 +16,7 @@ pub(crate) const MAPPED_LEN: u8 = 96;
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct MapImage {
     pub uplink: Uplink,
-    /// The node's further IPv6 addresses outside the mesh, by the IPv4 addresses that stand for them.
+    /// The uplink's secondary IPv6 addresses, by their surrogate IPv4 addresses.
     pub edges: BTreeMap<Be32, Ip6>,
     pub vips: BTreeMap<VipKey, VipValue>,
     /// Policies by frontend.
@@ -27,7 +27,7 @@ pub struct MapImage {
     /// Rings by index into `ring_heads`. A ring without slots keeps its last generation.
     pub rings: BTreeMap<u32, Ring>,
     pub backends: BTreeMap<u32, Backend>,
-    /// IPv6 addresses of backends outside the mesh, by the IPv4 addresses that stand for them.
+    /// IPv6 addresses of external backends, by their surrogate IPv4 addresses.
     pub external_ipv6: BTreeMap<Be32, Ip6>,
     pub nodes: BTreeMap<u32, Node>,
     pub node_by_addr: BTreeMap<Be32, u32>,
@@ -76,7 +76,7 @@ impl MapImage {
 }
 
 impl MapImage {
-    /// The IPv4 address by which the tables know a dialled address. `None`: it is nobody's here.
+    /// The IPv4 address that is the map key of a destination address. `None` for an unknown IPv6 address.
     pub fn map_key(&self, address: IpAddr) -> Option<Be32> {
         match address {
             IpAddr::V4(address) => Some(address.into()),
@@ -202,8 +202,8 @@ pub fn diff(present: &MapImage, wanted: &MapImage) -> MapDelta {
     MapDelta { writes }
 }
 
-/// First what is said of single identities, then who has them, then what is said of all others: so nobody is refused or
-/// let in meanwhile.
+/// Writes the verdicts for single identities, then the identities of addresses, then the default verdicts, so that no
+/// client is wrongly denied or allowed in between.
 fn set_intentions(present: &MapImage, wanted: &MapImage, writes: &mut Vec<Write>) {
     let verdicts = changed(&present.intentions, &wanted.intentions);
     let verdicts = verdicts.map(|((attempt, len), allowed)| Write::SetIntention(*attempt, *len, *allowed));

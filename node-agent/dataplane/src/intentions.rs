@@ -1,6 +1,6 @@
 //! Which allocations may connect to the ports that intentions protect.
 //!
-//! Each list of services that an allocation has gets a number, its identity. Addresses lead to identities, and a
+//! Each list of services that an allocation has gets a number, its identity. Addresses map to identities, and a
 //! protected port lists the identities that are treated unlike an allocation without services. Numbers are never
 //! reused while a kernel may know their old meaning.
 
@@ -28,7 +28,7 @@ pub(crate) struct Intentions {
     nodes: RoutedNodes,
     /// Addresses of this node and its allocations.
     own: Vec<IpNet>,
-    /// `None` until a server has said who may connect to whom.
+    /// `None` until a server has sent the intentions.
     rules: Option<Arc<ConnectRules>>,
     by_address: OrdSet<(Be32, AllocId)>,
     /// Addresses with protected ports.
@@ -38,7 +38,7 @@ pub(crate) struct Intentions {
     last_identity: u32,
 }
 
-/// What a change concerns.
+/// What a change affects.
 #[derive(Debug, Default)]
 pub(crate) struct Affected {
     pub all: bool,
@@ -49,14 +49,14 @@ pub(crate) struct Affected {
 pub(crate) struct Entries {
     pub workloads: Workloads,
     pub verdicts: Verdicts,
-    /// Services for which there was no room. Only clients with an entry may connect to them.
+    /// Services whose verdicts did not fit. Only clients with an entry may connect to them.
     pub overflowed: BTreeSet<String>,
 }
 
 impl Intentions {
     /// Continues with the identities in existing maps, whose meaning is not known any more.
     pub fn adopt(workloads: &Workloads, verdicts: &Verdicts) -> Self {
-        // An agent that ended while it wrote may have left verdicts about identities that no address has yet.
+        // An agent that was interrupted while writing may have left verdicts about identities that no address has yet.
         let known = workloads.values().copied().chain(verdicts.keys().map(|(attempt, _)| attempt.source));
         let last = known.filter(|identity| *identity != WORKLOAD_NODE).max();
         Self { last_identity: last.unwrap_or_default(), ..Self::default() }
@@ -106,10 +106,11 @@ impl Intentions {
             }
         }
         for address in &addresses {
-            match self.ports_at(*address).is_empty() {
-                true => self.protected.remove(address),
-                false => self.protected.insert(*address),
-            };
+            if self.ports_at(*address).is_empty() {
+                self.protected.remove(address);
+            } else {
+                self.protected.insert(*address);
+            }
         }
         Affected { all: false, addresses }
     }
@@ -140,7 +141,7 @@ impl Intentions {
         here.filter_map(|(_, id)| self.allocs.get(id))
     }
 
-    /// The services of the allocation at this address. Before the servers know that an address has changed hands, two
+    /// The services of the allocation at this address. Before the servers know that an address was reassigned, two
     /// allocations may claim it: then those that both have.
     fn services_at(&self, address: Be32) -> Option<Vec<String>> {
         let mut lists = self.at(address).map(|alloc| &alloc.services);
@@ -174,7 +175,7 @@ impl Intentions {
         !self.protected.is_empty()
     }
 
-    /// Addresses of the mesh are allocations without services, unless they have another entry.
+    /// Addresses of the overlay are allocations without services, unless they have another entry.
     fn of_nodes(&self) -> Workloads {
         let blocks = self.nodes.iter().flat_map(|node| &node.blocks);
         let blocks =
@@ -183,7 +184,7 @@ impl Intentions {
         blocks.chain(own.map(|address| ((address, HOST_LEN), WORKLOAD_NODE))).collect()
     }
 
-    /// All entries; those of ports in `local` have room in any case.
+    /// All entries; those of ports in `local` take priority if the map is full.
     pub fn entries(&self, local: &BTreeSet<Be32>) -> Entries {
         if !self.is_needed() {
             return Entries::default();
@@ -201,7 +202,7 @@ impl Intentions {
         entries
     }
 
-    /// The entries of some addresses, as long as there is room for all.
+    /// The entries of some addresses, assuming that all fit.
     pub fn entries_of(&self, addresses: &BTreeSet<Be32>) -> Entries {
         if !self.is_needed() {
             return Entries::default();
@@ -240,15 +241,14 @@ impl Intentions {
         }
     }
 
-    /// Who may connect to a port: it is enough that one of the client's services may connect to one of the port's.
+    /// Evaluates a port: a client is allowed if one of the client's services may connect to one of the port's.
     fn evaluate(&self, services: &BTreeSet<&str>, is_known: bool) -> PortVerdicts {
         let may = |source: &str| {
             self.rules.as_ref().is_some_and(|rules| services.iter().any(|service| rules.allow(source, service)))
         };
         let plain = is_known && may(ANY);
-        let others = self.identities.iter().filter(|(sources, _)| match sources.is_empty() {
-            true => may(ANY) != plain,
-            false => sources.iter().any(|source| may(source)) != plain,
+        let others = self.identities.iter().filter(|(sources, _)| {
+            if sources.is_empty() { may(ANY) != plain } else { sources.iter().any(|source| may(source)) != plain }
         });
         let others = others.map(|(_, (identity, _))| *identity).collect();
         PortVerdicts { plain, others, services: services.iter().map(|service| (*service).to_owned()).collect() }
@@ -266,7 +266,7 @@ fn own_ranges(snapshot: &Snapshot) -> Vec<IpNet> {
     own.into_iter().flat_map(|own| own.blocks.iter().copied().chain([own.address.into()])).collect()
 }
 
-/// Who may connect to a port.
+/// The verdicts for one port.
 struct PortVerdicts {
     /// Allocations without services.
     plain: bool,
@@ -278,7 +278,7 @@ struct PortVerdicts {
 /// Prefix length of a single address.
 const HOST_LEN: u8 = 32;
 
-/// Looks an attempt to connect up as the programs do. `None`: intentions do not apply to it.
+/// Looks up a connection attempt as the programs do. `None` if intentions do not apply to it.
 pub(crate) fn verdict(
     (workloads, verdicts): (&Workloads, &Verdicts),
     client: Be32,

@@ -23,74 +23,71 @@ pub enum RouteProblemKind {
     #[error("port {port} of the node already belongs to service `{holder}`; choose another port")]
     PortTaken { port: u16, holder: String },
     #[error(
-        "port {port} cannot be opened at {first} alone, as this node's first IPv6 address has the same ports as {own}: name the \
-         port without an address, with {own}, or with an additional IPv6 address of the node"
+        "port {port} cannot be opened on {first} alone, because this node's first IPv6 address shares its ports with \
+         {own}; omit the address, or use {own} or a secondary IPv6 address of the node"
     )]
     FirstIpv6 { port: u16, first: Ipv6Addr, own: IpAddr },
-    #[error("port {port} is kept for the node itself; choose another port")]
+    #[error("port {port} is reserved for the node itself; choose another port")]
     PortReserved { port: u16 },
     #[error(
-        "another program of the node listens at port {port}, or did in the last five minutes: stop the one that \
-         `ss -l{kind}np sport = :{port}` names, or choose another port",
+        "port {port} is in use by another program on the node, or was within the last five minutes; stop that \
+         program (see `ss -l{kind}np sport = :{port}`) or choose another port",
         port = .0.port,
         kind = &.0.proto.as_str()[..1]
     )]
     PortHeld(EdgePort),
     #[error(
-        "a program of the node listens at {0}, or did in the last five minutes, and has the port at this address alone: stop \
-         it if the service shall have it there, too"
+        "{0} is in use by another program on the node, or was within the last five minutes; stop that program to \
+         serve this address, too"
     )]
     PortHeldAt(SocketAddr),
     #[error(
-        "port {port} is also the host port of allocation {alloc_id} here; the route stands, the host port does not"
+        "port {port} is also the host port of allocation {alloc_id} on this node; the route takes precedence over \
+         the host port"
     )]
     HostPortShadowed { port: u16, alloc_id: AllocId },
-    #[error("{address}:{port} is already dialled for service `{holder}`; stop one of the two, and the other keeps it")]
+    #[error("{address}:{port} is already in use by service `{holder}`; stop one of the two services")]
     AddressTaken { address: IpAddr, port: u16, holder: String },
     #[error(
-        "instance {address}:{port} of allocation {alloc_id} can be sent nothing: it has no port, or no address that \
-         other machines reach"
+        "instance {address}:{port} of allocation {alloc_id} is not routable: it has no port, or no address that \
+         other machines can reach"
     )]
     NoAddress { address: IpAddr, port: u16, alloc_id: AllocId },
     #[error(
-        "ports of this node do not lead to instance {address}:{port}, which is on this node at an address of a host \
-         network; those of other nodes do"
+        "this node's ports do not forward to instance {address}:{port}, which is on one of its host networks; the \
+         ports of other nodes do"
     )]
     OtherAddress { address: IpAddr, port: u16 },
-    #[error("every instance behind port {port} weighs nothing, so none takes new flows; give one a weight")]
+    #[error("all instances behind port {port} have weight 0 and get no new flows; give at least one a weight")]
     NoWeight { port: u16 },
-    #[error(
-        "the instance at {address} is left out, as this node has no IPv6 address by which it could reach it; give its uplink one"
-    )]
+    #[error("skipped the instance at {address}: this node has no IPv6 address to reach it from; add one to the uplink")]
     NoIpv6Uplink { address: Ipv6Addr },
     #[error(
-        "the instance at {address} is left out, as this node takes it for {other}; give one of the two another address"
+        "skipped the instance at {address}: its map key collides with that of {other}; change one of the two addresses"
     )]
     SurrogateCollision { address: Ipv6Addr, other: Ipv6Addr },
     #[error(
-        "the node's {table} table holds {capacity} entries and {needed} are needed; what was there goes on, the rest waits \
-         until services go"
+        "the node's {table} table is full: its capacity is {capacity} and {needed} entries are needed; existing \
+         entries keep working, and new ones wait until services are removed"
     )]
     TableFull { table: &'static str, needed: u32, capacity: u32 },
     #[error(
-        "the node's table of ring slots has no room for the new ring of port {port} beside the old one, by which new connections \
-         still go, even to instances that are gone; it follows within seconds, when other replaced rings have made room, or else \
-         when services go"
+        "the node's ring slot table has no space for the new ring of port {port}, so new connections still use the \
+         old ring, including removed instances; it is updated within seconds when replaced rings are freed, or else \
+         when services are removed"
     )]
     RingStale { port: u16 },
-    #[error(
-        "instance {address}:{port} is on node {node}, which this agent does not know; it is left out until it does"
-    )]
+    #[error("skipped instance {address}:{port}: its node {node} is not known to this agent yet")]
     NodeUnknown { address: IpAddr, port: u16, node: String },
 }
 
 impl RouteProblemKind {
-    /// Whether a table was too full, or another entry has the place.
+    /// Whether a table was too full, or another entry has the same key.
     pub(crate) fn is_capacity_problem(&self) -> bool {
         matches!(self, Self::TableFull { .. } | Self::RingStale { .. } | Self::SurrogateCollision { .. })
     }
 
-    /// Whether a ring found no room for its slots.
+    /// Whether a ring's slots did not fit.
     pub(crate) fn is_out_of_slots(&self) -> bool {
         match self {
             Self::TableFull { table, .. } => *table == Table::RingSlots.name(),

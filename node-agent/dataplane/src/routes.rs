@@ -10,7 +10,7 @@ use std::net::IpAddr;
 pub struct ServiceRoutes {
     pub name: String,
     pub vip: IpAddr,
-    /// Does not contain host ports that lead to a single instance; [`crate::Compilation::frontends_of`]
+    /// Does not contain host ports of single instances; [`crate::Compilation::frontends_of`]
     /// does.
     pub frontends: Vec<FrontendRoute>,
     pub backends: Vec<BackendRoute>,

@@ -36,11 +36,11 @@ pub fn shares(candidates: &[Candidate], steering: &Steering) -> Vec<u16> {
     scaled(&candidates.iter().zip(&ramped).map(share).collect::<Vec<_>>())
 }
 
-/// Slots of a whole share from which a smaller one can be told apart.
+/// Minimum number of slots of a full share for a smaller share to be distinguishable.
 const SIGNIFICANT_SLOTS: f64 = 20.0;
 
-/// How far slow starts had come that are not remembered, because another agent began them. A candidate in one has fewer
-/// slots of the present ring than others of its zone have for the same weight.
+/// Estimates the progress of slow starts that an earlier agent began. A candidate in slow start has fewer slots in the
+/// current ring than others of its zone with the same weight.
 pub fn ages_by_slots(candidates: &[Candidate], slots: &[usize], slow_start: Duration) -> Vec<Option<Duration>> {
     let per_weight = |(candidate, slots): (&Candidate, &usize)| *slots as f64 / f64::from(candidate.weight.max(1));
     let max = |near: bool| {
@@ -115,9 +115,9 @@ mod tests {
         assert_eq!(shares(&candidates, &Steering::default()), [1, 1, 1]);
         assert_eq!(shares(&candidates, &zoned(0)), [1, 1, 0]);
         assert_eq!(shares(&candidates, &zoned(20)), [2, 2, 1], "one fifth leaves");
-        assert_eq!(shares(&candidates[2..], &zoned(0)), [1], "nobody here: it leaves whole");
+        assert_eq!(shares(&candidates[2..], &zoned(0)), [1], "no local instance: everything spills");
         let idle = [candidate(0, true), candidate(3, false)];
-        assert_eq!(shares(&idle, &zoned(0)), [0, 1], "who weighs nothing takes nothing");
+        assert_eq!(shares(&idle, &zoned(0)), [0, 1], "weight 0 gets no flows");
     }
 
     #[test]

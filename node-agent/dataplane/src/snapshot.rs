@@ -18,11 +18,11 @@ pub struct Snapshot {
     /// Current time, for grace periods.
     pub now: Timestamp,
     pub routing: RoutingSnapshot,
-    /// Which services may connect to which. `None` until a server has told: then that stays as it is in the maps.
+    /// Which services may connect to which. `None` until a server has sent the intentions; the maps then keep theirs.
     pub rules: Option<Arc<ConnectRules>>,
     /// `None` for a node without an uplink: no tunnels, edge ports or host ports.
     pub uplink: Option<Uplink>,
-    /// The node's own address in the mesh.
+    /// The node's own address in the overlay.
     pub overlay_address: Option<IpAddr>,
     /// Local allocations with a network namespace, by address.
     pub endpoints: BTreeMap<IpAddr, LocalEndpoint>,
@@ -42,7 +42,7 @@ pub struct Uplink {
     pub network_addresses: BTreeSet<Ipv4Addr>,
     /// The IPv6 address at which clients reach the node, if it has one.
     pub address_ipv6: Option<Ipv6Addr>,
-    /// Additional ones. Empty if the mesh has no IPv6.
+    /// Additional ones. Empty if the overlay has no IPv6.
     pub secondary_addresses_ipv6: BTreeSet<Ipv6Addr>,
     /// Random hash seed. It must not change while the kernel remembers flows.
     pub seed: u64,
@@ -55,22 +55,22 @@ pub struct Uplink {
     pub withheld_ports: Vec<RangeInclusive<u16>>,
     /// Ports on which other programs listened before any tag asked for them, with the node's address at which they do.
     pub held_ports: BTreeSet<(IpAddr, EdgePort)>,
-    /// Ports on which programs listen at a single IPv6 address. If it is one of this node's, nobody else gets the port
+    /// Ports on which programs listen at a single IPv6 address. If it is one of this node's, no route gets the port
     /// there.
     pub held_ipv6: BTreeSet<(Ipv6Addr, EdgePort)>,
-    /// Clients that may reach virtual addresses through the uplink, besides the mesh and its nodes.
+    /// Clients that may reach virtual addresses through the uplink, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
     /// Interface to which packets are sent for fragmentation before the tunnel; zero if there is none, and
     /// such packets are refused.
     pub host_veth: u32,
-    /// Peer of `inlet`, through which the node's own packets enter the mesh; zero if there is none.
+    /// Peer of `inlet`, through which the node's own packets enter the overlay; zero if there is none.
     pub host_veth_peer: u32,
     /// Whether this node's instances reply through the entry node even if their service asks for direct replies.
     pub no_direct_replies: bool,
 }
 
 impl Uplink {
-    /// Stands in for the uplink of a node that no other machine reaches. Edge ports and host ports are served at
+    /// A placeholder uplink for a node that no other machine reaches. Edge ports and host ports are served at
     /// `address` by the socket hooks alone; the packet programs stay idle.
     pub fn without_interface(address: IpAddr) -> Self {
         Self {
@@ -99,7 +99,7 @@ impl Uplink {
     }
 }
 
-/// The veth of a local allocation, and the host ports that lead to it.
+/// The veth of a local allocation, and its host ports.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalEndpoint {
     pub alloc_id: AllocId,
@@ -110,7 +110,7 @@ pub struct LocalEndpoint {
     /// MAC address of the host side.
     pub host_mac: Mac,
     pub ports: Vec<AllocatedPort>,
-    /// The only clients that its services let in, by the allocation's port, as far as the routing does not list those
+    /// The allowlists of its services, by the allocation's port, as far as the routing does not list those
     /// services' instances. [`EVERY_PORT`](model::EVERY_PORT) stands for all ports.
     pub allow: Vec<(u16, Vec<IpNet>)>,
 }

@@ -4,8 +4,8 @@
 //! fabio does not support UDP. Here `proto=udp` opens a UDP port; as a separate tag, it means that the
 //! service's virtual address accepts UDP, too.
 //!
-//! Tags for HTTP and for TLS by host name are handled by the ingress. Tags are untrusted input: an invalid one is a typed
-//! problem of its service and does not affect other routes.
+//! Tags for HTTP and for TLS by host name are handled by the ingress. Tags are untrusted input: an invalid one is a
+//! typed problem of its service and does not affect other routes.
 
 use model::{ConnectionPolicy, ConnectionPolicyError};
 use route_tags::tag::{Excerpt, Tag};
@@ -64,15 +64,16 @@ pub fn enables_udp(tag: &str) -> bool {
 /// Why a `urlprefix-` tag is not a valid route.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TagProblem {
-    #[error("`{0}` is not a port; write `urlprefix-:<port> proto=tcp` with a port from 1 to 65535")]
+    #[error("invalid port `{0}`: write `urlprefix-:<port> proto=tcp` with a port from 1 to 65535")]
     Port(Excerpt),
     #[error(
-        "`{0}` is no address; write one of a node's (IPv6 in brackets), or leave it out to listen on all of every node"
+        "invalid address `{0}`: expected an address of a node (IPv6 in brackets); omit it to listen on all addresses \
+         of every node"
     )]
     Address(Excerpt),
-    #[error("`proto={0}` is not built yet; only proto=tcp and proto=udp are")]
+    #[error("`proto={0}` is not supported yet; use proto=tcp or proto=udp")]
     Proto(Excerpt),
-    #[error("the option `{0}` is not built yet for TCP routes; without it the route would not do what the tag says")]
+    #[error("the option `{0}` is not supported yet for TCP routes; remove it")]
     Option(Excerpt),
     #[error("invalid option `{0}`: {1}")]
     Value(Excerpt, ConnectionPolicyError),

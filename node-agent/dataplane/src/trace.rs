@@ -7,7 +7,7 @@ use crate::intentions;
 use crate::routes::{BackendRoute, FrontendRoute, ServiceRoutes};
 use crate::tags::Proto;
 use abi::{Be16, Be32, Policy, VipKey, VipValue};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// A packet, and what the kernel knew about its flow.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -41,7 +41,10 @@ pub fn explain(
             steps.push(("clients", explainer.clients_of_vips()));
         }
         if vip.flags & abi::VIP_NO_SOCKET_LB != 0 {
-            steps.push(("sockets", "those of allocations are not led: each of their packets is".to_owned()));
+            steps.push((
+                "sockets",
+                "socket load balancing is off for allocations: each packet is translated".to_owned(),
+            ));
         }
         steps.push(("memory", explainer.flow_entry()));
         let vip = explainer.balancer(&key).unwrap_or(vip);
@@ -53,7 +56,7 @@ pub fn explain(
     steps
 }
 
-/// Whether no intention lets the client connect.
+/// Whether intentions deny the connection.
 pub fn is_refused(observed: &Observed, image: &MapImage) -> bool {
     let explainer = Explainer { observed, image, compilation: None };
     explainer.intention(&explainer.key()).is_some_and(|(_, allowed)| !allowed)
@@ -82,7 +85,7 @@ impl Explainer<'_> {
         self.image.map_key(address).unwrap_or_default()
     }
 
-    /// What intentions say of a new connection, and whether they allow it. `None` if they do not apply.
+    /// Describes the verdict of intentions on a new connection, and whether they allow it. `None` if they do not apply.
     fn intention(&self, dialled: &VipKey) -> Option<(String, bool)> {
         let Observed { src, dst, is_syn, proto, .. } = *self.observed;
         let chosen = self.balancer(dialled).map(|vip| self.chosen(vip.ring));
@@ -98,14 +101,14 @@ impl Explainer<'_> {
             Some([_, ..]) => services.unwrap_or_default().join(", "),
             _ => "an allocation without services".to_owned(),
         };
-        let text = if allowed { "may connect" } else { "may not connect: refused at its socket, and by the instance" };
+        let text = if allowed { "may connect" } else { "may not connect: denied at its socket and at the instance" };
         Some((format!("{client} {text}"), allowed))
     }
 
     fn frontend(&self, key: &VipKey) -> String {
         let (dialled, address, port) = (self.observed.dst, self.observed.dst.ip(), key.port.get());
         if !self.image.vips.contains_key(key) {
-            return format!("{dialled} is none of this node's: the packet is the stack's");
+            return format!("{dialled} is not a frontend of this node: the packet goes to the kernel's stack");
         }
         let named = |service: &ServiceRoutes| {
             let same = |frontend: &&FrontendRoute| {
@@ -115,9 +118,10 @@ impl Explainer<'_> {
             Some(format!("{} ({})", service.name, found.source.as_str()))
         };
         let services: Vec<String> = self.services().iter().filter_map(named).collect();
-        match services.is_empty() {
-            true => format!("{dialled} is a frontend of no service that the servers told of"),
-            false => format!("{dialled} belongs to {}", services.join(", ")),
+        if services.is_empty() {
+            format!("{dialled} is a frontend of an unknown service")
+        } else {
+            format!("{dialled} belongs to {}", services.join(", "))
         }
     }
 
@@ -125,7 +129,7 @@ impl Explainer<'_> {
     fn clients_of_vips(&self) -> String {
         let allowed = self.ranges(abi::SOURCE_OF_VIPS);
         let allowed = if allowed.is_empty() { String::new() } else { format!(", {allowed}") };
-        format!("allocations and nodes{allowed}; others are let in by `client.vip_clients`")
+        format!("allocations and nodes{allowed}; allow others with `client.vip_clients`")
     }
 
     /// Client ranges in a frontend's table.
@@ -136,24 +140,26 @@ impl Explainer<'_> {
 
     fn flow_entry(&self) -> String {
         match (self.observed.flow_backend, self.observed.is_syn) {
-            (None, _) => "this flow is not remembered".to_owned(),
-            (Some(id), true) => format!("backend {id} is remembered; a SYN is a new connection and does not ask"),
-            (Some(id), false) => format!("backend {id} is remembered for this flow"),
+            (None, _) => "no entry in the flow table".to_owned(),
+            (Some(id), true) => {
+                format!("the flow table has backend {id}; a SYN starts a new connection and ignores it")
+            }
+            (Some(id), false) => format!("the flow table has backend {id}"),
         }
     }
 
     fn policy(&self, frontend: u32, policy: &Policy) -> String {
         let mut parts = Vec::new();
         if policy.flags & abi::POLICY_SOURCES != 0 {
-            parts.push(format!("lets in {} alone", self.ranges(frontend.into())));
+            parts.push(format!("allows only {}", self.ranges(frontend.into())));
         }
         if policy.affinity > 0 {
             let last =
-                self.observed.affinity_backend.map_or(String::new(), |id| format!("; its last one went to {id}"));
-            parts.push(format!("a client stays with its backend for {} s{last}", policy.affinity));
+                self.observed.affinity_backend.map_or(String::new(), |id| format!("; its last flow went to {id}"));
+            parts.push(format!("client affinity for {} s{last}", policy.affinity));
         }
         if policy.flags & abi::POLICY_DSR != 0 {
-            parts.push("replies go straight to the client".to_owned());
+            parts.push("replies go directly to the client".to_owned());
         }
         parts.join("; ")
     }
@@ -185,19 +191,17 @@ impl Explainer<'_> {
     }
 
     fn backend(&self, id: u32) -> String {
-        let Some(backend) = self.image.backends.get(&id) else { return format!("{id} is gone") };
+        let Some(backend) = self.image.backends.get(&id) else { return format!("{id} was removed") };
         let of = |service: &ServiceRoutes| service.backends.iter().find(|route| route.id == id).cloned();
         let route: Option<BackendRoute> = self.services().iter().find_map(of);
         let location = match (backend.node == abi::NODE_SELF, backend.flags & abi::BACKEND_HOST != 0) {
-            (true, true) => "in this node's own network",
+            (true, true) => "in this node's host network",
             (true, false) => "on this node",
-            (false, _) if backend.flags & abi::BACKEND_EXTERNAL != 0 => {
-                "outside the mesh: it sees this node as its client"
-            }
+            (false, _) if backend.flags & abi::BACKEND_EXTERNAL != 0 => "external: it sees this node as its client",
             (false, _) => "on another node",
         };
         let state = [
-            (abi::BACKEND_DOWN, ", gone"),
+            (abi::BACKEND_DOWN, ", removed"),
             (abi::BACKEND_CRITICAL, ", critical"),
             (abi::BACKEND_DRAINING, ", draining"),
         ];
@@ -206,9 +210,9 @@ impl Explainer<'_> {
             route.map_or(String::new(), |route| format!(" (allocation {}, {})", route.alloc_id.short(), route.node));
         let address = match self.image.external_ipv6.get(&backend.addr) {
             Some(address) => format!("[{}]", Ipv6Addr::from(*address)),
-            None => format!("{:?}", backend.addr),
+            None => Ipv4Addr::from(backend.addr).to_string(),
         };
-        format!("{id}: {address}:{:?}{alloc}, {location}{state}", backend.port)
+        format!("{id}: {address}:{}{alloc}, {location}{state}", backend.port.get())
     }
 
     fn services(&self) -> &[ServiceRoutes] {

@@ -1,6 +1,5 @@
-//! Names that services give to the HTTP ingress, with `register=` in their `urlprefix-` tags. fabio registers itself under
-//! them, so that clients find it by the host that a route is for. Here such a name leads to the node that is asked, unless
-//! its ingress is disabled.
+//! Aliases for the HTTP ingress, from `register=` in `urlprefix-` tags. fabio registers itself under these names, so
+//! that clients find it by a route's host. Here an alias resolves to the queried node, unless its ingress is disabled.
 
 use crate::zone::{Zone, is_listed, lower};
 use imbl::OrdSet;
@@ -9,7 +8,7 @@ use route_tags::Route;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Names in lower case, in the form of services' names, each with a service that gives it.
+/// Names in lower case, in the form of services' names, each with a service that registers it.
 pub(crate) type Aliases = OrdSet<(Arc<str>, Arc<str>)>;
 
 /// Applies a change of one service.
@@ -24,7 +23,7 @@ pub(crate) fn update(aliases: &mut Aliases, old: Option<&RoutedService>, new: Op
     }
 }
 
-/// The names that a service gives, which are in its own namespace.
+/// The aliases that a service registers, which are in its own namespace.
 fn registered_by(service: Option<&RoutedService>) -> BTreeSet<Arc<str>> {
     let of = |service: &RoutedService| {
         let instances = service.instances.iter().filter(|instance| is_listed(instance));

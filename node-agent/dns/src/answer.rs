@@ -46,7 +46,7 @@ pub fn answer(question: &Query, zone: &Zone, seed: u64) -> Answer {
     builder.answer
 }
 
-/// Answers a reverse lookup. Refused if the address belongs neither to a node nor to the mesh.
+/// Answers a reverse lookup. Refused if the address belongs neither to a node nor to the overlay.
 fn reverse_answer(question: &Query, zone: &Zone) -> Answer {
     let Some(address) = zone.address_of(question.name()) else { return Answer::refused() };
     let names = zone.names_of(address);
@@ -59,9 +59,10 @@ fn reverse_answer(question: &Query, zone: &Zone) -> Answer {
         let records = names.into_iter().map(|name| builder.record(RData::PTR(PTR(name)), INSTANCE_TTL));
         builder.answer.answers = records.collect();
     }
-    match is_known {
-        true => builder.no_data_unless_filled(),
-        false => builder.nxdomain(),
+    if is_known {
+        builder.no_data_unless_filled()
+    } else {
+        builder.nxdomain()
     }
     builder.answer
 }
@@ -144,7 +145,7 @@ impl AnswerBuilder<'_> {
         Existence::Exists
     }
 
-    /// Adds the address of the node's own ingress, if a service has given it this name.
+    /// Adds the address of the node's own ingress, if a service has registered this alias.
     fn fill_ingress(&mut self, name: &str, tag: Option<String>, datacenter: Option<String>) -> Existence {
         let is_here = |node: &&RoutedNode| datacenter.is_none_or(|datacenter| lower(&node.datacenter) == datacenter);
         match self.zone.ingress_named(name).filter(is_here) {
@@ -213,8 +214,9 @@ impl AnswerBuilder<'_> {
         }
     }
 
-    /// The target of an instance's SRV record, and its address. The target is the node's name if the instance uses
-    /// the node's address. Otherwise, or if it listens only on the IPv6 twin, the name is derived from the address.
+    /// The target of an instance's SRV record, and its address. The target is the node's name if the instance uses the
+    /// node's address. Otherwise, or if it listens only on the mapped IPv6 address, the name is derived from the
+    /// address.
     fn srv_target(&self, instance: &Instance) -> (Name, IpAddr) {
         let (node_name, datacenter) = (lower(&instance.node_name), lower(&instance.datacenter));
         let address = instance.advertised_addr().ip();
@@ -247,8 +249,8 @@ impl AnswerBuilder<'_> {
         self.zone.routing.ipv6_prefix.and_then(|prefix| prefix.map_ip(address)).map(IpAddr::V6)
     }
 
-    /// Adds the address and its IPv6 twin, each only if the service accepts that family. An instance outside the mesh may
-    /// have an IPv6 address of its own, and no twin.
+    /// Adds the address and its mapped IPv6 address, each only if the service accepts that family. An external instance
+    /// may have an IPv6 address of its own instead.
     fn push_address(&mut self, address: IpAddr, families: Families, ttl: u32) {
         let own = Some(address).filter(|address| families.has_ipv4() || address.is_ipv6());
         let mapped = self.mapped_ipv6(address).filter(|_| families.has_ipv6());
@@ -330,13 +332,12 @@ fn text(key: &str, value: &str) -> TXT {
     /// Longest string within a record.
     const PART_MAX: usize = 255;
     let is_plain = key.get(..8).is_some_and(|begin| begin.eq_ignore_ascii_case("rfc1035-"));
-    let text = match is_plain {
-        true => value.to_owned(),
-        false => format!("{}={value}", key.replace('`', "``").replace('=', "`=")),
-    };
-    match text.is_empty() {
-        true => TXT::from_bytes(vec![&[]]),
-        false => TXT::from_bytes(text.as_bytes().chunks(PART_MAX).collect()),
+    let text =
+        if is_plain { value.to_owned() } else { format!("{}={value}", key.replace('`', "``").replace('=', "`=")) };
+    if text.is_empty() {
+        TXT::from_bytes(vec![&[]])
+    } else {
+        TXT::from_bytes(text.as_bytes().chunks(PART_MAX).collect())
     }
 }
 

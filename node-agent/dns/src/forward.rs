@@ -1,5 +1,5 @@
-//! Forwards questions about names that the zone does not have to another server. They are passed on unchanged
-//! except for the id, which the response has to repeat.
+//! Forwards queries for names that the zone does not have to another server. Only the id is changed, and the response
+//! has to repeat it.
 
 use crate::respond::HEADER_LEN;
 use crate::zone::Zone;
@@ -17,7 +17,7 @@ pub struct ForwardedQuery {
     request: Vec<u8>,
     /// End of the question section, which begins after the header.
     question_end: usize,
-    /// The zone may have the name, too, so that another server does not have it proves nothing.
+    /// The zone may have the name too, so NXDOMAIN from another server is not conclusive.
     may_be_local: bool,
 }
 
@@ -30,8 +30,8 @@ impl ForwardedQuery {
         is_external.then(|| Self { request: request.to_vec(), question_end: end, may_be_local: false })
     }
 
-    /// Accepts a request for a name in Consul's domain if the zone's own `answer` to it is that there is no such name,
-    /// or that nobody can say yet: a Consul that still runs may know it.
+    /// Accepts a request for a name in Consul's domain if the zone's own `answer` to it is NXDOMAIN or SERVFAIL: a
+    /// Consul that is still running may know the name.
     pub fn consul_fallback(request: &[u8], answer: &[u8], zone: &Zone) -> Option<Self> {
         let may_be_local = match ResponseCode::from_low(*answer.get(3)?) {
             ResponseCode::NXDomain => false,
@@ -75,7 +75,7 @@ impl ForwardedQuery {
     }
 }
 
-/// The request's question and where it ends, if that is the request's only one and asks for no transfer of a zone.
+/// The request's question and where it ends, if that is the request's only one and is not a zone transfer.
 pub(crate) fn question_of(request: &[u8]) -> Option<(Query, usize)> {
     let header = request.first_chunk::<HEADER_LEN>()?;
     let is_query = header[2] & (RESPONSE | OP_CODE) == 0;

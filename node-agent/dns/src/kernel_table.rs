@@ -1,5 +1,5 @@
-//! What the kernel answers by itself: the addresses of services and nodes, in a form that fits into a table. They are
-//! taken from the same answers that clients get from the resolver's process.
+//! The table from which the kernel answers queries itself: the addresses of services and nodes. It is derived from the
+//! resolver's own answers, so the two cannot disagree.
 
 use crate::answer::{SOA_EXPIRE, SOA_MINIMUM, SOA_REFRESH, SOA_RETRY, answer};
 use crate::zone::Zone;
@@ -12,7 +12,7 @@ use std::net::{IpAddr, Ipv4Addr};
 /// The answers to A and AAAA queries for one name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
-    /// The name's IPv4 addresses. IPv6 addresses are their twins.
+    /// The name's IPv4 addresses. Its IPv6 addresses are mapped from these.
     pub addresses: BTreeSet<Ipv4Addr>,
     pub has_ipv4: bool,
     pub has_ipv6: bool,
@@ -21,11 +21,11 @@ pub struct Addresses {
     pub zone_at: usize,
 }
 
-/// What was decided for names in wire format and lower case. `None`: only the resolver's process answers.
+/// Entries by name, in wire format and lower case. `None`: only the resolver process answers the name.
 pub type NameTable = BTreeMap<Vec<u8>, Option<Addresses>>;
 
 impl Zone {
-    /// All names to decide for.
+    /// All names that may be in the table.
     pub fn names(&self) -> Vec<Name> {
         let services = self.routing.services.keys().flat_map(|service| self.names_of_service(service));
         services.chain(self.node_names().flat_map(|node| self.names_of_node(node))).collect()
@@ -45,8 +45,8 @@ impl Zone {
         names.into_iter().map(|name| (wire(&name), self.addresses_of(&name))).collect()
     }
 
-    /// The record behind answers without addresses, in wire format. The zone's name, which belongs there three times, is
-    /// left out: two zeroes are in its place.
+    /// The SOA record for answers without addresses, in wire format. The zone's name, which belongs there three times,
+    /// is left out: two zeroes are in its place.
     pub fn soa(&self) -> Vec<u8> {
         let numbers = [SOA_REFRESH, SOA_RETRY, SOA_EXPIRE].map(|number| number as u32);
         let numbers = [&[self.routing.generation.0 as u32], &numbers[..], &[SOA_MINIMUM]].concat();
@@ -70,7 +70,7 @@ impl Zone {
         is_paired.then_some(Addresses { addresses, has_ipv4, has_ipv6, ttl, zone_at })
     }
 
-    /// The IPv4 addresses that the records' addresses are, or are twins of. `None` if one is neither.
+    /// The IPv4 addresses that the records' addresses are, or are mapped from. `None` if one is neither.
     fn ipv4_addresses(&self, records: &[Record]) -> Option<BTreeSet<Ipv4Addr>> {
         let prefix = self.routing.ipv6_prefix;
         let address = |record: &Record| match record.data.ip_addr()? {

@@ -7,10 +7,10 @@
 //!
 //! Queries for names outside the zone are refused or forwarded ([`ForwardedQuery`]).
 //!
-//! The names are the same as Consul's: `<service>.service[.<dc>]`, `<tag>.<service>.service`,
-//! `_service._tag.service`, `<node>.node`, `<query>.query`, `<hex>.addr`. In addition, `<service>` alone resolves to the
-//! service's virtual address. Names of services outside the namespace `default` end with
-//! `.<namespace>.ns`. Reverse lookups are supported, too.
+//! The names are the same as Consul's: `<service>.service[.<dc>]`, `<tag>.<service>.service`, `_service._tag.service`,
+//! `<node>.node`, `<query>.query`, `<hex>.addr`. In addition, `<service>` alone resolves to the service's virtual
+//! address. Names of services outside the namespace `default` end with `.<namespace>.ns`. Reverse lookups are
+//! supported, too.
 
 mod alias;
 mod answer;

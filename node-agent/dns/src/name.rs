@@ -88,10 +88,7 @@ fn parse_labels(labels: &[&str], zone: &Zone) -> Target {
 }
 
 fn below_datacenter(rest: &[&str], branch: &str, datacenter: &str, zone: &Zone) -> Target {
-    match zone.has_datacenter(datacenter) {
-        true => in_branch(rest, branch, Some(datacenter.to_owned())),
-        false => Target::Unknown,
-    }
+    if zone.has_datacenter(datacenter) { in_branch(rest, branch, Some(datacenter.to_owned())) } else { Target::Unknown }
 }
 
 fn in_branch(rest: &[&str], branch: &str, datacenter: Option<String>) -> Target {

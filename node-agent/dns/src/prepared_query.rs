@@ -9,7 +9,7 @@ use hickory_proto::op::ResponseCode;
 use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
 use std::collections::BTreeMap;
 
-/// Machines without an agent have none here.
+/// Node metadata of external nodes.
 static NO_META: BTreeMap<String, String> = BTreeMap::new();
 
 impl Zone {
@@ -20,7 +20,8 @@ impl Zone {
         })
     }
 
-    /// The instances that answer the query, the nearest first. If the client asks for a datacenter, the search begins there.
+    /// The instances that answer the query, the nearest first. If the client asks for a datacenter, the search begins
+    /// there.
     pub(crate) fn instances_for(
         &self,
         query: &PreparedQuery,
@@ -47,7 +48,7 @@ impl Zone {
         found.map_or_else(Vec::new, |candidate| fitting.into_iter().filter(|one| is_there(one, candidate)).collect())
     }
 
-    /// The node whose neighbours a query prefers. Clients are on this server's own node, or ask it because it is near.
+    /// The node whose neighbours a query prefers. Clients are assumed to be on or near this server's node.
     fn near(&self, name: &str) -> Option<&RoutedNode> {
         match name {
             "" => None,
@@ -56,8 +57,8 @@ impl Zone {
         }
     }
 
-    /// The name of the prepared query that the request is for, if `answer` says that nothing was found, and datacenters of
-    /// other regions may have something.
+    /// The name of the prepared query that the request is for, if `answer` says that nothing was found, and datacenters
+    /// of other regions may have something.
     pub fn failover_query(&self, request: &[u8], answer: &[u8]) -> Option<String> {
         if self.routing.queries.is_empty() || ResponseCode::from_low(*answer.get(3)?) != ResponseCode::NXDomain {
             return None;
@@ -70,7 +71,7 @@ impl Zone {
         (failover.nearest > 0 || failover.datacenters.iter().any(is_foreign)).then_some(name)
     }
 
-    /// The zone for the answer to one request, which was found elsewhere.
+    /// A zone for answering one request with the instances that a failover has found in another region.
     pub fn with_failover_instances(mut self, found: Vec<Instance>) -> Self {
         self.failover_instances = Some(found);
         self

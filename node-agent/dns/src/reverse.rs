@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-/// Addresses in the mesh, with the services that have them.
+/// Addresses in the overlay, with the services that have them.
 pub(crate) type ReverseIndex = OrdSet<(IpAddr, Arc<str>)>;
 
 /// Applies a change of one service.
@@ -45,7 +45,7 @@ impl Zone {
         }
     }
 
-    /// Whether the address belongs to the mesh, so that no outside server can know its name.
+    /// Whether the address belongs to the overlay, so that no outside server can know its name.
     pub(crate) fn is_in_overlay(&self, address: IpAddr) -> bool {
         let mut blocks = self.routing.nodes.iter().flat_map(|node| &node.blocks);
         self.services_at(address).next().is_some() || blocks.any(|block| block.contains(&address))

@@ -300,7 +300,7 @@ fn names_have_mapped_ipv6_addresses_if_the_overlay_has_ipv6() {
     (ipv4.steering.families, ipv6.steering.families) = (model::Families::Ipv4, model::Families::Ipv6);
     let web = service("web", 1, vec![instance(1, 2, &[])]);
     let mixed = service("mixed", 7, vec![instance(1, 3, &[]), ipv4.clone()]);
-    // Outside the mesh, an instance may have no other address.
+    // Outside the overlay, an instance may have no other address.
     let mut far = Instance { network: InstanceNetwork::External, ..ipv6.clone() };
     far.address = "2001:db8::9".parse().expect("an address");
     let [ipv4, ipv6, far] =

@@ -30,7 +30,7 @@ pub struct Zone {
     nodes: Arc<Nodes>,
     /// The patterns of templates, compiled.
     pub(crate) patterns: Arc<BTreeMap<QueryId, Pattern>>,
-    /// What somebody else has found for a prepared query.
+    /// The instances that the servers have found for a prepared query in another region.
     pub(crate) failover_instances: Option<Vec<Instance>>,
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct NodeEntry {
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ZoneError {
-    #[error("`{domain}` is no domain name; use letters, digits and hyphens, such as `cluster`")]
+    #[error("invalid domain `{domain}`: use letters, digits and hyphens, such as `cluster`")]
     Domain { domain: String },
 }
 
@@ -110,13 +110,13 @@ impl Zone {
         self
     }
 
-    /// Without an ingress on the server's node, names that services give to it do not exist.
+    /// Without an ingress on the server's node, its aliases do not exist.
     pub fn with_ingress(mut self, has_ingress: bool) -> Self {
         self.has_ingress = has_ingress;
         self
     }
 
-    /// The prefix of IPv6 addresses in the mesh.
+    /// The prefix of IPv6 addresses in the overlay.
     pub fn ipv6_prefix(&self) -> Option<MappedIpv6Prefix> {
         self.routing.ipv6_prefix
     }
@@ -174,7 +174,7 @@ impl Zone {
         self.nodes.by_name.keys().map(String::as_str)
     }
 
-    /// Names of nodes that came, went or changed.
+    /// Names of nodes that were added, removed or changed.
     pub(crate) fn nodes_since<'a>(&'a self, before: &'a Self) -> impl Iterator<Item = &'a str> {
         let (new, old) = (&self.nodes.by_name, &before.nodes.by_name);
         let names = || new.keys().chain(old.keys().filter(|name| !new.contains_key(*name)));

@@ -7,55 +7,56 @@ use thiserror::Error;
 
 #[derive(Debug, Error)]
 pub enum Error {
-    #[error("cannot open rtnetlink; the agent needs CAP_NET_ADMIN")]
+    #[error("failed to open an rtnetlink socket; the agent needs CAP_NET_ADMIN")]
     Open(#[source] io::Error),
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Netlink {
         action: String,
         #[source]
         source: rtnetlink::Error,
     },
-    #[error("cannot make the network namespace {path}; the agent needs CAP_SYS_ADMIN")]
+    #[error("failed to create the network namespace {path}; the agent needs CAP_SYS_ADMIN")]
     CreateNamespace {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot enter the network namespace {path}")]
+    #[error("failed to enter the network namespace {path}")]
     EnterNamespace {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot remove the network namespace {path}")]
+    #[error("failed to remove the network namespace {path}")]
     RemoveNamespace {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot {action}; the kernel needs nf_tables with `nft_ct`, `nft_masq` and `nft_nat`")]
+    #[error("failed to {action}; the kernel needs nf_tables with `nft_ct`, `nft_masq` and `nft_nat`")]
     Firewall {
         action: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("cannot set the kernel parameter {path}")]
+    #[error("failed to set the kernel parameter {path}")]
     Sysctl {
         path: String,
         #[source]
         source: io::Error,
     },
-    #[error("there is no interface {0}; name the uplink with --uplink")]
+    #[error("interface {0} not found; choose the uplink with --uplink")]
     NoInterface(String),
-    #[error("interface {0} has no Ethernet address, which tunnels need; name another uplink with --uplink")]
+    #[error("interface {0} has no Ethernet address, which tunnels need; choose another uplink with --uplink")]
     NotEthernet(String),
     #[error(
-        "{link} belongs to allocation {owner}, whose id begins alike; stop one of the two, and the other gets a new id"
+        "{link} belongs to allocation {owner}, whose id has the same prefix; stop one of the two, so that its \
+         replacement gets a new id"
     )]
     NameConflict { link: String, owner: String },
     #[error("no route to {0}")]
     NoRoute(IpAddr),
-    #[error("{0} is IPv6, which is not built yet")]
+    #[error("{0} is an IPv6 address, which is not supported yet")]
     Ipv6Unsupported(IpAddr),
 }
 

@@ -1,4 +1,4 @@
-//! The IPv6 part of our interfaces. Each IPv4 address of the mesh has an IPv6 counterpart (twin), so
+//! The IPv6 part of our interfaces. Each IPv4 address of the overlay has a mapped IPv6 address, so
 //! every address, route and neighbour is added beside an IPv4 one. Link-local addresses, neighbour
 //! solicitation and router advertisements are not used.
 
@@ -18,18 +18,18 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AllocIpv6 {
     pub address: Ipv6Addr,
-    /// Counterpart of the node's mesh address.
+    /// Mapped from the node's overlay address.
     pub gateway: Ipv6Addr,
 }
 
 /// IPv6 addresses of the node itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeIpv6 {
-    /// Counterpart of the mesh address.
+    /// Mapped from the overlay address.
     pub overlay: Ipv6Addr,
-    /// Counterpart of the tunnel address, on which services in the node's own network listen.
+    /// Mapped from the tunnel address, on which services in the node's own network listen.
     pub node: Ipv6Addr,
-    /// The prefix of all IPv6 addresses in the mesh.
+    /// The prefix of all IPv6 addresses in the overlay.
     pub network: Ipv6Net,
 }
 
@@ -41,9 +41,9 @@ pub fn has_ipv6() -> bool {
 }
 
 impl Network {
-    /// Adds the node's IPv6 addresses to the mesh link, and routes all other addresses of the mesh into it.
-    /// Packets from `twins.node` are also routed there, whatever their destination, so that the program can
-    /// handle replies to outside clients.
+    /// Adds the node's IPv6 addresses to the overlay link, and routes all other addresses of the overlay into it.
+    /// Packets from `addresses.node` are also routed there, whatever their destination, so that the program can
+    /// handle replies to external clients.
     pub async fn add_overlay_ipv6(&self, link: &OverlayLink, addresses: &NodeIpv6) -> Result<(), Error> {
         enable(&link.entry)?;
         for address in [addresses.overlay, addresses.node] {
@@ -58,7 +58,7 @@ impl Network {
         add_route(&self.handle, with_mtu(replies.build(), link.path_mtu)).await
     }
 
-    /// Adds the IPv6 address on a node without a mesh link, so that its own processes have a source
+    /// Adds the IPv6 address on a node without an overlay link, so that its own processes have a source
     /// address.
     pub async fn add_loopback_ipv6(&self, address: Ipv6Addr) -> Result<(), Error> {
         add_address(&self.handle, crate::node::LOOPBACK, address).await
@@ -104,7 +104,7 @@ async fn add_address(handle: &Handle, ifindex: u32, address: Ipv6Addr) -> Result
 
 async fn add_route(handle: &Handle, route: RouteMessage) -> Result<(), Error> {
     let added = handle.route().add(route).replace().execute().await;
-    added.map_err(Error::netlink("add a route of IPv6"))
+    added.map_err(Error::netlink("add an IPv6 route"))
 }
 
 /// Enables IPv6 with only explicitly assigned addresses. Must be called before the link is up.
@@ -115,7 +115,7 @@ pub(crate) fn enable(link: &str) -> Result<(), Error> {
 }
 
 /// Enables IPv6 forwarding from one interface. Requires Linux 6.17; on older kernels
-/// [`Network::guard_ipv6`] enables it for all.
+/// [`Network::apply_firewall_ipv6`] enables it for all.
 pub(crate) fn forward_ipv6_from(link: &str) -> Result<(), Error> {
     let path = force_forwarding_path(link);
     if Path::new(&path).exists() { sysctl(&path, "1") } else { Ok(()) }
@@ -144,7 +144,7 @@ pub(crate) fn is_forwarding(device: &str) -> bool {
     is_on(device, "forwarding") && (device == ALL || is_on(device, "force_forwarding"))
 }
 
-/// Whether somebody else has enabled forwarding globally. On older kernels we have to do that
+/// Whether another program has enabled forwarding globally. On older kernels we have to do that
 /// ourselves, so it is unknown.
 pub(crate) fn is_router(device: &str) -> bool {
     device != ALL && is_on(ALL, "forwarding")

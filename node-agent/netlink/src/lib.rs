@@ -1,12 +1,12 @@
 //! Manages the node's network through netlink: an allocation's namespace, veth, address and neighbours;
-//! the node's own mesh address, kernel parameters and firewall rules; and the MAC addresses of next
+//! the node's own overlay address, kernel parameters and firewall rules; and the MAC addresses of next
 //! hops.
 //!
 //! ```text
 //!  node's namespace                                   allocation's namespace
-//!    lo: mesh address /32                               eth0: address /32
-//!    mc<node><alloc> ──────────── veth ──────────────── default via mesh address, onlink
-//!    address/32 dev mc…, neighbour permanent            neighbour of the mesh address permanent
+//!    lo: overlay address /32                            eth0: address /32
+//!    mc<node><alloc> ──────────── veth ──────────────── default via overlay address, onlink
+//!    address/32 dev mc…, neighbour permanent            neighbour of the overlay address permanent
 //! ```
 //!
 //! Nothing is stored here: the current state is always read from the kernel, so that a restarted agent

@@ -34,7 +34,7 @@ pub enum Neighbour {
     Resolved(Mac),
     /// A permanent entry of an operator. Resolving it would overwrite that.
     Permanent(Mac),
-    /// There was no answer.
+    /// Resolution has failed.
     Failed,
 }
 
@@ -104,7 +104,7 @@ impl Network {
         message.attributes.push(NeighbourAttribute::Destination(address));
         match self.handle.neighbours().del(message).execute().await {
             Err(error) if is_errno(&error, Errno::ENOENT) || is_errno(&error, Errno::ENODEV) => Ok(()),
-            other => other.map_err(Error::netlink(format!("forget the neighbour {}", hop.address))),
+            other => other.map_err(Error::netlink(format!("delete the neighbour {}", hop.address))),
         }
     }
 

@@ -1,4 +1,4 @@
-//! The node's own network namespace: mesh address, uplink and kernel parameters.
+//! The node's own network namespace: overlay address, uplink and kernel parameters.
 
 use crate::alloc::veth::v4;
 use crate::error::{Error, unless_exists};
@@ -24,23 +24,23 @@ pub struct Uplink {
 pub(crate) const LOOPBACK: u32 = 1;
 
 impl Network {
-    /// Adds the node's mesh address to `lo`, where allocations reach their resolver.
+    /// Adds the node's overlay address to `lo`, where allocations reach their resolver.
     pub async fn add_overlay_address(&self, address: IpAddr) -> Result<(), Error> {
         v4(address)?;
         set_loopback_up(&self.handle).await?;
         let mut add = self.handle.address().add(LOOPBACK, address, 32);
         add.message_mut().attributes.push(AddressAttribute::Label(self.overlay_label()));
-        unless_exists(add.execute().await).map_err(Error::netlink(format!("give lo the mesh address {address}")))
+        unless_exists(add.execute().await).map_err(Error::netlink(format!("add the overlay address {address} to lo")))
     }
 
-    /// This node's mesh addresses on `lo`, which remain there while its agent is down.
+    /// This node's overlay addresses on `lo`, which remain there while its agent is down.
     pub async fn overlay_addresses(&self) -> Result<Vec<IpAddr>, Error> {
         let label = AddressAttribute::Label(self.overlay_label());
         let all = self.address_messages(LOOPBACK).await?;
         Ok(all.iter().filter(|found| found.attributes.contains(&label)).filter_map(address_of).collect())
     }
 
-    /// Removes this node's mesh addresses from `lo`.
+    /// Removes this node's overlay addresses from `lo`.
     pub async fn remove_overlay_addresses(&self) -> Result<(), Error> {
         let own = self.overlay_addresses().await?;
         for found in self.address_messages(LOOPBACK).await? {
@@ -48,7 +48,7 @@ impl Network {
             let is_own = |address: IpAddr| own.iter().any(|own| address == *own || ends_with(address, *own));
             if address_of(&found).is_some_and(is_own) {
                 let removed = self.handle.address().del(found).execute().await;
-                removed.map_err(Error::netlink("take the mesh address from lo"))?;
+                removed.map_err(Error::netlink("remove the overlay address from lo"))?;
             }
         }
         Ok(())
@@ -124,8 +124,7 @@ pub(crate) fn is_forwarding(link: &str) -> bool {
     fs::read_to_string(forwarding_path(link)).is_ok_and(|value| value.trim() == "1")
 }
 
-/// Whether forwarding is enabled globally. We enable it only for single interfaces, so somebody else
-/// needs it.
+/// Whether forwarding is enabled globally. We enable it only for single interfaces, so another program needs it.
 pub(crate) fn is_router() -> bool {
     is_forwarding("all")
 }
@@ -151,7 +150,7 @@ pub(crate) fn port_range(path: &str) -> Option<RangeInclusive<u16>> {
 /// failure means that the kernel has no IPv6.
 pub(crate) fn disable_ipv6(link: &str) {
     if let Err(error) = fs::write(format!("/proc/sys/net/ipv6/conf/{link}/disable_ipv6"), "1") {
-        tracing::debug!(link, %error, "IPv6 not switched off");
+        tracing::debug!(link, %error, "failed to disable IPv6");
     }
 }
 
@@ -171,7 +170,7 @@ pub(crate) fn set_namespace_sysctls() {
         .flat_map(|link| REDIRECTS.map(|name| (format!("/proc/sys/net/ipv4/conf/{link}/{name}"), "0")).into_iter());
     for (path, value) in global.into_iter().chain(redirects).filter(|(path, _)| fs::exists(path).unwrap_or(false)) {
         if let Err(error) = sysctl(&path, value) {
-            tracing::warn!(%error, "an allocation's network keeps the kernel's default");
+            tracing::warn!(%error, "failed to set a sysctl in an allocation's network namespace; keeping the default");
         }
     }
 }

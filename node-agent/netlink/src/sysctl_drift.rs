@@ -1,4 +1,4 @@
-//! Checks kernel parameters that the mesh needs but others may change. Writing a global parameter, as
+//! Checks kernel parameters that the overlay needs but others may change. Writing a global parameter, as
 //! `sysctl --system` does for each of its files, also resets those of single interfaces, even if the
 //! global value stays the same.
 
@@ -11,12 +11,12 @@ use std::fs;
 /// What the node needs.
 #[derive(Clone, Copy, Debug)]
 pub struct RequiredSysctls<'a> {
-    /// The interface that leads outside.
+    /// The interface of the default route, or the uplink.
     pub egress_link: Option<&'a str>,
-    /// Whether that interface also receives replies from the mesh.
+    /// Whether that interface also receives replies from the overlay.
     pub is_uplink: bool,
     pub ipv6: bool,
-    /// Ports that lead to allocations.
+    /// Ports of frontends, which must be reserved.
     pub ports: Option<&'a BTreeSet<u16>>,
     /// Ports that are forwarded to allocations.
     pub forwarded: Option<&'a BTreeSet<ForwardedPort>>,
@@ -44,7 +44,7 @@ impl Network {
         links().into_iter().filter(|link| link.starts_with(&self.link_prefix())).collect()
     }
 
-    /// The interfaces among `own` that lead to allocations.
+    /// The interfaces among `own` that are veths of allocations.
     pub(crate) fn alloc_links<'a>(&self, own: &'a [String]) -> impl Iterator<Item = &'a str> {
         let overlay = self.overlay_link_names();
         own.iter().map(String::as_str).filter(move |link| *link != overlay.0 && *link != overlay.1)

@@ -76,8 +76,8 @@ fn both_families(address: &str) -> Attachment {
 }
 
 async fn prepared(network: &Network) {
-    network.add_overlay_address(ip(OVERLAY)).await.expect("the mesh address");
-    network.add_overlay_address(ip(OVERLAY)).await.expect("the mesh address, again");
+    network.add_overlay_address(ip(OVERLAY)).await.expect("the overlay address");
+    network.add_overlay_address(ip(OVERLAY)).await.expect("the overlay address, again");
 }
 
 #[test]
@@ -89,7 +89,7 @@ fn an_attached_allocation_talks_to_its_node_and_back() {
         assert!(attached.netns.exists() && netns::is_namespace(&attached.netns));
         let ephemeral = [&[2], &wanted.alloc_id.0.as_bytes()[..5]].concat();
         assert_eq!(attached.host_mac[..], ephemeral, "an address that udev leaves alone");
-        let outside = TcpListener::bind((OVERLAY, 0)).expect("listens on the mesh address");
+        let outside = TcpListener::bind((OVERLAY, 0)).expect("listens on the overlay address");
         let port = outside.local_addr().expect("an address").port();
         let connect =
             move || TcpStream::connect((OVERLAY, port)).map(|stream| stream.local_addr().map(|addr| addr.ip()));
@@ -175,8 +175,8 @@ fn detaching_leaves_nothing_and_can_be_repeated() {
         assert!(!Path::new(&attached.netns).exists());
         let left = network.list().await.expect("lists");
         assert_eq!(left.keys().cloned().collect::<Vec<_>>(), [two.alloc_id.short()]);
-        for leftover in left.values() {
-            network.remove_existing(leftover).await.expect("removes");
+        for existing in left.values() {
+            network.remove_existing(existing).await.expect("removes");
         }
         assert!(network.list().await.expect("lists").is_empty());
     });
@@ -216,8 +216,8 @@ fn neighbours_are_resolved_and_changes_are_reported() {
 /// Waits for a particular change. Others may be reported first, because interfaces get addresses
 /// automatically.
 async fn sees_change(watch: &mut Watch, wanted: fn(Changes) -> bool) {
-    let changes = async { while !wanted(watch.changed().await.expect("the kernel goes on telling")) {} };
-    tokio::time::timeout(std::time::Duration::from_secs(5), changes).await.expect("hears of it in time");
+    let changes = async { while !wanted(watch.changed().await.expect("the netlink watch stays open")) {} };
+    tokio::time::timeout(std::time::Duration::from_secs(5), changes).await.expect("the change is reported in time");
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn the_overlay_link_routes_exactly_the_given_blocks() {
         network.remove_overlay_link().await.expect("removes");
         network.remove_overlay_addresses().await.expect("removes");
         network.remove_overlay_addresses().await.expect("removes again");
-        assert!(TcpListener::bind((OVERLAY, 0)).is_err(), "the mesh address is gone");
+        assert!(TcpListener::bind((OVERLAY, 0)).is_err(), "the overlay address is gone");
     });
 }
 
@@ -287,7 +287,11 @@ fn blocks_of_neighbours_are_routed_by_them_and_only_out_of_the_uplink() {
                 BTreeMap::from([(block("10.64.1.0/26"), ip(neighbour)), (block("10.64.2.0/26"), ip(neighbour))]);
             network.set_plain_routes(uplink, &blocks).await.expect("routes");
             assert!(by("oif up0").contains(&format!("via {neighbour} dev up0")), "{}", by("oif up0"));
-            assert!(by("").contains(&format!("dev {}", link.entry)), "the node's own way stays: {}", by(""));
+            assert!(
+                by("").contains(&format!("dev {}", link.entry)),
+                "the route into the overlay link stays: {}",
+                by("")
+            );
         }
         let far = BTreeMap::from([(block("10.64.3.0/26"), ip("198.51.100.7"))]);
         let refused = network.set_plain_routes(uplink, &far).await.expect_err("it is nobody's neighbour");
@@ -356,7 +360,7 @@ fn egress_is_masqueraded_and_unsolicited_ingress_is_dropped() {
             |_: &_| TcpStream::connect_timeout(&"10.64.9.10:8080".parse().expect("one"), Duration::from_millis(400));
         assert!(netns::run_in(&world, intrude).expect("enters").is_err(), "reached from outside");
 
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         network.remove_firewall().expect("again");
         assert!(!forwards("up0") && !network.has_firewall().expect("lists"), "as it was before");
     });
@@ -407,7 +411,7 @@ fn a_port_at_another_interface_is_forwarded_to_its_allocation() {
         network.restore(&marks).expect("restores");
         network.forward_ports(&[port(None)].into()).expect("forwards");
         assert!(dial(80).is_ok() && refuses_from("up0"), "as before somebody flushed the rules");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert!(!forwards("up0") && !refuses_from("up0"), "as it was before");
     });
 }
@@ -424,12 +428,12 @@ fn global_forwarding_is_left_enabled() {
         assert!(network.is_router(Some("up0"))[0]);
         network.apply_firewall(Some("up0")).expect("guards again");
         assert!(!refuses_others(), "answers to its containers");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert!(forwards("up0"), "its containers need it");
         sh("sysctl -qw net.ipv4.ip_forward=0");
         network.apply_firewall(Some("up0")).expect("guards");
         sh("sysctl -qw net.ipv4.ip_forward=1");
-        network.remove_firewall().expect("takes the rules away, though nobody looked since");
+        network.remove_firewall().expect("removes the rules without a prior check");
         assert!(forwards("up0"));
         let attached = network.attach(&attachment("10.64.9.12")).await.expect("attaches");
         sh("sysctl -qw net.ipv4.ip_forward=0");
@@ -490,7 +494,7 @@ fn an_uplink_that_a_router_leaves_out_leads_to_allocations_alone() {
             network.reserve_ports(&[50_052].into()).expect("keeps");
             assert!(forwards("up0") && refuses_from("up0"));
         }
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert!(!forwards("up0"), "as it was");
     });
 }
@@ -513,7 +517,7 @@ fn a_machine_is_as_it_was_also_after_somebody_has_flushed_the_rules() {
         assert!(!network.has_firewall().expect("lists"), "the rules are another matter");
         network.apply_firewall(Some("up0")).expect("guards again");
         assert_eq!(network.saved_state().expect("lists"), marks);
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         let reserved = fs::read_to_string("/proc/sys/net/ipv4/ip_local_reserved_ports").expect("a parameter");
         assert_eq!((forwards("up0"), reserved.trim()), (false, ""));
     });
@@ -529,7 +533,7 @@ fn a_strict_reverse_path_check_is_strict_again_without_the_node() {
         network.loosen_reverse_path("up0").expect("loosens");
         network.apply_firewall(Some("up0")).expect("guards");
         assert_eq!(check().trim(), "2");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert_eq!(check().trim(), "1");
     });
 }
@@ -569,7 +573,7 @@ fn containers_in_an_engines_own_network_reach_allocations() {
         sh("ip link set up0 down; ip link set up0 name docker0; ip link set docker0 up");
         sh(&format!("ip -n {}world route replace 10.64.0.0/11 via 192.0.2.1", network.netns_prefix()));
         let _held = netns::run_in(&world, dial).expect("enters").expect("a container reaches it");
-        assert_eq!(inside.accept().expect("a connection").1.ip(), ip(OVERLAY), "which other nodes know the way to");
+        assert_eq!(inside.accept().expect("a connection").1.ip(), ip(OVERLAY), "which other nodes have a route to");
     });
 }
 
@@ -593,7 +597,7 @@ fn frontend_ports_are_never_used_as_source_ports() {
         network.apply_firewall(None).expect("guards again");
         keep(&[50_001]);
         assert_eq!(reserved().trim(), "9000-9001,50000-50001");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert_eq!(reserved().trim(), "9000-9001,50000", "the operator's own stay");
         let many: Vec<String> = (10_000..20_000).step_by(2).map(|port| port.to_string()).collect();
         fs::write("/proc/sys/net/ipv4/ip_local_reserved_ports", many.join(",")).expect("a parameter");
@@ -608,9 +612,8 @@ fn foreign_rules_are_reported_but_not_changed() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
         let _world = world(&network);
-        sh(
-            "nft add table inet own; nft add chain inet own forward '{ type filter hook forward priority 0; policy drop; }'",
-        );
+        sh("nft add table inet own; nft add chain inet own forward '{ type filter hook forward priority 0; policy \
+             drop; }'");
         sh("sysctl -qw net.ipv4.conf.up0.forwarding=1");
         network.apply_firewall(Some("up0")).expect("guards");
         network.add_iptables_rules().expect("finds none to open");
@@ -622,7 +625,7 @@ fn foreign_rules_are_reported_but_not_changed() {
         sh(&format!("nft delete table ip meshctl-{}", network.node));
         assert!(!network.has_firewall().expect("lists"));
         network.apply_firewall(Some("up0")).expect("guards again");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert!(forwards("up0"), "it was on before");
         sh("nft add chain inet own input '{ type filter hook input priority 0; policy drop; }'
             nft add table inet firewalld
@@ -632,7 +635,7 @@ fn foreign_rules_are_reported_but_not_changed() {
         let reported = |(chain, by_node): (&str, bool)| (chain == "filter_FORWARD", chain.to_owned(), by_node);
         assert_eq!(refused_by(), [forward, input, zones].map(reported));
         sh("nft add rule inet own input iifname 'mc*' accept");
-        assert_eq!(refused_by(), [zones].map(reported), "whoever has a rule for allocations knows of them");
+        assert_eq!(refused_by(), [zones].map(reported), "a firewall with a rule for allocations is not reported");
         sh("iptables -P INPUT DROP; iptables -P FORWARD DROP");
         network.add_iptables_rules().expect("opens what is forwarded alone");
         assert_eq!(refused_by(), [zones, ("INPUT", true)].map(reported), "our own rule there says nothing of it");
@@ -716,7 +719,7 @@ fn allocations_reach_the_world_beside_a_docker_that_drops_what_is_forwarded() {
             |_: &_| TcpStream::connect_timeout(&"10.64.9.30:8080".parse().expect("one"), Duration::from_millis(400));
         let refused = netns::run_in(&world, intrude).expect("enters").expect_err("nothing listens");
         assert_eq!(refused.kind(), std::io::ErrorKind::TimedOut, "what comes in is dropped, not answered");
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         assert_eq!(rules(), 0);
     });
 }
@@ -736,7 +739,7 @@ fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
         for wanted in [&one, &two, &one] {
             network.attach(wanted).await.expect("attaches, and completes what is there");
         }
-        network.add_loopback_ipv6(mapped_ipv6(ip(OVERLAY))).await.expect("an address to speak from");
+        network.add_loopback_ipv6(mapped_ipv6(ip(OVERLAY))).await.expect("a source address");
         network.apply_firewall(Some("up0")).expect("guards");
         network.apply_firewall_ipv6(Some("up0")).expect("guards IPv6");
 
@@ -759,11 +762,11 @@ fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
         let intrude = move |_: &_| TcpStream::connect_timeout(&address, Duration::from_millis(400));
         assert!(netns::run_in(&world, intrude).expect("enters").is_err(), "reached from outside");
 
-        network.remove_firewall().expect("takes the rules away");
+        network.remove_firewall().expect("removes the rules");
         let forwards = fs::read_to_string("/proc/sys/net/ipv6/conf/up0/forwarding").expect("a parameter");
         assert_eq!(forwards.trim(), "0", "as it was before");
         network.remove_overlay_addresses().await.expect("removes");
-        assert!(TcpListener::bind((mapped_ipv6(ip(OVERLAY)), 0)).is_err(), "the mesh address's twin is gone");
+        assert!(TcpListener::bind((mapped_ipv6(ip(OVERLAY)), 0)).is_err(), "the mapped overlay address is gone");
     });
 }
 

@@ -1,5 +1,5 @@
-//! Describes the maps that an earlier agent has left, for reports until the first routing arrives. Frontends, backends and
-//! shares are the kernel's. An older routing only supplies the names, which the maps do not have.
+//! Describes the maps that an earlier agent has left, for reports until the first routing arrives. Frontends, backends
+//! and shares are the kernel's. An older routing only supplies the names, which the maps do not have.
 
 use super::{Compilation, HOST_PORT, service_tag};
 use crate::image::MapImage;
@@ -13,7 +13,8 @@ use std::net::{IpAddr, Ipv4Addr};
 const UNKNOWN: &str = "<unknown>";
 
 impl Compilation {
-    /// A compilation that lists the services in the image of `indices`. It is for reports only, and must not be updated.
+    /// A compilation that lists the services in the image of `indices`. It is for reports only, and must not be
+    /// updated.
     pub fn adopted(indices: crate::Indices, names: &RoutingSnapshot) -> Self {
         Self {
             services: services(indices.image(), names),
@@ -52,7 +53,7 @@ fn services(image: &MapImage, names: &RoutingSnapshot) -> Vec<ServiceRoutes> {
     services
 }
 
-/// The frontends that lead somewhere, by the tag of their service; virtual addresses first.
+/// The frontends that have backends, by the tag of their service; virtual addresses first.
 fn frontends(image: &MapImage) -> BTreeMap<u32, Vec<FrontendRoute>> {
     let mut found: BTreeMap<u32, Vec<FrontendRoute>> = BTreeMap::new();
     // The entries for IPv6 repeat those for IPv4.

@@ -1,5 +1,5 @@
-//! Frontends by address family. An instance may accept only one: it listens on no other, or it is outside the mesh, where
-//! it is reached by the family of its address. Clients of each family are balanced over the instances that accept them.
+//! Frontends by address family. An instance may accept only one: it listens on no other, or it is external and reached
+//! by the family of its address. Clients of each family are balanced over the instances that accept them.
 
 use super::{Compiler, EdgePort, Placed, eligible, family_flag, policy_flag, steering, vip_key};
 use crate::routes::{FrontendRoute, FrontendSource};
@@ -8,7 +8,7 @@ use model::{Families, RoutedService, Steering};
 use std::net::IpAddr;
 
 impl Compiler<'_> {
-    /// Adds a frontend that leads to these instances. If they differ in what they accept, IPv6 clients have an entry and
+    /// Adds a frontend for these instances. If they differ in what they accept, IPv6 clients have an entry and
     /// a ring of their own. `flags` may limit the frontend to one family.
     pub(super) fn add_balanced_frontend(
         &mut self,

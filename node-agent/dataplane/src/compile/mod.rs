@@ -5,7 +5,10 @@
 //! but keeps its backend entry, so that its existing flows continue.
 
 mod adopted;
+mod backends;
+mod edges;
 mod families;
+mod frontends;
 mod peers;
 mod ports;
 mod update;
@@ -14,15 +17,13 @@ pub(crate) use ports::HOST_PORT;
 pub use update::{Changes, update};
 
 use crate::image::{MAPPED_LEN, MapImage};
-use crate::indices::{AssignedRing, BackendKey, IdAllocator, Indices, RingMember, Table, TableFull};
+use crate::indices::{BackendKey, IdAllocator, Indices, Table, TableFull};
 use crate::intentions::Intentions;
-use crate::maglev::Member;
 use crate::problem::{RouteProblem, RouteProblemKind};
-use crate::routes::{BackendRoute, BackendState, FrontendRoute, FrontendSource, ServiceRoutes};
-use crate::shares::{self, Candidate};
+use crate::routes::{BackendRoute, FrontendRoute, FrontendSource, ServiceRoutes};
 use crate::snapshot::{Mac, Snapshot, Uplink};
-use crate::tags::{self, EdgePort, EdgeRoute, Proto};
-use abi::{Backend, Be16, Be32, Ip6, Node, Policy, Source, VipKey, VipValue};
+use crate::tags::{self, EdgePort, Proto};
+use abi::{Be16, Be32, Ip6, Node, Source, VipKey, VipValue};
 use ipnet::IpNet;
 use model::{
     EVERY_PORT, Families, Health, Instance, InstanceNetwork, NodeId, RoutedNode, RoutedService, Steering, Timestamp,
@@ -31,9 +32,8 @@ use model::{
 use peers::Peers;
 pub use ports::ForwardedPort;
 use ports::{Allowlists, HostPorts};
-use route_tags::tag::Excerpt;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,7 +49,7 @@ pub struct Compilation {
     host_ports: BTreeMap<IpAddr, HostPorts>,
     edges: BTreeMap<VipKey, Edge>,
     allowlists: Allowlists,
-    /// Services with instances that may see this node's address instead of their client's.
+    /// Services whose flows this node may source-NAT.
     snat_services: BTreeSet<String>,
     /// Times at which services have to be compiled again although nothing has changed, because a slow start
     /// progresses.
@@ -77,9 +77,9 @@ impl Compilation {
         self.indices.intentions.protects_any_at(address)
     }
 
-    /// Ports of the node that lead to instances or allocations, for either protocol, and the source ports
-    /// used for flows to backends outside the mesh, from `outside_from` on. They must be kept from the node's own connections,
-    /// because the kernel may be configured to use any port for those.
+    /// Ports of the node that are frontends, for either protocol, and the source ports for flows to external backends,
+    /// from `external_port_min` on. They must be reserved, because the kernel may be configured to use any port for the
+    /// node's own connections.
     pub fn node_ports(&self, external_port_min: u16) -> BTreeSet<u16> {
         let of_allocs = self.host_ports.values().flat_map(HostPorts::numbers);
         let of_clients = (!self.snat_services.is_empty()).then_some(external_port_min..=u16::MAX);
@@ -87,7 +87,7 @@ impl Compilation {
         dialled.chain(of_allocs).chain(of_clients.into_iter().flatten()).collect()
     }
 
-    /// All frontends of a service, including host ports that lead directly to one of its instances on this
+    /// All frontends of a service, including host ports that forward directly to one of its instances on this
     /// node.
     pub fn frontends_of<'a>(&'a self, service: &'a ServiceRoutes) -> impl Iterator<Item = &'a FrontendRoute> {
         let ports = |backend: &'a BackendRoute| Some(self.host_ports.get(&backend.address)?.to(backend));
@@ -150,13 +150,6 @@ struct Placed<'a> {
     key: BackendKey,
     id: u32,
     proto: Proto,
-}
-
-/// What asks for an address and port of the node.
-struct EdgeRequest<'a> {
-    tags: BTreeSet<&'a str>,
-    /// Whose clients it is for: the entry of an IPv4 address may stand for an IPv6 one, too.
-    families: Families,
 }
 
 /// The service that has an edge port, and its allocations.
@@ -299,128 +292,6 @@ impl<'a> Compiler<'a> {
         });
     }
 
-    fn route(&self, placed: &Placed<'_>, slow_start: Duration) -> BackendRoute {
-        let grows = self.assigner.active_time(placed.key).is_some_and(|age| age < slow_start);
-        let state = match BackendState::of(placed.instance) {
-            BackendState::Active if grows => BackendState::SlowStart,
-            state => state,
-        };
-        route(placed.instance, placed.proto, placed.id, state)
-    }
-
-    /// Instances on nodes that are down.
-    fn down_backends(&self, service: &'a RoutedService) -> impl Iterator<Item = BackendRoute> {
-        let lost =
-            service.instances.iter().filter(|one| one.network != InstanceNetwork::External && self.is_node_down(one));
-        let down = |(one, proto): (&Instance, Proto)| route(one, proto, abi::BACKEND_NONE, BackendState::Down);
-        lost.flat_map(|one| protos(one).map(move |proto| (&**one, proto))).map(down)
-    }
-
-    fn is_node_down(&self, instance: &Instance) -> bool {
-        self.peers.is_down(instance.node_id)
-    }
-
-    fn place_instances(&mut self, service: &'a RoutedService) -> Vec<Placed<'a>> {
-        let tag = service_tag(&service.name);
-        let mut placed = Vec::new();
-        for instance in &service.instances {
-            for proto in protos(instance) {
-                match self.place(instance, proto, tag) {
-                    Ok(entry) => placed.extend(entry),
-                    Err(kind) => self.report(&service.name, kind),
-                }
-            }
-        }
-        self.flag_backends(&placed);
-        placed
-    }
-
-    /// Gives the instance an entry in the backend map. `None` if its node is down: then it gets no packets,
-    /// whatever the catalog says about its health.
-    fn place(
-        &mut self,
-        instance: &'a Instance,
-        proto: Proto,
-        tag: u32,
-    ) -> Result<Option<Placed<'a>>, RouteProblemKind> {
-        if instance.address.is_unspecified() || instance.port == 0 || instance.address.is_loopback() {
-            return unaddressable(instance);
-        }
-        // Registered as outside the mesh, but running on this node. It has to be treated as local, because
-        // packets to the node's own address never leave it.
-        let is_own = self.snapshot.uplink.as_ref().is_some_and(|uplink| uplink.is_own_address(instance.address));
-        let (network, node) = match instance.network {
-            InstanceNetwork::External if is_own => (InstanceNetwork::Host, Some(abi::NODE_SELF)),
-            InstanceNetwork::External => (InstanceNetwork::External, Some(abi::NODE_EXTERNAL)),
-            network => (network, self.peers.index(instance.node_id)),
-        };
-        let Some(node) = node else { return self.unplaced(instance) };
-        let addr = match instance.address {
-            IpAddr::V4(address) => address.into(),
-            // A process of this node listens at all of its addresses, or it cannot be reached.
-            IpAddr::V6(_) if is_own => self.image.uplink.addr,
-            IpAddr::V6(address) => self.external_ipv6(address, network)?,
-        };
-        // An instance that serves every port receives packets at the port that was dialled.
-        let port = if instance.vip_port == Some(EVERY_PORT) { EVERY_PORT } else { instance.port };
-        let key = BackendKey { addr, port: Be16::new(port), proto: proto.number(), service: tag };
-        let id = self.assigner.backend(key).map_err(|full| self.on_table_full(full))?;
-        let local = if node == abi::NODE_SELF { abi::BACKEND_LOCAL } else { 0 };
-        let location = match network {
-            InstanceNetwork::Bridge => 0,
-            InstanceNetwork::Host => abi::BACKEND_HOST,
-            InstanceNetwork::External => abi::BACKEND_EXTERNAL,
-        };
-        let BackendKey { addr, port, proto: number, service } = key;
-        self.image.backends.insert(id, Backend { addr, port, proto: number, flags: local | location, node, service });
-        Ok(Some(Placed { instance, key, id, proto }))
-    }
-
-    /// The IPv4 address that stands for the IPv6 address of an instance outside the mesh.
-    fn external_ipv6(&mut self, address: Ipv6Addr, network: InstanceNetwork) -> Result<Be32, RouteProblemKind> {
-        let is_reachable =
-            self.snapshot.uplink.as_ref().is_none_or(|uplink| uplink.address_ipv6.is_some() || !uplink.has_interface());
-        if network != InstanceNetwork::External || !is_reachable || self.snapshot.routing.ipv6_prefix.is_none() {
-            return Err(RouteProblemKind::NoIpv6Uplink { address });
-        }
-        let (address, is_full) =
-            (Ip6::from(address), self.image.external_ipv6.len() == abi::maps::EXTERNAL_BACKENDS_MAX as usize);
-        match self.image.external_ipv6.get(&address.surrogate()) {
-            Some(existing) if *existing == address => {}
-            Some(existing) => {
-                return Err(RouteProblemKind::SurrogateCollision { address: address.into(), other: (*existing).into() });
-            }
-            None if is_full => return Err(self.on_table_full(Table::ExternalIpv6.full(1))),
-            None => drop(self.image.external_ipv6.insert(address.surrogate(), address)),
-        }
-        Ok(address.surrogate())
-    }
-
-    fn unplaced(&self, instance: &Instance) -> Result<Option<Placed<'a>>, RouteProblemKind> {
-        let (address, port, node) = (instance.address, instance.port, instance.node_name.clone());
-        if self.peers.is_down(instance.node_id) {
-            Ok(None)
-        } else if self.peers.is_known(instance.node_id) {
-            Err(table_full(Table::Nodes))
-        } else {
-            Err(RouteProblemKind::NodeUnknown { address, port, node })
-        }
-    }
-
-    /// Marks backends that get no new flows. Two registrations may share a backend: it is draining only if
-    /// both are, and critical only if both are.
-    fn flag_backends(&mut self, placed: &[Placed<'_>]) {
-        let eligible_ids: BTreeSet<u32> = eligible(placed.iter()).iter().map(|placed| placed.id).collect();
-        let works = |placed: &&Placed<'_>| placed.instance.health != Health::Critical;
-        let working: BTreeSet<u32> = placed.iter().filter(works).map(|placed| placed.id).collect();
-        for idle in placed.iter().filter(|placed| !eligible_ids.contains(&placed.id)) {
-            if let Some(backend) = self.image.backends.get_mut(&idle.id) {
-                let critical = if working.contains(&idle.id) { 0 } else { abi::BACKEND_CRITICAL };
-                backend.flags |= abi::BACKEND_DRAINING | critical;
-            }
-        }
-    }
-
     /// Adds a frontend for each port that the service's instances use on its virtual address, which is
     /// nearly always a single one.
     fn add_vips(&mut self, service: &RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
@@ -439,8 +310,8 @@ impl<'a> Compiler<'a> {
             }
             self.vip_owners.insert(dialled, service.name.clone());
             let backends: Vec<_> = placed.iter().filter(|placed| requested(placed) == Some(port)).collect();
-            let whole = if port.port == EVERY_PORT { abi::VIP_WILDCARD_PORT } else { 0 };
-            let flags = abi::VIP_CLUSTER_IP | whole | self.per_packet_flag(&settings);
+            let every_port = if port.port == EVERY_PORT { abi::VIP_WILDCARD_PORT } else { 0 };
+            let flags = abi::VIP_CLUSTER_IP | every_port | self.per_packet_flag(&settings);
             frontends.extend(self.add_balanced_frontend(service, dialled, flags, &backends, FrontendSource::Vip));
         }
         if !frontends.is_empty() {
@@ -466,107 +337,6 @@ impl<'a> Compiler<'a> {
         lost.chain(declared).collect()
     }
 
-    fn add_edges(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
-        let requested = self.edge_routes(service);
-        let Some(uplink) = &self.snapshot.uplink else { return Vec::new() };
-        let settings = steering(service);
-        let mut frontends = Vec::new();
-        for ((port, addr), EdgeRequest { tags, families }) in self.edge_requests(uplink, &requested) {
-            let dialled = vip_key(addr, port);
-            let free = check_first_ipv6(uplink, dialled, families)
-                .and_then(|()| check_edge(uplink, dialled, port, &self.edges));
-            if let Err(kind) = free.and_then(|()| self.check_held(uplink, service, dialled, port)) {
-                self.report(&service.name, kind);
-                continue;
-            }
-            let Some(families) = self.free_families(&service.name, uplink, dialled, port, families) else { continue };
-            let is_match = |placed: &&Placed<'_>| placed.proto == port.proto && has_tag(placed.instance, &tags);
-            let (elsewhere, matching): (Vec<_>, Vec<_>) =
-                placed.iter().filter(is_match).partition(|placed| uplink.is_other_address(placed.instance.address));
-            if elsewhere.iter().any(|placed| (placed.key.addr, placed.key.port) == (addr, dialled.port)) {
-                // The instance itself listens there.
-                continue;
-            }
-            if let Some(Instance { address, port, .. }) = elsewhere.first().map(|placed| placed.instance) {
-                self.report(&service.name, RouteProblemKind::OtherAddress { address: *address, port: *port });
-            }
-            self.edges.insert(dialled, Edge::new(service, &matching));
-            // Who listens at the node's own address does so at its IPv6 addresses, too.
-            let at = if self.image.edges.contains_key(&addr) { self.image.uplink.addr } else { addr };
-            let is_here = matching.iter().any(|placed| (placed.key.addr, placed.key.port) == (at, dialled.port));
-            let here = if is_here { abi::VIP_HOST_LISTENER } else { 0 };
-            let flags = abi::VIP_EDGE | here | family_flag(families) | self.per_packet_flag(&settings);
-            frontends.extend(self.add_balanced_frontend(service, dialled, flags, &matching, FrontendSource::Edge));
-        }
-        frontends
-    }
-
-    /// The addresses and ports of this node that the routes apply to, with the tags that ask for them.
-    fn edge_requests<'t>(
-        &self,
-        uplink: &Uplink,
-        requested: &BTreeMap<EdgeRoute, BTreeSet<&'t str>>,
-    ) -> BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> {
-        let mut dialled: BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> = BTreeMap::new();
-        for (route, tags) in requested {
-            let is_ipv6 = route.address.is_some_and(|only| only.is_ipv6());
-            let families = if is_ipv6 { Families::Ipv6 } else { Families::Both };
-            // Without IPv6 in the mesh, the programs leave it to the stack.
-            let is_served = !is_ipv6 || self.snapshot.routing.ipv6_prefix.is_some();
-            let is_selected = |addr: &Be32| route.address.is_none_or(|only| self.image.map_key(only) == Some(*addr));
-            for addr in uplink.addresses().filter(|addr| is_served && is_selected(addr)) {
-                let matching = dialled
-                    .entry((route.port, addr))
-                    .or_insert_with(|| EdgeRequest { tags: BTreeSet::new(), families });
-                matching.tags.extend(tags);
-                matching.families = matching.families.merge(families);
-            }
-        }
-        dialled
-    }
-
-    /// The address families whose clients a port of the node can lead elsewhere. A program that listens at a single IPv6
-    /// address has the port there, which is reported to `asker`. `None` if nothing is left of what was `asked`.
-    fn free_families(
-        &mut self,
-        owner: &str,
-        uplink: &Uplink,
-        dialled: VipKey,
-        port: EdgePort,
-        requested: Families,
-    ) -> Option<Families> {
-        let Some(address) = uplink.held_ipv6_address(dialled, port) else { return Some(requested) };
-        self.report(owner, RouteProblemKind::PortHeldAt((address, port.port).into()));
-        // The node's own address also stands for its first IPv6 address.
-        (be32(uplink.address) == Some(dialled.addr)).then_some(Families::Ipv4)
-    }
-
-    /// Fails if another program listens on the port of this address, which it keeps. If an instance of the service runs in
-    /// this node's network, it may itself be that program.
-    fn check_held(
-        &self,
-        uplink: &Uplink,
-        service: &RoutedService,
-        dialled: VipKey,
-        requested: EdgePort,
-    ) -> Result<(), RouteProblemKind> {
-        let at = match self.image.edges.get(&dialled.addr) {
-            Some(edge) => IpAddr::V6((*edge).into()),
-            None => IpAddr::V4(dialled.addr.into()),
-        };
-        let is_held = |address| uplink.held_ports.contains(&(address, requested));
-        let mut here = service.instances.iter().filter(|one| one.node_id == self.snapshot.node_id);
-        if !is_held(at) || here.any(|one| one.network == InstanceNetwork::Host && one.port == requested.port) {
-            return Ok(());
-        }
-        let everywhere = uplink.served_addresses().all(is_held);
-        Err(if everywhere {
-            RouteProblemKind::PortHeld(requested)
-        } else {
-            RouteProblemKind::PortHeldAt((at, requested.port).into())
-        })
-    }
-
     /// The flag for frontends to which sockets are not redirected.
     fn per_packet_flag(&self, requested: &Steering) -> u16 {
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
@@ -578,48 +348,7 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Writes a frontend's policy: allowed clients, affinity and direct replies. Clients whose range does
-    /// not fit into the table are refused.
-    fn add_policy(&mut self, service: &str, dialled: VipKey, frontend: u32, requested: &Steering) {
-        if policy_flag(requested) == 0 {
-            return;
-        }
-        let direct = if requested.direct { abi::POLICY_DSR } else { 0 };
-        let sources = if requested.allow.is_empty() { 0 } else { abi::POLICY_SOURCES };
-        let affinity = u32::try_from(requested.affinity.as_secs()).unwrap_or(u32::MAX);
-        let (flags, dialled) = (direct | sources, affinity_key(dialled));
-        self.image.policies.insert(frontend, Policy { affinity, flags, service: service_tag(service), dialled });
-        let capacity = abi::maps::SOURCES_MAX as usize;
-        for range in &requested.allow {
-            if self.image.sources.len() == capacity {
-                let kind = self.on_table_full(Table::Sources.full(1));
-                self.report(service, kind);
-                break;
-            }
-            self.image.sources.insert(source_of(frontend.into(), range));
-        }
-    }
-
-    /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
-    fn edge_routes(&mut self, service: &'a RoutedService) -> BTreeMap<EdgeRoute, BTreeSet<&'a str>> {
-        let tags: BTreeSet<&str> =
-            service.instances.iter().flat_map(|instance| &instance.tags).map(|t| t.as_str()).collect();
-        let mut routes: BTreeMap<EdgeRoute, BTreeSet<&str>> = BTreeMap::new();
-        for tag in tags {
-            match tags::parse(tag) {
-                None => {}
-                Some(Ok(route)) => {
-                    routes.entry(route).or_default().insert(tag);
-                }
-                Some(Err(problem)) => {
-                    self.report(&service.name, RouteProblemKind::Tag { tag: Excerpt::of(tag), problem });
-                }
-            }
-        }
-        routes
-    }
-
-    /// Converts a full table to a problem. `count_overflow` adds later how much room would have been needed.
+    /// Converts a full table to a problem. `count_overflow` later adds the capacity that would have been needed.
     fn on_table_full(&mut self, full: TableFull) -> RouteProblemKind {
         *self.overflow.entry(full.table).or_default() += full.entries;
         table_full(full.table)
@@ -630,93 +359,6 @@ impl<'a> Compiler<'a> {
             if let RouteProblemKind::TableFull { table, needed, capacity } = &mut problem.kind {
                 let overflow = self.overflow.iter().find(|(overflow, _)| overflow.name() == *table);
                 *needed = capacity.saturating_add(overflow.map_or(0, |(_, entries)| *entries));
-            }
-        }
-    }
-
-    fn check_weights(&mut self, service: &RoutedService, port: u16, members: &[RingMember]) {
-        if !members.is_empty() && members.iter().all(|member| member.member.weight == 0) {
-            self.report(&service.name, RouteProblemKind::NoWeight { port });
-        }
-    }
-
-    /// Members of a ring, in an order that is the same on all nodes. An address that is registered twice
-    /// counts once, with the greater weight.
-    fn ring_members(
-        &mut self,
-        service: &RoutedService,
-        dialled: &VipKey,
-        eligible: &[&Placed<'_>],
-        steering: &Steering,
-    ) -> Vec<RingMember> {
-        let mut by_id: BTreeMap<u32, &Placed<'_>> = BTreeMap::new();
-        for placed in eligible {
-            let existing = by_id.entry(placed.id).or_insert(placed);
-            if placed.instance.weight > existing.instance.weight {
-                *existing = placed;
-            }
-        }
-        let mut candidates: Vec<Candidate> =
-            by_id.values().map(|placed| self.candidate(placed, steering.slow_start)).collect();
-        if !steering.slow_start.is_zero() {
-            let slots = self.assigner.slots_of(dialled, by_id.keys());
-            let ages = shares::ages_by_slots(&candidates, &slots, steering.slow_start);
-            for ((candidate, placed), age) in candidates.iter_mut().zip(by_id.values()).zip(ages) {
-                candidate.age = candidate.age.or(age);
-                age.into_iter().for_each(|age| self.assigner.resume(placed.key, age));
-            }
-        }
-        if let Some(wait) = shares::next_step(&candidates, steering.slow_start) {
-            let next = self.snapshot.now.plus(wait);
-            let known = self.next_changes.entry(service.name.clone()).or_insert(next);
-            *known = next.min(*known);
-        }
-        let weights = shares::shares(&candidates, steering);
-        let member = |((id, placed), weight): ((&u32, &&Placed<'_>), u16)| RingMember {
-            member: Member { key: placed.key.member_key(), weight },
-            id: *id,
-        };
-        let mut members: Vec<RingMember> = by_id.iter().zip(weights).map(member).collect();
-        members.sort();
-        members
-    }
-
-    fn candidate(&mut self, placed: &Placed<'_>, slow_start: Duration) -> Candidate {
-        let age = (!slow_start.is_zero()).then(|| self.assigner.track_active_time(placed.key)).flatten();
-        Candidate { weight: placed.instance.weight, age, near: self.peers.is_near(placed.instance.node_id) }
-    }
-
-    fn add_frontend(
-        &mut self,
-        service: &str,
-        key: VipKey,
-        flags: u16,
-        members: Vec<RingMember>,
-        source: FrontendSource,
-    ) -> Result<FrontendRoute, TableFull> {
-        let AssignedRing { index: ring, is_stale: is_kept } = self.assigner.ring(&key, members)?;
-        if is_kept {
-            self.report(service, RouteProblemKind::RingStale { port: key.port.get() });
-        }
-        let frontend = u16::try_from(ring).map_err(|_| TableFull { table: Table::Frontends, entries: 1 })?;
-        if flags & abi::VIP_WILDCARD_PORT != 0 {
-            self.image.uplink.flags |= abi::UPLINK_WILDCARD_PORTS;
-        }
-        let edge = self.image.edges.get(&key.addr).copied();
-        let flags = flags | if edge.is_some() { abi::VIP_ONLY_IPV6 } else { 0 };
-        self.image.vips.insert(key, VipValue { frontend, flags, ring });
-        self.pending_keys.push((key, ring));
-        let address = edge.map_or_else(|| Ipv4Addr::from(key.addr).into(), |edge| Ipv6Addr::from(edge).into());
-        Ok(FrontendRoute { address, port: key.port.get(), proto: Proto::of(key.proto), ring, source })
-    }
-
-    fn or_report(&mut self, service: &str, added: Result<FrontendRoute, TableFull>) -> Option<FrontendRoute> {
-        match added {
-            Ok(frontend) => Some(frontend),
-            Err(full) => {
-                let kind = self.on_table_full(full);
-                self.report(service, kind);
-                None
             }
         }
     }
@@ -735,8 +377,8 @@ fn table_full(table: Table) -> RouteProblemKind {
     RouteProblemKind::TableFull { table: table.name(), needed: capacity, capacity }
 }
 
-/// Whether the instance may see this node's address instead of its client's: always if it is outside
-/// the mesh, and for an instance in another node's network when that node itself is the client.
+/// Whether the instance may see this node's address instead of its client's: always if it is external, and for an
+/// instance in another node's host network when that node itself is the client.
 fn needs_snat(instance: &Instance, own: NodeId) -> bool {
     match instance.network {
         InstanceNetwork::Bridge => false,
@@ -745,98 +387,10 @@ fn needs_snat(instance: &Instance, own: NodeId) -> bool {
     }
 }
 
-/// Skips an instance without address or port. That is a problem only if its tags or its VIP port ask
-/// for a route.
-fn unaddressable<'a>(instance: &Instance) -> Result<Option<Placed<'a>>, RouteProblemKind> {
-    let is_match =
-        instance.vip_port.is_some() || instance.tags.iter().any(|tag| matches!(tags::parse(tag), Some(Ok(_))));
-    let Instance { address, port, alloc_id, .. } = *instance;
-    if is_match { Err(RouteProblemKind::NoAddress { address, port, alloc_id }) } else { Ok(None) }
-}
-
-/// Refuses a route at the node's first IPv6 address alone. That shares its entry with the node's own address, whose clients
-/// would be refused, and which no other service could have.
-fn check_first_ipv6(uplink: &Uplink, dialled: VipKey, named: Families) -> Result<(), RouteProblemKind> {
-    let (own, port) = (uplink.address, dialled.port.get());
-    match uplink.address_ipv6 {
-        Some(first) if named == Families::Ipv6 && be32(own) == Some(dialled.addr) => {
-            Err(RouteProblemKind::FirstIpv6 { port, first, own })
-        }
-        _ => Ok(()),
-    }
-}
-
-fn check_edge(
-    uplink: &Uplink,
-    dialled: VipKey,
-    requested: EdgePort,
-    edges: &BTreeMap<VipKey, Edge>,
-) -> Result<(), RouteProblemKind> {
-    let port = requested.port;
-    let is_withheld = || uplink.withheld_ports.iter().any(|ports| ports.contains(&port));
-    match edges.get(&dialled) {
-        Some(edge) => Err(RouteProblemKind::PortTaken { port, holder: edge.service.clone() }),
-        None if uplink.reserved_ports.contains(&requested) || is_withheld() => {
-            Err(RouteProblemKind::PortReserved { port })
-        }
-        None => Ok(()),
-    }
-}
-
-impl Uplink {
-    /// The node's addresses at which tags open ports. The first one stands for the first IPv6 address, too.
-    fn served_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
-        let more = self.secondary_addresses.iter().copied().map(IpAddr::V4);
-        [self.address].into_iter().chain(more).chain(self.secondary_addresses_ipv6.iter().copied().map(IpAddr::V6))
-    }
-
-    /// Addresses at which outside clients reach the node, its own one first. That stands for its first IPv6
-    /// address, too; others have stand-ins.
-    fn addresses(&self) -> impl Iterator<Item = Be32> + '_ {
-        let more = self.secondary_addresses.iter().map(|address| (*address).into());
-        let surrogates = self.secondary_addresses_ipv6.iter().map(|address| Ip6::from(*address).surrogate());
-        be32(self.address).into_iter().chain(more).chain(surrogates)
-    }
-
-    /// The IPv6 address that `dialled` stands for, if a program listens on the port at exactly this one.
-    fn held_ipv6_address(&self, dialled: VipKey, requested: EdgePort) -> Option<Ipv6Addr> {
-        let stands_for = |address: &Ipv6Addr| match self.address_ipv6 == Some(*address) {
-            true => be32(self.address) == Some(dialled.addr),
-            false => Ip6::from(*address).surrogate() == dialled.addr,
-        };
-        let existing = self.held_ipv6.iter().filter(|(_, existing)| *existing == requested);
-        existing.map(|(address, _)| *address).find(stands_for)
-    }
-
-    /// Whether the programs know the node's own instances by this address, or by one that stands for it.
-    fn is_own_address(&self, address: IpAddr) -> bool {
-        match address {
-            IpAddr::V4(_) => self.address == address,
-            IpAddr::V6(address) => {
-                self.address_ipv6 == Some(address) || self.secondary_addresses_ipv6.contains(&address)
-            }
-        }
-    }
-
-    /// Whether the address is this node's, but not the one by which the programs know its own instances.
-    fn is_other_address(&self, address: IpAddr) -> bool {
-        match address {
-            IpAddr::V4(address) => {
-                self.secondary_addresses.contains(&address) || self.network_addresses.contains(&address)
-            }
-            IpAddr::V6(_) => false,
-        }
-    }
-}
-
 /// Key and prefix length of a client range in the table of sources.
 fn source_of(frontend: u64, range: &IpNet) -> (Source, u8) {
     let mapped = if range.addr().is_ipv4() { MAPPED_LEN } else { 0 };
     (Source { frontend, addr: range.network().into() }, mapped + range.prefix_len())
-}
-
-fn has_tag(instance: &Instance, tags: &BTreeSet<&str>) -> bool {
-    instance.tags.iter().any(|tag| tags.contains(tag.as_str()))
 }
 
 /// The instances that get new flows: the active ones or, if there are none, those that are draining but
@@ -869,29 +423,9 @@ fn policy_flag(requested: &Steering) -> u16 {
     if plain { 0 } else { abi::VIP_POLICY }
 }
 
-/// Identifies a frontend in the memory of clients' last backends. Frontend numbers cannot be used,
-/// because they are reassigned before that memory expires. For a service with every port, both
-/// protocols belong together.
-fn affinity_key(dialled: VipKey) -> u32 {
-    let proto = if dialled.port.get() == EVERY_PORT { dialled.proto & VipKey::IPV6 } else { dialled.proto };
-    crate::maglev::member_key(&VipKey { proto, ..dialled }.word().to_le_bytes()) as u32
-}
-
 /// Key of the entry by which pings to an address are answered.
 fn echo_key(addr: Be32) -> VipKey {
     VipKey { addr, port: Be16::default(), proto: abi::PROTO_ICMP, pad: 0 }
-}
-
-fn route(instance: &Instance, proto: Proto, id: u32, state: BackendState) -> BackendRoute {
-    let &Instance { alloc_id, address, port, weight, .. } = instance;
-    BackendRoute { id, alloc_id, node: instance.node_name.clone(), address, port, proto, weight, state }
-}
-
-impl Edge {
-    fn new(service: &RoutedService, matching: &[&Placed<'_>]) -> Self {
-        let allocs = matching.iter().map(|placed| placed.instance.alloc_id).collect();
-        Self { service: service.name.clone(), allocs }
-    }
 }
 
 fn family_flag(families: Families) -> u16 {

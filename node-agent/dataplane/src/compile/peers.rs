@@ -14,7 +14,7 @@ pub(crate) struct Peers {
 
 #[derive(Clone, Debug, PartialEq)]
 struct Peer {
-    /// The node's index in the kernel's maps; `None` if it is down, or if the maps have no room for it.
+    /// The node's index in the kernel's maps; `None` if it is down, or if the maps have no capacity for it.
     index: Option<u32>,
     is_up: bool,
     /// Whether the node is in the same zone as this one.

@@ -1,5 +1,4 @@
-//! Ports of the node that lead to one local allocation. An edge route for the same port takes
-//! precedence.
+//! Host ports: frontends that forward to one local allocation. An edge route for the same port takes precedence.
 
 use super::{Compilation, Compiler, EdgePort, be32, family_flag, policy_flag, vip_key};
 use crate::indices::{BackendKey, RingMember, TableFull};
@@ -18,11 +17,11 @@ use std::net::{IpAddr, SocketAddr};
 /// Service tag of backends behind mapped host ports.
 pub(crate) const HOST_PORT: u32 = 0;
 
-/// Frontends that lead directly to a local allocation, independent of services.
+/// The frontends of a local allocation, independent of services.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct HostPorts {
     pub alloc_id: AllocId,
-    /// Frontends with the allocation's port that they lead to.
+    /// Frontends with the allocation's port that they forward to.
     pub frontends: Vec<(u16, FrontendRoute)>,
     pub dialled: Vec<(VipKey, u32)>,
     pub backends: BTreeSet<u32>,
@@ -80,8 +79,8 @@ impl Allowlists {
         self.0.keys().filter(|(.., service)| services.contains(service)).map(|(address, ..)| *address)
     }
 
-    /// Clients that may reach the port. As in [`Steering::merge`], that is everybody whom any of the
-    /// restricting services allows. `unlisted`: what services ask for that the routing does not list.
+    /// Clients that may reach the port. As in [`Steering::merge`], that is the union of the services' allowlists.
+    /// `unlisted`: the allowlists of services that the routing does not list.
     fn allow(&self, address: IpAddr, port: u16, unlisted: &[(u16, Vec<IpNet>)]) -> Vec<IpNet> {
         let listed = self.at(address).map(|((_, key, _), allow)| (key, allow));
         let all = listed.chain(unlisted.iter().map(|(key, allow)| (key, allow)));
@@ -104,7 +103,7 @@ pub(super) struct PortMapping {
     pub dialled: VipKey,
 }
 
-/// All addresses and ports at which outside clients reach an allocation's own ports.
+/// All addresses and ports at which external clients reach an allocation's own ports.
 pub(super) fn port_mappings(uplink: &Uplink, endpoint: &LocalEndpoint) -> Vec<PortMapping> {
     let of_port = |port: &AllocatedPort| {
         let (to, addresses) = (port.to, addresses_of(uplink, port));
@@ -185,8 +184,7 @@ impl Compiler<'_> {
         self.host_ports.insert(address, ports);
     }
 
-    /// Whether an edge port hides the host port. Reported, unless the edge port leads to the same
-    /// allocation.
+    /// Whether an edge port shadows the host port. Reported, unless the edge port forwards to the same allocation.
     fn is_shadowed(&mut self, alloc_id: AllocId, mapping: &PortMapping) -> bool {
         let Some(edge) = self.edges.get(&mapping.dialled) else { return false };
         if !edge.allocs.contains(&alloc_id) {
@@ -231,9 +229,9 @@ impl Compiler<'_> {
     }
 }
 
-/// Clients that may reach an allocation's port through a port of the node; empty for all. A port that intentions protect
-/// is only for this node's own: other clients, even allocations, come with a node's address, and nobody could tell who
-/// they are. Whoever `mesh.allow` names may come all the same.
+/// Clients that may reach an allocation's port through a host port; empty for all. A port that intentions protect is
+/// limited to this node's addresses: other clients, even allocations, arrive with their node's address and cannot be
+/// identified. Clients in `mesh.allow` are still allowed.
 fn clients_of(
     allowlists: &Allowlists,
     intentions: &Intentions,

@@ -1,4 +1,4 @@
-//! Updates a compilation by compiling only what has changed, if that cannot affect anything else.
+//! Incremental compilation: recompiles only what has changed, if that cannot affect anything else.
 //!
 //! The entries of changed services and allocations are removed from the current image, compiled again
 //! and inserted; the difference is what has to be written. So the cost depends on the size of the
@@ -23,7 +23,7 @@ pub struct Changes {
     pub services: BTreeSet<String>,
     /// Addresses of changed allocations on this node.
     pub endpoints: BTreeSet<IpAddr>,
-    /// Whether any node, or the way to one, has changed.
+    /// Whether any node, or its next hop, has changed.
     pub nodes: bool,
     /// Whether allocations have other services, or the rules between services differ.
     pub intentions: bool,
@@ -35,7 +35,7 @@ impl Changes {
     }
 }
 
-/// Updates `held` and returns what must be written. `None`, with `held` unchanged, if the changes
+/// Updates `current` and returns what must be written. `None`, with `current` unchanged, if the changes
 /// affect more than `changes` lists: then a full compilation is needed.
 pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes) -> Option<MapDelta> {
     let mut compiler = Compiler::new(snapshot, &current.indices);
@@ -46,10 +46,8 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     if own(compiler.image.uplink) != own(current.image().uplink) || compiler.image.edges != current.image().edges {
         return None;
     }
-    let affected = match changes.intentions || changes.nodes {
-        true => compiler.intentions.update(snapshot),
-        false => Affected::default(),
-    };
+    let affected =
+        if changes.intentions || changes.nodes { compiler.intentions.update(snapshot) } else { Affected::default() };
     let has_moved = !compiler.intentions.own_ranges().eq(current.indices.intentions.own_ranges());
     if has_moved && compiler.intentions.is_needed() {
         return None;
@@ -66,7 +64,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     }
     services.iter().filter_map(|name| snapshot.routing.services.get(name)).for_each(|one| compiler.add_service(one));
     let mut endpoints = endpoints(snapshot, current, &services, changes, &compiler);
-    // Their host ports may have become, or ceased to be, for this node alone.
+    // Intentions may have restricted their host ports to this node, or lifted that restriction.
     endpoints.extend(
         affected
             .addresses
@@ -108,7 +106,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
     current.indices.intentions = intentions;
     current.forget(&services, &endpoints);
     current.problems.extend(problems);
-    // Those that stay are replaced where they are: moving ten thousand others for each would take a second.
+    // Existing services are replaced in place: shifting ten thousand others for each would take a second.
     let removed = services.iter().filter(|name| snapshot.routing.services.get(*name).is_none());
     removed.for_each(|name| current.remove(name));
     compiled.into_iter().for_each(|service| current.put(service));
@@ -122,7 +120,7 @@ pub fn update(snapshot: &Snapshot, current: &mut Compilation, changes: &Changes)
 }
 
 impl Compiler<'_> {
-    /// Adds the entries that a change concerns, the present ones to `old`. `None` if there may not be room for all.
+    /// Adds the entries that a change affects, and the current ones to `old`. `None` if they may not all fit.
     fn replace_intentions(&mut self, current: &MapImage, affected: &Affected, old: &mut MapImage) -> Option<()> {
         if !self.intentions.is_known() {
             return Some(());
@@ -130,28 +128,25 @@ impl Compiler<'_> {
         if self.intentions.is_needed() == current.intentions.is_empty() {
             return None;
         }
-        let entries = match affected.all {
-            true => {
-                (old.workloads, old.intentions) = (current.workloads.clone(), current.intentions.clone());
-                let local = self.snapshot.endpoints.keys().filter_map(|address| super::be32(*address)).collect();
-                self.intentions.entries(&local)
+        let entries = if affected.all {
+            (old.workloads, old.intentions) = (current.workloads.clone(), current.intentions.clone());
+            let local = self.snapshot.endpoints.keys().filter_map(|address| super::be32(*address)).collect();
+            self.intentions.entries(&local)
+        } else {
+            for address in &affected.addresses {
+                let attempt = |port| IntentionKey { addr: *address, port: Be16::new(port), pad: 0, source: 0 };
+                let last = IntentionKey { source: u32::MAX, ..attempt(u16::MAX) };
+                let verdicts = current.intentions.range((attempt(0), 0)..=(last, u8::MAX));
+                old.intentions.extend(verdicts.map(|(attempt, allowed)| (*attempt, *allowed)));
+                let identity = current.workloads.get_key_value(&(*address, u32::BITS as u8));
+                old.workloads.extend(identity.map(|(address, identity)| (*address, *identity)));
             }
-            false => {
-                for address in &affected.addresses {
-                    let attempt = |port| IntentionKey { addr: *address, port: Be16::new(port), pad: 0, source: 0 };
-                    let last = IntentionKey { source: u32::MAX, ..attempt(u16::MAX) };
-                    let verdicts = current.intentions.range((attempt(0), 0)..=(last, u8::MAX));
-                    old.intentions.extend(verdicts.map(|(attempt, allowed)| (*attempt, *allowed)));
-                    let identity = current.workloads.get_key_value(&(*address, u32::BITS as u8));
-                    old.workloads.extend(identity.map(|(address, identity)| (*address, *identity)));
-                }
-                self.intentions.entries_of(&affected.addresses)
-            }
+            self.intentions.entries_of(&affected.addresses)
         };
         let grown = |current: usize, old: usize, new: usize| current - old + new;
         let workloads = grown(current.workloads.len(), old.workloads.len(), entries.workloads.len());
         let intentions = grown(current.intentions.len(), old.intentions.len(), entries.verdicts.len());
-        // In a full table, clients may lack an entry, which changes what is said of all others.
+        // In a full table, clients may lack an entry, which changes the default verdict.
         let fits = workloads < abi::maps::WORKLOADS_MAX as usize && intentions <= abi::maps::INTENTIONS_MAX as usize;
         (self.image.workloads, self.image.intentions) = (entries.workloads, entries.verdicts);
         (fits && entries.overflowed.is_empty()).then_some(())
@@ -164,12 +159,12 @@ impl Compilation {
         self.indices.sweep(now)
     }
 
-    /// Whether something did not fit into a table. Any change may make room for it.
+    /// Whether something did not fit into a table. Any change may free capacity for it.
     pub fn waits_for_capacity(&self) -> bool {
         self.problems.iter().any(|problem| problem.kind.is_capacity_problem())
     }
 
-    /// Whether a ring had no room, and replaced ones have made some since.
+    /// Whether a ring did not fit, and retired rings have freed slots since.
     pub fn has_freed_slots(&self, now: model::Timestamp) -> bool {
         self.indices.has_freed_slots(now) && self.problems.iter().any(|problem| problem.kind.is_out_of_slots())
     }
@@ -227,8 +222,8 @@ fn has_port_conflict(current: &Compilation, services: &BTreeSet<String>) -> bool
     current.waits_for_capacity() || current.problems.iter().any(of)
 }
 
-/// Allocations to compile again: changed ones, and those whose host ports are, or were, hidden or
-/// restricted by the changed services.
+/// Allocations to compile again: changed ones, and those whose host ports are, or were, shadowed or restricted by the
+/// changed services.
 fn endpoints(
     snapshot: &Snapshot,
     current: &Compilation,

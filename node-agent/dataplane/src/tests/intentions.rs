@@ -85,7 +85,7 @@ fn arbitrary_rules() -> impl Strategy<Value = Vec<Rule>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
-    /// Also while the maps are being written, nobody is refused or let in for a moment.
+    /// Also while the maps are being written, no client is wrongly denied or allowed.
     #[test]
     fn the_maps_agree_with_the_intentions(
         history in prop::collection::vec(prop_oneof![
@@ -103,7 +103,7 @@ proptest! {
         for (number, step) in history.into_iter().enumerate() {
             let before = snapshot.clone();
             match step {
-                // Nothing else changes when all get new numbers.
+                // Nothing else changes when all get new ids.
                 _ if number == restart => current.indices = Indices::adopt(current.image().clone(), NOW),
                 Ok(allocs) => with_allocs(&mut snapshot, allocs),
                 Err(changed) => snapshot.rules = rules(changed),
@@ -173,10 +173,10 @@ fn until_the_rules_are_known_the_maps_stay() {
     let numbers = |of: &Compilation| -> BTreeSet<u32> {
         of.image().workloads.values().copied().filter(|identity| ![0, abi::WORKLOAD_NODE].contains(identity)).collect()
     };
-    assert!(numbers(&first).is_disjoint(&numbers(&third)), "an old number may mean anything");
+    assert!(numbers(&first).is_disjoint(&numbers(&third)), "old identities are not reused");
     with_allocs(&mut snapshot, []);
     let last = compile(&Snapshot { rules: None, ..snapshot }, &adopted);
-    assert!(last.image().intentions.is_empty(), "nobody needs rules to let everybody in");
+    assert!(last.image().intentions.is_empty(), "no intentions are needed while nothing is protected");
 }
 
 #[test]

@@ -256,7 +256,7 @@ fn a_service_keeps_its_ports_when_its_last_instance_is_gone() {
     let nobody = fresh(&snapshot(vec![RoutedService { ports, ..service("web", 1, Vec::new()) }]));
     for dialled in [key("10.43.0.1", 80), VipKey { proto: abi::PROTO_UDP, ..key("10.43.0.1", 80) }] {
         let ring = nobody.image().vips[&dialled].ring;
-        assert_eq!(nobody.image().rings[&ring].head.size(), 0, "who dials it is refused at once");
+        assert_eq!(nobody.image().rings[&ring].head.size(), 0, "clients are refused at once");
     }
 }
 
@@ -279,7 +279,7 @@ fn a_suspect_node_keeps_its_instances_and_a_down_node_loses_them() {
     web_of(&mut snapshot).instances.remove(0);
     let nobody = fresh(&snapshot);
     let ring = nobody.image().vips[&key("10.43.0.1", 80)].ring;
-    assert_eq!(nobody.image().rings[&ring].head.size(), 0, "who dials it is refused at once");
+    assert_eq!(nobody.image().rings[&ring].head.size(), 0, "clients are refused at once");
 }
 
 #[test]
@@ -292,7 +292,7 @@ fn a_removed_backend_is_marked_down_and_keeps_its_id_for_the_grace_period() {
     assert_eq!(second.image().backends[gone].flags & BACKEND_DOWN, BACKEND_DOWN);
     web_of(&mut shrunk).instances.push(Arc::new(instance("web", 2, 9)));
     let third = compile(&later(&shrunk, Duration::from_secs(60)), &second.indices);
-    assert_eq!(third.image().backends[gone].addr, addr("10.64.3.2"), "the id is not given away");
+    assert_eq!(third.image().backends[gone].addr, addr("10.64.3.2"), "the id is not reused");
     assert!(behind(third.image(), key("10.43.0.1", 80)).contains(&Ipv4Addr::new(10, 64, 2, 9)));
     let fourth = compile(&later(&shrunk, FLOW_GRACE), &third.indices);
     assert!(!fourth.image().backends.contains_key(gone));
@@ -589,7 +589,7 @@ fn snat_ports_are_reserved() {
     ] {
         let instance = Arc::make_mut(&mut web_of(&mut snapshot).instances[1]);
         (instance.network, instance.node_id) = (network, self::node(node).id);
-        update(&snapshot, &mut current, &services_changed(["web"])).expect("nothing else is concerned");
+        update(&snapshot, &mut current, &services_changed(["web"])).expect("the update is incremental");
         assert_eq!(
             (current.node_ports(from).len(), fresh(&snapshot).node_ports(from).len()),
             (ports, ports),
@@ -626,7 +626,7 @@ fn per_packet_mode_needs_an_uplink() {
     assert!(update(&requesting, &mut current, &services_changed(["web"])).is_some());
     assert_eq!(flags(current.image()), abi::VIP_NO_SOCKET_LB);
     requesting.uplink = None;
-    assert_eq!(flags(fresh(&requesting).image()), 0, "without a wire sockets are the only way");
+    assert_eq!(flags(fresh(&requesting).image()), 0, "without an uplink, only socket load balancing works");
 }
 
 #[test]
@@ -661,7 +661,7 @@ fn a_host_port_applies_allowlists_of_unlisted_services() {
     local.allow = vec![(8080, vec!["192.0.2.0/24".parse().expect("a range")])];
     snapshot.endpoints.insert(ip("10.64.1.2"), local.clone());
     let changes = Changes { endpoints: [ip("10.64.1.2")].into(), ..Changes::default() };
-    update(&snapshot, &mut current, &changes).expect("nothing else is concerned");
+    update(&snapshot, &mut current, &changes).expect("the update is incremental");
     assert_eq!(current, fresh(&snapshot));
     assert_eq!(
         (allowed(&current, 23_000), allowed(&current, 23_001)),
@@ -671,7 +671,7 @@ fn a_host_port_applies_allowlists_of_unlisted_services() {
     assert!(forwarded.iter().all(|port| port.allow.is_empty() == (port.to.port() == 9090)), "{forwarded:?}");
     local.allow.clear();
     snapshot.endpoints.insert(ip("10.64.1.2"), local);
-    update(&snapshot, &mut current, &changes).expect("nothing else is concerned");
+    update(&snapshot, &mut current, &changes).expect("the update is incremental");
     assert_eq!(allowed(&current, 23_000), None);
 }
 
@@ -684,7 +684,7 @@ fn a_host_port_applies_its_services_allowlists() {
     let allow = |range: &str| vec![range.parse().expect("a range")];
     Arc::make_mut(&mut web_of(&mut snapshot).instances[1]).steering.allow = allow("192.0.2.0/24");
     Arc::make_mut(&mut web_of(&mut snapshot).instances[0]).health = Health::Critical;
-    update(&snapshot, &mut current, &services_changed(["web"])).expect("nothing else is concerned");
+    update(&snapshot, &mut current, &services_changed(["web"])).expect("the update is incremental");
     let first = "::ffff:192.0.2.0".to_owned();
     assert_eq!(allowed(&current, 23_000), Some(vec![first.clone()]), "also while its instance is critical");
     assert_eq!(allowed(&current, 23_001), None, "no service is behind that port");
@@ -697,7 +697,7 @@ fn a_host_port_applies_its_services_allowlists() {
     assert_eq!(
         (allowed(&current, 23_000), allowed(&current, 23_001)),
         (Some(vec![first, second.clone()]), Some(vec![second])),
-        "each lets in its own"
+        "each service adds its allowlist"
     );
 }
 
@@ -738,7 +738,7 @@ fn a_host_port_is_served_at_the_address_of_its_network_alone() {
     public.ports[0].address = Some(ip("127.0.0.1"));
     snapshot.endpoints.insert(ip("10.64.1.2"), public);
     let changes = Changes { endpoints: [ip("10.64.1.2")].into(), ..Changes::default() };
-    update(&snapshot, &mut current, &changes).expect("nothing else is concerned");
+    update(&snapshot, &mut current, &changes).expect("the update is incremental");
     assert!(
         current.image().vips.keys().all(|dialled| ![addr("203.0.113.7"), addr("127.0.0.1")].contains(&dialled.addr))
     );
@@ -1135,7 +1135,7 @@ proptest! {
         };
         for service in snapshot.routing.services.values() {
             let reported = compilation.problems.iter().any(|problem| problem.service == service.name);
-            prop_assert!(reported || service.instances.iter().map(AsRef::as_ref).all(sound), "{} is not told of its mistake", service.name);
+            prop_assert!(reported || service.instances.iter().map(AsRef::as_ref).all(sound), "{} has no problem reported", service.name);
         }
     }
 }
@@ -1170,7 +1170,7 @@ fn a_full_table_says_how_much_is_needed_and_what_was_there_goes_on() {
     };
     assert_eq!(over.problems.len(), 23);
     assert!(over.problems.iter().all(|problem| needed(problem) == 23 * 4_093), "{:?}", over.problems[0]);
-    assert!(first.image().vips.keys().all(|key| over.image().vips.contains_key(key)), "what was there goes on");
+    assert!(first.image().vips.keys().all(|key| over.image().vips.contains_key(key)), "existing entries keep working");
 }
 
 /// Maps with a ring that leaves only so many slots for others, until its grace period ends.
@@ -1220,7 +1220,7 @@ fn ten_thousand_services_lose_a_node_that_had_an_instance_of_each() {
     assert_eq!(current.problems, []);
     nodes_of(&mut snapshot)[9].status = NodeStatus::Down;
     let changes = Changes { nodes: true, ..Changes::default() };
-    update(&snapshot, &mut current, &changes).expect("there is room for all");
+    update(&snapshot, &mut current, &changes).expect("all rings fit");
     assert_eq!(current.problems, []);
     let image = current.image();
     let gone = |id: &u32| image.backends[id].addr == addr("10.64.10.2");
@@ -1240,11 +1240,11 @@ fn a_full_node_table_is_reported() {
     let capacity = abi::maps::NODES_MAX;
     let kind = RouteProblemKind::TableFull { table: "node", needed: capacity + 2, capacity };
     assert_eq!(compilation.problems, [RouteProblem { service: "web".to_owned(), kind }]);
-    assert_eq!(states(&compilation), ["active"], "nobody says that a node is down");
+    assert_eq!(states(&compilation), ["active"], "no node is reported as down");
     Arc::make_mut(&mut web_of(&mut snapshot).instances[0]).health = Health::Critical;
     let replaced = compile(&snapshot, &compilation.indices);
     let has_new_room = replaced.has_freed_slots(snapshot.now.plus(READER_GRACE));
-    assert!(replaced.waits_for_capacity() && !has_new_room, "a ring's place is no node's");
+    assert!(replaced.waits_for_capacity() && !has_new_room, "a ring does not use a node's index");
 }
 
 #[test]
@@ -1261,7 +1261,7 @@ fn allowlists_that_overflow_only_together_are_reported() {
     assert!(whole.waits_for_capacity() && whole.image().sources.len() == abi::maps::SOURCES_MAX as usize);
 }
 
-/// Local allocations: whether each exists, and the host port that leads to it.
+/// Local allocations: whether each exists, and the host port that forwards to it.
 fn arbitrary_endpoints() -> impl Strategy<Value = BTreeMap<IpAddr, LocalEndpoint>> {
     let port = prop::sample::select(vec![None, Some(80), Some(23_000), Some(23_001)]);
     prop::collection::btree_map(2..5_u8, port, 0..3).prop_map(|drawn| {
@@ -1350,7 +1350,7 @@ fn local_allocation_changes_are_compiled_incrementally() {
     let mut current = fresh(&snapshot);
     let mut follow = |snapshot: &Snapshot, changes: Changes| {
         let whole = compile(snapshot, &current.indices);
-        let writes = update(snapshot, &mut current, &changes).expect("nothing else is concerned").writes;
+        let writes = update(snapshot, &mut current, &changes).expect("the update is incremental").writes;
         assert_eq!(current.image(), whole.image());
         writes.len()
     };
@@ -1426,10 +1426,10 @@ fn frontends_are_dialled_by_either_family_unless_the_service_takes_one() {
     assert_eq!(uplink.ipv6_prefix.map_ipv4(addr("10.43.0.1")), ipv6_prefix.map(Ipv4Addr::new(10, 43, 0, 1)).into());
     let further = both.image().map_key(ip("2001:db8::12")).expect("it is known");
     let vip = both.image().vips[&VipKey { addr: further, ..key("0.0.0.0", 80) }];
-    assert_eq!(vip.flags, abi::VIP_EDGE | abi::VIP_ONLY_IPV6, "nobody dials what stands for it");
+    assert_eq!(vip.flags, abi::VIP_EDGE | abi::VIP_ONLY_IPV6, "the surrogate is not listed as a frontend");
     let mut moved = snapshot.clone();
     moved.uplink.as_mut().expect("an uplink").secondary_addresses_ipv6 = ["2001:db8::13".parse().expect("one")].into();
-    assert_eq!(update(&moved, &mut both, &services_changed(["web"])), None, "every port is concerned");
+    assert_eq!(update(&moved, &mut both, &services_changed(["web"])), None, "all ports are affected");
     let cases = [(model::Families::Ipv4, ipv4, abi::VIP_ONLY_IPV4), (model::Families::Ipv6, ipv6, abi::VIP_ONLY_IPV6)];
     for (families, addresses, flag) in cases {
         for instance in web_of(&mut snapshot).instances.iter_mut().map(Arc::make_mut) {
@@ -1587,7 +1587,7 @@ fn an_external_ipv6_instance_gets_a_surrogate_where_reachable() {
     snapshot.routing.services.insert("too".to_owned(), Arc::new(service("too", 2, vec![too])));
     for (gone, left) in [("none", 1), ("db", 1), ("too", 0)] {
         snapshot.routing.services.remove(gone);
-        update(&snapshot, &mut current, &services_changed(["db", "too"])).expect("nothing else is concerned");
+        update(&snapshot, &mut current, &services_changed(["db", "too"])).expect("the update is incremental");
         assert_eq!(current.image().external_ipv6.len(), left, "{gone}");
     }
     // On the node itself, it is one of the node's own.
@@ -1628,7 +1628,7 @@ fn policies_are_written_before_their_frontends() {
     let writes = diff(&MapImage::default(), image).writes;
     let at = |wanted: fn(&Write) -> bool| writes.iter().position(wanted);
     let last = writes.iter().rposition(|write| matches!(write, Write::SetSource(..) | Write::SetPolicy(..)));
-    assert!(last < at(|write| matches!(write, Write::SetVip(..))), "who may come is known before anybody can");
+    assert!(last < at(|write| matches!(write, Write::SetVip(..))), "the allowlist is written before the frontend");
     let plain = compile(&snapshot(web()), &compilation.indices);
     assert!(plain.image().policies.is_empty() && plain.image().sources.is_empty());
 }

@@ -1,4 +1,4 @@
-//! TODO
+//! The networks of allocations: namespaces, and veth pairs with their addresses and routes.
 
 pub(crate) mod isolated;
 pub(crate) mod netns;

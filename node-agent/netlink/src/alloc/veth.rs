@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 pub struct Attachment {
     pub alloc_id: AllocId,
     pub address: IpAddr,
-    /// The node's mesh address.
+    /// The node's overlay address.
     pub gateway: IpAddr,
     /// Largest incoming packet: the uplink's MTU.
     pub mtu: u32,
@@ -129,7 +129,7 @@ impl Network {
         let mac = host_mac(attachment.alloc_id).to_vec();
         let veth = LinkVeth::new(name, INNER_LINK).set_info_data(peer).mtu(mtu).address(mac).build();
         let created = self.handle.link().add(veth).execute().await;
-        unless_exists(created).map_err(Error::netlink(format!("make the veth {name}")))?;
+        unless_exists(created).map_err(Error::netlink(format!("create veth {name}")))?;
         self.find_link(name).await?.ok_or_else(|| Error::NoInterface(name.to_owned()))
     }
 
@@ -143,7 +143,12 @@ impl Network {
             None => {
                 let alias = LinkUnspec::new_with_index(link.header.index);
                 let alias = alias.append_extra_attribute(LinkAttribute::IfAlias(id)).build();
-                self.handle.link().set(alias).execute().await.map_err(Error::netlink(format!("mark {name}")))
+                self.handle
+                    .link()
+                    .set(alias)
+                    .execute()
+                    .await
+                    .map_err(Error::netlink(format!("set the alias of {name}")))
             }
         }
     }
@@ -204,7 +209,7 @@ impl Network {
         Ok(ours.collect())
     }
 
-    /// Addresses of host routes, by the interface that they lead to.
+    /// Addresses of host routes, by their output interface.
     async fn host_routes(&self) -> Result<BTreeMap<u32, IpAddr>, Error> {
         let all = self.handle.route().get(RouteMessageBuilder::<Ipv4Addr>::new().build()).execute();
         let routes: Vec<_> = all.try_collect().await.map_err(Error::netlink("list the routes"))?;
@@ -247,7 +252,7 @@ impl PeerConfig {
         let up = LinkUnspec::new_with_index(index).mtu(self.attachment.mtu).up().build();
         handle.link().set(up).execute().await.map_err(Error::netlink("set eth0 up"))?;
         let added = handle.address().add(index, IpAddr::V4(self.address), 32).execute().await;
-        unless_exists(added).map_err(Error::netlink(format!("give eth0 the address {}", self.address)))?;
+        unless_exists(added).map_err(Error::netlink(format!("add address {} to eth0", self.address)))?;
         self.add_default_route(&handle, index).await?;
         set_neighbour(&handle, index, IpAddr::V4(self.gateway), self.gateway_mac).await?;
         if let Some(ipv6) = self.attachment.ipv6 {
@@ -292,7 +297,7 @@ pub(crate) async fn find_link(handle: &Handle, name: &str) -> Result<Option<Link
     match handle.link().get().match_name(name.to_owned()).execute().try_next().await {
         Ok(link) => Ok(link),
         Err(error) if is_errno(&error, Errno::ENODEV) => Ok(None),
-        Err(error) => Err(Error::netlink(format!("look for {name}"))(error)),
+        Err(error) => Err(Error::netlink(format!("look up {name}"))(error)),
     }
 }
 

@@ -1,4 +1,4 @@
-//! Opens the `iptables` filter for allocations.
+//! Adds rules to the `iptables` filter table that accept the allocations' traffic.
 //!
 //! Where Docker runs, that filter drops all forwarded packets. Every table is consulted for each
 //! packet, so accepting it in ours is not enough. Our rules are placed in the chain that Docker
@@ -18,7 +18,7 @@ const FORWARD_CHAIN: &str = "FORWARD";
 const DOCKER_USER: &str = "DOCKER-USER";
 
 impl Network {
-    /// Adds missing rules, also after somebody has removed them.
+    /// Adds missing rules, also after another program has removed them.
     pub fn add_iptables_rules(&self) -> Result<(), Error> {
         let all = list()?;
         let chains =
@@ -45,18 +45,18 @@ impl Network {
     fn replace_rules(&self, target: &Chain, rules: &[Rule]) -> Result<(), Error> {
         let comment = self.table();
         let existing =
-            rules_with(&comment, target).map_err(Error::firewall("look for a way through iptables' filter"))?;
+            rules_with(&comment, target).map_err(Error::firewall("list the rules of the iptables filter table"))?;
         if existing.len() == rules.len() {
             return Ok(());
         }
         let mut batch = Batch::begin(target.family);
         existing.into_iter().for_each(|handle| batch.remove_rule(&target.table, &target.name, handle));
         rules.iter().for_each(|rule| batch.insert_rule(&target.table, &target.name, rule.expressions(), &comment));
-        batch.commit().map_err(Error::firewall("change the way through iptables' filter"))
+        batch.commit().map_err(Error::firewall("update the rules of the iptables filter table"))
     }
 }
 
-/// The chain in which a rule prevents `refusing` from dropping packets. `None` if `refusing` does not
+/// The chain in which a rule prevents `blocking` from dropping packets. `None` if `blocking` does not
 /// belong to iptables.
 pub(super) fn accept_chain<'a>(blocking: &'a Chain, all: &'a [Chain]) -> Option<&'a Chain> {
     let is_of_iptables = is_iptables_forward_chain(blocking) && blocking.name == FORWARD_CHAIN;

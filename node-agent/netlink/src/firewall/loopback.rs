@@ -1,8 +1,8 @@
 //! Lets allocations reach programs that listen on the node's loopback address, for a node that has no other address.
-//! In an allocation, 127.0.0.1 is its own loopback, so clients dial the node's mesh address instead.
+//! In an allocation, 127.0.0.1 is its own loopback, so clients dial the node's overlay address instead.
 //!
 //! ```text
-//! allocation ─ veth mc… ─ prerouting ─┬─ destination NAT: mesh address:port → 127.0.0.1:port
+//! allocation ─ veth mc… ─ prerouting ─┬─ destination NAT: overlay address:port → 127.0.0.1:port
 //! program on the node ─── output ─────┘
 //! ```
 

@@ -1,10 +1,10 @@
-//! Firewall rules for the allocations' packets. Those that leave the mesh are masqueraded with the
+//! Firewall rules for the allocations' packets. Those that leave the overlay are masqueraded with the
 //! node's address, and from outside only replies are accepted. The rules are in nf_tables tables of the
-//! node's own; only `doors` modifies another one.
+//! node's own; only `iptables` modifies another one.
 //!
 //! ```text
 //! allocation ─ veth mc… ─ forward: invalid? drop ─ postrouting: leaves by no mc… ─> masquerade ─> uplink
-//! uplink ─ forward: known? accept : drop ─> veth mc… ─ allocation
+//! uplink ─ forward: established? accept : drop ─> veth mc… ─ allocation
 //! another interface ─ `dnat` ─ forward: translated? accept : drop ─> veth mc… ─ allocation
 //! container in Docker's own network ─ forward: accept ─ postrouting ─> masquerade ─> veth mc… ─ allocation
 //! ```
@@ -80,7 +80,7 @@ impl BlockingChain {
     }
 }
 
-/// The machine's original settings, as recorded in the firewall table. If somebody flushes all rules,
+/// The machine's original settings, as recorded in the firewall table. If the ruleset is flushed,
 /// this record is lost, and the settings could not be restored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState(Vec<Chain>);
@@ -91,7 +91,7 @@ type ForwardingMarks = BTreeMap<String, &'static str>;
 /// Differences between IPv4 and IPv6, each of which has its own table.
 struct Family {
     number: u8,
-    /// Whether somebody else has enabled forwarding for all interfaces, and so also needs those that we
+    /// Whether another program has enabled forwarding for all interfaces, and so also needs those that we
     /// enabled before.
     is_router: fn(&str) -> bool,
     /// The interface on which forwarding has to be enabled to forward packets that arrive at another one.
@@ -119,8 +119,8 @@ const IPV6: Family = Family {
 };
 
 impl Family {
-    /// The prefix under which to record that an interface was opened, or `None`. `held` is the current
-    /// record.
+    /// The prefix under which to record that forwarding was enabled on an interface, or `None`. `recorded` is the
+    /// current record.
     fn mark(&self, link: &str, recorded: Option<&'static str>) -> Option<&'static str> {
         match ((self.is_forwarding)(link), (self.is_router)(link)) {
             (false, false) => Some(OPENED),
@@ -130,7 +130,7 @@ impl Family {
         }
     }
 
-    /// Disables forwarding again, unless somebody else needs it by now.
+    /// Disables forwarding again, unless another program needs it by now.
     fn restore_forwarding(&self, (link, mark): (&String, &&'static str)) -> Result<(), Error> {
         if *mark == EXCEPTED || !(self.is_router)(link) { (self.disable_forwarding)(link) } else { Ok(()) }
     }
@@ -151,19 +151,19 @@ impl Network {
     }
 
     fn apply_family(&self, family: &Family, uplink: Option<&str>) -> Result<(), Error> {
-        let gate = uplink.map(family.forwarding_link);
+        let device = uplink.map(family.forwarding_link);
         let before = self.forwarding_marks(family)?;
         let marked = |link: &String| Some((link.clone(), family.mark(link, before.get(link).copied())?));
-        let marks_by_link: ForwardingMarks = gate.iter().filter_map(marked).collect();
+        let marks_by_link: ForwardingMarks = device.iter().filter_map(marked).collect();
         self.write_rules(family, &marks_by_link, &self.reserved_ports()?)?;
         before
             .iter()
             .filter(|(link, _)| !marks_by_link.contains_key(*link))
             .try_for_each(|recorded| family.restore_forwarding(recorded))?;
-        gate.map_or(Ok(()), |gate| (family.enable_forwarding)(&gate))
+        device.map_or(Ok(()), |device| (family.enable_forwarding)(&device))
     }
 
-    /// Whether somebody else has enabled forwarding, for IPv4 and IPv6. Docker does that when it starts,
+    /// Whether another program has enabled forwarding, for IPv4 and IPv6. Docker does that when it starts,
     /// and the rules then have to be rewritten.
     pub fn is_router(&self, uplink: Option<&str>) -> [bool; 2] {
         let by = |family: &Family| uplink.is_some_and(|uplink| (family.is_router)(&(family.forwarding_link)(uplink)));
@@ -181,7 +181,7 @@ impl Network {
         Ok(SavedState(own.into_iter().filter(|chain| chain.hook.is_none()).collect()))
     }
 
-    /// Restores the recorded settings after somebody has deleted the table. The rules are written by the
+    /// Restores the recorded settings after the table was deleted. The rules are written by the
     /// next [`Self::apply_firewall`].
     pub fn restore(&self, marks: &SavedState) -> Result<(), Error> {
         [&IPV4, &IPV6].into_iter().try_for_each(|family| self.restore_family(family, marks))
@@ -198,7 +198,7 @@ impl Network {
             batch.add_table(&chain.table);
             batch.add_chain(&chain.table, &chain.name, None);
         });
-        batch.commit().map_err(Error::firewall("put back what the node's rules remember"))
+        batch.commit().map_err(Error::firewall("restore the saved state of the node's firewall table"))
     }
 
     /// Excludes these ports from the source ports of outgoing connections, in addition to those that the
@@ -227,7 +227,7 @@ impl Network {
         forward_from(uplink)
     }
 
-    /// Whether the rules exist; somebody may have flushed them.
+    /// Whether the rules exist; they may have been flushed.
     pub fn has_firewall(&self) -> Result<bool, Error> {
         let own: Vec<Chain> = self.own_chains(&IPV4)?;
         Ok([POSTROUTING_CHAIN, FORWARD_CHAIN].iter().all(|name| own.iter().any(|chain| chain.name == *name)))
@@ -257,7 +257,7 @@ impl Network {
         let mut batch = Batch::begin(family.number);
         batch.add_table(&table);
         batch.remove_table(&table);
-        batch.commit().map_err(Error::firewall("remove the node's rules"))
+        batch.commit().map_err(Error::firewall("remove the node's firewall rules"))
     }
 
     /// Foreign chains that drop packets from allocations by default. Only their owners can change that.
@@ -308,7 +308,7 @@ impl Network {
         for rule in forward_rules(&prefix, marks_by_link) {
             batch.add_rule(&table, FORWARD_CHAIN, rule.expressions());
         }
-        batch.commit().map_err(Error::firewall("write the node's rules"))
+        batch.commit().map_err(Error::firewall("write the node's firewall rules"))
     }
 
     fn forwarding_marks(&self, family: &Family) -> Result<ForwardingMarks, Error> {
@@ -356,7 +356,7 @@ fn list() -> Result<Vec<Chain>, Error> {
 
 /// Rules for masquerading. Replies arrive at the node's address, where ports of services take
 /// precedence, so `ports` must not contain any of those. Packets from an engine's containers into the
-/// mesh also get the node's address there, because other nodes have a route to it.
+/// overlay also get the node's address there, because other nodes have a route to it.
 fn masquerade_rules(prefix: &str, ports: &RangeInclusive<u16>) -> Vec<Rule> {
     let masquerade = |matches| Rule { matches, action: Action::Masquerade(ports.clone()) };
     let leaving = masquerade(vec![from(prefix, true), to(prefix, false)]);
@@ -377,7 +377,7 @@ fn forward_rules(prefix: &str, marks_by_link: &ForwardingMarks) -> Vec<Rule> {
     rules
 }
 
-/// Keeps an interface that forwards for us from forwarding to anybody else.
+/// Keeps an interface that forwards for us from forwarding transit traffic.
 fn drop_transit(prefix: &str, link: &str) -> Rule {
     let from = if link == ipv6::ALL { from(prefix, false) } else { from_link(link) };
     Rule { matches: vec![from, to(prefix, false)], action: Action::Drop }

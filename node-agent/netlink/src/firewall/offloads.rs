@@ -45,7 +45,7 @@ impl Network {
         batch.add_table(&table);
         off.difference(&recorded).for_each(|new| batch.add_chain(&table, &new.chain(), None));
         recorded.difference(off).for_each(|removed| batch.remove_chain(&table, &removed.chain()));
-        batch.commit().map_err(Error::firewall("remember what cards did before"))
+        batch.commit().map_err(Error::firewall("record the disabled offloads"))
     }
 
     /// The interfaces through which frames reach this one: ports of a bridge, members of a bond or team,
@@ -64,7 +64,7 @@ impl Network {
     }
 }
 
-/// Whether `link` lies beneath `upper`. For a veth, the kernel reports its peer as the parent; a peer
+/// Whether `link` is a lower device of `upper`. For a veth, the kernel reports its peer as the parent; a peer
 /// in another namespace has no valid index here.
 fn is_lower_device(link: &LinkMessage, upper: &LinkMessage) -> bool {
     let is_port = link.attributes.contains(&LinkAttribute::Controller(upper.header.index));

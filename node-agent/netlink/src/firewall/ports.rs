@@ -1,4 +1,4 @@
-//! Reserves ports that lead to allocations. The programs take all packets to them, including replies to
+//! Reserves the ports of frontends. The programs take all packets to them, including replies to
 //! the node's own connections. So no such connection may use them as its source port: they are excluded
 //! from automatic assignment (`ip_local_reserved_ports`) and from masquerading.
 
@@ -111,6 +111,6 @@ mod tests {
         assert_eq!(gap(&[1_000, 1_900, 1_999]), 1_001..=1_899);
         assert_eq!(longest_gap(1..=u16::MAX, &BTreeSet::from([u16::MAX])), 1..=u16::MAX - 1);
         let all: BTreeSet<u16> = (1_000..2_000).collect();
-        assert_eq!(longest_gap(1_000..=1_999, &all), 1_000..=1_999, "there must be some");
+        assert_eq!(longest_gap(1_000..=1_999, &all), 1_000..=1_999, "the range is never empty");
     }
 }

@@ -9,7 +9,7 @@ use crate::overlay::link::reverse_path;
 use std::fs;
 
 const RELAXED: &str = "relaxed-";
-/// Accepts a packet if any route leads to its sender.
+/// Accepts a packet if there is any route to its source.
 const LOOSE: &str = "2";
 
 /// The interface and its own setting before.
@@ -21,7 +21,7 @@ pub(super) fn chains(own: &[Chain]) -> impl Iterator<Item = &str> {
     own.iter().filter(|chain| parse(chain).is_some()).map(|chain| chain.name.as_str())
 }
 
-/// Makes the checks as strict as they were, unless somebody has changed them since.
+/// Makes the checks as strict as they were, unless they have been changed since.
 pub(super) fn restore(own: &[Chain]) -> Result<(), Error> {
     let is_ours = |link: &str| fs::read_to_string(reverse_path(link)).is_ok_and(|value| value.trim() == LOOSE);
     let mut relaxed = own.iter().filter_map(parse).filter(|(link, _)| is_ours(link));
@@ -33,7 +33,7 @@ impl Network {
     pub(crate) fn relax_reverse_path(&self, link: &str) -> Result<(), Error> {
         let path = reverse_path(link);
         let before = fs::read_to_string(&path).map_err(|source| Error::Sysctl { path: path.clone(), source })?;
-        // Kernels without nf_tables keep no record. That they lack the node's rules is reported by `guard`.
+        // Kernels without nf_tables keep no record. `apply_firewall` reports that.
         let _ = self.record_reverse_path(link, before.trim());
         sysctl(&path, LOOSE)
     }
@@ -46,6 +46,6 @@ impl Network {
         let mut batch = Batch::begin(NFPROTO_IPV4);
         batch.add_table(&table);
         batch.add_chain(&table, &format!("{RELAXED}{before}/{link}"), None);
-        batch.commit().map_err(Error::firewall("remember how strict the uplink was"))
+        batch.commit().map_err(Error::firewall("record the uplink's rp_filter setting"))
     }
 }

@@ -3,7 +3,7 @@
 //! one end leave the other, where the same program is attached.
 //!
 //! ```text
-//! node's socket ─ route to a remote block, source: mesh address ─> mc<node>mesh0 ═ mc<node>mesh1 ─ program ─> tunnel
+//! node's socket ─ route to a remote block ─> mc<node>mesh0 ═ mc<node>mesh1 ─ program ─> tunnel
 //! ```
 
 use crate::alloc::veth::{output_interface, v4, with_mtu};
@@ -39,7 +39,7 @@ impl Network {
         if created.is_ok() {
             disable_ipv6(&entry); // until it gets IPv6 addresses
         }
-        unless_exists(created).map_err(Error::netlink(format!("make the veth {entry}")))?;
+        unless_exists(created).map_err(Error::netlink(format!("create veth {entry}")))?;
         disable_ipv6(&exit);
         let exit_ifindex = self.set_up_end(&exit, mtu).await?;
         let entry_ifindex = self.set_up_end(&entry, mtu).await?;
@@ -50,7 +50,7 @@ impl Network {
         self.remove_link(&self.overlay_link_names().0).await
     }
 
-    /// Routes exactly these address blocks into the link. The mesh address is the source, so that replies
+    /// Routes exactly these address blocks into the link. The overlay address is the source, so that replies
     /// return to it.
     pub async fn route_blocks(
         &self,
@@ -65,7 +65,7 @@ impl Network {
             if !present.remove(&block).is_some_and(|route| route.attributes.contains(&mtu)) {
                 let route = with_mtu(route_to(block, link.entry_ifindex).pref_source(source).build(), link.path_mtu);
                 let added = self.handle.route().add(route).replace().execute().await;
-                added.map_err(Error::netlink(format!("route {block} into the mesh")))?;
+                added.map_err(Error::netlink(format!("route {block} into the overlay")))?;
             }
         }
         for (block, route) in present {
@@ -75,8 +75,8 @@ impl Network {
         Ok(())
     }
 
-    /// Relaxes a strict reverse path check on the uplink. It would drop replies from the mesh, which arrive
-    /// by the uplink while packets to their senders leave by the mesh link. [`Network::remove_firewall`] restores it.
+    /// Relaxes a strict reverse path check on the uplink. It would drop replies from the overlay, which arrive by the
+    /// uplink while packets to their senders leave by the overlay link. [`Network::remove_firewall`] restores it.
     pub fn loosen_reverse_path(&self, uplink: &str) -> Result<(), Error> {
         if is_strict(uplink) { self.relax_reverse_path(uplink) } else { Ok(()) }
     }

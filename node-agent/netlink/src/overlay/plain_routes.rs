@@ -1,6 +1,6 @@
 //! Direct routes to allocations on neighbouring nodes, which need no tunnel.
 //!
-//! They have a lower priority than the routes into the mesh link, so nothing changes for the node's own
+//! They have a lower priority than the routes into the overlay link, so nothing changes for the node's own
 //! processes. The programs on allocations' veths find them, because they look only for routes through
 //! the uplink. The metric contains the node's short id.
 
@@ -28,7 +28,7 @@ impl Network {
                 .priority(self.metric());
             present.remove(&block.trunc());
             let added = self.handle.route().add(route.build()).replace().execute().await;
-            added.map_err(Error::netlink(format!("route {block} by {neighbour}")))?;
+            added.map_err(Error::netlink(format!("route {block} via {neighbour}")))?;
         }
         self.remove_routes(present).await
     }

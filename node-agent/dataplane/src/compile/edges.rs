@@ -1,0 +1,231 @@
+//! Edge ports: frontends on the node's own addresses that `urlprefix-` tags open, and their conflicts with ports in
+//! use.
+
+use super::{Compiler, Edge, Placed, be32, family_flag, steering, vip_key};
+use crate::problem::RouteProblemKind;
+use crate::routes::{FrontendRoute, FrontendSource};
+use crate::snapshot::Uplink;
+use crate::tags::{self, EdgePort, EdgeRoute};
+use abi::{Be32, Ip6, VipKey};
+use model::{Families, Instance, InstanceNetwork, RoutedService};
+use route_tags::tag::Excerpt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv6Addr};
+
+impl<'a> Compiler<'a> {
+    pub(super) fn add_edges(&mut self, service: &'a RoutedService, placed: &[Placed<'_>]) -> Vec<FrontendRoute> {
+        let requested = self.edge_routes(service);
+        let Some(uplink) = &self.snapshot.uplink else { return Vec::new() };
+        let settings = steering(service);
+        let mut frontends = Vec::new();
+        for ((port, addr), EdgeRequest { tags, families }) in self.edge_requests(uplink, &requested) {
+            let dialled = vip_key(addr, port);
+            let free = check_first_ipv6(uplink, dialled, families)
+                .and_then(|()| check_edge(uplink, dialled, port, &self.edges));
+            if let Err(kind) = free.and_then(|()| self.check_held(uplink, service, dialled, port)) {
+                self.report(&service.name, kind);
+                continue;
+            }
+            let Some(families) = self.free_families(&service.name, uplink, dialled, port, families) else { continue };
+            let is_match = |placed: &&Placed<'_>| placed.proto == port.proto && has_tag(placed.instance, &tags);
+            let (elsewhere, matching): (Vec<_>, Vec<_>) =
+                placed.iter().filter(is_match).partition(|placed| uplink.is_other_address(placed.instance.address));
+            if elsewhere.iter().any(|placed| (placed.key.addr, placed.key.port) == (addr, dialled.port)) {
+                // The instance itself listens there.
+                continue;
+            }
+            if let Some(Instance { address, port, .. }) = elsewhere.first().map(|placed| placed.instance) {
+                self.report(&service.name, RouteProblemKind::OtherAddress { address: *address, port: *port });
+            }
+            self.edges.insert(dialled, Edge::new(service, &matching));
+            // An instance on the node's own address is assumed to listen on its IPv6 addresses, too.
+            let at = if self.image.edges.contains_key(&addr) { self.image.uplink.addr } else { addr };
+            let is_here = matching.iter().any(|placed| (placed.key.addr, placed.key.port) == (at, dialled.port));
+            let here = if is_here { abi::VIP_HOST_LISTENER } else { 0 };
+            let flags = abi::VIP_EDGE | here | family_flag(families) | self.per_packet_flag(&settings);
+            frontends.extend(self.add_balanced_frontend(service, dialled, flags, &matching, FrontendSource::Edge));
+        }
+        frontends
+    }
+
+    /// The addresses and ports of this node that the routes apply to, with the tags that ask for them.
+    fn edge_requests<'t>(
+        &self,
+        uplink: &Uplink,
+        requested: &BTreeMap<EdgeRoute, BTreeSet<&'t str>>,
+    ) -> BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> {
+        let mut dialled: BTreeMap<(EdgePort, Be32), EdgeRequest<'t>> = BTreeMap::new();
+        for (route, tags) in requested {
+            let is_ipv6 = route.address.is_some_and(|only| only.is_ipv6());
+            let families = if is_ipv6 { Families::Ipv6 } else { Families::Both };
+            // Without IPv6 in the overlay, the programs pass it to the kernel's stack.
+            let is_served = !is_ipv6 || self.snapshot.routing.ipv6_prefix.is_some();
+            let is_selected = |addr: &Be32| route.address.is_none_or(|only| self.image.map_key(only) == Some(*addr));
+            for addr in uplink.addresses().filter(|addr| is_served && is_selected(addr)) {
+                let matching = dialled
+                    .entry((route.port, addr))
+                    .or_insert_with(|| EdgeRequest { tags: BTreeSet::new(), families });
+                matching.tags.extend(tags);
+                matching.families = matching.families.merge(families);
+            }
+        }
+        dialled
+    }
+
+    /// The address families for which a port of the node is available. A program that listens on a single IPv6 address
+    /// keeps the port there, which is reported to `owner`. `None` if no `requested` family is left.
+    pub(super) fn free_families(
+        &mut self,
+        owner: &str,
+        uplink: &Uplink,
+        dialled: VipKey,
+        port: EdgePort,
+        requested: Families,
+    ) -> Option<Families> {
+        let Some(address) = uplink.held_ipv6_address(dialled, port) else { return Some(requested) };
+        self.report(owner, RouteProblemKind::PortHeldAt((address, port.port).into()));
+        // The node's own address also stands for its first IPv6 address.
+        (be32(uplink.address) == Some(dialled.addr)).then_some(Families::Ipv4)
+    }
+
+    /// Fails if another program listens on the port of this address, which it keeps. If an instance of the service runs
+    /// in this node's network, it may itself be that program.
+    fn check_held(
+        &self,
+        uplink: &Uplink,
+        service: &RoutedService,
+        dialled: VipKey,
+        requested: EdgePort,
+    ) -> Result<(), RouteProblemKind> {
+        let at = match self.image.edges.get(&dialled.addr) {
+            Some(edge) => IpAddr::V6((*edge).into()),
+            None => IpAddr::V4(dialled.addr.into()),
+        };
+        let is_held = |address| uplink.held_ports.contains(&(address, requested));
+        let mut here = service.instances.iter().filter(|one| one.node_id == self.snapshot.node_id);
+        if !is_held(at) || here.any(|one| one.network == InstanceNetwork::Host && one.port == requested.port) {
+            return Ok(());
+        }
+        let everywhere = uplink.served_addresses().all(is_held);
+        Err(if everywhere {
+            RouteProblemKind::PortHeld(requested)
+        } else {
+            RouteProblemKind::PortHeldAt((at, requested.port).into())
+        })
+    }
+
+    /// The routes that a service asks for, each with its tags. An invalid tag is reported once.
+    fn edge_routes(&mut self, service: &'a RoutedService) -> BTreeMap<EdgeRoute, BTreeSet<&'a str>> {
+        let tags: BTreeSet<&str> =
+            service.instances.iter().flat_map(|instance| &instance.tags).map(|t| t.as_str()).collect();
+        let mut routes: BTreeMap<EdgeRoute, BTreeSet<&str>> = BTreeMap::new();
+        for tag in tags {
+            match tags::parse(tag) {
+                None => {}
+                Some(Ok(route)) => {
+                    routes.entry(route).or_default().insert(tag);
+                }
+                Some(Err(problem)) => {
+                    self.report(&service.name, RouteProblemKind::Tag { tag: Excerpt::of(tag), problem });
+                }
+            }
+        }
+        routes
+    }
+}
+
+/// The tags that request an address and port of the node.
+struct EdgeRequest<'a> {
+    tags: BTreeSet<&'a str>,
+    /// The clients' address families: the entry of an IPv4 address may also serve an IPv6 one.
+    families: Families,
+}
+
+impl Edge {
+    fn new(service: &RoutedService, matching: &[&Placed<'_>]) -> Self {
+        let allocs = matching.iter().map(|placed| placed.instance.alloc_id).collect();
+        Self { service: service.name.clone(), allocs }
+    }
+}
+
+impl Uplink {
+    /// The node's addresses at which tags open ports. The first one stands for the first IPv6 address, too.
+    fn served_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
+        let more = self.secondary_addresses.iter().copied().map(IpAddr::V4);
+        [self.address].into_iter().chain(more).chain(self.secondary_addresses_ipv6.iter().copied().map(IpAddr::V6))
+    }
+
+    /// Addresses at which external clients reach the node, its own one first. That is also the key of its first IPv6
+    /// address; the others have surrogates.
+    pub(super) fn addresses(&self) -> impl Iterator<Item = Be32> + '_ {
+        let more = self.secondary_addresses.iter().map(|address| (*address).into());
+        let surrogates = self.secondary_addresses_ipv6.iter().map(|address| Ip6::from(*address).surrogate());
+        be32(self.address).into_iter().chain(more).chain(surrogates)
+    }
+
+    /// The IPv6 address that `dialled` stands for, if a program listens on the port at exactly this one.
+    fn held_ipv6_address(&self, dialled: VipKey, requested: EdgePort) -> Option<Ipv6Addr> {
+        let stands_for = |address: &Ipv6Addr| {
+            if self.address_ipv6 == Some(*address) {
+                be32(self.address) == Some(dialled.addr)
+            } else {
+                Ip6::from(*address).surrogate() == dialled.addr
+            }
+        };
+        let existing = self.held_ipv6.iter().filter(|(_, existing)| *existing == requested);
+        existing.map(|(address, _)| *address).find(stands_for)
+    }
+
+    /// Whether the programs know the node's own instances by this address, or by its surrogate.
+    pub(super) fn is_own_address(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(_) => self.address == address,
+            IpAddr::V6(address) => {
+                self.address_ipv6 == Some(address) || self.secondary_addresses_ipv6.contains(&address)
+            }
+        }
+    }
+
+    /// Whether the address is this node's, but not the one by which the programs know its own instances.
+    fn is_other_address(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(address) => {
+                self.secondary_addresses.contains(&address) || self.network_addresses.contains(&address)
+            }
+            IpAddr::V6(_) => false,
+        }
+    }
+}
+
+/// Refuses a route at the node's first IPv6 address alone. That shares its entry with the node's own address, whose
+/// clients would be refused, and which no other service could have.
+fn check_first_ipv6(uplink: &Uplink, dialled: VipKey, named: Families) -> Result<(), RouteProblemKind> {
+    let (own, port) = (uplink.address, dialled.port.get());
+    match uplink.address_ipv6 {
+        Some(first) if named == Families::Ipv6 && be32(own) == Some(dialled.addr) => {
+            Err(RouteProblemKind::FirstIpv6 { port, first, own })
+        }
+        _ => Ok(()),
+    }
+}
+
+fn check_edge(
+    uplink: &Uplink,
+    dialled: VipKey,
+    requested: EdgePort,
+    edges: &BTreeMap<VipKey, Edge>,
+) -> Result<(), RouteProblemKind> {
+    let port = requested.port;
+    let is_withheld = || uplink.withheld_ports.iter().any(|ports| ports.contains(&port));
+    match edges.get(&dialled) {
+        Some(edge) => Err(RouteProblemKind::PortTaken { port, holder: edge.service.clone() }),
+        None if uplink.reserved_ports.contains(&requested) || is_withheld() => {
+            Err(RouteProblemKind::PortReserved { port })
+        }
+        None => Ok(()),
+    }
+}
+
+fn has_tag(instance: &Instance, tags: &BTreeSet<&str>) -> bool {
+    instance.tags.iter().any(|tag| tags.contains(tag.as_str()))
+}

@@ -1,0 +1,136 @@
+//! Writes a frontend: its entry, the members of its ring, and its policy.
+
+use super::{Compiler, Placed, policy_flag, service_tag, source_of};
+use crate::indices::{AssignedRing, RingMember, Table, TableFull};
+use crate::maglev::Member;
+use crate::problem::RouteProblemKind;
+use crate::routes::{FrontendRoute, FrontendSource};
+use crate::shares::{self, Candidate};
+use crate::tags::Proto;
+use abi::{Policy, VipKey, VipValue};
+use model::{EVERY_PORT, RoutedService, Steering};
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+impl Compiler<'_> {
+    pub(super) fn add_frontend(
+        &mut self,
+        service: &str,
+        key: VipKey,
+        flags: u16,
+        members: Vec<RingMember>,
+        source: FrontendSource,
+    ) -> Result<FrontendRoute, TableFull> {
+        let AssignedRing { index: ring, is_stale: is_kept } = self.assigner.ring(&key, members)?;
+        if is_kept {
+            self.report(service, RouteProblemKind::RingStale { port: key.port.get() });
+        }
+        let frontend = u16::try_from(ring).map_err(|_| TableFull { table: Table::Frontends, entries: 1 })?;
+        if flags & abi::VIP_WILDCARD_PORT != 0 {
+            self.image.uplink.flags |= abi::UPLINK_WILDCARD_PORTS;
+        }
+        let edge = self.image.edges.get(&key.addr).copied();
+        let flags = flags | if edge.is_some() { abi::VIP_ONLY_IPV6 } else { 0 };
+        self.image.vips.insert(key, VipValue { frontend, flags, ring });
+        self.pending_keys.push((key, ring));
+        let address = edge.map_or_else(|| Ipv4Addr::from(key.addr).into(), |edge| Ipv6Addr::from(edge).into());
+        Ok(FrontendRoute { address, port: key.port.get(), proto: Proto::of(key.proto), ring, source })
+    }
+
+    pub(super) fn or_report(
+        &mut self,
+        service: &str,
+        added: Result<FrontendRoute, TableFull>,
+    ) -> Option<FrontendRoute> {
+        match added {
+            Ok(frontend) => Some(frontend),
+            Err(full) => {
+                let kind = self.on_table_full(full);
+                self.report(service, kind);
+                None
+            }
+        }
+    }
+
+    /// Writes a frontend's policy: allowed clients, affinity and direct replies. Clients whose range does
+    /// not fit into the table are refused.
+    pub(super) fn add_policy(&mut self, service: &str, dialled: VipKey, frontend: u32, requested: &Steering) {
+        if policy_flag(requested) == 0 {
+            return;
+        }
+        let direct = if requested.direct { abi::POLICY_DSR } else { 0 };
+        let sources = if requested.allow.is_empty() { 0 } else { abi::POLICY_SOURCES };
+        let affinity = u32::try_from(requested.affinity.as_secs()).unwrap_or(u32::MAX);
+        let (flags, dialled) = (direct | sources, affinity_key(dialled));
+        self.image.policies.insert(frontend, Policy { affinity, flags, service: service_tag(service), dialled });
+        let capacity = abi::maps::SOURCES_MAX as usize;
+        for range in &requested.allow {
+            if self.image.sources.len() == capacity {
+                let kind = self.on_table_full(Table::Sources.full(1));
+                self.report(service, kind);
+                break;
+            }
+            self.image.sources.insert(source_of(frontend.into(), range));
+        }
+    }
+
+    pub(super) fn check_weights(&mut self, service: &RoutedService, port: u16, members: &[RingMember]) {
+        if !members.is_empty() && members.iter().all(|member| member.member.weight == 0) {
+            self.report(&service.name, RouteProblemKind::NoWeight { port });
+        }
+    }
+
+    /// Members of a ring, in an order that is the same on all nodes. An address that is registered twice
+    /// counts once, with the greater weight.
+    pub(super) fn ring_members(
+        &mut self,
+        service: &RoutedService,
+        dialled: &VipKey,
+        eligible: &[&Placed<'_>],
+        steering: &Steering,
+    ) -> Vec<RingMember> {
+        let mut by_id: BTreeMap<u32, &Placed<'_>> = BTreeMap::new();
+        for placed in eligible {
+            let existing = by_id.entry(placed.id).or_insert(placed);
+            if placed.instance.weight > existing.instance.weight {
+                *existing = placed;
+            }
+        }
+        let mut candidates: Vec<Candidate> =
+            by_id.values().map(|placed| self.candidate(placed, steering.slow_start)).collect();
+        if !steering.slow_start.is_zero() {
+            let slots = self.assigner.slots_of(dialled, by_id.keys());
+            let ages = shares::ages_by_slots(&candidates, &slots, steering.slow_start);
+            for ((candidate, placed), age) in candidates.iter_mut().zip(by_id.values()).zip(ages) {
+                candidate.age = candidate.age.or(age);
+                age.into_iter().for_each(|age| self.assigner.resume(placed.key, age));
+            }
+        }
+        if let Some(wait) = shares::next_step(&candidates, steering.slow_start) {
+            let next = self.snapshot.now.plus(wait);
+            let known = self.next_changes.entry(service.name.clone()).or_insert(next);
+            *known = next.min(*known);
+        }
+        let weights = shares::shares(&candidates, steering);
+        let member = |((id, placed), weight): ((&u32, &&Placed<'_>), u16)| RingMember {
+            member: Member { key: placed.key.member_key(), weight },
+            id: *id,
+        };
+        let mut members: Vec<RingMember> = by_id.iter().zip(weights).map(member).collect();
+        members.sort();
+        members
+    }
+
+    fn candidate(&mut self, placed: &Placed<'_>, slow_start: Duration) -> Candidate {
+        let age = (!slow_start.is_zero()).then(|| self.assigner.track_active_time(placed.key)).flatten();
+        Candidate { weight: placed.instance.weight, age, near: self.peers.is_near(placed.instance.node_id) }
+    }
+}
+
+/// Identifies a frontend in the affinity map. Frontend ids cannot be used, because they are reassigned before affinity
+/// expires. For a service with every port, both protocols share the key.
+fn affinity_key(dialled: VipKey) -> u32 {
+    let proto = if dialled.port.get() == EVERY_PORT { dialled.proto & VipKey::IPV6 } else { dialled.proto };
+    crate::maglev::member_key(&VipKey { proto, ..dialled }.word().to_le_bytes()) as u32
+}

@@ -1,0 +1,71 @@
+//! Reads back from a map image what the agent needs to know: the node's ports, address blocks and IPv6 prefix.
+
+use crate::image::MapImage;
+use crate::tags::{EdgePort, Proto};
+use abi::{Be16, VipKey, VipValue};
+use ipnet::IpNet;
+use model::{AllocatedPort, MappedIpv6Prefix};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+
+/// Host ports in an image, without their labels, by the allocation's address. A restarted agent keeps them
+/// until the allocation is requested again.
+pub fn host_ports(image: &MapImage) -> BTreeMap<IpAddr, Vec<AllocatedPort>> {
+    let mut found: BTreeMap<IpAddr, Vec<AllocatedPort>> = BTreeMap::new();
+    let target_of = |value: &VipValue| {
+        let backend = image.backends.get(image.rings.get(&value.ring)?.slots.first()?)?;
+        let to = (IpAddr::V4(backend.addr.into()), backend.port.get());
+        (backend.service == crate::compile::HOST_PORT).then_some(to)
+    };
+    // Every host port has an entry for each protocol. One of a host network has them at its address alone, others
+    // at the node's own address and possibly more.
+    let counts = |key: &VipKey| key.proto == abi::PROTO_TCP && !image.edges.contains_key(&key.addr);
+    for (key, value) in image.vips.iter().filter(|(key, _)| counts(key)) {
+        let Some((address, to)) = target_of(value) else { continue };
+        let at_own = image.vips.get(&VipKey { addr: image.uplink.addr, ..*key }).and_then(target_of);
+        let is_own = key.addr == image.uplink.addr;
+        if is_own || at_own != Some((address, to)) {
+            let (label, at) = (String::new(), (!is_own).then(|| IpAddr::V4(key.addr.into())));
+            let port = AllocatedPort { label, host_port: key.port.get(), to, address: at };
+            found.entry(address).or_default().push(port);
+        }
+    }
+    found
+}
+
+/// The node's own address blocks in an image, the one with the overlay address first.
+pub fn own_blocks(image: &MapImage) -> Vec<IpNet> {
+    let own = image.blocks.iter().filter(|(_, node)| **node == abi::NODE_SELF);
+    let block = |address: Ipv4Addr| IpNet::new(IpAddr::V4(address), abi::BLOCK_PREFIX_LEN as u8).ok();
+    let mut blocks: Vec<IpNet> = own.filter_map(|(address, _)| block((*address).into())).collect();
+    let overlay_address = IpAddr::V4(image.uplink.overlay_addr.into());
+    blocks.sort_by_key(|block| !block.contains(&overlay_address));
+    blocks
+}
+
+/// The ports of the frontends on the node's own addresses in an image.
+pub fn edge_ports(image: &MapImage) -> BTreeSet<EdgePort> {
+    let edges = image.vips.iter().filter(|(_, vip)| vip.flags & abi::VIP_EDGE != 0);
+    let port = |dialled: &VipKey| EdgePort { port: dialled.port.get(), proto: Proto::of(dialled.proto) };
+    edges.map(|(dialled, _)| port(dialled)).collect()
+}
+
+/// Whether an image has a frontend for this address and port of the node.
+pub fn is_frontend(image: &MapImage, address: IpAddr, port: EdgePort) -> bool {
+    let EdgePort { port, proto } = port;
+    let dialled = |addr| VipKey { addr, port: Be16::new(port), proto: proto.number(), pad: 0 };
+    image.map_key(address).is_some_and(|addr| image.vips.contains_key(&dialled(addr)))
+}
+
+/// Ports in an image on which instances of services listen in the node's own network, or did a moment ago.
+pub fn instance_ports(image: &MapImage) -> BTreeSet<EdgePort> {
+    let here = abi::BACKEND_LOCAL | abi::BACKEND_HOST;
+    let own = image.backends.values().filter(|backend| backend.flags & here == here);
+    own.map(|backend| EdgePort { port: backend.port.get(), proto: Proto::of(backend.proto) }).collect()
+}
+
+/// Prefix of the overlay's IPv6 addresses in an image.
+pub fn ipv6_prefix(image: &MapImage) -> Option<MappedIpv6Prefix> {
+    let prefix = image.uplink.ipv6_prefix.to_bytes().first_chunk().copied().map(MappedIpv6Prefix::from_bytes);
+    prefix.filter(|_| !image.uplink.ipv6_prefix.is_zero())
+}
