@@ -7,7 +7,7 @@
 //! as well: the connection being refused proves that the machine is reachable, but nothing about the
 //! program. Once the program has answered, only its answers count.
 
-use crate::net::TUNNEL_PORT;
+use crate::datapath::TUNNEL_PORT;
 use liveness::{Prober, Report, Ring};
 use model::{NodeId, RoutedNodes, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,7 +40,7 @@ pub(crate) fn start(
         match UdpSocket::bind(SocketAddr::new(address, 0)).await {
             Ok(socket) => ProbeLoop::new(own, socket, routing, publish, seed).run().await,
             Err(error) => {
-                tracing::error!(%address, %error, "this node cannot probe its peers; others do, and the servers know")
+                tracing::error!(%address, %error, "failed to bind the probe socket; this node will not probe its peers")
             }
         }
     });

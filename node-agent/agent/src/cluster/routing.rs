@@ -2,6 +2,7 @@
 
 use crate::datapath::DataPath;
 use crate::util::clock::every;
+use bpf_loader::one_line;
 use model::{Generation, RoutingDelta, RoutingSnapshot};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,6 +15,13 @@ pub struct LatestRouting {
     sender: watch::Sender<Option<RoutingSnapshot>>,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("received a routing delta for generation {base}, but this node has generation {current}")]
+pub struct DeltaBaseMismatch {
+    base: Generation,
+    current: Generation,
+}
+
 impl LatestRouting {
     pub fn new(sender: watch::Sender<Option<RoutingSnapshot>>) -> Self {
         Self { generation: Generation(0), sender }
@@ -21,11 +29,11 @@ impl LatestRouting {
 
     /// Applies a delta. It is refused if it is based on another state; the server then has to send the
     /// whole routing.
-    pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), String> {
+    pub fn apply_delta(&mut self, delta: RoutingDelta) -> Result<(), DeltaBaseMismatch> {
         let current = self.sender.borrow().clone();
-        let mut next = current.filter(|current| current.generation == delta.base).ok_or_else(|| {
-            format!("it sent a change of routing {}, this node holds {}", delta.base, self.generation)
-        })?;
+        let mut next = current
+            .filter(|current| current.generation == delta.base)
+            .ok_or(DeltaBaseMismatch { base: delta.base, current: self.generation })?;
         next.apply(delta);
         self.apply_snapshot(next);
         Ok(())
@@ -33,7 +41,11 @@ impl LatestRouting {
 
     pub fn apply_snapshot(&mut self, snapshot: RoutingSnapshot) {
         if snapshot.generation < self.generation {
-            tracing::warn!(held = %self.generation, refused = %snapshot.generation, "refused an older routing state");
+            tracing::warn!(
+                current = %self.generation,
+                received = %snapshot.generation,
+                "ignored an older routing generation"
+            );
             return;
         }
         self.generation = snapshot.generation;
@@ -41,8 +53,8 @@ impl LatestRouting {
     }
 }
 
-/// Shortest time between two states that are forwarded. Where much changes, what is done once for each state is then done
-/// once for many changes. A change after a pause is forwarded at once.
+/// Minimum time between two snapshots that are forwarded, so that a burst of changes is processed once. A change after
+/// a pause is forwarded at once.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Forwards the routing to the data path in the background: publishing takes a while, and heartbeats
@@ -51,8 +63,12 @@ pub fn forward(data_path: Arc<dyn DataPath>, receiver: watch::Receiver<Option<Ro
     tokio::spawn(throttle(receiver, move |snapshot| {
         let (data_path, generation) = (Arc::clone(&data_path), snapshot.generation);
         async move {
-            if let Err(reason) = data_path.set_routing(snapshot).await {
-                tracing::error!(%generation, reason, "the data path does not follow yet");
+            if let Err(error) = data_path.set_routing(snapshot).await {
+                tracing::error!(
+                    %generation,
+                    error = one_line(&error),
+                    "failed to apply the routing to the data path; will retry"
+                );
             }
         }
     }));
@@ -73,8 +89,8 @@ async fn throttle<F: Future<Output = ()>>(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parking_lot::Mutex;
     use std::future::ready;
-    use std::sync::Mutex;
     use tokio::time::{Instant, sleep};
 
     fn state(generation: u64) -> RoutingSnapshot {
@@ -98,7 +114,7 @@ mod tests {
         let forwarded = Arc::<Mutex<Vec<_>>>::default();
         let seen = Arc::clone(&forwarded);
         let forwarding = tokio::spawn(throttle(receiver, move |snapshot| {
-            seen.lock().expect("nobody panics").push((began.elapsed().as_millis(), snapshot.generation.0));
+            seen.lock().push((began.elapsed().as_millis(), snapshot.generation.0));
             ready(())
         }));
         for change in 1..=9 {
@@ -109,6 +125,6 @@ mod tests {
         sender.send_replace(Some(state(10)));
         drop(sender);
         forwarding.await.expect("it ends with the session");
-        assert_eq!(*forwarded.lock().expect("nobody panics"), [(10, 3), (20, 6), (30, 9), (100, 10)]);
+        assert_eq!(*forwarded.lock(), [(10, 3), (20, 6), (30, 9), (100, 10)]);
     }
 }

@@ -8,7 +8,7 @@ use std::error::Error;
 pub struct Problem(Option<String>);
 
 impl Problem {
-    /// Notes whether something works. `effect` says what happens if not.
+    /// Records the outcome of an operation. `effect` describes the failure and its consequence.
     pub fn record<E: Error>(&mut self, outcome: Result<(), E>, effect: &str) {
         self.set(outcome.err().map(|error| format!("{effect}: {}", one_line(&error))));
     }

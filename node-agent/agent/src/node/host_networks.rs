@@ -1,24 +1,16 @@
 //! Finds the addresses of the node's host networks: the networks at whose addresses jobs ask for ports, with
 //! `host_network`.
 
-use crate::config::AgentConfig;
+use crate::config::{AgentConfig, NetworkRule};
 use crate::node::fingerprint::routable_address;
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::IpNet;
 use model::{HostNetwork, NodePorts};
 use nix::ifaddrs::getifaddrs;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 use template::InterfaceAddress;
 
-/// Which address of the node a network has, as the configuration describes it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct NetworkRule {
-    pub cidr: Option<Ipv4Net>,
-    pub interface: Option<String>,
-    pub reserved_ports: BTreeSet<u16>,
-}
-
-/// The beginning of the names of the mesh's interfaces, and of the label of the node's address there.
+/// The beginning of the names of the overlay's interfaces, and of the label of the node's address there.
 const OVERLAY_PREFIX: &str = "mc";
 
 /// An IPv4 address with its interface.
@@ -42,7 +34,7 @@ pub fn missing(config: &AgentConfig) -> Vec<&str> {
     config.host_networks.keys().filter(|name| !found.contains_key(*name)).map(String::as_str).collect()
 }
 
-/// What the servers are told about the networks, and the ports of the node's own address. Ports that a network
+/// The networks as they are reported to the servers, and the ports of the node's own address. Ports that a network
 /// reserves are reserved at its address, whatever network a job asks for.
 pub fn inventory(config: &AgentConfig) -> (BTreeMap<String, HostNetwork>, NodePorts) {
     let found = find(&config.host_networks, config.address);
@@ -72,14 +64,14 @@ fn choose(
     rules.iter().filter_map(|(name, rule)| Some((name.clone(), of_rule(rule)?))).collect()
 }
 
-/// The machine's IPv4 addresses, except those of the mesh.
+/// The machine's IPv4 addresses, except those of the overlay.
 fn addresses() -> Vec<BoundAddress> {
     let all = getifaddrs().into_iter().flatten();
     all.filter_map(|entry| found(entry.address?.as_sockaddr_in()?.ip(), &entry.interface_name)).collect()
 }
 
-/// The machine's addresses as templates of tasks see them. Those of the mesh are left out, and link-local ones: they come
-/// and go with allocations.
+/// The machine's addresses as templates of tasks see them. Those of the overlay are left out, and link-local ones: they
+/// come and go with allocations.
 pub fn for_templates() -> Vec<InterfaceAddress> {
     let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
     let all = getifaddrs().into_iter().flatten().filter_map(|entry| {
@@ -91,7 +83,7 @@ pub fn for_templates() -> Vec<InterfaceAddress> {
     all.collect()
 }
 
-/// The interfaces through which default routes lead. `routes` are those of `/proc/net/route`.
+/// The interfaces of default routes. `routes` are those of `/proc/net/route`.
 pub fn default_interfaces(routes: &str) -> impl Iterator<Item = &str> {
     routes.lines().filter_map(|route| {
         let (words, zero): (Vec<&str>, _) = (route.split_whitespace().collect(), Some(&"00000000"));
@@ -106,7 +98,7 @@ fn found(address: Ipv4Addr, name: &str) -> Option<BoundAddress> {
     (!address.is_link_local()).then(|| (address, interface.to_owned()))
 }
 
-/// The interface, unless it or the address is the mesh's. `name` may be the address's own label, such as `eth0:1`.
+/// The interface, unless it or the address is the overlay's. `name` may be the address's own label, such as `eth0:1`.
 fn interface_of(name: &str) -> Option<&str> {
     let (interface, label) = name.split_once(':').unwrap_or((name, ""));
     (!interface.starts_with(OVERLAY_PREFIX) && !label.starts_with(OVERLAY_PREFIX)).then_some(interface)
@@ -115,6 +107,7 @@ fn interface_of(name: &str) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeSet;
 
     fn rule(cidr: &str, interface: &str) -> NetworkRule {
         NetworkRule {
@@ -141,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_the_mesh_are_none_of_the_machines() {
+    fn overlay_addresses_are_excluded() {
         let check = |address: [u8; 4], name: &str, expected: Option<&str>| {
             assert_eq!(found(address.into(), name).map(|(_, interface)| interface).as_deref(), expected, "{name}");
         };

@@ -1,11 +1,9 @@
 //! Collects the inputs of the ingress: from the servers or, until one answers, from the saved state.
 
-use super::OVERRIDES;
 use super::routing_cache;
 use super::state::{IngressState, OwnNode, RouteOverrides};
-use crate::allocs::AllocReports;
-use crate::cluster::client::{Entries, Lookup, ServerClient};
-use crate::cluster::session::SessionStatus;
+use crate::cluster::client::{Entries, Lookup, ROUTE_OVERRIDES_PREFIX, ServerClient};
+use crate::cluster::{AllocReports, SessionStatus};
 use crate::datapath::DataPath;
 use model::RoutingSnapshot;
 use std::io::{self, ErrorKind};
@@ -18,7 +16,7 @@ use tokio::time::timeout;
 /// How long the saved state is held back while an attempt to reach a server has neither failed nor brought routes.
 const SERVERS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What the servers have said since the agent started.
+/// What the servers have sent since the agent started.
 #[derive(Clone)]
 pub struct ServerInputs {
     pub routing: watch::Receiver<Option<RoutingSnapshot>>,
@@ -26,7 +24,7 @@ pub struct ServerInputs {
     pub is_drained: watch::Receiver<Option<bool>>,
 }
 
-/// What it takes to use the saved state.
+/// What is needed to serve from the routing cache.
 pub struct CacheFallback {
     pub path: PathBuf,
     pub link: watch::Receiver<SessionStatus>,
@@ -34,7 +32,8 @@ pub struct CacheFallback {
     pub allocs: watch::Receiver<AllocReports>,
 }
 
-/// Publishes the inputs for as long as the agent runs. Once the servers have said everything, the saved state is dropped.
+/// Publishes the inputs for as long as the agent runs. Once the servers have sent all inputs, the saved state is
+/// dropped.
 pub async fn publish_state(
     own: OwnNode,
     mut servers: ServerInputs,
@@ -75,7 +74,7 @@ impl ServerInputs {
         while self.state(own).is_none() && self.changed().await {}
     }
 
-    /// Waits for a change; false if the agent is ending.
+    /// Waits for a change; false if the agent is shutting down.
     async fn changed(&mut self) -> bool {
         tokio::select! {
             changed = self.routing.changed() => changed.is_ok(),
@@ -119,7 +118,11 @@ impl CacheFallback {
             Ok(cached) => Some(IngressState { lacks_kernel_routes, ..cached }),
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             Err(error) => {
-                tracing::warn!(%error, path = %self.path.display(), "failed to read the saved routes; waiting for a server");
+                tracing::warn!(
+                    %error,
+                    path = %self.path.display(),
+                    "failed to read the saved routes; waiting for a server"
+                );
                 None
             }
         }
@@ -130,8 +133,9 @@ impl CacheFallback {
 pub async fn watch_overrides(servers: ServerClient, overrides: watch::Sender<Option<Arc<RouteOverrides>>>) {
     let on_update = |found: Option<Entries>| {
         let mut entries = found.unwrap_or_default();
-        entries
-            .retain(|key, _| key.strip_prefix(OVERRIDES).is_some_and(|rest| rest.is_empty() || rest.starts_with('/')));
+        entries.retain(|key, _| {
+            key.strip_prefix(ROUTE_OVERRIDES_PREFIX).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+        });
         let fresh = Some(Arc::new(RouteOverrides::parse(entries)));
         overrides.send_if_modified(|state| std::mem::replace(state, fresh.clone()) != fresh);
     };

@@ -1,10 +1,10 @@
 //! Keeps this node's ingress up to date with the routing. The ingress is a separate process. It answers health checks
-//! from the agent's start, serves HTTP from the first HTTP route, and is found again after a restart of the agent.
+//! from the agent's start, serves HTTP from the first HTTP route, and is adopted after a restart of the agent.
 //!
 //! ```text
-//! servers ──> inputs ──> Known ──> supervisor ── changes ──> ingress
-//!               ^          │
-//!               └─ saved <─┘
+//! servers ──> inputs ──> IngressState ──> supervisor ── updates ──> ingress
+//!               ^              │
+//!               └─ routing_cache
 //! ```
 
 mod backoff;
@@ -15,11 +15,13 @@ mod supervisor;
 #[cfg(test)]
 mod tests;
 
-use crate::allocs::AllocReports;
 use crate::cluster::client::ServerClient;
-use crate::cluster::session::SessionStatus;
+use crate::cluster::{AllocReports, SessionStatus};
 use crate::datapath::DataPath;
-use ingress::{Keeper, Report, RouteStats, StatsByRoute};
+use bpf_loader::one_line;
+use drivers::daemon::{DaemonClient, DaemonDir};
+pub(crate) use ingress::DAEMON;
+use ingress::{GetReport, Options, Report, RouteStats, StatsByRoute};
 use inputs::{CacheFallback, ServerInputs};
 use model::RoutingSnapshot;
 use nomad_api::routes::{HttpRoute, RouteReport, RouteService};
@@ -35,9 +37,6 @@ use supervisor::Supervisor;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// Key-value prefix with operators' route overrides, as in fabio.
-pub(crate) const OVERRIDES: &str = "fabio/config";
-
 /// The ingress process's directory.
 pub(crate) fn directory(data: &Path) -> PathBuf {
     data.join("ingress")
@@ -47,7 +46,7 @@ pub(crate) fn directory(data: &Path) -> PathBuf {
 #[derive(Clone)]
 pub struct Ingress {
     /// `None` if the node's ingress is disabled.
-    daemon: Option<Keeper>,
+    daemon: Option<IngressDaemon>,
     state: watch::Receiver<Option<IngressState>>,
     problem: watch::Receiver<Option<String>>,
     data_path: Arc<dyn DataPath>,
@@ -64,8 +63,37 @@ pub struct RouteSources<'a> {
     pub allocs: watch::Receiver<AllocReports>,
 }
 
-/// Starts to keep the ingress up to date. Without a `keeper`, the node's ingress is disabled.
-pub fn start(daemon: Option<Keeper>, sources: RouteSources<'_>, tasks: &mut JoinSet<()>) -> Ingress {
+/// The daemon that the configuration asks for.
+#[derive(Clone)]
+struct IngressDaemon {
+    dir: DaemonDir,
+    options: Options,
+}
+
+impl IngressDaemon {
+    fn client(&self) -> DaemonClient {
+        ingress::client(self.dir.clone(), &self.options)
+    }
+
+    fn health_only_client(&self) -> DaemonClient {
+        ingress::client(self.dir.clone(), &self.options.health_only())
+    }
+
+    /// The report of whichever ingress is running.
+    async fn report(&self) -> Option<Report> {
+        self.client().query(&GetReport).await
+    }
+}
+
+/// Starts to keep the ingress up to date. Without `options` the node's ingress is disabled, and a running one is
+/// stopped.
+pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_>, tasks: &mut JoinSet<()>) -> Ingress {
+    if options.is_none()
+        && let Err(error) = DAEMON.remove(&dir.directory, Some(&dir.node))
+    {
+        tracing::warn!(error = one_line(&error), "failed to stop the ingress of an earlier agent");
+    }
+    let daemon = options.map(|options| IngressDaemon { dir, options: options.clone() });
     let RouteSources { own, data_dir, routing, cluster, link, data_path, allocs } = sources;
     let (overrides_tx, overrides) = watch::channel(None);
     let (drained_tx, is_drained) = watch::channel(None);
@@ -98,11 +126,11 @@ impl Ingress {
             None => Report::default(),
         };
         let mut services = by_service(&daemon_report);
-        let offers = state.as_ref().map(IngressState::service_routes).unwrap_or_default();
-        let mut conflicts = host_conflicts(&offers);
-        for offer in &offers {
-            let others = conflicts.remove(offer.service.as_str()).unwrap_or_default();
-            services.entry(offer.service.clone()).or_default().problems = self.problems(offer, others);
+        let all_tags = state.as_ref().map(IngressState::service_routes).unwrap_or_default();
+        let mut conflicts = host_conflicts(&all_tags);
+        for tags in &all_tags {
+            let others = conflicts.remove(tags.service.as_str()).unwrap_or_default();
+            services.entry(tags.service.clone()).or_default().problems = self.problems(tags, others);
         }
         for service in &mut report.services {
             if let Some(own) = services.remove(&service.name) {
@@ -113,24 +141,25 @@ impl Ingress {
         report.services.extend(services.into_iter().map(|(name, own)| RouteService { name, ..own }));
     }
 
-    /// Lists what the kernel still forwards for an earlier agent. Its maps have no names, so those come from the saved state.
+    /// Lists what the kernel still forwards for an earlier agent. Its maps have no names, so those come from the saved
+    /// state.
     async fn add_adopted(&self, report: &mut RouteReport, state: Option<&IngressState>) {
         let saved = state.map(|state| state.routing.clone()).unwrap_or_default();
         let notice = "no server has sent routes since the agent started; these are the routes that the node had before";
         report.notices.push(notice.to_owned());
         match self.data_path.report_adopted(saved).await {
             Ok(adopted) => report.services = adopted.services,
-            Err(reason) => report.notices.push(format!("failed to read the kernel's routes: {reason}")),
+            Err(error) => report.notices.push(format!("failed to read the kernel's routes: {}", one_line(&error))),
         }
     }
 
     /// Problems of a service's HTTP tags, in the same form as those of other tags.
-    fn problems(&self, offer: &ServiceTags, others: Vec<(Excerpt, TagProblem)>) -> Vec<String> {
+    fn problems(&self, tags: &ServiceTags, others: Vec<(Excerpt, TagProblem)>) -> Vec<String> {
         match &self.daemon {
             Some(daemon) => {
-                let ingress::Options { secure, auth, tcp_ports, .. } = &daemon.options;
-                let here = offer.node_problems(secure.is_some(), tcp_ports, |scheme| auth.contains_key(scheme));
-                let problems = offer.problems().chain(here).chain(others);
+                let Options { secure, auth, tcp_ports, .. } = &daemon.options;
+                let here = tags.node_problems(secure.is_some(), tcp_ports, |scheme| auth.contains_key(scheme));
+                let problems = tags.problems().chain(here).chain(others);
                 problems.map(|(tag, problem)| format!("tag `{tag}`: {problem}")).collect()
             }
             None => vec!["HTTP routes: this node has no ingress; see `ingress` in its configuration".to_owned()],

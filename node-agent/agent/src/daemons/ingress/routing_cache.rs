@@ -6,7 +6,7 @@
 //! those that the other nodes know.
 
 use super::state::{IngressState, OwnNode, RouteOverrides};
-use crate::allocs::AllocReports;
+use crate::cluster::AllocReports;
 use crate::cluster::client::Entries;
 use model::{ClientStatus, Instance, InstanceNetwork, NodeId, RoutedService};
 use prost::Message;
@@ -49,11 +49,15 @@ pub async fn save_on_change(path: PathBuf, mut state: watch::Receiver<Option<Ing
         let written =
             tokio::task::spawn_blocking(move || save(&file, &cached)).await.map_err(io::Error::other).flatten();
         if let Some(error) = written.as_ref().err().filter(|_| !has_failed) {
-            tracing::warn!(%error, path = %path.display(), "failed to save the routes; after a restart, this node needs a server to serve HTTP");
+            tracing::warn!(
+                %error,
+                path = %path.display(),
+                "failed to save the routes; after a restart, this node needs a server to serve HTTP"
+            );
         }
         has_failed = written.is_err();
         let pause = written.map_or(PAUSE_MAX, |bytes| PAUSE_MIN + Duration::from_millis((bytes / BYTES_PER_MS) as u64));
-        // What operators change is rare, and does not wait.
+        // Drains and overrides are rare, and are saved at once.
         let is_urgent = |state: &Option<IngressState>| {
             state
                 .as_ref()
@@ -80,7 +84,7 @@ pub fn save(path: &Path, state: &IngressState) -> io::Result<usize> {
 
 pub fn load(path: &Path, own: OwnNode) -> io::Result<IngressState> {
     let bytes = fs::read(path)?;
-    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is damaged");
+    let damaged = || io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt");
     let checked =
         bytes.split_first_chunk().filter(|(crc, record)| u32::from_le_bytes(**crc) == crc32fast::hash(record));
     let Record { routing, overrides, is_drained } = Record::decode(checked.ok_or_else(damaged)?.1)?;
@@ -109,7 +113,7 @@ pub fn drain_stale_instances(cached: &IngressState, allocs: &AllocReports) -> In
     state
 }
 
-/// Whether the instance's address still leads to it, as far as this node can tell.
+/// Whether the instance's address still belongs to it, as far as this node can tell.
 fn is_instance_running(instance: &Instance, own: NodeId, allocs: &AllocReports) -> bool {
     // Programs register services without a job, and without an allocation.
     if instance.node_id != own || instance.job_id.name().is_empty() {

@@ -1,7 +1,7 @@
 //! The inputs of the ingress as a value, and the message that takes the ingress from one such value to the next.
 
 use crate::cluster::client::Entries;
-use crate::net::TUNNEL_PORT;
+use crate::datapath::TUNNEL_PORT;
 use ingress::{NodeState, ServiceHealth, Update};
 use ipnet::IpNet;
 use model::{Instance, InstanceNetwork, NodeId, RoutedNode, RoutingSnapshot};
@@ -56,7 +56,7 @@ impl IngressState {
     /// The message that replaces whatever the ingress has.
     pub fn full_update(&self) -> Update {
         let health = self.names().into_iter().map(|name| (name.to_owned(), self.health(name))).collect();
-        Update { is_whole: true, offers: self.service_routes(), health, ..self.empty_update() }
+        Update { is_full: true, services: self.service_routes(), health, ..self.empty_update() }
     }
 
     /// The message for an ingress that has `older`; `None` if nothing has changed for it.
@@ -64,22 +64,22 @@ impl IngressState {
         if previous.overrides != self.overrides {
             return Some(self.full_update());
         }
-        let mut change = self.empty_update();
+        let mut update = self.empty_update();
         for (old, new) in previous.routing.services_changed(&self.routing) {
             let Some(name) = new.or(old).map(|service| service.name.as_str()) else { continue };
             match (previous.routes_of(name), self.routes_of(name)) {
-                (old, Some(new)) if old.as_ref() != Some(&new) => change.offers.push(new),
-                (Some(_), None) => change.gone.push(name.to_owned()),
+                (old, Some(new)) if old.as_ref() != Some(&new) => update.services.push(new),
+                (Some(_), None) => update.removed.push(name.to_owned()),
                 _ => {}
             }
             let health = self.health(name);
             if health != previous.health(name) {
-                change.health.insert(name.to_owned(), health);
+                update.health.insert(name.to_owned(), health);
             }
         }
-        let has_same_services = change.offers.is_empty() && change.gone.is_empty() && change.health.is_empty();
-        let has_same_node = previous.is_drained == self.is_drained && previous.node_state() == change.node;
-        (!has_same_services || !has_same_node).then_some(change)
+        let has_same_services = update.services.is_empty() && update.removed.is_empty() && update.health.is_empty();
+        let has_same_node = previous.is_drained == self.is_drained && previous.node_state() == update.node;
+        (!has_same_services || !has_same_node).then_some(update)
     }
 
     fn empty_update(&self) -> Update {
@@ -107,7 +107,7 @@ impl IngressState {
     /// `None` if there is no such service.
     fn health(&self, name: &str) -> Option<ServiceHealth> {
         let Some(service) = self.routing.services.get(name) else {
-            // Only overrides lead there, and nobody checks their targets.
+            // The service exists only in overrides, whose targets have no health checks.
             let has_healthy_instance = self.routes_of(name)?.tags.values().any(|targets| !targets.is_empty());
             return Some(ServiceHealth { has_healthy_instance, probes: Vec::new() });
         };

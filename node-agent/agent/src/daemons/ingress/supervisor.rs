@@ -1,23 +1,25 @@
-//! Keeps an ingress process running, and sends it the changes. The process itself outlives the agent.
+//! Keeps an ingress process running, and sends it the updates. The process itself outlives the agent.
 //!
 //! Until the first HTTP route it only answers health checks, and leaves the ports for HTTP to others. If the right
-//! process cannot be started, whichever one is running keeps getting the changes.
+//! process cannot be started, whichever one is running keeps getting the updates.
 
+use super::IngressDaemon;
 use super::backoff::{Backoff, PortGrace};
 use super::state::IngressState;
 use bpf_loader::one_line;
-use ingress::{Keeper, KeeperError, Link, Update};
+use drivers::daemon::{DaemonConnection, DaemonError};
+use ingress::Update;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
 pub struct Supervisor {
-    daemon: Keeper,
+    daemon: IngressDaemon,
     /// Why the ingress does not run as it should.
     problem: watch::Sender<Option<String>>,
     running: Option<RunningIngress>,
-    /// The state from which the next change is computed.
+    /// The state from which the next update is computed.
     last: Option<IngressState>,
     /// There has been an HTTP route. The ports stay open after the last one has gone.
     needs_http: bool,
@@ -29,7 +31,7 @@ pub struct Supervisor {
 }
 
 struct RunningIngress {
-    connection: Link,
+    connection: DaemonConnection,
     started_at: Instant,
     serves_http: bool,
     /// It runs this agent's program with this agent's settings.
@@ -43,9 +45,9 @@ struct RunningIngress {
 #[derive(Debug, thiserror::Error)]
 enum StartError {
     #[error("HTTP routes")]
-    Http(#[source] KeeperError),
+    Http(#[source] DaemonError),
     #[error("health checks")]
-    Health(#[source] KeeperError),
+    Health(#[source] DaemonError),
     #[error(
         "health checks: {0} is in use by another program, or was within the last minute; stop that program or set \
          `ports.ingress_admin`"
@@ -54,9 +56,9 @@ enum StartError {
 }
 
 impl Supervisor {
-    pub fn new(keeper: Keeper, problem: watch::Sender<Option<String>>) -> Self {
+    pub fn new(daemon: IngressDaemon, problem: watch::Sender<Option<String>>) -> Self {
         Self {
-            daemon: keeper,
+            daemon,
             problem,
             running: None,
             last: None,
@@ -75,7 +77,7 @@ impl Supervisor {
             let needs_start = self.needs_start();
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
-                () = closed(self.running.as_ref()) => self.on_exit("it has exited"),
+                () = closed(self.running.as_ref()) => self.on_exit("the process has exited"),
                 () = sleep_until(self.retry_at), if needs_start => {}
             }
         }
@@ -88,21 +90,21 @@ impl Supervisor {
             self.needs_http |= self.running.as_ref().is_some_and(|daemon| daemon.serves_http);
         }
         let has_earlier_routes = self.running.as_ref().is_some_and(|daemon| daemon.has_earlier_routes);
-        let change =
+        let update =
             latest.filter(|state| !(state.is_restored && has_earlier_routes)).and_then(|state| self.advance(state));
         if self.needs_start() && is_due {
             self.start().await;
         }
-        if let Err(error) = self.send(change).await {
+        if let Err(error) = self.send(update).await {
             self.on_exit(&one_line(&error));
         }
     }
 
     fn advance(&mut self, latest: IngressState) -> Option<Update> {
-        let change = self.last.as_ref().map_or_else(|| Some(latest.full_update()), |last| latest.update_from(last));
-        self.needs_http |= change.as_ref().is_some_and(|change| !change.offers.is_empty());
+        let update = self.last.as_ref().map_or_else(|| Some(latest.full_update()), |last| latest.update_from(last));
+        self.needs_http |= update.as_ref().is_some_and(|update| !update.services.is_empty());
         self.last = Some(latest);
-        change
+        update
     }
 
     /// Without routes, the ports for HTTP stay closed instead of answering 404.
@@ -132,14 +134,14 @@ impl Supervisor {
     }
 
     async fn start_http(&mut self) -> Result<(), StartError> {
-        match self.daemon.reach().await {
+        match self.daemon.client().connect().await {
             Ok(connection) => {
                 self.running = Some(RunningIngress { serves_http: true, ..RunningIngress::started(connection) });
                 Ok(())
             }
             Err(error) => {
                 if self.running.is_none() {
-                    // Lets health checks say what is wrong. If that fails as well, the first error is the one to fix.
+                    // Lets health checks report the problem. If that fails as well, the first error is the one to fix.
                     let _ = self.start_health_only().await;
                 }
                 Err(StartError::Http(error))
@@ -153,20 +155,21 @@ impl Supervisor {
         if self.running.is_none() && !self.admin_port.may_bind(Instant::now(), is_in_use()) {
             return Err(StartError::PortInUse(admin));
         }
-        self.running =
-            Some(RunningIngress::started(self.daemon.health_only().reach().await.map_err(StartError::Health)?));
+        self.running = Some(RunningIngress::started(
+            self.daemon.health_only_client().connect().await.map_err(StartError::Health)?,
+        ));
         Ok(())
     }
 
-    /// Sends the change, or everything to a process that has not got the state before it.
-    async fn send(&mut self, change: Option<Update>) -> Result<(), KeeperError> {
+    /// Sends the update, or everything to a process that has not got the state before it.
+    async fn send(&mut self, update: Option<Update>) -> Result<(), DaemonError> {
         let (Some(daemon), Some(last)) = (&mut self.running, &self.last) else { return Ok(()) };
-        let change = match change {
-            change if daemon.is_synced => change,
-            change => change.filter(|change| change.is_whole).or_else(|| Some(last.full_update())),
+        let update = match update {
+            update if daemon.is_synced => update,
+            update => update.filter(|update| update.is_full).or_else(|| Some(last.full_update())),
         };
-        if let Some(change) = change {
-            daemon.connection.follow(&change).await?;
+        if let Some(update) = update {
+            daemon.connection.call(&update).await?;
             (daemon.is_synced, daemon.has_earlier_routes) = (true, false);
         }
         Ok(())
@@ -175,14 +178,14 @@ impl Supervisor {
     fn on_exit(&mut self, reason: &str) {
         let Some(daemon) = self.running.take() else { return };
         let delay = self.exits.on_exit(daemon.started_at.elapsed());
-        tracing::warn!(reason, ?delay, "lost the ingress process; restarting it");
+        tracing::warn!(reason, delay_ms = delay.as_millis(), "lost the ingress process; restarting it");
         self.problem.send_replace(Some("the ingress is restarting; see ingress/log in the data directory".to_owned()));
         self.retry_at = Instant::now() + delay;
     }
 }
 
 impl RunningIngress {
-    fn started(connection: Link) -> Self {
+    fn started(connection: DaemonConnection) -> Self {
         let since = Instant::now();
         Self {
             connection,
@@ -195,8 +198,8 @@ impl RunningIngress {
     }
 
     /// Connects to a process that is running already.
-    async fn attach(keeper: &Keeper) -> Option<Self> {
-        let (connection, report) = (keeper.attach()?, keeper.report().await?);
+    async fn attach(daemon: &IngressDaemon) -> Option<Self> {
+        let (connection, report) = (daemon.client().attach()?, daemon.report().await?);
         let has_earlier_routes = report.generation > 0 && !report.is_restored;
         Some(Self {
             serves_http: !report.is_health_only,
@@ -209,7 +212,7 @@ impl RunningIngress {
 
 async fn closed(daemon: Option<&RunningIngress>) {
     match daemon {
-        Some(daemon) => daemon.connection.ended().await,
+        Some(daemon) => daemon.connection.closed().await,
         None => std::future::pending().await,
     }
 }

@@ -70,9 +70,9 @@ fn targets(state: &IngressState) -> Vec<String> {
 fn services_without_http_routes_have_a_health_too() {
     let by_port = |node, host| Instance { tags: vec!["urlprefix-:80 proto=tcp".to_owned()], ..instance(node, host) };
     let healthy = ingress_state([by_port(2, 2), by_port(3, 3), by_port(4, 4), by_port(1, 5)]);
-    let whole = healthy.full_update();
-    let health = whole.health["web"].clone().unwrap();
-    assert!(whole.offers.is_empty() && health.has_healthy_instance);
+    let full = healthy.full_update();
+    let health = full.health["web"].clone().unwrap();
+    assert!(full.services.is_empty() && health.has_healthy_instance);
     assert_eq!((health.probes.len(), health.probes[0].ip()), (3, IpAddr::from([10, 64, 1, 5])));
     assert!(healthy.update_from(&healthy).is_none());
 
@@ -81,8 +81,8 @@ fn services_without_http_routes_have_a_health_too() {
         Instance { draining: true, ..by_port(3, 3) },
     ]);
     assert_eq!(sick.update_from(&healthy).unwrap().health["web"], Some(ingress::ServiceHealth::default()));
-    let gone = IngressState { routing: RoutingSnapshot::default(), ..sick.clone() };
-    assert_eq!(gone.update_from(&sick).unwrap().health["web"], None);
+    let removed = IngressState { routing: RoutingSnapshot::default(), ..sick.clone() };
+    assert_eq!(removed.update_from(&sick).unwrap().health["web"], None);
 }
 
 #[test]

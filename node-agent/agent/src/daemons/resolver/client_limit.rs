@@ -1,8 +1,9 @@
-//! Limits how many of something each client can have at once.
+//! Limits the concurrent queries or connections of each client.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 #[derive(Clone)]
 pub struct ClientLimit {
@@ -22,7 +23,7 @@ impl ClientLimit {
     }
 
     pub fn try_acquire(&self, client: IpAddr) -> Option<ClientPermit> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.counts.lock();
         let count = counts.entry(client).or_insert(0);
         if *count >= self.max {
             return None;
@@ -34,7 +35,7 @@ impl ClientLimit {
 
 impl Drop for ClientPermit {
     fn drop(&mut self) {
-        let mut counts = self.limit.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.limit.counts.lock();
         if let Some(count) = counts.get_mut(&self.client) {
             *count -= 1;
             if *count == 0 {

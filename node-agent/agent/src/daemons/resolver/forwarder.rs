@@ -1,8 +1,8 @@
 //! Forwards queries for names outside the cluster to the machine's own nameservers, for the node's
 //! allocations, which have no other nameserver.
 //!
-//! By default, only allocations are served: the machine uses its own nameservers, and one of those may forward
-//! queries to this resolver. Names that a configured Consul may know are asked there for every client.
+//! By default, only allocations are served: the machine uses its own nameservers, and one of those may forward queries
+//! to this resolver. Names in Consul's domain are forwarded to a configured Consul for every client.
 
 use super::client_limit::{ClientLimit, ClientPermit};
 use super::server::{framed, read_message};
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 const QUERIES_MAX: usize = 512;
 const QUERIES_PER_CLIENT_MAX: usize = 128;
-/// Limits for prepared queries that the servers are asked, which may take seconds.
+/// Limits for prepared queries that fail over through the servers, which may take seconds.
 const FAILOVERS_MAX: usize = 64;
 const FAILOVERS_PER_CLIENT_MAX: usize = 16;
 /// Number of nameservers to try; C libraries use no more either.
@@ -38,7 +38,7 @@ pub struct Forwarder {
     nameservers: fn() -> Vec<SocketAddr>,
 }
 
-/// Places for queries, of which one client cannot take all.
+/// A limit on concurrent queries, in total and per client.
 #[derive(Clone)]
 struct QueryLimit {
     total: Arc<Semaphore>,
@@ -74,7 +74,7 @@ impl Forwarder {
         (self.nameservers)()
     }
 
-    /// Takes a place for a prepared query that the servers are asked, unless the limit is reached.
+    /// Acquires a permit for a prepared query's failover, unless the limit is reached.
     pub fn acquire_failover(&self, client: IpAddr) -> Option<(OwnedSemaphorePermit, ClientPermit)> {
         self.failovers.try_acquire(client)
     }
@@ -107,8 +107,8 @@ impl PendingForward {
             match timeout(UPSTREAM_TIMEOUT, exchange).await {
                 Ok(Ok(found)) if is_conclusive(&found) => return found,
                 Ok(Ok(refusal)) => answer = Some(refusal),
-                Ok(Err(error)) => tracing::debug!(%server, %error, "a nameserver does not answer"),
-                Err(_) => tracing::debug!(%server, "a nameserver does not answer in time"),
+                Ok(Err(error)) => tracing::debug!(%server, %error, "failed to query a nameserver"),
+                Err(_) => tracing::debug!(%server, "timed out waiting for a nameserver"),
             }
         }
         answer.unwrap_or_else(|| self.query.servfail())

@@ -1,9 +1,9 @@
-//! The agent's side of the resolver: sends it the names and the addresses to listen on, and starts
-//! another one if it has ended.
+//! The agent's side of the resolver: sends it the names and the addresses to listen on, and restarts it if it exits.
 
 use super::DAEMON;
-use super::protocol::{BIND_ERRORS, BindErrors, SETTINGS, Settings, names_frame, snapshot_frame};
-use drivers::daemon::{DaemonConnection, DaemonDir, json_frame};
+use super::protocol::{BindErrors, Settings, names_frame, snapshot_frame};
+use bpf_loader::one_line;
+use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
 use std::io;
@@ -33,11 +33,12 @@ struct DesiredState {
 impl Resolver {
     /// Connects to the resolver, starting it if necessary. Also returns the addresses on which it cannot
     /// listen. Must be called in a Tokio runtime.
-    pub async fn start(home: DaemonDir, settings: Settings) -> io::Result<(Self, BindErrors)> {
-        let mut sync = DaemonSync::open(&home).await?;
+    pub async fn start(dir: DaemonDir, settings: Settings) -> Result<(Self, BindErrors), DaemonError> {
+        let daemon = DaemonClient::new(DAEMON, dir);
+        let mut sync = DaemonSync::open(&daemon).await?;
         let bind_errors = sync.send_settings(&settings).await?;
         let (desired, updates) = watch::channel(DesiredState { settings, names: None, version: 0 });
-        tokio::spawn(keep_in_sync(home, sync, updates));
+        tokio::spawn(keep_in_sync(daemon, sync, updates));
         Ok((Self { desired }, bind_errors))
     }
 
@@ -65,14 +66,14 @@ impl Resolver {
 }
 
 /// Keeps the resolver up to date until the handle is dropped.
-async fn keep_in_sync(home: DaemonDir, mut sync: DaemonSync, mut desired: watch::Receiver<DesiredState>) {
+async fn keep_in_sync(daemon: DaemonClient, mut sync: DaemonSync, mut desired: watch::Receiver<DesiredState>) {
     loop {
-        let Err(error) = sync.sync(&mut desired).await else { return };
-        tracing::warn!(%error, "the process that answers DNS has gone; starting another one");
+        let Err(error) = sync.run(&mut desired).await else { return };
+        tracing::warn!(error = one_line(&error), "lost the DNS resolver process; restarting it");
         sync = loop {
-            match DaemonSync::open(&home).await {
+            match DaemonSync::open(&daemon).await {
                 Ok(sync) => break sync,
-                Err(error) => tracing::error!(%error, "DNS is not answered; trying again"),
+                Err(error) => tracing::error!(error = one_line(&error), "failed to start the DNS resolver; will retry"),
             }
             sleep(RETRY_INTERVAL).await;
         };
@@ -87,13 +88,13 @@ struct DaemonSync {
 }
 
 impl DaemonSync {
-    async fn open(home: &DaemonDir) -> io::Result<Self> {
-        let connection = home.reach(&DAEMON, "").await.map_err(io::Error::other)?;
+    async fn open(daemon: &DaemonClient) -> Result<Self, DaemonError> {
+        let connection = daemon.connect().await?;
         Ok(Self { connection, settings: None, names: None })
     }
 
     /// Sends changes; returns without an error when the handle is dropped.
-    async fn sync(&mut self, desired: &mut watch::Receiver<DesiredState>) -> io::Result<()> {
+    async fn run(&mut self, desired: &mut watch::Receiver<DesiredState>) -> Result<(), DaemonError> {
         loop {
             let DesiredState { settings, names, version } = desired.borrow_and_update().clone();
             if self.settings.as_ref() != Some(&settings) {
@@ -104,25 +105,23 @@ impl DaemonSync {
             }
             tokio::select! {
                 changed = desired.changed() => if changed.is_err() { return Ok(()) },
-                () = self.connection.closed() => return Err(io::ErrorKind::UnexpectedEof.into()),
+                () = self.connection.closed() => return Err(DaemonError::Closed { command: DAEMON.command }),
             }
         }
     }
 
-    async fn send_settings(&mut self, settings: &Settings) -> io::Result<BindErrors> {
-        let (BIND_ERRORS, bind_errors) = self.connection.request(&json_frame(SETTINGS, settings)?).await? else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
+    async fn send_settings(&mut self, settings: &Settings) -> Result<BindErrors, DaemonError> {
+        let bind_errors = self.connection.call(settings).await?;
         self.settings = Some(settings.clone());
-        let bind_errors: BindErrors = serde_json::from_slice(&bind_errors)?;
+
         for (address, code) in &bind_errors {
             let error = io::Error::from_raw_os_error(*code);
-            tracing::error!(%address, %error, "DNS is not answered there yet");
+            tracing::error!(%address, %error, "failed to bind the DNS address; will retry");
         }
         Ok(bind_errors)
     }
 
-    async fn send_names(&mut self, version: u64, names: RoutingSnapshot) -> io::Result<()> {
+    async fn send_names(&mut self, version: u64, names: RoutingSnapshot) -> Result<(), DaemonError> {
         let frame = match &self.names {
             Some((sent, _)) if *sent == version => return Ok(()),
             Some((_, sent)) => names_frame(ServerMessage::RoutingDelta(sent.delta_to(&names))),
@@ -143,16 +142,16 @@ mod tests {
     #[tokio::test]
     async fn the_connection_stays_open_until_the_resolver_exits() {
         let dir = tempfile::tempdir().expect("dir");
-        let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+        let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
         let server = IpAddr::from([127, 0, 0, 1]);
         let (domain, datacenter) = ("cluster".to_owned(), "dc1".to_owned());
-        let mut sync = DaemonSync::open(&home).await.expect("opens");
+        let mut sync = DaemonSync::open(&DaemonClient::new(DAEMON, daemon_dir.clone())).await.expect("opens");
         let (addresses, allocs, consul) = (BTreeSet::new(), BTreeSet::new(), Vec::new());
         let recursion = Default::default();
         let settings = Settings { domain, datacenter, server, addresses, allocs, consul, recursion, has_ingress: true };
         sync.send_settings(&settings).await.expect("settles");
         timeout(Duration::from_millis(100), sync.connection.closed()).await.expect_err("it has not ended");
-        DAEMON.stop(&home.directory, None).expect("ends");
+        DAEMON.stop(&daemon_dir.directory, None).expect("ends");
         timeout(Duration::from_secs(5), sync.connection.closed()).await.expect("it has ended");
     }
 }

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! Allocations use it for all names, though the kernel answers most queries for the cluster's own (see
-//! `net::answers`). Queries for names outside the cluster are forwarded to the machine's own nameservers, or to those
-//! that the operator names. Then other clients may ask for them, too.
+//! `net::maps::dns_names`). Queries for names outside the cluster are forwarded to the machine's own nameservers, or to
+//! the configured recursors. Then other clients may ask for them, too.
 
 mod client_limit;
 mod forwarder;
@@ -25,7 +25,7 @@ mod udp;
 
 pub use handle::Resolver;
 pub use process::empty_zone;
-pub use protocol::{Recursion, Settings};
+pub use protocol::Settings;
 
 use drivers::daemon::DaemonKind;
 use std::path::{Path, PathBuf};

@@ -93,7 +93,9 @@ impl Process {
             tokio::select! {
                 Some(event) = events.recv() => match event {
                     // The sender may have disconnected meanwhile.
-                    ControlEvent::Request { kind, body, reply } => drop(self.on_request(kind, &body).map(|answer| reply.send(answer))),
+                    ControlEvent::Request { kind, body, reply } => {
+                        drop(self.on_request(kind, &body).map(|answer| reply.send(answer)));
+                    }
                     ControlEvent::HandOver(successor) => drop(self.handover_state().map(|state| successor.send(state))),
                     ControlEvent::Replaced => return self.drain().await,
                     ControlEvent::Stop => return,
@@ -122,7 +124,9 @@ impl Process {
         for own in
             settings.consul.iter().chain(&settings.recursion.servers).filter(|own| settings.addresses.contains(*own))
         {
-            drivers::complain!("dns: at {own} this resolver itself answers, so it is not asked; name another server");
+            drivers::complain!(
+                "dns: ignoring the upstream server {own}, which is this resolver's own address; configure another one"
+            );
         }
         self.settings = Some(settings);
         self.publish();

@@ -1,6 +1,7 @@
 //! Messages between agent and resolver, sent as frames of the daemon protocol.
 
-use drivers::daemon::frame;
+use crate::config::Recursion;
+use drivers::daemon::{Request, frame, json_frame};
 use model::RoutingSnapshot;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -38,24 +39,30 @@ pub struct Settings {
 }
 
 impl Settings {
-    /// Those of the nameservers that are not this resolver, which would ask itself without end. The agent refuses its
-    /// configured address, but learns the mesh address only from the servers.
+    /// Those of the nameservers that are not this resolver, which would forward to itself in a loop. The agent refuses
+    /// its configured address, but learns the overlay address only from the servers.
     pub fn without_self(&self, nameservers: &[SocketAddr]) -> Vec<SocketAddr> {
         nameservers.iter().copied().filter(|server| !self.addresses.contains(server)).collect()
     }
 }
 
-/// Who else may ask for names outside the cluster, and where those are looked up.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Recursion {
-    /// Nameservers in place of the machine's own, which may ask this one. Without any, only allocations are served.
-    pub servers: Vec<SocketAddr>,
-    /// Address ranges of clients besides allocations and the machine itself, as address and prefix length.
-    pub clients: BTreeSet<(IpAddr, u8)>,
-}
-
 /// Addresses on which the resolver cannot listen, with the `errno`. They are retried periodically.
 pub type BindErrors = BTreeMap<SocketAddr, i32>;
+
+impl Request for Settings {
+    type Response = BindErrors;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        json_frame(SETTINGS, self)
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<BindErrors> {
+        if kind != BIND_ERRORS {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(serde_json::from_slice(body)?)
+    }
+}
 
 pub fn names_frame(names: ServerMessage) -> Vec<u8> {
     frame(NAMES, &prost::Message::encode_to_vec(&wire::pb::ServerMessage::from(names)))

@@ -1,5 +1,5 @@
-//! Prepared queries that find nothing in the cluster, but may in other regions. The agent passes them on to the servers,
-//! as they would come from anybody on this node without a token.
+//! Failover of prepared queries to other regions. The resolver sends them to the agent's API socket, which forwards
+//! them to the servers as anonymous requests from this node.
 
 use super::client_limit::ClientPermit;
 use crate::util::api_socket::connect;
@@ -15,14 +15,14 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
-/// C libraries ask again after five seconds.
+/// C libraries retry after five seconds.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 /// A query that counts towards the limit until it is answered.
 pub struct FailoverQuery {
     pub request: Vec<u8>,
-    /// The answer if nobody has found anything.
+    /// The response if the failover finds nothing.
     pub fallback: Vec<u8>,
     pub name: String,
     pub zone: Zone,
@@ -40,9 +40,9 @@ impl FailoverQuery {
                 return answer.unwrap_or(self.fallback);
             }
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "no answer in time".to_owned(),
+            Err(_) => "timed out".to_owned(),
         };
-        tracing::debug!(query = self.name, failed, "the servers cannot be asked");
+        tracing::debug!(query = self.name, failed, "failed to execute a prepared query on the servers");
         dns::unavailable(&self.request).unwrap_or(self.fallback)
     }
 

@@ -29,7 +29,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Largest datagram that is accepted as a query.
 const DATAGRAM_MAX: usize = 4_096;
 
-/// The data for answers.
+/// Everything that is needed to answer queries.
 pub struct ResolverState {
     pub zone: Zone,
     /// Whether the zone has the names of the servers. After a reboot it has none before the first session.
@@ -42,7 +42,7 @@ pub struct ResolverState {
     pub consul: Vec<SocketAddr>,
     /// Nameservers in place of the machine's own.
     pub recursors: Vec<SocketAddr>,
-    /// Clients besides allocations and the machine itself that may ask those.
+    /// Clients besides allocations and the machine itself that may use the recursors.
     pub recursion_clients: Vec<IpNet>,
 }
 
@@ -71,7 +71,7 @@ impl Sockets {
         Ok(Self { udp, tcp })
     }
 
-    /// Starts serving. Connections that outlive the returned value finish in `work`.
+    /// Starts serving. Connections that outlive the returned value finish in `tasks`.
     pub fn serve(self, responder: Responder, tasks: &mut JoinSet<()>) -> io::Result<Listener> {
         udp::enable_packet_info(&self.udp)?;
         let (udp, tcp) = (UdpSocket::from_std(self.udp.try_clone()?)?, TcpListener::from_std(self.tcp.try_clone()?)?);
@@ -90,21 +90,18 @@ impl Listener {
 }
 
 impl ResolverState {
-    /// Whether the client is an allocation. The node itself is not, although its mesh address lies in the
+    /// Whether the client is an allocation. The node itself is not, although its overlay address lies in the
     /// same range: it has other nameservers.
     fn is_alloc(&self, client: IpAddr) -> bool {
         !self.own_addresses.contains(&client) && self.allocs.iter().any(|range| range.contains(&client))
     }
 
     /// Whether the client gets answers about names outside the cluster. The machine itself does if the nameservers for
-    /// them are not its own, which may ask here.
+    /// them are not its own, which may forward to this resolver.
     fn is_recursive_for(&self, client: IpAddr) -> bool {
         let is_local = client.is_loopback() || self.own_addresses.contains(&client);
         let is_allowed = || is_local || self.recursion_clients.iter().any(|range| range.contains(&client));
-        match self.is_alloc(client) {
-            true => self.has_names,
-            false => !self.recursors.is_empty() && is_allowed(),
-        }
+        if self.is_alloc(client) { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
     }
 }
 
@@ -122,7 +119,7 @@ enum Reply {
     Ready(Vec<u8>),
     /// The query has to be forwarded.
     Forwarded(PendingForward),
-    /// The servers have to be asked.
+    /// The servers have to execute a prepared query.
     Failover(Box<FailoverQuery>),
 }
 
@@ -141,9 +138,10 @@ impl Responder {
             let nameservers = Some(&state.recursors).filter(|servers| !servers.is_empty()).cloned();
             return Some(self.forward(question, nameservers.unwrap_or_else(own), client));
         }
-        let answer = match state.has_names {
-            true => dns::respond(request, &state.zone, transport, self.seeds.next())?,
-            false => dns::unavailable(request)?,
+        let answer = if state.has_names {
+            dns::respond(request, &state.zone, transport, self.seeds.next())?
+        } else {
+            dns::unavailable(request)?
         };
         if let Some(name) = state.zone.failover_query(request, &answer)
             && let Some(_permit) = self.forwarder.acquire_failover(client)
@@ -229,7 +227,7 @@ async fn serve_udp(socket: UdpSocket, responder: Responder, mut stopped: oneshot
 
 async fn send(socket: &UdpSocket, response: &[u8], endpoints: Endpoints) {
     if let Err(error) = udp::send(socket, response, endpoints).await {
-        tracing::debug!(client = %endpoints.client, %error, "DNS answer not sent");
+        tracing::debug!(client = %endpoints.client, %error, "failed to send a DNS response");
     }
 }
 
@@ -254,7 +252,7 @@ async fn serve_tcp(listener: TcpListener, responder: Responder, mut stopped: one
                 connections.spawn(async move {
                     let _permit = (permit, client_permit);
                     if let Err(error) = serve_connection(stream, client.ip(), &responder).await {
-                        tracing::debug!(%client, %error, "DNS connection ended");
+                        tracing::debug!(%client, %error, "failed to serve a DNS connection");
                     }
                 });
             }
@@ -296,7 +294,7 @@ async fn with_idle_timeout<T>(tasks: impl Future<Output = io::Result<T>>) -> io:
 }
 
 async fn back_off(error: &io::Error) {
-    tracing::debug!(%error, "DNS socket");
+    tracing::debug!(%error, "failed to receive on a DNS socket");
     tokio::time::sleep(Duration::from_millis(10)).await;
 }
 
@@ -390,7 +388,7 @@ mod tests {
             let responder = Responder::new(watch, Forwarder::new(Vec::new), Path::new(""));
             let _serving = sockets.serve(responder, &mut tasks).expect("serves");
             let client = UdpSocket::bind("127.0.0.1:0").await.expect("binds");
-            // From now on, it hears no other address.
+            // From now on, it ignores datagrams from other addresses.
             client.connect(("127.0.0.2", port)).await.expect("connects");
             client.send(&question()).await.expect("sends");
             let mut buffer = [0; 512];
@@ -401,7 +399,7 @@ mod tests {
     }
 
     /// Simulates two nameservers, of which the second one answers every query, shortly after a forged
-    /// response. It knows every name except those of nobody.
+    /// response. It knows every name that does not contain `nobody`.
     fn mock_nameservers() -> Vec<SocketAddr> {
         static OTHER: std::sync::OnceLock<SocketAddr> = std::sync::OnceLock::new();
         let other = OTHER.get_or_init(|| {

@@ -1,4 +1,5 @@
 use super::*;
+use crate::config::Recursion;
 use drivers::daemon::{DaemonDir, is_running};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
@@ -60,11 +61,11 @@ async fn until(server: SocketAddr, name: &str, known: bool) {
 #[tokio::test]
 async fn names_resolve_while_the_agent_is_down_and_update_when_it_is_back() {
     let dir = tempfile::tempdir().expect("dir");
-    let home = DaemonDir { directory: dir.path().join("resolver"), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir { directory: dir.path().join("resolver"), node: "0a0b0c0d".to_owned(), program: None };
     let (settings, local) = (settings(), IpAddr::from(Ipv4Addr::LOCALHOST));
     let server = *settings.addresses.first().expect("one");
-    let (agent, refused) = Resolver::start(home.clone(), settings.clone()).await.expect("starts");
-    assert_eq!((refused.len(), ask(server, "web")), (0, None), "{refused:?}: it knows nothing yet");
+    let (agent, refused) = Resolver::start(daemon_dir.clone(), settings.clone()).await.expect("starts");
+    assert_eq!((refused.len(), ask(server, "web")), (0, None), "{refused:?}: it has no names yet");
     agent.set_names(names(1, &[("web", 1)]), local);
     until(server, "web", true).await;
     agent.set_names(names(2, &[("web", 1), ("db", 2)]), local);
@@ -73,50 +74,50 @@ async fn names_resolve_while_the_agent_is_down_and_update_when_it_is_back() {
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!((ask(server, "web"), ask(server, "api")), (Some(true), Some(false)));
 
-    let (agent, _) = Resolver::start(home.clone(), settings).await.expect("is there");
-    assert_eq!(ask(server, "web"), Some(true), "what it knew holds until it is told anew");
+    let (agent, _) = Resolver::start(daemon_dir.clone(), settings).await.expect("is there");
+    assert_eq!(ask(server, "web"), Some(true), "the old names stay until the next update");
     agent.set_names(names(3, &[("api", 3)]), local);
     until(server, "web", false).await;
-    DAEMON.stop(&home.directory, None).expect("ends");
+    DAEMON.stop(&daemon_dir.directory, None).expect("ends");
     // The running agent starts another resolver and sends it everything.
     until(server, "api", true).await;
     drop(agent);
-    DAEMON.stop(&home.directory, None).expect("ends");
-    assert!(!is_running(&home.directory));
+    DAEMON.stop(&daemon_dir.directory, None).expect("ends");
+    assert!(!is_running(&daemon_dir.directory));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_loses_no_query() {
     let dir = tempfile::tempdir().expect("dir");
-    let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
     let settings = settings();
     let server = *settings.addresses.first().expect("one");
-    let (agent, _) = Resolver::start(home.clone(), settings).await.expect("starts");
+    let (agent, _) = Resolver::start(daemon_dir.clone(), settings).await.expect("starts");
     agent.set_names(names(1, &[("web", 1)]), Ipv4Addr::LOCALHOST.into());
     until(server, "web", true).await;
     drop(agent);
     let querying = tokio::task::spawn_blocking(move || (0..2_000).filter(|_| ask(server, "web") != Some(true)).count());
     for _ in 0..3 {
-        let directory = home.directory.clone();
+        let directory = daemon_dir.directory.clone();
         std::thread::spawn(move || process::run(&directory, ""));
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
-    assert_eq!(querying.await.expect("asks"), 0, "questions without an answer");
-    DAEMON.stop(&home.directory, None).expect("ends");
+    assert_eq!(querying.await.expect("asks"), 0, "unanswered queries");
+    DAEMON.stop(&daemon_dir.directory, None).expect("ends");
 }
 
 #[tokio::test]
 async fn an_address_in_use_is_reported_and_bound_once_free() {
     let dir = tempfile::tempdir().expect("dir");
-    let home = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
+    let daemon_dir = DaemonDir { directory: dir.path().to_owned(), node: "0a0b0c0d".to_owned(), program: None };
     let settings = settings();
     let server = *settings.addresses.first().expect("one");
     let other = UdpSocket::bind(server).expect("binds");
-    let (agent, refused) = Resolver::start(home.clone(), settings).await.expect("starts");
+    let (agent, refused) = Resolver::start(daemon_dir.clone(), settings).await.expect("starts");
     assert_eq!(refused.get(&server).copied(), Some(nix::errno::Errno::EADDRINUSE as i32));
     agent.set_names(names(1, &[("web", 1)]), Ipv4Addr::LOCALHOST.into());
     drop(other);
     until(server, "web", true).await;
     drop(agent);
-    DAEMON.stop(&home.directory, None).expect("ends");
+    DAEMON.stop(&daemon_dir.directory, None).expect("ends");
 }

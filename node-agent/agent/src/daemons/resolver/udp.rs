@@ -1,6 +1,6 @@
-//! Answers datagrams from the address that they were sent to. On a socket for all addresses, the kernel would choose the
-//! one nearest to the client, which ignores answers from any but the one that it has asked: a container that asks at the
-//! address of its machine would get none.
+//! Sends each response from the address that its query was sent to. On a wildcard socket, the kernel would choose the
+//! source address by route, and clients ignore responses from any other address than the one they queried: a container
+//! that queries its host's address would get none.
 
 use nix::libc::{in_addr, in_pktinfo, in6_addr, in6_pktinfo};
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, Ipv6RecvPacketInfo};
@@ -11,15 +11,15 @@ use std::os::fd::AsRawFd;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
-/// The ends of a datagram's way.
+/// The addresses of a received datagram.
 #[derive(Clone, Copy, Debug)]
 pub struct Endpoints {
     pub client: SocketAddr,
-    /// The address that was asked. `None` if the socket has no other.
+    /// The destination address. `None` if the socket is bound to a single one.
     local: Option<IpAddr>,
 }
 
-/// Has the kernel say which address was asked, if the socket is for all of them.
+/// Makes the kernel report the destination address, on a wildcard socket.
 pub fn enable_packet_info(socket: &std::net::UdpSocket) -> io::Result<()> {
     match socket.local_addr()?.ip() {
         address if !address.is_unspecified() => Ok(()),
@@ -44,7 +44,7 @@ fn try_receive(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<(usize, Endp
         ControlMessageOwned::Ipv4PacketInfo(info) => {
             Some(IpAddr::from(Ipv4Addr::from(info.ipi_spec_dst.s_addr.to_ne_bytes())))
         }
-        // For clients with IPv4, it is a mapped address, which is also how it is given back.
+        // For clients with IPv4, it is a mapped address, which is also the form that `sendmsg` takes.
         ControlMessageOwned::Ipv6PacketInfo(info) => Some(IpAddr::from(Ipv6Addr::from(info.ipi6_addr.s6_addr))),
         _ => None,
     });

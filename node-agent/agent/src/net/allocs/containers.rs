@@ -1,8 +1,8 @@
 //! Containers in their engine's own network, whose sockets reach services like those of allocations.
 //!
-//! No program sees their packets on the way out; they enter the mesh with the node's mesh address.
+//! No program sees their packets on the way out; they enter the overlay with the node's overlay address.
 
-use crate::net::NetError;
+use crate::datapath::NetError;
 use crate::net::stack::OWN_NETNS;
 use bpf_loader::Datapath;
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ impl ContainerNamespaces {
         Ok(())
     }
 
-    /// Forgets containers whose namespace no longer exists, because engines do not report that.
+    /// Removes containers whose namespace no longer exists, because engines do not report that.
     pub fn remove_deleted(&mut self, datapath: &mut Datapath) -> Result<(), NetError> {
         let mut deleted = self.0.extract_if(.., |netns, _| !netns.exists());
         deleted.try_for_each(|(_, cookie)| Ok(datapath.forbid_netns(cookie)?))

@@ -23,8 +23,8 @@ pub struct LocalAlloc {
     /// Cookie of the network namespace, by which the socket programs recognize it.
     pub cookie: Option<u64>,
     pub ports: Vec<AllocatedPort>,
-    /// What its services ask of their clients. The servers' word goes before, but they list nothing of an allocation whose
-    /// tasks do not all run yet, or that they declared lost. Its ports may be open all the same.
+    /// Access restrictions of its services. The routing takes precedence, but it omits an allocation whose tasks are
+    /// not all running yet, or that was declared lost, and its ports may be open nevertheless.
     pub guards: Vec<PortGuard>,
 }
 
@@ -35,7 +35,7 @@ impl LocalAlloc {
         Self { id: Some(id), address, netns, ifindex, mac, host_mac, cookie: Some(cookie), ports, guards }
     }
 
-    /// Whether one of these services asks something of its clients.
+    /// Whether one of these services restricts its clients.
     pub fn is_guarded_by_any(&self, services: &BTreeSet<String>) -> bool {
         self.guards.iter().any(|guard| services.contains(&guard.at.service))
     }
@@ -44,7 +44,7 @@ impl LocalAlloc {
         self.guards.iter().any(|guard| guard.is_enforced)
     }
 
-    /// The clients that services let in whose instances here are not listed, by port.
+    /// The allowlists of services whose instances here are not in the routing, by port.
     fn allow(&self, routing: &RoutingSnapshot) -> Vec<(u16, Vec<IpNet>)> {
         let is_listed = |guard: &PortGuard| {
             let service = routing.services.get(&guard.at.service);
@@ -144,7 +144,7 @@ impl LocalAllocs {
 }
 
 /// Allocations of an earlier agent that can continue to be served, because the kernel's interfaces and
-/// the maps agree on them. Others are completed by their next `create` or removed by `retain`.
+/// the maps agree on them. Others are completed by their next `create_network` or removed by `retain_networks`.
 fn adopt(found: &BTreeMap<String, ExistingNetwork>, image: &MapImage) -> BTreeMap<String, LocalAlloc> {
     let ports = dataplane::host_ports(image);
     let adopted = found.iter().filter_map(|(short_id, existing)| {
@@ -174,7 +174,7 @@ mod tests {
     use abi::Endpoint;
     use std::net::Ipv4Addr;
 
-    fn leftover(address: [u8; 4], ifindex: u32) -> ExistingNetwork {
+    fn existing_network(address: [u8; 4], ifindex: u32) -> ExistingNetwork {
         ExistingNetwork {
             short_id: "aaaaaaaa".to_owned(),
             owner: None,
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn only_networks_that_match_the_maps_are_adopted() {
-        let found = BTreeMap::from([("aaaaaaaa".to_owned(), leftover([10, 64, 0, 2], 9))]);
+        let found = BTreeMap::from([("aaaaaaaa".to_owned(), existing_network([10, 64, 0, 2], 9))]);
         let adopted = adopt(&found, &image([10, 64, 0, 2], 9));
         assert_eq!(adopted["aaaaaaaa"].mac, [2; 6]);
         assert!(adopt(&found, &image([10, 64, 0, 2], 8)).is_empty(), "another interface has that index now");

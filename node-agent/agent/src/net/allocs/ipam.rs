@@ -5,8 +5,8 @@ use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The next free address after `last`, wrapping around; the first one is the node's own. So a freed address stays unused for as long as
-/// possible, because flows and caches elsewhere may still refer to it.
+/// The next free address after `last`, wrapping around; the first one is the node's own. So a freed address stays
+/// unused for as long as possible, because flows and caches elsewhere may still refer to it.
 pub fn next_free(blocks: &[IpNet], used: &BTreeSet<IpAddr>, last: Option<IpAddr>) -> Option<IpAddr> {
     let all: Vec<IpAddr> = hosts(blocks).skip(1).collect();
     let from = last.and_then(|last| all.iter().position(|address| *address == last)).map_or(0, |position| position + 1);

@@ -1,5 +1,5 @@
-//! TODO
+//! The local allocations and containers that have a network namespace, and their addresses.
 
-pub(crate) mod containers;
-pub(crate) mod endpoints;
-pub(crate) mod ipam;
+pub mod containers;
+pub mod endpoints;
+pub mod ipam;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Interval for counting requests and comparing them with those of other instances.
 pub const ROUND: Duration = Duration::from_secs(2);
-/// How long a count of open connections is reused, so that questions cannot keep the node listing sockets.
+/// How long a count of open connections is reused, so that peers' requests cannot keep the node listing sockets.
 const OPEN_COUNT_TTL: Duration = Duration::from_millis(500);
 
 pub struct Instance {
@@ -21,7 +21,7 @@ pub struct Instance {
     id: u32,
     /// When `spec.state` last changed.
     state_since: Instant,
-    /// What the programs were last told, without a surplus.
+    /// What was last written for the programs, without a surplus.
     written: Option<HttpListener>,
     /// The total of requests at the end of the last round, and when that was.
     counted: Option<(u64, Instant)>,
@@ -93,7 +93,7 @@ impl Instance {
         self.requests
     }
 
-    /// Has this part of the connections that were busy in the last round close after their next response.
+    /// Makes this fraction of the connections that were busy in the last round close after their next response.
     pub fn shed(&self, hooks: &mut HttpHooks, fraction: f64) -> Result<(), bpf_loader::HookError> {
         let busy = self.sockets()?.iter().filter(|socket| socket.idle() <= ROUND).count();
         Ok(hooks.set(self.spec.address, self.listener((busy as f64 * fraction).ceil() as u32))?)
@@ -113,8 +113,8 @@ impl Instance {
         if std::mem::take(&mut self.is_reset_due) { self.reset(&self.sockets()?) } else { Ok(()) }
     }
 
-    /// Resets connections that have exceeded the maximum age. Each gets up to a tenth more, so that those of one pool do
-    /// not all end at once.
+    /// Resets connections that have exceeded the maximum age. Each gets up to a tenth more, so that those of one pool
+    /// do not all end at once.
     pub fn reset_old(&mut self) -> Result<(), InterfaceError> {
         let Some(age_max) = self.spec.policy.age_max.filter(|_| !self.spec.policy.is_http) else { return Ok(()) };
         let (mut sockets, now) = (self.sockets()?, Instant::now());

@@ -1,19 +1,20 @@
 //! Applies services' [`model::ConnectionPolicy`] to the established connections of this node's instances.
 //!
 //! ```text
-//! routing ──> instance is critical or draining ─────────────┐
-//! every round: requests counted, peers' nodes asked ─ surplus ┴─> HTTP programs: `Connection: close` in the next response
+//! routing: instance is critical or draining ──────────┬─> HTTP hooks: `Connection: close` in the next response
+//! every round: instance has more load than its peers ─┘
 //! a stopping allocation waits ──> idle connections are reset after `drain_timeout`
 //! ```
 //!
 //! It has a thread of its own, because attaching programs and listing sockets block.
 
 mod instance;
-pub(crate) mod orphans;
+pub mod orphans;
 mod stats;
 mod worker;
 
-use super::{NetError, Reply};
+use super::Reply;
+use crate::datapath::NetError;
 use model::{AllocId, NodeId, RoutingSnapshot};
 use nomad_api::routes::RouteReport;
 use std::collections::BTreeMap;
@@ -55,9 +56,13 @@ impl Connections {
         let (requests, queue) = mpsc::unbounded_channel();
         let run = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
             Ok(runtime) => runtime.block_on(Worker::new(node_id).run(views, queue)),
-            Err(error) => tracing::error!(%error, "failed to start following connections; restart the agent"),
+            Err(error) => tracing::error!(%error, "failed to start the connection manager; restart the agent"),
         };
-        std::thread::Builder::new().name("connections".to_owned()).spawn(run).map_err(NetError::Thread)?;
+        let span = tracing::Span::current();
+        std::thread::Builder::new()
+            .name("connections".to_owned())
+            .spawn(move || span.in_scope(run))
+            .map_err(NetError::Thread)?;
         Ok(Self { view, requests })
     }
 

@@ -6,7 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddrV4;
 use std::path::PathBuf;
 use std::time::Duration;
-use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::sync::oneshot;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::Instant;
 
 /// How long connections stay open after their backend has gone, so that pending FINs and RSTs still arrive.
@@ -82,8 +83,16 @@ pub fn close_tcp(closer: SocketTerminator, namespaces: Vec<PathBuf>, backends: B
         for netns in namespaces {
             match closer.terminate(&netns, &backends) {
                 Ok(0) => {}
-                Ok(closed) => tracing::info!(closed, netns = %netns.display(), "sockets ended: their backend is gone"),
-                Err(error) => tracing::debug!(error = one_line(&error), netns = %netns.display(), "sockets not ended"),
+                Ok(closed) => {
+                    tracing::info!(closed, netns = %netns.display(), "closed sockets whose backend was removed")
+                }
+                Err(error) => {
+                    tracing::debug!(
+                        error = one_line(&error),
+                        netns = %netns.display(),
+                        "failed to close sockets whose backend was removed"
+                    )
+                }
             }
         }
     });

@@ -1,8 +1,8 @@
-//! Nodes ask each other about the connections and the load of their instances: a JSON datagram each way, between their
+//! Nodes query each other for the connections and the load of their instances: a JSON datagram each way, between their
 //! overlay addresses.
 //!
-//! A question changes nothing, and only nodes are answered. An answer can at most cause connections to close between two
-//! requests. A node that does not answer, such as one of an older release, is left out of the comparison.
+//! A request changes nothing, and only nodes get a response. A response can at most cause connections to close between
+//! two HTTP requests. A node that does not respond is left out of the comparison.
 
 use dataplane::connections::Peer;
 use serde::{Deserialize, Serialize};
@@ -14,10 +14,10 @@ use tokio::net::UdpSocket;
 
 pub const PORT: u16 = 6082;
 pub const DATAGRAM_MAX: usize = 1500;
-/// So that an answer is not fragmented.
+/// Keeps a response from being fragmented.
 pub const INSTANCES_PER_REQUEST_MAX: usize = 8;
 const REQUESTS_MAX: usize = 4096;
-/// Questions that are under way at once, so that their answers fit into the socket's buffer.
+/// Maximum number of requests in flight, so that their responses fit into the socket's buffer.
 const BATCH: usize = 64;
 const BATCH_TIMEOUT: Duration = Duration::from_millis(500);
 const TOTAL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -39,7 +39,7 @@ pub struct InstanceStats {
 
 pub type StatsResponse = BTreeMap<SocketAddrV4, InstanceStats>;
 
-/// Asks the instances' nodes. The result has what was answered in time.
+/// Queries the instances' nodes. The result has the responses that arrived in time.
 pub async fn query_peers(own: IpAddr, peers: Vec<Peer>, count_open: bool) -> StatsResponse {
     let mut by_node: BTreeMap<IpAddr, Vec<SocketAddrV4>> = BTreeMap::new();
     for peer in peers {
@@ -60,7 +60,7 @@ pub async fn query_peers(own: IpAddr, peers: Vec<Peer>, count_open: bool) -> Sta
     let query_all = async {
         for batch in requests.chunks(BATCH) {
             if let Ok(Err(error)) = tokio::time::timeout(BATCH_TIMEOUT, exchange(own, batch, &mut responses)).await {
-                tracing::debug!(%error, "failed to ask other nodes about their connections");
+                tracing::debug!(%error, "failed to query other nodes for connection stats");
             }
         }
     };
@@ -75,7 +75,7 @@ async fn exchange(
 ) -> io::Result<()> {
     let (socket, mut pending) = (UdpSocket::bind((own, 0)).await?, 0);
     for (node, request) in requests {
-        // A node without a route does not keep the others from being asked.
+        // A node without a route does not keep the others from being queried.
         pending += usize::from(socket.send_to(&serde_json::to_vec(request)?, node).await.is_ok());
     }
     let mut buffer = [0; DATAGRAM_MAX];

@@ -45,7 +45,7 @@ pub struct Worker {
     last_id: u32,
     /// Loaded when the first instance declares HTTP.
     hooks: Option<HttpHooks>,
-    /// Takes other nodes' questions, while there are instances to ask about.
+    /// Receives other nodes' stats requests, while there are managed instances.
     socket: Option<UdpSocket>,
     drains: Vec<Drain>,
     rounds: usize,
@@ -95,8 +95,12 @@ impl Worker {
                     }
                     self.on_request(request);
                 }
-                Ok((len, from)) = receive(self.socket.as_ref(), &mut buffer) => self.on_stats_request(&buffer[..len], from),
-                Some(Ok((comparisons, response))) = self.comparing.join_next() => self.rebalance(&comparisons, &response),
+                Ok((len, from)) = receive(self.socket.as_ref(), &mut buffer) => {
+                    self.on_stats_request(&buffer[..len], from);
+                }
+                Some(Ok((comparisons, response))) = self.comparing.join_next() => {
+                    self.rebalance(&comparisons, &response);
+                }
                 _ = rounds.tick(), if !self.instances.is_empty() => self.on_round().await,
                 _ = polls.tick(), if !self.drains.is_empty() => {
                     std::mem::take(&mut self.drains).into_iter().for_each(|drain| self.drain(drain));
@@ -154,10 +158,11 @@ impl Worker {
         self.view.namespaces.get(&(*spec.address.ip()).into()).map(|(netns, _)| netns.clone())
     }
 
-    /// Brings the programs and the socket in line with the instances. What fails is tried again in the next round.
+    /// Brings the programs and the socket in sync with the instances. What fails is tried again in the next round.
     async fn sync(&mut self) {
         let outcome = self.sync_hooks();
-        self.hooks_problem.record(outcome, "HTTP connections stay with critical and draining instances");
+        self.hooks_problem
+            .record(outcome, "failed to attach the HTTP hooks, so connections stay on critical and draining instances");
         let outcome = self.sync_socket().await;
         let effect = format!("connections are not rebalanced: failed to bind UDP port {} in the overlay", stats::PORT);
         self.socket_problem.record(outcome, &effect);
@@ -256,8 +261,8 @@ impl Worker {
             let service = report.services.iter_mut().find(|service| count > 0 && service.name == instance.service);
             if let Some(service) = service {
                 service.problems.push(format!(
-                    "{count} responses of {address} failed to close their connection: make the application send a `Date` \
-                     or `Connection: keep-alive` header near the start of each response"
+                    "{count} responses of {address} failed to close their connection: make the application send a \
+                     `Date` or `Connection: keep-alive` header near the start of each response"
                 ));
             }
         }
@@ -272,7 +277,7 @@ impl Worker {
         let response: StatsResponse =
             request.instances.iter().take(INSTANCES_PER_REQUEST_MAX).filter_map(stats).collect();
         if let (Some(socket), Ok(response)) = (&self.socket, serde_json::to_vec(&response)) {
-            // As if it was lost on the way.
+            // A failure is equivalent to a lost datagram.
             let _ = socket.try_send_to(&response, from);
         }
     }

@@ -1,7 +1,7 @@
-//! Maintains the node's firewall rules for forwarded packets and the kernel parameters that the mesh
+//! Maintains the node's firewall rules for forwarded packets and the kernel parameters that the overlay
 //! needs.
 //!
-//! They are written at the start, and again when the uplink changes, when somebody changes a parameter,
+//! They are written at the start, and again when the uplink changes, when another program changes a parameter,
 //! and when the rules are flushed. Remaining obstacles appear in every report.
 
 use crate::net::problem::Problem;
@@ -10,26 +10,26 @@ use netlink::{BlockingChain, ForwardedPort, Network, RequiredSysctls, SavedState
 use std::collections::BTreeSet;
 use std::net::SocketAddrV4;
 
-/// The interface that leads outside, and known problems with it.
+/// The node's firewall rules and sysctls, and known problems with them.
 #[derive(Debug, Default)]
 pub struct Firewall {
     egress_link: Option<String>,
-    /// Whether that interface also carries the tunnels.
+    /// Whether `egress_link` also carries the tunnels.
     is_uplink: bool,
     /// Whether the machine forwarded IPv4 and IPv6 by itself when the rules were written.
     is_router: [bool; 2],
     /// Kernel parameters that could not be corrected.
     uncorrectable: BTreeSet<String>,
-    /// Why replies from the mesh are dropped, if they are.
+    /// Why replies from the overlay are dropped, if they are.
     strict_reverse_path: Problem,
-    /// State that is stored in the firewall table, to restore it if somebody flushes the rules.
+    /// State that is stored in the firewall table, to restore it if the rules are flushed.
     saved: SavedState,
     /// Why the rules are not in place, if so.
     ipv4_problem: Problem,
-    /// The same for the IPv6 rules; `None` while the mesh does not use IPv6.
+    /// The same for the IPv6 rules; `None` while the overlay does not use IPv6.
     ipv6_problem: Option<Problem>,
     blocking_chains: Vec<BlockingChain>,
-    /// Ports of the node that lead to allocations; `None` until they are known.
+    /// Ports of the node that are frontends; `None` until they are known.
     reserved_ports: Option<BTreeSet<u16>>,
     /// Why the node may use those ports for itself, if so.
     reservation_problem: Problem,
@@ -41,15 +41,14 @@ pub struct Firewall {
     loopback: Option<BTreeSet<SocketAddrV4>>,
     /// Why they are not, if so.
     loopback_problem: Problem,
-    /// Why iptables' filter does not let traffic of the mesh pass, if so.
+    /// Why iptables' filter does not let traffic of the overlay pass, if so.
     iptables_problem: Problem,
-    /// The chain of iptables-legacy that lacks a rule for the mesh.
+    /// The chain of iptables-legacy that lacks a rule for the overlay.
     legacy_chain: Option<&'static str>,
 }
 
 impl Firewall {
-    /// Writes the rules. Without an uplink, the interface of the default route counts as the one that leads
-    /// outside.
+    /// Writes the rules. Without an uplink, the interface of the default route is the egress interface.
     pub async fn start(network: &Network, uplink: Option<&str>) -> Self {
         let egress_link = match uplink {
             Some(uplink) => Some(uplink.to_owned()),
@@ -67,9 +66,10 @@ impl Firewall {
         if outcome.is_err()
             && let Some(Err(error)) = self.egress_link.as_deref().map(|uplink| network.forward_without_firewall(uplink))
         {
-            tracing::error!(error = one_line(&error), "what comes in by the uplink is not forwarded");
+            tracing::error!(error = one_line(&error), "failed to enable forwarding on the uplink");
         }
-        let effect = "allocations do not reach the world outside and are not shielded from the node's neighbours";
+        let effect = "failed to write the firewall rules, so allocations have no external connectivity and are not \
+             isolated from the node's neighbours";
         self.ipv4_problem.record(outcome, effect);
         if self.ipv6_problem.is_some() {
             self.enable_ipv6(network);
@@ -90,7 +90,7 @@ impl Firewall {
     }
 
     /// Adapts to changed kernel parameters. Docker enables forwarding when it starts, and under the old
-    /// rules its containers would get no replies. Reapplied sysctl files disable what the mesh needs.
+    /// rules its containers would get no replies. Reapplied sysctl files disable what the overlay needs.
     pub fn check_sysctls(&mut self, network: &Network) {
         let is_router_as_before = network.is_router(self.egress_link.as_deref()) == self.is_router;
         let drifted = self.drifted_sysctls(network);
@@ -98,11 +98,11 @@ impl Firewall {
             return;
         }
         match drifted.first() {
-            None => tracing::info!("forwarding was switched on or off for all of the node; its firewall rules follow"),
+            None => tracing::info!("global IP forwarding was enabled or disabled; updating the firewall rules"),
             Some(first) => tracing::warn!(
                 parameters = drifted.len(),
                 first,
-                "somebody has changed kernel parameters that the mesh needs; they are put back"
+                "another program has changed sysctls that the overlay needs; restoring them"
             ),
         }
         self.apply(network);
@@ -118,15 +118,18 @@ impl Firewall {
         })
     }
 
-    /// Relaxes the reverse path filter for replies from the mesh: they arrive by the uplink, while packets
-    /// to their senders leave by the mesh link.
+    /// Relaxes the reverse path filter for replies from the overlay: they arrive by the uplink, while packets
+    /// to their senders leave by the overlay link.
     fn relax_reverse_path_filter(&mut self, network: &Network) {
         let uplink = self.egress_link.as_deref().filter(|_| self.is_uplink);
         let outcome = uplink.map_or(Ok(()), |uplink| network.loosen_reverse_path(uplink));
-        self.strict_reverse_path.record(outcome, "processes of this node do not reach services on other nodes");
+        self.strict_reverse_path.record(
+            outcome,
+            "failed to relax rp_filter on the uplink, so this node's processes cannot reach services on other nodes",
+        );
     }
 
-    /// Copies the state stored in the firewall table, to restore it if somebody flushes the rules.
+    /// Copies the state stored in the firewall table, to restore it if the rules are flushed.
     pub fn save_state(&mut self, network: &Network) {
         if self.ipv4_problem.is_clear()
             && let Ok(saved) = network.saved_state()
@@ -142,7 +145,8 @@ impl Firewall {
             return;
         }
         let reserved = network.restore(&self.saved).and_then(|()| network.reserve_ports(&ports));
-        let effect = "connections of the node's own may come from ports that lead to allocations, and get no answers";
+        let effect =
+            "failed to reserve ports, so the node's outgoing connections may use a service port and get no replies";
         self.reservation_problem.record(reserved, effect);
         self.reserved_ports = Some(ports);
         self.save_state(network);
@@ -154,7 +158,7 @@ impl Firewall {
             return;
         }
         let outcome = network.restore(&self.saved).and_then(|()| network.forward_ports(&ports));
-        let effect = "clients that come by other interfaces than the uplink do not reach allocations' ports";
+        let effect = "failed to forward host ports, so they are reachable only through the uplink";
         self.forwarding_problem.record(outcome, effect);
         self.forwarded = Some(ports);
         self.save_state(network);
@@ -164,7 +168,8 @@ impl Firewall {
     pub fn forward_to_loopback(&mut self, network: &Network, addresses: BTreeSet<SocketAddrV4>) {
         let is_written = self.loopback.as_ref() == Some(&addresses) && self.loopback_problem.is_clear();
         let written = if is_written { Ok(()) } else { network.forward_to_loopback(&addresses) };
-        let effect = "services that listen on 127.0.0.1 are not reachable by name";
+        let effect =
+            "failed to forward ports to loopback, so services that listen on 127.0.0.1 are not reachable by name";
         self.loopback_problem.record(written.and_then(|()| network.route_to_loopback()), effect);
         self.loopback = Some(addresses);
     }
@@ -173,17 +178,18 @@ impl Firewall {
     pub fn enable_ipv6(&mut self, network: &Network) {
         let applied =
             network.restore(&self.saved).and_then(|()| network.apply_firewall_ipv6(self.egress_link.as_deref()));
-        let effect = "allocations do not reach the world outside by IPv6, nor are shielded from it";
+        let effect = "failed to write the IPv6 firewall rules, so allocations have no external IPv6 connectivity and are \
+             not isolated";
         self.ipv6_problem.get_or_insert_default().record(applied, effect);
         self.save_state(network);
     }
 
-    /// Restores the rules if somebody has removed them.
+    /// Restores the rules if they were removed.
     pub fn check(&mut self, network: &Network) {
         match network.has_firewall() {
             Ok(true) if self.ipv4_problem.is_clear() => self.check_other_firewalls(network),
             Ok(_) => {
-                tracing::warn!("the node's firewall rules were gone and are put back");
+                tracing::warn!("the node's firewall rules were removed; restoring them");
                 self.apply(network);
             }
             Err(_) => self.apply(network),
@@ -200,8 +206,10 @@ impl Firewall {
 
     /// Checks other firewalls again: Docker may have been started or have rewritten its rules.
     fn check_other_firewalls(&mut self, network: &Network) {
-        self.iptables_problem
-            .record(network.add_iptables_rules(), "what allocations send may be dropped by iptables' filter");
+        self.iptables_problem.record(
+            network.add_iptables_rules(),
+            "failed to add rules to the iptables filter table, which may drop traffic from allocations",
+        );
         let (blocking_chains, legacy) =
             (network.blocking_chains().unwrap_or_default(), bpf_loader::legacy_chain_needing_rule("mc"));
         if (&blocking_chains, legacy) != (&self.blocking_chains, self.legacy_chain) {
@@ -215,26 +223,24 @@ impl Firewall {
 /// tables.
 fn explain_legacy(chain: &str) -> String {
     format!(
-        "iptables-legacy drops what is forwarded unless it is told otherwise: allocations do not reach the world outside; let them with \
-         `iptables-legacy -I {chain} -i mc+ -j ACCEPT` and `iptables-legacy -I {chain} -o mc+ -j ACCEPT`"
+        "iptables-legacy drops forwarded packets by default, so allocations have no external connectivity; allow \
+         them with `iptables-legacy -I {chain} -i mc+ -j ACCEPT` and `iptables-legacy -I {chain} -o mc+ -j ACCEPT`"
     )
 }
 
 /// Explains what does not work for allocations because of a foreign firewall rule, and how to allow it.
 fn explain(blocking: &BlockingChain) -> String {
-    let (what, effect) = match blocking.is_input {
-        true => ("is for the node itself", "get no answers from the node's DNS"),
-        false => ("is forwarded", "do not reach the world outside"),
+    let (what, effect) = if blocking.is_input {
+        ("packets to the node", "cannot reach the node's DNS resolver")
+    } else {
+        ("forwarded packets", "have no external connectivity")
     };
-    let remedy = match blocking.is_firewalld() {
-        true => {
-            "put interfaces `mc+` into its trusted zone: `firewall-cmd --permanent --zone=trusted --add-interface=mc+`, \
-             then `firewall-cmd --reload`"
-        }
-        false => "allow there what comes from and goes to interfaces `mc+`",
+    let remedy = if blocking.is_firewalld() {
+        "add the interfaces `mc+` to its trusted zone: `firewall-cmd --permanent --zone=trusted \
+         --add-interface=mc+`, then `firewall-cmd --reload`"
+    } else {
+        "add rules there that accept traffic from and to the interfaces `mc+`"
     };
     let BlockingChain { chain, table, .. } = blocking;
-    format!(
-        "chain {chain} of table {table} refuses what {what} unless it is told otherwise: allocations {effect}; {remedy}"
-    )
+    format!("chain {chain} of table {table} drops {what} by default, so allocations {effect}; {remedy}")
 }

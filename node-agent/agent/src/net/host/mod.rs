@@ -1,6 +1,6 @@
-//! TODO
+//! The node's own network namespace: firewall rules, ports in use, host networks and loopback.
 
-pub(crate) mod firewall;
-pub(crate) mod loopback;
-pub(crate) mod networks;
-pub(crate) mod ports;
+pub mod firewall;
+pub mod loopback;
+pub mod networks;
+pub mod ports;

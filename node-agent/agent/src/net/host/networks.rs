@@ -1,6 +1,6 @@
 //! Addresses of host networks other than the node's own, and the host ports there.
 
-use crate::net::NetConfig;
+use crate::config::NetworkRule;
 use crate::node::host_networks;
 use dataplane::{Compilation, Proto};
 use ipnet::IpNet;
@@ -8,22 +8,26 @@ use netlink::{ForwardedPort, Uplink};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct HostNetworkAddresses {
+    rules: BTreeMap<String, NetworkRule>,
+    node_address: IpAddr,
     /// The interface of each address.
     interfaces: BTreeMap<Ipv4Addr, String>,
 }
 
 impl HostNetworkAddresses {
-    pub fn find(config: &NetConfig) -> Self {
-        let found = host_networks::find(&config.host_networks, config.address).into_values();
-        Self { interfaces: found.filter(|(address, _)| IpAddr::V4(*address) != config.address).collect() }
+    pub fn new(rules: BTreeMap<String, NetworkRule>, node_address: IpAddr) -> Self {
+        let mut addresses = Self { rules, node_address, interfaces: BTreeMap::new() };
+        addresses.refresh();
+        addresses
     }
 
     /// Reads the addresses again. Returns whether they have changed.
-    pub fn refresh(&mut self, config: &NetConfig) -> bool {
-        let found = Self::find(config);
-        std::mem::replace(self, found) != *self
+    pub fn refresh(&mut self) -> bool {
+        let found = host_networks::find(&self.rules, self.node_address).into_values();
+        let found = found.filter(|(address, _)| IpAddr::V4(*address) != self.node_address).collect();
+        std::mem::replace(&mut self.interfaces, found) != self.interfaces
     }
 
     pub fn addresses(&self) -> BTreeSet<Ipv4Addr> {

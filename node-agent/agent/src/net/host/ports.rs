@@ -1,7 +1,7 @@
 //! Ports of the node that neither tags nor jobs can take: its own, and those on which other programs listen.
 
+use crate::datapath::TUNNEL_PORT;
 use crate::net::problem::Problem;
-use crate::net::{NetConfig, TUNNEL_PORT};
 use crate::node::listeners::Listeners;
 use dataplane::{EdgePort, MapImage, Proto};
 use model::AllocatedPort;
@@ -25,14 +25,15 @@ pub struct NodePorts {
     address: IpAddr,
     reserved: BTreeSet<EdgePort>,
     held: HeldPorts,
-    /// Programs that nobody outside reaches, because they came later than the service or allocation that has their port.
+    /// Programs that external clients cannot reach, because a service or allocation had their port first.
     shadowed_problem: Problem,
 }
 
 impl NodePorts {
-    pub fn new(config: &NetConfig) -> Self {
+    /// `binds` are the other addresses on which the agent listens.
+    pub fn new(address: IpAddr, dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> Self {
         let (held, shadowed_problem) = (HeldPorts::default(), Problem::default());
-        Self { address: config.address, reserved: reserved(config), held, shadowed_problem }
+        Self { address, reserved: reserved(dns_bind, binds), held, shadowed_problem }
     }
 
     /// Ports on which the node itself is reachable.
@@ -64,8 +65,8 @@ impl NodePorts {
         })
     }
 
-    /// Checks on which ports programs listen now, and returns those that became free. `served` are the node's addresses at
-    /// which services and allocations may have ports, and `image` says which ones do.
+    /// Checks on which ports programs listen now, and returns those that became free. `served` are the node's addresses
+    /// at which services and allocations may have ports, and `image` says which ones do.
     pub fn refresh(&mut self, served: &[IpAddr], image: &MapImage) -> BTreeSet<EdgePort> {
         let is_frontend = |address, port| dataplane::is_frontend(image, address, port);
         let free = self.held.refresh(Instant::now(), Listeners::read(), served, is_frontend);
@@ -81,7 +82,7 @@ impl NodePorts {
     }
 }
 
-/// Says that programs listen on ports that lead elsewhere. Another scheduler, which chooses ports from the same range, is
+/// Describes listeners that are shadowed by frontends. Another scheduler, which chooses ports from the same range, is
 /// the likely cause.
 fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
     let ports: BTreeSet<u16> = ports.map(|port| port.port).collect();
@@ -89,9 +90,9 @@ fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
     let named: Vec<String> = ports.iter().take(NAMED_MAX).map(u16::to_string).collect();
     let more = ports.len().checked_sub(named.len()).filter(|more| *more > 0);
     Some(format!(
-        "packets from outside to {} {}{} of this node go to allocations that had {} first, not to other programs that listen there, which \
-         `ss -ltunp sport = :{first}` names: stop these, or give the other scheduler (Nomad, for example) and this one separate ranges with \
-         `min_dynamic_port` and `max_dynamic_port` in `client`",
+        "external traffic to {} {}{} of this node goes to allocations that had {} first, not to the other programs \
+         that listen there (see `ss -ltunp sport = :{first}`); stop those programs, or give this scheduler and the \
+         other one (Nomad, for example) separate ranges with `min_dynamic_port` and `max_dynamic_port` in `client`",
         if ports.len() == 1 { "port" } else { "ports" },
         named.join(", "),
         more.map(|more| format!(" and {more} more")).unwrap_or_default(),
@@ -100,11 +101,11 @@ fn explain<'a>(ports: impl Iterator<Item = &'a EdgePort>) -> Option<String> {
 }
 
 /// Listeners on loopback do not conflict with other ports.
-fn reserved(config: &NetConfig) -> BTreeSet<EdgePort> {
+fn reserved(dns_bind: Option<SocketAddr>, binds: &[SocketAddr]) -> BTreeSet<EdgePort> {
     let non_loopback = |bind: &&SocketAddr| !bind.ip().is_loopback();
     let of = |proto| move |port| EdgePort { port, proto };
-    let dns = || config.dns_bind.iter().filter(non_loopback).map(SocketAddr::port);
-    let binds = config.binds.iter().filter(non_loopback).map(SocketAddr::port).chain(dns());
+    let dns = || dns_bind.iter().filter(non_loopback).map(SocketAddr::port);
+    let binds = binds.iter().filter(non_loopback).map(SocketAddr::port).chain(dns());
     let tcp = ALWAYS_RESERVED.into_iter().chain(binds).map(of(Proto::Tcp));
     tcp.chain(dns().chain([TUNNEL_PORT]).map(of(Proto::Udp))).collect()
 }
@@ -124,8 +125,8 @@ struct HeldPorts {
 
 impl HeldPorts {
     /// Updates the ports held at the node's `own` addresses, and returns those that became free at one. Programs that
-    /// listen where a port `is_frontend` elsewhere came later than the service that has it, and do not count. At a single IPv6
-    /// address they do, as the service has the port at all others.
+    /// listen on a port that `is_frontend` came later than the service that has it, and do not count. At a
+    /// single IPv6 address they do, as the service has the port at all others.
     fn refresh(
         &mut self,
         now: Instant,
@@ -214,7 +215,7 @@ mod tests {
             (held.held.len(), held.held_ipv6.keys().map(|(address, _)| *address).collect::<Vec<_>>())
         };
         assert_eq!(refresh(0, listens()), (0, vec![address]));
-        assert_eq!(refresh(299, Listeners::default()), (0, vec![address]), "it may be starting anew");
+        assert_eq!(refresh(299, Listeners::default()), (0, vec![address]), "it may be restarting");
         assert_eq!(refresh(300, Listeners::default()), (0, vec![]));
     }
 

@@ -1,4 +1,4 @@
-//! Keeps the names that the kernel answers DNS queries for in line with those that the resolver has.
+//! Keeps the map from which the kernel answers DNS queries in sync with the resolver's zone.
 
 use bpf_loader::{DnsTable, KernelError, one_line};
 use dns::Zone;
@@ -10,8 +10,7 @@ use tokio::time::Instant;
 
 /// Names that are written in one turn. It takes a few milliseconds, in which the stack does nothing else.
 const BATCH: usize = 500;
-/// Shortest time between two looks at what has changed. Where much changes, most of the work is then done once for
-/// many changes.
+/// Minimum time between two diffs of the zone, so that a burst of changes is processed once.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -19,10 +18,10 @@ pub struct DnsNameWriter {
     /// What the resolver answers from, and its address. `zone` may be behind.
     latest: Option<(RoutingSnapshot, IpAddr)>,
     is_dirty: bool,
-    /// When the news may be looked at.
+    /// The earliest time for the next diff.
     next_diff_at: Instant,
     zone: Zone,
-    /// The zone whose changes are in the table or in `due`. `None`: the table has to be filled anew.
+    /// The zone whose changes are in the table or in `pending`. `None`: the table has to be rebuilt.
     diffed: Option<Zone>,
     /// Names that are still to be written, the most urgent last: old answers to them may be in the table.
     pending: Vec<Name>,
@@ -56,10 +55,10 @@ impl DnsNameWriter {
         }
     }
 
-    /// Writes some of what has changed. After an error, everything is written anew.
+    /// Writes some of what has changed. After an error, everything is rewritten.
     pub fn write(&mut self, names: &mut DnsTable) {
         if let Err(error) = self.try_write(names) {
-            tracing::error!(error = one_line(&error), "the kernel's table of names could not be written; trying again");
+            tracing::error!(error = one_line(&error), "failed to write the kernel's DNS name map; will retry");
             (self.diffed, self.is_dirty, self.next_diff_at) = (None, true, Instant::now() + RETRY_DELAY);
             self.pending.clear();
         }
@@ -92,7 +91,7 @@ impl DnsNameWriter {
         Ok(())
     }
 
-    /// Gives names for which there was no room another chance.
+    /// Retries names that did not fit into the map.
     pub fn retry_skipped(&mut self) {
         if self.skipped > 0 {
             (self.pending, self.skipped) = (self.zone.names(), 0);

@@ -1,5 +1,5 @@
-//! TODO
+//! Writes the BPF maps, and monitors how full they are.
 
-pub(crate) mod dns_names;
-pub(crate) mod publisher;
-pub(crate) mod usage;
+pub mod dns_names;
+pub mod publisher;
+pub mod usage;

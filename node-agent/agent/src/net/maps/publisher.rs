@@ -1,9 +1,10 @@
-//! Keeps the kernel's maps in line with the routing, writing only what has changed.
+//! Keeps the kernel's maps in sync with the routing, writing only what has changed.
 
-use crate::net::NetError;
+use crate::datapath::NetError;
 use crate::util::clock::now;
 use bpf_loader::{Datapath, KernelError, one_line};
 use dataplane::{Changes, Compilation, Indices, MapDelta, MapImage, RouteProblem, Snapshot, compile, diff, update};
+use std::sync::Arc;
 
 type Reply = Box<dyn FnOnce(Result<(), NetError>)>;
 
@@ -54,8 +55,8 @@ impl Publisher {
         self.all_changed || !self.changed.is_empty()
     }
 
-    /// Notes services whose rings change with time, such as those in slow start, and whether there is room now for what
-    /// had to wait for it.
+    /// Marks services whose rings change with time, such as those in slow start, and checks whether slots were freed
+    /// for rings that did not fit.
     pub fn mark_due(&mut self) {
         let Some(compilation) = &self.compilation else { return };
         let now = now();
@@ -89,8 +90,8 @@ impl Publisher {
         delta
     }
 
-    /// Frees numbers that no flow refers to any more, and returns what has to be written for that. If
-    /// something waits for room, everything will be compiled.
+    /// Frees ids that no flow refers to any more, and returns what has to be written for that. If something is waiting
+    /// for capacity, everything will be compiled.
     pub fn sweep(&mut self) -> Option<MapDelta> {
         let compilation = self.compilation.as_mut()?;
         self.all_changed |= compilation.waits_for_capacity();
@@ -116,7 +117,7 @@ impl Publisher {
     }
 
     /// Reads the maps if the last write has failed. Nothing may be compiled before that: from anything else, backends
-    /// would get new numbers, and old frontends would stay.
+    /// would get new ids, and old frontends would stay.
     pub fn read_back(&mut self, read: impl FnOnce() -> Result<MapImage, KernelError>) -> Result<(), NetError> {
         if self.needs_read_back {
             self.adopted = Indices::adopt(read()?, now());
@@ -132,9 +133,9 @@ impl Publisher {
 
     /// Sends the waiting replies.
     pub fn send_replies(&mut self, outcome: Result<(), NetError>) {
-        let failure = outcome.err().map(|error| one_line(&error));
+        let failure = outcome.err().map(Arc::new);
         if let Some(error) = &failure {
-            tracing::error!(error, "the maps could not be written; trying again");
+            tracing::error!(error = one_line(error), "failed to write the BPF maps; will retry");
         }
         for reply in std::mem::take(&mut self.replies) {
             reply(failure.clone().map_or(Ok(()), |error| Err(NetError::MapWrite(error))));

@@ -12,23 +12,23 @@ const CHOICES: &str = "choices";
 const EXTERNAL_PORTS: &str = "outside_ports";
 const AFFINITIES: &str = "affinities";
 const NAMES: &str = "names";
-/// What raises the limit, without ending anything.
-const REMEDY: &str = "set `client.flows` to more and restart the agent, which ends no connection";
+/// How to raise the limit without disruption.
+const REMEDY: &str = "increase `client.flows` and restart the agent, which keeps connections open";
 
 pub type Tables = BTreeMap<String, TableFill>;
 
-/// Fill levels of what the kernel programs fill.
+/// Usage of the maps that the kernel programs write.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KernelUsage {
     /// Flows to this node's instances.
     pub flows: FlowPressure,
     /// Backends chosen for clients' flows.
     pub choices: FlowPressure,
-    /// Ports for the instance outside the mesh that has the most connections.
+    /// Ports for the external instance that has the most connections.
     pub external_ports: FlowPressure,
-    /// Clients that stay with their instance.
+    /// Affinity entries.
     pub affinities: FlowPressure,
-    /// The names that the kernel answers for, and its room.
+    /// The names that the kernel answers for, and the map's capacity.
     pub names: (u32, u32),
 }
 
@@ -56,19 +56,18 @@ fn notice(table: &str, TableFill { used, capacity }: &TableFill) -> String {
     let effect = match table {
         EXTERNAL_PORTS => {
             return format!(
-                "connections to one instance outside the mesh take {used} of the {capacity} ports that this node has for it; when all are \
-                 taken, new ones are dropped: lower `client.min_outside_port`, register more instances, or let clients dial more nodes"
+                "connections to one external instance use {used} of the {capacity} source ports that this node has \
+                 for it; when all are in use, new connections are dropped: lower `client.min_outside_port`, register \
+                 more instances, or spread clients over more nodes"
             );
         }
         FLOWS => format!("new connections to instances here will be refused: {REMEDY}"),
         AFFINITIES => format!("clients of services with `mesh.affinity` may get another instance: {REMEDY}"),
-        NAMES => "DNS queries for further names take longer, as a process answers them".to_owned(),
+        NAMES => "DNS queries for further names are slower, because the resolver process answers them".to_owned(),
         CHOICES => {
             format!("connections will no longer stay with their instance when a service's instances change: {REMEDY}")
         }
-        _ => {
-            "what comes next will be left out: stop services that nobody needs, or spread them over clusters".to_owned()
-        }
+        _ => "new entries will be skipped: stop unused services, or spread them over several clusters".to_owned(),
     };
     format!("the kernel's table of {table} holds {used} of {capacity} entries; when it is full, {effect}")
 }

@@ -1,8 +1,8 @@
 //! Keeps the next hops of replies to clients in the kernel's neighbour table.
 //!
-//! The kernel does not notice when eBPF programs use a neighbour. If it has many, it forgets each one a
-//! minute after its own last packet, and replies would be dropped again and again until somebody
-//! resolves the address. So a next hop that a reply was dropped for is kept resolved.
+//! The kernel does not notice when eBPF programs use a neighbour. If it has many, it forgets each one a minute after
+//! its own last packet, and replies would be dropped again and again until the address is resolved. So a next hop that
+//! a reply was dropped for is kept resolved.
 
 use netlink::NextHop;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
-//! The node's own part in the mesh: its address blocks and addresses, and the link by which its processes
+//! The node's own part in the overlay: its address blocks and addresses, and the link by which its processes
 //! reach allocations on other nodes.
 
-use crate::net::NetError;
+use crate::datapath::NetError;
 use crate::net::stack::OWN_NETNS;
 use crate::net::uplink::WatchedUplink;
 use bpf_loader::Datapath;
@@ -18,9 +18,9 @@ pub struct OverlayInterface {
     /// `None` without an uplink.
     link: Option<OverlayLink>,
     pub blocks: Vec<IpNet>,
-    /// The node's mesh address, once it is assigned.
+    /// The node's overlay address, once it is assigned.
     address: Option<IpAddr>,
-    /// Prefix of the mesh's IPv6 addresses; `None` unless the mesh and this node's kernel support IPv6.
+    /// Prefix of the overlay's IPv6 addresses; `None` unless the overlay and this node's kernel support IPv6.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
     /// The node's IPv6 addresses, once they are assigned.
     ipv6: Option<NodeIpv6>,
@@ -55,7 +55,7 @@ impl OverlayInterface {
         self.link.as_ref().map_or((0, 0), |link| (link.entry_ifindex, link.exit_ifindex))
     }
 
-    /// Assigns the mesh address to `lo`, and returns it if it is new.
+    /// Assigns the overlay address to `lo`, and returns it if it is new.
     pub async fn assign_address(&mut self, network: &Network) -> Result<Option<IpAddr>, NetError> {
         let desired = overlay_address(&self.blocks).filter(|desired| self.address != Some(*desired));
         if let Some(address) = desired {
@@ -65,8 +65,8 @@ impl OverlayInterface {
         Ok(desired)
     }
 
-    /// Assigns the twins of the node's mesh address and of `node`, its own address, and sets up IPv6 routes.
-    /// Returns whether they are new.
+    /// Assigns the IPv6 addresses that are mapped from the node's overlay address and from `node`, its own address, and
+    /// sets up IPv6 routes. Returns whether they are new.
     pub async fn assign_ipv6(&mut self, network: &Network, node: IpAddr) -> Result<bool, NetError> {
         let Some(desired) = self.ipv6_addresses(node).filter(|desired| self.ipv6 != Some(*desired)) else {
             return Ok(false);
@@ -91,14 +91,14 @@ impl OverlayInterface {
         Ok(network.route_blocks(link, blocks, address).await?)
     }
 
-    /// Applies the uplink's new MTU to the link. The routes through it have to be made again.
+    /// Applies the uplink's new MTU to the link. The routes through it have to be recreated.
     pub async fn update_mtu(&mut self, network: &Network, uplink: &WatchedUplink) -> Result<(), NetError> {
         self.ipv6 = None;
         self.link = Some(network.create_overlay_link(uplink.mtu(), uplink.path_mtu()).await?);
         Ok(())
     }
 
-    /// How to attach an allocation; `None` before the node has its mesh address.
+    /// How to attach an allocation; `None` before the node has its overlay address.
     pub fn attachment(&self, alloc_id: AllocId, address: IpAddr, uplink: &WatchedUplink) -> Option<Attachment> {
         let gateway = self.address?;
         let mapped = |address| self.ipv6_prefix.and_then(|prefix| prefix.map_ip(address));

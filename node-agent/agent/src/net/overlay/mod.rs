@@ -1,7 +1,7 @@
-//! TODO
+//! The node's part in the overlay network: its own addresses and link, next hops, and plain routes.
 
-pub(crate) mod client_hops;
-pub(crate) mod interface;
-pub(crate) mod next_hops;
-pub(crate) mod plain_routes;
-pub(crate) mod source_check;
+pub mod client_hops;
+pub mod interface;
+pub mod next_hops;
+pub mod plain_routes;
+pub mod source_check;

@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// An arbitrary outside address. Its next hop is the default router, behind which clients are.
+/// An arbitrary external address. Its next hop is the default router, behind which clients are.
 pub const DEFAULT_ROUTE_PROBE: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 const DEFAULT_ROUTE_PROBE_IPV6: IpAddr = IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1));
 /// Minimum time between two reads of the neighbour table. A single change is read at once; later ones
@@ -61,7 +61,7 @@ impl NextHops {
         if let Err(error) = network.grow_neighbour_table(nodes.len()) {
             tracing::warn!(
                 error = one_line(&error),
-                "the kernel may not hold all nodes' addresses, and lose packets to them"
+                "failed to enlarge the neighbour table; packets to other nodes may be dropped"
             );
         }
         self.release_others(network, nodes).await;
@@ -73,7 +73,7 @@ impl NextHops {
         self.read(network).await
     }
 
-    /// Lets the kernel forget next hops that lead to none of these nodes.
+    /// Lets the kernel forget next hops that none of these nodes needs.
     async fn release_others(&mut self, network: &Network, nodes: &[IpAddr]) {
         let is_other = |address: &IpAddr| {
             ![DEFAULT_ROUTE_PROBE, DEFAULT_ROUTE_PROBE_IPV6].contains(address) && !nodes.contains(address)
@@ -82,7 +82,7 @@ impl NextHops {
             self.by_destination.extract_if(.., |address, _| is_other(address)).map(|(_, hop)| hop).collect();
         for hop in unused.into_iter().filter(|hop| !self.is_managed(hop)) {
             if let Err(error) = network.release(hop).await {
-                tracing::debug!(error = one_line(&error), "a next hop that nobody needs stays");
+                tracing::debug!(error = one_line(&error), "failed to release an unused next hop");
             }
         }
     }
@@ -105,7 +105,7 @@ impl NextHops {
         };
         match outcome {
             Ok(before) => self.is_stale |= before.as_ref() != self.by_destination.get(&address),
-            Err(error) => tracing::debug!(%address, error = one_line(&error), "next hop not resolved"),
+            Err(error) => tracing::debug!(%address, error = one_line(&error), "failed to resolve the next hop"),
         }
     }
 
@@ -127,14 +127,14 @@ impl NextHops {
             return self.resolve(network, address).await;
         }
         let outcome = match network.next_hop(address).await {
-            // Resolving it just once would end its being kept.
+            // Resolving it just once would clear its managed flag.
             Ok(hop) if self.is_managed(&hop) => Ok(()),
             Ok(hop) if self.clients.insert(hop, Instant::now()) => network.resolve(hop).await,
             Ok(hop) => network.resolve_once(hop).await,
             Err(error) => Err(error),
         };
         if let Err(error) = outcome {
-            tracing::debug!(%address, error = one_line(&error), "next hop not resolved");
+            tracing::debug!(%address, error = one_line(&error), "failed to resolve the next hop");
         }
     }
 
@@ -145,7 +145,7 @@ impl NextHops {
             if !self.is_managed(&hop)
                 && let Err(error) = network.resolve_once(hop).await
             {
-                tracing::debug!(error = one_line(&error), "a client's next hop is kept on");
+                tracing::debug!(error = one_line(&error), "failed to release a client's next hop");
             }
         }
     }
@@ -178,7 +178,7 @@ impl NextHops {
         match network.neighbours().await {
             Ok(found) => self.on_read(found),
             Err(error) => {
-                tracing::warn!(error = one_line(&error), "neighbours not read");
+                tracing::warn!(error = one_line(&error), "failed to read the neighbour table");
                 false
             }
         }

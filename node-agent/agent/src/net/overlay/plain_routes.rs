@@ -31,8 +31,8 @@ impl PlainRoutes {
                     desired.extend(node.blocks.iter().map(|block| (*block, node.address)));
                 }
                 Some(hop) => off_link.push(format!(
-                    "node {} ({}) is behind {} and not on the uplink's own link, so its allocations are reached by tunnels; \
-                     plain_routes is for nodes that share a link",
+                    "node {} ({}) is behind the router {}, so its allocations are reached through the tunnel; \
+                     plain_routes applies only to nodes on the uplink's link",
                     node.name, node.address, hop.address
                 )),
                 None => {}
@@ -49,7 +49,7 @@ impl PlainRoutes {
         Ok(true)
     }
 
-    /// Discards what is known of the kernel's routes: somebody may have changed them, or the uplink was
+    /// Discards what is known of the kernel's routes: another program may have changed them, or the uplink was
     /// replaced.
     pub fn invalidate(&mut self) {
         self.installed = None;

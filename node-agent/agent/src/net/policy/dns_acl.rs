@@ -2,7 +2,7 @@
 //! Without such a policy all names are public, because tasks use them to find each other.
 
 use crate::cluster::client::{Entries, Lookup, ServerClient};
-use acl::{Ask, Kind, Rights, Verb};
+use acl::{Acl, Kind, Permission, Verb};
 use model::RoutingSnapshot;
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ pub type DnsAclWatch = watch::Receiver<Option<DnsAcl>>;
 #[derive(Clone, Debug, PartialEq)]
 pub enum DnsAcl {
     AllowAll,
-    Policy(Rights),
+    Policy(Acl),
 }
 
 /// Watches the servers' policy for anonymous access.
@@ -29,18 +29,18 @@ pub async fn watch_dns_acl(servers: ServerClient, names: watch::Sender<Option<Dn
 }
 
 /// Parses the policy. One that cannot be read allows nothing, because it could contain a denial.
-fn parse_policy(rules: &[u8]) -> Rights {
-    acl::read(&String::from_utf8_lossy(rules)).unwrap_or_default()
+fn parse_policy(rules: &[u8]) -> Acl {
+    acl::parse_policy(&String::from_utf8_lossy(rules)).unwrap_or_default()
 }
 
 impl DnsAcl {
     pub fn filter<'a>(&self, routing: &'a RoutingSnapshot) -> Cow<'a, RoutingSnapshot> {
         let Self::Policy(rights) = self else { return Cow::Borrowed(routing) };
         let may = |name: &str| {
-            rights.may(Ask::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
+            rights.may(Permission::Service { namespace: model::namespace::split(name).0, name, verb: Verb::Read })
         };
         let services = routing.services.iter().filter(|(name, _)| may(name));
-        let may = |name: &str| rights.may(Ask::Thing { kind: Kind::Node, name, verb: Verb::Read });
+        let may = |name: &str| rights.may(Permission::Resource { kind: Kind::Node, name, verb: Verb::Read });
         let nodes = routing.nodes.iter().filter(|node| may(&node.name));
         Cow::Owned(RoutingSnapshot {
             services: services.map(|(name, service)| (name.clone(), Arc::clone(service))).collect(),

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 /// `None` until a server has sent them.
 pub type IntentionsWatch = watch::Receiver<Option<Arc<ConnectRules>>>;
 
-/// Follows the servers' intentions from the moment that some service wants them enforced.
+/// Watches the servers' intentions from the moment that some service wants them enforced.
 pub async fn watch_intentions(
     servers: ServerClient,
     mut routing: watch::Receiver<Option<RoutingSnapshot>>,

@@ -1,4 +1,4 @@
-//! TODO
+//! Access rules that the network stack gets from the servers: intentions, and the ACL policy for DNS.
 
-pub(crate) mod dns_acl;
-pub(crate) mod intentions;
+pub mod dns_acl;
+pub mod intentions;

@@ -1,19 +1,19 @@
 //! Delivers events of the kernel programs to their subscribers, translated into services.
 
 use super::routes::kind_name;
-use crate::net::NetError;
+use crate::datapath::NetError;
 use bpf_loader::{EventSelector, FlowEvent, Reason};
 use dataplane::{Compilation, MapImage, Proto};
 use model::EVERY_PORT;
-use nomad_api::routes::{EventQuestion, RouteEvent};
+use nomad_api::routes::{EventQuery, RouteEvent};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use tokio::sync::mpsc;
 
-/// Events that wait for a slow subscriber; beyond that it only learns how many it missed.
+/// Events that wait for a slow subscriber; beyond that it only gets a count of how many it missed.
 const EVENTS_MAX: usize = 4_096;
 const FORWARDED: &str = "led";
-/// Left out unless asked for: these packets are ordinary, and many.
+/// Omitted unless requested: these packets are normal and frequent.
 const HIDDEN_BY_DEFAULT: [Reason; 2] = [Reason::DnsAnswered, Reason::DnsPassed];
 
 #[derive(Default)]
@@ -22,14 +22,14 @@ pub struct Subscribers {
 }
 
 struct Subscriber {
-    query: EventQuestion,
+    query: EventQuery,
     sender: mpsc::Sender<RouteEvent>,
     missed: u64,
 }
 
 impl Subscribers {
     /// Adds a subscriber; fails if the requested verdict does not exist.
-    pub fn add(&mut self, query: EventQuestion) -> Result<mpsc::Receiver<RouteEvent>, NetError> {
+    pub fn add(&mut self, query: EventQuery) -> Result<mpsc::Receiver<RouteEvent>, NetError> {
         if parse_verdict(query.verdict.as_deref()) == (false, BTreeSet::new()) {
             return Err(NetError::InvalidVerdict(query.verdict.unwrap_or_default()));
         }
@@ -134,7 +134,7 @@ fn to_route_event(event: &FlowEvent, at_ms: u64, image: &MapImage, names: &Servi
 }
 
 /// Whether a subscriber asked for this event. The programs send what any of the subscribers wants.
-fn matches_query(query: &EventQuestion, event: &RouteEvent) -> bool {
+fn matches_query(query: &EventQuery, event: &RouteEvent) -> bool {
     includes(query.verdict.as_deref(), &event.verdict, &event.reason)
         && query.client.is_none_or(|client| client == event.client.ip())
         && query.dialled.is_none_or(|dialled| dialled == event.dialled.ip())
@@ -159,14 +159,13 @@ mod tests {
         let mut subscribers = Subscribers::default();
         assert_eq!(subscribers.filter(), None);
         let client = "192.0.2.1".parse().ok();
-        let with_verdict =
-            |verdict: &str| EventQuestion { verdict: Some(verdict.to_owned()), ..EventQuestion::default() };
-        let drops = EventQuestion { client, ..with_verdict("dropped") };
+        let with_verdict = |verdict: &str| EventQuery { verdict: Some(verdict.to_owned()), ..EventQuery::default() };
+        let drops = EventQuery { client, ..with_verdict("dropped") };
         let mut dropped = subscribers.add(drops).expect("a verdict");
         let alone = subscribers.filter().expect("there is a subscriber");
         assert_eq!((alone.client, alone.forwarded, alone.reasons.contains(&Reason::Vlan)), (client, false, false));
         assert!(alone.reasons.contains(&Reason::NoBackend));
-        let mut all = subscribers.add(EventQuestion::default()).expect("everything");
+        let mut all = subscribers.add(EventQuery::default()).expect("everything");
         assert!(subscribers.filter().is_some_and(|both| both.client.is_none() && both.forwarded));
 
         let mut names = subscribers.add(with_verdict("dns_answered")).expect("a reason");
@@ -176,7 +175,7 @@ mod tests {
         subscribers.dispatch(&events, 7, &MapImage::default(), None);
         let received = dropped.try_recv().expect("an event");
         assert_eq!((received.reason.as_str(), received.proto.as_str()), ("no_backend", "tcp"));
-        assert!(dropped.try_recv().is_err(), "neither what was led nor another client's");
+        assert!(dropped.try_recv().is_err(), "neither forwarded packets nor another client's");
         assert_eq!(std::iter::from_fn(|| all.try_recv().ok()).count(), 3, "all but DNS queries");
         assert_eq!(std::iter::from_fn(|| names.try_recv().ok()).count(), 1);
         drop(dropped);
@@ -187,7 +186,7 @@ mod tests {
     #[test]
     fn a_slow_subscriber_gets_a_count_of_missed_events() {
         let mut subscribers = Subscribers::default();
-        let mut received = subscribers.add(EventQuestion::default()).expect("everything");
+        let mut received = subscribers.add(EventQuery::default()).expect("everything");
         let events = vec![event([192, 0, 2, 1], 0); EVENTS_MAX + 5];
         subscribers.dispatch(&events, 0, &MapImage::default(), None);
         while received.try_recv().is_ok() {}

@@ -2,11 +2,11 @@
 
 use bpf_loader::{Flow, FlowKey, FlowPhase, Ipv6Clients};
 use dataplane::{MapImage, Proto};
-use nomad_api::routes::{FlowQuestion, FlowReport, RouteFlow};
+use nomad_api::routes::{FlowQuery, FlowReport, RouteFlow};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// What is needed to name the ends of flows.
+/// What is needed to recover the original addresses of flows.
 pub struct AddressContext<'a> {
     /// The node's address.
     pub node_address: IpAddr,
@@ -18,7 +18,7 @@ pub struct AddressContext<'a> {
 pub fn report(
     node: &str,
     context: &AddressContext<'_>,
-    query: &FlowQuestion,
+    query: &FlowQuery,
     table: &BTreeMap<FlowKey, Flow>,
 ) -> FlowReport {
     let mut flows: Vec<(u32, RouteFlow)> = table
@@ -34,7 +34,7 @@ pub fn report(
 
 fn to_route_flow(context: &AddressContext<'_>, key: &FlowKey, flow: &Flow) -> RouteFlow {
     let own = context.node_address;
-    // For a backend outside the mesh, the node itself is the client of the flow, and the real client is
+    // For an external backend, the node itself is the client of the flow, and the real client is
     // stored as its entry.
     let is_external = v4(key.client) == own;
     // For IPv6 clients the table contains a digest, marked as a multicast address, which no IPv4 client
@@ -60,7 +60,7 @@ fn to_route_flow(context: &AddressContext<'_>, key: &FlowKey, flow: &Flow) -> Ro
     }
 }
 
-/// IPv6 addresses outside the mesh, the node's own and those of instances, by what stands for them in the tables.
+/// IPv6 addresses outside the overlay, the node's own and those of external instances, by their surrogates in the maps.
 pub type Surrogates = BTreeMap<Ipv4Addr, Ipv6Addr>;
 
 pub fn surrogates(image: &MapImage) -> Surrogates {
@@ -68,13 +68,13 @@ pub fn surrogates(image: &MapImage) -> Surrogates {
     all.map(|(stored, address)| ((*stored).into(), (*address).into())).collect()
 }
 
-/// The address that a stored one stands for. `None` for another node's IPv6 address, and for an instance that is gone.
+/// The original of a stored address. `None` for another node's IPv6 address, and for an instance that is gone.
 pub fn original(surrogates: &Surrogates, stored: Ipv4Addr) -> Option<IpAddr> {
     let known = surrogates.get(&stored).map(|address| IpAddr::V6(*address));
     known.or((!is_surrogate(stored)).then_some(IpAddr::V4(stored)))
 }
 
-/// IPv6 addresses are stored as IPv4 ones that nobody has (`abi::Ip6::surrogate`).
+/// IPv6 addresses are stored as surrogates in the reserved IPv4 range (`abi::Ip6::surrogate`).
 fn is_surrogate(stored: Ipv4Addr) -> bool {
     stored.octets()[0] >= 240
 }
@@ -83,7 +83,7 @@ fn v4(address: impl Into<Ipv4Addr>) -> IpAddr {
     IpAddr::V4(address.into())
 }
 
-pub fn matches_query(query: &FlowQuestion, flow: &RouteFlow) -> bool {
+pub fn matches_query(query: &FlowQuery, flow: &RouteFlow) -> bool {
     let is = |wanted: Option<IpAddr>, found| wanted.is_none_or(|wanted| Some(wanted) == found);
     let port = |port: u16| [flow.dialled_port, flow.backend_port].contains(&port);
     is(query.client, flow.client)
@@ -110,7 +110,7 @@ mod tests {
         (key, Flow { dialled, dialled_port, original_port: Be16::new(port), seen, state, ..Flow::default() })
     }
 
-    fn list(query: &FlowQuestion, table: &BTreeMap<FlowKey, Flow>, clients: Ipv6Clients) -> FlowReport {
+    fn list(query: &FlowQuery, table: &BTreeMap<FlowKey, Flow>, clients: Ipv6Clients) -> FlowReport {
         let context = AddressContext { node_address: [10, 77, 0, 11].into(), clients, surrogates: &Surrogates::new() };
         report("n1", &context, query, table)
     }
@@ -119,7 +119,7 @@ mod tests {
     fn a_snat_flow_reports_the_original_client() {
         let (key, known) = flow([10, 77, 0, 11], 61_000, 1, abi::FLOW_USED);
         let snat = Flow { entry: Be32::from_bytes([192, 0, 2, 1]), original_port: Be16::new(5), ..known };
-        let query = FlowQuestion { limit: 1, ..FlowQuestion::default() };
+        let query = FlowQuery { limit: 1, ..FlowQuery::default() };
         let report = list(&query, &BTreeMap::from([(key, snat)]), Ipv6Clients::new());
         let reported = &report.flows[0];
         assert_eq!((reported.client, reported.client_port), ("192.0.2.1".parse().ok(), 5));
@@ -140,7 +140,7 @@ mod tests {
             clients: [(key, client)].into(),
             surrogates: &surrogates(&image),
         };
-        let query = FlowQuestion { limit: 1, ..FlowQuestion::default() };
+        let query = FlowQuery { limit: 1, ..FlowQuery::default() };
         let reported = &report("n1", &context, &query, &BTreeMap::from([(key, snat)])).flows[0];
         assert_eq!(
             (reported.client, reported.client_port, reported.seen_port),
@@ -160,7 +160,7 @@ mod tests {
         assert_eq!(original(&Surrogates::new(), flow.dialled.into()), None);
         let own = MapImage { edges: [(edge.surrogate(), edge)].into(), ..MapImage::default() };
         assert_eq!(original(&surrogates(&own), flow.dialled.into()), "2001:db8::7".parse().ok());
-        let query = FlowQuestion { limit: 1, ..FlowQuestion::default() };
+        let query = FlowQuery { limit: 1, ..FlowQuery::default() };
         let reported = list(&query, &BTreeMap::from([(key, flow)]), Ipv6Clients::new());
         assert_eq!((reported.flows[0].dialled, reported.flows[0].entry), (None, "10.77.0.12".parse().ok()));
     }
@@ -173,14 +173,14 @@ mod tests {
             flow([192, 0, 2, 2], 2, 9, open | abi::FLOW_FIN_REPLY),
             flow([192, 0, 2, 2], 3, 7, abi::FLOW_USED | abi::FLOW_RST),
         ]);
-        let run = |query: FlowQuestion| list(&query, &table, Ipv6Clients::new());
-        let all = run(FlowQuestion { limit: 2, ..FlowQuestion::default() });
+        let run = |query: FlowQuery| list(&query, &table, Ipv6Clients::new());
+        let all = run(FlowQuery { limit: 2, ..FlowQuery::default() });
         let reported: Vec<_> = all.flows.iter().map(|flow| (flow.client_port, flow.state.as_str())).collect();
         assert_eq!((all.matching, reported), (3, vec![(2, "closing"), (3, "closed")]));
         let client = "192.0.2.1".parse().ok();
-        let one = run(FlowQuestion { client, limit: 9, ..FlowQuestion::default() });
+        let one = run(FlowQuery { client, limit: 9, ..FlowQuery::default() });
         assert_eq!((one.matching, one.flows[0].state.as_str()), (1, "open"));
-        assert_eq!(run(FlowQuestion { port: Some(81), ..FlowQuestion::default() }).matching, 0);
+        assert_eq!(run(FlowQuery { port: Some(81), ..FlowQuery::default() }).matching, 0);
     }
 
     #[test]
@@ -188,7 +188,7 @@ mod tests {
         let (key, flow) = flow([230, 1, 2, 3], 7, 1, abi::FLOW_USED);
         let (seen, table) = ("[2001:db8::1]:40000".parse().expect("an address"), BTreeMap::from([(key, flow)]));
         let clients = Ipv6Clients::from([(key, bpf_loader::Ipv6Client { client: seen, backend_port: 8080 })]);
-        let query = FlowQuestion { client: Some((*seen.ip()).into()), limit: 9, ..FlowQuestion::default() };
+        let query = FlowQuery { client: Some((*seen.ip()).into()), limit: 9, ..FlowQuery::default() };
         let known = list(&query, &table, clients);
         let (client, ports) = (known.flows[0].client, (known.flows[0].seen_port, known.flows[0].backend_port));
         assert_eq!((client, ports), (query.client, (40_000, 8080)));

@@ -1,7 +1,7 @@
-//! TODO
+//! Builds the responses of `meshctl route` and its subcommands from the compiled routes and the kernel's maps.
 
-pub(crate) mod events;
-pub(crate) mod flows;
-pub(crate) mod routes;
-pub(crate) mod socket_lb;
-pub(crate) mod trace;
+pub mod events;
+pub mod flows;
+pub mod routes;
+pub mod socket_lb;
+pub mod trace;

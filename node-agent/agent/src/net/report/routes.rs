@@ -47,8 +47,9 @@ pub fn describe_uplink_mode(mode: &bpf_loader::UplinkMode) -> (&'static str, Opt
         bpf_loader::UplinkMode::Absent => ("", None),
         bpf_loader::UplinkMode::Generic { reason } => {
             let notice = format!(
-                "the uplink's program runs behind the driver, several times slower than in it: {reason}; unless the uplink is a \
-                 VLAN, mend that (often the MTU, or the number of queues) and restart the agent, which tries again"
+                "the uplink's XDP program runs in generic mode, several times slower than in native mode: {reason}; \
+                 unless the uplink is a VLAN, fix the cause (often the MTU or the number of queues) and restart the \
+                 agent"
             );
             ("generic", Some(notice))
         }
@@ -60,8 +61,8 @@ pub fn unknown_pins(pins: &[PathBuf]) -> Option<String> {
     let first = pins.first()?.display();
     let count = pins.len();
     Some(format!(
-        "{count} pins of another version are left as they are, {first} first: if it does not come back, stop the agent and run \
-         `meshctl agent detach`, which ends connections"
+        "found {count} pinned objects of another version, such as {first}; unless that version will run again, stop \
+         the agent and run `meshctl agent detach`, which closes connections"
     ))
 }
 
@@ -86,7 +87,7 @@ fn services(compilation: &Compilation, counters: &Counters<'_>) -> Vec<routes::R
 
 fn report_service(service: &ServiceRoutes, compilation: &Compilation, counters: &Counters<'_>) -> routes::RouteService {
     let backend = |backend| report_backend(service, backend, compilation, counters);
-    // A frontend has the number of its ring. One that serves both address families appears twice.
+    // A frontend has the id of its ring. One that serves both address families appears twice.
     let frontends: BTreeSet<u32> = service.frontends.iter().map(|frontend| frontend.ring).collect();
     routes::RouteService {
         name: service.name.clone(),
@@ -125,7 +126,7 @@ fn report_backend(
     let resets = counters.backend_resets.get(&SocketAddr::new(backend.address, port)).copied();
     routes::RouteBackend {
         alloc_id: backend.alloc_id.to_string(),
-        // Backends outside the mesh have no node.
+        // External backends have no node.
         node: if backend.node.is_empty() { "<outside>".to_owned() } else { backend.node.clone() },
         address: backend.address,
         port: backend.port,
@@ -142,8 +143,8 @@ fn report_backend(
     }
 }
 
-/// Problems that belong to no registered service, such as a port mapping of an allocation that found no
-/// room.
+/// Problems that belong to no registered service, such as a port mapping of an allocation that did not fit into the
+/// maps.
 fn unregistered_problems(compilation: &Compilation) -> Vec<routes::RouteService> {
     let registered = |name: &str| compilation.services.iter().any(|service| service.name == name);
     let mut names: Vec<&str> = compilation.problems.iter().map(|problem| problem.service.as_str()).collect();

@@ -1,18 +1,18 @@
-//! Connections that were led to an instance at their socket: adds them to the node's reports. The kernel counts what
-//! they have sent when they end, so reports add that of those still open.
+//! Adds connections that were load-balanced at their socket to the node's reports. The kernel counts their traffic only
+//! when they close, so reports add the traffic of those that are still open.
 
 use super::flows::{Surrogates, matches_query, original};
 use bpf_loader::{BackendCounters, SocketLbConnection, SocketLbConnections, one_line};
-use nomad_api::routes::{FlowQuestion, FlowReport, RouteFlow, RouteReport};
+use nomad_api::routes::{FlowQuery, FlowReport, RouteFlow, RouteReport};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Instant;
 
-/// After the sockets were listed, this many times as long passes before reports have them listed again. On a node with
-/// very many, that takes a good part of a second.
+/// After listing the sockets, reports wait this many times the duration of the listing before they list them again. On
+/// a node with very many sockets, a listing takes a large fraction of a second.
 const COOLDOWN_FACTOR: u32 = 20;
 
-/// The connections from some network namespaces.
+/// Lists the load-balanced connections of some network namespaces.
 #[derive(Debug)]
 pub struct SocketLister {
     pub sockets: SocketLbConnections,
@@ -25,15 +25,19 @@ impl SocketLister {
         self.namespaces.iter().flat_map(|netns| {
             let listed = self.sockets.list(netns);
             let listed = listed.inspect_err(|error| {
-                tracing::debug!(error = one_line(error), netns = %netns.display(), "its connections are not reported");
+                tracing::debug!(
+                    error = one_line(error),
+                    netns = %netns.display(),
+                    "failed to list the sockets of a network namespace"
+                );
             });
             listed.unwrap_or_default()
         })
     }
 }
 
-/// What reports have said of each instance's traffic. No report says less than an earlier one, although a connection
-/// that ends between the reading of counters and of sockets is in neither.
+/// The traffic that was last reported for each instance. It keeps the counters monotonic: a connection that closes
+/// between the reading of the counters and of the sockets is in neither.
 #[derive(Debug, Default)]
 pub struct TrafficTotals {
     /// Packets and bytes, by the backend's id and its allocation.
@@ -80,14 +84,14 @@ fn sum(sockets: impl Iterator<Item = SocketLbConnection>) -> BTreeMap<u32, Backe
     sums
 }
 
-/// Adds the connections to the flows that were asked for, the latest of both first.
-pub fn add_flows(report: &mut FlowReport, query: &FlowQuestion, surrogates: &Surrogates, lister: &SocketLister) {
+/// Adds the connections to the matching flows, most recent first.
+pub fn add_flows(report: &mut FlowReport, query: &FlowQuery, surrogates: &Surrogates, lister: &SocketLister) {
     merge(report, query, surrogates, lister.list());
 }
 
 fn merge(
     report: &mut FlowReport,
-    query: &FlowQuestion,
+    query: &FlowQuery,
     surrogates: &Surrogates,
     sockets: impl Iterator<Item = SocketLbConnection>,
 ) {
@@ -95,7 +99,7 @@ fn merge(
     let mut found: Vec<(u32, RouteFlow)> = sockets.map(of).filter(|(_, flow)| matches_query(query, flow)).collect();
     found.sort_by_key(|(idle, _)| *idle);
     report.matching += found.len();
-    // The two know time by different clocks.
+    // The two lists have timestamps of different clocks, so they are interleaved by rank.
     let found = found.into_iter().map(|(_, flow)| flow).enumerate();
     let mut all: Vec<_> = std::mem::take(&mut report.flows).into_iter().enumerate().chain(found).collect();
     all.sort_by_key(|(rank, _)| *rank);
@@ -181,13 +185,13 @@ mod tests {
         let surrogates = Surrogates::new();
         let flow = |port| to_route_flow(&socket(port, 0, None), &surrogates);
         assert_eq!((flow(1).dialled, flow(1).sent, flow(1).received), ("10.43.0.1".parse().ok(), Some(7), Some(9)));
-        let (mut reported, query) = (FlowReport::default(), FlowQuestion { limit: 3, ..FlowQuestion::default() });
+        let (mut reported, query) = (FlowReport::default(), FlowQuery { limit: 3, ..FlowQuery::default() });
         reported.flows = vec![flow(1), flow(2)];
         reported.matching = 2;
         merge(&mut reported, &query, &surrogates, [socket(3, 50, None), socket(4, 10, None)].into_iter());
         let ports: Vec<u16> = reported.flows.iter().map(|flow| flow.client_port).collect();
         assert_eq!((reported.matching, ports), (4, vec![1, 4, 2]));
-        let elsewhere = FlowQuestion { port: Some(81), limit: 9, ..FlowQuestion::default() };
+        let elsewhere = FlowQuery { port: Some(81), limit: 9, ..FlowQuery::default() };
         let mut none = FlowReport::default();
         merge(&mut none, &elsewhere, &surrogates, [socket(3, 50, None)].into_iter());
         assert_eq!((none.matching, none.flows.len()), (0, 0));

@@ -1,26 +1,25 @@
 //! `meshctl route trace`: explains step by step what the kernel program would do with a packet.
 
-use crate::net::NetError;
-use bpf_loader::{Reason, Simulation, TraceAction, TraceQuery};
+use crate::datapath::NetError;
+use bpf_loader::{Reason, Simulation, TraceAction, TraceQuery as TestPacket};
 use dataplane::{Compilation, MapImage, Observed, Proto, explain, is_refused};
-use nomad_api::routes::{TraceQuestion, TraceReport, TraceStep};
+use nomad_api::routes::{TraceQuery, TraceReport, TraceStep};
 
 /// Translates the request for the kernel; unsupported protocols are refused by name.
-pub fn test_packet(query: &TraceQuestion) -> Result<TraceQuery, NetError> {
+pub fn test_packet(query: &TraceQuery) -> Result<TestPacket, NetError> {
     let proto = proto(query)?;
-    let opens = proto == Proto::Tcp && !query.established;
+    let is_syn = proto == Proto::Tcp && !query.established;
     if query.src.is_ipv4() != query.dst.is_ipv4() {
-        let ends = format!("{} to {}: one is of IPv4, the other of IPv6", query.src, query.dst);
-        return Err(NetError::InvalidTrace(ends));
+        return Err(NetError::TraceFamilies { src: query.src, dst: query.dst });
     }
-    Ok(TraceQuery { src: query.src, dst: query.dst, proto: proto.number(), is_syn: opens })
+    Ok(TestPacket { src: query.src, dst: query.dst, proto: proto.number(), is_syn })
 }
 
-fn proto(query: &TraceQuestion) -> Result<Proto, NetError> {
+fn proto(query: &TraceQuery) -> Result<Proto, NetError> {
     match query.proto.as_str() {
         "tcp" => Ok(Proto::Tcp),
         "udp" => Ok(Proto::Udp),
-        other => Err(NetError::InvalidTrace(format!("`proto={other}`: only tcp and udp can be traced"))),
+        other => Err(NetError::TraceProtocol(other.to_owned())),
     }
 }
 
@@ -28,8 +27,8 @@ fn proto(query: &TraceQuestion) -> Result<Proto, NetError> {
 /// earlier agent's.
 pub fn report(
     node: &str,
-    query: &TraceQuestion,
-    packet: &TraceQuery,
+    query: &TraceQuery,
+    packet: &TestPacket,
     run: &Simulation,
     image: &MapImage,
     compilation: Option<&Compilation>,
@@ -46,13 +45,12 @@ pub fn report(
         packet: format!("{} {kind} from {} to {}", query.proto, query.src, query.dst),
         steps: tracer.steps(),
         verdict: tracer.verdict(),
-        side_effects: "none: the loaded program ran over this node's tables with copies of what it remembers"
-            .to_owned(),
+        side_effects: "none: the loaded program ran on this node's maps, with copies of the flow tables".to_owned(),
     }
 }
 
 struct Tracer<'a> {
-    packet: &'a TraceQuery,
+    packet: &'a TestPacket,
     proto: Proto,
     run: &'a Simulation,
     image: &'a MapImage,
@@ -62,20 +60,20 @@ struct Tracer<'a> {
 impl Tracer<'_> {
     fn steps(&self) -> Vec<TraceStep> {
         let observed = self.observed();
-        let origin = self.run.from_alloc.then(|| ("origin", "an allocation here, past its sockets' hooks".to_owned()));
+        let origin = self.run.from_alloc.then(|| ("origin", "a local allocation, after the socket hooks".to_owned()));
         let explained = origin.into_iter().chain(explain(&observed, self.image, self.compilation));
         let counts = self.run.reasons.iter().map(|reason| ("counts", reason.name().to_owned()));
         explained.chain(counts).map(|(what, found)| TraceStep { what: what.to_owned(), found }).collect()
     }
 
     fn observed(&self) -> Observed {
-        let TraceQuery { src, dst, is_syn: opens, .. } = *self.packet;
+        let TestPacket { src, dst, is_syn, .. } = *self.packet;
         let &Simulation { hash, client_hash, affinity_backend: last, cached_backend: remembered, .. } = self.run;
         Observed {
             src: src.ip(),
             dst,
             proto: self.proto,
-            is_syn: opens,
+            is_syn,
             hash,
             client_hash,
             affinity_backend: last,
@@ -96,11 +94,7 @@ impl Tracer<'_> {
 
     fn verdict(&self) -> String {
         let refused = is_refused(&self.observed(), self.image);
-        format!(
-            "{}{}",
-            self.outcome(),
-            if refused { "; there the connection is refused, as no intention allows it" } else { "" }
-        )
+        format!("{}{}", self.outcome(), if refused { "; intentions deny the connection there" } else { "" })
     }
 
     fn outcome(&self) -> String {
@@ -109,7 +103,7 @@ impl Tracer<'_> {
         match (action, tunnel) {
             (_, None) if *reset => format!("answered with a reset, {ends}"),
             (TraceAction::Redirected, _) if self.is_hairpin() => {
-                format!("given back to the allocation, which sees the service as its client: {ends}")
+                format!("hairpinned to the allocation, which sees the service as its client: {ends}")
             }
             (TraceAction::Transmitted, None) if self.sent_icmp_error() => "answered with an ICMP error".to_owned(),
             (TraceAction::Transmitted, Some(tunnel)) => {
@@ -120,7 +114,7 @@ impl Tracer<'_> {
             }
             (TraceAction::Transmitted, None) => format!("sent out of the uplink: {ends}"),
             (TraceAction::Redirected, _) => format!("delivered to the allocation: {ends}"),
-            (TraceAction::ToStack, _) => format!("given to this node's own network stack: {ends}"),
+            (TraceAction::ToStack, _) => format!("passed to this node's network stack: {ends}"),
             (TraceAction::Dropped, _) => "dropped".to_owned(),
             (TraceAction::Aborted, _) => "the program failed: please report this".to_owned(),
         }

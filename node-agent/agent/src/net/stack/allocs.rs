@@ -1,9 +1,10 @@
 //! Creates and removes the networks of allocations.
 
 use super::{ALLOC_LINK, OWN_NETNS, Stack, send_reply};
-use crate::datapath::{AllocNetwork, NetworkRequest};
+use crate::datapath::{AllocNetwork, NetError, NetworkRequest};
+use crate::net::Reply;
 use crate::net::allocs::endpoints::LocalAlloc;
-use crate::net::{NetError, Reply, connections::orphans};
+use crate::net::connections::orphans;
 use bpf_loader::one_line;
 use model::AllocId;
 use std::collections::BTreeSet;
@@ -68,9 +69,10 @@ impl Stack {
         let cookie = bpf_loader::netns_cookie(&attached.netns)?;
         // Without an uplink the programs on veths do nothing, so redirecting sockets is the only way to reach
         // services.
-        match spec.disable_socket_lb && self.uplink.get().is_some() {
-            true => self.datapath.forbid_netns(cookie)?,
-            false => self.datapath.allow_netns(cookie, address)?,
+        if spec.disable_socket_lb && self.uplink.get().is_some() {
+            self.datapath.forbid_netns(cookie)?
+        } else {
+            self.datapath.allow_netns(cookie, address)?
         }
         let netns = Some(attached.netns.clone());
         let alloc = LocalAlloc::new(id, address, attached, cookie, spec);
@@ -125,8 +127,8 @@ impl Stack {
         Ok(())
     }
 
-    /// Removes the networks of all other allocations. One that cannot be removed does not keep the rest. Returns the first
-    /// error.
+    /// Removes the networks of all other allocations. One that cannot be removed does not block the rest. Returns the
+    /// first error.
     pub(super) async fn retain(&mut self, ids: &BTreeSet<String>) -> Result<(), NetError> {
         let mut done = Ok(());
         for short_id in self.allocs.others(ids) {
@@ -134,7 +136,7 @@ impl Stack {
         }
         self.publish_changes();
         for (_, existing) in self.network.list().await?.iter().filter(|(short_id, _)| !ids.contains(*short_id)) {
-            tracing::info!(alloc = existing.short_id, "removing the network of an allocation that is no more");
+            tracing::info!(alloc = existing.short_id, "removing the network of a deleted allocation");
             done = done.and(self.delete_network(existing).await);
         }
         done.and(self.revoke_stale_namespaces())
@@ -179,7 +181,7 @@ impl Stack {
         }
         match self.datapath.socket_terminator() {
             Ok(closer) => orphans::close_tcp(closer, self.namespaces().map(PathBuf::from).collect(), backends),
-            Err(error) => tracing::warn!(error = one_line(&error), "sockets of gone backends stay"),
+            Err(error) => tracing::warn!(error = one_line(&error), "failed to close sockets whose backend was removed"),
         }
     }
 
@@ -197,7 +199,11 @@ impl Stack {
             if let Some(attachment) = attachment
                 && let Err(error) = self.network.attach(&attachment).await
             {
-                tracing::error!(error = one_line(&error), address = %alloc.address, "an allocation keeps its old MTU");
+                tracing::error!(
+                    error = one_line(&error),
+                    address = %alloc.address,
+                    "failed to update an allocation's MTU"
+                );
             }
         }
     }

@@ -1,18 +1,19 @@
-//! Allocations whose services want intentions enforced, and those that wait to be known as clients.
+//! Enforces intentions on allocations, and holds back their tasks until the maps identify them as clients.
 
 use super::{Stack, send_reply};
-use crate::net::{NetError, Reply};
+use crate::datapath::NetError;
+use crate::net::Reply;
 use model::{AllocId, RoutingSnapshot};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub struct Enforcement {
-    /// The veths of guarded allocations. `None`: an earlier agent may have left others.
+    /// The veths of protected allocations. `None`: an earlier agent may have left others.
     attached: Option<BTreeSet<u32>>,
     waiting: Vec<Waiter>,
 }
 
-/// An allocation whose tasks wait for the servers' routing to name it.
+/// An allocation whose tasks wait for the servers' routing to list it.
 struct Waiter {
     id: AllocId,
     enforces_intentions: bool,
@@ -26,7 +27,7 @@ impl Enforcement {
 }
 
 impl Stack {
-    /// Attaches the program that asks the intentions, now that its tables are written.
+    /// Attaches the program that enforces intentions, now that its tables are written.
     pub(super) fn attach_enforcement(&mut self) -> Result<(), NetError> {
         let Some(compilation) = self.publisher.compilation().filter(|compilation| compilation.knows_intentions())
         else {
@@ -37,7 +38,7 @@ impl Stack {
         let attached = desired.keys().copied().collect();
         if self.enforcement.attached.as_ref() != Some(&attached) {
             self.enforcement.attached = None;
-            // Has the next turn try again if this one fails.
+            // If this fails, the next iteration retries.
             self.publisher.changed.intentions = true;
             self.datapath.enforce_intentions(&desired)?;
             self.publisher.changed.intentions = false;
@@ -53,7 +54,7 @@ impl Stack {
         }
     }
 
-    /// Answers for allocations that are known now.
+    /// Replies for the allocations that are ready now.
     pub(super) fn release_waiters(&mut self) {
         let waiting = std::mem::take(&mut self.enforcement.waiting);
         let (ready, others) = waiting.into_iter().partition::<Vec<_>, _>(|waiter| self.is_ready(waiter));

@@ -1,11 +1,13 @@
 //! The actor behind [`super::NetStack`]: owns the parts of the node's network, and serves commands, changes
 //! and regular maintenance one after the other.
 //!
-//! What concerns allocations' networks is in `allocs`; what follows the routing and the uplink, in `nodes`.
+//! The submodules handle allocations' networks (`allocs`), the routing and the uplink (`nodes`), the enforcement of
+//! intentions (`intentions`), and reports (`reports`).
 
 mod allocs;
 mod intentions;
 mod nodes;
+mod reports;
 
 use super::allocs::containers::ContainerNamespaces;
 use super::allocs::endpoints::LocalAllocs;
@@ -16,22 +18,18 @@ use super::host::networks::HostNetworkAddresses;
 use super::host::ports::NodePorts;
 use super::maps::dns_names::DnsNameWriter;
 use super::maps::publisher::Publisher;
+use super::maps::usage;
 use super::overlay::interface::OverlayInterface;
 use super::overlay::next_hops::NextHops;
 use super::overlay::plain_routes::PlainRoutes;
 use super::overlay::source_check::SourceCheck;
 use super::report::events::Subscribers;
-use super::report::routes::{self, Counters, describe_uplink_mode, report, unknown_pins};
-use super::report::socket_lb::{SocketLister, TrafficTotals};
-use super::uplink::{self, WatchedUplink};
-use super::{
-    NetConfig, NetError, QUEUE_MAX, Reply,
-    maps::usage,
-    report::{flows, socket_lb, trace},
-    uplink::addresses,
-};
+use super::report::routes::{describe_uplink_mode, unknown_pins};
+use super::report::socket_lb::TrafficTotals;
+use super::uplink::{self, WatchedUplink, addresses};
+use super::{AttachState, NetConfig, QUEUE_MAX, Reply};
 use crate::daemons::resolver::{self, Resolver, Settings};
-use crate::datapath::{AllocNetwork, NetworkRequest};
+use crate::datapath::{AllocNetwork, NetError, NetworkRequest};
 use crate::util::clock::{every, now};
 use allocs::CreateRequest;
 use bpf_loader::{Datapath, one_line};
@@ -40,13 +38,14 @@ use intentions::Enforcement;
 use ipnet::IpNet;
 use model::{AllocId, RoutingSnapshot};
 use netlink::{Changes, Network, Uplink};
-use nomad_api::routes::{EventQuestion, FlowQuestion, FlowReport, RouteEvent, RouteReport, TraceQuestion, TraceReport};
+use nomad_api::routes::{EventQuery, FlowQuery, FlowReport, RouteEvent, RouteReport, TraceQuery, TraceReport};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, VecDeque};
 use std::fs;
 use std::iter::from_fn;
 use std::net::{IpAddr, SocketAddr, SocketAddrV4};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 
@@ -103,15 +102,15 @@ pub enum Command {
         reply: Reply<RouteReport>,
     },
     Trace {
-        query: TraceQuestion,
+        query: TraceQuery,
         reply: Reply<TraceReport>,
     },
     Flows {
-        query: FlowQuestion,
+        query: FlowQuery,
         reply: Reply<FlowReport>,
     },
     Subscribe {
-        query: EventQuestion,
+        query: EventQuery,
         reply: Reply<mpsc::Receiver<RouteEvent>>,
     },
     Connections(connections::Request),
@@ -122,7 +121,7 @@ pub fn run(
     config: NetConfig,
     queue: mpsc::Receiver<Command>,
     checked: oneshot::Sender<Result<(), NetError>>,
-    attached: &watch::Sender<Option<Result<(), String>>>,
+    attached: &watch::Sender<AttachState>,
 ) {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
@@ -140,10 +139,10 @@ pub fn run(
             Ok(stack) => {
                 attached.send_replace(Some(Ok(())));
                 if let Err(error) = stack.serve(queue).await {
-                    attached.send_replace(Some(Err(one_line(&error))));
+                    attached.send_replace(Some(Err(Arc::new(error))));
                 }
             }
-            Err(error) => drop(attached.send_replace(Some(Err(one_line(&error))))),
+            Err(error) => drop(attached.send_replace(Some(Err(Arc::new(error))))),
         }
     });
 }
@@ -162,7 +161,7 @@ impl Prerequisites {
     async fn check(config: NetConfig) -> Result<Self, NetError> {
         dns::Zone::from_routing(&RoutingSnapshot::default(), &config.dns_domain, &config.datacenter)?;
         let network = Network::open(config.node_id)?;
-        let uplink = uplink::find(&network, &config).await?;
+        let uplink = uplink::find(&network, &config.uplink_config()).await?;
         let kernel = kernel_config(&config)?;
         Datapath::preflight(&kernel).map_err(bpf_loader::KernelError::from)?;
         let resolver = start_resolver(&config, &network).await?;
@@ -228,10 +227,10 @@ impl Stack {
     async fn attach(prerequisites: Prerequisites) -> Result<Self, NetError> {
         let Prerequisites { config, kernel, network, uplink, resolver } = prerequisites;
         let firewall = Firewall::start(&network, config.uplink.as_deref()).await;
-        let mut uplink = WatchedUplink::new(uplink, &network);
-        uplink.tune(&config);
+        let mut uplink = WatchedUplink::new(config.uplink_config(), uplink, &network);
+        uplink.tune();
         let mut datapath = Datapath::attach(&kernel)?;
-        // An earlier version, which did not know the table, may have run since it was written.
+        // The map may be stale: a version that does not maintain it may have run since it was written.
         datapath.dns_table().clear()?;
         datapath.allow_netns(bpf_loader::netns_cookie(Path::new(OWN_NETNS))?, config.address)?;
         let image = datapath.load_image()?;
@@ -241,9 +240,9 @@ impl Stack {
         let orphans = OrphanedSockets::adopt(&image);
         let mut stack = Self {
             seed: seed(&image)?,
-            ports: NodePorts::new(&config),
+            ports: NodePorts::new(config.address, config.dns_bind, &config.binds),
             connections: Connections::start(config.node_id)?,
-            host_networks: HostNetworkAddresses::find(&config),
+            host_networks: HostNetworkAddresses::new(config.host_networks.clone(), config.address),
             publisher: Publisher::adopt(image),
             dns_names: DnsNameWriter::new(
                 resolver::empty_zone(&config.dns_domain, &config.datacenter)?.with_ingress(config.has_ingress),
@@ -279,7 +278,7 @@ impl Stack {
         Ok(stack)
     }
 
-    /// Serves until nobody can send commands any more, or until the node needs a new agent.
+    /// Serves until all handles are dropped, or until the node needs a new agent.
     async fn serve(mut self, mut queue: mpsc::Receiver<Command>) -> Result<(), NetError> {
         let mut watch = self.watch();
         let [mut ticks, mut polls, mut sweeps] = [TICK, POLL, SWEEP].map(every);
@@ -311,11 +310,15 @@ impl Stack {
 
     fn watch(&self) -> Option<netlink::Watch> {
         let watch = self.network.watch();
-        watch.inspect_err(|error| tracing::debug!(error = one_line(error), "no events of the network yet")).ok()
+        watch
+            .inspect_err(|error| {
+                tracing::debug!(error = one_line(error), "failed to subscribe to netlink events; will retry")
+            })
+            .ok()
     }
 
     /// Handles all waiting commands and publishes their changes together. A change of the routing goes first and is
-    /// published at once: namespaces take long to make and remove, and instances that drain end meanwhile. The first
+    /// published at once: namespaces take long to create and remove, and draining instances stop meanwhile. The first
     /// routing waits its turn, behind the requests for what an earlier agent left.
     async fn handle_all(&mut self, first: Command, queue: &mut mpsc::Receiver<Command>) {
         let mut waiting = VecDeque::from([first]);
@@ -389,15 +392,24 @@ impl Stack {
     async fn poll(&mut self) -> Result<(), NetError> {
         self.check_uplink().await?;
         if let Err(error) = self.restore_overlay_address().await {
-            tracing::error!(error = one_line(&error), "allocations may get no answers from the node's DNS");
+            tracing::error!(
+                error = one_line(&error),
+                "failed to restore the overlay address; allocations may not reach the DNS resolver"
+            );
         }
         self.firewall.check_sysctls(&self.network);
         self.sync_offloads().await;
         if let Err(error) = self.datapath.refresh_vlans() {
-            tracing::error!(error = one_line(&error), "clients in the uplink's VLANs are not answered there");
+            tracing::error!(
+                error = one_line(&error),
+                "failed to sync the uplink's VLANs; clients in them may get no replies"
+            );
         }
         if let Err(error) = self.datapath.restore_egress() {
-            tracing::error!(error = one_line(&error), "services in the node's own network do not answer clients");
+            tracing::error!(
+                error = one_line(&error),
+                "failed to restore the egress program; services in the host network cannot reply to clients"
+            );
         }
         self.check_map_usage();
         self.check_ports_in_use();
@@ -409,10 +421,13 @@ impl Stack {
         if let Some(delta) = self.publisher.sweep()
             && let Err(error) = self.write(&delta)
         {
-            tracing::error!(error = one_line(&error), "numbers of old backends could not be freed; trying again");
+            tracing::error!(error = one_line(&error), "failed to free the ids of removed backends; will retry");
         }
         if let Err(error) = self.containers.remove_deleted(&mut self.datapath) {
-            tracing::warn!(error = one_line(&error), "namespaces of containers that ended are still known");
+            tracing::warn!(
+                error = one_line(&error),
+                "failed to unregister the network namespaces of stopped containers"
+            );
         }
         self.dns_names.retry_skipped();
         self.firewall.check(&self.network);
@@ -422,7 +437,7 @@ impl Stack {
         self.next_hops.mark_stale();
     }
 
-    /// Writes pending changes to the kernel's maps, and answers those who wait for that. Before the first
+    /// Writes pending changes to the kernel's maps, and sends the replies that wait for that. Before the first
     /// routing arrives, the maps stay as an earlier agent left them.
     fn publish_changes(&mut self) {
         let outcome = if self.publisher.has_changes() { self.publish() } else { Ok(()) };
@@ -485,7 +500,7 @@ impl Stack {
         self.config.uplink.is_none() && self.config.address.is_loopback()
     }
 
-    /// On a loopback-only node, edge ports and host ports are opened at the mesh address, for local sockets.
+    /// On a loopback-only node, edge ports and host ports are opened at the overlay address, for local sockets.
     fn local_uplink(&self) -> Option<dataplane::Uplink> {
         let address = self.overlay.address().filter(|_| self.is_loopback_only())?;
         let dns = [Proto::Tcp, Proto::Udp].map(|proto| EdgePort { port: DNS_PORT, proto });
@@ -522,75 +537,6 @@ impl Stack {
         }
     }
 
-    /// Reads the counters before the sockets, so that no connection is counted twice. The sockets are read on another
-    /// thread, because there may be very many.
-    fn on_report(&mut self, reply: Reply<RouteReport>) {
-        let read = self.report(None).and_then(|report| Ok((report, self.socket_lister()?)));
-        let (mut report, lister) = match read {
-            Ok(read) => read,
-            Err(error) => return send_reply(reply, Err(error)),
-        };
-        let (ids, traffic) =
-            (self.publisher.compilation().map(routes::backend_ids).unwrap_or_default(), self.traffic.clone());
-        tokio::task::spawn_blocking(move || {
-            traffic.lock().unwrap_or_else(PoisonError::into_inner).add_open_sockets(&mut report, &ids, &lister);
-            send_reply(reply, Ok(report));
-        });
-    }
-
-    fn socket_lister(&self) -> Result<SocketLister, NetError> {
-        Ok(SocketLister {
-            sockets: self.datapath.socket_lb_connections()?,
-            namespaces: self.namespaces().map(PathBuf::from).collect(),
-        })
-    }
-
-    /// `adopted` stands in while nothing has been compiled.
-    fn report(&mut self, adopted: Option<&dataplane::Compilation>) -> Result<RouteReport, NetError> {
-        self.publish_changes();
-        let resets = |frontend| self.datapath.resets_of(frontend).unwrap_or_default();
-        let counters = Counters {
-            backends: self.datapath.backend_counters()?,
-            resets: &resets,
-            backend_resets: self.datapath.backend_resets(),
-            drops: self.datapath.drop_counters()?,
-        };
-        let generation = self.routing.as_ref().map_or(0, |routing| routing.generation.0);
-        let tables = self.tables()?;
-        let notices = self.notices(&tables);
-        let (uplink_mode, _) = describe_uplink_mode(self.datapath.uplink_mode());
-        let compilation = self.publisher.compilation().or(adopted);
-        let mut report = report(&self.config.node_name, generation, compilation, &counters, tables);
-        self.uplink.add_tx_errors(&mut report);
-        Ok(RouteReport { notices, uplink_mode: uplink_mode.to_owned(), ..report })
-    }
-
-    /// Messages for the operator.
-    fn notices(&self, tables: &usage::Tables) -> Vec<String> {
-        let (_, slow) = describe_uplink_mode(self.datapath.uplink_mode());
-        let unknown = unknown_pins(&self.datapath.unknown_pins());
-        let notices = self.firewall.notices().into_iter().chain(self.plain_routes.notices().iter().cloned());
-        let notices = notices.chain(usage::notices(tables).into_values()).chain(slow).chain(self.ports.notice());
-        notices
-            .chain(self.uplink.notices(self.config.address))
-            .chain(self.source_check.notices())
-            .chain(unknown)
-            .collect()
-    }
-
-    fn tables(&self) -> Result<usage::Tables, NetError> {
-        let (flows, choices) = (self.datapath.flow_pressure()?, self.datapath.backend_cache_pressure()?);
-        let (external, affinities) = (self.datapath.snat_pressure()?, self.datapath.affinity_pressure()?);
-        let usage = usage::KernelUsage {
-            flows,
-            choices,
-            external_ports: external,
-            affinities,
-            names: self.datapath.dns_table_usage(),
-        };
-        Ok(usage::tables(self.publisher.image(), &usage))
-    }
-
     fn check_map_usage(&mut self) {
         let tables = self.tables().unwrap_or_default();
         self.usage_alerts.check(&tables).iter().for_each(|notice| tracing::warn!("{notice}"));
@@ -612,58 +558,12 @@ impl Stack {
         self.publisher.all_changed |= is_unblocked || has_moved;
     }
 
-    /// The node's addresses at which services may have ports, now or as soon as the mesh speaks IPv6.
+    /// The node's addresses at which services may have ports, now or as soon as the overlay has IPv6.
     fn served_addresses(&self) -> Vec<IpAddr> {
         let found = self.uplink.get().map_or(&[][..], |uplink| &uplink.addresses[..]);
         let more = addresses::secondary_ipv4(self.config.address, found).into_iter().map(IpAddr::V4);
         let more_ipv6 = addresses::served_ipv6(found, self.publisher.image()).1.into_iter().map(IpAddr::V6);
         [self.config.address].into_iter().chain(more).chain(more_ipv6).collect()
-    }
-
-    fn on_flows(&self, query: FlowQuestion, reply: Reply<FlowReport>) {
-        let read = self.flows(&query).and_then(|report| Ok((report, self.socket_lister()?)));
-        let (mut report, lister) = match read {
-            Ok(read) => read,
-            Err(error) => return send_reply(reply, Err(error)),
-        };
-        let surrogates = flows::surrogates(self.publisher.image());
-        tokio::task::spawn_blocking(move || {
-            socket_lb::add_flows(&mut report, &query, &surrogates, &lister);
-            send_reply(reply, Ok(report));
-        });
-    }
-
-    fn flows(&self, query: &FlowQuestion) -> Result<FlowReport, NetError> {
-        let table = self.datapath.flows()?;
-        let clients = self.datapath.clients_ipv6(&table, query.client, self.namespaces())?;
-        let surrogates = &flows::surrogates(self.publisher.image());
-        let names = flows::AddressContext { node_address: self.config.address, clients, surrogates };
-        Ok(flows::report(&self.config.node_name, &names, query, &table))
-    }
-
-    fn trace(&mut self, query: &TraceQuestion) -> Result<TraceReport, NetError> {
-        self.publish_changes();
-        let packet = trace::test_packet(query)?;
-        let run = self.datapath.simulate(&packet)?;
-        let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
-        Ok(trace::report(&self.config.node_name, query, &packet, &run, image, compilation))
-    }
-
-    fn subscribe(&mut self, query: EventQuestion) -> Result<mpsc::Receiver<RouteEvent>, NetError> {
-        let events = self.subscribers.add(query)?;
-        self.datapath.set_event_filter(self.subscribers.filter().as_ref())?;
-        Ok(events)
-    }
-
-    fn dispatch_events(&mut self) {
-        let events = self.datapath.take_events();
-        let (image, compilation) = (self.publisher.image(), self.publisher.compilation());
-        self.subscribers.dispatch(&events, now().0 / 1_000_000, image, compilation);
-        if self.subscribers.remove_closed()
-            && let Err(error) = self.datapath.set_event_filter(self.subscribers.filter().as_ref())
-        {
-            tracing::warn!(error = one_line(&error), "the programs go on telling of flows that nobody listens to");
-        }
     }
 
     fn reply_after_publish<T: 'static>(&mut self, reply: Reply<T>, value: T) {
@@ -683,8 +583,8 @@ fn log_attached(datapath: &Datapath, features: bpf_loader::Features, adopted: us
     for part in features.missing() {
         tracing::info!("this kernel has {part}");
     }
-    tracing::info!(adopted, mode = ?datapath.uplink_mode(), "data path attached");
-    let (_, slow) = describe_uplink_mode(datapath.uplink_mode());
+    let (mode, slow) = describe_uplink_mode(datapath.uplink_mode());
+    tracing::info!(adopted, mode, "data path attached");
     for problem in slow.into_iter().chain(unknown_pins(&datapath.unknown_pins())) {
         tracing::warn!("{problem}");
     }

@@ -1,10 +1,11 @@
-//! Follows the routing that the servers push, and the uplink: names, the node's own addresses, and the ways
-//! to other nodes.
+//! Reacts to changes of the routing and of the uplink: DNS names, the node's own addresses, and routes to other nodes.
 
 use super::{DNS_PORT, OWN_NETNS, Stack, send_reply};
+use crate::datapath::NetError;
+use crate::net::Reply;
+use crate::net::host::loopback;
 use crate::net::overlay::source_check::{Origin, ipv4};
 use crate::net::uplink::Change;
-use crate::net::{NetError, Reply, host::loopback};
 use bpf_loader::one_line;
 use model::{RoutedAllocs, RoutedNode, RoutedService, RoutingSnapshot};
 use std::collections::BTreeSet;
@@ -29,7 +30,7 @@ impl Stack {
         }
         let candidates = self.routing.as_ref().map(|_| &self.publisher.changed.services);
         let needs_new_probes = self.source_check.update_services(self.config.node_id, &routing, candidates);
-        // An allocation's own guards stand in for instances that are not listed any more.
+        // An allocation's own restrictions apply while the routing does not list its instances.
         let changed = &mut self.publisher.changed;
         let affected = self.allocs.all().filter(|alloc| alloc.is_guarded_by_any(&changed.services));
         changed.endpoints.extend(affected.map(|alloc| alloc.address));
@@ -54,7 +55,7 @@ impl Stack {
     fn publish_zone(&mut self, routing: &RoutingSnapshot) {
         if let Some(names) = &*self.config.dns_acl.borrow_and_update() {
             let server = self.overlay.address().unwrap_or(self.config.address);
-            // Names are not about allocations.
+            // DNS does not need the allocations.
             let named = RoutingSnapshot { allocs: RoutedAllocs::default(), ..names.filter(routing).into_owned() };
             self.dns_names.set_names(named.clone(), server);
             self.resolver.set_names(named, server);
@@ -93,7 +94,10 @@ impl Stack {
         let reachable = self.peers(routing).filter(|node| node.status.is_reachable());
         let blocks = reachable.flat_map(|node| node.blocks.iter().copied()).collect();
         if let Err(error) = self.overlay.route(&self.network, &blocks).await {
-            tracing::error!(error = one_line(&error), "the node itself does not reach every allocation");
+            tracing::error!(
+                error = one_line(&error),
+                "failed to update the overlay routes; the node's processes may not reach all allocations"
+            );
         }
     }
 
@@ -102,25 +106,28 @@ impl Stack {
         routing.nodes.iter().map(AsRef::as_ref).filter(move |node| node.id != own)
     }
 
-    /// Assigns the node's addresses in the mesh, logging failures. They are retried at every tick; the data
+    /// Assigns the node's addresses in the overlay, logging failures. They are retried at every tick; the data
     /// path works without them meanwhile, and IPv4 without IPv6.
     pub(super) async fn assign_addresses(&mut self) {
         if let Err(error) = self.assign_overlay_address().await {
-            tracing::error!(error = one_line(&error), "the node has no mesh address yet, and no DNS there");
+            tracing::error!(
+                error = one_line(&error),
+                "failed to assign the overlay address, on which DNS listens; will retry"
+            );
         }
         if let Err(error) = self.assign_ipv6().await {
-            tracing::error!(error = one_line(&error), "the node itself does not speak IPv6 in the mesh yet");
+            tracing::error!(error = one_line(&error), "failed to assign the node's IPv6 overlay addresses; will retry");
         }
     }
 
-    /// Puts the mesh address back if it is gone: programs that manage `lo` may remove addresses that they have not set.
-    /// The kernel then removes the routes that name it, too.
+    /// Restores the overlay address if it was removed: programs that manage `lo` may remove addresses that they have
+    /// not set. The kernel then removes the routes that name it, too.
     pub(super) async fn restore_overlay_address(&self) -> Result<(), NetError> {
         let Some(address) = self.overlay.address() else { return Ok(()) };
         if self.network.overlay_addresses().await?.contains(&address) {
             return Ok(());
         }
-        tracing::warn!(%address, "somebody has taken the node's mesh address from lo; it is put back");
+        tracing::warn!(%address, "the overlay address was removed from lo; restoring it");
         self.network.add_overlay_address(address).await?;
         if let Some(routing) = &self.routing {
             self.route_overlay(routing).await;
@@ -131,21 +138,25 @@ impl Stack {
     pub(super) async fn retry_addresses(&mut self) {
         if self.overlay.address().is_none() {
             let retried = self.assign_overlay_address().await;
-            retried.unwrap_or_else(|error| tracing::debug!(error = one_line(&error), "no mesh address yet"));
+            retried.unwrap_or_else(|error| {
+                tracing::debug!(error = one_line(&error), "failed to assign the overlay address")
+            });
             self.create_pending().await;
         }
         if !self.overlay.has_ipv6() {
             let retried = self.assign_ipv6().await;
-            retried.unwrap_or_else(|error| tracing::debug!(error = one_line(&error), "no IPv6 of the node's own yet"));
+            retried.unwrap_or_else(|error| {
+                tracing::debug!(error = one_line(&error), "failed to assign the node's IPv6 overlay addresses")
+            });
         }
     }
 
-    /// Assigns the mesh address and serves DNS on it.
+    /// Assigns the overlay address and serves DNS on it.
     async fn assign_overlay_address(&mut self) -> Result<(), NetError> {
         if let Some(address) = self.overlay.assign_address(&self.network).await? {
             let own = SocketAddr::new(address, DNS_PORT);
             self.resolver.listen(self.config.dns_bind.into_iter().chain([own]));
-            // The mesh address is part of the node's entry in the kernel's maps.
+            // The overlay address is part of the node's entry in the kernel's maps.
             self.publisher.changed.nodes = true;
             if self.is_loopback_only() {
                 // The socket hooks recognize the node's own programs by the address that has its edge ports.
@@ -170,7 +181,7 @@ impl Stack {
         match self.plain_routes.sync(&self.network, uplink.ifindex, peers, self.next_hops.by_destination()).await {
             Ok(changed) => self.publisher.changed.nodes |= changed,
             Err(error) => {
-                tracing::error!(error = one_line(&error), "no plain routes; tunnels serve all nodes until there are")
+                tracing::error!(error = one_line(&error), "failed to install plain routes; using tunnels")
             }
         }
         self.choose_probes();
@@ -180,7 +191,7 @@ impl Stack {
     fn choose_probes(&mut self) {
         let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
         let mut peers: Vec<&RoutedNode> = self.peers(routing).filter(|node| node.status.is_reachable()).collect();
-        // Nodes on the uplink's own link first: a router may drop mesh addresses, and yet carry those of nodes.
+        // Nodes on the uplink's own link first: a router may drop overlay addresses, and yet carry those of nodes.
         peers.sort_by_key(|node| {
             self.next_hops.by_destination().get(&node.address).is_none_or(|hop| hop.address != node.address)
         });
@@ -189,7 +200,7 @@ impl Stack {
         self.publisher.changed.nodes |= had_direct != self.source_check.allows_direct_replies();
     }
 
-    /// Sends the source check's probes, and follows its verdicts.
+    /// Sends the source check's probes, and applies its verdicts.
     pub(super) fn check_sources(&mut self) {
         let (Some(uplink), Some(address), Some(overlay_address)) =
             (self.uplink.get(), ipv4(self.config.address), self.overlay.address().and_then(ipv4))
@@ -205,7 +216,7 @@ impl Stack {
         self.plain_routes.neighbours().into_iter().filter(|node| self.source_check.allows_plain_route(*node)).collect()
     }
 
-    /// Finds the ways to all nodes again.
+    /// Resolves the next hops and routes to all nodes again.
     pub(super) async fn resolve_peers_again(&mut self) {
         let Some(routing) = self.routing.as_ref().filter(|_| self.uplink.get().is_some()) else { return };
         let peers: Vec<IpAddr> = self.peers(routing).map(|node| node.address).collect();
@@ -217,10 +228,9 @@ impl Stack {
     /// Checks the uplink for a new MAC address, MTU or index. While it is missing or lacks the node's
     /// address, the maps stay unchanged. Fails if the node has moved to another address.
     pub(super) async fn check_uplink(&mut self) -> Result<(), NetError> {
-        self.publisher.all_changed |= self.host_networks.refresh(&self.config);
-        let Some(Change { mtu_changed: resized, replaced }) = self.uplink.refresh(&self.network, &self.config).await?
-        else {
-            self.uplink.retry_attach(&mut self.datapath, &self.config);
+        self.publisher.all_changed |= self.host_networks.refresh();
+        let Some(Change { mtu_changed: resized, replaced }) = self.uplink.refresh(&self.network).await? else {
+            self.uplink.retry_attach(&mut self.datapath);
             return Ok(());
         };
         self.publisher.all_changed = true;
@@ -230,7 +240,7 @@ impl Stack {
             self.update_mtu().await;
         }
         if replaced {
-            self.uplink.attach(&mut self.datapath, &self.config);
+            self.uplink.attach(&mut self.datapath);
             // The new interface has kernel parameters of its own.
             self.firewall.apply(&self.network);
             self.next_hops.clear();
@@ -244,7 +254,7 @@ impl Stack {
     async fn update_mtu(&mut self) {
         self.update_alloc_mtus().await;
         if let Err(error) = self.overlay.update_mtu(&self.network, &self.uplink).await {
-            tracing::error!(error = one_line(&error), "the node's way into the mesh keeps its old MTU");
+            tracing::error!(error = one_line(&error), "failed to update the MTU of the overlay link");
         }
         if let Some(routing) = self.routing.clone() {
             self.on_nodes(&routing).await; // updates the MTU of the routes for the node's own processes
@@ -252,7 +262,7 @@ impl Stack {
     }
 
     pub(super) async fn sync_offloads(&mut self) {
-        if self.uplink.sync_offloads(&self.network, &self.datapath, &self.config).await {
+        if self.uplink.sync_offloads(&self.network, &self.datapath).await {
             self.firewall.save_state(&self.network);
         }
     }

@@ -220,7 +220,7 @@ fn within<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -> T {
     })
 }
 
-/// Tells every client the server's name and the client's address.
+/// Sends every client the server's name and the client's address.
 fn serve(netns: &Path, name: &'static str) {
     let bind = || TcpListener::bind("[::]:8080").or_else(|_| TcpListener::bind("0.0.0.0:8080"));
     greet(within(netns, || bind().expect("listens")), name);
@@ -263,7 +263,7 @@ fn port(host_port: u16) -> NetworkRequest {
     NetworkRequest { ports, ..NetworkRequest::default() }
 }
 
-/// As [`port`], where the service behind it asks something of its clients.
+/// As [`port`], where the service behind it restricts its clients.
 fn guarded(host_port: u16, service: &str, is_enforced: bool, allow: &[&str]) -> NetworkRequest {
     let at = GuardedPort { port: 8080, service: service.to_owned() };
     let allow = allow.iter().map(|range| range.parse().expect("a range")).collect();
@@ -310,8 +310,8 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
     let both = set(["a1 10.77.0.50", "a2 10.77.0.50"]);
     assert_eq!(answers(&client, "10.77.0.11:80"), both, "the edge of n1");
     assert_eq!(answers(&client, "10.77.0.12:80"), both, "the edge of n2");
-    let web = EventQuestion { service: Some("web".to_owned()), ..EventQuestion::default() };
-    let mut received = one.subscribe(web).await.expect("other programs take the places of those there are");
+    let web = EventQuery { service: Some("web".to_owned()), ..EventQuery::default() };
+    let mut received = one.subscribe(web).await.expect("new programs replace the attached ones");
     assert_eq!(answers(&client, "10.77.0.11:80"), both, "while somebody listens");
     let event =
         tokio::time::timeout(Duration::from_secs(2), received.recv()).await.expect("in time").expect("an event");
@@ -344,22 +344,21 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
     assert!(report.services[0].backends.iter().all(|backend| backend.flows > 0), "{report:?}");
     let mut open = within(&inside(&first), || TcpStream::connect("10.43.0.1:80").expect("connects"));
     open.read_to_string(&mut String::new()).expect("an answer");
-    let query =
-        FlowQuestion { client: first.address, dialled: "10.43.0.1".parse().ok(), limit: 99, ..Default::default() };
+    let query = FlowQuery { client: first.address, dialled: "10.43.0.1".parse().ok(), limit: 99, ..Default::default() };
     let mut listed = one.flows(query).await.expect("a report").flows.into_iter();
     let own = open.local_addr().expect("an address").port();
     assert!(listed.any(|flow| flow.client_port == own && flow.received > Some(0)), "connections from inside");
 
     drop(one);
-    assert_eq!(answers(&client, "10.77.0.11:80"), both, "while the agent of n1 is away");
+    assert_eq!(answers(&client, "10.77.0.11:80"), both, "while the agent of n1 is down");
     tokio::time::sleep(Duration::from_millis(300)).await;
     let direct = format!("{}:8080", address(&second));
     let dial = || assert_eq!(answers(&inside(&first), &direct), [format!("a2 {}", address(&first))].into());
-    assert!(!lab.uses_plain_route(dial), "allocations speak through a tunnel");
+    assert!(!lab.uses_plain_route(dial), "allocations communicate through a tunnel");
     let one = lab.start_plain(1);
     let named = resolve(&inside(&first), "10.64.1.1:53", "web.service.cluster.");
-    assert_eq!(named.len(), 2, "names are told while the data path is being attached");
-    let adopted = one.create_network(ids[0], port(23_001)).await.expect("is adopted before any server speaks");
+    assert_eq!(named.len(), 2, "names resolve while the data path is being attached");
+    let adopted = one.create_network(ids[0], port(23_001)).await.expect("is adopted before any routing arrives");
     assert_eq!(adopted, first);
     assert_eq!(answers(&client, "10.77.0.11:80"), both, "after the restart");
 
@@ -370,11 +369,11 @@ async fn two_nodes_serve_one_service_through_restarts_and_leave_nothing() {
     assert!((0..10).any(|_| lab.uses_plain_route(dial)), "both nodes want plain routes, once their probes have passed");
     assert_eq!(answers(&client, "10.77.0.12:80"), both, "services as before");
     sh(&format!("ip -n {}c route add 10.64.2.0/26 via 10.77.0.12", lab.prefix));
-    assert!(fetch(&client, &direct).is_err(), "what is no allocation does not get in");
+    assert!(fetch(&client, &direct).is_err(), "a sender that is not an allocation is refused");
 
     let draining = Instance { draining: true, ..instances[1].clone() };
     one.set_routing(lab.routing(5, vec![instances[0].clone(), draining])).await.expect("routed");
-    one.set_routing(lab.routing(1, Vec::new())).await.expect("an older picture changes nothing");
+    one.set_routing(lab.routing(1, Vec::new())).await.expect("an older routing changes nothing");
     assert_eq!(answers(&client, "10.77.0.11:80"), set(["a1 10.77.0.50"]), "the draining one gets no new flows");
 
     two.remove_network(ids[1]).await.expect("removed");
@@ -397,7 +396,7 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
     let _held = within(&node, || TcpListener::bind("0.0.0.0:8022")).expect("listens");
     let id = AllocId::from_random(0xa1 << 120 | 1);
     for taken in [22, 8022] {
-        let created = one.request(|reply| Command::Create { id, request: port(taken), reply }).await;
+        let created = one.create_network(id, port(taken)).await;
         assert!(matches!(created, Err(NetError::PortInUse(refused)) if refused == taken));
     }
     let alloc_net =
@@ -411,18 +410,18 @@ async fn host_ports_spare_the_nodes_ports_and_vips_refuse_external_clients() {
 
     let instances = vec![lab.instance(1, id, alloc_net.address.expect("an address"))];
     one.set_routing(lab.routing(2, instances.clone())).await.expect("routed");
-    assert_eq!(answers(&client, "10.77.0.99:50051"), set(["a1 10.77.0.50"]), "the servers know better");
+    assert_eq!(answers(&client, "10.77.0.99:50051"), set(["a1 10.77.0.50"]), "the routing takes precedence");
     assert_eq!(answers(&client, "10.77.0.11:80"), set(["a1 10.77.0.50"]));
-    assert!(fetch(&client, "10.43.0.1:80").is_err(), "whoever routes the range to a node");
+    assert!(fetch(&client, "10.43.0.1:80").is_err(), "a client that routes the range to a node");
     drop(one);
     let mut instances = instances;
     instances[0].tags.push("urlprefix-:8022 proto=tcp".to_owned());
     let vip_clients = vec!["10.77.0.0/24".parse().expect("a range")];
     let one = lab.start_as(1, NetConfig { uplink: Some("u0".to_owned()), vip_clients, ..lab.config(1) });
     one.set_routing(lab.routing(2, instances)).await.expect("routed");
-    assert_eq!(answers(&client, "10.43.0.1:80"), set(["a1 10.77.0.50"]), "whom the operator lets in");
+    assert_eq!(answers(&client, "10.43.0.1:80"), set(["a1 10.77.0.50"]), "a client in vip_clients");
     let problems = one.report().await.expect("a report").services.remove(0).problems;
-    assert!(problems.iter().any(|problem| problem.contains("listens at port 8022")), "{problems:?}");
+    assert!(problems.iter().any(|problem| problem.contains("port 8022 is in use")), "{problems:?}");
 }
 
 /// Tasks without a network of their own are in Docker's.
@@ -458,7 +457,7 @@ async fn containers_in_an_engines_own_network_reach_services() {
         let reported = set([&format!("{name} 10.64.1.1")]);
         assert_eq!(answers(&container, &format!("{}:8080", address(alloc_net))), reported, "by its own address");
     }
-    assert!(fetch(&container, "10.43.0.1:80").is_err(), "nobody has told of the container yet");
+    assert!(fetch(&container, "10.43.0.1:80").is_err(), "the container is not registered yet");
     assert_eq!(answers(&container, "10.77.0.11:23001"), set(["a1 10.64.1.1"]), "a host port of its node all the same");
     one.add_container_netns(container.clone()).await.expect("admits");
     let both = set(["a1 10.64.1.1", "a2 10.64.1.1"]);
@@ -581,7 +580,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
     one.set_routing(lab.routing(2, instances.clone())).await.expect("routed");
     two.set_routing(lab.routing(2, instances)).await.expect("routed");
 
-    assert_eq!(upload(&lab.netns("c"), 0), "0", "the way there is known");
+    assert_eq!(upload(&lab.netns("c"), 0), "0", "the next hop is resolved");
     assert_eq!(upload(&lab.netns("c"), 1 << 20), (1 << 20).to_string());
     let merges =
         || within(&node, || bpf_loader::enabled_features("u0").expect("its features").contains(&"rx-gro".to_owned()));
@@ -592,7 +591,7 @@ async fn uploads_work_over_a_bridge_and_offloads_are_restored() {
     sh(&format!("find {} -name 'edges-*' -delete", lab.pins().display()));
     let one = start();
     one.attached().await.expect("attached");
-    assert!(!merges(), "the program of before serves until a server has spoken");
+    assert!(!merges(), "the old program serves until the first routing");
     drop(one);
     within(&node, || block_on(purge(lab.nodes[0], &lab.pins()))).expect("is taken away");
     assert!(merges());
@@ -618,7 +617,7 @@ fn vlan_stripping_is_off_while_the_uplink_has_vlans() {
     });
 }
 
-/// Tells every client how many bytes it has sent.
+/// Replies to every client with how many bytes it has sent.
 fn count_received(netns: &Path) {
     let listener = within(netns, || TcpListener::bind("0.0.0.0:8080").expect("listens"));
     std::thread::spawn(move || {
@@ -684,7 +683,7 @@ async fn without_an_uplink_the_socket_hook_dns_and_veths_work() {
     assert_eq!(answers(&alloc_nets[0].0, "10.43.0.1:80").len(), 2, "the VIP, from an allocation");
     let deadline = Instant::now() + Duration::from_secs(5);
     while resolve(&node, "127.0.0.1:8600", "web.cluster.") != [IpAddr::from([10, 43, 0, 1])].into() {
-        assert!(Instant::now() < deadline, "the name leads nowhere");
+        assert!(Instant::now() < deadline, "the name does not resolve");
     }
     assert!(fetch(&node, "10.77.0.11:23001").is_err(), "no host ports without an uplink");
 }
@@ -716,7 +715,7 @@ async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
     let deadline = Instant::now() + Duration::from_secs(30);
     while one.report().await.expect("a report").services.iter().all(|one| one.backends.iter().all(|to| to.packets == 0))
     {
-        assert!(Instant::now() < deadline, "the socket is nobody's");
+        assert!(Instant::now() < deadline, "the socket's backend is gone");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     server.write_all(b"!").expect("writes");
@@ -726,7 +725,7 @@ async fn a_socket_is_closed_only_with_the_last_service_of_its_backend() {
     drop(one);
     let one = lab.start_as(1, lab.config(1));
     one.set_routing(routing(4, Vec::new(), Vec::new())).await.expect("routed");
-    let ended = client.read(&mut [0; 9]).expect_err("nobody has sent anything");
+    let ended = client.read(&mut [0; 9]).expect_err("no data was sent");
     assert_eq!(ended.kind(), std::io::ErrorKind::ConnectionAborted);
 }
 
@@ -747,8 +746,8 @@ async fn a_lost_address_is_reported_and_a_new_one_stops_the_stack_unless_configu
         }
     }
     (1..=2).for_each(|node| address(node, &format!("add 10.77.0.{}", 20 + node)));
-    let reason = tokio::time::timeout(Duration::from_secs(30), one.failed()).await.expect("ends");
-    assert!(reason.contains("10.77.0.21 now in place of 10.77.0.11"), "{reason}");
+    let reason = tokio::time::timeout(Duration::from_secs(30), one.failed()).await.expect("ends").to_string();
+    assert!(reason.contains("from 10.77.0.11 to 10.77.0.21"), "{reason}");
     address(2, "add 10.77.0.12");
     let deadline = Instant::now() + Duration::from_secs(10);
     while two.report().await.expect("goes on").notices.iter().any(|notice| notice.contains("u0 does not carry")) {
@@ -859,7 +858,10 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     let mut waits = one.wait_for_intentions(id(0), true);
     one.set_routing(routing.clone()).await.expect("routed");
     two.set_routing(routing.clone()).await.expect("routed");
-    assert!(tokio::time::timeout(Duration::from_millis(600), &mut waits).await.is_err(), "nobody has said who may");
+    assert!(
+        tokio::time::timeout(Duration::from_millis(600), &mut waits).await.is_err(),
+        "no intentions have arrived yet"
+    );
     let rule = |source: &str, allow| ((source.to_owned(), "db".to_owned()), allow);
     lab.rules.send_replace(Some(Arc::new(ConnectRules::of([rule("web", true)]))));
     waits.await.expect("is told");
@@ -886,7 +888,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     }
     assert!(fetch(&inside(1), "10.77.0.11:23010").is_ok(), "a host port, from an allocation of its node");
     assert_eq!(refused(&inside(2), "10.77.0.11:23010"), std::io::ErrorKind::PermissionDenied);
-    assert!(fetch(&inside(4), "10.77.0.11:23010").is_err(), "with the address of its node, it could be anybody");
+    assert!(fetch(&inside(4), "10.77.0.11:23010").is_err(), "a client with its node's address cannot be identified");
     assert!(fetch(&lab.netns("c"), "10.77.0.11:23010").is_err());
     assert!(
         fetch(&inside(4), &format!("{}:8080", address(3)))
@@ -902,7 +904,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
         of.report().await.expect("a report").drops.get("intention_refused").copied().unwrap_or_default()
     };
     assert!(count(&one).await > 0 && count(&two).await > 0);
-    let query = TraceQuestion {
+    let query = TraceQuery {
         src: format!("{}:40000", address(4)).parse().expect("an address"),
         dst: direct.parse().expect("an address"),
         proto: "tcp".to_owned(),
@@ -925,7 +927,7 @@ async fn intentions_decide_who_connects_from_wherever_the_client_is() {
     open.write_all(b"?").expect("the open connection goes on");
     accepted.read_exact(&mut [0]).expect("and what it sends arrives");
 
-    // An agent that is restarted knows no rules at first; those of before hold.
+    // An agent that is restarted knows no rules at first; the previous ones stay in effect.
     drop(one);
     let known = lab.rules.send_replace(None);
     let one = lab.start(1);

@@ -14,9 +14,9 @@ pub fn secondary_ipv4(own: IpAddr, uplink: &[IpAddr]) -> BTreeSet<Ipv4Addr> {
     others(own, uplink).into_iter().take(SECONDARY_MAX).collect()
 }
 
-/// The uplink's IPv6 addresses at which ports are served: the one that the tables know by the node's IPv4
-/// address, and the others. Connections break when an address becomes known by another one. So the tables' present
-/// `image` decides: the first stays the first while the uplink has it, and no other that is served takes its place.
+/// The uplink's IPv6 addresses at which ports are served: the first, whose map key is the node's IPv4 address, and the
+/// others, which have surrogates. Connections break if an address's key changes. So the current `image` decides: the
+/// first stays the first while the uplink has it, and no other served address takes its place.
 pub fn served_ipv6(uplink: &[IpAddr], image: &MapImage) -> (Option<Ipv6Addr>, BTreeSet<Ipv6Addr>) {
     let mut all = all_ipv6(uplink);
     let served: BTreeSet<Ipv6Addr> = image.edges.values().map(|edge| (*edge).into()).collect();
@@ -33,7 +33,9 @@ pub fn notices(own: IpAddr, uplink: &[IpAddr]) -> impl Iterator<Item = String> +
     let counts = [("IPv4", others(own, uplink).len() + 1), ("IPv6", all_ipv6(uplink).len())];
     counts.into_iter().filter(|(_, all)| *all > SECONDARY_MAX + 1).map(|(family, all)| {
         let served = SECONDARY_MAX + 1;
-        format!("ports of services are served at {served} of the uplink's {all} {family} addresses, mostly the lowest")
+        format!(
+            "service ports are served on only {served} of the uplink's {all} {family} addresses, generally the lowest"
+        )
     })
 }
 
@@ -91,11 +93,11 @@ mod tests {
         assert_eq!(served_ipv6(&uplink(&[]), &empty), (None, [].into()));
         assert_eq!(served_ipv6(&uplink(&[7, 5]), &empty), (Some(v6(5)), [v6(7)].into()));
         assert_eq!(served_ipv6(&uplink(&[7, 5, 3]), &image(v6(5), &[7])), (Some(v6(5)), [v6(3), v6(7)].into()));
-        assert_eq!(served_ipv6(&uplink(&[7]), &image(v6(5), &[7])), (None, [v6(7)].into()), "the first has gone");
+        assert_eq!(served_ipv6(&uplink(&[7]), &image(v6(5), &[7])), (None, [v6(7)].into()), "the first was removed");
         assert_eq!(
             served_ipv6(&uplink(&[7, 9]), &image(none, &[7])),
             (Some(v6(9)), [v6(7)].into()),
-            "a new one has come"
+            "a new one was added"
         );
         let many: Vec<u16> = (1..=17).collect();
         assert_eq!(served_ipv6(&uplink(&many), &empty).1.len(), 15);

@@ -3,7 +3,7 @@
 //! Each entry of the table names the function in the driver's source that checks it. Kernel versions are those of
 //! mainline Linux.
 
-use crate::preflight::parse_kernel_version;
+use crate::util::system::parse_kernel_version;
 use bpf_loader::netdev::nic::{Nic, Queues};
 
 /// What a page that holds a frame loses to XDP's headroom and to `struct skb_shared_info`.

@@ -1,14 +1,14 @@
-//! The interface that carries the node's address: follows its MAC address, MTU and index, and keeps the
+//! The interface that carries the node's address: tracks its MAC address, MTU and index, and keeps the
 //! programs attached to it.
 
-pub(crate) mod addresses;
-pub(crate) mod limits;
-pub(crate) mod offloads;
+pub mod addresses;
+pub mod limits;
+pub mod offloads;
 pub(super) mod tuning;
 mod tx_errors;
 
 use super::problem::Problem;
-use super::{NetConfig, NetError};
+use crate::datapath::NetError;
 use bpf_loader::{Datapath, ReasonKind, one_line};
 use netlink::{Network, Uplink};
 use nomad_api::routes::RouteReport;
@@ -23,17 +23,30 @@ use tuning::Tuner;
 const TUNNEL_OVERHEAD: u32 = 62;
 /// The MTU to assume without an uplink: Ethernet's.
 const MTU_DEFAULT: u32 = 1_500;
-/// How long the uplink must have had another address in place of the node's own. A DHCP client may remove an address for a
-/// moment, and set others before it is done.
+/// How long the uplink must have had another address in place of the node's own. A DHCP client may remove an address
+/// for a moment, and set others before it is done.
 const MOVE_SETTLE_TIME: Duration = Duration::from_secs(5);
-/// From when on an address beside the node's own is an additional one. A replacement may come before the old one goes, but
-/// not that long.
+/// From when on an address beside the node's own is an additional one. A replacement may come before the old one goes,
+/// but not that long.
 const SECONDARY_AFTER: Duration = Duration::from_secs(60);
 /// Among the reasons for drops: frames that the driver failed to send for the XDP program.
 const TX_ERRORS: &str = "xdp_tx_errors";
 
 #[derive(Debug)]
+pub struct UplinkConfig {
+    /// `None` if the node has no uplink.
+    pub name: Option<String>,
+    /// The node's address, which the uplink must have.
+    pub address: IpAddr,
+    /// Whether `address` was taken from the uplink, so that a replacement of it is an error.
+    pub follows_address: bool,
+    /// Whether to change the uplink's settings to what its driver needs for native XDP.
+    pub tune: bool,
+}
+
+#[derive(Debug)]
 pub struct WatchedUplink {
+    config: UplinkConfig,
     /// As last seen; `None` if none is configured.
     current: Option<Uplink>,
     /// Why it cannot be used, if so: it is missing or lacks the node's address.
@@ -54,16 +67,24 @@ pub struct Change {
 }
 
 impl WatchedUplink {
-    pub fn new(found: Option<Uplink>, network: &Network) -> Self {
+    pub fn new(config: UplinkConfig, found: Option<Uplink>, network: &Network) -> Self {
         let address_change = AddressChange::new(found.as_ref().map_or(&[][..], |found| &found.addresses[..]));
         let (offloads, tuner) = (Offloads::adopt(network), Tuner::default());
-        Self { current: found, unusable: Problem::default(), address_change, is_unattached: false, offloads, tuner }
+        Self {
+            config,
+            current: found,
+            unusable: Problem::default(),
+            address_change,
+            is_unattached: false,
+            offloads,
+            tuner,
+        }
     }
 
     /// Changes the settings to what the driver needs for native XDP, if the configuration asks for it. The next
     /// [`Self::look`] reports a new MTU.
-    pub fn tune(&mut self, config: &NetConfig) {
-        if let Some(name) = config.uplink.as_deref().filter(|_| config.tune_uplink) {
+    pub fn tune(&mut self) {
+        if let Some(name) = self.config.name.as_deref().filter(|_| self.config.tune) {
             self.tuner.tune(name);
         }
     }
@@ -81,59 +102,64 @@ impl WatchedUplink {
         self.mtu().saturating_sub(TUNNEL_OVERHEAD)
     }
 
-    /// Looks at the interface again, and returns what has changed. Nothing does while it is unusable. Fails if the node has
-    /// moved to another address.
-    pub async fn refresh(&mut self, network: &Network, config: &NetConfig) -> Result<Option<Change>, NetError> {
+    /// Reads the interface again, and returns what has changed. Nothing does while it is unusable. Fails if the node
+    /// has moved to another address.
+    pub async fn refresh(&mut self, network: &Network) -> Result<Option<Change>, NetError> {
         // First, so that allocations never get the MTU that a DHCP client has just set.
-        self.tune(config);
-        let (Some(before), Some(name)) = (&self.current, &config.uplink) else { return Ok(None) };
+        self.tune();
+        let (Some(before), Some(name)) = (&self.current, &self.config.name) else { return Ok(None) };
         let found = network.uplink(name).await;
         let addresses = found.as_ref().map_or(&[][..], |found| &found.addresses[..]);
-        let moved = self.address_change.observe(Instant::now(), config.address, addresses);
-        if let Some(to) = moved.filter(|_| config.follows_uplink) {
-            return Err(NetError::AddressChanged { uplink: name.clone(), from: config.address, to });
+        let moved = self.address_change.observe(Instant::now(), self.config.address, addresses);
+        if let Some(to) = moved.filter(|_| self.config.follows_address) {
+            return Err(NetError::AddressChanged { uplink: name.clone(), from: self.config.address, to });
         }
-        let found = match found.map_err(NetError::from).and_then(|found| check_address(found, name, config.address)) {
-            Ok(found) => found,
-            Err(error) => {
-                self.unusable.record(Err(error), "no traffic from outside or from other nodes reaches this one");
-                return Ok(None);
-            }
-        };
+        let found =
+            match found.map_err(NetError::from).and_then(|found| check_address(found, name, self.config.address)) {
+                Ok(found) => found,
+                Err(error) => {
+                    self.unusable.record(
+                        Err(error),
+                        "the uplink is unusable, so no traffic from clients or other nodes reaches this node",
+                    );
+                    return Ok(None);
+                }
+            };
         self.unusable.set(None);
         if found == *before {
             return Ok(None);
         }
-        tracing::info!(?found, "the uplink has changed");
+        let addresses = found.addresses.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ");
+        tracing::info!(name, ifindex = found.ifindex, mtu = found.mtu, addresses, "the uplink has changed");
         let change = Change { mtu_changed: found.mtu != before.mtu, replaced: found.ifindex != before.ifindex };
         self.current = Some(found);
         Ok(Some(change))
     }
 
     /// Attaches the programs to a new interface, logging a failure once.
-    pub fn attach(&mut self, datapath: &mut Datapath, config: &NetConfig) {
-        let Some(name) = &config.uplink else { return };
+    pub fn attach(&mut self, datapath: &mut Datapath) {
+        let Some(name) = &self.config.name else { return };
         let outcome = datapath.reattach_uplink(name);
         if let Err(error) = &outcome
             && !self.is_unattached
         {
-            tracing::error!(error = one_line(error), "the new uplink is not served yet; trying again");
+            tracing::error!(error = one_line(error), "failed to attach the programs to the new uplink; will retry");
         }
         self.is_unattached = outcome.is_err();
     }
 
     /// Attaches the programs if that has failed before.
-    pub fn retry_attach(&mut self, datapath: &mut Datapath, config: &NetConfig) {
+    pub fn retry_attach(&mut self, datapath: &mut Datapath) {
         if self.is_unattached && self.unusable.is_clear() {
-            self.attach(datapath, config);
+            self.attach(datapath);
         }
     }
 
     /// Sets the offloads of the uplink and the cards beneath it as its program needs them. Returns whether the list
     /// in the firewall table has changed.
-    pub async fn sync_offloads(&mut self, network: &Network, datapath: &Datapath, config: &NetConfig) -> bool {
+    pub async fn sync_offloads(&mut self, network: &Network, datapath: &Datapath) -> bool {
         let served = |name| AttachedUplink::of(datapath.uplink_mode(), name, datapath.has_vlans());
-        match config.uplink.as_deref().map(served) {
+        match self.config.name.as_deref().map(served) {
             // An earlier agent's program still runs there, and needs the offloads as they are.
             Some(None) => false,
             uplink => self.offloads.sync(network, uplink.flatten()).await,
@@ -144,7 +170,10 @@ impl WatchedUplink {
     pub fn add_tx_errors(&self, report: &mut RouteReport) {
         let statistics = self.current.as_ref().and_then(|uplink| {
             let read = bpf_loader::netdev::nic::statistics(&uplink.name);
-            read.inspect_err(|error| tracing::debug!(error = one_line(error), "transmit errors are not reported")).ok()
+            read.inspect_err(|error| {
+                tracing::debug!(error = one_line(error), "failed to read the uplink's driver statistics")
+            })
+            .ok()
         });
         if let Some(count) = statistics.as_deref().and_then(tx_errors::count) {
             report.drops.insert(TX_ERRORS.to_owned(), count);
@@ -155,7 +184,8 @@ impl WatchedUplink {
     }
 
     /// Messages for the operator.
-    pub fn notices(&self, own: IpAddr) -> impl Iterator<Item = String> {
+    pub fn notices(&self) -> impl Iterator<Item = String> {
+        let own = self.config.address;
         let left_out = move |uplink: &Uplink| addresses::notices(own, &uplink.addresses);
         let own = self.unusable.notice().into_iter().chain(self.offloads.notice()).chain(self.tuner.notice());
         own.chain(self.current.iter().flat_map(left_out))
@@ -163,23 +193,24 @@ impl WatchedUplink {
 }
 
 /// The configured interface, if there is one. It must carry the node's address.
-pub async fn find(network: &Network, config: &NetConfig) -> Result<Option<Uplink>, NetError> {
-    let Some(name) = &config.uplink else { return Ok(None) };
+pub async fn find(network: &Network, config: &UplinkConfig) -> Result<Option<Uplink>, NetError> {
+    let Some(name) = &config.name else { return Ok(None) };
     check_address(network.uplink(name).await?, name, config.address).map(Some)
 }
 
 fn check_address(found: Uplink, name: &str, address: IpAddr) -> Result<Uplink, NetError> {
-    match found.addresses.contains(&address) {
-        true => Ok(found),
-        false => Err(NetError::AddressNotOnUplink { uplink: name.to_owned(), address }),
+    if found.addresses.contains(&address) {
+        Ok(found)
+    } else {
+        Err(NetError::AddressNotOnUplink { uplink: name.to_owned(), address })
     }
 }
 
 /// Recognizes that the uplink has another address in place of the node's own.
 #[derive(Debug)]
 struct AddressChange {
-    /// Additional addresses: the uplink had them together with the node's own at the start, or for [`SECONDARY_AFTER`]. They may
-    /// move between nodes, and are no replacement.
+    /// Additional addresses: the uplink had them together with the node's own at the start, or for [`SECONDARY_AFTER`].
+    /// They may move between nodes, and are no replacement.
     secondary: BTreeSet<IpAddr>,
     /// What it has together with the node's own now, and since when.
     coexisting: BTreeMap<IpAddr, Instant>,
@@ -232,7 +263,7 @@ mod tests {
     const OTHER: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 0, 0, 8));
     const LINK_LOCAL: IpAddr = IpAddr::V4(Ipv4Addr::new(169, 254, 0, 7));
 
-    /// Where the node has moved to at the last of these looks, each with its second and the uplink's addresses then.
+    /// Where the node has moved to at the last of these samples, each with its second and the uplink's addresses then.
     fn moved(samples: &[(u64, &[IpAddr])]) -> Option<IpAddr> {
         let (start, mut moving) = (Instant::now(), AddressChange::new(&[OWN, FLOATING]));
         samples

@@ -2,11 +2,11 @@
 //! what arrived.
 //!
 //! Beneath a bridge, bond, team or VLAN, the program runs behind the driver, after the cards have merged received
-//! segments. Clients whose packets fit would be told that they are too large. And cards that remove VLAN tags
-//! pass them on beside the packet, where the program cannot see them: its own answers would leave without one.
-//! The offloads are enabled again when this is no longer needed.
+//! segments. Clients whose packets fit would get ICMP errors saying that they are too large. And cards that remove VLAN
+//! tags pass them on beside the packet, where the program cannot see them: its own answers would leave without one. The
+//! offloads are enabled again when this is no longer needed.
 
-use crate::net::NetError;
+use crate::datapath::NetError;
 use crate::net::problem::Problem;
 use bpf_loader::{InterfaceError, UplinkMode, one_line};
 use netlink::{Network, Offload};
@@ -72,8 +72,8 @@ impl Offloads {
         self.failure.set((!failures.is_empty()).then(|| {
             let failures = failures.join("; ");
             format!(
-                "cards may change packets before the uplink's program sees them, so that uploads hang ({}) or clients in VLANs get \
-                 no answer ({UNTAGGING}): {failures}",
+                "failed to disable NIC offloads, so uploads may hang ({}) or clients in VLANs get no reply \
+                 ({UNTAGGING}): {failures}",
                 MERGING.join(", ")
             )
         }));
@@ -105,7 +105,7 @@ impl Offloads {
     }
 }
 
-/// Those of the features that are enabled now, and the errors of interfaces that do not tell.
+/// Those of the features that are enabled now, and the errors of interfaces that cannot be queried.
 fn enabled(incompatible: &BTreeSet<Offload>) -> (BTreeSet<Offload>, Vec<String>) {
     let (mut found, mut failures) = (BTreeSet::new(), Vec::new());
     for link in incompatible.iter().map(|offload| &offload.link).collect::<BTreeSet<_>>() {
@@ -127,7 +127,7 @@ fn disable(found: &BTreeSet<Offload>, set: impl Fn(&Offload) -> Result<(), Inter
         let Offload { link, feature } = offload;
         match set(offload) {
             Ok(()) => {
-                tracing::info!(link, feature, "switched off, as the uplink's program needs packets as they came");
+                tracing::info!(link, feature, "disabled an offload, because the XDP program needs unmodified packets");
             }
             Err(error) => failures.push(one_line(&error)),
         }
@@ -139,7 +139,7 @@ fn disable(found: &BTreeSet<Offload>, set: impl Fn(&Offload) -> Result<(), Inter
 pub fn restore(disabled: &BTreeSet<Offload>) {
     for Offload { link, feature } in disabled.iter().filter(|disabled| if_nametoindex(disabled.link.as_str()).is_ok()) {
         if let Err(error) = bpf_loader::set_feature(link, feature, true) {
-            tracing::warn!(link, feature, error = one_line(&error), "not switched on again");
+            tracing::warn!(link, feature, error = one_line(&error), "failed to re-enable an offload");
         }
     }
 }

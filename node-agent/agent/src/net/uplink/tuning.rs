@@ -1,10 +1,18 @@
-//! Applies the driver's limits for native XDP to the uplink (`client.tune_uplink`), and again whenever somebody has changed
-//! its settings: DHCP clients set the MTU at every renewal.
+//! Applies the driver's limits for native XDP to the uplink (`client.tune_uplink`), and again whenever another program
+//! has changed its settings: DHCP clients set the MTU at every renewal.
 
 use super::limits::{self, Adjustment, Limits, Support};
 use crate::net::problem::Problem;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use bpf_loader::{InterfaceError, one_line};
+
+#[derive(Debug, thiserror::Error)]
+enum TuneError {
+    #[error("tune_uplink failed: {}; run `{command}` and restart the agent", one_line(.cause))]
+    Adjust { command: String, cause: InterfaceError },
+    #[error("tune_uplink failed: {}; see `meshctl doctor`", one_line(.0))]
+    Probe(InterfaceError),
+}
 
 #[derive(Debug, Default)]
 pub struct Tuner {
@@ -26,17 +34,21 @@ impl Tuner {
             Ok(card) => card,
             Err(error) => {
                 self.last_attempt = None;
-                return self.failure.record(Err(error), "tune_uplink has no effect");
+                return self.failure.record(Err(error), "tune_uplink failed to read the uplink's settings");
             }
         };
         let driver = &card.driver;
         self.failure.set(match table(&card) {
-            Support::Limited(limits) => apply(interface, &card, &limits).err(),
+            Support::Limited(limits) => apply(interface, &card, &limits).err().map(|error| error.to_string()),
             Support::Impossible(reason) => {
                 Some(format!("tune_uplink has no effect: the {driver} driver cannot run native XDP here, as {reason}"))
             }
             Support::Unknown => {
-                tracing::info!(interface, driver, "tune_uplink knows no limits of this driver, and changes nothing");
+                tracing::info!(
+                    interface,
+                    driver,
+                    "tune_uplink does not know this driver; leaving its settings unchanged"
+                );
                 None
             }
         });
@@ -48,13 +60,11 @@ impl Tuner {
     }
 }
 
-/// Stops at the first failure, because the driver needs all of the changes. Returns a message for the operator then.
-fn apply(interface: &str, card: &Nic, limits: &Limits) -> Result<(), String> {
+/// Stops at the first failure, because the driver needs all of the changes.
+fn apply(interface: &str, card: &Nic, limits: &Limits) -> Result<(), TuneError> {
     let adjust = |adjustment: Adjustment| {
         let (command, reason) = (adjustment.command(interface), adjustment.reason(card));
-        set(interface, adjustment).map_err(|error| {
-            format!("tune_uplink failed: {}; run `{command}` and restart the agent", one_line(&error))
-        })?;
+        set(interface, adjustment).map_err(|cause| TuneError::Adjust { command: command.clone(), cause })?;
         tracing::info!(reason, "tuned the uplink for native XDP, as `{command}` does");
         Ok(())
     };
@@ -64,7 +74,7 @@ fn apply(interface: &str, card: &Nic, limits: &Limits) -> Result<(), String> {
         Ok(NativeXdpTrial::Accepted | NativeXdpTrial::Occupied(XdpMode::Native)) => Ok(()),
         // An earlier agent has fallen back to generic mode.
         Ok(NativeXdpTrial::Refused(_) | NativeXdpTrial::Occupied(XdpMode::Generic)) => adjust(adjustment),
-        Err(error) => Err(format!("tune_uplink failed: {}; see `meshctl doctor`", one_line(&error))),
+        Err(error) => Err(TuneError::Probe(error)),
     }
 }
 

@@ -2,7 +2,7 @@
 //! replies need that, and clouds drop such packets by default (EC2's source/destination check).
 //!
 //! ```text
-//! probe:   ICMP echo from this node's mesh address, without a tunnel ──> the peer's kernel answers
+//! probe:   ICMP echo from this node's overlay address, without a tunnel ──> the peer's kernel answers
 //! control: tunnel probe from this node's own address ──────────────────> the peer's XDP program answers
 //! ```
 //!
@@ -28,12 +28,12 @@ use std::time::Instant;
 const DIRECT_PEERS_MAX: usize = 3;
 /// How many nodes a notice names.
 const NAMES_MAX: usize = 5;
-const REMEDY: &str = "turn off the network's source address check (on EC2: the source/destination check), and allow ICMP echo \
-                      requests from the mesh's range to the nodes";
+const REMEDY: &str = "turn off the network's source address check (on EC2: the source/destination check), and allow \
+                      ICMP echo requests from the overlay's range to the nodes";
 
 #[derive(Debug, Default)]
 pub struct SourceCheck {
-    /// Paths to the peers' mesh addresses, with the peers' names, by the peers' own addresses.
+    /// Paths to the peers' overlay addresses, with the peers' names, by the peers' own addresses.
     plain: BTreeMap<IpAddr, (Path, String)>,
     /// Services with direct replies that have instances on this node.
     direct_services: BTreeSet<String>,
@@ -47,8 +47,8 @@ pub struct SourceCheck {
 }
 
 impl SourceCheck {
-    /// Notes which services send direct replies from `node`. `changed`: the only ones that may differ from the last call.
-    /// Returns whether [`Self::update_nodes`] is due, because the first has come or the last has gone.
+    /// Notes which services send direct replies from `node`. `changed`: the only ones that may differ from the last
+    /// call. Returns whether [`Self::update_nodes`] is due, because the first was added or the last removed.
     pub fn update_services(
         &mut self,
         node: NodeId,
@@ -95,7 +95,11 @@ impl SourceCheck {
         }
         if self.sockets.as_ref().is_none_or(|sockets| sockets.origin != origin) {
             let opened = self.open(origin);
-            self.failure.record(opened, "plain routes and direct replies use the tunnel, as probing needs CAP_NET_RAW");
+            self.failure.record(
+                opened,
+                "failed to open the probe sockets, which need CAP_NET_RAW, so plain routes and direct replies use \
+                 the tunnel",
+            );
         }
         let (Some(sockets), now) = (&self.sockets, Instant::now()) else { return false };
         sockets.control_answers().for_each(|nonce| self.prober.on_control(nonce));
@@ -146,7 +150,9 @@ impl SourceCheck {
         let blocked: Vec<&str> = blocked.map(|(_, name)| name.as_str()).collect();
         let plain = (!blocked.is_empty()).then(|| {
             let nodes = abbreviate(&blocked);
-            format!("plain_routes: packets with mesh addresses do not reach {nodes}, so the tunnel is used; {REMEDY}")
+            format!(
+                "plain_routes: packets with overlay addresses do not reach {nodes}, so the tunnel is used; {REMEDY}"
+            )
         });
         let direct = (self.has_direct(Verdict::Blocked) && !self.allows_direct_replies()).then(|| {
             format!(
@@ -177,7 +183,7 @@ fn log_change(feature: &str, notice: &mut Option<String>, new: Option<String>) {
     match &new {
         _ if new == *notice => {}
         Some(text) => tracing::warn!("{text}"),
-        None => tracing::info!("no source address check holds back {feature} any more"),
+        None => tracing::info!("the network's source address check no longer blocks {feature}"),
     }
     *notice = new;
 }

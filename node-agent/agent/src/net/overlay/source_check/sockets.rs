@@ -2,8 +2,9 @@
 
 use super::prober::{BURST_MAX, Path};
 use crate::cluster::probes;
-use crate::net::TUNNEL_PORT;
-use nix::sys::socket::{setsockopt, sockopt::BindToDevice};
+use crate::datapath::TUNNEL_PORT;
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::BindToDevice;
 use rustix::net::{AddressFamily, Protocol, SocketFlags, SocketType, bind, ipproto, socket_with};
 use std::io;
 use std::iter::from_fn;
@@ -12,7 +13,7 @@ use std::net::{Ipv4Addr, SocketAddrV4, UdpSocket};
 const IP_HEADER: usize = 20;
 const ECHO_REQUEST: u8 = 8;
 const ECHO_REPLY: u8 = 0;
-/// Most packets that are read from a socket at once. Allocations can send ICMP to the mesh address, too.
+/// Most packets that are read from a socket at once. Allocations can send ICMP to the overlay address, too.
 const READS_MAX: usize = 8 * BURST_MAX;
 
 /// This node's end of the paths.
@@ -30,7 +31,7 @@ pub struct Sockets {
     pub origin: Origin,
     /// Takes whole IP packets, and routes them by the address that they are sent to rather than by their header.
     requests: UdpSocket,
-    /// Receives all ICMP for the mesh address.
+    /// Receives all ICMP for the overlay address.
     replies: UdpSocket,
     control: UdpSocket,
 }
