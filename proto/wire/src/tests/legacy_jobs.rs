@@ -1,6 +1,6 @@
 //! Jobs of clusters whose tasks had ports of their own, as `nomad job inspect` prints them.
 
-use super::read;
+use super::nomad_json::read;
 use model::{NetworkMode, TaskDriver, TaskGroup};
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ fn task(name: &str, config: Value, network: Value) -> Value {
 }
 
 fn group(tasks: &[Value]) -> TaskGroup {
-    read(json!({ "ID": "a", "TaskGroups": [{ "Name": "g", "Tasks": tasks }] })).expect("taken").groups.remove(0)
+    read(json!({ "ID": "a", "TaskGroups": [{ "Name": "g", "Tasks": tasks }] })).expect("is valid").groups.remove(0)
 }
 
 fn texts(group: &TaskGroup, task: usize, key: &str) -> String {
@@ -40,7 +40,7 @@ fn ports_of_tasks_become_the_groups_as_in_files() {
 fn a_port_map_that_leads_to_no_port_is_refused() {
     let network = json!([{ "DynamicPorts": [{ "Label": "http" }] }]);
     for (map, reason) in [
-        (json!({ "http": "8O80" }), "\"http\" leads to \"8O80\", which is not a port; write a number"),
+        (json!({ "http": "8O80" }), "invalid port \"8O80\" for \"http\": expected a number"),
         (json!({ "https": 443 }), "the task's network has no port \"https\""),
         (json!([443]), "must be a map of port labels to numbers"),
     ] {
