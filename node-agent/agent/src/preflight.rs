@@ -3,6 +3,7 @@
 
 use crate::config::AgentConfig;
 use crate::node::data_dir::{DataDir, DataDirError};
+use crate::util::system::parse_kernel_version;
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
@@ -12,12 +13,12 @@ pub(crate) const KERNEL_MIN: (u32, u32) = bpf_loader::OLDEST_KERNEL;
 
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
-    #[error("the agent needs root (CAP_BPF, CAP_NET_ADMIN, cgroups): run it as root")]
+    #[error("permission denied: the agent must run as root (it needs CAP_BPF, CAP_NET_ADMIN and cgroups)")]
     NotRoot,
     #[error("kernel {found} is too old: the data path needs {}.{} or newer", KERNEL_MIN.0, KERNEL_MIN.1)]
     KernelTooOld { found: String },
     #[error(
-        "name: `{0}` is not 1 to 63 letters, digits, `-` or `_`, and DNS has to answer for it; give another with --name"
+        "name: invalid node name `{0}`: expected a DNS label of 1 to 63 letters, digits, `-` or `_`; set one with --name"
     )]
     Name(String),
     #[error("{key}: {exposed}")]
@@ -25,29 +26,29 @@ pub enum PreflightError {
     #[error("tls: {0}")]
     Tls(pki::CertificateError),
     #[error(
-        "dns.{key}: at {server} this agent itself answers; name another server, or give one of the two another port"
+        "dns.{key}: {server} is this agent's own DNS address; choose another server, or change one of the two ports"
     )]
     OwnDns { key: &'static str, server: SocketAddr },
-    #[error("ingress: port {0} is to be listened on twice; give HTTP, HTTPS and the admin port one each")]
+    #[error("ingress: port {0} is configured twice; HTTP, HTTPS and the admin listener need different ports")]
     IngressPorts(u16),
     #[error(
-        "{key}: {address} cannot be listened on; stop what holds it, or choose another port with `-{}` or `ports` in the \
+        "{key}: failed to bind {address}; stop the program that uses it, or choose another port with `-{}` or `ports` in the \
          configuration",
         key.trim_end_matches("_bind")
     )]
     PortInUse { key: &'static str, address: SocketAddr, source: io::Error },
-    #[error("address: {address} is not an address of this machine; give the one that other nodes reach it at")]
+    #[error("address: {address} is not an address of this machine; use the address at which other nodes reach it")]
     ForeignAddress { address: std::net::IpAddr, source: io::Error },
-    #[error("address: {0} is IPv6, which is not built yet; give an IPv4 address")]
+    #[error("address: {0} is an IPv6 address, which is not supported yet; use an IPv4 address")]
     NotIpv4(std::net::IpAddr),
-    #[error("uplink: there is no interface `{0}` here; `ip link` lists them")]
+    #[error("uplink: interface `{0}` not found; list the interfaces with `ip link`")]
     NoInterface(String),
     #[error(
-        "uplink: `{0}` is no Ethernet, which tunnels and clients come in by; name the one that other nodes are behind"
+        "uplink: `{0}` is not an Ethernet interface; choose the interface through which other nodes and clients connect"
     )]
     NotEthernet(String),
     #[error(
-        "address: {address} is not an address of the uplink `{uplink}`; `ip addr` lists those, give one with --advertise"
+        "address: {address} is not an address of the uplink `{uplink}`; list its addresses with `ip addr` and set one with --advertise"
     )]
     NotOnUplink { address: std::net::IpAddr, uplink: String },
     #[error("no cgroup2 hierarchy is mounted; mount one with `mount -t cgroup2 cgroup2 /sys/fs/cgroup`")]
@@ -57,13 +58,13 @@ pub enum PreflightError {
     #[error("pin_root: {0} is not on a bpffs; mount one: mount -t bpf bpf /sys/fs/bpf")]
     NoBpffs(PathBuf),
     #[error(
-        "token: this node has no certificate yet; make a token on a server with `meshctl token create --role agent`, and \
+        "token: this node has no certificate yet; create a token on a server with `meshctl token create --role agent`, and \
          write it to the file that `token_file` names"
     )]
     NoToken,
-    #[error("servers: name at least one server's RPC address, such as 10.0.0.1:4647")]
+    #[error("servers: expected at least one server's RPC address, such as 10.0.0.1:4647")]
     NoServers,
-    #[error("supervisor: {0} is not a file; name the meshctl binary")]
+    #[error("supervisor: {0} is not a file; expected the path of the meshctl binary")]
     NoSupervisor(PathBuf),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -170,11 +171,6 @@ fn check_kernel() -> Result<(), PreflightError> {
     }
 }
 
-pub(crate) fn parse_kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut numbers = release.split(|c: char| !c.is_ascii_digit()).map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
-}
-
 fn check_bpffs(pin_root: &Path) -> Result<(), PreflightError> {
     if is_on_bpffs(pin_root) { Ok(()) } else { Err(PreflightError::NoBpffs(pin_root.to_owned())) }
 }
@@ -228,7 +224,7 @@ mod tests {
         let mut config = config(dir.path());
         change(&mut config);
         let error = check(&config).unwrap_err().to_string();
-        assert!(!config.data_dir.exists(), "nothing may be made before everything was checked");
+        assert!(!config.data_dir.exists(), "preflight must not create anything");
         error
     }
 
@@ -238,14 +234,14 @@ mod tests {
         let address = in_use.local_addr().unwrap();
         let message = error_for(|config| config.http_bind = Some(address));
         assert!(message.starts_with("http_bind: ") && message.contains("`-http` or `ports`"), "{message}");
-        assert!(error_for(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("over TLS only"));
-        assert!(error_for(|config| config.dns_bind = address).starts_with("dns_bind: "), "taken on TCP alone");
+        assert!(error_for(|config| config.http_bind = Some(([0, 0, 0, 0], 4646).into())).contains("require TLS"));
+        assert!(error_for(|config| config.dns_bind = address).starts_with("dns_bind: "), "in use for TCP only");
         assert!(error_for(|config| config.dns_consul = vec![config.dns_bind]).starts_with("dns.consul: "));
         assert!(
             error_for(|config| config.dns_recursion.servers = vec![config.dns_bind]).starts_with("dns.recursors: ")
         );
         assert!(error_for(|config| config.uplink = Some("nosuch0".to_owned())).contains("`nosuch0`"));
-        assert!(error_for(|config| config.uplink = Some("lo".to_owned())).contains("no Ethernet"));
+        assert!(error_for(|config| config.uplink = Some("lo".to_owned())).contains("not an Ethernet interface"));
         assert!(error_for(|config| config.address = [192, 0, 2, 1].into()).starts_with("address: "));
         assert!(error_for(|config| config.pin_root = "/tmp/pins".into()).starts_with("pin_root: "));
         let ingress = ingress::Options { admin: ([127, 0, 0, 1], 9999).into(), ..ingress::Options::default() };
@@ -253,12 +249,5 @@ mod tests {
         assert!(error_for(|config| config.token = None).starts_with("token: "));
         assert!(error_for(|config| config.servers.clear()).starts_with("servers: "));
         assert!(error_for(|config| config.name = "no spaces".to_owned()).starts_with("name: "));
-    }
-
-    #[test]
-    fn kernel_releases_are_read() {
-        assert_eq!(parse_kernel_version("6.18.44-fc-v445\n"), Some((6, 18)));
-        assert_eq!(parse_kernel_version("5.15.0-91-generic"), Some((5, 15)));
-        assert_eq!(parse_kernel_version("garbage"), None);
     }
 }

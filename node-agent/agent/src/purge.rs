@@ -5,24 +5,27 @@
 //! It examines the machine instead of the state file, so a damaged state file is no obstacle. If even the data
 //! directory was emptied, the node's id is all that is needed.
 
+use crate::allocs::cni::Cni;
+use crate::allocs::{csi, task_files};
 use crate::config::AgentConfig;
+use crate::daemons::{ingress, resolver, service_mesh};
+use crate::net;
 use crate::node::data_dir::{DataDir, DataDirError, task_dirs};
 use crate::node::store::{Store, StoreError};
 use bpf_loader::one_line;
-use drivers::{Isolation, TaskHandle, TaskSpec};
+use drivers::{HandleError, Isolation, TaskHandle, TaskSpec};
 use model::NodeId;
 use pki::Credentials;
 use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 use tokio::time::{Instant, sleep};
 
 const AGENT_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Its networking thread may be waiting for the verifier.
+/// The agent's networking thread may be waiting for the verifier.
 const NETWORKING_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -30,28 +33,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub enum PurgeError {
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    #[error(
-        "there is no agent's data in {0}; name the directory that the agent had, with --data-dir or by its --config{1}"
-    )]
+    #[error("no agent data found in {0}; specify the agent's data directory with --data-dir or --config{1}")]
     NoData(PathBuf, String),
     #[error(transparent)]
     InUse(StoreError),
-    #[error("an agent runs for node {0}; stop it first")]
+    #[error("an agent is running for node {0}; stop it first")]
     Running(NodeId),
-    #[error("these are still there: {}; remove what holds them and purge again", .0.join(", "))]
+    #[error("failed to remove {}; fix the cause and purge again", .0.join(", "))]
     Leftovers(Vec<String>),
 }
 
 /// Refuses a data directory that no agent has used. With a wrong directory, nothing would be found and
 /// removed.
 pub fn check_data(config: &AgentConfig) -> Result<(), PurgeError> {
-    match DataDir::inspect(&config.data_dir)?.is_new() {
-        true => Err(PurgeError::NoData(config.data_dir.clone(), other_nodes_hint(&config.pin_root, None))),
-        false => Ok(()),
+    if DataDir::inspect(&config.data_dir)?.is_new() {
+        Err(PurgeError::NoData(config.data_dir.clone(), other_nodes_hint(&config.pin_root, None)))
+    } else {
+        Ok(())
     }
 }
 
-/// Names the nodes besides `own` that have programs in the kernel, and the command for one that is gone. Empty if
+/// A hint about nodes other than `own` that have pinned programs, with the command that removes them. Empty if
 /// there are none.
 pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
     let pins = fs::read_dir(pin_root).into_iter().flatten().flatten();
@@ -59,7 +61,7 @@ pub fn other_nodes_hint(pin_root: &Path, own: Option<NodeId>) -> String {
     let nodes = nodes.filter(|node| Some(*node) != own);
     let text = |node| {
         format!(
-            ". Node {node} has left work here; if no agent runs for it, `meshctl agent purge -node {node}` removes that"
+            ". Node {node} has leftover state on this machine; if its agent is not running, remove it with `meshctl agent purge -node {node}`"
         )
     };
     nodes.map(text).collect()
@@ -74,8 +76,8 @@ pub async fn purge(config: &AgentConfig) -> Result<(), PurgeError> {
     let engines = engines(config, &data);
     let mut leftovers = kill_tasks(&data).await;
     leftovers.extend(stop_daemons(&data));
-    leftovers.extend(crate::allocs::csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
-    leftovers.extend(crate::allocs::cni::Cni::new(data.root(), config.cni.clone()).detach_all().await);
+    leftovers.extend(csi::release_all(data.root()).err().map(|error| format!("CSI volumes ({error})")));
+    leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
     if let Some(id) = node_id(&data) {
         leftovers.extend(remove_containers(&engines, &id.short()).await);
         leftovers.extend(remove_kernel_state(config, id).await);
@@ -94,10 +96,10 @@ pub(crate) fn claim(id: NodeId) -> io::Result<UnixDatagram> {
     UnixDatagram::bind_addr(&SocketAddr::from_abstract_name(format!("meshctl-agent-{id}"))?)
 }
 
-/// Removes the work of a node whose data directory is gone.
+/// Removes the tasks and network of a node whose data directory is gone.
 pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeError> {
     let _claim = claim(id).map_err(|_| PurgeError::Running(id))?;
-    // Agents of the first releases claim nothing.
+    // An agent that failed to bind its claim socket still has the maps open.
     if bpf_loader::process_using_maps(&config.pin_root, &id.to_string()).is_some() {
         return Err(PurgeError::Running(id));
     }
@@ -111,7 +113,7 @@ pub async fn purge_node(config: &AgentConfig, id: NodeId) -> Result<(), PurgeErr
 
 /// Removes a node's network and cgroups. Returns what could not be removed.
 async fn remove_kernel_state(config: &AgentConfig, id: NodeId) -> Vec<String> {
-    let network = crate::net::purge(id, &config.pin_root).await;
+    let network = net::purge(id, &config.pin_root).await;
     let network = network.err().map(|error| format!("the network of node {id} ({})", one_line(&error)));
     let cgroups = drivers::cgroup::remove_node(&id.short());
     let cgroups = cgroups.err().map(|error| format!("cgroups of node {id} ({})", one_line(&error)));
@@ -125,9 +127,9 @@ pub async fn detach(config: &AgentConfig) -> Result<(), PurgeError> {
     let data = DataDir::inspect(&config.data_dir)?;
     wait_for_agent_exit(&data).await?;
     let mut leftovers = stop_daemons(&data);
-    leftovers.extend(crate::allocs::cni::Cni::new(data.root(), config.cni.clone()).detach_all().await);
+    leftovers.extend(Cni::new(data.root(), config.cni.clone()).detach_all().await);
     if let Some(id) = node_id(&data) {
-        let network = crate::net::purge(id, &config.pin_root).await;
+        let network = net::purge(id, &config.pin_root).await;
         leftovers.extend(network.err().map(|error| format!("the network of node {id} ({})", one_line(&error))));
     }
     if leftovers.is_empty() { Ok(()) } else { Err(PurgeError::Leftovers(leftovers)) }
@@ -149,21 +151,23 @@ async fn remove_containers(engines: &BTreeSet<PathBuf>, node: &str) -> Vec<Strin
     let mut leftovers = Vec::new();
     for socket in engines {
         let cleared = drivers::clear_engine(socket, node).await;
-        leftovers.extend(cleared.err().map(|reason| format!("containers of {} ({reason})", socket.display())));
+        leftovers
+            .extend(cleared.err().map(|error| format!("containers of {} ({})", socket.display(), one_line(&error))));
     }
     leftovers
 }
 
-/// Ends the node's daemons. Returns errors.
+/// Stops the node's daemons. Returns those that could not be stopped.
 fn stop_daemons(data: &DataDir) -> Vec<String> {
     let node = node_id(data).map(|id| id.short());
-    let resolver =
-        crate::daemons::resolver::DAEMON.stop(&crate::daemons::resolver::directory(data.root()), node.as_deref());
-    let ingress = ingress::end(&crate::daemons::ingress::directory(data.root()), node.as_deref());
-    let mesh = connect::end(&crate::daemons::service_mesh::directory(data.root()), node.as_deref());
-    let ended = [("the process that answers DNS", resolver), ("the ingress", ingress), ("the service mesh", mesh)];
-    let failed = ended.into_iter().filter_map(|(what, ended)| Some((what, ended.err()?)));
-    failed.map(|(what, error)| format!("{what} ({})", one_line(&error))).collect()
+    let (root, node) = (data.root(), node.as_deref());
+    let results = [
+        ("the DNS resolver", resolver::DAEMON.stop(&resolver::directory(root), node)),
+        ("the ingress", ingress::DAEMON.remove(&ingress::directory(root), node)),
+        ("the service mesh", service_mesh::DAEMON.remove(&service_mesh::directory(root), node)),
+    ];
+    let failed = results.into_iter().filter_map(|(daemon, result)| Some((daemon, result.err()?)));
+    failed.map(|(daemon, error)| format!("{daemon} ({})", one_line(&error))).collect()
 }
 
 /// Waits until the state file is released: an agent that was just dropped or killed may hold it a
@@ -179,9 +183,9 @@ async fn wait_for_agent_exit(data: &DataDir) -> Result<(), PurgeError> {
     }
 }
 
-/// Waits until the node is no longer claimed. The networking thread of an agent in this process outlives the agent for a
-/// moment, and would start again what is removed, such as the process that answers DNS. Anybody can take a claim, so one that
-/// stays is no obstacle.
+/// Waits until the node is no longer claimed. The networking thread of an agent in this process outlives the agent for
+/// a moment, and would start again what is removed, such as the DNS resolver. Any process can bind the claim socket, so
+/// the purge continues after a timeout.
 async fn wait_for_networking_exit(data: &DataDir) {
     let (Some(id), deadline) = (node_id(data), Instant::now() + NETWORKING_EXIT_TIMEOUT) else { return };
     while claim(id).is_err() && Instant::now() < deadline {
@@ -194,11 +198,11 @@ async fn wait_for_networking_exit(data: &DataDir) {
 pub async fn kill_tasks(data: &DataDir) -> Vec<String> {
     let mut leftovers = Vec::new();
     for control in control_directories(&data.allocs()) {
-        if let Err(reason) = kill_task(&control).await {
-            leftovers.push(format!("the task of {} ({reason})", control.display()));
+        if let Err(error) = kill_task(&control).await {
+            leftovers.push(format!("the task at {} ({})", control.display(), one_line(&error)));
         }
     }
-    crate::allocs::task_files::unmount_secrets_of_ended(&data.allocs(), |_| false);
+    task_files::unmount_secrets_of_ended(&data.allocs(), |_| false);
     leftovers
 }
 
@@ -221,10 +225,10 @@ fn control_directories(allocs: &Path) -> Vec<PathBuf> {
     tasks.map(|task| task.join("control")).filter(|control| control.is_dir()).collect()
 }
 
-async fn kill_task(control: &Path) -> Result<(), String> {
-    let Some(handle) = TaskHandle::adopt(control).await.map_err(|error| one_line(&error))? else { return Ok(()) };
-    handle.kill("SIGKILL", Duration::ZERO).await.map_err(|error| one_line(&error))?;
-    handle.forget().await.map_err(|error| one_line(&error))
+async fn kill_task(control: &Path) -> Result<(), HandleError> {
+    let Some(handle) = TaskHandle::adopt(control).await? else { return Ok(()) };
+    handle.kill("SIGKILL", Duration::ZERO).await?;
+    handle.forget().await
 }
 
 /// Deletes the allocations' files and records. The node keeps its id and certificate. A damaged state
@@ -237,7 +241,7 @@ fn remove_alloc_data(data: &DataDir) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         outcome => outcome,
     };
-    unless_missing(fs::remove_file(crate::daemons::ingress::saved_routing(data.root())))?;
+    unless_missing(fs::remove_file(ingress::saved_routing(data.root())))?;
     unless_missing(fs::remove_dir_all(data.allocs()))
 }
 
@@ -247,7 +251,8 @@ mod tests {
     use axum::Router;
     use axum::extract::Request;
     use axum::http::Method;
-    use std::sync::{Arc, Mutex};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
     use tokio::net::UnixListener;
 
     /// Simulates an engine with one container; returns the paths of its DELETE requests.
@@ -257,7 +262,7 @@ mod tests {
         let handler = async move |request: Request| {
             let (method, path) = (request.method(), request.uri().path());
             if method == Method::DELETE {
-                requests.lock().unwrap().push(path.to_owned());
+                requests.lock().push(path.to_owned());
             }
             let found = match path.rsplit_once('/') {
                 Some((_, "json")) if path.ends_with("/images/json") => {
@@ -302,7 +307,7 @@ mod tests {
         let (config, _) = node(dir.path(), 9);
         let removed = engine(&config.docker.socket);
         purge(&config).await.unwrap();
-        assert_eq!(*removed.lock().unwrap(), ["/containers/sandbox", "/images/meshctl-sandbox:1"]);
+        assert_eq!(*removed.lock(), ["/containers/sandbox", "/images/meshctl-sandbox:1"]);
     }
 
     #[tokio::test]
@@ -312,11 +317,11 @@ mod tests {
         let (removed, of_thread) = (engine(&config.docker.socket), claim(id).unwrap());
         let thread = async {
             sleep(10 * POLL_INTERVAL).await;
-            assert!(removed.lock().unwrap().is_empty());
+            assert!(removed.lock().is_empty());
             drop(of_thread);
         };
         tokio::join!(purge(&config), thread).0.unwrap();
-        assert!(!removed.lock().unwrap().is_empty());
+        assert!(!removed.lock().is_empty());
     }
 
     #[tokio::test]

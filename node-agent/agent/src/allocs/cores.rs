@@ -4,8 +4,9 @@
 use crate::node::data_dir::DataDir;
 use drivers::{Directories, State, core_list};
 use model::{Allocation, Node, Task, TaskDriver};
+use parking_lot::RwLock;
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 #[derive(Default)]
 pub struct Cores {
@@ -15,14 +16,14 @@ pub struct Cores {
 
 impl Cores {
     pub fn shared(&self) -> Option<Arc<BTreeSet<u16>>> {
-        self.shared.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.shared.read().clone()
     }
 
-    /// Recomputes the shared cores from what living allocations have reserved. Returns whether they
+    /// Recomputes the shared cores from what live allocations have reserved. Returns whether they
     /// changed, so that running tasks have to be moved.
     pub fn recompute<'a>(&self, node: &Node, live: impl Iterator<Item = &'a Allocation>) -> bool {
         let remaining = unreserved(&node.inventory.cores, live);
-        let mut shared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        let mut shared = self.shared.write();
         if shared.as_deref() == remaining.as_ref() {
             return false;
         }
@@ -41,7 +42,7 @@ impl Cores {
                 // A task that is just starting gets its cores with its start.
                 let Ok(Some(state)) = State::read(&control) else { continue };
                 if let Err(error) = state.cgroup.set_cpuset(&list) {
-                    tracing::warn!(alloc = %alloc.id, task = task.name, %error, "a task may still run on cores that are another's");
+                    tracing::warn!(alloc = %alloc.id, task = task.name, %error, "failed to move a task off reserved cores");
                 }
             }
         }
@@ -91,6 +92,6 @@ mod tests {
         let cores = BTreeMap::from([("server".to_owned(), BTreeSet::from([1, 2]))]);
         alloc.grants = Some(Box::new(Grants { cores, ..Grants::default() }));
         assert_eq!(unreserved(&all, [&alloc].into_iter()), Some(BTreeSet::from([0, 3])));
-        assert_eq!(unreserved(&BTreeSet::from([1, 2]), [&alloc].into_iter()), None, "others need to run somewhere");
+        assert_eq!(unreserved(&BTreeSet::from([1, 2]), [&alloc].into_iter()), None, "at least one core stays shared");
     }
 }

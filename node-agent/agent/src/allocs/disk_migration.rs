@@ -1,12 +1,13 @@
-//! Hands the disk of a replaced allocation on to its successor: `alloc/data` and each task's `local`.
+//! Moves the ephemeral disk of a replaced allocation to its successor: `alloc/data` and each task's `local`.
 //!
 //! On the same node (`sticky`) the directories are renamed one by one, so an interrupted agent can
 //! continue. From another node (`migrate`) they are first downloaded through the servers into a
 //! directory beside them, and then moved in the same way.
 
-use super::AllocContext;
+use super::{AllocContext, EventMessage};
 use crate::cluster::client::{DiskTransferError, ServerClient};
 use crate::node::data_dir::{DataDir, task_dirs};
+use crate::node::disk_usage;
 use artifact::ArtifactError;
 use bpf_loader::one_line;
 use drivers::Directories;
@@ -28,11 +29,8 @@ const DOWNLOAD_DIR: &str = ".arriving";
 /// File with the id of the allocation whose disk is still to be taken over. It lies beside the tasks' directories,
 /// where they cannot write.
 const SOURCE_FILE: &str = ".awaited";
-/// Received parts that may wait to be written.
+/// Received chunks that may wait to be written.
 const CHUNKS_MAX: usize = 8;
-
-/// An event for the task history: kind and message.
-type EventMessage = (&'static str, String);
 
 /// The previous allocation whose data this one takes over, if its group asks for that.
 pub fn source(alloc: &Allocation) -> Option<AllocId> {
@@ -49,7 +47,7 @@ fn may_migrate(alloc: &Allocation) -> bool {
     alloc.task_group().is_some_and(|group| group.disk_migrate)
 }
 
-/// Notes whose disk the allocation waits for. One that replaces it meanwhile takes the disk over from there.
+/// Records whose disk the allocation waits for, so that an allocation that replaces it meanwhile can take that disk.
 pub fn record_source(data: &DataDir, alloc: &Allocation) -> io::Result<()> {
     let local = source(alloc).filter(|previous| data.alloc(*previous).is_dir());
     local.map_or(Ok(()), |previous| fs::write(data.alloc(alloc.id).join(SOURCE_FILE), previous.to_string()))
@@ -62,34 +60,32 @@ fn sources(data: &DataDir, alloc: &Allocation) -> Vec<PathBuf> {
     std::iter::successors(source(alloc), awaited).map(|id| data.alloc(id)).collect()
 }
 
-/// Takes over the previous allocation's data, and returns when that is done. If its node is lost, that
-/// is noted in the task history and is no failure.
+/// Takes over the previous allocation's data, and returns when that is done. If its node is lost, that is recorded as a
+/// task event and is not an error.
 pub async fn migrate<T: Future<Output = ()>>(
     context: &AllocContext,
     alloc: &Allocation,
     emit: impl Fn(EventMessage) -> T,
-) -> Result<(), String> {
-    let failed = |error: io::Error| {
-        format!("the data of the allocation before it cannot be taken over: {error}; look at its directory on the node")
-    };
+) -> io::Result<()> {
     let Some(previous) = source(alloc) else { return Ok(()) };
-    if context.data_dir.alloc(previous).is_dir() {
-        wait_for_previous(&context.data_dir, alloc).await;
-        move_local(&context.data_dir, alloc).map_err(failed)?;
-        // If it stays, a successor finds nothing more there.
-        let _ = fs::remove_file(context.data_dir.alloc(alloc.id).join(SOURCE_FILE));
+    let data_dir = &context.data_dir;
+    if data_dir.alloc(previous).is_dir() {
+        wait_for_previous(data_dir, alloc).await;
+        move_local(data_dir, alloc)?;
+        // A stale file is harmless: a successor finds nothing more to move there.
+        let _ = fs::remove_file(data_dir.alloc(alloc.id).join(SOURCE_FILE));
         return Ok(());
     }
     if !may_migrate(alloc) {
         return Ok(());
     }
-    let download_dir = context.data_dir.alloc(alloc.id).join(DOWNLOAD_DIR);
+    let download_dir = data_dir.alloc(alloc.id).join(DOWNLOAD_DIR);
     let fetched = fetch(context, alloc, &download_dir).await;
-    let moved = fetched.as_ref().map_or(Ok(()), |_| move_dirs(&download_dir, &context.data_dir, alloc));
-    clear(&download_dir).and(moved).map_err(failed)?;
+    let moved = fetched.as_ref().map_or(Ok(()), |_| move_dirs(&download_dir, data_dir, alloc));
+    clear(&download_dir).and(moved)?;
     emit(match fetched {
-        Ok(bytes) => ("Disk Migrated", format!("{} KB came from the node of allocation {previous}", bytes >> 10)),
-        Err(reason) => ("Disk Missing", format!("it begins with an empty disk: {reason}")),
+        Ok(bytes) => ("Disk Migrated", format!("Migrated {} KB from allocation {previous}", bytes >> 10)),
+        Err(error) => ("Disk Missing", format!("Starting with an empty disk: {error}")),
     })
     .await;
     Ok(())
@@ -127,7 +123,7 @@ fn is_in_use(alloc: &Path) -> bool {
     task_dirs(alloc).iter().any(|task| task.join("control").exists())
 }
 
-/// The directories to hand on, relative to the allocation's.
+/// The directories that are migrated, relative to the allocation's.
 fn migrated_dirs(alloc: &Allocation) -> Vec<PathBuf> {
     let tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
     migrated_dirs_of(tasks.map(|task| task.name.as_str()))
@@ -160,20 +156,24 @@ fn move_dir(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Downloads the previous allocation's disk from its node, retrying until that allocation has ended.
 /// The error says why there is nothing to take over.
-async fn fetch(context: &AllocContext, alloc: &Allocation, into: &Path) -> Result<u64, String> {
-    let cluster = context.sources.cluster.as_ref().ok_or("this agent has no servers to ask")?;
-    let limit = alloc.task_group().and_then(|group| crate::node::disk_usage::limit_bytes(group, context.disk_limits));
+async fn fetch(context: &AllocContext, alloc: &Allocation, into: &Path) -> Result<u64, DiskTransferError> {
+    let cluster = context
+        .sources
+        .cluster
+        .as_ref()
+        .ok_or_else(|| DiskTransferError::Lost("this agent has no servers".to_owned()))?;
+    let limit = alloc.task_group().and_then(|group| disk_usage::limit_bytes(group, context.disk_limits));
     let mut unreachable_since = None;
     loop {
         match try_fetch(cluster, alloc.id, limit.unwrap_or(u64::MAX), into).await {
             Ok(bytes) => return Ok(bytes),
-            Err(DiskTransferError::Lost(reason)) => return Err(reason),
+            Err(error @ DiskTransferError::Lost(_)) => return Err(error),
             Err(DiskTransferError::InUse(_)) => unreachable_since = None,
-            Err(DiskTransferError::Unreachable(reason)) => {
+            Err(error @ DiskTransferError::Unreachable(_)) => {
                 if unreachable_since.get_or_insert_with(Instant::now).elapsed() >= NODE_UNREACHABLE_TIMEOUT {
-                    return Err(reason);
+                    return Err(error);
                 }
-                tracing::info!(alloc = %alloc.id, reason, "the disk of the allocation before it has not come yet");
+                tracing::info!(%error, "failed to fetch the previous allocation's disk; will retry");
             }
         }
         sleep(RETRY_INTERVAL).await;
@@ -181,8 +181,8 @@ async fn fetch(context: &AllocContext, alloc: &Allocation, into: &Path) -> Resul
 }
 
 async fn try_fetch(cluster: &ServerClient, id: AllocId, bytes_max: u64, into: &Path) -> Result<u64, DiskTransferError> {
-    let parts = cluster.fetch_previous_disk(id).await?;
-    receive(parts, bytes_max, into).await.map_err(|error| {
+    let chunks = cluster.fetch_previous_disk(id).await?;
+    receive(chunks, bytes_max, into).await.map_err(|error| {
         let reason = one_line(&error);
         if error.is_final() { DiskTransferError::Lost(reason) } else { DiskTransferError::Unreachable(reason) }
     })
@@ -190,21 +190,21 @@ async fn try_fetch(cluster: &ServerClient, id: AllocId, bytes_max: u64, into: &P
 
 /// Unpacks a downloaded disk on a thread that may block.
 async fn receive(
-    parts: impl Stream<Item = io::Result<Vec<u8>>>,
+    chunks: impl Stream<Item = io::Result<Vec<u8>>>,
     bytes_max: u64,
     into: &Path,
 ) -> Result<u64, ArtifactError> {
-    let io = |source| ArtifactError::Io { action: "emptying", path: into.to_owned(), source };
+    let io = |source| ArtifactError::Io { action: "empty", path: into.to_owned(), source };
     clear(into).map_err(io)?;
     let (to, from) = mpsc::channel(CHUNKS_MAX);
     let tree = into.to_owned();
     let written = tokio::task::spawn_blocking(move || {
         artifact::disk_migration::unpack(ChunkReader { chunks: from, current: io::Cursor::default() }, bytes_max, &tree)
     });
-    tokio::pin!(parts);
-    while let Some(part) = parts.next().await {
+    tokio::pin!(chunks);
+    while let Some(chunk) = chunks.next().await {
         // The unpacking side is done, or has failed.
-        if to.send(part).await.is_err() {
+        if to.send(chunk).await.is_err() {
             break;
         }
     }
@@ -212,7 +212,7 @@ async fn receive(
     written.await.unwrap_or_else(|error| Err(ArtifactError::Archive(error.to_string())))
 }
 
-/// Presents the downloaded parts as one reader.
+/// Presents the downloaded chunks as one reader.
 struct ChunkReader {
     chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
     current: io::Cursor<Vec<u8>>,
@@ -223,7 +223,7 @@ impl Read for ChunkReader {
         loop {
             match self.current.read(buffer)? {
                 0 => match self.chunks.blocking_recv() {
-                    Some(part) => self.current = io::Cursor::new(part?),
+                    Some(chunk) => self.current = io::Cursor::new(chunk?),
                     None => return Ok(0),
                 },
                 count => return Ok(count),

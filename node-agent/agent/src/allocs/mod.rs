@@ -1,58 +1,54 @@
-//! The node's allocations. A task called the manager owns the table of allocations, and each allocation
-//! has a task (`runner`) that manages its lifecycle.
+//! The node's allocations. One task, the manager, owns the table of allocations. Each allocation has a runner, which
+//! feeds events into the allocation's state machine and performs the resulting actions.
 //!
 //! ```text
-//!  session --push(generation, all)--> manager --told--> runner --Launch--> supervisor
-//!  session <--watch of all reports--- manager <-report-  runner <--ends---
+//!  session --Assignment--> manager --RunnerCommand--> runner --launch--> supervisor
+//!  session <--AllocReports-- manager <----Report----- runner <--exit----
 //! ```
 
-pub(crate) mod cleanup;
-pub(crate) mod cni;
+mod cleanup;
+pub mod cni;
 mod cores;
-pub(crate) mod csi;
+pub mod csi;
 mod disk_migration;
 #[cfg(test)]
 pub mod fixtures;
 pub mod fs;
-pub(crate) mod manager;
-pub(crate) mod runner;
-pub(crate) mod state_machine;
+mod manager;
+mod runner;
+mod state_machine;
 pub mod task_files;
 mod usage;
-pub(crate) mod vault;
+pub mod vault;
 
-pub use crate::checks::tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
-pub use crate::node::disk_usage::used_by_live_allocs_mb;
-pub use cleanup::gc::GcLimits;
 pub use cores::Cores;
 pub use disk_migration::migrated_dirs_in;
-pub use runner::actions::{ActionResult, AllocAction, TaskUsage};
-pub use runner::launch::LaunchLimiter;
-pub use state_machine::restart_policy::RestartCount;
-pub use state_machine::{CheckPlan, CheckProtocol, LocalState};
+pub use runner::{ActionResult, AllocAction, LaunchLimiter, TaskUsage};
 pub use usage::{CpuPercent, Usage};
 
-use crate::allocs::cni::Cni;
-use crate::allocs::csi::Csi;
-use crate::allocs::task_files::Sources;
 use crate::checks::CheckPool;
+use crate::cluster::{AllocReports, Assignment};
+use crate::config::GcLimits;
 use crate::daemons::service_mesh::ServiceMesh;
 use crate::datapath::DataPath;
 use crate::node::data_dir::DataDir;
 use crate::node::store::{Store, StoreError};
 use crate::util::api_socket::TaskApi;
 use crate::util::random::Jitter;
+use cni::Cni;
+use csi::Csi;
 use drivers::{Driver, Launcher};
 use http_util::HttpError;
 use manager::{Inbox, Manager};
 use model::{AllocId, AllocUpdate, Allocation, Generation, Node};
-use runner::ShutdownGuard;
-use runner::actions::AllocRequest;
+use runner::{AllocRequest, ShutdownGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use task_files::Sources;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
+use tracing::Instrument;
 
 /// Everything that runners share to act on the node.
 pub struct AllocContext {
@@ -97,13 +93,13 @@ impl AllocContext {
     }
 }
 
-/// The latest report of every allocation on the node.
-pub type AllocReports = Arc<BTreeMap<AllocId, Arc<AllocUpdate>>>;
+/// The type and message of a task event. The types are Nomad's.
+pub type EventMessage = (&'static str, String);
 
-/// Handle to the node's allocations: passes on what the servers want, and reads the results.
+/// Handle to the node's allocations: delivers assignments and requests, and reads the reports.
 #[derive(Clone)]
 pub struct Allocs {
-    pushes: mpsc::Sender<Push>,
+    pushes: mpsc::Sender<Assignment>,
     alloc_requests: mpsc::Sender<(AllocId, AllocRequest)>,
     node_requests: mpsc::Sender<NodeRequest>,
     connected: watch::Sender<bool>,
@@ -128,11 +124,6 @@ enum NodeRequest {
     ShutDown(ShutdownGuard),
 }
 
-struct Push {
-    generation: Generation,
-    allocs: Vec<Allocation>,
-}
-
 impl Allocs {
     /// Starts managing the allocations, continuing those of an earlier run: adopts their tasks and removes
     /// unused networks.
@@ -145,7 +136,7 @@ impl Allocs {
         let inbox = Inbox { pushes, alloc_requests, node_requests, connected };
         let manager = Manager::start(context, store, inbox, published).await?;
         let mut work = JoinSet::new();
-        work.spawn(manager.run());
+        work.spawn(manager.run().in_current_span());
         Ok(Self {
             pushes: pushes_tx,
             alloc_requests: alloc_requests_tx,
@@ -159,7 +150,12 @@ impl Allocs {
     /// Sets all allocations of the node as the servers know them at `generation`. Older generations are
     /// ignored.
     pub async fn push(&self, generation: Generation, allocs: Vec<Allocation>) {
-        let _ = self.pushes.send(Push { generation, allocs }).await;
+        let _ = self.pushes.send(Assignment { generation, allocs }).await;
+    }
+
+    /// The channel behind [`Allocs::push`], for the session.
+    pub fn assignments(&self) -> mpsc::Sender<Assignment> {
+        self.pushes.clone()
     }
 
     pub fn reports(&self) -> watch::Receiver<AllocReports> {
@@ -220,7 +216,7 @@ impl Allocs {
         make_request: impl FnOnce(oneshot::Sender<T>) -> AllocRequest,
     ) -> Result<T, HttpError> {
         let (reply, response) = oneshot::channel();
-        let not_found = || HttpError::not_found(format!("allocation {id} is not on this node, or has ended"));
+        let not_found = || HttpError::not_found(format!("allocation {id} is not on this node or has terminated"));
         self.alloc_requests.send((id, make_request(reply))).await.map_err(|_| not_found())?;
         response.await.map_err(|_| not_found())
     }

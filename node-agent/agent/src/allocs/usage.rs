@@ -38,7 +38,7 @@ const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Keeps the previous sample, from which rates are calculated.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CpuMeter {
-    /// Time in nanoseconds since 1970, the usage then, and the resulting shares.
+    /// Time in nanoseconds since 1970, the usage then, and the resulting percentages.
     last: Option<(u64, Usage, CpuPercent)>,
 }
 
@@ -46,19 +46,22 @@ impl CpuMeter {
     /// CPU usage since the last sample, or since the task's start at `started_at_ns` for the first.
     pub fn sample(&mut self, at_ns: u64, started_at_ns: u64, usage: &Usage) -> CpuPercent {
         let (since, before) = match self.last {
-            Some((at, _, shares)) if at_ns.saturating_sub(at) < SAMPLE_INTERVAL_MIN.as_nanos() as u64 => return shares,
+            Some((at, _, percent)) if at_ns.saturating_sub(at) < SAMPLE_INTERVAL_MIN.as_nanos() as u64 => {
+                return percent;
+            }
             Some((at, before, _)) => (at, before),
             None => (started_at_ns, Usage::default()),
         };
         let elapsed = at_ns.saturating_sub(since).max(1) as f64;
-        let share = |now: Duration, before: Duration| now.saturating_sub(before).as_nanos() as f64 * 100.0 / elapsed;
-        let shares = CpuPercent {
-            total: share(usage.cpu, before.cpu),
-            user: share(usage.cpu_user, before.cpu_user),
-            system: share(usage.cpu_system, before.cpu_system),
+        let percent_of =
+            |now: Duration, before: Duration| now.saturating_sub(before).as_nanos() as f64 * 100.0 / elapsed;
+        let percent = CpuPercent {
+            total: percent_of(usage.cpu, before.cpu),
+            user: percent_of(usage.cpu_user, before.cpu_user),
+            system: percent_of(usage.cpu_system, before.cpu_system),
         };
-        self.last = Some((at_ns, *usage, shares));
-        shares
+        self.last = Some((at_ns, *usage, percent));
+        percent
     }
 }
 
@@ -149,14 +152,14 @@ impl Usage {
     }
 
     /// Formats as Nomad's `ResourceUsage`.
-    pub fn to_json(self, shares: &CpuPercent, core_mhz: f64) -> Value {
+    pub fn to_json(self, percent: &CpuPercent, core_mhz: f64) -> Value {
         let nanos = |span: Duration| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX);
         json!({
             "CpuStats": {
-                "SystemMode": shares.system,
-                "UserMode": shares.user,
-                "TotalTicks": shares.total / 100.0 * core_mhz,
-                "Percent": shares.total,
+                "SystemMode": percent.system,
+                "UserMode": percent.user,
+                "TotalTicks": percent.total / 100.0 * core_mhz,
+                "Percent": percent.total,
                 "ThrottledPeriods": self.throttled_periods,
                 "ThrottledTime": nanos(self.throttled),
                 "Measured": ["System Mode", "User Mode", "Percent", "Throttled Periods", "Throttled Time"],
@@ -244,7 +247,11 @@ mod tests {
         let since_start = meter.sample(3_000_000_000, 0, &usage);
         assert_eq!(since_start.total, 50.0);
         let later = Usage { cpu: Duration::from_millis(2500), cpu_user: Duration::from_millis(1250), ..usage };
-        assert_eq!(meter.sample(3_999_999_999, 0, &later), since_start, "somebody else has just looked");
+        assert_eq!(
+            meter.sample(3_999_999_999, 0, &later),
+            since_start,
+            "the previous sample is reused within a second"
+        );
         assert_eq!(meter.sample(4_000_000_000, 0, &later), CpuPercent { total: 100.0, user: 25.0, system: 0.0 });
     }
 

@@ -1,21 +1,19 @@
 //! The HTTP API of HashiCorp's Vault, and of OpenBao, as far as tasks need it: logging in with a workload
 //! identity, renewing tokens and leases, and reading and writing secrets.
 
-use crate::checks::Io;
+use crate::config::VaultConfig;
+use crate::util::clock::human;
 use bytes::Bytes;
-use http_body_util::{BodyExt, Full, Limited};
-use hyper::client::conn::http1;
+use http_body_util::Full;
+use http_client::{Proxies, Tls};
 use hyper::{Method, Request, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use template::exact_json;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
 use url::{Position, Url};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -28,41 +26,37 @@ const REDIRECTS_MAX: usize = 2;
 const DATA: &[&str] = &["data", "metadata", "subkeys"];
 const METADATA: &[&str] = &["metadata", "detailed-metadata"];
 
-/// Where Vault is, and how tasks log in there.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VaultConfig {
-    /// `http://` or `https://`, host and port.
-    pub address: Url,
-    pub namespace: String,
-    /// The mount path of the JWT auth method.
-    pub auth_path: String,
-    /// The role of tasks that name none. Empty: the auth method's default.
-    pub role: String,
-    /// The authority that Vault's certificate is verified with. `None`: those that the machine trusts.
-    pub ca_file: Option<PathBuf>,
-    /// The node's own certificate and its key.
-    pub certificate: Option<(PathBuf, PathBuf)>,
-    /// The name in Vault's certificate, if it is not the address's.
-    pub server_name: Option<String>,
-    pub skip_verify: bool,
-}
-
 /// A client. Clones share the configuration.
 #[derive(Clone)]
 pub struct VaultClient {
     config: Arc<VaultConfig>,
-    tls: TlsConnector,
+    tls: Arc<rustls::ClientConfig>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum VaultError {
-    #[error("Vault at {address} cannot be asked: {reason}")]
+    #[error("failed to reach Vault at {address}: {reason}")]
     Unreachable { address: String, reason: String },
     #[error("Vault refused {path}: {reason}")]
     Refused { path: String, status: u16, reason: String },
 }
 
-/// On whose behalf something is asked.
+/// Why a request got no response.
+#[derive(Debug, thiserror::Error)]
+enum TransportError {
+    #[error("invalid request: {0}")]
+    Request(#[from] hyper::http::Error),
+    #[error("invalid tls_server_name: {0}")]
+    ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
+    #[error(transparent)]
+    Http(#[from] http_client::Error),
+    #[error("timed out after {}", human(REQUEST_TIMEOUT))]
+    Timeout,
+    #[error("too many redirects; check that a Vault server is active")]
+    Redirects,
+}
+
+/// The token and namespace of a request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VaultAuth {
     pub namespace: String,
@@ -90,21 +84,22 @@ impl VaultError {
 }
 
 impl VaultClient {
-    /// Reads the certificates that the configuration names. The error is a sentence for the operator.
-    pub fn new(config: VaultConfig) -> Result<Self, String> {
-        let own = config.certificate.as_ref();
-        let tls = match config.skip_verify || config.address.scheme() == "http" {
-            true => pki::external::insecure_client_config_with(own)?,
-            false => pki::external::client_config(config.ca_file.as_deref(), own)?,
+    /// Reads the certificates that the configuration names.
+    pub fn new(config: VaultConfig) -> Result<Self, pki::external::TlsConfigError> {
+        let certificate = config.certificate.as_ref();
+        let tls = if config.skip_verify || config.address.scheme() == "http" {
+            pki::external::insecure_client_config_with(certificate)?
+        } else {
+            pki::external::client_config(config.ca_file.as_deref(), certificate)?
         };
-        Ok(Self { config: Arc::new(config), tls: TlsConnector::from(Arc::new(tls)) })
+        Ok(Self { config: Arc::new(config), tls: Arc::new(tls) })
     }
 
     pub fn config(&self) -> &VaultConfig {
         &self.config
     }
 
-    /// The namespace for a task that asks for this one.
+    /// The namespace that a task requests, or else the node's default.
     pub fn namespace(&self, requested: &str) -> String {
         if requested.is_empty() { self.config.namespace.clone() } else { requested.to_owned() }
     }
@@ -128,7 +123,7 @@ impl VaultClient {
         let session = VaultAuth { namespace: namespace.to_owned(), token: String::new() };
         let response = self.request_json(Method::POST, &path, &session, Some(body)).await?.unwrap_or_default();
         let token = response["auth"]["client_token"].as_str().map(str::to_owned);
-        token.ok_or_else(|| refused(&path, StatusCode::OK, "the answer has no token".to_owned()))
+        token.ok_or_else(|| refused(&path, StatusCode::OK, "the response contains no token".to_owned()))
     }
 
     /// How long the session's token is valid.
@@ -217,11 +212,14 @@ impl VaultClient {
         let (plain, query) = path.split_once('?').map_or((path, None), |(plain, query)| (plain, Some(query)));
         url.set_path(&format!("/v1/{plain}"));
         url.set_query(query);
-        let unreachable = |reason| VaultError::Unreachable { address: self.config.address.to_string(), reason };
+        let unreachable = |error: TransportError| VaultError::Unreachable {
+            address: self.config.address.to_string(),
+            reason: error.to_string(),
+        };
         for _ in 0..=REDIRECTS_MAX {
             let request = request(&method, &url, session, body.as_ref()).map_err(unreachable)?;
             let response = timeout(REQUEST_TIMEOUT, self.send(&url, request)).await;
-            let response = response.unwrap_or_else(|_| Err(format!("no answer within {REQUEST_TIMEOUT:?}")));
+            let response = response.unwrap_or(Err(TransportError::Timeout));
             let (status, location, text) = response.map_err(unreachable)?;
             match location.and_then(|location| url.join(&location).ok()) {
                 // The token must not leave the encrypted connection.
@@ -229,44 +227,29 @@ impl VaultClient {
                 _ => return read(plain, status, &text),
             }
         }
-        Err(unreachable("its servers refer to each other; look whether one is active".to_owned()))
+        Err(unreachable(TransportError::Redirects))
     }
 
+    /// Returns the response's status, `Location` header and body.
     async fn send(
         &self,
         url: &Url,
         request: Request<Full<Bytes>>,
-    ) -> Result<(StatusCode, Option<String>, Bytes), String> {
-        let stream = TokioIo::new(self.connect(url).await?);
-        let (mut sender, connection) = http1::handshake(stream).await.map_err(|error| error.to_string())?;
-        let exchange = async {
-            let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
-            let status = response.status();
-            let location = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
-            let location = location.map(str::to_owned);
-            let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
-            Ok((status, location, body.map_err(|error| error.to_string())?.to_bytes()))
-        };
-        tokio::pin!(exchange);
-        tokio::select! {
-            response = &mut exchange => response,
-            // The answer may have arrived with the end of the connection.
-            _ = connection => exchange.await,
-        }
-    }
-
-    async fn connect(&self, url: &Url) -> Result<Box<dyn Io>, String> {
+    ) -> Result<(StatusCode, Option<String>, Bytes), TransportError> {
         let host = url.host_str().unwrap_or_default().trim_start_matches('[').trim_end_matches(']');
         let port = url.port_or_known_default().unwrap_or(8200);
-        let is_tls = url.scheme() != "http";
-        let stream = cloud::connect(&cloud::Proxies::from_env(), is_tls, host, port).await?;
-        if !is_tls {
-            return Ok(Box::new(stream));
-        }
-        let name = self.config.server_name.as_deref().unwrap_or(host).to_owned();
-        let name = ServerName::try_from(name).map_err(|error| error.to_string())?;
-        let stream = self.tls.connect(name, stream).await.map_err(|error| format!("TLS: {error}"))?;
-        Ok(Box::new(stream))
+        let tls = (url.scheme() != "http").then(|| self.tls()).transpose()?;
+        let stream = http_client::open(&Proxies::from_env(), tls.as_ref(), host, port).await?;
+        let response = http_client::exchange(stream, request, None).await?;
+        let status = response.status();
+        let location = response.headers().get(header::LOCATION).and_then(|value| value.to_str().ok());
+        let location = location.map(str::to_owned);
+        Ok((status, location, http_client::read_body(response.into_body(), RESPONSE_BYTES_MAX).await?))
+    }
+
+    fn tls(&self) -> Result<Tls, TransportError> {
+        let server_name = self.config.server_name.clone().map(ServerName::try_from).transpose()?;
+        Ok(Tls { config: Arc::clone(&self.tls), server_name })
     }
 }
 
@@ -275,7 +258,7 @@ fn request(
     url: &Url,
     session: &VaultAuth,
     body: Option<&Value>,
-) -> Result<Request<Full<Bytes>>, String> {
+) -> Result<Request<Full<Bytes>>, TransportError> {
     let mut request = Request::builder()
         .method(method)
         .uri(&url[Position::BeforePath..Position::AfterQuery])
@@ -289,13 +272,17 @@ fn request(
         }
     }
     let body = body.map(Value::to_string).unwrap_or_default();
-    request.body(Full::from(body)).map_err(|error| error.to_string())
+    Ok(request.body(Full::from(body))?)
 }
 
 fn read(path: &str, status: StatusCode, text: &[u8]) -> Result<Option<Value>, VaultError> {
     let response = match exact_json::parse(text) {
         Err(_) if status.is_success() && !text.is_empty() => {
-            return Err(refused(path, status, "the answer is not JSON; use an endpoint that returns JSON".to_owned()));
+            return Err(refused(
+                path,
+                status,
+                "the response is not JSON; use an endpoint that returns JSON".to_owned(),
+            ));
         }
         parsed => parsed.unwrap_or_default(),
     };
@@ -317,8 +304,8 @@ fn lease_from(seconds: &Value, renewable: &Value) -> Lease {
     Lease { ttl: Duration::from_secs(seconds.as_u64().unwrap_or_default()), renewable: renewable == true }
 }
 
-/// Inserts the first of the `endpoints` after the mount path, unless the path names one. `None` if the path is not below
-/// the mount.
+/// Inserts the first of the `endpoints` after the mount path, unless the path names one. `None` if the path is not
+/// below the mount.
 ///
 /// Vault may report a mount with the namespaces that lead to it, of which the path has only those below the session's.
 /// It may also leave out namespaces that the path has.

@@ -2,7 +2,10 @@
 //! defined here, because a generated client would be larger than both.
 
 use super::ProbeResult;
-use super::connect::{Io, connect};
+use super::connect::connect;
+use super::error::ProbeError;
+use bpf_loader::one_line;
+use http_client::Io;
 use hyper_util::rt::TokioIo;
 use model::CheckTls;
 use std::future::Future;
@@ -35,39 +38,32 @@ pub struct HealthCheckResponse {
     pub status: i32,
 }
 
-pub async fn check(target: SocketAddr, service: &str, tls: Option<&CheckTls>) -> Result<ProbeResult, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{target}")).map_err(|error| error.to_string())?;
-    let connector = Connector { target, tls: tls.cloned() };
-    let channel = endpoint.connect_with_connector(connector).await;
-    let channel = channel.map_err(|error| format!("no gRPC with {target}: {}", innermost(&error)))?;
+pub async fn check(target: SocketAddr, service: &str, tls: Option<&CheckTls>) -> Result<ProbeResult, ProbeError> {
+    let transport = |error| ProbeError::GrpcTransport { target, error };
+    let endpoint = Endpoint::from_shared(format!("http://{target}")).map_err(transport)?;
+    let channel = endpoint.connect_with_connector(Connector { target, tls: tls.cloned() }).await.map_err(transport)?;
     let mut client = Grpc::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX);
-    client.ready().await.map_err(|error| format!("no gRPC with {target}: {}", innermost(&error)))?;
+    client.ready().await.map_err(transport)?;
     let path = PathAndQuery::from_static("/grpc.health.v1.Health/Check");
     let codec = ProstCodec::<HealthCheckRequest, HealthCheckResponse>::default();
     let request = Request::new(HealthCheckRequest { service: service.to_owned() });
     match client.unary(request, path, codec).await {
         Ok(response) => Ok(evaluate(target, service, response.into_inner().status)),
-        Err(status) if status.code() == Code::NotFound => Err(format!("{target} knows no service {service:?}")),
-        Err(status) => Err(format!("gRPC {target}: {:?}: {}", status.code(), status.message())),
+        Err(status) if status.code() == Code::NotFound => {
+            Err(ProbeError::GrpcServiceNotFound { target, service: service.to_owned() })
+        }
+        Err(status) => Err(ProbeError::Grpc { target, status }),
     }
 }
 
 fn evaluate(target: SocketAddr, service: &str, status: i32) -> ProbeResult {
     let state = match status {
-        SERVING => return ProbeResult::passing(format!("gRPC {target}: {service:?} is serving")),
+        SERVING => return ProbeResult::passing(format!("gRPC {target}: service `{service}` is serving")),
         2 => "not serving",
         3 => "unknown to the server",
-        _ => "of unknown state",
+        _ => "in an unknown state",
     };
-    ProbeResult::critical(format!("gRPC {target}: {service:?} is {state}"))
-}
-
-fn innermost(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    cause.to_string()
+    ProbeResult::critical(format!("gRPC {target}: service `{service}` is {state}"))
 }
 
 struct Connector {
@@ -87,8 +83,9 @@ impl Service<Uri> for Connector {
     fn call(&mut self, _uri: Uri) -> Self::Future {
         let (target, tls) = (self.target, self.tls.clone());
         Box::pin(async move {
-            let stream = connect(target, tls.as_ref(), Some(b"h2")).await.map_err(io::Error::other)?;
-            Ok(TokioIo::new(stream))
+            let stream = connect(target, tls.as_ref(), Some(b"h2")).await;
+            // Flattened, because only the innermost cause of a transport error is shown.
+            stream.map(TokioIo::new).map_err(|error| io::Error::other(one_line(&error)))
         })
     }
 }

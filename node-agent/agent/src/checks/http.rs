@@ -2,12 +2,11 @@
 
 use super::ProbeResult;
 use super::connect::{connect, resolve};
+use super::error::ProbeError;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
-use hyper::client::conn::http1;
 use hyper::{Method, Request, Response, StatusCode, header};
-use hyper_util::rt::TokioIo;
 use model::{CheckTls, Health};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -29,8 +28,8 @@ pub struct HttpProbe<'a> {
 }
 
 impl HttpProbe<'_> {
-    /// Sends the request, follows redirects, and judges the last response.
-    pub async fn run(&self) -> Result<ProbeResult, String> {
+    /// Sends the request, follows redirects, and evaluates the last response.
+    pub async fn run(&self) -> Result<ProbeResult, ProbeError> {
         let response = self.send().await?;
         match self.redirect(&response).filter(|_| self.redirects_max > 0) {
             Some(url) => Box::pin(self.follow(&url)).await,
@@ -38,19 +37,11 @@ impl HttpProbe<'_> {
         }
     }
 
-    async fn send(&self) -> Result<Response<Incoming>, String> {
+    async fn send(&self) -> Result<Response<Incoming>, ProbeError> {
         let (target, request) = (self.target, self.request()?);
-        let stream = TokioIo::new(connect(target, self.tls, Some(b"http/1.1")).await?);
-        let handshake = http1::Builder::new().max_buf_size(HEAD_BYTES_MAX).handshake(stream).await;
-        let (mut sender, connection) = handshake.map_err(|error| format!("no HTTP from {target}: {error}"))?;
-        let response = sender.send_request(request);
-        tokio::pin!(response);
-        let response = tokio::select! {
-            response = &mut response => response,
-            // The response may have arrived with the end of the connection.
-            _ = connection => response.await,
-        };
-        response.map_err(|error| format!("no HTTP answer from {target}: {error}"))
+        let stream = connect(target, self.tls, Some(b"http/1.1")).await?;
+        let response = http_client::exchange(stream, request, Some(HEAD_BYTES_MAX)).await;
+        response.map_err(|source| ProbeError::Http { target, source })
     }
 
     fn redirect(&self, response: &Response<Incoming>) -> Option<Url> {
@@ -69,7 +60,7 @@ impl HttpProbe<'_> {
 
     /// Follows a redirect. The target is chosen by the server, so it gets no body, and another host gets
     /// none of the check's headers.
-    async fn follow(&self, url: &Url) -> Result<ProbeResult, String> {
+    async fn follow(&self, url: &Url) -> Result<ProbeResult, ProbeError> {
         let method = if self.method == "HEAD" { "HEAD" } else { "GET" };
         let path = &url[Position::BeforePath..Position::AfterQuery];
         let next = HttpProbe { method, path, body: "", redirects_max: self.redirects_max - 1, ..*self };
@@ -86,22 +77,23 @@ impl HttpProbe<'_> {
         HttpProbe { target, headers: &headers, tls, ..next }.run().await
     }
 
-    fn request(&self) -> Result<Request<Full<Bytes>>, String> {
+    fn request(&self) -> Result<Request<Full<Bytes>>, ProbeError> {
         let method = Method::from_bytes(self.method.as_bytes());
-        let method = method.map_err(|_| format!("`{}` is not an HTTP method", self.method))?;
+        let method = method.map_err(|_| ProbeError::Method(self.method.to_owned()))?;
         let mut request = Request::builder().method(method).uri(self.path);
-        let own = |name: &header::HeaderName| !self.headers.keys().any(|key| key.eq_ignore_ascii_case(name.as_str()));
+        let is_unset =
+            |name: &header::HeaderName| !self.headers.keys().any(|key| key.eq_ignore_ascii_case(name.as_str()));
         for (name, values) in self.headers {
             request = values.iter().fold(request, |request, value| request.header(name, value));
         }
-        if own(&header::HOST) {
+        if is_unset(&header::HOST) {
             request = request.header(header::HOST, self.target.to_string());
         }
-        if own(&header::USER_AGENT) {
+        if is_unset(&header::USER_AGENT) {
             request = request.header(header::USER_AGENT, concat!("meshctl-check/", env!("CARGO_PKG_VERSION")));
         }
         let request = request.header(header::CONNECTION, "close").body(Full::from(self.body.to_owned()));
-        request.map_err(|error| format!("`{}` cannot be asked for: {error}", self.path))
+        request.map_err(|source| ProbeError::Request { path: self.path.to_owned(), source })
     }
 
     /// Status 2xx is passing, 429 a warning, everything else critical.

@@ -4,17 +4,22 @@
 //! No probe outlives its timeout, and responses are bounded in size.
 
 mod connect;
+mod error;
 mod grpc;
 mod http;
+mod plan;
 mod probe;
-pub(crate) mod tracker;
+#[cfg(test)]
+mod tests;
+mod tracker;
 
-pub(crate) use connect::Io;
-pub use probe::probe;
+pub use plan::{CheckPlan, CheckProtocol};
+pub use tracker::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
 
-use crate::allocs::CheckPlan;
+use crate::util::clock::human;
 use drivers::TaskHandle;
 use model::{Check, CheckKind, Health};
+use probe::probe;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -101,7 +106,7 @@ impl CheckPool {
         Self { commands, runs: Arc::default() }
     }
 
-    /// Registers a check. `known` is its last known health. `stagger` in 0.0..1.0 spreads the first probes
+    /// Registers a check. `stagger` in 0.0..1.0 spreads the first probes
     /// over the interval, or over a second if that is shorter.
     pub fn watch(
         &self,
@@ -199,7 +204,7 @@ impl Pool {
             let Some(entry) = self.entries.get(&run).filter(|entry| entry.due == at) else { continue };
             if entry.plan.check.kind == CheckKind::Ttl {
                 let interval = entry.plan.check.interval;
-                self.send_result(run, ProbeResult::critical(format!("nothing was said for {interval:?}")));
+                self.send_result(run, ProbeResult::critical(format!("TTL expired: no update for {}", human(interval))));
                 self.schedule(run, interval);
             } else {
                 self.ready.push_back(run);
@@ -259,6 +264,3 @@ impl Pace {
         }
     }
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,10 +1,12 @@
 //! Performs a single probe of a check.
 
-use super::connect::resolve;
+use super::connect::{self, resolve};
+use super::error::ProbeError;
 use super::http::{HttpProbe, REDIRECTS_MAX};
-use super::{ProbeResult, connect, grpc};
-use crate::allocs::{CheckPlan, CheckProtocol};
+use super::{CheckPlan, CheckProtocol, ProbeResult, grpc};
+use crate::util::clock::human;
 use crate::util::task_exec::{self, ExecResult};
+use bpf_loader::one_line;
 use drivers::TaskHandle;
 use model::{CheckKind, CheckTls, Health};
 use std::io;
@@ -22,7 +24,7 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
         };
         match (&plan.protocol, target) {
             (CheckProtocol::FromKind, _) => {}
-            (_, None) => return Err("nothing to ask".to_owned()),
+            (_, None) => return Err(ProbeError::NoTarget),
             (CheckProtocol::Udp, Some(target)) => return udp(target, plan.check.timeout / 2).await,
             (CheckProtocol::Tls(tls), Some(target)) => {
                 connect::connect(target, Some(tls), None).await?;
@@ -38,19 +40,19 @@ pub async fn probe(plan: &CheckPlan, task: Option<&TaskHandle>) -> ProbeResult {
             }
             (CheckKind::Grpc { service, tls }, Some(target)) => grpc::check(target, service, tls.as_ref()).await,
             (CheckKind::Script { command, args }, _) => match task {
-                Some(task) => task_exec::run(task, std::iter::once(command).chain(args)).await.map(script_result),
-                None => Err("the task that the script is to run in does not run".to_owned()),
+                Some(task) => Ok(script_result(task_exec::run(task, std::iter::once(command).chain(args)).await?)),
+                None => Err(ProbeError::TaskNotRunning),
             },
-            (CheckKind::Ttl, _) | (_, None) => Err("nothing to ask".to_owned()),
+            (CheckKind::Ttl, _) | (_, None) => Err(ProbeError::NoTarget),
         }
     };
     match timeout(plan.check.timeout, attempt).await {
         Ok(Ok(result)) => result,
-        Ok(Err(output)) => ProbeResult { health: Health::Critical, output },
+        Ok(Err(error)) => ProbeResult::critical(one_line(&error)),
         Err(_) => {
-            let request = plan.host.clone().or(plan.target.map(|target| target.to_string()));
-            let whom = request.unwrap_or_else(|| "the script".to_owned());
-            ProbeResult::critical(format!("no answer from {whom} within {:?}", plan.check.timeout))
+            let address = plan.host.clone().or(plan.target.map(|target| target.to_string()));
+            let peer = address.unwrap_or_else(|| "the script".to_owned());
+            ProbeResult::critical(format!("timed out after {} waiting for {peer}", human(plan.check.timeout)))
         }
     }
 }
@@ -65,9 +67,8 @@ fn script_result(exit: ExecResult) -> ProbeResult {
     ProbeResult { health, output }
 }
 
-/// Passes also if nobody answers in time, as most servers answer only what they understand. A host without one refuses the
-/// datagram.
-async fn udp(target: SocketAddr, wait: Duration) -> Result<ProbeResult, String> {
+/// Also passes without a reply, because most servers ignore an empty datagram. A closed port refuses it with ICMP.
+async fn udp(target: SocketAddr, wait: Duration) -> Result<ProbeResult, ProbeError> {
     let any = if target.is_ipv4() { IpAddr::from(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let request = async {
         let socket = UdpSocket::bind((any, 0)).await?;
@@ -75,25 +76,25 @@ async fn udp(target: SocketAddr, wait: Duration) -> Result<ProbeResult, String> 
         socket.send(&[]).await?;
         timeout(wait, socket.recv(&mut [0])).await.ok().transpose()
     };
-    let reply = request.await.map_err(|error: io::Error| format!("{target} takes no datagrams: {error}"))?;
-    let found = if reply.is_some() { "answers" } else { "does not refuse the datagram" };
+    let reply = request.await.map_err(|source: io::Error| ProbeError::Udp { target, source })?;
+    let found = if reply.is_some() { "replied" } else { "did not refuse the datagram" };
     Ok(ProbeResult::passing(format!("{target} {found}")))
 }
 
-async fn http2_ping(target: SocketAddr, tls: Option<&CheckTls>) -> Result<ProbeResult, String> {
+async fn http2_ping(target: SocketAddr, tls: Option<&CheckTls>) -> Result<ProbeResult, ProbeError> {
     let stream = connect::connect(target, tls, Some(b"h2")).await?;
-    let failed = |error: h2::Error| format!("no HTTP/2 with {target}: {error}");
+    let failed = |source| ProbeError::Http2 { target, source };
     // The connection ends when the last sender does.
     let (_sender, mut connection) = h2::client::handshake(stream).await.map_err(failed)?;
-    let Some(mut pings) = connection.ping_pong() else { return Err("nothing to ask".to_owned()) };
+    let Some(mut pings) = connection.ping_pong() else { return Err(ProbeError::NoTarget) };
     tokio::select! {
         pong = pings.ping(h2::Ping::opaque()) => pong.map_err(failed)?,
-        exit = connection => return Err(exit.err().map_or_else(|| format!("{target} hangs up"), failed)),
+        exit = connection => return Err(exit.err().map_or(ProbeError::Closed(target), failed)),
     };
-    Ok(ProbeResult::passing(format!("{target} answers the ping")))
+    Ok(ProbeResult::passing(format!("{target} answered the HTTP/2 ping")))
 }
 
-async fn tcp(target: SocketAddr) -> Result<ProbeResult, String> {
+async fn tcp(target: SocketAddr) -> Result<ProbeResult, ProbeError> {
     connect::tcp(target).await?;
     Ok(ProbeResult::passing(format!("connected to {target}")))
 }

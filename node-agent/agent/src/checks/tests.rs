@@ -1,5 +1,4 @@
 use super::*;
-use crate::allocs::CheckProtocol;
 use model::CheckTls;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -107,14 +106,14 @@ async fn redirects_are_followed() {
     while requests.try_recv().is_ok() {
         count += 1;
     }
-    assert_eq!(count, 11, "and no more");
+    assert_eq!(count, 11, "one request and ten redirects");
 }
 
 #[tokio::test]
 async fn silence_garbage_and_huge_heads_are_critical_in_time() {
     let silent = health(b"").await;
     assert_eq!(silent.0, Health::Critical);
-    assert!(silent.1.contains("within 300ms"), "{}", silent.1);
+    assert!(silent.1.contains("timed out after 300ms"), "{}", silent.1);
     assert_eq!(health(b"SSH-2.0-OpenSSH_9\r\n\r\n").await.0, Health::Critical);
     let huge: &'static [u8] =
         Box::leak([b"HTTP/1.1 200 OK\r\nx: ".as_slice(), &[b'y'; 100_000]].concat().into_boxed_slice());
@@ -150,7 +149,7 @@ async fn tcp_needs_a_listener() {
     let closed = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
     let result = probe(&plan(CheckKind::Tcp, Some(closed)), None).await;
     assert_eq!(result.health, Health::Critical);
-    assert!(result.output.contains("cannot connect"), "{}", result.output);
+    assert!(result.output.contains("failed to connect"), "{}", result.output);
 }
 
 /// A TLS server with a self-signed certificate.
@@ -230,7 +229,7 @@ async fn thousands_of_checks_share_one_pool_and_stop_when_dropped() {
     drop(running);
     drop(results);
     let quiet = async { while received.recv().await.is_some() {} };
-    tokio::time::timeout(Duration::from_secs(5), quiet).await.expect("nothing is watched any more");
+    tokio::time::timeout(Duration::from_secs(5), quiet).await.expect("all checks have stopped");
 }
 
 #[tokio::test(start_paused = true)]
@@ -308,7 +307,7 @@ async fn grpc_check_calls_the_health_service() {
     let not_serving = run(2, "web").await;
     assert!(not_serving.0 == Health::Critical && not_serving.1.contains("not serving"), "{}", not_serving.1);
     let unknown = run(1, "other").await;
-    assert!(unknown.0 == Health::Critical && unknown.1.contains("knows no service"), "{}", unknown.1);
+    assert!(unknown.0 == Health::Critical && unknown.1.contains("service `other` not found"), "{}", unknown.1);
     let (plain, _requests) = serve(b"HTTP/1.1 200 OK\r\n\r\n").await;
     let mut wrong = self::plan(CheckKind::Grpc { service: String::new(), tls: None }, Some(plain));
     wrong.check.timeout = Duration::from_secs(2);

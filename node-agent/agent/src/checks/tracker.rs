@@ -10,6 +10,7 @@ pub const CHECK_OUTPUT_BYTES_MAX: usize = 4096;
 
 const NO_STREAK: (Ordering, u32) = (Ordering::Equal, 0);
 
+// These outputs are stored, and identify the phase when a check is restored.
 const NO_RESULT_YET: &str = "no result yet";
 const NOT_RUNNING: &str = "not all tasks of the service are running";
 
@@ -69,7 +70,7 @@ impl CheckTracker {
         self.state = CheckState { health, output: NO_RESULT_YET.to_owned(), changed_at: now };
     }
 
-    /// Takes a result in. The reported state changes only with the health, and with the first result.
+    /// Applies a result. The reported state changes only with the health, and with the first result.
     pub fn on_result(&mut self, check: &Check, now: Timestamp, health: Health, mut output: String) {
         let first = std::mem::replace(&mut self.phase, Phase::Known) == Phase::Unknown;
         let trend = health.cmp(&self.state.health);
@@ -209,8 +210,8 @@ mod tests {
         let failing: Vec<bool> = [10, 29, 31, 41, 50].map(|secs| wants(secs, CRIT)).into();
         assert_eq!(failing, [false; 5], "the grace ends at 30 s, and the limit is two intervals later");
         assert!(wants(51, CRIT));
-        assert!(!wants(52, CRIT), "counted anew");
-        assert!(!wants(60, WARN) && !wants(100, WARN), "a warning is no failure here, and forgives");
+        assert!(!wants(52, CRIT), "the count starts over");
+        assert!(!wants(60, WARN) && !wants(100, WARN), "an ignored warning resets the count");
         assert!(!wants(101, CRIT));
     }
 }

@@ -1,11 +1,12 @@
-//! Requests data from the servers that tasks need: keys, variables and details of services for templates, the
+//! RPC client for data that tasks need from the servers: keys, variables and details of services for templates, the
 //! parameters for mounting CSI volumes, and disks of earlier allocations on other nodes.
 //!
 //! Lookups of keys and variables are blocking queries: they wait until there is a newer version than the caller has.
 
+pub use crate::util::grpc::RpcError;
+
+use super::SessionStatus;
 use crate::cluster::enroll::NodeCredentials;
-use crate::cluster::session::SessionStatus;
-use crate::daemons::ingress::OVERRIDES;
 use futures::{Stream, StreamExt};
 use model::{AllocId, MountOptions};
 use pki::ConnectionPool;
@@ -22,6 +23,9 @@ use tonic::{Code, Request, Response, Status};
 use wire::pb;
 use wire::pb::agents_client::AgentsClient;
 use wire::pb::watch_request::What;
+
+/// Prefix of the keys in which operators override HTTP routes.
+pub const ROUTE_OVERRIDES_PREFIX: &str = "fabio/config";
 
 /// Added to the timeout of a blocking query for network latency.
 const QUERY_TIMEOUT_MARGIN: Duration = Duration::from_secs(10);
@@ -74,6 +78,20 @@ pub enum Lookup {
     Intentions,
 }
 
+impl Lookup {
+    fn kind(&self) -> &'static str {
+        match self {
+            Self::Key { .. } | Self::Keys { .. } => "keys",
+            Self::RouteOverrides => "route overrides",
+            Self::Variable { .. } | Self::Variables { .. } => "variables",
+            Self::Service { .. } => "service",
+            Self::Anonymous => "anonymous policy",
+            Self::Drained => "drain status",
+            Self::Intentions => "intentions",
+        }
+    }
+}
+
 pub type Entries = BTreeMap<String, Vec<u8>>;
 
 /// The result of a lookup, and the index to pass to the next one.
@@ -97,14 +115,17 @@ pub struct ClaimedVolume {
     pub secrets: BTreeMap<String, String>,
 }
 
-/// Why the disk of the previous allocation cannot be transferred. Each reason is a full sentence.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// Why the disk of the previous allocation cannot be transferred, with the message of the server or the unpacker.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DiskTransferError {
     /// The previous allocation still writes to the disk.
+    #[error("{0}")]
     InUse(String),
     /// The node that has the disk cannot be reached now.
+    #[error("{0}")]
     Unreachable(String),
     /// The disk is lost; retrying does not help.
+    #[error("{0}")]
     Lost(String),
 }
 
@@ -144,7 +165,7 @@ impl ServerClient {
         reply.await.map(lookup_result)
     }
 
-    /// Calls `tell` with the current value and again after each change; with `None` if the servers
+    /// Calls `on_change` with the current value and again after each change; with `None` if the servers
     /// do not support the lookup.
     pub async fn follow(&self, what: &Lookup, on_change: impl Fn(Option<Entries>)) {
         let (mut index, mut has_value) = (0, false);
@@ -156,7 +177,11 @@ impl ServerClient {
                     on_change(found.entries);
                 }
                 Err(status) => {
-                    tracing::debug!(?what, reason = status.message(), "no server says what there is");
+                    tracing::debug!(
+                        lookup = what.kind(),
+                        error = status.message(),
+                        "blocking query failed; will retry"
+                    );
                     if !has_value && is_final(status.code()) {
                         has_value = true;
                         on_change(None);
@@ -176,14 +201,14 @@ impl ServerClient {
         }
     }
 
-    /// Claims a CSI volume for an allocation. The error is a full sentence.
-    pub async fn claim_volume(&self, alloc_id: AllocId, volume: &str) -> Result<ClaimedVolume, String> {
+    /// Claims a CSI volume for an allocation.
+    pub async fn claim_volume(&self, alloc_id: AllocId, volume: &str) -> Result<ClaimedVolume, RpcError> {
         let message = pb::ClaimRequest { alloc_id: alloc_id.0.as_bytes().to_vec(), volume: volume.to_owned() };
         let reply = self.call(|mut client| {
             let request = with_timeout(CLAIM_TIMEOUT, message.clone());
             async move { client.claim(request).await }
         });
-        let reply = reply.await.map_err(|status| status.message().to_owned())?;
+        let reply = reply.await.map_err(RpcError)?;
         let pb::MountOptions { fs_type, flags } = reply.mount.unwrap_or_default();
         Ok(ClaimedVolume {
             plugin: reply.plugin,
@@ -206,13 +231,13 @@ impl ServerClient {
         reply.await.map(|reply| reply.token)
     }
 
-    /// Requests a certificate for a service of an allocation on this node. The error is a full sentence.
+    /// Requests a certificate for a service of an allocation on this node.
     pub async fn sign_service_certificate(
         &self,
         alloc_id: AllocId,
         service: &str,
         request_pem: &str,
-    ) -> Result<String, String> {
+    ) -> Result<String, RpcError> {
         let message = pb::CertifyRequest {
             alloc_id: alloc_id.0.as_bytes().to_vec(),
             service: service.to_owned(),
@@ -222,7 +247,7 @@ impl ServerClient {
             let request = with_timeout(CERTIFY_TIMEOUT, message.clone());
             async move { client.certify(request).await }
         });
-        reply.await.map(|reply| reply.certificate_pem).map_err(|status| status.message().to_owned())
+        reply.await.map(|reply| reply.certificate_pem).map_err(RpcError)
     }
 
     /// The cluster's CAs in PEM, the signing one first.
@@ -230,7 +255,7 @@ impl ServerClient {
         self.credentials.ca_pem()
     }
 
-    /// Streams what the previous allocation kept on its disk, on another node, as an archive in parts.
+    /// Streams the previous allocation's disk from another node, as an archive in chunks.
     pub async fn fetch_previous_disk(
         &self,
         alloc_id: AllocId,
@@ -241,8 +266,9 @@ impl ServerClient {
         let channel =
             self.credentials.channel(server).map_err(|error| DiskTransferError::Unreachable(error.to_string()))?;
         let message = pb::InheritRequest { alloc_id: alloc_id.0.as_bytes().to_vec() };
-        let parts = AgentsClient::new(channel).inherit(message).await?.into_inner();
-        Ok(parts.map(|part| part.map(|part| part.data).map_err(|status| io::Error::other(status.message().to_owned()))))
+        let chunks = AgentsClient::new(channel).inherit(message).await?.into_inner();
+        Ok(chunks
+            .map(|chunk| chunk.map(|chunk| chunk.data).map_err(|status| io::Error::other(status.message().to_owned()))))
     }
 
     /// Whether this node has a session with a server. Without one, calls may take seconds and then fail.
@@ -326,7 +352,7 @@ fn request_of(what: &Lookup, index: u64, wait: Duration) -> pb::WatchRequest {
     let what = match what.clone() {
         Lookup::Key { key, .. } => What::Key(key),
         Lookup::Keys { prefix, .. } => What::Prefix(prefix),
-        Lookup::RouteOverrides => What::Prefix(OVERRIDES.to_owned()),
+        Lookup::RouteOverrides => What::Prefix(ROUTE_OVERRIDES_PREFIX.to_owned()),
         Lookup::Anonymous => What::Anonymous(pb::Done {}),
         Lookup::Drained => What::Drained(pb::Done {}),
         Lookup::Intentions => What::Intentions(pb::Done {}),

@@ -1,5 +1,4 @@
-//! Where the configured servers are. A name may have several addresses, and others after a while; so may the machines
-//! that a cloud is asked for.
+//! Resolves the configured servers. A DNS name or cloud query may yield several addresses, which may change over time.
 
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,14 +9,14 @@ use tokio::time::timeout;
 
 type Resolved = Vec<(String, std::io::Result<Vec<SocketAddr>>)>;
 
-/// The servers as they are configured, `host:port` or a query to a cloud each, with the addresses that are known of them.
+/// The configured servers (`host:port` or a cloud query each) with their last known addresses.
 #[derive(Debug)]
 pub struct ServerDiscovery {
     names: Vec<String>,
     known: BTreeMap<String, Vec<SocketAddr>>,
-    /// Names that had no address at the last look-up.
+    /// Names whose last resolution failed.
     unresolved: BTreeSet<String>,
-    /// A look-up that took longer than its caller could wait.
+    /// A resolution that outlasted its caller's time limit.
     running: Option<JoinHandle<Resolved>>,
 }
 
@@ -26,8 +25,7 @@ impl ServerDiscovery {
         Self { names, known: BTreeMap::new(), unresolved: BTreeSet::new(), running: None }
     }
 
-    /// Looks up all names again, and returns the addresses. If name servers do not answer within this time, they are
-    /// those from before.
+    /// Resolves all names again and returns the addresses, or the previous ones if that takes longer than `limit`.
     pub async fn resolve(&mut self, limit: Duration) -> Vec<SocketAddr> {
         let names = &self.names;
         let running = self.running.get_or_insert_with(|| tokio::spawn(resolve_all(names.clone())));
@@ -48,7 +46,7 @@ impl ServerDiscovery {
                 Err(error) => {
                     if self.unresolved.insert(name.clone()) {
                         let name = cloud::redact(&name);
-                        tracing::warn!(name, %error, "servers: the address cannot be looked up; it is tried again");
+                        tracing::warn!(name, %error, "failed to resolve server address; will retry");
                     }
                 }
             }

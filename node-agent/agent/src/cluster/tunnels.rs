@@ -2,7 +2,8 @@
 //! server when the session asks for it.
 
 use crate::cluster::client::ServerClient;
-use crate::cluster::enroll::NodeCredentials;
+use crate::cluster::enroll::{CallError, NodeCredentials};
+use crate::util::grpc::RpcError;
 use axum::Router;
 use axum::http::StatusCode;
 use http_util::HttpError;
@@ -16,6 +17,7 @@ use tokio::time::timeout;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
+use tracing::Instrument;
 use wire::pb;
 
 /// Maximum number of open tunnels; terminals and followed logs keep theirs for long. Further requests
@@ -44,16 +46,17 @@ impl Tunnels {
         let permit = Arc::clone(&self.permits).try_acquire_owned().ok();
         let router = if permit.is_some() { self.router.clone() } else { Router::new().fallback(busy) };
         let credentials = self.credentials.clone();
-        self.open.spawn(async move {
+        let tunnel = async move {
             let _permit = permit;
-            if let Err(reason) = serve(&credentials, server, id, router).await {
-                tracing::warn!(%server, reason, "a request of this server cannot be answered");
+            if let Err(error) = serve(&credentials, server, id, router).await {
+                tracing::warn!(%server, %error, "failed to open a tunnel for a forwarded request");
             }
-        });
+        };
+        self.open.spawn(tunnel.in_current_span());
     }
 }
 
-/// Forwards requests from this node to the servers, for users who ask here for what only servers can answer.
+/// Forwards requests from this node to the servers, for routes that only servers can answer.
 impl ServerClient {
     /// Opens a stream on which a server answers HTTP. Its connection may be shared with requests of other users.
     pub async fn open_http_stream(&self) -> Result<DuplexStream, HttpError> {
@@ -64,40 +67,41 @@ impl ServerClient {
                 opened => opened,
             }
         });
-        let opened = opened.await.unwrap_or_else(|_| Err(Status::unavailable("none answers in time")));
+        let opened = opened.await.unwrap_or_else(|_| Err(Status::unavailable("timed out")));
         opened.map_err(|status| match status.code() {
             Code::PermissionDenied => HttpError::forbidden(status.message()),
-            _ => HttpError::internal(format!("the servers cannot be asked: {}", status.message())),
+            _ => HttpError::internal(format!("failed to reach the servers: {}", status.message())),
         })
     }
 
     async fn open_stream(&self) -> Result<DuplexStream, Status> {
         let opened = self.call_streaming(|mut client| async move {
-            let (to, parts) = mpsc::channel(CHUNKS_MAX);
-            let inbound = client.api(ReceiverStream::new(parts)).await?;
+            let (to, chunks) = mpsc::channel(CHUNKS_MAX);
+            let inbound = client.api(ReceiverStream::new(chunks)).await?;
             Ok(inbound.map(|inbound| (inbound, to)))
         });
         let ((inbound, to), connection) = opened.await?;
         // Hold the connection until the stream has ended, so that the stream counts as one of its calls.
-        let inbound = inbound.map(move |part| {
+        let inbound = inbound.map(move |chunk| {
             let _held = &connection;
-            part
+            chunk
         });
         Ok(http_util::byte_stream(inbound, to))
     }
 }
 
 async fn busy() -> (StatusCode, String) {
-    let text = format!("this node answers {TUNNELS_MAX} requests already; close some terminals or logs");
+    let text =
+        format!("too many open requests on this node (limit {TUNNELS_MAX}); close some exec sessions or log streams");
     (StatusCode::TOO_MANY_REQUESTS, text)
 }
 
-async fn serve(credentials: &NodeCredentials, server: SocketAddr, id: u64, router: Router) -> Result<(), String> {
-    let channel = credentials.channel(server).map_err(|error| error.to_string())?;
-    let (to, parts) = mpsc::channel(CHUNKS_MAX);
+async fn serve(credentials: &NodeCredentials, server: SocketAddr, id: u64, router: Router) -> Result<(), CallError> {
+    let channel = credentials.channel(server)?;
+    let (to, chunks) = mpsc::channel(CHUNKS_MAX);
     let _ = to.send(pb::TunnelPart { data: Vec::new(), id: Some(id), node_id: None }).await;
     let mut client = pb::agents_client::AgentsClient::new(channel);
-    let inbound = client.tunnel(ReceiverStream::new(parts)).await.map_err(|status| status.message().to_owned())?;
+    let inbound = client.tunnel(ReceiverStream::new(chunks)).await.map_err(RpcError)?;
     http_util::serve_connection(http_util::byte_stream(inbound.into_inner(), to), router).await;
     Ok(())
 }

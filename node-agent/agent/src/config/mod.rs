@@ -1,11 +1,13 @@
 //! Configuration of an agent. `preflight` validates it before anything on the machine changes.
 
-use crate::allocs::GcLimits;
-use crate::allocs::cni::CniDirectories;
-use crate::allocs::vault::VaultConfig;
-use crate::daemons::resolver::Recursion;
-use crate::http::metrics::telemetry::Telemetry;
-use crate::node::host_networks::NetworkRule;
+mod sections;
+
+pub use sections::{
+    CniDirectories, GcLimits, HostLabel, JoinConfig, LifecycleConfig, NetworkRule, NodeLimits, Recursion, Telemetry,
+    VaultConfig,
+};
+
+use crate::util::system::hostname;
 use cloud::Cloud;
 use drivers::DockerOptions;
 use ipnet::IpNet;
@@ -30,7 +32,7 @@ pub struct AgentConfig {
     /// Cores that tasks cannot reserve.
     pub reserved_cores: BTreeSet<u16>,
     pub meta: BTreeMap<String, String>,
-    /// Where some servers' RPC is, as `host:port`; the others are learned from them.
+    /// RPC addresses of some servers, as `host:port`; the others are learned from them.
     pub servers: Vec<String>,
     /// Join token. Needed only for the first start: later ones have a certificate.
     pub token: Option<String>,
@@ -39,19 +41,19 @@ pub struct AgentConfig {
     /// The interface that carries `address` and gets the XDP program. `None`, as in `dev`, leaves all real
     /// interfaces alone.
     pub uplink: Option<String>,
-    /// Whether `address` is just what the uplink had at the start. When that gets another one, the agent fails, so as to be
-    /// started with it.
+    /// Whether `address` was taken from the uplink at startup. If the uplink's address changes, the agent exits, so
+    /// that it is restarted with the new one.
     pub follows_uplink: bool,
     /// Whether allocations reach nodes on the uplink's own link without a tunnel.
     pub plain_routes: bool,
     /// Whether to change the uplink's settings to what its driver needs for native XDP.
     pub tune_uplink: bool,
-    /// Clients that may reach virtual addresses through this node, besides the mesh and its nodes.
+    /// Clients that may reach virtual addresses through this node, besides the overlay and its nodes.
     pub vip_clients: Vec<IpNet>,
-    /// Number of concurrent connections that newly created kernel tables have room for. `None` derives it
+    /// Number of concurrent connections that newly created BPF maps can hold. `None` derives it
     /// from the machine's size.
     pub flows: Option<u32>,
-    /// The first of the node's ports for connections to instances outside the mesh; they may have all above it.
+    /// The lowest source port for connections to external services; all ports above it may be used.
     pub external_ports_from: u16,
     /// A directory on bpffs. The node's pins are in a subdirectory of their own.
     pub pin_root: PathBuf,
@@ -65,11 +67,11 @@ pub struct AgentConfig {
     pub acl: bool,
     /// Address of Consul's API.
     pub consul_bind: SocketAddr,
-    /// An additional address for DNS, besides port 53 of the node's mesh address.
+    /// An additional address for DNS, besides port 53 of the node's overlay address.
     pub dns_bind: SocketAddr,
     /// The DNS zone; by default `cluster`.
     pub dns_domain: String,
-    /// The DNS of a Consul that still runs: it is asked for names under `.consul` that the cluster does not have.
+    /// DNS servers of a Consul cluster that is still running. Unknown names under `.consul` are forwarded there.
     pub dns_consul: Vec<SocketAddr>,
     /// Where DNS looks up names outside the cluster, and for whom besides allocations.
     pub dns_recursion: Recursion,
@@ -84,8 +86,7 @@ pub struct AgentConfig {
     pub raw_exec: bool,
     /// Capabilities that isolated tasks may have, by driver, replacing the default set.
     pub allow_caps: BTreeMap<String, BTreeSet<String>>,
-    /// Options for the services of Docker and Podman. Where images are recorded follows from the data
-    /// directory.
+    /// Options for the services of Docker and Podman. Their image records are kept in the data directory.
     pub docker: DockerOptions,
     pub podman: DockerOptions,
     /// Directories of the node that `file://` artifacts may be read from.
@@ -94,7 +95,7 @@ pub struct AgentConfig {
     pub host_volumes: BTreeMap<String, HostVolume>,
     /// Ports of the node that tasks may use.
     pub ports: NodePorts,
-    /// Networks that jobs ask for ports of, by name.
+    /// Host networks in which jobs can reserve ports, by name.
     pub host_networks: BTreeMap<String, NetworkRule>,
     /// Where the networks of mode `cni/NAME` and their plugins are.
     pub cni: CniDirectories,
@@ -114,29 +115,14 @@ pub struct AgentConfig {
     /// The binary with the hidden `supervise` and `task-init` commands, normally this one.
     pub supervisor: PathBuf,
     /// Where the join token comes from, and when the node drains itself.
-    pub lifecycle: crate::LifecycleConfig,
-}
-
-/// How much of the machine tasks may use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NodeLimits {
-    /// Replaces the detected value.
-    pub cpu_mhz: Option<u64>,
-    pub memory_mb: Option<u64>,
-    pub reserved_cpu_mhz: u64,
-    pub reserved_memory_mb: u64,
-    pub reserved_disk_mb: u64,
-}
-
-impl Default for NodeLimits {
-    /// By default, reserves enough memory that tasks cannot starve the agent and the system.
-    fn default() -> Self {
-        let (reserved_cpu_mhz, reserved_memory_mb, reserved_disk_mb) = (0, 128, 0);
-        Self { cpu_mhz: None, memory_mb: None, reserved_cpu_mhz, reserved_memory_mb, reserved_disk_mb }
-    }
+    pub lifecycle: LifecycleConfig,
 }
 
 impl AgentConfig {
+    pub fn join(&self) -> JoinConfig {
+        JoinConfig { name: self.name.clone(), servers: self.servers.clone(), token: self.token.clone() }
+    }
+
     /// Settings that differ and take effect only when the agent restarts, by their names in configuration
     /// files.
     pub fn changes_needing_restart(&self, other: &Self) -> Vec<&'static str> {
@@ -188,7 +174,7 @@ impl AgentConfig {
         Self {
             data_dir: PathBuf::from("/var/lib/meshctl/agent"),
             cloud: None,
-            name: crate::node::fingerprint::hostname(),
+            name: hostname(),
             datacenter: "dc1".to_owned(),
             class: String::new(),
             pool: "default".to_owned(),
@@ -234,7 +220,7 @@ impl AgentConfig {
             disk_limits: config::DiskLimits::Explicit,
             container_disk_limits: false,
             supervisor: PathBuf::from("/proc/self/exe"),
-            lifecycle: crate::LifecycleConfig::default(),
+            lifecycle: LifecycleConfig::default(),
         }
     }
 }

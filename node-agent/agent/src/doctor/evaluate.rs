@@ -1,11 +1,13 @@
-//! Evaluates the facts. Pure functions, so that every sentence shown to users can be tested.
+//! Evaluates the facts. Pure functions, so that every message shown to users can be tested.
 
 use super::facts::{Disk, Facts, Port, Uplink};
 use super::xdp;
 use crate::net::limits::{self, Adjustment, Support};
 use crate::preflight::KERNEL_MIN;
+use crate::util::system::parse_kernel_version;
 use bpf_loader::netdev::nic::Nic;
 use model::DriverStatus;
+use std::io;
 use std::time::Duration;
 
 /// Size of the headers that the tunnel adds to a packet.
@@ -54,7 +56,7 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
     let mut findings = vec![privileges(facts), kernel(facts), jit(facts), bpffs(facts), cgroups(facts), clock(facts)];
     findings.extend(match &facts.uplink {
         Some(uplink) => network(uplink, facts),
-        None => vec![Finding::warning("uplink", "no interface was named or found", "name it with -uplink")],
+        None => vec![Finding::warning("uplink", "no interface is configured or detected", "set it with -uplink")],
     });
     findings.push(files(facts));
     findings.extend(facts.disk.as_ref().map(disk));
@@ -67,16 +69,17 @@ pub fn evaluate(facts: &Facts) -> Vec<Finding> {
 }
 
 fn privileges(facts: &Facts) -> Finding {
-    match facts.is_root {
-        true => Finding::good("rights", "root"),
-        false => Finding::problem("rights", "not root", "run the agent, and this command, as root"),
+    if facts.is_root {
+        Finding::good("rights", "root")
+    } else {
+        Finding::problem("rights", "not root", "run the agent, and this command, as root")
     }
 }
 
 fn kernel(facts: &Facts) -> Finding {
     let (major, minor) = KERNEL_MIN;
     let found = format!("kernel {}", facts.kernel);
-    match crate::preflight::parse_kernel_version(&facts.kernel) {
+    match parse_kernel_version(&facts.kernel) {
         Some(version) if version < KERNEL_MIN => Finding::problem(
             "kernel",
             found,
@@ -99,43 +102,50 @@ fn jit(facts: &Facts) -> Finding {
 
 fn bpffs(facts: &Facts) -> Finding {
     let path = facts.pin_root.display();
-    match facts.has_bpffs {
-        true => Finding::good("bpffs", format!("{path} can hold maps and links")),
-        false => Finding::problem(
+    if facts.has_bpffs {
+        Finding::good("bpffs", format!("{path} is on a BPF file system"))
+    } else {
+        Finding::problem(
             "bpffs",
             format!("{path} is not on a BPF file system"),
             "`mount -t bpf bpf /sys/fs/bpf`, and add it to /etc/fstab",
-        ),
+        )
     }
 }
 
 fn cgroups(facts: &Facts) -> Finding {
     match &facts.cgroup_problem {
-        None => Finding::good("cgroups", "tasks can be limited"),
+        None => Finding::good("cgroups", "resource limits are available"),
         Some(problem) => Finding::problem(
             "cgroups",
             problem.clone(),
-            "mount cgroup2 at /sys/fs/cgroup, as systemd does; in a container give it the host's",
+            "mount cgroup2 at /sys/fs/cgroup, as systemd does; in a container, mount the host's",
         ),
     }
 }
 
 fn clock(facts: &Facts) -> Finding {
-    let sync = "run chrony or systemd-timesyncd: certificates are not taken by machines whose clocks differ";
+    let sync = "run chrony or systemd-timesyncd: clock skew makes other machines reject certificates";
     match facts.clock_error {
-        Some(error) if error <= CLOCK_ERROR_MAX => Finding::good("clock", format!("right to {error:?}")),
-        Some(error) => Finding::warning("clock", format!("may be wrong by {error:?}"), sync),
-        None => Finding::warning("clock", "is not synchronised", sync),
+        Some(error) if error <= CLOCK_ERROR_MAX => {
+            Finding::good("clock", format!("synchronized to within {}", millis(error)))
+        }
+        Some(error) => Finding::warning("clock", format!("may be off by up to {}", millis(error)), sync),
+        None => Finding::warning("clock", "not synchronized", sync),
     }
 }
 
 fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
     let name = &uplink.name;
     if !uplink.exists {
-        return vec![Finding::problem("uplink", format!("there is no interface {name}"), "`ip link` lists them")];
+        return vec![Finding::problem(
+            "uplink",
+            format!("interface {name} not found"),
+            "list the interfaces with `ip link`",
+        )];
     }
     let Some(address) = uplink.address else {
-        let advice = format!("give it one: `ip address add ADDRESS/LENGTH dev {name}`");
+        let advice = format!("add one with `ip address add ADDRESS/LENGTH dev {name}`");
         return vec![Finding::problem("uplink", format!("{name} has no IPv4 address"), advice)];
     };
     vec![
@@ -150,26 +160,26 @@ fn network(uplink: &Uplink, facts: &Facts) -> Vec<Finding> {
 fn network_missing(name: &str) -> Finding {
     Finding::warning(
         "host network",
-        format!("no IPv4 address of this machine belongs to host_network {name:?}"),
-        "jobs that ask for it run elsewhere: compare its `cidr` and `interface` with `ip -4 addr`",
+        format!("no IPv4 address of this machine belongs to host_network `{name}`"),
+        "jobs that require it are not placed here; compare its `cidr` and `interface` with `ip -4 addr`",
     )
 }
 
 fn host_resource_missing(missing: &str) -> Finding {
-    let advice = "mount the disk, bring back its file server, load the device's driver, or correct the path; \
-                  jobs that ask for it run elsewhere";
+    let advice = "mount the disk, restore its file server, load the device's driver, or correct the path; \
+                  jobs that require it are not placed here";
     Finding::warning("host resources", missing, advice)
 }
 
 fn mtu(uplink: &Uplink) -> Finding {
     let (name, mtu) = (&uplink.name, uplink.mtu);
     let inner = mtu.saturating_sub(TUNNEL_BYTES);
-    let found = format!("{name} carries {mtu} bytes, allocations {inner}");
+    let found = format!("{name} has MTU {mtu}; allocations get {inner}");
     match mtu {
         ..MTU_USUAL => Finding::warning(
             "mtu",
             found,
-            "clients that ignore path MTU discovery hang on large answers; raise the MTU of the link if you can",
+            "clients that ignore path MTU discovery hang on large responses; raise the MTU of the link if you can",
         ),
         _ => Finding::good("mtu", found),
     }
@@ -182,11 +192,11 @@ fn reverse_path(uplink: &Uplink, is_running: bool) -> Finding {
     match uplink.reverse_path_filter {
         1 if is_running => Finding::warning(
             "rp_filter",
-            format!("{name} is strict: processes of this node do not reach services on other nodes"),
-            format!("`sysctl -w net.ipv4.conf.{name}.rp_filter=2`, and so in the files that set it to 1"),
+            format!("{name} is strict: processes on this node cannot reach services on other nodes"),
+            format!("`sysctl -w net.ipv4.conf.{name}.rp_filter=2`, and change the sysctl files that set it to 1"),
         ),
         1 => Finding::good("rp_filter", format!("{name} is strict, until an agent sets it to 2")),
-        _ => Finding::good("rp_filter", format!("{name} takes packets that are answered through another interface")),
+        _ => Finding::good("rp_filter", format!("{name} accepts packets with asymmetric routes")),
     }
 }
 
@@ -195,10 +205,10 @@ fn reverse_path(uplink: &Uplink, is_running: bool) -> Finding {
 fn queues(uplink: &Uplink, cpus: usize) -> Finding {
     let (name, queues) = (&uplink.name, uplink.queues);
     if queues > 1 && uplink.hashes_udp_ports == Some(false) {
-        let found = format!("{name} hands all that a node sends here to one processor");
+        let found = format!("{name} sends all tunnel traffic from one node to a single CPU");
         return Finding::warning("queues", found, format!("`ethtool -N {name} rx-flow-hash udp4 sdfn`"));
     }
-    let found = format!("{name} spreads over {queues} of {cpus} processors");
+    let found = format!("{name} has {queues} receive queues for {cpus} CPUs");
     let most = uplink.card.as_ref().and_then(queues_max);
     let wanted = most.map_or(cpus, |most| cpus.min(most as usize));
     if queues >= wanted {
@@ -206,12 +216,12 @@ fn queues(uplink: &Uplink, cpus: usize) -> Finding {
     }
     let command = match uplink.card.as_ref().filter(|_| most.is_some()) {
         Some(card) => format!("`{}`", Adjustment::Queues(limits::queues(card, wanted as u32)).command(name)),
-        None => format!("`ethtool -L {name} combined {cpus}`, if the card can"),
+        None => format!("`ethtool -L {name} combined {cpus}`, if the NIC supports it"),
     };
-    Finding::warning("queues", found, format!("{command}: one queue is one processor's work"))
+    Finding::warning("queues", found, format!("{command}: each queue is served by one CPU"))
 }
 
-/// The most queues that the card can have without losing native XDP; `None` if it does not tell.
+/// The most queues that the card can have without losing native XDP; `None` if it does not report it.
 fn queues_max(card: &Nic) -> Option<u32> {
     let most = match limits::support(card) {
         Support::Limited(limits) => limits.queues_max(card),
@@ -221,69 +231,79 @@ fn queues_max(card: &Nic) -> Option<u32> {
 }
 
 fn files(facts: &Facts) -> Finding {
-    let found = format!("{} may be open in one process", facts.files_max);
-    match facts.files_max < OPEN_FILES_MIN {
-        true => Finding::warning("open files", found, "set LimitNOFILE=1048576 in the agent's unit"),
-        false => Finding::good("open files", found),
+    let found = format!("the limit is {} per process", facts.files_max);
+    if facts.files_max < OPEN_FILES_MIN {
+        Finding::warning("open files", found, "set LimitNOFILE=1048576 in the agent's unit")
+    } else {
+        Finding::good("open files", found)
     }
 }
 
 fn disk(disk: &Disk) -> Finding {
     let (path, free) = (disk.path.display(), disk.free_mb);
     let found = format!("{free} MB and {} % of the inodes are free at {path}", disk.inodes_free_percent);
-    match free < DISK_FREE_MB_MIN || disk.inodes_free_percent < 5 {
-        true => Finding::warning("disk", found, "make room, or name another data_dir: tasks' files and logs lie there"),
-        false => Finding::good("disk", found),
+    if free < DISK_FREE_MB_MIN || disk.inodes_free_percent < 5 {
+        Finding::warning(
+            "disk",
+            found,
+            "free disk space or choose another data_dir: it holds the tasks' files and logs",
+        )
+    } else {
+        Finding::good("disk", found)
     }
 }
 
 fn port(port: &Port, is_running: bool) -> Finding {
     let number = port.address.port();
-    let (check, place) = (format!("port {number}"), format!("{} for {}", port.address, port.purpose));
+    let (check, listener) = (format!("port {number}"), format!("{} for {}", port.address, port.purpose));
     if port.is_free {
-        return Finding::good(&check, format!("{place} is free"));
+        return Finding::good(&check, format!("{listener} is free"));
     }
     if is_running && port.is_held_by_agent {
-        return Finding::good(&check, format!("{place} is in use; an agent or server runs here"));
+        return Finding::good(&check, format!("{listener} is in use by the running agent or server"));
     }
-    let who = format!("`ss -lntup 'sport = :{number}'` tells by whom; stop it");
-    let found = format!("{place} is in use");
+    let who = format!("find the program with `ss -lntup 'sport = :{number}'` and stop it");
+    let found = format!("{listener} is in use");
     match (port.is_needed, port.is_held_by_agent) {
         (true, true) => Finding::problem(&check, found, format!("{who}, or choose another port")),
-        (true, false) => Finding::problem(&check, found, format!("{who}: a machine has one user of this port")),
+        (true, false) => Finding::problem(&check, found, format!("{who}: this port cannot be shared or changed")),
         (false, _) => Finding::warning(
             &check,
             found,
-            format!("{who}, or choose another port: without one the node does without {}", port.purpose),
+            format!("{who}, or choose another port: otherwise the node runs without {}", port.purpose),
         ),
     }
 }
 
-/// Judges a driver. A node can do without most drivers: jobs are placed where theirs is available.
+/// Evaluates a driver. A node can do without most drivers: jobs are placed where theirs is available.
 fn driver(name: &str, status: &DriverStatus) -> Finding {
     let check = format!("driver {name}");
-    match status.healthy {
-        true => Finding::good(&check, status.description.clone()),
-        false if name == "exec" => {
-            Finding::problem(&check, status.description.clone(), "tasks cannot be isolated here until that is mended")
-        }
-        false => Finding::good(&check, format!("not here: {}", status.description)),
+    if status.healthy {
+        Finding::good(&check, status.description.clone())
+    } else if name == "exec" {
+        Finding::problem(&check, status.description.clone(), "tasks cannot be isolated here until this is fixed")
+    } else {
+        Finding::good(&check, format!("unavailable: {}", status.description))
     }
 }
 
-fn server(address: &str, result: &Result<Duration, String>) -> Finding {
+fn server(address: &str, result: &io::Result<Duration>) -> Finding {
     let check = format!("server {address}");
     match result {
         Ok(took) if *took > SERVER_LATENCY_MAX => {
-            Finding::warning(&check, format!("answers after {took:.0?}"), "servers belong near their nodes")
+            Finding::warning(&check, format!("connected in {}", millis(*took)), "place servers close to their nodes")
         }
-        Ok(took) => Finding::good(&check, format!("answers after {took:.1?}")),
-        Err(reason) => Finding::problem(
+        Ok(took) => Finding::good(&check, format!("connected in {}", millis(*took))),
+        Err(error) => Finding::problem(
             &check,
-            format!("does not answer: {reason}"),
-            "check the address, that the server runs, and that firewalls let this machine reach its port",
+            format!("unreachable: {error}"),
+            "check the address, that the server is running, and that firewalls let this machine reach its port",
         ),
     }
+}
+
+fn millis(duration: Duration) -> String {
+    format!("{:.1} ms", duration.as_secs_f64() * 1000.0)
 }
 
 #[cfg(test)]
@@ -320,7 +340,7 @@ mod tests {
             disk: Some(Disk { path: "/var/lib".into(), free_mb: 50_000, inodes_free_percent: 90 }),
             ports: vec![
                 port(4646, "HTTP", true, true),
-                port(6081, "the tunnel between nodes", false, true),
+                port(6081, "the overlay tunnel", false, true),
                 port(8500, "Consul's API", true, false),
             ],
             networks_missing: Vec::new(),
@@ -349,7 +369,7 @@ mod tests {
     }
 
     fn uplink(change: impl FnOnce(&mut Uplink)) -> impl FnOnce(&mut Facts) {
-        |facts| change(facts.uplink.as_mut().expect("it has one"))
+        |facts| change(facts.uplink.as_mut().expect("the fixture has one"))
     }
 
     #[test]
@@ -362,7 +382,7 @@ mod tests {
         let missing = |facts: &mut Facts| facts.networks_missing = vec!["public".to_owned()];
         check(missing, &[("host network", Level::Warning, "ip -4 addr")]);
         let unmounted =
-            |facts: &mut Facts| facts.host_resources_missing = vec!["host_volume data: it is away".to_owned()];
+            |facts: &mut Facts| facts.host_resources_missing = vec!["host_volume data: not found".to_owned()];
         check(unmounted, &[("host resources", Level::Warning, "mount the disk")]);
     }
 
@@ -376,9 +396,9 @@ mod tests {
         check(uplink(|uplink| uplink.exists = false), &[("uplink", Problem, "ip link")]);
         check(uplink(|uplink| uplink.address = None), &[("uplink", Problem, "ip address add")]);
         check(|facts| facts.ports[0].is_free = false, &[("port 4646", Problem, "ss -lntup")]);
-        check(|facts| facts.ports[1].is_free = false, &[("port 6081", Problem, "one user")]);
+        check(|facts| facts.ports[1].is_free = false, &[("port 6081", Problem, "cannot be shared")]);
         check(
-            |facts| facts.servers[0].1 = Err("refused".to_owned()),
+            |facts| facts.servers[0].1 = Err(io::ErrorKind::ConnectionRefused.into()),
             &[("server 10.0.0.1:4647", Problem, "firewalls")],
         );
     }
@@ -423,7 +443,7 @@ mod tests {
         check(ec2("6.12.0", |_| {}), &[("xdp", Level::Warning, both)]);
         let tuned = |combined| {
             ec2("6.12.0", move |uplink| {
-                let card = uplink.card.as_mut().expect("it has one");
+                let card = uplink.card.as_mut().expect("the fixture has one");
                 (card.mtu, card.queues) = (3498, Queues { combined, ..Queues::default() });
                 uplink.queues = combined as usize;
             })
@@ -446,7 +466,10 @@ mod tests {
         check(ec2("6.12.0", |uplink| uplink.trial = Some(Ok(NativeXdpTrial::Accepted))), &[]);
         check(ec2("6.12.0", |uplink| uplink.xdp_mode = Some(XdpMode::Native)), &[]);
         check(uplink(refused), &[("xdp", Warning, "dmesg")]);
-        check(uplink(|uplink| uplink.trial = Some(Err("not permitted".to_owned()))), &[("xdp", Warning, "root")]);
+        check(
+            uplink(|uplink| uplink.trial = Some(Err(io::ErrorKind::PermissionDenied.into()))),
+            &[("xdp", Warning, "root")],
+        );
         check(uplink(|uplink| uplink.xdp_mode = Some(XdpMode::Generic)), &[("xdp", Warning, "bpftool net")]);
     }
 
@@ -457,7 +480,7 @@ mod tests {
                 facts.ports.iter_mut().for_each(|port| port.is_free = false);
                 facts.is_running = true;
             },
-            &[("port 6081", Level::Problem, "one user")],
+            &[("port 6081", Level::Problem, "cannot be shared")],
         );
     }
 }

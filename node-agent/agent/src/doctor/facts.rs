@@ -1,29 +1,27 @@
 //! Collects facts about the machine.
 
 use crate::config::AgentConfig;
-use crate::net::TUNNEL_PORT;
+use crate::datapath::TUNNEL_PORT;
 use crate::node::host_resources::{DirProber, HostResources};
-use crate::{
-    node::{driver_set, host_networks},
-    preflight,
-};
+use crate::node::{driver_set, host_networks};
+use crate::preflight;
 use bpf_loader::netdev::nic::{self, NativeXdpTrial, Nic, XdpMode};
 use drivers::cgroup::Hierarchies;
 use model::DriverStatus;
 use nix::sys::resource::{Resource, getrlimit};
 use std::collections::BTreeMap;
-use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Facts {
     pub is_root: bool,
     pub kernel: String,
-    /// `None` if the kernel does not tell.
+    /// `None` if the kernel does not report it.
     pub has_jit: Option<bool>,
     pub pin_root: PathBuf,
     pub has_bpffs: bool,
@@ -37,17 +35,17 @@ pub struct Facts {
     pub ports: Vec<Port>,
     /// Host networks of the configuration that no address matches.
     pub networks_missing: Vec<String>,
-    /// Host volumes and devices of the configuration that the machine lacks, as sentences.
+    /// Messages about configured host volumes and devices that are unavailable.
     pub host_resources_missing: Vec<String>,
     pub drivers: BTreeMap<String, DriverStatus>,
     /// Time that the connection took.
-    pub servers: Vec<(String, Result<Duration, String>)>,
+    pub servers: Vec<(String, io::Result<Duration>)>,
     /// One of our agents or servers answers on this machine.
     pub is_running: bool,
     pub tune_uplink: bool,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub struct Uplink {
     pub name: String,
     pub exists: bool,
@@ -58,13 +56,13 @@ pub struct Uplink {
     pub queues: usize,
     /// The XDP program of a node on this machine runs in generic mode.
     pub is_generic_xdp: bool,
-    /// Whether the network card distributes UDP flows over its queues by port; `None` if it does not tell.
+    /// Whether the network card distributes UDP flows over its queues by port; `None` if it does not report it.
     pub hashes_udp_ports: Option<bool>,
-    /// `None` if the driver does not tell.
+    /// `None` if the driver does not report it.
     pub card: Option<Nic>,
     pub xdp_mode: Option<XdpMode>,
     /// The outcome of attaching a native XDP program, if that was tried.
-    pub trial: Option<Result<NativeXdpTrial, String>>,
+    pub trial: Option<io::Result<NativeXdpTrial>>,
 }
 
 #[derive(Clone, Debug)]
@@ -153,7 +151,7 @@ fn uplink(name: &str, pin_root: &Path, try_xdp: bool) -> Uplink {
         hashes_udp_ports: bpf_loader::rss_hashes_udp_ports(name),
         card: nic::read(name).ok(),
         xdp_mode: nic::xdp_mode(name).ok().flatten(),
-        trial: trial.map(|outcome| outcome.map_err(|error| bpf_loader::one_line(&error))),
+        trial: trial.map(|outcome| outcome.map_err(io::Error::other)),
     }
 }
 
@@ -182,7 +180,7 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     [
         needed(http, "HTTP", tcp(http)),
         needed(config.dns_bind, "DNS", tcp(config.dns_bind) && udp(config.dns_bind)),
-        Port { is_held_by_agent: false, ..needed(tunnel, "the tunnel between nodes", udp(tunnel)) },
+        Port { is_held_by_agent: false, ..needed(tunnel, "the overlay tunnel", udp(tunnel)) },
         useful(config.consul_bind, "Consul's API"),
     ]
     .into_iter()
@@ -190,7 +188,7 @@ fn ports(config: &AgentConfig) -> Vec<Port> {
     .collect()
 }
 
-fn probe_servers(servers: &[String]) -> Vec<(String, Result<Duration, String>)> {
+fn probe_servers(servers: &[String]) -> Vec<(String, io::Result<Duration>)> {
     let spawn_probe = |entry: &String| {
         let entry = entry.clone();
         std::thread::spawn(move || probe_server(&entry))
@@ -199,17 +197,17 @@ fn probe_servers(servers: &[String]) -> Vec<(String, Result<Duration, String>)> 
     threads.into_iter().flat_map(|thread| thread.join().unwrap_or_default()).collect()
 }
 
-/// Tries every address of a name, and every machine that a cloud is asked for. Blocks.
-fn probe_server(entry: &str) -> Vec<(String, Result<Duration, String>)> {
+/// Connects to every address that a name or cloud query resolves to. Blocks.
+fn probe_server(entry: &str) -> Vec<(String, io::Result<Duration>)> {
     let connect = |server: SocketAddr| {
         let started = Instant::now();
-        TcpStream::connect_timeout(&server, CONNECT_TIMEOUT)
-            .map(|_| started.elapsed())
-            .map_err(|error| error.to_string())
+        TcpStream::connect_timeout(&server, CONNECT_TIMEOUT).map(|_| started.elapsed())
     };
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.and_then(|runtime| runtime.block_on(cloud::resolve(entry))) {
         Ok(found) => found.into_iter().map(|server| (server.to_string(), connect(server))).collect(),
-        Err(error) => vec![(cloud::redact(entry), Err(format!("it cannot be looked up: {error}")))],
+        Err(error) => {
+            vec![(cloud::redact(entry), Err(io::Error::other(format!("failed to resolve the address: {error}"))))]
+        }
     }
 }

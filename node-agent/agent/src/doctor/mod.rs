@@ -1,5 +1,6 @@
 //! Checks whether a machine is fit to be a node, and advises what to do about it. `facts` collects,
-//! `judge` evaluates. Nothing is changed, except that a trial of native XDP attaches a program for a moment.
+//! `evaluate` draws the conclusions. Nothing is changed, except that a trial of native XDP attaches a program for a
+//! moment.
 
 mod evaluate;
 mod facts;

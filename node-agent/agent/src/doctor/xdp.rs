@@ -4,6 +4,7 @@ use super::evaluate::Finding;
 use super::facts::Uplink;
 use crate::net::limits::{self, Adjustment, Support};
 use bpf_loader::netdev::nic::{NativeXdpTrial, Nic, XdpMode};
+use bpf_loader::one_line;
 
 const CHECK: &str = "xdp";
 const TRY: &str = "`meshctl doctor -try-xdp`";
@@ -12,11 +13,11 @@ const TRY: &str = "`meshctl doctor -try-xdp`";
 pub fn native_xdp(uplink: &Uplink, will_be_tuned: bool) -> Finding {
     let name = &uplink.name;
     match (&uplink.trial, uplink.xdp_mode) {
-        (_, Some(XdpMode::Native)) => return Finding::good(CHECK, format!("a program runs in the driver of {name}")),
+        (_, Some(XdpMode::Native)) => return Finding::good(CHECK, format!("{name} runs a native XDP program")),
         (Some(Ok(NativeXdpTrial::Accepted)), _) => {
             return Finding::good(CHECK, format!("the driver of {name} accepted a native program"));
         }
-        (Some(Err(error)), _) => return Finding::warning(CHECK, error, "run this command as root"),
+        (Some(Err(error)), _) => return Finding::warning(CHECK, one_line(error), "run this command as root"),
         _ => {}
     }
     let refusal = refusal(uplink);
@@ -39,7 +40,7 @@ pub fn native_xdp(uplink: &Uplink, will_be_tuned: bool) -> Finding {
         ([], Some(change), _) => Finding::warning(
             CHECK,
             format!("some builds of {driver} refuse native XDP if {}", change.reason(card)),
-            format!("{TRY} tells; if it is refused, {}", remedy(name, &[change])),
+            format!("test it with {TRY}; if it is refused, {}", remedy(name, &[change])),
         ),
         (changes, ..) => {
             let found = format!("{driver} refuses native XDP: {}", reasons(card, changes));
@@ -54,11 +55,11 @@ fn refusal(uplink: &Uplink) -> Option<(String, &'static str)> {
     match &uplink.trial {
         Some(Ok(NativeXdpTrial::Refused(reason))) => Some((
             format!("the driver of {name} refused a native program: {reason}"),
-            "`dmesg` may say more; without native XDP the node works, but forwards more slowly",
+            "see `dmesg` for details; without native XDP the node works, but forwards more slowly",
         )),
         _ if uplink.is_generic_xdp => Some((
-            format!("the program at {name} runs behind the driver, several times slower than in it"),
-            "`meshctl route` says why; correct that, and restart the agent",
+            format!("{name} runs XDP in generic mode, which is several times slower than native mode"),
+            "`meshctl route` shows the reason; fix that and restart the agent",
         )),
         _ => None,
     }
@@ -68,7 +69,7 @@ fn refusal(uplink: &Uplink) -> Option<(String, &'static str)> {
 fn without_limits(name: &str, refusal: Option<(String, &str)>) -> Finding {
     match refusal {
         Some((found, advice)) => Finding::warning(CHECK, found, advice),
-        None => Finding::good(CHECK, format!("no limits are known for the driver of {name}; -try-xdp asks it")),
+        None => Finding::good(CHECK, format!("no limits are known for the driver of {name}; test it with -try-xdp")),
     }
 }
 
@@ -76,8 +77,8 @@ fn without_limits(name: &str, refusal: Option<(String, &str)>) -> Finding {
 pub fn foreign_program(uplink: &Uplink) -> Option<Finding> {
     let name = &uplink.name;
     (uplink.xdp_mode == Some(XdpMode::Generic) && !uplink.is_generic_xdp).then(|| {
-        let found = format!("{name} has a generic XDP program that is not this node's");
-        Finding::warning(CHECK, found, format!("`bpftool net show dev {name}` names it; remove it"))
+        let found = format!("{name} has a generic XDP program that does not belong to this node");
+        Finding::warning(CHECK, found, format!("find it with `bpftool net show dev {name}` and remove it"))
     })
 }
 
@@ -88,7 +89,7 @@ fn reasons(card: &Nic, changes: &[Adjustment]) -> String {
 fn remedy(name: &str, changes: &[Adjustment]) -> String {
     let commands: Vec<String> = changes.iter().map(|change| change.command(name)).collect();
     format!(
-        "run `{}`, or set `client {{ tune_uplink = true }}`, which also outlasts reboots and DHCP renewals; then restart the \
+        "run `{}`, or set `client {{ tune_uplink = true }}`, which also survives reboots and DHCP renewals; then restart the \
          agent",
         commands.join(" && ")
     )

@@ -1,7 +1,8 @@
 //! Fetches the join token that the servers publish in Secrets Manager.
 
-use crate::AgentConfig;
-use crate::node::data_dir::DataDir;
+use crate::config::AgentConfig;
+use crate::node::data_dir::{DataDir, DataDirError};
+use crate::util::clock::human;
 use cloud::{AwsClient, Secret};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -12,7 +13,7 @@ const RETRY_MAX: Duration = Duration::from_secs(10);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Adds the token to a configuration that has none. A new node waits for it, because the servers may boot later.
-pub(crate) async fn with_join_token(mut config: AgentConfig) -> anyhow::Result<AgentConfig> {
+pub(crate) async fn with_join_token(mut config: AgentConfig) -> Result<AgentConfig, DataDirError> {
     let aws = &config.lifecycle.aws;
     let (None, Some(id)) = (&config.token, &aws.join_token_secret) else { return Ok(config) };
     let secret = Secret::new(&AwsClient::from_env(aws.region.clone()), id);
@@ -28,7 +29,7 @@ async fn refresh(secret: &Secret) -> Option<String> {
     let error = match timeout(REFRESH_TIMEOUT, secret.get()).await {
         Ok(Ok(token)) => return token,
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {REFRESH_TIMEOUT:?}"),
+        Err(_) => format!("timed out after {}", human(REFRESH_TIMEOUT)),
     };
     tracing::warn!(%secret, error, "failed to fetch the join token; starting with this node's certificate");
     None

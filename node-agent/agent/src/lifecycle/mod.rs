@@ -1,4 +1,4 @@
-//! What a node does when its machine comes and goes: it fetches its join token, and drains itself before a shutdown, a
+//! Follows the machine's lifecycle: fetches the join token at launch, and drains the node before a shutdown, a
 //! scale-in or a spot interruption.
 //!
 //! ```text
@@ -10,17 +10,19 @@
 
 mod join_token;
 mod self_drain;
-pub(crate) mod shutdown;
+mod shutdown;
 
 pub(crate) use join_token::with_join_token;
+pub(crate) use shutdown::is_host_shutting_down;
 
-use crate::AgentHandle;
-use crate::cluster::session::SessionStatus;
+use crate::cluster::{ServerClient, SessionStatus};
+use crate::config::LifecycleConfig;
 use cloud::{AwsClient, Instance, Notices};
-use config::{Aws, DrainOnShutdown, LeaveOn};
+use config::DrainOnShutdown;
 use self_drain::{DrainSpec, SelfDrain};
 use std::convert::Infallible;
 use std::future::pending;
+use std::path::Path;
 use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -31,13 +33,6 @@ const SPOT_MARGIN: Duration = Duration::from_secs(30);
 /// How long a shutdown waits for servers that do not answer. The tasks still need time to stop after it.
 const SHUTDOWN_SERVER_TIMEOUT: Duration = Duration::from_secs(15);
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct LifecycleConfig {
-    pub aws: Aws,
-    pub drain_on_shutdown: Option<DrainOnShutdown>,
-    pub leave_on: LeaveOn,
-}
-
 pub(crate) struct Lifecycle {
     config: LifecycleConfig,
     instance: Instance,
@@ -46,10 +41,14 @@ pub(crate) struct Lifecycle {
 }
 
 impl Lifecycle {
-    pub fn new(config: LifecycleConfig, agent: &AgentHandle) -> Self {
+    pub fn new(
+        config: LifecycleConfig,
+        servers: ServerClient,
+        session: watch::Receiver<SessionStatus>,
+        data_dir: &Path,
+    ) -> Self {
         let instance = Instance::new(&AwsClient::from_env(config.aws.region.clone()), &config.aws);
-        let drain = SelfDrain::new(agent.servers.clone(), agent.data_dir.root());
-        Self { config, instance, drain, session: agent.session.clone() }
+        Self { config, instance, drain: SelfDrain::new(servers, data_dir), session }
     }
 
     /// Follows the instance's notices while the agent runs.
@@ -91,7 +90,7 @@ impl Lifecycle {
     /// Waits for the metadata service first: an agent that restarts during a termination must not end the drain.
     async fn enter_service(&self, notices: &watch::Receiver<Option<Notices>>) -> Infallible {
         until(notices, |now| now == Notices::default()).await;
-        let _ = self.session.clone().wait_for(|link| link.connected_to.is_some()).await;
+        let _ = self.session.clone().wait_for(|status| status.connected_to.is_some()).await;
         self.drain.end().await;
         self.instance.complete_launch().await;
         pending().await
@@ -118,7 +117,7 @@ async fn until(notices: &watch::Receiver<Option<Notices>>, holds: impl Fn(Notice
     let _ = notices.clone().wait_for(|now| now.is_some_and(&holds)).await;
 }
 
-/// How long a drain that began at `began` may take, and the reason for it.
+/// How long a drain that began at `started` may take, and the reason for it.
 fn time_to_drain(notices: Notices, hook_limit: Duration, started: SystemTime) -> (Duration, &'static str) {
     let Some(interruption) = notices.interruption else {
         return (hook_limit, "the Auto Scaling group terminates the instance");

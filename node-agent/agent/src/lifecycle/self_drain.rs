@@ -3,6 +3,7 @@
 
 use crate::cluster::client::ServerClient;
 use crate::node::data_dir::write_private;
+use crate::util::clock::human;
 use crate::util::random::random_bits;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -36,7 +37,7 @@ impl SelfDrain {
     }
 
     /// Drains the node, and returns when it is empty, well after the deadline, or when no server has answered for
-    /// `patience`. `spec` is read anew for each request.
+    /// `server_timeout`. `spec` is called again for each request.
     pub async fn run(&self, spec: impl Fn() -> DrainSpec, server_timeout: Duration) {
         tracing::info!(reason = spec().message, "draining this node");
         let id = self.stored_id().unwrap_or_else(|| self.new_id());
@@ -56,7 +57,7 @@ impl SelfDrain {
             }
             sleep(POLL_INTERVAL).await;
         }
-        tracing::error!("this node is not empty {STOP_GRACE:?} after the drain's deadline; giving up");
+        tracing::error!("failed to drain this node within {} after the deadline; giving up", human(STOP_GRACE));
     }
 
     /// Makes the node eligible again, if it has drained itself before.
@@ -110,7 +111,7 @@ impl SelfDrain {
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("no server answered in time")))
+    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")))
 }
 
 fn is_final(status: &Status) -> bool {

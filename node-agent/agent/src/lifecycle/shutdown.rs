@@ -1,4 +1,4 @@
-//! Finds out whether the agent ends because the machine shuts down.
+//! Detects whether the agent is being stopped because the machine is shutting down.
 
 use std::time::Duration;
 use tokio::process::Command;
@@ -8,8 +8,8 @@ const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(5);
 const TARGET: &str = "shutdown.target";
 
 /// Asks systemd for its job to reach `shutdown.target`, which waits there until all services have stopped. Its overall
-/// state would not do: that is `starting` until the boot has finished, even if a shutdown was ordered meanwhile. Without
-/// systemd, nothing on a machine tells a shutdown from a stop of the agent.
+/// state would not do: that is `starting` until the boot has finished, even if a shutdown was ordered meanwhile.
+/// Without systemd, a shutdown cannot be distinguished from stopping the agent.
 pub async fn is_host_shutting_down(systemctl: &str) -> bool {
     let command = Command::new(systemctl).args(["list-jobs", "--no-legend", TARGET]).kill_on_drop(true).output();
     let output = timeout(SYSTEMCTL_TIMEOUT, command).await;

@@ -4,24 +4,19 @@
 //! Changes are published on a watch channel; the session passes them on at once.
 
 use crate::config::AgentConfig;
-use crate::node::fingerprint::Machine;
+use crate::node::fingerprint::{self, Machine};
 use crate::node::host_resources::{DirProber, HostResources};
-use crate::node::store::{Store, StoreError};
-use crate::{
-    allocs,
-    node::{driver_set, fingerprint, host_networks},
-};
+use crate::node::store::{MetaChanges, Store, StoreError};
+use crate::node::{disk_usage, driver_set, host_networks};
 use model::node::CNI_ATTRIBUTE_PREFIX;
 use model::validation::DEFAULT_DISK_MB;
 use model::{CsiPlugin, Inventory, Node, NodeId};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-
-/// Changes of metadata that persist across restarts. `None` removes a key of the configuration.
-pub type MetaChanges = BTreeMap<String, Option<String>>;
 
 const DISK_CHANGE_MB_MIN: u64 = 64;
 const MTU_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -54,16 +49,16 @@ pub struct Meta {
 
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
-    #[error("`{0}` is no key: use 1 to 128 letters, digits, `.`, `_` and `-`")]
+    #[error("invalid key `{0}`: expected 1 to 128 letters, digits, `.`, `_` and `-`")]
     InvalidKey(String),
-    #[error("a node has {META_KEYS_MAX} changed keys and {META_BYTES_MAX} bytes of them at most")]
+    #[error("too much dynamic metadata: the limit is {META_KEYS_MAX} keys and {META_BYTES_MAX} bytes")]
     TooLarge,
-    #[error("the change could not be written down: {0}")]
+    #[error("failed to persist node metadata: {0}")]
     Store(#[from] StoreError),
 }
 
 impl NodeDescription {
-    /// Describes the node. Asks all drivers and scans the files of living allocations, which may take a
+    /// Describes the node. Fingerprints all drivers and scans the files of live allocations, which may take a
     /// moment.
     pub fn new(config: &AgentConfig, id: NodeId, store: Store) -> Result<Self, StoreError> {
         let (found, attributes) = driver_set::fingerprint_all(&driver_set::from_config(config));
@@ -75,10 +70,13 @@ impl NodeDescription {
         let disk_mb = for_allocations_mb(&config.data_dir, &store)?;
         if disk_mb < DEFAULT_DISK_MB {
             let data_dir = config.data_dir.display();
-            tracing::warn!(%data_dir, disk_mb, "the disk is nearly full: nothing new is placed on this node until there is room");
+            tracing::warn!(%data_dir, disk_mb, "disk is nearly full; no allocations are placed on this node until space is freed");
         }
         for name in host_networks::missing(config) {
-            tracing::warn!(name, "host_network matches no address of this machine: jobs that ask for it run elsewhere");
+            tracing::warn!(
+                name,
+                "host_network matches no address of this machine; jobs that require it are not placed here"
+            );
         }
         let state = State { config: config.clone(), changes: store.meta_changes()?, disk_mb, machine };
         (node.meta, node.resources) = (state.meta().effective, fingerprint::resources(disk_mb, &config.limits));
@@ -94,7 +92,7 @@ impl NodeDescription {
     }
 
     pub fn meta(&self) -> Meta {
-        self.lock().meta()
+        self.state.lock().meta()
     }
 
     /// Changes metadata; persists the change before publishing it.
@@ -102,7 +100,7 @@ impl NodeDescription {
         if let Some(key) = requested.keys().find(|key| !is_key(key)) {
             return Err(MetaError::InvalidKey(key.clone()));
         }
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut changes = state.changes.clone();
         changes.extend(requested);
         // Removing a key that the configuration does not have needs no record.
@@ -122,7 +120,7 @@ impl NodeDescription {
     pub fn reload(&self, reloaded_config: AgentConfig) -> Vec<&'static str> {
         let host_resources = HostResources::detect(&reloaded_config, &self.prober);
         host_resources.log_missing();
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let needing_restart = state.config.changes_needing_restart(&reloaded_config);
         state.config = AgentConfig {
             meta: reloaded_config.meta,
@@ -150,7 +148,7 @@ impl NodeDescription {
 
     /// Updates the state of the drivers: a container engine may have come or gone.
     pub fn refresh_drivers(&self) {
-        let config = self.lock().config.clone();
+        let config = self.state.lock().config.clone();
         let (found, mut attributes) = driver_set::fingerprint_all(&driver_set::from_config(&config));
         attributes.extend(fingerprint::driver_attributes(&found));
         self.publish(|node| {
@@ -162,12 +160,12 @@ impl NodeDescription {
 
     /// Detects changes of memory, cores, disks, devices and addresses. Returns whether there were any.
     pub fn refresh_machine(&self) -> bool {
-        // Without the lock, because a file server that is away takes its time.
-        let config = self.lock().config.clone();
+        // Without the lock, because an unresponsive file server delays this.
+        let config = self.state.lock().config.clone();
         let machine = Machine::detect(&config, &self.prober);
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.config.host_volumes != config.host_volumes {
-            // A reload has looked at the new ones meanwhile.
+            // A reload has probed the new volumes meanwhile.
             return false;
         }
         let disk_mb = state.disk_mb.saturating_add(machine.disk_mb).saturating_sub(state.machine.disk_mb);
@@ -183,7 +181,7 @@ impl NodeDescription {
         let resources = fingerprint::resources(state.disk_mb, &state.config.limits);
         let inventory = fingerprint::inventory(&state.config, &state.machine.host_resources);
         self.publish(|node| {
-            // An interface that is down reports no speed, and networks of plugins may have gone.
+            // An interface that is down reports no speed, and CNI networks may have been removed.
             let may_be_gone = |key: &str| key == "unique.network.speed" || key.starts_with(CNI_ATTRIBUTE_PREFIX);
             node.attributes.retain(|key, _| !may_be_gone(key));
             node.attributes.extend(attributes);
@@ -193,11 +191,11 @@ impl NodeDescription {
         true
     }
 
-    /// Reports changes of the uplink's MTU sooner than [`Self::refresh_machine`] would: until other nodes know, what they send
-    /// to this one may be too big.
+    /// Reports changes of the uplink's MTU sooner than [`Self::refresh_machine`] would: until other nodes know, what
+    /// they send to this one may be too big.
     pub async fn follow_mtu(self: Arc<Self>) {
         const KEY: &str = "unique.network.mtu";
-        let Some(uplink) = self.lock().config.uplink.clone() else { return };
+        let Some(uplink) = self.state.lock().config.uplink.clone() else { return };
         loop {
             // The network stack reports an uplink that is missing.
             if let Ok(mtu) = bpf_loader::interface_mtu(&uplink).map(|mtu| mtu.to_string())
@@ -213,9 +211,10 @@ impl NodeDescription {
     /// the agent started. Small changes are ignored, because each one is a message to the servers.
     fn with_freed_space(&self, data_dir: &Path, disk_mb: u64) -> u64 {
         let threshold_mb = (disk_mb / 10).max(DISK_CHANGE_MB_MIN);
-        match fingerprint::free_disk_mb(data_dir) >= disk_mb.saturating_add(threshold_mb) {
-            true => for_allocations_mb(data_dir, &self.store).unwrap_or(disk_mb),
-            false => disk_mb,
+        if fingerprint::free_disk_mb(data_dir) >= disk_mb.saturating_add(threshold_mb) {
+            for_allocations_mb(data_dir, &self.store).unwrap_or(disk_mb)
+        } else {
+            disk_mb
         }
     }
 
@@ -232,10 +231,6 @@ impl NodeDescription {
             *node = Arc::new(next);
             is_changed
         });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -258,10 +253,9 @@ impl State {
     }
 }
 
-/// Free space plus what living allocations use already: the servers subtract all that was promised to
-/// those allocations.
+/// Free space plus what live allocations use already: the servers subtract those allocations' full reservations.
 fn for_allocations_mb(data_dir: &Path, store: &Store) -> Result<u64, StoreError> {
-    let used_mb = allocs::used_by_live_allocs_mb(data_dir, &store.allocs()?);
+    let used_mb = disk_usage::used_by_live_allocs_mb(data_dir, &store.allocs()?);
     Ok(fingerprint::free_disk_mb(data_dir).saturating_add(used_mb))
 }
 
@@ -278,8 +272,8 @@ mod tests {
         let mut config = AgentConfig::for_address([10, 77, 0, 11].into());
         config.data_dir = dir.to_owned();
         config.meta = BTreeMap::from([("rack".to_owned(), "r1".to_owned()), ("ssd".to_owned(), "true".to_owned())]);
-        let store = Store::open(&dir.join("state.redb")).expect("it opens");
-        NodeDescription::new(&config, NodeId::from_random(1), store).expect("it is read")
+        let store = Store::open(&dir.join("state.redb")).expect("the store opens");
+        NodeDescription::new(&config, NodeId::from_random(1), store).expect("the node is fingerprinted")
     }
 
     fn changes(pairs: &[(&str, Option<&str>)]) -> MetaChanges {
@@ -292,13 +286,15 @@ mod tests {
         let before = description(dir.path());
         let mut watch = before.watch();
         watch.mark_unchanged();
-        before.change_meta(changes(&[("rack", Some("r2")), ("ssd", None), ("new", Some("1"))])).expect("taken");
-        assert!(watch.has_changed().expect("it is watched"));
+        before
+            .change_meta(changes(&[("rack", Some("r2")), ("ssd", None), ("new", Some("1"))]))
+            .expect("the change is valid");
+        assert!(watch.has_changed().expect("the sender is alive"));
         drop(before);
         let after = description(dir.path());
         let meta = after.node().meta.clone();
         assert_eq!(meta.into_iter().collect::<Vec<_>>(), [("new".into(), "1".into()), ("rack".into(), "r2".into())]);
-        after.change_meta(changes(&[("new", None)])).expect("taken");
+        after.change_meta(changes(&[("new", None)])).expect("the change is valid");
         assert_eq!(after.meta().changes, changes(&[("rack", Some("r2")), ("ssd", None)]));
         assert!(matches!(after.change_meta(changes(&[("a b", None)])), Err(MetaError::InvalidKey(_))));
         let long = "x".repeat(META_BYTES_MAX);
@@ -323,17 +319,17 @@ mod tests {
         let empty = disk_mb(&before);
         for alloc in [&modest, &greedy] {
             let data = dir.path().join("alloc").join(alloc.id.to_string()).join("alloc/data");
-            std::fs::create_dir_all(&data).expect("makes");
+            std::fs::create_dir_all(&data).expect("creates the directory");
             std::fs::write(data.join("file"), vec![1; 40 << 20]).expect("writes");
         }
-        let config = before.lock().config.clone();
+        let config = before.state.lock().config.clone();
         before.reload(config);
         let reloaded = disk_mb(&before);
         drop(before);
         let restarted = disk_mb(&description(dir.path()));
         nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).expect("unmounts");
         assert_eq!(reloaded, empty);
-        // Usage beyond the promised size is missing, and the state file may have grown.
+        // Usage beyond the reserved size is missing, and the state file may have grown.
         let missing = empty - restarted;
         assert!((30..36).contains(&missing), "{missing} MB of {empty} are missing");
     }
@@ -349,12 +345,12 @@ mod tests {
         let disk_mb = || description.node().resources.disk_mb;
         let (before, watch) = (disk_mb(), description.watch());
         std::fs::write(dir.path().join("file"), vec![1; 20 << 20]).expect("writes");
-        let is_quiet = !description.refresh_machine() && !watch.has_changed().expect("it is watched");
+        let is_quiet = !description.refresh_machine() && !watch.has_changed().expect("the sender is alive");
         mount(nix::mount::MsFlags::MS_REMOUNT, "size=512m");
         let grew = description.refresh_machine();
         let after = (disk_mb(), description.node().attributes["unique.storage.bytestotal"].clone());
         nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).expect("unmounts");
-        assert!(is_quiet && grew && watch.has_changed().expect("it is watched"));
+        assert!(is_quiet && grew && watch.has_changed().expect("the sender is alive"));
         assert_eq!(after, (before + 256, (512_u64 << 20).to_string()));
     }
 
@@ -380,13 +376,13 @@ mod tests {
     fn reload_applies_what_it_can_and_lists_the_rest() {
         let dir = tempfile::tempdir().expect("a directory");
         let description = description(dir.path());
-        let config = description.lock().config.clone();
+        let config = description.state.lock().config.clone();
         let mut watch = description.watch();
         watch.mark_unchanged();
         let reloaded_config = AgentConfig { class: "large".to_owned(), dns_domain: "mesh".to_owned(), ..config };
         assert_eq!(description.reload(reloaded_config.clone()), ["dns.domain"]);
         assert_eq!(description.node().class, "large");
-        assert!(watch.has_changed().expect("it is watched"));
+        assert!(watch.has_changed().expect("the sender is alive"));
     }
 
     #[test]
@@ -395,11 +391,11 @@ mod tests {
         let description = description(dir.path());
         let disk = dir.path().join("disk");
         let volume = model::HostVolume { path: disk.display().to_string(), read_only: false };
-        let config = description.lock().config.clone();
+        let config = description.state.lock().config.clone();
         description.reload(AgentConfig { host_volumes: BTreeMap::from([("data".to_owned(), volume)]), ..config });
         let is_offered = || description.node().inventory.volumes.contains_key("data");
         assert!(!is_offered());
-        std::fs::create_dir(disk).expect("makes");
+        std::fs::create_dir(disk).expect("creates the directory");
         assert!(description.refresh_machine() && is_offered());
     }
 }

@@ -31,8 +31,7 @@ pub struct DiskScan {
 }
 
 impl DiskScan {
-    /// Lengthens the pause for the time `asked` that container engines took to answer before the scan,
-    /// which is load on the node, too.
+    /// Lengthens the pause to account for `engine_time`, spent querying container engines, which also loads the node.
     pub fn including_engine_time(self, engine_time: Duration) -> Self {
         Self { pause: self.pause.max(engine_time * PAUSE_FACTOR), ..self }
     }
@@ -48,7 +47,7 @@ pub fn limit_bytes(group: &TaskGroup, limits: DiskLimits) -> Option<u64> {
     is_enforced.then(|| group.disk_mb.saturating_mul(1 << 20))
 }
 
-/// Scans the allocations in `limits` (bytes each). `root` holds their directories; `elsewhere` is what
+/// Scans the allocations in `limits` (bytes each). `root` holds their directories; `outside_dirs` is what
 /// they use outside of them, such as containers' writable layers.
 pub fn scan(root: &Path, limits: &BTreeMap<AllocId, u64>, outside_dirs: &BTreeMap<AllocId, u64>) -> DiskScan {
     let started = Instant::now();
@@ -60,7 +59,7 @@ pub fn scan(root: &Path, limits: &BTreeMap<AllocId, u64>, outside_dirs: &BTreeMa
     DiskScan { over_limit, pause: SCAN_INTERVAL.max(started.elapsed() * PAUSE_FACTOR) }
 }
 
-/// Megabytes of their promised disk that living allocations already use. The scan stops after a second,
+/// Megabytes of their reserved disk that live allocations already use. The scan stops after a second,
 /// because the agent's start waits for it.
 pub fn used_by_live_allocs_mb(data_dir: &Path, stored: &BTreeMap<AllocId, StoredAlloc>) -> u64 {
     let deadline = Instant::now() + STARTUP_SCAN_TIMEOUT;
@@ -123,7 +122,7 @@ mod tests {
         assert!((1 << 20..1 << 21).contains(&used[&id]), "{used:?}");
         let in_containers = BTreeMap::from([(id, 1 << 20), (other, 1 << 20)]);
         let used = scan(dir.path(), &limits(2 << 20), &in_containers).over_limit;
-        assert_eq!(used.keys().collect::<Vec<_>>(), [&id], "together it is too much");
+        assert_eq!(used.keys().collect::<Vec<_>>(), [&id], "the sum exceeds the limit");
     }
 
     #[test]

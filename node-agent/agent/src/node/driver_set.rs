@@ -1,6 +1,7 @@
 //! The node's drivers according to its configuration, and operations on all of them.
 
 use crate::config::AgentConfig;
+use bpf_loader::one_line;
 use drivers::{Docker, DockerOptions, Driver, Exec, IsLive, Java, Qemu, RawExec};
 use model::{AllocId, Allocation, DriverStatus, Plugin};
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +24,7 @@ pub fn from_config(config: &AgentConfig) -> Drivers {
 /// The state of each driver, and the node attributes that the available ones add.
 pub type DriverFingerprints = (BTreeMap<String, DriverStatus>, BTreeMap<String, String>);
 
-/// Asks all drivers concurrently, because an engine that hangs takes seconds to time out.
+/// Fingerprints all drivers concurrently, because an engine that hangs takes seconds to time out.
 pub fn fingerprint_all(drivers: &[Box<dyn Driver>]) -> DriverFingerprints {
     let one = |driver: &dyn Driver| {
         let status = driver.fingerprint();
@@ -48,7 +49,7 @@ pub fn used_by<'a>(allocs: impl Iterator<Item = &'a Allocation>) -> BTreeSet<&'s
     tasks.map(|task| task.driver.name()).collect()
 }
 
-/// Disk space that allocations use outside of their directories. Asks only the drivers in `used`.
+/// Disk space that allocations use outside of their directories. Queries only the drivers in `used`.
 pub async fn disk_usage(drivers: &[Box<dyn Driver>], used: &BTreeSet<&str>, node: &str) -> BTreeMap<AllocId, u64> {
     let mut all = BTreeMap::new();
     for driver in drivers.iter().filter(|driver| used.contains(driver.name())) {
@@ -64,12 +65,16 @@ pub async fn release(drivers: &[Box<dyn Driver>], alloc: &Allocation) {
     let names = used_by([alloc].into_iter());
     for driver in drivers.iter().filter(|driver| names.contains(driver.name())) {
         if let Err(error) = driver.release(alloc.id).await {
-            tracing::warn!(alloc = %alloc.id, driver = driver.name(), error, "what the driver kept for an ended allocation is left; it is removed later");
+            tracing::warn!(
+                driver = driver.name(),
+                error = one_line(&error),
+                "failed to release the allocation's driver resources; will retry"
+            );
         }
     }
 }
 
-/// Removes what no living allocation owns; returns log lines.
+/// Removes driver resources that no live allocation owns; returns log lines.
 pub async fn remove_leaks(drivers: &[Box<dyn Driver>], node: &str, is_live: IsLive<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for driver in drivers {

@@ -2,7 +2,8 @@
 
 use crate::config::{AgentConfig, NodeLimits};
 use crate::node::host_resources::{DirProber, HostResources};
-use crate::{allocs::cni, node::host_networks};
+use crate::node::{cni_config, host_networks};
+use crate::util::system::hostname;
 use model::node::cni_attribute;
 use model::{
     DriverStatus, Eligibility, Epoch, HostNetwork, Index, Inventory, Node, NodeId, NodeResources, NodeStatus, Timestamp,
@@ -82,7 +83,7 @@ impl Machine {
             disk_mb: disk.map_or(0, |found| found.blocks().saturating_mul(found.fragment_size()) >> 20),
             uplink: config.uplink.iter().flat_map(|uplink| network_attributes(uplink)).collect(),
             networks: host_networks::inventory(config).0,
-            cni_networks: cni::networks(&config.cni),
+            cni_networks: cni_config::networks(&config.cni),
             host_resources: HostResources::detect(config, prober),
         }
     }
@@ -93,7 +94,7 @@ pub fn machine_attributes(config: &AgentConfig) -> BTreeMap<String, String> {
     let mut attributes = system_attributes();
     attributes.extend(nomad_attributes());
     attributes.extend(storage_attributes(&config.data_dir));
-    attributes.extend(cni::networks(&config.cni).iter().map(|name| (cni_attribute(name), "true".to_owned())));
+    attributes.extend(cni_config::networks(&config.cni).iter().map(|name| (cni_attribute(name), "true".to_owned())));
     attributes.extend(config.uplink.iter().flat_map(|uplink| network_attributes(uplink)));
     attributes
 }
@@ -111,7 +112,7 @@ fn nomad_attributes() -> impl Iterator<Item = (String, String)> {
         ("nomad.version", NOMAD_VERSION.to_owned()),
         ("nomad.service_discovery", "true".to_owned()),
         ("consul.version", CONSUL_VERSION.to_owned()),
-        // Jobs with `connect` require these; the node's mesh needs no such port.
+        // Jobs with `connect` require these; the service mesh needs no such port.
         ("consul.connect", "true".to_owned()),
         ("consul.grpc", "8502".to_owned()),
         ("consul.partition", "default".to_owned()),
@@ -120,7 +121,7 @@ fn nomad_attributes() -> impl Iterator<Item = (String, String)> {
         // Services that want intentions enforced are placed only where the agent does that.
         ("mesh.intentions", "true".to_owned()),
         (model::node::IDENTITIES_ATTRIBUTE, "true".to_owned()),
-        // Older agents would start tasks with the references to their secrets.
+        // Agents without this attribute would start tasks with unresolved secret references.
         ("meshctl.secrets", "true".to_owned()),
     ];
     // Network mode `bridge` does not need these plugins here.
@@ -134,13 +135,13 @@ const UNIFIED_CGROUPS: &str = "/sys/fs/cgroup/cgroup.controllers";
 
 /// Attributes of the file system with the allocations' files.
 fn storage_attributes(data_dir: &Path) -> impl Iterator<Item = (String, String)> {
-    let (place, found) = storage(data_dir);
+    let (existing, found) = storage(data_dir);
     let bytes = |blocks: u64, found: &Statvfs| blocks.saturating_mul(found.fragment_size()).to_string();
     let sizes = found.into_iter().flat_map(move |found| {
         let (total, free) = (bytes(found.blocks(), &found), bytes(found.blocks_available(), &found));
         [("bytestotal", total), ("bytesfree", free)]
     });
-    let volume = ("volume", place.display().to_string());
+    let volume = ("volume", existing.display().to_string());
     [volume].into_iter().chain(sizes).map(|(key, value)| (format!("unique.storage.{key}"), value))
 }
 
@@ -273,10 +274,6 @@ fn nomad_arch() -> &'static str {
     }
 }
 
-pub fn hostname() -> String {
-    read("/proc/sys/kernel/hostname").trim().to_owned()
-}
-
 fn read(path: &str) -> String {
     fs::read_to_string(path).unwrap_or_default()
 }
@@ -294,7 +291,7 @@ impl Cpu {
 }
 
 /// The rated CPU frequency if the kernel knows it, else the current one. Virtual Arm machines such as Graviton report
-/// neither, but their firmware does. 1,000 MHz if nothing tells.
+/// neither, but their firmware does. 1,000 MHz if no source has it.
 fn cpu() -> Cpu {
     let rated =
         read("/sys/devices/system/cpu/cpu0/cpufreq/cpuinfo_max_freq").trim().parse().ok().map(|khz: u64| khz / 1000);

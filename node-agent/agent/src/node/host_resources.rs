@@ -1,37 +1,36 @@
 //! The host volumes and devices of the configuration that exist now. A disk may be mounted, or the driver of a
-//! device loaded, only after the agent has started, and a file server may be away at any time.
+//! device loaded, only after the agent has started, and a file server may become unresponsive at any time.
 
 use crate::config::AgentConfig;
 use model::{Device, DeviceName, HostVolume};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::os::unix::fs::FileTypeExt;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
-/// How long all directories together have to answer.
+/// Timeout for probing all directories.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HostResources {
     pub volumes: BTreeMap<String, HostVolume>,
     pub devices: BTreeMap<DeviceName, Device>,
-    /// What the configuration names and the machine lacks, as sentences.
+    /// Messages about configured volumes and devices that are unavailable.
     pub missing: Vec<String>,
 }
 
-/// Looks at directories in threads of their own: the kernel holds up whoever looks at a file server that is away, for
-/// hours if need be. A look that takes longer than its caller waits goes on, so there is one thread for each path at most.
+/// Probes directories on separate threads, because `stat` on an unresponsive file server can block for hours. A probe
+/// that times out keeps running and is reused, so there is at most one thread per path.
 #[derive(Default)]
 pub struct DirProber(Mutex<BTreeMap<String, Receiver<bool>>>);
 
 impl DirProber {
-    /// Whether each path is a directory. Those that have not answered in time are left out.
+    /// Whether each path is a directory. Paths whose probe timed out are left out.
     fn probe<'p>(&self, paths: &BTreeSet<&'p str>) -> BTreeMap<&'p str, bool> {
-        let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.0.lock();
         running.retain(|path, _| paths.contains(path.as_str()));
         for path in paths {
             running.entry((*path).to_owned()).or_insert_with(|| spawn_probe(path));
@@ -52,7 +51,7 @@ impl DirProber {
 fn spawn_probe(path: &str) -> Receiver<bool> {
     let (sender, result) = mpsc::channel();
     let path = path.to_owned();
-    // Without a thread, the answer is that there is no directory, and the next look tries again.
+    // If the thread cannot be spawned, the directory counts as missing until the next probe.
     let _ = thread::Builder::new().name("host-volume".to_owned()).spawn(move || {
         let is_there = path.starts_with('/') && Path::new(&path).is_dir();
         sender.send(is_there)
@@ -71,8 +70,8 @@ impl HostResources {
                     resources.volumes.insert(name.clone(), volume.clone());
                     continue;
                 }
-                Some(false) => "is not a directory of this node",
-                None => "does not answer; is its file server away?",
+                Some(false) => "is not a directory",
+                None => "is not responding; check its file server",
             };
             resources.missing.push(format!("host_volume {name}: {} {missing}", volume.path));
         }
@@ -89,7 +88,7 @@ impl HostResources {
 
     pub fn log_missing(&self) {
         for missing in &self.missing {
-            tracing::warn!(missing, "jobs that ask for it run elsewhere until it is there");
+            tracing::warn!(missing, "host resource is unavailable; jobs that require it are not placed here");
         }
     }
 }
@@ -146,13 +145,13 @@ mod tests {
         let prober = DirProber::default();
         let resources = HostResources::detect(&config, &prober);
         let again = HostResources::detect(&config, &prober);
-        let waiting = prober.0.lock().unwrap().len();
+        let waiting = prober.0.lock().len();
         nix::mount::umount2(dir.path(), nix::mount::MntFlags::MNT_DETACH).expect("unmounts");
         drop(server);
         assert_eq!((resources.volumes.keys().collect::<Vec<_>>(), waiting), (vec![&"root".to_owned()], 1));
-        assert!(resources.missing.len() == 2 && resources.missing[0].contains("does not answer"), "{resources:?}");
+        assert!(resources.missing.len() == 2 && resources.missing[0].contains("is not responding"), "{resources:?}");
         assert_eq!(again, resources);
-        // The first look ends with its server's error; a later one sees what is there now.
+        // The first probe ends with its server's error; a later one sees what is there now.
         assert!((0..10).any(|_| HostResources::detect(&config, &prober).volumes.len() == 3));
     }
 }

@@ -32,7 +32,7 @@ pub struct Memory {
     pub free: u64,
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Disk {
     pub device: String,
     mount: String,

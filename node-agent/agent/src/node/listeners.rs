@@ -1,5 +1,5 @@
-//! Detects another program listening on an allocation's port, which tasks report only in their own
-//! logs, if at all. The servers know only of ports that they assigned.
+//! Reads the node's listening sockets from `/proc/net`, to detect port conflicts with other programs. The servers know
+//! only the ports that they assigned, and tasks report a conflict only in their own logs, if at all.
 
 use dataplane::{EdgePort, Proto};
 use model::{AllocatedPort, Allocation, NetworkMode};
@@ -13,7 +13,7 @@ const TCP_LISTEN: &str = " 0A ";
 /// State column of an unconnected socket in `/proc/net/udp`.
 const UDP_UNCONNECTED: &str = " 07 ";
 
-/// Names a port of the allocation that another program listens on. Only valid while none of its tasks
+/// A message about a port of the allocation that another program listens on. Only valid while none of its tasks
 /// runs; only tasks in the host network can conflict.
 pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
     alloc.task_group().filter(|group| group.network_mode() == NetworkMode::Host)?;
@@ -28,8 +28,8 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
     let (port, what, kind) = tcp.or_else(|| by(Proto::Udp).map(|port| (port, "UDP port", "u")))?;
     let (number, label) = (port.host_port, &port.label);
     Some(format!(
-        "{what} {number} ({label}) is in use by another program of the node, which `ss -l{kind}np sport = :{number}` names; stop it, or \
-         keep the port from jobs with `reserved_ports` in the node's configuration"
+        "{what} {number} ({label}) is in use by another program on the node; find it with `ss -l{kind}np sport = :{number}` and \
+         stop it, or add the port to `reserved_ports` in the node's configuration"
     ))
 }
 
@@ -38,7 +38,7 @@ pub fn port_conflict(alloc: &Allocation, node: IpAddr) -> Option<String> {
 pub(crate) struct Listeners(BTreeSet<(IpAddr, EdgePort)>);
 
 impl Listeners {
-    /// Those of the calling thread's network namespace, the kernel's own tunnels included.
+    /// Reads the sockets of the calling thread's network namespace, the kernel's own tunnels included.
     pub fn read() -> Self {
         let tcp = ["tcp", "tcp6"].map(|name| sockets_in_state(Proto::Tcp, &listening(name), TCP_LISTEN));
         let udp = ["udp", "udp6"].map(|name| sockets_in_state(Proto::Udp, &read_table(name), UDP_UNCONNECTED));
@@ -142,7 +142,7 @@ mod tests {
         let mut alloc = crate::allocs::fixtures::allocation(1);
         alloc.ports = vec![model::AllocatedPort { label: "dns".to_owned(), host_port: port, to: port, address: None }];
         let node = [10, 77, 0, 11].into();
-        let named = port_conflict(&alloc, node).expect("it is taken");
+        let named = port_conflict(&alloc, node).expect("the port is in use");
         assert!(named.starts_with(&format!("UDP port {port} (dns)")) && named.contains("ss -lunp"), "{named}");
         drop(held);
         assert_eq!(port_conflict(&alloc, node), None);

@@ -1,4 +1,4 @@
-//! TODO
+//! This machine: the data directory and state file, and the fingerprint with which the node registers.
 
 pub(crate) mod cni_config;
 pub mod data_dir;

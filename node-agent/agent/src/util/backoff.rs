@@ -1,12 +1,12 @@
-//! Pauses between attempts to get a token or secret. Servers and Vault may be down for hours, and many tasks then
-//! ask for them.
+//! Exponential backoff for fetching tokens and secrets. Servers and Vault may be down for hours, with many tasks
+//! waiting.
 
 use std::time::Duration;
 
-/// The longest pause, as a multiple of the first one.
+/// The longest delay, as a multiple of the first one.
 const GROWTH_MAX: u32 = 10;
 
-/// Pauses that double up to a limit.
+/// Delays that double up to a limit.
 #[derive(Clone, Debug)]
 pub struct Backoff {
     first: Duration,
@@ -18,7 +18,7 @@ impl Backoff {
         Self { first, next: first }
     }
 
-    /// Longer ones.
+    /// A new backoff whose delays are `factor` times as long.
     pub fn scaled(&self, factor: u32) -> Self {
         Self::new(self.first * factor)
     }
@@ -29,7 +29,7 @@ impl Backoff {
         delay
     }
 
-    /// Begins anew after a success.
+    /// Starts over after a success.
     pub fn reset(&mut self) {
         self.next = self.first;
     }

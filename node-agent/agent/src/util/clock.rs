@@ -1,6 +1,7 @@
-//! The wall clock, and timers for regular work.
+//! The wall clock, timers for periodic work, and durations in messages.
 
 use model::Timestamp;
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 
@@ -14,4 +15,9 @@ pub fn every(period: Duration) -> Interval {
     interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
     interval.reset();
     interval
+}
+
+/// Formats a duration for a message, such as `300ms` or `1m 30s`.
+pub fn human(duration: Duration) -> impl Display {
+    humantime::format_duration(duration)
 }

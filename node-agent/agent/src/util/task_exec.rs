@@ -1,13 +1,24 @@
 //! Runs a program inside a task until it exits: scripts of checks and of templates.
 
-use bpf_loader::one_line;
-use drivers::{ExecOutput, ExecRequest, TaskHandle};
+use drivers::{ExecOutput, ExecRequest, HandleError, SpecError, TaskHandle};
 use model::job::environment::interpolate;
 use std::collections::BTreeMap;
 
 /// Maximum size of the returned output. The end is kept, because it is more informative than the
 /// beginning.
 const OUTPUT_BYTES_MAX: usize = 4096;
+
+#[derive(Debug, thiserror::Error)]
+pub enum ExecError {
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    #[error(transparent)]
+    Supervisor(#[from] HandleError),
+    #[error("the task no longer exists")]
+    TaskGone,
+    #[error("the task's supervisor closed the connection")]
+    Disconnected,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecResult {
@@ -20,12 +31,12 @@ pub struct ExecResult {
 
 /// Runs a program in the task, with references to the task's environment in `argv` replaced. Dropping
 /// the future ends the program.
-pub async fn run(task: &TaskHandle, argv: impl IntoIterator<Item = &String>) -> Result<ExecResult, String> {
-    let spec = task.spec().map_err(|error| one_line(&error))?.ok_or("the task is not known any more")?;
+pub async fn run(task: &TaskHandle, argv: impl IntoIterator<Item = &String>) -> Result<ExecResult, ExecError> {
+    let spec = task.spec()?.ok_or(ExecError::TaskGone)?;
     let argv = argv.into_iter().map(|word| interpolate(word, &spec.env, &BTreeMap::new())).collect();
     let request = ExecRequest { argv, ..ExecRequest::default() };
     // The input stays open: a closed one would mean that the client is gone.
-    let (_input, mut output) = task.exec(&request).await.map_err(|error| one_line(&error))?.split();
+    let (_input, mut output) = task.exec(&request).await?.split();
     let mut printed = Vec::new();
     loop {
         match output.next().await {
@@ -33,7 +44,7 @@ pub async fn run(task: &TaskHandle, argv: impl IntoIterator<Item = &String>) -> 
             Some(ExecOutput::Exited(code)) => {
                 return Ok(ExecResult { code, output: String::from_utf8_lossy(&printed).trim().to_owned() });
             }
-            None => return Err("its supervisor went away".to_owned()),
+            None => return Err(ExecError::Disconnected),
         }
     }
 }

@@ -5,35 +5,17 @@
 //! that others see either all of it or nothing.
 
 use super::owners::Owners;
+use crate::allocs::task_files;
+use crate::config::GcLimits;
 use bpf_loader::one_line;
 use nix::sys::statvfs::statvfs;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 /// Free bytes below which a task cannot be started.
 const FREE_BYTES_MIN: u64 = 1 << 20;
-
-/// Limits beyond which directories of ended allocations are removed.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct GcLimits {
-    /// Time between two garbage collections.
-    pub interval: Duration,
-    /// Percent of the file system's space in use, by anybody.
-    pub disk_usage_max: f64,
-    /// Percent of the file system's inodes in use.
-    pub inode_usage_max: f64,
-    /// Number of ended allocations to keep at most.
-    pub allocs_max: usize,
-}
-
-impl Default for GcLimits {
-    /// Nomad's defaults.
-    fn default() -> Self {
-        Self { interval: Duration::from_secs(60), disk_usage_max: 80.0, inode_usage_max: 70.0, allocs_max: 50 }
-    }
-}
 
 /// Result of one garbage collection.
 #[derive(Debug, Default)]
@@ -91,11 +73,11 @@ fn mark_for_deletion(path: &Path) -> io::Result<PathBuf> {
 }
 
 fn remove_marked(path: &Path) -> io::Result<()> {
-    crate::allocs::task_files::unmount_secrets(path);
+    task_files::unmount_secrets(path);
     fs::remove_dir_all(path)
 }
 
-/// Leftovers of an interrupted collection, and the directories that nobody needs, oldest end first.
+/// Leftovers of an interrupted collection, and the directories that are no longer needed, oldest first.
 fn candidates(root: &Path, owners: &Owners) -> io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
     let (mut leftovers, mut ended) = (Vec::new(), Vec::<(SystemTime, PathBuf)>::new());
     for entry in fs::read_dir(root)? {
@@ -116,7 +98,7 @@ fn candidates(root: &Path, owners: &Owners) -> io::Result<(Vec<PathBuf>, Vec<Pat
 pub fn record_end_time(path: &Path) {
     let result = File::open(path).and_then(|dir| dir.set_modified(SystemTime::now()));
     if let Err(error) = result {
-        tracing::warn!(path = %path.display(), %error, "it is not noted when this allocation ended; its files may go early");
+        tracing::warn!(path = %path.display(), %error, "failed to record the allocation's end time; its files may be collected early");
     }
 }
 
@@ -144,6 +126,7 @@ mod tests {
     use model::AllocId;
     use nix::mount::{MntFlags, MsFlags, mount, umount2};
     use std::cell::Cell;
+    use std::time::Duration;
 
     /// Creates directories of `count` ended allocations, the first one oldest.
     fn directories(count: u128) -> tempfile::TempDir {
@@ -172,7 +155,7 @@ mod tests {
         record_end_time(&path(&dir, 1));
         let outcome = collect_while(dir.path(), &owners, 10, || false);
         assert_eq!((outcome.removed, left(&dir)), (3, 11), "{outcome:?}");
-        assert!(path(&dir, 0).is_dir(), "it lives");
+        assert!(path(&dir, 0).is_dir(), "it is live");
         assert!(path(&dir, 1).is_dir(), "it has just ended");
         assert!(!path(&dir, 2).exists());
     }
@@ -201,7 +184,7 @@ mod tests {
         let marked = dir.path().join(format!("{DELETING_PREFIX}{}", AllocId::from_random(0)));
         umount2(&marked.join("held"), MntFlags::MNT_DETACH).unwrap();
         assert_eq!((outcome.removed, outcome.errors.len(), left(&dir)), (2, 1, 1), "{outcome:?}");
-        assert_eq!(collect_while(dir.path(), &Owners::default(), 50, || false).removed, 1, "it is tried again");
+        assert_eq!(collect_while(dir.path(), &Owners::default(), 50, || false).removed, 1, "the removal is retried");
         assert_eq!(left(&dir), 0);
     }
 

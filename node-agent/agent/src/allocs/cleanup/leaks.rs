@@ -1,40 +1,41 @@
-//! Removes what no living allocation of this node owns: leftover tasks, cgroups and networks. Runs at
+//! Removes what no live allocation of this node owns: leftover tasks, cgroups and networks. Runs at
 //! every start and every minute.
 
 use super::owners::Owners;
-use crate::allocs::AllocContext;
+use crate::allocs::{AllocContext, task_files};
 use crate::node::data_dir::task_dirs;
+use crate::node::driver_set;
 use bpf_loader::one_line;
-use drivers::TaskHandle;
 use drivers::cgroup::{Cgroup, Hierarchies};
+use drivers::{HandleError, TaskHandle};
 use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Removes leftovers and returns log lines of what was removed and what could not be. May take minutes,
-/// because container engines and plugins are asked.
+/// because container engines and plugins are called.
 pub async fn remove_all(context: &AllocContext, owners: &Owners) -> Vec<String> {
     let mut lines = kill_orphans(&context.data_dir.allocs(), owners).await;
     let (node, all_owners) = (context.node().id.short(), owners.clone());
     let cgroups = tokio::task::spawn_blocking(move || clear_cgroups(&node, &all_owners)).await;
-    lines.extend(cgroups.unwrap_or_else(|error| vec![format!("cgroups were not looked at: {error}")]));
-    crate::allocs::task_files::unmount_secrets_of_ended(&context.data_dir.allocs(), |name| owners.is_live_name(name));
+    lines.extend(cgroups.unwrap_or_else(|error| vec![format!("failed to scan cgroups: {error}")]));
+    task_files::unmount_secrets_of_ended(&context.data_dir.allocs(), |name| owners.is_live_name(name));
     let is_live = |id| owners.is_live(id);
     lines.extend(context.csi.remove_leaks(&is_live).await);
     lines.extend(context.cni.remove_leaks(&is_live).await);
-    lines.extend(crate::node::driver_set::remove_leaks(&context.drivers, &context.node().id.short(), &is_live).await);
+    lines.extend(driver_set::remove_leaks(&context.drivers, &context.node().id.short(), &is_live).await);
     lines
 }
 
-/// Ends supervisors that belong to no living allocation.
+/// Kills tasks that belong to no live allocation.
 async fn kill_orphans(allocs: &Path, owners: &Owners) -> Vec<String> {
     let mut lines = Vec::new();
     for control in orphans(allocs, owners) {
-        let ended = kill_task(&control).await;
-        match ended {
+        match kill_task(&control).await {
             Ok(false) => {}
-            Ok(true) => lines.push(format!("the task of {}", control.display())),
-            Err(reason) => lines.push(format!("the task of {} is still there: {reason}", control.display())),
+            Ok(true) => lines.push(format!("killed the task at {}", control.display())),
+            Err(error) => lines.push(format!("failed to kill the task at {}: {}", control.display(), one_line(&error))),
         }
     }
     lines
@@ -50,14 +51,23 @@ fn children(dir: &Path) -> Vec<PathBuf> {
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
-/// Ends the task of a control directory. Returns whether there was one.
-async fn kill_task(control: &Path) -> Result<bool, String> {
-    let Some(handle) = TaskHandle::adopt(control).await.map_err(|error| one_line(&error))? else {
+#[derive(Debug, thiserror::Error)]
+enum KillError {
+    #[error(transparent)]
+    Supervisor(#[from] HandleError),
+    #[error("failed to remove its control directory")]
+    ControlDir(#[from] io::Error),
+}
+
+/// Kills the task of a control directory. Returns whether there was one.
+async fn kill_task(control: &Path) -> Result<bool, KillError> {
+    let Some(handle) = TaskHandle::adopt(control).await? else {
         // The directory was prepared, but no task was started.
-        return std::fs::remove_dir_all(control).map(|()| false).map_err(|error| error.to_string());
+        std::fs::remove_dir_all(control)?;
+        return Ok(false);
     };
-    handle.kill("SIGKILL", Duration::ZERO).await.map_err(|error| one_line(&error))?;
-    handle.forget().await.map_err(|error| one_line(&error))?;
+    handle.kill("SIGKILL", Duration::ZERO).await?;
+    handle.forget().await?;
     Ok(true)
 }
 
@@ -65,7 +75,7 @@ async fn kill_task(control: &Path) -> Result<bool, String> {
 fn clear_cgroups(node: &str, owners: &Owners) -> Vec<String> {
     let hierarchies = match Hierarchies::detect() {
         Ok(hierarchies) => hierarchies,
-        Err(error) => return vec![format!("cgroups were not looked at: {error}")],
+        Err(error) => return vec![format!("failed to scan cgroups: {error}")],
     };
     let mounts: BTreeSet<&PathBuf> = hierarchies.v1.values().chain(&hierarchies.v2).collect();
     let groups = mounts.iter().flat_map(|mount| children(&mount.join("meshctl").join(node)));
@@ -81,8 +91,8 @@ fn clear_cgroup(hierarchies: &Hierarchies, node: &str, name: &str) -> String {
     let v1 = hierarchies.v1.iter().map(|(name, mount)| (name.clone(), mount.join(&path))).collect();
     let cgroup = Cgroup { v2: hierarchies.v2.as_ref().map(|mount| mount.join(&path)), v1 };
     match cgroup.kill_all().and_then(|()| cgroup.remove()) {
-        Ok(()) => format!("the cgroup {}", path.display()),
-        Err(error) => format!("the cgroup {} is still there: {}", path.display(), one_line(&error)),
+        Ok(()) => format!("removed cgroup {}", path.display()),
+        Err(error) => format!("failed to remove cgroup {}: {}", path.display(), one_line(&error)),
     }
 }
 

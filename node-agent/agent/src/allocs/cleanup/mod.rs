@@ -1,5 +1,6 @@
-//! TODO
+//! Removes what terminated allocations leave behind: their directories (`gc`), and leaked tasks, cgroups and mounts
+//! (`leaks`).
 
-pub(crate) mod gc;
-pub(crate) mod leaks;
-pub(crate) mod owners;
+pub mod gc;
+pub mod leaks;
+pub mod owners;

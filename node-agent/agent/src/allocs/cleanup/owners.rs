@@ -1,4 +1,4 @@
-//! Tells which allocations are alive and whose directories are needed, for work that runs beside the
+//! Tracks which allocations are live and whose directories are needed, for cleanup that runs concurrently with the
 //! manager.
 //!
 //! Whoever searches for leftovers must find a thing first and ask for its owner afterwards: a list made
@@ -7,8 +7,9 @@
 
 use crate::allocs::disk_migration;
 use model::{AllocId, Allocation};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Clones share their state.
 #[derive(Clone, Debug, Default)]
@@ -24,33 +25,29 @@ pub struct Claims {
 impl Owners {
     /// Registers an allocation, before anything of it exists.
     pub fn add(&self, alloc: &Allocation) {
-        let mut claims = self.claims();
+        let mut claims = self.0.lock();
         claims.live.insert(alloc.id);
         claims.needed.extend([Some(alloc.id), disk_migration::source(alloc)].into_iter().flatten());
     }
 
     pub fn replace(&self, claims: Claims) {
-        *self.claims() = claims;
+        *self.0.lock() = claims;
     }
 
     pub fn is_live(&self, id: AllocId) -> bool {
-        self.claims().live.contains(&id)
+        self.0.lock().live.contains(&id)
     }
 
-    /// Like `lives`, by the id's text, which names everything that belongs to the allocation.
+    /// Like `is_live`, by the id's text, which names everything that belongs to the allocation.
     pub fn is_live_name(&self, name: &str) -> bool {
         name.parse().is_ok_and(|id| self.is_live(id))
     }
 
-    /// Runs `take`, which removes a directory, unless the directory is needed. It cannot become needed
+    /// Runs `remove`, which deletes a directory, unless the directory is needed. It cannot become needed
     /// meanwhile.
     pub fn unless_needed<T>(&self, name: &str, remove: impl FnOnce() -> T) -> Option<T> {
-        let claims = self.claims();
+        let claims = self.0.lock();
         let is_needed = name.parse().is_ok_and(|id| claims.needed.contains(&id));
         (!is_needed).then(remove)
-    }
-
-    fn claims(&self) -> MutexGuard<'_, Claims> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

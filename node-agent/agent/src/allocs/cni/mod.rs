@@ -1,4 +1,4 @@
-//! Networks of mode `cni/NAME`: runs the node's CNI plugins, as their specification wants it.
+//! Networks of mode `cni/NAME`: runs the node's CNI plugins, as the CNI specification describes.
 //!
 //! ```text
 //!  config directory ──> Network ──ADD──> plugin ──result──> plugin ──result──> address, name servers
@@ -8,20 +8,27 @@
 //! A record is written before any plugin runs, so that whatever an agent leaves behind can be undone later, also after
 //! the configuration was changed.
 
-use crate::node::cni_config::{CniResult, NetworkConfig, offered_versions, plugin_type, with_version};
+mod result;
+#[cfg(test)]
+mod tests;
+
+pub use result::CniResult;
+
+use crate::config::CniDirectories;
+use crate::node::cni_config::{CniConfigError, NetworkConfig, files, offered_versions, plugin_type, with_version};
 use crate::node::data_dir::write_private;
-use crate::runtime::start::boot_id;
+use crate::util::clock::human;
+use crate::util::system::boot_id;
+use bpf_loader::one_line;
 use model::{AllocId, Allocation};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::collections::BTreeSet;
-use std::fs;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
+use std::{fs, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
@@ -30,30 +37,45 @@ use tokio::time::timeout;
 const INTERFACE: &str = "eth0";
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(60);
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
-const FILE_BYTES_MAX: u64 = 1 << 20;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CniDirectories {
-    /// Has a file for each network.
-    pub networks: PathBuf,
-    /// Have the plugins' programs.
-    pub plugins: Vec<PathBuf>,
+#[derive(Debug, thiserror::Error)]
+pub enum CniError {
+    #[error("failed to read the kernel's boot id")]
+    BootId(#[source] io::Error),
+    #[error("the group names no CNI network")]
+    NoNetworkName,
+    #[error("CNI network {name} not found in {}", directory.display())]
+    NetworkNotFound { name: String, directory: PathBuf },
+    #[error(transparent)]
+    Config(#[from] CniConfigError),
+    #[error("meshctl and the plugins of network {0} support none of its `cniVersions` in common")]
+    NoCommonVersion(String),
+    #[error("CNI plugin {0} not found; check `cni_path`")]
+    PluginNotFound(String),
+    #[error("invalid `cni_path`")]
+    PluginPath(#[from] std::env::JoinPathsError),
+    #[error("CNI plugin {plugin} ({command}): {message}")]
+    Plugin { plugin: String, command: &'static str, message: String },
+    #[error("the CNI plugins assigned no address")]
+    NoAddress,
+    #[error("failed to access the allocation's CNI record")]
+    Record(#[from] io::Error),
+    #[error("invalid CNI record")]
+    InvalidRecord(#[from] serde_json::Error),
+    #[error("the network namespace was recreated")]
+    NetnsReplaced,
+    #[error("an earlier ADD was interrupted")]
+    Interrupted,
 }
 
-impl Default for CniDirectories {
-    fn default() -> Self {
-        Self { networks: "/opt/cni/config".into(), plugins: vec!["/opt/cni/bin".into()] }
-    }
-}
-
-/// Connects allocations to networks of plugins.
+/// Attaches allocations to CNI networks.
 #[derive(Clone, Debug)]
 pub struct Cni {
     records: PathBuf,
     directories: CniDirectories,
 }
 
-/// A connection, by which it can be checked and ended.
+/// What `CHECK` and `DEL` need to know of an attachment.
 #[derive(Debug, Serialize, Deserialize)]
 struct Record {
     /// The machine's boot id: no network outlives a boot.
@@ -66,27 +88,8 @@ struct Record {
     cookie: Option<u64>,
     args: String,
     capabilities: Value,
-    /// `None` while plugins connect the allocation.
+    /// `None` until `ADD` has succeeded.
     result: Option<Value>,
-}
-
-/// The names of the networks that there are. Files that describe none are left out.
-pub fn networks(directories: &CniDirectories) -> BTreeSet<String> {
-    files(&directories.networks).filter_map(|(_, text)| Some(NetworkConfig::parse(&text).ok()?.name)).collect()
-}
-
-/// The files that may describe networks, in the order of their names, with their text.
-fn files(directory: &Path) -> impl Iterator<Item = (PathBuf, String)> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
-    let is_one = |path: &PathBuf| {
-        let ending = path.extension().and_then(|ending| ending.to_str());
-        let is_small = fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() <= FILE_BYTES_MAX);
-        matches!(ending, Some("conflist" | "conf" | "json")) && is_small
-    };
-    let paths: BTreeSet<PathBuf> = entries.filter(is_one).collect();
-    paths
-        .into_iter()
-        .filter_map(|path| Some((path.clone(), fs::File::open(path).and_then(usertext::encoding::read).ok()?)))
 }
 
 impl Cni {
@@ -94,14 +97,14 @@ impl Cni {
         Self { records: data_dir.join("cni"), directories }
     }
 
-    /// Connects an allocation's namespace, unless an earlier agent did so.
-    pub async fn attach(&self, alloc: &Allocation, netns: &Path) -> Result<CniResult, String> {
-        let boot = boot_id().map_err(|error| format!("the kernel does not name this start of the machine: {error}"))?;
+    /// Attaches an allocation's namespace to its network, unless an earlier agent has done so.
+    pub async fn attach(&self, alloc: &Allocation, netns: &Path) -> Result<CniResult, CniError> {
+        let boot = boot_id().map_err(CniError::BootId)?;
         if let Some(record) = self.read_record(alloc.id)? {
             match record.check(alloc.id, netns, &boot).await {
                 Ok(attachment) => return Ok(attachment),
-                Err(reason) => {
-                    tracing::info!(alloc = %alloc.id, reason, "an allocation is connected to its network anew")
+                Err(error) => {
+                    tracing::info!(reason = one_line(&error), "reattaching the allocation to its CNI network")
                 }
             }
             self.detach(alloc.id).await?;
@@ -116,44 +119,47 @@ impl Cni {
                 self.write_record(alloc.id, &record)?;
                 attachment
             }
-            Err(reason) => {
-                // If this fails, too, the next attempt begins with it.
+            Err(error) => {
+                // If this fails too, the next attempt begins with it.
                 if let Err(error) = self.detach(alloc.id).await {
-                    tracing::warn!(alloc = %alloc.id, error, "a failed connection to a network could not be undone yet");
+                    tracing::warn!(error = one_line(&error), "failed to roll back a failed CNI ADD; will retry");
                 }
-                Err(reason)
+                Err(error)
             }
         }
     }
 
-    /// Ends an allocation's connection, if it has one.
-    pub async fn detach(&self, id: AllocId) -> Result<(), String> {
+    /// Detaches an allocation, if it is attached.
+    pub async fn detach(&self, id: AllocId) -> Result<(), CniError> {
         let Some(record) = self.read_record(id)? else { return Ok(()) };
         record.delete(id).await?;
         match fs::remove_file(self.file(id)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.to_string()),
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error.into()),
             _ => Ok(()),
         }
     }
 
-    /// Ends the connections of allocations that live no more. Returns log lines.
+    /// Detaches allocations that are no longer live. Returns log lines.
     pub async fn remove_leaks(&self, is_live: &(dyn Fn(AllocId) -> bool + Sync)) -> Vec<String> {
         let mut lines = Vec::new();
         for id in self.attached_allocs().into_iter().filter(|id| !is_live(*id)) {
             lines.push(match self.detach(id).await {
-                Ok(()) => format!("what CNI plugins had made for allocation {id}"),
-                Err(reason) => format!("what CNI plugins made for allocation {id} is still there: {reason}"),
+                Ok(()) => format!("detached allocation {id} from its CNI network"),
+                Err(error) => format!("failed to detach allocation {id} from its CNI network: {}", one_line(&error)),
             });
         }
         lines
     }
 
-    /// Ends all connections. Returns what could not be ended.
+    /// Detaches all allocations. Returns those for which that failed.
     pub async fn detach_all(&self) -> Vec<String> {
         let mut left = Vec::new();
         for id in self.attached_allocs() {
             left.extend(
-                self.detach(id).await.err().map(|reason| format!("the CNI network of allocation {id} ({reason})")),
+                self.detach(id)
+                    .await
+                    .err()
+                    .map(|error| format!("the CNI network of allocation {id} ({})", one_line(&error))),
             );
         }
         left
@@ -164,13 +170,14 @@ impl Cni {
         entries.filter_map(|entry| entry.file_name().to_str()?.strip_suffix(".json")?.parse().ok()).collect()
     }
 
-    fn new_record(&self, alloc: &Allocation, netns: &Path, boot: String) -> Result<Record, String> {
+    fn new_record(&self, alloc: &Allocation, netns: &Path, boot: String) -> Result<Record, CniError> {
         let group = alloc.task_group().and_then(|group| group.network.as_ref());
-        let requested = group.and_then(|network| network.cni.as_ref()).ok_or("the group names no network")?;
+        let requested = group.and_then(|network| network.cni.as_ref()).ok_or(CniError::NoNetworkName)?;
         let directory = &self.directories.networks;
         let has_name = |text: &String| NetworkConfig::parse(text).is_ok_and(|network| network.name == requested.name);
         let found = files(directory).map(|(_, text)| text).find(has_name);
-        let network = found.ok_or_else(|| format!("{} has no network {}", directory.display(), requested.name))?;
+        let network = found
+            .ok_or_else(|| CniError::NetworkNotFound { name: requested.name.clone(), directory: directory.clone() })?;
         let job_args = [
             ("IgnoreUnknown", "true"),
             ("NOMAD_REGION", &alloc.job.region),
@@ -179,10 +186,10 @@ impl Cni {
             ("NOMAD_GROUP_NAME", &alloc.group),
             ("NOMAD_ALLOC_ID", &alloc.id.to_string()),
         ];
-        // Plugins may trust what they are told about the job, so it cannot pretend to be another one.
+        // Plugins may trust these arguments, so a job must not override them.
         let user_args = requested.args.iter().map(|(key, value)| (key.as_str(), value.as_str()));
         let user_args = user_args.filter(|(key, _)| !job_args.iter().any(|(known, _)| known == key));
-        // What would be taken for further arguments is left out.
+        // Values that would be parsed as further arguments are left out.
         let args = job_args.into_iter().chain(user_args).filter(|(_, value)| !value.contains([';', '=']));
         let args: Vec<String> = args.map(|(key, value)| format!("{key}={value}")).collect();
         Ok(Record {
@@ -201,20 +208,17 @@ impl Cni {
         self.records.join(format!("{id}.json"))
     }
 
-    fn read_record(&self, id: AllocId) -> Result<Option<Record>, String> {
+    fn read_record(&self, id: AllocId) -> Result<Option<Record>, CniError> {
         match fs::read(self.file(id)) {
-            Ok(text) => {
-                serde_json::from_slice(&text).map(Some).map_err(|error| format!("its record is damaged: {error}"))
-            }
+            Ok(text) => Ok(Some(serde_json::from_slice(&text)?)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(error.into()),
         }
     }
 
-    fn write_record(&self, id: AllocId, record: &Record) -> Result<(), String> {
-        let text = serde_json::to_vec(record).map_err(|error| error.to_string())?;
-        let written = fs::create_dir_all(&self.records).and_then(|()| write_private(&self.file(id), &text));
-        written.map_err(|error| format!("its network cannot be written down: {error}"))
+    fn write_record(&self, id: AllocId, record: &Record) -> Result<(), CniError> {
+        fs::create_dir_all(&self.records)?;
+        Ok(write_private(&self.file(id), &serde_json::to_vec(record)?)?)
     }
 }
 
@@ -231,7 +235,7 @@ fn port_mappings(alloc: &Allocation) -> Vec<Value> {
 
 impl Record {
     /// Chooses the highest of the file's `cniVersions` that all of its plugins support.
-    async fn negotiate_version(&mut self, id: AllocId) -> Result<(), String> {
+    async fn negotiate_version(&mut self, id: AllocId) -> Result<(), CniError> {
         let Some(mut common) = offered_versions(&self.network)? else { return Ok(()) };
         let network = NetworkConfig::parse(&self.network)?;
         for plugin in &network.plugins {
@@ -240,40 +244,40 @@ impl Record {
             let supported = response["supportedVersions"].as_array();
             common.retain(|version| supported.into_iter().flatten().any(|other| other == version));
         }
-        let none = || format!("meshctl and the plugins of network {} share none of its `cniVersions`", network.name);
+        let none = || CniError::NoCommonVersion(network.name.clone());
         self.network = with_version(&self.network, common.first().ok_or_else(none)?)?;
         Ok(())
     }
 
-    async fn add(&self, id: AllocId) -> Result<Value, String> {
+    async fn add(&self, id: AllocId) -> Result<Value, CniError> {
         let network = NetworkConfig::parse(&self.network)?;
         let mut result = None;
         for plugin in &network.plugins {
             let input = network.input(plugin, &self.capabilities, result.as_ref());
             result = Some(self.run("ADD", id, plugin_type(plugin)?, &input).await?);
         }
-        result.ok_or_else(|| "the network has no plugins".to_owned())
+        result.ok_or(CniConfigError::Incomplete.into())
     }
 
-    /// Whether the namespace is the one that was connected. What plugins find wrong with it is only logged: to connect it
-    /// anew would take its address away from running tasks, and some releases of `portmap` always find something.
-    async fn check(&self, id: AllocId, netns: &Path, boot: &str) -> Result<CniResult, String> {
-        // Older builds wrote a line feed after the boot id.
+    /// Verifies that the namespace is the one that was attached. A failed `CHECK` is only logged: reattaching would
+    /// take the address away from running tasks, and some releases of `portmap` always fail it.
+    async fn check(&self, id: AllocId, netns: &Path, boot: &str) -> Result<CniResult, CniError> {
+        // A legacy record has a line feed after the boot id.
         if self.boot.trim_end() != boot || self.cookie != bpf_loader::netns_cookie(netns).ok() {
-            return Err("its namespace is a new one".to_owned());
+            return Err(CniError::NetnsReplaced);
         }
-        let result = self.result.as_ref().ok_or("its plugins had not finished")?;
+        let result = self.result.as_ref().ok_or(CniError::Interrupted)?;
         let network = NetworkConfig::parse(&self.network)?;
         for plugin in network.plugins.iter().filter(|_| network.can_check()) {
             let input = network.input(plugin, &self.capabilities, Some(result));
-            if let Err(reason) = self.run("CHECK", id, plugin_type(plugin)?, &input).await {
-                tracing::warn!(alloc = %id, reason, "an allocation keeps its connection to a network, though a plugin finds it wrong");
+            if let Err(error) = self.run("CHECK", id, plugin_type(plugin)?, &input).await {
+                tracing::warn!(error = one_line(&error), "CNI CHECK failed; keeping the attachment");
             }
         }
         CniResult::read(result)
     }
 
-    async fn delete(&self, id: AllocId) -> Result<(), String> {
+    async fn delete(&self, id: AllocId) -> Result<(), CniError> {
         let network = NetworkConfig::parse(&self.network)?;
         let result = self.result.as_ref().filter(|_| network.passes_prev_result());
         for plugin in network.plugins.iter().rev() {
@@ -283,10 +287,10 @@ impl Record {
     }
 
     /// Runs a plugin's program and returns its answer.
-    async fn run(&self, command: &str, id: AllocId, plugin: &str, input: &Value) -> Result<Value, String> {
+    async fn run(&self, command: &'static str, id: AllocId, plugin: &str, input: &Value) -> Result<Value, CniError> {
         let program = self.plugins.iter().map(|directory| directory.join(plugin)).find(|program| program.is_file());
-        let program = program.ok_or_else(|| format!("there is no CNI plugin {plugin}; see `cni_path`"))?;
-        let paths = std::env::join_paths(&self.plugins).map_err(|error| error.to_string())?;
+        let program = program.ok_or_else(|| CniError::PluginNotFound(plugin.to_owned()))?;
+        let paths = std::env::join_paths(&self.plugins)?;
         // The plugins find the programs that they need themselves as the agent does.
         let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into());
         let mut process = Command::new(program);
@@ -294,10 +298,10 @@ impl Record {
         process.env("CNI_COMMAND", command).env("CNI_CONTAINERID", id.to_string());
         process.env("CNI_IFNAME", INTERFACE).env("CNI_ARGS", &self.args);
         process.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
-        let failed = |reason: String| format!("CNI plugin {plugin} ({command}): {reason}");
+        let failed = |message: String| CniError::Plugin { plugin: plugin.to_owned(), command, message };
         let ran = timeout(PLUGIN_TIMEOUT, run_with_input(process, input.to_string())).await;
         let (is_success, output) = ran
-            .map_err(|_| failed(format!("it took longer than {PLUGIN_TIMEOUT:?}")))?
+            .map_err(|_| failed(format!("timed out after {}", human(PLUGIN_TIMEOUT))))?
             .map_err(|error| failed(error.to_string()))?;
         let response: Value = serde_json::from_slice(&output).unwrap_or_default();
         if is_success {
@@ -306,14 +310,14 @@ impl Record {
         let details = ["msg", "details"].map(|key| response[key].as_str().unwrap_or_default());
         let details = details.into_iter().filter(|text| !text.is_empty()).collect::<Vec<_>>().join(": ");
         Err(failed(if details.is_empty() {
-            "it failed and says nothing".to_owned()
+            "failed without an error message".to_owned()
         } else {
             details.replace('\n', " ")
         }))
     }
 }
 
-/// The process group of a program and of what it starts, such as a plugin for addresses. Dropping it kills them all: one
+/// The process group of a program and of what it starts, such as an IPAM plugin. Dropping it kills them all: one
 /// that stayed could still take an address after `DEL`.
 struct ProcessGroup(Option<Pid>);
 
@@ -322,7 +326,7 @@ impl ProcessGroup {
         Self(leader.id().map(|id| Pid::from_raw(id.cast_signed())))
     }
 
-    /// Lets the group be. Once its leader has been waited for, another group may get its number.
+    /// Disarms the guard. Once its leader has been waited for, another group may get its number.
     fn release(mut self) {
         self.0 = None;
     }
@@ -353,6 +357,3 @@ async fn run_with_input(mut process: Command, input: String) -> io::Result<(bool
     group.release();
     Ok((status.success(), output))
 }
-
-#[cfg(test)]
-mod tests;

@@ -1,5 +1,6 @@
 use super::*;
 use crate::allocs::fixtures::allocation;
+use crate::node::cni_config::networks;
 use model::{AllocatedPort, CniNetwork, NetworkMode};
 use nix::sched::{CloneFlags, unshare};
 use std::net::TcpStream;
@@ -8,7 +9,7 @@ use std::process::{Child, Command as Program};
 use std::sync::Arc;
 use std::thread::sleep;
 
-/// Notes how it is called, and fails if there is a file `broken`.
+/// Records its calls, and fails if there is a file `broken`.
 const PLUGIN: &str = r#"#!/bin/sh
 config=$(cat)
 echo "$CNI_COMMAND $(basename "$0") $CNI_IFNAME" >> DIR/calls
@@ -47,7 +48,7 @@ impl Harness {
         Self { cni: Cni::new(&path.join("data"), directories), alloc, dir }
     }
 
-    async fn attach(&self) -> Result<CniResult, String> {
+    async fn attach(&self) -> Result<CniResult, CniError> {
         self.cni.attach(&self.alloc, Path::new("/run/netns/x")).await
     }
 
@@ -76,7 +77,7 @@ async fn plugins_run_add_check_and_del_in_order() {
     assert!(!second.contains("another"), "{second}");
     assert!(!inputs.lines().next().unwrap().contains("portMappings"));
     // Another agent adopts it.
-    assert_eq!(harness.attach().await, Ok(attachment));
+    assert_eq!(harness.attach().await.unwrap(), attachment);
     assert_eq!(harness.calls(), "CHECK first, CHECK second");
     // The network's file may be gone by then.
     fs::remove_file(harness.dir.path().join("10-mine.conflist")).unwrap();
@@ -92,7 +93,7 @@ async fn a_failed_add_is_reported_and_rolled_back() {
     let harness = Harness::new();
     let broken = harness.dir.path().join("broken");
     fs::write(&broken, "").unwrap();
-    assert_eq!(harness.attach().await.unwrap_err(), "CNI plugin first (ADD): no room: try later");
+    assert_eq!(harness.attach().await.unwrap_err().to_string(), "CNI plugin first (ADD): no room: try later");
     assert_eq!(harness.cni.detach_all().await.len(), 1);
     fs::remove_file(&broken).unwrap();
     harness.calls();
@@ -100,7 +101,14 @@ async fn a_failed_add_is_reported_and_rolled_back() {
     assert_eq!(harness.calls(), "DEL second, DEL first, ADD first, ADD second");
     let unknown = Cni { directories: CniDirectories::default(), ..harness.cni.clone() };
     unknown.detach(harness.alloc.id).await.unwrap();
-    assert!(unknown.attach(&harness.alloc, Path::new("/x")).await.unwrap_err().contains("has no network mine"));
+    assert!(
+        unknown
+            .attach(&harness.alloc, Path::new("/x"))
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("CNI network mine not found")
+    );
 }
 
 #[tokio::test]
@@ -118,7 +126,7 @@ async fn the_highest_common_version_is_used_until_the_connection_ends() {
     assert_eq!(harness.calls(), "VERSION first, ADD first, DEL first");
     let inputs = fs::read_to_string(harness.dir.path().join("inputs")).unwrap();
     assert!(inputs.lines().skip(1).all(|input| input.contains(r#""cniVersion":"1.0.0""#)), "{inputs}");
-    assert!(harness.attach().await.unwrap_err().contains("invalid `cniVersions`"));
+    assert!(harness.attach().await.unwrap_err().to_string().contains("invalid `cniVersions`"));
 }
 
 #[tokio::test]
@@ -207,7 +215,7 @@ async fn reach() {
     };
     assert!(answers(&format!("{}:80", attachment.address)), "{attachment:?}");
     assert!(answers("10.9.0.1:20080"), "the port of the node");
-    assert_eq!(cni.attach(&alloc, &netns.path()).await, Ok(attachment), "it stays connected");
+    assert_eq!(cni.attach(&alloc, &netns.path()).await.unwrap(), attachment, "it stays attached");
     cni.detach(alloc.id).await.unwrap();
     assert!(TcpStream::connect("10.9.0.1:20080").is_err());
     assert_eq!(

@@ -1,7 +1,8 @@
-//! CSI client for one plugin, over its Unix socket. Errors are sentences that name the call.
+//! CSI client for one plugin, over its Unix socket.
 
+use super::CsiError;
 use model::{CsiController, CsiNode, CsiPlugin, CsiRole, VolumeAccess, VolumeKind};
-use nomad_api::storage::{ControllerAnswer, ControllerCall, Created, Usage, Wish};
+use nomad_api::storage::{ControllerRequest, ControllerResponse, Created, Usage, VolumeCreateRequest};
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::path::Path;
@@ -39,25 +40,23 @@ pub struct Mount {
 }
 
 /// Asks the plugin to describe itself; fails if it is not ready.
-pub async fn describe(socket: &Path, role: CsiRole) -> Result<CsiPlugin, String> {
-    let request = async { Client::connect(socket).await?.describe(role).await };
-    timeout(PROBE_TIMEOUT, request).await.unwrap_or_else(|_| Err(format!("no answer within {PROBE_TIMEOUT:?}")))
+pub async fn describe(socket: &Path, role: CsiRole) -> Result<CsiPlugin, CsiError> {
+    let probe = async { Client::connect(socket).await?.describe(role).await };
+    timeout(PROBE_TIMEOUT, probe).await.unwrap_or(Err(CsiError::Timeout { call: "Probe", timeout: PROBE_TIMEOUT }))
 }
 
 impl Client {
-    pub async fn connect(socket: &Path) -> Result<Self, String> {
-        let unreachable = |error: tonic::transport::Error| {
-            format!("nothing answers at its socket {}: {}", socket.display(), bpf_loader::one_line(&error))
-        };
-        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(unreachable)?;
-        Ok(Self { channel: endpoint.connect().await.map_err(unreachable)? })
+    pub async fn connect(socket: &Path) -> Result<Self, CsiError> {
+        let failed = |source| CsiError::Connect { socket: socket.to_owned(), source };
+        let endpoint = Endpoint::from_shared(format!("unix://{}", socket.display())).map_err(failed)?;
+        Ok(Self { channel: endpoint.connect().await.map_err(failed)? })
     }
 
-    async fn describe(&self, role: CsiRole) -> Result<CsiPlugin, String> {
+    async fn describe(&self, role: CsiRole) -> Result<CsiPlugin, CsiError> {
         let mut identity = IdentityClient::new(self.channel.clone());
         let probed = call("Probe", identity.probe(ProbeRequest {})).await?;
         if probed.ready.is_some_and(|ready| !ready.value) {
-            return Err("it is not ready yet".to_owned());
+            return Err(CsiError::NotReady);
         }
         let info = call("GetPluginInfo", identity.get_plugin_info(GetPluginInfoRequest {})).await?;
         let request = identity.get_plugin_capabilities(GetPluginCapabilitiesRequest {});
@@ -75,7 +74,7 @@ impl Client {
         })
     }
 
-    async fn describe_node(&self, has_controller: bool) -> Result<CsiNode, String> {
+    async fn describe_node(&self, has_controller: bool) -> Result<CsiNode, CsiError> {
         let info = call("NodeGetInfo", self.node().node_get_info(NodeGetInfoRequest {})).await?;
         Ok(CsiNode {
             healthy: true,
@@ -86,17 +85,17 @@ impl Client {
         })
     }
 
-    async fn describe_controller(&self, has_controller: bool) -> Result<CsiController, String> {
+    async fn describe_controller(&self, has_controller: bool) -> Result<CsiController, CsiError> {
         use controller_service_capability::{Type, rpc};
         if !has_controller {
-            return Err("it has no controller service; give it type \"node\"".to_owned());
+            return Err(CsiError::NoControllerService);
         }
         let request = ControllerGetCapabilitiesRequest {};
         let response =
             call("ControllerGetCapabilities", self.controller().controller_get_capabilities(request)).await?;
-        let can = |wanted: rpc::Type| {
+        let can = |expected: rpc::Type| {
             response.capabilities.iter().any(|capability| match &capability.r#type {
-                Some(Type::Rpc(rpc)) => rpc.r#type() == wanted,
+                Some(Type::Rpc(rpc)) => rpc.r#type() == expected,
                 None => false,
             })
         };
@@ -109,7 +108,7 @@ impl Client {
     }
 
     /// Whether the plugin stages a volume once per node before publishing it to allocations.
-    async fn stages(&self) -> Result<bool, String> {
+    async fn stages(&self) -> Result<bool, CsiError> {
         use node_service_capability::{Type, rpc};
         let mut node = self.node();
         let response = node.node_get_capabilities(NodeGetCapabilitiesRequest {});
@@ -120,7 +119,7 @@ impl Client {
         }))
     }
 
-    pub async fn mount(&self, mount: Mount) -> Result<(), String> {
+    pub async fn mount(&self, mount: Mount) -> Result<(), CsiError> {
         let stages = self.stages().await?;
         let volume_capability = Some(capability(&mount.usage)?);
         if stages {
@@ -148,13 +147,13 @@ impl Client {
     }
 
     /// Returns whether the plugin still knows the volume.
-    pub async fn unpublish(&self, volume: &str, target_path: String) -> Result<bool, String> {
+    pub async fn unpublish(&self, volume: &str, target_path: String) -> Result<bool, CsiError> {
         let request = NodeUnpublishVolumeRequest { volume_id: volume.to_owned(), target_path };
         call_ignoring_not_found("NodeUnpublishVolume", self.node().node_unpublish_volume(request)).await
     }
 
     /// Returns whether the plugin still knows the volume.
-    pub async fn unstage(&self, volume: &str, staging_target_path: String) -> Result<bool, String> {
+    pub async fn unstage(&self, volume: &str, staging_target_path: String) -> Result<bool, CsiError> {
         if !self.stages().await? {
             return Ok(true);
         }
@@ -162,10 +161,10 @@ impl Client {
         call_ignoring_not_found("NodeUnstageVolume", self.node().node_unstage_volume(request)).await
     }
 
-    pub async fn control(&self, asked: ControllerCall) -> Result<ControllerAnswer, String> {
+    pub async fn control(&self, operation: ControllerRequest) -> Result<ControllerResponse, CsiError> {
         let mut controller = self.controller();
-        match asked {
-            ControllerCall::Attach { volume, node, usage, read_only, secrets, context } => {
+        match operation {
+            ControllerRequest::Attach { volume, node, usage, read_only, secrets, context } => {
                 let request = ControllerPublishVolumeRequest {
                     volume_id: volume,
                     node_id: node,
@@ -175,27 +174,27 @@ impl Client {
                     volume_context: context,
                 };
                 let response = call("ControllerPublishVolume", controller.controller_publish_volume(request)).await?;
-                Ok(ControllerAnswer::Attached(response.publish_context))
+                Ok(ControllerResponse::Attached(response.publish_context))
             }
-            ControllerCall::Detach { volume, node, secrets } => {
+            ControllerRequest::Detach { volume, node, secrets } => {
                 let request = ControllerUnpublishVolumeRequest { volume_id: volume, node_id: node, secrets };
                 detach(controller.controller_unpublish_volume(request)).await?;
-                Ok(ControllerAnswer::Done)
+                Ok(ControllerResponse::Done)
             }
-            ControllerCall::Create(spec) => {
+            ControllerRequest::Create(spec) => {
                 let response = call("CreateVolume", controller.create_volume(create_request(*spec)?)).await?;
-                let volume = response.volume.ok_or("CreateVolume: the answer names no volume")?;
-                Ok(ControllerAnswer::Created(Created {
+                let volume = response.volume.ok_or(CsiError::NoVolumeCreated)?;
+                Ok(ControllerResponse::Created(Created {
                     volume: volume.volume_id,
                     capacity_bytes: u64::try_from(volume.capacity_bytes).unwrap_or(0),
                     context: volume.volume_context,
-                    topologies: volume.accessible_topology.into_iter().map(|place| place.segments).collect(),
+                    topologies: volume.accessible_topology.into_iter().map(|topology| topology.segments).collect(),
                 }))
             }
-            ControllerCall::Delete { volume, secrets } => {
+            ControllerRequest::Delete { volume, secrets } => {
                 let request = DeleteVolumeRequest { volume_id: volume, secrets };
                 call("DeleteVolume", controller.delete_volume(request)).await?;
-                Ok(ControllerAnswer::Done)
+                Ok(ControllerResponse::Done)
             }
         }
     }
@@ -209,17 +208,21 @@ impl Client {
     }
 }
 
-async fn call<T>(name: &str, response: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
+async fn call<T>(
+    name: &'static str,
+    response: impl Future<Output = Result<Response<T>, Status>>,
+) -> Result<T, CsiError> {
     match timeout(CALL_TIMEOUT, response).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
-        Ok(Err(status)) => Err(format!("{name}: {:?}: {}", status.code(), status.message())),
-        Err(_) => Err(format!("{name}: no answer within {CALL_TIMEOUT:?}")),
+        Ok(Err(status)) => Err(CsiError::Call { call: name, status }),
+        Err(_) => Err(CsiError::Timeout { call: name, timeout: CALL_TIMEOUT }),
     }
 }
 
 /// As [`call`], for ControllerUnpublishVolume. By the CSI specification, NOT_FOUND means that the volume cannot be
-/// assumed detached; a plugin that knows it to be detached answers OK. Attaching it elsewhere could give it two writers.
-async fn detach<T>(response: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, String> {
+/// assumed detached; a plugin that knows it to be detached answers OK. Attaching it elsewhere could give it two
+/// writers.
+async fn detach<T>(response: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, CsiError> {
     const ADVICE: &str = "if the volume is detached, run `volume deregister -force` and register it again";
     let advised = |status: Status| match status.code() {
         Code::NotFound => Status::not_found(format!("{}; {ADVICE}", status.message())),
@@ -231,9 +234,9 @@ async fn detach<T>(response: impl Future<Output = Result<Response<T>, Status>>) 
 /// As [`call`], for unmounting on this node. Returns whether the plugin still knows the volume, which may have been
 /// deleted.
 async fn call_ignoring_not_found<T>(
-    name: &str,
+    name: &'static str,
     response: impl Future<Output = Result<Response<T>, Status>>,
-) -> Result<bool, String> {
+) -> Result<bool, CsiError> {
     let is_known = async {
         match response.await {
             Err(status) if status.code() == Code::NotFound => Ok(Response::new(false)),
@@ -243,25 +246,26 @@ async fn call_ignoring_not_found<T>(
     call(name, is_known).await
 }
 
-fn create_request(spec: Wish) -> Result<CreateVolumeRequest, String> {
+fn create_request(spec: VolumeCreateRequest) -> Result<CreateVolumeRequest, CsiError> {
     let bytes = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let topologies =
         |topologies: Vec<Pairs>| topologies.into_iter().map(|segments| Topology { segments }).collect::<Vec<_>>();
     let range = CapacityRange { required_bytes: bytes(spec.capacity_min), limit_bytes: bytes(spec.capacity_max) };
-    let wanted = TopologyRequirement { requisite: topologies(spec.required), preferred: topologies(spec.preferred) };
+    let requirement =
+        TopologyRequirement { requisite: topologies(spec.required), preferred: topologies(spec.preferred) };
     Ok(CreateVolumeRequest {
         name: spec.name,
         capacity_range: (range != CapacityRange::default()).then_some(range),
         volume_capabilities: spec.usages.iter().map(capability).collect::<Result<_, _>>()?,
         parameters: spec.parameters,
         secrets: spec.secrets,
-        accessibility_requirements: (wanted != TopologyRequirement::default()).then_some(wanted),
+        accessibility_requirements: (requirement != TopologyRequirement::default()).then_some(requirement),
     })
 }
 
-fn capability(usage: &Usage) -> Result<VolumeCapability, String> {
+fn capability(usage: &Usage) -> Result<VolumeCapability, CsiError> {
     let access = VolumeKind::Csi.parse_access(&usage.access);
-    let mode = match access.ok_or_else(|| format!("{:?} is no access mode", usage.access))? {
+    let mode = match access.ok_or_else(|| CsiError::AccessMode(usage.access.clone()))? {
         VolumeAccess::Reader => Mode::SingleNodeReaderOnly,
         VolumeAccess::SharedReader => Mode::MultiNodeReaderOnly,
         VolumeAccess::SharedSingleWriter => Mode::MultiNodeSingleWriter,
@@ -284,7 +288,7 @@ mod tests {
     async fn not_found_counts_as_unmounted() {
         let check = async |response: Result<(), Status>, expected: Result<bool, &str>| {
             let undone = call_ignoring_not_found("Undo", ready(response.map(Response::new))).await;
-            assert_eq!(undone, expected.map_err(str::to_owned));
+            assert_eq!(undone.map_err(|error| error.to_string()), expected.map_err(str::to_owned));
         };
         check(Ok(()), Ok(true)).await;
         check(Err(Status::not_found("no such instance")), Ok(false)).await;
@@ -293,8 +297,8 @@ mod tests {
 
     #[tokio::test]
     async fn not_found_does_not_count_as_detached() {
-        assert_eq!(detach(ready(Ok(Response::new(())))).await, Ok(()));
-        let error = detach::<()>(ready(Err(Status::not_found("no such instance")))).await.unwrap_err();
+        detach(ready(Ok(Response::new(())))).await.unwrap();
+        let error = detach::<()>(ready(Err(Status::not_found("no such instance")))).await.unwrap_err().to_string();
         assert!(error.starts_with("ControllerUnpublishVolume: NotFound: no such instance; if the volume"), "{error}");
     }
 }

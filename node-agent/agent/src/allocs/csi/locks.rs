@@ -1,7 +1,8 @@
-//! Locks by name, which exist only while somebody has them or waits for them.
+//! Named locks, which exist only while they are held or awaited.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use tokio::sync::{Mutex as Lock, OwnedMutexGuard};
 
 #[derive(Default)]
@@ -13,7 +14,7 @@ impl Locks {
     }
 
     fn find(&self, name: &str) -> Arc<Lock<()>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|_, lock| lock.strong_count() > 0);
         let lock = all.get(name).and_then(Weak::upgrade).unwrap_or_default();
         all.insert(name.to_owned(), Arc::downgrade(&lock));

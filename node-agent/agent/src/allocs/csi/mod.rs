@@ -1,7 +1,7 @@
 //! CSI on this node: plugins that run as tasks, and volumes that plugins mount for other tasks.
 //!
 //! ```text
-//!  runner of a plugin's task ──attend──> probes its socket ──> the node's description ──> servers
+//!  runner of a plugin's task ──monitor──> probes its socket ──> the node's description ──> servers
 //!  runner of another task ──mount──> servers: check and attach the volume ──> plugin: stage, publish
 //!                         ──release──> plugin: unpublish, unstage ──> servers: the allocation has ended
 //! ```
@@ -10,20 +10,25 @@
 //! remove it.
 
 mod client;
+mod error;
 mod locks;
 mod paths;
 mod volumes;
 
+pub use error::CsiError;
 pub use paths::release_all;
 
+use super::EventMessage;
 use crate::cluster::client::ServerClient;
+use crate::util::clock::human;
+use bpf_loader::one_line;
 use client::Client;
 use drivers::{Sharing, VolumeBind};
 use locks::Locks;
 use model::{
     Allocation, CsiController, CsiNode, CsiPlugin, CsiRole, CsiService, Propagation, Task, TaskDriver, VolumeKind,
 };
-use nomad_api::storage::{ControllerAnswer, ControllerCall};
+use nomad_api::storage::{ControllerRequest, ControllerResponse};
 use paths::CsiPaths;
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -48,13 +53,13 @@ struct Inner {
     cluster: Option<ServerClient>,
     last_number: AtomicU64,
     instances: watch::Sender<BTreeMap<u64, PluginInstance>>,
-    /// Serialize what is done with each volume on this node.
+    /// Serialize mounting and unmounting of each volume on this node.
     mounting: Locks,
     /// Serialize the calls to controllers about each volume.
     controlling: Locks,
 }
 
-/// What each task serves, by a sequence number; later tasks take precedence.
+/// A plugin served by one task. Instances are keyed by a sequence number; later ones take precedence.
 #[derive(Clone, Debug, PartialEq)]
 struct PluginInstance {
     service: CsiService,
@@ -120,7 +125,7 @@ impl Csi {
         &self,
         service: CsiService,
         driver: &TaskDriver,
-        emit: impl Fn((&'static str, String)) -> T,
+        emit: impl Fn(EventMessage) -> T,
     ) -> String {
         let registration = Registration { csi: self, number: self.0.last_number.fetch_add(1, Ordering::Relaxed) + 1 };
         let socket = self.0.paths.socket(&service);
@@ -139,9 +144,11 @@ impl Csi {
                     served.status = status;
                     PROBE_INTERVAL
                 }
-                Err(reason) if last_healthy.elapsed() >= limit => {
+                Err(error) if last_healthy.elapsed() >= limit => {
                     return format!(
-                        "CSI plugin {plugin} did not become healthy within its health_timeout of {limit:?}: {reason}"
+                        "CSI plugin {plugin} did not become healthy within its health_timeout of {}: {}",
+                        human(limit),
+                        one_line(&error)
                     );
                 }
                 Err(_) => {
@@ -163,51 +170,50 @@ impl Csi {
     }
 
     /// Calls the controller of a plugin that runs on this node.
-    pub async fn control(&self, plugin: &str, call: ControllerCall) -> Result<ControllerAnswer, String> {
+    pub async fn control(&self, plugin: &str, call: ControllerRequest) -> Result<ControllerResponse, CsiError> {
         let here = |status: &CsiPlugin| status.controller.is_some_and(|controller| controller.healthy);
         let (client, _) = self.client(plugin, here).await?;
         let volume = volume_of(&call).to_owned();
         self.run_to_completion(volume, async move { client.control(call).await }).await
     }
 
-    /// Runs a call to a controller until it has ended, also if nobody waits for it any more, and only then the next one
-    /// about the volume. Otherwise a cloud could be asked to detach a volume that it is still attaching: it would attach it
-    /// afterwards, nobody would know, and no other node could get it.
+    /// Runs a controller call to completion even if the caller gives up, and only then the next call for the volume.
+    /// Otherwise a cloud could be asked to detach a volume that it is still attaching: it would attach it afterwards,
+    /// nobody would know, and no other node could get it.
     async fn run_to_completion<T: Send + 'static>(
         &self,
         volume: String,
-        call: impl Future<Output = Result<T, String>> + Send + 'static,
-    ) -> Result<T, String> {
+        call: impl Future<Output = Result<T, CsiError>> + Send + 'static,
+    ) -> Result<T, CsiError> {
         let csi = self.clone();
-        let ended = tokio::spawn(async move {
+        let task = tokio::spawn(async move {
             let _lock = csi.0.controlling.lock(&volume).await;
             call.await
         });
-        ended.await.unwrap_or_else(|error| Err(format!("the call to the controller failed: {error}")))
+        task.await?
     }
 
     /// Connects to the newest healthy task that serves the plugin in the wanted way. Also returns where
     /// that task sees the mounts.
-    async fn client(&self, plugin: &str, serves: impl Fn(&CsiPlugin) -> bool) -> Result<(Client, PathBuf), String> {
+    async fn client(&self, plugin: &str, serves: impl Fn(&CsiPlugin) -> bool) -> Result<(Client, PathBuf), CsiError> {
         let found = {
             let served = self.0.instances.borrow();
             let mut newest_first = served.values().rev();
             newest_first.find(|served| served.service.plugin == plugin && serves(&served.status)).cloned()
         };
-        let served = found.ok_or_else(|| {
-            format!("CSI plugin {plugin} does not run or is not healthy on this node; look at the job that serves it")
-        })?;
+        let served = found.ok_or_else(|| CsiError::PluginUnavailable(plugin.to_owned()))?;
         Ok((Client::connect(&self.0.paths.socket(&served.service)).await?, served.base))
     }
 
     /// Bind mounts for a task: the CSI volumes that it uses and, if it is a plugin, the directories of its
     /// socket and its mounts.
-    pub fn prepare_task(&self, alloc: &Allocation, task: &mut Task) -> Result<Vec<VolumeBind>, String> {
+    pub fn prepare_task(&self, alloc: &Allocation, task: &mut Task) -> Result<Vec<VolumeBind>, CsiError> {
         let mut binds = self.volume_binds(alloc, task);
         if let Some(service) = task.csi.clone() {
-            binds.extend(self.service_binds(&service, &task.driver).map_err(|error| {
-                format!("the directories of CSI plugin {} cannot be made: {error}", service.plugin)
-            })?);
+            binds.extend(
+                self.service_binds(&service, &task.driver)
+                    .map_err(|source| CsiError::PluginDirs { plugin: service.plugin.clone(), source })?,
+            );
             let dir = match &task.driver {
                 TaskDriver::RawExec(_) => self.0.paths.socket_dir(&service),
                 _ => PathBuf::from(&service.mount_dir),
@@ -258,13 +264,13 @@ impl Csi {
     }
 }
 
-/// The volume that a call is about. One that is to be made has only a name yet.
-fn volume_of(call: &ControllerCall) -> &str {
+/// The volume that a call is about. One that is being created has only a name.
+fn volume_of(call: &ControllerRequest) -> &str {
     match call {
-        ControllerCall::Attach { volume, .. }
-        | ControllerCall::Detach { volume, .. }
-        | ControllerCall::Delete { volume, .. } => volume,
-        ControllerCall::Create(spec) => &spec.name,
+        ControllerRequest::Attach { volume, .. }
+        | ControllerRequest::Detach { volume, .. }
+        | ControllerRequest::Delete { volume, .. } => volume,
+        ControllerRequest::Create(spec) => &spec.name,
     }
 }
 
@@ -306,7 +312,7 @@ mod tests {
             csi.run_to_completion("other".to_owned(), async { Ok(()) }).await.expect("other volumes need not wait");
             end.send(()).expect("it still attaches");
         };
-        assert_eq!(tokio::join!(detach, other).0, Ok(true));
+        assert_eq!(tokio::join!(detach, other).0.ok(), Some(true));
     }
 
     #[test]
@@ -321,10 +327,10 @@ mod tests {
             stage_publish_base_dir: "/local/csi".to_owned(),
             health_timeout: Duration::from_secs(30),
         });
-        csi.prepare_task(&alloc, &mut task).expect("equips");
+        csi.prepare_task(&alloc, &mut task).expect("creates the plugin's directories");
         assert!(task.env["CSI_ENDPOINT"].starts_with("unix://"));
         task.env.insert("CSI_ENDPOINT".to_owned(), "/csi/csi.sock".to_owned());
-        csi.prepare_task(&alloc, &mut task).expect("equips");
+        csi.prepare_task(&alloc, &mut task).expect("creates the plugin's directories");
         assert_eq!(task.env["CSI_ENDPOINT"], "/csi/csi.sock");
     }
 }

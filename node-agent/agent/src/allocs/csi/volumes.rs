@@ -1,9 +1,11 @@
 //! Mounts volumes for an allocation and releases them. Both operations can be repeated safely: CSI
 //! plugins answer a request that they have already fulfilled as successful.
 
-use super::Csi;
 use super::client::Mount;
 use super::paths::{Record, is_mount};
+use super::{Csi, CsiError};
+use crate::allocs::EventMessage;
+use bpf_loader::one_line;
 use drivers::IsLive;
 use model::{AllocId, Allocation, CsiPlugin, TaskGroup, VolumeRequest, validation};
 use nomad_api::storage::Usage;
@@ -15,47 +17,44 @@ use tokio::time::{Instant, sleep};
 const RETRY_FIRST: Duration = Duration::from_millis(250);
 const RETRY_MAX: Duration = Duration::from_secs(10);
 
-type EventMessage = (&'static str, String);
-
 impl Csi {
-    /// Mounts all volumes of the allocation's group. If that has not succeeded within `patience`, returns
-    /// the reason.
+    /// Mounts all volumes of the allocation's group. If that has not succeeded within `timeout`, returns the last
+    /// error.
     pub async fn mount<T: Future<Output = ()>>(
         &self,
         alloc: &Allocation,
         timeout: Duration,
         emit: impl Fn(EventMessage) -> T,
-    ) -> Result<(), String> {
+    ) -> Result<(), CsiError> {
         for request in alloc.task_group().into_iter().flat_map(TaskGroup::csi_volumes) {
             let started = Instant::now();
             let mut attempts = Attempts::default();
-            while let Err(reason) = self.try_mount(alloc, request).await {
-                let reason = format!("volume {}: {reason}", request.name);
+            while let Err(error) = self.try_mount(alloc, request).await {
+                let error = error.for_volume(&request.name);
                 if started.elapsed() >= timeout {
-                    return Err(reason);
+                    return Err(error);
                 }
-                attempts.on_failure(reason, "it is tried again", &emit).await;
+                attempts.on_failure(&error, "will retry", &emit).await;
             }
         }
         Ok(())
     }
 
-    async fn try_mount(&self, alloc: &Allocation, request: &VolumeRequest) -> Result<(), String> {
+    async fn try_mount(&self, alloc: &Allocation, request: &VolumeRequest) -> Result<(), CsiError> {
         validation::storage_name(&request.source_of(alloc.slot))?;
         let volume = request.volume_of(alloc.job_id().namespace(), alloc.slot);
         let paths = &self.0.paths;
         let (staged, target) = (paths.staged(&volume), paths.published(alloc.id, &volume));
-        let io = |error: std::io::Error| format!("the node's files: {error}");
-        if is_mount(&target).map_err(io)? {
+        if is_mount(&target)? {
             return Ok(());
         }
-        let cluster = self.0.cluster.as_ref().ok_or("this agent has no servers to ask")?;
+        let cluster = self.0.cluster.as_ref().ok_or(CsiError::NoServers)?;
         let claimed = cluster.claim_volume(alloc.id, &request.name).await?;
         let _lock = self.0.mounting.lock(&volume).await;
         let (client, base) = self.client(&claimed.plugin, has_healthy_node_service).await?;
         let external_id = claimed.external_id;
         let record = Record { volume: volume.clone(), plugin: claimed.plugin, external_id: external_id.clone() };
-        paths.write_record(alloc.id, &record).and_then(|()| paths.create_volume_dirs(alloc.id, &volume)).map_err(io)?;
+        paths.write_record(alloc.id, &record).and_then(|()| paths.create_volume_dirs(alloc.id, &volume))?;
         let mount = Mount {
             volume: external_id,
             staged: paths.path_for_plugin(&staged, &base),
@@ -72,8 +71,8 @@ impl Csi {
     /// Unmounts all volumes of the allocation, retrying for as long as it takes.
     pub async fn release<T: Future<Output = ()>>(&self, alloc: AllocId, emit: impl Fn(EventMessage) -> T) {
         let mut attempts = Attempts::default();
-        while let Err(reason) = self.try_release(alloc).await {
-            attempts.on_failure(reason, "the allocation ends once its volumes are released", &emit).await;
+        while let Err(error) = self.try_release(alloc).await {
+            attempts.on_failure(&error, "the allocation terminates once its volumes are released", &emit).await;
         }
     }
 
@@ -82,8 +81,8 @@ impl Csi {
         let mut lines = Vec::new();
         for alloc in self.0.paths.allocs_with_records().into_iter().filter(|alloc| !is_live(*alloc)) {
             lines.push(match self.try_release(alloc).await {
-                Ok(()) => format!("the CSI volumes of allocation {alloc}"),
-                Err(reason) => format!("CSI volumes of allocation {alloc} are still mounted: {reason}"),
+                Ok(()) => format!("released the CSI volumes of allocation {alloc}"),
+                Err(error) => format!("failed to release the CSI volumes of allocation {alloc}: {}", one_line(&error)),
             });
         }
         lines
@@ -91,22 +90,20 @@ impl Csi {
 
     /// Tries to release all volumes of the allocation. A failure does not prevent the others from being
     /// released.
-    async fn try_release(&self, alloc: AllocId) -> Result<(), String> {
-        let records =
-            self.0.paths.records(alloc).map_err(|error| format!("what was mounted cannot be read: {error}"))?;
+    async fn try_release(&self, alloc: AllocId) -> Result<(), CsiError> {
+        let records = self.0.paths.records(alloc)?;
         let mut outcome = Ok(());
         for record in records {
             let released = self.release_one(alloc, &record).await;
-            outcome = outcome.and(released.map_err(|reason| format!("volume {}: {reason}", record.volume)));
+            outcome = outcome.and(released.map_err(|error| error.for_volume(&record.volume)));
         }
         outcome
     }
 
-    async fn release_one(&self, alloc: AllocId, record: &Record) -> Result<(), String> {
+    async fn release_one(&self, alloc: AllocId, record: &Record) -> Result<(), CsiError> {
         let paths = &self.0.paths;
         let _lock = self.0.mounting.lock(&record.volume).await;
         let (staged, target) = (paths.staged(&record.volume), paths.published(alloc, &record.volume));
-        let io = |error: std::io::Error| format!("the node's files: {error}");
         let others = paths.allocs_with_records().into_iter().filter(|other| *other != alloc);
         let has_it =
             |other| paths.records(other).is_ok_and(|records| records.iter().any(|it| it.volume == record.volume));
@@ -120,22 +117,19 @@ impl Csi {
                     check_unmounted(is_known, &staged)?;
                 }
             }
-            Err(reason) if is_mount(&target).map_err(io)? || (is_last && is_mount(&staged).map_err(io)?) => {
-                return Err(reason);
+            Err(error) if is_mount(&target)? || (is_last && is_mount(&staged)?) => {
+                return Err(error);
             }
             // The plugin cannot be reached, but the machine has rebooted since: nothing is mounted any more.
             Err(_) => {}
         }
-        paths.remove_record(alloc, &record.volume).map_err(io)
+        Ok(paths.remove_record(alloc, &record.volume)?)
     }
 }
 
 /// A plugin that does not know a volume any more may have left its mount.
-fn check_unmounted(is_known: bool, path: &Path) -> Result<(), String> {
-    match !is_known && is_mount(path).map_err(|error| format!("the node's files: {error}"))? {
-        true => Err(format!("its plugin does not know it any more; unmount {} yourself", path.display())),
-        false => Ok(()),
-    }
+fn check_unmounted(is_known: bool, path: &Path) -> Result<(), CsiError> {
+    if !is_known && is_mount(path)? { Err(CsiError::StillMounted(path.to_owned())) } else { Ok(()) }
 }
 
 fn has_healthy_node_service(status: &CsiPlugin) -> bool {
@@ -162,10 +156,11 @@ struct Attempts {
 impl Attempts {
     async fn on_failure<T: Future<Output = ()>>(
         &mut self,
-        reason: String,
+        error: &CsiError,
         then: &str,
         emit: &impl Fn(EventMessage) -> T,
     ) {
+        let reason = one_line(error);
         if self.last_reason != reason {
             emit(("Volume", format!("{reason}; {then}"))).await;
             self.last_reason = reason;

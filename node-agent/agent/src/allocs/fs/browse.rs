@@ -1,4 +1,4 @@
-//! Lets people browse an allocation's directory safely.
+//! Lists and opens files in an allocation's directory for API clients.
 //!
 //! Tasks may have put anything there. The kernel resolves every path beneath the directory, so neither
 //! links nor `..` lead out of it. The file that was opened is then checked by its real location, so
@@ -22,11 +22,11 @@ const SECRETS: &str = "secrets";
 
 #[derive(Debug, thiserror::Error)]
 pub enum BrowseError {
-    #[error("{0}: there is no such file or directory")]
+    #[error("{0}: no such file or directory")]
     NotFound(String),
-    #[error("{0}: leads out of the allocation's directory")]
+    #[error("{0}: path escapes the allocation's directory")]
     EscapesRoot(String),
-    #[error("{0}: holds secrets, which nobody but the task reads")]
+    #[error("{0}: permission denied: only the task may read its secrets")]
     Secret(String),
     #[error("{0}: is a directory")]
     Directory(String),
@@ -34,9 +34,9 @@ pub enum BrowseError {
     NotDirectory(String),
     #[error("{0}: is neither a file nor a directory")]
     Special(String),
-    #[error("{0}: has more than {ENTRIES_MAX} entries; name a directory below it, or use `alloc exec`")]
+    #[error("{0}: has more than {ENTRIES_MAX} entries; list a subdirectory, or use `alloc exec`")]
     TooMany(String),
-    #[error("{path}: cannot be read: {source}")]
+    #[error("failed to read {path}: {source}")]
     Io {
         path: String,
         #[source]
@@ -128,17 +128,13 @@ impl AllocFs {
             errno => io_error(path, errno.into()),
         })?;
         let real_path = self.relative_path(&found, path)?;
-        match is_browsable(&real_path) {
-            // The directory itself may be shown, but not its content.
-            false
-                if flags.contains(OFlag::O_PATH)
-                    && real_path.components().count() == 2
-                    && real_path.ends_with(SECRETS) =>
-            {
-                Ok(found)
-            }
-            false => Err(BrowseError::Secret(path.to_owned())),
-            true => Ok(found),
+        // The secrets directory itself may be shown, but not its content.
+        let is_stat_of_secrets =
+            flags.contains(OFlag::O_PATH) && real_path.components().count() == 2 && real_path.ends_with(SECRETS);
+        if is_browsable(&real_path) || is_stat_of_secrets {
+            Ok(found)
+        } else {
+            Err(BrowseError::Secret(path.to_owned()))
         }
     }
 
@@ -149,7 +145,7 @@ impl AllocFs {
     }
 }
 
-/// Whether people may see this real path, relative to the allocation's directory: `alloc/…` is shared,
+/// Whether API clients may see this real path, relative to the allocation's directory: `alloc/…` is shared,
 /// everything else begins with a task's name.
 fn is_browsable(real_path: &Path) -> bool {
     let mut parts = real_path.components().map(Component::as_os_str);

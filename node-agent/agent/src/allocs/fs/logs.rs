@@ -1,6 +1,6 @@
 //! Reads files that may grow meanwhile: a task's output across its rotated files, and plain files.
 //!
-//! Only one piece is in memory at a time, so a slow reader costs no memory.
+//! Only one chunk is in memory at a time, so a slow reader costs no memory.
 
 use axum::body::{Body, Bytes};
 use futures::stream;
@@ -46,7 +46,7 @@ pub struct Chunk {
 }
 
 pub trait Source: Send + 'static {
-    /// Reads at most `most` bytes; returns none if there are no more for now.
+    /// Reads at most `bytes_max` bytes; returns none if there are no more for now.
     fn read(&mut self, bytes_max: usize) -> io::Result<Chunk>;
 
     /// Whether more data may ever be added.
@@ -182,12 +182,12 @@ impl TaskLog {
     /// Opens a task's output; `stream` is `stdout` or `stderr`. With `follow`, it need not exist yet.
     pub fn open(dir: &Path, task: &str, stream: &str, origin: Origin, follow: bool) -> io::Result<Self> {
         if task.contains(['/', '\0']) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "a task's name holds no `/`"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "invalid task name: must not contain `/`"));
         }
         let mut log = Self { dir: dir.to_owned(), prefix: format!("{task}.{stream}."), file: None, offset: 0 };
         let numbers = log.numbers()?;
         if numbers.is_empty() && !follow {
-            return Err(io::Error::new(io::ErrorKind::NotFound, "this task has written no such output here"));
+            return Err(io::Error::new(io::ErrorKind::NotFound, "no log files found for this task and stream"));
         }
         let offset = match origin {
             Origin::Start(offset) => offset,
@@ -264,7 +264,7 @@ impl TaskLog {
         let path = self.dir.join(format!("{}{number}", self.prefix));
         match OpenOptions::new().read(true).custom_flags(flags).open(path) {
             Ok(file) if file.metadata()?.is_file() => Ok(Some(file)),
-            Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a plain file")),
+            Ok(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "the log is not a regular file")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }

@@ -1,15 +1,15 @@
-//! Keeps the node tidy: removes what no allocation owns, limits disks, and moves tasks off reserved cores.
+//! The manager's periodic work: garbage collection, leak removal and disk limits. Also moves tasks off reserved cores.
 
 use super::{Entry, Manager};
 use crate::allocs::cleanup::gc::{self, GcOutcome};
+use crate::allocs::cleanup::leaks;
 use crate::allocs::cleanup::owners::Claims;
-use crate::allocs::runner::RunnerCommand;
-use crate::allocs::runner::actions::ActionResult;
+use crate::allocs::runner::{ActionResult, RunnerCommand};
+use crate::allocs::{AllocContext, disk_migration};
+use crate::config::GcLimits;
+use crate::node::{disk_usage, driver_set};
 use crate::util::clock::every;
-use crate::{
-    allocs::{AllocContext, GcLimits, cleanup::leaks, disk_migration},
-    node::disk_usage,
-};
+use bpf_loader::one_line;
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use http_util::HttpError;
@@ -20,6 +20,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, Interval, sleep_until};
+use tracing::{Instrument, Span};
 
 /// How long an ended allocation's disk is kept for its successor, even if the node's disk is full. After a failure, the
 /// successor comes with the delay that the job's `reschedule` asks for.
@@ -35,7 +36,7 @@ pub struct Housekeeping {
     attached: Option<BoxFuture<'static, ()>>,
     leak_checks: Interval,
     gc_runs: Interval,
-    /// `None` while the disks are being looked at, or if they have no limits.
+    /// `None` while the disks are being scanned, or if they have no limits.
     next_disk_scan: Option<Instant>,
     scans_tx: mpsc::Sender<disk_usage::DiskScan>,
     scans: mpsc::Receiver<disk_usage::DiskScan>,
@@ -102,7 +103,7 @@ impl Manager {
             let (context, live): (_, Vec<_>) = (Arc::clone(&self.context), live().cloned().collect());
             let confined =
                 tokio::task::spawn_blocking(move || context.cores.confine_tasks(&node, &context.data_dir, &live)).await;
-            confined.unwrap_or_else(|error| tracing::error!(%error, "tasks may run on cores that are another's"));
+            confined.unwrap_or_else(|error| tracing::error!(%error, "failed to move tasks off reserved cores"));
         }
     }
 
@@ -111,18 +112,19 @@ impl Manager {
     async fn remove_leaks(&mut self) {
         self.update_owners();
         let live = self.entries.iter().filter(|(_, entry)| entry.is_live()).map(|(id, _)| *id).collect();
-        if let Err(reason) = self.context.data_path.retain_networks(live).await {
-            tracing::warn!(reason, "networks of ended allocations are still there");
+        if let Err(error) = self.context.data_path.retain_networks(live).await {
+            tracing::warn!(error = one_line(&error), "failed to remove the networks of terminated allocations");
         }
         if is_running(self.leak_search.as_ref()) {
             return;
         }
         let (context, owners) = (Arc::clone(&self.context), self.owners.clone());
-        self.leak_search = Some(self.work.spawn(async move {
+        let search = async move {
             for line in leaks::remove_all(&context, &owners).await {
-                tracing::warn!(line, "removed what no allocation owns");
+                tracing::warn!(result = line, "found a leaked resource");
             }
-        }));
+        };
+        self.leak_search = Some(self.work.spawn(search.in_current_span()));
     }
 
     fn update_owners(&self) {
@@ -152,12 +154,11 @@ impl Manager {
         let (root, context) = (self.context.data_dir.allocs(), Arc::clone(&self.context));
         let live = self.entries.values().filter(|entry| context.container_disk_limits && !entry.ended);
         let live = live.map(|entry| &entry.alloc);
-        let engines = crate::node::driver_set::used_by(live);
-        // The result arrives through the channel `found`.
+        let engines = driver_set::used_by(live);
+        // The result arrives through the channel `results`.
         drop(tokio::spawn(async move {
             let started = Instant::now();
-            let outside_dirs =
-                crate::node::driver_set::disk_usage(&context.drivers, &engines, &context.node().id.short()).await;
+            let outside_dirs = driver_set::disk_usage(&context.drivers, &engines, &context.node().id.short()).await;
             let engine_time = started.elapsed();
             let scan = move || {
                 results
@@ -176,11 +177,11 @@ impl Manager {
         }
     }
 
-    /// Restricts the directory's mode, which an earlier release left open to all users. Directories of
-    /// living allocations are corrected when they resume.
+    /// Restricts a directory that is accessible to all users. Directories of
+    /// live allocations are corrected when they resume.
     pub(super) fn restrict_directory(&self, ended: &Allocation) {
         if let Err(error) = self.context.data_dir.create_alloc_dir(ended) {
-            tracing::warn!(alloc = %ended.id, %error, "other users of this machine may read what is left of an allocation");
+            tracing::warn!(alloc = %ended.id, %error, "failed to restrict access to a terminated allocation's directory");
         }
     }
 
@@ -190,7 +191,7 @@ impl Manager {
             // The requester may have gone away.
             let _ = reply.send(match gc::remove(&directory) {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                    Err(HttpError::internal(format!("its directory cannot be removed: {error}")))
+                    Err(HttpError::internal(format!("failed to remove the allocation's directory: {error}")))
                 }
                 Err(_) if !is_known => Err(HttpError::not_found(format!("allocation {id} is not on this node"))),
                 _ => Ok(Vec::new()),
@@ -217,13 +218,15 @@ impl Manager {
     fn spawn_gc(&mut self, limits: GcLimits, then: impl FnOnce() + Send + 'static) -> AbortHandle {
         self.update_owners();
         let (root, owners) = (self.context.data_dir.allocs(), self.owners.clone());
+        let span = Span::current();
         self.work.spawn_blocking(move || {
+            let _entered = span.enter();
             let GcOutcome { removed, errors } = gc::collect(&root, &owners, &limits);
             if removed > 0 {
-                tracing::info!(count = removed, "removed directories of ended allocations");
+                tracing::info!(count = removed, "garbage collected allocation directories");
             }
             for error in errors {
-                tracing::warn!(error, "the directory of an ended allocation could not be removed; it is tried again");
+                tracing::warn!(error, "failed to remove an allocation directory; will retry");
             }
             then();
         })

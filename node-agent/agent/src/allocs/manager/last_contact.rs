@@ -26,7 +26,7 @@ impl LastContact {
         Self { file, lost_at: Instant::now(), lost_before_start: before }
     }
 
-    /// Records that a server is reachable now. `is_kept` also writes it to disk, for the next start of the
+    /// Records that a server is reachable now. `persist` also writes it to disk, for the next start of the
     /// agent.
     pub async fn record(&mut self, persist: bool) {
         (self.lost_at, self.lost_before_start) = (Instant::now(), Duration::ZERO);
@@ -45,7 +45,7 @@ impl LastContact {
 fn touch(path: &Path) {
     let file = OpenOptions::new().write(true).create(true).truncate(false).open(path);
     if let Err(error) = file.and_then(|file| file.set_modified(SystemTime::now())) {
-        tracing::warn!(path = %path.display(), %error, "a restart of the agent would begin stop_on_client_after anew");
+        tracing::warn!(path = %path.display(), %error, "failed to record the last server contact; an agent restart would reset stop_on_client_after");
     }
 }
 

@@ -2,17 +2,17 @@
 //! and persists and publishes their reports.
 
 mod housekeeping;
-pub(crate) mod last_contact;
+mod last_contact;
 mod recently_removed;
-pub(crate) mod reconcile;
+mod reconcile;
 #[cfg(test)]
 mod tests;
 
 use super::cleanup::owners::Owners;
-use super::runner::actions::{AllocAction, AllocRequest};
-use super::runner::{self, Report, RestoreGuard, RunnerCommand, ShutdownGuard, catch_panic};
+use super::runner::{self, AllocAction, AllocRequest, Report, RestoreGuard, RunnerCommand, ShutdownGuard, catch_panic};
 use super::state_machine::AllocStateMachine;
-use super::{AllocContext, AllocReports, AllocSnapshot, NodeRequest, Push, disk_migration};
+use super::{AllocContext, AllocSnapshot, NodeRequest, disk_migration};
+use crate::cluster::{AllocReports, Assignment};
 use crate::node::store::{Store, StoreError, StoredAlloc};
 use crate::util::clock::{every, now};
 use bpf_loader::one_line;
@@ -32,6 +32,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep};
+use tracing::Instrument;
 
 /// Interval for checking how long no server has been reached.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -69,7 +70,7 @@ impl Entry {
 
 /// What [`super::Allocs`] sends to the manager.
 pub struct Inbox {
-    pub pushes: mpsc::Receiver<Push>,
+    pub pushes: mpsc::Receiver<Assignment>,
     pub alloc_requests: mpsc::Receiver<(AllocId, AllocRequest)>,
     pub node_requests: mpsc::Receiver<NodeRequest>,
     /// Whether the node has a session with a server.
@@ -268,7 +269,10 @@ impl Manager {
         self.work.spawn(async move {
             settled.recv().await;
             if let Err(error) = blocking(&store, move |store| store.save_boot_id(&boot_id)).await {
-                tracing::warn!(error = one_line(&error), "the next start of the agent counts as one of the machine");
+                tracing::warn!(
+                    error = one_line(&error),
+                    "failed to store the boot id; the next agent start will be treated as a reboot"
+                );
             }
         });
     }
@@ -276,22 +280,23 @@ impl Manager {
     fn spawn_runner(
         &mut self,
         machine: AllocStateMachine,
-        settling: Option<RestoreGuard>,
+        restore_guard: Option<RestoreGuard>,
     ) -> mpsc::UnboundedSender<RunnerCommand> {
         self.owners.add(machine.alloc());
-        let id = machine.alloc().id;
-        let (runner_future, commands) =
-            runner::new(Arc::clone(&self.context), machine, self.reports_tx.clone(), settling);
-        self.runners.spawn(async move {
-            let reason = catch_panic(runner_future).await.err()?;
-            tracing::error!(alloc = %id, reason, "an allocation is not looked after; that begins anew");
+        let (id, span) = (machine.alloc().id, runner::span(machine.alloc()));
+        let (run, commands) =
+            runner::new(Arc::clone(&self.context), machine, self.reports_tx.clone(), restore_guard, span.clone());
+        let supervised = async move {
+            let error = catch_panic(run).await.err()?;
+            tracing::error!(%error, "the allocation runner panicked; restarting it");
             sleep(RUNNER_RESTART_DELAY).await;
             Some(id)
-        });
+        };
+        self.runners.spawn(supervised.instrument(span));
         commands
     }
 
-    /// Starts the runner of an allocation again after a panic, from what is on disk. Its tasks have gone on.
+    /// Starts the runner of an allocation again after a panic, from what is on disk. Its tasks have kept running.
     async fn restart_runner(&mut self, id: AllocId) {
         if self.host_shutting_down || self.entries.get(&id).is_none_or(|entry| entry.ended) {
             return;
@@ -302,9 +307,11 @@ impl Manager {
                 let runner = self.spawn_runner(machine, None);
                 self.entries.entry(id).and_modify(|entry| entry.runner = Some(runner));
             }
-            Ok(None) => tracing::error!(alloc = %id, "an allocation has no record any more"),
+            Ok(None) => {
+                tracing::error!(alloc = %id, "failed to restart the allocation runner: allocation not found in the state file")
+            }
             Err(error) => {
-                tracing::error!(alloc = %id, error = one_line(&error), "its record cannot be read yet");
+                tracing::error!(alloc = %id, error = one_line(&error), "failed to read the allocation from the state file; will retry");
                 self.runners.spawn(async move {
                     sleep(RUNNER_RESTART_DELAY).await;
                     Some(id)
@@ -321,16 +328,16 @@ impl Manager {
         }
     }
 
-    async fn on_push(&mut self, push: Push) {
+    async fn on_push(&mut self, push: Assignment) {
         if push.generation < self.generation {
-            tracing::warn!(held = %self.generation, refused = %push.generation, "refused an older state from a server");
+            tracing::warn!(current = %self.generation, received = %push.generation, "ignoring allocations of an older generation");
             return;
         }
         self.generation = push.generation;
         self.reconcile_with(push.allocs).await;
     }
 
-    /// Starts, changes and stops allocations as the servers want. What cannot be stored is kept in `unmet`.
+    /// Starts, changes and stops allocations as the servers want. What cannot be stored is kept in `unpersisted`.
     async fn reconcile_with(&mut self, desired: Vec<Allocation>) {
         self.busy_at = Some(Instant::now());
         let existing = self.entries.iter().map(|(id, entry)| (*id, entry.existing())).collect();
@@ -362,7 +369,7 @@ impl Manager {
             return false;
         }
         for alloc in allocs {
-            tracing::info!(alloc = %alloc.id, name = alloc.name(), "starting an allocation");
+            tracing::info!(alloc = %alloc.id, name = alloc.name(), "starting allocation");
             let machine =
                 AllocStateMachine::new(alloc.clone(), self.context.node().address, self.context.drain_grace, now());
             let report = Arc::new(machine.report());
@@ -373,14 +380,14 @@ impl Manager {
         true
     }
 
-    /// Passes changed allocations to their runners. Returns whether they could be persisted; if not, no
-    /// runner is told.
+    /// Passes changed allocations to their runners. Returns whether they could be persisted; if not, no runner gets
+    /// them.
     async fn update_allocs(&mut self, allocs: Vec<Allocation>) -> bool {
         if !self.persist_allocs(&allocs).await {
             return false;
         }
         for alloc in allocs {
-            tracing::info!(alloc = %alloc.id, name = alloc.name(), desired = alloc.desired.as_str(), "the servers' wish changed");
+            tracing::info!(alloc = %alloc.id, name = alloc.name(), desired = alloc.desired.as_str(), "updating allocation");
             let Some(entry) = self.entries.get_mut(&alloc.id) else { continue };
             entry.alloc = alloc.clone();
             entry.unlisted = false;
@@ -392,7 +399,7 @@ impl Manager {
     fn stopped_as_unlisted(&self, id: AllocId) -> Option<Allocation> {
         let mut alloc = self.entries.get(&id).filter(|entry| !entry.unlisted)?.alloc.clone();
         alloc.desired = DesiredStatus::Stop;
-        alloc.desired_description = "the servers do not know this allocation any more".to_owned();
+        alloc.desired_description = "the allocation is no longer known to the servers".to_owned();
         Some(alloc)
     }
 
@@ -428,7 +435,7 @@ impl Manager {
             tracing::error!(
                 count = finished.len(),
                 error = one_line(&error),
-                "ended allocations could not be forgotten"
+                "failed to remove terminated allocations from the state file"
             );
         }
         self.collect_garbage();
@@ -463,7 +470,7 @@ impl Manager {
         if let Err(error) = blocking(&self.store, move |store| store.save_reports(&stored)).await {
             tracing::error!(
                 error = one_line(&error),
-                "reports could not be written; a restart would repeat what they say"
+                "failed to persist allocation reports; an agent restart would repeat their events"
             );
             waiting.clear();
         }
@@ -489,7 +496,7 @@ impl Manager {
         let outcome = blocking(&self.store, move |store| store.save_allocs(&stored)).await;
         if let Err(error) = &outcome {
             let first = allocs[0].id;
-            tracing::error!(count = allocs.len(), %first, error = one_line(error), "not acted on yet: it could not be written down; free the disk");
+            tracing::error!(count = allocs.len(), %first, error = one_line(error), "failed to persist allocations; will retry; check for free disk space");
         }
         outcome.is_ok()
     }
@@ -497,13 +504,13 @@ impl Manager {
 
 fn unknown_alloc_report(alloc: &Allocation) -> AllocUpdate {
     let dead = TaskState { phase: TaskPhase::Dead, finished_at: now(), ..TaskState::default() };
-    report_without_tasks(alloc, ClientStatus::Complete, "it is not on its node any more".to_owned(), &dead)
+    report_without_tasks(alloc, ClientStatus::Complete, "the allocation is no longer on its node".to_owned(), &dead)
 }
 
 /// Reports an allocation that has not started because it could not be persisted.
 fn unpersisted_report(alloc: &Allocation, root: &Path) -> AllocUpdate {
     let reason = format!(
-        "it waits for its node to write it down, which cannot be done in {}: make room on that disk, or look at the agent's log",
+        "the node failed to persist the allocation in {}; free space on that disk, or check the agent's log",
         root.display()
     );
     report_without_tasks(alloc, ClientStatus::Pending, reason, &TaskState::default())
@@ -526,5 +533,5 @@ async fn blocking<T: Send + 'static>(
     call: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
 ) -> Result<T, StoreError> {
     let store = store.clone();
-    tokio::task::spawn_blocking(move || call(&store)).await.expect("a store call neither panics nor is cancelled")
+    tokio::task::spawn_blocking(move || call(&store)).await.expect("store calls neither panic nor are canceled")
 }

@@ -15,7 +15,7 @@ const ENTRIES_MAX: usize = 256;
 pub struct RecentlyRemoved(VecDeque<(Instant, AllocSnapshot)>);
 
 impl RecentlyRemoved {
-    /// Keeps the allocation if its tasks had trouble.
+    /// Keeps the allocation if its tasks were restarted or ran out of memory.
     pub fn add(&mut self, snapshot: AllocSnapshot) {
         let had_trouble = |state: &TaskState| state.restarts > 0 || state.oom_kills > 0;
         if snapshot.report.task_states.values().any(had_trouble) {

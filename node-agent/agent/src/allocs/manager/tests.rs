@@ -1,16 +1,18 @@
 //! Tests of the manager with faulty disks, engines and registries.
 
 use super::*;
-use crate::allocs::cni::{Cni, CniDirectories};
+use crate::allocs::cni::Cni;
 use crate::allocs::csi::Csi;
 use crate::allocs::fixtures::allocation;
 use crate::allocs::task_files::Sources;
-use crate::allocs::{Allocs, Cores, GcLimits, LaunchLimiter, LocalState};
+use crate::allocs::{Allocs, Cores, LaunchLimiter};
 use crate::checks::CheckPool;
+use crate::config::{CniDirectories, GcLimits};
 use crate::daemons::service_mesh::ServiceMesh;
-use crate::datapath::{AllocNetwork, DataPath, NetworkRequest};
+use crate::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
 use crate::node::data_dir::DataDir;
-use crate::node::store::power_loss::{self, Disk};
+use crate::node::store::LocalState;
+use crate::node::store::tests::power_loss::{self, Disk};
 use crate::util::api_socket::TaskApi;
 use crate::util::random::Jitter;
 use drivers::{Driver, IsLive, Launch, Launcher, PrepareError, RawExec, TaskSpec};
@@ -22,27 +24,27 @@ use std::future::pending;
 struct HostOnly;
 
 impl DataPath for HostOnly {
-    fn create_network(&self, _: AllocId, _: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, String>> {
-        Box::pin(async { Err("there is no network".to_owned()) })
+    fn create_network(&self, _: AllocId, _: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
     }
 
-    fn create_netns(&self, _: AllocId) -> BoxFuture<'_, Result<AllocNetwork, String>> {
-        Box::pin(async { Err("there is no network".to_owned()) })
+    fn create_netns(&self, _: AllocId) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
     }
 
-    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), String>> {
+    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn retain_networks(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
+    fn retain_networks(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn set_routing(&self, _: RoutingSnapshot) -> BoxFuture<'_, Result<(), String>> {
+    fn set_routing(&self, _: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn report(&self) -> BoxFuture<'_, Result<RouteReport, String>> {
+    fn report(&self) -> BoxFuture<'_, Result<RouteReport, NetError>> {
         Box::pin(async { Ok(RouteReport::default()) })
     }
 }
@@ -64,7 +66,7 @@ impl Driver for HangingDriver {
         RawExec { enabled: true }.prepare(launch)
     }
 
-    fn fetch<'a>(&'a self, spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, String>> {
+    fn fetch<'a>(&'a self, spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, drivers::FetchError>> {
         Box::pin(async {
             assert!(!spec.env.contains_key("BROKEN"), "out of bounds");
             if spec.env.contains_key("SLOW") { pending().await } else { Ok(None) }
@@ -135,7 +137,7 @@ impl Harness {
         let mut reports = self.allocs.reports();
         let waited =
             tokio::time::timeout(Duration::from_secs(20), reports.wait_for(|reports| condition(reports))).await;
-        assert!(waited.is_ok(), "{what} did not come about: {:#?}", self.allocs.reports().borrow());
+        assert!(waited.is_ok(), "timed out waiting for {what}: {:#?}", self.allocs.reports().borrow());
     }
 }
 
@@ -155,10 +157,10 @@ async fn an_allocation_blocked_by_a_full_disk_reports_why_and_starts_later() {
     harness.allocs.push(Generation(1), vec![alloc.clone()]).await;
     let waits = |reports: &AllocReports| {
         let status =
-            reports.get(&alloc.id).map(|update| (update.client, update.client_description.contains("make room")));
+            reports.get(&alloc.id).map(|update| (update.client, update.client_description.contains("free space")));
         status == Some((ClientStatus::Pending, true))
     };
-    harness.wait("word of why it waits", waits).await;
+    harness.wait("the reason for pending", waits).await;
     assert!(harness.disk.has_failed());
     harness.disk.repair();
     harness.wait("a start", has_attempted_start(&alloc)).await;
@@ -185,7 +187,7 @@ async fn an_image_pull_blocks_no_other_task_and_is_canceled_on_stop() {
         let events = reports.get(&slow.id).into_iter().flat_map(|update| &update.task_states["server"].events);
         events.into_iter().any(|event| event.message == "Downloading image")
     };
-    harness.wait("word of what it waits for", has_event).await;
+    harness.wait("the download event", has_event).await;
     harness.allocs.push(Generation(2), vec![slow.clone(), quick.clone()]).await;
     harness.wait("a start beside it", has_attempted_start(&quick)).await;
     let stopped = Allocation { desired: DesiredStatus::Stop, ..slow.clone() };
@@ -204,7 +206,7 @@ async fn a_panic_during_launch_fails_only_that_start() {
         let events = reports.get(&broken.id).into_iter().flat_map(|update| &update.task_states["server"].events);
         events.into_iter().any(|event| event.kind == "Driver Failure" && event.message.contains("out of bounds"))
     };
-    harness.wait("word of the mistake", has_event).await;
+    harness.wait("the failure event", has_event).await;
     let stopped = Allocation { desired: DesiredStatus::Stop, ..broken.clone() };
     harness.allocs.push(Generation(2), vec![stopped]).await;
     harness.wait("the end", |reports| reports[&broken.id].client.is_terminal()).await;
@@ -218,7 +220,7 @@ async fn an_allocation_whose_runner_panicked_can_still_be_stopped() {
     Arc::make_mut(&mut broken.job).groups[0].restart.delay = Duration::MAX;
     harness.allocs.push(Generation(1), vec![broken.clone()]).await;
     harness.wait("its start", |reports| reports.contains_key(&broken.id)).await;
-    let is_answered = |error: &http_util::HttpError| !format!("{error:?}").contains("or has ended");
+    let is_answered = |error: &http_util::HttpError| !format!("{error:?}").contains("or has terminated");
     while harness.allocs.task(broken.id, None).await.err().is_none_or(|error| is_answered(&error)) {}
     let stopped = Allocation { desired: DesiredStatus::Stop, ..broken.clone() };
     harness.allocs.push(Generation(2), vec![stopped]).await;
@@ -273,9 +275,9 @@ async fn a_task_waits_for_its_device_without_failing() {
     harness.allocs.push(Generation(1), vec![alloc.clone()]).await;
     let waits = |reports: &AllocReports| {
         let events = reports.get(&alloc.id).into_iter().flat_map(|update| &update.task_states["server"].events);
-        events.into_iter().any(|event| event.kind == "Restarting" && event.message.contains("may not be ready yet"))
+        events.into_iter().any(|event| event.kind == "Restarting" && event.message.contains("node is not ready"))
     };
-    harness.wait("word that it waits", waits).await;
+    harness.wait("the retry event", waits).await;
 }
 
 #[tokio::test]
@@ -283,7 +285,10 @@ async fn a_hanging_engine_holds_no_launch_permits_of_other_drivers() {
     let launches = LaunchLimiter::with_permits(1);
     let _hanging = launches.acquire("docker").await;
     let others = async { (launches.acquire("exec").await, launches.acquire("podman").await) };
-    assert!(tokio::time::timeout(Duration::from_secs(10), others).await.is_ok(), "there is room");
+    assert!(
+        tokio::time::timeout(Duration::from_secs(10), others).await.is_ok(),
+        "other drivers have their own permits"
+    );
 }
 
 #[tokio::test]
@@ -308,6 +313,6 @@ async fn boot_id_is_persisted_only_after_the_lost_tasks() {
         observer.allocs().unwrap().remove(&alloc.id).unwrap().reported.unwrap()
     });
     let _bench = Harness::with_store(disk, store, Some("two".to_owned())).await;
-    let seen = tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the new start is kept").unwrap();
+    let seen = tokio::time::timeout(Duration::from_secs(20), seen).await.expect("the boot id is stored").unwrap();
     assert_ne!(seen.task_states["server"].phase, TaskPhase::Running);
 }

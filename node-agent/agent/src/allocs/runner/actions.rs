@@ -1,4 +1,4 @@
-//! What people ask of a running allocation: restarts, signals, resource usage, and the status of its
+//! API requests to a running allocation: restarts, signals, resource usage, and the status of its
 //! ttl checks.
 
 use super::{Runner, task_of};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AllocAction {
-    /// Restarts the named task, or all running tasks. `whole` restarts the allocation from its prestart
+    /// Restarts the named task, or all running tasks. `all_tasks` restarts the allocation from its prestart
     /// tasks on.
     Restart { task: Option<String>, all_tasks: bool },
     /// Sends a signal to the named task, or to all running tasks.
@@ -65,7 +65,7 @@ impl TaskUsage {
 }
 
 impl Runner {
-    pub(crate) async fn on_request(&mut self, request: AllocRequest) {
+    pub(super) async fn on_request(&mut self, request: AllocRequest) {
         // The requester may have gone away; a failed send is fine.
         match request {
             AllocRequest::Usage { reply } => drop(reply.send(self.usages(None).await)),
@@ -78,7 +78,7 @@ impl Runner {
                     drop(reply.send(self.set_check(&check, health, output)));
                 }
                 AllocAction::CollectGarbage => {
-                    let reason = "the allocation has not ended; stop it first";
+                    let reason = "the allocation is not terminal; stop it first";
                     drop(reply.send(Err(HttpError::bad_request(reason))));
                 }
             },
@@ -91,13 +91,14 @@ impl Runner {
             (None, false) => RestartScope::Running,
             (Some(task), false) => RestartScope::Task(task),
             (Some(_), true) => {
-                return Err(HttpError::bad_request("name a task or restart all of them, not both"));
+                return Err(HttpError::bad_request("specify either a task or all tasks, not both"));
             }
         };
         if let RestartScope::Task(name) = &scope {
             self.require_task(name)?;
         }
-        let actions = self.machine.request_restart(now(), &scope).map_err(HttpError::bad_request)?;
+        let actions =
+            self.machine.request_restart(now(), &scope).map_err(|error| HttpError::bad_request(error.to_string()))?;
         self.perform_all(actions).await;
         Ok(Vec::new())
     }
@@ -105,14 +106,14 @@ impl Runner {
     async fn signal(&mut self, task: Option<&str>, signal: &str, reply: oneshot::Sender<ActionResult>) {
         let targets = match self.signal_targets(task, signal) {
             Ok(targets) => targets,
-            Err(refusal) => return drop(reply.send(Err(refusal))),
+            Err(error) => return drop(reply.send(Err(error))),
         };
         for (task, _) in &targets {
-            let message = format!("Task being sent the signal {signal}");
+            let message = format!("Task being sent signal {signal}");
             self.apply(Event::TaskEvent { task: task.clone(), kind: "Signaling", message }).await;
         }
         let signal = signal.to_owned();
-        self.work.spawn(async move {
+        self.spawn(async move {
             let mut failures = Vec::new();
             for (task, handle) in targets {
                 if let Err(error) = handle.signal(&signal).await {
@@ -127,7 +128,7 @@ impl Runner {
 
     fn signal_targets(&self, task: Option<&str>, signal: &str) -> Result<Vec<(String, TaskHandle)>, HttpError> {
         if parse_signal(signal).is_none() {
-            let reason = format!("{signal:?} is no signal; write for example SIGHUP");
+            let reason = format!("invalid signal `{signal}`: expected a name such as SIGHUP");
             return Err(HttpError::bad_request(reason));
         }
         self.handles_of(task)
@@ -142,8 +143,8 @@ impl Runner {
         let found: Vec<_> = selected.map(|(name, handle)| (name.clone(), handle.clone())).collect();
         match (found.is_empty(), task) {
             (false, _) => Ok(found),
-            (true, Some(task)) => Err(HttpError::bad_request(format!("task {task} does not run"))),
-            (true, None) => Err(HttpError::bad_request("no task of the allocation runs")),
+            (true, Some(task)) => Err(HttpError::bad_request(format!("task {task} is not running"))),
+            (true, None) => Err(HttpError::bad_request("the allocation has no running tasks")),
         }
     }
 
@@ -153,13 +154,13 @@ impl Runner {
             1 => Ok(found.remove(0).1),
             _ => {
                 let names: Vec<String> = found.into_iter().map(|(name, _)| name).collect();
-                Err(HttpError::bad_request(format!("name one of the tasks: {}", names.join(", "))))
+                Err(HttpError::bad_request(format!("specify one of the tasks: {}", names.join(", "))))
             }
         }
     }
 
     fn require_task(&self, task: &str) -> Result<(), HttpError> {
-        let unknown = || HttpError::not_found(format!("the allocation has no task {task}"));
+        let unknown = || HttpError::not_found(format!("task {task} not found in the allocation"));
         task_of(self.machine.alloc(), task).map(drop).ok_or_else(unknown)
     }
 
@@ -170,15 +171,15 @@ impl Runner {
         }
         let used = self.usages(task).await;
         let core_mhz = host_stats::core_mhz(&self.context.node());
-        let (mut total, mut shares, mut tasks) = (Usage::default(), CpuPercent::default(), Map::new());
-        for TaskUsage { task, at, usage, shares: task_shares, .. } in &used {
+        let (mut total, mut total_cpu, mut tasks) = (Usage::default(), CpuPercent::default(), Map::new());
+        for TaskUsage { task, at, usage, shares, .. } in &used {
             total.add(usage);
-            shares.add(task_shares);
+            total_cpu.add(shares);
             let resources = task_of(self.machine.alloc(), task).map(|task| task.resources);
             tasks.insert(
                 task.clone(),
                 json!({
-                    "ResourceUsage": usage.to_json(task_shares, core_mhz),
+                    "ResourceUsage": usage.to_json(shares, core_mhz),
                     "Timestamp": at.0,
                     // Nomad lists the usage of each process here, by pid; we do not collect it.
                     "Pids": {},
@@ -188,7 +189,7 @@ impl Runner {
             );
         }
         let body = json!({
-            "ResourceUsage": total.to_json(&shares, core_mhz),
+            "ResourceUsage": total.to_json(&total_cpu, core_mhz),
             "Tasks": Value::Object(tasks),
             // Not part of Nomad's answer. Left out in host network mode, where traffic cannot be attributed to an
             // allocation.
@@ -217,14 +218,14 @@ impl Runner {
 
     fn set_check(&mut self, id: &str, health: Health, output: String) -> ActionResult {
         let Some(check) = self.checks.get(id) else {
-            return Err(HttpError::not_found(format!("the allocation runs no check {id}")));
+            return Err(HttpError::not_found(format!("check {id} not found among the allocation's running checks")));
         };
         match check.plan.check.kind {
             CheckKind::Ttl => {
                 check.set(health, output);
                 Ok(Vec::new())
             }
-            _ => Err(HttpError::bad_request(format!("check {id} is not of type ttl: the node finds out by itself"))),
+            _ => Err(HttpError::bad_request(format!("check {id} is not of type ttl, so its status cannot be set"))),
         }
     }
 }

@@ -29,7 +29,7 @@ impl Runner {
         }
     }
 
-    /// Reports what became of those tasks, and drops `settling` once the report is on disk.
+    /// Reports what became of those tasks, and drops `restore_guard` once the report is on disk.
     pub(super) async fn report_restored(&mut self) {
         let (Some(restore_guard), Some((update, local_state))) = (self.restore_guard.take(), self.reported.clone())
         else {
@@ -38,7 +38,7 @@ impl Runner {
         let (stored, when_stored) = oneshot::channel();
         // The manager only goes away when the agent ends.
         let _ = self.reports.send(Report { update, local_state, stored }).await;
-        self.work.spawn(async move {
+        self.spawn(async move {
             // If the report could not be written, the next start of the agent has to find out again.
             if when_stored.await.is_err() {
                 pending::<()>().await;
@@ -60,9 +60,9 @@ impl Runner {
             Ok(Some(found)) => self.adopt(task, found).await,
             Ok(None) if expected == Expected::MaybeRunning => {}
             Ok(None) if self.context.rebooted.is_some() => self.apply(Event::LostInReboot { task }).await,
-            Ok(None) => self.on_ended(task, TaskEnd::failure("ended while the agent was away")).await,
+            Ok(None) => self.on_ended(task, TaskEnd::failure("the task exited while the agent was down")).await,
             Err(error) => {
-                tracing::warn!(alloc = %self.machine.alloc().id, task, error = one_line(&error), "a task cannot be looked at; trying again");
+                tracing::warn!(task, error = one_line(&error), "failed to reach the task's supervisor; will retry");
                 self.find_later(&task);
                 self.apply(Event::Unresponsive { task }).await;
             }
@@ -74,7 +74,7 @@ impl Runner {
             let event = Event::LostInReboot { task: task.clone() };
             return self.apply_and_remove_supervisor(event, &task, Some(found.handle)).await;
         }
-        tracing::info!(alloc = %self.machine.alloc().id, task, "adopted a task that was there");
+        tracing::info!(task, "adopted task");
         self.watch(&task, found.handle.clone(), None);
         self.restart_if_netns_replaced(&task, found.handle);
         let kill_pending = self.kill_pending.remove(&task);
@@ -89,6 +89,7 @@ impl Runner {
 
     /// Asks a supervisor again that did not answer.
     pub(super) fn find_later(&mut self, task: &str) {
+        let _span = self.task_span(task).entered();
         self.unresponsive.insert(task.to_owned());
         let (task, control) = (task.to_owned(), self.directories(task).control);
         self.background(async move {
@@ -100,7 +101,7 @@ impl Runner {
 }
 
 /// Finds the task of a control directory, running or ended. `None` if nothing was ever started there,
-/// or if the end was already recorded at `settled` and only cleaning up is left.
+/// or if the end was already recorded at `recorded_end` and only cleaning up is left.
 async fn find(control: &Path, recorded_end: Option<Timestamp>) -> Result<Option<FoundTask>, HandleError> {
     let Some(handle) = TaskHandle::adopt(control).await? else { return Ok(None) };
     let mut lost = false;

@@ -1,9 +1,9 @@
 //! Starts a task: its files, the driver's preparation, and the supervisor process.
 
 use super::{catch_panic, task_of};
-use crate::allocs::AllocContext;
 use crate::allocs::state_machine::Event;
 use crate::allocs::task_files::{self, PrepareFailure, Prepared, TaskInputs};
+use crate::allocs::{AllocContext, EventMessage};
 use crate::datapath::AllocNetwork;
 use crate::util::api_socket::TaskSocket;
 use bpf_loader::one_line;
@@ -20,7 +20,7 @@ use tokio::time::{sleep, timeout};
 /// After this delay the task history says that something is being downloaded.
 const DOWNLOAD_EVENT_DELAY: Duration = Duration::from_secs(3);
 
-/// How long a start waits for the servers to tell all nodes of the allocation.
+/// How long a start waits for the allocation to appear in the routing, which intentions need.
 const INTENTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Tasks that may start at the same time; each start forks and waits for the disk.
@@ -41,12 +41,12 @@ impl Default for LaunchLimiter {
 }
 
 impl LaunchLimiter {
-    pub(crate) fn with_permits(permits: usize) -> Self {
+    pub(in crate::allocs) fn with_permits(permits: usize) -> Self {
         let [processes, docker, podman] = std::array::from_fn(|_| Arc::new(Semaphore::new(permits)));
         Self { processes, docker, podman }
     }
 
-    pub(crate) async fn acquire(&self, driver: &str) -> Result<OwnedSemaphorePermit, LaunchFailure> {
+    pub(in crate::allocs) async fn acquire(&self, driver: &str) -> Result<OwnedSemaphorePermit, LaunchFailure> {
         let permits = match driver {
             "docker" => &self.docker,
             "podman" => &self.podman,
@@ -91,6 +91,10 @@ impl LaunchFailure {
     fn retryable(reason: String) -> Self {
         Self::NotStarted { reason, fatal: false }
     }
+
+    fn retryable_error(error: impl std::error::Error) -> Self {
+        Self::retryable(one_line(&error))
+    }
 }
 
 impl From<StartError> for LaunchFailure {
@@ -114,7 +118,7 @@ impl TaskLaunch {
         let (prepared, api_socket, permit) = tokio::select! {
             biased;
             _ = &mut canceled => return Err(LaunchFailure::Canceled),
-            prepared = catch_panic(self.prepare(emit)) => match prepared.map_err(LaunchFailure::retryable).flatten() {
+            prepared = catch_panic(self.prepare(emit)) => match prepared.map_err(LaunchFailure::retryable_error).flatten() {
                 Err(failure) => return Err(self.classify(failure).await),
                 Ok(prepared) => prepared,
             },
@@ -129,7 +133,7 @@ impl TaskLaunch {
         }
     }
 
-    /// Blames the node for a failure if the task's driver does not work, for example because the container engine is
+    /// Attributes a failure to the node if the task's driver does not work, for example because the container engine is
     /// still starting.
     async fn classify(&self, failure: LaunchFailure) -> LaunchFailure {
         let LaunchFailure::NotStarted { reason, fatal: false } = failure else { return failure };
@@ -148,15 +152,14 @@ impl TaskLaunch {
         &self,
         emit: impl Fn(Event) -> T,
     ) -> Result<(Prepared, TaskSocket, OwnedSemaphorePermit), LaunchFailure> {
-        let task = task_of(&self.alloc, &self.task);
-        let task = task.ok_or_else(|| LaunchFailure::fatal("the job has no such task any more"))?;
+        let task = self.job_task()?;
         let inputs = task_inputs(&self.context, &self.alloc, task, &self.network);
         let emit_note = |(kind, message)| emit(Event::TaskEvent { task: self.task.clone(), kind, message });
         let prepared = task_files::prepare(&inputs, &self.context.sources, emit_note).await;
         let prepared =
             prepared.map_err(|PrepareFailure { reason, fatal }| LaunchFailure::NotStarted { reason, fatal })?;
         let api_socket = TaskSocket::open(&Directories::under(&inputs.root, &task.name).secrets)
-            .map_err(LaunchFailure::retryable)?;
+            .map_err(LaunchFailure::retryable_error)?;
         self.fetch(prepared.clone(), emit_note).await?;
         self.wait_for_intentions().await?;
         Ok((prepared, api_socket, self.context.launches.acquire(task.driver.name()).await?))
@@ -165,7 +168,7 @@ impl TaskLaunch {
     async fn fetch<T: Future<Output = ()>>(
         &self,
         prepared: Prepared,
-        emit_note: impl Fn((&'static str, String)) -> T,
+        emit_note: impl Fn(EventMessage) -> T,
     ) -> Result<(), LaunchFailure> {
         let (spec, driver) = (self.spec(prepared)?, self.driver()?);
         let mut fetching = driver.fetch(&spec);
@@ -176,15 +179,15 @@ impl TaskLaunch {
                 fetching.await
             }
         };
-        let message = fetched.map_err(LaunchFailure::retryable)?;
+        let message = fetched.map_err(LaunchFailure::retryable_error)?;
         if let Some(message) = message {
             emit_note(("Driver", message)).await;
         }
         Ok(())
     }
 
-    /// Where services want intentions enforced, tasks start once the nodes know whose their allocation is. Its first
-    /// connections would be refused otherwise, and its own protected ports would be open.
+    /// Where services want intentions enforced, tasks start once the nodes know which services the allocation has. Its
+    /// first connections would be refused otherwise, and its own protected ports would be open.
     async fn wait_for_intentions(&self) -> Result<(), LaunchFailure> {
         let Some(group) = self.alloc.task_group().filter(|group| group.all_services().next().is_some()) else {
             return Ok(());
@@ -194,47 +197,47 @@ impl TaskLaunch {
             return Ok(());
         }
         match timeout(INTENTIONS_TIMEOUT, self.context.data_path.wait_for_intentions(self.alloc.id, is_guarded)).await {
-            Ok(Err(reason)) if is_guarded => Err(LaunchFailure::retryable(reason)),
+            Ok(Err(error)) if is_guarded => Err(LaunchFailure::retryable_error(error)),
             Err(_) if is_guarded => {
-                let reason = "no server has said yet who may connect to its services (mesh.intentions)";
+                let reason = "timed out waiting for the intentions of the allocation's services (mesh.intentions)";
                 Err(LaunchFailure::retryable(reason.to_owned()))
             }
             _ => Ok(()),
         }
     }
 
-    fn driver(&self) -> Result<&dyn Driver, LaunchFailure> {
-        let task = task_of(&self.alloc, &self.task)
-            .ok_or_else(|| LaunchFailure::fatal("the job has no such task any more"))?;
-        let name = task.driver.name();
-        self.context.driver(name).ok_or_else(|| LaunchFailure::fatal(&format!("this node has no driver {name}")))
+    fn job_task(&self) -> Result<&Task, LaunchFailure> {
+        task_of(&self.alloc, &self.task).ok_or_else(|| LaunchFailure::fatal("the task is no longer in the job"))
     }
 
-    /// Applies the task's current resource limits while it runs, and returns whether they changed. The
-    /// error says why the task has to be restarted to get them.
-    pub async fn resize(&self, running: &TaskHandle) -> Result<bool, String> {
+    fn driver(&self) -> Result<&dyn Driver, LaunchFailure> {
+        let name = self.job_task()?.driver.name();
+        self.context.driver(name).ok_or_else(|| LaunchFailure::fatal(&format!("driver {name} not found on this node")))
+    }
+
+    /// Applies the task's current resource limits while it runs, and returns whether they changed. An error means that
+    /// the task has to be restarted to get them.
+    pub async fn resize(&self, running: &TaskHandle) -> Result<bool, HandleError> {
         let Ok(spec) = self.spec(Prepared::default()) else { return Ok(false) };
         match running.resize(&spec.limits).await {
-            Err(error @ HandleError::Resize { .. }) => Err(one_line(&error)),
-            Err(error) => {
-                tracing::warn!(alloc = %self.alloc.id, task = self.task, error = one_line(&error), "not resized");
+            Err(error) if !matches!(error, HandleError::Resize { .. }) => {
+                tracing::warn!(error = one_line(&error), "failed to apply the task's new resource limits");
                 Ok(false)
             }
-            Ok(resized) => Ok(resized),
+            result => result,
         }
     }
 
     fn spec(&self, prepared: Prepared) -> Result<TaskSpec, LaunchFailure> {
         let Self { context, alloc, network, .. } = self;
-        let task =
-            task_of(alloc, &self.task).ok_or_else(|| LaunchFailure::fatal("the job has no such task any more"))?;
+        let task = self.job_task()?;
         if let Some(path) = missing_device(alloc, &task.name) {
-            let reason = format!("device {path} is not there yet; if it stays away, look at its driver on the node");
+            let reason = format!("device {path} not found; if it does not appear, check its driver on the node");
             return Err(LaunchFailure::NotReady { reason, fatal: true });
         }
         let mut task = task.clone();
         let binds = context.csi.prepare_task(alloc, &mut task);
-        let binds = binds.map_err(LaunchFailure::retryable)?;
+        let binds = binds.map_err(LaunchFailure::retryable_error)?;
         let root = context.data_dir.alloc(alloc.id);
         let shared_cores = context.cores.shared();
         let node = context.node();
@@ -255,8 +258,8 @@ impl TaskLaunch {
         };
         self.driver()?.prepare(&launch).map_err(|error| match error {
             // Its disk may not be mounted yet.
-            PrepareError::Volume { .. } => LaunchFailure::NotReady { reason: error.to_string(), fatal: true },
-            _ => LaunchFailure::fatal(&error.to_string()),
+            PrepareError::Volume { .. } => LaunchFailure::NotReady { reason: one_line(&error), fatal: true },
+            _ => LaunchFailure::fatal(&one_line(&error)),
         })
     }
 }

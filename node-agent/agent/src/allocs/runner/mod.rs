@@ -3,22 +3,26 @@
 //! If the agent ends or is killed, the runner ends but not what it started: supervisors, namespaces and
 //! maps stay, and the next start of the agent adopts them.
 
-pub(crate) mod actions;
+mod actions;
 mod adopt;
-pub(crate) mod launch;
+mod launch;
 mod network;
 mod setup;
 mod tasks;
 
-use super::AllocContext;
-use super::state_machine::{Action, AllocStateMachine, CheckPlan, Event, Expected, LocalState, TaskEnd};
+pub use actions::{ActionResult, AllocAction, AllocRequest, TaskUsage};
+pub use launch::LaunchLimiter;
+
+use super::state_machine::{Action, AllocStateMachine, Event, Expected, TaskEnd};
 use super::usage::CpuMeter;
-use crate::checks::{CheckResult, RunningCheck};
+use super::{AllocContext, EventMessage};
+use crate::checks::{CheckPlan, CheckResult, RunningCheck};
 use crate::datapath::AllocNetwork;
+use crate::node::store::LocalState;
 use crate::util::clock::now;
 use crate::util::random::Jitter;
-use actions::AllocRequest;
 use adopt::FoundTask;
+use bpf_loader::one_line;
 use drivers::{Directories, HandleError, TaskHandle};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -33,6 +37,7 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
+use tracing::{Instrument, Span};
 
 /// Pause before a supervisor that did not answer is asked again.
 const SUPERVISOR_RETRY: Duration = Duration::from_millis(500);
@@ -65,19 +70,26 @@ pub enum RunnerCommand {
     ShutDown(ShutdownGuard),
 }
 
-/// Returns the future that runs the allocation, and the sender for its orders. Dropping the future
+/// The span of an allocation's log lines.
+pub fn span(alloc: &Allocation) -> Span {
+    tracing::error_span!("alloc_runner", alloc = %alloc.id, job = %alloc.job.id)
+}
+
+/// Returns the future that runs the allocation, and the sender for its commands. Dropping the future
 /// leaves everything that it started as it is.
 pub fn new(
     context: Arc<AllocContext>,
     machine: AllocStateMachine,
     reports: mpsc::Sender<Report>,
     restore_guard: Option<RestoreGuard>,
+    span: Span,
 ) -> (impl Future<Output = ()> + Send + 'static, mpsc::UnboundedSender<RunnerCommand>) {
     let (commands_tx, commands) = mpsc::unbounded_channel();
     let (outbox, inbox) = mpsc::channel(64);
     let (check_results_tx, check_results) = mpsc::channel(64);
     let jitter = context.jitter.fork(machine.alloc().id.0.as_u128());
     let runner = Box::new(Runner {
+        span,
         context,
         machine,
         jitter,
@@ -117,7 +129,7 @@ enum Message {
     TornDown,
 }
 
-/// Sends results of background work to the runner. They are boxed, because a channel allocates room for many of
+/// Sends results of background work to the runner. They are boxed, because a channel allocates space for many of
 /// them up front, and a node may have a thousand runners.
 #[derive(Clone)]
 struct Outbox(mpsc::Sender<Box<Message>>);
@@ -129,18 +141,20 @@ impl Outbox {
     }
 }
 
-pub(super) struct Runner {
-    pub(super) context: Arc<AllocContext>,
-    pub(super) machine: AllocStateMachine,
+struct Runner {
+    /// From [`span()`].
+    span: Span,
+    context: Arc<AllocContext>,
+    machine: AllocStateMachine,
     jitter: Jitter,
     /// The allocation's network, once it `has_network`.
     network: AllocNetwork,
     has_network: bool,
     /// Preparation of volumes, directories and network.
     setup: Option<AbortHandle>,
-    pub(super) work: JoinSet<()>,
+    work: JoinSet<()>,
     /// The tasks that have a supervisor.
-    pub(super) handles: BTreeMap<String, TaskHandle>,
+    handles: BTreeMap<String, TaskHandle>,
     /// Tasks that are being started; dropping the sender cancels the start.
     starting: BTreeMap<String, oneshot::Sender<()>>,
     /// Tasks whose supervisors have not answered yet.
@@ -149,10 +163,10 @@ pub(super) struct Runner {
     kill_pending: BTreeSet<String>,
     /// Tasks whose resource limits have changed since their start began.
     resize_pending: BTreeSet<String>,
-    pub(super) checks: BTreeMap<String, RunningCheck>,
-    pub(super) meters: BTreeMap<String, CpuMeter>,
+    checks: BTreeMap<String, RunningCheck>,
+    meters: BTreeMap<String, CpuMeter>,
     /// Background work that ends with its task: following its templates, probing it if it is a CSI plugin,
-    /// delivering kill orders.
+    /// delivering kill requests.
     task_work: BTreeMap<String, Vec<AbortHandle>>,
     reported: Option<(Arc<AllocUpdate>, LocalState)>,
     /// Resolves when the last report is on disk.
@@ -232,32 +246,31 @@ impl Runner {
         }
     }
 
-    pub(super) async fn apply(&mut self, event: Event) {
+    async fn apply(&mut self, event: Event) {
         let actions = self.feed(event);
         self.perform_all(actions).await;
     }
 
     /// Feeds an event into the state machine, and logs a task's failure with what follows from it.
-    pub(super) fn feed(&mut self, event: Event) -> Vec<Action> {
-        tracing::debug!(alloc = %self.machine.alloc().id, ?event);
+    fn feed(&mut self, event: Event) -> Vec<Action> {
+        tracing::debug!(event = event.name(), "handling event");
         let failure = event.failure().map(|(task, reason)| (task.to_owned(), reason.to_owned()));
         let jitter = self.jitter.fraction();
         let actions = self.machine.on_event(now(), jitter, event);
         if let Some((task, reason)) = failure
             && let Some(consequence) = self.machine.failure_consequence(&task)
         {
-            let alloc = self.machine.alloc();
-            tracing::warn!(alloc = %alloc.id, job = %alloc.job.id, task, reason, consequence, "a task failed");
+            tracing::warn!(task, reason, consequence, "task failed");
         }
         actions
     }
 
     /// Performs the actions, and those that directly follow from them.
-    pub(super) async fn perform_all(&mut self, actions: Vec<Action>) {
+    async fn perform_all(&mut self, actions: Vec<Action>) {
         let mut left = VecDeque::from(actions);
         self.publish().await;
         while let Some(action) = left.pop_front() {
-            tracing::info!(alloc = %self.machine.alloc().id, ?action);
+            tracing::info!(task = action.task(), "{action}");
             if let Some(event) = self.perform(action) {
                 left.extend(self.feed(event));
                 self.publish().await;
@@ -324,19 +337,30 @@ impl Runner {
         self.background(async move {
             sleep(delay).await;
             if let Err(error) = data_path.drain_connections(alloc, delay).await {
-                tracing::warn!(%alloc, error, "failed to wait for connections; stopping anyway");
+                tracing::warn!(error = one_line(&error), "failed to wait for connections to drain; stopping anyway");
             }
             Message::Event(event)
         });
         None
     }
 
+    /// Runs work in the background, in the current span.
+    fn spawn(&mut self, work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        self.work.spawn(work.in_current_span())
+    }
+
+    /// Like [`Self::spawn`], and delivers the result to the runner.
     fn background(&mut self, work: impl Future<Output = Message> + Send + 'static) -> AbortHandle {
         let outbox = self.outbox.clone();
-        self.work.spawn(async move {
+        self.spawn(async move {
             let message = work.await;
             outbox.send(message).await;
         })
+    }
+
+    /// The span for work on one task. Enter it while spawning that work.
+    fn task_span(&self, task: &str) -> Span {
+        tracing::error_span!(parent: &self.span, "task_runner", task = %task)
     }
 
     /// Aborts background work when its task ends.
@@ -387,7 +411,7 @@ impl Runner {
 fn event_emitter(
     outbox: &Outbox,
     tasks: Vec<String>,
-) -> impl Fn((&'static str, String)) -> BoxFuture<'static, ()> + Send + Sync + use<> {
+) -> impl Fn(EventMessage) -> BoxFuture<'static, ()> + Send + Sync + use<> {
     let outbox = outbox.clone();
     move |(kind, message)| {
         let (outbox, tasks) = (outbox.clone(), tasks.clone());
@@ -399,15 +423,20 @@ fn event_emitter(
     }
 }
 
-pub(super) fn task_of<'a>(alloc: &'a Allocation, name: &str) -> Option<&'a Task> {
+fn task_of<'a>(alloc: &'a Allocation, name: &str) -> Option<&'a Task> {
     alloc.task_group()?.tasks.iter().find(|task| task.name == name)
 }
 
-/// Runs background work and returns a panic as an error, for whoever waits for the result.
-pub(super) async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, String> {
-    let done = AssertUnwindSafe(work).catch_unwind().await;
-    done.map_err(|panic| {
+/// A panic in background work.
+#[derive(Debug, thiserror::Error)]
+#[error("internal error: {0}; please report this as a bug")]
+pub struct Panicked(String);
+
+/// Runs background work and returns a panic as an error.
+pub async fn catch_panic<T>(work: impl Future<Output = T>) -> Result<T, Panicked> {
+    let result = AssertUnwindSafe(work).catch_unwind().await;
+    result.map_err(|panic| {
         let text = panic.downcast_ref::<&str>().copied().or(panic.downcast_ref::<String>().map(String::as_str));
-        format!("this is a mistake of the agent's, please report it: {}", text.unwrap_or("see its log"))
+        Panicked(text.unwrap_or("see the agent's log").to_owned())
     })
 }

@@ -1,5 +1,6 @@
 //! The network of an allocation and of its containers, as far as it concerns the tasks.
 
+use super::setup::SetupError;
 use super::{Message, Runner, task_of};
 use crate::allocs::AllocContext;
 use crate::allocs::state_machine::Event;
@@ -20,7 +21,7 @@ const RETRY: Duration = Duration::from_millis(250);
 const CNI_RETRY: Duration = Duration::from_secs(2);
 
 impl Runner {
-    pub(in crate::allocs) fn has_own_network(&self) -> bool {
+    pub(super) fn has_own_network(&self) -> bool {
         self.network.address.is_some()
     }
 
@@ -34,7 +35,7 @@ impl Runner {
             _ => false,
         };
         if in_nodes_network && task_of(alloc, task).is_some_and(is_in_default) {
-            self.work.spawn(attach_container(Arc::clone(&self.context), handle));
+            self.spawn(attach_container(Arc::clone(&self.context), handle));
         }
     }
 
@@ -42,10 +43,11 @@ impl Runner {
     /// task itself is examined, because the agent that replaced the namespace may have died right after.
     pub(super) fn restart_if_netns_replaced(&mut self, task: &str, handle: TaskHandle) {
         let Some(netns) = self.network.netns.clone() else { return };
+        let _span = self.task_span(task).entered();
         let (task, outbox) = (task.to_owned(), self.outbox.clone());
-        self.work.spawn(async move {
+        self.spawn(async move {
             if wait_for_pid(&handle).await.is_some_and(|(pid, _)| is_in_other_netns(pid, &netns)) {
-                let reason = "the allocation's network was taken away and has been made anew".to_owned();
+                let reason = "the allocation's network namespace was recreated".to_owned();
                 outbox.send(Message::Event(Event::RestartTask { task, reason })).await;
             }
         });
@@ -56,35 +58,35 @@ pub async fn set_up_network(
     context: &AllocContext,
     alloc: &Allocation,
     timeout: Duration,
-) -> Result<AllocNetwork, String> {
+) -> Result<AllocNetwork, SetupError> {
     let mode = alloc.task_group().map_or(NetworkMode::Host, |group| group.network_mode());
     let started = Instant::now();
     loop {
         let result = match mode {
             NetworkMode::Host => return Ok(AllocNetwork::default()),
             NetworkMode::Bridge => bridge(context, alloc).await,
-            NetworkMode::None => context.data_path.create_netns(alloc.id).await,
+            NetworkMode::None => context.data_path.create_netns(alloc.id).await.map_err(SetupError::from),
             NetworkMode::Cni => cni(context, alloc).await,
         };
         match result {
             Ok(network) => return Ok(network),
-            Err(reason) if started.elapsed() >= timeout => return Err(reason),
-            Err(reason) => tracing::info!(alloc = %alloc.id, reason, "no network yet"),
+            Err(error) if started.elapsed() >= timeout => return Err(error),
+            Err(error) => tracing::info!(error = one_line(&error), "failed to create the network; will retry"),
         }
         sleep(if mode == NetworkMode::Cni { CNI_RETRY } else { RETRY }).await;
     }
 }
 
-async fn bridge(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, String> {
+async fn bridge(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
     let network = context.data_path.create_network(alloc.id, network_request(alloc)).await?;
     context.service_mesh.join(alloc, &network).await?;
     Ok(network)
 }
 
 /// Lets the node's CNI plugins connect a new namespace.
-async fn cni(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, String> {
+async fn cni(context: &AllocContext, alloc: &Allocation) -> Result<AllocNetwork, SetupError> {
     let network = context.data_path.create_netns(alloc.id).await?;
-    let netns = network.netns.as_ref().ok_or("the node makes no network namespaces")?;
+    let netns = network.netns.as_ref().ok_or(SetupError::NoNetns)?;
     let attachment = context.cni.attach(alloc, netns).await?;
     Ok(AllocNetwork { address: Some(attachment.address), dns: attachment.dns, ..network })
 }
@@ -99,7 +101,10 @@ async fn attach_container(context: Arc<AllocContext>, handle: TaskHandle) {
     let started = Instant::now();
     while let Err(error) = context.data_path.add_container_netns(format!("/proc/{pid}/ns/net").into()).await {
         if started.elapsed() >= ATTACH_CONTAINER_TIMEOUT {
-            return tracing::warn!(error, "a container does not reach services by their virtual addresses");
+            return tracing::warn!(
+                error = one_line(&error),
+                "failed to attach the container's network; it cannot reach services at their virtual addresses"
+            );
         }
         sleep(RETRY).await;
     }
@@ -115,8 +120,8 @@ async fn wait_for_pid(handle: &TaskHandle) -> Option<(i32, State)> {
                 Phase::Exited(_) => return None,
                 Phase::Starting => {}
             },
-            // The job that waits for the task's end reports it.
-            Err(error) => tracing::debug!(error = one_line(&error), "a task cannot be asked yet"),
+            // The work that waits for the task's exit reports it.
+            Err(error) => tracing::debug!(error = one_line(&error), "failed to read the task's status; will retry"),
         }
         sleep(RETRY).await;
     }

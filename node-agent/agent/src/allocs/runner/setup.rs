@@ -1,14 +1,20 @@
-//! Prepares an allocation's volumes, directories and network before its first task, and clears them away
+//! Prepares an allocation's volumes, directories and network before its first task, and removes them
 //! after the last one.
 
 use super::network::set_up_network;
-use super::{Message, Runner, catch_panic, event_emitter};
-use crate::allocs::disk_migration;
+use super::{Message, Panicked, Runner, catch_panic, event_emitter};
+use crate::allocs::cni::CniError;
+use crate::allocs::csi::CsiError;
 use crate::allocs::state_machine::Event;
-use crate::datapath::AllocNetwork;
+use crate::allocs::{disk_migration, task_files};
+use crate::daemons::service_mesh;
+use crate::datapath::{AllocNetwork, NetError};
 use crate::node::data_dir::DataDir;
+use crate::node::driver_set;
+use bpf_loader::one_line;
 use drivers::{Directories, TaskHandle};
 use model::Allocation;
+use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +30,26 @@ const VOLUME_TIMEOUT: Duration = Duration::from_secs(120);
 /// still pass.
 const LINGER: Duration = Duration::from_secs(3);
 
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    #[error("failed to create the allocation's directory")]
+    Directory(#[source] io::Error),
+    #[error(transparent)]
+    Volume(#[from] CsiError),
+    #[error("failed to move the previous allocation's data into this allocation's directory")]
+    DiskMigration(#[source] io::Error),
+    #[error(transparent)]
+    Network(#[from] NetError),
+    #[error("the data path created no network namespace")]
+    NoNetns,
+    #[error(transparent)]
+    Cni(#[from] CniError),
+    #[error(transparent)]
+    ServiceMesh(#[from] service_mesh::JoinError),
+    #[error(transparent)]
+    Panicked(#[from] Panicked),
+}
+
 impl Runner {
     pub(super) fn start_setup(&mut self) {
         if self.machine.has_ended() {
@@ -32,23 +58,23 @@ impl Runner {
         let (context, alloc) = (Arc::clone(&self.context), self.machine.alloc().clone());
         // Running tasks were set up once, so their network is retried forever: failing them would help nobody.
         let runs = !self.handles.is_empty() || !self.unresponsive.is_empty();
-        let patience = |patience| if runs { Duration::MAX } else { patience };
-        let (patience, volume_timeout) = (patience(NETWORK_TIMEOUT), patience(VOLUME_TIMEOUT));
+        let unless_running = |timeout| if runs { Duration::MAX } else { timeout };
+        let (network_timeout, volume_timeout) = (unless_running(NETWORK_TIMEOUT), unless_running(VOLUME_TIMEOUT));
         let (emit, is_new) = (event_emitter(&self.outbox, self.all_tasks()), !self.machine.was_set_up());
-        let (id, job) = (alloc.id, alloc.job.id.clone());
         let setup = async move {
-            create_directory(&context.data_dir, &alloc, is_new)?;
+            create_directory(&context.data_dir, &alloc, is_new).map_err(SetupError::Directory)?;
             context.csi.mount(&alloc, volume_timeout, &emit).await?;
             if is_new {
-                disk_migration::migrate(&context, &alloc, emit).await?;
+                disk_migration::migrate(&context, &alloc, emit).await.map_err(SetupError::DiskMigration)?;
             }
-            set_up_network(&context, &alloc, patience).await
+            set_up_network(&context, &alloc, network_timeout).await
         };
         self.setup = Some(self.background(async move {
-            match catch_panic(setup).await.flatten() {
+            match catch_panic(setup).await.map_err(SetupError::from).flatten() {
                 Ok(network) => Message::SetupDone(network),
-                Err(reason) => {
-                    tracing::warn!(alloc = %id, %job, reason, "an allocation could not be set up");
+                Err(error) => {
+                    let reason = one_line(&error);
+                    tracing::warn!(error = reason, "failed to set up the allocation");
                     Message::Event(Event::SetupFailed { reason })
                 }
             }
@@ -61,6 +87,7 @@ impl Runner {
         self.has_network = true;
         let adopted = self.handles.clone();
         for (task, handle) in &adopted {
+            let _span = self.task_span(task).entered();
             self.watch_files(task, handle.clone());
         }
         for task in std::mem::take(&mut self.resize_pending) {
@@ -90,16 +117,19 @@ impl Runner {
         let (context, alloc, linger) = (Arc::clone(&self.context), self.machine.alloc().clone(), self.linger());
         let id = alloc.id;
         self.background(async move {
-            crate::node::driver_set::release(&context.drivers, &alloc).await;
-            crate::allocs::task_files::unmount_secrets(&context.data_dir.alloc(id));
+            driver_set::release(&context.drivers, &alloc).await;
+            task_files::unmount_secrets(&context.data_dir.alloc(id));
             remove_unused(&context.data_dir.alloc(id), &alloc).await;
             sleep(linger).await;
             context.service_mesh.leave(id);
             if let Err(error) = context.cni.detach(id).await {
-                tracing::warn!(alloc = %id, error, "the CNI plugins keep something of an allocation; they are asked again");
+                tracing::warn!(
+                    error = one_line(&error),
+                    "failed to detach the allocation from its CNI network; will retry"
+                );
             }
             if let Err(error) = context.data_path.remove_network(id).await {
-                tracing::warn!(alloc = %id, error, "the allocation's network could not be removed; the next start tries again");
+                tracing::warn!(error = one_line(&error), "failed to remove the allocation's network; will retry");
             }
             Message::TornDown
         });
@@ -111,12 +141,10 @@ impl Runner {
     }
 }
 
-/// Makes the allocation's directory. It comes before all that can take long, as a successor looks there for the disk.
-fn create_directory(data: &DataDir, alloc: &Allocation, is_new: bool) -> Result<(), String> {
-    let created = data
-        .create_alloc_dir(alloc)
-        .and_then(|()| if is_new { disk_migration::record_source(data, alloc) } else { Ok(()) });
-    created.map_err(|error| format!("its directory cannot be made: {error}"))
+/// Creates the allocation's directory. This comes before anything slow, because a successor looks there for the disk.
+fn create_directory(data_dir: &DataDir, alloc: &Allocation, is_new: bool) -> io::Result<()> {
+    data_dir.create_alloc_dir(alloc)?;
+    if is_new { disk_migration::record_source(data_dir, alloc) } else { Ok(()) }
 }
 
 /// Removes empty control directories, which an agent leaves if it dies between creating one and

@@ -1,10 +1,12 @@
 //! Starts, watches and kills the tasks of an allocation.
 
 use super::{Message, Runner, SUPERVISOR_RETRY, catch_panic, event_emitter, task_of};
+use crate::allocs::cleanup::gc;
 use crate::allocs::runner::launch::{LaunchFailure, StartedTask, TaskLaunch, task_inputs};
 use crate::allocs::state_machine::{Event, TaskEnd};
+use crate::allocs::{EventMessage, task_files};
+use crate::node::listeners;
 use crate::util::api_socket::TaskSocket;
-use crate::{allocs::cleanup::gc, node::listeners};
 use bpf_loader::one_line;
 use drivers::{ExitStatus, Outcome, TaskHandle};
 use model::{DesiredStatus, Task, TaskExit};
@@ -18,9 +20,10 @@ const DEFAULT_KILL_TIMEOUT: Duration = Duration::from_secs(5);
 const KILL_RETRY_MAX: Duration = Duration::from_secs(30);
 
 impl Runner {
-    /// Starts a task in the background: downloading its files may take minutes, and the servers may change
-    /// their mind meanwhile.
+    /// Starts a task in the background: downloading its files may take minutes, and the allocation may be stopped
+    /// meanwhile.
     pub(super) fn start(&mut self, task: String) -> Option<Event> {
+        let _span = self.task_span(&task).entered();
         let (cancel, canceled) = oneshot::channel();
         self.starting.insert(task.clone(), cancel);
         self.resize_pending.remove(&task);
@@ -32,7 +35,10 @@ impl Runner {
                 async move { outbox.send(Message::Event(event)).await }
             };
             let launched = catch_panic(launch.run(canceled, emit)).await;
-            Message::Launched { task, launched: launched.map_err(LaunchFailure::Unknown).flatten() }
+            Message::Launched {
+                task,
+                launched: launched.map_err(|panic| LaunchFailure::Unknown(panic.to_string())).flatten(),
+            }
         });
         None
     }
@@ -52,15 +58,16 @@ impl Runner {
             self.resize_pending.insert(task);
             return None;
         };
+        let _span = self.task_span(&task).entered();
         let (launch, outbox) = (self.task_launch(&task), self.outbox.clone());
-        self.work.spawn(async move {
+        self.spawn(async move {
             let event = match launch.resize(&handle).await {
                 Ok(false) => return,
                 Ok(true) => {
-                    let message = "Task was given other shares of its node as it runs".to_owned();
+                    let message = "Task resource limits updated in place".to_owned();
                     Event::TaskEvent { task, kind: "Resized", message }
                 }
-                Err(reason) => Event::RestartTask { task, reason },
+                Err(error) => Event::RestartTask { task, reason: one_line(&error) },
             };
             outbox.send(Message::Event(event)).await;
         });
@@ -72,13 +79,17 @@ impl Runner {
         match launched {
             Ok(started) => self.on_started(task, started).await,
             Err(LaunchFailure::Unknown(reason)) => {
-                tracing::warn!(alloc = %self.machine.alloc().id, task, reason, "it is not known whether a task started");
+                tracing::warn!(
+                    task,
+                    error = reason,
+                    "failed to confirm that the task started; checking with its supervisor"
+                );
                 self.find_later(&task);
                 self.apply(Event::Unresponsive { task }).await;
             }
             Err(LaunchFailure::Canceled) => {
                 self.kill_pending.remove(&task);
-                let end = TaskEnd::failure("it was stopped before it started");
+                let end = TaskEnd::failure("the task was stopped before it started");
                 self.apply(Event::Ended { task, end }).await;
             }
             Err(LaunchFailure::NotReady { reason, fatal }) => {
@@ -107,9 +118,10 @@ impl Runner {
         }
     }
 
-    /// Begins everything that lasts as long as the task, and waits for its end. Without a `door`, an earlier agent has
-    /// started the task.
+    /// Begins everything that lasts as long as the task, and waits for its end. Without an `api_socket`, an earlier
+    /// agent has started the task.
     pub(super) fn watch(&mut self, task: &str, handle: TaskHandle, api_socket: Option<TaskSocket>) {
+        let _span = self.task_span(task).entered();
         self.handles.insert(task.to_owned(), handle.clone());
         self.watch_files(task, handle.clone());
         self.serve_api_socket(task, api_socket);
@@ -133,16 +145,15 @@ impl Runner {
         let (inputs, sources) =
             (task_inputs(&self.context, self.machine.alloc(), found, &self.network), self.context.sources.clone());
         let (outbox, fraction, name) = (self.outbox.clone(), self.jitter.fraction(), task.to_owned());
-        let watching = self.work.spawn(async move {
+        let watching = self.spawn(async move {
             let emit = |(kind, message)| {
                 let (outbox, task) = (outbox.clone(), name.clone());
                 async move { outbox.send(Message::Event(Event::TaskEvent { task, kind, message })).await }
             };
-            let event =
-                match catch_panic(crate::allocs::task_files::watch(inputs, sources, handle, fraction, emit)).await {
-                    Ok(reason) => Event::RestartTask { task: name, reason },
-                    Err(message) => Event::TaskEvent { task: name, kind: "Template", message },
-                };
+            let event = match catch_panic(task_files::watch(inputs, sources, handle, fraction, emit)).await {
+                Ok(reason) => Event::RestartTask { task: name, reason },
+                Err(panic) => Event::TaskEvent { task: name, kind: "Template", message: panic.to_string() },
+            };
             outbox.send(Message::Event(event)).await;
         });
         self.abort_at_end(task, watching);
@@ -152,12 +163,10 @@ impl Runner {
     fn serve_api_socket(&mut self, task: &str, api_socket: Option<TaskSocket>) {
         match api_socket.map_or_else(|| TaskSocket::open(&self.directories(task).secrets), Ok) {
             Ok(api_socket) => {
-                let serving = self.work.spawn(self.context.task_api.clone().accept_loop(api_socket));
+                let serving = self.spawn(self.context.task_api.clone().accept_loop(api_socket));
                 self.abort_at_end(task, serving);
             }
-            Err(reason) => {
-                tracing::warn!(alloc = %self.machine.alloc().id, task, reason, "the task cannot use the API through its socket")
-            }
+            Err(error) => tracing::warn!(error = one_line(&error), "failed to open the task's API socket"),
         }
     }
 
@@ -168,7 +177,7 @@ impl Runner {
             return;
         };
         let (csi, outbox, name) = (self.context.csi.clone(), self.outbox.clone(), task.to_owned());
-        let serving = self.work.spawn(async move {
+        let serving = self.spawn(async move {
             let emit = event_emitter(&outbox, vec![name.clone()]);
             let reason = csi.monitor_plugin(service, &driver, emit).await;
             outbox.send(Message::Event(Event::RestartTask { task: name, reason })).await;
@@ -176,7 +185,7 @@ impl Runner {
         self.abort_at_end(task, serving);
     }
 
-    /// Orders a running task's end. One that is being started or searched for is killed as soon as it is found.
+    /// Kills a running task. One that is being started or searched for is killed as soon as it is found.
     pub(super) fn kill(&mut self, task: String) -> Option<Event> {
         let Some(handle) = self.handles.get(&task).cloned() else {
             // Cancels the start as far as that is still possible.
@@ -187,13 +196,14 @@ impl Runner {
                 self.kill_pending.insert(task);
                 return None;
             }
-            return Some(Event::Ended { task, end: TaskEnd::failure("it did not run") });
+            return Some(Event::Ended { task, end: TaskEnd::failure("the task was not running") });
         };
         let spec = task_of(self.machine.alloc(), &task);
         let (signal, timeout) = kill_policy(spec, self.context.kill_timeout_max);
         let has_kill_signal = spec.is_some_and(|task| task.kill_signal.is_some());
         // The task that waits for its end reports the exit.
-        let killing = self.work.spawn(async move {
+        let _span = self.task_span(&task).entered();
+        let killing = self.spawn(async move {
             // SIGTERM lets PostgreSQL wait for its clients, and nginx drop them, so their images name other signals.
             let image_signal = if has_kill_signal { None } else { handle.stop_signal().await };
             send_kill(handle, image_signal.unwrap_or(signal), timeout).await;
@@ -205,7 +215,7 @@ impl Runner {
     /// Handles a task's end. The supervisor keeps the exit status until the agent has persisted it.
     pub(super) async fn on_ended(&mut self, task: String, end: TaskEnd) {
         let handle = self.handles.remove(&task);
-        // Pending kill orders must not reach the task's successor.
+        // Pending kill requests must not reach the task's successor.
         self.kill_pending.remove(&task);
         let directory = self.context.data_dir.alloc(self.machine.alloc().id);
         // In the background, as for all files here: on a disk that hangs, it would hold up a thread of the runtime.
@@ -234,20 +244,22 @@ impl Runner {
     async fn remove_supervisor(&mut self, task: &str, handle: TaskHandle) {
         self.wait_until_persisted().await;
         if let Err(error) = handle.forget().await {
-            tracing::warn!(alloc = %self.machine.alloc().id, task, error = %one_line(&error), "an ended task cannot be cleared away");
+            tracing::warn!(task, error = one_line(&error), "failed to remove the exited task's supervisor");
         }
     }
 
     async fn disk_full_message(&self) -> Option<String> {
         let root = self.context.data_dir.root().to_owned();
-        let text =
-            format!("the disk of {} on the node is full; make room there, or stop what fills it", root.display());
+        let text = format!(
+            "the disk of {} on the node is full; free space there, or stop the task that fills it",
+            root.display()
+        );
         let is_full = spawn_blocking(move || gc::is_disk_full(&root)).await;
         is_full.unwrap_or(false).then_some(text)
     }
 
     /// A condition of the node that may explain a task's failure: a full disk or a port in use.
-    async fn likely_cause(&self) -> Option<(&'static str, String)> {
+    async fn likely_cause(&self) -> Option<EventMessage> {
         let taken = || listeners::port_conflict(self.machine.alloc(), self.context.node().address);
         let full = self.disk_full_message().await.map(|text| ("Disk Full", text));
         full.or_else(|| self.handles.is_empty().then(taken).flatten().map(|text| ("Port In Use", text)))
@@ -263,12 +275,12 @@ fn kill_policy(task: Option<&Task>, timeout_max: Duration) -> (String, Duration)
     (signal, task.kill_timeout.min(timeout_max))
 }
 
-/// Orders the task's end, retrying until its supervisor has received it: otherwise the task would run
+/// Sends the kill request, retrying until the supervisor has received it: otherwise the task would run
 /// forever.
 async fn send_kill(handle: TaskHandle, signal: String, timeout: Duration) {
     let mut pause = SUPERVISOR_RETRY;
     while let Err(error) = handle.request_kill(&signal, timeout).await {
-        tracing::warn!(control = %handle.control().display(), error = %one_line(&error), "a task could not be signalled; trying again");
+        tracing::warn!(error = one_line(&error), "failed to signal the task; will retry");
         sleep(pause).await;
         pause = (2 * pause).min(KILL_RETRY_MAX);
     }
@@ -282,7 +294,7 @@ async fn wait_for_exit(handle: &TaskHandle) -> TaskEnd {
                 return TaskEnd { description: status.to_string(), success: status.success(), exit: exit_of(&status) };
             }
             Err(error) => {
-                tracing::warn!(control = %handle.control().display(), error = %one_line(&error), "waiting for a task")
+                tracing::warn!(error = one_line(&error), "failed to wait for the task; will retry")
             }
         }
         sleep(SUPERVISOR_RETRY).await;

@@ -2,71 +2,10 @@
 
 use super::{Action, AllocStateMachine, RestartCause, Stage, TaskRun};
 use crate::allocs::state_machine::lifecycle::Role;
-use crate::checks::tracker::CheckTracker;
-use model::job::environment::{References, Scope, has_references};
-use model::{
-    AddressMode, Allocation, Check, CheckKind, CheckTls, Families, Health, MappedIpv6Prefix, Node, Service, Steering,
-    TaskGroup, Timestamp,
-};
+use crate::checks::{CheckPlan, CheckProtocol, CheckTracker};
+use model::{AddressMode, Check, CheckKind, Families, Health, Service, Steering, TaskGroup, Timestamp};
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
-
-/// A check that should be running, and what it probes.
-#[derive(Clone, Debug, PartialEq)]
-pub struct CheckPlan {
-    pub id: String,
-    pub check: Check,
-    pub protocol: CheckProtocol,
-    /// `None` for script and ttl checks, which connect to nothing.
-    pub target: Option<SocketAddr>,
-    /// The service listens on IPv6 only.
-    pub ipv6: bool,
-    /// `name:port` to probe instead of `target`; resolved for every probe.
-    pub host: Option<String>,
-    /// Evaluate a redirect's own status instead of following it.
-    pub disable_redirects: bool,
-    /// The task that a script runs in.
-    pub task: Option<String>,
-}
-
-/// How the target is asked.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub enum CheckProtocol {
-    /// As the check's kind says, which is all that jobs can ask for.
-    #[default]
-    FromKind,
-    /// A datagram, which no answer refuses.
-    Udp,
-    /// A TLS handshake.
-    Tls(CheckTls),
-    /// A ping of HTTP/2.
-    Http2Ping(Option<CheckTls>),
-}
-
-impl CheckPlan {
-    /// Replaces the variables in the check's texts.
-    pub fn interpolated(mut self, node: &Node, alloc: &Allocation, address: Option<IpAddr>) -> Self {
-        let mut templated: Vec<_> =
-            self.check.kind.texts_mut().into_iter().filter(|text| has_references(text)).collect();
-        if !templated.is_empty() {
-            let mut tasks = alloc.task_group().into_iter().flat_map(|group| &group.tasks);
-            let task = tasks.find(|task| Some(&task.name) == self.task.as_ref());
-            let references = References::of(&Scope { node, alloc, task, address });
-            templated.iter_mut().for_each(|text| **text = references.interpolate(text));
-        }
-        self
-    }
-
-    /// Points the check of an IPv6 service at the allocation's IPv6 address, once the cluster's IPv6 prefix
-    /// is known.
-    pub fn with_ipv6_prefix(mut self, prefix: Option<MappedIpv6Prefix>) -> Self {
-        let mapped = |target: SocketAddr| Some(SocketAddr::new(prefix?.map_ip(target.ip())?.into(), target.port()));
-        if self.ipv6 {
-            self.target = self.target.and_then(mapped).or(self.target);
-        }
-        self
-    }
-}
+use std::net::SocketAddr;
 
 impl AllocStateMachine {
     /// The checks that should run now: those whose tasks run, and none once the allocation is stopping.
@@ -92,7 +31,7 @@ impl AllocStateMachine {
         let Some(run) = self.checks.get_mut(id) else { return Vec::new() };
         run.on_result(&check, now, health, output);
         let Some(failed_for) = run.restart_due(&check, now, started.unwrap_or_default()) else { return Vec::new() };
-        let reason = format!("check {:?} unhealthy for {:.0}s", check.name, failed_for.as_secs_f64());
+        let reason = format!("check `{}` unhealthy for {:.0}s", check.name, failed_for.as_secs_f64());
         tasks.iter().flat_map(|task| self.restart_running(now, task, RestartCause::Unhealthy, &reason)).collect()
     }
 
@@ -109,12 +48,12 @@ impl AllocStateMachine {
 
     pub(super) fn refresh_checks(&mut self, now: Timestamp) {
         let scoped = self.scoped_checks();
-        let wanted: BTreeMap<String, (Check, bool)> = scoped
+        let desired: BTreeMap<String, (Check, bool)> = scoped
             .iter()
             .map(|scoped| (scoped.id(), (scoped.check.clone(), self.is_scope_running(scoped.task))))
             .collect();
-        self.checks.retain(|id, _| wanted.contains_key(id));
-        for (id, (check, runs)) in wanted {
+        self.checks.retain(|id, _| desired.contains_key(id));
+        for (id, (check, runs)) in desired {
             let run = self.checks.entry(id).or_insert_with(|| CheckTracker::new(&check, runs, now));
             run.refresh(&check, runs, now);
         }

@@ -1,6 +1,7 @@
-//! What the state machine of an allocation is told, and what it asks for.
+//! Inputs (events) and outputs (actions) of an allocation's state machine.
 
 use model::{Allocation, Health, TaskExit, Timestamp};
+use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -87,6 +88,31 @@ pub enum Event {
 }
 
 impl Event {
+    pub fn name(&self) -> &'static str {
+        match self {
+            Self::SetupDone { .. } => "setup done",
+            Self::SetupFailed { .. } => "setup failed",
+            Self::Adopted { .. } => "adopted",
+            Self::Unresponsive { .. } => "unresponsive",
+            Self::Started { .. } => "started",
+            Self::StartFailed { .. } => "start failed",
+            Self::NotReady { .. } => "not ready",
+            Self::Ended { .. } => "ended",
+            Self::LostInReboot { .. } => "lost in reboot",
+            Self::RestartDue { .. } => "restart due",
+            Self::KillDue { .. } => "kill due",
+            Self::Updated(_) => "updated",
+            Self::DrainFinished => "drain finished",
+            Self::ShutDown => "shut down",
+            Self::VolumesReleased => "volumes released",
+            Self::RunTimeExpired => "run time expired",
+            Self::DiskExceeded { .. } => "disk exceeded",
+            Self::Checked { .. } => "checked",
+            Self::RestartTask { .. } => "restart task",
+            Self::TaskEvent { .. } => "task event",
+        }
+    }
+
     /// A task that did not start or ended badly, and why. It may have been ended on purpose.
     pub fn failure(&self) -> Option<(&str, &str)> {
         match self {
@@ -124,7 +150,7 @@ pub enum Action {
         task: String,
         delay: Duration,
     },
-    /// Wait so long before signalling the tasks, until all nodes' load balancers have removed the
+    /// Wait this long before signalling the tasks, until all nodes' load balancers have removed the
     /// allocation.
     DrainFor(Duration),
     KillAfter {
@@ -146,6 +172,36 @@ pub enum Action {
     ReleaseVolumes,
     /// Everything has ended; remove the network once its last packets have left.
     TearDown,
+}
+
+impl Action {
+    /// The task that the action applies to; `None` for the whole allocation.
+    pub fn task(&self) -> Option<&str> {
+        match self {
+            Self::Start { task }
+            | Self::RestartAfter { task, .. }
+            | Self::KillAfter { task, .. }
+            | Self::Kill { task }
+            | Self::Resize { task } => Some(task),
+            Self::DrainFor(_) | Self::LimitRunTime(_) | Self::ReleaseVolumes | Self::TearDown => None,
+        }
+    }
+}
+
+impl fmt::Display for Action {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Start { .. } => write!(f, "starting task"),
+            Self::RestartAfter { delay, .. } => write!(f, "restarting task in {:.1}s", delay.as_secs_f64()),
+            Self::DrainFor(delay) => write!(f, "draining for {:.1}s", delay.as_secs_f64()),
+            Self::KillAfter { delay, .. } => write!(f, "killing task in {:.1}s", delay.as_secs_f64()),
+            Self::Kill { .. } => write!(f, "killing task"),
+            Self::LimitRunTime(left) => write!(f, "max_run_duration expires in {:.1}s", left.as_secs_f64()),
+            Self::Resize { .. } => write!(f, "updating the task's resource limits"),
+            Self::ReleaseVolumes => write!(f, "releasing volumes"),
+            Self::TearDown => write!(f, "tearing down allocation"),
+        }
+    }
 }
 
 /// Which tasks an operator restarts.

@@ -2,10 +2,12 @@
 //! servers.
 //!
 //! ```text
-//!  SettingUp --SetUp--> Running --desired stop--> Draining --grace over--> Killing --all dead--> poststop --> Releasing --> Ended
-//!      |                   |  a task fails for good, the leader or the main work ends --^  |
-//!      +--SetUpFailed------+----------------------------------------------------------^    | restart of the allocation
-//!                          ^---------------------------------------------------------------+
+//!  SettingUp --> Running --desired stop--> Draining --> Killing --all dead--> poststop --> Releasing --> Ended
+//!      |          ^   |                                  ^   |
+//!      |          |   +--task failed, leader or main-----+   |
+//!      |          |      tasks done                      |   |
+//!      +----------|------setup failed--------------------+   |
+//!                 +------restart of the allocation-----------+
 //! ```
 //!
 //! Events only update the state. [`AllocStateMachine::advance`] then examines it as a whole and decides what to
@@ -16,37 +18,25 @@
 
 mod checks;
 mod event;
-pub(crate) mod lifecycle;
-pub(crate) mod restart_policy;
+mod lifecycle;
+mod restart_policy;
 mod task_run;
 mod tasks;
 mod termination;
 #[cfg(test)]
 mod tests;
 
-pub use checks::{CheckPlan, CheckProtocol};
 pub use event::{Action, Event, Expected, RestartScope, TaskEnd};
 
-use crate::checks::tracker::CheckTracker;
+use crate::checks::CheckTracker;
+use crate::node::store::LocalState;
 use lifecycle::Role;
 use model::{AllocUpdate, Allocation, ClientStatus, DesiredStatus, Resources, TaskPhase, TaskState, Timestamp};
-use restart_policy::RestartCount;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 use task_run::{Outcome, RestartCause, TaskRun, TaskStage};
 use termination::Termination;
-
-/// State of an allocation that stays on its node: the agent stores it beside the report.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct LocalState {
-    /// Restart counters by task.
-    pub restarts: BTreeMap<String, RestartCount>,
-    /// When the allocation was first set up; `NEVER` before that.
-    pub running_since: Timestamp,
-    /// All tasks are being stopped for a restart of the allocation.
-    pub restarting: bool,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
@@ -54,7 +44,7 @@ enum Stage {
     Running,
     Draining,
     Killing,
-    /// All tasks have ended, but CSI volumes are still mounted. The servers are told `pending`, so that
+    /// All tasks have ended, but CSI volumes are still mounted. The status is reported as `pending`, so that
     /// they do not give the volumes to others.
     Releasing,
     Ended,
@@ -85,7 +75,7 @@ pub struct AllocStateMachine {
 }
 
 impl AllocStateMachine {
-    /// Creates the machine of an allocation that is new on this node.
+    /// Creates the state machine of an allocation that is new on this node.
     pub fn new(alloc: Allocation, node_address: IpAddr, drain_grace: Duration, now: Timestamp) -> Self {
         let mut machine = Self::empty(alloc, node_address, drain_grace);
         for run in machine.tasks.values_mut() {
@@ -117,7 +107,7 @@ impl AllocStateMachine {
             machine.stage = Stage::Ended;
         } else if local_state.restarting {
             machine.stage = Stage::Killing;
-            machine.termination = Some(Termination::restart("the restart goes on"));
+            machine.termination = Some(Termination::restart("Resuming an interrupted restart"));
         }
         machine
     }
@@ -175,7 +165,7 @@ impl AllocStateMachine {
         self.tasks.iter().filter_map(|(name, run)| Some((name.clone(), expected(run)?))).collect()
     }
 
-    /// Takes an event in and returns what to do. `jitter` in 0.0..1.0 spreads restarts.
+    /// Applies an event and returns the actions to perform. `jitter` in 0.0..1.0 spreads restarts.
     pub fn on_event(&mut self, now: Timestamp, jitter: f64, event: Event) -> Vec<Action> {
         let mut actions = match event {
             Event::SetupDone { address } => self.on_set_up(now, address),
@@ -273,9 +263,9 @@ impl AllocStateMachine {
         // Tasks that an earlier run of the agent was about to restart.
         let leaving = self.tasks.iter().filter(|(_, run)| run.state.leaving).map(|(name, _)| name.clone());
         let leaving: Vec<String> = leaving.collect();
-        let again = leaving
-            .iter()
-            .flat_map(|task| self.restart_running(now, task, RestartCause::Requested, "the restart goes on"));
+        let again = leaving.iter().flat_map(|task| {
+            self.restart_running(now, task, RestartCause::Requested, "Resuming an interrupted restart")
+        });
         again.chain(limit).collect()
     }
 
@@ -284,12 +274,12 @@ impl AllocStateMachine {
         if self.stage != Stage::SettingUp {
             return Vec::new();
         }
-        self.description = format!("could not be set up: {reason}");
+        self.description = format!("setup failed: {reason}");
         for run in self.tasks.values_mut().filter(|run| !run.occupies_node() && run.stage != TaskStage::Dead) {
             run.record_event(now, "Setup Failure", reason);
             run.mark_dead(now, Outcome::Failed);
         }
-        let termination = Termination::new("Sibling Task Failed", "the allocation could not be set up".to_owned());
+        let termination = Termination::new("Sibling Task Failed", "Allocation setup failed".to_owned());
         self.terminate(now, termination)
     }
 

@@ -1,23 +1,15 @@
 //! Decides when a task that ended is started again: Nomad's restart policy as pure state.
 
+use crate::node::store::RestartCount;
+use crate::util::clock::human;
 use model::{RestartMode, RestartPolicy, Timestamp};
 use std::time::Duration;
 
-/// Counts one task's ends within the policy's interval.
+/// Counts one task's exits within the policy's interval.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RestartTracker {
     policy: RestartPolicy,
     count: RestartCount,
-}
-
-/// Restart state of a task that is persisted, so that a crashing task cannot evade its policy when the
-/// agent restarts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct RestartCount {
-    pub exits: u32,
-    pub interval_start: Timestamp,
-    /// When the pending restart is due; `NEVER` if there is none.
-    pub due: Timestamp,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,11 +49,11 @@ impl RestartTracker {
         self.policy = policy;
     }
 
-    /// Records an end and decides what follows. `jitter` in 0.0..1.0 lengthens the delay by up to a
+    /// Records an exit and decides what follows. `jitter` in 0.0..1.0 lengthens the delay by up to a
     /// quarter, so that tasks that died together do not restart together.
     pub fn on_exit(&mut self, now: Timestamp, jitter: f64) -> RestartDecision {
         if self.policy.attempts == 0 && self.policy.mode == RestartMode::Fail {
-            return RestartDecision::Fail { reason: "the restart policy allows no restart".to_owned() };
+            return RestartDecision::Fail { reason: "the restart policy allows no restarts".to_owned() };
         }
         if now.since(self.count.interval_start) >= self.policy.interval {
             self.count = RestartCount { interval_start: now, ..RestartCount::default() };
@@ -84,7 +76,7 @@ impl RestartTracker {
 
     fn exceeded(&self, now: Timestamp, jitter: f64) -> RestartDecision {
         let RestartPolicy { attempts, interval, mode, .. } = self.policy;
-        let reason = format!("{attempts} restarts within {interval:?} are used up");
+        let reason = format!("exceeded {attempts} allowed restarts in interval {}", human(interval));
         match mode {
             RestartMode::Fail => RestartDecision::Fail { reason },
             RestartMode::Delay => {

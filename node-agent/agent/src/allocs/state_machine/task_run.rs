@@ -1,7 +1,8 @@
 //! One task within the state machine of its allocation.
 
 use crate::allocs::state_machine::lifecycle::Role;
-use crate::allocs::state_machine::restart_policy::{RestartCount, RestartTracker};
+use crate::allocs::state_machine::restart_policy::RestartTracker;
+use crate::node::store::RestartCount;
 use model::{Task, TaskEvent, TaskExit, TaskGroup, TaskPhase, TaskState, Timestamp};
 use std::time::Duration;
 
@@ -139,10 +140,10 @@ impl TaskRun {
         self.is_restart = true;
         self.stage = TaskStage::Idle;
         self.state.phase = TaskPhase::Pending;
-        self.record_event(now, "Restarting", &format!("Task restarting at once: {reason}"));
+        self.record_event(now, "Restarting", &format!("Task restarting immediately: {reason}"));
     }
 
-    /// Lets the task begin anew with its allocation.
+    /// Resets the task for a restart of its allocation.
     pub fn reset(&mut self, now: Timestamp) {
         if self.role == Role::Poststop && self.stage == TaskStage::Idle {
             return;
@@ -152,7 +153,7 @@ impl TaskRun {
         self.restart_cause = None;
         self.state.failed = false;
         self.state.started_at = Timestamp::NEVER;
-        self.restart_at_once(now, "the whole allocation does");
+        self.restart_at_once(now, "the allocation is restarting");
         self.is_restart = has_started;
     }
 }

@@ -10,16 +10,33 @@ use std::time::Duration;
 const NODE_READY_TIMEOUT: Duration = Duration::from_secs(300);
 const NODE_READY_RETRY: Duration = Duration::from_secs(5);
 
+/// Why a requested restart is not possible now.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum RestartError {
+    #[error("the allocation is still being set up")]
+    SettingUp,
+    #[error("the allocation is stopping or restarting")]
+    Stopping,
+    #[error("the allocation is terminal")]
+    Terminal,
+    #[error("the allocation has no running tasks")]
+    NoRunningTasks,
+    #[error("task {0} not found in the allocation")]
+    TaskNotFound(String),
+    #[error("task {0} is not running")]
+    TaskNotRunning(String),
+}
+
 impl AllocStateMachine {
-    /// Starts a requested restart. The error says why it is not possible now.
-    pub fn request_restart(&mut self, now: Timestamp, scope: &RestartScope) -> Result<Vec<Action>, String> {
+    /// Starts a requested restart.
+    pub fn request_restart(&mut self, now: Timestamp, scope: &RestartScope) -> Result<Vec<Action>, RestartError> {
         match self.stage {
             Stage::Running => {}
-            Stage::SettingUp => return Err("the allocation is still being set up".to_owned()),
+            Stage::SettingUp => return Err(RestartError::SettingUp),
             Stage::Draining | Stage::Killing | Stage::Releasing => {
-                return Err("the allocation is stopping or restarting".to_owned());
+                return Err(RestartError::Stopping);
             }
-            Stage::Ended => return Err("the allocation has ended".to_owned()),
+            Stage::Ended => return Err(RestartError::Terminal),
         }
         let actions = match scope {
             RestartScope::All => self.restart_all(now),
@@ -41,16 +58,16 @@ impl AllocStateMachine {
         tasks.iter().flat_map(|task| self.restart_running(now, task, RestartCause::Requested, reason)).collect()
     }
 
-    fn running(&self) -> Result<Vec<String>, String> {
+    fn running(&self) -> Result<Vec<String>, RestartError> {
         let running = self.tasks.iter().filter(|(_, run)| run.is_up());
         let running: Vec<String> = running.map(|(name, _)| name.clone()).collect();
-        if running.is_empty() { Err("no task of the allocation runs".to_owned()) } else { Ok(running) }
+        if running.is_empty() { Err(RestartError::NoRunningTasks) } else { Ok(running) }
     }
 
-    fn running_task(&self, name: &str) -> Result<String, String> {
+    fn running_task(&self, name: &str) -> Result<String, RestartError> {
         match self.tasks.get(name) {
-            None => Err(format!("the allocation has no task {name}")),
-            Some(run) if !run.is_up() => Err(format!("task {name} does not run")),
+            None => Err(RestartError::TaskNotFound(name.to_owned())),
+            Some(run) if !run.is_up() => Err(RestartError::TaskNotRunning(name.to_owned())),
             Some(_) => Ok(name.to_owned()),
         }
     }
@@ -168,7 +185,7 @@ impl AllocStateMachine {
         }
         run.record_event(now, "Driver Failure", reason);
         run.killing = false;
-        run.back_off(now, NODE_READY_RETRY, "its node may not be ready yet");
+        run.back_off(now, NODE_READY_RETRY, "the node is not ready");
         run.is_restart = false;
         vec![Action::RestartAfter { task: task.to_owned(), delay: NODE_READY_RETRY }]
     }
@@ -186,7 +203,7 @@ impl AllocStateMachine {
         if let Some(run) = self.tasks.get_mut(task) {
             run.restart_cause = Some(RestartCause::Requested);
         }
-        self.on_ended(now, jitter, task, &TaskEnd::failure("the machine was started anew"))
+        self.on_ended(now, jitter, task, &TaskEnd::failure("the node was rebooted"))
     }
 
     /// Whether the task must not start again after its end, because the whole allocation is ending.
@@ -208,7 +225,7 @@ impl AllocStateMachine {
         run.killing = false;
         match run.restart_cause.take() {
             Some(RestartCause::Requested) => {
-                run.restart_at_once(now, "it was asked for");
+                run.restart_at_once(now, "restart requested");
                 return Vec::new();
             }
             None if success && !run.role.restarts_after_success(kind) => {

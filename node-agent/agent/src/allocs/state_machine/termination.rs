@@ -2,6 +2,7 @@
 
 use super::{Action, AllocStateMachine, Outcome, RestartCause, SetupState, Stage, TaskRun, TaskStage};
 use crate::allocs::state_machine::lifecycle::Role;
+use crate::util::clock::human;
 use model::Timestamp;
 use std::time::Duration;
 
@@ -30,8 +31,8 @@ impl AllocStateMachine {
     /// Why all tasks have to end, if they do: one task failed for good, the leader ended, or the main tasks
     /// are done.
     pub(super) fn termination_due(&self) -> Option<Termination> {
-        let find_task = |wanted: &dyn Fn(&TaskRun) -> bool| {
-            self.tasks.iter().find(|(_, run)| run.role != Role::Poststop && wanted(run)).map(|(name, _)| name)
+        let find_task = |predicate: &dyn Fn(&TaskRun) -> bool| {
+            self.tasks.iter().find(|(_, run)| run.role != Role::Poststop && predicate(run)).map(|(name, _)| name)
         };
         let dead = |run: &TaskRun| run.stage == TaskStage::Dead;
         if let Some(name) = find_task(&|run| dead(run) && run.state.failed) {
@@ -49,7 +50,7 @@ impl AllocStateMachine {
             _ => true,
         };
         let finishing = self.non_poststop_tasks().any(|run| run.role == Role::Poststart && is_under_way(run));
-        (over && !finishing).then(|| Termination::new("Main Tasks Dead", "All main tasks are over".to_owned()))
+        (over && !finishing).then(|| Termination::new("Main Tasks Dead", "All main tasks have exited".to_owned()))
     }
 
     pub(super) fn drain(&mut self, now: Timestamp) -> Vec<Action> {
@@ -65,7 +66,7 @@ impl AllocStateMachine {
             return self.on_drain_over(now);
         }
         if !delay.is_zero() {
-            let text = format!("Waiting for the group's shutdown_delay of {delay:?} before killing the task");
+            let text = format!("Waiting for the group's shutdown_delay of {} before killing the task", human(delay));
             running.into_iter().for_each(|run| run.record_event(now, "Waiting for shutdown delay", &text));
         }
         vec![Action::DrainFor(wait)]
@@ -75,7 +76,7 @@ impl AllocStateMachine {
         if self.stage != Stage::Draining {
             return Vec::new();
         }
-        let mut actions = self.terminate(now, Termination::new("", "the allocation is to stop".to_owned()));
+        let mut actions = self.terminate(now, Termination::new("", "the allocation is being stopped".to_owned()));
         actions.extend(self.advance(now));
         actions
     }
@@ -88,7 +89,7 @@ impl AllocStateMachine {
         if now.since(self.running_since) < limit {
             return self.run_time_limit(now).into_iter().collect();
         }
-        let reason = format!("the allocation ran for its max_run_duration of {limit:?}");
+        let reason = format!("the allocation exceeded its max_run_duration of {}", human(limit));
         self.description.clone_from(&reason);
         self.terminate(now, Termination { failed: true, ..Termination::new("Max Run Duration Exceeded", reason) })
     }
@@ -108,7 +109,7 @@ impl AllocStateMachine {
         let targets: Vec<String> = targets.map(|(name, _)| name.clone()).collect();
         let stop = |task: &String| {
             self.tasks.get_mut(task)?.restart_cause = Some(RestartCause::Requested);
-            self.kill(now, task, "the machine shuts down")
+            self.kill(now, task, "the node is shutting down")
         };
         targets.iter().filter_map(stop).collect()
     }
@@ -125,7 +126,7 @@ impl AllocStateMachine {
             return Vec::new();
         }
         let reason = format!(
-            "the allocation takes {used} MB of disk and asked for {limit}: write less, or raise the size of its ephemeral_disk"
+            "the allocation uses {used} MB of disk, above its limit of {limit} MB; write less, or increase its ephemeral_disk size"
         );
         self.description.clone_from(&reason);
         self.terminate(now, Termination { failed: true, ..Termination::new("Disk Resources Exceeded", reason) })
@@ -178,15 +179,15 @@ impl AllocStateMachine {
     }
 
     fn run_poststop(&mut self, now: Timestamp) -> Vec<Action> {
-        let began = self.non_poststop_tasks().any(TaskRun::has_started);
+        let has_started = self.non_poststop_tasks().any(TaskRun::has_started);
         let idle = |run: &TaskRun| run.role == Role::Poststop && run.stage == TaskStage::Idle;
         let waiting: Vec<String> =
             self.tasks.iter().filter(|(_, run)| idle(run)).map(|(name, _)| name.clone()).collect();
         let mut actions = Vec::new();
         for task in waiting {
             match self.setup {
-                SetupState::Done if began => actions.push(self.start_when_due(now, &task)),
-                SetupState::Pending if began => {}
+                SetupState::Done if has_started => actions.push(self.start_when_due(now, &task)),
+                SetupState::Pending if has_started => {}
                 // Nothing ran that would need cleaning up, or there is no directory to run the cleanup in.
                 _ => {
                     self.tasks.values_mut().filter(|run| idle(run)).for_each(|run| run.mark_dead(now, Outcome::Stopped))
@@ -195,10 +196,8 @@ impl AllocStateMachine {
         }
         if self.tasks.values().all(|run| run.stage == TaskStage::Dead) {
             let mounts = self.alloc.task_group().is_some_and(|group| group.csi_volumes().next().is_some());
-            let (stage, action) = match mounts {
-                true => (Stage::Releasing, Action::ReleaseVolumes),
-                false => (Stage::Ended, Action::TearDown),
-            };
+            let (stage, action) =
+                if mounts { (Stage::Releasing, Action::ReleaseVolumes) } else { (Stage::Ended, Action::TearDown) };
             self.stage = stage;
             actions.push(action);
         }
@@ -219,11 +218,11 @@ impl AllocStateMachine {
         let (grace, restarts) = (self.deregistration_delay(task), self.will_restart(task));
         let run = self.tasks.get_mut(task).filter(|run| !run.killing)?;
         run.killing = true;
-        // Also for the next agent, which would take a task that has ended by then for done.
+        // Persisted for the next agent, which would otherwise treat a task that has exited by then as complete.
         run.state.leaving = restarts && run.is_up();
         let task_delay = run.shutdown_delay;
         if run.stage != TaskStage::Starting && !task_delay.is_zero() {
-            let text = format!("Waiting for shutdown_delay of {task_delay:?} before killing the task");
+            let text = format!("Waiting for shutdown_delay of {} before killing the task", human(task_delay));
             run.record_event(now, "Waiting for shutdown delay", &text);
         }
         if run.stage != TaskStage::Starting && !task_delay.max(grace).is_zero() {

@@ -1,5 +1,7 @@
+use super::tasks::RestartError;
 use super::*;
 use crate::allocs::fixtures::{allocation, allocation_of, job, service, task};
+use crate::checks::{CHECK_OUTPUT_BYTES_MAX, CheckPlan, CheckProtocol};
 use model::{
     CheckKind, CheckRestart, CheckState, Health, Job, JobKind, Lifecycle, LifecycleHook, MappedIpv6Prefix, Task,
     TaskExit,
@@ -138,7 +140,7 @@ fn a_task_out_of_restarts_fails_the_allocation_and_ends_its_siblings_first() {
     script.on(Event::Started { task: "a".to_owned() });
     assert_eq!(script.ended("a", KILLED), [Action::Kill { task: "b".to_owned() }]);
     let then = script.machine.failure_consequence("a").expect("it failed");
-    assert!(then.starts_with("Task not restarting: task a failed: 1 restarts within "), "{then}");
+    assert!(then.starts_with("Task not restarting: task a failed: exceeded 1 allowed restarts in "), "{then}");
     assert_eq!(script.status(), ClientStatus::Pending, "b still holds its resources");
     assert_eq!(script.ended("b", DONE), [Action::TearDown]);
     assert_eq!(script.status(), ClientStatus::Failed);
@@ -173,7 +175,7 @@ fn a_task_that_ends_while_draining_is_not_restarted() {
     let mut script = Script::running(allocation(1));
     script.request_stop();
     assert_eq!(script.ended("server", KILLED), [Action::TearDown]);
-    assert_eq!(script.machine.failure_consequence("server"), None, "it was to end");
+    assert_eq!(script.machine.failure_consequence("server"), None, "it was being stopped");
     assert_eq!(script.on(Event::DrainFinished), []);
     assert_eq!(script.status(), ClientStatus::Complete);
 }
@@ -203,7 +205,7 @@ fn an_allocation_that_cannot_be_set_up_fails_with_the_reason() {
     let mut script = Script::of(allocation(1));
     assert_eq!(script.on(Event::SetupFailed { reason: "no address block".to_owned() }), [Action::TearDown]);
     assert_eq!(script.status(), ClientStatus::Failed);
-    assert_eq!(script.machine.report().client_description, "could not be set up: no address block");
+    assert_eq!(script.machine.report().client_description, "setup failed: no address block");
 }
 
 #[test]
@@ -330,7 +332,7 @@ fn a_check_reports_changes_only_and_bounded() {
     let first = result(Health::Critical, "connection refused");
     assert_eq!(first.output, "connection refused");
     assert_eq!(result(Health::Critical, "another text"), first);
-    assert_eq!(result(Health::Passing, &"ä".repeat(4096)).output.len(), crate::checks::tracker::CHECK_OUTPUT_BYTES_MAX);
+    assert_eq!(result(Health::Passing, &"ä".repeat(4096)).output.len(), CHECK_OUTPUT_BYTES_MAX);
 }
 
 #[test]
@@ -416,12 +418,12 @@ fn hooks_run_in_their_order_and_poststop_last() {
     assert_eq!(script.ended("init", DONE), [], "the sidecar does not run yet");
     assert_eq!(script.status(), ClientStatus::Pending);
     assert_eq!(script.started("proxy"), [start("main")]);
-    assert_eq!(script.status(), ClientStatus::Pending, "what prepares the work is not the work");
+    assert_eq!(script.status(), ClientStatus::Pending, "prestart tasks do not make the allocation running");
     assert_eq!(script.started("main"), [start("tail"), start("warm")]);
     assert_eq!(script.status(), ClientStatus::Running);
     script.started("warm");
     script.started("tail");
-    assert_eq!(script.ended("warm", DONE), [], "it has done what it had to");
+    assert_eq!(script.ended("warm", DONE), [], "a poststart task is not restarted");
     assert_eq!(script.request_stop(), [kill("main")]);
     assert_eq!(script.ended("main", DONE), [kill("proxy"), kill("tail")], "sidecars outlive what they serve");
     assert_eq!(script.ended("proxy", KILLED), []);
@@ -553,7 +555,7 @@ fn a_shutdown_stops_tasks_in_their_order_and_the_next_boot_starts_them() {
     assert_eq!(script.ended("main", DONE), [kill("proxy")]);
     assert_eq!(script.ended("proxy", KILLED), []);
     assert!(script.machine.is_ready_for_shutdown());
-    assert_eq!(script.status(), ClientStatus::Pending, "it is not over");
+    assert_eq!(script.status(), ClientStatus::Pending, "the allocation is not terminal");
 
     let mut next =
         AllocStateMachine::restore(alloc, script.machine.report(), &script.machine.local_state(), NODE, GRACE);
@@ -641,7 +643,7 @@ fn a_node_that_is_not_ready_costs_no_restarts_at_first() {
     assert_eq!(script.machine.report().task_states["server"].restarts, 0);
     script.now += 300;
     wait(&mut script);
-    assert_eq!(wait(&mut script), [Action::TearDown], "others may have what it needs");
+    assert_eq!(wait(&mut script), [Action::TearDown], "it is rescheduled to another node");
 }
 
 #[test]
@@ -676,7 +678,7 @@ fn manual_restarts_do_not_count_against_the_policy() {
     let now = Timestamp::from_secs(150);
     let request = RestartScope::Task("a".to_owned());
     assert_eq!(script.machine.request_restart(now, &request), Ok(vec![kill("a")]));
-    assert_eq!(script.machine.request_restart(now, &request), Ok(vec![]), "it is on its way");
+    assert_eq!(script.machine.request_restart(now, &request), Ok(vec![]), "the restart is in progress");
     assert_eq!(script.ended("a", KILLED), [start("a")]);
     script.started("a");
     let state = script.machine.report().task_states["a"].clone();
@@ -688,9 +690,9 @@ fn manual_restarts_do_not_count_against_the_policy() {
     let all = script.machine.request_restart(now, &RestartScope::Running);
     assert_eq!(all, Ok(vec![kill("a"), kill("b")]));
     let unknown = script.machine.request_restart(now, &RestartScope::Task("c".to_owned()));
-    assert!(unknown.unwrap_err().contains("no task c"));
+    assert_eq!(unknown, Err(RestartError::TaskNotFound("c".to_owned())));
     let mut early = Script::of(allocation(1));
-    assert!(early.machine.request_restart(now, &RestartScope::Running).unwrap_err().contains("set up"));
+    assert_eq!(early.machine.request_restart(now, &RestartScope::Running), Err(RestartError::SettingUp));
 }
 
 #[test]
@@ -700,7 +702,10 @@ fn a_serving_task_is_deregistered_before_it_restarts_also_across_agents() {
     let later = |run| Action::KillAfter { task: server(), run, delay: GRACE };
     assert_eq!(script.on(request), [later(1)]);
     let leaves = |machine: &AllocStateMachine| machine.report().task_states["server"].leaving;
-    assert!(leaves(&script.machine) && script.status() == ClientStatus::Running, "what it has goes on");
+    assert!(
+        leaves(&script.machine) && script.status() == ClientStatus::Running,
+        "it keeps serving existing connections"
+    );
 
     let mut agent = restored(script.machine.report(), &script.machine.local_state());
     let now = Timestamp::from_secs(200);
@@ -749,7 +754,7 @@ fn a_whole_allocation_starts_over_with_its_prestart_tasks_also_across_agents() {
 
     let mut agent = AllocStateMachine::restore(alloc, last, &local_state, NODE, GRACE);
     let found = Event::Adopted { task: "main".to_owned(), started_at: now };
-    assert_eq!(agent.on_event(now, 0.0, found), [kill("main")], "it goes on where the other agent left it");
+    assert_eq!(agent.on_event(now, 0.0, found), [kill("main")], "the restart resumes");
     let end = Event::Ended { task: "main".to_owned(), end: TaskEnd::failure(KILLED) };
     assert_eq!(agent.on_event(now, 0.0, end), []);
     assert_eq!(agent.on_event(now, 0.0, Event::SetupDone { address: None }), [start("init")]);
@@ -770,7 +775,11 @@ fn a_failing_check_restarts_its_task_by_the_policy() {
     assert_eq!(restart, [kill("server")]);
     assert!(script.kinds("server").contains(&"Restart Signaled".to_owned()));
     let delay = Duration::from_secs(4);
-    assert_eq!(script.ended("server", DONE), [Action::RestartAfter { task: server(), delay }], "it counts");
+    assert_eq!(
+        script.ended("server", DONE),
+        [Action::RestartAfter { task: server(), delay }],
+        "the restart counts against the policy"
+    );
 }
 
 #[test]
@@ -831,7 +840,7 @@ fn check_paths_are_interpolated() {
     let plan = CheckPlan {
         id,
         check: check_of_plan,
-        protocol: super::CheckProtocol::FromKind,
+        protocol: CheckProtocol::FromKind,
         target: None,
         ipv6: false,
         host: None,

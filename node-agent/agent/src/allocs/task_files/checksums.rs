@@ -17,12 +17,13 @@ impl Checksum {
     }
 }
 
-/// Whether a change of this data is a reason to render again. As in consul-template, the node's addresses are none: tasks
-/// would restart whenever an interface is without its address for a moment. The scope never changes.
+/// Whether a change of this data is a reason to render again. As in consul-template, the node's addresses are none:
+/// tasks would restart whenever an interface is without its address for a moment. The scope never changes.
 pub fn triggers_render(dependency: &Dependency) -> bool {
     !matches!(dependency, Dependency::Addresses | Dependency::Scope)
 }
 
+/// Hashes the `Debug` output of the data. Checksums are stored, so that output must not change between releases.
 pub fn checksum_of(dependencies: &BTreeSet<Dependency>, data: &impl Data) -> u32 {
     let mut sum = Hasher::new();
     for dependency in dependencies.iter().filter(|dependency| triggers_render(dependency)) {
@@ -31,14 +32,14 @@ pub fn checksum_of(dependencies: &BTreeSet<Dependency>, data: &impl Data) -> u32
     sum.finalize()
 }
 
-/// Formats the marks, one line for each template's destination.
+/// Formats the checksums, one line for each template's destination.
 pub fn encode<'a>(checksums: impl Iterator<Item = (&'a str, Checksum)>) -> String {
     checksums
         .map(|(destination, checksum)| format!("{:08x} {:08x} {destination}\n", checksum.data, checksum.text))
         .collect()
 }
 
-/// Parses the marks. Lines that are not valid are ignored, because the task may have changed the file.
+/// Parses the checksums. Lines that are not valid are ignored, because the task may have changed the file.
 pub fn decode(text: &str) -> BTreeMap<&str, Checksum> {
     let sum = |text: &str| u32::from_str_radix(text, 16).ok();
     let checksum = |line| {
@@ -55,7 +56,7 @@ mod tests {
     use std::cell::Cell;
     use template::Fetched;
 
-    /// Has other data each time.
+    /// Returns different data each time.
     struct EverChanging(Cell<u32>);
 
     impl Data for EverChanging {

@@ -1,8 +1,9 @@
 //! A task's directories, and how paths in a job file map to them.
 
-use super::{PrepareFailure, TaskInputs, fatal, retryable, shown};
+use super::{PrepareFailure, TaskInputs, fatal, retryable};
 use crate::node::data_dir::access::{self, User};
 use crate::node::data_dir::task_dirs;
+use artifact::{Beneath, BeneathError};
 use bpf_loader::one_line;
 use drivers::{Directories, EnvInputs, RootSpec, task_env};
 use model::job::environment::{interpolate, node_values};
@@ -14,6 +15,7 @@ use std::ffi::OsString;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Component, Path, PathBuf};
+use std::time::Duration;
 
 /// Size of the in-memory file system for secrets, which are never written to disk.
 const SECRETS_BYTES_MAX: u64 = 1 << 20;
@@ -25,7 +27,7 @@ const DEFAULT_USER: &str = "nobody";
 /// rendered from. Like the secrets, they vanish with a reboot. Readable only by root.
 const FETCHED_MARKER: &str = "secrets/.fetched";
 const CHECKSUMS_FILE: &str = "secrets/.rendered";
-const MARK_BYTES_MAX: u64 = 256 << 10;
+const MARKER_BYTES_MAX: u64 = 256 << 10;
 
 /// Directories beside the task's own that are the supervisor's and the agent's.
 const AGENT_DIRS: [&str; 2] = ["control", "private"];
@@ -37,6 +39,38 @@ const LOGS: &str = "logs";
 pub struct ConfinedPath {
     pub root: PathBuf,
     pub path: PathBuf,
+}
+
+/// A path in a job file that a task may not use.
+#[derive(Debug, thiserror::Error)]
+pub enum PathError {
+    #[error(
+        "`{0}` is outside the task's directories; start it with local/, secrets/ or ${{NOMAD_ALLOC_DIR}}/, without `..`"
+    )]
+    Escapes(String),
+    #[error("`{0}` is in the task's log directory; choose another path")]
+    LogDir(String),
+    #[error("`{0}` is in a directory reserved for the agent; choose another path")]
+    AgentDir(String),
+    #[error("`{0}` is in a directory that is mounted from the node; write to local/ and point the program there")]
+    HostMount(String),
+}
+
+impl ConfinedPath {
+    pub fn write(&self, content: &[u8], mode: u32, owner: Option<(u32, u32)>) -> Result<(), BeneathError> {
+        Beneath::open(&self.root)?.write(&self.path, content, mode, owner)
+    }
+
+    pub fn read(&self, bytes_max: u64) -> Result<Option<Vec<u8>>, BeneathError> {
+        Beneath::open(&self.root)?.read(&self.path, bytes_max)
+    }
+
+    /// Time since the file was written.
+    pub fn age(&self) -> Option<Duration> {
+        let written = self.root.join(&self.path).metadata().and_then(|meta| meta.modified()).ok()?;
+        // Zero if the clock was set back.
+        Some(written.elapsed().unwrap_or_default())
+    }
 }
 
 /// Whose root directory a task sees.
@@ -108,13 +142,12 @@ impl TaskLayout {
         if let (RootKind::Node, Some(root)) = (self.root, self.dirs.alloc.parent()) {
             let granted = access::grant(root, &[User { uid, gid }].into());
             granted.map_err(|error| {
-                retryable(format!("failed to give the task's user access to {}: {error}", shown(root)))
+                retryable(format!("failed to give the task's user access to {}: {error}", root.display()))
             })?;
         }
         let secret = mount_secrets(&self.dirs.secrets, uid, gid);
-        secret.map_err(|error| {
-            retryable(format!("{}: the secrets' tmpfs cannot be mounted: {error}", shown(&self.dirs.secrets)))
-        })
+        secret
+            .map_err(|error| retryable(format!("failed to mount a tmpfs at {}: {error}", self.dirs.secrets.display())))
     }
 
     /// The agent's own directory, which isolated tasks do not see.
@@ -127,7 +160,7 @@ impl TaskLayout {
     }
 
     /// Resolves a path of the job file. The supervisor's files and the node's are out of reach.
-    pub fn resolve(&self, text: &str) -> Result<ConfinedPath, String> {
+    pub fn resolve(&self, text: &str) -> Result<ConfinedPath, PathError> {
         let path: PathBuf = Path::new(text).components().filter(|part| *part != Component::CurDir).collect();
         let [alloc, local, secrets] = &self.task_paths;
         let own = |name: &str, rest: &Path| ConfinedPath { root: self.task_dir(), path: Path::new(name).join(rest) };
@@ -145,18 +178,16 @@ impl TaskLayout {
             self.resolve_other(path.strip_prefix("/").unwrap_or(&path))
         };
         if resolved.path.components().any(|part| part == Component::ParentDir) {
-            return Err(outside(text));
+            return Err(PathError::Escapes(text.to_owned()));
         }
         if resolved.root == self.dirs.alloc && resolved.path.starts_with(LOGS) {
-            return Err(format!("{text:?} is where the task's output is kept; name another place"));
+            return Err(PathError::LogDir(text.to_owned()));
         }
         if resolved.root == self.task_dir() && AGENT_DIRS.iter().any(|name| resolved.path.starts_with(name)) {
-            return Err(format!("{text:?} is where the node keeps files of its own; name another place"));
+            return Err(PathError::AgentDir(text.to_owned()));
         }
         if self.reserved_names(&resolved.root).iter().any(|name| resolved.path.starts_with(name)) {
-            return Err(format!(
-                "{text:?} is in a directory that the task sees as the node has it; write to local/ instead, and tell the program so"
-            ));
+            return Err(PathError::HostMount(text.to_owned()));
         }
         Ok(resolved)
     }
@@ -172,10 +203,10 @@ impl TaskLayout {
     }
 
     /// As [`TaskLayout::resolve`], for a file to read: an absolute path does not mean one below the task's directory.
-    pub fn resolve_readable(&self, text: &str) -> Result<ConfinedPath, String> {
+    pub fn resolve_readable(&self, text: &str) -> Result<ConfinedPath, PathError> {
         let path = Path::new(text);
         let is_seen = !path.is_absolute() || self.task_paths.iter().any(|dir| path.starts_with(dir));
-        if is_seen { self.resolve(text) } else { Err(outside(text)) }
+        if is_seen { self.resolve(text) } else { Err(PathError::Escapes(text.to_owned())) }
     }
 
     /// Where a path leads that begins with none of the task's directories. In Nomad, that is below their parent,
@@ -195,9 +226,9 @@ impl TaskLayout {
 
     /// Artifacts that were not fetched for this allocation yet, or that vanished with the secrets or from `/tmp`.
     pub fn missing_artifacts<'a>(&self, artifacts: &'a [Artifact]) -> Vec<&'a Artifact> {
-        let mark = marker_text(artifacts);
+        let marker = marker_text(artifacts);
         let has = |resolved: ConfinedPath| {
-            resolved.read(MARK_BYTES_MAX).is_ok_and(|found| found.as_deref() == Some(mark.as_bytes()))
+            resolved.read(MARKER_BYTES_MAX).is_ok_and(|found| found.as_deref() == Some(marker.as_bytes()))
         };
         let (on_disk, in_memory) = (has(self.artifact_marker()), has(self.task_file(FETCHED_MARKER)));
         let is_there = |artifact: &&Artifact| match self.resolve(&self.interpolate(&artifact.destination)) {
@@ -208,12 +239,12 @@ impl TaskLayout {
         artifacts.iter().filter(|artifact| !is_there(artifact)).collect()
     }
 
-    pub fn record_fetched(&self, artifacts: &[Artifact]) -> Result<(), String> {
-        let mark = marker_text(artifacts);
+    pub fn record_fetched(&self, artifacts: &[Artifact]) -> Result<(), BeneathError> {
+        let marker = marker_text(artifacts);
         if artifacts.iter().any(|artifact| self.is_secret(artifact)) {
-            self.task_file(FETCHED_MARKER).write(mark.as_bytes(), 0o600, None)?;
+            self.task_file(FETCHED_MARKER).write(marker.as_bytes(), 0o600, None)?;
         }
-        self.artifact_marker().write(mark.as_bytes(), 0o600, None)
+        self.artifact_marker().write(marker.as_bytes(), 0o600, None)
     }
 
     /// A file of the agent's, in memory, that isolated tasks do not see.
@@ -224,7 +255,8 @@ impl TaskLayout {
     /// Creates the directory of [`TaskLayout::private_file`].
     pub fn create_private_tmpfs(&self) -> Result<(), PrepareFailure> {
         let dir = private_tmpfs_dir(&self.task_dir());
-        mount_secrets(&dir, 0, 0).map_err(|error| retryable(format!("{}: {error}", shown(&dir))))
+        mount_secrets(&dir, 0, 0)
+            .map_err(|error| retryable(format!("failed to mount a tmpfs at {}: {error}", dir.display())))
     }
 
     /// The owner of files that only the task may read; `None` if only its image knows the user.
@@ -252,18 +284,13 @@ impl TaskLayout {
 
     /// The text that [`TaskLayout::write_checksums`] wrote; empty if there is none.
     pub fn read_checksums(&self) -> String {
-        let found = self.task_file(CHECKSUMS_FILE).read(MARK_BYTES_MAX).ok().flatten();
+        let found = self.task_file(CHECKSUMS_FILE).read(MARKER_BYTES_MAX).ok().flatten();
         found.and_then(|text| String::from_utf8(text).ok()).unwrap_or_default()
     }
 
-    pub fn write_checksums(&self, checksums: &str) -> Result<(), String> {
+    pub fn write_checksums(&self, checksums: &str) -> Result<(), BeneathError> {
         self.task_file(CHECKSUMS_FILE).write(checksums.as_bytes(), 0o600, None)
     }
-}
-
-fn outside(path: &str) -> String {
-    let hint = "begin it with local/, secrets/ or ${NOMAD_ALLOC_DIR}/, and leave `..` out";
-    format!("{path:?} is outside of what the task sees; {hint}")
 }
 
 fn private_tmpfs_dir(task: &Path) -> PathBuf {
@@ -278,7 +305,8 @@ fn root_kind(driver: &TaskDriver) -> RootKind {
     }
 }
 
-/// Identifies a list of artifacts; a changed list is fetched again.
+/// Identifies a list of artifacts; a changed list is fetched again. The text is stored, so changing the `Debug` output
+/// of `Artifact` makes restarted tasks fetch their artifacts again.
 fn marker_text(artifacts: &[Artifact]) -> String {
     format!("1 {artifacts:?}\n")
 }
@@ -310,13 +338,13 @@ pub fn unmount_secrets(root: &Path) {
             if is_tmpfs(&secrets)
                 && let Err(error) = umount2(&secrets, MntFlags::MNT_DETACH)
             {
-                tracing::warn!(path = %secrets.display(), %error, "a task's secrets are still mounted; the next look tries again");
+                tracing::warn!(path = %secrets.display(), %error, "failed to unmount a task's secrets; will retry");
             }
         }
     }
 }
 
-/// Calls `release` for every allocation except the living ones, identified by their ids.
+/// Calls [`unmount_secrets`] for every allocation except the live ones, identified by their ids.
 pub fn unmount_secrets_of_ended(allocs: &Path, is_live: impl Fn(&str) -> bool) {
     for alloc in std::fs::read_dir(allocs).into_iter().flatten().flatten() {
         if !is_live(&alloc.file_name().to_string_lossy()) {

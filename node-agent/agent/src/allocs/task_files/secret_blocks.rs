@@ -1,9 +1,10 @@
-//! `secret` blocks: values that a task's configuration refers to. They are read anew at each start. Afterwards
-//! only the description that the task was started from has them, which root alone can read.
+//! `secret` blocks: values that a task's configuration refers to. They are read again at each start, and are stored
+//! only in the task's launch spec, which only root can read.
 
 use super::template_data::Sources;
 use super::tokens::{FetchError, Tokens, VaultHandle};
-use super::{EventMessage, PrepareFailure, TaskInputs, retryable};
+use super::{PrepareFailure, TaskInputs, retryable};
+use crate::allocs::EventMessage;
 use crate::cluster::client::Lookup;
 use model::{SecretProvider, TaskSecret};
 use serde_json::Value;
@@ -51,10 +52,10 @@ fn denied(reason: &str) -> FetchError {
 }
 
 async fn read_from_vault(secret: &TaskSecret, access: Option<&VaultHandle>) -> Result<Fields, FetchError> {
-    let access = access.ok_or_else(|| denied("this node has no Vault to ask"))?;
+    let access = access.ok_or_else(|| denied("Vault is not configured on this node"))?;
     let session = access.session.borrow().clone();
     let response = access.vault.read(&session, &secret.path).await?;
-    response.map(|response| fields(&response)).ok_or_else(|| denied("there is no such secret"))
+    response.map(|response| fields(&response)).ok_or_else(|| denied("secret not found"))
 }
 
 /// The fields of a secret. Version 2 of the `kv` engine has them one level deeper, beside their metadata.
@@ -66,11 +67,11 @@ fn fields(response: &Value) -> Fields {
 }
 
 async fn read_variable(secret: &TaskSecret, inputs: &TaskInputs, sources: &Sources) -> Result<Fields, FetchError> {
-    let cluster = sources.cluster.as_ref().ok_or_else(|| denied("this node has no servers to ask"))?;
+    let cluster = sources.cluster.as_ref().ok_or_else(|| denied("this agent has no servers"))?;
     let lookup = Lookup::Variable { path: secret.path.clone(), alloc_id: inputs.alloc.id };
     let found = cluster.look_up(&lookup, 0, Duration::ZERO).await.map_err(|status| classify(&status))?;
-    let entries = found.entries.ok_or_else(|| denied("there is no such variable"))?;
-    let text = |value: Vec<u8>| String::from_utf8(value).map_err(|_| denied("has a value that is no text"));
+    let entries = found.entries.ok_or_else(|| denied("variable not found"))?;
+    let text = |value: Vec<u8>| String::from_utf8(value).map_err(|_| denied("a value is not valid UTF-8"));
     entries.into_iter().map(|(key, value)| Ok((key, text(value)?))).collect()
 }
 

@@ -1,11 +1,11 @@
 //! Data for templates: services and nodes from the pushed routing, keys, variables and details of instances
 //! looked up at the servers, secrets from Vault, and files of the task.
 
+use super::TaskInputs;
 use super::checksums::triggers_render;
 use super::layout::TaskLayout;
 use super::tokens::VaultHandle;
 use super::vault_secrets::{self, Secret};
-use super::{TaskInputs, read_file};
 use crate::allocs::vault::{VaultAuth, VaultClient, VaultError};
 use crate::cluster::client::{Lookup, LookupResult, ServerClient};
 use crate::node::host_networks;
@@ -29,10 +29,13 @@ const LOOKUP_WAIT: Duration = Duration::from_secs(60);
 /// Average delay before a lookup is retried. Randomized, because all templates of a cluster may lose
 /// their server at once.
 const LOOKUP_RETRY: Duration = Duration::from_secs(5);
-/// How often templates look for changes of the files that they show; consul-template's interval.
+/// How often templates look for changes of the files that they read; consul-template's interval.
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-const OLD_SERVERS: &str = "the servers' release does not provide this field; upgrade them";
+/// Largest file that is read for a template, or compared with its rendering.
+pub const RENDERED_BYTES_MAX: u64 = 4 << 20;
+
+const OLD_SERVERS: &str = "the servers' version does not provide this field; upgrade them";
 
 /// Data sources for templates and artifacts. Clones share them.
 #[derive(Clone)]
@@ -61,11 +64,12 @@ pub struct TemplateData {
     layout: TaskLayout,
     results: BTreeMap<Dependency, LookupState>,
     secrets: BTreeMap<Dependency, Secret>,
-    /// Why Vault does not give a secret.
+    /// Why reading a secret from Vault failed.
     secret_errors: BTreeMap<Dependency, String>,
-    /// When Vault is asked for these again.
+    /// When those reads are retried.
     secret_retry_at: Instant,
-    /// The routing data and files that the last rendering used. Metadata is listed too, but its values are in `known`.
+    /// The routing data and files that the last rendering used. Metadata is listed too, but its values are in
+    /// `results`.
     used: BTreeMap<Dependency, Fetched>,
 }
 
@@ -74,7 +78,7 @@ struct LookupState {
     fetched: Fetched,
     /// The answer to [`Dependency::Metadata`]. It comes from the same lookup, so that values and indexes match.
     metadata: Fetched,
-    /// Why the servers refuse to answer.
+    /// Why the lookup failed.
     error: Option<String>,
 }
 
@@ -102,9 +106,9 @@ struct BlockingQuery {
 
 impl TemplateData {
     pub fn new(sources: &Sources, inputs: &TaskInputs, layout: TaskLayout, vault: Option<VaultHandle>) -> Self {
-        let kept = vault.iter().flat_map(|_| vault_secrets::load(&layout));
+        let stored = vault.iter().flat_map(|_| vault_secrets::load(&layout));
         Self {
-            secrets: kept.map(|secret| (secret.dependency(), secret)).collect(),
+            secrets: stored.map(|secret| (secret.dependency(), secret)).collect(),
             secret_errors: BTreeMap::new(),
             secret_retry_at: Instant::now(),
             vault,
@@ -154,7 +158,7 @@ impl TemplateData {
                         (Lookup::Service { .. }, Code::InvalidArgument) => OLD_SERVERS.to_owned(),
                         _ => status.message().to_owned(),
                     };
-                    tracing::warn!(%dependency, reason, "cannot be looked up; trying again");
+                    tracing::warn!(%dependency, error = reason, "failed to look up template data; will retry");
                     LookupState { index: 0, fetched: Fetched::Pending, metadata: Fetched::Pending, error: Some(reason) }
                 }
             };
@@ -183,13 +187,13 @@ impl TemplateData {
         any
     }
 
-    /// Returns whether Vault has given any of the secrets.
+    /// Returns whether any of the secrets could be read.
     async fn read_from_vault(&mut self, missing: Vec<Dependency>) -> bool {
         let Some(access) = self.vault.as_mut().filter(|_| !missing.is_empty()) else { return false };
         let (mut any, mut outage) = (false, None);
         for dependency in missing {
             if let Some(reason) = &outage {
-                // Each further question would wait for as long.
+                // Each further request would wait for the same timeout.
                 self.secret_errors.insert(dependency, String::clone(reason));
                 continue;
             }
@@ -201,7 +205,7 @@ impl TemplateData {
                 }
                 Err(error) => {
                     let reason = one_line(&error);
-                    tracing::warn!(%dependency, reason, "cannot be read; trying again");
+                    tracing::warn!(%dependency, error = reason, "failed to read a secret from Vault; will retry");
                     outage = matches!(error, VaultError::Unreachable { .. }).then(|| reason.clone());
                     self.secret_errors.insert(dependency, reason);
                 }
@@ -286,7 +290,7 @@ impl TemplateData {
                         }
                         continue 'all;
                     }
-                    // Vault may give by now what it refused.
+                    // Retry the secrets that could not be read.
                     () = &mut again => return,
                     () = token_replaced(&mut session) => {
                         // The old token's leases have ended with it.
@@ -317,7 +321,7 @@ impl TemplateData {
         is_new
     }
 
-    /// Reads the shown files again. Returns whether one has changed since the last time.
+    /// Reads the used files again. Returns whether one has changed since the last time.
     fn read_files(&mut self) -> bool {
         let mut is_new = false;
         for (dependency, used) in &mut self.used {
@@ -423,7 +427,7 @@ impl Data for TemplateData {
     fn fetch(&self, dependency: &Dependency) -> Fetched {
         match (self.lookup(dependency), &self.cluster) {
             (Some(_), Some(_)) => self.results.get(dependency).map_or(Fetched::Pending, |known| known.fetched.clone()),
-            (Some(_), None) => Fetched::Refused("this node has no servers to ask".to_owned()),
+            (Some(_), None) => Fetched::Refused("this agent has no servers".to_owned()),
             (None, _) => match dependency {
                 Dependency::Metadata(of) => {
                     self.results.get(of).map_or(Fetched::Pending, |known| known.metadata.clone())
@@ -437,6 +441,16 @@ impl Data for TemplateData {
                 dependency => self.local_value(self.snapshot.as_ref(), dependency),
             },
         }
+    }
+}
+
+/// Reads a file for a template: only from the task's own and the allocation's shared directories.
+fn read_file(layout: &TaskLayout, path: &str) -> Fetched {
+    match layout.resolve_readable(path).map(|path| path.read(RENDERED_BYTES_MAX)) {
+        Err(error) => Fetched::Refused(error.to_string()),
+        Ok(Err(error)) => Fetched::Refused(one_line(&error)),
+        Ok(Ok(None)) => Fetched::Absent,
+        Ok(Ok(Some(bytes))) => Fetched::Found(Content::Bytes(bytes)),
     }
 }
 
@@ -486,7 +500,7 @@ async fn first_change(lookups: Vec<BlockingQuery>) -> Option<(Dependency, Lookup
                 }
                 Ok(_) => {}
                 Err(status) => {
-                    tracing::debug!(%dependency, reason = status.message(), "cannot be looked up; trying again");
+                    tracing::debug!(%dependency, error = status.message(), "failed to look up template data; will retry");
                     sleep(pause).await;
                 }
             }
@@ -506,7 +520,7 @@ fn content(dependency: &Dependency, found: LookupResult) -> Fetched {
             let parsed = entries.into_iter().map(|(id, json)| serde_json::from_slice(&json).map(|json| (id, json)));
             match parsed.collect() {
                 Ok(details) => Content::InstanceDetails(details),
-                Err(error) => return Fetched::Refused(format!("invalid answer from a server: {error}")),
+                Err(error) => return Fetched::Refused(format!("invalid response from a server: {error}")),
             }
         }
         _ => Content::Keys(entries.into_iter().map(|(path, value)| KeyValue { path, value }).collect()),

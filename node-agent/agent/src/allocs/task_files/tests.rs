@@ -1,11 +1,13 @@
+use super::templates::TemplateSet;
 use super::*;
 use crate::allocs::fixtures;
 use model::{
-    AllocId, Artifact, ArtifactMode, ExecConfig, Generation, Health, Index, Instance, InstanceNetwork, JobId, Plugin,
-    PluginConfig, RoutedService, RoutingSnapshot, TaskDriver,
+    AllocId, Artifact, ArtifactMode, ChangeMode, ExecConfig, Generation, Health, Index, Instance, InstanceNetwork,
+    JobId, Plugin, PluginConfig, RoutedService, RoutingSnapshot, TaskDriver, TemplateSource,
 };
 use std::cell::RefCell;
 use std::os::unix::fs::{PermissionsExt, symlink};
+use std::time::Duration;
 use tokio::sync::watch as channel;
 
 struct Harness {
@@ -161,12 +163,12 @@ async fn a_file_is_rewritten_only_when_its_data_has_changed() {
     let emit = |_: EventMessage| async {};
     // As after the start, and after a restart of the agent.
     let mut set = TemplateSet::new(&inputs, &harness.sources, inputs.layout(), None).unwrap();
-    assert!(set.rerender(&emit).await.is_empty(), "only the time is another, and what the task wrote");
+    assert!(set.rerender(&emit).await.is_empty(), "only the time and the task's own writes differ");
     harness.routing.send_replace(Some(routing_with(2, &[5433])));
     let mut set = TemplateSet::new(&inputs, &harness.sources, inputs.layout(), None).unwrap();
-    assert_eq!(set.rerender(&emit).await.len(), 1, "the data changed while nobody looked");
+    assert_eq!(set.rerender(&emit).await.len(), 1, "the data changed while the agent was down");
     let mut next = TemplateSet::new(&inputs, &harness.sources, inputs.layout(), None).unwrap();
-    assert_eq!(next.rerender(&emit).await.len(), 1, "nobody has acted on it yet");
+    assert_eq!(next.rerender(&emit).await.len(), 1, "the change has not been acted on yet");
     next.store_checksums();
     let mut next = TemplateSet::new(&inputs, &harness.sources, inputs.layout(), None).unwrap();
     assert!(next.rerender(&emit).await.is_empty());
@@ -187,7 +189,7 @@ async fn a_file_that_a_template_reads_is_polled() {
     assert!(set.rerender(&emit).await.is_empty());
     std::fs::write(&own, "new").unwrap();
     tokio::time::pause();
-    tokio::time::timeout(Duration::from_secs(60), set.data.changed()).await.expect("it notices");
+    tokio::time::timeout(Duration::from_secs(60), set.data.changed()).await.expect("the change is detected");
     assert_eq!(set.rerender(&emit).await.len(), 1);
     assert_eq!(harness.read("local/copy"), "new");
 }
@@ -243,7 +245,7 @@ async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
     let harness = Harness::new();
     let store = harness.dir.path().join("store/web.tpl");
     std::fs::write(&store, "{{file \"local/x/name\"}}").unwrap();
-    std::fs::write(harness.dir.path().join("store/name"), "told").unwrap();
+    std::fs::write(harness.dir.path().join("store/name"), "content").unwrap();
     let artifact = |name: &str, destination: &str| Artifact {
         source: format!("file://{}/store/{name}", harness.dir.path().display()),
         destination: destination.to_owned(),
@@ -262,7 +264,7 @@ async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
         task.templates = vec![template];
     });
     harness.prepare(&inputs).await.unwrap();
-    assert_eq!(harness.read("../alloc/data/out"), "told");
+    assert_eq!(harness.read("../alloc/data/out"), "content");
     assert_eq!(harness.events.borrow().len(), 1, "{:?}", harness.events);
     std::fs::remove_file(&store).unwrap();
     harness.prepare(&inputs).await.unwrap();
@@ -277,12 +279,12 @@ async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
     // As after a reboot.
     unmount_secrets_of_ended(harness.dir.path(), |_| false);
     harness.prepare(&secret).await.unwrap();
-    assert_eq!((harness.read("secrets/name"), harness.read("local/y/name")), ("told".into(), "the task's".into()));
+    assert_eq!((harness.read("secrets/name"), harness.read("local/y/name")), ("content".into(), "the task's".into()));
 
     let gone = harness.inputs(|task| task.artifacts = vec![artifact("none?token=s3cret", "local/")]);
     let failure = harness.prepare(&gone).await.unwrap_err();
     assert!(
-        !failure.fatal && failure.reason.contains("none") && failure.reason.contains("cannot be read"),
+        !failure.fatal && failure.reason.contains("none") && failure.reason.contains("No such file"),
         "{failure:?}"
     );
     assert!(!failure.reason.contains("s3cret"), "{failure:?}");
@@ -294,14 +296,14 @@ async fn artifacts_are_fetched_once_and_templates_may_come_with_them() {
         (task.driver, task.artifacts) = (TaskDriver::Exec(ExecConfig::default()), vec![artifact("usr", "/")]);
     });
     let failure = harness.prepare(&hidden).await.unwrap_err();
-    assert!(failure.fatal && failure.reason.contains("\"usr\" would be where"), "{failure:?}");
+    assert!(failure.fatal && failure.reason.contains("`usr` is a reserved name"), "{failure:?}");
 
     // What supervisors write and trust.
     for (name, destination) in [("control", "/"), ("logs", "${NOMAD_ALLOC_DIR}")] {
         std::fs::write(harness.dir.path().join("store").join(name), "").unwrap();
         let forged = harness.inputs(|task| task.artifacts = vec![artifact(name, destination)]);
         let failure = harness.prepare(&forged).await.unwrap_err();
-        assert!(failure.fatal && failure.reason.contains("would be where the node"), "{failure:?}");
+        assert!(failure.fatal && failure.reason.contains("is a reserved name"), "{failure:?}");
     }
 }
 
@@ -316,13 +318,13 @@ async fn invalid_templates_and_destinations_fail_the_task_with_their_name() {
     };
     check("local/a", "{{nope}}", "function \"nope\" is not defined").await;
     check("local/a", "x\n{{index (service \"none\") 3}}", "line 2: index: index out of range").await;
-    check("local/a", "{{key \"x\"}}", "no servers to ask").await;
-    check("local/a", "{{file \"/etc/passwd\"}}", "outside of what the task sees").await;
-    check("local/a", "{{file \"control/state\"}}", "files of its own").await;
-    check("../x", "", "outside of what the task sees").await;
-    check("./control/x", "", "files of its own").await;
-    check("local/../control/x", "", "leave `..` out").await;
-    check("${NOMAD_ALLOC_DIR}/logs/x", "", "output is kept").await;
+    check("local/a", "{{key \"x\"}}", "this agent has no servers").await;
+    check("local/a", "{{file \"/etc/passwd\"}}", "outside the task's directories").await;
+    check("local/a", "{{file \"control/state\"}}", "reserved for the agent").await;
+    check("../x", "", "outside the task's directories").await;
+    check("./control/x", "", "reserved for the agent").await;
+    check("local/../control/x", "", "without `..`").await;
+    check("${NOMAD_ALLOC_DIR}/logs/x", "", "log directory").await;
     check("secrets", "x", "is a directory").await;
 
     // Links planted by an earlier run of the task.
@@ -375,7 +377,7 @@ async fn an_isolated_task_sees_every_file_that_it_is_given() {
     harness.prepare(&inputs("alloc/data/x")).await.unwrap();
     assert_eq!(harness.read("../alloc/data/x"), "x");
     let failure = harness.prepare(&inputs("${DIR}/x")).await.unwrap_err();
-    assert!(failure.fatal && failure.reason.contains("\"/etc/x\" is in a directory"), "{failure:?}");
+    assert!(failure.fatal && failure.reason.contains("`/etc/x` is in a directory"), "{failure:?}");
 }
 
 #[tokio::test]
@@ -420,8 +422,7 @@ async fn queries_select_by_datacenter_namespace_state_and_mesh_port() {
 #[tokio::test]
 async fn a_lookup_error_is_shown_with_the_missing_dependency() {
     let mut harness = Harness::new();
-    let status =
-        crate::cluster::session::SessionStatus { servers: vec![([127, 0, 0, 1], 1).into()], ..Default::default() };
+    let status = crate::cluster::SessionStatus { servers: vec![([127, 0, 0, 1], 1).into()], ..Default::default() };
     let credentials = crate::cluster::enroll::tests::credentials(&harness.dir.path().join("data")).await;
     harness.sources.cluster = Some(crate::cluster::client::ServerClient::new(credentials, channel::channel(status).1));
     let inputs = harness.inputs(|task| task.templates = vec![template_at("local/a", "{{key \"x\"}}")]);

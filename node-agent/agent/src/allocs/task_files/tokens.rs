@@ -10,7 +10,8 @@
 //! continue with the same tokens.
 
 use super::layout::TaskLayout;
-use super::{EventMessage, PrepareFailure, Sources, TaskInputs, fatal, retryable, vault_secrets};
+use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable, vault_secrets};
+use crate::allocs::EventMessage;
 use crate::allocs::vault::{Lease, VaultAuth, VaultClient, VaultError};
 use crate::util::backoff::Backoff;
 use crate::util::random::Jitter;
@@ -43,7 +44,7 @@ const REFUSAL_BACKOFF_FACTOR: u32 = 10;
 const MISSING_EVENT_DELAY: Duration = Duration::from_secs(3);
 /// Shortest time between two renewals, whatever the token's time is.
 const RENEWAL_MIN: Duration = Duration::from_secs(1);
-/// The part of its time after which a Vault token is replaced that cannot be renewed.
+/// The fraction of its TTL after which a non-renewable Vault token is replaced.
 const UNRENEWABLE_FRACTION: f64 = 0.85;
 
 /// A task's access to Vault. The token may change while the task runs.
@@ -61,11 +62,11 @@ pub struct Tokens {
     sources: Sources,
     layout: TaskLayout,
     session: watch::Sender<VaultAuth>,
-    /// Between attempts. Tasks differ in them, because all of them may lose Vault at once.
+    /// Between attempts. Jittered per task, because all of them may lose Vault at once.
     backoff: Backoff,
 }
 
-/// Why a token or secret could not be had.
+/// Why a token or secret could not be fetched.
 pub enum FetchError {
     /// It may succeed a moment later.
     Transient(String),
@@ -74,9 +75,10 @@ pub enum FetchError {
 
 impl From<VaultError> for FetchError {
     fn from(error: VaultError) -> Self {
-        match error.is_transient() {
-            true => Self::Transient(one_line(&error)),
-            false => Self::Permanent(retryable(one_line(&error))),
+        if error.is_transient() {
+            Self::Transient(one_line(&error))
+        } else {
+            Self::Permanent(retryable(one_line(&error)))
         }
     }
 }
@@ -156,14 +158,14 @@ impl Tokens {
             self.write_identity(identity, &token)?;
         }
         let Some(access) = &self.inputs.task.vault else { return Ok(()) };
-        let message = "this node has no Vault; give it a `vault` block in its configuration";
+        let message = "Vault is not configured on this node; add a `vault` block to its configuration";
         let vault = self.sources.vault.as_ref().ok_or_else(|| fatal(message))?;
         let token = self.retry("Vault token", emit, || self.valid_or_new(vault, access)).await?;
         self.install_vault_token(access, token)
     }
 
     async fn fetch_identity(&self, name: &str) -> Result<String, FetchError> {
-        let message = "this node has no servers to ask for identities";
+        let message = "this agent has no servers to sign identities";
         let cluster = self.sources.cluster.as_ref().ok_or_else(|| FetchError::Permanent(fatal(message)))?;
         cluster.fetch_identity(self.inputs.alloc.id, &self.inputs.task.name, name).await.map_err(|status| {
             let reason = status.message().to_owned();
@@ -192,7 +194,7 @@ impl Tokens {
         if !access.may_expire {
             // A token that Vault does not let renew would be replaced at once, and the task restarted, forever.
             vault.lookup_token(&self.session_with(token.clone())).await.map_err(|error| {
-                let message = "; does the role give its tokens the policy \"default\"?";
+                let message = "; check that the role gives its tokens the policy \"default\"";
                 FetchError::Transient(format!("{}{}", one_line(&error), if error.is_denied() { message } else { "" }))
             })?;
         }
@@ -207,7 +209,7 @@ impl Tokens {
         }
         let session = self.session_with(token);
         if *self.session.borrow() != session {
-            // What the old token was given has ended with it.
+            // The old token's leases have expired with it.
             vault_secrets::store(&self.layout, std::iter::empty());
             self.session.send_replace(session);
         }
@@ -276,11 +278,9 @@ impl Tokens {
         let (mut backoff, mut refusal_backoff) = (self.backoff.clone(), self.backoff.scaled(REFUSAL_BACKOFF_FACTOR));
         loop {
             let session = self.session.borrow().clone();
-            // The first question is how much time is left.
-            let term = match longest.is_zero() {
-                true => vault.lookup_token(&session).await,
-                false => vault.renew_token(&session).await,
-            };
+            // The first request only looks up the remaining TTL.
+            let term =
+                if longest.is_zero() { vault.lookup_token(&session).await } else { vault.renew_token(&session).await };
             match term {
                 // A root token.
                 Ok(Lease { ttl: Duration::ZERO, .. }) => return pending().await,
@@ -295,7 +295,7 @@ impl Tokens {
                     continue;
                 }
                 Err(error) if error.is_transient() => {
-                    tracing::debug!(%error, "a task's Vault token is not renewed yet");
+                    tracing::debug!(%error, "failed to renew the task's Vault token; will retry");
                     sleep(backoff.next()).await;
                     continue;
                 }
@@ -317,7 +317,7 @@ impl Tokens {
         }
     }
 
-    /// Repeats an attempt until it succeeds or fails for good. Says in the task's history if that takes long.
+    /// Repeats an attempt until it succeeds or fails for good. Emits a task event if that takes long.
     pub async fn retry<R, A: Future<Output = Result<R, FetchError>>, T: Future<Output = ()>>(
         &self,
         what: &str,
@@ -335,7 +335,9 @@ impl Tokens {
                     has_reported = true;
                     emit((EVENT_TYPE, format!("Missing: {what} ({reason})"))).await;
                 }
-                Err(FetchError::Transient(reason)) => tracing::debug!(what, reason, "not there yet"),
+                Err(FetchError::Transient(reason)) => {
+                    tracing::debug!(error = reason, "failed to fetch {what}; will retry")
+                }
             }
             sleep(backoff.next()).await;
         }
@@ -354,8 +356,8 @@ impl Tokens {
     }
 
     fn write_copy(&self, name: &str, token: &str) -> Result<(), PrepareFailure> {
-        let kept = self.layout.private_file(name).write(token.as_bytes(), 0o600, None);
-        kept.map_err(|reason| retryable(format!("the agent's copy of token {name}: {reason}")))
+        let written = self.layout.private_file(name).write(token.as_bytes(), 0o600, None);
+        written.map_err(|error| retryable(format!("failed to store token {name}: {}", one_line(&error))))
     }
 
     fn write_identity(&self, identity: &WorkloadIdentity, token: &str) -> Result<(), PrepareFailure> {
@@ -364,13 +366,16 @@ impl Tokens {
 
     /// Writes a file of the task that only its user can read.
     fn write(&self, path: &str, token: &str) -> Result<(), PrepareFailure> {
-        let destination = self.layout.resolve(&self.layout.interpolate(path)).map_err(fatal)?;
+        let destination =
+            self.layout.resolve(&self.layout.interpolate(path)).map_err(|error| fatal(error.to_string()))?;
         let (mode, owner) = match self.layout.file_owner()? {
             Some(owner) => (0o600, Some(owner)),
             // Its user may exist only in the image. The directory keeps others out.
             None => (0o644, None),
         };
-        destination.write(token.as_bytes(), mode, owner).map_err(|reason| retryable(format!("{path}: {reason}")))
+        destination
+            .write(token.as_bytes(), mode, owner)
+            .map_err(|error| retryable(format!("failed to write {path}: {}", one_line(&error))))
     }
 }
 
@@ -383,14 +388,14 @@ fn spread(fraction: f64) -> f64 {
     0.8 + fraction / 5.0
 }
 
-/// Says that a token cannot be replaced, and waits before the next attempt.
+/// Reports that a token could not be replaced, and waits before the next attempt.
 async fn report_and_back_off<T: Future<Output = ()>>(
     what: &str,
     reason: String,
     backoff: &mut Backoff,
     emit: &impl Fn(EventMessage) -> T,
 ) {
-    emit((EVENT_TYPE, format!("{what} cannot be renewed: {reason}; trying again"))).await;
+    emit((EVENT_TYPE, format!("Failed to renew {what}: {reason}; will retry"))).await;
     sleep(backoff.next()).await;
 }
 
@@ -407,7 +412,7 @@ async fn apply_change_mode<T: Future<Output = ()>>(
         OnNewToken::Signal(signal) => {
             let message = match handle.signal(signal).await {
                 Ok(()) => format!("New {what}: the task was sent {signal}"),
-                Err(error) => format!("New {what}, but {signal} could not be sent: {}", one_line(&error)),
+                Err(error) => format!("New {what}, but sending {signal} failed: {}", one_line(&error)),
             };
             emit(("Signaling", message)).await;
             None

@@ -1,6 +1,6 @@
 //! Secrets from Vault for a task's templates: reads them, and keeps their leases while the templates use them.
 //!
-//! Some secrets are made for whoever reads them, such as a database's user. They are therefore kept among the
+//! Dynamic secrets, such as database users, are created by each read. They are therefore kept among the
 //! agent's copies of the task's tokens: after the task has started, and after a restart of the agent, its templates
 //! continue with the same ones.
 
@@ -17,9 +17,9 @@ use tokio::time::sleep;
 
 /// How long a secret without a lease is used before it is read again, as in consul-template.
 const UNLEASED_LIFETIME: Duration = Duration::from_secs(300);
-/// The part of its time after which a secret is read again that cannot be renewed.
+/// The fraction of its lifetime after which a non-renewable secret is read again.
 const REFRESH_FRACTION: f64 = 0.85;
-/// After this time it is looked whether a missing secret exists.
+/// Interval for checking whether a missing secret has been created.
 const ABSENT_RETRY: Duration = Duration::from_secs(5);
 const REFRESH_MIN: Duration = Duration::from_secs(1);
 
@@ -29,7 +29,7 @@ const SECONDS_MAX: u64 = 1 << 32;
 const FILE: &str = "secrets.json";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// A secret, and when something has to be done to keep it.
+/// A secret, and when it has to be renewed or read again.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Secret {
     path: String,
@@ -77,7 +77,7 @@ impl Secret {
                         sleep(access.backoff.next()).await;
                         continue;
                     }
-                    // It ends for good, soon or already. The next secret takes over meanwhile.
+                    // The lease has expired or soon will, so a new secret replaces it.
                     _ => is_renewable = false,
                 }
             }
@@ -87,7 +87,7 @@ impl Secret {
                     tracing::warn!(
                         path = self.path,
                         error = one_line(&error),
-                        "a secret cannot be read again; trying again"
+                        "failed to refresh a Vault secret; will retry"
                     );
                     sleep(access.backoff.next()).await;
                 }
@@ -181,11 +181,11 @@ pub fn load(layout: &TaskLayout) -> Vec<Secret> {
     found.and_then(|text| serde_json::from_slice(&text).ok()).unwrap_or_default()
 }
 
-/// Keeps the secrets. If that fails, the templates will later be rendered from new ones.
+/// Stores the secrets. If that fails, the templates will later be rendered from new ones.
 pub fn store<'a>(layout: &TaskLayout, secrets: impl Iterator<Item = &'a Secret>) {
     let text = serde_json::to_vec(&secrets.collect::<Vec<_>>()).unwrap_or_default();
-    if let Err(reason) = layout.private_file(FILE).write(&text, 0o600, None) {
-        tracing::warn!(reason, "what Vault gave for a task's templates cannot be kept");
+    if let Err(error) = layout.private_file(FILE).write(&text, 0o600, None) {
+        tracing::warn!(error = one_line(&error), "failed to store the Vault secrets of the task's templates");
     }
 }
 
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_stored_by_earlier_releases_are_read() {
+    fn the_stored_format_round_trips() {
         let stored = r#"{"path":"kv/a","is_list":false,"answer":{"data":{}},"lease":"","due":7}"#;
         let secret: Secret = serde_json::from_str(stored).unwrap();
         assert_eq!(secret.dependency(), Dependency::Secret { path: "kv/a".to_owned(), data: BTreeMap::new() });
@@ -252,7 +252,7 @@ mod tests {
     #[tokio::test]
     async fn a_token_is_renewed_until_its_lifetime_ends_and_only_then_replaced() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let config = crate::allocs::vault::VaultConfig {
+        let config = crate::config::VaultConfig {
             address: format!("http://{}", listener.local_addr().unwrap()).parse().unwrap(),
             namespace: String::new(),
             auth_path: String::new(),

@@ -1,5 +1,6 @@
 //! The allocations that the servers have assigned to this node, as received in one session.
 
+use super::SessionError;
 use model::{AllocId, Allocation, ByName, Generation};
 use std::collections::BTreeMap;
 
@@ -24,9 +25,9 @@ impl AssignedAllocs {
         generation: Generation,
         allocs: Vec<Allocation>,
         gone: &[AllocId],
-    ) -> Result<(), String> {
+    ) -> Result<(), SessionError> {
         if base != self.generation {
-            return Err(format!("it sent a change of allocations {base}, this node holds {}", self.generation));
+            return Err(SessionError::AllocDeltaBase { base, current: self.generation });
         }
         gone.iter().for_each(|id| drop(self.allocs.remove(id)));
         self.allocs.extend(allocs.into_iter().map(|alloc| (alloc.id, without_echo(alloc))));

@@ -19,7 +19,7 @@ pub struct Dialer {
     redirections: u32,
     pub was_welcomed: bool,
     configured: Vec<SocketAddr>,
-    /// As the servers last said, maybe to an earlier run of the agent.
+    /// As the servers last advertised them, possibly to an earlier run of the agent.
     advertised: Vec<SocketAddr>,
 }
 
@@ -52,9 +52,10 @@ impl Dialer {
     /// Adopts the addresses that the names in the configuration have now.
     pub fn on_resolved(&mut self, configured: Vec<SocketAddr>) {
         self.configured = configured;
-        self.servers = match self.was_welcomed {
-            true => merge_unique(&self.advertised, &self.configured),
-            false => merge_unique(&self.configured, &self.advertised),
+        self.servers = if self.was_welcomed {
+            merge_unique(&self.advertised, &self.configured)
+        } else {
+            merge_unique(&self.configured, &self.advertised)
         };
     }
 
@@ -126,7 +127,7 @@ mod tests {
         assert_eq!(dialer.next(), Some(server(23)), "the one that ended the session is tried first");
         dialer.on_welcome(server(24), &[server(23), server(24)]);
         dialer.on_broken(server(24));
-        assert_eq!(dialer.next(), Some(server(21)), "one that fell silent is tried after all others");
+        assert_eq!(dialer.next(), Some(server(21)), "a server whose connection broke is tried last");
     }
 
     #[test]

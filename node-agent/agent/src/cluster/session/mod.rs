@@ -10,60 +10,41 @@ mod reports;
 
 pub use dialer::merge_unique;
 
-use crate::allocs::Allocs;
+use super::{AllocReports, Assignment, SessionStatus};
 use crate::cluster::discovery::ServerDiscovery;
-use crate::cluster::enroll::{NodeCredentials, TrustBundle};
-use crate::cluster::routing::{self, LatestRouting};
+use crate::cluster::enroll::{EnrollError, NodeCredentials, TrustBundle};
+use crate::cluster::routing::{DeltaBaseMismatch, LatestRouting};
 use crate::cluster::tunnels::Tunnels;
-use crate::datapath::DataPath;
-use crate::node::store::Store;
+use crate::node::store::{Store, StoreError};
+use crate::util::clock::human;
+use crate::util::grpc;
 use crate::util::random::Jitter;
 use assigned::AssignedAllocs;
 use bpf_loader::one_line;
 use dialer::Dialer;
 use liveness::Report;
-use model::{AllocUpdate, Epoch, Node, Registrations, RoutingSnapshot, features};
+use model::{AllocUpdate, Epoch, Generation, Node, Registrations, RoutingSnapshot};
 use reports::{ReportTracker, services_message};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::JoinError;
 use tokio::time::{Instant, Interval, interval, interval_at, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 use wire::chunks::Reassembler;
 use wire::pb;
 use wire::session::{AgentMessage, Hello, ServerMessage};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval for sending registered services again: the servers may have refused them while some of
-/// them did not support such services.
+/// Interval for resending the registered services. The servers do not acknowledge them, and may have failed to store
+/// them.
 const SERVICES_RESEND_INTERVAL: Duration = Duration::from_secs(60);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
-const CLOSED: &str = "it closed the session";
 
 /// Minimum time between two reports. A node sends at most five per second, however many of its tasks flap.
 const REPORT_SPACING: Duration = Duration::from_millis(200);
-
-/// How long to wait for the outcome of the first Hello, which is sent only after the data path is attached.
-const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// State of the connection to the servers, for `/v1/agent/self` and health checks.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SessionStatus {
-    pub connected_to: Option<SocketAddr>,
-    pub servers: Vec<SocketAddr>,
-    pub last_error: Option<String>,
-}
-
-impl SessionStatus {
-    /// Waits, for a limited time, until a server has accepted this node or an attempt has failed.
-    /// This matters only shortly after the agent's start.
-    pub async fn wait_for_first_attempt(mut status_rx: watch::Receiver<Self>) {
-        let is_known = |status_rx: &Self| status_rx.connected_to.is_some() || status_rx.last_error.is_some();
-        let _ = timeout(FIRST_ATTEMPT_TIMEOUT, status_rx.wait_for(is_known)).await;
-    }
-}
 
 pub struct Session {
     /// The node's current description. A change starts a new session.
@@ -75,39 +56,73 @@ pub struct Session {
     pub stored_servers: Vec<SocketAddr>,
     /// Provides the number of each session, by which servers reject late messages of older sessions.
     pub store: Store,
-    pub allocs: Allocs,
+    /// Receives the allocations that the servers assign.
+    pub assignments: mpsc::Sender<Assignment>,
+    pub reports: watch::Receiver<AllocReports>,
     /// What programs have registered on this node.
     pub services: watch::Receiver<Arc<Registrations>>,
-    pub data_path: Arc<dyn DataPath>,
     pub tunnels: Tunnels,
     pub jitter: Jitter,
     pub status: watch::Sender<SessionStatus>,
-    /// Publishes the newest routing to other parts of the agent; the data path receives it as well.
+    /// Publishes the newest routing.
     pub routing: watch::Sender<Option<RoutingSnapshot>>,
 }
 
 /// A server refused this node and gave a reason.
 #[derive(Debug, thiserror::Error)]
-#[error("the server {server} refused this node: {reason}")]
+#[error("server {server} refused to register this node: {reason}")]
 pub struct RegistrationRefused {
     pub server: SocketAddr,
     pub reason: String,
+}
+
+/// Why a session could not be opened, or ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionError {
+    #[error(transparent)]
+    Credentials(#[from] EnrollError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error("failed to store the session epoch")]
+    StoreTask(#[from] JoinError),
+    #[error("{}", describe(.0))]
+    Rpc(Status),
+    #[error("timed out after {} waiting for {}", human(HELLO_TIMEOUT), .0)]
+    Timeout(&'static str),
+    #[error("the server closed the session")]
+    Closed,
+    #[error("the connection was closed")]
+    Disconnected,
+    #[error("the server is no longer the leader")]
+    NotLeader,
+    #[error("the server ended the session: {0}")]
+    Refused(String),
+    #[error("protocol error: {0}")]
+    Protocol(&'static str),
+    #[error("invalid message")]
+    InvalidMessage(#[source] Box<dyn std::error::Error + Send + Sync>),
+    #[error("received an allocation delta for generation {base}, but this node is at {current}")]
+    AllocDeltaBase { base: Generation, current: Generation },
+    #[error(transparent)]
+    RoutingDeltaBase(#[from] DeltaBaseMismatch),
+    #[error("the agent is shutting down")]
+    AgentStopping,
 }
 
 /// Why an established session ended.
 enum SessionEnd {
     /// The node's description has changed, which only a new Hello can report.
     NodeChanged,
-    Lost(String),
+    Lost(SessionError),
     /// The connection failed: the server or the network may be down.
-    Broken(String),
+    Broken(SessionError),
 }
 
 /// Why one connection ended.
 enum ConnectionEnd {
     Redirected(Option<SocketAddr>),
-    RegistrationRefused(String),
-    Lost { reason: String, welcomed: bool },
+    Refused(String),
+    Lost { error: SessionError, welcomed: bool },
 }
 
 impl Session {
@@ -126,22 +141,21 @@ impl Session {
         let mut first_refusal = Some(first_refusal);
         let mut dialer = Dialer::new(self.discovery.addresses(), &self.stored_servers);
         let routes = self.routing.clone();
-        routing::forward(Arc::clone(&self.data_path), routes.subscribe());
         let seed = (self.jitter.fork(2).fraction() * u64::MAX as f64) as u64;
         let (id, address) = (self.node.borrow().id, self.node.borrow().address);
         let probes = crate::cluster::probes::start(id, address, routes.subscribe(), seed);
         let mut routing = LatestRouting::new(routes);
         loop {
             let Some(server) = dialer.next() else {
-                self.set_status(None, Some("servers: none of the names has an address".to_owned()), &dialer);
+                self.set_status(None, Some("servers: failed to resolve any server address".to_owned()), &dialer);
                 dialer.on_failure();
                 self.pause(&mut dialer).await;
                 continue;
             };
             match self.connect(server, &mut dialer, &mut routing, probes.clone()).await {
                 ConnectionEnd::Redirected(leader) => dialer.on_redirected(leader),
-                ConnectionEnd::RegistrationRefused(reason) => {
-                    tracing::error!(%server, reason, "the server refused this node");
+                ConnectionEnd::Refused(reason) => {
+                    tracing::error!(%server, reason, "server refused to register this node");
                     self.set_status(None, Some(format!("{server} refused this node: {reason}")), &dialer);
                     dialer.on_failure();
                     if !dialer.was_welcomed
@@ -150,8 +164,8 @@ impl Session {
                         let _ = sender.send(RegistrationRefused { server, reason });
                     }
                 }
-                ConnectionEnd::Lost { reason, welcomed } => {
-                    self.log_lost(server, reason, welcomed, &dialer);
+                ConnectionEnd::Lost { error, welcomed } => {
+                    self.log_lost(server, &error, welcomed, &dialer);
                     dialer.on_failure();
                 }
             }
@@ -168,14 +182,16 @@ impl Session {
         }
     }
 
-    /// Logs why a connection ended, but not the same reason again and again: without servers a node
-    /// retries every second.
-    fn log_lost(&self, server: SocketAddr, reason: String, welcomed: bool, dialer: &Dialer) {
-        let error = format!("{server}: {reason}");
-        if welcomed || self.status.borrow().last_error.as_ref() != Some(&error) {
-            tracing::warn!(%server, reason, welcomed, "no session; tasks and data path go on");
+    /// Logs why a connection ended, unless the error repeats: without servers, a node retries every second.
+    fn log_lost(&self, server: SocketAddr, error: &SessionError, welcomed: bool, dialer: &Dialer) {
+        let error = one_line(error);
+        let last_error = format!("{server}: {error}");
+        if welcomed {
+            tracing::warn!(%server, error, "lost the session; tasks and the data path keep running");
+        } else if self.status.borrow().last_error.as_ref() != Some(&last_error) {
+            tracing::warn!(%server, error, "failed to open a session; tasks and the data path keep running");
         }
-        self.set_status(None, Some(error), dialer);
+        self.set_status(None, Some(last_error), dialer);
     }
 
     fn set_status(&self, connected_to: Option<SocketAddr>, last_error: Option<String>, dialer: &Dialer) {
@@ -191,43 +207,41 @@ impl Session {
         routing: &mut LatestRouting,
         mut probes: watch::Receiver<Report>,
     ) -> ConnectionEnd {
-        let lost = |reason: String| ConnectionEnd::Lost { reason, welcomed: false };
-        let mut reports = ReportTracker::new(self.allocs.reports());
+        let lost = |error| ConnectionEnd::Lost { error, welcomed: false };
+        let mut reports = ReportTracker::new(self.reports.clone());
         let (mut inbound, messages) = match timeout(HELLO_TIMEOUT, self.open(server, reports.take_unsent())).await {
             Ok(Ok(streams)) => streams,
-            Ok(Err(reason)) => return lost(reason),
-            Err(_) => return lost(format!("no answer within {HELLO_TIMEOUT:?}")),
+            Ok(Err(error)) => return lost(error),
+            Err(_) => return lost(SessionError::Timeout("the connection")),
         };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
-            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, .. }))) => {
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, .. }))) => {
                 self.on_welcome(server, &servers, dialer).await;
-                // Send the current report at once, if the server supports it.
+                // Send the current probe report at once.
                 probes.mark_changed();
-                let probes = (server_level >= features::PROBES).then_some(probes);
-                let services = (server_level >= features::NODE_SERVICES).then(|| self.services.clone());
-                let outbound = Outbound { messages, reports, probes, services };
+                let outbound = Outbound { messages, reports, probes, services: self.services.clone() };
                 match self.exchange(server, inbound, outbound, heartbeat_interval, routing).await {
                     SessionEnd::NodeChanged => ConnectionEnd::Redirected(Some(server)),
-                    SessionEnd::Lost(reason) => ConnectionEnd::Lost { reason, welcomed: true },
-                    SessionEnd::Broken(reason) => {
+                    SessionEnd::Lost(error) => ConnectionEnd::Lost { error, welcomed: true },
+                    SessionEnd::Broken(error) => {
                         dialer.on_broken(server);
-                        ConnectionEnd::Lost { reason, welcomed: true }
+                        ConnectionEnd::Lost { error, welcomed: true }
                     }
                 }
             }
             Ok(Ok(Some(ServerMessage::NotLeader { leader }))) => ConnectionEnd::Redirected(leader),
-            Ok(Ok(Some(ServerMessage::Refused { reason }))) => ConnectionEnd::RegistrationRefused(reason),
-            Ok(Ok(None)) => lost(CLOSED.to_owned()),
-            Ok(Ok(Some(_))) => lost("it began with something else than an answer to the hello".to_owned()),
-            Ok(Err(reason)) => lost(reason),
-            Err(_) => lost(format!("no welcome within {HELLO_TIMEOUT:?}")),
+            Ok(Ok(Some(ServerMessage::Refused { reason }))) => ConnectionEnd::Refused(reason),
+            Ok(Ok(None)) => lost(SessionError::Closed),
+            Ok(Ok(Some(_))) => lost(SessionError::Protocol("the first message is not a reply to the Hello")),
+            Ok(Err(error)) => lost(error),
+            Err(_) => lost(SessionError::Timeout("the Welcome")),
         }
     }
 
     async fn on_welcome(&self, server: SocketAddr, servers: &[SocketAddr], dialer: &mut Dialer) {
         self.store_servers(servers).await;
         dialer.on_welcome(server, servers);
-        tracing::info!(%server, "session open");
+        tracing::info!(%server, "session opened");
         self.set_status(Some(server), None, dialer);
     }
 
@@ -236,8 +250,8 @@ impl Session {
         &mut self,
         server: SocketAddr,
         allocs: Vec<AllocUpdate>,
-    ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), String> {
-        let channel = self.credentials.channel(server).map_err(|error| one_line(&error))?;
+    ) -> Result<(Inbound, mpsc::Sender<pb::AgentMessage>), SessionError> {
+        let channel = self.credentials.channel(server)?;
         let (messages, queue) = mpsc::channel(64);
         let epoch = self.next_epoch().await?;
         let node = Node { epoch, ..Node::clone(&self.node.borrow_and_update()) };
@@ -249,27 +263,26 @@ impl Session {
             accepts_routing_deltas: true,
         };
         let hello = AgentMessage::Hello(Box::new(hello));
-        messages.send(timestamped(hello)).await.map_err(|_| "the stream closed".to_owned())?;
+        messages.send(timestamped(hello)).await.map_err(|_| SessionError::Disconnected)?;
         let mut client = pb::agents_client::AgentsClient::new(channel)
             .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
-        let reply = client.session(ReceiverStream::new(queue)).await.map_err(|status| describe(&status))?;
-        Ok((Inbound { stream: reply.into_inner(), pieces: Reassembler::default() }, messages))
+        let reply = client.session(ReceiverStream::new(queue)).await.map_err(SessionError::Rpc)?;
+        Ok((Inbound { stream: reply.into_inner(), chunks: Reassembler::default() }, messages))
     }
 
     /// Stores the servers for the agent's next start.
     async fn store_servers(&self, servers: &[SocketAddr]) {
         let (store, servers) = (self.store.clone(), servers.to_vec());
-        let kept = tokio::task::spawn_blocking(move || store.save_servers(&servers)).await;
-        if let Ok(Err(error)) = kept {
-            tracing::warn!(error = one_line(&error), "the next start of the agent may not know all servers");
+        let stored = tokio::task::spawn_blocking(move || store.save_servers(&servers)).await;
+        if let Ok(Err(error)) = stored {
+            tracing::warn!(error = one_line(&error), "failed to store the server list");
         }
     }
 
-    async fn next_epoch(&self) -> Result<Epoch, String> {
+    async fn next_epoch(&self) -> Result<Epoch, SessionError> {
         let store = self.store.clone();
-        let epoch = tokio::task::spawn_blocking(move || store.next_epoch()).await.map_err(|error| error.to_string())?;
-        epoch.map_err(|error| one_line(&error))
+        Ok(tokio::task::spawn_blocking(move || store.next_epoch()).await??)
     }
 
     /// Sends and receives messages until the session ends.
@@ -285,37 +298,36 @@ impl Session {
         let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
         let mut may_report = Instant::now();
         let mut assigned = AssignedAllocs::default();
-        let (mut probes, mut services) = (outbound.probes.take(), outbound.services.take());
         let mut resends = interval(SERVICES_RESEND_INTERVAL);
         let mut trust_changes = self.credentials.trust_changes();
         loop {
             let step = tokio::select! {
                 message = receive(&mut inbound) => match message {
                     Ok(Some(message)) => self.on_message(server, message, &mut assigned, routing).await,
-                    Ok(None) => Err(CLOSED.to_owned()),
-                    Err(reason) => return SessionEnd::Broken(reason),
+                    Ok(None) => Err(SessionError::Closed),
+                    Err(error) => return SessionEnd::Broken(error),
                 },
                 Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
                 _ = heartbeats.tick() => outbound.send(AgentMessage::Heartbeat).await,
                 Ok(()) = trust_changes.changed() => outbound.send(self.credentials.trust_message()).await,
-                services = next_registrations(&mut services, &mut resends) => match services_message(services) {
+                services = next_registrations(&mut outbound.services, &mut resends) => match services_message(services) {
                     Some(message) => outbound.send(message).await,
                     None => {
-                        tracing::warn!("the services registered here are too large to be told the servers; shorten their tags and meta");
+                        tracing::warn!("failed to report registered services: message too large; shorten their tags and meta");
                         Ok(())
                     }
                 },
-                report = probe_report(&mut probes) => outbound.send(probe_message(report)).await,
+                report = probe_report(&mut outbound.probes) => outbound.send(probe_message(report)).await,
                 updates = outbound.reports.next_updates(may_report) => {
                     may_report = Instant::now() + REPORT_SPACING;
                     match updates {
                         Ok(updates) => outbound.send(AgentMessage::Allocs(updates)).await,
-                        Err(reason) => Err(reason),
+                        Err(error) => Err(error),
                     }
                 }
             };
-            if let Err(reason) = step {
-                return SessionEnd::Lost(reason);
+            if let Err(error) = step {
+                return SessionEnd::Lost(error);
             }
         }
     }
@@ -326,50 +338,57 @@ impl Session {
         message: ServerMessage,
         assigned: &mut AssignedAllocs,
         routing: &mut LatestRouting,
-    ) -> Result<(), String> {
+    ) -> Result<(), SessionError> {
         match message {
             ServerMessage::Allocations { generation, allocs } => {
                 assigned.replace(generation, allocs);
-                self.allocs.push(generation, assigned.to_vec()).await;
+                self.assign(generation, assigned).await;
             }
             ServerMessage::AllocationsDelta { base, generation, allocs, removed: gone } => {
                 assigned.apply_delta(base, generation, allocs, &gone)?;
-                self.allocs.push(generation, assigned.to_vec()).await;
+                self.assign(generation, assigned).await;
             }
             ServerMessage::Routing(snapshot) => routing.apply_snapshot(snapshot),
             ServerMessage::RoutingDelta(delta) => routing.apply_delta(delta)?,
             ServerMessage::OpenTunnel { id } => self.tunnels.open(server, id),
-            ServerMessage::NotLeader { .. } => return Err("it does not lead any more".to_owned()),
-            ServerMessage::Refused { reason } => return Err(format!("it ended the session: {reason}")),
-            ServerMessage::Welcome { .. } => return Err("it said welcome twice".to_owned()),
-            // Acknowledged only when the change is in effect: servers sign nothing with a new
-            // authority before every node trusts it.
+            ServerMessage::NotLeader { .. } => return Err(SessionError::NotLeader),
+            ServerMessage::Refused { reason } => return Err(SessionError::Refused(reason)),
+            ServerMessage::Welcome { .. } => return Err(SessionError::Protocol("second Welcome")),
+            // Acknowledged only when the change is in effect: servers sign nothing with a new CA before every node
+            // trusts it.
             ServerMessage::Trust { certificates_der, renew_within } => {
                 self.credentials.trust(TrustBundle { roots_der: certificates_der, renew_within });
             }
         }
         Ok(())
     }
+
+    async fn assign(&self, generation: Generation, assigned: &AssignedAllocs) {
+        // The receiver is dropped only when the agent exits.
+        let _ = self.assignments.send(Assignment { generation, allocs: assigned.to_vec() }).await;
+    }
 }
 
 /// Receives the next message; `None` if the server has ended the session.
-async fn receive(inbound: &mut Inbound) -> Result<Option<ServerMessage>, String> {
-    while let Some(message) = inbound.stream.message().await.map_err(|status| describe(&status))? {
-        if let Some(message) = inbound.pieces.push(message).map_err(|error| format!("unreadable message: {error}"))? {
+async fn receive(inbound: &mut Inbound) -> Result<Option<ServerMessage>, SessionError> {
+    while let Some(message) = inbound.stream.message().await.map_err(SessionError::Rpc)? {
+        if let Some(message) =
+            inbound.chunks.push(message).map_err(|error| SessionError::InvalidMessage(error.into()))?
+        {
             return Ok(Some(message));
         }
     }
     Ok(None)
 }
 
-/// Formats a status without tonic's chain of causes, which repeats the same text.
-fn describe(status: &tonic::Status) -> String {
+/// Formats a status, with advice if the server belongs to another cluster.
+fn describe(status: &Status) -> String {
     if pki::is_unknown_ca_error(status) {
-        return "it is of another cluster. If that took the place of this node's own, make a token there with `meshctl token create \
-                -role agent` and start this agent with `-token`"
+        return "the server belongs to another cluster; if that cluster has replaced this node's, create a token there with \
+                `meshctl token create -role agent` and start this agent with `-token`"
             .to_owned();
     }
-    format!("{:?}: {}", status.code(), status.message())
+    grpc::describe(status)
 }
 
 fn probe_message(report: Report) -> AgentMessage {
@@ -377,9 +396,8 @@ fn probe_message(report: Report) -> AgentMessage {
     AgentMessage::Probes { answering: answering.into_iter().collect(), unreachable: unreachable.into_iter().collect() }
 }
 
-/// Waits for a new probe report; forever if the server does not support them.
-async fn probe_report(probes: &mut Option<watch::Receiver<Report>>) -> Report {
-    let Some(probes) = probes else { return std::future::pending().await };
+/// Waits for a new probe report.
+async fn probe_report(probes: &mut watch::Receiver<Report>) -> Report {
     match probes.changed().await {
         Ok(()) => probes.borrow_and_update().clone(),
         Err(_) => std::future::pending().await,
@@ -388,10 +406,9 @@ async fn probe_report(probes: &mut Option<watch::Receiver<Report>>) -> Report {
 
 /// Waits until the registered services have changed or are due to be sent again. Returns at once in a new session.
 async fn next_registrations(
-    services: &mut Option<watch::Receiver<Arc<Registrations>>>,
+    services: &mut watch::Receiver<Arc<Registrations>>,
     resends: &mut Interval,
 ) -> Registrations {
-    let Some(services) = services else { return std::future::pending().await };
     tokio::select! {
         _ = resends.tick() => {}
         Ok(()) = services.changed() => {}
@@ -402,26 +419,24 @@ async fn next_registrations(
 /// The incoming half of the session.
 struct Inbound {
     stream: Streaming<pb::ServerMessage>,
-    pieces: Reassembler,
+    chunks: Reassembler,
 }
 
 /// The outgoing half of the session.
 struct Outbound {
     messages: mpsc::Sender<pb::AgentMessage>,
-    /// `None` if the server does not support it.
-    services: Option<watch::Receiver<Arc<Registrations>>>,
-    /// `None` if the server does not support it.
-    probes: Option<watch::Receiver<Report>>,
+    services: watch::Receiver<Arc<Registrations>>,
+    probes: watch::Receiver<Report>,
     reports: ReportTracker,
 }
 
 impl Outbound {
-    async fn send(&self, message: AgentMessage) -> Result<(), String> {
-        self.messages.send(timestamped(message)).await.map_err(|_| "the connection is gone".to_owned())
+    async fn send(&self, message: AgentMessage) -> Result<(), SessionError> {
+        self.messages.send(timestamped(message)).await.map_err(|_| SessionError::Disconnected)
     }
 }
 
-/// The message with the time, from which servers see how far this node's clock is off.
+/// Adds the send time, from which servers estimate this node's clock skew.
 fn timestamped(message: AgentMessage) -> pb::AgentMessage {
     pb::AgentMessage { sent_at: crate::util::clock::now().0, ..message.into() }
 }
@@ -429,17 +444,6 @@ fn timestamped(message: AgentMessage) -> pb::AgentMessage {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[tokio::test(start_paused = true)]
-    async fn first_attempt_is_awaited_only_once() {
-        let (status, status_rx) = watch::channel(SessionStatus::default());
-        let first = tokio::spawn(SessionStatus::wait_for_first_attempt(status_rx.clone()));
-        tokio::task::yield_now().await;
-        assert!(!first.is_finished());
-        status.send_replace(SessionStatus { last_error: Some("refused".to_owned()), ..SessionStatus::default() });
-        first.await.unwrap();
-        SessionStatus::wait_for_first_attempt(status_rx).await;
-    }
 
     #[tokio::test]
     async fn a_server_of_another_cluster_is_reported_with_advice() {

@@ -1,7 +1,8 @@
-//! What this node tells the servers of its allocations and services. Everything that it has to say may be long, and a
-//! leader hears thousands of nodes, so it is said in messages of limited size.
+//! Builds the node's reports on allocations and registered services. A leader receives them from thousands of nodes, so
+//! each message is limited in size.
 
-use crate::allocs::AllocReports;
+use super::SessionError;
+use crate::cluster::AllocReports;
 use model::{AllocId, AllocUpdate, Registrations};
 use prost::Message;
 use std::collections::BTreeMap;
@@ -13,10 +14,10 @@ use wire::session::AgentMessage;
 
 /// Maximum size of the reports in one message. Only a single report may be longer.
 const REPORT_BYTES_MAX: usize = 512 << 10;
-/// Maximum size of what is registered at a node, which are sent together. Servers cannot store more.
+/// Maximum size of a node's registered services and checks, which are sent in one message. Servers cannot store more.
 const SERVICES_BYTES_MAX: usize = 2 << 20;
 
-/// The reports on allocations, and which of them the servers have been told in this session.
+/// The reports on allocations, and which of them have been sent in this session.
 pub struct ReportTracker {
     sent: BTreeMap<AllocId, Arc<AllocUpdate>>,
     reports: watch::Receiver<AllocReports>,
@@ -27,7 +28,7 @@ impl ReportTracker {
         Self { sent: BTreeMap::new(), reports }
     }
 
-    /// Takes what has not been told yet, as much as one message may contain. It counts as told.
+    /// Returns as many unsent reports as fit into one message, and marks them as sent.
     pub fn take_unsent(&mut self) -> Vec<AllocUpdate> {
         let newest = Arc::clone(&self.reports.borrow_and_update());
         self.sent.retain(|id, _| newest.contains_key(id));
@@ -37,7 +38,7 @@ impl ReportTracker {
             let report = AgentMessage::Allocs(vec![AllocUpdate::clone(update)]);
             bytes += encoded_len(&report);
             if bytes > REPORT_BYTES_MAX && !batch.is_empty() {
-                // The rest is the next news.
+                // The rest goes into the next message.
                 self.reports.mark_changed();
                 break;
             }
@@ -47,11 +48,11 @@ impl ReportTracker {
         batch
     }
 
-    /// Waits until there is something to tell, and until `not_before`, and takes it.
+    /// Waits for unsent reports and until `not_before`, and takes them.
     /// Cancel safe: a cancelled call loses nothing.
-    pub async fn next_updates(&mut self, not_before: Instant) -> Result<Vec<AllocUpdate>, String> {
+    pub async fn next_updates(&mut self, not_before: Instant) -> Result<Vec<AllocUpdate>, SessionError> {
         loop {
-            self.reports.changed().await.map_err(|_| "the agent ends".to_owned())?;
+            self.reports.changed().await.map_err(|_| SessionError::AgentStopping)?;
             // Mark the change as seen only when it is taken, so that a cancelled wait starts over.
             self.reports.mark_changed();
             sleep_until(not_before).await;

@@ -1,11 +1,12 @@
 //! Who may enter an allocation's directory.
 //!
 //! The files in it are open to all users, because the tasks of a group share them and may run as different users. The
-//! directory itself therefore admits only root, and the users of `raw_exec` tasks, which open their files by path. Those
-//! get an entry in its POSIX ACL. They must not own it: they could replace the supervisors' directories.
+//! directory itself therefore admits only root, and the users of `raw_exec` tasks, which open their files by path.
+//! Those get an entry in its POSIX ACL. They must not own it: they could replace the supervisors' directories.
 
 use super::processes;
 use drivers::Directories;
+use parking_lot::Mutex;
 use rustix::fs::{XattrFlags, getxattr, setxattr};
 use rustix::io::Errno;
 use std::collections::BTreeSet;
@@ -13,7 +14,6 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 /// The attribute's format is in Linux's `posix_acl_xattr.h`: a version, then entries sorted by tag and ID.
 const ACL: &str = "system.posix_acl_access";
@@ -47,9 +47,9 @@ struct Entry {
     permissions: u16,
 }
 
-/// Lets the users pass through the directory, beside those who were admitted by name before, and nobody else.
+/// Lets the users pass through the directory, besides those who have an ACL entry already, and nobody else.
 pub fn grant(dir: &Path, users: &BTreeSet<User>) -> io::Result<()> {
-    let _update = UPDATE.lock().unwrap_or_else(PoisonError::into_inner);
+    let _update = UPDATE.lock();
     let users: Vec<User> = users.iter().copied().filter(|user| user.uid != 0).collect();
     let mut acl = vec![0; ACL_BYTES_MAX];
     let length = match getxattr(dir, ACL, &mut acl[..]) {
@@ -72,12 +72,12 @@ pub fn grant(dir: &Path, users: &BTreeSet<User>) -> io::Result<()> {
     }
 }
 
-/// Whether all users may enter the directory, as earlier releases left it.
+/// Whether all users may enter the directory.
 pub fn is_world_accessible(dir: &Path) -> io::Result<bool> {
     Ok(fs::metadata(dir)?.mode() & 0o007 != 0)
 }
 
-/// The users that a task which is already running needs admitted: the one that it was started as, who owns its secrets,
+/// The users who need access for a task that is already running: the one that it was started as, who owns its secrets,
 /// and those that its processes have changed to.
 pub fn users_of_task(alloc: &Path, task: &str) -> BTreeSet<User> {
     let dirs = Directories::under(alloc, task);

@@ -3,18 +3,18 @@
 //! ```text
 //! <data_dir>/format            meshctl-agent 1
 //!            state.redb        the agent's state, see `store`
-//!            ca.pem certificate.pem         certificate and key share a file, so that a renewal is atomic; older
-//!                                           releases had the key in key.pem, until the first renewal
+//!            ca.pem certificate.pem         certificate and key share a file, so that a renewal is atomic; a
+//!                                           legacy key.pem is read until the first renewal
 //!            alloc/<allocation id>/alloc/{data,logs,tmp}
 //!                                  <task>/{control,local,secrets}     created by `drivers::Directories`
 //!            contact            its modification time is the last contact to a server, for `stop_on_client_after`
 //!            self-drain         from a drain that the node started itself until it is eligible again
-//!            routing.cache      the last routes, for a start without servers, see `http_routes`
+//!            routing.cache      the last routes, for a start without servers, see `daemons::ingress`
 //!            resolver/          socket and log of the DNS daemon
 //!            ingress/           socket and log of the HTTP ingress
 //!            connect/           socket and log of the service mesh
-//!            csi/               sockets and mounts of storage plugins, see `csi::places`
-//!            cni/               how CNI plugins connected allocations, see `cni`
+//!            csi/               sockets and mounts of storage plugins, see `allocs::csi::paths`
+//!            cni/               how CNI plugins connected allocations, see `allocs::cni`
 //!            images/            locks and records of container images
 //! ```
 
@@ -34,16 +34,16 @@ const FORMAT: &str = "meshctl-agent 1";
 pub enum DataDirError {
     #[error("data_dir: {0} must be an absolute path")]
     NotAbsolute(PathBuf),
-    #[error("data_dir: {0} is not a directory; name another one")]
+    #[error("data_dir: {0} is not a directory")]
     NotADirectory(PathBuf),
-    #[error("data_dir: {0} has files that are no agent's; name an empty or a new directory")]
+    #[error("data_dir: {0} is not empty and is not an agent's data directory; choose an empty or new directory")]
     Foreign(PathBuf),
     #[error(
-        "data_dir: {path} has format `{found}`, this build reads `{FORMAT}`; name another directory, or use the release \
+        "data_dir: {path} has format `{found}`, but this build reads `{FORMAT}`; choose another directory, or use the release \
          that wrote it"
     )]
     Format { path: PathBuf, found: String },
-    #[error("data_dir: {path} cannot be used")]
+    #[error("data_dir: failed to access {path}")]
     Io { path: PathBuf, source: io::Error },
 }
 
@@ -114,8 +114,8 @@ impl DataDir {
         self.allocs().join(id.to_string())
     }
 
-    /// Creates an allocation's directory, which only root may enter until a task needs more; see [`access`]. One that an
-    /// earlier release left open is closed to all but the users that its tasks run as.
+    /// Creates an allocation's directory, which only root may enter until a task needs more; see [`access`]. An
+    /// existing world-accessible one is restricted to the users that its tasks run as.
     pub fn create_alloc_dir(&self, alloc: &Allocation) -> io::Result<()> {
         let dir = self.alloc(alloc.id);
         DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
@@ -126,18 +126,18 @@ impl DataDir {
         let users = tasks.flat_map(|task| access::users_of_task(&dir, &task.name)).collect();
         // Its tasks may be running, and must not fail because of this.
         if let Err(error) = access::grant(&dir, &users) {
-            tracing::warn!(alloc = %alloc.id, %error, "failed to close the allocation's directory to other users");
+            tracing::warn!(alloc = %alloc.id, %error, "failed to restrict access to the allocation's directory");
         }
         Ok(())
     }
 
-    /// Closes the directories that an earlier release left open, of allocations that the agent has no record of.
+    /// Restricts the directories of allocations that the agent has no record of to root.
     pub fn restrict_unknown_allocs(&self, is_known: impl Fn(AllocId) -> bool) {
         let entries = fs::read_dir(self.allocs()).into_iter().flatten().flatten();
         let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         for id in ids.filter(|id| !is_known(*id)) {
             if let Err(error) = fs::set_permissions(self.alloc(id), Permissions::from_mode(0o700)) {
-                tracing::warn!(alloc = %id, %error, "failed to close the allocation's directory to other users");
+                tracing::warn!(alloc = %id, %error, "failed to restrict access to the allocation's directory");
             }
         }
     }
@@ -189,8 +189,8 @@ pub struct CertificateFiles {
     pub key: String,
 }
 
-/// The directories of an allocation's tasks. Others are left out, as what is at `control` or `secrets` there is not the
-/// node's: every task can write to the shared one, and another node fills the one in which a disk arrives.
+/// The directories of an allocation's tasks. The shared directory and disk downloads are excluded: tasks and other
+/// nodes write there, so a `control` or `secrets` entry in them cannot be trusted.
 pub(crate) fn task_dirs(alloc: &Path) -> Vec<PathBuf> {
     let shared = Directories::under(alloc, "").alloc;
     let entries = fs::read_dir(alloc).into_iter().flatten().flatten();
@@ -203,7 +203,7 @@ fn opens_by_path(task: &Task) -> bool {
     matches!(task.driver, TaskDriver::RawExec(_))
 }
 
-/// Creates a directory and sets its mode, also if an earlier release created it with another.
+/// Creates a directory and sets its mode, even if it exists already.
 fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(mode).create(path)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn allocations_are_closed_to_other_users_also_if_an_earlier_release_left_them_open() {
+    fn new_and_existing_allocation_directories_are_restricted() {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(&dir.path().join("new")).unwrap();
         let [mut new, mut old, unknown] = [1, 2, 3].map(allocation);
@@ -274,7 +274,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let data = DataDir::open(&dir.path().join("new")).unwrap();
         assert!(!data.has_certificate());
-        // Older releases kept the key in a file of its own.
+        // The legacy layout, with a separate key file.
         for (name, text) in [("ca.pem", "a"), ("certificate.pem", "b"), ("key.pem", "c")] {
             fs::write(data.root().join(name), text).unwrap();
         }

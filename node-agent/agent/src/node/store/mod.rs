@@ -4,15 +4,20 @@
 //! Every record has its own CRC-32, and the file is checked when it is opened. A damaged file is
 //! refused as a whole: with partial state, a node would stop or start the wrong tasks.
 //!
-//! Two measures handle a full disk. Space is reserved beyond the end of the file, so that orders to
-//! stop the tasks that fill the disk can still be stored. When the reserve is used up, the database
-//! is reopened at the next call, because redb refuses all calls after an I/O error.
+//! Two measures handle a full disk. Space is reserved beyond the end of the file, so that requests to stop the tasks
+//! that fill the disk can still be stored. When the reserve is used up, the database is reopened at the next call,
+//! because redb refuses all calls after an I/O error.
 
-use crate::allocs::{LocalState, RestartCount};
-use crate::node::description::MetaChanges;
+mod records;
+#[cfg(test)]
+pub mod tests;
+
+pub use records::{LocalState, MetaChanges, RestartCount, StoredAlloc};
+
 use crc32fast::hash as crc32;
 use model::{AllocId, AllocUpdate, Allocation, Epoch, Generation, NodeId, Timestamp};
 use nix::fcntl::{FallocateFlags, fallocate};
+use parking_lot::Mutex;
 use prost::Message;
 use redb::backends::FileBackend;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, ReadableTable, StorageError, TableDefinition};
@@ -22,19 +27,20 @@ use std::fs::{File, Permissions};
 use std::net::SocketAddr;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use uuid::Uuid;
 use wire::pb;
 use wire::session::{AgentMessage, ServerMessage};
 
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
+/// Allocations as the servers last sent them. Table names are part of the file format.
 const ALLOCS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("told");
 const REPORTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("reported");
 /// By allocation: JSON map from task to `[exits in the interval, start of the interval, due time of
 /// the pending restart]`, times in ns.
 const RESTARTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("restarts");
-/// By allocation: JSON of further state that a later start needs. Absent in files of earlier releases.
+/// By allocation: a [`RunState`]. May be absent.
 const RUN_STATES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("lives");
 
 /// Size of redb's cache. Small, because the file is read only when the agent starts.
@@ -43,20 +49,19 @@ const CACHE_BYTES: usize = 1 << 20;
 /// Disk space reserved for the file to grow when the disk is full.
 const RESERVE_BYTES: u64 = 4 << 20;
 
-/// Key and sealed value.
+/// Key, and value with its checksum.
 type Row = (Vec<u8>, Vec<u8>);
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "the state file {path} is damaged ({problem}) and this node does not serve from it. To rejoin: run \
-         `meshctl agent purge` with the same settings, which stops what still runs and removes it, move the data directory \
-         away, and start with a fresh token"
+        "state file {path} is corrupt ({problem}); to rejoin, run `meshctl agent purge` with the same configuration, \
+         which stops and removes all tasks, then move the data directory away and start with a fresh token"
     )]
     Damaged { path: PathBuf, problem: String },
-    #[error("the state file {path} is in use: another agent runs with this data_dir; stop it or name another one")]
+    #[error("state file {path} is in use by another agent; stop that agent or choose another data_dir")]
     InUse { path: PathBuf },
-    #[error("the state file {path} cannot be used")]
+    #[error("failed to access state file {path}")]
     Io {
         path: PathBuf,
         #[source]
@@ -65,20 +70,6 @@ pub enum StoreError {
 }
 
 type Restarts = BTreeMap<String, RestartCount>;
-
-/// The stored state of one allocation.
-#[derive(Clone, Debug, PartialEq)]
-pub struct StoredAlloc {
-    pub alloc: Allocation,
-    pub reported: Option<AllocUpdate>,
-    pub local_state: LocalState,
-}
-
-impl StoredAlloc {
-    pub fn has_ended(&self) -> bool {
-        self.reported.as_ref().is_some_and(|report| report.client.is_terminal())
-    }
-}
 
 type Opener = dyn Fn() -> Result<Database, DatabaseError> + Send + Sync;
 
@@ -133,7 +124,7 @@ impl Store {
     }
 
     fn with<T>(&self, work: impl FnOnce(&Database) -> Result<T, redb::Error>) -> Result<T, StoreError> {
-        let mut held = self.database.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut held = self.database.lock();
         let database = held.take().map_or_else(|| self.reopen(), Ok)?;
         let outcome = work(&database);
         if !matches!(outcome, Err(redb::Error::Io(_) | redb::Error::PreviousIo)) {
@@ -179,14 +170,12 @@ impl Store {
 
     /// Changes that users made to the node's metadata.
     pub fn meta_changes(&self) -> Result<MetaChanges, StoreError> {
-        let read = |bytes: Vec<u8>| {
-            serde_json::from_slice(&bytes).map_err(|_| self.damaged("the changed metadata cannot be read"))
-        };
+        let read = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|_| self.damaged("invalid node metadata"));
         Ok(self.meta("meta_changes")?.map(read).transpose()?.unwrap_or_default())
     }
 
     pub fn save_meta_changes(&self, changes: &MetaChanges) -> Result<(), StoreError> {
-        let text = serde_json::to_vec(changes).map_err(|_| self.damaged("the changed metadata cannot be written"))?;
+        let text = serde_json::to_vec(changes).map_err(|_| self.damaged("failed to encode node metadata"))?;
         self.set_meta("meta_changes", &text)
     }
 
@@ -199,10 +188,9 @@ impl Store {
         self.set_meta("registrations", bytes)
     }
 
-    /// The servers that a server named last.
+    /// The server addresses that were advertised last.
     pub fn servers(&self) -> Result<Vec<SocketAddr>, StoreError> {
-        let read =
-            |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|_| self.damaged("the servers cannot be read"));
+        let read = |bytes: Vec<u8>| serde_json::from_slice(&bytes).map_err(|_| self.damaged("invalid server list"));
         Ok(self.meta("servers")?.map(read).transpose()?.unwrap_or_default())
     }
 
@@ -210,7 +198,7 @@ impl Store {
         if self.servers()? == servers {
             return Ok(());
         }
-        let text = serde_json::to_vec(servers).map_err(|_| self.damaged("the servers cannot be written"))?;
+        let text = serde_json::to_vec(servers).map_err(|_| self.damaged("failed to encode the server list"))?;
         self.set_meta("servers", &text)
     }
 
@@ -228,19 +216,19 @@ impl Store {
             (self.records(REPORTS)?, self.records(RESTARTS)?, self.records(RUN_STATES)?);
         let (mut stored, mut jobs) = (BTreeMap::new(), BTreeMap::new());
         for (id, bytes) in self.records(ALLOCS)? {
-            let mut alloc = decode_alloc(&bytes).ok_or_else(|| self.damaged("an allocation cannot be read"))?;
+            let mut alloc = decode_alloc(&bytes).ok_or_else(|| self.damaged("invalid allocation"))?;
             // Each allocation is stored with its own copy of the job; share one copy per version in memory.
             let job = jobs.entry((alloc.job.id.clone(), alloc.job.version)).or_insert_with(|| Arc::clone(&alloc.job));
             if *job == alloc.job {
                 alloc.job = Arc::clone(job);
             }
             let reported = reported.get(&id).map(|bytes| decode_report(bytes));
-            let reported = reported.map(|update| update.ok_or_else(|| self.damaged("a report cannot be read")));
+            let reported = reported.map(|update| update.ok_or_else(|| self.damaged("invalid allocation report")));
             let counted = restarts.get(&id).map_or(Some(Restarts::default()), |bytes| decode_restarts(bytes));
-            let restarts = counted.ok_or_else(|| self.damaged("a count of restarts cannot be read"))?;
+            let restarts = counted.ok_or_else(|| self.damaged("invalid restart count"))?;
             let run_state =
                 run_states.get(&id).map_or(Some(RunState::default()), |bytes| serde_json::from_slice(bytes).ok());
-            let run_state = run_state.ok_or_else(|| self.damaged("what an allocation did cannot be read"))?;
+            let run_state = run_state.ok_or_else(|| self.damaged("invalid allocation run state"))?;
             let running_since = Timestamp(run_state.running_since);
             let local_state = LocalState { restarts, running_since, restarting: run_state.restarting };
             stored.insert(id, StoredAlloc { alloc, reported: reported.transpose()?, local_state });
@@ -326,7 +314,7 @@ impl Store {
             Ok(rows)
         })?;
         let row = |(key, value): Row| {
-            let id = Uuid::from_slice(&key).map_err(|_| self.damaged("a key is no allocation id"))?;
+            let id = Uuid::from_slice(&key).map_err(|_| self.damaged("invalid allocation id"))?;
             Ok((AllocId(id), self.verify_checksum(&value)?))
         };
         rows.into_iter().map(row).collect()
@@ -353,7 +341,7 @@ impl Store {
     fn verify_checksum(&self, bytes: &[u8]) -> Result<Vec<u8>, StoreError> {
         let (body, crc) = bytes.split_last_chunk::<4>().ok_or_else(|| self.damaged("a record is too short"))?;
         if u32::from_le_bytes(*crc) != crc32(body) {
-            return Err(self.damaged("a record's checksum is wrong"));
+            return Err(self.damaged("checksum mismatch"));
         }
         Ok(body.to_vec())
     }
@@ -379,12 +367,12 @@ fn reserve(path: &Path) {
         Ok(fallocate(&file, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, bytes.cast_signed())?)
     });
     if let Err(error) = reserved {
-        tracing::warn!(path = %path.display(), %error, "the state file has no room of its own; on a full disk orders wait");
+        tracing::warn!(path = %path.display(), %error, "failed to reserve space for the state file; updates will stall if the disk fills up");
     }
 }
 
 /// Opens the file with access for its owner only, because it contains passwords of jobs and other users may
-/// enter its directory. Corrects the mode of files from earlier releases, which were readable by others.
+/// enter its directory. The mode of an existing file is corrected.
 fn open_private(path: &Path) -> std::io::Result<File> {
     let file = File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)?;
     file.set_permissions(Permissions::from_mode(0o600))?;
@@ -437,14 +425,14 @@ impl RunState {
     }
 
     fn encode(&self) -> Vec<u8> {
-        serde_json::to_vec(self).expect("a number and a truth value are JSON")
+        serde_json::to_vec(self).expect("a number and a boolean serialize to JSON")
     }
 }
 
 fn encode_restarts(restarts: &Restarts) -> Vec<u8> {
     let plain = |count: &RestartCount| (count.exits, count.interval_start.0, count.due.0);
     let plain: BTreeMap<&str, _> = restarts.iter().map(|(task, count)| (task.as_str(), plain(count))).collect();
-    serde_json::to_vec(&plain).expect("numbers under text keys are JSON")
+    serde_json::to_vec(&plain).expect("a map of numbers serializes to JSON")
 }
 
 fn decode_restarts(bytes: &[u8]) -> Option<Restarts> {
@@ -455,163 +443,4 @@ fn decode_restarts(bytes: &[u8]) -> Option<Restarts> {
 
 fn with_checksum(body: &[u8]) -> Vec<u8> {
     [body, &crc32(body).to_le_bytes()].concat()
-}
-
-#[cfg(test)]
-pub mod power_loss;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::allocs::fixtures::allocation;
-    use model::ClientStatus;
-
-    fn report(id: AllocId) -> AllocUpdate {
-        AllocUpdate {
-            alloc_id: id,
-            client: ClientStatus::Running,
-            client_description: "as told".to_owned(),
-            task_states: model::ByName::default(),
-            address: Some([10, 64, 0, 2].into()),
-            checks: model::ByName::default(),
-        }
-    }
-
-    #[test]
-    fn the_file_is_made_private_when_opened() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state.redb");
-        let mode = || path.metadata().unwrap().permissions().mode() & 0o777;
-        drop(Store::open(&path).unwrap());
-        assert_eq!(mode(), 0o600);
-        std::fs::set_permissions(&path, Permissions::from_mode(0o644)).unwrap();
-        drop(Store::open(&path).unwrap());
-        assert_eq!(mode(), 0o600);
-    }
-
-    #[test]
-    fn everything_survives_a_restart_and_the_epoch_grows() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state.redb");
-        let (one, two) = (allocation(1), allocation(2));
-        let store = Store::open(&path).unwrap();
-        let id = store.node_id(7).unwrap();
-        assert_eq!(store.next_epoch().unwrap(), Epoch(1));
-        store.save_allocs(&[one.clone(), two.clone()]).unwrap();
-        let restarts = Restarts::from([(
-            "web".to_owned(),
-            RestartCount { exits: 2, interval_start: Timestamp(7), due: Timestamp(9) },
-        )]);
-        let local_state = LocalState { restarts, running_since: Timestamp(5), restarting: true };
-        store.save_reports(&[(Arc::new(report(one.id)), local_state.clone())]).unwrap();
-        drop(store);
-        let store = Store::open(&path).unwrap();
-        assert_eq!((store.node_id(8).unwrap(), store.next_epoch().unwrap()), (id, Epoch(2)));
-        let expect = [
-            (one.id, StoredAlloc { alloc: one.clone(), reported: Some(report(one.id)), local_state }),
-            (two.id, StoredAlloc { alloc: two.clone(), reported: None, local_state: LocalState::default() }),
-        ];
-        assert_eq!(store.allocs().unwrap(), BTreeMap::from(expect));
-        store.remove_allocs(&[one.id]).unwrap();
-        assert_eq!(store.allocs().unwrap().into_keys().collect::<Vec<_>>(), [two.id]);
-        store.remove_all_allocs().unwrap();
-        drop(store);
-        let store = Store::open_existing(&path).unwrap();
-        assert_eq!((store.allocs().unwrap(), store.node_id(9).unwrap()), (BTreeMap::new(), id));
-    }
-
-    #[test]
-    fn a_reboot_is_distinguished_from_an_agent_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(&dir.path().join("state.redb")).unwrap();
-        let is_reboot = ["one", "one", "two", "two"].map(|boot| {
-            let is_new = store.is_new_boot(boot).unwrap();
-            store.save_boot_id(boot).unwrap();
-            is_new
-        });
-        assert_eq!(is_reboot, [false, false, true, false]);
-    }
-
-    /// A small file system that only this test uses.
-    struct SmallDisk(tempfile::TempDir);
-
-    impl SmallDisk {
-        fn mount() -> Self {
-            let dir = tempfile::tempdir().unwrap();
-            let flags = nix::mount::MsFlags::empty();
-            nix::mount::mount(Some("tmpfs"), dir.path(), Some("tmpfs"), flags, Some("size=24m")).unwrap();
-            Self(dir)
-        }
-
-        fn fill(&self) {
-            use std::io::Write;
-            let mut filler = File::create(self.0.path().join("filler")).unwrap();
-            while filler.write_all(&[1; 4096]).is_ok() {}
-        }
-    }
-
-    impl Drop for SmallDisk {
-        fn drop(&mut self) {
-            let _ = nix::mount::umount2(self.0.path(), nix::mount::MntFlags::MNT_DETACH);
-        }
-    }
-
-    #[test]
-    fn writes_use_the_reserve_on_a_full_disk_and_resume_once_space_is_freed() {
-        let disk = SmallDisk::mount();
-        let store = Store::open(&disk.0.path().join("state.redb")).unwrap();
-        disk.fill();
-        let save = |number: u128| store.save_allocs(&[allocation(number)]);
-        let refused = (1..100_000).find(|number| save(*number).is_err()).expect("the reserve has an end");
-        assert!(refused > 100, "only {refused}");
-        std::fs::remove_file(disk.0.path().join("filler")).unwrap();
-        save(refused).unwrap();
-        assert_eq!(store.allocs().unwrap().len() as u128, refused);
-    }
-
-    #[test]
-    fn a_second_agent_on_the_same_file_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state.redb");
-        let _held = Store::open(&path).unwrap();
-        assert!(matches!(Store::open(&path), Err(StoreError::InUse { .. })));
-    }
-
-    #[test]
-    fn a_corrupt_record_is_rejected_with_recovery_advice() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::open(&dir.path().join("state.redb")).unwrap();
-        store
-            .write(|tables| {
-                tables.open_table(META)?.insert("epoch", &[1, 0, 0, 0, 0, 0, 0, 0, 9, 9, 9, 9][..])?;
-                Ok(())
-            })
-            .unwrap();
-        let error = store.next_epoch().unwrap_err();
-        assert!(matches!(error, StoreError::Damaged { .. }));
-        assert!(error.to_string().contains("fresh token"), "{error}");
-    }
-
-    #[test]
-    fn truncated_and_overwritten_files_are_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state.redb");
-        Store::open(&path).unwrap().save_allocs(&[allocation(1)]).unwrap();
-        let whole = std::fs::read(&path).unwrap();
-        let damaged = |bytes: &[u8]| {
-            std::fs::write(&path, bytes).unwrap();
-            let outcome = Store::open(&path).and_then(|store| store.allocs().map(drop));
-            assert!(matches!(outcome, Err(StoreError::Damaged { .. })), "{outcome:?}");
-        };
-        damaged(&whole[..whole.len() / 2]);
-        damaged(b"not a database at all, but long enough to look like a header of something else entirely");
-        let mut flipped = whole.clone();
-        flipped[64..].fill(0x5a);
-        damaged(&flipped);
-    }
-
-    #[test]
-    fn crc32_has_its_published_check_value() {
-        assert_eq!(crc32(b"123456789"), 0xcbf4_3926);
-    }
 }

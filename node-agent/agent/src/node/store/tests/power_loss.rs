@@ -4,9 +4,9 @@
 use super::*;
 use crate::allocs::fixtures::allocation;
 use crate::util::random::Jitter;
+use parking_lot::{Mutex, MutexGuard};
 use redb::StorageBackend;
 use std::io;
-use std::sync::{Mutex, MutexGuard};
 
 const SEEDS: u64 = 150;
 /// Maximum number of disk operations before the power fails; about a dozen changes to the store.
@@ -47,7 +47,7 @@ impl Change {
 
 impl Disk {
     fn platter(&self) -> MutexGuard<'_, Platter> {
-        self.0.lock().unwrap()
+        self.0.lock()
     }
 
     /// Lets every write fail after this many operations.
@@ -85,7 +85,7 @@ impl Platter {
         match &mut self.left {
             Some(0) => {
                 self.failed = true;
-                Err(io::Error::other("the power is gone"))
+                Err(io::Error::other("power failure"))
             }
             Some(left) => {
                 *left -= 1;
@@ -128,7 +128,7 @@ impl StorageBackend for Disk {
 pub fn open(disk: &Disk) -> Store {
     let disk = disk.clone();
     let opener = move || redb::Builder::new().create_with_backend(disk.clone());
-    Store::with_backend(Path::new("a disk that was cut off"), opener).unwrap()
+    Store::with_backend(Path::new("simulated disk"), opener).unwrap()
 }
 
 /// The last written job version by allocation.
@@ -158,7 +158,7 @@ fn write_until_failure(store: &Store, random: &mut Jitter) -> (Versions, Version
         }
         known = next;
     }
-    unreachable!("the power goes before the numbers do")
+    unreachable!("the power fails before the version overflows")
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn the_store_recovers_after_a_full_disk() {
         store.save_allocs(&[allocation(1)]).unwrap();
         disk.cut_after(operations);
         let number = (2..).find(|number| store.save_allocs(&[allocation(*number)]).is_err()).unwrap();
-        assert!(store.next_epoch().is_err(), "the disk is full still");
+        assert!(store.next_epoch().is_err(), "the disk is still full");
         disk.repair();
         assert_eq!(store.next_epoch().unwrap(), Epoch(1));
         store.save_allocs(&[allocation(number)]).unwrap();

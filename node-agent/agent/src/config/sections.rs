@@ -1,0 +1,135 @@
+//! Sections of the configuration. Each belongs to one subsystem, which gets only that section.
+
+use config::{Aws, DrainOnShutdown, LeaveOn};
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+use url::Url;
+
+/// What a node needs to join a cluster.
+#[derive(Clone, Debug)]
+pub struct JoinConfig {
+    /// The node's name.
+    pub name: String,
+    /// RPC addresses of servers, as `host:port` or cloud queries.
+    pub servers: Vec<String>,
+    pub token: Option<String>,
+}
+
+/// How much of the machine tasks may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeLimits {
+    /// Replaces the detected value.
+    pub cpu_mhz: Option<u64>,
+    pub memory_mb: Option<u64>,
+    pub reserved_cpu_mhz: u64,
+    pub reserved_memory_mb: u64,
+    pub reserved_disk_mb: u64,
+}
+
+impl Default for NodeLimits {
+    /// By default, reserves enough memory that tasks cannot starve the agent and the system.
+    fn default() -> Self {
+        let (reserved_cpu_mhz, reserved_memory_mb, reserved_disk_mb) = (0, 128, 0);
+        Self { cpu_mhz: None, memory_mb: None, reserved_cpu_mhz, reserved_memory_mb, reserved_disk_mb }
+    }
+}
+
+/// Limits beyond which directories of ended allocations are removed.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct GcLimits {
+    /// Time between two garbage collections.
+    pub interval: Duration,
+    /// Percent of the file system's space in use, by any program.
+    pub disk_usage_max: f64,
+    /// Percent of the file system's inodes in use.
+    pub inode_usage_max: f64,
+    /// Number of ended allocations to keep at most.
+    pub allocs_max: usize,
+}
+
+impl Default for GcLimits {
+    /// Nomad's defaults.
+    fn default() -> Self {
+        Self { interval: Duration::from_secs(60), disk_usage_max: 80.0, inode_usage_max: 70.0, allocs_max: 50 }
+    }
+}
+
+/// Where CNI configuration files and plugins are.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CniDirectories {
+    /// Contains one configuration file per network.
+    pub networks: PathBuf,
+    /// Searched for the plugins' executables.
+    pub plugins: Vec<PathBuf>,
+}
+
+impl Default for CniDirectories {
+    fn default() -> Self {
+        Self { networks: "/opt/cni/config".into(), plugins: vec!["/opt/cni/bin".into()] }
+    }
+}
+
+/// Where Vault is, and how tasks log in there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VaultConfig {
+    /// `http://` or `https://`, host and port.
+    pub address: Url,
+    pub namespace: String,
+    /// The mount path of the JWT auth method.
+    pub auth_path: String,
+    /// The role of tasks that name none. Empty: the auth method's default.
+    pub role: String,
+    /// The CA that verifies Vault's certificate. `None`: the system's roots.
+    pub ca_file: Option<PathBuf>,
+    /// The node's own certificate and its key.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// The name in Vault's certificate, if it is not the address's.
+    pub server_name: Option<String>,
+    pub skip_verify: bool,
+}
+
+/// Where the join token comes from, and when the node drains itself.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LifecycleConfig {
+    pub aws: Aws,
+    pub drain_on_shutdown: Option<DrainOnShutdown>,
+    pub leave_on: LeaveOn,
+}
+
+/// A `host_network` block: selects one of the node's addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NetworkRule {
+    pub cidr: Option<Ipv4Net>,
+    pub interface: Option<String>,
+    pub reserved_ports: BTreeSet<u16>,
+}
+
+/// Where names outside the cluster are resolved, and for which clients. Part of the resolver daemon's protocol.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recursion {
+    /// Replace the machine's nameservers, which may forward to this one. If empty, only allocations are served.
+    pub servers: Vec<SocketAddr>,
+    /// Client ranges besides allocations and the machine itself, as address and prefix length.
+    pub clients: BTreeSet<(IpAddr, u8)>,
+}
+
+/// The `telemetry` block of a configuration file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Telemetry {
+    pub tasks: bool,
+    pub node: bool,
+    pub host: HostLabel,
+}
+
+/// Value of the metric label `host`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum HostLabel {
+    #[default]
+    Hostname,
+    NodeName,
+    None,
+}

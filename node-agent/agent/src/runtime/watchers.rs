@@ -1,0 +1,121 @@
+//! Background tasks that keep the node's description, and the allocation manager's view of the session, up to date.
+
+use crate::allocs::Allocs;
+use crate::allocs::csi::Csi;
+use crate::allocs::vault::VaultClient;
+use crate::cluster::SessionStatus;
+use crate::node::description::NodeDescription;
+use bpf_loader::one_line;
+use cloud::Cloud;
+use model::Node;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tracing::{Instrument, Span};
+
+/// Interval for checking the machine's hardware and container engines.
+const FINGERPRINT_INTERVAL: Duration = Duration::from_secs(30);
+const CLOUD_RETRY: Duration = Duration::from_secs(10);
+const VAULT_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+const VAULT_RETRY: Duration = Duration::from_secs(5);
+
+/// Starts the tasks that update the node's description.
+pub(super) fn spawn_fingerprinters(
+    description: &Arc<NodeDescription>,
+    csi: Csi,
+    vault: Option<VaultClient>,
+    cloud: Option<Cloud>,
+    work: &mut JoinSet<()>,
+) {
+    let refresh_machine = |description: &NodeDescription| {
+        if description.refresh_machine() {
+            limit_tasks(&description.node());
+        }
+    };
+    work.spawn(refresh_periodically(Arc::clone(description), NodeDescription::refresh_drivers).in_current_span());
+    work.spawn(refresh_periodically(Arc::clone(description), refresh_machine).in_current_span());
+    work.spawn(Arc::clone(description).follow_mtu());
+    work.spawn(follow_plugins(Arc::clone(description), csi));
+    if let Some(vault) = vault {
+        work.spawn(fingerprint_vault(vault, Arc::clone(description)).in_current_span());
+    }
+    if let Some(cloud) = cloud {
+        work.spawn(fetch_cloud_attributes(cloud, Arc::clone(description)).in_current_span());
+    }
+}
+
+/// Informs the allocation manager whether there is a session with a server.
+pub(super) async fn follow_session(allocs: Allocs, mut status: watch::Receiver<SessionStatus>) {
+    loop {
+        allocs.set_connected(status.borrow_and_update().connected_to.is_some());
+        if status.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Periodically refreshes a part of the node's description: container engines and hardware may come and go. Each part
+/// has its own loop, because a hanging engine or disk may block it.
+async fn refresh_periodically(description: Arc<NodeDescription>, refresh: fn(&NodeDescription)) {
+    loop {
+        tokio::time::sleep(FINGERPRINT_INTERVAL).await;
+        let (description, span) = (Arc::clone(&description), Span::current());
+        let _ = tokio::task::spawn_blocking(move || span.in_scope(|| refresh(&description))).await;
+    }
+}
+
+/// Reads the cloud's metadata, retrying until it answers: the machine may boot before its network is
+/// up.
+async fn fetch_cloud_attributes(cloud: Cloud, description: Arc<NodeDescription>) {
+    loop {
+        match cloud.attributes().await {
+            Ok(attributes) => return description.add_attributes(attributes),
+            Err(error) => tracing::warn!(%error, "failed to read cloud metadata; will retry"),
+        }
+        tokio::time::sleep(CLOUD_RETRY).await;
+    }
+}
+
+/// Adds Vault's version to the node's description, which jobs with a `vault` block require. It is kept while Vault is
+/// unreachable.
+async fn fingerprint_vault(vault: VaultClient, description: Arc<NodeDescription>) {
+    loop {
+        let pause = match vault.health().await {
+            Ok((version, cluster_name)) => {
+                let found = [("vault.version", version), ("vault.cluster_name", cluster_name)];
+                let found = found.into_iter().filter(|(_, value)| !value.is_empty());
+                description.add_attributes(found.map(|(key, value)| (key.to_owned(), value)).collect());
+                VAULT_CHECK_INTERVAL
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to fingerprint Vault; jobs with a `vault` block are not placed here until this has succeeded once");
+                VAULT_RETRY
+            }
+        };
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Adds the CSI plugins that run on this node to its description.
+async fn follow_plugins(description: Arc<NodeDescription>, csi: Csi) {
+    let mut changes = csi.changes();
+    loop {
+        changes.mark_unchanged();
+        description.set_plugins(csi.plugins());
+        if changes.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// Limits the memory of all tasks together, so that what is reserved stays available to the system.
+pub(super) fn limit_tasks(node: &Node) {
+    if let Err(error) = drivers::cgroup::limit_node(&node.id.short(), node.resources.memory_mb.saturating_mul(1 << 20))
+    {
+        tracing::warn!(
+            error = one_line(&error),
+            "failed to limit the total memory of tasks; they may use reserved memory"
+        );
+    }
+}
