@@ -40,8 +40,8 @@ const BURST: u32 = 1_000;
 
 fn main() -> Result<()> {
     // All threads created after this are in the namespace.
-    unshare(CloneFlags::CLONE_NEWNET).context("a network namespace needs root")?;
-    let _peers = Peers::lay()?;
+    unshare(CloneFlags::CLONE_NEWNET).context("failed to create a network namespace; run as root")?;
+    let _peers = Peers::create()?;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let measured = runtime.block_on(measure());
     std::thread::sleep(Duration::from_millis(500)); // wait for the stack's thread to end
@@ -56,11 +56,11 @@ type Rows = Vec<(&'static str, f64)>;
 
 async fn measure() -> Result<Rows> {
     println!("{SERVICES} services of {INSTANCES} instances, in the agent, with the kernel's maps");
-    let mut held = routing();
-    let whole = encode(ServerMessage::Routing(held.clone()));
-    let single: Vec<Vec<u8>> = (0..SINGLE).map(|number| change(&mut held, number)).collect();
-    let visits: Vec<Vec<u8>> = (0..SINGLE).map(|number| come_or_go(&mut held, number / 2)).collect();
-    let burst: Vec<Vec<u8>> = (0..BURST).map(|number| change(&mut held, number * 7)).collect();
+    let mut snapshot = routing();
+    let full = encode(ServerMessage::Routing(snapshot.clone()));
+    let single: Vec<Vec<u8>> = (0..SINGLE).map(|number| change(&mut snapshot, number)).collect();
+    let additions: Vec<Vec<u8>> = (0..SINGLE).map(|number| add_or_remove(&mut snapshot, number / 2)).collect();
+    let burst: Vec<Vec<u8>> = (0..BURST).map(|number| change(&mut snapshot, number * 7)).collect();
     let mut rows = Rows::new();
     let mut row = |name: &'static str, value: f64, unit: &str, bar: &str| {
         println!("  {name:<48} {value:>10.2} {unit}  {bar}");
@@ -68,71 +68,71 @@ async fn measure() -> Result<Rows> {
     };
 
     let (to, routes) = watch::channel(None);
-    let mut newest = LatestRouting::new(to);
-    let begun = Instant::now();
+    let mut latest = LatestRouting::new(to);
+    let started = Instant::now();
     let stack = start().await?;
-    row("attached", millis(begun.elapsed()), "ms", "");
-    let begun = Instant::now();
-    hear(&mut newest, &whole)?;
+    row("attached", millis(started.elapsed()), "ms", "");
+    let started = Instant::now();
+    receive(&mut latest, &full)?;
     publish(&stack, &routes).await?;
-    row("everything, into empty maps", millis(begun.elapsed()), "ms", "bar 3000");
+    row("everything, into empty maps", millis(started.elapsed()), "ms", "bar 3000");
     drop(stack);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let stack = start().await?;
-    let begun = Instant::now();
+    let started = Instant::now();
     publish(&stack, &routes).await?;
-    row("everything, after a restart", millis(begun.elapsed()), "ms", "bar 3000");
+    row("everything, after a restart", millis(started.elapsed()), "ms", "bar 3000");
     drop(stack);
     tokio::time::sleep(Duration::from_millis(500)).await;
     let traffic = Traffic::start()?;
-    age_tables()?;
-    let begun = Instant::now();
+    mark_tables_outdated()?;
+    let started = Instant::now();
     let stack = start().await?;
     publish(&stack, &routes).await?;
-    row("everything, into tables of another layout", millis(begun.elapsed()), "ms", "bar 3000");
+    row("everything, into tables of another layout", millis(started.elapsed()), "ms", "bar 3000");
     let (sent, arrived) = traffic.stop()?;
     row("datagrams meanwhile", sent as f64, "", "");
     row("lost of them", sent as f64 - arrived as f64, "", "bar 0");
 
     for (names, messages) in [
         (["one change, median", "one change, 99th of 100"], &single),
-        (["a service comes or goes, median", "a service comes or goes, 99th of 100"], &visits),
+        (["a service comes or goes, median", "a service comes or goes, 99th of 100"], &additions),
     ] {
-        let mut took = Vec::new();
+        let mut durations = Vec::new();
         for message in messages {
-            let begun = Instant::now();
-            hear(&mut newest, message)?;
+            let started = Instant::now();
+            receive(&mut latest, message)?;
             publish(&stack, &routes).await?;
-            took.push(begun.elapsed());
+            durations.push(started.elapsed());
         }
-        took.sort();
-        row(names[0], millis(took[took.len() / 2]), "ms", "bar 2");
-        row(names[1], millis(took[took.len() * 99 / 100]), "ms", "");
+        durations.sort();
+        row(names[0], millis(durations[durations.len() / 2]), "ms", "bar 2");
+        row(names[1], millis(durations[durations.len() * 99 / 100]), "ms", "");
     }
-    let mut took = Vec::new();
+    let mut durations = Vec::new();
     for number in 0..20 {
-        let begun = Instant::now();
+        let started = Instant::now();
         let created =
             stack.create_network(AllocId::from_random((1 << 100) + (number << 96)), NetworkRequest::default()).await;
-        created.map_err(anyhow::Error::msg)?;
-        took.push(begun.elapsed());
+        created?;
+        durations.push(started.elapsed());
     }
-    took.sort();
-    row("an allocation's network made, median", millis(took[took.len() / 2]), "ms", "");
+    durations.sort();
+    row("an allocation's network made, median", millis(durations[durations.len() / 2]), "ms", "");
 
-    // The services that went above have left sockets to end, for which the stack looks into every namespace.
+    // The services removed above have left sockets to close, for which the stack scans every namespace.
     tokio::time::sleep(Duration::from_secs(2)).await;
     let stack: Arc<dyn DataPath> = Arc::new(stack);
     forward(Arc::clone(&stack), routes.clone());
-    let (begun, used) = (Instant::now(), cpu()?);
+    let (started, used) = (Instant::now(), cpu()?);
     let mut pace = tokio::time::interval(Duration::from_secs(1) / BURST);
     for message in &burst {
         pace.tick().await;
-        hear(&mut newest, message)?;
+        receive(&mut latest, message)?;
     }
-    let newest = routes.borrow().clone().context("told")?;
-    stack.set_routing(newest).await.map_err(anyhow::Error::msg)?;
-    let share = |used: Duration| 100.0 * used.as_secs_f64() / begun.elapsed().as_secs_f64();
+    let latest = routes.borrow().clone().context("no routing was received")?;
+    stack.set_routing(latest).await?;
+    let share = |used: Duration| 100.0 * used.as_secs_f64() / started.elapsed().as_secs_f64();
     row("1000 changes in a second", share(cpu()? - used), "% of a core", "bar 30");
     let used = cpu()?;
     burst.iter().try_for_each(|message| read(message).map(drop))?;
@@ -171,21 +171,21 @@ async fn start() -> Result<NetStack> {
         intentions: watch::channel(None).1,
     };
     let stack = NetStack::start(config, ()).await?;
-    stack.attached().await.map_err(anyhow::Error::msg)?;
+    stack.attached().await?;
     Ok(stack)
 }
 
 async fn publish(stack: &NetStack, routes: &watch::Receiver<Option<RoutingSnapshot>>) -> Result<()> {
-    let newest = routes.borrow().clone().context("nothing was heard")?;
-    stack.set_routing(newest).await.map_err(anyhow::Error::msg)
+    let latest = routes.borrow().clone().context("no routing was received")?;
+    Ok(stack.set_routing(latest).await?)
 }
 
 /// Processes a message like the session does.
-fn hear(newest: &mut LatestRouting, message: &[u8]) -> Result<()> {
+fn receive(latest: &mut LatestRouting, message: &[u8]) -> Result<()> {
     match read(message)? {
-        ServerMessage::Routing(routing) => newest.apply_snapshot(routing),
-        ServerMessage::RoutingDelta(delta) => newest.apply_delta(delta).map_err(anyhow::Error::msg)?,
-        other => bail!("not about routing: {other:?}"),
+        ServerMessage::Routing(routing) => latest.apply_snapshot(routing),
+        ServerMessage::RoutingDelta(delta) => latest.apply_delta(delta)?,
+        other => bail!("expected a routing message, got {other:?}"),
     }
     Ok(())
 }
@@ -199,8 +199,8 @@ fn encode(message: ServerMessage) -> Vec<u8> {
 }
 
 /// Starts or ends draining an instance of the service.
-fn change(held: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
-    let service = &held.services[&name_of(service)];
+fn change(snapshot: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
+    let service = &snapshot.services[&name_of(service)];
     let mut first = Arc::clone(&service.instances[0]);
     Arc::make_mut(&mut first).draining ^= true;
     let changed = ServiceDelta {
@@ -212,38 +212,37 @@ fn change(held: &mut RoutingSnapshot, service: u32) -> Vec<u8> {
         ports: service.ports.clone(),
     };
     let delta = RoutingDelta {
-        base: held.generation,
-        generation: Generation(held.generation.0 + 1),
+        base: snapshot.generation,
+        generation: Generation(snapshot.generation.0 + 1),
         services: vec![changed],
         ..RoutingDelta::default()
     };
-    held.apply(delta.clone());
+    snapshot.apply(delta.clone());
     encode(ServerMessage::RoutingDelta(delta))
 }
 
 /// Adds a new service with an instance on this node, or removes it again.
-fn come_or_go(held: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
+fn add_or_remove(snapshot: &mut RoutingSnapshot, visitor: u32) -> Vec<u8> {
     let name = format!("visitor-{visitor:05}");
     let mut delta = RoutingDelta {
-        base: held.generation,
-        generation: Generation(held.generation.0 + 1),
+        base: snapshot.generation,
+        generation: Generation(snapshot.generation.0 + 1),
         ..RoutingDelta::default()
     };
-    match held.services.contains_key(&name) {
-        true => delta.removed_services.push(name),
-        false => {
-            let instances = vec![Arc::new(instance(SERVICES + visitor, (SERVICES + visitor) * NODES))];
-            delta.services.push(ServiceDelta {
-                name,
-                vip: ip(0x0a2c_0001 + visitor),
-                instances,
-                removed: vec![],
-                is_full: false,
-                ports: Vec::new(),
-            });
-        }
+    if snapshot.services.contains_key(&name) {
+        delta.removed_services.push(name)
+    } else {
+        let instances = vec![Arc::new(instance(SERVICES + visitor, (SERVICES + visitor) * NODES))];
+        delta.services.push(ServiceDelta {
+            name,
+            vip: ip(0x0a2c_0001 + visitor),
+            instances,
+            removed: vec![],
+            is_full: false,
+            ports: Vec::new(),
+        });
     }
-    held.apply(delta.clone());
+    snapshot.apply(delta.clone());
     encode(ServerMessage::RoutingDelta(delta))
 }
 
@@ -330,7 +329,7 @@ fn ip(bits: u32) -> IpAddr {
 struct Peers;
 
 impl Peers {
-    fn lay() -> Result<Self> {
+    fn create() -> Result<Self> {
         sh(&format!("ip netns add {PEERS}; mkdir -p {PINS}; ip link set lo up"))?;
         let peers = Self;
         sh(&format!("ip link add up0 type veth peer name up0 netns {PEERS}"))?;
@@ -354,8 +353,8 @@ impl Drop for Peers {
 }
 
 /// Renames the tables as if an older version with another layout had created them. Everything then has
-/// to be written anew, while the old programs continue with the old tables.
-fn age_tables() -> Result<()> {
+/// to be written again, while the old programs continue with the old tables.
+fn mark_tables_outdated() -> Result<()> {
     const TABLES: [&str; 8] =
         ["vips", "policies", "ring_heads", "ring_slots", "backends", "nodes", "blocks", "entry_flows"];
     for node in std::fs::read_dir(PINS)? {
@@ -436,7 +435,7 @@ fn flows(arrived: &dyn Fn() -> u64) -> Result<Vec<UdpSocket>> {
             return Ok(found);
         }
     }
-    bail!("only {} flows find their way", found.len())
+    bail!("only {} flows reach an instance", found.len())
 }
 
 fn sh(line: &str) -> Result<()> {

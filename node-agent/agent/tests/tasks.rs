@@ -12,23 +12,27 @@ mod crashes;
 mod files;
 #[path = "../src/allocs/fixtures.rs"]
 mod fixtures;
-#[path = "tasks/forgetful.rs"]
-mod forgetful;
 #[path = "tasks/full_disk.rs"]
 mod full_disk;
-#[path = "tasks/lives.rs"]
-mod lives;
+#[path = "tasks/lifecycle.rs"]
+mod lifecycle;
+#[path = "tasks/volatile_disk.rs"]
+mod volatile_disk;
 
+use agent::AgentConfig;
+use agent::allocs::cni::Cni;
+use agent::allocs::csi::Csi;
 use agent::allocs::fs::logs::{Extent, Origin, TaskLog, body};
 use agent::allocs::task_files::Sources;
-use agent::allocs::{AllocContext, AllocReports, Allocs, Cores};
+use agent::allocs::{AllocContext, Allocs, Cores};
 use agent::checks::CheckPool;
-use agent::datapath::{AllocNetwork, DataPath, NetworkRequest};
+use agent::cluster::AllocReports;
+use agent::datapath::{AllocNetwork, DataPath, NetError, NetworkRequest};
 use agent::node::data_dir::DataDir;
+use agent::node::fingerprint;
 use agent::node::store::Store;
 use agent::util::api_socket::TaskApi;
 use agent::util::random::Jitter;
-use agent::{AgentConfig, node::fingerprint};
 use drivers::{Directories, Launcher, Phase, RawExec, TaskHandle};
 use futures::future::BoxFuture;
 use model::{
@@ -52,7 +56,7 @@ fn main() -> ExitCode {
     }
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     if let [mode, dir, node] = arguments.as_slice()
-        && mode.starts_with("half")
+        && mode.starts_with(crashes::AGENT)
     {
         crashes::run_agent(mode, Path::new(dir), node.parse().unwrap());
     }
@@ -71,29 +75,32 @@ fn main() -> ExitCode {
 }
 
 const TESTS: &[(&str, Test)] = &[
-    ("a_killed_task_is_reported_within_a_second_and_restarted", a_killed_task_is_reported_and_restarted),
+    ("a_killed_task_is_reported_and_restarted", a_killed_task_is_reported_and_restarted),
     ("tasks_outlive_the_agent_and_are_adopted", tasks_outlive_the_agent_and_are_adopted),
-    ("tasks_follow_their_network_when_it_was_made_anew", tasks_restart_when_their_network_is_recreated),
-    ("an_end_is_written_down_before_its_supervisor_is_let_go", an_exit_is_persisted_before_its_supervisor_is_removed),
-    ("allocations_that_the_servers_left_out_stop", unlisted_allocations_stop),
+    ("tasks_restart_when_their_network_is_recreated", tasks_restart_when_their_network_is_recreated),
+    ("an_exit_is_persisted_before_its_supervisor_is_removed", an_exit_is_persisted_before_its_supervisor_is_removed),
+    ("unlisted_allocations_stop", unlisted_allocations_stop),
     ("output_can_be_read_while_the_task_writes", output_can_be_read_while_the_task_writes),
-    ("batch_work_completes_once_and_fails_by_its_policy", lives::batch_work_completes_once_and_fails_by_its_policy),
-    ("hooks_run_around_the_main_task", lives::hooks_run_around_the_main_task),
-    ("people_restart_signal_and_measure_tasks", lives::operators_restart_signal_and_measure_tasks),
-    ("a_shutdown_leaves_tasks_their_time_and_they_come_back", lives::a_shutdown_stops_tasks_gracefully),
-    ("a_failing_check_restarts_its_task", lives::a_failing_check_restarts_its_task),
-    ("a_task_speaks_for_itself_by_a_ttl_check", lives::a_task_updates_its_ttl_check),
-    ("templates_are_there_at_the_start_and_followed", files::templates_are_rendered_before_the_start_and_on_changes),
+    ("batch_work_completes_once_and_fails_by_its_policy", lifecycle::batch_work_completes_once_and_fails_by_its_policy),
+    ("hooks_run_around_the_main_task", lifecycle::hooks_run_around_the_main_task),
+    ("operators_restart_signal_and_measure_tasks", lifecycle::operators_restart_signal_and_measure_tasks),
+    ("a_shutdown_stops_tasks_gracefully", lifecycle::a_shutdown_stops_tasks_gracefully),
+    ("a_failing_check_restarts_its_task", lifecycle::a_failing_check_restarts_its_task),
+    ("a_task_updates_its_ttl_check", lifecycle::a_task_updates_its_ttl_check),
+    (
+        "templates_are_rendered_before_the_start_and_on_changes",
+        files::templates_are_rendered_before_the_start_and_on_changes,
+    ),
     ("a_program_that_gives_up_root_still_opens_its_files", files::a_program_that_gives_up_root_still_opens_its_files),
     ("a_missing_artifact_fails_its_task_by_name", files::a_missing_artifact_fails_its_task_by_name),
     ("a_wrong_checksum_or_user_fails_the_task_by_name", files::a_wrong_checksum_or_user_fails_the_task_by_name),
-    ("a_script_check_runs_inside_its_task", lives::a_script_check_runs_inside_its_task),
-    ("what_nobody_owns_goes", lives::orphaned_tasks_are_removed),
-    ("an_order_that_got_lost_is_given_again", lives::a_lost_kill_request_is_retried),
-    ("a_port_that_another_program_holds_is_named", lives::a_port_conflict_is_reported),
-    ("without_servers_a_group_stops_when_it_says_so", lives::stop_on_client_after_stops_a_disconnected_group),
-    ("what_takes_too_much_disk_fails_and_says_so", lives::exceeding_the_disk_limit_fails_the_allocation),
-    ("a_full_disk_holds_up_only_what_is_to_start", full_disk::a_full_disk_blocks_only_new_tasks),
+    ("a_script_check_runs_inside_its_task", lifecycle::a_script_check_runs_inside_its_task),
+    ("orphaned_tasks_are_removed", lifecycle::orphaned_tasks_are_removed),
+    ("a_lost_kill_request_is_retried", lifecycle::a_lost_kill_request_is_retried),
+    ("a_port_conflict_is_reported", lifecycle::a_port_conflict_is_reported),
+    ("stop_on_client_after_stops_a_disconnected_group", lifecycle::stop_on_client_after_stops_a_disconnected_group),
+    ("exceeding_the_disk_limit_fails_the_allocation", lifecycle::exceeding_the_disk_limit_fails_the_allocation),
+    ("a_full_disk_blocks_only_new_tasks", full_disk::a_full_disk_blocks_only_new_tasks),
     ("an_agent_killed_again_and_again_leaves_what_is_wanted", crashes::twenty_kills),
     ("an_agent_whose_state_file_loses_power_leaves_what_is_wanted", crashes::twenty_cuts),
 ];
@@ -111,28 +118,28 @@ struct HostOnly {
 }
 
 impl DataPath for HostOnly {
-    fn create_network(&self, _: AllocId, _: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, String>> {
-        Box::pin(async { Err("network mode bridge is not part of this test".to_owned()) })
+    fn create_network(&self, _: AllocId, _: NetworkRequest) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
+        Box::pin(async { Err(NetError::Unsupported) })
     }
 
-    fn create_netns(&self, _: AllocId) -> BoxFuture<'_, Result<AllocNetwork, String>> {
+    fn create_netns(&self, _: AllocId) -> BoxFuture<'_, Result<AllocNetwork, NetError>> {
         let netns = Some(self.netns.clone());
         Box::pin(async { Ok(AllocNetwork { netns, ..AllocNetwork::default() }) })
     }
 
-    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), String>> {
+    fn remove_network(&self, _: AllocId) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn retain_networks(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), String>> {
+    fn retain_networks(&self, _: Vec<AllocId>) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn set_routing(&self, _: RoutingSnapshot) -> BoxFuture<'_, Result<(), String>> {
+    fn set_routing(&self, _: RoutingSnapshot) -> BoxFuture<'_, Result<(), NetError>> {
         Box::pin(async { Ok(()) })
     }
 
-    fn report(&self) -> BoxFuture<'_, Result<RouteReport, String>> {
+    fn report(&self) -> BoxFuture<'_, Result<RouteReport, NetError>> {
         Box::pin(async { Ok(RouteReport::default()) })
     }
 }
@@ -172,8 +179,8 @@ fn alloc_context(data: &DataDir, node: NodeId) -> AllocContext {
         gc: agent::GcLimits { disk_usage_max: 100.0, inode_usage_max: 100.0, ..Default::default() },
         disk_limits: config::DiskLimits::Explicit,
         container_disk_limits: false,
-        csi: agent::Csi::new(data.root(), None),
-        cni: agent::Cni::new(data.root(), agent::CniDirectories::default()),
+        csi: Csi::new(data.root(), None),
+        cni: Cni::new(data.root(), agent::CniDirectories::default()),
         service_mesh: Default::default(),
         task_api: TaskApi::new().0,
         sources: Sources {
@@ -268,7 +275,7 @@ impl TestAgent {
                 .await
                 .map(|reports| Arc::clone(&reports.unwrap()))
         });
-        waited.unwrap_or_else(|_| panic!("{what} did not come about: {:#?}", self.allocs.reports().borrow()))
+        waited.unwrap_or_else(|_| panic!("timed out waiting for {what}: {:#?}", self.allocs.reports().borrow()))
     }
 
     fn wait_one(&self, alloc: &Allocation, what: &str, condition: impl Fn(&AllocUpdate) -> bool) -> AllocUpdate {
@@ -287,7 +294,7 @@ impl TestAgent {
     fn wait_removed(&self, control: &Path) {
         let deadline = Instant::now() + Duration::from_secs(10);
         while control.exists() {
-            assert!(Instant::now() < deadline, "{} is still there", control.display());
+            assert!(Instant::now() < deadline, "{} was not removed", control.display());
             self.sleep(Duration::from_millis(1));
         }
     }
@@ -368,9 +375,9 @@ fn tasks_outlive_the_agent_and_are_adopted(harness: &Harness) {
     assert_eq!(report.client, ClientStatus::Complete);
     agent.wait_removed(&harness.control(&alloc));
     agent.push(3, &[]);
-    agent.wait("forgetting", |reports| reports.is_empty());
+    agent.wait("removal", |reports| reports.is_empty());
     drop(agent);
-    harness.agent().wait("an empty memory", |reports| reports.is_empty());
+    harness.agent().wait("no stored allocations", |reports| reports.is_empty());
 }
 
 /// Simulates `meshctl agent detach`, which makes the next agent create a new network.

@@ -3,7 +3,7 @@
 //! not have restarted. Repeated with a state file that loses unsynced writes each time, as in a power
 //! failure.
 
-use super::{Harness, alloc_context, forgetful};
+use super::{Harness, alloc_context, volatile_disk};
 use agent::allocs::Allocs;
 use agent::node::data_dir::DataDir;
 use agent::node::store::Store;
@@ -21,8 +21,9 @@ use tokio::runtime::Builder;
 use wire::pb;
 use wire::session::ServerMessage;
 
-const AGENT: &str = "half";
-const VOLATILE_AGENT: &str = "half-forgetful";
+/// First arguments with which the test program runs as an agent.
+pub const AGENT: &str = "test-agent";
+const VOLATILE_AGENT: &str = "test-agent-volatile";
 
 const CONVERGE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -73,7 +74,7 @@ pub fn run_agent(mode: &str, dir: &Path, node: NodeId) -> ! {
     let runtime = Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
         let data = DataDir::open(dir).unwrap();
-        let open = if mode == VOLATILE_AGENT { forgetful::open } else { Store::open };
+        let open = if mode == VOLATILE_AGENT { volatile_disk::open } else { Store::open };
         let store = open(&data.state_file()).unwrap();
         let allocs = Allocs::start(alloc_context(&data, node), store).await.unwrap();
         let mut seen = Generation(0);
@@ -148,9 +149,10 @@ impl Servers<'_> {
             self.desired.values().find(|alloc| !steady.contains(&alloc.id) && alloc.desired == DesiredStatus::Run);
         if let Some(id) = going.map(|alloc| alloc.id) {
             // A server that was restored from an older state omits allocations that it does not know.
-            match self.jitter.fraction() < 0.5 {
-                true => drop(self.desired.remove(&id)),
-                false => self.desired.get_mut(&id).unwrap().desired = DesiredStatus::Stop,
+            if self.jitter.fraction() < 0.5 {
+                drop(self.desired.remove(&id))
+            } else {
+                self.desired.get_mut(&id).unwrap().desired = DesiredStatus::Stop
             }
         }
         self.add();

@@ -68,7 +68,7 @@ pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness)
         let events = &update.task_states["server"].events;
         events.iter().any(|event| event.message.starts_with("Missing: ") && event.message.contains("node gone"))
     };
-    agent.wait_one(&alloc, "word of what is missing", waits);
+    agent.wait_one(&alloc, "the event about missing data", waits);
     routes.send_replace(Some(routing(1, &["a"])));
     agent.wait_one(&alloc, "a start", |update| update.client == ClientStatus::Running);
     wait_for_output(harness, &agent, &alloc, "0server\n");
@@ -105,8 +105,8 @@ pub fn templates_are_rendered_before_the_start_and_on_changes(harness: &Harness)
     }
 }
 
-/// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that user,
-/// and nothing is for any other.
+/// Web servers start as root and serve files as another user, whom a prestart task admits. Secrets are not for that
+/// user, and nothing is for any other.
 pub fn a_program_that_gives_up_root_still_opens_its_files(harness: &Harness) {
     // The test's own directory is in the way, which a node's data directory is not.
     std::fs::set_permissions(harness.dir.path(), std::fs::Permissions::from_mode(0o711)).unwrap();
@@ -149,7 +149,7 @@ fn failure(harness: &Harness, agent: &TestAgent, generation: u64, mut alloc: All
     agent.push(generation, std::slice::from_ref(&alloc));
     let update = agent.wait_one(&alloc, "a failure", |update| update.client == ClientStatus::Failed);
     let local = harness.data.alloc(alloc.id).join("server/local");
-    assert_eq!(std::fs::read_dir(local).map_or(0, Iterator::count), 0, "something is left half made");
+    assert_eq!(std::fs::read_dir(local).map_or(0, Iterator::count), 0, "partial files were left");
     update.task_states["server"].events.iter().map(|event| event.message.as_str()).collect::<Vec<_>>().join("\n")
 }
 
@@ -162,13 +162,13 @@ pub fn a_wrong_checksum_or_user_fails_the_task_by_name(harness: &Harness) {
     Arc::make_mut(&mut changed.job).groups[0].tasks[0].artifacts = vec![wanted];
     let events = failure(harness, &agent, 1, changed);
     assert!(
-        events.contains("run.sh") && events.contains("the checksum is") && events.contains("older one"),
+        events.contains("run.sh") && events.contains("checksum mismatch") && events.contains("outdated"),
         "{events}"
     );
     let mut foreign = harness.alloc(2, "exec sleep 600", 1);
     Arc::make_mut(&mut foreign.job).groups[0].tasks[0].user = Some("no-such-user".to_owned());
     let events = failure(harness, &agent, 2, foreign);
-    assert!(events.contains("no-such-user") && events.contains("create it, or give a number"), "{events}");
+    assert!(events.contains("no-such-user") && events.contains("create it, or use a numeric id"), "{events}");
 }
 
 /// The task does not start, and the history says what is missing and what to do.
@@ -178,5 +178,5 @@ pub fn a_missing_artifact_fails_its_task_by_name(harness: &Harness) {
     let missing = vec![artifact("http://127.0.0.1:1/none.tar.gz".to_owned())];
     Arc::make_mut(&mut alloc.job).groups[0].tasks[0].artifacts = missing;
     let events = failure(harness, &agent, 1, alloc);
-    assert!(events.contains("none.tar.gz") && events.contains("cannot be reached"), "{events}");
+    assert!(events.contains("none.tar.gz") && events.contains("failed to connect"), "{events}");
 }

@@ -104,7 +104,7 @@ pub fn a_full_disk_blocks_only_new_tasks(_: &Harness) {
         (!runs(&report)).then_some(report)
     });
     let refused = refused.expect("the disk is full");
-    assert!(reasons(&refused)[0].contains("is full; make room there"), "{refused:#?}");
+    assert!(reasons(&refused)[0].contains("is full; free space there"), "{refused:#?}");
     // Only now, because its end frees space.
     kill(pids[1], Signal::SIGKILL).unwrap();
     agent.wait_one(&mortal, "its end", |update| update.task_states["server"].finished_at.0 > 0);
@@ -112,7 +112,7 @@ pub fn a_full_disk_blocks_only_new_tasks(_: &Harness) {
 
     drop(filler);
     desired.iter().for_each(|alloc| drop(agent.wait_one(alloc, "a start after all", runs)));
-    let again = agent.wait_one(&mortal, "a new life", |update| restarts(update) >= 1);
+    let again = agent.wait_one(&mortal, "a restart", |update| restarts(update) >= 1);
     let events = &again.task_states["server"].events;
     assert!(events.iter().any(|event| event.message.contains("Signal: 9")), "its end was lost: {events:#?}");
     assert_eq!(agent.pid(&harness.control(&steady)), pids[0]);

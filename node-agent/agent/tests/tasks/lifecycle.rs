@@ -147,7 +147,7 @@ pub fn operators_restart_signal_and_measure_tasks(harness: &Harness) {
     let wrong = AllocAction::Signal { task: None, signal: "SIGNOPE".to_owned() };
     assert_eq!(perform(&agent, &alloc, wrong).unwrap_err().status(), StatusCode::BAD_REQUEST);
     let early = perform(&agent, &alloc, AllocAction::CollectGarbage).unwrap_err();
-    assert!(early.text().contains("has not ended"), "{early:?}");
+    assert!(early.text().contains("is not terminal"), "{early:?}");
     agent.push(2, &[Allocation { desired: model::DesiredStatus::Stop, ..alloc.clone() }]);
     agent.wait_one(&alloc, "the end", |update| update.client.is_terminal());
     agent.wait_removed(&harness.control(&alloc));
@@ -188,9 +188,9 @@ pub fn a_task_updates_its_ttl_check(harness: &Harness) {
     };
     assert_eq!(say("web/other").unwrap_err().status(), StatusCode::NOT_FOUND);
     say("web/alive").unwrap();
-    let report = agent.wait_one(&alloc, "its own word", healthy);
+    let report = agent.wait_one(&alloc, "the TTL update", healthy);
     assert_eq!(report.checks["web/alive"].output, "all well");
-    agent.wait_one(&alloc, "silence", |update| update.checks["web/alive"].health == Health::Critical);
+    agent.wait_one(&alloc, "the TTL's expiry", |update| update.checks["web/alive"].health == Health::Critical);
 }
 
 pub fn a_script_check_runs_inside_its_task(harness: &Harness) {
@@ -294,7 +294,7 @@ pub fn exceeding_the_disk_limit_fails_the_allocation(harness: &Harness) {
     let finished = agent.wait_one(&greedy, "the end", |update| update.client.is_terminal());
     assert_eq!(finished.client, ClientStatus::Failed);
     assert!(
-        finished.client_description.contains("asked for 20")
+        finished.client_description.contains("limit of 20 MB")
             && kinds(&finished, "server").contains(&"Disk Resources Exceeded".to_owned()),
         "{finished:#?}"
     );

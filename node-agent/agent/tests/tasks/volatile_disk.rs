@@ -3,13 +3,13 @@
 
 use agent::node::store::{Store, StoreError};
 use agent::util::random::Jitter;
+use parking_lot::{Mutex, MutexGuard};
 use redb::{Builder, StorageBackend};
 use std::fs::File;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard};
 
 #[derive(Debug)]
 struct Disk {
@@ -42,7 +42,7 @@ impl Disk {
     }
 
     fn cache(&self) -> MutexGuard<'_, Cache> {
-        self.cache.lock().unwrap()
+        self.cache.lock()
     }
 }
 
