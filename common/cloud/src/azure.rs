@@ -1,4 +1,4 @@
-//! Machines of Azure whose network interfaces have a tag, or that belong to a scale set.
+//! Azure: discovery of virtual machines by the tag of a network interface, or by scale set.
 
 use crate::http::{ApiRequest, query};
 use crate::{CloudError, PAGES_MAX, Variables};
@@ -10,7 +10,7 @@ const METADATA: &str = "http://169.254.169.254";
 const API: &str = "https://management.azure.com";
 const LOGIN: &str = "https://login.microsoftonline.com";
 
-/// Asks the metadata service about this machine.
+/// Queries the instance metadata service.
 pub(crate) async fn metadata(path: &str, variables: &Variables) -> Result<Value, CloudError> {
     let base = variables.get("AZURE_POD_IDENTITY_AUTHORITY_HOST").map_or(METADATA, |base| base.trim_end_matches('/'));
     ApiRequest::get(format!("{base}/metadata/{path}")).header("metadata", "true").json().await
@@ -68,7 +68,7 @@ fn addresses(page: &Value, tag: Option<(&str, &str)>) -> Vec<IpAddr> {
     configurations.filter_map(|one| one["properties"]["privateIPAddress"].as_str()?.parse().ok()).collect()
 }
 
-/// What the query says, or else the environment.
+/// A value from the query, or else from the environment.
 fn setting(selector: &CloudQuery, variables: &Variables, key: &str) -> Option<String> {
     let variable = match key {
         "secret_access_key" => "ARM_CLIENT_SECRET".to_owned(),
@@ -102,13 +102,14 @@ async fn token(selector: &CloudQuery, variables: &Variables, endpoint: &str) -> 
             fields.extend(client.as_deref().map(|client| ("client_id", client)));
             let path = format!("identity/oauth2/token?{}", query(fields.into_iter()));
             metadata(&path, variables).await.map_err(|error| {
-                let hint = "give this machine an identity, or set tenant_id, client_id and secret_access_key";
+                let hint =
+                    "assign a managed identity to this machine, or set tenant_id, client_id and secret_access_key";
                 CloudError::Config(format!("{error}; {hint}"))
             })?
         }
     };
     let token = response["access_token"].as_str().map(str::to_owned);
-    token.ok_or_else(|| CloudError::Config("Azure gives no token".to_owned()))
+    token.ok_or_else(|| CloudError::Config("Azure returned no access token".to_owned()))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! How long the result of a cloud query is reused before the cloud is asked again.
+//! How long the result of a cloud query is reused before the query is repeated.
 
 use std::time::Duration;
 

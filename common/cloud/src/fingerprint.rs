@@ -42,7 +42,7 @@ impl Cloud {
         }
     }
 
-    /// Asks the metadata service, which has the same address for all three providers.
+    /// Queries the metadata service, which has the same address for all three providers.
     pub async fn attributes(self) -> Result<Attributes, CloudError> {
         let variables = crate::environment();
         match self {

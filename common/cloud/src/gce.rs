@@ -1,4 +1,4 @@
-//! Machines of Google Compute Engine with a network tag or a label, and tokens of service accounts.
+//! Google Compute Engine: discovery of instances by network tag or label, and tokens of service accounts.
 
 use crate::http::{ApiRequest, query};
 use crate::{CloudError, PAGES_MAX, Variables};
@@ -20,7 +20,7 @@ const SCOPE: &str = "https://www.googleapis.com/auth/compute.readonly";
 pub(crate) const STORAGE_SCOPE: &str = "https://www.googleapis.com/auth/devstorage.read_only";
 const PERMISSION: &str = "compute.instances.list, and the scope compute-ro,";
 
-/// Asks the metadata service about this machine and its project.
+/// Queries the metadata service about this instance or its project.
 pub(crate) async fn metadata(path: &str, variables: &Variables) -> Result<String, CloudError> {
     let host = variables.get("GCE_METADATA_HOST").map_or(METADATA, String::as_str);
     let request = ApiRequest::get(format!("http://{host}/computeMetadata/v1/{path}"));
@@ -33,7 +33,8 @@ pub async fn discover(selector: &CloudQuery, variables: &Variables) -> Result<Ve
         None => metadata("project/project-id", variables).await?,
     };
     let zones = Regex::new(&format!("^(?:{})$", selector.get("zone_pattern").unwrap_or(".*")));
-    let zones = zones.map_err(|_| CloudError::Config("zone_pattern is not a regular expression".to_owned()))?;
+    let zones =
+        zones.map_err(|_| CloudError::Config("invalid zone_pattern: expected a regular expression".to_owned()))?;
     let token = token(selector.get("credentials_file"), SCOPE, variables).await?;
     let endpoint = selector.get("endpoint").unwrap_or(API).trim_end_matches('/');
     let (mut found, mut next) = (Vec::new(), String::new());
@@ -53,7 +54,7 @@ pub async fn discover(selector: &CloudQuery, variables: &Variables) -> Result<Ve
     Ok(found)
 }
 
-/// The first address of each running machine that has the query's tag and label, in zones that fit.
+/// The first address of each running machine that has the query's tag and label, in matching zones.
 fn matching(page: &Value, selector: &CloudQuery, zones: &Regex) -> Vec<IpAddr> {
     let zones = page["items"]
         .as_object()
@@ -76,12 +77,13 @@ pub(crate) async fn token(file: Option<&str>, scope: &str, variables: &Variables
     let named = variables.get("GOOGLE_APPLICATION_CREDENTIALS").filter(|file| !file.is_empty());
     let response = match file.or(named.map(String::as_str)) {
         Some(file) => {
-            let invalid = |reason: String| CloudError::Config(format!("{file}: {reason}"));
+            let invalid =
+                |reason: String| CloudError::Config(format!("failed to load credentials from {file}: {reason}"));
             let text = std::fs::File::open(file).and_then(usertext::encoding::read);
             let text = text.map_err(|error| invalid(error.to_string()))?;
             let account: Value = serde_json::from_str(&text).map_err(|error| invalid(error.to_string()))?;
-            let assertion =
-                signed_assertion(&account, scope, OffsetDateTime::now_utc().unix_timestamp()).map_err(invalid)?;
+            let assertion = signed_assertion(&account, scope, OffsetDateTime::now_utc().unix_timestamp())
+                .map_err(|error| invalid(error.to_string()))?;
             let kind = "urn:ietf:params:oauth:grant-type:jwt-bearer";
             let url = account["token_uri"].as_str().unwrap_or("https://oauth2.googleapis.com/token");
             ApiRequest::post(url, &[("grant_type", kind), ("assertion", &assertion)]).json().await?
@@ -89,25 +91,39 @@ pub(crate) async fn token(file: Option<&str>, scope: &str, variables: &Variables
         None => {
             let text = metadata("instance/service-accounts/default/token", variables).await;
             let text = text.map_err(|error| {
-                CloudError::Config(format!("{error}; give this machine a service account, or set credentials_file"))
+                CloudError::Config(format!(
+                    "{error}; attach a service account to this instance, or set credentials_file"
+                ))
             })?;
             serde_json::from_str(&text).unwrap_or_default()
         }
     };
     let token = response["access_token"].as_str().map(str::to_owned);
-    token.ok_or_else(|| CloudError::Config("Google gives the service account no token".to_owned()))
+    token.ok_or_else(|| CloudError::Config("Google returned no access token for the service account".to_owned()))
 }
 
-/// What a service account signs to get a token (RFC 7523).
-fn signed_assertion(account: &Value, scope: &str, now: i64) -> Result<String, String> {
+#[derive(Debug, thiserror::Error)]
+enum ServiceAccountError {
+    #[error("not a service account key: it has no `{0}`")]
+    MissingField(&'static str),
+    #[error("invalid private key: {0}")]
+    Pem(rustls::pki_types::pem::Error),
+    #[error("invalid private key: {0}")]
+    Key(ring::error::KeyRejected),
+    #[error("failed to sign with the private key")]
+    Sign,
+}
+
+/// The JWT that a service account exchanges for an access token (RFC 7523).
+fn signed_assertion(account: &Value, scope: &str, now: i64) -> Result<String, ServiceAccountError> {
     const VALID_S: i64 = 600;
-    let of = |name: &str| account[name].as_str().ok_or(format!("is no key of a service account: it has no `{name}`"));
-    let key = PrivatePkcs8KeyDer::from_pem_slice(of("private_key")?.as_bytes()).map_err(|error| error.to_string())?;
-    let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).map_err(|error| format!("its key: {error}"))?;
+    let field = |name: &'static str| account[name].as_str().ok_or(ServiceAccountError::MissingField(name));
+    let key = PrivatePkcs8KeyDer::from_pem_slice(field("private_key")?.as_bytes()).map_err(ServiceAccountError::Pem)?;
+    let key = RsaKeyPair::from_pkcs8(key.secret_pkcs8_der()).map_err(ServiceAccountError::Key)?;
     let claims = json!({
-        "iss": of("client_email")?,
+        "iss": field("client_email")?,
         "scope": scope,
-        "aud": of("token_uri")?,
+        "aud": field("token_uri")?,
         "iat": now,
         "exp": now + VALID_S,
     });
@@ -115,7 +131,7 @@ fn signed_assertion(account: &Value, scope: &str, now: i64) -> Result<String, St
     let signed = parts.join(".");
     let mut signature = vec![0; key.public().modulus_len()];
     let result = key.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), signed.as_bytes(), &mut signature);
-    result.map_err(|_| "its key cannot sign".to_owned())?;
+    result.map_err(|_| ServiceAccountError::Sign)?;
     Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
 }
 
@@ -141,7 +157,8 @@ mod tests {
 
     #[test]
     fn other_files_are_no_service_account() {
-        let error = signed_assertion(&json!({ "type": "authorized_user" }), SCOPE, 0).expect_err("refused");
+        let error =
+            signed_assertion(&json!({ "type": "authorized_user" }), SCOPE, 0).expect_err("rejected").to_string();
         assert!(error.contains("it has no `private_key`"), "{error}");
     }
 

@@ -1,8 +1,8 @@
-//! Clients for the APIs of clouds: where the servers are and what this machine is; for AWS also secrets, objects in S3
-//! and the lifecycle of an instance.
+//! Clients for cloud APIs: server discovery and node attributes; for AWS also Secrets Manager, S3 and Auto Scaling
+//! lifecycle hooks.
 //!
 //! ```text
-//!  "s1.example:4647" ──────────────────────name servers──► addresses
+//!  "s1.example:4647" ───────────────────────────────DNS──► addresses
 //!  "provider=aws tag_key=…" ──► credentials ──► the cloud's API ──► addresses of machines
 //! ```
 
@@ -12,7 +12,6 @@ mod backoff;
 mod fingerprint;
 mod gce;
 mod http;
-mod proxy;
 
 pub use aws::autoscaling::{Instance, Notices};
 pub use aws::client::AwsClient;
@@ -20,52 +19,50 @@ pub use aws::s3::{Bucket, Upload};
 pub use aws::secrets_manager::Secret;
 pub use aws::sigv4::AwsCredentials;
 pub use fingerprint::Cloud;
-pub use http::{connect, send};
-pub use proxy::{Proxies, basic_authorization};
 
 use config::{CloudQuery, Provider};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{self, Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-/// Servers' RPC, where a query names no port.
+/// The servers' RPC port, for queries that name none.
 const RPC_PORT: u16 = 4647;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most pages of an answer that are read.
+/// Maximum number of pages that are read from a paginated API.
 const PAGES_MAX: usize = 100;
 
 /// Why a call to a cloud failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CloudError {
-    #[error("{host} cannot be asked: {reason}")]
+    #[error("request to {host} failed: {reason}")]
     Unreachable { host: String, reason: String },
-    #[error("{host} answers {status}: {reason}")]
+    #[error("{host} returned status {status}: {reason}")]
     Status { host: String, status: u16, reason: String },
-    #[error("{refusal}; allow {permission} to who asks")]
-    Denied { refusal: Box<CloudError>, permission: &'static str },
-    /// What the operator has to change.
+    #[error("{response}; grant {permission} to the caller")]
+    Denied { response: Box<CloudError>, permission: &'static str },
+    /// A problem with the configuration or the credentials, and what to change.
     #[error("{0}")]
     Config(String),
 }
 
 impl CloudError {
-    /// Names the permission that is missing if that is why the request was refused.
+    /// Names the missing permission if that is why the request failed.
     fn with_permission_hint(self, permission: &'static str) -> Self {
-        // AWS's JSON APIs say so with status 400.
+        // AWS's JSON APIs report it with status 400.
         let is_denied = matches!(self, Self::Status { status: 401 | 403, .. }) || self.mentions("AccessDenied");
-        if is_denied && !self.is_throttling() { Self::Denied { refusal: Box::new(self), permission } } else { self }
+        if is_denied && !self.is_throttling() { Self::Denied { response: Box::new(self), permission } } else { self }
     }
 
-    /// Whether this is a refusal with this code or text.
+    /// Whether this is an error response with this code or text.
     fn mentions(&self, text: &str) -> bool {
         matches!(self, Self::Status { reason, .. } if reason.contains(text))
     }
 
-    /// Whether the cloud is overloaded or limits our rate. Amazon may say so with status 400, and Google with 403.
+    /// Whether the cloud is overloaded or limits our rate. AWS may report that with status 400, and Google with 403.
     fn is_throttling(&self) -> bool {
         const SIGNS: [&str; 4] = ["RequestLimitExceeded", "Throttling", "Rate Limit Exceeded", "Quota exceeded"];
         matches!(self, Self::Status { status, reason, .. }
@@ -73,7 +70,7 @@ impl CloudError {
     }
 }
 
-/// Environment variables, in which clouds hand out credentials.
+/// Environment variables, through which clouds provide credentials.
 type Variables = BTreeMap<String, String>;
 
 struct CachedResult {
@@ -91,28 +88,31 @@ impl CachedResult {
     }
 }
 
-/// The last answers, by query. Who asks a cloud holds the lock of that query only. There are as many queries as this
-/// process's configuration has.
-static CACHE: sync::Mutex<BTreeMap<String, Arc<Mutex<Option<CachedResult>>>>> = sync::Mutex::new(BTreeMap::new());
+/// The latest result of each query. A request to a cloud holds the lock of its own query only. The configuration bounds
+/// the number of queries.
+static CACHE: parking_lot::Mutex<BTreeMap<String, Arc<Mutex<Option<CachedResult>>>>> =
+    parking_lot::Mutex::new(BTreeMap::new());
 
-/// Finds the addresses of `host:port`, or of the machines that a [`CloudQuery`] asks for.
+/// Finds the addresses of `host:port`, or of the machines that match a [`CloudQuery`].
 pub async fn resolve(target: &str) -> io::Result<Vec<SocketAddr>> {
     if !CloudQuery::is_query(target) {
         return Ok(tokio::net::lookup_host(target).await?.collect());
     }
     let query = CloudQuery::parse(target).map_err(io::Error::other)?;
-    let last = Arc::clone(CACHE.lock().unwrap_or_else(PoisonError::into_inner).entry(target.to_owned()).or_default());
+    let last = Arc::clone(CACHE.lock().entry(target.to_owned()).or_default());
     let mut last = last.lock().await;
     if let Some(cached) = last.as_ref().filter(|cached| Instant::now() < cached.expires) {
         return cached.found.clone().map_err(io::Error::other);
     }
     let result = timeout(DISCOVERY_TIMEOUT, discover(&query, &environment())).await;
-    let found = result.unwrap_or_else(|_| Err(CloudError::Config(format!("no answer within {DISCOVERY_TIMEOUT:?}"))));
+    let found = result.unwrap_or_else(|_| {
+        Err(CloudError::Config(format!("cloud discovery timed out after {} s", DISCOVERY_TIMEOUT.as_secs())))
+    });
     *last = Some(CachedResult::new(found.clone(), last.as_ref(), Instant::now()));
     found.map_err(io::Error::other)
 }
 
-/// This machine's own credentials for AWS, found as Amazon's programs find them, for what needs the permission.
+/// This machine's AWS credentials, from the default provider chain. Errors name the `permission` that they need.
 pub async fn aws_credentials(region: String, permission: &str) -> Result<AwsCredentials, CloudError> {
     aws::default_credentials(&environment(), region, permission).await
 }
@@ -122,11 +122,12 @@ pub async fn google_storage_token() -> Result<String, CloudError> {
     gce::token(None, gce::STORAGE_SCOPE, &environment()).await
 }
 
-/// A place as logs may show it: without secrets.
+/// An address or cloud query without its secrets, for logs.
 pub fn redact(target: &str) -> String {
-    match CloudQuery::is_query(target) {
-        true => CloudQuery::parse(target).map_or_else(|reason| reason, |query| query.to_string()),
-        false => target.to_owned(),
+    if CloudQuery::is_query(target) {
+        CloudQuery::parse(target).map_or_else(|error| error.to_string(), |query| query.to_string())
+    } else {
+        target.to_owned()
     }
 }
 
@@ -146,7 +147,9 @@ async fn discover(query: &CloudQuery, variables: &Variables) -> Result<Vec<Socke
         Provider::Azure => azure::discover(query, variables).await,
     }?;
     if found.is_empty() {
-        return Err(CloudError::Config("no running machine fits; look at the tags, and at the region".to_owned()));
+        return Err(CloudError::Config(
+            "no running instance matches the query; check the tags and the region".to_owned(),
+        ));
     }
     found.sort_unstable();
     found.dedup();

@@ -1,4 +1,4 @@
-//! Asks the clouds' interfaces as a local server plays them.
+//! Discovery against a local server that mocks the cloud APIs.
 
 use super::*;
 use std::sync::{Arc, Mutex as StdMutex};
@@ -10,7 +10,7 @@ const INSTANCES: &str = "<DescribeInstancesResponse><reservationSet><item><insta
     </instancesSet></item></reservationSet></DescribeInstancesResponse>";
 const KEYS: &str = r#"{"Code":"Success","AccessKeyId":"AKID","SecretAccessKey":"s","Token":"t0"}"#;
 
-/// Answers a request, given in lower case with its body.
+/// Responds to a request, given in lower case with its body.
 fn respond(request: &str) -> (u16, &'static str) {
     let has = |part: &str| request.contains(part);
     let path = request.split(' ').nth(1).unwrap_or_default();
@@ -55,7 +55,7 @@ fn respond(request: &str) -> (u16, &'static str) {
             200,
             r#"{"value":[{"tags":{"role":"mesh"},"properties":{"ipConfigurations":[{"properties":{"privateIPAddress":"10.0.0.4"}}]}}]}"#,
         ),
-        _ => (400, "not as the cloud wants it"),
+        _ => (400, "unexpected request"),
     }
 }
 
@@ -87,7 +87,7 @@ async fn start() -> (String, Arc<StdMutex<Vec<String>>>) {
 }
 
 async fn discover_with(query: &str, variables: &[(&str, &str)]) -> Result<Vec<String>, String> {
-    // Whoever runs the tests may have keys at home.
+    // The real home directory may have credentials.
     let variables = [("HOME", "/none")].iter().chain(variables);
     let variables = variables.map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
     let found = discover(&CloudQuery::parse(query).unwrap(), &variables).await;
@@ -140,8 +140,9 @@ async fn a_missing_permission_is_named() {
         "provider=aws tag_key=a tag_value=b region=r access_key_id=denied secret_access_key=s endpoint=http://{address}"
     );
     let error = discover_with(&query, &[]).await.expect_err("refused");
-    let expected =
-        format!("{address} answers 403: UnauthorizedOperation: You may not; allow ec2:DescribeInstances to who asks");
+    let expected = format!(
+        "{address} returned status 403: UnauthorizedOperation: You may not; grant ec2:DescribeInstances to the caller"
+    );
     assert_eq!(error, expected);
 }
 
@@ -207,32 +208,4 @@ async fn throttling_backs_off_until_a_request_succeeds() {
     }
     let google = CloudError::Status { host: "h".into(), status: 403, reason: "Rate Limit Exceeded".into() };
     assert!(google.with_permission_hint("a permission").is_throttling());
-}
-
-#[tokio::test]
-async fn a_tunnel_is_requested_from_the_proxy() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let proxies = Proxies { https: format!("http://me:pw@{}", listener.local_addr().unwrap()), ..Proxies::default() };
-    let proxy = async |response: &str| {
-        let (mut head, mut stream) = (String::new(), BufReader::new(listener.accept().await.unwrap().0));
-        while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).await.unwrap() > 0 {}
-        stream.write_all(response.as_bytes()).await.unwrap();
-        head
-    };
-    let open = || connect(&proxies, true, "target.invalid", 443);
-    let (stream, head) = tokio::join!(open(), proxy("HTTP/1.1 200 OK\r\n\r\nfrom the target"));
-    assert!(head.starts_with("CONNECT target.invalid:443 ") && head.contains(": Basic bWU6cHc=\r\n"), "{head}");
-    let mut text = String::new();
-    stream.unwrap().read_to_string(&mut text).await.unwrap();
-    assert_eq!(text, "from the target");
-    let (refused, _) = tokio::join!(open(), proxy("HTTP/1.1 407 No\r\n\r\n"));
-    assert!(refused.unwrap_err().contains("status 407"));
-}
-
-#[test]
-fn an_invalid_port_or_scheme_is_not_replaced_by_a_default() {
-    let target = |url: &str| http::host_and_port(&url.parse().unwrap());
-    assert_eq!(target("https://me:pw@[::1]/x"), Ok(("::1".to_owned(), 443)));
-    assert_eq!(target("http://h:81"), Ok(("h".to_owned(), 81)));
-    assert!(target("http://h:99999/").is_err() && target("ftp://h/").is_err());
 }

@@ -1,1 +1,30 @@
-//! The HTTP client.
+//! The HTTP/1.1 client of the CLI, health checks, Vault, artifacts and the cloud APIs: a thin layer over hyper.
+//!
+//! ```text
+//!  connect ──────► handshake ──► exchange ──► read_body
+//!  TCP, proxy      TLS           one request
+//!  └──────── open ───────┘
+//!  └──────────────── send ──────────────┘          blocking::Client: the same for code without a runtime
+//! ```
+//!
+//! Each request has a connection of its own. The asynchronous functions do not follow redirects, because their callers
+//! differ in which credentials another host may get.
+
+pub mod blocking;
+mod error;
+mod proxy;
+mod request;
+#[cfg(test)]
+mod tests;
+mod transport;
+
+pub use error::Error;
+pub use hyper::body::Incoming;
+pub use hyper::{Method, Request, Response, StatusCode, Uri, header};
+pub use proxy::{Proxies, basic_authorization};
+pub use request::{RESPONSE_TIMEOUT, exchange, read_body, send, send_with_timeout};
+pub use rustls::pki_types::ServerName;
+pub use transport::{Io, Tls, connect, handshake, open};
+
+/// The value of `User-Agent`.
+pub const USER_AGENT: &str = concat!("meshctl/", env!("CARGO_PKG_VERSION"));

@@ -15,8 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Less than the shortest timeout that a hook can have, which is 30 s.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the launch hook is tried while the group does not wait for it. It may not wait yet; more often, this process
-/// was restarted and the hook is long completed.
+/// How often the launch hook is tried while the group does not wait for it. It may not be waiting yet; more often, this
+/// process was restarted and the hook was completed long ago.
 const LAUNCH_TRIES: usize = 6;
 const COMPLETE: (&str, &str) = ("CompleteLifecycleAction", "autoscaling:CompleteLifecycleAction");
 const HEARTBEAT: (&str, &str) = ("RecordLifecycleActionHeartbeat", "autoscaling:RecordLifecycleActionHeartbeat");
@@ -30,7 +30,7 @@ pub struct Instance {
     spot_notices: bool,
 }
 
-/// What the metadata service says about the end of this instance.
+/// Termination notices from the metadata service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Notices {
     /// The Auto Scaling group terminates it.
@@ -40,7 +40,7 @@ pub struct Notices {
 }
 
 impl Instance {
-    /// Only the hooks and notices that the settings name are used; without any, nobody is contacted.
+    /// Only the hooks and notices that the settings name are used; without any, no requests are sent.
     pub fn new(client: &AwsClient, settings: &config::Aws) -> Self {
         Self {
             client: client.clone(),
@@ -79,7 +79,7 @@ impl Instance {
         }
     }
 
-    /// Tells the group that this instance is in service.
+    /// Reports to the group that this instance is in service.
     pub async fn complete_launch(&self) {
         let Some(hook) = &self.launch_hook else { return };
         let mut tries = 0;

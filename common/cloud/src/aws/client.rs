@@ -63,7 +63,7 @@ impl Service {
     }
 }
 
-/// A client for this machine's own credentials. Creating it contacts nobody.
+/// A client that uses this machine's credentials. Creating it sends no request.
 #[derive(Clone)]
 pub struct AwsClient {
     pub(crate) variables: Arc<Variables>,

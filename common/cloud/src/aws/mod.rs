@@ -1,4 +1,4 @@
-//! Machines of EC2 with a tag. Credentials and region are found as Amazon's own programs find them.
+//! AWS: discovery of EC2 instances by tag. Credentials and region are found as the AWS SDKs find them.
 
 pub(crate) mod autoscaling;
 pub(crate) mod client;
@@ -19,11 +19,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 const METADATA: &str = "http://169.254.169.254";
-/// Where containers of ECS get their credentials.
+/// Where ECS containers get their credentials.
 const ECS_CREDENTIALS: &str = "http://169.254.170.2";
 const PERMISSION: &str = "ec2:DescribeInstances";
 
-/// The session token that the metadata service wants with each question (IMDSv2).
+/// A session with the instance metadata service (IMDSv2).
 pub(crate) struct Metadata {
     base: String,
     token: String,
@@ -52,7 +52,7 @@ impl Metadata {
 pub async fn discover(selector: &CloudQuery, variables: &Variables) -> Result<Vec<IpAddr>, CloudError> {
     let region = match selector.get("region") {
         Some(region) => region.to_owned(),
-        None => default_region(variables, "give region=…").await?,
+        None => default_region(variables, "set region=… in the query").await?,
     };
     let credentials = query_credentials(selector, variables, region).await?;
     let endpoint =
@@ -63,9 +63,9 @@ pub async fn discover(selector: &CloudQuery, variables: &Variables) -> Result<Ve
         let text = describe(&endpoint, &credentials, selector, next.as_deref())
             .await
             .map_err(|error| error.with_permission_hint(PERMISSION))?;
-        let page = Page::read_token_file(&text, kind).map_err(|error| CloudError::Unreachable {
+        let page = Page::parse(&text, kind).map_err(|error| CloudError::Unreachable {
             host: endpoint.clone(),
-            reason: format!("its answer is no XML: {error}"),
+            reason: format!("invalid XML in the response: {error}"),
         })?;
         found.extend(page.addresses);
         next = page.next;
@@ -116,8 +116,12 @@ pub(crate) async fn default_region(variables: &Variables, remedy: &str) -> Resul
         return Ok(region.to_owned());
     }
     let found = async { Metadata::open(variables).await?.get("placement/region").await };
-    let unknown = |reason: String| CloudError::Config(format!("the region is not known; {remedy} ({reason})"));
-    found.await.map_err(|error| unknown(error.to_string()))?.ok_or_else(|| unknown("this machine has none".to_owned()))
+    let unknown =
+        |reason: String| CloudError::Config(format!("failed to determine the AWS region; {remedy} ({reason})"));
+    found
+        .await
+        .map_err(|error| unknown(error.to_string()))?
+        .ok_or_else(|| unknown("the metadata service has none".to_owned()))
 }
 
 /// The credentials in the query, or this machine's own.
@@ -133,8 +137,8 @@ async fn query_credentials(
     default_credentials(variables, region, PERMISSION).await
 }
 
-/// Looks for credentials in the environment, for a web identity, in a file, for a container, and for the machine.
-/// Advice names the permission that they need.
+/// The default provider chain: environment, web identity, profile, container, instance. Errors name the `permission`
+/// that the credentials need.
 pub async fn default_credentials(
     variables: &Variables,
     region: String,
@@ -181,7 +185,7 @@ async fn from_container(variables: &Variables, region: &str) -> Result<Option<Aw
 
 fn read_token_file(file: &str) -> Result<String, CloudError> {
     let text = std::fs::read_to_string(file).map(|text| text.trim().to_owned());
-    text.map_err(|error| CloudError::Config(format!("{file} cannot be read: {error}")))
+    text.map_err(|error| CloudError::Config(format!("failed to read {file}: {error}")))
 }
 
 async fn from_profile(chain: Chain, variables: &Variables, region: String) -> Result<AwsCredentials, CloudError> {
@@ -232,30 +236,30 @@ fn parse_sts_credentials(text: &str, endpoint: &str, region: String) -> Result<A
     let credentials = of("AccessKeyId").zip(of("SecretAccessKey"));
     let credentials =
         credentials.map(|(key, secret)| AwsCredentials { key, secret, token: of("SessionToken"), region });
-    let reason = "its answer has no keys".to_owned();
+    let reason = "the response has no credentials".to_owned();
     credentials.ok_or_else(|| CloudError::Unreachable { host: endpoint.to_owned(), reason })
 }
 
 async fn from_instance(variables: &Variables, region: String, permission: &str) -> Result<AwsCredentials, CloudError> {
     const ROLES: &str = "iam/security-credentials/";
     let none = |reason: &str| {
-        CloudError::Config(format!("{reason}; give this machine a role that allows {permission}, or set an access key"))
+        CloudError::Config(format!("{reason}; attach an IAM role that allows {permission}, or set an access key"))
     };
     let metadata = Metadata::open(variables).await.map_err(|error| none(&format!("no credentials: {error}")))?;
     let role = metadata.get(ROLES).await?.unwrap_or_default();
-    let role = role.lines().next().ok_or_else(|| none("this machine has no role"))?;
+    let role = role.lines().next().ok_or_else(|| none("this instance has no IAM role"))?;
     let text = metadata.get(&format!("{ROLES}{role}")).await?.unwrap_or_default();
     parse_role_credentials(&serde_json::from_str(&text).unwrap_or_default(), region)
 }
 
-/// The keys that Amazon gives to machines and containers.
+/// Parses the credentials of an instance's or a container's role.
 fn parse_role_credentials(response: &Value, region: String) -> Result<AwsCredentials, CloudError> {
     let of = |name: &str| response[name].as_str().map(str::to_owned);
     let credentials = of("AccessKeyId").zip(of("SecretAccessKey"));
     let credentials = credentials.map(|(key, secret)| AwsCredentials { key, secret, token: of("Token"), region });
     credentials.ok_or_else(|| {
-        let reason = of("Message").or_else(|| of("Code")).unwrap_or_else(|| "nothing more is said".to_owned());
-        CloudError::Config(format!("Amazon has no credentials for this machine's role: {reason}"))
+        let reason = of("Message").or_else(|| of("Code")).unwrap_or_else(|| "no reason given".to_owned());
+        CloudError::Config(format!("failed to get credentials for the IAM role: {reason}"))
     })
 }
 
@@ -270,8 +274,8 @@ struct Page {
 }
 
 impl Page {
-    /// Reads a page of machines, and takes their addresses of a kind.
-    fn read_token_file(text: &str, kind: &str) -> Result<Self, roxmltree::Error> {
+    /// Parses a page of instances, and takes their addresses of one type.
+    fn parse(text: &str, kind: &str) -> Result<Self, roxmltree::Error> {
         let document = Document::parse(text)?;
         let sets = document.descendants().filter(|node| has_tag(node, "instancesSet"));
         let instances = sets.flat_map(|set| set.children().filter(|node| has_tag(node, "item")));
@@ -312,10 +316,10 @@ mod tests {
             ("public_v4", &["203.0.113.1"]),
             ("public_v6", &["2001:db8::1"]),
         ] {
-            let page = Page::read_token_file(text, kind).expect("a page");
+            let page = Page::parse(text, kind).expect("a page");
             assert_eq!(page.addresses, expected.iter().map(|text| text.parse().unwrap()).collect::<Vec<IpAddr>>());
             assert_eq!(page.next.as_deref(), Some("more"));
         }
-        assert!(Page::read_token_file("<html>", "private_v4").is_err());
+        assert!(Page::parse("<html>", "private_v4").is_err());
     }
 }

@@ -79,7 +79,7 @@ impl Profiles {
         while roles.len() <= ROLES_MAX {
             let invalid = |problem: &str| CloudError::Config(format!("profile [{name}] in {} {problem}", self.files));
             let settings = self.by_name.get(name).ok_or_else(|| invalid("does not exist"))?;
-            let source = match step(settings, roles.is_empty()).map_err(|problem| invalid(&problem))? {
+            let source = match step(settings, roles.is_empty()).map_err(|error| invalid(&error.to_string()))? {
                 Step::Nothing if roles.is_empty() => return Ok(None),
                 Step::Nothing => return Err(invalid("has no credentials, but is named as source_profile")),
                 Step::Done(source, role) => {
@@ -100,6 +100,20 @@ impl Profiles {
     }
 }
 
+/// What is wrong with a profile, as a predicate that follows its name.
+#[derive(Debug, thiserror::Error)]
+enum ProfileError {
+    #[error("needs both aws_access_key_id and aws_secret_access_key")]
+    IncompleteKeys,
+    #[error("uses {0}, which is not supported; select another profile with AWS_PROFILE")]
+    Unsupported(&'static str),
+    #[error(
+        "has role_arn and needs either source_profile or credential_source = Environment, EcsContainer or \
+         Ec2InstanceMetadata"
+    )]
+    NoSource,
+}
+
 enum Step<'a> {
     Nothing,
     Done(Source, Option<Role>),
@@ -108,7 +122,7 @@ enum Step<'a> {
 }
 
 /// Interprets one profile. In a source profile keys come before a role, so that a profile can be its own source.
-fn step(settings: &Settings, is_selected: bool) -> Result<Step<'_>, String> {
+fn step(settings: &Settings, is_selected: bool) -> Result<Step<'_>, ProfileError> {
     let get = |name: &str| settings.get(name).cloned();
     let role = get("role_arn").map(|arn| Role {
         arn,
@@ -119,13 +133,11 @@ fn step(settings: &Settings, is_selected: bool) -> Result<Step<'_>, String> {
         (Some(key), Some(secret)) if role.is_none() || !is_selected => {
             return Ok(Step::Done(Source::Keys { key, secret, token: get("aws_session_token") }, None));
         }
-        (Some(_), None) | (None, Some(_)) => {
-            return Err("needs both aws_access_key_id and aws_secret_access_key".to_owned());
-        }
+        (Some(_), None) | (None, Some(_)) => return Err(ProfileError::IncompleteKeys),
         _ => {}
     }
-    if let Some(name) = UNSUPPORTED.iter().find(|name| settings.contains_key(**name)) {
-        return Err(format!("uses {name}, which is not supported; select another profile with AWS_PROFILE"));
+    if let Some(name) = UNSUPPORTED.into_iter().find(|name| settings.contains_key(*name)) {
+        return Err(ProfileError::Unsupported(name));
     }
     let Some(role) = role else { return Ok(Step::Nothing) };
     if let Some(token_file) = get("web_identity_token_file") {
@@ -136,10 +148,7 @@ fn step(settings: &Settings, is_selected: bool) -> Result<Step<'_>, String> {
         (None, Some("Environment")) => Source::Environment,
         (None, Some("EcsContainer")) => Source::Container,
         (None, Some("Ec2InstanceMetadata")) => Source::Instance,
-        _ => {
-            let sources = "credential_source = Environment, EcsContainer or Ec2InstanceMetadata";
-            return Err(format!("has role_arn and needs either source_profile or {sources}"));
-        }
+        _ => return Err(ProfileError::NoSource),
     };
     Ok(Step::Done(source, Some(role)))
 }

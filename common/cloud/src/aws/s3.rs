@@ -13,7 +13,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// The most that S3 takes in one request.
+/// S3's limit for a single request.
 const OBJECT_BYTES_MAX: u64 = 5 << 30;
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
@@ -55,8 +55,8 @@ impl Bucket {
             .send(String::new(), TRANSFER_TIMEOUT)
             .await
             .map_err(|error| error.with_permission_hint(PERMISSION))?;
-        let body = read_body(body, usize::try_from(OBJECT_BYTES_MAX).unwrap_or(usize::MAX), TRANSFER_TIMEOUT).await;
-        body.map_err(|reason| CloudError::Unreachable { host: self.to_string(), reason })
+        let bytes_max = usize::try_from(OBJECT_BYTES_MAX).unwrap_or(usize::MAX);
+        read_body(body, &self.to_string(), bytes_max, TRANSFER_TIMEOUT).await
     }
 
     pub async fn delete(&self, name: &str) -> Result<(), CloudError> {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use time::OffsetDateTime;
 
-/// Who asks, and in which region.
+/// Access keys, and the region in which they are used.
 #[derive(Clone, PartialEq, Eq)]
 pub struct AwsCredentials {
     pub key: String,

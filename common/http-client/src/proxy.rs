@@ -1,6 +1,7 @@
 //! HTTP proxies from `HTTP_PROXY`, `HTTPS_PROXY` and `NO_PROXY`, chosen by the rules of Go's standard library.
 
-use crate::Variables;
+use crate::Error;
+use crate::transport::host_and_port;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
@@ -41,25 +42,29 @@ pub(crate) struct Proxy {
 
 impl Proxies {
     pub fn from_env() -> Self {
-        Self::from_variables(&crate::environment())
+        Self::from_variables(|name| std::env::var(name).ok())
     }
 
-    fn from_variables(variables: &Variables) -> Self {
-        let get = |name: &str| {
-            let values = [variables.get(name), variables.get(&name.to_ascii_lowercase())];
-            values.into_iter().flatten().find(|value| !value.is_empty()).cloned().unwrap_or_default()
-        };
-        Self { http: get("HTTP_PROXY"), https: get("HTTPS_PROXY"), no_proxy: get("NO_PROXY") }
+    /// One proxy for all targets: the first HTTP proxy among `ALL_PROXY`, `HTTPS_PROXY` and `HTTP_PROXY`.
+    pub fn from_env_for_any_scheme() -> Self {
+        let Self { http, https, no_proxy } = Self::from_env();
+        let all = variable(|name| std::env::var(name).ok(), "ALL_PROXY");
+        let url = [all, https, http].into_iter().find(|url| Proxy::parse(url).is_some()).unwrap_or_default();
+        Self { http: url.clone(), https: url, no_proxy }
+    }
+
+    fn from_variables(lookup: impl Fn(&str) -> Option<String>) -> Self {
+        let [http, https, no_proxy] = ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"].map(|name| variable(&lookup, name));
+        Self { http, https, no_proxy }
     }
 
     /// The proxy for a target; `None` to connect directly. An IPv6 `host` has no brackets.
-    pub(crate) fn select(&self, is_tls: bool, host: &str, port: u16) -> Result<Option<Proxy>, String> {
+    pub(crate) fn select(&self, is_tls: bool, host: &str, port: u16) -> Result<Option<Proxy>, Error> {
         let (name, url) = if is_tls { ("HTTPS_PROXY", &self.https) } else { ("HTTP_PROXY", &self.http) };
         if url.is_empty() || self.bypasses(&host.to_ascii_lowercase(), port) {
             return Ok(None);
         }
-        let invalid = || format!("invalid {name}: expected http://[user:password@]host[:port]");
-        Proxy::parse(url).map(Some).ok_or_else(invalid)
+        Proxy::parse(url).map(Some).ok_or(Error::InvalidProxy(name))
     }
 
     fn bypasses(&self, host: &str, port: u16) -> bool {
@@ -73,29 +78,32 @@ impl Proxy {
         let uri: Uri = if url.contains("://") { url.parse() } else { format!("http://{url}").parse() }.ok()?;
         let authority = uri.authority().filter(|_| uri.scheme_str() == Some("http"))?;
         let authorization = authority.as_str().rsplit_once('@').map(|(user, _)| basic_authorization(user));
-        let (host, port) = crate::http::host_and_port(&uri).ok()?;
+        let (host, port) = host_and_port(&uri).ok()?;
         Some(Self { host, port, authorization })
     }
 
+    pub fn error(&self, cause: Error) -> Error {
+        Error::Proxy { proxy: format!("{}:{}", self.host, self.port), cause: Box::new(cause) }
+    }
+
     /// Turns a connection to the proxy into one to the target (RFC 9110, section 9.3.6).
-    pub async fn tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> Result<(), String> {
-        let failed = |reason: String| format!("failed to connect through proxy {}:{}: {reason}", self.host, self.port);
+    pub async fn tunnel(&self, stream: &mut TcpStream, host: &str, port: u16) -> Result<(), Error> {
         let target = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
         let login = self.authorization.as_ref().map(|value| format!("Proxy-Authorization: {value}\r\n"));
         let request = format!("CONNECT {target} HTTP/1.1\r\nHost: {target}\r\n{}\r\n", login.unwrap_or_default());
-        stream.write_all(request.as_bytes()).await.map_err(|error| failed(error.to_string()))?;
+        stream.write_all(request.as_bytes()).await.map_err(Error::Connect)?;
         // Byte by byte, because what follows the head belongs to the target.
         let mut head = Vec::new();
         while !head.ends_with(b"\r\n\r\n") {
             if head.len() >= RESPONSE_HEAD_BYTES_MAX {
-                return Err(failed(format!("its response head exceeds {RESPONSE_HEAD_BYTES_MAX} bytes")));
+                return Err(Error::TunnelResponse("its head is too long"));
             }
-            head.push(stream.read_u8().await.map_err(|error| failed(error.to_string()))?);
+            head.push(stream.read_u8().await.map_err(Error::Connect)?);
         }
         match String::from_utf8_lossy(&head).split_whitespace().nth(1).and_then(|status| status.parse::<u16>().ok()) {
             Some(200..300) => Ok(()),
-            Some(status) => Err(failed(format!("status {status}; check HTTPS_PROXY, or add {host} to NO_PROXY"))),
-            None => Err(failed("its response is not HTTP".to_owned())),
+            Some(status) => Err(Error::TunnelRefused { status, host: host.to_owned() }),
+            None => Err(Error::TunnelResponse("it is not HTTP")),
         }
     }
 }
@@ -107,6 +115,12 @@ pub fn basic_authorization(userinfo: &str) -> String {
         plain.push(b':');
     }
     format!("Basic {}", STANDARD.encode(plain))
+}
+
+/// The value of a variable whose name is in upper or lower case; empty if it is not set.
+fn variable(lookup: impl Fn(&str) -> Option<String>, name: &str) -> String {
+    let values = [lookup(name), lookup(&name.to_ascii_lowercase())];
+    values.into_iter().flatten().find(|value| !value.is_empty()).unwrap_or_default()
 }
 
 /// Whether an entry of `NO_PROXY` covers a target. `a.example` includes its subdomains; `.a.example` is only those.
@@ -149,15 +163,15 @@ mod tests {
             assert!(!is_direct(host, 443), "{host}");
         }
         assert!(is_direct("d.example", 8443));
-        assert_eq!(proxies.select(false, "other", 80), Ok(None));
-        assert_eq!(Proxies { no_proxy: "*".into(), ..proxies }.select(true, "other", 443), Ok(None));
+        assert_eq!(proxies.select(false, "other", 80).unwrap(), None);
+        assert_eq!(Proxies { no_proxy: "*".into(), ..proxies }.select(true, "other", 443).unwrap(), None);
     }
 
     #[test]
     fn proxy_urls_are_parsed_or_refused_without_their_password() {
         let select = |url: &str| {
-            let variables = [("HTTP_PROXY", ""), ("http_proxy", url)].map(|(name, value)| (name.into(), value.into()));
-            Proxies::from_variables(&variables.into()).select(false, "target", 80)
+            let lookup = |name: &str| Some(if name == "http_proxy" { url.to_owned() } else { String::new() });
+            Proxies::from_variables(lookup).select(false, "target", 80).map_err(|error| error.to_string())
         };
         let authorization = Some("Basic bWU6cEBzcw==".to_owned());
         assert_eq!(select("http://me:p%40ss@p:3128/"), Ok(Some(Proxy { host: "p".into(), port: 3128, authorization })));
