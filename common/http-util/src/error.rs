@@ -4,7 +4,7 @@ use crate::filter::FilterError;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 
-/// An HTTP status, and the sentence that the user reads.
+/// An HTTP status and the message for the user.
 #[derive(Debug, PartialEq, Eq)]
 pub struct HttpError {
     status: StatusCode,

@@ -12,9 +12,9 @@ mod properties;
 
 use crate::parse_bool;
 use budget::{Budget, STEPS_MAX, STEPS_PER_ROW};
+use parking_lot::Mutex;
 use pattern::{Compiler, Pattern};
 use serde_json::Value;
-use std::sync::{Mutex, PoisonError};
 
 const TEXT_MAX: usize = 4096;
 const DEPTH_MAX: usize = 32;
@@ -53,7 +53,7 @@ enum Expression {
     Or(Box<Expression>, Box<Expression>),
     And(Box<Expression>, Box<Expression>),
     Not(Box<Expression>),
-    /// Holds if at least one of the selected values passes the test or, if `negated`, fails it.
+    /// True if at least one of the selected values passes the test or, if `negated`, fails it.
     Match {
         selector: Selector,
         test: Test,
@@ -81,13 +81,14 @@ impl Filter {
         let expression = parser.or()?;
         match parser.peek() {
             Token::End => Ok(Self { expression, budget: Mutex::default() }),
-            other => Err(parser.error(&format!("{other:?} does not belong here"))),
+            Token::Word(text) | Token::Quoted(text) => Err(parser.error(&format!("unexpected `{text}`"))),
+            Token::Symbol(symbol) => Err(parser.error(&format!("unexpected `{symbol}`"))),
         }
     }
 
     /// Returns the rows that match the filter. All calls share one budget.
     pub fn keep(&self, rows: Vec<Value>) -> Result<Vec<Value>, FilterError> {
-        let mut budget = self.budget.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut budget = self.budget.lock();
         let wanted = rows.into_iter().map(|row| {
             budget.begin_row();
             Ok(self.expression.matches(&row, &mut budget)?.then_some(row))
@@ -111,8 +112,8 @@ impl Expression {
     }
 }
 
-/// Whether `holds` is true for any selected value. A missing top-level field is an error, as all rows have
-/// the same ones; a missing nested field counts as null.
+/// Whether `predicate` is true for any selected value. A missing top-level field is an error, as all rows have the same
+/// ones; a missing nested field counts as null.
 fn any(
     row: &Value,
     selector: &[String],
@@ -202,11 +203,11 @@ fn tokens(text: &str) -> Result<Vec<(usize, Token)>, FilterError> {
         } else if let Some(symbol) = SYMBOLS.into_iter().find(|symbol| rest.starts_with(symbol)) {
             (symbol.len(), Token::Symbol(symbol))
         } else if first == '"' || first == '`' {
-            quoted(rest, first).ok_or_else(|| syntax(at, "a quotation mark is missing, or an escape is none"))?
+            quoted(rest, first).ok_or_else(|| syntax(at, "unterminated string or invalid escape"))?
         } else {
             let length = rest.find(|character| !is_word_char(character)).unwrap_or(rest.len());
             if length == 0 {
-                return Err(syntax(at, &format!("`{first}` is not understood")));
+                return Err(syntax(at, &format!("unexpected character `{first}`")));
             }
             (length, Token::Word(rest[..length].to_owned()))
         };
@@ -294,7 +295,7 @@ impl Parser {
         }
         if self.eat(&Token::Symbol("(")) {
             let inner = self.or()?;
-            return if self.eat(&Token::Symbol(")")) { Ok(inner) } else { Err(self.error("a `)` is missing")) };
+            return if self.eat(&Token::Symbol(")")) { Ok(inner) } else { Err(self.error("expected `)`")) };
         }
         self.comparison()
     }
@@ -337,7 +338,7 @@ impl Parser {
             return if self.eat_word("empty") {
                 Ok((negated, Test::IsEmpty))
             } else {
-                Err(self.error("`empty` is missing"))
+                Err(self.error("expected `empty`"))
             };
         }
         let negated = self.eat_word("not");
@@ -345,11 +346,11 @@ impl Parser {
             return Ok((negated, Test::Contains(self.value()?)));
         }
         if self.eat_word("matches") {
-            let at = self.error("this is no regular expression");
+            let at = self.error("invalid regular expression");
             let text = self.value()?;
             return Ok((negated, Test::Matches(Box::new(self.patterns.compile(&text)?.ok_or(at)?))));
         }
-        Err(self.error("an operator is missing: ==, !=, is empty, in, contains or matches"))
+        Err(self.error("expected an operator: ==, !=, is empty, in, contains or matches"))
     }
 
     fn value(&mut self) -> Result<String, FilterError> {
@@ -357,20 +358,20 @@ impl Parser {
             Token::Word(value) | Token::Quoted(value) => Ok(value),
             _ => {
                 self.next -= 1;
-                Err(self.error("a value is missing"))
+                Err(self.error("expected a value"))
             }
         }
     }
 
     /// Parses `Meta.zone`, or `Meta["zone"]` for names that need quotes.
     fn selector(&mut self) -> Result<Selector, FilterError> {
-        let Token::Word(path) = self.peek().clone() else { return Err(self.error("the name of a field is missing")) };
+        let Token::Word(path) = self.peek().clone() else { return Err(self.error("expected a field name")) };
         self.next += 1;
         let mut selector: Selector = path.split('.').map(str::to_owned).collect();
         while self.eat(&Token::Symbol("[")) {
             selector.push(self.value()?);
             if !self.eat(&Token::Symbol("]")) {
-                return Err(self.error("a `]` is missing"));
+                return Err(self.error("expected `]`"));
             }
         }
         Ok(selector)

@@ -1,4 +1,4 @@
-//! What a process sees of its machine, as Nomad's `/v1/agent/host` tells it to people who look for a fault.
+//! Debugging information about this machine, for Nomad's `/v1/agent/host`.
 
 use nix::ifaddrs::getifaddrs;
 use nix::sys::statvfs::statvfs;
@@ -10,7 +10,7 @@ use std::net::IpAddr;
 const PUBLIC_VARIABLES: [&str; 12] =
     ["HOME", "LANG", "LC_", "LOGNAME", "NOTIFY_SOCKET", "PATH", "PWD", "RUST_", "SHELL", "TERM", "TZ", "USER"];
 
-/// Describes the machine. Blocks for as long as its disks do.
+/// Describes the machine. Blocks on disk I/O.
 pub fn describe() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     json!({
@@ -43,7 +43,7 @@ fn addresses() -> Vec<Value> {
     all.collect()
 }
 
-/// Sizes of the file systems on disks, by where they are mounted. Others may be far away, and hang.
+/// Sizes of the file systems on block devices, by mount point. Network file systems are skipped, as they may hang.
 fn disks(mounts: &str) -> Map<String, Value> {
     let on_disk = mounts.lines().filter_map(|line| {
         let mut words = line.split(' ');

@@ -7,10 +7,10 @@ use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer, Visitor};
 use serde_json::{Error, Value};
 
-/// Reads a body into a value. The error is a refusal (400) that says where the body is wrong.
+/// Deserializes a request body. The error has status 400 and says what is wrong.
 pub fn read_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
     let read = serde_json::from_slice(body).and_then(|value| T::deserialize(Lenient(value)));
-    read.map_err(|error| HttpError::bad_request(format!("the body is not the JSON expected: {error}")))
+    read.map_err(|error| HttpError::bad_request(format!("invalid JSON in the request body: {error}")))
 }
 
 struct Lenient(Value);

@@ -1,22 +1,19 @@
-//! The parts of the HTTP API that servers and agents share: errors, tokens, compression, and forwarding of
-//! requests to a node.
+//! What the HTTP APIs of servers and agents share: the listener, tokens, errors, `?filter`, compression, and forwarding
+//! of requests to a node.
 //!
 //! ```text
-//! client ── HTTP ──> server ── forward ──> bytes ══ gRPC stream that the agent opened ══ bytes ──> answer ── agent's router
+//! client ── HTTP ──> server ── forward ──> bytes ══ gRPC stream that the agent opened ══ bytes ──> agent's router
 //! ```
 //!
-//! Only a node's agent knows its tasks, files and metrics, so it answers requests for them, whichever server
-//! receives them. Files, followed logs and terminals are ordinary HTTP all the way, and a slow reader does
-//! not slow down others.
+//! Only a node's agent knows its tasks, files and metrics, so it handles requests for them, whichever server receives
+//! them. Files, followed logs and terminals are ordinary HTTP all the way, and a slow reader does not slow down others.
 
 mod auth;
 mod error;
-mod exposition;
 mod filter;
 mod go_syntax;
 pub mod host;
 mod json_body;
-mod member;
 pub mod monitor;
 mod offload;
 mod server;
@@ -27,11 +24,9 @@ pub use auth::revocation::Revocation;
 pub use auth::root_key::{RootKey, root_key};
 pub use auth::token::{OPEN_AGENT_ROUTES, set_token, take_token};
 pub use error::HttpError;
-pub use exposition::{Page, Sample, samples};
 pub use filter::{Filter, FilterError};
 pub use go_syntax::{parse_bool, parse_duration};
 pub use json_body::read_body;
-pub use member::consul_member;
 pub use offload::Offload;
 pub use server::connections::{CONNECTIONS_PER_CLIENT_MAX, ConnectionLimiter, ConnectionStats};
 pub use server::listener::{Endpoints, Listener};

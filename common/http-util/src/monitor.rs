@@ -8,19 +8,20 @@ use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use futures::stream;
+use parking_lot::Mutex;
 use std::convert::Infallible;
 use std::io;
-use std::sync::{Mutex, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use tokio::sync::broadcast;
 use tokio::sync::broadcast::error::RecvError;
 use tracing::{Level, Metadata, Subscriber};
-use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::filter::{FilterExt, LevelFilter, Targets, filter_fn};
 use tracing_subscriber::fmt::{self, MakeWriter};
 use tracing_subscriber::layer::Layer;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::reload;
 
-/// How many lines are buffered for a slow reader. After that it loses lines, and is told how many.
+/// How many lines are buffered for a slow reader. Further lines are dropped, and the reader gets their count.
 const LINES_MAX: usize = 512;
 
 /// Global, as a process has one log.
@@ -43,6 +44,9 @@ where
     let to = lines.clone();
     let set = Box::new(move |level| drop(handle.reload(up_to(level))));
     let _ = MONITOR.set(Monitor { lines, levels: Mutex::default(), set_level: set });
+    // Long-lived spans have this level. A span that is created while nobody reads would never be visible to this layer.
+    let context_spans = filter_fn(|metadata| metadata.is_span() && *metadata.level() == Level::ERROR);
+    let filter = filter.or(context_spans.with_max_level_hint(LevelFilter::ERROR));
     fmt::layer().with_ansi(false).with_writer(Lines(to)).with_filter(filter)
 }
 
@@ -102,7 +106,7 @@ impl Monitor {
     }
 
     fn update_levels(&self, change: impl FnOnce(&mut Vec<LevelFilter>)) {
-        let mut levels = self.levels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut levels = self.levels.lock();
         change(&mut levels);
         (self.set_level)(levels.iter().copied().max().unwrap_or(LevelFilter::OFF));
     }
@@ -125,7 +129,7 @@ impl Reader {
             match self.lines.recv().await {
                 Ok((level, line)) if level <= self.level => return Some(line),
                 Ok(_) => {}
-                Err(RecvError::Lagged(count)) => return Some(format!("({count} lines are missing here)\n").into()),
+                Err(RecvError::Lagged(count)) => return Some(format!("({count} log lines dropped)\n").into()),
                 Err(RecvError::Closed) => return None,
             }
         }
@@ -141,11 +145,11 @@ pub fn monitor(level: Option<&str>, is_plain: bool) -> Result<Response, HttpErro
         "warn" => LevelFilter::WARN,
         "error" => LevelFilter::ERROR,
         other => {
-            let text = format!("log_level: `{other}` is none of trace, debug, info, warn, error");
+            let text = format!("invalid log_level `{other}`: expected trace, debug, info, warn or error");
             return Err(HttpError::bad_request(text));
         }
     };
-    let monitor = MONITOR.get().ok_or_else(|| HttpError::internal("this process keeps no log"))?;
+    let monitor = MONITOR.get().ok_or_else(|| HttpError::internal("log streaming is not available in this process"))?;
     let lines = stream::unfold(monitor.subscribe(level), move |mut reader| async move {
         let line = reader.next().await?;
         let item = if is_plain { line } else { format!("{{\"Data\":\"{}\"}}", STANDARD.encode(&line)).into() };
@@ -164,17 +168,19 @@ mod tests {
     #[tokio::test]
     async fn a_reader_gets_its_level_and_costs_nothing_when_gone() {
         let _log = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer()));
-        assert!(!tracing::enabled!(Level::ERROR), "nobody listens");
-        let mut response = monitor(Some("warn"), true).expect("an answer");
-        let others = monitor(Some("debug"), true).expect("an answer");
+        assert!(!tracing::enabled!(Level::ERROR), "there are no readers");
+        let _span = tracing::error_span!("alloc_runner", alloc = "a1").entered();
+        let mut response = monitor(Some("warn"), true).expect("a response");
+        let others = monitor(Some("debug"), true).expect("a response");
         assert!(tracing::enabled!(Level::DEBUG));
-        assert!(!tracing::enabled!(target: "h2::codec", Level::DEBUG), "it tells of each line that is sent");
+        assert!(!tracing::enabled!(target: "h2::codec", Level::DEBUG), "h2 logs each line that is sent");
         tracing::info!("not for this reader");
         tracing::warn!("careful\nERROR forged");
         let line = response.body_mut().frame().await.expect("a line").expect("no error").into_data().expect("data");
         assert!(String::from_utf8_lossy(&line).ends_with("careful\\nERROR forged\n"), "{line:?}");
+        assert!(String::from_utf8_lossy(&line).contains("alloc_runner{alloc=\"a1\"}"), "{line:?}");
         drop((response, others));
-        assert!(!tracing::enabled!(Level::ERROR), "nobody listens any more");
+        assert!(!tracing::enabled!(Level::ERROR), "all readers are gone");
         assert!(monitor(Some("loud"), true).is_err());
     }
 }

@@ -15,13 +15,13 @@ const EXPONENT: &[u8] = &[1, 0, 1];
 
 #[derive(Debug, thiserror::Error)]
 pub enum SignerError {
-    #[error("no RSA key could be made")]
+    #[error("failed to generate an RSA key")]
     Create(#[source] rsa::Error),
-    #[error("the new RSA key cannot be encoded")]
+    #[error("failed to encode the new RSA key")]
     Encode(#[source] rsa::pkcs8::Error),
-    #[error("the signing key cannot be used: {0}")]
+    #[error("invalid signing key: {0}")]
     Load(ring::error::KeyRejected),
-    #[error("signing failed")]
+    #[error("failed to sign the token")]
     Sign,
 }
 
@@ -32,7 +32,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// Makes a new key, which takes about a tenth of a second. Returns it with its private part in PKCS#8 DER.
+    /// Generates a key, which takes about a tenth of a second. Returns it with its private part in PKCS#8 DER.
     pub fn create() -> Result<(Self, Vec<u8>), SignerError> {
         let key = PrivateKey::new(&mut OsRandom, KEY_BITS).map_err(SignerError::Create)?;
         let der = key.to_pkcs8_der().map_err(SignerError::Encode)?;
@@ -50,7 +50,7 @@ impl Signer {
         &self.id
     }
 
-    /// Of the public key, big-endian. The exponent is 65537.
+    /// The modulus of the public key, big-endian. The exponent is 65537.
     pub fn modulus(&self) -> Vec<u8> {
         modulus(&self.key)
     }
@@ -66,7 +66,7 @@ impl Signer {
     }
 }
 
-/// A token as somebody shows it. Nothing that it says counts before it is verified.
+/// A token as a client presents it. Nothing in it may be trusted before it is verified.
 pub struct UnverifiedToken<'a> {
     signed: &'a str,
     signature: Vec<u8>,
@@ -75,7 +75,7 @@ pub struct UnverifiedToken<'a> {
 }
 
 impl<'a> UnverifiedToken<'a> {
-    /// `None` if the text is no such token.
+    /// `None` if the text is not a JWT.
     pub fn parse(text: &'a str) -> Option<Self> {
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;

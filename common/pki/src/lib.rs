@@ -1,5 +1,5 @@
-//! Identities of servers and nodes: the cluster's certificate authority, certificates that contain a role and
-//! an id, join tokens, the verified first contact, TLS for all RPCs, and the tokens of workloads.
+//! Identities of servers and nodes: the cluster's CA, certificates that contain a role and an id, join tokens, the
+//! verified first contact, TLS for all RPCs, and workload identity tokens.
 //!
 //! ```text
 //!   token  mesh1.<ca digest | role | secret>
@@ -11,13 +11,12 @@
 //!   Credentials                leaf (mesh://server/<id> or mesh://agent/<node id>) + CA: mTLS from here on
 //! ```
 //!
-//! Only TLS 1.3 and the ring provider are supported. Certificates are short-lived and renewed at half of
-//! their lifetime ([`renew_at`]); handshakes present the newest one ([`LiveCredentials`]). A machine that was
-//! away until its certificate expired is recognised by its key ([`expired_identity`]), and for [`REJOIN_WINDOW`] it needs
-//! no token to return.
+//! Only TLS 1.3 and the ring provider are supported. Certificates are short-lived and renewed at half of their lifetime
+//! ([`renew_at`]); handshakes present the newest one ([`LiveCredentials`]). A machine that was offline until its
+//! certificate expired is recognized by its key ([`expired_identity`]), and within [`REJOIN_WINDOW`] it needs no token
+//! to rejoin.
 //!
-//! Clients outside the cluster know other authorities. For them, listeners have certificates of their own
-//! ([`Certificates`]).
+//! External clients trust other CAs, so their listeners have separate certificates ([`Certificates`]).
 
 mod cluster;
 pub mod external;
@@ -64,7 +63,7 @@ pub fn sha256(data: &[u8]) -> [u8; 32] {
     out
 }
 
-/// Computes [`sha256`] incrementally, for data that arrives in pieces.
+/// Computes [`sha256`] incrementally, for data that arrives in chunks.
 pub struct Digest(ring::digest::Context);
 
 impl Default for Digest {
@@ -93,7 +92,7 @@ fn random<const N: usize>() -> Result<[u8; N], NoRandomness> {
 
 /// The kernel returned no random bytes (getrandom failed), so this machine cannot create secrets now.
 #[derive(Debug, thiserror::Error)]
-#[error("the system gives no random bytes; check that getrandom(2) is not blocked by a seccomp filter")]
+#[error("failed to get random bytes from the kernel; check that getrandom(2) is not blocked by a seccomp filter")]
 pub struct NoRandomness;
 
 #[cfg(test)]

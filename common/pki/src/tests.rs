@@ -332,8 +332,8 @@ async fn a_new_ca_is_accepted_by_peers_that_trust_only_the_old_one() {
     dial(renewed_at, SERVER_NAME, updated.mtls().unwrap().client).await.unwrap_err();
     dial(renewed_at, SERVER_NAME, offline.mtls().unwrap().client).await.unwrap_err();
     let error = fetch_ca(renewed_at, old.digest()).await.unwrap_err();
-    assert!(error.to_string().contains("older than this one's CA"), "{error}");
-    assert!(renewed.trust(Vec::new()).is_err(), "whoever trusts nobody is alone");
+    assert!(error.to_string().contains("predates a CA rotation"), "{error}");
+    assert!(renewed.trust(Vec::new()).is_err(), "at least one CA is required");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! TODO
+//! Request authentication: where tokens are found, the local root key, cross-origin checks and revocation.
 
 pub(crate) mod origin;
 pub(crate) mod revocation;

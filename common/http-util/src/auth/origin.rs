@@ -1,4 +1,4 @@
-//! Protects the API from web pages that a browser on this machine shows.
+//! Protects the API from cross-origin requests and DNS rebinding by pages in a browser on this machine.
 
 use crate::HttpError;
 use crate::server::tls::TlsConnection;
@@ -16,27 +16,29 @@ pub async fn reject_cross_origin(request: Request, next: Next) -> Response {
     }
 }
 
-/// Refuses requests from foreign web pages. Some endpoints need no token, so a page must not reach them:
-/// neither through a host name that it resolves to loopback (DNS rebinding), nor by a form or a websocket. Over TLS,
-/// the certificate has proven the name.
+/// Rejects requests from foreign web pages. Some endpoints need no token, so a page must not reach them: neither
+/// through a host name that it resolves to loopback (DNS rebinding), nor by a form or a websocket. Over TLS, the
+/// certificate has proven the name.
 pub fn check_host(request: &Request) -> Result<(), HttpError> {
     let headers = request.headers();
     let host = request.uri().host().or_else(|| text(headers, header::HOST));
     let is_proven = request.extensions().get::<TlsConnection>().is_some();
     if !is_proven && host.is_some_and(|host| !is_local(host)) {
-        let reason = "this API answers to IP addresses and localhost only, not to names that web pages may use";
+        let reason =
+            "invalid Host header: without TLS, only IP addresses and localhost are allowed, to prevent DNS rebinding";
         return Err(HttpError::forbidden(reason));
     }
     // Pages may come from an IP address, too, and from tasks and other programs on this machine.
     let origin = text(headers, header::ORIGIN).map(|origin| origin.split_once("://").map(|(_, host)| host));
-    match origin.is_none_or(|origin| origin == text(headers, header::HOST)) && !is_cross_site_gc(request) {
-        true => Ok(()),
-        false => Err(HttpError::forbidden("web pages of other servers must not use this API")),
+    if origin.is_none_or(|origin| origin == text(headers, header::HOST)) && !is_cross_site_gc(request) {
+        Ok(())
+    } else {
+        Err(HttpError::forbidden("cross-origin requests are not allowed"))
     }
 }
 
-/// Whether a page of another server collects a node's garbage. In Nomad's API, that is a GET, which a page can make by an
-/// image or a link, and to which browsers add no origin.
+/// Whether another site triggers a node's garbage collection. In Nomad's API that is a GET, which a page can cause with
+/// an image or a link, and to which browsers add no `Origin`.
 fn is_cross_site_gc(request: &Request) -> bool {
     let (path, site) = (request.uri().path(), request.headers().get("sec-fetch-site"));
     path.starts_with("/v1/client/")

@@ -1,4 +1,4 @@
-//! Ends long-lived responses, such as streams, when the client's right to them ends.
+//! Ends long-lived responses, such as streams, when the client's permission is revoked.
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
@@ -25,11 +25,11 @@ impl Revocation {
         Self::new(std::future::pending())
     }
 
-    /// Runs the request; the body of its response breaks off when this future resolves. `None` if it resolved
+    /// Runs the request, and cuts off the body of its response when this future resolves. Returns `None` if it resolves
     /// before the response.
     pub async fn run(self, mut request: Request, next: Next) -> Option<Response> {
         let first = match request.extensions_mut().remove::<Self>() {
-            // An outer layer has set an end of its own: the earlier one counts.
+            // An outer layer has its own revocation: the earlier one applies.
             Some(outer) => Self::new(select(self.clone(), outer).map(drop)),
             None => self.clone(),
         };
@@ -41,17 +41,18 @@ impl Revocation {
         }
     }
 
-    /// Cuts off a streamed body at the end. A body of known length is complete already and stays as it is.
+    /// Cuts off a streamed body on revocation. A body of known length is complete already and stays as it is.
     fn limit_response(self, response: Response) -> Response {
         let is_complete = response.body().size_hint().exact().is_some();
-        match is_complete || response.status() == StatusCode::SWITCHING_PROTOCOLS {
-            true => response,
-            false => response.map(|body| Body::new(RevocableBody { body, revocation: self })),
+        if is_complete || response.status() == StatusCode::SWITCHING_PROTOCOLS {
+            response
+        } else {
+            response.map(|body| Body::new(RevocableBody { body, revocation: self }))
         }
     }
 }
 
-/// A body that breaks off. Until then it is passed on with its trailers, where gRPC says how a call ended.
+/// A body that ends on revocation. Until then it is passed on with its trailers, which carry the status of a gRPC call.
 struct RevocableBody {
     body: Body,
     revocation: Revocation,
@@ -66,9 +67,10 @@ impl HttpBody for RevocableBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         // A shared future panics if it is polled after its end, as readers may do with a body.
-        match self.revocation.0.is_terminated() || self.revocation.poll_unpin(context).is_ready() {
-            true => Poll::Ready(None),
-            false => Pin::new(&mut self.body).poll_frame(context),
+        if self.revocation.0.is_terminated() || self.revocation.poll_unpin(context).is_ready() {
+            Poll::Ready(None)
+        } else {
+            Pin::new(&mut self.body).poll_frame(context)
         }
     }
 }
@@ -104,6 +106,6 @@ mod tests {
         let (client, server) = tokio::io::duplex(1024);
         tokio::spawn(crate::serve_connection(server, router));
         let request = Request::builder().uri("/").header("Host", "n1").body(Body::empty()).expect("a request");
-        assert_eq!(crate::forward(client, request).await.expect("an answer").status(), StatusCode::OK);
+        assert_eq!(crate::forward(client, request).await.expect("a response").status(), StatusCode::OK);
     }
 }

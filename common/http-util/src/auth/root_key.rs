@@ -61,7 +61,7 @@ pub fn root_key(address: SocketAddr) -> Option<String> {
 
 fn key_in(dir: &Path, address: SocketAddr) -> Option<String> {
     let read = |name: String| fs::read_to_string(key_path(dir, &name).ok()?).ok();
-    // A process of an earlier release, which may still run, named its file by the port alone.
+    // The legacy file name has only the port. A process that uses it may still be running.
     let is_default_address = address.ip() == Ipv4Addr::LOCALHOST;
     read(address.to_string()).or_else(|| is_default_address.then(|| read(address.port().to_string())).flatten())
 }
@@ -100,7 +100,7 @@ mod tests {
         };
         let found = || [1, 2].map(|last| key_in(&dir, at(last)));
         let earlier = publish("4646", "earlier");
-        assert_eq!(found(), [Some("earlier".to_owned()), None], "one of an earlier release");
+        assert_eq!(found(), [Some("earlier".to_owned()), None], "the legacy file name");
         let keys = [1, 2].map(|last| publish(&at(last).to_string(), &format!("key {last}")));
         assert_eq!(found(), [1, 2].map(|last| Some(format!("key {last}"))));
         drop((earlier, keys));

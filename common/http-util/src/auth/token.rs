@@ -10,8 +10,8 @@ const PARAMETER: &str = "token=";
 /// Web pages cannot set headers of a websocket, except the protocols that they offer. One of these may be a token.
 const PROTOCOL: &str = "token.";
 
-/// Agent routes that need no token up front: they are open, or their handlers check the token themselves.
-/// Agents must serve them even while no server can be asked about tokens.
+/// Agent routes that need no token up front: they are open, or their handlers check the token themselves. Agents must
+/// serve them even while no server is reachable.
 pub const OPEN_AGENT_ROUTES: [&str; 13] = [
     "/v1/agent/health",
     "/v1/metrics",
@@ -38,7 +38,7 @@ pub fn take_token(parts: &mut Parts) -> Option<String> {
     own.into_iter().chain([bearer, offered, from_query]).flatten().find(|token| !token.is_empty())
 }
 
-/// Puts a token into a request. One that no header can hold is nobody's, and left out.
+/// Sets the request's token. A token that is not a valid header value cannot exist, and is left out.
 pub fn set_token(parts: &mut Parts, token: &str) {
     if let Ok(value) = HeaderValue::try_from(token) {
         parts.headers.insert(HEADERS[0], value);

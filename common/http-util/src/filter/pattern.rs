@@ -5,10 +5,10 @@
 
 use super::budget::Budget;
 use super::{FilterError, SCANNED_BYTES_PER_STEP};
+use parking_lot::Mutex;
 use regex_automata::Input;
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{NFA, WhichCaptures};
-use std::sync::{Mutex, PoisonError};
 
 const PATTERNS_MAX: usize = 64;
 /// Total compiled size. Time and memory for compiling are proportional to it.
@@ -20,7 +20,7 @@ const CACHE_BYTES: usize = 256 << 10;
 /// A new transition takes these steps, and more for each state of the NFA, as it may visit all of them.
 const STEPS_PER_TRANSITION: usize = 16;
 const STATES_PER_STEP: usize = 2;
-/// A search is charged in pieces of this size, as most end early.
+/// A search is charged in chunks of this size, as most end early.
 const CHUNK_BYTES: usize = 64;
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(super) struct Pattern {
 impl Pattern {
     /// The DFA is configured never to give up, so its calls do not fail.
     pub fn is_match(&self, text: &str, budget: &mut Budget) -> Result<bool, FilterError> {
-        let (dfa, cache) = (&self.dfa, &mut *self.cache.lock().unwrap_or_else(PoisonError::into_inner));
+        let (dfa, cache) = (&self.dfa, &mut *self.cache.lock());
         let transition_steps = STEPS_PER_TRANSITION + dfa.get_nfa().states().len() / STATES_PER_STEP;
         let mut state = dfa.start_state_forward(cache, &Input::new(text)).map_err(|_| FilterError::StepLimit)?;
         for chunk in text.as_bytes().chunks(CHUNK_BYTES) {

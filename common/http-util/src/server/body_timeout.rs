@@ -1,5 +1,5 @@
-//! A time limit for the bodies of requests. A large one may take long, and so may the reader; but a client that keeps
-//! the reader waiting for longer than its bytes are worth is given up.
+//! A minimum transfer rate for request bodies. A large body may take long, and so may its handler; only the time for
+//! which the handler waits for the client counts.
 
 use axum::BoxError;
 use axum::body::Bytes;
@@ -14,7 +14,7 @@ const WAIT_MAX: Duration = Duration::from_secs(30);
 const BYTES_PER_SECOND_MIN: u64 = 1024;
 
 #[derive(Debug, thiserror::Error)]
-#[error("the request's body comes too slowly; send it again over a faster connection")]
+#[error("timed out reading the request body: it arrives too slowly; retry over a faster connection")]
 struct TooSlow;
 
 pub(crate) struct MinRateBody<B> {
@@ -86,6 +86,6 @@ mod tests {
     async fn a_body_may_take_as_long_as_it_keeps_coming() {
         assert_eq!(read(1000, Duration::from_secs(7)).await.unwrap(), 1000 * 8192);
         assert!(read(1, Duration::from_secs(31)).await.unwrap_err().to_string().contains("too slowly"));
-        assert!(read(1000, Duration::from_secs(9)).await.is_err(), "it is slower than the least");
+        assert!(read(1000, Duration::from_secs(9)).await.is_err(), "below the minimum rate");
     }
 }

@@ -1,5 +1,5 @@
-//! Compresses answers for clients that accept gzip, as those of Nomad and Consul do. Whoever writes an answer
-//! compresses it; whoever forwards it passes it on as it is.
+//! Compresses responses for clients that accept gzip, as those of Nomad and Consul do. The process that renders a
+//! response compresses it; those that forward it leave it as it is.
 
 use crate::HttpError;
 use axum::body::{Body, HttpBody, to_bytes};
@@ -10,17 +10,18 @@ use flate2::write::GzEncoder;
 use std::io::Write;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// Shorter answers fit into the first packets of a connection, so they would arrive no sooner.
+/// Shorter responses fit into the first packets of a connection, so they would arrive no sooner.
 const PLAIN_BYTES_MAX: u64 = 14 << 10;
 
-/// How many answers are compressed at a time. While that many are, others are sent as they are: a change that
-/// wakes thousands of waiting readers must not take the processors from everything else.
+/// Limits concurrent compression. Further responses are sent uncompressed: a change that wakes thousands of blocking
+/// queries must not take all CPUs.
 static PERMITS: Semaphore = Semaphore::const_new(2);
 
-/// The refusal of a compressed request. Clients of Nomad and Consul send none.
+/// The error response for a compressed request. Clients of Nomad and Consul send none.
 pub(crate) fn reject_compressed_request(headers: &HeaderMap) -> Option<Response> {
     let encoding = headers.get(header::CONTENT_ENCODING).filter(|encoding| *encoding != "identity")?;
-    let text = format!("Content-Encoding {encoding:?}: send the body uncompressed, without this header");
+    let encoding = String::from_utf8_lossy(encoding.as_bytes());
+    let text = format!("unsupported Content-Encoding `{encoding}`: send the body uncompressed, without this header");
     let error = HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text);
     Some(([(header::ACCEPT_ENCODING, "identity")], error).into_response())
 }
@@ -72,7 +73,7 @@ async fn gzip(body: Body, permit: SemaphorePermit<'static>) -> Result<Vec<u8>, H
 }
 
 fn failed(error: impl std::fmt::Display) -> HttpError {
-    HttpError::internal(format!("the answer could not be compressed: {error}"))
+    HttpError::internal(format!("failed to compress the response: {error}"))
 }
 
 #[cfg(test)]
@@ -88,7 +89,7 @@ mod tests {
 
     const LONG: usize = PLAIN_BYTES_MAX as usize + 1;
 
-    /// The path is the length of the answer, or `/stream` for a stream.
+    /// The path is the length of the response, or `/stream` for a stream.
     fn source() -> Router {
         let json = || [(header::CONTENT_TYPE, "application/json")];
         let whole = async move |Path(bytes): Path<usize>| (json(), "x".repeat(bytes));
@@ -102,12 +103,12 @@ mod tests {
         crate::forward(client, request).await
     }
 
-    /// Asks with one header, through a server that forwards the request.
+    /// Sends a request with one header through a server that forwards it.
     async fn get_with_header(path: &str, name: header::HeaderName, value: &str) -> (StatusCode, HeaderMap, Vec<u8>) {
         let forwards = Router::new().fallback(async |request: Request| forward_to(request, source()).await);
         let request = Request::builder().uri(path).header(header::HOST, "n1").header(name, value);
         let request = request.body(Body::empty()).expect("a request");
-        let (parts, body) = forward_to(request, forwards).await.expect("an answer").into_parts();
+        let (parts, body) = forward_to(request, forwards).await.expect("a response").into_parts();
         (parts.status, parts.headers, to_bytes(body, usize::MAX).await.expect("a body").to_vec())
     }
 

@@ -1,15 +1,16 @@
-//! The open connections of an HTTP server. Their number is limited, so that the rest of the process always finds file
-//! descriptors. When all places are taken, the connection that has been without a request for the longest has to leave:
-//! idle clients, and those that send a request byte by byte, keep nobody out. Requests in progress stay, because
-//! blocking queries and streams last long.
+//! Limits the open connections of an HTTP server, so that the rest of the process never runs out of file descriptors.
+//! At the limit, the connection that has been idle for the longest is evicted: idle clients, and those that send a
+//! request byte by byte, cannot lock others out. Connections with a request in progress stay, because blocking queries
+//! and streams last long.
 
 use axum::body::{Body, Bytes};
 use hyper::body::{Frame, SizeHint};
 use nix::sys::resource::{Resource, getrlimit};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::Notify;
 
@@ -39,19 +40,19 @@ struct State {
     timed_out: u64,
 }
 
-/// What has become of the connections so far.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Counters of open and closed connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConnectionStats {
     pub open: usize,
-    /// Closed without a request in progress, to make room.
+    /// Closed while idle, to admit a new connection.
     pub evicted: u64,
     /// Closed at once, because every other connection had a request in progress, or the peer had too many.
     pub refused: u64,
     /// Closed because the TLS handshake failed or took too long, or another machine spoke plain HTTP.
     pub without_tls: u64,
-    /// Closed because what the client sent is no HTTP, or its headers are too long.
+    /// Closed because the client sent invalid HTTP or too long headers.
     pub malformed: u64,
-    /// Closed because no whole request came for too long.
+    /// Closed because no complete request arrived in time.
     pub timed_out: u64,
 }
 
@@ -68,7 +69,7 @@ impl ConnectionLimiter {
         Self { state: Mutex::default(), max, per_client_max: CONNECTIONS_PER_CLIENT_MAX }
     }
 
-    /// With another number of connections than [`CONNECTIONS_PER_CLIENT_MAX`].
+    /// Overrides [`CONNECTIONS_PER_CLIENT_MAX`].
     pub fn with_per_client_max(per_client_max: usize) -> Self {
         Self { per_client_max, ..Self::default() }
     }
@@ -85,7 +86,7 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Takes a place for a new connection, or returns `None` if there is none.
+    /// Takes a slot for a new connection, or returns `None` if none is available.
     pub(crate) fn admit(self: &Arc<Self>, peer: IpAddr) -> Option<Arc<ConnectionSlot>> {
         let mut state = self.lock();
         let peer = Some(peer.to_canonical()).filter(|peer| !peer.is_loopback());
@@ -111,14 +112,14 @@ impl ConnectionLimiter {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
-/// A connection's place, from its acceptance to its end.
+/// The slot that a connection holds until it is closed.
 pub(crate) struct ConnectionSlot {
     limiter: Arc<ConnectionLimiter>,
-    /// Its address, if it is another machine.
+    /// The client's address, unless it is on loopback.
     peer: Option<IpAddr>,
     evict: Arc<Notify>,
     /// The requests in progress. With HTTP/2 there may be several.
@@ -128,17 +129,17 @@ pub(crate) struct ConnectionSlot {
 }
 
 impl ConnectionSlot {
-    /// Resolves when others need the place more.
+    /// Resolves when the connection is evicted.
     pub async fn evicted(&self) {
         self.evict.notified().await;
     }
 
-    /// Counts the end of a connection on which no TLS was spoken.
+    /// Counts a connection that was closed for lack of TLS.
     pub fn count_without_tls(&self) {
         self.limiter.lock().without_tls += 1;
     }
 
-    /// Counts the end of a connection if this server closed it for what the client sent, or did not send.
+    /// Counts a connection that was closed because of a malformed request or a timeout.
     pub fn count_error(&self, error: &hyper::Error) {
         let mut state = self.limiter.lock();
         state.malformed += u64::from(error.is_parse());
@@ -152,7 +153,7 @@ impl ConnectionSlot {
     }
 
     fn count_requests(&self, change: impl FnOnce(usize) -> usize) {
-        let mut requests = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut requests = self.requests.lock();
         let before = *requests;
         *requests = change(before);
         if (before == 0) != (*requests == 0) {
@@ -161,7 +162,7 @@ impl ConnectionSlot {
     }
 
     fn set_idle(&self, is_idle: bool) {
-        let mut idle_key = self.idle_key.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle_key = self.idle_key.lock();
         let mut state = self.limiter.lock();
         if let Some(key) = idle_key.take() {
             state.idle.remove(&key);
@@ -196,7 +197,7 @@ impl Drop for RequestGuard {
     }
 }
 
-/// The body of an answer. The request ends with it.
+/// A response body. Its request counts as in progress until it is dropped.
 pub(crate) struct GuardedBody {
     pub body: Body,
     pub _guard: Option<RequestGuard>,
@@ -244,7 +245,7 @@ mod tests {
         assert_eq!(is_evicted, [false, false, true, false]);
         drop(later);
         let busy = [idle, fourth].map(ConnectionSlot::begin_request);
-        assert!(limiter.admit(LOOPBACK).is_none(), "everybody waits for an answer");
+        assert!(limiter.admit(LOOPBACK).is_none(), "every connection has a request in progress");
         let stats = limiter.stats();
         assert_eq!((stats.open, stats.evicted, stats.refused), (3, 1, 1));
         drop(busy);

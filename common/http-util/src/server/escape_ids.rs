@@ -5,7 +5,7 @@ use axum::http::Uri;
 
 const JOB: &str = "/v1/job/";
 const CHILD_JOB_MARKERS: [&str; 2] = ["/dispatch-", "/periodic-"];
-/// Paths of Consul's API that end with the id of a service or check. The first that fits counts.
+/// Paths of Consul's API that end with the id of a service or check. The first match applies.
 const CONSUL_ID_ROUTES: [&str; 9] = [
     "/v1/agent/service/deregister/",
     "/v1/agent/service/maintenance/",

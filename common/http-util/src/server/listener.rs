@@ -1,4 +1,4 @@
-//! The sockets and the accept loop of every HTTP API here.
+//! The sockets and the accept loop of the HTTP APIs of servers and agents.
 
 use crate::ConnectionLimiter;
 use crate::server::connections::ConnectionSlot;
@@ -63,7 +63,7 @@ impl Listener {
     }
 }
 
-/// What all connections need.
+/// State shared by all connections.
 struct Server {
     plain: Router,
     /// The same for requests over TLS.
@@ -88,7 +88,7 @@ impl Server {
                     });
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "an HTTP connection cannot be accepted");
+                    tracing::warn!(%error, "failed to accept an HTTP connection");
                     tokio::time::sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -123,11 +123,8 @@ impl Server {
         let (mut ticks, mut reported) = (interval(TLS_RELOAD_INTERVAL), Vec::new());
         loop {
             ticks.tick().await;
-            for problem in tls.reload(&mut reported) {
-                tracing::warn!(
-                    problem,
-                    "changed certificates of the HTTP API cannot be used; the old ones stay in use"
-                );
+            for error in tls.reload(&mut reported) {
+                tracing::warn!(error, "failed to reload the TLS certificates of the HTTP API; keeping the old ones");
             }
         }
     }
@@ -140,7 +137,7 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpStream;
 
-    /// As many connections as there are places, of which some never ask and one waits for an answer.
+    /// Fills all slots: two connections never complete a request, and one waits for its response.
     #[tokio::test]
     async fn idle_connections_do_not_block_new_ones() {
         let listener = Listener::bind("127.0.0.1:0".parse().unwrap(), None).await.unwrap();
@@ -167,10 +164,10 @@ mod tests {
             served.push(client);
         }
         for gone in [&mut silent, &mut slow] {
-            assert!(!matches!(gone.read(&mut response).await, Ok(1..)), "it was answered");
+            assert!(!matches!(gone.read(&mut response).await, Ok(1..)), "the connection was not evicted");
         }
         let still = tokio::time::timeout(Duration::from_millis(10), waiting.read(&mut response)).await;
-        assert!(still.is_err(), "a request in progress was broken off");
+        assert!(still.is_err(), "a request in progress was interrupted");
         assert_eq!(limiter.stats().refused, 0);
         let mut garbage = TcpStream::connect(address).await.unwrap();
         garbage.write_all(b"\x16\x03\x01 is no HTTP\r\n\r\n").await.unwrap();
@@ -178,7 +175,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
 
-        // Who hangs up is not waited for.
+        // A client that disconnects frees its slot.
         let before = limiter.stats().open;
         drop(waiting);
         while limiter.stats().open == before {

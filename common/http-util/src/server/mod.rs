@@ -1,4 +1,4 @@
-//! TODO
+//! The HTTP server: listening, TLS, limits on connections and request bodies, and compression.
 
 pub(crate) mod body_timeout;
 pub(crate) mod compression;

@@ -1,12 +1,12 @@
-//! TLS at the port of an HTTP API. The port takes plain HTTP from programs on its own machine, as it does without a
-//! certificate. Other machines have to speak TLS.
+//! TLS for an HTTP API. The same port accepts plain HTTP from loopback; all other clients must use TLS.
 
 use axum::http::StatusCode;
+use parking_lot::RwLock;
 use pki::{CertificateError, Certificates};
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -14,22 +14,22 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a client may say nothing at all. As long as one that is idle between two requests.
+/// Time limit for a client's first byte; the same as for an idle connection between two requests.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The first byte of every TLS connection: the record type "handshake" (RFC 8446, section 5.1).
 const HANDSHAKE: u8 = 22;
 
-/// In the server's order of preference (RFC 7301): who speaks both does not get HTTP/2, over which there are no websockets.
+/// In the server's order of preference (RFC 7301). Clients that offer both get HTTP/1.1, which websockets need.
 const PROTOCOLS: [&str; 2] = ["http/1.1", HTTP2];
 const HTTP2: &str = "h2";
-/// With these bytes begins what a client of HTTP/2 sends first (RFC 9113, section 3.4), and no request of HTTP/1.
+/// The start of the HTTP/2 connection preface (RFC 9113, section 3.4). No HTTP/1 request starts like this.
 const PREFACE: &[u8; 3] = b"PRI";
 const PREFACE_PEEKS_MAX: usize = 100;
 
 /// Marks a request that came over TLS.
 #[derive(Clone, Copy)]
 pub struct TlsConnection {
-    /// Whether the client has shown a certificate that the configuration demands.
+    /// Whether the client has presented a certificate that the configuration requires.
     pub is_verified: bool,
 }
 
@@ -38,7 +38,7 @@ pub struct TlsConnection {
 pub struct TlsFiles {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// With authorities, clients must show a certificate of one of them.
+    /// If set, clients must present a certificate from one of the CAs in this file.
     pub authorities: Option<PathBuf>,
 }
 
@@ -46,12 +46,12 @@ pub struct TlsFiles {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InsecureListenerError {
     #[error(
-        "{0} is not a loopback address, and other machines are served over TLS only; give the configuration a block \
-         `tls` with `http = true`, `cert_file` and `key_file`"
+        "{0} is not a loopback address, and remote clients require TLS; add a `tls` block with `http = true`, \
+         `cert_file` and `key_file` to the configuration"
     )]
     WithoutTls(SocketAddr),
     #[error(
-        "{0} is not a loopback address, and without access control everybody who reaches it may do everything; leave \
+        "{0} is not a loopback address, and without ACLs every client would have full access; keep \
          `acl` enabled, or set `verify_https_client` and `ca_file` in `tls`"
     )]
     WithoutTokens(SocketAddr),
@@ -73,7 +73,7 @@ impl TlsFiles {
         Ok(Acceptor { acceptor: TlsAcceptor::from(Arc::new(config)), ca_modified })
     }
 
-    /// When the file with the clients' authorities was changed.
+    /// The modification time of the client CA file.
     fn modified(&self) -> Option<SystemTime> {
         fs::metadata(self.authorities.as_ref()?).and_then(|file| file.modified()).ok()
     }
@@ -91,7 +91,7 @@ impl TlsFiles {
     }
 }
 
-/// A server's certificate, in use.
+/// A server's loaded TLS configuration.
 #[derive(Clone)]
 pub struct Tls {
     files: TlsFiles,
@@ -104,16 +104,19 @@ struct Acceptor {
     ca_modified: Option<SystemTime>,
 }
 
-/// Whether the client of a connection without TLS speaks HTTP/2. It stays unread.
+/// Whether a plain connection starts with the HTTP/2 preface. Consumes nothing.
 pub(crate) async fn begins_http2(tcp: &TcpStream) -> bool {
     let mut first = [0; PREFACE.len()];
     for _ in 0..PREFACE_PEEKS_MAX {
         match tokio::time::timeout(FIRST_BYTE_TIMEOUT, tcp.peek(&mut first)).await {
-            Ok(Ok(read @ 1..)) if first[..read] == PREFACE[..read] => match read == first.len() {
-                true => return true,
-                // The rest is on its way.
-                false => tokio::time::sleep(Duration::from_millis(10)).await,
-            },
+            Ok(Ok(read @ 1..)) if first[..read] == PREFACE[..read] => {
+                if read == first.len() {
+                    return true;
+                } else {
+                    // The rest is on its way.
+                    tokio::time::sleep(Duration::from_millis(10)).await
+                }
+            }
             _ => return false,
         }
     }
@@ -125,17 +128,17 @@ pub(crate) fn chose_http2(stream: &TlsStream<TcpStream>) -> bool {
     stream.get_ref().1.alpn_protocol() == Some(HTTP2.as_bytes())
 }
 
-/// What a client speaks.
+/// The transport of an accepted connection.
 pub(crate) enum Transport {
     Plain(TcpStream),
     Tls(Box<TlsStream<TcpStream>>),
-    /// No TLS, which this client needs.
+    /// The handshake failed, or a remote client sent plain HTTP.
     Rejected,
 }
 
 impl Tls {
-    /// Reads the files again if they have changed. What cannot be read stays as it was in use. Returns what is wrong, except
-    /// for what was `told` the last time.
+    /// Reloads the files that have changed; what cannot be loaded stays in use. Returns the errors that are not in
+    /// `reported`, and replaces that with all current ones.
     pub(crate) fn reload(&self, reported: &mut Vec<String>) -> Vec<String> {
         let renewed = [self.certificates.reload(), self.reload_client_cas()];
         let problems = renewed.into_iter().filter_map(Result::err).map(|error| error.to_string());
@@ -144,15 +147,15 @@ impl Tls {
     }
 
     fn reload_client_cas(&self) -> Result<(), CertificateError> {
-        let known = self.acceptor.read().unwrap_or_else(PoisonError::into_inner).ca_modified;
+        let known = self.acceptor.read().ca_modified;
         if self.files.modified() != known {
             let fresh = self.files.build_acceptor(&self.certificates)?;
-            *self.acceptor.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+            *self.acceptor.write() = fresh;
         }
         Ok(())
     }
 
-    /// How requests are marked that come over TLS.
+    /// The extension for requests that arrive over TLS.
     pub(crate) fn request_extension(&self) -> TlsConnection {
         TlsConnection { is_verified: self.files.authorities.is_some() }
     }
@@ -164,11 +167,11 @@ impl Tls {
             return None;
         }
         if first == [HANDSHAKE] {
-            let acceptor = self.acceptor.read().unwrap_or_else(PoisonError::into_inner).acceptor.clone();
+            let acceptor = self.acceptor.read().acceptor.clone();
             return Some(match tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(tcp)).await {
                 Ok(Ok(stream)) => Transport::Tls(Box::new(stream)),
                 Ok(Err(error)) => {
-                    tracing::debug!(%peer, %error, "no TLS connection");
+                    tracing::debug!(%peer, %error, "TLS handshake failed");
                     Transport::Rejected
                 }
                 Err(_) => Transport::Rejected,
@@ -183,7 +186,7 @@ impl Tls {
 }
 
 fn plaintext_rejection() -> String {
-    let text = "this port takes plain HTTP from its own machine only; use https://\n";
+    let text = "plain HTTP is only accepted from loopback; use https://\n";
     let (status, length) = (StatusCode::BAD_REQUEST, text.len());
     format!(
         "HTTP/1.1 {status}\r\ncontent-type: text/plain\r\ncontent-length: {length}\r\nconnection: close\r\n\r\n{text}"

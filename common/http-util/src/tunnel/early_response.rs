@@ -1,5 +1,5 @@
-//! A server may respond and close the connection before it has read the request's body, as it does when it refuses
-//! the request. hyper's client gives up at the first failed write, even if the response is there to be read.
+//! A server may respond and close the connection before it has read the request's body, as it does when it rejects the
+//! request. hyper's client gives up at the first failed write, even if the response is there to be read.
 
 use std::io;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! HTTP over a byte stream: `forward` is the client side, `answer` the server side.
+//! HTTP over a byte stream: [`forward`] is the client side, [`serve_connection`] the server side.
 
 use crate::server::body_timeout::MinRateBody;
 use crate::server::connections::{ConnectionSlot, GuardedBody};
@@ -30,9 +30,9 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-/// Time limit for the response's headers, from the last part of the request. The body has none.
+/// Time limit for the response's headers, counted from the last frame of the request. The body has none.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The same for a request that changes something. A storage plugin has two minutes to make a volume.
+/// The same for a request that changes something. A CSI plugin has two minutes to create a volume.
 const MUTATION_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Maximum time that a blocking query (`?index=`) waits.
@@ -41,15 +41,15 @@ pub const WAIT_MAX: Duration = Duration::from_secs(300);
 const HEAD_BYTES_MAX: usize = 32 << 10;
 /// Time limit for receiving a request's headers. Longer than clients keep idle connections for reuse.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(120);
-/// Maximum number of requests at once on a connection of HTTP/2.
+/// Maximum number of concurrent requests on an HTTP/2 connection.
 const H2_STREAMS_MAX: u32 = 32;
-/// How much of a request, or of an answer, may wait for its reader on such a connection.
+/// How much of a request or response is buffered for its reader on an HTTP/2 connection.
 const H2_WINDOW_BYTES: u32 = 64 << 10;
-/// How often such a connection is checked. Without an answer until the next time, it is closed.
+/// Interval of HTTP/2 pings. A connection is closed if one is still unanswered at the next.
 const H2_PING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Forwards a request over the stream and returns the response as it arrives. A websocket continues over the
-/// same stream. Whoever forwards has checked for which name the request is, and which page made it.
+/// Forwards a request over the stream and returns the response as it arrives. A websocket continues over the same
+/// stream. The caller must have checked the request's `Host` and `Origin`, which are not passed on.
 pub async fn forward(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     mut request: Request,
@@ -86,7 +86,7 @@ pub async fn forward(
     };
     let timed_out = || {
         let seconds = timeout.as_secs();
-        HttpError::new(StatusCode::GATEWAY_TIMEOUT, format!("no response to the forwarded request within {seconds} s"))
+        HttpError::new(StatusCode::GATEWAY_TIMEOUT, format!("the forwarded request timed out after {seconds} s"))
     };
     let mut response = pending.ok_or_else(timed_out)?.map_err(failed)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
@@ -108,10 +108,12 @@ pub async fn forward(
 
 fn response_timeout(request: &Request) -> Duration {
     let waits = |query: &str| query.split('&').any(|pair| pair.starts_with("index=") && pair != "index=0");
-    match request.method().is_safe() {
-        _ if request.uri().query().is_some_and(waits) => RESPONSE_TIMEOUT + WAIT_MAX,
-        true => RESPONSE_TIMEOUT,
-        false => MUTATION_TIMEOUT,
+    if request.uri().query().is_some_and(waits) {
+        RESPONSE_TIMEOUT + WAIT_MAX
+    } else if request.method().is_safe() {
+        RESPONSE_TIMEOUT
+    } else {
+        MUTATION_TIMEOUT
     }
 }
 
@@ -120,7 +122,7 @@ pub async fn serve_connection(stream: impl AsyncRead + AsyncWrite + Unpin + Send
     serve_http1(stream, router, None, None).await;
 }
 
-/// Like [`serve_connection`], for a connection that has a place among others.
+/// Like [`serve_connection`], for a connection that counts towards a limit.
 pub(crate) async fn serve_http1(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     router: Router,
@@ -132,7 +134,7 @@ pub(crate) async fn serve_http1(
     server.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     let served = server.serve_connection(TokioIo::new(stream), service(router, slot, endpoints)).with_upgrades().await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a request was broken off");
+        tracing::debug!(%error, "HTTP/1 connection ended with an error");
         counted_slot.iter().for_each(|slot| slot.count_error(&error));
     }
 }
@@ -157,12 +159,12 @@ pub(crate) async fn serve_http2(
     let served =
         server.serve_connection(TokioIo::new(stream), service(router, Some(Arc::clone(&slot)), endpoints)).await;
     if let Err(error) = served {
-        tracing::debug!(%error, "a connection was broken off");
+        tracing::debug!(%error, "HTTP/2 connection ended with an error");
         slot.count_error(&error);
     }
 }
 
-/// What answers the requests of one connection.
+/// The service that handles the requests of one connection.
 fn service(
     router: Router,
     slot: Option<Arc<ConnectionSlot>>,
@@ -187,10 +189,13 @@ fn service(
             Some(rejection) => Either::Left(ready(Ok(rejection))),
             None => Either::Right(router.call(request.map(MinRateBody::new))),
         };
-        // Combined without an async block, which would keep room for the request twice while thousands wait.
-        let response = response.and_then(move |response| match accepts_gzip {
-            true => Either::Left(Box::pin(compression::compressed(response)).map(Ok)),
-            false => Either::Right(ready(Ok::<_, Infallible>(response))),
+        // Not an async block, whose future would hold the request twice while thousands of them wait.
+        let response = response.and_then(move |response| {
+            if accepts_gzip {
+                Either::Left(Box::pin(compression::compressed(response)).map(Ok))
+            } else {
+                Either::Right(ready(Ok::<_, Infallible>(response)))
+            }
         });
         response.map_ok(move |response| response.map(|body| GuardedBody { body, _guard: guard }))
     })
@@ -248,10 +253,10 @@ mod tests {
         });
         let held = Arc::new(std::sync::Mutex::new(Some(held)));
         let body =
-            move || async move { Body::from_stream(held.lock().expect("one asker").take().expect("one request")) };
+            move || async move { Body::from_stream(held.lock().expect("not poisoned").take().expect("one request")) };
         let (client_end, server_end) = tokio::io::duplex(1024);
         tokio::spawn(serve_connection(server_end, Router::new().route("/log", get(body))));
-        let mut response = forward(client_end, request("/log")).await.expect("an answer");
+        let mut response = forward(client_end, request("/log")).await.expect("a response");
         let first = response.body_mut().frame().await.expect("a frame").expect("no error");
         assert_eq!(first.into_data().expect("data"), "first");
         drop(response);
@@ -261,7 +266,7 @@ mod tests {
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(watched.upgrade().is_none(), "the source goes on for nobody");
+        assert!(watched.upgrade().is_none(), "the source was not dropped");
     }
 
     #[tokio::test(start_paused = true)]
@@ -279,7 +284,7 @@ mod tests {
         tokio::spawn(serve_connection(server_end, Router::new().route("/", post(carry_out))));
         let request = Request::post("/").header("Host", "n1").body(body).expect("a request");
         let pending =
-            forward(client_end, request).await.expect("an answer").into_body().collect().await.expect("a body");
+            forward(client_end, request).await.expect("a response").into_body().collect().await.expect("a body");
         assert_eq!(pending.to_bytes(), (20 * (16 << 10)).to_string());
     }
 
@@ -287,7 +292,7 @@ mod tests {
     async fn a_closed_stream_is_an_error() {
         let (client_end, server_end) = tokio::io::duplex(1024);
         drop(server_end);
-        let error = forward(client_end, request("/")).await.expect_err("nobody is there");
+        let error = forward(client_end, request("/")).await.expect_err("the peer is gone");
         assert!(error.text().contains("failed to forward"), "{error:?}");
     }
 

@@ -43,7 +43,7 @@ where
         tokio::pin!(inbound);
         while let Some(Ok(message)) = inbound.next().await {
             let chunk: Vec<u8> = message.into();
-            // This end may answer and close without reading everything. Its answer must still be sent.
+            // This end may respond and close without reading everything. Its response must still be sent.
             let _ = writer.write_all(&chunk).await;
         }
         writer.shutdown().await
@@ -65,7 +65,8 @@ where
     }
 }
 
-/// Reads the next part, which is empty at the end. Keeps no buffer while it waits, as thousands of streams do for minutes.
+/// Reads the next chunk, which is empty at the end. Keeps no buffer while it waits, as thousands of streams do for
+/// minutes.
 fn poll_chunk(from: &mut (impl AsyncRead + Unpin), context: &mut Context<'_>) -> Poll<io::Result<Vec<u8>>> {
     let mut buffer = [MaybeUninit::uninit(); CHUNK_BYTES];
     let mut chunk = ReadBuf::uninit(&mut buffer);

@@ -1,4 +1,4 @@
-//! TODO
+//! HTTP over any byte stream, and byte streams over gRPC calls: how a request gets from a server to a node and back.
 
 pub(crate) mod early_response;
 pub(crate) mod forward;

@@ -34,15 +34,15 @@ pub enum Subject {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SignError {
-    #[error("the certificate request cannot be read; send a PKCS#10 request in PEM, signed with its own P-256 key")]
+    #[error("invalid certificate request: expected a PKCS#10 request in PEM, signed with its own P-256 key")]
     Request(#[source] rcgen::Error),
-    #[error("the certificate request has {0} bytes, the most is {REQUEST_BYTES_MAX}")]
+    #[error("certificate request is too large: {0} bytes, the limit is {REQUEST_BYTES_MAX}")]
     RequestSize(usize),
-    #[error("the certificate request's key is of another kind than ECDSA P-256")]
+    #[error("unsupported key type in the certificate request: expected ECDSA P-256")]
     KeyKind,
-    #[error("the CA's certificate or key cannot be used")]
+    #[error("invalid CA certificate or key")]
     Authority(#[source] rcgen::Error),
-    #[error("signing failed")]
+    #[error("failed to sign the certificate")]
     Sign(#[source] rcgen::Error),
     #[error(transparent)]
     Randomness(#[from] NoRandomness),

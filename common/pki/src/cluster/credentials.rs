@@ -12,7 +12,7 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use std::sync::Arc;
 
 const ALPN: &[u8] = b"h2";
-/// Offered by connections that carry heartbeats and votes, which the accepting server so tells apart before their first call.
+/// Offered by connections for Raft heartbeats and votes, so that the server can recognize them before their first call.
 const ALPN_RAFT: &[u8] = b"mesh-raft";
 
 /// Largest PEM file that is parsed, far larger than any of ours.
@@ -20,15 +20,15 @@ const PEM_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CredentialsError {
-    #[error("the {0} PEM cannot be read; join the cluster again to get a new one")]
+    #[error("failed to parse the {0} PEM; join the cluster again to get a new one")]
     Pem(&'static str, #[source] rustls_pki_types::pem::Error),
-    #[error("the {0} PEM has {1} bytes, the most is {PEM_BYTES_MAX}")]
+    #[error("the {0} PEM is too large: {1} bytes, the limit is {PEM_BYTES_MAX}")]
     Size(&'static str, usize),
-    #[error("the CA certificate cannot be used as a root")]
+    #[error("invalid root CA certificate")]
     Root(#[source] rustls::Error),
-    #[error("the certificate verifier cannot be made")]
+    #[error("failed to build the certificate verifier")]
     Verifier(#[source] rustls::server::VerifierBuilderError),
-    #[error("certificate and key do not belong together; join the cluster again to get new ones")]
+    #[error("the private key does not match the certificate; join the cluster again to get new ones")]
     KeyPair(#[source] rustls::Error),
     #[error(transparent)]
     Identity(#[from] PeerError),
@@ -57,7 +57,7 @@ impl MtlsConfigs {
     /// For connections on which a server sends heartbeats and votes to another one.
     pub fn raft_client(&self) -> Arc<ClientConfig> {
         let mut config = ClientConfig::clone(&self.client);
-        // Servers of the previous release know only the second one.
+        // Servers that do not know the first protocol choose the second.
         config.alpn_protocols = vec![ALPN_RAFT.to_vec(), ALPN.to_vec()];
         Arc::new(config)
     }
@@ -91,7 +91,7 @@ impl Credentials {
         peer_role(&self.leaf)
     }
 
-    /// Whether the CA that signs now has issued the certificate.
+    /// Whether the active CA has issued the certificate.
     pub fn is_issued_by_active_ca(&self) -> bool {
         is_issued_by(&self.leaf, &self.roots[0])
     }
@@ -162,7 +162,7 @@ pub(crate) fn root_store(roots: &[CertificateDer<'static>]) -> Result<Arc<RootCe
     Ok(Arc::new(store))
 }
 
-/// Verifies clients' certificates. Clients without one are let in.
+/// Verifies client certificates. Clients without one are accepted.
 pub(crate) fn client_verifier(
     roots: &[CertificateDer<'static>],
 ) -> Result<Arc<dyn ClientCertVerifier>, CredentialsError> {

@@ -1,4 +1,4 @@
-//! TODO
+//! The cluster's own PKI: its CA, the certificates of servers, nodes and services, and mutual TLS with them.
 
 pub(crate) mod ca;
 pub(crate) mod credentials;

@@ -6,18 +6,18 @@ use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum PeerError {
-    #[error("the peer's certificate cannot be parsed")]
+    #[error("failed to parse the peer's certificate")]
     Certificate,
-    #[error("the peer's certificate names no mesh:// identity; join the cluster again to get one")]
+    #[error("the peer's certificate has no mesh:// identity; join the cluster again to get one")]
     NoIdentity,
-    #[error("the peer's certificate names no service of the mesh")]
+    #[error("the peer's certificate has no service identity")]
     NoService,
-    #[error("the peer's certificate names `{0}`, which is no service")]
+    #[error("invalid service identity `{0}` in the peer's certificate")]
     Service(String),
-    #[error("the peer's certificate names more than one identity")]
+    #[error("the peer's certificate has more than one identity")]
     ManyIdentities,
     #[error(
-        "the peer's certificate names `{0}`, which is none of mesh://server/<id>, mesh://agent/<node id> and mesh://region/<link id>"
+        "invalid identity `{0}` in the peer's certificate: expected mesh://server/<id>, mesh://agent/<node id> or mesh://region/<link id>"
     )]
     Identity(String),
 }

@@ -7,6 +7,7 @@ use crate::cluster::credentials::{
     provider, server_builder, server_verifier,
 };
 use crate::cluster::peer::{PeerError, is_valid_at, validity};
+use parking_lot::RwLock;
 use rustls::client::ResolvesClientCert;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -14,10 +15,10 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How often to compare with the wall clock at least, because clocks jump and machines sleep.
+/// Longest sleep between two checks of the wall clock, because clocks jump and machines suspend.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A machine's credentials, which can be replaced while they are in use. Clones share them.
@@ -26,8 +27,8 @@ pub struct LiveCredentials {
     shared: Arc<RwLock<Prepared>>,
 }
 
-/// The current credentials, prepared for handshakes. `dialling` presents the certificate alone; `listening`
-/// adds the CAs, which a joining machine looks for.
+/// The current credentials, prepared for handshakes. `client_key` presents the certificate alone; `server_key` adds the
+/// CAs, which a joining machine looks for.
 #[derive(Clone, Debug)]
 struct Prepared {
     credentials: Arc<Credentials>,
@@ -39,9 +40,9 @@ struct Prepared {
 
 #[derive(Debug, thiserror::Error)]
 pub enum ReplaceError {
-    #[error("the new certificate is of {new}, the machine is {own}")]
+    #[error("the new certificate was issued to {new}, but this machine is {own}")]
     OtherIdentity { own: String, new: String },
-    #[error("the new certificate is of a CA that this machine does not trust")]
+    #[error("the new certificate was issued by an untrusted CA")]
     UntrustedCa,
     #[error("the new certificate is not valid yet: the clock of this machine or of the server that signed it is wrong")]
     NotYetValid,
@@ -59,7 +60,7 @@ impl LiveCredentials {
     /// Replaces the certificate that handshakes present. It must belong to the same machine and to a trusted CA.
     /// The trusted CAs stay: [`LiveCredentials::trust`] changes those.
     pub fn replace(&self, credentials: Credentials) -> Result<(), ReplaceError> {
-        let mut prepared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        let mut prepared = self.shared.write();
         let old = &prepared.credentials;
         let ((role, own), (new_role, new)) = (old.identity()?, credentials.identity()?);
         if (role, &own) != (new_role, &new) {
@@ -79,7 +80,7 @@ impl LiveCredentials {
 
     /// Restores the previous certificate, for example if the new one could not be stored.
     pub fn restore(&self, before: &Credentials) -> Result<(), CredentialsError> {
-        let mut prepared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        let mut prepared = self.shared.write();
         *prepared = Prepared::new(before.with_roots(prepared.credentials.roots.clone()))?;
         Ok(())
     }
@@ -88,7 +89,7 @@ impl LiveCredentials {
     /// certificate stays.
     pub fn trust(&self, roots_der: Vec<Vec<u8>>) -> Result<(), CredentialsError> {
         let roots = roots_der.into_iter().map(CertificateDer::from).collect();
-        let mut prepared = self.shared.write().unwrap_or_else(PoisonError::into_inner);
+        let mut prepared = self.shared.write();
         *prepared = Prepared::new(prepared.credentials.with_roots(roots))?;
         Ok(())
     }
@@ -105,8 +106,8 @@ impl LiveCredentials {
         Ok(MtlsConfigs { server: finish_server(server), client: finish_client(client) })
     }
 
-    fn read(&self) -> std::sync::RwLockReadGuard<'_, Prepared> {
-        self.shared.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> parking_lot::RwLockReadGuard<'_, Prepared> {
+        self.shared.read()
     }
 }
 
@@ -152,7 +153,7 @@ impl ClientCertVerifier for LiveCredentials {
         false
     }
 
-    /// A machine has one certificate, so it needs no hint which one to show.
+    /// A machine has one certificate, so it needs no hint which one to present.
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -249,7 +250,7 @@ pub async fn wait_until_due(certificate_der: &[u8], jitter: f64) {
 
 /// How long to wait after a failed renewal: a fifth of the remaining lifetime, so that neither a short nor a
 /// long outage causes many requests. Once the certificate has expired, the machine can do nothing without a new one
-/// and asks more often.
+/// and retries more often.
 pub fn retry_renewal_in(certificate_der: &[u8], now: SystemTime) -> Duration {
     let left = validity(certificate_der).ok().and_then(|(_, end)| end.duration_since(now).ok()).unwrap_or_default();
     match left {

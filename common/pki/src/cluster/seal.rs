@@ -14,11 +14,11 @@ pub struct SealKey([u8; 32]);
 
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
-    #[error("a seal key has 32 bytes, this one has {0}; copy seal.key from another server's data directory")]
+    #[error("invalid seal key: expected 32 bytes, found {0}; copy seal.key from another server's data directory")]
     KeyLength(usize),
-    #[error("it cannot be unsealed: wrong seal key or damaged state; copy seal.key from another server")]
+    #[error("failed to unseal: wrong seal key or corrupt data; copy seal.key from another server")]
     Open,
-    #[error("sealing failed")]
+    #[error("failed to seal")]
     Seal,
     #[error(transparent)]
     Randomness(#[from] NoRandomness),

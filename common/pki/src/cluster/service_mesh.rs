@@ -1,7 +1,7 @@
-//! Certificates of services, by which allocations know each other in the service mesh.
+//! Certificates by which services identify each other in the service mesh.
 //!
-//! The cluster's CA signs them as it signs those of machines, but neither can take the other's place: a machine is
-//! known by its `mesh://` URI and servers also by their DNS name, a service by its SPIFFE URI.
+//! The cluster's CA signs them as it signs those of machines, but the two are not interchangeable: a machine is
+//! identified by its `mesh://` URI and a server also by its DNS name, a service by its SPIFFE URI.
 
 use crate::cluster::ca::{CertificateAuthority, SignError, service_params};
 use crate::cluster::credentials::{
@@ -18,7 +18,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The protocol within TLS. Its number changes with what both sides say before the connection's own bytes.
+/// The protocol within TLS. Its version changes with the preamble that precedes the application's bytes.
 const ALPN: &[u8] = b"meshctl-connect/1";
 
 impl CertificateAuthority {

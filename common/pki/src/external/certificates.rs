@@ -1,7 +1,8 @@
-//! TLS certificates from files, for listeners that clients outside the cluster use: the `.pem` files of a directory,
-//! selected by the requested name, or a single certificate with its key. Changed files are read again.
+//! TLS certificates from files, for listeners that external clients use: the `.pem` files of a directory, selected by
+//! SNI, or a single certificate with its key. Changed files are reloaded.
 
 use crate::external::provider;
+use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::danger::ClientCertVerifier;
@@ -12,34 +13,32 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::SystemTime;
 use x509_parser::extensions::GeneralName;
 use x509_parser::parse_x509_certificate;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
-    #[error("certificates: cannot read {path}")]
+    #[error("failed to read certificates from {path}")]
     Io {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
     #[error(
-        "certificates: {path} holds no certificate with its key; put both into one .pem file, or NAME-cert.pem and NAME-key.pem"
+        "no certificate with a private key in {path}; put both into one .pem file, or NAME-cert.pem and NAME-key.pem"
     )]
     Incomplete { path: PathBuf },
-    #[error("certificates: {path}: the key cannot be used with the certificate")]
+    #[error("the private key does not match the certificate in {path}")]
     Mismatch {
         path: PathBuf,
         #[source]
         source: rustls::Error,
     },
-    #[error("certificates: {0} holds no .pem file")]
+    #[error("no .pem certificate files in {0}")]
     None(PathBuf),
-    #[error(
-        "certificates: {path}: clients cannot be verified with it; name a file with PEM certificates of authorities"
-    )]
+    #[error("failed to load client CAs from {path}: expected a file with PEM certificates")]
     Authorities {
         path: PathBuf,
         #[source]
@@ -93,16 +92,16 @@ impl Certificates {
         Ok(Self { source, loaded: Arc::new(RwLock::new(loaded)) })
     }
 
-    /// Reads changed files. A file that cannot be used keeps its current certificate, and is the error that is returned.
+    /// Reloads changed files. An invalid file keeps its current certificate, and its error is returned.
     pub fn reload(&self) -> Result<(), CertificateError> {
         let (fresh, failure) = {
-            let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
+            let loaded = self.loaded.read();
             if loaded.files == self.source.files()? {
                 return Ok(());
             }
             loaded.reloaded(&self.source)?
         };
-        *self.loaded.write().unwrap_or_else(PoisonError::into_inner) = fresh;
+        *self.loaded.write() = fresh;
         failure.map_or(Ok(()), Err)
     }
 
@@ -111,7 +110,7 @@ impl Certificates {
         self.config(protocols, WebPkiClientVerifier::no_client_auth())
     }
 
-    /// As [`Certificates::server`], for clients that show a certificate of one of the file's authorities.
+    /// As [`Certificates::server`], and requires a client certificate from one of the CAs in the file.
     pub fn server_with_client_auth(
         &self,
         protocols: &[&str],
@@ -121,15 +120,15 @@ impl Certificates {
             path: authorities.to_owned(),
             source,
         };
-        let roots = crate::external::read_root_store(&authorities.display().to_string(), "it verifies clients");
-        let roots = roots.map_err(|reason| invalid(reason.into()))?;
+        let roots = crate::external::read_root_store(authorities).map_err(|error| invalid(error.into()))?;
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider()).build();
         Ok(self.config(protocols, verifier.map_err(|error| invalid(error.into()))?))
     }
 
     fn config(&self, protocols: &[&str], clients: Arc<dyn ClientCertVerifier>) -> ServerConfig {
         let builder = ServerConfig::builder_with_provider(provider());
-        let builder = builder.with_protocol_versions(&[&version::TLS13, &version::TLS12]).expect("ring speaks both");
+        let builder =
+            builder.with_protocol_versions(&[&version::TLS13, &version::TLS12]).expect("ring supports both versions");
         let mut config = builder.with_client_cert_verifier(clients).with_cert_resolver(Arc::new(self.clone()));
         config.alpn_protocols = protocols.iter().map(|name| name.as_bytes().to_vec()).collect();
         config
@@ -139,7 +138,7 @@ impl Certificates {
 impl ResolvesServerCert for Certificates {
     /// Selects a certificate. If the client requests no name, or an unknown one, it gets the first.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let loaded = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
+        let loaded = self.loaded.read();
         let name = hello.server_name().unwrap_or_default().to_lowercase();
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
         let with = |wanted: &str| loaded.keys.iter().find(|named| named.names.iter().any(|name| name == wanted));
@@ -148,7 +147,8 @@ impl ResolvesServerCert for Certificates {
 }
 
 impl Loaded {
-    /// Reads all certificates again. Also returns why one cannot be used: it stays as it was. Fails if none is left.
+    /// Reads all certificates again. An invalid one stays as it was, and its error is returned too. Fails if none is
+    /// left.
     fn reloaded(&self, source: &Source) -> Result<(Self, Option<CertificateError>), CertificateError> {
         let mut fresh = Self { files: source.files()?, keys: Vec::new() };
         let mut failure = None;
@@ -163,9 +163,10 @@ impl Loaded {
                 }
             }
         }
-        match fresh.keys.is_empty() {
-            true => Err(failure.unwrap_or_else(|| CertificateError::None(source.path().to_owned()))),
-            false => Ok((fresh, failure)),
+        if fresh.keys.is_empty() {
+            Err(failure.unwrap_or_else(|| CertificateError::None(source.path().to_owned())))
+        } else {
+            Ok((fresh, failure))
         }
     }
 }

@@ -1,5 +1,5 @@
-//! TLS clients for servers outside the cluster: targets of checks and of the ingress, and sources of
-//! artifacts.
+//! TLS with peers that are not part of the cluster: clients for health checks, the ingress, Vault and artifacts, and
+//! certificates for listeners.
 
 pub(crate) mod certificates;
 pub(crate) mod trust_store;
@@ -21,15 +21,30 @@ const SYSTEM_CA_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-const SYSTEM_CA_HINT: &str = "install ca-certificates, set SSL_CERT_FILE, or do without verification";
+/// Why a TLS configuration cannot be built. The message includes the cause, as it ends up in one-line check outputs.
+#[derive(Debug, thiserror::Error)]
+pub enum TlsConfigError {
+    #[error("failed to read {path}: {cause}")]
+    Read { path: PathBuf, cause: std::io::Error },
+    #[error("invalid PEM in {path}: {cause}")]
+    Pem { path: PathBuf, cause: rustls::pki_types::pem::Error },
+    #[error("invalid client certificate or key for {path}: {cause}")]
+    ClientCertificate { path: PathBuf, cause: rustls::Error },
+    #[error("invalid CA certificates in {path}: {cause}")]
+    Verifier { path: PathBuf, cause: rustls::client::VerifierBuilderError },
+    #[error("no CA certificates in {0}: expected a file with PEM certificates")]
+    NoCa(PathBuf),
+    #[error("no system CA certificates found; install ca-certificates, set SSL_CERT_FILE, or disable verification")]
+    NoSystemCa,
+}
 
 pub fn provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     Arc::clone(PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())))
 }
 
-/// Trusts the CAs that the machine trusts, which are read at first use. The error is a sentence for the user.
-pub fn system_client_config() -> Result<ClientConfig, String> {
+/// Trusts the system's CAs, which are read at first use.
+pub fn system_client_config() -> Result<ClientConfig, TlsConfigError> {
     static CONFIG: OnceLock<ClientConfig> = OnceLock::new();
     match CONFIG.get() {
         Some(config) => Ok(config.clone()),
@@ -37,64 +52,65 @@ pub fn system_client_config() -> Result<ClientConfig, String> {
     }
 }
 
-/// Trusts the CAs in a file, or those that the machine trusts, and shows a certificate of its own, given with
-/// its key. The error is a sentence for the user.
-pub fn client_config(ca_file: Option<&Path>, client_cert: Option<&(PathBuf, PathBuf)>) -> Result<ClientConfig, String> {
-    let (file, hint) = match ca_file {
-        Some(file) => (file.display().to_string(), "name a file with PEM certificates"),
-        None => (system_bundle()?, SYSTEM_CA_HINT),
-    };
-    let (roots, certificates) = read_cas(&file, hint)?;
-    let store = TrustStore::new(roots, &certificates).map_err(|error| format!("{file}: {error}"))?;
+/// Trusts the CAs in `ca_file`, or else the system's. `client_cert` has the paths of a certificate and its key.
+pub fn client_config(
+    ca_file: Option<&Path>,
+    client_cert: Option<&(PathBuf, PathBuf)>,
+) -> Result<ClientConfig, TlsConfigError> {
+    let path = ca_file.map(Path::to_owned).or_else(system_bundle).ok_or(TlsConfigError::NoSystemCa)?;
+    let (roots, certificates) = read_cas(&path)?;
+    let store = TrustStore::new(roots, &certificates).map_err(|cause| TlsConfigError::Verifier { path, cause })?;
     build_client_config(client_cert, Arc::new(store))
 }
 
-/// As [`insecure_client_config`], and shows a certificate of its own, given with its key. The error is a sentence for the user.
-pub fn insecure_client_config_with(client_cert: Option<&(PathBuf, PathBuf)>) -> Result<ClientConfig, String> {
+/// Accepts any certificate, for users who have disabled verification.
+pub fn insecure_client_config() -> ClientConfig {
+    insecure_client_config_with(None).expect("only a client certificate can be invalid")
+}
+
+/// Like [`insecure_client_config`], with the paths of a client certificate and its key.
+pub fn insecure_client_config_with(client_cert: Option<&(PathBuf, PathBuf)>) -> Result<ClientConfig, TlsConfigError> {
     build_client_config(client_cert, Arc::new(AnyServer))
 }
 
 fn build_client_config(
     client_cert: Option<&(PathBuf, PathBuf)>,
     verifier: Arc<dyn ServerCertVerifier>,
-) -> Result<ClientConfig, String> {
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?.dangerous().with_custom_certificate_verifier(verifier);
+) -> Result<ClientConfig, TlsConfigError> {
+    let builder = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()
+        .expect("ring supports the default protocol versions")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
     let Some((certificate, key)) = client_cert else { return Ok(builder.with_no_client_auth()) };
-    let unread = |file: &Path, error| format!("{}: {error}", file.display());
+    let invalid = |path: &Path, cause| TlsConfigError::Pem { path: path.to_owned(), cause };
     let chain = CertificateDer::pem_slice_iter(&read_pem(certificate)?).collect::<Result<_, _>>();
-    let chain = chain.map_err(|error| unread(certificate, error))?;
-    let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?).map_err(|error| unread(key, error))?;
-    let wrong = |error: rustls::Error| format!("{}: {error}", certificate.display());
-    builder.with_client_auth_cert(chain, key).map_err(wrong)
+    let chain = chain.map_err(|cause| invalid(certificate, cause))?;
+    let key = PrivateKeyDer::from_pem_slice(&read_pem(key)?).map_err(|cause| invalid(key, cause))?;
+    let config = builder.with_client_auth_cert(chain, key);
+    config.map_err(|cause| TlsConfigError::ClientCertificate { path: certificate.clone(), cause })
 }
 
-fn read_pem(file: &Path) -> Result<Vec<u8>, String> {
-    crate::external::certificates::read_pem(file).map_err(|error| format!("{}: {error}", file.display()))
+fn read_pem(path: &Path) -> Result<Vec<u8>, TlsConfigError> {
+    certificates::read_pem(path).map_err(|cause| TlsConfigError::Read { path: path.to_owned(), cause })
 }
 
-/// The file with the CAs that the machine trusts.
-fn system_bundle() -> Result<String, String> {
+/// The file with the system's CAs.
+fn system_bundle() -> Option<PathBuf> {
     let named = std::env::var("SSL_CERT_FILE").ok();
-    let file = named.as_deref().into_iter().chain(SYSTEM_CA_BUNDLES).find(|file| Path::new(file).is_file());
-    file.map(str::to_owned).ok_or_else(|| format!("this node trusts no authority: {SYSTEM_CA_HINT}"))
+    named.as_deref().into_iter().chain(SYSTEM_CA_BUNDLES).map(PathBuf::from).find(|path| path.is_file())
 }
 
-pub(crate) fn read_root_store(file: &str, hint: &str) -> Result<RootCertStore, String> {
-    read_cas(file, hint).map(|(roots, _)| roots)
+fn read_root_store(path: &Path) -> Result<RootCertStore, TlsConfigError> {
+    read_cas(path).map(|(roots, _)| roots)
 }
 
-fn read_cas(file: &str, hint: &str) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), String> {
-    let pem = read_pem(Path::new(file))?;
+fn read_cas(path: &Path) -> Result<(RootCertStore, Vec<CertificateDer<'static>>), TlsConfigError> {
+    let pem = read_pem(path)?;
     let certificates: Vec<_> = CertificateDer::pem_slice_iter(&pem).filter_map(Result::ok).collect();
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates.iter().cloned());
-    if roots.is_empty() { Err(format!("{file} names no authority: {hint}")) } else { Ok((roots, certificates)) }
-}
-
-/// Accepts any certificate, for users who have disabled verification.
-pub fn insecure_client_config() -> ClientConfig {
-    insecure_client_config_with(None).expect("ring speaks the default protocol versions")
+    if roots.is_empty() { Err(TlsConfigError::NoCa(path.to_owned())) } else { Ok((roots, certificates)) }
 }
 
 #[derive(Debug)]
@@ -146,7 +162,7 @@ mod tests {
         let file = std::env::temp_dir().join(format!("meshctl-bom-{}.pem", std::process::id()));
         for bytes in [text.clone().into_bytes(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()] {
             std::fs::write(&file, bytes).unwrap();
-            let read = read_cas(file.to_str().unwrap(), "");
+            let read = read_cas(&file);
             std::fs::remove_file(&file).unwrap();
             assert_eq!(read.unwrap().1, [generated.cert.der().clone()]);
         }

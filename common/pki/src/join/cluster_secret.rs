@@ -7,11 +7,12 @@
 use crate::join::pinning::{PinnedServer, client_config};
 use crate::{CertificateAuthority, Credentials, CredentialsError, FirstContactError, KeyAndRequest, SERVER_NAME};
 use crate::{NoRandomness, SignError, Subject, random, sha256};
+use parking_lot::Mutex;
 use ring::hmac;
 use rustls::{CertificateError, ClientConfig};
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -26,7 +27,7 @@ const PROVISIONAL_VALIDITY: Duration = Duration::from_secs(30 * 24 * 3600);
 pub struct ClusterSecret([u8; BYTES]);
 
 #[derive(Debug, thiserror::Error)]
-#[error("the cluster's secret is 64 hexadecimal digits; make one with `meshctl server secret`")]
+#[error("invalid cluster secret: expected 64 hexadecimal digits; generate one with `meshctl server secret`")]
 pub struct SecretError;
 
 impl ClusterSecret {
@@ -116,7 +117,7 @@ pub async fn fetch_leaf(address: SocketAddr) -> Result<CertificateDer<'static>, 
     };
     let outcome = tokio::time::timeout(TIMEOUT, dial).await.map_err(|_| FirstContactError::Timeout { address })?;
     outcome?;
-    let seen = verifier.seen.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let seen = verifier.seen.lock().take();
     seen.ok_or(FirstContactError::UnknownCa { address })
 }
 
@@ -141,10 +142,10 @@ impl PinnedServer for Pin {
         _now: UnixTime,
     ) -> Result<(), rustls::Error> {
         if self.expected.is_some_and(|expected| expected != sha256(certificate)) {
-            // The server learns from it that the certificate was another one a moment ago.
+            // The alert shows the server that its certificate has just changed.
             return Err(rustls::Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure));
         }
-        *self.seen.lock().unwrap_or_else(PoisonError::into_inner) = Some(certificate.clone().into_owned());
+        *self.seen.lock() = Some(certificate.clone().into_owned());
         Ok(())
     }
 }

@@ -4,11 +4,12 @@
 use crate::SERVER_NAME;
 use crate::cluster::credentials::server_verifier;
 use crate::join::pinning::{PinnedServer, client_config};
+use parking_lot::Mutex;
 use rustls::CertificateError;
 use rustls::client::danger::ServerCertVerifier;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
@@ -17,16 +18,18 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum FirstContactError {
-    #[error("no connection to {address}; check the address, and that a server listens there")]
+    #[error("failed to connect to {address}; check the address, and that a server listens there")]
     Connect { address: SocketAddr, source: std::io::Error },
-    #[error("{address} did not answer within {} s; check that it is a server's RPC address", TIMEOUT.as_secs())]
+    #[error("connecting to {address} timed out after {} s; check that it is a server's RPC address", TIMEOUT.as_secs())]
     Timeout { address: SocketAddr },
     #[error(
-        "{address} does not present the CA that the token names; the token is of another cluster or older than this \
-        one's CA, or someone answers in the server's place: ask for a fresh token and check the address"
+        "{address} does not present the CA that the token names; the token is for another cluster or predates a CA \
+        rotation, or the server is being impersonated: create a new token and check the address"
     )]
     UnknownCa { address: SocketAddr },
-    #[error("{address} broke the handshake off, or is not a server that the token's CA vouches for; check the address")]
+    #[error(
+        "TLS handshake with {address} failed, or it has no server certificate from the token's CA; check the address"
+    )]
     Handshake { address: SocketAddr, source: std::io::Error },
 }
 
@@ -36,7 +39,7 @@ pub async fn fetch_ca(address: SocketAddr, digest: [u8; 32]) -> Result<Certifica
     let verifier = Arc::new(CaDigest { digest, found: Mutex::default() });
     let handshake = tokio::time::timeout(TIMEOUT, connect(address, Arc::clone(&verifier)));
     let outcome = handshake.await.map_err(|_| FirstContactError::Timeout { address })?;
-    let found = verifier.found.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let found = verifier.found.lock().take();
     outcome?;
     found.ok_or(FirstContactError::UnknownCa { address })
 }
@@ -45,13 +48,16 @@ async fn connect(address: SocketAddr, verifier: Arc<CaDigest>) -> Result<(), Fir
     let tcp = TcpStream::connect(address).await.map_err(|source| FirstContactError::Connect { address, source })?;
     let name = ServerName::try_from(SERVER_NAME).expect("a constant DNS name");
     let outcome = TlsConnector::from(Arc::new(client_config(verifier))).connect(name, tcp).await;
-    outcome.map(drop).map_err(|source| match is_unknown_issuer(&source) {
-        true => FirstContactError::UnknownCa { address },
-        false => FirstContactError::Handshake { address, source },
+    outcome.map(drop).map_err(|source| {
+        if is_unknown_issuer(&source) {
+            FirstContactError::UnknownCa { address }
+        } else {
+            FirstContactError::Handshake { address, source }
+        }
     })
 }
 
-/// Whether a connection failed because an unknown authority signed the server's certificate.
+/// Whether a connection failed because an unknown CA signed the server's certificate.
 pub fn is_unknown_ca_error(error: &(dyn std::error::Error + 'static)) -> bool {
     let causes = std::iter::successors(Some(error), |cause| cause.source());
     causes.filter_map(|cause| cause.downcast_ref()).any(is_unknown_issuer)
@@ -83,7 +89,7 @@ impl PinnedServer for CaDigest {
         let ordinary = server_verifier(std::slice::from_ref(&ca))
             .map_err(|_| rustls::Error::InvalidCertificate(CertificateError::BadEncoding))?;
         ordinary.verify_server_cert(certificate, chain, name, &[], now)?;
-        *self.found.lock().unwrap_or_else(PoisonError::into_inner) = Some(ca);
+        *self.found.lock() = Some(ca);
         Ok(())
     }
 }

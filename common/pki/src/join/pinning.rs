@@ -1,4 +1,4 @@
-//! TLS 1.3 to servers that are not recognised by a trusted CA, but by the digest of a certificate.
+//! TLS 1.3 to servers that are verified by the digest of a certificate instead of a trusted CA.
 
 use crate::cluster::credentials::provider;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -20,7 +20,7 @@ pub(crate) trait PinnedServer: Debug + Send + Sync + 'static {
     ) -> Result<(), rustls::Error>;
 }
 
-/// A client configuration for the servers that `expected` recognises.
+/// A client configuration for the servers that `expected` accepts.
 pub(crate) fn client_config(expected: Arc<impl PinnedServer>) -> ClientConfig {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -54,7 +54,7 @@ impl<R: PinnedServer> ServerCertVerifier for Verifier<R> {
         _certificate: &CertificateDer<'_>,
         _signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(rustls::Error::General("TLS 1.2 is not spoken here".to_owned()))
+        Err(rustls::Error::General("TLS 1.2 is not supported".to_owned()))
     }
 
     fn verify_tls13_signature(

@@ -1,4 +1,4 @@
-//! Recognizes a machine by its key when its certificate expired while it was away.
+//! Recognizes a machine by its key if its certificate expired while it was offline.
 
 use crate::cluster::credentials::{certificates_from_pem, client_verifier};
 use crate::cluster::peer::{peer_role, public_key, validity};
@@ -7,11 +7,11 @@ use rcgen::{CertificateSigningRequestParams, PublicKeyData};
 use rustls_pki_types::{CertificateDer, UnixTime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// How long after its certificate expired a node is taken back without a token. Whoever finds the node's key in a
-/// backup may use it for as long, unless the node has connected with a newer one or is barred.
+/// How long after its certificate expired a node may rejoin without a token. Anyone who finds the node's key in a
+/// backup can use it for as long, unless the node has connected with a newer one or is revoked.
 pub const REJOIN_WINDOW: Duration = Duration::from_secs(90 * 24 * 3600);
 
-/// The owner of a former certificate.
+/// The owner of an expired certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExpiredIdentity {
     pub role: Role,
@@ -33,7 +33,7 @@ pub fn expired_identity(
     request_pem: &str,
     roots: &[CertificateDer<'static>],
 ) -> Option<ExpiredIdentity> {
-    let leaf = certificates_from_pem("former certificate", certificate_pem).ok()?.swap_remove(0);
+    let leaf = certificates_from_pem("expired certificate", certificate_pem).ok()?.swap_remove(0);
     let expires_at = validity(&leaf).ok()?.1;
     let last = expires_at.duration_since(UNIX_EPOCH).ok()?.checked_sub(Duration::from_secs(1))?;
     client_verifier(roots).ok()?.verify_client_cert(&leaf, &[], UnixTime::since_unix_epoch(last)).ok()?;

@@ -21,15 +21,15 @@ pub struct Token {
 
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum TokenError {
-    #[error("a join token starts with `{PREFIX}`; make one with `meshctl token create`")]
+    #[error("invalid join token: expected the prefix `{PREFIX}`; create one with `meshctl token create`")]
     NoToken,
-    #[error("the token has version `{0}`, this build knows `mesh1`; use the same release on both sides")]
+    #[error("unsupported join token version `{0}`: expected `mesh1`; use the same release on both sides")]
     Version(String),
-    #[error("the token is not base64url: it was changed in transit; copy it again whole")]
+    #[error("invalid join token: it is not base64url; copy the complete token again")]
     Encoding,
-    #[error("the token has {found} of {BODY_LEN} bytes; copy it again whole")]
+    #[error("invalid join token: it has {found} of {BODY_LEN} bytes; copy the complete token again")]
     Length { found: usize },
-    #[error("the token names an unknown role ({0}); use the same release on both sides")]
+    #[error("invalid join token: unknown role {0}; use the same release on both sides")]
     Role(u8),
 }
 

@@ -22,7 +22,7 @@ use tonic::transport::{Channel, Endpoint};
 /// Maximum size of a gRPC message, on both ends: a catalog snapshot must fit.
 pub const RPC_MESSAGE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// Maximum number of concurrent calls on a connection. The connection's window has room for the full windows
+/// Maximum number of concurrent calls on a connection. The connection's window covers the full windows
 /// of that many streams, so responses and uploads that nobody reads do not block other calls.
 pub const SHARED_CALLS_MAX: u32 = 128;
 pub const STREAM_WINDOW_BYTES: u32 = 1 << 20;
@@ -54,7 +54,7 @@ pub fn channel(address: SocketAddr, name: &str, config: Arc<ClientConfig>) -> Re
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("`{0}` is not a name or address that can be dialled")]
+#[error("invalid server name or address `{0}`")]
 pub struct InvalidServerName(String);
 
 /// Connects by TCP and then TLS with our own configuration, as tonic's would also accept TLS 1.2.

@@ -2,7 +2,8 @@
 //! a limited number at once from one address, and a ping every second.
 
 use crate::SHARED_CALLS_MAX;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -34,10 +35,10 @@ impl<K, C> Default for ConnectionPool<K, C> {
 }
 
 impl<K: PartialEq + Send + 'static, C: Send + Sync + 'static> ConnectionPool<K, C> {
-    /// Returns a connection with room for another call, opening one if necessary. It stays open for
-    /// as long as the returned value is held. Must be called in a Tokio runtime.
+    /// Returns a connection with capacity for another call, opening one if necessary. It stays open for as long as the
+    /// returned value is held. Must be called in a Tokio runtime.
     pub fn acquire<E>(&self, key: K, open: impl FnOnce() -> Result<C, E>) -> Result<Arc<C>, E> {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let connection = state.find_or_open(key, open)?;
         if state.last.replace((Arc::clone(&connection), Instant::now())).is_none() {
             tokio::spawn(close_when_idle(Arc::downgrade(&self.0)));
@@ -65,16 +66,12 @@ async fn close_when_idle<K, C>(connections: Weak<Mutex<State<K, C>>>) {
     loop {
         sleep_until(deadline).await;
         let Some(connections) = connections.upgrade() else { return };
-        let mut open = lock(&connections);
+        let mut open = connections.lock();
         match &open.last {
             Some((_, used)) if used.elapsed() < IDLE_TIMEOUT => deadline = *used + IDLE_TIMEOUT,
             _ => return open.last = None,
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -98,6 +95,6 @@ mod tests {
         tokio::time::sleep(IDLE_TIMEOUT / 2).await;
         assert_eq!(*join("old"), 3);
         tokio::time::sleep(IDLE_TIMEOUT * 2).await;
-        assert_eq!(*join("old"), 4, "nobody needed it for long");
+        assert_eq!(*join("old"), 4, "the idle connection was closed");
     }
 }
