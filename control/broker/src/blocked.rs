@@ -1,5 +1,5 @@
-//! Evaluations that are blocked until capacity is freed. They are woken by a node of a class that
-//! may run the job, by one of the specific nodes they wait for, or by room in a quota.
+//! Evaluations that are blocked until capacity is freed. They are woken by a node of a class that may run the job, by
+//! one of the specific nodes they wait for, or by capacity in a quota.
 //!
 //! No wake-up is lost: the last change of every node and quota is remembered, and an evaluation
 //! that blocks is compared with the changes made after the state its plan was based on.
@@ -29,7 +29,7 @@ pub enum Interest {
     AnyClassExcept(BTreeSet<Class>),
     /// One of these nodes, each of which has to run an allocation (system jobs).
     Nodes(BTreeSet<NodeId>),
-    /// Room in a quota. `besides` is what other groups of the job wait for.
+    /// Capacity in a quota. `besides` is what other groups of the job wait for.
     Quota { name: String, besides: Option<Box<Interest>> },
 }
 
@@ -45,7 +45,7 @@ pub(crate) struct Row {
 pub(crate) struct Blocked {
     rows: BTreeMap<EvalId, Row>,
     changes: BTreeMap<NodeId, (Index, Class)>,
-    /// The index at which each quota last gained room.
+    /// The index at which each quota last gained capacity.
     quotas: BTreeMap<String, Index>,
     /// Changes up to this index have been forgotten.
     floor: Index,

@@ -1,6 +1,6 @@
-//! The evaluation broker: decides which evaluation a worker gets next, and redelivers it when the
-//! worker does not answer. It is a state machine without clock or IO: the leader feeds it the
-//! replicated state and the workers' answers, and asks it what to do.
+//! The evaluation broker: decides which evaluation a worker gets next, and redelivers it when the worker does not
+//! acknowledge it. It is a state machine without clock or IO: the leader feeds it the replicated state and the workers'
+//! acknowledgements, and asks it what to do.
 //!
 //! ```text
 //!  catalog rows ── pending ──> delayed ──due──> waiting (per job, by age) ──head──> ready (by priority, then age)
@@ -31,7 +31,7 @@ use std::time::Duration;
 /// Timeouts and retry limits of the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Config {
-    /// An outstanding evaluation without an answer is redelivered after this time.
+    /// An outstanding evaluation without an acknowledgement is redelivered after this time.
     pub ack_timeout: Duration,
     /// Deliveries of one evaluation before it counts as failed.
     pub deliveries_max: u32,
@@ -39,7 +39,7 @@ pub struct Config {
     pub redeliver_after: [Duration; 2],
 }
 
-/// Identifies one delivery. An answer with an older token is rejected as [`StaleDelivery`].
+/// Identifies one delivery. An acknowledgement with an older token is rejected as [`StaleDelivery`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
     epoch: u64,
@@ -66,7 +66,7 @@ pub enum Outcome {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("evaluation {id} was delivered again or has ended; this answer comes too late")]
+#[error("stale acknowledgement: evaluation {id} was redelivered or has ended")]
 pub struct StaleDelivery {
     pub id: EvalId,
 }
@@ -112,7 +112,7 @@ struct Row {
 enum Stage {
     Delayed(Timestamp),
     Waiting,
-    /// Delivered to a worker. `became` is the status that the replicated state has reported since.
+    /// Delivered to a worker. `update` is the status that the replicated state has reported since.
     Outstanding {
         token: Token,
         deadline: Timestamp,
@@ -145,7 +145,7 @@ struct Rank {
 }
 
 impl Config {
-    /// Nomad's defaults: three deliveries, one minute to answer each, and delays of 1 s and then 20 s.
+    /// Nomad's defaults: three deliveries, one minute to acknowledge each, and delays of 1 s and then 20 s.
     pub const DEFAULT: Config = Config {
         ack_timeout: Duration::from_secs(60),
         deliveries_max: 3,
@@ -189,7 +189,7 @@ impl Broker {
     pub fn observe_end(&mut self, id: EvalId) {
         self.blocked.remove(id);
         match self.rows.get_mut(&id).map(|row| &mut row.stage) {
-            // Its worker still holds the job, so no other worker may plan for the job until that one answers.
+            // Its worker still holds the job, so no other worker may plan for the job until that one acknowledges.
             Some(Stage::Outstanding { update, .. }) => *update = Some(StatusUpdate::Ended),
             Some(_) => drop(self.take(id)),
             None => {}
@@ -211,7 +211,7 @@ impl Broker {
         }
     }
 
-    /// Wakes the evaluations that wait for this quota, which may have room since `index`.
+    /// Wakes the evaluations that wait for this quota, which may have capacity since `index`.
     pub fn quota_changed(&mut self, name: &str, index: Index) {
         for (id, woken) in self.blocked.wake_for_quota(name, index) {
             self.insert(id, Row::woken(woken));
@@ -268,7 +268,7 @@ impl Broker {
         }
     }
 
-    /// Advances time: delayed evaluations become due, and deliveries past their deadline are put back.
+    /// Advances time: delayed evaluations become due, and deliveries past their deadline are requeued.
     pub fn tick(&mut self, now: Timestamp) {
         while let Some((_, id)) = self.delayed.first().copied().filter(|(due, _)| *due <= now) {
             if let Some(row) = self.take(id) {
@@ -328,7 +328,7 @@ impl Broker {
     fn observe_pending(&mut self, eval: &Evaluation, now: Timestamp) {
         self.blocked.remove(eval.id);
         if let Some(row) = self.rows.get_mut(&eval.id) {
-            // The row is already in the right place: a partially applied plan leaves its evaluation pending.
+            // The row is already in the right stage: a partially applied plan leaves its evaluation pending.
             if let Stage::Outstanding { update, .. } = &mut row.stage {
                 *update = None;
             }
@@ -366,7 +366,7 @@ impl Broker {
         row.ok_or(StaleDelivery { id })
     }
 
-    /// Puts an evaluation back after a failed delivery, or marks it failed after too many.
+    /// Requeues an evaluation after a failed delivery, or marks it failed after too many.
     fn requeue(&mut self, id: EvalId, row: Row, now: Timestamp) {
         match row.update().cloned() {
             Some(StatusUpdate::Blocked { interest, seen }) => return self.block(id, &row, interest, seen),

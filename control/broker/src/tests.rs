@@ -202,7 +202,7 @@ fn an_evaluation_blocked_on_a_quota_is_woken_by_that_quota() {
     assert_eq!(harness.drain(), []);
     harness.broker.quota_changed("small", Index(13));
     assert_eq!(harness.drain(), [1]);
-    // The plan was made from a state before the quota had room.
+    // The plan was made from a state before the quota had capacity.
     harness.blocked(2, 12, quota(None));
     assert_eq!(harness.drain(), [2]);
     harness.blocked(3, 13, quota(Some(Interest::AnyClassExcept(BTreeSet::from([7])))));
@@ -214,7 +214,7 @@ fn an_evaluation_blocked_on_a_quota_is_woken_by_that_quota() {
         harness.broker.quota_changed(&format!("q{number}"), Index(100 + number));
     }
     harness.blocked(4, 50, quota(None));
-    assert_eq!(harness.drain(), [4], "what was forgotten counts as room");
+    assert_eq!(harness.drain(), [4], "what was forgotten counts as freed capacity");
 }
 
 #[test]
@@ -327,10 +327,11 @@ proptest! {
                 Step::Dequeue => out.extend(harness.next()),
                 Step::Answer { which, good } if !out.is_empty() => {
                     let delivery = out.swap_remove(usize::from(which) % out.len());
-                    let answered = match good {
-                        true => harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed),
-                        false => harness.broker.nack(delivery.eval_id, delivery.token, harness.now),
-                    };
+                    let answered = if good {
+harness.broker.ack(delivery.eval_id, delivery.token, Outcome::Completed)
+} else {
+harness.broker.nack(delivery.eval_id, delivery.token, harness.now)
+};
                     if good && answered.is_ok() {
                         open.remove(&delivery.eval_id);
                     }

@@ -86,7 +86,7 @@ enum Worker {
     Waiting {
         delivery: Delivery,
     },
-    /// The plan was applied, and the broker has not been told yet.
+    /// The plan was applied, and the broker has not observed it yet.
     Answering {
         delivery: Delivery,
         whole: bool,

@@ -1,5 +1,6 @@
 //! The public types of this crate: configuration, the two traits the server implements, status and errors.
 
+use std::fmt;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -80,8 +81,8 @@ impl Config {
 /// Aborts instead of unwinding: while unwinding, other threads could still acknowledge entries that
 /// may not be on disk.
 fn abort(reason: &str) {
-    tracing::error!(reason, "consensus cannot go on");
-    eprintln!("meshctl: consensus cannot go on: {reason}");
+    tracing::error!(reason, "fatal Raft error; aborting");
+    eprintln!("meshctl: fatal Raft error: {reason}");
     std::process::abort();
 }
 
@@ -113,7 +114,7 @@ pub trait StateMachine: Send {
     fn restore(&mut self, index: u64, state: &mut dyn Read) -> Result<(), RestoreError>;
 }
 
-/// An immutable state that can be written out, more than once if the disk had no room for it.
+/// An immutable state that can be written out, more than once if the disk had no space for it.
 pub type SnapshotWriter = Box<dyn Fn(&mut dyn Write) -> io::Result<()> + Send>;
 
 /// A snapshot the state machine could not read.
@@ -187,36 +188,47 @@ impl MembershipChange {
     }
 }
 
+impl fmt::Display for MembershipChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            MembershipChange::AddLearner(id) => write!(f, "add learner {id}"),
+            MembershipChange::Promote(id) => write!(f, "promote {id}"),
+            MembershipChange::Remove(id) => write!(f, "remove {id}"),
+        }
+    }
+}
+
 /// Why a proposal failed. After `Dropped` and `Stopped` the command may be in the log; otherwise it is certainly not.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     #[error("this server is not the leader{}", leader_hint(.leader))]
     NotLeader { leader: Option<u64> },
-    #[error("this server's disk is full or does not answer; free some space, then try again")]
+    #[error("this server's disk is full or stalled; free some space, then try again")]
     Stalled,
-    /// No majority of the voters has room for more commands.
-    #[error("the disk is full on the only server or on too many; free some space, then try again")]
+    /// No majority of the voters has disk space for more commands.
+    #[error("the disk is full on too many servers for a quorum; free some space, then try again")]
     DiskFull,
-    #[error("too many commands wait for the log; try again in a moment")]
+    #[error("too many pending commands; try again in a moment")]
     Overloaded,
-    #[error("the command has {bytes} bytes, the limit is {bytes_max}; split it")]
+    #[error("command of {bytes} bytes exceeds the limit of {bytes_max}; split it")]
     TooLarge { bytes: usize, bytes_max: usize },
     #[error(
-        "leadership was lost before the command was known to be committed; look whether it took effect, then repeat"
+        "leadership was lost before the command was known to be committed; check whether it took effect before \
+         repeating it"
     )]
     Dropped,
-    #[error("consensus on this server has stopped; ask another server")]
+    #[error("Raft has stopped on this server; try another server")]
     Stopped,
 }
 
 /// Why a read index could not be obtained.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    #[error("no leader confirmed the read in time{}", leader_hint(.leader))]
+    #[error("timed out waiting for the leader to confirm the read{}", leader_hint(.leader))]
     NoLeader { leader: Option<u64> },
-    #[error("too many reads wait; try again in a moment")]
+    #[error("too many pending reads; try again in a moment")]
     Overloaded,
-    #[error("consensus on this server has stopped; ask another server")]
+    #[error("Raft has stopped on this server; try another server")]
     Stopped,
 }
 
@@ -225,35 +237,38 @@ pub enum ReadError {
 pub enum ChangeError {
     #[error("this server is not the leader{}", leader_hint(.leader))]
     NotLeader { leader: Option<u64> },
-    #[error("another membership change is still under way; wait for it")]
+    #[error("another membership change is in progress; try again when it is complete")]
     Busy,
-    #[error("server {id} lacks {behind} log entries; wait until it has caught up, then promote it")]
+    #[error("server {id} is {behind} log entries behind; promote it once it has caught up")]
     NotCaughtUp { id: u64, behind: u64 },
     #[error("{reason}")]
     Refused { reason: &'static str },
-    #[error("leadership was lost before the change was known to be committed; look at the membership, then repeat")]
+    #[error(
+        "leadership was lost before the change was known to be committed; check the membership before repeating \
+         it"
+    )]
     Dropped,
-    #[error("consensus on this server has stopped; ask another server")]
+    #[error("Raft has stopped on this server; try another server")]
     Stopped,
 }
 
 fn leader_hint(leader: &Option<u64>) -> String {
     match leader {
-        Some(id) => format!("; server {id} is"),
-        None => "; there is none at the moment, try again".to_owned(),
+        Some(id) => format!("; the leader is server {id}"),
+        None => "; no leader is elected, try again".to_owned(),
     }
 }
 
 /// Why consensus did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    #[error("configuration: {reason}")]
+    #[error("invalid Raft configuration: {reason}")]
     Config { reason: String },
-    #[error("opening the log")]
+    #[error("failed to open the Raft log")]
     Store(#[from] StoreError),
-    #[error("the state machine does not accept the snapshot at index {index}; run the release that wrote it")]
+    #[error("failed to restore the snapshot at index {index}; run the release that wrote it")]
     Restore { index: u64, source: RestoreError },
-    #[error("starting a thread")]
+    #[error("failed to start a thread")]
     Thread(#[source] std::io::Error),
 }
 
@@ -261,8 +276,8 @@ pub enum StartError {
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
     #[error(
-        "{path} is damaged ({what}). This server must not vote with it: remove it from the group \
-         (`meshctl operator raft remove-peer`), delete its data directory and join again under a new id"
+        "{path} is corrupt ({what}). This server must not vote with it: remove it from the cluster (`meshctl \
+         operator raft remove-peer`), delete its data directory and join again under a new id"
     )]
     Damaged { path: PathBuf, what: String },
     #[error(
@@ -273,8 +288,8 @@ pub enum StoreError {
     Format { path: PathBuf, found: u32, known: u32 },
     #[error("{path} is in use by another process; stop it first")]
     InUse { path: PathBuf },
-    #[error("{operation} {path}; check that the disk is healthy and has space")]
+    #[error("failed to {operation} {path}; check that the disk is healthy and has space")]
     Io { operation: &'static str, path: PathBuf, source: std::io::Error },
-    #[error("{operation} {path}; check that the disk is healthy and has space")]
+    #[error("failed to {operation} {path}; check that the disk is healthy and has space")]
     Database { operation: &'static str, path: PathBuf, source: Box<dyn std::error::Error + Send + Sync> },
 }

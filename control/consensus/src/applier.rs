@@ -136,7 +136,7 @@ impl Applier {
         match spawn("raft-snapshot", &self.on_fatal, write_out) {
             Ok(_) => true,
             Err(error) => {
-                (self.on_fatal)(&format!("no snapshot can be taken: {error}"));
+                (self.on_fatal)(&format!("failed to take a snapshot: {error}"));
                 false
             }
         }
@@ -147,7 +147,7 @@ impl Applier {
             Ok(()) => self.applied.store(index, Ordering::Release),
             Err(error) => {
                 (self.on_fatal)(&format!(
-                    "the leader's snapshot at index {index} cannot be read ({error}); upgrade this server"
+                    "failed to restore the leader's snapshot at index {index} ({error}); upgrade this server"
                 ));
                 return false;
             }

@@ -1,5 +1,6 @@
-//! When a leader waits a moment so that one message and one sync serve more commands: it gathers commands into batches, and
-//! holds back what nobody waits for (see [`crate::Core::hold_back`]). Neither happens to a command that comes after a pause.
+//! When a leader waits a moment so that one message and one sync serve more commands: it gathers commands into batches,
+//! and holds back what nobody waits for (see [`crate::Core::hold_back`]). Neither happens to a command that comes after
+//! a pause.
 
 use std::time::{Duration, Instant};
 
@@ -7,11 +8,12 @@ use std::time::{Duration, Instant};
 const GATHER_MAX: Duration = Duration::from_millis(4);
 /// With this many commands uncommitted, new ones are gathered: that saves more processor time than the delay costs.
 const UNCOMMITTED_MANY: usize = 8;
-/// Callers who were just answered mostly come back. From this many on, the next batch waits for as many commands.
+/// Callers that just got a reply mostly send again. From this many on, the next batch waits for as many commands.
 const BURST_MIN: usize = 16;
-/// Without a batch for this long, a crowd is gone.
+/// Without a batch for this long, a burst is over.
 const BURST_TIMEOUT: Duration = Duration::from_millis(20);
-/// How long messages are held: by so much a busy leader's spare followers lag, and a write waits if a needed one falters.
+/// How long messages are held: by so much a busy leader's spare followers lag, and a write waits if a needed one slows
+/// down.
 const HOLD: Duration = Duration::from_millis(4);
 /// So many batches in a row must have come within [`HOLD`] of the one before. Fewer come of one job or one report.
 const STREAK: u32 = 8;
@@ -28,7 +30,7 @@ pub(crate) struct Load {
 #[derive(Default)]
 pub(crate) struct Batching {
     last_batch: Option<Instant>,
-    /// The most commands that were under way at once, of late.
+    /// The most commands that were in flight at once, recently.
     callers: usize,
     gathers_until: Option<Instant>,
     streak: u32,
@@ -36,8 +38,8 @@ pub(crate) struct Batching {
 }
 
 impl Batching {
-    /// Whether the gathered commands wait for more. Never for longer than [`GATHER_MAX`]: a majority can commit without a
-    /// slow leader's disk.
+    /// Whether the gathered commands wait for more. Never for longer than [`GATHER_MAX`]: a majority can commit without
+    /// a slow leader's disk.
     pub(crate) fn gathers(&mut self, now: Instant, load: Load) -> bool {
         if self.last_batch.is_none_or(|last| now >= last + BURST_TIMEOUT) {
             self.callers = 0;

@@ -132,7 +132,7 @@ impl From<&SnapshotMetadata> for Position {
 
 /// The stored state is inconsistent, so Raft does not start from it.
 #[derive(Debug, thiserror::Error)]
-#[error("raft refuses to start: {reason}")]
+#[error("invalid Raft state: {reason}")]
 pub struct CoreError {
     pub reason: String,
 }
@@ -317,9 +317,8 @@ impl Core {
         message.set_msg_type(MessageType::MsgPropose);
         // Rejected while leadership is being transferred or too much is uncommitted; both are temporary.
         let handing_over = self.raw.raft.lead_transferee.is_some();
-        self.raw.raft.step(message).map_err(|_| match handing_over {
-            true => ProposeError::NotLeader { leader: None },
-            false => ProposeError::Overloaded,
+        self.raw.raft.step(message).map_err(|_| {
+            if handing_over { ProposeError::NotLeader { leader: None } } else { ProposeError::Overloaded }
         })?;
         Ok(Position { index, term: self.raw.raft.term })
     }
@@ -373,7 +372,7 @@ impl Core {
         self.update_election_timer();
     }
 
-    /// Completes an [`Effect::TakeSnapshot`]. `data` is the state machine at `index`, or a stand-in for it.
+    /// Completes an [`Effect::TakeSnapshot`]. `data` is the state machine at `index`, or a placeholder for it.
     pub fn snapshot_taken(&mut self, index: u64, data: Vec<u8>) {
         // A snapshot may complete after a newer one from the leader was installed, when the next
         // one is already requested.
@@ -460,8 +459,8 @@ impl Core {
         // An error only means that the sender is no longer a member; the message itself is valid.
         let _ = self.raw.step(message);
         match kind {
-            // News of a commit needs no answer. If the leader lacks an earlier one, it asks again after the next heartbeat,
-            // with a commit that is no news.
+            // A new commit index needs no response. If the leader lacks an earlier one, it asks again after the next
+            // heartbeat, with an unchanged commit index.
             MessageType::MsgAppend if !has_entries && self.commit() > commit => {
                 self.raw.raft.msgs.pop_if(|answer| answer.msg_type() == MessageType::MsgAppendResponse);
             }
@@ -491,8 +490,9 @@ impl Core {
         let is_leaders = message.msg_type() == MessageType::MsgHeartbeat && message.term >= self.term();
         (is_leaders && acknowledged > last).then(|| {
             format!(
-                "this server's log ends at {last}, though it had acknowledged {acknowledged}: its disk lost what was synced. \
-                 Remove it from the group (`meshctl operator raft remove-peer`), empty its data directory and join again"
+                "this server's log ends at {last}, although it had acknowledged {acknowledged}: its disk lost \
+                 synced writes. Remove it from the cluster (`meshctl operator raft remove-peer`), empty its data \
+                 directory and join again"
             )
         })
     }
@@ -512,9 +512,8 @@ impl Core {
         }
     }
 
-    /// Gives up snapshots that have been on their way for too long, so that they are sent again.
-    /// raft-rs waits indefinitely for the outcome of a snapshot message, which may be lost or, if
-    /// the disk hung, was never sent.
+    /// Fails snapshots that have been in flight for too long, so that they are sent again. raft-rs waits indefinitely
+    /// for the outcome of a snapshot message, which may be lost or, if the disk hung, was never sent.
     fn expire_pending_snapshots(&mut self) {
         let timeout = 8 * self.config.election_ticks as u64;
         let members = self.raw.raft.prs().iter();
@@ -571,8 +570,8 @@ pub fn is_snapshot(message: &[u8]) -> bool {
     message.starts_with(&[0x08, MessageType::MsgSnapshot as u8])
 }
 
-/// Whether an encoded message is a heartbeat, a vote, or the answer to one. A leader that cannot exchange these in time is
-/// replaced.
+/// Whether an encoded message is a heartbeat, a vote, or the answer to one. A leader that cannot exchange these in time
+/// is replaced.
 pub fn is_leadership_message(message: &[u8]) -> bool {
     let kinds = [
         MessageType::MsgHeartbeat,

@@ -1,10 +1,11 @@
 //! The owner of the [`Core`]. In each round it takes inputs, advances the clock and carries out the effects.
 //! [`crate::inbox`] says on which thread.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::Sender;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures_channel::oneshot;
@@ -38,7 +39,7 @@ pub(crate) enum Input {
     Stop,
 }
 
-/// Sends a caller its answer. Occupies a place in the bounded queue until it is dropped.
+/// Sends a caller its reply. Holds a permit of the bounded queue until it is dropped.
 pub(crate) struct Responder<T, E> {
     sender: oneshot::Sender<Result<T, E>>,
     _permit: Permit,
@@ -49,7 +50,7 @@ impl<T, E> Responder<T, E> {
         Responder { sender, _permit: permit }
     }
 
-    /// Sends the answer. The caller may have stopped waiting, which is not an error.
+    /// Sends the reply. The caller may have stopped waiting, which is not an error.
     pub(crate) fn send(self, result: Result<T, E>) {
         let _ = self.sender.send(result);
     }
@@ -62,7 +63,7 @@ pub(crate) struct Limit {
     max: usize,
 }
 
-/// One occupied place; dropping it frees the place.
+/// Dropping it returns the permit.
 pub(crate) struct Permit(Arc<AtomicUsize>);
 
 impl Limit {
@@ -101,7 +102,7 @@ pub(crate) struct Driver {
     pub(crate) health: Arc<Health>,
 }
 
-/// Callers that wait for an answer.
+/// Callers that wait for a reply.
 #[derive(Default)]
 pub(crate) struct Requests {
     /// Commands that are not in the log yet.
@@ -208,13 +209,13 @@ impl Driver {
             return;
         }
         if is_snapshot(message) && self.lacks_state(message) {
-            return tracing::warn!(sender, "a snapshot was dropped: the state behind it did not come with it");
+            return tracing::warn!(sender, "dropped a snapshot message that arrived without its state");
         }
         if let Err(error) = self.core.step(sender, message) {
             let dropped = self.health.messages_refused.fetch_add(1, Ordering::Relaxed) + 1;
             // A peer may send any number of them.
             if dropped.is_power_of_two() {
-                tracing::warn!(sender, %error, bytes = message.len(), dropped, "a peer's message was dropped");
+                tracing::warn!(sender, %error, bytes = message.len(), dropped, "dropped an invalid Raft message");
             }
         }
     }
@@ -232,7 +233,7 @@ impl Driver {
     /// Carries out all pending effects. Returns false if this server must stop.
     fn perform_effects(&mut self) -> bool {
         let continues = self.core.take_effects().into_iter().all(|effect| self.perform(effect));
-        lock(&self.status).commit = self.core.commit();
+        self.status.lock().commit = self.core.commit();
         continues
     }
 
@@ -254,7 +255,10 @@ impl Driver {
             }
             Effect::DataLost { reason } => {
                 if let Err(error) = self.states.mark_data_lost(&reason) {
-                    tracing::error!(error = with_cause(&error), "do not start this server again: it could vote");
+                    tracing::error!(
+                        error = with_cause(&error),
+                        "failed to record the data loss; do not restart this server, as it could vote"
+                    );
                 }
                 (self.on_fatal)(&reason);
                 return false;
@@ -306,13 +310,13 @@ impl Driver {
             let waiters = std::mem::take(&mut self.requests.waiters);
             waiters.into_values().for_each(|(_, waiter)| waiter.drop_unknown());
         }
-        update_status(&mut lock(&self.status), group_state);
+        update_status(&mut self.status.lock(), group_state);
         let status = self.current_status();
         self.requests.watchers.iter().for_each(|watcher| watcher(&status));
     }
 
     fn current_status(&self) -> Status {
-        lock(&self.status).clone()
+        self.status.lock().clone()
     }
 }
 
@@ -338,9 +342,4 @@ pub(crate) fn update_status(status: &mut Status, group_state: GroupState) {
     status.role = group_state.role.unwrap_or(Role::Learner);
     status.voters = group_state.voters;
     status.learners = group_state.learners;
-}
-
-/// Locks a mutex and ignores poisoning. Only for values that panicking code cannot leave half-updated.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

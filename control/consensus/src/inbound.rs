@@ -1,5 +1,5 @@
 //! What a peer may send. raft-rs trusts its peers: it panics on some messages that no correct one sends, which would
-//! end this server. They are refused before they reach it.
+//! end this server. They are rejected before they reach it.
 
 use std::collections::BTreeSet;
 
@@ -14,13 +14,13 @@ const TERM_GAP_MAX: u64 = 1 << 36;
 /// Why a message was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StepError {
-    #[error("the message cannot be decoded")]
+    #[error("malformed message")]
     Malformed,
     #[error("the message is for another server")]
     WrongRecipient,
-    #[error("the message says it is of server {from}; a server speaks for itself alone")]
+    #[error("the message claims to be from server {from}, which is not its sender")]
     WrongSender { from: u64 },
-    #[error("peers do not send such messages")]
+    #[error("unexpected message type")]
     Unexpected,
 }
 

@@ -1,14 +1,16 @@
 //! The queue of the [`Driver`]'s inputs, and which thread drives it.
 //!
-//! Waking a thread takes longer than most rounds of the driver, and a write needs four rounds one after the other. So the
-//! thread that brings a command, a message or the end of a sync does the round itself, if nobody else is at it. Nobody
-//! waits for the driver, and nobody does more than one round: a thread of its own takes what is left, and keeps the time.
+//! Waking a thread takes longer than most rounds of the driver, and a write needs four rounds one after the other. So
+//! the thread that brings a command, a message or the end of a sync does the round itself, if no other thread is in
+//! one. Nobody waits for the driver, and nobody does more than one round: a thread of its own takes what is left, and
+//! keeps the time.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Instant;
 
 use crate::api::OnFatal;
-use crate::driver::{Driver, Input, lock};
+use crate::driver::{Driver, Input};
 use crate::raft::PanicGuard;
 
 /// Clones share the queue.
@@ -46,8 +48,8 @@ impl Inbox {
         }
     }
 
-    /// Like [`Inbox::post`], but this thread does the round if the driver is idle. The caller must hold no lock that the
-    /// transport or a watcher takes.
+    /// Like [`Inbox::post`], but this thread does the round if the driver is idle. The caller must hold no lock that
+    /// the transport or a watcher takes.
     pub(crate) fn deliver(&self, input: Input) {
         if let Some(state) = self.queue(input) {
             self.round(state);
@@ -56,7 +58,7 @@ impl Inbox {
 
     /// The driver's own thread. Returns when the driver has stopped.
     pub(crate) fn run(&self) {
-        self.round(lock(&self.0.state));
+        self.round(self.0.state.lock());
         while let Some(state) = self.wait_for_work() {
             self.round(state);
         }
@@ -64,7 +66,7 @@ impl Inbox {
 
     /// Returns the locked state if the driver is idle. Otherwise whoever drives it sees to the input.
     fn queue(&self, input: Input) -> Option<MutexGuard<'_, State>> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         if state.has_stopped {
             return None;
         }
@@ -73,15 +75,17 @@ impl Inbox {
     }
 
     fn wait_for_work(&self) -> Option<MutexGuard<'_, State>> {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.lock();
         while !state.has_stopped {
             let now = Instant::now();
             state.wakes_at = state.due(now);
-            state = match state.wakes_at {
+            match state.wakes_at {
                 Some(due) if due <= now => return Some(state),
-                Some(due) => self.0.wakeup.wait_timeout(state, due - now).unwrap_or_else(PoisonError::into_inner).0,
-                None => self.0.wakeup.wait(state).unwrap_or_else(PoisonError::into_inner),
-            };
+                Some(due) => {
+                    self.0.wakeup.wait_until(&mut state, due);
+                }
+                None => self.0.wakeup.wait(&mut state),
+            }
         }
         None
     }
@@ -112,7 +116,7 @@ struct RoundGuard<'i> {
 impl Drop for RoundGuard<'_> {
     fn drop(&mut self) {
         let Shared { state, wakeup, .. } = &*self.inbox.0;
-        let mut state = lock(state);
+        let mut state = state.lock();
         state.driver = self.driver.take();
         state.has_stopped = state.driver.is_none();
         let _unanswered = state.has_stopped.then(|| std::mem::take(&mut state.inputs));

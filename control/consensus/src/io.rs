@@ -7,14 +7,15 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use crate::api::{OnFatal, StoreError};
-use crate::driver::{Input, lock};
+use crate::driver::Input;
 use crate::inbox::Inbox;
 use crate::raft::Health;
 use crate::store::{LogStore, Write};
 
 /// How often the disk is checked for free space while nothing is written.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// A disk counts as full when less than this is left above the reserve, so that the commands accepted by then still fit.
+/// A disk counts as full when less than this is left above the reserve, so that the commands accepted by then still
+/// fit.
 const HEADROOM_BYTES: usize = 8 << 20;
 
 /// Runs until all senders are gone. After an error it acknowledges nothing more, because the
@@ -37,9 +38,8 @@ pub(crate) fn run(
     }
 }
 
-/// Waits for the next writes, and until the disk has room for them. Meanwhile this server behaves like one
-/// whose disk hangs: it votes for nobody, hands over leadership if there is another voter, and continues once there is
-/// space again.
+/// Waits for the next writes, and until the disk has space for them. Meanwhile this server behaves like one whose disk
+/// hangs: it votes for nobody, transfers leadership if there is another voter, and continues once there is space again.
 fn next_batch(store: &dyn LogStore, writes: &Receiver<Write>, health: &Health) -> Option<Vec<Write>> {
     let mut batch = Vec::new();
     loop {
@@ -73,11 +73,11 @@ fn set_full(health: &Health, is_full: bool) {
     if health.disk_is_full.swap(is_full, Ordering::Relaxed) == is_full {
         return;
     }
-    *lock(&health.disk_filled_at) = is_full.then(Instant::now);
+    *health.disk_filled_at.lock() = is_full.then(Instant::now);
     if is_full {
-        tracing::error!("the disk is full: this server writes nothing until there is space again");
+        tracing::error!("the disk is full; writes are suspended until space is freed");
     } else {
-        tracing::info!("the disk has space again: this server writes as before");
+        tracing::info!("disk space is available again; writes resumed");
     }
 }
 
@@ -90,7 +90,7 @@ fn write_all(store: &mut dyn LogStore, batch: Vec<Write>) -> Result<u64, StoreEr
 }
 
 fn describe(error: &StoreError) -> String {
-    format!("{}. The log on disk is in doubt; the server reads it anew when it is started again", with_cause(error))
+    format!("{}. The state of the log on disk is unknown; restart the server to reload it", with_cause(error))
 }
 
 pub(crate) fn with_cause(error: &StoreError) -> String {

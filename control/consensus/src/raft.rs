@@ -1,12 +1,13 @@
-//! The public handle [`Raft`]: it passes requests to the driver and returns futures for the answers. A caller may do a round
-//! of the driver itself (see [`crate::inbox`]), so it must hold no lock that the transport or a watcher takes.
+//! The public handle [`Raft`]: it passes requests to the driver and returns futures for the replies. A caller may do a
+//! round of the driver itself (see [`crate::inbox`]), so it must hold no lock that the transport or a watcher takes.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -20,13 +21,13 @@ use crate::api::{
 use crate::applier::Applier;
 use crate::batching::Batching;
 use crate::core::{Core, CoreConfig, Position};
-use crate::driver::{Driver, Input, Limit, Requests, Responder, lock, update_status};
+use crate::driver::{Driver, Input, Limit, Requests, Responder, update_status};
 use crate::inbox::Inbox;
 use crate::io;
 use crate::store::states::{self, StateFiles};
 use crate::store::{DiskStore, GENESIS, Loaded, LogStore, StateReader, StateWriter, Write, genesis};
 
-/// A future for an answer. It works with any executor.
+/// A future for a reply. It works with any executor.
 pub struct Pending<T, E> {
     answer: oneshot::Receiver<Result<T, E>>,
     stopped: E,
@@ -61,7 +62,7 @@ struct Shared {
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-/// What an operator should know of, as the threads notice it.
+/// Conditions that the threads report for metrics and health checks.
 #[derive(Default)]
 pub(crate) struct Health {
     pub(crate) disk_is_full: AtomicBool,
@@ -139,8 +140,8 @@ impl Raft {
     /// Processes a message from `sender`, whose identity the transport has verified. Malformed
     /// messages and those that claim another sender are dropped and logged.
     pub fn step(&self, sender: u64, message: Vec<u8>) {
-        if lock(&self.shared.status).leader == Some(sender) {
-            *lock(&self.shared.leader_contact) = Instant::now();
+        if self.shared.status.lock().leader == Some(sender) {
+            *self.shared.leader_contact.lock() = Instant::now();
         }
         if let Some(permit) = self.shared.messages.take() {
             self.shared.inbox.deliver(Input::Step { sender, message, permit });
@@ -185,14 +186,14 @@ impl Raft {
 
     /// The current status as this server knows it.
     pub fn status(&self) -> Status {
-        Status { applied: self.shared.applied.load(Ordering::Acquire), ..lock(&self.shared.status).clone() }
+        Status { applied: self.shared.applied.load(Ordering::Acquire), ..self.shared.status.lock().clone() }
     }
 
     /// Time since the leader was last heard from. State read without [`Raft::read_index`] is at most this old.
     pub fn last_contact(&self) -> Duration {
-        match lock(&self.shared.status).role {
+        match self.shared.status.lock().role {
             Role::Leader => Duration::ZERO,
-            _ => lock(&self.shared.leader_contact).elapsed(),
+            _ => self.shared.leader_contact.lock().elapsed(),
         }
     }
 
@@ -208,7 +209,7 @@ impl Raft {
 
     /// For how long this server's disk has been full; zero if it is not.
     pub fn disk_full_for(&self) -> Duration {
-        lock(&self.shared.health.disk_filled_at).map_or(Duration::ZERO, |since| since.elapsed())
+        self.shared.health.disk_filled_at.lock().map_or(Duration::ZERO, |since| since.elapsed())
     }
 
     /// Number of messages of peers that no correct server sends.
@@ -226,7 +227,7 @@ impl Raft {
     /// progress has ended. Must not be called from a watcher or the state machine.
     pub fn shutdown(&self) {
         self.send(Input::Stop);
-        let threads = std::mem::take(&mut *self.shared.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let threads = std::mem::take(&mut *self.shared.threads.lock());
         for thread in threads {
             // A panic was already reported through `on_fatal`.
             let _ = thread.join();
@@ -260,7 +261,7 @@ fn refused<T, E>(refusal: E, stopped: E) -> Pending<T, E> {
 fn check(config: &Config) -> Result<(), StartError> {
     let invalid_bootstrap = config.bootstrap.as_ref().is_some_and(|voters| voters.is_empty() || voters.contains(&0));
     let reason = if config.id == 0 {
-        "id: 0 is no server id"
+        "id: must not be 0"
     } else if config.heartbeat_ticks == 0 || config.election_ticks <= config.heartbeat_ticks {
         "election_ticks: must be larger than heartbeat_ticks, which must not be 0"
     } else if config.tick.is_zero() || config.pending_max == 0 || config.snapshot_every == 0 {
@@ -273,8 +274,8 @@ fn check(config: &Config) -> Result<(), StartError> {
     Err(StartError::Config { reason: reason.to_owned() })
 }
 
-/// Loads the store and restores the snapshot into the state machine. Founds the group if the store
-/// is empty and `bootstrap` is set.
+/// Loads the store and restores the snapshot into the state machine. Bootstraps the group if the store is empty and
+/// `bootstrap` is set.
 fn load(
     store: &mut dyn LogStore,
     states: &StateFiles,
@@ -287,14 +288,13 @@ fn load(
         return Ok(bootstrap(store, voters, data)?);
     }
     if let Some(snapshot) = &mut loaded.snapshot {
-        // The size is taken from the file: an earlier release may have written it without recording
-        // anything else.
+        // The size is taken from the file: old data directories record it nowhere else.
         snapshot.data = restore(states, snapshot.get_metadata().into(), machine)?;
     }
     Ok(loaded)
 }
 
-/// Restores the state file at `at` into the machine. Returns the stand-in for the state.
+/// Restores the state file at `at` into the machine. Returns the placeholder for the state.
 pub(crate) fn restore(
     states: &StateFiles,
     at: Position,
@@ -326,9 +326,10 @@ fn core_config(config: &Config) -> CoreConfig {
         snapshot_every: config.snapshot_every,
         trailing: config.trailing,
         log_bytes_max: config.log_bytes_max,
-        lease: match config.lease_reads {
-            true => config.tick * u32::try_from(config.election_ticks).unwrap_or(0) * 2 / 5,
-            false => Duration::ZERO,
+        lease: if config.lease_reads {
+            config.tick * u32::try_from(config.election_ticks).unwrap_or(0) * 2 / 5
+        } else {
+            Duration::ZERO
         },
         state_bytes: states::bytes_of,
     }
@@ -388,7 +389,7 @@ fn start_threads(
         health: Arc::clone(&health),
         threads: Mutex::default(),
     };
-    *lock(&shared.threads) = vec![
+    *shared.threads.lock() = vec![
         spawn_driver(inbox.clone(), &on_fatal)?,
         spawn_io(store, write_queue, inbox, &on_fatal, health)?,
         spawn("raft-apply", &on_fatal, move || applier.run(work_queue))?,

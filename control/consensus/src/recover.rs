@@ -9,8 +9,8 @@
 //! from the lost servers ignore anything older; without the gap they would ignore the recovered
 //! server until it had caught up with those indices.
 //!
-//! The index also grows with the time of the recovery. An operator may recover a second time, from another server that is
-//! left or from the same old copy of a disk, when clients have seen what the first attempt wrote.
+//! The index also grows with the time of the recovery. An operator may recover a second time, from another server that
+//! is left or from the same old copy of a disk, when clients have seen what the first attempt wrote.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -30,7 +30,8 @@ use crate::store::{Base, DiskStore, Loaded, LogStore, SnapshotWrite, Write};
 
 /// Gap in the log's indices after a recovery; more than the lost servers can have committed without this one.
 const INDEX_GAP: u64 = 1 << 32;
-/// More than a cluster commits on average between two recoveries. Indices stay below 2^53, which JavaScript can count to.
+/// More than a cluster commits on average between two recoveries. Indices stay below 2^53, which JavaScript can count
+/// to.
 const ENTRIES_PER_SECOND_MAX: u64 = 1 << 14;
 /// The beginning of 2025 in Unix time, before which nobody recovered anything.
 const FIRST_RECOVERY: Duration = Duration::from_secs(1_735_689_600);
@@ -50,9 +51,9 @@ pub enum RecoverError {
     Store(#[from] StoreError),
     #[error(transparent)]
     State(#[from] StartError),
-    #[error("the log is empty: this server never belonged to a cluster, so there is nothing to go on from")]
+    #[error("the log is empty: this server never belonged to a cluster, so there is nothing to recover")]
     Empty,
-    #[error("the log contradicts itself ({reason}); choose another server that is left")]
+    #[error("the log is inconsistent ({reason}); choose another surviving server")]
     Contradiction { reason: &'static str },
 }
 

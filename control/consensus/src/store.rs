@@ -97,11 +97,11 @@ impl Loaded {
         if !self.entries.iter().zip(self.base.index + 1..).all(|(entry, index)| entry.index == index) {
             Some("the log has a gap")
         } else if !terms.is_sorted() || terms.last().is_some_and(|term| *term > self.hard_state.term) {
-            Some("the terms of the log do not fit the vote")
+            Some("the terms of the log do not match the vote")
         } else if self.base.index > snapshot || snapshot > last {
-            Some("the snapshot does not fit the log")
+            Some("the snapshot does not match the log")
         } else if self.hard_state.commit > last || self.hard_state.commit < snapshot {
-            Some("the commit index does not fit the log")
+            Some("the commit index does not match the log")
         } else {
             None
         }
@@ -113,8 +113,7 @@ pub trait LogStore: Send {
     /// Everything that was synced, by this process or an earlier one.
     fn load(&mut self) -> Result<Loaded, StoreError>;
 
-    /// Whether the disk has room for `bytes` more without using its reserve. While it has not,
-    /// nothing is written.
+    /// Whether the disk has space for `bytes` more without using its reserve. While it has not, nothing is written.
     fn has_space(&self, bytes: usize) -> bool {
         let _ = bytes;
         true
@@ -136,8 +135,8 @@ pub trait LogStore: Send {
 /// The log position at which every group begins.
 pub(crate) const GENESIS: Position = Position { index: 1, term: 1 };
 
-/// The write that founds a group. It contains a snapshot, from which servers that join later learn
-/// the first voters.
+/// The write that bootstraps a group. It contains a snapshot, from which servers that join later learn the first
+/// voters.
 pub fn genesis(voters: &[u64], data: Vec<u8>) -> Write {
     let conf_state = ConfState { voters: voters.to_vec(), ..ConfState::default() };
     let metadata = SnapshotMetadata { conf_state: Some(conf_state), index: GENESIS.index, term: GENESIS.term };

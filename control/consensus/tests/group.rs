@@ -314,7 +314,7 @@ fn servers_are_replaced_in_one_step_without_a_failed_write() {
         let removals = gone.iter().map(|id| MembershipChange::Remove(*id));
         change(&removals.chain([4, 5].map(MembershipChange::Promote)).collect::<Vec<_>>()).is_ok()
     };
-    eventually("both new ones take the places of both old ones", replace);
+    eventually("both new servers replace both old ones", replace);
     let now = [leading.raft.status().id, 4, 5].to_vec();
     eventually("the old ones are out", || joining.iter().all(|server| server.raft.status().voters == now));
     servers.iter().for_each(|server| stop(&network, server));
@@ -339,7 +339,7 @@ fn a_leader_with_a_lease_reads_alone_and_not_for_long() {
     eventually("a leader", || leading().is_some());
     let leader = leading().unwrap();
     wait(leader.propose(b"x".to_vec())).unwrap();
-    eventually("a quorum is asked, then nobody is heard, and yet it reads", || {
+    eventually("the lease serves reads without a quorum", || {
         network.cut.lock().unwrap().clear();
         let asked = wait(leader.read_index()).is_ok();
         network.cut.lock().unwrap().push(leader.status().id);
@@ -434,7 +434,7 @@ impl LogStore for BadDisk {
         }
         if self.fails.load(Ordering::Relaxed) {
             let source = std::io::Error::other("input/output error");
-            return Err(StoreError::Io { operation: "syncing", path: "raft.redb".into(), source });
+            return Err(StoreError::Io { operation: "sync", path: "raft.redb".into(), source });
         }
         self.store.sync()
     }
@@ -484,9 +484,9 @@ fn a_group_without_a_majority_of_free_disks_refuses_writes_and_answers_reads() {
     eventually("the leader refuses", || propose(b"refused").contains(&Err(ProposeError::DiskFull)));
     eventually("all answer reads", answers_reads);
 
-    // Elections still work, and a leader with room refuses for its followers.
+    // Elections still work, and a leader with disk space rejects writes for its followers.
     disks[0].full.store(false, Ordering::Relaxed);
-    eventually("the one with room leads", || {
+    eventually("the server with disk space leads", || {
         rafts.iter().for_each(|raft| raft.transfer_leader(1));
         leading() == Some(0) && !rafts[0].is_disk_full()
     });

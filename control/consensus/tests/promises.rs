@@ -187,7 +187,7 @@ fn a_server_whose_disk_hangs_keeps_little_in_memory_and_catches_up_later() {
     assert_eq!(learner.core.applied(), leader.core.applied());
 }
 
-/// A disk or a way that takes long costs a follower no more than that: there is always enough under way.
+/// A slow disk or network delays a follower by no more than its latency, because enough data is always in flight.
 #[test]
 fn a_slow_server_gets_megabytes_for_each_answer() {
     let (mut leader, mut learner) = pair();

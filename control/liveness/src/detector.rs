@@ -1,11 +1,10 @@
 //! Decides the status of each node on the leader, from agent sessions (links) and the probe reports of
 //! other nodes.
 //!
-//! A node that only lost its link becomes suspect: its agent may be down while the node still forwards
-//! and serves traffic. If its peers' probes get no answer, it becomes disconnected and is removed from
-//! all routing maps. If this lasts and its agent is silent too, it is down and its allocations are
-//! replaced. If many nodes are lost at once (a storm), replacement is held, because the fault is
-//! probably on the servers' side.
+//! A node that only lost its link becomes suspect: its agent may be down while the node still forwards and serves
+//! traffic. If its peers' probes get no answer, it becomes disconnected and is removed from all routing maps. If this
+//! lasts and its agent is silent too, it is down and its allocations are replaced. If many nodes are lost at once (a
+//! mass failure), replacement is held, because the fault is probably on the servers' side.
 //!
 //! Nodes known only from a restored snapshot have not joined yet, so silence proves nothing. The time
 //! they are given starts when the first node has a session.
@@ -17,13 +16,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::time::Duration;
 
-/// How long a prober must have probed a node in vain before this counts, if it has never had an answer. Longer than
-/// the session of a prober that was cut off itself seems live.
+/// How long a prober must have probed a node without success before this counts, if it has never had an answer. Longer
+/// than the session of a prober that was cut off itself seems live.
 const PROBED_FOR: Duration = Duration::from_secs(4);
-/// How long a prober that may have been cut off itself is not believed when it says that a peer is gone. Its
-/// next two rounds correct what it says.
+/// How long a prober that may have been cut off itself is not trusted when it reports a peer unreachable. Its next two
+/// rounds correct its report.
 const DOUBTED_FOR: Duration = Duration::from_secs(1);
-/// Minimum number of lost nodes for a storm, whatever their share.
+/// Minimum number of lost nodes for a mass failure, whatever their share.
 const MASS_FAILURE_NODES_MIN: usize = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -37,12 +36,10 @@ pub struct Config {
     pub down_after: Duration,
     /// Time from disconnected to down.
     pub disconnected_for: Duration,
-    /// Share of all nodes above which simultaneous losses are a storm.
+    /// Share of all nodes above which simultaneous losses are a mass failure.
     pub mass_failure_share: f64,
-    /// Whether every server supports [`NodeStatus::Disconnected`]. If not, only the time without a link
-    /// makes a node down.
-    pub knows_disconnected: bool,
-    /// How long a storm delays the replacement of allocations.
+
+    /// How long a mass failure delays the replacement of allocations.
     pub mass_failure_hold: Duration,
     /// How long nodes of a lost cluster are awaited, counted from the first session of any node.
     pub await_for: Duration,
@@ -56,7 +53,7 @@ impl Default for Config {
             down_after: Duration::from_secs(30),
             disconnected_for: Duration::from_millis(2500),
             mass_failure_share: 0.35,
-            knows_disconnected: true,
+
             mass_failure_hold: Duration::from_secs(60),
             await_for: Duration::from_secs(3600),
         }
@@ -72,13 +69,10 @@ pub enum LinkState {
 }
 
 impl LinkState {
-    /// The state of a session in which nothing was heard for `silence`: one heartbeat may be missing, and the next late
-    /// by three quarters of an interval.
+    /// The state of a session without a message for `silence`: one heartbeat may be missing, and the next late by three
+    /// quarters of an interval.
     pub fn after(silence: Duration, heartbeat_interval: Duration) -> LinkState {
-        match silence < heartbeat_interval.mul_f64(1.75) {
-            true => LinkState::Live,
-            false => LinkState::Silent,
-        }
+        if silence < heartbeat_interval.mul_f64(1.75) { LinkState::Live } else { LinkState::Silent }
     }
 }
 
@@ -145,7 +139,7 @@ pub struct FailureDetector {
     /// that it probes. It may blame them for its own fault.
     cut_off_at: BTreeMap<NodeId, Duration>,
     isolated_since: BTreeMap<NodeId, Duration>,
-    /// Nodes that this leader has had no reason to take for cut off, at least once.
+    /// Nodes that this leader has considered connected at least once.
     trusted: BTreeSet<NodeId>,
     /// Since when the only prober with a result on a node has had no answer from it.
     single_report_since: BTreeMap<NodeId, Duration>,
@@ -188,11 +182,6 @@ impl FailureDetector {
         }
     }
 
-    /// Sets whether every server supports [`NodeStatus::Disconnected`].
-    pub fn learn_disconnected(&mut self, knows: bool) {
-        self.config.knows_disconnected = knows;
-    }
-
     /// Returns the status changes to write to the catalog.
     pub fn evaluate(&mut self, now: Duration, nodes: &[NodeObservation]) -> Vec<NodeStatusChange> {
         self.track_members(nodes);
@@ -207,17 +196,17 @@ impl FailureDetector {
         self.track_mass_failure(now, nodes, &summaries);
         let unreachable = nodes.iter().zip(&summaries).filter(|(node, probes)| is_cut_off_alone(node, probes)).count();
         let distrusts_probes = self.is_large(unreachable, self.members.len());
-        let mut verdicts = Vec::new();
+        let mut changes = Vec::new();
         for (node, probes) in nodes.iter().zip(&summaries) {
-            let (status, reason) = self.verdict(now, node, *probes, distrusts_probes);
+            let (status, reason) = self.next_status(now, node, *probes, distrusts_probes);
             if status != node.status || (reason != node.reason && status != NodeStatus::Down) {
-                verdicts.push(NodeStatusChange { id: node.id, epoch: node.epoch, status, reason });
+                changes.push(NodeStatusChange { id: node.id, epoch: node.epoch, status, reason });
             }
         }
-        verdicts
+        changes
     }
 
-    /// The storm that currently delays replacement, if any.
+    /// The mass failure that currently delays replacement, if any.
     pub fn mass_failure(&self, now: Duration) -> Option<MassFailure> {
         self.mass_failure.filter(|failure| now < failure.ends_at)
     }
@@ -257,9 +246,9 @@ impl FailureDetector {
         }
     }
 
-    /// A prober that was cut off blames its peers until its next rounds are answered. It is recognized by its
-    /// link, or, if the cut was too short for that, by reaching nobody. Who comes from a lost leader and reaches a peer
-    /// was not cut off. Later that proves nothing: nodes that were cut off together reach each other.
+    /// A prober that was cut off blames its peers until its next rounds are answered. It is recognized by its link, or,
+    /// if the cut was too short for that, by reaching nobody. A prober that reconnects after a leader change and
+    /// reaches a peer was not cut off. Later that proves nothing: nodes that were cut off together reach each other.
     fn track_doubted_probers(&mut self, now: Duration, nodes: &[NodeObservation]) {
         let is_cut_off =
             |node: &NodeObservation| node.link != Some(LinkState::Live) || node.status == NodeStatus::Disconnected;
@@ -285,7 +274,7 @@ impl FailureDetector {
         self.cut_off_at.contains_key(&prober) || isolated.is_some_and(|since| now.saturating_sub(*since) < DOUBTED_FOR)
     }
 
-    /// A lossy network may swallow three probes in a row, and there is no second prober that contradicts.
+    /// A lossy network may drop three probes in a row, and there is no second prober that contradicts.
     fn delay_single_reports(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &mut [ProbeSummary]) {
         // Both doubts begin together.
         let is_alone =
@@ -323,8 +312,7 @@ impl FailureDetector {
         ProbeSummary { reporting: answered.len() + unanswered, unanswered, never_answered, doubted }
     }
 
-    /// Starts a storm when a large share of the nodes is lost, and ends it when the share is no longer
-    /// large.
+    /// Starts a mass failure when a large share of the nodes is lost, and ends it when the share is no longer large.
     fn track_mass_failure(&mut self, now: Duration, nodes: &[NodeObservation], summaries: &[ProbeSummary]) {
         let is_lost = |(node, probes): &(&NodeObservation, &ProbeSummary)| {
             // Probe reports on all lost nodes arrive before their sessions go silent one by one, so they count even
@@ -361,7 +349,7 @@ impl FailureDetector {
         self.gone_since.get(&(node.id, node.epoch)).map(|since| now.saturating_sub(*since))
     }
 
-    fn verdict(
+    fn next_status(
         &self,
         now: Duration,
         node: &NodeObservation,
@@ -376,12 +364,11 @@ impl FailureDetector {
             return self.awaited(now, node, probes);
         }
         match node.link {
-            Some(LinkState::Live)
-                if is_cut_off_alone(node, &probes) && !distrusts_probes && self.config.knows_disconnected =>
-            {
-                match node.status == NodeStatus::Disconnected && node.reason.starts_with(AGENT_CONNECTED) {
-                    true => stays(),
-                    false => (NodeStatus::Disconnected, format!("{AGENT_CONNECTED}, but {probes}")),
+            Some(LinkState::Live) if is_cut_off_alone(node, &probes) && !distrusts_probes => {
+                if node.status == NodeStatus::Disconnected && node.reason.starts_with(AGENT_CONNECTED) {
+                    stays()
+                } else {
+                    (NodeStatus::Disconnected, format!("{AGENT_CONNECTED}, but {probes}"))
                 }
             }
             Some(LinkState::Live) if node.status == NodeStatus::Initializing => stays(),
@@ -402,11 +389,12 @@ impl FailureDetector {
     /// and it stays in the routing maps unless its peers' probes get no answer.
     fn awaited(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
         let hold = self.config.await_for.as_secs();
-        match probes.is_unreachable()
+        if probes.is_unreachable()
             || (probes.reporting == 0 && probes.never_answered > 0 && self.is_long_gone(now, node))
         {
-            true => (NodeStatus::Disconnected, format!("{AWAITING_REJOIN}, its peers get no answer{HELD}{hold} s")),
-            false => (NodeStatus::Suspect, AWAITING_REJOIN.to_owned()),
+            (NodeStatus::Disconnected, format!("{AWAITING_REJOIN}, its peers get no answer{HELD}{hold} s"))
+        } else {
+            (NodeStatus::Suspect, AWAITING_REJOIN.to_owned())
         }
     }
 
@@ -423,11 +411,6 @@ impl FailureDetector {
 
     /// Status of a node whose agent is silent and which does not answer probes.
     fn unanswered(&self, now: Duration, node: &NodeObservation, probes: ProbeSummary) -> (NodeStatus, String) {
-        if !self.config.knows_disconnected {
-            let overdue = self.is_overdue(now, node) && self.mass_failure(now).is_none();
-            let status = if overdue { NodeStatus::Down } else { NodeStatus::Suspect };
-            return (status, String::new());
-        }
         let since = self.disconnected_since.get(&(node.id, node.epoch));
         let waited = since.is_some_and(|since| now.saturating_sub(*since) >= self.config.disconnected_for)
             && (probes.reporting > 0 || self.is_overdue(now, node));
@@ -518,7 +501,7 @@ fn incarnation(node: &NodeObservation) -> (NodeId, Epoch) {
     (node.id, node.epoch)
 }
 
-/// Keeps in `since` what the keys stand for, with the time at which each came.
+/// Keeps exactly these keys in `since`, each with the time at which it first appeared.
 fn track_since<K: Ord + Copy>(since: &mut BTreeMap<K, Duration>, now: Duration, keys: impl Iterator<Item = K>) {
     let keys: BTreeSet<K> = keys.collect();
     since.retain(|key, _| keys.contains(key));
@@ -582,9 +565,9 @@ mod tests {
         until: Duration,
     ) -> Vec<NodeStatus> {
         for step in 0..=200 {
-            for verdict in detector.evaluate(from + (until - from) * step / 200, nodes) {
-                let node = nodes.iter_mut().find(|node| node.id == verdict.id).unwrap();
-                (node.status, node.reason) = (verdict.status, verdict.reason);
+            for change in detector.evaluate(from + (until - from) * step / 200, nodes) {
+                let node = nodes.iter_mut().find(|node| node.id == change.id).unwrap();
+                (node.status, node.reason) = (change.status, change.reason);
             }
         }
         nodes.iter().map(|node| node.status).collect()

@@ -1,10 +1,10 @@
-//! Failure detection for nodes (suspect, disconnected, down): which node probes which, and how
-//! connections and probes lead to a verdict.
+//! Failure detection for nodes (suspect, disconnected, down): which node probes which, and how connections and probes
+//! lead to a status.
 //!
 //! ```text
 //!  agents:  Ring::targets ─> Prober ── probe ──> the peer's kernel program, which answers without its agent
 //!                              └ report, when it changes ─> the server that holds the session
-//!  leader:  links and reports of all servers ─> Judge ─> verdicts, which are proposed as commands
+//!  leader:  links and reports of all servers ─> FailureDetector ─> status changes, which are proposed as commands
 //! ```
 //!
 //! This crate does no IO. Times are durations on the caller's monotonic clock, so wall clocks may

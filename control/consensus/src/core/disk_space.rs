@@ -1,10 +1,10 @@
 //! What a group does when disks fill up.
 //!
-//! A disk counts as full a little before nothing can be written any more. Followers report that in their answers to
-//! heartbeats. A leader with a full disk hands over if a majority has room. If none has, it keeps leading and refuses
-//! commands, so no write hangs in any log and reads go on. None of this bears on safety.
+//! A disk counts as full a little before nothing can be written any more. Followers report that in their responses to
+//! heartbeats. A leader with a full disk transfers leadership if a majority has space. If none has, it keeps leading
+//! and refuses commands, so no write hangs in any log and reads go on. None of this bears on safety.
 //!
-//! The report is the field `reject`, which raft-rs leaves unused in these answers. Earlier releases neither set nor read it.
+//! The report is the field `reject`, which raft-rs leaves unused in these responses.
 
 use std::collections::BTreeMap;
 

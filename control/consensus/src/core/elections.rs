@@ -1,4 +1,4 @@
-//! When this server runs for election, and when it hands leadership over.
+//! When this server runs for election, and when it transfers leadership.
 
 use raft::StateRole;
 

@@ -1,8 +1,8 @@
-//! What a busy leader may keep to itself for a moment, because no caller waits for it: entries for followers that the quorum
-//! does not need, and news of commits. Messages that are held are joined with the next ones, so a stream of small commands
-//! costs those followers one message and one sync for several of them.
+//! Messages that a busy leader may delay for a moment, because no caller waits for them: entries for followers that the
+//! quorum does not need, and commit notifications. Messages that are held are joined with the next ones, so a stream of
+//! small commands costs those followers one message and one sync for several of them.
 //!
-//! To Raft this is a slow network, so safety does not depend on it. If a follower of the quorum falters, the others
+//! To Raft this is a slow network, so safety does not depend on it. If a follower of the quorum slows down, the others
 //! overtake it once their messages are released, and take its place.
 
 use std::collections::BTreeMap;
@@ -38,7 +38,8 @@ impl Core {
         std::mem::take(&mut self.hold_back.held).into_values().for_each(|message| self.send_now(&message));
     }
 
-    /// Reports that clients of `peer` wait until it has applied the log, for example because it has forwarded their command.
+    /// Reports that clients of `peer` wait until it has applied the log, for example because it has forwarded their
+    /// command.
     pub fn report_waiting(&mut self, peer: u64) {
         self.hold_back.awaited.retain(|_, until| *until >= self.now);
         self.hold_back.awaited.insert(peer, self.now + AWAITED_TICKS);
@@ -61,9 +62,10 @@ impl Core {
             }
             None => message,
         };
-        match self.may_wait(&message) {
-            true => drop(self.hold_back.held.insert(message.to, message)),
-            false => self.send_now(&message),
+        if self.may_wait(&message) {
+            drop(self.hold_back.held.insert(message.to, message))
+        } else {
+            self.send_now(&message)
         }
     }
 

@@ -39,12 +39,12 @@ impl Core {
             matched: matched(id),
             last_term: self.raw.store().term(matched(id)).unwrap_or_default(),
             is_active: self.is_active(id),
-            silent: match id == self.config.id {
-                true => Some(Duration::ZERO),
-                false => self
-                    .last_contact
+            silent: if id == self.config.id {
+                Some(Duration::ZERO)
+            } else {
+                self.last_contact
                     .get(&id)
-                    .map(|last_contact| tick * u32::try_from(self.now - last_contact).unwrap_or(u32::MAX)),
+                    .map(|last_contact| tick * u32::try_from(self.now - last_contact).unwrap_or(u32::MAX))
             },
         };
         members.into_iter().map(state).collect()
@@ -59,7 +59,7 @@ impl Core {
         }
         let servers: BTreeSet<u64> = changes.iter().map(MembershipChange::server).collect();
         if servers.is_empty() || servers.len() < changes.len() {
-            return Err(ChangeError::Refused { reason: "a change names at least one server, and each of them once" });
+            return Err(ChangeError::Refused { reason: "a change must name at least one server, and each only once" });
         }
         let singles = changes.iter().map(|change| self.check_change(*change)).collect::<Result<_, _>>()?;
         self.check_majority(changes)?;
@@ -77,10 +77,10 @@ impl Core {
 
     fn check_add(&self, id: u64) -> Result<ConfChangeType, ChangeError> {
         if id == 0 {
-            return Err(ChangeError::Refused { reason: "0 is no server id" });
+            return Err(ChangeError::Refused { reason: "0 is not a valid server id" });
         }
         if self.raw.raft.prs().get(id).is_some() {
-            return Err(ChangeError::Refused { reason: "this server is a member already" });
+            return Err(ChangeError::Refused { reason: "the server is already a member" });
         }
         Ok(ConfChangeType::AddLearnerNode)
     }
@@ -97,10 +97,10 @@ impl Core {
 
     fn check_remove(&self, id: u64) -> Result<ConfChangeType, ChangeError> {
         if self.raw.raft.prs().get(id).is_none() {
-            return Err(ChangeError::Refused { reason: "this server is no member" });
+            return Err(ChangeError::Refused { reason: "the server is not a member" });
         }
         if id == self.config.id {
-            return Err(ChangeError::Refused { reason: "the leader cannot remove itself; hand leadership over first" });
+            return Err(ChangeError::Refused { reason: "the leader cannot remove itself; transfer leadership first" });
         }
         Ok(ConfChangeType::RemoveNode)
     }
@@ -118,8 +118,7 @@ impl Core {
         }
         if loses_one && after.iter().filter(|voter| self.is_active(**voter)).count() <= after.len() / 2 {
             return Err(ChangeError::Refused {
-                reason: "without it too few of the other voters answer to agree on anything; bring one of them back \
-                         first",
+                reason: "too few of the other voters are reachable to form a quorum; bring one of them back first",
             });
         }
         Ok(())
@@ -133,7 +132,7 @@ impl Core {
 
     pub(super) fn change_membership(&mut self, index: u64, change: Option<ConfChangeV2>) -> Payload {
         let Some(change) = change else {
-            return self.halt(format!("the membership change at log entry {index} cannot be read"));
+            return self.halt(format!("failed to decode the membership change at log entry {index}"));
         };
         // Whether a change is possible depends only on the membership before it, so all servers
         // reject the same ones.
@@ -173,9 +172,10 @@ fn in_steps(change: ConfChangeV2) -> [ConfChangeV2; 1] {
 #[cfg(debug_assertions)]
 fn in_steps(change: ConfChangeV2) -> Vec<ConfChangeV2> {
     let alone = |single| ConfChangeV2 { changes: vec![single], ..ConfChangeV2::default() };
-    match crate::mutation::SKIPS_JOINT_QUORUM.get() {
-        true => change.changes.into_iter().map(alone).collect(),
-        false => vec![change],
+    if crate::mutation::SKIPS_JOINT_QUORUM.get() {
+        change.changes.into_iter().map(alone).collect()
+    } else {
+        vec![change]
     }
 }
 

@@ -1,4 +1,4 @@
-//! What raft-rs wants done, in the order that keeps promises: what a message promises is on disk before it leaves.
+//! Processes raft-rs's `Ready`, in an order that sends a vote or an acknowledgement only once it is on disk.
 
 use protobuf_raft::Message as _;
 use raft::eraftpb::{ConfChange, ConfChangeV2, Entry, EntryType, Message, Snapshot};
@@ -21,7 +21,7 @@ pub(super) struct PendingWrite {
 }
 
 impl Core {
-    /// Whether raft-rs has anything to carry out. A server whose disk hangs says nothing: a leader so that the others
+    /// Whether raft-rs has anything to carry out. A server whose disk hangs sends nothing: a leader so that the others
     /// elect a new one, a follower because its answers would wait for the disk and pile up for as long as it hangs.
     pub(super) fn has_ready(&mut self) -> bool {
         if self.is_stalled() {
@@ -147,7 +147,7 @@ impl Core {
             Some(EntryType::EntryConfChangeV2) => {
                 self.change_membership(entry.index, ConfChangeV2::decode(entry.data.as_slice()).ok())
             }
-            None => self.halt(format!("log entry {} is of an unknown kind; upgrade this server", entry.index)),
+            None => self.halt(format!("log entry {} has an unknown type; upgrade this server", entry.index)),
         };
         Applied { index: entry.index, term: entry.term, payload }
     }

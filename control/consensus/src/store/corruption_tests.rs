@@ -142,7 +142,7 @@ fn a_record_that_is_gone_from_a_full_segment_is_noticed() {
     content.chunks_mut(SEGMENT_BYTES).find(is_used).unwrap()[512..].fill(0);
     fs::write(&path, content).unwrap();
     let refusal = reopen(directory.path(), 7).unwrap_err().to_string();
-    assert!(refusal.contains("raft.journal is damaged (it has lost records)"), "{refusal}");
+    assert!(refusal.contains("raft.journal is corrupt (records are missing)"), "{refusal}");
 }
 
 #[test]

@@ -19,7 +19,8 @@ const PAGE: usize = 4096;
 pub(super) struct DirectFile {
     cached: File,
     direct: Option<File>,
-    /// Set once the kernel has refused a direct write, as it does if the disk's sectors are larger than what is written.
+    /// Set once the kernel has refused a direct write, as it does if the disk's sectors are larger than what is
+    /// written.
     is_refused: AtomicBool,
 }
 

@@ -2,10 +2,9 @@
 //! last updated, and `raft.floor` a lower bound that detects a database which has gone back in
 //! time. The states behind snapshots are in separate files ([`super::states`]).
 //!
-//! The database has two tables: `meta` (format, id, vote, base, current snapshot, current journal)
-//! and `log` (index -> entry). Every record carries a checksum. After a clean shutdown the database
-//! holds everything, as earlier releases expect. If the disk has no room for that, the writes stay in the journal, and
-//! the next start continues it.
+//! The database has two tables: `meta` (format, id, vote, base, current snapshot, current journal) and `log` (index ->
+//! entry). Every record carries a checksum. After a clean shutdown the database holds everything, as earlier releases
+//! expect. If the disk has no space for that, the writes stay in the journal, and the next start continues it.
 //!
 //! `raft.floor` holds this server's id, and a term and an index that the database must have reached.
 //! A server whose database is empty, truncated or restored from a backup could vote twice, so such a
@@ -119,7 +118,8 @@ impl DiskStore {
         }
     }
 
-    /// Moves what the last process left in the journal into the database, or continues the journal if there is no room.
+    /// Moves what the last process left in the journal into the database, or continues the journal if there is no
+    /// space.
     fn resume(&mut self) -> Result<(), StoreError> {
         let generation = self.meta("journal")?.and_then(|value| value.try_into().ok()).map_or(0, u64::from_le_bytes);
         match self.format()? {
@@ -132,14 +132,16 @@ impl DiskStore {
             Some(FORMAT_HALVES) => self.read_journal(generation, 2, &[])?,
             _ => {}
         }
-        // In either ring, consecutive generations lie alternately in odd and even segments. So the next one spares this one.
+        // In either ring, consecutive generations lie alternately in odd and even segments. So the next one spares this
+        // one.
         self.journal.resume(generation, SEGMENTS);
         self.checkpoint_all(&[])
     }
 
     /// How many writes each segment before the current one holds, oldest first.
     fn full_segments(&self) -> Result<Vec<u64>, StoreError> {
-        let counts = self.meta("full segments")?.ok_or_else(|| self.damaged("it has lost its list of segments"))?;
+        let counts =
+            self.meta("full segments")?.ok_or_else(|| self.damaged("the list of journal segments is missing"))?;
         Ok(counts.as_chunks().0.iter().copied().map(u64::from_le_bytes).collect())
     }
 
@@ -149,9 +151,10 @@ impl DiskStore {
         let read: Result<_, _> = generations.map(|generation| self.journal.read(generation)).collect();
         self.journaled = read.map_err(|error| self.journal_error(error))?;
         // Only the last record of all can have been interrupted.
-        match self.journaled.iter().zip(full).all(|(writes, count)| writes.len() as u64 == *count) {
-            true => Ok(()),
-            false => Err(self.journal_error(ReadError::Damaged("it has lost records"))),
+        if self.journaled.iter().zip(full).all(|(writes, count)| writes.len() as u64 == *count) {
+            Ok(())
+        } else {
+            Err(self.journal_error(ReadError::Damaged("records are missing")))
         }
     }
 
@@ -169,7 +172,7 @@ impl DiskStore {
         Ok(())
     }
 
-    /// Whether the disk has room for the whole journal in the database, whose pages may be half empty.
+    /// Whether the disk has space for the whole journal in the database, whose pages may be half empty.
     fn can_checkpoint_all(&self) -> bool {
         (self.space_check)(&self.path, 2 * self.journaled.iter().flatten().map(Write::bytes).sum::<usize>(), 1)
     }
@@ -212,7 +215,7 @@ impl DiskStore {
 
     fn format(&self) -> Result<Option<u32>, StoreError> {
         let Some(format) = self.meta("format")? else { return Ok(None) };
-        let format = format.as_slice().try_into().map_err(|_| self.damaged("its format record is cut"))?;
+        let format = format.as_slice().try_into().map_err(|_| self.damaged("the format record is truncated"))?;
         Ok(Some(u32::from_le_bytes(format)))
     }
 
@@ -220,7 +223,7 @@ impl DiskStore {
         let path = journal_path(&self.path);
         match error {
             ReadError::Damaged(what) => StoreError::Damaged { path, what: what.to_owned() },
-            ReadError::Io(source) => StoreError::Io { operation: "using", path, source },
+            ReadError::Io(source) => StoreError::Io { operation: "access", path, source },
         }
     }
 
@@ -234,7 +237,7 @@ impl DiskStore {
                 tables.put_meta("id", &self.id.to_le_bytes())
             }),
             (Some(format), Some(id)) => self.check_identity(format, &id),
-            _ => Err(self.damaged("it has lost its first records")),
+            _ => Err(self.damaged("the format or id record is missing")),
         }
     }
 
@@ -242,7 +245,7 @@ impl DiskStore {
         if !(FORMAT..=FORMAT_JOURNALED).contains(&found) {
             return Err(StoreError::Format { path: self.path.clone(), found, known: FORMAT_JOURNALED });
         }
-        let found = id.try_into().map(u64::from_le_bytes).map_err(|_| self.damaged("its id record is cut"))?;
+        let found = id.try_into().map(u64::from_le_bytes).map_err(|_| self.damaged("the id record is truncated"))?;
         if found != self.id {
             return Err(StoreError::WrongServer { path: self.path.clone(), expected: self.id, found });
         }
@@ -250,10 +253,10 @@ impl DiskStore {
     }
 
     fn meta(&self, key: &str) -> Result<Option<Vec<u8>>, StoreError> {
-        let record = self.read_meta(key).map_err(|source| self.database_error("reading", source))?;
+        let record = self.read_meta(key).map_err(|source| self.database_error("read", source))?;
         record
             .map(|record| crc::open(key.as_bytes(), &record).map(<[u8]>::to_vec))
-            .map(|value| value.ok_or_else(|| self.damaged(&format!("the checksum of its record {key} does not match"))))
+            .map(|value| value.ok_or_else(|| self.damaged(&format!("checksum mismatch in record {key}"))))
             .transpose()
     }
 
@@ -271,7 +274,7 @@ impl DiskStore {
         value
             .map(|value| T::decode(value.as_slice()))
             .transpose()
-            .map_err(|_| self.damaged(&format!("its record {key} cannot be read")))
+            .map_err(|_| self.damaged(&format!("failed to decode record {key}")))
     }
 
     fn load_snapshot(&self) -> Result<Option<Snapshot>, StoreError> {
@@ -280,7 +283,7 @@ impl DiskStore {
     }
 
     fn load_entries(&self) -> Result<Vec<Entry>, StoreError> {
-        let records = self.read_log().map_err(|source| self.database_error("reading", source))?;
+        let records = self.read_log().map_err(|source| self.database_error("read", source))?;
         records.into_iter().map(|(index, record)| self.open_entry(index, &record)).collect()
     }
 
@@ -299,12 +302,12 @@ impl DiskStore {
         crc::open(&index.to_be_bytes(), record)
             .and_then(|value| Entry::decode(value).ok())
             .filter(|entry| entry.index == index)
-            .ok_or_else(|| self.damaged(&format!("the checksum of log entry {index} does not match")))
+            .ok_or_else(|| self.damaged(&format!("checksum mismatch in log entry {index}")))
     }
 
     /// Runs `change` in one transaction, which is on disk when this returns.
     fn transaction(&self, change: impl FnOnce(&mut Tables<'_>) -> Result<(), Boxed>) -> Result<(), StoreError> {
-        self.try_transaction(change).map_err(|source| self.database_error("writing", source))
+        self.try_transaction(change).map_err(|source| self.database_error("write", source))
     }
 
     fn try_transaction(&self, change: impl FnOnce(&mut Tables<'_>) -> Result<(), Boxed>) -> Result<(), Boxed> {
@@ -371,7 +374,7 @@ impl LogStore for DiskStore {
         self.journaled.iter().flatten().for_each(|write| replay(&mut loaded, write));
         let snapshot_index = loaded.snapshot.as_ref().map_or(0, |snapshot| snapshot.get_metadata().index);
         if loaded.hard_state.term < self.floor.term || snapshot_index < self.floor.index {
-            return Err(self.damaged("it is older than what this server has already promised"));
+            return Err(self.damaged("it is older than a vote or snapshot that this server has acknowledged"));
         }
         match loaded.inconsistency() {
             Some(what) => Err(self.damaged(what)),
@@ -409,7 +412,7 @@ impl Drop for DiskStore {
             && self.can_checkpoint_all()
             && let Err(error) = self.close()
         {
-            tracing::warn!(%error, "the log was not closed in good order; the next start takes what is in its journal");
+            tracing::warn!(%error, "failed to close the Raft log cleanly; the next start replays its journal");
         }
     }
 }
@@ -489,7 +492,7 @@ pub(super) fn open_error(path: &Path) -> impl FnOnce(DatabaseError) -> StoreErro
     |error| match error {
         DatabaseError::DatabaseAlreadyOpen => StoreError::InUse { path: path.to_owned() },
         DatabaseError::Storage(StorageError::Io(source)) if source.kind() != std::io::ErrorKind::InvalidData => {
-            StoreError::Io { operation: "opening", path: path.to_owned(), source }
+            StoreError::Io { operation: "open", path: path.to_owned(), source }
         }
         other => StoreError::Damaged { path: path.to_owned(), what: other.to_string() },
     }
@@ -520,6 +523,6 @@ fn read_floor(path: &Path, id: u64) -> Result<Option<Floor>, StoreError> {
     match fields[..] {
         [found, ..] if found != id => Err(StoreError::WrongServer { path: path.to_owned(), expected: id, found }),
         [_, term, index] => Ok(Some(Floor { term, index })),
-        _ => Err(StoreError::Damaged { path: path.to_owned(), what: "it is cut".to_owned() }),
+        _ => Err(StoreError::Damaged { path: path.to_owned(), what: "it is truncated".to_owned() }),
     }
 }

@@ -21,7 +21,7 @@ const SNAPSHOT: &str = "snapshot-";
 /// log and the states contain secrets of jobs.
 pub(super) fn make_private(directory: &Path) -> Result<(), StoreError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(directory);
-    made.and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o700))).map_err(io("making", directory))
+    made.and_then(|()| fs::set_permissions(directory, Permissions::from_mode(0o700))).map_err(io("create", directory))
 }
 
 /// Replaces `path` atomically: after a crash it has the old or the new content, never a mixture.
@@ -34,7 +34,7 @@ pub(super) fn replace(path: &Path, content: &[u8]) -> Result<(), StoreError> {
         file.sync_all()?;
         fs::rename(&temporary, path)
     };
-    write().map_err(io("writing", path))?;
+    write().map_err(io("write", path))?;
     sync_parent(path)
 }
 
@@ -43,18 +43,18 @@ pub(super) fn read(path: &Path) -> Result<Option<Vec<u8>>, StoreError> {
     let sealed = match fs::read(path) {
         Ok(sealed) => sealed,
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io("reading", path)(error)),
+        Err(error) => return Err(io("read", path)(error)),
     };
     match crc::open(b"", &sealed) {
         Some(content) => Ok(Some(content.to_vec())),
-        None => Err(StoreError::Damaged { path: path.to_owned(), what: "its checksum does not match".to_owned() }),
+        None => Err(StoreError::Damaged { path: path.to_owned(), what: "checksum mismatch".to_owned() }),
     }
 }
 
 /// Syncs the parent directory, without which a new file name may not survive a crash.
 pub(super) fn sync_parent(path: &Path) -> Result<(), StoreError> {
     let parent = path.parent().unwrap_or(Path::new("."));
-    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io("syncing", parent))
+    File::open(parent).and_then(|directory| directory.sync_all()).map_err(io("sync", parent))
 }
 
 pub(super) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> StoreError {
@@ -81,7 +81,7 @@ pub(super) fn remove_where(directory: &Path, is_old: impl Fn(&str) -> bool) {
     let old = listing.flatten().filter(|entry| entry.file_name().to_str().is_some_and(&is_old));
     for path in old.map(|entry| entry.path()) {
         if let Err(error) = fs::remove_file(&path) {
-            tracing::warn!(path = %path.display(), %error, "an old file stays on disk");
+            tracing::warn!(path = %path.display(), %error, "failed to remove an old file");
         }
     }
 }

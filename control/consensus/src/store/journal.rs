@@ -1,6 +1,6 @@
-//! The journal: writes are appended to `raft.journal`, so that a commit costs one small write and one sync. The file is a
-//! ring of segments. Only when it comes round does the database take over the oldest one. By then a snapshot has mostly
-//! replaced its entries, which so never reach the database.
+//! The journal: writes are appended to `raft.journal`, so that a commit costs one small write and one sync. The file is
+//! a ring of segments. Only when it wraps around is the oldest one checkpointed into the database. By then a snapshot
+//! has mostly replaced its entries, which so never reach the database.
 //!
 //! ```text
 //!   segment 0  [ head | record | record | …        ]   generations 8, 16, …
@@ -25,7 +25,8 @@ use crate::api::StoreError;
 
 /// Size of one segment. Writes wait while the next one is emptied.
 pub(super) const SEGMENT_BYTES: usize = 2 << 20;
-/// All but one hold what the database lacks: 28,000 small commands that came one by one, which is more than a log keeps.
+/// All but one hold what the database lacks: 28,000 small commands that came one by one, which is more than a log
+/// keeps.
 pub(super) const SEGMENTS: u64 = 8;
 const SECTOR: usize = 512;
 const MAGIC: &[u8; 8] = b"raftjrnl";
@@ -57,7 +58,7 @@ pub(super) enum ReadError {
 
 /// Opens or creates the journal file.
 pub(super) fn on_file(path: &Path) -> Result<Medium, StoreError> {
-    let medium = DirectFile::open(path).map_err(files::io("opening", path))?;
+    let medium = DirectFile::open(path).map_err(files::io("open", path))?;
     files::sync_parent(path)?;
     Ok(Box::new(medium))
 }
@@ -138,7 +139,8 @@ impl Journal {
         lost.try_for_each(|at| self.medium.write(begin + at as u64, &[0; SECTOR]))
     }
 
-    /// Reads the writes of a generation, in order. Those of a record that was interrupted by a power failure are left out.
+    /// Reads the writes of a generation, in order. Those of a record that was interrupted by a power failure are left
+    /// out.
     pub fn read(&self, generation: u64) -> Result<Vec<Write>, ReadError> {
         Ok(self.read_to_end(generation)?.0)
     }
@@ -146,17 +148,17 @@ impl Journal {
     /// Like [`Journal::read`], and returns the offset for the next record, too.
     fn read_to_end(&self, generation: u64) -> Result<(Vec<Write>, usize), ReadError> {
         if self.medium.len()? < self.end_of(generation) {
-            return Err(ReadError::Damaged("it is missing or cut"));
+            return Err(ReadError::Damaged("it is missing or truncated"));
         }
         let mut segment = vec![0; self.segment_bytes];
         self.medium.read(self.begin_of(generation), &mut segment)?;
         if segment[..SECTOR] != self.head(generation) {
-            return Err(ReadError::Damaged("it is not the one that the database was written with"));
+            return Err(ReadError::Damaged("it does not belong to the database"));
         }
         let (mut writes, mut at) = (Vec::new(), SECTOR);
         while let Some(content) = record(&segment, generation, at)? {
             at = (at + FRAME_BYTES + content.len()).next_multiple_of(SECTOR);
-            writes.extend(decode(&content).ok_or(ReadError::Damaged("a record cannot be read"))?);
+            writes.extend(decode(&content).ok_or(ReadError::Damaged("failed to decode a record"))?);
         }
         Ok((writes, at))
     }
@@ -188,13 +190,13 @@ fn record(segment: &[u8], generation: u64, at: usize) -> Result<Option<Vec<u8>>,
     }
     let (length, complement) = (lengths as u32, (lengths >> 32) as u32);
     let sealed = rest.get(..length as usize + FRAME_BYTES - 8).filter(|_| length == !complement);
-    let sealed = sealed.ok_or(ReadError::Damaged("the length of a record is wrong"))?;
+    let sealed = sealed.ok_or(ReadError::Damaged("invalid record length"))?;
     if let Some(masked) = crc::open(&key(generation, at), sealed) {
         return Ok(Some(masked.iter().map(|byte| byte ^ MASK).collect()));
     }
     let end = at + FRAME_BYTES + length as usize;
     let was_cut_off = segment[at..end].chunks(SECTOR).any(is_empty) && segment[end..].iter().all(|byte| *byte == 0);
-    if was_cut_off { Ok(None) } else { Err(ReadError::Damaged("the checksum of a record does not match")) }
+    if was_cut_off { Ok(None) } else { Err(ReadError::Damaged("checksum mismatch in a record")) }
 }
 
 /// Binds a record's checksum to its generation and offset, so that a stale or misplaced record

@@ -1,7 +1,8 @@
 //! A store in memory that behaves like a disk: writes that were not synced may be lost in a crash.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use super::{Base, Loaded, LogStore, Write, journal};
 use crate::api::StoreError;
@@ -60,7 +61,7 @@ impl MemoryStore {
     }
 
     fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.disk.lock()
     }
 }
 

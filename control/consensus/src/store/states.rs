@@ -1,12 +1,12 @@
 //! The files that hold the states behind snapshots: a checksum, then the state.
 //!
 //! ```text
-//!  own snapshot ─── write_out ──> Draft ──finish──> snapshot-TERM-INDEX ──read──> state machine, or another server
+//!  own snapshot ─── write_out ──> writer ─finish──> snapshot-TERM-INDEX ──read──> state machine, or another server
 //!  a leader's ───── receive ───────┘
 //! ```
 //!
-//! A state may be hundreds of megabytes large. Raft and the log hold only a stand-in of a few bytes, its size,
-//! and receive that only once the file is on disk. So a large state never delays log writes or messages.
+//! A state may be hundreds of megabytes large. Raft and the log hold only a placeholder of a few bytes, its size, and
+//! receive that only once the file is on disk. So a large state never delays log writes or messages.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Write};
@@ -42,9 +42,9 @@ pub(crate) struct StateFiles {
 }
 
 impl StateFiles {
-    /// Opens the directory and removes unfinished drafts of an earlier run.
+    /// Opens the directory and removes unfinished files of an earlier run.
     pub(crate) fn open(directory: &Path) -> Result<StateFiles, StoreError> {
-        fs::create_dir_all(directory).map_err(files::io("making", directory))?;
+        fs::create_dir_all(directory).map_err(files::io("create", directory))?;
         files::remove_where(directory, |name| name.starts_with(TEMP_PREFIX));
         Ok(StateFiles { directory: directory.to_owned() })
     }
@@ -60,7 +60,7 @@ impl StateFiles {
             None => Ok(()),
             Some(_) => Err(StoreError::Damaged {
                 path: self.directory.clone(),
-                what: "its disk has lost what was synced".to_owned(),
+                what: "its disk lost synced writes".to_owned(),
             }),
         }
     }
@@ -69,13 +69,13 @@ impl StateFiles {
     pub(crate) fn clear_data_lost(&self) -> Result<(), StoreError> {
         let path = self.directory.join(DATA_LOST_MARKER);
         match fs::remove_file(&path) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("removing", &path)(error)),
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(files::io("remove", &path)(error)),
             _ => Ok(()),
         }
     }
 
-    /// Writes a state to its file and returns the stand-in for it. Waits until the disk has room; a draft
-    /// that runs out of space is deleted, because the log needs the space more, and started again later.
+    /// Writes a state to its file and returns the placeholder for it. Waits until the disk has space; a file that runs
+    /// out of space is deleted, because the log needs the space more, and started again later.
     pub(crate) fn write_out(&self, at: Position, state: &SnapshotWriter) -> Result<Vec<u8>, StoreError> {
         let mut needed = CHUNK_BYTES;
         loop {
@@ -86,27 +86,28 @@ impl StateFiles {
             match state(&mut writer).and_then(|()| writer.flush()) {
                 Ok(()) => return writer.finish().map(placeholder),
                 Err(error) if error.kind() == ErrorKind::StorageFull => needed = writer.bytes as usize + CHUNK_BYTES,
-                Err(error) => return Err(files::io("writing", &writer.target)(error)),
+                Err(error) => return Err(files::io("write", &writer.target)(error)),
             }
         }
     }
 
-    /// Like [`StateFiles::write_out`], but fails if the disk has no room.
+    /// Like [`StateFiles::write_out`], but fails if the disk has no space.
     pub(crate) fn write_once(&self, at: Position, state: &SnapshotWriter) -> Result<Vec<u8>, StoreError> {
         let mut writer = self.writer(at)?;
         match state(&mut writer).and_then(|()| writer.flush()) {
             Ok(()) => writer.finish().map(placeholder),
-            Err(error) => Err(files::io("writing", &writer.target)(error)),
+            Err(error) => Err(files::io("write", &writer.target)(error)),
         }
     }
 
-    /// Creates the draft for the state that belongs to a peer's snapshot message.
+    /// Creates the writer for the state that belongs to a peer's snapshot message.
     pub(crate) fn receive(&self, message: &[u8]) -> Result<StateWriter, StoreError> {
         let (at, bytes) = describe_snapshot(message);
         let writer = StateWriter { expected: Some(bytes), ..self.writer(at)? };
-        match files::has_space(&self.directory, usize::try_from(bytes).unwrap_or(usize::MAX), RESERVES) {
-            true => Ok(writer),
-            false => Err(files::io("writing", &writer.target)(ErrorKind::StorageFull.into())),
+        if files::has_space(&self.directory, usize::try_from(bytes).unwrap_or(usize::MAX), RESERVES) {
+            Ok(writer)
+        } else {
+            Err(files::io("write", &writer.target)(ErrorKind::StorageFull.into()))
         }
     }
 
@@ -133,7 +134,7 @@ impl StateFiles {
             file.write_all(&[0; SUM_BYTES as usize])?;
             Ok(file)
         };
-        let file = begin().map_err(files::io("writing", &target))?;
+        let file = begin().map_err(files::io("write", &target))?;
         Ok(StateWriter { file, target, sum: crc32fast::Hasher::new(), bytes: 0, unsynced: 0, expected: None })
     }
 }
@@ -150,13 +151,13 @@ pub struct StateWriter {
 }
 
 impl StateWriter {
-    /// Appends a piece received from another server. `checksum` covers the whole state up to the
-    /// end of this piece.
+    /// Appends a chunk received from another server. `checksum` covers the whole state up to the end of this chunk.
     pub fn add(&mut self, chunk: &[u8], checksum: u32) -> io::Result<()> {
         self.write_all(chunk)?;
-        match self.sum.clone().finalize() == checksum && self.expected.is_none_or(|expected| self.bytes <= expected) {
-            true => Ok(()),
-            false => Err(io::Error::new(ErrorKind::InvalidData, "a piece of the state is not what was sent")),
+        if self.sum.clone().finalize() == checksum && self.expected.is_none_or(|expected| self.bytes <= expected) {
+            Ok(())
+        } else {
+            Err(io::Error::new(ErrorKind::InvalidData, "checksum or size mismatch in a snapshot chunk"))
         }
     }
 
@@ -173,7 +174,7 @@ impl StateWriter {
             file.as_file().sync_all()?;
             file.persist(&target).map_err(|error| error.error)
         };
-        finish().map_err(files::io("writing", &target))?;
+        finish().map_err(files::io("write", &target))?;
         files::sync_parent(&target)?;
         Ok(bytes)
     }
@@ -238,7 +239,7 @@ impl Read for StateReader {
         match read {
             0 if self.remaining > 0 && !into.is_empty() => Err(ErrorKind::UnexpectedEof.into()),
             1.. if self.remaining == 0 && self.checksum() != self.expected => {
-                Err(io::Error::new(ErrorKind::InvalidData, "its checksum does not match"))
+                Err(io::Error::new(ErrorKind::InvalidData, "checksum mismatch"))
             }
             read => Ok(read),
         }
@@ -250,7 +251,7 @@ pub(crate) fn placeholder(bytes: u64) -> Vec<u8> {
     bytes.to_le_bytes().to_vec()
 }
 
-/// The size of the state that a stand-in represents.
+/// The size of the state that a placeholder represents.
 pub(crate) fn bytes_of(placeholder: &[u8]) -> usize {
     placeholder.try_into().map_or(0, |bytes| u64::from_le_bytes(bytes) as usize)
 }
@@ -264,9 +265,9 @@ pub(crate) fn describe_snapshot(message: &[u8]) -> (Position, u64) {
 fn damage_or(path: &Path, error: io::Error) -> StoreError {
     let what = match error.kind() {
         ErrorKind::NotFound => "the snapshot is missing".to_owned(),
-        ErrorKind::UnexpectedEof => "it is cut".to_owned(),
+        ErrorKind::UnexpectedEof => "it is truncated".to_owned(),
         ErrorKind::InvalidData => error.to_string(),
-        _ => return files::io("reading", path)(error),
+        _ => return files::io("read", path)(error),
     };
     StoreError::Damaged { path: path.to_owned(), what }
 }
