@@ -45,7 +45,7 @@ const FLEET: u128 = 20;
 /// Rates are measured in turns with their baselines, each for this long.
 const SAMPLE: Duration = Duration::from_millis(400);
 const SAMPLES: usize = 12;
-/// The place of the sample that counts among the samples of a rate, from the best. Not the median: other users of the
+/// The rank of the sample that counts among the samples of a rate, from the best. Not the median: other users of the
 /// processor and the disk slow samples down, some to a half, and never speed one up.
 const COUNTS: usize = SAMPLES / 4;
 const VALUE_BYTES: usize = 256;
@@ -109,11 +109,11 @@ struct Cluster {
 impl Cluster {
     async fn of_three() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut servers = vec![Server::start(config(dir.path(), "s1", Mode::init())).await.unwrap()];
+        let mut servers = vec![Server::start(config(dir.path(), "s1", Mode::init()), http_api::new).await.unwrap()];
         for name in ["s2", "s3"] {
             let token = support::token(&servers[0], model::Role::Server).await;
             let mode = Mode::Join { servers: vec![servers[0].rpc_address()], token };
-            servers.push(Server::start(config(dir.path(), name, mode)).await.unwrap());
+            servers.push(Server::start(config(dir.path(), name, mode), http_api::new).await.unwrap());
         }
         support::eventually("three servers vote", || async {
             let peers = support::get(&servers[0], "/v1/operator/raft/configuration").await.json();
@@ -429,7 +429,7 @@ async fn large_state(report: &mut Report, cluster: &mut Cluster) {
         at_most(10.0),
     );
     let began = Instant::now();
-    let server = Server::start(config(cluster.dir.path(), "s3", Mode::Resume)).await;
+    let server = Server::start(config(cluster.dir.path(), "s3", Mode::Resume), http_api::new).await;
     // The server was started on an arbitrary port, which the cluster remembers.
     let server = match server {
         Ok(server) => server,
@@ -438,7 +438,7 @@ async fn large_state(report: &mut Report, cluster: &mut Cluster) {
             let record: serde_json::Value = serde_json::from_str(&record).unwrap();
             let mut config = config(cluster.dir.path(), "s3", Mode::Resume);
             config.rpc_bind = record["rpc_advertise"].as_str().unwrap().parse().unwrap();
-            Server::start(config).await.unwrap()
+            Server::start(config, http_api::new).await.unwrap()
         }
     };
     let summary = support::get(&server, "/v1/service/large-0").await;

@@ -133,12 +133,12 @@ impl Cluster {
             };
             config
         };
-        let first = Server::start(patient("s1", Mode::init())).await.unwrap();
+        let first = Server::start(patient("s1", Mode::init()), http_api::new).await.unwrap();
         let mut servers = vec![first];
         for name in ["s2", "s3"] {
             let token = support::token(&servers[0], model::Role::Server).await;
             let mode = Mode::Join { servers: vec![servers[0].rpc_address()], token };
-            servers.push(Server::start(patient(name, mode)).await.unwrap());
+            servers.push(Server::start(patient(name, mode), http_api::new).await.unwrap());
         }
         support::eventually("three servers vote", || async {
             let peers = support::get(&servers[0], "/v1/operator/raft/configuration").await.json();

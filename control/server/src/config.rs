@@ -1,10 +1,15 @@
 //! Configuration of a server, and the checks that need only its values.
 
+use crate::auth::workload_identity::IdentityConfig;
+use crate::snapshot::SnapshotSchedule;
+use cloud::{AwsClient, Instance, Secret};
 use ipnet::IpNet;
 use model::Retention;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
+
+pub use crate::raft::REQUEST_BYTES_MAX;
 
 pub const RPC_PORT: u16 = 4647;
 pub const HTTP_PORT: u16 = 4646;
@@ -12,9 +17,6 @@ pub const HTTP_PORT: u16 = 4646;
 const REQUEST_BYTES_DEFAULT: usize = (1 << 20) + 2 * model::JobSource::BYTES_MAX;
 /// What requests about anything but jobs and keys may need.
 const REQUEST_BYTES_MIN: usize = 128 << 10;
-/// Each request becomes an entry of the log, of which a follower whose disk hangs has 32 in memory. The agents of the
-/// previous release get all their jobs in one message ([`pki::RPC_MESSAGE_BYTES_MAX`]), which has room for 16 of these.
-pub(crate) const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// Certificates have a resolution of one second, and half of their validity must be enough to renew them.
 const CERTIFICATE_VALIDITY_MIN: Duration = Duration::from_secs(3);
 
@@ -28,7 +30,7 @@ pub struct ServerConfig {
     pub rpc_bind: SocketAddr,
     /// The address at which other machines reach `rpc_bind`. Required if that is a wildcard address.
     pub rpc_advertise: Option<SocketAddr>,
-    /// With `None` the server serves no HTTP itself: `dev` merges [`crate::Server::router`] into its own listener.
+    /// With `None` the server serves no HTTP itself: `dev` merges `Server::router` into its own listener.
     pub http_bind: Option<SocketAddr>,
     /// Required if `http_bind` is not a loopback address.
     pub http_tls: Option<http_util::TlsFiles>,
@@ -49,7 +51,7 @@ pub struct ServerConfig {
     /// Validity of the certificates that this server issues.
     pub certificate_validity: Duration,
     pub timing: Timing,
-    /// Maximum number of commands and reads that wait for the log. Further ones are refused until there is room.
+    /// Maximum number of commands and reads that wait for the log. Further ones are rejected.
     pub pending_max: usize,
     pub node_api: NodeApi,
     /// Whether clients may use keys and sessions through nodes, which serve Consul's API. `None`: if they need
@@ -63,12 +65,12 @@ pub struct ServerConfig {
     /// Number of evaluations that this server plans concurrently; with 0 it leaves them to the other servers.
     pub schedulers: usize,
     /// Must be the same on every server.
-    pub identities: crate::IdentityConfig,
+    pub identities: IdentityConfig,
     /// Settings of autopilot for a cluster in which nobody has changed them yet.
     pub autopilot: Option<model::Autopilot>,
-    pub aws: crate::AwsConfig,
+    pub aws: AwsConfig,
     /// Applies while this server leads.
-    pub snapshots: Option<crate::SnapshotSchedule>,
+    pub snapshots: Option<SnapshotSchedule>,
 }
 
 /// What clients may do through a node's HTTP port, which forwards requests to the servers. An
@@ -101,14 +103,14 @@ pub enum Mode {
 pub struct Timing {
     /// Interval of agents' heartbeats. A session without any for four intervals is lost.
     pub heartbeat_interval: Duration,
-    /// Time from the loss of a node's session (or an election) until the node is considered down,
-    /// if no peer can say whether it answers.
+    /// Time from the loss of a node's session (or an election) until the node is considered down, if no peer can say
+    /// whether it responds.
     pub node_down_after: Duration,
-    /// Time from the loss of a node's session until the node is suspect, if no peer can say whether it answers.
+    /// Time from the loss of a node's session until the node is suspect, if no peer can say whether it responds.
     pub session_grace: Duration,
-    /// Share of nodes lost at the same time above which the loss counts as a storm.
+    /// Share of nodes lost at the same time above which the loss counts as a mass failure.
     pub storm_share: f64,
-    /// How long a storm delays the replacement of lost allocations.
+    /// How long a mass failure delays the replacement of lost allocations.
     pub storm_hold: Duration,
     /// Time from the arrival of a node until allocations are moved to it, if rebalancing is enabled.
     pub rebalance_after: Duration,
@@ -116,13 +118,13 @@ pub struct Timing {
     pub retention: Retention,
     /// Interval of the garbage collection.
     pub garbage_interval: Duration,
-    /// How long a server that was removed while it ran stays out before it joins again by itself.
+    /// How long a server that was removed while it ran waits before it rejoins by itself.
     pub stay_out: Duration,
 }
 
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    #[error("name: `{0}` is not usable; choose 1 to 63 letters, digits, `-`, `_` or `.`")]
+    #[error("name: invalid name `{0}`; expected 1 to 63 letters, digits, `-`, `_` or `.`")]
     Name(String),
     #[error(
         "limits: http_max_req_len must be from {REQUEST_BYTES_MIN} to {REQUEST_BYTES_MAX}, not {0}: all servers keep \
@@ -132,21 +134,21 @@ pub enum ConfigError {
     #[error("http_bind: {0}")]
     HttpBind(http_util::InsecureListenerError),
     #[error(
-        "rpc_advertise: the RPC listens on {0}, which no other machine can dial; give this machine's address with \
-         `-rpc-advertise`, or `advertise {{ rpc = … }}` in the configuration"
+        "rpc_advertise: required because the RPC port is bound to the wildcard address {0}; give this machine's \
+         address with `-rpc-advertise`, or `advertise {{ rpc = … }}` in the configuration"
     )]
     Advertise(SocketAddr),
-    #[error("certificate_validity: {0:?} is too short to renew in time; choose at least 3s")]
+    #[error("certificate_validity: {} ms is too short to renew certificates in time; the minimum is 3s", .0.as_millis())]
     CertificateValidity(Duration),
-    #[error("{key}: {range} is not an IPv4 range; IPv6 is not built yet")]
+    #[error("{key}: {range} is not an IPv4 range; IPv6 is not supported yet")]
     Range { key: &'static str, range: IpNet },
-    #[error("bootstrap_expect: say how many servers are to form the cluster; 3 or 5 survive the loss of some")]
+    #[error("bootstrap_expect: must be at least 1; use 3 or 5 to tolerate server failures")]
     Expect,
     #[error("servers: the list is empty; name at least one server's RPC address, as host:{RPC_PORT}")]
     NoServers,
-    #[error("token: it cannot be used")]
+    #[error("token: invalid join token")]
     Token(#[from] pki::TokenError),
-    #[error("token: it is not for servers; make one with `meshctl token create --role server`")]
+    #[error("token: not a server token; create one with `meshctl token create --role server`")]
     TokenRole,
 }
 
@@ -185,9 +187,9 @@ impl ServerConfig {
             acl: true,
             lease_reads: false,
             schedulers: std::thread::available_parallelism().map_or(1, usize::from).max(2),
-            identities: crate::IdentityConfig::default(),
+            identities: IdentityConfig::default(),
             autopilot: None,
-            aws: crate::AwsConfig::default(),
+            aws: AwsConfig::default(),
             snapshots: None,
         }
     }
@@ -258,10 +260,7 @@ impl Default for Timing {
 }
 
 fn check_name(name: &str) -> Result<(), ConfigError> {
-    match is_valid_name(name) {
-        true => Ok(()),
-        false => Err(ConfigError::Name(name.to_owned())),
-    }
+    if is_valid_name(name) { Ok(()) } else { Err(ConfigError::Name(name.to_owned())) }
 }
 
 /// Whether this is a valid name for a server or node.
@@ -274,5 +273,32 @@ fn check_range(key: &'static str, range: IpNet) -> Result<(), ConfigError> {
     match range {
         IpNet::V4(_) => Ok(()),
         IpNet::V6(_) => Err(ConfigError::Range { key, range }),
+    }
+}
+
+/// What a server uses of AWS; by default nothing.
+#[derive(Clone, Default)]
+pub struct AwsConfig {
+    /// Holds the secret that the servers share.
+    pub cluster_secret: Option<Secret>,
+    /// Holds a copy of the seal key, which also records that the cluster exists.
+    pub seal_key: Option<Secret>,
+    pub join_token: Option<Secret>,
+    pub management_token: Option<Secret>,
+    pub instance: Option<Instance>,
+}
+
+impl AwsConfig {
+    pub fn new(client: &AwsClient, settings: &config::Aws) -> Self {
+        let secret = |id: &Option<String>| id.as_deref().map(|id| Secret::new(client, id));
+        // Spot notices are for an agent that shares the configuration.
+        let hooks = config::Aws { spot_notices: None, ..settings.clone() };
+        Self {
+            cluster_secret: secret(&settings.cluster_secret),
+            seal_key: secret(&settings.seal_key_secret),
+            join_token: secret(&settings.join_token_secret),
+            management_token: secret(&settings.management_token_secret),
+            instance: settings.autoscaling_group.as_ref().map(|_| Instance::new(client, &hooks)),
+        }
     }
 }

@@ -33,11 +33,14 @@ const PROBE_BYTES: usize = 64 * 1024;
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     #[error(
-        "data_dir: {path} holds server `{name}` of another start already; go on with it by \
-        `meshctl server run`, or choose an empty directory"
+        "data_dir: {path} already holds server `{name}`; resume it with `meshctl server run`, or choose an empty \
+         directory"
     )]
     NotEmpty { path: PathBuf, name: String },
-    #[error("data_dir: {path} holds files but no finished server; if nothing in it is needed, empty it and try again")]
+    #[error(
+        "data_dir: {path} is not empty but holds no initialized server; if nothing in it is needed, empty it and \
+         try again"
+    )]
     Unfinished { path: PathBuf },
     #[error(
         "data_dir: {path} holds no server; start a cluster with `meshctl server init` or join one with \
@@ -46,11 +49,11 @@ pub enum DataDirError {
     Empty { path: PathBuf },
     #[error("data_dir: {path} has format `{found}`, this build reads `{FORMAT}`; run the release that wrote it")]
     Format { path: PathBuf, found: String },
-    #[error("data_dir: {path} belongs to server `{found}`, not `{expected}`; set `name` or data_dir right")]
+    #[error("data_dir: {path} belongs to server `{found}`, not `{expected}`; correct `name` or `data_dir`")]
     OtherName { path: PathBuf, found: String, expected: String },
-    #[error("data_dir: {path} is damaged; restore it, or remove this server and join again under another name")]
+    #[error("data_dir: {path} is corrupt; restore it, or remove this server and join again under another name")]
     Damaged { path: PathBuf, source: serde_json::Error },
-    #[error("data_dir: cannot {action} {path}; check owner, permissions and space")]
+    #[error("data_dir: failed to {action} {path}; check its owner, permissions and free space")]
     Io { action: &'static str, path: PathBuf, source: io::Error },
     #[error(transparent)]
     Seal(#[from] pki::SealError),
@@ -59,7 +62,7 @@ pub enum DataDirError {
 /// The contents of `server.json`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ServerFile {
-    /// SHA-256, in hex, of the CA certificate with which the cluster was founded or joined.
+    /// SHA-256, in hex, of the CA certificate with which the cluster was created or joined.
     pub cluster: String,
     pub id: u64,
     pub name: String,
@@ -177,9 +180,10 @@ impl DataDir {
 
     pub fn credentials(&self) -> Result<StoredCredentials, DataDirError> {
         let certificate_pem = self.read_text("server.pem")?;
-        let key_pem = match certificate_pem.contains("PRIVATE KEY") {
-            true => certificate_pem.clone(),
-            false => self.read_text("server.key")?,
+        let key_pem = if certificate_pem.contains("PRIVATE KEY") {
+            certificate_pem.clone()
+        } else {
+            self.read_text("server.key")?
         };
         Ok(StoredCredentials {
             ca_pem: self.read_text("ca.pem")?,
@@ -191,10 +195,7 @@ impl DataDir {
 
     /// The founding data from `init`, if the cluster may not know it yet.
     pub fn founding(&self) -> Result<Option<FoundingFile>, DataDirError> {
-        match self.root.join("founding.json").exists() {
-            true => self.read_json("founding.json").map(Some),
-            false => Ok(None),
-        }
+        if self.root.join("founding.json").exists() { self.read_json("founding.json").map(Some) } else { Ok(None) }
     }
 
     /// Removes the founding data, once the cluster knows its authority.
@@ -225,12 +226,12 @@ impl DataDir {
         self.root.join("removed").exists()
     }
 
-    /// How long a removed server still has to stay out. Whoever removes a server that runs does not want it back. One
-    /// that was away was probably only given up, and may return at once.
+    /// How long a removed server still has to wait before it rejoins. An operator who removes a running server does not
+    /// want it back. One that was offline was probably only considered dead, and may rejoin at once.
     pub fn rejoin_delay(root: &Path, stay_out: Duration) -> Duration {
         let marker = fs::metadata(root.join("removed")).ok().filter(|mark| mark.len() > 0);
         let since = marker.and_then(|mark| mark.modified().ok());
-        // After a jump of the clock, the time begins anew.
+        // After a jump of the clock, the delay starts again.
         since.map_or(Duration::ZERO, |since| stay_out.saturating_sub(since.elapsed().unwrap_or_default()))
     }
 
@@ -381,10 +382,6 @@ impl ServerFile {
     pub fn server_id(&self) -> ServerId {
         ServerId(self.id)
     }
-}
-
-pub(crate) fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 fn to_json(value: &impl Serialize) -> Vec<u8> {

@@ -1,100 +1,60 @@
-//! The server process: a thin shell around `consensus`, `catalog` and `scheduler`, which provides
-//! clock, randomness, disk and network.
+//! The server: provides clock, randomness, disk and network to `consensus`, `catalog`, `broker` and `scheduler`, which
+//! make the decisions. The HTTP handlers are in the `http-api` crate; see [`HttpApi`].
 //!
 //! ```text
-//!   HTTP 4646 (loopback) ─┐                      ┌─> apply thread: catalog ──watch──> readers, sessions, broker
-//!   gRPC 4647 (mTLS) ─────┼─> propose ─> Raft ───┤
-//!     Join, Servers,      │      └─ a follower   └─> log on disk
-//!     Agents::Session     │         forwards it
-//!   leader: broker ───────┘
+//!   HTTP 4646 (http-api) ──┐                      ┌─> apply thread: catalog ──watch──> readers, sessions, broker
+//!   gRPC 4647 (mTLS) ──────┼─> propose ─> Raft ───┤
+//!   the leader's duties ───┘      └─ a follower   └─> log on disk
+//!                                    forwards it
 //! ```
 //!
-//! To change something, propose a command and wait for the result of applying it. To read, take the
-//! newest catalog, which is an immutable snapshot. Only the leader holds sessions of agents,
-//! schedules, and declares nodes down.
+//! To change something, propose a command and wait for the result of applying it. To read, take the newest catalog,
+//! which is an immutable snapshot. Only the leader holds sessions of agents, schedules, and marks nodes down.
+//!
+//! A module imports only from those listed after it:
+//!
+//! | module | owns |
+//! |---|---|
+//! | `startup` | starting, stopping, creating a cluster, recovery and restore |
+//! | [`rpc`] | the gRPC port: connections, authentication, limits, services |
+//! | `server_state` | [`ServerState`], which wires the subsystems together |
+//! | [`leader`] | what runs only on the leader: failure detection, autopilot, deployments, drains, GC |
+//! | [`scheduling`] | evaluations to plans; periodic and parameterized jobs |
+//! | [`nodes`] | agent sessions, routing data, tunnels, node status, CSI volumes |
+//! | [`cluster`] | joining and leaving, links to other regions, AWS |
+//! | [`config`] | the settings of a server |
+//! | [`auth`] | ACL tokens, the certificate authority, workload identities |
+//! | [`snapshot`] | operator snapshots |
+//! | [`raft`] | the replica: proposing, consistent reads, the state machine, transport |
+//! | [`state`], [`stats`], `data_dir`, [`clock`], [`util`] | watches and events, counters, files, time |
 
-mod auth;
-mod clock;
-mod cluster;
-mod config;
+pub mod auth;
+pub mod clock;
+pub mod cluster;
+pub mod config;
 mod data_dir;
-mod http;
-mod leader;
-mod nodes;
-mod raft;
-mod rpc;
-mod scheduling;
-mod snapshot;
+pub mod leader;
+pub mod nodes;
+pub mod raft;
+pub mod rpc;
+pub mod scheduling;
+mod server_state;
+pub mod snapshot;
 mod startup;
-mod state;
-mod stats;
+pub mod state;
+pub mod stats;
+pub mod util;
 
-pub use auth::workload_identity::IdentityConfig;
-pub use cluster::aws::AwsConfig;
-pub use config::{ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
-pub use data_dir::DataDirError;
-pub use http::routes;
+pub use crate::auth::TokenRequest;
+pub use crate::auth::workload_identity::IdentityConfig;
+pub use crate::config::{AwsConfig, ConfigError, HTTP_PORT, Mode, NodeApi, RPC_PORT, ServerConfig, Timing};
+pub use crate::data_dir::DataDirError;
+pub use crate::raft::ProposeError;
+pub use crate::rpc::http::HttpApi;
+pub use crate::server_state::ServerState;
+pub use crate::snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
+pub use crate::snapshot::{SnapshotSchedule, SnapshotStore};
+pub use crate::startup::{
+    NewHttpApi, RecoverError, RestoreError, RestoreSource, RunError, Server, StartError, recover, restore, run,
+};
 pub use pki::{ClusterSecret, SealKey};
-pub use raft::replica::ProposeError;
-pub use snapshot::file::{SnapshotError, SnapshotMeta, read_snapshot};
-pub use snapshot::schedule::{RestoreSource, SnapshotSchedule, SnapshotStore};
-pub use startup::restore::restore;
-pub use startup::{Server, TokenRequest, recover};
-
-pub(crate) use wire::pb;
-
-/// Starts a server and runs it until SIGINT or SIGTERM. Calls `ready` when the server has caught up with the cluster, so
-/// that the next one may be restarted; while a new cluster forms, at once, as the others may be started only then.
-pub async fn run(config: ServerConfig, ready: impl Fn()) -> anyhow::Result<()> {
-    use tokio::signal::unix::{SignalKind, signal};
-    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
-    let mut stop = std::pin::pin!(async move {
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-        }
-    });
-    let (instance, snapshots) = (config.aws.instance.clone(), config.snapshots.clone());
-    let waits = startup::waits_for_others(&config);
-    if waits {
-        ready();
-    }
-    // Starting may wait for other servers, and must be interruptible meanwhile.
-    let server = tokio::select! {
-        server = Server::start(config) => server?,
-        never = cluster::aws::lifecycle::run_without_cluster(instance.as_ref()), if waits => match never {},
-        () = &mut stop => return Ok(()),
-    };
-    let end = tokio::select! {
-        () = &mut stop => End::Stopped,
-        reason = server.removed() => End::Removed(reason),
-        instance = cluster::aws::lifecycle::serve_until_terminated(server.member(), instance.as_ref()) => tokio::select! {
-            () = cluster::aws::lifecycle::leave(server.member(), instance, snapshots.as_ref()) => End::Terminated(instance),
-            () = &mut stop => End::Stopped,
-        },
-        never = async {
-            server.caught_up().await;
-            ready();
-            std::future::pending().await
-        } => never,
-    };
-    tracing::info!("stopping");
-    server.shutdown().await;
-    match end {
-        End::Stopped => {}
-        End::Removed(reason) => anyhow::bail!(reason),
-        // A process that ended would be started again.
-        End::Terminated(instance) => tokio::select! {
-            () = instance.complete_termination() => stop.await,
-            () = &mut stop => {}
-        },
-    }
-    Ok(())
-}
-
-/// Why a server stops serving.
-enum End<'a> {
-    Stopped,
-    Removed(String),
-    Terminated(&'a cloud::Instance),
-}

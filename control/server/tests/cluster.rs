@@ -132,7 +132,9 @@ async fn a_blocking_query_for_one_node_or_job_ignores_other_changes() {
     })
     .await;
     let stop = async { request(&server, "DELETE", "/v1/job/web", "", "localhost").await.json() };
-    tokio::time::timeout(support::TIMEOUT, async { tokio::join!(follow, stop) }).await.expect("told that it stops");
+    tokio::time::timeout(support::TIMEOUT, async { tokio::join!(follow, stop) })
+        .await
+        .expect("the agent is told to stop it");
     server.shutdown().await;
 }
 
@@ -198,7 +200,10 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
     assert_eq!(get(&follower, "/v1/service/web?choose=1").await.status, 400);
 
     // Any server can get data that only the node has from its agent.
-    let mut session = FakeAgent::open_at_level(2, leader.rpc_address(), &credentials, node(id, "n1", 2)).await.unwrap();
+    let mut session =
+        FakeAgent::open_at_level(model::features::BASELINE, leader.rpc_address(), &credentials, node(id, "n1", 2))
+            .await
+            .unwrap();
     let alloc_id = allocs[0].id;
     let path = format!("/v1/client/fs/logs/{alloc_id}?task=server&type=stdout&plain=true");
     let (reply, ()) = tokio::join!(get(&follower, &path), async {
@@ -282,13 +287,17 @@ async fn a_join_token_enforces_its_uses_and_ttl() {
     // The joining server reports the reason too, and leaves no files behind.
     let agent_token = token(&server, Role::Agent).await;
     let wrong = config(dir.path(), "s2", Mode::Join { servers: vec![address], token: agent_token });
-    let error = Server::start(wrong).await.err().expect("an agent's token is not for servers");
+    let error = Server::start(wrong, http_api::new).await.err().expect("an agent's token is not for servers");
     assert!(format!("{error:#}").contains("--role server"), "{error:#}");
     let spent = token(&server, Role::Server).await;
-    let s2 = Server::start(config(dir.path(), "s2", Mode::Join { servers: vec![address], token: spent.clone() })).await;
+    let s2 = Server::start(
+        config(dir.path(), "s2", Mode::Join { servers: vec![address], token: spent.clone() }),
+        http_api::new,
+    )
+    .await;
     s2.unwrap().shutdown().await;
     let again = config(dir.path(), "s3", Mode::Join { servers: vec![address], token: spent });
-    let error = Server::start(again).await.err().expect("the token is spent");
+    let error = Server::start(again, http_api::new).await.err().expect("the token is spent");
     assert!(format!("{error:#}").contains("used up"), "{error:#}");
     assert!(!dir.path().join("s3").exists());
     server.shutdown().await;
@@ -368,7 +377,7 @@ async fn roles_are_checked_on_every_call() {
     assert!(session.expect_end().await);
     assert_eq!(node_status(&server, id).await, "ready");
 
-    // A copy of the machine does not take its place, though the epoch is newer; a node that has moved gets in.
+    // A copy of the machine does not replace it, though the epoch is newer; a node that has moved gets in.
     let at = |address: &str, epoch| Node { address: address.parse().unwrap(), ..node(id, "n1", epoch) };
     let mut copy = FakeAgent::open(address, &agent, at("127.0.0.2", 3)).await.unwrap();
     let refused = copy.next().await.unwrap();
@@ -397,7 +406,7 @@ async fn roles_are_checked_on_every_call() {
     assert_eq!(back(id, &stolen.unwrap()).await.err().unwrap().code(), Code::PermissionDenied);
     let agent = back(id, &agent).await.unwrap();
 
-    // The certificate of a barred node is refused, and no token gives the node a new one.
+    // The certificate of a revoked node is rejected, and no token gives the node a new one.
     let mut session = FakeAgent::open(address, &agent, node(id, "n1", 5)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
     assert_eq!(put_empty(&server, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
@@ -424,7 +433,7 @@ async fn idle_connections_do_not_block_others() {
     for _ in 0..300 {
         silent.push(tokio::net::TcpStream::connect(server.rpc_address()).await.unwrap());
     }
-    // Connections above the limit per address are closed at once. When the others time out, there is room
+    // Connections above the limit per address are closed at once. When the others time out, new ones are accepted
     // again.
     let mut received = 0;
     for connection in &silent {
@@ -435,13 +444,13 @@ async fn idle_connections_do_not_block_others() {
     assert_eq!(refused(&server, "too_many_handshakes").await, received as u64);
     let ca = pki::Token::parse(&token).unwrap().ca_digest;
     let is_let_in = || async { pki::fetch_ca(server.rpc_address(), ca).await.ok() };
-    eventually("there is room again", is_let_in).await;
+    eventually("connections are accepted again", is_let_in).await;
     assert!(refused(&server, "handshake_too_slow").await > 0);
     eventually("an agent joins", || async { enrol(server.rpc_address(), &token, "n1", None).await.ok() }).await;
     server.shutdown().await;
 }
 
-/// Strangers at hundreds of addresses start handshakes, send single bytes, and never finish.
+/// Anonymous clients at hundreds of addresses start handshakes, send single bytes, and never finish.
 #[tokio::test]
 async fn ten_thousand_half_open_handshakes_harm_nobody() {
     const ANONYMOUS_CLIENTS: u32 = 10_000;
@@ -485,7 +494,7 @@ async fn a_server_resumes_from_its_data_directory_and_rejects_unusable_ones() {
     let (rpc, http) = (server.rpc_address(), server.http_address());
 
     let refused = |config| async {
-        let error = Server::start(config).await.err().expect("the start should be refused");
+        let error = Server::start(config, http_api::new).await.err().expect("the start should be refused");
         format!("{error:#}")
     };
     let mut taken = config(dir.path(), "s2", Mode::init());
@@ -501,7 +510,7 @@ async fn a_server_resumes_from_its_data_directory_and_rejects_unusable_ones() {
     let mut open = config(dir.path(), "s2", Mode::init());
     open.http_bind = Some("0.0.0.0:0".parse().unwrap());
     let error = refused(open).await;
-    assert!(error.contains("http_bind") && error.contains("over TLS only"), "{error}");
+    assert!(error.contains("http_bind") && error.contains("remote clients require TLS"), "{error}");
     let mut lost = config(dir.path(), "s2", Mode::init());
     lost.rpc_bind = "0.0.0.0:0".parse().unwrap();
     assert!(refused(lost).await.contains("rpc_advertise"));
@@ -510,7 +519,7 @@ async fn a_server_resumes_from_its_data_directory_and_rejects_unusable_ones() {
 
     let mut resume = config(dir.path(), "s1", Mode::Resume);
     (resume.rpc_bind, resume.http_bind) = (rpc, http);
-    let server = Server::start(resume.clone()).await.unwrap();
+    let server = Server::start(resume.clone(), http_api::new).await.unwrap();
     assert_eq!(get(&server, "/v1/job/web").await.json()["ID"], "web");
     token(&server, Role::Agent).await;
     server.shutdown().await;
@@ -530,9 +539,9 @@ async fn http_follows_nomads_conventions() {
         assert!(reply.header("content-type").unwrap().starts_with("text/plain"));
     };
     check(get(&server, "/v1/nonsense").await, 404, "no such route");
-    check(get(&server, "/v1/acl/auth-methods").await, 501, "not built yet");
+    check(get(&server, "/v1/acl/auth-methods").await, 501, "not supported yet");
     check(put(&server, "/v1/acl/token/onetime", &json!({})).await, 400, "ACL support disabled");
-    check(request(&server, "DELETE", "/v1/evaluations", "", "127.0.0.1").await, 501, "not built yet");
+    check(request(&server, "DELETE", "/v1/evaluations", "", "127.0.0.1").await, 501, "not supported yet");
     let gone = delete(&server, "/v1/connect/intentions/exact?source=web&destination=db").await;
     assert_eq!((gone.status, gone.body.trim()), (200, "true"), "as in Consul");
     assert_eq!(get(&server, "/v1/acl/policy/self").await.json(), json!([]));
@@ -550,7 +559,7 @@ async fn http_follows_nomads_conventions() {
     check(request(&server, "PUT", "/v1/jobs", "{", "127.0.0.1").await, 400, "JSON");
     check(request(&server, "PATCH", "/v1/jobs", "", "127.0.0.1").await, 405, "Invalid method");
     check(request(&server, "GET", "/v1/jobs", "", "evil.example").await, 403, "localhost");
-    check(put(&server, "/v1/mesh/tokens", &json!({ "Role": "king" })).await, 400, "none of server, agent");
+    check(put(&server, "/v1/mesh/tokens", &json!({ "Role": "king" })).await, 400, "expected server, agent or region");
     check(put(&server, "/v1/agent/force-leave?node=s1", &json!({})).await, 400, "raft remove-peer");
     check(put(&server, "/v1/jobs/parse", &json!({ "JobHCL": "job \"x\" {" })).await, 400, "job:");
     let named = JOB.replace("name = \"web\"", "name = \"web-${NOMAD_NAMESPACE}\"");
@@ -639,7 +648,7 @@ async fn the_request_size_limit_is_per_server_whoever_leads() {
     let leader = init(dir.path()).await;
     let mode = Mode::Join { servers: vec![leader.rpc_address()], token: token(&leader, Role::Server).await };
     let roomy = ServerConfig { request_bytes_max: 4 << 20, ..config(dir.path(), "s2", mode) };
-    let follower = Server::start(roomy).await.unwrap();
+    let follower = Server::start(roomy, http_api::new).await.unwrap();
     // Five values of 480 KiB each.
     let value = "A".repeat(640 << 10);
     let set = |number| json!({ "KV": { "Verb": "set", "Key": format!("k{number}"), "Value": value } });
@@ -657,7 +666,7 @@ async fn the_request_size_limit_is_per_server_whoever_leads() {
     tokio::join!(follower.shutdown(), leader.shutdown());
 
     let endless = ServerConfig { request_bytes_max: 1 << 30, ..config(dir.path(), "s3", Mode::init()) };
-    let error = Server::start(endless).await.err().unwrap().to_string();
+    let error = Server::start(endless, http_api::new).await.err().unwrap().to_string();
     assert!(error.contains("http_max_req_len must be from"), "{error}");
 }
 
@@ -718,12 +727,12 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
         config.certificate_validity = VALIDITY;
         config
     };
-    let s1 = Server::start(brief("s1", Mode::init())).await.unwrap();
+    let s1 = Server::start(brief("s1", Mode::init()), http_api::new).await.unwrap();
     let mut others = Vec::new();
     for name in ["s2", "s3"] {
         let token = token(&s1, Role::Server).await;
         let mode = Mode::Join { servers: vec![s1.rpc_address()], token };
-        others.push(Server::start(brief(name, mode)).await.unwrap());
+        others.push(Server::start(brief(name, mode), http_api::new).await.unwrap());
     }
     eventually("three voters", || async { (voters(&s1).await? == 3).then_some(()) }).await;
     let (credentials, id) = agent(&s1, "n1").await;
@@ -776,7 +785,7 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     assert_eq!(std::os::unix::fs::PermissionsExt::mode(&mode.permissions()) & 0o777, 0o600);
 
     // A single server that was stopped until its certificate expired signs itself a new one.
-    let alone = Server::start(brief("t1", Mode::init())).await.unwrap();
+    let alone = Server::start(brief("t1", Mode::init()), http_api::new).await.unwrap();
     let (rpc, http) = (alone.rpc_address(), alone.http_address());
     alone.shutdown().await;
     let before = credentials_of(dir.path(), "t1").leaf;
@@ -787,7 +796,7 @@ async fn certificates_are_renewed_under_traffic_and_nothing_fails() {
     tokio::time::sleep(VALIDITY + Duration::from_millis(1100)).await;
     let mut resume = brief("t1", Mode::Resume);
     (resume.rpc_bind, resume.http_bind) = (rpc, http);
-    let again = Server::start(resume).await.unwrap();
+    let again = Server::start(resume, http_api::new).await.unwrap();
     assert_ne!(credentials_of(dir.path(), "t1").leaf, before);
     enrol(rpc, &token(&again, Role::Agent).await, "n2", None).await.unwrap();
     again.shutdown().await;
@@ -803,7 +812,7 @@ async fn leadership_is_handed_over_and_servers_are_removed_without_a_failed_writ
     let [s1, s2, s3] = three(dir.path()).await;
     let transfer = |to: String| put_empty(&s3, format!("/v1/operator/raft/transfer-leadership{to}"));
     assert!(transfer("?id=99".to_owned()).await.body.contains("no voter"));
-    assert!(transfer("?address=10.9.9.9:1".to_owned()).await.body.contains("no server is at"));
+    assert!(transfer("?address=10.9.9.9:1".to_owned()).await.body.contains("no server found at"));
     assert!(delete(&s2, "/v1/operator/raft/peer").await.body.contains("?id"));
     assert_eq!(delete(&s2, "/v1/operator/raft/peer?id=99").await.status, 404);
 
@@ -842,14 +851,14 @@ async fn leadership_is_handed_over_and_servers_are_removed_without_a_failed_writ
     let reply = delete(&s1, &format!("/v1/operator/raft/peer?address={gone}")).await;
     assert_eq!(reply.status, 200, "{}", reply.body);
     eventually("two voters", || async { (voters(&s2).await? == 2).then_some(()) }).await;
-    let received = tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("it is told");
+    let received = tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("the event arrives");
     assert!(received.contains("was removed") && received.contains("meshctl token create -role server"), "{received}");
     let http = s1.http_address();
     s1.shutdown().await;
     let mut back = config(dir.path(), "s1", Mode::Resume);
     (back.rpc_bind, back.http_bind) = (gone, http);
-    let s1 = Server::start(back).await.unwrap();
-    tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("it is told again");
+    let s1 = Server::start(back, http_api::new).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), s1.removed()).await.expect("the event arrives again");
     s1.shutdown().await;
     assert_eq!(voters(&s2).await, Some(2));
 
@@ -860,7 +869,7 @@ async fn leadership_is_handed_over_and_servers_are_removed_without_a_failed_writ
     let reply = delete(&other, &format!("/v1/operator/raft/peer?id={}", other.id())).await;
     assert_eq!(reply.status, 200, "{}", reply.body);
     let reply = delete(&leader, &format!("/v1/operator/raft/peer?id={}", leader.id())).await;
-    assert!(reply.status == 400 && reply.body.contains("nobody else can lead"), "{}", reply.body);
+    assert!(reply.status == 400 && reply.body.contains("no other voter is reachable"), "{}", reply.body);
     register(&leader).await;
     other.shutdown().await;
     leader.shutdown().await;
@@ -929,7 +938,7 @@ async fn of_two_servers_either_can_be_removed_though_both_have_to_agree() {
         let request = if round < 2 { goes } else { stays };
         let reply = delete(request, &format!("/v1/operator/raft/peer?id={}", goes.id())).await;
         assert_eq!(reply.status, 200, "round {round}: {}", reply.body);
-        tokio::time::timeout(Duration::from_secs(10), goes.removed()).await.expect("it is told");
+        tokio::time::timeout(Duration::from_secs(10), goes.removed()).await.expect("the event arrives");
         register(stays).await;
         assert_eq!(voters(stays).await, Some(1));
         s1.shutdown().await;
@@ -947,7 +956,7 @@ async fn a_leader_that_is_busy_with_everything_else_keeps_leading() {
     let servers = three(dir.path()).await;
     // This thread runs all that the servers do for others.
     std::thread::sleep(Duration::from_secs(2));
-    assert!(servers[0].is_leader(), "the others heard nothing of it");
+    assert!(servers[0].is_leader(), "the other streams got nothing");
     for server in servers {
         server.shutdown().await;
     }
@@ -1044,9 +1053,9 @@ async fn a_snapshot_restore_reaches_all_servers_watchers_and_agents() {
         last = Some(line);
     }
     assert!(last.unwrap()["Error"].as_str().unwrap().contains("restored"));
-    // Who resumes where it was hears that it has missed something. Nomad's clients expect a stream even so.
+    // A client that resumes learns that it has missed something. Nomad's clients expect a stream even so.
     let gone = get(&third, &format!("/v1/event/stream?after={index}")).await;
-    assert!(gone.status == 410 && gone.body.contains("read again"), "{} {}", gone.status, gone.body);
+    assert!(gone.status == 410 && gone.body.contains("resubscribe"), "{} {}", gone.status, gone.body);
     for anew in ["after=".to_owned(), format!("index={index}")] {
         assert!(Events::open(&third, &anew).await.begins().await > index, "{anew}");
     }
@@ -1071,7 +1080,7 @@ async fn another_cluster_restores_secrets_with_the_key_they_were_sealed_with_or_
     let (_, file) = raw(&old, "GET", "/v1/operator/snapshot", b"").await;
     old.shutdown().await;
 
-    let anonymous = Server::start(config(dir.path(), "stranger", Mode::init())).await.unwrap();
+    let anonymous = Server::start(config(dir.path(), "stranger", Mode::init()), http_api::new).await.unwrap();
     let (status, reason) = raw(&anonymous, "PUT", "/v1/operator/snapshot", &file).await;
     let reason = String::from_utf8_lossy(&reason);
     assert!(status == 400 && reason.contains("-seal-key") && reason.contains("-force"), "{reason}");
@@ -1081,7 +1090,7 @@ async fn another_cluster_restores_secrets_with_the_key_they_were_sealed_with_or_
     let key = std::fs::read(dir.path().join("s1/seal.key")).unwrap();
     let seal_key = Some(server::SealKey::from_bytes(&key).unwrap());
     let successor = server::ServerConfig { seal_key, ..config(dir.path(), "heir", Mode::init()) };
-    let successor = Server::start(successor).await.unwrap();
+    let successor = Server::start(successor, http_api::new).await.unwrap();
     assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot", &file).await.0, 200);
     assert_eq!(get(&successor, "/v1/var/db").await.json()["Items"]["password"], "secret");
     successor.shutdown().await;
@@ -1118,7 +1127,8 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
     old.shutdown().await;
 
     for comes in [true, false] {
-        let successor = Server::start(config(dir.path(), &format!("heir-{comes}"), Mode::init())).await.unwrap();
+        let successor =
+            Server::start(config(dir.path(), &format!("heir-{comes}"), Mode::init()), http_api::new).await.unwrap();
         newest_snapshot(&successor).await;
         assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
         let mut second = joined(&successor, 2, 2).await;
@@ -1252,8 +1262,9 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
     let ports: [u16; 5] = free_ports();
     let secret = ClusterSecret::generate().unwrap();
     // All servers are configured with the address of only one, and learn of the others from it.
-    let start =
-        |name: &'static str, at: usize| Server::start(forming(dir.path(), name, ports[at], &ports[..1], &secret));
+    let start = |name: &'static str, at: usize| {
+        Server::start(forming(dir.path(), name, ports[at], &ports[..1], &secret), http_api::new)
+    };
     let (s1, s2, s3) = tokio::join!(start("s1", 0), start("s2", 1), start("s3", 2));
     let (s1, s2, s3) = (s1.unwrap(), s2.unwrap(), s3.unwrap());
     assert_eq!(s1.id().0, 1, "the first by name founds");
@@ -1269,7 +1280,7 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
     })
     .await;
     let anonymous = forming(dir.path(), "s5", ports[4], &ports[..3], &ClusterSecret::generate().unwrap());
-    let waits = tokio::time::timeout(Duration::from_secs(3), Server::start(anonymous)).await;
+    let waits = tokio::time::timeout(Duration::from_secs(3), Server::start(anonymous, http_api::new)).await;
     assert!(waits.is_err(), "it must not get in, nor found a cluster of its own");
 
     // The same configuration also restarts a server.
@@ -1280,12 +1291,12 @@ async fn servers_form_a_cluster_by_themselves_and_later_ones_join_it() {
     // A server that was removed while it ran does not undo that by its next start, but returns after a while.
     let was = s4.id();
     assert_eq!(delete(&s1, &format!("/v1/operator/raft/peer?id={was}")).await.status, 200);
-    tokio::time::timeout(Duration::from_secs(10), s4.removed()).await.expect("it is told");
+    tokio::time::timeout(Duration::from_secs(10), s4.removed()).await.expect("the event arrives");
     s4.shutdown().await;
     assert!(tokio::time::timeout(Duration::from_secs(3), start("s4", 3)).await.is_err(), "it stays out");
     let mut patient = forming(dir.path(), "s4", ports[3], &ports[..1], &secret);
     patient.timing.stay_out = Duration::ZERO;
-    let s4 = Server::start(patient).await.unwrap();
+    let s4 = Server::start(patient, http_api::new).await.unwrap();
     assert!(s4.id() > was, "it is a new server");
     register(&s4).await;
     for server in [s4, s3, s2, s1] {
@@ -1454,7 +1465,7 @@ async fn agents_look_up_keys_and_only_their_own_jobs_variables() {
     let second = second.unwrap().into_inner();
     assert_eq!(second.entries[0].value, b"w");
 
-    // A request that is waiting when its node is barred gets no more data.
+    // A request that is waiting when its node is revoked gets no more data.
     let (third, ()) = tokio::join!(client.watch(key(second.index, 10_000)), async {
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(put_empty(&server, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
@@ -1498,7 +1509,10 @@ async fn a_revoked_node_does_not_get_the_volume_it_claimed() {
     };
     let mut described = node(id, "n1", 1);
     described.inventory.plugins.insert("disks".to_owned(), plugin);
-    let mut session = FakeAgent::open_at_level(2, server.rpc_address(), &credentials, described).await.unwrap();
+    let mut session =
+        FakeAgent::open_at_level(model::features::BASELINE, server.rpc_address(), &credentials, described)
+            .await
+            .unwrap();
     let capability = json!({ "AccessMode": "single-node-writer", "AttachmentMode": "file-system" });
     let volume = json!({ "ID": "db", "ExternalID": "1", "PluginID": "disks", "RequestedCapabilities": [capability] });
     assert_eq!(put(&server, "/v1/volume/csi/db", &json!({ "Volumes": [volume] })).await.status, 200);
@@ -1513,7 +1527,7 @@ async fn a_revoked_node_does_not_get_the_volume_it_claimed() {
     let mut client = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), &credentials));
     let request = pb::ClaimRequest { alloc_id, volume: "data".to_owned() };
     let (claimed, ()) = tokio::join!(client.claim(request), async {
-        // The plugin's controller is asked to attach the volume, and the node is barred before it responds.
+        // The plugin's controller is asked to attach the volume, and the node is revoked before it responds.
         session.expect(|message| matches!(message, ServerMessage::OpenTunnel { .. }).then_some(())).await;
         assert_eq!(put_empty(&server, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
     });
@@ -1539,7 +1553,7 @@ async fn a_node_is_reported_drained_until_it_is_eligible_again() {
     };
     assert!(!is_drained().await);
     let drain = json!({ "DrainSpec": { "Deadline": 0 }, "Meta": { "message": "new kernel" } });
-    eventually("the cluster keeps what is said of drains", || async {
+    eventually("the cluster stores drain metadata", || async {
         (put(&server, &format!("{path}/drain"), &drain).await.status == 200).then_some(())
     })
     .await;
@@ -1605,7 +1619,7 @@ async fn moved_or_rebuilt_servers_rejoin() {
     // their new addresses.
     tokio::join!(s2.shutdown(), s3.shutdown());
     let _held = places.map(|place| std::net::TcpListener::bind(place).unwrap());
-    let start = async |name| Server::start(config(dir.path(), name, Mode::Resume)).await.unwrap();
+    let start = async |name| Server::start(config(dir.path(), name, Mode::Resume), http_api::new).await.unwrap();
     let (s2, s3) = tokio::join!(start("s2"), start("s3"));
     let address = s3.rpc_address().to_string();
     assert_ne!(address, was.1.to_string());
@@ -1664,7 +1678,7 @@ async fn servers_that_have_all_moved_find_each_other_by_retry_join() {
         let mut config = config(dir.path(), name, Mode::Resume);
         config.rpc_bind = ([127, 0, 0, 1], ports[at]).into();
         config.retry_join = vec!["gone.invalid:4647".to_owned(), format!("localhost:{}", ports[0])];
-        Server::start(config).await.unwrap()
+        Server::start(config, http_api::new).await.unwrap()
     };
     let (s1, s2, s3) = tokio::join!(start("s1", 0), start("s2", 1), start("s3", 2));
     let led = || async { (get(&s3, "/v1/status/leader").await.json() != "").then_some(()) };
@@ -1680,7 +1694,7 @@ async fn a_new_cluster_begins_with_the_autopilot_of_its_configuration() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.autopilot = Some(model::Autopilot { trailing_logs_max: 7, ..model::Autopilot::default() });
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let path = "/v1/operator/autopilot/configuration";
     let logs = async || get(&server, path).await.json()["MaxTrailingLogs"].as_u64();
     eventually("it is set", || async { (logs().await == Some(7)).then_some(()) }).await;
@@ -1815,16 +1829,21 @@ async fn agents_get_what_changed_for_them_but_not_their_own_reports() {
     let server = init(dir.path()).await;
     let (credentials, id) = agent(&server, "n1").await;
     let at = server.rpc_address();
-    let mut session = FakeAgent::open_at_level(2, at, &credentials, node(id, "n1", 1)).await.unwrap();
+    let mut session =
+        FakeAgent::open_at_level(model::features::BASELINE, at, &credentials, node(id, "n1", 1)).await.unwrap();
     let mut generation = None;
     let mut change = async |session: &mut FakeAgent| loop {
         match session.next().await.unwrap() {
             ServerMessage::Allocations { generation: new, allocs } => {
-                assert_eq!((generation.replace(new), allocs), (None, Vec::new()), "only the first state is whole");
+                assert_eq!(
+                    (generation.replace(new), allocs),
+                    (None, Vec::new()),
+                    "only the first message is a full state"
+                );
                 register(&server).await;
             }
             ServerMessage::AllocationsDelta { base, generation: new, allocs, removed: gone } => {
-                assert_eq!(generation.replace(new), Some(base), "a change of what was told last");
+                assert_eq!(generation.replace(new), Some(base), "a delta starts from the previous message");
                 return (allocs.iter().map(|alloc| (alloc.id, alloc.desired)).collect::<Vec<_>>(), gone);
             }
             _ => {}
@@ -1857,7 +1876,7 @@ async fn a_node_is_sent_its_jobs_however_large_they_are() {
     let mut roomy = ServerConfig { request_bytes_max: 4 << 20, ..config(dir.path(), "s1", Mode::init()) };
     // Test and server share a thread, on which such requests take a while.
     roomy.timing.heartbeat_interval = Duration::from_secs(10);
-    let server = Server::start(roomy).await.unwrap();
+    let server = Server::start(roomy, http_api::new).await.unwrap();
     let (credentials, id) = agent(&server, "n1").await;
     let open = async |epoch| {
         let node = node(id, "n1", epoch);
@@ -1895,7 +1914,7 @@ async fn a_surviving_server_can_be_recovered_alone() {
     for server in [s1, s3] {
         server.shutdown().await;
     }
-    eventually("who reads without a leader hears how old it is", || async {
+    eventually("a stale read reports its age", || async {
         let age: u64 = get(&s2, "/v1/job/web?stale").await.header("X-Nomad-LastContact")?.parse().ok()?;
         (age > 1000).then_some(())
     })
@@ -1915,7 +1934,7 @@ async fn a_surviving_server_can_be_recovered_alone() {
     assert_eq!(removed.len(), 2);
     let mut alone = config(dir.path(), "s2", Mode::Resume);
     alone.rpc_bind = rpc;
-    let alone = Server::start(alone).await.unwrap();
+    let alone = Server::start(alone, http_api::new).await.unwrap();
     eventually("it leads alone", || async { (voters(&alone).await? == 1).then_some(()) }).await;
     // Nodes refuse state older than the newest they received, and the lost servers may have sent newer
     // state than this one had. So the index jumps ahead.
@@ -1942,7 +1961,7 @@ async fn nodes_forward_only_what_node_api_allows() {
     assert_eq!(through_node(&closed, &credentials, "GET", "/v1/jobs").await.status, 403);
     assert_eq!(through_node(&closed, &credentials, "GET", "/consul/v1/kv/a").await.status, 403);
     let services = "/consul/v1/catalog/services?filter=ServiceName==web";
-    assert_eq!(through_node(&closed, &credentials, "GET", services).await.status, 200, "as DNS tells it");
+    assert_eq!(through_node(&closed, &credentials, "GET", services).await.status, 200, "as in DNS");
     let services = "/consul/v1/catalog/node-services/n1?filter=ServiceName==web";
     assert_eq!(through_node(&closed, &credentials, "GET", services).await.status, 501, "it would not be filtered");
     closed.shutdown().await;
@@ -1950,7 +1969,7 @@ async fn nodes_forward_only_what_node_api_allows() {
     let mut config = config(dir.path(), "open", Mode::init());
     config.node_api = server::NodeApi::Read;
     config.node_keys = Some(true);
-    let open = Server::start(config).await.unwrap();
+    let open = Server::start(config, http_api::new).await.unwrap();
     let (credentials, id) = agent(&open, "n1").await;
     let ask = async |method: &str, path: &str| through_node(&open, &credentials, method, path).await.status;
     assert_eq!(ask("GET", "/v1/jobs").await, 200);
@@ -1963,7 +1982,7 @@ async fn nodes_forward_only_what_node_api_allows() {
         tokio::time::sleep(Duration::from_millis(200)).await;
         assert_eq!(put_empty(&open, format!("/v1/mesh/node/{id}/bar")).await.status, 200);
     });
-    assert_eq!(waited, 403, "nor are they for one that is barred meanwhile");
+    assert_eq!(waited, 403, "nor for a node that is revoked meanwhile");
     open.shutdown().await;
 }
 
@@ -2051,7 +2070,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     let start = async |name, mode| {
         let mut config = config(dir.path(), name, mode);
         config.acl = true;
-        Server::start(config).await.unwrap()
+        Server::start(config, http_api::new).await.unwrap()
     };
     let server = start("s1", Mode::init()).await;
     let other =
@@ -2104,7 +2123,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     check(with_token(&other, client, "PUT", "/v1/kv/other", &nothing).await, 403, "'key:write' on \"other\"");
     check(with_token(&server, management, "PUT", "/v1/kv/other", &nothing).await, 200, "true");
     check(with_token(&other, client, "GET", "/v1/kv/?keys", &nothing).await, 200, "[\"app/a\",\"app/b\"]");
-    check(with_token(&other, client, "DELETE", "/v1/kv/?recurse", &nothing).await, 403, "everything below");
+    check(with_token(&other, client, "DELETE", "/v1/kv/?recurse", &nothing).await, 403, "on prefix");
     // As tokens guard the keys, clients may use them through nodes.
     let node = enrol(server.rpc_address(), &token(&server, Role::Agent).await, "n1", None).await.unwrap();
     check(through_node(&server, &node, "GET", "/consul/v1/kv/app/a").await, 403, "'key:read' on \"app/a\"");
@@ -2122,8 +2141,8 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     let create = async |body| with_token(&server, management, "PUT", "/v1/acl/token", body).await;
     check(create(&from_elsewhere).await, 200, id);
     check(with_token(&server, secret, "GET", "/v1/jobs", &nothing).await, 200, "[]");
-    check(create(&from_elsewhere).await, 400, "exists already");
-    check(create(&json!({ "Type": "management", "SecretID": "1234" })).await, 400, "SecretID: it is no UUID");
+    check(create(&from_elsewhere).await, 400, "already exists");
+    check(create(&json!({ "Type": "management", "SecretID": "1234" })).await, 400, "invalid SecretID: expected a UUID");
     check(with_token(&other, client, "GET", "/v1/acl/policies", &nothing).await, 200, "team");
     check(with_token(&other, client, "GET", "/v1/acl/tokens", &nothing).await, 403, "'acl:read'");
     let own = with_token(&other, client, "GET", "/v1/acl/token/self", &nothing).await.json();
@@ -2131,7 +2150,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
 
     // A link signs a browser in as whoever made it, once. Root gets a token for that, which it has not otherwise.
     let one_time = "/v1/acl/token/onetime";
-    check(put(&server, one_time, &nothing).await, 403, "a token of its own");
+    check(put(&server, one_time, &nothing).await, 403, "needs an ACL token");
     for (secret, accessor) in [(client, Some(accessor)), (&*root, None)] {
         let made = with_token(&server, secret, "PUT", one_time, &nothing).await.json();
         let link = json!({ "OneTimeSecretID": made["OneTimeToken"]["OneTimeSecretID"] });
@@ -2143,7 +2162,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
         check(with_token(&other, signed_in, "GET", "/v1/jobs", &nothing).await, 200, "[]");
         assert_eq!(accessor.unwrap_or(token["AccessorID"].as_str().unwrap()), token["AccessorID"]);
         assert_eq!(token["Type"], if accessor.is_some() { "client" } else { "management" });
-        check(exchange().await, 403, "was used already");
+        check(exchange().await, 403, "was already used");
         if accessor.is_none() {
             // Signing out ends root's token.
             let own = format!("/v1/acl/token/{}", token["AccessorID"].as_str().unwrap());
@@ -2279,7 +2298,7 @@ async fn a_workload_identity_has_the_rights_of_its_job() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.acl = true;
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let root = root_of(&server);
     let put = async |path: &str, body: Value| with_token(&server, &root, "PUT", path, &body).await;
     eventually("a leader", || async { (put("/v1/kv/a", json!(1)).await.status == 200).then_some(()) }).await;
@@ -2359,7 +2378,7 @@ async fn a_workload_identity_has_the_rights_of_its_job() {
     server.shutdown().await;
 
     // While access control is off, a task may still not look into others on its node.
-    let server = Server::start(self::config(dir.path(), "s1", Mode::Resume)).await.unwrap();
+    let server = Server::start(self::config(dir.path(), "s1", Mode::Resume), http_api::new).await.unwrap();
     let client = pb::agents_client::AgentsClient::new(channel(server.rpc_address(), &credentials));
     let files = async |token: &str, at_a_task| {
         let request = check_at_node(token, "GET", "/v1/client/fs/ls/{id}", &allocs[1]);
@@ -2377,7 +2396,7 @@ async fn responses_are_filtered_by_acl_and_searches_never_block() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.acl = true;
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let root = root_of(&server);
     let (credentials, id) = agent(&server, "n1").await;
     let mut session = FakeAgent::open(server.rpc_address(), &credentials, node(id, "n1", 1)).await.unwrap();
@@ -2392,7 +2411,7 @@ async fn responses_are_filtered_by_acl_and_searches_never_block() {
         let nodes = with_token(&server, token, "GET", "/v1/node/pool/default/nodes", &json!({})).await.json();
         nodes.as_array().unwrap().len()
     };
-    assert_eq!((nodes(&root).await, nodes(pools).await), (1, 0), "who reads pools does not read nodes");
+    assert_eq!((nodes(&root).await, nodes(pools).await), (1, 0), "reading pools does not allow reading nodes");
 
     let began = std::time::Instant::now();
     let search = json!({ "Prefix": "def", "Context": "node_pools" });

@@ -6,12 +6,16 @@
 #[expect(dead_code, reason = "the other tests use the rest")]
 mod support;
 
-use model::{NodeId, NodeService, Registrations, Role, Weights, features};
+use model::{NodeId, NodeService, Registrations, Role, Weights};
 use serde_json::{Value, json};
 use server::{Mode, Server, ServerConfig};
 use std::path::{Path, PathBuf};
 use support::{FakeAgent, config, enrol, eventually, get, node, put, raw, running, token};
 use wire::session::{AgentMessage, ServerMessage};
+
+/// The first fixtures that contain a linked region, and the records of level 7.
+const LEVEL_WITH_REGIONS: u32 = 6;
+const LEVEL_WITH_TRANSACTIONS: u32 = 7;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures");
 /// A server keeps its address, so the fixtures use one that nothing else has.
@@ -19,7 +23,7 @@ const ADDRESS: &str = "127.77.0.1:46471";
 
 async fn start(dir: &Path, mode: Mode) -> Server {
     let config = ServerConfig { region: "home".to_owned(), ..config(dir, "s1", mode) };
-    Server::start(ServerConfig { rpc_bind: ADDRESS.parse().unwrap(), ..config }).await.unwrap()
+    Server::start(ServerConfig { rpc_bind: ADDRESS.parse().unwrap(), ..config }, http_api::new).await.unwrap()
 }
 
 fn job(id: &str, count: usize, more: &Value) -> Value {
@@ -81,7 +85,7 @@ async fn live(server: &Server, dir: &Path) {
     }
     share_cluster(server).await;
     register_at_node(server, &session).await;
-    // Snapshots are restored in pieces.
+    // Snapshots are restored in chunks.
     let (_, snapshot) = raw(server, "GET", "/v1/operator/snapshot", b"").await;
     assert_eq!(raw(server, "PUT", "/v1/operator/snapshot", &snapshot).await.0, 200);
 }
@@ -94,7 +98,7 @@ async fn replace_authority(server: &Server) {
 
 async fn link_region(server: &Server, dir: &Path) {
     let away = ServerConfig { region: "away".to_owned(), ..config(dir, "away", Mode::init()) };
-    let away = Server::start(away).await.unwrap();
+    let away = Server::start(away, http_api::new).await.unwrap();
     let invitation = json!({ "Token": token(&away, Role::Region).await, "Servers": [away.rpc_address().to_string()] });
     put(server, "/v1/mesh/regions", &invitation).await.json();
     away.shutdown().await;
@@ -158,10 +162,10 @@ async fn assert_lived(server: &Server, level: u32) {
     assert_eq!(scheduler["SchedulerConfig"]["SchedulerAlgorithm"], "spread");
     assert_eq!(read("/v1/acl/policy/readers").await["Name"], "readers");
     assert_eq!(read("/v1/service/outside").await[0]["Address"], "192.0.2.7");
-    if level >= features::REGIONS {
+    if level >= LEVEL_WITH_REGIONS {
         assert_shared(server).await;
     }
-    if level >= features::KEY_TRANSACTIONS {
+    if level >= LEVEL_WITH_TRANSACTIONS {
         assert_eq!(read("/v1/kv/app/step").await[0]["Value"], "MTA=");
     }
 }
@@ -216,7 +220,7 @@ async fn data_directories_of_earlier_releases_still_open() {
         for _ in 0..2 {
             let server = start(dir.path(), Mode::Resume).await;
             assert_lived(&server, level_of(&fixture)).await;
-            // At first, the server looks by itself whether somebody else has changed it.
+            // Check-and-set works right after the start, whatever the fixture's feature level.
             let late = put(&server, "/v1/node/pool/gpu?cas=1", &json!({ "Name": "gpu" })).await;
             assert_eq!(late.status, 409, "{}", late.body);
             // Restoring uses commands that only this release knows.

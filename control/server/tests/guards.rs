@@ -23,7 +23,8 @@ async fn no_route_takes_a_name_that_carries_another_namespace() {
     assert_eq!(put(&server, "/v1/namespace/prod", &json!({ "Name": "prod" })).await.status, 200);
     put(&server, "/v1/jobs", &job("prod")).await.json();
     let mut tried = 0;
-    for (route, _) in server::routes().into_iter().filter(|(route, _)| route.contains('{') && !route.contains("/kv/")) {
+    for (route, _) in http_api::routes().into_iter().filter(|(route, _)| route.contains('{') && !route.contains("/kv/"))
+    {
         let (method, path) = route.split_once(' ').unwrap();
         let parts: Vec<&str> =
             path.split('/').map(|part| if part.starts_with('{') { "web%00prod" } else { part }).collect();
@@ -71,7 +72,9 @@ async fn costly_input_is_refused_with_its_limit() {
 #[tokio::test]
 async fn a_query_names_its_service_only_to_callers_who_may_read_it() {
     let dir = tempfile::tempdir().unwrap();
-    let server = Server::start(ServerConfig { acl: true, ..config(dir.path(), "s1", Mode::init()) }).await.unwrap();
+    let server = Server::start(ServerConfig { acl: true, ..config(dir.path(), "s1", Mode::init()) }, http_api::new)
+        .await
+        .unwrap();
     let node = enrol(server.rpc_address(), &token(&server, Role::Agent).await, "n1", None).await.unwrap();
     let (root, query) = (root_of(&server), json!({ "Name": "db", "Service": { "Service": "billing" } }));
     send_through_node(&server, &node, "PUT", &format!("/consul/v1/query?token={root}"), query.to_string()).await.json();
@@ -86,7 +89,7 @@ async fn a_query_names_its_service_only_to_callers_who_may_read_it() {
 async fn a_seal_key_that_is_not_the_clusters_is_refused() {
     let dir = tempfile::tempdir().unwrap();
     let start = |mode, key: &SealKey| {
-        Server::start(ServerConfig { seal_key: Some(key.clone()), ..config(dir.path(), "s1", mode) })
+        Server::start(ServerConfig { seal_key: Some(key.clone()), ..config(dir.path(), "s1", mode) }, http_api::new)
     };
     let [own, other] = [(); 2].map(|()| SealKey::generate().unwrap());
     start(Mode::init(), &own).await.unwrap().shutdown().await;

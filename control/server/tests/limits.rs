@@ -1,5 +1,4 @@
-//! What a server does when it is asked for too much, or for nonsense: it refuses that by name, counts it, and goes on
-//! for everybody else.
+//! Overload and invalid input: a server rejects them with a reason, counts them, and keeps serving everybody else.
 
 #![expect(clippy::unwrap_used, reason = "a test fails where it unwraps")]
 
@@ -46,14 +45,14 @@ async fn an_overloaded_log_rejects_writes_but_not_heartbeats() {
     config.pending_max = 16;
     // Test and server share a thread, on which each round of requests takes a while.
     config.timing.heartbeat_interval = Duration::from_secs(1);
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let (credentials, id) = agent(&server).await;
     let mut session = FakeAgent::open(server.rpc_address(), &credentials, node(id, "n1", 1)).await.unwrap();
     assert!(matches!(session.next().await, Some(ServerMessage::Welcome { .. })));
 
     let servers =
         pb::servers_client::ServersClient::new(channel(server.rpc_address(), &credentials_of(dir.path(), "s1")));
-    // Each is of another time. A server takes a command only once, and its repetitions need no place.
+    // Each has another time, because a server deduplicates equal commands before they are queued.
     let mut envelopes = (1..).map(|time| {
         let command = Command::SetFeatureLevel { level: 1 };
         wire::command::encode(&Envelope { proposed_at: Timestamp(time), feature_level: 1, command })
@@ -85,7 +84,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
     let (credentials, id) = agent(&server).await;
     let connection = channel(address, &credentials);
 
-    // A text that is no UTF-8, a request that is too long, a token that nobody has made, and a name that is none.
+    // Invalid UTF-8, an oversized request, an unknown token, and an invalid name.
     let codec = tonic_prost::ProstCodec::<pb::RaftMessage, pb::RenewReply>::default();
     let mut plain = tonic::client::Grpc::new(connection.clone());
     plain.ready().await.unwrap();
@@ -110,7 +109,7 @@ async fn invalid_rpcs_are_rejected_and_counted_by_reason() {
     let (to, messages) = tokio::sync::mpsc::channel(1);
     let allocs: Vec<_> = (0..40_000).map(|number| running(AllocId::from_random(number))).collect();
     let (version, node) = (model::VERSION.to_owned(), node(id, "n1", 1));
-    let hello = Hello { version, feature_level: 1, node, allocs, accepts_routing_deltas: false };
+    let hello = Hello { version, feature_level: model::FEATURE_LEVEL, node, allocs, accepts_routing_deltas: false };
     let hello: pb::AgentMessage = AgentMessage::Hello(Box::new(hello)).into();
     assert!(prost::Message::encoded_len(&hello) > 1 << 20);
     to.send(hello).await.unwrap();
@@ -144,7 +143,7 @@ async fn concurrent_calls_are_limited_per_connection() {
         assert_eq!(watch(connect(), 0).await.unwrap(), index);
     }
     let mut further = Box::pin(watch(crowded, 0));
-    assert!(timeout(Duration::from_millis(100), further.as_mut()).await.is_err(), "all places are taken");
+    assert!(timeout(Duration::from_millis(100), further.as_mut()).await.is_err(), "all streams are in use");
     waiting[0].abort();
     assert_eq!(further.await.unwrap(), index);
     server.shutdown().await;
@@ -155,7 +154,7 @@ async fn unread_data_is_not_buffered() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", Mode::init());
     config.node_api = NodeApi::Read;
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let (credentials, _) = agent(&server).await;
     let (to, parts) = tokio::sync::mpsc::channel(1);
     let mut client = AgentsClient::new(channel(server.rpc_address(), &credentials));
@@ -183,11 +182,11 @@ async fn a_lost_server_is_reported_once_and_once_when_it_is_back() {
     let s1 = init(dir.path()).await;
     let s2 = join(dir.path(), "s2", &s1).await;
     s2.shutdown().await;
-    eventually("it is missed", || async { (count("lost the way to another server") > 0).then_some(()) }).await;
+    eventually("it is missed", || async { (count("peer server is unreachable") > 0).then_some(()) }).await;
     // What is written now goes over another stream than heartbeats do.
     let _ = timeout(Duration::from_secs(1), request(&s1, "PUT", "/v1/kv/a", "x", "127.0.0.1")).await;
-    let s2 = Server::start(config(dir.path(), "s2", Mode::Resume)).await.unwrap();
-    eventually("it is back", || async { (count("another server can be reached again") > 0).then_some(()) }).await;
-    assert_eq!((count("lost the way to another server"), count("another server can be reached again")), (1, 1));
+    let s2 = Server::start(config(dir.path(), "s2", Mode::Resume), http_api::new).await.unwrap();
+    eventually("it is back", || async { (count("peer server is reachable again") > 0).then_some(()) }).await;
+    assert_eq!((count("peer server is unreachable"), count("peer server is reachable again")), (1, 1));
     tokio::join!(s1.shutdown(), s2.shutdown());
 }

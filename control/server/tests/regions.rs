@@ -21,7 +21,7 @@ fn of_region(dir: &Path, region: &str, name: &str, mode: Mode) -> ServerConfig {
 }
 
 async fn init(dir: &Path, region: &str) -> Server {
-    Server::start(of_region(dir, region, region, Mode::init())).await.unwrap()
+    Server::start(of_region(dir, region, region, Mode::init()), http_api::new).await.unwrap()
 }
 
 fn joining(through: &Server, token: &str) -> Value {
@@ -51,7 +51,9 @@ fn job(region: &str) -> Value {
 async fn linked_regions_forward_requests_and_enforce_their_own_acls() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |region: &str, name: &str, mode| {
-        Server::start(ServerConfig { acl: true, ..of_region(dir.path(), region, name, mode) }).await.unwrap()
+        Server::start(ServerConfig { acl: true, ..of_region(dir.path(), region, name, mode) }, http_api::new)
+            .await
+            .unwrap()
     };
     let us = start("us", "u1", Mode::init()).await;
     let eu = start("eu", "e1", Mode::init()).await;
@@ -72,14 +74,14 @@ async fn linked_regions_forward_requests_and_enforce_their_own_acls() {
     }
 
     // Rights in one region are none in the other. Neither the key of root nor a token even gets there.
-    check(&with_token(&other, &at_other, "GET", "/v1/jobs?region=us", &nothing).await, 403, "no token was shown");
+    check(&with_token(&other, &at_other, "GET", "/v1/jobs?region=us", &nothing).await, 403, "the request has no token");
     check(&with_token(&eu, "x", "GET", "/v1/jobs?region=us", &nothing).await, 403, "ACL token not found");
     let bootstrap = async |server: &Server, root: &str| {
         let made = with_token(server, root, "PUT", "/v1/acl/bootstrap", &json!({})).await.json();
         made["SecretID"].as_str().unwrap().to_owned()
     };
     let (of_us, of_eu) = (bootstrap(&us, &at_us).await, bootstrap(&eu, &at_eu).await);
-    check(&with_token(&eu, &of_eu, "GET", "/v1/jobs?region=us", &nothing).await, 403, "no token was shown");
+    check(&with_token(&eu, &of_eu, "GET", "/v1/jobs?region=us", &nothing).await, 403, "the request has no token");
     check(&with_token(&eu, &of_us, "GET", "/v1/jobs?region=asia", &nothing).await, 500, "No path to region");
 
     // Any server takes a job for the other region, and reads it there.
@@ -115,7 +117,7 @@ async fn a_link_survives_restarts_and_ca_rotation_and_reports_outages() {
     put(&us, "/v1/jobs", &job("us")).await.json();
     assert_eq!(events.next().await.unwrap()["Events"][0]["Key"], "web");
 
-    // The other region hears of the new authority, and gets a certificate of it before the old one is forgotten.
+    // The other region learns of the new authority, and gets a certificate of it before the old one is forgotten.
     put(&us, "/v1/operator/ca/rotate", &json!({})).await.json();
     let retired = || async { (put(&us, "/v1/operator/ca/retire", &json!({})).await.status == 200).then_some(()) };
     eventually("the old authority is retired", retired).await;
@@ -144,20 +146,20 @@ async fn a_link_survives_restarts_and_ca_rotation_and_reports_outages() {
 
     let (rpc, http) = (us.rpc_address(), us.http_address());
     us.shutdown().await;
-    check(&get(&eu, "/v1/jobs?region=us").await, 502, "region `us` cannot be reached since 20");
-    check(&consul("health/service/db?dc=dc-us").await, 502, "region `us` cannot be reached");
+    check(&get(&eu, "/v1/jobs?region=us").await, 502, "region `us` is unreachable since 20");
+    check(&consul("health/service/db?dc=dc-us").await, 502, "region `us` is unreachable");
     let body = get(&eu, "/v1/mesh/regions").await.json();
     assert_eq!((&body[0]["Name"], &body[0]["Status"]), (&json!("us"), &json!("unreachable")));
     let mut resume = of_region(dir.path(), "us", "us", Mode::Resume);
     (resume.rpc_bind, resume.http_bind) = (rpc, http);
-    let us = Server::start(resume).await.unwrap();
+    let us = Server::start(resume, http_api::new).await.unwrap();
     assert_eq!(get(&eu, "/v1/job/web?region=us").await.json()["ID"], "web");
     assert_eq!(get(&us, "/v1/jobs?region=eu").await.json(), json!([]));
 
     // One side alone can end the link when the other is gone.
     us.shutdown().await;
     let left = request(&eu, "DELETE", "/v1/mesh/region/us", "", "127.0.0.1").await.json();
-    assert!(left["Untold"].as_str().unwrap().contains("cannot be reached"), "{left}");
+    assert!(left["Untold"].as_str().unwrap().contains("is unreachable"), "{left}");
     assert_eq!(get(&eu, "/v1/regions").await.json(), json!(["eu"]));
     eu.shutdown().await;
 }
@@ -166,10 +168,10 @@ async fn a_link_survives_restarts_and_ca_rotation_and_reports_outages() {
 async fn regions_need_names_of_their_own_before_a_token_is_spent() {
     let dir = tempfile::tempdir().unwrap();
     let (us, unnamed) = (init(dir.path(), "us").await, support::init(dir.path()).await);
-    let namesake = Server::start(of_region(dir.path(), "us", "u9", Mode::init())).await.unwrap();
+    let namesake = Server::start(of_region(dir.path(), "us", "u9", Mode::init()), http_api::new).await.unwrap();
     let token = token(&us, Role::Region).await;
     let refused = async |at: &Server| put(at, "/v1/mesh/regions", &joining(&us, &token)).await;
-    check(&refused(&unnamed).await, 400, "`global` is what clients call");
+    check(&refused(&unnamed).await, 400, "the default `global`");
     check(&refused(&namesake).await, 400, "both clusters call their region `us`");
     let eu = init(dir.path(), "eu").await;
     put(&eu, "/v1/mesh/regions", &joining(&us, &token)).await.json();

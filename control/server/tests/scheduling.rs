@@ -154,7 +154,7 @@ async fn pools_are_described_used_and_deleted_when_nothing_is_in_them() {
 
     let delete = |name: &'static str| request(&server, "DELETE", name, "", "127.0.0.1");
     let used = delete("/v1/node/pool/gpu").await;
-    assert!(used.status == 400 && used.body.contains("node \"n1\" is in it"), "{}", used.body);
+    assert!(used.status == 400 && used.body.contains("it contains node \"n1\""), "{}", used.body);
     assert_eq!(delete("/v1/node/pool/default").await.status, 400);
     assert_eq!(delete("/v1/node/pool/none").await.status, 404);
     assert_eq!(put(&server, "/v1/node/pools", &json!({ "NodeIdentityTTL": "", "Name": "empty" })).await.status, 200);
@@ -169,7 +169,7 @@ async fn a_new_node_triggers_rebalancing_as_configured() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", server::Mode::init());
     config.timing.rebalance_after = Duration::from_millis(300);
-    let server = Server::start(config).await.unwrap();
+    let server = Server::start(config, http_api::new).await.unwrap();
     let first = worker(&server, 1, |_| {}).await;
     put(&server, SETTINGS, &json!({ "Rebalance": "automatic", "SchedulerAlgorithm": "spread" })).await.json();
     let mut web = job("web", 4);
@@ -215,22 +215,25 @@ async fn wrong_jobs_are_refused_by_field_and_leave_nothing_behind() {
     let target = |value: &str, percent: u32| json!({ "Value": value, "Percent": percent });
     let spread = json!([{ "Attribute": "${node.datacenter}", "Weight": 50, "SpreadTarget": [target("a", 70), target("b", 40)] }]);
     let cases = [
-        (with("/TaskGroups/0/Count", json!(50_001)), "Job.TaskGroups[0].Count: 50001 is not within 0 to 50000"),
+        (
+            with("/TaskGroups/0/Count", json!(50_001)),
+            "Job.TaskGroups[0].Count: 50001 is out of range: expected 0 to 50000",
+        ),
         (with("/TaskGroups/0/Count", json!(-1)), "Job.TaskGroups[0].Count: -1"),
-        (group("Networks", port(70_000)), "70000 is not within 1 to 65535"),
-        (update(json!({ "MaxParallel": 1, "AutoPromote": true })), "auto_promote needs canary to be more than 0"),
+        (group("Networks", port(70_000)), "70000 is out of range: expected 1 to 65535"),
+        (update(json!({ "MaxParallel": 1, "AutoPromote": true })), "auto_promote requires canary to be greater than 0"),
         (
             update(json!({ "MaxParallel": 1, "MinHealthyTime": 400 * second, "HealthyDeadline": 300 * second })),
             "min_healthy_time must be less than healthy_deadline",
         ),
-        (group("Spreads", spread), "the targets add up to 110 percent; 100 is the most"),
+        (group("Spreads", spread), "the targets add up to 110 percent; the maximum is 100"),
         (
             group("Affinities", json!([{ "LTarget": "a", "RTarget": "b", "Weight": 101 }])),
             "Job.TaskGroups[0].Affinities[0]",
         ),
         (with("/TaskGroups/0/Tasks/0/Resources/CPU", json!(-5)), "Job.TaskGroups[0].Tasks[0].Resources.CPU: -5"),
         (group("Constraints", json!([{ "LTarget": "a", "Operand": "regexp", "RTarget": "(" }])), "regular expression"),
-        (with("/Type", json!("daemon")), "Job.Type: \"daemon\" is not a job type"),
+        (with("/Type", json!("daemon")), "Job.Type: invalid job type \"daemon\""),
     ];
     for (wrong, expected) in cases {
         let reply = register(&server, &wrong).await;
@@ -327,7 +330,7 @@ async fn an_invalid_node_is_rejected_without_affecting_others() {
     };
     // The value would be negative if it were signed.
     let less_than_nothing = liar(1, |node| node.resources.cpu_mhz = -1_i64 as u64).await;
-    assert!(less_than_nothing.contains("of cpu is more than any machine has"), "{less_than_nothing}");
+    assert!(less_than_nothing.contains("implausible cpu size"), "{less_than_nothing}");
     let talkative = liar(2, |node| {
         node.attributes = (0..20_000).map(|number| (format!("a{number}"), String::new())).collect();
     });
@@ -351,7 +354,7 @@ async fn followers_plan_and_may_crash_while_planning() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path(), "s1", server::Mode::init());
     config.schedulers = 0;
-    let leader = Server::start(config).await.unwrap();
+    let leader = Server::start(config, http_api::new).await.unwrap();
     let agent = worker(&leader, 1, |_| {}).await;
 
     let channel = support::channel(leader.rpc_address(), &support::credentials_of(dir.path(), "s1"));
@@ -394,7 +397,7 @@ async fn a_server_of_many_threads_still_reaches_its_leader() {
     let token = token(&leader, Role::Server).await;
     let mut config = config(dir.path(), "s2", server::Mode::Join { servers: vec![leader.rpc_address()], token });
     config.schedulers = 300;
-    let other = Server::start(config).await.unwrap();
+    let other = Server::start(config, http_api::new).await.unwrap();
     tokio::time::sleep(Duration::from_secs(3)).await;
     let written = tokio::time::timeout(Duration::from_secs(5), register(&other, &job("web", 1))).await;
     written.expect("it was passed on to the leader").json();
@@ -561,7 +564,7 @@ async fn failed_allocations_are_rescheduled_on_request() {
             .await;
         get(&server, "/v1/job/once/allocations").await.json().as_array().unwrap().len()
     };
-    assert_eq!(evaluate(json!({})).await, 1, "another look alone changes nothing");
+    assert_eq!(evaluate(json!({})).await, 1, "another evaluation alone changes nothing");
     assert_eq!(evaluate(json!({ "ForceReschedule": true })).await, 2);
     assert_ne!(received().await, first);
     server.shutdown().await;
@@ -576,7 +579,7 @@ async fn a_drain_ends_by_itself_and_is_remembered_with_its_reason() {
     let node = get(&server, "/v1/nodes").await.json()[0]["ID"].as_str().unwrap().to_owned();
     let (path, drain) = (format!("/v1/node/{node}"), format!("/v1/node/{node}/drain"));
     let request = json!({ "DrainSpec": { "Deadline": 0 }, "Meta": { "message": "new kernel" } });
-    eventually("the cluster keeps what is said of drains", || async {
+    eventually("the cluster stores drain metadata", || async {
         (put(&server, &drain, &request).await.status == 200).then_some(())
     })
     .await;

@@ -1,5 +1,4 @@
-//! Simulated agents that run nothing: they hold sessions, record what they are told, and report
-//! allocations on demand.
+//! Simulated agents that run nothing: they hold sessions, record what they receive, and report allocations on demand.
 
 use crate::support::{self, FakeAgent};
 use model::{AllocId, Allocation, NodeId, NodeResources, Role, RoutingSnapshot};
@@ -21,7 +20,7 @@ struct Agent {
     told: watch::Receiver<Received>,
 }
 
-/// What an agent has been told.
+/// What an agent has received.
 #[derive(Clone, Debug)]
 struct Received {
     /// The service of each allocation.
@@ -60,8 +59,8 @@ impl Fleet {
         self.agents.len()
     }
 
-    /// Registers a job with `groups` groups of `count` allocations, each group with a service
-    /// `NAME-GROUP`. Waits until the agents have been told of all allocations, and returns the new ones.
+    /// Registers a job with `groups` groups of `count` allocations, each group with a service `NAME-GROUP`. Waits until
+    /// the agents have received all allocations, and returns the new ones.
     pub async fn place(&self, server: &Server, name: &str, groups: usize, count: usize) -> Vec<AllocId> {
         let before = self.allocs();
         let group = |number: usize| {
@@ -163,7 +162,7 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
 impl Agent {
     fn start(mut session: FakeAgent) -> Agent {
         let (orders, mut asked) = mpsc::unbounded_channel::<Vec<AllocId>>();
-        let (tell, received) = watch::channel(Received {
+        let (sender, received) = watch::channel(Received {
             allocs: BTreeMap::new(),
             running: BTreeSet::new(),
             instances: 0,
@@ -174,12 +173,12 @@ impl Agent {
             loop {
                 tokio::select! {
                     message = session.message() => match message {
-                        Some(message) => receive(message, &mut routing, &tell),
+                        Some(message) => receive(message, &mut routing, &sender),
                         None => return,
                     },
                     ids = asked.recv() => match ids {
                         Some(ids) => {
-                            tell.send_modify(|received| received.running.extend(&ids));
+                            sender.send_modify(|received| received.running.extend(&ids));
                             session.send(AgentMessage::Allocs(ids.into_iter().map(support::running).collect())).await;
                         }
                         None => return,
@@ -191,16 +190,16 @@ impl Agent {
     }
 }
 
-fn receive(message: ServerMessage, routing: &mut RoutingSnapshot, tell: &watch::Sender<Received>) {
+fn receive(message: ServerMessage, routing: &mut RoutingSnapshot, sender: &watch::Sender<Received>) {
     let known = |alloc: &Allocation| {
         let service = alloc.task_group().and_then(|group| group.services.first());
         (alloc.id, service.map(|service| service.name.clone()).unwrap_or_default())
     };
     match message {
         ServerMessage::Allocations { allocs, .. } => {
-            tell.send_modify(|received| received.allocs = allocs.iter().map(known).collect());
+            sender.send_modify(|received| received.allocs = allocs.iter().map(known).collect());
         }
-        ServerMessage::AllocationsDelta { allocs, removed: gone, .. } => tell.send_modify(|received| {
+        ServerMessage::AllocationsDelta { allocs, removed: gone, .. } => sender.send_modify(|received| {
             gone.iter().for_each(|id| drop(received.allocs.remove(id)));
             received.allocs.extend(allocs.iter().map(known));
         }),
@@ -209,7 +208,7 @@ fn receive(message: ServerMessage, routing: &mut RoutingSnapshot, tell: &watch::
         _ => return,
     }
     let instances = routing.services.values().map(|service| service.instances.len()).sum();
-    if instances != tell.borrow().instances {
-        tell.send_modify(|received| (received.instances, received.since) = (instances, Instant::now()));
+    if instances != sender.borrow().instances {
+        sender.send_modify(|received| (received.instances, received.since) = (instances, Instant::now()));
     }
 }

@@ -1,8 +1,7 @@
 //! Clients of blocking queries, in a process of their own: so the servers' memory is measured without them, and each end
 //! of a connection counts towards another process' limit of open files.
 //!
-//! The process tells the beginning and the end of what it does by lines: `ready`, then for each answer the number of its
-//! service and the time.
+//! The process reports on standard output: `ready`, then for each answer the number of its service and the time.
 
 use std::io::{BufRead, BufReader, Read as _};
 use std::net::SocketAddr;

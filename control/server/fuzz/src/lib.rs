@@ -33,7 +33,7 @@ pub fn command(bytes: &[u8]) {
     let Ok(envelope) = wire::command::decode(bytes) else { return };
     let written = wire::command::encode(&envelope);
     let read = wire::command::decode(&written).expect("what was written is read");
-    assert!(wire::command::encode(&read) == written, "a command changes on its way");
+    assert!(wire::command::encode(&read) == written, "a command does not round-trip");
     let mut catalog = Catalog::default();
     for index in 1..=2 {
         let _ = catalog.apply(Index(index), &envelope);
@@ -45,7 +45,7 @@ pub fn snapshot(bytes: &[u8]) {
     let Ok(image) = wire::snapshot::decode(bytes) else { return };
     let written = wire::snapshot::encode(&image);
     let read = wire::snapshot::decode(&written).expect("what was written is read");
-    assert!(wire::snapshot::encode(&read) == written, "a snapshot changes on its way");
+    assert!(wire::snapshot::encode(&read) == written, "a snapshot does not round-trip");
     let _ = Catalog::from_image(image);
 }
 
@@ -58,5 +58,5 @@ pub fn agent(bytes: &[u8]) {
     let written = pb::AgentMessage::from(&message).encode_to_vec();
     let read = pb::AgentMessage::decode(written.as_slice()).expect("what was written is read");
     let read = AgentMessage::try_from(read).expect("what was written is taken");
-    assert!(pb::AgentMessage::from(&read).encode_to_vec() == written, "a message changes on its way");
+    assert!(pb::AgentMessage::from(&read).encode_to_vec() == written, "a message does not round-trip");
 }

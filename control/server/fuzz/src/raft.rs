@@ -8,7 +8,7 @@ const FOUNDERS: [u64; 3] = [1, 2, 3];
 /// Has been added, and knows nothing yet.
 const NEWCOMER: u64 = 4;
 
-/// Gives the message to whom it is for, be it the leader, a follower or a newcomer, and lets that server go on alone.
+/// Delivers the message to its recipient, be it the leader, a follower or a new server, and runs that server alone.
 pub fn raft(bytes: &[u8]) {
     let mut servers = group();
     for (id, server) in &mut servers {

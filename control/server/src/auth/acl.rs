@@ -1,20 +1,21 @@
-//! Callers of the API: who they are and what they may do.
+//! ACL authentication: resolves a token to its caller and rights.
 //!
-//! The rights of a token are computed from its policies and roles when it is first used, and cached
-//! until any token, policy or role changes. Expired tokens are refused at once, and some time later
-//! deleted by the leader. Tasks show their identities as tokens, which the servers do not store.
+//! The rights of a token are computed from its policies and roles when it is first used, and cached until any token,
+//! policy or role changes. Expired tokens are rejected at once, and some time later deleted by the leader. Tasks
+//! present their identities as tokens, which the servers do not store.
 
-use crate::auth::task_identity::{IdentityError, TaskIdentity, is_identity};
+use super::task_identity::{IdentityError, TaskIdentity, is_identity};
 use crate::clock;
-use crate::raft::replica::ServerState;
-use acl::{Ask, Rights};
+use crate::raft::Replica;
+use acl::{Acl, Permission};
 use catalog::Catalog;
 use http_util::RootKey;
 use model::acl::{AclChange, AclPolicy, AclToken};
 use model::{AccessorId, Command, Index, Table, Timestamp};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Secrets of valid tokens are never longer than this.
@@ -31,7 +32,7 @@ const EXPIRED_MAX: usize = 1 << 14;
 const DELETES_MAX: usize = 1 << 14;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Principal {
+pub enum Principal {
     /// A caller without a token.
     Anonymous,
     /// Any caller, because access control is off.
@@ -43,13 +44,13 @@ pub(crate) enum Principal {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Caller {
+pub struct Caller {
     pub principal: Principal,
-    rights: Rights,
+    rights: Acl,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TokenError {
+pub enum TokenError {
     Unknown,
     Expired,
     /// It is a task's identity, but not valid.
@@ -57,7 +58,7 @@ pub(crate) enum TokenError {
 }
 
 /// Identifies callers by the secret they present.
-pub(crate) struct Callers {
+pub struct Callers {
     /// `None` if access control is off.
     root: Option<Option<RootKey>>,
     cache: Mutex<Cache>,
@@ -72,10 +73,10 @@ struct Cache {
 
 impl Caller {
     pub fn anonymous() -> Self {
-        Self { principal: Principal::Anonymous, rights: Rights::default() }
+        Self { principal: Principal::Anonymous, rights: Acl::default() }
     }
 
-    pub fn may(&self, ask: Ask<'_>) -> bool {
+    pub fn may(&self, ask: Permission<'_>) -> bool {
         self.rights.may(ask) || self.task().is_some_and(|task| task.may(ask))
     }
 
@@ -123,7 +124,7 @@ impl Caller {
 
 impl Callers {
     /// `http` is the address at which this process serves HTTP, if it does.
-    pub fn new(is_acl_enabled: bool, http: Option<SocketAddr>) -> Self {
+    pub(crate) fn new(is_acl_enabled: bool, http: Option<SocketAddr>) -> Self {
         Self { root: is_acl_enabled.then(|| http.and_then(publish_root_key)), cache: Mutex::default() }
     }
 
@@ -138,7 +139,7 @@ impl Callers {
     }
 
     pub fn find(&self, catalog: &Catalog, secret: Option<&str>) -> Result<Arc<Caller>, TokenError> {
-        let all = |principal| Ok(Arc::new(Caller { principal, rights: Rights::all() }));
+        let all = |principal| Ok(Arc::new(Caller { principal, rights: Acl::all() }));
         let Some(root) = &self.root else { return all(Principal::Unrestricted) };
         let Some(secret) = secret else { return Ok(Arc::new(anonymous(catalog))) };
         if root.as_ref().is_some_and(|key| key.matches(secret)) {
@@ -161,7 +162,7 @@ impl Callers {
         }
         let digest = pki::sha256(secret.as_bytes());
         let index = catalog.table_index(Table::Access);
-        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = self.cache.lock();
         if cache.index != index || cache.by_digest.len() >= CACHE_MAX {
             *cache = Cache { index, by_digest: HashMap::new() };
         }
@@ -185,13 +186,13 @@ fn publish_root_key(http: SocketAddr) -> Option<RootKey> {
     let secret = new_secret();
     let published = RootKey::publish(http, secret);
     if let Err(error) = &published {
-        tracing::warn!(%error, "root of this machine gets no key to the HTTP API, so `meshctl` here needs a token");
+        tracing::warn!(%error, "failed to publish the local root key for the HTTP API; `meshctl` on this machine needs a token");
     }
     published.ok()
 }
 
 /// A new secret: 122 random bits in the UUID format that clients of Nomad and Consul expect.
-pub(crate) fn new_secret() -> String {
+pub fn new_secret() -> String {
     AccessorId::from_random(clock::random_bits()).to_string()
 }
 
@@ -203,31 +204,30 @@ fn anonymous(catalog: &Catalog) -> Caller {
     }
 }
 
-fn rights_of(catalog: &Catalog, token: &AclToken) -> Rights {
-    match token.is_management {
-        true => Rights::all(),
-        false => {
-            merged(policies_of(catalog, token).iter().filter_map(|name| catalog.acl_policy(name)).map(AsRef::as_ref))
-        }
+fn rights_of(catalog: &Catalog, token: &AclToken) -> Acl {
+    if token.is_management {
+        Acl::all()
+    } else {
+        merged(policies_of(catalog, token).iter().filter_map(|name| catalog.acl_policy(name)).map(AsRef::as_ref))
     }
 }
 
 /// The policies of a token: its own and those of its roles.
-pub(crate) fn policies_of<'a>(catalog: &'a Catalog, token: &'a AclToken) -> BTreeSet<&'a str> {
+pub fn policies_of<'a>(catalog: &'a Catalog, token: &'a AclToken) -> BTreeSet<&'a str> {
     let roles = token.roles.iter().filter_map(|id| catalog.acl_role(*id));
     token.policies.iter().chain(roles.flat_map(|role| &role.policies)).map(String::as_str).collect()
 }
 
 /// The combined rights of policies. Rules are validated before they are stored, so one that cannot
 /// be read comes from a newer release. It may deny something, so nothing at all is allowed then.
-fn merged<'a>(policies: impl IntoIterator<Item = &'a AclPolicy>) -> Rights {
-    let mut rights = Rights::default();
+fn merged<'a>(policies: impl IntoIterator<Item = &'a AclPolicy>) -> Acl {
+    let mut rights = Acl::default();
     for policy in policies {
-        match acl::read(&policy.rules) {
+        match acl::parse_policy(&policy.rules) {
             Ok(part) => rights.add(part),
             Err(refusal) => {
-                tracing::error!(policy = policy.name, %refusal, "a policy cannot be read: its tokens may do nothing");
-                return Rights::default();
+                tracing::error!(policy = policy.name, %refusal, "failed to parse an ACL policy; its tokens are denied everything");
+                return Acl::default();
             }
         }
     }
@@ -235,21 +235,21 @@ fn merged<'a>(policies: impl IntoIterator<Item = &'a AclPolicy>) -> Rights {
 }
 
 /// Deletes tokens that expired long ago. Runs while this server leads.
-pub(crate) async fn delete_expired_tokens(member: &ServerState) {
+pub(crate) async fn delete_expired_tokens(replica: &Replica) {
     let mut since = BTreeMap::new();
     loop {
         tokio::time::sleep(EXPIRY_TICK).await;
-        let deletable = long_expired(&mut since, &expired(&member.snapshot(), clock::now()), Instant::now());
+        let deletable = long_expired(&mut since, &expired(&replica.snapshot(), clock::now()), Instant::now());
         if deletable.is_empty() {
             continue;
         }
-        if let Err(error) = member.propose(Command::ChangeAcl(AclChange::DeleteTokens(deletable))).await {
-            tracing::warn!(%error, "expired tokens are not deleted yet; nobody can use them");
+        if let Err(error) = replica.propose(Command::ChangeAcl(AclChange::DeleteTokens(deletable))).await {
+            tracing::warn!(%error, "failed to delete expired ACL tokens; will retry");
         }
     }
 }
 
-/// Returns the tokens to delete, as many as a command has room for. `since` records when each was first seen expired.
+/// Returns the tokens to delete, as many as fit into one command. `since` records when each was first seen expired.
 fn long_expired(
     since: &mut BTreeMap<AccessorId, Instant>,
     expired: &BTreeSet<AccessorId>,
@@ -314,8 +314,8 @@ mod tests {
     #[test]
     fn a_token_has_the_current_rights_of_its_policies_and_roles() {
         let callers = Callers { root: Some(None), cache: Mutex::default() };
-        let jobs = Ask::In { namespace: "default", capability: Capability::ReadJob };
-        let nodes = Ask::Thing { kind: Kind::Node, name: "", verb: Verb::Read };
+        let jobs = Permission::Namespace { namespace: "default", capability: Capability::ReadJob };
+        let nodes = Permission::Resource { kind: Kind::Node, name: "", verb: Verb::Read };
         let id = RoleId::from_random(1);
         let role = |policy: &str| AclRole {
             id,
@@ -332,8 +332,8 @@ mod tests {
         let catalog_1 = catalog(1, tokens(), policies(), vec![role("nodes")]);
         let find = |catalog: &Catalog, secret: &str| callers.find(catalog, Some(secret));
         let caller = find(&catalog_1, "a").expect("it is known");
-        assert!(caller.may(jobs) && caller.may(nodes) && !caller.may(Ask::Management));
-        assert!(find(&catalog_1, "bb").expect("it is known").may(Ask::Management));
+        assert!(caller.may(jobs) && caller.may(nodes) && !caller.may(Permission::Management));
+        assert!(find(&catalog_1, "bb").expect("it is known").may(Permission::Management));
         assert_eq!(find(&catalog_1, "x"), Err(TokenError::Unknown));
         assert_eq!(find(&catalog_1, &"x".repeat(1 << 20)), Err(TokenError::Unknown));
         let without_role = catalog(2, tokens(), policies(), vec![]);
@@ -345,11 +345,13 @@ mod tests {
     #[test]
     fn without_a_token_the_anonymous_policy_counts() {
         let callers = Callers { root: Some(None), cache: Mutex::default() };
-        let nodes = Ask::Thing { kind: Kind::Node, name: "", verb: Verb::Read };
+        let nodes = Permission::Resource { kind: Kind::Node, name: "", verb: Verb::Read };
         let may = |policies| callers.find(&catalog(1, vec![], policies, vec![]), None).expect("nobody").may(nodes);
         assert!(!may(vec![]));
         assert!(may(vec![policy("anonymous", "node { policy = \"read\" }")]));
-        assert!(Callers::new(false, None).find(&Catalog::default(), None).expect("anybody").may(Ask::Management));
+        assert!(
+            Callers::new(false, None).find(&Catalog::default(), None).expect("anybody").may(Permission::Management)
+        );
     }
 
     #[test]
@@ -372,7 +374,7 @@ mod tests {
         assert_eq!(deletable(&[token], EXPIRED_RETENTION), []);
         assert_eq!(deletable(&[token], EXPIRED_RETENTION * 2), [token]);
         let many: Vec<_> = (1..=EXPIRED_MAX as u128 + 2).map(AccessorId::from_random).collect();
-        assert_eq!(deletable(&many, EXPIRED_RETENTION * 2).len(), 2, "there is room for the others");
+        assert_eq!(deletable(&many, EXPIRED_RETENTION * 2).len(), 2, "the others are retained");
         assert_eq!(deletable(&many, EXPIRED_RETENTION * 3).len(), DELETES_MAX, "the others follow");
     }
 }

@@ -1,28 +1,25 @@
 //! The service mesh's part on servers: certificates for services, and the rules between them.
 
-use crate::pb;
-use crate::raft::replica::ServerState;
-use crate::rpc::watch::live_alloc;
+use super::acl::Callers;
+use super::node_scope::live_alloc;
+use super::{Pki, ca};
+use crate::util::hex;
 use catalog::Catalog;
 use model::{ConnectRules, NodeId, ServiceIdentity};
-use std::fmt::Write;
 use std::time::Duration;
 use tonic::Status;
+use wire::pb;
 
-/// How long a service's certificate is valid at most: a node that was barred keeps those that it has.
+/// How long a service's certificate is valid at most: a revoked node keeps those that it has.
 const VALIDITY_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Signs a certificate for a service of an allocation that runs on the calling node.
-pub(crate) async fn certify(
-    member: &ServerState,
-    node_id: NodeId,
-    request: pb::CertifyRequest,
-) -> Result<String, Status> {
-    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let catalog = member.snapshot();
+pub(crate) async fn certify(pki: &Pki, node_id: NodeId, request: pb::CertifyRequest) -> Result<String, Status> {
+    pki.replica.read_barrier().await?;
+    let catalog = pki.replica.snapshot();
     let service = identity_of(&catalog, node_id, &request)?;
-    let authority = member.authority().await.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-    let validity = member.certificate_validity.min(VALIDITY_MAX);
+    let authority = pki.authority().await?;
+    let validity = pki.certificate_validity().min(VALIDITY_MAX);
     let signed = authority.sign_service(&request.csr_pem, &service, validity);
     signed.map_err(|error| Status::invalid_argument(error.to_string()))
 }
@@ -31,40 +28,37 @@ fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest)
     let alloc = live_alloc(catalog, node_id, &request.alloc_id)?;
     let mut connected = alloc.task_group().into_iter().flat_map(|group| group.connect_services());
     if !connected.any(|(service, ..)| service.name == request.service) {
-        let reason = format!("allocation {} has no service {:?} with `connect`", alloc.id, request.service);
+        let reason = format!("allocation {} has no service `{}` with `connect`", alloc.id, request.service);
         return Err(Status::permission_denied(reason));
     }
-    let node = catalog.node(node_id).ok_or_else(|| Status::permission_denied("the node is not known"))?;
+    let node = catalog.node(node_id).ok_or_else(|| Status::permission_denied("node not found"))?;
     let identity = ServiceIdentity {
         trust_domain: trust_domain(catalog),
         namespace: alloc.job_id().namespace().to_owned(),
         datacenter: node.datacenter.clone(),
         service: request.service.clone(),
     };
-    // Nodes choose their datacenter's name, so it must not be able to make another identity of it.
+    // Nodes choose their datacenter's name, so it must not be able to forge another identity with it.
     let round_trips = identity.uri().is_ascii() && ServiceIdentity::parse(&identity.uri()).as_ref() == Some(&identity);
     round_trips.then_some(identity).ok_or_else(|| {
         let datacenter = &node.datacenter;
         Status::failed_precondition(format!(
-            "datacenter {datacenter:?} cannot be part of a certificate; rename it in the nodes' configuration, with letters, digits and `-`"
+            "datacenter `{datacenter}` is not valid in a certificate; rename it in the nodes' configuration, \
+             using letters, digits and `-`"
         ))
     })
 }
 
 /// A name that stays the cluster's own when its certificate authority is replaced.
 fn trust_domain(catalog: &Catalog) -> String {
-    let founder = catalog.bootstrap_record().map(|founding| crate::leader::ca_rotation::digest(&founding.authority));
-    let mut name = founder.iter().flat_map(|digest| &digest[..16]).fold(String::new(), |mut name, byte| {
-        let _ = write!(name, "{byte:02x}");
-        name
-    });
-    name.push_str(".mesh");
-    name
+    let first_ca = catalog.bootstrap_record().map(|founding| ca::digest(&founding.authority));
+    format!("{}.mesh", first_ca.map(|digest| hex(&digest[..16])).unwrap_or_default())
 }
 
-/// Who may connect to whom. What no intention concerns is allowed only where access control is off, as in Consul.
-pub(crate) fn rules(member: &ServerState, catalog: &Catalog) -> ConnectRules {
-    ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !member.callers.is_acl_enabled())
+/// Who may connect to whom. Connections that no intention matches are allowed only where access control is off, as in
+/// Consul.
+pub fn rules(callers: &Callers, catalog: &Catalog) -> ConnectRules {
+    ConnectRules::new(catalog.intentions().map(AsRef::as_ref), !callers.is_acl_enabled())
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! An identity is valid as long as its allocation lives and the key that signed it is kept.
 
-use crate::rpc::watch::{job_of, may_read};
-use acl::{Ask, Kind, Verb};
+use super::node_scope::{job_of, may_read};
+use acl::{Kind, Permission, Verb};
 use catalog::Catalog;
 use model::acl::{AclPolicy, TaskScope};
 use model::{AllocId, Allocation, Timestamp, WorkloadIdentity};
@@ -14,9 +14,9 @@ use std::sync::Arc;
 /// Many times what our own tokens have.
 const TOKEN_BYTES_MAX: usize = 16 << 10;
 
-/// A task that has shown its identity.
+/// A task that has presented its identity.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct TaskIdentity {
+pub struct TaskIdentity {
     pub task: TaskScope,
     pub alloc_id: AllocId,
     pub issued_at: Timestamp,
@@ -24,22 +24,21 @@ pub(crate) struct TaskIdentity {
     key_id: String,
 }
 
-/// Why an identity is not valid here. The text goes to whoever shows it.
+/// Why an identity is not valid here. The text is returned to the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum IdentityError {
-    #[error("it is damaged")]
+pub enum IdentityError {
+    #[error("the token is malformed")]
     Malformed,
-    #[error("this cluster has no such signing key: the key was removed, or the identity is another cluster's")]
+    #[error("unknown signing key: the key was removed, or the identity is from another cluster")]
     UnknownKey,
-    #[error("its signature is wrong")]
+    #[error("invalid signature")]
     BadSignature,
     #[error(
-        "it is meant for others; use the one of the `identity` block without a name, or add the audience \
-         \"{}\"",
+        "wrong audience; use the token of the unnamed `identity` block, or add the audience \"{}\"",
         WorkloadIdentity::DEFAULT_AUDIENCE
     )]
     WrongAudience,
-    #[error("it has expired; read the newest one from its file")]
+    #[error("the token has expired; read the newest one from its file")]
     Expired,
     #[error("its allocation has ended")]
     AllocTerminal,
@@ -84,8 +83,8 @@ impl Audience {
     }
 }
 
-/// Whether the token has the form of an identity, in which no other token is.
-pub(crate) fn is_identity(token: &str) -> bool {
+/// Whether the token has the form of an identity, which no other token has.
+pub fn is_identity(token: &str) -> bool {
     token.starts_with("ey") && token.bytes().filter(|byte| *byte == b'.').count() == 2
 }
 
@@ -134,14 +133,14 @@ impl TaskIdentity {
     }
 
     /// What every task may do: read what its templates may read of the variables, and find services.
-    pub fn may(&self, ask: Ask<'_>) -> bool {
+    pub fn may(&self, ask: Permission<'_>) -> bool {
         match ask {
-            Ask::Variable { namespace, path, verb: Verb::List | Verb::Read } => {
+            Permission::Variable { namespace, path, verb: Verb::List | Verb::Read } => {
                 namespace == self.task.namespace && may_read(path, &self.task.job)
             }
-            Ask::Any { kind: Kind::Variable, verb: Verb::List }
-            | Ask::Any { kind: Kind::Service, verb: Verb::Read }
-            | Ask::Service { verb: Verb::List | Verb::Read, .. } => true,
+            Permission::AnyResource { kind: Kind::Variable, verb: Verb::List }
+            | Permission::AnyResource { kind: Kind::Service, verb: Verb::Read }
+            | Permission::Service { verb: Verb::List | Verb::Read, .. } => true,
             _ => false,
         }
     }
@@ -154,7 +153,8 @@ fn live(catalog: &Catalog, id: AllocId) -> Option<&Arc<Allocation>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::{alloc, node};
+    use crate::state::fixtures::alloc;
+    use crate::state::fixtures::node;
     use acl::Capability;
     use model::{CatalogImage, ClientStatus, Index, Job, JobId, SigningKey, TaskGroup};
     use pki::Signer;
@@ -223,13 +223,13 @@ mod tests {
         let (issued_at, expires_at) = (Timestamp(1), Timestamp::NEVER);
         let identity =
             TaskIdentity { task, alloc_id: AllocId::from_random(1), issued_at, expires_at, key_id: String::new() };
-        let variable = |namespace, path, verb| identity.may(Ask::Variable { namespace, path, verb });
+        let variable = |namespace, path, verb| identity.may(Permission::Variable { namespace, path, verb });
         assert!(variable("blue", "nomad/jobs/web/main", Verb::Read) && variable("blue", "nomad/jobs", Verb::List));
         assert!(!variable("blue", "nomad/jobs/web", Verb::Write) && !variable("default", "nomad/jobs/web", Verb::Read));
         assert!(!variable("blue", "nomad/jobs/webx", Verb::Read));
-        let service = |verb| identity.may(Ask::Service { namespace: "red", name: "db@red", verb });
+        let service = |verb| identity.may(Permission::Service { namespace: "red", name: "db@red", verb });
         assert!(service(Verb::Read) && !service(Verb::Write));
-        assert!(!identity.may(Ask::In { namespace: "blue", capability: Capability::ReadJob }));
+        assert!(!identity.may(Permission::Namespace { namespace: "blue", capability: Capability::ReadJob }));
     }
 
     #[test]

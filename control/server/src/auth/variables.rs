@@ -6,16 +6,24 @@ use pki::SealKey;
 use std::collections::BTreeMap;
 
 /// The context to which a variable's encrypted items are bound.
-pub(crate) fn purpose(namespace: &str, path: &str) -> Vec<u8> {
+pub fn purpose(namespace: &str, path: &str) -> Vec<u8> {
     format!("meshctl variable 1\0{namespace}\0{path}").into_bytes()
 }
 
-/// Decrypts a variable's items. The error is a message for users.
-pub(crate) fn open(seal: &SealKey, variable: &Variable) -> Result<BTreeMap<String, String>, String> {
+#[derive(Debug, thiserror::Error)]
+pub enum VariableError {
+    #[error("failed to decrypt variable {path}: {reason}")]
+    Decrypt { path: String, reason: pki::SealError },
+    #[error("variable {path} is corrupt; set it again")]
+    Corrupt { path: String },
+}
+
+/// Decrypts a variable's items.
+pub fn open(seal: &SealKey, variable: &Variable) -> Result<BTreeMap<String, String>, VariableError> {
+    let path = || variable.path.clone();
     let bytes = seal.open_as(&purpose(&variable.namespace, &variable.path), &variable.sealed);
-    let bytes = bytes.map_err(|error| format!("variable {}: {error}", variable.path))?;
-    serde_json::from_slice(&bytes)
-        .map_err(|_| format!("variable {}: its items are damaged; set it again", variable.path))
+    let bytes = bytes.map_err(|reason| VariableError::Decrypt { path: path(), reason })?;
+    serde_json::from_slice(&bytes).map_err(|_| VariableError::Corrupt { path: path() })
 }
 
 #[cfg(test)]
@@ -37,7 +45,7 @@ mod tests {
             modified_at_index: Index(1),
         };
         assert_eq!(open(&seal, &at("a")).unwrap()["k"], "v");
-        assert!(open(&seal, &at("b")).unwrap_err().contains("unsealed"));
+        assert!(matches!(open(&seal, &at("b")), Err(VariableError::Decrypt { .. })));
         assert!(open(&SealKey::generate().unwrap(), &at("a")).is_err());
     }
 }

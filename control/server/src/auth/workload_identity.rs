@@ -1,23 +1,25 @@
 //! Workload identities: signs the tokens by which tasks prove to others who they are, and keeps the keys.
 //!
-//! The first key is made when somebody first asks for a token or for the public keys. A replaced key stays valid
-//! until all allocations from before its replacement have ended, because their tokens may not expire.
+//! The first key is generated on the first request for a token or for the public keys. A replaced key stays valid until
+//! all allocations from before its replacement have ended, because their tokens may not expire.
 
-use crate::raft::replica::{ProposeError, ServerState};
-use crate::rpc::watch::{job_of, live_alloc};
-use crate::{clock, pb};
-use anyhow::Context;
+use super::node_scope::{job_of, live_alloc};
+use crate::clock;
+use crate::raft::{ProposeError, ReadUnavailable, Replica};
+use crate::util::ErrorChain;
 use catalog::Catalog;
+use http_util::HttpError;
 use model::{
     AccessorId, Allocation, Command, Index, Node, SigningKey, SigningKeyChange, Task, Timestamp, VaultAccess,
     WorkloadIdentity,
 };
-use pki::Signer;
+use pki::{SealKey, Signer};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
+use wire::pb;
 
 /// The context to which the keys' private parts are bound.
 const PURPOSE: &[u8] = b"meshctl workload key 1";
@@ -45,30 +47,124 @@ impl Default for IdentityConfig {
     }
 }
 
-/// Signs a token for a task of the calling node.
-pub(crate) async fn issue(
-    member: &ServerState,
-    node_id: model::NodeId,
-    request: pb::IdentifyRequest,
-) -> Result<pb::IdentifyReply, Status> {
-    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let signer = signer(member).await.map_err(|error| Status::unavailable(format!("{error:#}")))?;
-    let catalog = member.snapshot();
-    let alloc = live_alloc(&catalog, node_id, &request.alloc_id)?;
-    let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
-    let task =
-        task.ok_or_else(|| Status::not_found(format!("allocation {} has no task {:?}", alloc.id, request.task)))?;
-    let known = identity_of(task, &request.identity, &member.identities);
-    let (identity, extra) = known.ok_or_else(|| {
-        Status::not_found(format!(
-            "task {:?} has no identity {:?}; add an `identity` block",
-            task.name, request.identity
-        ))
-    })?;
-    let bearer = Bearer { alloc, task, node: catalog.node(node_id).map(AsRef::as_ref), config: &member.identities };
-    let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
-    let token = signer.sign(&claims.to_string()).map_err(|error| Status::internal(error.to_string()))?;
-    Ok(pb::IdentifyReply { token })
+/// The keys that sign workload identities.
+pub struct WorkloadKeys {
+    replica: Arc<Replica>,
+    seal: SealKey,
+    config: IdentityConfig,
+    /// The most recently used key. Locked while the first one is generated.
+    signer: tokio::sync::Mutex<Option<Arc<Signer>>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum SigningKeyError {
+    #[error("the new signing key has not been replicated to this server yet; try again")]
+    NotReplicated,
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+    #[error(transparent)]
+    Read(#[from] ReadUnavailable),
+    #[error(transparent)]
+    Seal(#[from] pki::SealError),
+    #[error(transparent)]
+    Signer(#[from] pki::SignerError),
+    #[error(transparent)]
+    Task(#[from] tokio::task::JoinError),
+}
+
+impl From<SigningKeyError> for HttpError {
+    fn from(error: SigningKeyError) -> Self {
+        match error {
+            SigningKeyError::Propose(error) => error.into(),
+            error => Self::internal(ErrorChain(&error).to_string()),
+        }
+    }
+}
+
+impl WorkloadKeys {
+    pub(crate) fn new(replica: Arc<Replica>, seal: SealKey, config: IdentityConfig) -> Self {
+        Self { replica, seal, config, signer: tokio::sync::Mutex::default() }
+    }
+
+    /// Signs a token for a task of the calling node.
+    pub(crate) async fn issue(
+        &self,
+        node_id: model::NodeId,
+        request: pb::IdentifyRequest,
+    ) -> Result<pb::IdentifyReply, Status> {
+        self.replica.read_barrier().await?;
+        let signer = self.signer().await.map_err(|error| Status::unavailable(ErrorChain(&error).to_string()))?;
+        let catalog = self.replica.snapshot();
+        let alloc = live_alloc(&catalog, node_id, &request.alloc_id)?;
+        let task = alloc.task_group().and_then(|group| group.tasks.iter().find(|task| task.name == request.task));
+        let task =
+            task.ok_or_else(|| Status::not_found(format!("allocation {} has no task `{}`", alloc.id, request.task)))?;
+        let known = identity_of(task, &request.identity, &self.config);
+        let (identity, extra) = known.ok_or_else(|| {
+            Status::not_found(format!(
+                "task `{}` has no identity `{}`; add an `identity` block",
+                task.name, request.identity
+            ))
+        })?;
+        let bearer = Bearer { alloc, task, node: catalog.node(node_id).map(AsRef::as_ref), config: &self.config };
+        let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
+        let token = signer.sign(&claims.to_string()).map_err(|error| Status::internal(error.to_string()))?;
+        Ok(pb::IdentifyReply { token })
+    }
+
+    /// Replaces the key that signs.
+    pub async fn rotate(&self) -> Result<(), SigningKeyError> {
+        self.replica.read_barrier().await?;
+        self.add_key(self.newest_key()).await
+    }
+
+    /// The public keys. There is always one, so that Vault can be configured before the first job.
+    pub async fn published(&self) -> Result<Catalog, SigningKeyError> {
+        if self.replica.snapshot().signing_keys().is_empty() {
+            self.signer().await?;
+        }
+        Ok(self.replica.snapshot())
+    }
+
+    /// The newest key, which is made if there is none.
+    async fn signer(&self) -> Result<Arc<Signer>, SigningKeyError> {
+        let mut cached = self.signer.lock().await;
+        if self.replica.snapshot().signing_keys().is_empty() {
+            self.add_key(None).await?;
+        }
+        let catalog = self.replica.snapshot();
+        let newest = catalog.signing_keys().first().ok_or(SigningKeyError::NotReplicated)?;
+        if let Some(known) = cached.as_ref().filter(|known| known.id() == newest.id) {
+            return Ok(Arc::clone(known));
+        }
+        let signer = Signer::load(&self.seal.open_as(PURPOSE, &newest.sealed_key)?)?;
+        Ok(Arc::clone(cached.insert(Arc::new(signer))))
+    }
+
+    /// Adds a key that signs from now on.
+    async fn add_key(&self, replaced: Option<String>) -> Result<(), SigningKeyError> {
+        let (signer, key_der) = tokio::task::spawn_blocking(Signer::create).await??;
+        let key = SigningKey {
+            id: signer.id().to_owned(),
+            modulus: signer.modulus(),
+            sealed_key: self.seal.seal_as(PURPOSE, &key_der)?,
+            created_at: Timestamp::NEVER,
+            created_at_index: Index::default(),
+        };
+        let change = SigningKeyChange::Add { key, replaced: replaced.clone() };
+        match self.replica.propose(Command::ChangeSigningKeys(change)).await {
+            Err(ProposeError::Refused(refusal)) => {
+                self.replica.read_barrier().await?;
+                // Another server may have been faster.
+                if self.newest_key() == replaced { Err(ProposeError::Refused(refusal).into()) } else { Ok(()) }
+            }
+            outcome => Ok(outcome.map(drop)?),
+        }
+    }
+
+    fn newest_key(&self) -> Option<String> {
+        self.replica.snapshot().signing_keys().first().map(|key| key.id.clone())
+    }
 }
 
 /// The identity with this name and the claims that the configuration adds to it.
@@ -167,68 +263,14 @@ impl Bearer<'_> {
     }
 }
 
-/// The newest key, which is made if there is none.
-async fn signer(member: &ServerState) -> anyhow::Result<Arc<Signer>> {
-    let mut cached = member.signer.lock().await;
-    if member.snapshot().signing_keys().is_empty() {
-        add_key(member, None).await?;
-    }
-    let catalog = member.snapshot();
-    let newest = catalog.signing_keys().first().context("the new signing key is not here yet; try again")?;
-    if let Some(known) = cached.as_ref().filter(|known| known.id() == newest.id) {
-        return Ok(Arc::clone(known));
-    }
-    let signer = Signer::load(&member.seal.open_as(PURPOSE, &newest.sealed_key)?)?;
-    Ok(Arc::clone(cached.insert(Arc::new(signer))))
-}
-
-/// Adds a key that signs from now on.
-async fn add_key(member: &ServerState, replaced: Option<String>) -> anyhow::Result<()> {
-    let (signer, key_der) = tokio::task::spawn_blocking(Signer::create).await??;
-    let key = SigningKey {
-        id: signer.id().to_owned(),
-        modulus: signer.modulus(),
-        sealed_key: member.seal.seal_as(PURPOSE, &key_der)?,
-        created_at: Timestamp::NEVER,
-        created_at_index: Index::default(),
-    };
-    let change = SigningKeyChange::Add { key, replaced: replaced.clone() };
-    match member.propose(Command::ChangeSigningKeys(change)).await {
-        Err(ProposeError::Refused(refusal)) => {
-            member.read_barrier().await?;
-            // Another server may have been faster.
-            if newest_key(member) == replaced { Err(ProposeError::Refused(refusal).into()) } else { Ok(()) }
-        }
-        outcome => Ok(outcome.map(drop)?),
-    }
-}
-
-fn newest_key(member: &ServerState) -> Option<String> {
-    member.snapshot().signing_keys().first().map(|key| key.id.clone())
-}
-
-/// Replaces the key that signs.
-pub(crate) async fn rotate(member: &ServerState) -> anyhow::Result<()> {
-    member.read_barrier().await?;
-    add_key(member, newest_key(member)).await
-}
-
-/// The public keys. There is always one, so that Vault can be configured before the first job.
-pub(crate) async fn published(member: &ServerState) -> anyhow::Result<Catalog> {
-    if member.snapshot().signing_keys().is_empty() {
-        signer(member).await?;
-    }
-    Ok(member.snapshot())
-}
-
 /// Removes replaced keys that are no longer needed. Runs while this server leads.
-pub(crate) async fn remove_unused_keys(member: &ServerState) {
-    let ids = member.snapshot().unused_signing_keys();
+pub(crate) async fn remove_unused_keys(replica: &Replica) {
+    let ids = replica.snapshot().unused_signing_keys();
     if ids.is_empty() {
         return;
     }
-    if let Err(error) = member.propose(Command::ChangeSigningKeys(SigningKeyChange::Remove { ids })).await {
-        tracing::warn!(%error, "replaced signing keys are not removed yet");
+    if let Err(error) = replica.propose(Command::ChangeSigningKeys(SigningKeyChange::Remove { ids })).await {
+        tracing::warn!(%error, "failed to remove unused signing keys; will retry");
     }
 }
 

@@ -1,24 +1,28 @@
-//! Server membership: removing a server, transferring leadership, and telling a removed server that
-//! it was removed.
+//! Server membership: removing a server, transferring leadership, and notifying a removed server that it was removed.
 //!
 //! The catalog's list of servers is the desired state, and the leader adjusts Raft's membership to
-//! it ([`crate::leader::raft_membership`]). So a removal is a command, which a later leader completes if necessary.
+//! it (`leader::raft_membership`). So a removal is a command, which a later leader completes if necessary.
 
-use crate::pb;
+use crate::auth::Pki;
+use crate::clock::WallClock;
+use crate::data_dir::{DataDir, ServerFile};
 use crate::raft::peers::{PeerClient, unknown_address};
-use crate::raft::replica::{ProposeError, ReadUnavailable, ServerState};
-use crate::rpc;
+use crate::raft::{ProposeError, ReadUnavailable, Replica};
 use consensus::{ChangeError, MembershipChange, PeerState, Role};
 use futures::future::join_all;
+use http_util::HttpError;
 use model::{Command, Index, Refusal, ServerId, ServerRecord};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::{Code, Status};
+use wire::pb;
 
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -29,7 +33,7 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_millis(1200);
 const TRANSFER_ATTEMPTS: usize = 3;
 /// How often a server without a leader asks others whether it is still a member.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How recently a server must have had a leader to count as one that ran when it was removed. Such a server hears of
+/// How recently a server must have had a leader to count as one that ran when it was removed. Such a server learns of
 /// its removal within seconds. One that was cut off is removed by autopilot, which waits ten minutes by default.
 const ACTIVE_WITHIN: Duration = Duration::from_secs(60);
 
@@ -38,11 +42,27 @@ const ACTIVE_WITHIN: Duration = Duration::from_secs(60);
 const REMOVED: &str = "this server was removed from the cluster; to bring the machine back, empty its data directory \
                        and join with a token from `meshctl token create -role server`";
 
+/// This server's view of the other servers, and the operations that change their set.
+pub struct Membership {
+    pub(super) replica: Arc<Replica>,
+    pub(super) clock: Arc<WallClock>,
+    pub(super) data_dir: DataDir,
+    pub(super) name: String,
+    pub(super) rpc_address: SocketAddr,
+    pki: Arc<Pki>,
+    retry_join: Vec<String>,
+    /// Set from the start after a recovery until the lost servers are removed from the membership. Should any of them
+    /// be alive after all, its calls are rejected meanwhile.
+    is_recovering: AtomicBool,
+    /// Autopilot's newest assessment, while this server leads.
+    health: Mutex<Vec<pb::ServerHealth>>,
+}
+
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum MembershipError {
-    #[error("this server does not lead the cluster")]
+pub enum MembershipError {
+    #[error("this server is not the leader")]
     NotLeader,
-    #[error("no server has the id {0}; `meshctl operator raft list-peers` shows them")]
+    #[error("server {0} not found; see `meshctl operator raft list-peers`")]
     Unknown(ServerId),
     #[error("{0}")]
     Refused(String),
@@ -74,7 +94,59 @@ impl From<MembershipError> for Status {
     }
 }
 
-impl ServerState {
+impl From<MembershipError> for HttpError {
+    fn from(error: MembershipError) -> Self {
+        let text = error.to_string();
+        match error {
+            MembershipError::Unknown(_) => Self::not_found(text),
+            MembershipError::Refused(_) => Self::bad_request(text),
+            MembershipError::NotLeader | MembershipError::Unavailable(_) => Self::internal(text),
+        }
+    }
+}
+
+impl Membership {
+    pub(crate) fn new(
+        replica: Arc<Replica>,
+        pki: Arc<Pki>,
+        clock: Arc<WallClock>,
+        data_dir: DataDir,
+        server: &ServerFile,
+        retry_join: Vec<String>,
+    ) -> Self {
+        Self {
+            replica,
+            clock,
+            name: server.name.clone(),
+            rpc_address: server.rpc_advertise,
+            pki,
+            retry_join,
+            is_recovering: AtomicBool::new(data_dir.was_recovered()),
+            data_dir,
+            health: Mutex::default(),
+        }
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.name
+    }
+
+    pub(crate) fn rpc_address(&self) -> SocketAddr {
+        self.rpc_address
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.is_recovering.load(Ordering::Acquire)
+    }
+
+    pub(crate) fn finish_recovery(&self) {
+        self.is_recovering.store(false, Ordering::Release);
+    }
+
+    pub(crate) fn set_health(&self, health: Vec<pb::ServerHealth>) {
+        *self.health.lock() = health;
+    }
+
     /// Removes a server through the leader, and returns once it is no longer a Raft member. If the
     /// leader itself is removed, it transfers leadership first.
     pub async fn remove_server(&self, id: ServerId) -> Result<(), MembershipError> {
@@ -104,15 +176,15 @@ impl ServerState {
         .await
     }
 
-    /// Like [`ServerState::remove_server`], on the leader.
-    pub async fn remove_server_local(&self, id: ServerId) -> Result<(), MembershipError> {
+    /// Like [`Membership::remove_server`], on the leader.
+    pub(crate) async fn remove_server_local(&self, id: ServerId) -> Result<(), MembershipError> {
         self.deregister_server(id).await?;
-        let mut status = self.status.clone();
+        let mut status = self.replica.status().clone();
         let gone = status.wait_for(|status| !status.voters.contains(&id.0) && !status.learners.contains(&id.0));
         match timeout(CALL_TIMEOUT / 2, gone).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(MembershipError::Unavailable(format!(
-                "server {id} is to go, but has not left Raft yet; look at `meshctl operator raft list-peers`"
+                "timed out waiting for server {id} to leave Raft; see `meshctl operator raft list-peers`"
             ))),
         }
     }
@@ -120,14 +192,14 @@ impl ServerState {
     /// Removes a server from the catalog's list. The leader then removes it from Raft, too.
     pub(crate) async fn deregister_server(&self, id: ServerId) -> Result<(), MembershipError> {
         self.require_leader()?;
-        self.read_barrier().await?;
-        self.snapshot().server(id).ok_or(MembershipError::Unknown(id))?;
-        if id == self.id {
+        self.replica.read_barrier().await?;
+        self.replica.snapshot().server(id).ok_or(MembershipError::Unknown(id))?;
+        if id == self.replica.id() {
             self.transfer_leadership_local(None).await?;
             return Err(MembershipError::NotLeader);
         }
         self.check_removal(id).await?;
-        match self.propose(Command::RemoveServer { id }).await {
+        match self.replica.propose(Command::RemoveServer { id }).await {
             Ok(_) | Err(ProposeError::Refused(Refusal::ServerUnknown { .. })) => {}
             Err(ProposeError::Refused(refusal)) => return Err(MembershipError::Refused(refusal.to_string())),
             Err(error) => return Err(MembershipError::Unavailable(error.to_string())),
@@ -136,49 +208,48 @@ impl ServerState {
         Ok(())
     }
 
-    /// Like [`ServerState::transfer_leadership`], on the leader.
-    pub async fn transfer_leadership_local(&self, to: Option<ServerId>) -> Result<(), MembershipError> {
+    /// Like [`Membership::transfer_leadership`], on the leader.
+    pub(crate) async fn transfer_leadership_local(&self, to: Option<ServerId>) -> Result<(), MembershipError> {
         self.require_leader()?;
-        let to = successor(&self.raft.peers().await?, self.id, to)?;
-        let mut status = self.status.clone();
+        let to = successor(&self.replica.raft().peers().await?, self.replica.id(), to)?;
+        let mut status = self.replica.status().clone();
         for _ in 0..TRANSFER_ATTEMPTS {
-            self.raft.transfer_leader(to);
+            self.replica.raft().transfer_leader(to);
             let moved = status.wait_for(|status| status.role != Role::Leader && status.leader.is_some());
             if let Ok(Ok(status)) = timeout(TRANSFER_TIMEOUT, moved).await {
-                tracing::info!(server = self.id.0, to, leader = ?status.leader, "leadership handed over");
+                tracing::info!(server = self.replica.id().0, to, leader = status.leader, "leadership transferred");
                 return Ok(());
             }
         }
-        Err(MembershipError::Unavailable(format!("server {to} did not take over leadership in time")))
+        Err(MembershipError::Unavailable(format!("timed out transferring leadership to server {to}")))
     }
 
     /// Transfers leadership before this server stops, so that the others need not wait for an election timeout.
-    pub async fn step_down(&self) {
-        let others = self.status.borrow().voters.iter().any(|voter| *voter != self.id.0);
-        if !self.is_leader() || !others {
+    pub(crate) async fn step_down(&self) {
+        let others = self.replica.status().borrow().voters.iter().any(|voter| *voter != self.replica.id().0);
+        if !self.replica.is_leader() || !others {
             return;
         }
         if let Err(error) = self.transfer_leadership_local(None).await {
-            tracing::warn!(%error, "leadership is not handed over; the others elect a leader in about a second");
+            tracing::warn!(%error, "failed to transfer leadership; the other servers will elect a leader");
         }
     }
 
-    /// Refuses a caller that was removed from the cluster. An unknown caller may have joined just
-    /// now, so this first catches up with the newest committed state.
-    pub async fn check_server(&self, id: ServerId) -> Result<(), Status> {
-        if self.is_recovering.load(Ordering::Acquire) {
-            return Err(Status::unavailable("this server goes on without the others, as it was told to"));
+    /// Rejects a caller that was removed from the cluster. An unknown caller may have joined just now, so this first
+    /// catches up with the newest committed state.
+    pub(crate) async fn check_server(&self, id: ServerId) -> Result<(), Status> {
+        if self.is_recovering() {
+            return Err(Status::unavailable("this server is recovering from the loss of its peers"));
         }
         if self.is_member(id) || self.may_have_just_joined(id) {
             return Ok(());
         }
-        self.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-        match self.is_member(id) {
-            true => Ok(()),
-            false => {
-                tracing::warn!(server = id.0, "call refused: the server was removed");
-                Err(Status::permission_denied(REMOVED))
-            }
+        self.replica.read_barrier().await?;
+        if self.is_member(id) {
+            Ok(())
+        } else {
+            tracing::warn!(server = id.0, "rejected a call from a removed server");
+            Err(Status::permission_denied(REMOVED))
         }
     }
 
@@ -188,7 +259,7 @@ impl ServerState {
         if self.is_in_raft(id) {
             return true;
         }
-        let catalog = self.catalog.borrow();
+        let catalog = self.replica.catalog().borrow();
         catalog.bootstrap_record().is_none() || catalog.server(id).is_some() || catalog.servers().next().is_none()
     }
 
@@ -196,83 +267,69 @@ impl ServerState {
     /// This server may depend on exactly that caller to catch up, if nobody else can lead. Calls from
     /// non-members do no harm to Raft.
     fn may_have_just_joined(&self, id: ServerId) -> bool {
-        !self.is_leader() && is_listed_after(id, self.catalog.borrow().index())
+        !self.replica.is_leader() && is_listed_after(id, self.replica.catalog().borrow().index())
     }
 
-    /// What this server tells others about itself.
-    pub fn hello(&self) -> pb::ServerHello {
-        let credentials = self.credentials.current();
+    /// This server's hello: its version, feature level, CAs and known addresses.
+    pub(crate) fn hello(&self) -> pb::ServerHello {
+        let credentials = self.pki.credentials().current();
         pb::ServerHello {
-            id: self.id.0,
+            id: self.replica.id().0,
             version: model::VERSION.to_owned(),
             feature_level: model::FEATURE_LEVEL,
-            applied: self.raft.status().applied,
+            applied: self.replica.raft().status().applied,
             authorities: credentials.ca_digests().into_iter().map(Vec::from).collect(),
             is_of_first_authority: credentials.is_issued_by_active_ca(),
-            validity_seconds: self.certificate_validity.as_secs(),
+            validity_seconds: self.pki.certificate_validity().as_secs(),
             health: self.local_health(),
-            addresses: self.peers.addresses(),
-            clock: Some(self.time()).filter(|time| !time.ahead.is_unconfirmed()).map_or(0, |time| time.now.0),
+            addresses: self.replica.peers().addresses(),
+            clock: Some(self.clock.read()).filter(|time| !time.ahead.is_unconfirmed()).map_or(0, |time| time.now.0),
         }
     }
 
-    /// What a server, which may be this one, tells about itself; `None` if it does not answer.
+    /// The hello of any server, including this one; `None` if it does not respond.
     pub async fn hello_of_any(&self, id: ServerId) -> Option<pb::ServerHello> {
-        if id == self.id { Some(self.hello()) } else { self.hello_of(id).await }
+        if id == self.replica.id() { Some(self.hello()) } else { self.hello_of(id).await }
     }
 
-    /// What another server tells about itself; `None` if it does not answer.
+    /// Another server's hello; `None` if it does not respond.
     pub async fn hello_of(&self, id: ServerId) -> Option<pb::ServerHello> {
-        match self.exchange_hello(self.peers.client(id)).await {
-            Ok(hello) => Some(hello),
-            Err(status) if status.code() == Code::Unimplemented => {
-                Some(pb::ServerHello { id: id.0, feature_level: 1, ..pb::ServerHello::default() })
-            }
-            Err(_) => None,
-        }
+        self.exchange_hello(self.replica.peers().client(id)).await.ok()
     }
 
     async fn exchange_hello(&self, client: Option<PeerClient>) -> Result<pb::ServerHello, Status> {
         let mut client = client.ok_or_else(unknown_address)?;
-        let timed_out = |_| Status::deadline_exceeded("no answer");
+        let timed_out = |_| Status::deadline_exceeded("timed out");
         let hello = timeout(HELLO_TIMEOUT, client.hello(self.hello())).await.map_err(timed_out)??.into_inner();
-        self.peers.on_hello(ServerId(hello.id), &hello);
+        self.replica.peers().on_hello(ServerId(hello.id), &hello);
         Ok(hello)
     }
 
     /// Health of the servers as the leader sees them; empty while there is no leader.
     pub async fn health_of_servers(&self) -> Vec<pb::ServerHealth> {
-        match self.leader().filter(|id| *id != self.id) {
+        match self.replica.leader().filter(|id| *id != self.replica.id()) {
             Some(leader) => self.hello_of(leader).await.unwrap_or_default().health,
             None => self.local_health(),
         }
     }
 
     fn local_health(&self) -> Vec<pb::ServerHealth> {
-        match self.is_leader() {
-            true => self.autopilot.lock().unwrap_or_else(PoisonError::into_inner).clone(),
-            false => Vec::new(),
-        }
-    }
-
-    /// The feature level that another server supports; `None` if it does not answer.
-    pub async fn feature_level_of(&self, id: ServerId) -> Option<u32> {
-        self.hello_of(id).await.map(|hello| hello.feature_level)
+        if self.replica.is_leader() { self.health.lock().clone() } else { Vec::new() }
     }
 
     fn require_leader(&self) -> Result<(), MembershipError> {
-        if self.is_leader() { Ok(()) } else { Err(MembershipError::NotLeader) }
+        if self.replica.is_leader() { Ok(()) } else { Err(MembershipError::NotLeader) }
     }
 
     async fn check_removal(&self, id: ServerId) -> Result<(), MembershipError> {
         let deadline = Instant::now() + CALL_TIMEOUT / 2;
         loop {
-            match self.raft.may_change(vec![MembershipChange::Remove(id.0)]).await {
+            match self.replica.raft().may_change(vec![MembershipChange::Remove(id.0)]).await {
                 Ok(()) => return Ok(()),
                 Err(ChangeError::Busy) if Instant::now() < deadline => tokio::time::sleep(RETRY_DELAY).await,
                 Err(ChangeError::NotLeader { .. }) => return Err(MembershipError::NotLeader),
                 Err(ChangeError::Refused { reason }) if self.is_in_raft(id) => {
-                    return Err(MembershipError::Refused(format!("server {id} cannot be removed: {reason}")));
+                    return Err(MembershipError::Refused(format!("failed to remove server {id}: {reason}")));
                 }
                 // The server joined but never became a Raft member.
                 Err(ChangeError::Refused { .. }) => return Ok(()),
@@ -289,17 +346,17 @@ impl ServerState {
         }
         let command = Command::UpsertServer(ServerRecord { rpc_address: new, ..listed });
         // If the leader is lost meanwhile, the other servers have to be asked for their addresses.
-        let is_recorded = matches!(timeout(CHECK_INTERVAL, self.propose(command)).await, Ok(Ok(_)));
-        tracing::info!(%old, %new, is_recorded, "this server has another address");
+        let is_recorded = matches!(timeout(CHECK_INTERVAL, self.replica.propose(command)).await, Ok(Ok(_)));
+        tracing::info!(%old, %new, is_recorded, "the server's address has changed");
     }
 
     fn is_in_raft(&self, id: ServerId) -> bool {
-        let status = self.status.borrow();
+        let status = self.replica.status().borrow();
         status.voters.contains(&id.0) || status.learners.contains(&id.0)
     }
 
-    /// Runs `here` if this server is the leader, otherwise `there` with a client for the leader.
-    /// Retries while leadership changes.
+    /// Runs `local` if this server is the leader, otherwise `remote` with a client for the leader. Retries while
+    /// leadership changes.
     async fn at_leader<H, T>(
         &self,
         local: impl Fn() -> H,
@@ -311,9 +368,9 @@ impl ServerState {
     {
         let deadline = Instant::now() + CHANGE_TIMEOUT;
         loop {
-            let outcome = match self.leader() {
-                Some(id) if id == self.id => local().await,
-                Some(id) => match self.peers.client(id) {
+            let outcome = match self.replica.leader() {
+                Some(id) if id == self.replica.id() => local().await,
+                Some(id) => match self.replica.peers().client(id) {
                     Some(client) => remote(client).await.map_err(from_status),
                     None => Err(MembershipError::NotLeader),
                 },
@@ -332,61 +389,51 @@ impl ServerState {
     }
 }
 
-/// Resolves when other servers say that this one was removed. It asks them whenever it has no
-/// leader, or has heard of its own removal.
-pub(crate) async fn watch_for_removal(
-    member: Arc<ServerState>,
-    stop: watch::Receiver<bool>,
-    removed: watch::Sender<Option<String>>,
-) {
-    let work = async {
-        let mut ticks = tokio::time::interval(CHECK_INTERVAL);
-        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let (mut has_warned, mut had_leader_at) = (false, None);
-        let mut status = member.status.clone();
-        loop {
-            tokio::select! {
-                _ = ticks.tick() => {}
-                // Nobody leads a server that was removed before it started.
-                Ok(_) = status.wait_for(|status| status.leader.is_some()), if had_leader_at.is_none() => {
-                    had_leader_at = Some(Instant::now());
-                    continue;
-                }
-            }
-            if member.leader().is_some() {
+/// Resolves when other servers say that this one was removed. It asks them whenever it has no leader, or is no longer
+/// in the catalog.
+pub(crate) async fn watch_for_removal(membership: Arc<Membership>, removed: watch::Sender<Option<String>>) {
+    let mut ticks = tokio::time::interval(CHECK_INTERVAL);
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let (mut has_warned, mut had_leader_at) = (false, None);
+    let mut status = membership.replica.status().clone();
+    loop {
+        tokio::select! {
+            _ = ticks.tick() => {}
+            // A server that was removed before it started never has a leader.
+            Ok(_) = status.wait_for(|status| status.leader.is_some()), if had_leader_at.is_none() => {
                 had_leader_at = Some(Instant::now());
-            }
-            let listed = member.catalog.borrow().server(member.id).cloned();
-            if let (Some(_), Some(listed)) = (member.leader(), listed) {
-                member.update_address(listed).await;
                 continue;
             }
-            let (removed_by, unknown_servers) = tokio::join!(poll_known(&member), poll_retry_join(&member));
-            if removed_by.removed + unknown_servers > 0
-                && !removed_by.is_majority()
-                && !std::mem::replace(&mut has_warned, true)
-            {
-                let RemovalVotes { removed: some, total: of } = removed_by;
-                tracing::warn!(
-                    some,
-                    of,
-                    unknown_servers,
-                    "others say that this server was removed, but not most of those that it knows; it waits for a leader. If \
-                     they are right, empty its data directory and let it join again"
-                );
-            }
-            if removed_by.is_majority() {
-                tracing::error!(server = member.id.0, "{REMOVED}");
-                if let Err(error) = member.data_dir.mark_removed(was_active(Instant::now(), had_leader_at)) {
-                    tracing::warn!(%error, "the next start has to be told again");
-                }
-                return drop(removed.send_replace(Some(REMOVED.to_owned())));
-            }
         }
-    };
-    tokio::select! {
-        () = work => {}
-        () = rpc::until(stop) => {}
+        if membership.replica.leader().is_some() {
+            had_leader_at = Some(Instant::now());
+        }
+        let listed = membership.replica.catalog().borrow().server(membership.replica.id()).cloned();
+        if let (Some(_), Some(listed)) = (membership.replica.leader(), listed) {
+            membership.update_address(listed).await;
+            continue;
+        }
+        let (removed_by, unknown_servers) = tokio::join!(poll_known(&membership), poll_retry_join(&membership));
+        if removed_by.removed + unknown_servers > 0
+            && !removed_by.is_majority()
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            let RemovalVotes { removed: some, total: of } = removed_by;
+            tracing::warn!(
+                some,
+                of,
+                unknown_servers,
+                "some peers, but not a majority, report that this server was removed; waiting for a leader. If it \
+                 was removed, empty its data directory and join again"
+            );
+        }
+        if removed_by.is_majority() {
+            tracing::error!(server = membership.replica.id().0, "{REMOVED}");
+            if let Err(error) = membership.data_dir.mark_removed(was_active(Instant::now(), had_leader_at)) {
+                tracing::warn!(%error, "failed to record the removal in the data directory");
+            }
+            return drop(removed.send_replace(Some(REMOVED.to_owned())));
+        }
     }
 }
 
@@ -399,7 +446,7 @@ fn was_active(now: Instant, had_leader_at: Option<Instant>) -> bool {
     had_leader_at.is_some_and(|had_leader_at| now - had_leader_at < ACTIVE_WITHIN)
 }
 
-/// How many of the other servers say something.
+/// How many of the other voters report that this server was removed.
 #[derive(Clone, Copy)]
 struct RemovalVotes {
     removed: usize,
@@ -416,12 +463,13 @@ impl RemovalVotes {
 
 /// Exchanges addresses with the known servers, which may have moved, too, or joined while this one
 /// was offline. Returns how many of the other voters say that this server was removed.
-async fn poll_known(member: &ServerState) -> RemovalVotes {
-    let voters: BTreeSet<ServerId> = member.status.borrow().voters.iter().copied().map(ServerId).collect();
-    let mut others = member.peers.known();
+async fn poll_known(membership: &Membership) -> RemovalVotes {
+    let voters: BTreeSet<ServerId> =
+        membership.replica.status().borrow().voters.iter().copied().map(ServerId).collect();
+    let mut others = membership.replica.peers().known();
     others.extend(&voters);
-    others.remove(&member.id);
-    let responses = join_all(others.iter().map(|id| poll(member, member.peers.client(*id)))).await;
+    others.remove(&membership.replica.id());
+    let responses = join_all(others.iter().map(|id| poll(membership, membership.replica.peers().client(*id)))).await;
     // Some of the others may have become voters only while this server was offline; they do not count.
     let counted = others.iter().zip(responses).filter(|(id, _)| voters.is_empty() || voters.contains(id));
     let removals: Vec<bool> = counted.map(|(_, is_removal)| is_removal).collect();
@@ -430,21 +478,26 @@ async fn poll_known(member: &ServerState) -> RemovalVotes {
 
 /// Contacts the addresses from the configuration, in case all other servers have moved and none is
 /// where the state says. Returns how many of those reached say that this server was removed.
-async fn poll_retry_join(member: &ServerState) -> usize {
-    let responses = join_all(member.retry_join.iter().map(async |name| {
+async fn poll_retry_join(membership: &Membership) -> usize {
+    let responses = join_all(membership.retry_join.iter().map(async |name| {
         let found = cloud::resolve(name).await.unwrap_or_default();
-        join_all(found.into_iter().map(|address| poll(member, member.peers.client_at(address)))).await
+        join_all(found.into_iter().map(|address| poll(membership, membership.replica.peers().client_at(address)))).await
     }));
     responses.await.into_iter().flatten().filter(|removed| *removed).count()
 }
 
-/// Says hello to a server, and then at those addresses it reports for other servers that are new to
-/// this one. Returns whether the first server says that this one was removed.
-async fn poll(member: &ServerState, client: Option<PeerClient>) -> bool {
-    match member.exchange_hello(client).await {
+/// Exchanges hellos with a server, and then at those addresses it reports for other servers that are new to this one.
+/// Returns whether the first server says that this one was removed.
+async fn poll(membership: &Membership, client: Option<PeerClient>) -> bool {
+    match membership.exchange_hello(client).await {
         Ok(hello) => {
-            let addresses = member.peers.addresses_to_probe(&hello.addresses);
-            join_all(addresses.into_iter().map(|address| member.exchange_hello(member.peers.client_at(address)))).await;
+            let addresses = membership.replica.peers().addresses_to_probe(&hello.addresses);
+            join_all(
+                addresses
+                    .into_iter()
+                    .map(|address| membership.exchange_hello(membership.replica.peers().client_at(address))),
+            )
+            .await;
             false
         }
         Err(status) => is_removal(&status),
@@ -459,17 +512,17 @@ fn successor(peers: &[PeerState], own: ServerId, wanted: Option<ServerId>) -> Re
     let refuse = |text: String| Err(MembershipError::Refused(text));
     let others = || peers.iter().filter(|peer| peer.is_voter && peer.id != own.0);
     match wanted {
-        Some(id) if id == own => refuse(format!("server {id} leads the cluster already")),
+        Some(id) if id == own => refuse(format!("server {id} is already the leader")),
         Some(id) => match others().find(|peer| peer.id == id.0) {
             Some(peer) if peer.is_active => Ok(id.0),
-            Some(_) => refuse(format!("server {id} does not answer, so it cannot lead")),
+            Some(_) => refuse(format!("cannot transfer leadership to server {id}: it is unreachable")),
             None => refuse(format!(
-                "no voter has the id {id}, so it cannot lead; `meshctl operator raft list-peers` shows them"
+                "cannot transfer leadership: no voter has the id {id}; see `meshctl operator raft list-peers`"
             )),
         },
         None => match others().filter(|peer| peer.is_active).max_by_key(|peer| peer.matched) {
             Some(peer) => Ok(peer.id),
-            None => refuse("there is no other voter that answers, so nobody else can lead".to_owned()),
+            None => refuse("cannot transfer leadership: no other voter is reachable".to_owned()),
         },
     }
 }
@@ -509,11 +562,11 @@ mod tests {
         let check = |wanted: Option<u64>| successor(&peers, ServerId(1), wanted.map(ServerId));
         assert_eq!(check(None).unwrap(), 2);
         assert_eq!(check(Some(2)).unwrap(), 2);
-        for (wanted, reason) in [(1, "already"), (3, "does not answer"), (4, "no voter"), (9, "no voter")] {
+        for (wanted, reason) in [(1, "already"), (3, "unreachable"), (4, "no voter"), (9, "no voter")] {
             let error = check(Some(wanted)).unwrap_err();
             assert!(error.to_string().contains(reason), "{wanted}: {error}");
         }
-        assert!(successor(&peers[..1], ServerId(1), None).unwrap_err().to_string().contains("nobody else"));
+        assert!(successor(&peers[..1], ServerId(1), None).unwrap_err().to_string().contains("no other voter"));
     }
 
     #[test]

@@ -1,6 +1,12 @@
-//! TODO
+//! Which servers, nodes and regions belong to the cluster: joining, leaving, and links to other clusters.
+//!
+//! This runs on every server. What only the leader does about membership is in [`crate::leader`], and creating a new
+//! cluster is in `startup`.
 
 pub(crate) mod aws;
+pub(crate) mod clock_check;
+pub(crate) mod introduction;
 pub(crate) mod join;
-pub(crate) mod membership;
-pub(crate) mod regions;
+pub(crate) mod join_client;
+pub mod membership;
+pub mod regions;

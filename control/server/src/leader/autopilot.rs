@@ -1,11 +1,11 @@
-//! Autopilot: decides which servers are healthy, which learner becomes a voter, and which dead
-//! server is removed. This module only makes the decisions; [`crate::leader::raft_membership`] carries them out.
+//! Autopilot: decides which servers are healthy, which learner becomes a voter, and which dead server is removed. This
+//! module only makes the decisions; [`super::raft_membership`] carries them out.
 
-use crate::pb::ServerHealth;
 use consensus::PeerState;
 use model::Autopilot;
 use std::collections::BTreeMap;
 use std::time::Duration;
+use wire::pb::ServerHealth;
 
 /// With fewer voters than this, a learner becomes a voter without a trial period, because the
 /// cluster cannot tolerate a failure yet.
@@ -56,7 +56,7 @@ impl HealthTracker {
             is_leader: peer.id == own,
             is_healthy: stable.is_some(),
             behind: last.saturating_sub(peer.matched),
-            // Since this server last heard from it or, if it never has, since this server became leader.
+            // Since this server last had contact with it or, if it never had, since this server became leader.
             last_contact_ms: millis(peer.silent.or(silent)),
             stable_ms: millis(stable),
             last_index: peer.matched,
@@ -135,7 +135,7 @@ mod tests {
         };
         assert!(promotions(0, peer(4, false, 2)).is_empty());
         assert!(promotions(9, peer(4, false, 2)).is_empty());
-        assert!(promotions(10, peer(4, false, 9)).is_empty(), "late: it begins anew");
+        assert!(promotions(10, peer(4, false, 9)).is_empty(), "late, so stabilization restarts");
         assert!(promotions(11, peer(4, false, 2)).is_empty());
         assert!(promotions(20, peer(4, false, 2)).is_empty());
         assert_eq!(promotions(21, peer(4, false, 2)), [4]);

@@ -1,9 +1,10 @@
-//! Commands that become due because time has passed or something was reported, without anybody
-//! asking: deployment steps, progress and end of drains, system jobs on new nodes. They are derived
-//! from a snapshot and the time, and proposed by the leader.
+//! Advances deployments and drains, and evaluates system jobs for new nodes. These commands become due because time has
+//! passed or a node has reported something; they are derived from a snapshot and the time.
 
-use crate::clock::ClockReading;
-use crate::state::evals::{self, new_eval};
+use crate::clock::{ClockReading, WallClock};
+use crate::raft::Replica;
+use crate::state::evals;
+use crate::state::evals::new_eval;
 use catalog::Catalog;
 use model::{
     Allocation, Command, Deployment, DesiredStatus, Drain, Eligibility, EvalStatus, EvalTrigger, Evaluation, Index,
@@ -11,19 +12,44 @@ use model::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// How often deployments are checked.
+const TICK: Duration = Duration::from_millis(500);
+/// A check takes long in a large cluster. The pause after it is this many times as long.
+const PAUSE_FACTOR: u32 = 9;
 
 /// Maximum number of evaluations in a command, which so stays far below its size limit however many jobs there are.
 const EVALS_MAX: usize = 4096;
 
-pub(crate) fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
+/// Advances deployments and drains by the steps that become due over time or after an earlier step.
+pub(super) async fn run(replica: Arc<Replica>, clock: Arc<WallClock>) {
+    loop {
+        let (catalog, began, time) = (replica.snapshot(), Instant::now(), clock.read());
+        let steps = tokio::task::spawn_blocking(move || commands(&catalog, time)).await;
+        let pause = TICK.max(began.elapsed() * PAUSE_FACTOR);
+        let Ok(steps) = steps else { return };
+        for command in steps {
+            if !is_current(&replica.snapshot(), &command) {
+                continue;
+            }
+            if let Err(error) = replica.propose(command).await {
+                tracing::info!(%error, "failed to advance a deployment or drain; will retry");
+            }
+        }
+        tokio::time::sleep(pause).await;
+    }
+}
+
+fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
     let steps = catalog.deployments().filter_map(|deployment| deployment_step(catalog, deployment, time));
     let drained = catalog.nodes().filter_map(|node| end_of_drain(catalog, node));
     let jobs = candidate_jobs(catalog)
         .into_iter()
         .filter_map(|id| catalog.job(id))
         .filter(|job| needs_eval(catalog, job, time));
-    // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would otherwise
-    // find that a drain's deadline has not come, and nobody would ask again.
+    // Any server may plan, and none plans for an earlier time than this. One whose clock is a little behind would
+    // otherwise find that a drain's deadline has not come, and nobody would ask again.
     let evals: Vec<_> =
         jobs.map(|job| Evaluation { wait_until: time.now, ..evals::for_job(job, trigger(job)) }).collect();
     let upserts = evals.chunks(EVALS_MAX).map(|chunk| Command::UpsertEvals(chunk.to_vec()));
@@ -32,7 +58,7 @@ pub(crate) fn commands(catalog: &Catalog, time: ClockReading) -> Vec<Command> {
 
 /// Whether the state still requires the command. An operator may have changed or ended a drain
 /// since the command was made.
-pub(crate) fn is_current(catalog: &Catalog, command: &Command) -> bool {
+fn is_current(catalog: &Catalog, command: &Command) -> bool {
     let Command::SetNodeDrain { node_id, .. } = command else { return true };
     catalog.node(*node_id).is_some_and(|node| end_of_drain(catalog, node).is_some())
 }
@@ -99,8 +125,8 @@ fn needs_eval(catalog: &Catalog, job: &Job, time: ClockReading) -> bool {
         || drain_has_progressed(catalog, job, last_eval, time)
 }
 
-/// What the last evaluation of a job had seen. Its plan took effect later, so changes by others in
-/// between still count as news.
+/// What the last evaluation of a job had seen. Its plan took effect later, so changes by others in between still count
+/// as new.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct LastEval {
     snapshot_index: Index,
@@ -129,8 +155,8 @@ impl LastEval {
     }
 }
 
-/// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters
-/// if this job runs on every node for good or is still waiting for a place.
+/// Whether allocations were added or ended for jobs that this job's constraints refer to. Matters if this job runs on
+/// every node permanently or is still waiting for placement.
 fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
     let waits = || catalog.evals_of_job(&job.id).any(|eval| eval.status == EvalStatus::Blocked);
     let changed = |alloc: &Arc<Allocation>| {
@@ -141,8 +167,8 @@ fn companions_changed(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool
     (job.kind == JobKind::System || waits()) && scheduler::referenced_jobs(job).iter().any(changed)
 }
 
-/// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes that
-/// were there when they began: a new node would otherwise run all past launches of a periodic one at once.
+/// Whether a new or returning node lacks the system job or its newest version. Sysbatch jobs are only for the nodes
+/// that were there when they began: a new node would otherwise run all past launches of a periodic one at once.
 fn is_missing_on_a_node(catalog: &Catalog, job: &Job, last_eval: LastEval) -> bool {
     let changed = |node: &&Arc<Node>| node.is_schedulable() && last_eval.is_newer(node.modified_at_index);
     let is_newest =
@@ -172,10 +198,10 @@ fn drain_has_progressed(catalog: &Catalog, job: &Job, last_eval: LastEval, time:
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::{alloc, job_record, node};
+    use crate::state::fixtures::job_record;
+    use crate::state::fixtures::{alloc, node};
     use model::{AllocDeployment, CatalogImage, DeploymentGroup, DeploymentId, TaskGroup, UpdatePolicy};
     use scheduler::ClockJump;
-    use std::time::Duration;
 
     fn at(now: Timestamp) -> ClockReading {
         ClockReading { now, ahead: ClockJump::default() }

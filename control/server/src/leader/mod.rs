@@ -1,128 +1,140 @@
-//! The duties of the leader, as tasks that start with leadership and are stopped when it is lost.
-//! [`crate::scheduling`] turns evaluations into plans, [`crate::nodes::routing`] sends routing data to
-//! agents, [`crate::nodes::status`] decides which nodes are alive, [`crate::leader::raft_membership`] manages Raft's
-//! membership, and this module advances rollouts and drains.
+//! The leader's duties: tasks that start when this server gains leadership and are aborted when it loses it.
+//! `Duties::start` lists them all.
 //!
-//! Apart from the replicated state, nothing is handed from leader to leader. In particular, the
-//! time a node has been without a session counts from zero after every election.
+//! Apart from the replicated state, nothing is passed from leader to leader. In particular, the time that a node has
+//! been without a session counts from zero after every election.
 //!
-//! A duty that panics begins again, as it would on another leader. That another server takes over would not help if the
-//! state is the cause, and the other duties would stop meanwhile.
+//! A duty that panics is restarted, as it would be on another leader. Transferring leadership would not help if the
+//! state is the cause, and would stop the other duties meanwhile.
 
-pub(crate) mod autopilot;
-pub(crate) mod ca_rotation;
-pub(crate) mod deployments_and_drains;
-pub(crate) mod gc;
-pub(crate) mod lock_expiry;
-pub(crate) mod raft_membership;
+mod autopilot;
+pub mod ca_rotation;
+mod deployments_and_drains;
+mod failure_detector;
+pub mod gc;
+mod lock_expiry;
+mod raft_membership;
 
-use crate::raft::replica::ServerState;
-use crate::{AwsConfig, SnapshotSchedule};
-use crate::{
-    auth::acl,
-    cluster::aws,
-    nodes::{routing, status, volumes},
-    scheduling,
-    snapshot::schedule,
-};
+use crate::clock::WallClock;
+use crate::cluster::aws::publish::{self, Publisher};
+use crate::cluster::membership::Membership;
+use crate::config::Timing;
+use crate::nodes::routing::{self, RoutingFeed};
+use crate::nodes::sessions::Sessions;
+use crate::nodes::volumes::VolumeManager;
+use crate::raft::Replica;
+use crate::scheduling::{self, Scheduler};
+use crate::snapshot::SnapshotSaver;
+use ca_rotation::CaRotator;
 use consensus::Role;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// How often rollouts are checked.
-const TICK: Duration = Duration::from_millis(500);
-/// A check takes long in a large cluster. The pause after it is this many times as long.
-const PAUSE_FACTOR: u32 = 9;
-/// Pause before a duty that has ended begins again.
+/// Pause before a duty that has ended is restarted.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The settings of the duties that write to places outside the cluster.
-#[derive(Clone)]
-pub(crate) struct Exports {
-    pub aws: AwsConfig,
-    pub snapshots: Option<SnapshotSchedule>,
+/// The handles from which each duty gets those that it needs.
+pub(crate) struct Leader {
+    pub replica: Arc<Replica>,
+    pub clock: Arc<WallClock>,
+    pub timing: Timing,
+    pub membership: Arc<Membership>,
+    /// Autopilot's settings from this server's configuration, for a cluster in which nobody has changed them yet.
+    pub initial_autopilot: Option<model::Autopilot>,
+    pub sessions: Arc<Sessions>,
+    pub routing: Arc<RoutingFeed>,
+    pub scheduler: Arc<Scheduler>,
+    pub volumes: Arc<VolumeManager>,
+    pub ca_rotation: Arc<CaRotator>,
+    pub secrets: Arc<Publisher>,
+    pub snapshots: Option<Arc<SnapshotSaver>>,
 }
 
-/// Starts and stops the leader's duties as leadership is gained and lost.
-pub(crate) async fn supervise(member: Arc<ServerState>, exports: Exports, stop: watch::Receiver<bool>) {
-    let mut status = member.status.clone();
+/// Starts and stops the duties as leadership is gained and lost.
+pub(crate) async fn supervise(leader: Leader) {
+    let leader = Arc::new(leader);
+    let (server, mut status) = (leader.replica.id().0, leader.replica.status().clone());
     let mut duties: Option<Duties> = None;
-    let stopped = crate::rpc::until(stop);
-    tokio::pin!(stopped);
     loop {
         let (is_leader, term) = {
             let status = status.borrow_and_update();
             (status.role == Role::Leader, status.term)
         };
         if duties.as_ref().is_some_and(|duties| !is_leader || duties.term != term) {
-            tracing::info!(server = member.id.0, "this server leads no more");
+            tracing::info!(server, "cluster leadership lost");
             duties = None;
-            member.sessions.close_all();
-            member.routing.clear();
+            leader.sessions.close_all();
+            leader.routing.clear();
         }
         if is_leader && duties.is_none() {
-            tracing::info!(server = member.id.0, term, "this server leads the cluster");
-            duties = Some(Duties::start(Arc::clone(&member), exports.clone(), term));
+            tracing::info!(server, term, "cluster leadership acquired");
+            duties = Some(Duties::start(Arc::clone(&leader), term));
         }
-        tokio::select! {
-            changed = status.changed() => if changed.is_err() { return },
-            () = &mut stopped => return,
+        if status.changed().await.is_err() {
+            return;
         }
     }
 }
 
-/// Dropping it ends the duties.
+/// Dropping it aborts the duties.
 struct Duties {
+    leader: Arc<Leader>,
     term: u64,
     tasks: JoinSet<()>,
 }
 
 impl Duties {
-    fn start(member: Arc<ServerState>, exports: Exports, term: u64) -> Self {
-        let mut duties = Self { term, tasks: JoinSet::new() };
-        duties.spawn("scheduling", &member, move |member| scheduling::run(member, term));
-        duties.spawn("routing", &member, routing::follow);
-        duties.spawn("periodic jobs", &member, scheduling::child_jobs::launch_periodic);
-        duties.spawn("garbage collection", &member, crate::leader::gc::run);
-        duties.spawn("rebalancing", &member, scheduling::rebalance::run);
-        duties.spawn("rollouts", &member, follow_rollouts);
-        duties.spawn("volumes", &member, volumes::detach_unused);
-        duties.spawn("nodes", &member, status::keep_judging);
-        duties.spawn("servers", &member, async |member| raft_membership::run(&member).await);
-        duties.spawn("locks", &member, async |member| lock_expiry::run(&member).await);
-        duties.spawn("tokens", &member, async |member| acl::delete_expired_tokens(&member).await);
-        duties.spawn("certificates", &member, async |member| ca_rotation::lead(&member).await);
-        duties.spawn("secrets", &member, move |member| aws::publish::run(member, exports.aws.clone()));
-        if let Some(schedule) = exports.snapshots {
-            duties.spawn("snapshots", &member, move |member| schedule::run(member, schedule.clone()));
+    fn start(leader: Arc<Leader>, term: u64) -> Self {
+        let snapshots = leader.snapshots.clone();
+        let mut duties = Self { leader, term, tasks: JoinSet::new() };
+        duties.spawn("scheduling", move |leader| scheduling::run(leader.scheduler.clone(), term));
+        duties.spawn("routing", |leader| {
+            routing::run(leader.routing.clone(), leader.replica.clone(), leader.sessions.clone())
+        });
+        duties.spawn("periodic jobs", |leader| scheduling::child_jobs::launch_periodic(leader.replica.clone()));
+        duties.spawn("garbage collection", |leader| gc::run(leader.replica.clone(), leader.timing));
+        duties.spawn("rebalancing", |leader| {
+            scheduling::rebalance::run(leader.replica.clone(), leader.timing.rebalance_after)
+        });
+        duties.spawn("deployments and drains", |leader| {
+            deployments_and_drains::run(leader.replica.clone(), leader.clock.clone())
+        });
+        duties.spawn("volumes", |leader| leader.volumes.clone().detach_unused());
+        duties.spawn("failure detection", |leader| {
+            failure_detector::run(leader.replica.clone(), leader.sessions.clone(), leader.timing)
+        });
+        duties.spawn("raft membership", async |leader| {
+            raft_membership::run(&leader.replica, &leader.membership, leader.initial_autopilot.as_ref()).await;
+        });
+        duties.spawn("lock expiry", async |leader| lock_expiry::run(&leader.replica).await);
+        duties.spawn("token expiry", async |leader| crate::auth::acl::delete_expired_tokens(&leader.replica).await);
+        duties.spawn("CA rotation", async |leader| leader.ca_rotation.run().await);
+        duties.spawn("secrets", |leader| publish::run(leader.secrets.clone()));
+        if let Some(saver) = snapshots {
+            duties.spawn("snapshots", move |_| saver.clone().run());
         }
         duties
     }
 
-    /// Each duty begins once this server has applied everything that earlier leaders committed, because decisions need the
-    /// newest state.
-    fn spawn<F>(
-        &mut self,
-        name: &'static str,
-        member: &Arc<ServerState>,
-        duty: impl Fn(Arc<ServerState>) -> F + Send + Sync + 'static,
-    ) where
+    /// Each duty starts once this server has applied everything that earlier leaders committed, because decisions need
+    /// the newest state.
+    fn spawn<F>(&mut self, name: &'static str, duty: impl Fn(Arc<Leader>) -> F + Send + Sync + 'static)
+    where
         F: Future<Output = ()> + Send + 'static,
     {
-        let (member, duty) = (Arc::clone(member), Arc::new(duty));
+        let (leader, duty) = (Arc::clone(&self.leader), Arc::new(duty));
         self.tasks.spawn(restart_on_exit(name, move || {
-            let (member, duty) = (Arc::clone(&member), Arc::clone(&duty));
+            let (leader, duty) = (Arc::clone(&leader), Arc::clone(&duty));
             async move {
-                while member.read_barrier().await.is_err() {}
-                duty(member).await;
+                while leader.replica.read_barrier().await.is_err() {}
+                duty(leader).await;
             }
         }));
     }
 }
 
-/// Runs a duty, and again whenever it ends.
+/// Runs a duty, and restarts it whenever it exits.
 async fn restart_on_exit<F>(name: &'static str, duty: impl Fn() -> F)
 where
     F: Future<Output = ()> + Send + 'static,
@@ -132,27 +144,8 @@ where
         let mut running = JoinSet::new();
         running.spawn(duty());
         running.join_next().await;
-        tracing::error!(duty = name, "a duty of the leader has ended, which is a defect: it begins again");
+        tracing::error!(duty = name, "a leader duty exited unexpectedly; restarting it. This is a bug");
         tokio::time::sleep(RESTART_DELAY).await;
-    }
-}
-
-/// Advances rollouts and drains by the steps that become due over time or after an earlier step.
-async fn follow_rollouts(member: Arc<ServerState>) {
-    loop {
-        let (catalog, began, time) = (member.snapshot(), Instant::now(), member.time());
-        let steps = tokio::task::spawn_blocking(move || deployments_and_drains::commands(&catalog, time)).await;
-        let pause = TICK.max(began.elapsed() * PAUSE_FACTOR);
-        let Ok(steps) = steps else { return };
-        for command in steps {
-            if !deployments_and_drains::is_current(&member.snapshot(), &command) {
-                continue;
-            }
-            if let Err(error) = member.propose(command).await {
-                tracing::info!(%error, "a step of a rollout or drain was not taken");
-            }
-        }
-        tokio::time::sleep(pause).await;
     }
 }
 
@@ -169,7 +162,7 @@ mod tests {
             move || {
                 let (turn, done) = (begun.fetch_add(1, Ordering::Relaxed), Arc::clone(&done));
                 async move {
-                    assert!(turn > 0, "a defect");
+                    assert!(turn > 0, "a bug");
                     done.notify_one();
                     std::future::pending().await
                 }

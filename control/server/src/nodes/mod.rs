@@ -1,7 +1,8 @@
-//! TODO
+//! The servers' side of nodes: agent sessions, the routing data sent over them, tunnels to agents, node status, and CSI
+//! volumes. Only the leader holds sessions.
 
 pub(crate) mod routing;
 pub(crate) mod sessions;
-pub(crate) mod status;
-pub(crate) mod tunnels;
-pub(crate) mod volumes;
+pub mod status;
+pub mod tunnels;
+pub mod volumes;

@@ -1,30 +1,31 @@
-//! The routing data for agents, built and encoded once for all of them: as incremental steps, and
-//! as a whole for agents that have no state from which a step starts. A session fetches the next
-//! message when its connection can take one, so a slow agent does not delay others.
+//! The routing data for agents, built and encoded once for all of them: as deltas, and in full for agents that have no
+//! state from which a delta starts. A session fetches the next message when its connection can take one, so a slow
+//! agent does not delay others.
 
-use crate::pb;
-use crate::raft::replica::ServerState;
+use super::sessions::Sessions;
+use crate::raft::Replica;
 use crate::state::watch::{Topic, Watch};
 use catalog::{Catalog, Routing};
-use model::{Generation, NodeStatus, RoutingDelta, RoutingSnapshot};
+use model::{Generation, RoutingDelta, RoutingSnapshot};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use wire::pb;
 use wire::session::ServerMessage;
 
-/// Pause between two steps. [`PAUSE_PER_AGENT`], about the processor time for sending a step to one
-/// agent, is added for each. The next step covers everything that changed in the meantime.
+/// Pause between two deltas. [`PAUSE_PER_AGENT`], about the processor time for sending a delta to one agent, is added
+/// for each. The next delta covers everything that changed in the meantime.
 const PAUSE: Duration = Duration::from_millis(5);
 const PAUSE_PER_AGENT: Duration = Duration::from_micros(50);
-/// Maximum number of steps kept. An agent that is further behind gets the whole data.
+/// Maximum number of deltas kept. An agent that is further behind gets the full state.
 const DELTAS_MAX: usize = 1024;
 
 pub(crate) struct RoutingFeed {
     newest: watch::Sender<Option<Arc<RoutingHistory>>>,
 }
 
-/// A state and the steps that lead to it, each starting where the previous one ends.
+/// A state and the deltas that lead to it, each starting where the previous one ends.
 pub(crate) struct RoutingHistory {
     state: RoutingSnapshot,
     deltas: Vec<Delta>,
@@ -66,7 +67,7 @@ impl RoutingFeed {
             });
             let Ok((at, delta)) = followed.await else { return };
             routing = at;
-            // A change already covered by the last step causes one more wake-up, without anything new.
+            // A change already covered by the last delta causes one more wake-up, without anything new.
             if delta.base != delta.generation {
                 deltas.push(delta);
                 trim(&mut deltas, weight(routing.state()));
@@ -80,13 +81,13 @@ impl RoutingFeed {
     }
 }
 
-/// Follows the catalog. Runs while this server leads.
-pub(crate) async fn follow(member: Arc<ServerState>) {
-    let changes = member.watches.subscribe(vec![Topic::Routing]);
-    member.routing.follow(&changes, || member.snapshot(), || member.sessions.count()).await;
+/// Keeps the feed up to date. Runs while this server leads.
+pub(crate) async fn run(feed: Arc<RoutingFeed>, replica: Arc<Replica>, sessions: Arc<Sessions>) {
+    let changes = replica.watches().subscribe(vec![Topic::Routing]);
+    feed.follow(&changes, || replica.snapshot(), || sessions.count()).await;
 }
 
-/// Drops the oldest steps, so that all together are no larger than the whole data, which is sent in their place.
+/// Drops the oldest deltas, so that all together are no larger than the full state, which is sent in their place.
 fn trim(deltas: &mut Vec<Delta>, full_weight: usize) {
     let mut sum = 0;
     let fits = |delta: &&Delta| {
@@ -120,8 +121,7 @@ impl RoutingHistory {
         self.state.generation
     }
 
-    /// The next message for an agent that has the generation `held` (or none), and the generation
-    /// it has afterwards.
+    /// The next message for an agent that has the generation `current` (or none), and the generation it has afterwards.
     pub fn next(&self, current: Option<Generation>) -> (Generation, pb::ServerMessage) {
         let delta = current.and_then(|current| self.deltas.binary_search_by_key(&current, |delta| delta.base).ok());
         match delta.map(|at| &self.deltas[at]) {
@@ -132,17 +132,6 @@ impl RoutingHistory {
 
     pub fn full(&self) -> pb::ServerMessage {
         self.full.get_or_init(|| ServerMessage::Routing(self.state.clone()).into()).clone()
-    }
-
-    /// The whole data in a form that agents at feature level 1 understand.
-    pub fn in_old_words(&self) -> pb::ServerMessage {
-        let mut state = self.state.clone();
-        for node in Arc::make_mut(&mut state.nodes) {
-            if node.status == NodeStatus::Disconnected {
-                Arc::make_mut(node).status = NodeStatus::Down;
-            }
-        }
-        ServerMessage::Routing(state).into()
     }
 }
 
@@ -168,10 +157,10 @@ mod tests {
 
     #[test]
     fn deltas_lead_to_the_newest_state_and_a_lagging_agent_gets_it_in_full() {
-        let told = history(&[(1, 1), (3, 4), (5, 1), (7, 1)], 6);
-        let next = |current: u64| told.next(Some(Generation(current)));
+        let recent = history(&[(1, 1), (3, 4), (5, 1), (7, 1)], 6);
+        let next = |current: u64| recent.next(Some(Generation(current)));
         assert_eq!((next(5), next(7)), ((Generation(7), delta(5).message), (Generation(9), delta(7).message)));
-        assert_eq!([next(1), next(4), told.next(None)], [1, 2, 3].map(|_| (Generation(9), told.full())));
+        assert_eq!([next(1), next(4), recent.next(None)], [1, 2, 3].map(|_| (Generation(9), recent.full())));
         assert_eq!(next(3).0, Generation(5), "six are worth keeping, seven are not");
     }
 

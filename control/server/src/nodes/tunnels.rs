@@ -5,19 +5,15 @@
 //! slowly blocks neither other requests nor the session. A server without the node's session uses
 //! the same mechanism through the leader.
 
-use crate::http::PassedOn;
-use crate::nodes::sessions::Sessions;
-use crate::pb;
-use crate::raft::replica::ServerState;
-use crate::rpc::connections::{KeyedLimit, Permit};
-use axum::Router;
+use super::sessions::Sessions;
+use crate::raft::Replica;
 use axum::http::StatusCode;
-use model::{LinkId, NodeId, NodeStatus};
+use model::{NodeId, NodeStatus};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::hash::Hash;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::io::{DuplexStream, copy_bidirectional};
 use tokio::sync::{mpsc, oneshot};
@@ -25,6 +21,7 @@ use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
 use tonic::{Status, Streaming};
+use wire::pb;
 use wire::session::ServerMessage;
 
 /// Time limit for the agent to open the connection.
@@ -32,43 +29,37 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait at least for the agent's next session. An agent starts a new session whenever its node
 /// changes, which takes a moment.
 const RECONNECT_GRACE: Duration = Duration::from_secs(2);
-/// Maximum number of requests from one node's clients and programs in progress at a server, so that
-/// there is room for other nodes.
-const REQUESTS_PER_NODE_MAX: usize = 4096;
-/// Number of parts queued for sending. Beyond that, the stream's flow control applies.
+/// Number of chunks queued for sending. Beyond that, the stream's flow control applies.
 pub(crate) const CHUNKS_MAX: usize = 4;
 
 pub(crate) type TunnelStream = Pin<Box<dyn Stream<Item = Result<pb::TunnelPart, Status>> + Send>>;
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum TunnelError {
-    #[error("node {0} has no session with the leader now; try again when its agent is back")]
+pub enum TunnelError {
+    #[error("node {0} is not connected to the leader; try again when its agent is back")]
     NoSession(NodeId),
-    #[error("the agent of node {0} is too old to be asked; upgrade it")]
-    TooOld(NodeId),
-    #[error("no server leads the cluster; try again in a moment")]
+
+    #[error("no leader is elected; try again in a moment")]
     NoLeader,
-    #[error("the agent of node {0} did not open a connection within {wait} s", wait = OPEN_TIMEOUT.as_secs())]
+    #[error("timed out after {wait} s waiting for the agent of node {0} to open a tunnel", wait = OPEN_TIMEOUT.as_secs())]
     TimedOut(NodeId),
-    #[error("the leader cannot reach the node: {0}")]
+    #[error("the leader failed to reach the node: {0}")]
     Leader(String),
 }
 
-/// Tunnels that agents were asked to open, by id, and how many requests come through each node.
-pub(crate) struct Tunnels {
-    last_id: AtomicU64,
-    waiting: Mutex<HashMap<u64, Waiting>>,
-    requests: KeyedLimit<NodeId>,
+/// Opens tunnels to agents.
+pub struct Tunnels {
+    replica: Arc<Replica>,
+    sessions: Arc<Sessions>,
+    session_grace: Duration,
+    registry: Registry,
 }
 
-impl Default for Tunnels {
-    fn default() -> Self {
-        Self {
-            last_id: AtomicU64::default(),
-            waiting: Mutex::default(),
-            requests: KeyedLimit::new(REQUESTS_PER_NODE_MAX),
-        }
-    }
+/// Tunnels that agents were asked to open, by id.
+#[derive(Default)]
+struct Registry {
+    last_id: AtomicU64,
+    waiting: Mutex<HashMap<u64, Waiting>>,
 }
 
 struct Waiting {
@@ -79,21 +70,21 @@ struct Waiting {
 /// A request for a tunnel. Dropping it removes the entry, however the request ends.
 struct PendingTunnel<'a> {
     id: u64,
-    tunnels: &'a Tunnels,
+    registry: &'a Registry,
 }
 
 impl Drop for PendingTunnel<'_> {
     fn drop(&mut self) {
-        self.tunnels.lock().remove(&self.id);
+        self.registry.lock().remove(&self.id);
     }
 }
 
-impl Tunnels {
+impl Registry {
     fn register(&self, node_id: NodeId) -> (PendingTunnel<'_>, oneshot::Receiver<DuplexStream>) {
         let id = self.last_id.fetch_add(1, Ordering::Relaxed) + 1;
         let (arrived, arrival) = oneshot::channel();
         self.lock().insert(id, Waiting { node_id, arrived });
-        (PendingTunnel { id, tunnels: self }, arrival)
+        (PendingTunnel { id, registry: self }, arrival)
     }
 
     /// Returns the requester of the tunnel, if it was requested from this node.
@@ -104,25 +95,30 @@ impl Tunnels {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, Waiting>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        self.waiting.lock()
     }
 }
 
-impl ServerState {
-    /// Opens a byte stream on which the node's agent answers HTTP requests.
+impl Tunnels {
+    pub(crate) fn new(replica: Arc<Replica>, sessions: Arc<Sessions>, session_grace: Duration) -> Self {
+        Self { replica, sessions, session_grace, registry: Registry::default() }
+    }
+
+    /// Opens a byte stream on which the node's agent serves HTTP requests.
     pub async fn open_tunnel(&self, node_id: NodeId) -> Result<DuplexStream, TunnelError> {
-        match self.leader() {
-            Some(id) if id == self.id => self.open_local(node_id).await,
+        match self.replica.leader() {
+            Some(id) if id == self.replica.id() => self.open_local(node_id).await,
             Some(_) => self.open_through_leader(node_id).await,
             None => Err(TunnelError::NoLeader),
         }
     }
 
     async fn open_local(&self, node_id: NodeId) -> Result<DuplexStream, TunnelError> {
-        let is_ready = self.snapshot().node(node_id).is_some_and(|node| node.status == NodeStatus::Ready);
-        // After an election, all agents come back at once. A node that has had no session for longer is not ready any more.
-        let grace = if is_ready { RECONNECT_GRACE.max(self.timing.session_grace) } else { Duration::ZERO };
-        let (pending, arrival) = self.tunnels.register(node_id);
+        let is_ready = self.replica.snapshot().node(node_id).is_some_and(|node| node.status == NodeStatus::Ready);
+        // After an election, all agents come back at once. A node that has had no session for longer is not ready any
+        // more.
+        let grace = if is_ready { RECONNECT_GRACE.max(self.session_grace) } else { Duration::ZERO };
+        let (pending, arrival) = self.registry.register(node_id);
         tokio::select! {
             arrived = timeout(OPEN_TIMEOUT, arrival) => {
                 let arrived = arrived.map_err(|_| TunnelError::TimedOut(node_id))?;
@@ -133,7 +129,7 @@ impl ServerState {
     }
 
     async fn open_through_leader(&self, node_id: NodeId) -> Result<DuplexStream, TunnelError> {
-        let client = self.leader().and_then(|id| self.peers.dedicated_client(id));
+        let client = self.replica.leader().and_then(|id| self.replica.peers().dedicated_client(id));
         let (to, chunks) = mpsc::channel(CHUNKS_MAX);
         let first = pb::TunnelPart { data: Vec::new(), id: None, node_id: Some(node_id.0.as_bytes().to_vec()) };
         let _ = to.send(first).await;
@@ -141,15 +137,38 @@ impl ServerState {
         let inbound = opened.map_err(|status| TunnelError::Leader(status.message().to_owned()))?.into_inner();
         Ok(http_util::byte_stream(inbound, to))
     }
+
+    /// Handles a connection that an agent opens because it was asked to.
+    pub(crate) async fn on_agent(
+        &self,
+        node_id: NodeId,
+        mut inbound: Streaming<pb::TunnelPart>,
+    ) -> Result<TunnelStream, Status> {
+        let id = first_chunk(&mut inbound).await?.id.ok_or_else(|| Status::invalid_argument("id: missing"))?;
+        let not_pending = || Status::not_found("the tunnel request is unknown or has expired");
+        let waiting = self.registry.claim(node_id, id).ok_or_else(not_pending)?;
+        let (to, chunks) = mpsc::channel(CHUNKS_MAX);
+        waiting.send(http_util::byte_stream(inbound, to)).map_err(|_| not_pending())?;
+        Ok(response_stream(chunks))
+    }
+
+    /// Handles a request that another server forwards because the node's session is here.
+    pub(crate) async fn on_server(&self, mut inbound: Streaming<pb::TunnelPart>) -> Result<TunnelStream, Status> {
+        let requested = first_chunk(&mut inbound).await?.node_id.and_then(|id| uuid::Uuid::from_slice(&id).ok());
+        let node_id =
+            NodeId(requested.ok_or_else(|| Status::invalid_argument("node_id: missing, or not a valid UUID"))?);
+        let mut inner = self.open_local(node_id).await.map_err(|error| Status::unavailable(error.to_string()))?;
+        let (to, chunks) = mpsc::channel(CHUNKS_MAX);
+        let mut outer = http_util::byte_stream(inbound, to);
+        tokio::spawn(async move { copy_bidirectional(&mut outer, &mut inner).await });
+        Ok(response_stream(chunks))
+    }
 }
 
 /// Asks the node's agent to open the tunnel, and repeats this in each new session, because the
 /// request may be lost when a session ends. Returns if there is no session to ask through.
 async fn request_tunnel(sessions: &Sessions, node_id: NodeId, id: u64, grace: Duration) -> TunnelError {
     while let Ok(control) = timeout(grace, sessions.next_control(node_id)).await {
-        if !sessions.takes_tunnels(node_id) {
-            return TunnelError::TooOld(node_id);
-        }
         if control.send(ServerMessage::OpenTunnel { id }).await.is_ok() {
             control.closed().await;
         }
@@ -157,83 +176,13 @@ async fn request_tunnel(sessions: &Sessions, node_id: NodeId, id: u64, grace: Du
     TunnelError::NoSession(node_id)
 }
 
-/// Handles a connection that an agent opens because it was asked to.
-pub(crate) async fn on_agent(
-    member: &ServerState,
-    node_id: NodeId,
-    mut inbound: Streaming<pb::TunnelPart>,
-) -> Result<TunnelStream, Status> {
-    let id = first_chunk(&mut inbound).await?.id.ok_or_else(|| Status::invalid_argument("id: missing"))?;
-    let not_pending = || Status::not_found("nobody waits for this tunnel any more");
-    let waiting = member.tunnels.claim(node_id, id).ok_or_else(not_pending)?;
-    let (to, chunks) = mpsc::channel(CHUNKS_MAX);
-    waiting.send(http_util::byte_stream(inbound, to)).map_err(|_| not_pending())?;
-    Ok(response_stream(chunks))
-}
-
-/// Answers requests that clients sent to a node and that a server has to answer.
-pub(crate) fn on_request(
-    member: &ServerState,
-    routes: &PassedOn,
-    from: NodeId,
-    inbound: Streaming<pb::TunnelPart>,
-) -> TunnelStream {
-    let place = member.tunnels.requests.try_acquire(from);
-    answer(place, inbound, || routes.by_node(from))
-}
-
-/// Answers requests that clients in another region have for this one.
-pub(crate) fn on_region(
-    member: &ServerState,
-    routes: &PassedOn,
-    link: LinkId,
-    inbound: Streaming<pb::TunnelPart>,
-) -> TunnelStream {
-    let place = member.regions.requests.try_acquire(link);
-    answer(place, inbound, || routes.by_region(link))
-}
-
-/// Answers the requests of a stream while it has a place, or says that there is none.
-fn answer<P: Copy + Eq + Hash + Send + 'static>(
-    place: Option<Permit<P>>,
-    inbound: Streaming<pb::TunnelPart>,
-    router: impl FnOnce() -> Router,
-) -> TunnelStream {
-    let (to, chunks) = mpsc::channel(CHUNKS_MAX);
-    let router = if place.is_some() { router() } else { Router::new().fallback(crowded) };
-    tokio::spawn(async move {
-        let _place = place;
-        http_util::serve_connection(http_util::byte_stream(inbound, to), router).await;
-    });
-    response_stream(chunks)
-}
-
-async fn crowded() -> (StatusCode, &'static str) {
-    let text = "too many requests come this way and are open at their server; end some that wait";
-    (StatusCode::TOO_MANY_REQUESTS, text)
-}
-
-/// Handles a request that another server forwards because the node's session is here.
-pub(crate) async fn on_server(
-    member: Arc<ServerState>,
-    mut inbound: Streaming<pb::TunnelPart>,
-) -> Result<TunnelStream, Status> {
-    let requested = first_chunk(&mut inbound).await?.node_id.and_then(|id| uuid::Uuid::from_slice(&id).ok());
-    let node_id = NodeId(requested.ok_or_else(|| Status::invalid_argument("node_id: missing, or no UUID"))?);
-    let mut inner = member.open_local(node_id).await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (to, chunks) = mpsc::channel(CHUNKS_MAX);
-    let mut outer = http_util::byte_stream(inbound, to);
-    tokio::spawn(async move { copy_bidirectional(&mut outer, &mut inner).await });
-    Ok(response_stream(chunks))
-}
-
 async fn first_chunk(inbound: &mut Streaming<pb::TunnelPart>) -> Result<pb::TunnelPart, Status> {
-    let missing = || Status::invalid_argument("a tunnel begins with what it is for");
+    let missing = || Status::invalid_argument("missing the first message of the tunnel");
     let chunk = timeout(OPEN_TIMEOUT, inbound.message()).await.map_err(|_| missing())?;
     chunk?.ok_or_else(missing)
 }
 
-fn response_stream(chunks: mpsc::Receiver<pb::TunnelPart>) -> TunnelStream {
+pub(crate) fn response_stream(chunks: mpsc::Receiver<pb::TunnelPart>) -> TunnelStream {
     Box::pin(ReceiverStream::new(chunks).map(Ok))
 }
 
@@ -243,7 +192,7 @@ impl From<TunnelError> for http_util::HttpError {
         match error {
             // The status that Nomad returns if it has no path to a node.
             TunnelError::NoSession(_) => Self::not_found(text),
-            TunnelError::TooOld(_) => Self::not_implemented(text),
+
             TunnelError::TimedOut(_) => Self::new(StatusCode::GATEWAY_TIMEOUT, text),
             TunnelError::NoLeader | TunnelError::Leader(_) => Self::internal(text),
         }
@@ -257,24 +206,24 @@ mod tests {
 
     #[test]
     fn only_the_requested_node_can_claim_a_tunnel_and_only_once() {
-        let tunnels = Tunnels::default();
+        let registry = Registry::default();
         let (requested, other) = (NodeId::from_random(1), NodeId::from_random(2));
-        let (pending, _arrival) = tunnels.register(requested);
-        assert!(tunnels.claim(other, pending.id).is_none());
-        assert!(tunnels.claim(requested, pending.id).is_some());
-        assert!(tunnels.claim(requested, pending.id).is_none());
+        let (pending, _arrival) = registry.register(requested);
+        assert!(registry.claim(other, pending.id).is_none());
+        assert!(registry.claim(requested, pending.id).is_some());
+        assert!(registry.claim(requested, pending.id).is_none());
     }
 
     #[tokio::test]
     async fn the_request_is_repeated_in_a_new_session() {
         let (sessions, node_id) = (Sessions::default(), NodeId::from_random(1));
-        let mut ended = sessions.open(node_id, Epoch(1), model::FEATURE_LEVEL);
+        let mut ended = sessions.open(node_id, Epoch(1));
         let is_requested = |message| matches!(message, Some(ServerMessage::OpenTunnel { id: 7 }));
         let agent = async {
             assert!(is_requested(ended.control.recv().await));
             drop(ended);
             tokio::task::yield_now().await;
-            let mut next = sessions.open(node_id, Epoch(2), model::FEATURE_LEVEL);
+            let mut next = sessions.open(node_id, Epoch(2));
             is_requested(next.control.recv().await)
         };
         tokio::select! {
@@ -288,8 +237,8 @@ mod tests {
 
     #[test]
     fn a_cancelled_request_is_removed() {
-        let tunnels = Tunnels::default();
-        drop(tunnels.register(NodeId::from_random(1)));
-        assert!(tunnels.lock().is_empty());
+        let registry = Registry::default();
+        drop(registry.register(NodeId::from_random(1)));
+        assert!(registry.lock().is_empty());
     }
 }

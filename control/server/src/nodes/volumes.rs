@@ -3,127 +3,214 @@
 //!
 //! ```text
 //!  agent ──Claim──> attached? recorded, then requested from a controller ──> what mounting takes
-//!  leader: nobody there uses it any more ──> leaving ──> controller ──> detached, and jobs waiting for it are evaluated
+//!  leader: nobody there uses it any more ──> detaching ──> controller ──> detached, and jobs waiting for it are evaluated
 //! ```
 
-use crate::pb;
-use crate::raft::replica::ServerState;
+use super::tunnels::Tunnels;
+use crate::auth::node_scope::alloc_of;
+use crate::raft::Replica;
 use crate::state::evals;
+use crate::util::KeyedTasks;
 use axum::body::Body;
 use axum::http::{Request, header};
 use catalog::Catalog;
 use http_util::HttpError;
 use model::csi::Volumes;
 use model::{
-    AllocId, Allocation, Command, CsiController, CsiVolume, EvalStatus, EvalTrigger, Evaluation, Job, MountOptions,
-    Node, NodeId, NodeStatus, Task, TaskGroup, VolumeChange, VolumeRequest,
+    Command, CsiController, CsiVolume, EvalStatus, EvalTrigger, Evaluation, Job, MountOptions, Node, NodeId,
+    NodeStatus, Task, TaskGroup, VolumeChange, VolumeRequest,
 };
-use nomad_api::storage::{ControllerAnswer, ControllerCall, Usage};
+use nomad_api::storage::{ControllerRequest, ControllerResponse, Usage};
 use pki::SealKey;
 use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tonic::Status;
+use wire::pb;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 const DETACH_RETRY_DELAY: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
-pub(crate) type Secrets = BTreeMap<String, String>;
+pub type Secrets = BTreeMap<String, String>;
 
-/// Returns what a node's agent needs to mount a volume for one of its allocations.
-pub(crate) async fn claim(
-    member: &ServerState,
-    node_id: NodeId,
-    claim: pb::ClaimRequest,
-) -> Result<pb::ClaimReply, Status> {
-    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let catalog = member.snapshot();
-    let alloc = alloc_of(&catalog, node_id, &claim.alloc_id)?;
-    let requests = alloc.task_group().into_iter().flat_map(TaskGroup::csi_volumes);
-    let request = requests.into_iter().find(|request| request.name == claim.volume);
-    let request = request.ok_or_else(|| Status::not_found(format!("the group has no volume {:?}", claim.volume)))?;
-    let id = request.volume_of(alloc.job_id().namespace(), alloc.slot);
-    let unknown = || Status::not_found(format!("CSI volume {id} is not registered any more; register it again"));
-    let volume = catalog.volume(&id).ok_or_else(unknown)?;
-    let secrets = open_secrets(&member.seal, volume).map_err(Status::internal)?;
-    let attached = attach(member, &catalog, node_id, volume, request, &secrets).await;
-    let publish_context = attached.map_err(|error| Status::unavailable(error.text()))?;
-    Ok(pb::ClaimReply {
-        plugin: volume.plugin.clone(),
-        external_id: volume.external_id.clone(),
-        mount: Some(pb::MountOptions { fs_type: volume.mount.fs_type.clone(), flags: volume.mount.flags.clone() }),
-        context: volume.context.clone(),
-        publish_context,
-        secrets,
-    })
+/// Attaches and detaches CSI volumes through their plugins' controllers.
+pub struct VolumeManager {
+    replica: Arc<Replica>,
+    tunnels: Arc<Tunnels>,
+    seal: SealKey,
 }
 
-/// A live allocation of this node. An agent may only make requests for those.
-pub(crate) fn alloc_of<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Result<&'a Arc<Allocation>, Status> {
-    let id = uuid::Uuid::from_slice(id).map_err(|_| Status::invalid_argument("alloc_id: is no UUID"))?;
-    let alloc = catalog.alloc(AllocId(id)).filter(|alloc| alloc.node_id == node_id && alloc.is_live());
-    alloc.ok_or_else(|| Status::permission_denied(format!("no allocation {id} runs on this node")))
+#[derive(Debug, thiserror::Error)]
+pub enum SecretsError {
+    #[error("failed to decrypt the secrets of volume {volume}: {reason}")]
+    Decrypt { volume: String, reason: pki::SealError },
+    #[error("the secrets of volume {volume} are corrupt; register it again")]
+    Corrupt { volume: String },
+    #[error(transparent)]
+    Encrypt(#[from] pki::SealError),
+    #[error(transparent)]
+    Encode(#[from] serde_json::Error),
 }
 
-/// Attaches the volume to the node through the plugin's controller, if the plugin needs that.
-/// Repeating it for an attached volume has no effect.
-async fn attach(
-    member: &ServerState,
-    catalog: &Catalog,
-    node_id: NodeId,
-    volume: &CsiVolume,
-    request: &VolumeRequest,
-    secrets: &Secrets,
-) -> Result<BTreeMap<String, String>, HttpError> {
-    let plugin = &volume.plugin;
-    let here = catalog.node(node_id).and_then(|node| node.inventory.plugins.get(plugin)?.node.as_ref());
-    let here = here.ok_or_else(|| HttpError::internal(format!("CSI plugin {plugin} does not run on the node")))?;
-    let controller = match controllers(catalog, plugin).next() {
-        Some((_, controller)) if controller.attaches => controller,
-        None if here.has_controller => return Err(no_controller(plugin)),
-        _ => return Ok(BTreeMap::new()),
-    };
-    if !volume.attached.contains_key(&node_id) {
-        let change = VolumeChange::Attach { id: volume.id.clone(), node_id, node_name: here.name.clone() };
-        member.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?;
+impl VolumeManager {
+    pub(crate) fn new(replica: Arc<Replica>, tunnels: Arc<Tunnels>, seal: SealKey) -> Self {
+        Self { replica, tunnels, seal }
     }
-    let call = ControllerCall::Attach {
-        volume: volume.external_id.clone(),
-        node: here.name.clone(),
-        usage: usage(request.access, &volume.mount),
-        read_only: controller.attaches_read_only && !request.writes(),
-        secrets: secrets.clone(),
-        context: volume.context.clone(),
-    };
-    match call_controller(member, plugin, &call).await? {
-        ControllerAnswer::Attached(context) => Ok(context),
-        other => Err(HttpError::internal(format!("the controller of CSI plugin {plugin} answered {other:?}"))),
+
+    /// Returns what a node's agent needs to mount a volume for one of its allocations.
+    pub(crate) async fn claim(&self, node_id: NodeId, claim: pb::ClaimRequest) -> Result<pb::ClaimReply, Status> {
+        self.replica.read_barrier().await?;
+        let catalog = self.replica.snapshot();
+        let alloc = alloc_of(&catalog, node_id, &claim.alloc_id)?;
+        let requests = alloc.task_group().into_iter().flat_map(TaskGroup::csi_volumes);
+        let request = requests.into_iter().find(|request| request.name == claim.volume);
+        let request =
+            request.ok_or_else(|| Status::not_found(format!("the group has no volume `{}`", claim.volume)))?;
+        let id = request.volume_of(alloc.job_id().namespace(), alloc.slot);
+        let unknown = || Status::not_found(format!("CSI volume {id} not found; register it again"));
+        let volume = catalog.volume(&id).ok_or_else(unknown)?;
+        let secrets = open_secrets(&self.seal, volume).map_err(|error| Status::internal(error.to_string()))?;
+        let attached = self.attach(&catalog, node_id, volume, request, &secrets).await;
+        let publish_context = attached.map_err(|error| Status::unavailable(error.text()))?;
+        Ok(pb::ClaimReply {
+            plugin: volume.plugin.clone(),
+            external_id: volume.external_id.clone(),
+            mount: Some(pb::MountOptions { fs_type: volume.mount.fs_type.clone(), flags: volume.mount.flags.clone() }),
+            context: volume.context.clone(),
+            publish_context,
+            secrets,
+        })
     }
-}
 
-pub(crate) fn usage(access: model::VolumeAccess, mount: &MountOptions) -> Usage {
-    Usage { access: access.as_str().to_owned(), fs_type: mount.fs_type.clone(), mount_flags: mount.flags.clone() }
-}
-
-/// Sends a call to the plugin's controllers, one after another, until one succeeds.
-pub(crate) async fn call_controller(
-    member: &ServerState,
-    plugin: &str,
-    call: &ControllerCall,
-) -> Result<ControllerAnswer, HttpError> {
-    let nodes: Vec<NodeId> = controllers(&member.snapshot(), plugin).map(|(node, _)| node.id).collect();
-    let mut last = no_controller(plugin);
-    for node in nodes {
-        match call_node(member, node, plugin, call).await {
-            Ok(answer) => return Ok(answer),
-            Err(error) => last = error,
+    /// Attaches the volume to the node through the plugin's controller, if the plugin needs that.
+    /// Repeating it for an attached volume has no effect.
+    async fn attach(
+        &self,
+        catalog: &Catalog,
+        node_id: NodeId,
+        volume: &CsiVolume,
+        request: &VolumeRequest,
+        secrets: &Secrets,
+    ) -> Result<BTreeMap<String, String>, HttpError> {
+        let plugin = &volume.plugin;
+        let here = catalog.node(node_id).and_then(|node| node.inventory.plugins.get(plugin)?.node.as_ref());
+        let here =
+            here.ok_or_else(|| HttpError::internal(format!("CSI plugin {plugin} is not running on the node")))?;
+        let controller = match controllers(catalog, plugin).next() {
+            Some((_, controller)) if controller.attaches => controller,
+            None if here.has_controller => return Err(no_controller(plugin)),
+            _ => return Ok(BTreeMap::new()),
+        };
+        if !volume.attached.contains_key(&node_id) {
+            let change = VolumeChange::Attach { id: volume.id.clone(), node_id, node_name: here.name.clone() };
+            self.replica.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?;
+        }
+        let call = ControllerRequest::Attach {
+            volume: volume.external_id.clone(),
+            node: here.name.clone(),
+            usage: usage(request.access, &volume.mount),
+            read_only: controller.attaches_read_only && !request.writes(),
+            secrets: secrets.clone(),
+            context: volume.context.clone(),
+        };
+        match self.call_controller(plugin, &call).await? {
+            ControllerResponse::Attached(context) => Ok(context),
+            _ => Err(HttpError::internal(format!("unexpected response from the controller of CSI plugin {plugin}"))),
         }
     }
-    Err(last)
+
+    /// Sends a call to the plugin's controllers, one after another, until one succeeds.
+    pub async fn call_controller(
+        &self,
+        plugin: &str,
+        call: &ControllerRequest,
+    ) -> Result<ControllerResponse, HttpError> {
+        let nodes: Vec<NodeId> = controllers(&self.replica.snapshot(), plugin).map(|(node, _)| node.id).collect();
+        let mut last = no_controller(plugin);
+        for node in nodes {
+            match self.call_node(node, plugin, call).await {
+                Ok(answer) => return Ok(answer),
+                Err(error) => last = error,
+            }
+        }
+        Err(last)
+    }
+
+    async fn call_node(
+        &self,
+        node: NodeId,
+        plugin: &str,
+        call: &ControllerRequest,
+    ) -> Result<ControllerResponse, HttpError> {
+        let failed =
+            |error: String| HttpError::internal(format!("call to a controller of CSI plugin {plugin} failed: {error}"));
+        let body = serde_json::to_vec(call).map_err(|error| failed(error.to_string()))?;
+        let request = Request::post(format!("/v1/client/csi/{plugin}")).header(header::HOST, "agent");
+        let request = request.body(Body::from(body)).map_err(|error| failed(error.to_string()))?;
+        let response = http_util::forward(self.tunnels.open_tunnel(node).await?, request).await?;
+        let status = response.status();
+        let body = axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await;
+        let body = body.map_err(|error| failed(error.to_string()))?;
+        if status.is_success() {
+            serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))
+        } else {
+            Err(failed(String::from_utf8_lossy(&body).into_owned()))
+        }
+    }
+
+    /// Detaches volumes from nodes where nothing uses them any more. Runs while this server leads.
+    pub(crate) async fn detach_unused(self: Arc<Self>) {
+        let mut ticks = interval(CHECK_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut tasks = KeyedTasks::default();
+        loop {
+            ticks.tick().await;
+            for attachment in unused(&self.replica.snapshot()) {
+                let (manager, (id, node_id)) = (Arc::clone(&self), attachment.clone());
+                tasks.run(attachment, async move {
+                    let mut logged = String::new();
+                    while is_unused(&manager.replica.snapshot(), &id, node_id)
+                        && let Err(error) = manager.detach(&id, node_id).await
+                    {
+                        // It may stay so for as long as the plugin does not run.
+                        if error.text() != logged {
+                            error.text().clone_into(&mut logged);
+                            tracing::warn!(volume = id, node = %node_id, reason = logged, "failed to detach a volume; will retry");
+                        }
+                        sleep(DETACH_RETRY_DELAY).await;
+                    }
+                });
+            }
+        }
+    }
+
+    /// Detaches a volume from a node. It is first marked as detaching, so that no allocation gets it there meanwhile.
+    pub async fn detach(&self, id: &str, node_id: NodeId) -> Result<(), HttpError> {
+        let catalog = self.replica.snapshot();
+        let volume = catalog.volume(id).ok_or_else(|| HttpError::not_found("volume not found"))?;
+        let attachment = volume.attached.get(&node_id);
+        let attachment =
+            attachment.ok_or_else(|| HttpError::bad_request(format!("{id} is not attached to the node")))?;
+        let change = VolumeChange::BeginDetach { id: id.to_owned(), node_id };
+        self.replica.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?;
+        let secrets = open_secrets(&self.seal, volume).map_err(|error| HttpError::internal(error.to_string()))?;
+        let call = ControllerRequest::Detach {
+            volume: volume.external_id.clone(),
+            node: attachment.node_name.clone(),
+            secrets,
+        };
+        self.call_controller(&volume.plugin, &call).await?;
+        let change = VolumeChange::Detached { id: id.to_owned(), node_id };
+        let evals = evals_of_blocked(&self.replica.snapshot(), id);
+        self.replica.propose(Command::ChangeVolume { change, evals }).await?;
+        Ok(())
+    }
+}
+
+pub fn usage(access: model::VolumeAccess, mount: &MountOptions) -> Usage {
+    Usage { access: access.as_str().to_owned(), fs_type: mount.fs_type.clone(), mount_flags: mount.flags.clone() }
 }
 
 fn no_controller(plugin: &str) -> HttpError {
@@ -146,76 +233,6 @@ fn controllers<'a>(catalog: &'a Catalog, plugin: &'a str) -> impl Iterator<Item 
     controllers.filter(|(_, controller)| controller.healthy)
 }
 
-async fn call_node(
-    member: &ServerState,
-    node: NodeId,
-    plugin: &str,
-    call: &ControllerCall,
-) -> Result<ControllerAnswer, HttpError> {
-    let failed = |error: String| HttpError::internal(format!("a controller of CSI plugin {plugin}: {error}"));
-    let body = serde_json::to_vec(call).map_err(|error| failed(error.to_string()))?;
-    let request = Request::post(format!("/v1/client/csi/{plugin}")).header(header::HOST, "agent");
-    let request = request.body(Body::from(body)).map_err(|error| failed(error.to_string()))?;
-    let response = http_util::forward(member.open_tunnel(node).await?, request).await?;
-    let status = response.status();
-    let body = axum::body::to_bytes(response.into_body(), RESPONSE_BYTES_MAX).await;
-    let body = body.map_err(|error| failed(error.to_string()))?;
-    match status.is_success() {
-        true => serde_json::from_slice(&body).map_err(|error| failed(error.to_string())),
-        false => Err(failed(String::from_utf8_lossy(&body).into_owned())),
-    }
-}
-
-/// Detaches volumes from nodes where nothing uses them any more. Runs while this server leads.
-pub(crate) async fn detach_unused(member: Arc<ServerState>) {
-    let mut ticks = interval(CHECK_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut tasks = KeyedTasks::default();
-    loop {
-        ticks.tick().await;
-        for attachment in unused(&member.snapshot()) {
-            let (member, (id, node_id)) = (Arc::clone(&member), attachment.clone());
-            tasks.run(attachment, async move {
-                let mut logged = String::new();
-                while is_unused(&member.snapshot(), &id, node_id)
-                    && let Err(error) = detach(&member, &id, node_id).await
-                {
-                    // It may stay so for as long as the plugin does not run.
-                    if error.text() != logged {
-                        error.text().clone_into(&mut logged);
-                        tracing::warn!(volume = id, node = %node_id, reason = logged, "a volume stays attached for now");
-                    }
-                    sleep(DETACH_RETRY_DELAY).await;
-                }
-            });
-        }
-    }
-}
-
-/// Tasks of which at most one at a time runs for each key. Dropping this ends them.
-struct KeyedTasks<K> {
-    tasks: JoinSet<()>,
-    by_key: BTreeMap<K, AbortHandle>,
-}
-
-impl<K> Default for KeyedTasks<K> {
-    fn default() -> Self {
-        Self { tasks: JoinSet::new(), by_key: BTreeMap::new() }
-    }
-}
-
-impl<K: Ord> KeyedTasks<K> {
-    /// Runs the errand, unless the last one for this key is still under way.
-    fn run(&mut self, key: K, work: impl Future<Output = ()> + Send + 'static) {
-        while self.tasks.try_join_next().is_some() {}
-        // One that panicked has ended, too.
-        self.by_key.retain(|_, task| !task.is_finished());
-        if let Entry::Vacant(attachment) = self.by_key.entry(key) {
-            attachment.insert(self.tasks.spawn(work));
-        }
-    }
-}
-
 fn unused(catalog: &Catalog) -> Vec<(String, NodeId)> {
     let attached = catalog.volumes().flat_map(|volume| volume.attached.keys().map(move |node| (&volume.id, *node)));
     attached.filter(|(id, node)| is_unused(catalog, id, *node)).map(|(id, node)| (id.clone(), node)).collect()
@@ -227,30 +244,15 @@ fn is_unused(catalog: &Catalog, id: &str, node: NodeId) -> bool {
         && !catalog.claims(id).is_some_and(|claims| claims.are_on(node))
 }
 
-/// Detaches a volume from a node. It is first marked as leaving, so that no allocation gets it there meanwhile.
-pub(crate) async fn detach(member: &ServerState, id: &str, node_id: NodeId) -> Result<(), HttpError> {
-    let catalog = member.snapshot();
-    let volume = catalog.volume(id).ok_or_else(|| HttpError::not_found("volume not found"))?;
-    let attachment = volume.attached.get(&node_id);
-    let attachment = attachment.ok_or_else(|| HttpError::bad_request(format!("{id} is not attached to the node")))?;
-    let change = VolumeChange::BeginDetach { id: id.to_owned(), node_id };
-    member.propose(Command::ChangeVolume { change, evals: Vec::new() }).await?;
-    let secrets = open_secrets(&member.seal, volume).map_err(HttpError::internal)?;
-    let call =
-        ControllerCall::Detach { volume: volume.external_id.clone(), node: attachment.node_name.clone(), secrets };
-    call_controller(member, &volume.plugin, &call).await?;
-    let change = VolumeChange::Detached { id: id.to_owned(), node_id };
-    let evals = evals_of_blocked(&member.snapshot(), id);
-    member.propose(Command::ChangeVolume { change, evals }).await?;
-    Ok(())
-}
-
 /// One evaluation for each blocked job that requests the volume.
-pub(crate) fn evals_of_blocked(catalog: &Catalog, id: &str) -> Vec<Evaluation> {
+pub fn evals_of_blocked(catalog: &Catalog, id: &str) -> Vec<Evaluation> {
     let (namespace, id) = model::namespace::split(id);
-    let requests_it = |request: &VolumeRequest| match request.per_alloc {
-        true => id.strip_prefix(&request.source).is_some_and(|slot| slot.starts_with('[')),
-        false => request.source == id,
+    let requests_it = |request: &VolumeRequest| {
+        if request.per_alloc {
+            id.strip_prefix(&request.source).is_some_and(|slot| slot.starts_with('['))
+        } else {
+            request.source == id
+        }
     };
     let is_blocked = |job: &&Arc<Job>| {
         job.id.namespace() == namespace
@@ -266,33 +268,31 @@ fn purpose(id: &str) -> Vec<u8> {
 }
 
 /// Encrypts a volume's secrets; empty if there are none.
-pub(crate) fn seal_secrets(key: &SealKey, id: &str, secrets: &Secrets) -> Result<Vec<u8>, String> {
+pub fn seal_secrets(key: &SealKey, id: &str, secrets: &Secrets) -> Result<Vec<u8>, SecretsError> {
     if secrets.is_empty() {
         return Ok(Vec::new());
     }
-    let text = serde_json::to_vec(secrets).map_err(|error| error.to_string())?;
-    key.seal_as(&purpose(id), &text).map_err(|error| error.to_string())
+    let text = serde_json::to_vec(secrets)?;
+    Ok(key.seal_as(&purpose(id), &text)?)
 }
 
-/// Decrypts a volume's secrets. The error is a message for users.
-pub(crate) fn open_secrets(key: &SealKey, volume: &CsiVolume) -> Result<Secrets, String> {
+/// Decrypts a volume's secrets.
+pub fn open_secrets(key: &SealKey, volume: &CsiVolume) -> Result<Secrets, SecretsError> {
     if volume.secrets.is_empty() {
         return Ok(Secrets::new());
     }
     let opened = key.open_as(&purpose(&volume.id), &volume.secrets);
-    let opened = opened.map_err(|error| format!("the secrets of volume {}: {error}", volume.id))?;
-    serde_json::from_slice(&opened)
-        .map_err(|_| format!("the secrets of volume {} are damaged; register it again", volume.id))
+    let opened = opened.map_err(|reason| SecretsError::Decrypt { volume: volume.id.clone(), reason })?;
+    serde_json::from_slice(&opened).map_err(|_| SecretsError::Corrupt { volume: volume.id.clone() })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::{alloc, node};
+    use crate::state::fixtures::alloc;
+    use crate::state::fixtures::node;
     use model::csi::{CsiPlugin, CsiRole, CsiService};
     use model::{CatalogImage, ExecConfig, TaskDriver};
-    use std::pin::Pin;
-    use std::sync::atomic::{AtomicU32, Ordering};
 
     #[test]
     fn a_node_that_only_claims_to_run_a_controller_gets_no_secrets() {
@@ -323,24 +323,6 @@ mod tests {
             controllers(&catalog, "disks").count()
         };
         assert_eq!((found(CsiRole::Node), found(CsiRole::Controller), found(CsiRole::Monolith)), (0, 1, 1));
-    }
-
-    #[tokio::test]
-    async fn a_key_is_free_again_once_its_task_has_ended_or_panicked() {
-        let (mut tasks, begun) = (KeyedTasks::default(), Arc::new(AtomicU32::new(0)));
-        let mut turns = async |work: fn() -> Pin<Box<dyn Future<Output = ()> + Send>>| {
-            for _ in 0..2 {
-                let begun = Arc::clone(&begun);
-                tasks.run("disk", async move {
-                    begun.fetch_add(1, Ordering::Relaxed);
-                    work().await;
-                });
-                tokio::task::yield_now().await;
-            }
-            begun.swap(0, Ordering::Relaxed)
-        };
-        assert_eq!(turns(|| Box::pin(async { panic!("a defect") })).await, 2);
-        assert_eq!(turns(|| Box::pin(std::future::pending())).await, 1);
     }
 
     #[test]

@@ -1,22 +1,21 @@
-//! Assembles a restored snapshot: once all of its pieces are in the log, every server replaces the
-//! final command by one that contains the whole snapshot.
+//! Assembles a restored snapshot: once all of its chunks are in the log, every server replaces the final command by one
+//! that contains the whole snapshot.
 
 use crate::state::evals;
 use catalog::Catalog;
 use model::{CatalogImage, Command, Envelope, EvalId, EvalTrigger, Evaluation, PendingRestore, RestoreStep, Timestamp};
-use std::io::{self, Read};
+use std::io;
+use std::io::Read;
 use std::sync::Arc;
 
-/// Returns the command to apply. If the requested draft is missing or incomplete, the command stays
-/// unchanged and the catalog refuses it.
+/// Returns the command to apply. If the requested restore is missing or incomplete, the command stays unchanged and the
+/// catalog refuses it.
 pub(crate) fn assemble(catalog: &Catalog, envelope: Envelope) -> Envelope {
-    let Command::ChunkedRestore(RestoreStep::Commit { restore_id: draft, chunks: pieces, first_eval }) =
-        envelope.command
-    else {
+    let Command::ChunkedRestore(RestoreStep::Commit { restore_id, chunks, first_eval }) = envelope.command else {
         return envelope;
     };
-    let is_complete = |known: &PendingRestore| known.id == draft && known.chunks.len() == pieces as usize;
-    let image = catalog.pending_restore().filter(is_complete).and_then(|draft| read(&draft).ok());
+    let is_complete = |known: &PendingRestore| known.id == restore_id && known.chunks.len() == chunks as usize;
+    let image = catalog.pending_restore().filter(is_complete).and_then(|pending| read(&pending).ok());
     match image {
         Some(image) => {
             let evals = evals_of(&image, first_eval, envelope.proposed_at);
@@ -26,13 +25,13 @@ pub(crate) fn assemble(catalog: &Catalog, envelope: Envelope) -> Envelope {
     }
 }
 
-fn read(draft: &PendingRestore) -> Result<CatalogImage, wire::snapshot::DecodeError> {
-    wire::snapshot::read(ChunkReader { chunks: &draft.chunks, offset: 0 })
+fn read(pending: &PendingRestore) -> Result<CatalogImage, wire::snapshot::DecodeError> {
+    wire::snapshot::read(ChunkReader { chunks: &pending.chunks, offset: 0 })
 }
 
 struct ChunkReader<'d> {
     chunks: &'d [Arc<Vec<u8>>],
-    /// Offset within the first piece.
+    /// Offset within the first chunk.
     offset: usize,
 }
 

@@ -1,10 +1,24 @@
-//! TODO
+//! This server's replica of the cluster state, and what connects it to `consensus`.
+//!
+//! ```text
+//!  Replica::propose ──> the local log, or forwarded to the leader ──> state_machine ──> catalog, events, watches
+//!                                         transport <──> peers <──> other servers
+//! ```
 
-pub(crate) mod chunked_restore;
-pub(crate) mod network_thread;
+mod chunked_restore;
+mod error;
+mod network_thread;
 pub(crate) mod peers;
-pub(crate) mod pending_proposals;
-pub(crate) mod proposal_dedup;
-pub(crate) mod replica;
+mod pending_proposals;
+mod proposal_dedup;
+mod propose;
+mod replica;
 pub(crate) mod snapshot_transfer;
 pub(crate) mod state_machine;
+mod transport;
+
+pub use error::{ProposeError, ReadUnavailable};
+pub use propose::REQUEST_BYTES_MAX;
+pub(crate) use propose::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
+pub use replica::{Replica, api_index};
+pub(crate) use replica::{ReplicaError, ReplicaOptions};

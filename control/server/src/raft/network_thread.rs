@@ -1,8 +1,8 @@
 //! The thread that carries heartbeats and votes to and from the other servers.
 //!
-//! On the runtime that serves everybody else, a heartbeat would wait for its turn behind whatever thousands of agents and
-//! clients are sent at that moment, and the leader would lose its leadership when it is needed most. The log stays there: it
-//! is written as fast as the clients are served who wait for it.
+//! On the runtime that serves everybody else, a heartbeat would queue behind whatever thousands of agents and clients
+//! are sent at that moment, and the leader would lose its leadership when it is needed most. Log replication stays on
+//! that runtime, with the clients that wait for it.
 
 use std::io;
 use tokio::runtime::{Builder, Handle, Runtime};

@@ -1,46 +1,36 @@
-//! Addresses of the other servers, channels to them, and Raft's transport: two bounded queues and
-//! streams per peer, one for the log and one for what keeps a leader in office.
+//! Addresses of the other servers, and gRPC channels to them.
 
 use crate::data_dir::{Peer, ServerFile};
-use crate::pb::servers_client::ServersClient;
-use crate::pb::{RaftMessage, ServerHello};
-use crate::raft::snapshot_transfer;
 use catalog::Catalog;
-use consensus::{Raft, Transport};
 use futures::future::join_all;
 use model::ServerId;
+use parking_lot::Mutex;
 use pki::{RPC_MESSAGE_BYTES_MAX, SERVER_NAME};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
+use wire::pb::ServerHello;
+use wire::pb::servers_client::ServersClient;
 
-/// Maximum number of queued messages per peer. Raft repeats dropped ones, so the queue only has to
-/// hold what is in flight.
-const QUEUE_MESSAGES_MAX: usize = 1024;
-const RECONNECT_DELAY: Duration = Duration::from_millis(200);
-const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Time between two attempts to reach a lost server, if only to say that it is back.
+/// Time between two attempts to reach a lost server, only to log that it is back.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How often connections are used that have to stay open.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-const DRAIN_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum number of addresses accepted from another server; a cluster has at most nine servers.
 const ADDRESS_HINTS_MAX: usize = 16;
 
 /// A client for the service that servers offer to each other.
 pub(crate) type PeerClient = ServersClient<Channel>;
 
-/// The purpose of a connection. Long-running calls get their own, because they occupy places that
-/// other calls would have to wait for.
+/// The purpose of a connection. Long-running calls get their own, because they occupy streams that other calls would
+/// have to wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
-enum Purpose {
+pub(super) enum Purpose {
     Calls,
     Planning,
     /// Served by a thread of its own, see [`crate::raft::network_thread`].
@@ -52,15 +42,15 @@ pub(crate) struct Peers {
     tls: pki::MtlsConfigs,
     catalog: watch::Receiver<Catalog>,
     own: ServerId,
-    own_address: SocketAddr,
+    pub(super) own_address: SocketAddr,
     /// The addresses that servers report for themselves. A server that has moved, or that joined
     /// while this one was offline, is listed with its new address only once there is a leader.
     advertised: Mutex<BTreeMap<ServerId, AdvertisedAddr>>,
     channels: Mutex<HashMap<(ServerId, Purpose), (SocketAddr, Channel)>>,
     /// Changes when existing connections become useless, because this server has a new certificate
     /// or another server has moved.
-    reconnects: watch::Sender<u64>,
-    /// The servers that could not be reached, and have not answered since.
+    pub(super) reconnects: watch::Sender<u64>,
+    /// The servers that could not be reached, and have not responded since.
     lost: Mutex<BTreeSet<ServerId>>,
 }
 
@@ -90,7 +80,7 @@ impl Peers {
     /// Switches new calls to new connections after this server's certificate was renewed; connections made
     /// with the old certificate would be refused once that has expired. Calls in progress keep theirs.
     pub fn on_renewed(&self) {
-        lock(&self.channels).clear();
+        self.channels.lock().clear();
         self.reconnects.send_modify(|count| *count += 1);
     }
 
@@ -102,7 +92,7 @@ impl Peers {
         if id == self.own {
             return Some(self.own_address);
         }
-        let advertised = lock(&self.advertised).get(&id).copied();
+        let advertised = self.advertised.lock().get(&id).copied();
         let is_newer = |listed: &SocketAddr| advertised.is_none_or(|advertised| advertised.listed != Some(*listed));
         self.listed(id).filter(is_newer).or(advertised.map(|advertised| advertised.address))
     }
@@ -116,7 +106,7 @@ impl Peers {
     pub fn on_address(&self, id: ServerId, text: &str) {
         let Ok(address) = text.parse() else { return };
         let (before, listed) = (self.address(id), self.listed(id));
-        lock(&self.advertised).insert(id, AdvertisedAddr { address, listed });
+        self.advertised.lock().insert(id, AdvertisedAddr { address, listed });
         if before.is_some_and(|before| before != address) {
             self.reconnects.send_modify(|count| *count += 1);
         }
@@ -154,11 +144,11 @@ impl Peers {
         }
     }
 
-    /// Says that a server cannot be reached, once for all streams to it, and once when it answers again. It is looked for
-    /// on `runtime`, as the caller may be on Raft's thread.
-    fn on_lost(self: &Arc<Self>, id: ServerId, reason: &str, runtime: &Handle) {
-        if lock(&self.lost).insert(id) {
-            tracing::info!(server = id.0, reason, "lost the way to another server");
+    /// Logs that a server is unreachable, once for all streams to it, and once when it responds again. It is probed on
+    /// `runtime`, as the caller may be on Raft's thread.
+    pub(super) fn on_lost(self: &Arc<Self>, id: ServerId, reason: &str, runtime: &Handle) {
+        if self.lost.lock().insert(id) {
+            tracing::info!(server = id.0, reason, "peer server is unreachable");
             runtime.spawn(wait_until_reachable(Arc::downgrade(self), id));
         }
     }
@@ -173,9 +163,9 @@ impl Peers {
         timeout(PROBE_INTERVAL, client.hello(hello)).await.is_ok_and(|answer| answer.is_ok())
     }
 
-    /// All servers that this one has heard of.
+    /// All servers that this one knows of.
     pub fn known(&self) -> BTreeSet<ServerId> {
-        let mut known: BTreeSet<ServerId> = lock(&self.advertised).keys().copied().collect();
+        let mut known: BTreeSet<ServerId> = self.advertised.lock().keys().copied().collect();
         known.extend(self.catalog.borrow().servers().map(|server| server.id));
         known
     }
@@ -190,9 +180,9 @@ impl Peers {
         self.client_for(Purpose::Planning, id)
     }
 
-    fn client_for(&self, purpose: Purpose, id: ServerId) -> Option<PeerClient> {
+    pub(super) fn client_for(&self, purpose: Purpose, id: ServerId) -> Option<PeerClient> {
         let address = self.address(id)?;
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         let channel = match channels.get(&(id, purpose)) {
             Some((known, channel)) if *known == address => channel.clone(),
             _ => {
@@ -227,15 +217,16 @@ async fn wait_until_reachable(peers: Weak<Peers>, id: ServerId) {
         sleep(PROBE_INTERVAL).await;
         let Some(peers) = peers.upgrade().filter(|peers| !peers.was_removed(id)) else { return };
         if peers.ping(peers.dedicated_client(id)).await {
-            lock(&peers.lost).remove(&id);
-            return tracing::info!(server = id.0, "another server can be reached again");
+            peers.lost.lock().remove(&id);
+            return tracing::info!(server = id.0, "peer server is reachable again");
         }
     }
 }
 
-/// Keeps the connections open that are needed at once when the leader has failed: to vote, and to acknowledge the log of the
-/// next one. Otherwise they would have to be opened while thousands of agents connect that have lost the same leader.
-async fn keep_alive(peers: Weak<Peers>, purpose: Purpose) {
+/// Keeps the connections open that are needed at once when the leader has failed: to vote, and to acknowledge the log
+/// of the next one. Otherwise they would have to be opened while thousands of agents connect that have lost the same
+/// leader.
+pub(super) async fn keep_alive(peers: Weak<Peers>, purpose: Purpose) {
     while let Some(peers) = peers.upgrade() {
         let mut reconnects = peers.reconnects.subscribe();
         let listed: Vec<ServerId> = peers.catalog.borrow().servers().map(|server| server.id).collect();
@@ -252,196 +243,8 @@ fn client_over(channel: Channel) -> PeerClient {
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX)
 }
 
-type Queue = mpsc::Sender<Vec<u8>>;
-
-/// Raft's transport to the other servers.
-pub(crate) struct RaftTransport {
-    peers: Arc<Peers>,
-    /// Where heartbeats and votes are sent, and nothing else has to be done.
-    raft_thread: Handle,
-    /// Where the log is sent.
-    runtime: Handle,
-    queues: Mutex<HashMap<(u64, Purpose), Queue>>,
-    /// Set once Raft has started. Unreachable peers are reported to it.
-    raft: Arc<OnceLock<Raft>>,
-    /// Whether the operator was told of a message that is too large. Raft repeats such a message,
-    /// but it is logged only once.
-    logged_too_large: AtomicBool,
-    /// Peers to which a snapshot is currently being sent.
-    snapshots: Arc<Mutex<BTreeSet<u64>>>,
-}
-
-impl RaftTransport {
-    pub fn new(peers: Arc<Peers>, raft_thread: Handle, runtime: Handle) -> Self {
-        let (queues, raft) = (Mutex::default(), Arc::default());
-        Self {
-            peers,
-            raft_thread,
-            runtime,
-            queues,
-            raft,
-            logged_too_large: AtomicBool::new(false),
-            snapshots: Arc::default(),
-        }
-    }
-
-    pub fn attach(&self, raft: Raft) {
-        let _ = self.raft.set(raft);
-        for (runtime, purpose) in [(&self.raft_thread, Purpose::Leadership), (&self.runtime, Purpose::Calls)] {
-            runtime.spawn(keep_alive(Arc::downgrade(&self.peers), purpose));
-        }
-    }
-
-    /// Rejects a message that is too large. It would break the stream at every attempt, and block
-    /// everything behind it.
-    fn reject_oversized(&self, to: u64, bytes: usize) {
-        if !self.logged_too_large.swap(true, Ordering::Relaxed) {
-            let limit = RPC_MESSAGE_BYTES_MAX;
-            tracing::error!(
-                to,
-                bytes,
-                limit,
-                "a message of the log is too large for another server, which cannot catch up; the cluster's state has \
-                 outgrown what one message carries: stop jobs and purge old ones"
-            );
-        }
-        if let Some(raft) = self.raft.get() {
-            raft.report_unreachable(to);
-        }
-    }
-
-    /// Sends a snapshot over its own connection, so that heartbeats do not wait behind it. Only one
-    /// at a time is sent to each peer; Raft repeats dropped ones.
-    fn send_snapshot(&self, to: u64, message: Vec<u8>) {
-        let Some(raft) = self.raft.get().cloned() else { return };
-        if !lock(&self.snapshots).insert(to) {
-            return;
-        }
-        // Opened right here, because a newer snapshot may replace the file at any time.
-        let state = raft.open_state(&message);
-        let (peers, snapshots) = (Arc::clone(&self.peers), Arc::clone(&self.snapshots));
-        self.runtime.spawn(async move {
-            let sent = match (state, peers.dedicated_client(ServerId(to))) {
-                (Ok(state), Some(client)) => snapshot_transfer::send(client, message, state).await,
-                (Err(error), _) => Err(tonic::Status::data_loss(error.to_string())),
-                (_, None) => Err(unknown_address()),
-            };
-            if let Err(status) = &sent {
-                tracing::info!(server = to, reason = status.message(), "a snapshot did not get through");
-                // The peer's disk may be full, and Raft would retry at the next heartbeat.
-                sleep(SNAPSHOT_RETRY_DELAY).await;
-                raft.report_unreachable(to);
-            }
-            lock(&snapshots).remove(&to);
-        });
-    }
-
-    fn start_queue(&self, (to, purpose): (u64, Purpose)) -> Queue {
-        let (sender, queue) = mpsc::channel(QUEUE_MESSAGES_MAX);
-        let runtime = if purpose == Purpose::Leadership { &self.raft_thread } else { &self.runtime };
-        let (peers, raft) = (Arc::clone(&self.peers), Arc::clone(&self.raft));
-        runtime.spawn(run_sender((to, purpose), queue, peers, raft, self.runtime.clone()));
-        sender
-    }
-}
-
-impl Transport for RaftTransport {
-    /// Queues the message, or drops it if the peer's queue is full.
-    fn send(&self, to: u64, message: Vec<u8>) {
-        if consensus::is_snapshot(&message) {
-            return self.send_snapshot(to, message);
-        }
-        if is_too_large(message.len()) {
-            return self.reject_oversized(to, message.len());
-        }
-        let key = (to, if consensus::is_leadership_message(&message) { Purpose::Leadership } else { Purpose::Calls });
-        let mut queues = lock(&self.queues);
-        let queue = queues.entry(key).or_insert_with(|| self.start_queue(key));
-        if queue.try_send(message).is_err() {
-            tracing::debug!(to, "Raft message dropped: the peer's queue is full");
-        }
-    }
-}
-
-/// Whether a message exceeds the limit, including the frame around it.
-fn is_too_large(bytes: usize) -> bool {
-    bytes.saturating_add(64) > RPC_MESSAGE_BYTES_MAX
-}
-
-/// Sends a peer's queue in a stream, reconnecting after errors, until the transport is dropped. What is slow is left to
-/// `runtime`.
-async fn run_sender(
-    (to, purpose): (u64, Purpose),
-    mut queue: mpsc::Receiver<Vec<u8>>,
-    peers: Arc<Peers>,
-    raft: Arc<OnceLock<Raft>>,
-    runtime: Handle,
-) {
-    while let Some(first) = queue.recv().await {
-        if let Err(status) = stream_to((to, purpose), first, &mut queue, &peers).await {
-            peers.on_lost(ServerId(to), status.message(), &runtime);
-            if let Some(raft) = raft.get() {
-                raft.report_unreachable(to);
-            }
-            sleep(RECONNECT_DELAY).await;
-            while queue.try_recv().is_ok() {} // outdated by now
-        }
-    }
-}
-
-async fn stream_to(
-    (to, purpose): (u64, Purpose),
-    first: Vec<u8>,
-    queue: &mut mpsc::Receiver<Vec<u8>>,
-    peers: &Peers,
-) -> Result<(), tonic::Status> {
-    let mut client = peers.client_for(purpose, ServerId(to)).ok_or_else(unknown_address)?;
-    let mut reconnects = peers.reconnects.subscribe();
-    let (sender, receiver) = mpsc::channel(8);
-    let from = peers.own_address.to_string();
-    let _ = sender.try_send(RaftMessage { message: first, from, ..RaftMessage::default() }); // the channel is empty
-    let call = client.raft(ReceiverStream::new(receiver));
-    tokio::pin!(call);
-    let mut next = None;
-    loop {
-        tokio::select! {
-            ended = &mut call => return ended.map(drop),
-            sent = forward(&sender, &mut next, queue) => if !sent { return Ok(()) },
-            _ = reconnects.changed() => break,
-        }
-    }
-    // The peer answers once it has read everything. The next message opens another stream.
-    drop(sender);
-    match timeout(DRAIN_TIMEOUT, call).await {
-        Ok(ended) => ended.map(drop),
-        Err(_) => Ok(()),
-    }
-}
-
 pub(crate) fn unknown_address() -> tonic::Status {
-    tonic::Status::unavailable("its address is not known yet")
-}
-
-/// Moves one message from the queue into the stream; returns false if the queue is closed. `next`
-/// holds a message already taken from the queue, so that it is not lost if this future is cancelled.
-async fn forward(
-    sender: &mpsc::Sender<RaftMessage>,
-    next: &mut Option<Vec<u8>>,
-    queue: &mut mpsc::Receiver<Vec<u8>>,
-) -> bool {
-    if next.is_none() {
-        *next = queue.recv().await;
-    }
-    let Ok(permit) = sender.reserve().await else { return std::future::pending().await };
-    match next.take() {
-        Some(message) => permit.send(RaftMessage { message, ..RaftMessage::default() }),
-        None => return false,
-    }
-    true
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+    tonic::Status::unavailable("the server's address is not known yet")
 }
 
 #[cfg(test)]
@@ -462,7 +265,7 @@ mod tests {
         Catalog::from_image(CatalogImage { servers: servers.iter().map(record).collect(), ..CatalogImage::default() })
     }
 
-    /// The peers of server 1, which was told of server 2 when it joined.
+    /// The peers of server 1, which learned of server 2 when it joined.
     fn peers(catalog: watch::Receiver<Catalog>) -> Peers {
         let ca = CertificateAuthority::create().unwrap();
         let key = KeyAndRequest::generate().unwrap();

@@ -1,12 +1,13 @@
-//! What has become of the commands that this server has sent. Every server applies every command, so this one sees the
-//! outcome by itself if the leader's answer is lost.
+//! The outcomes of commands that this server has proposed. Every server applies every command, so this one sees the
+//! outcome itself if the leader's response is lost.
 
 use model::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use wire::outcome::Outcome;
 
-/// The commands whose answers are awaited, by the time of their proposal, which no two of them share.
+/// The commands whose responses are awaited, by the time of their proposal, which no two of them share.
 #[derive(Default)]
 pub(crate) struct PendingProposals(Mutex<BTreeMap<Timestamp, Entry>>);
 
@@ -24,18 +25,18 @@ pub(crate) enum ProposalStatus {
     NotApplied,
     /// If it was applied twice, this is the outcome of the first time.
     Applied(Outcome),
-    /// A snapshot took the place of commands, perhaps of this one.
+    /// A snapshot replaced log entries, perhaps including this one.
     Unknown,
 }
 
-/// A command that is remembered until this is dropped.
+/// A command that is tracked until this is dropped.
 pub(crate) struct PendingProposal {
     proposals: Arc<PendingProposals>,
     pub proposed_at: Timestamp,
 }
 
 impl PendingProposals {
-    /// Begins to wait for a command that is proposed now, or in the next moment that is free.
+    /// Registers a command with the first unused proposal time from `now` on.
     pub fn register(self: &Arc<Self>, now: Timestamp) -> PendingProposal {
         let mut commands = self.lock();
         let mut proposed_at = now;
@@ -61,14 +62,13 @@ impl PendingProposals {
         }
     }
 
-    /// A panic elsewhere cannot leave the commands in an inconsistent state, so a poisoned lock is ignored.
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Timestamp, Entry>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
 impl PendingProposal {
-    /// Says what the command looks like in the log. To be called before it is sent.
+    /// Sets the command's bytes as they will be in the log. Must be called before it is sent.
     pub fn set_encoding(&self, bytes: &Arc<Vec<u8>>) {
         self.proposals
             .lock()

@@ -1,10 +1,10 @@
-//! Commands of other servers that this one is proposing. A server whose connection broke sends its command again, although
-//! the first one may still be on its way into the log. It must not get there twice.
+//! Deduplication of forwarded commands. A server whose connection broke sends its command again, although the first
+//! copy may still be on its way into the log. It must not get there twice.
 
 use model::Timestamp;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long a command is remembered whose outcome nobody waited for. No server repeats one for that long.
@@ -24,7 +24,7 @@ pub(crate) struct InFlight<'t> {
 }
 
 impl ProposalDedup {
-    /// `None` if the command was taken before and its outcome is not known.
+    /// `None` if the command was received before and its outcome is not known.
     pub fn begin(&self, proposed_at: Timestamp, bytes: &[u8]) -> Option<InFlight<'_>> {
         let mut hasher = DefaultHasher::new();
         bytes.hash(&mut hasher);
@@ -33,9 +33,8 @@ impl ProposalDedup {
         is_new.then_some(InFlight { dedup: self, key, is_finished: false })
     }
 
-    /// A panic elsewhere cannot leave the keys in an inconsistent state, so a poisoned lock is ignored.
     fn lock(&self) -> MutexGuard<'_, HashMap<Key, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -48,9 +47,10 @@ impl InFlight<'_> {
 impl Drop for InFlight<'_> {
     fn drop(&mut self) {
         let mut keys = self.dedup.lock();
-        match self.is_finished {
-            true => drop(keys.remove(&self.key)),
-            false => keys.retain(|_, since| since.elapsed() < RETENTION),
+        if self.is_finished {
+            keys.remove(&self.key);
+        } else {
+            keys.retain(|_, since| since.elapsed() < RETENTION);
         }
     }
 }

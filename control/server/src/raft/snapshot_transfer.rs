@@ -1,18 +1,17 @@
-//! Transfers the state behind a Raft snapshot to another server. The state is streamed from file to
-//! file in pieces, each with a checksum of everything up to its end, so neither side holds more
-//! than a few pieces in memory.
+//! Transfers the state behind a Raft snapshot to another server. The state is streamed from file to file in chunks,
+//! each with a checksum of everything up to its end, so neither side holds more than a few chunks in memory.
 
-use crate::pb::RaftMessage;
-use crate::raft::peers::PeerClient;
+use super::peers::PeerClient;
 use consensus::{Raft, StateReader, StateWriter, StoreError};
 use std::io::{self, Read};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+use wire::pb::RaftMessage;
 
 const CHUNK_BYTES: u64 = 1 << 20;
-/// Number of pieces read ahead while the receiver is busy.
+/// Number of chunks read ahead while the receiver is busy.
 const READ_AHEAD: usize = 2;
 
 /// Sends a snapshot message followed by its state.
@@ -21,12 +20,12 @@ pub(crate) async fn send(mut client: PeerClient, message: Vec<u8>, state: StateR
     let reading = spawn_blocking(move || read_chunks(message, state, &chunks));
     let sent = client.raft(ReceiverStream::new(receiver)).await;
     match reading.await {
-        Ok(Err(error)) => Err(Status::data_loss(format!("the state cannot be read from its file: {error}"))),
+        Ok(Err(error)) => Err(Status::data_loss(format!("failed to read the snapshot file: {error}"))),
         _ => sent.map(drop),
     }
 }
 
-/// Reads the state into `pieces`. Stops early if the receiver needs no more.
+/// Reads the state into `chunks`. Stops early if the receiver needs no more.
 fn read_chunks(message: Vec<u8>, mut state: StateReader, chunks: &mpsc::Sender<RaftMessage>) -> io::Result<()> {
     let mut next = RaftMessage { message, more: true, ..RaftMessage::default() };
     while chunks.blocking_send(next).is_ok() && state.remaining() > 0 {
@@ -42,7 +41,7 @@ fn read_chunks(message: Vec<u8>, mut state: StateReader, chunks: &mpsc::Sender<R
 pub(crate) async fn receive(raft: &Raft, message: &[u8], chunks: &mut Streaming<RaftMessage>) -> Result<(), Status> {
     let Some(mut writer) = raft.receive_state(message).map_err(store_status)? else { return Ok(()) };
     while !writer.is_complete() {
-        let chunk = chunks.message().await?.ok_or_else(|| Status::data_loss("the state breaks off"))?;
+        let chunk = chunks.message().await?.ok_or_else(|| Status::data_loss("the snapshot stream ended early"))?;
         writer = on_disk(move || append_chunk(writer, &chunk)).await?;
     }
     on_disk(move || writer.finish().map_err(store_status)).await.map(drop)

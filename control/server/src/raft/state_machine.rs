@@ -1,8 +1,8 @@
-//! The state machine behind Raft: the catalog. Every applied command publishes a new state, which
-//! shares all that the command left as it was with the state before.
+//! The state machine behind Raft: the catalog. Every applied command publishes a new state, which shares everything
+//! unchanged with the previous one.
 
-use crate::raft::chunked_restore;
-use crate::raft::pending_proposals::PendingProposals;
+use super::chunked_restore;
+use super::pending_proposals::PendingProposals;
 use crate::state::events::Events;
 use crate::state::watch::Watches;
 use catalog::Catalog;
@@ -53,12 +53,11 @@ impl CatalogMachine {
 
 impl StateMachine for CatalogMachine {
     fn apply(&mut self, index: u64, data: &[u8]) -> Vec<u8> {
-        let decoded = wire::command::decode(data).map_err(|error| error.to_string());
-        let envelope = match decoded.and_then(check_level) {
+        let envelope = match decode(data) {
             Ok(envelope) => chunked_restore::assemble(&self.catalog.borrow(), envelope),
             Err(error) => {
                 (self.halt)(&format!(
-                    "the committed command at log index {index} cannot be understood ({error}); this server runs {}, \
+                    "failed to apply the committed command at log index {index}: {error}; this server runs {}, \
                      upgrade it to the release that the other servers run",
                     model::VERSION
                 ));
@@ -83,7 +82,7 @@ impl StateMachine for CatalogMachine {
         let image = wire::snapshot::read(state).map_err(|error| RestoreError { reason: error.to_string() })?;
         if image.feature_level > model::FEATURE_LEVEL {
             let reason = format!(
-                "it is of feature level {}, and this server knows {} at most",
+                "the snapshot has feature level {}, but this server supports {} at most",
                 image.feature_level,
                 model::FEATURE_LEVEL
             );
@@ -99,12 +98,22 @@ impl StateMachine for CatalogMachine {
     }
 }
 
-/// Refuses the start of a feature level that this release does not know: it would apply all that follows by other
-/// rules than the other servers. Happens if a server returns to an earlier release too late.
-fn check_level(envelope: Envelope) -> Result<Envelope, String> {
+/// Why this release cannot apply a committed command.
+#[derive(Debug, thiserror::Error)]
+enum UnsupportedCommand {
+    #[error(transparent)]
+    Decode(#[from] wire::command::DecodeError),
+    #[error("feature level {0} is not supported, the maximum is {max}", max = model::FEATURE_LEVEL)]
+    FeatureLevel(u32),
+}
+
+/// Also rejects the switch to an unknown feature level, after which this server would apply commands by other rules
+/// than its peers. That happens if a server is downgraded too late.
+fn decode(data: &[u8]) -> Result<Envelope, UnsupportedCommand> {
+    let envelope = wire::command::decode(data)?;
     match envelope.command {
         Command::SetFeatureLevel { level } if level > model::FEATURE_LEVEL => {
-            Err(format!("it starts feature level {level}, and this server knows {} at most", model::FEATURE_LEVEL))
+            Err(UnsupportedCommand::FeatureLevel(level))
         }
         _ => Ok(envelope),
     }
@@ -112,8 +121,8 @@ fn check_level(envelope: Envelope) -> Result<Envelope, String> {
 
 /// Prints the reason and aborts. Unwinding would let other threads keep serving in the meantime.
 pub(crate) fn halt_process(reason: &str) {
-    tracing::error!(reason, "this server must not go on");
-    eprintln!("meshctl: this server must not go on: {reason}");
+    tracing::error!(reason, "fatal error; aborting");
+    eprintln!("meshctl: fatal error: {reason}");
     std::process::abort();
 }
 
@@ -121,7 +130,7 @@ pub(crate) fn halt_process(reason: &str) {
 mod tests {
     use super::*;
     use model::{CatalogImage, Timestamp};
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
 
     #[test]
     fn a_command_of_a_newer_release_halts_the_server_and_changes_nothing() {
@@ -130,11 +139,11 @@ mod tests {
             let message = Arc::new(Mutex::new(String::new()));
             let halt = Arc::clone(&message);
             let (mut machine, handles) =
-                CatalogMachine::new(Arc::new(move |reason: &str| reason.clone_into(&mut halt.lock().unwrap())));
+                CatalogMachine::new(Arc::new(move |reason: &str| reason.clone_into(&mut halt.lock())));
             let command = Command::SetFeatureLevel { level };
             let envelope = Envelope { proposed_at: Timestamp(1), feature_level, command };
             machine.apply(2, &wire::command::encode(&envelope));
-            assert!(message.lock().unwrap().contains("upgrade it"), "{message:?}");
+            assert!(message.lock().contains("upgrade it"), "{message:?}");
             assert_eq!(handles.catalog.borrow().index(), Index(0));
         }
     }

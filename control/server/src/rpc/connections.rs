@@ -1,19 +1,20 @@
-//! Admission of connections at the RPC port. Handshakes in progress and connections without a
-//! client certificate are limited, per peer address and overall, so that strangers cannot keep
-//! members out. Connections with an agent's certificate are limited per node.
+//! Admission of connections at the RPC port. Handshakes in progress and connections without a client certificate are
+//! limited, per peer address and overall, so that anonymous callers cannot lock out servers and agents. Connections
+//! with an agent's certificate are limited per node.
 
-use crate::rpc::write_coalescing::WriteCoalescer;
+use super::write_coalescing::WriteCoalescer;
 use crate::stats::rejections::{Rejection, Rejections};
+use crate::util::{KeyedLimit, Permit};
 use futures::Stream;
 use model::{NodeId, Role};
+use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
-use std::hash::Hash;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -31,7 +32,8 @@ use tonic::transport::server::Connected;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const HANDSHAKES_MAX: usize = 256;
 const HANDSHAKES_PER_PEER_MAX: usize = 64;
-/// When all places are taken, a peer that has this many more of them than the newcomer loses its oldest one.
+/// When all slots are taken, a peer that has this many more of them than the new connection's peer loses its oldest
+/// one.
 const IMBALANCE_MAX: usize = 16;
 /// How long a handshake is protected from being dropped. Members have finished theirs by then, even
 /// when thousands connect at once.
@@ -39,7 +41,7 @@ const HANDSHAKE_MIN_HOLD: Duration = Duration::from_millis(250);
 /// Maximum number of connections that have sent nothing yet. They cost almost nothing, and members
 /// start their handshake at once.
 const IDLE_MAX: usize = 1024;
-/// How long a guest, a connection without a client certificate, may stay. Joining is all it is allowed to do.
+/// How long a connection without a client certificate may stay open. Joining is all it is allowed to do.
 const ANONYMOUS_LIFETIME: Duration = Duration::from_secs(30);
 const ANONYMOUS_MAX: usize = 256;
 const ANONYMOUS_PER_PEER_MAX: usize = 64;
@@ -53,12 +55,13 @@ const WARN_INTERVAL: Duration = Duration::from_secs(10);
 const HANDSHAKE_LOG_INTERVAL: Duration = Duration::from_secs(60);
 const HANDSHAKE_LOG_PEERS_MAX: usize = 32;
 
-/// What callers may think of this server's certificate.
+/// Whether callers can verify this server's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ServerPhase {
     /// The cluster's authority has signed it.
     Member,
-    /// Nobody has signed it: the server is still forming or joining a cluster. Members that know its address turn away.
+    /// Nobody has signed it: the server is still forming or joining a cluster. Members that know its address abort the
+    /// handshake.
     Bootstrapping,
 }
 
@@ -69,7 +72,7 @@ struct HandshakeLog(Mutex<HashMap<IpAddr, (Instant, u64)>>);
 impl HandshakeLog {
     /// Returns how many failed handshakes the next log line covers, or `None` if it is not due yet.
     fn due(&self, peer: IpAddr) -> Option<u64> {
-        let mut log = lock(&self.0);
+        let mut log = self.0.lock();
         log.retain(|other, (last, _)| *other == peer || last.elapsed() < HANDSHAKE_LOG_INTERVAL);
         if let Some((_, since)) = log.get_mut(&peer).filter(|(last, _)| last.elapsed() < HANDSHAKE_LOG_INTERVAL) {
             *since += 1;
@@ -133,7 +136,7 @@ impl Listener {
                 accepted = self.listener.accept() => match accepted {
                     Ok((tcp, address)) => self.admit(tcp, address),
                     Err(error) => {
-                        self.warn(None, &format!("cannot accept connections: {error}"));
+                        self.warn(None, &format!("failed to accept an RPC connection: {error}"));
                         tokio::time::sleep(Duration::from_millis(50)).await; // probably out of file descriptors
                     }
                 },
@@ -149,7 +152,7 @@ impl Listener {
         let Some((permit, evicted)) = permit.and_then(|permit| Some((permit, self.idle.try_acquire(address.ip())?)))
         else {
             self.rejections.count(Rejection::TooManyHandshakes);
-            return self.warn(Some(address), "connection dropped: too many handshakes are under way");
+            return self.warn(Some(address), "dropped an RPC connection: too many handshakes in progress");
         };
         let (tls, handshaking) = (Arc::clone(&self.tls), self.handshaking.clone());
         let (anonymous, nodes, rejections) = (self.anonymous.clone(), self.nodes.clone(), Arc::clone(&self.rejections));
@@ -171,7 +174,7 @@ impl Listener {
     fn warn(&mut self, address: Option<SocketAddr>, reason: &str) {
         if self.warned_at.is_none_or(|last| last.elapsed() >= WARN_INTERVAL) {
             self.warned_at = Some(Instant::now());
-            tracing::warn!(?address, reason, "RPC port");
+            tracing::warn!(address = address.map(tracing::field::display), "{reason}");
         }
     }
 }
@@ -193,9 +196,9 @@ async fn handshake(
     tokio::select! {
         result = client_hello.into_stream(tls) => result.map_err(|error| {
             if is_expected_during_bootstrap(&error, phase) {
-                tracing::debug!(%address, %error, "TLS handshake refused while the cluster forms");
+                tracing::debug!(%address, %error, "TLS handshake failed while the cluster is bootstrapping");
             } else if let Some(times) = log.due(address.ip()) {
-                tracing::warn!(%address, %error, times, "TLS handshake refused");
+                tracing::warn!(%address, %error, times, "TLS handshake failed");
             }
             Rejection::HandshakeFailed
         }),
@@ -203,7 +206,8 @@ async fn handshake(
     }
 }
 
-/// Whether a caller turned away because this server has joined the cluster only now, or not yet. It tries again.
+/// Whether a caller aborted the handshake because this server has joined the cluster only now, or not yet. It tries
+/// again.
 fn is_expected_during_bootstrap(error: &io::Error, phase: ServerPhase) -> bool {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         // A server that is not in the cluster yet expected the certificate that this one had before.
@@ -233,7 +237,7 @@ fn classify(
     }
     let permit = by_peer.try_acquire(address.ip());
     let Some((permit, evicted)) = permit.and_then(|permit| Some((permit, all.try_acquire(address.ip())?))) else {
-        tracing::debug!(%address, "connection dropped: too many without a certificate");
+        tracing::debug!(%address, "dropped an RPC connection: too many without a client certificate");
         return Err(Rejection::TooManyAnonymous);
     };
     let end = Box::pin(async move { drop(tokio::time::timeout(ANONYMOUS_LIFETIME, evicted).await) });
@@ -241,12 +245,12 @@ fn classify(
     Ok(Connection { tls, certificate: None, anonymous, coalescer: WriteCoalescer::default(), _permit: None })
 }
 
-/// A TLS connection. Without a client certificate it is closed after [`ANONYMOUS_LIFETIME`], or earlier if
-/// others need its place.
+/// A TLS connection. Without a client certificate it is closed after [`ANONYMOUS_LIFETIME`], or earlier if others need
+/// its slot.
 pub(crate) struct Connection {
     tls: TlsStream<TcpStream>,
     /// Parsed once, and not for every call.
-    certificate: Option<Result<Certificate, String>>,
+    certificate: Option<Result<Certificate, InvalidCertificate>>,
     anonymous: Option<Anonymous>,
     coalescer: WriteCoalescer,
     _permit: Option<Permit<NodeId>>,
@@ -259,7 +263,7 @@ struct Anonymous {
 }
 
 impl Connection {
-    /// The role in the caller's certificate; `None` for strangers.
+    /// The role in the caller's certificate; `None` for anonymous callers.
     pub fn role(&self) -> Option<Role> {
         Some(self.certificate.as_ref()?.as_ref().ok()?.role)
     }
@@ -288,9 +292,10 @@ impl Connection {
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, context: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        match self.has_expired(context) {
-            true => Poll::Ready(Err(io::ErrorKind::TimedOut.into())),
-            false => Pin::new(&mut self.tls).poll_read(context, into),
+        if self.has_expired(context) {
+            Poll::Ready(Err(io::ErrorKind::TimedOut.into()))
+        } else {
+            Pin::new(&mut self.tls).poll_read(context, into)
         }
     }
 }
@@ -321,7 +326,7 @@ impl AsyncWrite for Connection {
 #[derive(Clone)]
 pub(crate) struct Peer {
     pub address: Option<SocketAddr>,
-    pub certificate: Option<Result<Certificate, String>>,
+    pub certificate: Option<Result<Certificate, InvalidCertificate>>,
 }
 
 impl Peer {
@@ -345,10 +350,12 @@ impl Certificate {
     }
 }
 
-fn parse_certificate(certificate_der: &[u8]) -> Result<Certificate, String> {
-    let (role, id) = pki::peer_role(certificate_der).map_err(|error| error.to_string())?;
-    let valid_until = pki::valid_until(certificate_der).map_err(|error| error.to_string())?;
-    Ok(Certificate { role, id, valid_until })
+/// Why a certificate that passed the handshake identifies nobody. Shared by all calls of its connection.
+pub(crate) type InvalidCertificate = Arc<pki::PeerError>;
+
+fn parse_certificate(certificate_der: &[u8]) -> Result<Certificate, InvalidCertificate> {
+    let (role, id) = pki::peer_role(certificate_der)?;
+    Ok(Certificate { role, id, valid_until: pki::valid_until(certificate_der)? })
 }
 
 impl Connected for Connection {
@@ -359,17 +366,17 @@ impl Connected for Connection {
     }
 }
 
-/// An occupied place in a [`SlotQueue`]. Dropping it tells the holder to leave.
+/// An occupied slot in a [`SlotQueue`]. Dropping it tells the holder to leave.
 struct Slot {
     peer: IpAddr,
     since: Instant,
     holder: oneshot::Sender<()>,
 }
 
-/// A limited number of places for connections in the same phase, oldest first. When all are taken,
-/// the oldest connection has to leave, once it has had the time that this phase normally takes. So
-/// idle connections keep nobody out, and a rush of connections does not push out its own. Peers
-/// that connect very often lose places earlier ([`oldest_of_greedy_peer`]).
+/// A limited number of slots for connections in the same phase, oldest first. When all are taken, the oldest connection
+/// is evicted, once it has had the time that this phase normally takes. So idle connections block nobody, and a burst
+/// of connections does not evict its own. Peers that connect very often are evicted earlier
+/// ([`oldest_of_greedy_peer`]).
 #[derive(Clone)]
 struct SlotQueue {
     slots: Arc<Mutex<VecDeque<Slot>>>,
@@ -382,10 +389,10 @@ impl SlotQueue {
         Self { slots: Arc::default(), max, min_hold }
     }
 
-    /// Takes a place, or returns `None` if there is none. The returned receiver resolves when
-    /// others need the place more; dropping it frees the place.
+    /// Takes a slot, or returns `None` if there is none. The returned receiver resolves on eviction; dropping it frees
+    /// the slot.
     fn try_acquire(&self, source: IpAddr) -> Option<oneshot::Receiver<()>> {
-        let mut slots = lock(&self.slots);
+        let mut slots = self.slots.lock();
         if slots.len() >= self.max {
             slots.retain(|permit| !permit.holder.is_closed());
         }
@@ -400,58 +407,12 @@ impl SlotQueue {
     }
 }
 
-/// The oldest place of a peer that has many more than the newcomer.
+/// The oldest slot of a peer that has many more than `newcomer`.
 fn oldest_of_greedy_peer(slots: &VecDeque<Slot>, newcomer: IpAddr) -> Option<usize> {
     let mut counts: HashMap<IpAddr, usize> = HashMap::new();
     slots.iter().for_each(|permit| *counts.entry(permit.peer).or_default() += 1);
     let own = counts.get(&newcomer).copied().unwrap_or(0);
     slots.iter().position(|permit| counts[&permit.peer] > own + IMBALANCE_MAX)
-}
-
-/// Counts connections by peer address, with a limit for each.
-#[derive(Clone)]
-pub(crate) struct KeyedLimit<P = IpAddr> {
-    counts: Arc<Mutex<HashMap<P, usize>>>,
-    per_peer_max: usize,
-}
-
-/// A counted place; dropping it gives it back.
-pub(crate) struct Permit<P: Eq + Hash = IpAddr> {
-    counts: Arc<Mutex<HashMap<P, usize>>>,
-    peer: P,
-}
-
-impl<P: Copy + Eq + Hash> KeyedLimit<P> {
-    pub fn new(per_peer_max: usize) -> Self {
-        Self { counts: Arc::default(), per_peer_max }
-    }
-
-    /// `None` when there are too many already.
-    pub fn try_acquire(&self, peer: P) -> Option<Permit<P>> {
-        let mut counts = lock(&self.counts);
-        let of_peer = counts.get(&peer).copied().unwrap_or(0);
-        if of_peer >= self.per_peer_max {
-            return None;
-        }
-        counts.insert(peer, of_peer + 1);
-        Some(Permit { counts: Arc::clone(&self.counts), peer })
-    }
-}
-
-impl<P: Eq + Hash> Drop for Permit<P> {
-    fn drop(&mut self) {
-        let mut counts = lock(&self.counts);
-        if let Some(count) = counts.get_mut(&self.peer) {
-            *count -= 1;
-            if *count == 0 {
-                counts.remove(&self.peer);
-            }
-        }
-    }
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -461,18 +422,6 @@ mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::sync::oneshot::error::TryRecvError;
     use tokio_rustls::rustls::{ClientConfig, ClientConnection};
-
-    #[test]
-    fn permits_are_limited_per_key_and_returned() {
-        let limit = KeyedLimit::new(2);
-        let peer = |last| IpAddr::from([10, 0, 0, last]);
-        let first = limit.try_acquire(peer(1)).unwrap();
-        let _second = limit.try_acquire(peer(1)).unwrap();
-        assert!(limit.try_acquire(peer(1)).is_none());
-        let _other = limit.try_acquire(peer(2)).unwrap();
-        drop(first);
-        assert!(limit.try_acquire(peer(1)).is_some());
-    }
 
     #[tokio::test(start_paused = true)]
     async fn the_oldest_slot_is_evicted_only_after_its_minimum_hold() {
@@ -568,7 +517,7 @@ mod tests {
         assert!(!is_expected_during_bootstrap(&called_early, ServerPhase::Member), "a caller of another cluster");
     }
 
-    /// Strangers at four addresses start handshakes and never continue them.
+    /// Anonymous clients at four addresses start handshakes and never continue them.
     #[tokio::test]
     async fn stalled_handshakes_do_not_block_others() {
         let ca = pki::CertificateAuthority::create().unwrap();

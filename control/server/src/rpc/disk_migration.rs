@@ -1,10 +1,9 @@
-//! Transfer of an allocation's files to its successor on another node. The successor's agent
-//! requests them here, and the server fetches them from the agent of the old node.
+//! The Inherit RPC, which migrates an ephemeral disk to an allocation's successor on another node. The successor's
+//! agent requests the files here, and the server fetches them from the agent of the old node.
 
-use crate::nodes::tunnels::TunnelStream;
-use crate::nodes::volumes::alloc_of;
-use crate::pb;
-use crate::raft::replica::ServerState;
+use crate::auth::node_scope::alloc_of;
+use crate::nodes::tunnels::{TunnelStream, Tunnels};
+use crate::raft::Replica;
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use catalog::Catalog;
@@ -12,6 +11,7 @@ use futures::StreamExt;
 use model::{Allocation, ClientStatus, DesiredStatus, NodeId, NodeStatus};
 use std::sync::Arc;
 use tonic::Status;
+use wire::pb;
 
 const ERROR_BYTES_MAX: usize = 64 << 10;
 
@@ -19,15 +19,16 @@ const ERROR_BYTES_MAX: usize = 64 << 10;
 /// be available, `failed_precondition` that they are still being written. After any other error the
 /// agent may retry.
 pub(crate) async fn stream_previous_disk(
-    member: &ServerState,
+    replica: &Replica,
+    tunnels: &Tunnels,
     node_id: NodeId,
     query: pb::InheritRequest,
 ) -> Result<TunnelStream, Status> {
-    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let previous = previous_alloc(&member.snapshot(), node_id, &query.alloc_id)?;
+    replica.read_barrier().await?;
+    let previous = previous_alloc(&replica.snapshot(), node_id, &query.alloc_id)?;
     let request = Request::get(format!("/v1/client/allocation/{}/snapshot", previous.id)).header(header::HOST, "agent");
     let request = request.body(Body::empty()).map_err(|error| Status::internal(error.to_string()))?;
-    let tunnel = member.open_tunnel(previous.node_id).await.map_err(|error| Status::unavailable(error.to_string()))?;
+    let tunnel = tunnels.open_tunnel(previous.node_id).await.map_err(|error| Status::unavailable(error.to_string()))?;
     let response = http_util::forward(tunnel, request).await.map_err(|error| Status::unavailable(error.text()))?;
     let status = response.status();
     if !status.is_success() {
@@ -36,7 +37,7 @@ pub(crate) async fn stream_previous_disk(
         let to_status = if status == StatusCode::NOT_FOUND { Status::not_found } else { Status::unavailable };
         return Err(to_status(text));
     }
-    // If the transfer breaks off, the reader must get an error instead of a truncated archive.
+    // If the transfer is interrupted, the reader must get an error instead of a truncated archive.
     let chunks = response.into_body().into_data_stream().map(|chunk| match chunk {
         Ok(data) => Ok(pb::TunnelPart { data: data.into(), id: None, node_id: None }),
         Err(error) => Err(Status::aborted(error.to_string())),
@@ -50,18 +51,18 @@ fn previous_alloc(catalog: &Catalog, node_id: NodeId, id: &[u8]) -> Result<Arc<A
     let alloc = alloc_of(catalog, node_id, id)?;
     let migrates = alloc.task_group().is_some_and(|group| group.disk_migrate);
     let previous = alloc.previous.filter(|_| migrates).and_then(|id| catalog.alloc(id));
-    let previous = previous.ok_or_else(|| Status::not_found("the servers know no allocation before it any more"))?;
+    let previous = previous.ok_or_else(|| Status::not_found("previous allocation not found"))?;
     let (name, status) = (&previous.node_name, catalog.node(previous.node_id).map(|node| node.status));
     if previous.client == ClientStatus::Lost || status.is_none_or(|status| status == NodeStatus::Down) {
-        return Err(Status::not_found(format!("node {name} is lost, and what was on it")));
+        return Err(Status::not_found(format!("node {name} is lost, along with the allocation's files")));
     }
     if previous.is_live() {
-        let text = format!("allocation {} still runs on node {name}", previous.id);
+        let text = format!("allocation {} is still running on node {name}", previous.id);
         return Err(match previous.desired {
             // The old allocation keeps running beside the new one, at least for now.
             DesiredStatus::Run => Status::not_found(text),
             DesiredStatus::Stop if status.is_some_and(NodeStatus::is_reachable) => Status::failed_precondition(text),
-            DesiredStatus::Stop => Status::unavailable(format!("node {name} is away")),
+            DesiredStatus::Stop => Status::unavailable(format!("node {name} is unreachable")),
         });
     }
     if previous.node_id == node_id {

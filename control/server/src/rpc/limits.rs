@@ -1,7 +1,8 @@
-//! How much callers may send, and how much of that may wait to be read. A single node must not take much of the leader's
-//! memory, on which all others depend.
+//! How much callers may send, and how much of that may wait to be read. A single node must not take much of the
+//! leader's memory, on which all others depend.
 
-use crate::rpc::connections::{KeyedLimit, Peer};
+use super::connections::Peer;
+use crate::util::KeyedLimit;
 use futures::future::{Either, Ready, ready};
 use http_body_util::BodyExt;
 use model::NodeId;
@@ -12,16 +13,14 @@ use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 
 /// Maximum size of a message from anybody but servers, except in an agent's session. A join request consists of a token
-/// and a CSR; the parts of a tunnel have 32 KiB.
-pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 10;
-/// Maximum size of a message in an agent's session. Agents of this release send 2 MiB at most, which is what the services
-/// registered at a node may take; those of the previous one report on all allocations at once.
+/// and a CSR; the chunks of a tunnel have 32 KiB.
+pub const MESSAGE_BYTES_MAX: usize = 64 << 10;
+/// Maximum size of a message in an agent's session. Agents send 2 MiB at most, which is what the services registered at
+/// a node may take; the rest is headroom.
 pub(crate) const SESSION_MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// Maximum number of sessions that a node begins at the same time: one, and those that it has given up meanwhile.
-pub(crate) const HANDSHAKES_PER_NODE_MAX: usize = 4;
-/// Maximum number of calls that a node has not finished sending: 4,096 requests of its clients, 128 tunnels, and its own.
-/// What one of them may send before it is read, a message that never ends, and a tunnel's buffer take up to 288 KiB. With
-/// the messages of its sessions, a node that means harm so costs 1.4 GiB.
+/// Maximum number of calls that a node has not finished sending: 4,096 requests of its clients, 128 tunnels, and its
+/// own. What one of them may send before it is read, a message that never ends, and a tunnel's buffer take up to 288
+/// KiB. With the messages of its sessions, a hostile node can so use 1.4 GiB.
 pub(crate) const SENDING_PER_NODE_MAX: usize = 4480;
 
 /// Limits of one connection.
@@ -30,18 +29,19 @@ pub(crate) struct FlowControl {
     pub calls_max: u32,
     /// How many bytes a call may send before they are read.
     pub call_window: u32,
-    /// The same for all calls together. It has room for the windows of all calls that share a connection, so that one
-    /// that nobody reads does not block the others.
+    /// The same for all calls together. It covers the windows of all calls that share a connection, so that one that
+    /// nobody reads does not block the others.
     pub connection_window: u32,
 }
 
 impl FlowControl {
-    /// Servers send each other the log and snapshots. A follower acknowledges the log on the connection on which it forwards
-    /// its clients' commands, and these wait for that. So a connection has room for more calls than may wait for the log.
+    /// Servers send each other the log and snapshots. A follower acknowledges the log on the connection on which it
+    /// forwards its clients' commands, and these wait for that. So a connection allows more calls than may wait for the
+    /// log.
     pub const SERVERS: Self = Self::new(8192, pki::STREAM_WINDOW_BYTES);
     /// Agents and other regions. Over a distance of a millisecond, a tunnel so carries 100 MB/s.
     pub const AGENTS_AND_REGIONS: Self = Self::new(256, 128 << 10);
-    /// They may only join, which takes one call.
+    /// Anonymous callers may only join, which takes one call.
     pub const ANONYMOUS: Self = Self { calls_max: 4, call_window: 64 << 10, connection_window: 64 << 10 };
 
     const fn new(calls_max: u32, call_window: u32) -> Self {
@@ -78,7 +78,7 @@ where
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let node_id = request.extensions().get::<Peer>().and_then(Peer::node_id);
         let Some(permit) = node_id.and_then(|id| self.sending.try_acquire(id)) else {
-            let refusal = Status::resource_exhausted("this node makes too many calls at once");
+            let refusal = Status::resource_exhausted("too many concurrent calls from this node");
             return Either::Right(ready(Ok(refusal.into_http())));
         };
         // The body is dropped when all of it was read, or nobody will read the rest.
@@ -88,9 +88,10 @@ where
                 frame
             }))
         });
-        Either::Left(match request.uri().path().ends_with("/Session") {
-            true => self.sessions.call(request),
-            false => self.others.call(request),
+        Either::Left(if request.uri().path().ends_with("/Session") {
+            self.sessions.call(request)
+        } else {
+            self.others.call(request)
         })
     }
 }
@@ -104,7 +105,7 @@ mod tests {
     use std::convert::Infallible;
     use std::time::SystemTime;
 
-    /// Answers at once, and keeps the request.
+    /// Responds at once, and keeps the request.
     #[derive(Clone)]
     struct Slow;
 

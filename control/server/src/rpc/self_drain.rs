@@ -1,12 +1,14 @@
-//! Drains that a node starts itself before its machine goes away. A node can only hasten a drain of an operator, and
+//! Drains that a node starts itself before its machine goes away. A node can only shorten an operator's drain, and
 //! becomes eligible again only if its own drain made it ineligible.
 
-use crate::raft::replica::ServerState;
-use crate::{clock, pb, state::evals};
+use crate::clock;
+use crate::raft::Replica;
+use crate::state::evals;
 use model::{Command, Drain, Eligibility, EvalTrigger, Node, NodeId, Timestamp};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tonic::Status;
+use wire::pb;
 
 /// The key in a drain's metadata under which it has the agent's id for it.
 const ID: &str = "self_drain_id";
@@ -15,12 +17,12 @@ const MESSAGE_CHARS_MAX: usize = 200;
 const DEADLINE_SLACK: Duration = Duration::from_secs(2);
 
 pub(crate) async fn drain(
-    member: &ServerState,
+    replica: &Replica,
     node_id: NodeId,
     request: pb::SelfDrainRequest,
 ) -> Result<pb::SelfDrainReply, Status> {
-    member.read_barrier().await.map_err(unavailable)?;
-    let (catalog, now) = (member.snapshot(), clock::now());
+    replica.read_barrier().await?;
+    let (catalog, now) = (replica.snapshot(), clock::now());
     let Some(node) = catalog.node(node_id) else { return Ok(pb::SelfDrainReply { remaining_allocs: 0 }) };
     let deadline = request.deadline_ms.map_or(Timestamp::NEVER, |ms| now.plus(Duration::from_millis(ms)));
     let wanted = Drain { started_at: now, deadline, ignore_system: request.ignore_system_jobs };
@@ -28,28 +30,28 @@ pub(crate) async fn drain(
         catalog.allocs_of_node(node_id).filter(|alloc| alloc.is_live() && wanted.moves(alloc)).count() as u64
     };
     if let Some(drain) = next_drain(node, wanted, remaining(&catalog)) {
-        tracing::info!(node = node.name, "a node drains itself");
+        tracing::info!(node = node.name, "node started a self-drain");
         let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);
         let (drain, eligibility, meta) = (Some(drain), Eligibility::Ineligible, meta(node, &request));
-        member
+        replica
             .propose(Command::SetNodeDrain { node_id, drain, eligibility, meta, evals })
             .await
             .map_err(unavailable)?;
     }
     // Counted again, because the node got allocations until it was ineligible.
-    Ok(pb::SelfDrainReply { remaining_allocs: remaining(&member.snapshot()) })
+    Ok(pb::SelfDrainReply { remaining_allocs: remaining(&replica.snapshot()) })
 }
 
-pub(crate) async fn end(member: &ServerState, node_id: NodeId, id: u64) -> Result<(), Status> {
-    member.read_barrier().await.map_err(unavailable)?;
-    let catalog = member.snapshot();
+pub(crate) async fn end(replica: &Replica, node_id: NodeId, id: u64) -> Result<(), Status> {
+    replica.read_barrier().await?;
+    let catalog = replica.snapshot();
     if !catalog.node(node_id).is_some_and(|node| node.eligibility == Eligibility::Ineligible && is_own(node, id)) {
         return Ok(());
     }
     let evals = evals::for_node(&catalog, node_id, EvalTrigger::NodeDrain);
     let (eligibility, meta) = (Eligibility::Eligible, BTreeMap::new());
     let command = Command::SetNodeDrain { node_id, drain: None, eligibility, meta, evals };
-    member.propose(command).await.map(drop).map_err(unavailable)
+    replica.propose(command).await.map(drop).map_err(unavailable)
 }
 
 /// The drain to set, if the node's state does not satisfy the request yet.

@@ -1,83 +1,84 @@
-//! Lookups by agents: keys, variables and details of services for the templates of their tasks, what anonymous callers
-//! may read, and whether their node is being drained.
+//! The Watch RPC: blocking queries of agents for the keys, variables and services that their tasks' templates read, for
+//! the anonymous policy and intentions, and for whether their node is drained.
 
+use super::http::HttpApi;
+use crate::auth::acl::Callers;
+use crate::auth::node_scope::{job_of, live_alloc, may_read};
 use crate::auth::revocation::{REVOKED, is_revoked};
-use crate::http::instance_details;
-use crate::pb::watch_request::What;
-use crate::raft::replica::{ServerState, api_index};
+use crate::auth::{connect, variables};
+use crate::raft::{Replica, api_index};
 use crate::state::watch::Topic;
-use crate::{
-    auth::{connect, variables},
-    pb,
-};
 use catalog::Catalog;
 use model::acl::AclPolicy;
-use model::{AllocId, Allocation, Index, Job, KvEntry, Namespace, NodeId, Table, Variable};
+use model::{AllocId, Allocation, Index, KvEntry, Namespace, NodeId, Table, Variable};
+use pki::SealKey;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
+use wire::pb;
+use wire::pb::watch_request::What;
 
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// Maximum size of an answer. A prefix with more data has to be split over several templates.
+/// Maximum size of a response. A prefix with more data has to be split over several templates.
 const BYTES_MAX: usize = 2 << 20;
 /// The prefix that agents read for themselves, and not for a task: operators' changes of HTTP
 /// routes. The prefixes of templates end in `/`.
 const ROUTE_OVERRIDES: &str = "fabio/config";
 
-/// Answers when the requested data differ from what the agent has seen, at the latest after the wait time.
-pub(crate) async fn watch(
-    member: &ServerState,
+/// The handles from which watches are answered.
+pub(super) struct WatchContext {
+    pub replica: Arc<Replica>,
+    pub callers: Arc<Callers>,
+    pub seal: SealKey,
+    pub http: Arc<dyn HttpApi>,
+}
+
+/// Responds when the requested data differ from what the agent has seen, at the latest after the wait time.
+pub(super) async fn watch(
+    context: &WatchContext,
     node_id: NodeId,
     request: pb::WatchRequest,
 ) -> Result<pb::WatchReply, Status> {
     let what = request.what.ok_or_else(|| Status::invalid_argument("what: missing"))?;
-    member.read_barrier().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let subscription = member.watches.subscribe(vec![topic_of(node_id, &what)]);
+    context.replica.read_barrier().await?;
+    let subscription = context.replica.watches().subscribe(vec![topic_of(node_id, &what)]);
     let deadline = Instant::now() + Duration::from_millis(request.wait_ms).min(WAIT_MAX);
     loop {
-        let catalog = member.snapshot();
+        let catalog = context.replica.snapshot();
         check(&catalog, node_id, &what)?;
         let readers = readers(&catalog, node_id, &what, &request.alloc_id)?;
         let index = api_index(index_of(&catalog, node_id, &what));
         // After a restore, the state may be older than what the caller has seen, so compare for equality.
         if request.index == 0 || index != request.index || Instant::now() >= deadline {
-            return reply(member, &catalog, node_id, &what, index, &readers);
+            return reply(context, &catalog, node_id, &what, index, &readers);
         }
         drop(catalog);
         let _ = timeout_at(deadline, subscription.changed()).await;
     }
 }
 
-/// Checks that the agent may read this. A task may read the variables for all jobs, for its own
-/// job, and below that. The node may have been barred while the request waited.
+/// Checks that the agent may read this. A task may read the variables for all jobs, for its own job, and below that.
+/// The node may have been revoked while the request waited.
 fn check(catalog: &Catalog, node_id: NodeId, what: &What) -> Result<(), Status> {
     if is_revoked(catalog, node_id) {
         return Err(Status::permission_denied(REVOKED));
     }
     let (What::Variable(query) | What::Variables(query)) = what else { return Ok(()) };
     let job = job_of(&live_alloc(catalog, node_id, &query.alloc_id)?.job);
-    match matches!(what, What::Variables(_)) || may_read(&query.path, job) {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
-            "job {job:?} may not read {:?}; a task reads nomad/jobs, nomad/jobs/{job} and what is below that",
+    if matches!(what, What::Variables(_)) || may_read(&query.path, job) {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(format!(
+            "permission denied: job `{job}` may not read `{}`; a task may read nomad/jobs, nomad/jobs/{job} and \
+             the paths below that",
             query.path
-        ))),
+        )))
     }
 }
 
-/// The allocation, if it runs on this node and the node is not barred.
-pub(crate) fn live_alloc<'a>(catalog: &'a Catalog, node_id: NodeId, id: &[u8]) -> Result<&'a Allocation, Status> {
-    if is_revoked(catalog, node_id) {
-        return Err(Status::permission_denied(REVOKED));
-    }
-    let id = uuid::Uuid::from_slice(id).map_err(|_| Status::invalid_argument("alloc_id: is no UUID"))?;
-    let alloc = catalog.alloc(AllocId(id)).filter(|alloc| alloc.node_id == node_id && alloc.is_live());
-    alloc.map(Arc::as_ref).ok_or_else(|| Status::permission_denied(format!("no allocation {id} runs on this node")))
-}
-
-/// The namespaces on whose behalf keys are read; all of them have to allow each key. Agents below
-/// feature level 4 do not say which allocation asks, so it may be any on their node.
+/// The namespaces on whose behalf keys are read; all of them have to allow each key. A request that names no allocation
+/// may be for any on the node.
 fn readers(catalog: &Catalog, node_id: NodeId, what: &What, alloc_id: &[u8]) -> Result<Vec<Arc<Namespace>>, Status> {
     let of = |alloc: &Allocation| catalog.namespace(alloc.job_id().namespace());
     let readers = match what {
@@ -98,25 +99,14 @@ fn readers(catalog: &Catalog, node_id: NodeId, what: &What, alloc_id: &[u8]) -> 
 
 fn check_key(namespace: &Namespace, key: &str) -> Result<(), Status> {
     let name = &namespace.name;
-    match namespace.allows_key(key) {
-        true => Ok(()),
-        false => Err(Status::permission_denied(format!(
-            "jobs of namespace {name:?} may not read the key {key:?}; see `meshctl namespace status {name}`"
-        ))),
+    if namespace.allows_key(key) {
+        Ok(())
+    } else {
+        Err(Status::permission_denied(format!(
+            "permission denied: jobs of namespace `{name}` may not read the key `{key}`; see `meshctl namespace \
+             status {name}`"
+        )))
     }
-}
-
-/// The job name that determines which variables are the job's own, and that identities carry. Children of a
-/// periodic or parameterized job use their parent's.
-pub(crate) fn job_of(job: &Job) -> &str {
-    job.parent.as_ref().unwrap_or(&job.id).name()
-}
-
-/// Whether tasks of the job may read the variable.
-pub(crate) fn may_read(path: &str, job: &str) -> bool {
-    let Some(rest) = path.strip_prefix("nomad/jobs") else { return false };
-    let Some(rest) = rest.strip_prefix('/') else { return rest.is_empty() };
-    rest.strip_prefix(job).is_some_and(|below| below.is_empty() || below.starts_with('/'))
 }
 
 /// The variable in the allocation's own namespace.
@@ -137,13 +127,18 @@ fn list_variables(catalog: &Catalog, query: &pb::VariablePath) -> Option<Vec<pb:
 }
 
 /// The details of a service's instances.
-fn instances(catalog: &Catalog, node_id: NodeId, query: &pb::ServiceQuery) -> Result<Vec<pb::KeyValue>, Status> {
+fn instances(
+    http: &dyn HttpApi,
+    catalog: &Catalog,
+    node_id: NodeId,
+    query: &pb::ServiceQuery,
+) -> Result<Vec<pb::KeyValue>, Status> {
     let reader = live_alloc(catalog, node_id, &query.alloc_id)?.job_id().namespace();
     let entries = catalog.instances_of_service(&query.name).map(|instance| {
         let details = if query.checks {
-            instance_details::checks(catalog, instance, reader)
+            http.instance_checks(catalog, instance, reader)
         } else {
-            instance_details::registration(catalog, instance)
+            http.instance_registration(catalog, instance)
         };
         pair(&instance.id(), details.to_string().as_bytes())
     });
@@ -184,15 +179,15 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
     }
 }
 
-/// A number that each change of an intention changes, and no other change of the cluster's settings, of which thousands of
-/// nodes would hear. The newest intention does not tell when an older one was deleted.
+/// A number that each change of an intention changes, and no other change of the cluster's settings, which would wake
+/// thousands of nodes. The newest intention does not tell when an older one was deleted.
 fn index_of_intentions(catalog: &Catalog) -> Index {
     let newest = catalog.intentions().map(|intention| intention.modified_at_index.0).max().unwrap_or_default();
     Index(newest | ((catalog.intentions().count() as u64) << 44))
 }
 
 fn reply(
-    member: &ServerState,
+    context: &WatchContext,
     catalog: &Catalog,
     node_id: NodeId,
     what: &What,
@@ -209,30 +204,30 @@ fn reply(
         }
         What::Variable(asked) => {
             let found = variable_of(catalog, asked);
-            found.map(|variable| items(member, variable)).transpose()?
+            found.map(|variable| items(context, variable)).transpose()?
         }
         What::Variables(asked) => list_variables(catalog, asked),
-        What::Service(query) => Some(instances(catalog, node_id, query)?),
+        What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
         What::Anonymous(_) => {
-            let policy = catalog.acl_policy(AclPolicy::ANONYMOUS).filter(|_| member.callers.is_acl_enabled());
+            let policy = catalog.acl_policy(AclPolicy::ANONYMOUS).filter(|_| context.callers.is_acl_enabled());
             policy.map(|policy| vec![pair("rules", policy.rules.as_bytes())])
         }
         What::Drained(_) => catalog.node(node_id).filter(|node| node.is_drained()).map(|_| Vec::new()),
         What::Intentions(_) => {
             let verdict = |allow| if allow { &b"allow"[..] } else { b"deny" };
-            let rules = connect::rules(member, catalog);
+            let rules = connect::rules(&context.callers, catalog);
             Some(rules.iter().map(|(from, to, allow)| pair(&format!("{from} {to}"), verdict(allow))).collect())
         }
     };
     let bytes: usize = entries.iter().flatten().map(|entry| entry.key.len() + entry.value.len()).sum();
     if bytes > BYTES_MAX {
-        return Err(Status::out_of_range(format!("{bytes} bytes are asked for, the limit is {BYTES_MAX}")));
+        return Err(Status::out_of_range(format!("the response of {bytes} bytes exceeds the limit of {BYTES_MAX}")));
     }
     Ok(pb::WatchReply { index, found: entries.is_some(), entries: entries.unwrap_or_default() })
 }
 
-fn items(member: &ServerState, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
-    let items = variables::open(&member.seal, variable).map_err(Status::internal)?;
+fn items(context: &WatchContext, variable: &Variable) -> Result<Vec<pb::KeyValue>, Status> {
+    let items = variables::open(&context.seal, variable).map_err(|error| Status::internal(error.to_string()))?;
     Ok(items.iter().map(|(key, value)| variable_entry(variable, key, value.as_bytes())).collect())
 }
 
@@ -266,8 +261,9 @@ fn variable_entry(variable: &Variable, key: &str, value: &[u8]) -> pb::KeyValue 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::fixtures::{alloc, node};
-    use model::{AllowDenyList, CatalogImage, Intention, JobId, TaskGroup};
+    use crate::state::fixtures::alloc;
+    use crate::state::fixtures::node;
+    use model::{AllowDenyList, CatalogImage, Intention, Job, JobId, TaskGroup};
 
     fn job_in(namespace: &str) -> Arc<Job> {
         let groups = vec![TaskGroup::named("main")];
@@ -293,7 +289,7 @@ mod tests {
             (key("blue/a"), &blue, true),
             (key("red/a"), &blue, false),
             (key("red/a"), &open, true),
-            // An older agent does not say which allocation asks.
+            // The request names no allocation.
             (key("blue/a"), &Vec::new(), true),
             (key("red/a"), &Vec::new(), false),
         ] {
@@ -324,21 +320,5 @@ mod tests {
         };
         assert_eq!(index(&[3, 5], 5), index(&[3, 5], 6));
         assert!(index(&[5], 7) != index(&[3, 5], 6) && index(&[3], 7) != index(&[3, 5], 6));
-    }
-
-    #[test]
-    fn a_task_reads_what_is_of_its_job() {
-        for path in ["nomad/jobs", "nomad/jobs/web", "nomad/jobs/web/main/task"] {
-            assert!(may_read(path, "web"), "{path}");
-        }
-        for path in ["nomad/jobs/webx", "nomad/jobs/we", "nomad/jobsx", "app/db", "", "nomad/jobs/other/web"] {
-            assert!(!may_read(path, "web"), "{path}");
-        }
-    }
-
-    #[test]
-    fn what_a_periodic_job_starts_has_its_variables() {
-        let child = Job { parent: Some(JobId::in_default("backup")), ..Job::named("backup/periodic-1700000000") };
-        assert_eq!([job_of(&child), job_of(&Job::named("web"))], ["backup", "web"]);
     }
 }

@@ -1,5 +1,5 @@
-//! When a connection may write: once the runtime has done everything else that is ready. So the answers to calls that end
-//! together leave together, in one system call, which takes longer than to encode them all.
+//! Write coalescing: a connection writes once the runtime has run everything else that is ready. So the responses to
+//! calls that end together leave in one system call, which takes longer than encoding them all.
 
 use futures::task::AtomicWaker;
 use std::pin::pin;
@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 
-/// How much a connection writes before others get their turn. When thousands of agents are sent a large change, each would
-/// otherwise wait longer for the answer to its ping than it has patience.
+/// How much a connection writes before it yields. When thousands of agents are sent a large change, the responses to
+/// their pings would otherwise time out.
 const BYTES_MAX: usize = 64 << 10;
 
-/// A connection's turn to write.
+/// Decides when one connection may write.
 #[derive(Default)]
 pub(crate) struct WriteCoalescer {
     phase: Phase,
@@ -27,7 +27,7 @@ enum Phase {
     Writing,
 }
 
-/// Rings when the turn has come.
+/// Set once the runtime has run the other ready tasks.
 #[derive(Default)]
 struct Signal {
     is_set: AtomicBool,
@@ -46,8 +46,8 @@ impl WriteCoalescer {
     pub fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.phase == Phase::Idle {
             (self.phase, self.written) = (Phase::Yielding, 0);
-            // The runtime remembers whom to wake when nothing else is ready, even if the future is gone. The connection's
-            // own waker would not do, as every answer wakes it.
+            // The runtime remembers whom to wake when nothing else is ready, even if the future is gone. The
+            // connection's own waker would not do, as every response wakes it.
             let signal = Waker::from(Arc::clone(&self.signal));
             let _ = pin!(tokio::task::yield_now()).poll(&mut Context::from_waker(&signal));
         }
@@ -80,15 +80,15 @@ impl WriteCoalescer {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parking_lot::Mutex;
     use std::future::poll_fn;
-    use std::sync::Mutex;
 
     #[tokio::test]
     async fn a_connection_writes_after_ready_tasks_and_yields_at_the_limit() {
         let done = Arc::new(Mutex::new(Vec::new()));
         let note = |what: &'static str| {
             let done = Arc::clone(&done);
-            move || done.lock().unwrap().push(what)
+            move || done.lock().push(what)
         };
         let [answered, wrote, answered_another, wrote_more] =
             ["answered", "written", "another answered", "more written"].map(note);
@@ -97,7 +97,10 @@ mod tests {
             poll_fn(|context| coalescer.poll(context)).await;
             wrote();
             coalescer.wrote(BYTES_MAX - 1);
-            assert!(poll_fn(|context| Poll::Ready(coalescer.poll(context))).await.is_ready(), "there is room left");
+            assert!(
+                poll_fn(|context| Poll::Ready(coalescer.poll(context))).await.is_ready(),
+                "the limit is not reached"
+            );
             coalescer.wrote(1);
             tokio::spawn(async move { answered_another() });
             poll_fn(|context| coalescer.poll(context)).await;
@@ -106,6 +109,6 @@ mod tests {
         let answering = tokio::spawn(async move { answered() });
         answering.await.unwrap();
         writing.await.unwrap();
-        assert_eq!(*done.lock().unwrap(), ["answered", "written", "another answered", "more written"]);
+        assert_eq!(*done.lock(), ["answered", "written", "another answered", "more written"]);
     }
 }

@@ -1,9 +1,8 @@
-//! Jobs created from templates: periodic jobs at their launch times, and parameterized jobs when
-//! they are dispatched.
+//! Child jobs: of periodic jobs at their launch times, and of parameterized jobs when they are dispatched.
 
 use super::cron::{CronSchedule, counts_from};
 use crate::clock;
-use crate::raft::replica::ServerState;
+use crate::raft::Replica;
 use crate::state::evals;
 use catalog::Catalog;
 use model::{Command, EvalTrigger, Job, JobId, Parameterized, PayloadRule, Timestamp, validation};
@@ -15,13 +14,13 @@ use std::time::Duration;
 const TICK: Duration = Duration::from_millis(500);
 
 /// Launches periodic jobs. Runs while this server leads.
-pub(crate) async fn launch_periodic(member: Arc<ServerState>) {
+pub(crate) async fn launch_periodic(replica: Arc<Replica>) {
     let mut schedules = Schedules::default();
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let catalog = member.snapshot();
+        let catalog = replica.snapshot();
         if schedules.known.is_empty() && catalog.periodic_jobs().next().is_none() {
             continue;
         }
@@ -30,8 +29,8 @@ pub(crate) async fn launch_periodic(member: Arc<ServerState>) {
         let launches;
         (launches, schedules) = searched.await.unwrap_or_default();
         for command in launches {
-            if let Err(error) = member.propose(command).await {
-                tracing::warn!(%error, "a periodic job was not launched");
+            if let Err(error) = replica.propose(command).await {
+                tracing::warn!(%error, "failed to launch a periodic job");
             }
         }
     }
@@ -95,7 +94,7 @@ fn periodic_launch(job: &Job, launch: Timestamp, overlaps: bool) -> Command {
 }
 
 /// A launch right now, regardless of the schedule.
-pub(crate) fn forced_launch(job: &Job) -> Command {
+pub fn forced_launch(job: &Job) -> Command {
     periodic_launch(job, clock::now(), false)
 }
 
@@ -117,20 +116,45 @@ fn child(job: &Job, id: String) -> Job {
 }
 
 /// The arguments of a dispatch.
-pub(crate) struct Dispatch {
+pub struct Dispatch {
     pub payload: Vec<u8>,
     pub meta: BTreeMap<String, String>,
     pub id_prefix: String,
     pub token: String,
 }
 
+/// Why a dispatch is rejected. The messages are Nomad's.
+#[derive(Debug, thiserror::Error)]
+pub enum DispatchError {
+    #[error("Specified job \"{0}\" is not a parameterized job")]
+    NotParameterized(String),
+    #[error("Specified job \"{0}\" is stopped")]
+    Stopped(String),
+    #[error("Payload is not provided but required by parameterized job")]
+    PayloadRequired,
+    #[error("Payload provided but forbidden by parameterized job")]
+    PayloadForbidden,
+    #[error("Payload exceeds maximum size; {bytes} > {limit}")]
+    PayloadTooLarge { bytes: usize, limit: usize },
+    #[error("id prefix: {0}")]
+    IdPrefix(model::ValidationError),
+    #[error("Dispatch did not provide required meta keys: [{}]", quoted(.0))]
+    MissingMeta(Vec<String>),
+    #[error("Dispatch request included unpermitted metadata keys: [{}]", quoted(.0))]
+    UnknownMeta(Vec<String>),
+}
+
+fn quoted(keys: &[String]) -> String {
+    keys.iter().map(|key| format!("\"{}\"", key.escape_debug())).collect::<Vec<_>>().join(", ")
+}
+
 /// The job that a dispatch creates, or why it is refused.
-pub(crate) fn dispatched(job: &Job, dispatch: Dispatch) -> Result<Job, String> {
+pub fn dispatched(job: &Job, dispatch: Dispatch) -> Result<Job, DispatchError> {
     let Some(rule) = &job.parameterized else {
-        return Err(format!("Specified job {:?} is not a parameterized job", job.id.name()));
+        return Err(DispatchError::NotParameterized(job.id.name().to_owned()));
     };
     if job.stopped {
-        return Err(format!("Specified job {:?} is stopped", job.id.name()));
+        return Err(DispatchError::Stopped(job.id.name().to_owned()));
     }
     check(rule, &dispatch)?;
     let suffix = format!("{:08x}", clock::random_bits() as u32);
@@ -145,34 +169,31 @@ pub(crate) fn dispatched(job: &Job, dispatch: Dispatch) -> Result<Job, String> {
     Ok(Job { parameterized: None, meta, payload, dispatch_token, ..child(job, id) })
 }
 
-fn check(rule: &Parameterized, dispatch: &Dispatch) -> Result<(), String> {
+fn check(rule: &Parameterized, dispatch: &Dispatch) -> Result<(), DispatchError> {
     match rule.payload {
         PayloadRule::Required if dispatch.payload.is_empty() => {
-            return Err("Payload is not provided but required by parameterized job".to_owned());
+            return Err(DispatchError::PayloadRequired);
         }
         PayloadRule::Forbidden if !dispatch.payload.is_empty() => {
-            return Err("Payload provided but forbidden by parameterized job".to_owned());
+            return Err(DispatchError::PayloadForbidden);
         }
         _ => {}
     }
     if dispatch.payload.len() > validation::PAYLOAD_BYTES_MAX {
         let (bytes, limit) = (dispatch.payload.len(), validation::PAYLOAD_BYTES_MAX);
-        return Err(format!("Payload exceeds maximum size; {bytes} > {limit}"));
+        return Err(DispatchError::PayloadTooLarge { bytes, limit });
     }
     if !dispatch.id_prefix.is_empty() {
-        validation::name(&dispatch.id_prefix).map_err(|reason| format!("id prefix: {reason}"))?;
+        validation::name(&dispatch.id_prefix).map_err(DispatchError::IdPrefix)?;
     }
-    let missing: Vec<&str> =
-        rule.meta_required.iter().filter(|key| !dispatch.meta.contains_key(*key)).map(String::as_str).collect();
+    let missing: Vec<String> =
+        rule.meta_required.iter().filter(|key| !dispatch.meta.contains_key(*key)).cloned().collect();
     if !missing.is_empty() {
-        return Err(format!("Dispatch did not provide required meta keys: {missing:?}"));
+        return Err(DispatchError::MissingMeta(missing));
     }
     let allowed = |key: &&String| rule.meta_required.contains(*key) || rule.meta_optional.contains(*key);
-    let unknown: Vec<&str> = dispatch.meta.keys().filter(|key| !allowed(key)).map(String::as_str).collect();
-    match unknown.is_empty() {
-        true => Ok(()),
-        false => Err(format!("Dispatch request included unpermitted metadata keys: {unknown:?}")),
-    }
+    let unknown: Vec<String> = dispatch.meta.keys().filter(|key| !allowed(key)).cloned().collect();
+    if unknown.is_empty() { Ok(()) } else { Err(DispatchError::UnknownMeta(unknown)) }
 }
 
 #[cfg(test)]
@@ -192,7 +213,7 @@ mod tests {
         Job { parameterized: Some(rule), meta, ..Job::named("etl") }
     }
 
-    fn dispatch(payload: &str, meta: &[(&str, &str)]) -> Result<Job, String> {
+    fn dispatch(payload: &str, meta: &[(&str, &str)]) -> Result<Job, DispatchError> {
         let meta = meta.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();
         let (id_prefix, token) = (String::new(), "t".to_owned());
         dispatched(&parameterized(), Dispatch { payload: payload.into(), meta, id_prefix, token })
@@ -207,14 +228,14 @@ mod tests {
         assert_eq!((child.meta["day"].as_str(), child.meta["who"].as_str()), ("monday", "nobody"));
         assert_eq!(child.meta["why"], "", "optional and not given");
         assert_eq!((child.payload.as_slice(), child.dispatch_token.as_str()), (&b"data"[..], "t"));
-        let refused = |payload, meta| dispatch(payload, meta).unwrap_err();
+        let refused = |payload, meta| dispatch(payload, meta).unwrap_err().to_string();
         assert!(refused("", &[("day", "x")]).contains("required"));
         assert!(refused("x", &[]).contains("day"));
         assert!(refused("x", &[("day", "x"), ("color", "red")]).contains("color"));
         assert!(refused(&"x".repeat(17_000), &[("day", "x")]).contains("16384"));
         let plain =
             Dispatch { payload: Vec::new(), meta: BTreeMap::new(), id_prefix: String::new(), token: String::new() };
-        assert!(dispatched(&Job::named("web"), plain).unwrap_err().contains("not a parameterized job"));
+        assert!(dispatched(&Job::named("web"), plain).unwrap_err().to_string().contains("not a parameterized job"));
     }
 
     #[test]

@@ -23,50 +23,60 @@ const YEAR_MAX: u16 = 2099;
 /// croner's flag for a value that a field matches.
 const MATCHES: u8 = 1;
 
-pub(crate) struct CronSchedule {
+/// Why a job's `periodic` block is invalid.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ScheduleError {
+    #[error("periodic.crons: at least one cron expression is required")]
+    Empty,
+    #[error("periodic.crons: {0} expressions exceed the limit of {CRONS_MAX}; combine them with lists and ranges")]
+    TooMany(usize),
+    #[error("periodic.crons: an expression exceeds the limit of {CRON_BYTES_MAX} bytes; use ranges")]
+    TooLong,
+    #[error("periodic.crons: \"{cron}\" is not a valid cron expression ({reason}); expected e.g. \"*/15 * * * *\"")]
+    Cron { cron: String, reason: String },
+    #[error("periodic.time_zone: \"{0}\" is not a known time zone; expected e.g. \"Europe/Berlin\" or \"UTC\"")]
+    TimeZone(String),
+}
+
+pub struct CronSchedule {
     crons: Vec<Cron>,
     zone: TimeZone,
 }
 
 impl CronSchedule {
     /// Checks the schedule of a job that is submitted.
-    pub(crate) fn validate(periodic: &Periodic) -> Result<(), String> {
+    pub fn validate(periodic: &Periodic) -> Result<(), ScheduleError> {
         let count = periodic.crons.len();
         if count > CRONS_MAX {
-            return Err(format!(
-                "periodic.crons: {count} expressions exceed the limit of {CRONS_MAX}; combine them with lists and ranges"
-            ));
+            return Err(ScheduleError::TooMany(count));
         }
         if periodic.crons.iter().any(|cron| cron.len() > CRON_BYTES_MAX) {
-            return Err(format!(
-                "periodic.crons: an expression exceeds the limit of {CRON_BYTES_MAX} bytes; use ranges"
-            ));
+            return Err(ScheduleError::TooLong);
         }
         Self::parse(periodic).map(drop)
     }
 
-    /// Parses the schedule. Errors are sentences that name the field.
-    pub(crate) fn parse(periodic: &Periodic) -> Result<Self, String> {
-        let zone = TimeZone::get(&periodic.time_zone).map_err(|_| {
-            let name = &periodic.time_zone;
-            format!("periodic.time_zone: {name:?} is no time zone; write one like \"Europe/Berlin\" or \"UTC\"")
-        })?;
+    /// Parses the schedule.
+    pub fn parse(periodic: &Periodic) -> Result<Self, ScheduleError> {
+        let zone =
+            TimeZone::get(&periodic.time_zone).map_err(|_| ScheduleError::TimeZone(periodic.time_zone.clone()))?;
         if periodic.crons.is_empty() {
-            return Err("periodic.crons: at least one cron expression is needed".to_owned());
+            return Err(ScheduleError::Empty);
         }
         let distinct: BTreeSet<&str> = periodic.crons.iter().map(String::as_str).collect();
-        let crons: Result<Vec<Cron>, String> = distinct.into_iter().map(parse_cron).collect();
+        let crons: Result<Vec<Cron>, ScheduleError> = distinct.into_iter().map(parse_cron).collect();
         Ok(Self { crons: crons?, zone })
     }
 
     /// The first launch time after `after`; `None` if there is none.
-    pub(crate) fn next(&self, after: Timestamp) -> Option<Timestamp> {
+    pub fn next(&self, after: Timestamp) -> Option<Timestamp> {
         self.crons.iter().filter_map(|cron| self.next_of(cron, after)).min()
     }
 
     /// The newest launch time after `after` and up to `now`.
     pub(crate) fn due(&self, after: Timestamp, now: Timestamp) -> Option<Timestamp> {
-        // Each expression is followed on its own, so that a rare one is not searched again for each time of a frequent one.
+        // Each expression is followed on its own, so that a rare one is not searched again for each time of a frequent
+        // one.
         let newest = |cron| {
             let next = |time: &Timestamp| self.next_of(cron, *time).filter(|next| *next <= now && next > time);
             std::iter::successors(next(&after), next).take(MISSED_MAX.div_ceil(self.crons.len())).last()
@@ -85,7 +95,7 @@ impl CronSchedule {
 }
 
 /// The first launch time of a job that is registered now.
-pub(crate) fn next_launch(job: &Job, now: Timestamp) -> Option<Timestamp> {
+pub fn next_launch(job: &Job, now: Timestamp) -> Option<Timestamp> {
     let periodic = job.periodic.as_ref().filter(|periodic| periodic.enabled && !job.stopped)?;
     CronSchedule::parse(periodic).ok()?.next(now)
 }
@@ -96,7 +106,7 @@ pub(crate) fn counts_from(job: &Job, launched_for: Timestamp, now: Timestamp) ->
     launched_for.unless_future(now).max(job.submitted_at)
 }
 
-fn parse_cron(text: &str) -> Result<Cron, String> {
+fn parse_cron(text: &str) -> Result<Cron, ScheduleError> {
     let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Optional).build();
     let fields = text.split_whitespace().count();
     let parsed = match (fields, text.starts_with('@')) {
@@ -104,11 +114,11 @@ fn parse_cron(text: &str) -> Result<Cron, String> {
         (6, false) => parser.parse(&format!("0 {text}")),
         _ => parser.parse(text),
     };
-    let mut cron = parsed.map_err(|error| {
-        format!("periodic.crons: {text:?} is no cron expression ({error}); write for example \"*/15 * * * *\"")
-    })?;
+    let invalid =
+        |error: croner::errors::CronError| ScheduleError::Cron { cron: text.to_owned(), reason: error.to_string() };
+    let mut cron = parsed.map_err(invalid)?;
     for year in YEAR_MAX + 1..=croner::YEAR_UPPER_LIMIT as u16 {
-        cron.pattern.years.unset_bit(year, MATCHES).map_err(|error| format!("periodic.crons: {text:?}: {error}"))?;
+        cron.pattern.years.unset_bit(year, MATCHES).map_err(invalid)?;
     }
     Ok(cron)
 }
@@ -121,7 +131,7 @@ fn to_timestamp(time: &Zoned) -> Timestamp {
 mod tests {
     use super::*;
 
-    fn schedule(crons: &[&str], zone: &str) -> Result<CronSchedule, String> {
+    fn schedule(crons: &[&str], zone: &str) -> Result<CronSchedule, ScheduleError> {
         CronSchedule::parse(&Periodic {
             enabled: true,
             crons: crons.iter().map(|cron| (*cron).to_owned()).collect(),
@@ -201,7 +211,7 @@ mod tests {
 
     #[test]
     fn parse_errors_name_the_field() {
-        let fault = |crons: &[&str], zone: &str| schedule(crons, zone).err().unwrap();
+        let fault = |crons: &[&str], zone: &str| schedule(crons, zone).err().unwrap().to_string();
         assert!(fault(&["* * *"], "UTC").starts_with("periodic.crons: \"* * *\""));
         assert!(fault(&["61 * * * *"], "UTC").contains("periodic.crons"));
         assert!(fault(&[], "UTC").contains("at least one"));
@@ -223,11 +233,11 @@ mod tests {
         crons.push("0 * * * *".to_owned());
         assert_eq!(CronSchedule::validate(&periodic(crons[..CRONS_MAX].to_vec())), Ok(()));
         let stored = periodic(crons);
-        assert!(CronSchedule::validate(&stored).unwrap_err().contains("limit of 100"));
+        assert!(CronSchedule::validate(&stored).unwrap_err().to_string().contains("limit of 100"));
         let due =
             CronSchedule::parse(&stored).unwrap().due(at("2026-11-01T10:00:00Z[UTC]"), at("2026-11-23T14:20:00Z[UTC]"));
         assert_eq!(due, Some(at("2026-11-23T14:00:00Z[UTC]")));
         let long = periodic(vec![format!("{}0 * * * *", "0,".repeat(CRON_BYTES_MAX))]);
-        assert!(CronSchedule::validate(&long).unwrap_err().contains("limit of 1024 bytes"));
+        assert!(CronSchedule::validate(&long).unwrap_err().to_string().contains("limit of 1024 bytes"));
     }
 }

@@ -1,4 +1,4 @@
-//! Plans a job while its registration is being proposed. Registration and first plan share one log
+//! Eager planning: plans a job while its registration is being proposed. Registration and first plan share one log
 //! entry, so submitting a job takes one commit instead of two.
 //!
 //! The plan is based on the state that the registration will produce, and the catalog checks it like any
@@ -7,7 +7,7 @@
 use super::plan_chunks;
 use super::planner::Planner;
 use crate::clock;
-use crate::raft::replica::COMMAND_BYTES_MAX;
+use crate::raft::{COMMAND_BYTES_MAX, PlannedRegistration, RegistrationPlanner};
 use model::{Allocation, Command, Envelope, Job, Plan};
 use std::sync::Arc;
 use tokio::runtime::Handle;
@@ -15,16 +15,16 @@ use wire::outcome::Outcome;
 
 /// A registration with its plan, and the resources reserved until it has taken effect. Dropping it releases them,
 /// because the caller may be gone before the plan is made.
-pub(crate) struct EagerPlan {
-    pub envelope: Vec<u8>,
+struct EagerPlan {
+    envelope: Vec<u8>,
     reserved: Vec<Arc<Allocation>>,
-    planning: Arc<Planner>,
+    planner: Arc<Planner>,
 }
 
 impl EagerPlan {
     /// Releases what the plan reserved but did not get. If the outcome is unknown everything is
     /// released, and the state will show whether the plan took effect.
-    pub(crate) fn finish(mut self, outcome: Option<Outcome>) {
+    fn finish(mut self, outcome: Option<Outcome>) {
         if let Some(Ok(applied)) = outcome {
             self.reserved.retain(|alloc| applied.dropped.contains(&alloc.id));
         }
@@ -33,41 +33,50 @@ impl EagerPlan {
 
 impl Drop for EagerPlan {
     fn drop(&mut self) {
-        let (planning, reserved) = (Arc::clone(&self.planning), std::mem::take(&mut self.reserved));
+        let (planner, reserved) = (Arc::clone(&self.planner), std::mem::take(&mut self.reserved));
         // Without a runtime the server has stopped.
         if let Ok(runtime) = Handle::try_current()
             && !reserved.is_empty()
         {
-            runtime.spawn(async move { planning.release(reserved).await });
+            runtime.spawn(async move { planner.release(reserved).await });
         }
+    }
+}
+
+#[tonic::async_trait]
+impl RegistrationPlanner for Planner {
+    async fn plan_registration(self: Arc<Self>, registration: &Envelope) -> Option<PlannedRegistration> {
+        let mut plan = self.plan_eagerly(registration).await?;
+        let envelope = std::mem::take(&mut plan.envelope);
+        Some(PlannedRegistration { envelope, on_outcome: Box::new(move |outcome| plan.finish(outcome)) })
     }
 }
 
 impl Planner {
     /// Plans the job that the command registers. Returns `None` if the command should be proposed
     /// without a plan.
-    pub(crate) async fn plan_eagerly(self: &Arc<Self>, envelope: &Envelope) -> Option<EagerPlan> {
+    async fn plan_eagerly(self: &Arc<Self>, envelope: &Envelope) -> Option<EagerPlan> {
         let Command::RegisterJob { job, .. } = &envelope.command else { return None };
         if !self.may_plan_eagerly(job) || count(job) > plan_chunks::CHANGES_MAX as u64 {
             return None;
         }
-        let (planning, thread, envelope) = (Arc::clone(self), self.thread().await, envelope.clone());
+        let (planner, thread, envelope) = (Arc::clone(self), self.thread().await, envelope.clone());
         let planned = tokio::task::spawn_blocking(move || {
             let _thread = thread;
-            planning.plan_with(envelope)
+            planner.plan_with(envelope)
         });
         planned.await.ok().flatten()
     }
 
     fn plan_with(self: &Arc<Self>, registration: Envelope) -> Option<EagerPlan> {
-        let (time, seed) = (self.member.time(), clock::random_seed());
+        let (time, seed) = (self.scheduler.clock.read(), clock::random_seed());
         let plan = {
             let view = self.view();
             let mut next = view.catalog.clone();
             next.apply(next.index().next(), &registration).ok()?;
             let Command::RegisterJob { eval, .. } = &registration.command else { return None };
             // A template itself has no allocations, so there is no evaluation.
-            let eval = next.eval(eval.id).filter(|_| next.feature_level() >= model::features::PLACED_REGISTRATIONS)?;
+            let eval = next.eval(eval.id)?;
             view.plan_in(&next, eval, time, seed)
         };
         // Capacity that is missing in this view may exist in a newer state, so leave such jobs to the broker.
@@ -83,7 +92,7 @@ impl Planner {
             return None;
         }
         self.view_mut().reserve(&reserved);
-        Some(EagerPlan { envelope, reserved, planning: Arc::clone(self) })
+        Some(EagerPlan { envelope, reserved, planner: Arc::clone(self) })
     }
 }
 

@@ -2,13 +2,13 @@
 //! shell around `broker` and `scheduler`.
 //!
 //! ```text
-//!   catalog ──what changed──> Planning: broker (who is next) + view (nodes and what they hold, plans in flight included)
+//!   catalog ──what changed──> Planner:  broker (who is next) + view (nodes and what they hold, plans in flight included)
 //!                               │ delivery                      ▲ provisional placements
 //!                               ▼                               │
-//!                             workers ── plan on a thread of its own ──> ApplyPlan, in parts ──Raft──> catalog
+//!                             workers ── plan on a thread of its own ──> ApplyPlan, in chunks ─Raft──> catalog
 //! ```
 //!
-//! A new job is registered together with its first plan if possible ([`eager_plan`]), and then never
+//! A new job is registered together with its first plan if possible (`eager_plan`), and then never
 //! reaches the broker.
 //!
 //! Workers plan concurrently from views that may be outdated, on other servers as well if the
@@ -16,28 +16,30 @@
 //! and checks every part against the newest state. So plans can be proposed without waiting for
 //! earlier ones. Whatever no longer fits is left out, and the worker plans it again.
 
-pub(crate) mod child_jobs;
+pub mod child_jobs;
 mod cron;
 mod eager_plan;
 mod plan_chunks;
 mod planner;
-pub(crate) mod rebalance;
+pub mod rebalance;
 pub(crate) mod remote_workers;
 mod view;
 mod worker;
 
-pub(crate) use cron::{CronSchedule, next_launch};
-pub(crate) use view::{explain, state_of};
+pub use cron::{CronSchedule, ScheduleError, next_launch};
+pub use view::{explain, state_of};
 
-use crate::clock;
-use crate::raft::replica::ServerState;
+use crate::clock::{self, WallClock};
+use crate::raft::Replica;
 use crate::state::evals::new_eval;
 use crate::state::watch::Topic;
 use catalog::Catalog;
 use model::{Command, EvalStatus, EvalTrigger, Evaluation, Table};
-pub(crate) use planner::Planner;
-use std::sync::Arc;
+use parking_lot::Mutex;
+use planner::Planner;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -51,54 +53,95 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 /// Interval for handling evaluations that were delivered too often.
 const FAILED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
+/// This server's part in scheduling. It outlives terms, unlike the planner that it starts in each.
+pub struct Scheduler {
+    replica: Arc<Replica>,
+    clock: Arc<WallClock>,
+    /// Number of evaluations planned concurrently on this server.
+    threads: watch::Sender<usize>,
+    /// Alive while this server leads.
+    planner: Mutex<Weak<Planner>>,
+}
+
+impl Scheduler {
+    pub(crate) fn new(replica: Arc<Replica>, clock: Arc<WallClock>, threads: usize) -> Self {
+        Self { replica, clock, threads: watch::Sender::new(threads), planner: Mutex::default() }
+    }
+
+    /// Number of evaluations planned concurrently on this server.
+    pub fn threads(&self) -> usize {
+        *self.threads.borrow()
+    }
+
+    pub fn set_threads(&self, threads: usize) {
+        self.threads.send_replace(threads);
+        if let Some(planner) = self.planner() {
+            planner.resize_threads();
+        }
+    }
+
+    fn planner(&self) -> Option<Arc<Planner>> {
+        self.planner.lock().upgrade()
+    }
+
+    fn set_planner(&self, planner: &Arc<Planner>) {
+        let weak = Arc::downgrade(planner);
+        *self.planner.lock() = weak.clone();
+        self.replica.set_registration_planner(weak);
+        // The number may have changed while the planner was created.
+        planner.resize_threads();
+    }
+}
+
 /// Runs the scheduling tasks. Never returns while this server leads, and must be aborted
 /// afterwards. `term` is the term in which it leads.
-pub(crate) async fn run(member: Arc<ServerState>, term: u64) {
-    let opened = Arc::clone(&member);
-    let Ok(planning) = tokio::task::spawn_blocking(move || Arc::new(Planner::for_leader(opened, term))).await else {
+pub(crate) async fn run(scheduler: Arc<Scheduler>, term: u64) {
+    let opened = Arc::clone(&scheduler);
+    let Ok(planner) = tokio::task::spawn_blocking(move || Arc::new(Planner::for_leader(opened, term))).await else {
         return;
     };
-    member.set_planning(&planning);
+    scheduler.set_planner(&planner);
     let mut workers = JoinSet::new();
-    let spawn_worker = |workers: &mut JoinSet<()>| drop(workers.spawn(worker::work(Arc::clone(&planning))));
+    let spawn_worker = |workers: &mut JoinSet<()>| drop(workers.spawn(worker::work(Arc::clone(&planner))));
     (0..WORKERS).for_each(|_| spawn_worker(&mut workers));
-    let changes = member.watches.subscribe(WATCHED.map(Topic::Table).to_vec());
+    let changes = scheduler.replica.watches().subscribe(WATCHED.map(Topic::Table).to_vec());
     let mut followed_up = Instant::now();
     loop {
-        planning.sync().await;
+        planner.sync().await;
         if followed_up.elapsed() >= FAILED_CHECK_INTERVAL {
-            follow_up_failed(&member, &planning).await;
+            follow_up_failed(&scheduler, &planner).await;
             followed_up = Instant::now();
         }
         tokio::select! {
             () = changes.changed() => {}
-            // The broker hands out again what it was working on.
+            // The broker redelivers what it was working on.
             Some(_) = workers.join_next() => {
-                tracing::error!("a planning worker has ended, which is a defect: another one begins");
+                tracing::error!("a scheduler worker exited unexpectedly; restarting it. This is a bug");
                 spawn_worker(&mut workers);
             }
-            () = tokio::time::sleep(planning.until_next_due().min(SLEEP_MAX)) => {}
+            () = tokio::time::sleep(planner.until_next_due().min(SLEEP_MAX)) => {}
         }
     }
 }
 
 /// Marks evaluations that were delivered too often as failed, and evaluates their jobs again some
 /// minutes later.
-async fn follow_up_failed(member: &ServerState, planning: &Planner) {
-    let failed = planning.failed();
+async fn follow_up_failed(scheduler: &Scheduler, planner: &Planner) {
+    let failed = planner.failed();
     if failed.is_empty() {
         return;
     }
-    let catalog = member.snapshot();
+    let catalog = scheduler.replica.snapshot();
     let evals = failed.iter().flat_map(|eval| {
-        [mark_failed(eval, "no worker came to an end with it"), with_requests_of(eval, follow_up(&catalog, eval))]
+        [mark_failed(eval, "evaluation reached the delivery limit"), with_requests_of(eval, follow_up(&catalog, eval))]
     });
-    if let Err(error) = member.propose(Command::UpsertEvals(evals.collect())).await {
-        tracing::warn!(%error, "could not follow up on failed evaluations");
+    if let Err(error) = scheduler.replica.propose(Command::UpsertEvals(evals.collect())).await {
+        tracing::warn!(%error, "failed to create follow-ups for failed evaluations; will retry");
     }
 }
 
-/// Another evaluation of the job some minutes later. It replaces one that waits already, and so comes no later than that.
+/// Another evaluation of the job some minutes later. It replaces one that waits already, and so comes no later than
+/// that.
 fn follow_up(catalog: &Catalog, eval: &Evaluation) -> Evaluation {
     let now = clock::now();
     let waits = |other: &&Arc<Evaluation>| other.status == EvalStatus::Pending && other.wait_until > now;
@@ -107,7 +150,7 @@ fn follow_up(catalog: &Catalog, eval: &Evaluation) -> Evaluation {
     Evaluation { wait_until, ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::FailedFollowUp) }
 }
 
-/// The next evaluation, with what the failed one was asked for: no plan has done it.
+/// The next evaluation, with the failed one's requests, which no plan has carried out.
 fn with_requests_of(failed: &Evaluation, next: Evaluation) -> Evaluation {
     Evaluation { force_reschedule: failed.force_reschedule, rebalance_allocs: failed.rebalance_allocs.clone(), ..next }
 }

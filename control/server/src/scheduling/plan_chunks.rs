@@ -1,5 +1,5 @@
-//! Splits plans into commands. A plan that is too large for one log entry is proposed in parts, the
-//! last of which concludes the evaluation.
+//! Splits plans into commands. A plan that is too large for one log entry is proposed in chunks, the last of which
+//! concludes the evaluation.
 
 use crate::state::evals::new_eval;
 use model::{Command, EvalTrigger, Evaluation, Plan};
@@ -7,8 +7,8 @@ use model::{Command, EvalTrigger, Evaluation, Plan};
 /// Maximum number of stops, in-place updates and placements in one command; some hundred kilobytes.
 pub(super) const CHANGES_MAX: usize = 4000;
 
-/// Splits a plan into parts of at most `parts_max` changes, in the order in which they have to take
-/// effect. Stops come first, because a placement may need the slot that a stop releases.
+/// Splits a plan into chunks of at most `changes_max` changes, in the order in which they have to take effect. Stops
+/// come first, because a placement may need the slot that a stop releases.
 pub(super) fn split(plan: Plan, changes_max: usize) -> Vec<Plan> {
     let mut rest = plan;
     let mut chunks = Vec::new();
@@ -34,7 +34,7 @@ fn take(rest: &mut Plan, mut capacity: usize) -> Plan {
         stops,
         in_place,
         placements,
-        // The deployment goes into the first part, because placements and in-place updates refer to it.
+        // The deployment goes into the first chunk, because placements and in-place updates refer to it.
         deployment: rest.deployment.take(),
         failures: Default::default(),
         queued: Default::default(),

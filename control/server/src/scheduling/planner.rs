@@ -1,25 +1,26 @@
-//! The state shared by planning workers: the view, kept up to date with the catalog, and on the leader
-//! the broker. A server that helps the leader has no broker, because the leader tells it what to plan.
+//! The state shared by planning workers: the view, kept up to date with the catalog, and on the leader the broker. A
+//! follower has no broker, because the leader tells it what to plan.
 
+use super::Scheduler;
 use super::view::View;
 use crate::clock::{self, SteadyClock};
-use crate::raft::replica::ServerState;
 use broker::{Broker, Capacity, Config, Delivery, Outcome};
 use catalog::{Catalog, Change, Row};
 use model::{Allocation, EvalId, EvalStatus, Evaluation, Index, Job, NodeId, Timestamp};
+use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 pub(crate) struct Planner {
-    pub(super) member: Arc<ServerState>,
+    pub(super) scheduler: Arc<Scheduler>,
     /// The clock for delays and deadlines in the broker.
     clock: SteadyClock,
-    /// `None` on a helping server. If both are locked, the view must be locked first.
+    /// `None` on a follower. If both are locked, the view must be locked first.
     broker: Option<Mutex<Broker>>,
-    /// On a helping server: nodes with released reservations of which the leader has not been told yet.
+    /// On a follower: nodes with released reservations that have not been reported to the leader yet.
     released: Mutex<BTreeSet<NodeId>>,
     view: RwLock<View>,
     /// The index of the view's catalog.
@@ -27,7 +28,7 @@ pub(crate) struct Planner {
     /// Whether an operator has paused planning. Evaluations are still accepted, and wait.
     paused: AtomicBool,
     ready: Notify,
-    /// Wakes the tasks that hand out evaluations to helping servers.
+    /// Wakes the tasks that deliver evaluations to remote workers.
     remote_ready: Notify,
     /// Limits the number of concurrent planning threads.
     threads: Arc<Semaphore>,
@@ -35,7 +36,7 @@ pub(crate) struct Planner {
     thread_count: Mutex<usize>,
 }
 
-/// Evaluations waiting per thread of the leader above which helpers are used.
+/// Evaluations waiting per thread of the leader above which remote workers are used.
 const QUEUE_PER_THREAD: usize = 8;
 
 /// Time within which a started plan is finished.
@@ -45,25 +46,25 @@ const PLAN_DURATION_MAX: Duration = Duration::from_secs(1);
 pub(super) type ThreadPermit = OwnedSemaphorePermit;
 
 impl Planner {
-    pub(super) fn for_leader(member: Arc<ServerState>, term: u64) -> Self {
-        let view = View::of(member.snapshot());
+    pub(super) fn for_leader(scheduler: Arc<Scheduler>, term: u64) -> Self {
+        let view = View::of(scheduler.replica.snapshot());
         let (clock, mut broker) = (SteadyClock::start(), Broker::new(Config::DEFAULT, term, view.catalog.index()));
         observe_all(&mut broker, &clock, &view);
-        Self::with(member, view, clock, Some(Mutex::new(broker)))
+        Self::with(scheduler, view, clock, Some(Mutex::new(broker)))
     }
 
     /// Creates the state for a server that plans on behalf of the leader.
-    pub(super) fn for_follower(member: Arc<ServerState>) -> Self {
-        let view = View::of(member.snapshot());
-        Self::with(member, view, SteadyClock::start(), None)
+    pub(super) fn for_follower(scheduler: Arc<Scheduler>) -> Self {
+        let view = View::of(scheduler.replica.snapshot());
+        Self::with(scheduler, view, SteadyClock::start(), None)
     }
 
-    fn with(member: Arc<ServerState>, view: View, clock: SteadyClock, broker: Option<Mutex<Broker>>) -> Self {
-        let count = *member.schedulers.borrow();
+    fn with(scheduler: Arc<Scheduler>, view: View, clock: SteadyClock, broker: Option<Mutex<Broker>>) -> Self {
+        let count = scheduler.threads();
         Self {
             threads: Arc::new(Semaphore::new(count)),
             thread_count: Mutex::new(count),
-            member,
+            scheduler,
             clock,
             broker,
             released: Mutex::default(),
@@ -77,10 +78,10 @@ impl Planner {
 
     /// Updates view and broker to the newest state. May be called by any task that needs it.
     pub(super) async fn sync(self: &Arc<Self>) {
-        let planning = Arc::clone(self);
+        let planner = Arc::clone(self);
         // Taking the lock waits for plans in progress, which would block a thread of the async runtime.
-        if tokio::task::spawn_blocking(move || planning.sync_blocking()).await.is_err() {
-            tracing::error!("following the state failed; this is a defect");
+        if tokio::task::spawn_blocking(move || planner.sync_blocking()).await.is_err() {
+            tracing::error!("failed to update the scheduler's view; this is a bug");
         }
     }
 
@@ -97,16 +98,16 @@ impl Planner {
             return;
         }
         let nodes: BTreeSet<NodeId> = placements.iter().map(|alloc| alloc.node_id).collect();
-        let planning = Arc::clone(self);
-        let released = tokio::task::spawn_blocking(move || planning.view_mut().release(&placements));
+        let planner = Arc::clone(self);
+        let released = tokio::task::spawn_blocking(move || planner.view_mut().release(&placements));
         if released.await.is_err() {
-            tracing::error!("giving back room failed; this is a defect");
+            tracing::error!("failed to release reserved capacity; this is a bug");
         }
         self.announce_capacity(nodes);
     }
 
-    /// Wakes what waits for room on these nodes, where reservations were released. A helping server leaves that to the
-    /// leader, which learns of them with its next answer.
+    /// Unblocks evaluations that wait for capacity on these nodes, where reservations were released. A follower leaves
+    /// that to the leader, which learns of them with its next response.
     pub(super) fn announce_capacity(self: &Arc<Self>, nodes: BTreeSet<NodeId>) {
         if self.broker.is_none() {
             return self.released().extend(nodes);
@@ -114,10 +115,10 @@ impl Planner {
         self.wake_blocked(&nodes);
         // Plans made in the meantime found these resources taken. Announce them once more when
         // those plans are done.
-        let planning = Arc::clone(self);
+        let planner = Arc::clone(self);
         tokio::spawn(async move {
             tokio::time::sleep(PLAN_DURATION_MAX).await;
-            planning.wake_blocked(&nodes);
+            planner.wake_blocked(&nodes);
         });
     }
 
@@ -127,7 +128,7 @@ impl Planner {
     }
 
     fn released(&self) -> MutexGuard<'_, BTreeSet<NodeId>> {
-        self.released.lock().unwrap_or_else(PoisonError::into_inner)
+        self.released.lock()
     }
 
     fn wake_blocked(&self, nodes: &BTreeSet<NodeId>) {
@@ -142,7 +143,7 @@ impl Planner {
 
     fn sync_blocking(&self) {
         let mut view = self.view_mut();
-        let newest = self.member.snapshot();
+        let newest = self.scheduler.replica.snapshot();
         let mut broker = self.broker();
         if newest.index() > view.catalog.index() {
             self.follow(&mut view, broker.as_deref_mut(), newest);
@@ -160,7 +161,7 @@ impl Planner {
         if newest.restored_at() != view.catalog.restored_at() {
             *view = View::of(newest);
             let Some(broker) = broker else { return };
-            *broker = Broker::new(Config::DEFAULT, self.member.status.borrow().term, view.catalog.index());
+            *broker = Broker::new(Config::DEFAULT, self.scheduler.replica.status().borrow().term, view.catalog.index());
             return observe_all(broker, &self.clock, view);
         }
         let older = view.catalog.clone();
@@ -212,17 +213,17 @@ impl Planner {
         }
     }
 
-    /// Whether helpers should be used. Another server first has to receive the newest state, so a
-    /// short queue is processed faster here.
+    /// Whether remote workers should be used. Another server first has to receive the newest state, so a short queue is
+    /// processed faster here.
     fn has_backlog(&self) -> bool {
         let waiting = self.broker().map_or(0, |broker| broker.ready());
-        self.threads.available_permits() == 0 && waiting > QUEUE_PER_THREAD * *self.member.schedulers.borrow()
+        self.threads.available_permits() == 0 && waiting > QUEUE_PER_THREAD * self.scheduler.threads()
     }
 
     /// Follows a change of how many threads this server plans on. Those that are too many end with their plans.
     pub(crate) fn resize_threads(&self) {
-        let mut count = self.thread_count.lock().unwrap_or_else(PoisonError::into_inner);
-        let wanted = *self.member.schedulers.borrow();
+        let mut count = self.thread_count.lock();
+        let wanted = self.scheduler.threads();
         self.threads.add_permits(wanted.saturating_sub(*count));
         for _ in wanted..*count {
             let threads = Arc::clone(&self.threads);
@@ -243,7 +244,7 @@ impl Planner {
             !broker.is_busy_with(&job.id) && broker.next_priority().is_none_or(|next| next <= job.priority)
         };
         let plans =
-            *self.member.schedulers.borrow() > 0 && !self.member.catalog.borrow().scheduler_settings().is_paused;
+            self.scheduler.threads() > 0 && !self.scheduler.replica.catalog().borrow().scheduler_settings().is_paused;
         plans && self.broker().is_some_and(free)
     }
 
@@ -262,7 +263,7 @@ impl Planner {
     pub(super) fn ack(&self, delivery: &Delivery, done: Outcome) {
         let Some(mut broker) = self.broker() else { return };
         if let Err(stale) = broker.ack(delivery.eval_id, delivery.token, done) {
-            tracing::info!(%stale, "a worker was slow");
+            tracing::info!(%stale, "ignoring a late acknowledgement");
         }
         if broker.has_ready() {
             self.wake();
@@ -270,7 +271,7 @@ impl Planner {
     }
 
     pub(super) fn nack(&self, delivery: &Delivery) {
-        // The broker may have given up this delivery already; then there is nothing to put back.
+        // The broker may have given up this delivery already; then there is nothing to requeue.
         let _ = self.broker().map(|mut broker| broker.nack(delivery.eval_id, delivery.token, self.clock.now()));
     }
 
@@ -283,7 +284,7 @@ impl Planner {
 
     pub(super) fn failed(&self) -> Vec<Evaluation> {
         let failed: Vec<EvalId> = self.broker().iter().flat_map(|broker| broker.failed().collect::<Vec<_>>()).collect();
-        let catalog = self.member.snapshot();
+        let catalog = self.scheduler.replica.snapshot();
         failed.into_iter().filter_map(|id| catalog.eval(id)).map(|eval| Evaluation::clone(eval)).collect()
     }
 
@@ -297,15 +298,15 @@ impl Planner {
     }
 
     pub(super) fn view(&self) -> RwLockReadGuard<'_, View> {
-        self.view.read().unwrap_or_else(PoisonError::into_inner)
+        self.view.read()
     }
 
     pub(super) fn view_mut(&self) -> RwLockWriteGuard<'_, View> {
-        self.view.write().unwrap_or_else(PoisonError::into_inner)
+        self.view.write()
     }
 
     fn broker(&self) -> Option<MutexGuard<'_, Broker>> {
-        self.broker.as_ref().map(|broker| broker.lock().unwrap_or_else(PoisonError::into_inner))
+        self.broker.as_ref().map(|broker| broker.lock())
     }
 }
 

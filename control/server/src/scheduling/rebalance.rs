@@ -3,7 +3,7 @@
 //! move, and how much at once.
 
 use crate::clock;
-use crate::raft::replica::ServerState;
+use crate::raft::Replica;
 use crate::state::evals;
 use catalog::Catalog;
 use model::{AllocId, Command, EvalTrigger, Evaluation, JobId, NodeId, Rebalance};
@@ -25,12 +25,11 @@ struct Tracker {
 }
 
 /// Rebalances the cluster. Runs while this server leads.
-pub(crate) async fn run(member: Arc<ServerState>) {
-    let delay = member.timing.rebalance_after;
-    let mut tracker = Tracker { nodes: placeable(&member.snapshot()), ..Tracker::default() };
+pub(crate) async fn run(replica: Arc<Replica>, delay: Duration) {
+    let mut tracker = Tracker { nodes: placeable(&replica.snapshot()), ..Tracker::default() };
     loop {
         tokio::time::sleep(CHECK_INTERVAL.min(delay)).await;
-        let catalog = member.snapshot();
+        let catalog = replica.snapshot();
         if !tracker.is_due(&catalog, delay) {
             continue;
         }
@@ -38,9 +37,9 @@ pub(crate) async fn run(member: Arc<ServerState>) {
         let moves = best_moves(catalog.clone(), at_once).await;
         match catalog.scheduler_settings().rebalance {
             Rebalance::Automatic if !moves.is_empty() && tracker.is_new(&moves) => {
-                tracing::info!(allocations = moves.len(), "moving allocations to nodes that suit them better");
-                if let Err(error) = member.propose(Command::UpsertEvals(evals(&catalog, &moves))).await {
-                    tracing::warn!(%error, "could not ask for allocations to be moved");
+                tracing::info!(allocations = moves.len(), "rebalancing allocations");
+                if let Err(error) = replica.propose(Command::UpsertEvals(evals(&catalog, &moves))).await {
+                    tracing::warn!(%error, "failed to create evaluations for rebalancing");
                 }
             }
             _ => {
@@ -49,7 +48,7 @@ pub(crate) async fn run(member: Arc<ServerState>) {
                     let allocations = moves.len();
                     tracing::info!(
                         allocations,
-                        "would do better elsewhere; see `meshctl operator scheduler rebalance`"
+                        "allocations could be rebalanced; see `meshctl operator scheduler rebalance`"
                     );
                 }
             }
@@ -88,20 +87,20 @@ fn placeable(catalog: &Catalog) -> BTreeSet<NodeId> {
 }
 
 /// The moves with the largest gain. Examines every job, so it runs on a blocking thread.
-pub(crate) async fn best_moves(catalog: Catalog, limit: usize) -> Vec<Move> {
+pub async fn best_moves(catalog: Catalog, limit: usize) -> Vec<Move> {
     let result = tokio::task::spawn_blocking(move || {
         let jobs: Vec<_> = catalog.jobs().cloned().collect();
         let settings = catalog.scheduler_settings();
         scheduler::rebalance(&super::state_of(&catalog), &jobs, settings, limit, clock::random_seed())
     });
     result.await.unwrap_or_else(|_| {
-        tracing::error!("looking for better nodes failed; this is a defect");
+        tracing::error!("failed to compute moves for rebalancing; this is a bug");
         Vec::new()
     })
 }
 
 /// One evaluation per job, which requests its moves.
-pub(crate) fn evals(catalog: &Catalog, moves: &[Move]) -> Vec<Evaluation> {
+pub fn evals(catalog: &Catalog, moves: &[Move]) -> Vec<Evaluation> {
     let mut by_job: BTreeMap<&JobId, Vec<AllocId>> = BTreeMap::new();
     for alloc in moves.iter().filter_map(|step| catalog.alloc(step.alloc)) {
         by_job.entry(alloc.job_id()).or_default().push(alloc.id);

@@ -1,11 +1,9 @@
-//! Distributed planning: the leader hands evaluations that its own threads have no time for to the other
-//! servers. Those plan from their own copy of the state and propose the results. The leader's broker treats
-//! such a delivery like one to its own workers; if a helping server disappears, the evaluation is put back.
+//! Distributed planning: the leader hands evaluations that its own threads have no time for to the other servers. Those
+//! plan from their own copy of the state and propose the results. The leader's broker treats such a delivery like one
+//! to its own workers; if the other server disappears, the evaluation is requeued.
 
 use super::planner::Planner;
-use super::worker;
-use crate::pb;
-use crate::raft::replica::ServerState;
+use super::{Scheduler, worker};
 use broker::Outcome;
 use consensus::Role;
 use futures::Stream;
@@ -14,143 +12,143 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
+use wire::pb;
 
-/// Well below the broker's deadline for an answer.
+/// Well below the broker's acknowledgement timeout.
 const EXTEND_INTERVAL: Duration = Duration::from_secs(15);
-/// How long a helper keeps its view without being asked. A view keeps old states in memory.
+/// How long an idle remote worker keeps its view. A view keeps old states in memory.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of helpers per server. Each uses one stream, and all share a connection, which servers
-/// of the previous release limit to 256.
+/// Maximum number of remote workers per server. Each uses one stream, and all share a connection.
 const WORKERS_MAX: usize = 200;
 
 pub(crate) type PlanRequests = Pin<Box<dyn Stream<Item = Result<pb::PlanWanted, Status>> + Send>>;
 
-/// Serves one helper on the leader.
+/// Serves one remote worker on the leader.
 pub(crate) fn accept(
-    member: Arc<ServerState>,
+    scheduler: Arc<Scheduler>,
     worker_server: ServerId,
     responses: Streaming<pb::PlanMade>,
 ) -> Result<PlanRequests, Status> {
-    let planning = member.planning().ok_or_else(|| Status::failed_precondition("this server does not lead"))?;
+    let planner = scheduler.planner().ok_or_else(|| Status::failed_precondition("this server is not the leader"))?;
     let (wanted, outbox) = mpsc::channel(1);
     tokio::spawn(async move {
-        let mut status = member.status.clone();
+        let mut status = scheduler.replica.status().clone();
         let term = status.borrow().term;
         let lost_leadership = status.wait_for(|status| status.role != Role::Leader || status.term != term);
         tokio::select! {
-            () = serve(&planning, &wanted, responses, || member.raft.report_waiting(worker_server.0)) => {}
+            () = serve(&planner, &wanted, responses, || scheduler.replica.raft().report_waiting(worker_server.0)) => {}
             _ = lost_leadership => {}
         }
     });
     Ok(Box::pin(ReceiverStream::new(outbox)))
 }
 
-/// `on_wanted` is called before each evaluation, for which the helper has to catch up with the log.
+/// `on_request` is called before each evaluation, for which the remote worker has to catch up with the log.
 async fn serve(
-    planning: &Arc<Planner>,
+    planner: &Arc<Planner>,
     wanted: &mpsc::Sender<Result<pb::PlanWanted, Status>>,
     mut responses: Streaming<pb::PlanMade>,
     on_request: impl Fn(),
 ) {
     loop {
         let delivery = tokio::select! {
-            delivery = planning.next_for_remote() => delivery,
+            delivery = planner.next_for_remote() => delivery,
             // A message without a pending request means that the stream has ended.
             _ = responses.message() => return,
         };
         on_request();
         let eval_id = delivery.eval_id.0.as_bytes().to_vec();
-        let sent = wanted.send(Ok(pb::PlanWanted { eval_id, index: planning.seen().0 })).await;
+        let sent = wanted.send(Ok(pb::PlanWanted { eval_id, index: planner.seen().0 })).await;
         let response = async {
             loop {
                 tokio::select! {
                     response = responses.message() => break response.ok().flatten(),
-                    () = tokio::time::sleep(EXTEND_INTERVAL) => drop(planning.extend(&delivery)),
+                    () = tokio::time::sleep(EXTEND_INTERVAL) => drop(planner.extend(&delivery)),
                 }
             }
         };
         let Some(response) = (if sent.is_ok() { response.await } else { None }) else {
-            return planning.nack(&delivery);
+            return planner.nack(&delivery);
         };
         match (response.still_blocked_at, response.concluded) {
-            (Some(index), _) => planning.ack(&delivery, Outcome::StillBlocked(Index(index))),
-            (None, true) => planning.ack(&delivery, Outcome::Completed),
-            (None, false) => planning.nack(&delivery),
+            (Some(index), _) => planner.ack(&delivery, Outcome::StillBlocked(Index(index))),
+            (None, true) => planner.ack(&delivery, Outcome::Completed),
+            (None, false) => planner.nack(&delivery),
         }
         let released = released_on(&response);
         if !released.is_empty() {
-            planning.announce_capacity(released);
+            planner.announce_capacity(released);
         }
     }
 }
 
-/// Plans for the current leader, with as many concurrent helpers as this server is configured for,
-/// until the server stops.
-pub(crate) async fn run(member: Arc<ServerState>, stop: watch::Receiver<bool>) {
-    let mut schedulers = member.schedulers.subscribe();
-    let workers = async {
-        loop {
-            let (shared, count) = (Mutex::default(), *schedulers.borrow_and_update());
-            let workers = (0..count.min(WORKERS_MAX)).map(|_| run_worker(&member, &shared));
-            tokio::select! {
-                _ = futures::future::join_all(workers), if count > 0 => {}
-                // The leader hands out anew what was being planned.
-                _ = schedulers.changed() => {}
-            }
-        }
-    };
-    tokio::select! {
-        () = workers => {}
-        () = crate::rpc::until(stop) => {}
-    }
-}
-
-/// The view shared by all helpers. It exists only while any of them is in use.
-type SharedPlanning = Mutex<Weak<Planner>>;
-
-async fn run_worker(member: &Arc<ServerState>, shared: &SharedPlanning) {
+/// Plans for the current leader, with as many concurrent workers as this server is configured for, until the server
+/// stops.
+pub(crate) async fn run(scheduler: Arc<Scheduler>) {
+    let mut schedulers = scheduler.threads.subscribe();
     loop {
-        if let Some(leader) = member.leader().filter(|leader| *leader != member.id)
-            && let Err(status) = work_for_leader(member, leader, shared).await
+        let (shared, count) = (Mutex::default(), *schedulers.borrow_and_update());
+        let workers = (0..count.min(WORKERS_MAX)).map(|_| run_worker(&scheduler, &shared));
+        tokio::select! {
+            _ = futures::future::join_all(workers), if count > 0 => {}
+            // The leader redelivers what was being planned.
+            _ = schedulers.changed() => {}
+        }
+    }
+}
+
+/// The view shared by all remote workers. It exists only while any of them is in use.
+type SharedPlanner = Mutex<Weak<Planner>>;
+
+async fn run_worker(scheduler: &Arc<Scheduler>, shared: &SharedPlanner) {
+    loop {
+        if let Some(leader) = scheduler.replica.leader().filter(|leader| *leader != scheduler.replica.id())
+            && let Err(status) = work_for_leader(scheduler, leader, shared).await
         {
-            tracing::debug!(leader = leader.0, reason = status.message(), "not planning for the leader");
+            tracing::debug!(
+                leader = leader.0,
+                reason = status.message(),
+                "remote worker disconnected from the leader; will retry"
+            );
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-async fn work_for_leader(member: &Arc<ServerState>, leader: ServerId, shared: &SharedPlanning) -> Result<(), Status> {
-    let mut client =
-        member.peers.client_for_planning(leader).ok_or_else(|| Status::unavailable("its address is not known"))?;
+async fn work_for_leader(scheduler: &Arc<Scheduler>, leader: ServerId, shared: &SharedPlanner) -> Result<(), Status> {
+    let mut client = scheduler
+        .replica
+        .peers()
+        .client_for_planning(leader)
+        .ok_or_else(|| Status::unavailable("the leader's address is not known yet"))?;
     let (responses, outbox) = mpsc::channel(1);
     let mut requests = client.help(ReceiverStream::new(outbox)).await?.into_inner();
-    let mut planning: Option<Arc<Planner>> = None;
+    let mut planner: Option<Arc<Planner>> = None;
     loop {
         let wanted = match tokio::time::timeout(IDLE_MAX, requests.message()).await {
             Ok(wanted) => wanted?,
             Err(_) => {
-                planning = None;
+                planner = None;
                 continue;
             }
         };
         let Some(wanted) = wanted else { return Ok(()) };
         let id = wanted.eval_id.as_slice().try_into().map(|bytes| EvalId(uuid::Uuid::from_bytes(bytes)));
-        let id = id.map_err(|_| Status::invalid_argument("eval_id: it is no id"))?;
-        let planning = match &planning {
-            Some(planning) => planning,
-            None => planning.insert(open(member, shared).await?),
+        let id = id.map_err(|_| Status::invalid_argument("eval_id: not a valid UUID"))?;
+        let planner = match &planner {
+            Some(planner) => planner,
+            None => planner.insert(open(scheduler, shared).await?),
         };
-        let response = match wait_for_index(member, Index(wanted.index)).await {
-            true => {
-                planning.sync_to(Index(wanted.index)).await;
-                let done = worker::process(planning, id, None, || true).await;
-                to_response(done, &planning.take_released())
-            }
-            false => pb::PlanMade::default(),
+        let response = if wait_for_index(scheduler, Index(wanted.index)).await {
+            planner.sync_to(Index(wanted.index)).await;
+            let done = worker::process(planner, id, None, || true).await;
+            to_response(done, &planner.take_released())
+        } else {
+            pb::PlanMade::default()
         };
         if responses.send(response).await.is_err() {
             return Ok(());
@@ -158,21 +156,21 @@ async fn work_for_leader(member: &Arc<ServerState>, leader: ServerId, shared: &S
     }
 }
 
-async fn open(member: &Arc<ServerState>, shared: &SharedPlanning) -> Result<Arc<Planner>, Status> {
+async fn open(scheduler: &Arc<Scheduler>, shared: &SharedPlanner) -> Result<Arc<Planner>, Status> {
     let mut shared = shared.lock().await;
-    if let Some(planning) = shared.upgrade() {
-        return Ok(planning);
+    if let Some(planner) = shared.upgrade() {
+        return Ok(planner);
     }
-    let member = Arc::clone(member);
-    let planning = tokio::task::spawn_blocking(|| Arc::new(Planner::for_follower(member))).await;
-    let planning = planning.map_err(|_| Status::internal("reading the state failed; this is a defect"))?;
-    *shared = Arc::downgrade(&planning);
-    Ok(planning)
+    let scheduler = Arc::clone(scheduler);
+    let planner = tokio::task::spawn_blocking(|| Arc::new(Planner::for_follower(scheduler))).await;
+    let planner = planner.map_err(|_| Status::internal("failed to build the scheduler's view; this is a bug"))?;
+    *shared = Arc::downgrade(&planner);
+    Ok(planner)
 }
 
 /// Waits for this server's state to reach the leader's. Returns whether it did in time.
-async fn wait_for_index(member: &ServerState, index: Index) -> bool {
-    let mut catalog = member.catalog.clone();
+async fn wait_for_index(scheduler: &Scheduler, index: Index) -> bool {
+    let mut catalog = scheduler.replica.catalog().clone();
     let caught_up = catalog.wait_for(|catalog| catalog.index() >= index);
     tokio::time::timeout(RETRY_DELAY, caught_up).await.is_ok_and(|caught_up| caught_up.is_ok())
 }

@@ -1,8 +1,8 @@
 //! The state from which plans are made: a catalog with derived data, updated as the catalog
 //! changes, plus the placements of plans in progress.
 
+use crate::auth::ca::CERTIFICATE_UNTIL;
 use crate::clock::ClockReading;
-use crate::cluster::join::CERTIFICATE_UNTIL;
 use crate::state::evals;
 use broker::{Capacity, Class, Interest};
 use catalog::{Catalog, Change, Row};
@@ -103,11 +103,9 @@ impl View {
 
     /// Plans from `catalog`, which must have the same nodes and allocations as the view's own.
     pub(super) fn plan_in(&self, catalog: &Catalog, eval: &Evaluation, time: ClockReading, seed: u64) -> Plan {
-        let mut plan =
+        let plan =
             with_view(&self.state, catalog, eval, time, |view, job| scheduler::plan(view, eval, job, time.now, seed));
-        if catalog.feature_level() < model::features::PLACEMENT_METRICS {
-            plan.placements.iter_mut().for_each(|alloc| alloc.metrics = None);
-        }
+
         Plan { preemption_evals: self.evals_of_preempted(&plan), ..plan }
     }
 
@@ -164,7 +162,7 @@ impl View {
         let held: BTreeSet<(NodeId, &str)> = self
             .catalog
             .allocs_of_job(&job.id)
-            // An allocation that is being stopped makes room for its successor.
+            // An allocation that is being stopped frees capacity for its successor.
             .filter(|alloc| alloc.is_live() && alloc.desired == DesiredStatus::Run)
             .map(|alloc| (alloc.node_id, alloc.group.as_str()))
             .collect();
@@ -177,7 +175,7 @@ impl View {
 }
 
 /// The plan with its effect on each group, for dry runs on any server.
-pub(crate) fn explain(
+pub fn explain(
     catalog: &Catalog,
     eval: &Evaluation,
     time: ClockReading,
@@ -186,7 +184,7 @@ pub(crate) fn explain(
     with_view(&state_of(catalog), catalog, eval, time, |view, job| scheduler::explain(view, eval, job, time.now, seed))
 }
 
-pub(crate) fn state_of(catalog: &Catalog) -> ClusterState {
+pub fn state_of(catalog: &Catalog) -> ClusterState {
     let live = catalog.allocs().filter(|alloc| alloc.is_live());
     let mut state = ClusterState::of(catalog.index(), catalog.nodes(), live).with_volumes(catalog.volumes());
     state.mass_failure_nodes = held_by_mass_failure(catalog);
@@ -224,8 +222,9 @@ fn with_view<T>(
     plan(&view, job)
 }
 
-/// The job's evaluations that a plan for `eval` covers, and whose requests it therefore carries out. Those that wait for a
-/// later time stay: if each plan until then retried failed allocations, it would be without the delay between attempts.
+/// The job's evaluations that a plan for `eval` covers, and whose requests it therefore carries out. Those that wait
+/// for a later time stay: if each plan until then retried failed allocations, it would be without the delay between
+/// attempts.
 fn covered<'a>(catalog: &'a Catalog, eval: &Evaluation, now: Timestamp) -> impl Iterator<Item = &'a Arc<Evaluation>> {
     let own = eval.id;
     catalog.evals_of_job(&eval.job_id).filter(move |other| match other.status {

@@ -4,7 +4,7 @@
 use super::planner::{Planner, ThreadPermit};
 use super::{follow_up, mark_failed, plan_chunks, with_requests_of};
 use crate::clock::{self, ClockReading};
-use crate::raft::replica::ProposeError;
+use crate::raft::ProposeError;
 use crate::state::evals::new_eval;
 use catalog::Catalog;
 use model::{
@@ -18,17 +18,17 @@ use std::time::Duration;
 /// Maximum number of consecutive plans without progress, for services and for batch jobs; Nomad's limits.
 const ATTEMPTS_MAX: u32 = 5;
 const ATTEMPTS_MAX_BATCH: u32 = 2;
-/// Pause after a plan without effect, so that the changes that overtook it can be applied.
+/// Pause after a plan without effect, so that the conflicting changes can be applied.
 const PAUSE: Duration = Duration::from_millis(5);
 
 /// Why an evaluation fails.
 #[derive(Debug, thiserror::Error)]
 enum Failure {
-    #[error("planning failed; this is a defect, see the leader's log")]
+    #[error("the scheduler panicked; this is a bug, see the leader's log")]
     Panicked,
     #[error("{0}")]
     Refused(String),
-    #[error("its plans were overtaken by other changes too often")]
+    #[error("maximum plan attempts reached: the plans conflicted with other changes")]
     Conflicts,
 }
 
@@ -51,24 +51,25 @@ enum Outcome {
     /// The evaluation is no longer open, because another one covers its job.
     Covered,
     Failed(String),
-    /// There was no answer. The next attempt sees in the state what remains to be done.
+    /// There was no response. The next attempt sees in the state what remains to be done.
     Unknown,
 }
 
-pub(super) async fn work(planning: Arc<Planner>) {
+pub(super) async fn work(planner: Arc<Planner>) {
     loop {
-        let (delivery, thread) = planning.next().await;
-        match process(&planning, delivery.eval_id, thread, || planning.extend(&delivery)).await {
-            Some(done) => planning.ack(&delivery, done),
-            None => planning.nack(&delivery),
+        let (delivery, thread) = planner.next().await;
+        match process(&planner, delivery.eval_id, thread, || planner.extend(&delivery)).await {
+            Some(done) => planner.ack(&delivery, done),
+            None => planner.nack(&delivery),
         }
     }
 }
 
 /// Plans until the evaluation is concluded. Returns `None` if it should be retried. `extend` asks
 /// the broker for more time, and returns whether the delivery is still valid.
+#[tracing::instrument(name = "evaluation",  parent = None, skip_all, fields(id = %id))]
 pub(super) async fn process(
-    planning: &Arc<Planner>,
+    planner: &Arc<Planner>,
     id: EvalId,
     mut thread: Option<ThreadPermit>,
     extend: impl Fn() -> bool,
@@ -77,40 +78,40 @@ pub(super) async fn process(
     loop {
         let free = match thread.take() {
             Some(thread) => Some(thread),
-            None => planning.thread().await,
+            None => planner.thread().await,
         };
-        let planned = match plan(planning, id, free).await {
+        let planned = match plan(planner, id, free).await {
             Ok(Some(planned)) => planned,
             Ok(None) => return Some(broker::Outcome::Completed),
             Err(Panicked(None)) => return Some(broker::Outcome::Completed),
-            Err(Panicked(Some(eval))) => return fail(planning, id, &eval, Failure::Panicked).await,
+            Err(Panicked(Some(eval))) => return fail(planner, id, &eval, Failure::Panicked).await,
         };
         if changes_nothing(&planned) {
             return Some(broker::Outcome::StillBlocked(planned.plan.snapshot_index));
         }
         let eval = Arc::clone(&planned.eval);
         let attempts_max = if planned.job_ends { ATTEMPTS_MAX_BATCH } else { ATTEMPTS_MAX };
-        match submit(planning, planned).await {
+        match submit(planner, planned).await {
             Outcome::Applied(index) => {
-                planning.sync_to(index).await;
+                planner.sync_to(index).await;
                 // An empty plan of which the job was changed meanwhile drops nothing, but has concluded nothing either.
-                let known = planning.view().catalog.eval(eval.id).map(|eval| eval.status);
+                let known = planner.view().catalog.eval(eval.id).map(|eval| eval.status);
                 if known != Some(EvalStatus::Pending) {
                     return Some(broker::Outcome::Completed);
                 }
             }
             Outcome::Covered if eval.id == id => return Some(broker::Outcome::Completed),
-            Outcome::Covered => planning.sync_to(eval.modified_at_index.next()).await,
-            Outcome::Failed(reason) => return fail(planning, id, &eval, Failure::Refused(reason)).await,
+            Outcome::Covered => planner.sync_to(eval.modified_at_index.next()).await,
+            Outcome::Failed(reason) => return fail(planner, id, &eval, Failure::Refused(reason)).await,
             Outcome::Unknown => return None,
             Outcome::Conflict { progress, seen } => {
                 attempts = if progress { 0 } else { attempts };
-                planning.sync_to(seen).await;
+                planner.sync_to(seen).await;
             }
         }
         attempts += 1;
         if attempts >= attempts_max {
-            return fail(planning, id, &eval, Failure::Conflicts).await;
+            return fail(planner, id, &eval, Failure::Conflicts).await;
         }
         if !extend() {
             return Some(broker::Outcome::Completed);
@@ -123,17 +124,17 @@ pub(super) async fn process(
 struct Panicked(Option<Arc<Evaluation>>);
 
 /// Makes a plan and reserves its resources. `None` if the evaluation needs nothing any more.
-async fn plan(planning: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) -> Result<Option<Planned>, Panicked> {
-    let shared = Arc::clone(planning);
+async fn plan(planner: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>) -> Result<Option<Planned>, Panicked> {
+    let shared = Arc::clone(planner);
     let planned = tokio::task::spawn_blocking(move || {
         let _thread = thread;
         let seed = clock::random_seed();
         let planned = {
             let view = shared.view();
-            // The evaluation was delivered, so it is due even if the wall clock says otherwise. But if that was set back,
-            // a time far ahead would end drains and other waits of the job early.
+            // The evaluation was delivered, so it is due even if the wall clock says otherwise. But if that was set
+            // back, a time far ahead would end drains and other waits of the job early.
             let due = view.catalog.eval(id).map(|eval| eval.wait_until).unwrap_or_default();
-            let time = shared.member.time();
+            let time = shared.scheduler.clock.read();
             let eval = view.representative(id, time.now.max(due))?;
             let time = ClockReading { now: time.now.max(due.unless_future(time.now)), ..time };
             let job_ends = view.catalog.job(&eval.job_id).is_some_and(|job| job.kind.is_batch());
@@ -146,7 +147,7 @@ async fn plan(planning: &Arc<Planner>, id: EvalId, thread: Option<ThreadPermit>)
         }
         Some(planned)
     });
-    planned.await.map_err(|_| Panicked(planning.view().catalog.eval(id).cloned()))
+    planned.await.map_err(|_| Panicked(planner.view().catalog.eval(id).cloned()))
 }
 
 /// Whether a blocked evaluation stays blocked for the same reasons. That is not worth a log entry.
@@ -169,33 +170,33 @@ fn reasons(failure: &PlacementFailure) -> (Vec<String>, Vec<String>, Vec<String>
     (keys(&failure.nodes.constraints_filtered), keys(&failure.nodes.dimensions_exhausted), over.collect())
 }
 
-/// Proposes the plan part by part, and releases what it reserved but did not get.
-async fn submit(planning: &Arc<Planner>, planned: Planned) -> Outcome {
+/// Proposes the plan chunk by chunk, and releases what it reserved but did not get.
+async fn submit(planner: &Arc<Planner>, planned: Planned) -> Outcome {
     let Planned { eval, plan, reserved, .. } = planned;
-    let (outcome, dropped) = propose(planning, &eval, plan).await;
+    let (outcome, dropped) = propose(planner, &eval, plan).await;
     let lost: Vec<Arc<Allocation>> = match &outcome {
         Outcome::Applied(_) => Vec::new(),
         Outcome::Conflict { .. } => reserved.into_iter().filter(|alloc| dropped.contains(&alloc.id)).collect(),
         Outcome::Covered | Outcome::Failed(_) | Outcome::Unknown => reserved,
     };
-    planning.release(lost).await;
+    planner.release(lost).await;
     outcome
 }
 
-async fn propose(planning: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, BTreeSet<AllocId>) {
+async fn propose(planner: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome, BTreeSet<AllocId>) {
     let mut queue: Vec<Plan> = plan_chunks::split(plan, plan_chunks::CHANGES_MAX);
     queue.reverse();
     let mut applied = Index::default();
     let mut progress = false;
     while let Some(chunk) = queue.pop() {
         let changes = plan_chunks::size(&chunk);
-        match planning.member.propose(plan_chunks::command(chunk.clone(), eval)).await {
+        match planner.scheduler.replica.propose(plan_chunks::command(chunk.clone(), eval)).await {
             Ok(Applied { index, dropped, .. }) if dropped.is_empty() => {
                 applied = index;
                 progress |= changes > 0;
             }
             Ok(Applied { index, dropped, .. }) => {
-                tracing::info!(eval = %eval.id, job = %eval.job_id, dropped = dropped.len(), "parts of a plan no longer fitted");
+                tracing::info!(eval = %eval.id, job = %eval.job_id, dropped = dropped.len(), "plan was only partially applied; will retry");
                 progress |= dropped.len() < changes;
                 let unsent = queue.iter().flat_map(|chunk| &chunk.placements).map(|alloc| alloc.id);
                 let dropped = dropped.into_iter().chain(unsent).collect();
@@ -213,30 +214,30 @@ async fn propose(planning: &Planner, eval: &Evaluation, plan: Plan) -> (Outcome,
 fn outcome_of(eval: &Evaluation, error: ProposeError) -> Outcome {
     match error {
         ProposeError::Refused(Refusal::EvalNotPending { .. } | Refusal::EvalUnknown { .. }) => Outcome::Covered,
-        ProposeError::Refused(refusal) => Outcome::Failed(format!("its plan was refused: {refusal}")),
-        ProposeError::TooLarge { reason } => Outcome::Failed(format!("its plan: {reason}")),
+        ProposeError::Refused(refusal) => Outcome::Failed(format!("the plan was rejected: {refusal}")),
+        ProposeError::TooLarge { reason } => Outcome::Failed(format!("the plan is too large: {reason}")),
         error => {
-            tracing::warn!(eval = %eval.id, job = %eval.job_id, %error, "plan not committed");
+            tracing::warn!(eval = %eval.id, job = %eval.job_id, %error, "failed to commit a plan; will retry");
             Outcome::Unknown
         }
     }
 }
 
 /// Marks the evaluation as failed, and sees to it that its job is evaluated again.
-async fn fail(planning: &Planner, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<broker::Outcome> {
-    let evals = after_failure(&planning.member.snapshot(), eval, &failure);
-    let committed = planning.member.propose(Command::UpsertEvals(evals)).await.is_ok();
+async fn fail(planner: &Planner, id: EvalId, eval: &Evaluation, failure: Failure) -> Option<broker::Outcome> {
+    let evals = after_failure(&planner.scheduler.replica.snapshot(), eval, &failure);
+    let committed = planner.scheduler.replica.propose(Command::UpsertEvals(evals)).await.is_ok();
     // If a newer evaluation of the job was planned in place of `id`, then `id` still has to be processed.
     (committed && eval.id == id).then_some(broker::Outcome::Completed)
 }
 
-/// The failed evaluation and those that follow it: one some minutes later and, if it was only overtaken by other changes,
-/// a blocked one that retries when something changes. That may never happen, although there is room.
+/// The failed evaluation and those that follow it: one some minutes later and, if it only conflicted with other
+/// changes, a blocked one that retries when something changes. That may never happen, although there is capacity.
 fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec<Evaluation> {
     let reason = failure.to_string();
     let (failed, follow_up) = (mark_failed(eval, &reason), follow_up(catalog, eval));
     match failure {
-        // What it was asked for may be what the planner cannot do.
+        // Its requests may be what makes the scheduler panic.
         Failure::Panicked => vec![failed, follow_up],
         Failure::Refused(_) => vec![failed, with_requests_of(eval, follow_up)],
         Failure::Conflicts => {
@@ -247,7 +248,8 @@ fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec
                 snapshot_index: eval.modified_at_index,
                 ..new_eval(eval.job_id.clone(), eval.priority, EvalTrigger::MaxPlanAttempts)
             };
-            // The first plan covers the blocked one. If both asked, failed allocations would be retried twice.
+            // The first plan covers the blocked one. If both had the requests, failed allocations would be retried
+            // twice.
             vec![failed, follow_up, with_requests_of(eval, blocked)]
         }
     }
@@ -256,6 +258,7 @@ fn after_failure(catalog: &Catalog, eval: &Evaluation, failure: &Failure) -> Vec
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::evals::new_eval;
     use model::{CatalogImage, JobId, Timestamp};
 
     #[test]

@@ -10,8 +10,10 @@
 //! Files are written and read as streams, so their size does not cost memory. They contain the
 //! authority's key only in encrypted form, and only digests of join tokens.
 
+use crate::util::hex;
 use bytes::Bytes;
 use catalog::Catalog;
+use http_util::HttpError;
 use model::CatalogImage;
 use pki::{Digest, SealKey};
 use serde::{Deserialize, Serialize};
@@ -48,15 +50,15 @@ pub struct SnapshotMeta {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    #[error("this is no snapshot file of meshctl; make one with `meshctl operator snapshot save`")]
+    #[error("not a meshctl snapshot file; create one with `meshctl operator snapshot save`")]
     NotASnapshot,
-    #[error("the snapshot file is damaged: its checksum does not fit; use another copy")]
+    #[error("the snapshot file is corrupt: checksum mismatch; use another copy")]
     Checksum,
-    #[error("the snapshot file's metadata cannot be read: {0}")]
+    #[error("invalid snapshot metadata: {0}")]
     Meta(String),
-    #[error("the snapshot file breaks off; use another copy")]
+    #[error("the snapshot file is truncated; use another copy")]
     Truncated,
-    #[error("the snapshot cannot be read or passed on: {0}")]
+    #[error("failed to read or transfer the snapshot: {0}")]
     Io(io::Error),
 }
 
@@ -69,8 +71,17 @@ impl From<io::Error> for SnapshotError {
     }
 }
 
+impl From<SnapshotError> for HttpError {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Io(error) => Self::internal(error.to_string()),
+            error => Self::bad_request(error.to_string()),
+        }
+    }
+}
+
 /// A snapshot file of a catalog. Its length is known before it is written.
-pub(crate) struct SnapshotFile {
+pub struct SnapshotFile {
     image: CatalogImage,
     head: Vec<u8>,
     body_bytes: u64,
@@ -118,8 +129,8 @@ impl SnapshotFile {
     }
 }
 
-/// Reads a snapshot file and passes the state to `on_piece` in pieces. They must not be used before
-/// this function returns successfully, because only then is the checksum verified.
+/// Reads a snapshot file and passes the state to `on_chunk` in chunks. They must not be used before this function
+/// returns successfully, because only then is the checksum verified.
 pub fn read_snapshot(
     from: impl Read,
     mut on_chunk: impl FnMut(Vec<u8>) -> io::Result<()>,
@@ -136,7 +147,7 @@ pub fn read_snapshot(
     digest.update(&line);
     let meta: SnapshotMeta = match line.split_last() {
         Some((b'\n', meta)) => serde_json::from_slice(meta).map_err(|error| SnapshotError::Meta(error.to_string()))?,
-        _ => return Err(SnapshotError::Meta("it has no end".to_owned())),
+        _ => return Err(SnapshotError::Meta("missing end of line".to_owned())),
     };
     let mut left = meta.bytes;
     while left > 0 {
@@ -148,14 +159,11 @@ pub fn read_snapshot(
     }
     let mut expected = [0; DIGEST_BYTES];
     from.read_exact(&mut expected)?;
-    match digest.finish() == expected && from.fill_buf()?.is_empty() {
-        true => Ok(meta),
-        false => Err(SnapshotError::Checksum),
-    }
+    if digest.finish() == expected && from.fill_buf()?.is_empty() { Ok(meta) } else { Err(SnapshotError::Checksum) }
 }
 
-/// Passes a file from a blocking thread to a task, which holds only a few pieces of it at a time.
-pub(crate) struct ChunkWriter(mpsc::Sender<Bytes>);
+/// Passes a file from a blocking thread to a task, which holds only a few chunks of it at a time.
+pub struct ChunkWriter(mpsc::Sender<Bytes>);
 
 impl ChunkWriter {
     pub fn buffered() -> (BufWriter<Self>, mpsc::Receiver<Bytes>) {
@@ -218,7 +226,7 @@ fn rows(image: &CatalogImage) -> BTreeMap<String, u64> {
 }
 
 fn digest_hex(bytes: &[u8]) -> String {
-    crate::data_dir::hex(&pki::sha256(bytes))
+    hex(&pki::sha256(bytes))
 }
 
 #[cfg(test)]

@@ -1,6 +1,11 @@
-//! TODO
+//! Operator snapshots: the file format, and saving them on a schedule. Raft's own snapshots belong to `consensus`.
 
-pub(crate) mod file;
-pub(crate) mod name;
-pub(crate) mod schedule;
-pub(crate) mod store;
+pub mod file;
+mod name;
+mod schedule;
+mod store;
+
+pub(crate) use schedule::SnapshotSaver;
+pub use schedule::SnapshotSchedule;
+pub use store::SnapshotStore;
+pub(crate) use store::StoreError;

@@ -7,7 +7,7 @@ use std::fmt;
 
 const TIME: &str = "%Y%m%dT%H%M%SZ";
 
-/// Ordered by time, and not by index, which starts anew in a restored cluster.
+/// Ordered by time, and not by index, which starts again in a restored cluster.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SnapshotName {
     /// In whole seconds.

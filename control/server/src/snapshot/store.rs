@@ -1,7 +1,7 @@
 //! Where scheduled snapshots are kept: a directory, or a prefix in an S3 bucket.
 
+use super::file::{ChunkWriter, SnapshotFile};
 use super::name::SnapshotName;
-use crate::snapshot::file::{ChunkWriter, SnapshotFile};
 use bytes::Bytes;
 use cloud::{AwsClient, Bucket, Upload};
 use config::SnapshotDestination;
@@ -20,7 +20,7 @@ pub enum SnapshotStore {
 
 #[derive(Debug, thiserror::Error)]
 #[error("failed to {action} snapshots in {store}: {reason}")]
-pub(crate) struct StoreError {
+pub struct StoreError {
     action: &'static str,
     store: String,
     reason: String,
@@ -52,8 +52,8 @@ impl SnapshotStore {
         match self {
             Self::Directory(path) => self.on_disk("write", path, move |path| write(path, &name, &snapshot)).await,
             Self::S3(bucket) => {
-                let (writer, pieces) = ChunkWriter::buffered();
-                let upload = Upload { bytes: snapshot.bytes(), sha256: snapshot.digest, chunks: pieces };
+                let (writer, chunks) = ChunkWriter::buffered();
+                let upload = Upload { bytes: snapshot.bytes(), sha256: snapshot.digest, chunks };
                 // It ends early if the upload does. If it fails, the upload is too short, and S3 refuses it.
                 spawn_blocking(move || snapshot.write(writer));
                 bucket.put(&name, upload).await.map_err(|error| self.failed("write", error))

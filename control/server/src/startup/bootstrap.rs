@@ -5,68 +5,70 @@
 //!   fetch the other's certificate ─> Introduce(who, whom I met, proof over that certificate) ─> who, whom it met, proof
 //!     a cluster is there: the reply has a token, and this server joins with it
 //!     the other has met a server that this one has not: the reply says where, and this one contacts it as well
-//!     all have met the same servers, as many as are expected: the first of them by name founds the cluster
+//!     all have met the same servers, as many as are expected: the first of them by name creates the cluster
 //! ```
 //!
-//! The founder has heard from each of the others that it has met exactly the same servers. So two groups
+//! The bootstrapping server has learned from each of the others that it has met exactly the same servers. So two groups
 //! that cannot reach each other can both form a cluster only if each has the expected number of servers.
 
 use crate::cluster::aws::bootstrap::BootstrapClaim;
+use crate::cluster::introduction::{IntroduceError, Introduction, PEERS_MAX, introduce, reply, verify_request};
 use crate::config::ServerConfig;
-use crate::pb;
-use crate::pb::join_client::JoinClient;
-use crate::pb::join_server::{Join, JoinServer};
-use crate::raft::replica::ServerState;
 use crate::rpc::connections::{self, ServerPhase};
-use crate::startup::{TokenRequest, create_token};
-use anyhow::{Context, anyhow, bail};
+use crate::util::{self, ErrorChain};
 use futures::future::join_all;
-use model::Role;
-use pki::{ClusterSecret, SERVER_NAME};
+use parking_lot::{Mutex, MutexGuard};
+use pki::ClusterSecret;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
+use wire::pb;
+use wire::pb::join_server::{Join, JoinServer};
 
 const RETRY_INTERVAL: Duration = Duration::from_millis(700);
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-const TOKEN_TTL: Duration = Duration::from_secs(600);
-/// Time limit for creating a join token. A cluster without a leader cannot create one; the caller
-/// is then told that a cluster exists, before its own timeout.
-const TOKEN_TIMEOUT: Duration = Duration::from_secs(3);
-const PEERS_MAX: usize = 64;
 /// A server silent for this long is assumed to have been replaced by another one. Restarting a
 /// machine takes less.
 const SILENT_MAX: Duration = Duration::from_secs(600);
 /// If a server appears at another address and the old one has been silent for this long, it has
 /// moved. Before that, they count as two servers with the same name.
 const MOVED_AFTER: Duration = Duration::from_secs(30);
-const NO_TOKEN: &str = "belongs to a cluster and gives no token now; its log says why";
+const NO_TOKEN: &str = "belongs to a cluster but issued no join token; see its log";
+
+#[derive(Debug, thiserror::Error)]
+pub enum BootstrapError {
+    #[error("cluster_secret: required to form a cluster")]
+    MissingSecret,
+    #[error(
+        "bootstrap_expect: this server expects {own} servers, but {peer} expects {theirs}; use the same number on all"
+    )]
+    ExpectMismatch { own: u32, peer: String, theirs: u32 },
+    #[error("name: `{name}` is also used by the server at {address}; give each server a unique name")]
+    DuplicateName { name: String, address: String },
+    #[error("{0} is bootstrapping the cluster; try again in a moment")]
+    InProgress(String),
+    #[error("the RPC listener stopped")]
+    ListenerStopped,
+    #[error(transparent)]
+    Listener(#[from] tonic::transport::Error),
+    #[error(transparent)]
+    Certificate(#[from] pki::ProvisionalError),
+    #[error(transparent)]
+    Tls(#[from] pki::CredentialsError),
+}
 
 /// The result of cluster formation.
 pub(crate) enum Outcome {
-    /// This server has to found the cluster.
+    /// This server has to create the cluster.
     CreateCluster,
     /// A cluster exists; join it through this server.
     Join { server: SocketAddr, token: String },
-}
-
-/// How a server introduces itself: its identity and the servers it has met.
-#[derive(Clone, Debug, PartialEq, Eq)]
-struct Introduction {
-    name: String,
-    rpc_address: String,
-    expect: u32,
-    met: Vec<String>,
-    /// The addresses of the servers it has met.
-    met_at: Vec<String>,
-    token: String,
 }
 
 /// Forms or finds a cluster. Waits for as long as that takes, because servers may be started hours apart.
@@ -76,8 +78,8 @@ pub(crate) async fn run(
     listener: TcpListener,
     expect: u32,
     claim: BootstrapClaim<'_>,
-) -> anyhow::Result<Outcome> {
-    let secret = config.cluster_secret.clone().context("cluster_secret: forming a cluster needs one")?;
+) -> Result<Outcome, BootstrapError> {
+    let secret = config.cluster_secret.clone().ok_or(BootstrapError::MissingSecret)?;
     let credentials = pki::provisional_credentials()?;
     let bootstrap = Arc::new(Bootstrap {
         secret,
@@ -98,13 +100,13 @@ pub(crate) async fn run(
         .add_service(JoinServer::new(BootstrapService(Arc::clone(&bootstrap))))
         .serve_with_incoming_shutdown(
             connections::incoming(listener, tls, ServerPhase::Bootstrapping, Arc::default()),
-            crate::rpc::until(stopped),
+            util::stopped(stopped),
         );
     tracing::info!(name = config.name, expect, "forming a cluster: waiting for the other servers");
     let outcome = tokio::select! {
         outcome = bootstrap.create_or_join(advertise, &config.retry_join, claim) => outcome,
         ended = served => match ended {
-            Ok(()) => Err(anyhow!("the RPC listener ended")),
+            Ok(()) => Err(BootstrapError::ListenerStopped),
             Err(error) => Err(error.into()),
         },
     };
@@ -124,16 +126,16 @@ struct Bootstrap {
 struct KnownPeers {
     /// By name.
     by_name: BTreeMap<String, KnownPeer>,
-    /// This server is founding the cluster with these servers. It accepts no further introductions,
-    /// because a newcomer would believe it is still waiting and might found another cluster.
+    /// This server is creating the cluster with these servers. It accepts no further introductions, because a newcomer
+    /// would believe it is still waiting and might create another cluster.
     is_final: bool,
 }
 
 struct KnownPeer {
     introduction: Introduction,
     last_contact: Instant,
-    /// Whether this server may have founded a cluster already: it knew of enough servers and is the
-    /// first of them by name.
+    /// Whether this server may have created a cluster already: it knew of enough servers and is the first of them by
+    /// name.
     may_have_founded: bool,
 }
 
@@ -143,7 +145,7 @@ impl Bootstrap {
         advertise: SocketAddr,
         retry_join: &[String],
         mut claim: BootstrapClaim<'_>,
-    ) -> anyhow::Result<Outcome> {
+    ) -> Result<Outcome, BootstrapError> {
         let (mut failures, mut logged, mut discovery) = (FailureLog::default(), None, Discovery::default());
         loop {
             self.met().by_name.retain(|_, other| other.is_awaited(other.last_contact.elapsed()));
@@ -159,7 +161,7 @@ impl Bootstrap {
                     return Ok(Outcome::Join { server: address, token });
                 }
             }
-            // There may be a cluster at a place that is still being looked up.
+            // There may be a cluster at an address that is still being looked up.
             if !are_all_looked_up {
                 continue;
             }
@@ -169,20 +171,20 @@ impl Bootstrap {
             };
             let Some(reason) = blocker else { return Ok(Outcome::CreateCluster) };
             if logged.as_ref() != Some(&reason) {
-                tracing::info!(reason, "the cluster cannot be founded yet");
+                tracing::info!(reason, "waiting to bootstrap the cluster");
                 logged = Some(reason);
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Processes an answer. Returns the token to join with, if it came from a cluster that issues one.
+    /// Processes a response. Returns the token to join with, if it came from a cluster that issues one.
     fn on_response(
         &self,
         address: SocketAddr,
-        response: anyhow::Result<Introduction>,
+        response: Result<Introduction, IntroduceError>,
         failures: &mut FailureLog,
-    ) -> anyhow::Result<Option<String>> {
+    ) -> Result<Option<String>, BootstrapError> {
         match response {
             Ok(other) if !other.token.is_empty() => return Ok(Some(other.token)),
             Ok(other) => {
@@ -191,13 +193,13 @@ impl Bootstrap {
                 }
                 self.record(other)?;
             }
-            Err(error) => failures.log(address.to_string(), format!("{error:#}")),
+            Err(error) => failures.log(address.to_string(), ErrorChain(&error).to_string()),
         }
         Ok(None)
     }
 
-    /// Decides whether this server founds the cluster. Returns why not, or `None` if it does; it
-    /// then accepts no further introductions.
+    /// Decides whether this server creates the cluster. Returns why not, or `None` if it does; it then accepts no
+    /// further introductions.
     fn decide(&self) -> Option<String> {
         let mut met = self.met();
         let others = met.introductions();
@@ -213,21 +215,20 @@ impl Bootstrap {
         reported.filter_map(|address| address.parse().ok()).collect()
     }
 
-    fn record(&self, other: Introduction) -> anyhow::Result<()> {
+    fn record(&self, other: Introduction) -> Result<(), BootstrapError> {
         if other.expect != self.own.expect {
-            bail!(
-                "bootstrap_expect: this server expects {} servers, {} expects {}; start all with the same number",
-                self.own.expect,
-                other.name,
-                other.expect
-            );
+            return Err(BootstrapError::ExpectMismatch {
+                own: self.own.expect,
+                peer: other.name,
+                theirs: other.expect,
+            });
         }
         if other.name == self.own.name && other.rpc_address != self.own.rpc_address {
-            bail!("name: {} at {} has it as well; give each server its own", other.name, other.rpc_address);
+            return Err(BootstrapError::DuplicateName { name: other.name, address: other.rpc_address });
         }
         let mut met = self.met();
         if met.is_final {
-            bail!("{} founds the cluster now; ask again in a moment", self.own.name);
+            return Err(BootstrapError::InProgress(self.own.name.clone()));
         }
         if other.name != self.own.name {
             met.insert(other, &self.own);
@@ -247,12 +248,12 @@ impl Bootstrap {
     }
 
     fn met(&self) -> MutexGuard<'_, KnownPeers> {
-        self.met.lock().unwrap_or_else(PoisonError::into_inner)
+        self.met.lock()
     }
 }
 
-/// The addresses that the names and queries in `retry_join` had last. A cloud may take long to answer; servers that are
-/// known already are contacted meanwhile.
+/// The addresses that the names and queries in `retry_join` had last. A cloud may take long to respond; servers that
+/// are known already are contacted meanwhile.
 #[derive(Default)]
 struct Discovery {
     found: BTreeMap<String, Vec<SocketAddr>>,
@@ -275,9 +276,9 @@ impl Discovery {
                 match ended {
                     Ok((query, Ok(found))) => drop(self.found.insert(query, found)),
                     Ok((query, Err(error))) => {
-                        failures.log(cloud::redact(&query), format!("it cannot be looked up: {error}"));
+                        failures.log(cloud::redact(&query), format!("failed to resolve: {error}"));
                     }
-                    Err(error) => failures.log("retry_join".to_owned(), format!("a look-up crashed: {error}")),
+                    Err(error) => failures.log("retry_join".to_owned(), format!("the lookup panicked: {error}")),
                 }
             }
         };
@@ -293,7 +294,7 @@ struct FailureLog(BTreeMap<String, String>);
 impl FailureLog {
     fn log(&mut self, address: String, reason: String) {
         if self.0.insert(address.clone(), reason.clone()).as_ref() != Some(&reason) {
-            tracing::info!(address, reason, "a server lets nobody join yet");
+            tracing::info!(address, reason, "failed to join through a peer; will retry");
         }
     }
 }
@@ -322,18 +323,18 @@ impl KnownPeers {
 }
 
 impl KnownPeer {
-    /// Whether the cluster cannot be founded without this server after such a silence. A server
-    /// that may belong to a cluster is always awaited; otherwise a second cluster could be founded.
+    /// Whether the cluster cannot be created without this server after such a silence. A server that may belong to a
+    /// cluster is always awaited; otherwise a second cluster could be created.
     fn is_awaited(&self, silent_for: Duration) -> bool {
         self.may_have_founded || self.introduction.met.is_empty() || silent_for < SILENT_MAX
     }
 }
 
-/// Why `own` does not found the cluster now, or `None` if it does: there are enough servers, each
-/// has met the same ones, and `own` is the first by name.
+/// Why `own` does not create the cluster now, or `None` if it does: there are enough servers, each has met the same
+/// ones, and `own` is the first by name.
 fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
     if own.met.len() < own.expect as usize {
-        return Some(format!("{} servers are to come, and {} are here", own.expect, own.met.join(", ")));
+        return Some(format!("expected {} servers, found: {}", own.expect, own.met.join(", ")));
     }
     let all = || others.iter().chain([own]);
     let everyone: BTreeSet<&String> = all().flat_map(|server| &server.met).collect();
@@ -341,156 +342,29 @@ fn blocker(own: &Introduction, others: &[Introduction]) -> Option<String> {
         if let Some(missed) = everyone.iter().find(|name| !server.met.contains(name)) {
             let minutes = SILENT_MAX.as_secs() / 60;
             return Some(format!(
-                "{} has not met {missed}: each has to reach every other one. One that is gone is waited for for {minutes} minutes; \
-                 if it may have founded the cluster, until the others are started anew",
+                "{} has not met {missed}: every server must reach every other. An unreachable server is awaited \
+                 for {minutes} minutes or, if it may have bootstrapped the cluster, until the others are \
+                 restarted",
                 server.name
             ));
         }
     }
-    // The previous release does not report the addresses of the servers it has met.
+    // A server that already belongs to a cluster reports no addresses.
     let met_duplicate = |other: &&Introduction| !other.met_at.is_empty() && !other.met_at.contains(&own.rpc_address);
     if let Some(other) = others.iter().find(met_duplicate) {
         return Some(format!(
-            "{} has met a {} at another address; give each server its own name",
+            "{} knows a server named {} at another address; give each server its own name",
             other.name, own.name
         ));
     }
     let first = everyone.first().filter(|first| ***first != own.name);
-    first.map(|first| format!("{first} does it, as the first by name; if it is lost for ever, start the others anew"))
-}
-
-/// Introduces this server to the one at `address`. The answer is proven to come from that server.
-async fn introduce(secret: &ClusterSecret, address: SocketAddr, own: &Introduction) -> anyhow::Result<Introduction> {
-    let leaf = pki::fetch_leaf(address).await?;
-    let digest = pki::sha256(&leaf);
-    let nonce = pki::nonce()?;
-    let channel = pki::channel(address, SERVER_NAME, pki::pinned_client_config(&leaf))?;
-    let request = pb::IntroduceRequest {
-        nonce: nonce.to_vec(),
-        name: own.name.clone(),
-        rpc_address: own.rpc_address.clone(),
-        expect: own.expect,
-        met: own.met.clone(),
-        mac: prove(secret, "asks", &nonce, &digest, own),
-        met_at: own.met_at.clone(),
-    };
-    let reply = tokio::time::timeout(CALL_TIMEOUT, JoinClient::new(channel).introduce(request)).await;
-    let reply = reply.map_err(|_| anyhow!("it did not answer"))?.map_err(|status| anyhow!("{}", status.message()))?;
-    let pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at } = reply.into_inner();
-    let other = Introduction { name, rpc_address, expect, met, met_at, token };
-    match verify(secret, "answers", &nonce, &digest, &other, &mac) {
-        true => Ok(other),
-        false => bail!("it does not know the cluster's secret, or somebody answers in its place"),
-    }
-}
-
-fn prove(secret: &ClusterSecret, side: &str, nonce: &[u8], leaf: &[u8; 32], introduction: &Introduction) -> Vec<u8> {
-    with_parts(side, nonce, leaf, introduction, |parts| secret.prove(parts))
-}
-
-fn verify(
-    secret: &ClusterSecret,
-    side: &str,
-    nonce: &[u8],
-    leaf: &[u8; 32],
-    introduction: &Introduction,
-    mac: &[u8],
-) -> bool {
-    with_parts(side, nonce, leaf, introduction, |parts| secret.verify(parts, mac))
-}
-
-fn with_parts<T>(
-    side: &str,
-    nonce: &[u8],
-    leaf: &[u8; 32],
-    introduction: &Introduction,
-    of: impl FnOnce(&[&[u8]]) -> T,
-) -> T {
-    let (expect, met) = (introduction.expect.to_be_bytes(), introduction.met.join("\n"));
-    of(&[
-        side.as_bytes(),
-        nonce,
-        leaf,
-        introduction.name.as_bytes(),
-        introduction.rpc_address.as_bytes(),
-        &expect,
-        met.as_bytes(),
-        introduction.token.as_bytes(),
-    ])
-}
-
-/// Parses a request after verifying that it was made for the certificate with this digest.
-fn verify_request(
-    secret: &ClusterSecret,
-    leaf: &[u8; 32],
-    request: pb::IntroduceRequest,
-) -> Result<(Vec<u8>, Introduction), Status> {
-    let pb::IntroduceRequest { nonce, name, rpc_address, expect, met, mac, met_at } = request;
-    if met.len().max(met_at.len()) > PEERS_MAX
-        || !crate::config::is_valid_name(&name)
-        || rpc_address.parse::<SocketAddr>().is_err()
-    {
-        return Err(Status::invalid_argument("this is no introduction of a server"));
-    }
-    let introduction = Introduction { name, rpc_address, expect, met, met_at, token: String::new() };
-    match nonce.len() == 32 && verify(secret, "asks", &nonce, leaf, &introduction, &mac) {
-        true => Ok((nonce, introduction)),
-        false => Err(Status::permission_denied("the caller does not know this cluster's secret")),
-    }
-}
-
-fn reply(secret: &ClusterSecret, leaf: &[u8; 32], nonce: &[u8], introduction: Introduction) -> pb::IntroduceReply {
-    let mac = prove(secret, "answers", nonce, leaf, &introduction);
-    let Introduction { name, rpc_address, expect, met, met_at, token } = introduction;
-    pb::IntroduceReply { name, rpc_address, expect, met, token, mac, met_at }
-}
-
-/// The answer of a server that belongs to a cluster, with a join token for the caller. Without a
-/// token, the empty list of met servers still prevents the caller from founding another cluster.
-pub(crate) async fn on_introduction(
-    member: &ServerState,
-    request: pb::IntroduceRequest,
-) -> Result<pb::IntroduceReply, Status> {
-    let Some(secret) = &member.cluster_secret else {
-        return Err(Status::failed_precondition("this server was started without the cluster's secret"));
-    };
-    let leaf = pki::sha256(&member.credentials.current().leaf);
-    let (nonce, other) = verify_request(secret, &leaf, request)?;
-    if member.catalog.borrow().bootstrap_record().is_none() {
-        return Err(Status::unavailable("this server is about to found the cluster, or to join it"));
-    }
-    let token = token_for(member).await.unwrap_or_default();
-    let may_join = !token.is_empty();
-    tracing::info!(
-        name = other.name,
-        address = other.rpc_address,
-        may_join,
-        "a server that knows the secret asks to join"
-    );
-    let (name, rpc_address) = (member.name.clone(), member.rpc_address.to_string());
-    let introduction =
-        Introduction { name, rpc_address, expect: other.expect, met: Vec::new(), met_at: Vec::new(), token };
-    Ok(reply(secret, &leaf, &nonce, introduction))
-}
-
-async fn token_for(member: &ServerState) -> Option<String> {
-    let _place = member.joins.try_acquire().ok()?;
-    let wanted = TokenRequest { role: Role::Server, uses: 1, ttl: Some(TOKEN_TTL) };
-    let reason = match tokio::time::timeout(TOKEN_TIMEOUT, create_token(member, wanted)).await {
-        Ok(Ok((token, _))) => return Some(token),
-        Ok(Err(error)) => format!("{error:#}"),
-        Err(_) => {
-            "no majority of the servers answers: start the others, or, if they are lost for ever, run `meshctl server \
-                   recover` here"
-                .to_owned()
-        }
-    };
-    tracing::warn!(reason, "a server that wants to join gets no token");
-    None
+    first.map(|first| {
+        format!("{first} bootstraps the cluster as the first by name; if it is permanently lost, restart the others")
+    })
 }
 
 fn waiting() -> Status {
-    Status::unavailable("this server waits for others to form a cluster with; try again")
+    Status::unavailable("this server is waiting for peers to form a cluster; try again")
 }
 
 struct BootstrapService(Arc<Bootstrap>);
@@ -536,14 +410,14 @@ mod tests {
         };
         assert_eq!(blocker(&server("a", &all), &everyone("a")), None);
         let check = |own: Introduction, others: &[Introduction], reason: &str| {
-            let found = blocker(&own, others).expect("it must not found a cluster");
+            let found = blocker(&own, others).expect("it must not bootstrap");
             assert!(found.contains(reason), "{found}");
         };
         for other in ["b", "c"] {
-            check(server(other, &all), &everyone(other), "a does it");
+            check(server(other, &all), &everyone(other), "a bootstraps");
         }
         check(server("a", &all), &[server("b", &all), server("c", &["b", "c"])], "c has not met a");
-        check(server("a", &["a", "b"]), &[server("b", &["a", "b"])], "3 servers are to come");
+        check(server("a", &["a", "b"]), &[server("b", &["a", "b"])], "expected 3 servers");
         let four = ["a", "b", "c", "old"];
         let with_old = [server("b", &four), server("c", &four), server("old", &[])];
         check(server("a", &four), &with_old, "old has not met");
@@ -586,7 +460,7 @@ mod tests {
         };
         assert_eq!(bootstrap.decide(), None);
         let late = Introduction { expect: 1, ..server("a", &["a"]) };
-        assert!(bootstrap.record(late).unwrap_err().to_string().contains("founds the cluster now"));
+        assert!(bootstrap.record(late).unwrap_err().to_string().contains("is bootstrapping the cluster"));
         assert_eq!(bootstrap.introduction().met, ["b"]);
     }
 
@@ -604,7 +478,7 @@ mod tests {
         }
         assert!(is_awaited(&met, "old", gone));
         met.insert(server("a", &["a", "c", "d"]), &own);
-        assert!(is_awaited(&met, "a", gone), "it was told of enough servers to found a cluster");
+        assert!(is_awaited(&met, "a", gone), "it knew enough servers to bootstrap");
     }
 
     #[test]
@@ -622,17 +496,5 @@ mod tests {
             ["b", "c"].map(|name| Introduction { met_at: vec![first.rpc_address.clone()], ..server(name, &all) });
         assert_eq!(blocker(&first, &others), None);
         assert!(blocker(&second, &others).unwrap().contains("give each server its own name"));
-    }
-
-    #[test]
-    fn a_proof_is_for_one_certificate_one_side_and_one_content() {
-        let secret = ClusterSecret::generate().unwrap();
-        let (nonce, leaf) = ([1; 32], [2; 32]);
-        let introduction = server("a", &["a"]);
-        let mac = prove(&secret, "asks", &nonce, &leaf, &introduction);
-        assert!(verify(&secret, "asks", &nonce, &leaf, &introduction, &mac));
-        assert!(!verify(&secret, "answers", &nonce, &leaf, &introduction, &mac));
-        assert!(!verify(&secret, "asks", &nonce, &[3; 32], &introduction, &mac), "somebody in between");
-        assert!(!verify(&secret, "asks", &nonce, &leaf, &Introduction { token: "x".to_owned(), ..introduction }, &mac));
     }
 }

@@ -5,12 +5,12 @@ use catalog::Catalog;
 use model::{EvalId, EvalTrigger, Evaluation, Job, JobId, NodeId};
 use std::collections::BTreeSet;
 
-pub(crate) fn for_job(job: &Job, trigger: EvalTrigger) -> Evaluation {
+pub fn for_job(job: &Job, trigger: EvalTrigger) -> Evaluation {
     new_eval(job.id.clone(), job.priority, trigger)
 }
 
 /// One evaluation for each job with live allocations on the node.
-pub(crate) fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Evaluation> {
+pub fn for_node(catalog: &Catalog, id: NodeId, trigger: EvalTrigger) -> Vec<Evaluation> {
     for_nodes(catalog, [id], trigger)
 }
 
@@ -26,6 +26,6 @@ pub(crate) fn for_nodes(
 }
 
 /// A pending evaluation that is due immediately.
-pub(crate) fn new_eval(job_id: JobId, priority: u8, trigger: EvalTrigger) -> Evaluation {
+pub fn new_eval(job_id: JobId, priority: u8, trigger: EvalTrigger) -> Evaluation {
     Evaluation::pending(EvalId::from_random(clock::random_bits()), job_id, priority, trigger, clock::now())
 }

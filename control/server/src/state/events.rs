@@ -1,38 +1,39 @@
 //! The shared feed of catalog changes: filled as commands are applied, and read by each client at its own pace.
 
 use catalog::{Batch, Catalog, Feed, Lagged};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use tokio::sync::watch;
 
-/// Number of changes kept, or fewer large ones. Each consists of two pointers to records, the newer of which the catalog
-/// holds anyway.
+/// Number of changes kept, or fewer large ones. Each consists of two pointers to records, the newer of which the
+/// catalog holds anyway.
 const CHANGES_MAX: usize = 8192;
 
-pub(crate) struct Events {
+pub struct Events {
     feed: Mutex<Feed>,
     newest: watch::Sender<u64>,
 }
 
 /// A reader's position in the feed.
-pub(crate) struct Reader {
+pub struct Reader {
     events: Arc<Events>,
     newest: watch::Receiver<u64>,
     seen: u64,
 }
 
 impl Events {
-    pub fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self { feed: Mutex::new(Feed::new(CHANGES_MAX)), newest: watch::Sender::new(0) })
     }
 
     /// Records what changed between `older` and `newer`, as [`Feed::record`] does.
-    pub fn record(&self, older: &Catalog, newer: &Catalog, bytes: usize) -> Option<Arc<Batch>> {
+    pub(crate) fn record(&self, older: &Catalog, newer: &Catalog, bytes: usize) -> Option<Arc<Batch>> {
         self.change(|feed| feed.record(older, newer, bytes))
     }
 
     /// Empties the feed because the state at `index` came from a snapshot and not from commands
     /// that this server applied.
-    pub fn reset(&self, index: u64) {
+    pub(crate) fn reset(&self, index: u64) {
         self.change(|feed| feed.reset(index));
     }
 
@@ -59,7 +60,7 @@ impl Events {
     }
 
     fn lock(&self) -> MutexGuard<'_, Feed> {
-        self.feed.lock().unwrap_or_else(PoisonError::into_inner)
+        self.feed.lock()
     }
 }
 

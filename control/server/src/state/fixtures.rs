@@ -1,4 +1,4 @@
-//! Catalog records for unit tests.
+//! Catalog records for unit tests, including those of `http-api`.
 
 use model::{
     AllocId, Allocation, ClientStatus, Eligibility, Epoch, EvalId, Index, Job, JobRecord, Node, NodeId, NodeResources,
@@ -7,7 +7,7 @@ use model::{
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(crate) fn node(number: u128) -> Node {
+pub fn node(number: u128) -> Node {
     Node {
         id: NodeId::from_random(number),
         name: format!("n{number}"),
@@ -34,7 +34,7 @@ pub(crate) fn node(number: u128) -> Node {
 }
 
 /// A registered job. The newest version comes first.
-pub(crate) fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
+pub fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
     JobRecord {
         versions,
         purge: false,
@@ -48,7 +48,7 @@ pub(crate) fn job_record(versions: Vec<Arc<Job>>) -> JobRecord {
 }
 
 /// A running allocation of the job's first group.
-pub(crate) fn alloc(number: u128, job: &Arc<Job>, node: &Node) -> Allocation {
+pub fn alloc(number: u128, job: &Arc<Job>, node: &Node) -> Allocation {
     let (id, eval_id) = (AllocId::from_random(number), EvalId::from_random(number));
     Allocation {
         node_name: node.name.clone(),

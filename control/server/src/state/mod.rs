@@ -1,7 +1,7 @@
-//! TODO
+//! Helpers around the replicated state that need no Raft: change notifications, the event feed, and new evaluations.
 
-pub(crate) mod evals;
-pub(crate) mod events;
-#[cfg(test)]
-pub(crate) mod fixtures;
-pub(crate) mod watch;
+pub mod evals;
+pub mod events;
+#[doc(hidden)]
+pub mod fixtures;
+pub mod watch;

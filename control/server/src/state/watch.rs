@@ -1,23 +1,24 @@
-//! Wakes tasks that wait for changes. A command wakes only those it concerns, even if thousands of
-//! others are waiting.
+//! Watches, on which blocking queries and background tasks wait for changes. A command wakes only the watches that it
+//! affects, even if there are thousands of others.
 
 use catalog::{Batch, Catalog, Change, Row};
 use model::{Allocation, Instance, JobId, NodeId, Table};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::Notify;
 use uuid::Uuid;
 
 /// What a task can wait for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Topic {
+pub enum Topic {
     Table(Table),
     /// The instances of a service. Create it with [`Topic::service`].
     Service(String),
     /// All keys with this prefix.
     Keys(String),
     AllocsOf(NodeId),
-    /// What a node is to run. What it reports itself changes that only if an allocation has ended.
+    /// The allocations assigned to a node. Its own reports change them only if an allocation has ended.
     AssignmentsOf(NodeId),
     /// An allocation, evaluation, deployment or node.
     Row(Uuid),
@@ -37,7 +38,7 @@ impl Topic {
 }
 
 #[derive(Default)]
-pub(crate) struct Watches {
+pub struct Watches {
     registry: Mutex<Registry>,
 }
 
@@ -47,14 +48,14 @@ type Watchers = BTreeMap<u64, Arc<Notify>>;
 struct Registry {
     last: u64,
     by_topic: HashMap<Topic, Watchers>,
-    /// Waiters of [`Topic::Keys`], by prefix.
+    /// Watchers of [`Topic::Keys`], by prefix.
     by_prefix: BTreeMap<String, Watchers>,
-    /// Waiters of [`Topic::Row`]. Commands change thousands of rows, and mostly nobody waits for any.
+    /// Watchers of [`Topic::Row`]. Commands change thousands of rows, and mostly nobody waits for any.
     by_row: BTreeMap<Uuid, Watchers>,
 }
 
-/// A registered waiter. Dropping it ends the registration.
-pub(crate) struct Watch {
+/// A registered watch. Dropping it ends the registration.
+pub struct Watch {
     watches: Arc<Watches>,
     number: u64,
     topics: Vec<Topic>,
@@ -62,8 +63,8 @@ pub(crate) struct Watch {
 }
 
 impl Watches {
-    /// Registers a waiter, which notices every change of the topics from now on. To miss nothing,
-    /// read the state after this call and not before.
+    /// Registers a watch, which notices every change of the topics from now on. To miss nothing, read the state after
+    /// this call and not before.
     pub fn subscribe(self: &Arc<Self>, topics: Vec<Topic>) -> Watch {
         let notify = Arc::new(Notify::new());
         let mut waiting = self.lock();
@@ -74,9 +75,9 @@ impl Watches {
         Watch { watches: Arc::clone(self), number, topics, notify }
     }
 
-    /// Wakes the waiters concerned by the command that changed `older` to `newer`. `batch` lists
-    /// its changes; if the state was restored, all are woken.
-    pub fn wake(&self, older: &Catalog, newer: &Catalog, batch: Option<&Batch>) {
+    /// Wakes the watches affected by the command that changed `older` to `newer`. `batch` lists its changes; if the
+    /// state was restored, all are woken.
+    pub(crate) fn wake(&self, older: &Catalog, newer: &Catalog, batch: Option<&Batch>) {
         let waiting = self.lock();
         if newer.restored_at() != older.restored_at() {
             return waiting.wake_all();
@@ -111,7 +112,7 @@ impl Watches {
                 }
                 Change::Node(row) => before_and_after(row).take(1).for_each(|node| waiting.wake_row(node.id.0)),
                 Change::Job(row) => jobs.extend(before_and_after(row).map(|job| &job.id)),
-                // Whoever waits for one of these waits for its table.
+                // These are watched by table.
                 Change::Variable(_) | Change::Session(_) | Change::Namespace(_) | Change::Quota(_) => {}
                 Change::Volume(_) | Change::Pool(_) | Change::Policy(_) | Change::Role(_) | Change::Token(_) => {}
                 Change::Intention(_) | Change::Server(_) | Change::Region(_) => {}
@@ -126,13 +127,13 @@ impl Watches {
         services.into_iter().for_each(|name| waiting.wake(&Topic::service(name)));
     }
 
-    /// Wakes all waiters, because the state was replaced.
-    pub fn wake_all(&self) {
+    /// Wakes all watches, because the state was replaced.
+    pub(crate) fn wake_all(&self) {
         self.lock().wake_all();
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
+        self.registry.lock()
     }
 }
 
@@ -169,9 +170,9 @@ impl Registry {
         self.by_row.get(&id).into_iter().for_each(notify_all);
     }
 
-    /// Wakes waiters for the prefixes of the changed keys. One command may change a million keys,
-    /// and there may be thousands of waiters, so this looks up the smaller set in the larger: the
-    /// registered prefixes, or all prefixes of the keys.
+    /// Wakes watches for the prefixes of the changed keys. One command may change a million keys, and there may be
+    /// thousands of watches, so this looks up the smaller set in the larger: the registered prefixes, or all prefixes
+    /// of the keys.
     fn wake_keys(&self, mut keys: Vec<&str>) {
         if self.by_prefix.len() < keys.iter().map(|key| key.len()).sum() {
             keys.sort_unstable();
@@ -199,7 +200,7 @@ fn notify_all(watchers: &Watchers) {
 }
 
 impl Watch {
-    /// Resolves if there was a change since the last call, or since this waiter was created.
+    /// Resolves if there was a change since the last call, or since this watch was created.
     pub async fn changed(&self) {
         self.notify.notified().await;
     }
@@ -217,7 +218,7 @@ fn before_and_after<T>(row: &Row<T>) -> impl Iterator<Item = &T> {
     row.before.iter().chain(&row.after)
 }
 
-/// The node that has to be told of this change, if any.
+/// The node that has to be notified of this change, if any.
 fn node_to_notify(row: &Row<Arc<Allocation>>) -> Option<NodeId> {
     match (&row.before, &row.after) {
         (Some(before), Some(after)) if before.is_live() == after.is_live() && before.has_same_desired_state(after) => {

@@ -3,7 +3,7 @@
 use std::sync::atomic::AtomicU64;
 
 #[derive(Default)]
-pub(crate) struct DutyStats {
+pub struct DutyStats {
     /// When the newest scheduled snapshot was saved, in Unix time; 0 if none is known.
     pub snapshot_saved_at: AtomicU64,
     pub snapshot_failures: AtomicU64,

@@ -1,4 +1,4 @@
-//! TODO
+//! Counters that `/v1/metrics` exports.
 
-pub(crate) mod duties;
-pub(crate) mod rejections;
+pub mod duties;
+pub mod rejections;

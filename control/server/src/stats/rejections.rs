@@ -1,27 +1,27 @@
-//! Counts of what this server refuses, by reason, for `/v1/metrics`.
+//! Counts of rejected connections and requests by reason, for `/v1/metrics`.
 
-use crate::rpc::connections::lock;
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::body::Body;
 use tonic::codegen::{Service, http};
 use tonic::server::NamedService;
 use tonic::{Code, Status};
 
-/// Refused connections, calls and messages at the RPC port, and refused HTTP requests by status.
+/// Rejected connections, calls and messages at the RPC port, and failed HTTP requests by status.
 #[derive(Default)]
-pub(crate) struct Rejections {
+pub struct Rejections {
     rpc: Mutex<BTreeMap<Rejection, u64>>,
     http: Mutex<BTreeMap<u16, u64>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rejection {
-    /// Too many handshakes were in progress, and newer ones needed the place.
+    /// Too many handshakes were in progress, and newer ones needed the slot.
     TooManyHandshakes,
     /// The handshake failed: no TLS, or a certificate that has expired or is from another authority.
     HandshakeFailed,
@@ -35,14 +35,14 @@ pub(crate) enum Rejection {
     Certificate,
     /// The certificate is for another role.
     Role,
-    /// The caller may not do this: its join token is wrong or used up, or its node is barred.
+    /// The caller may not do this: its join token is wrong or used up, or its node is revoked.
     Denied,
     /// An agent's description of its node cannot be accepted.
     InvalidNode,
-    /// A message that cannot be read, or whose values cannot be.
+    /// A message that cannot be decoded, or has invalid values.
     Malformed,
     TooLarge,
-    /// The server had too much to do.
+    /// The server was overloaded.
     Overload,
 }
 
@@ -62,12 +62,12 @@ const NAMES: [(Rejection, &str); 12] = [
 ];
 
 impl Rejections {
-    pub fn count(&self, rejection: Rejection) {
-        *lock(&self.rpc).entry(rejection).or_default() += 1;
+    pub(crate) fn count(&self, rejection: Rejection) {
+        *self.rpc.lock().entry(rejection).or_default() += 1;
     }
 
-    /// Counts a message or call that ended with this status, if that was the sender's fault or for lack of room.
-    pub fn count_status(&self, status: &Status) {
+    /// Counts a message or call that ended with this status, if that was the sender's fault or due to overload.
+    pub(crate) fn count_status(&self, status: &Status) {
         if let Some(rejection) = rejection_of(status) {
             self.count(rejection);
         }
@@ -75,27 +75,27 @@ impl Rejections {
 
     /// All reasons by name with their counts, including those that have not occurred.
     pub fn counts(&self) -> Vec<(&'static str, u64)> {
-        let counts = lock(&self.rpc);
+        let counts = self.rpc.lock();
         NAMES.iter().map(|(rejection, name)| (*name, counts.get(rejection).copied().unwrap_or(0))).collect()
     }
 
-    /// Counts an HTTP request by the status of its answer, if that is a refusal.
+    /// Counts an HTTP request by the status of its response, if that is an error.
     pub fn count_http(&self, status: StatusCode) {
         if status.is_client_error() || status.is_server_error() {
-            *lock(&self.http).entry(status.as_u16()).or_default() += 1;
+            *self.http.lock().entry(status.as_u16()).or_default() += 1;
         }
     }
 
     /// How many HTTP requests were answered with each status from 400 on.
     pub fn http_counts(&self) -> Vec<(u16, u64)> {
-        lock(&self.http).iter().map(|(status, count)| (*status, *count)).collect()
+        self.http.lock().iter().map(|(status, count)| (*status, *count)).collect()
     }
 }
 
 fn rejection_of(status: &Status) -> Option<Rejection> {
     match status.code() {
         Code::InvalidArgument => Some(Rejection::Malformed),
-        // What tonic says of a message that is no protobuf.
+        // The error of tonic for a message that is not valid protobuf.
         Code::Internal if status.message().starts_with("failed to decode Protobuf message") => {
             Some(Rejection::Malformed)
         }
@@ -106,7 +106,7 @@ fn rejection_of(status: &Status) -> Option<Rejection> {
     }
 }
 
-/// A gRPC service whose refused calls are counted, also those whose message never reaches its handler.
+/// A gRPC service whose rejected calls are counted, also those whose message never reaches its handler.
 #[derive(Clone)]
 pub(crate) struct Counted<S> {
     service: S,

@@ -51,12 +51,14 @@ fn own_address() -> std::net::SocketAddr {
 }
 
 pub async fn init(dir: &Path) -> Server {
-    Server::start(config(dir, "s1", Mode::init())).await.unwrap()
+    Server::start(config(dir, "s1", Mode::init()), http_api::new).await.unwrap()
 }
 
 pub async fn join(dir: &Path, name: &str, through: &Server) -> Server {
     let token = token(through, Role::Server).await;
-    Server::start(config(dir, name, Mode::Join { servers: vec![through.rpc_address()], token })).await.unwrap()
+    Server::start(config(dir, name, Mode::Join { servers: vec![through.rpc_address()], token }), http_api::new)
+        .await
+        .unwrap()
 }
 
 pub async fn token(server: &Server, role: Role) -> String {
@@ -182,7 +184,7 @@ pub async fn enrol_again(
         role: pb::Role::Agent.into(),
         rpc_address: None,
         node_id: id.map(|id| id.to_string()),
-        feature_level: 1,
+        feature_level: model::FEATURE_LEVEL,
         former_certificate_pem: former.map(|former| pki::certificate_pem(&former.leaf)),
     };
     let reply = pb::join_client::JoinClient::new(channel).join(request).await?.into_inner();
@@ -204,14 +206,17 @@ pub fn credentials_of(dir: &Path, name: &str) -> Credentials {
 pub struct FakeAgent {
     outbox: mpsc::Sender<pb::AgentMessage>,
     inbox: Streaming<pb::ServerMessage>,
-    pieces: Reassembler,
-    _heart: Arc<()>,
+    chunks: Reassembler,
+    /// The node's allocations, if deltas are turned into full states.
+    allocs: Option<BTreeMap<model::AllocId, model::Allocation>>,
+    _keepalive: Arc<()>,
 }
 
 impl FakeAgent {
-    /// Opens a session like an agent of the previous release, which receives whole states instead of changes.
+    /// Opens a session whose messages have the full allocations and routing data, and never deltas.
     pub async fn open(server: SocketAddr, credentials: &Credentials, node: Node) -> Result<Self, Status> {
-        Self::open_at_level(1, server, credentials, node).await
+        let agent = Self::open_at_level(model::features::BASELINE, server, credentials, node).await?;
+        Ok(Self { allocs: Some(BTreeMap::new()), ..agent })
     }
 
     pub async fn open_at_level(
@@ -243,14 +248,14 @@ impl FakeAgent {
         let mut client = pb::agents_client::AgentsClient::new(channel(server, credentials))
             .max_decoding_message_size(pki::RPC_MESSAGE_BYTES_MAX);
         let inbox = client.session(ReceiverStream::new(receiver)).await?.into_inner();
-        let heart = Arc::new(());
-        let (alive, beats) = (Arc::downgrade(&heart), outbox.clone());
+        let keepalive = Arc::new(());
+        let (alive, beats) = (Arc::downgrade(&keepalive), outbox.clone());
         tokio::spawn(async move {
             while alive.upgrade().is_some() && beats.send(AgentMessage::Heartbeat.into()).await.is_ok() {
                 tokio::time::sleep(every).await;
             }
         });
-        Ok(Self { outbox, inbox, pieces: Reassembler::default(), _heart: heart })
+        Ok(Self { outbox, inbox, chunks: Reassembler::default(), allocs: None, _keepalive: keepalive })
     }
 
     pub async fn send(&self, message: AgentMessage) {
@@ -266,10 +271,27 @@ impl FakeAgent {
     pub async fn message(&mut self) -> Option<ServerMessage> {
         loop {
             let message = self.unread().await?;
-            if let Some(message) = self.pieces.push(message).unwrap() {
-                return Some(message);
+            if let Some(message) = self.chunks.push(message).unwrap() {
+                return Some(self.apply_delta(message));
             }
         }
+    }
+
+    fn apply_delta(&mut self, message: ServerMessage) -> ServerMessage {
+        let Some(known) = &mut self.allocs else { return message };
+        let (generation, allocs) = match message {
+            ServerMessage::Allocations { generation, allocs } => {
+                known.clear();
+                (generation, allocs)
+            }
+            ServerMessage::AllocationsDelta { generation, allocs, removed, .. } => {
+                known.retain(|id, _| !removed.contains(id));
+                (generation, allocs)
+            }
+            other => return other,
+        };
+        known.extend(allocs.into_iter().map(|alloc| (alloc.id, alloc)));
+        ServerMessage::Allocations { generation, allocs: known.values().cloned().collect() }
     }
 
     /// Like [`FakeAgent::message`], but without decoding the message.

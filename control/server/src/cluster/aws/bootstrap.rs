@@ -14,7 +14,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SealKeyError {
+pub enum SealKeyError {
     #[error("failed to use secret {secret}: {reason}")]
     Cloud { secret: String, reason: CloudError },
     #[error("secret {0} holds no seal key; expected 32 bytes in base64")]
@@ -32,9 +32,17 @@ pub(crate) enum SealKeyError {
     Foreign(String),
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum ClusterSecretError {
+    #[error("secret {secret}: {reason}")]
+    Invalid { secret: String, reason: pki::SecretError },
+    #[error(transparent)]
+    Random(#[from] pki::NoRandomness),
+}
+
 /// Fetches the cluster secret, and generates it if this server is the first. Waits for as long as that takes, unless
 /// the data directory has a copy: a restart must not depend on AWS.
-pub(crate) async fn cluster_secret(secret: &Secret, data_dir: &Path) -> anyhow::Result<ClusterSecret> {
+pub(crate) async fn cluster_secret(secret: &Secret, data_dir: &Path) -> Result<ClusterSecret, ClusterSecretError> {
     let fresh = ClusterSecret::generate()?.reveal();
     let fetch = async {
         loop {
@@ -52,7 +60,8 @@ pub(crate) async fn cluster_secret(secret: &Secret, data_dir: &Path) -> anyhow::
         }),
         None => fetch.await,
     };
-    ClusterSecret::parse(&text).map_err(|error| anyhow::anyhow!("secret {secret}: {error}"))
+    ClusterSecret::parse(&text)
+        .map_err(|error| ClusterSecretError::Invalid { secret: secret.to_string(), reason: error })
 }
 
 pub(crate) async fn stored_seal_key(secret: &Secret) -> Result<SealKey, SealKeyError> {
@@ -72,14 +81,14 @@ fn failed(secret: &Secret, reason: CloudError) -> SealKeyError {
     SealKeyError::Cloud { secret: secret.to_string(), reason }
 }
 
-/// The right to found the cluster, which goes to the first server that stores a seal key. Counting servers is not
+/// The right to create the cluster, which goes to the first server that stores a seal key. Counting servers is not
 /// enough in an Auto Scaling group: it may start as many new ones while the old ones are unreachable.
 pub(crate) struct BootstrapClaim<'a> {
     secret: Option<&'a Secret>,
     key: &'a SealKey,
     /// Whether the secret was empty at some time. If not, an equal key is the operator's and proves no claim.
     was_empty: bool,
-    /// The last refusal, and when to ask again.
+    /// The last failure, and when to try again.
     refusal: Option<(String, Instant)>,
 }
 

@@ -1,9 +1,8 @@
-//! The lifecycle hooks of a server. An instance refresh keeps the quorum because a new server is in service only when it
-//! votes, and an old one is terminated only when it has left.
+//! The lifecycle hooks of a server. An instance refresh keeps the quorum because a new server is in service only when
+//! it votes, and an old one is terminated only when it has left.
 
-use crate::cluster::membership::MembershipError;
-use crate::raft::replica::ServerState;
-use crate::snapshot::schedule::{self, SnapshotSchedule};
+use crate::cluster::membership::{Membership, MembershipError};
+use crate::snapshot::SnapshotSaver;
 use cloud::Instance;
 use std::convert::Infallible;
 use std::time::Duration;
@@ -23,11 +22,14 @@ pub(crate) async fn run_without_cluster(instance: Option<&Instance>) -> Infallib
 }
 
 /// Completes the launch hook when this server votes. Returns when the instance is being terminated.
-pub(crate) async fn serve_until_terminated<'a>(member: &ServerState, instance: Option<&'a Instance>) -> &'a Instance {
+pub(crate) async fn serve_until_terminated<'a>(
+    membership: &Membership,
+    instance: Option<&'a Instance>,
+) -> &'a Instance {
     let Some(instance) = instance else { return std::future::pending().await };
     let launch = async {
-        let mut status = member.status.clone();
-        let votes = status.wait_for(|status| status.voters.contains(&member.id.0)).await.is_ok();
+        let mut status = membership.replica.status().clone();
+        let votes = status.wait_for(|status| status.voters.contains(&membership.replica.id().0)).await.is_ok();
         if votes {
             instance.complete_launch().await;
         }
@@ -40,15 +42,18 @@ pub(crate) async fn serve_until_terminated<'a>(member: &ServerState, instance: O
 }
 
 /// Leaves the cluster while the termination hook waits. If that fails, this server may have the only copy of the state.
-pub(crate) async fn leave(member: &ServerState, instance: &Instance, schedule: Option<&SnapshotSchedule>) {
+pub(crate) async fn leave(membership: &Membership, instance: &Instance, snapshots: Option<&SnapshotSaver>) {
     tracing::info!("the Auto Scaling group terminates this instance; leaving the cluster");
     let leave = async {
-        if timeout(LEAVE_TIMEOUT, remove_self(member)).await.is_ok() {
+        if timeout(LEAVE_TIMEOUT, remove_self(membership)).await.is_ok() {
             return;
         }
-        tracing::error!("failed to leave the cluster within {LEAVE_TIMEOUT:?}; the instance is terminated anyway");
-        if let Some(schedule) = schedule.filter(|_| member.is_leader())
-            && let Err(error) = schedule::save(member, &schedule.store).await
+        tracing::error!(
+            timeout_s = LEAVE_TIMEOUT.as_secs(),
+            "timed out leaving the cluster; the instance will be terminated anyway"
+        );
+        if let Some(snapshots) = snapshots.filter(|_| membership.replica.is_leader())
+            && let Err(error) = snapshots.save().await
         {
             tracing::error!(%error, "failed to save a last snapshot");
         }
@@ -59,13 +64,13 @@ pub(crate) async fn leave(member: &ServerState, instance: &Instance, schedule: O
     }
 }
 
-async fn remove_self(member: &ServerState) {
+async fn remove_self(membership: &Membership) {
     let mut last_error = String::new();
     loop {
-        match member.remove_server(member.id).await {
+        match membership.remove_server(membership.replica.id()).await {
             Ok(()) | Err(MembershipError::Unknown(_)) => break,
-            // The answer to an earlier attempt was lost, and the others have since refused this server.
-            Err(_) if member.data_dir.was_removed() => break,
+            // The response to an earlier attempt was lost, and the others have since rejected this server.
+            Err(_) if membership.data_dir.was_removed() => break,
             Err(error) if error.to_string() == last_error => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to leave the cluster; will retry");
@@ -76,7 +81,7 @@ async fn remove_self(member: &ServerState) {
     }
     tracing::info!("left the cluster");
     // Otherwise a restart before the termination would join again.
-    if let Err(error) = member.data_dir.mark_removed(true) {
+    if let Err(error) = membership.data_dir.mark_removed(true) {
         tracing::warn!(%error, "failed to record that this server has left");
     }
 }

@@ -1,11 +1,12 @@
 //! A duty of the leader: keeps the seal key, a join token for nodes and a management token in Secrets Manager.
 
-use super::AwsConfig;
 use super::bootstrap::{SealKeyError, store_seal_key};
-use crate::raft::replica::ServerState;
-use crate::startup::{TokenRequest, create_token};
-use crate::{auth::acl, clock, leader::ca_rotation};
-use anyhow::Context;
+use crate::auth::{CreateTokenError, Pki, TokenRequest, acl, ca};
+use crate::clock;
+use crate::config::AwsConfig;
+use crate::raft::{ProposeError, ReadUnavailable, Replica};
+use crate::stats::duties::DutyStats;
+use crate::util::ErrorChain;
 use catalog::Catalog;
 use cloud::Secret;
 use model::acl::{AclChange, AclToken};
@@ -19,26 +20,53 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_FIRST: Duration = Duration::from_secs(1);
 const JOIN_TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 
-pub(crate) async fn run(member: Arc<ServerState>, config: AwsConfig) {
-    // The founder sets the feature level last.
-    let _ = member.catalog.clone().wait_for(|catalog| catalog.feature_level() >= model::features::STORES).await;
-    let mut tokens = [(Kind::Join, &config.join_token), (Kind::Management, &config.management_token)]
-        .map(|(kind, secret)| secret.as_ref().map(|secret| Published { kind, secret, unpublished: None }));
+pub(crate) struct Publisher {
+    pub replica: Arc<Replica>,
+    pub pki: Arc<Pki>,
+    pub stats: Arc<DutyStats>,
+    pub config: AwsConfig,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum PublishError {
+    #[error(transparent)]
+    SealKey(#[from] SealKeyError),
+    #[error("secret {secret}")]
+    Token { secret: String, source: TokenPublishError },
+}
+
+#[derive(Debug, thiserror::Error)]
+enum TokenPublishError {
+    #[error(transparent)]
+    Cloud(#[from] cloud::CloudError),
+    #[error(transparent)]
+    Read(#[from] ReadUnavailable),
+    #[error(transparent)]
+    Create(#[from] CreateTokenError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+pub(crate) async fn run(publisher: Arc<Publisher>) {
+    publisher.replica.when_initialized().await;
+    let mut tokens =
+        [(Kind::Join, &publisher.config.join_token), (Kind::Management, &publisher.config.management_token)]
+            .map(|(kind, secret)| secret.as_ref().map(|secret| Published { kind, secret, unpublished: None }));
     let mut retry = RETRY_FIRST;
     loop {
-        let errors = publish(&member, &config, &mut tokens).await;
+        let errors = publish(&publisher, &mut tokens).await;
         for error in &errors {
-            member.duty_stats.secrets_failures.fetch_add(1, Ordering::Relaxed);
-            tracing::warn!(error = format!("{error:#}"), "failed to update Secrets Manager; will retry");
+            publisher.stats.secrets_failures.fetch_add(1, Ordering::Relaxed);
+            tracing::warn!(error = %ErrorChain(error), "failed to update Secrets Manager; will retry");
         }
         tokio::time::sleep(if errors.is_empty() { CHECK_INTERVAL } else { retry }).await;
         retry = if errors.is_empty() { RETRY_FIRST } else { CHECK_INTERVAL.min(retry * 2) };
     }
 }
 
-async fn publish(member: &ServerState, config: &AwsConfig, tokens: &mut [Option<Published<'_>>]) -> Vec<anyhow::Error> {
-    if let Some(secret) = &config.seal_key {
-        match store_seal_key(secret, &member.seal).await {
+async fn publish(publisher: &Publisher, tokens: &mut [Option<Published<'_>>]) -> Vec<PublishError> {
+    if let Some(secret) = &publisher.config.seal_key {
+        match store_seal_key(secret, publisher.pki.seal()).await {
             Ok(true) => {}
             // The tokens there are the other cluster's, too.
             Ok(false) => return vec![SealKeyError::Foreign(secret.to_string()).into()],
@@ -47,8 +75,8 @@ async fn publish(member: &ServerState, config: &AwsConfig, tokens: &mut [Option<
     }
     let mut errors = Vec::new();
     for token in tokens.iter_mut().flatten() {
-        let renewed = token.renew(member).await;
-        errors.extend(renewed.with_context(|| format!("secret {}", token.secret)).err());
+        let renewed = token.renew(publisher).await;
+        errors.extend(renewed.err().map(|source| PublishError::Token { secret: token.secret.to_string(), source }));
     }
     errors
 }
@@ -61,21 +89,21 @@ struct Published<'a> {
 }
 
 impl Published<'_> {
-    async fn renew(&mut self, member: &ServerState) -> anyhow::Result<()> {
+    async fn renew(&mut self, publisher: &Publisher) -> Result<(), TokenPublishError> {
         let stored = self.secret.get().await?;
-        member.read_barrier().await?;
+        publisher.replica.read_barrier().await?;
         let kind = self.kind;
-        let is_current = |text: &String| kind.is_current(&member.snapshot(), text, clock::now());
+        let is_current = |text: &String| kind.is_current(&publisher.replica.snapshot(), text, clock::now());
         if stored.as_ref().is_some_and(is_current) {
             return Ok(());
         }
         let token = match self.unpublished.take().filter(is_current) {
             Some(token) => token,
-            None => kind.create(member).await?,
+            None => kind.create(publisher).await?,
         };
         self.secret.put(self.unpublished.insert(token)).await?;
         self.unpublished = None;
-        tracing::info!(secret = %self.secret, ?kind, "published a new token");
+        tracing::info!(secret = %self.secret, kind = kind.name(), "published a new token");
         Ok(())
     }
 }
@@ -87,11 +115,18 @@ enum Kind {
 }
 
 impl Kind {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Join => "join",
+            Self::Management => "management",
+        }
+    }
+
     /// Whether the text is a token of this cluster that needs no replacement yet.
     fn is_current(self, catalog: &Catalog, text: &str, now: Timestamp) -> bool {
         match self {
             Self::Join => Token::parse(text).is_ok_and(|token| {
-                catalog.established_authority().map(ca_rotation::digest) == Some(token.ca_digest)
+                catalog.established_authority().map(ca::digest) == Some(token.ca_digest)
                     && catalog.token(&token.digest()).is_some_and(|record| is_fresh(record, now))
             }),
             Self::Management => catalog
@@ -100,15 +135,15 @@ impl Kind {
         }
     }
 
-    async fn create(self, member: &ServerState) -> anyhow::Result<String> {
+    async fn create(self, publisher: &Publisher) -> Result<String, TokenPublishError> {
         match self {
             Self::Join => {
                 let request = TokenRequest { role: Role::Agent, uses: u32::MAX, ttl: Some(JOIN_TOKEN_TTL) };
-                Ok(create_token(member, request).await?.0)
+                Ok(publisher.pki.create_join_token(request).await?.0)
             }
             Self::Management => {
                 let secret = acl::new_secret();
-                member.propose(Command::ChangeAcl(AclChange::AddToken(management_token(&secret)))).await?;
+                publisher.replica.propose(Command::ChangeAcl(AclChange::AddToken(management_token(&secret)))).await?;
                 Ok(secret)
             }
         }
@@ -139,19 +174,26 @@ fn management_token(secret: &str) -> AclToken {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Mode, Server, ServerConfig};
+    use crate::startup::Server;
+    use crate::{Mode, ServerConfig};
 
     #[tokio::test]
     async fn a_token_is_replaced_when_it_is_half_expired_or_unknown() {
         let dir = tempfile::tempdir().unwrap();
         let config = ServerConfig::new(dir.path(), "s1", Mode::init());
         let config = ServerConfig { rpc_bind: ([127, 0, 0, 1], 0).into(), http_bind: None, ..config };
-        let server = Server::start(config).await.unwrap();
-        let member = server.member();
-        let before = member.snapshot();
+        let server = Server::start_without_http(config).await.unwrap();
+        let state = server.state();
+        let publisher = &Publisher {
+            replica: Arc::clone(state.replica()),
+            pki: Arc::clone(state.pki()),
+            stats: Arc::default(),
+            config: AwsConfig::default(),
+        };
+        let before = publisher.replica.snapshot();
         let (join, management) =
-            (Kind::Join.create(member).await.unwrap(), Kind::Management.create(member).await.unwrap());
-        let (after, now) = (member.snapshot(), clock::now());
+            (Kind::Join.create(publisher).await.unwrap(), Kind::Management.create(publisher).await.unwrap());
+        let (after, now) = (publisher.replica.snapshot(), clock::now());
         let hours = |hours: u64| now.plus(Duration::from_secs(hours * 3600));
         assert!(Kind::Join.is_current(&after, &join, hours(11)));
         assert!(!Kind::Join.is_current(&after, &join, hours(13)));

@@ -1,11 +1,9 @@
-//! Greetings between linked clusters: each side says where its servers are and which authorities it has, and
-//! asks for a certificate when it needs a new one. One direction is enough to renew the certificates of both.
+//! Hellos between linked clusters: each side sends the addresses of its servers and its CAs, and requests a certificate
+//! when it needs a new one. One direction is enough to renew the certificates of both.
 
-use super::{RegionError, credentials, key_pem};
+use super::{RegionError, Regions};
 use crate::config::is_valid_name;
-use crate::pb::RegionHello;
-use crate::raft::replica::{ProposeError, ServerState};
-use crate::rpc;
+use crate::raft::ProposeError;
 use crate::state::watch::Topic;
 use catalog::Catalog;
 use futures::future::join_all;
@@ -15,23 +13,23 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use tokio::sync::watch;
+use wire::pb::RegionHello;
 
-/// How often each server greets the other regions. It also keeps a connection open for requests.
+/// How often each server sends a hello to the other regions. It also keeps a connection open for requests.
 const HELLO_INTERVAL: Duration = Duration::from_secs(10);
-/// How soon a change here is told. Several often follow each other.
+/// How soon a local change is sent. Several often follow each other.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 /// How long certificates for other regions are valid. Longer than others, so that a link survives an outage of
 /// weeks: what revokes them is the link's removal.
 const VALIDITY: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// Limits for what another region says. Clusters have at most nine servers and two authorities.
+/// Limits for another region's hello. Clusters have at most nine servers and two authorities.
 const SERVERS_MAX: usize = 16;
 const AUTHORITIES_MAX: usize = 4;
 const DATACENTERS_MAX: usize = 256;
 const CERTIFICATE_BYTES_MAX: usize = 16 << 10;
 
-/// What another region has said, within the limits.
+/// Another region's hello, validated.
 pub(super) struct RemoteRegion {
     pub region: String,
     pub authorities_der: Vec<Vec<u8>>,
@@ -43,8 +41,8 @@ pub(super) struct RemoteRegion {
 
 impl RemoteRegion {
     pub fn parse(hello: Option<RegionHello>) -> Result<Self, RegionError> {
-        let invalid = |field: &str| RegionError::Invalid(format!("the other region's {field} cannot be used"));
-        let hello = hello.ok_or_else(|| invalid("greeting"))?;
+        let invalid = |field: &str| RegionError::Invalid(format!("invalid {field} from the other region"));
+        let hello = hello.ok_or_else(|| invalid("hello"))?;
         let servers: Result<Vec<SocketAddr>, _> = hello.servers.iter().map(|text| text.parse()).collect();
         let servers = servers.map_err(|_| invalid("list of servers"))?;
         let is_certificate = |der: &Vec<u8>| der.len() <= CERTIFICATE_BYTES_MAX && pki::valid_until(der).is_ok();
@@ -74,7 +72,7 @@ impl RemoteRegion {
         }
     }
 
-    /// The link as it is after this.
+    /// The link with this hello applied.
     fn applied_to(&self, link: &RegionLink) -> RegionLink {
         RegionLink {
             authorities_der: self.authorities_der.clone(),
@@ -85,146 +83,138 @@ impl RemoteRegion {
     }
 }
 
-/// What this server says to another region, with the certificate that it has asked for.
-pub(super) fn hello(member: &ServerState, csr_pem: Option<String>, certificate_pem: Option<String>) -> RegionHello {
-    let catalog = member.snapshot();
-    let authorities = catalog.authorities().map(|known| known.certificate_der.clone()).collect();
-    let datacenters = own_datacenters(member, &catalog).into_iter().filter(|name| is_valid_name(name));
-    let datacenters = datacenters.take(DATACENTERS_MAX).map(str::to_owned).collect();
-    let servers = member.peers.addresses().into_values().collect();
-    RegionHello { region: member.region.clone(), authorities, servers, csr_pem, certificate_pem, datacenters }
-}
-
-/// The datacenters of the servers and nodes here.
-pub(crate) fn own_datacenters<'a>(member: &'a ServerState, catalog: &'a Catalog) -> BTreeSet<&'a str> {
-    let nodes = catalog.nodes().map(|node| node.datacenter.as_str());
-    nodes.chain([member.datacenter.as_str()]).collect()
-}
-
-/// Signs a certificate with which the other cluster calls this one.
-pub(super) async fn sign(member: &ServerState, id: LinkId, csr_pem: &str) -> Result<String, RegionError> {
-    let authority = member.authority().await.map_err(RegionError::Credentials)?;
-    let signed = authority.sign(csr_pem, Subject::Region(id), VALIDITY);
-    signed.map_err(|error| RegionError::Invalid(error.to_string()))
-}
-
-/// A request for a new certificate, if this cluster needs one.
-fn renewal_request(member: &ServerState, link: &RegionLink) -> Result<Option<String>, RegionError> {
-    if credentials(member, link).is_ok_and(|own| is_current(&own, SystemTime::now())) {
-        return Ok(None);
+impl Regions {
+    /// This server's hello, with the certificate that the other region has requested.
+    pub(super) fn hello(&self, csr_pem: Option<String>, certificate_pem: Option<String>) -> RegionHello {
+        let catalog = self.replica.snapshot();
+        let authorities = catalog.authorities().map(|known| known.certificate_der.clone()).collect();
+        let datacenters = self.own_datacenters(&catalog).into_iter().filter(|name| is_valid_name(name));
+        let datacenters = datacenters.take(DATACENTERS_MAX).map(str::to_owned).collect();
+        let servers = self.replica.peers().addresses().into_values().collect();
+        RegionHello { region: self.region.clone(), authorities, servers, csr_pem, certificate_pem, datacenters }
     }
-    let key = key_pem(member, link).map_err(RegionError::Credentials)?;
-    let request = KeyAndRequest::with_key(&key).map_err(|error| RegionError::Credentials(error.into()))?;
-    Ok(Some(request.request_pem))
-}
 
-fn is_current(own: &Credentials, now: SystemTime) -> bool {
-    own.is_issued_by_active_ca() && pki::renew_at(&own.leaf, 0.0).is_ok_and(|due| now < due)
-}
-
-/// Writes down what the other region has said, and signs the certificate that it asks for.
-async fn update_link(
-    member: &ServerState,
-    link: &RegionLink,
-    remote: &RemoteRegion,
-) -> Result<Option<String>, RegionError> {
-    if remote.region != link.region {
-        let (now, before) = (&remote.region, &link.region);
-        return Err(RegionError::Invalid(format!(
-            "region `{before}` is called `{now}` now; end the link with `meshctl region leave` on both sides and join again"
-        )));
+    /// The datacenters of the servers and nodes here.
+    pub fn own_datacenters<'a>(&'a self, catalog: &'a Catalog) -> BTreeSet<&'a str> {
+        let nodes = catalog.nodes().map(|node| node.datacenter.as_str());
+        nodes.chain([self.datacenter.as_str()]).collect()
     }
-    member.regions.on_datacenters(link.id, &remote.datacenters);
-    let next = remote.applied_to(link);
-    if next != *link {
-        if remote.certificate_pem.is_some() {
-            check_certificate(member, &next)?;
+
+    /// Signs a certificate with which the other cluster calls this one.
+    pub(super) async fn sign(&self, id: LinkId, csr_pem: &str) -> Result<String, RegionError> {
+        let authority = self.pki.authority().await.map_err(|error| RegionError::Credentials(error.into()))?;
+        let signed = authority.sign(csr_pem, Subject::Region(id), VALIDITY);
+        signed.map_err(|error| RegionError::Invalid(error.to_string()))
+    }
+
+    /// A request for a new certificate, if this cluster needs one.
+    fn renewal_request(&self, link: &RegionLink) -> Result<Option<String>, RegionError> {
+        if self.credentials(link).is_ok_and(|own| is_current(&own, SystemTime::now())) {
+            return Ok(None);
         }
-        if !member.regions.admit_change(link.id) {
-            let text = "the other region changes too often; it is heard again in a minute";
-            return Err(RegionError::Invalid(text.to_owned()));
-        }
-        let change = Command::ChangeLink(LinkChange::Update(next)).with_cas(Some(link.modified_at_index));
-        match member.propose(change).await {
-            // Another server has learnt something at the same time. What is still news, the next greeting says again.
-            Err(ProposeError::Refused(Refusal::CasMismatch { .. })) => {}
-            result => drop(result?),
-        }
+        let key = self.key_pem(link).map_err(RegionError::Credentials)?;
+        let request = KeyAndRequest::with_key(&key).map_err(|error| RegionError::Credentials(error.into()))?;
+        Ok(Some(request.request_pem))
     }
-    match &remote.csr_pem {
-        Some(request) => sign(member, link.id, request).await.map(Some),
-        None => Ok(None),
-    }
-}
 
-/// Refuses a certificate with which this cluster could not call the other one.
-pub(super) fn check_certificate(member: &ServerState, link: &RegionLink) -> Result<(), RegionError> {
-    let own = credentials(member, link).and_then(|own| own.client_config().map(|_| own).map_err(Into::into));
-    let own = own.map_err(RegionError::Credentials)?;
-    match own.identity() == Ok((Role::Region, link.id.to_string())) && own.is_issued_by_trusted_ca() {
-        true => Ok(()),
-        false => Err(RegionError::Invalid("the other region's certificate for this one cannot be used".to_owned())),
-    }
-}
-
-/// Greets another region, and once more if it has asked for a certificate.
-pub(super) async fn exchange_hello(member: &ServerState, id: LinkId) -> Result<(), RegionError> {
-    // A server that lags would tell of authorities and servers that are gone.
-    member.read_barrier().await?;
-    let mut certificate_pem = None;
-    for _ in 0..2 {
-        let Some(link) = member.snapshot().link(id).cloned() else { return Ok(()) };
-        let message = hello(member, renewal_request(member, &link)?, certificate_pem);
-        let call = |mut client: crate::pb::regions_client::RegionsClient<_>| {
-            let message = message.clone();
-            async move { client.greet(message).await }
-        };
-        let (response, _) = super::call(member, &link, call).await?;
-        certificate_pem = update_link(member, &link, &RemoteRegion::parse(Some(response))?).await?;
-        if certificate_pem.is_none() {
-            break;
+    /// Stores the other region's hello, and signs the certificate that it requests.
+    async fn update_link(&self, link: &RegionLink, remote: &RemoteRegion) -> Result<Option<String>, RegionError> {
+        if remote.region != link.region {
+            let (now, before) = (&remote.region, &link.region);
+            return Err(RegionError::Invalid(format!(
+                "region `{before}` was renamed to `{now}`; remove the link with `meshctl region leave` on both \
+                 sides and join again"
+            )));
+        }
+        self.on_datacenters(link.id, &remote.datacenters);
+        let next = remote.applied_to(link);
+        if next != *link {
+            if remote.certificate_pem.is_some() {
+                self.check_certificate(&next)?;
+            }
+            if !self.admit_change(link.id) {
+                let text = "too many changes from the other region; further ones are accepted in a minute";
+                return Err(RegionError::Invalid(text.to_owned()));
+            }
+            let change = Command::ChangeLink(LinkChange::Update(next)).with_cas(Some(link.modified_at_index));
+            match self.replica.propose(change).await {
+                // Another server has updated the link concurrently. The next hello repeats what is still missing.
+                Err(ProposeError::Refused(Refusal::CasMismatch { .. })) => {}
+                result => drop(result?),
+            }
+        }
+        match &remote.csr_pem {
+            Some(request) => self.sign(link.id, request).await.map(Some),
+            None => Ok(None),
         }
     }
-    Ok(())
-}
 
-/// Answers a greeting.
-pub(crate) async fn on_hello(
-    member: &ServerState,
-    id: LinkId,
-    message: RegionHello,
-) -> Result<RegionHello, RegionError> {
-    member.read_barrier().await?;
-    let known = || member.snapshot().link(id).cloned().ok_or_else(|| RegionError::NotLinked(member.region.clone()));
-    let link = known()?;
-    let certificate_pem = update_link(member, &link, &RemoteRegion::parse(Some(message))?).await?;
-    let link = known()?;
-    Ok(hello(member, renewal_request(member, &link)?, certificate_pem))
-}
+    /// Rejects a certificate with which this cluster could not call the other one.
+    pub(super) fn check_certificate(&self, link: &RegionLink) -> Result<(), RegionError> {
+        let own = self.credentials(link).and_then(|own| own.client_config().map(|_| own).map_err(Into::into));
+        let own = own.map_err(RegionError::Credentials)?;
+        if own.identity() == Ok((Role::Region, link.id.to_string())) && own.is_issued_by_trusted_ca() {
+            Ok(())
+        } else {
+            Err(RegionError::Invalid("the other region issued an invalid certificate for this one".to_owned()))
+        }
+    }
 
-/// Greets every linked region again and again, and soon after the cluster has changed.
-pub(crate) async fn run(member: Arc<ServerState>, stop: watch::Receiver<bool>) {
-    let changes = member.watches.subscribe(vec![Topic::Table(Table::Cluster), Topic::Table(Table::Servers)]);
-    let work = async {
+    /// Exchanges hellos with another region, and once more if it has requested a certificate.
+    pub(super) async fn exchange_hello(&self, id: LinkId) -> Result<(), RegionError> {
+        // A server that lags would report authorities and servers that are gone.
+        self.replica.read_barrier().await?;
+        let mut certificate_pem = None;
+        for _ in 0..2 {
+            let Some(link) = self.replica.snapshot().link(id).cloned() else { return Ok(()) };
+            let message = self.hello(self.renewal_request(&link)?, certificate_pem);
+            let call = |mut client: wire::pb::regions_client::RegionsClient<_>| {
+                let message = message.clone();
+                async move { client.greet(message).await }
+            };
+            let (response, _) = self.call(&link, call).await?;
+            certificate_pem = self.update_link(&link, &RemoteRegion::parse(Some(response))?).await?;
+            if certificate_pem.is_none() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Responds to a hello.
+    pub(crate) async fn on_hello(&self, id: LinkId, message: RegionHello) -> Result<RegionHello, RegionError> {
+        self.replica.read_barrier().await?;
+        let known =
+            || self.replica.snapshot().link(id).cloned().ok_or_else(|| RegionError::NotLinked(self.region.clone()));
+        let link = known()?;
+        let certificate_pem = self.update_link(&link, &RemoteRegion::parse(Some(message))?).await?;
+        let link = known()?;
+        Ok(self.hello(self.renewal_request(&link)?, certificate_pem))
+    }
+
+    /// Exchanges hellos with every linked region periodically, and soon after the cluster has changed.
+    pub(crate) async fn exchange_hellos(self: Arc<Self>) {
+        let changes =
+            self.replica.watches().subscribe(vec![Topic::Table(Table::Cluster), Topic::Table(Table::Servers)]);
         loop {
-            let links: Vec<Arc<RegionLink>> = member.snapshot().links().cloned().collect();
-            member.regions.retain_links(&links);
-            join_all(links.iter().map(|link| exchange_hello_or_log(&member, link))).await;
+            let links: Vec<Arc<RegionLink>> = self.replica.snapshot().links().cloned().collect();
+            self.retain_links(&links);
+            join_all(links.iter().map(|link| self.exchange_hello_or_log(link))).await;
             if tokio::time::timeout(HELLO_INTERVAL, changes.changed()).await.is_ok() {
                 tokio::time::sleep(DEBOUNCE).await;
             }
         }
-    };
-    tokio::select! {
-        () = work => {}
-        () = rpc::until(stop) => {}
+    }
+
+    async fn exchange_hello_or_log(&self, link: &RegionLink) {
+        match self.exchange_hello(link.id).await {
+            // An unreachable region is logged by its contact. Without a leader here, there is nothing to send.
+            Ok(()) | Err(RegionError::Unreachable { .. } | RegionError::Read(_)) => {}
+            Err(error) => tracing::warn!(region = link.region, %error, "failed to update a linked region; will retry"),
+        }
     }
 }
 
-async fn exchange_hello_or_log(member: &ServerState, link: &RegionLink) {
-    match exchange_hello(member, link.id).await {
-        // The region's contact says it, and since when. Without a leader here, there is nothing to tell.
-        Ok(()) | Err(RegionError::Unreachable { .. } | RegionError::Read(_)) => {}
-        Err(error) => tracing::warn!(region = link.region, %error, "a linked region is not followed"),
-    }
+fn is_current(own: &Credentials, now: SystemTime) -> bool {
+    own.is_issued_by_active_ca() && pki::renew_at(&own.leaf, 0.0).is_ok_and(|due| now < due)
 }

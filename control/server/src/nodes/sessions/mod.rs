@@ -9,30 +9,35 @@ mod reports;
 
 pub(crate) use reports::check_address;
 
-use crate::pb;
-use crate::raft::replica::ServerState;
-use crate::rpc::connections::{KeyedLimit, Permit};
-use crate::rpc::limits::HANDSHAKES_PER_NODE_MAX;
+use super::routing::RoutingFeed;
+use crate::raft::Replica;
+use crate::stats::rejections::Rejections;
+use crate::util::{KeyedLimit, Permit};
 use futures::Stream;
 use liveness::{Link, LinkState, Report};
-use model::{Epoch, Index, NodeId, RotationStage, features};
+use model::{Epoch, Index, NodeId, RotationStage};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, HashMap};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
 use tonic::{Status, Streaming};
+use tracing::Instrument;
+use wire::pb;
 use wire::session::ServerMessage;
 
 const CONTROL_MESSAGES_MAX: usize = 32;
+/// Maximum number of sessions that a node opens at the same time: one, and those that it has abandoned meanwhile.
+const HANDSHAKES_PER_NODE_MAX: usize = 4;
 
 pub(crate) type Outbound = Pin<Box<dyn Stream<Item = Result<pb::ServerMessage, Status>> + Send>>;
 
 /// The nodes that have a session with this server.
 pub(crate) struct Sessions {
     open: Mutex<Registry>,
-    /// How many sessions each node is beginning.
+    /// The handshakes in progress of each node.
     handshakes: KeyedLimit<NodeId>,
     /// Notified when a session opens or closes, or brings a new probe report.
     changed: Notify,
@@ -57,7 +62,6 @@ struct Registration {
     /// Distinguishes the session from earlier ones of the same node.
     serial: u64,
     epoch: Epoch,
-    level: u32,
     last_contact: Instant,
     /// The node's report on the peers that it probes.
     report: Option<Report>,
@@ -81,7 +85,7 @@ pub(crate) struct SessionChannels {
 }
 
 impl Sessions {
-    /// Takes a place for a session that the node begins; `None` if it begins too many at once.
+    /// A permit for a handshake; `None` if the node has too many in progress.
     pub fn begin_handshake(&self, node_id: NodeId) -> Option<Permit<NodeId>> {
         self.handshakes.try_acquire(node_id)
     }
@@ -110,8 +114,8 @@ impl Sessions {
         self.with(node_id, serial, |registration| registration.last_contact = Instant::now());
     }
 
-    /// Waits until the node's agent is heard in a session, for one and a half heartbeats at most. What was still on its
-    /// way from an agent that has gone does not count.
+    /// Waits until the node's agent sends a message in a session, for one and a half heartbeats at most. What was still
+    /// on its way from an agent that has gone does not count.
     async fn is_agent_alive(&self, node_id: NodeId, heartbeat: Duration) -> bool {
         let since = Instant::now() + heartbeat / 4;
         let until = Instant::now() + heartbeat * 3 / 2;
@@ -163,18 +167,13 @@ impl Sessions {
         }
     }
 
-    /// Whether the node has a session whose agent supports tunnels.
-    pub fn takes_tunnels(&self, node_id: NodeId) -> bool {
-        self.lock().by_node.get(&node_id).is_some_and(|registration| registration.level >= features::TUNNELS)
-    }
-
     /// Ends all sessions, because this server is no longer the leader.
     pub fn close_all(&self) {
         self.lock().by_node.clear();
     }
 
     /// Registers a session, which replaces an older one of the same node.
-    pub fn open(&self, node_id: NodeId, epoch: Epoch, level: u32) -> SessionChannels {
+    pub fn open(&self, node_id: NodeId, epoch: Epoch) -> SessionChannels {
         let mut open = self.lock();
         open.last_serial += 1;
         let serial = open.last_serial;
@@ -183,7 +182,6 @@ impl Sessions {
         let registration = Registration {
             serial,
             epoch,
-            level,
             last_contact: Instant::now(),
             report: None,
             trusted: None,
@@ -208,38 +206,47 @@ impl Sessions {
     }
 
     fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open.lock()
     }
 }
 
-/// Opens a session for the node in the caller's certificate, which expires at `certificate_until`. The response
-/// stream begins with Welcome. If no session is opened, it consists only of NotLeader or Refused.
+/// The handles that a session uses.
+pub(crate) struct SessionContext {
+    pub replica: Arc<Replica>,
+    pub sessions: Arc<Sessions>,
+    pub routing: Arc<RoutingFeed>,
+    pub rejections: Arc<Rejections>,
+    pub heartbeat_interval: Duration,
+}
+
+/// Opens a session for the node in the caller's certificate, which expires at `certificate_until`. The response stream
+/// begins with Welcome. If no session is opened, it consists only of NotLeader or Refused.
 pub(crate) async fn open(
-    member: Arc<ServerState>,
+    context: Arc<SessionContext>,
     node_id: NodeId,
     certificate_until: Option<SystemTime>,
     mut inbound: Streaming<pb::AgentMessage>,
 ) -> Outbound {
-    // Read before the hello is processed: a snapshot restored after this index lacks what the hello
-    // reported.
-    let (since, cluster_level) = {
-        let catalog = member.catalog.borrow();
-        (catalog.index(), catalog.feature_level())
-    };
-    match handshake::accept(&member, node_id, certificate_until, &mut inbound).await {
+    // A root span, because the session outlives the RPC handler.
+    let span = tracing::info_span!(parent: None, "session", node = %node_id);
+    // Read before the hello is processed: a snapshot restored after this index lacks what the hello reported.
+    let since = context.replica.catalog().borrow().index();
+    match handshake::accept(&context, node_id, certificate_until, &mut inbound).instrument(span.clone()).await {
         Ok(hello) => {
-            let channels = member.sessions.open(node_id, hello.node.epoch, hello.feature_level);
-            tracing::info!(node = %hello.node.name, id = %node_id, epoch = hello.node.epoch.0, "session opened");
-            let level = hello.feature_level;
-            let takes_routing_steps = hello.accepts_routing_deltas;
-            let (epoch, serial) = (hello.node.epoch, channels.serial);
-            let lacks_networks = cluster_level < features::HOST_NETWORKS && !hello.node.inventory.networks.is_empty();
-            let session = Session { node_id, epoch, serial, since, lacks_networks, level, takes_routing_steps };
-            let canceled = channels.canceled.clone();
-            tokio::spawn(session.listen(Arc::clone(&member), inbound, canceled));
-            outbound::messages(member, session, channels)
+            let epoch = hello.node.epoch;
+            let channels = context.sessions.open(node_id, epoch);
+            tracing::info!(parent: &span, node = %hello.node.name, id = %node_id, epoch = epoch.0, "session opened");
+            let accepts_routing_deltas = hello.accepts_routing_deltas;
+            let session = Session { node_id, epoch, serial: channels.serial, since, accepts_routing_deltas };
+            tokio::spawn(session.listen(Arc::clone(&context), inbound, channels.canceled.clone()).instrument(span));
+            outbound::messages(context, session, channels)
         }
-        Err(message) => Box::pin(futures::stream::iter([Ok(message.into())])),
+        Err(message) => {
+            if let ServerMessage::Refused { reason } = &message {
+                tracing::warn!(node = %node_id, reason, "rejected an agent's session");
+            }
+            Box::pin(futures::stream::iter([Ok(message.into())]))
+        }
     }
 }
 
@@ -250,9 +257,6 @@ struct Session {
     serial: u64,
     /// Index of the catalog before the hello. A snapshot restored later lacks what the hello reported.
     since: Index,
-    /// The node has host networks, which the cluster's feature level did not let the servers store.
-    lacks_networks: bool,
-    /// The agent's feature level.
-    level: u32,
-    takes_routing_steps: bool,
+
+    accepts_routing_deltas: bool,
 }

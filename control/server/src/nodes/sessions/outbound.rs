@@ -1,25 +1,23 @@
 //! The outgoing messages of a session. Each is built from the newest state when the connection can take it.
 
-use super::{Outbound, Session, SessionChannels};
-use crate::leader::ca_rotation;
+use super::{Outbound, Session, SessionChannels, SessionContext};
 use crate::nodes::routing::RoutingHistory;
-use crate::pb;
-use crate::raft::replica::ServerState;
 use crate::state::watch::{Topic, Watch};
 use catalog::Catalog;
-use model::{AllocId, Allocation, CaState, Generation, Table, features};
+use model::{AllocId, Allocation, CaState, Generation, Table};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::watch;
-use wire::chunks;
 use wire::session::ServerMessage;
+use wire::{chunks, pb};
 
 /// The outgoing half of a session. It remembers what was sent last, so that only changes are sent.
 struct Outgoing {
-    member: Arc<ServerState>,
+    context: Arc<SessionContext>,
     session: Session,
     channels: SessionChannels,
-    /// Wakes when certificate authorities or the orders for this node change.
+    /// Wakes when certificate authorities or this node's assignments change.
     changes: Watch,
     /// Whether some of these changes may not have been sent yet.
     has_changes: bool,
@@ -35,15 +33,15 @@ struct Outgoing {
     /// The part of the last routing message that is still to be sent.
     routing_rest: Option<pb::ServerMessage>,
     /// Says which certificate authorities were last sent.
-    succession_sent: Arc<CaState>,
+    ca_state_sent: Arc<CaState>,
 }
 
-pub(super) fn messages(member: Arc<ServerState>, session: Session, channels: SessionChannels) -> Outbound {
+pub(super) fn messages(context: Arc<SessionContext>, session: Session, channels: SessionChannels) -> Outbound {
     let topics = vec![Topic::AssignmentsOf(session.node_id), Topic::Table(Table::Cluster)];
-    let changes = member.watches.subscribe(topics);
-    let (routing, routing_since) = (member.routing.subscribe(), member.snapshot().routing_generation());
+    let changes = context.replica.watches().subscribe(topics);
+    let (routing, routing_since) = (context.routing.subscribe(), context.replica.snapshot().routing_generation());
     let state = Outgoing {
-        member,
+        context,
         session,
         channels,
         changes,
@@ -55,7 +53,7 @@ pub(super) fn messages(member: Arc<ServerState>, session: Session, channels: Ses
         routing_since,
         routing_sent: None,
         routing_rest: None,
-        succession_sent: Arc::default(),
+        ca_state_sent: Arc::default(),
     };
     Box::pin(futures::stream::unfold(state, |mut state| async move {
         let message = state.next().await?;
@@ -74,10 +72,10 @@ impl Outgoing {
                 return None;
             }
             // Most wake-ups are for routing, which needs no copy of the state.
-            let changed = self.has_changes.then(|| self.member.snapshot());
-            // Only now, so that orders never come from a state that this has not seen.
-            if let Some(reason) = self.reason_to_reconnect() {
-                tracing::info!(node = %self.session.node_id, "{reason}: the agent is to report anew");
+            let changed = self.has_changes.then(|| self.context.replica.snapshot());
+            // Only now, so that assignments never come from a state that this has not seen.
+            if self.context.replica.catalog().borrow().restored_at() > self.session.since {
+                tracing::info!(node = %self.session.node_id, "closing the session after a snapshot restore");
                 return None;
             }
             if let Some(message) = self.assignments(changed).or_else(|| self.routing()) {
@@ -88,50 +86,33 @@ impl Outgoing {
                 _ = self.channels.canceled.changed() => return None,
                 message = self.channels.control.recv() => return message.map(Into::into),
                 () = self.changes.changed() => self.has_changes = true,
-                history = self.routing.changed() => if history.is_err() { return None },
+                changed = self.routing.changed() => if changed.is_err() { return None },
             }
         }
     }
 
-    fn reason_to_reconnect(&self) -> Option<&'static str> {
-        let catalog = self.member.catalog.borrow();
-        if catalog.restored_at() > self.session.since {
-            return Some("the state was restored");
-        }
-        let takes_networks = catalog.feature_level() >= features::HOST_NETWORKS;
-        (self.session.lacks_networks && takes_networks).then_some("host networks can be stored now")
-    }
-
     fn welcome(&self) -> ServerMessage {
-        let catalog = self.member.snapshot();
+        let catalog = self.context.replica.snapshot();
         let servers: Vec<SocketAddr> = catalog.servers().map(|server| server.rpc_address).collect();
         ServerMessage::Welcome {
             feature_level: catalog.feature_level(),
-            heartbeat_interval: self.member.timing.heartbeat_interval,
+            heartbeat_interval: self.context.heartbeat_interval,
             servers,
             server_level: model::FEATURE_LEVEL,
         }
     }
 
-    /// What is new about the node's authorities and allocations, if they may have changed.
+    /// The next chunk of an update of the CAs or the node's allocations, if they may have changed.
     fn assignments(&mut self, changed: Option<Catalog>) -> Option<pb::ServerMessage> {
         let mut message = self.assignments_rest.take();
         if let Some(catalog) = changed.filter(|_| message.is_none()) {
-            let newest = self.authorities(&catalog).or_else(|| self.allocations(&catalog));
+            let newest = trust_update(&catalog, &mut self.ca_state_sent).or_else(|| self.allocations(&catalog));
             self.has_changes = newest.is_some();
-            message = newest.map(Into::into);
-            if self.session.level >= features::MESSAGE_PIECES {
-                message = message.map(chunks::pack);
-            }
+            message = newest.map(Into::into).map(chunks::pack);
         }
         let (chunk, rest) = chunks::split(message?);
         self.assignments_rest = rest;
         Some(chunk)
-    }
-
-    fn authorities(&mut self, catalog: &Catalog) -> Option<ServerMessage> {
-        let knows_them = self.session.level >= features::AUTHORITIES;
-        knows_them.then(|| ca_rotation::news(catalog, &mut self.succession_sent)).flatten()
     }
 
     /// What the node itself has reported of an allocation is no reason to send it again.
@@ -139,13 +120,13 @@ impl Outgoing {
         let live: Vec<_> =
             catalog.allocs_of_node(self.session.node_id).filter(|alloc| alloc.is_live()).cloned().collect();
         let generation = Generation(catalog.index().0);
-        let whole = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
+        let full = || ServerMessage::Allocations { generation, allocs: live.iter().map(for_node).collect() };
         let (generation, message) = match self.allocs_sent.take().map(|(base, sent)| (base, difference(&sent, &live))) {
-            Some((base, (allocs, gone))) if allocs.is_empty() && gone.is_empty() => (base, None),
-            Some((base, (allocs, gone))) if self.session.level >= features::SESSION_DELTAS => {
-                (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, removed: gone }))
+            Some((base, (allocs, removed))) if allocs.is_empty() && removed.is_empty() => (base, None),
+            Some((base, (allocs, removed))) => {
+                (generation, Some(ServerMessage::AllocationsDelta { base, generation, allocs, removed }))
             }
-            _ => (generation, Some(whole())),
+            None => (generation, Some(full())),
         };
         // The newest records in any case, so that older ones are freed.
         self.allocs_sent = Some((generation, live));
@@ -154,7 +135,7 @@ impl Outgoing {
 
     fn routing(&mut self) -> Option<pb::ServerMessage> {
         let message = self.routing_rest.take().or_else(|| self.newest_routing())?;
-        if !self.session.takes_routing_steps {
+        if !self.session.accepts_routing_deltas {
             return Some(message);
         }
         let (chunk, rest) = chunks::split(message);
@@ -167,32 +148,72 @@ impl Outgoing {
         if self.routing_sent == Some(history.generation()) || history.generation() < self.routing_since {
             return None;
         }
-        let (generation, message) = match self.session.level {
-            _ if self.session.takes_routing_steps => history.next(self.routing_sent),
-            features::SESSION_DELTAS.. => (history.generation(), history.full()),
-            _ => (history.generation(), history.in_old_words()),
+        let (generation, message) = if self.session.accepts_routing_deltas {
+            history.next(self.routing_sent)
+        } else {
+            (history.generation(), history.full())
         };
         self.routing_sent = Some(generation);
         Some(message)
     }
 }
 
-/// The allocations with new orders, and the ids of those that are gone. Both lists are in the order of ids.
+/// The allocations whose desired state has changed, and the ids of those that were removed. Both lists are in the order
+/// of ids.
 fn difference(sent: &[Arc<Allocation>], live: &[Arc<Allocation>]) -> (Vec<Allocation>, Vec<AllocId>) {
-    let (mut changed, mut gone, mut sent) = (Vec::new(), Vec::new(), sent.iter().peekable());
+    let (mut changed, mut removed, mut sent) = (Vec::new(), Vec::new(), sent.iter().peekable());
     for alloc in live {
         while let Some(before) = sent.next_if(|before| before.id < alloc.id) {
-            gone.push(before.id);
+            removed.push(before.id);
         }
         if !sent.next_if(|before| before.id == alloc.id).is_some_and(|before| before.has_same_desired_state(alloc)) {
             changed.push(for_node(alloc));
         }
     }
-    gone.extend(sent.map(|before| before.id));
-    (changed, gone)
+    removed.extend(sent.map(|before| before.id));
+    (changed, removed)
 }
 
 /// The allocation without the parts that a node does not need.
 fn for_node(alloc: &Arc<Allocation>) -> Allocation {
     Allocation { metrics: None, ..Allocation::clone(alloc) }
+}
+
+/// Agents spread their certificate renewals over this time plus [`RENEWAL_TIME_PER_NODE`] per node.
+const RENEW_WITHIN: Duration = Duration::from_secs(1);
+const RENEWAL_TIME_PER_NODE: Duration = Duration::from_millis(10);
+
+/// The message that tells an agent which CAs to trust; `None` if they are as last `sent`. An agent that was sent
+/// nothing knows the cluster's first CA. Each message makes it write its files and respond, so thousands of agents must
+/// not get one for every change of the cluster's settings.
+fn trust_update(catalog: &Catalog, sent: &mut Arc<CaState>) -> Option<ServerMessage> {
+    let newest = catalog.ca_state();
+    if *sent == *newest {
+        return None;
+    }
+    *sent = Arc::clone(newest);
+    Some(ServerMessage::Trust {
+        certificates_der: catalog.authorities().map(|authority| authority.certificate_der.clone()).collect(),
+        renew_within: RENEW_WITHIN + RENEWAL_TIME_PER_NODE * catalog.nodes().count() as u32,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{CatalogImage, Index};
+
+    #[test]
+    fn trust_updates_are_sent_only_when_the_cas_change() {
+        let catalog = |successor: Option<u8>, index| {
+            let authority = |byte| model::CertificateAuthority { certificate_der: vec![byte], sealed_key: Vec::new() };
+            let ca = CaState { successor: successor.map(authority), rotation: None };
+            let tables = vec![(Table::Cluster, Index(index))];
+            Catalog::from_image(CatalogImage { ca, tables, ..CatalogImage::default() })
+        };
+        let mut sent = Arc::default();
+        let changes = [(None, 1), (None, 2), (Some(1), 3), (Some(1), 4), (Some(2), 5)];
+        let is_sent = changes.map(|(successor, index)| trust_update(&catalog(successor, index), &mut sent).is_some());
+        assert_eq!(is_sent, [false, false, true, false, true]);
+    }
 }

@@ -1,25 +1,26 @@
 //! Incoming messages of a session: heartbeats take effect at once, and reports of allocations and
 //! services go into the log.
 
-use super::{Session, Trusted};
+use super::{Session, SessionContext, Trusted};
 use crate::auth::revocation::{REVOKED, is_revoked};
 use crate::clock;
-use crate::pb;
-use crate::raft::replica::{ProposeError, ServerState};
+use crate::raft::ProposeError;
 use crate::state::evals;
 use crate::stats::rejections::Rejection;
 use catalog::Catalog;
 use liveness::{PROBERS, Report};
 use model::{
     AllocId, AllocUpdate, Allocation, Command, DesiredStatus, Epoch, EvalTrigger, Job, JobId, Node, NodeCheck, NodeId,
-    NodeService, NodeStatus, Registrations, Timestamp, features, validation,
+    NodeService, NodeStatus, Registrations, Timestamp, validation,
 };
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tonic::Streaming;
+use wire::pb;
 use wire::session::AgentMessage;
 
 /// Delay before the next attempt when the log accepts no more commands.
@@ -32,14 +33,38 @@ const CHECK_OUTPUT_MAX: usize = 1024;
 /// Number of allocations reported by one command. If it is still too large for the log, it is split in half.
 const UPDATES_MAX: usize = 256;
 
-/// Why a session with this epoch must end. After a node was declared down its allocations have been
-/// replaced, and only a new hello brings it back. An agent that was suspended for some seconds does
-/// not know that it has to send one.
-fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<&'static str> {
+/// Why a session ended.
+#[derive(Debug, thiserror::Error)]
+enum SessionEnd {
+    #[error("closed by the agent")]
+    Closed,
+    #[error("replaced by a newer session, or leadership lost")]
+    Canceled,
+    #[error("leadership lost")]
+    NotLeader,
+    #[error("heartbeat timed out after {} ms", .0.as_millis())]
+    TimedOut(Duration),
+    #[error("{}", REVOKED)]
+    Revoked,
+    #[error("the node is marked down; the agent must register again")]
+    NodeDown,
+    #[error("unexpected second hello")]
+    SecondHello,
+    #[error("{}", .0.message())]
+    Stream(tonic::Status),
+    #[error(transparent)]
+    Decode(wire::ConvertError),
+    #[error(transparent)]
+    Commit(ProposeError),
+}
+
+/// Why a session with this epoch must end. After a node was marked down its allocations have been replaced, and only a
+/// new hello brings it back. An agent that was suspended for some seconds does not know that it has to send one.
+fn reason_to_end(catalog: &Catalog, node_id: NodeId, epoch: Epoch) -> Option<SessionEnd> {
     let is_down = |node: &Arc<Node>| node.epoch == epoch && node.status == NodeStatus::Down;
     match catalog.node(node_id) {
-        _ if is_revoked(catalog, node_id) => Some(REVOKED),
-        Some(node) if is_down(node) => Some("its node counts as down; the agent is to say hello again"),
+        _ if is_revoked(catalog, node_id) => Some(SessionEnd::Revoked),
+        Some(node) if is_down(node) => Some(SessionEnd::NodeDown),
         _ => None,
     }
 }
@@ -62,18 +87,18 @@ struct PendingReports {
 
 impl Inbox {
     fn change(&self, change: impl FnOnce(&mut PendingReports)) {
-        change(&mut self.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        change(&mut self.pending.lock());
         self.changed.notify_one();
     }
 
     async fn next(&self) -> PendingReports {
         self.changed.notified().await;
-        std::mem::take(&mut self.pending.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.pending.lock())
     }
 }
 
 /// Reads a message. The times of its reports on allocations become those of this server's clock.
-pub(super) fn decode(message: pb::AgentMessage, member: &ServerState) -> Result<AgentMessage, wire::ConvertError> {
+pub(super) fn decode(message: pb::AgentMessage, context: &SessionContext) -> Result<AgentMessage, wire::ConvertError> {
     let (sent_at, now) = (Timestamp(message.sent_at), clock::now());
     let mut message = AgentMessage::try_from(message)?;
     let updates = match &mut message {
@@ -83,7 +108,7 @@ pub(super) fn decode(message: pb::AgentMessage, member: &ServerState) -> Result<
     };
     if !updates.is_empty() {
         // A copy, because nothing can be applied while the state itself is borrowed.
-        let catalog = member.snapshot();
+        let catalog = context.replica.snapshot();
         for update in updates {
             update.adjust_for_clock_skew(catalog.alloc(update.alloc_id).map(AsRef::as_ref), sent_at, now);
         }
@@ -96,20 +121,20 @@ impl Session {
     /// the log, because a node whose reports take long to commit is still alive.
     pub(super) async fn listen(
         self,
-        member: Arc<ServerState>,
+        context: Arc<SessionContext>,
         inbound: Streaming<pb::AgentMessage>,
         canceled: watch::Receiver<bool>,
     ) {
         let inbox = Inbox::default();
-        let mut committing = pin!(self.commit(&member, &inbox));
+        let mut committing = pin!(self.commit(&context, &inbox));
         let reason = tokio::select! {
-            reason = self.receive(&member, inbound, canceled, &inbox) => reason,
-            reason = &mut committing => return self.end(&member, &reason),
+            reason = self.receive(&context, inbound, canceled, &inbox) => reason,
+            reason = &mut committing => return self.end(&context, &reason),
         };
-        self.end(&member, &reason);
-        // A node may hang up for good right after it reported that its work is done. If it is back already, the log refuses
-        // what this session still has.
-        if member.is_leader() {
+        self.end(&context, &reason);
+        // A node may disconnect permanently right after it reported that its work is done. If it is back already, the
+        // catalog rejects what this session still has.
+        if context.replica.is_leader() {
             inbox.change(|pending| pending.is_last = true);
             let _ = tokio::time::timeout(FLUSH_TIMEOUT, committing).await;
         }
@@ -117,44 +142,44 @@ impl Session {
 
     async fn receive(
         &self,
-        member: &ServerState,
+        context: &SessionContext,
         mut inbound: Streaming<pb::AgentMessage>,
         mut canceled: watch::Receiver<bool>,
         inbox: &Inbox,
-    ) -> String {
-        let silence_max = member.timing.heartbeat_interval * 4;
+    ) -> SessionEnd {
+        let silence_max = context.heartbeat_interval * 4;
         loop {
             let message = tokio::select! {
                 message = tokio::time::timeout(silence_max, inbound.message()) => message,
-                _ = canceled.changed() => return "replaced or this server leads no more".to_owned(),
+                _ = canceled.changed() => return SessionEnd::Canceled,
             };
             match message {
                 Ok(Ok(Some(message))) => {
-                    member.sessions.on_message(self.node_id, self.serial);
-                    if let Err(reason) = self.handle(member, message, inbox) {
+                    context.sessions.on_message(self.node_id, self.serial);
+                    if let Err(reason) = self.handle(context, message, inbox) {
                         return reason;
                     }
                 }
-                Ok(Ok(None)) => return "the agent ended it".to_owned(),
+                Ok(Ok(None)) => return SessionEnd::Closed,
                 Ok(Err(status)) => {
-                    member.rejections.count_status(&status);
-                    return status.message().to_owned();
+                    context.rejections.count_status(&status);
+                    return SessionEnd::Stream(status);
                 }
-                Err(_) => return format!("nothing heard for {silence_max:?}"),
+                Err(_) => return SessionEnd::TimedOut(silence_max),
             }
         }
     }
 
-    fn handle(&self, member: &ServerState, message: pb::AgentMessage, inbox: &Inbox) -> Result<(), String> {
-        if !member.is_leader() {
-            return Err("this server leads no more".to_owned());
+    fn handle(&self, context: &SessionContext, message: pb::AgentMessage, inbox: &Inbox) -> Result<(), SessionEnd> {
+        if !context.replica.is_leader() {
+            return Err(SessionEnd::NotLeader);
         }
-        if let Some(reason) = reason_to_end(&member.catalog.borrow(), self.node_id, self.epoch) {
-            return Err(reason.to_owned());
+        if let Some(reason) = reason_to_end(&context.replica.catalog().borrow(), self.node_id, self.epoch) {
+            return Err(reason);
         }
-        let message = decode(message, member).map_err(|error| {
-            member.rejections.count(Rejection::Malformed);
-            error.to_string()
+        let message = decode(message, context).map_err(|error| {
+            context.rejections.count(Rejection::Malformed);
+            SessionEnd::Decode(error)
         });
         match message? {
             AgentMessage::Heartbeat => {}
@@ -162,19 +187,19 @@ impl Session {
                 let unreachable: BTreeSet<NodeId> = unreachable.into_iter().take(PROBERS * 2).collect();
                 let answering =
                     answering.into_iter().filter(|id| !unreachable.contains(id)).take(PROBERS * 2).collect();
-                member.sessions.on_report(self.node_id, self.serial, Report { answering, unreachable });
+                context.sessions.on_report(self.node_id, self.serial, Report { answering, unreachable });
             }
             AgentMessage::Trusted { authorities, is_renewed } => {
                 let trusted = Some(Trusted { authorities, is_renewed });
-                member.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
+                context.sessions.with(self.node_id, self.serial, |registration| registration.trusted = trusted);
             }
-            AgentMessage::Hello(_) => return Err("a second hello".to_owned()),
+            AgentMessage::Hello(_) => return Err(SessionEnd::SecondHello),
             AgentMessage::Allocs(updates) => {
-                let catalog = member.snapshot();
+                let catalog = context.replica.snapshot();
                 let is_its_own = |update: &AllocUpdate| {
                     let node_id = catalog.alloc(update.alloc_id).map(|alloc| alloc.node_id);
                     if node_id.is_some_and(|node_id| node_id != self.node_id) {
-                        member.rejections.count(Rejection::Denied);
+                        context.rejections.count(Rejection::Denied);
                     }
                     node_id == Some(self.node_id)
                 };
@@ -188,12 +213,12 @@ impl Session {
 
     /// Commits reports. Returns the reason if that fails; the agent then reports everything again
     /// in its next hello.
-    async fn commit(&self, member: &ServerState, inbox: &Inbox) -> String {
+    async fn commit(&self, context: &SessionContext, inbox: &Inbox) -> SessionEnd {
         let mut skipped = BTreeSet::new();
         loop {
             let PendingReports { allocs, registered, is_last } = inbox.next().await;
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
-            while let Err(error) = report(member, self.node_id, self.epoch, &updates).await {
+            while let Err(error) = report(context, self.node_id, self.epoch, &updates).await {
                 // The same report again does no harm.
                 if !matches!(
                     error,
@@ -203,15 +228,15 @@ impl Session {
                         | ProposeError::DiskFullWithoutLeader
                         | ProposeError::OutcomeUnknown
                 ) {
-                    return error.to_string();
+                    return SessionEnd::Commit(error);
                 }
                 tokio::time::sleep(OVERLOAD_DELAY).await;
             }
             if let Some(registered) = registered {
-                self.register(member, registered, &mut skipped).await;
+                self.register(context, registered, &mut skipped).await;
             }
             if is_last {
-                return "everything is reported".to_owned();
+                return SessionEnd::Closed;
             }
         }
     }
@@ -220,30 +245,25 @@ impl Session {
     /// everything again.
     async fn register(
         &self,
-        member: &ServerState,
+        context: &SessionContext,
         mut registered: Registrations,
         skipped: &mut BTreeSet<(String, String)>,
     ) {
-        let catalog = member.snapshot();
+        let catalog = context.replica.snapshot();
         let Some(node) = catalog.node(self.node_id) else { return };
         let mut invalid = BTreeSet::new();
         // An invalid service or check does not keep the others out.
         registered.services.retain(|service| {
             let checked = catalog.check_node_service(node, service);
-            checked.map_err(|reason| invalid.insert((service.id.clone(), reason))).is_ok()
+            checked.map_err(|reason| invalid.insert((service.id.clone(), reason.to_string()))).is_ok()
         });
         invalid.extend(remove_invalid(&mut registered.checks));
         // The agent repeats its list; each reason is logged once.
         for (id, reason) in invalid.difference(skipped) {
-            tracing::warn!(node = node.name, id, reason, "a service or check of the node is left out");
+            tracing::warn!(node = node.name, id, reason, "ignoring an invalid service or check of the node");
         }
         *skipped = invalid;
-        if catalog.feature_level() < features::NODE_CHECKS {
-            registered.checks.clear();
-        }
-        if catalog.feature_level() < features::TAGGED_ADDRESSES {
-            registered.services.iter_mut().for_each(|service| service.tagged_addresses.clear());
-        }
+
         if is_unchanged(&catalog, self.node_id, &registered) {
             return;
         }
@@ -252,7 +272,7 @@ impl Session {
         loop {
             let Registrations { services, checks } = registered.clone();
             let command = Command::SetNodeServices { node_id, epoch, services, checks };
-            match member.propose(command).await {
+            match context.replica.propose(command).await {
                 Ok(_) => return,
                 Err(ProposeError::Overloaded) => tokio::time::sleep(OVERLOAD_DELAY).await,
                 // The output of checks matters less than whether they pass.
@@ -261,32 +281,31 @@ impl Session {
                     output_max /= 4;
                     // The agent periodically repeats the full report, so there may be nothing new
                     // after shortening.
-                    if is_unchanged(&member.snapshot(), node_id, &registered) {
+                    if is_unchanged(&context.replica.snapshot(), node_id, &registered) {
                         return;
                     }
                 }
                 Err(error) => {
-                    tracing::warn!(node = %node_id, %error, "services that are registered at the node are not taken in");
+                    tracing::warn!(node = %node_id, %error, "failed to commit the node's services; the agent will report them again");
                     return;
                 }
             }
         }
     }
 
-    fn end(self, member: &ServerState, reason: &str) {
+    fn end(self, context: &SessionContext, reason: &SessionEnd) {
         // The leader decides whether the node becomes suspect. An agent that restarts is back soon.
-        member.sessions.close(self.node_id, self.serial);
-        tracing::info!(node = %self.node_id, epoch = self.epoch.0, reason, "session ended");
+        context.sessions.close(self.node_id, self.serial);
+        tracing::info!(node = %self.node_id, epoch = self.epoch.0, %reason, "session ended");
     }
 }
 
 /// Whether a program that registers itself at the node may use the address. The node alone cannot tell.
-pub(crate) fn check_address(member: &ServerState, node_id: NodeId, address: &str) -> pb::CheckReply {
-    let catalog = member.snapshot();
+pub(crate) fn check_address(catalog: &Catalog, node_id: NodeId, address: &str) -> pb::CheckReply {
     let Some(node) = catalog.node(node_id) else { return pb::CheckReply::default() };
     let checked = match address.parse() {
         Ok(address) => catalog.check_address(node, address),
-        Err(_) => Err("it is no IP address".to_owned()),
+        Err(_) => Err(model::ValidationError::new("not a valid IP address")),
     };
     checked.map_or_else(
         |reason| pb::CheckReply { status: 400, refusal: Some(format!("Address: {reason}")) },
@@ -299,13 +318,14 @@ fn remove_invalid(checks: &mut Vec<NodeCheck>) -> Vec<(String, String)> {
     let (mut kept, mut invalid) = (0, Vec::new());
     checks.retain(|check| {
         let checked = match validation::node_check(check) {
-            Ok(()) if kept == validation::NODE_CHECKS_MAX => {
-                Err(format!("the node has more than {} checks of its own", validation::NODE_CHECKS_MAX))
-            }
+            Ok(()) if kept == validation::NODE_CHECKS_MAX => Err(model::ValidationError::new(format!(
+                "the node exceeds the limit of {} checks",
+                validation::NODE_CHECKS_MAX
+            ))),
             checked => checked,
         };
         kept += usize::from(checked.is_ok());
-        checked.map_err(|reason| invalid.push((check.id.clone(), reason))).is_ok()
+        checked.map_err(|reason| invalid.push((check.id.clone(), reason.to_string()))).is_ok()
     });
     invalid
 }
@@ -325,14 +345,14 @@ fn in_order(services: &[NodeService]) -> Vec<&NodeService> {
 
 /// Commits a node's reports on its allocations, with evaluations for the jobs that need them.
 pub(super) async fn report(
-    member: &ServerState,
+    context: &SessionContext,
     node_id: NodeId,
     epoch: Epoch,
     updates: &[AllocUpdate],
 ) -> Result<(), ProposeError> {
     let mut parts: Vec<&[AllocUpdate]> = updates.chunks(UPDATES_MAX).rev().collect();
     while let Some(part) = parts.pop() {
-        match report_part(member, node_id, epoch, part.to_vec()).await {
+        match report_part(context, node_id, epoch, part.to_vec()).await {
             Err(ProposeError::TooLarge { .. }) if part.len() > 1 => {
                 let (first, second) = part.split_at(part.len() / 2);
                 parts.extend([second, first]);
@@ -344,14 +364,14 @@ pub(super) async fn report(
 }
 
 async fn report_part(
-    member: &ServerState,
+    context: &SessionContext,
     node_id: NodeId,
     epoch: Epoch,
     updates: Vec<AllocUpdate>,
 ) -> Result<(), ProposeError> {
     let evaluation = |job: &Arc<Job>| evals::for_job(job, EvalTrigger::AllocUpdate);
-    let evals = jobs_to_evaluate(&member.snapshot(), &updates).into_iter().map(evaluation).collect();
-    member.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
+    let evals = jobs_to_evaluate(&context.replica.snapshot(), &updates).into_iter().map(evaluation).collect();
+    context.replica.propose(Command::UpdateAllocs { node_id, epoch, updates, evals }).await.map(drop)
 }
 
 /// Jobs to evaluate: an allocation that should run has ended, or one became healthy while outdated

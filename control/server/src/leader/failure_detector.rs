@@ -1,0 +1,72 @@
+//! Node failure detection: feeds session states and probe reports to [`liveness::FailureDetector`], and proposes the
+//! status changes that it returns.
+//!
+//! The detector starts empty with every leader. Of earlier leaders, only the statuses in the catalog count.
+
+use crate::config::Timing;
+use crate::nodes::sessions::Sessions;
+use crate::nodes::status::set_statuses;
+use crate::raft::Replica;
+use catalog::Catalog;
+use liveness::{FailureDetector, MassFailure, NodeObservation};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+/// How often nodes are checked if there are no new reports, because deadlines may have passed.
+const TICK: Duration = Duration::from_millis(250);
+/// Minimum pause between two checks, however many reports arrive.
+const PAUSE: Duration = Duration::from_millis(20);
+/// A check of thousands of nodes takes some 10 ms. The pause after it is at least this many times as long.
+const PAUSE_FACTOR: u32 = 4;
+
+pub(super) async fn run(replica: Arc<Replica>, sessions: Arc<Sessions>, timing: Timing) {
+    let started = Instant::now();
+    let mut detector = FailureDetector::new(detector_config(&timing), Duration::ZERO);
+    let mut mass_failure = None;
+    loop {
+        let (catalog, checked_at) = (replica.snapshot(), Instant::now());
+        let (links, state) = (Arc::clone(&sessions), catalog.clone());
+        // On a runtime thread, this would delay requests.
+        let evaluated = spawn_blocking(move || {
+            (detector.evaluate(started.elapsed(), &observe(&links, &state, timing.heartbeat_interval)), detector)
+        });
+        let Ok((changes, returned)) = evaluated.await else { return };
+        detector = returned;
+        log_mass_failure(&mut mass_failure, detector.mass_failure(started.elapsed()));
+        let pause = PAUSE.max(checked_at.elapsed() * PAUSE_FACTOR);
+        set_statuses(&replica, &catalog, &changes).await;
+        tokio::time::sleep(pause).await;
+        let _ = tokio::time::timeout(TICK, sessions.changed()).await;
+    }
+}
+
+fn detector_config(timing: &Timing) -> liveness::Config {
+    liveness::Config {
+        election_grace: timing.session_grace,
+        down_after: timing.node_down_after,
+        mass_failure_share: timing.storm_share,
+        mass_failure_hold: timing.storm_hold,
+        ..liveness::Config::default()
+    }
+}
+
+fn observe(sessions: &Sessions, catalog: &Catalog, heartbeat_interval: Duration) -> Vec<NodeObservation> {
+    let links = sessions.links(heartbeat_interval);
+    catalog.nodes().map(|node| NodeObservation::new(node, catalog.node_reason(node.id), links.get(&node.id))).collect()
+}
+
+/// Logs the start and the end of a mass failure.
+fn log_mass_failure(previous: &mut Option<MassFailure>, current: Option<MassFailure>) {
+    match (previous.is_some(), current) {
+        (false, Some(MassFailure { lost, nodes, .. })) => tracing::error!(
+            lost,
+            nodes,
+            "mass node failure: rescheduling of their allocations is on hold; see `meshctl operator nodes`"
+        ),
+        (true, None) => tracing::warn!("rescheduling of lost allocations resumed"),
+        _ => {}
+    }
+    *previous = current;
+}

@@ -1,0 +1,333 @@
+//! Wires the subsystems together, and gives the two front ends, the RPC services and the HTTP API, access to them.
+//!
+//! No subsystem knows [`ServerState`]. Each gets the handles that it needs when it is created here.
+
+use crate::auth::Pki;
+use crate::auth::acl::Callers;
+use crate::auth::workload_identity::{IdentityConfig, WorkloadKeys};
+use crate::clock::{ClockReading, WallClock};
+use crate::cluster::aws::publish::Publisher;
+use crate::cluster::join::JoinGate;
+use crate::cluster::membership::Membership;
+use crate::cluster::regions::Regions;
+use crate::config::{NodeApi, ServerConfig};
+use crate::data_dir::{DataDir, ServerFile};
+use crate::leader::Leader;
+use crate::leader::ca_rotation::CaRotator;
+use crate::nodes::routing::RoutingFeed;
+use crate::nodes::sessions::{SessionContext, Sessions};
+use crate::nodes::tunnels::Tunnels;
+use crate::nodes::volumes::VolumeManager;
+use crate::raft::{ProposeError, ReadUnavailable, Replica};
+use crate::scheduling::Scheduler;
+use crate::snapshot::SnapshotSaver;
+use crate::state::events::Events;
+use crate::state::watch::Watches;
+use crate::stats::duties::DutyStats;
+use crate::stats::rejections::Rejections;
+use crate::util;
+use catalog::Catalog;
+use http_util::ConnectionLimiter;
+use model::{Applied, Command, ServerId};
+use pki::{LiveCredentials, SealKey};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use tokio::sync::watch;
+
+/// The subsystems of a running server.
+pub struct ServerState {
+    replica: Arc<Replica>,
+    pki: Arc<Pki>,
+    callers: Arc<Callers>,
+    workload_keys: Arc<WorkloadKeys>,
+    membership: Arc<Membership>,
+    regions: Arc<Regions>,
+    tunnels: Arc<Tunnels>,
+    volumes: Arc<VolumeManager>,
+    scheduler: Arc<Scheduler>,
+    ca_rotation: Arc<CaRotator>,
+    rejections: Arc<Rejections>,
+    duty_stats: Arc<DutyStats>,
+    clients: Arc<ConnectionLimiter>,
+    join_gate: Arc<JoinGate>,
+    clock: Arc<WallClock>,
+    sessions: Arc<Sessions>,
+    routing: Arc<RoutingFeed>,
+    snapshots: Option<Arc<SnapshotSaver>>,
+    config: ServerConfig,
+    stop: watch::Receiver<bool>,
+}
+
+/// What a server has loaded from its data directory.
+pub(crate) struct ServerIdentity {
+    pub data_dir: DataDir,
+    pub server: ServerFile,
+    pub credentials: LiveCredentials,
+    pub seal: SealKey,
+}
+
+impl ServerState {
+    pub(crate) fn new(
+        config: ServerConfig,
+        identity: ServerIdentity,
+        replica: Replica,
+        callers: Callers,
+        stop: watch::Receiver<bool>,
+    ) -> Self {
+        let ServerIdentity { data_dir, server, credentials, seal } = identity;
+        let (replica, clock) = (Arc::new(replica), Arc::new(WallClock::start()));
+        let (sessions, duty_stats) = (Arc::<Sessions>::default(), Arc::<DutyStats>::default());
+        let pki = Arc::new(Pki::new(
+            replica.clone(),
+            credentials,
+            seal.clone(),
+            data_dir.clone(),
+            config.certificate_validity,
+        ));
+        let membership = Arc::new(Membership::new(
+            replica.clone(),
+            pki.clone(),
+            clock.clone(),
+            data_dir,
+            &server,
+            config.retry_join.clone(),
+        ));
+        let join_gate =
+            Arc::new(JoinGate::new(replica.clone(), pki.clone(), membership.clone(), config.cluster_secret.clone()));
+        let tunnels = Arc::new(Tunnels::new(replica.clone(), sessions.clone(), config.timing.session_grace));
+        let saver =
+            |schedule| Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, duty_stats.clone()));
+        Self {
+            callers: Arc::new(callers),
+            workload_keys: Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone())),
+            regions: Arc::new(Regions::new(replica.clone(), pki.clone(), join_gate.clone(), &config)),
+            volumes: Arc::new(VolumeManager::new(replica.clone(), tunnels.clone(), seal.clone())),
+            scheduler: Arc::new(Scheduler::new(replica.clone(), clock.clone(), config.schedulers)),
+            ca_rotation: Arc::new(CaRotator::new(replica.clone(), pki.clone(), membership.clone(), sessions.clone())),
+            snapshots: config.snapshots.clone().map(saver),
+            rejections: Arc::default(),
+            clients: Arc::new(ConnectionLimiter::with_per_client_max(config.http_per_client_max)),
+            routing: Arc::default(),
+            replica,
+            pki,
+            membership,
+            tunnels,
+            duty_stats,
+            join_gate,
+            clock,
+            sessions,
+            config,
+            stop,
+        }
+    }
+
+    pub(crate) fn leader_context(&self) -> Leader {
+        let secrets = Publisher {
+            replica: self.replica.clone(),
+            pki: self.pki.clone(),
+            stats: self.duty_stats.clone(),
+            config: self.config.aws.clone(),
+        };
+        Leader {
+            replica: self.replica.clone(),
+            clock: self.clock.clone(),
+            timing: self.config.timing,
+            membership: self.membership.clone(),
+            initial_autopilot: self.config.autopilot.clone(),
+            sessions: self.sessions.clone(),
+            routing: self.routing.clone(),
+            scheduler: self.scheduler.clone(),
+            volumes: self.volumes.clone(),
+            ca_rotation: self.ca_rotation.clone(),
+            secrets: Arc::new(secrets),
+            snapshots: self.snapshots.clone(),
+        }
+    }
+
+    pub(crate) fn session_context(&self) -> SessionContext {
+        SessionContext {
+            replica: self.replica.clone(),
+            sessions: self.sessions.clone(),
+            routing: self.routing.clone(),
+            rejections: self.rejections.clone(),
+            heartbeat_interval: self.config.timing.heartbeat_interval,
+        }
+    }
+}
+
+/// The subsystems.
+impl ServerState {
+    pub fn replica(&self) -> &Arc<Replica> {
+        &self.replica
+    }
+
+    pub fn pki(&self) -> &Arc<Pki> {
+        &self.pki
+    }
+
+    pub fn callers(&self) -> &Arc<Callers> {
+        &self.callers
+    }
+
+    pub fn workload_keys(&self) -> &Arc<WorkloadKeys> {
+        &self.workload_keys
+    }
+
+    pub fn membership(&self) -> &Arc<Membership> {
+        &self.membership
+    }
+
+    pub fn regions(&self) -> &Arc<Regions> {
+        &self.regions
+    }
+
+    pub fn tunnels(&self) -> &Arc<Tunnels> {
+        &self.tunnels
+    }
+
+    pub fn volumes(&self) -> &Arc<VolumeManager> {
+        &self.volumes
+    }
+
+    pub fn scheduler(&self) -> &Arc<Scheduler> {
+        &self.scheduler
+    }
+
+    pub fn ca_rotation(&self) -> &Arc<CaRotator> {
+        &self.ca_rotation
+    }
+
+    pub fn rejections(&self) -> &Arc<Rejections> {
+        &self.rejections
+    }
+
+    pub fn duty_stats(&self) -> &Arc<DutyStats> {
+        &self.duty_stats
+    }
+
+    /// The connections at the HTTP port.
+    pub fn clients(&self) -> &Arc<ConnectionLimiter> {
+        &self.clients
+    }
+
+    pub(crate) fn join_gate(&self) -> &JoinGate {
+        &self.join_gate
+    }
+
+    pub(crate) fn sessions(&self) -> &Sessions {
+        &self.sessions
+    }
+
+    pub(crate) fn snapshot_saver(&self) -> Option<&SnapshotSaver> {
+        self.snapshots.as_deref()
+    }
+}
+
+/// The replicated state, which nearly every handler uses.
+impl ServerState {
+    /// See [`Replica::snapshot`].
+    pub fn snapshot(&self) -> Catalog {
+        self.replica.snapshot()
+    }
+
+    /// See [`Replica::propose`].
+    pub fn propose(&self, command: Command) -> impl Future<Output = Result<Applied, ProposeError>> {
+        self.replica.propose(command)
+    }
+
+    /// See [`Replica::read_barrier`].
+    pub fn read_barrier(&self) -> impl Future<Output = Result<(), ReadUnavailable>> {
+        self.replica.read_barrier()
+    }
+
+    pub fn is_leader(&self) -> bool {
+        self.replica.is_leader()
+    }
+
+    pub fn leader(&self) -> Option<ServerId> {
+        self.replica.leader()
+    }
+
+    pub fn leader_address(&self) -> Option<SocketAddr> {
+        self.replica.leader_address()
+    }
+
+    pub fn raft(&self) -> &consensus::Raft {
+        self.replica.raft()
+    }
+
+    pub fn status(&self) -> &watch::Receiver<consensus::Status> {
+        self.replica.status()
+    }
+
+    pub fn events(&self) -> &Arc<Events> {
+        self.replica.events()
+    }
+
+    pub fn watches(&self) -> &Arc<Watches> {
+        self.replica.watches()
+    }
+
+    pub fn peer_address(&self, id: ServerId) -> Option<SocketAddr> {
+        self.replica.peers().address(id)
+    }
+}
+
+/// This server's identity and settings.
+impl ServerState {
+    pub fn id(&self) -> ServerId {
+        self.replica.id()
+    }
+
+    pub fn name(&self) -> &str {
+        self.membership.name()
+    }
+
+    pub fn region(&self) -> &str {
+        &self.config.region
+    }
+
+    pub fn datacenter(&self) -> &str {
+        &self.config.datacenter
+    }
+
+    /// The advertised address of the RPC port.
+    pub fn rpc_address(&self) -> SocketAddr {
+        self.membership.rpc_address()
+    }
+
+    pub fn seal(&self) -> &SealKey {
+        self.pki.seal()
+    }
+
+    pub fn credentials(&self) -> &LiveCredentials {
+        self.pki.credentials()
+    }
+
+    pub fn identities(&self) -> &IdentityConfig {
+        &self.config.identities
+    }
+
+    pub fn request_bytes_max(&self) -> usize {
+        self.config.request_bytes_max
+    }
+
+    pub fn node_api(&self) -> NodeApi {
+        self.config.node_api
+    }
+
+    /// Whether nodes may forward requests for keys and sessions.
+    pub fn node_keys(&self) -> bool {
+        self.config.node_keys.unwrap_or(self.config.acl || self.config.node_api == NodeApi::Everything)
+    }
+
+    /// The time for decisions about deadlines.
+    pub fn time(&self) -> ClockReading {
+        self.clock.read()
+    }
+
+    /// Resolves when this server has to stop.
+    pub fn stopped(&self) -> impl Future<Output = ()> + use<> {
+        util::stopped(self.stop.clone())
+    }
+}
