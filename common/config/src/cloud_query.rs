@@ -1,4 +1,4 @@
-//! `provider=aws tag_key=role tag_value=server`: servers that are found by asking a cloud, as Nomad and Consul write it.
+//! Cloud auto-join queries in the syntax of Nomad and Consul: `provider=aws tag_key=role tag_value=server`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,17 +10,48 @@ pub enum Provider {
     Azure,
 }
 
-/// Which of a cloud's machines are servers, and how its API is asked. Its `Display` leaves secrets out.
+/// Selects a cloud's server instances and says how to call its API. `Display` and `Debug` omit secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub struct CloudQuery {
     pub provider: Provider,
-    /// The port that the servers' RPC listens on. `None`: the usual one.
+    /// The servers' RPC port. `None` means the default.
     pub port: Option<u16>,
     text: String,
     fields: BTreeMap<String, String>,
 }
 
-/// What a query for a provider may say.
+/// Why a query is invalid. No message contains a value that might be a secret.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum CloudQueryError {
+    #[error("invalid syntax: expected key=value, with double quotes around values that contain spaces")]
+    Syntax,
+    #[error("{key}: invalid escape: only \\\" and \\\\ are allowed")]
+    InvalidEscape { key: String },
+    #[error("{key}: unterminated quote")]
+    UnterminatedQuote { key: String },
+    #[error("duplicate key {key}")]
+    DuplicateKey { key: String },
+    #[error("`provider` is missing; use provider=aws, gce or azure")]
+    MissingProvider,
+    #[error("provider={0} is not supported; use aws, gce, azure or a DNS name")]
+    UnsupportedProvider(String),
+    #[error("invalid port `{0}`")]
+    InvalidPort(String),
+    #[error("{key} is not supported: servers are discovered among instances, not containers")]
+    UnsupportedKey { key: String },
+    #[error("unknown key {key} for provider={provider}; use {}", known.join(", "))]
+    UnknownKey { key: String, provider: &'static str, known: &'static [&'static str] },
+    #[error("{key}={value} is not supported; use {}", supported.join(", "))]
+    UnsupportedValue { key: String, value: String, supported: &'static [&'static str] },
+    #[error("label_key and label_value must be set together")]
+    IncompleteLabel,
+    #[error("set both access_key_id and secret_access_key, or no credentials at all")]
+    IncompleteCredentials,
+    #[error("provider={provider} requires {required}")]
+    MissingKeys { provider: &'static str, required: String },
+}
+
+/// The keys that a provider accepts.
 struct ProviderSchema {
     provider: Provider,
     name: &'static str,
@@ -88,7 +119,7 @@ const CHOICES: [(&str, &[&str]); 2] = [("addr_type", &["private_v4", "public_v4"
 const SECRETS: [&str; 2] = ["secret_access_key", "session_token"];
 
 impl CloudQuery {
-    /// Whether a text is a query and not a machine's name or address.
+    /// Whether the text is a query rather than a host name or address.
     pub fn is_query(text: &str) -> bool {
         text.contains('=') || Self::may_hold_secrets(text)
     }
@@ -98,15 +129,13 @@ impl CloudQuery {
         SECRETS.iter().any(|key| text.contains(key))
     }
 
-    /// The error is a sentence for the user, without any value that might be a secret.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, CloudQueryError> {
         let mut fields = parse_pairs(text)?;
-        let name = fields.remove("provider").ok_or("`provider` is missing; use provider=aws, gce or azure")?;
+        let name = fields.remove("provider").ok_or(CloudQueryError::MissingProvider)?;
         let schema = PROVIDERS.iter().find(|schema| schema.name == name);
-        let schema = schema
-            .ok_or_else(|| format!("provider={} is not built; use aws, gce, azure or a DNS name", redact(&name)))?;
+        let schema = schema.ok_or_else(|| CloudQueryError::UnsupportedProvider(redact(&name)))?;
         let port =
-            fields.remove("port").map(|port| port.parse().map_err(|_| format!("port: {} is no port", redact(&port))));
+            fields.remove("port").map(|port| port.parse().map_err(|_| CloudQueryError::InvalidPort(redact(&port))));
         schema.check(&fields)?;
         Ok(Self { provider: schema.provider, port: port.transpose()?, text: text.to_owned(), fields })
     }
@@ -116,7 +145,7 @@ impl CloudQuery {
         &self.text
     }
 
-    /// What the query says; `None` also if that is empty.
+    /// The value of a key, or `None` if it is absent or empty.
     pub fn get(&self, key: &str) -> Option<&str> {
         self.fields.get(key).map(String::as_str).filter(|value| !value.is_empty())
     }
@@ -141,56 +170,58 @@ impl fmt::Debug for CloudQuery {
 }
 
 impl ProviderSchema {
-    fn check(&self, fields: &BTreeMap<String, String>) -> Result<(), String> {
+    fn check(&self, fields: &BTreeMap<String, String>) -> Result<(), CloudQueryError> {
         let provider = self.name;
         for (key, value) in fields {
             if self.unsupported.contains(&key.as_str()) {
-                return Err(format!("{key} is not built; servers are found among machines, not containers"));
+                return Err(CloudQueryError::UnsupportedKey { key: key.clone() });
             }
             if !self.keys.contains(&key.as_str()) {
-                return Err(format!("{key} is not known for provider={provider}; use {}", self.keys.join(", ")));
+                return Err(CloudQueryError::UnknownKey { key: key.clone(), provider, known: self.keys });
             }
             let choice = CHOICES.iter().find(|(known, values)| known == key && !values.contains(&value.as_str()));
             if let Some((_, values)) = choice {
-                return Err(format!("{key}={} is not built; use {}", redact(value), values.join(", ")));
+                return Err(CloudQueryError::UnsupportedValue {
+                    key: key.clone(),
+                    value: redact(value),
+                    supported: values,
+                });
             }
         }
         let has = |key: &&str| fields.get(*key).is_some_and(|value| !value.is_empty());
         if has(&"label_key") != has(&"label_value") {
-            return Err("label_key and label_value must be set together".to_owned());
+            return Err(CloudQueryError::IncompleteLabel);
         }
         // Otherwise the machine's own role would be used, which may find the servers of another account.
         let keys = ["access_key_id", "secret_access_key"];
         if self.provider == Provider::Aws && (keys.iter().any(has) || has(&"session_token")) && !keys.iter().all(has) {
-            return Err("set both access_key_id and secret_access_key, or no credentials at all".to_owned());
+            return Err(CloudQueryError::IncompleteCredentials);
         }
         if self.required.iter().any(|set| set.iter().all(has)) {
             return Ok(());
         }
         let sets: Vec<String> = self.required.iter().map(|set| set.join(" and ")).collect();
-        Err(format!("provider={provider} needs {}", sets.join(", or ")))
+        Err(CloudQueryError::MissingKeys { provider, required: sets.join(", or ") })
     }
 }
 
-/// A value as errors may show it. Where separators are wrong, it has the rest of the query in it.
-fn redact(value: &str) -> &str {
+/// Hides a value that is not a plain word: after a wrong separator, it contains the rest of the query.
+fn redact(value: &str) -> String {
     let is_word = value.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '-'));
-    if is_word { value } else { "…" }
+    if is_word { value } else { "…" }.to_owned()
 }
 
-const FORM: &str = "write key=value, with double quotes around values that contain spaces";
-
-fn parse_pairs(text: &str) -> Result<BTreeMap<String, String>, String> {
+fn parse_pairs(text: &str) -> Result<BTreeMap<String, String>, CloudQueryError> {
     let (mut pairs, mut rest) = (BTreeMap::new(), text.trim());
     while !rest.is_empty() {
-        let (key, after) = rest.split_once('=').ok_or(FORM)?;
+        let (key, after) = rest.split_once('=').ok_or(CloudQueryError::Syntax)?;
         let key = key.trim_end();
         if key.is_empty() || !key.chars().all(|c| c.is_ascii_lowercase() || c == '_') {
-            return Err(FORM.to_owned());
+            return Err(CloudQueryError::Syntax);
         }
-        let (value, after) = parse_value(after.trim_start()).map_err(|reason| format!("{key}: {reason}"))?;
+        let (value, after) = parse_value(key, after.trim_start())?;
         if pairs.insert(key.to_owned(), value).is_some() {
-            return Err(format!("{key} is given twice"));
+            return Err(CloudQueryError::DuplicateKey { key: key.to_owned() });
         }
         rest = after.trim_start();
     }
@@ -198,7 +229,7 @@ fn parse_pairs(text: &str) -> Result<BTreeMap<String, String>, String> {
 }
 
 /// A value, which may be in double quotes, and what follows it.
-fn parse_value(text: &str) -> Result<(String, &str), &'static str> {
+fn parse_value<'t>(key: &str, text: &'t str) -> Result<(String, &'t str), CloudQueryError> {
     let Some(quoted) = text.strip_prefix('"') else {
         let end = text.find(char::is_whitespace).unwrap_or(text.len());
         return Ok((text[..end].to_owned(), &text[end..]));
@@ -209,12 +240,12 @@ fn parse_value(text: &str) -> Result<(String, &str), &'static str> {
             '"' => return Ok((value, &quoted[at + 1..])),
             '\\' => match letters.next() {
                 Some((_, letter @ ('"' | '\\'))) => letter,
-                _ => return Err("after a backslash, only a quote or another backslash may follow"),
+                _ => return Err(CloudQueryError::InvalidEscape { key: key.to_owned() }),
             },
             letter => letter,
         });
     }
-    Err("its quote does not end")
+    Err(CloudQueryError::UnterminatedQuote { key: key.to_owned() })
 }
 
 #[cfg(test)]
@@ -238,27 +269,27 @@ mod tests {
     fn errors_contain_no_secrets() {
         for (text, reason) in [
             ("tag_key=a", "`provider` is missing"),
-            ("provider=vsphere tag_name=a", "provider=vsphere is not built"),
-            ("provider=aws tag_key=a", "needs tag_key and tag_value"),
-            ("provider=azure tag_name=a", "needs tag_name and tag_value, or resource_group and vm_scale_set"),
-            ("provider=gce", "needs tag_value, or label_key and label_value"),
+            ("provider=vsphere tag_name=a", "provider=vsphere is not supported"),
+            ("provider=aws tag_key=a", "requires tag_key and tag_value"),
+            ("provider=azure tag_name=a", "requires tag_name and tag_value, or resource_group and vm_scale_set"),
+            ("provider=gce", "requires tag_value, or label_key and label_value"),
             ("provider=gce tag_value=a label_key=b", "must be set together"),
-            ("provider=gce tag_value=a tag_key=b", "tag_key is not known for provider=gce"),
-            ("provider=aws tag_key=a tag_value=b service=ecs", "service=ecs is not built"),
-            ("provider=aws tag_key=a tag_value=b ecs_family=c", "ecs_family is not built"),
+            ("provider=gce tag_value=a tag_key=b", "unknown key tag_key for provider=gce"),
+            ("provider=aws tag_key=a tag_value=b service=ecs", "service=ecs is not supported"),
+            ("provider=aws tag_key=a tag_value=b ecs_family=c", "ecs_family is not supported"),
             ("provider=aws tag_key=a tag_value=b access_key_id=k", "set both"),
             ("provider=aws tag_key=a tag_value=b access_key_id=\"\" secret_access_key=s3", "set both"),
             ("provider=aws tag_key=a tag_value=b session_token=s3", "set both"),
-            ("provider=aws tag_key=a tag_key=b", "given twice"),
-            ("provider=aws tag_key=\"a", "its quote does not end"),
-            ("provider=aws port=x tag_key=a tag_value=b", "port: x is no port"),
-            ("provider=aws secret_access_key=s3 cret", "write key=value"),
-            ("provider=aws,secret_access_key=s3", "provider=… is not built"),
-            ("provider=aws port=1,secret_access_key=s3 tag_key=a tag_value=b", "port: … is no port"),
-            ("provider=aws tag_key=a tag_value=b service=ec2,session_token=s3", "service=… is not built"),
-            ("provider=aws s3/cret== tag_key=a", "write key=value"),
+            ("provider=aws tag_key=a tag_key=b", "duplicate key tag_key"),
+            ("provider=aws tag_key=\"a", "unterminated quote"),
+            ("provider=aws port=x tag_key=a tag_value=b", "invalid port `x`"),
+            ("provider=aws secret_access_key=s3 cret", "expected key=value"),
+            ("provider=aws,secret_access_key=s3", "provider=… is not supported"),
+            ("provider=aws port=1,secret_access_key=s3 tag_key=a tag_value=b", "invalid port `…`"),
+            ("provider=aws tag_key=a tag_value=b service=ec2,session_token=s3", "service=… is not supported"),
+            ("provider=aws s3/cret== tag_key=a", "expected key=value"),
         ] {
-            let error = CloudQuery::parse(text).expect_err(text);
+            let error = CloudQuery::parse(text).expect_err(text).to_string();
             assert!(error.contains(reason) && !error.contains("cret,") && !error.contains("s3"), "{text}: {error}");
         }
     }

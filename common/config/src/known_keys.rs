@@ -1,73 +1,92 @@
-//! The settings that there are, learned from the readers themselves: they are shown a configuration with every block
-//! that they have asked for so far, until they ask for nothing new.
+//! Discovers the supported and unsupported keys from the block parsers themselves: they are run on a configuration with
+//! every block that they have asked for so far, until they ask for nothing new.
 
-use crate::reader::{Reader, settings};
+use crate::blocks::top_level::settings;
+use crate::reader::Reader;
 use crate::section::Section;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How deep blocks are nested at most.
-const DEPTH_MAX: usize = 5;
+/// The name of the top-level section in messages.
+pub(crate) const TOP: &str = "the configuration";
 
-/// The drivers, which are the only labels with a meaning.
-const LABELS: [&str; 6] = ["docker", "podman", "exec", "raw_exec", "java", "qemu"];
+/// The only block whose label decides which keys it has, and those labels.
+const PLUGIN: &str = "plugin";
+const DRIVERS: [&str; 6] = ["docker", "podman", "exec", "raw_exec", "java", "qemu"];
 
-/// What each block may hold, by its name.
+/// The keys of a block. An unsupported key has a hint.
+pub(crate) type Keys = BTreeMap<&'static str, Option<&'static str>>;
+
+/// The blocks that parsers have read, by path.
 #[derive(Default)]
-pub struct Blocks {
-    known: BTreeMap<&'static str, BTreeMap<&'static str, Option<&'static str>>>,
-    /// The blocks that have labels.
-    pub labelled: BTreeSet<&'static str>,
+pub(crate) struct Blocks {
+    /// Each block's name and keys.
+    pub(crate) known: BTreeMap<String, (&'static str, Keys)>,
+    pub(crate) labelled: BTreeSet<String>,
 }
 
 impl Blocks {
-    /// Notes what a reader has asked for. Drivers have blocks of the same name; what one of them knows counts.
-    pub fn learn(&mut self, section: &Section, unsupported: &[(&'static str, &'static str)]) {
-        let keys = self.known.entry(section.name).or_default();
-        for (key, hint) in unsupported {
-            keys.entry(key).or_insert(Some(hint));
+    pub(crate) fn discover() -> Self {
+        let mut blocks = Self::default();
+        loop {
+            let files = [("all.json".to_owned(), blocks.to_json(""))];
+            let mut reader = Reader::new(&files);
+            let top = reader.top();
+            settings(top, &mut reader);
+            if reader.blocks.count() <= blocks.count() {
+                return blocks;
+            }
+            blocks = reader.blocks;
         }
+    }
+
+    /// Records the keys that a parser has asked for, and those that it lists as unsupported.
+    pub(crate) fn learn(&mut self, section: &Section, unsupported: &[(&'static str, &'static str)]) {
+        let (_, keys) = self.known.entry(section.path.clone()).or_insert((section.name, Keys::new()));
+        keys.extend(unsupported.iter().map(|(key, hint)| (*key, Some(*hint))));
         keys.extend(section.known.iter().map(|key| (*key, None)));
     }
 
     fn count(&self) -> usize {
-        self.known.values().map(BTreeMap::len).sum()
+        self.known.values().map(|(_, keys)| keys.len()).sum()
     }
 
-    /// JSON with every known key of a block as a block.
-    fn written(&self, block: &str, depth: usize) -> String {
-        let keys = self.known.get(block).filter(|_| depth < DEPTH_MAX).into_iter().flatten();
+    /// A JSON object in which every supported key of the block is written as a block.
+    fn to_json(&self, path: &str) -> String {
         let field = |key: &str| {
-            let inner = self.written(key, depth + 1);
-            if !self.labelled.contains(key) {
-                return format!("{key:?}:{inner}");
+            let path = join(path, key);
+            if !self.labelled.contains(&path) {
+                return format!("\"{key}\":{}", self.to_json(&path));
             }
-            format!("{key:?}:{{{}}}", LABELS.map(|label| format!("{label:?}:{inner}")).join(","))
+            let labelled = |label| format!("\"{label}\":{}", self.to_json(&labelled_path(&path, label)));
+            format!("\"{key}\":{{{}}}", DRIVERS.map(labelled).join(","))
         };
+        let keys = self.known.get(path).into_iter().flat_map(|(_, keys)| keys);
         let fields: Vec<String> = keys.filter(|(_, hint)| hint.is_none()).map(|(key, _)| field(key)).collect();
         format!("{{{}}}", fields.join(","))
     }
 }
 
-/// All settings as `block.key`, each with what to do instead if it is refused.
-pub fn known_keys() -> Vec<(String, Option<&'static str>)> {
-    let mut blocks = Blocks::default();
-    loop {
-        let files = [("all.json".to_owned(), blocks.written(TOP, 0))];
-        let mut reader = Reader::new(&files);
-        let top = reader.top();
-        settings(top, &mut reader);
-        if reader.blocks.count() <= blocks.count() {
-            break;
-        }
-        blocks = reader.blocks;
-    }
-    let named = |block: &str, key: &str| if block == TOP { key.to_owned() } else { format!("{block}.{key}") };
-    let keys = blocks.known.iter().flat_map(|(block, keys)| keys.iter().map(move |(key, hint)| (block, key, hint)));
-    keys.map(|(block, key, hint)| (named(block, key), *hint)).collect()
+pub(crate) fn join(path: &str, key: &str) -> String {
+    if path.is_empty() { key.to_owned() } else { format!("{path}.{key}") }
 }
 
-/// The name of the section with what stands at the top of the files.
-pub const TOP: &str = "the configuration";
+pub(crate) fn labelled_path(path: &str, label: &str) -> String {
+    join(path, if path == PLUGIN { label } else { "NAME" })
+}
+
+/// All keys as `block.key`, each with a hint if it is unsupported. Blocks of the same name count as one, which supports
+/// what any of them does.
+pub fn known_keys() -> Vec<(String, Option<&'static str>)> {
+    let mut merged = BTreeMap::new();
+    for (block, keys) in Blocks::discover().known.into_values() {
+        for (key, hint) in keys {
+            let known = merged.entry((block, key)).or_insert(hint);
+            *known = hint.and(*known);
+        }
+    }
+    let name = |block: &str, key: &str| join(if block == TOP { "" } else { block }, key);
+    merged.into_iter().map(|((block, key), hint)| (name(block, key), hint)).collect()
+}
 
 #[cfg(test)]
 mod tests {
@@ -80,7 +99,7 @@ mod tests {
         for works in ["data_dir", "client.enabled", "reserved.cores", "config.allow_privileged", "host_volume.path"] {
             assert_eq!(find(works), Some(None), "{works}: {all:?}");
         }
-        assert_eq!(find("client.state_dir"), Some(Some("it lies in `data_dir`: leave it out")));
+        assert_eq!(find("client.state_dir"), Some(Some("it is always under `data_dir`: remove it")));
         assert_eq!(find("oops"), None);
     }
 }

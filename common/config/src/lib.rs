@@ -1,29 +1,32 @@
 //! Reads the configuration files of servers and agents: HCL or JSON with Nomad's keys.
 //!
 //! ```text
-//! texts -> tree (both syntaxes as one tree, with places) -> section (which keys may stand where) -> Settings
+//! files -> syntax (one tree, with positions) -> reader (typed values) -> blocks (one parser each) -> Settings
 //! ```
 //!
-//! Several files make one configuration: a key in a later file overrides the same key in an earlier one, and
-//! blocks are merged. Either all files are accepted or none; the error lists every problem with its file,
-//! line and column. A key that Nomad knows but this version does not support is refused by name, like an
-//! unknown one.
+//! Several files make one configuration: a key in a later file overrides the same key in an earlier one, and blocks are
+//! merged. Either all files are accepted or none; the error lists every problem with its file, line and column. A key
+//! that Nomad supports and meshctl does not is rejected by name.
 
+mod address;
 mod blocks;
 mod cloud_query;
 mod known_keys;
 mod reader;
+#[cfg(test)]
+mod reference;
 mod section;
 mod syntax;
 
 pub mod document {
-    //! Reads other texts in the same syntax, block by block, and reports every problem with its place.
+    //! Reads other documents in the same syntax, block by block, and reports every problem with its position.
     pub use crate::reader::Reader;
     pub use crate::section::Section;
     pub use crate::syntax::tree::{Entry, Kind as Shape, Position, Value};
     pub use usertext::json::is_object as is_json;
 }
 
+pub use address::{AddressError, HostPort, JoinAddress};
 pub use blocks::aws::Aws;
 pub use blocks::client::{Client, ClientGc, ContainerEngine, DiskLimits, HostNetwork, HostVolume, Plugins, Reserved};
 pub use blocks::drain::{DrainOnShutdown, LeaveOn};
@@ -32,7 +35,7 @@ pub use blocks::server::{Autopilot, Server, ServerGc};
 pub use blocks::snapshots::{SnapshotDestination, Snapshots};
 pub use blocks::tls::Tls;
 pub use blocks::vault::{DefaultIdentity, Vault};
-pub use cloud_query::{CloudQuery, Provider};
+pub use cloud_query::{CloudQuery, CloudQueryError, Provider};
 pub use known_keys::known_keys;
 
 use ipnet::IpNet;
@@ -40,7 +43,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
-/// The settings from the files. What they leave out is `None`, so that defaults and flags can fill it in.
+/// The parsed configuration. Unset keys are `None`, so that flags and defaults can fill them in.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Settings {
     pub name: Option<String>,
@@ -68,22 +71,22 @@ pub struct Settings {
     pub telemetry: Telemetry,
     pub limits: Limits,
     pub vault: Option<Vault>,
-    /// How the HTTP APIs are served to other machines.
+    /// TLS for the HTTP APIs.
     pub tls: Option<Tls>,
     pub aws: Option<Aws>,
     pub leave_on: LeaveOn,
 }
 
-/// What a node's DNS answers.
+/// The `dns` block.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Dns {
-    /// The zone that it answers for.
+    /// The cluster's DNS zone.
     pub domain: Option<String>,
-    /// Where to ask for names under `.consul` that the cluster does not have.
+    /// Consul DNS servers for names under `.consul` that the cluster does not have.
     pub consul: Vec<HostPort>,
-    /// Nameservers for all other names, in place of the machine's own.
+    /// Upstream nameservers for all other names, instead of the host's.
     pub recursors: Vec<SocketAddr>,
-    /// Clients whose questions are passed on to these, besides allocations and the machine itself.
+    /// Clients that may use recursion, besides allocations and the host itself.
     pub allow_recursion: Vec<IpNet>,
 }
 
@@ -96,7 +99,7 @@ pub struct Telemetry {
     pub use_node_name: bool,
 }
 
-/// How much clients of the HTTP API may take.
+/// Limits of the HTTP API.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Connections from one address; 0 means no limit.
@@ -134,38 +137,7 @@ pub struct Advertise {
     pub rpc: Option<HostPort>,
 }
 
-/// A machine's name or address, with a port if one was written.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HostPort {
-    pub host: String,
-    pub port: Option<u16>,
-}
-
-/// Where to look for servers.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum JoinAddress {
-    Host(HostPort),
-    Cloud(CloudQuery),
-}
-
-impl JoinAddress {
-    /// The error is a sentence for the user.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        match CloudQuery::is_query(text) {
-            true => CloudQuery::parse(text).map(Self::Cloud),
-            false => reader::parse_host_port(text).map(Self::Host),
-        }
-    }
-}
-
-impl HostPort {
-    /// Reads `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
-    pub fn parse(text: &str) -> Option<Self> {
-        reader::peer(text)
-    }
-}
-
-/// Why the files were refused. Problems are in the order of their places.
+/// Why the configuration is invalid. Problems are sorted by position.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub struct ConfigError {
     pub problems: Vec<Problem>,
@@ -199,7 +171,7 @@ impl fmt::Display for ConfigError {
 pub fn read(files: &[(String, String)]) -> Result<Settings, ConfigError> {
     let mut reader = reader::Reader::new(files);
     let top = reader.top();
-    let settings = reader::settings(top, &mut reader);
+    let settings = blocks::top_level::settings(top, &mut reader);
     match reader.into_problems() {
         problems if problems.is_empty() => Ok(settings),
         problems => Err(ConfigError { problems }),

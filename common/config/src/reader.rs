@@ -1,16 +1,13 @@
 //! Reads typed values from sections, and collects the problems.
 
-use crate::known_keys::{Blocks, TOP};
+use crate::known_keys::{self, Blocks, TOP};
 use crate::section::{Section, merge_maps};
+use crate::syntax::SyntaxError;
 use crate::syntax::tree::{Entry, Kind, Position, Value, parse};
-use crate::{
-    Addresses, Advertise, Dns, HostPort, JoinAddress, Limits, Ports, Problem, Settings, Telemetry,
-    blocks::{client, ingress, server, tls, vault},
-};
+use crate::{AddressError, HostPort, JoinAddress, Problem};
 use ipnet::IpNet;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -19,25 +16,8 @@ use usertext::encoding::{has_extension, lookalike_hint, normalize};
 /// How many problems are reported at most.
 const PROBLEMS_MAX: usize = 100;
 
-/// Keys that Nomad knows and this version does not support, with what to do instead.
+/// Nomad keys that are not supported, each with a hint.
 pub(crate) type UnsupportedKeys = &'static [(&'static str, &'static str)];
-
-const UNSUPPORTED: UnsupportedKeys = &[
-    ("audit", "leave it out"),
-    ("consul", "the catalog is built in: leave it out"),
-    ("enable_debug", "leave it out"),
-    ("enable_syslog", "the log goes to standard error, where the journal takes it"),
-    ("http_api_response_headers", "leave it out"),
-    ("log_file", "the log goes to standard error, where the journal takes it"),
-    ("log_rotate_bytes", "leave it out"),
-    ("log_rotate_duration", "leave it out"),
-    ("log_rotate_max_files", "leave it out"),
-    ("plugin_dir", "the drivers are built in: leave it out"),
-    ("reporting", "leave it out"),
-    ("sentinel", "leave it out"),
-    ("syslog_facility", "leave it out"),
-    ("ui", "leave it out"),
-];
 
 pub struct Reader<'a> {
     /// Names and normalized texts.
@@ -61,7 +41,7 @@ impl<'a> Reader<'a> {
             let is_json = has_extension(name, &["json"]) || usertext::json::is_object(text);
             match parse(number, text, is_json) {
                 Ok(found) => entries.extend(found),
-                Err((at, message)) => {
+                Err(SyntaxError { at, message }) => {
                     let line = text.get(..at.offset).and_then(|before| text.lines().nth(before.matches('\n').count()));
                     let hint =
                         single_line_block_hint(text, at.offset).filter(|_| !is_json).or_else(|| lookalike_hint(line?));
@@ -101,24 +81,24 @@ impl<'a> Reader<'a> {
             let key = &entry.key;
             match unsupported.iter().find(|(known, _)| known == key) {
                 Some((_, hint)) => {
-                    self.problem(entry.at, format!("`{key}` is not built yet"), Some((*hint).to_owned()));
+                    self.problem(entry.at, format!("`{key}` is not supported yet"), Some((*hint).to_owned()));
                 }
                 None => {
                     let suggestion = section.nearest(key).map(|suggestion| format!("did you mean `{suggestion}`?"));
-                    self.problem(entry.at, format!("`{key}` is not known in {}", section.name), suggestion);
+                    self.problem(entry.at, format!("unknown key `{key}` in {}", section.name), suggestion);
                 }
             }
         }
     }
 
-    /// The block `key`, merged from all places where it appears; `None` if there is none.
+    /// The block `key`, merged from all of its occurrences; `None` if there is none.
     pub fn section(&mut self, parent: &mut Section, key: &'static str) -> Option<Section> {
         let entries = parent.take(key);
         let at = entries.first()?.at;
         match merge_maps(entries) {
-            Ok(entries) => Some(Section::new(key, at, entries)),
+            Ok(entries) => Some(Section::new(key, at, entries).at_path(known_keys::join(&parent.path, key))),
             Err(at) => {
-                self.problem(at, format!("`{key}` is a block"), Some(format!("write `{key} {{ … }}`")));
+                self.problem(at, format!("`{key}` must be a block"), Some(format!("write `{key} {{ … }}`")));
                 None
             }
         }
@@ -126,7 +106,7 @@ impl<'a> Reader<'a> {
 
     /// Blocks with a label, by label; those with the same label are merged.
     pub fn labelled(&mut self, parent: &mut Section, key: &'static str) -> BTreeMap<String, Section> {
-        self.blocks.labelled.insert(key);
+        self.blocks.labelled.insert(known_keys::join(&parent.path, key));
         let Some(mut named) = self.section(parent, key) else { return BTreeMap::new() };
         let mut groups: BTreeMap<String, (Position, Vec<Entry>)> = BTreeMap::new();
         for entry in named.take_remaining() {
@@ -135,10 +115,13 @@ impl<'a> Reader<'a> {
         let mut sections = BTreeMap::new();
         for (label, (at, entries)) in groups {
             match merge_maps(entries) {
-                Ok(entries) => drop(sections.insert(label, Section::new(key, at, entries))),
+                Ok(entries) => {
+                    let path = known_keys::labelled_path(&named.path, &label);
+                    sections.insert(label, Section::new(key, at, entries).at_path(path));
+                }
                 Err(at) => {
                     let hint = format!("write `{key} \"NAME\" {{ … }}`");
-                    self.problem(at, format!("`{key}` is a block with a name"), Some(hint));
+                    self.problem(at, format!("`{key}` must be a block with a label"), Some(hint));
                 }
             }
         }
@@ -149,7 +132,7 @@ impl<'a> Reader<'a> {
     fn value(&mut self, section: &mut Section, key: &'static str) -> Option<Value> {
         let entries = section.take(key);
         for pair in entries.windows(2).filter(|pair| pair[0].at.file == pair[1].at.file) {
-            self.problem(pair[1].at, format!("`{key}` is given twice"), None);
+            self.problem(pair[1].at, format!("duplicate key `{key}`"), None);
         }
         entries.into_iter().last().map(|entry| entry.value)
     }
@@ -163,10 +146,10 @@ impl<'a> Reader<'a> {
         match value.kind {
             Kind::Text(text) => return Some(text),
             Kind::Computed | Kind::Template(_) => {
-                let hint = Some("functions and references are not filled in here".to_owned());
-                self.problem(value.at, format!("`{key}` must be plain text"), hint);
+                let hint = Some("functions and interpolation are not supported here".to_owned());
+                self.problem(value.at, format!("`{key}` must be a literal string"), hint);
             }
-            _ => self.problem(value.at, format!("`{key}` must be text in quotes"), None),
+            _ => self.problem(value.at, format!("`{key}` must be a quoted string"), None),
         }
         None
     }
@@ -207,16 +190,16 @@ impl<'a> Reader<'a> {
     }
 
     pub fn duration(&mut self, section: &mut Section, key: &'static str) -> Option<Duration> {
-        let example = Some("write for example \"30s\" or \"1h\"".to_owned());
-        self.parsed(section, key, "a length of time", example, |text| usertext::scalar::duration(text).ok())
+        let example = Some("for example \"30s\" or \"1h\"".to_owned());
+        self.parsed(section, key, "a duration", example, |text| usertext::scalar::duration(text).ok())
     }
 
     pub fn path(&mut self, section: &mut Section, key: &'static str) -> Option<PathBuf> {
-        let hint = Some("begin it with `/`".to_owned());
+        let hint = Some("start it with `/`".to_owned());
         self.parsed(section, key, "an absolute path", hint, |text| text.starts_with('/').then(|| PathBuf::from(text)))
     }
 
-    /// Text that `read` can parse. `what` describes it in the error for other text.
+    /// A string that `read` can parse. `expected` describes valid values in the error.
     pub fn parsed<T>(
         &mut self,
         section: &mut Section,
@@ -230,7 +213,7 @@ impl<'a> Reader<'a> {
         let text = self.as_text(value, key)?;
         let found = read(&text);
         if found.is_none() {
-            self.problem(at, format!("`{key}`: `{text}` is not {expected}"), hint);
+            self.problem(at, format!("invalid value `{text}` for `{key}`: expected {expected}"), hint);
         }
         found
     }
@@ -253,8 +236,8 @@ impl<'a> Reader<'a> {
             match text.parse() {
                 Ok(range) => ranges.push(range),
                 Err(_) => {
-                    let hint = Some("write for example \"10.0.0.0/8\"".to_owned());
-                    self.problem(at, format!("`{key}`: `{text}` is not a range of addresses"), hint);
+                    let hint = Some("for example \"10.0.0.0/8\"".to_owned());
+                    self.problem(at, format!("invalid value `{text}` for `{key}`: expected a CIDR block"), hint);
                 }
             }
         }
@@ -277,19 +260,19 @@ impl<'a> Reader<'a> {
     }
 
     pub fn host_ports(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<HostPort>> {
-        self.parsed_list(section, key, parse_host_port)
+        self.parsed_list(section, key, HostPort::parse)
     }
 
     pub fn join_addresses(&mut self, section: &mut Section, key: &'static str) -> Option<Vec<JoinAddress>> {
         self.parsed_list(section, key, JoinAddress::parse)
     }
 
-    /// A list of texts that `read` can parse, or say why not.
+    /// A list of strings that `read` can parse.
     fn parsed_list<T>(
         &mut self,
         section: &mut Section,
         key: &'static str,
-        read: fn(&str) -> Result<T, String>,
+        read: fn(&str) -> Result<T, AddressError>,
     ) -> Option<Vec<T>> {
         let mut found = Vec::new();
         for (at, text) in self.texts(section, key)? {
@@ -301,11 +284,12 @@ impl<'a> Reader<'a> {
         Some(found)
     }
 
-    fn peer(&mut self, section: &mut Section, key: &'static str) -> Option<HostPort> {
-        self.parsed(section, key, "a machine's name or address", Some(PEER_HINT.to_owned()), peer)
+    pub(crate) fn host_port(&mut self, section: &mut Section, key: &'static str) -> Option<HostPort> {
+        let hint = Some("for example \"10.0.0.1\" or \"server1.example:4647\"".to_owned());
+        self.parsed(section, key, "a host name or IP address", hint, |text| HostPort::parse(text).ok())
     }
 
-    fn address<T: FromStr>(&mut self, section: &mut Section, key: &'static str) -> Option<T> {
+    pub(crate) fn address<T: FromStr>(&mut self, section: &mut Section, key: &'static str) -> Option<T> {
         self.parsed(section, key, "an IP address", None, |text| text.parse().ok())
     }
 }
@@ -314,209 +298,6 @@ impl<'a> Reader<'a> {
 fn single_line_block_hint(text: &str, offset: usize) -> Option<String> {
     let (before, after) = text.split_at_checked(offset)?;
     let line = format!("{}{}", before.lines().next_back()?, after.lines().next().unwrap_or_default());
-    let hint = "a block on one line holds one key at most: write what is in it on lines of its own";
+    let hint = "a single-line block can have only one attribute: put each on its own line";
     (before.contains('{') && line.matches('{').count() > 1).then(|| hint.to_owned())
-}
-
-const PEER_HINT: &str = "write for example \"10.0.0.1\" or \"server1.example:4647\"";
-
-/// Reads a peer. The error is a sentence for the user.
-pub(crate) fn parse_host_port(text: &str) -> Result<HostPort, String> {
-    peer(text).ok_or_else(|| format!("`{text}` is not a machine's name or address; {PEER_HINT}"))
-}
-
-/// `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
-pub(crate) fn peer(text: &str) -> Option<HostPort> {
-    if text.parse::<std::net::Ipv6Addr>().is_ok() {
-        return Some(HostPort { host: text.to_owned(), port: None });
-    }
-    let (host, port) = match text.rsplit_once(':') {
-        Some((host, port)) => (host, Some(port.parse().ok()?)),
-        None => (text, None),
-    };
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    let usable = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_' | ':');
-    let is_name = !bare.is_empty() && bare.chars().all(usable);
-    is_name.then(|| HostPort { host: bare.to_owned(), port })
-}
-
-pub(crate) fn settings(mut top: Section, reader: &mut Reader<'_>) -> Settings {
-    let mut settings = Settings {
-        telemetry: telemetry(&mut top, reader),
-        limits: limits(&mut top, reader),
-        name: reader.text(&mut top, "name"),
-        region: reader.text(&mut top, "region"),
-        datacenter: reader.text(&mut top, "datacenter"),
-        data_dir: reader.path(&mut top, "data_dir"),
-        log_level: log_level(&mut top, reader),
-        log_json: reader.flag(&mut top, "log_json"),
-        bind: reader.address(&mut top, "bind_addr"),
-        addresses: addresses(&mut top, reader),
-        ports: ports(&mut top, reader),
-        advertise: advertise(&mut top, reader),
-        dns: dns(&mut top, reader),
-        ingress: ingress::ingress(&mut top, reader),
-        client: client::client(&mut top, reader),
-        server: server::server(&mut top, reader),
-        autopilot: server::autopilot(&mut top, reader),
-        plugins: client::plugins(&mut top, reader),
-        acl: acl(&mut top, reader),
-        vault: vault::vault(&mut top, reader),
-        tls: tls::tls(&mut top, reader),
-        ..Settings::default()
-    };
-    // These are checked against the others.
-    settings.aws = crate::blocks::aws::aws(&mut top, reader, &settings);
-    settings.leave_on = crate::blocks::drain::leave_on(&mut top, reader, &settings);
-    // Accepted without effect: there are no update checks that could be disabled.
-    for key in ["disable_update_check", "disable_anonymous_signature"] {
-        let _ = reader.flag(&mut top, key);
-    }
-    reader.finish(top, UNSUPPORTED);
-    settings
-}
-
-fn acl(top: &mut Section, reader: &mut Reader<'_>) -> Option<bool> {
-    let mut section = reader.section(top, "acl")?;
-    let enabled = reader.flag(&mut section, "enabled");
-    reader.finish(
-        section,
-        &[
-            ("policy_ttl", "servers keep no policy for longer than it is in force: leave it out"),
-            ("replication_token", "leave it out"),
-            ("role_ttl", "servers keep no role for longer than it is in force: leave it out"),
-            ("token_max_expiration_ttl", "leave it out"),
-            ("token_min_expiration_ttl", "leave it out"),
-            ("token_ttl", "leave it out"),
-        ],
-    );
-    enabled
-}
-
-fn log_level(top: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
-    let levels = ["trace", "debug", "info", "warn", "error"];
-    let hint = Some(format!("one of {}", levels.join(", ")));
-    let known = |text: &str| levels.contains(&&*text.to_ascii_lowercase()).then(|| text.to_ascii_lowercase());
-    reader.parsed(top, "log_level", "a level", hint, known)
-}
-
-/// Servers and agents of this version use no gossip protocol.
-const GOSSIP: UnsupportedKeys = &[("serf", "servers find each other through the RPC port: leave it out")];
-
-fn addresses(top: &mut Section, reader: &mut Reader<'_>) -> Addresses {
-    let Some(mut section) = reader.section(top, "addresses") else { return Addresses::default() };
-    let addresses = Addresses {
-        http: reader.address(&mut section, "http"),
-        rpc: reader.address(&mut section, "rpc"),
-        dns: reader.address(&mut section, "dns"),
-        consul: reader.address(&mut section, "consul"),
-        ingress: reader.address(&mut section, "ingress"),
-        ingress_tls: reader.address(&mut section, "ingress_tls"),
-        ingress_admin: reader.address(&mut section, "ingress_admin"),
-    };
-    reader.finish(section, GOSSIP);
-    addresses
-}
-
-fn ports(top: &mut Section, reader: &mut Reader<'_>) -> Ports {
-    let Some(mut section) = reader.section(top, "ports") else { return Ports::default() };
-    let ports = Ports {
-        http: reader.number(&mut section, "http", 1, u16::MAX),
-        rpc: reader.number(&mut section, "rpc", 1, u16::MAX),
-        dns: reader.number(&mut section, "dns", 1, u16::MAX),
-        consul: reader.number(&mut section, "consul", 1, u16::MAX),
-        ingress: reader.number(&mut section, "ingress", 1, u16::MAX),
-        ingress_tls: reader.number(&mut section, "ingress_tls", 1, u16::MAX),
-        ingress_admin: reader.number(&mut section, "ingress_admin", 1, u16::MAX),
-    };
-    reader.finish(section, GOSSIP);
-    ports
-}
-
-fn advertise(top: &mut Section, reader: &mut Reader<'_>) -> Advertise {
-    let Some(mut section) = reader.section(top, "advertise") else { return Advertise::default() };
-    let advertise = Advertise { http: reader.peer(&mut section, "http"), rpc: reader.peer(&mut section, "rpc") };
-    reader.finish(section, GOSSIP);
-    advertise
-}
-
-fn dns(top: &mut Section, reader: &mut Reader<'_>) -> Dns {
-    let Some(mut section) = reader.section(top, "dns") else { return Dns::default() };
-    let dns = Dns {
-        domain: reader.text(&mut section, "domain"),
-        consul: reader.host_ports(&mut section, "consul").unwrap_or_default(),
-        recursors: nameservers(&mut section, reader, "recursors"),
-        allow_recursion: reader.cidrs(&mut section, "allow_recursion").unwrap_or_default(),
-    };
-    if dns.recursors.is_empty() && !dns.allow_recursion.is_empty() {
-        let hint = "the machine's own nameservers may ask this one: name others";
-        reader.problem(section.at, "`allow_recursion` needs `recursors`", Some(hint.to_owned()));
-    }
-    reader.finish(section, &[]);
-    dns
-}
-
-/// Addresses with or without a port. Names could not be looked up.
-fn nameservers(section: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> Vec<SocketAddr> {
-    const PORT: u16 = 53;
-    let mut servers = Vec::new();
-    for (at, text) in reader.texts(section, key).unwrap_or_default() {
-        match text.parse().ok().or_else(|| Some(SocketAddr::new(text.parse().ok()?, PORT))) {
-            Some(server) => servers.push(server),
-            None => reader.problem(at, format!("`{key}`: `{text}` is not an IP address"), None),
-        }
-    }
-    servers
-}
-
-/// Nomad's block, with what Consul's has.
-fn limits(top: &mut Section, reader: &mut Reader<'_>) -> Limits {
-    let Some(mut section) = reader.section(top, "limits") else { return Limits::default() };
-    let limits = Limits {
-        http_max_conns_per_client: reader.number(&mut section, "http_max_conns_per_client", 0, u32::MAX),
-        http_max_req_len: reader.number(&mut section, "http_max_req_len", 0, u32::MAX),
-    };
-    reader.finish(
-        section,
-        &[
-            ("https_handshake_timeout", "clients have 10 seconds for it: leave it out"),
-            ("kv_max_value_size", "values may have 512 KiB: leave it out"),
-            ("request_limits", "leave it out"),
-            ("rpc_client_timeout", "leave it out"),
-            ("rpc_handshake_timeout", "servers and agents have 5 seconds for it: leave it out"),
-            ("rpc_max_burst", "leave it out"),
-            ("rpc_max_conns_per_client", "leave it out"),
-            ("rpc_rate", "leave it out"),
-            ("txn_max_req_len", "`http_max_req_len` is the limit for transactions, too"),
-        ],
-    );
-    limits
-}
-
-/// Metrics can always be fetched, at `/v1/metrics?format=prometheus`.
-fn telemetry(top: &mut Section, reader: &mut Reader<'_>) -> Telemetry {
-    let Some(mut section) = reader.section(top, "telemetry") else { return Telemetry::default() };
-    let at = section.at;
-    if reader.flag(&mut section, "prometheus_metrics") == Some(false) {
-        reader.problem(at, "`prometheus_metrics` cannot be switched off yet", Some("leave it out".to_owned()));
-    }
-    // Accepted without effect: metrics are always current when they are fetched.
-    let _ = reader.duration(&mut section, "collection_interval");
-    let mut is_set = |key: &'static str| reader.flag(&mut section, key) == Some(true);
-    let telemetry = Telemetry {
-        allocation_metrics: is_set("publish_allocation_metrics"),
-        node_metrics: is_set("publish_node_metrics"),
-        disable_hostname: is_set("disable_hostname"),
-        use_node_name: is_set("use_node_name"),
-    };
-    reader.finish(
-        section,
-        &[
-            ("circonus_api_token", "let Prometheus fetch the figures"),
-            ("datadog_address", "let Prometheus fetch the figures"),
-            ("statsd_address", "let Prometheus fetch the figures"),
-            ("statsite_address", "let Prometheus fetch the figures"),
-        ],
-    );
-    telemetry
 }

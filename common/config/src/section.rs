@@ -6,6 +6,8 @@ use crate::syntax::tree::{Entry, Kind, Position, Value};
 pub struct Section {
     pub name: &'static str,
     pub at: Position,
+    /// The enclosing blocks and this one, such as `client.reserved`. Empty for the top level.
+    pub(crate) path: String,
     entries: Vec<Entry>,
     /// Every key that was asked for so far: used to suggest corrections.
     pub(crate) known: Vec<&'static str>,
@@ -14,7 +16,11 @@ pub struct Section {
 impl Section {
     /// A section from the merged entries of all blocks with this name.
     pub fn new(name: &'static str, at: Position, entries: Vec<Entry>) -> Self {
-        Self { name, at, entries, known: Vec::new() }
+        Self { name, at, path: String::new(), entries, known: Vec::new() }
+    }
+
+    pub(crate) fn at_path(self, path: String) -> Self {
+        Self { path, ..self }
     }
 
     pub fn has(&self, key: &str) -> bool {
@@ -27,7 +33,7 @@ impl Section {
         self.entries.extract_if(.., |entry| entry.is(key)).collect()
     }
 
-    /// The keys that nobody asked for.
+    /// Removes the entries that no parser has taken.
     pub fn take_remaining(&mut self) -> Vec<Entry> {
         std::mem::take(&mut self.entries)
     }
@@ -41,7 +47,7 @@ impl Section {
     }
 }
 
-/// Merges the maps that one key has. The error is the place of a value that is no map.
+/// Merges the maps of one key. The error is the position of a value that is not a map.
 pub(crate) fn merge_maps(entries: Vec<Entry>) -> Result<Vec<Entry>, Position> {
     let mut merged = Vec::new();
     for entry in entries {

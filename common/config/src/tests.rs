@@ -6,7 +6,7 @@ fn parse(text: &str) -> Result<Settings, ConfigError> {
 }
 
 fn problems(text: &str) -> Vec<String> {
-    let error = parse(text).expect_err("it is refused");
+    let error = parse(text).expect_err("invalid");
     error.to_string().lines().map(str::to_owned).collect()
 }
 
@@ -84,7 +84,7 @@ telemetry {
 
 #[test]
 fn a_nomad_client_configuration_parses() {
-    let settings = parse(AGENT).expect("it is taken");
+    let settings = parse(AGENT).expect("valid");
     assert_eq!((settings.name.as_deref(), settings.log_level.as_deref()), (Some("n1"), Some("debug")));
     assert_eq!(settings.ports.http, Some(5656));
     let expected =
@@ -95,8 +95,7 @@ fn a_nomad_client_configuration_parses() {
     assert_eq!(client.servers, [peer("10.0.0.1", None), peer("server2.example", Some(4647))]);
     assert_eq!((client.meta["rack"].as_str(), client.meta["ssd"].as_str()), ("r1", "true"));
     assert_eq!((client.meta["has-gpu"].as_str(), client.meta["rack.row"].as_str()), ("no", "7"));
-    let single_line =
-        parse("client {\n  meta { \"rack.row\" = \"7\" }\n}").expect("it is taken").client.expect("a client");
+    let single_line = parse("client {\n  meta { \"rack.row\" = \"7\" }\n}").expect("valid").client.expect("a client");
     assert_eq!(single_line.meta["rack.row"], "7");
     assert_eq!(client.reserved.cores.into_iter().collect::<Vec<_>>(), [0, 2, 3]);
     assert_eq!(client.reserved.ports.into_iter().collect::<Vec<_>>(), [22, 8000, 8001]);
@@ -125,12 +124,12 @@ fn a_nomad_client_configuration_parses() {
 #[test]
 fn autopilot_is_set_with_nomads_keys() {
     let text = "autopilot {\ncleanup_dead_servers = false\nlast_contact_threshold = \"500ms\"\nmin_quorum = 3\n}";
-    let autopilot = parse(text).expect("it is taken").autopilot.expect("settings");
+    let autopilot = parse(text).expect("valid").autopilot.expect("settings");
     assert_eq!((autopilot.cleanup_dead_servers, autopilot.min_quorum), (Some(false), Some(3)));
     assert_eq!(autopilot.last_contact_threshold, Some(Duration::from_millis(500)));
     assert_eq!(
         problems("autopilot { dead_server_threshold = \"0s\" }"),
-        ["agent.hcl:1:37: `dead_server_threshold`: `0s` is not a millisecond or more"]
+        ["agent.hcl:1:37: invalid value `0s` for `dead_server_threshold`: expected a duration of at least 1ms"]
     );
 }
 
@@ -138,13 +137,13 @@ fn autopilot_is_set_with_nomads_keys() {
 fn server_gc_uses_nomads_keys() {
     let text = "server {\njob_gc_threshold = \"90m\"\nbatch_eval_gc_threshold = \"2h\"\nlease_reads = true\n\
                 node_keys = false\n}";
-    let server = parse(text).expect("it is taken").server.expect("a server");
+    let server = parse(text).expect("valid").server.expect("a server");
     let minutes = |minutes: u64| Some(Duration::from_secs(60 * minutes));
     assert_eq!((server.gc.job, server.gc.batch_eval), (minutes(90), minutes(120)));
     assert_eq!((server.gc.node, server.lease_reads, server.node_keys), (None, Some(true), Some(false)));
     assert_eq!(
         problems("server { job_gc_interval = \"0s\" }"),
-        ["agent.hcl:1:28: `job_gc_interval`: `0s` is not a second or more"]
+        ["agent.hcl:1:28: invalid value `0s` for `job_gc_interval`: expected a duration of at least 1s"]
     );
 }
 
@@ -153,7 +152,7 @@ fn the_ingress_block_parses() {
     let text = "ports {\n  ingress = 80\n  ingress_tls = 443\n}\ningress {\n  strategy = \"rr\"\n  certificates = \"/etc/certs\"\n\
                 trusted_proxies = [\"10.0.0.0/8\"]\n  proxy_protocol = [\"10.1.0.0/16\"]\n  response_timeout = \"1m\"\n  idle_timeout = \"2m\"\n  shutdown_delay = \"0s\"\n  tcp_ports = \"5432, 6432\"\n\
                 auth \"staff\" { file = \"/etc/staff\" }\n}";
-    let settings = parse(text).expect("it is taken");
+    let settings = parse(text).expect("valid");
     let ingress = settings.ingress;
     assert_eq!((settings.ports.ingress, settings.ports.ingress_tls), (Some(80), Some(443)));
     assert_eq!((ingress.strategy.as_deref(), ingress.response_timeout), (Some("rr"), Some(Duration::from_secs(60))));
@@ -174,15 +173,15 @@ fn the_ingress_block_parses() {
         "tsl = 1",
     ];
     for line in invalid {
-        let expected = problems(&format!("ingress {{\n  {line}\n}}"));
-        assert!(expected[0].starts_with("agent.hcl:2:"), "{line}: {expected:?}");
+        let reported = problems(&format!("ingress {{\n  {line}\n}}"));
+        assert!(reported[0].starts_with("agent.hcl:2:"), "{line}: {reported:?}");
     }
 }
 
 #[test]
 fn allow_recursion_requires_recursors() {
     let text = "dns {\n  recursors = [\"10.0.0.2\", \"[2001:db8::1]:5353\"]\n  allow_recursion = [\"10.9.0.0/16\"]\n}";
-    let dns = parse(text).expect("it is taken").dns;
+    let dns = parse(text).expect("valid").dns;
     let servers: Vec<String> = dns.recursors.iter().map(ToString::to_string).collect();
     assert_eq!(
         (servers, dns.allow_recursion.len()),
@@ -190,33 +189,30 @@ fn allow_recursion_requires_recursors() {
     );
     assert_eq!(
         problems("dns { allow_recursion = [\"::/0\"] }")[0],
-        "agent.hcl:1:1: `allow_recursion` needs `recursors`"
+        "agent.hcl:1:1: `allow_recursion` requires `recursors`"
     );
     assert_eq!(
         problems("dns { recursors = [\"ns.lan\"] }"),
-        ["agent.hcl:1:20: `recursors`: `ns.lan` is not an IP address"]
+        ["agent.hcl:1:20: invalid value `ns.lan` for `recursors`: expected an IP address"]
     );
 }
 
 #[test]
 fn the_limits_block_parses() {
     let text = "limits {\n  http_max_conns_per_client = 0\n  http_max_req_len = 2000000\n}";
-    let limits = parse(text).expect("it is taken").limits;
+    let limits = parse(text).expect("valid").limits;
     assert_eq!((limits.http_max_conns_per_client, limits.http_max_req_len), (Some(0), Some(2_000_000)));
     assert_eq!(
         problems("limits { txn_max_req_len = 1 }"),
-        [
-            "agent.hcl:1:10: `txn_max_req_len` is not built yet",
-            "  `http_max_req_len` is the limit for transactions, too"
-        ]
+        ["agent.hcl:1:10: `txn_max_req_len` is not supported yet", "  `http_max_req_len` also limits transactions"]
     );
 }
 
 #[test]
 fn the_acl_block_supports_only_enabled() {
-    assert_eq!(parse("acl { enabled = false }").expect("it is taken").acl, Some(false));
-    assert_eq!(parse("name = \"a\"").expect("it is taken").acl, None);
-    assert_eq!(problems("acl { token_ttl = \"30s\" }")[0], "agent.hcl:1:7: `token_ttl` is not built yet");
+    assert_eq!(parse("acl { enabled = false }").expect("valid").acl, Some(false));
+    assert_eq!(parse("name = \"a\"").expect("valid").acl, None);
+    assert_eq!(problems("acl { token_ttl = \"30s\" }")[0], "agent.hcl:1:7: `token_ttl` is not supported yet");
 }
 
 #[test]
@@ -247,8 +243,8 @@ fn json_and_hcl_are_equivalent() {
         }
       }
     "#;
-    let from_json = read(&[("agent.json".to_owned(), json.to_owned())]).expect("it is taken");
-    assert_eq!(from_json, parse(hcl).expect("it is taken"));
+    let from_json = read(&[("agent.json".to_owned(), json.to_owned())]).expect("valid");
+    assert_eq!(from_json, parse(hcl).expect("valid"));
 }
 
 #[test]
@@ -268,7 +264,7 @@ fn driver_capabilities_and_registry_auth_parse() {
         }
       }
     "#;
-    let plugins = parse(text).expect("it is taken").plugins;
+    let plugins = parse(text).expect("valid").plugins;
     assert_eq!(plugins.allow_caps, [("exec".to_owned(), ["net_raw".to_owned()].into())].into());
     assert_eq!(plugins.docker.auth_helper.as_deref(), Some("ecr-login"));
     assert_eq!(plugins.docker.allow_devices, [std::path::PathBuf::from("/dev/dri")]);
@@ -279,7 +275,7 @@ fn a_later_file_wins_and_blocks_are_merged() {
     let first = "name = \"a\"\nclient {\n  node_class = \"small\"\n  meta {\n    rack = \"r1\"\n  }\n}\n";
     let second = "name = \"b\"\nclient {\n  meta {\n    row = \"7\"\n  }\n}\n";
     let files = [("1.hcl".to_owned(), first.to_owned()), ("2.hcl".to_owned(), second.to_owned())];
-    let settings = read(&files).expect("they are taken");
+    let settings = read(&files).expect("valid");
     let client = settings.client.expect("a client");
     assert_eq!((settings.name.as_deref(), client.class.as_deref(), client.meta.len()), (Some("b"), Some("small"), 2));
 }
@@ -291,15 +287,15 @@ fn every_invalid_key_is_reported_with_its_position() {
     assert_eq!(
         problems(text),
         [
-            "agent.hcl:1:1: `nmae` is not known in the configuration",
+            "agent.hcl:1:1: unknown key `nmae` in the configuration",
             "  did you mean `name`?",
-            "agent.hcl:3:3: `node_clas` is not known in client",
+            "agent.hcl:3:3: unknown key `node_clas` in client",
             "  did you mean `node_class`?",
-            "agent.hcl:4:3: `state_dir` is not built yet",
-            "  it lies in `data_dir`: leave it out",
+            "agent.hcl:4:3: `state_dir` is not supported yet",
+            "  it is always under `data_dir`: remove it",
             "agent.hcl:5:13: `enabled` must be true or false",
-            "agent.hcl:7:1: `sentinel` is not built yet",
-            "  leave it out",
+            "agent.hcl:7:1: `sentinel` is not supported yet",
+            "  remove it",
         ]
     );
 }
@@ -307,27 +303,24 @@ fn every_invalid_key_is_reported_with_its_position() {
 #[test]
 fn invalid_values_are_reported_with_their_position() {
     for (text, expect) in [
-        ("data_dir = \"var\"", "agent.hcl:1:12: `data_dir`: `var` is not an absolute path"),
+        ("data_dir = \"var\"", "agent.hcl:1:12: invalid value `var` for `data_dir`: expected an absolute path"),
         ("ports {\n  http = 70000\n}", "agent.hcl:2:10: `http` must be a number from 1 to 65535"),
         (
             "client { servers = [\"a b\"] }",
-            "agent.hcl:1:21: `servers`: `a b` is not a machine's name or address; write for example \"10.0.0.1\" or \"server1.example:4647\"",
+            "agent.hcl:1:21: `servers`: invalid address `a b`: expected HOST[:PORT], such as \"10.0.0.1\" or \"server1.example:4647\"",
         ),
         (
             "client { servers = [\"provider=aws tag_key=a\"] }",
-            "agent.hcl:1:21: `servers`: provider=aws needs tag_key and tag_value",
+            "agent.hcl:1:21: `servers`: provider=aws requires tag_key and tag_value",
         ),
         (
             "client {\n  reserved {\n    cores = \"3-1\"\n  }\n}",
-            "agent.hcl:3:13: `cores`: `3-1` is not a list of cores",
+            "agent.hcl:3:13: invalid value `3-1` for `cores`: expected a list of cores",
         ),
-        (
-            "client {\n  host_volume \"x\" {}\n}",
-            "agent.hcl:2:15: host_volume \"x\" needs `path`, a directory of this node",
-        ),
+        ("client {\n  host_volume \"x\" {}\n}", "agent.hcl:2:15: host_volume \"x\" requires `path`"),
         (
             "client {\n  host_network \"x\" {}\n}",
-            "agent.hcl:2:16: host_network \"x\" needs `cidr`, `interface` or both",
+            "agent.hcl:2:16: host_network \"x\" requires `cidr`, `interface` or both",
         ),
         (
             "client {\n  host_network \"default\" {\n    interface = \"eth1\"\n  }\n}",
@@ -335,27 +328,33 @@ fn invalid_values_are_reported_with_their_position() {
         ),
         (
             "client {\n  host_network \"x\" {\n    cidr = \"{{ GetPrivateIP }}/32\"\n  }\n}",
-            "agent.hcl:3:12: `cidr`: `{{ GetPrivateIP }}/32` is not a range of addresses",
+            "agent.hcl:3:12: invalid value `{{ GetPrivateIP }}/32` for `cidr`: expected a CIDR block",
         ),
-        ("client { gc_interval = \"soon\" }", "agent.hcl:1:24: `gc_interval`: `soon` is not a length of time"),
-        ("client { min_dynamic_port = 40000 }", "agent.hcl:1:1: dynamic ports cannot be from 40000 to 32000"),
+        (
+            "client { gc_interval = \"soon\" }",
+            "agent.hcl:1:24: invalid value `soon` for `gc_interval`: expected a duration",
+        ),
+        ("client { min_dynamic_port = 40000 }", "agent.hcl:1:1: invalid dynamic port range from 40000 to 32000"),
         (
             "client { min_outside_port = 32768 }",
             "agent.hcl:1:29: `min_outside_port` must be a number from 40000 to 64000",
         ),
         (
             "client {\n  max_dynamic_port = 50000\n  min_outside_port = 50000\n}",
-            "agent.hcl:1:1: `min_outside_port` must be above the dynamic ports, the last of which is 50000",
+            "agent.hcl:1:1: `min_outside_port` must be above the dynamic port range, which ends at 50000",
         ),
-        ("client { cloud = \"moon\" }", "agent.hcl:1:18: `cloud`: `moon` is not a cloud"),
-        ("client { cni_path = \"bin\" }", "agent.hcl:1:21: `cni_path`: `bin` is not a list of absolute paths"),
-        ("client = 1", "agent.hcl:1:10: `client` is a block"),
+        ("client { cloud = \"moon\" }", "agent.hcl:1:18: invalid value `moon` for `cloud`: expected a cloud provider"),
+        (
+            "client { cni_path = \"bin\" }",
+            "agent.hcl:1:21: invalid value `bin` for `cni_path`: expected a list of absolute paths",
+        ),
+        ("client = 1", "agent.hcl:1:10: `client` must be a block"),
         (
             "name = \"a\"\nname = \"b\"",
             "agent.hcl:2:1: invalid attribute; expected unique attribute key; found redefined attribute",
         ),
-        ("name = upper(\"a\")", "agent.hcl:1:8: `name` must be plain text"),
-        ("plugin \"lxc\" {}", "agent.hcl:1:8: plugin \"lxc\" is not there"),
+        ("name = upper(\"a\")", "agent.hcl:1:8: `name` must be a literal string"),
+        ("plugin \"lxc\" {}", "agent.hcl:1:8: unknown plugin \"lxc\""),
     ] {
         assert_eq!(problems(text)[0], expect);
     }
@@ -365,18 +364,15 @@ fn invalid_values_are_reported_with_their_position() {
 fn syntax_errors_have_a_position() {
     assert!(problems("client {\n  enabled = \n}")[0].starts_with("agent.hcl:2:"));
     let single_line = problems("client { meta { a = 1 } }");
-    assert!(
-        single_line[0].starts_with("agent.hcl:1:") && single_line[1].contains("lines of its own"),
-        "{single_line:?}"
-    );
-    let error = read(&[("a.json".to_owned(), "{ \"name\": }".to_owned())]).expect_err("it is refused");
+    assert!(single_line[0].starts_with("agent.hcl:1:") && single_line[1].contains("its own line"), "{single_line:?}");
+    let error = read(&[("a.json".to_owned(), "{ \"name\": }".to_owned())]).expect_err("invalid");
     assert_eq!((error.problems[0].file.as_str(), error.problems[0].line), ("a.json", 1));
 }
 
 #[test]
 fn nomads_vault_block_parses() {
     let text = "vault {\n  enabled = true\n  address = \"https://vault.example:8200\"\n  default_identity {\n    aud = [\"vault.io\"]\n    ttl = \"1h\"\n    env = false\n    extra_claims {\n      id = \"${job.id}\"\n    }\n  }\n}\n";
-    let vault = parse(text).expect("it is taken").vault.expect("a block");
+    let vault = parse(text).expect("valid").vault.expect("a block");
     let identity = vault.default_identity.expect("an identity");
     assert_eq!((vault.enabled, identity.ttl), (Some(true), Some(std::time::Duration::from_secs(3600))));
     assert_eq!(identity.extra_claims["id"], "${job.id}");
@@ -384,11 +380,11 @@ fn nomads_vault_block_parses() {
     assert_eq!(
         problems(invalid),
         [
-            "agent.hcl:1:1: `vault` needs both `cert_file` and `key_file`, or none of them",
-            "agent.hcl:2:13: `address`: `vault:8200` is not an address",
-            "  write it as \"https://vault.example:8200\"",
-            "agent.hcl:3:3: `token` is not built yet",
-            "  tasks show identities of their own: enable the auth method `jwt-nomad` in Vault",
+            "agent.hcl:1:1: `vault` requires both `cert_file` and `key_file`, or neither",
+            "agent.hcl:2:13: invalid value `vault:8200` for `address`: expected a URL",
+            "  for example \"https://vault.example:8200\"",
+            "agent.hcl:3:3: `token` is not supported yet",
+            "  tasks authenticate with workload identities: enable the auth method `jwt-nomad` in Vault",
         ]
     );
 }
@@ -396,7 +392,7 @@ fn nomads_vault_block_parses() {
 #[test]
 fn nomads_tls_block_parses() {
     let files = "  cert_file = \"/c.pem\"\n  key_file = \"/k.pem\"\n  ca_file = \"/ca.pem\"\n  rpc = true\n";
-    let tls = |more: &str| parse(&format!("tls {{\n{files}{more}}}")).expect("it is taken").tls;
+    let tls = |more: &str| parse(&format!("tls {{\n{files}{more}}}")).expect("valid").tls;
     assert_eq!(tls("  http = false\n"), None);
     assert_eq!(tls("  http = true\n").expect("a certificate").client_ca, None);
     let strict = tls("  http = true\n  verify_https_client = true\n").expect("a certificate");
@@ -404,10 +400,10 @@ fn nomads_tls_block_parses() {
     assert_eq!(
         problems("tls {\n  http = true\n  rpc = false\n}"),
         [
-            "agent.hcl:1:1: `rpc` cannot be switched off: RPC always uses TLS and verifies names",
-            "  leave it out",
-            "agent.hcl:1:1: `tls` with `http = true` needs `cert_file` and `key_file`",
-            "  name a certificate for this machine's names and addresses, and its key",
+            "agent.hcl:1:1: `rpc` cannot be disabled: RPC always uses TLS and verifies names",
+            "  remove it",
+            "agent.hcl:1:1: `tls` with `http = true` requires `cert_file` and `key_file`",
+            "  use a certificate that covers this host's names and addresses",
         ]
     );
 }
@@ -431,9 +427,9 @@ fn every_form_of_json_gives_the_same_settings() {
 #[test]
 fn problems_in_json_have_their_position() {
     let error = |text: &str| read(&[("a.json".to_owned(), text.to_owned())]).expect_err("invalid").to_string();
-    assert!(error("\n{\"name\": \"ü\", \"nam\": 1}").starts_with("a.json:2:15: `nam` is not known"));
+    assert!(error("\n{\"name\": \"ü\", \"nam\": 1}").starts_with("a.json:2:15: unknown key `nam`"));
     assert_eq!(error("{\n \"name\": }"), "a.json:2:10: invalid JSON: expected value");
-    assert!(error("{\"name\": \"a\", \"NAME\": \"b\"}").contains("`name` is given twice"));
+    assert!(error("{\"name\": \"a\", \"NAME\": \"b\"}").contains("duplicate key `name`"));
 }
 
 #[test]

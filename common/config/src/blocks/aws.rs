@@ -64,7 +64,7 @@ fn check(aws: &Aws, settings: &Settings, at: Position, reader: &mut Reader<'_>) 
         ("drain_deadline", aws.drain_deadline.is_some(), hook),
     ] {
         if is_set && !is_present {
-            reader.problem(at, format!("`{key}` needs {needed}"), None);
+            reader.problem(at, format!("`{key}` requires {needed}"), None);
         }
     }
     let secrets = [&aws.cluster_secret, &aws.seal_key_secret, &aws.join_token_secret, &aws.management_token_secret];
@@ -87,12 +87,12 @@ mod tests {
     #[test]
     fn keys_without_effect_are_rejected() {
         for (role, keys, expected) in [
-            ("server", "cluster_secret = \"a\"", "`cluster_secret` needs `seal_key_secret`"),
-            ("client", "seal_key_secret = \"a\"", "`seal_key_secret` needs a `server` block"),
-            ("server", "spot_notices = true", "`spot_notices` needs a `client` block"),
-            ("client", "termination_hook = \"h\"", "`termination_hook` needs `autoscaling_group`"),
-            ("client", "drain_deadline = \"1m\"", "`drain_deadline` needs `termination_hook`"),
-            ("client", "join_token_secret = \"\"", "is not a name"),
+            ("server", "cluster_secret = \"a\"", "`cluster_secret` requires `seal_key_secret`"),
+            ("client", "seal_key_secret = \"a\"", "`seal_key_secret` requires a `server` block"),
+            ("server", "spot_notices = true", "`spot_notices` requires a `client` block"),
+            ("client", "termination_hook = \"h\"", "`termination_hook` requires `autoscaling_group`"),
+            ("client", "drain_deadline = \"1m\"", "`drain_deadline` requires `termination_hook`"),
+            ("client", "join_token_secret = \"\"", "expected a name"),
             ("server", "seal_key_secret = \"a\"\njoin_token_secret = \"a\"", "secret `a` is used for two keys"),
         ] {
             let found = problems(&format!("{role} {{}}\naws {{\n{keys}\n}}"));

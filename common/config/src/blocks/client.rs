@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Client {
     pub enabled: Option<bool>,
-    /// Servers to join, and to find again after a loss.
+    /// The servers to join, and to reconnect to.
     pub servers: Vec<JoinAddress>,
     pub class: Option<String>,
     pub pool: Option<String>,
@@ -25,11 +25,11 @@ pub struct Client {
     pub plain_routes: Option<bool>,
     /// Whether the agent changes the uplink's MTU, queues and offloads to what its driver needs for native XDP.
     pub tune_uplink: Option<bool>,
-    /// Clients outside the mesh that may dial virtual addresses through this node.
+    /// External clients that may connect to service VIPs through this node.
     pub vip_clients: Vec<IpNet>,
     /// How many concurrent connections the node's flow tables are sized for.
     pub flows: Option<u32>,
-    /// The first of the ports that the node uses for connections to instances outside the mesh.
+    /// The first source port for connections to external service instances.
     pub min_outside_port: Option<u16>,
     pub reserved: Reserved,
     /// Overrides the processor capacity that was detected, in MHz.
@@ -53,7 +53,7 @@ pub struct Client {
     pub pin_root: Option<PathBuf>,
     /// The directories with CNI plugins.
     pub cni_path: Option<Vec<PathBuf>>,
-    /// The directory with a file for each network of CNI plugins.
+    /// The directory of CNI network configurations.
     pub cni_config_dir: Option<PathBuf>,
     pub drain_on_shutdown: Option<crate::DrainOnShutdown>,
 }
@@ -90,17 +90,17 @@ pub struct HostVolume {
     pub read_only: bool,
 }
 
-/// A network that jobs ask for ports of by its name. At least one of `cidr` and `interface` is given.
+/// A named network on which jobs can request ports. At least one of `cidr` and `interface` is set.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostNetwork {
-    /// The range in which the node's address is.
+    /// The CIDR block that contains the node's address.
     pub cidr: Option<Ipv4Net>,
     /// The interface that has the address.
     pub interface: Option<String>,
     pub reserved_ports: BTreeSet<u16>,
 }
 
-/// When the files of terminated allocations are removed.
+/// Garbage collection of terminal allocations.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClientGc {
     pub interval: Option<Duration>,
@@ -128,7 +128,7 @@ pub struct ContainerEngine {
     pub allow_devices: Vec<PathBuf>,
     pub volumes: Option<bool>,
     pub allow_caps: Option<BTreeSet<String>>,
-    /// How long unused images are kept; `None` inside: for ever.
+    /// How long unused images are kept. `Some(None)` keeps them forever.
     pub image_gc_delay: Option<Option<Duration>>,
     /// Default credentials for registries: a file as `docker login` writes it, or the name of a credential
     /// helper.
@@ -137,19 +137,19 @@ pub struct ContainerEngine {
 }
 
 const UNSUPPORTED: UnsupportedKeys = &[
-    ("alloc_dir", "it lies in `data_dir`: leave it out"),
-    ("alloc_mounts_dir", "it lies in `data_dir`: leave it out"),
-    ("bridge_network_hairpin_mode", "allocations are routed, without a bridge: leave it out"),
-    ("bridge_network_name", "allocations are routed, without a bridge: leave it out"),
+    ("alloc_dir", "it is always under `data_dir`: remove it"),
+    ("alloc_mounts_dir", "it is always under `data_dir`: remove it"),
+    ("bridge_network_hairpin_mode", "allocation networks are routed, not bridged: remove it"),
+    ("bridge_network_name", "allocation networks are routed, not bridged: remove it"),
     ("bridge_network_subnet", "addresses come from the cluster's range: see `meshctl server init -alloc-range`"),
-    ("cgroup_parent", "leave it out"),
-    ("chroot_env", "leave it out"),
-    ("cpu_disable_dmidecode", "leave it out"),
-    ("disable_remote_exec", "leave it out"),
-    ("nomad_service_discovery", "leave it out"),
-    ("options", "drivers are set by `plugin \"raw_exec\" { config { enabled = true } }` and the like"),
-    ("state_dir", "it lies in `data_dir`: leave it out"),
-    ("template", "leave it out"),
+    ("cgroup_parent", "remove it"),
+    ("chroot_env", "remove it"),
+    ("cpu_disable_dmidecode", "remove it"),
+    ("disable_remote_exec", "remove it"),
+    ("nomad_service_discovery", "remove it"),
+    ("options", "configure drivers in `plugin` blocks, such as `plugin \"raw_exec\" { config { enabled = true } }`"),
+    ("state_dir", "it is always under `data_dir`: remove it"),
+    ("template", "remove it"),
 ];
 
 pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Client> {
@@ -175,7 +175,13 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
         dynamic_ports: dynamic_ports(&mut section, reader),
         kill_timeout_max: reader.duration(&mut section, "max_kill_timeout"),
         gc: collection(&mut section, reader),
-        cloud: reader.parsed(&mut section, "cloud", "a cloud", Some("it is one of aws, gce, azure".to_owned()), cloud),
+        cloud: reader.parsed(
+            &mut section,
+            "cloud",
+            "a cloud provider",
+            Some("use one of aws, gce, azure".to_owned()),
+            cloud,
+        ),
         disk_limits: reader
             .flag(&mut section, "disk_limits")
             .map(|on| if on { DiskLimits::All } else { DiskLimits::Off }),
@@ -191,13 +197,13 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
     if client.min_outside_port.is_some_and(|first| first <= last) {
         reader.problem(
             section.at,
-            format!("`min_outside_port` must be above the dynamic ports, the last of which is {last}"),
+            format!("`min_outside_port` must be above the dynamic port range, which ends at {last}"),
             None,
         );
     }
     // The node's id is stored in `data_dir` and never derived from the machine's.
     if reader.flag(&mut section, "no_host_uuid") == Some(false) {
-        reader.problem(section.at, "`no_host_uuid = false` is not built yet", Some("leave it out".to_owned()));
+        reader.problem(section.at, "`no_host_uuid = false` is not supported yet", Some("remove it".to_owned()));
     }
     reader.finish(section, UNSUPPORTED);
     Some(client)
@@ -205,7 +211,7 @@ pub(crate) fn client(top: &mut Section, reader: &mut Reader<'_>) -> Option<Clien
 
 /// Directories separated by colons.
 fn cni_path(section: &mut Section, reader: &mut Reader<'_>) -> Option<Vec<PathBuf>> {
-    let hint = Some("write for example \"/opt/cni/bin:/usr/lib/cni\"".to_owned());
+    let hint = Some("for example \"/opt/cni/bin:/usr/lib/cni\"".to_owned());
     reader.parsed(section, "cni_path", "a list of absolute paths", hint, |text| {
         let all: Vec<PathBuf> = text.split(':').map(PathBuf::from).collect();
         all.iter().all(|path| path.is_absolute()).then_some(all)
@@ -217,8 +223,8 @@ fn dynamic_ports(section: &mut Section, reader: &mut Reader<'_>) -> Option<Range
     let last = reader.number(section, "max_dynamic_port", 1, u16::MAX);
     let range = first.unwrap_or(20_000)..=last.unwrap_or(32_000);
     if range.is_empty() {
-        let text = format!("dynamic ports cannot be from {} to {}", range.start(), range.end());
-        reader.problem(section.at, text, Some("give `min_dynamic_port` and `max_dynamic_port`".to_owned()));
+        let text = format!("invalid dynamic port range from {} to {}", range.start(), range.end());
+        reader.problem(section.at, text, Some("set both `min_dynamic_port` and `max_dynamic_port`".to_owned()));
     }
     (first.is_some() || last.is_some()).then_some(range)
 }
@@ -227,14 +233,14 @@ fn dynamic_ports(section: &mut Section, reader: &mut Reader<'_>) -> Option<Range
 pub(crate) fn retry_join(section: &mut Section, reader: &mut Reader<'_>) -> Vec<JoinAddress> {
     let Some(mut join) = reader.section(section, "server_join") else { return Vec::new() };
     let addresses = reader.join_addresses(&mut join, "retry_join").unwrap_or_default();
-    let hint = "servers are tried again and again: leave it out";
+    let hint = "joining is retried indefinitely: remove it";
     reader.finish(join, &[("retry_interval", hint), ("retry_max", hint), ("start_join", "use `retry_join`")]);
     addresses
 }
 
 fn reserved(section: &mut Section, reader: &mut Reader<'_>) -> Reserved {
     let Some(mut section) = reader.section(section, "reserved") else { return Reserved::default() };
-    let hint = Some("write for example \"0-1,7\"".to_owned());
+    let hint = Some("for example \"0-1,7\"".to_owned());
     let reserved = Reserved {
         cpu_mhz: reader.number(&mut section, "cpu", 0, u64::MAX),
         memory_mb: reader.number(&mut section, "memory", 0, u64::MAX),
@@ -247,7 +253,7 @@ fn reserved(section: &mut Section, reader: &mut Reader<'_>) -> Reserved {
 }
 
 fn reserved_ports(section: &mut Section, reader: &mut Reader<'_>) -> BTreeSet<u16> {
-    let hint = Some("write for example \"22,8000-8100\"".to_owned());
+    let hint = Some("for example \"22,8000-8100\"".to_owned());
     reader.parsed(section, "reserved_ports", "a list of ports", hint, parse_number_ranges).unwrap_or_default()
 }
 
@@ -274,7 +280,7 @@ fn host_volumes(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<Stri
         reader.finish(section, &[]);
         match path {
             Some(path) => drop(volumes.insert(name, HostVolume { path, read_only })),
-            None => reader.problem(at, format!("host_volume \"{name}\" needs `path`, a directory of this node"), None),
+            None => reader.problem(at, format!("host_volume \"{name}\" requires `path`"), None),
         }
     }
     volumes
@@ -284,19 +290,19 @@ fn host_networks(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<Str
     let mut networks = BTreeMap::new();
     for (name, mut section) in reader.labelled(section, "host_network") {
         let at = section.at;
-        let hint = Some("write an IPv4 range, for example \"192.0.2.0/24\"; templates are not filled in".to_owned());
+        let hint = Some("use an IPv4 block such as \"192.0.2.0/24\"; templates are not supported".to_owned());
         let is_limited = section.has("cidr") || section.has("interface");
         let network = HostNetwork {
-            cidr: reader.parsed(&mut section, "cidr", "a range of addresses", hint, |text| text.parse().ok()),
+            cidr: reader.parsed(&mut section, "cidr", "a CIDR block", hint, |text| text.parse().ok()),
             interface: interface(&mut section, reader),
             reserved_ports: reserved_ports(&mut section, reader),
         };
         reader.finish(section, &[]);
         if name == "default" {
-            let hint = "it is the network of the node's own address: see `network_interface` and `advertise`";
+            let hint = "it is the network of the node's advertised address: see `network_interface` and `advertise`";
             reader.problem(at, "host_network \"default\" cannot be changed", Some(hint.to_owned()));
         } else if !is_limited {
-            reader.problem(at, format!("host_network \"{name}\" needs `cidr`, `interface` or both"), None);
+            reader.problem(at, format!("host_network \"{name}\" requires `cidr`, `interface` or both"), None);
         }
         networks.insert(name, network);
     }
@@ -304,9 +310,9 @@ fn host_networks(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<Str
 }
 
 fn interface(section: &mut Section, reader: &mut Reader<'_>) -> Option<String> {
-    let hint = Some("`ip link` lists them; templates are not filled in".to_owned());
+    let hint = Some("`ip link` lists them; templates are not supported".to_owned());
     let name = |text: &str| (!text.is_empty() && !text.contains("{{")).then(|| text.to_owned());
-    reader.parsed(section, "interface", "the name of an interface", hint, name)
+    reader.parsed(section, "interface", "an interface name", hint, name)
 }
 
 fn collection(section: &mut Section, reader: &mut Reader<'_>) -> ClientGc {
@@ -323,7 +329,7 @@ fn collection(section: &mut Section, reader: &mut Reader<'_>) -> ClientGc {
 fn artifact(section: &mut Section, reader: &mut Reader<'_>) -> Vec<PathBuf> {
     let Some(mut section) = reader.section(section, "artifact") else { return Vec::new() };
     let dirs = paths(&mut section, reader, "file_dirs");
-    let fixed = "its limits are fixed: leave it out";
+    let fixed = "artifact limits are not configurable: remove it";
     reader.finish(
         section,
         &[
@@ -345,9 +351,10 @@ fn artifact(section: &mut Section, reader: &mut Reader<'_>) -> Vec<PathBuf> {
 fn paths(section: &mut Section, reader: &mut Reader<'_>, key: &'static str) -> Vec<PathBuf> {
     let mut paths = Vec::new();
     for (at, text) in reader.texts(section, key).unwrap_or_default() {
-        match text.starts_with('/') {
-            true => paths.push(PathBuf::from(text)),
-            false => reader.problem(at, format!("`{key}`: `{text}` is not an absolute path"), None),
+        if text.starts_with('/') {
+            paths.push(PathBuf::from(text))
+        } else {
+            reader.problem(at, format!("invalid value `{text}` for `{key}`: expected an absolute path"), None)
         }
     }
     paths
@@ -367,7 +374,7 @@ pub(crate) fn plugins(top: &mut Section, reader: &mut Reader<'_>) -> Plugins {
                 reader.finish(config, EXEC_UNSUPPORTED);
             }
             ("qemu", Some(config)) => {
-                let isolated = "machines run isolated, and see no files but their task's: leave it out";
+                let isolated = "virtual machines are always isolated and see only their task's files: remove it";
                 reader.finish(
                     config,
                     &[("args_allowlist", isolated), ("emulators_allowlist", isolated), ("image_paths", isolated)],
@@ -375,29 +382,30 @@ pub(crate) fn plugins(top: &mut Section, reader: &mut Reader<'_>) -> Plugins {
             }
             ("raw_exec" | "docker" | "podman" | "exec" | "java" | "qemu", None) => {}
             (_, _) => {
-                let hint = "there are docker, podman, exec, raw_exec, java and qemu".to_owned();
-                reader.problem(section.at, format!("plugin \"{name}\" is not there"), Some(hint));
+                let hint = "the built-in drivers are docker, podman, exec, raw_exec, java and qemu".to_owned();
+                reader.problem(section.at, format!("unknown plugin \"{name}\""), Some(hint));
             }
         }
-        reader.finish(section, &[("args", "drivers are built in: leave it out")]);
+        reader.finish(section, &[("args", "drivers are built in: remove it")]);
     }
     plugins
 }
 
 const EXEC_UNSUPPORTED: UnsupportedKeys = &[
-    ("default_ipc_mode", "tasks have a namespace of their own: leave it out"),
-    ("default_pid_mode", "tasks have a namespace of their own: leave it out"),
-    ("no_pivot_root", "leave it out"),
+    ("default_ipc_mode", "tasks always get a private namespace: remove it"),
+    ("default_pid_mode", "tasks always get a private namespace: remove it"),
+    ("no_pivot_root", "remove it"),
 ];
 
 fn raw_exec(mut config: Section, reader: &mut Reader<'_>) -> Option<bool> {
     let enabled = reader.flag(&mut config, "enabled");
-    reader.finish(config, &[("denied_envvars", "leave it out"), ("no_cgroups", "tasks always have one: leave it out")]);
+    reader
+        .finish(config, &[("denied_envvars", "remove it"), ("no_cgroups", "tasks always run in a cgroup: remove it")]);
     enabled
 }
 
 fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
-    let hint = Some("write it as \"unix:///var/run/docker.sock\"".to_owned());
+    let hint = Some("for example \"unix:///var/run/docker.sock\"".to_owned());
     let socket = |text: &str| text.strip_prefix("unix://").filter(|path| path.starts_with('/')).map(PathBuf::from);
     let (auth_config, auth_helper) = auth(&mut config, reader);
     let mut engine = ContainerEngine {
@@ -415,11 +423,11 @@ fn engine(mut config: Section, reader: &mut Reader<'_>) -> ContainerEngine {
     reader.finish(
         config,
         &[
-            ("disable_log_collection", "leave it out"),
-            ("extra_labels", "leave it out"),
-            ("infra_image", "it is built in: leave it out"),
-            ("pull_activity_timeout", "leave it out"),
-            ("tls", "only the engine of this machine is used: leave it out"),
+            ("disable_log_collection", "remove it"),
+            ("extra_labels", "remove it"),
+            ("infra_image", "it is built in: remove it"),
+            ("pull_activity_timeout", "remove it"),
+            ("tls", "only a local engine is supported: remove it"),
         ],
     );
     engine
@@ -441,7 +449,7 @@ fn auth(config: &mut Section, reader: &mut Reader<'_>) -> (Option<PathBuf>, Opti
 fn volumes(config: &mut Section, reader: &mut Reader<'_>) -> Option<bool> {
     let mut section = reader.section(config, "volumes")?;
     let enabled = reader.flag(&mut section, "enabled");
-    reader.finish(section, &[("selinuxlabel", "leave it out")]);
+    reader.finish(section, &[("selinuxlabel", "remove it")]);
     enabled
 }
 
@@ -449,7 +457,7 @@ fn volumes(config: &mut Section, reader: &mut Reader<'_>) -> Option<bool> {
 fn image_gc(config: &mut Section, reader: &mut Reader<'_>) -> Option<Option<Duration>> {
     let mut section = reader.section(config, "gc")?;
     let (image, delay) = (reader.flag(&mut section, "image"), reader.duration(&mut section, "image_delay"));
-    let always = "what an ended task leaves is always removed: leave it out";
+    let always = "containers of finished tasks are always removed: remove it";
     reader.finish(section, &[("container", always), ("dangling_containers", always)]);
     match image {
         Some(false) => Some(None),

@@ -15,7 +15,7 @@ pub struct DrainOnShutdown {
     pub ignore_system_jobs: bool,
 }
 
-/// The signals at which an agent drains its node although the machine stays up.
+/// The signals that make an agent drain its node although the machine stays up.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LeaveOn {
     pub interrupt: bool,
@@ -38,8 +38,8 @@ pub(crate) fn leave_on(top: &mut Section, reader: &mut Reader<'_>, settings: &Se
     let mut flag = |key| {
         let is_set = reader.flag(top, key) == Some(true);
         if is_set && !drains {
-            let hint = "it only makes an agent drain its node; leave it out on servers".to_owned();
-            reader.problem(top.at, format!("`{key}` needs `drain_on_shutdown` in the `client` block"), Some(hint));
+            let hint = "it only makes an agent drain its node; remove it from server configurations".to_owned();
+            reader.problem(top.at, format!("`{key}` requires `drain_on_shutdown` in the `client` block"), Some(hint));
         }
         is_set
     };
@@ -70,6 +70,6 @@ mod tests {
         let settings = read("leave_on_terminate = true\nclient {\ndrain_on_shutdown {}\n}").unwrap();
         assert_eq!(settings.leave_on, LeaveOn { interrupt: false, terminate: true });
         let error = read("leave_on_terminate = true\nserver {}").unwrap_err().to_string();
-        assert!(error.contains("`leave_on_terminate` needs `drain_on_shutdown`"), "{error}");
+        assert!(error.contains("`leave_on_terminate` requires `drain_on_shutdown`"), "{error}");
     }
 }

@@ -16,16 +16,16 @@ pub struct Ingress {
     pub strategy: Option<String>,
     /// A directory of `.pem` files. If set, the ingress also serves HTTPS.
     pub certificates: Option<PathBuf>,
-    /// Ports whose connections go to instances as they come.
+    /// Ports that are proxied as plain TCP.
     pub tcp_ports: Option<Vec<u16>>,
     pub request_id_header: Option<String>,
-    /// Proxies whose `X-Forwarded-…` headers are believed.
+    /// Proxies whose `X-Forwarded-…` headers are trusted.
     pub trusted_proxies: Option<Vec<IpNet>>,
     /// `trust` or `derive`.
     pub forwarded_headers: Option<String>,
-    /// Load balancers that begin connections with a header of the PROXY protocol.
+    /// Load balancers that send a PROXY protocol header.
     pub proxy_protocol: Option<Vec<IpNet>>,
-    /// Ways to ask for passwords, by the names that tags use.
+    /// Basic authentication schemes, by the names that route tags use.
     pub auth: BTreeMap<String, AuthScheme>,
     pub idle_timeout: Option<Duration>,
     pub response_timeout: Option<Duration>,
@@ -51,14 +51,14 @@ const FORWARDED_HEADERS: [&str; 2] = ["trust", "derive"];
 
 pub(crate) fn ingress(top: &mut Section, reader: &mut Reader<'_>) -> Ingress {
     let Some(mut section) = reader.section(top, "ingress") else { return Ingress::default() };
-    let ports_hint = Some("write for example \"5432,6432\"".to_owned());
+    let ports_hint = Some("for example \"5432,6432\"".to_owned());
     let ingress = Ingress {
         enabled: reader.flag(&mut section, "enabled"),
         matcher: one_of(&mut section, reader, "matcher", MATCHERS),
         strategy: one_of(&mut section, reader, "strategy", STRATEGIES),
         certificates: reader.path(&mut section, "certificates"),
         tcp_ports: reader.parsed(&mut section, "tcp_ports", "a list of at most ten ports", ports_hint, ports),
-        request_id_header: reader.parsed(&mut section, "request_id_header", "the name of a header", None, header),
+        request_id_header: reader.parsed(&mut section, "request_id_header", "a header name", None, header),
         trusted_proxies: reader.cidrs(&mut section, "trusted_proxies"),
         forwarded_headers: one_of(&mut section, reader, "forwarded_headers", FORWARDED_HEADERS),
         proxy_protocol: reader.cidrs(&mut section, "proxy_protocol"),
@@ -84,13 +84,13 @@ fn auth(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, Auth
         reader.finish(
             section,
             &[
-                ("refresh", "a changed file is read within a second: leave it out"),
-                ("type", "there is only `basic`: leave it out"),
+                ("refresh", "the file is reloaded within a second of a change: remove it"),
+                ("type", "only `basic` is supported: remove it"),
             ],
         );
         match file {
             Some(file) => drop(schemes.insert(name, AuthScheme { file, realm })),
-            None => reader.problem(at, format!("auth \"{name}\" needs `file`, which `htpasswd` writes"), None),
+            None => reader.problem(at, format!("auth \"{name}\" requires `file`, which `htpasswd` writes"), None),
         }
     }
     schemes
@@ -102,8 +102,8 @@ fn one_of<const N: usize>(
     key: &'static str,
     known: [&'static str; N],
 ) -> Option<String> {
-    let hint = Some(format!("it is one of {}", known.join(", ")));
-    reader.parsed(section, key, "known", hint, |text| known.contains(&text).then(|| text.to_owned()))
+    let hint = Some(format!("use one of {}", known.join(", ")));
+    reader.parsed(section, key, "a supported value", hint, |text| known.contains(&text).then(|| text.to_owned()))
 }
 
 fn ports(text: &str) -> Option<Vec<u16>> {

@@ -1,4 +1,4 @@
-//! TODO
+//! One parser for each block of the configuration.
 
 pub(crate) mod aws;
 pub(crate) mod client;
@@ -7,4 +7,5 @@ pub(crate) mod ingress;
 pub(crate) mod server;
 pub(crate) mod snapshots;
 pub(crate) mod tls;
+pub(crate) mod top_level;
 pub(crate) mod vault;

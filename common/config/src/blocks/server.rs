@@ -19,23 +19,23 @@ pub struct Server {
     pub alloc_range: Option<IpNet>,
     pub vip_range: Option<IpNet>,
     pub certificate_validity: Option<Duration>,
-    /// The share of nodes that must be lost at once for a "storm", in which the servers hold back.
+    /// The fraction of nodes that must be lost at once to count as a mass failure.
     pub storm_share: Option<f64>,
     pub storm_hold: Option<Duration>,
     /// `nothing`, `read` or `everything`.
     pub node_api: Option<String>,
-    /// Whether nodes take requests for keys and sessions.
+    /// Whether nodes forward KV and session requests.
     pub node_keys: Option<bool>,
     /// How many evaluations are planned concurrently.
     pub num_schedulers: Option<u32>,
     pub lease_reads: Option<bool>,
     pub gc: ServerGc,
-    /// The URL under which others find the keys of workload identities.
+    /// The OIDC issuer URL of workload identities.
     pub oidc_issuer: Option<String>,
     pub snapshots: Option<crate::Snapshots>,
 }
 
-/// How long terminated objects are kept.
+/// Garbage collection: how long terminal objects are kept.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ServerGc {
     /// Time between two garbage collections.
@@ -47,7 +47,7 @@ pub struct ServerGc {
     pub node: Option<Duration>,
 }
 
-/// `autopilot {}`: what a new cluster begins with.
+/// `autopilot {}`: the initial settings of a new cluster.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Autopilot {
     pub cleanup_dead_servers: Option<bool>,
@@ -59,27 +59,27 @@ pub struct Autopilot {
 }
 
 const UNSUPPORTED: UnsupportedKeys = &[
-    ("authoritative_region", "leave it out"),
-    ("csi_plugin_gc_threshold", "leave it out"),
-    ("data_dir", "give `data_dir` at the top of the file"),
-    ("default_scheduler_config", "leave it out"),
-    ("enable_event_broker", "events are always there: leave it out"),
-    ("enabled_schedulers", "leave it out"),
-    ("encrypt", "servers speak TLS with certificates of their own; they share `secret_file`"),
-    ("event_buffer_size", "leave it out"),
-    ("heartbeat_grace", "leave it out"),
-    ("job_default_priority", "give `priority` in the job"),
-    ("job_max_priority", "leave it out"),
-    ("license_path", "there is none: leave it out"),
-    ("max_heartbeats_per_second", "leave it out"),
-    ("min_heartbeat_ttl", "leave it out"),
-    ("plan_rejection_tracker", "leave it out"),
-    ("raft_boltdb", "leave it out"),
-    ("raft_multiplier", "leave it out"),
-    ("raft_protocol", "leave it out"),
-    ("redundancy_zone", "leave it out"),
-    ("search", "leave it out"),
-    ("upgrade_version", "leave it out"),
+    ("authoritative_region", "remove it"),
+    ("csi_plugin_gc_threshold", "remove it"),
+    ("data_dir", "set `data_dir` at the top level"),
+    ("default_scheduler_config", "remove it"),
+    ("enable_event_broker", "the event stream is always enabled: remove it"),
+    ("enabled_schedulers", "remove it"),
+    ("encrypt", "there is no gossip; servers use mutual TLS and share `secret_file`"),
+    ("event_buffer_size", "remove it"),
+    ("heartbeat_grace", "remove it"),
+    ("job_default_priority", "set `priority` in the job"),
+    ("job_max_priority", "remove it"),
+    ("license_path", "no license is needed: remove it"),
+    ("max_heartbeats_per_second", "remove it"),
+    ("min_heartbeat_ttl", "remove it"),
+    ("plan_rejection_tracker", "remove it"),
+    ("raft_boltdb", "remove it"),
+    ("raft_multiplier", "remove it"),
+    ("raft_protocol", "remove it"),
+    ("redundancy_zone", "remove it"),
+    ("search", "remove it"),
+    ("upgrade_version", "remove it"),
 ];
 
 pub(crate) fn autopilot(top: &mut Section, reader: &mut Reader<'_>) -> Option<Autopilot> {
@@ -93,12 +93,12 @@ pub(crate) fn autopilot(top: &mut Section, reader: &mut Reader<'_>) -> Option<Au
         dead_server_threshold: nonzero_duration(reader, &mut section, "dead_server_threshold"),
     };
     let unsupported = ["disable_upgrade_migration", "enable_custom_upgrades", "enable_redundancy_zones"];
-    reader.finish(section, &unsupported.map(|key| (key, "leave it out")));
+    reader.finish(section, &unsupported.map(|key| (key, "remove it")));
     Some(autopilot)
 }
 
 fn nonzero_duration(reader: &mut Reader<'_>, section: &mut Section, key: &'static str) -> Option<Duration> {
-    reader.parsed(section, key, "a millisecond or more", None, |text| {
+    reader.parsed(section, key, "a duration of at least 1ms", None, |text| {
         usertext::scalar::duration(text).ok().filter(|time| time.as_millis() > 0)
     })
 }
@@ -106,8 +106,8 @@ fn nonzero_duration(reader: &mut Reader<'_>, section: &mut Section, key: &'stati
 pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Server> {
     let mut section = reader.section(top, "server")?;
     let range = |key, reader: &mut Reader<'_>, section: &mut Section| {
-        let hint = Some("write for example \"10.64.0.0/11\"".to_owned());
-        reader.parsed(section, key, "a range of addresses", hint, |text| text.parse().ok())
+        let hint = Some("for example \"10.64.0.0/11\"".to_owned());
+        reader.parsed(section, key, "a CIDR block", hint, |text| text.parse().ok())
     };
     let server = Server {
         enabled: reader.flag(&mut section, "enabled"),
@@ -128,7 +128,7 @@ pub(crate) fn server(top: &mut Section, reader: &mut Reader<'_>) -> Option<Serve
         oidc_issuer: reader.text(&mut section, "oidc_issuer"),
         snapshots: crate::blocks::snapshots::snapshots(&mut section, reader),
         gc: ServerGc {
-            interval: reader.parsed(&mut section, "job_gc_interval", "a second or more", None, |text| {
+            interval: reader.parsed(&mut section, "job_gc_interval", "a duration of at least 1s", None, |text| {
                 usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
             }),
             job: reader.duration(&mut section, "job_gc_threshold"),

@@ -41,13 +41,13 @@ impl SnapshotDestination {
 
 pub(crate) fn snapshots(server: &mut Section, reader: &mut Reader<'_>) -> Option<Snapshots> {
     let mut section = reader.section(server, "snapshots")?;
-    let hint = || Some("write for example \"s3://bucket/prefix\" or \"/srv/snapshots\"".to_owned());
+    let hint = || Some("for example \"s3://bucket/prefix\" or \"/srv/snapshots\"".to_owned());
     if !section.has("destination") {
-        reader.problem(section.at, "`snapshots` needs `destination`", hint());
+        reader.problem(section.at, "`snapshots` requires `destination`", hint());
     }
     let what = "a bucket or an absolute path";
     let destination = reader.parsed(&mut section, "destination", what, hint(), SnapshotDestination::parse);
-    let interval = reader.parsed(&mut section, "interval", "a second or more", None, |text| {
+    let interval = reader.parsed(&mut section, "interval", "a duration of at least 1s", None, |text| {
         usertext::scalar::duration(text).ok().filter(|interval| *interval >= Duration::from_secs(1))
     });
     let retain = reader.number(&mut section, "retain", 1, 10_000);

@@ -8,15 +8,15 @@ use std::path::PathBuf;
 pub struct Tls {
     pub certificate: PathBuf,
     pub key: PathBuf,
-    /// The authorities of clients, if these have to show a certificate.
+    /// The CA of client certificates, if they are required.
     pub client_ca: Option<PathBuf>,
 }
 
 const UNSUPPORTED: UnsupportedKeys = &[
-    ("rpc_upgrade_mode", "RPC always uses TLS: leave it out"),
-    ("tls_cipher_suites", "only safe ones are in use: leave it out"),
-    ("tls_min_version", "clients need TLS 1.2 or 1.3: leave it out"),
-    ("tls_prefer_server_cipher_suites", "leave it out"),
+    ("rpc_upgrade_mode", "RPC always uses TLS: remove it"),
+    ("tls_cipher_suites", "the cipher suites are fixed: remove it"),
+    ("tls_min_version", "TLS 1.2 and 1.3 are always accepted: remove it"),
+    ("tls_prefer_server_cipher_suites", "remove it"),
 ];
 
 pub(crate) fn tls(top: &mut Section, reader: &mut Reader<'_>) -> Option<Tls> {
@@ -24,8 +24,8 @@ pub(crate) fn tls(top: &mut Section, reader: &mut Reader<'_>) -> Option<Tls> {
     let at = section.at;
     for key in ["rpc", "verify_server_hostname"] {
         if reader.flag(&mut section, key) == Some(false) {
-            let hint = Some("leave it out".to_owned());
-            reader.problem(at, format!("`{key}` cannot be switched off: RPC always uses TLS and verifies names"), hint);
+            let hint = Some("remove it".to_owned());
+            reader.problem(at, format!("`{key}` cannot be disabled: RPC always uses TLS and verifies names"), hint);
         }
     }
     let is_on = reader.flag(&mut section, "http") == Some(true);
@@ -37,11 +37,11 @@ pub(crate) fn tls(top: &mut Section, reader: &mut Reader<'_>) -> Option<Tls> {
         return None;
     }
     if verifies && authorities.is_none() {
-        reader.problem(at, "`verify_https_client` needs `ca_file`, the authorities of the clients", None);
+        reader.problem(at, "`verify_https_client` requires `ca_file`, the CA of the client certificates", None);
     }
     let Some((certificate, key)) = certificate.zip(key) else {
-        let hint = "name a certificate for this machine's names and addresses, and its key";
-        reader.problem(at, "`tls` with `http = true` needs `cert_file` and `key_file`", Some(hint.to_owned()));
+        let hint = "use a certificate that covers this host's names and addresses";
+        reader.problem(at, "`tls` with `http = true` requires `cert_file` and `key_file`", Some(hint.to_owned()));
         return None;
     };
     Some(Tls { certificate, key, client_ca: authorities.filter(|_| verifies) })

@@ -23,7 +23,7 @@ pub struct Vault {
     pub default_identity: Option<DefaultIdentity>,
 }
 
-/// The identity for Vault, for tasks that do not describe it themselves.
+/// The workload identity for Vault of tasks that define none.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DefaultIdentity {
     pub audience: Option<Vec<String>>,
@@ -32,31 +32,31 @@ pub struct DefaultIdentity {
 }
 
 const UNSUPPORTED: UnsupportedKeys = &[
-    ("allow_unauthenticated", "tasks show identities of their own: leave it out"),
-    ("ca_path", "name one file with `ca_file`"),
-    ("task_token_ttl", "the role in Vault decides: leave it out"),
-    ("token", "tasks show identities of their own: enable the auth method `jwt-nomad` in Vault"),
+    ("allow_unauthenticated", "tasks authenticate with workload identities: remove it"),
+    ("ca_path", "use `ca_file`"),
+    ("task_token_ttl", "the Vault role sets the TTL: remove it"),
+    ("token", "tasks authenticate with workload identities: enable the auth method `jwt-nomad` in Vault"),
 ];
 
 pub(crate) fn vault(top: &mut Section, reader: &mut Reader<'_>) -> Option<Vault> {
     let mut section = reader.section(top, "vault")?;
     let at = section.at;
     if reader.text(&mut section, "name").is_some_and(|name| name != "default") {
-        let hint = Some("there is one Vault: leave `name` out".to_owned());
-        reader.problem(at, "several Vault clusters are not built yet", hint);
+        let hint = Some("remove `name`".to_owned());
+        reader.problem(at, "multiple Vault clusters are not supported yet", hint);
     }
     let address = |text: &str| {
         let rest = text.strip_prefix("https://").or(text.strip_prefix("http://"))?;
         (!rest.is_empty() && !rest.trim_end_matches('/').contains(['/', '@', ' '])).then(|| text.to_owned())
     };
-    let hint = Some("write it as \"https://vault.example:8200\"".to_owned());
+    let hint = Some("for example \"https://vault.example:8200\"".to_owned());
     let files = (reader.path(&mut section, "cert_file"), reader.path(&mut section, "key_file"));
     if files.0.is_some() != files.1.is_some() {
-        reader.problem(at, "`vault` needs both `cert_file` and `key_file`, or none of them", None);
+        reader.problem(at, "`vault` requires both `cert_file` and `key_file`, or neither", None);
     }
     let vault = Vault {
         enabled: reader.flag(&mut section, "enabled"),
-        address: reader.parsed(&mut section, "address", "an address", hint, address),
+        address: reader.parsed(&mut section, "address", "a URL", hint, address),
         namespace: reader.text(&mut section, "namespace"),
         jwt_auth_backend_path: reader.text(&mut section, "jwt_auth_backend_path"),
         create_from_role: reader.text(&mut section, "create_from_role"),
@@ -75,7 +75,7 @@ fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<De
     let audience = reader.texts(&mut section, "aud");
     let identity = DefaultIdentity {
         audience: audience.map(|texts| texts.into_iter().map(|(_, text)| text).collect()),
-        ttl: reader.parsed(&mut section, "ttl", "ten seconds or more", None, |text| {
+        ttl: reader.parsed(&mut section, "ttl", "a duration of at least 10s", None, |text| {
             usertext::scalar::duration(text).ok().filter(|ttl| *ttl >= Duration::from_secs(10))
         }),
         extra_claims: extra_claims(&mut section, reader),
@@ -84,20 +84,20 @@ fn default_identity(section: &mut Section, reader: &mut Reader<'_>) -> Option<De
         let at = section.at;
         if reader.flag(&mut section, key) == Some(true) {
             let hint = "give the task an `identity` block named \"vault_default\"".to_owned();
-            reader.problem(at, format!("`{key} = true` in `default_identity` is not built yet"), Some(hint));
+            reader.problem(at, format!("`{key} = true` in `default_identity` is not supported yet"), Some(hint));
         }
     }
     reader.finish(section, &[]);
     Some(identity)
 }
 
-/// The servers fill in the references.
+/// Interpolations are kept as text for the servers to resolve.
 fn extra_claims(section: &mut Section, reader: &mut Reader<'_>) -> BTreeMap<String, String> {
     let mut claims = BTreeMap::new();
     for entry in reader.section(section, "extra_claims").iter_mut().flat_map(Section::take_remaining) {
         match entry.value.kind {
             Kind::Text(text) | Kind::Template(text) => drop(claims.insert(entry.key, text)),
-            _ => reader.problem(entry.value.at, format!("`{}` must be text in quotes", entry.key), None),
+            _ => reader.problem(entry.value.at, format!("`{}` must be a quoted string", entry.key), None),
         }
     }
     claims

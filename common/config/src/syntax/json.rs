@@ -1,17 +1,18 @@
 //! Builds the tree of a JSON document. serde_json checks the syntax and decodes strings and numbers; this adds the
 //! positions, which it does not keep.
 
+use super::SyntaxError;
 use crate::syntax::tree::{Entry, Kind, Position, Value};
 use serde_json::Value as Json;
 
-/// Parses a whole file. The error is a position and a sentence.
-pub(crate) fn parse(file: usize, text: &str) -> Result<Value, (Position, String)> {
+/// Parses a whole file.
+pub(crate) fn parse(file: usize, text: &str) -> Result<Value, SyntaxError> {
     let invalid = |error: serde_json::Error| {
         let line_start: usize = text.split_inclusive('\n').take(error.line().saturating_sub(1)).map(str::len).sum();
         let offset = text.floor_char_boundary(line_start + error.column().saturating_sub(1));
         let message = error.to_string();
         let reason = message.rsplit_once(" at line ").map_or(message.as_str(), |(reason, _)| reason);
-        (Position { file, offset }, format!("invalid JSON: {reason}"))
+        SyntaxError { at: Position { file, offset }, message: format!("invalid JSON: {reason}") }
     };
     // This also limits the depth, and with it the recursion below.
     serde_json::from_str::<Json>(text).map_err(invalid)?;

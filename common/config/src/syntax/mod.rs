@@ -1,4 +1,12 @@
-//! TODO
+//! Parses HCL and JSON into one kind of tree, with source positions.
 
-pub(crate) mod json;
+mod json;
 pub(crate) mod tree;
+
+/// Why a file is not valid HCL or JSON.
+#[derive(Debug, thiserror::Error)]
+#[error("{message}")]
+pub(crate) struct SyntaxError {
+    pub(crate) at: tree::Position,
+    pub(crate) message: String,
+}

@@ -1,6 +1,7 @@
 //! HCL and JSON as one kind of tree: a block is a map, and a block's label is a key in between, as in HCL's
 //! JSON form.
 
+use super::SyntaxError;
 use hcl_edit::Span;
 use hcl_edit::expr::{Expression, ObjectKey};
 use hcl_edit::structure::{Block, BlockLabel, Body, Structure};
@@ -46,15 +47,15 @@ pub enum Kind {
     Map(Vec<Entry>),
     /// Text with references such as `${job.id}`, as it is written.
     Template(String),
-    /// Functions, references or arithmetic, which are refused: configuration files are not programs.
+    /// Functions, references or arithmetic, which configuration files do not support.
     Computed,
 }
 
-/// Parses a whole file. The error is a position and a sentence.
-pub(crate) fn parse(file: usize, text: &str, is_json: bool) -> Result<Vec<Entry>, (Position, String)> {
+/// Parses a whole file.
+pub(crate) fn parse(file: usize, text: &str, is_json: bool) -> Result<Vec<Entry>, SyntaxError> {
     let syntax_error = |error: hcl_edit::parser::Error| {
         let offset = error.location().offset();
-        (Position { file, offset }, error.message().to_owned())
+        SyntaxError { at: Position { file, offset }, message: error.message().to_owned() }
     };
     if !is_json {
         let mut entries = body(file, &hcl_edit::parser::parse_body(&unquote_keys(text)).map_err(syntax_error)?);
@@ -67,12 +68,12 @@ pub(crate) fn parse(file: usize, text: &str, is_json: bool) -> Result<Vec<Entry>
         crate::syntax::json::parse(file, text).or_else(|error| relaxed(error).map(|found| value(file, &found)))?;
     match document {
         Value { kind: Kind::Map(entries), .. } => Ok(entries),
-        other => Err((other.at, "a configuration is an object: begin with `{`".to_owned())),
+        other => Err(SyntaxError { at: other.at, message: "expected a JSON object".to_owned() }),
     }
 }
 
-/// Turns quoted keys, which HCL2 does not allow but older files have, into identifiers of the same length. This keeps all
-/// positions, and [`restore_quoted_keys`] finds the names there.
+/// Turns quoted keys, which HCL2 does not allow but older files have, into identifiers of the same length. This keeps
+/// all positions, and [`restore_quoted_keys`] finds the names there.
 fn unquote_keys(text: &str) -> String {
     let mut lines = String::with_capacity(text.len());
     for line in text.split_inclusive('\n') {

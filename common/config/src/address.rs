@@ -1,0 +1,56 @@
+//! Addresses of servers: a host with an optional port, or a cloud auto-join query.
+
+use crate::cloud_query::{CloudQuery, CloudQueryError};
+use std::net::Ipv6Addr;
+
+/// A host name or IP address, with an optional port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct HostPort {
+    pub host: String,
+    pub port: Option<u16>,
+}
+
+/// Where to find servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JoinAddress {
+    Host(HostPort),
+    Cloud(CloudQuery),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AddressError {
+    #[error("invalid address `{0}`: expected HOST[:PORT], such as \"10.0.0.1\" or \"server1.example:4647\"")]
+    Host(String),
+    #[error(transparent)]
+    Cloud(#[from] CloudQueryError),
+}
+
+impl JoinAddress {
+    pub fn parse(text: &str) -> Result<Self, AddressError> {
+        if CloudQuery::is_query(text) {
+            Ok(Self::Cloud(CloudQuery::parse(text)?))
+        } else {
+            HostPort::parse(text).map(Self::Host)
+        }
+    }
+}
+
+impl HostPort {
+    /// Parses `host`, `host:port`, `[v6]:port` or a bare IPv6 address.
+    pub fn parse(text: &str) -> Result<Self, AddressError> {
+        if text.parse::<Ipv6Addr>().is_ok() {
+            return Ok(Self { host: text.to_owned(), port: None });
+        }
+        let invalid = || AddressError::Host(text.to_owned());
+        let (host, port) = match text.rsplit_once(':') {
+            Some((host, port)) => (host, Some(port.parse().map_err(|_| invalid())?)),
+            None => (text, None),
+        };
+        let host = host.trim_start_matches('[').trim_end_matches(']');
+        let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '.' | '-' | '_' | ':');
+        if host.is_empty() || !host.chars().all(is_allowed) {
+            return Err(invalid());
+        }
+        Ok(Self { host: host.to_owned(), port })
+    }
+}
