@@ -1,10 +1,10 @@
-//! How soon costly job files are refused, and how the time grows with each block that a file can repeat:
+//! How soon costly job files are rejected, and how the time grows with each block that a file can repeat:
 //! `cargo bench -p jobspec --bench limits`.
 
 use jobspec::{Inputs, SOURCE_BYTES_MAX, parse_hcl_with};
 use std::time::{Duration, Instant};
 
-/// A job with places for more text.
+/// A job with placeholders.
 const JOB: &str = r#"<file>
 job "j" {
 <job>
@@ -32,7 +32,7 @@ ports = [<ports>]
 }
 "#;
 
-/// Texts for the places in [`JOB`]. `#` stands for the number of the copy.
+/// Texts for the placeholders in [`JOB`]. `#` stands for the number of the copy.
 type Parts = &'static [(&'static str, &'static str)];
 
 const BLOCKS: &[(&str, Parts)] = &[
@@ -48,7 +48,7 @@ const BLOCKS: &[(&str, Parts)] = &[
     ("published port", &[("network", "port \"p#\" {}"), ("ports", "\"p#\",")]),
     ("service with a port", &[("network", "port \"p#\" {}"), ("group", "service {\nname = \"s#\"\nport = \"p#\"\n}")]),
     (
-        "service in the mesh",
+        "connect service",
         &[
             ("network", "port \"p#\" {}"),
             ("group", "service {\nname = \"s#\"\nport = \"p#\"\nconnect {\nsidecar_service {}\n}\n}"),

@@ -1,9 +1,9 @@
 //! The total time and memory that reading one job file may take.
 //!
-//! Time is counted in work units, so that a file is accepted or refused alike on every machine. A unit is roughly a
+//! Time is counted in work units, so that a file is accepted or rejected alike on every machine. A unit is roughly a
 //! nanosecond. Whatever a file can repeat or multiply is charged: expressions, loop iterations, functions, regular
-//! expressions, generated blocks, and what groups and tasks inherit. Once a limit is exceeded, every later charge fails,
-//! so `try` cannot hide it.
+//! expressions, generated blocks, and what groups and tasks inherit. Once a limit is exceeded, every later charge
+//! fails, so `try` cannot hide it.
 
 use thiserror::Error;
 
@@ -25,7 +25,8 @@ pub(crate) enum BudgetExceeded {
     #[error("the file's values add up to more than {BYTES_MAX} bytes")]
     Bytes,
     #[error(
-        "evaluating the file exceeds the limit of {WORK_MAX} work units; use fewer loops, generated blocks, map keys or regular expressions"
+        "evaluating the file exceeds the limit of {WORK_MAX} work units; use fewer loops, \
+         generated blocks, map keys or regular expressions"
     )]
     Work,
 }

@@ -61,7 +61,8 @@ impl Expansion<'_, '_, '_> {
     fn dynamic(&mut self, block: &Block) -> Vec<Block> {
         let section = Section::read(&block.body, &DYNAMIC, self.source);
         let [label] = block.labels.as_slice() else {
-            self.source.problem(&block.ident, "`dynamic` needs the name of the block: write `dynamic \"name\" { … }`");
+            self.source
+                .problem(&block.ident, "`dynamic` requires a label, the block type: write `dynamic \"name\" { … }`");
             return Vec::new();
         };
         let (Some(each), Some(content)) = (section.get("for_each"), section.one("content", self.source)) else {
@@ -81,7 +82,7 @@ impl Expansion<'_, '_, '_> {
         for (key, value) in items {
             self.generated += 1;
             if self.generated > BLOCKS_MAX {
-                self.source.problem(&block.ident, format!("`dynamic` makes more than {BLOCKS_MAX} blocks"));
+                self.source.problem(&block.ident, format!("`dynamic` generates more than {BLOCKS_MAX} blocks"));
                 break;
             }
             if !self.scope.try_charge(block.span().map_or(0, |span| span.len()), &block.ident, self.source) {
@@ -93,8 +94,8 @@ impl Expansion<'_, '_, '_> {
         blocks
     }
 
-    /// Generates the block for one iteration, and charges for so many `copies` of it. The first iteration pays for all, so
-    /// that too much is refused before it is generated.
+    /// Generates the block for one iteration, and charges for so many `copies` of it. The first iteration pays for all,
+    /// so that too much is rejected before it is generated.
     fn iteration(
         &mut self,
         name: &str,

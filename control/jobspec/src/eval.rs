@@ -30,7 +30,7 @@ pub(crate) enum Value {
     Null,
     Bool(bool),
     Number(f64),
-    /// An integer beyond [`EXACT_MAX`], kept exactly. Such numbers are ids, and nobody calculates with them.
+    /// An integer beyond [`EXACT_MAX`], kept exactly. Such numbers are ids, so arithmetic on them may round.
     BigInt(i128),
     Text(String),
     List(Vec<Value>),
@@ -38,7 +38,7 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// Parses a number, or returns `None` if the text is none.
+    /// Parses a number; `None` if the text is not one.
     pub(crate) fn parse_number(written: &str) -> Option<Value> {
         let written = written.trim();
         let whole = written.parse::<i128>().ok().filter(|whole| whole.unsigned_abs() > EXACT_MAX as u128);
@@ -164,7 +164,7 @@ impl<'b> Scope<'b> {
     pub(crate) fn report(&self, failure: &Failure, expression: &Expression, source: &mut Source<'_>) {
         match (self.budget.check(), &failure.message) {
             (Err(limit), _) => source.abort(expression, limit),
-            (Ok(()), Some(message)) => source.problem(failure, message.clone()),
+            (Ok(()), Some(message)) => source.problem(failure, message),
             (Ok(()), None) => source.suppress(expression),
         }
     }
@@ -181,7 +181,7 @@ impl<'b> Scope<'b> {
     fn evaluate(&mut self, expression: &Expression, source: &Source<'_>) -> Evaluated {
         self.charge(STEP, expression)?;
         if self.depth >= DEPTH_MAX {
-            return fail(expression, format!("more than {DEPTH_MAX} expressions lead into one another"));
+            return fail(expression, format!("expressions are nested more than {DEPTH_MAX} levels deep"));
         }
         self.depth += 1;
         let value = self.try_evaluate(expression, source);
@@ -235,7 +235,7 @@ impl<'b> Scope<'b> {
                     Some(true) => self.evaluate(&conditional.true_expr, source),
                     Some(false) => self.evaluate(&conditional.false_expr, source),
                     None => {
-                        fail(&conditional.cond_expr, format!("a condition is true or false, not {}", condition.kind()))
+                        fail(&conditional.cond_expr, format!("a condition must be a boolean, not {}", condition.kind()))
                     }
                 }
             }
@@ -246,7 +246,10 @@ impl<'b> Scope<'b> {
                     UnaryOperator::Neg => value.number().map(|number| Value::Number(-number)),
                     UnaryOperator::Not => value.bool().map(|value| Value::Bool(!value)),
                 };
-                result.map_or_else(|| fail(&operation.expr, format!("does not apply to {}", value.kind())), Ok)
+                result.map_or_else(
+                    || fail(&operation.expr, format!("the operator does not apply to {}", value.kind())),
+                    Ok,
+                )
             }
             Expression::BinaryOp(operation) => {
                 let left = self.evaluate(&operation.lhs_expr, source)?;
@@ -279,14 +282,14 @@ impl<'b> Scope<'b> {
                 Element::Interpolation(inner) => {
                     let value = self.evaluate(&inner.expr, source)?;
                     let Some(part) = value.text() else {
-                        return fail(&inner.expr, format!("{} cannot be part of a string", value.kind()));
+                        return fail(&inner.expr, format!("{} cannot be interpolated into a string", value.kind()));
                     };
                     text.push_str(&part);
                 }
             }
             self.charge(STEP + text.len() - before, element)?;
             if text.len() > BYTES_MAX {
-                return fail(element, format!("the string grows beyond {BYTES_MAX} bytes"));
+                return fail(element, format!("the string exceeds {BYTES_MAX} bytes"));
             }
         }
         Ok(text)
@@ -302,7 +305,7 @@ impl<'b> Scope<'b> {
                     (Some(false), Some(other)) => self.render(&other.template, source),
                     (Some(false), None) => Ok(String::new()),
                     (None, _) => {
-                        let message = format!("a condition is true or false, not {}", condition.kind());
+                        let message = format!("a condition must be a boolean, not {}", condition.kind());
                         fail(&branch.if_expr.cond_expr, message)
                     }
                 }
@@ -318,7 +321,7 @@ impl<'b> Scope<'b> {
                     self.unbind(key);
                     text.push_str(&part?);
                     if text.len() > BYTES_MAX {
-                        return fail(&each.collection_expr, format!("the string grows beyond {BYTES_MAX} bytes"));
+                        return fail(&each.collection_expr, format!("the string exceeds {BYTES_MAX} bytes"));
                     }
                 }
                 Ok(text)
@@ -341,7 +344,7 @@ impl<'b> Scope<'b> {
                 Ok(items.into_iter().enumerate().map(|(at, item)| (Value::Number(at as f64), item)).collect())
             }
             Value::Map(fields) => Ok(fields.into_iter().map(|(key, value)| (Value::Text(key), value)).collect()),
-            other => fail(collection, format!("a loop goes over a list or a map, not {}", other.kind())),
+            other => fail(collection, format!("cannot iterate over {}: expected a list or a map", other.kind())),
         }
     }
 
@@ -402,7 +405,7 @@ impl<'b> Scope<'b> {
                     }
                 }
                 Some((Some(key), _)) if map.contains_key(&key) => {
-                    let message = format!("the key `{key}` comes up twice; write `...` after the value to group");
+                    let message = format!("duplicate key `{key}`; write `...` after the value to group");
                     return fail(&each.value_expr, message);
                 }
                 Some((Some(key), value)) => {
@@ -424,7 +427,7 @@ impl<'b> Scope<'b> {
             match self.evaluate(&condition.expr, source)?.bool() {
                 Some(true) => {}
                 Some(false) => return Ok(None),
-                None => return fail(&condition.expr, "a condition is true or false"),
+                None => return fail(&condition.expr, "a condition must be a boolean"),
             }
         }
         let key = match &each.key_expr {
@@ -492,7 +495,7 @@ impl<'b> Scope<'b> {
             TraversalOperator::Index(index) => self.evaluate(index, source)?,
             TraversalOperator::LegacyIndex(index) => Value::Text(index.value().to_string()),
             TraversalOperator::AttrSplat(_) | TraversalOperator::FullSplat(_) => {
-                return fail(at, "one `*` is enough in a path");
+                return fail(at, "nested splat operators are not supported");
             }
         };
         self.charge(STEP + key.bytes(), at)?;
@@ -531,7 +534,7 @@ impl<'b> Scope<'b> {
             return Ok(Rc::clone(value));
         }
         let Some(expression) = self.locals.get(name).copied() else {
-            return fail(at, format!("no local `{name}`"));
+            return fail(at, format!("unknown local `{name}`"));
         };
         if self.evaluating.iter().any(|link| link == name) {
             return fail(at, format!("local `{name}` depends on itself"));
@@ -553,7 +556,7 @@ impl<'b> Scope<'b> {
             self.charge(nearest_work(name, known().count()), call)?;
             let suggestion =
                 nearest(name, known()).map(|similar| format!("; did you mean `{similar}`?")).unwrap_or_default();
-            return fail(call, format!("function `{name}` is not built yet{suggestion}"));
+            return fail(call, format!("function `{name}` is not supported yet{suggestion}"));
         }
         if matches!(name, "try" | "can") {
             return self.try_or_can(name, call, source);
@@ -566,17 +569,23 @@ impl<'b> Scope<'b> {
         if call.args.expand_final() {
             match args.pop() {
                 Some(Value::List(last)) => args.extend(last),
-                _ => return fail(call, "`...` spreads a list"),
+                _ => return fail(call, "the argument before `...` must be a list"),
             }
         }
         if functions::host::NAMES.contains(&name) {
             let Some(machine) = &self.host else {
-                return fail(call, format!("`{name}` is for `meshctl job run`: servers read no files for others"));
+                return fail(
+                    call,
+                    format!(
+                        "`{name}` is available only in the CLI, as in `meshctl job run`: servers do not \
+                         read local files"
+                    ),
+                );
             };
-            return functions::host::apply(machine, name, &args).or_else(|error| fail(call, error));
+            return functions::host::apply(machine, name, &args).or_else(|error| fail(call, error.to_string()));
         }
         let result = functions::call(name, &args, &mut self.patterns, &mut self.budget);
-        result.map_or_else(|| fail(call, format!("`{name}` does not take these arguments")), Ok)
+        result.map_or_else(|| fail(call, format!("invalid arguments for `{name}`")), Ok)
     }
 
     /// Evaluates `convert(value, type)`, whose second argument is no expression.
@@ -584,9 +593,9 @@ impl<'b> Scope<'b> {
         let [value, kind] = call.args.iter().take(3).collect::<Vec<_>>()[..] else {
             return fail(call, "`convert` takes a value and a type, such as `number`");
         };
-        let Some(kind) = type_name(kind) else { return fail(kind, "is not a type; write for example `number`") };
+        let Some(kind) = type_name(kind) else { return fail(kind, "invalid type; expected a type such as `number`") };
         let value = self.evaluate(value, source)?;
-        let message = format!("{} cannot become {kind}", value.kind());
+        let message = format!("{} cannot be converted to {kind}", value.kind());
         convert(&value, kind).map_or_else(|| fail(call, message), Ok)
     }
 
@@ -596,7 +605,7 @@ impl<'b> Scope<'b> {
         match (name, found) {
             ("can", found) => Ok(Value::Bool(found.is_some())),
             (_, Some(value)) => Ok(value),
-            (_, None) => fail(call, "none of the arguments has a value"),
+            (_, None) => fail(call, "all arguments of `try` failed"),
         }
     }
 }

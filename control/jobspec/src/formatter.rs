@@ -1,5 +1,5 @@
-//! Lays a file out as everybody's: indentation by brackets, `=` and comments below each other, one space between
-//! words. Lines, comments, and what stands in quotes or here-documents stay as they are.
+//! The canonical HCL format: indentation by brackets, aligned `=` and comments, and single spaces between tokens. Line
+//! breaks, comments, strings and heredocs are unchanged.
 
 use hcl_edit::expr::{Array, FuncArgs, Object};
 use hcl_edit::structure::Body;
@@ -8,14 +8,14 @@ use std::iter::once;
 
 const INDENT: &str = "  ";
 
-/// Longer signs come first, as they begin with shorter ones.
+/// Multi-character operators. Longer ones come first, as they begin with shorter ones.
 const OPERATORS: [&str; 9] = ["...", "==", "!=", "<=", ">=", "&&", "||", "=>", "::"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TokenKind {
     /// A name or a number.
     Word,
-    /// A text in quotes, or a here-document with all of its lines.
+    /// A quoted string, or a heredoc with all of its lines.
     Text,
     Comment,
     Punctuation,
@@ -28,7 +28,7 @@ struct Token<'t> {
 }
 
 impl<'t> Token<'t> {
-    /// The sign that it is; empty for others.
+    /// The token's text if it is punctuation; otherwise empty.
     fn punctuation(self) -> &'t str {
         if self.kind == TokenKind::Punctuation { self.text } else { "" }
     }
@@ -36,15 +36,15 @@ impl<'t> Token<'t> {
 
 /// A line in the parts that are aligned with those of its neighbours.
 struct Line {
-    /// What stands before the `=`, or the whole line.
+    /// The text before the `=`, or the whole line.
     head: String,
     /// From the `=` on, if the value ends on this line.
     value: Option<String>,
-    /// What stands behind all that.
+    /// The trailing comment.
     comment: Option<String>,
 }
 
-/// The laid out text. The file's syntax is right, and its lines end with `\n` alone.
+/// Formats a text that is valid HCL with LF line endings.
 pub(crate) fn format_text(text: &str) -> String {
     let mut levels = Vec::new();
     let mut lines: Vec<Line> = tokens(text).iter().map(|tokens| Line::read(tokens, &mut levels)).collect();
@@ -141,7 +141,7 @@ fn net_brackets(tokens: &[Token<'_>]) -> isize {
     tokens.iter().map(change).sum()
 }
 
-/// How deep a line stands. All brackets that one line opens count as one level, which ends with the last of them.
+/// A line's indentation level. All brackets that one line opens count as one level, which ends with the last of them.
 fn indentation(net_brackets: isize, levels: &mut Vec<usize>) -> usize {
     let mut closed = net_brackets.min(0).unsigned_abs();
     while let Some(open) = levels.pop_if(|_| closed > 0) {
@@ -167,7 +167,7 @@ fn spaced(tokens: &[Token<'_>]) -> String {
     text
 }
 
-/// Whether a space stands between two tokens. `before`: what stands left of both.
+/// Whether a space separates two tokens. `before` has the tokens that precede both.
 fn needs_space(before: &[Token<'_>], left: Token<'_>, right: Token<'_>) -> bool {
     if left.kind == TokenKind::Comment || right.kind == TokenKind::Comment {
         return true;
@@ -244,7 +244,7 @@ fn number_length(text: &str) -> usize {
     (1..bytes.len()).find(|at| !continues(*at)).unwrap_or(bytes.len())
 }
 
-/// The length of a here-document up to the word that ends it.
+/// The length of a heredoc up to the word that ends it.
 fn heredoc_length(text: &str) -> usize {
     let marker = text.trim_start_matches('<').trim_start_matches('-').lines().next().unwrap_or_default().trim();
     let mut end = 0;
@@ -293,8 +293,8 @@ mod tests {
     use crate::format;
 
     fn check(input: &str, expected: &str) {
-        assert_eq!(format("a.hcl", input).expect("the syntax is right"), expected, "{input}");
-        assert_eq!(format("a.hcl", expected).expect("the syntax is right"), expected, "once more");
+        assert_eq!(format("a.hcl", input).expect("valid syntax"), expected, "{input}");
+        assert_eq!(format("a.hcl", expected).expect("valid syntax"), expected, "once more");
     }
 
     #[test]
@@ -334,7 +334,7 @@ mod tests {
     #[test]
     fn examples_keep_their_meaning_and_line_ends() {
         for text in [include_str!("../../../examples/web.nomad.hcl"), include_str!("tests/everything.nomad.hcl")] {
-            let formatted = format("a.hcl", text).expect("the syntax is right");
+            let formatted = format("a.hcl", text).expect("valid syntax");
             assert_eq!(format("a.hcl", &formatted).as_deref(), Ok(&*formatted));
             assert_eq!(format("a.hcl", &text.replace('\n', "\r\n")), Ok(formatted.replace('\n', "\r\n")));
         }
@@ -343,7 +343,7 @@ mod tests {
     }
 
     proptest::proptest! {
-        /// Whatever is no file must not cause a panic, whether or not the parser would have refused it.
+        /// Invalid input must not cause a panic, even though the parser would reject it first.
         #[test]
         fn formatting_never_panics(text in "[a{}\\[\\](),\"$%\\\\#/*<>=E\\-.1 \n\u{e9}]{0,40}") {
             super::format_text(&text);

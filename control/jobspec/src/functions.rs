@@ -1,4 +1,4 @@
-//! The functions of job files, without clock or randomness. What the machine has to supply is in `machine`.
+//! The functions of job files, without clock or randomness. Those that need the host are in `host`.
 
 mod digests;
 mod formats;
@@ -115,7 +115,8 @@ pub(crate) const NAMES: [&str; 85] = [
     "zipmap",
 ];
 
-/// Calls a function; `None` if the arguments do not fit or the budget is exceeded. The result stays below [`BYTES_MAX`].
+/// Calls a function; `None` if the arguments do not fit or the budget is exceeded. The result stays below
+/// [`BYTES_MAX`].
 pub(crate) fn call(name: &str, args: &[Value], patterns: &mut Patterns, budget: &mut Budget) -> Option<Value> {
     let size: usize = args.iter().map(Value::bytes).sum();
     let (per_call, per_byte) = work_of(name);
@@ -131,7 +132,8 @@ pub(crate) fn call(name: &str, args: &[Value], patterns: &mut Patterns, budget: 
     result
 }
 
-/// The work of a function for each call, and for each byte of its arguments. The benchmark `limits` checks these figures.
+/// The work of a function for each call, and for each byte of its arguments. The benchmark `limits` checks these
+/// figures.
 fn work_of(name: &str) -> (usize, usize) {
     match name {
         // The reader builds a DFA first.
@@ -404,7 +406,7 @@ fn substr(text: &str, from: f64, count: f64) -> Option<Value> {
     Some(Value::Text(rest[..count].iter().collect()))
 }
 
-/// Replaces all occurrences. An empty search text is refused, because it would match everywhere.
+/// Replaces all occurrences. An empty search text is rejected, because it would match everywhere.
 fn replace(text: &str, from: &str, to: &str) -> Option<Value> {
     if from.is_empty() {
         return None;

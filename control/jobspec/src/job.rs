@@ -1,5 +1,5 @@
 //! Interprets the blocks of a job file. Readers always return a value, so that later problems are
-//! found, too; the caller refuses a file with problems regardless of it.
+//! found, too; the caller rejects a file with problems regardless of it.
 
 mod connect;
 mod driver_config;
@@ -68,11 +68,11 @@ pub(crate) fn read(body: &Body, inputs: &Inputs, source: &mut Source<'_>) -> Opt
     for block in file.all("locals") {
         scope.locals.extend(block.body.attributes().map(|local| (local.key.as_str().to_owned(), &local.value)));
         for inner in block.body.blocks() {
-            source.problem(&inner.ident, "`locals` holds only `name = value`");
+            source.problem(&inner.ident, "`locals` may contain only `name = value`");
         }
     }
     let Some(block) = file.one("job", source) else {
-        source.file_problem("there is no `job` block", "write `job \"name\" { … }`");
+        source.file_problem("missing `job` block", "write `job \"name\" { … }`");
         return None;
     };
     let mut block = block.clone();
@@ -106,7 +106,7 @@ fn copy_work(meta: &BTreeMap<String, String>, secrets: &[TaskSecret]) -> usize {
 struct Reader<'r, 'b, 't> {
     scope: &'r mut Scope<'b>,
     source: &'r mut Source<'t>,
-    /// Ports that services of the current group name. Which ones it has is known once all of it is read.
+    /// Port references of the current group's services, checked after the whole group is read.
     named_ports: Vec<NamedPort>,
 }
 
@@ -157,20 +157,7 @@ impl Reader<'_, '_, '_> {
             ..Job::named(&id)
         };
         self.check_rule(&block.ident, "the job:", validation::job(&job));
-        self.report_unsupported(&section, block, validation::unbuilt_in_job(&job));
         job
-    }
-
-    /// Reports features that are parsed but not supported, each at its position.
-    fn report_unsupported(&mut self, section: &Section<'_>, block: &Block, names: Vec<&'static str>) {
-        for name in names {
-            let inner = section.all(name).next();
-            match (section.attribute_named(name), inner) {
-                (Some(key), _) => self.source.problem(&key.key, format!("key `{name}` is not built yet")),
-                (_, Some(inner)) => self.source.problem(&inner.ident, format!("block `{name}` is not built yet")),
-                _ => self.source.problem(&block.ident, format!("`{name}` other than the default is not built yet")),
-            }
-        }
     }
 
     fn inherited(&mut self, section: &Section<'_>, meta: &BTreeMap<String, String>) -> Inherited {
@@ -191,7 +178,7 @@ impl Reader<'_, '_, '_> {
         let Some(text) = self.text(Some(expression)) else { return JobKind::Service };
         JobKind::parse(&text).unwrap_or_else(|| {
             let known = "use \"service\", \"batch\", \"system\" or \"sysbatch\"";
-            self.source.problem(expression, format!("`{text}` is not a job type; {known}"));
+            self.source.problem(expression, format!("invalid job type `{text}`; {known}"));
             JobKind::Service
         })
     }
@@ -201,7 +188,7 @@ impl Reader<'_, '_, '_> {
         let Some(expression) = section.get("datacenters") else { return all_datacenters() };
         let names = self.texts(Some(expression));
         if names.is_empty() {
-            self.source.problem(expression, "name at least one datacenter, or \"*\" for all");
+            self.source.problem(expression, "list at least one datacenter, or \"*\" for all");
             return all_datacenters();
         }
         names
@@ -213,7 +200,7 @@ impl Reader<'_, '_, '_> {
             return label.as_str().to_owned();
         }
         let name = block.ident.as_str();
-        self.source.problem(&block.ident, format!("`{name}` needs one name: write `{name} \"name\" {{ … }}`"));
+        self.source.problem(&block.ident, format!("`{name}` requires one label: write `{name} \"name\" {{ … }}`"));
         "-".to_owned()
     }
 
@@ -223,12 +210,12 @@ impl Reader<'_, '_, '_> {
         for block in blocks {
             let label = block.labels.first().map(|label| label.as_str().to_owned()).unwrap_or_default();
             if !seen.insert(label.clone()) {
-                self.source.problem(&block.ident, format!("there is a {what} `{label}` already"));
+                self.source.problem(&block.ident, format!("duplicate {what} `{label}`"));
             }
         }
     }
 
-    fn check_rule(&mut self, at: &impl hcl_edit::Span, what: &str, outcome: Result<(), String>) {
+    fn check_rule(&mut self, at: &impl hcl_edit::Span, what: &str, outcome: Result<(), impl std::fmt::Display>) {
         if let Err(reason) = outcome {
             self.source.problem(at, format!("{what} {reason}"));
         }
@@ -254,7 +241,7 @@ impl Reader<'_, '_, '_> {
                     texts.extend(self.text(Some(value)).map(|text| (key.as_str().to_owned(), text)));
                 }
                 Structure::Block(block) => {
-                    self.source.problem(&block.ident, format!("`{name}` holds only `key = \"value\"`"));
+                    self.source.problem(&block.ident, format!("`{name}` may contain only `key = \"value\"`"));
                 }
             }
         }

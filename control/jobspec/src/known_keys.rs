@@ -1,20 +1,20 @@
-//! The names that job files may contain, as the parser itself knows them.
+//! The keys and blocks of job files, from the parser's own schemas.
 
 use crate::job::SCHEMAS;
 use crate::section::{BlockSchema, IGNORED, alternative_to};
 use model::{ConfigKey, ConfigKind, Plugin};
 
-/// What becomes of a name in a job file.
+/// How the parser treats a key or block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Support {
     Supported,
     /// It is accepted with a warning.
     Ignored,
-    /// What to write instead; empty if there is nothing yet.
+    /// Rejected, with the alternative; empty if there is none.
     Unsupported(String),
 }
 
-/// All names as `block.key`, in the order of a job file. Those at the top of the file stand alone.
+/// All keys as `block.key`, in the order of a job file. Top-level ones have no prefix.
 pub fn known_keys() -> Vec<(String, Support)> {
     let configs = Plugin::ALL.into_iter();
     let configs = configs.flat_map(|driver| driver.schema().iter().map(move |key| config_key(driver.as_str(), key)));
@@ -43,7 +43,7 @@ fn names(schema: &'static BlockSchema) -> impl Iterator<Item = (String, Support)
         .iter()
         .map(move |name| (qualified(name), Support::Unsupported(alternative_to(name).to_owned())));
     let only = schema.default_only.iter().map(move |(name, value)| {
-        (qualified(name), Support::Unsupported(format!("leave it out, or give its default, {value}")))
+        (qualified(name), Support::Unsupported(format!("remove it, or set it to its default, {value}")))
     });
     supported.chain(unsupported).chain(only)
 }
@@ -74,7 +74,7 @@ mod tests {
         check("config.image (docker)", &Support::Supported);
         check("network.mbits", &Support::Ignored);
         check("network.device", &Support::Unsupported(String::new()));
-        check("config.isolation (docker)", &Support::Unsupported("is for Windows; leave it out".to_owned()));
+        check("config.isolation (docker)", &Support::Unsupported("is only valid on Windows; remove it".to_owned()));
         check("resources.disk", &Support::Ignored);
         let upstreams = "name each upstream in an `upstreams` block".to_owned();
         check("proxy.transparent_proxy", &Support::Unsupported(upstreams));

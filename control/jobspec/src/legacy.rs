@@ -1,4 +1,4 @@
-//! Rewrites older syntax to today's before anything else is read.
+//! Rewrites legacy syntax before anything else is read.
 //!
 //! Until Nomad 0.12 each task had its own ports: `resources { network { port "http" {} } }`, and
 //! `port_map { http = 80 }` in its container's `config`. They become ports of the group's network,
@@ -15,7 +15,7 @@ use model::job::legacy::{PortNames, refers_to_own_port};
 
 const WORK_PER_SEARCHED_BYTE: usize = 8;
 
-/// Rewrites a job's body to today's syntax and warns the author.
+/// Rewrites the legacy syntax in a job's body, with warnings.
 pub(crate) fn modernize(job: &mut Body, scope: &mut Scope<'_>, source: &mut Source<'_>) {
     let tasks = take_blocks(job, "task");
     job.extend(tasks.into_iter().map(group_of));
@@ -66,8 +66,8 @@ fn move_ports_to_group(group: &mut Body, scope: &mut Scope<'_>, source: &mut Sou
     let mut networks = networks.into_iter();
     let Some(mut shared) = networks.next() else { return };
     if group.has_blocks("network") {
-        let message = "the ports of a task's `resources` and the group's `network` exclude each other";
-        return source.problem_with_hint(&shared.ident, message, "write them all in the group's `network`");
+        let message = "ports cannot be defined both in a task's `resources` and in the group's `network`";
+        return source.problem_with_hint(&shared.ident, message, "move them all to the group's `network`");
     }
     shared.body.extend(networks.flat_map(|network| network.body.into_blocks()));
     group.push(shared);
@@ -81,7 +81,11 @@ fn take_networks(task: &mut Body, source: &mut Source<'_>) -> Vec<Block> {
         resources.flat_map(|resources| take_blocks(&mut resources.body, "network")).collect();
     for network in &mut networks {
         let hint = "write `network { port \"http\" { to = 80 } }` in the group, and `ports = [\"http\"]` in a container's `config`";
-        source.warn(&network.ident, "`network` in `resources` is old: it is read as the group's", hint);
+        source.warn(
+            &network.ident,
+            "`network` in `resources` is deprecated: it is treated as the group's network",
+            hint,
+        );
         network.body.remove_attribute("mbits");
     }
     if !networks.is_empty() && is_container(task) {
@@ -121,7 +125,7 @@ fn publish(config: &mut Body, networks: &mut [Block], source: &mut Source<'_>) {
 }
 
 /// Removes and returns `port_map { http = 80 }`, which may also be a map or a list of maps. Any
-/// other form is left in place and refused later.
+/// other form is left in place and rejected later.
 fn port_map(config: &mut Body) -> Vec<(String, Expression)> {
     let blocks = take_blocks(config, "port_map").into_iter().flat_map(|block| block.body.into_attributes());
     let mut map: Vec<_> = blocks.map(|port| (port.key.as_str().to_owned(), port.value)).collect();

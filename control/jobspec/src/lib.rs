@@ -1,15 +1,14 @@
 //! Parser for job files: from HCL in Nomad's format to `model::Job`.
 //!
 //! ```text
-//! text -> template (syntax, spans) -> older (today's syntax) -> section (which keys may stand where) -> job (meaning) -> model::Job
-//!                                                                          eval (var, local, functions, templates)
+//! text -> syntax (HCL, spans) -> dynamic, legacy (rewrites) -> section (allowed keys) -> job (meaning) -> model::Job
+//!                                                                    eval (var, local, functions, templates)
 //! ```
 //!
-//! A file is either accepted as a whole or refused with all of its problems, each with line and
-//! column. Features of Nomad that this version does not support are refused by name; nothing is
-//! silently ignored. The `provider` of a service may be `nomad`, `consul` or absent, which all mean
-//! the one built-in catalog. References to names that the file does not declare, such as
-//! `${NOMAD_…}` and `${attr.…}`, stay in the text and are resolved on the node.
+//! A file is either accepted as a whole or rejected with all of its problems, each with line and column. Unsupported
+//! features of Nomad are rejected by name; a few keys that have no effect here cause a warning. The `provider` of a
+//! service may be `nomad`, `consul` or absent, which all mean the built-in catalog. References to names that the file
+//! does not declare, such as `${NOMAD_…}` and `${attr.…}`, stay in the text and are resolved on the node.
 
 mod budget;
 mod dynamic;
@@ -35,10 +34,10 @@ use hcl_edit::structure::Body;
 use std::fmt;
 use thiserror::Error;
 
-/// Maximum size of a source; larger ones are refused without parsing, as Nomad's servers do.
+/// Maximum size of a source; larger ones are rejected without parsing, as Nomad's servers do.
 pub const SOURCE_BYTES_MAX: usize = 1 << 20;
 
-/// Why a job file was refused: its problems, in the order of their positions.
+/// Why a job file was rejected: its problems, in the order of their positions.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub struct ParseError {
     pub file: String,
@@ -62,7 +61,7 @@ impl fmt::Display for ParseError {
 }
 
 impl Problem {
-    /// The problem with its place, as compilers write it.
+    /// The problem with its position, in the format of compiler diagnostics.
     pub fn render(&self, file: &str) -> String {
         let hint = self.hint.as_ref().map(|hint| format!("\n  {hint}")).unwrap_or_default();
         format!("{file}:{}:{}: {}{hint}", self.line, self.column, self.message)
@@ -87,13 +86,13 @@ pub fn parse_hcl_with(file_name: &str, text: &str, inputs: &Inputs) -> Result<Pa
     })
 }
 
-/// The text in the usual layout. Refuses what does not parse.
+/// Formats a file canonically. Fails if it does not parse.
 pub fn format(file_name: &str, text: &str) -> Result<String, ParseError> {
     let plain = text.replace("\r\n", "\n");
     let returns = text.len() - plain.len();
     let formatted = parse(file_name, &plain, |body, source| {
         if returns > 0 && returns < plain.matches('\n').count() {
-            source.file_problem("some lines end as on Windows and others as on Unix", "let all of them end alike");
+            source.file_problem("the file has mixed line endings", "convert them all to LF or all to CRLF");
             return None;
         }
         let formatted = formatter::format_text(&plain);
@@ -104,7 +103,7 @@ pub fn format(file_name: &str, text: &str) -> Result<String, ParseError> {
         {
             return Some(formatted);
         }
-        source.file_problem("the file's layout cannot be improved", "leave it as it is");
+        source.file_problem("failed to format the file without changing its meaning", "the file is left unchanged");
         None
     })?;
     Ok(if text.contains("\r\n") { formatted.replace('\n', "\r\n") } else { formatted })
@@ -123,10 +122,10 @@ fn parse<T>(
 ) -> Result<T, ParseError> {
     let error_of = |problems| ParseError { file: file_name.to_owned(), problems };
     if text.len() > SOURCE_BYTES_MAX {
-        let message = format!("the file has {} bytes; {SOURCE_BYTES_MAX} are read", text.len());
+        let message = format!("the file has {} bytes, more than the limit of {SOURCE_BYTES_MAX}", text.len());
         return Err(error_of(vec![Problem { line: 1, column: 1, message, hint: None }]));
     }
-    // A carriage return would reach scripts in here-documents.
+    // A carriage return would reach scripts in heredocs.
     let text = &*usertext::encoding::normalize(text);
     parse_cost::charge(text, &mut budget::Budget::default())
         .map_err(|limit| error_of(vec![Problem { line: 1, column: 1, message: limit.to_string(), hint: None }]))?;
@@ -145,11 +144,11 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
     let hint = if usertext::json::is_object(text) {
         Some("a job file in JSON needs the flag -json")
     } else if from_there.trim_start().starts_with('"') && from_there.contains('=') {
-        Some("a name in quotes stands in a map: write for example `env = { \"a.b\" = \"1\" }`")
+        Some("quoted keys are allowed only in maps, as in `env = { \"a.b\" = \"1\" }`")
     } else if line.contains('{') && line.trim_end().ends_with('}') {
-        Some("a block on one line holds one key at most: write what is in it on lines of its own")
+        Some("a single-line block can have only one attribute: put each on its own line")
     } else if line.contains("<<") && !from_there.is_empty() && from_there.trim().is_empty() {
-        Some("delete the spaces after the word that begins the here-document")
+        Some("remove the spaces after the heredoc's opening marker")
     } else {
         None
     };
@@ -161,10 +160,10 @@ fn syntax_problem(text: &str, error: &hcl_edit::parser::Error) -> Problem {
     }
 }
 
-/// The job and its problems as text, for tests of features that are parsed but not supported.
+/// The job and its problems as text, for tests.
 #[cfg(test)]
 fn read(text: &str) -> (Option<model::Job>, Vec<String>) {
-    let body = syntax::parse_body(text).expect("the syntax is right");
+    let body = syntax::parse_body(text).expect("valid syntax");
     let mut source = source::Source::new(text);
     let job = job::read(&body, &Inputs::default(), &mut source);
     let line = |problem: Problem| format!("{}:{}: {}", problem.line, problem.column, problem.message);

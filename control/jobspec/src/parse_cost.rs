@@ -1,10 +1,10 @@
-//! Estimates the work of parsing a text, before it is parsed. The parser compares each key of an object with all earlier
-//! ones, so a single object of 1 MiB would take many seconds.
+//! Estimates the work of parsing a text, before it is parsed. The parser compares each key of an object with all
+//! earlier ones, so a single object of 1 MiB would take many seconds.
 
 use crate::budget::{Budget, BudgetExceeded, comparison_work};
 use crate::formatter::{TokenKind, token};
 
-/// Templates within templates are scanned again at each level. The parser refuses deeper ones.
+/// Templates within templates are scanned again at each level. The parser rejects deeper ones.
 const TEMPLATE_DEPTH_MAX: usize = 256;
 
 pub(crate) fn charge(text: &str, budget: &mut Budget) -> Result<(), BudgetExceeded> {
@@ -41,7 +41,7 @@ fn scan<'t>(mut rest: &'t str, depth: usize, budget: &mut Budget) -> Result<&'t 
     }
 }
 
-/// Scans the `${…}` and `%{…}` sequences of a string or a here-document.
+/// Scans the `${…}` and `%{…}` sequences of a string or a heredoc.
 fn scan_template(mut rest: &str, depth: usize, budget: &mut Budget) -> Result<(), BudgetExceeded> {
     while let Some((before, after)) = rest.split_once('{') {
         let is_sequence = before.ends_with(['$', '%']) && !before.ends_with("$$") && !before.ends_with("%%");

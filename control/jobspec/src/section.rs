@@ -50,7 +50,7 @@ impl<'b> Section<'b> {
         let mut found = self.all(name);
         let first = found.next();
         for duplicate in found {
-            source.problem(&duplicate.ident, format!("block `{name}` may stand once here"));
+            source.problem(&duplicate.ident, format!("block `{name}` may appear only once here"));
         }
         first
     }
@@ -61,11 +61,11 @@ impl<'b> Section<'b> {
             self.attributes.push(attribute);
         } else if let Some((_, value)) = schema.default_only.iter().find(|(name, _)| *name == key) {
             if literal(&attribute.value).as_deref() != Some(*value) {
-                let message = format!("key `{key}` is not built yet");
+                let message = format!("key `{key}` is not supported yet");
                 source.problem_with_hint(
                     &attribute.key,
                     message,
-                    format!("leave it out, or give its default, {value}"),
+                    format!("remove it, or set it to its default, {value}"),
                 );
             }
         } else if schema.blocks.contains(&key) {
@@ -80,7 +80,7 @@ impl<'b> Section<'b> {
         if schema.blocks.contains(&name) {
             self.blocks.push(block);
         } else if schema.keys.contains(&name) {
-            source.problem(&block.ident, format!("`{name}` is a key: write `{name} = …`"));
+            source.problem(&block.ident, format!("`{name}` is an attribute: write `{name} = …`"));
         } else {
             report_unexpected(&block.ident, "block", name, schema, source);
         }
@@ -97,7 +97,7 @@ pub(crate) const IGNORED: [(&str, &str); 16] = [
     ("resources", "disk"),
     ("resources", "iops"),
     ("template", "vault_grace"),
-    // The mesh is a process of the node: it needs no registration and no task of its own.
+    // The service mesh proxy runs once per node, so it needs no registration and no sidecar task.
     ("sidecar_service", "disable_default_tcp_check"),
     ("sidecar_service", "meta"),
     ("sidecar_service", "tags"),
@@ -111,18 +111,18 @@ pub(crate) const IGNORED: [(&str, &str); 16] = [
 /// Alternatives to unsupported names that many job files have.
 const ALTERNATIVES: [(&str, &str); 10] = [
     ("disk", "write `ephemeral_disk { size = … }` in the group"),
-    ("config", "leave it out: it configures Envoy, and there is none"),
-    ("driver", "leave it out: the node's own mesh process takes the place of this task"),
-    ("envoy_prometheus_bind_addr", "leave it out: each node's /v1/metrics counts the connections of its mesh"),
+    ("config", "remove it: it configures Envoy, which is not used"),
+    ("driver", "remove it: the node's service mesh proxy replaces this task"),
+    ("envoy_prometheus_bind_addr", "remove it: each node's /v1/metrics has the service mesh's connection metrics"),
     (
         "native",
-        "leave it out: tasks get no certificates of the mesh; for TLS between services write `sidecar_service {}`",
+        "remove it: tasks get no service mesh certificates; for TLS between services write `sidecar_service {}`",
     ),
-    ("gateway", "use `urlprefix-` tags for what comes from outside, and dial outside services directly"),
-    ("mode", "leave it out: nodes of all datacenters reach each other directly"),
+    ("gateway", "use `urlprefix-` tags for ingress traffic, and connect to external services directly"),
+    ("mode", "remove it: nodes of all datacenters reach each other directly"),
     ("transparent_proxy", "name each upstream in an `upstreams` block"),
-    ("identity", "leave it out: services are registered without a token"),
-    ("scaling", "a task's resources change with its job file alone; a group's `scaling` bounds its count"),
+    ("identity", "remove it: services are registered without a token"),
+    ("scaling", "a task's resources change only through the job file; a group's `scaling` bounds its count"),
 ];
 
 /// What to write in the place of an unsupported name; empty if there is nothing.
@@ -133,19 +133,19 @@ pub(crate) fn alternative_to(name: &str) -> &'static str {
 fn report_unexpected(at: &impl hcl_edit::Span, what: &str, name: &str, schema: &BlockSchema, source: &mut Source<'_>) {
     if IGNORED.contains(&(schema.name, name)) {
         let alternative = Some(alternative_to(name)).filter(|alternative| !alternative.is_empty());
-        return source.warn(at, format!("{what} `{name}` has no effect"), alternative.unwrap_or("leave it out"));
+        return source.warn(at, format!("{what} `{name}` has no effect"), alternative.unwrap_or("remove it"));
     }
     if name == "dynamic"
         || schema.unsupported.contains(&name)
         || schema.default_only.iter().any(|(key, _)| *key == name)
     {
-        let message = format!("{what} `{name}` is not built yet");
+        let message = format!("{what} `{name}` is not supported yet");
         return match alternative_to(name) {
             "" => source.problem(at, message),
             alternative => source.problem_with_hint(at, message, alternative),
         };
     }
-    let message = format!("{what} `{name}` is not known in `{}`", schema.name);
+    let message = format!("unknown {what} `{name}` in `{}`", schema.name);
     let known = schema.keys.iter().chain(schema.blocks).chain(schema.unsupported).copied();
     match nearest(name, known) {
         Some(similar) => source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),

@@ -4,9 +4,10 @@ use crate::Problem;
 use crate::budget::BudgetExceeded;
 use hcl_edit::Span;
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::ops::Range;
 
-/// Maximum number of problems reported. More help nobody, and a hostile file could cause millions.
+/// Maximum number of problems reported, as a hostile file could cause millions.
 const PROBLEMS_MAX: usize = 100;
 
 pub(crate) struct Source<'a> {
@@ -15,7 +16,7 @@ pub(crate) struct Source<'a> {
     pub(crate) problems: Vec<Problem>,
     /// Positions whose missing values have already been explained.
     suppressed: BTreeSet<usize>,
-    /// Warnings, which do not cause the file to be refused.
+    /// Warnings, which do not cause the file to be rejected.
     pub(crate) warnings: Vec<Problem>,
     /// Whether the budget is exceeded. Later problems would only be consequences of that.
     is_aborted: bool,
@@ -40,8 +41,8 @@ impl<'a> Source<'a> {
         self.text.get(range).unwrap_or_default()
     }
 
-    pub(crate) fn problem(&mut self, at: &impl Span, message: impl Into<String>) {
-        self.push(at, message.into(), None);
+    pub(crate) fn problem(&mut self, at: &impl Span, message: impl Display) {
+        self.push(at, message.to_string(), None);
     }
 
     /// Reports the exceeded limit, as the last problem of the file.

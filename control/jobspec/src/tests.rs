@@ -31,9 +31,9 @@ fn parse_hcl_with(file: &str, text: &str, inputs: &Inputs) -> Result<Job, ParseE
     crate::parse_hcl_with(file, text, inputs).map(|parsed| parsed.job)
 }
 
-/// The problems of a file that must be refused, each as `line:column: message`.
+/// The problems of a file that must be rejected, each as `line:column: message`.
 fn problems(text: &str) -> Vec<String> {
-    let error = parse_hcl("test.hcl", text).expect_err("the file should be refused");
+    let error = parse_hcl("test.hcl", text).expect_err("the file should be rejected");
     assert!(!error.problems.is_empty());
     error.problems.iter().map(|p| format!("{}:{}: {}", p.line, p.column, p.message)).collect()
 }
@@ -106,14 +106,8 @@ fn services_keep_runtime_interpolations() {
     let job = valid_job(&around(group, ""));
     let service = &job.groups[0].services[0];
     assert_eq!(service.tags, ["urlprefix-${NOMAD_META_host}/", "node-${node.unique.name}"]);
-    assert_eq!((service.meta["rack"].as_str(), job.feature_level()), ("${meta.rack}", 3));
+    assert_eq!(service.meta["rack"], "${meta.rack}");
     assert!(matches!(&service.checks[0].kind, CheckKind::Http { path, .. } if path == "/${NOMAD_ALLOC_ID}"));
-    let mut job = job.clone();
-    let service = &mut job.groups[0].services[0];
-    (service.tags, service.meta) = Default::default();
-    assert_eq!(job.feature_level(), 3, "older agents would ask for the path as it is written");
-    job.groups[0].services[0].checks.clear();
-    assert_eq!(job.feature_level(), 1);
 }
 
 #[test]
@@ -181,10 +175,7 @@ fn json_without_its_flag_is_explained() {
 #[test]
 fn spaces_after_the_beginning_of_a_heredoc_are_explained() {
     let error = parse_hcl("web.hcl", &around("", "env {\nA = <<EOF  \na\nEOF\n}")).unwrap_err();
-    assert_eq!(
-        error.problems[0].hint.as_deref(),
-        Some("delete the spaces after the word that begins the here-document")
-    );
+    assert_eq!(error.problems[0].hint.as_deref(), Some("remove the spaces after the heredoc's opening marker"));
 }
 
 #[test]
@@ -258,17 +249,17 @@ fn constraints_have_long_and_short_forms() {
 
 #[test]
 fn unsupported_features_are_rejected_by_name() {
-    check(&around("", "vault {\ncluster = \"x\"\n}"), &["6:1: key `cluster` is not built yet"]);
-    check(&around("", "kind = \"x\""), &["5:1: key `kind` is not built yet"]);
-    check(&around("", "resources {\nnuma {}\n}"), &["6:1: block `numa` is not built yet"]);
+    check(&around("", "vault {\ncluster = \"x\"\n}"), &["6:1: key `cluster` is not supported yet"]);
+    check(&around("", "kind = \"x\""), &["5:1: key `kind` is not supported yet"]);
+    check(&around("", "resources {\nnuma {}\n}"), &["6:1: block `numa` is not supported yet"]);
     check(
         &around("network { mode = \"cni\" }", ""),
-        &["3:18: network mode `cni` is not known; use \"bridge\", \"host\" or \"cni/NAME\""],
+        &["3:18: unknown network mode `cni`; use \"bridge\", \"host\" or \"cni/NAME\""],
     );
     check(
         &MINIMAL.replace("\"exec\"", "\"containerd-driver\""),
         &[
-            "5:16: driver `containerd-driver` is not built yet; use \"docker\", \"podman\", \"java\", \"qemu\", \"exec\" or \"raw_exec\"",
+            "5:16: driver `containerd-driver` is not supported yet; use \"docker\", \"podman\", \"java\", \"qemu\", \"exec\" or \"raw_exec\"",
         ],
     );
     check(
@@ -277,7 +268,7 @@ fn unsupported_features_are_rejected_by_name() {
     );
     check(
         &MINIMAL.replace("  group", "namespace = \"a b\"\n  group"),
-        &["3:13: `a b` is no name for a namespace; choose 1 to 63 letters, digits and `-`"],
+        &["3:13: `a b` is not a valid namespace name: expected 1 to 63 letters, digits and `-`"],
     );
 }
 
@@ -289,11 +280,11 @@ fn invalid_constraints_and_ports_are_rejected() {
     );
     check(
         &around("constraint {\nattribute = \"${attr.x}\"\noperator = \"version\"\nvalue = \"newest\"\n}", ""),
-        &["6:9: `newest` is not a version constraint; write for example \">= 1.2, < 2\""],
+        &["6:9: invalid version constraint `newest`: expected one such as \">= 1.2, < 2\""],
     );
     let service =
         |meta: &str| around(&format!("network {{\nport \"p\" {{}}\n}}\nservice {{\nport = \"p\"\n{meta}\n}}"), "");
-    let reason = "vip_port: `http` is not a port; write a number from 1 to 65535, or \"any\" for all of them";
+    let reason = "invalid vip_port `http`: expected a port from 1 to 65535, or \"any\"";
     check(&service("meta {\nvip_port = \"http\"\n}"), &[&format!("9:12: {reason}")]);
     check(&service("meta = { vip_port = \"http\" }"), &[&format!("8:8: {reason}")]);
 }
@@ -331,7 +322,7 @@ fn ports_of_tasks_become_the_groups() {
     };
     assert_eq!([published(0), published(1)], ["http admin", "sql"]);
     assert_eq!(warnings.len(), 2);
-    assert!(warnings[0].starts_with("f:12:1: `network` in `resources` is old"), "{warnings:?}");
+    assert!(warnings[0].starts_with("f:12:1: `network` in `resources` is deprecated"), "{warnings:?}");
     let (group, _) = tasks(&(String::from("network {\nmode = \"bridge\"\n}\n") + &old_task("web", "", "mbits = 10")));
     assert_eq!(group.network.expect("its own").mode, NetworkMode::Bridge);
 }
@@ -364,10 +355,15 @@ fn conflicting_legacy_ports_are_rejected() {
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
     let port = "port \"http\" {}";
-    rejected("network {}\n", "", port, "11:1: the ports of a task's `resources` and the group's `network` exclude");
+    rejected(
+        "network {}\n",
+        "",
+        port,
+        "11:1: ports cannot be defined both in a task's `resources` and in the group's `network`",
+    );
     rejected("", "port_map {\nhttps = 443\n}", port, "8:9: `port_map`: the task's `network` has no port `https`");
-    rejected("", "port_map = var.ports", port, "`port_map` is written as `to`");
-    rejected("", "", "port \"http\" {}\nspeed = 1", "key `speed` is not known in `network`");
+    rejected("", "port_map = var.ports", port, "`port_map` is not supported here: set `to`");
+    rejected("", "", "port \"http\" {}\nspeed = 1", "unknown key `speed` in `network`");
 }
 
 #[test]
@@ -396,17 +392,17 @@ fn a_service_may_name_a_port_of_its_instances_own() {
     let network = valid_job(&group("bridge")).groups[0].network.clone().expect("network");
     let ports: Vec<_> = network.ports.iter().map(|port| (port.label.as_str(), port.to)).collect();
     assert_eq!(ports, [("8080", Some(8080)), ("9090", Some(9090))]);
-    let error = parse_hcl("f", &group("host")).expect_err("refused").to_string();
+    let error = parse_hcl("f", &group("host")).expect_err("invalid").to_string();
     assert!(error.contains("write `port \"http\" { to = 8080 }`"), "{error}");
 }
 
 #[test]
-fn a_template_that_no_node_could_render_is_refused() {
+fn a_template_that_no_node_could_render_is_rejected() {
     let template = |data: &str, more: &str| {
         around("", &format!("template {{\ndestination = \"local/a\"\ndata = <<EOF\n{data}\nEOF\n{more}\n}}"))
     };
     let secret = template("a\n{{ with secret \"kv/db\" }}{{ .Data.a }}{{ end }}", "");
-    check(&secret, &["7:8: the template asks Vault, which the task has no access to"]);
+    check(&secret, &["7:8: the template reads from Vault, but the task has no Vault access"]);
     valid_job(&secret.replacen("template {", "vault {}\ntemplate {", 1));
     check(&template("{{ nosuch }}", ""), &["7:8: the template's line 1: function \"nosuch\" is not defined"]);
     valid_job(&template("{{ nosuch }} [[ env \"A\" ]]", "left_delimiter = \"[[\"\nright_delimiter = \"]]\""));
@@ -420,10 +416,10 @@ fn a_cni_network_has_a_name_and_arguments() {
     let read = valid_job(&network("cni/mine", "VLAN = \"7\""));
     let network_read = read.groups[0].network.clone().expect("a network");
     assert_eq!((network_read.mode_name().as_str(), network_read.mode.as_str()), ("cni/mine", "cni"));
-    assert_eq!(network_read.cni.expect("one of plugins").args["VLAN"], "7");
-    assert!(problems(&network("bridge", "A = \"b\""))[0].contains("`cni` is for network mode"));
+    assert_eq!(network_read.cni.expect("a CNI network").args["VLAN"], "7");
+    assert!(problems(&network("bridge", "A = \"b\""))[0].contains("`cni` requires network mode"));
     assert!(problems(&network("cni/mine", "A = \"b;C=d\""))[0].contains("cannot contain `;`"));
-    assert!(problems(&network("cni/a b", "A = \"b\""))[0].contains("needs the name of a network"));
+    assert!(problems(&network("cni/a b", "A = \"b\""))[0].contains("requires a valid CNI network name"));
 }
 
 #[test]
@@ -438,7 +434,7 @@ fn tasks_have_the_secrets_of_their_group_and_their_own() {
     let read: Vec<_> = read.iter().map(|secret| (secret.name.as_str(), secret.path.as_str())).collect();
     assert_eq!(read, [("b", "y"), ("a", "z")]);
     let in_vault = "provider = \"vault\"\npath = \"kv/db\"\nconfig {\nengine = \"kv_v2\"\n}";
-    assert!(problems(&around("", &secret("a", in_vault)))[0].contains("has no access to: add a `vault` block"));
+    assert!(problems(&around("", &secret("a", in_vault)))[0].contains("requires access to Vault; add a `vault` block"));
     valid_job(&around("vault {}", &secret("a", in_vault)));
     assert!(problems(&around("", &secret("a", "provider = \"aws\"\npath = \"x\"")))[0].starts_with("6:12: "));
 }
@@ -460,16 +456,16 @@ fn an_action_has_a_plain_name_and_a_command() {
 #[test]
 fn every_block_that_nomad_knows_is_known_here() {
     for block in ["schedule", "scaling"] {
-        check(&around("", &format!("{block} {{}}")), &[&format!("5:1: block `{block}` is not built yet")]);
+        check(&around("", &format!("{block} {{}}")), &[&format!("5:1: block `{block}` is not supported yet")]);
     }
     let text = MINIMAL.replace("  group", "multiregion {}\n  group");
-    check(&text, &["3:1: block `multiregion` is not built yet"]);
+    check(&text, &["3:1: block `multiregion` is not supported yet"]);
 }
 
 /// Parses a job that may use unsupported features. Any other problem fails the test.
 fn read(text: &str) -> Job {
     let (job, problems) = crate::read(text);
-    let invalid: Vec<_> = problems.iter().filter(|problem| !problem.contains("not built yet")).collect();
+    let invalid: Vec<_> = problems.iter().filter(|problem| !problem.contains("not supported yet")).collect();
     assert!(invalid.is_empty(), "{invalid:#?}");
     job.expect("a job")
 }
@@ -545,9 +541,9 @@ fn a_drivers_config_is_checked_by_its_schema() {
     };
     has("command = \"x\"", "6:7: `config` needs `image`");
     has("image = \"a\"\nargs = \"x\"", "8:8: must be a list of strings");
-    has("image = \"a\"\nimagee = \"x\"", "8:1: `imagee` is not known in this driver's `config`");
+    has("image = \"a\"\nimagee = \"x\"", "8:1: unknown key `imagee` in this driver's `config`");
     has("image = \"a\"\nlogging = \"host\"", "8:11: must be written as a block, not as a string");
-    has("image = \"a\"\nisolation = \"process\"", "8:1: `isolation` is for Windows; leave it out");
+    has("image = \"a\"\nisolation = \"process\"", "8:1: `isolation` is only valid on Windows; remove it");
     has("image = \"a\"\ndevices = [{ host = \"/dev/fuse\" }]", "8:11: `host_path` is missing");
     has("image = \"a\"\nmount {\nsource = \"x\"\n}", "8:1: `mount` needs `target`");
     has("image = \"a\"\nprivileged = \"maybe\"", "8:14: must be true or false");
@@ -573,22 +569,19 @@ fn podmans_config_has_keys_of_its_own() {
     let keys: Vec<&str> = read.config.keys().map(String::as_str).collect();
     assert_eq!(keys, ["devices", "entrypoint", "image", "logging", "userns_mode"]);
     valid_job(&task("devices {\nhost_path = \"/dev/fuse\"\n}"));
-    check(
-        &task("socket = \"root\""),
-        &["8:1: `socket` chooses among several Podmans; a node has one here: leave it out"],
-    );
+    check(&task("socket = \"root\""), &["8:1: `socket` is not supported: a node has one Podman socket; remove it"]);
     check(
         &task("shm_size = \"much\""),
-        &["6:7: config: `shm_size` is a number of bytes, or one with a unit such as \"64m\""],
+        &["6:7: config: `shm_size` must be a number of bytes, optionally with a unit such as \"64m\""],
     );
 }
 
 #[test]
-fn a_memory_limit_below_the_reservation_and_ports_that_do_not_exist_are_refused() {
+fn a_memory_limit_below_the_reservation_and_ports_that_do_not_exist_are_rejected() {
     let network = "network {\nport \"http\" {}\n}";
     check(
         &around(network, "resources {\nmemory = 64\nmemory_max = 32\n}"),
-        &["2:1: group: task `t`: memory_max, 32, is less than memory, 64"],
+        &["2:1: group: task `t`: memory_max (32) must not be less than memory (64)"],
     );
     let unlimited = valid_job(&around(network, "resources {\nmemory_max = -1\n}"));
     assert!(unlimited.groups[0].tasks[0].resources.is_memory_unlimited());
@@ -602,15 +595,18 @@ fn a_memory_limit_below_the_reservation_and_ports_that_do_not_exist_are_refused(
 }
 
 #[test]
-fn blocks_that_contradict_themselves_are_refused() {
+fn blocks_that_contradict_themselves_are_rejected() {
     let has = |text: &str, expected: &str| {
         let found = problems(text);
         assert!(found.iter().any(|problem| problem.contains(expected)), "{expected} in {found:?}");
     };
-    has(&around("", "template {\ndata = \"x\"\nsource = \"y\"\n}"), "`source` and `data` exclude each other");
-    has(&around("", "template {\ndata = \"x\"\ndestination = \"../x\"\n}"), "leads out of the task's directory");
+    has(&around("", "template {\ndata = \"x\"\nsource = \"y\"\n}"), "`source` and `data` are mutually exclusive");
+    has(&around("", "template {\ndata = \"x\"\ndestination = \"../x\"\n}"), "escapes the task's directory");
     has(&around("", "artifact {\ndestination = \"x\"\n}"), "5:1: `artifact` needs `source`");
-    has(&around("reschedule {\nattempts = 2\nunlimited = true\n}", ""), "exclude each other");
+    has(
+        &around("reschedule {\nattempts = 2\nunlimited = true\n}", ""),
+        "attempts and unlimited are mutually exclusive",
+    );
     has(&around("reschedule {\ndelay = \"1s\"\n}", ""), "delay must be at least 5s");
     has(
         &around("spread {\nattribute = \"a\"\ntarget \"x\" {\npercent = 60\n}\ntarget \"y\" {\npercent = 60\n}\n}", ""),
@@ -667,23 +663,23 @@ fn variables_take_values_from_inputs() {
     let declared = "variable \"n\" {\ntype = number\n}\nvariable \"names\" {\ntype = list(string)\ndefault = []\n}\n";
     let text = format!("{declared}{}", around("count = var.n", "env { A = join(\",\", var.names) }"));
     let read = |inputs: &Inputs| parse_hcl_with("f.hcl", &text, inputs).map_err(|error| error.to_string());
-    assert!(read(&Inputs::default()).expect_err("refused").contains("variable `n` has no default and no value"));
+    assert!(read(&Inputs::default()).expect_err("invalid").contains("variable `n` has no default and no value"));
     let mut inputs = Inputs::default();
     inputs.read_file("v.hcl", "n = 2\nnames = [\"x\"]\n").expect("taken");
     inputs.set("names=[\"a\", \"b\"]").expect("taken");
     let job = read(&inputs).expect("taken");
     assert_eq!((job.groups[0].count, job.groups[0].tasks[0].env["A"].as_str()), (2, "a,b"));
     inputs.set("n=many").expect("an assignment");
-    assert!(read(&inputs).expect_err("refused").contains("variable `n` is to be of type number, not a string"));
+    assert!(read(&inputs).expect_err("invalid").contains("variable `n` must be of type number, not a string"));
     inputs.set("m=1").expect("an assignment");
-    assert!(read(&inputs).expect_err("refused").contains("`m`, which is not a variable"));
+    assert!(read(&inputs).expect_err("invalid").contains("`m`, which is not a variable"));
     inputs.set("n=3").expect("an assignment");
     inputs.is_lenient = true;
     assert_eq!(read(&inputs).expect("taken").groups[0].count, 3);
     assert!(inputs.set("novalue").is_err());
     assert_eq!(
-        inputs.read_file("v.hcl", "a {\n}").expect_err("refused").to_string(),
-        "v.hcl: 1:1: holds only `name = value`"
+        inputs.read_file("v.hcl", "a {\n}").expect_err("invalid").to_string(),
+        "v.hcl: 1:1: a variable file may contain only `name = value`"
     );
 }
 
@@ -704,12 +700,12 @@ fn file_functions_use_the_callers_host_access() {
     let read = |path: &std::path::Path| match path.to_str() {
         Some("/jobs/a.txt") => Ok(b"text".to_vec()),
         Some("/jobs/a.bin") => Ok(vec![0xff]),
-        _ => Err("no such file".to_owned()),
+        _ => Err(std::io::Error::other("no such file")),
     };
     let mut inputs = Inputs::default();
     let list = |dir: &std::path::Path| match dir.to_str() {
         Some("/jobs/conf.d") => Ok(["a.conf", "b.conf", "c/d.conf"].map(str::to_owned).into()),
-        _ => Err("no such directory".to_owned()),
+        _ => Err(std::io::Error::other("no such directory")),
     };
     inputs.host = Some(crate::HostAccess {
         dir: "/jobs".into(),
@@ -745,8 +741,8 @@ fn given_values_have_the_type_of_the_default() {
     let env = parse_hcl_with("f.hcl", &text, &inputs).expect("taken").groups[0].tasks[0].env.clone();
     assert_eq!((env["A"].as_str(), env["B"].as_str()), ("true", "${NOMAD_PORT_http},b"));
     inputs.set("args=[var.debug]").expect("an assignment");
-    let error = parse_hcl_with("f.hcl", &text, &inputs).expect_err("refused").to_string();
-    assert!(error.contains("the given value: no variable `debug`"), "{error}");
+    let error = parse_hcl_with("f.hcl", &text, &inputs).expect_err("invalid").to_string();
+    assert!(error.contains("invalid supplied value: no variable `debug`"), "{error}");
 }
 
 /// The HCL snippets in a documentation page, except abbreviated ones.
@@ -773,17 +769,17 @@ fn snippets_in_the_docs_parse() {
 
 #[test]
 fn errors_have_a_position_and_a_suggestion() {
-    check(&around("cuont = 2", ""), &["3:1: key `cuont` is not known in `group`"]);
-    let error = parse_hcl("f.hcl", &around("cuont = 2", "")).expect_err("refused").to_string();
-    assert_eq!(error, "f.hcl:3:1: key `cuont` is not known in `group`\n  did you mean `count`?");
-    check(&around("count = \"many\"", ""), &["3:9: must be a whole number, 0 to 50000, not many"]);
+    check(&around("cuont = 2", ""), &["3:1: unknown key `cuont` in `group`"]);
+    let error = parse_hcl("f.hcl", &around("cuont = 2", "")).expect_err("invalid").to_string();
+    assert_eq!(error, "f.hcl:3:1: unknown key `cuont` in `group`\n  did you mean `count`?");
+    check(&around("count = \"many\"", ""), &["3:9: must be an integer, 0 to 50000, not many"]);
     check(
         &around("", "kill_timeout = 5"),
         &["5:16: must be a duration with a unit, such as \"30s\" or \"1h30m\", not \"5\""],
     );
     check(
         &around("", "kill_signal = \"SIGFOO\""),
-        &["5:15: `SIGFOO` is not a signal's name; use for example \"SIGTERM\""],
+        &["5:15: `SIGFOO` is not a valid signal name; use for example \"SIGTERM\""],
     );
     check(&around("constraint = 5", ""), &["3:1: `constraint` is a block: write `constraint { … }` without `=`"]);
     check(
@@ -792,9 +788,9 @@ fn errors_have_a_position_and_a_suggestion() {
     );
     check(
         &around("task \"t\" {\ndriver = \"raw_exec\"\nconfig { command = \"x\" }\n}", ""),
-        &["7:1: there is a task `t` already"],
+        &["7:1: duplicate task `t`"],
     );
-    check("", &["1:1: there is no `job` block"]);
+    check("", &["1:1: missing `job` block"]);
     check(
         &around("restart {\nattempts = 9\ninterval = \"10s\"\ndelay = \"5s\"\n}", ""),
         &["3:1: restart: 9 attempts with a delay of 5s do not fit into an interval of 10s"],
@@ -802,9 +798,10 @@ fn errors_have_a_position_and_a_suggestion() {
     check(&around("", "env { A = var.x }"), &["5:11: no variable `x` with a default"]);
     check(
         &around("", "env { A = rsadecrypt(\"x\") }").replace("\n\n", "\n"),
-        &["4:11: function `rsadecrypt` is not built yet"],
+        &["4:11: function `rsadecrypt` is not supported yet"],
     );
-    let rejected = "5:11: `file` is for `meshctl job run`: servers read no files for others";
+    let rejected =
+        "5:11: `file` is available only in the CLI, as in `meshctl job run`: servers do not read local files";
     check(&around("", "env { A = file(\"/etc/passwd\") }"), &[rejected]);
 }
 
@@ -814,10 +811,10 @@ fn all_problems_are_reported_in_order() {
         around("cuont = 2\nprevent_reschedule_on_lost = true", "driver = 5\nenv { A = [1] }\nresources { cpu = 0 }");
     let lines: Vec<String> = problems(&text.replace("driver = 5\n", "")).into_iter().collect();
     let expected = [
-        "3:1: key `cuont` is not known in `group`",
-        "4:1: key `prevent_reschedule_on_lost` is not built yet",
+        "3:1: unknown key `cuont` in `group`",
+        "4:1: key `prevent_reschedule_on_lost` is not supported yet",
         "6:11: must be a string, not a list",
-        "7:19: must be a whole number, 1 or more, not 0",
+        "7:19: must be an integer, 1 or more, not 0",
     ];
     assert_eq!(lines, expected);
 }
@@ -834,14 +831,14 @@ fn a_variable_without_a_value_is_reported_once() {
 #[test]
 fn names_in_quotes_are_for_maps() {
     for block in ["env {\n\"a.b\" = \"1\"\n}", "env { \"a.b\" = \"1\" }"] {
-        let error = parse_hcl("f.hcl", &around("", block)).expect_err("refused").to_string();
-        assert!(error.contains("a name in quotes stands in a map"), "{error}");
+        let error = parse_hcl("f.hcl", &around("", block)).expect_err("invalid").to_string();
+        assert!(error.contains("quoted keys are allowed only in maps"), "{error}");
     }
 }
 
 #[test]
 fn syntax_errors_have_a_position() {
-    let error = parse_hcl("f.hcl", "job \"a\" {\n  group = = 3\n}\n").expect_err("refused");
+    let error = parse_hcl("f.hcl", "job \"a\" {\n  group = = 3\n}\n").expect_err("invalid");
     let problem = &error.problems[0];
     assert_eq!((error.problems.len(), problem.line, problem.column), (1, 2, 11), "{error}");
 }
@@ -851,13 +848,13 @@ mod hostile {
     use proptest::prelude::*;
 
     #[test]
-    fn a_source_that_is_too_long_is_refused_unread() {
-        let error = parse_hcl("f.hcl", &" ".repeat(crate::SOURCE_BYTES_MAX + 1)).expect_err("refused");
+    fn a_source_that_is_too_long_is_rejected_unread() {
+        let error = parse_hcl("f.hcl", &" ".repeat(crate::SOURCE_BYTES_MAX + 1)).expect_err("invalid");
         assert!(error.to_string().contains("1048577 bytes"));
     }
 
     #[test]
-    fn deep_nesting_is_refused_and_does_not_overflow_the_stack() {
+    fn deep_nesting_is_rejected_and_does_not_overflow_the_stack() {
         for (open, close) in [("[", "]"), ("(", ")"), ("{a=", "}"), ("!", ""), ("\"${", "}\""), ("upper(", ")")] {
             let deep = format!("{}1{}", open.repeat(50_000), close.repeat(50_000));
             problems(&around("", &format!("env {{ A = {deep} }}")));
@@ -871,7 +868,7 @@ mod hostile {
     fn deep_or_cyclic_locals_are_rejected() {
         let chain: String = (0..20_000).map(|n| format!("l{n} = \"${{local.l{}}}\"\n", n + 1)).collect();
         let text = format!("locals {{\n{chain}l20000 = 1\n}}\n{}", around("", "env { A = local.l0 }"));
-        assert!(problems(&text)[0].contains("more than 128 expressions lead into one another"));
+        assert!(problems(&text)[0].contains("nested more than 128 levels deep"));
         let circle = format!("locals {{\na = local.b\nb = local.a\n}}\n{}", around("", "env { A = local.a }"));
         assert!(problems(&circle)[0].contains("depends on itself"), "{:?}", problems(&circle));
     }
@@ -917,7 +914,7 @@ fn updates_are_inherited_from_the_job_and_checked() {
     assert_eq!(valid_job(MINIMAL).groups[0].update, Some(model::UpdatePolicy::default()), "as with Nomad");
     check(
         &around("update {\nauto_promote = true\n}", ""),
-        &["3:1: update: auto_promote needs canary to be more than 0"],
+        &["3:1: update: auto_promote requires canary to be greater than 0"],
     );
     check(&around("update {\norder = \"first\"\n}", ""), &["4:9: `first` must be \"stop-first\" or \"start-first\""]);
 }
@@ -927,8 +924,8 @@ fn a_sticky_disk_survives_updates() {
     for kept in ["sticky", "migrate"] {
         let group =
             |update: &str| around(&format!("ephemeral_disk {{\n{kept} = true\n}}\nupdate {{\n{update}\n}}"), "");
-        let reason = "group: order \"start-first\" and an ephemeral_disk that is sticky or migrates exclude each other: the old allocation \
-                      still writes to its disk when the new one starts; leave one of them out";
+        let reason = "group: order \"start-first\" cannot be combined with a sticky or migrating ephemeral_disk: the old allocation \
+                      still writes to its disk when the new one starts; remove one of them";
         check(&group("order = \"start-first\""), &[&format!("2:1: {reason}")]);
         valid_job(&group("canary = 1"));
     }
@@ -960,10 +957,10 @@ fn scaling_bounds_the_count_and_keeps_its_policy() {
     assert_eq!((group.count, scaling.min, scaling.max, scaling.enabled, scaling.keeps_count), (3, 3, 3, false, false));
     check(
         &around("count = 5\nscaling {\nmin = 1\nmax = 4\n}", ""),
-        &["4:1: scaling: the group's count is 5, which is not within 1 to 4"],
+        &["4:1: scaling: the group's count (5) must be between 1 and 4"],
     );
-    check(&around("scaling {\nmin = 4\nmax = 3\n}", ""), &["3:1: scaling: max is 3, less than min, which is 4"]);
-    check(&around("scaling {}", ""), &["3:1: `scaling` needs `max`, the most that the count may become"]);
+    check(&around("scaling {\nmin = 4\nmax = 3\n}", ""), &["3:1: scaling: max (3) must not be less than min (4)"]);
+    check(&around("scaling {}", ""), &["3:1: `scaling` needs `max`, the upper limit of the count"]);
 }
 
 #[test]
@@ -987,7 +984,7 @@ fn storage_plugins_and_their_volumes_are_read() {
 }
 
 #[test]
-fn a_storage_plugin_that_could_not_work_is_refused() {
+fn a_storage_plugin_that_could_not_work_is_rejected() {
     let rejected = |plugin: &str, expected: &str| {
         let problems = problems(&around("", &format!("csi_plugin {{\n{plugin}\n}}")));
         assert!(problems.iter().any(|problem| problem.contains(expected)), "{problems:?}");
@@ -995,7 +992,7 @@ fn a_storage_plugin_that_could_not_work_is_refused() {
     rejected("id = \"ebs\"", "`csi_plugin` needs `type`");
     rejected("type = \"node\"", "`csi_plugin` needs `id`");
     rejected("id = \"a/b\"\ntype = \"controller\"", "`a/b`");
-    rejected("id = \"ebs\"\ntype = \"node\"", "mounts filesystems, which exec does not let it do");
+    rejected("id = \"ebs\"\ntype = \"node\"", "mounts filesystems, which the exec driver does not permit");
 }
 
 #[test]
@@ -1011,11 +1008,10 @@ fn address_modes_and_warning_thresholds_parse() {
     let job = read(&service("failures_before_critical = 3\nfailures_before_warning = 1"));
     let service_read = &job.groups[0].tasks[0].services[0];
     assert_eq!((service_read.address_mode, service_read.checks[0].failures_before_warning), (AddressMode::Host, 1));
-    assert_eq!(job.feature_level(), 3, "older servers would leave it out");
     let (_, problems) = crate::read(&service("failures_before_warning = 1"));
-    assert!(problems[0].contains("is more than failures_before_critical = 0"), "{problems:?}");
+    assert!(problems[0].contains("exceeds failures_before_critical = 0"), "{problems:?}");
     let (_, problems) = crate::read(&service("address_mode = \"alloc\""));
-    assert!(problems[0].contains("needs network mode \"bridge\""), "{problems:?}");
+    assert!(problems[0].contains("requires network mode \"bridge\""), "{problems:?}");
 }
 
 #[test]
@@ -1078,7 +1074,7 @@ fn logs_can_be_disabled() {
 }
 
 #[test]
-fn a_token_that_the_task_does_not_have_is_refused_where_nothing_sets_it() {
+fn a_token_that_the_task_does_not_have_is_rejected_where_nothing_sets_it() {
     let asks = |more: &str| around("", &format!("env {{\nA = \"${{NOMAD_TOKEN}}\"\n{more}\n}}"));
     let (_, problems) = crate::read(&asks(""));
     assert!(problems[0].contains("task `t` refers to NOMAD_TOKEN"), "{problems:?}");
@@ -1097,14 +1093,6 @@ fn access_to_vault_is_inherited_setting_by_setting() {
     assert_eq!(vault.on_change, model::OnNewToken::Signal("SIGHUP".to_owned()));
     let plain = valid_job(&around("vault {}", "")).groups[0].tasks[0].vault.clone();
     assert_eq!(plain, Some(model::VaultAccess::default()));
-}
-
-#[test]
-fn a_job_with_tokens_waits_for_servers_that_know_them_whatever_else_it_has() {
-    let network = "network {\nport \"http\" {\nhost_network = \"public\"\n}\n}";
-    for task in ["vault {}", "identity {\nfile = true\n}"] {
-        assert_eq!(valid_job(&around(network, task)).feature_level(), model::features::WORKLOAD_IDENTITIES, "{task}");
-    }
 }
 
 #[test]
@@ -1131,16 +1119,15 @@ fn connect_upstreams_parse_and_envoy_settings_are_rejected() {
                     local_bind_port = 5432\n}\n}\n}";
     let job = valid_job(&service("bridge", upstream));
     let group = &job.groups[0];
-    let connect = group.services[0].connect.as_ref().expect("it is in the mesh");
+    let connect = group.services[0].connect.as_ref().expect("a connect block");
     assert_eq!((connect.upstreams.len(), connect.upstreams[0].destination.as_str()), (1, "db"));
     assert_eq!(connect.upstreams[0].local_bind_addr().to_string(), "127.0.0.1:5432");
-    assert_eq!(job.feature_level(), model::features::CONNECT);
     for (connect, expected) in [
-        ("sidecar_service {\nproxy {\nconfig {\nprotocol = \"http\"\n}\n}\n}", "key `protocol` is not built yet"),
-        ("gateway {}", "block `gateway` is not built yet"),
+        ("sidecar_service {\nproxy {\nconfig {\nprotocol = \"http\"\n}\n}\n}", "key `protocol` is not supported yet"),
+        ("gateway {}", "block `gateway` is not supported yet"),
         ("", "`connect` needs a `sidecar_service` block"),
-        ("sidecar_service {\nproxy {\ntransparent_proxy {}\n}\n}", "block `transparent_proxy` is not built yet"),
-        ("sidecar_service {}\nsidecar_task {\ndriver = \"exec\"\n}", "key `driver` is not built yet"),
+        ("sidecar_service {\nproxy {\ntransparent_proxy {}\n}\n}", "block `transparent_proxy` is not supported yet"),
+        ("sidecar_service {}\nsidecar_task {\ndriver = \"exec\"\n}", "key `driver` is not supported yet"),
         ("sidecar_service {\nproxy {\nupstreams {\ndestination_name = \"db\"\n}\n}\n}", "needs `local_bind_port`"),
     ] {
         let problems = problems(&service("bridge", connect));

@@ -1,6 +1,6 @@
-//! `variable` blocks, and the values set from outside the file.
+//! `variable` blocks, and the values supplied for them.
 
-use crate::budget::STEP;
+use crate::budget::{BudgetExceeded, STEP};
 use crate::eval::{Scope, Value};
 use crate::functions;
 use crate::section::{BlockSchema, Section, nearest, nearest_work};
@@ -10,6 +10,7 @@ use hcl_edit::expr::Expression;
 use hcl_edit::structure::{Block, Structure};
 use hcl_edit::{Decorated, Ident};
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use thiserror::Error;
@@ -34,15 +35,15 @@ pub(crate) const VALIDATION: BlockSchema = BlockSchema {
 pub struct Inputs {
     /// The namespace for jobs that do not specify one; empty means `default`.
     pub namespace: String,
-    /// What `file("…")`, `uuidv4()` and similar functions ask; they are refused if this is `None`.
+    /// Access for `file("…")`, `uuidv4()` and similar functions, which fail if this is `None`.
     pub host: Option<HostAccess>,
-    /// Whether values for variables that the file does not declare are ignored instead of refused.
+    /// Whether values for variables that the file does not declare are ignored instead of rejected.
     pub is_lenient: bool,
     values: BTreeMap<String, Input>,
     fallbacks: BTreeMap<String, Input>,
 }
 
-/// The machine where the job file is, as its functions see it.
+/// Access to the host on which the job file is parsed, for its functions.
 #[derive(Clone, Debug)]
 pub struct HostAccess {
     /// The directory that relative paths refer to: that of the job file.
@@ -51,10 +52,10 @@ pub struct HostAccess {
     pub current_dir: PathBuf,
     pub home: Option<PathBuf>,
     /// Returns the contents of a file, or why it cannot be read.
-    pub read: fn(&Path) -> Result<Vec<u8>, String>,
+    pub read: fn(&Path) -> io::Result<Vec<u8>>,
     /// Returns the paths of all files below a directory, relative to it and sorted.
-    pub list: fn(&Path) -> Result<Vec<String>, String>,
-    pub random: fn() -> Result<[u8; 16], String>,
+    pub list: fn(&Path) -> io::Result<Vec<String>>,
+    pub random: fn() -> io::Result<[u8; 16]>,
 }
 
 #[derive(Clone, Debug)]
@@ -64,7 +65,7 @@ enum Input {
     Value(Value),
 }
 
-/// Why the values of variables were refused.
+/// Why the values of variables were rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error("{origin}: {reason}")]
 pub struct InputError {
@@ -72,20 +73,32 @@ pub struct InputError {
     pub reason: String,
 }
 
+/// Why a variable's value cannot be used.
+#[derive(Debug, Error)]
+enum ValueError {
+    #[error(transparent)]
+    Budget(#[from] BudgetExceeded),
+    #[error("the supplied value is not a valid expression: {0}")]
+    Syntax(String),
+    #[error("invalid supplied value: {0}")]
+    Evaluation(String),
+    #[error("variable `{name}` must be of type {expected}, not {actual}")]
+    Type { name: String, expected: String, actual: &'static str },
+}
+
 impl Inputs {
     /// Sets a variable from an assignment `name=value`.
     pub fn set(&mut self, assignment: &str) -> Result<(), InputError> {
         let problem = || InputError {
             origin: assignment.to_owned(),
-            reason: "is not an assignment; write `name=value`".to_owned(),
+            reason: "invalid variable assignment: expected `name=value`".to_owned(),
         };
         let (name, value) = assignment.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or_else(problem)?;
         self.values.insert(name.to_owned(), Input::Raw(value.to_owned()));
         Ok(())
     }
 
-    /// Offers a value for a variable. It is used only if the file declares the variable and nothing
-    /// else sets it.
+    /// Sets a fallback value, which is used only if the file declares the variable and nothing else sets it.
     pub fn set_fallback(&mut self, name: &str, value: &str) {
         self.fallbacks.insert(name.to_owned(), Input::Raw(value.to_owned()));
     }
@@ -116,7 +129,9 @@ impl Inputs {
                         self.values.insert(attribute.key.as_str().to_owned(), Input::Value(value));
                     }
                 }
-                Structure::Block(block) => source.problem(&block.ident, "holds only `name = value`"),
+                Structure::Block(block) => {
+                    source.problem(&block.ident, "a variable file may contain only `name = value`")
+                }
             }
         }
         match source.into_problems().into_iter().next() {
@@ -148,14 +163,14 @@ pub(crate) fn read<'b>(file: &Section<'b>, inputs: &Inputs, scope: &mut Scope<'b
         let similar = is_affordable.then(|| nearest(name, declared.iter().copied())).flatten();
         let similar = similar.map(|similar| format!("did you mean `{similar}`?"));
         let hint = similar.unwrap_or_else(|| format!("declare it: `variable \"{name}\" {{}}`"));
-        source.file_problem(&format!("a value is given for `{name}`, which is not a variable of this file"), &hint);
+        source.file_problem(&format!("a value is set for `{name}`, which is not a variable of this file"), &hint);
     }
 }
 
 fn variable<'b>(block: &'b Block, inputs: &Inputs, scope: &mut Scope<'b>, source: &mut Source<'_>) {
     let section = Section::read(&block.body, &VARIABLE, source);
     let [name] = block.labels.as_slice() else {
-        return source.problem(&block.ident, "a variable has one name: write `variable \"name\" { … }`");
+        return source.problem(&block.ident, "`variable` requires one label: write `variable \"name\" { … }`");
     };
     let kind = section.get("type").and_then(type_name);
     if kind == Some("set") {
@@ -168,7 +183,7 @@ fn variable<'b>(block: &'b Block, inputs: &Inputs, scope: &mut Scope<'b>, source
     }
 }
 
-/// Refuses a variable's value if the condition of a `validation` block is false.
+/// Rejects a variable's value if the condition of a `validation` block is false.
 fn validate(rule: &Block, variable: &str, scope: &mut Scope<'_>, source: &mut Source<'_>) {
     let section = Section::read(&rule.body, &VALIDATION, source);
     let Some(at) = section.get("condition") else {
@@ -180,9 +195,9 @@ fn validate(rule: &Block, variable: &str, scope: &mut Scope<'_>, source: &mut So
         Some(false) => {
             let message = section.get("error_message").and_then(|text| scope.value(text, source)?.text());
             let message = message.unwrap_or_else(|| "the condition is false".to_owned());
-            source.problem(&rule.ident, format!("the value of variable `{variable}` is refused: {message}"));
+            source.problem(&rule.ident, format!("invalid value for variable `{variable}`: {message}"));
         }
-        None => source.problem(at, format!("a condition is true or false, not {}", condition.kind())),
+        None => source.problem(at, format!("a condition must be a boolean, not {}", condition.kind())),
     }
 }
 
@@ -221,31 +236,30 @@ fn resolve(declared: &Declaration<'_>, inputs: &Inputs, scope: &mut Scope<'_>, s
         (None, Some(None)) => return,
         (None, None) => {
             let message = format!("variable `{name}` has no default and no value");
-            let hint = format!("give it one with -var {name}=…, or add `default`");
+            let hint = format!("set it with -var {name}=…, or add `default`");
             return source.problem_with_hint(at, message, hint);
         }
     };
     let of_kind = |value: Value| {
-        let message = format!("variable `{name}` is to be of type {kind}, not {}", value.kind());
-        convert(&value, kind).ok_or(message)
+        let mismatch = || ValueError::Type { name: name.to_owned(), expected: kind.to_owned(), actual: value.kind() };
+        convert(&value, kind).ok_or_else(mismatch)
     };
     match value.and_then(of_kind) {
         Ok(value) => {
             scope.variables.insert(name.to_owned(), Rc::new(value));
         }
-        Err(message) => source.problem(at, message),
+        Err(error) => source.problem(at, error),
     }
 }
 
 /// Converts a value that a user wrote, given the variable's type: collections are parsed as
 /// expressions, everything else is text.
-fn parse_raw(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, String> {
+fn parse_raw(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, ValueError> {
     if !is_collection(kind) {
         return Ok(Value::Text(text.to_owned()));
     }
-    crate::parse_cost::charge(text, &mut file.budget).map_err(|limit| limit.to_string())?;
-    let expression = syntax::parse_expression(text)
-        .map_err(|error| format!("the given value is not an expression: {}", error.message()))?;
+    crate::parse_cost::charge(text, &mut file.budget)?;
+    let expression = syntax::parse_expression(text).map_err(|error| ValueError::Syntax(error.message().to_owned()))?;
     let mut source = Source::new(text);
     // The value sees none of the file's names, but shares its budget.
     let mut scope = Scope::default();
@@ -253,7 +267,7 @@ fn parse_raw(text: &str, kind: &str, file: &mut Scope<'_>) -> Result<Value, Stri
     let value = scope.value(&expression, &mut source);
     file.budget = scope.budget;
     let problem = || source.into_problems().into_iter().next().map(|problem| problem.message).unwrap_or_default();
-    value.ok_or_else(|| format!("the given value: {}", problem()))
+    value.ok_or_else(|| ValueError::Evaluation(problem()))
 }
 
 /// The outermost word of a type such as `string`, `list(string)` or `object({…})`.

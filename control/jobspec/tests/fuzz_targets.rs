@@ -13,7 +13,7 @@ const VARIABLES: [&str; 2] =
 const TOKENS: [&str; 16] =
     ["", " ", "\n", "\"", "{", "}", "[*]", "[0]", "${", "%{", "\\", "-1", "1e99", "null", "ü", "local.names"];
 
-/// The text with a few ranges replaced by pieces of syntax.
+/// The text with a few ranges replaced by syntax fragments.
 fn mutated(text: &'static str) -> impl Strategy<Value = Vec<u8>> {
     let edits = proptest::collection::vec((any::<Index>(), 0_usize..6, select(&TOKENS[..])), 1..3);
     edits.prop_map(move |edits| {
@@ -28,8 +28,8 @@ fn mutated(text: &'static str) -> impl Strategy<Value = Vec<u8>> {
 
 #[test]
 fn the_corpus_is_valid() {
-    let taken = jobspec::parse_hcl_with("corpus", JOB, &jobspec::Inputs::default());
-    assert_eq!(taken.map(|taken| taken.job.groups[0].count), Ok(3));
+    let parsed = jobspec::parse_hcl_with("corpus", JOB, &jobspec::Inputs::default());
+    assert_eq!(parsed.map(|parsed| parsed.job.groups[0].count), Ok(3));
     for text in VARIABLES {
         assert_eq!(jobspec::Inputs::default().read_file("corpus", text), Ok(()));
     }

@@ -16,7 +16,7 @@ pub(super) fn apply(name: &str, args: &[Value]) -> Option<Value> {
     }
 }
 
-/// Writes a value in lines of their own. Texts have quotes, so that none is taken for something else.
+/// Writes a value in block style. Strings are quoted, so that none is read as another type.
 fn write_yaml(value: &Value, indent: usize, out: &mut String) {
     let start = |out: &mut String, first: bool| {
         if !first {

@@ -1,10 +1,11 @@
-//! Functions that ask the machine on which a job file is read: for its files and for randomness.
+//! Functions that need the host on which a job file is parsed: its files and its randomness.
 
 use super::BASE64;
 use crate::eval::Value;
 use crate::variables::HostAccess;
 use base64::Engine;
 use model::validation;
+use std::io;
 use std::path::{Component, Path, PathBuf};
 
 /// Cost of a hash if none is given, as in Nomad, and the highest one, which takes some seconds.
@@ -14,7 +15,31 @@ const COST_MAX: u32 = 15;
 pub(crate) const NAMES: [&str; 8] =
     ["abspath", "bcrypt", "file", "filebase64", "fileexists", "fileset", "pathexpand", "uuidv4"];
 
-pub(crate) fn apply(host: &HostAccess, name: &str, args: &[Value]) -> Result<Value, String> {
+/// Why a function failed. The message becomes a problem of the job file, so it includes the cause.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HostError {
+    #[error("`{function}` takes {expected}")]
+    Arguments { function: String, expected: &'static str },
+    #[error("the cost of `bcrypt` must be a number from 4 to {COST_MAX}")]
+    BcryptCost,
+    #[error("`bcrypt` failed: {0}")]
+    Bcrypt(bcrypt::BcryptError),
+    #[error("cannot expand `~`: HOME is not set")]
+    NoHome,
+    #[error("invalid pattern \"{0}\": `[` without `]`")]
+    UnclosedClass(String),
+    #[error(transparent)]
+    Pattern(#[from] model::ValidationError),
+    #[error("{}: {cause}", path.display())]
+    Read { path: PathBuf, cause: io::Error },
+    #[error("{}: the file is not valid UTF-8; use `filebase64`", path.display())]
+    NotUtf8 { path: PathBuf },
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+pub(crate) fn apply(host: &HostAccess, name: &str, args: &[Value]) -> Result<Value, HostError> {
+    let takes = |expected| Err(HostError::Arguments { function: name.to_owned(), expected });
     let texts: Option<Vec<String>> = args.iter().map(Value::text).collect();
     match (name, texts.unwrap_or_default().as_slice()) {
         ("uuidv4", []) if args.is_empty() => {
@@ -24,16 +49,12 @@ pub(crate) fn apply(host: &HostAccess, name: &str, args: &[Value]) -> Result<Val
         ("bcrypt", [text]) => bcrypt_hash(host, text, COST),
         ("bcrypt", [text, cost]) => {
             let cost = cost.parse().ok().filter(|cost| (4..=COST_MAX).contains(cost));
-            bcrypt_hash(
-                host,
-                text,
-                cost.ok_or_else(|| format!("the cost of `bcrypt` is a number from 4 to {COST_MAX}"))?,
-            )
+            bcrypt_hash(host, text, cost.ok_or(HostError::BcryptCost)?)
         }
         ("abspath", [path]) => Ok(path_value(&normalize(&host.current_dir.join(path)))),
         ("pathexpand", [path]) => match path.strip_prefix('~') {
             Some(rest) if rest.is_empty() || rest.starts_with('/') => {
-                let home = host.home.as_ref().ok_or("HOME is not set, which `~` stands for")?;
+                let home = host.home.as_ref().ok_or(HostError::NoHome)?;
                 Ok(path_value(&home.join(rest.trim_start_matches('/'))))
             }
             _ => Ok(Value::Text(path.clone())),
@@ -45,25 +66,27 @@ pub(crate) fn apply(host: &HostAccess, name: &str, args: &[Value]) -> Result<Val
         }
         ("file" | "filebase64" | "fileexists", [path]) => {
             let path = host.dir.join(path);
-            file_value(name, (host.read)(&path)).map_err(|why| format!("{}: {why}", path.display()))
+            let contents = (host.read)(&path);
+            file_value(name, path, contents)
         }
-        ("fileset", _) => Err("`fileset` takes a directory and a pattern, such as \"*.conf\"".to_owned()),
-        ("bcrypt", _) => Err("`bcrypt` takes a text and, if you like, the cost".to_owned()),
-        ("uuidv4", _) => Err("`uuidv4` takes no arguments".to_owned()),
-        _ => Err(format!("`{name}` takes the path of a file")),
+        ("fileset", _) => takes("a directory and a pattern, such as \"*.conf\""),
+        ("bcrypt", _) => takes("a string and an optional cost"),
+        ("uuidv4", _) => takes("no arguments"),
+        _ => takes("the path of a file"),
     }
 }
 
-fn bcrypt_hash(host: &HostAccess, text: &str, cost: u32) -> Result<Value, String> {
-    let hash = bcrypt::hash_with_salt(text, cost, (host.random)()?).map_err(|error| error.to_string())?;
+fn bcrypt_hash(host: &HostAccess, text: &str, cost: u32) -> Result<Value, HostError> {
+    let hash = bcrypt::hash_with_salt(text, cost, (host.random)()?).map_err(HostError::Bcrypt)?;
     Ok(Value::Text(hash.format_for_version(bcrypt::Version::TwoA)))
 }
 
-fn file_value(name: &str, read: Result<Vec<u8>, String>) -> Result<Value, String> {
-    match name {
-        "fileexists" => Ok(Value::Bool(read.is_ok())),
-        "filebase64" => Ok(Value::Text(BASE64.encode(read?))),
-        _ => String::from_utf8(read?).map(Value::Text).map_err(|_| "is not UTF-8 text; use `filebase64`".to_owned()),
+fn file_value(name: &str, path: PathBuf, contents: io::Result<Vec<u8>>) -> Result<Value, HostError> {
+    match (name, contents) {
+        ("fileexists", contents) => Ok(Value::Bool(contents.is_ok())),
+        (_, Err(cause)) => Err(HostError::Read { path, cause }),
+        ("filebase64", Ok(bytes)) => Ok(Value::Text(BASE64.encode(bytes))),
+        (_, Ok(bytes)) => String::from_utf8(bytes).map(Value::Text).map_err(|_| HostError::NotUtf8 { path }),
     }
 }
 
@@ -84,7 +107,7 @@ fn normalize(path: &Path) -> PathBuf {
 }
 
 /// A regular expression for a pattern with `*`, `**`, `?`, `[a-z]` and `{a,b}`. Only `**` crosses directories.
-fn glob_to_regex(pattern: &str) -> Result<String, String> {
+fn glob_to_regex(pattern: &str) -> Result<String, HostError> {
     let mut regex = "^".to_owned();
     let mut rest = pattern;
     let mut open = 0;
@@ -95,7 +118,7 @@ fn glob_to_regex(pattern: &str) -> Result<String, String> {
             '*' => ("[^/]*".to_owned(), 1),
             '?' => ("[^/]".to_owned(), 1),
             '[' => {
-                let end = rest.find(']').ok_or_else(|| format!("the pattern {pattern:?} has `[` without `]`"))?;
+                let end = rest.find(']').ok_or_else(|| HostError::UnclosedClass(pattern.to_owned()))?;
                 (rest[..=end].replacen("[!", "[^", 1), end + 1)
             }
             '{' => ("(?:".to_owned(), 1),

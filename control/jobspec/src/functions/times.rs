@@ -1,4 +1,4 @@
-//! Calculates with times, and writes them in other formats.
+//! Time arithmetic and formatting.
 
 use crate::eval::Value;
 use jiff::civil::DateTime;

@@ -1,4 +1,4 @@
-//! Services' part in the mesh: the `connect` block.
+//! The `connect` block, which adds a service to the service mesh.
 
 use super::Reader;
 use crate::section::{BlockSchema, Section};
@@ -16,7 +16,7 @@ pub(crate) const CONNECT: BlockSchema = BlockSchema {
 };
 pub(crate) const SIDECAR_SERVICE: BlockSchema =
     BlockSchema { name: "sidecar_service", keys: &["port"], blocks: &["proxy"], unsupported: &[], default_only: &[] };
-/// The node's mesh process takes the place of this task, so what changes the program is refused.
+/// The node's service mesh proxy replaces this task, so keys that would change its program are unsupported.
 pub(crate) const SIDECAR_TASK: BlockSchema = BlockSchema {
     name: "sidecar_task",
     keys: &[],
@@ -31,7 +31,7 @@ pub(crate) const PROXY: BlockSchema = BlockSchema {
     unsupported: &["expose", "transparent_proxy"],
     default_only: &[],
 };
-/// Settings of Envoy. Those that change what passes through it are refused.
+/// Envoy settings. Those that would change how traffic is handled are unsupported.
 pub(crate) const PROXY_CONFIG: BlockSchema = BlockSchema {
     name: "proxy's config",
     keys: &[],
@@ -59,8 +59,8 @@ impl Reader<'_, '_, '_> {
             Section::read(&task.body, &SIDECAR_TASK, self.source);
         }
         let Some(sidecar) = section.one("sidecar_service", self.source) else {
-            // Who asked for `native` or a gateway does not want one. Programs that need Consul's certificates for `native`
-            // are refused those. All others serve the same as without the block, and upstreams do not lead to them.
+            // With `native` or a gateway, no sidecar is expected. A native service is served as if it had no `connect`
+            // block: it gets no certificates, and upstreams do not reach it.
             let is_native = block.body.has_attribute("native");
             if is_of_known_kind && !is_native {
                 self.source.problem(&block.ident, "`connect` needs a `sidecar_service` block; it may be empty");
@@ -115,7 +115,7 @@ impl Reader<'_, '_, '_> {
         let text = self.text(at)?;
         let address = text.parse().ok();
         if let (Some(at), None) = (at, address) {
-            self.source.problem(at, format!("`{text}` is no IP address; write for example \"127.0.0.1\""));
+            self.source.problem(at, format!("invalid IP address `{text}`; expected a value such as \"127.0.0.1\""));
         }
         address
     }

@@ -57,7 +57,7 @@ impl Reader<'_, '_, '_> {
         let Some(kind) = self.config_key(&block.ident, name, schema) else { return };
         match kind {
             ConfigKind::Block(_) if fields.contains_key(name) => {
-                self.source.problem(&block.ident, format!("block `{name}` may stand once here"));
+                self.source.problem(&block.ident, format!("block `{name}` may appear only once here"));
             }
             ConfigKind::Block(inner) => {
                 fields.insert(name.to_owned(), ConfigValue::Map(self.config_fields(block, inner)));
@@ -66,7 +66,9 @@ impl Reader<'_, '_, '_> {
                 let value = ConfigValue::Map(self.config_fields(block, inner));
                 match fields.entry(name.to_owned()).or_insert_with(|| ConfigValue::List(Vec::new())) {
                     ConfigValue::List(items) => items.push(value),
-                    _ => self.source.problem(&block.ident, format!("`{name}` is given in two ways")),
+                    _ => self
+                        .source
+                        .problem(&block.ident, format!("`{name}` is set both as an attribute and as a block")),
                 }
             }
             ConfigKind::TextMap => {
@@ -74,14 +76,16 @@ impl Reader<'_, '_, '_> {
                 let texts = texts.map(|(key, text)| (key, ConfigValue::Text(text)));
                 match fields.entry(name.to_owned()).or_insert_with(|| ConfigValue::Map(BTreeMap::new())) {
                     ConfigValue::Map(known) => known.extend(texts),
-                    _ => self.source.problem(&block.ident, format!("`{name}` is given in two ways")),
+                    _ => self
+                        .source
+                        .problem(&block.ident, format!("`{name}` is set both as an attribute and as a block")),
                 }
             }
-            _ => self.source.problem(&block.ident, format!("`{name}` is a key: write `{name} = …`")),
+            _ => self.source.problem(&block.ident, format!("`{name}` is an attribute: write `{name} = …`")),
         }
     }
 
-    /// The kind of a key. Unknown and refused keys are reported.
+    /// The kind of a key. Unknown and rejected keys are reported.
     fn config_key(&mut self, at: &impl hcl_edit::Span, name: &str, schema: &'static [ConfigKey]) -> Option<ConfigKind> {
         match schema.iter().find(|key| key.name == name).map(|key| key.kind) {
             Some(ConfigKind::Unsupported(why)) => {
@@ -90,7 +94,7 @@ impl Reader<'_, '_, '_> {
             }
             Some(kind) => Some(kind),
             None => {
-                let message = format!("`{name}` is not known in this driver's `config`");
+                let message = format!("unknown key `{name}` in this driver's `config`");
                 match nearest(name, schema.iter().map(|key| key.name)) {
                     Some(similar) => self.source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
                     None => self.source.problem(at, message),
@@ -112,7 +116,7 @@ impl Reader<'_, '_, '_> {
         };
         let (read, expected) = match kind {
             ConfigKind::Bool => (flag(value), "true or false"),
-            ConfigKind::Integer => (exact_integer(value).map(ConfigValue::Integer), "a whole number"),
+            ConfigKind::Integer => (exact_integer(value).map(ConfigValue::Integer), "an integer"),
             ConfigKind::Text => (value.text().map(ConfigValue::Text), "a string"),
             ConfigKind::TextList => (text_list(value), "a list of strings"),
             ConfigKind::TextOrList => {
@@ -161,7 +165,7 @@ impl Reader<'_, '_, '_> {
         let value = self.value(at)?;
         let number = exact_integer(&value);
         if number.is_none() {
-            self.source.problem(at, format!("must be a whole number, not {}", value.kind()));
+            self.source.problem(at, format!("must be an integer, not {}", value.kind()));
         }
         number
     }

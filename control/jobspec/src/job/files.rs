@@ -123,9 +123,13 @@ impl Reader<'_, '_, '_> {
             let read = ::template::Template::parse(data, delimiters);
             if !has_vault && read.as_ref().is_ok_and(|template| template.uses_vault()) {
                 let hint = "add a `vault` block to the task, its group or its job";
-                self.source.problem_with_hint(at, "the template asks Vault, which the task has no access to", hint);
+                self.source.problem_with_hint(
+                    at,
+                    "the template reads from Vault, but the task has no Vault access",
+                    hint,
+                );
             }
-            self.check_rule(at, "the template's", read.map(drop).map_err(|error| error.to_string()));
+            self.check_rule(at, "the template's", read.map(drop));
         }
         template
     }
@@ -135,7 +139,7 @@ impl Reader<'_, '_, '_> {
             (Some(_), None) => TemplateSource::File(self.path(section.get("source"), "")),
             (None, Some(at)) => TemplateSource::Inline(self.text(Some(at)).unwrap_or_default()),
             (Some(at), Some(_)) => {
-                self.source.problem(at, "`source` and `data` exclude each other");
+                self.source.problem(at, "`source` and `data` are mutually exclusive");
                 TemplateSource::Inline(String::new())
             }
             (None, None) => {

@@ -133,7 +133,8 @@ impl Reader<'_, '_, '_> {
         };
         if let Some(service) = legacy::promote_to_bridge(&mut group) {
             let message = format!(
-                "service `{service}` is reached at an address of the allocation's own: no container publishes its port"
+                "service `{service}` is registered at the allocation's own address, because no container \
+                 publishes its port"
             );
             self.source.warn(&block.ident, message, "write `network { mode = \"bridge\" }` in the group");
         }
@@ -141,7 +142,6 @@ impl Reader<'_, '_, '_> {
         group.deduplicate_check_names();
         self.check_named_ports(&group);
         self.check_rule(&block.ident, "group:", validation::tasks(&group));
-        self.report_unsupported(&section, block, validation::unbuilt_in_group(&group));
         group
     }
 
@@ -165,7 +165,7 @@ impl Reader<'_, '_, '_> {
                 (_, Some("fail")) => RestartMode::Fail,
                 (_, Some("delay")) => RestartMode::Delay,
                 (Some(at), Some(other)) => {
-                    self.source.problem(at, format!("`{other}` is not a mode; use \"fail\" or \"delay\""));
+                    self.source.problem(at, format!("invalid restart mode `{other}`; use \"fail\" or \"delay\""));
                     default.mode
                 }
                 _ => default.mode,
@@ -196,8 +196,7 @@ impl Reader<'_, '_, '_> {
             _ if cni_name.is_some() => NetworkMode::Cni,
             (at, Some(other)) => {
                 if let Some(at) = at {
-                    let message =
-                        format!("network mode `{other}` is not known; use \"bridge\", \"host\" or \"cni/NAME\"");
+                    let message = format!("unknown network mode `{other}`; use \"bridge\", \"host\" or \"cni/NAME\"");
                     self.source.problem(at, message);
                 }
                 NetworkMode::Host
@@ -216,7 +215,7 @@ impl Reader<'_, '_, '_> {
     fn cni_args(&mut self, section: &Section<'_>, mode: NetworkMode) -> BTreeMap<String, String> {
         let Some(block) = section.one("cni", self.source) else { return BTreeMap::new() };
         if mode != NetworkMode::Cni {
-            self.source.problem(&block.ident, "`cni` is for network mode \"cni/NAME\"");
+            self.source.problem(&block.ident, "`cni` requires network mode \"cni/NAME\"");
         }
         let section = Section::read(&block.body, &CNI, self.source);
         self.strings_by_name(&section, "args")

@@ -1,4 +1,4 @@
-//! Identities of tasks, and their access to Vault.
+//! Workload identities, Vault access and secrets.
 
 use super::Reader;
 use crate::section::{BlockSchema, Section};
@@ -37,7 +37,7 @@ pub(crate) const SECRET: BlockSchema = BlockSchema {
     unsupported: &["env"],
     default_only: &[],
 };
-/// Which engine of Vault it is, nodes find out. The cluster's variables are those of the job's namespace.
+/// Nodes detect the Vault engine themselves. Variables are always read from the job's namespace.
 pub(crate) const SECRET_CONFIG: BlockSchema = BlockSchema {
     name: "secret's config",
     keys: &["engine"],
@@ -46,7 +46,7 @@ pub(crate) const SECRET_CONFIG: BlockSchema = BlockSchema {
     default_only: &[],
 };
 
-/// There is one catalog, which is as good as Consul's default cluster with its only namespace.
+/// The built-in catalog corresponds to Consul's default cluster, namespace and partition.
 pub(crate) const CONSUL: BlockSchema = BlockSchema {
     name: "consul",
     keys: &[],
@@ -86,12 +86,12 @@ impl Reader<'_, '_, '_> {
         identity
     }
 
-    /// Reads a `vault` block. What it leaves out is inherited from the block further out.
+    /// Reads a `vault` block. Unset keys are inherited from the enclosing one.
     pub(super) fn vault(&mut self, section: &Section<'_>, outer: Option<&VaultAccess>) -> Option<VaultAccess> {
         let Some(block) = section.one("vault", self.source) else { return outer.cloned() };
         let section = Section::read(&block.body, &VAULT, self.source);
         if let Some(at) = section.get("policies") {
-            let hint = "the role decides: give `role`, or set the role's policies in Vault";
+            let hint = "policies come from the role: set `role`, or change the role's policies in Vault";
             self.source.warn(at, "key `policies` has no effect", hint);
         }
         let outer = outer.cloned().unwrap_or_default();
@@ -105,7 +105,7 @@ impl Reader<'_, '_, '_> {
         })
     }
 
-    /// Reads the `secret` blocks of a task, or those that all tasks further in have.
+    /// Reads `secret` blocks, which are added to the inherited ones and override those with the same name.
     pub(super) fn secrets(&mut self, section: &Section<'_>, outer: &[TaskSecret]) -> Vec<TaskSecret> {
         let own: Vec<TaskSecret> = section.all("secret").map(|block| self.secret(block)).collect();
         let names: std::collections::BTreeSet<&String> = own.iter().map(|secret| &secret.name).collect();

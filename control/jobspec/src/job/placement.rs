@@ -92,7 +92,8 @@ impl Reader<'_, '_, '_> {
         }
         let needs_value = !matches!(operator, Operator::IsSet | Operator::IsNotSet | Operator::DistinctProperty);
         if needs_value && shorthand.is_none() && section.get("value").is_none() {
-            self.source.problem(&block.ident, format!("a constraint by `{}` needs `value`", operator.as_str()));
+            self.source
+                .problem(&block.ident, format!("a constraint with operator `{}` needs `value`", operator.as_str()));
         }
         Some(Constraint { attribute: attribute.unwrap_or_default(), operator, value })
     }
@@ -114,7 +115,7 @@ impl Reader<'_, '_, '_> {
         match value {
             "false" => return None,
             "" | "true" => {}
-            _ => self.source.problem(&block.ident, "`distinct_hosts` is true or false"),
+            _ => self.source.problem(&block.ident, "`distinct_hosts` must be true or false"),
         }
         let (attribute, value) = (String::new(), "true".to_owned());
         Some(Constraint { attribute, operator: Operator::DistinctHosts, value })
@@ -128,9 +129,9 @@ impl Reader<'_, '_, '_> {
             let known = || Operator::ALL.iter().map(|(_, spelling)| *spelling);
             let hint = match nearest(&text, known()) {
                 Some(similar) => format!("did you mean `{similar}`?"),
-                None => format!("there are {}", known().collect::<Vec<_>>().join(", ")),
+                None => format!("use one of {}", known().collect::<Vec<_>>().join(", ")),
             };
-            self.source.problem_with_hint(expression, format!("`{text}` is not an operator"), hint);
+            self.source.problem_with_hint(expression, format!("invalid operator `{text}`"), hint);
         }
         operator
     }
@@ -149,7 +150,7 @@ impl Reader<'_, '_, '_> {
         };
         let value = self.text(at).unwrap_or_default();
         if matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty) {
-            let message = format!("`{}` is for constraints, not for affinities", operator.as_str());
+            let message = format!("`{}` is valid only in constraints, not in affinities", operator.as_str());
             self.source.problem(&block.ident, message);
         }
         if attribute.is_empty() {
@@ -179,7 +180,7 @@ impl Reader<'_, '_, '_> {
         let Some(weight) = at.and_then(|at| self.integer(at)) else { return DEFAULT };
         let weight = validation::affinity_weight(weight);
         if let (Some(at), Err(reason)) = (at, &weight) {
-            self.source.problem(at, reason.clone());
+            self.source.problem(at, reason);
         }
         weight.unwrap_or(DEFAULT)
     }

@@ -79,7 +79,10 @@ impl Reader<'_, '_, '_> {
         };
         let Some(block) = group.one("disconnect", self.source) else { return from_legacy_keys };
         if from_legacy_keys != default {
-            self.source.problem(&block.ident, "`disconnect` says it all; leave out the older keys beside it");
+            self.source.problem(
+                &block.ident,
+                "`disconnect` cannot be combined with the deprecated keys that it replaces; remove them",
+            );
         }
         let section = Section::read(&block.body, &DISCONNECT, self.source);
         DisconnectPolicy {
@@ -113,7 +116,7 @@ impl Reader<'_, '_, '_> {
         let mut crons = self.texts(section.get("crons"));
         let one = self.text(section.get("cron"));
         if let (Some(at), false) = (section.get("cron"), crons.is_empty()) {
-            self.source.problem(at, "`cron` and `crons` exclude each other");
+            self.source.problem(at, "`cron` and `crons` are mutually exclusive");
         }
         crons.extend(one);
         if crons.is_empty() {

@@ -27,7 +27,7 @@ impl Reader<'_, '_, '_> {
         let inner = Section::read(&block.body, &SCALING, self.source);
         let count = self.number(explicit_count.or(inner.get("min")), 0, max, 1);
         if inner.get("max").is_none() {
-            self.source.problem(&block.ident, "`scaling` needs `max`, the most that the count may become");
+            self.source.problem(&block.ident, "`scaling` needs `max`, the upper limit of the count");
         }
         let policy = inner.one("policy", self.source).map_or_else(Map::new, |policy| self.fields(&policy.body));
         let scaling = Scaling {
@@ -55,7 +55,7 @@ impl Reader<'_, '_, '_> {
                     let inner = self.labelled(block);
                     match fields.entry(block.ident.as_str()).or_insert_with(|| Value::Array(Vec::new())) {
                         Value::Array(items) => items.push(inner),
-                        _ => self.source.problem(&block.ident, "it is given in two ways"),
+                        _ => self.source.problem(&block.ident, "this name is set both as an attribute and as a block"),
                     }
                 }
             }

@@ -1,4 +1,4 @@
-//! Every block of job files and of volumes' files, to list what may stand in them.
+//! The schemas of all blocks in job files and volume specifications.
 
 use super::{FILE, JOB, connect, files, group, identity, placement, policy, scaling, service, task, update, volume};
 use crate::section::BlockSchema;
@@ -70,7 +70,7 @@ pub(crate) const SCHEMAS: [&BlockSchema; 59] = [
 mod tests {
     use super::*;
 
-    /// Those of topologies are for volumes' files alone, and their names say nothing without their places.
+    /// The topology blocks occur only in volume specifications, and their names are ambiguous without a path.
     const OMITTED: usize = 3;
 
     #[test]

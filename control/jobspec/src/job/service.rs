@@ -83,7 +83,7 @@ pub(super) struct ServiceContext {
     pub(super) restart: RestartPolicy,
 }
 
-/// A port's label where a service names it.
+/// A service's reference to a port label.
 pub(super) struct NamedPort {
     label: String,
     at: Option<Range<usize>>,
@@ -95,8 +95,7 @@ impl Span for NamedPort {
     }
 }
 
-/// Whether a service is to be at the address that a container has in a network of its engine, which the catalog does not
-/// learn.
+/// Whether a service would use a container's address in a network of its engine, which the catalog cannot know.
 fn is_in_engine_network(group: &TaskGroup) -> bool {
     let has_own_network = |task: &Task| match &task.driver {
         TaskDriver::Plugin(config) => config.text("network_mode").is_some_and(|mode| !matches!(mode, "host" | "none")),
@@ -161,7 +160,6 @@ impl Reader<'_, '_, '_> {
         if let Err(reason) = validation::service_tags_and_meta(&service) {
             self.source.problem(&block.ident, reason);
         }
-        self.report_unsupported(&section, block, validation::unbuilt_in_service(&service));
         service
     }
 
@@ -181,7 +179,7 @@ impl Reader<'_, '_, '_> {
         self.choice(section.get("address_mode"), AddressMode::Auto, &known)
     }
 
-    /// The address mode of a service, and the address that it names itself.
+    /// A service's address mode and its explicit address, if any.
     fn service_address(&mut self, section: &Section<'_>) -> (AddressMode, Option<String>) {
         let mode = self.address_mode(section);
         let Some(at) = section.get("address") else { return (mode, None) };
@@ -209,7 +207,9 @@ impl Reader<'_, '_, '_> {
     fn provider(&mut self, at: Option<&Expression>) {
         let provider = self.text(at);
         if let (Some(at), Some(other)) = (at, provider.as_deref().filter(|name| !matches!(*name, "nomad" | "consul"))) {
-            let message = format!("`{other}` is not a provider; use \"nomad\" or \"consul\", both mean this catalog");
+            let message = format!(
+                "invalid provider `{other}`; use \"nomad\" or \"consul\", which both mean the built-in catalog"
+            );
             self.source.problem(at, message);
         }
     }
@@ -244,12 +244,12 @@ impl Reader<'_, '_, '_> {
             let message = format!("`{label}` is not a port of the group's network");
             let hint = match nearest(label, ports.iter().map(|port| port.label.as_str())) {
                 _ if label.parse::<u16>().is_ok() && uses_engine_network => {
-                    "leave out the container's `network_mode`: with \
-                     `address_mode = \"driver\"` it then has an address that the whole cluster reaches"
+                    "remove the container's `network_mode`: with `address_mode = \"driver\"`, it then gets an address \
+                     that is reachable from the whole cluster"
                         .to_owned()
                 }
                 _ if label.parse::<u16>().is_ok() => format!(
-                    "an instance has ports of its own in network mode \"bridge\"; else write `port \"http\" {{ to = {label} }}` in the \
+                    "numeric ports require network mode \"bridge\"; otherwise write `port \"http\" {{ to = {label} }}` in the \
                      group's `network`, and `port = \"http\"` here"
                 ),
                 Some(similar) => format!("did you mean `{similar}`?"),
@@ -289,7 +289,6 @@ impl Reader<'_, '_, '_> {
             ..Check::named(&name, kind, interval, timeout)
         };
         self.check_rule(&block.ident, "check:", validation::thresholds(&check));
-        self.report_unsupported(&section, block, validation::unbuilt_in_check(&check));
         check
     }
 
@@ -322,9 +321,8 @@ impl Reader<'_, '_, '_> {
             }
             (_, Some("ttl")) => CheckKind::Ttl,
             (Some(at), Some(other)) => {
-                let message = format!(
-                    "check type `{other}` is not known; use \"http\", \"tcp\", \"grpc\", \"script\" or \"ttl\""
-                );
+                let message =
+                    format!("unknown check type `{other}`; use \"http\", \"tcp\", \"grpc\", \"script\" or \"ttl\"");
                 self.source.problem(at, message);
                 CheckKind::Tcp
             }
@@ -372,7 +370,7 @@ impl Reader<'_, '_, '_> {
                 headers.insert(attribute.key.as_str().to_owned(), self.texts(Some(&attribute.value)));
             }
             for inner in block.body.blocks() {
-                self.source.problem(&inner.ident, "`header` holds only `Name = [\"value\"]`");
+                self.source.problem(&inner.ident, "`header` may contain only `Name = [\"value\"]`");
             }
         }
         if let Some(at) = section.get("header") {

@@ -96,7 +96,7 @@ impl Reader<'_, '_, '_> {
         let vault = self.vault(&section, vault);
         self.consul(&section);
         let restart = section.all("restart").next().map(|_| self.restart(&section, group.restart));
-        let task = Task {
+        Task {
             user: self.text(section.get("user")).filter(|user| !user.is_empty()),
             env: self.strings_by_name(&section, "env"),
             constraints: self.constraints(&section),
@@ -122,9 +122,7 @@ impl Reader<'_, '_, '_> {
             secrets: self.secrets(&section, secrets),
             actions: section.all("action").map(|block| self.action(block)).collect(),
             ..Task::named(&name, driver)
-        };
-        self.report_unsupported(&section, block, validation::unbuilt_in_task(&task));
-        task
+        }
     }
 
     fn lifecycle(&mut self, section: &Section<'_>) -> Option<Lifecycle> {
@@ -193,7 +191,7 @@ impl Reader<'_, '_, '_> {
             (_, Some("exec" | "raw_exec")) => {}
             (Some(at), Some(other)) => {
                 let known = UNSUPPORTED_DRIVERS.contains(&other);
-                let state = if known { "is not built yet" } else { "is not known" };
+                let state = if known { "is not supported yet" } else { "is unknown" };
                 let message = format!("driver `{other}` {state}; use {}", drivers());
                 match nearest(other, Plugin::ALL.map(Plugin::as_str).into_iter().chain(["exec", "raw_exec"])) {
                     Some(similar) => self.source.problem_with_hint(at, message, format!("did you mean `{similar}`?")),
@@ -253,7 +251,7 @@ impl Reader<'_, '_, '_> {
         let cpu_mhz = match section.get("cpu").filter(|_| cores > 0) {
             Some(at) => {
                 self.source
-                    .problem(at, "`cpu` and `cores` exclude each other: a core of its own is all a task gets of it");
+                    .problem(at, "`cpu` and `cores` are mutually exclusive: reserved cores determine the task's CPU");
                 0
             }
             None if cores > 0 => 0,
@@ -271,9 +269,10 @@ impl Reader<'_, '_, '_> {
     /// Reads a memory limit; -1 means none.
     fn memory_max(&mut self, expression: Option<&Expression>) -> u64 {
         let number = expression.and_then(|expression| self.value(expression)?.number());
-        match number.is_some_and(|number| number == -1.0) {
-            true => Resources::MEMORY_UNLIMITED,
-            false => self.number(expression, 0, u64::MAX, 0),
+        if number.is_some_and(|number| number == -1.0) {
+            Resources::MEMORY_UNLIMITED
+        } else {
+            self.number(expression, 0, u64::MAX, 0)
         }
     }
 

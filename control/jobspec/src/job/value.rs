@@ -66,7 +66,7 @@ impl Reader<'_, '_, '_> {
                 let actual = value.text().unwrap_or_else(|| value.kind().to_owned());
                 let expected =
                     if max >= i64::MAX as u64 { format!("{min} or more") } else { format!("{min} to {max}") };
-                self.source.problem(expression, format!("must be a whole number, {expected}, not {actual}"));
+                self.source.problem(expression, format!("must be an integer, {expected}, not {actual}"));
                 default
             }
         }

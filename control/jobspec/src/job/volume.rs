@@ -124,7 +124,7 @@ impl Reader<'_, '_, '_> {
     fn bytes(&mut self, at: Option<&Expression>) -> u64 {
         let Some((at, text)) = at.and_then(|at| Some((at, self.text(Some(at))?))) else { return 0 };
         bytes(&text).unwrap_or_else(|| {
-            self.source.problem(at, format!("`{text}` is no size; write for example \"10GiB\""));
+            self.source.problem(at, format!("invalid size `{text}`; expected a value such as \"10GiB\""));
             0
         })
     }
@@ -170,7 +170,7 @@ mod tests {
         check("id = \"a\"\nplugin_id = \"p\"", "at least one `capability`");
         check("id = \"a/b\"\nplugin_id = \"p\"\ncapability {\naccess_mode = \"single-node-writer\"\n}", "`a/b`");
         check("id = \"a\"\nplugin_id = \"p\"\ncapability {\naccess_mode = \"any\"\n}", "v:4:15: `any` must be");
-        check("id = \"a\"\nplugin_id = \"p\"\nsnapshot_id = \"s\"", "v:3:1: key `snapshot_id` is not built yet");
-        check("id = \"a\"\nplugin_id = \"p\"\ncapacity_min = \"much\"", "v:3:16: `much` is no size");
+        check("id = \"a\"\nplugin_id = \"p\"\nsnapshot_id = \"s\"", "v:3:1: key `snapshot_id` is not supported yet");
+        check("id = \"a\"\nplugin_id = \"p\"\ncapacity_min = \"much\"", "v:3:16: invalid size `much`");
     }
 }

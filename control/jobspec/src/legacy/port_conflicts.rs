@@ -1,4 +1,4 @@
-//! Two tasks of a group whose own ports have the same name.
+//! Renames task-level ports whose labels collide when they move to the group's network.
 
 use crate::syntax::visit_object_and_keys_mut;
 use hcl_edit::expr::{Expression, Object};

@@ -29,14 +29,16 @@ fn settings_without_effect_are_accepted() {
 
 #[test]
 fn unworkable_settings_are_rejected() {
-    let reason = "is not an IP address; write one, or a reference such as `${attr.unique.platform.aws.public-ipv4}`";
-    check(&around("service {\naddress = \"db.example\"\n}", ""), &[&format!("4:11: `db.example` {reason}")]);
+    let reason = "expected an IP address, or a reference such as `${attr.unique.platform.aws.public-ipv4}`";
+    check(
+        &around("service {\naddress = \"db.example\"\n}", ""),
+        &[&format!("4:11: invalid address `db.example`: {reason}")],
+    );
     let both = "service {\naddress = \"192.0.2.1\"\naddress_mode = \"host\"\n}";
-    let reason = "`address` needs address_mode = \"auto\", not \"host\"; leave one of the two out";
+    let reason = "`address` requires address_mode = \"auto\", not \"host\"; remove one of the two";
     check(&around(both, ""), &[&format!("4:11: {reason}")]);
-    check(&around("consul {\nnamespace = \"a\"\n}", ""), &["4:1: key `namespace` is not built yet"]);
-    let reason =
-        "is in a directory that the task sees as the node has it; write to local/ instead, and tell the program so";
+    check(&around("consul {\nnamespace = \"a\"\n}", ""), &["4:1: key `namespace` is not supported yet"]);
+    let reason = "is in a directory that is mounted from the host; use a path in local/ instead";
     let template = "template {\ndata = \"a\"\ndestination = \"/etc/a.conf\"\n}";
     check(&around("", template), &[&format!("2:1: group: task `t`: `/etc/a.conf` {reason}")]);
 }
@@ -62,7 +64,7 @@ fn variable_validation_rejects_values() {
         format!("variable \"env\" {{\ndefault = \"{value}\"\n{rule}\n}}{MINIMAL}")
     };
     valid_job(&variable("dev"));
-    check(&variable("test"), &["3:1: the value of variable `env` is refused: dev or prod"]);
+    check(&variable("test"), &["3:1: invalid value for variable `env`: dev or prod"]);
 }
 
 #[test]
@@ -106,8 +108,8 @@ fn containers_whose_services_are_at_their_own_address_have_one() {
     assert_eq!((group.network_mode(), warnings.len()), (NetworkMode::Host, 0), "what is written counts by its value");
     assert_eq!(of_port("network_mode = \"macvlan\""), NetworkMode::Host, "the task has chosen");
     let task = container("network_mode = \"macvlan\"", &service("8080"));
-    let error = parse_hcl("f", &format!("job \"a\" {{\ngroup \"g\" {{\n{task}\n}}\n}}\n")).expect_err("refused");
-    assert!(error.to_string().contains("leave out the container's `network_mode`"), "{error}");
+    let error = parse_hcl("f", &format!("job \"a\" {{\ngroup \"g\" {{\n{task}\n}}\n}}\n")).expect_err("invalid");
+    assert!(error.to_string().contains("remove the container's `network_mode`"), "{error}");
 }
 
 #[test]
@@ -118,7 +120,6 @@ fn a_volume_may_be_mounted_below_a_directory_of_the_task() {
     };
     let job = valid_job(&at("${NOMAD_ALLOC_DIR}/v"));
     assert_eq!(job.groups[0].tasks[0].volume_mounts[0].destination, "${NOMAD_ALLOC_DIR}/v");
-    assert_eq!(job.feature_level(), 8, "older agents would take the path as it is written");
     let reason = "must be an absolute path without `..`";
     check(&at("${NOMAD_ALLOC_DIR}/../v"), &[&format!("10:15: `${{NOMAD_ALLOC_DIR}}/../v` {reason}")]);
     check(&at("v"), &[&format!("10:15: `v` {reason}")]);

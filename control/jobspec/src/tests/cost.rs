@@ -1,4 +1,4 @@
-//! Files that multiply work are refused by the budget, and large ordinary ones fit into it.
+//! Files that multiply work are rejected by the budget, and large ordinary ones fit into it.
 
 use super::{around, problems, valid_job};
 
@@ -81,7 +81,7 @@ fn thousands_of_variables_fit_into_the_budget() {
 }
 
 #[test]
-fn a_huge_object_is_refused_before_it_is_parsed() {
+fn a_huge_object_is_rejected_before_it_is_parsed() {
     let object = |keys| format!("{{\n{}}}", lines(keys, |n| format!("k{n} = \"}}{{\" # }}{{")));
     assert_eq!(value_of(&with_value("", &format!("length({})", object(500)))), "500");
     check_exceeds_work(&with_value("", &format!("length({})", object(11_000))));
@@ -89,7 +89,7 @@ fn a_huge_object_is_refused_before_it_is_parsed() {
 }
 
 #[test]
-fn large_blocks_and_here_documents_are_not_taken_for_objects() {
+fn large_blocks_and_heredocs_are_not_mistaken_for_objects() {
     let env = format!("env {{\n{}}}", lines(11_000, |n| format!("K{n} = 1")));
     assert_eq!(valid_job(&around("", &env)).groups[0].tasks[0].env.len(), 11_000);
     let json = format!("{{{}}}", "\"k\": 1, ".repeat(11_000));
