@@ -1,4 +1,4 @@
-//! Reads the elements of a JSON list while it arrives, so that its length needs no memory.
+//! Decodes the elements of a JSON list as they arrive, so that memory use does not depend on its length.
 
 use anyhow::Result;
 use serde::Deserializer;
@@ -7,7 +7,7 @@ use std::fmt;
 use std::io::Read;
 use std::marker::PhantomData;
 
-/// Hands the elements to `take`, whose first error ends the reading and is the inner result.
+/// Passes the elements to `visit`. Its first error stops the visits and is the inner result.
 pub fn for_each_element<T, F>(list: impl Read, visit: F) -> serde_json::Result<Result<()>>
 where
     T: DeserializeOwned,

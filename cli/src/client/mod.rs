@@ -1,74 +1,79 @@
-//! A client for Nomad's HTTP API. Every error names the address that was asked and suggests what to do next.
+//! A blocking client for the HTTP APIs. Connection errors name the address and suggest a next step.
 
-pub(crate) mod json_stream;
-pub(crate) mod socket;
-pub(crate) mod tls;
+mod json_stream;
+#[cfg(test)]
+pub mod mock;
+pub mod socket;
+mod tls;
 
-use crate::client::socket::SocketConnector;
-use crate::client::tls::{Tls, TlsOptions};
 use anyhow::{Context, Result, bail};
 use clap::Args;
+use http_client::blocking::{Body, Client, ResponseBody};
+use http_client::{Request, Response, StatusCode, Tls};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, PercentEncode, utf8_percent_encode};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::Value;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
 use std::fs::File;
 use std::io::{BufReader, Read};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
-use ureq::AsSendBody;
-use ureq::http::{Request, Response};
-use ureq::unversioned::resolver::DefaultResolver;
-use ureq::unversioned::transport::{Connector, TcpConnector};
+use tls::TlsOptions;
 
 /// Maximum size of a response that is kept in memory. [`Endpoint::for_each`] reads longer lists.
 const BODY_MAX: u64 = 64 << 20;
 
-/// How often an edit is tried. Others get theirs in meanwhile, so this many failures in a row mean that a program writes
-/// all the time.
+/// How often a check-and-set update is tried. This many conflicts in a row mean that something writes continuously.
 const CAS_ATTEMPTS_MAX: usize = 16;
 
-/// Where a node has Consul's API unless its configuration says otherwise.
+/// The default address of Consul's API on a node.
 const CONSUL_ADDR_DEFAULT: &str = "http://127.0.0.1:8500";
 
 /// The header with the caller's token.
 const TOKEN_HEADER: &str = "X-Nomad-Token";
 
-/// The variables that may hold a token. The first one that is set counts.
+/// The environment variables that may hold a token. The first one that is set wins.
 const TOKEN_ENV_VARS: [&str; 3] = ["MESHCTL_TOKEN", "NOMAD_TOKEN", "CONSUL_HTTP_TOKEN"];
 
-/// How Nomad's and Consul's API say that they do not know a token.
+/// The error messages of Nomad's and Consul's API for an unknown token.
 const UNKNOWN_TOKEN_MESSAGES: [&str; 2] = ["ACL token not found", "ACL not found"];
 
 /// The address of the API, and what to send with each request.
 #[derive(Args, Clone, Debug)]
 pub struct Endpoint {
-    /// The HTTP address of a server or agent, or unix://PATH for a socket [env: MESHCTL_ADDR, then, for `kv` and
-    /// `lock`, CONSUL_HTTP_ADDR, then NOMAD_ADDR; for `catalog`, `watch`, `maint` and `dns` CONSUL_HTTP_ADDR alone]
-    /// [default: http://127.0.0.1:4646, for those four http://127.0.0.1:8500]
+    /// The HTTP address of a server or agent, or unix://PATH [env: MESHCTL_ADDR, then CONSUL_HTTP_ADDR for `kv` and
+    /// `lock`, then NOMAD_ADDR; only CONSUL_HTTP_ADDR for `catalog`, `watch`, `maint` and `dns`] [default:
+    /// http://127.0.0.1:4646, or http://127.0.0.1:8500 for those four]
     #[arg(long, alias = "http-addr", global = true, value_name = "URL", help_heading = "Connection")]
     address: Option<String>,
-    /// The token for the API [env: MESHCTL_TOKEN, NOMAD_TOKEN, then CONSUL_HTTP_TOKEN] [default: for root on the
-    /// machine that is asked, that machine's own key]
+    /// The ACL token [env: MESHCTL_TOKEN, NOMAD_TOKEN, then CONSUL_HTTP_TOKEN] [default: for root and a local address,
+    /// the machine's root key]
     #[arg(long, global = true, value_name = "SECRET", help_heading = "Connection")]
     token: Option<String>,
     /// The namespace of jobs, allocations, services, variables and volumes; `*` lists those of all namespaces
     /// [env: MESHCTL_NAMESPACE, then NOMAD_NAMESPACE] [default: the job file's, or `default`]
     #[arg(long, global = true, value_name = "NAME", help_heading = "Connection")]
     namespace: Option<String>,
-    /// The region that is to answer, if it is linked with that of the server [env: MESHCTL_REGION, then
-    /// NOMAD_REGION] [default: the job file's, or the server's own]
+    /// The linked region to forward the request to [env: MESHCTL_REGION, then NOMAD_REGION] [default: the job file's,
+    /// or the server's own]
     #[arg(long, global = true, value_name = "NAME", help_heading = "Connection")]
     region: Option<String>,
-    /// Accept the asked server's own data, which may be out of date; also works while there is no leader
+    /// Allow stale reads from any server, which also work without a leader
     #[arg(long, global = true, help_heading = "Connection")]
     stale: bool,
     #[command(flatten)]
     tls: TlsOptions,
-    /// The most time that a request may take, answer included.
+    /// The timeout of a request, including its response.
     #[arg(skip)]
-    time_max: Option<Duration>,
+    timeout: Option<Duration>,
+}
+
+/// The index of an object's last change; 0 if it does not exist.
+#[derive(Deserialize)]
+struct Versioned {
+    #[serde(default, rename = "ModifyIndex")]
+    modify_index: u64,
 }
 
 /// An error response of the API.
@@ -80,7 +85,7 @@ struct ApiError {
 
 impl std::fmt::Display for ApiError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let status = ureq::http::StatusCode::from_u16(self.status).unwrap_or_default();
+        let status = StatusCode::from_u16(self.status).unwrap_or_default();
         match self.body.as_str() {
             "" => write!(f, "{status}"),
             text => write!(f, "{text} ({status})"),
@@ -105,13 +110,13 @@ impl Endpoint {
             region: None,
             stale: false,
             tls: TlsOptions::default(),
-            time_max: None,
+            timeout: None,
         }
     }
 
-    /// The same endpoint, whose requests fail if they take longer.
-    pub fn with_timeout(&self, time_max: Duration) -> Self {
-        Self { time_max: Some(time_max), ..self.clone() }
+    /// The same endpoint with a timeout for each request.
+    pub fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout: Some(timeout), ..self.clone() }
     }
 
     /// The address with its scheme, which Consul's users leave out.
@@ -128,7 +133,7 @@ impl Endpoint {
         Self { address: self.address.clone().or_else(named), ..self.clone() }
     }
 
-    /// The same endpoint, but at Consul's API, which nodes have at an address of its own.
+    /// The endpoint of Consul's API, which nodes serve on a separate port.
     pub fn for_consul_api(&self) -> Self {
         let address = self
             .address
@@ -155,8 +160,8 @@ impl Endpoint {
 
     /// The same endpoint for the namespace of a job, and for its region if none is requested.
     pub fn for_job(&self, job: &model::Job) -> Self {
-        let own = Some(job.region.clone()).filter(|region| region != model::REGION_DEFAULT);
-        Self { region: self.region().or(own), ..self.with_namespace(job.id.namespace()) }
+        let of_job = Some(job.region.clone()).filter(|region| region != model::REGION_DEFAULT);
+        Self { region: self.region().or(of_job), ..self.with_namespace(job.id.namespace()) }
     }
 
     /// The requested region, if any.
@@ -167,7 +172,7 @@ impl Endpoint {
 
     fn request_url(&self, path: &str) -> String {
         let url = self.url();
-        // Behind a socket is one server only, whose name nobody looks up.
+        // A unix socket needs no host name, so any will do.
         let authority = if socket::of(&url).is_some() { "http://127.0.0.1" } else { &url };
         format!("{authority}{}", self.with_scope(path))
     }
@@ -185,17 +190,14 @@ impl Endpoint {
 
     fn read_url(&self, path: &str) -> String {
         let target = self.request_url(path);
-        match self.stale {
-            true => format!("{target}{}stale", if target.contains('?') { '&' } else { '?' }),
-            false => target,
-        }
+        if self.stale { format!("{target}{}stale", if target.contains('?') { '&' } else { '?' }) } else { target }
     }
 
     /// The token to send, if any.
     pub fn token(&self) -> Option<String> {
         let from_environment = TOKEN_ENV_VARS.into_iter().filter_map(env_var);
-        let scope = self.token.clone().into_iter().chain(from_environment).find(|token| !token.is_empty());
-        scope.or_else(|| http_util::root_key(loopback_address(&self.url())?))
+        let explicit = self.token.clone().into_iter().chain(from_environment).find(|token| !token.is_empty());
+        explicit.or_else(|| http_util::root_key(loopback_address(&self.url())?))
     }
 
     /// The variable that the token comes from, if it comes from one.
@@ -208,7 +210,7 @@ impl Endpoint {
         read_json(path, self.open(path)?)
     }
 
-    /// As [`Endpoint::get`], but `None` if the API says that there is no such thing.
+    /// As [`Endpoint::get`], but `None` for status 404.
     pub fn get_optional<T: DeserializeOwned>(&self, path: &str) -> Result<Option<T>> {
         match self.get(path) {
             Err(error) if is_not_found(&error) => Ok(None),
@@ -216,34 +218,38 @@ impl Endpoint {
         }
     }
 
-    /// Reads something, edits it and writes it back; it is null if it does not exist. Begins again if somebody else has
-    /// changed it meanwhile, so that nothing of theirs is lost.
-    pub fn update_with_cas<T: DeserializeOwned>(&self, path: &str, update: impl Fn(Value) -> Value) -> Result<T> {
+    /// Reads an object, updates it and writes it back with check-and-set. A missing object has default values. Starts
+    /// over after a concurrent change, so that none is lost.
+    pub fn update_with_cas<C, B, T>(&self, path: &str, update: impl Fn(C) -> B) -> Result<T>
+    where
+        C: DeserializeOwned,
+        B: Serialize,
+        T: DeserializeOwned,
+    {
+        let attempt = || {
+            let current = self.get_optional::<Option<Value>>(path)?.flatten().unwrap_or_else(|| json!({}));
+            let index = Versioned::deserialize(&current).with_context(|| decode_error(path))?.modify_index;
+            let current = C::deserialize(&current).with_context(|| decode_error(path))?;
+            self.put(&format!("{path}?cas={index}"), &update(current))
+        };
         for _ in 1..CAS_ATTEMPTS_MAX {
-            match self.try_update(path, &update) {
+            match attempt() {
                 Err(error) if status_of(&error) == Some(409) => {}
                 reply => return reply,
             }
         }
-        self.try_update(path, &update)
+        attempt()
     }
 
-    fn try_update<T: DeserializeOwned>(&self, path: &str, update: &impl Fn(Value) -> Value) -> Result<T> {
-        let current: Value = self.get_optional(path)?.unwrap_or_default();
-        let modify_index = current["ModifyIndex"].as_u64().unwrap_or_default();
-        self.put(&format!("{path}?cas={modify_index}"), &update(current))
-    }
-
-    /// Takes the elements of a list of any size, one after the other. Without such a list there are none.
+    /// Visits the elements of a list of any size as they arrive. Status 404 counts as an empty list.
     pub fn for_each<T: DeserializeOwned>(&self, path: &str, visit: impl FnMut(T) -> Result<()>) -> Result<()> {
         match self.open(path) {
             Err(error) if is_not_found(&error) => Ok(()),
-            body => json_stream::for_each_element(BufReader::new(body?), visit)
-                .with_context(|| format!("the answer to {path} is not what was expected"))?,
+            body => json_stream::for_each_element(BufReader::new(body?), visit).with_context(|| decode_error(path))?,
         }
     }
 
-    /// As [`Endpoint::get`], but also accepts status 429, with which Nomad answers when something is unhealthy.
+    /// As [`Endpoint::get`], but also accepts status 429, which Nomad returns when something is unhealthy.
     pub fn get_health<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
         let reply = self.get(path);
         let api_error = reply.as_ref().err().and_then(|error| error.downcast_ref::<ApiError>());
@@ -256,14 +262,13 @@ impl Endpoint {
         self.send("GET", path, &[], ())
     }
 
-    /// As [`Endpoint::open`], with the index that the answer begins at.
+    /// As [`Endpoint::open`], with the index at which the stream starts.
     pub fn open_with_index(&self, path: &str) -> Result<(Option<u64>, Box<dyn Read + Send>)> {
         let response = self.request("GET", path, &[], ())?;
         Ok((index_of(&response), success_body(response)?))
     }
 
-    /// Waits until something is no longer as it was at the index. Returns the new index and the answer, which is null if
-    /// there is no such thing.
+    /// Waits for a change after `index`. Returns the new index and the reply, which is null for status 404.
     pub fn blocking_query(&self, path: &str, index: u64) -> Result<(u64, Value)> {
         let separator = if path.contains('?') { '&' } else { '?' };
         let response = self.request("GET", &format!("{path}{separator}index={index}"), &[], ())?;
@@ -272,16 +277,16 @@ impl Endpoint {
             404 if index.is_some() => Value::Null,
             _ => read_json(path, success_body(response)?)?,
         };
-        Ok((index.with_context(|| format!("{path} cannot be waited for at {}", self.url()))?, reply))
+        Ok((index.with_context(|| format!("{path} at {} does not support blocking queries", self.url()))?, reply))
     }
 
-    /// Any request. These headers take the place of others of the same name.
+    /// Sends any request. `headers` replace default headers of the same name.
     pub fn send(
         &self,
         method: &str,
         path: &str,
         headers: &[(String, String)],
-        body: impl AsSendBody,
+        body: impl Into<Body>,
     ) -> Result<Box<dyn Read + Send>> {
         let source = self.token_env_var().filter(|_| !has_token_header(headers));
         success_body(self.request(method, path, headers, body)?).map_err(|error| with_token_source(error, source))
@@ -292,8 +297,8 @@ impl Endpoint {
         method: &str,
         path: &str,
         headers: &[(String, String)],
-        body: impl AsSendBody,
-    ) -> Result<Response<ureq::Body>> {
+        body: impl Into<Body>,
+    ) -> Result<Response<ResponseBody>> {
         let url = if method == "GET" { self.read_url(path) } else { self.request_url(path) };
         let mut request = Request::builder().method(method).uri(&url);
         for (name, value) in headers {
@@ -302,44 +307,35 @@ impl Endpoint {
         if let Some(token) = (!has_token_header(headers)).then(|| self.token()).flatten() {
             request = request.header(TOKEN_HEADER, token);
         }
-        let request = request.body(body).with_context(|| format!("{method} {url} is no request"))?;
-        self.agent()?.run(request).with_context(|| connect_error_text(&self.url()))
+        let request = request.body(body.into()).with_context(|| format!("invalid request {method} {url}"))?;
+        self.client()?.send(request).with_context(|| connect_error_text(&self.url()))
     }
 
-    /// How to reach an address with TLS, if the address is one.
+    /// The TLS configuration, if the address uses https.
     pub fn tls(&self) -> Result<Option<Tls>> {
         self.url().strip_prefix("https://").map(|authority| self.tls.client(authority)).transpose()
     }
 
-    fn agent(&self) -> Result<ureq::Agent> {
-        let config = ureq::Agent::config_builder()
-            .http_status_as_error(false)
-            .timeout_connect(Some(Duration::from_secs(5)))
-            .timeout_global(self.time_max)
-            .build();
-        let resolver = DefaultResolver::default();
-        Ok(match (socket::of(&self.url()), self.tls()?) {
-            (Some(path), _) => ureq::Agent::with_parts(config, SocketConnector(path.to_owned()), resolver),
-            (None, Some(tls)) => ureq::Agent::with_parts(config, TcpConnector::default().chain(tls), resolver),
-            (None, None) => config.into(),
-        })
+    fn client(&self) -> Result<Client> {
+        let unix_socket = socket::of(&self.url()).map(Path::to_owned);
+        Ok(Client { unix_socket, tls: self.tls()?, timeout: self.timeout, use_proxy: true })
     }
 
     pub fn put<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
-        self.put_bytes(path, &serde_json::to_vec(body).context("could not write the request")?)
+        self.put_bytes(path, serde_json::to_vec(body).context("failed to encode the request")?)
     }
 
     /// Sends a file of any size as the body.
     pub fn put_file<T: DeserializeOwned>(&self, path: &str, file: &Path) -> Result<T> {
-        self.put_bytes(path, File::open(file).with_context(|| format!("could not read {}", file.display()))?)
+        self.put_bytes(path, File::open(file).with_context(|| format!("failed to read {}", file.display()))?)
     }
 
     /// Sends a body that is not JSON.
-    pub fn put_bytes<T: DeserializeOwned>(&self, path: &str, body: impl AsSendBody) -> Result<T> {
+    pub fn put_bytes<T: DeserializeOwned>(&self, path: &str, body: impl Into<Body>) -> Result<T> {
         read_json(path, self.send("PUT", path, &[], body)?)
     }
 
-    /// A DELETE whose answer has no body.
+    /// A DELETE whose response has no body.
     pub fn delete_without_reply(&self, path: &str) -> Result<()> {
         self.send("DELETE", path, &[], ()).map(drop)
     }
@@ -354,31 +350,30 @@ fn has_token_header(headers: &[(String, String)]) -> bool {
     headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(TOKEN_HEADER))
 }
 
-/// Says where a token came from that the cluster does not know. During a migration it is often one of Nomad or Consul,
-/// which also keeps root from using the machine's own key.
+/// Adds the source of a token that the cluster does not know. During a migration it is often a Nomad or Consul token,
+/// which also keeps root from using the machine's root key.
 fn with_token_source(error: anyhow::Error, source: Option<&str>) -> anyhow::Error {
     let is_unknown =
         |api_error: &ApiError| api_error.status == 403 && UNKNOWN_TOKEN_MESSAGES.contains(&api_error.body.as_str());
     let is_unknown = error.downcast_ref::<ApiError>().is_some_and(is_unknown);
     match source.filter(|_| is_unknown) {
-        Some(name) => {
-            error.context(format!("{name} has no token of this cluster; unset it, or give another one with -token"))
-        }
+        Some(name) => error
+            .context(format!("the token in {name} is unknown to this cluster; unset it, or pass another with -token")),
         None => error,
     }
 }
 
-/// Whether the API answered that there is no such thing.
+/// Whether the API responded with status 404.
 pub fn is_not_found(error: &anyhow::Error) -> bool {
     status_of(error) == Some(404)
 }
 
-/// Whether the same request may succeed a little later.
+/// Whether a retry may succeed.
 pub fn is_transient(error: &anyhow::Error) -> bool {
     status_of(error).is_none_or(|status| status >= 500)
 }
 
-/// The status with which the API refused a request, if it did.
+/// The status of an error response.
 fn status_of(error: &anyhow::Error) -> Option<u16> {
     error.downcast_ref::<ApiError>().map(|api_error| api_error.status)
 }
@@ -397,37 +392,45 @@ pub fn encode(text: &str) -> PercentEncode<'_> {
     utf8_percent_encode(text, PUNCTUATION)
 }
 
+/// Escapes a key or a variable's path, whose slashes stay.
+pub fn encode_path(path: &str) -> String {
+    path.split('/').map(|segment| encode(segment).to_string()).collect::<Vec<_>>().join("/")
+}
+
 pub fn connect_error_text(url: &str) -> String {
     let hint = match loopback_address(url) {
-        Some(_) => "is a server or agent running there? (-address or MESHCTL_ADDR names another)",
+        Some(_) => "is a server or agent running there? (set another address with -address or MESHCTL_ADDR)",
         None if socket::of(url).is_some() => "does an agent serve this socket, and may this user open it?",
         None if url.starts_with("https://") => {
-            "does its configuration have `tls { http = true }`, and did an authority sign its certificate that this \
-             machine trusts? (-ca-cert names others)"
+            "is `tls { http = true }` set there, and is its certificate signed by a trusted CA? (add one with -ca-cert)"
         }
         None => {
-            "other machines are served over https:// only, and with a certificate: see `tls` in the configuration. Or \
-             open `ssh -L 4646:127.0.0.1:4646 HOST` and leave the address out"
+            "remote clients must use https://, which requires `tls` in the configuration; or open a tunnel \
+             with `ssh -L 4646:127.0.0.1:4646 HOST` and omit the address"
         }
     };
-    format!("could not reach {url}: {hint}")
+    format!("failed to connect to {url}: {hint}")
 }
 
 /// The index of the state that a response shows.
-fn index_of(response: &Response<ureq::Body>) -> Option<u64> {
+fn index_of(response: &Response<ResponseBody>) -> Option<u64> {
     let header = |name: &str| response.headers().get(name)?.to_str().ok()?.parse().ok();
     header("X-Consul-Index").or_else(|| header("X-Nomad-Index"))
 }
 
 /// The body of a successful response. For others, the error has the API's plain text and status.
-fn success_body(response: Response<ureq::Body>) -> Result<Box<dyn Read + Send>> {
+fn success_body(response: Response<ResponseBody>) -> Result<Box<dyn Read + Send>> {
     let status = response.status();
-    let mut body = response.into_body();
+    let body = response.into_body();
     if status.is_success() {
-        return Ok(Box::new(body.into_reader()));
+        return Ok(Box::new(body));
     }
-    let text = body.read_to_string().unwrap_or_default().trim().to_owned();
+    let text = body.text().unwrap_or_default().trim().to_owned();
     Err(ApiError { status: status.as_u16(), body: text }.into())
+}
+
+fn decode_error(path: &str) -> String {
+    format!("failed to decode the response to {path}")
 }
 
 fn read_json<T: DeserializeOwned>(path: &str, body: impl Read) -> Result<T> {
@@ -438,61 +441,14 @@ fn read_json_limited<T: DeserializeOwned>(limit: u64, path: &str, body: impl Rea
     let mut body = BufReader::new(body.take(limit));
     let read = serde_json::from_reader(&mut body);
     if read.is_err() && body.get_ref().limit() == 0 {
-        bail!("the answer to {path} is longer than {} MiB; ask for a part of it", limit >> 20);
+        bail!("the response to {path} is larger than {} MiB; narrow the request", limit >> 20);
     }
-    read.with_context(|| format!("the answer to {path} is not what was expected"))
-}
-
-/// A server that answers one request with this response.
-#[cfg(test)]
-pub fn mock_api(status: &str, body: &str) -> Endpoint {
-    recording_api(status, body).0
-}
-
-/// As [`mock_api`], with what it is asked.
-#[cfg(test)]
-pub fn recording_api(status: &str, body: &str) -> (Endpoint, std::sync::mpsc::Receiver<String>) {
-    recording_api_with(&[(status, body)])
-}
-
-/// As [`recording_api`], for one request after the other.
-#[cfg(test)]
-pub fn recording_api_with(replies: &[(&str, &str)]) -> (Endpoint, std::sync::mpsc::Receiver<String>) {
-    use std::io::Write;
-    let (recorded, requests) = std::sync::mpsc::channel();
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let endpoint = Endpoint::local(listener.local_addr().expect("an address"));
-    let reply = |(status, body): &(&str, &str)| {
-        format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len())
-    };
-    let replies: Vec<String> = replies.iter().map(reply).collect();
-    std::thread::spawn(move || {
-        for reply in replies {
-            let (mut stream, _) = listener.accept().expect("a request");
-            let _ = recorded.send(read_request(&mut stream));
-            let _ = stream.write_all(reply.as_bytes());
-        }
-    });
-    (endpoint, requests)
-}
-
-#[cfg(test)]
-fn read_request(stream: &mut impl Read) -> String {
-    let (mut text, mut buffer) = (String::new(), [0; 65_536]);
-    loop {
-        let count = stream.read(&mut buffer).expect("a request");
-        text += std::str::from_utf8(&buffer[..count]).expect("text");
-        let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
-        let length =
-            head.to_ascii_lowercase().lines().find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
-        if count == 0 || body.len() >= length.unwrap_or(0) {
-            return text;
-        }
-    }
+    read.with_context(|| decode_error(path))
 }
 
 #[cfg(test)]
 mod tests {
+    use super::mock::{mock_api, read_request};
     use super::*;
 
     #[test]
@@ -559,9 +515,9 @@ mod tests {
     #[test]
     fn an_oversized_response_is_reported_as_such() {
         let read = |text: &str| read_json_limited::<Vec<u64>>(1 << 20, "/v1/x", text.as_bytes());
-        assert!(read("[1").unwrap_err().to_string().contains("not what was expected"));
+        assert!(read("[1").unwrap_err().to_string().contains("failed to decode"));
         let long = format!("[{}1]", " ".repeat(1 << 20));
-        assert!(read(&long).unwrap_err().to_string().contains("longer than 1 MiB"));
+        assert!(read(&long).unwrap_err().to_string().contains("larger than 1 MiB"));
     }
 
     #[test]
@@ -577,24 +533,24 @@ mod tests {
 
     #[test]
     fn health_is_read_from_200_and_429() {
-        let ask = |status: &str, body: &str| mock_api(status, body).get_health::<serde_json::Value>("/v1/x");
-        assert_eq!(ask("200 OK", "{\"Healthy\":true}").unwrap()["Healthy"], true);
-        assert_eq!(ask("429 Too Many Requests", "{\"Healthy\":false}").unwrap()["Healthy"], false);
-        let busy = ask("429 Too Many Requests", "too many reads wait").unwrap_err().to_string();
+        let health = |status: &str, body: &str| mock_api(status, body).get_health::<serde_json::Value>("/v1/x");
+        assert_eq!(health("200 OK", "{\"Healthy\":true}").unwrap()["Healthy"], true);
+        assert_eq!(health("429 Too Many Requests", "{\"Healthy\":false}").unwrap()["Healthy"], false);
+        let busy = health("429 Too Many Requests", "too many reads wait").unwrap_err().to_string();
         assert!(busy.starts_with("too many reads wait"), "{busy}");
     }
 
     #[test]
     fn an_unknown_token_error_names_its_environment_variable() {
-        let scope = |status, text: &str, source| {
+        let message = |status, text: &str, source| {
             format!("{:#}", with_token_source(ApiError { status, body: text.to_owned() }.into(), source))
         };
-        let unknown = scope(403, "ACL token not found", Some("NOMAD_TOKEN"));
-        assert!(unknown.starts_with("NOMAD_TOKEN has no token of this cluster"), "{unknown}");
+        let unknown = message(403, "ACL token not found", Some("NOMAD_TOKEN"));
+        assert!(unknown.starts_with("the token in NOMAD_TOKEN is unknown to this cluster"), "{unknown}");
         assert!(unknown.ends_with("ACL token not found (403 Forbidden)"), "{unknown}");
-        assert!(!scope(403, "ACL token not found", None).contains("NOMAD_TOKEN"));
-        assert!(!scope(403, "Permission denied", Some("NOMAD_TOKEN")).contains("NOMAD_TOKEN"));
-        assert!(!scope(404, "ACL token not found", Some("NOMAD_TOKEN")).contains("NOMAD_TOKEN"));
+        assert!(!message(403, "ACL token not found", None).contains("NOMAD_TOKEN"));
+        assert!(!message(403, "Permission denied", Some("NOMAD_TOKEN")).contains("NOMAD_TOKEN"));
+        assert!(!message(404, "ACL token not found", Some("NOMAD_TOKEN")).contains("NOMAD_TOKEN"));
     }
 
     #[test]
@@ -610,7 +566,7 @@ mod tests {
             ("http://127.0.0.1.evil.example:4646", None),
             ("http://evil.example:4646", None),
         ] {
-            assert_eq!(loopback_address(url).map(|own| own.to_string()).as_deref(), address, "{url}");
+            assert_eq!(loopback_address(url).map(|address| address.to_string()).as_deref(), address, "{url}");
         }
     }
 

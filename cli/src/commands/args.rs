@@ -118,7 +118,7 @@ pub fn normalize(arguments: impl IntoIterator<Item = String>) -> Vec<String> {
 fn switch_value(argument: &str, words: &[String]) -> Option<bool> {
     let (name, value) = argument.strip_prefix("--")?.split_once('=')?;
     let value = usertext::scalar::go_bool(value).ok()?;
-    let (root, mut words) = (crate::Options::command(), words.iter().skip(1));
+    let (root, mut words) = (crate::commands::Cli::command(), words.iter().skip(1));
     let mut command = &root;
     loop {
         let mut flags = command.get_arguments().filter(|flag| flag.get_long() == Some(name));
@@ -159,8 +159,8 @@ fn is_long_with_one_dash(argument: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn check(input: &[&str], read: &[&str]) {
-        assert_eq!(normalize(input.iter().map(|word| (*word).to_owned())), read);
+    fn check(input: &[&str], expected: &[&str]) {
+        assert_eq!(normalize(input.iter().map(|word| (*word).to_owned())), expected);
     }
 
     #[test]
@@ -169,7 +169,7 @@ mod tests {
         let query = "provider=aws secret_access_key=s3cret";
         for input in [vec!["--servers", query], vec!["--servers", "provider=aws tag_key=a tag_value=b", &query[13..]]] {
             let words = ["meshctl", "agent", "run"].into_iter().chain(input);
-            let Err(error) = crate::Options::try_parse_from(words) else { panic!("accepted") };
+            let Err(error) = crate::commands::Cli::try_parse_from(words) else { panic!("accepted") };
             let shown = redact_secrets(error).to_string();
             assert!(shown.contains('…') && !shown.contains("s3cret"), "{shown}");
         }

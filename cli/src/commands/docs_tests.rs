@@ -1,9 +1,6 @@
 //! Checks that this program understands every command that the documentation and its own messages name.
 
-use crate::{
-    Options,
-    commands::{args, unsupported},
-};
+use super::{Cli, args, unsupported};
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory, Parser};
 use std::fs;
@@ -67,13 +64,13 @@ fn calls(line: &str) -> Vec<Vec<String>> {
     commands.map(call).filter(|call| call.first().is_some_and(|program| program == "meshctl")).collect()
 }
 
-/// Why a call is refused, if not for a word in capitals that stands for a value.
+/// Why a call does not parse, unless the cause is a placeholder in capitals.
 fn parse_error(call: &[String]) -> Option<String> {
     let arguments = args::normalize(call.iter().cloned());
-    if let Some(refusal) = unsupported::command_error(&arguments) {
-        return Some(refusal);
+    if let Some(message) = unsupported::command_error(&arguments) {
+        return Some(message);
     }
-    let error = Options::try_parse_from(&arguments).err()?;
+    let error = Cli::try_parse_from(&arguments).err()?;
     let is_placeholder = |value: &ContextValue| matches!(value, ContextValue::String(value) if value.chars().all(|letter| letter.is_ascii_uppercase()));
     (!error.get(ContextKind::InvalidValue).is_some_and(is_placeholder)).then(|| error.to_string())
 }
@@ -97,7 +94,7 @@ fn systemd_units_run_existing_commands() {
     assert_eq!(lines.len(), 2);
     for line in lines {
         let arguments = args::normalize(line.split(' ').map(str::to_owned));
-        assert!(Options::try_parse_from(&arguments).is_ok(), "{line}");
+        assert!(Cli::try_parse_from(&arguments).is_ok(), "{line}");
     }
 }
 
@@ -112,7 +109,7 @@ fn quoted_commands(text: &str) -> Vec<String> {
 /// The first word of it that this program does not know. `a|b` are two commands; capitals and braces stand for others.
 fn unknown_word(name: &str) -> Option<String> {
     let arguments = args::normalize(format!("meshctl {name}").split(' ').map(str::to_owned));
-    let root = Options::command();
+    let root = Cli::command();
     let mut command = &root;
     for word in args::positionals(&arguments).filter(|word| word.starts_with(|first: char| first.is_ascii_lowercase()))
     {
@@ -134,7 +131,8 @@ fn unknown_word(name: &str) -> Option<String> {
 
 #[test]
 fn quoted_commands_exist() {
-    let sources = ["cli/src", "control", "node-agent", "proto"].map(|directory| files(directory, ".rs")).concat();
+    let sources =
+        ["cli/src", "control", "common", "node-agent", "proto"].map(|directory| files(directory, ".rs")).concat();
     let (mut count, mut failures) = (0, Vec::new());
     for file in [pages(), sources].concat() {
         for name in quoted_commands(&read(&file)) {

@@ -1,6 +1,6 @@
-//! Files that describe a namespace, a quota or a variable: in HCL, or in the JSON that `inspect` prints.
+//! Specifications of namespaces, quotas and variables: in HCL, or in the JSON that `inspect` prints.
 
-use crate::commands::workloads::job::file;
+use super::input::read_file;
 use anyhow::{Context, Result, bail};
 use config::document::Reader;
 use serde::de::DeserializeOwned;
@@ -11,20 +11,21 @@ pub fn read<T, W>(file: &Path, is_json: bool, what: &str, from: impl FnOnce(&mut
 where
     W: DeserializeOwned + for<'a> From<&'a T>,
 {
-    let (name, text) = file::read(file)?;
-    match is_json {
-        true => serde_json::from_str(&text).with_context(|| format!("{name} is no {what} in JSON")),
-        false => from_hcl(name, text, what, from).map(|spec| W::from(&spec)),
+    let (name, text) = read_file(file)?;
+    if is_json {
+        serde_json::from_str(&text).with_context(|| format!("failed to parse {name} as a JSON {what} specification"))
+    } else {
+        from_hcl(name, text, what, from).map(|spec| W::from(&spec))
     }
 }
 
-/// Reads HCL. Every problem is reported with its place.
+/// Reads HCL. Every problem is reported with its position.
 pub fn from_hcl<T>(name: String, text: String, what: &str, from: impl FnOnce(&mut Reader<'_>) -> T) -> Result<T> {
     let files = [(name, text)];
     let mut reader = Reader::new(&files);
     let spec = from(&mut reader);
     match reader.into_problems() {
         problems if problems.is_empty() => Ok(spec),
-        problems => bail!("the {what} is refused:\n{}", config::ConfigError { problems }),
+        problems => bail!("invalid {what} specification:\n{}", config::ConfigError { problems }),
     }
 }

@@ -1,5 +1,4 @@
-//! Commands of Nomad and Consul that are not supported yet. They are refused by name, so that scripts fail
-//! with a reason.
+//! Commands of Nomad and Consul that are not supported. They are rejected by name, so that scripts fail with a reason.
 
 use clap::CommandFactory;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -9,30 +8,30 @@ const WITH_ALTERNATIVE: [(&str, &str); 22] = [
     ("agent-info", "`meshctl operator api /v1/agent/self` describes the agent or server"),
     (
         "deployment unblock",
-        "no region waits for another one; `meshctl deployment resume` goes on with a paused deployment",
+        "deployments are never blocked on other regions; `meshctl deployment resume` resumes a paused one",
     ),
     ("force-leave", "`meshctl operator raft remove-peer` removes a server"),
     ("info", "`meshctl operator api /v1/agent/self` describes the agent or server"),
     ("job tag", "`meshctl job history JOB` lists versions by number, which `job revert` takes"),
     ("join", "`meshctl server join` adds a server; agents find the servers by `servers` in their configuration"),
-    ("keygen", "servers do not gossip, so there is no key for it"),
+    ("keygen", "there is no gossip encryption"),
     (
         "keyring",
-        "servers do not gossip, so there is no key for it; `meshctl operator keyring` has those that sign identities",
+        "there is no gossip encryption; `meshctl operator keyring` manages the keys that sign workload identities",
     ),
-    ("leave", "`meshctl node drain -enable -self` moves the work to other nodes; then stop the agent"),
-    ("login", "`meshctl acl token create` makes a token, to be shown as -token or MESHCTL_TOKEN"),
-    ("logout", "`meshctl acl token delete ACCESSOR` ends a token"),
+    ("leave", "`meshctl node drain -enable -self` moves allocations to other nodes; then stop the agent"),
+    ("login", "`meshctl acl token create` creates a token for -token or MESHCTL_TOKEN"),
+    ("logout", "`meshctl acl token delete ACCESSOR` revokes a token"),
     ("members", "`meshctl server members` lists the servers, `meshctl node status` the nodes"),
-    ("operator gossip", "servers do not gossip, so there is no key for it; `meshctl server members` lists them"),
+    ("operator gossip", "there is no gossip; `meshctl server members` lists the servers"),
     ("operator root", "`meshctl operator ca rotate` replaces the certificate authority"),
-    ("reload", "`systemctl reload meshctl` sends SIGHUP, after which the configuration is read anew"),
+    ("reload", "`systemctl reload meshctl` sends SIGHUP, which reloads the configuration"),
     ("server force-leave", "`meshctl operator raft remove-peer` removes a server"),
     (
         "service delete",
-        "`meshctl service deregister` takes away instances outside the mesh; those of jobs go with their job",
+        "`meshctl service deregister` removes external instances; those of jobs are removed with their job",
     ),
-    ("services", "`meshctl service register` and `deregister` are for instances outside the mesh"),
+    ("services", "`meshctl service register` and `deregister` manage external instances"),
     ("snapshot", "`meshctl operator snapshot` saves, inspects and restores them"),
     (
         "troubleshoot",
@@ -86,10 +85,10 @@ pub fn command_error(arguments: &[String]) -> Option<String> {
     candidates.find_map(|name| {
         let hint = match WITH_ALTERNATIVE.iter().find(|(known, _)| *known == name) {
             Some((_, hint)) => *hint,
-            None if WITHOUT_ALTERNATIVE.contains(&name.as_str()) => "`meshctl --help` lists what is",
+            None if WITHOUT_ALTERNATIVE.contains(&name.as_str()) => "see `meshctl --help`",
             None => return None,
         };
-        Some(format!("`meshctl {name}` is not built yet; {hint}"))
+        Some(format!("`meshctl {name}` is not supported; {hint}"))
     })
 }
 
@@ -100,14 +99,14 @@ pub fn flag_error(error: &clap::Error, arguments: &[String]) -> Option<String> {
     if error.kind() != ErrorKind::UnknownArgument || !is_flag {
         return None;
     }
-    let (root, mut name) = (crate::Options::command(), "meshctl".to_owned());
+    let (root, mut name) = (crate::commands::Cli::command(), "meshctl".to_owned());
     let mut command = &root;
     for word in crate::commands::args::positionals(arguments) {
         let Some(inner) = command.find_subcommand(word) else { break };
         command = inner;
         name = format!("{name} {word}");
     }
-    Some(format!("{flag} is not built; `{name} --help` lists what is"))
+    Some(format!("{flag} is not supported; see `{name} --help`"))
 }
 
 #[cfg(test)]
@@ -117,8 +116,7 @@ mod tests {
 
     fn check(line: &str, expected: Option<&str>) {
         let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let expected =
-            expected.map(|name| format!("`meshctl {name}` is not built yet; `meshctl --help` lists what is"));
+        let expected = expected.map(|name| format!("`meshctl {name}` is not supported; see `meshctl --help`"));
         assert_eq!(command_error(&words), expected);
     }
 
@@ -131,16 +129,16 @@ mod tests {
     #[test]
     fn the_error_names_the_alternative() {
         let words = ["meshctl", "members"].map(str::to_owned);
-        assert!(command_error(&words).expect("a refusal").contains("`meshctl server members` lists the servers"));
+        assert!(command_error(&words).expect("an error").contains("`meshctl server members` lists the servers"));
     }
 
     #[test]
     fn unknown_flags_are_reported_as_unsupported() {
         let error = |line: &str| {
             let arguments = crate::commands::args::normalize(line.split(' ').map(str::to_owned));
-            flag_error(&crate::Options::try_parse_from(&arguments).err()?, &arguments)
+            flag_error(&crate::commands::Cli::try_parse_from(&arguments).err()?, &arguments)
         };
-        let expected = "--hcl1 is not built; `meshctl job run --help` lists what is";
+        let expected = "--hcl1 is not supported; see `meshctl job run --help`";
         assert_eq!(error("meshctl run -hcl1 x.hcl").as_deref(), Some(expected));
         assert_eq!(error("meshctl kv put a -5"), None);
         assert_eq!(error("meshctl job status a b"), None);
@@ -148,10 +146,10 @@ mod tests {
 
     #[test]
     fn no_existing_command_is_listed_as_unsupported() {
-        let root = crate::Options::command();
+        let root = crate::commands::Cli::command();
         for (name, _) in commands() {
             let found = name.split(' ').try_fold(&root, |command, word| command.find_subcommand(word));
-            assert!(found.is_none(), "`meshctl {name}` is built");
+            assert!(found.is_none(), "`meshctl {name}` exists");
         }
     }
 

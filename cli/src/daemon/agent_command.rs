@@ -1,10 +1,9 @@
 //! `meshctl agent`: runs a node's agent, or removes what one left.
 
 use super::agent_options::AgentOptions;
-use super::{reload_on_request, runtime};
-use crate::daemon::config_files::ConfigFiles;
-use crate::daemon::logging::{init_from_config, log_to_stderr};
-use crate::daemon::sd_notify;
+use super::config_files::ConfigFiles;
+use super::logging::{init_from_config, log_to_stderr};
+use super::{reload_on_request, runtime, sd_notify};
 use agent::AgentConfig;
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
@@ -19,14 +18,14 @@ use tokio::sync::mpsc;
 pub enum AgentCommand {
     /// Run this node's agent, which joins the cluster with a token at its first start
     Run(Box<AgentOptions>),
-    /// Remove a stopped agent's data path from this machine: programs, maps, interfaces, firewall rules; tasks
-    /// stay, but without a network
+    /// Remove a stopped agent's data path: programs, maps, interfaces and firewall rules. Tasks keep running without a
+    /// network
     Detach(CleanupOptions),
     /// Remove everything a stopped agent left on this machine: tasks, namespaces, cgroups, links and pins
     Purge {
         #[command(flatten)]
         remains: CleanupOptions,
-        /// Remove the work of this node instead, whose data directory is gone; no agent may run for it
+        /// Purge this node instead, whose data directory is gone; its agent must not be running
         #[arg(long, value_name = "ID")]
         node: Option<NodeId>,
     },
@@ -57,7 +56,7 @@ impl CleanupOptions {
         Ok(self.merge(settings))
     }
 
-    /// Everything in the configuration that says where an agent leaves something.
+    /// The parts of the configuration that locate an agent's resources.
     fn merge(self, settings: Settings) -> AgentConfig {
         let mut config = AgentConfig::for_address(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let client = settings.client.unwrap_or_default();
@@ -85,11 +84,11 @@ pub fn agent(command: AgentCommand) -> Result<()> {
             let (config_sender, reloads) = mpsc::channel(1);
             let apply = move |settings: &Settings| {
                 let config = options.clone().config(settings)?;
-                config_sender.try_send(config).context("the last change is still being taken over")
+                config_sender.try_send(config).context("the previous reload is still in progress")
             };
             let (reloader, reload_requests) = mpsc::channel(1);
             tokio::spawn(reload_on_request(signal(SignalKind::hangup())?, reload_requests, files, set_level, apply));
-            agent::run(config, reloads, reloader, sd_notify::ready).await
+            Ok(agent::run(config, reloads, reloader, sd_notify::ready).await?)
         });
         // Background work may wait for a disk that hangs.
         runtime.shutdown_background();
@@ -101,15 +100,15 @@ pub fn agent(command: AgentCommand) -> Result<()> {
         AgentCommand::Detach(remains) => Ok(runtime()?.block_on(agent::detach(&remains.existing_config()?))?),
         AgentCommand::Purge { remains, node: Some(node) } => {
             runtime()?.block_on(agent::purge_node(&remains.cleanup_config()?, node))?;
-            println!("Nothing of node {node} is left on this machine.");
+            println!("Purged node {node} from this machine.");
             Ok(())
         }
         AgentCommand::Purge { remains, node: None } => {
             let config = remains.existing_config()?;
             runtime()?.block_on(agent::purge(&config))?;
             println!(
-                "Nothing of the node's work is left. Its key and certificate are still in {}: whoever has them speaks for the node. \
-                 Delete the directory if the machine is to be one no more.",
+                "Purged the node's allocations and data path. Its key and certificate remain in {} and still authenticate as the \
+                 node; delete the directory to retire this machine.",
                 config.data_dir.display()
             );
             Ok(())

@@ -20,7 +20,7 @@ pub struct AgentOptions {
     /// The data directory [default: /var/lib/meshctl/agent]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Unique in the cluster [default: the host name]
+    /// The node name, unique in the cluster [default: the host name]
     #[arg(long)]
     name: Option<String>,
     /// The node's datacenter [default: dc1]
@@ -32,54 +32,53 @@ pub struct AgentOptions {
     /// The node's pool, which jobs choose with `node_pool` [default: default]
     #[arg(long)]
     pool: Option<String>,
-    /// Metadata as KEY=VALUE, which constraints read as ${meta.KEY}; may be given several times
+    /// Metadata as KEY=VALUE, which constraints read as ${meta.KEY}; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_key_value)]
     meta: Vec<(String, String)>,
-    /// Names or addresses of servers, separated by commas, e.g. 10.0.0.1 or s1.example:4647; needed here or in a file. Or a
-    /// cloud to ask: "provider=aws tag_key=… tag_value=…"
+    /// Server addresses, separated by commas, such as 10.0.0.1 or s1.example:4647, or a cloud query such as
+    /// "provider=aws tag_key=… tag_value=…". Required here or in a file
     #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = JoinAddress::parse)]
     servers: Vec<JoinAddress>,
-    /// From `meshctl token create -role agent`; needed at the first start only
+    /// A join token from `meshctl token create -role agent`; needed only at the first start
     #[arg(long, env = "MESHCTL_JOIN_TOKEN", hide_env_values = true)]
     token: Option<String>,
-    /// The file with the token. Only its owner may read it; it may be gone once the node has joined
+    /// A file with the join token, readable only by its owner; it can be deleted once the node has joined
     #[arg(long, value_name = "FILE")]
     token_file: Option<PathBuf>,
-    /// The interface to other nodes and clients, which gets the XDP program. Needed here or as
-    /// `network_interface` in a file
+    /// The interface to other nodes and clients, which gets the XDP program. Required here or as `network_interface` in
+    /// a file
     #[arg(long)]
     uplink: Option<String>,
-    /// The node's own address [default: the uplink's first IPv4 address; if that changes, the agent ends, to be started
-    /// anew]
+    /// The node's advertised address [default: the uplink's first IPv4 address; the agent exits for a restart if that
+    /// changes]
     #[arg(long, value_name = "IP")]
     advertise: Option<IpAddr>,
     /// A directory on bpffs for maps and links, which stay when the agent stops [default: /sys/fs/bpf/meshctl]
     #[arg(long)]
     pin_root: Option<PathBuf>,
-    /// The address that the node's own HTTP API listens on; others than loopback need `tls` in the configuration
-    /// [default: 127.0.0.1:4646]
+    /// The listen address of the node's HTTP API; any but loopback requires `tls` in the configuration [default:
+    /// 127.0.0.1:4646]
     #[arg(long, value_name = "IP:PORT")]
     http: Option<SocketAddr>,
-    /// The address that Consul's API listens on; others than loopback need `tls` in the configuration [default:
+    /// The listen address of Consul's API; any but loopback requires `tls` in the configuration [default:
     /// 127.0.0.1:8500]
     #[arg(long, value_name = "IP:PORT")]
     consul: Option<SocketAddr>,
-    /// The address that DNS listens on, in addition to port 53 of the node's mesh address [default:
-    /// 127.0.0.1:8600]
+    /// The DNS listen address, besides port 53 of the node's overlay address [default: 127.0.0.1:8600]
     #[arg(long, value_name = "IP:PORT")]
     dns: Option<SocketAddr>,
-    /// The address of HTTP for services with `urlprefix-` tags, served once there are some [default: port 9999 of
-    /// every address]
+    /// The address of the HTTP ingress, which starts once a service has a `urlprefix-` tag [default: port 9999 of all
+    /// addresses]
     #[arg(long, value_name = "IP:PORT")]
     ingress: Option<SocketAddr>,
-    /// The address at which the ingress shows its health and, only to this machine, its routes [default: port
-    /// 9998 of every address]
+    /// The address of the ingress's health page and, for local clients, its route page [default: port 9998 of all
+    /// addresses]
     #[arg(long, value_name = "IP:PORT")]
     ingress_admin: Option<SocketAddr>,
-    /// The socket of the docker driver's engine [default: /var/run/docker.sock]
+    /// The Docker engine's socket [default: /var/run/docker.sock]
     #[arg(long, value_name = "SOCKET")]
     docker_socket: Option<PathBuf>,
-    /// The socket of the podman driver's engine [default: /run/podman/podman.sock]
+    /// The Podman engine's socket [default: /run/podman/podman.sock]
     #[arg(long, value_name = "SOCKET")]
     podman_socket: Option<PathBuf>,
     /// Let containers mount directories of this node and named volumes
@@ -97,17 +96,16 @@ pub struct AgentOptions {
     /// A device file that tasks may reserve, such as nvidia/gpu/1080ti=/dev/nvidia0; may be repeated
     #[arg(long = "device", value_name = "VENDOR/TYPE/MODEL=PATH", value_parser = parse_device)]
     devices: Vec<(model::DeviceName, String)>,
-    /// The cloud whose metadata service describes this machine: aws, gce or azure. Jobs read the answers as
-    /// ${attr.platform.…}
+    /// The cloud provider to fingerprint: aws, gce or azure. Jobs read the results as ${attr.platform.…}
     #[arg(long, value_name = "NAME", value_parser = parse_cloud)]
     cloud: Option<Cloud>,
-    /// Allow the raw_exec driver, which isolates nothing
+    /// Enable the raw_exec driver, which has no isolation
     #[arg(long)]
     raw_exec: bool,
 }
 
 impl AgentOptions {
-    /// A configuration to examine the machine with, for which no option is required.
+    /// A configuration for `meshctl doctor`, for which no option is required.
     pub fn doctor_config(
         settings: &Settings,
         uplink: Option<String>,
@@ -117,7 +115,7 @@ impl AgentOptions {
         // Not taken from the interface, as that may be what is wrong.
         let advertise = Some(IpAddr::V4(Ipv4Addr::LOCALHOST));
         let uplink = Some(named.clone().unwrap_or_default());
-        // The file with the token is not read: whoever looks may not be allowed to.
+        // The token file is not read, as the user may lack permission.
         let token = Some(String::new());
         let config = Self { uplink, servers, advertise, token, ..Self::default() }.config(settings)?;
         Ok(AgentConfig { uplink: named, ..config })
@@ -125,12 +123,14 @@ impl AgentOptions {
 
     /// The agent's configuration: flags take precedence over files, and files over defaults.
     pub(super) fn config(self, settings: &Settings) -> Result<AgentConfig> {
-        let own = settings.client.clone().unwrap_or_default();
-        ensure!(own.enabled != Some(false), "client: the configuration says `enabled = false`");
-        let uplink = self.uplink.or(own.network_interface);
-        let uplink =
-            uplink.context("uplink: name the interface that other machines are reached through, for example eth0")?;
-        let servers = join_addresses(if self.servers.is_empty() { &own.servers } else { &self.servers });
+        let section = settings.client.clone().unwrap_or_default();
+        ensure!(section.enabled != Some(false), "client: disabled by `enabled = false` in the configuration");
+        let uplink = self.uplink.or(section.network_interface);
+        let uplink = uplink.context(
+            "uplink: not set; set -uplink or `network_interface` to the interface that \
+             reaches other machines, such as eth0",
+        )?;
+        let servers = join_addresses(if self.servers.is_empty() { &section.servers } else { &self.servers });
         let advertised = settings.advertise.http.as_ref().map(resolve_advertise).transpose()?;
         let explicit_address = self.advertise.or(advertised);
         let address = explicit_address.map_or_else(|| interface_address(&uplink), Ok)?;
@@ -146,46 +146,46 @@ impl AgentOptions {
             data_dir: self.data_dir.or_else(|| settings.data_dir.clone()).unwrap_or(defaults.data_dir),
             name: self.name.or_else(|| settings.name.clone()).unwrap_or(defaults.name),
             datacenter: self.datacenter.or_else(|| settings.datacenter.clone()).unwrap_or(defaults.datacenter),
-            class: self.class.or(own.class).unwrap_or(defaults.class),
-            pool: self.pool.or(own.pool).unwrap_or(defaults.pool),
-            meta: own.meta.into_iter().chain(self.meta).collect(),
+            class: self.class.or(section.class).unwrap_or(defaults.class),
+            pool: self.pool.or(section.pool).unwrap_or(defaults.pool),
+            meta: section.meta.into_iter().chain(self.meta).collect(),
             limits: agent::NodeLimits {
-                cpu_mhz: own.cpu_mhz,
-                memory_mb: own.memory_mb,
-                reserved_cpu_mhz: own.reserved.cpu_mhz.unwrap_or(0),
-                reserved_memory_mb: own.reserved.memory_mb.unwrap_or(defaults.limits.reserved_memory_mb),
-                reserved_disk_mb: own.reserved.disk_mb.unwrap_or(0),
+                cpu_mhz: section.cpu_mhz,
+                memory_mb: section.memory_mb,
+                reserved_cpu_mhz: section.reserved.cpu_mhz.unwrap_or(0),
+                reserved_memory_mb: section.reserved.memory_mb.unwrap_or(defaults.limits.reserved_memory_mb),
+                reserved_disk_mb: section.reserved.disk_mb.unwrap_or(0),
             },
-            reserved_cores: own.reserved.cores,
-            host_volumes: own.host_volumes.into_iter().map(convert_host_volume).chain(self.host_volumes).collect(),
-            host_networks: own.host_networks.into_iter().map(convert_host_network).collect(),
-            ports: NodePorts::new(own.dynamic_ports.unwrap_or(DYNAMIC_PORTS), &own.reserved.ports),
+            reserved_cores: section.reserved.cores,
+            host_volumes: section.host_volumes.into_iter().map(convert_host_volume).chain(self.host_volumes).collect(),
+            host_networks: section.host_networks.into_iter().map(convert_host_network).collect(),
+            ports: NodePorts::new(section.dynamic_ports.unwrap_or(DYNAMIC_PORTS), &section.reserved.ports),
             cni: agent::CniDirectories {
-                networks: own.cni_config_dir.unwrap_or(defaults.cni.networks),
-                plugins: own.cni_path.unwrap_or(defaults.cni.plugins),
+                networks: section.cni_config_dir.unwrap_or(defaults.cni.networks),
+                plugins: section.cni_path.unwrap_or(defaults.cni.plugins),
             },
             devices: group_devices(self.devices),
             telemetry: telemetry(settings.telemetry),
-            gc: gc_limits(&own.gc, defaults.gc),
+            gc: gc_limits(&section.gc, defaults.gc),
             vault: settings.vault.clone().filter(|vault| vault.enabled == Some(true)).map(vault).transpose()?,
-            cloud: self.cloud.or(own.cloud.as_deref().and_then(Cloud::parse)),
-            disk_limits: own.disk_limits.unwrap_or(defaults.disk_limits),
-            container_disk_limits: own.container_disk_limits.unwrap_or(defaults.container_disk_limits),
+            cloud: self.cloud.or(section.cloud.as_deref().and_then(Cloud::parse)),
+            disk_limits: section.disk_limits.unwrap_or(defaults.disk_limits),
+            container_disk_limits: section.container_disk_limits.unwrap_or(defaults.container_disk_limits),
             servers,
-            token: token(self.token, self.token_file.or(own.token_file).as_deref())?,
+            token: token(self.token, self.token_file.or(section.token_file).as_deref())?,
             lifecycle: agent::LifecycleConfig {
                 aws: settings.aws.clone().unwrap_or_default(),
-                drain_on_shutdown: own.drain_on_shutdown,
+                drain_on_shutdown: section.drain_on_shutdown,
                 leave_on: settings.leave_on,
             },
             uplink: Some(uplink),
             follows_uplink: explicit_address.is_none(),
-            plain_routes: own.plain_routes.unwrap_or(defaults.plain_routes),
-            tune_uplink: own.tune_uplink.unwrap_or(defaults.tune_uplink),
-            vip_clients: own.vip_clients,
-            flows: own.flows,
-            external_ports_from: own.min_outside_port.unwrap_or(defaults.external_ports_from),
-            pin_root: self.pin_root.or(own.pin_root).unwrap_or(defaults.pin_root),
+            plain_routes: section.plain_routes.unwrap_or(defaults.plain_routes),
+            tune_uplink: section.tune_uplink.unwrap_or(defaults.tune_uplink),
+            vip_clients: section.vip_clients,
+            flows: section.flows,
+            external_ports_from: section.min_outside_port.unwrap_or(defaults.external_ports_from),
+            pin_root: self.pin_root.or(section.pin_root).unwrap_or(defaults.pin_root),
             http_bind: Some(self.http.unwrap_or_else(|| http_address(settings))),
             http_tls: tls_files(settings),
             http_per_client_max: per_client_max(settings),
@@ -199,29 +199,29 @@ impl AgentOptions {
                 servers: settings.dns.recursors.clone(),
                 clients: settings.dns.allow_recursion.iter().map(|range| (range.addr(), range.prefix_len())).collect(),
             },
-            kill_timeout_max: own.kill_timeout_max.unwrap_or(defaults.kill_timeout_max),
+            kill_timeout_max: section.kill_timeout_max.unwrap_or(defaults.kill_timeout_max),
             raw_exec: self.raw_exec || settings.plugins.raw_exec.unwrap_or(false),
             allow_caps: settings.plugins.allow_caps.clone(),
             docker: engine(defaults.docker, self.docker_socket, &settings.plugins.docker),
             podman: engine(defaults.podman, self.podman_socket, &settings.plugins.podman),
-            artifact_dirs: own.artifact_dirs.into_iter().chain(self.artifact_dirs).collect(),
+            artifact_dirs: section.artifact_dirs.into_iter().chain(self.artifact_dirs).collect(),
             ..defaults
         })
     }
 }
 
-fn token(explicit_address: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
-    match file.filter(|file| explicit_address.is_none() && file.exists()) {
+fn token(flag: Option<String>, file: Option<&Path>) -> Result<Option<String>> {
+    match file.filter(|file| flag.is_none() && file.exists()) {
         Some(file) => read_secret(file, "token_file").map(Some),
-        None => Ok(explicit_address),
+        None => Ok(flag),
     }
 }
 
-/// A Consul that cannot be found is left out, as it may have been switched off after a migration.
+/// A Consul server that does not resolve is skipped, as it may have been shut down after a migration.
 fn resolve_consul_dns(servers: &[HostPort]) -> Vec<SocketAddr> {
     const PORT: u16 = 8600;
     let found = servers.iter().flat_map(|server| {
-        resolve(server, PORT).inspect_err(|error| tracing::warn!("dns.consul: {error:#}; going on without it"))
+        resolve(server, PORT).inspect_err(|error| tracing::warn!("dns.consul: {error:#}; skipping it"))
     });
     found.flatten().collect()
 }
@@ -229,7 +229,7 @@ fn resolve_consul_dns(servers: &[HostPort]) -> Vec<SocketAddr> {
 fn vault(file: config::Vault) -> Result<VaultConfig> {
     let address = file.address.as_deref().unwrap_or("https://vault.service.consul:8200");
     Ok(VaultConfig {
-        address: address.parse().with_context(|| format!("vault: {address} is no address"))?,
+        address: address.parse().with_context(|| format!("vault: invalid address {address}"))?,
         namespace: file.namespace.unwrap_or_default(),
         auth_path: file.jwt_auth_backend_path.map_or("jwt-nomad".to_owned(), |path| path.trim_matches('/').to_owned()),
         role: file.create_from_role.unwrap_or_default(),
@@ -249,7 +249,7 @@ fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<Socket
     let (addresses, ports) = (settings.addresses, settings.ports);
     let secure = SocketAddr::new(defaults.listen.ip(), INGRESS_TLS_PORT);
     let secure = listen_address(secure, addresses.ingress_tls, ports.ingress_tls);
-    // Without certificates the port serves passthrough alone, so it is opened only if somebody asked for it.
+    // Without certificates the port serves passthrough alone, so it is opened only if it is configured.
     let is_secure = file.certificates.is_some() || ports.ingress_tls.is_some() || addresses.ingress_tls.is_some();
     let options = IngressOptions {
         secure: is_secure.then_some(Secure { listen: secure, certificates: file.certificates }),
@@ -263,7 +263,7 @@ fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<Socket
         derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
         is_health_only: false,
         auth: file.auth.into_iter().map(auth_scheme).collect(),
-        introducing: file.proxy_protocol.unwrap_or_default(),
+        proxy_protocol_peers: file.proxy_protocol.unwrap_or_default(),
         idle_timeout: file.idle_timeout,
         response_within: file.response_timeout,
         body_bytes_max: file.max_body_bytes,
@@ -348,21 +348,21 @@ fn resolve_advertise(peer: &HostPort) -> Result<IpAddr> {
     addresses.first().map(SocketAddr::ip).context("advertise: the name has no address")
 }
 
-fn parse_host_volume(text: &str) -> Result<(String, model::HostVolume), String> {
+fn parse_host_volume(text: &str) -> Result<(String, model::HostVolume)> {
     let (name, path) = parse_key_value(text)?;
     let read_only = path.ends_with(":ro");
     let path = path.strip_suffix(":ro").unwrap_or(&path).to_owned();
     Ok((name, model::HostVolume { path, read_only }))
 }
 
-fn parse_cloud(text: &str) -> Result<Cloud, String> {
-    Cloud::parse(text).ok_or_else(|| format!("it is one of {}", Cloud::NAMES.join(", ")))
+fn parse_cloud(text: &str) -> Result<Cloud> {
+    Cloud::parse(text).with_context(|| format!("expected one of {}", Cloud::NAMES.join(", ")))
 }
 
-fn parse_device(text: &str) -> Result<(model::DeviceName, String), String> {
+fn parse_device(text: &str) -> Result<(model::DeviceName, String)> {
     let (name, path) = parse_key_value(text)?;
     let known = model::DeviceName::parse(&name);
-    known.map(|name| (name, path)).ok_or_else(|| format!("`{name}` is not VENDOR/TYPE/MODEL"))
+    known.map(|name| (name, path)).with_context(|| format!("invalid device name `{name}`: expected VENDOR/TYPE/MODEL"))
 }
 
 fn group_devices(devices: Vec<(model::DeviceName, String)>) -> BTreeMap<model::DeviceName, model::Device> {
@@ -375,23 +375,21 @@ fn group_devices(devices: Vec<(model::DeviceName, String)>) -> BTreeMap<model::D
 
 /// The IPv4 address at which an interface is reached.
 pub fn interface_address(interface: &str) -> Result<IpAddr> {
-    let all = nix::ifaddrs::getifaddrs().context("uplink: could not list the interfaces")?;
-    let file = all.filter(|entry| entry.interface_name == interface).filter_map(|entry| {
+    let all = nix::ifaddrs::getifaddrs().context("uplink: failed to list the interfaces")?;
+    let addresses = all.filter(|entry| entry.interface_name == interface).filter_map(|entry| {
         let mask = entry.netmask.and_then(|mask| Some(mask.as_sockaddr_in()?.ip()));
         Some((entry.address?.as_sockaddr_in()?.ip(), mask))
     });
-    preferred_address(file).map(IpAddr::V4).with_context(|| {
-        format!(
-            "uplink: {interface} is not an interface with an IPv4 address; `ip addr` lists them, or give -advertise"
-        )
+    preferred_address(addresses).map(IpAddr::V4).with_context(|| {
+        format!("uplink: {interface} is not an interface with an IPv4 address; check `ip addr`, or set -advertise")
     })
 }
 
 /// The mask of a /32.
 const HOST_MASK: Ipv4Addr = Ipv4Addr::BROADCAST;
 
-/// The first of an interface's addresses, which come with their masks. Single ones (/32) often move between machines, and
-/// link-local ones stand in for others, so they come last.
+/// The first of an interface's addresses, which come with their masks. A /32 is often a floating address, and a
+/// link-local one is a fallback, so those come last.
 fn preferred_address(addresses: impl Iterator<Item = (Ipv4Addr, Option<Ipv4Addr>)>) -> Option<Ipv4Addr> {
     let rank = |(address, mask): &(Ipv4Addr, Option<Ipv4Addr>)| (address.is_link_local(), *mask == Some(HOST_MASK));
     addresses.min_by_key(rank).map(|(address, _)| address)

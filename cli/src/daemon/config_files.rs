@@ -1,7 +1,7 @@
-//! Finds and reads configuration files, over which flags take precedence; `meshctl config validate`.
+//! Finds and reads configuration files, and resolves the server addresses in them.
 
-use anyhow::{Context, Result, bail, ensure};
-use clap::{Args, Subcommand};
+use anyhow::{Context, Result, anyhow, bail, ensure};
+use clap::Args;
 use config::{HostPort, Settings};
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::{Path, PathBuf};
@@ -9,16 +9,6 @@ use usertext::encoding::{decode, has_extension};
 
 /// Maximum size of a configuration file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-
-#[derive(Subcommand)]
-pub enum Command {
-    /// Check configuration files without starting anything
-    Validate {
-        /// Files, or directories whose .hcl and .json files are read in the order of their names
-        #[arg(required = true)]
-        paths: Vec<PathBuf>,
-    },
-}
 
 /// The configuration files on the command line.
 #[derive(Args, Clone, Debug, Default)]
@@ -35,40 +25,22 @@ impl ConfigFiles {
     }
 }
 
-pub fn run(command: &Command) -> Result<()> {
-    let Command::Validate { paths } = command;
-    let settings = read(paths)?;
-    let roles = [("client", settings.client.is_some()), ("server", settings.server.is_some())];
-    let roles: Vec<&str> = roles.into_iter().filter(|(_, is_present)| *is_present).map(|(name, _)| name).collect();
-    ensure!(
-        !roles.is_empty(),
-        "there is neither a `client` nor a `server` block, so nothing would be started with this"
-    );
-    println!("Configuration is valid! It has settings for: {}", roles.join(", "));
-    Ok(())
-}
-
-fn read(paths: &[PathBuf]) -> Result<Settings> {
+pub fn read(paths: &[PathBuf]) -> Result<Settings> {
     let mut texts = Vec::new();
     for path in paths {
         for file in files_of(path)? {
             let size = std::fs::metadata(&file).map_or(0, |found| found.len());
             ensure!(
                 size <= FILE_BYTES_MAX,
-                "{}: has {size} bytes; a configuration has {FILE_BYTES_MAX} at most",
+                "{}: the file has {size} bytes, more than the limit of {FILE_BYTES_MAX}",
                 file.display()
             );
-            let bytes = std::fs::read(&file).with_context(|| format!("could not read {}", file.display()))?;
+            let bytes = std::fs::read(&file).with_context(|| format!("failed to read {}", file.display()))?;
             let text = decode(&bytes).with_context(|| format!("failed to decode {}", file.display()))?;
             texts.push((file.to_string_lossy().into_owned(), text));
         }
     }
-    config::read(&texts).context("the configuration is refused:").map_err(flatten_error)
-}
-
-/// Puts the problems of a refused configuration on lines of their own.
-fn flatten_error(error: anyhow::Error) -> anyhow::Error {
-    anyhow::anyhow!("{error}\n{}", error.root_cause())
+    config::read(&texts).map_err(|error| anyhow!("invalid configuration:\n{error}"))
 }
 
 /// The configuration files at a path, sorted by name.
@@ -76,25 +48,20 @@ fn files_of(path: &Path) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let entries = std::fs::read_dir(path).with_context(|| format!("could not read {}", path.display()))?;
+    let entries = std::fs::read_dir(path).with_context(|| format!("failed to read {}", path.display()))?;
     let mut files = entries.map(|entry| entry.map(|entry| entry.path())).collect::<Result<Vec<_>, _>>()?;
     files.retain(|file| file.extension().is_some() && has_extension(&file.to_string_lossy(), &["hcl", "json"]));
     files.sort();
     if files.is_empty() {
-        bail!("{} holds neither .hcl nor .json files", path.display());
+        bail!("{} has no .hcl or .json files", path.display());
     }
     Ok(files)
-}
-
-/// Reads a server's name or address from a flag.
-pub fn parse_host_port(text: &str) -> Result<HostPort, String> {
-    HostPort::parse(text).ok_or_else(|| "write for example 10.0.0.1 or server1.example:4647".to_owned())
 }
 
 /// Resolves the peer's name now. It may have several addresses.
 pub fn resolve(peer: &HostPort, port: u16) -> Result<Vec<SocketAddr>> {
     let found = (peer.host.as_str(), peer.port.unwrap_or(port)).to_socket_addrs();
-    Ok(found.with_context(|| format!("{} cannot be looked up", peer.host))?.collect())
+    Ok(found.with_context(|| format!("failed to resolve {}", peer.host))?.collect())
 }
 
 /// Resolves all servers' names. One server is enough, so names that cannot be resolved only cause a warning.
@@ -104,15 +71,13 @@ pub fn resolve_servers(peers: &[HostPort], port: u16) -> Result<Vec<SocketAddr>>
         match resolve(peer, port) {
             Ok(found) => addresses.extend(found),
             Err(error) => {
-                tracing::warn!("servers: {error:#}; going on without it");
+                tracing::warn!("servers: {error:#}; skipping it");
                 last_error = Some(error);
             }
         }
     }
     match last_error.filter(|_| addresses.is_empty()) {
-        Some(error) => {
-            Err(error.context("servers: none of them has an address; check the names, and that DNS answers here"))
-        }
+        Some(error) => Err(error.context("failed to resolve any server; check the names and this host's DNS")),
         None => Ok(addresses),
     }
 }
@@ -120,10 +85,7 @@ pub fn resolve_servers(peers: &[HostPort], port: u16) -> Result<Vec<SocketAddr>>
 /// The peer as `host:port`, to be resolved later.
 pub fn host_port_text(peer: &HostPort, port: u16) -> String {
     let port = peer.port.unwrap_or(port);
-    match peer.host.contains(':') {
-        true => format!("[{}]:{port}", peer.host),
-        false => format!("{}:{port}", peer.host),
-    }
+    if peer.host.contains(':') { format!("[{}]:{port}", peer.host) } else { format!("{}:{port}", peer.host) }
 }
 
 #[cfg(test)]
@@ -159,7 +121,7 @@ mod tests {
         assert_eq!(read(&[dir.path().to_owned()]).unwrap().name.as_deref(), Some("b"));
         std::fs::write(dir.path().join("3.hcl"), "nam = 1").unwrap();
         let error = read(&[dir.path().to_owned()]).unwrap_err().to_string();
-        assert!(error.contains("3.hcl:1:1: `nam` is not known"), "{error}");
+        assert!(error.contains("3.hcl:1:1: unknown key `nam`"), "{error}");
     }
 
     #[test]

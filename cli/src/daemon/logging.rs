@@ -8,7 +8,7 @@ use tracing::field::{Field, Visit};
 use tracing::{Event, Subscriber};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, FormattedFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -20,13 +20,14 @@ pub const DEFAULT_LEVEL: &str = "info";
 /// Changes the log level.
 pub type SetLevel = Box<dyn Fn(&str) + Send + Sync>;
 
-/// Limits libraries that log every frame of a connection at `debug`, as that would hide our own messages.
+/// At `debug`, keeps libraries that log every frame of a connection at `info`, as they would drown out everything else.
 /// `trace` shows them.
 fn level_filter(level: &str) -> EnvFilter {
     const OTHERS: [&str; 6] = ["h2", "hyper", "netlink_proto", "rustls", "tonic", "tower"];
-    match level.eq_ignore_ascii_case("debug") {
-        true => EnvFilter::new(OTHERS.iter().fold("debug".to_owned(), |all, name| format!("{all},{name}=info"))),
-        false => EnvFilter::new(level),
+    if level.eq_ignore_ascii_case("debug") {
+        EnvFilter::new(OTHERS.iter().fold("debug".to_owned(), |all, name| format!("{all},{name}=info")))
+    } else {
+        EnvFilter::new(level)
     }
 }
 
@@ -45,9 +46,13 @@ pub fn log_to_stderr(level: Option<&str>) -> SetLevel {
 pub fn init_from_config(settings: &config::Settings) -> SetLevel {
     let level = settings.log_level.as_deref();
     match settings.log_json {
-        Some(true) => {
-            install(level, tracing_subscriber::fmt::layer().event_format(JsonFormat).with_writer(std::io::stderr))
-        }
+        Some(true) => install(
+            level,
+            tracing_subscriber::fmt::layer()
+                .fmt_fields(JsonFormat)
+                .event_format(JsonFormat)
+                .with_writer(std::io::stderr),
+        ),
         _ => log_to_stderr(level),
     }
 }
@@ -65,8 +70,8 @@ fn install(level: Option<&str>, layer: impl Layer<tracing_subscriber::Registry> 
     })
 }
 
-/// The usual `message key=value`, with control characters escaped: messages and fields quote users' text, which must not
-/// start a record of its own.
+/// The usual `message key=value`, with control characters escaped: messages and fields quote users' text, which must
+/// not start a record of its own.
 struct EscapedFields;
 
 impl<'w> FormatFields<'w> for EscapedFields {
@@ -81,13 +86,30 @@ impl<'w> FormatFields<'w> for EscapedFields {
 /// these.
 struct JsonFormat;
 
-impl<S, N> FormatEvent<S, N> for JsonFormat
-where
-    S: Subscriber + for<'a> LookupSpan<'a>,
-    N: for<'a> FormatFields<'a> + 'static,
-{
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+/// Stores a span's fields as a JSON object, from which its events take them.
+impl<'w> FormatFields<'w> for JsonFormat {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'w>, values: R) -> fmt::Result {
         let mut fields = Fields(Map::new());
+        values.record(&mut fields);
+        write!(writer, "{}", Value::Object(fields.0))
+    }
+}
+
+impl<S: Subscriber + for<'a> LookupSpan<'a>> FormatEvent<S, Self> for JsonFormat {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, Self>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut fields = Fields(Map::new());
+        for span in context.event_scope().into_iter().flat_map(|scope| scope.from_root()) {
+            let extensions = span.extensions();
+            let Some(stored) = extensions.get::<FormattedFields<Self>>() else { continue };
+            // Values that were recorded after the span's creation follow as further objects.
+            let objects = serde_json::Deserializer::from_str(stored).into_iter::<Map<String, Value>>();
+            fields.0.extend(objects.map_while(Result::ok).flatten());
+        }
         event.record(&mut fields);
         let meta = event.metadata();
         let standard = [
@@ -138,8 +160,9 @@ impl Visit for Fields {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use parking_lot::Mutex;
     use std::io::Write;
-    use std::sync::{Arc, Mutex};
+    use std::sync::Arc;
     use tracing::Level;
 
     #[test]
@@ -154,15 +177,19 @@ mod tests {
     }
 
     #[test]
-    fn a_line_in_json_has_the_message_and_every_field() {
+    fn a_json_line_has_the_message_and_the_fields_of_the_event_and_its_spans() {
         let written = Arc::new(Mutex::new(Vec::new()));
         let to = Arc::clone(&written);
-        let layer =
-            tracing_subscriber::fmt::layer().event_format(JsonFormat).with_writer(move || Shared(Arc::clone(&to)));
+        let layer = tracing_subscriber::fmt::layer()
+            .fmt_fields(JsonFormat)
+            .event_format(JsonFormat)
+            .with_writer(move || Shared(Arc::clone(&to)));
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
+            let _task = tracing::error_span!("task_runner", task = "web").entered();
             tracing::warn!(target: "agent", node = %"n\"1", count = 2, "no \"session\"");
         });
-        let line: Value = serde_json::from_slice(&written.lock().unwrap()).expect("one object");
+        let line: Value = serde_json::from_slice(&written.lock()).expect("one object");
+        assert_eq!(line["task"], "web");
         assert_eq!(line["@message"], "no \"session\"");
         assert_eq!((&line["@level"], &line["@module"]), (&"warn".into(), &"agent".into()));
         assert_eq!((&line["node"], &line["count"]), (&"n\"1".into(), &2.into()));
@@ -178,7 +205,7 @@ mod tests {
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::warn!(target: "agent", tag = %"a\nERROR b\u{202e}", "invalid\ntag");
         });
-        let line = String::from_utf8(written.lock().unwrap().clone()).unwrap();
+        let line = String::from_utf8(written.lock().clone()).unwrap();
         assert_eq!(line, " WARN agent: invalid\\ntag tag=a\\nERROR b\\u202e\n");
     }
 
@@ -186,7 +213,7 @@ mod tests {
 
     impl Write for Shared {
         fn write(&mut self, text: &[u8]) -> std::io::Result<usize> {
-            self.0.lock().unwrap().write(text)
+            self.0.lock().write(text)
         }
 
         fn flush(&mut self) -> std::io::Result<()> {

@@ -1,23 +1,23 @@
-//! `meshctl server` and `meshctl agent`: the long-running processes, and what both need.
+//! Runs servers and agents: merges flags with configuration files, sets up logging, and handles reloads.
 
 mod agent_command;
 mod agent_options;
-pub(crate) mod config_files;
-pub(crate) mod dev;
-pub(crate) mod logging;
-pub(crate) mod sd_notify;
+pub mod config_files;
+pub mod dev;
+pub mod logging;
+mod sd_notify;
 mod server_command;
-pub(crate) mod umask;
+pub mod umask;
 
-pub use agent_command::{AgentCommand, PIN_ROOT, agent};
-pub use agent_options::{AgentOptions, interface_address};
+pub use agent_command::{AgentCommand, agent};
+pub use agent_options::AgentOptions;
 pub use server_command::{ServerCommand, server};
 
-use crate::daemon::config_files::{ConfigFiles, host_port_text};
-use crate::daemon::logging::{DEFAULT_LEVEL, SetLevel};
 use anyhow::{Context, Result, ensure};
 use config::{JoinAddress, Settings};
+use config_files::{ConfigFiles, host_port_text};
 use http_util::TlsFiles;
+use logging::{DEFAULT_LEVEL, SetLevel};
 use server::RPC_PORT;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
@@ -47,7 +47,7 @@ fn per_client_max(settings: &Settings) -> usize {
     }
 }
 
-/// The servers as `host:port`, or as a query to a cloud. Whoever dials them looks them up.
+/// The servers as `host:port` or as cloud queries, to be resolved when connecting.
 fn join_addresses(servers: &[JoinAddress]) -> Vec<String> {
     let to_text = |server: &JoinAddress| match server {
         JoinAddress::Host(peer) => host_port_text(peer, RPC_PORT),
@@ -56,28 +56,29 @@ fn join_addresses(servers: &[JoinAddress]) -> Vec<String> {
     servers.iter().map(to_text).collect()
 }
 
-/// Reads a secret, and refuses a file that other users can read.
+/// Reads a secret, and rejects a file that other users can read.
 fn read_secret(path: &Path, key: &str) -> Result<String> {
     use std::os::unix::fs::MetadataExt;
-    let shown = path.display();
-    let mode = std::fs::metadata(path).with_context(|| format!("{key}: cannot read {shown}"))?.mode();
-    ensure!(mode & 0o077 == 0, "{key}: others may read {shown}; `chmod 600` it");
-    let bytes = std::fs::read(path).with_context(|| format!("{key}: cannot read {shown}"))?;
-    usertext::encoding::decode(&bytes).with_context(|| format!("{key}: failed to decode {shown}"))
+    let name = path.display();
+    let mode = std::fs::metadata(path).with_context(|| format!("{key}: failed to read {name}"))?.mode();
+    ensure!(mode & 0o077 == 0, "{key}: {name} is accessible to other users; run `chmod 600` on it");
+    let bytes = std::fs::read(path).with_context(|| format!("{key}: failed to read {name}"))?;
+    usertext::encoding::decode(&bytes).with_context(|| format!("{key}: failed to decode {name}"))
 }
 
 pub fn hostname() -> Result<String> {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname")
-        .context("name: could not read the host name; give -name")?;
+        .context("name: failed to read the host name; set -name")?;
     Ok(name.trim().to_owned())
 }
 
-pub fn parse_key_value(text: &str) -> Result<(String, String), String> {
+pub fn parse_key_value(text: &str) -> Result<(String, String)> {
     let pair = text.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()));
-    pair.ok_or_else(|| format!("`{text}` has no `=`; write KEY=VALUE"))
+    pair.context("expected KEY=VALUE")
 }
 
-/// Reads the files again after each SIGHUP, and for each who asks. If they have errors, these are logged and nothing changes.
+/// Reloads the configuration at each SIGHUP and each request. An invalid one is logged and changes nothing. A requester
+/// gets the error as text, for its HTTP client.
 async fn reload_on_request(
     mut hangups: Signal,
     mut requests: mpsc::Receiver<oneshot::Sender<Result<(), String>>>,
@@ -94,10 +95,10 @@ async fn reload_on_request(
         let result = files.read().and_then(|settings| apply(&settings).map(|()| settings));
         match &result {
             Ok(settings) => set_level(settings.log_level.as_deref().unwrap_or(DEFAULT_LEVEL)),
-            Err(error) => tracing::error!("the configuration was not read anew: {error:#}"),
+            Err(error) => tracing::error!("failed to reload the configuration: {error:#}"),
         }
         if let Some(reply) = reply {
-            // Whoever asked may have gone.
+            // The requester may be gone.
             let _ = reply.send(result.map(drop).map_err(|error| format!("{error:#}")));
         }
     }
@@ -107,13 +108,12 @@ async fn reload_on_request(
 pub fn runtime() -> Result<tokio::runtime::Runtime> {
     let threads = std::thread::available_parallelism().map_or(2, usize::from).min(4);
     let mut builder = tokio::runtime::Builder::new_multi_thread();
-    builder.worker_threads(threads).enable_all().build().context("could not start the runtime")
+    builder.worker_threads(threads).enable_all().build().context("failed to start the runtime")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::daemon::config_files::parse_host_port;
     use agent::AgentConfig;
     use agent::cluster::enroll::enroll;
     use agent::node::data_dir::DataDir;
@@ -132,22 +132,27 @@ mod tests {
             "--servers",
             "s1.example,10.0.0.2:1,fd00::1,provider=gce tag_value=a",
         ];
-        let read = crate::Options::try_parse_from(arguments).expect("understood");
-        let crate::Command::Agent(AgentCommand::Run(options)) = read.command else { panic!("another command") };
+        let read = crate::commands::Cli::try_parse_from(arguments).expect("understood");
+        let crate::commands::Command::Agent(AgentCommand::Run(options)) = read.command else {
+            panic!("another command")
+        };
         let config = options.config(&Settings::default()).expect("a configuration");
         assert_eq!(config.servers, ["s1.example:4647", "10.0.0.2:1", "[fd00::1]:4647", "provider=gce tag_value=a"]);
-        assert!(parse_host_port("http://s1").is_err());
+        assert!(config::HostPort::parse("http://s1").is_err());
     }
 
     #[tokio::test]
     async fn a_node_with_an_expired_certificate_rejoins_without_a_token() {
         let dir = tempfile::tempdir().expect("dir");
-        let server = Server::start(ServerConfig {
-            rpc_bind: (Ipv4Addr::LOCALHOST, 0).into(),
-            http_bind: None,
-            certificate_validity: Duration::from_secs(3),
-            ..ServerConfig::new(dir.path().join("server"), "s1", Mode::init())
-        });
+        let server = Server::start(
+            ServerConfig {
+                rpc_bind: (Ipv4Addr::LOCALHOST, 0).into(),
+                http_bind: None,
+                certificate_validity: Duration::from_secs(3),
+                ..ServerConfig::new(dir.path().join("server"), "s1", Mode::init())
+            },
+            http_api::new,
+        );
         let server = server.await.expect("a server");
         let token = server.create_token(TokenRequest { role: model::Role::Agent, uses: 1, ttl: None });
         let config = AgentConfig {
@@ -156,13 +161,13 @@ mod tests {
             ..AgentConfig::for_address(Ipv4Addr::LOCALHOST.into())
         };
         let (data, id) = (DataDir::open(&dir.path().join("agent")).expect("a directory"), NodeId::from_random(1));
-        let joined = enroll(&config, &data, id).await.expect("it joins");
+        let joined = enroll(&config.join(), &data, id).await.expect("it joins");
         let expires_at = pki::valid_until(&joined.certificate()).expect("a time");
         while SystemTime::now() <= expires_at {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(joined.channel(server.rpc_address()).is_err());
-        let back = enroll(&AgentConfig { token: None, ..config }, &data, id).await.expect("it starts");
+        let back = enroll(&AgentConfig { token: None, ..config }.join(), &data, id).await.expect("it starts");
         assert!(back.channel(server.rpc_address()).is_ok());
         server.shutdown().await;
     }

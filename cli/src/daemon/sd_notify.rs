@@ -10,7 +10,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 pub fn ready() {
     let Some(socket) = std::env::var_os("NOTIFY_SOCKET") else { return };
     if let Err(error) = send_ready(&socket) {
-        tracing::warn!(%error, "systemd is not told that this process is ready, and may stop it");
+        tracing::warn!(%error, "failed to notify systemd of readiness; it may stop this process");
     }
 }
 

@@ -1,12 +1,11 @@
 //! `meshctl server`: its options, and the configuration that they make with the files.
 
+use super::config_files::{ConfigFiles, resolve, resolve_servers};
+use super::logging::init_from_config;
 use super::{
-    hostname, http_address, join_addresses, per_client_max, read_secret, reload_on_request, runtime, tls_files,
+    hostname, http_address, join_addresses, per_client_max, read_secret, reload_on_request, runtime, sd_notify,
+    tls_files,
 };
-use crate::client::Endpoint;
-use crate::daemon::config_files::{ConfigFiles, parse_host_port, resolve, resolve_servers};
-use crate::daemon::logging::init_from_config;
-use crate::{commands::cluster::operator, daemon::sd_notify};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, Subcommand};
 use cloud::AwsClient;
@@ -34,9 +33,9 @@ pub enum ServerCommand {
         #[command(flatten)]
         options: ServerOptions,
         /// Names or addresses of servers, separated by commas, e.g. 10.0.0.1 or s1.example:4647
-        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = parse_host_port)]
+        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = HostPort::parse)]
         servers: Vec<HostPort>,
-        /// From `meshctl token create -role server`
+        /// A join token from `meshctl token create -role server`
         #[arg(long, env = "MESHCTL_JOIN_TOKEN", hide_env_values = true)]
         token: String,
     },
@@ -48,8 +47,8 @@ pub enum ServerCommand {
         /// How many servers form the cluster; the same number on each
         #[arg(long, value_name = "NUMBER")]
         bootstrap_expect: Option<u32>,
-        /// Names or addresses of other servers, separated by commas, e.g. 10.0.0.1 or s1.example:4647. They may start
-        /// later; one that all servers know is enough. Or a cloud to ask: "provider=aws tag_key=… tag_value=…"
+        /// Addresses of other servers, separated by commas, or a cloud query such as "provider=aws tag_key=…
+        /// tag_value=…". They may start later; one that all servers know is enough
         #[arg(long, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = JoinAddress::parse)]
         retry_join: Vec<JoinAddress>,
         #[command(flatten)]
@@ -62,7 +61,7 @@ pub enum ServerCommand {
         #[command(flatten)]
         options: ServerOptions,
     },
-    /// After most servers are lost for good: make this stopped one the only server, with all the data that it has
+    /// After a permanent loss of quorum: make this stopped server the only one, with the data that it has
     Recover {
         /// The server's data directory
         #[arg(long, default_value = "/var/lib/meshctl/server")]
@@ -70,7 +69,8 @@ pub enum ServerCommand {
         /// The server's name [default: the host name]
         #[arg(long)]
         name: Option<String>,
-        /// Confirm that none of the others will ever run again: servers recovered separately are separate clusters
+        /// Confirm that no other server will ever run again; servers that are recovered separately form separate
+        /// clusters
         #[arg(long, required = true)]
         the_others_are_lost: bool,
     },
@@ -87,15 +87,6 @@ pub enum ServerCommand {
         /// Confirm that no server of the old cluster will ever run again
         #[arg(long, required = true)]
         the_others_are_lost: bool,
-    },
-    /// List the servers
-    Members {
-        /// Print JSON
-        #[arg(long)]
-        json: bool,
-        /// Ignored, for scripts written for Nomad: the table is always the detailed one
-        #[arg(long, hide = true)]
-        detailed: bool,
     },
 }
 
@@ -117,22 +108,22 @@ pub struct ServerOptions {
     /// The data directory [default: /var/lib/meshctl/server]
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Unique among the servers [default: the host name]
+    /// The server name, unique in the cluster [default: the host name]
     #[arg(long)]
     name: Option<String>,
-    /// The name of the cluster's region, by which linked clusters know it; the same on every server [default: global]
+    /// The region name, the same on every server [default: global]
     #[arg(long)]
     region: Option<String>,
     /// The server's datacenter [default: dc1]
     #[arg(long)]
     datacenter: Option<String>,
-    /// The address that the RPC listens on; needed here or as `bind_addr` in a file
+    /// The RPC listen address; required here or as `bind_addr` in a file
     #[arg(long, value_name = "IP:PORT")]
     rpc: Option<SocketAddr>,
-    /// The address at which other machines reach the RPC [default: the address it listens on]
+    /// The advertised RPC address [default: the listen address]
     #[arg(long, value_name = "IP:PORT")]
     rpc_advertise: Option<SocketAddr>,
-    /// The address that the HTTP API listens on; others than loopback need `tls` in the configuration [default:
+    /// The listen address of the HTTP API; any but loopback requires `tls` in the configuration [default:
     /// 127.0.0.1:4646]
     #[arg(long, value_name = "IP:PORT")]
     http: Option<SocketAddr>,
@@ -147,26 +138,25 @@ pub struct ServerOptions {
     /// `seal.key` in the data directory of any of its servers
     #[arg(long, value_name = "FILE")]
     seal_key: Option<PathBuf>,
-    /// The share of nodes that must be lost at once to count as a storm, during which nothing of theirs is
-    /// replaced [default: 0.35]
+    /// The fraction of nodes that must be lost at once to count as a mass failure, which delays rescheduling [default:
+    /// 0.35]
     #[arg(long, value_name = "SHARE")]
     storm_share: Option<f64>,
-    /// How long a storm delays replacements [default: 60s]
+    /// How long a mass failure delays rescheduling [default: 60s]
     #[arg(long, value_parser = usertext::scalar::duration, value_name = "DURATION")]
     storm_hold: Option<Duration>,
-    /// What requests to nodes' HTTP API may do: nothing, read (no secrets), everything [default: nothing]
+    /// What requests through a node's HTTP API may do: nothing, read (without secrets) or everything [default: nothing]
     #[arg(long, value_name = "WHAT", value_parser = parse_node_api)]
     node_api: Option<NodeApi>,
-    /// Whether clients can use keys and sessions through nodes, as Consul's clients do [default: true, unless access
-    /// control is off]
+    /// Allow KV and session requests through nodes, as Consul's clients send them [default: true unless ACLs are
+    /// disabled]
     #[arg(long, value_name = "BOOL")]
     node_keys: Option<bool>,
-    /// While this server leads, answer reads without asking the others each time. Only safe on machines that are
-    /// neither suspended nor migrated while they run
+    /// Serve reads under a leader lease instead of confirming leadership for each. Unsafe on machines that may be
+    /// suspended or live-migrated
     #[arg(long)]
     lease_reads: bool,
-    /// How many jobs this server plans concurrently; 0 leaves planning to the other servers [default: one per
-    /// core, at least 2]
+    /// The number of scheduler workers; 0 leaves scheduling to the other servers [default: one per core, at least 2]
     #[arg(long, value_name = "NUMBER")]
     num_schedulers: Option<u32>,
 }
@@ -175,11 +165,11 @@ impl ServerOptions {
     /// The server's configuration: flags take precedence over files, and files over defaults.
     fn config(self, settings: &Settings, mode: Mode) -> Result<ServerConfig> {
         let file = settings.server.clone().unwrap_or_default();
-        ensure!(file.enabled != Some(false), "server: the configuration says `enabled = false`");
+        ensure!(file.enabled != Some(false), "server: disabled by `enabled = false` in the configuration");
         let name = self.name.or_else(|| settings.name.clone()).map_or_else(hostname, Ok)?;
         let storm_share = self.storm_share.or(file.storm_share);
         if let Some(share) = storm_share {
-            ensure!((0.0..=1.0).contains(&share), "storm-share: {share} is no share of 1");
+            ensure!((0.0..=1.0).contains(&share), "invalid storm-share {share}: expected a number from 0 to 1");
         }
         let secret_file = self.secret_file.or(file.secret_file);
         let aws = settings.aws.clone().unwrap_or_default();
@@ -273,13 +263,12 @@ fn retention(file: &config::ServerGc, default: Retention) -> Retention {
     }
 }
 
-const CONFIRM_LOSS: &str = "say -the-others-are-lost: a server that comes back would be a second cluster";
+const CONFIRM_LOSS: &str = "confirm with -the-others-are-lost: a server that comes back would form a second cluster";
 const SERVER_DIR: &str = "/var/lib/meshctl/server";
 
 fn rpc_address(settings: &Settings) -> Result<SocketAddr> {
     let address = settings.addresses.rpc.or(settings.bind);
-    let address =
-        address.context("rpc: say where the RPC listens, for example -rpc 10.0.0.1:4647, or give `bind_addr`")?;
+    let address = address.context("rpc: no listen address; set -rpc, such as 10.0.0.1:4647, or `bind_addr`")?;
     Ok(SocketAddr::new(address, settings.ports.rpc.unwrap_or(RPC_PORT)))
 }
 
@@ -288,7 +277,7 @@ fn form_mode(settings: &Settings, expect: Option<u32>, ranges: &AddressRanges) -
     let file = settings.server.clone().unwrap_or_default();
     let expect = expect.or(file.bootstrap_expect);
     let expect =
-        expect.context("bootstrap-expect: say how many servers are to form the cluster; 3 or 5 survive losses")?;
+        expect.context("bootstrap-expect: not set; set it to the number of servers (3 or 5 tolerate failures)")?;
     let (alloc_range, vip_range) = address_ranges(settings, ranges);
     Ok(Mode::Form { expect, alloc_range, vip_range })
 }
@@ -301,18 +290,17 @@ fn retry_join(settings: &Settings, flags: &[JoinAddress]) -> Vec<String> {
 
 /// The ranges for allocations' addresses and for services' virtual addresses.
 fn address_ranges(settings: &Settings, ranges: &AddressRanges) -> (IpNet, IpNet) {
-    let own = settings.server.clone().unwrap_or_default();
+    let file = settings.server.clone().unwrap_or_default();
     let range = |flag: Option<IpNet>, file: Option<IpNet>, default: &str| {
         flag.or(file).unwrap_or_else(|| default.parse().expect("a constant range"))
     };
-    let alloc_range = range(ranges.alloc_range, own.alloc_range, "10.64.0.0/11");
-    (alloc_range, range(ranges.vip_range, own.vip_range, "10.43.0.0/16"))
+    let alloc_range = range(ranges.alloc_range, file.alloc_range, "10.64.0.0/11");
+    (alloc_range, range(ranges.vip_range, file.vip_range, "10.43.0.0/16"))
 }
 
-pub fn server(endpoint: &Endpoint, command: ServerCommand) -> Result<()> {
+pub fn server(command: ServerCommand) -> Result<()> {
     let mut join = Vec::new();
     let (options, mode) = match command {
-        ServerCommand::Members { json, .. } => return operator::members(endpoint, json),
         ServerCommand::Recover { data_dir, name, the_others_are_lost } => {
             return recover(&data_dir, name, the_others_are_lost);
         }
@@ -342,24 +330,24 @@ pub fn server(endpoint: &Endpoint, command: ServerCommand) -> Result<()> {
     if matches!(config.mode, Mode::Form { .. }) {
         ensure!(
             config.cluster_secret.is_some() || config.aws.cluster_secret.is_some(),
-            "secret-file: servers that form a cluster share one; make it with `meshctl server secret`"
+            "secret-file: not set; forming a cluster requires a shared secret from `meshctl server secret`"
         );
     }
     let set_level = init_from_config(&settings);
     malloc::grow_at_once();
     runtime()?.block_on(async {
         let on_reload = |_: &Settings| {
-            tracing::info!("the log level is as the files say; all else takes effect at the server's next start");
+            tracing::info!("reloaded the log level; other changes take effect at the next start");
             Ok(())
         };
-        // Nobody asks a server to do this over HTTP.
+        // Servers have no HTTP route for reloads.
         let (_, reload_requests) = mpsc::channel(1);
         tokio::spawn(reload_on_request(signal(SignalKind::hangup())?, reload_requests, files, set_level, on_reload));
-        server::run(config, sd_notify::ready).await
+        Ok(server::run(config, http_api::new, sd_notify::ready).await?)
     })
 }
 
-/// What the command line asks for, before the files have been read.
+/// The start mode on the command line, before the configuration files are read.
 enum StartMode {
     Init(AddressRanges),
     Form(Option<u32>, AddressRanges),
@@ -389,8 +377,8 @@ impl StartMode {
 fn recover(data_dir: &Path, name: Option<String>, the_others_are_lost: bool) -> Result<()> {
     ensure!(the_others_are_lost, "{CONFIRM_LOSS}");
     let removed = server::recover(data_dir, &name.map_or_else(hostname, Ok)?)?;
-    println!("This server is the only one now; removed: {}.", removed.len());
-    println!("Start it with `meshctl server run`, then let new servers join with fresh tokens.");
+    println!("Recovered as a single-server cluster; removed peers: {}.", removed.len());
+    println!("Start it with `meshctl server run`, then join new servers with new tokens.");
     Ok(())
 }
 
@@ -414,10 +402,10 @@ fn cluster_secret(path: &Path) -> Result<server::ClusterSecret> {
 }
 
 fn read_seal_key(path: &Path) -> Result<server::SealKey> {
-    let bytes = std::fs::read(path).with_context(|| format!("seal-key: cannot read {}", path.display()))?;
+    let bytes = std::fs::read(path).with_context(|| format!("seal-key: failed to read {}", path.display()))?;
     server::SealKey::from_bytes(&bytes).with_context(|| format!("seal-key: {}", path.display()))
 }
 
-fn parse_node_api(text: &str) -> Result<NodeApi, String> {
-    NodeApi::parse(text).ok_or_else(|| "it is one of nothing, read, everything".to_owned())
+fn parse_node_api(text: &str) -> Result<NodeApi> {
+    NodeApi::parse(text).context("expected nothing, read or everything")
 }

@@ -1,6 +1,6 @@
 //! `-t`: prints JSON through one of Go's templates, as Nomad's commands do.
 
-use crate::output::json::now;
+use super::now;
 use anyhow::{Context, Result, bail};
 use serde_json::Value as Json;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ pub fn render_if_set(json: &Json) -> Option<Result<String>> {
 }
 
 fn parse(text: &str) -> Result<Template> {
-    Template::parse(text, Delimiters::default()).context("the template is wrong")
+    Template::parse(text, Delimiters::default()).context("failed to parse the template")
 }
 
 fn render(template: &Template, json: &Json) -> Result<String> {
@@ -30,8 +30,8 @@ fn render(template: &Template, json: &Json) -> Result<String> {
     let inputs = Inputs { env: &env, now, data: &NoCatalog, error_on_missing_key: false };
     match template.render_with(&inputs, value(json)?).outcome {
         Outcome::Text(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
-        Outcome::Failed(error) => Err(error).context("the template does not fit what there is"),
-        Outcome::Pending(_) => bail!("the template asks for what only tasks can read"),
+        Outcome::Failed(error) => Err(error).context("failed to render the template"),
+        Outcome::Pending(_) => bail!("the template reads catalog data, which is available only in task templates"),
     }
 }
 
@@ -45,11 +45,11 @@ fn value(json: &Json) -> Result<Value> {
         Json::String(text) => Value::text(text),
         Json::Array(items) => {
             let items = items.iter().map(value).collect::<Result<_>>()?;
-            Value::list(items).ok().context("the answer is too large for a template")?
+            Value::list(items).ok().context("the response is too large for a template")?
         }
         Json::Object(fields) => {
             let fields = fields.iter().map(|(name, field)| Ok((name.clone(), value(field)?))).collect::<Result<_>>()?;
-            Value::map(fields).ok().context("the answer is too large for a template")?
+            Value::map(fields).ok().context("the response is too large for a template")?
         }
     })
 }
@@ -59,7 +59,7 @@ struct NoCatalog;
 
 impl Data for NoCatalog {
     fn fetch(&self, _: &Dependency) -> Fetched {
-        Fetched::Refused("only the templates of tasks read the catalog".to_owned())
+        Fetched::Refused("catalog data is available only in task templates".to_owned())
     }
 }
 

@@ -1,51 +1,64 @@
-//! Reads fields of the API's answers by name. A server of another version may leave out a field; tables then
-//! show an empty cell.
+//! JSON output, for `-json` and `-t`.
 
+use anyhow::{Context, Result};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::marker::PhantomData;
 
-/// A field as text: strings, numbers and booleans; empty for anything else.
-pub fn text(value: &Value, field: &str) -> String {
-    match &value[field] {
-        Value::String(text) => text.clone(),
-        Value::Number(number) => number.to_string(),
-        Value::Bool(flag) => flag.to_string(),
-        _ => String::new(),
+/// A reply that is shown either as text or as JSON. The JSON is the server's own, with fields that `T` does not have.
+pub struct Reply<T> {
+    json: Value,
+    typed: PhantomData<T>,
+}
+
+impl<T: DeserializeOwned> Reply<T> {
+    pub fn json(&self) -> &Value {
+        &self.json
+    }
+
+    pub fn decode(&self) -> Result<T> {
+        T::deserialize(&self.json).context("failed to decode the response")
+    }
+
+    /// Prints the JSON, or the text that `render` makes.
+    pub fn print(&self, as_json: bool, render: impl FnOnce(T) -> String) -> Result<()> {
+        if as_json {
+            print_json(&self.json);
+        } else {
+            println!("{}", render(self.decode()?));
+        }
+        Ok(())
     }
 }
 
-pub fn number(value: &Value, field: &str) -> u64 {
-    value[field].as_u64().unwrap_or(0)
+impl<'de, T> Deserialize<'de> for Reply<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        Ok(Self { json: Value::deserialize(deserializer)?, typed: PhantomData })
+    }
 }
 
-pub fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-/// The entries of an object, sorted by key.
-pub fn entries(value: &Value) -> impl Iterator<Item = (&String, &Value)> {
-    value.as_object().into_iter().flatten()
-}
-
-/// A list of strings, joined.
-pub fn joined(value: &Value) -> String {
-    list(value).iter().filter_map(Value::as_str).collect::<Vec<_>>().join(",")
-}
-
-/// The current time in nanoseconds since the epoch.
-pub fn now() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    u64::try_from(since.as_nanos()).unwrap_or(u64::MAX)
-}
-
-/// Prints the value as JSON, or through the template that was given with `-t`.
+/// Prints the value as JSON, or through the template that was set with `-t`.
 pub fn print_json(value: &Value) {
-    match crate::output::go_template::render_if_set(value) {
+    match super::go_template::render_if_set(value) {
         None => println!("{value:#}"),
-        Some(Ok(text)) => crate::output::print_document(&text),
+        Some(Ok(text)) => super::print_document(&text),
         Some(Err(error)) => {
             eprintln!("Error: {error:#}");
             std::process::exit(1);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use nomad_api::replies::JobAction;
+
+    #[test]
+    fn a_reply_keeps_fields_that_its_type_lacks() {
+        let reply: Reply<JobAction> = serde_json::from_str(r#"{ "Name": "flush", "AddedLater": 1 }"#).unwrap();
+        assert_eq!(reply.decode().unwrap().name, "flush");
+        assert_eq!(reply.json(), &serde_json::json!({ "Name": "flush", "AddedLater": 1 }));
     }
 }

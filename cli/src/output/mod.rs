@@ -1,17 +1,11 @@
-//! Everything that commands print goes through here, because much of it is text of other users: tags, metadata,
-//! descriptions, the output of checks.
+//! Everything that commands print: tables, JSON and templates.
 //!
-//! `println!` and `eprintln!` are replaced for the whole crate, so that no command can pass on an escape sequence by
-//! omission. They keep line breaks; [`crate::output::table`] and [`lines`] escape those too, so that no row can be forged. Streams
-//! that belong to the user stay unchanged: values of keys, logs and files of tasks, and `alloc exec`.
+//! Much of it is text from other users, such as tags, metadata and check output. `println!` and `eprintln!` are
+//! therefore replaced for the whole crate by versions that escape control characters. They keep line breaks; tables and
+//! [`lines`] escape those too, so that no row can be forged. The user's own data is printed unchanged: KV values, logs
+//! and files of tasks, and the output of `alloc exec`.
 
-pub(crate) mod go_template;
-pub(crate) mod json;
-pub(crate) mod table;
-
-use std::io::IsTerminal;
-use usertext::escape::{multi_line, single_line};
-
+// The macros must come before the modules, or those would get the standard ones.
 macro_rules! println {
     () => { std::println!() };
     ($($arguments:tt)*) => { std::println!("{}", usertext::escape::multi_line(&format!($($arguments)*))) };
@@ -20,6 +14,30 @@ macro_rules! println {
 macro_rules! eprintln {
     ($($arguments:tt)*) => { std::eprintln!("{}", usertext::escape::multi_line(&format!($($arguments)*))) };
 }
+
+/// The cells of a table row, from values of any `Display` type.
+macro_rules! cells {
+    ($($cell:expr),* $(,)?) => { [$($cell.to_string()),*] };
+}
+
+/// The rows for [`key_values`], from labels and values of any `Display` type.
+macro_rules! fields {
+    ($($label:literal => $value:expr),* $(,)?) => { Vec::from([$(($label, $value.to_string())),*]) };
+}
+
+mod format;
+pub mod go_template;
+mod json;
+mod stream;
+mod table;
+
+pub use format::{ago, human_bytes, now, or_empty, or_placeholder, short_id, show_full_ids, time, timestamp};
+pub use json::{Reply, print_json};
+pub use stream::{CopyEnd, copy, print_raw};
+pub use table::{columns, key_values, map_table, row, table};
+
+use std::io::IsTerminal;
+use usertext::escape::{multi_line, single_line};
 
 /// Joins lines, each of which stays one line whatever it contains.
 pub fn lines(lines: &[String]) -> String {

@@ -1,15 +1,17 @@
 //! Text output in Nomad's format: blocks of `Key = value`, and tables whose columns are two spaces apart.
 //! Control characters in cells are escaped.
 
-use std::sync::OnceLock;
-use std::time::{Duration, UNIX_EPOCH};
+use std::collections::BTreeMap;
 use usertext::escape::single_line;
 
-/// Set if full ids were requested.
-static FULL_IDS: OnceLock<()> = OnceLock::new();
+/// A table with a heading.
+pub fn table<const N: usize>(heading: [&str; N], rows: impl IntoIterator<Item = [String; N]>) -> String {
+    columns(&std::iter::once(row(heading)).chain(rows.into_iter().map(Vec::from)).collect::<Vec<_>>())
+}
 
-pub fn show_full_ids() {
-    FULL_IDS.get_or_init(|| ());
+/// A map as `key = value` lines.
+pub fn map_table(map: &BTreeMap<String, String>) -> String {
+    key_values(&map.iter().map(|(key, value)| (key.as_str(), value.clone())).collect::<Vec<_>>())
 }
 
 /// Columns as wide as their widest cell, two spaces apart; the first row is the heading.
@@ -40,34 +42,6 @@ pub fn row<const N: usize>(cells: [&str; N]) -> Vec<String> {
     cells.iter().map(|cell| (*cell).to_owned()).collect()
 }
 
-/// The first eight characters of an id, unless ids are to be shown whole.
-pub fn short_id(id: &str) -> String {
-    let length = if FULL_IDS.get().is_some() { usize::MAX } else { 8 };
-    id.chars().take(length).collect()
-}
-
-/// `3m12s ago`, from nanoseconds since the epoch to `now` in the same unit; `<none>` for zero.
-pub fn ago(nanos: u64, now: u64) -> String {
-    if nanos == 0 {
-        return "<none>".to_owned();
-    }
-    let secs = now.saturating_sub(nanos) / 1_000_000_000;
-    match secs {
-        0..60 => format!("{secs}s ago"),
-        60..3600 => format!("{}m{}s ago", secs / 60, secs % 60),
-        3600..86_400 => format!("{}h{}m ago", secs / 3600, secs / 60 % 60),
-        _ => format!("{}d{}h ago", secs / 86_400, secs / 3600 % 24),
-    }
-}
-
-/// UTC as `2026-01-31T23:59:59Z`; `N/A` for zero.
-pub fn time(nanos: u64) -> String {
-    match nanos {
-        0 => "N/A".to_owned(),
-        nanos => humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_nanos(nanos)).to_string(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -81,12 +55,6 @@ mod tests {
     #[test]
     fn equals_signs_are_aligned() {
         assert_eq!(key_values(&[("ID", "a".into()), ("Node Name", "n1".into())]), "ID        = a\nNode Name = n1");
-    }
-
-    #[test]
-    fn times_are_utc_dates() {
-        assert_eq!(time(1_767_225_599_000_000_000), "2025-12-31T23:59:59Z");
-        assert_eq!(ago(1_000_000_000, 193_000_000_000), "3m12s ago");
     }
 
     #[test]

@@ -1,5 +1,5 @@
-//! TODO
+//! Commands for access control and multi-tenancy.
 
-pub(crate) mod acl;
-pub(crate) mod namespace;
-pub(crate) mod quota;
+pub mod acl;
+pub mod namespace;
+pub mod quota;

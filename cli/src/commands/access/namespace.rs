@@ -1,26 +1,25 @@
-//! `meshctl namespace`: separates the jobs, variables and volumes of users who share a cluster.
+//! `meshctl namespace`: separates the jobs, variables and volumes of teams that share a cluster.
 
+use super::quota;
 use crate::client::{Endpoint, encode};
-use crate::commands::access::quota::limit_table;
 use crate::commands::spec_file;
-use crate::output::json::{entries, joined, list, print_json, text};
-use crate::output::table::{columns, key_values, row};
+use crate::output::{Reply, key_values, map_table, or_empty, or_placeholder, print_json, table};
 use anyhow::Result;
 use clap::Subcommand;
 use config::document::{Reader, Section};
 use model::{AllowDenyList, Namespace};
-use serde_json::Value;
+use serde::de::IgnoredAny;
 use std::collections::BTreeSet;
 use std::path::Path;
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Create a namespace, or change one
+    /// Create or update a namespace
     Apply {
-        /// What the namespace is for
+        /// A description of the namespace
         #[arg(long)]
         description: Option<String>,
-        /// The quota that limits everything in it; "" for none
+        /// The namespace's quota; "" for none
         #[arg(long)]
         quota: Option<String>,
         /// The file is JSON, as `namespace inspect` prints it
@@ -29,7 +28,7 @@ pub enum Command {
         /// A name, an HCL file, or `-` for standard input
         input: String,
     },
-    /// Delete a namespace that is not in use; jobs that have ended there are deleted, too
+    /// Delete an unused namespace, with its dead jobs
     Delete {
         /// The namespace's name
         name: String,
@@ -61,37 +60,42 @@ pub enum Command {
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
         Command::Apply { description, quota, json, input } => {
+            // Fields without a flag keep their values.
+            let with_flags = |namespace: nomad_api::Namespace| nomad_api::Namespace {
+                description: description.clone().or(namespace.description),
+                quota: quota.clone().or(namespace.quota),
+                ..namespace
+            };
             let name = if input == "-" || Path::new(&input).is_file() {
-                let mut namespace: nomad_api::Namespace =
-                    spec_file::read(Path::new(&input), json, "namespace", parse_namespace)?;
-                namespace.description = description.or(namespace.description);
-                namespace.quota = quota.or(namespace.quota);
-                let _: Value = endpoint.put("/v1/namespace", &namespace)?;
+                let namespace = with_flags(spec_file::read(Path::new(&input), json, "namespace", parse_namespace)?);
+                endpoint.put::<IgnoredAny>("/v1/namespace", &namespace)?;
                 namespace.name.unwrap_or_default()
             } else {
-                let given = [("Name", Some(input.clone())), ("Description", description), ("Quota", quota)];
-                let _: Value = endpoint.update_with_cas(&path_of(&input), |known| with(known, &given))?;
+                let update = |current| nomad_api::Namespace { name: Some(input.clone()), ..with_flags(current) };
+                let IgnoredAny = endpoint.update_with_cas(&path_of(&input), update)?;
                 input
             };
             println!("Successfully applied namespace \"{name}\"!");
         }
         Command::Delete { name } => {
-            let _: Value = endpoint.delete(&path_of(&name))?;
+            endpoint.delete::<IgnoredAny>(&path_of(&name))?;
             println!("Successfully deleted namespace \"{name}\"!");
         }
         Command::Inspect { name, .. } | Command::Status { json: true, name } => {
-            print_json(&endpoint.get::<Value>(&path_of(&name))?)
+            print_json(&endpoint.get(&path_of(&name))?)
         }
         Command::Status { json: false, name } => {
-            let namespace: Value = endpoint.get(&path_of(&name))?;
+            let namespace: nomad_api::Namespace = endpoint.get(&path_of(&name))?;
             println!("{}", describe(&namespace));
-            if let Some(quota) = namespace["Quota"].as_str().filter(|name| !name.is_empty()) {
-                println!("\nQuota Limits\n{}", limits(endpoint, quota)?);
+            if let Some(name) = namespace.quota.filter(|name| !name.is_empty()) {
+                println!("\nQuota Limits\n{}", quota::limits_of(endpoint, &name)?);
             }
         }
         Command::List { json } => {
-            let all: Value = endpoint.get("/v1/namespaces")?;
-            if json { print_json(&all) } else { println!("{}", namespace_table(&all)) }
+            endpoint.get::<Reply<Vec<nomad_api::Namespace>>>("/v1/namespaces")?.print(json, |all| {
+                let rows = all.into_iter().map(|namespace| [namespace.name, namespace.description].map(or_empty));
+                table(["Name", "Description"], rows)
+            })?
         }
     }
     Ok(())
@@ -99,19 +103,6 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
 
 fn path_of(name: &str) -> String {
     format!("/v1/namespace/{}", encode(name))
-}
-
-fn limits(endpoint: &Endpoint, quota: &str) -> Result<String> {
-    let spec = endpoint.get(&format!("/v1/quota/{}", encode(quota)))?;
-    Ok(limit_table(&spec, &endpoint.get(&format!("/v1/quota/usage/{}", encode(quota)))?))
-}
-
-/// The namespace with the fields that are given. The others stay.
-fn with(mut namespace: Value, fields: &[(&str, Option<String>)]) -> Value {
-    for (field, text) in fields.iter().filter_map(|(field, text)| Some((field, text.as_ref()?))) {
-        namespace[field] = text.as_str().into();
-    }
-    namespace
 }
 
 fn parse_namespace(reader: &mut Reader<'_>) -> Namespace {
@@ -122,24 +113,25 @@ fn parse_namespace(reader: &mut Reader<'_>) -> Namespace {
     namespace.quota = reader.text(&mut top, "quota").filter(|name| !name.is_empty());
     namespace.meta = reader.text_map(&mut top, "meta");
     if let Some(mut section) = reader.section(&mut top, "capabilities") {
-        namespace.drivers = choice(reader, &mut section, "enabled_task_drivers", "disabled_task_drivers");
-        namespace.network_modes = choice(reader, &mut section, "enabled_network_modes", "disabled_network_modes");
+        namespace.drivers = allow_deny_list(reader, &mut section, "enabled_task_drivers", "disabled_task_drivers");
+        namespace.network_modes =
+            allow_deny_list(reader, &mut section, "enabled_network_modes", "disabled_network_modes");
         reader.finish(section, &[]);
     }
     if let Some(mut section) = reader.section(&mut top, "node_pool_config") {
         namespace.default_pool = reader.text(&mut section, "default").unwrap_or_default();
-        namespace.pools = choice(reader, &mut section, "allowed", "denied");
+        namespace.pools = allow_deny_list(reader, &mut section, "allowed", "denied");
         reader.finish(section, &[]);
     }
     if let Some(mut section) = reader.section(&mut top, "keys") {
-        namespace.keys = choice(reader, &mut section, "allowed", "denied");
+        namespace.keys = allow_deny_list(reader, &mut section, "allowed", "denied");
         reader.finish(section, &[]);
     }
-    reader.finish(top, &[("vault", "leave it out"), ("consul", "leave it out")]);
+    reader.finish(top, &[("vault", "remove it"), ("consul", "remove it")]);
     namespace
 }
 
-fn choice(
+fn allow_deny_list(
     reader: &mut Reader<'_>,
     section: &mut Section,
     allowed: &'static str,
@@ -151,34 +143,30 @@ fn choice(
     AllowDenyList { allowed: set(allowed), denied: set(denied) }
 }
 
-fn namespace_table(all: &Value) -> String {
-    let mut rows = vec![row(["Name", "Description"])];
-    rows.extend(list(all).iter().map(|one| ["Name", "Description"].map(|field| text(one, field)).to_vec()));
-    columns(&rows)
-}
-
-fn describe(namespace: &Value) -> String {
-    let (capabilities, pools) = (&namespace["Capabilities"], &namespace["NodePoolConfiguration"]);
-    let keys = &namespace["Keys"];
-    let names =
-        |names: &Value, none: &str| Some(joined(names)).filter(|text| !text.is_empty()).unwrap_or(none.to_owned());
-    let summary = key_values(&[
-        ("Name", text(namespace, "Name")),
-        ("Description", text(namespace, "Description")),
-        ("Quota", text(namespace, "Quota")),
-        ("Enabled Drivers", names(&capabilities["EnabledTaskDrivers"], "*")),
-        ("Disabled Drivers", names(&capabilities["DisabledTaskDrivers"], "")),
-        ("Enabled Network Modes", names(&capabilities["EnabledNetworkModes"], "*")),
-        ("Disabled Network Modes", names(&capabilities["DisabledNetworkModes"], "")),
-        ("Default Node Pool", text(pools, "Default")),
-        ("Allowed Node Pools", names(&pools["Allowed"], "*")),
-        ("Denied Node Pools", names(&pools["Denied"], "")),
-        ("Allowed Keys", names(&keys["Allowed"], "*")),
-        ("Denied Keys", names(&keys["Denied"], "")),
+fn describe(namespace: &nomad_api::Namespace) -> String {
+    let capabilities = namespace.capabilities.clone().unwrap_or_default();
+    let pools = namespace.node_pool_configuration.clone().unwrap_or_default();
+    let keys = namespace.keys.clone().unwrap_or_default();
+    let denied = |names: Option<Vec<String>>| names.unwrap_or_default().join(",");
+    let allowed = |names| or_placeholder(denied(names), "*");
+    let summary = key_values(&fields![
+        "Name" => or_empty(namespace.name.as_ref()),
+        "Description" => or_empty(namespace.description.as_ref()),
+        "Quota" => or_empty(namespace.quota.as_ref()),
+        "Enabled Drivers" => allowed(capabilities.enabled_task_drivers),
+        "Disabled Drivers" => denied(capabilities.disabled_task_drivers),
+        "Enabled Network Modes" => allowed(capabilities.enabled_network_modes),
+        "Disabled Network Modes" => denied(capabilities.disabled_network_modes),
+        "Default Node Pool" => or_empty(pools.default),
+        "Allowed Node Pools" => allowed(pools.allowed),
+        "Denied Node Pools" => denied(pools.denied),
+        "Allowed Keys" => allowed(keys.allowed),
+        "Denied Keys" => denied(keys.denied),
     ]);
-    let meta: Vec<(&str, String)> =
-        entries(&namespace["Meta"]).map(|(key, _)| (key.as_str(), text(&namespace["Meta"], key))).collect();
-    if meta.is_empty() { summary } else { format!("{summary}\n\nMetadata\n{}", key_values(&meta)) }
+    match namespace.meta.as_ref().filter(|meta| !meta.is_empty()) {
+        Some(meta) => format!("{summary}\n\nMetadata\n{}", map_table(meta)),
+        None => summary,
+    }
 }
 
 #[cfg(test)]
@@ -192,12 +180,12 @@ mod tests {
         (read, reader.into_problems().into_iter().map(|problem| problem.message).collect())
     }
 
-    /// Somebody else changes the namespace between reading and writing.
+    /// Another client changes the namespace between the read and the write.
     #[test]
     fn apply_keeps_concurrent_changes_to_other_fields() {
         let (found, before) = ("200 OK", r#"{ "Name": "dev", "Quota": "small", "ModifyIndex": 7 }"#);
         let after = r#"{ "Name": "dev", "Quota": "large", "ModifyIndex": 9 }"#;
-        let (endpoint, requests) = crate::client::recording_api_with(&[
+        let (endpoint, requests) = crate::client::mock::recording_api_with(&[
             (found, before),
             ("409 Conflict", "cas error"),
             (found, after),
@@ -215,13 +203,13 @@ mod tests {
         wrote(3, r#""Quota":"large""#);
         wrote(3, r#""Description":"for tests""#);
 
-        let (endpoint, requests) = crate::client::recording_api_with(&[("404 Not Found", ""), (found, "null")]);
+        let (endpoint, requests) = crate::client::mock::recording_api_with(&[("404 Not Found", ""), (found, "null")]);
         apply(&endpoint, "new").expect("is made");
         assert!(
             requests.iter().nth(1).is_some_and(|made| made.contains("?cas=0 ") && made.contains(r#""Name":"new""#))
         );
-        let unread = apply(&crate::client::mock_api("500 Internal Server Error", "no leader"), "dev");
-        assert!(unread.is_err(), "what cannot be read is not taken for new");
+        let unread = apply(&crate::client::mock::mock_api("500 Internal Server Error", "no leader"), "dev");
+        assert!(unread.is_err(), "an unreadable namespace is not treated as new");
     }
 
     #[test]

@@ -1,35 +1,26 @@
 //! `meshctl quota`: limits the resources that namespaces may use.
 
 use crate::client::{Endpoint, encode};
+use crate::commands::input::write_example;
 use crate::commands::spec_file;
-use crate::commands::workloads::job::file::write_example;
-use crate::output::json::{list, print_json, text};
-use crate::output::table::{columns, key_values, row};
+use crate::output::{Reply, key_values, or_empty, print_json, table};
 use anyhow::Result;
 use clap::Subcommand;
 use config::document::{Reader, Section};
 use model::{Limits, Quota};
-use serde_json::Value;
+use nomad_api::{QuotaSpec, QuotaUsage};
+use serde::de::IgnoredAny;
 use std::path::PathBuf;
-
-/// The fields of a limit, with their names and units in tables.
-const LIMITS: [(&str, &str); 5] = [
-    ("CPU", "CPU (MHz)"),
-    ("Cores", "Cores"),
-    ("MemoryMB", "Memory (MB)"),
-    ("MemoryMaxMB", "Memory Max (MB)"),
-    ("Allocations", "Allocations"),
-];
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Create an example of a quota's description
+    /// Create an example quota specification
     Init {
         /// The file to create
         #[arg(default_value = "quota.hcl")]
         file: PathBuf,
     },
-    /// Create a quota, or change one; `namespace apply -quota` assigns it to a namespace
+    /// Create or update a quota; `namespace apply -quota` assigns it to a namespace
     Apply {
         /// The file is JSON, as `quota inspect` prints it
         #[arg(long)]
@@ -67,41 +58,57 @@ pub enum Command {
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
-    let at = |name: &str| format!("/v1/quota/{}", encode(name));
     match command {
         Command::Init { file } => {
             write_example(&file, include_bytes!("../../../../examples/quota.hcl"))?;
             println!("Example quota specification written to {}", file.display());
         }
         Command::Apply { json, file } => {
-            let quota: nomad_api::QuotaSpec = spec_file::read(&file, json, "quota", parse_quota)?;
-            let _: Value = endpoint.put("/v1/quota", &quota)?;
+            let quota: QuotaSpec = spec_file::read(&file, json, "quota", parse_quota)?;
+            endpoint.put::<IgnoredAny>("/v1/quota", &quota)?;
             println!("Successfully applied quota specification \"{}\"!", quota.name.unwrap_or_default());
         }
         Command::Delete { name } => {
-            let _: Value = endpoint.delete(&at(&name))?;
+            endpoint.delete::<IgnoredAny>(&spec_path(&name))?;
             println!("Successfully deleted quota \"{name}\"!");
         }
-        Command::Inspect { name, .. } => print_json(&endpoint.get::<Value>(&at(&name))?),
-        Command::Status { json, name } => {
-            let usage: Value = endpoint.get(&format!("/v1/quota/usage/{}", encode(&name)))?;
-            if json { print_json(&usage) } else { println!("{}", describe(&endpoint.get(&at(&name))?, &usage)) }
+        Command::Inspect { name, .. } => print_json(&endpoint.get(&spec_path(&name))?),
+        Command::Status { json: true, name } => print_json(&endpoint.get(&usage_path(&name))?),
+        Command::Status { json: false, name } => {
+            let (usage, spec): (QuotaUsage, QuotaSpec) =
+                (endpoint.get(&usage_path(&name))?, endpoint.get(&spec_path(&name))?);
+            let limits = limit_table(&spec, &usage);
+            let summary =
+                key_values(&fields!["Name" => or_empty(spec.name), "Description" => or_empty(spec.description)]);
+            println!("{summary}\n\nQuota Limits\n{limits}");
         }
-        Command::List { json } => {
-            let all: Value = endpoint.get("/v1/quotas")?;
-            if json { print_json(&all) } else { println!("{}", quota_table(&all)) }
-        }
+        Command::List { json } => endpoint.get::<Reply<Vec<QuotaSpec>>>("/v1/quotas")?.print(json, |all| {
+            table(["Name", "Description"], all.into_iter().map(|quota| [quota.name, quota.description].map(or_empty)))
+        })?,
     }
     Ok(())
 }
 
-/// A quota as its file has it. The servers know their region, and check it.
+/// Fetches a quota's limits and their usage, as a table.
+pub fn limits_of(endpoint: &Endpoint, name: &str) -> Result<String> {
+    Ok(limit_table(&endpoint.get(&spec_path(name))?, &endpoint.get(&usage_path(name))?))
+}
+
+fn spec_path(name: &str) -> String {
+    format!("/v1/quota/{}", encode(name))
+}
+
+fn usage_path(name: &str) -> String {
+    format!("/v1/quota/usage/{}", encode(name))
+}
+
+/// A quota specification. The servers validate its region.
 struct QuotaFile {
     parse_quota: Quota,
     region: Option<String>,
 }
 
-impl From<&QuotaFile> for nomad_api::QuotaSpec {
+impl From<&QuotaFile> for QuotaSpec {
     fn from(file: &QuotaFile) -> Self {
         let mut spec = Self::from(&file.parse_quota);
         spec.limits.iter_mut().flatten().for_each(|limit| limit.region.clone_from(&file.region));
@@ -121,10 +128,10 @@ fn parse_quota(reader: &mut Reader<'_>) -> QuotaFile {
         region = reader.text(&mut limit, "region");
         if let Some(mut of_region) = reader.section(&mut limit, "region_limit") {
             quota.limits = limits(reader, &mut of_region);
-            let unsupported = ["device", "storage"].map(|key| (key, "leave it out"));
+            let unsupported = ["device", "storage"].map(|key| (key, "remove it"));
             reader.finish(of_region, &unsupported);
         }
-        reader.finish(limit, &[("variables_limit", "leave it out")]);
+        reader.finish(limit, &[("variables_limit", "remove it")]);
     }
     reader.finish(top, &[]);
     QuotaFile { parse_quota: quota, region }
@@ -145,30 +152,23 @@ fn limits(reader: &mut Reader<'_>, section: &mut Section) -> Limits {
     }
 }
 
-fn quota_table(all: &Value) -> String {
-    let mut rows = vec![row(["Name", "Description"])];
-    rows.extend(list(all).iter().map(|one| ["Name", "Description"].map(|field| text(one, field)).to_vec()));
-    columns(&rows)
-}
-
-fn describe(quota: &Value, usage: &Value) -> String {
-    let summary = key_values(&[("Name", text(quota, "Name")), ("Description", text(quota, "Description"))]);
-    format!("{summary}\n\nQuota Limits\n{}", limit_table(quota, usage))
-}
-
-/// A table of the limits and their usage.
-pub fn limit_table(quota: &Value, usage: &Value) -> String {
-    let limit = &quota["Limits"][0];
-    let used = &usage["Used"][text(limit, "Hash")]["RegionLimit"];
-    let mut rows = vec![row(["Resource", "Usage", "Limit"])];
-    for (field, name) in LIMITS {
-        let max = match limit["RegionLimit"][field].as_i64() {
-            None | Some(0) => "inf".to_owned(),
-            Some(max) => max.max(0).to_string(),
-        };
-        rows.push(vec![name.to_owned(), text(used, field), max]);
-    }
-    columns(&rows)
+fn limit_table(spec: &QuotaSpec, usage: &QuotaUsage) -> String {
+    let limit = spec.limits.iter().flatten().next().cloned().unwrap_or_default();
+    let used = usage.used.as_ref().zip(limit.hash.as_ref()).and_then(|(used, hash)| used.get(hash));
+    let used = used.and_then(|used| used.region_limit.clone()).unwrap_or_default();
+    let limit = limit.region_limit.unwrap_or_default();
+    let rows = [
+        ("CPU (MHz)", used.cpu, limit.cpu),
+        ("Cores", used.cores, limit.cores),
+        ("Memory (MB)", used.memory_mb, limit.memory_mb),
+        ("Memory Max (MB)", used.memory_max_mb, limit.memory_max_mb),
+        ("Allocations", used.allocations, limit.allocations),
+    ];
+    let rows = rows.map(|(resource, used, limit)| match limit {
+        None | Some(0) => cells![resource, or_empty(used), "inf"],
+        Some(limit) => cells![resource, or_empty(used), limit.max(0)],
+    });
+    table(["Resource", "Usage", "Limit"], rows)
 }
 
 #[cfg(test)]
@@ -188,7 +188,7 @@ mod tests {
     fn a_limit_may_name_any_region() {
         let text = "name = \"small\"\nlimit {\n  region = \"eu\"\n}\n".to_owned();
         let file = spec_file::from_hcl("quota.hcl".to_owned(), text, "quota", parse_quota).unwrap();
-        let limits = nomad_api::QuotaSpec::from(&file).limits.unwrap();
+        let limits = QuotaSpec::from(&file).limits.unwrap();
         assert_eq!(limits[0].region.as_deref(), Some("eu"));
     }
 }

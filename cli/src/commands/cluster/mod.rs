@@ -1,8 +1,12 @@
-//! TODO
+//! Commands for servers, nodes and the cluster as a whole.
 
-pub(crate) mod node;
-pub(crate) mod operator;
-pub(crate) mod region;
-pub(crate) mod status;
-pub(crate) mod top;
-pub(crate) mod ui;
+pub mod monitor;
+pub mod node;
+pub mod operator;
+pub mod region;
+pub mod server;
+pub mod status;
+pub mod system;
+pub mod token;
+pub mod top;
+pub mod ui;

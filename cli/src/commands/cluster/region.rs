@@ -1,13 +1,13 @@
-//! `meshctl region`: links clusters, so that each answers for the other.
+//! `meshctl region`: links clusters as regions, so that each forwards requests to the other.
 
 use crate::client::{Endpoint, encode};
-use crate::daemon::config_files::{parse_host_port, resolve_servers};
-use crate::output::json::{list, print_json, text};
-use crate::output::table::{columns, row};
+use crate::daemon::config_files::resolve_servers;
+use crate::output::{Reply, or_empty, print_json, table};
 use anyhow::{Result, ensure};
 use clap::Subcommand;
 use config::HostPort;
-use serde_json::{Value, json};
+use nomad_api::replies::{JoinTokenResponse, RegionLeaveResponse, RegionLink, RegionStatus};
+use serde_json::json;
 use std::time::Duration;
 
 #[derive(Subcommand)]
@@ -21,21 +21,21 @@ pub enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Link this region with another one, which has made the token
+    /// Link this region with the one that created the token
     Join {
         /// Names or addresses of the other region's servers, e.g. 10.0.0.1 or s1.example:4647
-        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = parse_host_port)]
+        #[arg(long, required = true, value_delimiter = ',', value_name = "HOST[:PORT]", value_parser = HostPort::parse)]
         servers: Vec<HostPort>,
-        /// From `meshctl region invite`
+        /// The token from `meshctl region invite`
         #[arg(value_name = "TOKEN")]
         invitation: String,
     },
-    /// End the link with another region, on both sides
+    /// Remove the link with another region, on both sides
     Leave {
         /// The other region's name
         name: String,
     },
-    /// List the linked regions, and whether they answer
+    /// List the linked regions and their reachability
     List {
         /// Print JSON
         #[arg(long)]
@@ -47,51 +47,45 @@ pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
         Command::Invite { ttl, json } => invite(endpoint, ttl, json)?,
         Command::Join { servers, invitation } => {
-            let servers = resolve_servers(&servers, server::RPC_PORT)?;
-            let request = json!({ "Token": invitation, "Servers": servers });
-            let linked: Value = endpoint.put("/v1/mesh/regions", &request)?;
-            let name = text(&linked, "Name");
-            println!("Linked: {name}. Ask it with `-region {name}`.");
+            let request = json!({ "Token": invitation, "Servers": resolve_servers(&servers, server::RPC_PORT)? });
+            let RegionLink { name, .. } = endpoint.put("/v1/mesh/regions", &request)?;
+            println!("Linked: {name}. Use `-region {name}` to send requests to it.");
         }
         Command::Leave { name } => {
-            let answer: Value = endpoint.delete(&format!("/v1/mesh/region/{}", encode(&name)))?;
+            let reply: RegionLeaveResponse = endpoint.delete(&format!("/v1/mesh/region/{}", encode(&name)))?;
             println!("Unlinked: {name}");
-            if let Some(reason) = answer["Untold"].as_str() {
-                println!("Only here: {reason}\nEnd the link there, too, with `meshctl region leave`.");
+            if let Some(error) = reply.notify_error {
+                println!("Failed to notify the other region: {error}\nRun `meshctl region leave` there as well.");
             }
         }
         Command::List { json } => {
-            let regions: Value = endpoint.get("/v1/mesh/regions")?;
-            if json { print_json(&regions) } else { println!("{}", table(&regions)) }
+            endpoint.get::<Reply<Vec<RegionStatus>>>("/v1/mesh/regions")?.print(json, region_table)?
         }
     }
     Ok(())
 }
 
 fn invite(endpoint: &Endpoint, ttl: Duration, json: bool) -> Result<()> {
-    let nanos = u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX);
     let servers: Vec<String> = endpoint.get("/v1/status/peers")?;
-    ensure!(!servers.is_empty(), "the cluster is just starting, and no server's address is known yet; try again");
-    let made: Value = endpoint.put("/v1/mesh/tokens", &json!({ "Role": "region", "TTL": nanos }))?;
-    let token = text(&made, "Token");
+    ensure!(!servers.is_empty(), "no server addresses are known yet because the cluster is starting; try again");
+    let request = json!({ "Role": "region", "TTL": u64::try_from(ttl.as_nanos()).unwrap_or(u64::MAX) });
+    let JoinTokenResponse { token, expires_at, .. } = endpoint.put("/v1/mesh/tokens", &request)?;
     if json {
-        print_json(&json!({ "Token": token, "Servers": servers, "ExpiresAt": made["ExpiresAt"] }));
+        print_json(&json!({ "Token": token, "Servers": servers, "ExpiresAt": expires_at }));
         return Ok(());
     }
-    println!("Run this on a server of the other region, before {}:\n", text(&made, "ExpiresAt"));
+    println!("Run this on a server of the other region, before {}:\n", or_empty(expires_at));
     println!("meshctl region join -servers {} {token}", servers.join(","));
     Ok(())
 }
 
-fn table(regions: &Value) -> String {
-    if list(regions).is_empty() {
-        return "No region is linked; `meshctl region invite` begins it".to_owned();
+fn region_table(regions: Vec<RegionStatus>) -> String {
+    if regions.is_empty() {
+        return "No linked regions; `meshctl region invite` starts a link".to_owned();
     }
-    let mut rows = vec![row(["Region", "Status", "Since", "Servers", "Reason"])];
-    rows.extend(list(regions).iter().map(|region| {
-        let [name, status, since, reason] = ["Name", "Status", "Since", "Reason"].map(|field| text(region, field));
-        let servers: Vec<&str> = list(&region["Servers"]).iter().filter_map(Value::as_str).collect();
-        vec![name, status, since, servers.join(","), reason]
-    }));
-    columns(&rows)
+    let rows = regions.into_iter().map(|region| {
+        let servers: Vec<String> = region.servers.iter().map(ToString::to_string).collect();
+        cells![region.name, region.status, or_empty(region.since), servers.join(","), or_empty(region.reason)]
+    });
+    table(["Region", "Status", "Since", "Servers", "Reason"], rows)
 }

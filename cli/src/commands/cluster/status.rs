@@ -1,77 +1,86 @@
 //! `meshctl status`: shows the object that an id belongs to.
 
+use super::node;
 use crate::client::{Endpoint, encode};
-use crate::commands::{
-    cluster::node,
-    workloads::{alloc, deployment, eval, job},
-};
-use crate::output::json::{list, text};
-use crate::output::table::{columns, row};
+use crate::commands::workloads::{alloc, deployment, eval, job};
+use crate::output::table;
 use anyhow::{Result, bail};
-use serde_json::Value;
-use std::process::ExitCode;
+use serde::Deserialize;
 
-/// Kinds of objects, most likely ones first, with the API paths that list them.
-const KINDS: [(&str, &str); 5] = [
-    ("job", "/v1/jobs"),
-    ("allocation", "/v1/allocations"),
-    ("node", "/v1/nodes"),
-    ("deployment", "/v1/deployments"),
-    ("evaluation", "/v1/evaluations"),
-];
-
-pub fn run(endpoint: &Endpoint, id: Option<String>, json: bool) -> Result<ExitCode> {
-    let Some(id) = id else {
-        return job::run(endpoint, job::Command::Status(job::StatusOptions::of(None, json)));
-    };
-    let Match { kind, id, endpoint } = find(endpoint, &id)?;
-    show(&endpoint, kind, id, json)
+#[derive(Clone, Copy)]
+pub enum Kind {
+    Job,
+    Allocation,
+    Node,
+    Deployment,
+    Evaluation,
 }
 
-/// What an id belongs to.
+impl Kind {
+    /// The most likely ones come first.
+    const ALL: [Self; 5] = [Self::Job, Self::Allocation, Self::Node, Self::Deployment, Self::Evaluation];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Job => "job",
+            Self::Allocation => "allocation",
+            Self::Node => "node",
+            Self::Deployment => "deployment",
+            Self::Evaluation => "evaluation",
+        }
+    }
+}
+
+/// The object that an id belongs to.
 pub struct Match {
-    pub kind: &'static str,
+    pub kind: Kind,
     pub id: String,
-    /// For the namespace that it is in.
+    /// For the object's namespace.
     pub endpoint: Endpoint,
 }
 
-/// Finds the one object with this id or the beginning of it.
-pub fn find(endpoint: &Endpoint, id: &str) -> Result<Match> {
-    let mut found = Vec::new();
-    for (kind, path) in KINDS {
-        let rows: Value = endpoint.get(&format!("{path}?prefix={}", encode(id)))?;
-        // A full name takes precedence over others that only start with it.
-        if let Some(row) = list(&rows).iter().find(|row| text(row, "ID") == id) {
-            return Ok(found_as(endpoint, kind, row));
-        }
-        found.extend(list(&rows).iter().map(|row| found_as(endpoint, kind, row)));
-    }
-    match found.len() {
-        0 => bail!("nothing has an id that begins with {id}; `meshctl status` lists the jobs"),
-        1 => Ok(found.remove(0)),
-        _ => {
-            let rows = found.into_iter().map(|Match { kind, id, .. }| vec![kind.to_owned(), id]);
-            let table: Vec<_> = std::iter::once(row(["Kind", "ID"])).chain(rows).collect();
-            bail!("{id} may be any of these, give more of it:\n{}", columns(&table))
-        }
-    }
+/// The fields that the list stubs of all kinds share. Nodes have no namespace.
+#[derive(Deserialize)]
+struct Stub {
+    #[serde(rename = "ID")]
+    id: String,
+    #[serde(rename = "Namespace")]
+    namespace: Option<String>,
 }
 
-fn found_as(endpoint: &Endpoint, kind: &'static str, row: &Value) -> Match {
-    let namespace = text(row, "Namespace");
-    let endpoint = if namespace.is_empty() { endpoint.clone() } else { endpoint.with_namespace(&namespace) };
-    Match { kind, id: text(row, "ID"), endpoint }
-}
-
-fn show(endpoint: &Endpoint, kind: &str, id: String, json: bool) -> Result<ExitCode> {
+pub fn run(endpoint: &Endpoint, id: Option<String>, json: bool) -> Result<()> {
+    let Some(id) = id else { return job::status::run(endpoint, &job::status::Options::of(None, json)) };
+    let Match { kind, id, endpoint } = find(endpoint, &id)?;
     match kind {
-        "job" => job::run(endpoint, job::Command::Status(job::StatusOptions::of(Some(id), json))),
-        "allocation" => alloc::run(endpoint, alloc::Command::Status(alloc::StatusOptions::of(id, json))),
-        "node" => {
-            node::run(endpoint, node::Command::Status(node::StatusOptions::of(id, json))).map(|()| ExitCode::SUCCESS)
+        Kind::Job => job::status::run(&endpoint, &job::status::Options::of(Some(id), json)),
+        Kind::Allocation => alloc::status::run(&endpoint, &alloc::status::Options::of(id, json)),
+        Kind::Node => node::status::run(&endpoint, &node::status::Options::of(id, json)),
+        Kind::Deployment => deployment::status(&endpoint, &id, json),
+        Kind::Evaluation => eval::status(&endpoint, &id, json),
+    }
+}
+
+/// Finds the one object with this id or id prefix.
+pub fn find(endpoint: &Endpoint, id: &str) -> Result<Match> {
+    let mut matches = Vec::new();
+    for kind in Kind::ALL {
+        for stub in endpoint.get::<Vec<Stub>>(&format!("/v1/{}s?prefix={}", kind.name(), encode(id)))? {
+            let namespace = stub.namespace.filter(|namespace| !namespace.is_empty());
+            let endpoint = namespace.map_or_else(|| endpoint.clone(), |namespace| endpoint.with_namespace(&namespace));
+            let found = Match { kind, id: stub.id, endpoint };
+            // An exact match takes precedence over prefix matches.
+            if found.id == id {
+                return Ok(found);
+            }
+            matches.push(found);
         }
-        "deployment" => deployment::run(endpoint, deployment::Command::Status { json, monitor: false, id }),
-        _ => eval::run(endpoint, eval::Command::Status { json, id }).map(|()| ExitCode::SUCCESS),
+    }
+    match matches.len() {
+        0 => bail!("nothing found with ID or prefix \"{id}\"; `meshctl status` lists the jobs"),
+        1 => Ok(matches.remove(0)),
+        _ => {
+            let rows = matches.iter().map(|found| cells![found.kind.name(), found.id]);
+            bail!("prefix \"{id}\" matches multiple objects:\n{}", table(["Kind", "ID"], rows))
+        }
     }
 }

@@ -1,30 +1,30 @@
-//! `meshctl top`: nodes and allocations by what they use of processors and memory.
+//! `meshctl top`: CPU and memory usage of nodes and allocations.
 //!
 //! One thread reads, one waits for keys and one for signals; the main thread alone writes to the terminal, and restores
 //! it on every way out.
 
 use crate::client::{Endpoint, encode};
-use crate::commands::workloads::alloc::fs::human_bytes;
-use crate::output::json::{entries, list, number, print_json, text};
-use crate::output::table::{columns, short_id};
+use crate::output::{columns, human_bytes, print_json, short_id};
 use anyhow::{Context, Result, ensure};
 use clap::{Args, ValueEnum};
 use nix::sys::signal::{SigSet, Signal};
+use nomad_api::replies::{AllocResourceUsage, HostStats, NodeUsage, TaskLimits};
+use nomad_api::{AllocationListStub, NodeListStub};
 use rustix::termios::{LocalModes, OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io::{IsTerminal, Read, Write, stdin, stdout};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
 
-/// How many nodes are asked at the same time.
+/// How many nodes are queried concurrently.
 const CONCURRENT_REQUESTS: usize = 32;
 
-/// How long one of them may take to answer.
+/// The timeout for one node.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Lines that are not rows: two titles with their headings, a blank line between them, and the line with the keys.
@@ -35,19 +35,19 @@ const CTRL_C: u8 = 3;
 
 #[derive(Args, Clone)]
 pub struct Options {
-    /// Show one reading, taken over the interval, and exit; so it is if the output is no terminal
+    /// Print one sample, taken over the interval, and exit; implied if the output is not a terminal
     #[arg(long)]
     once: bool,
-    /// Print one reading as JSON
+    /// Print one sample as JSON
     #[arg(long)]
     json: bool,
-    /// Time between two readings
+    /// The time between samples
     #[arg(long, default_value = "2s", value_parser = usertext::scalar::duration)]
     interval: Duration,
-    /// What the rows are sorted by
+    /// The sort order
     #[arg(long, value_enum, default_value_t = Order::Cpu)]
     sort: Order,
-    /// Only this node and its allocations, by the node's name or the first characters of its id
+    /// Only this node and its allocations, by name or ID prefix
     #[arg(long)]
     node: Option<String>,
     /// Only the allocations of this job
@@ -62,7 +62,7 @@ enum Order {
     Name,
 }
 
-/// What a node or an allocation uses, and what it may use.
+/// The usage and limits of a node or an allocation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Usage {
@@ -71,7 +71,7 @@ struct Usage {
     name: String,
     /// The allocation's node; empty for nodes.
     node: String,
-    /// What is used, in MHz and bytes. `None` if the node did not answer.
+    /// What is used, in MHz and bytes. `None` if the node did not respond.
     cpu_mhz: Option<f64>,
     memory_bytes: Option<u64>,
     cpu_mhz_max: u64,
@@ -86,72 +86,70 @@ struct Sample {
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
-    ensure!(!options.interval.is_zero(), "-interval: it is zero");
+    ensure!(!options.interval.is_zero(), "-interval must be greater than zero");
     if !options.once && !options.json && stdout().is_terminal() {
         return live(endpoint, options);
     }
-    // What allocations use is measured since they were asked last.
+    // An allocation's CPU usage is measured since the previous request.
     read(endpoint, options)?;
     thread::sleep(options.interval);
     let sample = read(endpoint, options)?.sorted(options.sort);
-    match options.json {
-        true => print_json(&json!(sample)),
-        false => println!("{}", sample.text(usize::MAX)),
+    if options.json {
+        print_json(&json!(sample))
+    } else {
+        println!("{}", sample.text(usize::MAX))
     }
     Ok(())
 }
 
 fn read(endpoint: &Endpoint, options: &Options) -> Result<Sample> {
-    let nodes: Value = endpoint.get("/v1/nodes?resources=true")?;
-    let is_asked = |node: &&Value| match &options.node {
-        Some(asked) => text(node, "Name") == *asked || text(node, "ID").starts_with(asked),
-        None => text(node, "Status") == "ready",
-    };
-    let nodes: Vec<&Value> = list(&nodes).iter().filter(is_asked).collect();
-    ensure!(!nodes.is_empty() || options.node.is_none(), "there is no such node; `meshctl node status` lists them");
+    let mut nodes: Vec<NodeListStub> = endpoint.get("/v1/nodes?resources=true")?;
+    nodes.retain(|node| match &options.node {
+        Some(name_or_id) => node.name == *name_or_id || node.id.starts_with(name_or_id),
+        None => node.status == "ready",
+    });
+    ensure!(!nodes.is_empty() || options.node.is_none(), "node not found; see `meshctl node status`");
     let path =
         options.job.as_ref().map_or("/v1/allocations".to_owned(), |job| format!("/v1/job/{}/allocations", encode(job)));
-    let allocs: Value = endpoint.get(&path)?;
-    let ids: BTreeSet<String> = nodes.iter().map(|node| text(node, "ID")).collect();
-    let runs_there = |alloc: &&Value| text(alloc, "ClientStatus") == "running" && ids.contains(&text(alloc, "NodeID"));
-    let mut by_node: BTreeMap<String, Vec<&Value>> = BTreeMap::new();
-    for alloc in list(&allocs).iter().filter(runs_there) {
-        by_node.entry(text(alloc, "NodeID")).or_default().push(alloc);
+    let mut by_node: BTreeMap<String, Vec<AllocationListStub>> = BTreeMap::new();
+    for alloc in endpoint.get::<Vec<AllocationListStub>>(&path)? {
+        if alloc.client_status == "running" {
+            by_node.entry(alloc.node_id.clone()).or_default().push(alloc);
+        }
     }
     let endpoint = endpoint.with_timeout(NODE_TIMEOUT);
-    let readings = map_concurrently(&nodes, |node| read_node(&endpoint, node, by_node.get(&text(node, "ID"))));
-    let (nodes, allocations): (Vec<Usage>, Vec<Vec<Usage>>) = readings.into_iter().unzip();
+    let results =
+        map_concurrently(&nodes, |node| read_node(&endpoint, node, by_node.get(&node.id).map_or(&[], Vec::as_slice)));
+    let (nodes, allocations): (Vec<Usage>, Vec<Vec<Usage>>) = results.into_iter().unzip();
     Ok(Sample { nodes, allocations: allocations.concat() })
 }
 
-/// What the node and its allocations use. If it does not answer, they are shown without figures.
-fn read_node(endpoint: &Endpoint, node: &Value, allocs: Option<&Vec<&Value>>) -> (Usage, Vec<Usage>) {
-    let id = encode(&text(node, "ID")).to_string();
-    let request = |path: String| endpoint.get::<Value>(&path).unwrap_or_default();
-    let all = endpoint.get_optional::<Value>(&format!("/v1/mesh/node/{id}/usage"));
-    // Nodes and servers of earlier releases answer one question for each allocation.
-    let is_older = matches!(all, Ok(None));
-    let all = all.ok().flatten().unwrap_or_default();
-    let of_alloc = |alloc: &&Value| {
-        let id = text(alloc, "ID");
-        match is_older {
-            true => alloc_usage(alloc, &request(format!("/v1/client/allocation/{}/stats", encode(&id)))),
-            false => alloc_usage(alloc, &all["Allocations"][&id]),
+/// The usage of a node and its allocations. If the node does not respond, they are listed without values.
+fn read_node(endpoint: &Endpoint, node: &NodeListStub, allocs: &[AllocationListStub]) -> (Usage, Vec<Usage>) {
+    let id = encode(&node.id);
+    let usage = match endpoint.get_optional(&format!("/v1/mesh/node/{id}/usage")) {
+        Ok(Some(usage)) => usage,
+        // Without that route, it takes one request for the node and one for each allocation.
+        Ok(None) => {
+            let of_alloc = |alloc: &AllocationListStub| {
+                let stats = endpoint.get(&format!("/v1/client/allocation/{}/stats", encode(&alloc.id))).ok()?;
+                Some((alloc.id.clone(), stats))
+            };
+            let node = endpoint.get(&format!("/v1/client/stats?node_id={id}")).ok();
+            NodeUsage { node, allocations: allocs.iter().filter_map(of_alloc).collect() }
         }
+        Err(_) => NodeUsage::default(),
     };
-    let of_node = match is_older {
-        true => node_usage(node, &request(format!("/v1/client/stats?node_id={id}"))),
-        false => node_usage(node, &all["Node"]),
-    };
-    (of_node, allocs.into_iter().flatten().map(of_alloc).collect())
+    let allocs = allocs.iter().map(|alloc| alloc_usage(alloc, usage.allocations.get(&alloc.id)));
+    (node_usage(node, usage.node.as_ref()), allocs.collect())
 }
 
-/// Asks about all items, some at the same time, and keeps their order.
-fn map_concurrently<T: Send>(items: &[&Value], request: impl Fn(&Value) -> T + Sync) -> Vec<T> {
+/// Maps all items with limited concurrency, and keeps their order.
+fn map_concurrently<I: Sync, T: Send>(items: &[I], request: impl Fn(&I) -> T + Sync) -> Vec<T> {
     let next = AtomicUsize::new(0);
     let work = || {
         let mine = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed)).take_while(|at| *at < items.len());
-        mine.map(|at| (at, request(items[at]))).collect::<Vec<_>>()
+        mine.map(|at| (at, request(&items[at]))).collect::<Vec<_>>()
     };
     let mut results: Vec<(usize, T)> = thread::scope(|scope| {
         let threads: Vec<_> = (0..CONCURRENT_REQUESTS.min(items.len())).map(|_| scope.spawn(work)).collect();
@@ -161,34 +159,35 @@ fn map_concurrently<T: Send>(items: &[&Value], request: impl Fn(&Value) -> T + S
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-fn node_usage(node: &Value, stats: &Value) -> Usage {
-    let resources = &node["NodeResources"];
+fn node_usage(node: &NodeListStub, stats: Option<&HostStats>) -> Usage {
+    let resources = node.node_resources.as_ref();
     Usage {
-        id: text(node, "ID"),
-        name: text(node, "Name"),
+        id: node.id.clone(),
+        name: node.name.clone(),
         node: String::new(),
-        cpu_mhz: stats["CPUTicksConsumed"].as_f64(),
-        memory_bytes: stats["Memory"]["Used"].as_u64(),
-        cpu_mhz_max: number(&resources["Cpu"], "CpuShares"),
-        memory_bytes_max: number(&resources["Memory"], "MemoryMB") << 20,
+        cpu_mhz: stats.map(|stats| stats.cpu_ticks_consumed),
+        memory_bytes: stats.map(|stats| stats.memory.used),
+        cpu_mhz_max: resources.map_or(0, |resources| resources.cpu.cpu_shares),
+        memory_bytes_max: resources.map_or(0, |resources| resources.memory.memory_mb) << 20,
     }
 }
 
-fn alloc_usage(alloc: &Value, stats: &Value) -> Usage {
-    let allowed = |key| entries(&stats["Tasks"]).map(|(_, task)| number(&task["Allowed"], key)).sum::<u64>();
+fn alloc_usage(alloc: &AllocationListStub, stats: Option<&AllocResourceUsage>) -> Usage {
+    let tasks = stats.into_iter().flat_map(|stats| stats.tasks.values());
+    let limits: Vec<&TaskLimits> = tasks.filter_map(|task| task.allowed.as_ref()).collect();
     Usage {
-        id: text(alloc, "ID"),
-        name: text(alloc, "Name"),
-        node: text(alloc, "NodeName"),
-        cpu_mhz: stats["ResourceUsage"]["CpuStats"]["TotalTicks"].as_f64(),
-        memory_bytes: stats["ResourceUsage"]["MemoryStats"]["Usage"].as_u64(),
-        cpu_mhz_max: allowed("CpuMhz"),
-        memory_bytes_max: allowed("MemoryMaxMB") << 20,
+        id: alloc.id.clone(),
+        name: alloc.name.clone(),
+        node: alloc.node_name.clone(),
+        cpu_mhz: stats.map(|stats| stats.resource_usage.cpu_stats.total_ticks),
+        memory_bytes: stats.map(|stats| stats.resource_usage.memory_stats.usage),
+        cpu_mhz_max: limits.iter().map(|limits| limits.cpu_mhz).sum(),
+        memory_bytes_max: limits.iter().map(|limits| limits.memory_max_mb).sum::<u64>() << 20,
     }
 }
 
 impl Usage {
-    /// The busiest come first, and who did not answer last.
+    /// The busiest come first, and those without values last.
     fn sort(all: &mut [Self], order: Order) {
         all.sort_by(|a, b| a.name.cmp(&b.name).then_with(|| a.id.cmp(&b.id)));
         match order {
@@ -248,7 +247,7 @@ fn table(title: &str, all: &[Usage], rows_max: usize) -> String {
 enum Event {
     Sampled(Result<Sample>),
     Key(u8),
-    /// Somebody asks this program to end.
+    /// A termination signal arrived.
     Terminated,
 }
 
@@ -262,7 +261,7 @@ fn live(endpoint: &Endpoint, options: &Options) -> Result<()> {
         match event {
             Event::Sampled(Ok(sample)) => newest = Some(sample),
             Event::Sampled(Err(error)) if newest.is_none() => return Err(error),
-            Event::Sampled(Err(error)) => error_line = format!("not read: {error:#}").replace('\n', " "),
+            Event::Sampled(Err(error)) => error_line = format!("failed to refresh: {error:#}").replace('\n', " "),
             Event::Key(b'c') => order = Order::Cpu,
             Event::Key(b'm') => order = Order::Memory,
             Event::Key(b'n') => order = Order::Name,
@@ -281,7 +280,7 @@ fn live(endpoint: &Endpoint, options: &Options) -> Result<()> {
 fn spawn_event_sources(endpoint: Endpoint, options: &Options) -> Result<Receiver<Event>> {
     // Threads inherit what is blocked, so the signals reach only the one that waits for them.
     let signals: SigSet = [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGQUIT].into_iter().collect();
-    signals.thread_block().context("signals cannot be waited for")?;
+    signals.thread_block().context("failed to block signals")?;
     let (sender, events) = sync_channel(1);
     let (ended, keys, options) = (sender.clone(), sender.clone(), options.clone());
     thread::spawn(move || signals.wait().map(|_| ended.send(Event::Terminated)));
@@ -301,7 +300,7 @@ fn read_keys(sender: &SyncSender<Event>) {
     }
 }
 
-/// The terminal's second screen, without a cursor. Dropping it brings back the first one as it was.
+/// The terminal's alternate screen, without a cursor. Dropping it restores the normal screen.
 struct Screen {
     /// `None` if standard input is no terminal, so that there are no keys.
     before: Option<Termios>,
@@ -310,11 +309,11 @@ struct Screen {
 impl Screen {
     fn open() -> Result<Self> {
         let before = stdin().is_terminal().then(|| tcgetattr(stdin())).transpose();
-        let screen = Self { before: before.context("the terminal's settings cannot be read")? };
+        let screen = Self { before: before.context("failed to read the terminal settings")? };
         if let Some(before) = &screen.before {
             let mut keys = before.clone();
             keys.local_modes.remove(LocalModes::ICANON | LocalModes::ECHO | LocalModes::ISIG);
-            tcsetattr(stdin(), OptionalActions::Now, &keys).context("the terminal does not give single keys")?;
+            tcsetattr(stdin(), OptionalActions::Now, &keys).context("failed to configure the terminal")?;
         }
         write("\x1b[?1049h\x1b[?25l")?;
         Ok(screen)
@@ -341,13 +340,14 @@ impl Drop for Screen {
 
 fn write(text: &str) -> Result<()> {
     let mut out = stdout().lock();
-    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("the terminal is gone")
+    out.write_all(text.as_bytes()).and_then(|()| out.flush()).context("failed to write to the terminal")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::recording_api_with;
+    use crate::client::mock::decode;
+    use crate::client::mock::recording_api_with;
 
     fn reading() -> Sample {
         let node = json!({ "ID": "5e6f7a8b-1", "Name": "n1", "NodeResources": {
@@ -360,11 +360,11 @@ mod tests {
                                "b": { "Allowed": { "CpuMhz": 100, "MemoryMaxMB": 64 } } } })
         };
         Sample {
-            nodes: vec![node_usage(&node, &stats)],
+            nodes: vec![node_usage(&decode(node), Some(&decode(stats)))],
             allocations: vec![
-                alloc_usage(&alloc("gone"), &Value::Null),
-                alloc_usage(&alloc("idle"), &used(1.0, 96)),
-                alloc_usage(&alloc("busy"), &used(150.0, 32)),
+                alloc_usage(&decode(alloc("gone")), None),
+                alloc_usage(&decode(alloc("idle")), Some(&decode(used(1.0, 96)))),
+                alloc_usage(&decode(alloc("busy")), Some(&decode(used(150.0, 32)))),
             ],
         }
     }
@@ -382,8 +382,8 @@ mod tests {
 
     #[test]
     fn concurrent_results_keep_their_order() {
-        let items: Vec<Value> = (0..100).map(Value::from).collect();
-        let doubled = map_concurrently(&items.iter().collect::<Vec<_>>(), |item| item.as_u64().unwrap_or_default() * 2);
+        let items: Vec<u64> = (0..100).collect();
+        let doubled = map_concurrently(&items, |item| item * 2);
         assert_eq!(doubled, (0..100).map(|item| item * 2).collect::<Vec<u64>>());
     }
 
@@ -395,13 +395,13 @@ mod tests {
         let all = json!({ "Node": { "CPUTicksConsumed": 5.0 }, "Allocations": { "a": stats } }).to_string();
         let memory = |results: &[(&str, &str)]| {
             let (endpoint, _asked) = recording_api_with(results);
-            let (node, allocs) = read_node(&endpoint, &node, Some(&vec![&alloc]));
+            let (node, allocs) = read_node(&endpoint, &decode(node.clone()), &[decode(alloc.clone())]);
             (node.cpu_mhz, allocs[0].memory_bytes)
         };
         assert_eq!(memory(&[("200 OK", &all)]), (Some(5.0), Some(7)));
         let stats = stats.to_string();
-        let older = [("404 Not Found", ""), ("200 OK", "{\"CPUTicksConsumed\":5}"), ("200 OK", &*stats)];
-        assert_eq!(memory(&older), (Some(5.0), Some(7)));
+        let per_alloc = [("404 Not Found", ""), ("200 OK", "{\"CPUTicksConsumed\":5}"), ("200 OK", &*stats)];
+        assert_eq!(memory(&per_alloc), (Some(5.0), Some(7)));
     }
 
     #[test]

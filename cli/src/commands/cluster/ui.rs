@@ -1,11 +1,9 @@
 //! `meshctl ui`: opens the web interface, at a certain object if one is named.
 
-use crate::client::socket;
-use crate::client::{Endpoint, encode};
-use crate::commands::cluster::status::{Match, find};
-use crate::output::json::text;
+use super::status::{Kind, Match, find};
+use crate::client::{Endpoint, encode, socket};
 use anyhow::{Result, bail};
-use serde_json::Value;
+use nomad_api::replies::OneTimeTokenResponse;
 use std::process::{Command, Stdio};
 
 #[derive(clap::Args)]
@@ -13,16 +11,16 @@ pub struct Options {
     /// Only print the address, without opening a browser
     #[arg(long)]
     show_url: bool,
-    /// Only print an address that signs a browser in with the token that this command uses
+    /// Only print a URL with a one-time token that signs a browser in as the current token
     #[arg(long)]
     authenticate: bool,
-    /// A job, allocation or node: the id, or its first characters
+    /// The ID or ID prefix of a job, allocation or node
     id: Option<String>,
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     if socket::of(&endpoint.url()).is_some() {
-        bail!("a browser cannot use a socket: name the HTTP address of a server with -address");
+        bail!("a browser cannot use a unix socket; set a server's HTTP address with -address");
     }
     let found = options.id.as_ref().map(|id| find(endpoint, id)).transpose()?;
     let page = found.map(|found| page(&found)).transpose()?.unwrap_or_default();
@@ -36,19 +34,21 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The part of an address that signs in whoever opens it first.
+/// The query with a one-time token, which signs in whoever opens it first.
 fn sign_in(endpoint: &Endpoint) -> Result<String> {
-    let made: Value = endpoint.put("/v1/acl/token/onetime", &())?;
-    Ok(format!("?ott={}", encode(&text(&made["OneTimeToken"], "OneTimeSecretID"))))
+    let reply: OneTimeTokenResponse = endpoint.put("/v1/acl/token/onetime", &())?;
+    Ok(format!("?ott={}", encode(&reply.one_time_token.one_time_secret_id)))
 }
 
 fn page(Match { kind, id, endpoint }: &Match) -> Result<String> {
     let namespace = endpoint.namespace().unwrap_or_else(|| model::namespace::DEFAULT.to_owned());
     match *kind {
-        "job" => Ok(format!("jobs/{}@{}", encode(id), encode(&namespace))),
-        "allocation" => Ok(format!("allocations/{id}")),
-        "node" => Ok(format!("clients/{id}")),
-        other => bail!("the web interface shows each {other} on its job's page: name the job"),
+        Kind::Job => Ok(format!("jobs/{}@{}", encode(id), encode(&namespace))),
+        Kind::Allocation => Ok(format!("allocations/{id}")),
+        Kind::Node => Ok(format!("clients/{id}")),
+        Kind::Deployment | Kind::Evaluation => {
+            bail!("the web UI has no page for a single {}; specify its job", kind.name())
+        }
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn a_link_signs_in_with_a_one_time_token() {
         let made = "{\"OneTimeToken\":{\"OneTimeSecretID\":\"1a-2b\"}}";
-        assert_eq!(sign_in(&crate::client::mock_api("200 OK", made)).unwrap(), "?ott=1a-2b");
+        assert_eq!(sign_in(&crate::client::mock::mock_api("200 OK", made)).unwrap(), "?ott=1a-2b");
     }
 
     #[test]
@@ -74,8 +74,8 @@ mod tests {
         let here = Endpoint::local(SocketAddr::from(([127, 0, 0, 1], 4646)));
         let page_of =
             |kind, id: &str| page(&Match { kind, id: id.to_owned(), endpoint: here.with_namespace("team a") });
-        assert_eq!(page_of("job", "web/dispatch-1").unwrap(), "jobs/web%2Fdispatch-1@team%20a");
-        assert_eq!(page_of("node", "1a2b").unwrap(), "clients/1a2b");
-        assert!(page_of("evaluation", "1a2b").unwrap_err().to_string().contains("name the job"));
+        assert_eq!(page_of(Kind::Job, "web/dispatch-1").unwrap(), "jobs/web%2Fdispatch-1@team%20a");
+        assert_eq!(page_of(Kind::Node, "1a2b").unwrap(), "clients/1a2b");
+        assert!(page_of(Kind::Evaluation, "1a2b").unwrap_err().to_string().contains("specify its job"));
     }
 }

@@ -3,13 +3,12 @@
 
 use crate::client::{Endpoint, env_var};
 use crate::commands::args;
-use crate::output::json::text;
-use crate::output::table::short_id;
+use crate::output::short_id;
 use anyhow::Result;
 use clap::{Arg, Command, CommandFactory, FromArgMatches, ValueEnum};
 use clap_complete::env::{Bash, EnvCompleter, Fish, Zsh};
 use clap_complete::{ArgValueCandidates, CompletionCandidate};
-use serde_json::Value;
+use nomad_api::{AllocationListStub, JobListStub, NodeListStub};
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -102,7 +101,7 @@ fn rejoin_bash_words(words: &[String], cursor: usize) -> Vec<String> {
 
 /// The command tree with the sources of names, and with Nomad's short commands.
 fn command(words: &[String]) -> Command {
-    let root = with_candidates(crate::Options::command(), &[], words);
+    let root = with_candidates(crate::commands::Cli::command(), &[], words);
     let alias =
         |(name, group): &(&str, &str)| Some(root.find_subcommand(group)?.find_subcommand(name)?.clone().hide(true));
     let aliases: Vec<Command> = args::SHORTCUTS.iter().filter_map(alias).collect();
@@ -145,34 +144,38 @@ impl ObjectKind {
     /// Asks the API that the command line or the environment names.
     fn candidates(self, words: &[String]) -> Option<Vec<CompletionCandidate>> {
         let arguments = args::normalize(words.iter().filter(|word| *word != PADDING).cloned());
-        let matches = crate::Options::command().ignore_errors(true).try_get_matches_from(arguments).ok()?;
+        let matches = crate::commands::Cli::command().ignore_errors(true).try_get_matches_from(arguments).ok()?;
         let endpoint = Endpoint::from_arg_matches(&matches).ok()?.with_timeout(TIMEOUT);
-        let path = match self {
-            Self::Job => "/v1/jobs",
-            Self::Node => "/v1/nodes",
-            Self::Allocation => "/v1/allocations",
-        };
-        Some(endpoint.get::<Vec<Value>>(path).ok()?.iter().filter_map(|item| self.candidate(item)).collect())
-    }
-
-    fn candidate(self, item: &Value) -> Option<CompletionCandidate> {
-        let (name, description) = match self {
-            Self::Job => (text(item, "ID"), text(item, "Status")),
-            Self::Node => (text(item, "Name"), text(item, "Status")),
+        let names: Vec<(String, String)> = match self {
+            Self::Job => {
+                endpoint.get::<Vec<JobListStub>>("/v1/jobs").ok()?.into_iter().map(|job| (job.id, job.status)).collect()
+            }
+            Self::Node => {
+                let nodes: Vec<NodeListStub> = endpoint.get("/v1/nodes").ok()?;
+                nodes.into_iter().map(|node| (node.name, node.status)).collect()
+            }
             Self::Allocation => {
-                (short_id(&text(item, "ID")), format!("{}, {}", text(item, "Name"), text(item, "ClientStatus")))
+                let allocs: Vec<AllocationListStub> = endpoint.get("/v1/allocations").ok()?;
+                allocs
+                    .iter()
+                    .map(|alloc| (short_id(&alloc.id), format!("{}, {}", alloc.name, alloc.client_status)))
+                    .collect()
             }
         };
-        // bash inserts candidates unquoted, and other users choose these names.
-        let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "-_./@+".contains(letter));
-        is_plain.then(|| CompletionCandidate::new(name).help(Some(description.into())))
+        Some(names.into_iter().filter_map(candidate).collect())
     }
+}
+
+fn candidate((name, description): (String, String)) -> Option<CompletionCandidate> {
+    // bash inserts candidates unquoted, and other users choose these names.
+    let is_plain = name.chars().all(|letter| letter.is_alphanumeric() || "-_./@+".contains(letter));
+    is_plain.then(|| CompletionCandidate::new(name).help(Some(description.into())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::mock_api;
+    use crate::client::mock::mock_api;
 
     /// The candidates for the last word. `API` stands for a server that answers with `body`.
     fn complete(line: &str, body: &str) -> Vec<String> {

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 /// Writes `meshctl.1`, and a page such as `meshctl-job-run.1` for each visible command.
 pub fn run(directory: &Path) -> Result<()> {
     fs::create_dir_all(directory).with_context(|| format!("failed to create {}", directory.display()))?;
-    write_pages(&super::documented_tree(crate::Options::command().disable_help_subcommand(true)), directory)
+    write_pages(&super::documented_tree(crate::commands::Cli::command().disable_help_subcommand(true)), directory)
 }
 
 fn write_pages(command: &Command, directory: &Path) -> Result<()> {

@@ -3,6 +3,8 @@
 
 pub mod completion;
 pub mod man;
+#[cfg(test)]
+mod reference;
 
 use clap::error::ErrorKind;
 use clap::{Arg, Command, CommandFactory};
@@ -38,7 +40,7 @@ pub fn with_grouped_help(error: clap::Error, arguments: &[String]) -> clap::Erro
     if !matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) {
         return error;
     }
-    with_groups(documented_tree(crate::Options::command())).try_get_matches_from(arguments).err().unwrap_or(error)
+    with_groups(documented_tree(crate::commands::Cli::command())).try_get_matches_from(arguments).err().unwrap_or(error)
 }
 
 /// The command tree in which subcommands refer to the connection options instead of repeating them.
@@ -90,13 +92,13 @@ mod tests {
 
     fn help(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
-        let error = crate::Options::try_parse_from(&arguments).err().expect("help is shown");
+        let error = crate::commands::Cli::try_parse_from(&arguments).err().expect("help is shown");
         with_grouped_help(error, &arguments).to_string()
     }
 
     #[test]
     fn every_command_is_in_exactly_one_group() {
-        let root = crate::Options::command();
+        let root = crate::commands::Cli::command();
         let mut visible: Vec<&str> =
             root.get_subcommands().filter(|command| !command.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| *names).copied().collect();
@@ -108,7 +110,7 @@ mod tests {
     #[test]
     fn every_command_and_argument_has_help_text() {
         let mut missing = Vec::new();
-        for (path, command) in all(&crate::Options::command(), &[]) {
+        for (path, command) in all(&crate::commands::Cli::command(), &[]) {
             missing.extend(command.get_about().is_none().then(|| path.join(" ")));
             let bare = command.get_arguments().filter(|arg| arg.get_help().is_none());
             missing.extend(bare.map(|arg| format!("{}: {}", path.join(" "), arg.get_id())));
@@ -128,7 +130,7 @@ mod tests {
 
     #[test]
     fn help_is_wrapped() {
-        for (path, mut command) in all(&with_groups(documented_tree(crate::Options::command())), &[]) {
+        for (path, mut command) in all(&with_groups(documented_tree(crate::commands::Cli::command())), &[]) {
             let text = command.render_long_help().to_string();
             let is_too_long = |line: &&str| line.chars().count() > 100 && !line.starts_with("Usage:");
             assert_eq!(text.lines().find(is_too_long), None, "{path:?}");

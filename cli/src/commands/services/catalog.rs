@@ -1,11 +1,14 @@
-//! `meshctl catalog`: lists services and nodes as Consul's command of this name does, for scripts that read its lines.
+//! `meshctl catalog`: lists services and nodes in the format of `consul catalog`, for scripts that parse it.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{entries, joined, list, print_json, text};
-use crate::output::table::{columns, row, short_id};
+use crate::output::{Reply, columns, print_json, print_name, short_id, table};
 use anyhow::Result;
 use clap::Subcommand;
-use serde_json::Value;
+use consul_api::Node;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The tags of each service.
+type Services = BTreeMap<String, Vec<String>>;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -20,7 +23,7 @@ pub enum Command {
     },
     /// List nodes with their addresses
     Nodes {
-        /// Only those that have an instance of this service
+        /// Only nodes with an instance of this service
         #[arg(long, value_name = "NAME")]
         service: Option<String>,
         /// Print JSON
@@ -36,55 +39,50 @@ pub enum Command {
 }
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
-    let (path, json) = match command {
-        Command::Services { json, .. } => ("/v1/catalog/services".to_owned(), json),
-        Command::Nodes { service: Some(name), json } => (format!("/v1/catalog/service/{}", encode(name)), json),
-        Command::Nodes { json, .. } => ("/v1/catalog/nodes".to_owned(), json),
-        Command::Datacenters { json } => ("/v1/catalog/datacenters".to_owned(), json),
-    };
-    let found: Value = endpoint.get(&path)?;
+    const SERVICES: &str = "/v1/catalog/services";
+    const DATACENTERS: &str = "/v1/catalog/datacenters";
     match command {
-        _ if *json => print_json(&found),
-        Command::Services { tags: true, .. } => println!("{}", services(&found)),
-        Command::Services { .. } => entries(&found).for_each(|(name, _)| crate::output::print_name(name)),
-        Command::Nodes { .. } => println!("{}", nodes(&found)),
+        Command::Services { json: true, .. } => print_json(&endpoint.get(SERVICES)?),
+        Command::Services { tags: true, .. } => println!("{}", tag_table(&endpoint.get(SERVICES)?)),
+        Command::Services { .. } => endpoint.get::<Services>(SERVICES)?.keys().for_each(|name| print_name(name)),
+        Command::Nodes { service, json } => {
+            // A service's instances have the fields of their nodes at the top level.
+            let of_service = |name: &String| format!("/v1/catalog/service/{}", encode(name));
+            let path = service.as_ref().map_or_else(|| "/v1/catalog/nodes".to_owned(), of_service);
+            endpoint.get::<Reply<Vec<Node>>>(&path)?.print(*json, node_table)?;
+        }
+        Command::Datacenters { json: true } => print_json(&endpoint.get(DATACENTERS)?),
         Command::Datacenters { .. } => {
-            list(&found).iter().filter_map(Value::as_str).for_each(crate::output::print_name)
+            endpoint.get::<Vec<String>>(DATACENTERS)?.iter().for_each(|name| print_name(name))
         }
     }
     Ok(())
 }
 
-fn services(found: &Value) -> String {
-    columns(&entries(found).map(|(name, tags)| vec![name.clone(), joined(tags)]).collect::<Vec<_>>())
+fn tag_table(services: &Services) -> String {
+    columns(&services.iter().map(|(name, tags)| vec![name.clone(), tags.join(",")]).collect::<Vec<_>>())
 }
 
-/// A table of nodes, or of those that instances are on.
-fn nodes(found: &Value) -> String {
-    let cells = |node: &Value| {
-        vec![text(node, "Node"), short_id(&text(node, "ID")), text(node, "Address"), text(node, "Datacenter")]
-    };
-    let mut rows: Vec<Vec<String>> = list(found).iter().map(cells).collect();
-    rows.sort();
-    rows.dedup();
-    rows.insert(0, row(["Node", "ID", "Address", "DC"]));
-    columns(&rows)
+fn node_table(nodes: Vec<Node>) -> String {
+    let rows = nodes.iter().map(|node| cells![node.node, short_id(&node.id), node.address, node.datacenter]);
+    table(["Node", "ID", "Address", "DC"], rows.collect::<BTreeSet<_>>())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::mock::decode;
     use serde_json::json;
 
     #[test]
     fn a_node_with_several_instances_is_listed_once() {
         let on = |node: &str| json!({ "Node": node, "ID": "0123456789", "Address": "10.0.0.1", "Datacenter": "dc1" });
-        let table = nodes(&json!([on("b"), on("a"), on("b")]));
+        let table = node_table(decode(json!([on("b"), on("a"), on("b")])));
         assert_eq!(table, "Node  ID        Address   DC\na     01234567  10.0.0.1  dc1\nb     01234567  10.0.0.1  dc1");
     }
 
     #[test]
     fn tags_are_beside_their_service() {
-        assert_eq!(services(&json!({ "db": [], "web": ["v1", "v2"] })), "db\nweb  v1,v2");
+        assert_eq!(tag_table(&decode(json!({ "db": [], "web": ["v1", "v2"] }))), "db\nweb  v1,v2");
     }
 }

@@ -1,12 +1,13 @@
-//! `meshctl dns`: asks a node's DNS for a name, and shows from the catalog why it answers so.
+//! `meshctl dns`: queries a node's DNS server, and explains the answer from the catalog.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{list, print_json, text};
-use crate::output::table::{columns, row};
+use crate::output::{Reply, columns, print_json, row, table};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
+use consul_api::ServiceEntry;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
+use serde::Deserialize;
 use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
@@ -18,10 +19,10 @@ const ATTEMPTS: usize = 2;
 
 #[derive(Args)]
 pub struct Options {
-    /// The kind of records: A, AAAA, SRV, PTR, TXT and so on [default: A, or PTR for an IP address]
+    /// The record type: A, AAAA, SRV, PTR, TXT and so on [default: A, or PTR for an IP address]
     #[arg(long = "type", value_name = "TYPE", value_parser = |text: &str| text.to_uppercase().parse::<RecordType>())]
     kind: Option<RecordType>,
-    /// Where the DNS is that is asked
+    /// The DNS server to query
     #[arg(long, value_name = "IP:PORT", default_value = "127.0.0.1:8600")]
     server: SocketAddr,
     /// Print JSON
@@ -31,7 +32,7 @@ pub struct Options {
     name: String,
 }
 
-/// What a name of the cluster is about.
+/// What a DNS name refers to.
 #[derive(Debug, PartialEq, Eq)]
 enum Subject {
     Service(String),
@@ -39,24 +40,26 @@ enum Subject {
     Other,
 }
 
-/// Exit code 1: there is no such name, or the DNS has failed.
+/// Exits with 1 for any response code other than NOERROR.
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let address: Option<IpAddr> = options.name.parse().ok();
     let name = address.map_or_else(|| Name::from_ascii(&options.name), |address| Ok(Name::from(address)));
-    let name = name.with_context(|| format!("{:?} is no name", options.name))?;
+    let name = name.with_context(|| format!("invalid DNS name `{}`", options.name))?;
     let default_type = if address.is_some() { RecordType::PTR } else { RecordType::A };
     let reply = query(options.server, &name, options.kind.unwrap_or(default_type))?;
     let code = reply.metadata.response_code;
-    let why = catalog_entries(endpoint, &Subject::of(&options.name));
+    let catalog = catalog_entries(endpoint, &Subject::of(&options.name));
     if options.json {
         let records: Vec<String> = reply.answers.iter().map(ToString::to_string).collect();
-        print_json(&json!({ "Code": code.to_string(), "Answers": records, "Catalog": why.ok() }));
+        print_json(
+            &json!({ "Code": code.to_string(), "Answers": records, "Catalog": catalog.as_ref().ok().map(Reply::json) }),
+        );
     } else {
         println!("{}\n", answer_text(&reply));
-        println!(
-            "{}",
-            why.map_or_else(|error| format!("The catalog does not say why: {error:#}"), |why| catalog_text(&why))
-        );
+        match catalog.and_then(|entries| entries.decode()) {
+            Ok(entries) => println!("{}", catalog_text(entries.as_deref())),
+            Err(error) => println!("Failed to query the catalog: {error:#}"),
+        }
     }
     Ok(if code == ResponseCode::NoError { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
@@ -65,13 +68,11 @@ fn query(server: SocketAddr, name: &Name, kind: RecordType) -> Result<Message> {
     let mut request = Message::query();
     request.metadata.recursion_desired = true;
     request.add_query(Query::query(name.clone(), kind));
-    let bytes = request.to_vec().context("the question cannot be written")?;
-    let no_response = || format!("no DNS answers at {server}; is an agent running there? (-server names another)");
+    let bytes = request.to_vec().context("failed to encode the query")?;
+    let no_response =
+        || format!("no DNS response from {server}; is an agent running there? (set another address with -server)");
     let reply = query_udp(server, &bytes, request.metadata.id).with_context(no_response)?;
-    match reply.metadata.truncation {
-        true => query_tcp(server, &bytes).with_context(no_response),
-        false => Ok(reply),
-    }
+    if reply.metadata.truncation { query_tcp(server, &bytes).with_context(no_response) } else { Ok(reply) }
 }
 
 fn query_udp(server: SocketAddr, request: &[u8], id: u16) -> Result<Message> {
@@ -84,13 +85,13 @@ fn query_udp(server: SocketAddr, request: &[u8], id: u16) -> Result<Message> {
         match socket.send(request).and_then(|_| socket.recv(&mut buffer)) {
             Ok(length) => {
                 let reply = Message::from_vec(&buffer[..length])?;
-                ensure!(reply.metadata.id == id, "the answer is for another question");
+                ensure!(reply.metadata.id == id, "the response has the wrong query ID");
                 return Ok(reply);
             }
             Err(error) => last_error = Some(error),
         }
     }
-    Err(last_error.map_or_else(|| anyhow::anyhow!("not asked"), Into::into))
+    Err(last_error.map_or_else(|| anyhow::anyhow!("no query was sent"), Into::into))
 }
 
 fn query_tcp(server: SocketAddr, request: &[u8]) -> Result<Message> {
@@ -135,39 +136,45 @@ impl Subject {
     }
 }
 
-/// The instances of the service or the node, with their checks, as the catalog has them.
-fn catalog_entries(endpoint: &Endpoint, subject: &Subject) -> Result<Value> {
-    match subject {
-        Subject::Service(name) => endpoint.get(&format!("/v1/health/service/{}", encode(name))),
-        Subject::Node(name) => {
-            let found: Option<Value> = endpoint.get_optional(&format!("/v1/catalog/node/{}", encode(name)))?;
-            let found = found.filter(|found| !found["Node"].is_null());
-            Ok(found.map_or_else(|| json!([]), |found| json!([{ "Node": found["Node"] }])))
-        }
-        Subject::Other => Ok(Value::Null),
-    }
+/// A [`consul_api::CatalogNode`] whose node is left as the server sent it.
+#[derive(Deserialize)]
+struct RawCatalogNode {
+    #[serde(rename = "Node")]
+    node: Option<Value>,
 }
 
-fn catalog_text(found: &Value) -> String {
-    if found.is_null() {
-        return "The name is about no service or node of the cluster".to_owned();
-    }
-    let mut rows = vec![row(["Node", "Address", "Port", "Tags", "In Use", "Reason"])];
-    rows.extend(list(found).iter().map(|instance| {
-        let (node, service) = (&instance["Node"], &instance["Service"]);
-        let own = text(service, "Address");
-        let critical = list(&instance["Checks"]).iter().find(|check| check["Status"] == "critical");
-        let reason = critical.map_or_else(String::new, |check| format!("`{}` is critical", text(check, "Name")));
-        vec![
-            text(node, "Node"),
-            if own.is_empty() { text(node, "Address") } else { own },
-            text(service, "Port"),
-            crate::output::json::joined(&service["Tags"]),
-            if critical.is_some() { "no" } else { "yes" }.to_owned(),
-            reason,
+/// The catalog's entries for the service or node. Null for other names.
+fn catalog_entries(endpoint: &Endpoint, subject: &Subject) -> Result<Reply<Option<Vec<ServiceEntry>>>> {
+    let entries = match subject {
+        Subject::Service(name) => return endpoint.get(&format!("/v1/health/service/{}", encode(name))),
+        Subject::Node(name) => {
+            let path = format!("/v1/catalog/node/{}", encode(name));
+            let node = endpoint.get_optional::<Option<RawCatalogNode>>(&path)?.flatten().and_then(|reply| reply.node);
+            node.into_iter().map(|node| json!({ "Node": node })).collect()
+        }
+        Subject::Other => Value::Null,
+    };
+    Ok(serde_json::from_value(entries)?)
+}
+
+fn catalog_text(entries: Option<&[ServiceEntry]>) -> String {
+    let entries = match entries {
+        None => return "The name does not refer to a service or node of the cluster".to_owned(),
+        Some([]) => return "The catalog has no entry with this name".to_owned(),
+        Some(entries) => entries,
+    };
+    let rows = entries.iter().map(|ServiceEntry { node, service, checks }| {
+        let critical = checks.iter().find(|check| check.status == "critical");
+        cells![
+            node.node,
+            if service.address.is_empty() { &node.address } else { &service.address },
+            if service.port == 0 { String::new() } else { service.port.to_string() },
+            service.tags.join(","),
+            if critical.is_some() { "no" } else { "yes" },
+            critical.map_or_else(String::new, |check| format!("`{}` is critical", check.name)),
         ]
-    }));
-    if rows.len() == 1 { "The catalog has nothing of this name".to_owned() } else { columns(&rows) }
+    });
+    table(["Node", "Address", "Port", "Tags", "In Use", "Reason"], rows)
 }
 
 #[cfg(test)]
@@ -217,6 +224,8 @@ mod tests {
         let expected = "Node  Address   Port  Tags  In Use  Reason\n\
                         n1    10.0.0.1  80    a     yes\n\
                         n1    10.0.0.1  80    a     no      `alive` is critical";
-        assert_eq!(catalog_text(&json!([instance("passing"), instance("critical")])), expected);
+        let entries: Vec<ServiceEntry> =
+            crate::client::mock::decode(json!([instance("passing"), instance("critical")]));
+        assert_eq!(catalog_text(Some(&entries)), expected);
     }
 }

@@ -1,17 +1,19 @@
-//! `meshctl intention`: says which services may connect to which through the service mesh.
+//! `meshctl intention`: controls which services may connect to each other through the service mesh.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{list, print_json, text};
-use crate::output::table::{columns, row};
+use crate::output::{Reply, table};
 use anyhow::{Result, bail};
 use clap::{Args, Subcommand};
-use serde_json::{Value, json};
+use consul_api::{Intention, IntentionCheck};
+use serde::de::IgnoredAny;
+use serde_json::json;
+use std::process::ExitCode;
 
 #[derive(Args)]
 pub struct ServicePair {
-    /// The service that connects, `namespace/service`, or `*` for all
+    /// The source: `service`, `namespace/service`, or `*` for all
     source: String,
-    /// The service that it connects to
+    /// The destination service
     destination: String,
 }
 
@@ -25,26 +27,26 @@ pub enum Command {
         /// Deny connections
         #[arg(long)]
         deny: bool,
-        /// Replace the intention that there is between them
+        /// Replace an existing intention between these services
         #[arg(long)]
         replace: bool,
-        /// What the intention is for
+        /// A description of the intention
         #[arg(long, default_value = "")]
         description: String,
         #[command(flatten)]
-        sides: ServicePair,
+        pair: ServicePair,
     },
     /// Delete an intention
     Delete {
         #[command(flatten)]
-        sides: ServicePair,
+        pair: ServicePair,
     },
-    /// Say whether one service may connect to another
+    /// Check whether one service may connect to another; the exit code is 1 if not
     Check {
         #[command(flatten)]
-        sides: ServicePair,
+        pair: ServicePair,
     },
-    /// List the intentions; of those that fit, the first decides
+    /// List intentions in order of precedence
     List {
         /// Print JSON
         #[arg(long)]
@@ -63,50 +65,45 @@ impl ServicePair {
     }
 }
 
-/// Returns whether the answer is yes, for scripts that ask by exit status.
-pub fn run(endpoint: &Endpoint, command: Command) -> Result<bool> {
+/// `check` exits with 1 if connections are denied.
+pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
     match command {
-        Command::Create { allow, deny, replace, description, sides: pair } => {
-            if !replace && endpoint.get_optional::<Value>(&pair.path("exact"))?.is_some() {
-                bail!("there is an intention {} already; add `-replace` to change it", pair.label());
+        Command::Create { allow, deny, replace, description, pair } => {
+            if !replace && endpoint.get_optional::<IgnoredAny>(&pair.path("exact"))?.is_some() {
+                bail!("intention {} already exists; add `-replace` to change it", pair.label());
             }
             let action = if allow || !deny { "allow" } else { "deny" };
-            let _: Value =
-                endpoint.put(&pair.path("exact"), &json!({ "Action": action, "Description": description }))?;
+            endpoint
+                .put::<IgnoredAny>(&pair.path("exact"), &json!({ "Action": action, "Description": description }))?;
             println!("Created: {} ({action})", pair.label());
         }
-        Command::Delete { sides: pair } => {
-            let _: Value = endpoint.delete(&pair.path("exact"))?;
+        Command::Delete { pair } => {
+            endpoint.delete::<IgnoredAny>(&pair.path("exact"))?;
             println!("Deleted: {}", pair.label());
         }
-        Command::Check { sides: pair } => {
-            let answer: Value = endpoint.get(&pair.path("check"))?;
-            let is_allowed = answer["Allowed"] == true;
-            println!("{}", if is_allowed { "Allowed" } else { "Denied" });
-            return Ok(is_allowed);
+        Command::Check { pair } => {
+            if !endpoint.get::<IntentionCheck>(&pair.path("check"))?.allowed {
+                println!("Denied");
+                return Ok(ExitCode::FAILURE);
+            }
+            println!("Allowed");
         }
         Command::List { json } => {
-            let all: Value = endpoint.get("/v1/connect/intentions")?;
-            if json { print_json(&all) } else { println!("{}", table(&all)) }
+            endpoint.get::<Reply<Vec<Intention>>>("/v1/connect/intentions")?.print(json, intention_table)?
         }
     }
-    Ok(true)
+    Ok(ExitCode::SUCCESS)
 }
 
-fn table(all: &Value) -> String {
-    let mut rows = vec![row(["Source", "Action", "Destination", "Precedence", "Description"])];
-    rows.extend(list(all).iter().map(|one| {
-        let side = |side: &str| match text(one, &format!("{side}NS")).as_str() {
-            "default" => text(one, &format!("{side}Name")),
-            namespace => format!("{namespace}/{}", text(one, &format!("{side}Name"))),
-        };
-        vec![
-            side("Source"),
-            text(one, "Action"),
-            side("Destination"),
-            text(one, "Precedence"),
-            text(one, "Description"),
-        ]
-    }));
-    columns(&rows)
+fn intention_table(intentions: Vec<Intention>) -> String {
+    let qualified = |namespace: &str, name: &str| match namespace {
+        "default" => name.to_owned(),
+        _ => format!("{namespace}/{name}"),
+    };
+    let rows = intentions.iter().map(|intention| {
+        let source = qualified(&intention.source_ns, &intention.source_name);
+        let destination = qualified(&intention.destination_ns, &intention.destination_name);
+        cells![source, intention.action, destination, intention.precedence, intention.description]
+    });
+    table(["Source", "Action", "Destination", "Precedence", "Description"], rows)
 }

@@ -1,25 +1,26 @@
-//! `meshctl maint`: maintenance of this node, and of services that have registered themselves on it, like `consul maint`.
+//! `meshctl maint`: maintenance of this node, and of services that have registered themselves on it, like `consul
+//! maint`.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{entries, text};
-use crate::output::table::{columns, row};
+use crate::output::table;
 use anyhow::{Result, bail};
 use clap::Args;
-use serde_json::Value;
+use consul_api::HealthCheck;
+use std::collections::BTreeMap;
 
 #[derive(Args)]
 pub struct Options {
-    /// Send no more clients to the service, or to anything on this node
+    /// Enable maintenance mode, which takes the service or the whole node out of discovery and load balancing
     #[arg(long, conflicts_with = "disable")]
     enable: bool,
-    /// Take the service or the node into use again
+    /// Disable maintenance mode
     #[arg(long)]
     disable: bool,
-    /// The service's id; without it, the whole node is meant. To keep new work away from it, use `node eligibility` or
-    /// `node drain`; for services of jobs, `job stop`
+    /// The ID of a service that was registered through this node's API [default: the whole node]. To stop new
+    /// placements, use `node eligibility` or `node drain`
     #[arg(long, value_name = "ID")]
     service: Option<String>,
-    /// Why, for others who look at the service
+    /// The reason, which the maintenance check shows
     #[arg(long, default_value = "", requires = "enable")]
     reason: String,
 }
@@ -27,7 +28,7 @@ pub struct Options {
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     if !options.enable && !options.disable {
         if options.service.is_some() {
-            bail!("give -enable or -disable");
+            bail!("-service requires -enable or -disable");
         }
         println!("{}", maintenance_table(&endpoint.get("/v1/agent/checks")?));
         return Ok(());
@@ -38,24 +39,24 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         None => ("maintenance".to_owned(), "this node"),
     };
     endpoint.send("PUT", &format!("/v1/agent/{path}?enable={}{reason}", options.enable), &[], ())?;
-    println!("{what} is {}", if options.enable { "in maintenance" } else { "in use again" });
+    println!("Maintenance mode is now {} for {what}", if options.enable { "enabled" } else { "disabled" });
     Ok(())
 }
 
-/// What is in maintenance, with the reasons. The node itself has no service.
-fn maintenance_table(checks: &Value) -> String {
-    let mut rows = vec![row(["Service", "ID", "Reason"])];
-    let checks = entries(checks).filter(|(_, check)| check["Type"] == "maintenance");
-    rows.extend(
-        checks.map(|(_, check)| ["ServiceName", "ServiceID", "Notes"].map(|field| text(check, field)).to_vec()),
-    );
-    if rows.len() == 1 { "Neither this node nor a service of it is in maintenance".to_owned() } else { columns(&rows) }
+/// The services in maintenance mode, with the reasons. The row of the node itself has no service.
+fn maintenance_table(checks: &BTreeMap<String, HealthCheck>) -> String {
+    let checks = checks.values().filter(|check| check.kind == "maintenance");
+    let rows: Vec<_> = checks.map(|check| cells![check.service_name, check.service_id, check.notes]).collect();
+    if rows.is_empty() {
+        return "Neither this node nor any of its services is in maintenance mode".to_owned();
+    }
+    table(["Service", "ID", "Reason"], rows)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::recording_api;
+    use crate::client::mock::recording_api;
     use serde_json::json;
 
     #[test]
@@ -73,6 +74,9 @@ mod tests {
     fn services_in_maintenance_are_listed() {
         let check = json!({ "Type": "maintenance", "ServiceName": "web", "ServiceID": "web-1", "Notes": "new disk" });
         let checks = json!({ "a": check, "b": { "Type": "http", "ServiceName": "db" } });
-        assert_eq!(maintenance_table(&checks), "Service  ID     Reason\nweb      web-1  new disk");
+        assert_eq!(
+            maintenance_table(&crate::client::mock::decode(checks)),
+            "Service  ID     Reason\nweb      web-1  new disk"
+        );
     }
 }

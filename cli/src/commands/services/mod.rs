@@ -1,8 +1,8 @@
-//! TODO
+//! Commands for service discovery and traffic.
 
-pub(crate) mod catalog;
-pub(crate) mod dns;
-pub(crate) mod intention;
-pub(crate) mod maint;
-pub(crate) mod route;
-pub(crate) mod service;
+pub mod catalog;
+pub mod dns;
+pub mod intention;
+pub mod maint;
+pub mod route;
+pub mod service;

@@ -2,9 +2,7 @@
 //! kernel's maps.
 
 use crate::client::{Endpoint, encode};
-use crate::commands::workloads::alloc::fs::human_bytes;
-use crate::output::json::print_json;
-use crate::output::table::{columns, row, short_id};
+use crate::output::{columns, human_bytes, print_json, row, short_id};
 use anyhow::{Context, Result};
 use clap::{Args, Subcommand};
 use nomad_api::routes::{
@@ -39,7 +37,7 @@ enum Command {
         #[arg(long)]
         json: bool,
     },
-    /// Show one service: its addresses, its instances, and their share of new flows beside the share by weight
+    /// Show a service's frontends and instances, with each instance's actual and weighted share of new flows
     Show {
         /// Print JSON
         #[arg(long)]
@@ -47,16 +45,16 @@ enum Command {
         /// The service's name
         service: String,
     },
-    /// Show repeatedly what each service gets per second
+    /// Show live traffic rates per service
     Watch(WatchOptions),
-    /// Show repeatedly the busiest instances first
+    /// Show live traffic rates per instance, busiest first
     Top(WatchOptions),
-    /// Show step by step what this node does with a packet, by running the loaded program on a synthetic one
+    /// Show how this node handles a packet, by running the loaded program on a synthetic one
     Trace(TraceOptions),
-    /// List the flows to this node's instances, and its own TCP connections to services, latest first; or follow what
-    /// happens to packets
+    /// List flows to this node's instances and its own TCP connections to services, latest first; or stream packet
+    /// events
     Flows(FlowOptions),
-    /// Show why packets were not forwarded the ordinary way, with counts since the maps were created
+    /// Show counters of dropped and specially handled packets by reason, since the maps were created
     Drops {
         /// Print JSON
         #[arg(long)]
@@ -66,13 +64,13 @@ enum Command {
 
 #[derive(Args)]
 struct WatchOptions {
-    /// Time between two readings
+    /// The time between samples
     #[arg(long, default_value = "1s", value_parser = usertext::scalar::duration)]
     interval: Duration,
-    /// Stop after this many readings; 0 goes on until interrupted
+    /// Exit after this many samples; 0 runs until interrupted
     #[arg(long, default_value_t = 0)]
     count: u32,
-    /// Print one line of JSON per reading
+    /// Print one line of JSON per sample
     #[arg(long)]
     json: bool,
     /// Only this service
@@ -84,19 +82,19 @@ struct FlowOptions {
     /// Only from this client address
     #[arg(long)]
     client: Option<IpAddr>,
-    /// Only to this dialled address
+    /// Only to this destination address, before translation
     #[arg(long)]
     dialled: Option<IpAddr>,
     /// Only to this instance's address
     #[arg(long, conflicts_with = "follow")]
     backend: Option<IpAddr>,
-    /// Only with this port, dialled or the instance's
+    /// Only with this destination or instance port
     #[arg(long)]
     port: Option<u16>,
     /// Maximum number to show [default: 100, or no limit with --follow]
     #[arg(long)]
     limit: Option<usize>,
-    /// Show new flows, and packets that are not forwarded the ordinary way, as they arrive at this node
+    /// Stream new flows, and dropped or specially handled packets
     #[arg(long)]
     follow: bool,
     /// Only this service
@@ -116,16 +114,16 @@ struct FlowOptions {
 
 #[derive(Args)]
 struct TraceOptions {
-    /// The service to dial, at the first of the addresses that `route show` lists
+    /// The destination service, at the first address that `route show` lists
     #[arg(required_unless_present = "dst", conflicts_with = "dst")]
     service: Option<String>,
-    /// The address to dial
+    /// The destination address
     #[arg(long, value_name = "IP:PORT")]
     dst: Option<SocketAddr>,
-    /// The source of the packet [default: a client outside the mesh]
+    /// The source address [default: an external client]
     #[arg(long, value_name = "IP:PORT")]
     src: Option<SocketAddr>,
-    /// tcp or udp
+    /// The protocol: tcp or udp
     #[arg(long, default_value = "tcp")]
     proto: String,
     /// A packet of an existing connection, instead of a SYN
@@ -143,13 +141,13 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
         Some(Command::Show { json, service }) => show(endpoint, Some(service), *json),
         Some(Command::Watch(repeat)) => watch_rates(endpoint, repeat, by_service),
         Some(Command::Top(repeat)) => watch_rates(endpoint, repeat, by_instance),
-        Some(Command::Trace(asked)) => trace(endpoint, asked),
-        Some(Command::Flows(asked)) => flows(endpoint, asked),
+        Some(Command::Trace(options)) => trace(endpoint, options),
+        Some(Command::Flows(options)) => flows(endpoint, options),
         Some(Command::Drops { json }) => drops(endpoint, *json),
     }
 }
 
-/// Prints one line per event, until the output's reader has gone.
+/// Prints one line per event, until the output is closed.
 fn follow(endpoint: &Endpoint, options: &FlowOptions) -> Result<()> {
     let mut query = format!("every={}", options.every);
     for (name, address) in [("client", options.client), ("dialled", options.dialled)] {
@@ -161,9 +159,9 @@ fn follow(endpoint: &Endpoint, options: &FlowOptions) -> Result<()> {
     }
     let lines = BufReader::new(endpoint.open(&format!("/v1/mesh/events?{query}"))?).lines();
     for line in lines.take(options.limit.unwrap_or(usize::MAX)) {
-        let line = line.context("the node's agent ended the stream; ask again")?;
+        let line = line.context("the agent closed the stream; try again")?;
         let rendered = if options.json { line } else { render_event(&serde_json::from_str(&line)?) };
-        // The output's reader may have gone.
+        // The output may be closed.
         if writeln!(std::io::stdout(), "{}", single_line(&rendered)).is_err() {
             break;
         }
@@ -179,7 +177,7 @@ fn render_event(event: &RouteEvent) -> String {
         Some(backend) => format!("{} {backend}", if *opens { "new flow to" } else { "to" }),
         None => format!("{verdict}: {reason}"),
     };
-    let missed = if *missed == 0 { String::new() } else { format!("  [{missed} missed before]") };
+    let missed = if *missed == 0 { String::new() } else { format!("  [{missed} events missed]") };
     format!("{tuple}{service}  {outcome}{missed}")
 }
 
@@ -203,7 +201,8 @@ fn flows(endpoint: &Endpoint, options: &FlowOptions) -> Result<()> {
 }
 
 fn render_flows(report: &FlowReport) -> String {
-    let mut rows = vec![row(["Proto", "Client", "Dialled", "Instance", "Came In By", "State", "Sent", "Received"])];
+    let mut rows =
+        vec![row(["Proto", "Client", "Destination", "Instance", "Ingress Node", "State", "Sent", "Received"])];
     for flow in &report.flows {
         let client = flow.client.map_or("<IPv6>".to_owned(), |client| client.to_string());
         let entry = flow.entry.map_or("this node".to_owned(), |entry| entry.to_string());
@@ -230,12 +229,14 @@ fn render_flows(report: &FlowReport) -> String {
 
 /// Asks the node's agent.
 fn get_from_agent<T: DeserializeOwned>(endpoint: &Endpoint, path: &str) -> Result<T> {
-    endpoint.get_optional(path)?.context("this is a server: run `meshctl route` on a node")
+    endpoint
+        .get_optional(path)?
+        .context("this address is a server, which has no data path; run `meshctl route` on a node")
 }
 
 fn trace(endpoint: &Endpoint, options: &TraceOptions) -> Result<()> {
     let TraceOptions { src, proto, established, .. } = options;
-    anyhow::ensure!(["tcp", "udp"].contains(&proto.as_str()), "-proto={proto}: only tcp and udp can be traced");
+    anyhow::ensure!(["tcp", "udp"].contains(&proto.as_str()), "invalid -proto `{proto}`: expected tcp or udp");
     let dst = options.dst.map_or_else(|| first_address(endpoint, options), Ok)?;
     let src = src.unwrap_or(if dst.is_ipv4() { EXTERNAL_CLIENT } else { EXTERNAL_CLIENT_V6 });
     let query = format!("src={src}&dst={dst}&proto={proto}&established={established}");
@@ -253,7 +254,7 @@ const EXTERNAL_CLIENT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192
 const EXTERNAL_CLIENT_V6: SocketAddr =
     SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1)), 40_000);
 
-/// An address at which the service can be dialled with this protocol, in the source's address family.
+/// A frontend of the service with this protocol, in the source's address family.
 fn first_address(endpoint: &Endpoint, options: &TraceOptions) -> Result<SocketAddr> {
     let report = fetch(endpoint, options.service.as_deref())?;
     let is_match = |frontend: &&RouteFrontend| {
@@ -261,14 +262,14 @@ fn first_address(endpoint: &Endpoint, options: &TraceOptions) -> Result<SocketAd
     };
     let frontends = report.services.iter().flat_map(|service| &service.frontends);
     let first = frontends.clone().filter(is_match).find(|frontend| frontend.port != 0);
-    let first = first.with_context(|| format!("the service is dialled at no port by {}: give -dst", options.proto))?;
+    let first = first.with_context(|| format!("the service has no {} port; specify -dst", options.proto))?;
     Ok(SocketAddr::new(first.address, first.port))
 }
 
 fn render_trace(report: &TraceReport) -> String {
     let steps: Vec<Vec<String>> = report.steps.iter().map(|step| vec![step.what.clone(), step.found.clone()]).collect();
     format!(
-        "Node {}: {}\n{}\nverdict: {}\nchanged by asking: {}",
+        "Node {}: {}\n{}\nverdict: {}\nside effects: {}",
         report.node,
         report.packet,
         columns(&steps),
@@ -295,10 +296,10 @@ xdp_tx_errors: the driver of the uplink failed to send these frames; `ethtool -S
 fn render_drops(report: &RouteReport) -> String {
     let counted: Vec<_> = report.drops.iter().filter(|(_, count)| **count > 0).collect();
     if counted.is_empty() {
-        return "every packet went the ordinary way".to_owned();
+        return "No drops or exceptions recorded".to_owned();
     }
     let kind = |reason: &str| report.drop_kinds.get(reason).cloned().unwrap_or_default();
-    let mut rows = vec![row(["Reason", "Packets Were", "Packets"])];
+    let mut rows = vec![row(["Reason", "Verdict", "Packets"])];
     rows.extend(counted.iter().map(|(reason, count)| vec![(*reason).clone(), kind(reason), count.to_string()]));
     if counted.iter().any(|(reason, _)| *reason == "xdp_tx_errors") {
         return format!("{}\n\n{TX_ERRORS_ADVICE}", columns(&rows));
@@ -311,7 +312,7 @@ fn fetch(endpoint: &Endpoint, service: Option<&str>) -> Result<RouteReport> {
     let mut report: RouteReport = get_from_agent(endpoint, "/v1/mesh/routes")?;
     if let Some(name) = service {
         report.services.retain(|service| service.name == *name);
-        anyhow::ensure!(!report.services.is_empty(), "no service is called {name}; `meshctl route list` has them");
+        anyhow::ensure!(!report.services.is_empty(), "service {name} not found; see `meshctl route list`");
     }
     Ok(report)
 }
@@ -337,7 +338,7 @@ fn list(endpoint: &Endpoint, json: bool) -> Result<()> {
 }
 
 fn render_list(report: &RouteReport) -> String {
-    let heading = ["Service", "VIP", "Dialled At", "Active", "Instances", "New Flows", "Resets", "Packets", "Problems"];
+    let heading = ["Service", "VIP", "Frontends", "Active", "Instances", "New Flows", "Resets", "Packets", "Problems"];
     let mut rows = vec![row(heading)];
     for service in &report.services {
         let active = service.backends.iter().filter(|backend| backend.ring_share > 0.0).count();
@@ -482,7 +483,7 @@ fn render_service(service: &RouteService) -> String {
         "Weight",
         "State",
         "Share",
-        "By Weight",
+        "Weight Share",
         "New Flows",
         "Resets",
         "Packets",
@@ -531,10 +532,10 @@ fn render_service(service: &RouteService) -> String {
 fn render_http_route(http: &HttpRoute) -> String {
     let HttpRoute { route, instances, requests, failures, seconds } = http;
     let to: Vec<String> = instances.iter().map(|(url, share)| format!("{url} {:.0}%", share * 100.0)).collect();
-    let to = if to.is_empty() { "nobody".to_owned() } else { to.join(", ") };
+    let to = if to.is_empty() { "<none>".to_owned() } else { to.join(", ") };
     let route = single_line(route);
     let mean_ms = seconds * 1000.0 / (*requests).max(1) as f64;
-    format!("\nhttp: {route} -> {to}  ({requests} requests, {failures} of them failed, {mean_ms:.1} ms each)")
+    format!("\nhttp: {route} -> {to}  ({requests} requests, {failures} failed, {mean_ms:.1} ms on average)")
 }
 
 #[cfg(test)]
@@ -574,20 +575,23 @@ mod tests {
     fn rates_cover_the_interval_and_are_sorted_by_packets() {
         let before = report(&[("a", 1, 100), ("b", 2, 100), ("b", 3, 900)]);
         let now = report(&[("a", 1, 120), ("b", 2, 300), ("b", 3, 10)]);
-        let rendered = rates(&by_instance(&before), &by_instance(&now), Duration::from_secs(2));
-        let rendered: Vec<(&str, f64)> = rendered.iter().map(|rate| (rate.backend.as_str(), rate.packets)).collect();
-        assert_eq!(rendered[0], ("10.64.0.2:80/tcp on n1", 100.0));
-        assert_eq!(rendered[1], ("10.64.0.1:80/tcp on n1", 10.0));
-        assert_eq!(rendered[2].1, 0.0, "a counter that began anew goes down for nobody");
+        let instances = rates(&by_instance(&before), &by_instance(&now), Duration::from_secs(2));
+        let instances: Vec<(&str, f64)> = instances.iter().map(|rate| (rate.backend.as_str(), rate.packets)).collect();
+        assert_eq!(instances[0], ("10.64.0.2:80/tcp on n1", 100.0));
+        assert_eq!(instances[1], ("10.64.0.1:80/tcp on n1", 10.0));
+        assert_eq!(instances[2].1, 0.0, "a counter that was reset has no negative rate");
         let services = rates(&by_service(&before), &by_service(&report(&[("b", 2, 300)])), Duration::from_secs(1));
         assert_eq!((services.len(), services[0].service.as_str()), (1, "b"));
     }
 
     #[test]
     fn a_server_address_gets_a_hint_to_use_an_agent() {
-        let endpoint = crate::client::mock_api("404 Not Found", "Invalid path /v1/mesh/routes: no such route");
+        let endpoint = crate::client::mock::mock_api("404 Not Found", "Invalid path /v1/mesh/routes: no such route");
         let error = fetch(&endpoint, None).expect_err("a server has no routes");
-        assert_eq!(error.to_string(), "this is a server: run `meshctl route` on a node");
+        assert_eq!(
+            error.to_string(),
+            "this address is a server, which has no data path; run `meshctl route` on a node"
+        );
     }
 
     #[test]
@@ -607,7 +611,7 @@ mod tests {
         assert_eq!(render_event(&event), "tcp 192.0.2.1:5 -> 10.43.0.1:80 (web)  new flow to 10.64.0.2:8080");
         let (verdict, reason) = ("dropped".to_owned(), "no_backend".to_owned());
         let dropped = RouteEvent { verdict, reason, backend: None, missed: 3, ..event };
-        assert!(render_event(&dropped).ends_with("(web)  dropped: no_backend  [3 missed before]"));
+        assert!(render_event(&dropped).ends_with("(web)  dropped: no_backend  [3 events missed]"));
     }
 
     #[test]
@@ -636,9 +640,9 @@ mod tests {
         (report.services[1].backends[0].connections, report.services[1].backends[0].moved) = (Some(12), Some(3));
         assert!(!render_service(&report.services[0]).contains("Moved"));
         let text = render_service(&report.services[1]);
-        let tuple: Vec<Vec<&str>> =
+        let last_cells: Vec<Vec<&str>> =
             text.lines().skip(1).map(|line| line.split_whitespace().rev().take(2).collect()).collect();
-        assert_eq!(tuple, [["Moved", "Connections"], ["3", "12"], ["-", "-"]]);
+        assert_eq!(last_cells, [["Moved", "Connections"], ["3", "12"], ["-", "-"]]);
     }
 
     #[test]

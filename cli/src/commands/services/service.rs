@@ -1,11 +1,13 @@
-//! `meshctl service`: shows the catalog's services, and registers instances outside the mesh.
+//! `meshctl service`: shows the catalog's services, and registers external instances.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{joined, list, print_json, text};
-use crate::output::table::{columns, row, short_id};
+use crate::output::{Reply, columns, row, short_id, table};
 use anyhow::{Context, Result};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use nomad_api::ServiceRegistrationListStub;
+use nomad_api::replies::ServiceInstance;
+use serde::de::IgnoredAny;
+use serde_json::json;
 use std::net::SocketAddr;
 
 #[derive(Subcommand)]
@@ -24,24 +26,24 @@ pub enum Command {
         /// The service's name
         name: String,
     },
-    /// Add an address outside the mesh, where no agent runs, to a service's instances
+    /// Register an external instance: an address at which no agent runs
     Register {
         /// The service's name
         name: String,
         /// The instance's address and port
         #[arg(long, value_name = "IP:PORT")]
         instance: SocketAddr,
-        /// The port at which clients dial the service's virtual address [default: the instance's port]
+        /// The port of the service's VIP [default: the instance's port]
         #[arg(long)]
         vip_port: Option<u16>,
         /// Tags as in a job file: `urlprefix-:80 proto=tcp` opens a port on every node, `proto=udp` also accepts UDP
         #[arg(long = "tag", value_name = "TAG")]
         tags: Vec<String>,
-        /// Its weight in the distribution of new connections
+        /// The instance's load balancing weight
         #[arg(long, default_value_t = 1)]
         weight: u16,
     },
-    /// Remove such an instance; its connections are reset
+    /// Deregister an external instance; its connections are reset
     Deregister {
         /// The service's name
         name: String,
@@ -52,42 +54,38 @@ pub enum Command {
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
+    let path_of = |name: &str| format!("/v1/service/{}", encode(name));
     match command {
         Command::List { json } => {
-            let spaces: Value = endpoint.get("/v1/services")?;
-            if json { print_json(&spaces) } else { println!("{}", services(&spaces, endpoint.is_all_namespaces())) }
+            let reply: Reply<Vec<ServiceRegistrationListStub>> = endpoint.get("/v1/services")?;
+            reply.print(json, |namespaces| service_table(&namespaces, endpoint.is_all_namespaces()))?;
         }
         Command::Info { json, name } => {
-            let instances: Value = endpoint.get(&format!("/v1/service/{}", encode(&name)))?;
-            if json { print_json(&instances) } else { println!("{}", instance_table(&instances)) }
+            endpoint.get::<Reply<Vec<ServiceInstance>>>(&path_of(&name))?.print(json, instance_table)?
         }
         Command::Register { name, instance, vip_port, tags, weight } => {
             let (address, port) = (instance.ip(), instance.port());
             let body = json!({ "Address": address, "Port": port, "VipPort": vip_port, "Tags": tags, "Weight": weight });
-            let _: Value = endpoint.put(&format!("/v1/mesh/service/{}", encode(&name)), &body)?;
-            println!("{instance} is an instance of {name}");
+            endpoint.put::<IgnoredAny>(&format!("/v1/mesh/service/{}", encode(&name)), &body)?;
+            println!("Registered instance {instance} of service {name}");
         }
         Command::Deregister { name, instance } => {
-            let known: Value = endpoint.get(&format!("/v1/service/{}", encode(&name)))?;
-            let is_it = |one: &&Value| {
-                text(one, "Address") == instance.ip().to_string() && text(one, "Port") == instance.port().to_string()
-            };
-            let found = list(&known).iter().find(is_it);
-            let found =
-                found.with_context(|| format!("{name} has no instance {instance}; `service info` lists them"))?;
-            let _: Value = endpoint.delete(&format!("/v1/service/{}/{}", encode(&name), encode(&text(found, "ID"))))?;
-            println!("{instance} is no instance of {name} any more");
+            let instances: Vec<ServiceInstance> = endpoint.get(&path_of(&name))?;
+            let address = instance.ip().to_string();
+            let found = instances.iter().find(|found| found.address == address && found.port == instance.port());
+            let found = found
+                .with_context(|| format!("service {name} has no instance {instance}; see `meshctl service info`"))?;
+            endpoint.delete::<IgnoredAny>(&format!("{}/{}", path_of(&name), encode(&found.id)))?;
+            println!("Deregistered instance {instance} of service {name}");
         }
     }
     Ok(())
 }
 
-fn services(spaces: &Value, with_namespaces: bool) -> String {
+fn service_table(namespaces: &[ServiceRegistrationListStub], with_namespaces: bool) -> String {
     let mut rows = vec![row(["Service Name", "Namespace", "Tags"])];
-    for space in list(spaces) {
-        rows.extend(list(&space["Services"]).iter().map(|service| {
-            vec![text(service, "ServiceName"), text(space, "Namespace"), format!("[{}]", joined(&service["Tags"]))]
-        }));
+    for ServiceRegistrationListStub { namespace, services } in namespaces {
+        rows.extend(services.iter().map(|service| cells![service.service_name, namespace, tags(&service.tags)].into()));
     }
     if !with_namespaces {
         rows.iter_mut().for_each(|row| drop(row.remove(1)));
@@ -95,16 +93,20 @@ fn services(spaces: &Value, with_namespaces: bool) -> String {
     columns(&rows)
 }
 
-fn instance_table(instances: &Value) -> String {
-    let mut rows = vec![row(["Job ID", "Address", "Tags", "Node ID", "Alloc ID"])];
-    for instance in list(instances) {
-        rows.push(vec![
-            text(instance, "JobID"),
-            format!("{}:{}", text(instance, "Address"), text(instance, "Port")),
-            format!("[{}]", joined(&instance["Tags"])),
-            short_id(&text(instance, "NodeID")),
-            short_id(&text(instance, "AllocID")),
-        ]);
-    }
-    columns(&rows)
+fn instance_table(instances: Vec<ServiceInstance>) -> String {
+    let rows = instances.iter().map(|instance| {
+        let address = format!("{}:{}", instance.address, instance.port);
+        cells![
+            instance.job_id,
+            address,
+            tags(&instance.tags),
+            short_id(&instance.node_id),
+            short_id(&instance.alloc_id)
+        ]
+    });
+    table(["Job ID", "Address", "Tags", "Node ID", "Alloc ID"], rows)
+}
+
+fn tags(tags: &[String]) -> String {
+    format!("[{}]", tags.join(","))
 }

@@ -1,37 +1,38 @@
 //! `meshctl event stream`: shows what changes in the cluster, as it happens.
 
 use crate::client::{Endpoint, encode, is_transient};
-use crate::output::json::{list, number, text};
+use crate::output::Reply;
 use anyhow::{Context, Result, bail};
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use nomad_api::replies::Event;
+use serde::Deserialize;
 use std::io::{BufRead, BufReader, Read};
 use std::sync::mpsc::sync_channel;
 use std::thread::{self, sleep};
 use std::time::Duration;
 
-/// How long to wait before asking for a stream again that has broken off.
+/// The delay before reconnecting an interrupted stream.
 const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
-/// Servers say something every ten seconds. One that has been silent for longer than this has vanished.
+/// Servers send a heartbeat every ten seconds, so a longer silence means that the connection is lost.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Follow the changes of jobs, allocations, nodes, services and whatever else there is
+    /// Stream events of jobs, allocations, nodes, services and other objects
     Stream(StreamOptions),
 }
 
 #[derive(Args)]
 pub struct StreamOptions {
-    /// Only this topic, such as Job or Node, or only one object of it, as `Job:web`; may be repeated [default: all that
-    /// Nomad has]
+    /// Only this topic, such as Job or Node, or one object of it, such as `Job:web`; may be repeated [default: all of
+    /// Nomad's topics]
     #[arg(long = "topic", value_name = "TOPIC[:KEY]")]
     topics: Vec<String>,
-    /// Begin with what has changed after this index, if the servers still know [default: now]
+    /// Start after this index, if the servers still have its events [default: now]
     #[arg(long)]
     index: Option<u64>,
-    /// End after this many events
+    /// Exit after this many events
     #[arg(long)]
     count: Option<usize>,
     /// Print each event as a line of JSON, with the whole object
@@ -39,30 +40,39 @@ pub struct StreamOptions {
     json: bool,
 }
 
-/// What comes next.
+/// Why reading a stream stopped.
 enum StreamEnd {
-    /// As many events as wanted were shown.
+    /// `-count` events were printed.
     CountReached,
     Disconnected,
 }
 
+/// A [`nomad_api::replies::EventBatch`] whose events are left as the server sent them.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Batch {
+    index: Option<u64>,
+    events: Option<Vec<Reply<Event>>>,
+    error: Option<String>,
+}
+
 struct Reader<'a> {
     options: &'a StreamOptions,
-    /// The last index whose events were shown.
+    /// The last index whose events were printed.
     last_index: Option<u64>,
-    shown: usize,
+    printed: usize,
 }
 
 pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     let Command::Stream(options) = command;
-    let mut reader = Reader { options, last_index: options.index, shown: 0 };
+    let mut reader = Reader { options, last_index: options.index, printed: 0 };
     let (index, mut stream) = endpoint.open_with_index(&reader.path())?;
-    // The stream may break off before its first line.
+    // The stream may be interrupted before its first line.
     reader.last_index = reader.last_index.or(index);
     while let StreamEnd::Disconnected = reader
         .read(lines_until_idle(stream, IDLE_TIMEOUT), |line| println!("{}", usertext::escape::single_line(&line)))?
     {
-        eprintln!("The stream broke off; asking for the rest");
+        eprintln!("The stream was interrupted; reconnecting");
         stream = loop {
             sleep(RECONNECT_DELAY);
             match endpoint.open(&reader.path()) {
@@ -74,7 +84,7 @@ pub fn run(endpoint: &Endpoint, command: &Command) -> Result<()> {
     Ok(())
 }
 
-/// The lines of a stream until it ends or is silent for too long: a connection to a machine that vanished never ends.
+/// The lines of a stream until it ends or is idle for too long: a connection to a vanished machine never closes.
 fn lines_until_idle(stream: impl Read + Send + 'static, idle_timeout: Duration) -> impl Iterator<Item = String> {
     let (sender, lines) = sync_channel(0);
     // After a silence, this thread is left behind with its connection, until that breaks or the program ends.
@@ -86,7 +96,7 @@ fn lines_until_idle(stream: impl Read + Send + 'static, idle_timeout: Duration) 
 }
 
 impl Reader<'_> {
-    /// Asks for what follows on the events that were shown, so that none is missed.
+    /// Resumes after the last printed event, so that none is missed.
     fn path(&self) -> String {
         let after = self.last_index.map(|seen| seen.to_string()).unwrap_or_default();
         let topics: String = self.options.topics.iter().map(|topic| format!("&topic={}", encode(topic))).collect();
@@ -95,28 +105,29 @@ impl Reader<'_> {
 
     fn read(&mut self, lines: impl Iterator<Item = String>, mut show: impl FnMut(String)) -> Result<StreamEnd> {
         for line in lines {
-            let batch: Value = serde_json::from_str(&line).with_context(|| format!("not an event: {line}"))?;
-            if let Some(reason) = batch["Error"].as_str() {
+            let batch: Batch =
+                serde_json::from_str(&line).with_context(|| format!("failed to decode the event batch {line}"))?;
+            if let Some(reason) = batch.error {
                 bail!("{reason}");
             }
-            for event in list(&batch["Events"]) {
-                show(if self.options.json { event.to_string() } else { summary(event) });
-                self.shown += 1;
-                if self.options.count.is_some_and(|count| self.shown >= count) {
+            for event in batch.events.into_iter().flatten() {
+                show(if self.options.json { event.json().to_string() } else { summary(&event.decode()?) });
+                self.printed += 1;
+                if self.options.count.is_some_and(|count| self.printed >= count) {
                     return Ok(StreamEnd::CountReached);
                 }
             }
-            self.last_index = batch["Index"].as_u64().or(self.last_index);
+            self.last_index = batch.index.or(self.last_index);
         }
         Ok(StreamEnd::Disconnected)
     }
 }
 
 /// `1234  Job  JobRegistered  web`, with the namespace if it is not the default one.
-fn summary(event: &Value) -> String {
-    let [topic, kind, key, namespace] = ["Topic", "Type", "Key", "Namespace"].map(|field| text(event, field));
-    let namespace = if ["", "default"].contains(&&*namespace) { String::new() } else { format!("  in {namespace}") };
-    format!("{:<8}  {topic:<12}  {kind:<30}  {key}{namespace}", number(event, "Index"))
+fn summary(Event { index, topic, kind, key, namespace, .. }: &Event) -> String {
+    let namespace =
+        if ["", "default"].contains(&namespace.as_str()) { String::new() } else { format!("  in {namespace}") };
+    format!("{index:<8}  {topic:<12}  {kind:<30}  {key}{namespace}")
 }
 
 #[cfg(test)]
@@ -126,20 +137,20 @@ mod tests {
     #[test]
     fn a_disconnected_stream_resumes_at_the_last_index() {
         let options = StreamOptions { topics: vec!["Job:a b".to_owned()], index: None, count: Some(3), json: false };
-        let mut reader = Reader { options: &options, last_index: None, shown: 0 };
+        let mut reader = Reader { options: &options, last_index: None, printed: 0 };
         assert_eq!(reader.path(), "/v1/event/stream?after=&topic=Job%3Aa%20b");
         let event =
             |key: &str| format!("{{\"Index\":7,\"Topic\":\"Job\",\"Type\":\"JobRegistered\",\"Key\":\"{key}\"}}");
         let batch = format!("{{}}\n{{\"Index\":7,\"Events\":[{},{}]}}\n{{\"Index\":9}}\n", event("a"), event("b"));
         let lines = || batch.lines().map(str::to_owned);
-        let mut shown = Vec::new();
-        assert!(matches!(reader.read(lines(), |line| shown.push(line)).unwrap(), StreamEnd::Disconnected));
+        let mut printed = Vec::new();
+        assert!(matches!(reader.read(lines(), |line| printed.push(line)).unwrap(), StreamEnd::Disconnected));
         assert!(reader.path().contains("after=9&"));
-        assert!(matches!(reader.read(lines(), |line| shown.push(line)).unwrap(), StreamEnd::CountReached));
-        assert_eq!(shown[1], "7         Job           JobRegistered                   b");
-        assert_eq!(shown.len(), 3);
-        let refused = reader.read(["{\"Error\":\"too slow\"}".to_owned()].into_iter(), drop);
-        assert!(refused.is_err_and(|error| error.to_string() == "too slow"));
+        assert!(matches!(reader.read(lines(), |line| printed.push(line)).unwrap(), StreamEnd::CountReached));
+        assert_eq!(printed[1], "7         Job           JobRegistered                   b");
+        assert_eq!(printed.len(), 3);
+        let failed = reader.read(["{\"Error\":\"too slow\"}".to_owned()].into_iter(), drop);
+        assert!(failed.is_err_and(|error| error.to_string() == "too slow"));
     }
 
     #[test]

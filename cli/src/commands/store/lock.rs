@@ -1,13 +1,16 @@
 //! `meshctl lock`: runs a program while it holds a lock, like `consul lock`. Only one of several callers runs
 //! at a time; when it ends, the next one starts.
 
+use super::kv::key_path;
 use crate::client::{Endpoint, encode, is_not_found};
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
+use consul_api::{Created, KvPair};
 use nix::errno::Errno;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use serde_json::{Value, json};
+use serde::de::IgnoredAny;
+use serde_json::json;
 use std::future::poll_fn;
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -22,12 +25,12 @@ const LOCK_KEY: &str = ".lock";
 const TTL: Duration = Duration::from_secs(15);
 const RENEW_INTERVAL: Duration = Duration::from_secs(3);
 const CHILD_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long the program has to end once it is told to.
+/// The time between SIGTERM and SIGKILL for the child.
 const CHILD_GRACE: Duration = Duration::from_secs(5);
 /// How long after the last renewal the program may run. What is left of the TTL is enough to end it.
 const LOCK_VALID_FOR: Duration = Duration::from_secs(9);
 const RENEW_TIMEOUT: Duration = Duration::from_secs(2);
-/// The most time that any request may take. Includes [`HELD_WAIT`].
+/// The timeout of any request. Includes [`HELD_WAIT`].
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long one request waits for a change of the key. Must be shorter than the session's TTL.
 const HELD_WAIT: Duration = Duration::from_secs(5);
@@ -35,42 +38,42 @@ const FREE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Args)]
 pub struct Options {
-    /// How many may hold the lock at once; only 1 is supported so far
+    /// The number of concurrent holders; only 1 is supported
     #[arg(short = 'n', value_name = "LIMIT", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1))]
     _limit: u32,
-    /// A name for the session, to recognize it by
+    /// A name for the session
     #[arg(long, default_value = "")]
     name: String,
     /// Give up if the lock cannot be acquired within this time, such as 30s
     #[arg(long, alias = "try", value_parser = usertext::scalar::duration)]
     timeout: Option<Duration>,
-    /// Ignored, for scripts written for Consul: requests are repeated for as long as the lock is certain
+    /// Ignored, for compatibility with Consul: requests are repeated for as long as the lock is certain
     #[arg(long, hide = true)]
     monitor_retry: Option<u32>,
-    /// Ignored, for scripts written for Consul: only a single word is given to the shell
+    /// Ignored, for compatibility with Consul: only a single word is given to the shell
     #[arg(long, hide = true)]
     shell: bool,
-    /// Pass standard input on to the program
+    /// Pass standard input to the child process
     #[arg(long)]
     pass_stdin: bool,
-    /// Exit with the program's exit code; otherwise with 0 whenever it ran
+    /// Exit with the child's exit code instead of 0
     #[arg(long)]
     child_exit_code: bool,
-    /// Print what happens
+    /// Print progress messages
     #[arg(long)]
     verbose: bool,
     /// The prefix of the lock's key
     prefix: String,
-    /// The program and its arguments; a single word is given to the shell
+    /// The command and its arguments; a single word is run by the shell
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     program: Vec<String>,
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let session = Session::create(endpoint, &options.name)?;
-    let ended = session.run(options);
+    let outcome = session.run(options);
     session.with_short_timeout().destroy();
-    Ok(match (ended?, options.child_exit_code) {
+    Ok(match (outcome?, options.child_exit_code) {
         (status, true) => ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)),
         (_, false) => ExitCode::SUCCESS,
     })
@@ -94,8 +97,8 @@ impl Session {
         let endpoint = endpoint.with_timeout(REQUEST_TIMEOUT);
         let name = if name.is_empty() { "meshctl lock" } else { name };
         let body = json!({ "Name": name, "TTL": format!("{}s", TTL.as_secs()) });
-        let opened: Value = endpoint.put("/v1/session/create", &body)?;
-        let id = opened["ID"].as_str().context("the answer to /v1/session/create names no session")?.to_owned();
+        let Created { id } = endpoint.put("/v1/session/create", &body)?;
+        ensure!(!id.is_empty(), "the response to /v1/session/create has no session ID");
         Ok(Self { endpoint, id })
     }
 
@@ -113,7 +116,7 @@ impl Session {
         let renewed = held.renew()?;
         let shares_group = has_terminal() || options.pass_stdin;
         let termination = termination_signals(shares_group)?;
-        log("Lock acquired; starting the program");
+        log("Lock acquired; starting the child process");
         let status = supervise(start(options, shares_group)?, renewed, &held.spawn_renewer(), &termination);
         let status = status.with_context(|| key.clone())?;
         self.put(&key, "release")?;
@@ -131,7 +134,9 @@ impl Session {
         while !self.put(key, "acquire")? {
             let left = timeout.map_or(Duration::MAX, |timeout| timeout.saturating_sub(started.elapsed()));
             if left.is_zero() {
-                bail!("the lock {key} is held by somebody else; a longer -timeout waits for it");
+                bail!(
+                    "timed out waiting for lock {key}, which another session holds; increase -timeout to wait longer"
+                );
             }
             self.renew()?;
             state = self.wait_for_change(key, &state, left)?;
@@ -142,29 +147,29 @@ impl Session {
     /// Waits for a change of the key, but only briefly: the end of a lock delay is no change.
     fn wait_for_change(&self, key: &str, state: &KeyState, left: Duration) -> Result<KeyState> {
         let wait = left.min(if state.is_held { HELD_WAIT } else { FREE_WAIT }).as_millis();
-        let path = format!("{}?index={}&wait={wait}ms", crate::commands::store::kv::key_path(key), state.index);
-        let found = self.endpoint.get::<Value>(&path).unwrap_or_else(|_| {
+        let path = format!("{}?index={}&wait={wait}ms", key_path(key), state.index);
+        let found = self.endpoint.get::<Vec<KvPair>>(&path).unwrap_or_else(|_| {
             // The key was deleted, or a server is gone; the next attempt will show.
             std::thread::sleep(left.min(FREE_WAIT));
-            Value::Null
+            Vec::new()
         });
-        let index = found[0]["ModifyIndex"].as_u64().unwrap_or_default();
-        Ok(KeyState { index, is_held: !found[0]["Session"].is_null() })
+        let state_of = |pair: &KvPair| KeyState { index: pair.modify_index, is_held: pair.session.is_some() };
+        Ok(found.first().map(state_of).unwrap_or_default())
     }
 
     /// Acquires or releases the key, as `action` says. Returns whether that succeeded.
     fn put(&self, key: &str, action: &str) -> Result<bool> {
-        let path = format!("{}?{action}={}", crate::commands::store::kv::key_path(key), encode(&self.id));
+        let path = format!("{}?{action}={}", key_path(key), encode(&self.id));
         self.endpoint.put_bytes(&path, b"")
     }
 
-    /// Renews the session. Returns when that was asked for, as the TTL may count from then.
+    /// Renews the session. Returns when the request was sent, as the TTL may count from then.
     fn renew(&self) -> Result<Instant> {
         let sent = Instant::now();
-        self.endpoint.put::<Value>(&format!("/v1/session/renew/{}", encode(&self.id)), &json!({})).map(|_| sent)
+        self.endpoint.put::<IgnoredAny>(&format!("/v1/session/renew/{}", encode(&self.id)), &json!({})).map(|_| sent)
     }
 
-    /// Renews the session from a thread of its own, until nobody listens to the outcomes.
+    /// Renews the session on a separate thread until the receiver is dropped.
     fn spawn_renewer(self) -> Receiver<Result<Instant>> {
         let (outcomes, renewals) = mpsc::channel();
         std::thread::spawn(move || {
@@ -178,12 +183,12 @@ impl Session {
 
     fn destroy(&self) {
         // If this fails, the session ends by its TTL.
-        let _ = self.endpoint.put::<Value>(&format!("/v1/session/destroy/{}", encode(&self.id)), &json!({}));
+        let _ = self.endpoint.put::<IgnoredAny>(&format!("/v1/session/destroy/{}", encode(&self.id)), &json!({}));
     }
 }
 
-/// Waits for the program to end. Ends it when this process is asked to end, and before the lock may be somebody else's,
-/// even if a renewal has not been answered yet.
+/// Waits for the child to exit. Terminates it at a termination signal, and before the lock could pass to another
+/// session, even while a renewal is pending.
 fn supervise(
     mut program: ChildProcess,
     mut renewed: Instant,
@@ -201,20 +206,20 @@ fn supervise(
             Ok(Ok(sent)) => renewed = sent,
             Ok(Err(error)) if is_not_found(&error) => {
                 program.terminate()?;
-                return Err(error.context("the lock is lost; the program was stopped"));
+                return Err(error.context("lost the lock; the child process was terminated"));
             }
             // A server may be unreachable for a moment.
-            Ok(Err(error)) => eprintln!("not renewed, trying again: {error:#}"),
+            Ok(Err(error)) => eprintln!("failed to renew the session; will retry: {error:#}"),
             Err(_) => {}
         }
         if renewed.elapsed() >= LOCK_VALID_FOR {
             program.terminate()?;
-            bail!("no server renewed the session for {} s; the program was stopped", LOCK_VALID_FOR.as_secs());
+            bail!("failed to renew the session for {} s; the child process was terminated", LOCK_VALID_FOR.as_secs());
         }
     }
 }
 
-/// Reports when this process is asked to end, unless it was started to ignore that, as by `nohup`.
+/// Reports termination signals, except those that this process was started to ignore, as by `nohup`.
 fn termination_signals(shares_group: bool) -> Result<Receiver<()>> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let entered = runtime.enter();
@@ -227,13 +232,13 @@ fn termination_signals(shares_group: bool) -> Result<Receiver<()>> {
         drop(signal(SignalKind::from_raw(Signal::SIGTSTP as i32))?);
     }
     drop(entered);
-    let (sent, termination) = mpsc::channel();
+    let (sender, termination) = mpsc::channel();
     std::thread::spawn(move || {
         runtime.block_on(poll_fn(|context| {
             let is_signalled = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
             if is_signalled { Poll::Ready(()) } else { Poll::Pending }
         }));
-        sent.send(())
+        sender.send(())
     });
     Ok(termination)
 }
@@ -246,14 +251,14 @@ fn ignored_signals() -> u64 {
 }
 
 fn start(options: &Options, shares_group: bool) -> Result<ChildProcess> {
-    let mut command = program(&options.program)?;
+    let mut command = child_command(&options.program)?;
     command.stdin(if options.pass_stdin { Stdio::inherit() } else { Stdio::null() });
     let started = ChildProcess::start(command, shares_group);
-    started.with_context(|| format!("cannot start {:?}", options.program[0]))
+    started.with_context(|| format!("failed to start `{}`", options.program[0]))
 }
 
 /// How to run a program with its arguments; a single word is given to the shell.
-pub fn program(words: &[String]) -> Result<Command> {
+pub fn child_command(words: &[String]) -> Result<Command> {
     Ok(match words {
         [line] => {
             let mut shell = Command::new("/bin/sh");
@@ -269,21 +274,21 @@ pub fn program(words: &[String]) -> Result<Command> {
     })
 }
 
-/// Whether there is a terminal, at which a program may ask for a password. In a group of its own, it would be stopped for
-/// that, and would hold the lock for ever.
+/// Whether there is a terminal, at which a program may ask for a password. In a group of its own, it would be stopped
+/// for that, and would hold the lock for ever.
 fn has_terminal() -> bool {
     std::fs::File::open("/dev/tty").is_ok()
 }
 
 struct ChildProcess {
     child: Child,
-    /// Whom signals go to: the program's process group, which has a negative number, or the program alone.
+    /// The target of signals: the child's process group, as a negative number, or the child alone.
     target: Pid,
 }
 
 impl ChildProcess {
-    /// Starts the program, in a process group of its own unless it shares the caller's: then what it starts can be ended
-    /// with it.
+    /// Starts the program, in a process group of its own unless it shares the caller's: then what it starts can be
+    /// ended with it.
     fn start(mut command: Command, shares_group: bool) -> io::Result<Self> {
         if !shares_group {
             command.process_group(0);
@@ -294,10 +299,10 @@ impl ChildProcess {
     }
 
     fn status(&mut self) -> Result<Option<ExitStatus>> {
-        self.child.try_wait().context("cannot wait for the program")
+        self.child.try_wait().context("failed to wait for the child process")
     }
 
-    /// Ends the program, and what it has started even if the program itself ends first.
+    /// Terminates the child and its descendants, even if the child exits first.
     fn terminate(&mut self) -> Result<ExitStatus> {
         self.signal(Signal::SIGTERM)?;
         let started = Instant::now();
@@ -308,11 +313,11 @@ impl ChildProcess {
             }
             std::thread::sleep(CHILD_POLL_INTERVAL);
         }
-        self.child.wait().context("cannot wait for the program")
+        self.child.wait().context("failed to wait for the child process")
     }
 
     fn is_running(&mut self) -> Result<bool> {
-        // A program that has ended is there until its status was read.
+        // An exited child remains a zombie until its status is read.
         self.status()?;
         Ok(kill(self.target, None) != Err(Errno::ESRCH))
     }
@@ -320,7 +325,7 @@ impl ChildProcess {
     fn signal(&self, signal: Signal) -> Result<()> {
         match kill(self.target, signal) {
             Ok(()) | Err(Errno::ESRCH) => Ok(()),
-            Err(error) => Err(error).context("cannot stop the program"),
+            Err(error) => Err(error).context("failed to signal the child process"),
         }
     }
 }
@@ -341,11 +346,11 @@ mod tests {
         let mut program = program("sleep 600 & echo; wait");
         let mut output = program.child.stdout.take().expect("its output");
         output.read_exact(&mut [0]).expect("a line");
-        let ((_outcomes, renewals), (sent, termination)) = (mpsc::channel(), mpsc::channel());
-        sent.send(()).expect("somebody listens");
-        supervise(program, Instant::now(), &renewals, &termination).expect("it ends as asked");
+        let ((_outcomes, renewals), (sender, termination)) = (mpsc::channel(), mpsc::channel());
+        sender.send(()).expect("a receiver");
+        supervise(program, Instant::now(), &renewals, &termination).expect("it is terminated");
         rustix::fs::fcntl_setfl(&output, rustix::fs::OFlags::NONBLOCK).expect("sets");
-        assert_eq!(output.read(&mut [0]).expect("nobody has the output open"), 0);
+        assert_eq!(output.read(&mut [0]).expect("the pipe is closed"), 0);
     }
 
     #[test]
@@ -354,15 +359,16 @@ mod tests {
         let long_ago = Instant::now().checked_sub(LOCK_VALID_FOR).expect("a time");
         let lost = supervise(program("sleep 600"), long_ago, &renewals, &mpsc::channel().1);
         let lost = lost.expect_err("the lock is lost");
-        assert!(lost.to_string().contains("no server renewed the session"), "{lost}");
+        assert!(lost.to_string().contains("failed to renew the session"), "{lost}");
         assert!(LOCK_VALID_FOR + CHILD_GRACE < TTL && RENEW_INTERVAL + RENEW_TIMEOUT < LOCK_VALID_FOR);
     }
 
     #[test]
     fn the_child_is_stopped_when_the_session_is_invalidated() {
-        let session = Session { endpoint: crate::client::mock_api("404 Not Found", "no such session"), id: "1".into() };
+        let session =
+            Session { endpoint: crate::client::mock::mock_api("404 Not Found", "no such session"), id: "1".into() };
         let (outcomes, renewals) = mpsc::channel();
-        outcomes.send(session.renew()).expect("somebody listens");
+        outcomes.send(session.renew()).expect("a receiver");
         let lost = supervise(program("sleep 600"), Instant::now(), &renewals, &mpsc::channel().1);
         let lost = lost.expect_err("the session is gone");
         assert!(is_not_found(&lost), "{lost:#}");

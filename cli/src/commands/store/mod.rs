@@ -1,7 +1,8 @@
-//! TODO
+//! Commands for the KV store, variables, locks and event streams.
 
-pub(crate) mod event;
-pub(crate) mod kv;
-pub(crate) mod lock;
-pub(crate) mod var_spec;
-pub(crate) mod watch;
+pub mod event;
+pub mod kv;
+pub mod lock;
+pub mod var;
+mod var_spec;
+pub mod watch;

@@ -1,7 +1,7 @@
-//! What `meshctl var put` is told about a variable: arguments, and a description in HCL or JSON as Nomad writes it.
+//! The input of `meshctl var put`: arguments, and a specification in Nomad's HCL or JSON.
 
-use crate::commands::store::kv::read_argument;
-use crate::commands::{spec_file, workloads::job::file};
+use crate::commands::input::{read_argument, read_file};
+use crate::commands::spec_file;
 use anyhow::{Context, Result, ensure};
 use clap::ValueEnum;
 use config::document::Reader;
@@ -40,16 +40,19 @@ impl VariableSpec {
         };
         for item in items {
             let (name, value) =
-                item.split_once('=').with_context(|| format!("`{item}` has no `=`; write NAME=VALUE"))?;
+                item.split_once('=').with_context(|| format!("invalid item `{item}`: expected NAME=VALUE"))?;
             spec.items.insert(name.to_owned(), item_value(value)?);
         }
-        ensure!(!spec.path.is_empty(), "the variable's path is missing; give it first, or as `path` in the file");
-        ensure!(!spec.items.is_empty(), "say what the variable holds: NAME=VALUE, or `items` in a file");
+        ensure!(
+            !spec.path.is_empty(),
+            "the variable's path is missing; pass it as the first argument, or set `path` in the file"
+        );
+        ensure!(!spec.items.is_empty(), "the variable has no items; pass NAME=VALUE, or set `items` in a file");
         Ok(spec)
     }
 
     fn open(argument: &str, format: Format) -> Result<Self> {
-        let (name, text) = file::read(Path::new(argument.strip_prefix('@').unwrap_or(argument)))?;
+        let (name, text) = read_file(Path::new(argument.strip_prefix('@').unwrap_or(argument)))?;
         let format = if has_extension(&name, &["json"]) {
             Format::Json
         } else if has_extension(&name, &["hcl"]) || !json::is_object(&text) {
@@ -59,7 +62,9 @@ impl VariableSpec {
         };
         match format {
             Format::Hcl => spec_file::from_hcl(name, text, "variable", parse_hcl),
-            Format::Json => from_json(&text).with_context(|| format!("{name} describes no variable in JSON")),
+            Format::Json => {
+                from_json(&text).with_context(|| format!("failed to parse {name} as a JSON variable specification"))
+            }
         }
     }
 }
@@ -81,7 +86,7 @@ fn parse_hcl(reader: &mut Reader<'_>) -> VariableSpec {
         modify_index: reader.number(&mut top, "modify_index", 0, u64::MAX),
         items: reader.text_map(&mut top, "items"),
     };
-    // They are written out with a variable, and say nothing of what it is to be.
+    // These appear in a variable's output, and are ignored on input.
     for key in ["create_index", "create_time", "modify_time"] {
         top.take(key);
     }
@@ -95,7 +100,7 @@ fn from_json(text: &str) -> Result<VariableSpec> {
         path: fields.take("Path")?.unwrap_or_default(),
         namespace: fields.take("Namespace")?,
         modify_index: fields.take("ModifyIndex")?,
-        items: fields.take("Items").context("`Items` must be names with texts")?.unwrap_or_default(),
+        items: fields.take("Items").context("`Items` must be a map of strings")?.unwrap_or_default(),
     };
     let unknown = fields.unknown(&["CreateIndex", "CreateTime", "ModifyTime", "Lock"]);
     if !unknown.is_empty() {
@@ -151,7 +156,7 @@ mod tests {
     #[test]
     fn a_variable_without_items_is_rejected() {
         assert!(given("app", &[]).unwrap_err().to_string().contains("NAME=VALUE"));
-        assert!(given("app", &["x"]).unwrap_err().to_string().contains("has no `=`"));
+        assert!(given("app", &["x"]).unwrap_err().to_string().contains("invalid item `x`"));
     }
 
     #[test]

@@ -1,8 +1,9 @@
 //! `meshctl watch`: waits for changes of the catalog or of keys, like `consul watch`.
 
+use super::kv::key_path;
+use super::lock::child_command;
 use crate::client::{Endpoint, encode};
-use crate::commands::store::{kv, lock};
-use crate::output::json::{list, print_json};
+use crate::output::print_json;
 use anyhow::{Context, Result, bail};
 use clap::{Args, ValueEnum};
 use serde_json::Value;
@@ -11,14 +12,14 @@ use std::process::Stdio;
 use std::thread::sleep;
 use std::time::Duration;
 
-/// How long to wait before asking again after an error, at first and at most.
+/// The initial and the maximum delay before a retry.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(30)];
 
-/// How long to wait for an answer. Servers give one after five minutes even if nothing has changed, so the connection is
-/// broken when there is none.
+/// The timeout of a blocking query. Servers respond after five minutes even without a change, so a longer silence means
+/// that the connection is lost.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The pause after an answer without a change, as others may change something all the time.
+/// The pause after a reply without a change, as unrelated changes may be frequent.
 const UNCHANGED_DELAY: Duration = Duration::from_millis(100);
 
 #[derive(Args)]
@@ -29,7 +30,7 @@ pub struct Options {
     /// The key, for `-type key`
     #[arg(long)]
     key: Option<String>,
-    /// What the keys begin with, for `-type keyprefix`
+    /// The key prefix, for `-type keyprefix`
     #[arg(long)]
     prefix: Option<String>,
     /// The service, for `-type service` and `checks`
@@ -44,14 +45,14 @@ pub struct Options {
     /// Only checks in this state, for `-type checks`: passing, warning, critical or any
     #[arg(long)]
     state: Option<String>,
-    /// Without a program: go on after the first answer, and print every change
+    /// Without a handler: keep watching and print every change
     #[arg(long, conflicts_with = "program")]
     follow: bool,
-    /// Ignored, for scripts written for Consul: only a single word is given to the shell
+    /// Ignored, for compatibility with Consul: only a single word is given to the shell
     #[arg(long, hide = true)]
     shell: bool,
-    /// The program to run now and at every change, with the JSON as its standard input and the index in CONSUL_INDEX; a
-    /// single word is given to the shell [default: print the JSON once]
+    /// The handler to run now and at every change, with the JSON on standard input and the index in CONSUL_INDEX; a
+    /// single word is run by the shell [default: print the JSON once]
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     program: Vec<String>,
 }
@@ -79,19 +80,19 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
     }
 }
 
-/// Waits for another answer. The index also grows when something else has changed.
+/// Waits for a different result. The index also grows at unrelated changes.
 fn next_change(endpoint: &Endpoint, options: &Options, path: &str, index: u64, previous: &Value) -> (u64, Value) {
     let (mut index, mut pause) = (index, RETRY_DELAYS[0]);
     loop {
         match query(endpoint, options, path, index) {
             Ok((now, result)) if result != *previous => return (now, result),
-            // It falls when the cluster was restored from a snapshot.
+            // The index goes backwards after a snapshot restore.
             Ok((now, _)) => {
                 (index, pause) = (if now < index { 0 } else { now }, RETRY_DELAYS[0]);
                 sleep(UNCHANGED_DELAY);
             }
             Err(error) => {
-                eprintln!("{error:#}; trying again in {}", humantime::format_duration(pause));
+                eprintln!("{error:#}; retrying in {}", humantime::format_duration(pause));
                 sleep(pause);
                 pause = (pause * 2).min(RETRY_DELAYS[1]);
             }
@@ -103,17 +104,17 @@ fn query(endpoint: &Endpoint, options: &Options, path: &str, index: u64) -> Resu
     let (index, result) = endpoint.blocking_query(path, index)?;
     // A single key comes as a list, too.
     let is_key = options.kind == WatchType::Key;
-    Ok((index, if is_key { list(&result).first().cloned().unwrap_or_default() } else { result }))
+    Ok((index, if is_key { result.get(0).cloned().unwrap_or_default() } else { result }))
 }
 
 impl Options {
     fn path(&self) -> Result<String> {
         let named = |flag: &str, value: &Option<String>| {
-            value.clone().filter(|value| !value.is_empty()).with_context(|| format!("this type needs -{flag}"))
+            value.clone().filter(|value| !value.is_empty()).with_context(|| format!("this watch type requires -{flag}"))
         };
         Ok(match self.kind {
-            WatchType::Key => kv::key_path(&named("key", &self.key)?),
-            WatchType::Keyprefix => format!("{}?recurse", kv::key_path(&named("prefix", &self.prefix)?)),
+            WatchType::Key => key_path(&named("key", &self.key)?),
+            WatchType::Keyprefix => format!("{}?recurse", key_path(&named("prefix", &self.prefix)?)),
             WatchType::Services => "/v1/catalog/services".to_owned(),
             WatchType::Nodes => "/v1/catalog/nodes".to_owned(),
             WatchType::Service => {
@@ -124,27 +125,27 @@ impl Options {
                 format!("/v1/health/service/{}{start}{}", encode(&named("service", &self.service)?), wanted.join("&"))
             }
             WatchType::Checks => match (&self.service, &self.state) {
-                (Some(_), Some(_)) => bail!("give -service or -state, not both"),
+                (Some(_), Some(_)) => bail!("-service and -state are mutually exclusive"),
                 (Some(service), None) => format!("/v1/health/checks/{}", encode(service)),
                 (None, state) => format!("/v1/health/state/{}", encode(state.as_deref().unwrap_or("any"))),
             },
         })
     }
 
-    /// Hands the answer to the program, or prints it.
+    /// Passes the result to the handler, or prints it.
     fn run_handler(&self, index: u64, result: &Value) -> Result<()> {
         if self.program.is_empty() {
             print_json(result);
             return Ok(());
         }
-        let mut program = lock::program(&self.program)?;
+        let mut program = child_command(&self.program)?;
         let started = program.stdin(Stdio::piped()).env("CONSUL_INDEX", index.to_string()).spawn();
-        let mut started = started.with_context(|| format!("cannot start {:?}", self.program[0]))?;
+        let mut started = started.with_context(|| format!("failed to start `{}`", self.program[0]))?;
         // A program may end without having read it.
         let _ = started.stdin.take().map(|mut input| input.write_all(result.to_string().as_bytes()));
-        let status = started.wait().context("cannot wait for the program")?;
+        let status = started.wait().context("failed to wait for the child process")?;
         if !status.success() {
-            eprintln!("{:?} has failed: {status}", self.program[0]);
+            eprintln!("handler `{}` failed: {status}", self.program[0]);
         }
         Ok(())
     }
@@ -157,8 +158,9 @@ mod tests {
 
     fn options(line: &str) -> Options {
         let arguments = crate::commands::args::normalize(format!("meshctl watch {line}").split(' ').map(str::to_owned));
-        match crate::Options::try_parse_from(&arguments).unwrap_or_else(|error| panic!("{line}: {error}")).command {
-            crate::Command::Watch(options) => options,
+        match crate::commands::Cli::try_parse_from(&arguments).unwrap_or_else(|error| panic!("{line}: {error}")).command
+        {
+            crate::commands::Command::Watch(options) => options,
             _ => panic!("{line}: another command"),
         }
     }

@@ -1,9 +1,10 @@
-//! `meshctl compat`: what of Nomad's, Consul's and fabio's works here. Without files, it lists the names that this
-//! program itself knows; with files, it says what in them would be refused.
+//! `meshctl compat`: which features of Nomad, Consul and fabio are supported. Without files, it lists the features;
+//! with files, it reports what in them would be rejected.
 
-use crate::commands::workloads::job::file::{self, Variables};
-use crate::output::json::print_json;
-use crate::output::table::{columns, row};
+use crate::commands::input::{list_files, read_file};
+use crate::commands::unsupported;
+use crate::commands::workloads::job::file::{self as job_file, Variables};
+use crate::output::{columns, print_json, row};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, CommandFactory};
 use jobspec::Support;
@@ -17,17 +18,18 @@ pub struct Options {
     /// Print JSON
     #[arg(long)]
     json: bool,
-    /// Take everything as words, even if there are files with these names
+    /// Treat all arguments as search words, even if files with those names exist
     #[arg(long)]
     words: bool,
     #[command(flatten)]
     variables: Variables,
-    /// Job files, settings of Nomad's agents, or directories with job files; or words that the listed names contain
+    /// Job files, Nomad agent configurations or directories of job files to check; or words to search the feature list
+    /// for
     #[arg(value_name = "FILE|WORD")]
-    asked: Vec<String>,
+    arguments: Vec<String>,
 }
 
-/// A name of the old stack, and what becomes of it.
+/// A command, route, key or tag of Nomad, Consul or fabio, and whether it is supported.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct Feature {
@@ -37,7 +39,7 @@ struct Feature {
     instead: String,
 }
 
-/// What would be refused in one file.
+/// The result of checking one file.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct FileReport {
@@ -51,72 +53,71 @@ struct FileReport {
 #[derive(Debug, PartialEq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct FileProblem {
-    /// Lines and columns count from 1. Both are 0 if the place is not known, as in JSON.
+    /// Lines and columns count from 1. Both are 0 if the position is unknown, as in JSON.
     line: usize,
     column: usize,
     message: String,
     instead: String,
 }
 
-/// Exit code 1: something is refused, or no name fits.
+/// Exits with 1 if a file is rejected or no feature matches.
 pub fn run(options: &Options) -> Result<ExitCode> {
     let is_file = |argument: &String| !options.words && (argument == "-" || Path::new(argument).exists());
-    let (files, words): (Vec<String>, Vec<String>) = options.asked.iter().cloned().partition(is_file);
+    let (files, words): (Vec<String>, Vec<String>) = options.arguments.iter().cloned().partition(is_file);
     let is_ok = match files.first() {
         None => list(&words, options.json)?,
         Some(file) => {
-            ensure!(words.is_empty(), "{}: there is no such file, but {file} is one; {WORDS_HINT}", words[0]);
+            ensure!(words.is_empty(), "{}: no such file, although {file} is one; {WORDS_HINT}", words[0]);
             files
                 .iter()
                 .filter(|file| is_word(file) && !Path::new(file).is_dir())
-                .for_each(|file| eprintln!("{file} is taken as a file; {WORDS_HINT}"));
+                .for_each(|file| eprintln!("{file} is treated as a file; {WORDS_HINT}"));
             check_paths(&files.iter().map(PathBuf::from).collect::<Vec<_>>(), options)?
         }
     };
     Ok(if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-const WORDS_HINT: &str = "to look for names that contain the word, add -words";
+const WORDS_HINT: &str = "add -words to search for the word instead";
 
-/// Whether somebody who writes this may mean a word, though there is such a file.
+/// Whether a file's name could also be meant as a search word.
 fn is_word(file: &str) -> bool {
     file.chars().all(|letter| letter.is_alphanumeric() || letter == '_')
 }
 
-/// Lists the names that contain all of the words.
+/// Lists the features that contain all of the words.
 fn list(words: &[String], json: bool) -> Result<bool> {
     let looks_like_a_file = |word: &&String| [".hcl", ".nomad", ".json"].iter().any(|end| word.ends_with(end));
     if let Some(missing) = words.iter().find(looks_like_a_file) {
-        bail!("{missing}: there is no such file");
+        bail!("{missing}: no such file");
     }
     let words: Vec<String> = words.iter().map(|word| word.to_lowercase()).collect();
-    let mut names = features();
-    names.retain(|name| {
-        let text = format!("{} {}", name.kind, name.name).to_lowercase();
+    let mut matches = features();
+    matches.retain(|feature| {
+        let text = format!("{} {}", feature.kind, feature.name).to_lowercase();
         words.iter().all(|word| text.contains(word))
     });
-    match json {
-        true => print_json(&json!(names)),
-        false if names.is_empty() => println!("Nothing that is known here contains `{}`", words.join("` and `")),
-        false => println!("{}", table(&names)),
+    if json {
+        print_json(&json!(matches));
+    } else if matches.is_empty() {
+        println!("No feature matches `{}`", words.join("` and `"));
+    } else {
+        println!("{}", table(&matches));
     }
-    Ok(!names.is_empty())
+    Ok(!matches.is_empty())
 }
 
 fn table(features: &[Feature]) -> String {
     let mut rows = vec![row(["Kind", "Name", "Support", "Instead"])];
-    rows.extend(features.iter().map(|name| row([name.kind, &name.name, name.support, &name.instead])));
+    rows.extend(features.iter().map(|feature| row([feature.kind, &feature.name, feature.support, &feature.instead])));
     columns(&rows)
 }
 
-/// Everything that the parts of this program know by name, from their own tables.
+/// All features, from the subsystems' own tables.
 fn features() -> Vec<Feature> {
-    let mut features: Vec<Feature> = supported_commands(&crate::Options::command(), "");
-    features.extend(
-        crate::commands::unsupported::commands()
-            .map(|(name, instead)| feature("command", name.to_owned(), Some(instead))),
-    );
-    features.extend(server::routes().into_iter().map(|(route, instead)| feature("route", route, instead)));
+    let mut features: Vec<Feature> = supported_commands(&crate::commands::Cli::command(), "");
+    features.extend(unsupported::commands().map(|(name, instead)| feature("command", name.to_owned(), Some(instead))));
+    features.extend(http_api::routes().into_iter().map(|(route, instead)| feature("route", route, instead)));
     features.extend(jobspec::known_keys().into_iter().map(|(name, support)| match support {
         Support::Supported => feature("job file", name, None),
         Support::Unsupported(instead) => feature("job file", name, Some(&instead)),
@@ -128,7 +129,7 @@ fn features() -> Vec<Feature> {
     features
 }
 
-/// `instead`: `None` if the name works, and empty if there is nothing in its place yet.
+/// `instead`: `None` if the feature is supported, and empty if it has no alternative.
 fn feature(kind: &'static str, name: String, instead: Option<&str>) -> Feature {
     let support = match instead {
         None => "works",
@@ -141,9 +142,10 @@ fn feature(kind: &'static str, name: String, instead: Option<&str>) -> Feature {
 fn supported_commands(group: &clap::Command, path: &str) -> Vec<Feature> {
     let inner = group.get_subcommands().filter(|command| !command.is_hide_set()).flat_map(|command| {
         let path = format!("{path} {}", command.get_name()).trim_start().to_owned();
-        match command.has_subcommands() {
-            true => supported_commands(command, &path),
-            false => vec![feature("command", path, None)],
+        if command.has_subcommands() {
+            supported_commands(command, &path)
+        } else {
+            vec![feature("command", path, None)]
         }
     });
     inner.collect()
@@ -152,9 +154,10 @@ fn supported_commands(group: &clap::Command, path: &str) -> Vec<Feature> {
 fn check_paths(paths: &[PathBuf], options: &Options) -> Result<bool> {
     let mut reports = Vec::new();
     for path in paths {
-        match path.is_dir() {
-            true => reports.extend(check_directory(path, &options.variables)?),
-            false => reports.push(check_file(path, &options.variables)?),
+        if path.is_dir() {
+            reports.extend(check_directory(path, &options.variables)?)
+        } else {
+            reports.push(check_file(path, &options.variables)?)
         }
     }
     let rejected = reports.iter().filter(|report| !report.problems.is_empty()).count();
@@ -170,44 +173,43 @@ fn check_paths(paths: &[PathBuf], options: &Options) -> Result<bool> {
 /// The job files in a directory. Other files there may belong to any program.
 fn check_directory(dir: &Path, variables: &Variables) -> Result<Vec<FileReport>> {
     let mut reports = Vec::new();
-    for name in file::list_files(dir)?.iter().filter(|name| usertext::encoding::has_extension(name, &["hcl", "nomad"]))
-    {
+    for name in list_files(dir)?.iter().filter(|name| usertext::encoding::has_extension(name, &["hcl", "nomad"])) {
         let path = dir.join(name);
-        if jobspec::is_job(&file::read(&path)?.1) {
+        if jobspec::is_job(&read_file(&path)?.1) {
             reports.push(check_file(&path, variables)?);
         }
     }
     ensure!(
         !reports.is_empty(),
-        "{}: there is no job file in this directory; name other files one by one, or, {WORDS_HINT}",
+        "{}: no job files in this directory; list other files individually, or {WORDS_HINT}",
         dir.display()
     );
     Ok(reports)
 }
 
 fn check_file(path: &Path, variables: &Variables) -> Result<FileReport> {
-    let (file, text) = file::read(path)?;
+    let (file, text) = read_file(path)?;
     if usertext::json::is_object(&text) {
         return check_json(file, text);
     }
     if !jobspec::is_job(&text) {
         return Ok(check_config(file, text));
     }
-    let (problems, warnings) = file::check(path, &file, &text, variables)?;
+    let (problems, warnings) = job_file::check(path, &file, &text, variables)?;
     let problems =
         problems.into_iter().map(|found| FileProblem::at((found.line, found.column), found.message, found.hint));
     Ok(FileReport { kind: "job", problems: problems.collect(), warnings, file })
 }
 
 fn check_json(file: String, text: String) -> Result<FileReport> {
-    let value: Value = usertext::json::parse(&text).with_context(|| format!("{file} is not JSON"))?;
+    let value: Value = usertext::json::parse(&text).with_context(|| format!("{file} is not valid JSON"))?;
     let fields = value.as_object().into_iter().flatten();
     if !fields.into_iter().any(|(name, _)| name.eq_ignore_ascii_case("Job") || name.eq_ignore_ascii_case("TaskGroups"))
     {
         return Ok(check_config(file, text));
     }
-    let (problems, warnings) = match file::from_json(&file, &text, None) {
-        Ok(job) => (Vec::new(), file::invalid_route_tags(&job)),
+    let (problems, warnings) = match job_file::from_json(&file, &text, None) {
+        Ok(job) => (Vec::new(), job_file::invalid_route_tags(&job)),
         Err(error) => (vec![FileProblem::at((0, 0), error.root_cause().to_string(), None)], Vec::new()),
     };
     Ok(FileReport { kind: "job", problems, warnings, file })
@@ -227,19 +229,19 @@ impl FileProblem {
     }
 
     fn text(&self, file: &str) -> String {
-        let place = if self.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", self.line, self.column) };
+        let location = if self.line == 0 { file.to_owned() } else { format!("{file}:{}:{}", self.line, self.column) };
         let instead = if self.instead.is_empty() { String::new() } else { format!("\n  {}", self.instead) };
-        format!("{place}: {}{instead}", self.message)
+        format!("{location}: {}{instead}", self.message)
     }
 }
 
 impl FileReport {
     fn text(&self) -> String {
         let Self { file, kind, problems, warnings } = self;
-        let report = if problems.is_empty() { "accepted" } else { "refused" };
+        let outcome = if problems.is_empty() { "accepted" } else { "refused" };
         let problems = problems.iter().map(|found| found.text(file));
         let warnings = warnings.iter().map(|warning| format!("warning: {warning}"));
-        std::iter::once(format!("{file}: {kind}, {report}"))
+        std::iter::once(format!("{file}: {kind}, {outcome}"))
             .chain(problems)
             .chain(warnings)
             .collect::<Vec<_>>()
@@ -265,14 +267,14 @@ mod tests {
         assert_eq!((accepted.kind, accepted.problems.as_slice()), ("job", [].as_slice()));
         let rejected = check("web.hcl", &job.replacen("{\n", "{\n  multiregion {}\n", 1));
         let expected =
-            FileProblem::at((rejected.problems[0].line, 3), "block `multiregion` is not built yet".into(), None);
+            FileProblem::at((rejected.problems[0].line, 3), "block `multiregion` is not supported yet".into(), None);
         assert_eq!(rejected.problems, [expected]);
         let settings = check("client.hcl", "client {\n  state_dir = \"/opt\"\n}\n");
         assert_eq!(settings.kind, "settings");
         assert!(
-            settings
-                .text()
-                .ends_with("client.hcl:2:3: `state_dir` is not built yet\n  it lies in `data_dir`: leave it out")
+            settings.text().ends_with(
+                "client.hcl:2:3: `state_dir` is not supported yet\n  it is always under `data_dir`: remove it"
+            )
         );
         assert_eq!(check("a.json", "{\"client\": {\"enabled\": true}}").kind, "settings");
         let json = check("a.json", "{\"Job\": {\"ID\": \"a\", \"TaskGroups\": []}}");

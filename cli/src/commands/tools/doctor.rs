@@ -1,11 +1,10 @@
-//! `meshctl doctor`: checks whether this machine can be a node, and says what to do about problems.
+//! `meshctl doctor`: checks whether this machine can be a node, and recommends fixes.
 
 use crate::client::Endpoint;
 use crate::daemon::AgentOptions;
 use crate::daemon::config_files::ConfigFiles;
 use crate::daemon::logging::log_to_stderr;
-use crate::output::json::print_json;
-use crate::output::table::{columns, row};
+use crate::output::{columns, print_json, row};
 use agent::doctor::{Finding, Level, evaluate, gather};
 use anyhow::Result;
 use clap::Args;
@@ -18,7 +17,7 @@ use std::process::ExitCode;
 pub struct Options {
     #[command(flatten)]
     files: ConfigFiles,
-    /// The interface that other machines are reached through [default: the default route's]
+    /// The interface that reaches other machines [default: that of the default route]
     #[arg(long)]
     uplink: Option<String>,
     /// Names or addresses of servers that must be reachable, separated by commas
@@ -53,13 +52,12 @@ pub fn run(options: &Options) -> Result<ExitCode> {
     Ok(if has_problem { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Something that the running agent has noticed, such as a firewall that blocks allocations. The text
-/// includes the remedy.
+/// A notice of the running agent, such as about a firewall that blocks allocations. Its text includes the fix.
 fn notice_finding(notice: String) -> Finding {
     Finding {
         check: "data path".to_owned(),
         level: Level::Warning,
-        found: "the agent that runs here has a notice".to_owned(),
+        found: "the running agent reports a problem".to_owned(),
         advice: notice,
     }
 }
@@ -83,7 +81,7 @@ fn finding_json(finding: &Finding) -> Value {
 
 /// A table of all findings, followed by the remedies, worst problems first.
 fn report(findings: &[Finding]) -> String {
-    let mut rows = vec![row(["Check", "Status", "Found"])];
+    let mut rows = vec![row(["Check", "Status", "Result"])];
     rows.extend(
         findings
             .iter()
@@ -93,9 +91,10 @@ fn report(findings: &[Finding]) -> String {
     issues.sort_by_key(|finding| std::cmp::Reverse(finding.level));
     let advice = |finding: &Finding| format!("  {}: {}", finding.check, finding.advice);
     let advice: Vec<String> = issues.into_iter().map(advice).collect();
-    match advice.is_empty() {
-        true => format!("{}\n\nThis machine is fit to be a node.", columns(&rows)),
-        false => format!("{}\n\nWhat to do:\n{}", columns(&rows), advice.join("\n")),
+    if advice.is_empty() {
+        format!("{}\n\nAll checks passed.", columns(&rows))
+    } else {
+        format!("{}\n\nRecommendations:\n{}", columns(&rows), advice.join("\n"))
     }
 }
 
@@ -117,12 +116,12 @@ mod tests {
             finding("clock", Level::Good, ""),
         ];
         assert!(
-            report(&findings).ends_with("What to do:\n  kernel: upgrade\n  mtu: raise it"),
+            report(&findings).ends_with("Recommendations:\n  kernel: upgrade\n  mtu: raise it"),
             "{}",
             report(&findings)
         );
-        assert!(report(&findings[2..]).ends_with("fit to be a node."));
-        let routes = report(&[notice_finding("chain forward refuses".to_owned())]);
-        assert!(routes.ends_with("What to do:\n  data path: chain forward refuses"), "{routes}");
+        assert!(report(&findings[2..]).ends_with("All checks passed."));
+        let text = report(&[notice_finding("chain forward refuses".to_owned())]);
+        assert!(text.ends_with("Recommendations:\n  data path: chain forward refuses"), "{text}");
     }
 }

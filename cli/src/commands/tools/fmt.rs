@@ -1,6 +1,6 @@
-//! `meshctl fmt`: puts job files and configurations into the usual layout.
+//! `meshctl fmt`: formats job files and configuration files.
 
-use crate::commands::workloads::job::file;
+use crate::commands::input::{list_files, read_file};
 use anyhow::{Context, Result};
 use clap::{ArgAction, Args};
 use std::fs::{File, OpenOptions};
@@ -12,10 +12,10 @@ use usertext::encoding::has_extension;
 
 #[derive(Args)]
 pub struct Options {
-    /// Change nothing; the exit code is 1 if a file is not in the usual layout
+    /// Only check: exit with 1 if a file is not formatted
     #[arg(long)]
     check: bool,
-    /// Print the names of the files whose layout is another
+    /// Print the names of files whose formatting differs
     #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true",
           value_parser = usertext::scalar::go_bool, action = ArgAction::Set)]
     list: bool,
@@ -23,10 +23,10 @@ pub struct Options {
     #[arg(long, num_args = 0..=1, require_equals = true, default_value_t = true, default_missing_value = "true",
           value_parser = usertext::scalar::go_bool, action = ArgAction::Set)]
     write: bool,
-    /// Also files in the directories below
+    /// Also process subdirectories
     #[arg(long)]
     recursive: bool,
-    /// Files, or directories whose .hcl and .nomad files are meant; `-` prints what comes from standard input
+    /// Files, or directories of .hcl and .nomad files; `-` formats standard input
     #[arg(default_value = ".")]
     paths: Vec<PathBuf>,
 }
@@ -42,7 +42,7 @@ fn format_all(options: &Options) -> Result<bool> {
         for file in files_of(path, options.recursive)? {
             match format(&file, options) {
                 Ok(is_changed) => is_ok &= !(options.check && is_changed),
-                // Others may still be right.
+                // The other files may still be valid.
                 Err(error) => {
                     eprintln!("Error: {error:#}");
                     is_ok = false;
@@ -57,13 +57,12 @@ fn files_of(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
     if !path.is_dir() {
         return Ok(vec![path.to_owned()]);
     }
-    let mut names = match recursive {
-        true => file::list_files(path)?.into_iter().map(PathBuf::from).collect(),
-        false => {
-            let entries = std::fs::read_dir(path).with_context(|| format!("could not read {}", path.display()))?;
-            let names = entries.map(|entry| entry.map(|entry| PathBuf::from(entry.file_name())));
-            names.collect::<Result<Vec<_>, _>>()?
-        }
+    let mut names = if recursive {
+        list_files(path)?.into_iter().map(PathBuf::from).collect()
+    } else {
+        let entries = std::fs::read_dir(path).with_context(|| format!("failed to read {}", path.display()))?;
+        let names = entries.map(|entry| entry.map(|entry| PathBuf::from(entry.file_name())));
+        names.collect::<Result<Vec<_>, _>>()?
     };
     names.sort();
     let files = names
@@ -72,9 +71,9 @@ fn files_of(path: &Path, recursive: bool) -> Result<Vec<PathBuf>> {
     Ok(files.map(|name| path.join(name)).filter(|file| file.is_file()).collect())
 }
 
-/// Returns whether the file had another layout.
+/// Returns whether formatting changes the file.
 fn format(file: &Path, options: &Options) -> Result<bool> {
-    let (name, text) = file::read(file)?;
+    let (name, text) = read_file(file)?;
     let formatted = jobspec::format(&name, &text)?;
     let is_changed = formatted != text;
     if file == Path::new("-") && !options.check {
@@ -84,7 +83,7 @@ fn format(file: &Path, options: &Options) -> Result<bool> {
             println!("{name}");
         }
         if options.write && !options.check {
-            replace(file, &formatted).with_context(|| format!("could not write {name}"))?;
+            replace(file, &formatted).with_context(|| format!("failed to write {name}"))?;
         }
     }
     Ok(is_changed)

@@ -1,5 +1,6 @@
-//! TODO
+//! Commands that check or format local files, or check this machine.
 
-pub(crate) mod compat;
-pub(crate) mod doctor;
-pub(crate) mod fmt;
+pub mod compat;
+pub mod config;
+pub mod doctor;
+pub mod fmt;

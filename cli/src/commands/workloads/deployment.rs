@@ -1,16 +1,22 @@
-//! `meshctl deployment`: shows the progress of rollouts, and promotes, fails, pauses or resumes them.
+//! `meshctl deployment`: shows and monitors deployments, and promotes, fails, pauses or resumes them.
 
+use super::eval;
 use crate::client::{Endpoint, encode};
-use crate::output::json::{entries, list, number, print_json, text};
-use crate::output::table::{columns, key_values, row, short_id};
+use crate::commands::success;
+use crate::output::{Reply, columns, key_values, or_empty, short_id, table, timestamp};
 use anyhow::{Result, bail};
 use clap::Subcommand;
-use serde_json::{Value, json};
+use nomad_api::{
+    Deployment, DeploymentPauseRequest, DeploymentPromoteRequest, DeploymentState, DeploymentUpdateResponse,
+};
+use serde::Serialize;
+use serde_json::json;
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// How often the state of a followed deployment is fetched.
-const POLL: Duration = Duration::from_millis(500);
+/// How often a monitored deployment is fetched.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -25,185 +31,170 @@ pub enum Command {
         /// Print JSON
         #[arg(long)]
         json: bool,
-        /// Follow it until it has ended
+        /// Monitor the deployment until it is finished
         #[arg(long, conflicts_with = "json")]
         monitor: bool,
-        /// The id, or its first characters
+        /// The ID or a prefix of it
         id: String,
     },
-    /// Promote the canaries: their version replaces the old one
+    /// Promote a deployment's canaries
     Promote {
         /// Only these groups
         #[arg(long)]
         group: Vec<String>,
-        /// Return at once, without following the evaluation
+        /// Return immediately instead of monitoring the evaluation
         #[arg(long)]
         detach: bool,
-        /// The deployment's id, or its first characters
+        /// The deployment ID or a prefix of it
         id: String,
     },
-    /// End a deployment as failed; with auto_revert the job goes back to its newest stable version
+    /// Mark a deployment as failed; with auto_revert, the job reverts to its latest stable version
     Fail {
-        /// Return at once, without following the evaluation
+        /// Return immediately instead of monitoring the evaluation
         #[arg(long)]
         detach: bool,
-        /// The deployment's id, or its first characters
+        /// The deployment ID or a prefix of it
         id: String,
     },
-    /// Pause a deployment: until it is resumed, its version is rolled out no further
+    /// Pause a deployment
     Pause {
-        /// The deployment's id, or its first characters
+        /// The deployment ID or a prefix of it
         id: String,
     },
     /// Resume a paused deployment
     Resume {
-        /// The deployment's id, or its first characters
+        /// The deployment ID or a prefix of it
         id: String,
     },
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<ExitCode> {
-    let done = |result: Result<()>| result.map(|()| ExitCode::SUCCESS);
     match command {
-        Command::List { json } => done(show_list(&endpoint.get("/v1/deployments")?, json)),
-        // As with Nomad, the exit code does not tell how it ended.
-        Command::Status { monitor: true, id, .. } => done(monitor(endpoint, &resolve_id(endpoint, &id)?).map(drop)),
-        Command::Status { json, id, .. } => done(status(endpoint, &id, json)),
+        Command::List { json } => success(list(endpoint, "/v1/deployments", json)),
+        // As in Nomad, the exit code does not depend on the outcome.
+        Command::Status { monitor: true, id, .. } => success(monitor(endpoint, &resolve_id(endpoint, &id)?).map(drop)),
+        Command::Status { json, id, .. } => success(status(endpoint, &id, json)),
         Command::Promote { group, detach, id } => {
-            let eval = promote(endpoint, &resolve_id(endpoint, &id)?, &group)?;
-            crate::commands::workloads::job::monitor_eval(endpoint, &eval, detach)
+            eval::monitor(endpoint, &promote(endpoint, &resolve_id(endpoint, &id)?, &group)?, detach)
         }
         Command::Fail { detach, id } => {
-            let eval = change(endpoint, "fail", &resolve_id(endpoint, &id)?, &json!({}))?;
-            crate::commands::workloads::job::monitor_eval(endpoint, &eval, detach)
+            eval::monitor(endpoint, &update(endpoint, "fail", &resolve_id(endpoint, &id)?, &json!({}))?, detach)
         }
-        Command::Pause { id } => done(pause(endpoint, &id, true)),
-        Command::Resume { id } => done(pause(endpoint, &id, false)),
+        Command::Pause { id } => success(pause(endpoint, &id, true)),
+        Command::Resume { id } => success(pause(endpoint, &id, false)),
     }
 }
 
-pub fn list_of_job(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    show_list(&endpoint.get(&format!("/v1/job/{}/deployments", encode(id)))?, json)
+pub fn status(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
+    show(endpoint, &format!("/v1/deployment/{}", encode(&resolve_id(endpoint, id)?)), json)
 }
 
-pub fn latest_of_job(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    let latest: Value = endpoint.get(&format!("/v1/job/{}/deployment", encode(id)))?;
-    show(&latest, json);
-    Ok(())
+/// Prints the deployments at an API path.
+pub fn list(endpoint: &Endpoint, path: &str, json: bool) -> Result<()> {
+    endpoint.get::<Reply<Vec<Deployment>>>(path)?.print(json, |deployments| {
+        if deployments.is_empty() { "No deployments found".to_owned() } else { deployment_table(&deployments) }
+    })
 }
 
-/// Promotes canaries and returns the id of the resulting evaluation. No groups means all of them.
+/// Prints the deployment at an API path.
+pub fn show(endpoint: &Endpoint, path: &str, json: bool) -> Result<()> {
+    let reply: Reply<Option<Deployment>> = endpoint.get(path)?;
+    reply.print(json, |deployment| deployment.as_ref().map_or_else(|| "No deployment found".to_owned(), describe))
+}
+
+pub fn latest_of_job(endpoint: &Endpoint, job_id: &str) -> Result<Option<Deployment>> {
+    endpoint.get(&format!("/v1/job/{}/deployment", encode(job_id)))
+}
+
+/// Promotes the canaries of these groups, or of all if there are none. Returns the id of the resulting evaluation.
 pub fn promote(endpoint: &Endpoint, id: &str, groups: &[String]) -> Result<String> {
-    change(endpoint, "promote", id, &json!({ "All": groups.is_empty(), "Groups": groups }))
+    update(endpoint, "promote", id, &DeploymentPromoteRequest { all: groups.is_empty(), groups: Some(groups.to_vec()) })
 }
 
-/// Prints the deployment's progress until it has ended. Returns whether it succeeded.
+/// Prints the deployment's progress until it is finished. Returns whether it succeeded.
 pub fn monitor(endpoint: &Endpoint, id: &str) -> Result<bool> {
-    println!("==> {}: Monitoring deployment \"{}\"", crate::commands::workloads::job::timestamp(), short_id(id));
-    let mut shown = String::new();
+    println!("==> {}: Monitoring deployment \"{}\"", timestamp(), short_id(id));
+    let mut printed = String::new();
     loop {
-        let deployment: Value = endpoint.get(&format!("/v1/deployment/{}", encode(id)))?;
-        let table = describe(&deployment);
-        if table != shown {
-            println!("\n{}", table.lines().map(|line| format!("    {line}\n")).collect::<String>());
-            shown = table;
+        let deployment: Deployment = endpoint.get(&format!("/v1/deployment/{}", encode(id)))?;
+        let text = describe(&deployment);
+        if text != printed {
+            println!("\n{}", text.lines().map(|line| format!("    {line}\n")).collect::<String>());
+            printed = text;
         }
-        match deployment["Status"].as_str() {
-            Some("running" | "paused" | "pending") => std::thread::sleep(POLL),
-            status => return Ok(status == Some("successful")),
+        match deployment.status.as_str() {
+            "running" | "paused" | "pending" => std::thread::sleep(POLL_INTERVAL),
+            status => return Ok(status == "successful"),
         }
     }
+}
+
+pub fn describe(deployment: &Deployment) -> String {
+    let fields = fields![
+        "ID" => short_id(&deployment.id),
+        "Job ID" => deployment.job_id,
+        "Job Version" => deployment.job_version,
+        "Status" => deployment.status,
+        "Description" => deployment.status_description,
+    ];
+    format!("{}\n\nDeployed\n{}", key_values(&fields), groups_table(&deployment.task_groups))
 }
 
 fn pause(endpoint: &Endpoint, id: &str, pause: bool) -> Result<()> {
     let id = resolve_id(endpoint, id)?;
-    change(endpoint, "pause", &id, &json!({ "Pause": pause }))?;
+    update(endpoint, "pause", &id, &DeploymentPauseRequest { pause })?;
     println!("Deployment \"{}\" {}", short_id(&id), if pause { "paused" } else { "resumed" });
     Ok(())
 }
 
-fn change(endpoint: &Endpoint, verb: &str, id: &str, request: &Value) -> Result<String> {
-    let answer: Value = endpoint.put(&format!("/v1/deployment/{verb}/{}", encode(id)), request)?;
-    Ok(text(&answer, "EvalID"))
+/// Returns the id of the resulting evaluation.
+fn update(endpoint: &Endpoint, verb: &str, id: &str, request: &impl Serialize) -> Result<String> {
+    let reply: DeploymentUpdateResponse = endpoint.put(&format!("/v1/deployment/{verb}/{}", encode(id)), request)?;
+    Ok(reply.eval_id)
 }
 
 fn resolve_id(endpoint: &Endpoint, prefix: &str) -> Result<String> {
-    let known: Value = endpoint.get(&format!("/v1/deployments?prefix={}", encode(prefix)))?;
-    match list(&known) {
-        [one] => Ok(text(one, "ID")),
-        [] => bail!("no deployment has an id that begins with {prefix}; `meshctl deployment list` lists them"),
-        several => bail!("{prefix} may be any of these, give more of it:\n{}", table(several)),
+    let matches: Vec<Deployment> = endpoint.get(&format!("/v1/deployments?prefix={}", encode(prefix)))?;
+    match matches.as_slice() {
+        [deployment] => Ok(deployment.id.clone()),
+        [] => bail!("no deployment found with ID or prefix \"{prefix}\"; see `meshctl deployment list`"),
+        several => bail!("prefix \"{prefix}\" matches multiple deployments:\n{}", deployment_table(several)),
     }
 }
 
-fn show_list(deployments: &Value, json: bool) -> Result<()> {
-    match list(deployments) {
-        _ if json => print_json(deployments),
-        [] => println!("No deployments found"),
-        some => println!("{}", table(some)),
-    }
-    Ok(())
+fn deployment_table(deployments: &[Deployment]) -> String {
+    let rows = deployments.iter().map(|Deployment { id, job_id, job_version, status, status_description, .. }| {
+        cells![short_id(id), job_id, job_version, status, status_description]
+    });
+    table(["ID", "Job ID", "Job Version", "Status", "Description"], rows)
 }
 
-fn table(deployments: &[Value]) -> String {
-    let mut rows = vec![row(["ID", "Job ID", "Job Version", "Status", "Description"])];
-    for deployment in deployments {
-        let cells = ["JobID", "JobVersion", "Status", "StatusDescription"].map(|field| text(deployment, field));
-        rows.push([vec![short_id(&text(deployment, "ID"))], cells.to_vec()].concat());
-    }
-    columns(&rows)
-}
-
-fn status(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    let deployment: Value = endpoint.get(&format!("/v1/deployment/{}", encode(&resolve_id(endpoint, id)?)))?;
-    show(&deployment, json);
-    Ok(())
-}
-
-fn show(deployment: &Value, json: bool) {
-    match deployment {
-        _ if json => print_json(deployment),
-        Value::Null => println!("No deployment found"),
-        _ => println!("{}", describe(deployment)),
-    }
-}
-
-/// The description that `job status` shows as well.
-pub fn describe(deployment: &Value) -> String {
-    let pairs = [
-        ("ID", short_id(&text(deployment, "ID"))),
-        ("Job ID", text(deployment, "JobID")),
-        ("Job Version", text(deployment, "JobVersion")),
-        ("Status", text(deployment, "Status")),
-        ("Description", text(deployment, "StatusDescription")),
-    ];
-    format!("{}\n\nDeployed\n{}", key_values(&pairs), groups_table(&deployment["TaskGroups"]))
-}
-
-/// A table of the groups. The columns for reverting and canaries only appear if a group uses them.
-fn groups_table(groups: &Value) -> String {
-    let some = |field: &str| entries(groups).any(|(_, group)| group[field] == true || number(group, field) > 0);
-    let (reverts, canaries) = (some("AutoRevert"), some("DesiredCanaries"));
-    let columns_of: Vec<(&str, &str)> = [
-        (reverts, ("Auto Revert", "AutoRevert")),
-        (canaries, ("Promoted", "Promoted")),
-        (true, ("Desired", "DesiredTotal")),
-        (canaries, ("Canaries", "DesiredCanaries")),
-        (true, ("Placed", "PlacedAllocs")),
-        (true, ("Healthy", "HealthyAllocs")),
-        (true, ("Unhealthy", "UnhealthyAllocs")),
-        (true, ("Progress Deadline", "RequireProgressBy")),
-    ]
-    .into_iter()
-    .filter_map(|(shown, column)| shown.then_some(column))
-    .collect();
-    let heading = columns_of.iter().map(|(title, _)| (*title).to_owned());
-    let mut rows = vec![std::iter::once("Task Group".to_owned()).chain(heading).collect::<Vec<_>>()];
-    for (name, group) in entries(groups) {
-        let cells = columns_of.iter().map(|(_, field)| text(group, field));
-        rows.push(std::iter::once(name.clone()).chain(cells).collect());
-    }
-    columns(&rows)
+/// The columns for auto-revert and canaries appear only if a group uses them.
+fn groups_table(groups: &BTreeMap<String, DeploymentState>) -> String {
+    let reverts = groups.values().any(|group| group.auto_revert);
+    let has_canaries = groups.values().any(|group| group.desired_canaries > 0);
+    let visible = |name: &str, group: &DeploymentState| -> Vec<(&'static str, String)> {
+        let mut fields = fields![
+            "Task Group" => name,
+            "Auto Revert" => group.auto_revert,
+            "Promoted" => group.promoted,
+            "Desired" => group.desired_total,
+            "Canaries" => group.desired_canaries,
+            "Placed" => group.placed_allocs,
+            "Healthy" => group.healthy_allocs,
+            "Unhealthy" => group.unhealthy_allocs,
+            "Progress Deadline" => or_empty(group.require_progress_by.as_ref()),
+        ];
+        fields.retain(|(title, _)| match *title {
+            "Auto Revert" => reverts,
+            "Promoted" | "Canaries" => has_canaries,
+            _ => true,
+        });
+        fields
+    };
+    let heading = visible("", &DeploymentState::default()).into_iter().map(|(title, _)| title.to_owned()).collect();
+    let rows = groups.iter().map(|(name, group)| visible(name, group).into_iter().map(|(_, cell)| cell).collect());
+    columns(&std::iter::once(heading).chain(rows).collect::<Vec<_>>())
 }
 
 #[cfg(test)]
@@ -212,9 +203,10 @@ mod tests {
 
     #[test]
     fn canary_and_revert_columns_appear_only_when_used() {
-        let group =
-            |canaries: u64| json!({ "api": { "DesiredTotal": 3, "DesiredCanaries": canaries, "Promoted": false } });
-        let heading = |canaries| groups_table(&group(canaries)).lines().next().unwrap_or_default().to_owned();
+        let heading = |desired_canaries| {
+            let group = DeploymentState { desired_total: 3, desired_canaries, ..DeploymentState::default() };
+            groups_table(&[("api".to_owned(), group)].into()).lines().next().unwrap_or_default().to_owned()
+        };
         assert!(!heading(0).contains("Canaries") && !heading(0).contains("Auto Revert"));
         assert!(heading(1).contains("Promoted") && heading(1).contains("Canaries"));
     }

@@ -1,8 +1,9 @@
-//! TODO
+//! Commands for jobs and what they create: allocations, deployments, evaluations and volumes.
 
-pub(crate) mod alloc;
-pub(crate) mod deployment;
-pub(crate) mod eval;
-pub(crate) mod job;
-pub(crate) mod scaling;
-pub(crate) mod volume;
+pub mod alloc;
+pub mod deployment;
+pub mod eval;
+pub mod job;
+pub mod placement;
+pub mod scaling;
+pub mod volume;

@@ -1,16 +1,18 @@
-//! `meshctl scaling` and `job scaling-events`: show the scaling limits of groups, and who has changed their
-//! counts.
+//! `meshctl scaling` and `job scaling-events`: scaling policies, and the history of group counts.
 
 use crate::client::{Endpoint, encode};
-use crate::output::json::{entries, list, number, print_json, text};
-use crate::output::table::{columns, key_values, row, short_id, time};
+use crate::output::{Reply, key_values, or_empty, print_json, short_id, table, time};
 use anyhow::{Result, bail};
 use clap::Subcommand;
+use nomad_api::replies::{JobScaleStatus, ScalingEvent, ScalingPolicy, ScalingTarget};
+use serde::Deserialize;
 use serde_json::Value;
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 #[derive(Subcommand)]
 pub enum Command {
-    /// Show the scaling policies of groups, which autoscalers read
+    /// Inspect the scaling policies that autoscalers read
     #[command(subcommand)]
     Policy(PolicyCommand),
 }
@@ -22,7 +24,7 @@ pub enum PolicyCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
-        /// Only of this job
+        /// Only policies of this job
         #[arg(long)]
         job: Option<String>,
     },
@@ -31,7 +33,7 @@ pub enum PolicyCommand {
         /// Print JSON
         #[arg(long)]
         json: bool,
-        /// The id, or its first characters
+        /// The ID or a prefix of it
         id: String,
     },
 }
@@ -39,76 +41,82 @@ pub enum PolicyCommand {
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
     match command {
         Command::Policy(PolicyCommand::List { json, job }) => {
-            let of_job = job.map(|job| format!("?job={}", encode(&job))).unwrap_or_default();
-            let policies: Value = endpoint.get(&format!("/v1/scaling/policies{of_job}"))?;
-            match list(&policies) {
-                _ if json => print_json(&policies),
-                [] => println!("No policies found"),
-                some => println!("{}", table(some)),
-            }
-            Ok(())
+            let query = job.map(|job| format!("?job={}", encode(&job))).unwrap_or_default();
+            let reply: Reply<Vec<ScalingPolicy>> = endpoint.get(&format!("/v1/scaling/policies{query}"))?;
+            reply.print(json, |all| if all.is_empty() { "No policies found".to_owned() } else { policy_table(&all) })
         }
         Command::Policy(PolicyCommand::Info { json, id }) => info(endpoint, &id, json),
     }
 }
 
-fn table(policies: &[Value]) -> String {
-    let mut rows = vec![row(["ID", "Enabled", "Target"])];
-    rows.extend(policies.iter().map(|policy| vec![text(policy, "ID"), text(policy, "Enabled"), target(policy)]));
-    columns(&rows)
+fn policy_table(policies: &[ScalingPolicy]) -> String {
+    let rows = policies.iter().map(|policy| cells![policy.id, policy.enabled, target(&policy.target)]);
+    table(["ID", "Enabled", "Target"], rows)
 }
 
-fn target(policy: &Value) -> String {
-    let pairs = ["Namespace", "Job", "Group"].map(|key| format!("{key}:{}", text(&policy["Target"], key)));
-    pairs.join(",")
+fn target(ScalingTarget { namespace, job, group }: &ScalingTarget) -> String {
+    format!("Namespace:{namespace},Job:{job},Group:{group}")
 }
 
 fn info(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    let known: Value = endpoint.get(&format!("/v1/scaling/policies?prefix={}", encode(id)))?;
-    let id = match list(&known) {
-        [one] => text(one, "ID"),
-        [] => bail!("no policy has an id that begins with {id}; `meshctl scaling policy list` lists them"),
-        several => bail!("{id} may be any of these, give more of it:\n{}", table(several)),
+    let matches: Vec<ScalingPolicy> = endpoint.get(&format!("/v1/scaling/policies?prefix={}", encode(id)))?;
+    let id = match matches.as_slice() {
+        [policy] => &policy.id,
+        [] => bail!("no scaling policy found with ID or prefix \"{id}\"; see `meshctl scaling policy list`"),
+        several => bail!("prefix \"{id}\" matches multiple scaling policies:\n{}", policy_table(several)),
     };
-    let policy: Value = endpoint.get(&format!("/v1/scaling/policy/{}", encode(&id)))?;
+    let reply: Reply<ScalingPolicy> = endpoint.get(&format!("/v1/scaling/policy/{}", encode(id)))?;
     if json {
-        print_json(&policy);
+        print_json(reply.json());
         return Ok(());
     }
-    let facts = key_values(&[
-        ("ID", text(&policy, "ID")),
-        ("Enabled", text(&policy, "Enabled")),
-        ("Target", target(&policy)),
-        ("Min", text(&policy, "Min")),
-        ("Max", text(&policy, "Max")),
-    ]);
-    println!("{facts}\n\nPolicy:");
-    print_json(&policy["Policy"]);
+    let policy = reply.decode()?;
+    let fields = fields![
+        "ID" => policy.id,
+        "Enabled" => policy.enabled,
+        "Target" => target(&policy.target),
+        "Min" => or_empty(policy.min),
+        "Max" => or_empty(policy.max),
+    ];
+    println!("{}\n\nPolicy:", key_values(&fields));
+    print_json(&policy.policy.unwrap_or_default());
     Ok(())
+}
+
+/// A [`JobScaleStatus`] whose events are left as the server sent them.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawScaleStatus {
+    task_groups: BTreeMap<String, RawGroupStatus>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawGroupStatus {
+    #[serde(default)]
+    events: Value,
 }
 
 /// `job scaling-events`: the events of all groups, newest first. The JSON has them by group.
 pub fn events(endpoint: &Endpoint, id: &str, json: bool) -> Result<()> {
-    let status: Value = endpoint.get(&format!("/v1/job/{}/scale", encode(id)))?;
-    let groups = entries(&status["TaskGroups"]);
+    let path = format!("/v1/job/{}/scale", encode(id));
     if json {
-        print_json(&groups.map(|(group, status)| (group.clone(), status["Events"].clone())).collect());
+        let groups = endpoint.get::<RawScaleStatus>(&path)?.task_groups;
+        print_json(&groups.into_iter().map(|(name, group)| (name, group.events)).collect());
         return Ok(());
     }
-    let mut events: Vec<(&String, &Value)> =
-        groups.flat_map(|(group, status)| list(&status["Events"]).iter().map(move |event| (group, event))).collect();
-    events.sort_by_key(|(_, event)| std::cmp::Reverse(number(event, "CreateIndex")));
+    let groups = endpoint.get::<JobScaleStatus>(&path)?.task_groups;
+    let mut events: Vec<(&String, &ScalingEvent)> =
+        groups.iter().flat_map(|(name, group)| group.events.iter().map(move |event| (name, event))).collect();
+    events.sort_by_key(|(_, event)| Reverse(event.create_index));
     if events.is_empty() {
         println!("No events found");
         return Ok(());
     }
-    let mut rows = vec![row(["Task Group", "Count", "PrevCount", "Error", "Message", "Eval ID", "Date"])];
-    for (group, event) in events {
-        let [count, before, error, message] =
-            ["Count", "PreviousCount", "Error", "Message"].map(|field| text(event, field));
-        let eval = short_id(&text(event, "EvalID"));
-        rows.push(vec![group.clone(), count, before, error, message, eval, time(number(event, "Time"))]);
-    }
-    println!("{}", columns(&rows));
+    let rows = events.into_iter().map(|(group, event)| {
+        let (count, eval_id) = (or_empty(event.count), short_id(event.eval_id.as_deref().unwrap_or_default()));
+        cells![group, count, event.previous_count, event.error, event.message, eval_id, time(event.time)]
+    });
+    println!("{}", table(["Task Group", "Count", "PrevCount", "Error", "Message", "Eval ID", "Date"], rows));
     Ok(())
 }

@@ -3,7 +3,10 @@
 use super::example_server::fetch;
 use super::{Options, print_status};
 use anyhow::{Context, Result, anyhow, ensure};
-use serde_json::{Value, json};
+use consul_api::ServiceEntry;
+use http_client::blocking::{Body, Client};
+use http_client::{Method, Request};
+use serde_json::json;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::fs::PermissionsExt;
 use std::time::Duration;
@@ -52,17 +55,19 @@ pub async fn run(options: &Options, node: IpAddr) -> Result<()> {
     Ok(())
 }
 
-/// A client that ignores proxy settings, as all of the example's addresses are on this machine.
-pub fn http_client() -> ureq::Agent {
-    ureq::Agent::config_builder().proxy(None).timeout_global(Some(REQUEST_TIMEOUT)).build().into()
+/// Sends a request without a proxy, as all of the example's addresses are on this machine. Returns the response's body.
+pub fn send(method: Method, url: &str, body: impl Into<Body>) -> Result<String> {
+    let request = Request::builder().method(method).uri(url).body(body.into())?;
+    let response = Client { timeout: Some(REQUEST_TIMEOUT), ..Client::default() }.send(request)?;
+    ensure!(response.status().is_success(), "unexpected status {}", response.status());
+    Ok(response.into_body().text()?)
 }
 
 fn register(url: &str) -> Result<()> {
     let parsed = jobspec::parse_hcl_with("hello.nomad.hcl", JOB, &jobspec::Inputs::default());
     let job = nomad_api::Job::as_written(&parsed.map_err(|error| anyhow!("{error}"))?.job);
     let request = json!({ "Job": job, "Submission": { "Source": JOB, "Format": "hcl2" } });
-    http_client().put(url).send(request.to_string())?;
-    Ok(())
+    send(Method::PUT, url, request.to_string()).map(drop)
 }
 
 /// Waits for all instances first, so that the route's counters do not start with failed requests.
@@ -71,7 +76,7 @@ async fn first_response(consul: SocketAddr, route: &str) -> Result<String> {
     let attempt = async || {
         for (service, count) in SERVICES {
             let passing = fetch(format!("http://{consul}/v1/health/service/{service}?passing")).await?;
-            let passing = serde_json::from_str::<Vec<Value>>(&passing)?.len();
+            let passing = serde_json::from_str::<Vec<ServiceEntry>>(&passing)?.len();
             ensure!(passing >= count, "service {service} has {passing} of {count} healthy instances");
         }
         fetch(route.to_owned()).await.with_context(|| format!("no response from {route}"))

@@ -1,11 +1,11 @@
 //! `meshctl example-server`: the program of the example jobs, so that they need nothing but this binary.
 
-use super::example::http_client;
+use super::example::send;
 use crate::client::env_var;
-use crate::output::table::short_id;
+use crate::output::short_id;
 use anyhow::{Context, Result};
 use axum::Router;
-use axum::http::StatusCode;
+use axum::http::{Method, StatusCode};
 use axum::routing::get;
 use clap::Args;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -45,7 +45,7 @@ async fn respond(upstream: Option<String>) -> (StatusCode, String) {
 
 /// Uses a new connection each time, so that successive requests show the load balancing.
 pub(super) async fn fetch(url: String) -> Result<String> {
-    tokio::task::spawn_blocking(move || Ok(http_client().get(url).call()?.body_mut().read_to_string()?)).await?
+    tokio::task::spawn_blocking(move || send(Method::GET, &url, ())).await?
 }
 
 /// Such as `web[0] (allocation 1a2b3c4d)`.

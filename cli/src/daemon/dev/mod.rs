@@ -1,11 +1,13 @@
-//! `meshctl dev`: a server and an agent in one process, with everything real except the number of machines.
-//! It removes everything that it created when it ends, and first whatever a killed run left behind.
+//! `meshctl dev`: a real server and agent in one process. It cleans up at exit, and at the start after a run that was
+//! killed.
 
 mod example;
 pub mod example_server;
 
-use crate::daemon::logging::log_to_stderr;
-use crate::daemon::{PIN_ROOT, interface_address, runtime};
+use super::agent_command::PIN_ROOT;
+use super::agent_options::interface_address;
+use super::logging::log_to_stderr;
+use super::runtime;
 use agent::{Agent, AgentConfig};
 use anyhow::{Context, Result, ensure};
 use clap::Args;
@@ -42,7 +44,7 @@ pub struct Options {
     /// Data directory, emptied at the start and at the end
     #[arg(long, default_value = "/var/lib/meshctl/dev")]
     data_dir: PathBuf,
-    /// The name of the region, for links with other clusters
+    /// The region name, for links with other clusters
     #[arg(long, default_value = model::REGION_DEFAULT)]
     region: String,
     /// Also forward traffic that arrives at this interface; without it no real interface is touched
@@ -54,7 +56,7 @@ pub struct Options {
     /// Address of the HTTP API; loopback only
     #[arg(long, default_value = "127.0.0.1:4646", value_name = "IP:PORT")]
     http: SocketAddr,
-    /// Address of the servers' RPC; loopback is enough for one machine
+    /// The server's RPC address
     #[arg(long, default_value = "127.0.0.1:4647", value_name = "IP:PORT")]
     rpc: SocketAddr,
     /// Address of Consul's API; loopback only
@@ -63,13 +65,13 @@ pub struct Options {
     /// Address of the DNS server
     #[arg(long, default_value = "127.0.0.1:8600", value_name = "IP:PORT")]
     dns: SocketAddr,
-    /// Address of HTTP for services with `urlprefix-` tags, served once there are some
+    /// The address of the HTTP ingress, which starts once a service has a `urlprefix-` tag
     #[arg(long, default_value = "127.0.0.1:9999", value_name = "IP:PORT")]
     ingress: SocketAddr,
-    /// Address at which the ingress shows its health and routes
+    /// The address of the ingress's health and route pages
     #[arg(long, default_value = "127.0.0.1:9998", value_name = "IP:PORT")]
     ingress_admin: SocketAddr,
-    /// The socket of the docker driver's engine
+    /// The Docker engine's socket
     #[arg(long, value_name = "SOCKET", default_value = "/var/run/docker.sock")]
     docker_socket: PathBuf,
 }
@@ -77,22 +79,22 @@ pub struct Options {
 pub fn run(options: &Options) -> Result<()> {
     ensure!(
         nix::unistd::geteuid().is_root(),
-        "`meshctl dev` needs root for eBPF, cgroups and network namespaces; run `sudo {} {}`",
+        "`meshctl dev` requires root for eBPF, cgroups and network namespaces; run `sudo {} {}`",
         executable_path(),
         std::env::args().skip(1).collect::<Vec<_>>().join(" ")
     );
     if options.example {
         example::check_binary()?;
     }
-    // The example's output is not to get lost among log lines.
+    // Keeps the example's output from being buried in log lines.
     drop(log_to_stderr(options.example.then_some("warn")));
     mount_bpffs(&options.pin_root)?;
     let config = agent_config(options)?;
     let main_runtime = runtime()?;
     let listener = main_runtime.block_on(prepare(options, &config))?;
     let result = main_runtime.block_on(serve_until_signal(options, &config, listener));
-    print_status("stopping, and removing what it made");
-    // What still runs of the agent would start again what is removed now, such as the process that answers DNS.
+    print_status("shutting down and cleaning up");
+    // The agent's remaining tasks would restart what is removed now, such as the DNS server.
     main_runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     runtime()?.block_on(clean_up(&options.data_dir, &config))?;
     result
@@ -115,8 +117,7 @@ fn mount_bpffs(pin_root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Prints a line. The terminal, or the program that reads the output, may end first, which must not keep this one from
-/// removing what it made.
+/// Prints a status line. A closed terminal or pipe must not prevent the cleanup.
 fn print_status(text: &str) {
     let _ = writeln!(std::io::stdout(), "meshctl dev: {text}");
 }
@@ -124,12 +125,12 @@ fn print_status(text: &str) {
 async fn prepare(options: &Options, config: &AgentConfig) -> Result<Listener> {
     ensure!(
         options.http.ip().is_loopback(),
-        "http: {} is not a loopback address, and this API needs no token",
+        "http: {} is not a loopback address; dev mode has no ACLs, so it listens only on loopback",
         options.http
     );
     let listener = Listener::bind(options.http, None).await;
     let listener =
-        listener.with_context(|| format!("http: cannot listen on {}; is another one running?", options.http))?;
+        listener.with_context(|| format!("http: failed to bind {}; is another instance running?", options.http))?;
     claim_data_dir(&options.data_dir)?;
     clean_up(&options.data_dir, config).await?;
     Ok(listener)
@@ -170,7 +171,8 @@ fn agent_config(options: &Options) -> Result<AgentConfig> {
     })
 }
 
-/// Names the only node after its machine: by the first label of its host name, or `dev` if that cannot be a node's name.
+/// Names the only node after its machine: by the first label of its host name, or `dev` if that cannot be a node's
+/// name.
 fn node_name(hostname: &str) -> String {
     let label = hostname.split('.').next().unwrap_or_default();
     (if agent::preflight::is_label(label) { label } else { "dev" }).to_owned()
@@ -186,7 +188,7 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
         acl: false,
         ..server_config
     };
-    let server = Server::start(server_config).await?;
+    let server = Server::start(server_config, http_api::new).await?;
     let token = TokenRequest { role: model::Role::Agent, uses: 1, ttl: Some(TOKEN_TTL) };
     config.token = Some(server.create_token(token).await?);
     let address = config.address;
@@ -199,7 +201,7 @@ async fn serve(options: &Options, mut config: AgentConfig, listener: Listener) -
     tokio::select! {
         never = run_example_or_hint(options, address) => match never {},
         () = listener.serve(router, Arc::default()) => Ok(()),
-        reason = agent.failed() => Err(reason),
+        reason = agent.failed() => Err(reason.into()),
     }
 }
 
@@ -213,25 +215,25 @@ async fn run_example_or_hint(options: &Options, address: IpAddr) -> Infallible {
     std::future::pending().await
 }
 
-/// Takes possession of the data directory, and refuses one that `dev` has not created.
+/// Marks the data directory as belonging to `dev`, and rejects one with other contents.
 fn claim_data_dir(data_dir: &Path) -> Result<()> {
     let is_foreign = fs::read_dir(data_dir).is_ok_and(|mut entries| entries.next().is_some())
         && !data_dir.join(MARKER_FILE).exists();
     ensure!(
         !is_foreign,
-        "data_dir: {} holds what `meshctl dev` did not make; name another directory",
+        "data_dir: {} has files that `meshctl dev` did not create; specify another directory",
         data_dir.display()
     );
     fs::create_dir_all(data_dir)
         .and_then(|()| fs::write(data_dir.join(MARKER_FILE), ""))
-        .with_context(|| format!("data_dir: cannot write to {}", data_dir.display()))
+        .with_context(|| format!("data_dir: failed to write to {}", data_dir.display()))
 }
 
 /// Removes tasks, namespaces, links and pins, then the files.
 async fn clean_up(data_dir: &Path, config: &AgentConfig) -> Result<()> {
     agent::purge(config).await?;
     for part in ["agent", "server"].map(|part| data_dir.join(part)).iter().filter(|part| part.exists()) {
-        fs::remove_dir_all(part).with_context(|| format!("data_dir: could not empty {}", part.display()))?;
+        fs::remove_dir_all(part).with_context(|| format!("data_dir: failed to empty {}", part.display()))?;
     }
     Ok(())
 }

@@ -1,17 +1,16 @@
 //! `meshctl node drain`: moves allocations off a node, and shows the progress until the node is empty.
 
+use super::resolve_or_local;
 use crate::client::{Endpoint, encode};
-use crate::commands::cluster::node::{local_node_id, resolve_id};
-use crate::commands::workloads::job::timestamp;
-use crate::output::json::{list, text};
-use crate::output::table::short_id;
+use crate::output::{short_id, timestamp};
 use anyhow::{Result, bail};
 use clap::Args;
-use serde_json::{Map, Value, json};
+use nomad_api::{Allocation, DrainSpec, Node, NodeDrainRequest};
+use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Flags that exclude the settings of a drain. `requires` does not do this, as it yields to the group of the
 /// three flags.
@@ -21,28 +20,28 @@ const NOT_ENABLE: [&str; 2] = ["disable", "monitor"];
 #[command(group = clap::ArgGroup::new("switch").required(true).args(["enable", "disable", "monitor"]))]
 #[command(group = clap::ArgGroup::new("node").required(true).args(["id", "own"]))]
 pub struct Options {
-    /// Move the node's allocations elsewhere, and wait until that is done
+    /// Start a drain and monitor it until it is complete
     #[arg(long)]
     enable: bool,
-    /// End the drain, even if allocations are left
+    /// Cancel the drain
     #[arg(long)]
     disable: bool,
-    /// Only show the progress of a running drain
+    /// Only monitor a drain in progress
     #[arg(long)]
     monitor: bool,
     /// Return as soon as the drain has begun
     #[arg(long, conflicts_with_all = NOT_ENABLE)]
     detach: bool,
-    /// After this time, allocations that are left are stopped at once
+    /// Stop the remaining allocations after this time
     #[arg(long, conflicts_with_all = NOT_ENABLE, default_value = "1h", value_parser = usertext::scalar::duration)]
     deadline: Duration,
-    /// Let allocations take as long as they need
+    /// Drain without a deadline
     #[arg(long, conflicts_with_all = NOT_ENABLE, conflicts_with = "deadline")]
     no_deadline: bool,
-    /// Stop everything at once
+    /// Stop all allocations immediately
     #[arg(long, conflicts_with_all = NOT_ENABLE, conflicts_with_all = ["deadline", "no_deadline"])]
     force: bool,
-    /// Leave allocations of system jobs where they are
+    /// Leave allocations of system jobs running
     #[arg(long, conflicts_with_all = NOT_ENABLE)]
     ignore_system: bool,
     /// With -disable: leave the node ineligible
@@ -51,27 +50,24 @@ pub struct Options {
     /// The reason, which `node status` shows
     #[arg(short, value_name = "MESSAGE", conflicts_with = "monitor")]
     m: Option<String>,
-    /// Further metadata to store with the drain
+    /// Metadata to store with the drain; may be repeated
     #[arg(long, value_name = "KEY=VALUE", value_parser = crate::daemon::parse_key_value, conflicts_with = "monitor")]
     meta: Vec<(String, String)>,
     /// The node on this machine
     #[arg(long = "self")]
     own: bool,
-    /// The node's name, its id, or the first characters of its id
+    /// The node's name, ID or ID prefix
     id: Option<String>,
 }
 
-pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
-    let id = match &options.id {
-        Some(id) => resolve_id(endpoint, id)?,
-        None => local_node_id(endpoint)?,
-    };
+pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
+    let id = resolve_or_local(endpoint, options.id.as_deref())?;
     if options.monitor {
         return monitor(endpoint, &id);
     }
-    let _: Value = endpoint.put(&format!("/v1/node/{}/drain", encode(&id)), &request(&options))?;
+    endpoint.put::<IgnoredAny>(&format!("/v1/node/{}/drain", encode(&id)), &request(options))?;
     if options.disable {
-        println!("Node \"{}\" drain ended", short_id(&id));
+        println!("Node \"{}\" drain strategy unset", short_id(&id));
         return Ok(());
     }
     println!("{}: Node \"{}\" drain strategy set", timestamp(), short_id(&id));
@@ -82,19 +78,19 @@ pub fn run(endpoint: &Endpoint, options: Options) -> Result<()> {
     monitor(endpoint, &id)
 }
 
-fn request(options: &Options) -> Value {
+fn request(options: &Options) -> NodeDrainRequest {
     let message = options.m.iter().map(|message| ("message".to_owned(), message.clone()));
-    let meta: Map<String, Value> =
-        options.meta.iter().cloned().chain(message).map(|(key, value)| (key, value.into())).collect();
+    let meta = Some(options.meta.iter().cloned().chain(message).collect());
     if options.disable {
-        return json!({ "DrainSpec": null, "MarkEligible": !options.keep_ineligible, "Meta": meta });
+        return NodeDrainRequest { drain_spec: None, mark_eligible: !options.keep_ineligible, meta };
     }
-    let length = match (options.force, options.no_deadline) {
+    let deadline = match (options.force, options.no_deadline) {
         (true, _) => -1,
         (_, true) => 0,
         _ => i64::try_from(options.deadline.as_nanos()).unwrap_or(i64::MAX),
     };
-    json!({ "DrainSpec": { "Deadline": length, "IgnoreSystemJobs": options.ignore_system }, "Meta": meta })
+    let drain_spec = Some(DrainSpec { deadline, ignore_system_jobs: options.ignore_system });
+    NodeDrainRequest { drain_spec, mark_eligible: false, meta }
 }
 
 /// Prints the progress until nothing is left to move, or the drain was ended.
@@ -103,24 +99,24 @@ fn monitor(endpoint: &Endpoint, id: &str) -> Result<()> {
     loop {
         // Read the drain before the allocations, so that these include everything that was moved before the drain
         // ended.
-        let node: Value = endpoint.get(&format!("/v1/node/{}", encode(id)))?;
-        let allocs: Value = endpoint.get(&format!("/v1/node/{}/allocations", encode(id)))?;
-        for line in changes(&mut known, list(&allocs)) {
+        let node: Node = endpoint.get(&format!("/v1/node/{}", encode(id)))?;
+        let allocs: Vec<Allocation> = endpoint.get(&format!("/v1/node/{}/allocations", encode(id)))?;
+        for line in changes(&mut known, &allocs) {
             println!("{}: {}", timestamp(), usertext::escape::single_line(&line));
         }
-        if node["DrainStrategy"].is_null() {
+        if node.drain_strategy.is_none() {
             return report_outcome(&node);
         }
-        std::thread::sleep(POLL);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
-fn report_outcome(node: &Value) -> Result<()> {
-    let id = short_id(&text(node, "ID"));
-    match node["LastDrain"]["Status"].as_str() {
-        Some("canceled") => bail!("the drain of node {id} was ended before everything had moved"),
+fn report_outcome(node: &Node) -> Result<()> {
+    let id = short_id(&node.id);
+    match node.last_drain.as_ref().map(|drain| drain.status.as_str()) {
+        Some("canceled") => bail!("the drain of node {id} was canceled before all allocations had moved"),
         Some(_) => println!("{}: Drain complete for node {id}", timestamp()),
-        None => println!("{}: Node {id} does not drain", timestamp()),
+        None => println!("{}: Node {id} is not draining", timestamp()),
     }
     Ok(())
 }
@@ -129,22 +125,24 @@ fn report_outcome(node: &Value) -> Result<()> {
 type AllocState = (String, String);
 
 /// The changes since the last call. Allocations that had ended before the first call are not mentioned.
-fn changes(known: &mut BTreeMap<String, AllocState>, allocs: &[Value]) -> Vec<String> {
+fn changes(known: &mut BTreeMap<String, AllocState>, allocs: &[Allocation]) -> Vec<String> {
     let is_first_poll = known.is_empty();
     let mut lines = Vec::new();
     for alloc in allocs {
-        let (id, desired, client) = (text(alloc, "ID"), text(alloc, "DesiredStatus"), text(alloc, "ClientStatus"));
+        let Allocation { id, desired_status: desired, client_status: client, .. } = alloc;
         let before = known.insert(id.clone(), (desired.clone(), client.clone()));
-        let name = format!("Alloc \"{}\" ({})", short_id(&id), text(alloc, "Name"));
+        let name = format!("Alloc \"{}\" ({})", short_id(id), alloc.name);
         let (was_desired, was) = match before {
             Some(before) => before,
-            None if is_first_poll && matches!(&*client, "pending" | "running") => ("run".to_owned(), client.clone()),
+            None if is_first_poll && matches!(client.as_str(), "pending" | "running") => {
+                ("run".to_owned(), client.clone())
+            }
             None => continue,
         };
         if was_desired == "run" && desired == "stop" {
-            lines.push(format!("{name} draining: {}", text(alloc, "DesiredDescription")));
+            lines.push(format!("{name} draining: {}", alloc.desired_description));
         }
-        if was != client {
+        if was != *client {
             lines.push(format!("{name} status {was} -> {client}"));
         }
     }
@@ -155,19 +153,19 @@ fn changes(known: &mut BTreeMap<String, AllocState>, allocs: &[Value]) -> Vec<St
 mod tests {
     use super::*;
 
-    fn alloc(id: &str, desired: &str, client: &str) -> Value {
-        json!({
+    fn alloc(id: &str, desired: &str, client: &str) -> Allocation {
+        crate::client::mock::decode(serde_json::json!({
             "ID": id, "Name": "web.api[0]", "DesiredStatus": desired, "ClientStatus": client,
-            "DesiredDescription": "its node drains",
-        })
+            "DesiredDescription": "its node is draining",
+        }))
     }
 
     #[test]
     fn each_change_is_reported_once() {
         let mut known = BTreeMap::new();
-        let mut poll = |allocs: &[Value]| changes(&mut known, allocs);
+        let mut poll = |allocs: &[Allocation]| changes(&mut known, allocs);
         assert_eq!(poll(&[alloc("a", "run", "running"), alloc("old", "stop", "complete")]), [""; 0]);
-        assert_eq!(poll(&[alloc("a", "stop", "running")]), ["Alloc \"a\" (web.api[0]) draining: its node drains"]);
+        assert_eq!(poll(&[alloc("a", "stop", "running")]), ["Alloc \"a\" (web.api[0]) draining: its node is draining"]);
         assert_eq!(poll(&[alloc("a", "stop", "complete")]), ["Alloc \"a\" (web.api[0]) status running -> complete"]);
         assert_eq!(poll(&[alloc("a", "stop", "complete")]), [""; 0]);
     }
@@ -175,7 +173,7 @@ mod tests {
     #[test]
     fn an_allocation_draining_before_the_first_poll_is_reported() {
         let lines = changes(&mut BTreeMap::new(), &[alloc("a", "stop", "running")]);
-        assert_eq!(lines, ["Alloc \"a\" (web.api[0]) draining: its node drains"]);
+        assert_eq!(lines, ["Alloc \"a\" (web.api[0]) draining: its node is draining"]);
     }
 
     #[test]

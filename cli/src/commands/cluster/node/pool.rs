@@ -1,13 +1,16 @@
-//! `meshctl node pool`: manages node pools, which jobs choose by name.
+//! `meshctl node pool`: manages node pools, which jobs select by name.
 
+use super::status::node_table;
 use crate::client::{Endpoint, encode};
-use crate::commands::cluster::node::node_table;
-use crate::commands::workloads::job::status_of;
-use crate::output::json::{entries, list, print_json, text};
-use crate::output::table::{columns, key_values, row};
-use anyhow::{Result, bail};
+use crate::commands::input::parse_meta;
+use crate::commands::workloads::job::status::status_text;
+use crate::output::{Reply, key_values, map_table, table};
+use anyhow::Result;
 use clap::Subcommand;
-use serde_json::{Value, json};
+use nomad_api::replies::NodePool;
+use nomad_api::{JobListStub, NodeListStub};
+use serde::de::IgnoredAny;
+use serde_json::json;
 
 #[derive(Subcommand)]
 pub enum Command {
@@ -25,12 +28,12 @@ pub enum Command {
         /// The pool's name
         name: String,
     },
-    /// Change a pool, or create one before it has nodes
+    /// Create or update a pool
     Apply {
-        /// What the pool is for
+        /// A description of the pool
         #[arg(long, default_value = "")]
         description: String,
-        /// Metadata as key=value; may be given several times
+        /// Pool metadata; may be repeated
         #[arg(long, value_name = "KEY=VALUE")]
         meta: Vec<String>,
         /// The placement algorithm for jobs of this pool, binpack or spread, instead of the cluster's
@@ -63,75 +66,49 @@ pub enum Command {
 }
 
 pub fn run(endpoint: &Endpoint, command: Command) -> Result<()> {
-    let of = |name: &str| format!("/v1/node/pool/{}", encode(name));
+    let path_of = |name: &str| format!("/v1/node/pool/{}", encode(name));
     match command {
-        Command::List { json } => {
-            let pools: Value = endpoint.get("/v1/node/pools")?;
-            if json { print_json(&pools) } else { println!("{}", pool_table(&pools)) }
-        }
-        Command::Info { json, name } => {
-            let pool: Value = endpoint.get(&of(&name))?;
-            if json { print_json(&pool) } else { println!("{}", describe(&pool)) }
-        }
+        Command::List { json } => endpoint.get::<Reply<Vec<NodePool>>>("/v1/node/pools")?.print(json, |pools| {
+            table(["Name", "Description"], pools.iter().map(|pool| cells![pool.name, pool.description]))
+        }),
+        Command::Info { json, name } => endpoint.get::<Reply<NodePool>>(&path_of(&name))?.print(json, describe),
         Command::Apply { description, meta, scheduler_algorithm, name } => {
-            let settings = scheduler_algorithm.map(|name| json!({ "SchedulerAlgorithm": name }));
-            let pool = json!({
+            let request = json!({
                 "Name": name,
                 "Description": description,
-                "Meta": pairs(&meta)?,
-                "SchedulerConfiguration": settings,
+                "Meta": parse_meta(&meta)?,
+                "SchedulerConfiguration": scheduler_algorithm.map(|name| json!({ "SchedulerAlgorithm": name })),
             });
-            let _: Value = endpoint.put("/v1/node/pools", &pool)?;
+            endpoint.put::<IgnoredAny>("/v1/node/pools", &request)?;
             println!("Successfully applied node pool \"{name}\"!");
+            Ok(())
         }
         Command::Delete { name } => {
-            let _: Value = endpoint.delete(&of(&name))?;
+            endpoint.delete::<IgnoredAny>(&path_of(&name))?;
             println!("Successfully deleted node pool \"{name}\"!");
+            Ok(())
         }
         Command::Nodes { json, name } => {
-            let nodes: Value = endpoint.get(&format!("{}/nodes", of(&name)))?;
-            if json { print_json(&nodes) } else { println!("{}", node_table(list(&nodes), false)) }
+            let reply: Reply<Vec<NodeListStub>> = endpoint.get(&format!("{}/nodes", path_of(&name)))?;
+            reply.print(json, |nodes| node_table(&nodes, false))
         }
         Command::Jobs { json, name } => {
-            let jobs: Value = endpoint.get(&format!("{}/jobs", of(&name)))?;
-            if json { print_json(&jobs) } else { println!("{}", job_table(&jobs)) }
+            endpoint.get::<Reply<Vec<JobListStub>>>(&format!("{}/jobs", path_of(&name)))?.print(json, job_table)
         }
     }
-    Ok(())
 }
 
-fn pairs(meta: &[String]) -> Result<Value> {
-    let mut pairs = serde_json::Map::new();
-    for pair in meta {
-        let Some((key, value)) = pair.split_once('=') else { bail!("-meta {pair}: write it as key=value") };
-        pairs.insert(key.to_owned(), value.into());
-    }
-    Ok(Value::Object(pairs))
-}
-
-fn pool_table(pools: &Value) -> String {
-    let mut rows = vec![row(["Name", "Description"])];
-    rows.extend(list(pools).iter().map(|pool| ["Name", "Description"].map(|field| text(pool, field)).to_vec()));
-    columns(&rows)
-}
-
-fn describe(pool: &Value) -> String {
-    let own = &pool["SchedulerConfiguration"]["SchedulerAlgorithm"];
-    let summary = key_values(&[
-        ("Name", text(pool, "Name")),
-        ("Description", text(pool, "Description")),
-        ("Scheduler Algorithm", own.as_str().unwrap_or("the cluster's").to_owned()),
+fn describe(pool: NodePool) -> String {
+    let algorithm = pool.scheduler_configuration.map(|configuration| configuration.scheduler_algorithm);
+    let summary = key_values(&fields![
+        "Name" => pool.name,
+        "Description" => pool.description,
+        "Scheduler Algorithm" => algorithm.as_deref().unwrap_or("<cluster default>"),
     ]);
-    let meta: Vec<(&str, String)> = entries(&pool["Meta"])
-        .map(|(key, value)| (key.as_str(), value.as_str().unwrap_or_default().to_owned()))
-        .collect();
-    if meta.is_empty() { summary } else { format!("{summary}\n\nMetadata\n{}", key_values(&meta)) }
+    if pool.meta.is_empty() { summary } else { format!("{summary}\n\nMetadata\n{}", map_table(&pool.meta)) }
 }
 
-fn job_table(jobs: &Value) -> String {
-    let mut rows = vec![row(["ID", "Type", "Priority", "Status"])];
-    for job in list(jobs) {
-        rows.push(vec![text(job, "ID"), text(job, "Type"), text(job, "Priority"), status_of(job)]);
-    }
-    columns(&rows)
+fn job_table(jobs: Vec<JobListStub>) -> String {
+    let rows = jobs.iter().map(|job| cells![job.id, job.kind, job.priority, status_text(&job.status, job.stop)]);
+    table(["ID", "Type", "Priority", "Status"], rows)
 }

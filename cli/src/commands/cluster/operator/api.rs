@@ -1,8 +1,8 @@
 //! `meshctl operator api`: sends any request to the HTTP API.
 
 use crate::client::Endpoint;
-use crate::commands::store::kv::read_argument;
-use crate::output::json::print_json;
+use crate::commands::input::read_argument;
+use crate::output::print_json;
 use anyhow::{Context, Result, ensure};
 use clap::Args;
 use serde_json::Value;
@@ -13,7 +13,7 @@ pub struct Options {
     /// The method [default: GET, or POST with -d]
     #[arg(short = 'X', value_name = "METHOD")]
     method: Option<String>,
-    /// A header as `Name: value`, instead of the one that is sent otherwise; may be repeated
+    /// A header as `Name: value`, which overrides the default one; may be repeated
     #[arg(short = 'H', value_name = "HEADER", value_parser = parse_header)]
     headers: Vec<(String, String)>,
     /// The body; `@FILE` reads it from a file, `-` from standard input [default: what is piped in, if -X is POST, PUT
@@ -24,9 +24,9 @@ pub struct Options {
     path: String,
 }
 
-fn parse_header(text: &str) -> Result<(String, String), String> {
+fn parse_header(text: &str) -> Result<(String, String)> {
     let pair = text.split_once(':').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned()));
-    pair.ok_or_else(|| format!("`{text}` has no `:`; write `Name: value`"))
+    pair.context("expected `Name: value`")
 }
 
 impl Options {
@@ -47,7 +47,7 @@ impl Options {
 }
 
 pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
-    ensure!(options.path.starts_with("/v1/"), "the path begins with /v1/, e.g. /v1/jobs");
+    ensure!(options.path.starts_with("/v1/"), "the path must start with /v1/, such as /v1/jobs");
     let method = options.method();
     let body = options.body(&method)?;
     print_response(endpoint.send(&method, &options.path, &options.headers, &body[..])?)
@@ -55,7 +55,7 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<()> {
 
 pub fn print_response(mut from: Box<dyn Read>) -> Result<()> {
     let mut body = Vec::new();
-    from.read_to_end(&mut body).context("the answer broke off")?;
+    from.read_to_end(&mut body).context("failed to read the response")?;
     match serde_json::from_slice::<Value>(&body) {
         Ok(body) => print_json(&body),
         // Not JSON: Prometheus metrics, files or logs.
@@ -67,7 +67,7 @@ pub fn print_response(mut from: Box<dyn Read>) -> Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::{mock_api, recording_api};
+    use crate::client::mock::{mock_api, recording_api};
 
     fn options(method: Option<&str>, headers: &[&str], body: Option<&str>) -> Options {
         Options {
@@ -80,8 +80,8 @@ mod tests {
 
     #[test]
     fn a_body_that_is_not_json_is_printed_unchanged() {
-        let ask = |body: &str| run(&mock_api("200 OK", body), &options(None, &[], None));
-        assert!(ask("nodes 3\n").is_ok() && ask("{}").is_ok());
+        let print = |body: &str| run(&mock_api("200 OK", body), &options(None, &[], None));
+        assert!(print("nodes 3\n").is_ok() && print("{}").is_ok());
     }
 
     #[test]

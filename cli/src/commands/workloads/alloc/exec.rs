@@ -3,19 +3,18 @@
 //! Nomad's websocket carries JSON frames in both directions. Reading and writing run concurrently: a program
 //! that is blocked on its output reads no input.
 
-use crate::client::socket;
-use crate::client::{Endpoint, connect_error_text, encode};
-use crate::commands::workloads::alloc::{resolve_alloc_or_job, single_task};
+use super::{resolve_alloc_or_job, single_task};
+use crate::client::{Endpoint, connect_error_text, encode, socket};
 use crate::daemon::runtime;
-use crate::output::json::text;
 use anyhow::{Context, Result, bail, ensure};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
 use futures::stream::{SplitSink, SplitStream};
 use futures::{SinkExt, StreamExt};
+use nomad_api::replies::ExecOutputFrame;
 use rustix::termios::{OptionalActions, Termios, isatty, tcgetattr, tcgetwinsize, tcsetattr};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::io::{Read, Write, stdin, stdout};
 use std::process::ExitCode;
 use std::thread;
@@ -25,7 +24,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tokio_rustls::TlsConnector;
+
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::{Error, Message};
@@ -37,34 +36,33 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Args)]
 pub struct Options {
-    /// The task; needed when the group has several
+    /// The task; required if the group has several
     #[arg(long, value_name = "NAME")]
     task: Option<String>,
     #[command(flatten)]
     terminal: Terminal,
-    /// The name is a job's: run it in one of its allocations
+    /// Treat the ID as a job ID, and pick one of its allocations
     #[arg(long)]
     job: bool,
-    /// The id, or its first characters
+    /// The ID or a prefix of it
     id: String,
-    /// The program and its arguments
+    /// The command and its arguments
     #[arg(trailing_var_arg = true, allow_hyphen_values = true, required = true)]
     command: Vec<String>,
 }
 
-/// How the program is connected to whoever runs it.
+/// How the command is connected to the local terminal or pipes.
 #[derive(Args)]
 pub struct Terminal {
-    /// Pass standard input on to the program [default: true]
+    /// Pass standard input to the command [default: true]
     #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     i: Option<bool>,
-    /// Give the program a terminal [default: if this is one]
+    /// Allocate a pseudo-terminal [default: true if standard input and output are terminals]
     #[arg(short, num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     t: Option<bool>,
-    /// The escape character: at the start of a line, followed by `.`, it ends the connection; `none` for no such
-    /// character
+    /// The escape character: at the start of a line and followed by `.`, it closes the connection; `none` disables it
     #[arg(short, value_name = "CHARACTER", default_value = "~")]
     e: String,
 }
@@ -82,16 +80,16 @@ pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
     let alloc = resolve_alloc_or_job(endpoint, &options.id, options.job)?;
     let task = options.task.clone().map_or_else(|| single_task(&alloc), Ok)?;
     let command = serde_json::to_string(&options.command)?;
-    let (id, task, command) = (text(&alloc, "ID"), encode(&task), encode(&command));
+    let (id, task, command) = (&alloc.id, encode(&task), encode(&command));
     options.terminal.attach(endpoint, &format!("/v1/client/allocation/{id}/exec?task={task}&command={command}"))
 }
 
 impl Terminal {
-    /// Runs what the path, which has a query, stands for. Exits with the program's exit code.
+    /// Attaches to the exec session at `path`, which has a query string. Exits with the command's exit code.
     pub fn attach(&self, endpoint: &Endpoint, path: &str) -> Result<ExitCode> {
         let has_terminal = isatty(stdin()) && isatty(stdout());
         let tty = self.t.unwrap_or(has_terminal);
-        ensure!(!tty || has_terminal, "t: this is no terminal; leave -t out to use pipes");
+        ensure!(!tty || has_terminal, "-t requires a terminal; omit it to use pipes");
         let escape = parse_escape(&self.e)?;
         let code = runtime()?.block_on(async {
             let socket = connect(endpoint, &format!("{path}&tty={tty}")).await?;
@@ -107,7 +105,7 @@ fn parse_escape(text: &str) -> Result<Option<u8>> {
     match text.as_bytes() {
         _ if text == "none" => Ok(None),
         [one] if one.is_ascii() => Ok(Some(*one)),
-        _ => bail!("e: `{text}` is neither one character nor `none`"),
+        _ => bail!("invalid -e `{text}`: expected a single character or `none`"),
     }
 }
 
@@ -117,8 +115,8 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
 type Socket = WebSocketStream<Box<dyn Connection>>;
 
-/// Returns the connection, and the name that requests have for the other side.
-async fn dial<'a>(endpoint: &Endpoint, url: &'a str) -> Result<(Box<dyn Connection>, &'a str)> {
+/// Returns the connection and the host for its requests.
+async fn open_connection<'a>(endpoint: &Endpoint, url: &'a str) -> Result<(Box<dyn Connection>, &'a str)> {
     if let Some(path) = socket::of(url) {
         let stream = UnixStream::connect(path).await.with_context(|| connect_error_text(url))?;
         return Ok((Box::new(stream), "localhost"));
@@ -135,13 +133,13 @@ async fn dial<'a>(endpoint: &Endpoint, url: &'a str) -> Result<(Box<dyn Connecti
     let tcp = tcp.with_context(unreachable)?;
     tcp.set_nodelay(true)?;
     let Some(tls) = tls else { return Ok((Box::new(tcp), authority)) };
-    let connected = TlsConnector::from(tls.config).connect(tls.name, tcp).await;
-    Ok((Box::new(connected.with_context(unreachable)?), authority))
+    let stream = http_client::handshake(tcp, &tls, &host).await.with_context(unreachable)?;
+    Ok((Box::new(stream), authority))
 }
 
 async fn connect(endpoint: &Endpoint, path: &str) -> Result<Socket> {
     let url = endpoint.url();
-    let (stream, authority) = dial(endpoint, &url).await?;
+    let (stream, authority) = open_connection(endpoint, &url).await?;
     let mut request = format!("ws://{authority}{}", endpoint.with_scope(path)).into_client_request()?;
     if let Some(token) = endpoint.token() {
         request.headers_mut().insert("X-Nomad-Token", token.parse()?);
@@ -152,7 +150,7 @@ async fn connect(endpoint: &Endpoint, path: &str) -> Result<Socket> {
             let reason = response.body().as_deref().map(String::from_utf8_lossy).unwrap_or_default().trim().to_owned();
             bail!("{reason} ({})", response.status())
         }
-        Err(error) => Err(error).context("the server did not open a terminal"),
+        Err(error) => Err(error).context("failed to open the exec session"),
     }
 }
 
@@ -200,7 +198,7 @@ async fn send_input(mut to: SplitSink<Socket, Message>, mut inputs: mpsc::Receiv
 }
 
 async fn receive_output(mut from: SplitStream<Socket>) -> Result<i32> {
-    let connection_lost = "the connection to the task broke off; what ran there was ended";
+    let connection_lost = "lost the connection to the task; the command was terminated";
     loop {
         let message = timeout(IDLE_TIMEOUT, from.next()).await.context(connection_lost)?;
         let text = match message.context(connection_lost)?.context(connection_lost)? {
@@ -208,14 +206,14 @@ async fn receive_output(mut from: SplitStream<Socket>) -> Result<i32> {
             Message::Close(Some(reason)) => bail!("{connection_lost} ({})", reason.reason),
             _ => continue,
         };
-        let frame: Value = serde_json::from_str(&text).context("the node's answer is not what was expected")?;
-        for (name, is_error) in [("stdout", false), ("stderr", true)] {
-            if let Some(data) = frame[name]["data"].as_str() {
-                write(&STANDARD.decode(data)?, is_error)?;
+        let frame: ExecOutputFrame = serde_json::from_str(&text).context("failed to decode a frame from the node")?;
+        for (output, is_error) in [(frame.stdout, false), (frame.stderr, true)] {
+            if let Some(output) = output {
+                write(&STANDARD.decode(output.data)?, is_error)?;
             }
         }
-        if frame["exited"] == true {
-            return Ok(frame["result"]["exit_code"].as_i64().and_then(|code| i32::try_from(code).ok()).unwrap_or(1));
+        if frame.exited == Some(true) {
+            return Ok(frame.result.map_or(1, |result| result.exit_code));
         }
     }
 }
@@ -245,7 +243,7 @@ async fn forward_signals(inputs: mpsc::Sender<Input>, tty: bool) -> Result<i32> 
     }
 }
 
-/// Reads standard input until its end. An empty piece means that the user leaves.
+/// Reads standard input until its end. An empty chunk means that the user disconnects.
 fn read_stdin(inputs: &mpsc::Sender<Input>, mut escape: EscapeFilter) {
     let mut buffer = [0; 16 << 10];
     loop {
@@ -275,7 +273,7 @@ impl EscapeFilter {
         Self { character, at_start: true, held: false }
     }
 
-    /// The bytes to pass on. `None`: the user leaves.
+    /// The bytes to send, or `None` if the user disconnects.
     fn filter(&mut self, typed: &[u8]) -> Option<Vec<u8>> {
         let mut passed = Vec::with_capacity(typed.len() + 1);
         for byte in typed {
@@ -303,10 +301,10 @@ struct RawTerminal(Termios);
 
 impl RawTerminal {
     fn enter() -> Result<Self> {
-        let before = tcgetattr(stdin()).context("the terminal's settings cannot be read")?;
+        let before = tcgetattr(stdin()).context("failed to read the terminal settings")?;
         let mut raw = before.clone();
         raw.make_raw();
-        tcsetattr(stdin(), OptionalActions::Now, &raw).context("the terminal cannot be handed over")?;
+        tcsetattr(stdin(), OptionalActions::Now, &raw).context("failed to switch the terminal to raw mode")?;
         Ok(Self(before))
     }
 }

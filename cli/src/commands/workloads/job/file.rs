@@ -1,20 +1,15 @@
 //! Job files on the command line, and the values of their variables.
 
 use crate::client::Endpoint;
-use anyhow::{Context, Result, bail};
+use crate::commands::input::{list_files, read_bytes, read_file};
+use anyhow::{Context, Result};
 use clap::Args;
 use jobspec::{HostAccess, Inputs, Problem};
 use model::JobSource;
 use serde_json::Value;
-use std::io::{Read, Write};
+use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-
-/// Maximum size of a job file.
-const FILE_BYTES_MAX: u64 = 1 << 20;
-
-/// Maximum number of files that `fileset` looks at.
-const FILESET_MAX: usize = 100_000;
 
 /// Prefixes of environment variables that set variables of a job file. Later ones take precedence.
 const ENV_PREFIXES: [&str; 2] = ["NOMAD_VAR_", "MESHCTL_VAR_"];
@@ -22,15 +17,14 @@ const ENV_PREFIXES: [&str; 2] = ["NOMAD_VAR_", "MESHCTL_VAR_"];
 /// Values for the variables of a job file.
 #[derive(Args, Clone, Debug, Default)]
 pub struct Variables {
-    /// A value for a variable of the job file; may be repeated, and takes precedence over files and
-    /// MESHCTL_VAR_name
+    /// A value for a variable of the job file; may be repeated. Overrides -var-file and MESHCTL_VAR_name
     #[arg(long = "var", value_name = "NAME=VALUE")]
     vars: Vec<String>,
     /// A file of `name = value` lines, or a JSON object, for variables of the job file; may be repeated
     #[arg(long = "var-file", value_name = "FILE")]
     var_files: Vec<PathBuf>,
-    /// Whether values for variables that the job file does not declare are refused; with `false` they are ignored, so
-    /// that several job files can share a file of values [default: true]
+    /// Reject values for undeclared variables; with `false` they are ignored, so that job files can share a variable
+    /// file [default: true]
     #[arg(long = "hcl2-strict", num_args = 0..=1, require_equals = true, default_missing_value = "true",
           value_parser = usertext::scalar::go_bool, value_name = "BOOL")]
     strict: Option<bool>,
@@ -50,7 +44,7 @@ pub struct JobFile {
 impl JobFile {
     /// Reads the job. If it names no namespace, the requested one is used.
     pub fn read(&self, endpoint: &Endpoint) -> Result<model::Job> {
-        let (name, source) = read(&self.file)?;
+        let (name, source) = read_file(&self.file)?;
         if self.json {
             let job = from_json(&name, &source, endpoint.namespace())?;
             warn(&invalid_route_tags(&job));
@@ -60,16 +54,16 @@ impl JobFile {
         let mut inputs = self.variables.inputs(&self.file)?;
         inputs.namespace = endpoint.namespace().unwrap_or_default();
         let parsed = jobspec::parse_hcl_with(&name, &source, &inputs);
-        let parsed = parsed.map_err(|error| anyhow::anyhow!("the job file is refused:\n{error}"))?;
+        let parsed = parsed.map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))?;
         warn(&[parsed.warnings, invalid_route_tags(&parsed.job)].concat());
         Ok(model::Job { source: Some(Arc::new(self.source(source)?)), ..parsed.job })
     }
 
-    /// What the cluster keeps of the file, for `job inspect -hcl`.
+    /// The submission that the cluster stores, for `job inspect -hcl`.
     fn source(&self, text: String) -> Result<JobSource> {
         let Variables { vars, var_files, .. } = &self.variables;
         let files =
-            var_files.iter().map(|file| read(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
+            var_files.iter().map(|file| read_file(file).map(|(_, text)| as_hcl(text))).collect::<Result<Vec<_>>>()?;
         let pair =
             |assignment: &String| assignment.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned()));
         let variables = vars.iter().filter_map(pair).collect();
@@ -104,7 +98,7 @@ impl Variables {
             values.for_each(|(name, value)| inputs.set_fallback(&name, &value));
         }
         for file in &self.var_files {
-            let (name, text) = read(file)?;
+            let (name, text) = read_file(file)?;
             inputs.read_file(&name, &text)?;
         }
         self.vars.iter().try_for_each(|assignment| inputs.set(assignment))?;
@@ -125,15 +119,15 @@ fn as_hcl(text: String) -> String {
 fn host_access(job_file: &Path) -> Result<HostAccess> {
     Ok(HostAccess {
         dir: job_file.parent().unwrap_or(Path::new("")).to_owned(),
-        current_dir: std::env::current_dir().context("the working directory is gone")?,
+        current_dir: std::env::current_dir().context("failed to get the working directory")?,
         home: std::env::var_os("HOME").map(PathBuf::from),
-        read: |path| read_bytes(path).map_err(|error| format!("{error:#}")),
-        list: |dir| list_files(dir).map_err(|error| format!("{error:#}")),
-        random: || random().map_err(|error| format!("no random numbers: {error}")),
+        read: |path| read_bytes(path).map_err(io_error),
+        list: |dir| list_files(dir).map_err(io_error),
+        random: || random().context("failed to read /dev/urandom").map_err(io_error),
     })
 }
 
-/// Why the servers would not take a job file, and the warnings about one that they would take.
+/// The problems of an invalid job file, or the warnings about a valid one.
 pub fn check(file: &Path, name: &str, text: &str, variables: &Variables) -> Result<(Vec<Problem>, Vec<String>)> {
     Ok(match jobspec::parse_hcl_with(name, text, &variables.inputs(file)?) {
         Ok(parsed) => (Vec::new(), [parsed.warnings, invalid_route_tags(&parsed.job)].concat()),
@@ -162,70 +156,23 @@ pub fn invalid_route_tags(job: &model::Job) -> Vec<String> {
 
 /// Reads Nomad's JSON, with or without the outer `Job` field.
 pub fn from_json(name: &str, text: &str, namespace: Option<String>) -> Result<model::Job> {
-    let mut document: Value = usertext::json::parse(text).with_context(|| format!("{name} is not JSON"))?;
+    let mut document: Value = usertext::json::parse(text).with_context(|| format!("{name} is not valid JSON"))?;
     let mut fields = document.as_object_mut().into_iter().flatten();
     let inner = fields.find(|(name, _)| name.eq_ignore_ascii_case("Job")).map(|(_, job)| job.take());
     let job = inner.unwrap_or(document);
-    let mut job: nomad_api::Job = serde_json::from_value(job).with_context(|| format!("{name} is not a job"))?;
+    let mut job: nomad_api::Job =
+        serde_json::from_value(job).with_context(|| format!("failed to parse {name} as a job"))?;
     job.namespace = job.namespace.or(namespace);
-    model::Job::try_from(job).map_err(|error| anyhow::anyhow!("the job file is refused:\n{error}"))
+    model::Job::try_from(job).map_err(|error| anyhow::anyhow!("invalid job file:\n{error}"))
 }
 
-/// Creates a file, and never overwrites one.
-pub fn write_example(file: &Path, text: &[u8]) -> Result<()> {
-    let created = std::fs::File::create_new(file);
-    let mut created = created.with_context(|| format!("{} cannot be made; name another file", file.display()))?;
-    Ok(created.write_all(text)?)
+fn io_error(error: anyhow::Error) -> io::Error {
+    io::Error::other(format!("{error:#}"))
 }
 
-/// Reads a file. Returns its name for messages, and its text.
-pub fn read(file: &Path) -> Result<(String, String)> {
-    let (name, bytes) = match file.to_str() {
-        Some("-") => ("<stdin>".to_owned(), read_limited(std::io::stdin())),
-        _ => (file.display().to_string(), read_bytes(file)),
-    };
-    let bytes = bytes.with_context(|| format!("could not read {name}"))?;
-    let text = usertext::encoding::decode(&bytes).with_context(|| format!("failed to decode {name}"))?;
-    Ok((name, text))
-}
-
-/// All files below a directory, relative to it and sorted.
-pub fn list_files(top: &Path) -> Result<Vec<String>> {
-    let (mut files, mut dirs) = (Vec::new(), vec![PathBuf::new()]);
-    while let Some(dir) = dirs.pop() {
-        let at = top.join(&dir);
-        for entry in std::fs::read_dir(&at).with_context(|| format!("could not list {}", at.display()))? {
-            let entry = entry?;
-            let path = dir.join(entry.file_name());
-            match entry.file_type()? {
-                kind if kind.is_dir() => dirs.push(path),
-                _ => files.extend(path.to_str().filter(|_| entry.path().is_file()).map(str::to_owned)),
-            }
-        }
-        if files.len() + dirs.len() > FILESET_MAX {
-            bail!("{} holds more than {FILESET_MAX} files; name a directory further down", top.display());
-        }
-    }
-    files.sort();
-    Ok(files)
-}
-
-fn random() -> std::io::Result<[u8; 16]> {
+fn random() -> io::Result<[u8; 16]> {
     let mut bytes = [0; 16];
     std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
-    Ok(bytes)
-}
-
-fn read_bytes(file: &Path) -> Result<Vec<u8>> {
-    read_limited(std::fs::File::open(file)?)
-}
-
-fn read_limited(reader: impl Read) -> Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    reader.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
-    if bytes.len() as u64 > FILE_BYTES_MAX {
-        bail!("it is larger than 1 MiB, which no such file may be");
-    }
     Ok(bytes)
 }
 
@@ -239,11 +186,13 @@ mod tests {
         std::fs::write(dir.path().join("motd"), "hello").expect("writes");
         let file = dir.path().join("a.nomad");
         let machine = host_access(&file).expect("a machine");
-        assert_eq!((machine.read)(&machine.dir.join("motd")), Ok(b"hello".to_vec()));
-        assert!((machine.read)(&machine.dir.join("other")).is_err_and(|why| why.contains("No such file")));
+        assert_eq!((machine.read)(&machine.dir.join("motd")).unwrap(), b"hello".to_vec());
+        assert!(
+            (machine.read)(&machine.dir.join("other")).is_err_and(|error| error.to_string().contains("No such file"))
+        );
         std::fs::create_dir(dir.path().join("conf.d")).expect("makes");
         std::fs::write(dir.path().join("conf.d/a"), "").expect("writes");
-        assert_eq!((machine.list)(&machine.dir), Ok(vec!["conf.d/a".to_owned(), "motd".to_owned()]));
+        assert_eq!((machine.list)(&machine.dir).unwrap(), vec!["conf.d/a".to_owned(), "motd".to_owned()]);
     }
 
     #[test]
@@ -269,7 +218,9 @@ mod tests {
         for text in [written.to_string(), wrapped("Job"), wrapped("job")] {
             assert_eq!(from_json("web.json", &text, None).expect("a job"), job);
         }
-        assert!(from_json("web.json", "job", None).expect_err("no JSON").to_string().contains("web.json is not JSON"));
+        assert!(
+            from_json("web.json", "job", None).expect_err("no JSON").to_string().contains("web.json is not valid JSON")
+        );
     }
 
     #[test]

@@ -1,13 +1,16 @@
-//! `meshctl job plan` and `job history -p`: show the differences between two versions of a job, and what the
-//! scheduler would do.
+//! `meshctl job plan` and `job history`: the differences between job versions, and what the scheduler would do.
 
-use crate::client::{Endpoint, encode};
-use crate::commands::workloads::job::failures;
-use crate::commands::workloads::job::file::JobFile;
-use crate::output::json::{entries, list, number, print_json, text};
-use crate::output::table::{columns, key_values, row, short_id, time};
+use super::file::JobFile;
+use super::job_path;
+use super::status::submit_date;
+use crate::client::Endpoint;
+use crate::commands::workloads::placement::{failures, score_table};
+use crate::output::{self, key_values, or_empty, print_json, short_id, table};
 use anyhow::Result;
-use serde_json::{Value, json};
+use nomad_api::replies::JobVersionsResponse;
+use nomad_api::{DesiredUpdates, DiffType, FieldDiff, Job, JobDiff, JobPlanRequest, JobPlanResponse, ObjectDiff};
+use serde::Deserialize;
+use serde_json::Value;
 use std::process::ExitCode;
 
 const EXIT_CHANGES: u8 = 1;
@@ -15,13 +18,13 @@ const EXIT_ERROR: u8 = 255;
 
 /// Optional parts of the output.
 #[derive(Clone, Copy)]
-pub struct Shown {
+pub struct Sections {
     pub diff: bool,
     pub scores: bool,
 }
 
-pub fn run(endpoint: &Endpoint, file: &JobFile, shown: Shown, preserve_counts: bool) -> ExitCode {
-    match plan(endpoint, file, shown, preserve_counts) {
+pub fn run(endpoint: &Endpoint, file: &JobFile, sections: Sections, preserve_counts: bool) -> ExitCode {
+    match plan(endpoint, file, sections, preserve_counts) {
         Ok(false) => ExitCode::SUCCESS,
         Ok(true) => ExitCode::from(EXIT_CHANGES),
         Err(error) => {
@@ -32,151 +35,149 @@ pub fn run(endpoint: &Endpoint, file: &JobFile, shown: Shown, preserve_counts: b
 }
 
 /// Prints the plan. Returns whether anything would change.
-fn plan(endpoint: &Endpoint, file: &JobFile, shown: Shown, preserve_counts: bool) -> Result<bool> {
+fn plan(endpoint: &Endpoint, file: &JobFile, sections: Sections, preserve_counts: bool) -> Result<bool> {
     let job = file.read(endpoint)?;
-    let asked = [("namespace", endpoint.namespace()), ("region", endpoint.region())];
-    let endpoint = endpoint.for_job(&job);
-    let written = nomad_api::Job::as_written(&job);
-    let request = json!({ "Job": written, "Diff": shown.diff, "PreserveCounts": preserve_counts });
-    let path = format!("/v1/job/{}/plan?scores={}", encode(job.id.name()), shown.scores);
-    let answer: Value = endpoint.put(&path, &request)?;
-    if shown.diff {
-        println!("{}\n", shown_diff(&answer["Diff"]));
+    let request = JobPlanRequest { job: Some(Job::as_written(&job)), diff: sections.diff, preserve_counts };
+    let path = job_path(job.id.name(), &format!("/plan?scores={}", sections.scores));
+    let plan: JobPlanResponse = endpoint.for_job(&job).put(&path, &request)?;
+    if let Some(diff) = plan.diff.as_ref().filter(|_| sections.diff) {
+        println!("{}\n", render_diff(diff));
     }
-    println!("Scheduler dry-run:\n{}\n", dry_run(&answer));
-    if let Some(next) = answer["NextPeriodicLaunch"].as_str() {
-        println!("- If submitted now, it would be launched next at {next}\n");
-    }
-    let preempted = &answer["Annotations"]["PreemptedAllocs"];
-    if !list(preempted).is_empty() {
-        println!("Preemptions:\n\n{}\n", preemptions(list(preempted)));
-    }
-    if let Some(warning) = answer["Warnings"].as_str().filter(|text| !text.is_empty()) {
-        println!("Job Warnings:\n{warning}\n");
-    }
-    for (group, nodes) in entries(&answer["NodeScores"]) {
-        println!("Nodes for group {group:?}\n{}\n", crate::commands::cluster::operator::scheduler::score_table(nodes));
-    }
-    let index = number(&answer, "JobModifyIndex");
+    print_dry_run(&plan);
+    let index = plan.job_modify_index;
     println!("Job Modify Index: {index}");
     println!("To submit the job with version verification run:\n");
-    let place = asked.into_iter().filter_map(|(flag, name)| Some(format!("-{flag} {} ", name?)));
-    let place: String = place.collect();
+    let scope = [("namespace", endpoint.namespace()), ("region", endpoint.region())];
+    let scope: String = scope.into_iter().filter_map(|(flag, name)| Some(format!("-{flag} {} ", name?))).collect();
     let counts = if preserve_counts { "-preserve-counts " } else { "" };
-    println!("meshctl job run {place}{counts}-check-index {index} {}\n", file.arguments());
+    println!("meshctl job run {scope}{counts}-check-index {index} {}\n", file.arguments());
     println!(
         "When running the job with the check-index flag, the job will only be run if the\n\
          job modify index given matches the server-side version. If the index has\n\
          changed, another user has modified the job and the plan's results are\n\
          potentially invalid."
     );
-    Ok(changes_something(&answer))
+    Ok(has_changes(&plan))
 }
 
-fn changes_something(answer: &Value) -> bool {
-    let acts = |updates: &Value| entries(updates).any(|(name, count)| name != "Ignore" && count.as_u64() != Some(0));
-    let allocs = entries(&answer["Annotations"]["DesiredTGUpdates"]).any(|(_, updates)| acts(updates));
-    allocs || !matches!(answer["Diff"]["Type"].as_str(), None | Some("None"))
-}
-
-fn dry_run(answer: &Value) -> String {
-    match failures(&answer["FailedTGAllocs"]) {
-        none if none.is_empty() => "- All tasks successfully allocated.".to_owned(),
-        failures => format!("- WARNING: Failed to place all allocations.\n{failures}"),
+fn print_dry_run(plan: &JobPlanResponse) {
+    println!("Scheduler dry-run:");
+    match failures(plan.failed_tg_allocs.as_ref()).as_str() {
+        "" => println!("- All tasks successfully allocated.\n"),
+        failures => println!("- WARNING: Failed to place all allocations.\n{failures}\n"),
+    }
+    if let Some(next) = &plan.next_periodic_launch {
+        println!("- If submitted now, next periodic launch would be at {next}\n");
+    }
+    let preempted = &plan.annotations.preempted_allocs;
+    if !preempted.is_empty() {
+        let rows = preempted.iter().map(|alloc| cells![short_id(&alloc.id), alloc.job_id, alloc.task_group]);
+        println!("Preemptions:\n\n{}\n", table(["Alloc ID", "Job ID", "Task Group"], rows));
+    }
+    if !plan.warnings.is_empty() {
+        println!("Job Warnings:\n{}\n", plan.warnings);
+    }
+    for (group, nodes) in plan.node_scores.iter().flatten() {
+        println!("Nodes for group \"{group}\"\n{}\n", score_table(nodes));
     }
 }
 
-/// The allocations that would be preempted.
-fn preemptions(allocs: &[Value]) -> String {
-    let mut rows = vec![row(["Alloc ID", "Job ID", "Task Group"])];
-    rows.extend(
-        allocs.iter().map(|alloc| vec![short_id(&text(alloc, "ID")), text(alloc, "JobID"), text(alloc, "TaskGroup")]),
-    );
-    columns(&rows)
+fn has_changes(plan: &JobPlanResponse) -> bool {
+    let has_updates =
+        |updates: &DesiredUpdates| *updates != DesiredUpdates { ignore: updates.ignore, ..Default::default() };
+    plan.annotations.desired_tg_updates.values().any(has_updates)
+        || plan.diff.as_ref().is_some_and(|diff| diff.kind != DiffType::None)
+}
+
+/// A [`JobVersionsResponse`] whose versions are left as the server sent them.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct RawVersions {
+    versions: Value,
 }
 
 /// Prints the versions of a job, newest first.
 pub fn history(endpoint: &Endpoint, id: &str, patch: bool, json: bool) -> Result<()> {
-    let answer: Value = endpoint.get(&format!("/v1/job/{}/versions?diffs=true", encode(id)))?;
+    let path = job_path(id, "/versions?diffs=true");
     if json {
-        print_json(&answer["Versions"]);
+        print_json(&endpoint.get::<RawVersions>(&path)?.versions);
         return Ok(());
     }
-    for (at, version) in list(&answer["Versions"]).iter().enumerate() {
-        let blank = if at == 0 { "" } else { "\n" };
-        let pairs = [
-            ("Version", text(version, "Version")),
-            ("Stable", text(version, "Stable")),
-            ("Submit Date", time(number(version, "SubmitTime"))),
+    let JobVersionsResponse { versions, diffs } = endpoint.get(&path)?;
+    let diffs = diffs.filter(|_| patch).unwrap_or_default();
+    for (position, job) in versions.iter().enumerate() {
+        let separator = if position == 0 { "" } else { "\n" };
+        let fields = fields![
+            "Version" => or_empty(job.version),
+            "Stable" => or_empty(job.stable),
+            "Submit Date" => submit_date(job),
         ];
-        println!("{blank}{}", key_values(&pairs));
-        match list(&answer["Diffs"]).get(at) {
-            Some(diff) if patch => println!("Diff        =\n{}", shown_diff(diff)),
-            _ => {}
+        println!("{separator}{}", key_values(&fields));
+        if let Some(diff) = diffs.get(position) {
+            println!("Diff        =\n{}", render_diff(diff));
         }
     }
     Ok(())
 }
 
-fn shown_diff(diff: &Value) -> String {
-    let mut lines = vec![format!("{}Job: \"{}\"", mark(diff), text(diff, "ID"))];
-    lines.extend(body(diff, 1));
-    for group in list(&diff["TaskGroups"]) {
-        let updates: Vec<String> = entries(&group["Updates"]).map(|(what, count)| format!("{count} {what}")).collect();
-        let updates = if updates.is_empty() { String::new() } else { format!(" ({})", updates.join(", ")) };
-        lines.push(format!("{}Task Group: \"{}\"{updates}", mark(group), text(group, "Name")));
-        lines.extend(body(group, 1));
-        for task in list(&group["Tasks"]).iter().filter(|task| task["Type"] != "None") {
-            let forced = crate::output::json::joined(&task["Annotations"]);
-            let forced = if forced.is_empty() { forced } else { format!(" ({forced})") };
-            lines.push(format!("  {}Task: \"{}\"{forced}", mark(task), text(task, "Name")));
-            lines.extend(body(task, 2));
+fn render_diff(diff: &JobDiff) -> String {
+    let annotated = |notes: String| if notes.is_empty() { notes } else { format!(" ({notes})") };
+    let mut lines = vec![format!("{}Job: \"{}\"", marker(diff.kind), diff.id)];
+    lines.extend(body(diff.kind, &diff.fields, &diff.objects, 1));
+    for group in &diff.task_groups {
+        let updates: Vec<String> = group.updates.iter().map(|(action, count)| format!("{count} {action}")).collect();
+        lines.push(format!("{}Task Group: \"{}\"{}", marker(group.kind), group.name, annotated(updates.join(", "))));
+        lines.extend(body(group.kind, &group.fields, &group.objects, 1));
+        for task in group.tasks.iter().filter(|task| task.kind != DiffType::None) {
+            let annotations = annotated(task.annotations.join(","));
+            lines.push(format!("  {}Task: \"{}\"{annotations}", marker(task.kind), task.name));
+            lines.extend(body(task.kind, &task.fields, &task.objects, 2));
         }
     }
-    crate::output::lines(&lines)
+    output::lines(&lines)
 }
 
-/// The differing fields. For objects that only exist on one side, all fields differ, so they are not listed.
-fn body(diff: &Value, depth: usize) -> Vec<String> {
-    match diff["Type"].as_str() {
-        Some("Added" | "Deleted") => Vec::new(),
-        _ => fields(diff, depth),
+/// The changed fields. Those of an added or deleted job, group or task all differ, so they are not listed.
+fn body(kind: DiffType, fields: &[FieldDiff], objects: &[ObjectDiff], depth: usize) -> Vec<String> {
+    match kind {
+        DiffType::Added | DiffType::Deleted => Vec::new(),
+        DiffType::Edited | DiffType::None => render_fields(fields, objects, depth),
     }
 }
 
-fn fields(diff: &Value, depth: usize) -> Vec<String> {
+fn render_fields(fields: &[FieldDiff], objects: &[ObjectDiff], depth: usize) -> Vec<String> {
     let indent = "  ".repeat(depth);
-    let mut lines: Vec<String> =
-        list(&diff["Fields"]).iter().map(|field| format!("{indent}{}", shown_field(field))).collect();
-    for object in list(&diff["Objects"]) {
-        lines.push(format!("{indent}{}{} {{", mark(object), text(object, "Name")));
-        lines.extend(fields(object, depth + 1));
+    let mut lines: Vec<String> = fields.iter().map(|field| format!("{indent}{}", render_field(field))).collect();
+    for object in objects {
+        lines.push(format!("{indent}{}{} {{", marker(object.kind), object.name));
+        lines.extend(render_fields(&object.fields, &object.objects, depth + 1));
         lines.push(format!("{indent}  }}"));
     }
     lines
 }
 
-fn shown_field(field: &Value) -> String {
-    let (name, old, new) = (text(field, "Name"), text(field, "Old"), text(field, "New"));
-    match field["Type"].as_str() {
-        Some("Added") => format!("+   {name}: \"{new}\""),
-        Some("Deleted") => format!("-   {name}: \"{old}\""),
-        _ => format!("+/- {name}: \"{old}\" => \"{new}\""),
+fn render_field(FieldDiff { kind, name, old, new, .. }: &FieldDiff) -> String {
+    match kind {
+        DiffType::Added => format!("+   {name}: \"{new}\""),
+        DiffType::Deleted => format!("-   {name}: \"{old}\""),
+        DiffType::Edited | DiffType::None => format!("+/- {name}: \"{old}\" => \"{new}\""),
     }
 }
 
-fn mark(diff: &Value) -> &'static str {
-    match diff["Type"].as_str() {
-        Some("Added") => "+ ",
-        Some("Deleted") => "- ",
-        Some("Edited") => "+/- ",
-        _ => "",
+fn marker(kind: DiffType) -> &'static str {
+    match kind {
+        DiffType::Added => "+ ",
+        DiffType::Deleted => "- ",
+        DiffType::Edited => "+/- ",
+        DiffType::None => "",
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::mock::decode;
+    use serde_json::json;
 
     #[test]
     fn a_diff_is_shown_as_nomad_shows_it() {
@@ -197,7 +198,7 @@ mod tests {
         });
         let expected = "+/- Job: \"web\"\n+/- Task Group: \"api\" (2 create, 1 in-place update)\n  +/- Count: \"1\" => \"3\"\n  \
                         +/- Task: \"t\" (forces create/destroy update)\n    +/- Env {\n      +   A: \"x\"\n      }";
-        assert_eq!(shown_diff(&diff), expected);
+        assert_eq!(render_diff(&decode(diff)), expected);
     }
 
     #[test]
@@ -208,23 +209,23 @@ mod tests {
             json!({ "Type": "Added", "Name": "api", "Updates": { "create": 1 }, "Fields": field, "Tasks": [task] });
         let diff = json!({ "Type": "Added", "ID": "web", "Fields": field, "TaskGroups": [group] });
         let expected = "+ Job: \"web\"\n+ Task Group: \"api\" (1 create)\n  + Task: \"t\" (forces create)";
-        assert_eq!(shown_diff(&diff), expected);
+        assert_eq!(render_diff(&decode(diff)), expected);
     }
 
     #[test]
-    fn only_what_stays_is_no_change() {
-        let answer = |place: u64, kind: &str| {
+    fn ignored_allocations_are_not_a_change() {
+        let reply = |place: u64, kind: &str| {
             let updates = json!({ "DesiredTGUpdates": { "api": { "Ignore": 3, "Place": place } } });
-            json!({ "Annotations": updates, "Diff": { "Type": kind } })
+            decode::<JobPlanResponse>(json!({ "Annotations": updates, "Diff": { "Type": kind } }))
         };
-        assert!(!changes_something(&answer(0, "None")));
-        assert!(changes_something(&answer(1, "None")) && changes_something(&answer(0, "Edited")));
+        assert!(!has_changes(&reply(0, "None")));
+        assert!(has_changes(&reply(1, "None")) && has_changes(&reply(0, "Edited")));
     }
 
     #[test]
     fn a_changed_value_stays_on_its_line() {
         let field = json!({ "Type": "Edited", "Name": "Meta[m]", "Old": "a", "New": "\u{1b}[2K\n+ Task" });
         let diff = json!({ "Type": "Edited", "ID": "web", "Fields": [field] });
-        assert_eq!(shown_diff(&diff), "+/- Job: \"web\"\n  +/- Meta[m]: \"a\" => \"\\u001b[2K\\n+ Task\"");
+        assert_eq!(render_diff(&decode(diff)), "+/- Job: \"web\"\n  +/- Meta[m]: \"a\" => \"\\u001b[2K\\n+ Task\"");
     }
 }

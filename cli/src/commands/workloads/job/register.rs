@@ -1,0 +1,165 @@
+//! `meshctl job run`, `validate`, `revert` and `start`: register a job version and monitor its deployment.
+
+use super::file::JobFile;
+use super::job_path;
+use crate::client::Endpoint;
+use crate::commands::workloads::{deployment, eval};
+use crate::output::print_json;
+use anyhow::{Result, ensure};
+use clap::Args;
+use model::JobSource;
+use nomad_api::replies::JobValidateResponse;
+use nomad_api::{
+    Evaluation, Job, JobRegisterRequest, JobRegisterResponse, JobRevertRequest, JobSubmission, JobSummary,
+};
+use serde_json::json;
+use std::process::ExitCode;
+
+#[derive(Args)]
+pub struct Options {
+    /// Return as soon as the job is registered
+    #[arg(long)]
+    detach: bool,
+    /// Print the job as JSON and register nothing
+    #[arg(long)]
+    output: bool,
+    /// Register only if the job still has this modify index, which `job plan` shows; 0: only if the job is new
+    #[arg(long, value_name = "INDEX")]
+    check_index: Option<u64>,
+    /// Keep the groups' current counts instead of those in the file
+    #[arg(long)]
+    preserve_counts: bool,
+    /// The evaluation's priority, from 1 to 100 [default: the job's priority]
+    #[arg(long, value_name = "PRIORITY")]
+    eval_priority: Option<u8>,
+    #[command(flatten)]
+    file: JobFile,
+}
+
+pub fn run(endpoint: &Endpoint, options: &Options) -> Result<ExitCode> {
+    let job = options.file.read(endpoint)?;
+    let endpoint = &endpoint.for_job(&job);
+    let (source, job) = (job.source.clone().unwrap_or_default(), Job::as_written(&job));
+    if options.output {
+        print_json(&json!({ "Job": job }));
+        return Ok(ExitCode::SUCCESS);
+    }
+    let id = job.id.clone().unwrap_or_default();
+    let request = JobRegisterRequest {
+        job: Some(job),
+        enforce_index: options.check_index.is_some(),
+        job_modify_index: options.check_index.unwrap_or(0),
+        preserve_counts: options.preserve_counts,
+        eval_priority: options.eval_priority.unwrap_or(0).into(),
+        submission: submission(&source),
+    };
+    monitor_registration(endpoint, &id, &endpoint.put("/v1/jobs", &request)?, options.detach)
+}
+
+pub fn revert(endpoint: &Endpoint, id: &str, version: u64, detach: bool) -> Result<ExitCode> {
+    let request = JobRevertRequest { job_id: id.to_owned(), job_version: version, enforce_prior_version: None };
+    monitor_registration(endpoint, id, &endpoint.put(&job_path(id, "/revert"), &request)?, detach)
+}
+
+/// Registers the latest version of a stopped job again.
+pub fn start(endpoint: &Endpoint, id: &str, detach: bool) -> Result<ExitCode> {
+    let job: Job = endpoint.get(&job_path(id, ""))?;
+    ensure!(job.stop == Some(true), "job {id} is not stopped");
+    revert(endpoint, id, job.version.unwrap_or(0), detach)
+}
+
+pub fn validate(endpoint: &Endpoint, file: &JobFile) -> Result<()> {
+    let job = file.read(endpoint)?;
+    validate_on_server(&endpoint.for_job(&job), &job)?;
+    println!("Job validation successful");
+    Ok(())
+}
+
+/// Monitors an evaluation, and then the deployment that it started or continued.
+pub fn monitor_eval_and_deployment(endpoint: &Endpoint, eval_id: &str, detach: bool) -> Result<ExitCode> {
+    let code = eval::monitor(endpoint, eval_id, detach)?;
+    if detach || code == ExitCode::FAILURE {
+        return Ok(code);
+    }
+    let eval: Evaluation = endpoint.get(&format!("/v1/evaluation/{eval_id}"))?;
+    let endpoint = &endpoint.with_namespace(&eval.namespace);
+    let job: Job = endpoint.get(&job_path(&eval.job_id, ""))?;
+    let latest = deployment::latest_of_job(endpoint, &eval.job_id)?;
+    let Some(latest) = latest.filter(|latest| Some(latest.job_version) == job.version) else { return Ok(code) };
+    Ok(if deployment::monitor(endpoint, &latest.id)? { code } else { ExitCode::FAILURE })
+}
+
+/// The job file for the servers to store. `None` if it is over their limit: together with a large job, it could exceed
+/// the maximum size of a request.
+fn submission(source: &JobSource) -> Option<JobSubmission> {
+    if source.size() > JobSource::BYTES_MAX {
+        eprintln!("Warning: the job file is too large to be stored; `meshctl job inspect -hcl` will not show it.");
+        return None;
+    }
+    Some(JobSubmission {
+        source: source.text.clone(),
+        format: source.format.clone(),
+        variables: source.variable_files.clone(),
+        variable_flags: Some(source.variables.clone()),
+    })
+}
+
+/// Prints a registration's warnings, and monitors its evaluation and deployment. Periodic and parameterized jobs have
+/// neither.
+fn monitor_registration(endpoint: &Endpoint, id: &str, reply: &JobRegisterResponse, detach: bool) -> Result<ExitCode> {
+    if !reply.warnings.is_empty() {
+        eprintln!("Job Warnings:\n{}\n", reply.warnings);
+    }
+    if !reply.eval_id.is_empty() {
+        return monitor_eval_and_deployment(endpoint, &reply.eval_id, detach);
+    }
+    println!("Job registration successful");
+    // The job is registered, whether or not its next launch can be read.
+    match endpoint.get::<JobSummary>(&job_path(id, "/summary")) {
+        Ok(summary) => summary.next_periodic_launch.iter().for_each(|next| println!("Next launch: {next}")),
+        Err(error) => eprintln!("Warning: failed to read the next launch time: {error}"),
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Servers check more than the CLI can, such as cron expressions and time zones. If none is available, the local checks
+/// have to do.
+fn validate_on_server(endpoint: &Endpoint, job: &model::Job) -> Result<()> {
+    match endpoint.put::<JobValidateResponse>("/v1/validate/job", &json!({ "Job": Job::as_written(job) })) {
+        Ok(reply) => ensure!(reply.error.is_empty(), "job validation failed:\n{}", reply.error),
+        Err(error) => eprintln!("Warning: skipped server-side validation: {error:#}"),
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::mock::{mock_api, recording_api_with};
+
+    #[test]
+    fn reverting_a_periodic_job_has_no_evaluation_to_monitor() {
+        let reverted = revert(&mock_api("200 OK", r#"{ "EvalID": "" }"#), "nightly", 1, false);
+        assert_eq!(reverted.unwrap(), ExitCode::SUCCESS);
+    }
+
+    #[test]
+    fn start_reverts_a_stopped_job_to_its_latest_version() {
+        let (endpoint, requests) =
+            recording_api_with(&[("200 OK", r#"{ "Stop": true, "Version": 3 }"#), ("200 OK", r#"{ "EvalID": "" }"#)]);
+        assert_eq!(start(&endpoint, "web", true).unwrap(), ExitCode::SUCCESS);
+        let request = requests.iter().nth(1).expect("a second request");
+        assert!(request.starts_with("PUT /v1/job/web/revert ") && request.contains("\"JobVersion\":3"), "{request}");
+        assert!(start(&mock_api("200 OK", r#"{ "Stop": false }"#), "web", true).is_err());
+    }
+
+    #[test]
+    fn a_job_is_valid_unless_a_server_rejects_it() {
+        let job = model::Job::named("web");
+        let rejecting = mock_api("200 OK", r#"{ "Error": "periodic: `x` is not a time zone" }"#);
+        let error = validate_on_server(&rejecting, &job).unwrap_err().to_string();
+        assert!(error.ends_with("`x` is not a time zone"), "{error}");
+        assert!(validate_on_server(&mock_api("200 OK", r#"{ "Error": "" }"#), &job).is_ok());
+        assert!(validate_on_server(&mock_api("403 Forbidden", "no token"), &job).is_ok());
+    }
+}
