@@ -124,7 +124,7 @@ impl Caller {
 
 impl Callers {
     /// `http` is the address at which this process serves HTTP, if it does.
-    pub(crate) fn new(is_acl_enabled: bool, http: Option<SocketAddr>) -> Self {
+    pub fn new(is_acl_enabled: bool, http: Option<SocketAddr>) -> Self {
         Self { root: is_acl_enabled.then(|| http.and_then(publish_root_key)), cache: Mutex::default() }
     }
 

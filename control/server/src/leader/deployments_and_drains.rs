@@ -3,8 +3,7 @@
 
 use crate::clock::{ClockReading, WallClock};
 use crate::raft::Replica;
-use crate::state::evals;
-use crate::state::evals::new_eval;
+use crate::state::evals::{self, new_eval};
 use catalog::Catalog;
 use model::{
     Allocation, Command, Deployment, DesiredStatus, Drain, Eligibility, EvalStatus, EvalTrigger, Evaluation, Index,

@@ -87,8 +87,8 @@ pub async fn give_up_awaited(replica: &Replica, is_gone: impl Fn(&Node) -> bool)
         catalog.nodes_awaiting_rejoin().filter(|node| is_gone(node)).map(change).collect();
     let mut given_up = Vec::new();
     for batch in changes.chunks(CONCURRENT_MAX) {
-        let result = join_all(batch.iter().map(|change| set_status(replica, &catalog, change))).await;
-        for (change, result) in batch.iter().zip(result) {
+        let results = join_all(batch.iter().map(|change| set_status(replica, &catalog, change))).await;
+        for (change, result) in batch.iter().zip(results) {
             match result {
                 Ok(()) => given_up.push(change.id),
                 // The node joined in the meantime.
@@ -111,13 +111,8 @@ pub async fn revoke(replica: &Replica, id: NodeId) -> Result<(), ProposeError> {
         let catalog = replica.snapshot();
         let Some(node) = catalog.node(id).filter(|node| node.status != NodeStatus::Down) else { return Ok(()) };
         let reason = "its certificate was revoked".to_owned();
-        match set_status(
-            replica,
-            &catalog,
-            &NodeStatusChange { id, epoch: node.epoch, status: NodeStatus::Down, reason },
-        )
-        .await
-        {
+        let change = NodeStatusChange { id, epoch: node.epoch, status: NodeStatus::Down, reason };
+        match set_status(replica, &catalog, &change).await {
             // If the node's agent has connected in the meantime, the node has a new epoch and must be marked down
             // again.
             Ok(()) | Err(ProposeError::Refused(Refusal::EpochStale { .. })) => {}

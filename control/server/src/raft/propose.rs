@@ -68,7 +68,6 @@ impl Replica {
         self.require_feature_level(feature_level).await?;
         let pending = self.pending.register(clock::now());
         let envelope = Envelope { proposed_at: pending.proposed_at, feature_level, command };
-
         let bytes = Arc::new(wire::command::encode(&envelope));
         check_size(&envelope.command, bytes.len())?;
         pending.set_encoding(&bytes);
