@@ -1,13 +1,13 @@
-//! What the entry remembers of a flow beside its key: one word, updated by one compare-and-exchange.
+//! The value of an entry in the backend cache: one word, updated by a single compare-and-exchange.
 
 use crate::{Be16, FLOW_UDP, Stamp};
 
-/// `backend's id (20) | state (4) | source port (16) | time (24)`.
+/// `backend id (20) | state (4) | source port (16) | time (24)`.
 ///
-/// The state is the upper half of a [`Stamp`]'s state, as the entry never sets the lower half. The port is
-/// the source port that a local backend sees. It is valid only within the current unit of time, so the flow
-/// table is asked once per unit; zero: not asked yet. Sockets' choices have the time there from which they wait for an
-/// answer.
+/// The state is the upper half of a [`Stamp`]'s state; the entry node never sets the lower half. The port is the source
+/// port that a local backend sees. It is valid only within the current time unit, so the flow table is consulted once
+/// per unit; zero means not looked up yet. For unconnected UDP sockets, the field holds the time since which they have
+/// been waiting for a reply.
 #[repr(transparent)]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CachedBackend(u64);

@@ -1,26 +1,26 @@
-//! Values of which the compiler is to know nothing.
+//! Optimization barriers for single values, like libbpf's `barrier_var`.
 //!
-//! The kernel's verifier walks through every branch, and those before 6.8 hardly ever find that two of them lead to
-//! the same. If the compiler knows a value's range, it makes branches out of calculations, leaves out masks that the
-//! verifier needs, or checks another register than it uses. Hiding a value costs no instruction.
+//! The verifier explores every branch, and before kernel 6.8 it rarely prunes equivalent states. If the compiler knows
+//! a value's range, it turns arithmetic into branches, omits masks that the verifier needs, or checks a different
+//! register than it uses. A barrier costs no instruction.
 #![cfg_attr(target_arch = "bpf", expect(unsafe_code, reason = "inline assembly"))]
 
-/// The same number, of unknown range.
+/// Returns `value`, hiding its range from the compiler.
 #[inline(always)]
 pub fn barrier_var(value: u32) -> u32 {
     #[cfg(target_arch = "bpf")]
     let value = {
         let mut value = value;
-        // The register is named because the text must be empty: anything else gets a line number, though no
-        // instruction, which the kernel refuses.
-        // SAFETY: no instruction at all.
+        // The register is named because the template must be empty: any text gets line information without an
+        // instruction, which the kernel rejects.
+        // SAFETY: emits no instruction.
         unsafe { core::arch::asm!("", inout("w0") value, options(pure, nomem, nostack, preserves_flags)) };
         value
     };
     value
 }
 
-/// As [`barrier_var`], for a word.
+/// As [`barrier_var`], for 64 bits.
 #[inline(always)]
 pub fn barrier_var_u64(value: u64) -> u64 {
     #[cfg(target_arch = "bpf")]

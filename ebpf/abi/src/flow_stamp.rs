@@ -2,9 +2,8 @@
 
 /// `seen (24) | state (8)`.
 ///
-/// The unit of time is about a quarter of a second (0.2 to 0.33 s): a power of two in jiffies. A stamp is
-/// written at most once per unit, unless the state changes, so that the cache lines of busy flows stay clean
-/// and shared between CPUs.
+/// The time unit is about a quarter of a second (0.2 to 0.33 s): a power of two in jiffies. A stamp is written at most
+/// once per unit, unless the state changes, so that the cache lines of busy flows stay clean and shared between CPUs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stamp(u32);
 
@@ -48,8 +47,8 @@ impl Stamp {
         self.0 as u8
     }
 
-    /// Units since the flow was last seen. The 24-bit counter wraps after 39 days at the earliest; a flow that
-    /// was idle for longer looks recent.
+    /// Time units since the flow was last seen. The 24-bit counter wraps after 39 days at the earliest; a flow that was
+    /// idle for longer looks recent.
     #[inline(always)]
     pub const fn idle(self, now: u32) -> u32 {
         now.wrapping_sub(self.seen()) & Self::TIME

@@ -9,7 +9,7 @@ pub const REQUEST_PROGRAM: &str = "http_request";
 /// TC egress at an instance's interface.
 pub const RESPONSE_PROGRAM: &str = "http_response";
 
-/// `ListenerKey -> Listener`. Takes memory only for its entries, as does the next one.
+/// `ListenerKey -> Listener`. Not preallocated, like the next one.
 pub const LISTENERS: &str = "http_listeners";
 /// `ListenerKey -> Counters`, per CPU.
 pub const COUNTERS: &str = "http_counters";

@@ -1,13 +1,13 @@
-//! IPv6 addresses, and how mesh addresses of both families are paired.
+//! IPv6 addresses, and their mapping to the IPv4 addresses that key the maps.
 //!
-//! Everything with an IPv4 address in the mesh (a virtual address, an allocation, a node) also has an IPv6
-//! address, its twin: the cluster's 96-bit prefix followed by the IPv4 address. So one table keyed by IPv4
-//! address serves both families.
+//! Everything with an IPv4 address in the overlay (a virtual address, an allocation, a node) also has a mapped IPv6
+//! address: the cluster's 96-bit prefix followed by the IPv4 address. So one table keyed by IPv4 address serves both
+//! families.
 
 use crate::{Be32, Ip6, UPLINK_EXTERNAL_ADDRS, Uplink};
 
-/// The lowest address of the range that nobody has (RFC 1112, section 4). Its addresses stand for IPv6 addresses
-/// outside the mesh: of nodes, and of backends without an agent.
+/// The start of the reserved range 240.0.0.0/4 (RFC 1112, section 4). Its addresses are surrogates for external IPv6
+/// addresses: those of nodes and of external backends.
 const SURROGATE_RANGE: u32 = 0xf000_0000;
 
 impl Ip6 {
@@ -28,7 +28,7 @@ impl Ip6 {
         [a, b, c, d, e, f, g, h, i, j, k, l, m, n, o, p]
     }
 
-    /// The last 32 bits. For a twin, this is the IPv4 address that it is paired with.
+    /// The last 32 bits. For a mapped address, this is its IPv4 address.
     #[inline(always)]
     pub const fn embedded_ipv4(self) -> Be32 {
         let [.., a, b, c, d] = self.low.to_ne_bytes();
@@ -54,9 +54,8 @@ impl Ip6 {
         self.high | self.low == 0
     }
 
-    /// The IPv4 address that stands for this address outside the mesh in tables. For a node's address, it does so in
-    /// packets inside the mesh, too. It is the same on every node, so connections outlive that an address moves to
-    /// another one.
+    /// The IPv4 address that represents this external address in the maps and, for a node's address, in packets inside
+    /// the overlay. It is the same on every node, so connections survive when an address moves to another node.
     #[inline(always)]
     pub const fn surrogate(self) -> Be32 {
         let mixed = (self.high ^ self.low.rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -64,31 +63,32 @@ impl Ip6 {
         Be32::new(SURROGATE_RANGE | (mixed >> 36) as u32)
     }
 
-    /// The IPv4 addresses by which a backend at this address may be known: the one at the end of an IPv6 address of the
-    /// mesh and of an IPv4-mapped one, and the one that stands for an address outside the mesh.
+    /// The IPv4 addresses under which a backend at this address may be stored: the embedded one (overlay and
+    /// IPv4-mapped addresses) and the surrogate (external addresses).
     #[inline(always)]
     pub const fn ipv4_keys(self) -> [Be32; 2] {
         [self.embedded_ipv4(), self.surrogate()]
     }
 }
 
-/// Whether this is no address, but stands for an IPv6 address ([`Ip6::surrogate`]).
+/// Whether the address is the surrogate of an IPv6 address ([`Ip6::surrogate`]).
 #[inline(always)]
 pub const fn is_surrogate(address: Be32) -> bool {
     address.get() >= SURROGATE_RANGE
 }
 
-/// Whether a dialled address in the flow table stands for an IPv6 address of the flow's entry node: for the first one,
-/// that is the node's IPv4 address.
+/// Whether a dialled address in the flow table represents an IPv6 address of the flow's entry node. The node's first
+/// one is represented by its IPv4 address.
 #[inline(always)]
 pub const fn is_entry_node_addr(dialled: Be32, entry: Be32) -> bool {
     dialled.raw() == entry.raw() || is_surrogate(dialled)
 }
 
 impl Uplink {
-    /// The IPv4 address that a dialled IPv6 address stands for: the node's own for its first address outside the
-    /// mesh, a stand-in for the others, else the one that a twin is paired with. Only clients inside the mesh that
-    /// want the node itself dial the node's own twin. `edges` looks into [`maps::EDGES`](crate::maps::EDGES).
+    /// The IPv4 key of a dialled IPv6 address: the node's own address for its first external address, a surrogate for
+    /// the others, and the embedded address for a mapped one. `None` for the node's own mapped address, which only
+    /// overlay clients dial to reach the node itself. `external_addrs` looks up
+    /// [`maps::EXTERNAL_ADDRS`](crate::maps::EXTERNAL_ADDRS).
     #[inline(always)]
     pub fn to_ipv4_key(&self, address: Ip6, external_addrs: impl FnOnce(Be32) -> Option<Ip6>) -> Option<Be32> {
         if address == self.external_ipv6 && !address.is_zero() {
@@ -105,7 +105,7 @@ impl Uplink {
         external_addrs(surrogate).filter(|external| *external == address).map(|_| surrogate)
     }
 
-    /// The other way round: the address that a client outside knows where the mesh has `twin`.
+    /// The inverse of [`Self::to_ipv4_key`]: the address that an external client uses for `mapped`.
     #[inline(always)]
     pub fn to_external(&self, mapped: Ip6, external_addrs: impl FnOnce(Be32) -> Option<Ip6>) -> Ip6 {
         let last = mapped.embedded_ipv4();

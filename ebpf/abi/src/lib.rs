@@ -1,9 +1,9 @@
-//! Types and constants shared by user space and the kernel programs: map keys and values, map names and
-//! sizes, and the reasons that packets are counted for.
+//! Types and constants shared by user space and the eBPF programs: map keys and values, map names and sizes, and the
+//! reasons that packets are counted for.
 //!
-//! Both sides compile this one definition, so programs read every field exactly as the agent wrote it.
-//! Addresses and ports taken from packets stay in network byte order, which their types ([`Be16`], [`Be32`])
-//! say.
+//! Both sides compile this one definition, so programs read every field exactly as the agent wrote it. Addresses and
+//! ports taken from packets stay in network byte order, which their types ([`Be16`], [`Be32`]) express. The *dialled*
+//! address of a flow is its original destination, before DNAT.
 //!
 //! ```text
 //! vips[dialled] -> frontend, ring ──> ring_heads[ring] = one word ──> ring_slots[base + hash % size] ──> backends[id]
@@ -47,8 +47,8 @@ pub const BACKEND_DRAINING: u8 = 4;
 /// [`Backend::flags`]: the backend is gone. Packets of its old flows are dropped or reset, and counted.
 pub const BACKEND_DOWN: u8 = 8;
 
-/// [`Backend::flags`]: the backend is outside the mesh and has no route back to clients, so this node
-/// translates its flows (NAT).
+/// [`Backend::flags`]: the backend is external and has no route back to clients, so this node applies SNAT to its
+/// flows.
 pub const BACKEND_EXTERNAL: u8 = 16;
 /// [`Backend::flags`]: the backend drains because its health checks fail. Connections stay with it until they
 /// end; UDP flows move to another backend at once.
@@ -63,7 +63,7 @@ pub const DNS_IPV4: u8 = 1;
 /// [`DnsAnswer::families`]: the name has IPv6 addresses.
 pub const DNS_IPV6: u8 = 2;
 
-/// [`VipValue::flags`]: the address is the node's own uplink address, so its other ports are the node's own.
+/// [`VipValue::flags`]: the address is the node's uplink address; its other ports belong to the node's network stack.
 pub const VIP_EDGE: u16 = 1;
 /// [`VipValue::flags`]: the frontend's ring is for IPv4 connections only. If some of its backends accept IPv6, new IPv6
 /// connections follow the ring of another entry: [`VipKey::for_ipv6`].
@@ -72,15 +72,14 @@ pub const VIP_ONLY_IPV4: u16 = 2;
 pub const VIP_ONLY_IPV6: u16 = 4;
 /// [`VipValue::flags`]: [`maps::POLICIES`] has an entry for it: allowed clients, affinity or direct replies.
 pub const VIP_POLICY: u16 = 8;
-/// [`VipValue::flags`]: the entry only says that ICMP echo requests to the address are answered; it has no
-/// backend.
+/// [`VipValue::flags`]: the entry only enables replies to ICMP echo requests; it has no backend.
 pub const VIP_ECHO: u16 = 16;
-/// [`VipValue::flags`]: allocations' sockets are not redirected when they dial it; each of their packets is balanced at
-/// the veth instead (`mesh.sockets = off`).
+/// [`VipValue::flags`]: socket load balancing is off for allocations (`mesh.sockets = off`); their packets are balanced
+/// at the veth instead.
 pub const VIP_NO_SOCKET_LB: u16 = 32;
 
-/// [`VipValue::flags`]: the entry has no port and stands for every port of the address without an entry of
-/// its own. Its backends have no port either: they are reached at the port that was dialled.
+/// [`VipValue::flags`]: the entry has no port and matches every port of the address that has no entry of its own. Its
+/// backends have no port either: they are reached at the dialled port.
 pub const VIP_WILDCARD_PORT: u16 = 64;
 /// [`VipValue::flags`]: a service's virtual address. Through the uplink, only nodes, allocations and clients
 /// listed under [`SOURCE_OF_VIPS`] can reach it.
@@ -89,12 +88,12 @@ pub const VIP_CLUSTER_IP: u16 = 128;
 /// port. The node's own sockets are not redirected, so that its health checks reach that instance.
 pub const VIP_HOST_LISTENER: u16 = 256;
 
-/// [`Policy::flags`]: replies go from the backend's node straight to the client (direct server return).
+/// [`Policy::flags`]: replies go from the backend's node directly to the client (direct server return).
 pub const POLICY_DSR: u32 = 1;
 /// [`Policy::flags`]: only clients listed in [`maps::SOURCES`] may connect.
 pub const POLICY_SOURCES: u32 = 2;
 
-/// The value of [`Source::frontend`] that stands for all virtual addresses together. No frontend has this number.
+/// The value of [`Source::frontend`] that matches all virtual addresses. No frontend has this number.
 pub const SOURCE_OF_VIPS: u64 = u64::MAX;
 
 /// [`Uplink::flags`]: the other fields are valid. Until this is set, every program lets all packets pass.
@@ -106,18 +105,20 @@ pub const UPLINK_ROUTED: u32 = 4;
 /// [`Uplink::flags`]: clients may be behind one of the VLANs in [`maps::VLANS`]. The loader sets this itself;
 /// the agent never does.
 pub const UPLINK_VLANS: u32 = 8;
-/// [`Uplink::flags`]: [`maps::INTENTIONS`] has entries, so sockets of allocations ask before they connect.
+/// [`Uplink::flags`]: [`maps::INTENTIONS`] has entries, so the socket hooks check connections of allocations against
+/// it.
 pub const UPLINK_INTENTIONS: u32 = 16;
 /// [`Uplink::flags`]: [`maps::EXTERNAL_ADDRS`] has entries.
 pub const UPLINK_EXTERNAL_ADDRS: u32 = 32;
 /// [`Uplink::flags`]: the network may drop packets with another node's source address, so replies go through their
-/// entry node even where it asks for direct ones.
+/// entry node even if it requests DSR.
 pub const UPLINK_NO_DSR: u32 = 64;
 /// [`Node::flags`]: packets to this node's allocations follow the kernel's routes, without a tunnel.
 pub const NODE_ROUTED: u16 = 1;
 /// The bits of [`Node::flags`] above this many hold the node's MTU, if that is smaller than this node's; else zero.
 const NODE_MTU_SHIFT: u32 = 1;
-/// The smallest MTU that another node is taken to have: its tunnels carry the 576 bytes that every host accepts (RFC 791).
+/// The smallest MTU that another node is taken to have: its tunnels carry the 576 bytes that every host accepts (RFC
+/// 791).
 pub const MTU_MIN: u16 = 638;
 
 /// The identity of allocations without services, in [`maps::WORKLOADS`].
@@ -127,12 +128,11 @@ pub const WORKLOAD_NODE: u32 = u32::MAX;
 
 /// The node index that means "this node".
 pub const NODE_SELF: u32 = 0;
-/// The node index of backends outside the mesh. No node has it.
+/// The node index of external backends. No node has it.
 pub const NODE_EXTERNAL: u32 = u32::MAX;
-/// Source ports of flows to backends outside the mesh, unless the node's configuration has them begin elsewhere: above the
-/// range that the kernel uses for the node's own connections.
+/// Default range of source ports for SNAT to external backends: above the kernel's ephemeral ports.
 pub const SNAT_PORTS: core::ops::RangeInclusive<u16> = 61_000..=u16::MAX;
-/// The backend id that stands for "no backend".
+/// The backend id that means "no backend".
 pub const BACKEND_NONE: u32 = 0;
 
 /// Prefix length of the address blocks from which nodes assign addresses to their allocations.
@@ -159,9 +159,9 @@ pub const FLOW_CONFIRMED: u8 = 16;
 /// [`Flow::state`] and the state of a [`CacheEntry`]: the flow is UDP; without this bit it is TCP.
 pub const FLOW_UDP: u8 = 32;
 
-/// [`Flow::state`] and the state of a [`CacheEntry`]: the place is in use.
+/// [`Flow::state`] and the state of a [`CacheEntry`]: the slot is in use.
 pub const FLOW_USED: u8 = 64;
-/// [`Flow::state`]: replies go straight to the client, not through the entry node.
+/// [`Flow::state`]: replies go directly to the client, not through the entry node.
 pub const FLOW_DSR: u8 = 128;
 /// State of a [`CacheEntry`]: the client sent a FIN or a RST. Shares its bit with [`FLOW_DSR`], which a [`CacheEntry`]
 /// never has.
@@ -175,7 +175,7 @@ macro_rules! shared {
             #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
             pub struct $name { $($(#[$field_doc])* pub $field: $type),+ }
 
-            // Padding would hold leftover stack bytes: keys would not match, and the verifier refuses uninitialized
+            // Padding would hold leftover stack bytes: keys would not match, and the verifier rejects uninitialized
             // memory.
             const _: () = assert!(size_of::<$name>() == 0 $(+ size_of::<$type>())+);
 
@@ -195,24 +195,23 @@ shared! {
     /// A dialled address and port: key of [`maps::VIPS`].
     VipKey { addr: Be32, port: Be16, proto: u8, pad: u8 }
 
-    /// What a dialled address leads to.
+    /// The frontend of a dialled address.
     VipValue {
-        /// The frontend's number, unique while its [`VipKey`] exists. The entry's flow cache stores it in place of
-        /// the key.
+        /// The frontend's number, unique while its [`VipKey`] exists. The backend cache stores it instead of the key.
         frontend: u16,
         flags: u16,
         /// Index into [`maps::RING_HEADS`].
         ring: u32,
     }
 
-    /// What a service asks of new flows beyond its ring, indexed by [`VipValue::frontend`] in [`maps::POLICIES`].
+    /// A service's policy for new flows, indexed by [`VipValue::frontend`] in [`maps::POLICIES`].
     Policy {
         /// For how many seconds a client's new flows go to the backend of its last one. Zero: no affinity.
         affinity: u32,
         flags: u32,
-        /// [`Backend::service`] of its backends. A remembered backend of another service is ignored.
+        /// [`Backend::service`] of its backends. A cached backend of another service is ignored.
         service: u32,
-        /// Stands for the dialled address in [`AffinityKey`]s.
+        /// Identifies the dialled address in [`AffinityKey`]s.
         dialled: u32,
     }
 
@@ -254,14 +253,14 @@ shared! {
 
     /// A service instance, indexed by its id in [`maps::BACKENDS`].
     Backend {
-        /// For an IPv6 address outside the mesh, what stands for it ([`maps::EXTERNAL_BACKENDS`]).
+        /// For an external IPv6 address, its surrogate ([`maps::EXTERNAL_BACKENDS`]).
         addr: Be32,
         port: Be16,
         proto: u8,
         flags: u8,
         /// Index into [`maps::NODES`]; [`NODE_SELF`] when the instance is on this node.
         node: u32,
-        /// Number that stands for the service's name.
+        /// Number that identifies the service.
         service: u32,
     }
 
@@ -298,35 +297,32 @@ shared! {
         host_mac: [u8; 6],
     }
 
-    /// A copy of an [`Endpoint`], indexed by the low byte of its address in [`maps::ENDPOINT_CACHE`] to spare
-    /// nearly every packet a hash lookup. Compare `addr`: another address with the same low byte may hold the
-    /// place.
+    /// A copy of an [`Endpoint`], indexed by the low byte of its address in [`maps::ENDPOINT_CACHE`] to avoid a hash
+    /// lookup for nearly every packet. Compare `addr`: another address with the same low byte may occupy the slot.
     CachedEndpoint { addr: Be32, ifindex: u32, mac: [u8; 6], host_mac: [u8; 6] }
 
-    /// A node's index in [`maps::NODES`], indexed by the low bits of its address in [`maps::NODE_CACHE`] to spare
-    /// nearly every packet a hash lookup. Compare `addr`: another address with the same low bits may hold the
-    /// place.
+    /// A node's index in [`maps::NODES`], indexed by the low bits of its address in [`maps::NODE_CACHE`] to avoid a
+    /// hash lookup for nearly every packet. Compare `addr`: another address with the same low bits may occupy the slot.
     CachedNode { addr: Be32, index: u32 }
 
-    /// Where packets to a client leave: a short-lived copy, in [`maps::NEXT_HOPS`], of what the kernel's routes
-    /// and neighbours said.
+    /// The result of a FIB lookup for a client, cached briefly in [`maps::NEXT_HOPS`].
     NextHop {
         /// Source and destination address in one word.
         ends: u64,
         ifindex: u32,
-        /// When the kernel was asked, in units of 64 jiffies.
+        /// Time of the FIB lookup, in units of 64 jiffies.
         resolved_at: u32,
         dmac: [u8; 6],
         smac: [u8; 6],
-        /// Tag of the VLAN that the next hop is in. Zero: in none.
+        /// VLAN tag of the next hop. Zero: untagged.
         tag: u32,
     }
 
     /// A VLAN interface on top of the uplink. Programs send through the uplink itself and add the tag.
     Vlan { uplink: u32, tag: u32 }
 
-    /// Three entries of [`maps::VIPS`] in one cache line: each a [`VipKey::word`] and a [`VipValue::word`]. The
-    /// key of a free place is zero.
+    /// Three entries of [`maps::VIPS`] in one cache line: each a [`VipKey::word`] and a [`VipValue::word`]. The key of
+    /// a free slot is zero.
     VipBucket {
         keys: [u64; 3],
         values: [u64; 3],
@@ -342,31 +338,30 @@ shared! {
     Uplink {
         /// Source address of the node's tunnels.
         addr: Be32,
-        /// The node's own address inside the mesh.
+        /// The node's own address inside the overlay.
         overlay_addr: Be32,
         ifindex: u32,
         flags: u32,
         mac: [u8; 6],
         /// Length of the largest IP packet that the uplink takes.
         mtu: u16,
-        /// Secret that keys the hashes which stand for IPv6 clients in the flow tables.
+        /// Secret key of the digests that represent IPv6 clients in the flow tables.
         seed: u64,
-        /// The mesh's IPv6 prefix of 96 bits. The last 32 bits of a mesh address are the IPv4 address that it is
-        /// paired with. Zero: IPv6 is left to the network stack.
+        /// The overlay's 96-bit IPv6 prefix. The last 32 bits of a mapped address are its IPv4 address. Zero: IPv6 is
+        /// left to the network stack.
         ipv6_prefix: Ip6,
-        /// The node's IPv6 address outside the mesh, which clients dial. Zero: it has none. Further ones are in
+        /// The node's external IPv6 address, which clients dial. Zero: it has none. Further ones are in
         /// [`maps::EXTERNAL_ADDRS`].
         external_ipv6: Ip6,
-        /// Interface index of the near end of the node's own veth pair into the mesh. Programs redirect packets there
-        /// that have to be fragmented. Zero: there is none.
+        /// Interface index of the host side of the node's own veth pair into the overlay. Programs redirect packets
+        /// there that have to be fragmented. Zero: there is none.
         host_veth: u32,
-        /// Interface index of the far end of that pair. Packets from it may have any source address; those from an
-        /// allocation's veth must not have another allocation's or a node's. Zero: not known yet, and no source is
-        /// checked.
+        /// Interface index of that pair's peer. Packets from it may have any source address; those from an allocation's
+        /// veth must not have another allocation's or a node's. Zero: not known yet, and no source is checked.
         host_veth_peer: u32,
     }
 
-    /// A DNS name in wire format and lower case, filled up with zeroes: key of [`maps::DNS_ANSWERS`].
+    /// A DNS name in wire format and lower case, padded with zeroes: key of [`maps::DNS_ANSWERS`].
     #[repr(align(8))]
     DnsName { words: [u32; 16] }
 
@@ -387,12 +382,12 @@ shared! {
     DnsZone {
         /// The first 96 bits of IPv6 addresses.
         ipv6_prefix: Ip6,
-        /// The record behind answers without addresses, in wire format. The three places where the zone's name
-        /// belongs are left to the programs.
+        /// The SOA record of responses without addresses, in wire format. The programs fill in the three pointers to
+        /// the zone's name.
         soa: [u64; 7],
     }
 
-    /// One backend choice that the entry node remembers.
+    /// An entry of the backend cache, in which the entry node records the backend that it chose for a flow.
     CacheEntry {
         /// Client address, client port, frontend: [`CacheEntry::key_of`].
         key: u64,
@@ -400,7 +395,7 @@ shared! {
         value: u64,
     }
 
-    /// One cache line of the entry's flow cache.
+    /// One cache line of the backend cache.
     CacheBucket { ways: [CacheEntry; 4] }
 
     /// Four flows of [`maps::FLOWS`], stored field by field: the first cache line holds what searches and
@@ -409,7 +404,7 @@ shared! {
         /// Client address, client port, backend port: [`FlowKey::ends`].
         ends: [u64; 4],
         backend: [Be32; 4],
-        /// [`Stamp`]s. Their state also tells the protocol and whether the place is in use.
+        /// [`Stamp`]s. Their state also tells the protocol and whether the slot is in use.
         stamps: [u32; 4],
         dialled: [Be32; 4],
         entry: [Be32; 4],
@@ -426,13 +421,13 @@ shared! {
     #[repr(align(8))]
     FlowKey { client: Be32, backend: Be32, client_port: Be16, backend_port: Be16, proto: u8, pad: [u8; 3] }
 
-    /// What replies of a flow need to get back to the client: the contents of one place in a [`FlowBucket`].
+    /// What replies of a flow need to get back to the client: the contents of one slot in a [`FlowBucket`].
     #[repr(align(8))]
     Flow {
         dialled: Be32,
-        /// The node that the client's packets came in by. Zero when that is this node; this node's own address when
-        /// the client is inside it. For a flow to a backend outside the mesh, which sees this node as its client: the
-        /// real client's address, or part of its digest if that is an IPv6 address.
+        /// The node that the client's packets came in by. Zero when that is this node; this node's own address when the
+        /// client is inside it. For a flow to an external backend, which sees this node as its client: the real
+        /// client's address, or part of its digest if that is an IPv6 address.
         entry: Be32,
         dialled_port: Be16,
         /// The client's own source port. The key has another one if this one was taken (see [`AliasKey`]).
@@ -458,21 +453,22 @@ shared! {
     /// The source port that the backend sees instead of the client's own.
     Alias { port: Be16, pad: u16 }
 
-    /// A service's address that a socket dialled, and the backend it was connected to instead.
+    /// A reverse NAT entry of a socket: the service address that it dialled, and the backend that it was connected to
+    /// instead.
     Peer { dialled: Be32, backend: Be32, dialled_port: Be16, backend_port: Be16 }
 
-    /// Four [`Peer`]s of a socket, kept in the socket's own storage. `next` counts up; modulo four, it is the place to
-    /// overwrite next. Only connects overwrite: what a socket's datagrams have no room for here is in
-    /// [`maps::MORE_PEERS`]. For TCP, the other bits of `next` are the id of the backend that it connected to last.
+    /// Four [`Peer`]s of a socket, kept in its socket storage. `next` counts up; modulo four, it is the slot to
+    /// overwrite next. Only connects overwrite: further peers of an unconnected socket are in [`maps::MORE_PEERS`]. For
+    /// TCP, the other bits of `next` are the id of the backend that it connected to last.
     Peers { peers: [Peer; 4], next: u32 }
 
-    /// A socket, by its cookie, and a backend that it hears from: key of [`maps::MORE_PEERS`].
+    /// A socket's cookie and a backend that it receives from: key of [`maps::MORE_PEERS`].
     PeerKey { socket: u64, addr: Be32, port: Be16, pad: u16 }
 
     /// Traffic towards one backend, counted per CPU, at the backend's id in [`maps::BACKEND_COUNTERS`].
     BackendCounters { packets: u64, bytes: u64, flows: u64 }
 
-    /// What an XDP program leaves in [`maps::TAIL_CALL_STATE`] for the program that it tail-calls.
+    /// State that a program passes in [`maps::TAIL_CALL_STATE`] to the program that it tail-calls.
     TailCallState {
         /// The packet's source address, followed by its destination and both ports.
         client: Be32,
@@ -482,14 +478,15 @@ shared! {
         proto: u8,
         /// TCP flags.
         flags: u8,
-        /// Where the frame goes, when `answer` is zero.
+        /// The backend's port and address, if `reject_reason` is zero.
         target_port: Be16,
         target: Be32,
         /// The source port to show the backend, once the flow was admitted. `confirmed` says whether the flow was
         /// confirmed.
         source_port: Be16,
         confirmed: u16,
-        /// Not zero: answer the sender instead of forwarding. The value is the number of the [`Reason`] plus one.
+        /// Not zero: reject the packet with a reset or an ICMP error. The value is the number of the [`Reason`] plus
+        /// one.
         reject_reason: u32,
         /// The node that the packet came in by. Zero when that is this node.
         entry: Be32,
@@ -498,20 +495,20 @@ shared! {
         /// The backend's id, if this node chose it. `opens` says whether the flow is new.
         backend: u32,
         opens: u32,
-        /// Where this node remembers its choice: index into [`maps::ENTRY_FLOWS`]. `way` is the key there.
+        /// The flow's bucket in [`maps::ENTRY_FLOWS`]. `cache_key` is its key there.
         cache_bucket: u32,
-        /// Which try to find the flow's source port comes next. Early ones may only look for the flow, later ones
-        /// claim a port.
+        /// The next attempt to find the flow's source port. Early attempts may only look for the flow; later ones claim
+        /// a port.
         tries: u32,
         cache_key: u64,
-        /// Stands for the client's address if that is an IPv6 address.
+        /// The digest of the client's address, if that is an IPv6 address.
         digest: u64,
-        /// What the tunnelled frame was for (`packet::Kind`), if the packet came through a tunnel.
+        /// The kind of the tunnelled frame (`packet::Kind`), if the packet came through a tunnel.
         kind: u32,
-        /// Whether replies go straight to the client. From `xdp_uplink` to `xdp_six_node`: which half of a dialled
-        /// address the frame carries (`packet::ipv6::dsr_half_index`).
+        /// Whether replies use DSR. From `xdp_uplink` to `xdp_v6_tunnel`: which half of a dialled address the frame
+        /// carries (`packet::ipv6::dsr_half_index`).
         direct: u32,
-        /// The largest packet that gets through, for one that is too big.
+        /// For a packet that is too big: the MTU that it exceeds.
         mtu: u32,
         pad: u32,
     }
@@ -519,7 +516,7 @@ shared! {
     /// The packet that a program is working on, for flow events: the only entry of [`maps::CURRENT_PACKET`].
     PacketInfo { src: Ip6, dst: Ip6, src_port: Be16, dst_port: Be16, proto: u8, flags: u8, pad: u16 }
 
-    /// Which packets the listener to flow events wants to hear of: the only entry of [`maps::EVENT_FILTER`].
+    /// Selects the packets that cause flow events: the only entry of [`maps::EVENT_FILTER`].
     EventFilter {
         /// Only packets from this address. Zero: from any.
         src: Ip6,
@@ -559,7 +556,7 @@ impl EventFilter {
 }
 
 impl CacheEntry {
-    /// The key of a place that a CPU is writing. No flow has it: no client has the broadcast address.
+    /// The key of a slot that a CPU is writing. No flow has it: no client has the broadcast address.
     pub const BUSY: u64 = u64::MAX;
 
     /// The key of a client's connection to a frontend. Never zero, as TCP has no source port 0.
@@ -570,7 +567,7 @@ impl CacheEntry {
 }
 
 impl Node {
-    /// The same node, whose uplink has the MTU `theirs` while this node's has `own`.
+    /// This node entry with its MTU set, given the MTUs of its uplink and of the local one.
     pub fn with_mtu(self, peer_mtu: u16, local_mtu: u16) -> Self {
         let lower = if peer_mtu < local_mtu { peer_mtu.clamp(MTU_MIN, u16::MAX >> NODE_MTU_SHIFT) } else { 0 };
         Self { flags: self.flags & NODE_ROUTED | lower << NODE_MTU_SHIFT, ..self }
@@ -600,8 +597,8 @@ impl Backend {
 }
 
 impl Peers {
-    /// The id of the backend that a TCP socket was connected to last. It may be another backend's by now, and for
-    /// sockets that an earlier version has led, it is any: see [`Backend::is_at`].
+    /// The id of the backend that a TCP socket was last connected to. The id may have been reused since, and is
+    /// arbitrary for sockets that an older release connected: check it with [`Backend::is_at`].
     #[inline(always)]
     pub const fn backend_id(&self) -> u32 {
         self.next >> 2
@@ -614,8 +611,8 @@ impl Peers {
 }
 
 impl BackendCounters {
-    /// What a TCP connection that was led at its socket adds to its backend's counters, by the kernel's own numbers of
-    /// it: segments sent, and bytes acknowledged. Those begin with the SYN, which is counted when the socket connects.
+    /// What a socket-LB TCP connection adds to its backend's counters, from the kernel's statistics: segments sent and
+    /// bytes acknowledged. Both include the SYN, which is counted when the socket connects.
     #[inline(always)]
     pub const fn of_connection(segments: u32, acked: u64) -> Self {
         Self { packets: segments.saturating_sub(1) as u64, bytes: acked.saturating_sub(1), flows: 0 }
@@ -647,10 +644,10 @@ impl FlowKey {
 
 /// Names and sizes of the maps. A name is also its pin's file name.
 pub mod maps {
-    /// Largest number of frontends: a third of the places, so that nearly all are in their first bucket.
+    /// Largest number of frontends: a third of the slots, so that nearly all are in their first bucket.
     pub const VIPS_MAX: u32 = VIP_BUCKETS;
-    /// Slots of all rings together: twice what 10,000 services with ten backends each need. When a node with a backend of
-    /// each goes down, all rings are replaced at once, and the new ones are written beside the old.
+    /// Slots of all rings together: twice what 10,000 services with ten backends each need. When a node with a backend
+    /// of each goes down, all rings are replaced at once, and the new ones are written beside the old.
     pub const RING_SLOTS_MAX: u32 = 2 * RING_SLOT_PAIRS;
 
     macro_rules! maps {
@@ -675,14 +672,13 @@ pub mod maps {
         VIPS "vips" Array<VipBucket> VIP_BUCKETS = 32_768;
         /// `frontend -> Policy`, mmapable.
         POLICIES "policies" Array<Policy> POLICIES_MAX = 16_384;
-        /// `prefix, Source -> 1`. Takes memory only for its entries. The kernel's map has room for twice as many, as that of
-        /// `workloads` has.
+        /// `prefix, Source -> 1`. Not preallocated. The kernel's map has twice this capacity, like `workloads`.
         SOURCES "sources" LpmTrie<Source, u32> SOURCES_MAX = 65_536;
-        /// `prefix, address -> identity` of the allocations there. Addresses outside the mesh have none. Takes memory
-        /// only for its entries, as does the next one. The kernel's maps have room for twice as many: new entries are
-        /// written before old ones are removed, and a restarted agent replaces all.
+        /// `prefix, address -> identity` of the allocations there. External addresses have none. Not preallocated, like
+        /// the next one. The kernel's maps have twice this capacity: new entries are written before old ones are
+        /// removed, and a restarted agent replaces all.
         WORKLOADS "workloads" LpmTrie<Be32, u32> WORKLOADS_MAX = 131_072;
-        /// `prefix, Attempt -> 1` for identities that may connect, 0 for others. A prefix without the identity is for
+        /// `prefix, IntentionKey -> 1` for identities that may connect, 0 for others. A prefix without the identity is for
         /// all that have no entry of their own.
         INTENTIONS "intentions" LpmTrie<IntentionKey, u32> INTENTIONS_MAX = 262_144;
         /// `AffinityKey -> Affinity`.
@@ -701,7 +697,7 @@ pub mod maps {
         TUNNELS "tunnels" Array<Tunnel> TUNNELS_MAX = 8_192;
         /// `node address -> node index`.
         NODE_BY_ADDR "node_by_addr" Hash<Be32, u32> NODE_BY_ADDR_MAX = 8_192;
-        /// `low bits of a node address -> NearNode`, mmapable.
+        /// `low bits of a node address -> CachedNode`, mmapable.
         NODE_CACHE "near_nodes" Array<CachedNode> NODE_CACHE_MAX = 4_096;
         /// `hash of both ends -> NextHop`, per CPU.
         NEXT_HOPS "next_hops" PerCpuArray<NextHop> NEXT_HOPS_MAX = 1_024;
@@ -711,47 +707,47 @@ pub mod maps {
         TAG "tag" PerCpuArray<u32> TAG_MAX = 1;
         /// `block -> node index`, this node's own blocks included (as `NODE_SELF`).
         BLOCKS "blocks" Hash<Be32, u32> BLOCKS_MAX = 65_536;
-        /// `stand-in -> address`: IPv6 addresses of the node outside the mesh beside [`super::Uplink::external_ipv6`], each by the
-        /// IPv4 address that stands for it ([`super::Ip6::stand_in`]).
+        /// `surrogate -> address`: the node's external IPv6 addresses other than [`super::Uplink::external_ipv6`], by
+        /// their [`super::Ip6::surrogate`].
         EXTERNAL_ADDRS "edges" Hash<Be32, Ip6> EXTERNAL_ADDRS_MAX = 64;
-        /// `dialled -> address`: IPv6 addresses of other nodes outside the mesh, by what stands for them in the flow
-        /// table. Their nodes have told them, each half on its own; a half that is not known is zero.
+        /// `dialled -> address`: external IPv6 addresses of other nodes, by their key in the flow table. Each half is
+        /// learned separately from tunnelled frames; an unknown half is zero.
         PEER_EXTERNAL_ADDRS "peer_edges" LruHash<Be32, Ip6> PEER_EXTERNAL_ADDRS_MAX = 4_096;
-        /// `stand-in -> address`: backends outside the mesh with an IPv6 address, by the IPv4 address that stands for it
-        /// ([`super::Ip6::stand_in`]). Takes memory only for its entries. The kernel's map has room for twice as many, as
-        /// that of `workloads` has.
+        /// `surrogate -> address`: external backends with an IPv6 address, by its [`super::Ip6::surrogate`]. Not
+        /// preallocated. The kernel's map has twice this capacity, like `workloads`.
         EXTERNAL_BACKENDS "outsiders" Hash<Be32, Ip6> EXTERNAL_BACKENDS_MAX = 4_096;
-        /// `FlowKey -> address`: the IPv6 clients of flows to backends outside the mesh. A fragmented reply has another
-        /// entry, by what its fragments share, for those without ports. A client's next packet restores an evicted one.
+        /// `FlowKey -> address`: the IPv6 clients of flows to external backends. A fragmented reply has another entry,
+        /// keyed by what its fragments share, for those without ports. A client's next packet restores an evicted
+        /// entry.
         SNAT_CLIENTS "outside_clients" LruHash<FlowKey, Ip6> SNAT_CLIENTS_MAX = 32_768;
         /// `alloc address -> Endpoint`.
         ENDPOINTS "endpoints" Hash<Be32, Endpoint> ENDPOINTS_MAX = 4_096;
-        /// `low byte of an alloc address -> NearEndpoint`, mmapable.
+        /// `low byte of an alloc address -> CachedEndpoint`, mmapable.
         ENDPOINT_CACHE "near_endpoints" Array<CachedEndpoint> ENDPOINT_CACHE_MAX = 256;
         /// `0 -> Uplink`.
         UPLINK "uplink" Array<Uplink> UPLINK_MAX = 1;
-        /// Backend choices that the entry remembers, shared by all CPUs, mmapable. The loader sets the number of
-        /// buckets; this is the default.
-        ENTRY_FLOWS "entry_flows" Array<Bucket> ENTRY_BUCKETS = 65_536;
+        /// The backend cache: the backends that this node chose for flows. Shared by all CPUs, mmapable. The loader
+        /// sets the number of buckets; this is the default.
+        ENTRY_FLOWS "entry_flows" Array<CacheBucket> ENTRY_BUCKETS = 65_536;
         /// Flows to backends of this node, shared by all CPUs, mmapable. The loader sets the number of buckets; this is
         /// the default.
         FLOWS "flows" Array<FlowBucket> FLOW_BUCKETS = 65_536;
         /// `AliasKey -> Alias`.
         ALIASES "aliases" LruHash<AliasKey, Alias> ALIASES_MAX = 16_384;
         /// When an alias was last made or used, in jiffies, indexed by the low bits of the flow's hash. Zero: never,
-        /// which spares nearly every flow the lookup in `aliases`.
+        /// which saves nearly every flow the lookup in `aliases`.
         ALIAS_HINTS "alias_hints" Array<u32> ALIAS_HINTS_MAX = 4_096;
         /// Service addresses that a socket dialled: socket storage, freed together with the socket.
         PEERS "peers" SkStorage<Peers> PEERS_MAX = 0;
-        /// `Sender -> Peer`, for sockets that send datagrams to more services than their storage has room for.
-        MORE_PEERS "more_peers" LruHash<Sender, Peer> MORE_PEERS_MAX = 65_536;
+        /// `PeerKey -> Peer`, for sockets that send datagrams to more services than their socket storage holds.
+        MORE_PEERS "more_peers" LruHash<PeerKey, Peer> MORE_PEERS_MAX = 65_536;
         /// `id -> BackendCounters`.
         BACKEND_COUNTERS "backend_counters" PerCpuArray<BackendCounters> BACKEND_COUNTERS_MAX = 131_072;
-        /// `frontend -> u64`: connections to it that this node reset or refused because there was no backend to send them
-        /// to.
+        /// `frontend -> u64`: connections to it that this node reset or refused because there was no backend to send
+        /// them to.
         RESETS "resets" PerCpuArray<u64> RESETS_MAX = 16_384;
-        /// `address of an instance -> u64`: connections that a local instance itself has reset, and those that this node's
-        /// sockets were led into and that were cut off. The port is zero if the instance serves every port.
+        /// `address of an instance -> u64`: connections that a local instance has reset, and aborted socket-LB
+        /// connections of this node. The port is zero if the instance serves every port.
         BACKEND_RESETS "backend_resets" LruHash<VipKey, u64> BACKEND_RESETS_MAX = 4_096;
         /// `Reason -> u64`.
         REASONS "reasons" PerCpuArray<u64> REASONS_MAX = 64;
@@ -759,8 +755,8 @@ pub mod maps {
         PROGRAMS "programs" ProgramArray<u32> PROGRAMS_MAX = 32;
         /// TC programs that others tail-call. XDP and TC programs cannot share one program array.
         TC_PROGRAMS "tc_programs" ProgramArray<u32> TC_PROGRAMS_MAX = 16;
-        /// `0 -> Parked`, per CPU.
-        TAIL_CALL_STATE "parked" PerCpuArray<Parked> TAIL_CALL_STATE_MAX = 1;
+        /// `0 -> TailCallState`, per CPU.
+        TAIL_CALL_STATE "parked" PerCpuArray<TailCallState> TAIL_CALL_STATE_MAX = 1;
         /// `netns cookie -> address`: the network namespaces whose sockets are connected to backends, with their
         /// source address.
         SOCKET_LB_NETNS "scope" Hash<u64, Be32> SOCKET_LB_NETNS_MAX = 4_096;
@@ -770,10 +766,10 @@ pub mod maps {
         DNS_ZONE "dns_zone" Array<DnsZone> DNS_ZONE_MAX = 1;
         /// Ring buffer of `Unresolved`, in bytes.
         UNRESOLVED "unresolved" RingBuf<Unresolved> UNRESOLVED_BYTES = 65_536;
-        /// `0 -> Listen`.
-        EVENT_FILTER "listen" Array<Listen> EVENT_FILTER_MAX = 1;
-        /// `0 -> Who`, per CPU.
-        CURRENT_PACKET "who" PerCpuArray<Who> CURRENT_PACKET_MAX = 1;
+        /// `0 -> EventFilter`.
+        EVENT_FILTER "listen" Array<EventFilter> EVENT_FILTER_MAX = 1;
+        /// `0 -> PacketInfo`, per CPU.
+        CURRENT_PACKET "who" PerCpuArray<PacketInfo> CURRENT_PACKET_MAX = 1;
         /// Ring buffer of `FlowEvent`, in bytes.
         EVENTS "events" RingBuf<FlowEvent> EVENTS_BYTES = 262_144;
     }
@@ -788,7 +784,7 @@ pub mod programs {
     /// TC egress at the uplink.
     pub const TC_UPLINK: &str = "tc_uplink";
     /// TC ingress at the uplink that drops everything: attached while the uplink's XDP program is being replaced.
-    pub const TC_DROP_ALL: &str = "tc_hush";
+    pub const TC_DROP_ALL: &str = "tc_drop_all";
     /// cgroup `connect4`.
     pub const CONNECT4: &str = "connect4";
     /// cgroup `sendmsg4`.
@@ -802,17 +798,17 @@ pub mod programs {
     pub const SENDMSG6: &str = "sendmsg6";
     pub const RECVMSG6: &str = "recvmsg6";
     pub const GETPEERNAME6: &str = "getpeername6";
-    /// Socket lookup in the network namespaces of allocations with ports that intentions protect.
-    pub const INTENTIONS_HOOK: &str = "guard";
-    /// cgroup `sock_ops`: counts connections that [`CONNECT4`] or [`CONNECT6`] has led.
-    pub const SOCKET_STATS: &str = "sockets_tally";
+    /// `sk_lookup` in the network namespaces of allocations whose ports are protected by intentions.
+    pub const INTENTIONS_HOOK: &str = "intention_check";
+    /// cgroup `sock_ops`: counts connections that [`CONNECT4`] or [`CONNECT6`] has translated.
+    pub const SOCKET_STATS: &str = "socket_stats";
     /// The other programs attached to the root of the cgroup hierarchy.
     pub const SOCKET_HOOKS: [&str; 8] =
         [CONNECT4, SENDMSG4, RECVMSG4, GETPEERNAME4, CONNECT6, SENDMSG6, RECVMSG6, GETPEERNAME6];
 
-    /// Enters a packet for a local backend into the flow table.
+    /// Inserts the flow of a packet for a local backend into the flow table.
     pub const ADMIT: u32 = 0;
-    /// Delivers admitted packets to local backends, and resets connections that lead nowhere.
+    /// Delivers admitted packets to local backends, and resets connections without a backend.
     pub const DELIVER: u32 = 1;
     /// For packets with IPv4 options.
     pub const OPTIONS: u32 = 2;
@@ -822,23 +818,23 @@ pub mod programs {
     pub const ICMP: u32 = 4;
     /// For tunnelled packets without a transport header of their own: later fragments and ICMP errors.
     pub const TUNNEL_ICMP_FRAG: u32 = 5;
-    /// Tells a sender by ICMP why its packet was not forwarded.
+    /// Sends an ICMP error for a packet that was not forwarded.
     pub const ICMP_ERROR: u32 = 6;
     /// For services with a [`Policy`](super::Policy): allowed clients, affinity, direct replies.
     pub const POLICY: u32 = 7;
     /// [`XDP_UPLINK`], which starts over with a frame whose tag or IPv4 options were removed.
     pub const RECIRCULATE: u32 = 8;
     /// For frames with a VLAN tag.
-    pub const TAG: u32 = 9;
-    /// Finds a source port on this node for a flow to a backend outside the mesh.
+    pub const VLAN: u32 = 9;
+    /// Selects the SNAT source port of a flow to an external backend.
     pub const SNAT: u32 = 10;
-    /// Sends a packet to a backend outside the mesh, from the port that [`SNAT`] found.
+    /// Sends a packet to an external backend, from the port that [`SNAT`] selected.
     pub const SNAT_FORWARD: u32 = 11;
-    /// For what backends outside the mesh send back to those ports.
+    /// Reverses the SNAT for replies of external backends.
     pub const SNAT_REPLY: u32 = 12;
     /// For packets from other nodes' allocations that arrive without a tunnel.
     pub const ROUTED: u32 = 13;
-    /// Sends a client's ICMP errors about packets from a backend outside the mesh on to that backend.
+    /// Sends a client's ICMP errors about packets from an external backend on to that backend.
     pub const SNAT_ICMP: u32 = 14;
     /// For ICMP errors that come back to a client through a tunnel.
     pub const REPLY_ICMP: u32 = 15;
@@ -869,27 +865,27 @@ pub mod programs {
         (OPTIONS, "xdp_options"),
         (FRAGMENT, "xdp_fragment"),
         (ICMP, "xdp_icmp"),
-        (TUNNEL_ICMP_FRAG, "xdp_odd"),
-        (ICMP_ERROR, "xdp_tell"),
+        (TUNNEL_ICMP_FRAG, "xdp_tunnel_icmp_frag"),
+        (ICMP_ERROR, "xdp_icmp_error"),
         (POLICY, "xdp_policy"),
         (RECIRCULATE, XDP_UPLINK),
-        (TAG, "xdp_tag"),
-        (SNAT, "xdp_nat"),
-        (SNAT_FORWARD, "xdp_nat_out"),
-        (SNAT_REPLY, "xdp_nat_back"),
+        (VLAN, "xdp_vlan"),
+        (SNAT, "xdp_snat"),
+        (SNAT_FORWARD, "xdp_snat_forward"),
+        (SNAT_REPLY, "xdp_snat_reply"),
         (ROUTED, "xdp_routed"),
-        (SNAT_ICMP, "xdp_nat_error"),
+        (SNAT_ICMP, "xdp_snat_icmp"),
         (REPLY_ICMP, "xdp_reply_icmp"),
-        (V6, "xdp_six"),
-        (V6_TUNNEL, "xdp_six_node"),
-        (V6_ADMIT, "xdp_six_admit"),
-        (V6_DELIVER, "xdp_six_deliver"),
-        (V6_ICMP, "xdp_six_icmp"),
-        (V6_FRAGMENT, "xdp_six_fragment"),
-        (V6_TUNNEL_ICMP_FRAG, "xdp_six_odd"),
-        (V6_SNAT_FORWARD, "xdp_six_nat_out"),
-        (V6_SNAT_REPLY, "xdp_six_nat_back"),
-        (V6_SNAT_ICMP, "xdp_six_nat_error"),
+        (V6, "xdp_v6"),
+        (V6_TUNNEL, "xdp_v6_tunnel"),
+        (V6_ADMIT, "xdp_v6_admit"),
+        (V6_DELIVER, "xdp_v6_deliver"),
+        (V6_ICMP, "xdp_v6_icmp"),
+        (V6_FRAGMENT, "xdp_v6_fragment"),
+        (V6_TUNNEL_ICMP_FRAG, "xdp_v6_tunnel_icmp_frag"),
+        (V6_SNAT_FORWARD, "xdp_v6_snat_forward"),
+        (V6_SNAT_REPLY, "xdp_v6_snat_reply"),
+        (V6_SNAT_ICMP, "xdp_v6_snat_icmp"),
     ];
 
     /// [`TC_VETH`] for IPv6 packets.
@@ -902,7 +898,7 @@ pub mod programs {
     pub const TC_SERVICE: u32 = 3;
     /// [`TC_SERVICE`] for IPv6.
     pub const TC_V6_SERVICE: u32 = 4;
-    /// Enters an allocation's packet for a local backend into the flow table.
+    /// Inserts the flow of an allocation's packet for a local backend into the flow table.
     pub const TC_SERVICE_ADMIT: u32 = 5;
     /// Delivers an allocation's packet to a local backend.
     pub const TC_SERVICE_DELIVER: u32 = 6;
@@ -912,7 +908,7 @@ pub mod programs {
     pub const TC_V6_ICMP_FRAG: u32 = 8;
     /// [`SNAT`] and [`SNAT_FORWARD`] in one, for packets from allocations.
     pub const TC_SNAT: u32 = 9;
-    /// Tells an allocation or the node's own stack by ICMP that a packet was too big for another node.
+    /// Sends "packet too big" to an allocation or the node's own stack.
     pub const TC_ICMP_ERROR: u32 = 10;
     /// Fragments packets which are too long for the tunnel.
     pub const TC_FRAGMENT: u32 = 11;
@@ -920,26 +916,26 @@ pub mod programs {
     pub const TC_DNS: u32 = 12;
     /// [`OPTIONS`] for packets from allocations.
     pub const TC_OPTIONS: u32 = 13;
-    /// Sends an IPv6 packet to a backend outside the mesh, from the port that [`TC_SNAT`] found.
+    /// Sends an IPv6 packet to an external backend, from the port that [`TC_SNAT`] selected.
     pub const TC_V6_SNAT: u32 = 14;
     /// The TC programs that others tail-call, with their indices in [`super::maps::TC_PROGRAMS`].
     pub const TC_TAIL_CALLS: [(u32, &str); 15] = [
-        (TC_V6, "tc_six"),
-        (TC_V6_UPLINK, "tc_six_uplink"),
-        (TC_ICMP_FRAG, "tc_odd"),
+        (TC_V6, "tc_v6"),
+        (TC_V6_UPLINK, "tc_v6_uplink"),
+        (TC_ICMP_FRAG, "tc_icmp_frag"),
         (TC_SERVICE, "tc_service"),
-        (TC_V6_SERVICE, "tc_six_service"),
+        (TC_V6_SERVICE, "tc_v6_service"),
         (TC_SERVICE_ADMIT, "tc_service_admit"),
         (TC_SERVICE_DELIVER, "tc_service_deliver"),
-        (TC_LOCAL_REPLY, "tc_inside"),
-        (TC_V6_ICMP_FRAG, "tc_six_odd"),
-        (TC_SNAT, "tc_nat"),
-        (TC_ICMP_ERROR, "tc_tell"),
-        (TC_FRAGMENT, "tc_cut"),
+        (TC_LOCAL_REPLY, "tc_local_reply"),
+        (TC_V6_ICMP_FRAG, "tc_v6_icmp_frag"),
+        (TC_SNAT, "tc_snat"),
+        (TC_ICMP_ERROR, "tc_icmp_error"),
+        (TC_FRAGMENT, "tc_fragment"),
         (TC_DNS, "tc_dns"),
         (TC_OPTIONS, "tc_options"),
-        (TC_V6_SNAT, "tc_six_nat"),
+        (TC_V6_SNAT, "tc_v6_snat"),
     ];
 }
 
-pub use layout::{element_type, encoding_of, fields_of, layout_hash};
+pub use layout::{element_type, encoding_of, fields_of, layout_hash, stored_name};

@@ -7,18 +7,40 @@ pub enum Kind {
     Passed,
     /// Dropped silently.
     Dropped,
-    /// Dropped, and the sender was told by a reset or an ICMP error.
+    /// Dropped, with a TCP reset or an ICMP error to the sender.
     Answered,
     /// Forwarded, but something noteworthy happened.
     Noted,
 }
 
+impl Kind {
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Passed => "passed",
+            Self::Dropped => "dropped",
+            Self::Answered => "answered",
+            Self::Noted => "noted",
+        }
+    }
+
+    /// One sentence for the reference of metrics.
+    pub const fn description(self) -> &'static str {
+        match self {
+            Self::Passed => "The packet was passed to the kernel's network stack unchanged.",
+            Self::Dropped => "The packet was dropped silently.",
+            Self::Answered => "The packet was dropped, and its sender got a TCP reset or an ICMP error.",
+            Self::Noted => "The event is informational; it does not by itself mean that a packet was lost.",
+        }
+    }
+}
+
 macro_rules! reasons {
-    ($($(#[$doc:meta])* $variant:ident = $value:literal, $name:literal, $kind:ident;)+) => {
-        /// Index into the `reasons` map. Values are part of the pinned layout: add at the end.
+    ($($(#[doc = $doc:literal])+ $variant:ident = $value:literal, $name:literal, $kind:ident;)+) => {
+        /// Index into the `reasons` map. Values are part of the pinned layout: add at the end. Each variant's comment
+        /// is its description in the reference of metrics.
         #[repr(u32)]
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Reason { $($(#[$doc])* $variant = $value),+ }
+        pub enum Reason { $($(#[doc = $doc])+ $variant = $value),+ }
 
         impl Reason {
             pub const ALL: &'static [Self] = &[$(Self::$variant),+];
@@ -26,6 +48,11 @@ macro_rules! reasons {
             /// The name that metrics and the CLI show.
             pub const fn name(self) -> &'static str {
                 match self { $(Self::$variant => $name),+ }
+            }
+
+            /// One sentence for the reference of metrics.
+            pub const fn description(self) -> &'static str {
+                match self { $(Self::$variant => concat!($($doc),+).trim_ascii()),+ }
             }
 
             #[inline(always)]
@@ -37,95 +64,95 @@ macro_rules! reasons {
 }
 
 reasons! {
-    /// The dialled address has no backend in its ring.
+    /// The destination service has no backends.
     NoBackend = 0, "no_backend", Dropped;
-    /// The flow's backend is gone.
+    /// The flow's backend has been removed.
     BackendDown = 1, "backend_down", Dropped;
-    /// The backend's node is unknown or its MAC is not resolved.
+    /// The backend's node is unknown, or the MAC address of its next hop is not resolved yet.
     NodeUnresolved = 2, "node_unresolved", Dropped;
-    /// Answered with a reset: the dialled address has no backend.
+    /// A TCP connection was reset because the service has no backends.
     ResetNoBackend = 3, "reset_no_backend", Answered;
-    /// Too big for the tunnel.
+    /// The packet exceeds the tunnel's MTU and could be neither fragmented nor answered with an ICMP error.
     TooBig = 4, "too_big_for_tunnel", Dropped;
-    /// TTL would reach zero.
+    /// The packet's TTL or hop limit expired.
     TtlExpired = 5, "ttl_expired", Dropped;
-    /// A tunnelled frame from an address that is no node.
+    /// A tunnelled packet came from an address that is not a node of the cluster.
     TunnelPeerUnknown = 6, "tunnel_peer_unknown", Dropped;
-    /// A tunnelled frame from a node whose contents do not match its header.
+    /// The contents of a tunnelled packet do not match its tunnel header.
     TunnelMalformed = 7, "tunnel_malformed", Dropped;
-    /// A tunnelled frame for an address that is not on this node.
+    /// The packet is for an allocation address that is not on this node.
     NotOurEndpoint = 8, "not_our_endpoint", Dropped;
-    /// A tunnelled reply whose next hop has no MAC yet.
+    /// The MAC address of the next hop is not resolved yet.
     NeighbourUnresolved = 9, "neighbour_unresolved", Dropped;
-    /// A tunnelled reply to an address that the node has no route to.
+    /// The node has no route to the packet's destination.
     NoRoute = 10, "no_route", Dropped;
-    /// No free source port for a flow that collides with another one.
+    /// The flow collides with another one, and no replacement source port is free.
     AliasExhausted = 11, "alias_exhausted", Dropped;
-    /// The kernel refused to make room for, or remove, the outer headers.
+    /// The kernel failed to resize or rewrite the packet, for example for lack of headroom for the tunnel headers.
     AdjustRoomFailed = 12, "headroom_refused", Dropped;
-    /// The flow table has no place for a new flow: both of its buckets are full of active connections.
+    /// The flow table is full: both buckets of a new flow hold only active connections.
     FlowTableFull = 13, "flow_table_refused", Dropped;
-    /// A ring points outside its slots, or to a backend that does not exist.
+    /// A service's Maglev table refers to an invalid slot or backend.
     RingCorrupt = 14, "ring_damaged", Dropped;
 
-    /// A VLAN inside another one, or something other than IP in a VLAN.
+    /// The frame has nested VLAN tags, or is in a VLAN and not IP.
     Vlan = 15, "vlan_tagged", Passed;
-    /// IPv4 options.
+    /// A fragmented packet has IPv4 options.
     Ipv4Options = 16, "ipv4_options", Passed;
-    /// A fragment.
+    /// A fragment matches no known datagram, for example because it arrived before the first fragment.
     Fragment = 17, "fragment", Passed;
-    /// Headers that are cut short.
+    /// The packet's headers are truncated or inconsistent.
     Truncated = 18, "truncated", Passed;
 
-    /// The client's source port was replaced because another flow had it.
+    /// The client's source port was replaced because another flow to the same backend uses it.
     FlowAliased = 19, "flow_aliased", Noted;
-    /// The flow table had no entry for an established connection, and one was written again.
+    /// An established connection was missing from the flow table and was inserted again.
     FlowRecreated = 20, "flow_recreated", Noted;
-    /// The entry's cache had no entry for an established flow, so the ring chose its backend.
+    /// An established connection was missing from the backend cache, so the Maglev table selected its backend.
     EntryMiss = 21, "entry_cache_miss", Noted;
-    /// A connect was refused at the socket because the address has no backends.
+    /// A connect call failed because the service has no backends.
     ConnectRefused = 22, "connect_refused", Noted;
-    /// A tunnelled packet for the node's own address went to the network stack.
+    /// A tunnelled packet for the node's own address was delivered to its network stack.
     TunnelToHost = 23, "tunnel_to_host", Noted;
 
-    /// The interface does not forward: its `net.ipv4.conf.<interface>.forwarding` is off.
+    /// IP forwarding is disabled on the interface (`net.ipv4.conf.<interface>.forwarding`).
     ForwardingDisabled = 24, "forwarding_disabled", Dropped;
-    /// Answered with a reset: the backend of the connection is gone.
+    /// A TCP connection was reset because its backend has been removed.
     ResetBackendGone = 25, "reset_backend_gone", Answered;
-    /// Answered with a reset: the connection leads to an address that is no longer on this node.
+    /// A TCP connection was reset because its backend's address is no longer on this node.
     ResetNotOurEndpoint = 26, "reset_not_our_endpoint", Answered;
-    /// Other CPUs held a bucket of the flow table for too long.
+    /// A bucket of the flow table stayed locked by other CPUs for too long.
     FlowTableBusy = 27, "flow_table_busy", Dropped;
-    /// The entry's cache had no place for a flow's backend: the ring decides for each packet until there is one.
+    /// The backend cache is full, so the Maglev table selects the backend for each packet of the flow.
     EntryFull = 28, "entry_cache_full", Noted;
     /// The target of a tail call is not loaded.
     ProgramMissing = 29, "program_missing", Dropped;
 
-    /// IPv6 extension headers that are not parsed: a routing header with segments left, or too many headers.
+    /// The packet has unsupported IPv6 extension headers: a routing header with segments left, or too many headers.
     Ipv6Extensions = 30, "ipv6_extensions", Passed;
-    /// Answered with Packet Too Big: the tunnel takes no packet of that size.
+    /// The packet exceeds the tunnel's MTU, and its sender got an ICMP Packet Too Big error.
     IcmpTooBigSent = 31, "told_too_big", Answered;
-    /// Answered with Time Exceeded: the hop limit would reach zero.
+    /// The packet's TTL or hop limit expired, and its sender got an ICMP Time Exceeded error.
     IcmpTtlExpiredSent = 32, "told_ttl_expired", Answered;
 
-    /// The service does not allow this client.
+    /// The client's address is not allowed to reach the service.
     SourceDenied = 33, "source_refused", Dropped;
-    /// An ICMP error about a packet of an unknown flow.
+    /// An ICMP error refers to an unknown flow.
     StrayIcmpError = 34, "stray_icmp_error", Dropped;
-    /// The event buffer was full, so the listener missed an event.
+    /// A flow event was lost because the event buffer was full.
     EventLost = 35, "event_lost", Noted;
-    /// No free source port on this node for a flow to a backend outside the mesh.
+    /// No SNAT source port is free on this node for a flow to an external backend.
     SnatPortsExhausted = 36, "outside_ports_exhausted", Dropped;
-    /// Fragmented in two because it was too long for the tunnel.
+    /// The packet was fragmented to fit the tunnel's MTU.
     FragmentedForTunnel = 37, "cut_up_for_tunnel", Noted;
-    /// An allocation used the source address of another allocation or of a node.
+    /// An allocation or process sent a packet with a spoofed source address, or a forged tunnel packet.
     SourceSpoofed = 38, "source_forged", Dropped;
-    /// No intention lets the allocation connect to the service.
+    /// No intention allows the allocation to connect to the service.
     IntentionDenied = 39, "intention_refused", Answered;
-    /// A DNS query that the kernel answered.
+    /// A DNS query was answered in the kernel.
     DnsAnswered = 40, "dns_answered", Noted;
-    /// A DNS query that the kernel left to the resolver's process.
+    /// A DNS query was passed to the DNS server process.
     DnsPassed = 41, "dns_passed", Noted;
-    /// A reply from a backend outside the mesh whose IPv6 client is no longer known. The client's next packet changes that.
+    /// The IPv6 client of a reply from an external backend is unknown until that client sends another packet.
     SnatClientUnknown = 42, "outside_client_forgotten", Dropped;
 }

@@ -8,7 +8,7 @@ fn network_order_is_kept_in_memory() {
 }
 
 #[test]
-fn a_twin_is_found_by_the_address_beside_it() {
+fn mapped_address_embeds_its_ipv4_address() {
     let prefix = Ip6::from("fd12:3456:789a::".parse::<core::net::Ipv6Addr>().unwrap());
     let vip = Be32::from_bytes([10, 43, 0, 1]);
     let mapped = prefix.map_ipv4(vip);
@@ -20,7 +20,7 @@ fn a_twin_is_found_by_the_address_beside_it() {
 }
 
 #[test]
-fn sizes_are_what_the_cost_table_was_measured_with() {
+fn map_elements_fit_their_cache_lines() {
     assert_eq!(size_of::<VipKey>(), 8);
     assert_eq!(size_of::<VipValue>(), 8);
     assert_eq!(size_of::<Backend>(), 16);
@@ -37,7 +37,7 @@ fn sizes_are_what_the_cost_table_was_measured_with() {
 }
 
 #[test]
-fn a_connected_sockets_storage_names_its_backend_beside_the_next_place() {
+fn socket_storage_packs_backend_id_and_next_slot() {
     let mut peers = Peers { next: 3, ..Peers::default() };
     for id in [maps::BACKENDS_MAX - 1, 7] {
         peers.set_backend_id(id);
@@ -82,6 +82,7 @@ fn reasons_fit_their_map_and_have_their_own_names() {
     for (i, reason) in Reason::ALL.iter().enumerate() {
         assert_eq!(*reason as usize, i);
         assert!((i as u32) < maps::REASONS_MAX);
+        assert!(reason.description().ends_with('.') && !reason.description().starts_with(' '), "{}", reason.name());
         assert!(Reason::ALL[..i].iter().all(|other| other.name() != reason.name()));
     }
 }
@@ -98,7 +99,7 @@ fn slab_size_and_its_text_agree() {
 }
 
 #[test]
-fn a_stamp_keeps_time_and_state_and_time_goes_round() {
+fn stamp_packs_time_and_state_and_wraps() {
     let stamp = Stamp::new(Stamp::time(0x1_0000_0000 - 256, 8), FLOW_UDP);
     assert_eq!((stamp.seen(), stamp.state()), (0x00ff_ffff, FLOW_UDP));
     assert_eq!(stamp.idle(Stamp::time(0x1_0000_0000 + 1024, 8)), 5);
@@ -106,13 +107,13 @@ fn a_stamp_keeps_time_and_state_and_time_goes_round() {
 }
 
 #[test]
-fn a_unit_of_time_is_as_long_whatever_the_kernels_tick() {
+fn time_unit_is_independent_of_hz() {
     for hertz in [100, 250, 300, 1_000_u64] {
         let (jiffy, minute) = (1_000_000_000 / hertz, 60 * hertz);
         let units = Stamp::time(minute, Stamp::bits(jiffy));
         assert!((180..=300).contains(&units), "{units} units a minute at {hertz} Hz");
     }
-    assert_eq!(Stamp::bits(1_000_000), 8, "as the programs have it unless they are told");
+    assert_eq!(Stamp::bits(1_000_000), 8, "the programs' default");
 }
 
 #[test]
@@ -130,7 +131,7 @@ fn ends_of_a_flow_are_one_word() {
 }
 
 #[test]
-fn a_frontend_and_a_choice_are_the_same_as_words() {
+fn frontends_and_cache_values_round_trip_as_words() {
     let key = VipKey { addr: Be32::from_bytes([10, 43, 0, 1]), port: Be16::new(80), proto: PROTO_UDP, pad: 0 };
     assert_eq!(VipKey::from_word(key.word()), key);
     let value = VipValue { frontend: 0xfffe, flags: VIP_EDGE, ring: 0x0102_0304 };

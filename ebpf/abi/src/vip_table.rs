@@ -10,7 +10,7 @@
 use crate::{Be16, Be32, VipKey, VipValue, maps};
 
 impl VipKey {
-    /// The key as one word. Never zero, as nobody dials 0.0.0.0.
+    /// The key as one word. Never zero, because no service has the address 0.0.0.0.
     #[inline(always)]
     pub const fn word(&self) -> u64 {
         self.addr.raw() as u64 | (self.port.raw() as u64) << 32 | (self.proto as u64) << 48
@@ -31,7 +31,7 @@ impl VipKey {
     /// Marks the protocol of an entry for IPv6 flows alone. No service has such a protocol.
     pub const IPV6: u8 = 0x80;
 
-    /// The key of the entry for new IPv6 flows, if the frontend's own ring is not for them.
+    /// The key of the entry for new IPv6 flows, if the frontend's own ring is IPv4 only.
     #[inline(always)]
     pub const fn for_ipv6(&self) -> Self {
         Self { proto: self.proto | Self::IPV6, ..*self }

@@ -4,10 +4,10 @@
 ///
 /// `N` is a constant so that the kernel's verifier can tie the bounds check to the access.
 pub trait Bytes {
-    /// The `N` bytes at `offset`. None if the frame ends before.
+    /// The `N` bytes at `offset`. `None` if the frame ends before.
     fn get<const N: usize>(&self, offset: usize) -> Option<[u8; N]>;
 
-    /// Overwrites `N` bytes at `offset`. None, with nothing written, if the frame ends before.
+    /// Overwrites `N` bytes at `offset`. `None`, with nothing written, if the frame ends before.
     fn put<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> Option<()>;
 
     /// Replaces `N` bytes at `offset` by what `change` makes of them.

@@ -67,7 +67,7 @@ pub struct Query {
 }
 
 impl Query {
-    /// Reads the datagram behind the option-less header `ip`. None: user space answers it.
+    /// Reads the datagram behind the option-less header `ip`. `None`: user space answers it.
     #[inline(always)]
     pub fn parse<B: Bytes + ?Sized>(frame: &B, ip: &Ipv4) -> Option<Self> {
         let header = frame.get::<{ NAME - L3 - IPV4 }>(L3 + IPV4)?;
@@ -79,9 +79,9 @@ impl Query {
             return None;
         }
         let has_edns = counts & 1 != 0;
-        // The length of the name follows from the packet's. It is the same for all turns of a loop over the name, so
-        // that the verifier need not follow each. It is hidden from the compiler, which would check another register
-        // than it uses.
+        // The length of the name is derived from the packet's. It is constant during the loop over the name, so the
+        // verifier need not track each iteration. It is hidden from the compiler, which would check a different
+        // register than it uses.
         let trailer = if has_edns { KIND + EDNS } else { KIND };
         let len = black_box((L3 + ip.total_len as usize).wrapping_sub(NAME + trailer));
         if len > DNS_NAME_MAX {
@@ -97,7 +97,7 @@ impl Query {
             IN_AAAA => DNS_IPV6,
             _ => return None,
         };
-        // The name ends here and not before, or what follows it is no question.
+        // The name must end exactly here, or what follows it is not a valid question.
         if last == 0 || root != 0 {
             return None;
         }
@@ -119,8 +119,8 @@ impl Query {
         answer.families & self.family != 0
     }
 
-    /// Turns the packet, which was made longer by [`Self::growth`], into the response. Its addresses start with the
-    /// one at `first`.
+    /// Turns the packet, which was extended by [`Self::growth`], into the response. Its addresses start with the one at
+    /// `first`.
     #[inline(always)]
     pub fn respond<B: Bytes + ?Sized>(
         &self,
@@ -212,11 +212,11 @@ impl Query {
     }
 }
 
-/// Reads `len` bytes of a name, four at a time: behind each name are four more bytes.
+/// Reads `len` bytes of a name, four at a time: every name is followed by four more bytes.
 #[inline(always)]
 fn name<B: Bytes + ?Sized>(frame: &B, len: usize) -> Option<DnsName> {
     let mut name = DnsName::default();
-    // Hidden, so that the compiler leaves the other bound to the verifier, too.
+    // The barrier keeps the compiler from removing the second bound, which the verifier needs.
     let words = barrier_var(len.div_ceil(4) as u32) as usize;
     let mut i = 0;
     while i < DNS_NAME_MAX / 4 && i < words {
@@ -228,7 +228,7 @@ fn name<B: Bytes + ?Sized>(frame: &B, len: usize) -> Option<DnsName> {
     Some(name)
 }
 
-/// Makes the ASCII letters among four bytes small. Lengths of labels are below the letters.
+/// Converts four ASCII bytes to lower case. Label lengths are below the letters and stay unchanged.
 #[inline(always)]
 const fn lower(word: u32) -> u32 {
     const EACH: u32 = 0x0101_0101;
@@ -253,7 +253,7 @@ struct RecordHeader {
 }
 
 impl RecordHeader {
-    // Put together in registers: the verifier refuses unaligned fields on the stack.
+    // Assembled in registers: the verifier rejects unaligned fields on the stack.
     #[inline(always)]
     const fn new(kind: u32, ttl: Be32, len: usize) -> Self {
         let ttl = ttl.get();
@@ -285,7 +285,7 @@ fn put_records<B: Bytes + ?Sized>(
     Some(sum)
 }
 
-/// Writes the record that says that the name has no such address, and returns the sum of its words.
+/// Writes the SOA record of a response without addresses, and returns the sum of its words.
 #[inline(always)]
 fn put_soa<B: Bytes + ?Sized>(frame: &mut B, at: usize, answer: &DnsAnswer, zone: &DnsZone) -> Option<u32> {
     let [start @ .., last] = zone.soa;

@@ -1,8 +1,8 @@
-//! One-look parsers for usual packets: TCP or UDP, complete and unfragmented, without tags, options or
-//! extension headers, with hops left, and neither the start nor the end of a connection.
+//! Fast-path parsers with a single bounds check, for common packets: TCP or UDP, complete and unfragmented, without
+//! tags, options or extension headers, with a TTL above one, and neither the start nor the end of a connection.
 //!
-//! They return none for everything else, and for datagrams too short to hold a TCP header. The
-//! header-by-header parsers then tell why.
+//! They return `None` for everything else, and for datagrams shorter than a TCP header. The header-by-header parsers
+//! handle those.
 
 use abi::{Be16, Ip6};
 
@@ -12,7 +12,7 @@ use crate::{
     ipv6::{IPV6, Ipv6},
 };
 
-/// Parses a usual IPv4 packet that is not in a tunnel.
+/// Parses a common IPv4 packet that is not tunnelled.
 #[inline(always)]
 pub fn parse_fast_ipv4<B: Bytes + ?Sized>(frame: &B) -> Option<(Ipv4, Transport)> {
     // The Ethernet type, and the first byte of an IPv4 header without options.
@@ -30,7 +30,7 @@ pub fn parse_fast_ipv4<B: Bytes + ?Sized>(frame: &B) -> Option<(Ipv4, Transport)
     (is_complete && ip.ttl > 1).then_some((ip, l4))
 }
 
-/// Parses a usual IPv6 packet, in a frame that is known to be IPv6.
+/// Parses a common IPv6 packet, in a frame that is known to be IPv6.
 #[inline(always)]
 pub fn parse_fast_ipv6<B: Bytes + ?Sized>(frame: &B) -> Option<(Ipv6, Transport)> {
     let h = frame.get::<{ L3 + IPV6 + TCP }>(0)?;

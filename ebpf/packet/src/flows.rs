@@ -1,5 +1,5 @@
-//! Rules of the flow table: which flow a place belongs to, how packets change a flow's state, and which flow
-//! a new one evicts.
+//! Rules of the flow table and the backend cache: which flow a slot belongs to, how packets change a flow's state, and
+//! which flow a new one evicts.
 //!
 //! ```text
 //! SYN ──► half open ──reply──► replied ──more──► confirmed ──FIN, FIN──► closed ──time──► free to take
@@ -19,7 +19,7 @@ use crate::{FlowHash, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport};
 
 /// Number of flows in a bucket.
 pub const WAYS: usize = 4;
-/// Stands for "no place": one more than the last index.
+/// Means "no slot": one more than the last index.
 pub const NONE: usize = 4;
 
 // Durations are in units of a stamp: a quarter of a second each.
@@ -39,15 +39,15 @@ const UDP_IDLE: u32 = 720;
 /// Idle limit of a TCP connection: one day. Replacing a source port needlessly does no harm, but taking over
 /// a live flow's key does.
 const IDLE: u32 = 345_600;
-/// How long the entry remembers its choice for an idle UDP flow: half a minute.
+/// Idle limit of a UDP flow in the backend cache: half a minute.
 const ENTRY_UDP_IDLE: u32 = 120;
-/// How long a silent socket's datagrams keep their backend: ten minutes. Longer than any other UDP flow, as nobody else
-/// can have the socket's place, but shorter than the id of a backend that is gone stays unused.
+/// How long an idle unconnected socket keeps its backend: ten minutes. Longer than for other UDP flows, because the key
+/// is unique to the socket, but shorter than the time before the id of a removed backend is reused.
 const SOCKET_IDLE: u32 = 2_400;
-/// How long a draining backend may owe a socket an answer: 3 s. Resolvers ask again after five.
+/// How long a socket waits for a reply from a draining backend: 3 s. Resolvers retry after five.
 const REPLY_TIMEOUT: u16 = 12;
-/// How long the entry remembers its choice for an idle TCP connection, as a shift of [`ENTRY_UDP_IDLE`]: two
-/// hours, after which kernels send keepalives.
+/// Idle limit of a TCP connection in the backend cache, as a shift of [`ENTRY_UDP_IDLE`]: two hours, after which
+/// kernels send keepalives.
 const ENTRY_IDLE_BITS: u32 = 8;
 
 /// The hash that selects the two buckets of a flow.
@@ -56,13 +56,13 @@ pub const fn hash(key: &FlowKey) -> FlowHash {
     FlowHash::of(key.client, key.client_port, key.backend, key.backend_port)
 }
 
-/// Whether the place with this content holds the flow.
+/// Whether the slot with this content holds the flow.
 #[inline(always)]
 pub const fn matches(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> bool {
     difference(key, ends, backend, stamp) == 0
 }
 
-/// Zero if the place holds the flow.
+/// Zero if the slot holds the flow.
 #[inline(always)]
 const fn difference(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> u64 {
     let udp = if key.proto == PROTO_UDP { FLOW_UDP } else { 0 };
@@ -70,9 +70,9 @@ const fn difference(key: &FlowKey, ends: u64, backend: Be32, stamp: Stamp) -> u6
     (ends ^ key.ends()) | (backend.raw() ^ key.backend.raw()) as u64 | state as u64
 }
 
-// The next functions avoid branches: each one would double the paths that the kernel's verifier walks, for
-// each of four places. What is hidden from the compiler keeps it from putting them back.
-/// The flow's place in a bucket that no CPU is writing, or [`NONE`].
+// The next functions are branch-free: each branch would double the paths that the verifier explores, for each of four
+// slots. The barriers keep the compiler from reintroducing branches.
+/// The flow's slot in a bucket that no CPU is writing, or [`NONE`].
 #[inline(always)]
 pub fn find(bucket: &FlowBucket, key: &FlowKey) -> usize {
     let mut matches_mask = 0;
@@ -93,14 +93,13 @@ fn is_zero(n: u64) -> usize {
     (barrier_var_u64((n | barrier_var_u64(n.wrapping_neg())) >> 63) ^ 1) as usize
 }
 
-/// The flow at a place, from the fields that the bucket stores.
+/// The flow at a slot, from the fields that the bucket stores.
 #[inline(always)]
 pub const fn flow(stamp: Stamp, dialled: Be32, entry: Be32, [dialled_port, original_port]: [Be16; 2]) -> Flow {
     Flow { dialled, entry, dialled_port, original_port, seen: stamp.seen(), state: stamp.state(), pad: [0; 7] }
 }
 
-/// The place that a new flow may take: a free one, else that of the flow to evict. [`NONE`] if all flows are
-/// in use.
+/// The slot that a new flow may take: a free one, else that of the flow to evict. [`NONE`] if all flows are in use.
 #[inline(always)]
 pub fn eviction_victim(bucket: &FlowBucket, now: u32) -> usize {
     let mut best = 0;
@@ -113,9 +112,8 @@ pub fn eviction_victim(bucket: &FlowBucket, now: u32) -> usize {
     ((best & 3) as usize * (none ^ 1)) | (none * NONE)
 }
 
-/// Eviction rank of a flow, highest first; zero: not to be evicted. Free places rank highest, then ended
-/// flows, then unconfirmed ones, then those past their idle limit; within a class, the one that was idle
-/// longest.
+/// Eviction rank of a flow, highest first; zero: not to be evicted. Free slots rank highest, then ended flows, then
+/// unconfirmed ones, then those past their idle limit; within a class, the one that was idle longest.
 #[inline(always)]
 pub fn rank(stamp: Stamp, now: u32) -> u32 {
     let (idle, state) = (stamp.idle(now), stamp.state() as u32);
@@ -213,7 +211,7 @@ const fn closing_flags(l4: &Transport, fin: u8) -> u8 {
     ((l4.flags & TCP_FIN) * fin) | (l4.flags & TCP_RST)
 }
 
-/// The state of an entry's choice after the client's packet that it was made for.
+/// The state of a new cache entry after the client's first packet.
 #[inline(always)]
 pub const fn initial_cache_state(l4: &Transport) -> u8 {
     // The lowest bit of the protocol number tells UDP from TCP without a branch.
@@ -223,15 +221,14 @@ pub const fn initial_cache_state(l4: &Transport) -> u8 {
     FLOW_USED | udp | ended << FLOW_ENDED.trailing_zeros()
 }
 
-/// The state of an entry's choice after one more packet of the flow.
+/// The state of a cache entry after another packet of the flow.
 #[inline(always)]
 pub const fn next_cache_state(state: u8, l4: &Transport) -> u8 {
     state & FLOW_ENDED | FLOW_CONFIRMED | initial_cache_state(l4)
 }
 
-/// The place for a flow's choice in one bucket of the entry's cache: the flow's own, else a free one or that
-/// of the choice to evict. None: try the flow's other bucket; if that is full, too, the ring decides for each
-/// packet until there is room.
+/// The slot for a flow in one bucket of the backend cache: its own, else a free one or the one to evict. `None`: try
+/// the flow's other bucket; if that is full too, the ring selects the backend for each packet until a slot is free.
 #[inline(always)]
 pub fn cache_way_for(keys: &[u64; WAYS], values: &[CachedBackend; WAYS], key: u64, now: u32) -> Option<usize> {
     let (mut own, mut best) = (NONE, 0);
@@ -249,14 +246,14 @@ pub fn cache_way_for(keys: &[u64; WAYS], values: &[CachedBackend; WAYS], key: u6
     (best >> 26 != 0).then_some((best & 3) as usize)
 }
 
-/// Eviction class of a choice, highest first; zero: not to be evicted.
+/// Eviction class of a cache entry, highest first; zero: not to be evicted.
 #[inline(always)]
 pub fn cache_eviction_class(stamp: Stamp, now: u32) -> u32 {
     class(stamp.state() as u32, stamp.idle(now))
 }
 
-/// Free places rank highest, then choices whose client has ended the flow, then unconfirmed ones, then those
-/// past their idle limit.
+/// Free slots rank highest, then entries whose client has closed the flow, then unconfirmed ones, then those past their
+/// idle limit.
 #[inline(always)]
 fn class(state: u32, idle: u32) -> u32 {
     let (free, unconfirmed) = (bit(state, FLOW_USED) ^ 1, bit(state, FLOW_CONFIRMED) ^ 1);
@@ -277,33 +274,33 @@ pub fn contains_key(keys: &[u64; WAYS], key: u64) -> bool {
     found != 0
 }
 
-/// A stamp that makes a UDP flow choose a backend anew with its next packet.
+/// A stamp that makes a UDP flow select a new backend with its next packet.
 #[inline(always)]
 pub const fn expired_stamp(now: u32) -> Stamp {
     Stamp::new(now.wrapping_sub(ENTRY_UDP_IDLE + 1), FLOW_USED | FLOW_UDP)
 }
 
-/// Whether a UDP flow was idle for so long that it chooses a backend anew.
+/// Whether a UDP flow was idle for so long that it selects a new backend.
 #[inline(always)]
 pub const fn is_expired_udp(stamp: Stamp, now: u32) -> bool {
     stamp.idle(now) > ENTRY_UDP_IDLE
 }
 
-/// Whether a socket was silent for so long that its next datagram chooses a backend anew.
+/// Whether a socket was idle for so long that its next datagram selects a new backend.
 #[inline(always)]
 pub const fn is_expired_socket(stamp: Stamp, now: u32) -> bool {
     stamp.idle(now) > SOCKET_IDLE
 }
 
-/// The time from which a socket waits for an answer, in the place of a choice's source port. Never zero, which means
-/// that it waits for none.
+/// The time since which a socket has been waiting for a reply, stored in a cache entry's port field. Never zero, which
+/// means that it is not waiting.
 #[inline(always)]
 pub const fn waiting_since(now: u32) -> Be16 {
     Be16::from_raw(now as u16 | 1)
 }
 
-/// Whether a socket has waited for too long for an answer. The time wraps after some hours; who never had an answer by
-/// then seems to wait for another three seconds.
+/// Whether a socket has waited too long for a reply. The time wraps after some hours; a socket that never had a reply
+/// by then appears to wait another three seconds.
 #[inline(always)]
 pub const fn is_unanswered(since: Be16, now: u32) -> bool {
     !since.is_zero() && waiting_since(now).raw().wrapping_sub(since.raw()) > REPLY_TIMEOUT

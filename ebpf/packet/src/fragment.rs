@@ -33,8 +33,8 @@ pub struct Fragmentation {
 }
 
 impl Fragmentation {
-    /// Plans the split of the packet at `at` into a first fragment of at most `len_max` bytes and the rest, which
-    /// may have to be split again. None if it is short enough already, or has options.
+    /// Plans the split of the packet at `at` into a first fragment of at most `len_max` bytes and the rest, which may
+    /// have to be split again. `None` if it is short enough already, or has options.
     #[inline(always)]
     pub fn of<B: Bytes + ?Sized>(frame: &B, at: usize, ip: &Ipv4, len_max: u16) -> Option<Self> {
         let h = frame.get::<8>(at)?;

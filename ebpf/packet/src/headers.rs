@@ -86,7 +86,7 @@ impl Ipv4 {
         Self::parse_plain(frame, at, 0x9f)
     }
 
-    /// `pieces` are the flag and offset bits that must be zero in the high byte of the fragment field; its low
+    /// `fragment_mask` has the flag and offset bits that must be zero in the high byte of the fragment field; its low
     /// byte must be zero.
     #[inline(always)]
     fn parse_plain<B: Bytes + ?Sized>(frame: &B, at: usize, fragment_mask: u8) -> Result<Self, Skip> {
@@ -116,7 +116,7 @@ impl Ipv4 {
         if frame.holds(at + header.total_len as usize) { Ok(header) } else { Err(Skip::Truncated) }
     }
 
-    /// Reads the header at `at` of a packet that may be cut off: one that is quoted in an ICMP error.
+    /// Reads the header at `at` of a packet that may be truncated: one that is quoted in an ICMP error.
     #[inline(always)]
     pub fn read<B: Bytes + ?Sized>(frame: &B, at: usize) -> Result<Self, Skip> {
         let h = frame.get::<IPV4>(at).ok_or(Skip::Truncated)?;
@@ -145,8 +145,8 @@ impl Ipv4 {
 
 /// The fields of a TCP or UDP header that the data path needs.
 ///
-/// Like other parsed values on the kernel's stack, it is aligned to 8 bytes: compilers copy neighbouring
-/// fields as one word, and the verifier refuses unaligned stack access.
+/// Like other parsed values on the kernel's stack, it is aligned to 8 bytes: compilers copy neighbouring fields as one
+/// word, and the verifier rejects unaligned stack access.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(align(8))]
 pub struct Transport {
@@ -187,7 +187,7 @@ impl Transport {
         self.proto == Ipv4::PROTO_TCP
     }
 
-    /// Whether the packet is a SYN that opens a connection: it gets a new backend, whatever is remembered.
+    /// Whether the packet is a SYN that opens a connection: it gets a new backend, whatever is cached.
     #[inline(always)]
     pub const fn is_syn(&self) -> bool {
         self.flags & (TCP_SYN | TCP_ACK) == TCP_SYN

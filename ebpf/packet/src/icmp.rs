@@ -1,5 +1,5 @@
-//! ICMP (RFC 792) as far as the data path needs it: it answers echo requests, tells senders why a packet was
-//! not forwarded, and forwards errors about a flow's packets to the flow's other end.
+//! ICMP (RFC 792) for the data path: echo replies, errors for packets that were not forwarded, and translation of
+//! errors about a flow's packets.
 
 use abi::{Be16, Be32};
 
@@ -13,7 +13,7 @@ use crate::{
 pub const ICMP: usize = 8;
 /// Bytes that [`make_error`] needs in front of the frame, so that the packet is already where the error quotes it.
 pub const ERROR_HEADROOM: usize = IPV4 + ICMP;
-/// Length of the frame that [`make_error`] makes; the caller cuts off what is behind it.
+/// Length of the frame that [`make_error`] makes; the caller truncates the rest.
 pub const ERROR_LEN: usize = ETHERNET + IPV4 + ICMP + QUOTE;
 /// The port under which [`abi::maps::VIPS`] lists addresses whose echo requests are answered.
 pub const ECHO_PORT: Be16 = Be16::new(0);
@@ -30,8 +30,8 @@ const PARAMETER_PROBLEM: u8 = 12;
 const PORT_UNREACHABLE: u8 = 3;
 const FRAGMENTATION_NEEDED: u8 = 4;
 
-/// Type, code and data of an ICMP error. Plain numbers that are always set: of an enum's missing fields, the
-/// compiler would keep uninitialized copies, which the kernel's verifier refuses.
+/// Type, code and data of an ICMP error. Plain numbers that are always set: of an enum's missing fields, the compiler
+/// would keep uninitialized copies, which the kernel's verifier rejects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct IcmpError {
     kind: u8,
@@ -104,7 +104,7 @@ impl Quoted {
     /// Offset of the quoted packet from the error's IPv4 header.
     const AT: usize = IPV4 + ICMP;
 
-    /// None if the quoted packet has options, is a later fragment, or is neither TCP nor UDP.
+    /// `None` if the quoted packet has options, is a later fragment, or is neither TCP nor UDP.
     #[inline(always)]
     fn parse<B: Bytes + ?Sized>(frame: &B, at: usize, ip: &Ipv4) -> Option<Self> {
         if (ip.total_len as usize) < Self::AT + QUOTE {
@@ -124,8 +124,7 @@ impl Quoted {
     }
 }
 
-/// Whether the message behind the option-less IPv4 header at `at` is "port unreachable": nobody listens
-/// there.
+/// Whether the message behind the option-less IPv4 header at `at` is "port unreachable".
 #[inline(always)]
 pub fn is_port_unreachable<B: Bytes + ?Sized>(frame: &B, at: usize) -> bool {
     frame.get::<2>(at + IPV4) == Some([UNREACHABLE, PORT_UNREACHABLE])
@@ -145,7 +144,8 @@ pub fn make_echo_reply<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv4) -
     let h = frame.get::<4>(at + IPV4)?;
     let change = Checksum::unchanged().replace16(Be16::from_bytes([ECHO, 0]), Be16::from_bytes([ECHO_REPLY, 0]));
     let sum = change.apply(Be16::from_bytes(part(&h, 2)));
-    // Both forms of zero mean the same, except for a reply that is zero throughout: receivers refuse it without ones.
+    // Both forms of zero are equivalent, except in a reply that is all zeroes: receivers reject it unless the checksum
+    // is all ones.
     let [high, low] = if sum.is_zero() { [0xff; 2] } else { sum.to_bytes() };
     frame.put(at + IPV4, [ECHO_REPLY, 0, high, low])?;
     let fresh = Checksum::unchanged().replace16(Be16::from_bytes([ip.ttl, ip.proto]), Be16::from_bytes([64, ip.proto]));

@@ -1,5 +1,4 @@
-//! IPv6 (RFC 8200) as far as the data path needs it, and the digests that stand for IPv6 clients in tables
-//! whose keys only have room for IPv4 addresses.
+//! IPv6 (RFC 8200) for the data path, and the digests that represent IPv6 clients in tables keyed by IPv4 address.
 
 mod dsr;
 pub mod icmp;
@@ -37,7 +36,7 @@ const DESTINATION_OPTIONS: u8 = 60;
 pub struct Ipv6 {
     pub src: Ip6,
     pub dst: Ip6,
-    /// Length of the packet, header included. More than 16 bits only for bundles that are segmented later (GSO).
+    /// Length of the packet, header included. More than 16 bits only for GSO packets.
     pub total_len: u32,
     /// Offset of the transport header from this header's start.
     pub transport_at: u16,
@@ -57,7 +56,7 @@ impl Ipv6 {
         if frame.holds(at + header.total_len as usize) { Ok(header) } else { Err(Skip::Truncated) }
     }
 
-    /// Reads the header at `at` of a packet that may be cut off: one that is quoted in an ICMP error.
+    /// Reads the header at `at` of a packet that may be truncated: one that is quoted in an ICMP error.
     #[inline(always)]
     pub fn read<B: Bytes + ?Sized>(frame: &B, at: usize) -> Result<Self, Skip> {
         let h = frame.get::<8>(at).ok_or(Skip::Truncated)?;
@@ -83,7 +82,7 @@ impl Ipv6 {
         self.walk(frame, at, 0xf8)
     }
 
-    /// `pieces` are the bits that must be zero in the low byte of the fragment field: the offset's, and "more
+    /// `fragment_mask` has the bits that must be zero in the low byte of the fragment field: the offset's, and "more
     /// fragments" unless first fragments are accepted.
     #[inline(always)]
     fn walk<B: Bytes + ?Sized>(&self, frame: &B, at: usize, fragment_mask: u8) -> Result<(Self, Transport), Skip> {
@@ -114,8 +113,8 @@ impl Ipv6 {
         Ok((ip, l4))
     }
 
-    /// The transport header's offset, as a word whose bounds the verifier sees. Kernel 5.15 forgets those of a shorter
-    /// number on the stack.
+    /// The transport header's offset, as a word whose bounds the verifier tracks. Kernel 5.15 loses the bounds of
+    /// narrower values spilled to the stack.
     #[inline(always)]
     pub fn transport_offset(&self) -> usize {
         barrier_var_u64(self.transport_at as u64) as usize & 0xff
@@ -200,7 +199,7 @@ pub fn decrement_hop_limit<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv
     frame.put(at + HOP_LIMIT, [ip.hop_limit.wrapping_sub(1)])
 }
 
-/// Stands for an IPv6 client where there is only room for an IPv4 address. The same on every node.
+/// Represents an IPv6 client where only an IPv4 address fits. The same on every node.
 #[inline(always)]
 pub const fn client_surrogate(client: Ip6) -> Be32 {
     Be32::from_raw(Digest::of(client, 0).0 as u32)
@@ -212,13 +211,13 @@ pub const fn flow_hash(client: Ip6, client_port: Be16, dialled: Be32, dialled_po
     FlowHash::of(client_surrogate(client), client_port, dialled, dialled_port)
 }
 
-/// Stands for an IPv6 client in the flow tables.
+/// Represents an IPv6 client in the flow tables.
 ///
-/// The tables' keys hold a 60-bit hash under the node's secret seed. Its address part is a multicast address,
-/// which no IPv4 client has. With a million flows to one backend, the odds that any two share a key are one
-/// in two million. A collision breaks nothing: the backend's node replaces the later flow's source port, as
-/// it does for any two flows that look the same, unless port and dialled address are equal, too; and the
-/// entry follows the first flow's choice, which is nearly always the ring's choice for both.
+/// The tables' keys hold a 60-bit hash under the node's secret seed. Its address part is a multicast address, which no
+/// IPv4 client has. With a million flows to one backend, the odds that any two share a key are one in two million. A
+/// collision breaks nothing: the backend's node replaces the later flow's source port, as it does for any two flows
+/// that look the same, unless port and dialled address are equal, too; and the entry node follows the first flow's
+/// choice, which is nearly always the ring's choice for both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Digest(u64);
 
@@ -240,14 +239,14 @@ impl Digest {
         self.0
     }
 
-    /// The key under which the entry remembers this client's choice for a frontend.
+    /// The key of this client's flow to a frontend in the backend cache.
     #[inline(always)]
     pub const fn cache_key(self, port: Be16, frontend: u16) -> u64 {
         self.key(port, frontend)
     }
 
-    /// The hash that selects the choice's buckets and spreads the flow's tunnelled frames over network paths. The
-    /// ring's hash would cost as much as the rest of the lookup.
+    /// The hash that selects the buckets in the backend cache and spreads the flow's tunnelled frames over network
+    /// paths. The ring's hash would cost as much as the rest of the lookup.
     #[inline(always)]
     pub const fn cache_hash(cache_key: u64) -> FlowHash {
         FlowHash::from_hash(cache_key)

@@ -8,7 +8,7 @@
 //! ```text
 //! 0        14      34     42      50          62        76
 //! | Ether  | IPv4  | UDP  | Geneve| option 12 | Ether   | IPv4 | TCP ...      a tunnelled frame
-//!                                             0         14                     after `strip`
+//!                                             0         14                     after decapsulation
 //! ```
 #![no_std]
 

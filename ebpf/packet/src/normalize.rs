@@ -42,7 +42,7 @@ pub struct Untagged {
     pub header: [u8; ETHERNET],
 }
 
-/// Reads a frame's tags. None if it is not IP, or in a VLAN inside another one.
+/// Reads a frame's tags. `None` if it is not IP, or in a VLAN inside another one.
 #[inline(always)]
 pub fn without_tags<B: Bytes + ?Sized>(frame: &B) -> Option<Untagged> {
     let mut header = frame.get::<ETHERNET>(0)?;

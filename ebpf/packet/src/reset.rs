@@ -4,7 +4,7 @@ use abi::Be32;
 
 use crate::{Bytes, ETHERNET, IPV4, Ipv4, TCP, TCP_ACK, TCP_FIN, TCP_RST, TCP_SYN, Transport, bytes::set, checksum};
 
-/// Length of the frame that [`reset`] makes; the caller cuts off what is behind it.
+/// Length of the frame that [`reset`] makes; the caller truncates the rest.
 pub const RESET_LEN: usize = ETHERNET + IPV4 + TCP;
 
 /// Turns the segment behind the option-less IPv4 header at `at` into the reset that answers it. The segment
@@ -48,7 +48,7 @@ fn length(len: u32, segment: &Transport, offset: u8) -> u32 {
     len.saturating_sub((offset >> 4) as u32 * 4) + syn + fin
 }
 
-/// The header of the answer to a packet.
+/// The IPv4 header of the reply to a packet.
 #[inline(always)]
 pub(crate) fn ipv4(ip: &Ipv4, proto: u8, total_len: u16) -> [u8; IPV4] {
     let mut h = [0; IPV4];

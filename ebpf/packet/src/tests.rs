@@ -86,7 +86,7 @@ fn tunnelled(kind: Kind) -> Vec<u8> {
 }
 
 #[test]
-fn what_is_prepared_for_a_node_is_what_its_frames_begin_with() {
+fn precomputed_tunnel_matches_the_outer_headers() {
     let wanted = outer(Kind::Forward);
     let (mac, mtu) = (wanted.src_mac, 1500);
     let uplink = Uplink { addr: wanted.src, mac, mtu, flags: UPLINK_READY, ..Uplink::default() };
@@ -120,7 +120,7 @@ fn headers_of_a_segment_are_read() {
 }
 
 #[test]
-fn what_is_not_handled_is_told_apart() {
+fn unsupported_frames_have_distinct_skip_reasons() {
     let edit = |at: usize, value: u8| {
         let mut f = tcp_frame(TCP_SYN, b"");
         f[at] = value;
@@ -223,14 +223,14 @@ fn the_mss_is_lowered_wherever_it_stands_and_never_raised() {
 }
 
 #[test]
-fn options_that_make_no_sense_hold_no_mss() {
+fn malformed_options_have_no_mss() {
     for options in [&[3, 0, 2, 4][..], &[3, 1, 2, 4], &[3, 255, 2, 4], &[2, 8, 5, 180], &[1; 40]] {
         assert_eq!(find_mss(&syn(options)[..], L3 + IPV4), None, "{options:?}");
     }
 }
 
 #[test]
-fn a_reset_answers_what_the_segment_said() {
+fn reset_has_the_sequence_numbers_for_its_segment() {
     let read = |f: &[u8]| {
         let word = |at: usize| u32::from_be_bytes(f[at..at + 4].try_into().unwrap());
         (word(38), word(42), f[47])
@@ -306,10 +306,7 @@ proptest! {
         };
         rewrite(&mut f[..], L3, &ip, &udp, &to).unwrap();
         prop_assert_eq!(sum(&f[14..34], 0), 0xffff);
-        match checksummed {
-            true => prop_assert_eq!((udp_sum(&f), f[40..42] != [0, 0]), (0xffff, true)),
-            false => prop_assert_eq!(&f[40..42], &[0, 0]),
-        }
+        if checksummed { prop_assert_eq!((udp_sum(&f), f[40..42] != [0, 0]), (0xffff, true)) } else { prop_assert_eq!(&f[40..42], &[0, 0]) }
     }
 
     #[test]
@@ -400,7 +397,7 @@ mod flow_rules {
     }
 
     #[test]
-    fn a_flow_is_found_by_its_whole_key_in_every_place() {
+    fn flow_is_found_by_its_whole_key_in_every_slot() {
         for way in 0..WAYS {
             let mut stored = FlowBucket::default();
             let key_of_one = key(7, 6);
@@ -416,7 +413,7 @@ mod flow_rules {
     }
 
     #[test]
-    fn who_can_best_be_spared_gives_way() {
+    fn eviction_prefers_free_then_closed_then_unconfirmed_flows() {
         let both = FLOW_FIN_FORWARD | FLOW_FIN_REPLY;
         let (free, fresh, old) = (Stamp::default(), stamp(0, USED), stamp(50, USED));
         let (open, closed) = (stamp(1_000, OPEN), stamp(9, OPEN | both));
@@ -486,7 +483,7 @@ mod flow_rules {
     }
 
     #[test]
-    fn the_entry_knows_whose_client_has_ended_it() {
+    fn cache_state_tracks_client_close() {
         let first = flows::initial_cache_state(&packet(TCP_SYN));
         let open = flows::next_cache_state(first, &packet(TCP_ACK));
         assert_eq!((first, open), (USED, OPEN));
@@ -500,7 +497,7 @@ mod flow_rules {
     }
 
     #[test]
-    fn the_entry_forgets_what_nobody_confirmed_first() {
+    fn cache_evicts_closed_and_unconfirmed_entries_first() {
         let stored = |idle, state| CachedBackend::new(1, Be16::new(0), stamp(idle, state));
         let place = |stored| flows::cache_way_for(&[11, 12, 13, 14], &stored, 1, NOW);
         let open = stored(0, OPEN);
@@ -547,7 +544,7 @@ mod flow_rules {
         }
 
         #[test]
-        fn the_one_spared_has_the_highest_rank(stamps in proptest::array::uniform4(any::<u32>()), now in 0..0x00ff_ffff_u32) {
+        fn eviction_victim_has_the_highest_rank(stamps in proptest::array::uniform4(any::<u32>()), now in 0..0x00ff_ffff_u32) {
             let stamps = stamps.map(|word| Stamp::from_word(word & 0xffff_ff7f));
             let best = stamps.iter().map(|stamp| flows::rank(*stamp, now)).max().unwrap();
             match flows::eviction_victim(&bucket(stamps), now) {
@@ -568,7 +565,7 @@ mod flow_rules {
 
 proptest! {
     #[test]
-    fn a_packet_that_was_cut_up_is_whole_again_when_its_pieces_are_put_together(
+    fn fragments_reassemble_to_the_original_packet(
         payload in proptest::collection::vec(any::<u8>(), 1_399..9_000),
         place in 0_u16..1_000,
         more in any::<bool>(),

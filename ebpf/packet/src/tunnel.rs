@@ -43,7 +43,7 @@ pub enum Kind {
     /// A probe that checks whether the other node's program runs. The option carries a number; the answer has
     /// type 5.
     Probe = 4,
-    /// As [`Self::Forward`], for a flow whose replies go straight to the client.
+    /// As [`Self::Forward`], for a flow with direct server return (DSR).
     ForwardDsr = 6,
 }
 
@@ -77,8 +77,8 @@ impl Kind {
     }
 }
 
-/// The backend that the entry chose, or that a reply is from. Given by address, as each agent assigns its own
-/// ids. Zero for other kinds.
+/// The backend that the entry node chose, or that a reply is from. Given by address, as each agent assigns its own ids.
+/// Zero for other kinds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(align(8))]
 pub struct Target {
@@ -225,7 +225,7 @@ pub fn parse_tunnel<B: Bytes + ?Sized>(frame: &B) -> Result<Inner, TunnelError> 
 /// The option type of an answer to [`Kind::Probe`].
 const PROBE_REPLY: u8 = 5;
 
-/// Turns a probe into its answer, addressed to the sender.
+/// Turns a probe into its reply, addressed to the sender.
 #[inline(always)]
 pub fn make_probe_reply<B: Bytes + ?Sized>(frame: &mut B) -> Option<()> {
     swap_macs(frame)?;

@@ -15,7 +15,7 @@ fn frames() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn the_corpus_is_met_unharmed() {
+fn corpus_passes_the_fuzz_target() {
     let frames = frames();
     assert!(!frames.is_empty());
     frames.iter().for_each(|frame| target::frame(frame));

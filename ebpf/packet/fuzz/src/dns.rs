@@ -15,15 +15,15 @@ const SOA: [u8; 56] = *b"\0\0\0\x06\0\x01\0\0\0\x05\0\x26\x02ns\0\0\x0ahostmaste
 /// Turns a query into responses, each of which must be a complete message about the same question.
 pub fn check(frame: &[u8], ip: &Ipv4) {
     let Some(query) = Query::parse(frame, ip) else { return };
-    let asked = &frame[MESSAGE..L3 + ip.total_len as usize];
-    let question = &asked[HEADER..asked.len() - EDNS * usize::from(asked[HEADER - 1])];
+    let request = &frame[MESSAGE..L3 + ip.total_len as usize];
+    let question = &request[HEADER..request.len() - EDNS * usize::from(request[HEADER - 1])];
     let words = SOA.chunks_exact(8).map(|word| u64::from_ne_bytes(word.try_into().expect("eight bytes")));
     let mut zone = DnsZone { ipv6_prefix: Ip6::MAPPED, soa: [0; 7] };
     zone.soa.iter_mut().zip(words).for_each(|(to, word)| *to = word);
     for (count, families) in [(0, 0), (1, DNS_IPV4), (DNS_ADDRESSES_MAX as u8, DNS_IPV4 | DNS_IPV6)] {
         let addresses = [Be32::from_bytes([10, 64, 0, 2]); DNS_ADDRESSES_MAX];
         let answer = DnsAnswer { addresses, ttl: Be32::new(5), zone_at: 0, count, families };
-        let mut response = frame[..MESSAGE + asked.len()].to_vec();
+        let mut response = frame[..MESSAGE + request.len()].to_vec();
         response.resize(response.len() + query.growth(&answer), 0);
         query.respond(&mut response[..], ip, &answer, &zone, 0).expect("there is room for the response");
         assert_sound(&response, true);

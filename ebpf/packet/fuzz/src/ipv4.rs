@@ -15,7 +15,7 @@ pub fn check(frame: &[u8]) {
         assert_sound(&changed(frame, |frame| decrement_ttl(frame, L3)), whole);
     }
     assert_sound(&changed(frame, |frame| rewrite_addrs(frame, L3, &ip, ip.src, ip.dst)), whole);
-    pieces(frame, &ip);
+    fragments(frame, &ip);
     if whole && ip.proto == Ipv4::PROTO_ICMP {
         return message(frame, &ip);
     }
@@ -33,9 +33,9 @@ pub fn check(frame: &[u8]) {
         dns::check(frame, &ip);
     }
     for (error, mtu) in [(IcmpError::TTL_EXPIRED, None), (IcmpError::too_big(1_438), Some(1_438))] {
-        let told = answered(frame, icmp::ERROR_HEADROOM, icmp::ERROR_LEN, |frame| icmp::make_error(frame, &ip, error));
-        assert_sound(&told, true);
-        assert!(told.is_empty() || icmp::mtu_of(&told[..], L3) == mtu);
+        let reply = answered(frame, icmp::ERROR_HEADROOM, icmp::ERROR_LEN, |frame| icmp::make_error(frame, &ip, error));
+        assert_sound(&reply, true);
+        assert!(reply.is_empty() || icmp::mtu_of(&reply[..], L3) == mtu);
     }
 }
 
@@ -45,11 +45,11 @@ fn message(frame: &[u8], ip: &Ipv4) {
         Ok(Icmp::Error(quoted)) => {
             let sent = Rewrite { src: ADDRESS, dst: quoted.dst, src_port: PORT, dst_port: quoted.dst_port };
             let ends = ErrorRewrite { src: ip.src, dst: ADDRESS, quoted: sent };
-            let led = changed(frame, |frame| icmp::rewrite_error(frame, L3, ip, &quoted, &ends));
+            let rewritten = changed(frame, |frame| icmp::rewrite_error(frame, L3, ip, &quoted, &ends));
             // The message's own checksum can only be right afterwards if the quoted header's was right before.
             let quoted = L3 + IPV4 + 8..L3 + IPV4 + 8 + IPV4;
             if sum(&frame[quoted], 0) == 0xffff {
-                assert_sound(&led, true);
+                assert_sound(&rewritten, true);
             }
         }
         _ => {}
@@ -57,20 +57,23 @@ fn message(frame: &[u8], ip: &Ipv4) {
 }
 
 /// Splits the packet. Its fragments must be short enough, and say where each belongs.
-fn pieces(frame: &[u8], ip: &Ipv4) {
+fn fragments(frame: &[u8], ip: &Ipv4) {
     for too_long in [1, 62, 700] {
         let len_max = ip.total_len.saturating_sub(too_long);
-        let Some(cut) = Fragmentation::of(frame, L3, ip, len_max) else { continue };
-        assert!(cut.first + IPV4 as u16 <= len_max, "{cut:?}");
-        assert_eq!(cut.first + cut.rest + IPV4 as u16, ip.total_len);
-        let first = changed(frame, |frame| cut.put_first(frame, L3));
-        let rest = changed(frame, |frame| cut.put_rest(frame, L3));
-        for (piece, len) in [(&first, cut.first), (&rest, cut.rest)] {
-            assert_eq!(sum(&piece[L3..L3 + IPV4], 0), 0xffff);
-            assert_eq!(piece[L3 + 2..L3 + 4], (len + IPV4 as u16).to_be_bytes());
+        let Some(split) = Fragmentation::of(frame, L3, ip, len_max) else { continue };
+        assert!(split.first + IPV4 as u16 <= len_max, "{split:?}");
+        assert_eq!(split.first + split.rest + IPV4 as u16, ip.total_len);
+        let first = changed(frame, |frame| split.put_first(frame, L3));
+        let rest = changed(frame, |frame| split.put_rest(frame, L3));
+        for (fragment, len) in [(&first, split.first), (&rest, split.rest)] {
+            assert_eq!(sum(&fragment[L3..L3 + IPV4], 0), 0xffff);
+            assert_eq!(fragment[L3 + 2..L3 + 4], (len + IPV4 as u16).to_be_bytes());
         }
-        let place = |frame: &[u8]| u16::from_be_bytes([frame[L3 + 6], frame[L3 + 7]]) & 0x1fff;
-        assert_eq!([place(&first), place(&rest)], [0, cut.first / 8].map(|behind| (place(frame) + behind) & 0x1fff));
+        let offset = |frame: &[u8]| u16::from_be_bytes([frame[L3 + 6], frame[L3 + 7]]) & 0x1fff;
+        assert_eq!(
+            [offset(&first), offset(&rest)],
+            [0, split.first / 8].map(|behind| (offset(frame) + behind) & 0x1fff)
+        );
         assert_eq!(
             [has_more_fragments(&first[..], L3), has_more_fragments(&rest[..], L3)],
             [true, has_more_fragments(frame, L3)]

@@ -13,7 +13,7 @@ use packet::{
 pub fn check(frame: &[u8]) {
     let Ok(header) = Ipv6::parse(frame, L3) else { return };
     message(frame, &header);
-    piece(frame, &header);
+    fragment(frame, &header);
     let Ok((ip, l4)) = header.parse_transport(frame, L3) else { return };
     let frame = &finished_ipv6(frame, &ip)[..];
     let ports = [PORT, l4.src_port];
@@ -25,10 +25,10 @@ pub fn check(frame: &[u8]) {
     if l4.is_tcp() {
         assert_sound_ipv6(&answered(frame, 0, ipv6::RESET_LEN, |frame| ipv6::reset(frame, L3, &ip, &l4)));
     }
-    let told = |frame: &mut [u8]| ipv6::make_error(frame, &ip, ipv6::Error::TooBig(1_280));
-    let told = answered(frame, ipv6::ERROR_HEADROOM, ipv6::ERROR_LEN, told);
-    if let Ok(error) = Ipv6::parse(&told[..], L3) {
-        assert_eq!(sum_ipv6(&told, &error), 0xffff);
+    let reply = |frame: &mut [u8]| ipv6::make_error(frame, &ip, ipv6::Error::TooBig(1_280));
+    let reply = answered(frame, ipv6::ERROR_HEADROOM, ipv6::ERROR_LEN, reply);
+    if let Ok(error) = Ipv6::parse(&reply[..], L3) {
+        assert_eq!(sum_ipv6(&reply, &error), 0xffff);
     }
 }
 
@@ -49,16 +49,16 @@ fn message(frame: &[u8], ip: &Ipv6) {
 }
 
 /// Fragments have no checksum of their own, so nothing but their addresses may change.
-fn piece(frame: &[u8], ip: &Ipv6) {
-    let Some(piece) = FragmentHeader::parse(frame, L3, ip) else { return };
-    let led = changed(frame, |frame| {
+fn fragment(frame: &[u8], ip: &Ipv6) {
+    let Some(fragment) = FragmentHeader::parse(frame, L3, ip) else { return };
+    let rewritten = changed(frame, |frame| {
         icmp::put_source(frame, L3, ip.dst)?;
         icmp::put_destination(frame, L3, ADDRESS_IPV6)
     });
-    let seen = Ipv6::parse(&led[..], L3).expect("it stays a packet");
+    let seen = Ipv6::parse(&rewritten[..], L3).expect("it stays a packet");
     assert_eq!(
-        (seen, FragmentHeader::parse(&led[..], L3, &seen)),
-        (Ipv6 { src: ip.dst, dst: ADDRESS_IPV6, ..*ip }, Some(piece))
+        (seen, FragmentHeader::parse(&rewritten[..], L3, &seen)),
+        (Ipv6 { src: ip.dst, dst: ADDRESS_IPV6, ..*ip }, Some(fragment))
     );
-    assert!(led[ETHERNET + IPV6..] == frame[ETHERNET + IPV6..]);
+    assert!(rewritten[ETHERNET + IPV6..] == frame[ETHERNET + IPV6..]);
 }

@@ -23,7 +23,7 @@ const PORT: Be16 = Be16::new(65_535);
 const ADDRESS_IPV6: Ip6 = Ip6 { high: u64::MAX, low: 1 };
 
 pub fn frame(bytes: &[u8]) {
-    usual(bytes);
+    fast_path(bytes);
     tags(bytes);
     options(bytes);
     tunnel(bytes);
@@ -38,7 +38,7 @@ fn changed(frame: &[u8], change: impl FnOnce(&mut [u8]) -> Option<()>) -> Vec<u8
     frame
 }
 
-/// The answer that `answer` writes into the frame after `room` bytes were added in front, cut to `len` bytes.
+/// The reply that `answer` writes into the frame after `room` bytes were added in front, truncated to `len` bytes.
 /// Empty if there is none.
 fn answered(frame: &[u8], room: usize, len: usize, answer: impl FnOnce(&mut [u8]) -> Option<()>) -> Vec<u8> {
     let mut frame = [&vec![0; room], frame].concat();
@@ -49,8 +49,8 @@ fn answered(frame: &[u8], room: usize, len: usize, answer: impl FnOnce(&mut [u8]
     frame
 }
 
-/// The one-look parsers for usual packets must agree with the header-by-header parsers.
-fn usual(frame: &[u8]) {
+/// The fast-path parsers must agree with the header-by-header parsers.
+fn fast_path(frame: &[u8]) {
     if let Some((ip, l4)) = packet::parse_fast_ipv4(frame) {
         assert_eq!((packet::ether_type(frame), Ipv4::parse(frame, L3)), (Ok(()), Ok(ip)));
         assert_eq!(Transport::parse(frame, L3, &ip), Ok(l4));
@@ -88,10 +88,14 @@ fn tunnel(frame: &[u8]) {
         assert!(packet::parse_tunnel(&answer[..]).is_err(), "two nodes would answer each other forever");
     }
     if frame.len() >= OUTER + ETHERNET {
-        let told = changed(frame, |frame| packet::ipv6::put_dsr_half(frame, ADDRESS_IPV6, packet::ipv6::FIRST_HALF));
-        assert_eq!(packet::parse_tunnel(&told[..]), Ok(Inner { kind, target }));
-        let half =
-            packet::ipv6::merge_dsr_half(&told[OUTER..], packet::ipv6::dsr_half_index(&told[..]), Ip6::default());
+        let with_half =
+            changed(frame, |frame| packet::ipv6::put_dsr_half(frame, ADDRESS_IPV6, packet::ipv6::FIRST_HALF));
+        assert_eq!(packet::parse_tunnel(&with_half[..]), Ok(Inner { kind, target }));
+        let half = packet::ipv6::merge_dsr_half(
+            &with_half[OUTER..],
+            packet::ipv6::dsr_half_index(&with_half[..]),
+            Ip6::default(),
+        );
         assert_eq!(half, Some(Ip6 { low: 0, ..ADDRESS_IPV6 }));
     }
 }

@@ -121,7 +121,7 @@ fn a_patch_ends_when_it_was_acknowledged_and_not_before() {
 
 proptest! {
     #[test]
-    fn retransmissions_carry_the_same_bytes_however_they_are_cut(padding in 0..90_usize, cut in 1..60_usize) {
+    fn resegmented_retransmissions_carry_the_same_bytes(padding in 0..90_usize, cut in 1..60_usize) {
         let response = format!("HTTP/1.1 200 OK\r\nX: {}\r\n{DATE}\r\n\r\nbody", "y".repeat(padding));
         let mut connection = waiting();
         let first = send(&mut connection, SEQ, response.as_bytes());

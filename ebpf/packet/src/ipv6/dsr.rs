@@ -1,16 +1,16 @@
-//! How an entry node tells a backend's node which of its own IPv6 addresses a client dialled, so that replies can go
-//! straight to the client.
+//! DSR over IPv6: how the entry node passes the dialled address to the backend's node, so that replies can go directly
+//! to the client.
 //!
-//! The tunnel's headers have no room for such an address, and versions that know nothing of it must be able to read
-//! them. So each frame carries half of it where they do not look: the option's last byte says which half, and the
-//! inner MAC addresses hold it, which every receiver replaces. When a router returns the frame in an ICMP error, they
-//! do not lead to the client. A flow's first packet has the first half, later ones the second.
+//! The tunnel headers have no space for an IPv6 address, and older releases must still be able to parse them. So each
+//! frame carries half of it in bytes that they ignore: the option's last byte says which half, and the inner MAC
+//! addresses, which every receiver overwrites, hold it. When a router returns such a frame in an ICMP error, those MAC
+//! addresses are therefore not the client's. A flow's first packet has the first half, later ones the second.
 
 use abi::{Be32, Ip6};
 
 use crate::{Bytes, OUTER};
 
-/// The halves of an address. Zero stands for a frame without any.
+/// The halves of an address. Zero means that the frame carries none.
 pub const FIRST_HALF: u8 = 1;
 pub const SECOND_HALF: u8 = 2;
 
@@ -32,8 +32,8 @@ pub fn dsr_half_index<B: Bytes + ?Sized>(frame: &B) -> u8 {
     frame.get::<1>(HALF_INDEX_AT).map_or(0, |[which]| which)
 }
 
-/// The address as far as it is known after this frame, whose outer headers are gone already. `known` is what
-/// earlier frames have said. A half that is not known yet is zero.
+/// Merges the half in this decapsulated frame into `known`, the result of earlier frames. A half that is not known yet
+/// is zero.
 #[inline(always)]
 pub fn merge_dsr_half<B: Bytes + ?Sized>(frame: &B, which: u8, known: Ip6) -> Option<Ip6> {
     let half = u64::from_ne_bytes(frame.get::<8>(0)?);
@@ -43,6 +43,6 @@ pub fn merge_dsr_half<B: Bytes + ?Sized>(frame: &B, which: u8, known: Ip6) -> Op
     } else {
         (Ip6 { high: 0, low: half }, Ip6 { low: half, ..known })
     };
-    // Otherwise the other half is that of an address which the node had before.
+    // If the surrogate does not match, the other half belongs to an address that the node had before.
     Some(if merged.surrogate() == sum { merged } else { partial })
 }

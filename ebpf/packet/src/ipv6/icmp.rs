@@ -42,7 +42,7 @@ impl Quoted {
     /// Offset of the quoted packet from the error's IPv6 header.
     const AT: usize = IPV6 + ICMP;
 
-    /// None if the quoted packet has extension headers, or is neither TCP nor UDP.
+    /// `None` if the quoted packet has extension headers, or is neither TCP nor UDP.
     #[inline(always)]
     fn parse<B: Bytes + ?Sized>(frame: &B, at: usize, ip: &Ipv6) -> Option<Self> {
         if (ip.total_len as usize) < Self::AT + QUOTE {
@@ -59,7 +59,7 @@ impl Quoted {
     }
 }
 
-/// Whether the message directly behind the header at `at` is "port unreachable": nobody listens there.
+/// Whether the message directly behind the header at `at` is "port unreachable".
 #[inline(always)]
 pub fn is_port_unreachable<B: Bytes + ?Sized>(frame: &B, at: usize) -> bool {
     frame.get::<2>(at + IPV6) == Some([UNREACHABLE, PORT_UNREACHABLE])
@@ -117,7 +117,7 @@ pub struct FragmentHeader {
 }
 
 impl FragmentHeader {
-    /// Reads the fragment header directly behind the packet's own, which stands at `at`.
+    /// Reads the fragment header that directly follows the IPv6 header at `at`.
     #[inline(always)]
     pub fn parse<B: Bytes + ?Sized>(frame: &B, at: usize, ip: &Ipv6) -> Option<Self> {
         if ip.proto != FRAGMENT {
@@ -127,7 +127,7 @@ impl FragmentHeader {
         Some(Self { id: u32::from_be_bytes(part(&h, 4)), first: h[2] == 0 && h[3] & 0xf8 == 0 })
     }
 
-    /// The key that all fragments of the packet share. A hash under `seed` stands for both addresses.
+    /// The key that all fragments of the packet share. A hash keyed by `seed` represents both addresses.
     #[inline(always)]
     pub const fn key(&self, ip: &Ipv6, seed: u64) -> FragmentKey {
         let FlowKey { client, client_port, backend_port, .. } =

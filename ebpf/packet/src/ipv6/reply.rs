@@ -1,5 +1,4 @@
-//! Answers to IPv6 clients that the data path itself sends: TCP resets, and ICMPv6 errors that say why a
-//! packet was not forwarded (RFC 4443).
+//! Packets that the data path generates for IPv6 clients: TCP resets and ICMPv6 errors (RFC 4443).
 
 use abi::{Be16, Ip6};
 
@@ -9,11 +8,11 @@ use super::{
 };
 use crate::{Bytes, ETHERNET, TCP, Transport, UDP, bytes::set, checksum, reset::reset_header};
 
-/// Length of the frame that [`reset`] makes; the caller cuts off what is behind it.
+/// Length of the frame that [`reset`] makes; the caller truncates the rest.
 pub const RESET_LEN: usize = ETHERNET + IPV6 + TCP;
 /// Bytes that [`make_error`] needs in front of the frame, so that the packet is already where the error quotes it.
 pub const ERROR_HEADROOM: usize = IPV6 + ICMP;
-/// Length of the frame that [`make_error`] makes; the caller cuts off what is behind it.
+/// Length of the frame that [`make_error`] makes; the caller truncates the rest.
 pub const ERROR_LEN: usize = ETHERNET + IPV6 + ICMP + QUOTE;
 
 /// Why a packet was not forwarded.
@@ -35,8 +34,8 @@ pub fn reset<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv6, segment: &T
     frame.put(at + IPV6, tcp)
 }
 
-/// Moves the ports of the packet at `at` to right behind its header. An [`make_error`] has no room for the extension headers
-/// before them, and the sender's kernel finds the socket by the ports, also for a first fragment.
+/// Moves the ports of the packet at `at` to right behind its header. An [`make_error`] has no room for the extension
+/// headers before them, and the sender's kernel finds the socket by the ports, also for a first fragment.
 #[inline(always)]
 pub fn put_ports_first<B: Bytes + ?Sized>(frame: &mut B, at: usize, ip: &Ipv6) -> Option<()> {
     let ports = frame.get::<UDP>(at + ip.transport_at as usize)?;

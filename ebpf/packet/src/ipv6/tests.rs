@@ -1,4 +1,4 @@
-//! Packets in and out on the host, against the plain sums of RFC 8200, section 8.1.
+//! Tests of IPv6 parsing and rewriting, against checksums computed as in RFC 8200, section 8.1.
 
 use std::{vec, vec::Vec};
 
@@ -64,7 +64,7 @@ fn read(f: &[u8]) -> Result<(Ipv6, Transport), Skip> {
 }
 
 #[test]
-fn a_transport_is_found_behind_what_may_stand_before_it() {
+fn transport_is_found_behind_extension_headers() {
     let options = |kind: u8, len: usize| {
         let mut bytes = vec![0; len];
         bytes[1] = (len / 8 - 1) as u8;
@@ -104,7 +104,7 @@ fn a_reset_answers_the_segment() {
 }
 
 #[test]
-fn an_address_is_told_by_halves_and_never_mixed_with_an_earlier_one() {
+fn dsr_address_halves_are_never_mixed_with_an_earlier_address() {
     let received = |address: Ip6, which: u8, known: Ip6| {
         let mut f = [0; OUTER + ETHERNET];
         put_dsr_half(&mut f[..], address, which).unwrap();
@@ -128,7 +128,7 @@ fn an_address_is_told_by_halves_and_never_mixed_with_an_earlier_one() {
 }
 
 #[test]
-fn keys_of_clients_are_none_that_a_client_of_ipv4_has() {
+fn digest_keys_never_collide_with_ipv4_clients() {
     let digest = Digest::of(CLIENT, 7);
     let key = digest.flow(Be16::new(1), Be32::from_bytes([10, 64, 0, 2]), Be16::new(80), PROTO_UDP);
     assert_eq!((key.client.to_bytes()[0] >> 4, digest.cache_key(Be16::new(1), 1) >> 60), (0xe, 0xe));

@@ -34,9 +34,9 @@ fn answer(count: u8, families: u8, zone_at: u16) -> DnsAnswer {
 }
 
 fn respond(request: &[u8], answer: &DnsAnswer, first: u32) -> Option<Vec<u8>> {
-    let twins = Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
+    let ipv6_prefix = Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     // Zeroes where the zone's name belongs.
-    let zone = DnsZone { ipv6_prefix: twins, soa: [0, 0, 0, 0, 0x0102_0304_0506_0708, 9, 10] };
+    let zone = DnsZone { ipv6_prefix, soa: [0, 0, 0, 0, 0x0102_0304_0506_0708, 9, 10] };
     let ip = Ipv4::parse(request, L3).expect("a packet");
     let query = Query::parse(request, &ip)?;
     let mut f = request.to_vec();
@@ -71,7 +71,7 @@ fn a_query_becomes_its_response() {
 }
 
 #[test]
-fn what_is_no_plain_query_for_an_address_is_left_alone() {
+fn other_queries_are_left_to_user_space() {
     let name = b"\x03web\x07cluster\0";
     let cookie = [0, 0, 41, 4, 208, 0, 0, 0, 0, 0, 12, 0, 10, 0, 8, 1, 2, 3, 4, 5, 6, 7, 8];
     let long = [&[63][..], &[b'a'; 63], &[0]].concat();

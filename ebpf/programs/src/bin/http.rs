@@ -196,7 +196,7 @@ impl<'a> Segment<'a> {
     }
 }
 
-/// Each word is read on its own: the compiler would merge neighbours into misaligned reads, which the stack refuses.
+/// Each word is read on its own: the compiler would merge neighbours into misaligned reads, which the stack rejects.
 #[inline(always)]
 fn words<const N: usize>(ctx: &TcContext, at: u32) -> Option<[Be32; N]> {
     let mut buffer = MaybeUninit::<[Be32; N]>::uninit();

@@ -1,0 +1,39 @@
+//! Address families, conversions of IPv6 addresses, and small helpers that XDP and TC programs both need.
+
+use crate::shared::maps::TAIL_CALL_STATE;
+use abi::Ip6;
+use aya_ebpf::helpers::bpf_redirect;
+use packet::{Skip, Transport, ipv6::Ipv6};
+
+pub const AF_INET6: u8 = 10;
+
+/// Passes the transport's offset through a map's memory. Otherwise the verifier would explore all later code once for
+/// each possible number of extension headers.
+#[inline(always)]
+pub fn launder_offset((mut ip, l4): (Ipv6, Transport)) -> Result<(Ipv6, Transport), Skip> {
+    let scratch = TAIL_CALL_STATE.get_ptr_mut(0).ok_or(Skip::Truncated)?;
+    // SAFETY: a per-CPU value; the field has no other use.
+    unsafe {
+        (&raw mut (*scratch).pad).write_volatile(ip.transport_at as u32);
+        ip.transport_at = (&raw const (*scratch).pad).read_volatile() as u16 & 0xff;
+    }
+    Ok((ip, l4))
+}
+
+#[inline(always)]
+pub const fn to_words(address: Ip6) -> [u32; 4] {
+    [address.high as u32, (address.high >> 32) as u32, address.low as u32, (address.low >> 32) as u32]
+}
+
+#[inline(always)]
+pub const fn from_words([a, b, c, d]: [u32; 4]) -> Ip6 {
+    Ip6 { high: a as u64 | (b as u64) << 32, low: c as u64 | (d as u64) << 32 }
+}
+
+pub const AF_INET: u8 = 2;
+
+#[inline(always)]
+pub fn redirect(ifindex: u32) -> u32 {
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(ifindex, 0) as u32 }
+}

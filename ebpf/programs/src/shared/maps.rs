@@ -1,0 +1,118 @@
+//! The maps, as `abi` names and sizes them. The strings are the names of their pins.
+
+use abi::{
+    Affinity, AffinityKey, Alias, AliasKey, Backend, BackendCounters, Be32, CacheBucket, CachedEndpoint, CachedNode,
+    DnsAnswer, DnsName, DnsZone, Endpoint, EventFilter, FlowBucket, FlowKey, Fragment, FragmentKey, IntentionKey, Ip6,
+    NextHop, Node, PacketInfo, Peer, PeerKey, Peers, Policy, Slots, Source, TailCallState, Tunnel, Uplink, VipBucket,
+    VipKey, Vlan, maps as size,
+};
+use aya_ebpf::{
+    bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
+    btf_maps::{Array, HashMap, LpmTrie, LruHashMap, PerCpuArray, ProgramArray, RingBuf, SkStorage},
+    macros::btf_map,
+};
+
+const MMAPABLE: usize = BPF_F_MMAPABLE as usize;
+
+#[btf_map(name = "vips")]
+pub static VIPS: Array<VipBucket, { size::VIP_BUCKETS as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "policies")]
+pub static POLICIES: Array<Policy, { size::POLICIES_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "sources")]
+pub static SOURCES: LpmTrie<Source, u32, { 2 * size::SOURCES_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "workloads")]
+pub static WORKLOADS: LpmTrie<Be32, u32, { 2 * size::WORKLOADS_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "intentions")]
+pub static INTENTIONS: LpmTrie<IntentionKey, u32, { 2 * size::INTENTIONS_MAX as usize }> = LpmTrie::new();
+#[btf_map(name = "affinities")]
+pub static AFFINITIES: LruHashMap<AffinityKey, Affinity, { size::AFFINITIES_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "fragments")]
+pub static FRAGMENTS: LruHashMap<FragmentKey, Fragment, { size::FRAGMENTS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "ring_heads")]
+pub static RING_HEADS: Array<u64, { size::RING_HEADS_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "ring_slots")]
+pub static RING_SLOTS: Array<Slots, { size::RING_SLOT_PAIRS as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "backends")]
+pub static BACKENDS: Array<Backend, { size::BACKENDS_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "nodes")]
+pub static NODES: Array<Node, { size::NODES_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "tunnels")]
+pub static TUNNELS: Array<Tunnel, { size::TUNNELS_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "node_by_addr")]
+pub static NODE_BY_ADDR: HashMap<Be32, u32, { size::NODE_BY_ADDR_MAX as usize }> = HashMap::new();
+#[btf_map(name = "near_nodes")]
+pub static NODE_CACHE: Array<CachedNode, { size::NODE_CACHE_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "next_hops")]
+pub static NEXT_HOPS: PerCpuArray<NextHop, { size::NEXT_HOPS_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "vlans")]
+pub static VLANS: HashMap<u32, Vlan, { size::VLANS_MAX as usize }> = HashMap::new();
+#[btf_map(name = "tag")]
+pub static TAG: PerCpuArray<u32, { size::TAG_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "blocks")]
+pub static BLOCKS: HashMap<Be32, u32, { size::BLOCKS_MAX as usize }> = HashMap::new();
+#[btf_map(name = "edges")]
+pub static EXTERNAL_ADDRS: HashMap<Be32, Ip6, { size::EXTERNAL_ADDRS_MAX as usize }> = HashMap::new();
+#[btf_map(name = "peer_edges")]
+pub static PEER_EXTERNAL_ADDRS: LruHashMap<Be32, Ip6, { size::PEER_EXTERNAL_ADDRS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "outsiders")]
+pub static EXTERNAL_BACKENDS: HashMap<
+    Be32,
+    Ip6,
+    { 2 * size::EXTERNAL_BACKENDS_MAX as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
+#[btf_map(name = "outside_clients")]
+pub static SNAT_CLIENTS: LruHashMap<FlowKey, Ip6, { size::SNAT_CLIENTS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "endpoints")]
+pub static ENDPOINTS: HashMap<Be32, Endpoint, { size::ENDPOINTS_MAX as usize }> = HashMap::new();
+#[btf_map(name = "near_endpoints")]
+pub static ENDPOINT_CACHE: Array<CachedEndpoint, { size::ENDPOINT_CACHE_MAX as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "uplink")]
+pub static UPLINK: Array<Uplink, { size::UPLINK_MAX as usize }> = Array::new();
+/// Mmapable also because that page-aligns its memory, so that each bucket is one cache line. The loader sets
+/// the number of entries.
+#[btf_map(name = "entry_flows")]
+pub static ENTRY_FLOWS: Array<CacheBucket, { size::ENTRY_BUCKETS as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "flows")]
+pub static FLOWS: Array<FlowBucket, { size::FLOW_BUCKETS as usize }, MMAPABLE> = Array::new();
+#[btf_map(name = "aliases")]
+pub static ALIASES: LruHashMap<AliasKey, Alias, { size::ALIASES_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "alias_hints")]
+pub static ALIAS_HINTS: Array<u32, { size::ALIAS_HINTS_MAX as usize }> = Array::new();
+#[btf_map(name = "peers")]
+pub static PEERS: SkStorage<Peers> = SkStorage::new();
+#[btf_map(name = "more_peers")]
+pub static MORE_PEERS: LruHashMap<PeerKey, Peer, { size::MORE_PEERS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "backend_counters")]
+pub static BACKEND_COUNTERS: PerCpuArray<BackendCounters, { size::BACKEND_COUNTERS_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "resets")]
+pub static RESETS: PerCpuArray<u64, { size::RESETS_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "backend_resets")]
+pub static BACKEND_RESETS: LruHashMap<VipKey, u64, { size::BACKEND_RESETS_MAX as usize }> = LruHashMap::new();
+#[btf_map(name = "reasons")]
+pub static REASONS: PerCpuArray<u64, { size::REASONS_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "programs")]
+pub static PROGRAMS: ProgramArray<{ size::PROGRAMS_MAX as usize }> = ProgramArray::new();
+#[btf_map(name = "tc_programs")]
+pub static TC_PROGRAMS: ProgramArray<{ size::TC_PROGRAMS_MAX as usize }> = ProgramArray::new();
+#[btf_map(name = "parked")]
+pub static TAIL_CALL_STATE: PerCpuArray<TailCallState, { size::TAIL_CALL_STATE_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "scope")]
+pub static SOCKET_LB_NETNS: HashMap<u64, Be32, { size::SOCKET_LB_NETNS_MAX as usize }> = HashMap::new();
+#[btf_map(name = "dns_answers")]
+pub static DNS_ANSWERS: HashMap<
+    DnsName,
+    DnsAnswer,
+    { size::DNS_ANSWERS_MAX as usize },
+    { BPF_F_NO_PREALLOC as usize },
+> = HashMap::new();
+#[btf_map(name = "dns_zone")]
+pub static DNS_ZONE: Array<DnsZone, { size::DNS_ZONE_MAX as usize }> = Array::new();
+#[btf_map(name = "unresolved")]
+pub static UNRESOLVED: RingBuf<(), { size::UNRESOLVED_BYTES as usize }> = RingBuf::new();
+#[btf_map(name = "listen")]
+pub static EVENT_FILTER: Array<EventFilter, { size::EVENT_FILTER_MAX as usize }> = Array::new();
+#[btf_map(name = "who")]
+pub static CURRENT_PACKET: PerCpuArray<PacketInfo, { size::CURRENT_PACKET_MAX as usize }> = PerCpuArray::new();
+#[btf_map(name = "events")]
+pub static EVENTS: RingBuf<(), { size::EVENTS_BYTES as usize }> = RingBuf::new();

@@ -1,0 +1,16 @@
+//! Maps, tables and logic that programs of several hooks use. Nothing here depends on `xdp`, `tc` or `sock`.
+
+pub mod admission;
+pub mod backend_cache;
+mod barrier;
+pub mod events;
+pub mod external_addrs;
+pub mod flow_table;
+pub mod host_sockets;
+pub mod ip;
+pub mod lookup;
+pub mod maps;
+pub mod metrics;
+pub mod mtu;
+pub mod policy;
+pub mod snat;

@@ -1,0 +1,184 @@
+//! Service policies that go beyond a ring: which clients may connect, whether a client stays with its backend
+//! (affinity), and which way replies go. They apply when a flow's backend is chosen; later packets follow the cached
+//! choice.
+
+use crate::shared::{
+    backend_cache::{self, CacheHandle, Choice},
+    lookup,
+    maps::{AFFINITIES, BACKENDS, BLOCKS, POLICIES, SOURCES},
+};
+use abi::{
+    Affinity, AffinityKey, BACKEND_DOWN, BACKEND_DRAINING, BACKEND_NONE, Be16, Be32, CacheEntry, Ip6, POLICY_DSR,
+    POLICY_SOURCES, Policy, Reason, SOURCE_OF_VIPS, Source, VIP_CLUSTER_IP, VIP_EDGE, VIP_POLICY, VIP_WILDCARD_PORT,
+    VipKey, VipValue, block_of,
+};
+use aya_ebpf::{bindings::BPF_ANY, btf_maps::lpm_trie::Key, helpers::bpf_ktime_get_coarse_ns};
+use core::mem::MaybeUninit;
+use packet::{FlowHash, Ipv4, Transport};
+
+/// Denies clients that may not use virtual addresses. Only the overlay, its nodes and the clients that the node's
+/// operator allows may use them, because any external host can route that address range to the node.
+#[inline(always)]
+pub fn check_client(vip: &VipValue, client: Be32) -> Result<(), Reason> {
+    if vip.flags & VIP_CLUSTER_IP == 0 || lookup::node(client).is_some() {
+        return Ok(());
+    }
+    // SAFETY: only the entry's presence is checked.
+    let inside = unsafe { BLOCKS.get(block_of(client)) }.is_some();
+    let allowed = inside || is_source_allowed(SOURCE_OF_VIPS, Ip6::MAPPED.map_ipv4(client));
+    if allowed { Ok(()) } else { Err(Reason::SourceDenied) }
+}
+
+/// As [`check_client`], for an IPv6 client.
+#[inline(always)]
+pub fn check_client_v6(vip: &VipValue, client: Ip6, prefix: Ip6) -> Result<(), Reason> {
+    let allowed =
+        vip.flags & VIP_CLUSTER_IP == 0 || client.has_same_prefix(prefix) || is_source_allowed(SOURCE_OF_VIPS, client);
+    if allowed { Ok(()) } else { Err(Reason::SourceDenied) }
+}
+
+/// As [`backend_cache::select`], but applies the service's policy if it has one.
+#[inline(always)]
+pub fn select(vip: &VipValue, ip: &Ipv4, l4: &Transport) -> Choice {
+    let hash = FlowHash::of(ip.src, l4.src_port, ip.dst, l4.dst_port);
+    let key = CacheEntry::key_of(ip.src, l4.src_port, vip.frontend);
+    select_with(vip, || lookup::for_ipv4(vip), Client::of(ip.src), CacheHandle::of(hash, key), || hash.slot(), l4)
+}
+
+/// The client that dials a service.
+#[derive(Clone, Copy)]
+pub struct Client {
+    /// Its IPv4 address, or the surrogate of its IPv6 address.
+    pub key: Be32,
+    /// Its address as IPv6; an IPv4 address in IPv4-mapped form.
+    pub address: Ip6,
+}
+
+impl Client {
+    #[inline(always)]
+    pub const fn of(address: Be32) -> Self {
+        Self { key: address, address: Ip6::MAPPED.map_ipv4(address) }
+    }
+}
+
+/// As [`select`], for a client of either address family. `slot` gives the ring's slot for a new flow, and `for_family` the
+/// frontend whose ring serves the client's family. If there is none, existing flows continue, because the service's
+/// instances may have changed in the meantime.
+#[inline(always)]
+pub fn select_with(
+    vip: &VipValue,
+    for_family: impl FnOnce() -> Option<VipValue>,
+    client: Client,
+    cache: CacheHandle,
+    slot: impl FnOnce() -> u32,
+    l4: &Transport,
+) -> Choice {
+    let mut choice = cache.select(l4, || match for_family() {
+        Some(vip) => pick(&vip, client, slot()),
+        None => Err(Reason::NoBackend),
+    });
+    if vip.flags & VIP_WILDCARD_PORT != 0 {
+        // Flows to several ports share one cache entry, so the source port cannot be cached: each packet consults the
+        // flow table.
+        choice.port = Be16::default();
+    }
+    choice
+}
+
+/// As [`select_with`], for IPv6. `None`: the port has no IPv6 backends and belongs to the node's own stack.
+#[inline(always)]
+pub fn select_v6(
+    vip: &VipValue,
+    dialled: &VipKey,
+    client: Client,
+    cache: CacheHandle,
+    slot: impl FnOnce() -> u32,
+    l4: &Transport,
+) -> Option<Choice> {
+    let mut is_host_port = false;
+    let for_family = || {
+        let for_family = lookup::for_ipv6(vip, dialled);
+        is_host_port = for_family.is_none() && vip.flags & VIP_EDGE != 0;
+        for_family
+    };
+    let choice = select_with(vip, for_family, client, cache, slot, l4);
+    if is_host_port { None } else { Some(choice) }
+}
+
+#[inline(always)]
+pub fn is_dsr(vip: &VipValue) -> bool {
+    policy_of(vip).is_some_and(|policy| policy.flags & POLICY_DSR != 0)
+}
+
+#[inline(always)]
+fn policy_of(vip: &VipValue) -> Option<&'static Policy> {
+    if vip.flags & VIP_POLICY == 0 { None } else { POLICIES.get(vip.frontend as u32) }
+}
+
+/// The id of the backend for a client's new flow; `slot` is the ring's slot for it. Returns only the id: of a larger
+/// result, the compiler would copy parts that an error leaves uninitialized, which the verifier rejects.
+#[inline(always)]
+pub fn pick(vip: &VipValue, client: Client, slot: u32) -> Result<u32, Reason> {
+    let Some(policy) = policy_of(vip) else { return by_ring(vip, slot) };
+    if policy.flags & POLICY_SOURCES != 0 && !is_source_allowed(vip.frontend as u64, client.address) {
+        return Err(Reason::SourceDenied);
+    }
+    if policy.affinity == 0 { by_ring(vip, slot) } else { by_affinity(vip, policy, client.key) }
+}
+
+#[inline(always)]
+fn by_ring(vip: &VipValue, slot: u32) -> Result<u32, Reason> {
+    backend_cache::from_ring(vip.ring, slot).map(|(id, _)| id)
+}
+
+#[inline(always)]
+fn is_source_allowed(frontend: u64, client: Ip6) -> bool {
+    let mut words = MaybeUninit::<[u32; 7]>::uninit();
+    let start: *mut u32 = words.as_mut_ptr().cast();
+    let key = [frontend, client.high, client.low];
+    // SAFETY: the key's seven words are written one by one: the compiler would merge two into a store that is
+    // misaligned on the stack, which the verifier rejects.
+    let key = unsafe {
+        start.write_volatile(8 * size_of::<Source>() as u32);
+        let mut i = 0;
+        while i < 3 {
+            start.add(1 + 2 * i).write_volatile(key[i] as u32);
+            start.add(2 + 2 * i).write_volatile((key[i] >> 32) as u32);
+            i += 1;
+        }
+        &*start.cast::<Key<Source>>()
+    };
+    SOURCES.get(key).is_some()
+}
+
+/// The backend of the client's last flow, if that was recent enough. Otherwise the ring's slot for the
+/// client's address alone, which is the same on every node, whatever address was dialled.
+#[inline(always)]
+fn by_affinity(vip: &VipValue, policy: &Policy, client: Be32) -> Result<u32, Reason> {
+    let key = AffinityKey { client, dialled: policy.dialled };
+    let now = seconds();
+    let last = affinity_backend(&key, now, policy);
+    let id = if last != BACKEND_NONE { last } else { by_ring(vip, FlowHash::of_client(client).slot())? };
+    let backend = BACKENDS.get(id).ok_or(Reason::RingCorrupt)?;
+    let value = Affinity { backend: id, seen: now, addr: backend.addr, port: backend.port, pad: 0 };
+    let _ = AFFINITIES.insert(key, value, BPF_ANY as u64);
+    Ok(id)
+}
+
+/// The backend of the client's last flow. `None` if that is too long ago, if its id now belongs to another backend, or
+/// if the backend takes no new flows.
+#[inline(always)]
+fn affinity_backend(key: &AffinityKey, now: u32, policy: &Policy) -> u32 {
+    // SAFETY: read at once; a torn value is harmless, because the backend's address is compared.
+    let Some(last) = (unsafe { AFFINITIES.get(key) }) else { return BACKEND_NONE };
+    let Some(backend) = BACKENDS.get(last.backend) else { return BACKEND_NONE };
+    let same = backend.addr == last.addr && backend.port == last.port && backend.service == policy.service;
+    let takes = backend.flags & (BACKEND_DOWN | BACKEND_DRAINING) == 0;
+    if same && takes && now.wrapping_sub(last.seen) < policy.affinity { last.backend } else { BACKEND_NONE }
+}
+
+#[inline(always)]
+fn seconds() -> u32 {
+    // SAFETY: the helper has no preconditions.
+    (unsafe { bpf_ktime_get_coarse_ns() } / 1_000_000_000) as u32
+}

@@ -1,0 +1,432 @@
+//! Socket load balancing: a socket that dials a service's address is connected to one of its backends, so its packets
+//! need no translation on the way. The dialled address is kept in the socket's storage and reported to the application
+//! as its peer.
+
+use crate::{
+    shared::{
+        backend_cache::CacheHandle,
+        events,
+        lookup::{self, endpoint},
+        maps::{BACKENDS, MORE_PEERS, PEERS, SOCKET_LB_NETNS, UPLINK},
+        metrics,
+        policy::{self, Client},
+    },
+    sock::intentions,
+};
+use abi::{
+    Be16, Be32, PROTO_TCP, PROTO_UDP, Peer, PeerKey, Peers, Reason, VIP_HOST_LISTENER, VIP_NO_SOCKET_LB, VipKey,
+    VipValue,
+};
+use aya_ebpf::{
+    EbpfContext,
+    bindings::{BPF_ANY, BPF_TCP_ESTABLISHED},
+    helpers::{
+        bpf_get_netns_cookie, bpf_get_prandom_u32, bpf_get_socket_cookie, bpf_set_retval, bpf_sk_lookup_tcp,
+        bpf_sk_lookup_udp, bpf_sk_release,
+    },
+    macros::cgroup_sock_addr,
+    programs::SockAddrContext,
+};
+use core::mem::replace;
+use packet::Transport;
+
+pub const ALLOW: i32 = 1;
+const DENY: i32 = 0;
+const ECONNREFUSED: i32 = 111;
+/// Whether the kernel lets a program set the error of a refused connect. The loader sets it.
+#[unsafe(no_mangle)]
+static HAS_SET_RETVAL: u32 = 1;
+
+/// Localhost, where a node's own programs can dial the node's service ports. Also represents `::1`.
+pub const LOCALHOST: Be32 = Be32::from_bytes([127, 0, 0, 1]);
+/// Makes socket lookups search the socket's own network namespace (BPF_F_CURRENT_NETNS).
+const OWN_NETNS: u64 = u64::MAX;
+
+/// How many slots are tried before a connect is refused. A backend that has just gone down may still be in
+/// its ring.
+const TRIES: u64 = 4;
+
+/// Access to the peer's address in the program's context, which has different fields for each address family.
+pub trait SockAddr {
+    /// The address and port that the socket dials. `None` for addresses that no service can have.
+    fn destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)>;
+    /// As [`Self::destination`], for the address that a socket receives from, which may be an external backend's.
+    #[inline(always)]
+    fn source(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        Self::destination(ctx)
+    }
+    fn set(ctx: &SockAddrContext, addr: Be32, port: Be16);
+    /// Whether the packets are IPv6. Those to IPv4-mapped addresses are not.
+    fn is_ipv6(ctx: &SockAddrContext) -> bool;
+}
+
+/// The service that a socket dials.
+struct Service {
+    dialled: VipKey,
+    /// The key of its frontend: what was dialled, unless that was localhost.
+    key: VipKey,
+    vip: VipValue,
+    /// The socket's source address.
+    source: Be32,
+}
+
+struct Inet;
+
+impl SockAddr for Inet {
+    #[inline(always)]
+    fn destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        // SAFETY: readable for this program type; the port is the low half, in network order.
+        Some(unsafe { (Be32::from_raw((*ctx.sock_addr).user_ip4), Be16::from_raw((*ctx.sock_addr).user_port as u16)) })
+    }
+
+    #[inline(always)]
+    fn set(ctx: &SockAddrContext, addr: Be32, port: Be16) {
+        // SAFETY: both fields are writable for this program type.
+        unsafe {
+            (*ctx.sock_addr).user_ip4 = addr.raw();
+            (*ctx.sock_addr).user_port = port.raw() as u32;
+        }
+    }
+
+    #[inline(always)]
+    fn is_ipv6(_: &SockAddrContext) -> bool {
+        false
+    }
+}
+
+#[cgroup_sock_addr(connect4)]
+pub fn connect4(ctx: SockAddrContext) -> i32 {
+    on_connect::<Inet>(&ctx)
+}
+
+#[cgroup_sock_addr(sendmsg4)]
+pub fn sendmsg4(ctx: SockAddrContext) -> i32 {
+    set_node_source(&ctx);
+    on_sendmsg::<Inet>(&ctx)
+}
+
+/// Sets the source address of datagrams from the node's own instances to allocations. Allocations know those instances
+/// by the uplink's address, but the kernel would choose the node's overlay address. Allocations that sent to the
+/// overlay address still get their replies from it: see `tc::service::to_wildcard_socket`.
+#[inline(always)]
+fn set_node_source(ctx: &SockAddrContext) {
+    // SAFETY: the fields are readable for this program type.
+    let (src, dst) = unsafe { ((*ctx.sock_addr).msg_src_ip4, (*ctx.sock_addr).user_ip4) };
+    if src == 0
+        && endpoint(Be32::from_raw(dst)).is_some()
+        && let Some(own) = node_address(ctx)
+    {
+        // SAFETY: the field is writable for this program type.
+        unsafe { (*ctx.sock_addr).msg_src_ip4 = own.raw() };
+    }
+}
+
+#[cgroup_sock_addr(recvmsg4)]
+pub fn recvmsg4(ctx: SockAddrContext) -> i32 {
+    on_recvmsg::<Inet>(&ctx);
+    ALLOW
+}
+
+#[cgroup_sock_addr(getpeername4)]
+pub fn getpeername4(ctx: SockAddrContext) -> i32 {
+    reverse_translate::<Inet>(&ctx);
+    ALLOW
+}
+
+#[inline(always)]
+pub fn on_connect<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+    let Some(service) = service::<N>(ctx) else { return check_intentions::<N>(ctx) };
+    // SAFETY: the helper has no preconditions.
+    let random = || unsafe { bpf_get_prandom_u32() };
+    let chosen = pick::<N>(ctx, &service, random);
+    if chosen.is_err() && is_udp_reconnect(ctx) {
+        // Failing would leave it connected to its old backend, whose address another allocation may get.
+        return ALLOW;
+    }
+    translate::<N>(ctx, &service, chosen, store_peer_evicting)
+}
+
+/// Whether this is a connected UDP socket that was translated before. The agent reconnects those when their backend is
+/// gone (`bpf_loader::reconnect_udp`).
+#[inline(always)]
+fn is_udp_reconnect(ctx: &SockAddrContext) -> bool {
+    // SAFETY: readable for this program type; the socket lives as long as the call, and its storage is not accessed.
+    unsafe {
+        protocol(ctx) == PROTO_UDP
+            && (&raw const (*(*ctx.sock_addr).__bindgen_anon_1.sk).state).read_volatile() == BPF_TCP_ESTABLISHED
+            && !PEERS.get_ptr_mut(ctx).is_null()
+    }
+}
+
+/// Translates the destination of a datagram (`sendto`). A socket's datagrams to a service stay with one backend while
+/// that is healthy; see [`CacheHandle::select_for_socket`].
+#[inline(always)]
+pub fn on_sendmsg<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+    let Some(service) = service::<N>(ctx) else { return check_intentions::<N>(ctx) };
+    let socket = cookie(ctx);
+    let mut hash = socket as u32;
+    let next = || {
+        hash = hash.wrapping_mul(0x9e37_79b1).wrapping_add(0x7f4a_7c15);
+        hash
+    };
+    let cache = CacheHandle::of_socket(socket, &service.vip, N::is_ipv6(ctx));
+    translate::<N>(ctx, &service, cache.select_for_socket(|| pick::<N>(ctx, &service, next)), store_peer)
+}
+
+/// Reverses the translation of a datagram's source address, and records that a reply has arrived.
+#[inline(always)]
+pub fn on_recvmsg<N: SockAddr>(ctx: &SockAddrContext) {
+    if reverse_translate::<N>(ctx)
+        && let Some(service) = service::<N>(ctx)
+    {
+        CacheHandle::of_socket(cookie(ctx), &service.vip, N::is_ipv6(ctx)).record_reply();
+    }
+}
+
+#[inline(always)]
+fn cookie(ctx: &SockAddrContext) -> u64 {
+    // SAFETY: the helper takes this program type's context.
+    unsafe { bpf_get_socket_cookie(ctx.as_ptr()) }
+}
+
+/// Denies the connection with EPERM if no intention allows it. The destination would deny it too.
+#[inline(always)]
+fn check_intentions<N: SockAddr>(ctx: &SockAddrContext) -> i32 {
+    if intentions::is_needed()
+        && let Some(source) = netns_address(ctx)
+        && let Some((addr, port)) = N::destination(ctx)
+        && !intentions::is_allowed(source, addr, port)
+    {
+        let l4 = Transport { src_port: Be16::default(), dst_port: port, proto: protocol(ctx), flags: 0 };
+        events::set_packet(source, addr, &l4);
+        metrics::reason(Reason::IntentionDenied);
+        return DENY;
+    }
+    ALLOW
+}
+
+#[inline(always)]
+fn protocol(ctx: &SockAddrContext) -> u8 {
+    // SAFETY: the context is the one the program was called with; the field is readable for this program type.
+    unsafe { (*ctx.sock_addr).protocol as u8 }
+}
+
+/// The service that the socket dials. `None` in network namespaces outside the overlay, and for addresses that belong
+/// to no service.
+#[inline(always)]
+fn service<N: SockAddr>(ctx: &SockAddrContext) -> Option<Service> {
+    let proto = protocol(ctx);
+    if proto != PROTO_TCP && proto != PROTO_UDP {
+        return None;
+    }
+    let source = netns_address(ctx)?;
+    let (addr, port) = N::destination(ctx)?;
+    let dialled = VipKey { addr, port, proto, pad: 0 };
+    let at_localhost = addr.to_bytes()[0] == LOCALHOST.to_bytes()[0];
+    if at_localhost && has_veth(source) {
+        return None;
+    }
+    let key = VipKey { addr: if at_localhost { source } else { addr }, ..dialled };
+    let vip = lookup::frontend(&key)?;
+    if at_localhost && !may_translate_localhost(ctx, &dialled) {
+        return None;
+    }
+    if vip.flags & (if has_veth(source) { VIP_NO_SOCKET_LB } else { VIP_HOST_LISTENER }) != 0 {
+        return None;
+    }
+    Some(Service { dialled, key, vip, source })
+}
+
+/// Whether a connection from a host process to localhost may be translated to the service at that port of the node. Not
+/// if a local process listens there, on IPv4 or IPv6, as clients try both. Nor if the socket is bound to an address:
+/// from localhost, it could not reach a backend. An address that it got by being connected to a backend does not count.
+#[inline(always)]
+fn may_translate_localhost(ctx: &SockAddrContext, dialled: &VipKey) -> bool {
+    // SAFETY: readable for this program type; the socket lives as long as the call.
+    let bound = unsafe { (*(*ctx.sock_addr).__bindgen_anon_1.sk).src_ip4 };
+    // The layout of the kernel's `bpf_sock_tuple`: both addresses, then both ports.
+    let (addr, v6, ports) = (dialled.addr.raw(), 1u32.to_be(), (dialled.port.raw() as u32) << 16);
+    (bound == 0 || is_udp_reconnect(ctx))
+        && !has_listener(ctx, dialled.proto, &[addr, addr, ports])
+        && !has_listener(ctx, dialled.proto, &[0, 0, 0, v6, 0, 0, 0, v6, ports])
+}
+
+#[inline(always)]
+fn has_listener<const WORDS: usize>(ctx: &SockAddrContext, proto: u8, ends: &[u32; WORDS]) -> bool {
+    let (ends, size) = (ends.as_ptr().cast_mut().cast(), size_of::<[u32; WORDS]>() as u32);
+    // SAFETY: the helpers take this program type's context and read `size` bytes. The socket is released.
+    unsafe {
+        let found = match proto {
+            PROTO_TCP => bpf_sk_lookup_tcp(ctx.as_ptr(), ends, size, OWN_NETNS, 0),
+            _ => bpf_sk_lookup_udp(ctx.as_ptr(), ends, size, OWN_NETNS, 0),
+        };
+        if found.is_null() {
+            return false;
+        }
+        bpf_sk_release(found.cast());
+    }
+    true
+}
+
+/// The address of the socket's network namespace. `None` if the namespace is not part of the overlay.
+#[inline(always)]
+fn netns_address(ctx: &SockAddrContext) -> Option<Be32> {
+    // SAFETY: the helper takes this program type's context.
+    let cookie = unsafe { bpf_get_netns_cookie(ctx.as_ptr()) };
+    // SAFETY: copied at once; one word.
+    unsafe { SOCKET_LB_NETNS.get(cookie) }.copied()
+}
+
+/// The node's address, if the socket is in the node's own network namespace.
+#[inline(always)]
+pub fn node_address(ctx: &SockAddrContext) -> Option<Be32> {
+    netns_address(ctx).filter(|own| !has_veth(*own))
+}
+
+/// Whether packets from this address pass the programs at an allocation's veth. The node's own packets do
+/// not.
+#[inline(always)]
+fn has_veth(source: Be32) -> bool {
+    UPLINK.get(0).is_some_and(|uplink| uplink.addr != source)
+}
+
+/// The id of a backend for a new connection, or for a socket's first datagram.
+#[inline(always)]
+fn pick<N: SockAddr>(ctx: &SockAddrContext, service: &Service, mut hash: impl FnMut() -> u32) -> Result<u32, Reason> {
+    let Service { vip, key, .. } = service;
+    let own = if N::is_ipv6(ctx) { lookup::for_ipv6(vip, key) } else { lookup::for_ipv4(vip) };
+    let Some(vip) = own else { return Err(Reason::NoBackend) };
+    let mut tries = 0;
+    while tries < TRIES {
+        match policy::pick(&vip, Client::of(service.source), hash()) {
+            Err(Reason::BackendDown) => tries += 1,
+            picked => return picked,
+        }
+    }
+    Err(Reason::NoBackend)
+}
+
+/// Replaces the dialled address by the chosen backend's, or refuses the connection if there is none.
+#[inline(always)]
+fn translate<N: SockAddr>(
+    ctx: &SockAddrContext,
+    service: &Service,
+    chosen: Result<u32, Reason>,
+    store: impl FnOnce(&SockAddrContext, u32, Peer) -> bool,
+) -> i32 {
+    let dialled = service.dialled;
+    if let Ok(id) = chosen
+        && let Some(backend) = BACKENDS.get(id)
+    {
+        let backend_port = backend.port_for(dialled.port);
+        let peer = Peer { dialled: dialled.addr, backend: backend.addr, dialled_port: dialled.port, backend_port };
+        let is_new = store(ctx, id, peer);
+        let l4 = Transport { src_port: Be16::default(), dst_port: dialled.port, proto: dialled.proto, flags: 0 };
+        events::set_packet(service.source, dialled.addr, &l4);
+        N::set(ctx, backend.addr, backend_port);
+        metrics::backend(id, 0, is_new);
+        return check_intentions::<N>(ctx);
+    }
+    metrics::reason(Reason::ConnectRefused);
+    metrics::no_backend(&service.vip);
+    // SAFETY: a global of this object, set by the loader; the helper has no preconditions. On kernels without it, the
+    // verifier knows that the call is unreachable.
+    unsafe {
+        if core::ptr::read_volatile(&raw const HAS_SET_RETVAL) != 0 {
+            bpf_set_retval(-ECONNREFUSED);
+        }
+    }
+    DENY
+}
+
+/// Records the peer in the socket's storage, replacing the oldest one. Returns whether it was new.
+#[inline(always)]
+fn store_peer_evicting(ctx: &SockAddrContext, id: u32, peer: Peer) -> bool {
+    let Some(peers) = peers(ctx) else { return true };
+    let is_new = match find_peer(peers, &peer) {
+        Some(known) => replace(known, peer) != peer,
+        None => {
+            let next = peers.next;
+            peers.peers[(next & 3) as usize] = peer;
+            peers.next = next.wrapping_add(1);
+            true
+        }
+    };
+    if protocol(ctx) == PROTO_TCP {
+        peers.set_backend_id(id);
+    }
+    is_new
+}
+
+/// As [`store_peer_evicting`], for a socket that may talk to many services at once: no peer is replaced. Peers that do not
+/// fit into the socket's storage go into a shared map.
+#[inline(always)]
+fn store_peer(ctx: &SockAddrContext, _: u32, peer: Peer) -> bool {
+    let Some(peers) = peers(ctx) else { return true };
+    if let Some(known) = find_peer(peers, &peer) {
+        return replace(known, peer) != peer;
+    }
+    if peers.next < STORED_PEERS {
+        peers.peers[(peers.next & 3) as usize] = peer;
+        peers.next += 1;
+        return true;
+    }
+    let key = PeerKey { socket: cookie(ctx), addr: peer.backend, port: peer.backend_port, pad: 0 };
+    // SAFETY: compared at once.
+    if unsafe { MORE_PEERS.get(key) } == Some(&peer) {
+        return false;
+    }
+    let _ = MORE_PEERS.insert(key, peer, BPF_ANY as u64);
+    true
+}
+
+/// How many peers a socket's own storage holds.
+const STORED_PEERS: u32 = 4;
+
+#[inline(always)]
+#[expect(clippy::mut_from_ref, reason = "the storage belongs to the socket, not to the context")]
+fn peers(ctx: &SockAddrContext) -> Option<&mut Peers> {
+    let mut none = Peers::default();
+    // SAFETY: the socket lives as long as the call; the storage is the socket's own.
+    unsafe { PEERS.get_or_insert_ptr_mut(ctx, Some(&mut none)).as_mut() }
+}
+
+/// The slot of a backend in the socket's storage. Several services may have this backend; replies are attributed to the
+/// one that was dialled last.
+#[inline(always)]
+fn find_peer<'a>(peers: &'a mut Peers, peer: &Peer) -> Option<&'a mut Peer> {
+    let mut i = 0;
+    while i < 4 {
+        if (peers.peers[i].backend, peers.peers[i].backend_port) == (peer.backend, peer.backend_port) {
+            return Some(&mut peers.peers[i]);
+        }
+        i += 1;
+    }
+    None
+}
+
+/// Replaces the backend's address by the one that the socket dialled, when the application asks for its peer or for a
+/// packet's sender. Returns whether it was a backend's.
+#[inline(always)]
+pub fn reverse_translate<N: SockAddr>(ctx: &SockAddrContext) -> bool {
+    // SAFETY: as in `peers`.
+    let Some(peers) = (unsafe { PEERS.get_ptr_mut(ctx).as_ref() }) else { return false };
+    let Some((addr, port)) = N::source(ctx) else { return false };
+    let mut i = 0;
+    while i < 4 {
+        let peer = peers.peers[i];
+        if peer.backend == addr && peer.backend_port == port {
+            N::set(ctx, peer.dialled, peer.dialled_port);
+            return true;
+        }
+        i += 1;
+    }
+    if peers.next >= STORED_PEERS {
+        // SAFETY: copied at once.
+        if let Some(&peer) = unsafe { MORE_PEERS.get(PeerKey { socket: cookie(ctx), addr, port, pad: 0 }) } {
+            N::set(ctx, peer.dialled, peer.dialled_port);
+            return true;
+        }
+    }
+    false
+}

@@ -1,0 +1,139 @@
+//! Socket load balancing for IPv6 sockets. They dial a service by its overlay IPv6 address, or by its IPv4-mapped
+//! address (RFC 4291, section 2.5.5.2); the latter stays an IPv4 connection.
+
+use crate::{
+    shared::{
+        maps::{BLOCKS, UPLINK},
+        snat::external_backend_or,
+    },
+    sock::socket_lb::{
+        ALLOW, LOCALHOST, SockAddr, node_address, on_connect, on_recvmsg, on_sendmsg, reverse_translate,
+    },
+};
+use abi::{Be16, Be32, Ip6, block_of, is_surrogate};
+use aya_ebpf::{macros::cgroup_sock_addr, programs::SockAddrContext};
+
+const LOCALHOST_V6: Ip6 = Ip6::from_bytes([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
+
+struct Inet6;
+
+impl SockAddr for Inet6 {
+    #[inline(always)]
+    fn destination(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        let address = address(ctx);
+        let addr = if address == LOCALHOST_V6 { LOCALHOST } else { address.embedded_ipv4() };
+        let is_known = address.has_same_prefix(Ip6::MAPPED)
+            || is_overlay_address(address)
+            || (address == LOCALHOST_V6 && !overlay_prefix().is_zero());
+        is_known.then_some((addr, port(ctx)))
+    }
+
+    #[inline(always)]
+    fn source(ctx: &SockAddrContext) -> Option<(Be32, Be16)> {
+        Self::destination(ctx).or_else(|| {
+            let surrogate = address(ctx).surrogate();
+            (external_backend_or(surrogate, Ip6::MAPPED) == address(ctx)).then(|| (surrogate, port(ctx)))
+        })
+    }
+
+    /// Keeps the first 96 bits, so the backend's address has the same form as the dialled one: overlay or IPv4-mapped.
+    /// An external backend has its own address.
+    #[inline(always)]
+    fn set(ctx: &SockAddrContext, addr: Be32, port: Be16) {
+        let named = match address(ctx) {
+            mapped if mapped.has_same_prefix(Ip6::MAPPED) => mapped.map_ipv4(addr),
+            _ if addr == LOCALHOST => LOCALHOST_V6,
+            _ if is_surrogate(addr) => external_backend_or(addr, overlay_prefix().map_ipv4(addr)),
+            _ => overlay_prefix().map_ipv4(addr),
+        };
+        // SAFETY: the fields are writable for this program type, word by word.
+        unsafe {
+            put_words(&raw mut (*ctx.sock_addr).user_ip6, named);
+            (*ctx.sock_addr).user_port = port.raw() as u32;
+        }
+    }
+
+    #[inline(always)]
+    fn is_ipv6(ctx: &SockAddrContext) -> bool {
+        !address(ctx).has_same_prefix(Ip6::MAPPED)
+    }
+}
+
+#[inline(always)]
+fn port(ctx: &SockAddrContext) -> Be16 {
+    // SAFETY: readable for this program type; the port is the low half, in network order.
+    Be16::from_raw(unsafe { (*ctx.sock_addr).user_port } as u16)
+}
+
+#[inline(always)]
+fn address(ctx: &SockAddrContext) -> Ip6 {
+    // SAFETY: readable for this program type, word by word.
+    let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
+    Ip6 { high: a as u64 | (b as u64) << 32, low: c as u64 | (d as u64) << 32 }
+}
+
+#[inline(always)]
+fn is_overlay_address(address: Ip6) -> bool {
+    let prefix = overlay_prefix();
+    !prefix.is_zero() && address.has_same_prefix(prefix)
+}
+
+/// The overlay's IPv6 prefix. Zero if it has none.
+#[inline(always)]
+fn overlay_prefix() -> Ip6 {
+    UPLINK.get(0).map_or(Ip6 { high: 0, low: 0 }, |uplink| uplink.ipv6_prefix)
+}
+
+#[cgroup_sock_addr(connect6)]
+pub fn connect6(ctx: SockAddrContext) -> i32 {
+    on_connect::<Inet6>(&ctx)
+}
+
+#[cgroup_sock_addr(sendmsg6)]
+pub fn sendmsg6(ctx: SockAddrContext) -> i32 {
+    set_node_source(&ctx);
+    on_sendmsg::<Inet6>(&ctx)
+}
+
+/// As for IPv4, and towards other nodes' allocations as well: they know the node's own instances by the same address.
+#[inline(always)]
+fn set_node_source(ctx: &SockAddrContext) {
+    // SAFETY: the field is readable for this program type, word by word.
+    let [a, b, c, d] = unsafe { (*ctx.sock_addr).msg_src_ip6 };
+    let dst = address(ctx);
+    if a | b | c | d == 0
+        && is_overlay_address(dst)
+        // SAFETY: only the entry's presence is checked.
+        && unsafe { BLOCKS.get(block_of(dst.embedded_ipv4())) }.is_some()
+        && let Some(own) = node_address(ctx)
+    {
+        let own = overlay_prefix().map_ipv4(own);
+        // SAFETY: the field is writable for this program type, word by word.
+        unsafe { put_words(&raw mut (*ctx.sock_addr).msg_src_ip6, own) };
+    }
+}
+
+/// # Safety
+/// `words` is a field of the program's context, which is written word by word.
+#[inline(always)]
+unsafe fn put_words(words: *mut [u32; 4], address: Ip6) {
+    // SAFETY: guaranteed by the caller.
+    unsafe {
+        (&raw mut (*words)[0]).write_volatile(address.high as u32);
+        (&raw mut (*words)[1]).write_volatile((address.high >> 32) as u32);
+        (&raw mut (*words)[2]).write_volatile(address.low as u32);
+        (&raw mut (*words)[3]).write_volatile((address.low >> 32) as u32);
+    }
+}
+
+#[cgroup_sock_addr(recvmsg6)]
+pub fn recvmsg6(ctx: SockAddrContext) -> i32 {
+    on_recvmsg::<Inet6>(&ctx);
+    ALLOW
+}
+
+#[cgroup_sock_addr(getpeername6)]
+pub fn getpeername6(ctx: SockAddrContext) -> i32 {
+    reverse_translate::<Inet6>(&ctx);
+    ALLOW
+}

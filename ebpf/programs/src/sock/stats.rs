@@ -1,0 +1,93 @@
+//! Counts the traffic of socket-LB TCP connections, and which of them were aborted. Their packets need no translation,
+//! so no other program counts them.
+//!
+//! The kernel calls the program for every outgoing connection on the machine. Only translated ones enable the callback
+//! for state changes.
+
+use crate::shared::{
+    ip::{self, AF_INET},
+    maps::{BACKENDS, PEERS},
+    metrics,
+};
+use abi::{BackendCounters, Be16, Be32, Peers};
+use aya_ebpf::{
+    bindings::{
+        BPF_SOCK_OPS_STATE_CB, BPF_SOCK_OPS_STATE_CB_FLAG, BPF_SOCK_OPS_TCP_CONNECT_CB, BPF_TCP_CLOSE,
+        BPF_TCP_ESTABLISHED, BPF_TCP_SYN_SENT, bpf_sock_ops,
+    },
+    helpers::generated::bpf_sk_storage_get,
+    macros::sock_ops,
+    programs::SockOpsContext,
+};
+use core::ptr::null_mut;
+
+/// Leaves the operation's result to the kernel's defaults, or to other programs.
+const USE_DEFAULTS: u32 = 1;
+
+#[sock_ops]
+pub fn socket_stats(ctx: SockOpsContext) -> u32 {
+    match ctx.op() {
+        BPF_SOCK_OPS_TCP_CONNECT_CB if peers(&ctx).is_some() => {
+            // Other programs may have set other flags.
+            let _ = ctx.set_cb_flags((ctx.cb_flags() | BPF_SOCK_OPS_STATE_CB_FLAG) as i32);
+        }
+        BPF_SOCK_OPS_STATE_CB if ctx.arg(1) == BPF_TCP_CLOSE => count_ended(&ctx),
+        _ => {}
+    }
+    USE_DEFAULTS
+}
+
+#[inline(always)]
+fn count_ended(ctx: &SockOpsContext) {
+    let Some(id) = peers(ctx).map(Peers::backend_id) else { return };
+    let (names, port) = remote(ctx);
+    // The id may be another backend's by now, and the socket may have dialled something else since.
+    if let Some(backend) = BACKENDS.get(id)
+        && names.iter().any(|addr| backend.is_at(*addr, port))
+    {
+        // SAFETY: both fields are readable for this program type.
+        let (segments, acked) = unsafe { ((*ctx.ops).segs_out, (*ctx.ops).bytes_acked) };
+        metrics::add_all(id, &BackendCounters::of_connection(segments, acked));
+        if was_aborted(ctx) {
+            metrics::backend_reset(backend.addr, backend.port);
+        }
+    }
+}
+
+/// Whether the connection ended without an orderly close: it was refused or reset, or timed out. The kernel does not
+/// say which end has reset it.
+#[inline(always)]
+fn was_aborted(ctx: &SockOpsContext) -> bool {
+    // SAFETY: readable for this program type. Read alone, so that the load is not merged with that of the new state.
+    let before = unsafe { (&raw const (*ctx.ops).__bindgen_anon_1.args[0]).read_volatile() };
+    before == BPF_TCP_ESTABLISHED || before == BPF_TCP_SYN_SENT
+}
+
+/// The storage of a socket that was translated to a backend.
+#[inline(always)]
+fn peers(ctx: &SockOpsContext) -> Option<&Peers> {
+    // SAFETY: the socket, if there is one, lives as long as the call; the storage is the socket's own.
+    unsafe {
+        let socket = (*ctx.ops).__bindgen_anon_2.sk;
+        if socket.is_null() {
+            return None;
+        }
+        bpf_sk_storage_get((&raw const PEERS).cast_mut().cast(), socket.cast(), null_mut(), 0).cast::<Peers>().as_ref()
+    }
+}
+
+/// The addresses by which the backend at the other end may be known, and its port.
+#[inline(always)]
+fn remote(ctx: &SockOpsContext) -> ([Be32; 2], Be16) {
+    let ops: *const bpf_sock_ops = ctx.ops;
+    // SAFETY: readable for this program type, each at its own offset, so no load may be merged with another. The port
+    // is the upper half, in network order.
+    let (v4, v6, port) = unsafe {
+        let v6 = &raw const (*ops).remote_ip6;
+        let word = |at: usize| (&raw const (*v6)[at]).read_volatile();
+        ((&raw const (*ops).remote_ip4).read_volatile(), [word(0), word(1), word(2), word(3)], (*ops).remote_port)
+    };
+    let is_ipv4 = ctx.family() == AF_INET as u32;
+    let names = if is_ipv4 { [Be32::from_raw(v4); 2] } else { ip::from_words(v6).ipv4_keys() };
+    (names, Be16::from_raw((port >> 16) as u16))
+}

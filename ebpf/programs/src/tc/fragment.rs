@@ -1,0 +1,101 @@
+//! Fragments datagrams that are too long for another node, unless they have DF set. The first fragment is recirculated
+//! at the hook where the datagram came from. The rest is forwarded like any later fragment, and comes here again if it
+//! is still too long. Each round takes two of the 33 tail calls that a packet has, which is enough for 14 fragments.
+//!
+//! ```text
+//! client ─ xdp_uplink ─ xdp_icmp_error ─ the host veth ─ tc_veth ─ tc_service ─┐
+//! an allocation, the node's own stack ─ tc_veth, tc_uplink ─ tc_icmp_frag ─────┴─ tc_fragment ─ tc_icmp_frag
+//! ```
+//!
+//! Unfragmented packets from the node's own stack also go through the host veth pair, which completes their checksum
+//! first.
+
+use crate::{
+    shared::{admission::tail_call_state, metrics},
+    tc::{self, Skb},
+};
+use abi::{Reason, barrier_var, programs};
+use aya_ebpf::{
+    helpers::{bpf_clone_redirect, bpf_skb_load_bytes, bpf_skb_store_bytes},
+    macros::classifier,
+    programs::TcContext,
+};
+use packet::{Fragmentation, IPV4, Ipv4, L3, has_more_fragments, may_fragment};
+
+/// How many bytes are moved at a time. A power of two, so that the verifier can follow the bounds.
+const CHUNK: usize = 256;
+/// Enough chunks for 16 KiB. The kernel's helpers do not resize longer packets.
+const CHUNKS_MAX: u32 = 64;
+const PAYLOAD: usize = L3 + IPV4;
+
+#[classifier]
+pub fn tc_fragment(ctx: TcContext) -> i32 {
+    tc::verdict(try_tc_fragment(&ctx))
+}
+
+#[inline(always)]
+fn try_tc_fragment(ctx: &TcContext) -> Result<i32, Reason> {
+    if !may_fragment(&Skb { ctx }, L3) || tc::is_gso(ctx) {
+        return tc::tail_call(ctx, programs::TC_ICMP_ERROR);
+    }
+    let ip = Ipv4::parse_any(&Skb { ctx }, L3).map_err(|_| Reason::Truncated)?;
+    let cut = Fragmentation::of(&Skb { ctx }, L3, &ip, tail_call_state()?.mtu as u16).ok_or(Reason::TooBig)?;
+    cut.put_first(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
+    recirculate(ctx).map_err(|_| Reason::AdjustRoomFailed)?;
+    move_to_front(ctx, cut.first as u32, cut.rest as u32)?;
+    tc::resize(ctx, PAYLOAD + cut.rest as usize).map_err(|_| Reason::AdjustRoomFailed)?;
+    cut.put_rest(&mut Skb { ctx }, L3).ok_or(Reason::Truncated)?;
+    metrics::reason(Reason::FragmentedForTunnel);
+    tc::tail_call(ctx, programs::TC_ICMP_FRAG)
+}
+
+/// Trims a first fragment to its length. It is recirculated as a copy of the whole datagram, because there is nowhere
+/// else to keep the rest meanwhile.
+#[inline(always)]
+pub fn trim(ctx: &TcContext) -> Result<(), Reason> {
+    let skb = Skb { ctx };
+    let Ok(ip) = Ipv4::read(&skb, L3) else { return Ok(()) };
+    let end = L3 + ip.total_len as usize;
+    if has_more_fragments(&skb, L3) && ctx.len() as usize > end {
+        tc::resize(ctx, end).map_err(|_| Reason::AdjustRoomFailed)?;
+    }
+    Ok(())
+}
+
+/// Moves `len` bytes of the payload from the offset `from` to its start.
+#[inline(always)]
+fn move_to_front(ctx: &TcContext, from: u32, len: u32) -> Result<(), Reason> {
+    let (skb, mut chunk) = (ctx.skb.skb, [0_u64; CHUNK / 8]);
+    for attempt in 0..CHUNKS_MAX {
+        let done = attempt * CHUNK as u32;
+        if done >= barrier_var(len) {
+            return Ok(());
+        }
+        let (to, size) = (PAYLOAD as u32 + done, (len - done).min(CHUNK as u32));
+        // SAFETY: the context is the one the program was called with; `chunk` has room for what is asked for.
+        let is_moved = unsafe {
+            bpf_skb_load_bytes(skb.cast(), to + from, chunk.as_mut_ptr().cast(), within_chunk(size)) == 0
+                && bpf_skb_store_bytes(skb.cast(), to, chunk.as_ptr().cast(), within_chunk(size), 0) == 0
+        };
+        if !is_moved {
+            return Err(Reason::AdjustRoomFailed);
+        }
+    }
+    Err(Reason::TooBig)
+}
+
+/// The same length, with bounds that the verifier tracks. Kernel 5.15 loses those of a 32-bit value spilled to the
+/// stack.
+#[inline(always)]
+fn within_chunk(len: u32) -> u32 {
+    barrier_var(len).wrapping_sub(1) % CHUNK as u32 + 1
+}
+
+/// Sends a copy of the packet through the hook that this program is attached to once more.
+#[inline(always)]
+fn recirculate(ctx: &TcContext) -> Result<(), i64> {
+    let (ifindex, flags) = tc::hook(ctx);
+    // SAFETY: the context is the one the program was called with; the helper has no preconditions.
+    let refused = unsafe { bpf_clone_redirect(ctx.skb.skb.cast(), ifindex, flags) };
+    if refused == 0 { Ok(()) } else { Err(refused) }
+}

@@ -1,0 +1,441 @@
+//! TC programs: packets that leave an allocation or the node's own stack. This file has their helpers: packet access,
+//! tail calls, reverse NAT of replies, and encapsulation for other nodes.
+//!
+//! ```text
+//! tc_veth      packets from an allocation
+//!   ├─ tc_service ─ tc_service_admit ─ tc_service_deliver    packets to a service that no socket hook translated
+//!   ├─ tc_dns                                                queries to the node's name server
+//!   └─ tc_options, tc_icmp_frag, tc_fragment, tc_local_reply, tc_snat, tc_v6*
+//! tc_uplink    packets from the node's own stack (tc_icmp_error, tc_v6_uplink)
+//! ```
+
+mod dns;
+mod drop_all;
+mod fragment;
+mod icmp_error;
+mod icmp_frag;
+mod ip_options;
+mod ipv6;
+pub mod pmtu;
+mod service;
+mod snat;
+mod uplink;
+pub mod veth;
+
+use crate::shared::{
+    flow_table::FlowEntry,
+    lookup::{self, endpoint},
+    maps::{BLOCKS, NODES, TC_PROGRAMS},
+    metrics,
+};
+use abi::{Be16, Be32, Endpoint, FlowKey, NODE_SELF, Node, Reason, UPLINK_INTENTIONS, UPLINK_VLANS, Uplink, block_of};
+use aya_ebpf::{
+    bindings::{
+        BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L4_UDP,
+        BPF_F_ADJ_ROOM_FIXED_GSO, BPF_F_INGRESS, BPF_F_MARK_MANGLED_0, BPF_F_PSEUDO_HDR, BPF_FIB_LKUP_RET_FRAG_NEEDED,
+        BPF_FIB_LKUP_RET_NO_NEIGH, BPF_FIB_LKUP_RET_SUCCESS, TC_ACT_SHOT, TC_ACT_UNSPEC, bpf_fib_lookup as FibLookup,
+    },
+    helpers::{bpf_fib_lookup, bpf_redirect, bpf_skb_change_tail, bpf_skb_vlan_pop},
+    programs::TcContext,
+};
+use packet::{
+    Bytes, Checksum, ENCAP, ETHERNET, FlowHash, GENEVE_PORT, IPV4, Ipv4, Kind, L3, OUTER, Outer, TCP, Target,
+    Transport, checksum_at, decrement_ttl, find_mss, set_destination, set_macs, set_source,
+};
+
+pub const ADJ_ROOM_MAC: u32 = 1;
+/// Position of the inner link header's length in the flags of `bpf_skb_adjust_room`.
+const ENCAP_L2_SHIFT: u32 = 56;
+pub const HEADERS: usize = ETHERNET + IPV4 + TCP;
+/// Length of a TCP header with all options that it can have.
+const TCP_MAX: usize = 60;
+const PORTS: usize = L3 + IPV4;
+/// Offset of the destination port behind an IPv4 header without options.
+pub const DESTINATION_PORT: usize = PORTS + 2;
+/// The mark of frames that this node's programs have put into a tunnel, on their way to the uplink's program. Packets
+/// lose marks when they leave a network namespace, and processes of the node need CAP_NET_ADMIN to set one.
+pub const TUNNELLED: u32 = 0x6d65_7368;
+
+/// The final TC action. A packet with a [`Reason`] is counted.
+#[inline(always)]
+pub fn verdict(action: Result<i32, Reason>) -> i32 {
+    match action {
+        Ok(action) => action,
+        Err(reason) => {
+            metrics::reason(reason);
+            TC_ACT_SHOT
+        }
+    }
+}
+
+/// Tail-calls a program that finishes the packet. If it is not loaded, the packet is dropped.
+#[inline(always)]
+pub fn tail_call(ctx: &TcContext, program: u32) -> Result<i32, Reason> {
+    tail_call_or_pass(ctx, program);
+    Err(Reason::ProgramMissing)
+}
+
+/// Tail-calls a program for another kind of packet. Returns only if that is not loaded; the packet then goes
+/// to the network stack.
+#[inline(always)]
+pub fn tail_call_or_pass(ctx: &TcContext, program: u32) -> i32 {
+    // SAFETY: nothing here needs to be dropped; it returns only when there is no such program.
+    unsafe { TC_PROGRAMS.tail_call(ctx, program) };
+    TC_ACT_UNSPEC
+}
+
+/// Makes the first `len` bytes directly readable, or the whole packet if it is shorter.
+#[inline(always)]
+pub fn pull(ctx: &TcContext, len: usize) {
+    if ctx.data() + len > ctx.data_end() {
+        let _ = ctx.pull_data(ctx.len().min(len as u32));
+    }
+}
+
+/// The backend that sent this packet. The node's own instances reply to other nodes' allocations from the node's
+/// overlay address, if they let the kernel choose the source.
+#[inline(always)]
+pub fn sender(ip: &Ipv4, uplink: &Uplink) -> Be32 {
+    if ip.src == uplink.overlay_addr { uplink.addr } else { ip.src }
+}
+
+/// The key of the flow that a backend's packet belongs to.
+#[inline(always)]
+pub fn key_of_reply(ip: &Ipv4, l4: &Transport, uplink: &Uplink) -> FlowKey {
+    FlowKey {
+        client: ip.dst,
+        backend: sender(ip, uplink),
+        client_port: l4.dst_port,
+        backend_port: l4.src_port,
+        proto: l4.proto,
+        pad: [0; 3],
+    }
+}
+
+/// Rewrites a reply to come from the dialled address and port, and to go to the client's own port.
+#[inline(always)]
+pub fn reverse_nat(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry) -> Result<(), Reason> {
+    let change = Checksum::unchanged().replace32(ip.src, flow.dialled());
+    reverse_nat_ports(ctx, PORTS, l4, flow, change)?;
+    set_source(&mut Skb { ctx }, L3, ip, flow.dialled()).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Rewrites the ports of a reply, and updates the transport's checksum for both these and the given change of
+/// addresses.
+#[inline(always)]
+pub fn reverse_nat_ports(
+    ctx: &TcContext,
+    at: usize,
+    l4: &Transport,
+    flow: &FlowEntry,
+    addresses: Checksum,
+) -> Result<(), Reason> {
+    let ports = l4.src_port.raw() as u32 | (l4.dst_port.raw() as u32) << 16;
+    let restored = flow.dialled_port().raw() as u32 | (flow.original_port().raw() as u32) << 16;
+    let sum_at = at + checksum_at(l4);
+    update_pseudo_header(ctx, sum_at, l4, addresses)
+        .and_then(|()| ctx.l4_csum_replace(sum_at, ports as u64, restored as u64, mangled(l4) | 4))
+        .map_err(|_| Reason::AdjustRoomFailed)?;
+    Skb { ctx }.put(at, restored.to_ne_bytes()).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Updates a transport's checksum after a change of addresses. Done by a kernel helper, which knows whether
+/// the checksum is complete: packets from allocations and from this node may hold only a partial one, which
+/// the card finishes.
+#[inline(always)]
+fn update_pseudo_header(ctx: &TcContext, sum_at: usize, l4: &Transport, addresses: Checksum) -> Result<(), i64> {
+    ctx.l4_csum_replace(sum_at, 0, addresses.sum() as u64, BPF_F_PSEUDO_HDR as u64 | mangled(l4))
+}
+
+/// Flags for UDP checksums: one that is absent stays absent, and a result of zero is written as all ones.
+#[inline(always)]
+fn mangled(l4: &Transport) -> u64 {
+    if l4.is_tcp() { 0 } else { BPF_F_MARK_MANGLED_0 as u64 }
+}
+
+/// Replaces the packet's destination address.
+#[inline(always)]
+pub fn set_destination_addr(ctx: &TcContext, ip: &Ipv4, dst: Be32) -> Result<(), Reason> {
+    let mut skb = Skb { ctx };
+    // Later fragments have no transport header, and so no checksum over the addresses.
+    if let Ok(first) = Ipv4::parse_first(&skb, L3)
+        && let Ok(l4) = Transport::parse(&skb, L3, &first)
+    {
+        let change = Checksum::unchanged().replace32(ip.dst, dst);
+        update_pseudo_header(ctx, PORTS + checksum_at(&l4), &l4, change).map_err(|_| Reason::AdjustRoomFailed)?;
+    }
+    set_destination(&mut skb, L3, ip, dst).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Sends the packet into an allocation.
+#[inline(always)]
+pub fn to_endpoint(ctx: &TcContext, endpoint: &Endpoint) -> Result<i32, Reason> {
+    set_macs(&mut Skb { ctx }, endpoint.mac, endpoint.host_mac).ok_or(Reason::AdjustRoomFailed)?;
+    // SAFETY: the helper has no preconditions.
+    Ok(unsafe { bpf_redirect(endpoint.ifindex, 0) as i32 })
+}
+
+/// The interface that the packet came in by or leaves by.
+#[inline(always)]
+pub fn ifindex(ctx: &TcContext) -> u32 {
+    // SAFETY: the context is the one the program was called with. A separate load: merged with another field's, the
+    // address would be computed, which the verifier rejects.
+    unsafe { (&raw const (*ctx.skb.skb).ifindex).read_volatile() }
+}
+
+/// The hook that the packet is at, as the interface and flags of a redirect. A packet redirected there runs through the
+/// first program again.
+#[inline(always)]
+pub fn hook(ctx: &TcContext) -> (u32, u64) {
+    // SAFETY: as in [`ifindex`].
+    let ingress_ifindex = unsafe { (&raw const (*ctx.skb.skb).ingress_ifindex).read_volatile() };
+    let at = ifindex(ctx);
+    // On egress, the stack's own packets have no ingress interface, and forwarded ones have a different one.
+    (at, if ingress_ifindex == at { BPF_F_INGRESS as u64 } else { 0 })
+}
+
+/// Sends the packet back out of the interface that it came in by.
+#[inline(always)]
+pub fn reflect(ctx: &TcContext) -> i32 {
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(ifindex(ctx), 0) as i32 }
+}
+
+/// Redirects the packet to the uplink's ingress.
+#[inline(always)]
+pub fn to_uplink_ingress(uplink: &Uplink) -> i32 {
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(uplink.ifindex, BPF_F_INGRESS as u64) as i32 }
+}
+
+/// Drops packets from an allocation that carry another allocation's or a node's source address. Packets from
+/// [`Uplink::host_veth_peer`] may have any. While intentions protect a port, external source addresses are dropped too,
+/// because intentions do not apply to external clients.
+#[inline(always)]
+pub fn check_source(ctx: &TcContext, src: Be32, uplink: &Uplink) -> Result<(), Reason> {
+    let by = ifindex(ctx);
+    if uplink.host_veth_peer == 0
+        || uplink.host_veth_peer == by
+        || endpoint(src).is_some_and(|sender| sender.ifindex == by)
+    {
+        return Ok(());
+    }
+    // An allocation that was only just created has an address from the node's own block, but is no endpoint yet.
+    let is_taken = src == uplink.addr
+        || src == uplink.overlay_addr
+        || lookup::node(src).is_some()
+        || endpoint(src).is_some()
+        // SAFETY: copied at once.
+        || unsafe { BLOCKS.get(block_of(src)) }.map_or(uplink.flags & UPLINK_INTENTIONS != 0, |of| *of != NODE_SELF);
+    if is_taken { Err(Reason::SourceSpoofed) } else { Ok(()) }
+}
+
+/// Whether another node would decapsulate this packet as one that this node tunnelled.
+#[inline(always)]
+pub fn is_for_tunnel(ip: &Ipv4, l4: &Transport) -> bool {
+    !l4.is_tcp() && l4.dst_port == GENEVE_PORT && lookup::node(ip.dst).is_some()
+}
+
+/// Truncates the packet to `len` bytes, or lengthens it.
+#[inline(always)]
+pub fn resize(ctx: &TcContext, len: usize) -> Result<(), i64> {
+    // SAFETY: the context is the one the program was called with; every access reloads its pointers.
+    match unsafe { bpf_skb_change_tail(ctx.skb.skb, len as u32, 0) } {
+        0 => Ok(()),
+        refused => Err(refused),
+    }
+}
+
+/// Lowers the MSS that a SYN offers to `max`. Its TCP header is at `at`.
+#[inline(always)]
+pub fn clamp_mss(ctx: &TcContext, at: usize, max: u16) -> Result<(), i64> {
+    let len = (ctx.len() as usize).min(at + TCP_MAX);
+    if ctx.data() + len > ctx.data_end() {
+        let _ = ctx.pull_data(len as u32);
+    }
+    let Some(mss) = find_mss(&Skb { ctx }, at).filter(|mss| mss.value.get() > max) else { return Ok(()) };
+    let new = Be16::new(max);
+    let (old_word, new_word) = mss.words(new);
+    ctx.l4_csum_replace(at + 16, old_word.raw() as u64, new_word.raw() as u64, 2)?;
+    ctx.store(mss.at, &new, 0)
+}
+
+/// Decrements the TTL, which the caller has checked.
+#[inline(always)]
+pub fn dec_ttl(ctx: &TcContext) -> Result<(), Reason> {
+    decrement_ttl(&mut Skb { ctx }, L3).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// The flow's hash as the entry node computed it, so that both directions take the same path through the
+/// network.
+#[inline(always)]
+pub fn hash_of(ip: &Ipv4, flow: &FlowEntry) -> FlowHash {
+    FlowHash::of(ip.dst, flow.original_port(), flow.dialled(), flow.dialled_port())
+}
+
+/// The interface through which a client is reached: the uplink, or a VLAN interface on top of it.
+#[inline(always)]
+pub fn egress_ifindex(ctx: &TcContext, family: u8, client: [u32; 4], uplink: &Uplink) -> u32 {
+    if uplink.flags & UPLINK_VLANS == 0 {
+        return uplink.ifindex;
+    }
+    route(ctx, family, client, uplink).unwrap_or(uplink.ifindex)
+}
+
+/// The interface that the node would forward packets for this address to, if they came by the uplink.
+#[inline(always)]
+pub fn route(ctx: &TcContext, family: u8, to: [u32; 4], uplink: &Uplink) -> Option<u32> {
+    // SAFETY: plain integers and unions of them: all zeroes is valid.
+    let mut fib: FibLookup = unsafe { core::mem::zeroed() };
+    (fib.family, fib.ifindex) = (family, uplink.ifindex);
+    fib.__bindgen_anon_4.ipv6_dst = to; // an IPv4 address is its first word
+    // SAFETY: both pointers are valid for the call, the size is the structure's.
+    let found = unsafe { bpf_fib_lookup(ctx.skb.skb.cast(), &raw mut fib, size_of::<FibLookup>() as i32, 0) };
+    match found as u32 {
+        BPF_FIB_LKUP_RET_SUCCESS | BPF_FIB_LKUP_RET_NO_NEIGH | BPF_FIB_LKUP_RET_FRAG_NEEDED => Some(fib.ifindex),
+        _ => None,
+    }
+}
+
+/// How a reply gets back: through the flow's entry node, with the flow's hash for the tunnel.
+pub struct ReturnPath {
+    pub entry: Be32,
+    pub hash: FlowHash,
+    /// The backend that sent the reply. The tunnel carries it, so that an ICMP error from a network between the nodes
+    /// can be delivered to the backend.
+    pub from: Target,
+}
+
+impl ReturnPath {
+    #[inline(always)]
+    pub fn of(ip: &Ipv4, l4: &Transport, flow: &FlowEntry, uplink: &Uplink) -> Self {
+        let from = Target { addr: sender(ip, uplink), port: l4.src_port, proto: l4.proto };
+        Self { entry: flow.return_node(), hash: hash_of(ip, flow), from }
+    }
+}
+
+/// Encapsulates a reverse-translated reply for its entry node.
+#[inline(always)]
+pub fn encapsulate_reply(ctx: &TcContext, payload: Payload, back: &ReturnPath, uplink: &Uplink) -> Result<(), Reason> {
+    let node = lookup::node(back.entry).ok_or(Reason::NodeUnresolved)?;
+    encapsulate(ctx, payload, uplink, node, back.hash.tunnel_port(), Kind::Reply, back.from)
+}
+
+/// The packet to send through a tunnel.
+pub struct Payload {
+    pub total_len: u32,
+    pub ether_type: u16,
+}
+
+impl Payload {
+    #[inline(always)]
+    pub const fn ipv4(ip: &Ipv4) -> Self {
+        Self { total_len: ip.total_len as u32, ether_type: 0x0800 }
+    }
+}
+
+/// Whether the packet is segmented later (GSO).
+#[inline(always)]
+pub fn is_gso(ctx: &TcContext) -> bool {
+    gso_size(ctx) != 0
+}
+
+/// The payload of each segment, if the packet is segmented later; else zero.
+#[inline(always)]
+pub fn gso_size(ctx: &TcContext) -> u32 {
+    // SAFETY: as in [`ifindex`].
+    unsafe { (&raw const (*ctx.skb.skb).gso_size).read_volatile() }
+}
+
+#[inline(always)]
+pub fn encapsulate(
+    ctx: &TcContext,
+    payload: Payload,
+    uplink: &Uplink,
+    node: u32,
+    src_port: Be16,
+    kind: Kind,
+    target: Target,
+) -> Result<(), Reason> {
+    let node: &Node = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
+    if node.dmac == [0; 6] {
+        metrics::unresolved(node.addr);
+        return Err(Reason::NodeUnresolved);
+    }
+    // SAFETY: the context is the one the program was called with.
+    if unsafe { (*ctx.skb.skb).vlan_present != 0 } {
+        // The packet was on its way to a client in a VLAN. Nodes are in none.
+        // SAFETY: as above; every access reloads the packet's pointers.
+        let popped = unsafe { bpf_skb_vlan_pop(ctx.skb.skb) };
+        (popped == 0).then_some(()).ok_or(Reason::AdjustRoomFailed)?;
+    }
+    // Callers have already fragmented the packet or sent an ICMP error, where possible.
+    if payload.total_len as usize + ENCAP > node.mtu(uplink) as usize && !is_gso(ctx) {
+        return Err(Reason::TooBig);
+    }
+    let outer = Outer {
+        src_mac: uplink.mac,
+        dst_mac: node.dmac,
+        src: uplink.addr,
+        dst: node.addr,
+        src_port,
+        inner_len: payload.total_len as u16,
+        kind,
+        target,
+    };
+    // Segments keep their size, which leaves room for the tunnel.
+    let flags = (BPF_F_ADJ_ROOM_FIXED_GSO
+        | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4
+        | BPF_F_ADJ_ROOM_ENCAP_L4_UDP
+        | BPF_F_ADJ_ROOM_ENCAP_L2_ETH) as u64
+        | (ETHERNET as u64) << ENCAP_L2_SHIFT;
+    ctx.adjust_room(OUTER as i32, ADJ_ROOM_MAC, flags).map_err(|_| Reason::AdjustRoomFailed)?;
+    write_headers(ctx, &outer, uplink, payload.ether_type).ok_or(Reason::AdjustRoomFailed)
+}
+
+/// Writes the outer headers and the inner Ethernet header. The room for them is behind the frame's own
+/// Ethernet header, which becomes the outer one; the receiver sets the inner MAC addresses.
+///
+/// The bytes are written in place: for a helper they would have to be on the stack, where the verifier allows
+/// no unaligned words.
+#[inline(always)]
+fn write_headers(ctx: &TcContext, outer: &Outer, uplink: &Uplink, ether_type: u16) -> Option<()> {
+    let start = ctx.data();
+    if start + OUTER + ETHERNET > ctx.data_end() {
+        return None;
+    }
+    let ([m0, m1, m2, m3, m4, m5], [e0, e1]) = (uplink.mac, ether_type.to_be_bytes());
+    // SAFETY: both arrays lie inside the linear part, checked above; the room made there is writable; byte arrays need
+    // no alignment.
+    unsafe {
+        *(start as *mut [u8; OUTER]) = outer.bytes();
+        *((start + OUTER) as *mut [u8; ETHERNET]) = [0, 0, 0, 0, 0, 0, m0, m1, m2, m3, m4, m5, e0, e1];
+    }
+    Some(())
+}
+
+/// The packet under TC, as far as it is in linear memory.
+pub struct Skb<'a> {
+    pub ctx: &'a TcContext,
+}
+
+impl Bytes for Skb<'_> {
+    #[inline(always)]
+    fn get<const N: usize>(&self, offset: usize) -> Option<[u8; N]> {
+        let start = self.ctx.data() + offset;
+        // SAFETY: the N bytes lie inside the linear part; byte arrays need no alignment.
+        (start + N <= self.ctx.data_end()).then(|| unsafe { *(start as *const [u8; N]) })
+    }
+
+    #[inline(always)]
+    fn put<const N: usize>(&mut self, offset: usize, bytes: [u8; N]) -> Option<()> {
+        let start = self.ctx.data() + offset;
+        // SAFETY: as in `get`; the kernel unclones the packet for a program that writes to it.
+        (start + N <= self.ctx.data_end()).then(|| unsafe { *(start as *mut [u8; N]) = bytes })
+    }
+
+    #[inline(always)]
+    fn holds(&self, len: usize) -> bool {
+        self.ctx.len() as usize >= len
+    }
+}

@@ -1,0 +1,120 @@
+//! Replies of backends in the node's own network namespace, which leave its network stack through the uplink
+//! or into an allocation.
+//!
+//! These packets come from the local stack: their checksum may be incomplete (the helpers know), they may be GSO
+//! packets, and their link-layer header is already right for clients that reached this node directly.
+//!
+//! Everything else that leaves by the uplink passes here, too. What would reach another node's tunnel must come from
+//! this node's programs, from a node behind this one, or from another program's tunnel.
+
+use crate::{
+    shared::{
+        flow_table,
+        ip::{AF_INET, redirect},
+        lookup, mtu,
+    },
+    tc::{self, Payload, ReturnPath, Skb, pmtu},
+};
+use abi::{Be16, Be32, PROTO_ICMP, Reason, Uplink, programs};
+use aya_ebpf::{bindings::TC_ACT_UNSPEC, macros::classifier, programs::TcContext};
+use packet::{
+    Bytes, GENEVE_PORT, IPV4, Ipv4, L3, OUTER, Skip, TCP_SYN, Transport, ether_type, may_fragment, parse_tunnel,
+};
+
+#[classifier]
+pub fn tc_uplink(ctx: TcContext) -> i32 {
+    tc::verdict(try_tc_uplink(&ctx))
+}
+
+#[inline(always)]
+fn try_tc_uplink(ctx: &TcContext) -> Result<i32, Reason> {
+    let Some(uplink) = lookup::uplink() else { return Ok(TC_ACT_UNSPEC) };
+    let skb = Skb { ctx };
+    tc::pull(ctx, tc::HEADERS);
+    match ether_type(&skb) {
+        Ok(()) => {}
+        Err(Skip::Ipv6) => return Ok(tc::tail_call_or_pass(ctx, programs::TC_V6_UPLINK)),
+        Err(_) => return Ok(TC_ACT_UNSPEC),
+    }
+    if skb.get::<2>(tc::DESTINATION_PORT) == Some(GENEVE_PORT.to_bytes())
+        && let Ok(ip) = Ipv4::parse(&skb, L3)
+        && let Ok(l4) = Transport::parse(&skb, L3, &ip)
+        && tc::is_for_tunnel(&ip, &l4)
+    {
+        return if is_spoofed(ctx, &ip, l4.src_port, uplink) { Err(Reason::SourceSpoofed) } else { Ok(TC_ACT_UNSPEC) };
+    }
+    if !Ipv4::parse_any(&skb, L3).is_ok_and(|ip| ip.src == uplink.addr) {
+        return Ok(TC_ACT_UNSPEC);
+    }
+    let ip = match Ipv4::parse(&skb, L3) {
+        Ok(ip) if ip.proto != PROTO_ICMP => ip,
+        Ok(_) | Err(Skip::Fragment) => return Ok(tc::tail_call_or_pass(ctx, programs::TC_ICMP_FRAG)),
+        Err(Skip::Options) => return Ok(tc::tail_call_or_pass(ctx, programs::TC_OPTIONS)),
+        Err(_) => return Ok(TC_ACT_UNSPEC),
+    };
+    let Ok(l4) = Transport::parse(&skb, L3, &ip) else { return Ok(TC_ACT_UNSPEC) };
+    let Some(flow) = flow_table::lookup_host_reply(tc::key_of_reply(&ip, &l4, uplink), &l4)? else {
+        return Ok(TC_ACT_UNSPEC);
+    };
+    let by_tunnel = !flow.is_dsr() && !flow.entry().is_zero() && flow.entry() != uplink.addr;
+    if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.return_node(), uplink) {
+        // The path to the fragmenting program also completes the packet's checksum.
+        return if uplink.host_veth != 0 && may_fragment(&skb, L3) {
+            Ok(redirect(uplink.host_veth) as i32)
+        } else {
+            pmtu::send_too_big(ctx, mtu::to_entry(flow.entry(), uplink))
+        };
+    }
+    tc::reverse_nat(ctx, &ip, &l4, &flow)?;
+    // Clamp regardless of the flow's current path: later it may come through another node's tunnel.
+    if l4.is_tcp() && l4.flags & TCP_SYN != 0 {
+        let max = mtu::mss(mtu::to_entry(flow.entry(), uplink), IPV4);
+        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
+    }
+    if !by_tunnel {
+        return Ok(TC_ACT_UNSPEC);
+    }
+    tc::encapsulate_reply(ctx, Payload::ipv4(&ip), &ReturnPath::of(&ip, &l4, &flow, uplink), uplink)
+        .map(|()| TC_ACT_UNSPEC)
+}
+
+/// Whether a packet to another node's tunnel port would be accepted there as this node's, although a process or a
+/// container in Docker's own network sent it.
+#[inline(always)]
+fn is_spoofed(ctx: &TcContext, ip: &Ipv4, src_port: Be16, uplink: &Uplink) -> bool {
+    let skb = ctx.skb.skb;
+    // SAFETY: the context is the one the program was called with. Separate loads, as in [`tc::ifindex`].
+    let (mark, ingress_ifindex) =
+        unsafe { ((&raw const (*skb).mark).read_volatile(), (&raw const (*skb).ingress_ifindex).read_volatile()) };
+    if mark == tc::TUNNELLED {
+        ctx.set_mark(0);
+        return false;
+    }
+    // The agent's probes are too short to contain a frame.
+    if ctx.len() as usize <= OUTER {
+        return false;
+    }
+    tc::pull(ctx, OUTER);
+    // Other programs' frames have a different format. Only the first datagram of a GSO packet (UDP_SEGMENT) can be
+    // inspected.
+    let may_be_taken =
+        parse_tunnel(&Skb { ctx }).is_ok() || tc::is_gso(ctx) && (ingress_ifindex != 0 || is_sent_from(ctx, src_port));
+    may_be_taken && !(ingress_ifindex != 0 && is_node_behind(ctx, ip.src, ingress_ifindex, uplink))
+}
+
+/// Whether the address belongs to a node that this one routes for, such as a virtual machine, and packets to it would
+/// leave by this interface.
+#[inline(always)]
+fn is_node_behind(ctx: &TcContext, src: Be32, ingress_ifindex: u32, uplink: &Uplink) -> bool {
+    lookup::node(src).is_some() && tc::route(ctx, AF_INET, [src.raw(), 0, 0, 0], uplink) == Some(ingress_ifindex)
+}
+
+/// Whether the packet comes from a socket with this port, and not from a tunnel around another socket's packet.
+#[inline(always)]
+fn is_sent_from(ctx: &TcContext, port: Be16) -> bool {
+    // SAFETY: as above; the socket lives as long as its packet.
+    unsafe {
+        let socket = (&raw const (*ctx.skb.skb).__bindgen_anon_2.sk).read_volatile();
+        !socket.is_null() && (&raw const (*socket).src_port).read_volatile() == port.get() as u32
+    }
+}

@@ -1,0 +1,217 @@
+//! Packets that leave an allocation: replies go back along the path of their flow, traffic between allocations goes to
+//! the other's node.
+
+use crate::{
+    shared::{
+        admission::tail_call_state,
+        events,
+        flow_table::{self, FlowEntry},
+        host_sockets,
+        ip::AF_INET,
+        lookup::{self, endpoint},
+        maps::{BLOCKS, NODES},
+        mtu,
+    },
+    tc::{self, Payload, ReturnPath, Skb, pmtu, service},
+};
+use abi::{Be16, Be32, NODE_ROUTED, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VipKey, block_of, programs};
+use aya_ebpf::{
+    bindings::TC_ACT_UNSPEC,
+    helpers::{bpf_redirect, bpf_redirect_neigh},
+    macros::classifier,
+    programs::TcContext,
+};
+use packet::{
+    Bytes, DNS_PORT, FlowHash, IPV4, Ipv4, Kind, L3, Rewrite, Skip, TCP_SYN, Target, Transport, ether_type, rewrite,
+};
+
+/// Offset of the source address in an IPv4 frame.
+const SOURCE: usize = L3 + 12;
+
+#[classifier]
+pub fn tc_veth(ctx: TcContext) -> i32 {
+    run(&ctx)
+}
+
+#[inline(always)]
+pub fn run(ctx: &TcContext) -> i32 {
+    tc::verdict(try_tc_veth(ctx))
+}
+
+#[inline(always)]
+fn try_tc_veth(ctx: &TcContext) -> Result<i32, Reason> {
+    let Some(uplink) = lookup::uplink() else { return Ok(TC_ACT_UNSPEC) };
+    events::clear_packet();
+    let skb = Skb { ctx };
+    tc::pull(ctx, tc::HEADERS);
+    match ether_type(&skb) {
+        Ok(()) => {}
+        Err(Skip::Ipv6) => return Ok(tc::tail_call_or_pass(ctx, programs::TC_V6)),
+        // Allocations have no VLANs. The network stack would look behind the tag, past the check of the source
+        // address.
+        Err(Skip::Vlan) => return Err(Reason::SourceSpoofed),
+        Err(_) => return Ok(TC_ACT_UNSPEC),
+    }
+    if let Some(src) = skb.get::<4>(SOURCE) {
+        tc::check_source(ctx, Be32::from_bytes(src), uplink)?;
+    }
+    match Ipv4::parse(&skb, L3) {
+        Ok(ip) if ip.proto == PROTO_ICMP => {
+            tc::tail_call_or_pass(ctx, programs::TC_ICMP_FRAG);
+        }
+        Ok(ip) => {
+            if let Ok(l4) = Transport::parse(&skb, L3, &ip) {
+                let from_node = ip.src == uplink.overlay_addr;
+                if let Some(flow) = flow_table::lookup_reply(from_node, tc::key_of_reply(&ip, &l4, uplink), &l4)? {
+                    if pmtu::is_exceeded_by_reply(ctx, ip.total_len as u32, flow.return_node(), uplink) {
+                        return tc::tail_call(ctx, programs::TC_ICMP_FRAG);
+                    }
+                    if l4.flags & TCP_SYN != 0
+                        && let Some(max) = mtu::lower_mss(flow.entry(), IPV4, uplink)
+                    {
+                        tc::clamp_mss(ctx, L3 + IPV4, max).map_err(|_| Reason::AdjustRoomFailed)?;
+                    }
+                    return on_reply(ctx, &ip, &l4, &flow, uplink);
+                }
+                if is_for_service(&ip, &l4) {
+                    return tc::tail_call(ctx, programs::TC_SERVICE);
+                }
+                if ip.dst == uplink.overlay_addr && !l4.is_tcp() {
+                    // If another process has bound port 53, it gets the queries.
+                    if host_sockets::is_wildcard_bound(ctx, &ip, &l4) {
+                        let base = TailCallState { client: ip.src, dialled: ip.dst, ..TailCallState::default() };
+                        return service::to_wildcard_socket(ctx, base, &l4, uplink);
+                    }
+                    if l4.dst_port == DNS_PORT {
+                        events::set_packet(ip.src, ip.dst, &l4);
+                        return Ok(tc::tail_call_or_pass(ctx, programs::TC_DNS));
+                    }
+                }
+                // The packet would leave with this node's address, and the receiving node would trust it.
+                if tc::is_for_tunnel(&ip, &l4) {
+                    return Err(Reason::SourceSpoofed);
+                }
+            }
+        }
+        Err(Skip::Fragment) => {
+            tc::tail_call_or_pass(ctx, programs::TC_ICMP_FRAG);
+        }
+        Err(Skip::Options) => {
+            tc::tail_call_or_pass(ctx, programs::TC_OPTIONS);
+        }
+        Err(_) => {}
+    }
+    match Ipv4::parse_any(&skb, L3) {
+        Ok(ip) => on_other(ctx, &ip, uplink),
+        Err(_) => Ok(TC_ACT_UNSPEC),
+    }
+}
+
+/// Whether the packet is for a service although the socket hooks did not redirect it.
+#[inline(always)]
+pub fn is_for_service(ip: &Ipv4, l4: &Transport) -> bool {
+    lookup::frontend(&VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 }).is_some()
+}
+
+/// Rewrites a reply to come from the dialled address, and sends it back through its entry node. Its checksum is
+/// complete if it comes from an allocation, as their interfaces have checksum offload disabled. What the node's own
+/// stack sends may have been merged by GSO since.
+#[inline(always)]
+pub fn on_reply(ctx: &TcContext, ip: &Ipv4, l4: &Transport, flow: &FlowEntry, uplink: &Uplink) -> Result<i32, Reason> {
+    check_ttl(ip)?;
+    if tc::sender(ip, uplink) == uplink.addr {
+        tc::reverse_nat(ctx, ip, l4, flow)?;
+    } else {
+        let (src_port, dst_port) = (flow.dialled_port(), flow.original_port());
+        let restored = Rewrite { src: flow.dialled(), dst: ip.dst, src_port, dst_port };
+        rewrite(&mut Skb { ctx }, L3, ip, l4, &restored).ok_or(Reason::AdjustRoomFailed)?;
+    }
+    send_reply(ctx, ip, &ReturnPath::of(ip, l4, flow, uplink), uplink)
+}
+
+/// Sends a reverse-translated reply to its client: along the path of its flow, or straight.
+#[inline(always)]
+pub fn send_reply(ctx: &TcContext, ip: &Ipv4, back: &ReturnPath, uplink: &Uplink) -> Result<i32, Reason> {
+    if back.entry.is_zero() && ip.src == uplink.addr {
+        // The node's own stack is already sending it to the right place.
+        return Ok(TC_ACT_UNSPEC);
+    }
+    if back.entry.is_zero() {
+        return Ok(redirect_neigh(tc::egress_ifindex(ctx, AF_INET, [ip.dst.raw(), 0, 0, 0], uplink)));
+    }
+    if back.entry == uplink.addr {
+        return to_local_client(ctx, ip.src);
+    }
+    tc::encapsulate_reply(ctx, Payload::ipv4(ip), back, uplink).map(|()| send_tunnelled(ctx, uplink))
+}
+
+/// Sends the packet out of an interface, to the next hop towards its destination.
+#[inline(always)]
+pub fn redirect_neigh(ifindex: u32) -> i32 {
+    // SAFETY: no parameters are given: the helper routes by the packet's destination.
+    unsafe { bpf_redirect_neigh(ifindex, core::ptr::null_mut(), 0, 0) as i32 }
+}
+
+/// Delivers a reverse-translated reply to a client on this node, which may be the sender itself.
+#[inline(always)]
+pub fn to_local_client(ctx: &TcContext, sender: Be32) -> Result<i32, Reason> {
+    tail_call_state()?.target = sender;
+    tc::tail_call(ctx, programs::TC_LOCAL_REPLY)
+}
+
+#[inline(always)]
+pub fn on_other(ctx: &TcContext, ip: &Ipv4, uplink: &Uplink) -> Result<i32, Reason> {
+    // SAFETY: copied at once.
+    let Some(&node) = (unsafe { BLOCKS.get(block_of(ip.dst)) }) else { return Ok(TC_ACT_UNSPEC) };
+    if node == NODE_SELF {
+        // Bypasses the node's own firewall. Packets without a hop left are answered by the node's stack; packets
+        // that come from that stack are on their way in already.
+        let by = tc::ifindex(ctx);
+        let neighbour = endpoint(ip.dst).filter(|to| ip.ttl > 1 && to.ifindex != by);
+        let Some(neighbour) = neighbour else { return Ok(TC_ACT_UNSPEC) };
+        return tc::dec_ttl(ctx).and_then(|()| tc::to_endpoint(ctx, &neighbour));
+    }
+    check_ttl(ip)?;
+    let peer = NODES.get(node).ok_or(Reason::NodeUnresolved)?;
+    let is_routed = peer.flags & NODE_ROUTED != 0;
+    // The node's own packet is leaving by the plain route already. Sent to the uplink again, it would come back here.
+    if is_routed && ip.src == uplink.addr && tc::ifindex(ctx) == uplink.ifindex {
+        return Ok(TC_ACT_UNSPEC);
+    }
+    let len_max = if is_routed { peer.mtu(uplink) as u32 } else { mtu::inner(peer.mtu(uplink)) };
+    if pmtu::is_exceeded(ctx, ip.total_len as u32, len_max) {
+        return pmtu::fragment(ctx, len_max);
+    }
+    let hash = hash_of(&Skb { ctx }, ip);
+    tc::dec_ttl(ctx)?;
+    if is_routed {
+        return Ok(redirect_neigh(uplink.ifindex));
+    }
+    tc::encapsulate(ctx, Payload::ipv4(ip), uplink, node, hash.tunnel_port(), Kind::Plain, Target::default())?;
+    Ok(send_tunnelled(ctx, uplink))
+}
+
+/// The hash by which networks and cards spread traffic between allocations. For fragments, it uses only what
+/// all fragments of a packet share.
+#[inline(always)]
+fn hash_of(skb: &Skb<'_>, ip: &Ipv4) -> FlowHash {
+    let whole = Ipv4::parse(skb, L3).and_then(|ip| Transport::parse(skb, L3, &ip));
+    let (src_port, dst_port) = match whole {
+        Ok(l4) => (l4.src_port, l4.dst_port),
+        Err(_) => (Be16::new(ip.proto as u16), Be16::default()),
+    };
+    FlowHash::of(ip.src, src_port, ip.dst, dst_port)
+}
+
+/// Sends a frame to another node's tunnel, marked for the uplink's program as this node's own.
+#[inline(always)]
+pub fn send_tunnelled(ctx: &TcContext, uplink: &Uplink) -> i32 {
+    ctx.set_mark(tc::TUNNELLED);
+    // SAFETY: the helper has no preconditions.
+    unsafe { bpf_redirect(uplink.ifindex, 0) as i32 }
+}
+
+#[inline(always)]
+pub fn check_ttl(ip: &Ipv4) -> Result<(), Reason> {
+    if ip.ttl > 1 { Ok(()) } else { Err(Reason::TtlExpired) }
+}

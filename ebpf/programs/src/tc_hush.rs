@@ -1,9 +1,0 @@
-//! Drops everything that arrives at the uplink while its XDP program is being replaced. The network stack
-//! would reset connections that it does not know, whereas dropped packets are retransmitted.
-
-use aya_ebpf::{bindings::TC_ACT_SHOT, macros::classifier, programs::TcContext};
-
-#[classifier]
-pub fn tc_hush(_: TcContext) -> i32 {
-    TC_ACT_SHOT
-}

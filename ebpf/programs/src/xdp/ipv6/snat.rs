@@ -1,0 +1,203 @@
+//! SNAT for external IPv6 backends: flows to them come from the node's external IPv6 address.
+//!
+//! ```text
+//! client ── xdp_v6 ── xdp_snat ── xdp_v6_snat_forward ── backend
+//! client ── xdp_v6_snat_reply ── xdp_v6 ── backend, or a router's ICMP error
+//! client's ICMP error ── xdp_v6_icmp ── xdp_v6_snat_icmp ── backend
+//! ```
+//!
+//! The flow table holds only IPv4 addresses. There, the backend is represented by its surrogate
+//! ([`abi::Ip6::surrogate`]) and the client by half of its digest; their real addresses are in separate maps. Two
+//! clients collide only if they share that half, source port and service: one pair in four billion.
+
+use crate::{
+    shared::{
+        admission::tail_call_state,
+        external_addrs,
+        flow_table::{self, FlowEntry},
+        lookup::uplink_v6,
+        maps::FRAGMENTS,
+        snat::{
+            client_key_v6, client_v6, existing_port, external_backend, flow_key_v6, rewrite_addrs_v6, store_client_v6,
+            translate_fragment_v6, translate_v6,
+        },
+    },
+    xdp::{
+        frame::{Frame, tail_call, tail_call_with, verdict},
+        ipv6::{parse_transport, send_routed},
+    },
+};
+use abi::{Be16, Be32, FlowKey, Fragment, FragmentKey, Ip6, Reason, TailCallState, Uplink, programs};
+use aya_ebpf::{
+    bindings::{BPF_ANY, xdp_action::XDP_PASS},
+    macros::xdp,
+    programs::XdpContext,
+};
+use packet::{
+    L3, Skip, Target,
+    ipv6::{
+        self, Digest, Ipv6, Rewrite,
+        icmp::{FragmentHeader, Icmp, Quoted, rewrite_error},
+    },
+};
+
+#[xdp(frags)]
+pub fn xdp_v6_snat_forward(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_v6_snat_forward(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_v6_snat_forward(ctx: &XdpContext) -> Result<u32, Reason> {
+    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
+    // The previous program has parsed this header already, so this does not fail in practice.
+    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let (ip, l4) = parse_transport(&header, &frame).map_err(|_| Reason::Truncated)?;
+    let dst = translate_v6(&mut frame, &ip, &l4, state, uplink)?;
+    send_routed(&mut frame, &Ipv6 { dst, ..ip }, uplink.external_ipv6, uplink)
+}
+
+/// Handles packets to this node's SNAT ports.
+#[xdp(frags)]
+pub fn xdp_v6_snat_reply(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_v6_snat_reply(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_v6_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
+    let mut frame = Frame::new(ctx);
+    let Some(uplink) = uplink_v6() else { return Ok(XDP_PASS) };
+    let header = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    if header.dst != uplink.external_ipv6 {
+        return Ok(XDP_PASS);
+    }
+    let (ip, l4) = match parse_transport(&header, &frame) {
+        Ok(found) => found,
+        Err(Skip::Transport) => return on_error(&mut frame, &header, uplink),
+        Err(_) => return Ok(XDP_PASS),
+    };
+    let Some(key) = key_towards(ip.src, [l4.dst_port, l4.src_port], l4.proto, uplink) else { return Ok(XDP_PASS) };
+    let Some(flow) = flow_table::lookup_host_reply(key, &l4)? else { return Ok(XDP_PASS) };
+    let dst = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
+    check_hop_limit(&ip)?;
+    if let Some(fragment) = FragmentHeader::parse(&frame, L3, &header) {
+        let key = fragment.key(&header, uplink.seed);
+        let destination = Fragment { dialled: flow.dialled(), entry: uplink.addr, ..Fragment::default() };
+        let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
+        store_client_v6(&key_of_fragment(&key), dst);
+    }
+    let src = dialled_address(&flow, uplink);
+    let ends = Rewrite { src, dst, src_port: flow.dialled_port(), dst_port: flow.original_port() };
+    ipv6::rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+    send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
+}
+
+/// As [`flow_key_v6`], by the backend's real address. `None` if that is not a backend's: another address may have the same
+/// surrogate.
+#[inline(always)]
+fn key_towards(backend: Ip6, ports: [Be16; 2], proto: u8, uplink: &Uplink) -> Option<FlowKey> {
+    let surrogate = backend.surrogate();
+    (external_backend(surrogate) == Some(backend)).then(|| flow_key_v6(surrogate, ports, proto, uplink))
+}
+
+/// The address that the flow's client dialled, as the client knows it.
+#[inline(always)]
+fn dialled_address(flow: &FlowEntry, uplink: &Uplink) -> Ip6 {
+    external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(flow.dialled()))
+}
+
+#[inline(always)]
+fn check_hop_limit(ip: &Ipv6) -> Result<(), Reason> {
+    if ip.hop_limit > 1 { Ok(()) } else { Err(Reason::TtlExpired) }
+}
+
+/// An ICMPv6 error about a packet to an external backend: forwarded to the client, rewritten as if about the packet
+/// that the client sent.
+#[inline(always)]
+fn on_error(frame: &mut Frame<'_>, ip: &Ipv6, uplink: &Uplink) -> Result<u32, Reason> {
+    let Icmp::Error(quoted) = Icmp::parse(frame, L3, ip) else { return Ok(XDP_PASS) };
+    let ports = [quoted.src_port, quoted.dst_port];
+    let Some(key) = key_towards(quoted.dst, ports, quoted.proto, uplink) else { return Ok(XDP_PASS) };
+    let Some(flow) = flow_table::lookup(&key)? else { return Ok(XDP_PASS) };
+    let client = client_v6(&key).ok_or(Reason::SnatClientUnknown)?;
+    check_hop_limit(ip)?;
+    let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
+    let sent = Quoted { src: client, dst: dialled_address(&flow, uplink), src_port, dst_port, proto: quoted.proto };
+    rewrite_error(frame, L3, ip, &quoted, [ip.src, client], &sent).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(frame, L3, ip).ok_or(Reason::Truncated)?;
+    send_routed(frame, &Ipv6 { dst: client, ..*ip }, ip.src, uplink)
+}
+
+/// As `snat::on_client_error`, for IPv6.
+#[inline(always)]
+pub fn on_client_error(
+    frame: &Frame<'_>,
+    quoted: &Quoted,
+    dialled: Be32,
+    backend: &Target,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    let digest = Digest::of(quoted.dst, uplink.seed);
+    let state = TailCallState {
+        client: client_key_v6(digest),
+        digest: digest.word(),
+        client_port: quoted.dst_port,
+        dialled,
+        dialled_port: quoted.src_port,
+        proto: quoted.proto,
+        target: backend.addr,
+        target_port: backend.port,
+        ..TailCallState::default()
+    };
+    tail_call_with(frame, programs::V6_SNAT_ICMP, &state)
+}
+
+#[xdp(frags)]
+pub fn xdp_v6_snat_icmp(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_v6_snat_icmp(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_v6_snat_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
+    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let uplink = uplink_v6().ok_or(Reason::ProgramMissing)?;
+    let Some(port) = existing_port(state, uplink)? else { return tail_call(&frame, programs::V6_SNAT_ICMP) };
+    let (src, dst) = (uplink.external_ipv6, external_backend(state.target).ok_or(Reason::BackendDown)?);
+    // The previous program has parsed this header already, so this does not fail in practice.
+    let ip = Ipv6::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let Icmp::Error(quoted) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
+    let sent = Quoted { src: dst, dst: src, src_port: state.target_port, dst_port: port, proto: quoted.proto };
+    rewrite_error(&mut frame, L3, &ip, &quoted, [src, dst], &sent).ok_or(Reason::Truncated)?;
+    ipv6::decrement_hop_limit(&mut frame, L3, &ip).ok_or(Reason::Truncated)?;
+    send_routed(&mut frame, &Ipv6 { dst, ..ip }, src, uplink)
+}
+
+/// Forwards a later fragment to the external backend that the first one went to.
+#[inline(always)]
+pub fn on_later_fragment(frame: &mut Frame<'_>, ip: &Ipv6, backend: Be32, uplink: &Uplink) -> Result<u32, Reason> {
+    let dst = translate_fragment_v6(frame, ip, backend, uplink)?;
+    send_routed(frame, &Ipv6 { dst, ..*ip }, uplink.external_ipv6, uplink)
+}
+
+/// Forwards a later fragment of a reply from an external backend, to where the first one went.
+#[inline(always)]
+pub fn on_later_reply_fragment(
+    frame: &mut Frame<'_>,
+    ip: &Ipv6,
+    key: FragmentKey,
+    dialled: Be32,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    let dst = client_v6(&key_of_fragment(&key)).ok_or(Reason::Fragment)?;
+    check_hop_limit(ip)?;
+    let src = external_addrs::to_external(uplink, uplink.ipv6_prefix.map_ipv4(dialled));
+    rewrite_addrs_v6(frame, ip, src, dst)?;
+    send_routed(frame, &Ipv6 { dst, ..*ip }, src, uplink)
+}
+
+/// The key under which the client of a fragmented reply is stored. No flow has its protocol number.
+#[inline(always)]
+fn key_of_fragment(key: &FragmentKey) -> FlowKey {
+    let (client_port, backend_port) = (Be16::from_raw(key.id as u16), Be16::from_raw((key.id >> 16) as u16));
+    FlowKey { client: key.src, backend: key.dst, client_port, backend_port, proto: key.proto as u8, pad: [0; 3] }
+}

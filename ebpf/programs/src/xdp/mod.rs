@@ -1,0 +1,28 @@
+//! XDP programs at the uplink: packets that arrive from clients and from other nodes.
+//!
+//! ```text
+//! xdp_uplink   everything that arrives (`fast_path` first: cached flows, and packets for no service)
+//!   ├─ xdp_vlan, xdp_options          strip the tag or options, then run xdp_uplink again
+//!   ├─ xdp_fragment, xdp_icmp         packets without ports
+//!   ├─ xdp_policy                     services with allow lists, affinity or DSR
+//!   ├─ xdp_admit ─ xdp_deliver        a local backend: the flow table, then the veth; also TCP resets
+//!   ├─ xdp_snat ─ xdp_snat_forward    an external backend; xdp_snat_reply and xdp_snat_icmp for the way back
+//!   ├─ xdp_icmp_error                 ICMP errors for packets that were not forwarded
+//!   ├─ xdp_tunnel_icmp_frag, xdp_reply_icmp, xdp_routed    packets from other nodes
+//!   └─ xdp_v6*                        the same for IPv6
+//! ```
+
+mod fast_path;
+mod forward;
+mod fragment;
+pub mod frame;
+mod icmp;
+mod icmp_error;
+mod ip_options;
+mod ipv6;
+mod local_delivery;
+mod native_routing;
+mod policy;
+mod snat;
+pub mod uplink;
+mod vlan;

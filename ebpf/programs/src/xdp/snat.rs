@@ -1,0 +1,180 @@
+//! SNAT for external backends. They have no route back to clients, so flows to them come from a port of this node, and
+//! replies to that port are translated back. Flows whose backend has the client's own address are translated too.
+//!
+//! ```text
+//! client ── xdp_uplink ── xdp_snat ── xdp_snat_forward ── backend
+//! client ── xdp_snat_reply ── xdp_uplink ── backend
+//! client's ICMP error ── xdp_icmp ── xdp_snat_icmp ── backend
+//! ```
+
+use crate::{
+    shared::{
+        admission::tail_call_state,
+        flow_table,
+        lookup::{fragment_key, uplink},
+        maps::FRAGMENTS,
+        metrics,
+        snat::{existing_port, is_snat_port, select_port, snat_rewrite},
+    },
+    xdp::{
+        forward::{check_ttl, next_hop, send_out},
+        frame::{Frame, tail_call, tail_call_with, verdict},
+    },
+};
+use abi::{FlowKey, Fragment, Reason, TailCallState, Uplink, programs};
+use aya_ebpf::{
+    bindings::{BPF_ANY, xdp_action::XDP_PASS},
+    macros::xdp,
+    programs::XdpContext,
+};
+use packet::{
+    Ipv4, L3, Rewrite, Target, Transport, has_more_fragments,
+    icmp::{ErrorRewrite, Icmp, Quoted, rewrite_error},
+    rewrite, rewrite_addrs,
+};
+
+#[xdp(frags)]
+pub fn xdp_snat(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_snat(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_snat(ctx: &XdpContext) -> Result<u32, Reason> {
+    let (uplink, state) = (uplink().ok_or(Reason::ProgramMissing)?, tail_call_state()?);
+    let out = if state.digest == 0 { programs::SNAT_FORWARD } else { programs::V6_SNAT_FORWARD };
+    let next = select_port(state, uplink, [programs::SNAT, out])?;
+    tail_call(&Frame::new(ctx), next)
+}
+
+#[xdp(frags)]
+pub fn xdp_snat_forward(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_snat_forward(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_snat_forward(ctx: &XdpContext) -> Result<u32, Reason> {
+    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let uplink = uplink().ok_or(Reason::ProgramMissing)?;
+    // The previous program has parsed this header already, so this does not fail in practice.
+    let ip = Ipv4::parse_first(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let l4 = Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?;
+    let hop = next_hop(&frame, uplink, [uplink.addr, state.target], ip.proto)?;
+    metrics::backend(state.backend, ip.total_len, state.opens != 0);
+    rewrite(&mut frame, L3, &ip, &l4, &snat_rewrite(state, uplink)).ok_or(Reason::Truncated)?;
+    send_out(&mut frame, uplink, hop)
+}
+
+#[xdp(frags)]
+pub fn xdp_snat_reply(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_snat_reply(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_snat_reply(ctx: &XdpContext) -> Result<u32, Reason> {
+    let mut frame = Frame::new(ctx);
+    let Some(uplink) = uplink() else { return Ok(XDP_PASS) };
+    let ip = Ipv4::parse_first(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let l4 = Transport::parse(&frame, L3, &ip).map_err(|_| Reason::Truncated)?;
+    if ip.dst != uplink.addr {
+        return Ok(XDP_PASS);
+    }
+    let Some(flow) = flow_table::lookup_host_reply(key_of_reply(&ip, &l4), &l4)? else { return Ok(XDP_PASS) };
+    check_ttl(&ip)?;
+    let client = flow.entry();
+    if has_more_fragments(&frame, L3) {
+        let key = fragment_key(&frame, &ip).ok_or(Reason::Truncated)?;
+        let destination = Fragment { dialled: flow.dialled(), entry: client, ..Fragment::default() };
+        let _ = FRAGMENTS.insert(key, destination, BPF_ANY as u64);
+    }
+    let hop = next_hop(&frame, uplink, [flow.dialled(), client], ip.proto)?;
+    let (src_port, dst_port) = (flow.dialled_port(), flow.original_port());
+    let ends = Rewrite { src: flow.dialled(), dst: client, src_port, dst_port };
+    rewrite(&mut frame, L3, &ip, &l4, &ends).ok_or(Reason::Truncated)?;
+    send_out(&mut frame, uplink, hop)
+}
+
+/// Forwards a later fragment of a reply from an external backend, to where the first one went.
+#[inline(always)]
+pub fn on_later_reply_fragment(
+    frame: &mut Frame<'_>,
+    ip: &Ipv4,
+    first: &Fragment,
+    uplink: &Uplink,
+) -> Result<u32, Reason> {
+    if ip.dst != uplink.addr {
+        return Err(Reason::Fragment);
+    }
+    check_ttl(ip)?;
+    let ends = [first.dialled, first.entry];
+    let hop = next_hop(frame, uplink, ends, ip.proto)?;
+    rewrite_addrs(frame, L3, ip, ends[0], ends[1]).ok_or(Reason::Truncated)?;
+    send_out(frame, uplink, hop)
+}
+
+/// An ICMP error from a router on the way to an external backend: forwarded to the client, rewritten as if about the
+/// packet that the client sent.
+#[inline(always)]
+pub fn on_router_error(frame: &mut Frame<'_>, ip: &Ipv4, quoted: &Quoted, uplink: &Uplink) -> Result<u32, Reason> {
+    let &Quoted { src, dst, src_port, dst_port, proto } = quoted;
+    let key = FlowKey { client: src, backend: dst, client_port: src_port, backend_port: dst_port, proto, pad: [0; 3] };
+    let Some(flow) = flow_table::lookup(&key)?.filter(|_| is_snat_port(src_port)) else { return Ok(XDP_PASS) };
+    check_ttl(ip)?;
+    let client = flow.entry();
+    let hop = next_hop(frame, uplink, [ip.src, client], ip.proto)?;
+    let (src_port, dst_port) = (flow.original_port(), flow.dialled_port());
+    let sent = Rewrite { src: client, dst: flow.dialled(), src_port, dst_port };
+    rewrite_error(frame, L3, ip, quoted, &ErrorRewrite { src: ip.src, dst: client, quoted: sent })
+        .ok_or(Reason::Truncated)?;
+    send_out(frame, uplink, hop)
+}
+
+/// Handles a client's ICMP error about a packet from an external backend: finds the flow's port with the same attempts
+/// as `select_port`.
+#[inline(always)]
+pub fn on_client_error(frame: &Frame<'_>, quoted: &Quoted, backend: &Target) -> Result<u32, Reason> {
+    let state = TailCallState {
+        client: quoted.dst,
+        client_port: quoted.dst_port,
+        dialled: quoted.src,
+        dialled_port: quoted.src_port,
+        proto: quoted.proto,
+        target: backend.addr,
+        target_port: backend.port,
+        ..TailCallState::default()
+    };
+    tail_call_with(frame, programs::SNAT_ICMP, &state)
+}
+
+#[xdp(frags)]
+pub fn xdp_snat_icmp(ctx: XdpContext) -> u32 {
+    verdict(try_xdp_snat_icmp(&ctx))
+}
+
+#[inline(always)]
+fn try_xdp_snat_icmp(ctx: &XdpContext) -> Result<u32, Reason> {
+    let (mut frame, state) = (Frame::new(ctx), tail_call_state()?);
+    let uplink = uplink().ok_or(Reason::ProgramMissing)?;
+    let Some(port) = existing_port(state, uplink)? else { return tail_call(&frame, programs::SNAT_ICMP) };
+    // The previous program has parsed this header already, so this does not fail in practice.
+    let ip = Ipv4::parse(&frame, L3).map_err(|_| Reason::Truncated)?;
+    let Ok(Icmp::Error(quoted)) = Icmp::parse(&frame, L3, &ip) else { return Err(Reason::Truncated) };
+    let hop = next_hop(&frame, uplink, [uplink.addr, state.target], ip.proto)?;
+    let sent = Rewrite { src: state.target, dst: uplink.addr, src_port: state.target_port, dst_port: port };
+    // The error must come from this node's address: an external backend would not accept it from the client's.
+    let ends = ErrorRewrite { src: uplink.addr, dst: state.target, quoted: sent };
+    rewrite_error(&mut frame, L3, &ip, &quoted, &ends).ok_or(Reason::Truncated)?;
+    send_out(&mut frame, uplink, hop)
+}
+
+/// The key of the flow that a reply from an external backend belongs to.
+#[inline(always)]
+fn key_of_reply(ip: &Ipv4, l4: &Transport) -> FlowKey {
+    FlowKey {
+        client: ip.dst,
+        backend: ip.src,
+        client_port: l4.dst_port,
+        backend_port: l4.src_port,
+        proto: l4.proto,
+        pad: [0; 3],
+    }
+}

@@ -1,0 +1,319 @@
+//! XDP at the uplink: forwards packets for services, and decapsulates and delivers tunnelled frames.
+
+use crate::{
+    shared::{
+        backend_cache::{self, Choice},
+        events, host_sockets,
+        ip::redirect,
+        lookup::{self, endpoint, uplink},
+        maps::{BACKENDS, NODES},
+        metrics, mtu, snat,
+    },
+    xdp::{
+        fast_path,
+        forward::{check_ttl, next_hop, send_out, send_to_node},
+        frame::{Frame, tail_call, tail_call_with, verdict},
+        local_delivery::{Delivery, SelectedBy, word_of_mac},
+        native_routing, vlan,
+    },
+};
+use abi::{
+    Backend, Be32, NODE_SELF, PROTO_ICMP, Reason, TailCallState, Uplink, VIP_CLUSTER_IP, VIP_ONLY_IPV6, VIP_POLICY,
+    VipKey, programs,
+};
+use aya_ebpf::{bindings::xdp_action::XDP_PASS, macros::xdp, programs::XdpContext};
+use core::hint::black_box;
+use packet::{
+    GENEVE_PORT, Inner, Ipv4, Kind, L3, OUTER, Skip, Target, Transport, decrement_ttl, ether_type,
+    ipv6::dsr_half_index, make_probe_reply, parse_tunnel, set_macs,
+};
+
+// Forced inline: the compiler would make a call of a function this large, which costs every packet as much
+// as ten lookups.
+#[xdp(frags)]
+#[inline(always)]
+pub fn xdp_uplink(ctx: XdpContext) -> u32 {
+    run(&ctx)
+}
+
+#[inline(always)]
+pub fn run(ctx: &XdpContext) -> u32 {
+    verdict(try_xdp_uplink(ctx))
+}
+
+#[inline(always)]
+fn try_xdp_uplink(ctx: &XdpContext) -> Result<u32, Reason> {
+    if let Some(done) = fast_path::forward(&mut Frame::new(ctx)) {
+        return done;
+    }
+    events::clear_packet();
+    // Reload the context from here on: values shared with the fast path would have to be spilled there, at a cost for
+    // every packet.
+    let ctx = &XdpContext::new(black_box(ctx.ctx));
+    let mut frame = Frame::new(ctx);
+    match decide(&mut frame)? {
+        Next::Done(action) => Ok(action),
+        Next::Deliver(delivery) => delivery.deliver(&mut frame),
+    }
+}
+
+pub enum Next {
+    Done(u32),
+    /// Deliver to a local backend. Both clients' packets and other nodes' packets end here, so that the verifier
+    /// explores the delivery only once.
+    Deliver(Delivery),
+}
+
+#[inline(always)]
+fn decide(frame: &mut Frame<'_>) -> Result<Next, Reason> {
+    match ether_type(frame) {
+        Ok(()) => {}
+        Err(Skip::Ipv6) => return Ok(Next::Done(tail_call(frame, programs::V6).unwrap_or(XDP_PASS))),
+        Err(Skip::Vlan) => return Ok(tail_call_or_pass(frame, programs::VLAN)),
+        Err(skip) => return pass(skip),
+    }
+    let ip = match Ipv4::parse(frame, L3) {
+        Ok(ip) => ip,
+        Err(Skip::Options) => return Ok(tail_call_or_pass(frame, unless_routed(frame, programs::OPTIONS))),
+        Err(Skip::Fragment) => return Ok(tail_call_or_pass(frame, unless_routed(frame, programs::FRAGMENT))),
+        Err(skip) => return pass(skip),
+    };
+    let l4 = match Transport::parse(frame, L3, &ip) {
+        Ok(l4) => l4,
+        Err(Skip::Transport) if ip.proto == PROTO_ICMP => {
+            return Ok(tail_call_or_pass(frame, unless_routed(frame, programs::ICMP)));
+        }
+        Err(skip) => return pass(skip),
+    };
+    if l4.is_tcp() || l4.dst_port != GENEVE_PORT {
+        return on_client(frame, ip, l4);
+    }
+    match uplink() {
+        Some(uplink) if uplink.addr == ip.dst => on_tunnel(frame, &ip, uplink),
+        _ => Ok(Next::Done(XDP_PASS)),
+    }
+}
+
+/// The program to call for a rare kind of packet. Packets addressed to an allocation itself are for no
+/// service: they all go to `ROUTED`.
+#[inline(always)]
+fn unless_routed(frame: &Frame<'_>, program: u32) -> u32 {
+    if native_routing::is_routed(frame) { programs::ROUTED } else { program }
+}
+
+/// Tail-calls a program for a rare kind of packet. If it is not loaded, the frame goes to the network stack.
+#[inline(always)]
+fn tail_call_or_pass(frame: &Frame<'_>, program: u32) -> Next {
+    Next::Done(tail_call(frame, program).unwrap_or(XDP_PASS))
+}
+
+#[inline(always)]
+fn pass(skip: Skip) -> Result<Next, Reason> {
+    match skip {
+        Skip::NotIpv4 | Skip::Ipv6 | Skip::Transport => Ok(Next::Done(XDP_PASS)),
+        Skip::Vlan => Err(Reason::Vlan),
+        Skip::Truncated => Err(Reason::Truncated),
+        Skip::Options => Err(Reason::Ipv4Options),
+        Skip::Fragment => Err(Reason::Fragment),
+    }
+}
+
+/// Handles a packet from a client, which may be for a service.
+#[inline(always)]
+fn on_client(frame: &mut Frame<'_>, ip: Ipv4, l4: Transport) -> Result<Next, Reason> {
+    let key = VipKey { addr: ip.dst, port: l4.dst_port, proto: l4.proto, pad: 0 };
+    let Some(vip) = lookup::frontend(&key) else {
+        return Ok(if native_routing::is_routed(frame) {
+            tail_call_or_pass(frame, programs::ROUTED)
+        } else if snat::is_snat_port(l4.dst_port) {
+            tail_call_or_pass(frame, programs::SNAT_REPLY)
+        } else {
+            Next::Done(XDP_PASS)
+        });
+    };
+    let Some(uplink) = uplink() else { return Ok(Next::Done(XDP_PASS)) };
+    events::set_packet(ip.src, ip.dst, &l4);
+    if vip.flags & (VIP_POLICY | VIP_ONLY_IPV6 | VIP_CLUSTER_IP) != 0 || host_sockets::may_own(&vip, &ip, &l4) {
+        return tail_call(frame, programs::POLICY).map(Next::Done);
+    }
+    let choice = backend_cache::select(&vip, &ip, &l4);
+    load_balance(frame, ip, l4, uplink, choice, false)
+}
+
+/// Sends the packet to the selected backend, or tail-calls the program that rejects it.
+#[inline(always)]
+pub fn load_balance(
+    frame: &mut Frame<'_>,
+    ip: Ipv4,
+    l4: Transport,
+    uplink: &'static Uplink,
+    choice: Choice,
+    direct: bool,
+) -> Result<Next, Reason> {
+    if choice.error == Reason::SourceDenied as u32 + 1 {
+        return Err(Reason::SourceDenied);
+    }
+    if choice.error != 0 {
+        return reject(frame, programs::DELIVER, choice.error);
+    }
+    let backend = BACKENDS.get(choice.id).ok_or(Reason::RingCorrupt)?;
+    if backend_cache::is_gone(backend) {
+        return reject(frame, programs::DELIVER, Reason::BackendDown as u32 + 1);
+    }
+    if ip.ttl <= 1 {
+        return reject(frame, programs::ICMP_ERROR, Reason::TtlExpired as u32 + 1);
+    }
+    let target = Target { addr: backend.addr, port: backend.port_for(l4.dst_port), proto: l4.proto };
+    if backend.node == NODE_SELF {
+        let (entry, neighbour) = (Be32::default(), 0);
+        return Ok(Next::Deliver(Delivery {
+            ip,
+            l4,
+            target,
+            uplink,
+            entry,
+            neighbour,
+            direct: false,
+            from: SelectedBy::Choice(choice),
+        }));
+    }
+    if snat::is_needed(backend, ip.src) {
+        return to_external(frame, &ip, &l4, &choice, backend);
+    }
+    let node = NODES.get(backend.node).ok_or(Reason::NodeUnresolved)?;
+    let mtu = mtu::inner(node.mtu(uplink));
+    if ip.total_len as u32 > mtu {
+        let state = TailCallState { reject_reason: Reason::TooBig as u32 + 1, mtu, ..TailCallState::default() };
+        return tail_call_with(frame, programs::ICMP_ERROR, &state).map(Next::Done);
+    }
+    let kind = if direct { Kind::ForwardDsr } else { Kind::Forward };
+    let action = send_to_node(frame, &ip, uplink, node, choice.hash.tunnel_port(), target, kind)?;
+    metrics::backend(choice.id, ip.total_len, choice.opens);
+    Ok(Next::Done(action))
+}
+
+/// Tail-calls the SNAT program, for backends that see this node as their client.
+#[inline(always)]
+fn to_external(
+    frame: &Frame<'_>,
+    ip: &Ipv4,
+    l4: &Transport,
+    choice: &Choice,
+    backend: &Backend,
+) -> Result<Next, Reason> {
+    let mut state = TailCallState {
+        client: ip.src,
+        dialled: ip.dst,
+        client_port: l4.src_port,
+        dialled_port: l4.dst_port,
+        proto: l4.proto,
+        flags: l4.flags,
+        target: backend.addr,
+        target_port: backend.port_for(l4.dst_port),
+        ..TailCallState::default()
+    };
+    choice.store(&mut state);
+    tail_call_with(frame, programs::SNAT, &state).map(Next::Done)
+}
+
+/// Tail-calls the program that sends a reset or an ICMP error.
+#[inline(always)]
+fn reject(frame: &Frame<'_>, program: u32, answer: u32) -> Result<Next, Reason> {
+    tail_call_with(frame, program, &TailCallState { reject_reason: answer, ..TailCallState::default() }).map(Next::Done)
+}
+
+/// Handles a UDP packet to the tunnel port, which may come from another node.
+#[inline(always)]
+fn on_tunnel(frame: &mut Frame<'_>, outer: &Ipv4, uplink: &'static Uplink) -> Result<Next, Reason> {
+    // Other software may use such tunnels as well: their frames go to the network stack.
+    let Ok(inner) = parse_tunnel(frame) else { return Ok(Next::Done(XDP_PASS)) };
+    lookup::node(outer.src).ok_or(Reason::TunnelPeerUnknown)?;
+    if matches!(inner.kind, Kind::Probe) {
+        make_probe_reply(frame).ok_or(Reason::Truncated)?;
+        return vlan::transmit(frame).map(Next::Done);
+    }
+    let neighbour = word_of_mac(packet::Bytes::get::<6>(frame, 6).ok_or(Reason::Truncated)?);
+    let half = dsr_half_index(frame);
+    frame.adjust_head(OUTER as i32).ok_or(Reason::AdjustRoomFailed)?;
+    match ether_type(frame) {
+        Ok(()) => {}
+        Err(Skip::Ipv6) => {
+            let state = TailCallState { direct: half as u32, ..tunnel_state(inner, outer.src, neighbour) };
+            return tail_call_with(frame, programs::V6_TUNNEL, &state).map(Next::Done);
+        }
+        Err(_) => return Err(Reason::TunnelMalformed),
+    }
+    match inner.kind {
+        Kind::Forward | Kind::ForwardDsr => on_forward(frame, inner, uplink, outer.src, neighbour),
+        Kind::Reply => on_reply(frame, uplink).map(Next::Done),
+        Kind::Plain | Kind::Probe => on_plain(frame, uplink).map(Next::Done),
+    }
+}
+
+/// The tail call state for the inner frame, from the tunnel headers.
+#[inline(always)]
+fn tunnel_state(Inner { kind, target }: Inner, entry: Be32, neighbour: u64) -> TailCallState {
+    let Target { addr, port, proto } = target;
+    let kind = kind as u32;
+    TailCallState { target: addr, target_port: port, proto, entry, neighbour, kind, ..TailCallState::default() }
+}
+
+#[inline(always)]
+fn on_forward(
+    frame: &mut Frame<'_>,
+    Inner { kind, target }: Inner,
+    uplink: &'static Uplink,
+    entry: Be32,
+    neighbour: u64,
+) -> Result<Next, Reason> {
+    let ip = match Ipv4::parse_first(frame, L3) {
+        Ok(ip) if ip.proto != PROTO_ICMP => ip,
+        Ok(_) | Err(Skip::Fragment) => {
+            let Target { addr, port, proto } = target;
+            let state =
+                TailCallState { target: addr, target_port: port, proto, entry, neighbour, ..TailCallState::default() };
+            return tail_call_with(frame, programs::TUNNEL_ICMP_FRAG, &state).map(Next::Done);
+        }
+        Err(_) => return Err(Reason::TunnelMalformed),
+    };
+    let l4 = Transport::parse(frame, L3, &ip).map_err(|_| Reason::TunnelMalformed)?;
+    if l4.proto != target.proto {
+        return Err(Reason::TunnelMalformed);
+    }
+    events::set_packet(ip.src, ip.dst, &l4);
+    check_ttl(&ip)?;
+    // A direct reply from this node to itself would never leave it.
+    let direct = matches!(kind, Kind::ForwardDsr) && ip.src != uplink.addr && uplink.flags & abi::UPLINK_NO_DSR == 0;
+    Ok(Next::Deliver(Delivery { ip, l4, target, uplink, entry, neighbour, direct, from: SelectedBy::Node }))
+}
+
+/// Forwards a reply to its client. Only the last hop is missing, which a FIB lookup provides.
+#[inline(always)]
+fn on_reply(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
+    let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+    check_ttl(&ip)?;
+    if ip.proto == PROTO_ICMP {
+        return tail_call(frame, programs::REPLY_ICMP);
+    }
+    let hop = next_hop(frame, uplink, [ip.src, ip.dst], ip.proto)?;
+    decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
+    send_out(frame, uplink, hop)
+}
+
+/// Delivers a packet from another node's allocation to an allocation here, or to this node itself.
+#[inline(always)]
+fn on_plain(frame: &mut Frame<'_>, uplink: &Uplink) -> Result<u32, Reason> {
+    let ip = Ipv4::parse_any(frame, L3).map_err(|_| Reason::TunnelMalformed)?;
+    check_ttl(&ip)?;
+    if let Some(endpoint) = endpoint(ip.dst) {
+        decrement_ttl(frame, L3).ok_or(Reason::Truncated)?;
+        set_macs(frame, endpoint.mac, endpoint.host_mac).ok_or(Reason::Truncated)?;
+        return Ok(redirect(endpoint.ifindex));
+    }
+    if ip.dst == uplink.overlay_addr || ip.dst == uplink.addr {
+        set_macs(frame, uplink.mac, uplink.mac).ok_or(Reason::Truncated)?;
+        metrics::reason(Reason::TunnelToHost);
+        return Ok(XDP_PASS);
+    }
+    Err(Reason::NotOurEndpoint)
+}
