@@ -40,7 +40,7 @@ const NODE: [u8; 4] = [10, 77, 0, 11];
 const PEER: [u8; 4] = [10, 77, 0, 12];
 const CLIENT: [u8; 4] = [10, 78, 0, 0];
 const VIP: [u8; 4] = [10, 43, 0, 1];
-const TWINS: [u8; 16] = [0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
+const IPV6_PREFIX: [u8; 16] = [0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
 const LOCAL: [u8; 4] = [10, 64, 0, 2];
 const REMOTE: [u8; 4] = [10, 64, 0, 66];
 const TCP: u8 = 6;
@@ -48,7 +48,7 @@ const UDP: u8 = 17;
 const ACK: u8 = 16;
 const SYN: u8 = 2;
 
-/// Must match `programs/src/bench.rs`.
+/// Must match `programs/src/bench/mod.rs`.
 #[repr(C)]
 #[derive(Clone, Copy)]
 struct Plan {
@@ -335,7 +335,7 @@ impl Bench {
             flags: UPLINK_READY,
             mac: [2; 6],
             mtu: 1500,
-            ipv6_prefix: Ip6::from_bytes(TWINS),
+            ipv6_prefix: Ip6::from_bytes(IPV6_PREFIX),
             seed: 0x5eed,
             ..Uplink::default()
         };
@@ -471,7 +471,7 @@ fn by_ipv6() -> [u8; 116] {
     f[19] = 20;
     (f[20], f[21]) = (TCP, 64);
     f[22..26].copy_from_slice(&[0x20, 1, 0xd, 0xb8]);
-    f[38..50].copy_from_slice(&TWINS[..12]);
+    f[38..50].copy_from_slice(&IPV6_PREFIX[..12]);
     f[50..54].copy_from_slice(&VIP);
     f[54..58].copy_from_slice(&[0x9c, 0x40, 0, 80]);
     (f[66], f[67]) = (0x50, ACK);

@@ -8,13 +8,13 @@ pub(crate) mod migrate;
 pub(crate) mod pins;
 pub(crate) mod vlans;
 
+use parking_lot::Mutex;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     os::fd::OwnedFd,
     panic::resume_unwind,
     path::{Path, PathBuf},
-    sync::{Mutex, PoisonError},
     thread,
 };
 
@@ -42,7 +42,7 @@ use crate::{
     trace::{self, Simulation, query::TraceQuery},
 };
 
-/// Most threads that load programs. A node's work needs its processors, too.
+/// Maximum number of threads that load programs, to leave CPUs for the node's tasks.
 const LOADERS_MAX: usize = 4;
 
 /// Where the uplink's XDP program runs.
@@ -87,7 +87,7 @@ pub struct Datapath {
     is_migrating: bool,
     /// The loaded programs are the variant that reports events.
     events_enabled: bool,
-    /// Somebody has removed the uplink's filter for outgoing packets, and it is not back yet.
+    /// The uplink's egress filter was removed externally and has not been restored yet.
     egress_missing: bool,
 }
 
@@ -161,14 +161,14 @@ impl Datapath {
         Ok(())
     }
 
-    /// Puts the filter for outgoing packets back if somebody has removed the uplink's clsact qdisc. Newer kernels have a
-    /// link in its place, which stays.
+    /// Restores the egress filter if the uplink's clsact qdisc was removed. Newer kernels use a tcx link instead, which
+    /// is not affected.
     pub fn restore_egress(&mut self) -> Result<(), KernelError> {
         let has_filter = !self.config.features.tcx && !self.is_migrating;
         let Some(uplink) = self.config.uplink.clone().filter(|_| has_filter) else { return Ok(()) };
-        // The kernel refuses a second one.
+        // Fails if the qdisc exists.
         if qdisc_add_clsact(&uplink).is_ok() {
-            tracing::warn!("somebody has removed the uplink's clsact qdisc; it is put back with our filter");
+            tracing::warn!("the uplink's clsact qdisc was removed; restoring it and the egress filter");
             self.egress_missing = true;
         }
         if self.egress_missing {
@@ -236,8 +236,8 @@ impl Datapath {
         pins::remove(&self.pins.veth(ifindex))
     }
 
-    /// Has intentions decide about new connections to exactly these allocations: network namespaces by the index of
-    /// the veth's host side.
+    /// Enforces intentions for new connections to exactly these allocations: network namespaces by the index of the
+    /// veth's host side.
     pub fn enforce_intentions(&mut self, wanted: &BTreeMap<u32, &Path>) -> Result<(), KernelError> {
         let attached = self.pins.intentions_links()?;
         for (ifindex, netns) in wanted.iter().filter(|(ifindex, _)| !attached.contains(ifindex)) {
@@ -247,7 +247,7 @@ impl Datapath {
         surplus.into_iter().try_for_each(|ifindex| pins::remove(&self.pins.intentions_link(*ifindex)))
     }
 
-    /// Whether intentions decide about new connections to the allocation with this veth.
+    /// Whether intentions are enforced for the allocation with this veth.
     pub fn enforces_intentions(&self, ifindex: u32) -> bool {
         self.pins.intentions_link(ifindex).exists()
     }
@@ -257,7 +257,7 @@ impl Datapath {
         Ok(SocketTerminator { peers: self.peers()? })
     }
 
-    /// Returns a handle that lists the connections which the socket programs have led to backends.
+    /// Returns a handle that lists the connections which the socket hooks have translated.
     pub fn socket_lb_connections(&self) -> Result<SocketLbConnections, KernelError> {
         Ok(SocketLbConnections { peers: self.peers()?, backends: self.maps.backends_by_id() })
     }
@@ -267,8 +267,8 @@ impl Datapath {
         sys::pinned(&path).map_err(|source| KernelError::Path { path, source })
     }
 
-    /// Whether sockets may be connected to one of these backends, which are gone. From now on, they count as the `heirs`'
-    /// sockets: those are other services' backends at the same address.
+    /// Whether sockets may be connected to one of these removed backends. From now on, such sockets are attributed to
+    /// the `successors`: other services' backends at the same address.
     pub fn reassign_sockets(&mut self, gone: &[u32], successors: &[u32]) -> Result<bool, KernelError> {
         self.maps.reassign_traffic(gone, successors)
     }
@@ -289,8 +289,8 @@ impl Datapath {
         self.maps.allowed_netns()
     }
 
-    /// Traffic to each backend since its id was assigned. A connection that was led at its socket is counted when it is
-    /// opened, and what it has sent when it has ended.
+    /// Traffic to each backend since its id was assigned. A socket-LB connection is counted when it is opened, and its
+    /// traffic when it has ended.
     pub fn backend_counters(&self) -> Result<BTreeMap<u32, BackendCounters>, KernelError> {
         self.maps.backend_counters()
     }
@@ -300,8 +300,8 @@ impl Datapath {
         self.maps.resets_of(frontend)
     }
 
-    /// Connections that this node's instances have reset, and those cut off that its sockets were led into, by instance
-    /// address.
+    /// By instance address: connections that this node's instances have reset, and aborted socket-LB connections of
+    /// this node.
     pub fn backend_resets(&self) -> BTreeMap<SocketAddr, u64> {
         self.maps.backend_resets()
     }
@@ -317,17 +317,17 @@ impl Datapath {
         Ok(flows::pressure(&self.maps.flows()?))
     }
 
-    /// How many of this node's ports for one instance outside the mesh are taken: of the instance with the most.
+    /// SNAT port usage towards the external backend that takes the most ports.
     pub fn snat_pressure(&self) -> Result<FlowPressure, KernelError> {
         Ok(flows::snat_pressure(&self.maps.flows()?, self.maps.uplink()?.addr, self.config.snat_port_min))
     }
 
-    /// How many clients have a backend that their next connection will go to, because of their service's affinity.
+    /// Fill level of the affinity table: clients whose next connection will go to their last backend.
     pub fn affinity_pressure(&self) -> Result<FlowPressure, KernelError> {
         self.maps.affinities()
     }
 
-    /// Fill level of the table of backend choices.
+    /// Fill level of the backend cache.
     pub fn backend_cache_pressure(&self) -> Result<FlowPressure, KernelError> {
         Ok(flows::backend_cache_pressure(&self.maps.backend_cache()?))
     }
@@ -337,7 +337,7 @@ impl Datapath {
         Ok(flows::all(&self.maps.flows()?))
     }
 
-    /// The IPv6 clients of flows, as far as sockets in these network namespaces know them or `asked` is one.
+    /// The IPv6 clients of flows, as far as sockets in these network namespaces know them, or they are `client`.
     pub fn clients_ipv6<'a>(
         &self,
         flows: &BTreeMap<FlowKey, Flow>,
@@ -361,7 +361,7 @@ impl Datapath {
         &mut self.maps.dns
     }
 
-    /// Number of names that the kernel answers DNS queries for, and how many it has room for.
+    /// Number of names in the DNS table, and its capacity.
     pub fn dns_table_usage(&self) -> (u32, u32) {
         self.maps.dns.usage()
     }
@@ -371,8 +371,8 @@ impl Datapath {
         self.maps.take_unresolved()
     }
 
-    /// Enables events for the wanted packets; `None` disables them. The programs are replaced by a variant
-    /// with or without events, so that disabled events cost nothing. No packets are lost.
+    /// Enables events for the selected packets; `None` disables them. The programs are replaced by a variant with or
+    /// without events, so that disabled events cost nothing. No packets are lost.
     pub fn set_event_filter(&mut self, to: Option<&EventSelector>) -> Result<(), KernelError> {
         self.maps.event_filter(to.map(EventFilter::from).unwrap_or_default())?;
         if self.events_enabled != to.is_some() {
@@ -436,10 +436,14 @@ fn load(pins: &Pins, tables: Tables, config: &Config, events_enabled: bool) -> R
     let [entry_mask, flow_mask] = [cache - 1, flows - 1];
     loader.override_global("ENTRY_MASK", &entry_mask, true).override_global("FLOW_MASK", &flow_mask, true);
     let unit_bits = abi::Stamp::bits(sys::jiffy());
-    loader.override_global("HAS_FRAGMENTS", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
+    loader.override_global("HAS_MULTI_BUFFER", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
     let snat_port_min = u32::from(config.snat_port_min);
-    loader.override_global("HAS_SET_RETVAL", &set_retval, true).override_global("LISTENED", &events_enabled, true);
-    loader.override_global("OUTSIDE_FROM", &snat_port_min, true);
+    loader.override_global("HAS_SET_RETVAL", &set_retval, true).override_global(
+        "EVENTS_ENABLED",
+        &events_enabled,
+        true,
+    );
+    loader.override_global("SNAT_PORT_MIN", &snat_port_min, true);
     for map in pins::persistent_maps() {
         loader.map_pin_path(map, pins.map(map));
     }
@@ -455,15 +459,15 @@ fn program_names() -> impl Iterator<Item = &'static str> {
     tail_calls.chain(name::SOCKET_HOOKS).chain(others)
 }
 
-/// Loads several programs at a time. The kernel verifies each on the thread that loads it, which takes most of an agent's
-/// start.
+/// Loads several programs at a time. The kernel verifies each on the thread that loads it, which takes most of an
+/// agent's start.
 fn load_programs(object: &mut Ebpf) -> Result<(), KernelError> {
     let mut programs: BTreeMap<&str, &mut Program> = object.programs_mut().collect();
     let take = |name| Ok((name, programs.remove(name).ok_or(KernelError::Missing { what: "program", name })?));
     let waiting = program_names().map(take).collect::<Result<Vec<_>, KernelError>>()?;
     let threads = thread::available_parallelism().map_or(1, usize::from).min(LOADERS_MAX);
     let waiting = Mutex::new(waiting.into_iter());
-    let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
+    let next = || waiting.lock().next();
     let work = || {
         while let Some((name, program)) = next() {
             load_program(program).map_err(|e| error::load(name, e))?;
@@ -520,7 +524,7 @@ where
 mod tests {
     use super::*;
 
-    /// BPF is the same on every machine, so this one's verifier can judge the other architecture's object.
+    /// BPF bytecode is portable, so this machine's verifier can check the other architecture's object.
     #[test]
     fn the_object_for_arm64_has_barriers_and_passes_the_verifier() {
         static ARM64: &crate::Aligned<[u8]> = &crate::Aligned(*include_bytes!("../objects/aarch64.bpf.o"));

@@ -10,70 +10,70 @@ use crate::datapath::config::PreflightError;
 pub enum KernelError {
     #[error(transparent)]
     Preflight(#[from] PreflightError),
-    #[error("the kernel refused the object: rebuild it with `cargo xtask ebpf` for this version of the agent")]
+    #[error("failed to load the eBPF object (if its sources have changed, rebuild it with `cargo xtask ebpf`)")]
     Object(#[source] Box<EbpfError>),
-    #[error("the object has no {what} `{name}`: rebuild it with `cargo xtask ebpf`")]
+    #[error("{what} `{name}` not found in the eBPF object: rebuild it with `cargo xtask ebpf`")]
     Missing { what: &'static str, name: &'static str },
-    #[error("the kernel refused program `{name}`; its verifier's log follows")]
+    #[error("failed to load eBPF program `{name}`")]
     Load {
         name: &'static str,
         #[source]
         source: Box<ProgramError>,
     },
-    #[error("cannot attach `{name}` to {to}: look for another program there (`{}`)", list_command(.name))]
+    #[error("failed to attach `{name}` to {to} (check for another program there with `{}`)", list_command(.name))]
     Attach {
         name: &'static str,
         to: String,
         #[source]
         source: Box<ProgramError>,
     },
-    #[error("the link of `{0}` cannot be pinned: this kernel gave no link for it")]
+    #[error("failed to pin the link of `{0}`: this kernel does not support BPF links for it")]
     NoLink(&'static str),
-    #[error("cannot pin {path}: check that the bpffs is writable")]
+    #[error("failed to pin {path} (check that the bpffs is writable)")]
     Pin {
         path: PathBuf,
         #[source]
         source: PinError,
     },
-    #[error("cannot use {path}: check the bpffs, or remove the node's pins with `detach`")]
+    #[error("failed to access {path} (check the bpffs, or remove the node's pins with `detach`)")]
     Path {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot exchange the program behind {path}")]
+    #[error("failed to replace the program of link {path}")]
     Replace {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("map `{map}`")]
+    #[error("failed to access map `{map}`")]
     Map {
         map: &'static str,
         #[source]
         source: Box<MapError>,
     },
-    #[error("cannot read `{map}`")]
+    #[error("failed to read map `{map}`")]
     Read {
         map: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("cannot map `{map}` into memory")]
+    #[error("failed to mmap map `{map}`")]
     Mmap {
         map: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("`{map}` has no entries {first}..{end}: it holds {len}")]
+    #[error("entries {first}..{end} are out of range for map `{map}`, which has {len}")]
     OutOfRange { map: &'static str, first: u64, end: u64, len: u32 },
     #[error(
-        "`{map}` has no place for an entry that shares its buckets with six others: remove services, or change an address"
+        "failed to insert into map `{map}`: both of the key's buckets are full; remove services, or change an address"
     )]
     BucketsFull { map: &'static str },
-    #[error("no interface has index {0}")]
+    #[error("interface with index {0} not found")]
     NoInterface(u32),
-    #[error("the kernel would not run the program on the frame")]
+    #[error("failed to run the program on the test frame (BPF_PROG_TEST_RUN)")]
     Trace(#[source] Box<ProgramError>),
 }
 

@@ -45,7 +45,7 @@ pub enum HookError {
 pub struct HookedInterface {
     pub netns: PathBuf,
     pub name: String,
-    /// Tells an interface from an earlier one of the same name.
+    /// Distinguishes an interface from an earlier one of the same name.
     pub incarnation: u32,
 }
 
@@ -85,7 +85,7 @@ impl HttpHooks {
         })
     }
 
-    /// Begins to follow the connections of an instance, or changes which of them are to close.
+    /// Starts tracking the connections of an instance, or changes which of them are to close.
     pub fn set(&mut self, instance: SocketAddrV4, listener: Listener) -> Result<(), KernelError> {
         let key = listener_key(instance);
         if self.listeners.get(&key, 0).map_or(true, |before| before.id != listener.id) {
@@ -103,7 +103,7 @@ impl HttpHooks {
         let _ = self.counters.remove(&listener_key(instance));
     }
 
-    /// `None` if the instance is not followed.
+    /// `None` if the instance is not tracked.
     pub fn counters(&self, instance: SocketAddrV4) -> Option<Counters> {
         let sum = |sum: Counters, cpu: &Counters| Counters {
             requests: sum.requests + cpu.requests,
@@ -133,7 +133,7 @@ impl HttpHooks {
         })
     }
 
-    /// Attaches the programs to exactly these interfaces. One that fails does not keep the rest; returns the first error.
+    /// Attaches the programs to exactly these interfaces. A failure does not stop the others; returns the first error.
     pub fn attach_to(&mut self, wanted: &BTreeSet<HookedInterface>) -> Result<(), HookError> {
         for (interface, links) in self.attached.extract_if(.., |interface, _| !wanted.contains(interface)) {
             // A clsact filter is removed by its interface's index, which means something else in other namespaces.

@@ -1,17 +1,17 @@
-//! The eBPF data path from the side of user space: loads, pins and attaches the programs, writes their
-//! maps and reads their counters. Also manages the interface settings that the data path depends on.
+//! The user-space side of the eBPF data path: loads, pins and attaches the programs, writes their maps and reads their
+//! counters. Also manages the interface settings that the data path depends on.
 //!
 //! ```text
 //! <pin_root>/<node id>/maps/<map>-<layout>      the programs' data
 //! <pin_root>/<node id>/links/<link>             attachments to interfaces and cgroups
 //! ```
 //!
-//! Everything is pinned, so that packets are forwarded while the agent is down. The next
-//! [`Datapath::attach`] adopts the maps and atomically replaces each program by its own version. If the
-//! layout of a map has changed, only that map is created anew: the old programs continue with the old one
-//! until the first [`Datapath::publish`] has filled it. Flow tables are copied.
+//! Everything is pinned, so that packets are forwarded while the agent is down. The next [`Datapath::attach`] adopts
+//! the maps and atomically replaces each program by its own version. If the layout of a map has changed, only that map
+//! is recreated: the old programs continue with the old one until the first [`Datapath::publish`] has filled it. Flow
+//! tables are migrated.
 //!
-//! Invariant: this is the only user-space crate with `unsafe` code, in `mapped` and `sys`.
+//! Invariant: `unsafe` code is confined to `maps::mmap` and `sys`.
 
 use std::borrow::Cow;
 
@@ -52,7 +52,7 @@ pub use sys::{clock_error, release_memory, reset_signal_handlers};
 pub use trace::query::TraceQuery;
 pub use trace::{Simulation, Tunnel};
 
-/// The first port for flows to instances outside the mesh, unless the configuration names another one.
+/// The default for the lowest SNAT port.
 pub const SNAT_PORT_MIN: u16 = *abi::SNAT_PORTS.start();
 
 /// The eBPF object file, for tests and benchmarks that load it without [`Datapath`].
@@ -60,8 +60,8 @@ pub fn object() -> &'static [u8] {
     &OBJECT.0
 }
 
-/// The object file for a kernel with these features. A kernel without multi-buffer XDP refuses programs
-/// that ask for it by their section's name, so the sections are renamed.
+/// The object file for a kernel with these features. A kernel without multi-buffer XDP rejects programs whose section
+/// name requests it, so the sections are renamed.
 fn object_for(features: Features) -> Cow<'static, [u8]> {
     const FRAGS_SECTION: &[u8] = b"xdp.frags\0";
     let mut object = Cow::Borrowed(object());

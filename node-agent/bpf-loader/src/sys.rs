@@ -81,7 +81,7 @@ struct LinkInfo {
 
 /// The kernel's estimate of the maximum clock error; `None` if the clock is not synchronized.
 pub fn clock_error() -> Option<Duration> {
-    // SAFETY: a struct of numbers may be all zeros; so it asks and changes nothing.
+    // SAFETY: all zeroes is valid for this struct of numbers, and requests no change.
     let mut timex: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes to the struct and to nothing else.
     let state = unsafe { libc::adjtimex(&raw mut timex) };
@@ -93,7 +93,7 @@ pub fn clock_error() -> Option<Duration> {
 pub(crate) fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut [u8]) -> io::Result<()> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(|_| io::ErrorKind::InvalidInput)?;
     let (socket, start, length) = (socket.as_fd().as_raw_fd(), value.as_mut_ptr().cast(), &raw mut length);
-    // SAFETY: the kernel writes to the slice, and no more than it is told that there is room for.
+    // SAFETY: the kernel writes at most `length` bytes to the slice.
     match unsafe { libc::getsockopt(socket, libc::IPPROTO_IP, option, start, length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),
@@ -103,7 +103,7 @@ pub(crate) fn get_ip_sockopt(socket: impl AsFd, option: libc::c_int, value: &mut
 /// Length of the kernel's clock tick in nanoseconds, which is the resolution of its coarse clocks.
 pub(crate) fn jiffy() -> u64 {
     let mut tick = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the kernel writes to the struct and to nothing else; a clock that is not there leaves it as it is.
+    // SAFETY: the kernel writes only to the struct; for an unknown clock it leaves it unchanged.
     unsafe { libc::clock_getres(libc::CLOCK_MONOTONIC_COARSE, &raw mut tick) };
     u64::try_from(tick.tv_nsec).unwrap_or_default()
 }
@@ -125,7 +125,7 @@ pub fn release_memory() {
         &fs::read_to_string("/proc/self/maps").unwrap_or_default(),
         release_memory as *const () as usize,
     ) {
-        // SAFETY: the program's file is mapped there for reading alone, so that all of it can be read again.
+        // SAFETY: this is a read-only mapping of the executable, so its pages can be loaded again.
         unsafe { libc::madvise(std::ptr::with_exposed_provenance_mut(part.start), part.len(), libc::MADV_DONTNEED) };
     }
 }
@@ -186,7 +186,7 @@ pub(crate) fn load_program(kind: u32, instructions: &[u64]) -> io::Result<OwnedF
     let license = c"Apache-2.0".as_ptr() as u64;
     let mut attr = ProgLoad { kind, len, instructions: instructions.as_ptr() as u64, license };
     let fd = bpf(BPF_PROG_LOAD, &mut attr)?;
-    // SAFETY: the call returned a new descriptor that nobody else owns.
+    // SAFETY: the call returned a new descriptor that nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn pinned(path: &Path) -> io::Result<OwnedFd> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = ObjGet { path: path.as_ptr() as u64, ..ObjGet::default() };
     let fd = bpf(BPF_OBJ_GET, &mut attr)?;
-    // SAFETY: the call returned a new descriptor that nobody else owns.
+    // SAFETY: the call returned a new descriptor that nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -212,7 +212,7 @@ pub(crate) fn attach_to_netns(netns: impl AsFd, program: impl AsFd, path: &Path)
     let path = CString::new(path.as_os_str().as_bytes())?;
     let mut attr = LinkCreate { program: raw(&program), target: raw(&netns), kind: BPF_SK_LOOKUP, flags: 0 };
     let fd = bpf(BPF_LINK_CREATE, &mut attr)?;
-    // SAFETY: the call returned a new descriptor that nobody else owns.
+    // SAFETY: the call returned a new descriptor that nothing else owns.
     let link = unsafe { OwnedFd::from_raw_fd(fd) };
     let mut attr = ObjGet { path: path.as_ptr() as u64, fd: raw(&link), ..ObjGet::default() };
     bpf(BPF_OBJ_PIN, &mut attr).map(drop)
@@ -258,8 +258,8 @@ struct Batch {
     flags: [u64; 2],
 }
 
-/// Reads a hash table until `enough` entries were seen. Returns how many of its buckets that took: the kernel's place
-/// in such a table is the number of the next bucket. One call for each entry would take seconds for a large table.
+/// Reads a hash table in batches until `enough` entries were seen. Returns the number of buckets read: the kernel's
+/// batch cursor is the index of the next bucket. One call for each entry would take seconds for a large table.
 pub(crate) fn each_entry<K: Pod + Default, V: Pod + Default>(
     map: impl AsFd,
     enough: usize,
@@ -451,7 +451,7 @@ fn request_for(interface: &str) -> io::Result<libc::ifreq> {
     if interface.len() >= libc::IFNAMSIZ {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // SAFETY: plain integers and a pointer: all zeroes is a value.
+    // SAFETY: plain integers and a pointer: all zeroes is valid.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (slot, byte) in request.ifr_name.iter_mut().zip(interface.bytes()) {
         *slot = byte as libc::c_char;
@@ -475,7 +475,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_nobody_writes_of_the_program_is_given_back() {
+    fn only_read_only_mappings_of_the_executable_are_released() {
         let maps = "\
 7f0000000000-7f0000100000 r--p 00000000 fe:00 7 /usr/bin/meshctl
 7f0000100000-7f0000300000 r-xp 00100000 fe:00 7 /usr/bin/meshctl
@@ -489,7 +489,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_goes_on_without_the_pages_it_gave_back() {
+    fn process_continues_after_releasing_its_pages() {
         let of_files = || {
             let status = fs::read_to_string("/proc/self/status").unwrap();
             let line = status.lines().find_map(|line| line.strip_prefix("RssFile:")).unwrap();

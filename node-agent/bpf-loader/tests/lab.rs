@@ -138,7 +138,7 @@ fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
 }
 
 #[test]
-fn clients_of_a_backend_that_is_gone_are_told_at_once() {
+fn clients_of_a_removed_backend_are_reset_at_once() {
     let lab = Lab::new("g");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
@@ -271,8 +271,8 @@ fn datagrams_reach_backends_and_follow_a_change_at_once() {
     }
 }
 
-/// What a node would put into the tunnel to the second one, as the payload of a datagram to its port: one from the first
-/// node's allocation to the second one's, or a probe.
+/// What a node would put into the tunnel to the second one, as the payload of a datagram to its port: one from the
+/// first node's allocation to the second one's, or a probe.
 fn in_tunnel(kind: Kind) -> Vec<u8> {
     let mut inner = Segment { payload: 100, ..Segment::new((LOCAL, 9), (REMOTE, 8080), 0) }.frame();
     let udp_len = (inner.len() - L3 - IPV4) as u16;
@@ -287,7 +287,7 @@ fn in_tunnel(kind: Kind) -> Vec<u8> {
 }
 
 #[test]
-fn nobody_on_a_node_speaks_for_it_in_the_tunnel() {
+fn local_processes_cannot_spoof_tunnel_packets() {
     const TUNNEL: (&str, u16) = ("10.77.0.12", 6081);
     let lab = Lab::new("f");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -315,7 +315,7 @@ fn nobody_on_a_node_speaks_for_it_in_the_tunnel() {
     udp_socket_at(lab.ns("c"), "172.17.0.3:0").send_to(&forged, TUNNEL).unwrap();
     let started = Instant::now();
     while count(&n2, Reason::TunnelPeerUnknown) == 0 {
-        assert!(started.elapsed() < Duration::from_secs(10), "its router lets it speak for itself");
+        assert!(started.elapsed() < Duration::from_secs(10), "its router forwards its own tunnel packets");
     }
     let process = udp_socket(lab.ns("n1"));
     let _ = process.send_to(&forged, TUNNEL);
@@ -327,14 +327,14 @@ fn nobody_on_a_node_speaks_for_it_in_the_tunnel() {
 
     let process = udp_socket(lab.ns("n1"));
     process.send_to(&foreign, TUNNEL).unwrap();
-    let mut heard = [0; 512];
-    let length = others.recv(&mut heard).unwrap();
-    assert_eq!(heard[..length], foreign, "tunnels of other programs");
+    let mut received = [0; 512];
+    let length = others.recv(&mut received).unwrap();
+    assert_eq!(received[..length], foreign, "tunnels of other programs");
     process.send_to(&in_tunnel(Kind::Probe), TUNNEL).unwrap();
-    assert_eq!(process.recv(&mut heard).unwrap(), 20, "the agent's probes are answered");
+    assert_eq!(process.recv(&mut received).unwrap(), 20, "the agent's probes are answered");
     udp_socket(lab.ns("a1")).send_to(b"own", (ip(REMOTE), 8080)).unwrap();
-    let length = target.recv(&mut heard).unwrap();
-    assert_eq!(heard[..length], *b"own", "nothing came before");
+    let length = target.recv(&mut received).unwrap();
+    assert_eq!(received[..length], *b"own", "nothing came before");
 }
 
 #[test]
@@ -348,14 +348,14 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
     serve_udp(lab.ns("a1"), "a1");
     serve_udp(lab.ns("a2"), "a2");
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
-    let four = || (udp_socket(lab.ns("a1")), "10.43.0.1:53");
-    let six = || (within(lab.ns("a1"), || UdpSocket::bind("[::]:0").unwrap()), "[::ffff:10.43.0.1]:53");
-    let sockets = [four(), six()];
+    let v4 = || (udp_socket(lab.ns("a1")), "10.43.0.1:53");
+    let v6 = || (within(lab.ns("a1"), || UdpSocket::bind("[::]:0").unwrap()), "[::ffff:10.43.0.1]:53");
+    let sockets = [v4(), v6()];
     let who = |(socket, to): &(UdpSocket, &str)| {
         socket.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-        let (said, from) = ask_udp(socket, to);
-        assert_eq!(from, to.parse().unwrap(), "it hears whom it asked");
-        said.split(' ').next().unwrap().to_owned()
+        let (message, from) = ask_udp(socket, to);
+        assert_eq!(from, to.parse().unwrap(), "the reply comes from the dialled address");
+        message.split(' ').next().unwrap().to_owned()
     };
     let mut held = before;
     let mut change = |flags: u8| {
@@ -370,7 +370,7 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
     assert_eq!(sockets.each_ref().map(who), ["a2", "a2"], "the ring is for others now");
     change(abi::BACKEND_DRAINING);
     assert_eq!(sockets.each_ref().map(who), ["a2", "a2"]);
-    assert_eq!([four(), six()].each_ref().map(who), ["a1", "a1"], "new sockets go elsewhere");
+    assert_eq!([v4(), v6()].each_ref().map(who), ["a1", "a1"], "new sockets go elsewhere");
     change(abi::BACKEND_DRAINING | abi::BACKEND_CRITICAL);
     assert_eq!(sockets.each_ref().map(who), ["a1", "a1"]);
     change(0);
@@ -414,19 +414,20 @@ fn a_socket_of_both_families_has_a_backend_for_each() {
     add_service(&mut image, udp(VIP, 53), 1, &[1]);
     image.vips.get_mut(&udp(VIP, 53)).unwrap().flags = abi::VIP_ONLY_IPV4;
     add_service(&mut image, udp(VIP, 53).for_ipv6(), 2, &[2]);
-    let twin = std::net::Ipv6Addr::from(image.uplink.ipv6_prefix.map_ipv4(addr(VIP)));
+    let mapped = std::net::Ipv6Addr::from(image.uplink.ipv6_prefix.map_ipv4(addr(VIP)));
     let (_rig, mut n1) = lab.attach("n1", &image);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let socket = within(lab.ns("a1"), || UdpSocket::bind("[::]:0").unwrap());
-    for to in [ip(VIP).to_ipv6_mapped(), twin] {
+    for to in [ip(VIP).to_ipv6_mapped(), mapped] {
         let _ = socket.send_to(b"who?", (to, 53)); // there is no route for IPv6
     }
-    let led: Vec<_> = n1.backend_counters().unwrap().into_iter().map(|(id, counters)| (id, counters.flows)).collect();
-    assert_eq!(led, [(1, 1), (2, 1)]);
+    let forwarded: Vec<_> =
+        n1.backend_counters().unwrap().into_iter().map(|(id, counters)| (id, counters.flows)).collect();
+    assert_eq!(forwarded, [(1, 1), (2, 1)]);
 }
 
 #[test]
-fn a_socket_hears_from_every_service_that_it_talks_to_at_once() {
+fn one_socket_gets_replies_from_many_services() {
     const SERVICES: std::ops::Range<u16> = 9_000..9_012;
     let lab = Lab::new("m");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -444,13 +445,14 @@ fn a_socket_hears_from_every_service_that_it_talks_to_at_once() {
     let services: Vec<SocketAddr> = SERVICES.map(|port| SocketAddr::from((VIP, port - 1_000))).collect();
     services.iter().for_each(|service| assert_eq!(ask_udp(&socket, &service.to_string()).1, *service));
     services.iter().for_each(|service| assert_eq!(socket.send_to(b"who?", service).unwrap(), 4));
-    let mut heard: Vec<SocketAddr> = services.iter().map(|_| socket.recv_from(&mut [0; 64]).unwrap().1).collect();
-    heard.sort();
-    assert_eq!(heard, services);
-    // Two more services with the first and the last one's instance: what was asked last is what answers.
+    let mut received: Vec<SocketAddr> = services.iter().map(|_| socket.recv_from(&mut [0; 64]).unwrap().1).collect();
+    received.sort();
+    assert_eq!(received, services);
+    // Two more services with the first and the last one's instance: replies come from the address that was dialled
+    // last.
     for (service, too) in [(services[0], "10.43.0.1:7001"), (services[11], "10.43.0.1:7012")] {
-        for asked in [too.parse().unwrap(), service] {
-            assert_eq!(ask_udp(&socket, &asked.to_string()).1, asked);
+        for request in [too.parse().unwrap(), service] {
+            assert_eq!(ask_udp(&socket, &request.to_string()).1, request);
         }
     }
 }
@@ -468,7 +470,7 @@ fn talk(netns: PathBuf, to: &'static str, bytes: usize) -> TcpStream {
 }
 
 #[test]
-fn what_led_connections_send_is_listed_while_they_are_open_and_counted_when_they_have_ended() {
+fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     const BYTES: usize = 50_000;
     let lab = Lab::new("t");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -478,7 +480,7 @@ fn what_led_connections_send_is_listed_while_they_are_open_and_counted_when_they
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve(lab.ns("a2"));
     let open = |n1: &Datapath| n1.socket_lb_connections().unwrap().list(&lab.ns("a1")).unwrap();
-    // The kernel takes a connection off its list a moment before it says that it has ended.
+    // The kernel unlists a connection a moment before it reports its end.
     let end = |n1: &Datapath, connections: Vec<TcpStream>, bytes: u64| {
         drop(connections);
         let started = Instant::now();
@@ -493,11 +495,11 @@ fn what_led_connections_send_is_listed_while_they_are_open_and_counted_when_they
     };
 
     let direct = talk(lab.ns("a1"), "10.64.0.66:8080", BYTES);
-    let led = talk(lab.ns("a1"), "10.43.0.1:80", BYTES);
+    let forwarded = talk(lab.ns("a1"), "10.43.0.1:80", BYTES);
     let listed = open(&n1);
-    assert_eq!(listed.len(), 1, "only what was led: {listed:?}");
+    assert_eq!(listed.len(), 1, "only socket-LB connections: {listed:?}");
     let one = &listed[0];
-    assert_eq!((one.client, one.backend), (led.local_addr().unwrap(), SocketAddr::from((REMOTE, 8080))));
+    assert_eq!((one.client, one.backend), (forwarded.local_addr().unwrap(), SocketAddr::from((REMOTE, 8080))));
     assert_eq!((one.dialled, one.dialled_port, one.phase), (ip(VIP), 80, bpf_loader::FlowPhase::Open));
     assert!(one.sent == BYTES as u64 && one.received > one.sent, "{one:?}");
     let (id, uncounted) = one.uncounted.unwrap();
@@ -506,7 +508,7 @@ fn what_led_connections_send_is_listed_while_they_are_open_and_counted_when_they
     assert_eq!((before.flows, before.packets, before.bytes), (1, 1, 0));
 
     // The kernel counts the FIN as a byte.
-    let ended = end(&n1, vec![direct, led], BYTES as u64 + 1);
+    let ended = end(&n1, vec![direct, forwarded], BYTES as u64 + 1);
     assert!(ended.flows == 1 && ended.packets > uncounted.packets, "{ended:?}");
     let mapped = talk(lab.ns("a1"), "[::ffff:10.43.0.1]:80", BYTES);
     assert_eq!(open(&n1)[0].uncounted.unwrap().0, 2);
@@ -522,7 +524,7 @@ fn what_led_connections_send_is_listed_while_they_are_open_and_counted_when_they
 }
 
 #[test]
-fn led_connections_that_are_refused_or_cut_off_are_counted_for_their_instance() {
+fn aborted_socket_lb_connections_are_counted_for_their_instance() {
     let lab = Lab::new("b");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
@@ -531,11 +533,11 @@ fn led_connections_that_are_refused_or_cut_off_are_counted_for_their_instance() 
     let (_rig2, _n2) = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to));
-    let cut_off = || n1.backend_resets().get(&SocketAddr::from((REMOTE, 8080))).copied().unwrap_or_default();
+    let aborted = || n1.backend_resets().get(&SocketAddr::from((REMOTE, 8080))).copied().unwrap_or_default();
 
     let refused = |to| dial(to).unwrap_err().kind() == std::io::ErrorKind::ConnectionRefused;
     assert!(refused("10.43.0.1:80") && refused("10.64.0.66:8080"), "nobody listens");
-    assert_eq!(cut_off(), 1, "only what was led");
+    assert_eq!(aborted(), 1, "only socket-LB connections");
     assert!(refused("10.43.0.1:81"), "no backend");
     assert_eq!([1, 2].map(|frontend| n1.resets_of(frontend).unwrap()), [0, 1]);
 
@@ -547,17 +549,17 @@ fn led_connections_that_are_refused_or_cut_off_are_counted_for_their_instance() 
         instance.peek(&mut [0]).unwrap();
         drop(instance); // without having read everything, which resets the connection
         assert_eq!(client.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
-        assert_eq!(cut_off(), counted, "{to}");
+        assert_eq!(aborted(), counted, "{to}");
     }
     let mut client = dial("10.43.0.1:80").unwrap();
     drop(listener.accept().unwrap());
     assert_eq!(client.read(&mut [0]).unwrap(), 0);
     drop(client);
-    assert_eq!(cut_off(), 3, "both have closed it");
+    assert_eq!(aborted(), 3, "both have closed it");
 }
 
 #[test]
-fn sockets_that_were_led_to_a_backend_which_is_gone_are_ended_and_no_others() {
+fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
     let lab = Lab::new("e");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
@@ -569,7 +571,7 @@ fn sockets_that_were_led_to_a_backend_which_is_gone_are_ended_and_no_others() {
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve(lab.ns("a2"));
     let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to).unwrap());
-    let (mut led, direct) = (dial("10.43.0.1:80"), dial("10.64.0.66:8080"));
+    let (mut forwarded, direct) = (dial("10.43.0.1:80"), dial("10.64.0.66:8080"));
     let datagrams = udp_socket(lab.ns("a1"));
     assert!(!n1.reassign_sockets(&[12], &[1]).unwrap(), "nobody has dialled it");
     datagrams.connect("10.43.0.1:80").unwrap();
@@ -582,11 +584,11 @@ fn sockets_that_were_led_to_a_backend_which_is_gone_are_ended_and_no_others() {
     assert_eq!(ender.terminate(&lab.ns("a1"), &backend(9)).unwrap(), 0);
     assert_eq!(ender.terminate(&lab.ns("a2"), &backend(8080)).unwrap(), 0, "another namespace's");
     assert_eq!(ender.terminate(&lab.ns("a1"), &backend(8080)).unwrap(), 1);
-    led.set_read_timeout(Some(DEADLINE)).unwrap();
-    let ended = std::iter::repeat_with(|| led.read(&mut [0; 64])).find(|read| !matches!(read, Ok(1..))).unwrap();
+    forwarded.set_read_timeout(Some(DEADLINE)).unwrap();
+    let ended = std::iter::repeat_with(|| forwarded.read(&mut [0; 64])).find(|read| !matches!(read, Ok(1..))).unwrap();
     assert_eq!(ended.unwrap_err().kind(), std::io::ErrorKind::ConnectionAborted);
     datagrams.send(b"still connected").unwrap();
-    exchange(direct, 1).expect("who dialled the instance itself goes on");
+    exchange(direct, 1).expect("direct connections stay open");
 }
 
 #[test]
@@ -612,7 +614,7 @@ fn a_kernel_without_tcx_has_filters_that_stay_and_are_replaced_in_place() {
     assert_eq!((filters("ingress", "v0"), filters("egress", "eth0")), (1, 1));
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let refused = ask(lab.ns("a1"), "10.43.0.1:81", 0).unwrap_err();
-    assert_eq!(refused.kind(), std::io::ErrorKind::PermissionDenied, "all that such a kernel can say");
+    assert_eq!(refused.kind(), std::io::ErrorKind::PermissionDenied, "the only error that such a kernel can return");
 
     drop(n2);
     let (config, stays) = (rig2.config.clone(), ask(lab.ns("c"), "10.77.0.11:80", 1));
@@ -698,16 +700,16 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
         send_raw(lab.ns("r"), "n1", tagged.clone());
         thread::sleep(Duration::from_millis(100));
     }
-    let mut said = String::new();
-    capture.stdout.take().unwrap().read_to_string(&mut said).unwrap();
+    let mut message = String::new();
+    capture.stdout.take().unwrap().read_to_string(&mut message).unwrap();
     assert!(
-        said.contains("> 02:00:00:00:00:79") && said.contains("10.77.0.11.80 > 10.79.0.2.40000: Flags [S.]"),
-        "{said:?}"
+        message.contains("> 02:00:00:00:00:79") && message.contains("10.77.0.11.80 > 10.79.0.2.40000: Flags [S.]"),
+        "{message:?}"
     );
 }
 
 #[test]
-fn jumbo_frames_are_met_in_the_driver_too() {
+fn jumbo_frames_work_in_native_mode() {
     let lab = Lab::new("j");
     lab.widen();
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
@@ -729,17 +731,17 @@ fn jumbo_frames_are_met_in_the_driver_too() {
 }
 
 #[test]
-fn an_instance_outside_is_told_what_the_way_to_its_client_takes() {
+fn external_backend_learns_the_path_mtu_to_its_client() {
     const INSTANCE: ([u8; 4], u16) = ([10, 78, 0, 2], 5432);
     let lab = Lab::new("o");
     let mut image = lab.image("n1", "n2");
-    let outside = backend(INSTANCE.0, INSTANCE.1, abi::NODE_EXTERNAL);
-    image.backends.insert(9, Backend { flags: abi::BACKEND_EXTERNAL, ..outside });
+    let external = backend(INSTANCE.0, INSTANCE.1, abi::NODE_EXTERNAL);
+    image.backends.insert(9, Backend { flags: abi::BACKEND_EXTERNAL, ..external });
     add_service(&mut image, key(VIP, 90), 9, &[9]);
     let (_rig, mut datapath) = lab.attach("n1", &image);
     sh(&format!("ip netns exec {}n1 ping -qc 1 -W 2 10.77.0.1", lab.prefix));
     let client = ([192, 0, 2, 7], 40_000);
-    let (sent, told) = within(lab.ns("n1"), move || {
+    let (sent, reported) = within(lab.ns("n1"), move || {
         let sent = datapath.trace(&Segment::new(client, (VIP, 90), SYN).frame()).unwrap();
         let answer = Segment { payload: 9, ..Segment::new((VIP, 90), client, ACK) }.frame();
         (sent, datapath.trace(&icmp(VIP, [3, 4], &answer[14..])).unwrap())
@@ -747,7 +749,7 @@ fn an_instance_outside_is_told_what_the_way_to_its_client_takes() {
     assert_eq!(sent.action, bpf_loader::TraceAction::Transmitted, "by the uplink, whatever interface it came in by");
     let seen = Segment::read(&sent.frame);
     assert_eq!((seen.src.0, seen.dst), (NODE, INSTANCE));
-    let f = &told.frame;
+    let f = &reported.frame;
     assert_eq!((&f[26..30], &f[30..34], &f[34..36]), (&NODE[..], &INSTANCE.0[..], &[3, 4][..]));
     let quoted = [&INSTANCE.0[..], &NODE, &INSTANCE.1.to_be_bytes(), &seen.src.1.to_be_bytes()].concat();
     assert_eq!(f[54..66], quoted, "as the instance had sent it");
@@ -755,7 +757,7 @@ fn an_instance_outside_is_told_what_the_way_to_its_client_takes() {
 }
 
 #[test]
-fn a_driver_that_refused_the_program_is_asked_again_by_the_next_agent() {
+fn next_agent_retries_native_xdp() {
     let lab = Lab::new("i");
     lab.widen();
     let rig = Rig::new(Some("eth0"));
@@ -827,12 +829,12 @@ fn comes_back(client: &UdpSocket, to: &str) -> bool {
 
 /// The router is the only machine without a data path.
 #[test]
-fn backends_outside_the_mesh_see_the_node_and_clients_see_the_service() {
+fn external_backends_see_the_node_and_clients_see_the_service() {
     let lab = Lab::new("k");
     let mut first = lab.image("n1", "n2");
-    let outside = Backend { flags: abi::BACKEND_EXTERNAL, ..backend([10, 77, 0, 1], 8080, abi::NODE_EXTERNAL) };
-    first.backends.insert(9, outside);
-    first.backends.insert(10, Backend { proto: abi::PROTO_UDP, ..outside });
+    let external = Backend { flags: abi::BACKEND_EXTERNAL, ..backend([10, 77, 0, 1], 8080, abi::NODE_EXTERNAL) };
+    first.backends.insert(9, external);
+    first.backends.insert(10, Backend { proto: abi::PROTO_UDP, ..external });
     first.backends.insert(11, Backend { port: abi::Be16::new(8081), ..first.backends[&10] });
     let udp = |key: abi::VipKey| abi::VipKey { proto: abi::PROTO_UDP, ..key };
     for (ring, key) in [(1, key(NODE, 90)), (2, key(VIP, 90))] {
@@ -856,8 +858,8 @@ fn backends_outside_the_mesh_see_the_node_and_clients_see_the_service() {
     let (seen, _) = ask(lab.ns("a1"), "10.43.0.1:90", MEGABYTES).unwrap();
     assert_eq!(seen.ip(), IpAddr::from(NODE));
     let socket = udp_socket(lab.ns("c"));
-    let (said, from) = ask_udp(&socket, "10.77.0.11:90");
-    assert!(said.starts_with("outside 10.77.0.11:") && from.to_string() == "10.77.0.11:90", "{said} {from}");
+    let (message, from) = ask_udp(&socket, "10.77.0.11:90");
+    assert!(message.starts_with("outside 10.77.0.11:") && from.to_string() == "10.77.0.11:90", "{message} {from}");
     // Fragmented in both directions. The allocation's interface has the same MTU as the uplink.
     echo_udp(lab.ns("r"), 8081);
     sh(&format!("ip -n {0}a1 link set eth0 mtu {MTU}; ip -n {0}n1 link set v0 mtu {MTU}", lab.prefix));
@@ -869,16 +871,16 @@ fn backends_outside_the_mesh_see_the_node_and_clients_see_the_service() {
 
 /// As above, by IPv6.
 #[test]
-fn by_ipv6_backends_outside_the_mesh_see_the_node_and_clients_see_the_service() {
+fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
     let lab = Lab::new("y");
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
     let stand_in = abi::Ip6::from(edge(1)).surrogate();
     first.external_ipv6.insert(stand_in, edge(1).into());
-    let outside = backend(stand_in.to_bytes(), 8080, abi::NODE_EXTERNAL);
-    let outside = Backend { flags: abi::BACKEND_EXTERNAL, ..outside };
-    first.backends.insert(9, outside);
-    first.backends.insert(10, Backend { proto: abi::PROTO_UDP, ..outside });
+    let external = backend(stand_in.to_bytes(), 8080, abi::NODE_EXTERNAL);
+    let external = Backend { flags: abi::BACKEND_EXTERNAL, ..external };
+    first.backends.insert(9, external);
+    first.backends.insert(10, Backend { proto: abi::PROTO_UDP, ..external });
     for (ring, address) in [(1, NODE), (3, VIP)] {
         add_service(&mut first, key(address, 90), ring, &[9]);
         add_service(&mut first, udp(address, 90), ring + 1, &[10]);
@@ -889,7 +891,7 @@ fn by_ipv6_backends_outside_the_mesh_see_the_node_and_clients_see_the_service() 
     // Allocations' interfaces have the same MTU as the uplink, so fragments of that size get in.
     sh(&format!("ip -n {0}a1 link set eth0 mtu {MTU}; ip -n {0}n1 link set v0 mtu {MTU}", lab.prefix));
     // Allocations' sockets are not redirected here, so their packets are translated.
-    let vip = Ipv6Addr::from(abi::Ip6::from(TWINS).map_ipv4(addr(VIP)));
+    let vip = Ipv6Addr::from(abi::Ip6::from(IPV6_PREFIX).map_ipv4(addr(VIP)));
     for (from, to) in [("c", edge(11)), ("a1", vip)] {
         let to = format!("[{to}]:90");
         let (seen, _) =
@@ -905,7 +907,7 @@ fn by_ipv6_backends_outside_the_mesh_see_the_node_and_clients_see_the_service() 
     assert!(refused.is_err(), "nothing is translated from IPv4");
 }
 
-/// The kernel refuses packets from outside that have one of its own addresses as their source.
+/// The kernel rejects packets from outside that have one of its own addresses as their source.
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let lab = Lab::new("l");
@@ -926,7 +928,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
     let lab = Lab::new("p");
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
-    let exits = [lab.mesh_link("n1", &mut first), lab.mesh_link("n2", &mut second)];
+    let exits = [lab.host_veth_pair("n1", &mut first), lab.host_veth_pair("n2", &mut second)];
     // These senders allow fragmentation on the way, like name servers.
     for ns in ["c", "n2"] {
         within(lab.ns(ns), || std::fs::write("/proc/sys/net/ipv4/ip_no_pmtu_disc", "1").unwrap());
@@ -963,7 +965,7 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
 }
 
 #[test]
-fn large_datagrams_refusals_and_direct_replies_find_their_way() {
+fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
     let lab = Lab::new("w");
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     let udp = |port| abi::VipKey { proto: abi::PROTO_UDP, ..key(NODE, port) };
@@ -990,11 +992,11 @@ fn large_datagrams_refusals_and_direct_replies_find_their_way() {
 
     let refused = udp_socket(lab.ns("c"));
     refused.connect("10.77.0.11:54").unwrap();
-    let told = (0..10).any(|_| {
+    let reported = (0..10).any(|_| {
         let _ = refused.send(b"anybody?");
         refused.recv(&mut [0; 64]).is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     });
-    assert!(told, "nobody listens there, and the client hears of it; {:?} {:?}", dropped(&n1), dropped(&n2));
+    assert!(reported, "the client gets port unreachable; {:?} {:?}", dropped(&n1), dropped(&n2));
 
     let (seen, own) = ask(lab.ns("c"), "10.77.0.11:90", MEGABYTES).unwrap();
     assert_eq!(seen, own);
@@ -1003,7 +1005,7 @@ fn large_datagrams_refusals_and_direct_replies_find_their_way() {
 }
 
 #[test]
-fn by_ipv6_processes_of_a_node_answer_at_length_and_direct_replies_pass_no_entry() {
+fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
     let lab = Lab::new("n");
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
@@ -1019,15 +1021,15 @@ fn by_ipv6_processes_of_a_node_answer_at_length_and_direct_replies_pass_no_entry
     echo_udp_at(lab.ns("n2"), (Ipv6Addr::UNSPECIFIED, 8080).into());
     serve_at(lab.ns("a2"), "[::]:8080");
 
-    // What fits, what fits no network, and what does not fit into the tunnel. Of the second, the client's kernel has to
-    // learn the tunnel's size by an error about a fragment.
+    // Datagrams that fit, that fit no link, and that exceed only the tunnel's MTU. For the second, the client's kernel
+    // has to learn the tunnel's MTU from an error about a fragment.
     for size in [1_200, 8_000, 1_420] {
         let client = within(lab.ns("c"), || UdpSocket::bind("[::]:0").unwrap());
         client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         let came = comes_back_whole(&client, &format!("[{}]:53", edge(11)), size);
         assert!(came, "{size} bytes there and back; {:?} {:?}", dropped(&n1), dropped(&n2));
     }
-    assert!(count(&n2, Reason::IcmpTooBigSent) > 0, "the process that answered was told");
+    assert!(count(&n2, Reason::IcmpTooBigSent) > 0, "the replying process got the ICMP error");
 
     for (port, is_direct) in [(90, true), (91, false)] {
         let before = lab.received("n1");
@@ -1040,8 +1042,8 @@ fn by_ipv6_processes_of_a_node_answer_at_length_and_direct_replies_pass_no_entry
 
 /// A server that listens at all addresses leaves it to the kernel from which one it answers.
 #[test]
-fn a_nodes_own_server_answers_allocations_from_the_address_that_they_asked() {
-    const MESH: [u8; 4] = [10, 64, 0, 65];
+fn host_server_replies_to_allocations_from_the_dialled_address() {
+    const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 65];
     let lab = Lab::new("z");
     let (mut first, mut second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     lab.speak_ipv6([&mut first, &mut second]);
@@ -1052,15 +1054,15 @@ fn a_nodes_own_server_answers_allocations_from_the_address_that_they_asked() {
             add_service(image, udp(VIP, port), id, &[id]);
         }
     }
-    let exit = lab.mesh_link("n2", &mut second);
-    let twin = |address: [u8; 4]| Ipv6Addr::from(abi::Ip6::from(TWINS).map_ipv4(addr(address)));
-    let (p, mesh, own) = (&lab.prefix, twin(MESH), twin(PEER));
+    let exit = lab.host_veth_pair("n2", &mut second);
+    let mapped = |address: [u8; 4]| Ipv6Addr::from(abi::Ip6::from(IPV6_PREFIX).map_ipv4(addr(address)));
+    let (p, mesh, own) = (&lab.prefix, mapped(OVERLAY_ADDR), mapped(PEER));
     sh(&format!(
         "ip -n {p}n2 link set m0 arp off; ip -n {p}n2 addr add {mesh}/128 dev m0 nodad
          ip -n {p}n2 route add 10.64.0.0/26 dev m0 src {}
-         ip -6 -n {p}n2 route add {TWINS}/96 dev m0 src {mesh}; ip -6 -n {p}n2 route add default from {own} dev m0
+         ip -6 -n {p}n2 route add {IPV6_PREFIX}/96 dev m0 src {mesh}; ip -6 -n {p}n2 route add default from {own} dev m0
          ip netns exec {p}n1 ping -qc 1 -W 2 {}; ip netns exec {p}n2 ping -qc 1 -W 2 {}",
-        ip(MESH),
+        ip(OVERLAY_ADDR),
         ip(LOCAL),
         ip(REMOTE)
     ));
@@ -1071,16 +1073,16 @@ fn a_nodes_own_server_answers_allocations_from_the_address_that_they_asked() {
     let ports = [53, 54];
     ports.iter().for_each(|port| echo_udp_at(lab.ns("n2"), (Ipv6Addr::UNSPECIFIED, *port).into()));
 
-    let addresses = [VIP, MESH].into_iter().flat_map(|to| [IpAddr::from(to), twin(to).into()]);
+    let addresses = [VIP, OVERLAY_ADDR].into_iter().flat_map(|to| [IpAddr::from(to), mapped(to).into()]);
     let ends = addresses.flat_map(|to| ports.map(|port| SocketAddr::new(to, port)));
-    let asked = ends.flat_map(|to| ["a1", "a2"].map(|ns| (ns, to)));
-    let answered = asked.clone().map(|(ns, to)| {
+    let request = ends.flat_map(|to| ["a1", "a2"].map(|ns| (ns, to)));
+    let answered = request.clone().map(|(ns, to)| {
         let client = within(lab.ns(ns), || UdpSocket::bind("[::]:0").unwrap());
         client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
         let from = ask_udp(&client, &to.to_string()).1;
         (ns, SocketAddr::new(from.ip().to_canonical(), from.port()))
     });
-    assert_eq!(answered.collect::<Vec<_>>(), asked.collect::<Vec<_>>());
+    assert_eq!(answered.collect::<Vec<_>>(), request.collect::<Vec<_>>());
     // A server that connects its socket to a client has chosen a source by that.
     let server = within(lab.ns("n2"), || UdpSocket::bind("[::]:55").unwrap());
     thread::spawn(move || {
@@ -1090,7 +1092,7 @@ fn a_nodes_own_server_answers_allocations_from_the_address_that_they_asked() {
     });
     let client = within(lab.ns("a1"), || UdpSocket::bind("[::]:0").unwrap());
     client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-    let asked = SocketAddr::new(twin(VIP).into(), 55);
-    assert_eq!(ask_udp(&client, &asked.to_string()).1, asked);
+    let request = SocketAddr::new(mapped(VIP).into(), 55);
+    assert_eq!(ask_udp(&client, &request.to_string()).1, request);
     assert_eq!((dropped(&n1), dropped(&n2)), (vec![], vec![]));
 }

@@ -1,5 +1,5 @@
-//! Nodes with different MTUs: `n1` has the largest that ENA allows with native XDP, everybody else EC2's default. The lab's
-//! links drop longer frames without a word, as real ones do.
+//! Nodes with different MTUs: `n1` has the largest that ENA allows with native XDP, all others EC2's default. The lab's
+//! links drop longer frames silently, as real ones do.
 
 #![expect(clippy::unwrap_used, clippy::panic, reason = "helpers of tests fail as tests do")]
 
@@ -24,7 +24,8 @@ const TUNNEL: u16 = SMALL - packet::ENCAP as u16;
 /// TCP's header with timestamps.
 const TCP_HEADER: u16 = 32;
 
-/// Ports of each node that lead to the other one: its allocation, its own stack, and its allocation with direct replies.
+/// Ports of each node that lead to the other one: its allocation, its own stack, and its allocation with direct
+/// replies.
 const ALLOC: u16 = 80;
 const HOST: u16 = 81;
 const DIRECT: u16 = 82;
@@ -44,7 +45,7 @@ impl Mixed {
         let mut images = [lab.image("n1", "n2"), lab.image("n2", "n1")];
         let [first, second] = &mut images;
         lab.speak_ipv6([first, second]);
-        let exits = [lab.mesh_link("n1", first), lab.mesh_link("n2", second)];
+        let exits = [lab.host_veth_pair("n1", first), lab.host_veth_pair("n2", second)];
         set_mtus(&lab);
         for (image, own, other, [mtu, theirs]) in
             [(first, NODE, PEER, [SMALL, LARGE]), (second, PEER, NODE, [LARGE, SMALL])]
@@ -97,7 +98,7 @@ impl Mixed {
         udp_socket_at(self.lab.ns(from), if to.starts_with('[') { "[::]:0" } else { "0.0.0.0:0" })
     }
 
-    /// Makes all kernels forget what ICMP errors have told them.
+    /// Flushes the path MTUs that all kernels have cached.
     fn forget_path_mtus(&self) {
         for ns in ["c", "a1", "a2", "n1", "n2"] {
             sh(&format!("ip -n {0}{ns} route flush cache; ip -6 -n {0}{ns} route flush cache", self.lab.prefix));
@@ -148,29 +149,29 @@ fn add_services(image: &mut MapImage, own: [u8; 4], other: [u8; 4]) {
     }
 }
 
-fn twin(address: [u8; 4], port: u16) -> String {
-    format!("[{}]:{port}", Ipv6Addr::from(abi::Ip6::from(TWINS).map_ipv4(addr(address))))
+fn mapped(address: [u8; 4], port: u16) -> String {
+    format!("[{}]:{port}", Ipv6Addr::from(abi::Ip6::from(IPV6_PREFIX).map_ipv4(addr(address))))
 }
 
-fn four(address: [u8; 4], port: u16) -> String {
+fn v4(address: [u8; 4], port: u16) -> String {
     format!("{}:{port}", ip(address))
 }
 
-fn six(host: u8, port: u16) -> String {
+fn v6(host: u8, port: u16) -> String {
     format!("[{}]:{port}", edge(host))
 }
 
 /// Ways through the tunnel from the allocations: to the other one, and to a service without the socket hooks.
 fn from_allocations() -> Vec<(&'static str, String)> {
     let ways = [("a1", REMOTE, 8080), ("a2", LOCAL, 8080), ("a1", VIP, ALLOC), ("a2", VIP, ALLOC)];
-    ways.into_iter().flat_map(|(from, to, port)| [(from, four(to, port)), (from, twin(to, port))]).collect()
+    ways.into_iter().flat_map(|(from, to, port)| [(from, v4(to, port)), (from, mapped(to, port))]).collect()
 }
 
 #[test]
 fn connections_use_segments_that_fit_both_nodes() {
     let mixed = Mixed::new("s");
-    let ipv4 = [NODE, PEER].into_iter().flat_map(|node| [ALLOC, HOST, DIRECT].map(|port| four(node, port)));
-    let ipv6 = [11, 12].into_iter().flat_map(|node| [ALLOC, DIRECT].map(|port| six(node, port)));
+    let ipv4 = [NODE, PEER].into_iter().flat_map(|node| [ALLOC, HOST, DIRECT].map(|port| v4(node, port)));
+    let ipv6 = [11, 12].into_iter().flat_map(|node| [ALLOC, DIRECT].map(|port| v6(node, port)));
     for (from, to) in ipv4.chain(ipv6).map(|to| ("c", to)).chain(from_allocations()) {
         let stream = mixed.connect(from, &to);
         let ip_header = if to.starts_with('[') { 40 } else { 20 };
@@ -184,26 +185,26 @@ fn connections_use_segments_that_fit_both_nodes() {
 #[test]
 fn open_connections_and_datagrams_adapt_to_the_smaller_node() {
     let mut mixed = Mixed::new("d");
-    open_connections_are_told(&mut mixed);
-    senders_of_datagrams_are_told(&mixed);
+    open_connections_get_icmp_errors(&mut mixed);
+    datagram_senders_get_icmp_errors(&mixed);
     datagrams_are_fragmented(&mixed);
 
     mixed.route_plainly();
     mixed.forget_path_mtus();
     let cuts = mixed.count(Reason::FragmentedForTunnel);
-    assert!(is_echoed_at_once(&mixed, "a2", &four(LOCAL, 8080), 3_470), "{:?}", mixed.dropped());
+    assert!(is_echoed_at_once(&mixed, "a2", &v4(LOCAL, 8080), 3_470), "{:?}", mixed.dropped());
     assert_eq!(mixed.count(Reason::FragmentedForTunnel), cuts, "without a tunnel, the whole MTU is usable");
-    assert!(is_echoed_at_once(&mixed, "a2", &four(LOCAL, 8080), 8_000), "{:?}", mixed.dropped());
+    assert!(is_echoed_at_once(&mixed, "a2", &v4(LOCAL, 8080), 8_000), "{:?}", mixed.dropped());
     assert_eq!(mixed.count(Reason::FragmentedForTunnel), cuts + 2);
-    exchange(mixed.connect("a2", &four(LOCAL, 8080)), 1).unwrap();
+    exchange(mixed.connect("a2", &v4(LOCAL, 8080)), 1).unwrap();
     // ICMP from a node's own address takes the plain route, too.
     sh(&format!("ip netns exec {}n1 ping -qc 1 -W 10 -I 10.77.0.11 10.64.0.65", mixed.lab.prefix));
 }
 
 /// The backend has agreed on large segments before its node learns of the entry node's MTU.
-fn open_connections_are_told(mixed: &mut Mixed) {
+fn open_connections_get_icmp_errors(mixed: &mut Mixed) {
     const BYTES: usize = 60_000;
-    for to in [four(NODE, ALLOC), four(NODE, HOST), six(11, ALLOC)] {
+    for to in [v4(NODE, ALLOC), v4(NODE, HOST), v6(11, ALLOC)] {
         mixed.forget_path_mtus();
         mixed.change_peer(1, |peer| peer.with_mtu(LARGE, LARGE));
         let mut stream = mixed.connect("c", &to);
@@ -215,7 +216,7 @@ fn open_connections_are_told(mixed: &mut Mixed) {
             stream.read_exact(&mut byte).unwrap();
         }
         mixed.change_peer(1, |peer| peer.with_mtu(SMALL, LARGE));
-        let told = mixed.count(Reason::IcmpTooBigSent);
+        let reported = mixed.count(Reason::IcmpTooBigSent);
         // No node can limit the client's segments any more, so a route does.
         let route = |what: &str| {
             let (gateway, p) = (if to.starts_with('[') { "2001:db8:78::1" } else { "10.78.0.1" }, &mixed.lab.prefix);
@@ -226,21 +227,21 @@ fn open_connections_are_told(mixed: &mut Mixed) {
         let mut echoed = vec![0; BYTES];
         stream.read_exact(&mut echoed).unwrap_or_else(|error| panic!("{to}: {error}; {:?}", mixed.dropped()));
         route("");
-        assert!(echoed == [7; BYTES] && mixed.count(Reason::IcmpTooBigSent) > told, "{to}");
+        assert!(echoed == [7; BYTES] && mixed.count(Reason::IcmpTooBigSent) > reported, "{to}");
     }
 }
 
 /// Linux forbids routers to fragment, and does it itself once it knows the path's MTU.
-fn senders_of_datagrams_are_told(mixed: &Mixed) {
-    let outside = [four(PEER, ALLOC), four(PEER, HOST), six(12, ALLOC)].map(|to| ("c", to));
-    for (from, to) in outside.into_iter().chain(from_allocations()) {
+fn datagram_senders_get_icmp_errors(mixed: &Mixed) {
+    let external = [v4(PEER, ALLOC), v4(PEER, HOST), v6(12, ALLOC)].map(|to| ("c", to));
+    for (from, to) in external.into_iter().chain(from_allocations()) {
         mixed.forget_path_mtus();
-        let told = mixed.count(Reason::IcmpTooBigSent);
+        let reported = mixed.count(Reason::IcmpTooBigSent);
         // The first datagram of each direction is lost.
         let socket = mixed.socket(from, &to);
         socket.set_read_timeout(Some(Duration::from_millis(20))).unwrap();
         assert!((0..50).any(|_| comes_back_whole(&socket, &to, 8_000)), "{from} to {to}: {:?}", mixed.dropped());
-        assert!(mixed.count(Reason::IcmpTooBigSent) > told, "{from} to {to}");
+        assert!(mixed.count(Reason::IcmpTooBigSent) > reported, "{from} to {to}");
     }
 }
 
@@ -252,8 +253,7 @@ fn datagrams_are_fragmented(mixed: &Mixed) {
     }
     // The replies of this server are fragmented, too.
     echo_udp(mixed.lab.ns("a2"), 8081);
-    let ways =
-        [("c", four(PEER, ALLOC)), ("a2", four(VIP, ALLOC)), ("a2", four(LOCAL, 8080)), ("a1", four(VIP, FRAGMENTED))];
+    let ways = [("c", v4(PEER, ALLOC)), ("a2", v4(VIP, ALLOC)), ("a2", v4(LOCAL, 8080)), ("a1", v4(VIP, FRAGMENTED))];
     for (from, to) in ways {
         for size in [3_420, 8_000, 12_345] {
             let cuts = mixed.count(Reason::FragmentedForTunnel);

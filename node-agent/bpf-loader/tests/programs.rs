@@ -117,7 +117,7 @@ fn a_remote_backend_is_reached_through_the_tunnel() {
 }
 
 #[test]
-fn packets_of_a_remembered_flow_leave_as_its_first_ones_did() {
+fn packets_of_a_cached_flow_match_the_slow_path() {
     let mut image = services();
     for port in [80, 82] {
         let datagrams = abi::VipKey { proto: abi::PROTO_UDP, ..key(VIP, port) };
@@ -218,7 +218,7 @@ fn resets_are_counted_for_the_frontend_that_was_dialled() {
 }
 
 #[test]
-fn resets_by_an_instance_that_serves_every_port_are_counted_in_one_place() {
+fn resets_by_a_wildcard_port_instance_share_one_counter() {
     let mut image = services();
     image.backends.insert(3, backend(LOCAL, 0, 0));
     serve_every_port(&mut image, 3);
@@ -312,7 +312,7 @@ fn a_reply_comes_from_what_was_dialled_and_returns_to_the_entry_node() {
 }
 
 #[test]
-fn what_is_no_reply_is_left_alone_or_wrapped_for_its_node() {
+fn other_packets_pass_or_are_encapsulated_for_their_node() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
     let (_rig, mut datapath) = published(&image);
@@ -333,7 +333,7 @@ fn what_is_no_reply_is_left_alone_or_wrapped_for_its_node() {
 }
 
 #[test]
-fn an_allocation_speaks_neither_as_another_one_nor_as_a_node() {
+fn allocation_cannot_spoof_another_allocation_or_a_node() {
     const BESIDE: [u8; 4] = [10, 64, 0, 5];
     let mut before = services();
     before.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..before.endpoints[&addr(LOCAL)] });
@@ -358,15 +358,15 @@ fn an_allocation_speaks_neither_as_another_one_nor_as_a_node() {
     guarded.uplink.flags |= abi::UPLINK_INTENTIONS;
     datapath.publish(&diff(&before, &guarded)).unwrap();
     let went = own.map(|source| sent_as(&mut datapath, source));
-    assert_eq!(went, [true, false, true], "intentions do not apply to clients outside the mesh");
+    assert_eq!(went, [true, false, true], "intentions do not apply to external clients");
     let mut outlet = guarded.clone();
     outlet.uplink.host_veth_peer = 1;
     datapath.publish(&diff(&guarded, &outlet)).unwrap();
-    assert_eq!(others.map(|source| sent_as(&mut datapath, source)), [true; 5], "who speaks for the node may");
+    assert_eq!(others.map(|source| sent_as(&mut datapath, source)), [true; 5], "the host veth may use any source");
 }
 
 #[test]
-fn an_allocation_complains_of_no_packets_that_another_one_got() {
+fn allocation_cannot_send_icmp_errors_for_another() {
     const BESIDE: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
     image.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
@@ -377,10 +377,10 @@ fn an_allocation_complains_of_no_packets_that_another_one_got() {
     let went = [(80, LOCAL), (84, BESIDE)].map(|(port, instance)| {
         datapath.trace(&segment(port, SYN).frame()).unwrap();
         let got = Segment::new((CLIENT, 40_000), (instance, 8080), SYN).frame();
-        let mut said = icmp(CLIENT, [3, 3], &got[14..]);
-        said[26..30].copy_from_slice(&LOCAL);
-        finish_header(&mut said);
-        datapath.trace_reply(&said).unwrap().0 == TC_REDIRECT
+        let mut message = icmp(CLIENT, [3, 3], &got[14..]);
+        message[26..30].copy_from_slice(&LOCAL);
+        finish_header(&mut message);
+        datapath.trace_reply(&message).unwrap().0 == TC_REDIRECT
     });
     assert_eq!((went, count(&datapath, Reason::SourceSpoofed)), ([true, false], 1));
 }
@@ -394,13 +394,13 @@ fn an_allocation_reaches_no_nodes_tunnel() {
         finish_header(&mut frame);
         datapath.trace_reply(&frame).unwrap().0 == TC_NEXT
     };
-    assert!(!goes(PEER, 6081, abi::PROTO_UDP), "it would be the node's own word there");
+    assert!(!goes(PEER, 6081, abi::PROTO_UDP), "the peer would trust it as this node's");
     assert!(goes(PEER, 6081, TCP) && goes(PEER, 53, abi::PROTO_UDP) && goes(CLIENT, 6081, abi::PROTO_UDP));
     assert_eq!(count(&datapath, Reason::SourceSpoofed), 1);
 }
 
 #[test]
-fn who_dials_an_instance_itself_is_not_answered_for_a_service_of_before() {
+fn direct_connection_is_not_translated_by_a_stale_flow() {
     let (_rig, mut datapath) = published(&services());
     [SYN, RST].into_iter().for_each(|flags| drop(datapath.trace(&segment(80, flags).frame()).unwrap()));
     let answer = |flags| Segment::new((LOCAL, 8080), (CLIENT, 40_000), flags).frame();
@@ -414,16 +414,16 @@ fn who_dials_an_instance_itself_is_not_answered_for_a_service_of_before() {
 fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
     let (_rig, mut datapath) = published(&services());
     // The tunnel's source port, by which networks and cards distribute packets.
-    let mut queue = |port, is_piece: bool| {
+    let mut queue = |port, is_fragment: bool| {
         let mut frame = Segment::new((LOCAL, port), (REMOTE, 443), ACK).frame();
-        frame[20] = if is_piece { 0x20 } else { 0 };
+        frame[20] = if is_fragment { 0x20 } else { 0 };
         finish(&mut frame);
         datapath.trace_reply(&frame).unwrap().1[34..36].to_vec()
     };
     let queues: std::collections::BTreeSet<_> = (50_000..50_064).map(|port| queue(port, false)).collect();
     assert!(queues.len() > 60, "{queues:?}");
     assert_eq!(queue(50_000, false), queue(50_000, false));
-    assert_eq!(queue(50_000, true), queue(50_001, true), "later pieces have no ports");
+    assert_eq!(queue(50_000, true), queue(50_001, true), "later fragments have no ports");
 }
 
 #[test]
@@ -472,7 +472,7 @@ fn a_port_is_not_shown_to_a_backend_that_may_still_hold_it() {
 }
 
 #[test]
-fn an_alias_outlives_the_connection_it_made_way_for() {
+fn alias_outlives_the_connection_that_it_collided_with() {
     let (_rig, mut datapath) = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src;
     deliver(80, SYN);
@@ -610,7 +610,7 @@ fn assert_reset(datapath: &mut Datapath, segment: &Segment, reason: Reason) {
 }
 
 #[test]
-fn who_dials_a_service_without_backends_is_refused_at_once() {
+fn connection_to_a_service_without_backends_is_reset() {
     let (_rig, mut datapath) = published(&services());
     for flags in [SYN, ACK, FIN | ACK] {
         assert_reset(&mut datapath, &Segment { payload: 100, ..segment(83, flags) }, Reason::ResetNoBackend);
@@ -813,17 +813,17 @@ fn answer(machine: &mut Machine) {
 }
 
 /// The segment from an IPv6 client to the IPv6 counterpart of its destination.
-fn by_ipv6(segment: &Segment, twins: abi::Ip6) -> Vec<u8> {
+fn by_ipv6(segment: &Segment, overlay_prefix: abi::Ip6) -> Vec<u8> {
     let frame = segment.frame();
     let client = [0x20, 1, 0xd, 0xb8, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 2];
     let header = [0x60, 0, 0, 0, 0, (frame.len() - 34) as u8, TCP, segment.ttl];
-    let ends = [client, twins.map_ipv4(addr(segment.dst.0)).to_bytes()].concat();
+    let ends = [client, overlay_prefix.map_ipv4(addr(segment.dst.0)).to_bytes()].concat();
     [&frame[..12], &[0x86, 0xdd], &header, &ends, &frame[34..]].concat()
 }
 
 /// The limits are the counts at the time of writing plus 10 %.
 #[test]
-fn what_a_packet_takes_of_the_uplinks_program_is_bounded() {
+fn per_packet_cost_of_the_uplink_program_is_bounded() {
     let mut image = services();
     image.uplink.ipv6_prefix = abi::Ip6::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0]);
     image.vips.insert(abi::VipKey { proto: abi::PROTO_UDP, ..key(VIP, 82) }, image.vips[&key(VIP, 82)]);
@@ -833,11 +833,11 @@ fn what_a_packet_takes_of_the_uplinks_program_is_bounded() {
         frame[23] = abi::PROTO_UDP;
         frame
     };
-    let six = by_ipv6(&segment(82, ACK), image.uplink.ipv6_prefix);
+    let v6 = by_ipv6(&segment(82, ACK), image.uplink.ipv6_prefix);
     let cases = [
         ("for no service", segment(443, ACK).frame(), 2, 112, 2),
         ("of a connection, through the tunnel", segment(82, ACK).frame(), 3, 270, 5),
-        ("of one by IPv6", six, 3, 325, 6),
+        ("of one by IPv6", v6, 3, 325, 6),
         ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 765, 9),
         ("a datagram", datagram(82), 3, 268, 5),
         ("of a connection, to an allocation here", segment(80, ACK).frame(), 4, 352, 5),
@@ -855,7 +855,7 @@ fn what_a_packet_takes_of_the_uplinks_program_is_bounded() {
 }
 
 #[test]
-fn programs_stay_far_below_what_the_verifier_walks_through() {
+fn programs_stay_far_below_the_verifier_limit() {
     let rig = Rig::new(None);
     let mut datapath = rig.attach();
     let everything = bpf_loader::EventSelector {
@@ -909,7 +909,7 @@ fn a_connection_whose_buckets_are_full_of_others_is_served_and_stays_where_it_is
 }
 
 #[test]
-fn floods_of_syns_wash_out_no_connection_and_a_full_table_refuses_new_ones() {
+fn syn_flood_evicts_no_connection_and_a_full_table_refuses_new_ones() {
     // A table with a single pair of buckets, which fills up.
     let (_rig, mut datapath) = published_in(bpf_loader::Sizes { flows: 8, backend_cache: 8 }, &services());
     let flow = |client: u16, flags: u8| Segment { src: (CLIENT, client), ..segment(80, flags) };
@@ -942,7 +942,7 @@ fn floods_of_syns_wash_out_no_connection_and_a_full_table_refuses_new_ones() {
 }
 
 #[test]
-fn the_entry_knows_which_connections_have_ended_and_may_be_forgotten() {
+fn backend_cache_marks_closed_connections_as_evictable() {
     // Larger tables are only sampled.
     let (_rig, mut datapath) = published_in(bpf_loader::Sizes { flows: 64, backend_cache: 64 }, &services());
     let mut send = |client, port, flags| {
@@ -963,10 +963,10 @@ fn the_entry_knows_which_connections_have_ended_and_may_be_forgotten() {
 }
 
 #[test]
-fn a_backend_outside_has_a_port_for_each_flow_until_there_are_none() {
+fn each_snat_flow_gets_a_port_until_they_are_exhausted() {
     let mut image = services();
-    let outside = abi::Backend { flags: abi::BACKEND_EXTERNAL, ..backend([192, 0, 2, 9], 5432, abi::NODE_EXTERNAL) };
-    image.backends.insert(9, outside);
+    let external = abi::Backend { flags: abi::BACKEND_EXTERNAL, ..backend([192, 0, 2, 9], 5432, abi::NODE_EXTERNAL) };
+    image.backends.insert(9, external);
     add_service(&mut image, key(VIP, 90), 9, &[9]);
     let (_rig, mut datapath) = published(&image);
     for client in 0..8_000 {
@@ -996,14 +996,13 @@ fn a_backend_outside_has_a_port_for_each_flow_until_there_are_none() {
     }
 }
 
-/// Port 90 leads to an instance outside the mesh, and every port of another address to one that serves
-/// them all.
-fn outside_services() -> MapImage {
+/// Port 90 leads to an external instance, and every port of another address to one that serves them all.
+fn external_services() -> MapImage {
     let mut image = services();
-    let outside =
+    let external =
         |port| abi::Backend { flags: abi::BACKEND_EXTERNAL, ..backend([192, 0, 2, 9], port, abi::NODE_EXTERNAL) };
-    image.backends.insert(9, outside(5432));
-    image.backends.insert(10, outside(0));
+    image.backends.insert(9, external(5432));
+    image.backends.insert(10, external(0));
     add_service(&mut image, key(VIP, 90), 9, &[9]);
     serve_every_port(&mut image, 10);
     image
@@ -1018,16 +1017,16 @@ fn serve_every_port(image: &mut MapImage, id: u32) {
     image.uplink.flags |= abi::UPLINK_WILDCARD_PORTS;
 }
 
-/// Source ports that an instance outside the mesh sees for a client's connections.
-fn ports_outside(datapath: &Datapath, client: u16) -> Vec<u16> {
+/// Source ports that an external instance sees for a client's connections.
+fn snat_ports(datapath: &Datapath, client: u16) -> Vec<u16> {
     let flows = datapath.flows().unwrap();
     let own = flows.iter().filter(|(_, flow)| flow.original_port.get() == client);
     own.map(|(key, _)| key.client_port.get()).collect()
 }
 
 #[test]
-fn a_connection_to_an_instance_outside_keeps_its_port_when_another_one_ends() {
-    let (_rig, mut datapath) = published(&outside_services());
+fn snat_connection_keeps_its_port_when_another_one_ends() {
+    let (_rig, mut datapath) = published(&external_services());
     // The port that is tried first.
     let place = |client| {
         let hash = packet::FlowHash::of(addr(CLIENT), abi::Be16::new(client), addr(VIP), abi::Be16::new(90));
@@ -1037,7 +1036,7 @@ fn a_connection_to_an_instance_outside_keeps_its_port_when_another_one_ends() {
     let second = (first + 1..u16::MAX).find(|client| place(*client) == place(first)).unwrap();
     let mut send = |client, flags| {
         datapath.trace(&Segment { src: (CLIENT, client), ..segment(90, flags) }.frame()).unwrap();
-        ports_outside(&datapath, client)
+        snat_ports(&datapath, client)
     };
     let (taken, own) = (send(first, SYN), send(second, SYN));
     assert_ne!(taken, own);
@@ -1046,9 +1045,10 @@ fn a_connection_to_an_instance_outside_keeps_its_port_when_another_one_ends() {
 }
 
 #[test]
-fn a_flow_to_an_instance_outside_takes_a_port_that_the_table_has_room_for() {
-    let (_rig, mut datapath) = published_in(bpf_loader::Sizes { flows: 64, backend_cache: 1_024 }, &outside_services());
-    (10_000..10_056).for_each(|client| connect_outside(&mut datapath, client));
+fn snat_skips_ports_whose_buckets_are_full() {
+    let (_rig, mut datapath) =
+        published_in(bpf_loader::Sizes { flows: 64, backend_cache: 1_024 }, &external_services());
+    (10_000..10_056).for_each(|client| connect_external(&mut datapath, client));
     let refused = [Reason::FlowTableFull, Reason::SnatPortsExhausted].map(|reason| count(&datapath, reason));
     assert_eq!((refused, datapath.flow_pressure().unwrap().confirmed), ([0, 0], 56));
     let ports = datapath.snat_pressure().unwrap();
@@ -1056,12 +1056,12 @@ fn a_flow_to_an_instance_outside_takes_a_port_that_the_table_has_room_for() {
 }
 
 #[test]
-fn flows_to_an_instance_outside_take_ports_from_the_one_that_is_set() {
+fn snat_ports_start_at_the_configured_minimum() {
     let mut rig = Rig::new(None);
     rig.config.snat_port_min = 64_000;
     let mut datapath = rig.attach();
-    datapath.publish(&diff(&MapImage::default(), &outside_services())).unwrap();
-    (10_000..10_100).for_each(|client| connect_outside(&mut datapath, client));
+    datapath.publish(&diff(&MapImage::default(), &external_services())).unwrap();
+    (10_000..10_100).for_each(|client| connect_external(&mut datapath, client));
     let flows = datapath.flows().unwrap();
     let taken: Vec<u16> = flows.keys().map(|key| key.client_port.get()).collect();
     assert!(taken.len() == 100 && taken.iter().all(|port| *port >= 64_000), "{taken:?}");
@@ -1070,34 +1070,34 @@ fn flows_to_an_instance_outside_take_ports_from_the_one_that_is_set() {
 }
 
 /// Opens a connection to the instance outside.
-fn connect_outside(datapath: &mut Datapath, client: u16) {
+fn connect_external(datapath: &mut Datapath, client: u16) {
     let sent = |flags| Segment { src: (CLIENT, client), ..segment(90, flags) }.frame();
     datapath.trace(&sent(SYN)).unwrap();
-    let port = ports_outside(datapath, client)[0];
+    let port = snat_ports(datapath, client)[0];
     let answer = Segment::new(([192, 0, 2, 9], 5432), (NODE, port), SYN | ACK);
     datapath.trace(&answer.frame()).unwrap();
     datapath.trace(&sent(ACK)).unwrap();
 }
 
 #[test]
-fn ports_for_an_instance_outside_are_counted_exactly_in_a_table_that_is_sampled() {
+fn snat_ports_are_counted_exactly_in_a_sampled_table() {
     // Every other bucket of this table is sampled.
     let (_rig, mut datapath) =
-        published_in(bpf_loader::Sizes { flows: 65_536, backend_cache: 1_024 }, &outside_services());
-    (10_000..10_033).for_each(|client| connect_outside(&mut datapath, client));
+        published_in(bpf_loader::Sizes { flows: 65_536, backend_cache: 1_024 }, &external_services());
+    (10_000..10_033).for_each(|client| connect_external(&mut datapath, client));
     assert_eq!(datapath.snat_pressure().unwrap().confirmed, 33);
 }
 
 #[test]
-fn an_instance_outside_that_has_every_port_gets_the_one_that_was_dialled() {
-    let (_rig, mut datapath) = published(&outside_services());
+fn external_wildcard_port_backend_gets_the_dialled_port() {
+    let (_rig, mut datapath) = published(&external_services());
     datapath.trace(&Segment::new((CLIENT, 40_000), (WHOLE, 2121), SYN).frame()).unwrap();
     let flows = datapath.flows().unwrap();
     assert_eq!(flows.keys().map(|key| key.backend_port.get()).collect::<Vec<_>>(), [2121]);
 }
 
 #[test]
-fn a_rehearsal_says_what_would_happen_and_touches_nothing() {
+fn simulation_predicts_the_verdict_without_side_effects() {
     let before = services();
     let (_rig, mut datapath) = published(&before);
     let ask = |port: u16, opens: bool| TraceQuery {
@@ -1129,7 +1129,7 @@ fn a_rehearsal_says_what_would_happen_and_touches_nothing() {
 }
 
 #[test]
-fn counters_begin_anew_when_an_id_is_used_again() {
+fn counters_are_reset_when_an_id_is_reused() {
     let before = services();
     let (_rig, mut datapath) = published(&before);
     datapath.trace(&segment(80, SYN).frame()).unwrap();
@@ -1158,7 +1158,7 @@ fn a_new_agent_adopts_what_the_old_one_left() {
 }
 
 #[test]
-fn a_map_of_another_layout_is_filled_before_the_old_programs_make_way() {
+fn map_with_a_new_layout_is_filled_before_programs_are_replaced() {
     let image = services();
     let (rig, mut old) = published(&image);
     old.trace(&segment(80, SYN).frame()).unwrap();
@@ -1179,10 +1179,10 @@ fn a_map_of_another_layout_is_filled_before_the_old_programs_make_way() {
     assert!(datapath.adopted());
     assert_eq!(programs(), before, "the old programs still serve");
     // A fragment, which the program passes on to another program of the same version.
-    let mut piece = segment(80, ACK).frame();
-    piece[20] = 0x20;
-    finish(&mut piece);
-    assert_eq!(old.trace(&piece).unwrap().action, TraceAction::Redirected, "with all that they hand frames on to");
+    let mut frag = segment(80, ACK).frame();
+    frag[20] = 0x20;
+    finish(&mut frag);
+    assert_eq!(old.trace(&frag).unwrap().action, TraceAction::Redirected, "with all that they hand frames on to");
     drop(old);
     let held = datapath.load_image().unwrap();
     assert_eq!((held.vips.len(), &held.backends), (0, &image.backends));
@@ -1206,7 +1206,7 @@ fn age(rig: &Rig, tables: &[&str]) {
 }
 
 #[test]
-fn connections_keep_backends_that_no_ring_names_when_frontends_and_backends_are_stored_in_another_way() {
+fn connections_keep_draining_backends_across_a_layout_change() {
     let before = services();
     let (rig, mut old) = published(&before);
     old.trace(&segment(80, SYN).frame()).unwrap();
@@ -1234,7 +1234,7 @@ fn connections_keep_backends_that_no_ring_names_when_frontends_and_backends_are_
 
 /// As after an upgrade to a version with room for more rings.
 #[test]
-fn connections_and_rings_outlive_that_the_table_of_slots_has_another_size() {
+fn connections_and_rings_survive_a_resized_slot_table() {
     let image = services();
     let (rig, mut old) = published(&image);
     old.trace(&segment(80, SYN).frame()).unwrap();
@@ -1263,7 +1263,7 @@ fn connections_and_rings_outlive_that_the_table_of_slots_has_another_size() {
 }
 
 #[test]
-fn pins_that_this_version_has_no_name_for_are_left_alone_and_told() {
+fn unknown_pins_are_kept_and_reported() {
     let (rig, datapath) = published(&services());
     let node = rig.config.pin_root.join(&rig.config.node_id);
     assert_eq!(datapath.unknown_pins(), [] as [std::path::PathBuf; 0]);
@@ -1281,7 +1281,7 @@ fn pins_that_this_version_has_no_name_for_are_left_alone_and_told() {
 }
 
 #[test]
-fn a_table_that_stays_is_described_as_this_version_does_it() {
+fn stored_layout_of_an_adopted_map_is_updated() {
     let (rig, datapath) = published(&services());
     let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
     let layouts = || {
@@ -1300,7 +1300,7 @@ fn a_table_that_stays_is_described_as_this_version_does_it() {
 }
 
 #[test]
-fn flows_are_taken_over_by_a_version_that_keeps_them_in_another_way() {
+fn flows_are_migrated_to_a_new_layout() {
     let image = services();
     let (rig, mut old) = published(&image);
     let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
@@ -1403,7 +1403,7 @@ fn the_process_that_has_a_nodes_maps_open_is_found() {
 }
 
 #[test]
-fn clients_stay_with_their_backends_when_there_is_room_for_more_of_them() {
+fn affinity_survives_growing_its_table() {
     let mut before = services();
     before.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_POLICY;
     before.policies.insert(1, abi::Policy { affinity: 60, flags: 0, service: 1, dialled: 1 });

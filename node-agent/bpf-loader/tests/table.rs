@@ -19,7 +19,7 @@ use abi::{
 };
 use bpf_loader::{Datapath, Reason, TraceAction};
 use common::{
-    model::{self, Fate},
+    model::{self, Outcome},
     *,
 };
 use dataplane::{MapImage, diff};
@@ -212,76 +212,79 @@ impl Table {
     }
 
     /// Runs the uplink's program.
-    fn run(&mut self, frame: &[u8]) -> Fate {
+    fn run(&mut self, frame: &[u8]) -> Outcome {
         model::observe_uplink(&mut self.datapath, frame)
     }
 
     /// Runs the program on the sending allocation's veth.
-    fn send(&mut self, frame: &[u8]) -> Fate {
+    fn send(&mut self, frame: &[u8]) -> Outcome {
         model::observe_veth(&mut self.datapath, frame)
     }
 
     /// Compares all three predictions.
     fn check(&mut self, name: &str, frame: &[u8], expected: &str) {
-        let fate = self.run(frame);
-        assert_eq!(word_of(&fate, frame), expected, "{name}");
-        assert_eq!(model::uplink(&self.image, frame).as_ref(), Some(&fate), "{name}: the host build differs");
+        let outcome = self.run(frame);
+        assert_eq!(word_of(&outcome, frame), expected, "{name}");
+        assert_eq!(model::uplink(&self.image, frame).as_ref(), Some(&outcome), "{name}: the host build differs");
     }
 
     fn check_sent(&mut self, name: &str, frame: &[u8], expected: &str) {
-        let fate = self.send(frame);
-        assert_eq!(word_of_sent(&fate, frame), expected, "{name}");
-        assert_eq!(model::veth(&self.image, frame).as_ref(), Some(&fate), "{name}: the host build differs");
+        let outcome = self.send(frame);
+        assert_eq!(word_of_sent(&outcome, frame), expected, "{name}");
+        assert_eq!(model::veth(&self.image, frame).as_ref(), Some(&outcome), "{name}: the host build differs");
     }
 }
 
 /// The word for a result in the tables. Also checks that a forwarded packet is valid.
-fn word_of(fate: &Fate, sent: &[u8]) -> String {
-    if let Some(reason) = fate.counted {
+fn word_of(outcome: &Outcome, sent: &[u8]) -> String {
+    if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
-    if fate.frame == sent {
-        assert_eq!(fate.action, TraceAction::ToStack);
+    if outcome.frame == sent {
+        assert_eq!(outcome.action, TraceAction::ToStack);
         return "stack".to_owned();
     }
-    if packet::ether_type(&fate.frame[..]) == Err(Skip::Vlan) {
-        assert_eq!((&fate.frame[12..16], fate.action), (&sent[12..16], TraceAction::ToStack), "in its VLAN");
+    if packet::ether_type(&outcome.frame[..]) == Err(Skip::Vlan) {
+        assert_eq!((&outcome.frame[12..16], outcome.action), (&sent[12..16], TraceAction::ToStack), "in its VLAN");
         let bare = |frame: &[u8]| [&frame[..12], &frame[16..]].concat();
-        return word_of(&Fate { frame: bare(&fate.frame), ..fate.clone() }, &bare(sent));
+        return word_of(&Outcome { frame: bare(&outcome.frame), ..outcome.clone() }, &bare(sent));
     }
-    let outer = Ipv4::parse_any(&fate.frame[..], L3).unwrap();
-    if let Ok(Inner { kind, target }) = packet::parse_tunnel(&fate.frame[..])
+    let outer = Ipv4::parse_any(&outcome.frame[..], L3).unwrap();
+    if let Ok(Inner { kind, target }) = packet::parse_tunnel(&outcome.frame[..])
         && outer.dst == addr(PEER)
     {
-        assert_eq!((fate.action, target.addr, target.port), (TraceAction::Transmitted, addr(REMOTE), Be16::new(8080)));
-        assert_sound(&fate.frame[OUTER..], CLIENT);
+        assert_eq!(
+            (outcome.action, target.addr, target.port),
+            (TraceAction::Transmitted, addr(REMOTE), Be16::new(8080))
+        );
+        assert_sound(&outcome.frame[OUTER..], CLIENT);
         return if kind == Kind::ForwardDsr { "direct" } else { "node" }.to_owned();
     }
-    assert_sound(&fate.frame, CLIENT);
-    match fate.action {
+    assert_sound(&outcome.frame, CLIENT);
+    match outcome.action {
         TraceAction::Redirected => assert_eq!(outer.dst, addr(LOCAL)),
-        _ => assert_eq!((fate.action, outer.dst), (TraceAction::ToStack, addr(HOST.0))),
+        _ => assert_eq!((outcome.action, outer.dst), (TraceAction::ToStack, addr(HOST.0))),
     }
-    if fate.action == TraceAction::Redirected { "alloc" } else { "host" }.to_owned()
+    if outcome.action == TraceAction::Redirected { "alloc" } else { "host" }.to_owned()
 }
 
 /// Like `word_of`, for a packet from an allocation.
-fn word_of_sent(fate: &Fate, sent: &[u8]) -> String {
-    if let Some(reason) = fate.counted {
+fn word_of_sent(outcome: &Outcome, sent: &[u8]) -> String {
+    if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
-    if fate.frame == sent {
-        assert_eq!(fate.action, TraceAction::ToStack);
+    if outcome.frame == sent {
+        assert_eq!(outcome.action, TraceAction::ToStack);
         return "stack".to_owned();
     }
-    if let Ok(Inner { kind, target }) = packet::parse_tunnel(&fate.frame[..]) {
+    if let Ok(Inner { kind, target }) = packet::parse_tunnel(&outcome.frame[..]) {
         assert_eq!((kind, target.addr), (Kind::Forward, addr(REMOTE)));
-        assert_sound(&fate.frame[OUTER..], ALLOC);
+        assert_sound(&outcome.frame[OUTER..], ALLOC);
         return "node".to_owned();
     }
-    assert_sound(&fate.frame, ALLOC);
-    let to = Ipv4::parse_any(&fate.frame[..], L3).unwrap().dst;
-    if fate.action == TraceAction::Redirected {
+    assert_sound(&outcome.frame, ALLOC);
+    let to = Ipv4::parse_any(&outcome.frame[..], L3).unwrap().dst;
+    if outcome.action == TraceAction::Redirected {
         assert_eq!(to, addr(LOCAL));
         return "alloc".to_owned();
     }
@@ -313,37 +316,45 @@ fn cells(table: &'static str) -> impl Iterator<Item = (u16, &'static str, &'stat
         assert_eq!(line.len(), columns.len(), "{line:?}");
         let (port, behind) = (line[0].parse().unwrap(), line[1]);
         let cells = columns.clone().into_iter().zip(line).skip(2);
-        cells.map(move |(column, fate)| (port, behind, column, fate)).collect::<Vec<_>>()
+        cells.map(move |(column, outcome)| (port, behind, column, outcome)).collect::<Vec<_>>()
     })
 }
 
 #[test]
-fn every_packet_meets_the_fate_that_the_tables_say() {
+fn every_packet_gets_the_verdict_of_the_model() {
     let mut rig = Table::new();
     let mut rows = 0_u16;
     for (table, proto) in [(TCP_TABLE, TCP), (UDP_TABLE, PROTO_UDP)] {
-        for (port, behind, column, fate) in cells(table) {
+        for (port, behind, column, outcome) in cells(table) {
             rows += 1; // each one is a separate flow
-            rig.check(&format!("{proto}: {column} to {behind}"), &packet_of(column, proto, 10_000 + rows, port), fate);
+            rig.check(
+                &format!("{proto}: {column} to {behind}"),
+                &packet_of(column, proto, 10_000 + rows, port),
+                outcome,
+            );
         }
     }
     let targets = BTreeMap::from([(80, (LOCAL, 8080)), (82, HOST), (86, (MISSING, 9))]);
-    for (port, behind, column, fate) in cells(TUNNEL_TABLE) {
+    for (port, behind, column, outcome) in cells(TUNNEL_TABLE) {
         rows += 1;
         let proto = if column == "plain" { PROTO_UDP } else { TCP };
         let target = Target { addr: addr(targets[&port].0), port: Be16::new(targets[&port].1), proto };
         let inner = packet_of(column, proto, 10_000 + rows, port);
-        rig.check(&format!("{column} for {behind} out of a tunnel"), &tunnelled(Kind::Forward, target, &inner), fate);
+        rig.check(
+            &format!("{column} for {behind} out of a tunnel"),
+            &tunnelled(Kind::Forward, target, &inner),
+            outcome,
+        );
     }
-    for (port, behind, column, fate) in cells(VETH_TABLE) {
+    for (port, behind, column, outcome) in cells(VETH_TABLE) {
         rows += 1;
         let proto = if column == "plain" { PROTO_UDP } else { TCP };
         let frame = packet_from((ALLOC, 10_000 + rows), column, proto, port);
-        rig.check_sent(&format!("an allocation's {column} to {behind}"), &frame, fate);
+        rig.check_sent(&format!("an allocation's {column} to {behind}"), &frame, outcome);
     }
-    for (name, frame, fate) in others() {
+    for (name, frame, outcome) in others() {
         rows += 1;
-        rig.check(name, &frame, fate);
+        rig.check(name, &frame, outcome);
     }
     println!("{rows} rows, each three ways");
     assert!(rows >= 150, "{rows}");
@@ -365,7 +376,7 @@ fn others() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         Target { addr: addr(LOCAL), port: Be16::new(8080), proto: TCP },
         &packet_of("syn", TCP, 9_995, 81),
     );
-    let from_stranger = {
+    let from_unknown_peer = {
         let mut frame = tunnelled(Kind::Forward, Target::default(), &syn);
         frame[29] = 99;
         frame
@@ -376,7 +387,7 @@ fn others() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let plain = |dst| tunnelled(Kind::Plain, Target::default(), &Segment::new((REMOTE, 1), (dst, 2), SYN).frame());
     vec![
         ("ARP", edited(12, &[0x08, 0x06]), "stack"),
-        ("IPv6 without a mesh that speaks it", edited(12, &[0x86, 0xdd]), "stack"),
+        ("IPv6 in an overlay without IPv6", edited(12, &[0x86, 0xdd]), "stack"),
         ("of a VLAN, for an allocation", tagged(&to(80), &[0x81, 0, 0, 5]), "alloc"),
         ("of a VLAN, for another node", tagged(&to(81), &[0x81, 0, 0xa0, 5]), "node"),
         ("of a VLAN, for the node's own stack", tagged(&to(82), &[0x81, 0, 0, 5]), "host"),
@@ -397,8 +408,8 @@ fn others() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("an answer to an echo", icmp(VIP, [0, 0], &[0; 24]), "stack"),
         ("an error about nothing that is known", icmp(VIP, [3, 3], &[0; 28]), "stack"),
         ("an error about no flow", icmp(VIP, [3, 3], &reply(80)[L3..]), "stray_icmp_error"),
-        ("a stray piece", stray, "fragment"),
-        ("a tunnelled frame of a stranger", from_stranger, "tunnel_peer_unknown"),
+        ("a stray fragment", stray, "fragment"),
+        ("a tunnelled frame from an unknown peer", from_unknown_peer, "tunnel_peer_unknown"),
         ("a tunnelled frame for nobody", plain([10, 64, 0, 33]), "not_our_endpoint"),
     ]
 }
@@ -411,12 +422,12 @@ fn reply(port: u16) -> Vec<u8> {
 fn a_virtual_address_answers_echoes() {
     let mut rig = Table::new();
     let echo = icmp(VIP, [8, 0], b"0123456789012345678901234567");
-    let fate = rig.run(&echo);
-    assert_eq!(model::uplink(&rig.image, &echo).as_ref(), Some(&fate));
-    let ip = Ipv4::parse(&fate.frame[..], L3).unwrap();
-    assert_eq!((fate.action, ip.src, ip.dst), (TraceAction::Transmitted, addr(VIP), addr([10, 77, 0, 1])));
-    assert_eq!((fate.frame[34], sum(&fate.frame[34..], 0), sum(&fate.frame[14..34], 0)), (0, 0xffff, 0xffff));
-    assert_eq!(fate.frame[42..], echo[42..]);
+    let outcome = rig.run(&echo);
+    assert_eq!(model::uplink(&rig.image, &echo).as_ref(), Some(&outcome));
+    let ip = Ipv4::parse(&outcome.frame[..], L3).unwrap();
+    assert_eq!((outcome.action, ip.src, ip.dst), (TraceAction::Transmitted, addr(VIP), addr([10, 77, 0, 1])));
+    assert_eq!((outcome.frame[34], sum(&outcome.frame[34..], 0), sum(&outcome.frame[14..34], 0)), (0, 0xffff, 0xffff));
+    assert_eq!(outcome.frame[42..], echo[42..]);
 
     // The node's own request is answered on its way out.
     let mut own = echo;
@@ -428,7 +439,7 @@ fn a_virtual_address_answers_echoes() {
 }
 
 #[test]
-fn whoever_is_answered_in_a_vlan_is_answered_in_it() {
+fn generated_replies_keep_the_vlan_tag() {
     let mut rig = Table::new();
     let echo = icmp(VIP, [8, 0], b"0123456789012345678901234567");
     let refused = packet_of("syn", TCP, 9_990, 83);
@@ -443,14 +454,14 @@ fn whoever_is_answered_in_a_vlan_is_answered_in_it() {
 }
 
 #[test]
-fn an_allocation_that_is_given_itself_takes_the_service_for_its_client() {
+fn hairpin_backend_sees_the_service_as_its_client() {
     let mut rig = Table::new();
     for (column, proto) in [("syn", TCP), ("plain", PROTO_UDP)] {
-        let asked = packet_from((LOCAL, 35_000), column, proto, 80);
-        let fate = rig.send(&asked);
-        assert_eq!(Some(&fate), model::veth(&rig.image, &asked).as_ref(), "{column}");
-        assert_sound(&fate.frame, VIP);
-        assert_eq!((fate.action, &fate.frame[30..34]), (TraceAction::Redirected, &LOCAL[..]));
+        let request = packet_from((LOCAL, 35_000), column, proto, 80);
+        let outcome = rig.send(&request);
+        assert_eq!(Some(&outcome), model::veth(&rig.image, &request).as_ref(), "{column}");
+        assert_sound(&outcome.frame, VIP);
+        assert_eq!((outcome.action, &outcome.frame[30..34]), (TraceAction::Redirected, &LOCAL[..]));
         let mut answer = packet_from((LOCAL, 8080), if proto == TCP { "ack" } else { column }, proto, 35_000);
         let back = rig.send(&answer);
         assert_eq!((back.action, back.counted), (TraceAction::Redirected, None), "{column}");
@@ -488,14 +499,14 @@ fn a_client_inside_the_node_gets_replies_from_what_it_dialled() {
 }
 
 #[test]
-fn pieces_of_an_allocations_datagram_follow_the_first() {
+fn fragments_from_an_allocation_follow_the_first() {
     let mut rig = Table::new();
     for port in [80, 81] {
         let [first, later] = ["piece", "later"].map(|column| packet_from((ALLOC, 37_000), column, PROTO_UDP, port));
         assert_eq!(rig.send(&first).counted, None);
-        let fate = rig.send(&later);
-        let inner = if port == 81 { &fate.frame[OUTER..] } else { &fate.frame[..] };
-        assert_eq!((fate.action, &inner[34..]), (TraceAction::Redirected, &later[34..]));
+        let outcome = rig.send(&later);
+        let inner = if port == 81 { &outcome.frame[OUTER..] } else { &outcome.frame[..] };
+        assert_eq!((outcome.action, &inner[34..]), (TraceAction::Redirected, &later[34..]));
         assert_eq!(inner[30..34], if port == 81 { VIP } else { LOCAL });
     }
 }
@@ -517,9 +528,9 @@ fn a_service_may_have_every_port_of_its_address() {
     rig.image = image;
     for (flags, port) in [(SYN, 21), (SYN, 40_000), (ACK, 21), (ACK, 40_000)] {
         let sent = Segment::new((CLIENT, 38_000), (WHOLE, port), flags);
-        let fate = rig.run(&sent.frame());
-        assert_eq!(model::uplink(&rig.image, &sent.frame()).as_ref(), Some(&fate));
-        assert_eq!(Segment::read(&fate.frame).dst, (LOCAL, port));
+        let outcome = rig.run(&sent.frame());
+        assert_eq!(model::uplink(&rig.image, &sent.frame()).as_ref(), Some(&outcome));
+        assert_eq!(Segment::read(&outcome.frame).dst, (LOCAL, port));
         let reply = Segment::new((LOCAL, port), (CLIENT, 38_000), ACK).frame();
         assert_eq!(Segment::read(&rig.datapath.trace_reply(&reply).unwrap().1).src, (WHOLE, port));
         let datagram = datagram(&sent, true);
@@ -541,11 +552,11 @@ fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
         // The second flow would look the same to the backend, so it gets another source port.
         let seen = Segment::read(&rig.run(&Segment::new(client, (VIP, port), ACK).frame()).frame).src.1;
         assert_eq!(seen == 30_000, port == 80);
-        let fate = rig.run(&icmp(VIP, [3, 4], &Segment::new((VIP, port), client, ACK).frame()[L3..]));
-        assert_eq!((fate.action, fate.counted), (TraceAction::Redirected, None));
-        assert_eq!((sum(&fate.frame[14..34], 0), sum(&fate.frame[34..], 0)), (0xffff, 0xffff));
-        assert_eq!(fate.frame[30..34], LOCAL);
-        let mut quoted = [&[0; L3][..], &fate.frame[42..]].concat();
+        let outcome = rig.run(&icmp(VIP, [3, 4], &Segment::new((VIP, port), client, ACK).frame()[L3..]));
+        assert_eq!((outcome.action, outcome.counted), (TraceAction::Redirected, None));
+        assert_eq!((sum(&outcome.frame[14..34], 0), sum(&outcome.frame[34..], 0)), (0xffff, 0xffff));
+        assert_eq!(outcome.frame[30..34], LOCAL);
+        let mut quoted = [&[0; L3][..], &outcome.frame[42..]].concat();
         assert_eq!(sum(&quoted[L3..L3 + IPV4], 0), 0xffff, "the quoted header, too");
         finish(&mut quoted);
         let quoted = Segment::read(&quoted);
@@ -553,10 +564,10 @@ fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
 
         // The backend's error message must come from the address that the client dialled.
         let taken = Segment::new((CLIENT, seen), (LOCAL, 8080), ACK).frame();
-        let mut said = icmp(CLIENT, [3, 3], &taken[L3..]);
-        said[26..30].copy_from_slice(&LOCAL);
-        finish_header(&mut said);
-        let (_, frame) = rig.datapath.trace_reply(&said).unwrap();
+        let mut message = icmp(CLIENT, [3, 3], &taken[L3..]);
+        message[26..30].copy_from_slice(&LOCAL);
+        finish_header(&mut message);
+        let (_, frame) = rig.datapath.trace_reply(&message).unwrap();
         assert_eq!((sum(&frame[14..34], 0), sum(&frame[34..], 0)), (0xffff, 0xffff));
         assert_eq!((&frame[26..30], &frame[30..34]), (&VIP[..], &CLIENT[..]));
         assert_eq!(frame[54..58], CLIENT, "the quoted packet's source");
@@ -566,7 +577,7 @@ fn an_error_about_a_reply_reaches_the_backend_that_sent_it_and_back() {
 }
 
 #[test]
-fn later_pieces_follow_the_first_one_both_ways() {
+fn later_fragments_follow_the_first_both_ways() {
     let mut rig = Table::new();
     let ways =
         [(80, TraceAction::Redirected, LOCAL), (81, TraceAction::Transmitted, VIP), (82, TraceAction::ToStack, NODE)];
@@ -574,9 +585,9 @@ fn later_pieces_follow_the_first_one_both_ways() {
         let first = packet_of("piece", PROTO_UDP, 31_000, port);
         let later = packet_of("later", PROTO_UDP, 31_000, port);
         assert_eq!(rig.run(&first).action, action);
-        let fate = rig.run(&later);
-        assert_eq!((fate.action, fate.counted), (action, None));
-        let inner = if port == 81 { &fate.frame[OUTER..] } else { &fate.frame[..] };
+        let outcome = rig.run(&later);
+        assert_eq!((outcome.action, outcome.counted), (action, None));
+        let inner = if port == 81 { &outcome.frame[OUTER..] } else { &outcome.frame[..] };
         assert_eq!(inner[34..], later[34..], "nothing but addresses changes");
         assert_eq!(inner[30..34], to);
     }
@@ -597,42 +608,42 @@ fn later_pieces_follow_the_first_one_both_ways() {
 }
 
 #[test]
-fn what_the_nodes_own_stack_says_of_a_packet_comes_from_what_was_dialled() {
+fn icmp_errors_of_the_host_come_from_the_dialled_address() {
     let mut rig = Table::new();
     let client = (CLIENT, 39_000);
     rig.run(&Segment::new(client, (VIP, 82), SYN).frame());
-    let mut said = icmp(CLIENT, [3, 3], &Segment::new(client, HOST, SYN).frame()[L3..]);
-    said[26..30].copy_from_slice(&HOST.0);
-    finish_header(&mut said);
-    let (_, frame) = rig.datapath.trace_egress(&said).unwrap();
+    let mut message = icmp(CLIENT, [3, 3], &Segment::new(client, HOST, SYN).frame()[L3..]);
+    message[26..30].copy_from_slice(&HOST.0);
+    finish_header(&mut message);
+    let (_, frame) = rig.datapath.trace_egress(&message).unwrap();
     assert_eq!((sum(&frame[14..34], 0), sum(&frame[34..], 0)), (0xffff, 0xffff));
     assert_eq!((&frame[26..30], &frame[30..34], &frame[58..62]), (&VIP[..], &CLIENT[..], &VIP[..]));
     assert_eq!(frame[64..66], 82_u16.to_be_bytes());
 }
 
 #[test]
-fn a_narrower_network_between_nodes_is_told_to_who_sent_too_much() {
+fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
     let mut rig = Table::new();
     let sent = rig.run(&Segment { payload: 1300, ..Segment::new((CLIENT, 32_000), (VIP, 81), ACK) }.frame());
     let quoted = &sent.frame[L3..L3 + 200];
     let mut error = icmp(NODE, [3, 4], quoted);
     error[40..42].copy_from_slice(&1400_u16.to_be_bytes());
-    let fate = rig.run(&error);
-    assert_eq!(model::uplink(&rig.image, &error).as_ref(), Some(&fate));
-    assert_eq!((fate.action, fate.counted), (TraceAction::Transmitted, Some(Reason::IcmpTooBigSent)));
-    assert_eq!((&fate.frame[26..30], &fate.frame[30..34]), (&VIP[..], &CLIENT[..]));
-    assert_eq!(fate.frame[34..36], [3, 4]);
-    assert_eq!(u16::from_be_bytes([fate.frame[40], fate.frame[41]]), 1400 - 62, "less the tunnel");
+    let outcome = rig.run(&error);
+    assert_eq!(model::uplink(&rig.image, &error).as_ref(), Some(&outcome));
+    assert_eq!((outcome.action, outcome.counted), (TraceAction::Transmitted, Some(Reason::IcmpTooBigSent)));
+    assert_eq!((&outcome.frame[26..30], &outcome.frame[30..34]), (&VIP[..], &CLIENT[..]));
+    assert_eq!(outcome.frame[34..36], [3, 4]);
+    assert_eq!(u16::from_be_bytes([outcome.frame[40], outcome.frame[41]]), 1400 - 62, "less the tunnel");
 }
 
 #[test]
-fn virtual_addresses_are_for_the_mesh_its_nodes_and_whom_the_operator_lets_in() {
+fn virtual_addresses_accept_only_the_overlay_nodes_and_allowed_sources() {
     let mut rig = Table::new();
     let dial = |rig: &mut Table, client: [u8; 4], expected: &str| {
         let frame = Segment::new((client, 41_000), (VIP, 92), SYN).frame();
-        let fate = rig.run(&frame);
-        assert_eq!(model::uplink(&rig.image, &frame).as_ref(), Some(&fate), "{client:?}");
-        assert_eq!(fate.counted.map_or("alloc", |reason| reason.name()), expected, "{client:?}");
+        let outcome = rig.run(&frame);
+        assert_eq!(model::uplink(&rig.image, &frame).as_ref(), Some(&outcome), "{client:?}");
+        assert_eq!(outcome.counted.map_or("alloc", |reason| reason.name()), expected, "{client:?}");
     };
     for (client, expected) in [(PEER, "alloc"), (REMOTE, "alloc"), (CLIENT, "source_refused")] {
         dial(&mut rig, client, expected);
@@ -654,7 +665,7 @@ fn too_big_between_nodes(sent: &[u8], mtu: u16) -> Vec<u8> {
 }
 
 #[test]
-fn a_backend_is_told_what_the_way_to_its_clients_entry_takes() {
+fn backend_learns_the_path_mtu_to_the_entry_node() {
     let mut rig = Table::new();
     for (port, backend) in [(80, (LOCAL, 8080)), (82, HOST)] {
         let client = (CLIENT, 42_000);
@@ -666,10 +677,10 @@ fn a_backend_is_told_what_the_way_to_its_clients_entry_takes() {
             _ => rig.datapath.trace_egress(&answer).unwrap(),
         };
         assert_eq!(packet::parse_tunnel(&reply[..]), Ok(Inner { kind: Kind::Reply, target }));
-        let fate = rig.run(&too_big_between_nodes(&reply, 1_400));
-        assert_eq!(fate.counted, Some(Reason::IcmpTooBigSent));
-        assert_eq!(fate.action, if port == 80 { TraceAction::Redirected } else { TraceAction::ToStack });
-        let f = &fate.frame;
+        let outcome = rig.run(&too_big_between_nodes(&reply, 1_400));
+        assert_eq!(outcome.counted, Some(Reason::IcmpTooBigSent));
+        assert_eq!(outcome.action, if port == 80 { TraceAction::Redirected } else { TraceAction::ToStack });
+        let f = &outcome.frame;
         assert_eq!((&f[26..30], &f[30..34], &f[34..36]), (&CLIENT[..], &backend.0[..], &[3, 4][..]));
         assert_eq!(u16::from_be_bytes([f[40], f[41]]), 1_400 - 62, "less the tunnel");
         let quoted = [&backend.0[..], &CLIENT, &backend.1.to_be_bytes(), &client.1.to_be_bytes()].concat();
@@ -679,21 +690,25 @@ fn a_backend_is_told_what_the_way_to_its_clients_entry_takes() {
 }
 
 #[test]
-fn nobody_makes_packets_smaller_than_every_network_takes_them() {
+fn reported_mtu_is_never_below_the_minimum() {
     let mut rig = Table::new();
     let sent = rig.run(&Segment { payload: 1300, ..Segment::new((CLIENT, 43_000), (VIP, 81), ACK) }.frame()).frame;
     let mut made_up = sent.clone();
     made_up[OUTER + 35] ^= 1; // of a flow that does not exist
     assert_eq!(rig.run(&too_big_between_nodes(&made_up, 1_000)).counted, Some(Reason::StrayIcmpError));
-    let told = rig.run(&too_big_between_nodes(&sent, 100));
-    assert_eq!((told.counted, &told.frame[40..42]), (Some(Reason::IcmpTooBigSent), &576_u16.to_be_bytes()[..]));
+    let reported = rig.run(&too_big_between_nodes(&sent, 100));
+    assert_eq!((reported.counted, &reported.frame[40..42]), (Some(Reason::IcmpTooBigSent), &576_u16.to_be_bytes()[..]));
     let mut elsewhere = sent;
     elsewhere[33] = 99;
     finish_header(&mut elsewhere);
     let stray = too_big_between_nodes(&elsewhere, 1_000);
-    let fate = rig.run(&stray);
-    assert_eq!((fate.action, fate.counted), (TraceAction::Dropped, Some(Reason::StrayIcmpError)), "no node is there");
-    assert_eq!(model::uplink(&rig.image, &stray), Some(fate));
+    let outcome = rig.run(&stray);
+    assert_eq!(
+        (outcome.action, outcome.counted),
+        (TraceAction::Dropped, Some(Reason::StrayIcmpError)),
+        "no node is there"
+    );
+    assert_eq!(model::uplink(&rig.image, &stray), Some(outcome));
 }
 
 #[test]
@@ -729,7 +744,7 @@ fn large(segment: &Segment) -> Vec<u8> {
 }
 
 #[test]
-fn a_packet_too_long_for_the_tunnel_is_cut_up_if_its_sender_allows_it() {
+fn oversized_packet_without_df_is_fragmented() {
     let mut rig = Table::new();
     let mut image = rig.image.clone();
     image.uplink.host_veth = 1;
@@ -737,8 +752,8 @@ fn a_packet_too_long_for_the_tunnel_is_cut_up_if_its_sender_allows_it() {
     rig.image = image;
     let sent = Segment { payload: 1_440, ..Segment::new((CLIENT, 47_000), (VIP, 81), 0) };
     let whole = large(&sent);
-    let fate = rig.run(&whole);
-    assert_eq!((fate.action, &fate.frame), (TraceAction::Redirected, &whole), "to where that can be done");
+    let outcome = rig.run(&whole);
+    assert_eq!((outcome.action, &outcome.frame), (TraceAction::Redirected, &whole), "to where that can be done");
     assert_eq!(rig.run(&datagram(&sent, true)).counted, Some(Reason::IcmpTooBigSent));
 
     // The first fragment is processed from the start again, and the second one follows.
@@ -759,7 +774,7 @@ fn a_packet_too_long_for_the_tunnel_is_cut_up_if_its_sender_allows_it() {
 }
 
 #[test]
-fn what_an_allocation_answers_or_sends_another_one_is_cut_up_as_well() {
+fn replies_and_overlay_packets_of_allocations_are_fragmented() {
     let mut rig = Table::new();
     let (client, server) = ((CLIENT, 48_000), (LOCAL, 8080));
     let target = Target { addr: addr(LOCAL), port: Be16::new(8080), proto: PROTO_UDP };
@@ -794,15 +809,15 @@ fn datagrams_stay_with_a_backend_that_drains_and_leave_one_that_fails() {
 }
 
 #[test]
-fn datagrams_that_nobody_takes_any_more_choose_anew() {
+fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let mut rig = Table::new();
     let client = (CLIENT, 46_000);
     let ask = |rig: &mut Table, port: u16| rig.run(&datagram(&Segment::new(client, (VIP, port), 0), true));
     let refusal = |src: [u8; 4], of: &[u8]| {
-        let mut said = icmp(CLIENT, [3, 3], &of[L3..L3 + IPV4 + 8]);
-        said[26..30].copy_from_slice(&src);
-        finish_header(&mut said);
-        said
+        let mut message = icmp(CLIENT, [3, 3], &of[L3..L3 + IPV4 + 8]);
+        message[26..30].copy_from_slice(&src);
+        finish_header(&mut message);
+        message
     };
     let [here, there] = [80, 81].map(|port| ask(&mut rig, port));
     assert_eq!((here.action, there.action), (TraceAction::Redirected, TraceAction::Transmitted));
@@ -811,8 +826,8 @@ fn datagrams_that_nobody_takes_any_more_choose_anew() {
     after.rings.extend([(21, ring_of(50_000, 2, &[2])), (22, ring_of(51_000, 2, &[1]))]);
     rig.datapath.publish(&diff(&rig.image, &after)).unwrap();
     assert_eq!([80, 81].map(|port| ask(&mut rig, port).action), [here.action, there.action], "while they drain");
-    let (_, told) = rig.datapath.trace_reply(&refusal(LOCAL, &here.frame)).unwrap();
-    assert_eq!((&told[26..30], &told[30..34]), (&VIP[..], &CLIENT[..]));
+    let (_, reported) = rig.datapath.trace_reply(&refusal(LOCAL, &here.frame)).unwrap();
+    assert_eq!((&reported[26..30], &reported[30..34]), (&VIP[..], &CLIENT[..]));
     let target = Target::default();
     rig.run(&tunnelled(Kind::Reply, target, &refusal(VIP, &there.frame[OUTER..])));
     assert_eq!([80, 81].map(|port| ask(&mut rig, port).action), [there.action, here.action], "another one each");
@@ -823,8 +838,8 @@ fn a_client_stays_with_its_backend_when_the_ring_changes() {
     let mut rig = Table::new();
     rig.image.backends.insert(7, backend(REMOTE, 7, 1));
     let dial = |rig: &mut Table, port: u16| {
-        let fate = rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame());
-        fate.action == TraceAction::Redirected
+        let outcome = rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame());
+        outcome.action == TraceAction::Redirected
     };
     assert!(dial(&mut rig, 33_000));
     let mut after = rig.image.clone();
@@ -838,7 +853,7 @@ fn a_client_stays_with_its_backend_when_the_ring_changes() {
 }
 
 #[test]
-fn a_client_is_not_sent_where_another_service_is_by_now() {
+fn affinity_ignores_a_backend_id_reused_by_another_service() {
     let mut rig = Table::new();
     let dial = |rig: &mut Table, port| rig.run(&Segment::new((CLIENT, port), (VIP, 90), SYN).frame()).action;
     assert_eq!(dial(&mut rig, 33_000), TraceAction::Redirected);
@@ -863,8 +878,8 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     rig.datapath.publish(&diff(&rig.image, &image)).unwrap();
     let mut sent = |port, flags| {
         let frame = Segment::new((OWN, port), (OWN, here.port()), flags).frame();
-        let fate = rig.run(&frame);
-        (fate.action, fate.frame == frame)
+        let outcome = rig.run(&frame);
+        (outcome.action, outcome.frame == frame)
     };
     let own = client.local_addr().unwrap().port();
     assert_eq!(sent(own, ACK), (TraceAction::ToStack, true));
@@ -892,7 +907,7 @@ fn replies_of_a_direct_flow_do_not_go_by_the_entry() {
 
 /// From just an Ethernet header to more than any MTU, with valid and invalid headers.
 #[test]
-fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
+fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
     let mut rig = Table::new();
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut noise = || {
@@ -917,13 +932,13 @@ fn fragments_from_an_allocation_lose_their_padding() {
     let mut rig = Table::new();
     let mut frame = packet_of("piece", TCP, 20_000, 81);
     frame[L3 + 2..L3 + 4].copy_from_slice(&20_u16.to_be_bytes());
-    let fate = model::observe_veth(&mut rig.datapath, &frame);
-    assert_eq!((fate.action, &fate.frame[..]), (TraceAction::ToStack, &frame[..L3 + 20]));
-    assert_eq!(model::veth(&rig.image, &frame), Some(fate));
+    let outcome = model::observe_veth(&mut rig.datapath, &frame);
+    assert_eq!((outcome.action, &outcome.frame[..]), (TraceAction::ToStack, &frame[..L3 + 20]));
+    assert_eq!(model::veth(&rig.image, &frame), Some(outcome));
 }
 
 #[test]
-fn random_frames_meet_the_same_fate_in_the_kernel_and_on_the_host() {
+fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let seeds: Vec<Vec<u8>> = [("syn", 80), ("ack", 81), ("options", 82), ("piece", 81), ("plain", 80), ("big", 89)]
         .iter()
         .flat_map(|(column, port)| {

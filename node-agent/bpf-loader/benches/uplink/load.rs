@@ -53,8 +53,8 @@ impl Load {
         }
     }
 
-    /// Sends requests for about this long. The CPU time is the whole process's: clients, servers, and the kernel's work on
-    /// their packets, which veths do on the sender's CPU.
+    /// Sends requests for about this long. The CPU time is the whole process's: clients, servers, and the kernel's work
+    /// on their packets, which veths do on the sender's CPU.
     pub fn measure(self, to: SocketAddr, duration: Duration) -> io::Result<Sample> {
         let (connections, request_len, response_len) = self.shape();
         let (mut request, mut response) = (vec![0; request_len], vec![0; response_len]);

@@ -1,9 +1,9 @@
 //! Compares the two hooks that an uplink has if its driver refuses native XDP: generic XDP, which turns GRO off, and TC
-//! ingress, which keeps it (`ebpf/programs/src/bench_tc_ingress.rs`).
+//! ingress, which keeps it (`ebpf/programs/src/bench/tc_ingress.rs`).
 //!
-//! Both run in turns on both nodes of the tests' lab. Prints a table and writes target/bench/uplink.json. Arguments select
-//! MTUs. The figures include client, router and server, which are the same for both hooks. The lab's links have no
-//! transmit offloads, so what TC forwards merged is segmented again in software.
+//! Both run in turns on both nodes of the tests' lab. Prints a table and writes target/bench/uplink.json. Arguments
+//! select MTUs. The figures include client, router and server, which are the same for both hooks. The lab's links have
+//! no transmit offloads, so what TC forwards merged is segmented again in software.
 
 #![expect(clippy::unwrap_used, reason = "the tests' lab fails as tests do")]
 
@@ -44,11 +44,11 @@ const ROUNDS: usize = 11;
 const SAMPLE: Duration = Duration::from_millis(200);
 
 fn main() -> Result<()> {
-    let asked = std::env::args().skip(1).filter(|argument| !argument.starts_with('-'));
+    let request = std::env::args().skip(1).filter(|argument| !argument.starts_with('-'));
     let mtu = |text: String| text.parse().map_err(|_| format!("invalid MTU `{text}`: expected a number such as 1500"));
-    let asked = asked.map(mtu).collect::<std::result::Result<Vec<u16>, _>>()?;
+    let request = request.map(mtu).collect::<std::result::Result<Vec<u16>, _>>()?;
     let mut rows = Vec::new();
-    for &mtu in if asked.is_empty() { &MTUS[..] } else { &asked } {
+    for &mtu in if request.is_empty() { &MTUS[..] } else { &request } {
         rows.extend(report(mtu, &Bench::new(mtu)?.run()?));
     }
     fs::create_dir_all(Path::new(REPORT).parent().ok_or("the report has no directory")?)?;

@@ -28,14 +28,14 @@ use crate::{
     sys,
 };
 
-/// In this mode, links of several agents can coexist at a cgroup; the kernel refuses the other modes for links.
+/// In this mode, links of several agents can coexist at a cgroup; the kernel rejects the other modes for links.
 const CGROUP_ATTACH_MODE: CgroupAttachMode = CgroupAttachMode::Single;
 
 impl Datapath {
     /// Attaches the programs, replacing older ones.
     pub(super) fn attach_all(&mut self) -> Result<(), KernelError> {
         self.pins.commit()?;
-        // Before those that lead connections, so that it hears of each.
+        // Before the hooks that translate connections, so that it sees all of them.
         self.attach_socket_stats()?;
         for hook in name::SOCKET_HOOKS {
             self.attach_hook(hook)?;
@@ -65,7 +65,7 @@ impl Datapath {
     }
 
     fn attach_socket_stats(&mut self) -> Result<(), KernelError> {
-        let path = self.pins.link(name::SOCKET_STATS);
+        let path = self.pins.link(pins::SOCKET_STATS);
         let program: &mut SockOps = program(&mut self.object, name::SOCKET_STATS)?;
         if let Some(link) = pins::existing(&path)? {
             let fd = program.fd().map_err(|e| error::load(name::SOCKET_STATS, e))?;
@@ -229,8 +229,8 @@ impl Datapath {
         format!("{version},fragments={fragments},{}", settings(interface))
     }
 
-    /// Attaches the program anew. An existing generic program must be detached first, because the kernel
-    /// refuses native mode beside it.
+    /// Attaches the program again. An existing generic program must be detached first, because the kernel rejects
+    /// native mode beside it.
     fn detach_and_attach(&mut self, interface: &str) -> Result<UplinkMode, KernelError> {
         let ifindex = if_nametoindex(interface).map_err(|_| PreflightError::NoInterface(interface.to_owned()))?;
         let path = self.pins.link(pins::XDP_GENERIC);

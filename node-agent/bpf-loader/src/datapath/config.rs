@@ -18,7 +18,7 @@ pub struct Config {
     /// The root of a cgroup2 hierarchy.
     pub cgroup_root: PathBuf,
     pub sizes: Sizes,
-    /// The first of the node's ports for flows to instances outside the mesh; they may have all above it.
+    /// The lowest SNAT port for flows to external backends; the range extends to 65535.
     pub snat_port_min: u16,
     /// Kernel features to use; by default, they are detected.
     pub features: Features,
@@ -30,8 +30,8 @@ pub struct Config {
 pub struct Sizes {
     /// Flows to backends on this node: 32 bytes each, shared by all CPUs.
     pub flows: u32,
-    /// Remembered backend choices for flows that enter here: 16 bytes each, shared by all CPUs. With four
-    /// times the expected number of flows, nearly all are kept.
+    /// Entries of the backend cache, for flows that enter here: 16 bytes each, shared by all CPUs. With four times the
+    /// expected number of flows, nearly all are kept.
     pub backend_cache: u32,
 }
 
@@ -41,8 +41,8 @@ impl Sizes {
         Self { flows: connections.saturating_mul(2), backend_cache: connections.saturating_mul(4) }
     }
 
-    /// For how many clients to remember the last backend: half as many as there may be connections. 88 bytes each,
-    /// which the kernel takes even if no service has affinity.
+    /// Capacity of the affinity table: half the number of connections. Each entry takes 88 bytes, which the kernel
+    /// allocates even if no service has affinity.
     pub(crate) fn affinities(self) -> u32 {
         (self.flows / 4).clamp(abi::maps::AFFINITIES_MAX, 1 << 20)
     }
@@ -59,17 +59,17 @@ impl Default for Sizes {
 /// Why the data path cannot run on this machine. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
 pub enum PreflightError {
-    #[error("the process lacks {0}: run the agent as root, or with CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON")]
+    #[error("missing capability {0}: run the agent as root, or with CAP_BPF, CAP_NET_ADMIN and CAP_PERFMON")]
     Capability(&'static str),
-    #[error("the kernel is {found}, and the programs need {}.{}: boot a newer one", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
+    #[error("kernel {found} is not supported: the eBPF programs need {}.{} or newer", OLDEST_KERNEL.0, OLDEST_KERNEL.1)]
     KernelTooOld { found: String },
     #[error("`pin_root` {0} is not on a bpffs: run `mount -t bpf bpf /sys/fs/bpf`")]
     NoBpffs(PathBuf),
-    #[error("`cgroup_root` {0} is not on a cgroup2 mount: name one (`findmnt -t cgroup2` lists them)")]
+    #[error("`cgroup_root` {0} is not on a cgroup2 mount: choose one that `findmnt -t cgroup2` lists")]
     NoCgroup2(PathBuf),
-    #[error("`uplink` {0} is not an interface of this network namespace: `ip link` lists those there are")]
+    #[error("`uplink` interface {0} not found in this network namespace: choose one that `ip link` lists")]
     NoInterface(String),
-    #[error("`node_id` {0:?} cannot be a directory name: use letters, digits and dashes")]
+    #[error("invalid `node_id` `{0}`: expected letters, digits and dashes")]
     BadNodeId(String),
 }
 
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pin_root_elsewhere_is_named_with_its_remedy() {
+    fn pin_root_outside_bpffs_is_reported_with_advice() {
         let error = preflight(&Config { pin_root: "/tmp/pins".into(), ..config() }).unwrap_err();
         let text = error.to_string();
         assert!(text.contains("pin_root") && text.contains("mount -t bpf") || text.contains("run the agent as root"));

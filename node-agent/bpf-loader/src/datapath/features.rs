@@ -19,8 +19,8 @@ pub struct Features {
 }
 
 impl Features {
-    /// Detects the kernel's features. If that fails, a feature counts as present, because attaching will
-    /// then report the problem.
+    /// Detects the kernel's features. If a probe fails, the feature counts as present, because attaching will then
+    /// report the problem.
     pub fn probe() -> Self {
         Self {
             tcx: SchedClassifier::query_tcx("lo", TcAttachType::Ingress).is_ok(),
@@ -33,9 +33,12 @@ impl Features {
     /// Describes missing features and their effects.
     pub fn missing(self) -> Vec<&'static str> {
         let parts = [
-            (self.tcx, "no tcx (kernel 6.6): clsact filters stand in"),
-            (self.multi_buffer, "no XDP frames in several buffers (kernel 5.18): large ones are met behind the driver"),
-            (self.set_retval, "no bpf_set_retval (kernel 5.18): refused connects say \"not permitted\""),
+            (self.tcx, "no tcx (kernel 6.6): using clsact filters instead"),
+            (self.multi_buffer, "no multi-buffer XDP (kernel 5.18): large MTUs need generic XDP"),
+            (
+                self.set_retval,
+                "no bpf_set_retval (kernel 5.18): connecting to a service without backends fails with EPERM instead of ECONNREFUSED",
+            ),
         ];
         parts.into_iter().filter(|(there, _)| !there).map(|(_, text)| text).collect()
     }

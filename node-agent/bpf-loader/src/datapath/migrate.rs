@@ -1,4 +1,4 @@
-//! Preserves flows when an upgrade changes the layout of tables.
+//! Migrates flows when an upgrade changes the layout of a map.
 //!
 //! User space cannot reconstruct flow tables, so the content of the old one is copied field by field,
 //! by name. The offsets of the fields are stored beside the table's pin, as the target of a symbolic
@@ -24,8 +24,8 @@ use crate::{
 /// Tables that user space fills and reads back.
 pub(crate) const INDEX_TABLES: [&str; 4] = [maps::BACKENDS, maps::RING_SLOTS, maps::RING_HEADS, maps::VIPS];
 
-/// Tables that the programs fill, each with the tables whose numbers it contains. If those are assigned anew, its
-/// entries are meaningless.
+/// Tables that the programs fill, each with the tables whose indices it contains. If those are reassigned, its entries
+/// are meaningless.
 pub(crate) const FLOW_TABLES: [(&str, &[&str]); 2] =
     [(maps::FLOWS, &[]), (maps::ENTRY_FLOWS, &[maps::BACKENDS, maps::VIPS])];
 
@@ -34,11 +34,12 @@ pub(crate) const FLOW_TABLES: [(&str, &[&str]); 2] =
 pub(crate) struct Layout {
     fields: BTreeMap<String, (usize, usize)>,
     size: usize,
-    /// What no field expresses. `None` if there is nothing, or if the version that wrote the table did not say it.
+    /// The encoding of the contents, where the fields do not express it. `None` if there is none, or if the version
+    /// that wrote the table did not record it.
     encoding: Option<String>,
 }
 
-/// Marks the meaning in a layout's text.
+/// Marks the encoding in a layout's text.
 const ENCODING_MARK: &str = "~";
 
 impl Layout {
@@ -59,7 +60,7 @@ impl Layout {
         if let Some(fields) = abi::fields_of(kind) {
             let fields = fields.replace("; ", "*");
             let fields = fields.split_terminator(';').filter_map(|field| field.split_once(':'));
-            return fields.for_each(|(field, kind)| self.add(&format!("{name}.{field}"), kind));
+            return fields.for_each(|(field, kind)| self.add(&format!("{name}.{}", abi::stored_name(field)), kind));
         }
         let len = match kind {
             "u8" => 1,
@@ -134,9 +135,8 @@ impl Layout {
             .flatten()
     }
 
-    /// Clears what was being written. In a bucket of flows, the affected one is unknown, so all are
-    /// cleared; they return with their next packets. In a table of choices, only the marked ones are
-    /// cleared.
+    /// Clears unfinished writes. In a bucket of the flow table, the affected flow is unknown, so all are cleared; they
+    /// return with their next packets. In the backend cache, only the marked entries are cleared.
     fn clear_unfinished(&self, bytes: &mut [u8]) {
         if self.has_odd_sequence(bytes) {
             bytes.fill(0);
@@ -162,7 +162,7 @@ impl Table {
         Ok(Self { words: Mapped::new(map, data.fd(), stride * elements)?, stride, elements })
     }
 
-    /// Whether nothing was written there, as in most of a table.
+    /// Whether the element is all zeroes, as most of a table is.
     fn is_free(&self, element: u32) -> bool {
         self.words_of(element).all(|word| self.words.get(word) == Some(0))
     }
@@ -192,7 +192,7 @@ impl Table {
     }
 }
 
-/// Copies the table pinned at `old`, whose layout is `held`, to the one pinned at `new`. No program may use the
+/// Copies the table pinned at `old`, whose layout is `old_layout`, to the one pinned at `new`. No program may use the
 /// new one yet.
 pub(crate) fn migrate(map: &'static str, old: &Path, old_layout: &Layout, new: &Path) -> Result<(), KernelError> {
     let (from, mut to) = (Table::open(map, old)?, Table::open(map, new)?);
@@ -219,7 +219,7 @@ pub(crate) fn migrate(map: &'static str, old: &Path, old_layout: &Layout, new: &
     }
 }
 
-/// Enters each frontend anew, as another layout has other places for them.
+/// Inserts each frontend again, because another layout has different slots for them.
 fn migrate_vips(from: &Table, old_layout: &Layout, new: &Path) -> Result<(), KernelError> {
     let mut vips = vips_of(&MapData::from_pin(new).map_err(on_map(maps::VIPS))?)?;
     let word = |bytes: &[u8], name: String| {
@@ -259,10 +259,11 @@ mod tests {
             assert!(layout.text().len() < 4096, "{map}: no longer than a link's text may be");
         }
         assert_eq!(Layout::of(maps::FLOWS).fields[".ports.3.1"].1, 2);
+        assert_eq!(Layout::of(maps::ENTRY_FLOWS).fields[".ways.1.held"], (24, 8), "fields have their stored names");
     }
 
     #[test]
-    fn a_table_whose_contents_mean_something_else_is_not_read() {
+    fn table_with_another_encoding_is_not_migrated() {
         let wanted = Layout::of(maps::RING_HEADS);
         assert!(Layout::parse(&wanted.text()).is_readable_as(&wanted));
         assert!(Layout::parse("=0+8;").is_readable_as(&wanted), "written before layouts said it");
@@ -270,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_stays_held_by_a_program_that_writes_another_table() {
+    fn unfinished_writes_are_cleared() {
         let flows = Layout::of(maps::FLOWS);
         let mut bytes = vec![2; flows.size];
         assert!(!flows.is_locked(&bytes));
@@ -289,7 +290,7 @@ mod tests {
     }
 
     #[test]
-    fn what_both_versions_know_goes_where_the_new_one_has_it() {
+    fn common_fields_move_to_their_new_offsets() {
         let old = Layout::parse(".a=0+4;.b=4+2;.c=6+2;.gone=8+8;");
         let new = Layout::parse(".fresh=0+8;.b=8+2;.c=10+2;.a=12+4;.gone=16+4;");
         let moves = old.moves_to(&new);

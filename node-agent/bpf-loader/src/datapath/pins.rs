@@ -39,11 +39,11 @@ pub(crate) enum Found {
     All,
 }
 
-/// Arrays of tail call programs, which are created anew with each load. Older programs continue to use
-/// their own arrays until they are replaced; all other maps are shared.
+/// Arrays of tail call programs, which are recreated with each load. Older programs continue to use their own arrays
+/// until they are replaced; all other maps are shared.
 const PER_LOAD_MAPS: [&str; 2] = [maps::PROGRAMS, maps::TC_PROGRAMS];
 
-/// Time in which packets that are being processed by replaced programs are finished.
+/// Grace period for packets that replaced programs are still processing.
 const GRACE_PERIOD: Duration = Duration::from_millis(20);
 
 /// The maps that are reused by the next load.
@@ -66,6 +66,8 @@ pub(crate) const XDP_NATIVE: &str = "uplink-native";
 /// Link for packets that the node's own stack sends.
 pub(crate) const EGRESS: &str = "uplink-egress";
 
+/// Link of the program that counts socket-LB connections.
+pub(crate) const SOCKET_STATS: &str = "sockets_tally";
 const INTENTIONS_LINK_PREFIX: &str = "guard-";
 
 /// Records why the driver refused the program, with the interface's settings at that time. Stored as
@@ -159,15 +161,15 @@ impl Pins {
     /// Copies the flows from tables with another layout. This is the last step before the older programs
     /// are replaced.
     pub fn migrate_flows(&self) -> Result<(), KernelError> {
-        // First, as it may take longest: what the older programs enter after a table was copied is lost.
+        // First, because it may take longest: what the old programs insert after a table was copied is lost.
         self.migrate_affinities()?;
         let is_compatible = |name: &&str| self.old_pin(name).is_none_or(|old| self.readable(name, &old).is_some());
         let flow_tables = FLOW_TABLES.into_iter().filter(|(_, numbers)| numbers.iter().all(is_compatible));
         flow_tables.map(|(name, _)| name).try_for_each(|name| self.migrate(name))
     }
 
-    /// Copies the last backends of clients from a table of another size. One of another layout has none of these
-    /// names.
+    /// Copies the affinity table from one of another size. One of another layout has a different pin name and is not
+    /// copied.
     fn migrate_affinities(&self) -> Result<(), KernelError> {
         let new = self.map(maps::AFFINITIES);
         let mut sizes = (0..=BITS_MAX).map(|bits| self.sized(maps::AFFINITIES, bits));
@@ -183,7 +185,7 @@ impl Pins {
         migrate(name, &old, &layout, &self.map(name))
     }
 
-    /// The layout of an older map, if that is known and its contents still mean the same.
+    /// The layout of an old map, if it is known and its encoding is unchanged.
     fn readable(&self, name: &str, old: &Path) -> Option<Layout> {
         let layout = Layout::parse(&fs::read_link(self.layout(old)).ok()?.to_string_lossy());
         layout.is_readable_as(&Layout::of(name)).then_some(layout)
@@ -199,7 +201,7 @@ impl Pins {
         let bits = match name {
             maps::ENTRY_FLOWS => self.tables.backend_cache,
             maps::FLOWS => self.tables.flows,
-            // The pin of a table of the smallest size has the name that it always had.
+            // A table of the smallest size has the plain layout hash, as older releases expect.
             maps::AFFINITIES => self.tables.affinities.saturating_sub(maps::AFFINITIES_MAX.ilog2()),
             _ => 0,
         };
@@ -224,7 +226,7 @@ impl Pins {
         }
         for name in INDEX_TABLES.into_iter().chain(FLOW_TABLES.map(|(name, _)| name)) {
             let (path, text) = (self.layout(&self.map(name)), Layout::of(name).text());
-            // An older version may have said less of the same table.
+            // An older release may have recorded a less complete layout for the same table.
             if fs::read_link(&path).ok().as_deref() != Some(Path::new(&text)) {
                 remove(&path)?;
                 symlink(text, &path).map_err(|source| KernelError::Path { path: path.clone(), source })?;
@@ -346,7 +348,7 @@ pub fn detach_all(pin_root: &Path, node_id: &str) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// Another process that has one of the node's maps open. Only its agent does, whatever its release.
+/// Another process that has one of the node's maps open, which can only be its agent, of any release.
 pub fn process_using_maps(pin_root: &Path, node_id: &str) -> Option<u32> {
     let pins = entries(&Pins::of(pin_root, node_id).maps()).unwrap_or_default().into_iter();
     let maps: BTreeSet<u32> = pins.filter_map(|pin| Some(MapData::from_pin(pin).ok()?.info().ok()?.id())).collect();
@@ -424,7 +426,7 @@ fn is_map(path: &Path) -> bool {
 
 fn is_link(path: &Path) -> bool {
     let name = file_name(path);
-    let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, NATIVE_XDP_ERROR, programs::SOCKET_STATS];
+    let known = [XDP_GENERIC, XDP_NATIVE, EGRESS, NATIVE_XDP_ERROR, SOCKET_STATS];
     known.contains(&&*name)
         || programs::SOCKET_HOOKS.contains(&&*name)
         || name.starts_with("veth-")

@@ -1,4 +1,4 @@
-//! The table of clients' last backends, for services with affinity. The programs fill it.
+//! The session affinity table, which maps clients to their last backend. The programs fill it.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -27,7 +27,7 @@ pub(crate) fn pressure(table: &MapData, policies: impl Iterator<Item = Policy>) 
         *count += 1;
     };
     let buckets = sys::each_entry(table.fd(), SAMPLE, visit).map_err(read_error)?;
-    // The kernel makes as many buckets as there may be entries, if that is a power of two.
+    // The kernel allocates as many buckets as the maximum number of entries, if that is a power of two.
     let extrapolate = |entries: u64| entries * capacity / u64::from(buckets.max(1));
     Ok(FlowPressure { confirmed: extrapolate(pressure.confirmed), ended: extrapolate(pressure.ended), ..pressure })
 }

@@ -28,7 +28,7 @@ impl DnsTable {
         Self { answers, zone, len: current }
     }
 
-    /// Number of names in the table, and how many it has room for.
+    /// Number of names in the table, and its capacity.
     pub(crate) fn usage(&self) -> (u32, u32) {
         (self.len, name::DNS_ANSWERS_MAX)
     }
@@ -48,7 +48,7 @@ impl DnsTable {
         self.zone.set(0, zone, 0).map_err(on_map(name::DNS_ZONE))
     }
 
-    /// Applies what was decided for some names, and returns how many of them found no room.
+    /// Updates the answers for some names, and returns how many of them did not fit.
     pub fn set(&mut self, decided: &NameTable) -> Result<usize, KernelError> {
         let mut skipped = 0;
         for (name, addresses) in decided {
@@ -67,7 +67,7 @@ impl DnsTable {
         Ok(())
     }
 
-    /// Returns false if there is no room. The name then has no entry at all, rather than an old one.
+    /// Returns false if the table is full. The name then has no entry at all, rather than an outdated one.
     fn set_one(&mut self, name: DnsName, answer: Option<DnsAnswer>) -> Result<bool, KernelError> {
         let current = self.answers.get(&name, 0).ok();
         if current == answer {

@@ -14,7 +14,7 @@ use crate::{KernelError, maps::mmap::Mapped};
 const SAMPLE: u32 = 8_192;
 /// How often to retry reading a bucket that a program is writing, before accepting what was read.
 const READ_RETRIES: u32 = 64;
-/// For how many instances [`snat_pressure`] counts the connections.
+/// For how many backends [`snat_pressure`] counts the connections.
 const BUSIEST: usize = 4;
 
 /// Fill level of a flow table. For large tables, the counts are estimated from a sample.
@@ -82,15 +82,15 @@ pub(crate) fn pressure(table: &Mapped<FlowBucket>) -> FlowPressure {
     })
 }
 
-/// The ports of this node (`own`), from `first` on, that connections to one instance outside the mesh take: of the
-/// instance with the most. Half-open connections leave theirs to new ones.
+/// Usage of this node's SNAT ports, from `first` on, towards the external backend that takes the most. Half-open
+/// connections do not count, because new ones may take their ports.
 pub(crate) fn snat_pressure(table: &Mapped<FlowBucket>, node_addr: Be32, first: u16) -> FlowPressure {
     let ports = first..=u16::MAX;
     let step = (table.len() / SAMPLE).max(1);
     let buckets = (0..table.len()).step_by(step as usize).filter_map(|at| bucket(table, at));
     let sample: Vec<_> = buckets.flat_map(|bucket| occupied(&bucket).collect::<Vec<_>>()).collect();
     let stamp = |flow: &Flow| Stamp::new(flow.seen, flow.state);
-    // The sample shows which instances have many connections. It is too small to tell how many.
+    // The sample shows which backends have many connections, but is too small for an exact count.
     let taken = busiest(&sample, node_addr, first).into_iter().map(|instance| {
         let key = |port| FlowKey { client_port: Be16::new(port), ..instance };
         let flows: Vec<Stamp> = ports.clone().filter_map(|port| Some(stamp(&lookup(table, &key(port))?))).collect();
@@ -101,8 +101,8 @@ pub(crate) fn snat_pressure(table: &Mapped<FlowBucket>, node_addr: Be32, first: 
     FlowPressure { capacity, confirmed, ..FlowPressure::default() }
 }
 
-/// The instances outside the mesh with the most established connections from this node: keys of their flows, without
-/// the client's port.
+/// The external instances with the most established connections from this node: keys of their flows, without the
+/// client's port.
 fn busiest(sample: &[(FlowKey, Flow)], node_addr: Be32, first: u16) -> Vec<FlowKey> {
     let is_ours = |key: &FlowKey| key.client == node_addr && key.client_port.get() >= first;
     let mut found: BTreeMap<FlowKey, usize> = BTreeMap::new();
@@ -114,7 +114,7 @@ fn busiest(sample: &[(FlowKey, Flow)], node_addr: Be32, first: u16) -> Vec<FlowK
     found.into_iter().take(BUSIEST).map(|(instance, _)| instance).collect()
 }
 
-/// Fill level of the table of backend choices.
+/// Fill level of the backend cache.
 pub(crate) fn backend_cache_pressure(table: &Mapped<CacheBucket>) -> FlowPressure {
     let stamps = |at| {
         let ways = table.get(at).unwrap_or_default().ways.into_iter();
@@ -191,9 +191,8 @@ pub(crate) fn remove_misplaced(table: &mut Mapped<FlowBucket>) -> Result<(), Ker
     })
 }
 
-/// Allows new choices to replace every existing one until its flow has sent another packet. After a
-/// table has grown, there are several copies of each choice, and only one of them is at the right
-/// place. No program may use the table yet.
+/// Makes every cache entry evictable until its flow has sent another packet. After the table has grown, there are
+/// several copies of each entry, and only one of them is in the right bucket. No program may use the table yet.
 pub(crate) fn mark_unconfirmed(table: &mut Mapped<CacheBucket>) -> Result<(), KernelError> {
     (0..table.len()).try_for_each(|index| {
         let mut bucket = table.get(index).unwrap_or_default();

@@ -51,12 +51,12 @@ impl<T: Pod> Mapped<T> {
     }
 
     pub fn get(&self, index: u32) -> Option<T> {
-        // SAFETY: `at` checked the index; every bit pattern is a T (Pod); programs do not write user space's maps.
+        // SAFETY: `at` checked the index, and every bit pattern is a valid T (Pod).
         self.at(index).map(|p| unsafe { p.read_volatile() })
     }
 
     /// Writes an element, with a single store if it is a `u64`. A program that sees it also sees everything that this
-    /// thread wrote before; `ebpf/programs/src/order.rs` has the readers' half of the argument.
+    /// thread wrote before; `ebpf/programs/src/shared/barrier.rs` has the readers' half.
     pub fn set(&mut self, index: u32, value: T) -> Result<(), KernelError> {
         fence(Ordering::Release);
         self.set_unordered(index, value)

@@ -315,7 +315,7 @@ impl Maps {
         heads.map(|(ring, head)| Ok((ring, Ring { head, slots: slab(&slots, head)? }))).collect()
     }
 
-    /// The IPv6 client of a flow to a backend outside the mesh.
+    /// The IPv6 client of a flow to an external backend.
     pub fn snat_client(&self, flow: &FlowKey) -> Option<Ip6> {
         self.snat_clients.get(flow, 0).ok()
     }
@@ -350,12 +350,12 @@ impl Maps {
         self.backend_counters.get(&id, 0).map_err(on_map(name::BACKEND_COUNTERS))
     }
 
-    /// Whether a packet or a socket was led to the backend since its id was assigned.
+    /// Whether a packet or a socket was sent to the backend since its id was assigned.
     fn has_traffic(&self, id: u32) -> Result<bool, KernelError> {
         Ok(self.counters_of(id)?.iter().any(|counters| counters.packets != 0))
     }
 
-    /// Whether any of these backends was reached. If so, the `heirs` count as reached from now on.
+    /// Whether any of these backends has had traffic. If so, the `successors` are marked as used.
     pub fn reassign_traffic(&mut self, gone: &[u32], successors: &[u32]) -> Result<bool, KernelError> {
         for id in gone {
             if self.has_traffic(*id)? {
@@ -365,7 +365,7 @@ impl Maps {
         Ok(false)
     }
 
-    /// Has all backends count as reached: what was counted for them is in a table of another layout.
+    /// Marks all backends as used, because their counters are in a map of another layout.
     pub fn mark_all_used(&mut self) -> Result<(), KernelError> {
         non_zero(&self.backends).into_keys().try_for_each(|id| self.mark_used(id))
     }

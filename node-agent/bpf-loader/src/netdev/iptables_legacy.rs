@@ -32,7 +32,7 @@ const NEXT: usize = 90;
 const VERDICT: usize = ENTRY_SIZE + 32;
 const DROP: u32 = (-1_i32).cast_unsigned();
 
-/// Docker's chain for rules of others.
+/// Docker's chain for user-defined rules.
 const DOCKER_USER: &str = "DOCKER-USER";
 
 /// The chain that needs a rule to accept interfaces with this prefix, in the calling thread's network
@@ -41,7 +41,8 @@ const DOCKER_USER: &str = "DOCKER-USER";
 pub fn legacy_chain_needing_rule(prefix: &str) -> Option<&'static str> {
     let tables = fs::read(TABLES).ok()?;
     tables.split(|byte| *byte == b'\n').find(|table| *table == TABLE)?;
-    let (entries, policy) = read().inspect_err(|error| tracing::debug!(%error, "iptables-legacy is not read")).ok()?;
+    let (entries, policy) =
+        read().inspect_err(|error| tracing::debug!(%error, "failed to read the iptables-legacy filter table")).ok()?;
     let drops = number(&entries, policy + VERDICT) == Some(DROP);
     let chain = if contains(&entries, DOCKER_USER.as_bytes()) { DOCKER_USER } else { "FORWARD" };
     (drops && !mentions_interface(&entries, prefix.as_bytes())).then_some(chain)
@@ -94,7 +95,7 @@ mod tests {
 
     /// Requires root.
     #[test]
-    fn a_filter_that_drops_what_is_forwarded_is_told_until_it_knows_of_allocations() {
+    fn forward_drop_policy_is_reported_until_a_rule_covers_allocations() {
         let chain_after = |commands: &str| {
             let ended = Command::new("sh").args(["-ec", commands]).status().unwrap();
             assert!(ended.success(), "{commands}");

@@ -1,4 +1,4 @@
-//! Interface and namespace settings that the data path needs, in any network namespace.
+//! Network device and namespace settings that the data path needs, in any network namespace.
 
 pub(crate) mod iptables_legacy;
 pub(crate) mod mtu;
@@ -19,26 +19,24 @@ use crate::sys;
 
 #[derive(Debug, thiserror::Error)]
 pub enum InterfaceError {
-    #[error("cannot enter the network namespace {path}")]
+    #[error("failed to enter network namespace {path}")]
     Netns {
         path: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("cannot read the cookie of the network namespace: SO_NETNS_COOKIE needs kernel 5.14")]
+    #[error("failed to read the network namespace's cookie (SO_NETNS_COOKIE needs kernel 5.14)")]
     Cookie(#[source] io::Error),
-    #[error("cannot end sockets whose backend is gone: the kernel needs CONFIG_INET_DIAG_DESTROY")]
+    #[error("failed to list or close sockets with sock_diag (closing needs CONFIG_INET_DIAG_DESTROY)")]
     Sockets(#[source] io::Error),
-    #[error("cannot read or set {setting} of {interface}")]
+    #[error("failed to read or set {setting} of {interface}")]
     Setting {
         setting: &'static str,
         interface: String,
         #[source]
         source: io::Error,
     },
-    #[error(
-        "the driver of {interface} keeps {feature} as it was: `ethtool -k {interface}` shows what it lets nobody change"
-    )]
+    #[error("failed to change {feature} on {interface}: the driver does not allow it; see `ethtool -k {interface}`")]
     FixedFeature { interface: String, feature: String },
 }
 
@@ -84,14 +82,15 @@ pub fn set_feature(interface: &str, feature: &str, on: bool) -> Result<(), Inter
         sys::ethtool_set_feature(socket, interface, bit, on)?;
         Ok(sys::ethtool_offloads(socket, interface)?.has(bit) == on)
     };
-    match socket().and_then(|socket| write(&socket)).map_err(setting_error("features", interface))? {
-        true => Ok(()),
-        false => Err(InterfaceError::FixedFeature { interface: interface.to_owned(), feature: feature.to_owned() }),
+    if socket().and_then(|socket| write(&socket)).map_err(setting_error("features", interface))? {
+        Ok(())
+    } else {
+        Err(InterfaceError::FixedFeature { interface: interface.to_owned(), feature: feature.to_owned() })
     }
 }
 
-/// Whether a card uses ports to distribute UDP flows over IPv4 to its queues, which tunnels need.
-/// `None` if it does not tell.
+/// Whether the NIC's RSS hash includes the ports of UDP over IPv4, which tunnels need. `None` if the driver does not
+/// report it.
 pub fn rss_hashes_udp_ports(interface: &str) -> Option<bool> {
     let spread = socket().and_then(|socket| sys::ethtool_udp_rss_fields(socket, interface)).ok()?;
     Some(spread & PORTS == PORTS)
@@ -128,7 +127,7 @@ pub(crate) fn in_netns<T: Send>(netns: &Path, work: impl FnOnce() -> T + Send) -
     let target = File::open(netns).map_err(failed)?;
     let entered = thread::scope(|scope| {
         let thread = scope.spawn(|| setns(target, CloneFlags::CLONE_NEWNET).map(|()| work()));
-        thread.join().map_err(|_| io::Error::other("the work in it panicked"))
+        thread.join().map_err(|_| io::Error::other("the thread in the namespace panicked"))
     });
     entered.and_then(|result| result.map_err(io::Error::from)).map_err(failed)
 }
@@ -139,7 +138,7 @@ mod tests {
 
     /// Requires root. The kernel fixes this feature of `lo`, so the test changes nothing.
     #[test]
-    fn an_offload_that_its_driver_keeps_is_named() {
+    fn fixed_offload_is_reported() {
         let is_on = || enabled_features("lo").unwrap().contains(&"loopback".to_owned());
         assert!(is_on());
         let kept = set_feature("lo", "loopback", false).unwrap_err();

@@ -1,4 +1,4 @@
-//! Reads and changes the settings of a network card that decide whether its driver accepts native XDP.
+//! Reads and changes the NIC settings that decide whether its driver accepts native XDP.
 
 use std::{io, os::fd::AsFd};
 

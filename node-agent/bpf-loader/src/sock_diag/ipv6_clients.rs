@@ -1,5 +1,5 @@
-//! Names the IPv6 clients of flows. The flow table only has digests of them. But the sockets of instances know
-//! their clients, and for a given client the digests can be computed.
+//! Resolves the IPv6 clients of flows. The flow table only has their digests, but the sockets of instances know their
+//! clients, and the digests of a given client can be computed.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,8 @@ pub(crate) fn is_digest(key: &FlowKey) -> bool {
     Ipv4Addr::from(key.client).is_multicast()
 }
 
-/// The clients of TCP connections to instances in these network namespaces. One that has just gone is skipped.
+/// The clients of TCP connections to instances in these network namespaces. A namespace that has just been removed is
+/// skipped.
 pub(crate) fn from_sockets<'a>(uplink: &Uplink, namespaces: impl Iterator<Item = &'a Path>) -> Ipv6Clients {
     let lists = namespaces.filter_map(|netns| in_netns(netns, || fs::read_to_string(LIST)).ok()?.ok());
     lists.flat_map(|list| connections(&list).map(|ends| flow_of_socket(uplink, ends)).collect::<Vec<_>>()).collect()
@@ -84,7 +85,7 @@ pub(crate) fn of_client(
     flows.iter().filter_map(is_its).collect()
 }
 
-/// The clients of flows to instances outside the mesh, which `known` has.
+/// The clients of flows to external backends, as `known` returns them.
 pub(crate) fn of_external_backends(
     flows: &BTreeMap<FlowKey, Flow>,
     known: impl Fn(&FlowKey) -> Option<Ip6>,
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_and_a_question_lead_to_the_same_flow() {
+    fn socket_and_client_lookups_find_the_same_flow() {
         let list = "  sl  local_address remote_address st\n   \
                     0: 00000000000000000000000000000000:1F90 00000000000000000000000000000000:0000 0A\n   \
                     1: 563412FD00009A78000000000200400A:1F90 B80D0120000000000000000001000000:9C40 01\n";

@@ -1,10 +1,9 @@
-//! Closes TCP connections to a removed backend.
+//! Lists and closes sockets with sock_diag(7). This file has the netlink exchange, and closes TCP connections to
+//! removed backends.
 //!
-//! No packet would do that: a connection may wait for hours. So the kernel is asked to abort them (sock_diag(7),
-//! `SOCK_DESTROY`).
-//!
-//! Each redirected socket records its backend in its own storage, which the kernel includes when
-//! listing TCP sockets. Sockets that dialled an instance directly are not affected.
+//! An idle connection would not notice the removal for hours, so the kernel is asked to abort it (`SOCK_DESTROY`). Each
+//! translated socket records its backend in its socket storage, which the kernel includes when listing TCP sockets.
+//! Sockets that dialled an instance directly are not affected.
 
 pub(crate) mod accepted;
 pub(crate) mod ipv6_clients;
@@ -57,9 +56,9 @@ pub struct SocketTerminator {
 }
 
 impl SocketTerminator {
-    /// Closes the sockets in a network namespace that were redirected to one of these backends. Port 0
-    /// stands for every port. Returns the number of closed sockets. The kernel searches its tables of all sockets on the
-    /// machine, which takes a millisecond or more.
+    /// Closes the sockets in a network namespace that were redirected to one of these backends. Port 0 stands for every
+    /// port. Returns the number of closed sockets. The kernel searches its tables of all sockets on the machine, which
+    /// takes a millisecond or more.
     pub fn terminate(&self, netns: &Path, gone: &BTreeSet<SocketAddrV4>) -> Result<u32, InterfaceError> {
         in_netns(netns, || terminate_in_current_netns(&self.peers, gone))?.map_err(InterfaceError::Sockets)
     }

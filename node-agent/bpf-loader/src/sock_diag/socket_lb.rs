@@ -1,5 +1,5 @@
-//! Lists the TCP connections that the socket programs have led to backends, with what they have sent so far. Their
-//! packets pass no program that counts them, and `sockets_tally` counts a connection only when it has ended.
+//! Lists the TCP connections that the socket hooks have translated, with their traffic so far. Their packets pass no
+//! program that counts them, and `socket_stats` counts a connection only when it has ended.
 
 use std::{
     collections::BTreeMap,
@@ -29,7 +29,7 @@ const REQUEST_INFO: u8 = 1 << (INFO - 1);
 // include/net/tcp_states.h
 const ESTABLISHED: u8 = 1;
 const SYN_SENT: u8 = 2;
-/// Without those that have ended: they are counted.
+/// Excludes closed connections, which are already counted.
 const STATES: u32 = 1 << ESTABLISHED | 1 << SYN_SENT | 1 << 4 | 1 << 5 | 1 << 8 | 1 << 9 | 1 << 11;
 
 /// Reads sockets, independently of the data path and its thread.
@@ -39,11 +39,11 @@ pub struct SocketLbConnections {
     pub(crate) backends: BTreeMap<u32, Backend>,
 }
 
-/// A TCP connection of a process in the mesh to a service.
+/// A TCP connection of a process in the overlay to a service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SocketLbConnection {
     pub client: SocketAddr,
-    /// The service's address that was dialled; for an IPv6 one, the IPv4 address that stands for it.
+    /// The service address that was dialled; for an IPv6 one, its IPv4 key.
     pub dialled: Ipv4Addr,
     pub dialled_port: u16,
     pub backend: SocketAddr,
@@ -53,8 +53,8 @@ pub struct SocketLbConnection {
     pub received: u64,
     /// Milliseconds since either side has last sent something.
     pub idle_ms: u32,
-    /// The id of the backend, and what its counters will have when the connection has ended. `None` if the connection
-    /// will not be counted, as an earlier version has led it.
+    /// The id of the backend, and what will be added to its counters when the connection ends. `None` if the connection
+    /// will not be counted, because an older release translated it.
     pub uncounted: Option<(u32, BackendCounters)>,
 }
 
@@ -83,7 +83,7 @@ impl SocketLbConnections {
     }
 }
 
-/// Reads an `inet_diag_msg` with its attributes. `None` if the socket was not led to where it is connected.
+/// Reads an `inet_diag_msg` with its attributes. `None` if the socket's peer is not the result of a translation.
 fn read(socket: &[u8], backends: &BTreeMap<u32, Backend>) -> Option<SocketLbConnection> {
     let attributes = socket.get(DIAG_MSG_LEN..)?;
     let storage = find(find(find(attributes, STORAGES)?, STORAGE)?, STORAGE_VALUE)?;
@@ -136,7 +136,7 @@ fn ipv4_keys(ip: IpAddr) -> [Be32; 2] {
     }
 }
 
-/// What a socket's storage says that it dialled.
+/// The reverse NAT entries in a socket's storage.
 fn peers(storage: &[u8]) -> impl Iterator<Item = Peer> + '_ {
     const { assert!(offset_of!(Peers, peers) == 0) };
     storage.chunks_exact(size_of::<Peer>()).take(4).filter_map(|peer| {

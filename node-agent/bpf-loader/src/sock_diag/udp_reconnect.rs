@@ -1,4 +1,4 @@
-//! Connects UDP sockets to another backend when theirs is gone.
+//! Reconnects UDP sockets to another backend when theirs is gone.
 //!
 //! The socket hooks choose a backend at `connect`, and no hook runs for the datagrams that follow. Aborting the socket,
 //! as for TCP, would leave it unconnected, and statsd or syslog clients never connect again. So the agent borrows the

@@ -16,8 +16,8 @@ const SET_CHANNELS: u32 = 0x3d;
 const STRINGS_OF_STATISTICS: u32 = 1;
 const STRING_BYTES: usize = 32;
 
-/// Room for statistics. Most kernels write all that the driver has at that moment, whatever the buffer's size, so this is
-/// several times what a card with the largest number of queues has. Pages that are not written cost nothing.
+/// Buffer capacity in statistics. Most kernels write all that the driver has at that moment, whatever the buffer's
+/// size, so this is several times what a NIC with the most queues has. Untouched pages cost nothing.
 const STATISTICS_MAX: usize = 1 << 17;
 
 /// `struct ethtool_drvinfo`.
@@ -118,7 +118,7 @@ pub(crate) fn load_xdp_pass(has_frags: bool) -> io::Result<OwnedFd> {
     let start = ProgLoad { kind: TYPE_XDP, len: INSTRUCTIONS.len() as u32, instructions, license };
     let flags = if has_frags { HAS_FRAGS } else { 0 };
     let fd = bpf(BPF_PROG_LOAD, &mut WithFlags { start, log_and_kernel_version: [0; 5], flags })?;
-    // SAFETY: the call returned a new descriptor that nobody else owns.
+    // SAFETY: the call returned a new descriptor that nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
@@ -128,6 +128,6 @@ pub(crate) fn link_native_xdp(ifindex: u32, program: impl AsFd) -> io::Result<Ow
     const DRIVER_MODE: u32 = 1 << 2;
     let mut attr = LinkCreate { program: raw(&program), target: ifindex, kind: ATTACH_XDP, flags: DRIVER_MODE };
     let fd = bpf(BPF_LINK_CREATE, &mut attr)?;
-    // SAFETY: the call returned a new descriptor that nobody else owns.
+    // SAFETY: the call returned a new descriptor that nothing else owns.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

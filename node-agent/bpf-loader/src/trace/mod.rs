@@ -1,6 +1,5 @@
-//! Predicts what the loaded program would do with a packet, by running it. It uses the node's real
-//! tables of services but copies of all mutable tables, so that no live flow, counter or event is
-//! affected.
+//! `route trace`: predicts what the loaded program would do with a packet, by running a copy of it. The copy uses the
+//! node's real tables of services but its own mutable tables, so that no live flow, counter or event is affected.
 
 pub(crate) mod query;
 
@@ -64,7 +63,7 @@ pub struct Simulation {
     pub client_hash: u32,
     /// Backend of the client's previous flow, if the frontend has affinity.
     pub affinity_backend: Option<u32>,
-    /// Backend id that is remembered for this flow.
+    /// The flow's backend id in the backend cache.
     pub cached_backend: Option<u32>,
     /// The flow's entry in this node's table of local connections.
     pub flow: Option<Flow>,
@@ -166,8 +165,8 @@ fn load(pins: &Pins, config: &Config) -> Result<Ebpf, KernelError> {
     let mask = BUCKETS - 1;
     loader.override_global("ENTRY_MASK", &mask, true).override_global("FLOW_MASK", &0_u32, true);
     let unit_bits = abi::Stamp::bits(crate::sys::jiffy());
-    loader.override_global("HAS_FRAGMENTS", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
-    loader.override_global("OUTSIDE_FROM", &snat_port_min, true);
+    loader.override_global("HAS_MULTI_BUFFER", &fragments, true).override_global("UNIT_BITS", &unit_bits, true);
+    loader.override_global("SNAT_PORT_MIN", &snat_port_min, true);
     Ok(loader.load(&crate::object_for(config.features))?)
 }
 
@@ -176,7 +175,7 @@ struct LiveState {
     /// Whether the client is an allocation on this node.
     from_alloc: bool,
     hash: FlowHash,
-    /// Location of the flow's backend choice, if there is one.
+    /// The hash that selects the flow's buckets in the backend cache.
     cache_hash: FlowHash,
     client_hash: FlowHash,
     cache_entry: Option<CacheEntry>,

@@ -31,7 +31,7 @@ enum Client {
 }
 
 impl FlowKeys {
-    /// `edges` finds one of the node's further IPv6 addresses by what stands for it.
+    /// `external_addrs` looks up one of the node's additional IPv6 addresses by its surrogate.
     pub fn of(query: &TraceQuery, uplink: &Uplink, external_addrs: impl FnOnce(Be32) -> Option<Ip6>) -> Self {
         let client = match query.src.ip() {
             IpAddr::V4(address) => Client::V4(address.into()),
@@ -39,7 +39,7 @@ impl FlowKeys {
         };
         let addr = match query.dst.ip() {
             IpAddr::V4(address) => address.into(),
-            // Nobody dials 0.0.0.0, so it stands for an unknown address.
+            // No service has the address 0.0.0.0, so it represents an unknown address.
             IpAddr::V6(address) => uplink.to_ipv4_key(address.into(), external_addrs).unwrap_or_default(),
         };
         let dialled = VipKey { addr, port: Be16::new(query.dst.port()), proto: query.proto, pad: 0 };
@@ -75,7 +75,7 @@ impl FlowKeys {
         }
     }
 
-    /// Key of the backend choice.
+    /// The flow's key in the backend cache.
     pub fn cache_key(&self, frontend: u16) -> u64 {
         match self.client {
             Client::V4(client) => CacheEntry::key_of(client, self.client_port, frontend),
@@ -83,7 +83,7 @@ impl FlowKeys {
         }
     }
 
-    /// Hash for the location of a backend choice.
+    /// The hash that selects the flow's buckets in the backend cache.
     pub fn cache_hash(&self, cache_key: u64) -> FlowHash {
         match self.client {
             Client::V4(_) => self.hash(),

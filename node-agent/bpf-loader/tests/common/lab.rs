@@ -28,7 +28,7 @@ use super::{LOCAL, NODE, PEER, REMOTE, Rig, addr, backend, key};
 pub const MTU: u16 = 1500;
 pub const JUMBO: u16 = 9000;
 pub const ALLOC_MTU: u16 = MTU - 62;
-pub const TWINS: Ipv6Addr = Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0);
+pub const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0);
 
 /// Network namespaces with this process's id in their names, removed at the end.
 pub struct Lab {
@@ -175,8 +175,8 @@ impl Lab {
         (rig, datapath)
     }
 
-    /// Makes the mesh link, as an agent does. Returns the end that [`Self::attach_link`] takes.
-    pub fn mesh_link(&self, node: &'static str, image: &mut MapImage) -> u32 {
+    /// Creates the host veth pair, as an agent does. Returns the end that [`Self::attach_link`] takes.
+    pub fn host_veth_pair(&self, node: &'static str, image: &mut MapImage) -> u32 {
         self.veth((node, "m0"), (node, "m1"));
         bpf_loader::set_gro(&self.ns(node), "m1", true).unwrap();
         let [inlet, exit] = ["m0", "m1"].map(|link| within(self.ns(node), move || if_nametoindex(link).unwrap()));
@@ -191,10 +191,10 @@ impl Lab {
         })
     }
 
-    /// Gives all machines IPv6 addresses, and the mesh its twins.
+    /// Gives all machines IPv6 addresses, and the overlay its IPv6 prefix.
     pub fn speak_ipv6(&self, images: [&mut MapImage; 2]) {
-        let (p, twins) = (&self.prefix, abi::Ip6::from(TWINS));
-        let twin = |address: [u8; 4]| Ipv6Addr::from(twins.map_ipv4(addr(address)));
+        let (p, overlay_prefix) = (&self.prefix, abi::Ip6::from(IPV6_PREFIX));
+        let mapped = |address: [u8; 4]| Ipv6Addr::from(overlay_prefix.map_ipv4(addr(address)));
         for ns in ["r", "n1", "n2"] {
             within(self.ns(ns), || std::fs::write("/proc/sys/net/ipv6/conf/all/forwarding", "1").unwrap());
         }
@@ -206,8 +206,8 @@ impl Lab {
         let nodes = [("n1", "a1", 11, NODE, LOCAL), ("n2", "a2", 12, PEER, REMOTE)];
         for ((node, alloc, host, own, inside), image) in nodes.into_iter().zip(images) {
             (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) =
-                (twins, edge(host).into(), host.into());
-            let (own, inside) = (twin(own), twin(inside));
+                (overlay_prefix, edge(host).into(), host.into());
+            let (own, inside) = (mapped(own), mapped(inside));
             sh(&format!(
                 "ip -n {p}{node} addr add {}/64 dev eth0 nodad; ip -6 -n {p}{node} route add default via {}
                  ip -n {p}{node} addr add {own}/128 dev lo nodad; ip -n {p}{node} addr add fe80::1/64 dev v0 nodad
@@ -252,7 +252,7 @@ pub fn within<T: Send + 'static>(netns: PathBuf, work: impl FnOnce() -> T + Send
     thread.join().unwrap()
 }
 
-/// A node's IPv6 address outside the mesh.
+/// A node's external IPv6 address.
 pub fn edge(host: u8) -> Ipv6Addr {
     Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, host.into())
 }

@@ -21,11 +21,11 @@ use proptest::{
 };
 use std::cell::RefCell;
 
-mod six;
+mod ipv6;
 
 /// What happens to a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Fate {
+pub struct Outcome {
     pub action: TraceAction,
     /// Empty if the frame is dropped.
     pub frame: Vec<u8>,
@@ -43,7 +43,7 @@ pub fn observe(
     datapath: &mut Datapath,
     frame: &[u8],
     run: impl FnOnce(&mut Datapath) -> (TraceAction, Vec<u8>),
-) -> Fate {
+) -> Outcome {
     let before = datapath.drop_counters().unwrap();
     let (action, left) = run(datapath);
     let after = datapath.drop_counters().unwrap();
@@ -53,11 +53,11 @@ pub fn observe(
     let dropped = action == TraceAction::Dropped;
     assert!(!dropped || counted.len() == 1, "a drop without a reason: {frame:02x?}");
     let frame = if dropped { Vec::new() } else { left };
-    Fate { action, frame, counted: counted.first().copied() }
+    Outcome { action, frame, counted: counted.first().copied() }
 }
 
 /// Like [`observe`], for the uplink's program.
-pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> Fate {
+pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> Outcome {
     observe(datapath, frame, |datapath| {
         let trace = datapath.trace(frame).unwrap();
         (trace.action, trace.frame)
@@ -65,7 +65,7 @@ pub fn observe_uplink(datapath: &mut Datapath, frame: &[u8]) -> Fate {
 }
 
 /// Like [`observe`], for the program on an allocation's veth.
-pub fn observe_veth(datapath: &mut Datapath, frame: &[u8]) -> Fate {
+pub fn observe_veth(datapath: &mut Datapath, frame: &[u8]) -> Outcome {
     observe(datapath, frame, |datapath| match datapath.trace_reply(frame).unwrap() {
         (2, frame) => (TraceAction::Dropped, frame),
         (7, frame) => (TraceAction::Redirected, frame),
@@ -121,24 +121,24 @@ pub fn hold_against(datapath: &mut Datapath, image: &MapImage, seeds: Vec<Vec<u8
 
 /// What happens to a frame of an unknown flow. `None` if that depends on the node's routes, or is not
 /// part of the model.
-pub fn uplink(image: &MapImage, frame: &[u8]) -> Option<Fate> {
+pub fn uplink(image: &MapImage, frame: &[u8]) -> Option<Outcome> {
     let mut model = Model { image, frame: frame.to_vec(), open: false };
     let step = model.decide();
     if model.open {
         return None;
     }
     Some(match step {
-        Ok((action, counted)) => Fate { action, frame: model.frame, counted },
+        Ok((action, counted)) => Outcome { action, frame: model.frame, counted },
         Err(reason) if reason.kind() == abi::Kind::Passed => {
-            Fate { action: TraceAction::ToStack, frame: frame.to_vec(), counted: Some(reason) }
+            Outcome { action: TraceAction::ToStack, frame: frame.to_vec(), counted: Some(reason) }
         }
-        Err(reason) => Fate { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
+        Err(reason) => Outcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
     })
 }
 
 /// What happens to a packet that an allocation sends without the socket programs. Everything that is not passed to
 /// the kernel's stack counts as redirected. `None` if the packet is not part of the model.
-pub fn veth(image: &MapImage, frame: &[u8]) -> Option<Fate> {
+pub fn veth(image: &MapImage, frame: &[u8]) -> Option<Outcome> {
     let mut model = Model { image, frame: frame.to_vec(), open: false };
     let step = model.at_veth();
     if model.open {
@@ -146,10 +146,10 @@ pub fn veth(image: &MapImage, frame: &[u8]) -> Option<Fate> {
     }
     Some(match step {
         Ok((TraceAction::Transmitted, counted)) => {
-            Fate { action: TraceAction::Redirected, frame: model.frame, counted }
+            Outcome { action: TraceAction::Redirected, frame: model.frame, counted }
         }
-        Ok((action, counted)) => Fate { action, frame: model.frame, counted },
-        Err(reason) => Fate { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
+        Ok((action, counted)) => Outcome { action, frame: model.frame, counted },
+        Err(reason) => Outcome { action: TraceAction::Dropped, frame: Vec::new(), counted: Some(reason) },
     })
 }
 
@@ -168,14 +168,14 @@ impl Model<'_> {
         match ether_type(&self.frame[..]) {
             Ok(()) => {}
             Err(Skip::Vlan) => return self.tagged(),
-            Err(Skip::Ipv6) => return self.six(),
+            Err(Skip::Ipv6) => return self.v6(),
             Err(Skip::Truncated) => return Err(Reason::Truncated),
             Err(_) => return PASS,
         }
         match Ipv4::parse(&self.frame[..], L3) {
             Ok(ip) => self.whole(ip),
             Err(Skip::Options) => self.plain(),
-            Err(Skip::Fragment) => self.piece(),
+            Err(Skip::Fragment) => self.frag(),
             Err(Skip::Truncated) => Err(Reason::Truncated),
             Err(_) => PASS,
         }
@@ -208,10 +208,13 @@ impl Model<'_> {
             Err(_) if ip.proto == PROTO_ICMP => return self.icmp(&ip),
             Err(_) => return PASS,
         };
-        match l4.proto == PROTO_UDP && l4.dst_port == GENEVE_PORT {
-            false => self.client(&ip, &l4),
-            true if ip.dst == self.image.uplink.addr => self.tunnel(&ip),
-            true => PASS,
+        let tunnelled = l4.proto == PROTO_UDP && l4.dst_port == GENEVE_PORT;
+        if !tunnelled {
+            self.client(&ip, &l4)
+        } else if ip.dst == self.image.uplink.addr {
+            self.tunnel(&ip)
+        } else {
+            PASS
         }
     }
 
@@ -236,7 +239,7 @@ impl Model<'_> {
         Ok(true)
     }
 
-    fn piece(&mut self) -> Step {
+    fn frag(&mut self) -> Step {
         let ip = Ipv4::parse_first(&self.frame[..], L3).map_err(|_| Reason::Fragment)?;
         let l4 = Transport::parse(&self.frame[..], L3, &ip).map_err(|_| Reason::Fragment)?;
         self.client(&ip, &l4)
@@ -260,14 +263,14 @@ impl Model<'_> {
             Err(reason) => return self.refuse(ip, l4, reason, None),
         };
         if ip.ttl <= 1 {
-            return self.tell(ip, IcmpError::TTL_EXPIRED, Reason::IcmpTtlExpiredSent);
+            return self.icmp_error(ip, IcmpError::TTL_EXPIRED, Reason::IcmpTtlExpiredSent);
         }
         if backend.node == NODE_SELF {
             return self.deliver(ip, l4, backend.addr, backend.port, None);
         }
         let mtu = self.image.uplink.mtu;
         if ip.total_len as usize + ENCAP > mtu as usize {
-            return self.tell(ip, IcmpError::too_big(mtu - ENCAP as u16), Reason::IcmpTooBigSent);
+            return self.icmp_error(ip, IcmpError::too_big(mtu - ENCAP as u16), Reason::IcmpTooBigSent);
         }
         let direct = self.policy(&vip) & abi::POLICY_DSR != 0;
         let kind = if direct { Kind::ForwardDsr } else { Kind::Forward };
@@ -278,7 +281,7 @@ impl Model<'_> {
         match ether_type(&self.frame[..]) {
             Ok(()) => {}
             Err(Skip::Vlan) => return Err(Reason::SourceSpoofed),
-            Err(Skip::Ipv6) => return self.six_at_veth(),
+            Err(Skip::Ipv6) => return self.v6_at_veth(),
             Err(_) => return PASS,
         }
         let Ok(ip) = Ipv4::parse_any(&self.frame[..], L3) else { return PASS };
@@ -422,7 +425,7 @@ impl Model<'_> {
     }
 
     fn refuse(&mut self, ip: &Ipv4, l4: &Transport, reason: Reason, entry: Entry) -> Step {
-        let told = reset_for(l4, reason)?;
+        let reported = reset_for(l4, reason)?;
         packet::reset(&mut self.frame[..], L3, ip, l4).ok_or(Reason::Truncated)?;
         self.frame.truncate(RESET_LEN);
         match entry {
@@ -434,19 +437,19 @@ impl Model<'_> {
                 self.wrap(mac, node, hash, (RESET_LEN - L3) as u16, Kind::Reply, Target::default())?;
             }
         }
-        Ok((TraceAction::Transmitted, Some(told)))
+        Ok((TraceAction::Transmitted, Some(reported)))
     }
 
-    fn tell(&mut self, ip: &Ipv4, error: IcmpError, told: Reason) -> Step {
+    fn icmp_error(&mut self, ip: &Ipv4, error: IcmpError, reported: Reason) -> Step {
         self.frame.splice(..0, [0; ERROR_HEADROOM]);
         icmp::make_error(&mut self.frame[..], ip, error).ok_or(Reason::AdjustRoomFailed)?;
         self.frame.truncate(ERROR_LEN);
         let uplink = self.image.uplink;
         if self.image.endpoints.contains_key(&ip.src) || ip.src == uplink.addr || ip.src == uplink.overlay_addr {
             let to = if ip.src == uplink.overlay_addr { uplink.addr } else { ip.src };
-            return self.arrive(to, true).map(|(action, _)| (action, Some(told)));
+            return self.arrive(to, true).map(|(action, _)| (action, Some(reported)));
         }
-        Ok((TraceAction::Transmitted, Some(told)))
+        Ok((TraceAction::Transmitted, Some(reported)))
     }
 
     fn icmp(&mut self, ip: &Ipv4) -> Step {
@@ -494,7 +497,7 @@ impl Model<'_> {
         if ip.proto == PROTO_ICMP {
             return Err(Reason::TooBig);
         }
-        self.tell(&ip, IcmpError::too_big(mtu.saturating_sub(ENCAP as u16).max(576)), Reason::IcmpTooBigSent)
+        self.icmp_error(&ip, IcmpError::too_big(mtu.saturating_sub(ENCAP as u16).max(576)), Reason::IcmpTooBigSent)
     }
 
     fn tunnel(&mut self, outer: &Ipv4) -> Step {
@@ -511,7 +514,7 @@ impl Model<'_> {
         self.frame.drain(..OUTER);
         match ether_type(&self.frame[..]) {
             Ok(()) => {}
-            Err(Skip::Ipv6) => return self.six_from_node(kind, target, (outer.src, mac)),
+            Err(Skip::Ipv6) => return self.v6_from_node(kind, target, (outer.src, mac)),
             Err(_) => return Err(Reason::TunnelMalformed),
         }
         match kind {
@@ -524,7 +527,7 @@ impl Model<'_> {
     fn forwarded(&mut self, target: Target, entry: (Be32, [u8; 6])) -> Step {
         let ip = match Ipv4::parse_first(&self.frame[..], L3) {
             Ok(ip) if ip.proto != PROTO_ICMP => ip,
-            Ok(_) | Err(Skip::Fragment) => return self.odd(target),
+            Ok(_) | Err(Skip::Fragment) => return self.icmp_or_fragment(target),
             Err(_) => return Err(Reason::TunnelMalformed),
         };
         let l4 = Transport::parse(&self.frame[..], L3, &ip).map_err(|_| Reason::TunnelMalformed)?;
@@ -535,7 +538,7 @@ impl Model<'_> {
         }
     }
 
-    fn odd(&mut self, target: Target) -> Step {
+    fn icmp_or_fragment(&mut self, target: Target) -> Step {
         let ip = Ipv4::parse_any(&self.frame[..], L3).map_err(|_| Reason::TunnelMalformed)?;
         if ip.ttl <= 1 {
             return Err(Reason::TtlExpired);

@@ -1,4 +1,4 @@
-//! The same tables for IPv6: each packet's counterpart must meet the same fate. Few differ, and are listed.
+//! The same tables for IPv6: each packet's counterpart must get the same verdict. The few exceptions are listed.
 
 use super::*;
 use abi::{Ip6, VIP_ONLY_IPV4};
@@ -12,9 +12,9 @@ const FRAGMENT: u8 = 44;
 const DESTINATION_OPTIONS: u8 = 60;
 const ICMP: u8 = 58;
 
-/// Table, column, kind of backend, and the fate that IPv6 packets have there.
+/// Table, column, kind of backend, and the verdict for IPv6 packets there.
 const DIFFERENT: [(&str, &str, &str, &str); 5] = [
-    // Extension headers are led on as they are, not removed.
+    // Extension headers are forwarded as they are, not removed.
     (TUNNEL_TABLE, "options", "local", "alloc"),
     (TUNNEL_TABLE, "options", "host", "host"),
     (TUNNEL_TABLE, "options", "missing", "not_our_endpoint"),
@@ -23,21 +23,21 @@ const DIFFERENT: [(&str, &str, &str, &str); 5] = [
     (VETH_TABLE, "ttl1", "nobody", "ttl_expired"),
 ];
 
-fn twins() -> Ip6 {
+fn overlay_prefix() -> Ip6 {
     Ip6::from(Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0))
 }
 
-/// The tables' services for a mesh that speaks IPv6. What was for IPv6 alone is for IPv4 alone, and the friends have an
+/// The tables' services for an overlay with IPv6. IPv6-only services become IPv4-only, and the allowed clients have an
 /// IPv6 network.
 fn services_ipv6() -> MapImage {
     let mut image = services();
-    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (twins(), EDGE.into(), 0x5eed);
+    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (overlay_prefix(), EDGE.into(), 0x5eed);
     for (key, vip) in &mut image.vips {
         match key.port.get() {
             91 => vip.flags = VIP_ONLY_IPV4,
             88 => {
-                let friends = Source { frontend: vip.frontend.into(), addr: IpAddr::from(CLIENT_IPV6).into() };
-                image.sources.insert((friends, 48));
+                let allowed_clients = Source { frontend: vip.frontend.into(), addr: IpAddr::from(CLIENT_IPV6).into() };
+                image.sources.insert((allowed_clients, 48));
             }
             _ => {}
         }
@@ -48,20 +48,20 @@ fn services_ipv6() -> MapImage {
 /// The IPv6 counterpart of an IPv4 packet with TCP, UDP or ICMP. Options and fragments have headers of their own.
 fn counterpart(frame: &[u8]) -> Vec<u8> {
     let (ip, at) = (&frame[L3..], L3 + 4 * usize::from(frame[L3] & 0xf));
-    let (piece, proto) = (u16::from_be_bytes([ip[6], ip[7]]) & 0x3fff, ip[9]);
+    let (frag, proto) = (u16::from_be_bytes([ip[6], ip[7]]) & 0x3fff, ip[9]);
     let mut extensions = Vec::new();
     if at > L3 + IPV4 {
         extensions.push((DESTINATION_OPTIONS, vec![0, 0, 1, 4, 0, 0, 0, 0]));
     }
-    if piece != 0 {
-        let [high, low] = piece.rotate_left(3).to_be_bytes();
+    if frag != 0 {
+        let [high, low] = frag.rotate_left(3).to_be_bytes();
         extensions.push((FRAGMENT, vec![0, 0, high, low, 0, 0, ip[4], ip[5]]));
     }
     let end = |address: &[u8]| match address {
         client if client == CLIENT => CLIENT_IPV6,
-        inside => twins().map_ipv4(addr(inside.try_into().unwrap())).into(),
+        inside => overlay_prefix().map_ipv4(addr(inside.try_into().unwrap())).into(),
     };
-    let is_later = piece & 0x1fff != 0;
+    let is_later = frag & 0x1fff != 0;
     packet(end(&ip[12..16]), end(&ip[16..20]), ip[8], &extensions, (proto, &frame[at..], !is_later))
 }
 
@@ -109,18 +109,19 @@ fn transport_sum(f: &[u8], at: usize, proto: u8) -> u16 {
 }
 
 /// The word for a result in the tables. Also checks that a forwarded packet is valid, and still from this client.
-fn word_of_ipv6(fate: &Fate, sent: &[u8]) -> String {
-    if let Some(reason) = fate.counted {
+fn word_of_ipv6(outcome: &Outcome, sent: &[u8]) -> String {
+    if let Some(reason) = outcome.counted {
         return reason.name().to_owned();
     }
-    if fate.frame == sent {
-        assert_eq!(fate.action, TraceAction::ToStack);
+    if outcome.frame == sent {
+        assert_eq!(outcome.action, TraceAction::ToStack);
         return "stack".to_owned();
     }
-    let tunnel = packet::ether_type(&fate.frame[..]).ok().and_then(|()| packet::parse_tunnel(&fate.frame[..]).ok());
-    let inner = if tunnel.is_some() { &fate.frame[OUTER..] } else { &fate.frame[..] };
+    let tunnel =
+        packet::ether_type(&outcome.frame[..]).ok().and_then(|()| packet::parse_tunnel(&outcome.frame[..]).ok());
+    let inner = if tunnel.is_some() { &outcome.frame[OUTER..] } else { &outcome.frame[..] };
     let ip = Ipv6::parse(inner, L3).unwrap();
-    let is_answer = fate.action == TraceAction::Transmitted && tunnel.is_none();
+    let is_answer = outcome.action == TraceAction::Transmitted && tunnel.is_none();
     let (from, hops) = if is_answer { (&sent[38..54], 64) } else { (&sent[22..38], sent[21] - 1) };
     assert_eq!((&ip.src.to_bytes()[..], ip.hop_limit), (from, hops));
     if let Ok((whole, l4)) = ip.parse_transport(inner, L3) {
@@ -128,58 +129,58 @@ fn word_of_ipv6(fate: &Fate, sent: &[u8]) -> String {
         let is_unsummed = !l4.is_tcp() && inner[at + field..at + field + 2] == [0, 0];
         assert!(is_unsummed || transport_sum(inner, at, l4.proto) == 0xffff, "checksum");
     }
-    match (tunnel, fate.action) {
+    match (tunnel, outcome.action) {
         (Some(Inner { kind, target }), _) => {
             assert_eq!((target.addr, ip.dst.embedded_ipv4()), (addr(REMOTE), addr(VIP)));
             if kind == Kind::ForwardDsr { "direct" } else { "node" }
         }
-        (None, TraceAction::Redirected) if ip.dst == twins().map_ipv4(addr(LOCAL)) => "alloc",
-        (None, TraceAction::ToStack) if ip.dst == twins().map_ipv4(addr(HOST.0)) => "host",
+        (None, TraceAction::Redirected) if ip.dst == overlay_prefix().map_ipv4(addr(LOCAL)) => "alloc",
+        (None, TraceAction::ToStack) if ip.dst == overlay_prefix().map_ipv4(addr(HOST.0)) => "host",
         (None, TraceAction::Transmitted) => "answered",
         other => panic!("{other:?} to {:?}", ip.dst),
     }
     .to_owned()
 }
 
-/// What the tables say of a cell, or how IPv6 differs.
-fn expected(table: &str, column: &str, behind: &str, fate: &'static str) -> &'static str {
+/// The verdict in a cell of the tables, or the exception for IPv6.
+fn expected(table: &str, column: &str, behind: &str, outcome: &'static str) -> &'static str {
     let fits = |entry: &&(&str, &str, &str, &str)| entry.0 == table && entry.1 == column && entry.2 == behind;
     let every = |entry: &&(&str, &str, &str, &str)| entry.0 == table && entry.1 == "*" && entry.2 == behind;
     let found = DIFFERENT.iter().find(fits).or_else(|| DIFFERENT.iter().find(every));
-    found.map_or(fate, |(.., fate)| fate)
+    found.map_or(outcome, |(.., outcome)| outcome)
 }
 
 impl Table {
     fn check_ipv6(&mut self, name: &str, frame: &[u8], expected: &str) {
-        let fate = self.run(frame);
-        assert_eq!(word_of_ipv6(&fate, frame), expected, "{name}");
-        assert_eq!(model::uplink(&self.image, frame).as_ref(), Some(&fate), "{name}: the host build differs");
-        if fate.counted.is_none() {
-            assert_eq!(self.run(frame), fate, "{name}: once the flow is known");
+        let outcome = self.run(frame);
+        assert_eq!(word_of_ipv6(&outcome, frame), expected, "{name}");
+        assert_eq!(model::uplink(&self.image, frame).as_ref(), Some(&outcome), "{name}: the host build differs");
+        if outcome.counted.is_none() {
+            assert_eq!(self.run(frame), outcome, "{name}: once the flow is known");
         }
     }
 
     fn check_sent_ipv6(&mut self, name: &str, frame: &[u8], expected: &str) {
-        let fate = self.send(frame);
-        assert_eq!(word_of_ipv6(&fate, frame), expected, "{name}");
-        assert_eq!(model::veth(&self.image, frame).as_ref(), Some(&fate), "{name}: the host build differs");
+        let outcome = self.send(frame);
+        assert_eq!(word_of_ipv6(&outcome, frame), expected, "{name}");
+        assert_eq!(model::veth(&self.image, frame).as_ref(), Some(&outcome), "{name}: the host build differs");
     }
 }
 
 #[test]
-fn ipv6_packets_meet_the_fate_of_their_counterparts() {
+fn ipv6_packets_get_the_verdict_of_their_ipv4_counterparts() {
     let mut rig = Table::of(services_ipv6());
     let mut rows = 0_u16;
     for (table, proto) in [(TCP_TABLE, TCP), (UDP_TABLE, PROTO_UDP)] {
-        for (port, behind, column, fate) in cells(table) {
+        for (port, behind, column, outcome) in cells(table) {
             rows += 1; // each one is a separate flow
             let frame = counterpart(&packet_of(column, proto, 10_000 + rows, port));
             let name = format!("{proto}: {column} to {behind}");
-            rig.check_ipv6(&name, &frame, expected(table, column, behind, fate));
+            rig.check_ipv6(&name, &frame, expected(table, column, behind, outcome));
         }
     }
     let targets = BTreeMap::from([(80, (LOCAL, 8080)), (82, HOST), (86, (MISSING, 9))]);
-    for (port, behind, column, fate) in cells(TUNNEL_TABLE) {
+    for (port, behind, column, outcome) in cells(TUNNEL_TABLE) {
         rows += 1;
         let proto = if column == "plain" { PROTO_UDP } else { TCP };
         let target = Target { addr: addr(targets[&port].0), port: Be16::new(targets[&port].1), proto };
@@ -187,19 +188,19 @@ fn ipv6_packets_meet_the_fate_of_their_counterparts() {
         let (frame, name) =
             (tunnelled(Kind::Forward, target, &inner), format!("{column} for {behind} out of a tunnel"));
         let met = rig.run(&frame);
-        assert_eq!(word_of_ipv6(&met, &inner), expected(TUNNEL_TABLE, column, behind, fate), "{name}");
+        assert_eq!(word_of_ipv6(&met, &inner), expected(TUNNEL_TABLE, column, behind, outcome), "{name}");
         assert_eq!(model::uplink(&rig.image, &frame), Some(met), "{name}: the host build differs");
     }
-    for (port, behind, column, fate) in cells(VETH_TABLE) {
+    for (port, behind, column, outcome) in cells(VETH_TABLE) {
         rows += 1;
         let proto = if column == "plain" { PROTO_UDP } else { TCP };
         let frame = counterpart(&packet_from((ALLOC, 10_000 + rows), column, proto, port));
         let name = format!("an allocation's {column} to {behind}");
-        rig.check_sent_ipv6(&name, &frame, expected(VETH_TABLE, column, behind, fate));
+        rig.check_sent_ipv6(&name, &frame, expected(VETH_TABLE, column, behind, outcome));
     }
-    for (name, frame, fate) in others_ipv6() {
+    for (name, frame, outcome) in others_ipv6() {
         rows += 1;
-        rig.check_ipv6(name, &frame, fate);
+        rig.check_ipv6(name, &frame, outcome);
     }
     println!("{rows} rows, each three ways");
     assert!(rows >= 150, "{rows}");
@@ -207,7 +208,7 @@ fn ipv6_packets_meet_the_fate_of_their_counterparts() {
 
 /// Packets without a counterpart.
 fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
-    let vip = Ipv6Addr::from(twins().map_ipv4(addr(VIP)));
+    let vip = Ipv6Addr::from(overlay_prefix().map_ipv4(addr(VIP)));
     let message = |to: Ipv6Addr, kind: u8, behind: &[u8]| {
         let body = [&[kind, 0, 0, 0, 0, 0, 5, 0][..], behind].concat();
         packet(ROUTER, to, 64, &[], (ICMP, &body, true))
@@ -227,7 +228,7 @@ fn others_ipv6() -> Vec<(&'static str, Vec<u8>, &'static str)> {
         ("too big for a router, about nothing that is known", message(vip, 2, &reply(443)), "stack"),
         ("a route with a stop left", packet(CLIENT_IPV6, vip, 64, &[routed], (TCP, tcp, true)), "ipv6_extensions"),
         ("GRE", packet(CLIENT_IPV6, vip, 64, &[], (47, tcp, false)), "stack"),
-        ("a stray piece", counterpart(&stray), "fragment"),
+        ("a stray fragment", counterpart(&stray), "fragment"),
         ("to a port of the node", packet(CLIENT_IPV6, EDGE, 64, &[], (TCP, tcp, true)), "stack"),
     ]
 }
@@ -247,17 +248,17 @@ fn restored(reply: &[u8], (src, port): (Ip6, u16)) -> Vec<u8> {
 #[test]
 fn ipv6_replies_are_restored_as_by_the_host_build() {
     let mut rig = Table::of(services_ipv6());
-    let twin = |address: [u8; 4]| twins().map_ipv4(addr(address));
+    let mapped = |address: [u8; 4]| overlay_prefix().map_ipv4(addr(address));
     for (port, kind, dialled) in [(1, Kind::Forward, VIP), (2, Kind::Forward, PEER), (3, Kind::ForwardDsr, VIP)] {
         let client = (CLIENT, 50_000 + port);
         let target = Target { addr: addr(LOCAL), port: Be16::new(8080), proto: TCP };
-        let asked = counterpart(&Segment::new(client, (dialled, 80), SYN).frame());
-        assert_eq!(rig.run(&tunnelled(kind, target, &asked)).action, TraceAction::Redirected);
+        let request = counterpart(&Segment::new(client, (dialled, 80), SYN).frame());
+        assert_eq!(rig.run(&tunnelled(kind, target, &request)).action, TraceAction::Redirected);
         let reply = counterpart(&Segment { payload: 9, ..Segment::new((LOCAL, 8080), client, ACK) }.frame());
-        let expected = restored(&reply, (twin(dialled), 80));
+        let expected = restored(&reply, (mapped(dialled), 80));
         let (verdict, frame) = rig.datapath.trace_reply(&reply).unwrap();
         assert_eq!(verdict, TC_REDIRECT);
-        // At the backend: through the tunnel to its entry, or straight to the client.
+        // At the backend: through the tunnel to its entry, or directly to the client.
         let hash = ipv6::flow_hash(CLIENT_IPV6.into(), Be16::new(client.1), addr(dialled), Be16::new(80));
         let outer = Outer {
             src_mac: rig.image.uplink.mac,
@@ -274,7 +275,7 @@ fn ipv6_replies_are_restored_as_by_the_host_build() {
         assert_eq!(inner[12..], expected[12..], "{kind:?} {dialled:?}");
     }
     // At the entry, whose clients may have dialled its own address.
-    for (inside, shown) in [(VIP, twin(VIP)), (NODE, EDGE.into())] {
+    for (inside, shown) in [(VIP, mapped(VIP)), (NODE, EDGE.into())] {
         let reply = counterpart(&Segment::new((inside, 81), (CLIENT, 50_000), ACK).frame());
         let home = rig.datapath.trace(&tunnelled(Kind::Reply, Target::default(), &reply)).unwrap();
         assert_eq!(home.frame[12..], restored(&reply, (shown, 81))[12..], "{inside:?}");

@@ -18,7 +18,7 @@ use packet::{
 use super::{Entry, Model, PASS, Step, reset_for};
 
 impl Model<'_> {
-    pub(super) fn six(&mut self) -> Step {
+    pub(super) fn v6(&mut self) -> Step {
         let uplink = self.image.uplink;
         if uplink.ipv6_prefix.is_zero() {
             return PASS;
@@ -27,16 +27,16 @@ impl Model<'_> {
         let edges = |stand_in| self.image.edges.get(&stand_in).copied();
         let Some(dialled) = uplink.to_ipv4_key(header.dst, edges) else { return PASS };
         match header.parse_transport(&self.frame[..], L3) {
-            Ok((ip, l4)) => self.client_six(&ip, &l4, dialled),
-            Err(Skip::Fragment) => self.piece_six(&header, dialled),
-            Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => self.icmp_six(&header, dialled),
+            Ok((ip, l4)) => self.client_v6(&ip, &l4, dialled),
+            Err(Skip::Fragment) => self.fragment_v6(&header, dialled),
+            Err(Skip::Transport) if header.proto == Ipv6::PROTO_ICMP => self.icmp_v6(&header, dialled),
             Err(Skip::Options) => Err(Reason::Ipv6Extensions),
             Err(Skip::Truncated) => Err(Reason::Truncated),
             Err(_) => PASS,
         }
     }
 
-    fn client_six(&mut self, ip: &Ipv6, l4: &Transport, dialled: Be32) -> Step {
+    fn client_v6(&mut self, ip: &Ipv6, l4: &Transport, dialled: Be32) -> Step {
         let uplink = self.image.uplink;
         let Some(vip) = self.frontend(dialled, l4.dst_port, l4.proto) else { return PASS };
         if vip.flags & VIP_HOST_LISTENER != 0 {
@@ -46,28 +46,28 @@ impl Model<'_> {
         if vip.flags & VIP_CLUSTER_IP != 0 && !is_let_in {
             return Err(Reason::SourceDenied);
         }
-        if vip.flags & VIP_EDGE != 0 && self.ring_six(&vip, dialled, l4.dst_port, l4.proto).is_none() {
+        if vip.flags & VIP_EDGE != 0 && self.ring_v6(&vip, dialled, l4.dst_port, l4.proto).is_none() {
             return PASS;
         }
-        let backend = match self.choose_six(&vip, ip, l4, dialled, ip.src) {
+        let backend = match self.choose_v6(&vip, ip, l4, dialled, ip.src) {
             Ok(backend) => backend,
             Err(Reason::SourceDenied) => return Err(Reason::SourceDenied),
-            Err(reason) => return self.refuse_six(ip, l4, reason, None),
+            Err(reason) => return self.refuse_v6(ip, l4, reason, None),
         };
         if ip.hop_limit <= 1 {
-            return self.tell_six(ip, Error::HopLimit, Reason::IcmpTtlExpiredSent);
+            return self.icmp_error_v6(ip, Error::HopLimit, Reason::IcmpTtlExpiredSent);
         }
         if backend.node == NODE_SELF {
-            return self.deliver_six(ip, l4, (backend.addr, backend.port), None);
+            return self.deliver_v6(ip, l4, (backend.addr, backend.port), None);
         }
         if ip.total_len as usize + ENCAP > uplink.mtu as usize {
             let len_max = uplink.mtu as u32 - ENCAP as u32;
-            return self.tell_six(ip, Error::TooBig(len_max), Reason::IcmpTooBigSent);
+            return self.icmp_error_v6(ip, Error::TooBig(len_max), Reason::IcmpTooBigSent);
         }
         let is_inside = ip.dst.has_same_prefix(uplink.ipv6_prefix);
         let direct = self.policy(&vip) & POLICY_DSR != 0;
         let kind = if direct && is_inside { Kind::ForwardDsr } else { Kind::Forward };
-        let sent = self.send_six(ip, l4, dialled, &vip, &backend, kind)?;
+        let sent = self.send_v6(ip, l4, dialled, &vip, &backend, kind)?;
         if direct && !is_inside {
             ipv6::put_dsr_half(&mut self.frame[..], ip.dst, FIRST_HALF).ok_or(Reason::AdjustRoomFailed)?;
         }
@@ -75,7 +75,7 @@ impl Model<'_> {
     }
 
     /// The backend of a new flow. `client` is what policies know the client by.
-    fn choose_six(
+    fn choose_v6(
         &self,
         vip: &VipValue,
         ip: &Ipv6,
@@ -83,7 +83,7 @@ impl Model<'_> {
         dialled: Be32,
         client: Ip6,
     ) -> Result<Backend, Reason> {
-        let own = self.ring_six(vip, dialled, l4.dst_port, l4.proto).ok_or(Reason::NoBackend)?;
+        let own = self.ring_v6(vip, dialled, l4.dst_port, l4.proto).ok_or(Reason::NoBackend)?;
         if self.policy(&own) & POLICY_SOURCES != 0 && !self.is_among(own.frontend.into(), client) {
             return Err(Reason::SourceDenied);
         }
@@ -91,19 +91,19 @@ impl Model<'_> {
     }
 
     /// The frontend whose ring IPv6 flows follow.
-    fn ring_six(&self, vip: &VipValue, addr: Be32, port: Be16, proto: u8) -> Option<VipValue> {
+    fn ring_v6(&self, vip: &VipValue, addr: Be32, port: Be16, proto: u8) -> Option<VipValue> {
         let other = VipKey { addr, port, proto, pad: 0 }.for_ipv6();
         if vip.flags & VIP_ONLY_IPV4 == 0 { Some(*vip) } else { self.frontend(other.addr, other.port, other.proto) }
     }
 
     /// Processes a fragment. Later ones are of no known packet.
-    fn piece_six(&mut self, header: &Ipv6, dialled: Be32) -> Step {
-        FragmentHeader::parse(&self.frame[..], L3, header).filter(|piece| piece.first).ok_or(Reason::Fragment)?;
+    fn fragment_v6(&mut self, header: &Ipv6, dialled: Be32) -> Step {
+        FragmentHeader::parse(&self.frame[..], L3, header).filter(|frag| frag.first).ok_or(Reason::Fragment)?;
         let (ip, l4) = header.parse_first_transport(&self.frame[..], L3).map_err(|_| Reason::Fragment)?;
-        self.client_six(&ip, &l4, dialled)
+        self.client_v6(&ip, &l4, dialled)
     }
 
-    fn icmp_six(&mut self, ip: &Ipv6, dialled: Be32) -> Step {
+    fn icmp_v6(&mut self, ip: &Ipv6, dialled: Be32) -> Step {
         let answers = self.frontend(dialled, ECHO_PORT, PROTO_ICMP).is_some_and(|vip| vip.flags & VIP_ONLY_IPV4 == 0);
         match Icmp::parse(&self.frame[..], L3, ip) {
             Icmp::Echo if answers => {
@@ -111,19 +111,19 @@ impl Model<'_> {
                 swap_macs(&mut self.frame[..]).ok_or(Reason::Truncated)?;
                 Ok((TraceAction::Transmitted, None))
             }
-            Icmp::Error(quoted) if quoted.src == ip.dst => self.error_six(ip, &quoted, dialled),
+            Icmp::Error(quoted) if quoted.src == ip.dst => self.error_v6(ip, &quoted, dialled),
             _ => PASS,
         }
     }
 
     /// Processes an error about a reply.
-    fn error_six(&mut self, ip: &Ipv6, quoted: &Quoted, dialled: Be32) -> Step {
+    fn error_v6(&mut self, ip: &Ipv6, quoted: &Quoted, dialled: Be32) -> Step {
         let uplink = self.image.uplink;
         let Some(vip) = self.frontend(dialled, quoted.src_port, quoted.proto) else { return PASS };
         if ip.hop_limit <= 1 {
             return Err(Reason::TtlExpired);
         }
-        let ring = self.ring_six(&vip, dialled, quoted.src_port, quoted.proto).unwrap_or(vip);
+        let ring = self.ring_v6(&vip, dialled, quoted.src_port, quoted.proto).unwrap_or(vip);
         let hash = ipv6::flow_hash(quoted.dst, quoted.dst_port, dialled, quoted.src_port);
         let backend = self.by_ring(&ring, hash, quoted.src_port)?;
         if backend.node == NODE_SELF {
@@ -136,10 +136,10 @@ impl Model<'_> {
                 .ok_or(Reason::Truncated)?;
         }
         let way = Digest::of(quoted.dst, uplink.seed).cache_key(quoted.dst_port, vip.frontend);
-        self.pass_to_node_six(ip, &backend, quoted.proto, Digest::cache_hash(way), Kind::Forward)
+        self.pass_to_node_v6(ip, &backend, quoted.proto, Digest::cache_hash(way), Kind::Forward)
     }
 
-    fn send_six(
+    fn send_v6(
         &mut self,
         ip: &Ipv6,
         l4: &Transport,
@@ -154,10 +154,10 @@ impl Model<'_> {
             ipv6::dnat(&mut self.frame[..], L3, ip, l4, inside, ports).ok_or(Reason::Truncated)?;
         }
         let way = Digest::of(ip.src, uplink.seed).cache_key(l4.src_port, vip.frontend);
-        self.pass_to_node_six(ip, backend, l4.proto, Digest::cache_hash(way), kind)
+        self.pass_to_node_v6(ip, backend, l4.proto, Digest::cache_hash(way), kind)
     }
 
-    fn pass_to_node_six(&mut self, ip: &Ipv6, backend: &Backend, proto: u8, hash: FlowHash, kind: Kind) -> Step {
+    fn pass_to_node_v6(&mut self, ip: &Ipv6, backend: &Backend, proto: u8, hash: FlowHash, kind: Kind) -> Step {
         let node = self.image.nodes.get(&backend.node).filter(|node| node.dmac != [0; 6]);
         let node = *node.ok_or(Reason::NodeUnresolved)?;
         ipv6::decrement_hop_limit(&mut self.frame[..], L3, ip).ok_or(Reason::Truncated)?;
@@ -166,7 +166,7 @@ impl Model<'_> {
     }
 
     /// Processes a packet that an allocation sends to a service.
-    pub(super) fn six_at_veth(&mut self) -> Step {
+    pub(super) fn v6_at_veth(&mut self) -> Step {
         let uplink = self.image.uplink;
         let Ok(header) = Ipv6::parse(&self.frame[..], L3) else { return PASS };
         if uplink.ipv6_prefix.is_zero() {
@@ -179,20 +179,20 @@ impl Model<'_> {
         let Ok((ip, l4)) = header.parse_first_transport(&self.frame[..], L3) else { return self.leave_open() };
         let dialled = uplink.to_ipv4_key(ip.dst, edges);
         let found = dialled.and_then(|dialled| Some((dialled, self.frontend(dialled, l4.dst_port, l4.proto)?)));
-        let Some((dialled, vip)) = found else { return self.in_mesh(&header) };
+        let Some((dialled, vip)) = found else { return self.in_overlay(&header) };
         if vip.flags & (VIP_HOST_LISTENER | VIP_EDGE) != 0 {
             return self.leave_open();
         }
-        let backend = match self.choose_six(&vip, &ip, &l4, dialled, Ip6::MAPPED.map_ipv4(ip.src.embedded_ipv4())) {
+        let backend = match self.choose_v6(&vip, &ip, &l4, dialled, Ip6::MAPPED.map_ipv4(ip.src.embedded_ipv4())) {
             Ok(backend) => backend,
-            Err(reason) => return self.refuse_six(&ip, &l4, reason, None),
+            Err(reason) => return self.refuse_v6(&ip, &l4, reason, None),
         };
         if ip.hop_limit <= 1 {
             return Err(Reason::TtlExpired);
         }
         if backend.node == NODE_SELF {
             let macs = *self.frame.first_chunk::<12>().ok_or(Reason::Truncated)?;
-            let done = self.deliver_six(&ip, &l4, (backend.addr, backend.port), None)?;
+            let done = self.deliver_v6(&ip, &l4, (backend.addr, backend.port), None)?;
             if backend.addr == uplink.addr {
                 self.frame[..12].copy_from_slice(&macs); // it goes up the stack from where it is
             }
@@ -202,11 +202,11 @@ impl Model<'_> {
             return self.leave_open(); // answered; `tests/mtu.rs` covers that
         }
         set_macs(&mut self.frame[..], [0; 6], uplink.mac).ok_or(Reason::Truncated)?;
-        self.send_six(&ip, &l4, dialled, &vip, &backend, Kind::Forward)
+        self.send_v6(&ip, &l4, dialled, &vip, &backend, Kind::Forward)
     }
 
     /// Processes a packet that an allocation sends to no service.
-    fn in_mesh(&mut self, ip: &Ipv6) -> Step {
+    fn in_overlay(&mut self, ip: &Ipv6) -> Step {
         let (image, to) = (self.image, ip.dst.embedded_ipv4());
         if !ip.dst.has_same_prefix(image.uplink.ipv6_prefix)
             || to == image.uplink.overlay_addr
@@ -226,9 +226,9 @@ impl Model<'_> {
     }
 
     /// Processes a packet from a tunnel.
-    pub(super) fn six_from_node(&mut self, kind: Kind, target: Target, entry: (Be32, [u8; 6])) -> Step {
-        let twins = self.image.uplink.ipv6_prefix;
-        let header = Ipv6::parse(&self.frame[..], L3).ok().filter(|_| !twins.is_zero());
+    pub(super) fn v6_from_node(&mut self, kind: Kind, target: Target, entry: (Be32, [u8; 6])) -> Step {
+        let overlay_prefix = self.image.uplink.ipv6_prefix;
+        let header = Ipv6::parse(&self.frame[..], L3).ok().filter(|_| !overlay_prefix.is_zero());
         let header = header.ok_or(Reason::TunnelMalformed)?;
         if header.hop_limit <= 1 {
             return Err(Reason::TtlExpired);
@@ -236,32 +236,33 @@ impl Model<'_> {
         match kind {
             Kind::Forward | Kind::ForwardDsr => {}
             Kind::Reply => return self.leave_open(),
-            Kind::Plain | Kind::Probe => return self.between_twins(&header),
+            Kind::Plain | Kind::Probe => return self.between_mapped(&header),
         }
         match header.parse_first_transport(&self.frame[..], L3) {
-            Ok((ip, l4)) if l4.proto == target.proto && ip.dst.has_same_prefix(twins) => {
-                self.deliver_six(&ip, &l4, (target.addr, target.port), Some(entry))
+            Ok((ip, l4)) if l4.proto == target.proto && ip.dst.has_same_prefix(overlay_prefix) => {
+                self.deliver_v6(&ip, &l4, (target.addr, target.port), Some(entry))
             }
-            Err(Skip::Transport | Skip::Fragment) => self.odd_six(&header, target),
+            Err(Skip::Transport | Skip::Fragment) => self.icmp_or_fragment_v6(&header, target),
             _ => Err(Reason::TunnelMalformed),
         }
     }
 
     /// Processes a later fragment, or an error about a flow that is not known.
-    fn odd_six(&mut self, ip: &Ipv6, target: Target) -> Step {
-        let twins = self.image.uplink.ipv6_prefix;
+    fn icmp_or_fragment_v6(&mut self, ip: &Ipv6, target: Target) -> Step {
+        let overlay_prefix = self.image.uplink.ipv6_prefix;
         if let Icmp::Error(quoted) = Icmp::parse(&self.frame[..], L3, ip) {
-            let fits = quoted.proto == target.proto && quoted.src.has_same_prefix(twins);
+            let fits = quoted.proto == target.proto && quoted.src.has_same_prefix(overlay_prefix);
             return Err(if fits { Reason::StrayIcmpError } else { Reason::TunnelMalformed });
         }
-        let piece = FragmentHeader::parse(&self.frame[..], L3, ip);
-        piece.filter(|piece| !piece.first).ok_or(Reason::TunnelMalformed)?;
-        icmp::put_destination(&mut self.frame[..], L3, twins.map_ipv4(target.addr)).ok_or(Reason::Truncated)?;
+        let frag = FragmentHeader::parse(&self.frame[..], L3, ip);
+        frag.filter(|frag| !frag.first).ok_or(Reason::TunnelMalformed)?;
+        icmp::put_destination(&mut self.frame[..], L3, overlay_prefix.map_ipv4(target.addr))
+            .ok_or(Reason::Truncated)?;
         ipv6::decrement_hop_limit(&mut self.frame[..], L3, ip).ok_or(Reason::Truncated)?;
         self.arrive(target.addr, true)
     }
 
-    fn between_twins(&mut self, ip: &Ipv6) -> Step {
+    fn between_mapped(&mut self, ip: &Ipv6) -> Step {
         let (uplink, to) = (self.image.uplink, ip.dst.embedded_ipv4());
         if !ip.dst.has_same_prefix(uplink.ipv6_prefix) {
             return Err(Reason::NotOurEndpoint);
@@ -277,10 +278,10 @@ impl Model<'_> {
         }
     }
 
-    fn deliver_six(&mut self, ip: &Ipv6, l4: &Transport, (addr, port): (Be32, Be16), entry: Entry) -> Step {
+    fn deliver_v6(&mut self, ip: &Ipv6, l4: &Transport, (addr, port): (Be32, Be16), entry: Entry) -> Step {
         let uplink = self.image.uplink;
         if addr != uplink.addr && !self.image.endpoints.contains_key(&addr) {
-            return self.refuse_six(ip, l4, Reason::NotOurEndpoint, entry);
+            return self.refuse_v6(ip, l4, Reason::NotOurEndpoint, entry);
         }
         let (dst, ports) = (uplink.ipv6_prefix.map_ipv4(addr), [l4.src_port, port]);
         ipv6::dnat(&mut self.frame[..], L3, ip, l4, dst, ports).ok_or(Reason::Truncated)?;
@@ -288,8 +289,8 @@ impl Model<'_> {
         self.arrive(addr, true)
     }
 
-    fn refuse_six(&mut self, ip: &Ipv6, l4: &Transport, reason: Reason, entry: Entry) -> Step {
-        let told = reset_for(l4, reason)?;
+    fn refuse_v6(&mut self, ip: &Ipv6, l4: &Transport, reason: Reason, entry: Entry) -> Step {
+        let reported = reset_for(l4, reason)?;
         ipv6::reset(&mut self.frame[..], L3, ip, l4).ok_or(Reason::Truncated)?;
         self.frame.truncate(ipv6::RESET_LEN);
         match entry {
@@ -300,13 +301,13 @@ impl Model<'_> {
                 self.wrap(mac, node, hash, len, Kind::Reply, Target::default())?;
             }
         }
-        Ok((TraceAction::Transmitted, Some(told)))
+        Ok((TraceAction::Transmitted, Some(reported)))
     }
 
-    fn tell_six(&mut self, ip: &Ipv6, error: Error, told: Reason) -> Step {
+    fn icmp_error_v6(&mut self, ip: &Ipv6, error: Error, reported: Reason) -> Step {
         self.frame.splice(..0, [0; ipv6::ERROR_HEADROOM]);
         ipv6::make_error(&mut self.frame[..], ip, error).ok_or(Reason::AdjustRoomFailed)?;
         self.frame.truncate(ipv6::ERROR_LEN);
-        Ok((TraceAction::Transmitted, Some(told)))
+        Ok((TraceAction::Transmitted, Some(reported)))
     }
 }

@@ -57,7 +57,7 @@ const TABLE: &str = "
 ";
 
 const ALLOC: [u8; 4] = [10, 64, 0, 9];
-const MESH: [u8; 4] = [10, 64, 0, 1];
+const OVERLAY_ADDR: [u8; 4] = [10, 64, 0, 1];
 const TC_REDIRECT: u32 = 7;
 
 fn instance(service: &str, address: [u8; 4], families: Families) -> Instance {
@@ -110,9 +110,9 @@ fn routing() -> RoutingSnapshot {
         meta: Default::default(),
         mtu: None,
     };
-    let twins = Some(MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
+    let overlay_prefix = Some(MappedIpv6Prefix::from_bytes([0xfd, 1, 2, 3, 4, 5, 0, 0, 0, 0, 0, 0]));
     let (generation, nodes) = (Generation(0x0102_0304_0506), [Arc::new(node)].into());
-    RoutingSnapshot { generation, nodes, services, ipv6_prefix: twins, ..RoutingSnapshot::default() }
+    RoutingSnapshot { generation, nodes, services, ipv6_prefix: overlay_prefix, ..RoutingSnapshot::default() }
 }
 
 fn zone() -> Zone {
@@ -145,7 +145,7 @@ fn query(name: &str, kind: RecordType, edns: Option<u16>) -> Vec<u8> {
 
 /// A datagram from an allocation to its node's resolver.
 fn frame(message: &[u8]) -> Vec<u8> {
-    let mut frame = Segment::new((ALLOC, 40_000), (MESH, 53), 0).frame()[..42].to_vec();
+    let mut frame = Segment::new((ALLOC, 40_000), (OVERLAY_ADDR, 53), 0).frame()[..42].to_vec();
     frame.extend_from_slice(message);
     let len = 8 + message.len() as u16;
     frame[16..18].copy_from_slice(&(20 + len).to_be_bytes());
@@ -164,15 +164,15 @@ fn udp_sum(frame: &[u8]) -> u16 {
 
 /// The kernel's answer, after a comparison with the resolver's. `None` if it left the query alone.
 fn ask(datapath: &mut Datapath, zone: &Zone, message: &[u8]) -> Option<Message> {
-    let asked = frame(message);
-    let (verdict, answer) = datapath.trace_reply(&asked).unwrap();
+    let request = frame(message);
+    let (verdict, answer) = datapath.trace_reply(&request).unwrap();
     if verdict != TC_REDIRECT {
-        assert_eq!(answer, asked, "a query that was passed on is changed");
+        assert_eq!(answer, request, "a query that was passed on is changed");
         return None;
     }
-    assert_eq!((&answer[..6], &answer[6..12]), (&asked[6..12], &asked[..6]));
-    assert_eq!((&answer[26..30], &answer[30..34]), (&MESH[..], &ALLOC[..]));
-    assert_eq!((&answer[34..36], &answer[36..38]), (&asked[36..38], &asked[34..36]));
+    assert_eq!((&answer[..6], &answer[6..12]), (&request[6..12], &request[..6]));
+    assert_eq!((&answer[26..30], &answer[30..34]), (&OVERLAY_ADDR[..], &ALLOC[..]));
+    assert_eq!((&answer[34..36], &answer[36..38]), (&request[36..38], &request[34..36]));
     assert_eq!(usize::from(u16::from_be_bytes([answer[16], answer[17]])), answer.len() - 14);
     assert_eq!((sum(&answer[14..34], 0), udp_sum(&answer)), (0xffff, 0xffff), "checksums of {answer:02x?}");
     assert!(answer.len() <= 42 + 512);

@@ -21,20 +21,20 @@ const EDGE: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 11);
 /// Another address of the node's uplink.
 const EDGE_TOO: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 99);
 
-fn twins() -> Ip6 {
+fn overlay_prefix() -> Ip6 {
     Ip6::from(Ipv6Addr::new(0xfd12, 0x3456, 0x789a, 0, 0, 0, 0, 0))
 }
 
 /// The IPv6 counterpart of an IPv4 address.
-fn twin(address: [u8; 4]) -> Ipv6Addr {
-    twins().map_ipv4(addr(address)).into()
+fn mapped(address: [u8; 4]) -> Ipv6Addr {
+    overlay_prefix().map_ipv4(addr(address)).into()
 }
 
-/// A dialled address as the mesh has it: nobody else knows a node's addresses outside.
+/// A dialled address in its mapped form: other nodes do not know a node's external addresses.
 fn inside(dialled: Ipv6Addr) -> Ipv6Addr {
     match dialled {
-        EDGE => twin(NODE),
-        EDGE_TOO => twin(Ip6::from(EDGE_TOO).surrogate().to_bytes()),
+        EDGE => mapped(NODE),
+        EDGE_TOO => mapped(Ip6::from(EDGE_TOO).surrogate().to_bytes()),
         _ => dialled,
     }
 }
@@ -59,7 +59,7 @@ fn tcp(src: End, dst: End, flags: u8) -> Packet {
 
 /// A segment from the client to a port of the service's virtual address.
 fn dialled(port: u16, flags: u8) -> Packet {
-    tcp((CLIENT, 40_000), (twin(VIP), port), flags)
+    tcp((CLIENT, 40_000), (mapped(VIP), port), flags)
 }
 
 impl Packet {
@@ -136,7 +136,7 @@ fn transport_sum(f: &[u8], at: usize, proto: u8) -> u16 {
 /// backend. The same ports of the node's own addresses do, too.
 fn services() -> MapImage {
     let mut image = image();
-    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (twins(), EDGE.into(), 0x5eed);
+    (image.uplink.ipv6_prefix, image.uplink.external_ipv6, image.uplink.seed) = (overlay_prefix(), EDGE.into(), 0x5eed);
     let stand_in = Ip6::from(EDGE_TOO).surrogate();
     image.edges.insert(stand_in, EDGE_TOO.into());
     image.uplink.flags |= abi::UPLINK_EXTERNAL_ADDRS;
@@ -200,9 +200,9 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     }
 }
 
-/// This happens when an instance outside the mesh is registered for the service.
+/// This happens when an external instance is registered for the service.
 #[test]
-fn connections_outlive_that_their_service_takes_new_ones_of_ipv4_alone() {
+fn connections_survive_their_service_becoming_ipv4_only() {
     let before = services();
     let (_rig, mut datapath) = published(&before);
     let mut after = before.clone();
@@ -224,7 +224,7 @@ fn connections_outlive_that_their_service_takes_new_ones_of_ipv4_alone() {
 
 /// A program that listens at the node's first IPv6 address alone keeps its port there.
 #[test]
-fn a_port_of_the_node_that_leads_nowhere_by_ipv6_is_left_to_the_stack() {
+fn node_port_without_ipv6_backends_is_left_to_the_stack() {
     let (mut image, port) = (services(), key(NODE, 8443));
     add_service(&mut image, port, 60, &[1]);
     image.vips.get_mut(&port).unwrap().flags = abi::VIP_EDGE;
@@ -255,7 +255,7 @@ fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others(
 }
 
 #[test]
-fn a_rehearsal_knows_the_last_backend_of_a_client_whose_family_has_a_ring_of_its_own() {
+fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
     let mut before = services();
     let vip = key(VIP, 80);
     add_service(&mut before, vip.for_ipv6(), 60, &[1]);
@@ -269,13 +269,13 @@ fn a_rehearsal_knows_the_last_backend_of_a_client_whose_family_has_a_ring_of_its
     let mut after = before.clone();
     after.rings.insert(60, ring_of(9_000, 2, &[2]));
     datapath.publish(&diff(&before, &after)).unwrap();
-    let question = TraceQuery { src: (CLIENT, 40_001).into(), dst: (twin(VIP), 80).into(), proto: TCP, is_syn: true };
-    let rehearsal = datapath.simulate(&question).unwrap();
-    assert_eq!((rehearsal.affinity_backend, rehearsal.action), (Some(1), TraceAction::Redirected));
+    let question = TraceQuery { src: (CLIENT, 40_001).into(), dst: (mapped(VIP), 80).into(), proto: TCP, is_syn: true };
+    let simulation = datapath.simulate(&question).unwrap();
+    assert_eq!((simulation.affinity_backend, simulation.action), (Some(1), TraceAction::Redirected));
 }
 
 #[test]
-fn packets_for_a_service_reach_its_backend_whatever_stands_before_the_transport() {
+fn packets_with_extension_headers_reach_their_backend() {
     let (_rig, mut datapath) = published(&services());
     let options = |kind: u8, len: usize| (kind, [&[0, (len / 8 - 1) as u8][..], &vec![0; len - 2]].concat());
     let whole_fragment = (44, vec![0, 0, 0, 0, 1, 2, 3, 4]);
@@ -292,14 +292,14 @@ fn packets_for_a_service_reach_its_backend_whatever_stands_before_the_transport(
     for (name, packet) in cases {
         let trace = datapath.trace(&packet.frame()).unwrap();
         assert_eq!(trace.action, TraceAction::Redirected, "{name}");
-        let wanted = Packet { dst: (twin(LOCAL), 8080), hops: 63, ..packet };
+        let wanted = Packet { dst: (mapped(LOCAL), 8080), hops: 63, ..packet };
         assert_eq!(Packet::read(&trace.frame), wanted, "{name}");
         assert_eq!(trace.frame[0..12], [6, 6, 6, 6, 6, 6, 8, 8, 8, 8, 8, 8], "{name}");
     }
 }
 
 #[test]
-fn what_is_for_no_service_or_cannot_be_read_is_the_stacks() {
+fn other_and_unparsable_packets_go_to_the_stack() {
     let (_rig, mut datapath) = published(&services());
     let route = (43, vec![0, 0, 4, 1, 0, 0, 0, 0]);
     let solicitation = {
@@ -310,9 +310,9 @@ fn what_is_for_no_service_or_cannot_be_read_is_the_stacks() {
     let cases = [
         ("another port", dialled(443, SYN).frame(), None),
         ("another address", Packet { dst: (CLIENT, 80), ..dialled(80, SYN) }.frame(), None),
-        ("the node's twin", Packet { dst: (twin(NODE), 80), ..dialled(80, SYN) }.frame(), None),
+        ("the node's mapped address", Packet { dst: (mapped(NODE), 80), ..dialled(80, SYN) }.frame(), None),
         ("ICMP", solicitation, None),
-        ("a later fragment that is the first to come", piece(8, &dialled(80, ACK)).frame(), Some(Reason::Fragment)),
+        ("a later fragment that is the first to come", frag(8, &dialled(80, ACK)).frame(), Some(Reason::Fragment)),
         (
             "a route with a stop left",
             Packet { extensions: vec![route], ..dialled(80, SYN) }.frame(),
@@ -352,7 +352,7 @@ fn a_service_lets_in_ranges_of_either_family() {
 const LOOKALIKES: std::net::Ipv4Addr = std::net::Ipv4Addr::UNSPECIFIED;
 
 /// A fragment. `offset` is 1 for the first of several, 8 for the last.
-fn piece(offset: u8, of: &Packet) -> Packet {
+fn frag(offset: u8, of: &Packet) -> Packet {
     Packet { extensions: vec![(44, vec![0, 0, 0, offset, 0, 0, 0, 1])], ..of.clone() }
 }
 
@@ -385,35 +385,35 @@ fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
         image.vips.insert(echo, abi::VipValue { frontend: 0, flags: abi::VIP_ECHO, ring: 0 });
         image
     });
-    let asked = |from| icmp(from, twin(VIP), [128, 0], b"0123456789");
+    let request = |from| icmp(from, mapped(VIP), [128, 0], b"0123456789");
     let answers = [
-        (CLIENT, datapath.trace(&asked(CLIENT)).unwrap().frame),
-        (twin(LOCAL), datapath.trace_reply(&asked(twin(LOCAL))).unwrap().1),
+        (CLIENT, datapath.trace(&request(CLIENT)).unwrap().frame),
+        (mapped(LOCAL), datapath.trace_reply(&request(mapped(LOCAL))).unwrap().1),
     ];
     for (from, frame) in answers {
         assert_eq!((frame[54], transport_sum(&frame, 54, 58)), (129, 0xffff));
-        assert_eq!((&frame[22..38], &frame[38..54]), (&twin(VIP).octets()[..], &from.octets()[..]));
+        assert_eq!((&frame[22..38], &frame[38..54]), (&mapped(VIP).octets()[..], &from.octets()[..]));
         assert_eq!(frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11]);
-        assert_eq!(frame[62..], asked(from)[62..]);
+        assert_eq!(frame[62..], request(from)[62..]);
     }
     let own = icmp(CLIENT, EDGE, [128, 0], b"the node itself");
     assert_eq!(datapath.trace(&own).unwrap().frame, own, "its own stack answers");
 }
 
 #[test]
-fn errors_reach_whom_they_concern_both_ways() {
+fn icmp_errors_are_translated_in_both_directions() {
     let (_rig, mut datapath) = published(&services());
-    for (number, dst) in [(twin(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)].into_iter().enumerate() {
+    for (number, dst) in [(mapped(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)].into_iter().enumerate() {
         let client = (CLIENT, 41_000 + number as u16);
         datapath.trace(&Packet { src: client, dst, ..dialled(80, SYN) }.frame()).unwrap();
         let error = icmp(ROUTER, dst.0, [2, 0], &tcp(dst, client, ACK).frame()[14..]);
         let trace = datapath.trace(&error).unwrap();
         assert_eq!(trace.action, TraceAction::Redirected);
-        assert_eq!(ends(&trace.frame), [(ROUTER, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), client]);
+        assert_eq!(ends(&trace.frame), [(ROUTER, 0), (mapped(LOCAL), 0), (mapped(LOCAL), 8080), client]);
 
-        let taken = tcp(client, (twin(LOCAL), 8080), ACK).frame();
-        let said = icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..]);
-        let (verdict, frame) = datapath.trace_reply(&said).unwrap();
+        let taken = tcp(client, (mapped(LOCAL), 8080), ACK).frame();
+        let message = icmp(mapped(LOCAL), CLIENT, [1, 4], &taken[14..]);
+        let (verdict, frame) = datapath.trace_reply(&message).unwrap();
         assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(dst.0, 0), (CLIENT, 0), client, dst]));
 
         // Through the backend's node, and back.
@@ -424,40 +424,40 @@ fn errors_reach_whom_they_concern_both_ways() {
         assert_eq!(packet::parse_tunnel(&trace.frame[..]).unwrap().kind, Kind::Forward);
         assert_eq!(ends(&trace.frame[packet::OUTER..]), [(ROUTER, 0), (inside, 0), (inside, 82), client]);
     }
-    let stray = icmp(ROUTER, twin(VIP), [2, 0], &tcp((twin(VIP), 80), (CLIENT, 9), ACK).frame()[14..]);
+    let stray = icmp(ROUTER, mapped(VIP), [2, 0], &tcp((mapped(VIP), 80), (CLIENT, 9), ACK).frame()[14..]);
     assert_eq!(datapath.trace(&stray).unwrap().action, TraceAction::Dropped);
     assert_eq!(count(&datapath, Reason::StrayIcmpError), 1);
 
     // A flow that the peer forwarded here, and its reply.
     let client = (CLIENT, 42_000);
-    datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, (twin(PEER), 80), SYN))).unwrap();
-    let quoted = tcp((twin(PEER), 80), client, ACK).frame();
-    let error = wrapped(Kind::Forward, (LOCAL, 8080), &icmp(ROUTER, twin(PEER), [3, 0], &quoted[14..]));
+    datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, (mapped(PEER), 80), SYN))).unwrap();
+    let quoted = tcp((mapped(PEER), 80), client, ACK).frame();
+    let error = wrapped(Kind::Forward, (LOCAL, 8080), &icmp(ROUTER, mapped(PEER), [3, 0], &quoted[14..]));
     let trace = datapath.trace(&error).unwrap();
-    assert_eq!(ends(&trace.frame), [(ROUTER, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), client]);
-    let taken = tcp(client, (twin(LOCAL), 8080), ACK).frame();
-    let (_, frame) = datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
+    assert_eq!(ends(&trace.frame), [(ROUTER, 0), (mapped(LOCAL), 0), (mapped(LOCAL), 8080), client]);
+    let taken = tcp(client, (mapped(LOCAL), 8080), ACK).frame();
+    let (_, frame) = datapath.trace_reply(&icmp(mapped(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
     assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
-    assert_eq!(ends(&frame[packet::OUTER..]), [(twin(PEER), 0), (CLIENT, 0), client, (twin(PEER), 80)]);
+    assert_eq!(ends(&frame[packet::OUTER..]), [(mapped(PEER), 0), (CLIENT, 0), client, (mapped(PEER), 80)]);
 }
 
 #[test]
 fn later_fragments_follow_the_first_both_ways() {
     let (_rig, mut datapath) = published(&services());
     let datagram = |dst| Packet { proto: UDP, payload: 24, ..tcp((CLIENT, 43_000), dst, 0) };
-    for dst in [(twin(VIP), 80), (EDGE, 82), (EDGE_TOO, 82)] {
-        let there = if dst.1 == 82 { inside(dst.0) } else { twin(LOCAL) };
+    for dst in [(mapped(VIP), 80), (EDGE, 82), (EDGE_TOO, 82)] {
+        let there = if dst.1 == 82 { inside(dst.0) } else { mapped(LOCAL) };
         for offset in [1, 8] {
-            let sent = piece(offset, &datagram(dst)).frame();
+            let sent = frag(offset, &datagram(dst)).frame();
             let frame = datapath.trace(&sent).unwrap().frame;
             let inner = if dst.1 == 82 { &frame[packet::OUTER..] } else { &frame[..] };
             assert_eq!((&inner[38..54], &inner[70..]), (&there.octets()[..], &sent[70..]), "{offset}");
         }
-        let answer = Packet { src: (twin(LOCAL), 8080), dst: (CLIENT, 43_000), ..datagram(dst) };
+        let answer = Packet { src: (mapped(LOCAL), 8080), dst: (CLIENT, 43_000), ..datagram(dst) };
         if dst.1 == 80 {
             for offset in [1, 8] {
-                let (verdict, frame) = datapath.trace_reply(&piece(offset, &answer).frame()).unwrap();
-                assert_eq!((verdict, &frame[22..38]), (TC_REDIRECT, &twin(VIP).octets()[..]), "{offset}");
+                let (verdict, frame) = datapath.trace_reply(&frag(offset, &answer).frame()).unwrap();
+                assert_eq!((verdict, &frame[22..38]), (TC_REDIRECT, &mapped(VIP).octets()[..]), "{offset}");
             }
         }
     }
@@ -476,52 +476,52 @@ const PROCESS: ([u8; 4], u16) = (NODE, 20_000);
 
 /// A process that listens at all addresses answers from one that the kernel chooses.
 #[test]
-fn a_process_of_the_node_answers_whole_and_in_pieces_from_what_was_dialled() {
+fn host_backend_replies_and_fragments_come_from_the_dialled_address() {
     let (_rig, mut datapath) = published(&with_process());
     let (client, dialled) = ((CLIENT, 45_000), (EDGE_TOO, 84));
-    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
-    let taken = datapath.trace(&asked.frame()).unwrap();
-    assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::ToStack, (twin(NODE), PROCESS.1)));
-    let answer = Packet { src: (EDGE, PROCESS.1), dst: client, ..asked };
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let taken = datapath.trace(&request.frame()).unwrap();
+    assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::ToStack, (mapped(NODE), PROCESS.1)));
+    let answer = Packet { src: (EDGE, PROCESS.1), dst: client, ..request };
     let (verdict, frame) = datapath.trace_egress(&answer.frame()).unwrap();
     assert_eq!((verdict, Packet::read(&frame)), (TC_NEXT, Packet { src: dialled, ..answer.clone() }));
     for offset in [1, 8] {
-        let sent = piece(offset, &answer).frame();
+        let sent = frag(offset, &answer).frame();
         let (verdict, frame) = datapath.trace_egress(&sent).unwrap();
         assert_eq!((verdict, &frame[22..38], &frame[70..]), (TC_NEXT, &EDGE_TOO.octets()[..], &sent[70..]), "{offset}");
         let port = if offset == 1 { dialled.1 } else { PROCESS.1 };
-        assert_eq!(frame[62..64], port.to_be_bytes(), "only the first piece has ports");
+        assert_eq!(frame[62..64], port.to_be_bytes(), "only the first fragment has ports");
     }
-    let foreign = piece(1, &Packet { dst: (CLIENT, 45_001), ..answer }).frame();
+    let foreign = frag(1, &Packet { dst: (CLIENT, 45_001), ..answer }).frame();
     assert_eq!(datapath.trace_egress(&foreign).unwrap(), (TC_NEXT, foreign), "none of ours");
 }
 
 #[test]
-fn an_allocation_hears_that_no_process_of_the_node_takes_its_datagrams() {
+fn allocation_gets_port_unreachable_from_a_host_backend() {
     let mut image = with_process();
     image.uplink.host_veth_peer = 9;
     let (_rig, mut datapath) = published(&image);
-    let (client, dialled) = ((twin(LOCAL), 47_000), (EDGE_TOO, 84));
-    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
-    let (_, taken) = datapath.trace_reply(&asked.frame()).unwrap();
-    let said = icmp(twin(NODE), client.0, [1, 4], &taken[14..]);
-    let (verdict, frame) = datapath.trace_egress(&said).unwrap();
+    let (client, dialled) = ((mapped(LOCAL), 47_000), (EDGE_TOO, 84));
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    let (_, taken) = datapath.trace_reply(&request.frame()).unwrap();
+    let message = icmp(mapped(NODE), client.0, [1, 4], &taken[14..]);
+    let (verdict, frame) = datapath.trace_egress(&message).unwrap();
     assert_eq!((verdict, ends(&frame)), (TC_REDIRECT, [(dialled.0, 0), (client.0, 0), client, dialled]));
-    let ping = icmp(twin(NODE), client.0, [128, 0], &[1; 24]);
+    let ping = icmp(mapped(NODE), client.0, [128, 0], &[1; 24]);
     assert_eq!(datapath.trace_egress(&ping).unwrap(), (TC_NEXT, ping), "from the node itself");
 }
 
 #[test]
-fn a_process_of_the_node_is_told_what_the_way_to_its_clients_entry_takes() {
+fn host_backend_learns_the_path_mtu_to_the_entry_node() {
     let (_rig, mut datapath) = published(&with_process());
-    let (client, dialled) = ((CLIENT, 46_000), (twin(PEER), 84));
-    let asked = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
-    datapath.trace(&tunnelled(Kind::Forward, (NODE, PROCESS.1), &asked)).unwrap();
-    let answer = |payload| Packet { src: (EDGE, PROCESS.1), dst: client, payload, ..asked.clone() };
+    let (client, dialled) = ((CLIENT, 46_000), (mapped(PEER), 84));
+    let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
+    datapath.trace(&tunnelled(Kind::Forward, (NODE, PROCESS.1), &request)).unwrap();
+    let answer = |payload| Packet { src: (EDGE, PROCESS.1), dst: client, payload, ..request.clone() };
     let (verdict, frame) = datapath.trace_egress(&answer(1_390).frame()).unwrap();
     assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_NEXT, Kind::Reply));
     assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { src: dialled, ..answer(1_390) });
-    for sent in [answer(1_391), piece(1, &answer(1_384))] {
+    for sent in [answer(1_391), frag(1, &answer(1_384))] {
         let (verdict, f) = datapath.trace_egress(&sent.frame()).unwrap();
         assert_eq!((verdict, f.len()), (TC_REDIRECT, packet::ipv6::ERROR_LEN + 12), "back up the node's own stack");
         assert_eq!((&f[..6], &f[54..56], &f[58..62]), (&[2, 0, 0, 0, 0, 11][..], &[2, 0][..], &[0, 0, 5, 158][..]));
@@ -529,7 +529,7 @@ fn a_process_of_the_node_is_told_what_the_way_to_its_clients_entry_takes() {
         assert_eq!(f[68], UDP, "the kernel looks for the socket by ports right behind the header");
     }
     for offset in [1, 8] {
-        let sent = piece(offset, &answer(1_376)).frame();
+        let sent = frag(offset, &answer(1_376)).frame();
         let (_, frame) = datapath.trace_egress(&sent).unwrap();
         assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply, "{offset}");
         assert_eq!(frame[packet::OUTER..][22..38], dialled.0.octets(), "{offset}");
@@ -538,16 +538,16 @@ fn a_process_of_the_node_is_told_what_the_way_to_its_clients_entry_takes() {
 }
 
 #[test]
-fn pieces_of_an_allocations_datagram_follow_the_first() {
+fn fragments_from_an_allocation_follow_the_first() {
     let (_rig, mut datapath) = published(&services());
     let mut send = |frame: &[u8]| datapath.trace_reply(frame).unwrap();
-    for from in [twin([10, 64, 0, 3]), twin(LOCAL)] {
-        for (port, dst) in (38_000..).zip([(twin(VIP), 80), (twin(VIP), 82), (EDGE, 80), (EDGE_TOO, 82)]) {
-            let asked = Packet { proto: UDP, payload: 24, ..tcp((from, port), dst, 0) };
-            let there = if dst.1 == 82 { inside(dst.0) } else { twin(LOCAL) };
+    for from in [mapped([10, 64, 0, 3]), mapped(LOCAL)] {
+        for (port, dst) in (38_000..).zip([(mapped(VIP), 80), (mapped(VIP), 82), (EDGE, 80), (EDGE_TOO, 82)]) {
+            let request = Packet { proto: UDP, payload: 24, ..tcp((from, port), dst, 0) };
+            let there = if dst.1 == 82 { inside(dst.0) } else { mapped(LOCAL) };
             let seen = if from == there { dst.0 } else { from };
             for offset in [1, 8] {
-                let sent = piece(offset, &asked).frame();
+                let sent = frag(offset, &request).frame();
                 let (verdict, frame) = send(&sent);
                 let inner = if dst.1 == 82 { &frame[packet::OUTER..] } else { &frame[..] };
                 assert_eq!((verdict, &inner[70..]), (TC_REDIRECT, &sent[70..]), "{dst:?} {offset}");
@@ -558,9 +558,9 @@ fn pieces_of_an_allocations_datagram_follow_the_first() {
                 );
             }
             if dst.1 == 80 {
-                let answer = Packet { src: (there, 8080), dst: (seen, port), ..asked };
+                let answer = Packet { src: (there, 8080), dst: (seen, port), ..request };
                 for offset in [1, 8] {
-                    let (_, frame) = send(&piece(offset, &answer).frame());
+                    let (_, frame) = send(&frag(offset, &answer).frame());
                     assert_eq!((&frame[22..38], &frame[38..54]), (&dst.0.octets()[..], &from.octets()[..]), "{offset}");
                 }
             }
@@ -569,7 +569,7 @@ fn pieces_of_an_allocations_datagram_follow_the_first() {
 }
 
 #[test]
-fn a_narrower_network_between_nodes_is_told_to_who_sent_too_much() {
+fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
     let (_rig, mut datapath) = published(&services());
     for edge in [EDGE, EDGE_TOO] {
         let sent = datapath.trace(&Packet { payload: 1_300, dst: (edge, 82), ..dialled(82, ACK) }.frame()).unwrap();
@@ -579,7 +579,7 @@ fn a_narrower_network_between_nodes_is_told_to_who_sent_too_much() {
         error[34..42].copy_from_slice(&[3, 4, 0, 0, 0, 0, 5, 120]);
         error[42..].copy_from_slice(&sent.frame[14..214]);
         let trace = datapath.trace(&error).unwrap();
-        // A quoted frame may tell another node what was dialled where its MAC addresses were.
+        // A quoted frame may carry half of the dialled address in place of its MAC addresses.
         assert_ne!(trace.action, TraceAction::Transmitted, "routes lead to the client, which there are none of here");
         let f = &trace.frame;
         assert_eq!((&f[54..56], &f[58..62]), (&[2, 0][..], &1_338_u32.to_be_bytes()[..]), "1400 less the tunnel");
@@ -588,29 +588,29 @@ fn a_narrower_network_between_nodes_is_told_to_who_sent_too_much() {
 }
 
 #[test]
-fn a_backend_is_told_what_the_way_to_its_clients_entry_takes() {
+fn backend_learns_the_path_mtu_to_the_entry_node() {
     let (_rig, mut datapath) = published(&services());
-    for (number, dialled) in [(twin(VIP), 80), (twin(PEER), 80)].into_iter().enumerate() {
+    for (number, dialled) in [(mapped(VIP), 80), (mapped(PEER), 80)].into_iter().enumerate() {
         // The second connection would look the same to the backend, so it gets another source port.
         let client = (CLIENT, 43_000);
         let there = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &tcp(client, dialled, SYN))).unwrap();
         let seen = Packet::read(&there.frame).src;
         assert_eq!(seen == client, number == 0);
-        let answer = Packet { payload: 1_300, ..tcp((twin(LOCAL), 8080), seen, ACK) };
+        let answer = Packet { payload: 1_300, ..tcp((mapped(LOCAL), 8080), seen, ACK) };
         let (_, reply) = datapath.trace_reply(&answer.frame()).unwrap();
         assert_eq!(Packet::read(&reply[packet::OUTER..]).src, dialled);
         let mut error = common::icmp(NODE, [3, 4], &reply[14..220]);
         error[40..42].copy_from_slice(&1_400_u16.to_be_bytes());
-        let told = datapath.trace(&error).unwrap();
-        assert_eq!((told.action, &told.frame[54..56]), (TraceAction::Redirected, &[2, 0][..]));
-        assert_eq!(u32::from_be_bytes(told.frame[58..62].try_into().unwrap()), 1_400 - 62, "less the tunnel");
-        assert_eq!(ends(&told.frame), [(CLIENT, 0), (twin(LOCAL), 0), (twin(LOCAL), 8080), seen]);
+        let reported = datapath.trace(&error).unwrap();
+        assert_eq!((reported.action, &reported.frame[54..56]), (TraceAction::Redirected, &[2, 0][..]));
+        assert_eq!(u32::from_be_bytes(reported.frame[58..62].try_into().unwrap()), 1_400 - 62, "less the tunnel");
+        assert_eq!(ends(&reported.frame), [(CLIENT, 0), (mapped(LOCAL), 0), (mapped(LOCAL), 8080), seen]);
     }
     assert_eq!((count(&datapath, Reason::IcmpTooBigSent), count(&datapath, Reason::StrayIcmpError)), (2, 0));
 }
 
 #[test]
-fn datagrams_that_nobody_takes_any_more_choose_anew() {
+fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let before = services();
     let (_rig, mut datapath) = published(&before);
     let ask = |datapath: &mut Datapath, dst: End| {
@@ -620,7 +620,7 @@ fn datagrams_that_nobody_takes_any_more_choose_anew() {
         (datapath.trace(&sent.frame()).unwrap().action, sent)
     };
     // Local and remote instances, through the virtual address and the node's own.
-    let dialled = [twin(VIP), EDGE, EDGE_TOO].map(|dst| [(dst, 80), (dst, 82)]).concat();
+    let dialled = [mapped(VIP), EDGE, EDGE_TOO].map(|dst| [(dst, 80), (dst, 82)]).concat();
     let at_first: Vec<_> = dialled.iter().map(|dst| ask(&mut datapath, *dst).0).collect();
     let mut after = before.clone();
     for (ring, id) in [(1, 2), (3, 1), (5, 2), (6, 1), (7, 2), (8, 1)] {
@@ -631,8 +631,8 @@ fn datagrams_that_nobody_takes_any_more_choose_anew() {
         let (still, sent) = ask(&mut datapath, dst);
         assert_eq!(still, first, "{dst:?}");
         if dst.1 == 80 {
-            let taken = Packet { dst: (twin(LOCAL), 8080), ..sent }.frame();
-            datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
+            let taken = Packet { dst: (mapped(LOCAL), 8080), ..sent }.frame();
+            datapath.trace_reply(&icmp(mapped(LOCAL), CLIENT, [1, 4], &taken[14..])).unwrap();
         } else {
             let inside = inside(dst.0);
             let taken = Packet { dst: (inside, dst.1), ..sent }.frame();
@@ -643,24 +643,24 @@ fn datagrams_that_nobody_takes_any_more_choose_anew() {
 }
 
 #[test]
-fn virtual_addresses_are_for_the_mesh_and_whom_the_operator_lets_in() {
+fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
     let mut image = services();
     image.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_CLUSTER_IP;
-    let friends = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 0);
-    image.sources.insert((abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: friends.into() }, 48));
+    let allowed_clients = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 0);
+    image.sources.insert((abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: allowed_clients.into() }, 48));
     let (_rig, mut datapath) = published(&image);
     let mut dial =
         |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap().action;
     assert_eq!(dial(CLIENT), TraceAction::Dropped);
-    assert_eq!(dial(twin(REMOTE)), TraceAction::Redirected);
+    assert_eq!(dial(mapped(REMOTE)), TraceAction::Redirected);
     assert_eq!(dial(Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 7)), TraceAction::Redirected);
     assert_eq!(count(&datapath, Reason::SourceDenied), 1);
 }
 
 #[test]
-fn a_backend_elsewhere_is_reached_through_the_tunnel_under_the_dialled_twin() {
+fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
     let (_rig, mut datapath) = published(&services());
-    for dst in [(twin(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
+    for dst in [(mapped(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
         let packet = Packet { dst, payload: 7, ..dialled(82, SYN) };
         let trace = datapath.trace(&packet.frame()).unwrap();
         assert_eq!(trace.action, TraceAction::Transmitted);
@@ -675,10 +675,10 @@ fn a_backend_elsewhere_is_reached_through_the_tunnel_under_the_dialled_twin() {
 }
 
 #[test]
-fn packets_of_a_remembered_flow_leave_as_its_first_ones_did() {
+fn packets_of_a_cached_flow_match_the_slow_path() {
     let (_rig, mut datapath) = published(&services());
     for (client, proto, dst) in
-        [(1, TCP, twin(VIP)), (2, TCP, EDGE), (3, UDP, twin(VIP)), (4, UDP, EDGE), (5, TCP, EDGE_TOO)]
+        [(1, TCP, mapped(VIP)), (2, TCP, EDGE), (3, UDP, mapped(VIP)), (4, UDP, EDGE), (5, TCP, EDGE_TOO)]
     {
         let packet =
             Packet { proto, payload: 12, ..tcp((CLIENT, client), (dst, 82), if proto == TCP { ACK } else { 0 }) };
@@ -694,12 +694,12 @@ fn packets_of_a_remembered_flow_leave_as_its_first_ones_did() {
 fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
     let (_rig, mut datapath) = published(&services());
     // Connections that entered through the peer, to which replies return.
-    for (dialled_at, port) in [(twin(VIP), 40_000), (twin(PEER), 40_001)] {
-        let asked = tcp((CLIENT, port), (dialled_at, 82), SYN);
-        let trace = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &asked)).unwrap();
+    for (dialled_at, port) in [(mapped(VIP), 40_000), (mapped(PEER), 40_001)] {
+        let request = tcp((CLIENT, port), (dialled_at, 82), SYN);
+        let trace = datapath.trace(&tunnelled(Kind::Forward, (LOCAL, 8080), &request)).unwrap();
         assert_eq!(trace.action, TraceAction::Redirected);
-        assert_eq!(Packet::read(&trace.frame), Packet { dst: (twin(LOCAL), 8080), hops: 63, ..asked });
-        let reply = Packet { payload: 9, ..tcp((twin(LOCAL), 8080), (CLIENT, port), SYN | ACK) };
+        assert_eq!(Packet::read(&trace.frame), Packet { dst: (mapped(LOCAL), 8080), hops: 63, ..request });
+        let reply = Packet { payload: 9, ..tcp((mapped(LOCAL), 8080), (CLIENT, port), SYN | ACK) };
         let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
         assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_REDIRECT, Kind::Reply));
         let outer = packet::Ipv4::parse(&frame[..], packet::L3).unwrap();
@@ -708,18 +708,18 @@ fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
     }
     // Connections that entered here. Replies to the client must come from the address that it dialled.
     let by = |proto, first: u16| {
-        [EDGE, EDGE_TOO, twin(VIP)].into_iter().zip(first..).map(move |(to, port)| (to, port, proto))
+        [EDGE, EDGE_TOO, mapped(VIP)].into_iter().zip(first..).map(move |(to, port)| (to, port, proto))
     };
     for (dst, port, proto) in by(TCP, 50_000).chain(by(UDP, 50_010)) {
         let dst = (dst, 80);
-        let asked = Packet { proto, ..tcp((CLIENT, port), dst, if proto == TCP { SYN } else { 0 }) };
-        datapath.trace(&asked.frame()).unwrap();
-        let reply = Packet { src: (twin(LOCAL), 8080), dst: (CLIENT, port), payload: 30, ..asked };
+        let request = Packet { proto, ..tcp((CLIENT, port), dst, if proto == TCP { SYN } else { 0 }) };
+        datapath.trace(&request.frame()).unwrap();
+        let reply = Packet { src: (mapped(LOCAL), 8080), dst: (CLIENT, port), payload: 30, ..request };
         let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
         assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, Packet { src: dst, hops: 63, ..reply }));
     }
     // The same for instances of another node, which knows what was dialled by another name.
-    for dst in [EDGE, EDGE_TOO, twin(VIP)] {
+    for dst in [EDGE, EDGE_TOO, mapped(VIP)] {
         let reply = tcp((inside(dst), 82), (CLIENT, 40_000), ACK);
         let home = datapath.trace(&tunnelled(Kind::Reply, ([0; 4], 0), &reply)).unwrap();
         assert_eq!(Packet::read(&home.frame).src, (dst, 82));
@@ -753,18 +753,18 @@ fn peer() -> MapImage {
 }
 
 #[test]
-fn direct_replies_come_from_the_entrys_own_address_once_it_is_told() {
+fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
     let (_one, mut entry) = published(&with_direct_replies());
     let (_two, mut there) = published(&peer());
     for (number, dst) in [(EDGE, 82), (EDGE_TOO, 82)].into_iter().enumerate() {
         for proto in [TCP, UDP] {
             let client = (CLIENT, 51_000 + number as u16);
             let mut ask = |client: End, flags| {
-                let asked = Packet { proto, ..tcp(client, dst, if proto == TCP { flags } else { 0 }) };
-                let sent = entry.trace(&asked.frame()).unwrap().frame;
+                let request = Packet { proto, ..tcp(client, dst, if proto == TCP { flags } else { 0 }) };
+                let sent = entry.trace(&request.frame()).unwrap().frame;
                 assert_eq!(packet::parse_tunnel(&sent[..]).unwrap().kind, Kind::Forward, "as earlier versions take it");
                 let taken = there.trace(&sent).unwrap();
-                let answer = Packet { src: (twin(REMOTE), 8080), dst: client, ..asked };
+                let answer = Packet { src: (mapped(REMOTE), 8080), dst: client, ..request };
                 assert_eq!((taken.action, Packet::read(&taken.frame).dst), (TraceAction::Redirected, answer.src));
                 let (verdict, frame) = there.trace_reply(&answer.frame()).unwrap();
                 assert_eq!(verdict, TC_REDIRECT);
@@ -774,30 +774,30 @@ fn direct_replies_come_from_the_entrys_own_address_once_it_is_told() {
                 by_entry
             };
             let is_known = proto == UDP;
-            assert_eq!(ask(client, SYN), !is_known, "{dst:?}: only half of it is told");
+            assert_eq!(ask(client, SYN), !is_known, "{dst:?}: only half of the address is known");
             assert_eq!([ask(client, ACK), ask((CLIENT, 52_000 + number as u16), SYN)], [false; 2], "{dst:?}");
         }
         let client = (CLIENT, 51_000 + number as u16);
-        // What the backend says of a packet goes straight, what others say of a reply comes by the entry.
-        let taken = tcp(client, (twin(REMOTE), 8080), ACK).frame();
-        let (_, frame) = there.trace_reply(&icmp(twin(REMOTE), CLIENT, [1, 4], &taken[14..])).unwrap();
+        // The backend's ICMP errors go directly to the client; errors about a reply come through the entry node.
+        let taken = tcp(client, (mapped(REMOTE), 8080), ACK).frame();
+        let (_, frame) = there.trace_reply(&icmp(mapped(REMOTE), CLIENT, [1, 4], &taken[14..])).unwrap();
         assert_eq!(ends(&frame), [(dst.0, 0), (CLIENT, 0), client, dst]);
         let error = icmp(ROUTER, dst.0, [2, 0], &tcp(dst, client, ACK).frame()[14..]);
         let frame = there.trace(&entry.trace(&error).unwrap().frame).unwrap().frame;
-        assert_eq!(ends(&frame), [(ROUTER, 0), (twin(REMOTE), 0), (twin(REMOTE), 8080), client]);
-        let answer = Packet { proto: UDP, payload: 24, ..tcp((twin(REMOTE), 8080), client, 0) };
+        assert_eq!(ends(&frame), [(ROUTER, 0), (mapped(REMOTE), 0), (mapped(REMOTE), 8080), client]);
+        let answer = Packet { proto: UDP, payload: 24, ..tcp((mapped(REMOTE), 8080), client, 0) };
         for offset in [1, 8] {
-            let (_, frame) = there.trace_reply(&piece(offset, &answer).frame()).unwrap();
+            let (_, frame) = there.trace_reply(&frag(offset, &answer).frame()).unwrap();
             assert_eq!(frame[22..38], dst.0.octets(), "{offset}");
         }
     }
-    // An entry node of an earlier version tells nothing.
-    let asked = tcp((CLIENT, 53_000), (inside(EDGE), 82), SYN);
-    let mut sent = tunnelled(Kind::Forward, (REMOTE, 8080), &asked);
+    // An entry node of an older release sends no address halves.
+    let request = tcp((CLIENT, 53_000), (inside(EDGE), 82), SYN);
+    let mut sent = tunnelled(Kind::Forward, (REMOTE, 8080), &request);
     sent[26..34].copy_from_slice(&[NODE, PEER].concat());
     common::finish_header(&mut sent);
     there.trace(&sent).unwrap();
-    let (_, frame) = there.trace_reply(&tcp((twin(REMOTE), 8080), (CLIENT, 53_000), SYN | ACK).frame()).unwrap();
+    let (_, frame) = there.trace_reply(&tcp((mapped(REMOTE), 8080), (CLIENT, 53_000), SYN | ACK).frame()).unwrap();
     assert_eq!(packet::parse_tunnel(&frame[..]).unwrap().kind, Kind::Reply);
 }
 
@@ -806,15 +806,15 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
     let (_rig, mut datapath) = published(&with_direct_replies());
     let sent = datapath.trace(&dialled(82, SYN).frame()).unwrap();
     assert_eq!(packet::parse_tunnel(&sent.frame[..]).unwrap().kind, Kind::ForwardDsr);
-    let asked = tcp((CLIENT, 44_000), (twin(VIP), 82), SYN);
-    datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &asked)).unwrap();
-    let reply = tcp((twin(LOCAL), 8080), (CLIENT, 44_000), SYN | ACK);
+    let request = tcp((CLIENT, 44_000), (mapped(VIP), 82), SYN);
+    datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &request)).unwrap();
+    let reply = tcp((mapped(LOCAL), 8080), (CLIENT, 44_000), SYN | ACK);
     let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
-    let restored = Packet { src: (twin(VIP), 82), hops: 63, ..reply.clone() };
+    let restored = Packet { src: (mapped(VIP), 82), hops: 63, ..reply.clone() };
     assert_eq!((verdict, Packet::read(&frame)), (TC_REDIRECT, restored));
     for own in [(EDGE, 44_000), (EDGE_TOO, 44_000)] {
-        let asked = Packet { src: own, ..asked.clone() };
-        datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &asked)).unwrap();
+        let request = Packet { src: own, ..request.clone() };
+        datapath.trace(&tunnelled(Kind::ForwardDsr, (LOCAL, 8080), &request)).unwrap();
         let (_, frame) = datapath.trace_reply(&Packet { dst: own, ..reply.clone() }.frame()).unwrap();
         assert_eq!(
             packet::parse_tunnel(&frame[..]).unwrap().kind,
@@ -849,25 +849,25 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
     assert_ne!(second.1, 40_000);
     assert_eq!((deliver(80, ACK), deliver(81, ACK)), (first, second), "for the connections' whole lives");
     for (to, port) in [(first.1, 80), (second.1, 81)] {
-        let reply = tcp((twin(LOCAL), 8080), (CLIENT, to), SYN | ACK);
+        let reply = tcp((mapped(LOCAL), 8080), (CLIENT, to), SYN | ACK);
         let got = Packet::read(&datapath.trace_reply(&reply.frame()).unwrap().1);
-        assert_eq!((got.src, got.dst), ((twin(VIP), port), (CLIENT, 40_000)));
+        assert_eq!((got.src, got.dst), ((mapped(VIP), port), (CLIENT, 40_000)));
     }
     assert_eq!(count(&datapath, Reason::FlowAliased), 1);
 }
 
 #[test]
-fn a_connection_that_leads_nowhere_is_reset() {
+fn connection_without_a_backend_is_reset() {
     let before = services();
     let (_rig, mut datapath) = published(&before);
-    for dst in [(twin(VIP), 82), (EDGE, 82)] {
+    for dst in [(mapped(VIP), 82), (EDGE, 82)] {
         datapath.trace(&Packet { dst, ..dialled(82, SYN) }.frame()).unwrap();
     }
     let mut after = before.clone();
     after.backends.get_mut(&2).unwrap().flags |= BACKEND_DOWN;
     after.rings.insert(3, ring_of(9_000, 2, &[1]));
-    let only_four = after.vips.get_mut(&key(VIP, 81)).unwrap();
-    only_four.flags |= VIP_ONLY_IPV4;
+    let only_v4 = after.vips.get_mut(&key(VIP, 81)).unwrap();
+    only_v4.flags |= VIP_ONLY_IPV4;
     datapath.publish(&diff(&before, &after)).unwrap();
     let cases = [
         (dialled(83, SYN), Reason::ResetNoBackend),
@@ -888,15 +888,15 @@ fn a_connection_that_leads_nowhere_is_reset() {
         assert_eq!(trace.frame[0..12], [2, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 11], "to whom it came from");
         assert_eq!(count(&datapath, *reason), before + 1);
     }
-    let stray = tunnelled(Kind::Forward, (REMOTE, 8080), &Packet { dst: (twin(PEER), 80), ..dialled(0, ACK) });
+    let stray = tunnelled(Kind::Forward, (REMOTE, 8080), &Packet { dst: (mapped(PEER), 80), ..dialled(0, ACK) });
     let trace = datapath.trace(&stray).unwrap();
     assert_eq!(packet::parse_tunnel(&trace.frame[..]).unwrap().kind, Kind::Reply, "by way of its entry");
-    assert_eq!(Packet::read(&trace.frame[packet::OUTER..]).src, (twin(PEER), 80));
+    assert_eq!(Packet::read(&trace.frame[packet::OUTER..]).src, (mapped(PEER), 80));
     assert_eq!(datapath.trace(&dialled(83, RST).frame()).unwrap().action, TraceAction::Dropped);
 }
 
 #[test]
-fn who_sends_too_much_or_from_too_far_is_told() {
+fn oversized_and_expired_packets_get_icmp_errors() {
     let (_rig, mut datapath) = published(&services());
     let cases = [
         (Packet { payload: 1_400, ..dialled(82, ACK) }, [2, 0], 1_438, Reason::IcmpTooBigSent),
@@ -922,52 +922,53 @@ fn who_sends_too_much_or_from_too_far_is_told() {
 }
 
 #[test]
-fn allocations_and_nodes_reach_each_other_by_their_twins() {
+fn allocations_and_nodes_reach_each_other_by_mapped_addresses() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
     let (_rig, mut datapath) = published(&image);
-    let from = (twin(LOCAL), 50_000);
+    let from = (mapped(LOCAL), 50_000);
     for to in [REMOTE, PEER] {
-        let packet = tcp(from, (twin(to), 443), SYN);
+        let packet = tcp(from, (mapped(to), 443), SYN);
         let (verdict, frame) = datapath.trace_reply(&packet.frame()).unwrap();
         assert_eq!((verdict, packet::parse_tunnel(&frame[..]).unwrap().kind), (TC_REDIRECT, Kind::Plain), "{to:?}");
         assert_eq!(Packet::read(&frame[packet::OUTER..]), Packet { hops: 63, ..packet });
-        let (_, other) = datapath.trace_reply(&tcp((from.0, 50_001), (twin(to), 443), SYN).frame()).unwrap();
+        let (_, other) = datapath.trace_reply(&tcp((from.0, 50_001), (mapped(to), 443), SYN).frame()).unwrap();
         assert_ne!(frame[34..36], other[34..36], "networks spread them");
     }
-    for stacks in [(twin(NODE), 22), (twin([10, 64, 0, 1]), 53), (CLIENT, 443)] {
+    for stacks in [(mapped(NODE), 22), (mapped([10, 64, 0, 1]), 53), (CLIENT, 443)] {
         let frame = tcp(from, stacks, SYN).frame();
         assert_eq!(datapath.trace_reply(&frame).unwrap(), (TC_NEXT, frame), "{stacks:?}");
     }
-    let neighbour = tcp((twin([10, 64, 0, 9]), 1), (twin(LOCAL), 443), SYN);
+    let neighbour = tcp((mapped([10, 64, 0, 9]), 1), (mapped(LOCAL), 443), SYN);
     let (verdict, frame) = datapath.trace_reply(&neighbour.frame()).unwrap();
     assert_eq!((verdict, &frame[..6]), (TC_REDIRECT, &[6; 6][..]));
-    let (verdict, _) = datapath.trace_reply(&tcp(from, (twin([10, 99, 0, 1]), 443), SYN).frame()).unwrap();
+    let (verdict, _) = datapath.trace_reply(&tcp(from, (mapped([10, 99, 0, 1]), 443), SYN).frame()).unwrap();
     assert_eq!((verdict, count(&datapath, Reason::NoRoute)), (2, 1), "it would come round again");
 
     for kind in [Kind::Plain, Kind::Reply] {
         let mut send = |to: [u8; 4]| {
-            let packet = tcp((twin(REMOTE), 443), (twin(to), 50_000), ACK);
+            let packet = tcp((mapped(REMOTE), 443), (mapped(to), 50_000), ACK);
             datapath.trace(&tunnelled(kind, ([0; 4], 0), &packet)).unwrap()
         };
         for (to, action) in
             [(LOCAL, TraceAction::Redirected), ([10, 64, 0, 1], TraceAction::ToStack), (NODE, TraceAction::ToStack)]
         {
             let trace = send(to);
-            assert_eq!((trace.action, Packet::read(&trace.frame).dst.0), (action, twin(to)));
+            assert_eq!((trace.action, Packet::read(&trace.frame).dst.0), (action, mapped(to)));
         }
         assert_eq!(send([10, 64, 0, 9]).action, TraceAction::Dropped);
     }
 }
 
 #[test]
-fn an_allocation_speaks_neither_as_another_one_nor_as_a_node() {
+fn allocation_cannot_spoof_another_allocation_or_a_node() {
     let mut image = services();
     image.uplink.host_veth_peer = 9;
     let (_rig, mut datapath) = published(&image);
-    let sources = [twin(LOCAL), CLIENT, twin([10, 64, 0, 9]), twin(REMOTE), twin(PEER), twin(NODE), EDGE, EDGE_TOO];
+    let sources =
+        [mapped(LOCAL), CLIENT, mapped([10, 64, 0, 9]), mapped(REMOTE), mapped(PEER), mapped(NODE), EDGE, EDGE_TOO];
     let went = sources.map(|from| {
-        let sent = tcp((from, 50_000), (twin(REMOTE), 443), SYN).frame();
+        let sent = tcp((from, 50_000), (mapped(REMOTE), 443), SYN).frame();
         datapath.trace_reply(&sent).unwrap().0 == TC_REDIRECT
     });
     assert_eq!(went, [true, true, true, false, false, false, false, false]);
@@ -975,13 +976,17 @@ fn an_allocation_speaks_neither_as_another_one_nor_as_a_node() {
     let mut guarded = image.clone();
     guarded.uplink.flags |= abi::UPLINK_INTENTIONS;
     datapath.publish(&diff(&image, &guarded)).unwrap();
-    let outsider = tcp((CLIENT, 50_000), (twin(REMOTE), 443), SYN).frame();
-    assert_ne!(datapath.trace_reply(&outsider).unwrap().0, TC_REDIRECT, "intentions do not apply to clients outside");
+    let external_backend = tcp((CLIENT, 50_000), (mapped(REMOTE), 443), SYN).frame();
+    assert_ne!(
+        datapath.trace_reply(&external_backend).unwrap().0,
+        TC_REDIRECT,
+        "intentions do not apply to external clients"
+    );
     assert_eq!(count(&datapath, Reason::SourceSpoofed), 6);
 }
 
 #[test]
-fn an_allocation_complains_of_no_packets_that_another_one_got() {
+fn allocation_cannot_send_icmp_errors_for_another() {
     const BESIDE: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
     image.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
@@ -992,19 +997,19 @@ fn an_allocation_complains_of_no_packets_that_another_one_got() {
     let went = [(80, LOCAL), (99, BESIDE)].map(|(port, instance)| {
         let client = (CLIENT, 41_000 + port);
         datapath.trace(&Packet { src: client, ..dialled(port, SYN) }.frame()).unwrap();
-        let got = tcp(client, (twin(instance), 8080), SYN).frame();
-        datapath.trace_reply(&icmp(twin(LOCAL), CLIENT, [1, 4], &got[14..])).unwrap().0 == TC_REDIRECT
+        let got = tcp(client, (mapped(instance), 8080), SYN).frame();
+        datapath.trace_reply(&icmp(mapped(LOCAL), CLIENT, [1, 4], &got[14..])).unwrap().0 == TC_REDIRECT
     });
     assert_eq!((went, count(&datapath, Reason::SourceSpoofed)), ([true, false], 1));
 }
 
-/// The kernel refuses packets from outside if it would have to reply to its own address.
+/// The kernel rejects packets from outside if it would have to reply to its own address.
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let (_rig, mut datapath) = published(&services());
-    let (client, dialled, instance) = ((EDGE, 50_000), (twin(PEER), 80), (twin(NODE), 20_000));
-    let asked = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, dialled, SYN));
-    let trace = datapath.trace(&asked).unwrap();
+    let (client, dialled, instance) = ((EDGE, 50_000), (mapped(PEER), 80), (mapped(NODE), 20_000));
+    let request = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, dialled, SYN));
+    let trace = datapath.trace(&request).unwrap();
     let seen = Packet::read(&trace.frame);
     assert_eq!((trace.action, seen.src, seen.dst), (TraceAction::ToStack, (dialled.0, client.1), instance));
     let (_, frame) = datapath.trace_reply(&tcp(instance, seen.src, SYN | ACK).frame()).unwrap();
@@ -1014,47 +1019,47 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 }
 
 #[test]
-fn an_allocations_packets_to_a_service_are_led_and_may_come_back_to_itself() {
+fn allocation_packets_to_a_service_are_balanced_and_may_hairpin() {
     let (_rig, mut datapath) = published(&services());
-    let alloc = twin([10, 64, 0, 3]);
+    let alloc = mapped([10, 64, 0, 3]);
     let mut send = |packet: &Packet| datapath.trace_reply(&packet.frame()).unwrap();
     for proto in [TCP, UDP] {
-        let asked =
+        let request =
             |from: Ipv6Addr, dst: End| Packet { proto, ..tcp((from, 38_000), dst, if proto == TCP { SYN } else { 0 }) };
-        for dst in [(twin(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)] {
+        for dst in [(mapped(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)] {
             // First another local allocation, then the allocation itself.
-            for (from, seen) in [(alloc, alloc), (twin(LOCAL), dst.0)] {
-                let packet = asked(from, dst);
+            for (from, seen) in [(alloc, alloc), (mapped(LOCAL), dst.0)] {
+                let packet = request(from, dst);
                 let (verdict, frame) = send(&packet);
                 let got = Packet::read(&frame);
-                assert_eq!((verdict, got.src.0, got.dst), (TC_REDIRECT, seen, (twin(LOCAL), 8080)), "{dst:?}");
+                assert_eq!((verdict, got.src.0, got.dst), (TC_REDIRECT, seen, (mapped(LOCAL), 8080)), "{dst:?}");
                 let reply = Packet { src: got.dst, dst: got.src, ..packet.clone() };
                 let (_, frame) = send(&reply);
                 let back = Packet::read(&frame);
                 assert_eq!((back.src, back.dst), (dst, (from, 38_000)), "{dst:?}");
             }
         }
-        for dst in [(twin(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
-            let (verdict, frame) = send(&asked(alloc, dst));
+        for dst in [(mapped(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
+            let (verdict, frame) = send(&request(alloc, dst));
             let kind = packet::parse_tunnel(&frame[..]).unwrap().kind;
             assert_eq!((verdict, kind), (TC_REDIRECT, Kind::Forward));
             assert_eq!(Packet::read(&frame[packet::OUTER..]).dst, (inside(dst.0), 82));
         }
     }
-    let (_, frame) = send(&tcp((alloc, 38_001), (twin(VIP), 83), SYN));
+    let (_, frame) = send(&tcp((alloc, 38_001), (mapped(VIP), 83), SYN));
     let refused = Packet::read(&frame);
-    assert_eq!((refused.src, refused.dst, refused.flags & RST), ((twin(VIP), 83), (alloc, 38_001), RST));
+    assert_eq!((refused.src, refused.dst, refused.flags & RST), ((mapped(VIP), 83), (alloc, 38_001), RST));
 }
 
-/// An instance outside the mesh.
-const OUTSIDER: End = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 9), 5432);
+/// An external instance.
+const EXTERNAL_BACKEND: End = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 9), 5432);
 
-/// Port 90 of the virtual address and of the node's own leads to an instance outside the mesh.
-fn outside_services() -> MapImage {
-    let (mut image, stand_in) = (services(), Ip6::from(OUTSIDER.0).surrogate());
-    image.external_ipv6.insert(stand_in, OUTSIDER.0.into());
-    let outside = backend(stand_in.to_bytes(), OUTSIDER.1, abi::NODE_EXTERNAL);
-    image.backends.insert(9, abi::Backend { flags: abi::BACKEND_EXTERNAL, ..outside });
+/// Port 90 of the virtual address and of the node's own leads to an external instance.
+fn external_services() -> MapImage {
+    let (mut image, stand_in) = (services(), Ip6::from(EXTERNAL_BACKEND.0).surrogate());
+    image.external_ipv6.insert(stand_in, EXTERNAL_BACKEND.0.into());
+    let external = backend(stand_in.to_bytes(), EXTERNAL_BACKEND.1, abi::NODE_EXTERNAL);
+    image.backends.insert(9, abi::Backend { flags: abi::BACKEND_EXTERNAL, ..external });
     for (ring, address) in (70..).zip([VIP, NODE, Ip6::from(EDGE_TOO).surrogate().to_bytes()]) {
         add_service(&mut image, key(address, 90), ring, &[9]);
         image.vips.insert(abi::VipKey { proto: UDP, ..key(address, 90) }, image.vips[&key(address, 90)]);
@@ -1103,7 +1108,7 @@ impl Drop for Street {
 
 /// Compares what is expected, what the host build of `packet` makes of the frame, and what the programs do. An end with
 /// port 0 may have any. Returns the packet's source, and the frame.
-fn led(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End; 2]) -> (End, Vec<u8>) {
+fn forwarded(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End; 2]) -> (End, Vec<u8>) {
     let trace = street.within(|| datapath.trace(&sent.frame()).unwrap());
     assert_eq!(trace.action, TraceAction::Transmitted, "{sent:?}: {:?}", datapath.drop_counters());
     let found = Packet::read(&trace.frame);
@@ -1120,29 +1125,29 @@ fn led(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]: [End
 }
 
 #[test]
-fn an_instance_outside_and_its_clients_see_the_node_and_the_service() {
-    let (street, mut image) = (Street::new(), outside_services());
+fn external_backend_sees_the_node_and_clients_see_the_service() {
+    let (street, mut image) = (Street::new(), external_services());
     image.uplink.ifindex = street.ifindex();
     let (_rig, mut datapath) = published(&image);
-    let dialled = [TCP, UDP].into_iter().flat_map(|proto| [twin(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
+    let dialled = [TCP, UDP].into_iter().flat_map(|proto| [mapped(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
     for (port, (proto, dialled)) in (47_000..).zip(dialled) {
         let (client, flags) = ((CLIENT, port), |flags| if proto == TCP { flags } else { 0 });
-        let asked = |flag| Packet { proto, payload: 5, ..tcp(client, dialled, flags(flag)) };
-        let (seen, sent) = led(&street, &mut datapath, &asked(SYN), [(EDGE, 0), OUTSIDER]);
+        let request = |flag| Packet { proto, payload: 5, ..tcp(client, dialled, flags(flag)) };
+        let (seen, sent) = forwarded(&street, &mut datapath, &request(SYN), [(EDGE, 0), EXTERNAL_BACKEND]);
         assert!(abi::SNAT_PORTS.contains(&seen.1), "{seen:?}");
-        let answer = Packet { proto, payload: 1_400, ..tcp(OUTSIDER, seen, flags(SYN | ACK)) };
-        let (_, back) = led(&street, &mut datapath, &answer, [dialled, client]);
-        led(&street, &mut datapath, &asked(ACK), [seen, OUTSIDER]);
-        led(&street, &mut datapath, &piece(1, &asked(ACK)), [seen, OUTSIDER]);
-        led(&street, &mut datapath, &piece(1, &answer), [dialled, client]);
+        let answer = Packet { proto, payload: 1_400, ..tcp(EXTERNAL_BACKEND, seen, flags(SYN | ACK)) };
+        let (_, back) = forwarded(&street, &mut datapath, &answer, [dialled, client]);
+        forwarded(&street, &mut datapath, &request(ACK), [seen, EXTERNAL_BACKEND]);
+        forwarded(&street, &mut datapath, &frag(1, &request(ACK)), [seen, EXTERNAL_BACKEND]);
+        forwarded(&street, &mut datapath, &frag(1, &answer), [dialled, client]);
 
-        // What has no ports follows what has them.
-        let later = |from, to| piece(8, &Packet { src: (from, 1), dst: (to, 2), ..asked(ACK) }).frame();
+        // Packets without ports follow those with ports.
+        let later = |from, to| frag(8, &Packet { src: (from, 1), dst: (to, 2), ..request(ACK) }).frame();
         let follow = [
-            (later(CLIENT, dialled.0), [EDGE, OUTSIDER.0], None),
-            (later(OUTSIDER.0, EDGE), [dialled.0, CLIENT], None),
+            (later(CLIENT, dialled.0), [EDGE, EXTERNAL_BACKEND.0], None),
+            (later(EXTERNAL_BACKEND.0, EDGE), [dialled.0, CLIENT], None),
             (icmp(ROUTER, EDGE, [2, 0], &sent[14..]), [ROUTER, CLIENT], Some([client, dialled])),
-            (icmp(ROUTER, dialled.0, [2, 0], &back[14..]), [EDGE, OUTSIDER.0], Some([OUTSIDER, seen])),
+            (icmp(ROUTER, dialled.0, [2, 0], &back[14..]), [EDGE, EXTERNAL_BACKEND.0], Some([EXTERNAL_BACKEND, seen])),
         ];
         for (frame, [src, dst], quoted) in follow {
             let trace = street.within(|| datapath.trace(&frame).unwrap());
@@ -1160,12 +1165,14 @@ fn an_instance_outside_and_its_clients_see_the_node_and_the_service() {
 }
 
 #[test]
-fn nobody_else_gets_through_to_the_clients_of_an_instance_outside() {
-    let (_rig, mut datapath) = published(&outside_services());
+fn only_the_external_backend_reaches_its_snat_clients() {
+    let (_rig, mut datapath) = published(&external_services());
     datapath.trace(&tcp((CLIENT, 48_000), (EDGE, 90), SYN).frame()).unwrap();
     let port = datapath.flows().unwrap().keys().next().unwrap().client_port.get();
-    let other = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 10), OUTSIDER.1);
-    for (from, to) in [(other, (EDGE, port)), (OUTSIDER, (EDGE, port ^ 1)), (OUTSIDER, (EDGE_TOO, port))] {
+    let other = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 10), EXTERNAL_BACKEND.1);
+    for (from, to) in
+        [(other, (EDGE, port)), (EXTERNAL_BACKEND, (EDGE, port ^ 1)), (EXTERNAL_BACKEND, (EDGE_TOO, port))]
+    {
         let frame = tcp(from, to, ACK).frame();
         let trace = datapath.trace(&frame).unwrap();
         assert_eq!((trace.action, trace.frame), (TraceAction::ToStack, frame), "{from:?} {to:?}");
@@ -1175,7 +1182,7 @@ fn nobody_else_gets_through_to_the_clients_of_an_instance_outside() {
 }
 
 #[test]
-fn nothing_happens_to_ipv6_before_the_mesh_speaks_it() {
+fn ipv6_is_untouched_without_an_overlay_prefix() {
     let mut image = services();
     image.uplink.ipv6_prefix = Ip6::default();
     let (_rig, mut datapath) = published(&image);
@@ -1218,7 +1225,7 @@ fn hostile_frames_neither_crash_nor_abort() {
 
 /// From just an Ethernet header to more than any MTU, with valid and invalid headers.
 #[test]
-fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
+fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
     let (_rig, mut datapath) = published(&services());
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut noise = || {
@@ -1228,7 +1235,7 @@ fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
     for len in packet::ETHERNET..1_700 {
         let port = 80 + len as u16 % 4;
         let sent = Packet { payload: len, ..dialled(port, SYN) };
-        let from_inside = Packet { src: (twin([10, 64, 0, 3]), 1), ..sent.clone() }.frame();
+        let from_inside = Packet { src: (mapped([10, 64, 0, 3]), 1), ..sent.clone() }.frame();
         let in_tunnel = tunnelled(Kind::Forward, (LOCAL, 8080), &sent);
         let random: Vec<u8> = sent.frame()[..14].iter().copied().chain((14..len).map(|_| noise())).collect();
         for frame in [&random[..], &sent.frame()[..len], &in_tunnel[..len], &from_inside[..len]] {
@@ -1245,7 +1252,7 @@ fn frames_of_every_length_have_a_fate_and_every_drop_a_reason() {
 }
 
 #[test]
-fn random_frames_meet_the_same_fate_in_the_kernel_and_on_the_host() {
+fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let image = services();
     let (_rig, mut datapath) = published(&image);
     let datagram = |port| Packet { proto: UDP, payload: 30, ..dialled(port, 0) };
@@ -1260,12 +1267,12 @@ fn random_frames_meet_the_same_fate_in_the_kernel_and_on_the_host() {
         Packet { dst: (EDGE, 82), payload: 1_400, ..dialled(82, ACK) },
         Packet { hops: 1, ..dialled(82, SYN) },
         Packet { extensions: vec![(60, vec![0; 8])], ..dialled(82, SYN) },
-        Packet { src: (twin([10, 64, 0, 3]), 40_000), ..dialled(82, SYN) },
-        Packet { src: (twin([10, 64, 0, 3]), 40_000), ..datagram(80) },
+        Packet { src: (mapped([10, 64, 0, 3]), 40_000), ..dialled(82, SYN) },
+        Packet { src: (mapped([10, 64, 0, 3]), 40_000), ..datagram(80) },
     ];
     let in_tunnel = [(LOCAL, Kind::Forward), (NODE, Kind::Forward), (REMOTE, Kind::Forward), (LOCAL, Kind::Plain)];
     let from_node = in_tunnel.map(|(to, kind)| {
-        let dst = if kind == Kind::Plain { (twin(to), 80) } else { (twin(PEER), 80) };
+        let dst = if kind == Kind::Plain { (mapped(to), 80) } else { (mapped(PEER), 80) };
         tunnelled(kind, (to, 8080), &Packet { dst, ..dialled(80, ACK) })
     });
     let seeds = packets.iter().map(Packet::frame).chain(from_node).collect();

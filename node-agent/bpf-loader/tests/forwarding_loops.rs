@@ -11,7 +11,7 @@ use common::{model::*, *};
 use dataplane::{MapImage, diff};
 use std::{fs, path::Path};
 
-/// A client's packet meets its entry node, the backend's node, and with a refusal the entry node again.
+/// A client's packet passes its entry node, the backend's node, and, if it is rejected, the entry node again.
 const PROGRAMS_MAX: usize = 3;
 const VARIATIONS: usize = 400;
 
@@ -58,7 +58,7 @@ fn corpus() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn no_frame_goes_round_between_two_nodes() {
+fn no_frame_loops_between_two_nodes() {
     let ((_one, first), (_two, second)) = (published(&entry()), published(&other()));
     let mut nodes = [(ENTRY, first), (OTHER, second)];
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
@@ -86,17 +86,17 @@ fn no_frame_goes_round_between_two_nodes() {
     assert!(tunnelled > 100 && returned > 10, "{tunnelled} frames met another node, {returned} came back");
 }
 
-/// Gives the frame to the node with its destination MAC address, until it leaves the nodes. Returns how many programs it
-/// met.
+/// Gives the frame to the node with its destination MAC address, until it leaves the nodes. Returns how many programs
+/// it passed.
 fn follow(nodes: &mut [([u8; 6], Datapath); 2], mut frame: Vec<u8>) -> usize {
     let sent = frame.clone();
     for met in 0..=PROGRAMS_MAX {
         let Some((_, node)) = nodes.iter_mut().find(|(mac, _)| frame.starts_with(mac)) else { return met };
-        let fate = observe_uplink(node, &frame);
-        if fate.action != TraceAction::Transmitted {
+        let outcome = observe_uplink(node, &frame);
+        if outcome.action != TraceAction::Transmitted {
             return met + 1;
         }
-        frame = fate.frame;
+        frame = outcome.frame;
     }
     panic!("goes round: {sent:02x?}");
 }
