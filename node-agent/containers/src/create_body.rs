@@ -260,7 +260,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_are_those_listed_and_no_others() {
+    fn only_listed_capabilities_are_granted() {
         let spec = ContainerSpec { capabilities: vec!["CHOWN".into()], ..ContainerSpec::default() };
         let host = body(&spec, false).host_config.expect("has one");
         assert_eq!((host.cap_drop, host.cap_add), (Some(vec!["ALL".into()]), Some(vec!["CHOWN".into()])));
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn published_ports_lead_from_the_nodes_address() {
+    fn published_ports_bind_the_nodes_address() {
         let port = |host_port| Published { address: "10.0.0.1".into(), host_port, to: 80 };
         let network = Network::Engine(vec![port(20_001), port(20_002)]);
         let body = body(&ContainerSpec { network, ..ContainerSpec::default() }, false);

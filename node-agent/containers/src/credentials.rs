@@ -56,10 +56,44 @@ struct HelperResponse {
     secret: String,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CredentialsError {
+    #[error("failed to read {path}")]
+    ReadConfig {
+        path: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("failed to parse {path}")]
+    ParseConfig {
+        path: PathBuf,
+        #[source]
+        source: serde_json::Error,
+    },
+    #[error("invalid `auth` for {registry}: expected `user:password` in Base64")]
+    InvalidAuth { registry: String },
+    #[error("failed to run {helper}")]
+    RunHelper {
+        helper: PathBuf,
+        #[source]
+        source: std::io::Error,
+    },
+    #[error("{helper} timed out after {}s", HELPER_TIMEOUT.as_secs())]
+    HelperTimeout { helper: PathBuf },
+    #[error("{helper} failed: {message}")]
+    HelperFailed { helper: PathBuf, message: String },
+    #[error("invalid response from {helper}")]
+    HelperResponse {
+        helper: PathBuf,
+        #[source]
+        source: serde_json::Error,
+    },
+}
+
 impl RegistryCredentials {
     /// Credentials for the registry of an image: from the file, or else from the helper, as in Nomad. `None` if the
-    /// node has none. Errors are readable sentences.
-    pub async fn for_image(&self, image: &str) -> Result<Option<Auth>, String> {
+    /// node has none.
+    pub async fn for_image(&self, image: &str) -> Result<Option<Auth>, CredentialsError> {
         let registry = registry(image);
         let file = self.config.as_deref().map_or(Ok(ConfigFile::default()), read)?;
         if let Some(auth) = run_named_helper(file.helper(registry), registry).await? {
@@ -72,7 +106,7 @@ impl RegistryCredentials {
     }
 }
 
-async fn run_named_helper(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, String> {
+async fn run_named_helper(helper: Option<&String>, registry: &str) -> Result<Option<Auth>, CredentialsError> {
     let Some(helper) = helper.filter(|name| !name.is_empty()) else { return Ok(None) };
     run_helper(Path::new(&format!("docker-credential-{helper}")), registry).await
 }
@@ -96,10 +130,10 @@ impl Entry {
         [&self.auth, &self.username, &self.identitytoken, &self.registrytoken].into_iter().all(String::is_empty)
     }
 
-    fn auth(&self, registry: &str) -> Result<Auth, String> {
+    fn auth(&self, registry: &str) -> Result<Auth, CredentialsError> {
         let (username, password) = match self.auth.as_str() {
             "" => (self.username.clone(), self.password.clone()),
-            text => decoded(text).ok_or_else(|| format!("`auth` of {registry} is no `user:password` in base64"))?,
+            text => decoded(text).ok_or_else(|| CredentialsError::InvalidAuth { registry: registry.to_owned() })?,
         };
         let server = address(registry).to_owned();
         let (identity_token, registry_token) = (self.identitytoken.clone(), self.registrytoken.clone());
@@ -133,16 +167,16 @@ fn address(registry: &str) -> &str {
     if registry == HUB { HUB_IN_FILES } else { registry }
 }
 
-fn read(path: &Path) -> Result<ConfigFile, String> {
+fn read(path: &Path) -> Result<ConfigFile, CredentialsError> {
     let text = fs::File::open(path).and_then(usertext::encoding::read);
-    let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
-    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    let text = text.map_err(|source| CredentialsError::ReadConfig { path: path.to_owned(), source })?;
+    serde_json::from_str(&text).map_err(|source| CredentialsError::ParseConfig { path: path.to_owned(), source })
 }
 
 /// Runs a credential helper, which reads the registry's name from its input and answers in JSON. Its
 /// own error message is returned.
-async fn run_helper(program: &Path, registry: &str) -> Result<Option<Auth>, String> {
-    let named = |problem: String| format!("{}: {problem}", program.display());
+async fn run_helper(program: &Path, registry: &str) -> Result<Option<Auth>, CredentialsError> {
+    let path = || program.to_owned();
     let run = async {
         let pipes = || Stdio::piped();
         let mut command = Command::new(program);
@@ -157,15 +191,20 @@ async fn run_helper(program: &Path, registry: &str) -> Result<Option<Auth>, Stri
         }
         helper.wait_with_output().await
     };
-    let timed_out = |_| named(format!("does not answer within {HELPER_TIMEOUT:?}"));
+    let timed_out = |_| CredentialsError::HelperTimeout { helper: path() };
     let output = tokio::time::timeout(HELPER_TIMEOUT, run).await.map_err(timed_out)?;
-    let output = output.map_err(|error| named(error.to_string()))?;
+    let output = output.map_err(|source| CredentialsError::RunHelper { helper: path(), source })?;
     let message = String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).trim().to_owned();
     if !output.status.success() {
         // The message that helpers use by convention.
-        return if message.contains("credentials not found") { Ok(None) } else { Err(named(message)) };
+        return if message.contains("credentials not found") {
+            Ok(None)
+        } else {
+            Err(CredentialsError::HelperFailed { helper: path(), message })
+        };
     }
-    let response: HelperResponse = serde_json::from_slice(&output.stdout).map_err(|error| named(error.to_string()))?;
+    let response: HelperResponse = serde_json::from_slice(&output.stdout)
+        .map_err(|source| CredentialsError::HelperResponse { helper: path(), source })?;
     let server = address(registry).to_owned();
     Ok(Some(match response.username.as_str() {
         "<token>" => Auth { identity_token: response.secret, server, ..Auth::default() },
@@ -204,10 +243,19 @@ mod tests {
         assert_eq!((hub.username.as_str(), hub.password.as_str(), hub.server.as_str()), ("me", "pa:ss", HUB_IN_FILES));
         let token = credentials.for_image("reg.example/a").await.expect("reads").expect("has some");
         assert_eq!(token.identity_token, "t");
-        assert_eq!(credentials.for_image("other.example/a").await, Ok(None));
-        assert!(credentials.for_image("bad.example/a").await.expect_err("no base64").contains("bad.example"));
-        assert!(credentials.for_image("gone.example/a").await.expect_err("no program").contains("no-such-helper"));
-        assert_eq!(RegistryCredentials::default().for_image("redis").await, Ok(None));
+        assert_eq!(credentials.for_image("other.example/a").await.expect("succeeds"), None);
+        assert!(
+            credentials.for_image("bad.example/a").await.expect_err("no base64").to_string().contains("bad.example")
+        );
+        assert!(
+            credentials
+                .for_image("gone.example/a")
+                .await
+                .expect_err("no program")
+                .to_string()
+                .contains("no-such-helper")
+        );
+        assert_eq!(RegistryCredentials::default().for_image("redis").await.expect("succeeds"), None);
     }
 
     #[tokio::test]
@@ -227,8 +275,10 @@ mod tests {
         assert!(std::process::Command::new("/bin/sh").arg("-c").args(write).status().expect("runs").success());
         let known = run_helper(&program, "known.example").await.expect("answers").expect("has some");
         assert_eq!((known.username.as_str(), known.password.as_str()), ("me", "s"));
-        assert_eq!(run_helper(&program, "none.example").await, Ok(None));
-        assert!(run_helper(&program, "x.example").await.expect_err("fails").contains("no idea of x.example"));
+        assert_eq!(run_helper(&program, "none.example").await.expect("succeeds"), None);
+        assert!(
+            run_helper(&program, "x.example").await.expect_err("fails").to_string().contains("no idea of x.example")
+        );
     }
 
     #[tokio::test]
@@ -241,7 +291,7 @@ mod tests {
         assert_eq!(credentials.for_image("reg.example/a").await.expect("reads").expect("has some").username, "me");
         for image in ["empty.example/a", "other.example/a"] {
             assert!(
-                credentials.for_image(image).await.expect_err("asks the helper").contains("no-such-helper"),
+                credentials.for_image(image).await.expect_err("asks the helper").to_string().contains("no-such-helper"),
                 "{image}"
             );
         }

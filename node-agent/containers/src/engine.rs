@@ -74,14 +74,14 @@ impl Engine {
         let ((version, theirs), ours) = (raw_http::ping(socket).await?, bollard::API_DEFAULT_VERSION);
         let negotiated = if theirs < *ours { &theirs } else { ours };
         let docker = Docker::connect_with_unix(&socket.to_string_lossy(), REQUEST_TIMEOUT.as_secs(), negotiated);
-        let docker = docker.map_err(EngineError::from_engine("be spoken to"))?;
+        let docker = docker.map_err(EngineError::from_engine("create the API client"))?;
         Ok(Self { docker, socket: socket.to_owned(), version })
     }
 
-    /// Whether the engine creates cgroups itself, and therefore at any path. Others use systemd, which
-    /// accepts only its own slices.
+    /// Whether the engine uses the cgroupfs driver, and so accepts any parent cgroup. The systemd driver accepts only
+    /// slices.
     pub async fn uses_cgroupfs(&self) -> Result<bool, EngineError> {
-        let response = raw_http::get(&self.socket, "ask how it makes cgroups", "/info").await?;
+        let response = raw_http::get(&self.socket, "query the cgroup driver", "/info").await?;
         Ok(response["CgroupDriver"] == "cgroupfs")
     }
 
@@ -100,14 +100,14 @@ impl Engine {
     async fn try_create(&self, spec: &ContainerSpec) -> Result<String, EngineError> {
         let options = CreateContainerOptionsBuilder::default().name(&spec.name).build();
         let created = self.docker.create_container(Some(options), body(spec, self.version.name == PODMAN)).await;
-        created.map(|created| created.id).map_err(EngineError::from_engine("make the container"))
+        created.map(|created| created.id).map_err(EngineError::from_engine("create the container"))
     }
 
     async fn remove_own(&self, name: &str, node: Option<&String>) -> Result<(), EngineError> {
         let Some(found) = self.status(name).await? else { return Ok(()) };
         if node.is_none() || found.labels.get(LABEL_NODE) != node {
             return Err(EngineError::Other(format!(
-                "a container {name} that is not this node's is in the way; remove it"
+                "container {name} already exists and does not belong to this node; remove it"
             )));
         }
         self.remove(&found.id).await
@@ -146,14 +146,14 @@ impl Engine {
                 Err(EngineError::Refused { status: 404, .. }) => Ok(None),
                 found => found.map(Some),
             },
-            Err(error) => Err(EngineError::from_engine("look at the container")(error)),
+            Err(error) => Err(EngineError::from_engine("inspect the container")(error)),
         }
     }
 
     /// Reads the state of a container that Podman calls `stopped`, which the client library does not know:
     /// the container has exited and its status is known, but it is not cleaned up yet.
     async fn inspect_stopped(&self, id: &str) -> Result<Status, EngineError> {
-        let response = raw_http::get(&self.socket, "look at the container", &format!("/containers/{id}/json")).await?;
+        let response = raw_http::get(&self.socket, "inspect the container", &format!("/containers/{id}/json")).await?;
         let state = &response["State"];
         let labels = serde_json::from_value(response["Config"]["Labels"].clone()).unwrap_or_default();
         let exit_code = state["ExitCode"].as_i64().unwrap_or(-1);
@@ -228,11 +228,13 @@ impl Engine {
                 other => return other,
             }
         }
-        Err(EngineError::Other(format!("container {id} cannot be removed; look at the engine's log")))
+        Err(EngineError::Other(format!(
+            "failed to remove container {id}: timed out waiting for another removal; check the engine's log"
+        )))
     }
 
     pub async fn has_volume(&self, name: &str) -> Result<bool, EngineError> {
-        match self.docker.inspect_volume(name).await.map_err(EngineError::from_engine("look for a volume")) {
+        match self.docker.inspect_volume(name).await.map_err(EngineError::from_engine("inspect the volume")) {
             Err(EngineError::Refused { status: 404, .. }) => Ok(false),
             found => found.map(|_| true),
         }
@@ -243,7 +245,7 @@ impl Engine {
         let filters = HashMap::from([("label", vec![format!("{LABEL_NODE}={node}")])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let found = self.docker.list_containers(Some(options)).await;
-        let found = found.map_err(EngineError::from_engine("list its containers"))?;
+        let found = found.map_err(EngineError::from_engine("list containers"))?;
         Ok(found.into_iter().filter_map(listed_container).collect())
     }
 
@@ -253,7 +255,7 @@ impl Engine {
         let filters = HashMap::from([("label", vec![format!("{LABEL_NODE}={node}")])]);
         let options = ListContainersOptionsBuilder::default().size(true).filters(&filters).build();
         let found = self.docker.list_containers(Some(options)).await;
-        let found = found.map_err(EngineError::from_engine("measure its containers"))?;
+        let found = found.map_err(EngineError::from_engine("read the containers' disk usage"))?;
         let sized = found.into_iter().filter_map(|container| {
             let bytes = container.size_rw.and_then(|bytes| u64::try_from(bytes).ok())?;
             Some((listed_container(container)?, bytes))
@@ -280,7 +282,7 @@ impl Engine {
     }
 }
 
-/// Whether Podman took a container for running and then missed its process in /proc, because it has just ended.
+/// Whether Podman failed to find a supposedly running container's process in /proc, because it has just exited.
 fn is_process_gone(error: &EngineError) -> bool {
     matches!(error, EngineError::Refused { status: 500, message, .. }
         if message.contains("/proc/") && message.contains("no such"))
@@ -326,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_container_that_ends_while_it_is_looked_at_has_ended() {
+    async fn container_that_exits_during_inspect_is_reported_as_exited() {
         let dir = tempfile::tempdir().expect("dir");
         let socket = dir.path().join("sock");
         let gone = r#"{"message":"read /proc/3484/cgroup: no such process"}"#;

@@ -1,4 +1,4 @@
-//! Errors of container engines, worded for the history of tasks.
+//! Errors of container engines, worded for task events.
 
 use std::io;
 use std::path::PathBuf;
@@ -6,25 +6,25 @@ use std::path::PathBuf;
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
     #[error(
-        "the container engine at {socket} cannot be reached; start it, or name its socket in the agent's configuration"
+        "failed to connect to the container engine at {socket} (start it, or set its socket in the agent's configuration)"
     )]
     Unreachable {
         socket: PathBuf,
         #[source]
         source: io::Error,
     },
-    #[error("the container engine at {socket} does not answer; look at its log, or start it anew")]
+    #[error("timed out waiting for the container engine at {socket}; check its log or restart it")]
     Timeout { socket: PathBuf },
-    #[error("the container engine went away when it was to {action}; start it anew, and look at its log")]
+    #[error("failed to {action}: lost the connection to the container engine (restart it and check its log)")]
     Disconnected {
         action: &'static str,
         #[source]
         source: Box<dyn std::error::Error + Send + Sync>,
     },
     /// `message` is the engine's own text.
-    #[error("the container engine refused to {action}: {message}")]
+    #[error("failed to {action}: the container engine returned: {message}")]
     Refused { action: &'static str, status: u16, message: String },
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     InvalidResponse {
         action: &'static str,
         #[source]
@@ -32,13 +32,13 @@ pub enum EngineError {
     },
     #[error("image {image}: {problem}")]
     Image { image: String, problem: String },
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Io {
         action: &'static str,
         #[source]
         source: io::Error,
     },
-    #[error("the sandbox of the allocation {problem}")]
+    #[error("failed to start the allocation's sandbox container: {problem}")]
     Sandbox { problem: String },
     #[error("{0}")]
     Other(String),

@@ -43,13 +43,13 @@ impl Engine {
 
     /// The command's exit code; `None` while it is running.
     pub async fn exec_code(&self, id: &str) -> Result<Option<i64>, EngineError> {
-        let inspected = self.docker.inspect_exec(id).await.map_err(EngineError::from_engine("look at the command"))?;
+        let inspected = self.docker.inspect_exec(id).await.map_err(EngineError::from_engine("inspect the command"))?;
         Ok(if inspected.running.unwrap_or(false) { None } else { Some(inspected.exit_code.unwrap_or(-1)) })
     }
 
     /// Process id of the command on the node, while it is running.
     pub async fn exec_pid(&self, id: &str) -> Result<Option<i32>, EngineError> {
-        let inspected = self.docker.inspect_exec(id).await.map_err(EngineError::from_engine("look at the command"))?;
+        let inspected = self.docker.inspect_exec(id).await.map_err(EngineError::from_engine("inspect the command"))?;
         let pid = inspected.pid.filter(|pid| *pid > 0 && inspected.running.unwrap_or(false));
         Ok(pid.and_then(|pid| i32::try_from(pid).ok()))
     }

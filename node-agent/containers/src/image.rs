@@ -95,15 +95,19 @@ impl Engine {
             }
         };
         let fetched = tokio::time::timeout(limit, fetching).await.unwrap_or_else(|_| {
-            let problem = format!("was not fetched within {limit:?}; raise image_pull_timeout or look at the registry");
+            let problem = format!(
+                "pull timed out after {}s; raise image_pull_timeout or check the registry",
+                limit.as_secs_f64()
+            );
             Err(image_error(&spec.image, &problem))
         });
-        PullAttempt::record(spec, &fetched).map_err(EngineError::io("note how fetching the image went"))?;
+        PullAttempt::record(spec, &fetched).map_err(EngineError::io("record the result of the image pull"))?;
         if let Err(error) = fetched {
             return fall_back_to_local(spec, local, error);
         }
         let image = self.image(&spec.image).await?;
-        let image = image.ok_or_else(|| image_error(&spec.image, "is not what was fetched; check its name"))?;
+        let image =
+            image.ok_or_else(|| image_error(&spec.image, "not found after it was pulled or loaded; check its name"))?;
         let new = names_to_record(&spec.image, local.as_ref(), &image);
         let recorded = new.into_iter().try_for_each(|name| record(&spec.images, name));
         recorded.map_err(EngineError::io("record the image"))?;
@@ -115,7 +119,7 @@ impl Engine {
         match self.docker.inspect_image(name).await {
             Ok(found) => Ok(Some(image(found))),
             Err(bollard::errors::Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
-            Err(error) => Err(EngineError::from_engine("look at the image")(error)),
+            Err(error) => Err(EngineError::from_engine("inspect the image")(error)),
         }
     }
 
@@ -132,10 +136,7 @@ impl Engine {
         let options = CreateImageOptionsBuilder::default().from_image(repository).tag(tag).build();
         let steps = self.docker.create_image(Some(options), None, auth.map(credentials));
         finish(steps).await.map_err(|error| {
-            image_error(
-                name,
-                &format!("cannot be fetched: {}; check its name, the registry and `auth`", explain(&error)),
-            )
+            image_error(name, &format!("failed to pull: {}; check its name, the registry and `auth`", explain(&error)))
         })
     }
 
@@ -162,7 +163,7 @@ impl Engine {
         let filters = HashMap::from([("ancestor", vec![image.id.clone()])]);
         let options = ListContainersOptionsBuilder::default().all(true).filters(&filters).build();
         let found = self.docker.list_containers(Some(options)).await;
-        let found = found.map_err(EngineError::from_engine("list its containers"))?;
+        let found = found.map_err(EngineError::from_engine("list containers"))?;
         Ok(found.into_iter().any(|container| container.image.is_none_or(|used| used == name || used == image.id)))
     }
 
@@ -176,8 +177,8 @@ impl Engine {
     }
 }
 
-/// Removes images that this node has pulled and that were not used for `unused_for`. Returns their names, and whether the
-/// engine has removed them.
+/// Removes images that this node has pulled and that were not used for `unused_for`. Returns their names, and whether
+/// the engine has removed them.
 pub async fn collect_images(
     engine: &Engine,
     images: &Path,
@@ -194,9 +195,9 @@ pub async fn collect_images(
             Some(image) if is_id(&name) && image.is_tagged => continue,
             Some(image) if engine.is_used(&image, &name).await? => continue,
             Some(_) => match engine.remove_image(&name).await {
-                // The engine still has a use for it that we do not know of.
+                // The engine still uses it for something else.
                 Err(EngineError::Refused { status: 409, .. }) => continue,
-                // Each further image would wait for as long.
+                // Each further image would run into the same timeout.
                 Err(error) if error.is_unavailable() => return Err(error),
                 removed => {
                     let is_gone = removed.is_ok();
@@ -208,7 +209,7 @@ pub async fn collect_images(
             },
             None => {}
         }
-        fs::remove_file(&path).map_err(EngineError::io("forget an image"))?;
+        fs::remove_file(&path).map_err(EngineError::io("remove an image's record"))?;
     }
     Ok(tried)
 }
@@ -230,7 +231,7 @@ pub fn clear_locks(images: &Path, age: Duration) -> Result<(), EngineError> {
 fn fall_back_to_local(spec: &ContainerSpec, local: Option<Image>, error: EngineError) -> Result<Image, EngineError> {
     match local.filter(|_| !spec.pull.force) {
         Some(image) => {
-            let warning = Some(format!("the image that is there is used, however old: {error}"));
+            let warning = Some(format!("using the local image, which may be outdated: {error}"));
             Ok(Image { warning, ..image })
         }
         None => Err(error),
@@ -269,7 +270,7 @@ impl PullAttempt {
         let problem = match outcome {
             Ok(()) => "",
             Err(EngineError::Image { problem, .. }) => problem,
-            Err(_) => "could not be fetched for another task",
+            Err(_) => "failed to pull for another task",
         };
         fs::write(lock_path(&spec.images, &spec.image), format!("{number}\n{}\n{problem}", source(&spec.pull)))
     }
@@ -285,7 +286,10 @@ async fn wait_for_others(spec: &ContainerSpec) -> Result<Lock, EngineError> {
     let limit = Duration::from_millis(spec.pull.timeout_ms);
     let locked = tokio::time::timeout(limit, Lock::wait(&spec.images, &spec.image)).await;
     locked.unwrap_or_else(|_| {
-        let problem = format!("is still being fetched for another task after {limit:?}; look at the registry");
+        let problem = format!(
+            "timed out after {}s waiting for the pull of another task; check the registry",
+            limit.as_secs_f64()
+        );
         Err(image_error(&spec.image, &problem))
     })
 }
@@ -386,7 +390,7 @@ impl Lock {
         Self::hold(OpenOptions::new().write(true).create(true).truncate(false).open(&path)?, &path)
     }
 
-    /// Locks an open file, unless it was removed meanwhile: whoever comes next would lock another one.
+    /// Locks an open file, unless it was removed meanwhile: the next process would lock a new file.
     fn hold(file: File, path: &Path) -> io::Result<Option<Self>> {
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => Ok(is_at(&held, path)?.then_some(Self { _held: held })),
@@ -501,7 +505,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_moving_tag_leaves_behind_is_known_by_its_id() {
+    fn image_of_a_moved_tag_is_recorded_by_id() {
         let image = |id: &str| Image { id: format!("sha256:{id}"), ..Image::default() };
         let (old, new) = (image("1"), image("2"));
         assert_eq!(names_to_record("a:latest", None, &old), ["a:latest", "sha256:1"]);
@@ -512,7 +516,7 @@ mod tests {
 
     /// With a paused clock, time advances as soon as all tasks are idle.
     #[tokio::test(start_paused = true)]
-    async fn waiting_for_anothers_fetching_ends() {
+    async fn waiting_for_another_pull_times_out() {
         let dir = tempfile::tempdir().expect("dir");
         let pull = Pull { timeout_ms: 300_000, ..Pull::default() };
         let spec = ContainerSpec { image: "a:1".into(), images: dir.path().into(), pull, ..ContainerSpec::default() };
@@ -522,7 +526,7 @@ mod tests {
     }
 
     #[test]
-    fn who_waited_for_a_try_takes_its_outcome() {
+    fn waiters_share_the_result_of_a_pull() {
         let dir = tempfile::tempdir().expect("dir");
         let spec = |auth: Option<&str>, force| {
             let auth = auth.map(|name| Auth { username: name.to_owned(), ..Auth::default() });
@@ -532,7 +536,7 @@ mod tests {
         let plain = spec(None, false);
         let before = PullAttempt::last(dir.path(), "a:latest");
         assert!(PullAttempt::since(&before, &plain).is_none(), "nobody tried");
-        PullAttempt::record(&plain, &Err(image_error("a:latest", "cannot be fetched:\nno route"))).expect("notes");
+        PullAttempt::record(&plain, &Err(image_error("a:latest", "failed to pull:\nno route"))).expect("notes");
         let error = || PullAttempt::since(&before, &plain).expect("a try").expect_err("that failed");
         assert!(error().to_string().contains("no route"), "{}", error());
         assert!(PullAttempt::since(&before, &spec(Some("me"), false)).is_none(), "the registry may know me");
@@ -549,7 +553,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_lock_is_one_processs_at_a_time() {
+    async fn image_lock_is_exclusive() {
         let dir = tempfile::tempdir().expect("dir");
         let held = Lock::wait(dir.path(), "a").await.expect("locks");
         assert!(Lock::attempt(dir.path(), "a").expect("tries").is_none());

@@ -22,7 +22,7 @@ mod sandbox;
 mod spec;
 mod tar;
 
-pub use credentials::RegistryCredentials;
+pub use credentials::{CredentialsError, RegistryCredentials};
 pub use engine::{Engine, ListedContainer, Status, Version};
 pub use error::EngineError;
 pub use exec::{ExecOptions, ExecSession};

@@ -1,5 +1,4 @@
-//! Takes over the connection to a container's streams: after an HTTP request and response, it carries
-//! raw bytes.
+//! Raw HTTP to the engine, for hijacked connections (attach, exec) and responses that the client library cannot parse.
 //!
 //! Without a terminal, output arrives in frames with a header of 8 bytes (stream, three zeros, 32-bit
 //! big-endian length); with one, as plain bytes. The caller specifies which, because the data itself is
@@ -142,10 +141,11 @@ pub(crate) async fn ping(socket: &Path) -> Result<(Version, ClientVersion), Engi
 async fn try_ping(socket: &Path) -> Result<(Version, ClientVersion), EngineError> {
     let unreachable = |source| EngineError::Unreachable { socket: socket.to_owned(), source };
     let mut stream = UnixStream::connect(socket).await.map_err(unreachable)?;
-    let on_error = EngineError::connection("agree on a version of the API");
+    let on_error = EngineError::connection("negotiate the API version");
     stream.write_all(b"GET /_ping HTTP/1.0\r\nHost: engine\r\n\r\n").await.map_err(&on_error)?;
     let (head, _) = head(&mut stream).await.map_err(&on_error)?;
-    let no_version = || EngineError::Other(format!("{} does not say which API it speaks", socket.display()));
+    let no_version =
+        || EngineError::Other(format!("invalid response from {}: no Api-Version header", socket.display()));
     parse_ping(&String::from_utf8_lossy(&head)).ok_or_else(no_version)
 }
 
@@ -170,7 +170,9 @@ async fn read_status(stream: &mut UnixStream) -> io::Result<(u16, BytesMut)> {
         .split(|byte: &u8| *byte == b' ')
         .nth(1)
         .and_then(|word| std::str::from_utf8(word).ok()?.parse().ok());
-    status.map(|status| (status, rest)).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "no HTTP answer"))
+    status
+        .map(|status| (status, rest))
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "invalid HTTP response"))
 }
 
 /// Reads a response's header, with the data received after it.
@@ -181,7 +183,7 @@ async fn head(stream: &mut UnixStream) -> io::Result<(BytesMut, BytesMut)> {
             break at + 4;
         }
         if text.len() > HEAD_BYTES_MAX || stream.read_buf(&mut text).await? == 0 {
-            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the engine gave no answer"));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "incomplete HTTP response"));
         }
     };
     Ok((text.split_to(end), text))
@@ -243,7 +245,10 @@ fn stream_of(number: u8) -> io::Result<Output> {
     match number {
         0 | 1 => Ok(Output::Stdout),
         2 => Ok(Output::Stderr),
-        other => Err(io::Error::new(io::ErrorKind::InvalidData, format!("the engine sent a frame of stream {other}"))),
+        other => Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            format!("invalid stream type {other} in a frame from the engine"),
+        )),
     }
 }
 
@@ -259,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn engines_introduce_themselves() {
+    fn ping_headers_identify_the_engine() {
         let parsed = |head: &str| parse_ping(head).map(|(it, api)| format!("{} {} {api}", it.name, it.version));
         let docker = "HTTP/1.0 200 OK\r\nApi-Version: 1.41\r\nServer: Docker/20.10.24+dfsg1 (linux)\r\n\r\n";
         assert_eq!(parsed(docker).as_deref(), Some("Docker Engine 20.10.24+dfsg1 1.41"));
@@ -272,7 +277,7 @@ mod tests {
 
     /// With a paused clock, time advances as soon as all tasks are idle.
     #[tokio::test(start_paused = true)]
-    async fn an_engine_that_says_nothing_is_given_up() {
+    async fn unresponsive_engine_times_out() {
         let dir = tempfile::tempdir().expect("dir");
         let socket = dir.path().join("sock");
         let _listener = tokio::net::UnixListener::bind(&socket).expect("listens");
@@ -285,13 +290,13 @@ mod tests {
     }
 
     #[test]
-    fn frames_are_taken_apart() {
+    fn frames_are_demultiplexed() {
         let bytes = b"\x01\0\0\0\0\0\0\x03out\x02\0\0\0\0\0\0\x03err\x01\0\0\0\0\0\0\0";
         assert_eq!(decode(false, bytes), [(Output::Stdout, "out".into()), (Output::Stderr, "err".into())]);
     }
 
     #[test]
-    fn a_frame_comes_as_far_as_it_is_there() {
+    fn partial_frame_is_returned() {
         assert_eq!(decode(false, b"\x02\0\0\0\xff\xff\xff\xffpart"), [(Output::Stderr, "part".into())]);
         assert_eq!(decode(false, b"\x02\0\0\0"), []);
     }

@@ -61,9 +61,11 @@ impl Engine {
             let status = self.status(&sandbox.name).await?.unwrap_or_default();
             if !status.running || Instant::now() > deadline {
                 let problem = match status.exit_code {
-                    _ if status.running => "does not enter the allocation's network".to_owned(),
+                    _ if status.running => "timed out waiting for it to enter the network namespace".to_owned(),
                     code => {
-                        format!("ended with code {code} before it entered the network; the engine must let it setns")
+                        format!(
+                            "it exited with code {code} before entering the network namespace; the engine must allow setns"
+                        )
                     }
                 };
                 return Err(EngineError::Sandbox { problem });
@@ -76,14 +78,14 @@ impl Engine {
     async fn is_sandbox_ready(&self, sandbox: &SandboxSpec) -> Result<bool, EngineError> {
         let Some(status) = self.status(&sandbox.name).await?.filter(|status| status.running) else { return Ok(false) };
         let netns =
-            fs::metadata(&sandbox.netns).map_err(EngineError::io("look at the allocation's network namespace"))?;
+            fs::metadata(&sandbox.netns).map_err(EngineError::io("inspect the allocation's network namespace"))?;
         let own = fs::metadata(format!("/proc/{}/ns/net", status.pid));
         Ok(own.is_ok_and(|own| (own.dev(), own.ino()) == (netns.dev(), netns.ino())))
     }
 
     /// Removes the images of all sandboxes, unless another node on this machine uses them.
     pub async fn remove_sandbox_images(&self) -> Result<(), EngineError> {
-        let images = raw_http::get(&self.socket, "list its images", "/images/json").await?;
+        let images = raw_http::get(&self.socket, "list images", "/images/json").await?;
         let tags = images.as_array().into_iter().flatten().flat_map(|image| image["RepoTags"].as_array()).flatten();
         // Podman puts its own host before the name.
         let is_sandbox = |tag: &&str| tag.trim_start_matches("localhost/").split(':').next() == Some(REPOSITORY);
@@ -114,7 +116,7 @@ impl Engine {
 
 /// A tag that changes with every build of the program.
 fn tag_of(program: &Path) -> Result<String, EngineError> {
-    let meta = fs::metadata(program).map_err(EngineError::io("look at the program"))?;
+    let meta = fs::metadata(program).map_err(EngineError::io("inspect the program"))?;
     let modified = meta.modified().ok().and_then(|then| then.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     Ok(format!("{:x}-{:x}", meta.len(), modified.as_nanos()))
 }

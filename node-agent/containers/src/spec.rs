@@ -215,7 +215,7 @@ pub struct ListedVolume {
     pub target: String,
     /// Comma-separated options of the engine.
     pub options: String,
-    /// The volume of the engine that earlier releases mounted instead of this path.
+    /// The named volume that older releases mounted instead of this path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<String>,
 }

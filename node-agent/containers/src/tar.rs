@@ -6,7 +6,7 @@ const BLOCK: usize = 512;
 
 /// Header of a regular file that everybody may execute.
 pub(crate) fn header(name: &str, bytes: u64) -> io::Result<[u8; BLOCK]> {
-    let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "a name or size too long for tar");
+    let too_long = || io::Error::new(io::ErrorKind::InvalidInput, "the name or size is too large for a tar header");
     let mut block = [0; BLOCK];
     let mut put = |at: usize, text: &[u8]| block[at..at + text.len()].copy_from_slice(text);
     if name.len() > 99 || bytes >= 1 << 33 {

@@ -33,6 +33,6 @@ fn close_inherited() {
 /// stays.
 pub fn leave_agent_cgroups(node: &str, group: &str) {
     if let Err(error) = Hierarchies::detect().and_then(|on| Cgroup::join_group(&on, node, group)) {
-        complain!("stays in the agent's cgroup: {}", one_line(&error));
+        complain!("failed to leave the agent's cgroup: {}", one_line(&error));
     }
 }

@@ -15,15 +15,15 @@
 //! A restarted agent finds its tasks with [`TaskHandle::adopt`]. If a supervisor has died, the owner of
 //! the handle kills what is left in the task's cgroup and reports the task as lost.
 
-#![deny(clippy::print_stderr, reason = "a full disk would end the process: complain!")]
+#![deny(clippy::print_stderr, reason = "eprintln! panics when the disk is full; use complain!")]
 
 /// Like `eprintln!`, but does not panic if writing fails: a process that outlives the agent must
 /// survive a full disk.
 #[macro_export]
 macro_rules! complain {
-    ($($words:tt)*) => {{
+    ($($args:tt)*) => {{
         use std::io::Write as _;
-        let _ = writeln!(std::io::stderr(), "{}", $crate::single_line(&format!($($words)*)));
+        let _ = writeln!(std::io::stderr(), "{}", $crate::single_line(&format!($($args)*)));
     }};
 }
 
@@ -40,13 +40,13 @@ pub mod supervisor;
 mod task;
 mod users;
 
-pub use containers::RegistryCredentials;
+pub use containers::{CredentialsError, EngineError, RegistryCredentials};
 pub use driver::docker::{Docker, DockerOptions, clear_engine};
 pub use driver::env::{API_SOCKET, EnvInputs, task_env};
 pub use driver::java::Java;
 pub use driver::qemu::Qemu;
 pub use driver::resources::core_list;
-pub use driver::{Driver, Exec, IsLive, Launch, PrepareError, RawExec};
+pub use driver::{Driver, Exec, FetchError, IsLive, Launch, PrepareError, RawExec};
 pub use task::exec::{ExecInput, ExecOutput, ExecReceiver, ExecRequest, ExecSender, ExecStreams};
 pub use task::handle::{HandleError, Launcher, StartError, TaskHandle};
 pub use task::spec::{

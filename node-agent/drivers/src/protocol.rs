@@ -62,6 +62,20 @@ pub enum Reply {
     Refused { reason: String },
 }
 
+impl Reply {
+    /// The variant's name, for error messages.
+    pub(crate) fn name(&self) -> &'static str {
+        match self {
+            Self::Hello { .. } => "Hello",
+            Self::Status(_) => "Status",
+            Self::Done => "Done",
+            Self::StillRunning => "StillRunning",
+            Self::Exited(_) => "Exited",
+            Self::Refused { .. } => "Refused",
+        }
+    }
+}
+
 /// The version with which a supervisor answers a `Hello`.
 pub(crate) fn negotiate(supported: &RangeInclusive<u32>, requested: u32) -> u32 {
     if supported.contains(&requested) { requested } else { *supported.end() }
@@ -80,9 +94,10 @@ pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> io::Result<T> {
 
 pub(crate) fn frame_length(header: [u8; 4]) -> io::Result<usize> {
     let length = u32::from_be_bytes(header) as usize;
-    match length <= FRAME_BYTES_MAX {
-        true => Ok(length),
-        false => Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too large"))),
+    if length <= FRAME_BYTES_MAX {
+        Ok(length)
+    } else {
+        Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too large")))
     }
 }
 
@@ -123,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_supervisor_listens_to_every_version_it_speaks() {
+    fn supervisor_accepts_every_supported_version() {
         assert_eq!([1, 2, 3, 4].map(|requested| negotiate(&(2..=3), requested)), [3, 2, 3, 3]);
     }
 

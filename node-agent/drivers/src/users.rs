@@ -27,17 +27,17 @@ impl Identity {
     }
 }
 
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, thiserror::Error)]
 pub enum UserError {
-    #[error("user {0:?} is not in /etc/passwd of this node; create it, or give a number")]
+    #[error("user `{0}` not found in /etc/passwd of this node; create it, or use a numeric id")]
     Unknown(String),
-    #[error("/etc/passwd cannot be read: {0}")]
-    Unreadable(String),
+    #[error("failed to read /etc/passwd")]
+    Unreadable(#[source] io::Error),
 }
 
 /// Resolves `name`, `uid` or `uid:gid`.
 pub fn resolve(user: &str) -> Result<Identity, UserError> {
-    let passwd = fs::read_to_string("/etc/passwd").map_err(|error| UserError::Unreadable(error.to_string()))?;
+    let passwd = fs::read_to_string("/etc/passwd").map_err(UserError::Unreadable)?;
     // Without the file there are no supplementary groups, which only reduces permissions.
     let group = fs::read_to_string("/etc/group").unwrap_or_default();
     find(user, &passwd, &group).ok_or_else(|| UserError::Unknown(user.to_owned()))

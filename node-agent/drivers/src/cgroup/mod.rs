@@ -39,7 +39,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    #[error("{path}: cannot {action}")]
+    #[error("failed to {action} {path}")]
     Io {
         path: PathBuf,
         action: &'static str,
@@ -48,11 +48,11 @@ pub enum CgroupError {
     },
     #[error("no cgroup hierarchy for {name} is mounted; mount cgroup2 on /sys/fs/cgroup")]
     Missing { name: &'static str },
-    #[error("{path}: still has processes of an earlier run; stop them first")]
+    #[error("cgroup {path} still has processes of an earlier run; stop them first")]
     Busy { path: PathBuf },
-    #[error("{path}: its processes hold {used_mb} MB of memory, which is more than they would have")]
+    #[error("cgroup {path} uses {used_mb} MB of memory, which exceeds the new limit")]
     InUse { path: PathBuf, used_mb: u64 },
-    #[error("{path}: processes are left although they were killed; look at their state with `ps`")]
+    #[error("timed out waiting for the killed processes of cgroup {path} to exit; check their state with `ps`")]
     Unkillable { path: PathBuf },
 }
 
@@ -84,7 +84,7 @@ impl Hierarchies {
         let mut found = Self::parse(&mountinfo()?);
         if let Some(top) = &found.v2 {
             let list = top.join("cgroup.controllers");
-            let text = fs::read_to_string(&list).map_err(io_error(&list, "read it"))?;
+            let text = fs::read_to_string(&list).map_err(io_error(&list, "read"))?;
             found.v2_controllers = text.split_whitespace().map(str::to_owned).collect();
         }
         Ok(found)
@@ -231,8 +231,8 @@ impl Cgroup {
         }
     }
 
-    /// Calls `strike` until no hierarchy has a process left. A process that is just being moved in appears
-    /// in some hierarchies before others.
+    /// Calls `kill_round` until no hierarchy has a process left. A process that is just being moved in appears in some
+    /// hierarchies before others.
     fn await_empty(&self, kill_round: impl Fn() -> Result<(), CgroupError>) -> Result<(), CgroupError> {
         let deadline = Instant::now() + KILL_TIMEOUT;
         while let Some(dir) = self.busy()? {
@@ -265,7 +265,9 @@ impl Cgroup {
                 write(&dir.join("devices.deny"), "a")?;
                 rules.iter().try_for_each(|rule| write(&dir.join("devices.allow"), &devices::line(rule)))
             }
-            (None, Some(dir)) => bpf_loader::allow_devices(dir, &rules).map_err(io_error(dir, "limit its devices")),
+            (None, Some(dir)) => {
+                bpf_loader::allow_devices(dir, &rules).map_err(io_error(dir, "restrict the devices of"))
+            }
             (None, None) => Ok(()),
         }
     }
@@ -339,7 +341,7 @@ impl Cgroup {
 
 fn mountinfo() -> Result<String, CgroupError> {
     let path = Path::new("/proc/self/mountinfo");
-    fs::read_to_string(path).map_err(io_error(path, "read it"))
+    fs::read_to_string(path).map_err(io_error(path, "read"))
 }
 
 /// Parses all cgroup mounts: mount point, type and options.
@@ -461,9 +463,9 @@ fn limit_cpus_v1(dir: &Path, cpus: Option<&str>) -> Result<(), CgroupError> {
     for pair in above.windows(2).rev() {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             let (own, parents) = (pair[0].join(file), pair[1].join(file));
-            let text = fs::read_to_string(&own).map_err(io_error(&own, "read it"))?;
+            let text = fs::read_to_string(&own).map_err(io_error(&own, "read"))?;
             if text.trim().is_empty() {
-                let inherited = fs::read_to_string(&parents).map_err(io_error(&parents, "read it"))?;
+                let inherited = fs::read_to_string(&parents).map_err(io_error(&parents, "read"))?;
                 write(&own, inherited.trim())?;
             }
         }
@@ -495,7 +497,7 @@ fn limit_memory_v2(dir: &Path, limits: &Limits) -> Result<(), CgroupError> {
 /// Anonymous memory of a version 2 cgroup, which cannot be reclaimed by writing files back.
 fn anonymous_memory(dir: &Path) -> Result<u64, CgroupError> {
     let file = dir.join("memory.stat");
-    let text = fs::read_to_string(&file).map_err(io_error(&file, "read it"))?;
+    let text = fs::read_to_string(&file).map_err(io_error(&file, "read"))?;
     let bytes = text.lines().find_map(|line| line.strip_prefix("anon ")?.parse().ok());
     Ok(bytes.unwrap_or(0))
 }
@@ -518,14 +520,13 @@ fn kill_each(dir: &Path) -> Result<(), CgroupError> {
     for pid in all_processes(dir)? {
         match kill(Pid::from_raw(pid), Signal::SIGKILL) {
             Ok(()) | Err(Errno::ESRCH) => {}
-            Err(errno) => return Err(io_error(dir, "kill its processes")(errno.into())),
+            Err(errno) => return Err(io_error(dir, "kill the processes of")(errno.into())),
         }
     }
     Ok(())
 }
 
-/// The cgroup and those below it, each after the one that it is in. A task that runs as root on the node can make its
-/// own.
+/// The cgroup and its descendants, parents first. A task that runs as root on the node can create child cgroups.
 fn tree(top: &Path) -> Vec<PathBuf> {
     let mut found = vec![top.to_owned()];
     let mut next = 0;
@@ -551,14 +552,14 @@ fn processes(dir: &Path) -> Result<Vec<i32>, CgroupError> {
         Ok(text) => Ok(text.lines().filter_map(|pid| pid.parse().ok()).filter(|pid| *pid > 0).collect()),
         // A threaded cgroup has no such list: its processes are in that of a cgroup above it.
         Err(error) if is_gone(&error) || error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Ok(Vec::new()),
-        Err(source) => Err(io_error(dir, "list its processes")(source)),
+        Err(source) => Err(io_error(dir, "list the processes of")(source)),
     }
 }
 
 fn create_dir(dir: &Path) -> Result<(), CgroupError> {
     // A sibling that ends may remove the parent directory while ours is being created.
     let created = (0..5).find_map(|_| fs::create_dir_all(dir).ok());
-    created.map_or_else(|| fs::create_dir_all(dir).map_err(io_error(dir, "make it")), Ok)
+    created.map_or_else(|| fs::create_dir_all(dir).map_err(io_error(dir, "create")), Ok)
 }
 
 /// Removes a cgroup and those below it.
@@ -574,7 +575,7 @@ fn remove_innermost(dir: &Path) -> Result<(), CgroupError> {
             Err(error) if error.raw_os_error() == Some(Errno::EBUSY as i32) && Instant::now() < deadline => {
                 sleep(Duration::from_millis(2));
             }
-            Err(error) if !is_gone(&error) => return Err(io_error(dir, "remove it")(error)),
+            Err(error) if !is_gone(&error) => return Err(io_error(dir, "remove")(error)),
             _ => return Ok(()),
         }
     }
@@ -586,7 +587,7 @@ fn is_gone(error: &io::Error) -> bool {
 }
 
 fn write(file: &Path, text: &str) -> Result<(), CgroupError> {
-    fs::write(file, text).map_err(io_error(file, "write to it"))
+    fs::write(file, text).map_err(io_error(file, "write"))
 }
 
 fn write_if_present(file: &Path, text: &str) -> Result<(), CgroupError> {
@@ -620,7 +621,7 @@ mod tests {
 ";
 
     #[test]
-    fn hybrid_mounts_are_told_apart() {
+    fn hybrid_hierarchies_are_parsed() {
         let found = Hierarchies::parse(HYBRID);
         assert_eq!(found.v2.as_deref(), Some(Path::new("/sys/fs/cgroup/unified")));
         assert_eq!(

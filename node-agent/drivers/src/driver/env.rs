@@ -28,8 +28,8 @@ pub fn task_env(inputs: &EnvInputs<'_>) -> Values {
     full_task_env(inputs, &Values::new(), &node_values(inputs.node, &inputs.alloc.job.region))
 }
 
-/// The same with the variables that the agent has `prepared`. The task's own may refer to them, but they are taken as
-/// they are.
+/// As [`task_env`], with the variables that the agent has `prepared`. The task's own may refer to them, but they are
+/// not interpolated themselves.
 pub(crate) fn full_task_env(inputs: &EnvInputs<'_>, prepared: &Values, values: &Values) -> Values {
     let EnvInputs { node, alloc, task, address, .. } = *inputs;
     let prepared: Values = prepared.iter().map(|(name, value)| (variable_name(name), value.clone())).collect();

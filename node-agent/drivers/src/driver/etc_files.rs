@@ -37,8 +37,8 @@ pub(crate) fn requested_hostname(launch: &Launch<'_>, resolve: &dyn Fn(&str) -> 
     Some(resolve(requested)).filter(|name| !name.is_empty())
 }
 
-/// The DNS settings of the group, or else of its network. `resolve` replaces `${…}`: many groups ask the node, by
-/// `${attr.unique.network.ip-address}`.
+/// The DNS settings of the group, or else of its network. `resolve` replaces `${…}`: many groups use the node as their
+/// server, as `${attr.unique.network.ip-address}`.
 pub(crate) fn group_dns(launch: &Launch<'_>, resolve: &dyn Fn(&str) -> String) -> DnsConfig {
     let own = launch.alloc.task_group().and_then(|group| group.network.as_ref()?.dns.as_ref());
     let DnsConfig { servers, searches, options } = own.or(launch.dns).cloned().unwrap_or_default();
@@ -52,9 +52,8 @@ pub(crate) fn resolv_conf(dns: &DnsConfig, resolver: Option<IpAddr>) -> Option<S
     differs.then(|| resolv_conf_over(&fs::read_to_string(RESOLV_CONF).unwrap_or_default(), dns, resolver))
 }
 
-/// Combines the group's DNS settings with the node's defaults. If the group has no servers, `resolver`
-/// is the only one: with several, C libraries that query them concurrently would bypass the mesh's
-/// answers.
+/// Combines the group's DNS settings with the node's defaults. If the group has no servers, `resolver` is the only one:
+/// with several, C libraries that query them concurrently would bypass the cluster's answers.
 fn resolv_conf_over(nodes: &str, dns: &DnsConfig, resolver: Option<IpAddr>) -> String {
     let servers = match (dns.servers.as_slice(), resolver) {
         ([], Some(resolver)) => vec![resolver.to_string()],
@@ -97,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn own_servers_take_the_place_of_the_meshs() {
+    fn group_servers_replace_the_cluster_resolver() {
         let texts = |items: &[&str]| items.iter().map(ToString::to_string).collect::<Vec<_>>();
         let overlay = Some(IpAddr::from([10, 64, 0, 1]));
         let own = DnsConfig {
@@ -114,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn an_allocation_stands_beside_the_nodes_hosts() {
+    fn hosts_file_adds_the_allocation_to_the_nodes_entries() {
         let own = hosts_file("10.0.0.5 db1", "box", Some(IpAddr::from([10, 64, 0, 9])));
         assert_eq!(own, "10.0.0.5 db1\n10.64.0.9 box\n");
     }
 
     #[test]
-    fn what_a_group_does_not_say_is_the_nodes() {
+    fn unset_dns_settings_default_to_the_nodes() {
         let nodes = "# nameserver 1.2.3.4\ndomain old\nsearch lan corp.example\nnameserver 192.168.0.1\nnameserver\tfe80::1%eth0\n\
                      nameserver\noptions ndots:2\noptions edns0\n";
         let rest = "search lan corp.example\noptions ndots:2 edns0\n";

@@ -35,10 +35,7 @@ impl Driver for Java {
         match runtime() {
             Some(_) if !exec.healthy => exec,
             Some(found) => status(None, &format!("Java {} at {}", found.version, found.program.display())),
-            None => status(
-                Some("no Java runtime in the usual places; install one such as openjdk-17-jre-headless".to_owned()),
-                "",
-            ),
+            None => status(Some("Java runtime not found; install one such as openjdk-17-jre-headless".to_owned()), ""),
         }
     }
 
@@ -96,7 +93,7 @@ fn argv(
         (Some(jar), _) => argv.extend(["-jar".to_owned(), jar]),
         (None, Some(class)) => argv.push(class),
         (None, None) => {
-            let problem = "a Java task runs a jar or a class; set jar_path, or class and class_path".to_owned();
+            let problem = "a jar or a class is required; set jar_path, or class and class_path".to_owned();
             return Err(PrepareError::Config {
                 task: launch.task.name.clone(),
                 driver: "java",

@@ -1,4 +1,5 @@
-//! The drivers: what each needs from a node, and how it translates a task's description.
+//! The `Driver` trait, the drivers `exec` and `raw_exec`, and what all drivers share to translate a task into a
+//! [`TaskSpec`].
 
 pub(crate) mod docker;
 pub(crate) mod env;
@@ -15,6 +16,7 @@ use crate::task::spec::{
     self, CpuQuota, Directories, Isolation, Limits, LogLimits, RootSpec, SpecError, TaskSpec, VolumeBind,
 };
 use caps::{CapSet, Capability};
+use containers::{CredentialsError, EngineError};
 use futures::future::BoxFuture;
 use model::job::environment::{Values, interpolate, node_values};
 use model::{AllocId, Allocation, DnsConfig, DriverStatus, ExecConfig, Node, Task, TaskDriver};
@@ -47,7 +49,7 @@ pub trait Driver: Send + Sync {
 
     /// Fetches what the task needs from elsewhere, such as its image, before it is started. May take long;
     /// dropping the future aborts it. May return a message for the task history.
-    fn fetch<'a>(&'a self, _spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, String>> {
+    fn fetch<'a>(&'a self, _spec: &'a TaskSpec) -> BoxFuture<'a, Result<Option<String>, FetchError>> {
         Box::pin(async { Ok(None) })
     }
 
@@ -57,7 +59,7 @@ pub trait Driver: Send + Sync {
     }
 
     /// Removes what is kept for an allocation beyond its tasks. Called after the last of them has ended.
-    fn release(&self, _alloc: AllocId) -> BoxFuture<'_, Result<(), String>> {
+    fn release(&self, _alloc: AllocId) -> BoxFuture<'_, Result<(), EngineError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -86,7 +88,7 @@ pub struct Launch<'a> {
     pub address: Option<IpAddr>,
     /// The only name server for the task; `None` uses the node's `resolv.conf`.
     pub resolver: Option<IpAddr>,
-    /// What the allocation's network says about name servers. The job may say something else.
+    /// The DNS settings of the allocation's network. The job may override them.
     pub dns: Option<&'a DnsConfig>,
     /// Cores for tasks without reserved ones; `None` for all cores.
     pub shared_cores: Option<&'a BTreeSet<u16>>,
@@ -97,7 +99,8 @@ pub struct Launch<'a> {
 }
 
 impl Launch<'_> {
-    /// What references find besides variables. All are replaced in one pass, as a secret may look like a reference.
+    /// Values for `${…}` besides environment variables. All are replaced in one pass, because a secret may look like a
+    /// reference.
     pub(crate) fn values(&self) -> Values {
         let mut values = node_values(self.node, &self.alloc.job.region);
         values.extend(self.secrets.clone());
@@ -107,16 +110,30 @@ impl Launch<'_> {
 
 #[derive(Debug, thiserror::Error)]
 pub enum PrepareError {
-    #[error("task {task:?} asks for driver {requested:?}, not {driver:?}")]
+    #[error("task `{task}` uses driver `{requested}`, not `{driver}`")]
     WrongDriver { task: String, requested: &'static str, driver: &'static str },
-    #[error("driver raw_exec is switched off on this node; use exec, or enable it in the agent's configuration")]
+    #[error("driver raw_exec is disabled on this node; use exec, or enable it in the agent's configuration")]
     RawExecDisabled,
-    #[error("task {task:?}: {key} of its {driver} config: {problem}")]
+    #[error("task `{task}`: {driver} option {key}: {problem}")]
     Config { task: String, driver: &'static str, key: &'static str, problem: String },
-    #[error("task {task:?}: volume {volume:?} {problem}")]
+    #[error("task `{task}`: volume `{volume}` {problem}")]
     Volume { task: String, volume: String, problem: String },
     #[error(transparent)]
     Spec(#[from] SpecError),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum FetchError {
+    #[error(
+        "failed to get the node's registry credentials for image {image} (check `auth` in the agent's configuration)"
+    )]
+    Credentials {
+        image: String,
+        #[source]
+        source: CredentialsError,
+    },
+    #[error(transparent)]
+    Engine(#[from] EngineError),
 }
 
 /// The `exec` driver: isolated tasks.
@@ -155,9 +172,10 @@ impl Driver for RawExec {
     }
 
     fn fingerprint(&self) -> DriverStatus {
-        match self.enabled {
-            true => status(missing_for_raw_exec(), "plain processes with a cgroup"),
-            false => DriverStatus { detected: false, healthy: false, description: "switched off".to_owned() },
+        if self.enabled {
+            status(missing_for_raw_exec(), "plain processes with a cgroup")
+        } else {
+            DriverStatus { detected: false, healthy: false, description: "disabled".to_owned() }
         }
     }
 
@@ -167,7 +185,7 @@ impl Driver for RawExec {
             return Err(PrepareError::RawExecDisabled);
         }
         if !config.cap_add.is_empty() || !config.cap_drop.is_empty() {
-            let problem = "raw_exec keeps the agent's rights; use exec".to_owned();
+            let problem = "raw_exec tasks run with the agent's capabilities; use the exec driver".to_owned();
             let task = launch.task.name.clone();
             return Err(PrepareError::Config { task, driver: "raw_exec", key: "cap_add", problem });
         }
@@ -269,16 +287,16 @@ pub(crate) fn capabilities(
         match cap.as_str() {
             "CAP_ALL" => kept.clear(),
             _ if known(&cap) => drop(kept.remove(&cap)),
-            _ => return Err(invalid("cap_drop", format!("{cap} is no capability"))),
+            _ => return Err(invalid("cap_drop", format!("unknown capability {cap}"))),
         }
     }
     let added: BTreeSet<String> = added.iter().map(named).collect();
     if let Some(cap) = added.iter().find(|cap| !known(cap)) {
-        return Err(invalid("cap_add", format!("{cap} is no capability")));
+        return Err(invalid("cap_add", format!("unknown capability {cap}")));
     }
     if let Some(cap) = added.difference(&allowed).next() {
         let problem = format!(
-            "{cap} is more than a task of this driver may have here; leave it out, or name it in `allow_caps` of plugin \"{driver}\" in the agent's settings"
+            "capability {cap} is not allowed on this node; remove it, or add it to `allow_caps` of plugin \"{driver}\" in the agent's configuration"
         );
         return Err(invalid("cap_add", problem));
     }
@@ -333,10 +351,8 @@ pub(crate) fn task_spec(
 pub(crate) fn limits(launch: &Launch<'_>) -> Limits {
     let bytes = |mb: u64| mb.saturating_mul(1 << 20);
     let resources = launch.task.resources;
-    let max_mb = match resources.is_memory_unlimited() {
-        true => launch.node.resources.memory_mb,
-        false => resources.memory_max_mb,
-    };
+    let max_mb =
+        if resources.is_memory_unlimited() { launch.node.resources.memory_mb } else { resources.memory_max_mb };
     let memory_max = (max_mb > resources.memory_mb).then(|| bytes(max_mb));
     let cpu_mhz = launch.alloc.cpu_mhz_of(launch.task);
     Limits {
@@ -385,7 +401,7 @@ fn missing_for_exec() -> Option<String> {
 fn missing_for_raw_exec() -> Option<String> {
     match Hierarchies::detect() {
         Ok(found) => found.missing().map(|name| format!("no cgroup hierarchy for {name} is mounted")),
-        Err(error) => Some(error.to_string()),
+        Err(error) => Some(bpf_loader::one_line(&error)),
     }
 }
 

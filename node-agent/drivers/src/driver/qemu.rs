@@ -27,7 +27,7 @@ impl Driver for Qemu {
         match program() {
             Some(_) if !exec.healthy => exec,
             Some(found) => status(None, &format!("QEMU at {found}")),
-            None => status(Some("no QEMU in the usual places; install one such as qemu-system-x86".to_owned()), ""),
+            None => status(Some("QEMU not found; install one such as qemu-system-x86".to_owned()), ""),
         }
     }
 
@@ -115,7 +115,9 @@ fn network(launch: &Launch<'_>, config: &PluginConfig) -> Result<Option<String>,
     let mut network = "user,id=user.0".to_owned();
     for (label, guest) in &map {
         let port = launch.alloc.port(label).ok_or_else(|| invalid(format!("the group has no port {label}")))?;
-        let guest: u16 = guest.parse().map_err(|_| invalid(format!("{label}: {guest} is no port")))?;
+        let guest: u16 = guest
+            .parse()
+            .map_err(|_| invalid(format!("invalid port `{guest}` for {label}: expected a number up to 65535")))?;
         for protocol in ["tcp", "udp"] {
             let _ = write!(network, ",hostfwd={protocol}::{}-:{guest}", port.to);
         }

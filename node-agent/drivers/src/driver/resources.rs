@@ -21,7 +21,7 @@ pub(crate) fn volumes(launch: &Launch<'_>, resolve: &dyn Fn(&str) -> String) -> 
     binds.map(|bind| bind.and_then(|bind| resolve_target(launch, bind, resolve))).collect()
 }
 
-/// The volume at the path that is meant, which may be below one of the task's directories.
+/// The volume with its interpolated destination, which may be below one of the task's directories.
 fn resolve_target(
     launch: &Launch<'_>,
     bind: VolumeBind,
@@ -32,7 +32,7 @@ fn resolve_target(
     match validation::absolute_path(&target) {
         Ok(()) => Ok(VolumeBind { target: PathBuf::from(target), ..bind }),
         Err(reason) => {
-            let (task, problem) = (launch.task.name.clone(), format!("has no place: {reason}"));
+            let (task, problem) = (launch.task.name.clone(), format!("has an invalid destination: {reason}"));
             Err(PrepareError::Volume { task, volume: written, problem })
         }
     }
@@ -46,10 +46,10 @@ fn host_volume(launch: &Launch<'_>, mount: &VolumeMount) -> Result<VolumeBind, P
     };
     let group = launch.alloc.task_group();
     let request = group.and_then(|group| group.volumes.iter().find(|volume| volume.name == mount.volume));
-    let request = request.ok_or_else(|| invalid("is not a volume of the group".to_owned()))?;
+    let request = request.ok_or_else(|| invalid("is not declared in the group".to_owned()))?;
     let source = request.source_of(launch.alloc.slot);
     let HostVolume { path, read_only } = launch.node.inventory.volumes.get(&source).ok_or_else(|| {
-        invalid(format!("this node offers no host volume {source:?}; add it to the agent's settings, or stop the job"))
+        invalid(format!("needs host volume `{source}`, which this node does not have; add it to the agent's configuration, or stop the job"))
     })?;
     let read_only = *read_only || mount.read_only || !request.writes();
     volume_problem(Path::new(path), read_only).map_or(Ok(()), |problem| Err(invalid(problem)))?;
@@ -65,10 +65,10 @@ fn host_volume(launch: &Launch<'_>, mount: &VolumeMount) -> Result<VolumeBind, P
 fn volume_problem(dir: &Path, read_only: bool) -> Option<String> {
     match statvfs(dir) {
         Err(errno) => {
-            Some(format!("is {} on the node, which is of no use: {errno}; make that directory", dir.display()))
+            Some(format!("has host path {}, which is not accessible: {errno}; create that directory", dir.display()))
         }
         Ok(found) if !read_only && found.flags().contains(FsFlags::ST_RDONLY) => Some(format!(
-            "is {} on the node, where nothing can be written; mount that file system for writing, or say `read_only = true`",
+            "has host path {}, which is on a read-only file system; remount it read-write, or set `read_only = true`",
             dir.display()
         )),
         Ok(_) => None,
@@ -97,10 +97,8 @@ pub fn core_list(cores: &BTreeSet<u16>) -> String {
             _ => runs.push((*core, *core)),
         }
     }
-    let texts = runs.iter().map(|(first, last)| match first == last {
-        true => first.to_string(),
-        false => format!("{first}-{last}"),
-    });
+    let texts =
+        runs.iter().map(|(first, last)| if first == last { first.to_string() } else { format!("{first}-{last}") });
     texts.collect::<Vec<_>>().join(",")
 }
 

@@ -96,7 +96,7 @@ pub(crate) enum Report {
 
 #[derive(Debug, thiserror::Error)]
 enum InitError {
-    #[error("task-init: cannot {action}")]
+    #[error("task-init: failed to {action}")]
     System {
         action: &'static str,
         #[source]
@@ -106,7 +106,7 @@ enum InitError {
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     Root(#[from] RootError),
-    #[error("network namespace {path}: cannot be entered")]
+    #[error("failed to enter network namespace {path}")]
     Netns {
         path: PathBuf,
         #[source]
@@ -114,11 +114,11 @@ enum InitError {
     },
     #[error(transparent)]
     Seccomp(#[from] crate::init::seccomp::SeccompError),
-    #[error("the task cannot be kept from the sockets of the node's services")]
+    #[error("failed to restrict the task's access to abstract Unix sockets (Landlock)")]
     Landlock(#[from] RulesetError),
-    #[error("capabilities cannot be given up: {0}")]
+    #[error("failed to drop capabilities")]
     Capabilities(#[from] caps::errors::CapsError),
-    #[error("command {program:?} {problem}")]
+    #[error("command `{program}` {problem}")]
     Command { program: String, problem: String },
     #[error("{0}")]
     Reported(String),
@@ -137,23 +137,23 @@ pub fn main(stage: &str, request: Option<&Path>) -> ExitCode {
         ENTER => enter(&supervisor).map(|never| match never {}),
         HOLD => return hold().unwrap_or(ExitCode::from(3)),
         _ => {
-            complain!("task-init is started by tasks' supervisors only");
+            complain!("task-init is an internal command that only a task's supervisor starts");
             return ExitCode::from(2);
         }
     };
     done.unwrap_or_else(|error| {
-        // If the supervisor is gone, nobody needs the report.
+        // If the supervisor is gone, the report is not needed.
         let _ = write_frame(&supervisor, &Report::Failed(one_line(&error)));
         ExitCode::FAILURE
     })
 }
 
 fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
-    // The task dies with its supervisor. If the supervisor has already died, reading the order fails.
-    system("follow the supervisor", prctl::set_pdeathsig(Signal::SIGKILL))?;
+    // The task dies with its supervisor. If the supervisor has already died, reading the request fails.
+    system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))?;
     let request = read_request(supervisor)?;
     let Isolation::Exec(root) = &request.spec.isolation else {
-        return Err(InitError::Reported("the task is not to be isolated".to_owned()));
+        return Err(InitError::Reported("stage `isolate` requires an isolated task".to_owned()));
     };
     raise_limits(&request.spec)?;
     enter_namespaces(&request, root)?;
@@ -166,11 +166,11 @@ fn isolate(supervisor: &UnixStream) -> Result<ExitCode, InitError> {
         enter_user_namespace(supervisor)?;
     }
     drop_privileges(root)?;
-    system("follow the supervisor", prctl::set_pdeathsig(Signal::SIGKILL))?;
+    system("set the parent-death signal", prctl::set_pdeathsig(Signal::SIGKILL))?;
     let signals = SigSet::all();
     system("block signals", signals.thread_block())?;
     let task = start_task(&request)?;
-    system_io("report", write_frame(supervisor, &Report::Started))?;
+    system_io("report the start to the supervisor", write_frame(supervisor, &Report::Started))?;
     let end = reap_until(task, &signals);
     let _ = write_frame(supervisor, &end);
     Ok(exit_code(&end))
@@ -186,11 +186,11 @@ fn join(request: &Path) -> ExitCode {
 }
 
 fn try_join(file: &Path) -> Result<Never, InitError> {
-    let text = system_io("read the order", fs::read(file))?;
-    system_io("remove the order", fs::remove_file(file))?;
+    let text = system_io("read the exec request", fs::read(file))?;
+    system_io("remove the exec request", fs::remove_file(file))?;
     let request: JoinRequest =
-        system_io("understand the order", serde_json::from_slice(&text).map_err(io::Error::other))?;
-    system("make a session", setsid())?;
+        system_io("parse the exec request", serde_json::from_slice(&text).map_err(io::Error::other))?;
+    system("create a session", setsid())?;
     if request.tty {
         // Opening a terminal makes it the controlling terminal of a session leader without one.
         drop(system_io("open the terminal", File::options().read(true).write(true).open("/proc/self/fd/0"))?);
@@ -243,7 +243,7 @@ fn hold() -> Result<ExitCode, InitError> {
     for set in [CapSet::Ambient, CapSet::Inheritable, CapSet::Effective, CapSet::Permitted] {
         caps::clear(None, set)?;
     }
-    system("forbid new privileges", prctl::set_no_new_privs())?;
+    system("set no_new_privs", prctl::set_no_new_privs())?;
     loop {
         if let Ok(Signal::SIGTERM | Signal::SIGINT) = signals.wait() {
             return Ok(ExitCode::SUCCESS);
@@ -256,7 +256,7 @@ fn enter_namespaces(request: &InitRequest, root: &RootSpec) -> Result<(), InitEr
     join_netns(request.spec.netns.as_deref())?;
     let fresh =
         CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWIPC | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWCGROUP;
-    system("make namespaces", unshare(fresh))?;
+    system("create namespaces", unshare(fresh))?;
     system("set the host name", sethostname(&root.hostname))
 }
 
@@ -266,8 +266,8 @@ fn enter_user_namespace(supervisor: &UnixStream) -> Result<(), InitError> {
     if unshare(CloneFlags::CLONE_NEWUSER).is_err() {
         return Ok(());
     }
-    system_io("ask for its users", write_frame(supervisor, &Report::WithoutUsers))?;
-    system_io("wait for its users", read_frame::<Report>(supervisor)).map(drop)
+    system_io("request the id mappings", write_frame(supervisor, &Report::WithoutUsers))?;
+    system_io("wait for the id mappings", read_frame::<Report>(supervisor)).map(drop)
 }
 
 fn join_netns(path: Option<&Path>) -> Result<(), InitError> {
@@ -304,8 +304,8 @@ fn drop_privileges(root: &RootSpec) -> Result<(), InitError> {
     let kept = kept_capabilities(root).into_iter().chain(SETUID_CAPABILITIES).collect();
     bound_capabilities(&kept)?;
     set_capabilities(&kept)?;
-    system("forbid new privileges", prctl::set_no_new_privs())?;
-    system("become undumpable", prctl::set_dumpable(false))
+    system("set no_new_privs", prctl::set_no_new_privs())?;
+    system("clear the dumpable flag", prctl::set_dumpable(false))
 }
 
 /// Restricts the bounding set, so that neither this process nor its children can regain other
@@ -325,7 +325,7 @@ fn set_capabilities(kept: &CapsHashSet) -> Result<(), InitError> {
 
 /// Starts `enter` inside the prepared environment, and waits until it has executed the task's program.
 fn start_task(request: &InitRequest) -> Result<Pid, InitError> {
-    let (ours, theirs) = system_io("make a socket", UnixStream::pair())?;
+    let (ours, theirs) = system_io("create a socket pair", UnixStream::pair())?;
     let child = Command::new("/proc/self/exe")
         .arg0("meshctl")
         .args(["task-init", ENTER])
@@ -336,7 +336,7 @@ fn start_task(request: &InitRequest) -> Result<Pid, InitError> {
     let spec = TaskSpec { netns: None, ..request.spec.clone() };
     let in_nodes_network = request.spec.netns.is_none();
     let rest = InitRequest { spec, identity: request.identity.clone(), cgroup: Cgroup::default(), in_nodes_network };
-    system_io("hand on the order", write_frame(&ours, &rest))?;
+    system_io("send the start request", write_frame(&ours, &rest))?;
     match read_frame(&ours) {
         Ok(Report::Failed(reason)) => Err(InitError::Reported(reason)),
         _ => Ok(Pid::from_raw(child.id().cast_signed())),
@@ -386,7 +386,7 @@ fn enter(parent: &UnixStream) -> Result<Never, InitError> {
     let request = read_request(parent)?;
     request.cgroup.enter()?;
     join_netns(request.spec.netns.as_deref())?;
-    system("make a session", setsid())?;
+    system("create a session", setsid())?;
     let mut program = program(&request.spec, request.identity.as_ref())?;
     check_volumes(&request.spec)?;
     check_files(&request.spec)?;
@@ -403,8 +403,7 @@ fn check_volumes(spec: &TaskSpec) -> Result<(), InitError> {
     root.volumes.iter().filter(|volume| !volume.read_only).try_for_each(|VolumeBind { source, target, .. }| {
         access(target, AccessFlags::W_OK).map_err(|errno| {
             InitError::Reported(format!(
-                "the volume at {} cannot be written by the task's user: {errno}; give that user {} on the node, or say \
-                 `read_only = true`",
+                "the volume at {} is not writable by the task's user: {errno}; give that user write access to {} on the node, or set `read_only = true`",
                 target.display(),
                 source.display()
             ))
@@ -418,8 +417,10 @@ fn check_files(spec: &TaskSpec) -> Result<(), InitError> {
     spec.needs.iter().try_for_each(|file| {
         access(Path::new(file), AccessFlags::R_OK).map_err(|errno| {
             let problem = match errno {
-                Errno::ENOENT => "does not exist where the task runs; an artifact can bring it to local/".to_owned(),
-                _ => format!("cannot be read by the task's user: {errno}"),
+                Errno::ENOENT => {
+                    "not found in the task's file system; use an artifact to download it to local/".to_owned()
+                }
+                _ => format!("is not readable by the task's user: {errno}"),
             };
             InitError::Reported(format!("{file} {problem}"))
         })
@@ -480,8 +481,11 @@ fn working_dir(spec: &TaskSpec) -> &Path {
 
 /// Changes to the configured directory, as the task's user, who must have access to it.
 fn change_to(work_dir: &str) -> Result<(), InitError> {
-    let refused =
-        |errno| InitError::Reported(format!("work_dir {work_dir:?}: {errno}; it must be there for the task's user"));
+    let refused = |errno| {
+        InitError::Reported(format!(
+            "failed to change to work_dir `{work_dir}`: {errno}; it must exist and be accessible to the task's user"
+        ))
+    };
     chdir(work_dir).map_err(refused)
 }
 
@@ -522,8 +526,9 @@ fn apply_limits(spec: &TaskSpec) -> Result<(), InitError> {
 }
 
 fn limit(name: &str, resource: Resource, soft: u64, hard: u64) -> Result<(), InitError> {
-    let refused =
-        |errno| InitError::Reported(format!("ulimit {name}: the node refuses {soft}:{hard}: {errno}; ask for less"));
+    let refused = |errno| {
+        InitError::Reported(format!("failed to set ulimit {name} to {soft}:{hard}: {errno}; use a lower value"))
+    };
     setrlimit(resource, soft, hard).map_err(refused)
 }
 
@@ -544,7 +549,7 @@ fn resource(name: &str) -> Result<Resource, InitError> {
         "rttime" => Resource::RLIMIT_RTTIME,
         "sigpending" => Resource::RLIMIT_SIGPENDING,
         "stack" => Resource::RLIMIT_STACK,
-        _ => return Err(InitError::Reported(format!("ulimit {name} is not known"))),
+        _ => return Err(InitError::Reported(format!("unknown ulimit {name}"))),
     })
 }
 
@@ -557,7 +562,7 @@ fn become_confined(identity: Option<&Identity>, root: &RootSpec) -> Result<(), I
     };
     // The kernel drops all capabilities when a process stops being root, and again when it executes a
     // program.
-    system("keep the task's rights", prctl::set_keepcaps(true))?;
+    system("keep the task's capabilities", prctl::set_keepcaps(true))?;
     become_user(user)?;
     let added = added_capabilities(root);
     set_capabilities(&added)?;
@@ -582,7 +587,7 @@ fn find_program(name: &str, path: &str, own: [&Path; 2]) -> Result<PathBuf, Init
     let dirs = path.split(':').filter(|dir| !dir.is_empty()).map(Path::new);
     let found = dirs.map(|dir| dir.join(name)).find(|file| is_program(file));
     found.ok_or_else(|| {
-        let problem = format!("is neither in the task's local directory nor in PATH ({path}); give its full path");
+        let problem = format!("not found in the task's local directory or in PATH ({path}); use its full path");
         InitError::Command { program: name.to_owned(), problem }
     })
 }
@@ -594,23 +599,22 @@ fn is_program(file: &Path) -> bool {
 fn explain_exec_error(program: &Path, error: &io::Error, isolated: bool) -> String {
     match error.kind() {
         io::ErrorKind::NotFound if program.exists() => {
-            "exists, but the interpreter or loader that it names does not; install that too".to_owned()
+            "exists, but its interpreter or dynamic loader was not found; install it".to_owned()
         }
-        io::ErrorKind::NotFound if !isolated => {
-            "does not exist on the node; install it, or name another one".to_owned()
-        }
+        io::ErrorKind::NotFound if !isolated => "not found on the node; install it, or use another command".to_owned(),
         io::ErrorKind::NotFound => {
-            "does not exist where the task runs; exec tasks see /usr, /bin, /lib*, /etc, /alloc and /local".to_owned()
+            "not found in the task's file system; exec tasks see /usr, /bin, /lib*, /etc, /alloc and /local".to_owned()
         }
         io::ErrorKind::PermissionDenied => {
-            "may not be executed by the task's user; check its mode, and that of its directories".to_owned()
+            "is not executable by the task's user: permission denied; check its mode and that of its directories"
+                .to_owned()
         }
-        _ => format!("cannot be executed: {error}"),
+        _ => format!("failed to execute: {error}"),
     }
 }
 
 fn read_request(from: &UnixStream) -> Result<InitRequest, InitError> {
-    system_io("read the supervisor's order", read_frame(from))
+    system_io("read the start request", read_frame(from))
 }
 
 fn system<T>(action: &'static str, done: nix::Result<T>) -> Result<T, InitError> {
@@ -626,7 +630,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_is_what_its_name_means_in_the_tasks_directories() {
+    fn program_lookup_prefers_the_tasks_directories() {
         let dir = tempfile::tempdir().expect("dir");
         let [task, local, bin] = ["", "local", "bin"].map(|name| dir.path().join(name));
         for file in ["local/tool", "local/pack-1.2/run", "tool", "script", "bin/tool", "bin/other"] {

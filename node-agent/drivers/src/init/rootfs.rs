@@ -16,7 +16,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Component, Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
-#[error("the task's root: cannot {action} {path}")]
+#[error("failed to set up the task's root file system: cannot {action} {path}")]
 pub struct RootError {
     action: &'static str,
     path: PathBuf,
@@ -55,10 +55,10 @@ const MASKED_PATHS: [&str; 13] = [
 /// Directories of the root that are not the node's.
 const OWN_DIRS: [&str; 8] = ["alloc", "local", "secrets", "tmp", "proc", "sys", "dev", "run"];
 
-/// Directory in which the node keeps both public settings and secrets.
+/// Has both public configuration and secrets of the node.
 const ETC: &str = "/etc";
 
-/// Our own settings, which may contain secrets, including the one that admits servers to the cluster.
+/// The agent's configuration, which may contain secrets, including the one that admits servers to the cluster.
 const AGENT_CONFIG_DIR: &str = "/etc/meshctl";
 
 /// Read-only, because a task that runs as root could change the node through these.
@@ -79,10 +79,7 @@ pub fn enter(spec: &RootSpec, dirs: &Directories, owner: &Identity) -> Result<()
     let is_privileged = !owner.is_nobody() || !spec.added_capabilities.is_empty();
     write_etc_files(&root, spec)?;
     for dir in &spec.read_only {
-        match dir == Path::new(ETC) {
-            true => bind_etc(&root, dir, is_privileged)?,
-            false => bind_read_only(&root, dir)?,
-        }
+        if dir == Path::new(ETC) { bind_etc(&root, dir, is_privileged)? } else { bind_read_only(&root, dir)? }
     }
     // Resolves links first, to hide what the task would see.
     mask(&follow(&root, Path::new(AGENT_CONFIG_DIR))?)?;
@@ -96,8 +93,7 @@ pub fn enter(spec: &RootSpec, dirs: &Directories, owner: &Identity) -> Result<()
 }
 
 impl RootSpec {
-    /// Names at the top of the task's own root directory at which it sees something else. What is there is removed at
-    /// each start.
+    /// Top-level names in the task's root directory that are mount points. Their contents are removed at each start.
     pub fn mount_points(&self) -> impl Iterator<Item = &OsStr> {
         self.read_only.iter().filter_map(|dir| dir.iter().nth(1)).chain(OWN_DIRS.iter().map(OsStr::new))
     }
@@ -111,7 +107,7 @@ fn mount_base(root: &Path, dirs: &Directories, spec: &RootSpec) -> Result<(), Ro
     // An earlier run of the task may have left links there, which must not lead a mount to the node's files.
     spec.mount_points().map(|name| base.join(name)).try_for_each(|path| at("clear", &path, remove(&path)))?;
     spec.volumes.iter().try_for_each(|volume| remove_link_in_path(&base, &volume.target))?;
-    at("open", &base, fs::set_permissions(&base, Permissions::from_mode(0o1777)))?;
+    at("set the permissions of", &base, fs::set_permissions(&base, Permissions::from_mode(0o1777)))?;
     bind(&base, root, MsFlags::empty())?;
     remount(root, SAFE)?;
     // Files and directories are made in these two for what is mounted there.
@@ -121,7 +117,8 @@ fn mount_base(root: &Path, dirs: &Directories, spec: &RootSpec) -> Result<(), Ro
     })
 }
 
-/// Removes the first link on the way to a volume's target. A magic one would reach what this process holds open.
+/// Removes the first link on the path to a volume's target. A magic link in `/proc` could reach files that this process
+/// has open.
 fn remove_link_in_path(base: &Path, target: &Path) -> Result<(), RootError> {
     let whole = inside(base, target);
     let mut ancestors: Vec<_> = whole.ancestors().take_while(|path| *path != base).collect();
@@ -144,7 +141,7 @@ fn remove(path: &Path) -> io::Result<()> {
 
 fn clone_volume_tree(volume: &VolumeBind) -> Result<OwnedFd, RootError> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC | OpenTreeFlags::AT_RECURSIVE;
-    at("take the host volume at", &volume.source, open_tree(CWD, &volume.source, flags).map_err(io::Error::from))
+    at("open the host volume at", &volume.source, open_tree(CWD, &volume.source, flags).map_err(io::Error::from))
 }
 
 fn attach_volume(volume: &VolumeBind, tree: OwnedFd) -> Result<(), RootError> {
@@ -165,7 +162,11 @@ fn attach_volume(volume: &VolumeBind, tree: OwnedFd) -> Result<(), RootError> {
 /// Makes all mounts private; otherwise every mount below would appear on the node.
 fn make_mounts_private() -> Result<(), RootError> {
     let flags = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-    at("detach", Path::new("/"), mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).map_err(io::Error::from))
+    at(
+        "set the propagation of",
+        Path::new("/"),
+        mount(None::<&str>, "/", None::<&str>, flags, None::<&str>).map_err(io::Error::from),
+    )
 }
 
 fn pivot(root: &Path) -> Result<(), RootError> {
@@ -176,7 +177,7 @@ fn pivot(root: &Path) -> Result<(), RootError> {
         umount2(".", MntFlags::MNT_DETACH)?;
         chdir("/")
     };
-    at("change to", root, swap().map_err(io::Error::from))
+    at("pivot to", root, swap().map_err(io::Error::from))
 }
 
 /// Mounts a directory of the node read-only under the new root. If it is a link, like `/bin` on most
@@ -187,7 +188,7 @@ fn bind_read_only(root: &Path, dir: &Path) -> Result<(), RootError> {
         Ok(meta) if meta.is_symlink() => {
             let link = at("read the link", dir, fs::read_link(dir))?;
             make_dir(target.parent().unwrap_or(root))?;
-            at("make the link", &target, symlink(link, &target))
+            at("create the link", &target, symlink(link, &target))
         }
         Ok(meta) if meta.is_dir() => {
             make_dir(&target)?;
@@ -210,8 +211,8 @@ fn write_etc_files(root: &Path, spec: &RootSpec) -> Result<(), RootError> {
     })
 }
 
-/// Mounts the node's settings one by one, around existing files. Since Linux 3.18, a mount over one of
-/// the node's files disappears when the node replaces that file, so files are never mounted over.
+/// Mounts the entries of the node's `/etc` one by one, around existing files. Since Linux 3.18, a mount over one of the
+/// node's files disappears when the node replaces that file, so files are never mounted over.
 fn bind_etc(root: &Path, dir: &Path, is_privileged: bool) -> Result<(), RootError> {
     let bind_one = if is_privileged { bind_world_readable } else { bind_entry };
     for entry in at("list", dir, fs::read_dir(dir))?.flatten() {
@@ -227,12 +228,12 @@ fn bind_entry(source: &Path, target: &Path) -> Result<(), RootError> {
     // The node may have removed the file meanwhile.
     let Ok(meta) = fs::symlink_metadata(source) else { return Ok(()) };
     if meta.is_symlink() {
-        return at("make the link", target, fs::read_link(source).and_then(|link| symlink(link, target)));
+        return at("create the link", target, fs::read_link(source).and_then(|link| symlink(link, target)));
     }
     if meta.is_dir() {
         make_dir(target)?;
     } else {
-        at("make", target, File::create(target))?;
+        at("create", target, File::create(target))?;
     }
     match bind(source, target, MsFlags::MS_REC) {
         Err(error) if error.source.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -300,7 +301,7 @@ fn mount_own(root: &Path, dirs: &Directories, owner: &Identity) -> Result<(), Ro
     OWN_DIRS.iter().try_for_each(|name| make_dir(&root.join(name)))?;
     let tmp = dirs.tmp();
     make_dir(&tmp)?;
-    at("open", &tmp, fs::set_permissions(&tmp, Permissions::from_mode(0o1777)))?;
+    at("set the permissions of", &tmp, fs::set_permissions(&tmp, Permissions::from_mode(0o1777)))?;
     for (dir, name, flags) in [
         (&dirs.alloc, "alloc", SAFE),
         // Read-only, because the supervisor appends to these files as root and a task must not be able to
@@ -355,7 +356,7 @@ fn mount_devices(root: &Path, more: &[PathBuf]) -> Result<(), RootError> {
     for device in defaults.chain(more.iter().cloned()) {
         let target = inside(root, &device);
         make_dir(target.parent().unwrap_or(&dev))?;
-        at("make", &target, File::create(&target))?;
+        at("create", &target, File::create(&target))?;
         bind(&device, &target, MsFlags::empty())?;
     }
     make_dir(&dev.join("pts"))?;
@@ -364,7 +365,7 @@ fn mount_devices(root: &Path, more: &[PathBuf]) -> Result<(), RootError> {
     mount_fs("devpts", &dev.join("pts"), terminals, "newinstance,ptmxmode=0666,mode=0620,gid=5")?;
     mount_fs("tmpfs", &dev.join("shm"), DATA, "mode=1777,size=64m")?;
     for (to, name) in DEVICE_LINKS {
-        at("make the link", &root.join(name), symlink(to, root.join(name)))?;
+        at("create the link", &root.join(name), symlink(to, root.join(name)))?;
     }
     remount(&dev, DATA | MsFlags::MS_RDONLY)
 }
@@ -379,7 +380,7 @@ fn follow(root: &Path, path: &Path) -> Result<PathBuf, RootError> {
             Err(_) => return Ok(real),
         }
     }
-    at("follow", &path, Err(io::Error::other("too many links")))
+    at("resolve", &path, Err(io::Error::other("too many links")))
 }
 
 /// The path below `root`, ignoring any `..`.
@@ -395,7 +396,7 @@ fn inside(root: &Path, path: &Path) -> PathBuf {
 }
 
 fn make_dir(path: &Path) -> Result<(), RootError> {
-    at("make", path, fs::create_dir_all(path))
+    at("create", path, fs::create_dir_all(path))
 }
 
 fn mount_fs(kind: &str, target: &Path, flags: MsFlags, options: &str) -> Result<(), RootError> {
@@ -404,7 +405,7 @@ fn mount_fs(kind: &str, target: &Path, flags: MsFlags, options: &str) -> Result<
 
 fn bind(source: &Path, target: &Path, more: MsFlags) -> Result<(), RootError> {
     let bound = mount(Some(source), target, None::<&str>, MsFlags::MS_BIND | more, None::<&str>);
-    at("bind to", target, bound.map_err(io::Error::from))
+    at("bind-mount", target, bound.map_err(io::Error::from))
 }
 
 fn remount(target: &Path, flags: MsFlags) -> Result<(), RootError> {

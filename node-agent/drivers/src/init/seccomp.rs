@@ -22,9 +22,9 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, thiserror::Error)]
 pub enum SeccompError {
-    #[error("the filter of kernel calls cannot be made for this machine")]
+    #[error("failed to build the seccomp filter for this architecture")]
     Filter(#[from] BackendError),
-    #[error("the filter of kernel calls cannot be set; the kernel needs CONFIG_SECCOMP_FILTER")]
+    #[error("failed to install the seccomp filter (the kernel needs CONFIG_SECCOMP_FILTER)")]
     Apply(#[from] seccompiler::Error),
 }
 
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_capability_brings_its_calls_back() {
+    fn capability_allows_its_system_calls() {
         let plain = allow_filter(&CapsHashSet::new()).expect("makes").len();
         assert!(allow_filter(&[Capability::CAP_SYS_PTRACE].into()).expect("makes").len() > plain);
     }

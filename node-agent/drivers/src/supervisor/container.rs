@@ -12,7 +12,7 @@ use crate::cgroup::{self, Cgroup, Hierarchies, PODMAN_PREFIX};
 use crate::supervisor::logs::Rotator;
 use crate::supervisor::mount_check::check_mount_sources;
 use crate::supervisor::pinned_mounts::PinnedMounts;
-use crate::supervisor::shared_state::{SharedState, Target};
+use crate::supervisor::shared_state::{SharedState, SignalError, Target};
 use crate::supervisor::{LaunchError, exit_status, step};
 use crate::task::spec::{ContainerTask, Directories, Limits, TaskSpec, is_real_time, parse_signal};
 use crate::task::state::{ContainerRef, ExitStatus, Outcome, Phase, now_ns};
@@ -31,8 +31,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// How long to wait for an engine that went away together with its container, before the task counts as
-/// lost.
+/// How long to wait for an engine that disappeared together with its container, before the task counts as lost.
 const ENGINE_OUTAGE_MAX: Duration = Duration::from_secs(30);
 
 /// The same while the task is being stopped, when its exit status matters less.
@@ -45,8 +44,8 @@ const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// is attached again.
 const EXIT_AFTER_OUTPUT_TIMEOUT: Duration = Duration::from_secs(3);
 
-const ENGINE_RESTARTED: &str = "the container engine was away meanwhile, and ends its containers when it starts anew: with \
-                                \"live-restore\": true in its daemon.json they go on";
+const ENGINE_RESTARTED: &str =
+    "the container engine restarted, which stops its containers; set \"live-restore\": true in its daemon.json";
 
 const RETRY: Duration = Duration::from_millis(500);
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,6 +57,15 @@ pub(crate) struct Running {
     pid: i32,
     /// The container's own cgroup; empty if the engine created none with its name.
     cgroup: Cgroup,
+}
+
+/// Why a container's exit status is unknown.
+#[derive(Debug, thiserror::Error)]
+enum ContainerLost {
+    #[error("the container was removed externally")]
+    Removed,
+    #[error("the container exited while its engine was unavailable")]
+    EngineDown(#[source] EngineError),
 }
 
 struct ContainerExit {
@@ -78,14 +86,14 @@ pub(crate) fn run(spec: &TaskSpec, task: &ContainerTask, shared: &Arc<SharedStat
 
 /// Signals a running container through its engine, or directly if that fails. Blocks until that is
 /// done.
-pub(crate) fn signal(running: &Running, signal: &str) -> Result<(), String> {
-    signal_by_engine(&running.container, signal).or_else(|problem| running.signal(signal).map_err(|_| problem))
+pub(crate) fn signal(running: &Running, signal: &str) -> Result<(), SignalError> {
+    signal_by_engine(&running.container, signal).or_else(|error| running.signal(signal).map_err(|_| error))
 }
 
-fn signal_by_engine(container: &ContainerRef, signal: &str) -> Result<(), String> {
+fn signal_by_engine(container: &ContainerRef, signal: &str) -> Result<(), SignalError> {
     let (container, signal) = (container.clone(), signal.to_owned());
     let sent = blocking(async move { Engine::open(&container.socket).await?.kill(&container.name, &signal).await });
-    sent.map_err(|error| format!("the signal could not be sent: {}", one_line(&error)))
+    sent.map_err(SignalError::Engine)
 }
 
 impl Running {
@@ -105,9 +113,9 @@ impl Running {
 /// running.
 pub(crate) fn force_kill(container: &ContainerRef, left: impl Fn() -> Option<Cgroup>) {
     while let Some(cgroup) = left() {
-        if let Err(problem) = signal_by_engine(container, "SIGKILL") {
-            complain!("kill: {problem}");
-            cgroup.kill_all().unwrap_or_else(|error| complain!("kill: {}", one_line(&error)));
+        if let Err(error) = signal_by_engine(container, "SIGKILL") {
+            complain!("failed to kill the task: {}", one_line(&error));
+            cgroup.kill_all().unwrap_or_else(|error| complain!("failed to kill the task: {}", one_line(&error)));
         }
         std::thread::sleep(RETRY);
     }
@@ -123,13 +131,15 @@ pub(crate) fn clear(container: &ContainerRef) -> Result<(), EngineError> {
 pub(crate) fn blocking<T: Send + 'static>(
     work: impl Future<Output = Result<T, EngineError>> + Send + 'static,
 ) -> Result<T, EngineError> {
-    let broken = |error: &dyn std::fmt::Display| EngineError::Other(format!("cannot speak to the engine: {error}"));
+    let broken = |error: &dyn std::fmt::Display| {
+        EngineError::Other(format!("failed to start the container engine's client: {error}"))
+    };
     let run = move || tokio::runtime::Builder::new_current_thread().enable_all().build().map(|on| on.block_on(work));
     let thread = std::thread::Builder::new().name("engine".to_owned()).spawn(run).map_err(|error| broken(&error))?;
     match thread.join() {
         Ok(Ok(done)) => done,
         Ok(Err(error)) => Err(broken(&error)),
-        Err(_) => Err(EngineError::Other("the thread that speaks to the engine failed".to_owned())),
+        Err(_) => Err(EngineError::Other("the container engine's client thread panicked".to_owned())),
     }
 }
 
@@ -176,7 +186,10 @@ async fn run_container(
     monitor.engine.record_use(&task.container);
     let timeout = if end.is_ok() { ENGINE_OUTAGE_MAX } else { Duration::ZERO };
     remove(&monitor.engine, &monitor.id, timeout).await;
-    let Ok(status) = end else { return Ok(ContainerExit::lost(end.err().unwrap_or_default())) };
+    let status = match end {
+        Ok(status) => status,
+        Err(error) => return Ok(ContainerExit::lost(one_line(&error))),
+    };
     let outcome = outcome(status.exit_code);
     let was_killed = outcome == Outcome::Signaled(Signal::SIGKILL as i32);
     let oom_killed = status.oom_killed || (was_killed && crate::supervisor::oom::was_oom_killed(pid, &monitor.id));
@@ -204,13 +217,13 @@ async fn unless_killed<T>(
 }
 
 fn killed_before_start() -> LaunchError {
-    LaunchError::Reported("it was killed before it began".to_owned())
+    LaunchError::Reported("the task was killed before it started".to_owned())
 }
 
 /// Prepares the container's description and everything that it needs on the node.
 async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Result<ContainerSpec, LaunchError> {
     if let Some(netns) = &spec.netns {
-        step("find its network namespace", fs::metadata(netns)).map_err(|error| with_path(error, netns))?;
+        step("find the network namespace", fs::metadata(netns)).map_err(|error| with_path(error, netns))?;
     }
     // Before missing directories are made.
     check_legacy_volumes(engine, &task.container).await?;
@@ -231,8 +244,8 @@ async fn prepare(engine: &Engine, spec: &TaskSpec, task: &ContainerTask) -> Resu
     Ok(container)
 }
 
-/// Refuses to mount a new directory where earlier releases mounted a volume of the engine, whose data the program would
-/// miss.
+/// Refuses to mount a new directory where older releases mounted a named volume of the engine, because the task would
+/// lose its data.
 async fn check_legacy_volumes(engine: &Engine, container: &ContainerSpec) -> Result<(), LaunchError> {
     for volume in &container.volumes {
         let Some(name) = volume.former.as_ref().filter(|_| fs::symlink_metadata(&volume.source).is_err()) else {
@@ -240,7 +253,7 @@ async fn check_legacy_volumes(engine: &Engine, container: &ContainerSpec) -> Res
         };
         if engine.has_volume(name).await? {
             return Err(LaunchError::Reported(format!(
-                "config: `volumes`: {name:?} is a directory of the task now, but the engine has a volume of that name, which earlier \
+                "config: `volumes`: `{name}` is a directory of the task now, but the engine has a volume of that name, which earlier \
                  releases mounted at {}; set `volume_driver = \"local\"` to keep its data, or write \"local/{name}\" for a new directory",
                 volume.target
             )));
@@ -305,18 +318,20 @@ fn explain_start_error(error: EngineError, spec: &TaskSpec, container: &Containe
     let program = container.entrypoint.first().or(container.command.first()).or(spec.argv.first());
     let program = program.map_or("", String::as_str);
     let hint = if message.contains("no such file") || message.contains("not found") {
-        format!("does not exist in image {} or along its PATH; give its full path there", container.image)
+        format!("not found in image {} or in its PATH; use its full path", container.image)
     } else if message.contains("permission denied") {
-        format!("may not be executed by the container's user; check its mode in image {}", container.image)
+        format!(
+            "is not executable by the container's user: permission denied; check its mode in image {}",
+            container.image
+        )
     } else if message.contains("address already in use") {
         return LaunchError::Reported(format!(
-            "a port of the container is in use by another program of the node, which `ss -ltnp` names; stop it, or keep the port from \
-             jobs with `reserved_ports` in the node's configuration ({message})"
+            "failed to publish a port: it is in use by another program on the node (see `ss -ltnp`); stop it, or add the port to `reserved_ports` in the node's configuration ({message})"
         ));
     } else {
         return error.into();
     };
-    LaunchError::Reported(format!("command {program:?} {hint} ({message})"))
+    LaunchError::Reported(format!("command `{program}` {hint} ({message})"))
 }
 
 /// Records that the container runs, and performs a kill that was requested meanwhile.
@@ -368,7 +383,7 @@ struct Monitor<'a> {
 impl Monitor<'_> {
     /// Waits for the container's end while copying its output. Returns the exit status, or why it is
     /// unknown.
-    async fn wait(&mut self) -> Result<Status, String> {
+    async fn wait(&mut self) -> Result<Status, ContainerLost> {
         let mut down_since = None;
         loop {
             let waited = {
@@ -388,15 +403,15 @@ impl Monitor<'_> {
                     return Ok(status);
                 }
                 Ok(Some(_)) => down_since = None,
-                Ok(None) => return Err("its container was removed by somebody else".to_owned()),
+                Ok(None) => return Err(ContainerLost::Removed),
                 Err(error) => {
-                    complain!("waiting for the container: {}", one_line(&error));
+                    complain!("failed to wait for the container: {}", one_line(&error));
                     self.saw_outage = true;
                     let since = *down_since.get_or_insert_with(Instant::now);
                     let timeout =
                         if self.supervised.is_kill_requested() { ENGINE_OUTAGE_MAX_AT_STOP } else { ENGINE_OUTAGE_MAX };
                     if since.elapsed() > timeout && !is_alive(self.pid) {
-                        return Err(format!("the container engine is gone, and the container with it: {error}"));
+                        return Err(ContainerLost::EngineDown(error));
                     }
                     sleep(RETRY).await;
                 }
@@ -405,8 +420,8 @@ impl Monitor<'_> {
         }
     }
 
-    /// Attaches to the output again, but only if the container is running: attaching to an ended one makes
-    /// Podman create its processes anew and forget the exit status.
+    /// Attaches to the output again, but only if the container is running: attaching to an ended one makes Podman
+    /// create its processes again and forget the exit status.
     async fn reattach(&mut self) {
         if self.frames.is_none()
             && self.engine.status(&self.id).await.is_ok_and(|found| found.is_some_and(|it| it.running))
@@ -492,7 +507,7 @@ impl Logs {
         }
         .err();
         if let Some(error) = failed.as_ref().filter(|_| !self.losing) {
-            complain!("output is being lost: {error}; make room on the disk");
+            complain!("failed to write task logs, dropping output: {error}; free some disk space");
         }
         self.losing = failed.is_some();
     }
@@ -519,8 +534,9 @@ async fn chown_directories(engine: &Engine, id: &str, user: &str, dirs: &Directo
     let found = match numeric_user(user) {
         Some((uid, gid)) => Identity { uid, gid, groups: Vec::new() },
         None => {
-            let missing =
-                || LaunchError::Reported(format!("user {user:?} is not in the image's /etc/passwd; give a number"));
+            let missing = || {
+                LaunchError::Reported(format!("user `{user}` not found in the image's /etc/passwd; use a numeric id"))
+            };
             let passwd = match engine.file(id, "/etc/passwd").await {
                 // Podman looks up the container's user before it reads any file.
                 Err(EngineError::Refused { message, .. }) if message.contains("unknown user") => return Err(missing()),
@@ -531,7 +547,10 @@ async fn chown_directories(engine: &Engine, id: &str, user: &str, dirs: &Directo
             users::find(name, &passwd, &group).ok_or_else(missing)?
         }
     };
-    step("give the task its directories", dirs.chown_to(&found).and_then(|()| dirs.make_writable_for_task()))?;
+    step(
+        "change the owner of the task's directories",
+        dirs.chown_to(&found).and_then(|()| dirs.make_writable_for_task()),
+    )?;
     Ok(found)
 }
 
@@ -548,7 +567,7 @@ fn unwritable_volume_hint(container: &ContainerSpec, dirs: &Directories, user: &
     let mut wanted = mounts.chain(listed).filter(|(source, _)| source.is_absolute() && is_others(source));
     let (source, target) = wanted.find(|(source, _)| !users::may_write(user, source))?;
     Some(format!(
-        "the volume at {target} cannot be written by the container's user {}: if that is why, give that user {} on the node",
+        "the volume at {target} is not writable by the container's user {}; if that is the cause, give that user write access to {} on the node",
         user.uid,
         source.display()
     ))
@@ -569,7 +588,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_of_signals_are_told_from_others() {
+    fn exit_codes_of_signals_are_recognized() {
         for (code, expect) in [
             (0, Outcome::Exited(0)),
             (42, Outcome::Exited(42)),
@@ -595,7 +614,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_need_no_image() {
+    fn numeric_users_need_no_passwd_file() {
         assert_eq!(
             [numeric_user(""), numeric_user("root"), numeric_user("7"), numeric_user("7:8")],
             [Some((0, 0)), Some((0, 0)), Some((7, 0)), Some((7, 8))]

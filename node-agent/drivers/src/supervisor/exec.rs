@@ -1,12 +1,12 @@
-//! Runs additional commands in a task, on the supervisor's side. For process tasks, the command gets
-//! the same namespaces and cgroup; for containers, the engine runs it.
+//! `alloc exec` on the supervisor's side. For process tasks, the command gets the task's namespaces and cgroup; for
+//! containers, the engine runs it.
 
 use crate::init::JOIN;
 use crate::supervisor::container::{self, Running};
 use crate::supervisor::identity;
 use crate::supervisor::shared_state::{STACK, SharedState, Target};
 use crate::task::exec::{ExecInput, ExecOutput, ExecRequest, read_input, receive_input, send_output, write_output};
-use crate::task::spec::{Isolation, TaskSpec, parse_signal};
+use crate::task::spec::{Isolation, SpecError, TaskSpec, parse_signal};
 use crate::task::state::ContainerRef;
 use crate::users::Identity;
 use containers::{Engine, EngineError, ExecOptions, ExecSession, Frames, Output};
@@ -17,6 +17,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use nix::unistd::{Pid, Uid, fchown};
+use parking_lot::Mutex;
 use rustix::termios::{Winsize, tcsetwinsize};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
@@ -27,8 +28,8 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncWriteExt, Interest};
@@ -63,14 +64,30 @@ pub(crate) enum StartedExec {
     Container { container: ContainerRef, wanted: ExecOptions, tty: bool },
 }
 
-/// Starts a command. The error says why it was refused.
-pub(crate) fn start(shared: &SharedState, request: &ExecRequest) -> Result<StartedExec, String> {
+/// Why a command was not started.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ExecError {
+    #[error("no command was given")]
+    NoCommand,
+    #[error("the task is not running")]
+    NotRunning,
+    #[error("task not found")]
+    TaskNotFound,
+    #[error("the task already has {0} exec sessions; close one first")]
+    TooManySessions(usize),
+    #[error(transparent)]
+    Spec(#[from] SpecError),
+    #[error("failed to start the command")]
+    Start(#[source] io::Error),
+}
+
+/// Starts a command.
+pub(crate) fn start(shared: &SharedState, request: &ExecRequest) -> Result<StartedExec, ExecError> {
     if request.argv.first().is_none_or(String::is_empty) {
-        return Err("no command was given".to_owned());
+        return Err(ExecError::NoCommand);
     }
-    let target = shared.lock().main.clone().ok_or("the task does not run")?;
-    let spec =
-        TaskSpec::read(&shared.control).map_err(|error| error.to_string())?.ok_or("the task is not known any more")?;
+    let target = shared.lock().main.clone().ok_or(ExecError::NotRunning)?;
+    let spec = TaskSpec::read(&shared.control)?.ok_or(ExecError::TaskNotFound)?;
     match target {
         Target::Container(Running { container, .. }) => {
             let env = request.env.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -78,9 +95,7 @@ pub(crate) fn start(shared: &SharedState, request: &ExecRequest) -> Result<Start
                 ExecOptions { argv: request.argv.clone(), env, user: spec.user.clone(), tty: request.tty };
             Ok(StartedExec::Container { container, wanted: input_frame, tty: request.tty })
         }
-        Target::Process(pid) => {
-            start_process(shared, spec, pid, request).map_err(|error| format!("the command cannot be started: {error}"))
-        }
+        Target::Process(pid) => start_process(shared, spec, pid, request).map_err(ExecError::Start),
     }
 }
 
@@ -89,9 +104,9 @@ fn start_process(shared: &SharedState, spec: TaskSpec, main: Pid, request: &Exec
     let isolated = matches!(spec.isolation, Isolation::Exec(_));
     let pids = if isolated { Some(File::open(format!("/proc/{main}/ns/pid"))?) } else { None };
     if shared.lock().main != Some(Target::Process(main)) {
-        return Err(io::Error::other("the task has just ended"));
+        return Err(io::Error::other("the task has just exited"));
     }
-    let identity = identity(&spec).map_err(io::Error::other)?;
+    let identity = identity(&spec).map_err(|error| io::Error::other(bpf_loader::one_line(&error)))?;
     let pty = if request.tty { Some(open_terminal(isolated.then_some(main), identity.as_ref())?) } else { None };
     let mut env = spec.env.clone();
     if request.tty {
@@ -120,7 +135,7 @@ fn start_process(shared: &SharedState, spec: TaskSpec, main: Pid, request: &Exec
         command.spawn()
     };
     let spawned = thread::Builder::new().stack_size(STACK).spawn(spawn)?.join();
-    let child = spawned.unwrap_or_else(|_| Err(io::Error::other("the thread that starts it failed")));
+    let child = spawned.unwrap_or_else(|_| Err(io::Error::other("the spawning thread panicked")));
     let child = child.inspect_err(|_| drop(fs::remove_file(&file)))?;
     let leader = Pid::from_raw(child.id().cast_signed());
     Ok(StartedExec::Process { child, terminal: pty.map(|pty| File::from(pty.master)), leader })
@@ -224,7 +239,7 @@ fn relay_streams(child: &mut Child, terminal: Option<File>, leader: Pid, stream:
         WaitStatus::Signaled(_, signal, _) => 128 + signal as i32,
         _ => -1,
     };
-    let sent = write_output(&*out.lock().unwrap_or_else(PoisonError::into_inner), ExecOutput::Exited(code));
+    let sent = write_output(&*out.lock(), ExecOutput::Exited(code));
     let _ = stream.shutdown(std::net::Shutdown::Both);
     let _ = feeder.join();
     sent
@@ -261,8 +276,7 @@ fn pump(mut from: impl Read, kind: Kind, out: &Mutex<UnixStream>, activity: &Out
     let mut buffer = vec![0; 16 << 10];
     // Reading from a terminal without processes returns an error.
     while let Ok(count) = from.read(&mut buffer) {
-        let send =
-            |bytes: &[u8]| write_output(&*out.lock().unwrap_or_else(PoisonError::into_inner), kind(bytes.to_vec()));
+        let send = |bytes: &[u8]| write_output(&*out.lock(), kind(bytes.to_vec()));
         if count == 0 || activity.pass(|| send(&buffer[..count])).is_err() {
             return;
         }
@@ -421,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn output_that_is_taken_slowly_comes_whole() {
+    fn slow_client_gets_all_output() {
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         // Same timeouts as in the request before, but shorter to keep the test fast.
         ours.set_write_timeout(Some(Duration::from_millis(10))).expect("sets");
@@ -448,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_program_that_does_not_read_ends_with_its_asker() {
+    fn command_that_does_not_read_is_killed_on_disconnect() {
         let (ours, mut theirs) = UnixStream::pair().expect("a pair");
         let mut command = Command::new("sleep");
         command.arg("infinity").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -459,6 +473,6 @@ mod tests {
         let length = 100_000_u32;
         theirs.write_all(&[&length.to_be_bytes()[..], &[0], &vec![0; length as usize]].concat()).expect("sends");
         drop(theirs);
-        assert!(relaying.join().expect("ends").is_err(), "nobody is left to be told");
+        assert!(relaying.join().expect("ends").is_err(), "the client has disconnected");
     }
 }

@@ -43,8 +43,7 @@ impl Rotator {
         Ok(())
     }
 
-    /// The end of the current file, which may have been truncated by somebody, and the remaining space in
-    /// it.
+    /// The end of the current file, which may have been truncated externally, and the remaining space in it.
     fn remaining(&mut self) -> io::Result<(u64, usize)> {
         let mut end = self.file.metadata()?.len();
         if end >= self.limits.file_bytes_max {
@@ -80,7 +79,7 @@ pub fn spawn_copier(mut from: PipeReader, mut to: Rotator) -> io::Result<JoinHan
         while let Ok(count @ 1..) = from.read(&mut buffer) {
             let failed = to.write(&buffer[..count]).err();
             if let Some(error) = failed.as_ref().filter(|_| !is_dropping) {
-                complain!("{}: output is being lost: {error}; make room on the disk", to.name);
+                complain!("{}: failed to write task logs, dropping output: {error}; free some disk space", to.name);
             }
             is_dropping = failed.is_some();
         }
@@ -126,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_followed_and_the_oldest_go() {
+    fn full_files_rotate_and_the_oldest_are_deleted() {
         let dir = tempfile::tempdir().expect("dir");
         let mut log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
         log.write(b"abcdefghij").expect("writes");
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn what_somebody_has_emptied_is_filled_from_its_beginning() {
+    fn truncated_file_is_written_from_its_start() {
         let dir = tempfile::tempdir().expect("dir");
         let mut log = Rotator::open(dir.path(), "t.stdout", LIMITS).expect("opens");
         log.write(b"abc").expect("writes");

@@ -1,10 +1,10 @@
-//! `supervise`: a process per task that outlives the agent. It owns the task's cgroup, namespaces, pipes
-//! and log files, and persists the exit status before reporting it.
+//! `supervise`: a process per task that outlives the agent. It owns the task's cgroup, namespaces, pipes and log files,
+//! and persists the exit status before reporting it.
 //!
 //! ```text
-//! main thread    cgroup, log threads ─> waits for keeper ─> cleans up ─> writes the exit status ─> lingers
-//! keeper         creates the pid namespace, starts task-init, waits for its end (must live as long as the task:
-//!                the kernel kills task-init when the thread that started it ends)
+//! main thread    cgroup, log threads ─> waits for the task thread ─> cleans up ─> writes the exit status ─> lingers
+//! task thread    creates the pid namespace, starts task-init, waits for its exit (must live as long as the task:
+//!                the kernel kills task-init when the thread that started it exits)
 //! log threads    pipe -> rotated files
 //! clients        one thread for each connection of the agent
 //! ```
@@ -22,7 +22,7 @@ use crate::detach;
 use crate::init::{ENTER, ISOLATE, InitRequest, Report};
 use crate::protocol::{self, Reply, Request, read_frame, write_frame};
 use crate::supervisor::logs::{Rotator, spawn_copier};
-use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedState, Target};
+use crate::supervisor::shared_state::{Inner, LONG_POLL_TIMEOUT, STACK, SharedState, SignalError, Target};
 use crate::task::lock::Lock;
 use crate::task::spec::{Isolation, SpecError, TaskSpec};
 use crate::task::state::{ExitStatus, Outcome, Phase, State, now_ns};
@@ -44,20 +44,20 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 const CLIENTS_MAX: usize = 64;
-/// Connections that may run a program in the task; the others are reserved for stopping it.
+/// Connections that may be exec sessions; the others are reserved for stopping the task.
 const EXECS_MAX: usize = 48;
 
 #[derive(Debug, thiserror::Error)]
 enum SuperviseError {
-    #[error("{0}: another supervisor has it")]
+    #[error("{0} is locked by another supervisor")]
     Locked(PathBuf),
-    #[error("{0}: there is no task; the agent writes it before it starts a supervisor")]
+    #[error("task spec not found in {0}; the agent writes it before it starts a supervisor")]
     NoTask(PathBuf),
-    #[error("{0}: its task was started before and never runs twice; forget it first")]
+    #[error("the task in {0} was already started and cannot run twice; forget it first")]
     AlreadyStarted(PathBuf),
     #[error(transparent)]
     Spec(#[from] SpecError),
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Io {
         action: &'static str,
         #[source]
@@ -72,7 +72,7 @@ pub(crate) enum LaunchError {
     Cgroup(#[from] CgroupError),
     #[error(transparent)]
     User(#[from] UserError),
-    #[error("cannot {action}")]
+    #[error("failed to {action}")]
     Io {
         action: &'static str,
         #[source]
@@ -99,7 +99,7 @@ pub fn main(control: &Path) -> ExitCode {
 
 fn run(control: &Path) -> Result<(), SuperviseError> {
     act("change to the root directory", detach::detach())?;
-    act("outlast a shutdown's signal", block_sigterm())?;
+    act("block SIGTERM", block_sigterm())?;
     let lock = act("lock the control directory", Lock::try_acquire(control))?;
     let _lock = lock.ok_or_else(|| SuperviseError::Locked(control.to_owned()))?;
     let spec = TaskSpec::read(control)?.ok_or_else(|| SuperviseError::NoTask(control.to_owned()))?;
@@ -108,7 +108,7 @@ fn run(control: &Path) -> Result<(), SuperviseError> {
     }
     leave_agent_cgroups(&spec.node);
     let shared = Arc::new(act("write the state", SharedState::open(control))?);
-    act("serve the agent", serve(&shared))?;
+    act("listen on the control socket", serve(&shared))?;
     let status = match &spec.isolation {
         Isolation::Container(task) => container::run(&spec, task, &shared),
         Isolation::Exec(_) | Isolation::Raw => run_task(&spec, &shared),
@@ -133,7 +133,7 @@ fn has_sigterm() -> bool {
     fs::read_to_string("/proc/self/status").is_ok_and(|status| is_pending(&status, Signal::SIGTERM))
 }
 
-/// Reads the signals that wait for a process from its `/proc/PID/status`. The lowest bit is signal 1.
+/// Reads a process's pending signals from its `/proc/PID/status`. The lowest bit is signal 1.
 fn is_pending(status: &str, signal: Signal) -> bool {
     let pending = status.lines().find_map(|line| line.strip_prefix("ShdPnd:"));
     let pending = pending.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
@@ -146,7 +146,7 @@ fn leave_agent_cgroups(node: &str) {
     let node = node.to_owned();
     let leave = move || detach::leave_agent_cgroups(&node, SUPERVISORS);
     if let Err(error) = thread::Builder::new().stack_size(STACK).spawn(leave) {
-        complain!("stays in the agent's cgroup: {error}");
+        complain!("failed to leave the agent's cgroup: {error}");
     }
 }
 
@@ -186,10 +186,13 @@ fn prepare(spec: &TaskSpec, shared: &SharedState) -> Result<Prepared, LaunchErro
     let cgroup = Cgroup::claim(&hierarchies, &path)?;
     step("write the state", shared.record(|state| state.cgroup = cgroup.clone()))?;
     cgroup.create(&hierarchies, &path, &spec.limits)?;
-    step("give the task its directories", identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)))?;
+    step(
+        "change the owner of the task's directories",
+        identity.as_ref().map_or(Ok(()), |user| spec.dirs.chown_to(user)),
+    )?;
     if let Isolation::Exec(root) = &spec.isolation {
         cgroup.restrict_devices(&root.devices)?;
-        step("open the task's directories", spec.dirs.make_writable_for_task())?;
+        step("set the permissions of the task's directories", spec.dirs.make_writable_for_task())?;
     }
     let (stdout, first) = step("open the task's stdout log", log(spec, "stdout"))?;
     let (stderr, second) = step("open the task's stderr log", log(spec, "stderr"))?;
@@ -222,7 +225,8 @@ fn supervise(prepared: Prepared, shared: &Arc<SharedState>) -> Result<Outcome, L
         thread::Builder::new().stack_size(STACK).spawn(move || run_init(&request, stdout, stderr, &shared))
     };
     let outcome = step("start a thread", parent)?.join();
-    let outcome = outcome.unwrap_or_else(|_| Err(LaunchError::Reported("the supervisor's keeper failed".to_owned())));
+    let outcome =
+        outcome.unwrap_or_else(|_| Err(LaunchError::Reported("the supervisor's task thread panicked".to_owned())));
     // Processes left behind by the task would keep the pipes open.
     if let Err(error) = request.cgroup.kill_all() {
         complain!("{}", one_line(&error));
@@ -243,18 +247,18 @@ fn drain(pumps: Vec<JoinHandle<()>>) {
 /// Starts the task's first process and waits for its end.
 fn run_init(request: &InitRequest, stdout: Stdio, stderr: Stdio, shared: &SharedState) -> Result<Outcome, LaunchError> {
     if shared.is_start_cancelled() {
-        return Err(LaunchError::Reported("it was killed before it began".to_owned()));
+        return Err(LaunchError::Reported("the task was killed before it started".to_owned()));
     }
     let isolated = matches!(request.spec.isolation, Isolation::Exec(_));
     if isolated {
         // From now on, this thread's children are created in a new pid namespace, the first one as its pid 1.
-        step("make a pid namespace", unshare(CloneFlags::CLONE_NEWPID).map_err(Into::into))?;
+        step("create a pid namespace", unshare(CloneFlags::CLONE_NEWPID).map_err(Into::into))?;
     }
-    let (reports, theirs) = step("make a socket", UnixStream::pair())?;
+    let (reports, theirs) = step("create a socket pair", UnixStream::pair())?;
     let stage = if isolated { ISOLATE } else { ENTER };
     let mut child = step("start task-init", spawn_init(stage, theirs, stdout, stderr))?;
     if let Err(error) = await_task(request, &reports, child.id(), isolated) {
-        // It has failed by itself, or has not received its order.
+        // It has failed by itself, or has not received its request.
         let _ = child.kill();
         let _ = child.wait();
         return Err(error);
@@ -286,10 +290,13 @@ fn spawn_init(stage: &str, orders: UnixStream, stdout: Stdio, stderr: Stdio) -> 
 }
 
 fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, isolated: bool) -> Result<(), LaunchError> {
-    step("give task-init its order", write_frame(reports, request))?;
+    step("send the start request to task-init", write_frame(reports, request))?;
     let mut report = read_frame(reports);
     if matches!(report, Ok(Report::WithoutUsers)) {
-        step("give the task its users", write_id_maps(init).and_then(|()| write_frame(reports, &Report::Started)))?;
+        step(
+            "write the task's id mappings",
+            write_id_maps(init).and_then(|()| write_frame(reports, &Report::Started)),
+        )?;
         report = read_frame(reports);
     }
     match report {
@@ -297,7 +304,8 @@ fn await_task(request: &InitRequest, reports: &UnixStream, init: u32, isolated: 
         Ok(Report::Started) if isolated => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof && !isolated => Ok(()),
         _ => Err(LaunchError::Reported(
-            "task-init ended before the task began; if it was out of memory, raise the task's memory limit".to_owned(),
+            "task-init exited before the task started; if it was out of memory, raise the task's memory limit"
+                .to_owned(),
         )),
     }
 }
@@ -374,11 +382,11 @@ fn serve_client(stream: &UnixStream, shared: &Arc<SharedState>) -> io::Result<()
         if let Request::Exec(requested) = &request {
             let slot = shared.claim_exec(EXECS_MAX);
             let started = match slot {
-                None => Err(format!("{EXECS_MAX} programs run in the task already: end one first")),
+                None => Err(exec::ExecError::TooManySessions(EXECS_MAX)),
                 Some(_) => exec::start(shared, requested),
             };
             let reply =
-                started.as_ref().map_or_else(|reason| Reply::Refused { reason: reason.clone() }, |_| Reply::Done);
+                started.as_ref().map_or_else(|error| Reply::Refused { reason: one_line(error) }, |_| Reply::Done);
             let reported = write_frame(stream, &reply);
             let Ok(started) = started else { return reported };
             // If the client has already gone, this ends the command.
@@ -410,14 +418,14 @@ fn handle_request(request: &Request, shared: &Arc<SharedState>) -> Reply {
             let inner = shared.wait_until(LONG_POLL_TIMEOUT, |inner| inner.ended().is_some());
             inner.ended().cloned().map_or(Reply::StillRunning, Reply::Exited)
         }
-        Request::Exec(_) => Reply::Refused { reason: "not in the middle of something else".to_owned() },
+        Request::Exec(_) => Reply::Refused { reason: "exec is not supported on this connection".to_owned() },
         Request::Forget if shared.lock().ended().is_some() => Reply::Done,
-        Request::Forget => Reply::Refused { reason: "the task still runs; kill it first".to_owned() },
+        Request::Forget => Reply::Refused { reason: "the task is still running; kill it first".to_owned() },
     }
 }
 
-fn done(result: Result<(), String>) -> Reply {
-    result.map_or_else(|reason| Reply::Refused { reason }, |()| Reply::Done)
+fn done(result: Result<(), SignalError>) -> Reply {
+    result.map_or_else(|error| Reply::Refused { reason: one_line(&error) }, |()| Reply::Done)
 }
 
 fn act<T>(action: &'static str, done: io::Result<T>) -> Result<T, SuperviseError> {
@@ -433,7 +441,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signal_that_waits_for_the_process_is_seen() {
+    fn pending_signal_is_detected() {
         let status = "Name:\tmeshctl\nSigPnd:\t0000000000000000\nShdPnd:\t0000000000004000\n";
         assert!(is_pending(status, Signal::SIGTERM));
         assert!(!is_pending(status, Signal::SIGINT));

@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum MountSourceError {
     #[error(
-        "{0}: is a link or lies behind one, which could lead anywhere on the node; name the place itself, or have the task make no link there"
+        "mount source {0} is or contains a symbolic link, which is not allowed; use the real path, or remove the link"
     )]
     Link(PathBuf),
-    #[error("{path}: cannot be given to the container")]
+    #[error("failed to open mount source {path}")]
     Io {
         path: PathBuf,
         #[source]
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_nowhere() {
+    fn links_are_rejected() {
         for path in ["local/link", "local/link/tmp", "local/link/made-by-nobody"] {
             assert!(matches!(listed(path), (_, Err(MountSourceError::Link(_)))), "{path}");
         }

@@ -110,18 +110,18 @@ mod tests {
         let (data, moved) = (dirs.alloc.join("data"), dirs.alloc.join("moved"));
         fs::write(data.join("file"), "shared").expect("writes");
         let volume = |path: &Path| ListedVolume { source: path.display().to_string(), ..ListedVolume::default() };
-        let asked = ContainerSpec { volumes: vec![volume(&data), volume(&dirs.local)], ..ContainerSpec::default() };
-        let mut container = asked.clone();
+        let original = ContainerSpec { volumes: vec![volume(&data), volume(&dirs.local)], ..ContainerSpec::default() };
+        let mut container = original.clone();
         let pinned = PinnedMounts::pin(&mut container, &dirs).expect("mounts");
         fs::rename(&data, &moved).expect("renames");
         symlink(&dirs.secrets, &data).expect("links");
         let file = Path::new(&container.volumes[0].source).join("file");
         assert_eq!(fs::read_to_string(&file).expect("reads"), "shared");
-        assert_eq!(container.volumes[1], asked.volumes[1]);
+        assert_eq!(container.volumes[1], original.volumes[1]);
         // As if the supervisor had been killed.
         std::mem::forget(pinned);
         release(&dirs.control).expect("unmounts");
         assert!(!file.exists() && moved.join("file").exists());
-        assert!(PinnedMounts::pin(&mut asked.clone(), &dirs).is_err(), "the link is not followed");
+        assert!(PinnedMounts::pin(&mut original.clone(), &dirs).is_err(), "the link is not followed");
     }
 }

@@ -8,9 +8,10 @@ use crate::task::state::{ExitStatus, Outcome, Phase, State};
 use bpf_loader::one_line;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -46,7 +47,7 @@ pub(crate) struct Inner {
     /// The timeout after the kill signal has passed: everything of the task is killed, and nothing may
     /// start.
     force_killed: bool,
-    /// The task's end was requested.
+    /// A kill was requested.
     kill_requested: bool,
     pub clients: usize,
     /// Clients that run a program in the task.
@@ -54,12 +55,27 @@ pub(crate) struct Inner {
     pub forgotten: bool,
 }
 
+/// Why a signal was not sent to a task.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SignalError {
+    #[error("invalid signal `{0}`: expected a name such as SIGTERM")]
+    Unknown(String),
+    #[error("SIGSTOP is not supported, because it would stop the task's init process; send SIGTSTP instead")]
+    Stop,
+    #[error("the task has exited")]
+    Exited,
+    #[error("failed to send the signal")]
+    Process(#[source] nix::errno::Errno),
+    #[error("failed to send the signal")]
+    Engine(#[source] containers::EngineError),
+    #[error("failed to start the thread that kills the task")]
+    Thread(#[source] io::Error),
+}
+
 impl Target {
-    fn signal(&self, signal: Signal) -> Result<(), String> {
+    fn signal(&self, signal: Signal) -> Result<(), SignalError> {
         match self {
-            Target::Process(pid) => {
-                kill(*pid, signal).map_err(|errno| format!("the signal could not be sent: {errno}"))
-            }
+            Target::Process(pid) => kill(*pid, signal).map_err(SignalError::Process),
             Target::Container(container) => container::signal(container, signal.as_str()),
         }
     }
@@ -79,7 +95,7 @@ impl Inner {
     }
 }
 
-/// The right to run a program in the task beside its own, as long as this lives.
+/// A reservation for one exec session, released on drop.
 pub(crate) struct ExecSlot<'a>(&'a SharedState);
 
 impl Drop for ExecSlot<'_> {
@@ -89,7 +105,7 @@ impl Drop for ExecSlot<'_> {
 }
 
 impl SharedState {
-    /// `None` if `most` programs run already.
+    /// `None` if `limit` exec sessions are running already.
     pub fn claim_exec(&self, limit: usize) -> Option<ExecSlot<'_>> {
         let mut inner = self.lock();
         (inner.execs < limit).then(|| {
@@ -107,7 +123,7 @@ impl SharedState {
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.lock()
     }
 
     /// Changes the state. It is written to disk before agents can see it.
@@ -130,10 +146,11 @@ impl SharedState {
     /// persisted. The exception is a task that never started: that remains true without a record.
     pub fn finish(&self, status: ExitStatus) {
         while let Err(error) = self.record(|state| state.phase = Phase::Exited(status.clone())) {
-            complain!("the exit status cannot be written: {error}; make room on the disk");
+            complain!("failed to write the exit status: {error}; free some disk space");
             if matches!(status.outcome, Outcome::NotStarted(_)) {
                 self.lock().state.phase = Phase::Exited(status);
-                return self.changed.notify_all();
+                self.changed.notify_all();
+                return;
             }
             thread::sleep(Duration::from_secs(1));
         }
@@ -143,7 +160,7 @@ impl SharedState {
         let mut quiet_since = Instant::now();
         let mut inner = self.lock();
         while !inner.forgotten && quiet_since.elapsed() < LINGER {
-            inner = self.wait_for_change(inner, LINGER / 4);
+            self.changed.wait_for(&mut inner, LINGER / 4);
             if inner.clients > 0 {
                 quiet_since = Instant::now();
             }
@@ -159,19 +176,15 @@ impl SharedState {
             if left.is_zero() {
                 break;
             }
-            inner = self.wait_for_change(inner, left);
+            self.changed.wait_for(&mut inner, left);
         }
         inner
     }
 
-    fn wait_for_change<'a>(&self, inner: MutexGuard<'a, Inner>, timeout: Duration) -> MutexGuard<'a, Inner> {
-        self.changed.wait_timeout(inner, timeout).unwrap_or_else(PoisonError::into_inner).0
-    }
-
-    pub fn signal(&self, signal: &str) -> Result<(), String> {
+    pub fn signal(&self, signal: &str) -> Result<(), SignalError> {
         let known = parse_sendable(signal)?;
         let inner = self.wait_until(Duration::from_secs(5), |inner| inner.state.phase != Phase::Starting);
-        let main = inner.main.clone().ok_or("the task has ended")?;
+        let main = inner.main.clone().ok_or(SignalError::Exited)?;
         match main {
             // The process id cannot be reused while the lock is held.
             Target::Process(_) => main.signal(known),
@@ -184,8 +197,8 @@ impl SharedState {
 
     /// Ends the task: sends the signal, and SIGKILL after the timeout. Returns at once; a separate thread
     /// completes it. A task that is still starting gets the signal once it has started.
-    pub fn kill(self: &Arc<Self>, signal: &str, timeout: Duration) -> Result<(), String> {
-        // A refusal would let the task run for ever: jobs may name SIGSTOP, as in Nomad.
+    pub fn kill(self: &Arc<Self>, signal: &str, timeout: Duration) -> Result<(), SignalError> {
+        // An error would let the task run forever: jobs may specify SIGSTOP, as in Nomad.
         let known = parse_sendable(signal).unwrap_or(Signal::SIGKILL);
         let shared = Arc::clone(self);
         let started = Instant::now();
@@ -205,14 +218,14 @@ impl SharedState {
         let of_container = of_container.to_owned();
         let finish_kill = move || {
             if let Some(Target::Container(running)) = target
-                && let Err(problem) = container::signal(&running, &of_container)
+                && let Err(error) = container::signal(&running, &of_container)
             {
-                complain!("kill: {problem}");
+                complain!("failed to kill the task: {}", one_line(&error));
             }
             shared.force_kill_after(timeout.saturating_sub(started.elapsed()));
         };
         let thread = thread::Builder::new().stack_size(STACK).spawn(finish_kill);
-        thread.map(drop).map_err(|error| format!("no thread for it: {error}"))
+        thread.map(drop).map_err(SignalError::Thread)
     }
 
     fn force_kill_after(&self, timeout: Duration) {
@@ -231,13 +244,13 @@ impl SharedState {
             }),
             None => {
                 if let Err(error) = cgroup.kill_all() {
-                    complain!("kill: {}", one_line(&error));
+                    complain!("failed to kill the task: {}", one_line(&error));
                 }
             }
         }
     }
 
-    /// Whether the task's end was requested.
+    /// Whether a kill was requested.
     pub fn is_kill_requested(&self) -> bool {
         self.lock().kill_requested
     }
@@ -254,21 +267,21 @@ impl SharedState {
         let (main, pending, force_killed) = (inner.main.clone(), inner.pending.take(), inner.force_killed);
         drop(inner);
         if let (Some(main), Some(signal)) = (main, pending)
-            && let Err(problem) = main.signal(signal)
+            && let Err(error) = main.signal(signal)
         {
-            complain!("kill: {problem}");
+            complain!("failed to kill the task: {}", one_line(&error));
         }
         if force_killed && let Err(error) = cgroup.kill_all() {
-            complain!("kill: {}", one_line(&error));
+            complain!("failed to kill the task: {}", one_line(&error));
         }
     }
 }
 
 /// Parses the name of a signal that may be sent to tasks.
-pub(crate) fn parse_sendable(signal: &str) -> Result<Signal, String> {
+pub(crate) fn parse_sendable(signal: &str) -> Result<Signal, SignalError> {
     match parse_signal(signal) {
-        None => Err(format!("{signal:?} is no signal; write for example SIGTERM")),
-        Some(Signal::SIGSTOP) => Err("SIGSTOP would stop the task's guardian, not the task; send SIGTSTP".to_owned()),
+        None => Err(SignalError::Unknown(signal.to_owned())),
+        Some(Signal::SIGSTOP) => Err(SignalError::Stop),
         Some(known) => Ok(known),
     }
 }
@@ -280,7 +293,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn a_kill_while_the_task_starts_is_remembered_and_struck() {
+    fn kill_during_start_is_recorded_and_forced_after_the_timeout() {
         let dir = tempfile::tempdir().unwrap();
         let shared = Arc::new(SharedState::open(dir.path()).unwrap());
         assert!(!shared.is_start_cancelled());
@@ -297,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn places_for_programs_are_taken_before_those_start() {
+    fn exec_slots_are_limited_and_released() {
         let dir = tempfile::tempdir().unwrap();
         let shared = SharedState::open(dir.path()).unwrap();
         let slots = [(); 3].map(|()| shared.claim_exec(2));

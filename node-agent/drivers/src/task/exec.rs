@@ -1,5 +1,4 @@
-//! Runs additional commands in a running task, and transfers their streams between the client, the
-//! supervisor and the command.
+//! `alloc exec`: the agent's side, and the packets that carry a command's streams between the agent and the supervisor.
 //!
 //! After the supervisor's `Done`, the connection carries packets instead of requests: a 32-bit
 //! big-endian length, a kind, and that many bytes. Closing the connection kills the command.
@@ -177,7 +176,7 @@ pub(crate) fn write_output(mut to: impl Write, output: ExecOutput) -> io::Result
 
 fn encode(packet: &Packet) -> io::Result<Vec<u8>> {
     let length = u32::try_from(packet.bytes.len()).ok().filter(|_| packet.bytes.len() <= PACKET_BYTES_MAX);
-    let length = length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "more than 1 MiB at once"))?;
+    let length = length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the packet exceeds 1 MiB"))?;
     Ok([&length.to_be_bytes()[..], &[packet.kind], &packet.bytes].concat())
 }
 
@@ -188,7 +187,7 @@ fn length([a, b, c, d, _]: [u8; 5]) -> io::Result<usize> {
 }
 
 fn unknown(kind: u8) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("a packet of unknown kind {kind}"))
+    io::Error::new(io::ErrorKind::InvalidData, format!("invalid packet type {kind}"))
 }
 
 #[cfg(test)]

@@ -48,9 +48,9 @@ pub struct TaskHandle {
 pub enum StartError {
     #[error(transparent)]
     Spec(#[from] SpecError),
-    #[error("{0}: has a task already; adopt it or forget it first")]
+    #[error("{0} already has a task; adopt it or forget it first")]
     Occupied(PathBuf),
-    #[error("{program}: the supervisor cannot be started")]
+    #[error("failed to start the supervisor {program}")]
     Spawn {
         program: PathBuf,
         #[source]
@@ -65,7 +65,7 @@ pub enum StartError {
 
 #[derive(Debug, thiserror::Error)]
 pub enum HandleError {
-    #[error("{control}: cannot {action}")]
+    #[error("failed to {action} in {control}")]
     Io {
         control: PathBuf,
         action: &'static str,
@@ -73,30 +73,30 @@ pub enum HandleError {
         source: io::Error,
     },
     #[error(
-        "the supervisor speaks protocol {theirs}, this agent {ours}; restart the task, or run an agent that speaks it"
+        "unsupported supervisor protocol version {theirs} (this agent uses {ours}); restart the task, or run an agent that supports it"
     )]
     Version { theirs: u32, ours: u32 },
-    #[error("the supervisor refused: {0}")]
+    #[error("the supervisor rejected the request: {0}")]
     Refused(String),
-    #[error("{0}: the supervisor holds its lock but does not answer; look at supervisor.log there")]
+    #[error("timed out waiting for the supervisor in {0}; check supervisor.log there")]
     Unresponsive(PathBuf),
-    #[error("{control}: the task's cgroup cannot be cleared")]
+    #[error("failed to clean up the cgroup of the task in {control}")]
     Cgroup {
         control: PathBuf,
         #[source]
         source: crate::cgroup::CgroupError,
     },
-    #[error("{control}: the task's container cannot be cleared")]
+    #[error("failed to remove the container of the task in {control}")]
     Container {
         control: PathBuf,
         #[source]
         source: containers::EngineError,
     },
-    #[error("{control}: what the task may use cannot be changed as it runs: {reason}")]
+    #[error("failed to update the resource limits of the task in {control}: {reason}")]
     Resize { control: PathBuf, reason: String },
-    #[error("the supervisor answered {0:?} to something else")]
+    #[error("unexpected reply `{}` from the supervisor", .0.name())]
     Unexpected(Box<Reply>),
-    #[error("the task has ended")]
+    #[error("the task has exited")]
     Ended(Box<ExitStatus>),
 }
 
@@ -118,7 +118,7 @@ impl Launcher {
         spec.check()?;
         let (launcher, own, handle) = (self.clone(), spec.clone(), TaskHandle { control: spec.dirs.control.clone() });
         let spawned = spawn_blocking(move || launcher.spawn_supervisor(&own)).await;
-        let mut child = spawned.map_err(|error| handle.io("prepare it")(io::Error::other(error)))??;
+        let mut child = spawned.map_err(|error| handle.io("prepare the task")(io::Error::other(error)))??;
         let started = handle.await_start(&mut child).await;
         // The supervisor has to be waited for, or it remains a zombie when it ends.
         tokio::spawn(async move { child.wait().await });
@@ -167,11 +167,8 @@ impl TaskHandle {
     pub async fn adopt(control: &Path) -> Result<Option<Self>, HandleError> {
         let handle = Self { control: control.to_owned() };
         let check =
-            |handle: &Self| has_task(&handle.control).map_err(|e| handle.io("read its task")(io::Error::other(e)));
-        match handle.run_blocking(check).await? {
-            true => handle.status().await.map(|_| Some(handle)),
-            false => Ok(None),
-        }
+            |handle: &Self| has_task(&handle.control).map_err(|e| handle.io("read the task spec")(io::Error::other(e)));
+        if handle.run_blocking(check).await? { handle.status().await.map(|_| Some(handle)) } else { Ok(None) }
     }
 
     pub fn control(&self) -> &Path {
@@ -240,14 +237,14 @@ impl TaskHandle {
         self.expect_done(&Request::Signal { signal: signal.to_owned() }).await
     }
 
-    /// Like [`Self::request_kill`], but waits for the end and returns the exit status.
+    /// Like [`Self::request_kill`], but waits for the task to exit and returns the exit status.
     pub async fn kill(&self, signal: &str, timeout: Duration) -> Result<ExitStatus, HandleError> {
         self.request_kill(signal, timeout).await?;
         self.wait().await
     }
 
-    /// Orders the supervisor to send the signal, and SIGKILL to everything that is left after the timeout.
-    /// The supervisor completes this even if the agent ends meanwhile.
+    /// Tells the supervisor to send the signal, and SIGKILL to everything that is left after the timeout. The
+    /// supervisor completes this even if the agent exits meanwhile.
     pub async fn request_kill(&self, signal: &str, timeout: Duration) -> Result<(), HandleError> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         match self.expect_done(&Request::Kill { signal: signal.to_owned(), timeout_ms }).await {
@@ -279,7 +276,7 @@ impl TaskHandle {
     async fn await_start(&self, child: &mut Child) -> Result<Phase, HandleError> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
-            let exited = child.try_wait().map_err(self.io("wait for its supervisor"))?.is_some();
+            let exited = child.try_wait().map_err(self.io("wait for the supervisor"))?.is_some();
             match self.exchange(&Request::AwaitStart, 2 * START_TIMEOUT).await {
                 // Pulling an image may take minutes; the supervisor applies the timeout.
                 Ok(Reply::Status(State { phase: Phase::Starting, .. })) => {}
@@ -353,7 +350,7 @@ impl TaskHandle {
         match timeout(time_limit, call_once).await {
             Ok(Ok(Err(theirs))) => Err(HandleError::Version { theirs, ours: *protocol::SUPPORTED_VERSIONS.end() }),
             Ok(Ok(Ok(talked))) => Ok(talked),
-            Ok(Err(source)) => Err(self.io("talk to its supervisor")(source)),
+            Ok(Err(source)) => Err(self.io("communicate with the supervisor")(source)),
             Err(_) => Err(HandleError::Unresponsive(self.control.clone())),
         }
     }
@@ -365,29 +362,29 @@ impl TaskHandle {
         Ok(state.and_then(|state| if let Phase::Exited(status) = state.phase { Some(status) } else { None }))
     }
 
-    /// Does work with files or cgroups on another thread: a disk that hangs must not hold up the runtime.
+    /// Runs file or cgroup operations on a blocking thread, so that a hanging disk does not stall the runtime.
     async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Self) -> Result<T, HandleError> + Send + 'static,
     ) -> Result<T, HandleError> {
         let handle = self.clone();
         let done = spawn_blocking(move || work(&handle)).await;
-        done.map_err(|error| self.io("look after it")(io::Error::other(error)))?
+        done.map_err(|error| self.io("run a blocking operation for the task")(io::Error::other(error)))?
     }
 
     /// Removes the control directory, unless a supervisor still uses it.
     fn remove(&self) -> Result<bool, HandleError> {
-        let Some(_lock) = Lock::try_acquire(&self.control).map_err(self.io("lock it"))? else { return Ok(false) };
+        let Some(_lock) = Lock::try_acquire(&self.control).map_err(self.io("take the lock"))? else { return Ok(false) };
         match fs::remove_dir_all(&self.control) {
             // A supervisor that was started too late may still write a line to its log while it exits.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(false),
-            removed => removed.map(|()| true).map_err(self.io("remove it")),
+            removed => removed.map(|()| true).map_err(self.io("remove the task's files")),
         }
     }
 
     fn recover_blocking(&self) -> Result<Option<State>, HandleError> {
-        let Some(_lock) = Lock::try_acquire(&self.control).map_err(self.io("lock it"))? else { return Ok(None) };
-        let Some(state) = State::read(&self.control).map_err(self.io("read its state"))? else {
+        let Some(_lock) = Lock::try_acquire(&self.control).map_err(self.io("take the lock"))? else { return Ok(None) };
+        let Some(state) = State::read(&self.control).map_err(self.io("read the task state"))? else {
             let state = State::ended(Outcome::NotStarted(self.last_log_line()), 0);
             // Tells a supervisor that starts too late not to run anything. If the disk is full, that supervisor
             // cannot write its state either, and gives up.
@@ -400,9 +397,9 @@ impl TaskHandle {
             Phase::Starting => 0,
         };
         self.clear(&state.cgroup, state.container.as_ref())?;
-        let outcome = Outcome::Lost("its supervisor died; what was left of the task was killed".to_owned());
+        let outcome = Outcome::Lost("its supervisor died; the task's remaining processes were killed".to_owned());
         let state = State { cgroup: state.cgroup, container: state.container, ..State::ended(outcome, started_at_ns) };
-        state.write(&self.control).map_err(self.io("write its state"))?;
+        state.write(&self.control).map_err(self.io("write the task state"))?;
         Ok(Some(state))
     }
 
@@ -411,7 +408,7 @@ impl TaskHandle {
     fn last_log_line(&self) -> String {
         let log = fs::read_to_string(self.control.join(LOG)).unwrap_or_default();
         let line = log.lines().last().filter(|line| !line.is_empty());
-        line.map_or("nothing of it ran: its supervisor, or the agent, ended first".to_owned(), str::to_owned)
+        line.map_or("the supervisor or the agent exited before the task started".to_owned(), str::to_owned)
     }
 
     fn clear(&self, cgroup: &Cgroup, container: Option<&ContainerRef>) -> Result<(), HandleError> {
@@ -419,7 +416,7 @@ impl TaskHandle {
         match container {
             Some(container) => {
                 crate::supervisor::pinned_mounts::release(&control)
-                    .map_err(self.io("unmount its shared directories"))?;
+                    .map_err(self.io("unmount the shared directories"))?;
                 crate::supervisor::container::clear(container)
                     .map_err(|source| HandleError::Container { control, source })
             }
@@ -435,8 +432,8 @@ impl TaskHandle {
             return Ok(state);
         }
         // Another process is determining it right now.
-        let state = State::read(&self.control).map_err(self.io("read its state"))?;
-        state.ok_or_else(|| self.io("find its state")(io::ErrorKind::NotFound.into()))
+        let state = State::read(&self.control).map_err(self.io("read the task state"))?;
+        state.ok_or_else(|| self.io("find the task state")(io::ErrorKind::NotFound.into()))
     }
 
     fn io(&self, action: &'static str) -> impl Fn(io::Error) -> HandleError {
@@ -472,7 +469,10 @@ async fn handshake(control: &Path, supported: &RangeInclusive<u32>) -> io::Resul
             // The supervisor closed the connection; connect again with its version.
             Reply::Hello { version: theirs } if theirs < version && supported.contains(&theirs) => version = theirs,
             Reply::Hello { version: theirs } => return Ok(Err(theirs)),
-            other => return Err(io::Error::new(io::ErrorKind::InvalidData, format!("{other:?} is no greeting"))),
+            other => {
+                let message = format!("unexpected reply `{}` during the handshake", other.name());
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            }
         }
     }
 }

@@ -1,5 +1,4 @@
-//! Lock that shows whether a control directory has a living supervisor. The kernel releases it when the
-//! process ends.
+//! Lock that shows whether a control directory has a running supervisor. The kernel releases it when the process exits.
 
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};

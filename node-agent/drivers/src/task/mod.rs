@@ -1,4 +1,5 @@
-//! TODO
+//! A task as the agent and its supervisor share it: the files in its control directory (spec, state, lock), and the
+//! agent's handle to it.
 
 pub(crate) mod exec;
 pub(crate) mod handle;

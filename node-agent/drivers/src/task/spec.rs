@@ -167,11 +167,11 @@ pub struct LogLimits {
 
 #[derive(Debug, thiserror::Error)]
 pub enum SpecError {
-    #[error("task {task:?}: {problem}")]
+    #[error("task `{task}`: {problem}")]
     Invalid { task: String, problem: String },
-    #[error("{path}: cannot be read as a task of format {FORMAT}: {problem}")]
+    #[error("failed to parse {path} as a task spec of format {FORMAT}: {problem}")]
     Corrupt { path: PathBuf, problem: String },
-    #[error("{path}: cannot be {action}")]
+    #[error("failed to {action} {path}")]
     Io {
         path: PathBuf,
         action: &'static str,
@@ -233,15 +233,14 @@ impl Directories {
             (self.secrets.clone(), 0o700),
             (self.control.clone(), 0o700),
         ] {
-            make_dir(&dir, mode).map_err(|source| SpecError::Io { path: dir, action: "made", source })?;
+            make_dir(&dir, mode).map_err(|source| SpecError::Io { path: dir, action: "create", source })?;
         }
         // If data was taken over from a previous allocation, the directory already exists with another mode.
         let opened = fs::set_permissions(&self.alloc, Permissions::from_mode(0o1777));
-        opened.map_err(|source| SpecError::Io { path: self.alloc.clone(), action: "opened to all tasks", source })
+        opened.map_err(|source| SpecError::Io { path: self.alloc.clone(), action: "set the permissions of", source })
     }
 
-    /// What an isolated task sees as `/`, under the directories that are mounted there. It stays from one start to
-    /// the next.
+    /// The directory that an isolated task sees as `/`, below its mounts. It persists across restarts.
     pub fn root(&self) -> PathBuf {
         self.local.with_file_name("root")
     }
@@ -251,16 +250,16 @@ impl Directories {
         self.local.with_file_name("tmp")
     }
 
-    /// Makes the directories that an isolated task sees as `/` and `/tmp`, before anything is put there for its next
-    /// run. What an earlier one left in `/tmp`, such as lock files, is removed.
+    /// Creates the directories that an isolated task sees as `/` and `/tmp`, before anything is put there for its next
+    /// run. Files that an earlier run left in `/tmp`, such as lock files, are removed.
     pub fn create_root(&self) -> Result<(), SpecError> {
         let io = |action, path: &Path, source| SpecError::Io { path: path.to_owned(), action, source };
         let tmp = self.tmp();
         match fs::remove_dir_all(&tmp) {
-            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(io("emptied", &tmp, source)),
+            Err(source) if source.kind() != io::ErrorKind::NotFound => return Err(io("empty", &tmp, source)),
             _ => {}
         }
-        [tmp, self.root()].iter().try_for_each(|dir| make_dir(dir, 0o1777).map_err(|source| io("made", dir, source)))
+        [tmp, self.root()].iter().try_for_each(|dir| make_dir(dir, 0o1777).map_err(|source| io("create", dir, source)))
     }
 
     pub(crate) fn chown_to(&self, user: &Identity) -> io::Result<()> {
@@ -286,8 +285,9 @@ impl TaskSpec {
         pids_max: u64,
     ) -> Result<(), SpecError> {
         let parse = |(name, text)| Ok((str::to_owned(name), model::validation::ulimit(name, text)?));
-        let limits = ulimits.map(parse).collect::<Result<_, String>>();
-        self.rlimits = limits.map_err(|problem| SpecError::Invalid { task: self.task.clone(), problem })?;
+        let limits = ulimits.map(parse).collect::<Result<_, model::ValidationError>>();
+        self.rlimits =
+            limits.map_err(|error| SpecError::Invalid { task: self.task.clone(), problem: error.to_string() })?;
         if pids_max > 0 {
             self.limits.pids_max = pids_max;
         }
@@ -321,23 +321,23 @@ impl TaskSpec {
             );
         }
         if self.task == "alloc" {
-            return refuse("the name \"alloc\" is the shared directory's; rename the task");
+            return refuse("the name \"alloc\" is reserved for the shared directory; rename the task");
         }
         // A container can use its image's command.
         let is_container = matches!(self.isolation, Isolation::Container(_));
         if !is_container && self.argv.first().is_none_or(String::is_empty) {
-            return refuse("has no command; set `command` in its config block");
+            return refuse("no command is specified; set `command` in its config block");
         }
         let words = self.argv.iter().chain(self.env.keys()).chain(self.env.values());
         if words.into_iter().any(|word| word.contains('\0')) {
-            return refuse("a NUL byte in its command, arguments or environment");
+            return refuse("the command, arguments or environment contain a NUL byte");
         }
         if self.env.keys().any(|key| key.is_empty() || key.contains('=')) {
             return refuse("an environment variable's name is empty or contains '='");
         }
         match parse_signal(&self.kill_signal) {
             Some(_) => Ok(()),
-            None => refuse(&format!("kill_signal {:?} is no signal; write for example \"SIGTERM\"", self.kill_signal)),
+            None => refuse(&format!("invalid kill_signal `{}`: expected a name such as SIGTERM", self.kill_signal)),
         }
     }
 
@@ -353,7 +353,7 @@ impl TaskSpec {
             file.write_all(&text)?;
             fs::rename(&fresh, &path)
         })
-        .map_err(|source| SpecError::Io { path, action: "written", source })
+        .map_err(|source| SpecError::Io { path, action: "write", source })
     }
 
     /// Reads the description; `None` if no task was prepared in this directory.
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn the_shared_directory_is_everyones_whoever_made_it() {
+    fn existing_alloc_directory_becomes_world_writable() {
         let root = tempfile::tempdir().expect("dir");
         let dirs = Directories::under(root.path(), "web");
         fs::create_dir_all(dirs.alloc.join("data")).expect("makes");

@@ -1,5 +1,4 @@
-//! The persisted state of a task. Every state is written before it is reported, and an end is also
-//! synced to disk.
+//! The persisted state of a task. Every state is written before it is reported, and an exit is also synced to disk.
 
 use crate::cgroup::Cgroup;
 use nix::fcntl::{FallocateFlags, fallocate};
@@ -103,7 +102,7 @@ impl fmt::Display for ExitStatus {
 }
 
 impl State {
-    /// The state of a task whose end nobody observed.
+    /// The state of a task whose exit was not observed.
     pub(crate) fn ended(outcome: Outcome, started_at_ns: u64) -> Self {
         let finished_at_ns = now_ns();
         let (oom_killed, suspicion, interrupted) = (false, None, false);
@@ -131,9 +130,8 @@ impl State {
         if self.needs_fsync() { File::open(control)?.sync_all() } else { Ok(()) }
     }
 
-    /// Whether the state has to survive a power failure. That ends all processes, so only ends and
-    /// containers still matter afterwards. Syncing other states would take longer than the rest of a task's
-    /// start.
+    /// Whether the state has to survive a power failure. That kills all processes, so only exit statuses and containers
+    /// still matter afterwards. Syncing other states would take longer than the rest of a task's start.
     fn needs_fsync(&self) -> bool {
         self.container.is_some() || matches!(self.phase, Phase::Exited(_))
     }

@@ -79,9 +79,9 @@ each_driver!(arguments_directory_and_user_are_those_asked_for_and_users_have_no_
 fn impossible(bench: &Bench, driver: &dyn Driver) -> Vec<(TaskSpec, &'static str, &'static str)> {
     if driver.name() == "java" {
         let spec = bench.prepare(driver, task(crate::java::jar("local/none.jar"))).expect("prepares");
-        return vec![(spec, "local/none.jar", "does not exist")];
+        return vec![(spec, "local/none.jar", "not found")];
     }
-    let cases = [("/usr/nothing/here", "does not exist"), ("nothing-of-this-name", "PATH"), ("/etc/passwd", "mode")];
+    let cases = [("/usr/nothing/here", "not found"), ("nothing-of-this-name", "PATH"), ("/etc/passwd", "mode")];
     cases.map(|(command, hint)| (bench.spec(driver, command, &[]), command, hint)).into()
 }
 
@@ -259,7 +259,7 @@ each_driver!(a_further_command_runs_inside_the_task, bench, driver, {
         Phase::Running { pid, .. } => pid,
         Phase::Starting | Phase::Exited(_) => 0,
     };
-    assert!(pid > 0, "does not run");
+    assert!(pid > 0, "not running");
     for name in ["pid", "mnt", "uts"] {
         let own = std::fs::read_link(format!("/proc/{pid}/ns/{name}")).expect("reads");
         assert!(inside.contains(own.to_str().expect("utf-8")), "{name}: {inside}");
@@ -296,7 +296,7 @@ each_driver!(a_terminal_can_be_had_resized_and_hung_up, bench, driver, {
     }
     drop((sender, receiver));
     while runs(&format!("sleep\0{sleep}")) {
-        assert!(Instant::now() < deadline, "the command outlives its asker");
+        assert!(Instant::now() < deadline, "the command outlives its client");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");
@@ -328,7 +328,7 @@ each_driver!(much_goes_both_ways_and_whoever_hangs_up_ends_what_still_prints, be
     drop((sender, receiver));
     let deadline = Instant::now() + Duration::from_secs(10);
     while runs(&word) {
-        assert!(Instant::now() < deadline, "it outlives its asker");
+        assert!(Instant::now() < deadline, "it outlives its client");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
     task.kill("SIGKILL", Duration::ZERO).await.expect("kills");

@@ -79,7 +79,7 @@ async fn options_reach(driver: &Docker) {
 }
 
 #[tokio::test]
-async fn what_reaches_the_node_is_refused_unless_the_node_allows_it() {
+async fn privileged_options_are_refused_unless_the_node_allows_them() {
     let bench = Bench::new();
     let device = map(&[("host_path", text("/dev/kmsg"))]);
     let host_mount = map(&[("type", text("bind")), ("source", text("/etc")), ("target", text("/host"))]);
@@ -357,7 +357,7 @@ async fn containers_have_the_tasks_directories_and_cannot_plant_logs() {
 }
 
 #[tokio::test]
-async fn whoever_a_containers_program_goes_on_as_has_the_tasks_directories_too() {
+async fn task_directories_stay_writable_after_a_container_switches_user() {
     let bench = Bench::new();
     let host = format!("unix://{}", engines::docker_socket().display());
     let script = "echo s3cret > /secrets/file; echo up; exec sleep 600";
@@ -409,7 +409,7 @@ async fn a_terminals_output_is_one_stream() {
 }
 
 #[tokio::test]
-async fn an_image_that_cannot_be_had_is_named() {
+async fn failed_pull_names_the_image() {
     for driver in [engines::docker(), engines::podman()] {
         let bench = Bench::new();
         let pairs = [("image", text("localhost:1/none:7")), ("command", text("true"))];
@@ -424,7 +424,7 @@ async fn an_image_that_cannot_be_had_is_named() {
 }
 
 #[tokio::test]
-async fn a_port_that_another_program_holds_is_told_of() {
+async fn port_in_use_is_reported() {
     let socket = engines::docker_socket();
     let host = format!("unix://{}", socket.display());
     let docker = |args: &[&str]| {
@@ -445,7 +445,7 @@ async fn a_port_that_another_program_holds_is_told_of() {
 }
 
 #[tokio::test]
-async fn an_engine_that_is_not_there_is_named() {
+async fn missing_engine_is_reported() {
     let bench = Bench::new();
     let driver = Docker::new(Plugin::Docker, engines::options(Plugin::Docker, Path::new("/nowhere/docker.sock")));
     assert!(!driver.fingerprint().detected && driver.fingerprint().description.contains("/nowhere/docker.sock"));
@@ -515,7 +515,7 @@ async fn podman_joins_the_allocations_network() {
 }
 
 #[tokio::test]
-async fn what_nobody_owns_is_removed_and_what_somebody_owns_is_not() {
+async fn only_orphaned_containers_are_removed() {
     let bench = Bench::new();
     let driver = engines::docker();
     let spec = bench.prepare(&driver, docker_config(shell("sleep 600"))).expect("prepares");
@@ -528,7 +528,7 @@ async fn what_nobody_owns_is_removed_and_what_somebody_owns_is_not() {
 }
 
 #[tokio::test]
-async fn what_a_container_writes_over_its_image_is_told() {
+async fn writable_layer_size_is_reported() {
     let (bench, driver) = (Bench::new(), engines::docker());
     let script = "dd if=/dev/zero of=/file bs=1024 count=3000 2>/dev/null; echo wrote; exec sleep 600";
     let spec = bench.prepare(&driver, docker_config(shell(script))).expect("prepares");

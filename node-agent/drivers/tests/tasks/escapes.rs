@@ -209,7 +209,7 @@ async fn set_user_id_programs_give_nothing() {
 }
 
 #[tokio::test]
-async fn the_nodes_knobs_are_out_of_reach() {
+async fn kernel_settings_are_read_only() {
     let script = "for f in /proc/sys/kernel/core_pattern /proc/sys/kernel/hostname /proc/sys/vm/panic_on_oom /sys/kernel/uevent_helper \
                   /sys/power/state /proc/sysrq-trigger; do (echo x > $f) 2>/dev/null && echo wrote $f; done; \
                   ls /sys/fs/cgroup /sys/fs/bpf /sys/kernel/debug /sys/firmware 2>/dev/null | grep -v : | grep . ; \

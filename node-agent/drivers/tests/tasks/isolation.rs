@@ -10,7 +10,7 @@ async fn shell(script: &str) -> String {
 }
 
 #[tokio::test]
-async fn the_task_is_nobody_without_rights() {
+async fn task_runs_as_nobody_without_capabilities() {
     let output =
         shell("id -u; id -g; id -G; grep -E '^(NoNewPrivs|CapPrm|CapEff|CapAmb|Seccomp):' /proc/self/status").await;
     let none = "0000000000000000";
@@ -41,7 +41,7 @@ async fn root_keeps_only_the_listed_capabilities() {
 }
 
 #[tokio::test]
-async fn who_drops_all_capabilities_has_none() {
+async fn dropping_all_capabilities_leaves_none() {
     let bench = Bench::new();
     let script = "id -u; grep -E '^Cap(Bnd|Prm|Eff):' /proc/self/status; chown 1 /local 2>/dev/null || echo refused";
     let mut driver = bench.driver_config(&Exec, "/bin/sh", &["-c", script]);
@@ -57,7 +57,7 @@ async fn who_drops_all_capabilities_has_none() {
 }
 
 #[tokio::test]
-async fn what_a_job_adds_it_has_whoever_it_runs_as_if_the_node_allows_it() {
+async fn allowed_added_capabilities_apply_to_any_user() {
     // A raw socket requires a capability for the network namespace, which is not the task's own.
     let script =
         "id -u; grep CapEff /proc/self/status; perl -e 'socket(my $s, 2, 3, 1) ? print \"raw\\n\" : print \"$!\\n\"'";
@@ -91,7 +91,7 @@ async fn limits_are_those_that_the_job_names() {
             config.pids_max = 77;
             let mut hasty = config.clone();
             hasty.ulimits.insert("rtprio".to_owned(), "99".to_owned());
-            assert!(model::validation::exec(&hasty).is_err_and(|refusal| refusal.contains("real time")));
+            assert!(model::validation::exec(&hasty).is_err_and(|refusal| refusal.as_str().contains("real time")));
         }
         let spec = bench.prepare(driver, task(wanted)).expect("prepares");
         assert_eq!(spec.limits.pids_max, 77);
@@ -102,7 +102,7 @@ async fn limits_are_those_that_the_job_names() {
 }
 
 #[tokio::test]
-async fn rights_end_at_a_user_namespace_and_files_keep_their_owners() {
+async fn capabilities_are_confined_to_a_user_namespace_and_files_keep_their_owners() {
     let namespace = || std::fs::read_link("/proc/self/ns/user").expect("reads").display().to_string();
     let script = "readlink /proc/self/ns/user; tr -s ' ' </proc/self/uid_map; : >/alloc/data/f; chown 1234:5 /alloc/data/f; \
                   mknod /tmp/p p && echo pipe; mknod /tmp/n c 1 3 || echo no device";
@@ -163,7 +163,7 @@ async fn names_stay_when_the_node_replaces_its_own() {
 }
 
 #[tokio::test]
-async fn the_root_directory_is_the_tasks_and_what_it_leaves_there_leads_no_mount_astray() {
+async fn root_is_writable_and_leftover_links_redirect_no_mount() {
     let bench = Bench::new();
     let script = "pwd; cat kept 2>/dev/null && readlink /sbin; echo kept >kept; ln -sfn /alloc/data /sbin";
     for expect in ["/\n", "/\n/\nkept\nusr/sbin\n"] {

@@ -4,11 +4,12 @@ use crate::common::{Bench, plugin, task};
 use crate::engines;
 use drivers::{Docker, Driver, RegistryCredentials, TaskSpec};
 use model::{ConfigValue, Plugin};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// `me:secret` in Base64.
@@ -72,7 +73,7 @@ impl Registry {
     }
 
     fn keep(&self, path: String, kind: &'static str, bytes: &[u8]) {
-        self.content.lock().expect("no test failed").insert(path, (kind, bytes.to_vec()));
+        self.content.lock().insert(path, (kind, bytes.to_vec()));
     }
 }
 
@@ -84,7 +85,7 @@ fn answer(mut stream: &TcpStream, content: &Content, scheme: &str) {
     let is_known = rest.iter().any(|line| line.ends_with(KNOWN) || line.ends_with(&format!("Bearer {TOKEN}")));
     let mut words = request.split(' ');
     let (method, path) = (words.next().unwrap_or_default(), words.next().unwrap_or_default());
-    let found = content.lock().expect("no test failed").get(path).cloned();
+    let found = content.lock().get(path).cloned();
     let (status, more, (kind, body)) = match found {
         _ if !is_known => {
             ("401 Unauthorized", format!("WWW-Authenticate: {scheme} realm=\"lab\"\r\n"), ("text/plain", Vec::new()))
@@ -116,7 +117,7 @@ fn spec(bench: &Bench, driver: &Docker, image: &str) -> TaskSpec {
 }
 
 #[tokio::test]
-async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
+async fn node_credentials_are_sent_and_superseded_images_are_removed() {
     let (bench, registry, socket) = (Bench::new(), Registry::start("Basic"), engines::docker_socket());
     let host = format!("unix://{}", socket.display());
     let ids = || {
@@ -137,7 +138,7 @@ async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
 
     registry.publish("one");
     let wanted = spec(&bench, &driver, &registry.image());
-    let refusal = stranger.fetch(&wanted).await.expect_err("it shows nothing");
+    let refusal = stranger.fetch(&wanted).await.expect_err("it has no credentials").to_string();
     assert!(refusal.contains(&registry.image()), "{refusal}");
     driver.fetch(&wanted).await.expect("fetches");
     let (first, _) = ids();
@@ -147,9 +148,9 @@ async fn a_node_shows_its_credentials_and_keeps_nothing_that_latest_has_left() {
     let (second, left) = ids();
     assert!(second != first && left.contains(&first), "{second} after {first}; {left}");
     // An unreachable registry does not prevent existing images from being started.
-    registry.content.lock().expect("no test failed").clear();
-    let doubt = driver.fetch(&wanted).await.expect("has one").expect("says so");
-    assert!(doubt.contains("however old") && doubt.contains(&registry.image()), "{doubt}");
+    registry.content.lock().clear();
+    let doubt = driver.fetch(&wanted).await.expect("has one").expect("has a warning");
+    assert!(doubt.contains("may be outdated") && doubt.contains(&registry.image()), "{doubt}");
     driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
     // An image that still had a name during the first pass is removed by the next one.
     driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
@@ -176,6 +177,6 @@ async fn a_registry_token_in_the_nodes_file_is_sent_as_a_bearer_token() {
     options.credentials = RegistryCredentials { config: Some(config), helper: None };
     let driver = Docker::new(Plugin::Docker, options);
     registry.publish("for the bearer");
-    assert_eq!(driver.fetch(&spec(&bench, &driver, &registry.image())).await, Ok(None));
+    assert_eq!(driver.fetch(&spec(&bench, &driver, &registry.image())).await.expect("fetches"), None);
     driver.collect_garbage(&bench.node.id.short(), &|_| true).await;
 }

@@ -52,7 +52,7 @@ async fn output(bench: &Bench, driver: &dyn Driver, volume_mounts: Vec<VolumeMou
 }
 
 #[test]
-fn a_share_of_the_processor_is_a_ceiling_where_the_task_says_so() {
+fn cpu_hard_limit_is_enforced() {
     let mut bench = Bench::new();
     let cpu = [("cpu.numcores", "2"), ("cpu.totalcompute", "4000")];
     bench.node.attributes = cpu.map(|(key, value)| (key.to_owned(), value.to_owned())).into();
@@ -88,7 +88,7 @@ async fn host_volumes_are_where_and_as_they_were_asked_for() {
 }
 
 #[tokio::test]
-async fn a_volume_that_the_node_only_shows_cannot_be_written() {
+async fn read_only_host_volume_cannot_be_written() {
     let (mut bench, _) = bench_with("shown");
     bench.node.inventory.volumes.get_mut("data[0]").expect("is offered").read_only = true;
     let script = "touch /data/x 2>/dev/null || echo fixed";
@@ -116,15 +116,15 @@ async fn a_volume_that_cannot_be_written_fails_its_task_by_name() {
     assert!(run("mount", &["-t", "tmpfs", "-o", "ro", "none"]).success());
     let refusal = bench.prepare(&Exec, wanted(false)).map(drop);
     assert!(run("umount", &[]).success());
-    assert!(refusal.is_err_and(|refusal| refusal.to_string().contains("nothing can be written")));
+    assert!(refusal.is_err_and(|refusal| refusal.to_string().contains("read-only file system")));
     fs::remove_dir(&dir).expect("removes");
     let refusal = bench.prepare(&Exec, wanted(true)).expect_err("it is gone").to_string();
-    assert!(refusal.contains("make that directory"), "{refusal}");
+    assert!(refusal.contains("create that directory"), "{refusal}");
 }
 
 /// The container is started anyway, because its program may only need to read.
 #[tokio::test]
-async fn a_container_that_fails_for_a_volume_is_told_of_it() {
+async fn failed_container_reports_an_unwritable_volume() {
     for driver in [engines::docker(), engines::podman()] {
         let (bench, dir) = bench_with("roots");
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("closes");
@@ -174,7 +174,7 @@ async fn devices_and_cores_are_the_tasks_own() {
 }
 
 #[test]
-fn variables_tell_what_only_some_tasks_have() {
+fn optional_resources_appear_in_the_environment() {
     let bench = Bench::new();
     let env = |memory_max_mb: u64, parent: Option<&str>| {
         let mut wanted = task(bench.driver_config(&Exec, "true", &[]));
@@ -219,7 +219,7 @@ fn secrets_that_look_like_references_stay_as_they_are() {
 }
 
 #[test]
-fn a_tasks_surroundings_may_refer_to_its_node_and_directories() {
+fn task_settings_interpolate_node_and_directory_variables() {
     let (mut bench, _) = bench_with("shared");
     bench.node.attributes.insert("unique.network.ip-address".to_owned(), "192.0.2.7".to_owned());
     let servers = vec!["${attr.unique.network.ip-address}".to_owned()];

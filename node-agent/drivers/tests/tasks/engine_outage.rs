@@ -7,7 +7,7 @@ use crate::engines::OwnDocker;
 use drivers::{Driver, Exec, Outcome, TaskHandle};
 use std::time::{Duration, Instant};
 
-/// Ends when it is told to.
+/// Exits on request.
 const TICKS: &str = "trap 'echo bye > /local/bye; exit 3' TERM; echo ready; while :; do echo tick; sleep 0.05; done";
 
 async fn running(bench: &Bench, driver: &dyn Driver, script: &str) -> TaskHandle {
@@ -17,20 +17,20 @@ async fn running(bench: &Bench, driver: &dyn Driver, script: &str) -> TaskHandle
 }
 
 #[tokio::test]
-async fn a_container_that_its_engine_spares_goes_on_and_is_heard_again() {
+async fn container_survives_an_engine_restart_and_is_reattached() {
     let engine = OwnDocker::start("spares", &["--live-restore"]);
     let (driver, bench, other) = (engine.driver(), Bench::new(), Bench::new());
     let task = running(&bench, &driver, TICKS).await;
     engine.take_away();
     assert_eq!(other.output(&Exec, "echo I go on").await, "I go on\n");
     let refusal = other.launcher().start(&other.script(&driver, "true")).await.expect_err("has no engine").to_string();
-    assert!(refusal.contains("cannot be reached; start it"), "{refusal}");
+    assert!(refusal.contains("failed to connect to the container engine"), "{refusal}");
     assert!(!other.dirs().control.exists(), "something is left of what did not start");
     engine.bring_back();
     let heard = bench.log("stdout", 0).len();
     let deadline = Instant::now() + Duration::from_secs(20);
     while bench.log("stdout", 0).len() < heard + 50 {
-        assert!(Instant::now() < deadline, "nothing is heard of it any more");
+        assert!(Instant::now() < deadline, "its output has stopped");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     let status = task.kill("SIGTERM", Duration::from_secs(20)).await.expect("kills");
@@ -39,7 +39,7 @@ async fn a_container_that_its_engine_spares_goes_on_and_is_heard_again() {
 }
 
 #[tokio::test]
-async fn a_container_that_its_engine_ends_says_why() {
+async fn container_stopped_by_an_engine_restart_reports_why() {
     let engine = OwnDocker::start("ends", &[]);
     let (driver, bench) = (engine.driver(), Bench::new());
     let task = running(&bench, &driver, TICKS).await;
@@ -52,7 +52,7 @@ async fn a_container_that_its_engine_ends_says_why() {
 }
 
 #[tokio::test]
-async fn a_container_is_ended_without_its_engine() {
+async fn container_is_killed_without_its_engine() {
     let engine = OwnDocker::start("absent", &["--live-restore"]);
     let (driver, mild, deaf) = (engine.driver(), Bench::new(), Bench::new());
     let sleep = format!("86404.{}", deaf.digits());

@@ -49,7 +49,7 @@ async fn an_empty_directory_has_nothing_to_adopt() {
 }
 
 #[tokio::test]
-async fn a_damaged_task_file_without_a_state_is_no_task_and_stands_in_nobodys_way() {
+async fn corrupt_spec_without_a_state_does_not_block_a_new_task() {
     let bench = Bench::new();
     let control = bench.dirs().control;
     std::fs::create_dir_all(&control).expect("makes");
@@ -119,7 +119,7 @@ async fn an_agent_that_comes_back_after_the_supervisor_died_clears_up() {
 /// With `nohup`, in the background of a shell, or by a systemd unit with protection from the OOM
 /// killer.
 #[tokio::test]
-async fn how_the_agent_was_started_means_nothing_to_its_tasks() {
+async fn tasks_inherit_no_files_or_signal_settings_from_the_agent() {
     for driver in processes_drivers() {
         let bench = Bench::new();
         let (agent, program) = (bench.dir.path().join("agent"), env!("CARGO_BIN_EXE_meshctl-task"));
