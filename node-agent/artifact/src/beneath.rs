@@ -13,15 +13,15 @@ use std::path::{Component, Path, PathBuf};
 
 #[derive(Debug, thiserror::Error)]
 pub enum BeneathError {
-    #[error("{0:?} leads out of the task's directory; write a relative path without `..`")]
+    #[error("`{0}` escapes the task's directory; use a relative path without `..`")]
     Escapes(PathBuf),
-    #[error("{0:?} is a link, which is not followed; name another path, or let the task not make that link")]
+    #[error("`{0}` is a link, which is not followed; use another path, or do not create the link in the task")]
     Link(PathBuf),
-    #[error("{0:?} is a directory; name a file in it")]
+    #[error("`{0}` is a directory; specify a file in it")]
     IsDirectory(PathBuf),
-    #[error("{0:?} is larger than {1} bytes")]
+    #[error("`{0}` is larger than {1} bytes")]
     TooLarge(PathBuf, u64),
-    #[error("{action} {path:?}")]
+    #[error("failed to {action} `{path}`")]
     Io {
         action: &'static str,
         path: PathBuf,
@@ -41,7 +41,7 @@ pub struct Beneath {
 impl Beneath {
     pub fn open(root: &Path) -> Result<Self, BeneathError> {
         let opened = nix::fcntl::open(root, DIRECTORY, Mode::empty());
-        Ok(Self { root: opened.map_err(|errno| path_error("opening", root, errno))? })
+        Ok(Self { root: opened.map_err(|errno| path_error("open", root, errno))? })
     }
 
     /// Writes a file atomically, creating missing directories: a reader sees either the old or the new
@@ -55,8 +55,8 @@ impl Beneath {
         remove(&dir, &scratch, path)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let created = openat(&dir, &scratch, flags, Mode::from_bits_truncate(0o600));
-        let mut file = File::from(created.map_err(|errno| path_error("making", path, errno))?);
-        let io = |source| BeneathError::Io { action: "writing", path: path.to_owned(), source };
+        let mut file = File::from(created.map_err(|errno| path_error("create", path, errno))?);
+        let io = |source| BeneathError::Io { action: "write", path: path.to_owned(), source };
         if let Err(error) = file.write_all(content) {
             // A part of it would fill a small file system, such as the one for secrets.
             remove(&dir, &scratch, path)?;
@@ -64,12 +64,12 @@ impl Beneath {
         }
         if let Some((uid, gid)) = owner {
             fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))
-                .map_err(|errno| path_error("giving away", path, errno))?;
+                .map_err(|errno| path_error("change the owner of", path, errno))?;
         }
         // The mode is set after the owner, because changing the owner clears some bits.
         fchmod(&file, Mode::from_bits_truncate(mode & 0o777))
-            .map_err(|errno| path_error("setting the mode of", path, errno))?;
-        renameat(&dir, &scratch, &dir, &name).map_err(|errno| path_error("replacing", path, errno))
+            .map_err(|errno| path_error("set the mode of", path, errno))?;
+        renameat(&dir, &scratch, &dir, &name).map_err(|errno| path_error("replace", path, errno))
     }
 
     /// Reads a regular file of at most `bytes_max` bytes; `None` if it does not exist.
@@ -82,9 +82,9 @@ impl Beneath {
         let file = match openat(&dir, &name, flags, Mode::empty()) {
             Ok(file) => File::from(file),
             Err(Errno::ENOENT) => return Ok(None),
-            Err(errno) => return Err(path_error("opening", path, errno)),
+            Err(errno) => return Err(path_error("open", path, errno)),
         };
-        let io = |source| BeneathError::Io { action: "reading", path: path.to_owned(), source };
+        let io = |source| BeneathError::Io { action: "read", path: path.to_owned(), source };
         if !file.metadata().map_err(io)?.is_file() {
             return Err(BeneathError::IsDirectory(path.to_owned()));
         }
@@ -129,7 +129,7 @@ impl Beneath {
 
     pub fn directory(&self, path: &Path, create: bool, owner: Option<(u32, u32)>) -> Result<OwnedFd, BeneathError> {
         let mut dir = self.root.try_clone().map_err(|source| BeneathError::Io {
-            action: "opening",
+            action: "open",
             path: path.to_owned(),
             source,
         })?;
@@ -164,20 +164,20 @@ fn step(
         Err(Errno::ENOTDIR | Errno::ELOOP) if is_kind(dir, name, SFlag::S_IFLNK) => {
             return Err(BeneathError::Link(full_path.to_owned()));
         }
-        opened => return opened.map_err(|errno| path_error("opening", full_path, errno)),
+        opened => return opened.map_err(|errno| path_error("open", full_path, errno)),
     }
     match mkdirat(dir, name, Mode::from_bits_truncate(0o755)) {
         Ok(()) => chown(dir, name, full_path, owner)?,
         Err(Errno::EEXIST) => {}
-        Err(errno) => return Err(path_error("making", full_path, errno)),
+        Err(errno) => return Err(path_error("create", full_path, errno)),
     }
-    openat(dir, name, DIRECTORY, Mode::empty()).map_err(|errno| path_error("opening", full_path, errno))
+    openat(dir, name, DIRECTORY, Mode::empty()).map_err(|errno| path_error("open", full_path, errno))
 }
 
 fn chown(dir: &OwnedFd, name: &Path, full_path: &Path, owner: Option<(u32, u32)>) -> Result<(), BeneathError> {
     let Some((uid, gid)) = owner else { return Ok(()) };
     let result = fchownat(dir, name, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)), AtFlags::AT_SYMLINK_NOFOLLOW);
-    result.map_err(|errno| path_error("giving away", full_path, errno))
+    result.map_err(|errno| path_error("change the owner of", full_path, errno))
 }
 
 fn is_kind(dir: &OwnedFd, name: &Path, kind: SFlag) -> bool {
@@ -188,7 +188,7 @@ fn is_kind(dir: &OwnedFd, name: &Path, kind: SFlag) -> bool {
 fn remove(dir: &OwnedFd, name: &Path, full_path: &Path) -> Result<(), BeneathError> {
     match unlinkat(dir, name, UnlinkatFlags::NoRemoveDir) {
         Ok(()) | Err(Errno::ENOENT) => Ok(()),
-        Err(errno) => Err(path_error("removing", full_path, errno)),
+        Err(errno) => Err(path_error("remove", full_path, errno)),
     }
 }
 
@@ -200,7 +200,7 @@ fn merge(
     owner: Option<(u32, u32)>,
     placed: &mut crate::Placed,
 ) -> Result<(), BeneathError> {
-    let io = |source| BeneathError::Io { action: "reading", path: tree.to_owned(), source };
+    let io = |source| BeneathError::Io { action: "read", path: tree.to_owned(), source };
     for entry in std::fs::read_dir(tree).map_err(io)? {
         let entry = entry.map_err(io)?;
         let (name, target) = (PathBuf::from(entry.file_name()), full_path.join(entry.file_name()));
@@ -211,7 +211,7 @@ fn merge(
             let mode = std::os::unix::fs::PermissionsExt::mode(&meta.permissions());
             // Uses the file descriptor: the task may have replaced the directory by a link meanwhile.
             let changed = fchmod(&inner, Mode::from_bits_truncate(mode & 0o777));
-            changed.map_err(|errno| path_error("setting the mode of", &target, errno))?;
+            changed.map_err(|errno| path_error("set the mode of", &target, errno))?;
             meta.modified().and_then(|time| File::from(inner).set_modified(time)).map_err(io)?;
         } else {
             move_one(&entry.path(), dir, &name, &target, owner, placed)?;
@@ -230,7 +230,7 @@ fn move_one(
 ) -> Result<(), BeneathError> {
     let bytes = source
         .symlink_metadata()
-        .map_err(|source| BeneathError::Io { action: "reading", path: full_path.to_owned(), source })?
+        .map_err(|source| BeneathError::Io { action: "read", path: full_path.to_owned(), source })?
         .len();
     if is_kind(dir, name, SFlag::S_IFDIR) {
         return Err(BeneathError::IsDirectory(full_path.to_owned()));
@@ -240,7 +240,7 @@ fn move_one(
         Ok(()) => {}
         // The secrets directory is a file system of its own.
         Err(Errno::EXDEV) => copy_over(source, dir, name, full_path)?,
-        Err(errno) => return Err(path_error("placing", full_path, errno)),
+        Err(errno) => return Err(path_error("install", full_path, errno)),
     }
     chown(dir, name, full_path, owner)?;
     *placed = crate::Placed { files: placed.files + 1, bytes: placed.bytes + bytes };
@@ -248,16 +248,16 @@ fn move_one(
 }
 
 fn copy_over(source: &Path, dir: &OwnedFd, name: &Path, full_path: &Path) -> Result<(), BeneathError> {
-    let io = |source| BeneathError::Io { action: "placing", path: full_path.to_owned(), source };
+    let io = |source| BeneathError::Io { action: "install", path: full_path.to_owned(), source };
     remove(dir, name, full_path)?;
     let meta = source.symlink_metadata().map_err(io)?;
     if meta.is_symlink() {
         let target = std::fs::read_link(source).map_err(io)?;
-        return nix::unistd::symlinkat(&target, dir, name).map_err(|errno| path_error("placing", full_path, errno));
+        return nix::unistd::symlinkat(&target, dir, name).map_err(|errno| path_error("install", full_path, errno));
     }
     let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let created = openat(dir, name, flags, Mode::from_bits_truncate(0o600))
-        .map_err(|errno| path_error("making", full_path, errno))?;
+        .map_err(|errno| path_error("create", full_path, errno))?;
     let mut out = File::from(created);
     io::copy(&mut File::open(source).map_err(io)?, &mut out).map_err(io)?;
     meta.modified().and_then(|time| out.set_modified(time)).map_err(io)?;
@@ -266,7 +266,7 @@ fn copy_over(source: &Path, dir: &OwnedFd, name: &Path, full_path: &Path) -> Res
 
 /// The only file of a tree that is to become a single file.
 fn only_file(tree: &Path) -> Result<PathBuf, BeneathError> {
-    let io = |source| BeneathError::Io { action: "reading", path: tree.to_owned(), source };
+    let io = |source| BeneathError::Io { action: "read", path: tree.to_owned(), source };
     if !tree.is_dir() {
         return Ok(tree.to_owned());
     }
@@ -274,7 +274,7 @@ fn only_file(tree: &Path) -> Result<PathBuf, BeneathError> {
     match entries.as_slice() {
         [only] if only.path().is_file() => Ok(only.path()),
         _ => {
-            let reason = "mode \"file\" takes what holds exactly one file; use mode \"dir\"";
+            let reason = "mode \"file\" requires exactly one file; use mode \"dir\"";
             Err(io(io::Error::other(reason)))
         }
     }

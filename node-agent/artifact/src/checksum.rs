@@ -1,7 +1,7 @@
 //! Checksums of downloads: how jobs and checksum files write them, and their verification.
 
-use crate::ArtifactError;
 use crate::cancel::CancelToken;
+use crate::{ArtifactError, SourceProblem};
 use md5::Digest as _;
 use std::fs::File;
 use std::io::Read;
@@ -31,20 +31,17 @@ pub enum Digest {
 
 impl Checksum {
     /// Parses `sha256:HEX`, or digits alone, whose number gives the algorithm.
-    pub fn parse(text: &str) -> Result<Self, String> {
+    pub fn parse(text: &str) -> Result<Self, SourceProblem> {
         let (name, hex) = text.split_once(':').map_or((None, text), |(name, hex)| (Some(name), hex));
         let (name, kind, length) = match name {
             Some(name) => KINDS
                 .into_iter()
                 .find(|(known, ..)| name.eq_ignore_ascii_case(known))
-                .ok_or_else(|| format!("checksum kind {name:?} is not known; use md5, sha1, sha256, sha512 or file"))?,
-            None => KINDS
-                .into_iter()
-                .find(|(.., length)| *length == hex.len())
-                .ok_or("a checksum has 32, 40, 64 or 128 hexadecimal digits")?,
+                .ok_or_else(|| SourceProblem::UnsupportedChecksum(name.to_owned()))?,
+            None => KINDS.into_iter().find(|(.., length)| *length == hex.len()).ok_or(SourceProblem::ChecksumLength)?,
         };
         if hex.len() != length || !hex.chars().all(|c| c.is_ascii_hexdigit()) {
-            return Err(format!("a {name} checksum has {length} hexadecimal digits"));
+            return Err(SourceProblem::InvalidChecksum { kind: name, digits: length });
         }
         Ok(Self { kind, hex: hex.to_ascii_lowercase() })
     }
@@ -77,7 +74,7 @@ fn entry(line: &str) -> Option<(&str, Checksum)> {
 
 pub fn verify(path: &Path, expected: &Checksum, cancel: &CancelToken) -> Result<(), ArtifactError> {
     let found = File::open(path).and_then(|file| digest(cancel.guard(file), expected.kind));
-    let found = found.map_err(ArtifactError::io("reading", path))?;
+    let found = found.map_err(ArtifactError::io("read", path))?;
     if found == expected.hex {
         return Ok(());
     }

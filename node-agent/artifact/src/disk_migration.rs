@@ -47,7 +47,7 @@ pub fn pack(root: &Path, parts: &[PathBuf], to: impl Write) -> io::Result<()> {
 
 fn pack_dir(tar: &mut Builder<impl Write>, dir: OwnedFd, path: &Path) -> io::Result<()> {
     if path.components().count() > DEPTH_MAX {
-        return Err(io::Error::other(format!("more than {DEPTH_MAX} directories within each other are not sent")));
+        return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} levels deep")));
     }
     let mut header = header(&File::from(dir.try_clone()?), EntryType::Directory)?;
     tar.append_data(&mut header, path, io::empty())?;
@@ -103,7 +103,7 @@ fn header(of: &File, kind: EntryType) -> io::Result<Header> {
 /// Unpacks an archive of at most `bytes_max` bytes into the new directory `tree`, keeping the owners.
 /// Returns the number of bytes read.
 pub fn unpack(from: impl Read, bytes_max: u64, tree: &Path) -> Result<u64, ArtifactError> {
-    let make = |source| ArtifactError::Io { action: "making", path: tree.to_owned(), source };
+    let make = |source| ArtifactError::Io { action: "create", path: tree.to_owned(), source };
     fs::create_dir(tree).map_err(make)?;
     let mut from = from.take(bytes_max.saturating_add(1));
     let unpacked = unpack_entries(&mut from, tree);
@@ -140,7 +140,7 @@ fn unpack_entries(from: &mut impl Read, tree: &Path) -> Result<(), ArtifactError
                     (entry.header().uid().map_err(archive_error)?, entry.header().gid().map_err(archive_error)?);
                 links.push((path, target, owner));
             }
-            _ => return Err(entry_error(&name, "is neither a file nor a directory nor a link to one")),
+            _ => return Err(entry_error(&name, "is not a file, a directory or a symbolic link")),
         }
     }
     let id = |id: u64| u32::try_from(id).ok();
@@ -155,7 +155,7 @@ fn inside(name: &Path) -> Result<PathBuf, ArtifactError> {
     if is_inside && name.components().next().is_some() {
         return Ok(name.to_owned());
     }
-    Err(entry_error(name, "leads out of the disk"))
+    Err(entry_error(name, "escapes the destination directory"))
 }
 
 #[cfg(test)]
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_arrives_as_it_was_and_without_what_is_not_its_own() {
+    fn migration_copies_only_the_listed_directories() {
         let dir = tempfile::tempdir().unwrap();
         let (from, to) = (dir.path().join("from"), dir.path().join("to"));
         for path in ["alloc/data/deep", "alloc/logs", "web/local", "web/secrets"] {
@@ -238,11 +238,11 @@ mod tests {
     }
 
     #[test]
-    fn directories_without_end_are_refused() {
+    fn too_deep_directories_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         fs::create_dir_all(dir.path().join("web/local").join("d/".repeat(DEPTH_MAX))).unwrap();
         let refused = pack(dir.path(), &parts(), io::sink()).unwrap_err();
-        assert!(refused.to_string().contains("within each other"), "{refused}");
+        assert!(refused.to_string().contains("levels deep"), "{refused}");
     }
 
     fn archive(entries: &[(EntryType, &str, &str)]) -> Vec<u8> {
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn more_than_there_is_room_for_is_refused() {
+    fn oversized_archives_are_refused() {
         let dir = tempfile::tempdir().unwrap();
         let large = archive(&[(EntryType::Regular, "file", &"x".repeat(100_000))]);
         let refused = unpack(large.as_slice(), 50_000, &dir.path().join("tree"));

@@ -20,12 +20,12 @@ mod subdirectory;
 mod url;
 
 pub use beneath::{Beneath, BeneathError};
-pub use source::SourceError;
+pub use source::{PathProblem, SourceError, SourceProblem};
 pub use url::redacted;
 
 use cancel::{CancelOnDrop, CancelToken};
 use checksum::Checksum;
-use cloud::Proxies;
+use http_client::Proxies;
 use source::{ChecksumSource, Getter, Plan};
 use std::ffi::OsString;
 use std::io;
@@ -63,37 +63,39 @@ impl Default for Policy {
 pub enum ArtifactError {
     #[error(transparent)]
     Source(#[from] SourceError),
-    #[error("{url}: {reason}")]
+    #[error("failed to fetch {url}: {reason}")]
     Get { url: String, reason: String },
-    #[error("{url}: the server answered {status}; check the address and who may read it")]
+    #[error("failed to fetch {url}: HTTP status {status}; check the URL and its permissions")]
     Status { url: String, status: u16 },
-    #[error("the checksum is {found}, not {expected}: the artifact was changed, or the job names an older one")]
+    #[error(
+        "checksum mismatch: expected {expected}, got {found}; the artifact has changed, or the job's checksum is outdated"
+    )]
     Checksum { expected: String, found: String },
-    #[error("entry {name:?} of the archive {problem}")]
+    #[error("archive entry `{name}` {problem}")]
     Entry { name: String, problem: &'static str },
-    #[error("the archive cannot be read: {0}")]
+    #[error("failed to read the archive: {0}")]
     Archive(String),
-    #[error("{what} is larger than {bytes} bytes; the node takes no larger artifacts")]
+    #[error("{what} is larger than {bytes} bytes, the node's limit for artifacts")]
     TooLarge { what: &'static str, bytes: u64 },
     #[error("the archive has more than {0} entries")]
     TooManyEntries(usize),
-    #[error("it took longer than {0:?}")]
+    #[error("timed out after {}s", .0.as_secs_f64())]
     Timeout(Duration),
     #[error(
-        "{0:?} would be where the node keeps its own files, or the task sees others; set `destination` to one such as local/"
+        "`{}` is a reserved name in the task's directory; set `destination` to a directory such as local/", .0.display()
     )]
     ReservedName(OsString),
-    #[error("there is no {0:?} in what was fetched")]
+    #[error("`{0}` not found in the artifact")]
     NoSubdirectory(String),
-    #[error("invalid glob {0:?}; close each `[`, or escape it with a backslash")]
+    #[error("invalid glob `{0}`; close each `[`, or escape it with a backslash")]
     InvalidGlob(String),
-    #[error("{pattern:?} matches {count} entries of what was fetched; it must match exactly one")]
+    #[error("`{pattern}` matches {count} entries of the artifact; it must match exactly one")]
     AmbiguousGlob { pattern: String, count: usize },
     #[error("checksum file {list} has no entry for {path}; check both URLs")]
     NotListed { list: String, path: String },
     #[error(transparent)]
     Place(#[from] BeneathError),
-    #[error("{action} {path}")]
+    #[error("failed to {action} {path}")]
     Io {
         action: &'static str,
         path: PathBuf,
@@ -113,7 +115,7 @@ impl ArtifactError {
             | Self::TooManyEntries(_) => true,
             Self::ReservedName(_) | Self::NoSubdirectory(_) | Self::Place(_) => true,
             Self::InvalidGlob(_) | Self::AmbiguousGlob { .. } | Self::NotListed { .. } => true,
-            // What a server refuses or lacks now may be there soon: it may just be starting, or the upload not be finished.
+            // A failed request may succeed later: the server may be starting, or the upload may not have finished.
             Self::Status { .. } | Self::Get { .. } | Self::Archive(_) | Self::Timeout(_) | Self::Io { .. } => false,
         }
     }
@@ -131,8 +133,7 @@ pub struct Request<'a> {
     pub task_dir: &'a Path,
     /// Temporary directory for this artifact alone, on the same file system. Emptied before and after use.
     pub staging: &'a Path,
-    /// Names at the top of `task_dir` under which the task would not see what was fetched, or the node would take it for
-    /// its own.
+    /// Top-level names in `task_dir` that are mount points in the task, or that the node uses itself.
     pub reserved_names: &'a [OsString],
     /// User and group to own the fetched files.
     pub owner: Option<(u32, u32)>,
@@ -159,7 +160,7 @@ pub async fn fetch(request: Request<'_>) -> Result<Placed, ArtifactError> {
 
 async fn staged(request: &Request<'_>, plan: &Plan) -> Result<Placed, ArtifactError> {
     clear(request.staging)?;
-    std::fs::create_dir_all(request.staging).map_err(ArtifactError::io("making", request.staging))?;
+    std::fs::create_dir_all(request.staging).map_err(ArtifactError::io("create", request.staging))?;
     let [download, tree, ssh_key] = ["download", "tree", "ssh-key"].map(|name| request.staging.join(name));
     let staging = Staging { download, tree, ssh_key };
     let checksum = expected_checksum(request, plan, &staging).await?;
@@ -226,7 +227,7 @@ async fn expected_checksum(
     };
     let policy = Policy { bytes_max: CHECKSUM_FILE_BYTES_MAX, ..request.policy.clone() };
     get(list, plan, &Request { policy: &policy, ..*request }, staging).await?;
-    let text = std::fs::read(&staging.download).map_err(ArtifactError::io("reading", &staging.download))?;
+    let text = std::fs::read(&staging.download).map_err(ArtifactError::io("read", &staging.download))?;
     let found = Checksum::find(&String::from_utf8_lossy(&text), path);
     found.map(Some).ok_or_else(|| ArtifactError::NotListed { list: redacted_url.clone(), path: path.clone() })
 }
@@ -253,13 +254,13 @@ fn place(
         Some(pattern) => subdirectory::select(tree, pattern)?,
     };
     target.check_reserved_names(&chosen)?;
-    cancel.check().map_err(ArtifactError::io("placing", &chosen))?;
+    cancel.check().map_err(ArtifactError::io("install", &chosen))?;
     let Target { task_dir, destination, owner, .. } = target;
     Ok(Beneath::open(task_dir)?.install(&chosen, destination, plan.is_one_file, *owner)?)
 }
 
 impl Target {
-    /// Refuses files that go to the top of the task's directory, where the task would not see them.
+    /// Refuses files that would get a reserved name at the top of the task's directory.
     fn check_reserved_names(&self, chosen: &Path) -> Result<(), ArtifactError> {
         if Path::new(&self.destination).components().any(|part| part != Component::CurDir) {
             return Ok(());
@@ -275,16 +276,16 @@ impl Target {
 fn copy_file(path: &Path, policy: &Policy, download: &Path) -> Result<(), ArtifactError> {
     let url = || format!("file://{}", path.display());
     let get = |reason: String| ArtifactError::Get { url: url(), reason };
-    let real = path.canonicalize().map_err(|error| get(format!("cannot be read: {error}")))?;
+    let real = path.canonicalize().map_err(|error| get(error.to_string()))?;
     let allowed =
         policy.file_roots.iter().filter_map(|root| root.canonicalize().ok()).any(|root| real.starts_with(root));
     if !allowed {
-        let reason = "this node gives out no files from there; name its directory in the agent's --artifact-dir";
+        let reason = "the path is not allowed on this node; add its directory to the agent's --artifact-dir";
         return Err(get(reason.to_owned()));
     }
     let meta = real.metadata().map_err(|error| get(error.to_string()))?;
     if !meta.is_file() {
-        return Err(get("is not a plain file; pack a directory into an archive".to_owned()));
+        return Err(get("not a regular file; pack a directory into an archive".to_owned()));
     }
     if meta.len() > policy.bytes_max {
         return Err(ArtifactError::TooLarge { what: "the file", bytes: policy.bytes_max });
@@ -296,7 +297,7 @@ fn copy_file(path: &Path, policy: &Policy, download: &Path) -> Result<(), Artifa
 fn clear(staging: &Path) -> Result<(), ArtifactError> {
     match std::fs::remove_dir_all(staging) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => {
-            Err(ArtifactError::Io { action: "emptying", path: staging.to_owned(), source })
+            Err(ArtifactError::Io { action: "empty", path: staging.to_owned(), source })
         }
         _ => Ok(()),
     }

@@ -14,11 +14,79 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("source {source_text:?}: {reason}")]
+#[error("invalid artifact source `{source_text}`: {reason}")]
 pub struct SourceError {
     /// Without its query, which may hold keys.
     pub source_text: String,
-    pub reason: String,
+    pub reason: SourceProblem,
+}
+
+/// What is wrong with an artifact's source, options or destination.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SourceProblem {
+    #[error("invalid URL: begin it with https://")]
+    NoScheme,
+    #[error("{0}:// is not supported; use https, http, file, git::, s3:: or gcs::")]
+    UnsupportedScheme(String),
+    #[error("{0}:: is not supported; use http, https, git, s3, gcs or file")]
+    UnsupportedGetter(String),
+    #[error("the URL does not end in a file name; set options {{ filename = \"…\" }}")]
+    NoFileName,
+    #[error("archive format `{0}` is not supported; use {formats} or false", formats = archive_formats())]
+    UnsupportedArchive(String),
+    #[error("a directory cannot be unpacked; remove the option archive")]
+    ArchiveOfDirectory,
+    #[error("a directory has neither a checksum nor a version; specify an object")]
+    VersionOfDirectory,
+    #[error("invalid destination: {0}")]
+    Destination(PathProblem),
+    #[error("invalid subdirectory: {0}")]
+    Subdirectory(PathProblem),
+    #[error("checksum type `{0}` is not supported; use md5, sha1, sha256, sha512 or file")]
+    UnsupportedChecksum(String),
+    #[error("invalid checksum: expected 32, 40, 64 or 128 hexadecimal digits")]
+    ChecksumLength,
+    #[error("invalid {kind} checksum: expected {digits} hexadecimal digits")]
+    InvalidChecksum { kind: &'static str, digits: usize },
+    #[error("checksum file: {0}")]
+    ChecksumFile(Box<Self>),
+    #[error("checksum file: expected the URL of a plain file, without a checksum of its own")]
+    ChecksumFileNotPlain,
+    #[error("checksums are not supported for Git repositories; specify the commit with ref")]
+    GitChecksum,
+    #[error("invalid Git URL: expected https, http or ssh")]
+    GitScheme,
+    #[error("invalid ref: it must not begin with a dash")]
+    GitRef,
+    #[error("invalid depth `{0}`: expected a number")]
+    GitDepth(String),
+    #[error("invalid sshkey: expected a private key in Base64, as by `base64 -w0`")]
+    GitSshKey,
+    #[error("s3:: with {0}:// is not supported; use https or http")]
+    S3Scheme(String),
+    #[error("the URL has no bucket: expected s3::https://s3.amazonaws.com/BUCKET/KEY")]
+    S3NoBucket,
+    #[error("aws_access_key_id and aws_access_key_secret must be set together")]
+    S3PartialCredentials,
+    #[error("unknown option `{0}` for s3::; use {known}", known = s3::OPTIONS.join(", "))]
+    S3Option(String),
+    #[error("invalid address: expected gcs::https://www.googleapis.com/storage/v1/BUCKET/PATH")]
+    GcsAddress,
+    #[error("invalid generation after `#`: expected a number")]
+    GcsGeneration,
+    #[error("unknown option `{0}` for gcs::; remove it")]
+    GcsOption(String),
+}
+
+/// Why a path is not confined to the directory that it is relative to.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum PathProblem {
+    #[error("`{0}` is absolute; use a path relative to the task's directory")]
+    Absolute(String),
+    #[error("`{0}` escapes the task's directory; remove `..`")]
+    Escapes(String),
+    #[error("the path contains a NUL byte")]
+    Nul,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +150,7 @@ enum Protocol {
     Gcs,
 }
 
-/// A source that is taken apart.
+/// A parsed source.
 struct Source {
     getter: Getter,
     /// Without query, fragment and subdirectory.
@@ -104,7 +172,7 @@ impl Getter {
 
 impl Plan {
     pub fn of(artifact: &Artifact) -> Result<Self, SourceError> {
-        let fail = |reason: String| SourceError { source_text: redacted(&artifact.source), reason };
+        let fail = |reason| SourceError { source_text: redacted(&artifact.source), reason };
         plan(artifact).map_err(fail)
     }
 
@@ -115,7 +183,7 @@ impl Plan {
     }
 }
 
-fn plan(artifact: &Artifact) -> Result<Plan, String> {
+fn plan(artifact: &Artifact) -> Result<Plan, SourceProblem> {
     let Source { getter, address, subdirectory, parameters } = source(&artifact.source, &artifact.options)?;
     let file_name = parameters.get("filename").cloned().unwrap_or_else(|| last_part(&address));
     let checksum = parameters.get("checksum").map(|text| checksum(text, &address)).transpose()?;
@@ -123,25 +191,25 @@ fn plan(artifact: &Artifact) -> Result<Plan, String> {
     let archive = archive(if getter.is_directory() { "" } else { &file_name }, named)?;
     match &getter {
         Getter::Git(_) if checksum.is_some() => {
-            return Err("a git repository has no checksum; name the commit with ref".to_owned());
+            return Err(SourceProblem::GitChecksum);
         }
         Getter::Bucket(location) if location.is_directory() && (checksum.is_some() || location.version.is_some()) => {
-            return Err("a directory has neither a checksum nor a version; name an object".to_owned());
+            return Err(SourceProblem::VersionOfDirectory);
         }
         _ if getter.is_directory() && archive.is_some() => {
-            return Err("a directory cannot be unpacked; remove the option archive".to_owned());
+            return Err(SourceProblem::ArchiveOfDirectory);
         }
         _ => {}
     }
-    check_relative(&artifact.destination).map_err(|reason| format!("destination: {reason}"))?;
+    check_relative(&artifact.destination).map_err(SourceProblem::Destination)?;
     let is_one_file = artifact.mode == ArtifactMode::File;
     if !getter.is_directory() && file_name.is_empty() && archive.is_none() && !is_one_file {
-        return Err("does not end in a file's name; set options { filename = \"…\" }".to_owned());
+        return Err(SourceProblem::NoFileName);
     }
     Ok(Plan { getter, subdirectory, checksum, archive, file_name, is_one_file })
 }
 
-fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, String> {
+fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, SourceProblem> {
     let (protocol, address) = detect(text.trim())?;
     let (plain, query) = address.split_once('?').unwrap_or((&address, ""));
     let (plain, subdirectory) = split_subdirectory(plain);
@@ -156,10 +224,10 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Stri
     let url = if left.is_empty() { plain.clone() } else { format!("{plain}?{left}") };
     let getter = match protocol {
         Protocol::S3 if !left.is_empty() => {
-            return Err(format!("option {unknown:?} is not known for s3::; use {}", own.join(", ")));
+            return Err(SourceProblem::S3Option(unknown.into_owned()));
         }
         Protocol::Gcs if !left.is_empty() => {
-            return Err(format!("option {unknown:?} is not known for gcs::; remove it"));
+            return Err(SourceProblem::GcsOption(unknown.into_owned()));
         }
         Protocol::S3 => Getter::Bucket(s3::location(&plain, &parameters)?),
         Protocol::Gcs => Getter::Bucket(gcs::location(&plain)?),
@@ -168,16 +236,13 @@ fn source(text: &str, options: &BTreeMap<String, String>) -> Result<Source, Stri
     };
     let has_fragment = protocol == Protocol::Gcs || matches!(getter, Getter::Http(_));
     let address = plain.split_once('#').filter(|_| has_fragment).map_or(&*plain, |(address, _)| address).to_owned();
-    Ok(Source {
-        getter,
-        address,
-        subdirectory: subdirectory.map(|inner| check_relative(&inner)).transpose()?,
-        parameters,
-    })
+    let subdirectory =
+        subdirectory.map(|inner| check_relative(&inner)).transpose().map_err(SourceProblem::Subdirectory)?;
+    Ok(Source { getter, address, subdirectory, parameters })
 }
 
 /// Finds the protocol from a prefix such as `git::` or from the address's form, and expands abbreviations.
-fn detect(text: &str) -> Result<(Protocol, String), String> {
+fn detect(text: &str) -> Result<(Protocol, String), SourceProblem> {
     let prefixed = text.split_once("::").filter(|(name, _)| name.chars().all(|c| c.is_ascii_alphanumeric()));
     let (forced, address) = prefixed.map_or((None, text), |(name, rest)| (Some(name), rest));
     let host = address.split('/').next().unwrap_or_default();
@@ -189,7 +254,7 @@ fn detect(text: &str) -> Result<(Protocol, String), String> {
         (None, _) if host == "s3:" || s3::split_host(host).is_some() => Protocol::S3,
         (None, _) if gcs::HOSTS.contains(&host) => Protocol::Gcs,
         (None | Some("http" | "https" | "file"), _) => Protocol::Plain,
-        (Some(other), _) => return Err(format!("{other}:: is not supported; use http, https, git, s3, gcs or file")),
+        (Some(other), _) => return Err(SourceProblem::UnsupportedGetter(other.to_owned())),
     };
     Ok((protocol, address.to_owned()))
 }
@@ -251,7 +316,7 @@ fn scheme(url: &str) -> Option<String> {
     url.split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase())
 }
 
-fn plain_getter(plain: &str, url: String) -> Result<Getter, String> {
+fn plain_getter(plain: &str, url: String) -> Result<Getter, SourceProblem> {
     match scheme(plain).as_deref() {
         // Parameters that come from `options` would be lost behind a fragment.
         Some("http" | "https") => Ok(Getter::Http(match plain.split_once('#') {
@@ -261,28 +326,28 @@ fn plain_getter(plain: &str, url: String) -> Result<Getter, String> {
         Some("file") => {
             Ok(Getter::File(percent_decode_str(&plain["file://".len()..]).decode_utf8_lossy().into_owned().into()))
         }
-        Some(other) => Err(format!("{other}:// is not supported; use https, http, file, git::, s3:: or gcs::")),
-        None => Err("is no address; begin it with https://".to_owned()),
+        Some(other) => Err(SourceProblem::UnsupportedScheme(other.to_owned())),
+        None => Err(SourceProblem::NoScheme),
     }
 }
 
-fn repository(url: String, parameters: &BTreeMap<String, String>) -> Result<Repository, String> {
+fn repository(url: String, parameters: &BTreeMap<String, String>) -> Result<Repository, SourceProblem> {
     if !matches!(scheme(&url).as_deref(), Some("https" | "http" | "ssh")) {
-        return Err("git repositories are fetched by https, http or ssh".to_owned());
+        return Err(SourceProblem::GitScheme);
     }
     let parameter = |name: &str| parameters.get(name).filter(|text| !text.is_empty());
     let reference = parameter("ref").cloned();
     if reference.as_ref().is_some_and(|text| text.starts_with('-')) {
-        return Err("ref must not begin with a dash".to_owned());
+        return Err(SourceProblem::GitRef);
     }
-    let depth = parameter("depth").map(|text| text.parse().map_err(|_| format!("depth {text:?} is not a number")));
+    let depth = parameter("depth").map(|text| text.parse().map_err(|_| SourceProblem::GitDepth(text.clone())));
     // In a query, Base64's `+` reads as a space.
     let key = parameter("sshkey").map(|text| STANDARD.decode(text.replace(['\r', '\n'], "").replace(' ', "+")));
-    let key = key.transpose().map_err(|_| "invalid sshkey: expected a private key in Base64, as by `base64 -w0`")?;
+    let key = key.transpose().map_err(|_| SourceProblem::GitSshKey)?;
     Ok(Repository { url, reference, depth: depth.transpose()?, key: key.map(SshKey) })
 }
 
-fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, String> {
+fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, SourceProblem> {
     let lower = file_name.to_ascii_lowercase();
     match option {
         // The spellings of Go's `strconv.ParseBool`.
@@ -292,35 +357,37 @@ fn archive(file_name: &str, option: Option<&str>) -> Result<Option<Archive>, Str
         }
         Some(named) => {
             let known = ENDINGS.iter().find(|(ending, _)| ending[1..] == *named.trim_start_matches('.'));
-            let names = || ENDINGS.map(|(ending, _)| &ending[1..]).join(", ");
-            let unknown = || format!("archive = {named:?} is not supported; use {} or false", names());
-            known.map(|(_, archive)| Some(*archive)).ok_or_else(unknown)
+            known.map(|(_, archive)| Some(*archive)).ok_or_else(|| SourceProblem::UnsupportedArchive(named.to_owned()))
         }
     }
 }
 
+fn archive_formats() -> String {
+    ENDINGS.map(|(ending, _)| &ending[1..]).join(", ")
+}
+
 /// Parses the option `checksum` of the file at `address`.
-fn checksum(text: &str, address: &str) -> Result<ChecksumSource, String> {
+fn checksum(text: &str, address: &str) -> Result<ChecksumSource, SourceProblem> {
     let Some(url) = text.strip_prefix("file:") else { return Checksum::parse(text).map(ChecksumSource::Inline) };
-    let list = source(url, &BTreeMap::new()).map_err(|reason| format!("checksum file: {reason}"))?;
+    let list = source(url, &BTreeMap::new()).map_err(|reason| SourceProblem::ChecksumFile(Box::new(reason)))?;
     if list.getter.is_directory() || list.subdirectory.is_some() || list.parameters.contains_key("checksum") {
-        return Err("checksum file: expected the URL of a plain file, without a checksum of its own".to_owned());
+        return Err(SourceProblem::ChecksumFileNotPlain);
     }
     let path = percent_decode_str(&redacted(address)).decode_utf8_lossy().into_owned();
     Ok(ChecksumSource::Listed { list: Box::new(list.getter), redacted_url: redacted(url), path })
 }
 
 /// Validates a relative path that does not leave its starting directory.
-pub fn check_relative(text: &str) -> Result<String, String> {
+pub fn check_relative(text: &str) -> Result<String, PathProblem> {
     let path = Path::new(text);
     if path.is_absolute() {
-        return Err(format!("{text:?} is absolute; write it relative to the task's directory"));
+        return Err(PathProblem::Absolute(text.to_owned()));
     }
     if path.components().any(|part| matches!(part, Component::ParentDir)) {
-        return Err(format!("{text:?} leads out of the task's directory; leave `..` out"));
+        return Err(PathProblem::Escapes(text.to_owned()));
     }
     if text.contains('\0') {
-        return Err("a path has no zero byte".to_owned());
+        return Err(PathProblem::Nul);
     }
     Ok(text.to_owned())
 }
@@ -411,27 +478,27 @@ mod tests {
         let source = "s3::https://user:s3cret@h/b/x?aws_access_key_secret=s3cret";
         let error = Plan::of(&artifact(source, &[("aws_secret_access_key", "s3cret")])).expect_err("refused");
         let known = "aws_access_key_id, aws_access_key_secret, aws_access_token, region, version";
-        let reason = format!("option \"aws_secret_access_key\" is not known for s3::; use {known}");
-        assert_eq!(error.to_string(), format!("source \"s3::https://h/b/x\": {reason}"));
+        let reason = format!("unknown option `aws_secret_access_key` for s3::; use {known}");
+        assert_eq!(error.to_string(), format!("invalid artifact source `s3::https://h/b/x`: {reason}"));
     }
 
     #[test]
-    fn what_is_not_built_or_wrong_is_named() {
+    fn unsupported_or_invalid_sources_are_reported() {
         check_refused("gcs::https://h/x", &[], "expected gcs::https://www.googleapis.com/storage/v1/");
         check_refused("hg::https://h/x", &[], "hg:: is not supported");
-        check_refused("s3::https://h/", &[], "names no bucket");
+        check_refused("s3::https://h/", &[], "has no bucket");
         check_refused("s3::https://h/b/dir/", &[("version", "1")], "neither a checksum nor a version");
-        check_refused("s3::https://h/b/x", &[("aws_access_token", "t")], "belong together");
+        check_refused("s3::https://h/b/x", &[("aws_access_token", "t")], "must be set together");
         check_refused("git@h:a", &[("sshkey", "-----BEGIN")], "invalid sshkey");
         check_refused("git@h:a", &[("archive", "zip")], "cannot be unpacked");
         check_refused("https://h/x", &[("checksum", "file:git@h:a")], "URL of a plain file");
-        check_refused("s3::https://h/b/x", &[("aws_access_key_id", "a")], "belong together");
+        check_refused("s3::https://h/b/x", &[("aws_access_key_id", "a")], "must be set together");
         check_refused("ftp://h/x", &[], "ftp:// is not supported");
         check_refused("app.tar.gz", &[], "begin it with https://");
         check_refused("https://h/x", &[("archive", "rar")], "is not supported");
         check_refused("https://h/x", &[("checksum", "sha256:12")], "64 hexadecimal digits");
-        check_refused("https://h/x", &[("checksum", "crc:12")], "is not known");
-        check_refused("https://h/x.zip//../..", &[], "leave `..` out");
+        check_refused("https://h/x", &[("checksum", "crc:12")], "checksum type `crc` is not supported");
+        check_refused("https://h/x.zip//../..", &[], "remove `..`");
         check_refused("https://h/", &[], "filename");
         check_refused("git::https://h/r?ref=--upload-pack=x", &[], "dash");
         check_refused("git::file:///r", &[], "https, http or ssh");

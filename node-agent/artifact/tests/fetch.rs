@@ -20,8 +20,8 @@ struct Bench {
     policy: Policy,
 }
 
-/// Serves files by path until the test process ends. `/hop<n>` redirects, `/secret` requires a header,
-/// `/echo` returns the request's head, and `/signed/` requires a signature. A name with a query comes before one without.
+/// Serves files by path until the test process ends. `/hop<n>` redirects, `/secret` requires a header, `/echo` returns
+/// the request's head, and `/signed/` requires a signature. A name with a query comes before one without.
 fn serve(files: BTreeMap<String, Vec<u8>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -249,7 +249,7 @@ async fn files_and_archives_arrive_whole() {
     };
     bench.fetch(&one).await.unwrap();
     assert_eq!(bench.read("local/deep/er/name"), "one");
-    bench.check_refused(&bench.artifact("/secret"), "answered 403").await;
+    bench.check_refused(&bench.artifact("/secret"), "HTTP status 403").await;
     let headers = BTreeMap::from([("x-token".to_owned(), "t".to_owned())]);
     bench.fetch(&Artifact { headers, ..bench.artifact("/secret") }).await.unwrap();
     assert_eq!(bench.read("local/secret"), "s");
@@ -260,12 +260,7 @@ async fn a_checksum_decides_before_anything_is_placed() {
     let bench = Bench::new(&[("/app", b"abc".to_vec())]);
     let with =
         |sum: &str| Artifact { options: [("checksum".to_owned(), sum.to_owned())].into(), ..bench.artifact("/app") };
-    bench
-        .check_refused(
-            &with("md5:00000000000000000000000000000000"),
-            "the checksum is 900150983cd24fb0d6963f7d28e17f72",
-        )
-        .await;
+    bench.check_refused(&with("md5:00000000000000000000000000000000"), "got 900150983cd24fb0d6963f7d28e17f72").await;
     assert!(bench.is_empty());
     for sum in [
         "md5:900150983cd24fb0d6963f7d28e17f72",
@@ -280,24 +275,24 @@ async fn a_checksum_decides_before_anything_is_placed() {
 #[tokio::test]
 async fn what_would_reach_out_of_the_archive_is_refused_by_name() {
     let cases: Vec<(&str, Vec<u8>, &str)> = vec![
-        ("/up.tar", tar_of(&[Entry::File("../evil", "x", 0o644)]), "\"../evil\" of the archive leads out"),
+        ("/up.tar", tar_of(&[Entry::File("../evil", "x", 0o644)]), "archive entry `../evil` escapes the archive"),
         ("/abs.tar", tar_of(&[Entry::File("/etc/evil", "x", 0o644)]), "absolute"),
         ("/link-abs.tar", tar_of(&[Entry::Link("l", "/etc")]), "link to an absolute path"),
-        ("/link-up.tar", tar_of(&[Entry::Link("a/l", "../../x")]), "leads out of the archive"),
+        ("/link-up.tar", tar_of(&[Entry::Link("a/l", "../../x")]), "escapes the archive"),
         ("/link-mid.tar", tar_of(&[Entry::Link("a/b/l", "c/../../../x")]), "`..` after a name"),
         ("/through.tar", tar_of(&[Entry::Link("l", "d"), Entry::File("l/x", "x", 0o644)]), "File exists"),
-        ("/hard-abs.tar", tar_of(&[Entry::HardLink("h", "/etc/passwd")]), "\"h\" of the archive is a hard link"),
+        ("/hard-abs.tar", tar_of(&[Entry::HardLink("h", "/etc/passwd")]), "archive entry `h` is a hard link"),
         ("/hard-up.tar", tar_of(&[Entry::HardLink("h", "../download")]), "is a hard link"),
         ("/hard-via.tar", tar_of(&[Entry::Link("l", "."), Entry::HardLink("h", "l/x")]), "is a hard link"),
-        ("/hard-link.tar", tar_of(&[Entry::Link("a/l", ".."), Entry::HardLink("h", "a/l")]), "leads out"),
+        ("/hard-link.tar", tar_of(&[Entry::Link("a/l", ".."), Entry::HardLink("h", "a/l")]), "escapes"),
         ("/over-dir.tar", tar_of(&[Entry::Link("d/l", ".."), Entry::Link("d", ".")]), "File exists"),
         ("/dev.tar", tar_of(&[Entry::Other("d", tar::EntryType::Block)]), "is a device"),
         ("/fifo.tar", tar_of(&[Entry::Other("f", tar::EntryType::Fifo)]), "is a pipe"),
         ("/suid.tar", tar_of(&[Entry::File("s", "x", 0o4755)]), "setuid"),
-        ("/up.zip", zip_of(&[("../evil", "x", 0o644)]), "leads out"),
+        ("/up.zip", zip_of(&[("../evil", "x", 0o644)]), "escapes"),
         ("/suid.zip", with_setuid(zip_of(&[("s", "x", 0o755)])), "setuid"),
-        ("/broken.tgz", b"not gzip".to_vec(), "cannot be read"),
-        ("/broken.zip", b"not zip".to_vec(), "cannot be read"),
+        ("/broken.tgz", b"not gzip".to_vec(), "failed to read the archive"),
+        ("/broken.zip", b"not zip".to_vec(), "failed to read the archive"),
     ];
     let files: Vec<(&str, Vec<u8>)> = cases.iter().map(|(path, body, _)| (*path, body.clone())).collect();
     let bench = Bench::new(&files);
@@ -308,7 +303,7 @@ async fn what_would_reach_out_of_the_archive_is_refused_by_name() {
 }
 
 #[tokio::test]
-async fn bombs_and_endless_answers_are_bounded() {
+async fn archive_bombs_and_endless_responses_are_bounded() {
     let many: Vec<String> = (0..50).map(|number| format!("f{number}")).collect();
     let entries: Vec<Entry<'_>> = many.iter().map(|name| Entry::File(name, "", 0o644)).collect();
     let mut bench = Bench::new(&[
@@ -323,21 +318,21 @@ async fn bombs_and_endless_answers_are_bounded() {
     ]);
     bench.policy = Policy { bytes_max: 1 << 20, files_max: 20, time_max: Duration::from_secs(20), ..Policy::default() };
     for path in ["/bomb.gz", "/bomb.zip", "/bomb.bz2", "/bomb.xz", "/bomb.zst"] {
-        bench.check_refused(&bench.artifact(path), "what was unpacked is larger than 1048576").await;
+        bench.check_refused(&bench.artifact(path), "the unpacked content is larger than 1048576").await;
     }
     bench.check_refused(&bench.artifact("/many.tar"), "more than 20 entries").await;
-    bench.check_refused(&bench.artifact("/name.tgz"), "more than 1 MiB stands before an entry").await;
+    bench.check_refused(&bench.artifact("/name.tgz"), "more than 1 MiB of metadata before an entry").await;
     bench.check_refused(&bench.artifact("/large"), "the download is larger than 1048576").await;
     bench.check_refused(&bench.artifact("/hop20"), "more than 10 times").await;
-    bench.check_refused(&bench.artifact("/none"), "answered 404").await;
+    bench.check_refused(&bench.artifact("/none"), "HTTP status 404").await;
     assert!(!bench.fetch(&bench.artifact("/none")).await.unwrap_err().is_final(), "it may be published soon");
-    bench.check_refused(&bench.artifact("/cut"), "broke off").await;
-    bench.check_refused(&bench.artifact("http://127.0.0.1:1/x"), "cannot be reached").await;
+    bench.check_refused(&bench.artifact("/cut"), "failed to read the response").await;
+    bench.check_refused(&bench.artifact("http://127.0.0.1:1/x"), "failed to connect").await;
     assert!(bench.is_empty());
 }
 
 #[tokio::test]
-async fn what_a_task_planted_leads_nowhere() {
+async fn planted_links_are_not_followed() {
     let bench = Bench::new(&[("/app", b"new".to_vec()), ("/a.tar", tar_of(&[Entry::File("d/x", "new", 0o644)]))]);
     let outside = bench.dir.path().join("outside");
     std::fs::create_dir(&outside).unwrap();
@@ -364,16 +359,16 @@ async fn files_of_the_node_only_from_where_its_owner_allows() {
     std::fs::write(store.join("x"), "mine").unwrap();
     symlink("/etc/passwd", store.join("link")).unwrap();
     let source = |name: &str| format!("file://{}", store.join(name).display());
-    bench.check_refused(&bench.artifact(&source("x")), "gives out no files from there").await;
+    bench.check_refused(&bench.artifact(&source("x")), "the path is not allowed on this node").await;
     bench.policy.file_roots = vec![store.clone()];
-    bench.check_refused(&bench.artifact(&source("link")), "gives out no files from there").await;
-    bench.check_refused(&bench.artifact(&source("../task/none")), "cannot be read").await;
+    bench.check_refused(&bench.artifact(&source("link")), "the path is not allowed on this node").await;
+    bench.check_refused(&bench.artifact(&source("../task/none")), "No such file or directory").await;
     bench.fetch(&bench.artifact(&source("x"))).await.unwrap();
     assert_eq!(bench.read("local/x"), "mine");
 }
 
 #[tokio::test]
-async fn a_repository_that_is_not_there_says_what_git_says() {
+async fn missing_repository_reports_the_git_error() {
     let bench = Bench::new(&[]);
     let artifact = bench.artifact(&format!("git::http://{}/none.git", bench.address));
     bench.check_refused(&artifact, "git").await;
@@ -454,7 +449,7 @@ async fn submodules_are_fetched_at_their_commits() {
     let bench = Bench::new(&files.iter().map(|(path, content)| (path.as_str(), content.clone())).collect::<Vec<_>>());
     let source = |path: &str| bench.artifact(&format!("git::http://{}/{path}", bench.address));
     bench.check_refused(&source("missing.git"), "none.git").await;
-    bench.check_refused(&source("local.git"), "submodule \"lib\" needs an https, http, ssh or relative URL").await;
+    bench.check_refused(&source("local.git"), "submodule `lib` needs an https, http, ssh or relative URL").await;
     assert!(bench.is_empty());
     bench.fetch(&source("missing.git//docs")).await.unwrap();
     assert_eq!(bench.read("local/readme"), "/missing.git");
@@ -477,7 +472,7 @@ async fn every_compression_is_unpacked_and_verified() {
             (&cut, packed[..packed.len() - 2].to_vec()),
             (&single, compressed(tool, b"one")),
         ]);
-        bench.check_refused(&bench.artifact(&cut), "cannot be read").await;
+        bench.check_refused(&bench.artifact(&cut), "failed to read the archive").await;
         for path in [whole, short, single] {
             assert_eq!(bench.fetch(&bench.artifact(&path)).await.unwrap().files, 1, "{path}");
         }
@@ -559,7 +554,7 @@ async fn a_checksum_file_decides_like_a_checksum() {
     let bench = Bench::new(&[("/SUMS", sums.to_vec()), ("/app", b"abc".to_vec()), ("/changed", b"abd".to_vec())]);
     let with_sums =
         |path: &str| bench.artifact(&format!("http://{0}{path}?checksum=file:http://{0}/SUMS", bench.address));
-    bench.check_refused(&with_sums("/changed"), "the checksum is").await;
+    bench.check_refused(&with_sums("/changed"), "checksum mismatch").await;
     bench.check_refused(&with_sums("/other"), "has no entry for").await;
     assert!(bench.is_empty());
     bench.fetch(&with_sums("/app")).await.unwrap();
@@ -587,9 +582,9 @@ async fn directories_of_s3_are_fetched_page_by_page_within_the_limits() {
         let keys = "aws_access_key_id=AKID&aws_access_key_secret=s";
         bench.artifact(&format!("s3::http://{}/signed/{key}?{keys}", bench.address))
     };
-    bench.check_refused(&source(&bench, "up"), "leads out").await;
-    bench.check_refused(&source(&bench, "none"), "answered 404").await;
-    bench.check_refused(&source(&bench, "none/"), "there are no objects below").await;
+    bench.check_refused(&source(&bench, "up"), "escapes").await;
+    bench.check_refused(&source(&bench, "none"), "HTTP status 404").await;
+    bench.check_refused(&source(&bench, "none/"), "no objects found with prefix").await;
     assert!(bench.is_empty());
     for key in ["d", "d/"] {
         assert_eq!(bench.fetch(&source(&bench, key)).await.unwrap(), Placed { files: 2, bytes: 13 });

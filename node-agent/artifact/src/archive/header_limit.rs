@@ -19,7 +19,7 @@ pub struct LimitedReader<R> {
 }
 
 impl HeaderLimit {
-    /// An allowance for names, attributes and lists of holes.
+    /// A limit for names, attributes and sparse maps.
     pub fn of_mib(mib_max: u64) -> Self {
         Self { mib_max, left: Rc::default() }
     }
@@ -45,7 +45,7 @@ impl<R: Read> Read for LimitedReader<R> {
         let HeaderLimit { mib_max, left: counter } = &self.limit;
         let left = counter.get();
         if left == 0 {
-            return Err(io::Error::other(format!("more than {mib_max} MiB stands before an entry")));
+            return Err(io::Error::other(format!("more than {mib_max} MiB of metadata before an entry")));
         }
         let len = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
         let count = self.from.read(&mut buffer[..len])?;

@@ -31,7 +31,7 @@ pub enum Archive {
 /// Unpacks the staged download into the staging tree.
 pub fn unpack(plan: &Plan, staging: &Staging, policy: &Policy, cancel: &CancelToken) -> Result<(), ArtifactError> {
     let mut out = Unpacker::new(&staging.tree, policy, cancel)?;
-    let file = File::open(&staging.download).map_err(ArtifactError::io("opening", &staging.download))?;
+    let file = File::open(&staging.download).map_err(ArtifactError::io("open", &staging.download))?;
     let mut packed = BufReader::new(cancel.guard(&file));
     let name = name_of(plan);
     match plan.archive {
@@ -66,7 +66,7 @@ pub fn adopt(download: &Path, tree: &Path, name: &Path) -> Result<(), ArtifactEr
         fs::set_permissions(download, Permissions::from_mode(mode))?;
         fs::rename(download, tree.join(name))
     };
-    adopt().map_err(ArtifactError::io("storing", name))
+    adopt().map_err(ArtifactError::io("store", name))
 }
 
 /// Returns whether the directory is new.
@@ -78,8 +78,8 @@ fn make_directory(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Reads a file's first bytes and returns them with its mode. One that begins like a program becomes executable,
-/// because a download has no other way to say so.
+/// Reads a file's first bytes and returns them with its mode. A script or ELF file becomes executable, because a
+/// download carries no mode.
 fn guess_mode(content: &mut impl Read) -> io::Result<(Vec<u8>, u32)> {
     let mut head = Vec::new();
     content.take(4).read_to_end(&mut head)?;
@@ -102,7 +102,7 @@ pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
     let mut open = vec![tree.to_owned()];
     let (mut files, mut bytes) = (0, 0u64);
     while let Some(dir) = open.pop() {
-        let fail = |source| ArtifactError::Io { action: "reading", path: dir.clone(), source };
+        let fail = |source| ArtifactError::Io { action: "read", path: dir.clone(), source };
         for entry in fs::read_dir(&dir).map_err(fail)? {
             let path = entry.map_err(fail)?.path();
             let meta = path.symlink_metadata().map_err(fail)?;
@@ -113,7 +113,7 @@ pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
                 return Err(ArtifactError::TooManyEntries(policy.files_max));
             }
             if bytes > policy.bytes_max {
-                return Err(ArtifactError::TooLarge { what: "what was unpacked", bytes: policy.bytes_max });
+                return Err(ArtifactError::TooLarge { what: "the unpacked content", bytes: policy.bytes_max });
             }
             if meta.is_symlink() {
                 let target = fs::read_link(&path).map_err(fail)?;
@@ -121,7 +121,7 @@ pub fn check_tree(tree: &Path, policy: &Policy) -> Result<(), ArtifactError> {
             } else if meta.is_dir() {
                 open.push(path);
             } else if !meta.is_file() {
-                return Err(entry_error(&name, "is neither a file nor a directory; leave it out"));
+                return Err(entry_error(&name, "is neither a file nor a directory; remove it"));
             }
         }
     }
@@ -145,7 +145,7 @@ fn check_link(name: &Path, target: &Path) -> Result<(), ArtifactError> {
                 return Err(entry_error(name, "is a link to an absolute path; make it relative"));
             }
             Component::ParentDir if descended => {
-                return Err(entry_error(name, "is a link with `..` after a name; write it the short way"));
+                return Err(entry_error(name, "is a link with `..` after a name; normalize its target"));
             }
             Component::ParentDir => ups += 1,
             Component::CurDir => {}
@@ -153,12 +153,12 @@ fn check_link(name: &Path, target: &Path) -> Result<(), ArtifactError> {
         }
     }
     if ups > depth {
-        return Err(entry_error(name, "is a link that leads out of the archive"));
+        return Err(entry_error(name, "is a link that escapes the archive"));
     }
     Ok(())
 }
 
-/// What an archive says about a file or directory.
+/// Mode and time of an archive entry.
 #[derive(Clone, Copy)]
 struct Attributes {
     mode: u32,
@@ -190,7 +190,7 @@ struct Unpacker<'a> {
 
 impl<'a> Unpacker<'a> {
     fn new(tree: &'a Path, policy: &'a Policy, cancel: &'a CancelToken) -> Result<Self, ArtifactError> {
-        make_directory(tree).map_err(ArtifactError::io("making", tree))?;
+        make_directory(tree).map_err(ArtifactError::io("create", tree))?;
         Ok(Self { tree, policy, cancel, files: 0, bytes: 0, links: BTreeMap::new(), directories: BTreeMap::new() })
     }
 
@@ -218,20 +218,20 @@ impl<'a> Unpacker<'a> {
         self.links.remove(name);
         let path = self.tree.join(name);
         if path.is_file() {
-            fs::remove_file(&path).map_err(ArtifactError::io("replacing", name))?;
+            fs::remove_file(&path).map_err(ArtifactError::io("replace", name))?;
         }
         Ok(path)
     }
 
     fn file(&mut self, name: &Path, attributes: Attributes, content: &mut impl Read) -> Result<(), ArtifactError> {
         let path = self.clear_path(name)?;
-        let fail = ArtifactError::io("unpacking", name);
+        let fail = ArtifactError::io("unpack", name);
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(&fail)?;
         let left = self.policy.bytes_max.saturating_sub(self.bytes);
         let written = io::copy(&mut self.cancel.guard(content).take(left.saturating_add(1)), &mut file)
             .map_err(|error| ArtifactError::Archive(format!("{}: {error}", name.display())))?;
         if written > left {
-            return Err(ArtifactError::TooLarge { what: "what was unpacked", bytes: self.policy.bytes_max });
+            return Err(ArtifactError::TooLarge { what: "the unpacked content", bytes: self.policy.bytes_max });
         }
         self.bytes += written;
         attributes.apply(&file).map_err(&fail)
@@ -249,7 +249,7 @@ impl<'a> Unpacker<'a> {
         let mut path = self.tree.to_owned();
         for part in name.components() {
             path.push(part);
-            if make_directory(&path).map_err(ArtifactError::io("unpacking", name))? {
+            if make_directory(&path).map_err(ArtifactError::io("unpack", name))? {
                 self.count()?;
             }
         }
@@ -258,11 +258,11 @@ impl<'a> Unpacker<'a> {
 
     fn finish(self) -> Result<(), ArtifactError> {
         for (name, target) in &self.links {
-            std::os::unix::fs::symlink(target, self.tree.join(name)).map_err(ArtifactError::io("unpacking", name))?;
+            std::os::unix::fs::symlink(target, self.tree.join(name)).map_err(ArtifactError::io("unpack", name))?;
         }
         for (name, attributes) in &self.directories {
             let applied = File::open(self.tree.join(name)).and_then(|dir| attributes.apply(&dir));
-            applied.map_err(ArtifactError::io("unpacking", name))?;
+            applied.map_err(ArtifactError::io("unpack", name))?;
         }
         Ok(())
     }
@@ -286,7 +286,7 @@ impl<'a> Unpacker<'a> {
         if target == name {
             return self.count();
         }
-        fs::hard_link(original, self.clear_path(&name)?).map_err(ArtifactError::io("unpacking", &name))
+        fs::hard_link(original, self.clear_path(&name)?).map_err(ArtifactError::io("unpack", &name))
     }
 
     fn tar(&mut self, content: &mut impl Read) -> Result<(), ArtifactError> {
@@ -322,10 +322,10 @@ impl<'a> Unpacker<'a> {
                     self.hard_link(name, &entry.link_name().map_err(archive_error)?.unwrap_or_default())?
                 }
                 tar::EntryType::Block | tar::EntryType::Char => {
-                    return Err(entry_error(&name, "is a device; leave it out"));
+                    return Err(entry_error(&name, "is a device; remove it"));
                 }
-                tar::EntryType::Fifo => return Err(entry_error(&name, "is a pipe; leave it out")),
-                _ => return Err(entry_error(&name, "is of a kind that is not unpacked")),
+                tar::EntryType::Fifo => return Err(entry_error(&name, "is a pipe; remove it")),
+                _ => return Err(entry_error(&name, "has an unsupported type")),
             }
         }
         Ok(())
@@ -357,7 +357,7 @@ impl<'a> Unpacker<'a> {
                 let mode = mode.filter(|mode| mode & 0o777 != 0).unwrap_or(0o644);
                 self.file(&name, Attributes { mode, modified }, &mut entry)?;
             } else {
-                return Err(entry_error(&name, "is neither a file nor a directory; leave it out"));
+                return Err(entry_error(&name, "is neither a file nor a directory; remove it"));
             }
         }
         Ok(())
@@ -381,10 +381,10 @@ fn zip_time(entry: &zip::read::ZipFile<'_, impl Read>) -> Option<u64> {
 pub fn entry_path(name: &Path) -> Result<PathBuf, ArtifactError> {
     let text = name.to_str().ok_or_else(|| entry_error(name, "has a name that is not UTF-8"))?;
     if name.is_absolute() {
-        return Err(entry_error(name, "has an absolute path; pack it relative"));
+        return Err(entry_error(name, "has an absolute path; use a relative one"));
     }
     if check_relative(text).is_err() {
-        return Err(entry_error(name, "leads out of the archive with `..`"));
+        return Err(entry_error(name, "escapes the archive with `..`"));
     }
     Ok(name.components().filter(|part| matches!(part, Component::Normal(_))).collect())
 }

@@ -35,7 +35,8 @@ pub enum Api {
     Gcs,
 }
 
-/// The node's credentials are used only after a refusal, because a cloud may refuse them even what is public.
+/// The node's credentials are used only after an anonymous request was denied, because a cloud may deny them access
+/// even to public objects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Credentials {
     None,
@@ -44,7 +45,7 @@ pub enum Credentials {
     NodeGoogle,
 }
 
-/// A part of a listing.
+/// One page of a listing.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Page {
     pub keys: Vec<String>,
@@ -138,7 +139,7 @@ impl<'a> Session<'a> {
             Credentials::None | Credentials::Job(_) => return first,
         };
         self.authorization = Some(of_node.map_err(|error| {
-            let reason = format!("it is not public, and the node has no credentials for it: {error}");
+            let reason = format!("access denied, and failed to get the node's credentials: {error}");
             ArtifactError::Get { url: redacted(url), reason }
         })?);
         self.client.get(url, self.authorization.as_ref(), bytes_max, to).await
@@ -159,17 +160,17 @@ impl<'a> Session<'a> {
             let page = text.and_then(|text| if *api == Api::S3 { s3::page(&text) } else { gcs::page(&text) });
             let is_valid = |key: &String| key.starts_with(prefix) && key.len() <= KEY_BYTES_MAX;
             let page = page.filter(|page| page.keys.iter().all(is_valid));
-            let page = page.ok_or_else(|| failed(format!("failed to list {prefix:?}: invalid response")))?;
+            let page = page.ok_or_else(|| failed(format!("failed to list `{prefix}`: invalid response")))?;
             // Consoles create empty objects that stand for folders.
             keys.extend(page.keys.into_iter().filter(|key| !key.ends_with('/')));
             next = page.next;
             match next {
                 _ if keys.len() > policy.files_max => return Err(ArtifactError::TooManyEntries(policy.files_max)),
-                None if keys.is_empty() => return Err(failed(format!("there are no objects below {prefix:?}"))),
+                None if keys.is_empty() => return Err(failed(format!("no objects found with prefix `{prefix}`"))),
                 None => return Ok(keys),
                 Some(_) => {}
             }
         }
-        Err(failed(format!("failed to list {prefix:?}: more than {PAGES_MAX} pages")))
+        Err(failed(format!("failed to list `{prefix}`: more than {PAGES_MAX} pages")))
     }
 }

@@ -1,5 +1,6 @@
 //! Addresses and listings of Google Cloud Storage's JSON API.
 
+use crate::SourceProblem;
 use crate::getter::bucket::{Api, Credentials, ESCAPED, Location, Page, query};
 use percent_encoding::{percent_decode_str, utf8_percent_encode};
 use serde_json::Value;
@@ -8,18 +9,19 @@ use serde_json::Value;
 pub const HOSTS: [&str; 2] = ["www.googleapis.com", "storage.googleapis.com"];
 
 /// Parses `https://www.googleapis.com/storage/v1/bucket/key#generation`.
-pub fn location(address: &str) -> Result<Location, String> {
-    const FORM: &str = "invalid address: expected gcs::https://www.googleapis.com/storage/v1/BUCKET/PATH";
+pub fn location(address: &str) -> Result<Location, SourceProblem> {
     let (address, generation) = address.split_once('#').map_or((address, None), |(rest, it)| (rest, Some(it)));
     if generation.is_some_and(|generation| generation.parse::<u64>().is_err()) {
-        return Err("invalid generation after `#`: expected a number".to_owned());
+        return Err(SourceProblem::GcsGeneration);
     }
     let (scheme, rest) = address.split_once("://").unwrap_or(("https", address));
-    let (host, path) = rest.split_once('/').filter(|_| matches!(scheme, "http" | "https")).ok_or(FORM)?;
-    let path = percent_decode_str(path.strip_prefix("storage/v1/").ok_or(FORM)?).decode_utf8_lossy();
+    let (host, path) =
+        rest.split_once('/').filter(|_| matches!(scheme, "http" | "https")).ok_or(SourceProblem::GcsAddress)?;
+    let path =
+        percent_decode_str(path.strip_prefix("storage/v1/").ok_or(SourceProblem::GcsAddress)?).decode_utf8_lossy();
     let (bucket, key) = path.split_once('/').unwrap_or((&path, ""));
     if bucket.is_empty() {
-        return Err(FORM.to_owned());
+        return Err(SourceProblem::GcsAddress);
     }
     let is_googles = scheme == "https" && HOSTS.contains(&host);
     Ok(Location {

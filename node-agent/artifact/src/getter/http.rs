@@ -4,8 +4,9 @@
 use crate::ArtifactError;
 use crate::url::{self, redacted};
 use bytes::Bytes;
-use cloud::{AwsCredentials, Proxies, basic_authorization};
+use cloud::AwsCredentials;
 use http_body_util::{BodyExt, Empty};
+use http_client::{Proxies, basic_authorization};
 use hyper::body::Incoming;
 use hyper::header::{HeaderName, HeaderValue, LOCATION};
 use hyper::{Response, Uri};
@@ -32,6 +33,19 @@ pub enum Authorization {
     Bearer(String),
 }
 
+/// Why a request could not be built, or its redirect not be followed.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error(transparent)]
+    Build(#[from] hyper::http::Error),
+    #[error("invalid name or value of header `{0}`")]
+    InvalidHeader(String),
+    #[error("{0} without a valid Location header")]
+    NoLocation(hyper::StatusCode),
+    #[error("redirected from https to {0}; use a URL that stays with https")]
+    InsecureRedirect(String),
+}
+
 impl Client<'_> {
     /// Downloads a file and returns its size.
     pub async fn get(
@@ -45,13 +59,17 @@ impl Client<'_> {
         let first = url::parse(url).map_err(|error| fail(format!("invalid URL: {error}")))?;
         let mut uri = first.clone();
         for _ in 0..=REDIRECTS_MAX {
-            let message = self.message(&uri, uri.authority() == first.authority(), authorization).map_err(&fail)?;
-            // The node's token must not reach whoever pretends to be Google.
+            let message = self
+                .message(&uri, uri.authority() == first.authority(), authorization)
+                .map_err(|error| fail(error.to_string()))?;
+            // The node's token must not be sent to a server that impersonates Google.
             let is_insecure = self.artifact.insecure && !matches!(authorization, Some(Authorization::Bearer(_)));
-            let response = cloud::send(&uri, is_insecure, self.proxies, message).await.map_err(&fail)?;
+            let response = http_client::send(&uri, is_insecure, self.proxies, message)
+                .await
+                .map_err(|error| fail(error.to_string()))?;
             let status = response.status();
             if status.is_redirection() {
-                uri = redirected(&uri, &response).map_err(&fail)?;
+                uri = redirected(&uri, &response).map_err(|error| fail(error.to_string()))?;
                 continue;
             }
             if !status.is_success() {
@@ -71,7 +89,7 @@ impl Client<'_> {
         uri: &Uri,
         is_first_host: bool,
         authorization: Option<&Authorization>,
-    ) -> Result<hyper::Request<Empty<Bytes>>, String> {
+    ) -> Result<hyper::Request<Empty<Bytes>>, RequestError> {
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
         let authority = uri.authority().map_or("", |authority| authority.as_str());
         let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
@@ -87,27 +105,27 @@ impl Client<'_> {
                 Authorization::Bearer(token) => headers.push(("authorization", format!("Bearer {token}"))),
             }
         }
-        let mut message = hyper::Request::get(path).body(Empty::new()).map_err(|error| error.to_string())?;
+        let mut message = hyper::Request::get(path).body(Empty::new())?;
         for (name, value) in headers {
             let header = HeaderName::try_from(name).ok().zip(HeaderValue::try_from(value).ok());
-            let (name, value) = header.ok_or_else(|| format!("invalid name or value of header {name:?}"))?;
+            let (name, value) = header.ok_or_else(|| RequestError::InvalidHeader(name.to_owned()))?;
             message.headers_mut().insert(name, value);
         }
         Ok(message)
     }
 }
 
-fn redirected(from: &Uri, response: &Response<Incoming>) -> Result<Uri, String> {
+fn redirected(from: &Uri, response: &Response<Incoming>) -> Result<Uri, RequestError> {
     let location = response.headers().get(LOCATION).and_then(|location| url::resolve(from, location.as_bytes()));
-    let to = location.ok_or_else(|| format!("{} without a valid Location header", response.status()))?;
+    let to = location.ok_or_else(|| RequestError::NoLocation(response.status()))?;
     if from.scheme_str() == Some("https") && to.scheme_str() != Some("https") {
-        return Err(format!("redirected from https to {}; use a URL that stays with https", redacted(&to.to_string())));
+        return Err(RequestError::InsecureRedirect(redacted(&to.to_string())));
     }
     Ok(to)
 }
 
 async fn save(response: Response<Incoming>, bytes_max: u64, download: &Path) -> Result<u64, ArtifactError> {
-    let io = |source| ArtifactError::Io { action: "writing", path: download.to_owned(), source };
+    let io = |source| ArtifactError::Io { action: "write", path: download.to_owned(), source };
     let too_large = || ArtifactError::TooLarge { what: "the download", bytes: bytes_max };
     let broken = |reason: String| ArtifactError::Get { url: String::new(), reason };
     let mut body = response.into_body();
@@ -118,9 +136,9 @@ async fn save(response: Response<Incoming>, bytes_max: u64, download: &Path) -> 
     let mut total = 0u64;
     loop {
         let frame = timeout(IDLE_TIMEOUT, body.frame()).await;
-        let frame = frame.map_err(|_| broken(format!("nothing came for {IDLE_TIMEOUT:?}")))?;
+        let frame = frame.map_err(|_| broken(format!("timed out after {}s without data", IDLE_TIMEOUT.as_secs())))?;
         let Some(frame) = frame else { break };
-        let frame = frame.map_err(|error| broken(format!("broke off: {error}")))?;
+        let frame = frame.map_err(|error| broken(format!("failed to read the response: {error}")))?;
         let Ok(data) = frame.into_data() else { continue };
         total = total.saturating_add(data.len() as u64);
         if total > bytes_max {

@@ -1,4 +1,4 @@
-//! TODO
+//! Downloaders for the protocols of artifact sources, like go-getter's getters: HTTP, Git, S3 and Cloud Storage.
 
 pub(crate) mod bucket;
 pub(crate) mod gcs;

@@ -1,5 +1,6 @@
 //! Addresses and listings of S3 and of stores with its interface.
 
+use crate::SourceProblem;
 use crate::getter::bucket::{Api, Credentials, ESCAPED, Location, Page, query};
 use cloud::AwsCredentials;
 use percent_encoding::{AsciiSet, percent_decode_str, utf8_percent_encode};
@@ -11,12 +12,12 @@ pub const OPTIONS: &[&str] = &["aws_access_key_id", "aws_access_key_secret", "aw
 const ESCAPED_IN_PATHS: AsciiSet = ESCAPED.remove(b'/');
 
 /// Parses `https://s3.eu-west-1.amazonaws.com/bucket/key` or `bucket.s3-eu-west-1.amazonaws.com/key`.
-pub fn location(address: &str, options: &BTreeMap<String, String>) -> Result<Location, String> {
+pub fn location(address: &str, options: &BTreeMap<String, String>) -> Result<Location, SourceProblem> {
     let (scheme, rest) = address.split_once("://").unwrap_or(("https", address));
     let scheme = match scheme {
         "s3" | "https" => "https",
         "http" => "http",
-        other => return Err(format!("s3:: with {other}:// is not known; use https or http")),
+        other => return Err(SourceProblem::S3Scheme(other.to_owned())),
     };
     let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
     let path = percent_decode_str(path).decode_utf8_lossy();
@@ -27,7 +28,7 @@ pub fn location(address: &str, options: &BTreeMap<String, String>) -> Result<Loc
             (in_path(endpoint, bucket), &*path)
         }
         (Some((Some(_), _)), _) => (format!("{scheme}://{host}"), &*path),
-        _ if path.is_empty() => return Err("names no bucket, as in s3::https://s3.amazonaws.com/bucket/key".to_owned()),
+        _ if path.is_empty() => return Err(SourceProblem::S3NoBucket),
         (_, Some((bucket, key))) => (in_path(host, bucket), key),
         (Some(_), None) => (in_path(host, &path), ""),
         // Another store with the bucket in its host name.
@@ -41,7 +42,7 @@ pub fn location(address: &str, options: &BTreeMap<String, String>) -> Result<Loc
         (Some(key), Some(secret), token) => Credentials::Job(AwsCredentials { key, secret, token, region }),
         (None, None, None) if is_amazons => Credentials::NodeAws { region },
         (None, None, None) => Credentials::None,
-        _ => return Err("aws_access_key_id and aws_access_key_secret belong together; set both options".to_owned()),
+        _ => return Err(SourceProblem::S3PartialCredentials),
     };
     Ok(Location { api: Api::S3, bucket, key: key.to_owned(), version: option("version"), credentials })
 }

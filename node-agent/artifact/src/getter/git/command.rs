@@ -2,7 +2,7 @@
 
 use crate::ArtifactError;
 use crate::url::redacted;
-use cloud::Proxies;
+use http_client::Proxies;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::io;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::process::Command;
 
 const STDOUT_BYTES_MAX: u64 = 64 << 20;
-/// Servers can have Git print anything there.
+/// Bounded, because servers can make Git print anything there.
 const STDERR_BYTES_MAX: u64 = 4 << 10;
 
 /// How Git reaches servers.
@@ -32,7 +32,7 @@ impl Git<'_> {
         // Background maintenance would write to `.git` while it is being removed.
         git.args(["-c", "gc.auto=0", "-c", "maintenance.auto=false"]).arg("-C").arg(dir).args(args);
         let output = output(git).await;
-        let output = output.map_err(|error| fail(format!("git cannot be run on this node ({error}); install it")))?;
+        let output = output.map_err(|error| fail(format!("failed to run git: {error}; install it on this node")))?;
         if output.stdout.len() as u64 >= STDOUT_BYTES_MAX {
             return Err(ArtifactError::TooLarge { what: "the repository's list of files", bytes: STDOUT_BYTES_MAX });
         }
@@ -60,7 +60,7 @@ impl Git<'_> {
     }
 }
 
-/// Shortens Git's error output. The failures of SSH do not say what to do.
+/// Shortens Git's error output, and adds the next step to SSH's failures.
 fn explain(stderr: &str) -> String {
     if stderr.contains("Host key verification failed") {
         let problem = if stderr.contains("HAS CHANGED") { "has changed" } else { "is unknown" };

@@ -48,8 +48,8 @@ pub async fn fetch(
     let key_file = repository.key.as_ref().map(|key| write_key(key, &staging.ssh_key)).transpose()?;
     let git = Git { proxies: &policy.proxies, key_file };
     let cloner = Cloner { git, depth: repository.depth.filter(|depth| *depth > 0), tree: &staging.tree, policy };
-    std::fs::create_dir(cloner.tree).map_err(ArtifactError::io("making", cloner.tree))?;
-    let tree = cloner.tree.canonicalize().map_err(ArtifactError::io("opening", cloner.tree))?;
+    std::fs::create_dir(cloner.tree).map_err(ArtifactError::io("create", cloner.tree))?;
+    let tree = cloner.tree.canonicalize().map_err(ArtifactError::io("open", cloner.tree))?;
     let mut pending = vec![(repository.url.clone(), repository.reference.clone(), tree.clone())];
     let mut count = 0;
     while let Some((url, reference, dir)) = pending.pop() {
@@ -59,7 +59,7 @@ pub async fn fetch(
         }
         cloner.check_out(&url, reference.as_deref(), &dir).await?;
         let found = submodules::list(&cloner.git, &url, &dir).await?;
-        std::fs::remove_dir_all(dir.join(".git")).map_err(ArtifactError::io("removing", &dir.join(".git")))?;
+        std::fs::remove_dir_all(dir.join(".git")).map_err(ArtifactError::io("remove", &dir.join(".git")))?;
         // A glob, or a path inside a submodule, does not exist yet and may need any of them.
         let needed = subdirectory.and_then(|inner| tree.join(inner).canonicalize().ok());
         for submodule in found {
@@ -84,7 +84,7 @@ fn write_key(key: &SshKey, path: &Path) -> Result<PathBuf, ArtifactError> {
     let text = String::from_utf8_lossy(&key.0);
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim_end().lines().collect();
     let written = file.and_then(|mut file| writeln!(file, "{}", lines.join("\n")));
-    written.and_then(|()| path.canonicalize()).map_err(ArtifactError::io("writing", path))
+    written.and_then(|()| path.canonicalize()).map_err(ArtifactError::io("write", path))
 }
 
 struct Cloner<'a> {
@@ -118,7 +118,7 @@ impl Cloner<'_> {
         };
         let checkout = ["checkout", "--quiet", "--force", "--detach", &wanted];
         // The checked-out files need space in addition to the downloaded ones.
-        bounded(self.git.run(url, dir, &checkout), self.tree, "what was unpacked", 2, self.policy).await.map(drop)
+        bounded(self.git.run(url, dir, &checkout), self.tree, "the unpacked content", 2, self.policy).await.map(drop)
     }
 }
 
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn git_is_given_up_while_it_writes_too_much() {
+    async fn git_is_aborted_when_it_exceeds_the_limits() {
         let dir = tempfile::tempdir().expect("dir");
         std::fs::create_dir(dir.path().join("objects")).expect("makes");
         std::fs::write(dir.path().join("objects/pack"), [1; 3000]).expect("writes");

@@ -40,7 +40,7 @@ fn parse(parent: &str, index: &str, config: &str) -> Result<Vec<Submodule>, Arti
         }
         let url = setting("url").and_then(|url| resolve(parent, url)).ok_or_else(|| ArtifactError::Get {
             url: redacted(parent),
-            reason: format!("submodule {path:?} needs an https, http, ssh or relative URL in .gitmodules"),
+            reason: format!("submodule `{path}` needs an https, http, ssh or relative URL in .gitmodules"),
         })?;
         found.push(Submodule { path: entry_path(Path::new(path))?, url, commit: commit.to_owned() });
     }
