@@ -1,11 +1,11 @@
-//! Access control for this node's HTTP API. Root on this node may do everything. For all other
-//! callers a server decides; its table of required permissions includes this node's own routes.
+//! Authorization for this node's HTTP API. Root on this node may do everything. For all other callers a server decides;
+//! its table of required permissions includes this node's own routes.
 //!
 //! Decisions are cached for some seconds, and for as long as no server can be reached.
 
 use super::{alloc_id_in_path, params, peer};
-use crate::AgentHandle;
 use crate::cluster::client::ServerClient;
+use crate::http::ApiState;
 use axum::extract::{FromRequestParts, MatchedPath, RawPathParams, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
@@ -15,10 +15,11 @@ use futures::future::try_join_all;
 use http_util::{Endpoints, HttpError, Revocation, RootKey, TlsConnection};
 use model::{NodeId, NodeService, namespace};
 use nomad_api::routes::RouteReport;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::{Code, Status};
@@ -26,7 +27,7 @@ use wire::pb::{CheckReply, CheckRequest};
 
 const CACHE_TTL: Duration = Duration::from_secs(10);
 const CACHE_ENTRIES_MAX: usize = 4096;
-/// Longer decisions are not cached, so that no client can fill the memory with tokens and names of its own.
+/// Larger entries are not cached, so that no client can exhaust memory with long tokens and names.
 const CACHE_ENTRY_BYTES_MAX: usize = 4096;
 /// Routes of the servers that require the same permissions as registering and reading a service here.
 const WRITE_SERVICE: &str = "/v1/mesh/service/{name}";
@@ -39,11 +40,11 @@ const LIST_ALLOCS: &str = "/v1/allocations";
 /// An allocation may use this route for its own checks without a token.
 const UPDATE_CHECK: &str = "/v1/client/allocation/{id}/check/{service}/{check}";
 
-const TOKEN_REQUIRED: &str = "this socket needs a token: give the task `identity { env = true }`, and send NOMAD_TOKEN in the \
-                        header X-Nomad-Token";
+const TOKEN_REQUIRED: &str = "the task API requires a token: add `identity { env = true }` to the task, and send \
+    NOMAD_TOKEN in the X-Nomad-Token header";
 
-const CLIENT_CERT_REQUIRED: &str = "access control is off, so this API serves other machines only if they show certificates: \
-                          enable `acl` on the servers, or set `verify_https_client` and `ca_file` in this node's `tls`";
+const CLIENT_CERT_REQUIRED: &str = "ACLs are disabled, so remote clients need a client certificate: enable `acl` on the \
+    servers, or set `verify_https_client` and `ca_file` in this node's `tls` block";
 
 /// What a caller wants to read or change.
 #[derive(Clone, Copy)]
@@ -69,8 +70,8 @@ pub struct Authorizer {
 }
 
 impl Authorizer {
-    pub fn new(servers: ServerClient, is_on: bool) -> Self {
-        Self { servers, acl_enabled: is_on, root: OnceLock::new(), cache: Mutex::default() }
+    pub fn new(servers: ServerClient, acl_enabled: bool) -> Self {
+        Self { servers, acl_enabled, root: OnceLock::new(), cache: Mutex::default() }
     }
 
     /// Publishes the key with which root on this node uses the API at this address.
@@ -79,7 +80,7 @@ impl Authorizer {
         match key {
             Ok(key) => drop(self.root.set(key)),
             Err(error) => {
-                tracing::warn!(%error, "root of this node gets no key to its API, so `meshctl` here needs a token")
+                tracing::warn!(%error, "failed to publish the root key; `meshctl` on this node will need a token")
             }
         }
     }
@@ -96,7 +97,7 @@ impl Authorizer {
         }
     }
 
-    /// Requires a token that somebody holds, and returns the request as others expect it.
+    /// Requires a valid token, and normalizes the request for the inner layers.
     async fn authenticate(&self, request: Request) -> Result<Request, HttpError> {
         let (mut parts, body) = request.into_parts();
         let secret = http_util::take_token(&mut parts)
@@ -106,13 +107,12 @@ impl Authorizer {
             self.authorize(&CheckRequest { token: Some(secret), at_a_task: true, ..CheckRequest::default() }).await?;
         }
         parts.extensions.insert(ViaTaskSocket);
-        // Clients have no name for a socket, and send whatever they like.
+        // A Unix socket has no host name, so clients send arbitrary ones.
         parts.headers.insert(header::HOST, HeaderValue::from_static("localhost"));
         Ok(Request::from_parts(parts, body))
     }
 
-    /// Returns a server's decision, or the cached one if no server can be reached. The error says
-    /// why no server could be asked.
+    /// Returns a server's decision, or the cached one if no server can be reached. The error says why not.
     async fn decide(&self, check: &CheckRequest) -> Result<CheckReply, Status> {
         let cached = self.lock().get(check).cloned();
         if let Some((at, reply)) = &cached
@@ -121,50 +121,42 @@ impl Authorizer {
             return Ok(reply.clone());
         }
         let error = match self.servers.check_access(check.clone()).await {
-            // The server cannot decide now, because no server leads.
+            // The server cannot decide while there is no leader.
             Ok(CheckReply { status: 500.., refusal }) => Status::unavailable(refusal.unwrap_or_default()),
             Ok(reply) => {
                 self.cache_decision(check.clone(), reply.clone());
                 return Ok(reply);
             }
-            // The server's release does not support tokens yet.
+            // The server does not support ACLs.
             Err(status) if status.code() == Code::Unimplemented => return Ok(CheckReply::default()),
             Err(status) => status,
         };
         cached.map(|(_, reply)| reply).ok_or(error)
     }
 
-    /// Whether the servers allow a caller without a token what only management tokens allow.
+    /// Whether the servers allow a caller without a token what only management tokens may do.
     async fn is_acl_disabled_on_servers(&self) -> bool {
-        let anything = CheckRequest { method: Method::GET.to_string(), ..CheckRequest::default() };
-        self.decide(&anything).await.is_ok_and(|reply| reply.refusal.is_none())
+        self.decide(&management_check(None)).await.is_ok_and(|reply| reply.refusal.is_none())
     }
 
-    /// Like [`Authorizer::answer`], but uses only the cache while there is no session with a server. For
-    /// requests that need many decisions, and for callers with short timeouts.
+    /// Whether the servers would filter nothing out of a response to this token: it is a management token, or ACLs are
+    /// disabled.
+    pub async fn is_unrestricted(&self, secret: Option<&str>) -> bool {
+        self.decide_without_waiting(&management_check(secret)).await.is_some_and(|reply| reply.refusal.is_none())
+    }
+
+    /// Like [`Authorizer::decide`], but uses only the cache while there is no session with a server. For requests that
+    /// need many decisions, and for callers with short timeouts.
     async fn decide_without_waiting(&self, check: &CheckRequest) -> Option<CheckReply> {
-        match self.servers.has_session() {
-            true => self.decide(check).await.ok(),
-            false => self.lock().get(check).map(|(_, reply)| reply.clone()),
+        if self.servers.has_session() {
+            self.decide(check).await.ok()
+        } else {
+            self.lock().get(check).map(|(_, reply)| reply.clone())
         }
     }
 
     async fn authorize(&self, check: &CheckRequest) -> Result<(), HttpError> {
         to_result(self.decide(check).await.map_err(|status| authorization_unavailable(status.message()))?)
-    }
-
-    /// Checks whether a program may register itself with this address; empty means the node's own.
-    /// Allowed unless a server refuses it.
-    pub async fn check_service_address(&self, address: &str) -> Result<(), HttpError> {
-        if address.is_empty() || !self.servers.has_session() {
-            return Ok(());
-        }
-        let pending = CheckRequest { address: Some(address.to_owned()), ..CheckRequest::default() };
-        match self.servers.check_access(pending).await {
-            // Servers of earlier releases do not know this question and never answer it with this status.
-            Ok(reply) if reply.status == u32::from(StatusCode::BAD_REQUEST.as_u16()) => to_result(reply),
-            _ => Ok(()),
-        }
     }
 
     /// Checks whether the caller may register and change instances of the service, or checks of the node.
@@ -184,22 +176,22 @@ impl Authorizer {
         self.decide_without_waiting(&caller.write_request(resource)).await.map_or(Ok(()), to_result)
     }
 
-    /// Whether the caller may see it; an error if that cannot be determined now.
+    /// Whether the caller may read the resource; an error if that cannot be determined now.
     pub async fn can_read(&self, caller: Option<&Caller>, resource: Resource<'_>) -> Result<bool, HttpError> {
         let Some(caller) = caller.filter(|caller| !caller.is_root) else { return Ok(true) };
         let reply = self.decide_without_waiting(&caller.read_request(resource)).await;
-        let reply = reply.ok_or_else(|| authorization_unavailable("there is no session with one"))?;
+        let reply = reply.ok_or_else(|| authorization_unavailable("no session with a server"))?;
         Ok(reply.refusal.is_none())
     }
 
-    /// Returns the services that the caller may read; all of them if access is not restricted. Returns an error
-    /// if that cannot be determined now, because callers would take services that are left out for gone.
+    /// Returns the services that the caller may read. Fails if that cannot be determined now, because clients would
+    /// take omitted services for deregistered.
     pub async fn filter_readable(
         &self,
         caller: Option<&Caller>,
         services: Vec<NodeService>,
     ) -> Result<Vec<NodeService>, HttpError> {
-        // Ask once per service, not once per instance.
+        // One decision per service, not per instance.
         let names: BTreeSet<&str> = services.iter().map(|service| service.service.as_str()).collect();
         let pending = names.into_iter().map(async |name| {
             let is_readable = self.can_read(caller, Resource::Service(name)).await?;
@@ -237,7 +229,7 @@ impl Authorizer {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<CheckRequest, (Instant, CheckReply)>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     /// Resolves when a server no longer allows a request that is still running.
@@ -248,9 +240,14 @@ impl Authorizer {
     }
 }
 
+/// A request for no route, which requires a management token.
+fn management_check(secret: Option<&str>) -> CheckRequest {
+    CheckRequest { token: secret.map(str::to_owned), method: Method::GET.to_string(), ..CheckRequest::default() }
+}
+
 fn authorization_unavailable(reason: &str) -> HttpError {
-    let hint = "root of this node may without asking";
-    HttpError::internal(format!("no server can be asked whether you may: {reason}; {hint}"))
+    let hint = "root on this node needs no authorization";
+    HttpError::internal(format!("failed to authorize the request with a server: {reason}; {hint}"))
 }
 
 fn to_result(CheckReply { status, refusal }: CheckReply) -> Result<(), HttpError> {
@@ -260,7 +257,7 @@ fn to_result(CheckReply { status, refusal }: CheckReply) -> Result<(), HttpError
 }
 
 /// The caller of a request, for handlers that have to read the request to know which permission it
-/// needs. Present only if access control is enabled.
+/// needs. Present only if ACLs are enabled.
 #[derive(Clone)]
 pub struct Caller {
     secret: Option<String>,
@@ -298,15 +295,15 @@ impl Caller {
     }
 }
 
-/// Middleware that checks access to all routes that this node answers itself.
-pub async fn authorize_request(State(agent): State<AgentHandle>, mut request: Request, next: Next) -> Response {
-    if agent.gate.acl_enabled
+/// Middleware that authorizes requests for the routes that this node handles itself.
+pub async fn authorize_request(State(agent): State<ApiState>, mut request: Request, next: Next) -> Response {
+    if agent.authorizer.acl_enabled
         && let Some((id, endpoints)) = parse_check_update(&request)
         && peer::is_allocation(&agent, id, endpoints).await
     {
         request.extensions_mut().insert(OwnCheck);
     }
-    run_if_authorized(agent.gate, request, next).await.unwrap_or_else(IntoResponse::into_response)
+    run_if_authorized(agent.authorizer, request, next).await.unwrap_or_else(IntoResponse::into_response)
 }
 
 /// The allocation whose check the request updates, and the connection that it came on.
@@ -315,23 +312,24 @@ fn parse_check_update(request: &Request) -> Option<(model::AllocId, Endpoints)> 
     Some((params::alloc_id(alloc_id_in_path(request.uri().path())?).ok()?, *request.extensions().get()?))
 }
 
-/// Middleware for requests through a task's own socket. They need a valid token even while access control is off,
-/// because a task may be less trusted than the machine that it runs on. Servers then also decide which of this node's
-/// own routes it may use.
-pub async fn authenticate_task(State(agent): State<AgentHandle>, request: Request, next: Next) -> Response {
-    match agent.gate.authenticate(request).await {
+/// Middleware for requests through a task's socket. They need a valid token even while ACLs are disabled, because a
+/// task may be less trusted than the machine that it runs on. Servers then also decide which of this node's own routes
+/// it may use.
+pub async fn authenticate_task(State(agent): State<ApiState>, request: Request, next: Next) -> Response {
+    match agent.authorizer.authenticate(request).await {
         Ok(request) => next.run(request).await,
         Err(denied) => denied.into_response(),
     }
 }
 
-/// Middleware for requests of other machines. Whether access control is on, the servers decide; if not, only clients with
-/// a certificate are let in.
-pub async fn authorize_remote(State(agent): State<AgentHandle>, request: Request, next: Next) -> Response {
+/// Middleware for remote clients. With ACLs enabled, tokens decide; without, only clients with a certificate are
+/// accepted.
+pub async fn authorize_remote(State(agent): State<ApiState>, request: Request, next: Next) -> Response {
     let is_unverified = request.extensions().get::<TlsConnection>().is_some_and(|client| !client.is_verified);
-    match is_unverified && agent.gate.is_acl_disabled_on_servers().await {
-        true => HttpError::forbidden(CLIENT_CERT_REQUIRED).into_response(),
-        false => next.run(request).await,
+    if is_unverified && agent.authorizer.is_acl_disabled_on_servers().await {
+        HttpError::forbidden(CLIENT_CERT_REQUIRED).into_response()
+    } else {
+        next.run(request).await
     }
 }
 
@@ -360,8 +358,8 @@ async fn run_if_authorized(authorizer: Arc<Authorizer>, request: Request, next: 
     if !is_read {
         return Ok(next.run(request).await);
     }
-    let until = Revocation::new(Arc::clone(&authorizer).wait_until_revoked(check.clone()));
-    match until.run(request, next).await {
+    let revocation = Revocation::new(Arc::clone(&authorizer).wait_until_revoked(check.clone()));
+    match revocation.run(request, next).await {
         Some(response) => Ok(response),
         None => {
             Err(authorizer.authorize(&check).await.err().unwrap_or_else(|| HttpError::forbidden("Permission denied")))
@@ -372,7 +370,7 @@ async fn run_if_authorized(authorizer: Arc<Authorizer>, request: Request, next: 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::session::SessionStatus;
+    use crate::cluster::SessionStatus;
     use axum::body::Body;
     use axum::middleware::from_fn;
     use axum::routing::{get, put};
@@ -380,15 +378,15 @@ mod tests {
     use std::net::SocketAddr;
     use tokio::sync::watch;
 
-    /// The gate of a node that has just started and reaches no server.
-    async fn authorizer(dir: &std::path::Path) -> Arc<Authorizer> {
+    /// The authorizer of a node that has just started and reaches no server.
+    async fn offline_authorizer(dir: &std::path::Path) -> Arc<Authorizer> {
         authorizer_for(dir, Vec::new()).await
     }
 
     async fn authorizer_for(dir: &std::path::Path, servers: Vec<SocketAddr>) -> Arc<Authorizer> {
-        let enrolment = crate::cluster::enroll::tests::credentials(dir).await;
-        let link = SessionStatus { servers, ..SessionStatus::default() };
-        Arc::new(Authorizer::new(ServerClient::new(enrolment, watch::channel(link).1), true))
+        let credentials = crate::cluster::enroll::tests::credentials(dir).await;
+        let session = SessionStatus { servers, ..SessionStatus::default() };
+        Arc::new(Authorizer::new(ServerClient::new(credentials, watch::channel(session).1), true))
     }
 
     fn guarded(authorizer: Arc<Authorizer>, router: Router) -> Router {
@@ -407,12 +405,12 @@ mod tests {
     #[tokio::test]
     async fn open_routes_work_without_servers() {
         let dir = tempfile::tempdir().unwrap();
-        let gate = authorizer(dir.path()).await;
+        let authorizer = offline_authorizer(dir.path()).await;
         let router = Router::new()
             .route("/v1/agent/health", get(()))
             .route("/v1/client/allocation/{id}/check/{service}/{check}", put(()))
             .route("/v1/client/stats", get(()));
-        let router = guarded(gate, router);
+        let router = guarded(authorizer, router);
         for (method, path, status) in [
             ("GET", "/v1/agent/health", 200),
             ("PUT", "/v1/client/allocation/a1/check/web/alive", 500),
@@ -428,27 +426,29 @@ mod tests {
     #[tokio::test]
     async fn task_socket_requires_a_token() {
         let dir = tempfile::tempdir().unwrap();
-        let gate = Authorizer { acl_enabled: false, ..Arc::into_inner(authorizer(dir.path()).await).unwrap() };
-        let pending = |token: &str| Request::builder().header("x-nomad-token", token).body(Body::empty()).unwrap();
-        assert_eq!(gate.authenticate(pending("")).await.unwrap_err().status(), StatusCode::UNAUTHORIZED);
+        let authorizer =
+            Authorizer { acl_enabled: false, ..Arc::into_inner(offline_authorizer(dir.path()).await).unwrap() };
+        let with_token = |token: &str| Request::builder().header("x-nomad-token", token).body(Body::empty()).unwrap();
+        assert_eq!(authorizer.authenticate(with_token("")).await.unwrap_err().status(), StatusCode::UNAUTHORIZED);
         let check =
             |secret: &str| CheckRequest { token: Some(secret.to_owned()), at_a_task: true, ..CheckRequest::default() };
-        gate.cache_decision(check("known"), CheckReply::default());
-        gate.cache_decision(check("ended"), CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 });
-        assert_eq!(gate.authenticate(pending("ended")).await.unwrap_err().status(), StatusCode::FORBIDDEN);
-        let request = gate.authenticate(pending("known")).await.unwrap();
+        authorizer.cache_decision(check("known"), CheckReply::default());
+        authorizer
+            .cache_decision(check("ended"), CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 });
+        assert_eq!(authorizer.authenticate(with_token("ended")).await.unwrap_err().status(), StatusCode::FORBIDDEN);
+        let request = authorizer.authenticate(with_token("known")).await.unwrap();
         assert_eq!(
             (&request.headers()["x-nomad-token"], &request.headers()["host"]),
             (&"known".parse().unwrap(), &"localhost".parse().unwrap())
         );
 
-        // Though access control is off, the servers are asked about what the node itself answers.
+        // Although ACLs are disabled, the servers decide about this node's own routes.
         let (method, route) = ("GET".to_owned(), "/v1/client/stats".to_owned());
         let denied = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
-        gate.cache_decision(CheckRequest { method, route, ..check("known") }, denied);
-        let gate = Arc::new(gate);
-        let router = guarded(Arc::clone(&gate), Router::new().route("/v1/client/stats", get(())));
-        let mut request = gate.authenticate(pending("known")).await.unwrap();
+        authorizer.cache_decision(CheckRequest { method, route, ..check("known") }, denied);
+        let authorizer = Arc::new(authorizer);
+        let router = guarded(Arc::clone(&authorizer), Router::new().route("/v1/client/stats", get(())));
+        let mut request = authorizer.authenticate(with_token("known")).await.unwrap();
         *request.uri_mut() = "/v1/client/stats".parse().unwrap();
         let router = router.layer(Extension(*request.extensions().get::<ViaTaskSocket>().unwrap()));
         assert_eq!(status_of(router, request).await, StatusCode::FORBIDDEN);
@@ -457,14 +457,15 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn check_updates_work_without_servers_unless_denied_before() {
         let dir = tempfile::tempdir().unwrap();
-        let (gate, caller) = (authorizer(dir.path()).await, Caller { secret: Some("t".to_owned()), is_root: false });
-        assert!(gate.authorize_check_update(caller.clone(), Resource::Service("web")).await.is_ok());
-        assert!(gate.authorize_write(caller.clone(), Resource::Service("web")).await.is_err());
+        let (authorizer, caller) =
+            (offline_authorizer(dir.path()).await, Caller { secret: Some("t".to_owned()), is_root: false });
+        assert!(authorizer.authorize_check_update(caller.clone(), Resource::Service("web")).await.is_ok());
+        assert!(authorizer.authorize_write(caller.clone(), Resource::Service("web")).await.is_err());
         let denied = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
-        gate.cache_decision(caller.check_request("PUT", WRITE_SERVICE, "web"), denied);
+        authorizer.cache_decision(caller.check_request("PUT", WRITE_SERVICE, "web"), denied);
         tokio::time::advance(CACHE_TTL * 2).await;
         assert_eq!(
-            gate.authorize_check_update(caller, Resource::Service("web")).await,
+            authorizer.authorize_check_update(caller, Resource::Service("web")).await,
             Err(HttpError::forbidden("Permission denied"))
         );
     }
@@ -482,7 +483,7 @@ mod tests {
     #[tokio::test]
     async fn registered_services_are_filtered_by_read_permission() {
         let dir = tempfile::tempdir().unwrap();
-        let (gate, caller) = (authorizer(dir.path()).await, Caller { secret: None, is_root: false });
+        let (authorizer, caller) = (offline_authorizer(dir.path()).await, Caller { secret: None, is_root: false });
         let service = |name: &str, number: u8| NodeService {
             node_id: model::NodeId::from_random(1),
             id: format!("{name}-{number}"),
@@ -496,24 +497,24 @@ mod tests {
             tagged_addresses: Default::default(),
         };
         let denied = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
-        gate.cache_decision(caller.check_request("GET", READ_SERVICE, "web"), CheckReply::default());
-        gate.cache_decision(caller.check_request("GET", READ_SERVICE, "db"), denied);
+        authorizer.cache_decision(caller.check_request("GET", READ_SERVICE, "web"), CheckReply::default());
+        authorizer.cache_decision(caller.check_request("GET", READ_SERVICE, "db"), denied);
         let web = [service("web", 1), service("web", 2)];
         let all = || vec![web[0].clone(), service("db", 1), web[1].clone()];
-        assert_eq!(gate.filter_readable(Some(&caller), all()).await, Ok(web.to_vec()));
-        let unknown = gate.filter_readable(Some(&caller), vec![web[0].clone(), service("api", 1)]).await;
+        assert_eq!(authorizer.filter_readable(Some(&caller), all()).await, Ok(web.to_vec()));
+        let unknown = authorizer.filter_readable(Some(&caller), vec![web[0].clone(), service("api", 1)]).await;
         assert_eq!(unknown.map_err(|error| error.status()), Err(StatusCode::INTERNAL_SERVER_ERROR));
-        assert_eq!(gate.filter_readable(Some(&Caller { is_root: true, ..caller }), all()).await, Ok(all()));
-        assert_eq!(gate.filter_readable(None, all()).await, Ok(all()));
+        assert_eq!(authorizer.filter_readable(Some(&Caller { is_root: true, ..caller }), all()).await, Ok(all()));
+        assert_eq!(authorizer.filter_readable(None, all()).await, Ok(all()));
     }
 
     #[tokio::test]
     async fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
         let dir = tempfile::tempdir().unwrap();
-        let (gate, caller) = (authorizer(dir.path()).await, Caller { secret: None, is_root: false });
-        gate.cache_decision(caller.check_request("GET", LIST_ALLOCS, "default"), CheckReply::default());
+        let (authorizer, caller) = (offline_authorizer(dir.path()).await, Caller { secret: None, is_root: false });
+        authorizer.cache_decision(caller.check_request("GET", LIST_ALLOCS, "default"), CheckReply::default());
         let denied = CheckReply { refusal: Some("Permission denied".to_owned()), status: 403 };
-        gate.cache_decision(caller.check_request("GET", LIST_ALLOCS, "prod"), denied);
+        authorizer.cache_decision(caller.check_request("GET", LIST_ALLOCS, "prod"), denied);
         let backend = r#"{"alloc_id": "a1", "node": "n1", "address": "10.64.0.2", "port": 80, "weight": 1,
             "state": "active", "ring_share": 1, "packets": 0, "bytes": 0, "flows": 0}"#;
         let services = ["web", "web@prod", "web@undecided"].map(|name| nomad_api::routes::RouteService {
@@ -522,7 +523,7 @@ mod tests {
             ..Default::default()
         });
         let mut report = RouteReport { services: services.into(), ..RouteReport::default() };
-        gate.hide_alloc_ids(Some(&caller), &mut report).await;
+        authorizer.hide_alloc_ids(Some(&caller), &mut report).await;
         let ids: Vec<&str> = report.services.iter().map(|service| service.backends[0].alloc_id.as_str()).collect();
         assert_eq!(ids, ["a1", "", ""]);
     }

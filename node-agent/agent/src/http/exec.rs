@@ -4,7 +4,7 @@
 //! The program ends when the websocket closes, or when the client stops answering pings.
 
 use super::params::{HttpResult, QueryParams, alloc_id};
-use crate::AgentHandle;
+use crate::http::ApiState;
 use axum::Extension;
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade, close_code};
 use axum::extract::{Path, State};
@@ -21,13 +21,13 @@ use tokio::time::{interval, timeout};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Clients answer pings; one that has been silent for this long is gone.
+/// Clients respond to pings, so one that has been silent for this long has disconnected.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(35);
 /// How long to wait for the client to receive the exit code.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn open(
-    State(agent): State<AgentHandle>,
+    State(agent): State<ApiState>,
     Path(id): Path<String>,
     params: QueryParams,
     until: Option<Extension<Revocation>>,
@@ -56,7 +56,7 @@ fn argv(params: &QueryParams) -> Result<Vec<String>, HttpError> {
     let words: Result<Vec<String>, _> = serde_json::from_str(text);
     match words {
         Ok(words) if words.first().is_some_and(|word| !word.is_empty()) => Ok(words),
-        _ => Err(HttpError::bad_request("command: write it as JSON, such as [\"ls\", \"-l\"]")),
+        _ => Err(HttpError::bad_request("invalid command: expected a JSON array such as [\"ls\", \"-l\"]")),
     }
 }
 
@@ -90,7 +90,7 @@ async fn send_output(mut to: SplitSink<WebSocket, Message>, receiver: ExecReceiv
             Some(ExecOutput::Exited(code)) => {
                 (json!({ "exited": true, "result": { "exit_code": code } }), Some((close_code::NORMAL, "")))
             }
-            None => (json!({}), Some((close_code::ERROR, "the task's supervisor went away"))),
+            None => (json!({}), Some((close_code::ERROR, "lost the connection to the task's supervisor"))),
         };
         if to.send(Message::Text(frame.to_string().into())).await.is_err() {
             return;
@@ -117,14 +117,14 @@ async fn receive_input(from: &mut SplitStream<WebSocket>, mut sender: ExecSender
         // Not a valid frame, so not one of our or Nomad's clients.
         let Ok(frame) = serde_json::from_slice::<Frame>(text) else { return };
         for input in frame.inputs() {
-            // A program that has ended takes nothing any more, but its exit code is still on its way to the client.
+            // A program that has exited accepts no input, but its exit code is still on its way to the client.
             let _ = sender.send(input).await;
         }
     }
 }
 
 /// A frame from the client. Unknown keys are ignored: clients send their version first, and empty
-/// frames as a sign of life.
+/// frames as heartbeats.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Frame {

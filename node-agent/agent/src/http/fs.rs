@@ -1,10 +1,10 @@
 //! Nomad's `client/fs/` routes: files of an allocation and output of its tasks.
 
 use super::params::{HttpResult, QueryParams, alloc_id, json};
-use crate::AgentHandle;
 use crate::allocs::fs::browse::{AllocFs, BrowseError, Entry};
 use crate::allocs::fs::logs::{Chunk, Extent, Origin, PlainFile, Source, TaskLog, body};
 use crate::allocs::migrated_dirs_in;
+use crate::http::ApiState;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
@@ -18,7 +18,7 @@ use std::io::{self, BufWriter};
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 
-type Shared = State<AgentHandle>;
+type Shared = State<ApiState>;
 
 pub async fn list(State(agent): Shared, Path(id): Path<String>, params: QueryParams) -> HttpResult {
     let path = params.get("path").unwrap_or("/").to_owned();
@@ -54,7 +54,7 @@ pub async fn logs(State(agent): Shared, Path(id): Path<String>, params: QueryPar
     let id = alloc_id(&id)?;
     let kind = match params.get("type").unwrap_or("stdout") {
         kind @ ("stdout" | "stderr") => kind.to_owned(),
-        other => return Err(HttpError::bad_request(format!("type: `{other}` is neither stdout nor stderr"))),
+        other => return Err(HttpError::bad_request(format!("invalid type `{other}`: expected stdout or stderr"))),
     };
     let task = task_of(&agent, id, params.get("task"))?;
     let (origin, follow) = (params.origin()?, params.flag("follow", false)?);
@@ -62,7 +62,7 @@ pub async fn logs(State(agent): Shared, Path(id): Path<String>, params: QueryPar
     let log = blocking(move || TaskLog::open(&dir, &task, &kind, origin, follow)).await?;
     let log = log.map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => HttpError::not_found(error.to_string()),
-        _ => HttpError::internal(format!("the log cannot be read: {error}")),
+        _ => HttpError::internal(format!("failed to read the log: {error}")),
     })?;
     let extent = Extent { bytes_max: params.limit()?, follow };
     Ok(respond(log, extent, Format::of(&params)?, agent.acquire_reader_permit()?))
@@ -73,21 +73,21 @@ pub async fn snapshot(State(agent): Shared, Path(id): Path<String>) -> HttpResul
     let id = alloc_id(&id)?;
     let (root, permit) = (agent.data_dir.alloc(id), agent.acquire_reader_permit()?);
     if !root.is_dir() {
-        return Err(HttpError::not_found(format!("this node has no files of allocation {id} any more")));
+        return Err(HttpError::not_found(format!("files of allocation {id} not found on this node")));
     }
-    let (to, parts) = mpsc::channel(CHUNKS_MAX);
+    let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
     // The response body ends with this job.
     drop(tokio::task::spawn_blocking(move || {
         let _permit = permit;
-        let archive = BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(to.clone()));
+        let archive = BufWriter::with_capacity(CHUNK_BYTES, ChannelWriter(sender.clone()));
         if let Err(error) =
-            migrated_dirs_in(&root).and_then(|parts| artifact::disk_migration::pack(&root, &parts, archive))
+            migrated_dirs_in(&root).and_then(|dirs| artifact::disk_migration::pack(&root, &dirs, archive))
         {
-            tracing::warn!(alloc = %id, %error, "its disk was not sent whole");
-            let _ = to.blocking_send(Err(error));
+            tracing::warn!(alloc = %id, %error, "failed to send the ephemeral disk");
+            let _ = sender.blocking_send(Err(error));
         }
     }));
-    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(ReceiverStream::new(parts))).into_response())
+    Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(ReceiverStream::new(chunks))).into_response())
 }
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -149,24 +149,27 @@ fn respond(source: impl Source, extent: Extent, format: Format, permit: OwnedSem
 }
 
 fn path_of(params: &QueryParams) -> Result<String, HttpError> {
-    params.get("path").map(str::to_owned).ok_or_else(|| HttpError::bad_request("path: name a file of the allocation"))
+    params
+        .get("path")
+        .map(str::to_owned)
+        .ok_or_else(|| HttpError::bad_request("missing path: expected a file of the allocation"))
 }
 
 /// The named task, or the only one of the allocation.
-fn task_of(agent: &AgentHandle, id: AllocId, params: Option<&str>) -> Result<String, HttpError> {
-    let known = agent.reports.borrow().get(&id).cloned();
-    let tasks: Vec<&String> = known.iter().flat_map(|report| report.task_states.keys()).collect();
-    match (params, tasks.as_slice()) {
+fn task_of(agent: &ApiState, id: AllocId, requested: Option<&str>) -> Result<String, HttpError> {
+    let latest = agent.reports.borrow().get(&id).cloned();
+    let tasks: Vec<&String> = latest.iter().flat_map(|report| report.task_states.keys()).collect();
+    match (requested, tasks.as_slice()) {
         // Only files are left of an allocation that ended long ago, so any name is accepted.
         (Some(name), []) => Ok(name.to_owned()),
         (Some(name), tasks) if tasks.iter().any(|task| *task == name) => Ok(name.to_owned()),
-        (Some(name), _) => Err(HttpError::not_found(format!("task {name:?} is not in this allocation"))),
+        (Some(name), _) => Err(HttpError::not_found(format!("task `{name}` not found in this allocation"))),
         (None, [only]) => Ok((*only).clone()),
-        (None, _) => Err(HttpError::bad_request("task: name one of the allocation's tasks")),
+        (None, _) => Err(HttpError::bad_request("missing task: expected the name of one of the allocation's tasks")),
     }
 }
 
-async fn open(agent: &AgentHandle, id: &str, path: String, origin: Origin) -> Result<PlainFile, HttpError> {
+async fn open(agent: &ApiState, id: &str, path: String, origin: Origin) -> Result<PlainFile, HttpError> {
     let opened = with_alloc_dir(agent, id, move |tree| {
         let file = tree.file(&path)?;
         PlainFile::open(file, &path, origin).map_err(|source| BrowseError::Io { path: path.clone(), source })
@@ -176,7 +179,7 @@ async fn open(agent: &AgentHandle, id: &str, path: String, origin: Origin) -> Re
 
 /// Accesses the allocation's directory on a thread that may block.
 async fn with_alloc_dir<T: Send + 'static>(
-    agent: &AgentHandle,
+    agent: &ApiState,
     id: &str,
     view: impl FnOnce(&AllocFs) -> Result<T, BrowseError> + Send + 'static,
 ) -> Result<T, HttpError> {
@@ -184,8 +187,8 @@ async fn with_alloc_dir<T: Send + 'static>(
     let root = agent.data_dir.alloc(id);
     let result = blocking(move || {
         let tree = AllocFs::open(&root).map_err(|error| match error.kind() {
-            io::ErrorKind::NotFound => HttpError::not_found(format!("this node has no files of allocation {id}")),
-            _ => HttpError::internal(format!("the allocation's directory cannot be opened: {error}")),
+            io::ErrorKind::NotFound => HttpError::not_found(format!("files of allocation {id} not found on this node")),
+            _ => HttpError::internal(format!("failed to open the allocation's directory: {error}")),
         })?;
         view(&tree).map_err(HttpError::from)
     });

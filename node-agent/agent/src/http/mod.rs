@@ -1,41 +1,43 @@
-//! The agent's HTTP API: what only this node knows. All other requests of Nomad's API are forwarded to
-//! a server.
+//! The agent's HTTP APIs, Nomad's and Consul's. The agent handles what only this node knows ([`routes`]), and forwards
+//! all other requests to a server.
+//!
+//! ```text
+//! request ─► span ─► cross-origin check ─► for another node? ─► authz ─► handler
+//!                                                 └─────► server ◄───────┘ no such route here
+//! ```
 
 mod authz;
 mod client;
 pub(crate) mod consul;
+mod datapath;
 mod exec;
 mod fs;
-pub(crate) mod metrics;
+mod metrics;
 mod params;
 mod peer;
+#[cfg(test)]
+mod reference;
+mod routes;
+mod state;
+mod status;
 
-pub use authz::Authorizer;
-pub(crate) use client::{router as client_router, tunnel_router};
+pub(crate) use authz::Authorizer;
+pub(crate) use consul::port::serve_once_free;
 pub(crate) use consul::{prepared_query_router, router as consul};
 pub use metrics::with_metrics;
+pub(crate) use state::READERS_MAX;
+pub use state::{ApiState, Reloader};
 
-use crate::AgentHandle;
-use axum::body::Body;
-use axum::extract::{Query, Request, State};
+use axum::Router;
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
-use axum::{Extension, Router};
-use futures::TryFutureExt;
-use futures::stream;
 use http_util::HttpError;
-use model::TaskPhase;
-use nomad_api::routes::{EventQuestion, FlowQuestion, TraceQuestion};
 use serde::Serialize;
-use serde_json::json;
-use std::convert::Infallible;
-use std::net::SocketAddr;
-use std::sync::Arc;
-use tokio::sync::OwnedSemaphorePermit;
+use tracing::Instrument;
 
-/// First path segment after `/v1/` of all routes that servers answer.
+/// First path segment after `/v1/` of all routes that servers handle.
 const SERVER_ROUTES: [&str; 40] = [
     "jobs",
     "job",
@@ -79,149 +81,51 @@ const SERVER_ROUTES: [&str; 40] = [
     "connect",
 ];
 
-/// Routes that only agents have; `dev` merges them with those of its server.
-pub fn router(agent: AgentHandle) -> Router {
-    Router::new()
-        .route("/v1/mesh/routes", get(routes))
-        .route("/v1/mesh/trace", get(trace))
-        .route("/v1/mesh/flows", get(flows))
-        .route("/v1/mesh/events", get(events))
+/// The routes that servers do not have. `meshctl dev` merges them with those of its server.
+pub fn router(agent: ApiState) -> Router {
+    routes::router([routes::data_path()]).layer(from_fn(in_request_span)).with_state(agent)
+}
+
+/// Nomad's API of an agent that has its own listener.
+pub(crate) fn standalone(agent: ApiState) -> Router {
+    routes::router([routes::agent(), routes::data_path(), routes::nomad_client()])
+        .fallback(forward_to_servers)
+        .layer(from_fn_with_state(agent.clone(), authz::authorize_request))
+        .layer(from_fn_with_state(agent.clone(), forward_if_remote))
+        .layer(from_fn(http_util::reject_cross_origin))
+        .layer(from_fn(in_request_span))
         .with_state(agent)
 }
 
-/// All routes of an agent that has its own listener.
-pub(crate) fn standalone(agent: AgentHandle) -> Router {
-    Router::new()
-        .route("/v1/agent/self", get(agent_self))
-        .route("/v1/agent/health", get(health))
-        .route("/v1/metrics", get(metrics::read))
-        .fallback(forward_to_servers)
-        .with_state(agent.clone())
-        .merge(router(agent.clone()))
-        .merge(client_router(agent.clone()))
-        .layer(from_fn_with_state(agent.clone(), authz::authorize_request))
-        .layer(from_fn_with_state(agent, forward_if_remote))
-        .layer(from_fn(http_util::reject_cross_origin))
+/// The routes for requests through the tunnel, which a server has authorized already.
+pub(crate) fn tunnel_router(agent: ApiState) -> Router {
+    routes::router([routes::nomad_client(), routes::tunnel_only()]).layer(from_fn(in_request_span)).with_state(agent)
 }
 
-/// The routes at a task's own socket, where nobody is let in without a token.
-pub(crate) fn task_api_router(agent: AgentHandle) -> Router {
+/// The routes at a task's socket, which always require a token.
+pub(crate) fn task_api_router(agent: ApiState) -> Router {
     standalone(agent.clone()).layer(from_fn_with_state(agent, authz::authenticate_task))
 }
 
-/// The routes of a listener that other machines may reach.
-pub(crate) fn with_remote_authorization(routes: Router, agent: AgentHandle) -> Router {
+/// Protects the routes of a listener that other machines can reach.
+pub(crate) fn with_remote_authorization(routes: Router, agent: ApiState) -> Router {
     routes.layer(from_fn_with_state(agent, authz::authorize_remote))
 }
 
-/// Maximum number of concurrently open terminals, files and logs.
-pub(crate) const READERS_MAX: usize = 64;
+/// The span has no query string, which may contain a token.
+async fn in_request_span(request: Request, next: Next) -> Response {
+    let span = tracing::info_span!("http_request", method = %request.method(), path = request.uri().path());
+    next.run(request).instrument(span).await
+}
 
-impl AgentHandle {
-    /// Whether this node knows the allocation, or still has its files.
-    fn has_alloc(&self, id: &str) -> bool {
-        let id = params::alloc_id(id).ok();
-        id.is_some_and(|id| self.reports.borrow().contains_key(&id) || self.data_dir.alloc(id).is_dir())
+/// Forwards requests that servers or other nodes have to handle.
+async fn forward_to_servers(State(agent): State<ApiState>, request: Request) -> Result<Response, HttpError> {
+    if !is_server_route(request.uri().path()) {
+        return Err(HttpError::not_found("no such route"));
     }
-
-    fn acquire_reader_permit(&self) -> Result<OwnedSemaphorePermit, HttpError> {
-        let exhausted = |_| {
-            let text =
-                format!("{READERS_MAX} terminals, files and logs of this node are open; close some and try again");
-            HttpError::new(StatusCode::TOO_MANY_REQUESTS, text)
-        };
-        Arc::clone(&self.readers).try_acquire_owned().map_err(exhausted)
-    }
-}
-
-async fn routes(State(agent): State<AgentHandle>, caller: Option<Extension<authz::Caller>>) -> Response {
-    match agent.data_path.report().and_then(|report| agent.data_path.count_connections(report)).await {
-        Ok(mut report) => {
-            agent.ingress.add_to_report(&mut report).await;
-            agent.gate.hide_alloc_ids(caller.as_deref(), &mut report).await;
-            json_body(StatusCode::OK, &report)
-        }
-        Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),
-    }
-}
-
-async fn flows(State(agent): State<AgentHandle>, Query(query): Query<FlowQuestion>) -> Response {
-    match agent.data_path.flows(query).await {
-        Ok(report) => json_body(StatusCode::OK, &report),
-        Err(reason) => (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),
-    }
-}
-
-/// Streams one line of JSON for each event, until the client disconnects.
-async fn events(State(agent): State<AgentHandle>, Query(query): Query<EventQuestion>) -> Response {
-    let events = match agent.data_path.subscribe(query).await {
-        Ok(events) => events,
-        Err(reason) => return (StatusCode::BAD_REQUEST, reason).into_response(),
-    };
-    let lines = stream::unfold(events, |mut events| async move {
-        let mut line = serde_json::to_vec(&events.recv().await?).ok()?;
-        line.push(b'\n');
-        Some((Ok::<_, Infallible>(line), events))
-    });
-    ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
-}
-
-async fn trace(State(agent): State<AgentHandle>, Query(query): Query<TraceQuestion>) -> Response {
-    match agent.data_path.trace(query).await {
-        Ok(report) => json_body(StatusCode::OK, &report),
-        Err(reason) => (StatusCode::BAD_REQUEST, reason).into_response(),
-    }
-}
-
-async fn agent_self(State(agent): State<AgentHandle>) -> Response {
-    let (node, link) = (agent.description.node(), agent.session.borrow().clone());
-    let running = agent.reports.borrow().values().filter(|update| is_running(update)).count();
-    let servers: Vec<String> = link.servers.iter().map(SocketAddr::to_string).collect();
-    let body = json!({
-        "config": {
-            "Name": node.name,
-            "Datacenter": node.datacenter,
-            "Region": "global",
-            "Version": { "Version": node.version },
-            "Server": { "Enabled": false },
-            "Client": { "Enabled": true },
-        },
-        "stats": { "client": {
-            "node_id": node.id.to_string(),
-            "known_servers": servers.join(","),
-            "connected_to": link.connected_to.map(|server| server.to_string()).unwrap_or_default(),
-            "running_allocations": running.to_string(),
-        } },
-    });
-    json_body(StatusCode::OK, &body)
-}
-
-fn is_running(update: &model::AllocUpdate) -> bool {
-    update.task_states.values().any(|state| state.phase == TaskPhase::Running)
-}
-
-/// Fails with status 500 while there is no session, like Nomad's clients: tasks and the data path
-/// continue, but the node receives no changes.
-async fn health(State(agent): State<AgentHandle>) -> Response {
-    let link = agent.session.borrow().clone();
-    let message = link.last_error.unwrap_or_else(|| "no server reached yet".to_owned());
-    let (status, ok, message) = match link.connected_to {
-        Some(_) => (StatusCode::OK, true, "ok".to_owned()),
-        None => (StatusCode::INTERNAL_SERVER_ERROR, false, message),
-    };
-    json_body(status, &json!({ "client": { "ok": ok, "message": message } }))
-}
-
-/// Forwards requests that servers or other nodes have to answer.
-async fn forward_to_servers(State(agent): State<AgentHandle>, request: Request) -> Result<Response, HttpError> {
-    match is_server_route(request.uri().path()) {
-        true => {
-            let (mut parts, body) = request.into_parts();
-            agent.gate.prepare_forward(&mut parts);
-            http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
-        }
-        false => Err(HttpError::not_found("no such route")),
-    }
+    let (mut parts, body) = request.into_parts();
+    agent.authorizer.prepare_forward(&mut parts);
+    http_util::forward(agent.servers.open_http_stream().await?, Request::from_parts(parts, body)).await
 }
 
 fn is_server_route(path: &str) -> bool {
@@ -230,17 +134,14 @@ fn is_server_route(path: &str) -> bool {
 }
 
 /// Forwards requests for other nodes and their allocations to the servers.
-async fn forward_if_remote(State(agent): State<AgentHandle>, request: Request, next: Next) -> Response {
+async fn forward_if_remote(State(agent): State<ApiState>, request: Request, next: Next) -> Response {
     let uri = request.uri();
     let is_remote = alloc_id_in_path(uri.path()).is_some_and(|id| !agent.has_alloc(id))
         || uri
             .query()
             .and_then(node_id_in_query)
             .is_some_and(|id| !agent.description.node().id.to_string().starts_with(id));
-    match is_remote {
-        true => forward_to_servers(State(agent), request).await.into_response(),
-        false => next.run(request).await,
-    }
+    if is_remote { forward_to_servers(State(agent), request).await.into_response() } else { next.run(request).await }
 }
 
 fn node_id_in_query(query: &str) -> Option<&str> {

@@ -34,17 +34,18 @@ impl QueryParams {
     pub fn flag(&self, name: &str, default: bool) -> Result<bool, HttpError> {
         let Some(text) = self.get(name) else { return Ok(default) };
         http_util::parse_bool(text)
-            .ok_or_else(|| HttpError::bad_request(format!("{name}: `{text}` is neither true nor false")))
+            .ok_or_else(|| HttpError::bad_request(format!("invalid {name} `{text}`: expected true or false")))
     }
 
     pub fn number(&self, name: &str) -> Result<Option<u64>, HttpError> {
-        let invalid = |text: &str| HttpError::bad_request(format!("{name}: `{text}` is no number from 0 up"));
+        let invalid =
+            |text: &str| HttpError::bad_request(format!("invalid {name} `{text}`: expected a non-negative integer"));
         self.get(name).map(|text| text.parse().map_err(|_| invalid(text))).transpose()
     }
 
     /// Maximum number of bytes. Nomad's clients send 0 or -1 for no limit.
     pub fn limit(&self) -> Result<u64, HttpError> {
-        let invalid = |text: &str| HttpError::bad_request(format!("limit: `{text}` is no number"));
+        let invalid = |text: &str| HttpError::bad_request(format!("invalid limit `{text}`: expected an integer"));
         let limit: Option<i64> = self.get("limit").map(|text| text.parse().map_err(|_| invalid(text))).transpose()?;
         Ok(limit.filter(|limit| *limit > 0).map_or(u64::MAX, i64::unsigned_abs))
     }
@@ -56,13 +57,13 @@ impl QueryParams {
             (Some("end"), Some(lines)) => Ok(Origin::Lines(lines)),
             (None | Some("start"), _) => Ok(Origin::Start(offset)),
             (Some("end"), None) => Ok(Origin::End(offset)),
-            (Some(other), _) => Err(HttpError::bad_request(format!("origin: `{other}` is neither start nor end"))),
+            (Some(other), _) => Err(HttpError::bad_request(format!("invalid origin `{other}`: expected start or end"))),
         }
     }
 }
 
 pub fn alloc_id(text: &str) -> Result<AllocId, HttpError> {
-    let invalid = || HttpError::bad_request(format!("`{text}` is no allocation's whole id"));
+    let invalid = || HttpError::bad_request(format!("invalid allocation id `{text}`: expected a full UUID"));
     text.parse::<uuid::Uuid>().map(AllocId).map_err(|_| invalid())
 }
 
@@ -81,9 +82,11 @@ mod tests {
 
     #[test]
     fn invalid_values_are_named() {
-        assert!(params(&[("follow", "yes")]).flag("follow", false).unwrap_err().text().starts_with("follow: `yes`"));
-        assert!(params(&[("offset", "-1")]).number("offset").unwrap_err().text().starts_with("offset: `-1`"));
-        assert!(params(&[("origin", "middle")]).origin().unwrap_err().text().starts_with("origin: `middle`"));
+        assert!(
+            params(&[("follow", "yes")]).flag("follow", false).unwrap_err().text().starts_with("invalid follow `yes`")
+        );
+        assert!(params(&[("offset", "-1")]).number("offset").unwrap_err().text().starts_with("invalid offset `-1`"));
+        assert!(params(&[("origin", "middle")]).origin().unwrap_err().text().starts_with("invalid origin `middle`"));
         assert_eq!(params(&[("origin", "end"), ("offset", "7")]).origin(), Ok(Origin::End(7)));
         assert_eq!(params(&[("follow", "")]).flag("follow", true), Ok(true));
     }
@@ -93,6 +96,6 @@ mod tests {
         for (text, limit) in [("", u64::MAX), ("-1", u64::MAX), ("0", u64::MAX), ("7", 7)] {
             assert_eq!(params(&[("limit", text)]).limit(), Ok(limit), "{text}");
         }
-        assert!(params(&[("limit", "all")]).limit().unwrap_err().text().starts_with("limit: `all`"));
+        assert!(params(&[("limit", "all")]).limit().unwrap_err().text().starts_with("invalid limit `all`"));
     }
 }

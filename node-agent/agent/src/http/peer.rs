@@ -1,10 +1,10 @@
 //! Finds out whether a TCP connection to the API comes from a given allocation.
 //!
-//! An allocation with a network of its own is known by its address. One in the node's network, or in a container
-//! engine's, is known by its socket: the kernel tells the socket's inode, and one of the allocation's processes must
+//! An allocation with a network of its own is identified by its address. One in the node's network, or in a container
+//! engine's, is identified by its socket: `/proc` has the socket's inode, and one of the allocation's processes must
 //! have it open.
 
-use crate::AgentHandle;
+use crate::http::ApiState;
 use crate::node::data_dir::processes;
 use http_util::{Endpoints, Offload};
 use model::AllocId;
@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 /// Callers without a token cause these searches.
 static SEARCHES: Offload = Offload::new();
 
-pub(super) async fn is_allocation(agent: &AgentHandle, id: AllocId, endpoints: Endpoints) -> bool {
+pub(super) async fn is_allocation(agent: &ApiState, id: AllocId, endpoints: Endpoints) -> bool {
     let Some(address) = agent.reports.borrow().get(&id).map(|report| report.address) else { return false };
     let client = endpoints.client.ip().to_canonical();
     let is_node_address = client.is_loopback() || client == agent.description.node().address;

@@ -1,58 +1,65 @@
-//! Host names that programs give as their addresses. They are looked up again from time to time, so that a service
-//! follows its machine, or appears once its name is known.
+//! Addresses of registered services. Host names are resolved again periodically, so that a service follows its machine,
+//! or appears once its name resolves.
 
-use super::{RegisteredService, Registry, RegistryError, ServiceRequest, State};
-use crate::http::Authorizer;
-use crate::node::fingerprint::hostname;
+use super::{RegisteredService, Registry, RegistryError, RequestError, State};
+use crate::cluster::client::ServerClient;
+use crate::util::system::hostname;
+use axum::http::StatusCode;
+use bpf_loader::one_line;
+use consul_api::ServiceRegistration;
 use futures::{StreamExt, stream};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::sync::Arc;
+
 use std::time::Duration;
 use tokio::time::timeout;
+use wire::pb::{CheckReply, CheckRequest};
 
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 const RESOLVE_CONCURRENCY: usize = 16;
 
-/// A request whose address has been looked up.
+/// A request whose address has been resolved.
 pub struct ResolvedRegistration {
     /// Has an IP address, or none for the node's own.
-    pub request: ServiceRequest,
+    pub request: ServiceRegistration,
     pub(super) name: Option<HostName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct HostName {
     pub(super) name: String,
-    /// Why the name has never had an address. The service is critical until it has one.
-    pub(super) lost: Option<String>,
+    /// Why the name has never resolved. The service is critical until it does.
+    #[serde(rename = "lost")]
+    pub(super) error: Option<String>,
 }
 
 impl Registry {
     /// Replaces the address in the request, which may be a host name, with an IP address, or with
     /// none for the node's own.
-    pub async fn resolve_address(&self, mut request: ServiceRequest) -> Result<ResolvedRegistration, RegistryError> {
+    pub async fn resolve_address(
+        &self,
+        mut request: ServiceRegistration,
+    ) -> Result<ResolvedRegistration, RegistryError> {
         let address = std::mem::take(&mut request.address);
         if address.is_empty() {
             return Ok(ResolvedRegistration { request, name: None });
         }
         let is_name = address.parse::<IpAddr>().is_err();
         if is_name && !is_host_name(&address) {
-            let hint = "say an IP address or a host name, or leave it out for this node's own";
-            return Err(RegistryError::Invalid(format!("Address: `{address}` is neither; {hint}")));
+            return Err(RequestError::Address(address).into());
         }
-        let lost = match self.resolve(&address).await {
+        let error = match self.resolve(&address).await {
             Ok(found) => {
                 request.address = self.select_address(&found, "");
                 None
             }
             // Often the machine itself does not know its own name.
             Err(_) if address.eq_ignore_ascii_case(&hostname()) => None,
-            Err(error) => Some(format!("`{address}` cannot be looked up: {error}")),
+            Err(error) => Some(format!("failed to resolve `{address}`: {error}")),
         };
-        Ok(ResolvedRegistration { request, name: is_name.then_some(HostName { name: address, lost }) })
+        Ok(ResolvedRegistration { request, name: is_name.then_some(HostName { name: address, error }) })
     }
 
     async fn resolve(&self, name: &str) -> std::io::Result<Vec<IpAddr>> {
@@ -60,8 +67,8 @@ impl Registry {
         Ok(found.map(|found| found.ip().to_canonical()).collect())
     }
 
-    /// One of the addresses, or none if they are this node's own. A name with several has them in changing order,
-    /// so the known one stays.
+    /// One of the addresses, or none if they are this node's own. DNS returns them in changing order, so the current
+    /// one is preferred.
     fn select_address(&self, found: &[IpAddr], current: &str) -> String {
         let is_local = |address: &IpAddr| address.is_loopback() || address.is_unspecified() || *address == self.address;
         if found.iter().any(is_local) {
@@ -71,34 +78,43 @@ impl Registry {
         current.or_else(|| found.iter().min()).map(ToString::to_string).unwrap_or_default()
     }
 
-    /// Looks all names up again for as long as the agent runs. An address stays while its name has none.
-    pub async fn refresh_hostnames(self, authorizer: Arc<Authorizer>) {
+    /// Resolves all names periodically for as long as the agent runs. An address stays while its name does not resolve.
+    pub async fn refresh_hostnames(self, servers: ServerClient) {
         let mut ticks = tokio::time::interval(RESOLVE_INTERVAL);
         loop {
             ticks.tick().await;
             let names: BTreeSet<(String, String)> =
                 self.lock().services.values().filter_map(RegisteredService::hostname_and_address).collect();
-            let ticks = stream::iter(names);
-            ticks
-                .for_each_concurrent(RESOLVE_CONCURRENCY, |(name, current)| {
-                    self.refresh_hostname(&authorizer, name, current)
-                })
-                .await;
+            let refresh = |(name, current)| self.refresh_hostname(&servers, name, current);
+            stream::iter(names).for_each_concurrent(RESOLVE_CONCURRENCY, refresh).await;
         }
     }
 
-    async fn refresh_hostname(&self, authorizer: &Authorizer, name: String, current: String) {
+    async fn refresh_hostname(&self, servers: &ServerClient, name: String, current: String) {
         let Ok(found) = self.resolve(&name).await else { return };
         let address = self.select_address(&found, &current);
-        // The servers leave out a service with a wrong address, while the known one may still be right.
-        if authorizer.check_service_address(&address).await.is_err()
-            || !self.lock().update_address(&name, &current, &address)
-        {
+        // The servers would drop a service with an invalid address, while the current one may still work.
+        let is_valid = check_service_address(servers, &address).await.is_ok();
+        if !is_valid || !self.lock().update_address(&name, &current, &address) {
             return;
         }
         if let Err(error) = self.publish().await {
-            tracing::warn!(%error, name, "the new address of a registered service is not written down");
+            tracing::warn!(error = one_line(&error), name, "failed to persist the new address of a registered service");
         }
+    }
+}
+
+/// Checks whether a service may have this address; empty means the node's own. It may unless a server rejects it.
+pub async fn check_service_address(servers: &ServerClient, address: &str) -> Result<(), RegistryError> {
+    if address.is_empty() || !servers.has_session() {
+        return Ok(());
+    }
+    match servers.check_access(CheckRequest { address: Some(address.to_owned()), ..CheckRequest::default() }).await {
+        // Other statuses are about the token, which this check does not have.
+        Ok(CheckReply { status, refusal: Some(reason) }) if status == u32::from(StatusCode::BAD_REQUEST.as_u16()) => {
+            Err(RequestError::AddressRejected(reason).into())
+        }
+        _ => Ok(()),
     }
 }
 
@@ -110,13 +126,13 @@ impl RegisteredService {
 }
 
 impl State {
-    /// Keeps a service where it is if it registers again while its host name cannot be looked up.
-    pub(super) fn keep_address(&self, request: &mut ServiceRequest, name: &mut Option<HostName>) {
-        let Some(lost) = name.as_mut().filter(|name| name.lost.is_some()) else { return };
+    /// Keeps the address of a service that registers again while its host name does not resolve.
+    pub(super) fn keep_address(&self, request: &mut ServiceRegistration, name: &mut Option<HostName>) {
+        let Some(unresolved) = name.as_mut().filter(|name| name.error.is_some()) else { return };
         let Some(current) = self.services.get(&request.id) else { return };
-        if let Some(before) = current.name.as_ref().filter(|before| before.name == lost.name) {
+        if let Some(before) = current.name.as_ref().filter(|before| before.name == unresolved.name) {
             request.address.clone_from(&current.request.address);
-            lost.lost.clone_from(&before.lost);
+            unresolved.error.clone_from(&before.error);
         }
     }
 
@@ -128,7 +144,7 @@ impl State {
             else {
                 continue;
             };
-            if host.lost.take().is_some() || from != to {
+            if host.error.take().is_some() || from != to {
                 to.clone_into(&mut current.request.address);
                 current.service.address = to.parse().ok();
                 has_changed = true;

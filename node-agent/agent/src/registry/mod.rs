@@ -1,26 +1,27 @@
-//! Services that programs on this node register themselves, their checks, and those of the whole node.
+//! Services that programs register with this agent through Consul's API, their checks, and the checks of the node.
 //!
-//! The node persists them across restarts of the agent. They are sent to the servers when they change,
-//! and again every minute, in case the servers refused or forgot them.
+//! They are persisted across restarts of the agent. They are sent to the servers when they change, and again every
+//! minute, in case the servers rejected or lost them.
 
 mod hostnames;
 mod request;
 
-pub use hostnames::ResolvedRegistration;
-pub use request::{CheckRequest, ServiceRequest, health};
+pub use hostnames::{ResolvedRegistration, check_service_address};
+pub use request::RequestError;
 
-use crate::allocs::{CHECK_OUTPUT_BYTES_MAX, CheckTracker};
-use crate::checks::{CheckPool, CheckResult, RunningCheck};
+use crate::checks::{CHECK_OUTPUT_BYTES_MAX, CheckPool, CheckResult, CheckTracker, RunningCheck};
 use crate::node::store::{Store, StoreError};
 use crate::util::clock::now;
 use bpf_loader::one_line;
+use consul_api::{CheckRegistration, ServiceRegistration, parse_status};
 use hostnames::HostName;
 use model::{CheckState, Health, NodeCheck, NodeId, NodeService, Registrations, Timestamp, validation};
-use request::{ALIAS, CheckSpec};
+use parking_lot::{Mutex, MutexGuard};
+use request::{ALIAS, CheckSpec, initial_check, to_node_service, with_defaults};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -28,22 +29,24 @@ use tokio::sync::{Notify, mpsc, watch};
 const REAP_INTERVAL: Duration = Duration::from_secs(10);
 const RESULTS_MAX: usize = 256;
 const CHECKS_MAX: usize = 4 * validation::NODE_SERVICES_MAX;
-/// One less than the servers take, for maintenance mode.
+/// One less than the servers accept, to leave one for maintenance mode.
 const NODE_CHECKS_MAX: usize = validation::NODE_CHECKS_MAX - 1;
 const SERVICE_MAINTENANCE_PREFIX: &str = "_service_maintenance:";
 const NODE_MAINTENANCE: &str = "_node_maintenance";
 const SERVICE_ADDRESS_PREFIX: &str = "_service_address:";
-/// The id of the service that is this agent itself.
+/// The id under which this agent registers its own API.
 const AGENT_SERVICE_ID: &str = "_nomad-client";
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    #[error("{0}")]
-    Invalid(String),
+    #[error(transparent)]
+    Invalid(#[from] RequestError),
     #[error("Unknown {what} ID \"{id}\". Ensure that the {what} ID is passed, not the {what} name.")]
     Unknown { what: &'static str, id: String },
-    #[error("it holds, but would not outlive this agent: {0}")]
+    #[error("the change is in effect, but failed to persist and will not survive a restart of the agent")]
     Store(#[from] StoreError),
+    #[error("persisting the change was interrupted")]
+    Interrupted(#[from] tokio::task::JoinError),
 }
 
 /// What a check or a change is about: the name of a service, or `None` for the whole node.
@@ -77,7 +80,7 @@ struct State {
 }
 
 struct RegisteredService {
-    request: ServiceRequest,
+    request: ServiceRegistration,
     service: NodeService,
     /// Reason for maintenance mode, if it is enabled.
     maintenance: Option<String>,
@@ -86,20 +89,20 @@ struct RegisteredService {
 }
 
 struct ActiveCheck {
-    request: CheckRequest,
+    request: CheckRegistration,
     spec: CheckSpec,
     run: CheckTracker,
     /// Output of the latest result. Servers receive only the first output after a change of health:
     /// otherwise a page that contains the time would cause a write to the cluster with every probe.
     latest: String,
-    /// `None`: the check only stands for others.
+    /// `None` for an alias check.
     running: Option<RunningCheck>,
 }
 
 /// Format on disk.
 #[derive(Default, Serialize, Deserialize)]
 struct PersistedState {
-    services: Vec<(ServiceRequest, Option<String>)>,
+    services: Vec<(ServiceRegistration, Option<String>)>,
     checks: Vec<PersistedCheck>,
     /// The host names that services have as their addresses, by service id.
     #[serde(default)]
@@ -110,7 +113,7 @@ struct PersistedState {
 
 #[derive(Serialize, Deserialize)]
 struct PersistedCheck {
-    request: CheckRequest,
+    request: CheckRegistration,
     status: String,
     output: String,
     changed_at: u64,
@@ -136,7 +139,7 @@ impl Registry {
             Ok(persisted) => registry.restore(persisted),
             Err(_) if persisted.is_empty() => {}
             Err(error) => {
-                tracing::warn!(%error, "programs have to register anew: what they had registered is unreadable")
+                tracing::warn!(%error, "failed to parse the persisted registrations; programs must register again")
             }
         }
         registry.broadcast();
@@ -165,17 +168,16 @@ impl Registry {
     /// not name are kept, unless `replace_checks` is set.
     pub async fn register(&self, resolved: ResolvedRegistration, replace_checks: bool) -> Result<(), RegistryError> {
         let ResolvedRegistration { request, mut name } = resolved;
-        let (mut request, checks) = request.complete().map_err(RegistryError::Invalid)?;
+        let (mut request, checks) = with_defaults(request)?;
         let checks = checks.into_iter().map(with_spec).collect::<Result<Vec<_>, _>>()?;
         checks.iter().try_for_each(|(check, _)| self.check_alias(check))?;
         {
             let mut state = self.lock();
             state.keep_address(&mut request, &mut name);
-            let service = request.service(self.node_id).map_err(RegistryError::Invalid)?;
+            let service = to_node_service(&request, self.node_id)?;
             let existing = state.services.get(&request.id);
             if existing.is_none() && state.services.len() >= validation::NODE_SERVICES_MAX {
-                let message = format!("{} services are registered here already", state.services.len());
-                return Err(RegistryError::Invalid(message));
+                return Err(RequestError::Limit { what: "services", max: validation::NODE_SERVICES_MAX }.into());
             }
             let maintenance = existing.and_then(|existing| existing.maintenance.clone());
             state.check_limits(checks.iter().map(|(check, _)| check))?;
@@ -191,13 +193,19 @@ impl Registry {
         self.publish().await
     }
 
-    /// Registers this agent's API as `nomad-client`, as Nomad's clients do with Consul, if it answers other machines at the
-    /// node's address. Scrapers and proxies look for it.
+    /// Registers this agent's API as `nomad-client`, as Nomad's clients do with Consul, if other machines can reach it
+    /// at the node's address. Scrapers and proxies look for it.
     pub async fn register_agent(&self, http: Option<SocketAddr>) -> Result<(), RegistryError> {
         let is_registered = self.lock().services.contains_key(AGENT_SERVICE_ID);
         match http.filter(|http| http.ip().is_unspecified() || http.ip() == self.address) {
             Some(http) => {
-                let request = ServiceRequest::of_agent(AGENT_SERVICE_ID, http.port());
+                let request = ServiceRegistration {
+                    id: AGENT_SERVICE_ID.to_owned(),
+                    name: "nomad-client".to_owned(),
+                    tags: vec!["http".to_owned()],
+                    port: http.port(),
+                    ..ServiceRegistration::default()
+                };
                 self.register(ResolvedRegistration { request, name: None }, true).await
             }
             None if is_registered => self.deregister(AGENT_SERVICE_ID).await,
@@ -211,15 +219,15 @@ impl Registry {
     }
 
     /// Registers a check for a service that exists on this node, or for the whole node.
-    pub async fn register_check(&self, mut request: CheckRequest) -> Result<(), RegistryError> {
+    pub async fn register_check(&self, mut request: CheckRegistration) -> Result<(), RegistryError> {
         if request.id.is_empty() {
             request.id.clone_from(&request.name);
         }
         let (request, spec) = with_spec(request)?;
         self.check_alias(&request)?;
         if request.service_id.is_empty() {
-            // The servers take all checks of a node or none.
-            validation::node_check(&request.unknown(spec.kind)).map_err(RegistryError::Invalid)?;
+            // One invalid check would make the servers reject all checks of the node.
+            validation::node_check(&initial_check(&request, spec.kind)).map_err(RequestError::from)?;
         }
         {
             let mut state = self.lock();
@@ -243,7 +251,7 @@ impl Registry {
             let mut state = self.lock();
             let check = state.checks.get_mut(id).ok_or_else(|| unknown("check", id))?;
             if check.spec.kind != "ttl" {
-                return Err(RegistryError::Invalid(format!("CheckID \"{id}\" does not have associated TTL")));
+                return Err(RequestError::NotTtl(id.to_owned()).into());
             }
             check.record_result(health, &output);
             check.running.iter().for_each(|running| running.set(health, output.clone()));
@@ -260,32 +268,31 @@ impl Registry {
 
     /// As [`Registry::set_service_maintenance`], for everything on this node.
     pub async fn set_node_maintenance(&self, reason: Option<String>) -> Result<(), RegistryError> {
-        // The servers take all checks of a node or none.
+        // One invalid check would make the servers reject all checks of the node.
         let check = reason.as_deref().map(node_maintenance);
-        check.iter().try_for_each(validation::node_check).map_err(RegistryError::Invalid)?;
+        check.iter().try_for_each(validation::node_check).map_err(RequestError::from)?;
         self.lock().maintenance = reason;
         self.publish().await
     }
 
-    /// A check can only stand for what this agent knows.
-    fn check_alias(&self, request: &CheckRequest) -> Result<(), RegistryError> {
-        let (_, node) = request.stands_for();
-        match node.is_empty() || node.eq_ignore_ascii_case(&self.name) {
-            true => Ok(()),
-            false => Err(RegistryError::Invalid(format!(
-                "AliasNode: {node} is another node, whose checks this agent does not know; register the check there"
-            ))),
+    /// An alias check can only mirror checks of this node.
+    fn check_alias(&self, request: &CheckRegistration) -> Result<(), RegistryError> {
+        let node = &request.alias_node;
+        if node.is_empty() || node.eq_ignore_ascii_case(&self.name) {
+            Ok(())
+        } else {
+            Err(RequestError::RemoteAlias(node.clone()).into())
         }
     }
 
-    /// Whether the program has asked that others may change the service's tags.
+    /// Whether the service was registered with `EnableTagOverride`.
     pub fn enables_tag_override(&self, id: &str) -> bool {
         self.lock().services.get(id).is_some_and(|existing| existing.request.enable_tag_override)
     }
 
     /// Everything that the registration would affect: its own service, and whatever currently has its ids.
-    pub fn affected_subjects(&self, request: &ServiceRequest) -> Result<BTreeSet<Subject>, RegistryError> {
-        let (request, checks) = request.clone().complete().map_err(RegistryError::Invalid)?;
+    pub fn affected_subjects(&self, request: &ServiceRegistration) -> Result<BTreeSet<Subject>, RegistryError> {
+        let (request, checks) = with_defaults(request.clone())?;
         let state = self.lock();
         let of_checks = checks.iter().filter_map(|check| state.checks.get(&check.id));
         let of_checks = of_checks.filter_map(|check| state.subject(&check.request).ok());
@@ -304,15 +311,15 @@ impl Registry {
         state.subject(&state.checks.get(id).ok_or_else(|| unknown("check", id))?.request)
     }
 
-    fn insert_check(&self, table: &mut State, request: CheckRequest, spec: CheckSpec, before: Option<CheckState>) {
-        // Many programs register again whenever they start. They keep their health as in Consul, even if a newer version has
-        // another check; otherwise they would lose their traffic until the next result.
+    fn insert_check(&self, table: &mut State, request: CheckRegistration, spec: CheckSpec, before: Option<CheckState>) {
+        // Many programs register again whenever they start. As in Consul, they keep their health even if the check has
+        // changed; otherwise they would lose their traffic until the next result.
         let existing =
             table.checks.get(&request.id).filter(|existing| existing.request.service_id == request.service_id);
         let state = before.or_else(|| existing.map(|existing| existing.run.state.clone()));
         let run = match state {
-            // Nothing was checked while the agent was down, and whoever registers again may just be starting: the time for
-            // which the service has been critical starts again.
+            // Nothing was checked while the agent was down, and a program that registers again may just be starting, so
+            // the time for which the service has been critical starts again.
             Some(state) if state.health == Health::Critical => {
                 CheckTracker::restore(CheckState { changed_at: now(), ..state })
             }
@@ -336,25 +343,25 @@ impl Registry {
         let mut names = persisted.names;
         for (request, maintenance) in persisted.services {
             let name = names.remove(&request.id);
-            match request.service(self.node_id) {
+            match to_node_service(&request, self.node_id) {
                 Ok(service) => {
                     table
                         .services
                         .insert(request.id.clone(), RegisteredService { request, service, maintenance, name });
                 }
-                Err(reason) => tracing::warn!(service = request.id, reason, "a registered service is forgotten"),
+                Err(error) => tracing::warn!(service = request.id, %error, "failed to restore a registered service"),
             }
         }
         for PersistedCheck { request, status, output, changed_at } in persisted.checks {
             if table.subject(&request).is_err() {
                 continue;
             }
-            let health = health(&status).unwrap_or(Health::Critical);
+            let health = parse_status(&status).unwrap_or(Health::Critical);
             let state = CheckState { health, output, changed_at: Timestamp(changed_at) };
             let id = request.id.clone();
             match with_spec(request) {
                 Ok((request, spec)) => self.insert_check(&mut table, request, spec, Some(state)),
-                Err(error) => tracing::warn!(check = id, %error, "a registered check is forgotten"),
+                Err(error) => tracing::warn!(check = id, %error, "failed to restore a registered check"),
             }
         }
     }
@@ -385,7 +392,7 @@ impl Registry {
         loop {
             changed.notified().await;
             if let Err(error) = self.persist().await {
-                tracing::warn!(error = one_line(&error), "registered services are not written down");
+                tracing::warn!(error = one_line(&error), "failed to persist registered services");
             }
         }
     }
@@ -414,19 +421,19 @@ impl Registry {
         if *on_disk != persisted {
             let (store, written) = (self.store.clone(), persisted.clone());
             let written = tokio::task::spawn_blocking(move || store.save_registrations(&written)).await;
-            written.map_err(|error| RegistryError::Invalid(error.to_string()))??;
+            written??;
             *on_disk = persisted;
         }
         Ok(())
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
-fn with_spec(request: CheckRequest) -> Result<(CheckRequest, CheckSpec), RegistryError> {
-    let spec = request.watched().map_err(RegistryError::Invalid)?;
+fn with_spec(request: CheckRegistration) -> Result<(CheckRegistration, CheckSpec), RegistryError> {
+    let spec = CheckSpec::new(&request)?;
     Ok((request, spec))
 }
 
@@ -451,7 +458,7 @@ impl State {
         self.services.get(id).ok_or_else(|| unknown("service", id))
     }
 
-    fn subject(&self, check: &CheckRequest) -> Result<Subject, RegistryError> {
+    fn subject(&self, check: &CheckRegistration) -> Result<Subject, RegistryError> {
         match check.service_id.as_str() {
             "" => Ok(None),
             id => self.service(id).map(|registered| Some(registered.service.service.clone())),
@@ -459,8 +466,8 @@ impl State {
     }
 
     /// Checks the limits before anything is changed.
-    fn check_limits<'a>(&self, checks: impl IntoIterator<Item = &'a CheckRequest>) -> Result<(), RegistryError> {
-        let of_node = |request: &CheckRequest| request.service_id.is_empty();
+    fn check_limits<'a>(&self, checks: impl IntoIterator<Item = &'a CheckRegistration>) -> Result<(), RegistryError> {
+        let of_node = |request: &CheckRegistration| request.service_id.is_empty();
         let (mut new, mut new_of_node) = (0, 0);
         for check in checks {
             let existing = self.checks.get(&check.id);
@@ -470,16 +477,12 @@ impl State {
         }
         let known_of_node = self.checks.values().filter(|check| of_node(&check.request)).count();
         if new_of_node > 0 && known_of_node + new_of_node > NODE_CHECKS_MAX {
-            let message = format!("a node may have {NODE_CHECKS_MAX} checks beside those of its services");
-            return Err(RegistryError::Invalid(message));
+            return Err(RequestError::Limit { what: "node-level checks", max: NODE_CHECKS_MAX }.into());
         }
-        match self.checks.len() + new > CHECKS_MAX {
-            true => Err(RegistryError::Invalid(format!(
-                "a node may have {CHECKS_MAX} checks; it has {}",
-                self.checks.len()
-            ))),
-            false => Ok(()),
+        if self.checks.len() + new > CHECKS_MAX {
+            return Err(RequestError::Limit { what: "checks", max: CHECKS_MAX }.into());
         }
+        Ok(())
     }
 
     fn remove(&mut self, id: &str) -> Result<(), RegistryError> {
@@ -506,17 +509,16 @@ impl State {
             state.health == Health::Critical && check.spec.deregister_after.is_some_and(|after| since >= after)
         };
         let failed = self.checks.values().filter(has_failed).map(|check| check.request.service_id.clone());
-        // Checks of the whole node end no service.
+        // Checks of the whole node deregister no service.
         let failed: Vec<String> = failed.filter(|id| !id.is_empty()).collect();
         for id in &failed {
-            tracing::info!(service = id, "a registered service has failed for long: it is taken away");
+            tracing::info!(service = id, "deregistering a service that has been critical for too long");
             let _ = self.remove(id);
         }
         !failed.is_empty()
     }
 
-    /// Gives the checks that stand for others the health of those. They stand for none that do so themselves, so that no
-    /// two can wait for each other.
+    /// Updates the alias checks from their targets. Aliases ignore other aliases, so they cannot form a cycle.
     fn update_aliases(&mut self) {
         let aliases: Vec<&ActiveCheck> = self.checks.values().filter(|check| check.is_alias()).collect();
         if aliases.is_empty() {
@@ -524,14 +526,14 @@ impl State {
         }
         let worst = self.worst_by_service();
         let found =
-            |check: &ActiveCheck| (check.request.id.clone(), alias_health(check.request.stands_for().0, &worst));
+            |check: &ActiveCheck| (check.request.id.clone(), alias_health(&check.request.alias_service, &worst));
         let found: Vec<_> = aliases.into_iter().map(found).collect();
         for (id, AliasHealth { health, output }) in found {
             self.checks.get_mut(&id).into_iter().for_each(|check| check.record_result(health, &output));
         }
     }
 
-    /// What is worst about each service, by its id, and about the whole node, under an empty one.
+    /// The worst health of each service by its id, and of the whole node under the empty id.
     fn worst_by_service(&self) -> BTreeMap<String, AliasHealth> {
         let of_node = self.maintenance.as_ref().map(|reason| AliasHealth::failing("Node Maintenance Mode", reason));
         let of_service = |(id, service): (&String, &RegisteredService)| {
@@ -602,13 +604,13 @@ impl RegisteredService {
             .maintenance
             .iter()
             .map(|reason| critical(SERVICE_MAINTENANCE_PREFIX, "Service Maintenance Mode", "maintenance", reason));
-        let unresolved = self.name.iter().filter_map(|name| name.lost.as_ref());
+        let unresolved = self.name.iter().filter_map(|name| name.error.as_ref());
         let unresolved = unresolved.map(|reason| critical(SERVICE_ADDRESS_PREFIX, "Service Address", "", reason));
         NodeService { checks: maintenance.chain(unresolved).collect(), ..self.service.clone() }
     }
 }
 
-/// The health of what an alias stands for, in Consul's words if it is well.
+/// The health of an alias check's target. The passing output is Consul's.
 struct AliasHealth {
     health: Health,
     output: String,
@@ -622,14 +624,14 @@ impl Default for AliasHealth {
 
 impl AliasHealth {
     fn failing(check: &str, output: &str) -> Self {
-        Self { health: Health::Critical, output: format!("check {check:?} fails: {output}") }
+        Self { health: Health::Critical, output: format!("check \"{check}\" is failing: {output}") }
     }
 }
 
 /// As in Consul, a service is no healthier than its node.
 fn alias_health(service: &str, worst: &BTreeMap<String, AliasHealth>) -> AliasHealth {
     let Some(of_service) = worst.get(service) else {
-        let output = format!("no service with the id {service} is registered here");
+        let output = format!("service {service} is not registered on this node");
         return AliasHealth { health: Health::Critical, output };
     };
     let found = worst.get("").filter(|of_node| of_node.health > of_service.health).unwrap_or(of_service);
@@ -650,7 +652,7 @@ impl ActiveCheck {
 
     fn to_node_check(&self) -> NodeCheck {
         let CheckState { health, output, .. } = self.run.state.clone();
-        NodeCheck { health, output, ..self.request.unknown(self.spec.kind) }
+        NodeCheck { health, output, ..initial_check(&self.request, self.spec.kind) }
     }
 
     fn to_persisted(&self) -> PersistedCheck {

@@ -1,388 +1,200 @@
-//! Requests of programs that register themselves, in the format of Consul's agent, and their
-//! conversion to services and checks. Pure functions without I/O.
+//! Validates registrations in the format of Consul's agent, and converts them to services and checks. No I/O.
 
-use crate::allocs::{CheckPlan, CheckProtocol};
+use crate::checks::{CheckPlan, CheckProtocol};
 use axum::http::Uri;
-use model::{Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, Weights, validation};
-use serde::de::{Error as _, IgnoredAny};
-use serde::{Deserialize, Deserializer, Serialize};
+use consul_api::{CheckRegistration, InvalidStatus, ServiceRegistration, StrictAddress, VIRTUAL_ADDRESS, parse_status};
+use model::{
+    Check, CheckKind, CheckTls, Health, NodeCheck, NodeId, NodeService, TaggedAddress, ValidationError, Weights,
+    validation,
+};
 use serde_json::Value;
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-/// The type of checks that stand for others.
+/// The type of checks that mirror the health of another service.
 pub const ALIAS: &str = "alias";
-/// The name under which Consul's clients find a service's virtual address.
-const VIRTUAL: &str = "consul-virtual";
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Minimum time for which a service has to be critical before it is deregistered.
 const DEREGISTER_AFTER_MIN: Duration = Duration::from_secs(60);
 
-/// The body of `/v1/agent/service/register`. Some clients write names of two words with underscores.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
-pub struct ServiceRequest {
-    #[serde(rename = "ID")]
-    pub id: String,
-    pub name: String,
-    pub tags: Vec<String>,
-    pub meta: BTreeMap<String, String>,
-    pub address: String,
-    pub port: u16,
-    pub weights: Option<WeightsRequest>,
-    pub check: Option<CheckRequest>,
-    pub checks: Vec<CheckRequest>,
-    /// Lets others change the tags in the catalog. Here only the program itself can, but Nomad's clients register
-    /// again and again if they do not read what they have written.
-    #[serde(alias = "enable_tag_override")]
-    pub enable_tag_override: bool,
-    #[serde(alias = "tagged_addresses")]
-    tagged_addresses: BTreeMap<String, TaggedRequest>,
-    #[serde(skip_serializing)]
-    kind: String,
-    #[serde(skip_serializing)]
-    socket_path: String,
-    #[serde(skip_serializing)]
-    proxy: Value,
-    #[serde(skip_serializing)]
-    connect: Value,
-    #[serde(skip_serializing)]
-    locality: Value,
-    #[serde(skip_serializing)]
-    namespace: String,
-    #[serde(skip_serializing)]
-    partition: String,
-    /// The request's own token counts.
-    #[serde(skip_serializing)]
-    token: IgnoredAny,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", deny_unknown_fields)]
-pub struct WeightsRequest {
-    passing: u16,
-    warning: u16,
-}
-
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
-pub struct TaggedRequest {
-    address: String,
-    port: u16,
-}
-
-/// The body of `/v1/agent/check/register`, and the checks of a service.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
-pub struct CheckRequest {
-    #[serde(rename = "ID", alias = "CheckID")]
-    pub id: String,
-    pub name: String,
-    /// Empty: the check is of the whole node.
-    #[serde(rename = "ServiceID", alias = "service_id")]
-    pub service_id: String,
-    pub notes: String,
-    /// The check's status before its first result.
-    pub status: String,
-    #[serde(rename = "HTTP")]
-    http: String,
-    method: String,
-    header: BTreeMap<String, Vec<String>>,
-    body: String,
-    #[serde(rename = "TCP")]
-    tcp: String,
-    #[serde(rename = "TCPUseTLS", alias = "tcp_use_tls")]
-    tcp_use_tls: bool,
-    #[serde(rename = "UDP")]
-    udp: String,
-    #[serde(rename = "H2PING")]
-    h2_ping: String,
-    /// Unlike the others, this one is on unless a program says otherwise.
-    #[serde(rename = "H2PingUseTLS", alias = "h2ping_use_tls", skip_serializing_if = "Option::is_none")]
-    h2_ping_use_tls: Option<bool>,
-    /// The id of the service that the check stands for.
-    #[serde(alias = "alias_service")]
-    alias_service: String,
-    #[serde(alias = "alias_node")]
-    alias_node: String,
-    #[serde(rename = "GRPC")]
-    grpc: String,
-    #[serde(rename = "GRPCUseTLS", alias = "grpc_use_tls")]
-    grpc_use_tls: bool,
-    #[serde(rename = "TTL", deserialize_with = "time")]
-    ttl: String,
-    #[serde(rename = "TLSServerName", alias = "tls_server_name")]
-    tls_server_name: String,
-    #[serde(rename = "TLSSkipVerify", alias = "tls_skip_verify")]
-    tls_skip_verify: bool,
-    #[serde(deserialize_with = "time")]
-    pub interval: String,
-    #[serde(deserialize_with = "time")]
-    pub timeout: String,
-    success_before_passing: u32,
-    failures_before_critical: u32,
-    failures_before_warning: u32,
-    #[serde(alias = "deregister_critical_service_after", deserialize_with = "time")]
-    deregister_critical_service_after: String,
-    disable_redirects: bool,
-    /// Consul's Go client uses the name `ScriptArgs`.
-    #[serde(skip_serializing, alias = "ScriptArgs")]
-    args: Vec<String>,
-    #[serde(skip_serializing, rename = "DockerContainerID")]
-    docker_container_id: String,
-    #[serde(skip_serializing)]
-    shell: String,
-    #[serde(skip_serializing, rename = "OSService")]
-    os_service: String,
-    #[serde(skip_serializing)]
-    namespace: String,
-    #[serde(skip_serializing)]
-    partition: String,
-    #[serde(skip_serializing)]
-    token: IgnoredAny,
-    /// The output has a limit that suits all.
-    #[serde(skip_serializing)]
-    output_max_size: IgnoredAny,
+/// Why a registration is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("{0} is not supported yet; omit it")]
+    Unsupported(&'static str),
+    #[error(
+        "script checks (Args) are not supported, as any client could run commands as the agent; run the script in a \
+         task, or use a TTL check"
+    )]
+    Script,
+    #[error("invalid Address `{0}`: expected an IP address or a host name; omit it to use this node's address")]
+    Address(String),
+    #[error("invalid Address `{0}`: expected an IP address that other nodes can reach; omit it to use this node's")]
+    UnreachableAddress(String),
+    /// Has the message of the server.
+    #[error("{0}")]
+    AddressRejected(String),
+    #[error("invalid check `{0}`: expected exactly one of HTTP, TCP, UDP, GRPC, H2PING, TTL and AliasService")]
+    CheckType(String),
+    #[error("invalid {field} `{value}`: expected {expected}")]
+    Field { field: &'static str, value: String, expected: &'static str },
+    #[error("invalid AliasNode `{0}`: only checks of this node can be aliased; register the check on that node")]
+    RemoteAlias(String),
+    /// Consul's wording, which clients match on.
+    #[error("CheckID \"{0}\" does not have associated TTL")]
+    NotTtl(String),
+    #[error("too many {what}: a node may have {max}")]
+    Limit { what: &'static str, max: usize },
+    #[error(transparent)]
+    Status(#[from] InvalidStatus),
+    #[error(transparent)]
+    Validation(#[from] ValidationError),
 }
 
 /// A check in the form in which the agent runs it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CheckSpec {
     pub plan: CheckPlan,
-    /// `http`, `ttl` ...; [`ALIAS`] for one that is not run, but stands for others.
+    /// Consul's name of the type, such as `http` or `ttl`. An [`ALIAS`] check is not run.
     pub kind: &'static str,
     /// The service is deregistered after it has been critical for this long.
     pub deregister_after: Option<Duration>,
 }
 
-type Read<T> = Result<T, String>;
-
-impl ServiceRequest {
-    /// The API of an agent, under the name that Nomad's clients give to theirs.
-    pub fn of_agent(id: &str, port: u16) -> Self {
-        let (name, tags) = ("nomad-client".to_owned(), vec!["http".to_owned()]);
-        Self { id: id.to_owned(), name, tags, port, ..Self::default() }
+/// Fills in omitted names and ids, and separates the checks from the service.
+pub fn with_defaults(
+    mut request: ServiceRegistration,
+) -> Result<(ServiceRegistration, Vec<CheckRegistration>), RequestError> {
+    let is_set = |value: &Value| !value.is_null() && value.as_object().is_none_or(|map| !map.is_empty());
+    reject_unsupported(&[
+        ("Kind", !request.kind.is_empty()),
+        ("SocketPath", !request.socket_path.is_empty()),
+        ("Proxy", is_set(&request.proxy)),
+        ("Connect", is_set(&request.connect)),
+        ("Locality", is_set(&request.locality)),
+        ("Namespace", !is_default(&request.namespace)),
+        ("Partition", !is_default(&request.partition)),
+    ])?;
+    if request.id.is_empty() {
+        request.id.clone_from(&request.name);
     }
-
-    /// Fills in omitted names and ids, and separates the checks from the service.
-    pub fn complete(mut self) -> Read<(Self, Vec<CheckRequest>)> {
-        self.refuse_unbuilt()?;
-        if self.id.is_empty() {
-            self.id.clone_from(&self.name);
+    // Programs with optional checks send an empty `Check` for none, which Consul accepts too.
+    let check = request.check.take().filter(|check| *check != CheckRegistration::default());
+    let mut checks: Vec<_> = check.into_iter().chain(std::mem::take(&mut request.checks)).collect();
+    let is_single = checks.len() == 1;
+    for (position, check) in checks.iter_mut().enumerate() {
+        check.service_id.clone_from(&request.id);
+        if check.id.is_empty() {
+            let number = if is_single { String::new() } else { format!(":{}", position + 1) };
+            check.id = format!("service:{}{number}", request.id);
         }
-        // Programs with optional checks send an empty `Check` for none, which Consul takes too.
-        let check = self.check.take().filter(|check| *check != CheckRequest::default());
-        let mut checks: Vec<CheckRequest> = check.into_iter().chain(std::mem::take(&mut self.checks)).collect();
-        let single = checks.len() == 1;
-        for (position, check) in checks.iter_mut().enumerate() {
-            check.service_id.clone_from(&self.id);
-            if check.id.is_empty() {
-                let number = if single { String::new() } else { format!(":{}", position + 1) };
-                check.id = format!("service:{}{number}", self.id);
-            }
-            if check.name.is_empty() {
-                check.name = format!("Service '{}' check", self.name);
-            }
+        if check.name.is_empty() {
+            check.name = format!("Service '{}' check", request.name);
         }
-        Ok((self, checks))
     }
+    Ok((request, checks))
+}
 
-    fn refuse_unbuilt(&self) -> Read<()> {
-        let says = |value: &Value| !matches!(value, Value::Null) && value.as_object().is_none_or(|map| !map.is_empty());
-        let unbuilt = [
-            ("Kind", !self.kind.is_empty()),
-            ("SocketPath", !self.socket_path.is_empty()),
-            ("Proxy", says(&self.proxy)),
-            ("Connect", says(&self.connect)),
-            ("Locality", says(&self.locality)),
-            ("Namespace", !matches!(self.namespace.as_str(), "" | "default")),
-            ("Partition", !matches!(self.partition.as_str(), "" | "default")),
-        ];
-        refuse(&unbuilt)
-    }
+/// Converts the request to a service without checks.
+pub fn to_node_service(request: &ServiceRegistration, node_id: NodeId) -> Result<NodeService, RequestError> {
+    let address = match request.address.as_str() {
+        "" | "0.0.0.0" | "::" => None,
+        text => {
+            let address = text.parse::<IpAddr>().ok().filter(|address| !address.is_loopback());
+            Some(address.ok_or_else(|| RequestError::UnreachableAddress(text.to_owned()))?)
+        }
+    };
+    let weights = request.weights.map(|weights| Weights { passing: weights.passing, warning: weights.warning });
+    // The servers add the virtual address, and clients send back what they have read.
+    let tagged = request.tagged_addresses.clone().into_iter().filter(|(name, _)| name != VIRTUAL_ADDRESS);
+    let tagged = tagged.map(|(name, StrictAddress { address, port })| (name, TaggedAddress { address, port }));
+    let service = NodeService {
+        node_id,
+        id: request.id.clone(),
+        service: request.name.clone(),
+        tags: request.tags.clone(),
+        meta: request.meta.clone(),
+        address,
+        port: request.port,
+        weights: weights.unwrap_or_default(),
+        checks: Vec::new(),
+        tagged_addresses: tagged.collect(),
+    };
+    validation::node_service(&service)?;
+    Ok(service)
+}
 
-    /// Converts the request to a service without checks.
-    pub fn service(&self, node_id: NodeId) -> Read<NodeService> {
-        let address = match self.address.as_str() {
-            "" | "0.0.0.0" | "::" => None,
-            text => Some(text.parse::<IpAddr>().ok().filter(|address| !address.is_loopback()).ok_or_else(|| {
-                format!("Address: `{text}` is no IP address that other nodes reach; leave it out for this node's own")
-            })?),
-        };
-        let weights = self
-            .weights
-            .map_or_else(Weights::default, |weights| Weights { passing: weights.passing, warning: weights.warning });
-        let service = NodeService {
-            node_id,
-            id: self.id.clone(),
-            service: self.name.clone(),
-            tags: self.tags.clone(),
-            meta: self.meta.clone(),
-            address,
-            port: self.port,
-            weights,
-            checks: Vec::new(),
-            tagged_addresses: self.tagged_addresses.iter().filter_map(|(name, tagged)| tagged.of(name)).collect(),
-        };
-        validation::node_service(&service)?;
-        Ok(service)
+/// The check before its first result.
+pub fn initial_check(request: &CheckRegistration, kind: &str) -> NodeCheck {
+    NodeCheck {
+        id: request.id.clone(),
+        name: request.name.clone(),
+        kind: kind.to_owned(),
+        notes: request.notes.clone(),
+        health: Health::Critical,
+        output: String::new(),
     }
 }
 
-impl TaggedRequest {
-    /// The address under its name; `None` for the virtual one, which the servers add to what clients read and write back.
-    fn of(&self, name: &str) -> Option<(String, TaggedAddress)> {
-        let tagged = TaggedAddress { address: self.address.clone(), port: self.port };
-        (name != VIRTUAL).then(|| (name.to_owned(), tagged))
-    }
-}
-
-fn refuse(unbuilt: &[(&str, bool)]) -> Read<()> {
-    match unbuilt.iter().find(|(_, provided)| *provided) {
-        Some((name, _)) => Err(format!("{name} is not built yet; leave it out")),
-        None => Ok(()),
-    }
-}
-
-impl CheckRequest {
-    pub fn watched(&self) -> Read<CheckSpec> {
-        self.refuse_unbuilt()?;
-        let Probe { kind, check_kind, protocol, target: whom } = self.asked()?;
+impl CheckSpec {
+    pub fn new(request: &CheckRegistration) -> Result<Self, RequestError> {
+        if !request.args.is_empty() || !request.shell.is_empty() || !request.docker_container_id.is_empty() {
+            return Err(RequestError::Script);
+        }
+        reject_unsupported(&[
+            ("OSService", !request.os_service.is_empty()),
+            ("Namespace", !is_default(&request.namespace)),
+            ("Partition", !is_default(&request.partition)),
+        ])?;
+        let Probe { kind, check_kind, protocol, target } = Probe::new(request)?;
         let interval = match kind {
-            "ttl" => parse_duration("TTL", &self.ttl)?,
+            "ttl" => parse_duration("TTL", &request.ttl)?,
             ALIAS => validation::CHECK_TIME_MIN,
-            _ => parse_duration("Interval", &self.interval)?,
+            _ => parse_duration("Interval", &request.interval)?,
         };
-        let timeout = if self.timeout.is_empty() { DEFAULT_TIMEOUT } else { parse_duration("Timeout", &self.timeout)? };
-        let mut check = Check::named(&self.name, check_kind, interval, timeout);
-        check.initial = if self.status.is_empty() { None } else { Some(health(&self.status)?) };
-        check.successes_before_passing = self.success_before_passing;
-        check.failures_before_critical = self.failures_before_critical;
-        check.failures_before_warning = self.failures_before_warning;
+        let timeout =
+            if request.timeout.is_empty() { DEFAULT_TIMEOUT } else { parse_duration("Timeout", &request.timeout)? };
+        let mut check = Check::named(&request.name, check_kind, interval, timeout);
+        check.initial = if request.status.is_empty() { None } else { Some(parse_status(&request.status)?) };
+        check.successes_before_passing = request.success_before_passing;
+        check.failures_before_critical = request.failures_before_critical;
+        check.failures_before_warning = request.failures_before_warning;
         validation::thresholds(&check)?;
-        let (target, host) = match whom {
+        let (target, host) = match target {
             None => (None, None),
             Some(Target::Address(address)) => (Some(address), None),
             Some(Target::Name(name)) => (None, Some(name)),
         };
-        let deregister_after = match self.deregister_critical_service_after.as_str() {
+        let deregister_after = match request.deregister_critical_service_after.as_str() {
             "" | "0" | "0s" => None,
             text => Some(parse_duration("DeregisterCriticalServiceAfter", text)?.max(DEREGISTER_AFTER_MIN)),
         };
-        Ok(CheckSpec {
+        Ok(Self {
             plan: CheckPlan {
-                id: self.id.clone(),
+                id: request.id.clone(),
                 check,
                 protocol,
                 target,
                 ipv6: false,
                 host,
-                disable_redirects: self.disable_redirects,
+                disable_redirects: request.disable_redirects,
                 task: None,
             },
             kind,
             deregister_after,
         })
     }
-
-    fn refuse_unbuilt(&self) -> Read<()> {
-        if !self.args.is_empty() || !self.shell.is_empty() || !self.docker_container_id.is_empty() {
-            let text = "Args: whoever reaches this port would run programs as this agent; let a task of a job run the script, or \
-                        report with a TTL check";
-            return Err(text.to_owned());
-        }
-        refuse(&[
-            ("OSService", !self.os_service.is_empty()),
-            ("Namespace", !matches!(self.namespace.as_str(), "" | "default")),
-            ("Partition", !matches!(self.partition.as_str(), "" | "default")),
-        ])
-    }
-
-    /// The check before anything is known about its subject.
-    pub fn unknown(&self, kind: &str) -> NodeCheck {
-        NodeCheck {
-            id: self.id.clone(),
-            name: self.name.clone(),
-            kind: kind.to_owned(),
-            notes: self.notes.clone(),
-            health: Health::Critical,
-            output: String::new(),
-        }
-    }
-
-    /// The id of the service that an alias stands for, and the node that it names.
-    pub fn stands_for(&self) -> (&str, &str) {
-        (&self.alias_service, &self.alias_node)
-    }
-
-    fn asked(&self) -> Read<Probe> {
-        let alias = if self.alias_service.is_empty() { &self.alias_node } else { &self.alias_service };
-        let all = [
-            ("http", &self.http),
-            ("tcp", &self.tcp),
-            ("udp", &self.udp),
-            ("grpc", &self.grpc),
-            ("h2ping", &self.h2_ping),
-            ("ttl", &self.ttl),
-            (ALIAS, alias),
-        ];
-        let provided: Vec<_> = all.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-        let [(kind, text)] = provided[..] else {
-            let all = "HTTP, TCP, UDP, GRPC, H2PING, TTL and AliasService";
-            return Err(format!("check `{}`: say one of {all}", self.name));
-        };
-        let to = |field: &str, check_kind| -> Read<Probe> {
-            Ok(Probe { target: Some(parse_target(field, text)?), ..Probe::of(kind, check_kind) })
-        };
-        match kind {
-            "http" => self.http_check(),
-            "grpc" => self.grpc_check(),
-            "tcp" => {
-                let asked = to("TCP", CheckKind::Tcp)?;
-                let tls = self.tcp_use_tls.then(|| self.tls(asked.target.as_ref()));
-                Ok(Probe { protocol: tls.map_or(CheckProtocol::FromKind, CheckProtocol::Tls), ..asked })
-            }
-            "udp" => Ok(Probe { protocol: CheckProtocol::Udp, ..to("UDP", CheckKind::Tcp)? }),
-            "h2ping" => {
-                let asked = to("H2PING", CheckKind::Tcp)?;
-                let tls = self.h2_ping_use_tls.unwrap_or(true).then(|| self.tls(asked.target.as_ref()));
-                Ok(Probe { protocol: CheckProtocol::Http2Ping(tls), ..asked })
-            }
-            _ => Ok(Probe::of(kind, CheckKind::Ttl)),
-        }
-    }
-
-    /// The TLS options for a target, whose own name its certificate has to contain unless the program names another.
-    fn tls(&self, target: Option<&Target>) -> CheckTls {
-        let asked = &self.tls_server_name;
-        let server_name = target.map_or_else(|| asked.clone(), |target| target.server_name(asked));
-        CheckTls { server_name, skip_verify: self.tls_skip_verify }
-    }
-
-    fn http_check(&self) -> Read<Probe> {
-        let (secure, target, path) = parse_url(&self.http)?;
-        let tls = secure.then(|| self.tls(Some(&target)));
-        let (mut headers, method) = (self.header.clone(), self.method.to_ascii_uppercase());
-        if let Target::Name(name) = &target
-            && !headers.keys().any(|key| key.eq_ignore_ascii_case("host"))
-        {
-            headers.insert("Host".to_owned(), vec![name.clone()]);
-        }
-        let method = if method.is_empty() { "GET".to_owned() } else { method };
-        let check_kind = CheckKind::Http { method, path, headers, body: self.body.clone(), tls };
-        Ok(Probe { target: Some(target), ..Probe::of("http", check_kind) })
-    }
-
-    fn grpc_check(&self) -> Read<Probe> {
-        let (target, service) = self.grpc.split_once('/').unwrap_or((&self.grpc, ""));
-        let whom = parse_target("GRPC", target)?;
-        let tls = self.grpc_use_tls.then(|| self.tls(Some(&whom)));
-        Ok(Probe { target: Some(whom), ..Probe::of("grpc", CheckKind::Grpc { service: service.to_owned(), tls }) })
-    }
 }
 
-/// What a check asks, and whom.
+fn is_default(namespace_or_partition: &str) -> bool {
+    matches!(namespace_or_partition, "" | "default")
+}
+
+fn reject_unsupported(fields: &[(&'static str, bool)]) -> Result<(), RequestError> {
+    fields.iter().find(|(_, is_set)| *is_set).map_or(Ok(()), |(name, _)| Err(RequestError::Unsupported(name)))
+}
+
+/// How a check probes its target.
 struct Probe {
     kind: &'static str,
     check_kind: CheckKind,
@@ -391,8 +203,58 @@ struct Probe {
 }
 
 impl Probe {
-    fn of(kind: &'static str, check_kind: CheckKind) -> Self {
-        Self { kind, check_kind, protocol: CheckProtocol::FromKind, target: None }
+    fn new(request: &CheckRegistration) -> Result<Self, RequestError> {
+        let alias = if request.alias_service.is_empty() { &request.alias_node } else { &request.alias_service };
+        let all = [
+            ("http", &request.http),
+            ("tcp", &request.tcp),
+            ("udp", &request.udp),
+            ("grpc", &request.grpc),
+            ("h2ping", &request.h2_ping),
+            ("ttl", &request.ttl),
+            (ALIAS, alias),
+        ];
+        let provided: Vec<_> = all.into_iter().filter(|(_, text)| !text.is_empty()).collect();
+        let [(kind, text)] = provided[..] else { return Err(RequestError::CheckType(request.name.clone())) };
+        let on_socket = |protocol, target| Self { kind, check_kind: CheckKind::Tcp, protocol, target: Some(target) };
+        match kind {
+            "http" => Self::http(request),
+            "grpc" => Self::grpc(request),
+            "tcp" => {
+                let target = parse_target("TCP", text)?;
+                let tls = request.tcp_use_tls.then(|| target.tls(request));
+                Ok(on_socket(tls.map_or(CheckProtocol::FromKind, CheckProtocol::Tls), target))
+            }
+            "udp" => Ok(on_socket(CheckProtocol::Udp, parse_target("UDP", text)?)),
+            "h2ping" => {
+                let target = parse_target("H2PING", text)?;
+                let tls = request.h2_ping_use_tls.unwrap_or(true).then(|| target.tls(request));
+                Ok(on_socket(CheckProtocol::Http2Ping(tls), target))
+            }
+            _ => Ok(Self { kind, check_kind: CheckKind::Ttl, protocol: CheckProtocol::FromKind, target: None }),
+        }
+    }
+
+    fn http(request: &CheckRegistration) -> Result<Self, RequestError> {
+        let (is_https, target, path) = parse_url(&request.http)?;
+        let tls = is_https.then(|| target.tls(request));
+        let (mut headers, method) = (request.header.clone(), request.method.to_ascii_uppercase());
+        if let Target::Name(name) = &target
+            && !headers.keys().any(|key| key.eq_ignore_ascii_case("host"))
+        {
+            headers.insert("Host".to_owned(), vec![name.clone()]);
+        }
+        let method = if method.is_empty() { "GET".to_owned() } else { method };
+        let check_kind = CheckKind::Http { method, path, headers, body: request.body.clone(), tls };
+        Ok(Self { kind: "http", check_kind, protocol: CheckProtocol::FromKind, target: Some(target) })
+    }
+
+    fn grpc(request: &CheckRegistration) -> Result<Self, RequestError> {
+        let (target, service) = request.grpc.split_once('/').unwrap_or((&request.grpc, ""));
+        let target = parse_target("GRPC", target)?;
+        let tls = request.grpc_use_tls.then(|| target.tls(request));
+        let check_kind = CheckKind::Grpc { service: service.to_owned(), tls };
+        Ok(Self { kind: "grpc", check_kind, protocol: CheckProtocol::FromKind, target: Some(target) })
     }
 }
 
@@ -404,71 +266,54 @@ enum Target {
 }
 
 impl Target {
-    /// The name that the target's certificate has to contain.
-    fn server_name(&self, asked: &str) -> String {
-        match self {
-            Target::Name(name) if asked.is_empty() => {
-                name.rsplit_once(':').map_or(name.clone(), |(name, _)| name.to_owned())
+    /// The target's certificate must have its host name, unless the request sets `TLSServerName`.
+    fn tls(&self, request: &CheckRegistration) -> CheckTls {
+        let server_name = match self {
+            Target::Name(name) if request.tls_server_name.is_empty() => {
+                name.rsplit_once(':').map_or(name.as_str(), |(host, _)| host)
             }
-            _ => asked.to_owned(),
-        }
+            _ => &request.tls_server_name,
+        };
+        CheckTls { server_name: server_name.to_owned(), skip_verify: request.tls_skip_verify }
     }
 }
 
-fn parse_target(field: &str, text: &str) -> Read<Target> {
+fn parse_target(field: &'static str, text: &str) -> Result<Target, RequestError> {
     if let Ok(address) = text.parse() {
         return Ok(Target::Address(address));
     }
-    let named = text.rsplit_once(':').filter(|(name, port)| !name.is_empty() && port.parse::<u16>().is_ok());
-    let (name, port) = named.ok_or_else(|| format!("{field}: `{text}` is no address with its port"))?;
+    let named = text.rsplit_once(':').and_then(|(name, port)| Some((name, port.parse::<u16>().ok()?)));
+    let (name, port) = named.filter(|(name, _)| !name.is_empty()).ok_or_else(|| invalid(field, text, "host:port"))?;
     // Some programs put any address into brackets, though URLs have them only for IPv6.
-    if let (Some(Ok(address)), Ok(port)) = (in_brackets(name).map(str::parse::<Ipv4Addr>), port.parse()) {
-        return Ok(Target::Address((address, port).into()));
-    }
-    Ok(match (name, port.parse()) {
-        ("localhost", Ok(port)) => Target::Address(SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), port)),
-        _ => Target::Name(text.to_owned()),
+    let bracketed = name.strip_prefix('[').and_then(|name| name.strip_suffix(']')?.parse::<Ipv4Addr>().ok());
+    Ok(match bracketed.or((name == "localhost").then_some(Ipv4Addr::LOCALHOST)) {
+        Some(address) => Target::Address((address, port).into()),
+        None => Target::Name(text.to_owned()),
     })
 }
 
-fn in_brackets(text: &str) -> Option<&str> {
-    text.strip_prefix('[')?.strip_suffix(']')
-}
-
 /// Parses a URL into whether it uses HTTPS, the target, and the path.
-fn parse_url(text: &str) -> Read<(bool, Target, String)> {
-    let invalid = || format!("HTTP: `{text}` is no URL such as http://localhost:8080/health");
+fn parse_url(text: &str) -> Result<(bool, Target, String), RequestError> {
+    let invalid = || invalid("HTTP", text, "a URL such as http://localhost:8080/health");
     let url: Uri = text.parse().map_err(|_| invalid())?;
-    let secure = match url.scheme_str() {
+    let is_https = match url.scheme_str() {
         Some("http") => false,
         Some("https") => true,
         _ => return Err(invalid()),
     };
     let authority = url.authority().ok_or_else(invalid)?;
-    let port = authority.port_u16().unwrap_or(if secure { 443 } else { 80 });
+    let port = authority.port_u16().unwrap_or(if is_https { 443 } else { 80 });
     let path = url.path_and_query().map_or("/", |path| path.as_str());
-    Ok((secure, parse_target("HTTP", &format!("{}:{port}", authority.host()))?, path.to_owned()))
+    Ok((is_https, parse_target("HTTP", &format!("{}:{port}", authority.host()))?, path.to_owned()))
 }
 
-/// Reads a time as Consul takes it: as text, or as a number of nanoseconds.
-fn time<'de, D: Deserializer<'de>>(provided: D) -> Result<String, D::Error> {
-    match Value::deserialize(provided)? {
-        Value::String(text) => Ok(text),
-        Value::Number(number) if number.as_u64() == Some(0) => Ok(String::new()),
-        Value::Number(number) if number.is_u64() => Ok(format!("{number}ns")),
-        other => Err(D::Error::custom(format!("`{other}` is neither a time such as \"10s\" nor nanoseconds"))),
-    }
+fn parse_duration(field: &'static str, text: &str) -> Result<Duration, RequestError> {
+    let duration = usertext::scalar::duration(text).map_err(|_| invalid(field, text, "a duration such as 10s"))?;
+    Ok(duration.max(validation::CHECK_TIME_MIN))
 }
 
-fn parse_duration(field: &str, text: &str) -> Read<Duration> {
-    let read = usertext::scalar::duration(text)
-        .map_err(|_| format!("{field}: invalid duration `{text}`: expected for example 10s"))?;
-    Ok(read.max(validation::CHECK_TIME_MIN))
-}
-
-pub fn health(text: &str) -> Read<Health> {
-    let known = [Health::Passing, Health::Warning, Health::Critical].into_iter().find(|health| health.as_str() == text);
-    known.ok_or_else(|| format!("Status: `{text}` is none of passing, warning, critical"))
+fn invalid(field: &'static str, value: &str, expected: &'static str) -> RequestError {
+    RequestError::Field { field, value: value.to_owned(), expected }
 }
 
 #[cfg(test)]
@@ -476,24 +321,29 @@ mod tests {
     use super::*;
     use http_util::read_body;
 
-    fn check(text: &str) -> Read<CheckSpec> {
-        read_body::<CheckRequest>(text.as_bytes()).map_err(|error| error.text().to_owned())?.watched()
+    fn check(text: &str) -> Result<CheckSpec, String> {
+        let request = read_body(text.as_bytes()).map_err(|error| error.text().to_owned())?;
+        CheckSpec::new(&request).map_err(|error| error.to_string())
     }
 
     #[test]
     fn missing_ids_and_names_get_defaults() {
         let body = br#"{"Name": "web", "Port": 80, "Check": {"TTL": "15s"}, "Checks": [{"TCP": "localhost:80", "Interval": "5s"}]}"#;
-        let (service, checks) = read_body::<ServiceRequest>(body).unwrap().complete().unwrap();
+        let (service, checks) = with_defaults(read_body(body).unwrap()).unwrap();
         assert_eq!(service.id, "web");
         assert_eq!(
             checks.iter().map(|check| check.id.as_str()).collect::<Vec<_>>(),
             ["service:web:1", "service:web:2"]
         );
         assert!(checks.iter().all(|check| check.service_id == "web" && check.name == "Service 'web' check"));
-        let kept = serde_json::to_vec(&checks[1]).unwrap();
-        assert_eq!(serde_json::from_slice::<CheckRequest>(&kept).unwrap(), checks[1], "it is read as it was kept");
-        let unchecked = read_body::<ServiceRequest>(br#"{"Name": "web", "Check": {}}"#).unwrap();
-        assert!(unchecked.complete().unwrap().1.is_empty(), "an empty check is none");
+        let stored = serde_json::to_vec(&checks[1]).unwrap();
+        assert_eq!(
+            serde_json::from_slice::<CheckRegistration>(&stored).unwrap(),
+            checks[1],
+            "the stored form round-trips"
+        );
+        let unchecked = read_body::<ServiceRegistration>(br#"{"Name": "web", "Check": {}}"#).unwrap();
+        assert!(with_defaults(unchecked).unwrap().1.is_empty(), "an empty check is none");
     }
 
     #[test]
@@ -510,8 +360,8 @@ mod tests {
         assert_eq!((local.target, local.check.interval), (Some(([127, 0, 0, 1], 8080).into()), Duration::from_secs(1)));
         for (url, target) in [("http://[10.0.0.1]:9998/health", "10.0.0.1:9998"), ("http://[fd00::1]/", "[fd00::1]:80")]
         {
-            let asked = check(&format!(r#"{{"HTTP": "{url}", "Interval": "1s"}}"#)).unwrap().plan;
-            assert_eq!(asked.target, target.parse().ok(), "{url}");
+            let plan = check(&format!(r#"{{"HTTP": "{url}", "Interval": "1s"}}"#)).unwrap().plan;
+            assert_eq!(plan.target, target.parse().ok(), "{url}");
         }
     }
 
@@ -556,7 +406,7 @@ mod tests {
             let error = check(text).expect_err(text);
             assert!(error.contains(word), "{text}: {error}");
         }
-        let proxied = ServiceRequest { kind: "connect-proxy".to_owned(), ..ServiceRequest::default() };
-        assert!(proxied.complete().unwrap_err().contains("Kind"));
+        let proxied = ServiceRegistration { kind: "connect-proxy".to_owned(), ..ServiceRegistration::default() };
+        assert!(with_defaults(proxied).unwrap_err().to_string().contains("Kind"));
     }
 }

@@ -7,7 +7,7 @@ fn registry(dir: &tempfile::TempDir) -> Registry {
 }
 
 async fn register(registry: &Registry, body: &str) -> Result<(), RegistryError> {
-    let resolved = registry.resolve_address(read_body(body.as_bytes()).expect("it is read")).await?;
+    let resolved = registry.resolve_address(read_body(body.as_bytes()).expect("valid JSON")).await?;
     registry.register(resolved, false).await
 }
 
@@ -27,9 +27,9 @@ async fn health_follows_ttl_updates_and_maintenance_mode() {
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
     registry.set_check("service:web-1", Health::Passing, "well".to_owned()).await.expect("is set");
     assert_eq!(published.borrow_and_update().services[0].checks[0].output, "well");
-    registry.set_service_maintenance("web-1", Some("upgrade".to_owned())).await.expect("is out");
+    registry.set_service_maintenance("web-1", Some("upgrade".to_owned())).await.expect("enters maintenance");
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
-    registry.set_service_maintenance("web-1", None).await.expect("is back");
+    registry.set_service_maintenance("web-1", None).await.expect("leaves maintenance");
     register(&registry, WEB).await.expect("registers again, as it does at each start");
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Passing)]);
     registry.deregister("web-1").await.expect("is gone");
@@ -56,21 +56,25 @@ async fn a_check_keeps_its_state_across_registrations_and_has_the_latest_output(
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
     let extra = r#"{"CheckID": "extra", "Name": "extra", "ServiceID": "web-1", "TTL": "1h"}"#;
-    registry.register_check(read_body(extra.as_bytes()).expect("it is read")).await.expect("registers");
+    registry.register_check(read_body(extra.as_bytes()).expect("valid JSON")).await.expect("registers");
     for output in ["disk 80%", "disk 95%"] {
         registry.set_check("service:web-1", Health::Warning, output.to_owned()).await.expect("is set");
     }
-    let request = read_body(WEB.as_bytes()).expect("it is read");
+    let request = read_body(WEB.as_bytes()).expect("valid JSON");
     registry
         .register(ResolvedRegistration { request, name: None }, true)
         .await
-        .expect("registers, in the place of all its checks");
+        .expect("registers and replaces all checks");
     let services = registry.all().services;
     let checks: Vec<_> = services[0].checks.iter().map(|check| (check.id.as_str(), check.health)).collect();
     assert_eq!(checks, [("service:web-1", Health::Warning)]);
     registry.set_check("service:web-1", Health::Warning, "disk 99%".to_owned()).await.expect("is set");
     assert_eq!(registry.all().services[0].checks[0].output, "disk 99%");
-    assert_eq!(registry.watch().borrow().services[0].checks[0].output, "disk 80%", "servers are not told of each word");
+    assert_eq!(
+        registry.watch().borrow().services[0].checks[0].output,
+        "disk 80%",
+        "servers get only the first output of a status"
+    );
 }
 
 #[tokio::test]
@@ -94,7 +98,7 @@ async fn registrations_survive_an_agent_restart() {
         register(&before, WEB).await.expect("registers");
         register(&before, r#"{"Name": "db"}"#).await.expect("registers");
         before.set_check("service:web-1", Health::Warning, "tired".to_owned()).await.expect("is set");
-        before.set_service_maintenance("db", Some("moves".to_owned())).await.expect("is out");
+        before.set_service_maintenance("db", Some("moves".to_owned())).await.expect("enters maintenance");
     }
     let after = registry(&dir);
     let services = after.watch().borrow().services.clone();
@@ -145,7 +149,7 @@ async fn a_stalled_disk_does_not_delay_health_updates() {
     for health in [Health::Passing, Health::Critical] {
         registry.lock().checks["service:web-1"].running.iter().for_each(|running| running.set(health, String::new()));
         let is_published = published.wait_for(|published| published.services[0].health() == health);
-        tokio::time::timeout(Duration::from_secs(10), is_published).await.expect("in time").expect("is told");
+        tokio::time::timeout(Duration::from_secs(10), is_published).await.expect("in time").expect("is published");
     }
     drop(hanging);
     running.abort();
@@ -171,7 +175,7 @@ async fn an_invalid_registration_changes_nothing() {
 async fn the_address_may_be_an_ip_or_a_hostname() {
     let dir = tempfile::tempdir().expect("a directory");
     let registry = registry(&dir);
-    for (published, address) in [
+    for (given, address) in [
         ("", None),
         ("0.0.0.0", None),
         ("localhost", None),
@@ -179,8 +183,8 @@ async fn the_address_may_be_an_ip_or_a_hostname() {
         ("10.0.0.1", None),
         ("10.0.0.2", Some([10, 0, 0, 2].into())),
     ] {
-        register(&registry, &format!(r#"{{"Name": "web", "Address": "{published}"}}"#)).await.expect(published);
-        assert_eq!(registry.all().services[0].address, address, "{published}");
+        register(&registry, &format!(r#"{{"Name": "web", "Address": "{given}"}}"#)).await.expect(given);
+        assert_eq!(registry.all().services[0].address, address, "{given}");
     }
 }
 
@@ -189,12 +193,12 @@ async fn a_service_gets_traffic_once_its_host_name_has_an_address_and_follows_it
     let dir = tempfile::tempdir().expect("a directory");
     {
         let registry = registry(&dir);
-        let name = HostName { name: "app-1.example".to_owned(), lost: Some("nobody knows it".to_owned()) };
-        let request = read_body(br#"{"Name": "web", "Port": 80}"#).expect("it is read");
+        let name = HostName { name: "app-1.example".to_owned(), error: Some("no such host".to_owned()) };
+        let request = read_body(br#"{"Name": "web", "Port": 80}"#).expect("valid JSON");
         registry.register(ResolvedRegistration { request, name: Some(name) }, false).await.expect("registers");
     }
     let registry = registry(&dir);
-    assert_eq!(registry.all().services[0].checks[0].notes, "nobody knows it");
+    assert_eq!(registry.all().services[0].checks[0].notes, "no such host");
     let mut state = registry.lock();
     assert!(!state.update_address("other.example", "", "192.0.2.1"));
     for (from, to) in [("", "192.0.2.1"), ("192.0.2.1", "192.0.2.2")] {
@@ -211,9 +215,9 @@ async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolv
     let registry = registry(&dir);
     let register = async |name: &str, address: &str| {
         let body = format!(r#"{{"Name": "web", "Port": 80, "Address": "{address}", "EnableTagOverride": true}}"#);
-        let lost = address.is_empty().then(|| "no server answers".to_owned());
-        let name = Some(HostName { name: name.to_owned(), lost });
-        let request = read_body(body.as_bytes()).expect("it is read");
+        let error = address.is_empty().then(|| "timed out".to_owned());
+        let name = Some(HostName { name: name.to_owned(), error });
+        let request = read_body(body.as_bytes()).expect("valid JSON");
         registry.register(ResolvedRegistration { request, name }, false).await.expect("registers");
         let service = registry.all().services.remove(0);
         (service.address, service.health())
@@ -221,7 +225,11 @@ async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolv
     let known = (Some([192, 0, 2, 1].into()), Health::Passing);
     assert_eq!(register("app-1.example", "192.0.2.1").await, known);
     assert_eq!(register("app-1.example", "").await, known);
-    assert_eq!(register("app-2.example", "").await, (None, Health::Critical), "another machine is elsewhere");
+    assert_eq!(
+        register("app-2.example", "").await,
+        (None, Health::Critical),
+        "another name does not inherit the address"
+    );
     assert!(registry.enables_tag_override("web"));
 }
 
@@ -231,8 +239,8 @@ async fn reusing_an_id_needs_permission_for_its_current_owner() {
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
     let affected = |body: &str| {
-        let request = read_body(body.as_bytes()).expect("it is read");
-        registry.affected_subjects(&request).expect("it can be").into_iter().flatten().collect::<Vec<_>>()
+        let request = read_body(body.as_bytes()).expect("valid JSON");
+        registry.affected_subjects(&request).expect("is valid").into_iter().flatten().collect::<Vec<_>>()
     };
     assert_eq!(affected(r#"{"Name": "db"}"#), ["db"]);
     assert_eq!(affected(r#"{"Name": "db", "ID": "web-1"}"#), ["db", "web"]);
@@ -240,7 +248,7 @@ async fn reusing_an_id_needs_permission_for_its_current_owner() {
 }
 
 async fn check(registry: &Registry, body: &str) -> Result<(), RegistryError> {
-    registry.register_check(read_body(body.as_bytes()).expect("it is read")).await
+    registry.register_check(read_body(body.as_bytes()).expect("valid JSON")).await
 }
 
 #[tokio::test]
@@ -256,11 +264,11 @@ async fn a_node_has_its_own_checks_and_maintenance_mode() {
         check(&registry, r#"{"Name": "disk", "TTL": "1h", "Status": "passing"}"#).await.expect("registers");
         assert_eq!(published(&registry), [("disk".to_owned(), Health::Passing)]);
         assert_eq!(registry.subject_of_check("disk").expect("it is known"), None);
-        registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("is out");
+        registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("enters maintenance");
     }
     let registry = registry(&dir);
     assert_eq!(published(&registry)[0], (NODE_MAINTENANCE.to_owned(), Health::Critical));
-    registry.set_node_maintenance(None).await.expect("is back");
+    registry.set_node_maintenance(None).await.expect("leaves maintenance");
     registry.set_check("disk", Health::Critical, "full".to_owned()).await.expect("is set");
     assert_eq!(published(&registry), [("disk".to_owned(), Health::Critical)]);
     assert!(!registry.lock().reap_critical_services(Timestamp(now().0 * 2)) && states(&registry).len() == 1);
@@ -286,7 +294,7 @@ async fn an_alias_check_mirrors_its_target() {
     }
     assert!(output().ends_with("said so"), "{}", output());
     registry.set_check("service:web-1", Health::Passing, String::new()).await.expect("is set");
-    registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("is out");
+    registry.set_node_maintenance(Some("new memory".to_owned())).await.expect("enters maintenance");
     assert!(alias().health() == Health::Critical && output().contains("new memory"), "{}", output());
     let elsewhere = r#"{"Name": "b", "Check": {"AliasNode": "n2", "AliasService": "web-1"}}"#;
     assert!(register(&registry, elsewhere).await.is_err_and(|error| error.to_string().contains("n2")));

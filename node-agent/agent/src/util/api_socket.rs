@@ -1,11 +1,11 @@
-//! The task API: a socket among each task's secrets, at which the agent serves the HTTP API.
+//! The task API: a socket in each task's secrets directory, at which the agent serves the HTTP API.
 //!
 //! ```text
-//!  task ──> secrets/api.sock ── Door, one per task ──> TaskApi ──> the agent's router, if a valid token is shown
+//!  task ──> secrets/api.sock ── TaskSocket, one per task ──> TaskApi ──> the agent's router, with a valid token
 //! ```
 //!
-//! The directory of the secrets keeps all users but the task's out. A new agent replaces the socket of the last one, so
-//! tasks lose only their open connections.
+//! Only the task's user can enter that directory. A restarted agent replaces the socket, so tasks lose only their open
+//! connections.
 
 use axum::Router;
 use drivers::API_SOCKET;
@@ -27,31 +27,38 @@ use tokio::time::sleep;
 const CONNECTIONS_MAX: usize = 100;
 /// How long to wait after a failed accept, usually for lack of file descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
-/// The socket's name until others may use it.
+/// The socket's name until its permissions are set.
 const TEMP_SOCKET: &str = ".api.sock.new";
 
 /// A task's socket. It is closed when this is dropped.
 pub struct TaskSocket(UnixListener);
 
-/// A connection from a task, with its place among those that the task may have.
+/// A connection from a task, with the permit that counts it towards the task's limit.
 struct TaskConnection {
     stream: UnixStream,
     permit: OwnedSemaphorePermit,
 }
 
-/// Takes connections from tasks to the API.
+/// Passes connections from tasks to the API.
 #[derive(Clone)]
 pub struct TaskApi(mpsc::Sender<TaskConnection>);
 
-/// The other end of [`TaskApi`], for whoever has the API.
+/// The receiving end of [`TaskApi`], which serves the connections.
 pub struct TaskConnections(mpsc::Receiver<TaskConnection>);
 
+#[derive(Debug, thiserror::Error)]
+#[error("failed to create the task API socket {path}")]
+pub struct TaskSocketError {
+    path: PathBuf,
+    source: io::Error,
+}
+
 impl TaskSocket {
-    /// Makes the socket in a task's directory of secrets, in place of an earlier one.
-    pub fn open(secrets: &Path) -> Result<Self, String> {
+    /// Creates the socket in a task's secrets directory, replacing an earlier one.
+    pub fn open(secrets: &Path) -> Result<Self, TaskSocketError> {
         let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let opened = open(secrets, flags, Mode::empty()).map_err(io::Error::from).and_then(|dir| Self::bind_in(&dir));
-        opened.map_err(|error| format!("{}: {error}", secrets.join(API_SOCKET).display()))
+        opened.map_err(|source| TaskSocketError { path: secrets.join(API_SOCKET), source })
     }
 
     fn bind_in(dir: &OwnedFd) -> io::Result<Self> {
@@ -64,7 +71,7 @@ impl TaskSocket {
     }
 }
 
-/// Connects to a socket that was made in the directory.
+/// Connects to the socket in the directory.
 pub async fn connect(dir: &Path) -> io::Result<UnixStream> {
     let dir = open(dir, OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
     UnixStream::connect(proc_fd_path(&dir).join(API_SOCKET)).await
@@ -75,13 +82,13 @@ fn proc_fd_path(file: &impl AsRawFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
-/// Lets everybody who gets as far as the directory use the socket. The task owns the directory and may have put
-/// something else there, which must not be changed.
+/// Lets every user who can enter the directory use the socket. The task owns the directory and may have replaced the
+/// socket with another file, whose mode must not be changed.
 fn make_world_accessible(dir: &OwnedFd) -> io::Result<()> {
     let socket = openat(dir, TEMP_SOCKET, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
     let found = fstat(socket.as_fd())?;
     if SFlag::from_bits_truncate(found.st_mode) & SFlag::S_IFMT != SFlag::S_IFSOCK {
-        return Err(io::Error::other("the task has replaced it"));
+        return Err(io::Error::other("the task has replaced the socket with another file"));
     }
     std::fs::set_permissions(proc_fd_path(&socket), Permissions::from_mode(0o666))
 }
@@ -101,7 +108,7 @@ impl TaskApi {
                 // Without a receiver the agent is about to end.
                 Ok((stream, _)) => drop(self.0.send(TaskConnection { stream, permit }).await),
                 Err(error) => {
-                    tracing::warn!(%error, "a task's connection to the API cannot be accepted");
+                    tracing::warn!(%error, "failed to accept a connection to the task API");
                     sleep(ACCEPT_BACKOFF).await;
                 }
             }
@@ -147,7 +154,7 @@ mod tests {
         assert_eq!(request_status().await.unwrap(), 200);
         let second = TaskSocket::open(&secrets).unwrap();
         first.abort();
-        // It is queued until somebody accepts it.
+        // The connection is queued until it is accepted.
         let (status, ()) =
             tokio::join!(request_status(), async { drop(tokio::spawn(api.clone().accept_loop(second))) });
         assert_eq!(status.unwrap(), 200);

@@ -1,4 +1,4 @@
-//! Serves Consul's API although another program had its port when the agent started.
+//! Takes over Consul's port if another program was listening on it when the agent started.
 
 use axum::Router;
 use std::io::ErrorKind;
@@ -9,10 +9,10 @@ use tokio::net::TcpStream;
 use tokio::time::sleep;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
-/// How often in a row nobody may listen before the port counts as free. A minute is longer than a restart of Consul.
+/// How many connections in a row must be refused before the port counts as free. A minute outlasts a restart of Consul.
 const REFUSALS_MIN: u32 = 6;
 
-/// Serves the API once the program that has its port is gone for good.
+/// Serves the API once the other program has stopped for good.
 pub async fn serve_once_free(
     address: SocketAddr,
     tls: Option<http_util::Tls>,
@@ -25,7 +25,7 @@ pub async fn serve_once_free(
             break listener;
         }
     };
-    tracing::info!(%address, "Consul's API is served now");
+    tracing::info!(%address, "the Consul port is free; serving the Consul API");
     listener.serve(router, clients).await;
 }
 

@@ -1,68 +1,47 @@
-//! Exports the data path's counters for Prometheus.
+//! Metrics of the data path. Counters start when the BPF maps are created, so they continue across restarts of the
+//! agent.
 
-use http_util::Page;
-use nomad_api::routes::{RouteBackend, RouteReport};
+use metrics::{Family, Labels};
+use nomad_api::routes::{RouteBackend, RouteReport, RouteService, TableFill};
 
-/// Formats the metrics. Counters start when the kernel maps are created, so they continue across
-/// restarts of the agent. Of all backends in the cluster, a node reports its own and those that it has
-/// sent packets to.
-pub fn prometheus(report: &RouteReport) -> String {
-    let mut page = Page::new("meshctl_route_");
-    let is_exported =
-        |backend: &&RouteBackend| backend.node == report.node || backend.packets > 0 || backend.resets > 0;
-    let backends = || {
-        let services = report.services.iter();
-        services.flat_map(|service| service.backends.iter().filter(is_exported).map(|one| (&*service.name, one)))
-    };
-    type Counter = fn(&RouteBackend) -> u64;
-    let per_backend: [(&str, &str, Counter); 4] = [
-        ("packets_total", "Packets that this node sent to a backend.", |backend| backend.packets),
-        (
-            "bytes_total",
-            "Bytes that this node sent to a backend: of payload for TCP from inside, of whole packets from outside.",
-            |backend| backend.bytes,
-        ),
-        ("new_flows_total", "Flows that this node gave to a backend.", |backend| backend.flows),
-        (
-            "backend_resets_total",
-            "TCP connections that a backend of this node has reset, or that were cut off on their way from this node.",
-            |backend| backend.resets,
-        ),
-    ];
-    for (name, help, value) in per_backend {
-        page.family(name, "counter", help);
-        backends().for_each(|(service, backend)| page.line(name, &labels(service, backend), value(backend) as f64));
-    }
-    page.family("ring_share", "gauge", "The part of new flows that a backend gets, 0 to 1.");
-    backends().for_each(|(service, backend)| page.line("ring_share", &labels(service, backend), backend.ring_share));
-    page.family("problems", "gauge", "What of a service's description was skipped.");
-    for service in &report.services {
-        page.line("problems", &[("service", &service.name)], service.problems.len() as f64);
-    }
-    page.family(
-        "service_resets_total",
-        "counter",
-        "Connections to a service that led nowhere and were reset or refused.",
-    );
-    for service in &report.services {
-        page.line("service_resets_total", &[("service", &service.name)], service.resets as f64);
-    }
-    show_reasons(&mut page, report);
-    show_tables(&mut page, report);
-    page.family("generation", "gauge", "Of the routing that the kernel's maps hold.");
-    page.line::<&str>("generation", &[], report.generation as f64);
-    page.family("uplink_native", "gauge", "Whether the uplink's program runs in the driver, 1, or behind it, 0.");
-    if !report.uplink_mode.is_empty() {
-        page.line::<&str>("uplink_native", &[], f64::from(u8::from(report.uplink_mode == "native")));
-    }
-    page.family("notices", "gauge", "What is wrong with the node as a whole.");
-    page.line::<&str>("notices", &[], report.notices.len() as f64);
-    page.into_text()
+pub(super) fn families(report: &RouteReport) -> Vec<Family> {
+    [of_backends(report), of_services(report), of_reasons(report), of_tables(report), of_node(report)].concat()
 }
 
-fn labels<'a>(service: &'a str, backend: &'a RouteBackend) -> Vec<(&'static str, String)> {
+/// Of all backends in the cluster, a node reports its own and those to which it has sent packets.
+fn of_backends(report: &RouteReport) -> Vec<Family> {
+    let is_exported =
+        |backend: &&RouteBackend| backend.node == report.node || backend.packets > 0 || backend.resets > 0;
+    let mut backends = Vec::new();
+    for service in &report.services {
+        backends.extend(service.backends.iter().filter(is_exported).map(|backend| (labels(service, backend), backend)));
+    }
+    let series = |value: fn(&RouteBackend) -> f64| {
+        backends.iter().map(move |(labels, backend)| (labels.clone(), value(backend)))
+    };
     vec![
-        ("service", service.to_owned()),
+        Family::counter("meshctl_route_packets_total", "Packets that this node sent to a backend.")
+            .series(series(|backend| backend.packets as f64)),
+        Family::counter(
+            "meshctl_route_bytes_total",
+            "Bytes that this node sent to a backend: payload for TCP within the cluster, whole packets for external traffic.",
+        )
+        .series(series(|backend| backend.bytes as f64)),
+        Family::counter("meshctl_route_new_flows_total", "New flows that this node assigned to a backend.")
+            .series(series(|backend| backend.flows as f64)),
+        Family::counter(
+            "meshctl_route_backend_resets_total",
+            "TCP connections that a backend on this node reset, or that were cut off on their way from this node.",
+        )
+        .series(series(|backend| backend.resets as f64)),
+        Family::gauge("meshctl_route_ring_share", "The fraction of new flows that a backend gets, from 0 to 1.")
+            .series(series(|backend| backend.ring_share)),
+    ]
+}
+
+fn labels(service: &RouteService, backend: &RouteBackend) -> Labels {
+    vec![
+        ("service", service.name.clone()),
         ("alloc_id", backend.alloc_id.clone()),
         ("node", backend.node.clone()),
         ("address", format!("{}:{}", backend.address, backend.port)),
@@ -71,39 +50,68 @@ fn labels<'a>(service: &'a str, backend: &'a RouteBackend) -> Vec<(&'static str,
     ]
 }
 
-fn show_reasons(page: &mut Page, report: &RouteReport) {
-    page.family("reasons_total", "counter", "Packets that did not go the ordinary way, and what became of them.");
-    let kind = |reason: &str| report.drop_kinds.get(reason).cloned().unwrap_or_default();
-    for (reason, count) in &report.drops {
-        page.line("reasons_total", &[("reason", reason.clone()), ("kind", kind(reason))], *count as f64);
-    }
-    // Other reasons are answered by ICMP, and end no connection.
-    let resets: u64 = report.drops.iter().filter(|(reason, _)| reason.starts_with("reset_")).map(|(_, n)| n).sum();
-    page.family("resets_total", "counter", "Connections that led nowhere and were reset.");
-    page.line::<&str>("resets_total", &[], resets as f64);
-    page.family("reselections_total", "counter", "Packets of connections whose backend had to be chosen again.");
-    let reselected = report.drops.get("entry_cache_miss").copied().unwrap_or_default();
-    page.line::<&str>("reselections_total", &[], reselected as f64);
+fn of_services(report: &RouteReport) -> Vec<Family> {
+    let series = |value: fn(&RouteService) -> f64| {
+        report.services.iter().map(move |service| (vec![("service", service.name.clone())], value(service)))
+    };
+    vec![
+        Family::gauge("meshctl_route_problems", "Tags, ports or instances of a service that the data path skipped.")
+            .series(series(|service| service.problems.len() as f64)),
+        Family::counter(
+            "meshctl_route_service_resets_total",
+            "Connections to a service that were reset or refused because they had no backend.",
+        )
+        .series(series(|service| service.resets as f64)),
+    ]
 }
 
-fn show_tables(page: &mut Page, report: &RouteReport) {
-    page.family("table_entries", "gauge", "Entries of a kernel table that are in use.");
-    for (table, fill) in &report.tables {
-        page.line("table_entries", &[("table", table)], f64::from(fill.used));
-    }
-    page.family("table_capacity", "gauge", "Entries that a kernel table has room for.");
-    for (table, fill) in &report.tables {
-        page.line("table_capacity", &[("table", table)], f64::from(fill.capacity));
-    }
+fn of_reasons(report: &RouteReport) -> Vec<Family> {
+    let by_reason = report.drops.iter().map(|(reason, count)| {
+        let kind = report.drop_kinds.get(reason).cloned().unwrap_or_default();
+        (vec![("reason", reason.clone()), ("kind", kind)], *count as f64)
+    });
+    // Other reasons are answered by ICMP, and end no connection.
+    let resets: u64 = report.drops.iter().filter(|(reason, _)| reason.starts_with("reset_")).map(|(_, n)| n).sum();
+    let reselections = report.drops.get("entry_cache_miss").copied().unwrap_or_default();
+    vec![
+        Family::counter("meshctl_route_reasons_total", "Packets that left the normal forwarding path, by reason.")
+            .series(by_reason),
+        Family::counter("meshctl_route_resets_total", "Connections that the data path reset.").value(resets as f64),
+        Family::counter("meshctl_route_reselections_total", "Packets whose backend had to be selected again.")
+            .value(reselections as f64),
+    ]
+}
+
+fn of_tables(report: &RouteReport) -> Vec<Family> {
+    let series = |value: fn(&TableFill) -> u32| {
+        report.tables.iter().map(move |(table, fill)| (vec![("table", table.clone())], f64::from(value(fill))))
+    };
+    vec![
+        Family::gauge("meshctl_route_table_entries", "Entries of a BPF map that are in use.")
+            .series(series(|fill| fill.used)),
+        Family::gauge("meshctl_route_table_capacity", "Maximum number of entries of a BPF map.")
+            .series(series(|fill| fill.capacity)),
+    ]
+}
+
+fn of_node(report: &RouteReport) -> Vec<Family> {
+    let is_native = (!report.uplink_mode.is_empty()).then(|| f64::from(u8::from(report.uplink_mode == "native")));
+    vec![
+        Family::gauge("meshctl_route_generation", "Generation of the routing state in the BPF maps.")
+            .value(report.generation as f64),
+        Family::gauge("meshctl_route_uplink_native", "1 if XDP runs in the uplink's driver, else 0.")
+            .series(is_native.map(|value| (Labels::new(), value))),
+        Family::gauge("meshctl_route_notices", "Current warnings about the node's data path.")
+            .value(report.notices.len() as f64),
+    ]
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
-    use nomad_api::routes::{RouteService, TableFill};
     use std::collections::BTreeMap;
 
-    fn backend(alloc: &str, node: &str) -> RouteBackend {
+    pub fn backend(alloc: &str, node: &str) -> RouteBackend {
         RouteBackend {
             alloc_id: alloc.to_owned(),
             node: node.to_owned(),
@@ -128,7 +136,7 @@ mod tests {
         let backends = vec![backend("a1", "n1"), sent_to, backend("a3", "n3")];
         let service = RouteService { name: "web".to_owned(), backends, ..RouteService::default() };
         let report = RouteReport { node: "n1".to_owned(), services: vec![service], ..RouteReport::default() };
-        let page = prometheus(&report);
+        let page = metrics::encode(families(&report));
         let lines = |alloc: &str| page.matches(&format!("alloc_id=\"{alloc}\"")).count();
         assert_eq!(["a1", "a2", "a3"].map(lines), [5, 5, 0], "{page}");
     }
@@ -153,7 +161,7 @@ mod tests {
             tables: BTreeMap::from([("backends".to_owned(), TableFill { used: 1, capacity: 65_536 })]),
             ..RouteReport::default()
         };
-        let page = prometheus(&report);
+        let page = metrics::encode(families(&report));
         let sample = |line: &str| line.rsplit_once(' ').is_some_and(|(_, value)| value.parse::<f64>().is_ok());
         assert!(page.lines().all(|line| line.starts_with("# ") || sample(line)), "{page}");
         for wanted in [

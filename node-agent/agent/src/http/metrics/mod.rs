@@ -1,10 +1,12 @@
 //! This node's metrics, for Prometheus and in Nomad's JSON format.
 
-pub(crate) mod datapath;
-pub(crate) mod telemetry;
+mod datapath;
+mod telemetry;
+#[cfg(test)]
+mod tests;
 
-use super::json_body;
-use crate::AgentHandle;
+use super::ApiState;
+use super::params::{HttpResult, json};
 use crate::util::clock::now;
 use axum::Router;
 use axum::body::Body;
@@ -12,12 +14,13 @@ use axum::extract::{Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use http_util::Sample;
-use serde_json::{Value, json};
+use bpf_loader::one_line;
+use http_util::HttpError;
+use metrics::{Family, Sample};
+use serde_json::Value;
+use std::collections::BTreeMap;
 
-/// The words that Nomad separates by dots in the names of its metrics.
-const DOTTED_SEGMENTS: [&str; 10] =
-    ["nomad", "client", "allocs", "host", "cpu", "memory", "disk", "allocated", "unallocated", "allocations"];
+const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 #[derive(serde::Deserialize)]
 pub(super) struct MetricsQuery {
@@ -25,84 +28,50 @@ pub(super) struct MetricsQuery {
     format: String,
 }
 
-pub(super) async fn read(State(agent): State<AgentHandle>, Query(query): Query<MetricsQuery>) -> Response {
-    let page = match page(&agent).await {
-        Ok(page) => page,
-        Err(reason) => return (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),
-    };
+pub(super) async fn read(State(agent): State<ApiState>, Query(query): Query<MetricsQuery>) -> HttpResult {
+    let families = collect(&agent).await?;
     match query.format.as_str() {
-        "prometheus" => {
-            let kind = "text/plain; version=0.0.4; charset=utf-8";
-            (StatusCode::OK, [(header::CONTENT_TYPE, kind)], page).into_response()
-        }
-        "" => json_body(StatusCode::OK, &nomad_api::metrics(now(), http_util::samples(&page).map(gauge).collect())),
+        "prometheus" => Ok(([(header::CONTENT_TYPE, CONTENT_TYPE)], metrics::encode(families)).into_response()),
+        "" => json(&nomad_api::metrics(now(), families.into_iter().flat_map(Family::samples).map(gauge).collect())),
         other => {
-            let said = format!("format: `{other}` is not known; leave it out or say prometheus");
-            (StatusCode::BAD_REQUEST, said).into_response()
+            Err(HttpError::bad_request(format!("invalid format `{other}`: expected prometheus, or none for JSON")))
         }
     }
 }
 
-fn gauge(sample: Sample) -> Value {
-    json!({ "Name": dotted(&sample.name), "Value": sample.value, "Labels": sample.labels })
+fn gauge(Sample { name, labels, value }: Sample) -> Value {
+    serde_json::json!({ "Name": name, "Value": value, "Labels": BTreeMap::from_iter(labels) })
 }
 
-/// The name that a metric has in Nomad's JSON. Prometheus allows no dots.
-fn dotted(name: &str) -> String {
-    match name.split_once('_') {
-        Some((word, rest)) if DOTTED_SEGMENTS.contains(&word) => format!("{word}.{}", dotted(rest)),
-        _ => name.to_owned(),
-    }
+async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
+    let report = agent.data_path.report().await.map_err(|error| HttpError::internal(one_line(&error)))?;
+    let mut families = datapath::families(&report);
+    families.extend(ingress::metric_families(&agent.ingress.counts().await));
+    families.extend(connect::metric_families(&agent.service_mesh.counts()));
+    families.extend(telemetry::collect(agent).await);
+    Ok(families)
 }
 
-async fn page(agent: &AgentHandle) -> Result<String, String> {
-    let report = agent.data_path.report().await?;
-    let ingress = ingress::prometheus(&agent.ingress.counts().await);
-    let mesh = connect::prometheus(&agent.service_mesh.counts());
-    Ok(crate::net::prometheus(&report) + &ingress + &mesh + &telemetry::prometheus(agent).await)
+/// For `meshctl dev`: appends this node's metrics to its server's in the Prometheus format.
+pub fn with_metrics(server: Router, agent: ApiState) -> Router {
+    server.layer(from_fn_with_state(agent, append_metrics))
 }
 
-/// For `dev`: adds this node's metrics to those that its server tells Prometheus.
-pub fn with_metrics(server: Router, agent: AgentHandle) -> Router {
-    server.layer(from_fn_with_state(agent, add_metrics))
-}
-
-async fn add_metrics(State(agent): State<AgentHandle>, mut request: Request, next: Next) -> Response {
-    let is_asked = request.uri().path() == "/v1/metrics"
+async fn append_metrics(State(agent): State<ApiState>, mut request: Request, next: Next) -> HttpResult {
+    let is_scrape = request.uri().path() == "/v1/metrics"
         && Query::<MetricsQuery>::try_from_uri(request.uri()).is_ok_and(|query| query.format == "prometheus");
-    if !is_asked {
-        return next.run(request).await;
+    if !is_scrape {
+        return Ok(next.run(request).await);
     }
-    // Text can be added to text only.
+    // Nothing can be appended to a compressed response.
     request.headers_mut().remove(header::ACCEPT_ENCODING);
     let (mut parts, body) = next.run(request).await.into_parts();
     if parts.status != StatusCode::OK {
-        return Response::from_parts(parts, body);
+        return Ok(Response::from_parts(parts, body));
     }
-    match (axum::body::to_bytes(body, usize::MAX).await, page(&agent).await) {
-        (Ok(servers), Ok(own)) => {
-            parts.headers.remove(header::CONTENT_LENGTH);
-            Response::from_parts(parts, Body::from([&servers[..], own.as_bytes()].concat()))
-        }
-        (Err(error), _) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
-        (_, Err(reason)) => (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response(),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn names_have_dots_where_nomads_have() {
-        for (name, expect) in [
-            ("nomad_client_allocs_memory_max_usage", "nomad.client.allocs.memory.max_usage"),
-            ("nomad_client_allocs_oom_killed", "nomad.client.allocs.oom_killed"),
-            ("nomad_client_host_disk_used_percent", "nomad.client.host.disk.used_percent"),
-            ("nomad_client_unallocated_cpu", "nomad.client.unallocated.cpu"),
-            ("meshctl_route_packets_total", "meshctl_route_packets_total"),
-        ] {
-            assert_eq!(dotted(name), expect);
-        }
-    }
+    let of_server = axum::body::to_bytes(body, usize::MAX).await;
+    let of_server = of_server.map_err(|error| HttpError::internal(error.to_string()))?;
+    let of_node = metrics::encode(collect(&agent).await?);
+    parts.headers.remove(header::CONTENT_LENGTH);
+    Ok(Response::from_parts(parts, Body::from([&of_server[..], of_node.as_bytes()].concat())))
 }
