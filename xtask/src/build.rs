@@ -89,8 +89,8 @@ pub fn cargo() -> Command {
 
 /// Runs a command; its output goes to the terminal.
 pub fn run(command: &mut Command) -> Result<()> {
-    let status = command.status().with_context(|| format!("could not start {command:?}"))?;
-    ensure!(status.success(), "{command:?} ended with {status}");
+    let status = command.status().with_context(|| format!("failed to start {command:?}"))?;
+    ensure!(status.success(), "{command:?} exited with {status}");
     Ok(())
 }
 

@@ -31,7 +31,7 @@ pub fn check() -> Result<()> {
 /// Runs ShellCheck on the scripts that users and virtual machines run.
 fn lint_shell_scripts() -> Result<()> {
     setup::ensure_installed(&[Package::new("shellcheck", "shellcheck", "lints the installer and package scripts")])?;
-    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/acceptance/*.sh \
+    let scripts = "packaging/install.sh packaging/debian/p* packaging/rpm/*.sh xtask/src/dist/acceptance/*.sh \
                    xtask/src/aws/stand-ins/*";
     run(Command::new("sh").args(["-c", &format!("shellcheck {scripts}")]))
 }
@@ -63,6 +63,12 @@ pub fn test(arguments: &[String]) -> Result<()> {
         tests.arg("--workspace");
     }
     run(tests.args(arguments))
+}
+
+/// Runs the tests that compare docs/reference/ with the code, and lets them rewrite it.
+pub fn docs() -> Result<()> {
+    let tests = ["test", "--locked", "--workspace", "--lib", "--bins", "reference"];
+    run(cargo().args(tests).env("MESHCTL_WRITE_DOCS", "1"))
 }
 
 /// Runs the tests marked `#[ignore]`.
@@ -145,7 +151,7 @@ fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
         setup::ensure_installed(&lab::PACKAGES)?;
     }
     ebpf::update()?;
-    // The benchmarks of `kernel` measure code in the kernel, so their own process need not be optimised.
+    // The benchmarks of `bpf-loader` measure code in the kernel, so their own process need not be optimised.
     let profile = if *package == "bpf-loader" { "dev" } else { "release" };
     run_bench(package, name, profile, parts)?;
     match name {

@@ -62,11 +62,11 @@ struct Demo {
 impl Demo {
     fn set_up() -> Result<Demo> {
         let mut cluster = None;
-        step("lay out a client, three servers and three nodes, one of them in another zone behind a router", || {
+        step("set up a client, three servers and three nodes, one of them in another zone behind a router", || {
             cluster = Some(Cluster::create_isolated("demo", ClusterOptions { servers: 3, nodes: 3 }, 1)?);
             Ok(String::new())
         })?;
-        let mut cluster = cluster.context("the lab was not laid")?;
+        let mut cluster = cluster.context("the lab was not set up")?;
         let engine = Engine::start()?;
         cluster.agent_flags = vec!["--docker-socket".to_owned(), engine.socket().display().to_string()];
         Ok(Demo { cluster, engine })
@@ -89,7 +89,7 @@ impl Demo {
         step("datagrams of both families, to a service that stays in its zone", || self.datagrams())?;
         step("an HTTP route by tag: 100 curls for web.example to one node, port 9999", || self.http_route())?;
         let (load, loaded) = (Load::start(&self.cluster.client, self.edge(0)?, 200)?, Instant::now());
-        step("meshctl route trace, and why packets did not go the ordinary way", || self.explain())?;
+        step("meshctl route trace, and the reasons for dropped packets", || self.explain())?;
         step("inside an allocation: names", || self.dns())?;
         step("inside an allocation: the VIP is balanced at the socket", || self.socket_hook())?;
         step("meshctl route, from the kernel's maps", || self.route_table())?;
@@ -139,7 +139,7 @@ impl Demo {
         let namespaces: BTreeSet<u64> =
             allocations.iter().map(|alloc| self.namespace_of(alloc)).collect::<Result<_>>()?;
         ensure!(namespaces.len() == INSTANCES, "each allocation has a network namespace of its own");
-        wait_for("every node's maps to hold the six", TIMEOUT, || {
+        wait_for("six backends in every node's maps", TIMEOUT, || {
             let counts: Vec<usize> = (0..3).map(|node| self.active_backends(node)).collect::<Result<_>>()?;
             Ok(counts.iter().all(|count| *count == INSTANCES).then_some(()))
         })?;
@@ -437,7 +437,7 @@ impl Demo {
 
     fn api(&self, path: &str) -> Result<Value> {
         serde_json::from_str(&self.cluster.meshctl(&["operator", "api", path])?)
-            .with_context(|| format!("{path} is no JSON"))
+            .with_context(|| format!("{path} is not JSON"))
     }
 
     fn running(&self) -> Result<Vec<Alloc>> {
@@ -537,7 +537,7 @@ fn answered(counts: Counts) -> Result<String> {
 
 fn describe(counts: &Counts) -> String {
     format!(
-        "{} requests, {} failures, {} kept connections opened anew, longest gap {:.0?}",
+        "{} requests, {} failures, {} kept connections reopened, longest gap {:.0?}",
         counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }

@@ -1,5 +1,5 @@
 //! The project's own commands. `dev` shows a first request, `test` runs the tests, `dist` makes a release. Each installs
-//! what it needs. Only `fix` changes the tree, and whatever rebuilds the checked-in eBPF objects after their sources changed.
+//! what it needs. Only `fix` and `docs` change the tree, and whatever rebuilds the checked-in eBPF objects after their sources changed.
 
 mod aws;
 mod bench;
@@ -72,7 +72,7 @@ enum Command {
         #[arg(long)]
         binary: Option<std::path::PathBuf>,
     },
-    /// Lay out a lab, run a real job on three servers and three nodes, show the traffic, break things, clean up.
+    /// Set up a lab, run a real job on three servers and three nodes, show the traffic, break things, clean up.
     Demo {
         /// Leave the lab up and print how to enter it; the next demo removes it.
         #[arg(long)]
@@ -84,6 +84,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Generate docs/reference/ from the code.
+    Docs,
     /// Run the tests that `test` leaves out because they take minutes: podman's containers, 10 GB of output, an agent
     /// killed 200 times.
     SlowTests,
@@ -176,6 +178,7 @@ fn main() -> Result<()> {
         Command::Vm { kernel, arch: Arch::Arm64 } => vm::run_arm64(&kernel),
         Command::Bench { name, parts } => ci::bench(&name, &parts),
         Command::Fuzz { seconds, target } => fuzz::run(seconds, target.as_deref()),
+        Command::Docs => ci::docs(),
         Command::Soak { seconds, arguments } => ci::soak(seconds, &arguments),
         Command::Mutations => ci::mutations(),
         Command::Torture { kills } => torture::run(kills),

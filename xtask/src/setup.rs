@@ -133,7 +133,7 @@ pub fn foreign_clients() -> Result<()> {
             .args(["install", "--quiet", "--disable-pip-version-check", "-r"])
             .arg(&wanted),
     )?;
-    std::fs::copy(&wanted, &installed).context("could not note which clients are installed")?;
+    std::fs::copy(&wanted, &installed).context("failed to note which clients are installed")?;
     Ok(())
 }
 
@@ -186,6 +186,6 @@ fn is_bpffs(path: &str) -> Result<bool> {
     if !Path::new(path).is_dir() {
         bail!("no {path}: the kernel lacks BPF (CONFIG_BPF_SYSCALL) or sysfs is not mounted");
     }
-    let mounts = std::fs::read_to_string("/proc/mounts").context("could not read /proc/mounts")?;
+    let mounts = std::fs::read_to_string("/proc/mounts").context("failed to read /proc/mounts")?;
     Ok(mounts.lines().any(|line| line.split(' ').nth(1) == Some(path) && line.split(' ').nth(2) == Some("bpf")))
 }

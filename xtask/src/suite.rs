@@ -4,14 +4,17 @@
 
 use crate::build::{cargo, root};
 use anyhow::{Context, Result, bail, ensure};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// Number of test programs that run at a time. More of them would make some wait longer than they allow.
 const AT_ONCE: usize = 2;
+
+/// Property tests get a fixed seed, so that a result can be repeated. Under `cargo test` they draw a new one.
+const PROPTEST_SEED: &str = "PROPTEST_RNG_SEED";
 
 /// A compiled test program.
 #[derive(Debug, PartialEq)]
@@ -30,8 +33,8 @@ pub fn run() -> Result<()> {
     // The longest come first, so that none of them runs alone at the end.
     programs.sort_by_key(|program| (program.is_unit_tests, !program.package.ends_with("node-agent/agent")));
     let (waiting, failed) = (Mutex::new(programs.into_iter()), Mutex::new(Vec::new()));
-    let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let failures = || failed.lock().unwrap_or_else(PoisonError::into_inner);
+    let next = || waiting.lock().next();
+    let failures = || failed.lock();
     let work = || {
         while failures().is_empty()
             && let Some(program) = next()
@@ -52,7 +55,7 @@ pub fn build(packages: &[&str]) -> Result<Vec<Program>> {
     let mut cargo = cargo();
     cargo.args(["test", "--locked", "--no-run", "--message-format", "json-render-diagnostics"]).args(packages);
     let Output { status, stdout, .. } = cargo.stderr(Stdio::inherit()).output().context("cargo test --no-run")?;
-    ensure!(status.success(), "the tests cannot be built");
+    ensure!(status.success(), "failed to build the tests");
     let messages = stdout.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     let programs = messages.map(|line| anyhow::Ok(Program::of(&serde_json::from_slice(line)?)));
     let programs: Vec<Program> = programs.filter_map(Result::transpose).collect::<Result<_>>()?;
@@ -84,10 +87,11 @@ impl Program {
         let began = Instant::now();
         let mut command = Command::new(&self.path);
         command.current_dir(&self.package).env("CARGO_MANIFEST_DIR", &self.package).stdin(Stdio::null());
-        let output = command.output().with_context(|| format!("could not start {}", self.path.display()))?;
+        command.env(PROPTEST_SEED, std::env::var_os(PROPTEST_SEED).unwrap_or("1".into()));
+        let output = command.output().with_context(|| format!("failed to start {}", self.path.display()))?;
         let source = self.source.strip_prefix(root()).unwrap_or(&self.source);
         print(source, &output, began);
-        ensure!(output.status.success(), "{} ended with {}", source.display(), output.status);
+        ensure!(output.status.success(), "{} exited with {}", source.display(), output.status);
         Ok(())
     }
 }

@@ -1,18 +1,22 @@
 //! Checks rules that no compiler checks. Each violation is one line with the rule and the place.
 
+mod module_cycles;
+
 use crate::build;
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Pure crates: they compute values from values, without IO.
-const PURE: [&str; 16] = [
+const PURE: [&str; 18] = [
+    "nomad-api",
+    "consul-api",
     "scalar",
     "usertext",
-    "access",
+    "acl",
     "model",
-    "settings",
+    "config",
     "abi",
     "packet",
     "broker",
@@ -22,7 +26,7 @@ const PURE: [&str; 16] = [
     "scheduler",
     "dataplane",
     "dns",
-    "ingress",
+    "route-tags",
     "template",
 ];
 
@@ -30,7 +34,7 @@ const PURE: [&str; 16] = [
 const IMPURE: [&str; 9] =
     ["tokio", "aya", "aya-ebpf", "tonic", "hyper", "axum", "rtnetlink", "redb", "tracing-subscriber"];
 
-/// An allowed exception: `abi` implements aya's marker trait under a feature that only `kernel` enables, but
+/// An allowed exception: `abi` implements aya's marker trait under a feature that only `bpf-loader` enables, but
 /// cargo's dependency graph merges all features.
 const POD_IMPLEMENTATIONS: (&str, &str) = ("abi", "aya");
 
@@ -49,8 +53,24 @@ const IMPURE_WORDS: [&str; 10] = [
 ];
 
 /// Crates that only these others may depend on, which keeps the architecture's layers in order.
-const USERS_ONLY: [(&str, &[&str]); 4] =
-    [("server", &["meshctl"]), ("agent", &["meshctl"]), ("kernel", &["agent", "drivers"]), ("netns", &["xtask"])];
+const USERS_ONLY: [(&str, &[&str]); 5] = [
+    ("server", &["http-api", "meshctl"]),
+    ("http-api", &["meshctl"]),
+    ("agent", &["meshctl"]),
+    ("bpf-loader", &["agent", "drivers"]),
+    ("netns", &["xtask"]),
+];
+
+/// For each top-level directory, those whose crates it must not depend on.
+const LAYERS: [(&str, &[&str]); 4] = [
+    ("common", &["control", "node-agent", "cli"]),
+    ("proto", &["control", "node-agent", "cli"]),
+    ("control", &["node-agent", "cli"]),
+    ("node-agent", &["cli"]),
+];
+
+/// Crates whose top-level modules must not import each other in a cycle.
+const ACYCLIC: [&str; 4] = ["control/server", "control/http-api", "node-agent/agent", "cli"];
 
 /// Packages that must not be anywhere in the dependency tree.
 const BANNED: [(&str, &str); 3] = [
@@ -63,7 +83,8 @@ const BANNED: [(&str, &str); 3] = [
 const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "common/malloc"];
 
 /// Directories whose sources may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 4] = ["proto/wire", "control/server", "node-agent/agent", "tests/storage"];
+const PROTOBUF_ALLOWED: [&str; 5] =
+    ["proto/wire", "control/server", "control/http-api", "node-agent/agent", "tests/storage"];
 
 /// Functions that join a plain name with a namespace. HTTP handlers use the validated types of `identifiers.rs` instead.
 const JOINING_WORDS: [&str; 7] = [
@@ -78,14 +99,17 @@ const JOINING_WORDS: [&str; 7] = [
 
 pub fn run() -> Result<()> {
     let metadata = metadata()?;
-    let mut violations = dependency_violations(&Graph::read(&metadata)?);
-    for file in sources()? {
-        let text = std::fs::read_to_string(build::root().join(&file))?;
-        violations.extend(source_violations(&file, &text));
+    let graph = Graph::read(&metadata)?;
+    let mut violations = dependency_violations(&graph);
+    violations.extend(layer_violations(&graph));
+    let sources = sources()?;
+    violations.extend(sources.iter().flat_map(|(file, text)| source_violations(file, text)));
+    for directory in ACYCLIC {
+        violations.extend(cycle_violations(&Path::new(directory).join("src"), &sources)?);
     }
     violations.extend(manifest_violations()?);
     if violations.is_empty() {
-        println!("tidy: every rule holds");
+        println!("tidy: ok");
         return Ok(());
     }
     bail!("tidy:\n  {}", violations.join("\n  "))
@@ -94,15 +118,12 @@ pub fn run() -> Result<()> {
 /// Normal dependencies between packages, by name.
 struct Graph {
     edges: BTreeMap<String, BTreeSet<String>>,
-    members: BTreeSet<String>,
+    /// The workspace's packages, with their directories in the repository.
+    members: BTreeMap<String, PathBuf>,
 }
 
 impl Graph {
     fn read(metadata: &Value) -> Result<Graph> {
-        let name_of = |id: &str| -> Option<String> {
-            let package = metadata["packages"].as_array()?.iter().find(|package| package["id"] == id)?;
-            package["name"].as_str().map(str::to_owned)
-        };
         let names: BTreeMap<String, String> = array(&metadata["packages"])
             .iter()
             .filter_map(|package| Some((package["id"].as_str()?.to_owned(), package["name"].as_str()?.to_owned())))
@@ -115,7 +136,13 @@ impl Graph {
             let targets = targets.filter(|target| (name.as_str(), target.as_str()) != POD_IMPLEMENTATIONS);
             edges.entry(name.clone()).or_default().extend(targets);
         }
-        let members = array(&metadata["workspace_members"]).iter().filter_map(|id| name_of(id.as_str()?)).collect();
+        let is_member = |package: &&Value| array(&metadata["workspace_members"]).contains(&package["id"]);
+        let member = |package: &Value| {
+            let directory = Path::new(package["manifest_path"].as_str()?).parent()?.strip_prefix(build::root()).ok()?;
+            Some((package["name"].as_str()?.to_owned(), directory.to_owned()))
+        };
+        let members = array(&metadata["packages"]).iter().filter(is_member).map(member).collect::<Option<_>>();
+        let members = members.context("a workspace member is outside the repository")?;
         Ok(Graph { edges, members })
     }
 
@@ -156,16 +183,16 @@ fn dependency_violations(graph: &Graph) -> Vec<String> {
     for pure in PURE {
         let reach = graph.reach(pure);
         for impure in IMPURE.iter().filter(|impure| reach.contains(**impure)) {
-            violations.push(format!("{pure} decides and must not reach {impure}"));
+            violations.push(format!("{pure} is pure and must not depend on {impure}"));
         }
     }
     for serializer in ["serde", "prost"].into_iter().filter(|crate_| graph.direct("model").any(|dep| dep == crate_)) {
-        violations.push(format!("model knows no format, but depends on {serializer}"));
+        violations.push(format!("model must not depend on the format {serializer}"));
     }
-    for member in &graph.members {
+    for member in graph.members.keys() {
         let knows = |name: &str| graph.direct(member).any(|dep| dep == name);
         if knows("model") && knows("abi") && member != "dataplane" {
-            violations.push(format!("{member} knows both model and abi; only dataplane may"));
+            violations.push(format!("{member} depends on both model and abi; only dataplane may"));
         }
         for (owned, _) in USERS_ONLY.iter().filter(|(owned, users)| knows(owned) && !users.contains(&member.as_str())) {
             violations.push(format!("{member} must not depend on {owned}"));
@@ -177,26 +204,49 @@ fn dependency_violations(graph: &Graph) -> Vec<String> {
     violations
 }
 
-/// All Rust sources of this repository, relative to its root.
-fn sources() -> Result<Vec<PathBuf>> {
-    let mut cargo = std::process::Command::new("git");
-    let listing =
-        cargo.args(["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"]).current_dir(build::root());
-    let listing = String::from_utf8(listing.output().context("git ls-files")?.stdout)?;
-    Ok(listing.lines().map(PathBuf::from).filter(|file| build::root().join(file).exists()).collect())
+fn layer_violations(graph: &Graph) -> Vec<String> {
+    let mut violations = Vec::new();
+    for (layer, above) in LAYERS {
+        for (member, directory) in graph.members.iter().filter(|(_, directory)| directory.starts_with(layer)) {
+            let dependencies = graph.direct(member).filter_map(|name| graph.members.get(name));
+            for dependency in dependencies.filter(|dependency| above.iter().any(|name| dependency.starts_with(name))) {
+                violations.push(format!("{} must not depend on {}", directory.display(), dependency.display()));
+            }
+        }
+    }
+    violations
+}
+
+fn cycle_violations(src: &Path, sources: &[(PathBuf, String)]) -> Result<Vec<String>> {
+    let relative = |(file, text): &(PathBuf, String)| Some((file.strip_prefix(src).ok()?.to_owned(), text.clone()));
+    let files: Vec<_> = sources.iter().filter_map(relative).collect();
+    ensure!(!files.is_empty(), "{} has no sources", src.display());
+    Ok(module_cycles::find(&files)?.into_iter().map(|line| format!("{}/{line}", src.display())).collect())
+}
+
+/// All Rust sources of this repository, with their paths relative to its root.
+fn sources() -> Result<Vec<(PathBuf, String)>> {
+    let mut git = std::process::Command::new("git");
+    git.args(["ls-files", "--cached", "--others", "--exclude-standard", "*.rs"]).current_dir(build::root());
+    let listing = String::from_utf8(git.output().context("failed to run git ls-files")?.stdout)?;
+    let files = listing.lines().filter(|file| build::root().join(file).exists());
+    files.map(|file| Ok((file.into(), std::fs::read_to_string(build::root().join(file))?))).collect()
+}
+
+fn is_test(file: &Path) -> bool {
+    file.iter().any(|part| part == "tests") || file.to_string_lossy().ends_with("tests.rs")
 }
 
 fn source_violations(file: &Path, text: &str) -> Vec<String> {
     let mut violations = Vec::new();
     let within = |dirs: &[&str]| dirs.iter().any(|dir| file.starts_with(dir));
     let is_own_rule_book = file == Path::new("xtask/src/tidy.rs");
-    let is_test =
-        file.components().any(|part| part.as_os_str() == "tests") || file.to_string_lossy().ends_with("tests.rs");
+    let is_test = is_test(file);
     if is_own_rule_book {
         return violations;
     }
     if !is_test && !text.starts_with("//!") && !text.starts_with("#![") {
-        violations.push(format!("{}: begins without saying what the file owns (//!)", file.display()));
+        violations.push(format!("{}: has no module documentation (//!)", file.display()));
     }
     let fences = |fence: &str| text.lines().filter(|line| line.trim_start().starts_with(fence)).count();
     if fences("/// ```") + fences("//! ```") != 2 * (fences("/// ```text") + fences("//! ```text")) {
@@ -208,14 +258,14 @@ fn source_violations(file: &Path, text: &str) -> Vec<String> {
     if !within(&UNSAFE_ALLOWED)
         && code_lines(text).any(|(_, line)| line.contains("unsafe {") || line.contains("unsafe impl"))
     {
-        violations.push(format!("{}: unsafe stands in {} only", file.display(), UNSAFE_ALLOWED.join(", ")));
+        violations.push(format!("{}: unsafe is allowed only in {}", file.display(), UNSAFE_ALLOWED.join(", ")));
     }
     if !within(&PROTOBUF_ALLOWED)
         && code_lines(text).any(|(_, line)| line.contains("wire::pb") || line.contains("wire::csi"))
     {
         violations.push(format!("{}: generated protobuf types stop at wire and the gRPC handlers", file.display()));
     }
-    if within(&["control/server/src/http"]) && !file.ends_with("identifiers.rs") {
+    if within(&["control/http-api/src"]) && !file.ends_with("identifiers.rs") {
         let imports_key = |line: &str| line.starts_with("use model::namespace::") && line.contains("key");
         let joins = |line: &str| imports_key(line) || JOINING_WORDS.iter().any(|word| line.contains(word));
         for (number, _) in code_lines(text).filter(|(_, line)| joins(line)) {
@@ -225,7 +275,7 @@ fn source_violations(file: &Path, text: &str) -> Vec<String> {
     if !is_test && is_in_pure_crate(file) {
         for (number, line) in code_lines(text) {
             for word in IMPURE_WORDS.iter().filter(|word| line.contains(**word)) {
-                violations.push(format!("{}:{number}: a crate that decides says `{word}`", file.display()));
+                violations.push(format!("{}:{number}: a pure crate must not use `{word}`", file.display()));
             }
         }
     }
@@ -257,11 +307,11 @@ fn manifest_violations() -> Result<Vec<String>> {
             violations.push(format!("{file}: does not inherit the workspace's lints"));
         }
         if text.contains("features = [\"user\"]") && file != "node-agent/bpf-loader/Cargo.toml" {
-            violations.push(format!("{file}: only kernel may ask abi for its user-space half"));
+            violations.push(format!("{file}: only bpf-loader may enable abi's feature `user`"));
         }
         // The shim has the version of the crate that it replaces.
         if text.contains("version = \"") && file != "proto/prost-build-shim/Cargo.toml" {
-            violations.push(format!("{file}: versions stand in the root's [workspace.dependencies]"));
+            violations.push(format!("{file}: versions belong in the root's [workspace.dependencies]"));
         }
     }
     Ok(violations)
@@ -272,9 +322,9 @@ mod tests {
     use super::*;
 
     fn graph(edges: &[(&str, &str)]) -> Graph {
-        let mut graph = Graph { edges: BTreeMap::new(), members: BTreeSet::new() };
+        let mut graph = Graph { edges: BTreeMap::new(), members: BTreeMap::new() };
         for (from, to) in edges {
-            graph.members.insert((*from).to_owned());
+            graph.members.insert((*from).to_owned(), from.into());
             graph.edges.entry((*from).to_owned()).or_default().insert((*to).to_owned());
             graph.edges.entry((*to).to_owned()).or_default();
         }
@@ -284,27 +334,33 @@ mod tests {
     #[test]
     fn pure_crate_that_gains_a_runtime_by_a_detour_is_named() {
         let violations = dependency_violations(&graph(&[("scheduler", "helper"), ("helper", "tokio")]));
-        assert_eq!(violations, ["scheduler decides and must not reach tokio"]);
+        assert_eq!(violations, ["scheduler is pure and must not depend on tokio"]);
+    }
+
+    #[test]
+    fn the_control_plane_must_not_depend_on_node_crates() {
+        let edges = [("control/jobspec", "node-agent/template"), ("node-agent/template", "control/liveness")];
+        assert_eq!(layer_violations(&graph(&edges)), ["control/jobspec must not depend on node-agent/template"]);
     }
 
     #[test]
     fn only_dataplane_may_know_model_and_abi() {
         let both = [("dataplane", "model"), ("dataplane", "abi"), ("dns", "model"), ("dns", "abi")];
-        assert_eq!(dependency_violations(&graph(&both)), ["dns knows both model and abi; only dataplane may"]);
+        assert_eq!(dependency_violations(&graph(&both)), ["dns depends on both model and abi; only dataplane may"]);
     }
 
     #[test]
     fn clock_in_a_pure_source_is_named_and_its_tests_are_free() {
         let text = "//! Owns it.\nfn f() { std::time::Instant::now(); }\n#[cfg(test)]\nmod tests { use std::fs; }\n";
         let violations = source_violations(Path::new("control/scheduler/src/lib.rs"), text);
-        assert_eq!(violations, ["control/scheduler/src/lib.rs:2: a crate that decides says `Instant::now`"]);
+        assert_eq!(violations, ["control/scheduler/src/lib.rs:2: a pure crate must not use `Instant::now`"]);
     }
 
     #[test]
     fn only_validated_names_are_joined_with_namespaces() {
         let text = "//! Owns it.\nuse model::namespace::{DEFAULT, key};\nfn f() { JobId::new(a, b); }\n";
-        assert_eq!(source_violations(Path::new("control/server/src/http/jobs.rs"), text).len(), 2);
-        assert!(source_violations(Path::new("control/server/src/http/identifiers.rs"), text).is_empty());
+        assert_eq!(source_violations(Path::new("control/http-api/src/jobs.rs"), text).len(), 2);
+        assert!(source_violations(Path::new("control/http-api/src/identifiers.rs"), text).is_empty());
     }
 
     #[test]

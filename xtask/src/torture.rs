@@ -126,7 +126,7 @@ impl Torture {
             let _ = netns::sh(&format!("dd if=/dev/zero of={} bs=1M", filler.display()));
             Ok(Box::new(move || {
                 std::thread::sleep(Duration::from_secs(2));
-                std::fs::remove_file(&filler).context("could not make room")
+                std::fs::remove_file(&filler).context("failed to make room")
             }))
         })
     }
@@ -137,7 +137,7 @@ impl Torture {
         self.lose_disk("hang", FREEZABLE, |disk| {
             let mut hung = Command::new("sh");
             hung.args(["-c", "fsfreeze -f $0; sleep 5; fsfreeze -u $0"]).arg(disk);
-            let mut hung = hung.spawn().context("could not start sh")?;
+            let mut hung = hung.spawn().context("failed to start sh")?;
             Ok(Box::new(move || hung.wait().map(drop).context("the disk hangs for ever")))
         })
     }
@@ -245,7 +245,7 @@ impl Torture {
     fn against(&self, gap: Duration, bar: Duration) -> String {
         self.missed.set(self.missed.get() + u32::from(gap > bar));
         let missed = if gap > bar { ", missed" } else { "" };
-        format!("no write for {gap:.0?} (bar {bar:.1?}{missed})")
+        format!("no write for {gap:.0?} (target {bar:.1?}{missed})")
     }
 
     fn end(mut self) -> u32 {

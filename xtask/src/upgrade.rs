@@ -214,7 +214,7 @@ impl Upgrade {
     fn replace_agent(&mut self, node: usize, binary: Option<String>, clients: &Clients) -> Result<String> {
         let before = workload::tasks(&self.cluster, node)?;
         self.cluster.binary = binary;
-        self.cluster.nodes[node].agent.take().context("no agent runs")?.stop()?;
+        self.cluster.nodes[node].agent.take().context("the agent is not running")?.stop()?;
         self.cluster.start_agent(node, None)?;
         self.await_agent(node)?;
         let now = workload::tasks(&self.cluster, node)?;
@@ -268,7 +268,7 @@ impl Clients {
 
 fn describe(counts: &Counts) -> String {
     format!(
-        "{} requests, {} failures, {} kept connections opened anew, longest gap {:.0?}",
+        "{} requests, {} failures, {} kept connections reopened, longest gap {:.0?}",
         counts.requests, counts.failures, counts.connections_lost, counts.longest_gap
     )
 }

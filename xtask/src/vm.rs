@@ -35,12 +35,12 @@ pub enum Kernel {
 
 const XZ: Package = Package::new("xz-utils", "xz", "unpacks kernel modules");
 
-/// Tests of the crate `kernel` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
+/// Tests of the crate `bpf-loader` that need nothing but a kernel. Few, as each loads all programs, which takes a minute here.
 const TESTS: [(&str, &[&str]); 4] = [
     ("http", &["only_responses_of_declared_ports"]),
-    ("names", &["the_kernel_answers"]),
-    ("programs", &["a_remote_backend_is_reached", "packets_of_a_remembered_flow"]),
-    ("six", &["packets_of_a_remembered_flow", "replies_come_from_what_was_dialled"]),
+    ("dns", &["the_kernel_answers"]),
+    ("programs", &["a_remote_backend_is_reached", "packets_of_a_cached_flow"]),
+    ("ipv6", &["packets_of_a_cached_flow", "replies_come_from_what_was_dialled"]),
 ];
 
 /// Modules that the tests may ask for, as files or directories.

@@ -206,7 +206,7 @@ impl Trial {
     /// Sends a request from a node straight to an instance, over a new connection.
     fn set_health(&self, instance: SocketAddr, path: &'static str) -> Result<Answer> {
         let post = move || Answer::of(&Connection::open(instance, TIMEOUT)?.request("POST", path, "")?, "");
-        self.cluster.nodes[0].machine.enter(post)?.join().ok().flatten().context("the request's thread ended early")?
+        self.cluster.nodes[0].machine.enter(post)?.join().ok().flatten().context("the request's thread panicked")?
     }
 
     fn scale_in(&mut self) -> Result<()> {
@@ -240,8 +240,8 @@ impl Trial {
     }
 
     fn restart_agent(&mut self, node: usize, binary: &std::path::Path) -> Result<()> {
-        let status = self.cluster.nodes[node].agent.take().context("no agent runs")?.stop()?;
-        ensure!(status.success(), "the agent ended with {status}");
+        let status = self.cluster.nodes[node].agent.take().context("the agent is not running")?.stop()?;
+        ensure!(status.success(), "the agent exited with {status}");
         self.cluster.start_agent(node, None)?;
         wait_for("the ingress to be replaced", TIMEOUT, || {
             let listeners = self.cluster.nodes[node].machine.sh("ss -Hltnp sport = :9999")?;

@@ -23,7 +23,7 @@ impl<T: Send + 'static> Background<T> {
     pub fn finish(mut self) -> Result<T> {
         self.stop.store(true, Ordering::Relaxed);
         let thread = self.thread.take().context("it was finished before")?;
-        thread.join().ok().flatten().context("a thread of the load ended early")?
+        thread.join().ok().flatten().context("a thread of the load panicked")?
     }
 }
 

@@ -39,7 +39,7 @@ impl Connection {
         let length = body.len();
         let token = self.token.iter().map(|token| format!("X-Nomad-Token: {token}\r\n")).collect::<String>();
         let head = format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n{token}\r\n");
-        self.reader.get_mut().write_all(format!("{head}{body}").as_bytes()).context("could not send the request")?;
+        self.reader.get_mut().write_all(format!("{head}{body}").as_bytes()).context("failed to send the request")?;
         self.response()
     }
 
@@ -64,7 +64,7 @@ impl Connection {
 
     fn line(&mut self) -> Result<String> {
         let mut line = String::new();
-        if self.reader.read_line(&mut line).context("could not read the response")? == 0 {
+        if self.reader.read_line(&mut line).context("failed to read the response")? == 0 {
             bail!("the connection was closed before the response");
         }
         Ok(line.trim_end().to_owned())

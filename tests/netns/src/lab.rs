@@ -38,7 +38,7 @@ impl Lab {
         let dir = Path::new(LABS).join(&name);
         // Renamed once its owner is recorded: a lab without an owner would be taken for dead.
         let unowned = Path::new(LABS).join(format!(".{name}"));
-        fs::create_dir_all(&unowned).with_context(|| format!("could not make {} (labs need root)", dir.display()))?;
+        fs::create_dir_all(&unowned).with_context(|| format!("failed to make {} (labs need root)", dir.display()))?;
         fs::write(unowned.join("owner"), owner_record(std::process::id()))?;
         fs::rename(&unowned, &dir)?;
         Ok(Lab { name, dir, kept: false, passed: false })
@@ -92,7 +92,7 @@ impl Lab {
     /// Keeps everything when this value is dropped; the next [`Lab::reap_dead`] skips it as well.
     pub fn keep(&mut self) -> Result<()> {
         self.kept = true;
-        fs::write(self.dir.join("kept"), "").context("could not mark the lab as kept")
+        fs::write(self.dir.join("kept"), "").context("failed to mark the lab as kept")
     }
 
     /// Removes the labs whose owners have ended, except those that were kept on purpose. Returns their names.
@@ -177,7 +177,7 @@ fn remove(name: &str, dir: &Path) {
     }
     remove_pins(&pin_root(name));
     match purged {
-        Ok(()) => report(fs::remove_dir_all(dir).context("could not remove the lab's directory")),
+        Ok(()) => report(fs::remove_dir_all(dir).context("failed to remove the lab's directory")),
         failed => report(failed),
     }
 }
@@ -218,7 +218,7 @@ fn kill_marked(name: &str) {
         for pid in pids {
             report(
                 nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL)
-                    .context("could not kill a stray process"),
+                    .context("failed to kill a stray process"),
             );
         }
         std::thread::sleep(std::time::Duration::from_millis(50));

@@ -39,9 +39,9 @@ use std::time::{Duration, Instant};
 
 /// Runs a command and returns its standard output. The error contains the command and its standard error.
 pub fn run(command: &mut Command) -> Result<String> {
-    let output = command.output().with_context(|| format!("could not start {command:?}"))?;
+    let output = command.output().with_context(|| format!("failed to start {command:?}"))?;
     if !output.status.success() {
-        bail!("{command:?} ended with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+        bail!("{command:?} exited with {}: {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
@@ -73,7 +73,7 @@ pub fn wait_for<T>(what: &str, limit: Duration, mut check: impl FnMut() -> Resul
 
 /// Processes whose command line contains `text`.
 pub fn pids_with_argument(text: &str) -> Result<Vec<u32>> {
-    let entries = std::fs::read_dir("/proc").context("could not read /proc")?;
+    let entries = std::fs::read_dir("/proc").context("failed to read /proc")?;
     let pids = entries.flatten().filter_map(|entry| entry.file_name().to_string_lossy().parse().ok());
     let holds = |pid: &u32| {
         let line = std::fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

@@ -70,6 +70,6 @@ pub fn enter<T: Send + 'static>(
         entered.send(result).ok();
         may_work.then(work)
     });
-    answer.recv().context("the thread ended early")?.context("could not enter the namespace")?;
+    answer.recv().context("the thread panicked")?.context("failed to enter the namespace")?;
     Ok(handle)
 }

@@ -20,7 +20,7 @@ impl Process {
         let file = File::options().create(true).append(true).open(log)?;
         let errors = file.try_clone()?;
         let child = command.stdin(Stdio::null()).stdout(file).stderr(errors).process_group(0).spawn();
-        let child = child.with_context(|| format!("could not start {name}"))?;
+        let child = child.with_context(|| format!("failed to start {name}"))?;
         Ok(Process { name: name.to_owned(), child, log: log.to_owned(), detached: false })
     }
 
@@ -39,12 +39,12 @@ impl Process {
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
         let pid = i32::try_from(self.child.id()).context("a pid out of range")?;
-        kill(Pid::from_raw(pid), signal).with_context(|| format!("could not signal {}", self.name))
+        kill(Pid::from_raw(pid), signal).with_context(|| format!("failed to signal {}", self.name))
     }
 
     /// Sends SIGKILL, like a power failure, and waits for the end.
     pub fn kill(mut self) -> Result<()> {
-        self.child.kill().with_context(|| format!("could not kill {}", self.name))?;
+        self.child.kill().with_context(|| format!("failed to kill {}", self.name))?;
         self.child.wait()?;
         Ok(())
     }

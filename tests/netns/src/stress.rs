@@ -37,7 +37,7 @@ pub struct StressTest {
     pub changes: u32,
 }
 
-const SERVICE: &str = "ordeal";
+const SERVICE: &str = "stress";
 const PORT: u16 = 7000;
 const INSTANCES: usize = 3;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -79,7 +79,7 @@ impl StressTest {
         let token = cluster.servers[0].management_token()?;
         let changes = self.change(&cluster.nodes[INSTANCES - 1].machine, &restless.id, token)?;
         let killed = (1..=self.kills).try_fold(0, |replaced, kill| anyhow::Ok(replaced + self.kill(cluster, kill)?));
-        let changed = changes.join().ok().flatten().context("the changes ended early")?;
+        let changed = changes.join().ok().flatten().context("the thread that changes backends panicked")?;
         let took = began.elapsed();
         let (request, datagrams) = (connections.finish(), datagrams.finish()?);
         let replaced = killed?;
@@ -106,7 +106,7 @@ impl StressTest {
         let node = kill as usize % 2;
         let pins = cluster.lab.pin_root().join(node_id(cluster, node)?);
         let before = programs(&pins)?;
-        cluster.nodes[node].agent.take().context("no agent runs")?.kill()?;
+        cluster.nodes[node].agent.take().context("the agent is not running")?.kill()?;
         if kill.is_multiple_of(self.migrate_each) {
             age_tables(&pins)?;
         }
@@ -240,7 +240,7 @@ fn programs(node: &Path) -> Result<BTreeMap<PathBuf, u64>> {
     let program = |path: PathBuf| {
         let output = crate::run(Command::new("bpftool").args(["--json", "link", "show", "pinned"]).arg(&path))?;
         let link: Value = serde_json::from_str(&output)?;
-        let id = link["prog_id"].as_u64().with_context(|| format!("{} is no link: {output}", path.display()))?;
+        let id = link["prog_id"].as_u64().with_context(|| format!("{} is not a link: {output}", path.display()))?;
         Ok((path, id))
     };
     links.map(program).collect()

@@ -25,7 +25,7 @@ pub fn running(cluster: &Cluster, node: usize) -> Result<Tasks> {
 /// `None` if there is no such task, or if it does not run.
 fn pid(state: &Path) -> Result<Option<i64>> {
     let Ok(text) = std::fs::read(state) else { return Ok(None) };
-    let state: Value = serde_json::from_slice(&text).with_context(|| format!("{} is no JSON", state.display()))?;
+    let state: Value = serde_json::from_slice(&text).with_context(|| format!("{} is not JSON", state.display()))?;
     Ok(state["phase"]["Running"]["pid"].as_i64())
 }
 

@@ -198,7 +198,7 @@ impl Dev {
         ensure!(many == "200 ".repeat(150), "many who wait at once are told {many}");
         let within = r#"{"Name":"ad","Address":"10.43.0.99"}"#;
         let within = curl(&["-X", "PUT", "-d", within, "http://127.0.0.1:8500/v1/agent/service/register"])?;
-        ensure!(within.contains("inside the mesh"), "a registration that comes to nothing is answered {within:?}");
+        ensure!(within.contains("inside the overlay"), "unexpected reply to an invalid registration: {within:?}");
         curl(&["-X", "PUT", "-d", r#"{"Name":"ad"}"#, "http://127.0.0.1:8500/v1/agent/service/register"])?;
         let ad: serde_json::Value = serde_json::from_str(&curl(&["http://127.0.0.1:8500/v1/agent/service/ad"])?)?;
         let same = format!("http://127.0.0.1:8500/v1/agent/service/ad?wait=300ms&hash={}", ad["ContentHash"]);

@@ -70,7 +70,7 @@ fn without_access_control_other_machines_need_a_certificate() -> Result<()> {
     let ask = |machine, url: &str| cluster.meshctl_on(machine, &["-address", url, "-tls-skip-verify", "job", "status"]);
     let far = format!("https://{}:4646", cluster.nodes[0].address);
     let refused = ask(&cluster.client, &far).err().map(|error| format!("{error:#}")).context("it was let in")?;
-    ensure!(refused.contains("access control is off"), "{refused}");
+    ensure!(refused.contains("ACLs are disabled, so remote clients"), "{refused}");
     let near = cluster.nodes[0].machine.run(&["curl", "-s", "http://127.0.0.1:4646/v1/agent/self"])?;
     ensure!(near.contains("\"n1\""), "{near}");
     cluster.lab.passed();

@@ -56,7 +56,7 @@ job "web" {
 fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> {
     let mut cluster = Cluster::create("ingress", ClusterOptions { servers: 1, nodes: 2 })?;
     let fabio = cluster.nodes[1].machine.enter(|| TcpListener::bind("0.0.0.0:9998"))?;
-    let fabio = fabio.join().ok().flatten().context("the listener's thread ended early")??;
+    let fabio = fabio.join().ok().flatten().context("the listener's thread panicked")??;
     cluster.start_servers()?;
     cluster.start_agents()?;
     wait_for("the port in use to be reported", TIMEOUT, || {
@@ -101,7 +101,7 @@ fn a_node_restarts_without_a_server(cluster: &mut Cluster) -> Result<()> {
         let saved = std::fs::read(cluster.agent_dir(0).join("routing.cache"))?;
         Ok(String::from_utf8_lossy(&saved).contains("urlprefix-/n1").then_some(()))
     })?;
-    cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
+    cluster.nodes[0].agent.take().context("the agent is not running")?.kill()?;
     kill_ingress(cluster)?;
     cluster.start_agent(0, None)?;
     answers(cluster, 0, "9999/n1/", "web")?;

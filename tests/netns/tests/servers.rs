@@ -109,6 +109,6 @@ fn another_certificate_authority_takes_over_without_a_refused_handshake() {
         .client
         .run(&[&words[..], &["--advertise", "10.78.0.2", "--uplink", "eth0", "--token", &unused]].concat());
     let refused = format!("{:#}", refused.unwrap_err());
-    assert!(refused.contains("older than this one's CA"), "{refused}");
+    assert!(refused.contains("predates a CA rotation"), "{refused}");
     cluster.lab.passed();
 }

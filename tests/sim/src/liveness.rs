@@ -310,12 +310,12 @@ fn settle(world: &mut World) -> Outcome {
 pub fn run_mass_failure(seed: u64) -> Outcome {
     let (mut world, lost) = lose_most(seed, 10 + seed as usize % 100, 40_000)?;
     if world.tally.downs > 0 {
-        return Err(violation("a storm holds replacement", format!("{} nodes went down", world.tally.downs)));
+        return Err(violation("a mass failure holds replacement", format!("{} nodes went down", world.tally.downs)));
     }
     let held = count(&world, |status, reason| !status.is_reachable() && liveness::is_held(reason));
     if held < lost {
         let what = format!("{held} of {lost} nodes are off the maps and say so");
-        return Err(violation("what is lost in a storm is off the maps, and held", what));
+        return Err(violation("what is lost in a mass failure is off the maps, and held", what));
     }
     settle(&mut world)
 }
@@ -325,7 +325,7 @@ pub fn run_lasting_mass_failure(seed: u64, nodes: usize) -> Outcome {
     let (world, lost) = lose_most(seed, nodes, 70_000)?;
     match count(&world, |status, _| status == NodeStatus::Down) {
         down if down == lost => Ok(()),
-        down => Err(violation("a storm is believed in the end", format!("{down} of {lost} nodes are down"))),
+        down => Err(violation("a mass failure is believed in the end", format!("{down} of {lost} nodes are down"))),
     }
 }
 

@@ -12,7 +12,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use crate::Mutation;
 use crate::clients::locks::SPEEDUP;
 use crate::sessions::Sessions;
-use crate::state_machine::SimStateMachine;
+use crate::state_machine::{SimStateMachine, StartError};
 
 pub const ELECTION_TICKS: usize = 10;
 pub const TICK_MS: u64 = 50;
@@ -66,13 +66,13 @@ impl Node {
     }
 
     /// Starts the server from the disk's contents.
-    pub fn start(&mut self, seed: u64) -> Result<(), String> {
+    pub fn start(&mut self, seed: u64) -> Result<(), StartError> {
         self.run += 1;
         let loaded = self.disk.durable();
         let snapshot = loaded.snapshot.as_ref().map_or(&[][..], |snapshot| &snapshot.data);
         let machine = SimStateMachine::decode(snapshot, self.knows)?;
         let lease = if self.reads_by_lease { LEASE } else { Duration::ZERO };
-        let core = Core::new(config(self.id, seed, lease), loaded).map_err(|error| error.to_string())?;
+        let core = Core::new(config(self.id, seed, lease), loaded)?;
         self.running = Some(Running {
             core,
             machine,

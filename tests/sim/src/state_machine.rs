@@ -30,13 +30,26 @@ pub struct SimStateMachine {
 #[derive(Clone, Copy, Debug)]
 pub struct Levels {
     /// The cluster's level, according to the proposer's state.
-    pub supported_level: u32,
+    pub cluster: u32,
     /// The highest level that every server knows.
     pub common: u32,
 }
 
 /// The feature level of the previous release.
 pub const LEVEL_BEFORE: u32 = model::FEATURE_LEVEL - 1;
+
+/// Why a server cannot start from its disk, or install a snapshot.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("the snapshot is truncated")]
+    Truncated,
+    #[error(transparent)]
+    Decode(#[from] wire::snapshot::DecodeError),
+    #[error("the snapshot has feature level {snapshot}, but the server supports only {supported}")]
+    FeatureLevel { supported: u32, snapshot: u32 },
+    #[error(transparent)]
+    Consensus(#[from] consensus::CoreError),
+}
 
 /// The catalog as a server holds it.
 #[derive(Clone, Debug)]
@@ -78,21 +91,18 @@ impl SimStateMachine {
     }
 
     /// Decodes a snapshot as a server does that only knows feature levels up to `knows`.
-    pub fn decode(data: &[u8], knows: u32) -> Result<SimStateMachine, String> {
+    pub fn decode(data: &[u8], knows: u32) -> Result<SimStateMachine, StartError> {
         let numbers: Vec<u64> = data.as_chunks::<8>().0.iter().map(|chunk| u64::from_le_bytes(*chunk)).collect();
         let [index, count, rest @ ..] = numbers.as_slice() else {
             return Ok(SimStateMachine { knows, ..SimStateMachine::default() });
         };
-        let commands = rest.get(..*count as usize).ok_or("the snapshot is cut")?.to_vec();
+        let commands = rest.get(..*count as usize).ok_or(StartError::Truncated)?.to_vec();
         let catalog = match &data[16 + 8 * commands.len()..] {
             [] => None,
             image => {
-                let image = wire::snapshot::decode(image).map_err(|error| error.to_string())?;
+                let image = wire::snapshot::decode(image)?;
                 if image.feature_level > knows {
-                    return Err(format!(
-                        "a server that knows level {knows} is given a state of {}",
-                        image.feature_level
-                    ));
+                    return Err(StartError::FeatureLevel { supported: knows, snapshot: image.feature_level });
                 }
                 Some(Box::new(Replica::new(image)))
             }
@@ -111,7 +121,7 @@ impl SimStateMachine {
     }
 
     /// The cluster's feature level.
-    pub fn supported_level(&self) -> u32 {
+    pub fn cluster_level(&self) -> u32 {
         self.catalog.as_ref().map_or(model::FEATURE_LEVEL, |replica| replica.state.feature_level())
     }
 
@@ -215,9 +225,9 @@ fn catalog_command(number: u64, levels: Levels) -> Command {
             let (key, value) = (key.to_string(), number.to_le_bytes().to_vec());
             Command::ChangeKv(KvChange::Set { key, value, flags: 0, cas: None })
         }
-        (None, 7) if levels.supported_level < levels.common => Command::SetFeatureLevel { level: levels.common },
+        (None, 7) if levels.cluster < levels.common => Command::SetFeatureLevel { level: levels.common },
         // A command that only the newest level has.
-        (None, 7) if levels.supported_level > LEVEL_BEFORE => {
+        (None, 7) if levels.cluster > LEVEL_BEFORE => {
             let pool = NodePool::named(&format!("p{number}"));
             Command::ChangePool(PoolChange::Set(pool)).with_cas(Some(Index(0)))
         }

@@ -188,7 +188,8 @@ impl World {
         let upgraded = self.plan.upgrades && self.rng.random_bool(0.2);
         let node = self.node(server);
         node.knows = if upgraded { model::FEATURE_LEVEL } else { node.knows };
-        node.start(seed).map_err(|what| Violation { invariant: "a crash leaves a usable disk", what })?;
+        node.start(seed)
+            .map_err(|error| Violation { invariant: "a crash leaves a usable disk", what: error.to_string() })?;
         let run = node.run;
         let index = node.running.as_ref().map_or(0, |running| running.machine.index);
         if self.plan.mutation == Mutation::ForgetVote {
@@ -208,9 +209,10 @@ impl World {
 
     pub fn crash(&mut self, server: u64) {
         let unsynced = self.node(server).disk.unsynced();
-        let loss = match self.rng.random_bool(0.5) {
-            true => Loss::AllBut(self.rng.random_range(0..=unsynced)),
-            false => Loss::Sectors(Xoshiro256PlusPlus::seed_from_u64(self.rng.random())),
+        let loss = if self.rng.random_bool(0.5) {
+            Loss::AllBut(self.rng.random_range(0..=unsynced))
+        } else {
+            Loss::Sectors(Xoshiro256PlusPlus::seed_from_u64(self.rng.random()))
         };
         let mutation = self.plan.mutation;
         self.node(server).crash(loss, mutation);
@@ -297,10 +299,10 @@ impl World {
 
     /// The feature levels for proposing commands of the catalog.
     fn levels(&self, server: u64) -> Option<Levels> {
-        let spoken = self.nodes[server as usize - 1].running.as_ref()?.machine.supported_level();
+        let cluster = self.nodes[server as usize - 1].running.as_ref()?.machine.cluster_level();
         let levels = self.nodes.iter().map(|node| node.knows);
         let common = if self.plan.mutation == Mutation::RaiseLevelEarly { levels.max() } else { levels.min() };
-        self.plan.catalog.then_some(Levels { supported_level: spoken, common: common? })
+        self.plan.catalog.then_some(Levels { cluster, common: common? })
     }
 
     pub fn read(&mut self) -> Outcome {
@@ -556,10 +558,11 @@ impl World {
 
     fn restore(&mut self, server: u64, index: u64, data: &[u8]) -> Outcome {
         let machine = SimStateMachine::decode(data, self.node(server).knows);
-        let machine = machine.map_err(|what| Violation { invariant: "snapshots are what they say", what })?;
+        let machine = machine
+            .map_err(|error| Violation { invariant: "snapshots match their metadata", what: error.to_string() })?;
         if machine.index != index {
             let what = format!("the snapshot said to be at {index} is at {}", machine.index);
-            return Err(Violation { invariant: "snapshots are what they say", what });
+            return Err(Violation { invariant: "snapshots match their metadata", what });
         }
         self.invariants.on_restore(server, index);
         if let Some(running) = self.node(server).running.as_mut() {

@@ -34,8 +34,8 @@ async fn main() -> Result<()> {
     let [dir, node] = words.as_slice() else { anyhow::bail!("usage: storage DIR NODE") };
     let plugin = Plugin { dir: dir.into(), node: node.clone() };
     fs::create_dir_all(plugin.dir.join(".attached"))?;
-    let endpoint = std::env::var("CSI_ENDPOINT").context("CSI_ENDPOINT says where to listen")?;
-    let socket = endpoint.strip_prefix("unix://").context("CSI_ENDPOINT is no unix socket")?;
+    let endpoint = std::env::var("CSI_ENDPOINT").context("CSI_ENDPOINT is not set")?;
+    let socket = endpoint.strip_prefix("unix://").context("CSI_ENDPOINT is not a Unix socket")?;
     let listener = UnixListener::bind(socket)?;
     let server = tonic::transport::Server::builder()
         .add_service(IdentityServer::new(plugin.clone()))

@@ -101,7 +101,7 @@ impl Store {
     }
 
     fn restart_agent(&mut self, node: usize) -> Result<()> {
-        self.cluster.nodes[node].agent.take().context("no agent runs")?.kill()?;
+        self.cluster.nodes[node].agent.take().context("the agent is not running")?.kill()?;
         self.cluster.start_agent(node, None)
     }
 

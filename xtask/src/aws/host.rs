@@ -95,7 +95,7 @@ impl<'a> Host<'a> {
 
     pub fn listen(&self, address: &'static str) -> Result<TcpListener> {
         let bound = self.machine.enter(move || TcpListener::bind(address))?.join().ok().flatten();
-        bound.context("a thread ended early")?.with_context(|| format!("failed to bind {address}"))
+        bound.context("a thread panicked")?.with_context(|| format!("failed to bind {address}"))
     }
 
     /// Relays connections from this host's loopback interface to moto's, until the program ends.

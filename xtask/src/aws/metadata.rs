@@ -1,10 +1,11 @@
 //! Mocks of what moto lacks, for one instance: the metadata service (IMDSv2 only), and the calls of lifecycle hooks.
 
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 const SESSION_TOKEN: &str = "lab-session";
@@ -58,7 +59,7 @@ impl Metadata {
     }
 
     fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     fn exchange(&self, mut stream: TcpStream) -> io::Result<()> {

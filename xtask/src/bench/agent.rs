@@ -166,10 +166,10 @@ impl Bench {
     fn restart_and_stop(&mut self) -> Result<()> {
         self.register(&job("some", SOME, "raw_exec", "host", "/bin/sleep", &format!("\"{OWN_SLEEP}\"")))?;
         self.wait_running("some", SOME)?;
-        let agent = self.cluster.nodes[0].agent.take().context("no agent runs")?;
+        let agent = self.cluster.nodes[0].agent.take().context("the agent is not running")?;
         agent.kill()?;
         let log = self.cluster.lab.dir().join("n1.log");
-        let adopted = || fs::read_to_string(&log).map(|text| text.matches("adopted a task that was there").count());
+        let adopted = || fs::read_to_string(&log).map(|text| text.matches("adopted task").count());
         let before = adopted()?;
         let began = Instant::now();
         self.cluster.start_agent(0, None)?;
@@ -215,7 +215,7 @@ impl Bench {
         let began = Instant::now();
         let dev = lab.spawn(&machine, "dev", &[&*binary, "dev", "--data-dir", &data, "--pin-root", &pins])?;
         while machine.run(&[&*binary, "job", "run", "-detach", &file]).is_err() {
-            ensure!(began.elapsed() < TIMEOUT, "dev takes no job: {}", dev.log());
+            ensure!(began.elapsed() < TIMEOUT, "dev refused the job: {}", dev.log());
             std::thread::sleep(Duration::from_millis(5));
         }
         while !proof.exists() {
@@ -256,7 +256,7 @@ impl Bench {
     }
 
     fn agent_memory(&self) -> Result<f64> {
-        let agent = self.cluster.nodes[0].agent.as_ref().context("no agent runs")?;
+        let agent = self.cluster.nodes[0].agent.as_ref().context("the agent is not running")?;
         memory(&format!("/proc/{}/status", agent.pid()), &["VmRSS:"])
     }
 

@@ -143,7 +143,7 @@ fn report(rows: &[Row]) -> Result<()> {
         println!("{:<24} {:>12.0} {:>14.1} {:>12.2}", row.who, row.rate, row.latency_us, row.rate / knots);
     }
     let holds = rows.first().is_some_and(|row| row.rate >= TARGET_RATIO * knots);
-    println!("the kernel's rate, bar >= {TARGET_RATIO} of Knot's: {}", if holds { "holds" } else { "missed" });
+    println!("the kernel's rate, target >= {TARGET_RATIO} of Knot's: {}", if holds { "holds" } else { "missed" });
     let file = crate::build::root().join("target/bench/dns.json");
     let row = |row: &Row| json!({ "who": row.who, "rate": row.rate, "latency_us": row.latency_us });
     let rows: Vec<Value> = rows.iter().map(row).collect();

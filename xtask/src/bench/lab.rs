@@ -162,8 +162,8 @@ pub fn run() -> Result<()> {
     setup::ensure_installed(&PACKAGES)?;
     Lab::reap_dead()?;
     let mut bench = None;
-    step("lay out the ways", || Bench::set_up().map(|laid| bench = Some(laid)).map(|()| String::new()))?;
-    let mut bench = bench.context("the lab was not laid")?;
+    step("set up the ways", || Bench::set_up().map(|laid| bench = Some(laid)).map(|()| String::new()))?;
+    let mut bench = bench.context("the lab was not set up")?;
     let samples = bench.rounds()?;
     let connect = bench.connects()?;
     let mut frames = None;
@@ -231,7 +231,7 @@ impl Bench {
     fn request(&self, route: Route) -> Result<()> {
         let target = self.target(route)?;
         let request = self.cluster.client.enter(move || Connection::open(target, Duration::from_secs(1))?.get("/"))?;
-        let answer = request.join().ok().flatten().context("the client's thread ended early")??;
+        let answer = request.join().ok().flatten().context("the client's thread panicked")??;
         anyhow::ensure!(answer.status == 200, "status {}", answer.status);
         Ok(())
     }
@@ -259,7 +259,7 @@ impl Bench {
         let kept = self.requests_per_second(target, &[])?;
         let fresh = self.requests_per_second(target, &["-H", "Connection: close"])?;
         let latencies = self.cluster.client.enter(move || latencies(target))?;
-        let latencies = latencies.join().ok().flatten().context("the client's thread ended early")??;
+        let latencies = latencies.join().ok().flatten().context("the client's thread panicked")??;
         Ok([kept, fresh, percentile(&latencies, 0.5), percentile(&latencies, 0.99)])
     }
 
@@ -269,7 +269,7 @@ impl Bench {
         let load = ["timeout", "--preserve-status", "--signal=INT", SAMPLE, "wrk", "-t1", "-d9s", &connections];
         let output = self.cluster.client.run(&[&load[..], more, &[&url]].concat())?;
         let rate = output.lines().find_map(|line| line.strip_prefix("Requests/sec:"));
-        rate.and_then(|rate| rate.trim().parse().ok()).with_context(|| format!("wrk said {output}"))
+        rate.and_then(|rate| rate.trim().parse().ok()).with_context(|| format!("unexpected output of wrk: {output}"))
     }
 
     /// How many small datagrams each of [`FORWARDERS`] passes on. The best of several runs counts: other load on the
@@ -315,7 +315,7 @@ impl Bench {
             }
             Ok::<_, std::io::Error>(best)
         })?;
-        Ok(timed.join().ok().flatten().context("the client's thread ended early")??)
+        Ok(timed.join().ok().flatten().context("the client's thread panicked")??)
     }
 }
 
@@ -504,7 +504,7 @@ fn report_frames(frames: &[Forwarded; FORWARDERS.len()]) -> Value {
 fn report(samples: &[Vec<Vec<f64>>], connect: &[f64; 2], frames: &[Forwarded; FORWARDERS.len()]) -> Result<()> {
     print!("{:<34}", "better quartile of the rounds");
     ROUTES.iter().for_each(|route| print!(" {:>9}", route.name()));
-    println!("   ours to theirs (bar)");
+    println!("   ours to theirs (target)");
     let mut rows = Vec::new();
     for (measure, samples) in MEASURES.iter().zip(samples) {
         let ways: Vec<f64> = samples.iter().map(|samples| quartile(samples, measure.is_latency)).collect();
@@ -530,7 +530,7 @@ fn report(samples: &[Vec<Vec<f64>>], connect: &[f64; 2], frames: &[Forwarded; FO
     let [direct, vip] = connect;
     let (more, holds) = (vip - direct, vip - direct <= CONNECT_MORE_MAX);
     println!(
-        "connect of a socket: {direct:.0} ns to an instance, {more:+.0} ns to its service's VIP (bar +{CONNECT_MORE_MAX}{})",
+        "connect of a socket: {direct:.0} ns to an instance, {more:+.0} ns to its service's VIP (target +{CONNECT_MORE_MAX}{})",
         if holds { "" } else { ": missed" }
     );
     rows.push(json!({ "name": "connect", "unit": "ns", "instance": direct, "vip": vip, "holds": holds }));

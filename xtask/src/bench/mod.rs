@@ -1,4 +1,4 @@
-//! TODO
+//! Benchmarks that run the real binary in a lab. The others are in the `benches` of their crates.
 
 pub(crate) mod agent;
 pub(crate) mod alb;

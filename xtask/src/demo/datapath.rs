@@ -119,7 +119,7 @@ impl Demo {
         ensure!(trace.contains("belongs to web (edge)") && trace.contains("verdict:"), "{trace}");
         let stray = SocketAddr::new(edge.ip(), TUNNEL_PORT);
         let sent = self.cluster.client.enter(move || UdpSocket::bind("0.0.0.0:0")?.send_to(TUNNEL_HEADERS, stray))?;
-        sent.join().ok().flatten().context("the client's thread ended early")??;
+        sent.join().ok().flatten().context("the client's thread panicked")??;
         let drops = self.cluster.meshctl_on(node, &["route", "drops"])?;
         ensure!(drops.contains("tunnel_peer_unknown"), "a stranger's tunnelled packet was not counted:\n{drops}");
         Ok(format!("{}\n\n{}", trace.trim(), drops.trim()))
@@ -146,7 +146,7 @@ impl Demo {
         })?;
         let took = began.elapsed();
         for download in downloads {
-            let length = download.join().ok().flatten().context("a download's thread ended early")??;
+            let length = download.join().ok().flatten().context("a download's thread panicked")??;
             ensure!(length == SLOW_LENGTH, "a download ended after {length} bytes");
         }
         self.cluster.meshctl(&["node", "drain", "-disable", id])?;

@@ -46,7 +46,7 @@ impl Demo {
         let before = (self.task_pids()?, self.pins()?);
         let program = self.uplink_program()?;
         load.take();
-        let agent = self.cluster.nodes[0].agent.take().context("no agent runs")?;
+        let agent = self.cluster.nodes[0].agent.take().context("the agent is not running")?;
         agent.kill()?;
         std::thread::sleep(Duration::from_secs(5));
         let request = ["dig", "+short", "@127.0.0.1", "-p", "8600", "web.cluster"];
@@ -84,12 +84,12 @@ impl Demo {
                 0 => tasks::run(&self.cluster, "guest", "service", None, GUEST)?,
                 _ => self.cluster.meshctl(&["job", "stop", "-detach", "-purge", "guest"]).map(drop)?,
             }
-            self.cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
+            self.cluster.nodes[0].agent.take().context("the agent is not running")?.kill()?;
             self.cluster.start_agent(0, None)?;
             std::thread::sleep(Duration::from_millis(100));
         }
         self.await_agents()?;
-        wait_for("nothing of the job that came and went to be left", TIMEOUT, || {
+        wait_for("the stopped job to be cleaned up", TIMEOUT, || {
             Ok(netns::pids_with_argument("36009\0")?.is_empty().then_some(()))
         })?;
         ensure!(self.task_pids()? == before, "the web servers have other processes than they had");

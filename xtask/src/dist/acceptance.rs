@@ -49,7 +49,7 @@ pub fn run(checks: &[Check]) -> Result<()> {
 }
 
 pub fn copy_scripts(to: &Path) -> Result<()> {
-    for script in fs::read_dir(root().join("xtask/src/acceptance"))? {
+    for script in fs::read_dir(root().join("xtask/src/dist/acceptance"))? {
         let script = script?;
         copy(&script.path(), &to.join(script.file_name()))?;
     }

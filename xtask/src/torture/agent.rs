@@ -66,7 +66,7 @@ impl Torture {
         for kill in 1..=kills {
             self.shuffle()?;
             self.pause(600);
-            self.cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
+            self.cluster.nodes[0].agent.take().context("the agent is not running")?.kill()?;
             self.pause(100);
             self.cluster.start_agent(0, None)?;
             self.pause(1200);
@@ -75,7 +75,7 @@ impl Torture {
             }
         }
         self.settle()?;
-        ensure!(self.tasks("steady-")? == before, "what nobody touched is not what it was");
+        ensure!(self.tasks("steady-")? == before, "allocations that were not updated have changed");
         println!("{} allocations run as wanted, nothing is left of others", self.wanted.len() * COUNT);
         Ok(())
     }
@@ -92,13 +92,11 @@ impl Torture {
     fn shuffle(&mut self) -> Result<()> {
         let number = self.draw(CHANGING as u64) as usize;
         let name = format!("restless-{number}");
-        match self.wanted.contains_key(&name) && self.draw(3) == 0 {
-            true => {
-                self.wanted.remove(&name);
-                self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name]).map(drop)
-            }
-            false => self.register(&name, number),
+        if self.wanted.contains_key(&name) && self.draw(3) == 0 {
+            self.wanted.remove(&name);
+            return self.cluster.meshctl(&["job", "stop", "-detach", "-purge", &name]).map(drop);
         }
+        self.register(&name, number)
     }
 
     fn register(&mut self, name: &str, kind: usize) -> Result<()> {

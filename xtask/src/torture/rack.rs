@@ -33,7 +33,7 @@ pub(super) fn lose_rack() -> Result<(String, bool)> {
     ensure!(others == NODES - 1, "{} instances that everybody reaches left with it", NODES - 1 - others);
     cluster.lab.passed();
     let missed = if left > LEAVE_MAX { ", missed" } else { "" };
-    Ok((format!("left the load balancers after {left:.1?} (bar {LEAVE_MAX:.1?}{missed})"), left <= LEAVE_MAX))
+    Ok((format!("left the load balancers after {left:.1?} (target {LEAVE_MAX:.1?}{missed})"), left <= LEAVE_MAX))
 }
 
 fn job() -> String {

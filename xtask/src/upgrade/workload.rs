@@ -182,11 +182,11 @@ fn put(cluster: &Cluster, path: &str, body: &str) -> Result<String> {
         ensure!(answer.status == 200, "{path}: {} {}", answer.status, answer.body);
         Ok(answer.body)
     })?;
-    request.join().ok().flatten().context("the request's thread ended early")?
+    request.join().ok().flatten().context("the request's thread panicked")?
 }
 
 fn api(cluster: &Cluster, path: &str) -> Result<Value> {
-    serde_json::from_str(&cluster.meshctl(&["operator", "api", path])?).with_context(|| format!("{path} is no JSON"))
+    serde_json::from_str(&cluster.meshctl(&["operator", "api", path])?).with_context(|| format!("{path} is not JSON"))
 }
 
 pub(super) fn facts(cluster: &Cluster) -> Result<Vec<Value>> {

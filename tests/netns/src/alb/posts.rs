@@ -6,10 +6,11 @@ use crate::background::Background;
 use crate::http::{Connection, Response};
 use crate::{Machine, wait_for};
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Longer than the balancer waits: a late answer is no failure.
@@ -73,19 +74,19 @@ impl Posts {
 
     /// The number of requests of the present period that have ended.
     pub fn ended(&self) -> u64 {
-        lock(&lock(&self.schedule.period)).sent
+        self.schedule.period.lock().lock().sent
     }
 
     /// Ends the present period, and begins a new one.
     pub fn end_period(&self) -> Period {
-        Period(std::mem::take(&mut *lock(&self.schedule.period)))
+        Period(std::mem::take(&mut *self.schedule.period.lock()))
     }
 }
 
 impl Period {
     /// Waits for its requests to end.
     pub fn wait(self) -> Result<Counts> {
-        let complete = || Ok((Arc::strong_count(&self.0) == 1).then(|| lock(&self.0).clone()));
+        let complete = || Ok((Arc::strong_count(&self.0) == 1).then(|| self.0.lock().clone()));
         wait_for("open requests to end", RESPONSE_TIMEOUT * 2, complete)
     }
 }
@@ -100,9 +101,9 @@ impl Schedule {
                 continue;
             }
             std::thread::sleep(due.saturating_duration_since(Instant::now()));
-            let period = Arc::clone(&lock(&self.period));
+            let period = Arc::clone(&self.period.lock());
             let outcome = self.post(&mut kept, number);
-            lock(&period).count(outcome);
+            period.lock().count(outcome);
         }
     }
 
@@ -146,8 +147,4 @@ impl Counts {
             }
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -58,7 +58,7 @@ impl Echo {
             setsockopt(&udp, sockopt::UdpGroSegment, &true)?;
             Ok::<_, std::io::Error>((tcp, udp))
         })?;
-        let (tcp, udp) = sockets.join().ok().flatten().context("the server's thread ended early")??;
+        let (tcp, udp) = sockets.join().ok().flatten().context("the server's thread panicked")??;
         let (name, stops) = (name.to_owned(), (Arc::clone(&stop), Arc::clone(&stop)));
         let named = name.clone();
         std::thread::spawn(move || datagrams(&udp, &named, &stops.0));
@@ -115,7 +115,7 @@ impl Line {
     pub fn open(namespace: &Path, port: u16, target: impl Into<SocketAddr>) -> Result<Line> {
         let target = target.into();
         let dialled = enter(namespace, move || dial(port, target))?;
-        let stream = dialled.join().ok().flatten().context("the client's thread ended early")??;
+        let stream = dialled.join().ok().flatten().context("the client's thread panicked")??;
         Ok(Line { reader: BufReader::new(stream) })
     }
 
@@ -158,7 +158,7 @@ pub fn by_udp<A: Into<SocketAddr>>(namespace: &Path, port: u16, target: A) -> Re
         let (length, from) = socket.recv_from(&mut buffer).with_context(|| format!("no answer from {target}"))?;
         parse_reply(&String::from_utf8_lossy(&buffer[..length]), from)
     })?;
-    request.join().ok().flatten().context("the client's thread ended early")?
+    request.join().ok().flatten().context("the client's thread panicked")?
 }
 
 /// The unspecified address of the target's family.

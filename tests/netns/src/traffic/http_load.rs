@@ -5,9 +5,10 @@ use crate::http::Connection;
 use crate::machine::Machine;
 use crate::wait_for;
 use anyhow::Result;
+use parking_lot::Mutex;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -59,14 +60,14 @@ impl Load {
 
     /// Waits until this many more requests have ended, however fast the machine is.
     pub fn wait_for(&self, requests: u64, limit: Duration) -> Result<()> {
-        let ended = || lock(&self.tally).requests;
+        let ended = || self.tally.lock().requests;
         let enough = ended() + requests;
         wait_for("more requests", limit, || Ok((ended() >= enough).then_some(())))
     }
 
     /// Returns the results since the last call, and resets them.
     pub fn take(&self) -> Counts {
-        let mut counts = lock(&self.tally);
+        let mut counts = self.tally.lock();
         let fresh = Counts { last_success: counts.last_success, ..Counts::default() };
         std::mem::replace(&mut *counts, fresh).closed()
     }
@@ -112,10 +113,6 @@ impl Counts {
     }
 }
 
-fn lock(counts: &Mutex<Counts>) -> std::sync::MutexGuard<'_, Counts> {
-    counts.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
 struct Worker {
     target: SocketAddr,
     pause: Duration,
@@ -140,7 +137,7 @@ impl Worker {
         let had_connection = connection.is_some();
         let mut result = self.exchange(connection);
         if result.is_err() && had_connection {
-            lock(&self.tally).connections_lost += 1;
+            self.tally.lock().connections_lost += 1;
             *connection = None;
             result = self.exchange(connection);
         }
@@ -148,8 +145,8 @@ impl Worker {
             *connection = None;
         }
         match result {
-            Ok(()) => lock(&self.tally).succeeded(),
-            Err(error) => lock(&self.tally).failed(format!("{error:#}")),
+            Ok(()) => self.tally.lock().succeeded(),
+            Err(error) => self.tally.lock().failed(format!("{error:#}")),
         }
     }
 

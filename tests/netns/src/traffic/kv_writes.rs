@@ -4,11 +4,12 @@
 use crate::cluster::{Cluster, Server};
 use crate::http::Connection;
 use anyhow::{Context, Result, ensure};
+use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -56,26 +57,26 @@ impl Writes {
     /// The longest time without an acknowledged write since the last call, including the time since the last
     /// write.
     pub fn take_gap(&self) -> Duration {
-        let mut record = lock(&self.record);
+        let mut record = self.record.lock();
         let since_last = record.last.map(|last| last.elapsed()).unwrap_or_default();
         std::mem::take(&mut record.longest_gap).max(since_last)
     }
 
     pub fn acknowledged(&self) -> usize {
-        lock(&self.record).acknowledged.len()
+        self.record.lock().acknowledged.len()
     }
 
     /// Number of writes of which a server could not say whether they took effect.
     pub fn unknown(&self) -> usize {
-        lock(&self.record).unknown
+        self.record.lock().unknown
     }
 
     /// Stops the writers, and compares the answers that they got with the cluster's data.
     pub fn check(mut self, cluster: &Cluster) -> Result<String> {
         self.halt();
-        let record = std::mem::take(&mut *lock(&self.record));
+        let record = std::mem::take(&mut *self.record.lock());
         let held = cluster.meshctl(&["operator", "api", &format!("/v1/kv/{}/?recurse", self.prefix)])?;
-        let held: Vec<Value> = serde_json::from_str(&held).context("the list of keys is no JSON")?;
+        let held: Vec<Value> = serde_json::from_str(&held).context("the list of keys is not JSON")?;
         let key =
             |entry: &Value| Some((entry["Key"].as_str()?.to_owned(), entry["CreateIndex"] == entry["ModifyIndex"]));
         let held: BTreeMap<String, bool> = held.iter().filter_map(key).collect();
@@ -119,9 +120,9 @@ impl Writer {
             // Without an answer, the outcome is unknown. The key is never written again, so that a second effect
             // would be noticed.
             match write(&mut connection, &self.token, &key) {
-                Ok(Written::Yes) => lock(&self.record).acknowledge(key),
-                Ok(Written::No) => lock(&self.record).refused += 1,
-                Ok(Written::Unknown) => lock(&self.record).unknown += 1,
+                Ok(Written::Yes) => self.record.lock().acknowledge(key),
+                Ok(Written::No) => self.record.lock().refused += 1,
+                Ok(Written::Unknown) => self.record.lock().unknown += 1,
                 Ok(Written::NotNow) => {}
                 Err(_) => connection = None,
             }
@@ -166,8 +167,4 @@ fn write(connection: &mut Option<Connection>, token: &str, key: &str) -> Result<
         (_, reason) if reason.contains("whether the change took effect") => Written::Unknown,
         _ => Written::NotNow,
     })
-}
-
-fn lock(record: &Mutex<Record>) -> MutexGuard<'_, Record> {
-    record.lock().unwrap_or_else(PoisonError::into_inner)
 }

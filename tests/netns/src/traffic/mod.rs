@@ -1,4 +1,4 @@
-//! TODO
+//! Clients and servers that put traffic through a lab, and count what arrives.
 
 pub mod dns;
 pub mod echo;

@@ -29,7 +29,7 @@ pub fn same_port_to_each(machine: &Machine, ports: std::ops::Range<u16>, targets
         }
         Ok(held.len())
     };
-    machine.enter(work)?.join().ok().flatten().context("the client's thread ended early")?
+    machine.enter(work)?.join().ok().flatten().context("the client's thread panicked")?
 }
 
 fn open(port: u16, target: SocketAddrV4) -> Result<Connection> {

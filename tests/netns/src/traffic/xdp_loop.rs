@@ -1,6 +1,6 @@
 //! How many of the smallest datagrams a machine forwards, as XDP frames: no socket sends or receives them.
 //!
-//! An XDP program at the far end of the machine's link (`ebpf/programs/src/wheel.rs`) gives each datagram that comes
+//! An XDP program at the far end of the machine's link (`ebpf/programs/src/bin/wheel.rs`) gives each datagram that comes
 //! out its first headers back, and sends it to the machine again.
 
 use crate::artifacts;
@@ -48,7 +48,7 @@ pub fn turn(
     target: SocketAddrV4,
     time: Duration,
 ) -> Result<Forwarded> {
-    let mac = machine.enter(|| link("eth0"))?.join().ok().flatten().context("a thread ended early")??;
+    let mac = machine.enter(|| link("eth0"))?.join().ok().flatten().context("a thread panicked")??;
     let mac = mac.addr().context("eth0 has no MAC address")?;
     let port = machine.name().to_owned();
     mount(switch, &port)?;
@@ -61,7 +61,7 @@ pub fn turn(
         ensure!(came > 0.0, "no datagram to {target} comes back to {port}");
         Ok(Forwarded { per_second: came / took, cost: (spent()? - busy) * TICK / came })
     })?;
-    let forwarded = measured.join().ok().flatten().context("the measuring thread ended early")?;
+    let forwarded = measured.join().ok().flatten().context("the measuring thread panicked")?;
     // Without the program, the datagrams go on their usual way and end there.
     detach(switch, machine.name())?;
     forwarded

@@ -2,11 +2,12 @@
 
 use anyhow::{Context, Result};
 use netns::Machine;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 pub const ADDRESS: &str = "127.0.0.1:4566";
 
@@ -40,7 +41,7 @@ type Response = (u16, Vec<u8>);
 
 impl Aws {
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     pub fn secret(&self, id: &str) -> Option<String> {

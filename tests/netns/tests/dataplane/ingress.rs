@@ -182,7 +182,7 @@ fn nobody_notices(lab: &mut Lab) -> Result<()> {
     let mut socket = Socket::open(lab, ingress)?;
     let load = Load::of_clients(CLIENTS, &lab.cluster.client, ingress, 400)?;
     load.wait_for(120, TIMEOUT)?;
-    lab.cluster.nodes[0].agent.take().context("no agent runs")?.kill()?;
+    lab.cluster.nodes[0].agent.take().context("the agent is not running")?.kill()?;
     load.wait_for(280, TIMEOUT)?;
     // A change of its options requires a new process.
     lab.cluster.agent_flags.extend(["--ingress-admin", "0.0.0.0:9997"].map(str::to_owned));

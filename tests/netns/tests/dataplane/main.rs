@@ -24,7 +24,7 @@ const NODES: [Ipv4Addr; 3] = [Ipv4Addr::new(10, 77, 0, 11), Ipv4Addr::new(10, 77
 const CLIENT_IPV6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0x78, 0, 0, 0, 0, 2);
 /// The address at which the client's machine serves, as "the world" outside the mesh.
 const WORLD: SocketAddrV4 = SocketAddrV4::new(CLIENT, 9000);
-/// The same server, at an address that is in none of the mesh's ranges.
+/// The same server, at an address that is in none of the overlay's ranges.
 const APPLIANCE: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 9), 9000);
 
 /// The port at which a service's nodes are dialled for direct replies, counted from its other one.
@@ -201,7 +201,7 @@ fn world_sees_the_nodes_address(lab: &mut Lab) -> Result<()> {
     let node = lab.bridged[0].node;
     let mut held = Line::open(&lab.bridged[0].namespace, 0, WORLD)?;
     let before = held.request()?;
-    lab.cluster.nodes[node].agent.take().context("no agent runs")?.kill()?;
+    lab.cluster.nodes[node].agent.take().context("the agent is not running")?.kill()?;
     ensure!(
         held.request()? == before && by_tcp(&lab.bridged[0].namespace, 0, WORLD).is_ok(),
         "while the agent is away"
@@ -382,7 +382,7 @@ fn an_instance_without_an_agent(lab: &Lab) -> Result<()> {
     ensure!(reply.iter().all(|reply| reply.client.ip() == NODES[0]), "the node stands in for its client: {reply:?}");
     let src = format!("{CLIENT}:23200");
     let output = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string()])?;
-    ensure!(output.to_string().contains("outside the mesh"), "{output}");
+    ensure!(output.to_string().contains("external: it sees this node"), "{output}");
     lab.cluster.meshctl(&["service", "deregister", "world", "--instance", &instance])?;
     wait_for("the instance to be gone", TIMEOUT, || Ok(by_tcp(&lab.client(), 0, edge).is_err().then_some(())))
 }
@@ -499,7 +499,7 @@ fn trace_predicts_forwarding(lab: &Lab) -> Result<()> {
         ensure!(output.contains(&format!("allocation {}", reply.by)), "{} served, but {output}", reply.by);
     }
     let nothing = lab.route(0, &["trace", "--src", "10.78.0.2:1", "--dst", "10.77.0.11:9", "--proto", "tcp"])?;
-    ensure!(nothing["verdict"].as_str().unwrap_or_default().contains("own network stack"), "{nothing}");
+    ensure!(nothing["verdict"].as_str().unwrap_or_default().contains("node's network stack"), "{nothing}");
     Ok(())
 }
 
@@ -518,10 +518,10 @@ fn drops_are_reported(lab: &Lab) -> Result<()> {
 /// The uplink is removed and replaced. Meanwhile the agent reports the loss and keeps running. Replies of
 /// backends on other nodes only leave through the new interface if forwarding is enabled there.
 fn replaced_uplink_forwards(lab: &Lab) -> Result<()> {
-    let agent = lab.cluster.nodes[0].agent.as_ref().context("no agent runs")?;
+    let agent = lab.cluster.nodes[0].agent.as_ref().context("the agent is not running")?;
     lab.node(0).sh("ip link del eth0")?;
-    wait_for("the agent to notice", TIMEOUT, || Ok(agent.log().contains("no traffic from outside").then_some(())))?;
-    ensure!(lab.route(0, &["bridged"])?["services"][0]["backends"].is_array(), "the agent does not go on");
+    wait_for("the agent to notice", TIMEOUT, || Ok(agent.log().contains("the uplink is unusable").then_some(())))?;
+    ensure!(lab.route(0, &["bridged"])?["services"][0]["backends"].is_array(), "the agent stopped working");
     lab.cluster.replace_uplink(0)?;
     let edge = SocketAddrV4::new(NODES[0], 7000);
     wait_for("the node to follow", TIMEOUT, || {
@@ -536,7 +536,7 @@ fn replaced_uplink_forwards(lab: &Lab) -> Result<()> {
 fn nothing_is_left(lab: &mut Lab) -> Result<()> {
     let tables = lab.node(0).sh("nft list tables")?;
     ensure!(tables.contains("meshctl-"), "the rules were not there: {tables}");
-    lab.cluster.nodes[0].agent.take().context("no agent runs")?.stop()?;
+    lab.cluster.nodes[0].agent.take().context("the agent is not running")?.stop()?;
     let (data, pins) = (lab.cluster.lab.dir().join("n1-agent"), lab.cluster.lab.pin_root());
     let words = ["agent", "purge", "--data-dir", &data.to_string_lossy(), "--pin-root", &pins.to_string_lossy()];
     lab.cluster.meshctl_on(lab.node(0), &words)?;
@@ -551,16 +551,16 @@ fn nothing_is_left(lab: &mut Lab) -> Result<()> {
 
 /// If the uplink has a foreign XDP program, the agent names the interface and exits, and that program stays.
 fn foreign_program_is_left_alone(lab: &mut Lab) -> Result<()> {
-    lab.cluster.nodes[1].agent.take().context("no agent runs")?.stop()?;
+    lab.cluster.nodes[1].agent.take().context("the agent is not running")?.stop()?;
     let (data, pins) = (lab.cluster.lab.dir().join("n2-agent"), lab.cluster.lab.pin_root());
     let words = ["agent", "detach", "--data-dir", &data.to_string_lossy(), "--pin-root", &pins.to_string_lossy()];
     lab.cluster.meshctl_on(lab.node(1), &words)?;
     lab.cluster.occupy_uplink(1)?;
     lab.cluster.start_agent(1, None)?;
-    let agent = lab.cluster.nodes[1].agent.as_mut().context("no agent runs")?;
+    let agent = lab.cluster.nodes[1].agent.as_mut().context("the agent is not running")?;
     wait_for("the agent to give up", TIMEOUT, || agent.ended())?;
     let output = agent.log();
-    ensure!(output.contains("eth0: look for another program there"), "{output}");
+    ensure!(output.contains("eth0 (check for another program there"), "{output}");
     ensure!(lab.node(1).sh("ip link show eth0")?.contains("xdp"), "the other program is gone");
     Ok(())
 }

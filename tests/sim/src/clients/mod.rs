@@ -1,4 +1,4 @@
-//! TODO
+//! Simulated clients, and the checks of what they observe.
 
 pub mod history;
 pub mod locks;

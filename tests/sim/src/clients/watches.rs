@@ -78,10 +78,10 @@ impl Watcher {
     /// proves nothing.
     fn compare(&self, state: &Catalog) -> Result<(), Violation> {
         let agrees = || state.kv_prefix("").eq(self.copy.values());
-        match state.index().0 < self.seen || agrees() {
-            true => Ok(()),
-            false => Err(violation(format!("a follower at {} holds other keys than the server", self.seen))),
+        if state.index().0 < self.seen || agrees() {
+            return Ok(());
         }
+        Err(violation(format!("a watcher at {} has other keys than the server", self.seen)))
     }
 
     fn relist(&mut self, state: &Catalog) {

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs `meshctl dev -example` from the PATH, in the current directory, and sends traffic through it.
 set -eu
-# shellcheck source=xtask/src/acceptance/traffic.sh
+# shellcheck source=xtask/src/dist/acceptance/traffic.sh
 . "$(dirname "$0")/traffic.sh"
 
 lay_out_client

@@ -18,7 +18,7 @@ fn refusal(machine: &Machine, words: &[&str]) -> Result<String> {
 
 fn expect(output: &str, parts: &[&str]) -> Result<()> {
     for part in parts {
-        ensure!(output.contains(part), "{part:?} is not in what was said:\n{output}");
+        ensure!(output.contains(part), "{part:?} is not in the output:\n{output}");
     }
     Ok(())
 }
@@ -115,13 +115,13 @@ fn agent_that_cannot_work_here_exits_before_it_changes_anything() -> Result<()> 
     let no_interface = [&with(&["--uplink", "eth7", "--advertise", "127.0.0.1"])[..], &pinned].concat();
     expect(&refusal(&machine, &no_interface)?, &["uplink", "eth7", "ip link"])?;
     let loopback = [&with(&["--uplink", "lo"])[..], &pinned].concat();
-    expect(&refusal(&machine, &loopback)?, &["uplink", "`lo`", "no Ethernet"])?;
+    expect(&refusal(&machine, &loopback)?, &["uplink", "`lo`", "not an Ethernet interface"])?;
     let foreign = [&with(&["--uplink", "u0", "--advertise", "127.0.0.1"])[..], &pinned].concat();
     expect(&refusal(&machine, &foreign)?, &["address", "127.0.0.1", "`u0`"])?;
     let no_bpffs = with(&["--uplink", "u0", "--pin-root", "/tmp/no-bpffs-here"]);
     expect(&refusal(&machine, &no_bpffs)?, &["pin_root", "mount -t bpf"])?;
     let not_loopback = [&with(&["--uplink", "u0", "--http", "0.0.0.0:4646"])[..], &pinned].concat();
-    expect(&refusal(&machine, &not_loopback)?, &["http_bind", "over TLS only"])?;
+    expect(&refusal(&machine, &not_loopback)?, &["http_bind", "remote clients require TLS"])?;
     let _holder =
         machine.enter(|| std::net::TcpListener::bind("127.0.0.1:4646"))?.join().ok().flatten().context("thread")??;
     let taken = [&with(&["--uplink", "u0"])[..], &pinned].concat();

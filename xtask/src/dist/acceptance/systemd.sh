@@ -3,7 +3,7 @@
 # installs the tarball with install.sh.
 set -eu
 cd /acceptance
-# shellcheck source=xtask/src/acceptance/traffic.sh
+# shellcheck source=xtask/src/dist/acceptance/traffic.sh
 . ./traffic.sh
 
 AGENT=127.0.0.1:4656
