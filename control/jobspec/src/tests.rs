@@ -276,7 +276,7 @@ fn unsupported_features_are_rejected_by_name() {
 fn invalid_constraints_and_ports_are_rejected() {
     check(
         &around("constraint {\nattribute = \"${attr.x}\"\nregexp = \"a(\"\n}", ""),
-        &["5:10: `a(` is not a regular expression: unclosed group"],
+        &["5:10: invalid regular expression `a(`: unclosed group"],
     );
     check(
         &around("constraint {\nattribute = \"${attr.x}\"\noperator = \"version\"\nvalue = \"newest\"\n}", ""),
@@ -760,7 +760,8 @@ fn snippets(page: &str) -> Vec<String> {
 #[test]
 fn snippets_in_the_docs_parse() {
     let pages = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs")).expect("docs");
-    let pages = pages.map(|page| std::fs::read_to_string(page.expect("a page").path()).expect("text"));
+    let pages = pages.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file());
+    let pages = pages.map(|page| std::fs::read_to_string(page).expect("text"));
     let all: Vec<String> = pages.flat_map(|page| snippets(&page)).collect();
     assert!(all.len() > 20, "{all:#?}");
     let invalid = |code: &String| Some(format!("{}\nin {code}", crate::syntax::parse_body(code).err()?));
@@ -1023,7 +1024,7 @@ fn tagged_addresses_parse() {
     let job = valid_job(&service("192.0.2.1:80"));
     assert_eq!(job.groups[0].tasks[0].services[0].tagged_addresses["wan"], "192.0.2.1:80");
     let (_, problems) = crate::read(&service("nowhere"));
-    assert!(problems[0].contains("`nowhere` of `wan`"), "{problems:?}");
+    assert!(problems[0].contains("`nowhere` for `wan`"), "{problems:?}");
 }
 
 #[test]

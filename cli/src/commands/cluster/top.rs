@@ -394,7 +394,7 @@ mod tests {
         let stats = json!({ "ResourceUsage": { "MemoryStats": { "Usage": 7 } } });
         let all = json!({ "Node": { "CPUTicksConsumed": 5.0 }, "Allocations": { "a": stats } }).to_string();
         let memory = |results: &[(&str, &str)]| {
-            let (endpoint, _asked) = recording_api_with(results);
+            let (endpoint, _requests) = recording_api_with(results);
             let (node, allocs) = read_node(&endpoint, &decode(node.clone()), &[decode(alloc.clone())]);
             (node.cpu_mhz, allocs[0].memory_bytes)
         };

@@ -91,7 +91,7 @@ mod tests {
             include_str!("../job.rs"),
             include_str!("../variables.rs"),
         ];
-        let defined: usize = sources.iter().map(|source| source.matches(": Shape =").count()).sum();
+        let defined: usize = sources.iter().map(|source| source.matches(": BlockSchema =").count()).sum();
         assert_eq!(SCHEMAS.len() + OMITTED, defined);
     }
 }
