@@ -987,14 +987,14 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
 
 #[test]
 fn allocation_cannot_send_icmp_errors_for_another() {
-    const BESIDE: [u8; 4] = [10, 64, 0, 5];
+    const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
-    image.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
-    image.backends.insert(9, backend(BESIDE, 8080, 0));
+    image.endpoints.insert(addr(OTHER_LOCAL), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
+    image.backends.insert(9, backend(OTHER_LOCAL, 8080, 0));
     add_service(&mut image, key(VIP, 99), 9, &[9]);
     image.uplink.host_veth_peer = 9;
     let (_rig, mut datapath) = published(&image);
-    let went = [(80, LOCAL), (99, BESIDE)].map(|(port, instance)| {
+    let went = [(80, LOCAL), (99, OTHER_LOCAL)].map(|(port, instance)| {
         let client = (CLIENT, 41_000 + port);
         datapath.trace(&Packet { src: client, ..dialled(port, SYN) }.frame()).unwrap();
         let got = tcp(client, (mapped(instance), 8080), SYN).frame();

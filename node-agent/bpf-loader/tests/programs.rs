@@ -320,11 +320,11 @@ fn other_packets_pass_or_are_encapsulated_for_their_node() {
     assert_eq!(datapath.trace_reply(&outward).unwrap(), (TC_NEXT, outward));
     let neighbour = Segment::new((LOCAL, 50_000), ([10, 64, 0, 5], 443), SYN).frame();
     assert_eq!(datapath.trace_reply(&neighbour).unwrap().0, TC_NEXT, "this node's own block");
-    let beside = Segment::new(([10, 64, 0, 5], 50_000), (LOCAL, 443), SYN);
-    let (verdict, frame) = datapath.trace_reply(&beside.frame()).unwrap();
+    let from_other_local = Segment::new(([10, 64, 0, 5], 50_000), (LOCAL, 443), SYN);
+    let (verdict, frame) = datapath.trace_reply(&from_other_local.frame()).unwrap();
     assert_eq!((verdict, &frame[..6]), (TC_REDIRECT, &[2, 1, 0, 0, 0, 2][..]), "past the node's own firewall");
-    assert_eq!(Segment::read(&frame), Segment { ttl: 63, ..beside });
-    let last_hop = Segment { ttl: 1, ..beside }.frame();
+    assert_eq!(Segment::read(&frame), Segment { ttl: 63, ..from_other_local });
+    let last_hop = Segment { ttl: 1, ..from_other_local }.frame();
     assert_eq!(datapath.trace_reply(&last_hop).unwrap(), (TC_NEXT, last_hop), "the stack says so");
     let overlay = Segment::new((LOCAL, 50_000), (REMOTE, 443), SYN);
     let (verdict, frame) = datapath.trace_reply(&overlay.frame()).unwrap();
@@ -334,9 +334,9 @@ fn other_packets_pass_or_are_encapsulated_for_their_node() {
 
 #[test]
 fn allocation_cannot_spoof_another_allocation_or_a_node() {
-    const BESIDE: [u8; 4] = [10, 64, 0, 5];
+    const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut before = services();
-    before.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..before.endpoints[&addr(LOCAL)] });
+    before.endpoints.insert(addr(OTHER_LOCAL), Endpoint { ifindex: 2, ..before.endpoints[&addr(LOCAL)] });
     before.uplink.host_veth_peer = 9;
     let (_rig, mut datapath) = published(&before);
     // All packets sent here arrive at the first interface.
@@ -344,7 +344,7 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
         let sent = Segment::new((source, 50_000), (REMOTE, 443), SYN).frame();
         datapath.trace_reply(&sent).unwrap().0 == TC_REDIRECT
     };
-    let others = [BESIDE, PEER, [10, 64, 0, 1], REMOTE, NODE];
+    let others = [OTHER_LOCAL, PEER, [10, 64, 0, 1], REMOTE, NODE];
     assert_eq!(others.map(|source| sent_as(&mut datapath, source)), [false; 5]);
     // The last address may belong to an allocation that was just created.
     let own = [LOCAL, [192, 0, 2, 7], [10, 64, 0, 9]];
@@ -367,14 +367,14 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
 
 #[test]
 fn allocation_cannot_send_icmp_errors_for_another() {
-    const BESIDE: [u8; 4] = [10, 64, 0, 5];
+    const OTHER_LOCAL: [u8; 4] = [10, 64, 0, 5];
     let mut image = services();
-    image.endpoints.insert(addr(BESIDE), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
-    image.backends.insert(3, backend(BESIDE, 8080, 0));
+    image.endpoints.insert(addr(OTHER_LOCAL), Endpoint { ifindex: 2, ..image.endpoints[&addr(LOCAL)] });
+    image.backends.insert(3, backend(OTHER_LOCAL, 8080, 0));
     add_service(&mut image, key(VIP, 84), 5, &[3]);
     image.uplink.host_veth_peer = 9;
     let (_rig, mut datapath) = published(&image);
-    let went = [(80, LOCAL), (84, BESIDE)].map(|(port, instance)| {
+    let went = [(80, LOCAL), (84, OTHER_LOCAL)].map(|(port, instance)| {
         datapath.trace(&segment(port, SYN).frame()).unwrap();
         let got = Segment::new((CLIENT, 40_000), (instance, 8080), SYN).frame();
         let mut message = icmp(CLIENT, [3, 3], &got[14..]);

@@ -223,7 +223,7 @@ async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
     let volume =
         map(&[("labels", map(&[("kept", text("for ${NOMAD_TASK_NAME}"))])), ("no_copy", ConfigValue::Bool(true))]);
     let mount = [("type", text("volume")), ("target", text("/v")), ("source", text(&name)), ("volume_options", volume)];
-    let mut pairs = shell("echo told; exec sleep 600");
+    let mut pairs = shell("echo hello; exec sleep 600");
     pairs.extend([
         ("network_mode", text(&name)),
         ("network_aliases", texts(&["front-${NOMAD_ALLOC_INDEX}"])),
@@ -233,7 +233,7 @@ async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
     ]);
     let spec = bench.prepare(&Docker::new(Plugin::Docker, options), docker_config(pairs)).expect("prepares");
     let handle = bench.start(&spec).await;
-    bench.saw("told").await;
+    bench.saw("hello").await;
     let _volume = Made(&docker, ["volume", "rm", &name]);
     let container = format!("meshctl-t-{}", bench.alloc_id);
     let network = docker(&["inspect", "--format", "{{json .NetworkSettings.Networks}}", &container]);
@@ -243,7 +243,7 @@ async fn networks_volumes_and_logs_of_the_engines_own_are_used_as_asked() {
         docker(&["inspect", "--format", "{{index .HostConfig.LogConfig.Config \"max-size\"}}", &container]),
         "1m\n"
     );
-    assert_eq!(docker(&["logs", &container]), "told\n");
+    assert_eq!(docker(&["logs", &container]), "hello\n");
     handle.kill("SIGKILL", Duration::ZERO).await.expect("kills");
     let endless = [shell("true"), vec![("logging", map(&[("type", text("json-file"))]))]].concat();
     let spec = bench.prepare(&engines::docker(), docker_config(endless)).expect("prepares");

@@ -27,9 +27,9 @@ async fn container_survives_an_engine_restart_and_is_reattached() {
     assert!(refusal.contains("failed to connect to the container engine"), "{refusal}");
     assert!(!other.dirs().control.exists(), "something is left of what did not start");
     engine.bring_back();
-    let heard = bench.log("stdout", 0).len();
+    let logged = bench.log("stdout", 0).len();
     let deadline = Instant::now() + Duration::from_secs(20);
-    while bench.log("stdout", 0).len() < heard + 50 {
+    while bench.log("stdout", 0).len() < logged + 50 {
         assert!(Instant::now() < deadline, "its output has stopped");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }

@@ -46,24 +46,24 @@ fn start_docker(dir: &Path, options: &[&str]) -> (PathBuf, Pid) {
     let (data, exec, pid) = (at("data"), at("exec"), at("pid"));
     let places = ["--data-root", &data, "--exec-root", &exec, "-p", &pid, "-H", &host];
     let daemon = [&["dockerd"], &places[..], &["--iptables=false", "--bridge=none"], options].concat();
-    let keeper = start(dir, &daemon, &socket);
+    let watchdog = start(dir, &daemon, &socket);
     import(&["docker", "-H", &host, "import", "-", IMAGE]);
-    (socket, keeper)
+    (socket, watchdog)
 }
 
 /// An engine for a single test, which can be stopped.
 pub struct OwnDocker {
     dir: PathBuf,
     pub socket: PathBuf,
-    keeper: Pid,
+    watchdog: Pid,
 }
 
 impl OwnDocker {
     pub fn start(name: &str, options: &[&str]) -> Self {
         let dir = scratch(name);
-        let (socket, keeper) = start_docker(&dir, options);
+        let (socket, watchdog) = start_docker(&dir, options);
         fs::write(dir.join(RETURNS), "").expect("writes");
-        Self { dir, socket, keeper }
+        Self { dir, socket, watchdog }
     }
 
     pub fn driver(&self) -> Docker {
@@ -96,7 +96,7 @@ impl OwnDocker {
 
 impl Drop for OwnDocker {
     fn drop(&mut self) {
-        let _ = kill(self.keeper, Signal::SIGTERM);
+        let _ = kill(self.watchdog, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
         while self.dir.exists() && Instant::now() < deadline {
             std::thread::sleep(Duration::from_millis(20));
@@ -171,7 +171,7 @@ const AWAY: &str = "away";
 /// A shell script that runs the engine. The kernel notifies it when the test process ends, and it then
 /// stops the engine and cleans up. Pid files of a killed engine are deleted, because other processes
 /// may have these ids by now.
-const KEEPER: &str = r#"dir=$1; shift; over=; trap 'over=1; kill $pid' TERM
+const WATCHDOG: &str = r#"dir=$1; shift; over=; trap 'over=1; kill $pid' TERM
 while rm -f $dir/pid $dir/exec/containerd/containerd.pid; "$@" >>$dir/log 2>&1 & pid=$!; do
     while kill -0 $pid 2>/dev/null; do wait $pid; done
     test -e $dir/returns || break
@@ -183,7 +183,7 @@ for m in $(grep -o "$dir[^ ]*" /proc/self/mounts | sort -r); do umount -l $m; do
 /// Starts the script and returns its process.
 fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
     let mut command = Command::new("setpriv");
-    command.args(["--pdeathsig", "TERM", "sh", "-c", KEEPER, "sh"]).arg(dir).args(daemon);
+    command.args(["--pdeathsig", "TERM", "sh", "-c", WATCHDOG, "sh"]).arg(dir).args(daemon);
     command
         // Podman's conmon leaves a file there when a container runs out of memory.
         .current_dir(dir)
@@ -194,14 +194,14 @@ fn start(dir: &Path, daemon: &[&str], socket: &Path) -> Pid {
         .stderr(Stdio::null());
     // The signal is sent when the thread that started the process ends, so this thread lives as long as
     // the tests.
-    let (started, keeper) = mpsc::channel();
+    let (started, watchdog) = mpsc::channel();
     std::thread::spawn(move || {
         let mut engine = command.spawn().expect("setpriv of util-linux");
         let _ = started.send(engine.id());
         let _ = engine.wait();
     });
     await_socket(dir, socket);
-    Pid::from_raw(keeper.recv().expect("was started").cast_signed())
+    Pid::from_raw(watchdog.recv().expect("was started").cast_signed())
 }
 
 fn await_socket(dir: &Path, socket: &Path) {

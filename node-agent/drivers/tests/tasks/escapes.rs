@@ -252,7 +252,7 @@ async fn holds_output(size: &str) {
     assert_eq!(end.await.expect("joins").expect("waits").outcome, Outcome::Exited(0));
     assert!(used() <= (2 << 20) + 16, "{} bytes", used());
     assert_eq!(bench.log("stderr", 0), "end\n");
-    let heard = other.log("stdout", 0).len();
-    other.saw(&"tick\n".repeat(heard / 5 + 5)).await;
+    let logged = other.log("stdout", 0).len();
+    other.saw(&"tick\n".repeat(logged / 5 + 5)).await;
     steady.kill("SIGKILL", std::time::Duration::ZERO).await.expect("kills");
 }

@@ -133,8 +133,8 @@ async fn tasks_inherit_no_files_or_signal_settings_from_the_agent() {
         let spec = bench.script(&*driver, "grep SigIgn /proc/self/status | cut -f2; cat /proc/self/oom_score_adj");
         let task = Launcher::new(agent).start(&spec).await.expect("starts");
         assert!(task.wait().await.expect("waits").success());
-        let told = bench.log("stdout", 0);
-        let (ignored, score) = told.trim().split_once('\n').expect("two lines");
+        let output = bench.log("stdout", 0);
+        let (ignored, score) = output.trim().split_once('\n').expect("two lines");
         // The C library does not allow changing signals 32 and 33.
         let ignored = u64::from_str_radix(ignored, 16).expect("a number") & !(0b11 << 31);
         assert_eq!((ignored, score), (0, "0"), "{}", driver.name());

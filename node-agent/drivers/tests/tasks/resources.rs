@@ -129,14 +129,14 @@ async fn failed_container_reports_an_unwritable_volume() {
         let (bench, dir) = bench_with("roots");
         fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("closes");
         let config = bench.driver_config(&driver, "/bin/sh", &["-c", "ls /data && touch /data/x"]);
-        for (user, is_told) in [("web", true), ("root", false)] {
+        for (user, is_rejected) in [("web", true), ("root", false)] {
             let volume_mounts = vec![mount("/data", false)];
             let wanted = Task { volume_mounts, user: Some(user.to_owned()), ..task(config.clone()) };
             let handle = bench.start(&bench.prepare(&driver, wanted).expect("prepares")).await;
             let status = handle.wait().await.expect("waits");
-            assert_eq!(status.success(), !is_told, "{status}");
+            assert_eq!(status.success(), !is_rejected, "{status}");
             let words = ["/data", &dir.display().to_string(), "33"].map(|word| status.to_string().contains(word));
-            assert_eq!(words, [is_told; 3], "{status}");
+            assert_eq!(words, [is_rejected; 3], "{status}");
             handle.forget().await.expect("forgets");
         }
     }
