@@ -6,9 +6,9 @@ const FILES: [&str; 7] = ["model", "access", "command", "state", "session", "rpc
 const ENCODED: [&str; 7] = [
     "ServerMessage.routing",
     "ServerMessage.routing_delta",
-    "ServerMessage.routing_piece",
+    "ServerMessage.routing_chunk",
     "ServerMessage.large",
-    "ServerMessage.large_piece",
+    "ServerMessage.large_chunk",
     "RoutedService.instances",
     "ServiceDelta.instances",
 ];

@@ -27,9 +27,9 @@ pub fn pack(message: pb::ServerMessage) -> pb::ServerMessage {
 pub fn split(mut message: pb::ServerMessage) -> (pb::ServerMessage, Option<pb::ServerMessage>) {
     let chunk = match &mut message.message {
         Some(Message::Routing(bytes) | Message::RoutingDelta(bytes)) if bytes.len() > CHUNK_BYTES => {
-            Message::RoutingPiece(bytes.split_to(CHUNK_BYTES))
+            Message::RoutingChunk(bytes.split_to(CHUNK_BYTES))
         }
-        Some(Message::Large(bytes)) if bytes.len() > CHUNK_BYTES => Message::LargePiece(bytes.split_to(CHUNK_BYTES)),
+        Some(Message::Large(bytes)) if bytes.len() > CHUNK_BYTES => Message::LargeChunk(bytes.split_to(CHUNK_BYTES)),
         _ => return (message, None),
     };
     (pb::ServerMessage { message: Some(chunk) }, Some(message))
@@ -56,8 +56,8 @@ impl Reassembler {
     /// Adds a message. `None` while chunks are still missing.
     pub fn push(&mut self, mut message: pb::ServerMessage) -> Result<Option<ServerMessage>, ChunkError> {
         match &mut message.message {
-            Some(Message::RoutingPiece(chunk)) => return append(&mut self.routing, chunk).map(|()| None),
-            Some(Message::LargePiece(chunk)) => return append(&mut self.large, chunk).map(|()| None),
+            Some(Message::RoutingChunk(chunk)) => return append(&mut self.routing, chunk).map(|()| None),
+            Some(Message::LargeChunk(chunk)) => return append(&mut self.large, chunk).map(|()| None),
             Some(Message::Routing(last) | Message::RoutingDelta(last)) if !self.routing.is_empty() => {
                 self.routing.extend_from_slice(last);
                 *last = std::mem::take(&mut self.routing).into();

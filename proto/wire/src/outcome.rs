@@ -45,7 +45,7 @@ impl ToPb<pb::Applied> for Applied {
         for (position, result) in (0..).zip(&self.results) {
             match result {
                 TxnResult::Key(entry) => applied.entries.push(entry.to_pb()),
-                TxnResult::External(record) => applied.outside.push(pb::OutsideRecord { position, ..record.to_pb() }),
+                TxnResult::External(record) => applied.external.push(pb::ExternalRecord { position, ..record.to_pb() }),
             }
         }
         applied
@@ -58,10 +58,10 @@ impl ToModel<Applied> for pb::Applied {
         let dropped = self.dropped.iter().enumerate().map(dropped).collect::<Result<_>>()?;
         let mut keys = list(self.entries, "entries")?.into_iter().map(|entry| TxnResult::Key(Arc::new(entry)));
         let mut results = Vec::new();
-        for record in self.outside {
+        for record in self.external {
             let before = (record.position as usize).saturating_sub(results.len());
             results.extend(keys.by_ref().take(before));
-            results.push(TxnResult::External(record.to_model().at("outside")?));
+            results.push(TxnResult::External(record.to_model().at("external")?));
         }
         results.extend(keys);
         Ok(Applied { index: Index(self.index), dropped, results })
@@ -72,8 +72,8 @@ impl ToPb<Pb> for Refusal {
     fn to_pb(&self) -> Pb {
         match self {
             Refusal::OldIndex { applied } => Pb::OldIndex(applied.0),
-            Refusal::NotBootstrapped => Pb::NotBootstrapped(pb::Nothing {}),
-            Refusal::AlreadyBootstrapped => Pb::AlreadyBootstrapped(pb::Nothing {}),
+            Refusal::NotBootstrapped => Pb::NotBootstrapped(pb::Empty {}),
+            Refusal::AlreadyBootstrapped => Pb::AlreadyBootstrapped(pb::Empty {}),
             Refusal::RangeInvalid { range, reason } => {
                 Pb::RangeInvalid(pb::RangeInvalid { range: range.clone(), reason: reason.clone() })
             }
@@ -84,11 +84,11 @@ impl ToPb<Pb> for Refusal {
                 Pb::FeatureLevelLowered(pb::FeatureLevels { cluster: *cluster, other: *requested })
             }
             Refusal::ServerUnknown { id } => Pb::ServerUnknown(id.0),
-            Refusal::TokenUnknown => Pb::TokenUnknown(pb::Nothing {}),
-            Refusal::TokenSpent => Pb::TokenSpent(pb::Nothing {}),
-            Refusal::TokenExpired => Pb::TokenExpired(pb::Nothing {}),
+            Refusal::TokenUnknown => Pb::TokenUnknown(pb::Empty {}),
+            Refusal::TokenSpent => Pb::TokenSpent(pb::Empty {}),
+            Refusal::TokenExpired => Pb::TokenExpired(pb::Empty {}),
             Refusal::TokenRole { requested } => Pb::TokenRole(requested.to_pb().into()),
-            Refusal::TokenExists => Pb::TokenExists(pb::Nothing {}),
+            Refusal::TokenExists => Pb::TokenExists(pb::Empty {}),
             Refusal::TooManyTokens { max } => Pb::TooManyTokens(*max),
             Refusal::NameTaken { name } => Pb::NameTaken(name.clone()),
             Refusal::AddressTaken { address } => Pb::AddressTaken(to_ip(*address)),
@@ -110,22 +110,20 @@ impl ToPb<Pb> for Refusal {
             Refusal::DeploymentEnded { id, status } => {
                 Pb::DeploymentEnded(pb::DeploymentEnded { id: to_uuid(id.0), status: status.to_pb().into() })
             }
-            Refusal::NodeDraining { id } => Pb::NodeDrains(to_uuid(id.0)),
+            Refusal::NodeDraining { id } => Pb::NodeDraining(to_uuid(id.0)),
             Refusal::NotPromotable { reason } => Pb::NotPromotable(reason.clone()),
             Refusal::CasMismatch { name, expected, current } => {
                 Pb::CasMismatch(pb::CasMismatch { name: name.clone(), expected: expected.0, current: current.0 })
             }
-            Refusal::KeyLocked { key } => Pb::KeyHeld(key.clone()),
+            Refusal::KeyLocked { key } => Pb::KeyLocked(key.clone()),
             Refusal::SessionUnknown { id } => Pb::SessionUnknown(to_uuid(id.0)),
             Refusal::StoreInvalid { name, reason } => {
                 Pb::StoreInvalid(pb::StoreInvalid { name: name.clone(), reason: reason.clone() })
             }
             Refusal::TransactionFailed { failures } => {
-                let failure = |(position, reason): &(u32, String)| pb::StepFailure {
-                    position: *position,
-                    reason: reason.clone(),
-                };
-                Pb::StepsFailed(pb::StepsFailed { failures: failures.iter().map(failure).collect() })
+                let failure =
+                    |(position, reason): &(u32, String)| pb::TxnFailure { position: *position, reason: reason.clone() };
+                Pb::TransactionFailed(pb::TransactionFailed { failures: failures.iter().map(failure).collect() })
             }
             Refusal::EvalMismatch { id, job_id } => {
                 Pb::EvalMismatch(pb::EvalMismatch { id: to_uuid(id.0), job_id: job_id.to_text() })
@@ -181,15 +179,15 @@ impl ToModel<Refusal> for Pb {
                 id: uuid(&ended.id, "deployment_ended.id")?,
                 status: enumeration::<pb::DeploymentStatus, _>(ended.status, "deployment_ended.status")?,
             },
-            Pb::NodeDrains(id) => Refusal::NodeDraining { id: uuid(&id, "node_drains")? },
+            Pb::NodeDraining(id) => Refusal::NodeDraining { id: uuid(&id, "node_draining")? },
             Pb::NotPromotable(reason) => Refusal::NotPromotable { reason },
             Pb::CasMismatch(pb::CasMismatch { name, expected, current }) => {
                 Refusal::CasMismatch { name, expected: Index(expected), current: Index(current) }
             }
-            Pb::KeyHeld(key) => Refusal::KeyLocked { key },
+            Pb::KeyLocked(key) => Refusal::KeyLocked { key },
             Pb::SessionUnknown(id) => Refusal::SessionUnknown { id: uuid(&id, "session_unknown")? },
             Pb::StoreInvalid(pb::StoreInvalid { name, reason }) => Refusal::StoreInvalid { name, reason },
-            Pb::StepsFailed(pb::StepsFailed { failures }) => Refusal::TransactionFailed {
+            Pb::TransactionFailed(pb::TransactionFailed { failures }) => Refusal::TransactionFailed {
                 failures: failures.into_iter().map(|failure| (failure.position, failure.reason)).collect(),
             },
             Pb::EvalMismatch(mismatch) => Refusal::EvalMismatch {

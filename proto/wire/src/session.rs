@@ -165,7 +165,7 @@ impl ToPb<pb::Hello> for Hello {
             feature_level: self.feature_level,
             node: Some(self.node.to_pb()),
             allocs: all(&self.allocs),
-            takes_routing_steps: self.accepts_routing_deltas,
+            accepts_routing_deltas: self.accepts_routing_deltas,
         }
     }
 }
@@ -177,7 +177,7 @@ impl ToModel<Hello> for pb::Hello {
             feature_level: self.feature_level,
             node: required(self.node, "node")?,
             allocs: list(self.allocs, "allocs")?,
-            accepts_routing_deltas: self.takes_routing_steps,
+            accepts_routing_deltas: self.accepts_routing_deltas,
         })
     }
 }
@@ -209,7 +209,7 @@ impl TryFrom<pb::ServerMessage> for ServerMessage {
             PbServer::RoutingDelta(encoded) => {
                 ServerMessage::RoutingDelta(decoded::<pb::RoutingDelta, _>(encoded, "routing_delta")?)
             }
-            PbServer::RoutingPiece(_) | PbServer::Large(_) | PbServer::LargePiece(_) => {
+            PbServer::RoutingChunk(_) | PbServer::Large(_) | PbServer::LargeChunk(_) => {
                 return Err(ConvertError::new(
                     "message",
                     ConvertErrorKind::Invalid("unexpected chunk outside a chunked message"),

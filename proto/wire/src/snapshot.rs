@@ -88,7 +88,7 @@ fn large_tables(image: &CatalogImage, part_max: usize) -> impl Iterator<Item = p
 /// Yields the chunks of a pending restore one by one: together they are as large as a whole state.
 fn restore_chunks(image: &CatalogImage) -> impl Iterator<Item = pb::Snapshot> {
     let chunks = image.pending_restore.iter().flat_map(|pending| &pending.chunks);
-    chunks.map(|chunk| pb::Snapshot { draft_pieces: vec![Vec::clone(chunk)], ..pb::Snapshot::default() })
+    chunks.map(|chunk| pb::Snapshot { restore_chunks: vec![Vec::clone(chunk)], ..pb::Snapshot::default() })
 }
 
 fn small_tables(image: &CatalogImage) -> pb::Snapshot {
@@ -96,7 +96,7 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         format: FORMAT,
         index: image.index.0,
         feature_level: image.feature_level,
-        founding: image.bootstrap.as_ref().map(ToPb::to_pb),
+        bootstrap: image.bootstrap.as_ref().map(ToPb::to_pb),
         servers: all(&image.servers),
         tokens: all(&image.tokens),
         vips: all(&image.vips),
@@ -109,11 +109,11 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         scheduler: (image.scheduler != model::SchedulerSettings::default()).then(|| image.scheduler.to_pb()),
         pools: all(&image.pools),
         lock_sessions: all(&image.lock_sessions),
-        held_back: all(&image.lock_delays),
+        lock_delays: all(&image.lock_delays),
         volumes: all(&image.volumes),
-        outside: all(&image.external_services),
-        outside_nodes: all(&image.external_nodes),
-        outside_checks: all(&image.external_checks),
+        external: all(&image.external_services),
+        external_nodes: all(&image.external_nodes),
+        external_checks: all(&image.external_checks),
         node_services: all(&image.node_services),
         node_checks: all(&image.node_checks),
         access: (image.acl != AclRecords::default()).then(|| image.acl.to_pb()),
@@ -123,8 +123,8 @@ fn small_tables(image: &CatalogImage) -> pb::Snapshot {
         links: all(&image.links),
         queries: all(&image.queries),
         user_events: all(&image.user_events),
-        succession: (image.ca != model::CaState::default()).then(|| image.ca.to_pb()),
-        draft: image.pending_restore.as_ref().map(|pending| pending.id),
+        ca_state: (image.ca != model::CaState::default()).then(|| image.ca.to_pb()),
+        restore_id: image.pending_restore.as_ref().map(|pending| pending.id),
         signing_keys: all(&image.signing_keys),
         ..pb::Snapshot::default()
     }
@@ -205,7 +205,7 @@ impl ToModel<CatalogImage> for pb::Snapshot {
         Ok(CatalogImage {
             index: Index(self.index),
             feature_level: self.feature_level,
-            bootstrap: optional(self.founding, "founding")?,
+            bootstrap: optional(self.bootstrap, "bootstrap")?,
             servers: list(self.servers, "servers")?,
             tokens: list(self.tokens, "tokens")?,
             nodes: shared_list(self.nodes, "nodes")?,
@@ -225,11 +225,11 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             scheduler: optional(self.scheduler, "scheduler")?.unwrap_or_default(),
             pools: list(self.pools, "pools")?,
             lock_sessions: list(self.lock_sessions, "lock_sessions")?,
-            lock_delays: list(self.held_back, "held_back")?,
+            lock_delays: list(self.lock_delays, "lock_delays")?,
             volumes: list(self.volumes, "volumes")?,
-            external_services: list(self.outside, "outside")?,
-            external_nodes: list(self.outside_nodes, "outside_nodes")?,
-            external_checks: list(self.outside_checks, "outside_checks")?,
+            external_services: list(self.external, "external")?,
+            external_nodes: list(self.external_nodes, "external_nodes")?,
+            external_checks: list(self.external_checks, "external_checks")?,
             node_services: list(self.node_services, "node_services")?,
             node_checks: list(self.node_checks, "node_checks")?,
             acl: optional(self.access, "access")?.unwrap_or_default(),
@@ -239,18 +239,19 @@ impl ToModel<CatalogImage> for pb::Snapshot {
             links: list(self.links, "links")?,
             queries: shared_list(self.queries, "queries")?,
             user_events: shared_list(self.user_events, "user_events")?,
-            ca: optional(self.succession, "succession")?.unwrap_or_default(),
+            ca: optional(self.ca_state, "ca_state")?.unwrap_or_default(),
             signing_keys: list(self.signing_keys, "signing_keys")?,
-            pending_restore: self
-                .draft
-                .map(|id| model::PendingRestore { id, chunks: self.draft_pieces.into_iter().map(Arc::new).collect() }),
+            pending_restore: self.restore_id.map(|id| model::PendingRestore {
+                id,
+                chunks: self.restore_chunks.into_iter().map(Arc::new).collect(),
+            }),
         })
     }
 }
 
-impl ToPb<pb::Founding> for BootstrapRecord {
-    fn to_pb(&self) -> pb::Founding {
-        pb::Founding {
+impl ToPb<pb::BootstrapRecord> for BootstrapRecord {
+    fn to_pb(&self) -> pb::BootstrapRecord {
+        pb::BootstrapRecord {
             authority: Some(self.authority.to_pb()),
             alloc_range: Some(self.alloc_range.to_pb()),
             vip_range: Some(self.vip_range.to_pb()),
@@ -258,7 +259,7 @@ impl ToPb<pb::Founding> for BootstrapRecord {
     }
 }
 
-impl ToModel<BootstrapRecord> for pb::Founding {
+impl ToModel<BootstrapRecord> for pb::BootstrapRecord {
     fn to_model(self) -> crate::convert::Result<BootstrapRecord> {
         Ok(BootstrapRecord {
             authority: required(self.authority, "authority")?,

@@ -118,7 +118,7 @@ impl ToPb<Pb> for Command {
                 Pb::UpdateDeployment(pb::UpdateDeployment { update: Some(update.to_pb()), eval: Some(eval.to_pb()) })
             }
             Command::SetNodeStatusWithReason { node_id, epoch, status, reason, evals } => {
-                Pb::JudgeNode(pb::JudgeNode {
+                Pb::SetNodeStatusWithReason(pb::SetNodeStatusWithReason {
                     node_id: to_uuid(node_id.0),
                     epoch: epoch.0,
                     status: status.to_pb().into(),
@@ -127,7 +127,7 @@ impl ToPb<Pb> for Command {
                 })
             }
             Command::SetNodeStatuses { changes, evals } => {
-                Pb::JudgeNodes(pb::JudgeNodes { verdicts: all(changes), evals: all(evals) })
+                Pb::SetNodeStatuses(pb::SetNodeStatuses { changes: all(changes), evals: all(evals) })
             }
             Command::ChangeLock(change) => Pb::ChangeLock(change.to_pb()),
             Command::ChangeKv(change) => Pb::ChangeKv(change.to_pb()),
@@ -142,24 +142,21 @@ impl ToPb<Pb> for Command {
             Command::ChangeVolume { change, evals } => {
                 Pb::ChangeVolume(pb::ChangeVolume { change: Some(change.to_pb()), evals: all(evals) })
             }
-            Command::ChangeExternal(change) => Pb::ChangeOutside(change.to_pb()),
-            Command::ChangeAcl(change) => Pb::ChangeAccess(change.to_pb()),
+            Command::ChangeExternal(change) => Pb::ChangeExternal(change.to_pb()),
+            Command::ChangeAcl(change) => Pb::ChangeAcl(change.to_pb()),
             Command::ChangeNamespace(change) => Pb::ChangeNamespace(change.to_pb()),
             Command::ChangeQuota(change) => Pb::ChangeQuota(change.to_pb()),
             Command::ChangeIntention(change) => Pb::ChangeIntention(change.to_pb()),
             Command::ChangeLink(change) => Pb::ChangeLink(change.to_pb()),
             Command::FireEvent(event) => Pb::FireEvent(event.to_pb()),
             Command::ChangeQuery(change) => Pb::ChangeQuery(change.to_pb()),
-            Command::Transaction(steps) => Pb::ChangeKeys(pb::KeySteps { steps: all(steps) }),
+            Command::Transaction(steps) => Pb::Transaction(pb::Transaction { steps: all(steps) }),
             Command::CheckAndSet { since, change } => {
                 let change = pb::Envelope { command: Some(change.to_pb()), ..Default::default() };
-                Pb::ChangeIfUnchanged(Box::new(pb::ChangeIfUnchanged {
-                    since: since.0,
-                    change: Some(Box::new(change)),
-                }))
+                Pb::CheckAndSet(Box::new(pb::CheckAndSet { since: since.0, change: Some(Box::new(change)) }))
             }
-            Command::ChangeCa(change) => Pb::ChangeAuthority(change.to_pb()),
-            Command::ChunkedRestore(change) => Pb::ChangeDraft(change.to_pb()),
+            Command::ChangeCa(change) => Pb::ChangeCa(change.to_pb()),
+            Command::ChunkedRestore(change) => Pb::ChunkedRestore(change.to_pb()),
             Command::ChangeSigningKeys(change) => Pb::ChangeSigningKeys(change.to_pb()),
             Command::SetFeatureLevel { level } => Pb::SetFeatureLevel(pb::SetFeatureLevel { level: *level }),
         }
@@ -274,15 +271,15 @@ impl ToModel<Command> for Pb {
                 update: required(command.update, "update")?,
                 eval: required(command.eval, "eval")?,
             },
-            Pb::JudgeNode(command) => Command::SetNodeStatusWithReason {
+            Pb::SetNodeStatusWithReason(command) => Command::SetNodeStatusWithReason {
                 node_id: uuid(&command.node_id, "node_id")?,
                 epoch: Epoch(command.epoch),
                 status: enumeration::<pb::NodeStatus, _>(command.status, "status")?,
                 reason: command.reason,
                 evals: list(command.evals, "evals")?,
             },
-            Pb::JudgeNodes(command) => Command::SetNodeStatuses {
-                changes: list(command.verdicts, "verdicts")?,
+            Pb::SetNodeStatuses(command) => Command::SetNodeStatuses {
+                changes: list(command.changes, "changes")?,
                 evals: list(command.evals, "evals")?,
             },
             Pb::ChangeLock(change) => Command::ChangeLock(change.to_model()?),
@@ -300,21 +297,21 @@ impl ToModel<Command> for Pb {
                 change: required(command.change, "change")?,
                 evals: list(command.evals, "evals")?,
             },
-            Pb::ChangeOutside(change) => Command::ChangeExternal(change.to_model()?),
-            Pb::ChangeAccess(change) => Command::ChangeAcl(change.to_model()?),
+            Pb::ChangeExternal(change) => Command::ChangeExternal(change.to_model()?),
+            Pb::ChangeAcl(change) => Command::ChangeAcl(change.to_model()?),
             Pb::ChangeNamespace(change) => Command::ChangeNamespace(change.to_model()?),
             Pb::ChangeQuota(change) => Command::ChangeQuota(change.to_model()?),
             Pb::ChangeIntention(change) => Command::ChangeIntention(change.to_model()?),
             Pb::ChangeLink(change) => Command::ChangeLink(change.to_model()?),
             Pb::FireEvent(event) => Command::FireEvent(event.to_model()?),
             Pb::ChangeQuery(change) => Command::ChangeQuery(change.to_model()?),
-            Pb::ChangeKeys(pb::KeySteps { steps }) => Command::Transaction(list(steps, "steps")?),
-            Pb::ChangeIfUnchanged(command) => {
+            Pb::Transaction(pb::Transaction { steps }) => Command::Transaction(list(steps, "steps")?),
+            Pb::CheckAndSet(command) => {
                 let change = present(command.change.and_then(|envelope| envelope.command), "change")?;
                 Command::CheckAndSet { since: Index(command.since), change: Box::new(change.to_model()?) }
             }
-            Pb::ChangeAuthority(change) => Command::ChangeCa(change.to_model()?),
-            Pb::ChangeDraft(change) => Command::ChunkedRestore(change.to_model()?),
+            Pb::ChangeCa(change) => Command::ChangeCa(change.to_model()?),
+            Pb::ChunkedRestore(change) => Command::ChunkedRestore(change.to_model()?),
             Pb::ChangeSigningKeys(change) => Command::ChangeSigningKeys(change.to_model()?),
             Pb::SetFeatureLevel(command) => Command::SetFeatureLevel { level: command.level },
         })
@@ -385,14 +382,14 @@ impl ToModel<Retention> for pb::Retention {
     }
 }
 
-impl ToPb<pb::Verdict> for NodeStatusChange {
-    fn to_pb(&self) -> pb::Verdict {
+impl ToPb<pb::NodeStatusChange> for NodeStatusChange {
+    fn to_pb(&self) -> pb::NodeStatusChange {
         let (status, reason) = (self.status.to_pb().into(), self.reason.clone());
-        pb::Verdict { node_id: to_uuid(self.id.0), epoch: self.epoch.0, status, reason }
+        pb::NodeStatusChange { node_id: to_uuid(self.id.0), epoch: self.epoch.0, status, reason }
     }
 }
 
-impl ToModel<NodeStatusChange> for pb::Verdict {
+impl ToModel<NodeStatusChange> for pb::NodeStatusChange {
     fn to_model(self) -> Result<NodeStatusChange> {
         Ok(NodeStatusChange {
             id: uuid(&self.node_id, "node_id")?,
@@ -403,13 +400,13 @@ impl ToModel<NodeStatusChange> for pb::Verdict {
     }
 }
 
-impl ToPb<pb::Authority> for CertificateAuthority {
-    fn to_pb(&self) -> pb::Authority {
-        pb::Authority { certificate_der: self.certificate_der.clone(), sealed_key: self.sealed_key.clone() }
+impl ToPb<pb::CertificateAuthority> for CertificateAuthority {
+    fn to_pb(&self) -> pb::CertificateAuthority {
+        pb::CertificateAuthority { certificate_der: self.certificate_der.clone(), sealed_key: self.sealed_key.clone() }
     }
 }
 
-impl ToModel<CertificateAuthority> for pb::Authority {
+impl ToModel<CertificateAuthority> for pb::CertificateAuthority {
     fn to_model(self) -> Result<CertificateAuthority> {
         Ok(CertificateAuthority { certificate_der: self.certificate_der, sealed_key: self.sealed_key })
     }

@@ -689,13 +689,13 @@ fn command() -> impl Strategy<Value = Command> {
         (any::<u64>(), evals())
             .prop_map(|(number, evals)| Command::ChangeVolume { change: volume_change(number), evals }),
         (0..6u8, any::<u16>()).prop_map(|(kind, number)| {
-            let outside = outside(number);
+            let external = external(number);
             Command::ChangeExternal(match kind {
-                0 => ExternalChange::Register(outside),
-                1 => ExternalChange::Deregister { id: outside.id() },
-                2 => ExternalChange::SetNode(outside_node(number)),
-                3 => ExternalChange::RemoveNode { name: outside_node(number).name },
-                4 => ExternalChange::SetCheck(outside_check(number)),
+                0 => ExternalChange::Register(external),
+                1 => ExternalChange::Deregister { id: external.id() },
+                2 => ExternalChange::SetNode(external_node(number)),
+                3 => ExternalChange::RemoveNode { name: external_node(number).name },
+                4 => ExternalChange::SetCheck(external_check(number)),
                 _ => ExternalChange::RemoveCheck { node: "legacy".to_owned(), id: format!("c{number}") },
             })
         }),
@@ -724,13 +724,11 @@ fn command() -> impl Strategy<Value = Command> {
         any::<u64>()
             .prop_map(|number| { Command::ChangeQuota(QuotaChange::Set(quota(number))).with_cas(Some(Index(number))) }),
         any::<u64>().prop_map(|number| Command::ChangeCa(authority_change(number))),
-        (any::<u64>(), any::<u32>(), vec(any::<u8>(), 0..9)).prop_map(|(draft, number, piece)| {
+        (any::<u64>(), any::<u32>(), vec(any::<u8>(), 0..9)).prop_map(|(restore_id, number, chunk)| {
             Command::ChunkedRestore(match number % 3 {
-                0 => RestoreStep::AddChunk { restore_id: draft, number, chunk: piece },
-                1 => {
-                    RestoreStep::Commit { restore_id: draft, chunks: number, first_eval: EvalId(id(u128::from(draft))) }
-                }
-                _ => RestoreStep::Abort { restore_id: draft },
+                0 => RestoreStep::AddChunk { restore_id, number, chunk },
+                1 => RestoreStep::Commit { restore_id, chunks: number, first_eval: EvalId(id(u128::from(restore_id))) },
+                _ => RestoreStep::Abort { restore_id },
             })
         }),
         any::<u64>().prop_map(|number| {
@@ -761,7 +759,7 @@ fn authority_change(number: u64) -> CaChange {
     }
 }
 
-fn succession(number: u64) -> CaState {
+fn ca_state(number: u64) -> CaState {
     let rotation = CaRotation {
         next: numbered_authority(number),
         cross_certificate_der: vec![4; 2],
@@ -801,7 +799,7 @@ fn kv_change() -> impl Strategy<Value = KvChange> {
 
 fn key_step() -> impl Strategy<Value = TxnOp> {
     (kv_change(), text(), any::<u64>(), 0..13).prop_map(|(change, key, number, kind)| {
-        let outside = |step| TxnOp::External(Box::new(step));
+        let external = |step| TxnOp::External(Box::new(step));
         let node = "legacy".to_owned();
         let session = LockSessionId(id(u128::from(number)));
         let write = LockedWrite { key: key.clone(), value: vec![7; 3], flags: number, session };
@@ -815,12 +813,12 @@ fn key_step() -> impl Strategy<Value = TxnOp> {
             6 => TxnOp::CheckIndex { key, index: Index(number) },
             7 => TxnOp::CheckSession { key, session },
             8 => TxnOp::CheckAbsent { key },
-            9 => outside(ExternalOp::Get(ExternalId::Node { name: node })),
-            10 => outside(ExternalOp::Get(ExternalId::Service { node, id: key })),
-            11 => outside(ExternalOp::Get(ExternalId::Check { node, id: key })),
+            9 => external(ExternalOp::Get(ExternalId::Node { name: node })),
+            10 => external(ExternalOp::Get(ExternalId::Service { node, id: key })),
+            11 => external(ExternalOp::Get(ExternalId::Check { node, id: key })),
             _ => {
                 let (change, cas) = (ExternalChange::RemoveNode { name: node }, Some(Index(number)));
-                outside(ExternalOp::Change { change, cas })
+                external(ExternalOp::Change { change, cas })
             }
         }
     })
@@ -1030,7 +1028,7 @@ pub(super) fn node_service(number: u64) -> NodeService {
     }
 }
 
-fn outside(number: u16) -> ExternalService {
+fn external(number: u16) -> ExternalService {
     ExternalService {
         service: format!("db-{number}"),
         address: IpAddr::from([192, 0, 2, number as u8]),
@@ -1048,7 +1046,7 @@ fn outside(number: u16) -> ExternalService {
     }
 }
 
-fn outside_check(number: u16) -> ExternalCheck {
+fn external_check(number: u16) -> ExternalCheck {
     ExternalCheck {
         node: "legacy".to_owned(),
         service_id: format!("db-{number}"),
@@ -1059,7 +1057,7 @@ fn outside_check(number: u16) -> ExternalCheck {
     }
 }
 
-fn outside_node(number: u16) -> ExternalNode {
+fn external_node(number: u16) -> ExternalNode {
     ExternalNode {
         name: format!("legacy-{number}"),
         address: "db.example".to_owned(),
@@ -1174,13 +1172,13 @@ fn kv_entry(number: u64) -> KvEntry {
 }
 
 fn step_result(number: u64) -> TxnResult {
-    let outside = |number| Arc::new(outside(number));
-    let check = Arc::new(outside_check(number as u16));
+    let external = |number| Arc::new(external(number));
+    let check = Arc::new(external_check(number as u16));
     TxnResult::External(match number % 6 {
-        0 => ExternalRecord::Node(Arc::new(outside_node(number as u16))),
-        1 => ExternalRecord::Service { service: outside(number as u16), modified_at_index: Index(number) },
+        0 => ExternalRecord::Node(Arc::new(external_node(number as u16))),
+        1 => ExternalRecord::Service { service: external(number as u16), modified_at_index: Index(number) },
         2 => ExternalRecord::Check { check, service: None },
-        3 => ExternalRecord::Check { check, service: Some(outside(number as u16)) },
+        3 => ExternalRecord::Check { check, service: Some(external(number as u16)) },
         _ => return TxnResult::Key(Arc::new(kv_entry(number))),
     })
 }
@@ -1210,7 +1208,7 @@ fn shared<T>(values: Vec<T>) -> Vec<Arc<T>> {
 }
 
 pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
-    let founding = (authority(), net(), net()).prop_map(|(authority, alloc_range, vip_range)| BootstrapRecord {
+    let bootstrap = (authority(), net(), net()).prop_map(|(authority, alloc_range, vip_range)| BootstrapRecord {
         authority,
         alloc_range,
         vip_range,
@@ -1229,11 +1227,11 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
     let members = (vec(server(), 0..2), vec(token(), 0..2), vec(node(), 0..2));
     let work = (vec(record, 0..2), vec(alloc(), 0..3), vec(eval(), 0..2));
     let derived = (vec((word(), any::<IpAddr>()), 0..2), vec((uuid(), any::<u64>()), 0..2));
-    (any::<(u64, u32, u64)>(), option::of(founding), members, work, derived).prop_map(
-        |(numbers, founding, (servers, tokens, nodes), (jobs, allocs, evals), (vips, instances))| CatalogImage {
+    (any::<(u64, u32, u64)>(), option::of(bootstrap), members, work, derived).prop_map(
+        |(numbers, bootstrap, (servers, tokens, nodes), (jobs, allocs, evals), (vips, instances))| CatalogImage {
             index: Index(numbers.0),
             feature_level: numbers.1,
-            bootstrap: founding,
+            bootstrap,
             servers,
             tokens,
             nodes: shared(nodes),
@@ -1255,9 +1253,9 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             lock_sessions: (0..numbers.0 % 3).map(lock_session).collect(),
             lock_delays: (0..numbers.2 % 2).map(held_back).collect(),
             volumes: (0..numbers.2 % 3).map(volume).collect(),
-            external_services: (0..(numbers.0 % 3) as u16).map(outside).collect(),
-            external_nodes: (0..(numbers.0 % 3) as u16).map(outside_node).collect(),
-            external_checks: (0..(numbers.0 % 3) as u16).map(outside_check).collect(),
+            external_services: (0..(numbers.0 % 3) as u16).map(external).collect(),
+            external_nodes: (0..(numbers.0 % 3) as u16).map(external_node).collect(),
+            external_checks: (0..(numbers.0 % 3) as u16).map(external_check).collect(),
             node_services: (0..numbers.2 % 3).map(node_service).collect(),
             node_checks: (0..numbers.2 % 2).map(|number| (NodeId(id(5)), vec![node_check(number)])).collect(),
             acl: AclRecords {
@@ -1272,7 +1270,7 @@ pub(super) fn image() -> impl Strategy<Value = CatalogImage> {
             links: (0..numbers.2 % 3).map(link).collect(),
             queries: (0..numbers.2 % 3).map(query).map(Arc::new).collect(),
             user_events: (0..numbers.2 % 3).map(user_event).map(Arc::new).collect(),
-            ca: succession(numbers.0),
+            ca: ca_state(numbers.0),
             signing_keys: (0..numbers.0 % 3).map(signing_key).collect(),
             pending_restore: numbers.2.is_multiple_of(2).then(|| PendingRestore {
                 id: numbers.2,
@@ -1301,9 +1299,9 @@ pub(super) fn outcome() -> impl Strategy<Value = Outcome> {
         any::<u64>().prop_map(|at| Refusal::OldIndex { applied: Index(at) }),
         (text(), text()).prop_map(|(range, reason)| Refusal::RangeInvalid { range, reason }),
         any::<(u32, u32)>().prop_map(|(cluster, needed)| Refusal::FeatureLevelTooLow { cluster, needed }),
-        any::<(u32, u32)>().prop_map(|(cluster, asked)| Refusal::FeatureLevelLowered { cluster, requested: asked }),
+        any::<(u32, u32)>().prop_map(|(cluster, requested)| Refusal::FeatureLevelLowered { cluster, requested }),
         any::<u64>().prop_map(|id| Refusal::ServerUnknown { id: ServerId(id) }),
-        role().prop_map(|asked| Refusal::TokenRole { requested: asked }),
+        role().prop_map(|requested| Refusal::TokenRole { requested }),
         any::<u32>().prop_map(|max| Refusal::TooManyTokens { max }),
         text().prop_map(|name| Refusal::NameTaken { name }),
         any::<IpAddr>().prop_map(|address| Refusal::AddressTaken { address }),
@@ -1749,7 +1747,7 @@ pub(super) fn fixed_instance() -> Instance {
     }
 }
 
-fn fixed_founding() -> BootstrapRecord {
+fn fixed_bootstrap() -> BootstrapRecord {
     BootstrapRecord {
         authority: CertificateAuthority { certificate_der: vec![1, 2, 3], sealed_key: vec![4, 5] },
         alloc_range: "10.64.0.0/11".parse().expect("a prefix"),
@@ -1768,7 +1766,7 @@ fn fixed_token() -> JoinToken {
 
 /// One example of every command.
 pub(super) fn fixed_commands() -> Vec<(&'static str, Envelope)> {
-    let BootstrapRecord { authority, alloc_range, vip_range } = fixed_founding();
+    let BootstrapRecord { authority, alloc_range, vip_range } = fixed_bootstrap();
     let job = Arc::new(fixed_job());
     let alloc = fixed_alloc(0, job.clone());
     let update = AllocUpdate {
@@ -1830,7 +1828,7 @@ pub(super) fn fixed_image() -> CatalogImage {
     CatalogImage {
         index: Index(42),
         feature_level: 1,
-        bootstrap: Some(fixed_founding()),
+        bootstrap: Some(fixed_bootstrap()),
         servers: vec![fixed_server()],
         tokens: vec![fixed_token()],
         nodes: shared(vec![fixed_node()]),

@@ -7,9 +7,9 @@ use model::acl::{AclChange, AclPolicy, AclRecords, AclRole, AclToken, TaskScope}
 use model::{Index, RoleId};
 use std::collections::BTreeSet;
 
-impl ToPb<pb::AccessToken> for AclToken {
-    fn to_pb(&self) -> pb::AccessToken {
-        pb::AccessToken {
+impl ToPb<pb::AclToken> for AclToken {
+    fn to_pb(&self) -> pb::AclToken {
+        pb::AclToken {
             accessor: to_uuid(self.accessor.0),
             digest: to_digest(&self.digest),
             name: self.name.clone(),
@@ -25,7 +25,7 @@ impl ToPb<pb::AccessToken> for AclToken {
     }
 }
 
-impl ToModel<AclToken> for pb::AccessToken {
+impl ToModel<AclToken> for pb::AclToken {
     fn to_model(self) -> Result<AclToken> {
         Ok(AclToken {
             accessor: uuid(&self.accessor, "accessor")?,
@@ -51,9 +51,9 @@ fn roles(ids: &[Vec<u8>]) -> Result<BTreeSet<RoleId>> {
     ids.iter().map(|id| uuid(id, "roles")).collect()
 }
 
-impl ToPb<pb::AccessPolicy> for AclPolicy {
-    fn to_pb(&self) -> pb::AccessPolicy {
-        pb::AccessPolicy {
+impl ToPb<pb::AclPolicy> for AclPolicy {
+    fn to_pb(&self) -> pb::AclPolicy {
+        pb::AclPolicy {
             name: self.name.clone(),
             description: self.description.clone(),
             rules: self.rules.clone(),
@@ -64,7 +64,7 @@ impl ToPb<pb::AccessPolicy> for AclPolicy {
     }
 }
 
-impl ToModel<AclPolicy> for pb::AccessPolicy {
+impl ToModel<AclPolicy> for pb::AclPolicy {
     fn to_model(self) -> Result<AclPolicy> {
         Ok(AclPolicy {
             name: self.name,
@@ -91,9 +91,9 @@ impl ToModel<TaskScope> for pb::TaskScope {
     }
 }
 
-impl ToPb<pb::AccessRole> for AclRole {
-    fn to_pb(&self) -> pb::AccessRole {
-        pb::AccessRole {
+impl ToPb<pb::AclRole> for AclRole {
+    fn to_pb(&self) -> pb::AclRole {
+        pb::AclRole {
             id: to_uuid(self.id.0),
             name: self.name.clone(),
             description: self.description.clone(),
@@ -104,7 +104,7 @@ impl ToPb<pb::AccessRole> for AclRole {
     }
 }
 
-impl ToModel<AclRole> for pb::AccessRole {
+impl ToModel<AclRole> for pb::AclRole {
     fn to_model(self) -> Result<AclRole> {
         Ok(AclRole {
             id: uuid(&self.id, "id")?,
@@ -117,13 +117,13 @@ impl ToModel<AclRole> for pb::AccessRole {
     }
 }
 
-impl ToPb<pb::AccessChange> for AclChange {
-    fn to_pb(&self) -> pb::AccessChange {
-        use pb::access_change::Change;
+impl ToPb<pb::AclChange> for AclChange {
+    fn to_pb(&self) -> pb::AclChange {
+        use pb::acl_change::Change;
         let change = match self {
             AclChange::Bootstrap(token) => Change::Bootstrap(token.to_pb()),
             AclChange::AddToken(token) => Change::AddToken(token.to_pb()),
-            AclChange::UpdateToken { accessor, name, policies, roles } => Change::EditToken(pb::EditAccessToken {
+            AclChange::UpdateToken { accessor, name, policies, roles } => Change::EditToken(pb::EditAclToken {
                 accessor: to_uuid(accessor.0),
                 name: name.clone(),
                 policies: policies.iter().cloned().collect(),
@@ -137,13 +137,13 @@ impl ToPb<pb::AccessChange> for AclChange {
             AclChange::SetRole(role) => Change::SetRole(role.to_pb()),
             AclChange::DeleteRole { id } => Change::DeleteRole(to_uuid(id.0)),
         };
-        pb::AccessChange { change: Some(change) }
+        pb::AclChange { change: Some(change) }
     }
 }
 
-impl ToModel<AclChange> for pb::AccessChange {
+impl ToModel<AclChange> for pb::AclChange {
     fn to_model(self) -> Result<AclChange> {
-        use pb::access_change::Change;
+        use pb::acl_change::Change;
         Ok(match present(self.change, "change")? {
             Change::Bootstrap(token) => AclChange::Bootstrap(token.to_model().at("bootstrap")?),
             Change::AddToken(token) => AclChange::AddToken(token.to_model().at("add_token")?),
@@ -164,9 +164,9 @@ impl ToModel<AclChange> for pb::AccessChange {
     }
 }
 
-impl ToPb<pb::AccessRecords> for AclRecords {
-    fn to_pb(&self) -> pb::AccessRecords {
-        pb::AccessRecords {
+impl ToPb<pb::AclRecords> for AclRecords {
+    fn to_pb(&self) -> pb::AclRecords {
+        pb::AclRecords {
             tokens: all(&self.tokens),
             policies: all(&self.policies),
             roles: all(&self.roles),
@@ -175,7 +175,7 @@ impl ToPb<pb::AccessRecords> for AclRecords {
     }
 }
 
-impl ToModel<AclRecords> for pb::AccessRecords {
+impl ToModel<AclRecords> for pb::AclRecords {
     fn to_model(self) -> Result<AclRecords> {
         Ok(AclRecords {
             tokens: list(self.tokens, "tokens")?,

@@ -2,13 +2,13 @@
 
 use crate::convert::{Result, ToModel, ToPb, optional, present, required};
 use crate::pb;
-use crate::pb::authority_change::Change;
+use crate::pb::ca_change::Change;
 use model::{CaChange, CaRotation, CaState, Index, RotationStage, Timestamp};
 
-impl ToPb<pb::AuthorityChange> for CaChange {
-    fn to_pb(&self) -> pb::AuthorityChange {
+impl ToPb<pb::CaChange> for CaChange {
+    fn to_pb(&self) -> pb::CaChange {
         let change = match self {
-            CaChange::Announce { next, cross_certificate_der } => Change::Announce(pb::AnnounceAuthority {
+            CaChange::Announce { next, cross_certificate_der } => Change::Announce(pb::AnnounceCa {
                 next: Some(next.to_pb()),
                 cross_certificate_der: cross_certificate_der.clone(),
             }),
@@ -17,11 +17,11 @@ impl ToPb<pb::AuthorityChange> for CaChange {
             }
             CaChange::Retire { announced_at } => Change::Retire(announced_at.0),
         };
-        pb::AuthorityChange { change: Some(change) }
+        pb::CaChange { change: Some(change) }
     }
 }
 
-impl ToModel<CaChange> for pb::AuthorityChange {
+impl ToModel<CaChange> for pb::CaChange {
     fn to_model(self) -> Result<CaChange> {
         Ok(match present(self.change, "change")? {
             Change::Announce(announce) => CaChange::Announce {
@@ -58,16 +58,16 @@ impl ToModel<RotationStage> for pb::RotationStage {
     }
 }
 
-impl ToPb<pb::Succession> for CaState {
-    fn to_pb(&self) -> pb::Succession {
-        pb::Succession {
+impl ToPb<pb::CaState> for CaState {
+    fn to_pb(&self) -> pb::CaState {
+        pb::CaState {
             successor: self.successor.as_ref().map(ToPb::to_pb),
             rotation: self.rotation.as_ref().map(ToPb::to_pb),
         }
     }
 }
 
-impl ToModel<CaState> for pb::Succession {
+impl ToModel<CaState> for pb::CaState {
     fn to_model(self) -> Result<CaState> {
         Ok(CaState {
             successor: optional(self.successor, "successor")?,
@@ -76,9 +76,9 @@ impl ToModel<CaState> for pb::Succession {
     }
 }
 
-impl ToPb<pb::Rotation> for CaRotation {
-    fn to_pb(&self) -> pb::Rotation {
-        pb::Rotation {
+impl ToPb<pb::CaRotation> for CaRotation {
+    fn to_pb(&self) -> pb::CaRotation {
+        pb::CaRotation {
             next: Some(self.next.to_pb()),
             cross_certificate_der: self.cross_certificate_der.clone(),
             stage: Some(self.stage.to_pb()),
@@ -87,7 +87,7 @@ impl ToPb<pb::Rotation> for CaRotation {
     }
 }
 
-impl ToModel<CaRotation> for pb::Rotation {
+impl ToModel<CaRotation> for pb::CaRotation {
     fn to_model(self) -> Result<CaRotation> {
         Ok(CaRotation {
             next: required(self.next, "next")?,

@@ -2,32 +2,32 @@
 
 use crate::convert::{Result, ToModel, ToPb, present, to_uuid, uuid};
 use crate::pb;
-use crate::pb::draft_change::Change;
+use crate::pb::restore_step::Change;
 use model::RestoreStep;
 
-impl ToPb<pb::DraftChange> for RestoreStep {
-    fn to_pb(&self) -> pb::DraftChange {
+impl ToPb<pb::RestoreStep> for RestoreStep {
+    fn to_pb(&self) -> pb::RestoreStep {
         let (restore_id, change) = match self {
             RestoreStep::AddChunk { restore_id, number, chunk } => {
-                (restore_id, Change::Add(pb::DraftPiece { number: *number, piece: chunk.clone() }))
+                (restore_id, Change::Add(pb::RestoreChunk { number: *number, chunk: chunk.clone() }))
             }
             RestoreStep::Commit { restore_id, chunks, first_eval } => {
-                (restore_id, Change::Restore(pb::RestoreDraft { pieces: *chunks, first_eval: to_uuid(first_eval.0) }))
+                (restore_id, Change::Restore(pb::CommitRestore { chunks: *chunks, first_eval: to_uuid(first_eval.0) }))
             }
-            RestoreStep::Abort { restore_id } => (restore_id, Change::Drop(pb::Nothing {})),
+            RestoreStep::Abort { restore_id } => (restore_id, Change::Drop(pb::Empty {})),
         };
-        pb::DraftChange { draft: *restore_id, change: Some(change) }
+        pb::RestoreStep { restore_id: *restore_id, change: Some(change) }
     }
 }
 
-impl ToModel<RestoreStep> for pb::DraftChange {
+impl ToModel<RestoreStep> for pb::RestoreStep {
     fn to_model(self) -> Result<RestoreStep> {
-        let restore_id = self.draft;
+        let restore_id = self.restore_id;
         Ok(match present(self.change, "change")? {
-            Change::Add(add) => RestoreStep::AddChunk { restore_id, number: add.number, chunk: add.piece },
+            Change::Add(add) => RestoreStep::AddChunk { restore_id, number: add.number, chunk: add.chunk },
             Change::Restore(restore) => RestoreStep::Commit {
                 restore_id,
-                chunks: restore.pieces,
+                chunks: restore.chunks,
                 first_eval: uuid(&restore.first_eval, "restore.first_eval")?,
             },
             Change::Drop(_) => RestoreStep::Abort { restore_id },

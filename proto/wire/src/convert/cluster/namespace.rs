@@ -41,13 +41,16 @@ impl ToModel<Namespace> for pb::Namespace {
     }
 }
 
-impl ToPb<pb::Choice> for AllowDenyList {
-    fn to_pb(&self) -> pb::Choice {
-        pb::Choice { allowed: self.allowed.iter().cloned().collect(), denied: self.denied.iter().cloned().collect() }
+impl ToPb<pb::AllowDenyList> for AllowDenyList {
+    fn to_pb(&self) -> pb::AllowDenyList {
+        pb::AllowDenyList {
+            allowed: self.allowed.iter().cloned().collect(),
+            denied: self.denied.iter().cloned().collect(),
+        }
     }
 }
 
-impl ToModel<AllowDenyList> for pb::Choice {
+impl ToModel<AllowDenyList> for pb::AllowDenyList {
     fn to_model(self) -> Result<AllowDenyList> {
         Ok(AllowDenyList { allowed: self.allowed.into_iter().collect(), denied: self.denied.into_iter().collect() })
     }

@@ -12,7 +12,7 @@ use uuid::Uuid;
 pub(crate) fn to_compact(
     eval_id: EvalId,
     placements: &[Allocation],
-) -> Option<(Vec<pb::Job>, Vec<pb::FreshAllocations>)> {
+) -> Option<(Vec<pb::Job>, Vec<pb::CompactAllocations>)> {
     if !placements.iter().all(|alloc| is_compactable(alloc, eval_id)) {
         return None;
     }
@@ -31,7 +31,7 @@ pub(crate) fn to_compact(
 
 pub(crate) fn from_compact(
     jobs: Vec<pb::Job>,
-    runs: Vec<pb::FreshAllocations>,
+    runs: Vec<pb::CompactAllocations>,
     eval_id: EvalId,
 ) -> Result<Vec<Allocation>> {
     let jobs = shared_list(jobs, "jobs")?;
@@ -82,9 +82,9 @@ fn share_run(a: &Allocation, b: &Allocation) -> bool {
         && (&a.group, &a.deployment, a.created_at) == (&b.group, &b.deployment, b.created_at)
 }
 
-fn to_run(job: u32, run: &[Allocation]) -> pb::FreshAllocations {
+fn to_run(job: u32, run: &[Allocation]) -> pb::CompactAllocations {
     let details = (0..).zip(run).filter(|(_, alloc)| has_details(alloc));
-    pb::FreshAllocations {
+    pb::CompactAllocations {
         job,
         group: run[0].group.clone(),
         deployment: run[0].deployment.as_ref().map(ToPb::to_pb),
@@ -111,14 +111,14 @@ fn to_details(position: u32, alloc: &Allocation) -> pb::AllocationDetails {
     }
 }
 
-fn read_run(run: pb::FreshAllocations, jobs: &[Arc<Job>], eval_id: EvalId, into: &mut Vec<Allocation>) -> Result<()> {
+fn read_run(run: pb::CompactAllocations, jobs: &[Arc<Job>], eval_id: EvalId, into: &mut Vec<Allocation>) -> Result<()> {
     let job = jobs
         .get(run.job as usize)
-        .ok_or_else(|| ConvertError::new("fresh.job", ConvertErrorKind::Dangling(run.job)))?;
-    let ids = ids_of::<AllocId>(&run.ids, run.slots.len(), "fresh.ids")?;
-    let nodes = ids_of::<NodeId>(&run.nodes, run.slots.len(), "fresh.nodes")?;
-    let deployment = optional(run.deployment, "fresh.deployment")?;
-    let metrics = optional(run.metrics, "fresh.metrics")?.map(Arc::new);
+        .ok_or_else(|| ConvertError::new("compact.job", ConvertErrorKind::Dangling(run.job)))?;
+    let ids = ids_of::<AllocId>(&run.ids, run.slots.len(), "compact.ids")?;
+    let nodes = ids_of::<NodeId>(&run.nodes, run.slots.len(), "compact.nodes")?;
+    let deployment = optional(run.deployment, "compact.deployment")?;
+    let metrics = optional(run.metrics, "compact.metrics")?.map(Arc::new);
     let (first, created_at) = (into.len(), time(run.created_at));
     into.extend(ids.zip(nodes).zip(run.slots).map(|((id, node_id), slot)| Allocation {
         slot,
@@ -128,12 +128,12 @@ fn read_run(run: pb::FreshAllocations, jobs: &[Arc<Job>], eval_id: EvalId, into:
     }));
     for details in run.details {
         let alloc = into.get_mut(first.saturating_add(details.position as usize));
-        let dangling = || ConvertError::new("fresh.details", ConvertErrorKind::Dangling(details.position));
+        let dangling = || ConvertError::new("compact.details", ConvertErrorKind::Dangling(details.position));
         let alloc = alloc.ok_or_else(dangling)?;
-        alloc.ports = list(details.ports, "fresh.ports")?;
-        alloc.previous = details.previous.map(|id| uuid(&id, "fresh.previous")).transpose()?;
+        alloc.ports = list(details.ports, "compact.ports")?;
+        alloc.previous = details.previous.map(|id| uuid(&id, "compact.previous")).transpose()?;
         alloc.reschedules = details.reschedules;
-        alloc.grants = optional(details.grants, "fresh.grants")?.map(Box::new);
+        alloc.grants = optional(details.grants, "compact.grants")?.map(Box::new);
     }
     Ok(())
 }

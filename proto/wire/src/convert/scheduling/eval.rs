@@ -92,7 +92,7 @@ impl ToModel<PlacementFailure> for pb::PlacementFailure {
 /// Encodes a plan without the parts that its reader can derive.
 pub(crate) fn to_compact_plan(plan: &Plan) -> pb::Plan {
     match to_compact(plan.eval_id, &plan.placements) {
-        Some((jobs, fresh)) => to_plan(plan, pb::AllocationSet { jobs, ..Default::default() }, fresh),
+        Some((jobs, compact)) => to_plan(plan, pb::AllocationSet { jobs, ..Default::default() }, compact),
         None => plan.to_pb(),
     }
 }
@@ -103,13 +103,13 @@ impl ToPb<pb::Plan> for Plan {
     }
 }
 
-fn to_plan(plan: &Plan, placements: pb::AllocationSet, fresh: Vec<pb::FreshAllocations>) -> pb::Plan {
+fn to_plan(plan: &Plan, placements: pb::AllocationSet, compact: Vec<pb::CompactAllocations>) -> pb::Plan {
     pb::Plan {
         eval_id: to_uuid(plan.eval_id.0),
         job_id: plan.job_id.to_text(),
         snapshot_index: plan.snapshot_index.0,
-        goes_on: plan.is_partial,
-        victims: all(&plan.preemption_evals),
+        is_partial: plan.is_partial,
+        preemption_evals: all(&plan.preemption_evals),
         stops: all(&plan.stops),
         placements: Some(placements),
         in_place: plan.in_place.iter().map(|id| to_uuid(id.0)).collect(),
@@ -117,7 +117,7 @@ fn to_plan(plan: &Plan, placements: pb::AllocationSet, fresh: Vec<pb::FreshAlloc
         queued: plan.queued.clone(),
         follow_up_at: plan.follow_up_at.map(|at| at.0),
         deployment: plan.deployment.as_ref().map(ToPb::to_pb),
-        fresh,
+        compact,
     }
 }
 
@@ -125,17 +125,17 @@ impl ToModel<Plan> for pb::Plan {
     fn to_model(self) -> Result<Plan> {
         let in_place = |(position, id): (usize, &Vec<u8>)| uuid::<AllocId>(id, &format!("in_place[{position}]"));
         let (eval_id, placements) = (uuid(&self.eval_id, "eval_id")?, present(self.placements, "placements")?);
-        let placements = if self.fresh.is_empty() {
+        let placements = if self.compact.is_empty() {
             from_alloc_set(placements)
         } else {
-            from_compact(placements.jobs, self.fresh, eval_id)
+            from_compact(placements.jobs, self.compact, eval_id)
         };
         Ok(Plan {
             eval_id,
             job_id: JobId::from_text(self.job_id),
             snapshot_index: Index(self.snapshot_index),
-            is_partial: self.goes_on,
-            preemption_evals: list(self.victims, "victims")?,
+            is_partial: self.is_partial,
+            preemption_evals: list(self.preemption_evals, "preemption_evals")?,
             stops: list(self.stops, "stops")?,
             placements: placements.at("placements")?,
             in_place: self.in_place.iter().enumerate().map(in_place).collect::<Result<_>>()?,

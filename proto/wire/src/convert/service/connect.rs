@@ -84,7 +84,7 @@ impl ToPb<pb::IntentionChange> for IntentionChange {
             change: Some(match self {
                 IntentionChange::Set(intention) => Change::Set(intention.to_pb()),
                 IntentionChange::Delete { source, destination } => {
-                    Change::Delete(pb::IntentionSides { source: source.clone(), destination: destination.clone() })
+                    Change::Delete(pb::IntentionKey { source: source.clone(), destination: destination.clone() })
                 }
             }),
         }
@@ -96,9 +96,7 @@ impl ToModel<IntentionChange> for pb::IntentionChange {
         use pb::intention_change::Change;
         Ok(match present(self.change, "change")? {
             Change::Set(intention) => IntentionChange::Set(intention.to_model()?),
-            Change::Delete(pb::IntentionSides { source, destination }) => {
-                IntentionChange::Delete { source, destination }
-            }
+            Change::Delete(pb::IntentionKey { source, destination }) => IntentionChange::Delete { source, destination },
         })
     }
 }

@@ -217,8 +217,8 @@ impl ToPb<pb::Instance> for Instance {
             draining: self.draining,
             modified_at_index: self.modified_at_index.0,
             steering: (self.steering != Steering::default()).then(|| self.steering.to_pb()),
-            told_address: self.advertised_addr.map(|at| to_ip(at.ip())).unwrap_or_default(),
-            told_port: self.advertised_addr.map_or(0, |at| u32::from(at.port())),
+            advertised_address: self.advertised_addr.map(|at| to_ip(at.ip())).unwrap_or_default(),
+            advertised_port: self.advertised_addr.map_or(0, |at| u32::from(at.port())),
             connect_port: self.connect_port.map(u32::from),
         }
     }
@@ -244,20 +244,23 @@ impl ToModel<Instance> for pb::Instance {
             draining: self.draining,
             modified_at_index: Index(self.modified_at_index),
             steering: optional(self.steering, "steering")?.unwrap_or_default(),
-            advertised_addr: if self.told_address.is_empty() {
+            advertised_addr: if self.advertised_address.is_empty() {
                 None
             } else {
-                Some(SocketAddr::new(ip(&self.told_address, "told_address")?, port(self.told_port, "told_port")?))
+                Some(SocketAddr::new(
+                    ip(&self.advertised_address, "advertised_address")?,
+                    port(self.advertised_port, "advertised_port")?,
+                ))
             },
             connect_port: self.connect_port.map(|value| port(value, "connect_port")).transpose()?,
         })
     }
 }
 
-impl ToPb<pb::Outside> for ExternalService {
-    fn to_pb(&self) -> pb::Outside {
+impl ToPb<pb::ExternalService> for ExternalService {
+    fn to_pb(&self) -> pb::ExternalService {
         let Weights { passing, warning } = self.weights;
-        pb::Outside {
+        pb::ExternalService {
             service: self.service.clone(),
             address: to_ip(self.address),
             port: u32::from(self.port),
@@ -265,15 +268,15 @@ impl ToPb<pb::Outside> for ExternalService {
             tags: self.tags.clone(),
             weight: u32::from(passing),
             datacenter: self.datacenter.clone(),
-            listing: self.catalog_entry.as_ref().map(ToPb::to_pb),
+            catalog_entry: self.catalog_entry.as_ref().map(ToPb::to_pb),
             warning_weight: (warning != passing).then(|| u32::from(warning)),
         }
     }
 }
 
-impl ToPb<pb::Listing> for CatalogEntry {
-    fn to_pb(&self) -> pb::Listing {
-        pb::Listing {
+impl ToPb<pb::CatalogEntry> for CatalogEntry {
+    fn to_pb(&self) -> pb::CatalogEntry {
+        pb::CatalogEntry {
             node: self.node.clone(),
             id: self.id.clone(),
             meta: self.meta.clone(),
@@ -282,7 +285,7 @@ impl ToPb<pb::Listing> for CatalogEntry {
     }
 }
 
-impl ToModel<CatalogEntry> for pb::Listing {
+impl ToModel<CatalogEntry> for pb::CatalogEntry {
     fn to_model(self) -> Result<CatalogEntry> {
         Ok(CatalogEntry {
             node: self.node,
@@ -305,9 +308,9 @@ impl ToModel<TaggedAddress> for pb::TaggedAddress {
     }
 }
 
-impl ToPb<pb::OutsideCheck> for ExternalCheck {
-    fn to_pb(&self) -> pb::OutsideCheck {
-        pb::OutsideCheck {
+impl ToPb<pb::ExternalCheck> for ExternalCheck {
+    fn to_pb(&self) -> pb::ExternalCheck {
+        pb::ExternalCheck {
             node: self.node.clone(),
             service_id: self.service_id.clone(),
             check: Some(self.check.to_pb()),
@@ -318,7 +321,7 @@ impl ToPb<pb::OutsideCheck> for ExternalCheck {
     }
 }
 
-impl ToModel<ExternalCheck> for pb::OutsideCheck {
+impl ToModel<ExternalCheck> for pb::ExternalCheck {
     fn to_model(self) -> Result<ExternalCheck> {
         Ok(ExternalCheck {
             node: self.node,
@@ -331,9 +334,9 @@ impl ToModel<ExternalCheck> for pb::OutsideCheck {
     }
 }
 
-impl ToPb<pb::OutsideNode> for ExternalNode {
-    fn to_pb(&self) -> pb::OutsideNode {
-        pb::OutsideNode {
+impl ToPb<pb::ExternalNode> for ExternalNode {
+    fn to_pb(&self) -> pb::ExternalNode {
+        pb::ExternalNode {
             name: self.name.clone(),
             address: self.address.clone(),
             datacenter: self.datacenter.clone(),
@@ -345,7 +348,7 @@ impl ToPb<pb::OutsideNode> for ExternalNode {
     }
 }
 
-impl ToModel<ExternalNode> for pb::OutsideNode {
+impl ToModel<ExternalNode> for pb::ExternalNode {
     fn to_model(self) -> Result<ExternalNode> {
         Ok(ExternalNode {
             name: self.name,
@@ -359,7 +362,7 @@ impl ToModel<ExternalNode> for pb::OutsideNode {
     }
 }
 
-impl ToModel<ExternalService> for pb::Outside {
+impl ToModel<ExternalService> for pb::ExternalService {
     fn to_model(self) -> Result<ExternalService> {
         let passing = number(self.weight, "weight")?;
         let warning = self.warning_weight.map(|weight| number(weight, "warning_weight")).transpose()?;
@@ -371,7 +374,7 @@ impl ToModel<ExternalService> for pb::Outside {
             tags: self.tags,
             weights: Weights { passing, warning: warning.unwrap_or(passing) },
             datacenter: self.datacenter,
-            catalog_entry: optional(self.listing, "listing")?,
+            catalog_entry: optional(self.catalog_entry, "catalog_entry")?,
         })
     }
 }
@@ -436,10 +439,10 @@ impl ToModel<NodeCheck> for pb::NodeCheck {
     }
 }
 
-impl ToPb<pb::OutsideChange> for ExternalChange {
-    fn to_pb(&self) -> pb::OutsideChange {
-        use pb::outside_change::Change;
-        pb::OutsideChange {
+impl ToPb<pb::ExternalChange> for ExternalChange {
+    fn to_pb(&self) -> pb::ExternalChange {
+        use pb::external_change::Change;
+        pb::ExternalChange {
             change: Some(match self {
                 ExternalChange::Register(external) => Change::Register(external.to_pb()),
                 ExternalChange::Deregister { id } => Change::Deregister(to_uuid(id.0)),
@@ -447,23 +450,23 @@ impl ToPb<pb::OutsideChange> for ExternalChange {
                 ExternalChange::RemoveNode { name } => Change::RemoveNode(name.clone()),
                 ExternalChange::SetCheck(check) => Change::SetCheck(check.to_pb()),
                 ExternalChange::RemoveCheck { node, id } => {
-                    Change::RemoveCheck(pb::OutsideCheckId { node: node.clone(), id: id.clone() })
+                    Change::RemoveCheck(pb::ExternalCheckId { node: node.clone(), id: id.clone() })
                 }
             }),
         }
     }
 }
 
-impl ToModel<ExternalChange> for pb::OutsideChange {
+impl ToModel<ExternalChange> for pb::ExternalChange {
     fn to_model(self) -> Result<ExternalChange> {
-        use pb::outside_change::Change;
+        use pb::external_change::Change;
         Ok(match present(self.change, "change")? {
             Change::Register(external) => ExternalChange::Register(external.to_model()?),
             Change::Deregister(id) => ExternalChange::Deregister { id: uuid(&id, "id")? },
             Change::SetNode(node) => ExternalChange::SetNode(node.to_model()?),
             Change::RemoveNode(name) => ExternalChange::RemoveNode { name },
             Change::SetCheck(check) => ExternalChange::SetCheck(check.to_model()?),
-            Change::RemoveCheck(pb::OutsideCheckId { node, id }) => ExternalChange::RemoveCheck { node, id },
+            Change::RemoveCheck(pb::ExternalCheckId { node, id }) => ExternalChange::RemoveCheck { node, id },
         })
     }
 }

@@ -20,7 +20,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             generation: self.generation.0,
             nodes: all(&self.nodes),
             services: self.services.values().map(|service| service.to_pb()).collect(),
-            twins: to_ipv6_prefix(self.ipv6_prefix),
+            ipv6_prefix: to_ipv6_prefix(self.ipv6_prefix),
             allocs: self.allocs.values().map(|alloc| alloc.to_pb()).collect(),
             queries: self.queries.values().map(|query| query.to_pb()).collect(),
         }
@@ -37,7 +37,7 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
             services: RoutedService::by_name(list::<_, RoutedService>(self.services, "services")?),
             allocs: allocs.map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: queries.map(|query| (query.id, Arc::new(query))).collect(),
-            ipv6_prefix: ipv6_prefix(&self.twins)?,
+            ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }
 }
@@ -47,7 +47,7 @@ fn to_ipv6_prefix(prefix: Option<MappedIpv6Prefix>) -> Vec<u8> {
 }
 
 fn ipv6_prefix(bytes: &[u8]) -> Result<Option<MappedIpv6Prefix>> {
-    let length = |_| ConvertError::new("twins", ConvertErrorKind::Length(bytes.len()));
+    let length = |_| ConvertError::new("ipv6_prefix", ConvertErrorKind::Length(bytes.len()));
     match bytes {
         [] => Ok(None),
         _ => <[u8; 12]>::try_from(bytes).map(|bytes| Some(MappedIpv6Prefix::from_bytes(bytes))).map_err(length),
@@ -60,15 +60,15 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             base: self.base.0,
             generation: self.generation.0,
             nodes: all(&self.nodes),
-            nodes_gone: self.removed_nodes.iter().map(|id| to_uuid(id.0)).collect(),
+            removed_nodes: self.removed_nodes.iter().map(|id| to_uuid(id.0)).collect(),
             services: Vec::new(),
-            services_gone: self.removed_services.clone(),
-            twins: to_ipv6_prefix(self.ipv6_prefix),
+            removed_services: self.removed_services.clone(),
+            ipv6_prefix: to_ipv6_prefix(self.ipv6_prefix),
             steps: all(&self.services),
             allocs: all(&self.allocs),
-            allocs_gone: self.removed_allocs.iter().map(|id| to_uuid(id.0)).collect(),
+            removed_allocs: self.removed_allocs.iter().map(|id| to_uuid(id.0)).collect(),
             queries: all(&self.queries),
-            queries_gone: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
+            removed_queries: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
         }
     }
 }
@@ -89,14 +89,18 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             base: Generation(self.base),
             generation: Generation(self.generation),
             nodes: list(self.nodes, "nodes")?,
-            removed_nodes: self.nodes_gone.iter().map(|id| uuid(id, "nodes_gone")).collect::<Result<_>>()?,
+            removed_nodes: self.removed_nodes.iter().map(|id| uuid(id, "removed_nodes")).collect::<Result<_>>()?,
             services,
-            removed_services: self.services_gone,
+            removed_services: self.removed_services,
             allocs: list(self.allocs, "allocs")?,
-            removed_allocs: self.allocs_gone.iter().map(|id| uuid(id, "allocs_gone")).collect::<Result<_>>()?,
+            removed_allocs: self.removed_allocs.iter().map(|id| uuid(id, "removed_allocs")).collect::<Result<_>>()?,
             queries: list(self.queries, "queries")?,
-            removed_queries: self.queries_gone.iter().map(|id| uuid(id, "queries_gone")).collect::<Result<_>>()?,
-            ipv6_prefix: ipv6_prefix(&self.twins)?,
+            removed_queries: self
+                .removed_queries
+                .iter()
+                .map(|id| uuid(id, "removed_queries"))
+                .collect::<Result<_>>()?,
+            ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }
 }
@@ -217,13 +221,13 @@ impl ToModel<GuardedPort> for pb::GuardedPort {
 
 impl ToPb<pb::VipPort> for VipPort {
     fn to_pb(&self) -> pb::VipPort {
-        pb::VipPort { port: self.port.into(), takes_datagrams: self.accepts_udp }
+        pb::VipPort { port: self.port.into(), accepts_udp: self.accepts_udp }
     }
 }
 
 impl ToModel<VipPort> for pb::VipPort {
     fn to_model(self) -> Result<VipPort> {
-        Ok(VipPort { port: port(self.port, "port")?, accepts_udp: self.takes_datagrams })
+        Ok(VipPort { port: port(self.port, "port")?, accepts_udp: self.accepts_udp })
     }
 }
 

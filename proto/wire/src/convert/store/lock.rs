@@ -40,13 +40,13 @@ impl ToModel<LockSession> for pb::LockSession {
     }
 }
 
-impl ToPb<pb::HeldBack> for LockDelay {
-    fn to_pb(&self) -> pb::HeldBack {
-        pb::HeldBack { key: self.key.clone(), delay: Some(to_span(self.delay)), since: self.since.0 }
+impl ToPb<pb::LockDelay> for LockDelay {
+    fn to_pb(&self) -> pb::LockDelay {
+        pb::LockDelay { key: self.key.clone(), delay: Some(to_span(self.delay)), since: self.since.0 }
     }
 }
 
-impl ToModel<LockDelay> for pb::HeldBack {
+impl ToModel<LockDelay> for pb::LockDelay {
     fn to_model(self) -> Result<LockDelay> {
         Ok(LockDelay { key: self.key, delay: span(self.delay, "delay")?, since: Index(self.since) })
     }
@@ -69,7 +69,7 @@ impl ToModel<LockedWrite> for pb::LockedWrite {
 impl ToPb<pb::LockChange> for LockChange {
     fn to_pb(&self) -> pb::LockChange {
         use pb::lock_change::Change;
-        let free = |(key, since): &(String, Index)| pb::FreeKey { key: key.clone(), since: since.0 };
+        let free = |(key, since): &(String, Index)| pb::ExpiredLockDelay { key: key.clone(), since: since.0 };
         let change = match self {
             LockChange::Create(session) => Change::Open(session.to_pb()),
             LockChange::Renew { id } => Change::Renew(to_uuid(id.0)),
@@ -78,7 +78,9 @@ impl ToPb<pb::LockChange> for LockChange {
             }
             LockChange::Acquire(write) => Change::Acquire(write.to_pb()),
             LockChange::Release(write) => Change::Release(write.to_pb()),
-            LockChange::ExpireDelays(keys) => Change::Free(pb::FreeKeys { keys: keys.iter().map(free).collect() }),
+            LockChange::ExpireDelays(keys) => {
+                Change::Free(pb::ExpireLockDelays { keys: keys.iter().map(free).collect() })
+            }
         };
         pb::LockChange { change: Some(change) }
     }

@@ -66,9 +66,9 @@ impl ToModel<KvChange> for pb::KvChange {
     }
 }
 
-impl ToPb<pb::KeyStep> for TxnOp {
-    fn to_pb(&self) -> pb::KeyStep {
-        use pb::key_step::Step;
+impl ToPb<pb::TxnOp> for TxnOp {
+    fn to_pb(&self) -> pb::TxnOp {
+        use pb::txn_op::Step;
         let step = match self.clone() {
             TxnOp::Change(change) => Step::Change(change.to_pb()),
             TxnOp::Acquire(write) => Step::Acquire(write.to_pb()),
@@ -83,18 +83,18 @@ impl ToPb<pb::KeyStep> for TxnOp {
             TxnOp::CheckAbsent { key } => Step::CheckAbsent(key),
             TxnOp::External(step) => match *step {
                 ExternalOp::Change { change, cas } => {
-                    Step::Outside(pb::OutsideStep { change: Some(change.to_pb()), cas: cas.map(|index| index.0) })
+                    Step::External(pb::ExternalOp { change: Some(change.to_pb()), cas: cas.map(|index| index.0) })
                 }
-                ExternalOp::Get(id) => Step::FindOutside(id.to_pb()),
+                ExternalOp::Get(id) => Step::GetExternal(id.to_pb()),
             },
         };
-        pb::KeyStep { step: Some(step) }
+        pb::TxnOp { step: Some(step) }
     }
 }
 
-impl ToModel<TxnOp> for pb::KeyStep {
+impl ToModel<TxnOp> for pb::TxnOp {
     fn to_model(self) -> Result<TxnOp> {
-        use pb::key_step::Step;
+        use pb::txn_op::Step;
         Ok(match present(self.step, "step")? {
             Step::Change(change) => TxnOp::Change(change.to_model().at("change")?),
             Step::Acquire(write) => TxnOp::Acquire(write.to_model().at("acquire")?),
@@ -107,27 +107,27 @@ impl ToModel<TxnOp> for pb::KeyStep {
                 TxnOp::CheckSession { key, session: uuid(&session, "check_session.session")? }
             }
             Step::CheckAbsent(key) => TxnOp::CheckAbsent { key },
-            Step::Outside(pb::OutsideStep { change, cas }) => {
-                let change = required(change, "outside.change")?;
+            Step::External(pb::ExternalOp { change, cas }) => {
+                let change = required(change, "external.change")?;
                 TxnOp::External(Box::new(ExternalOp::Change { change, cas: cas.map(Index) }))
             }
-            Step::FindOutside(id) => TxnOp::External(Box::new(ExternalOp::Get(id.to_model()?))),
+            Step::GetExternal(id) => TxnOp::External(Box::new(ExternalOp::Get(id.to_model()?))),
         })
     }
 }
 
-impl ToPb<pb::OutsideId> for ExternalId {
-    fn to_pb(&self) -> pb::OutsideId {
+impl ToPb<pb::ExternalId> for ExternalId {
+    fn to_pb(&self) -> pb::ExternalId {
         let (node, service_id, check_id) = match self.clone() {
             ExternalId::Node { name } => (name, None, None),
             ExternalId::Service { node, id } => (node, Some(id), None),
             ExternalId::Check { node, id } => (node, None, Some(id)),
         };
-        pb::OutsideId { node, service_id, check_id }
+        pb::ExternalId { node, service_id, check_id }
     }
 }
 
-impl ToModel<ExternalId> for pb::OutsideId {
+impl ToModel<ExternalId> for pb::ExternalId {
     fn to_model(self) -> Result<ExternalId> {
         Ok(match (self.service_id, self.check_id) {
             (Some(id), _) => ExternalId::Service { node: self.node, id },
@@ -137,24 +137,24 @@ impl ToModel<ExternalId> for pb::OutsideId {
     }
 }
 
-impl ToPb<pb::OutsideRecord> for ExternalRecord {
-    fn to_pb(&self) -> pb::OutsideRecord {
-        let empty = pb::OutsideRecord::default();
+impl ToPb<pb::ExternalRecord> for ExternalRecord {
+    fn to_pb(&self) -> pb::ExternalRecord {
+        let empty = pb::ExternalRecord::default();
         match self {
-            ExternalRecord::Node(node) => pb::OutsideRecord { node: Some(node.to_pb()), ..empty },
+            ExternalRecord::Node(node) => pb::ExternalRecord { node: Some(node.to_pb()), ..empty },
             ExternalRecord::Service { service, modified_at_index } => {
                 let modified_at_index = modified_at_index.0;
-                pb::OutsideRecord { service: Some(service.to_pb()), modified_at_index, ..empty }
+                pb::ExternalRecord { service: Some(service.to_pb()), modified_at_index, ..empty }
             }
             ExternalRecord::Check { check, service } => {
                 let service = service.as_ref().map(ToPb::to_pb);
-                pb::OutsideRecord { check: Some(check.to_pb()), service, ..empty }
+                pb::ExternalRecord { check: Some(check.to_pb()), service, ..empty }
             }
         }
     }
 }
 
-impl ToModel<ExternalRecord> for pb::OutsideRecord {
+impl ToModel<ExternalRecord> for pb::ExternalRecord {
     fn to_model(self) -> Result<ExternalRecord> {
         let modified_at_index = Index(self.modified_at_index);
         let service = optional(self.service, "service")?.map(Arc::new);
