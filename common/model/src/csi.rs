@@ -313,7 +313,7 @@ impl Claims {
     /// Whether another allocation may use the volume as well. All users of a volume must have the same access
     /// mode.
     pub fn admit(&self, requested: Claim) -> bool {
-        let beside = |held: &Claim| {
+        let is_compatible = |held: &Claim| {
             held.access == requested.access
                 && match requested.access {
                     VolumeAccess::SharedReader | VolumeAccess::SharedWriter => true,
@@ -321,7 +321,7 @@ impl Claims {
                     _ => false,
                 }
         };
-        self.holders.values().all(beside)
+        self.holders.values().all(is_compatible)
     }
 }
 

@@ -492,9 +492,9 @@ fn a_split_plan_completes_its_evaluation_with_the_last_part() {
     log.register(job("web", 2));
     let eval = log.new_eval("web");
     log.must(Command::UpsertEvals(vec![eval.clone()]));
-    for (slot, goes_on, status) in [(0, true, EvalStatus::Pending), (1, false, EvalStatus::Complete)] {
+    for (slot, is_partial, status) in [(0, true, EvalStatus::Pending), (1, false, EvalStatus::Complete)] {
         let placed = placement(&log, "web", slot, 1 + u128::from(slot));
-        let plan = Plan { is_partial: goes_on, ..plan_of(&eval, vec![placed], Vec::new()) };
+        let plan = Plan { is_partial, ..plan_of(&eval, vec![placed], Vec::new()) };
         log.must(Command::ApplyPlan { plan: Box::new(plan), follow_up: None });
         assert_eq!(log.state.eval(eval.id).unwrap().status, status);
     }
@@ -734,7 +734,7 @@ fn address_mode_host_advertises_the_node_but_routes_to_the_allocation() {
 
 #[test]
 fn an_explicit_address_is_advertised_if_it_resolves_on_the_node() {
-    let told_at = |address: &str, key: &str| {
+    let advertised = |address: &str, key: &str| {
         let mut web = job("web", 1);
         web.groups[0].services[0].address = Some(address.to_owned());
         let mut image = Log::running_job(web).state.image();
@@ -748,9 +748,9 @@ fn an_explicit_address_is_advertised_if_it_resolves_on_the_node() {
         (at.ip().to_string(), at.port() == alloc.ports[0].host_port)
     };
     let public = "${attr.unique.platform.aws.public-ipv4}";
-    assert_eq!(told_at("192.0.2.1", "other"), ("192.0.2.1".to_owned(), true));
-    assert_eq!(told_at(public, "unique.platform.aws.public-ipv4"), ("203.0.113.7".to_owned(), true));
-    assert!(!told_at(public, "other").1, "as without an address");
+    assert_eq!(advertised("192.0.2.1", "other"), ("192.0.2.1".to_owned(), true));
+    assert_eq!(advertised(public, "unique.platform.aws.public-ipv4"), ("203.0.113.7".to_owned(), true));
+    assert!(!advertised(public, "other").1, "as without an address");
 }
 
 #[test]
@@ -969,7 +969,7 @@ fn restore(from: &Log) -> Command {
     Command::RestoreCatalog { image: Box::new(from.state.image()), evals: Vec::new() }
 }
 
-fn standing(log: &Log, n: u128) -> (NodeStatus, bool) {
+fn node_state(log: &Log, n: u128) -> (NodeStatus, bool) {
     (log.state.node(node_id(n)).unwrap().status, log.state.is_awaiting_rejoin(node_id(n)))
 }
 
@@ -979,12 +979,12 @@ fn allocations_survive_a_restore_into_a_new_cluster() {
     lost.must(Command::RegisterNode(Box::new(node(2, "n2"))));
     lost.must(status(2, 1, NodeStatus::Down));
     heir.must(restore(&lost));
-    assert_eq!(standing(&heir, 1), (NodeStatus::Suspect, true));
-    assert_eq!(standing(&heir, 2), (NodeStatus::Down, false), "it was down before");
+    assert_eq!(node_state(&heir, 1), (NodeStatus::Suspect, true));
+    assert_eq!(node_state(&heir, 2), (NodeStatus::Down, false), "it was down before");
     let instances = |log: &Log| log.state.instances().map(|instance| instance.alloc_id).collect::<Vec<_>>();
     assert!(!instances(&heir).is_empty() && instances(&heir) == instances(&lost));
     heir.must(Command::RegisterNode(Box::new(Node { epoch: Epoch(2), ..node(1, "n1") })));
-    assert_eq!(standing(&heir, 1), (NodeStatus::Ready, false));
+    assert_eq!(node_state(&heir, 1), (NodeStatus::Ready, false));
     let blocks = |log: &Log| log.state.node(node_id(1)).unwrap().blocks.clone();
     assert_eq!(blocks(&heir), blocks(&lost));
 }
@@ -998,9 +998,9 @@ fn restored_nodes_that_cannot_rejoin_are_not_awaited() {
         .for_each(|(name, n)| drop(lost.must(Command::RegisterNode(Box::new(node(n, name))))));
     heir.must(Command::RegisterNode(Box::new(node(3, "n2"))));
     heir.must(restore(&lost));
-    assert_eq!(standing(&heir, 2), (NodeStatus::Down, false), "another node has its name");
+    assert_eq!(node_state(&heir, 2), (NodeStatus::Down, false), "another node has its name");
     same.must(restore(&lost));
-    assert_eq!(standing(&same, 1), (NodeStatus::Down, false), "its own cluster has collected it");
+    assert_eq!(node_state(&same, 1), (NodeStatus::Down, false), "its own cluster has collected it");
 }
 
 #[test]

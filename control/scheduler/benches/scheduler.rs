@@ -89,10 +89,10 @@ fn placements_a_second(report: &mut Report) {
     report.row("zone spread and node affinity", per_second(&empty, &spread), Some(15_000.0), "placements/s");
 
     let others: Vec<Arc<Allocation>> = live(&nodes, "db", 2_500, 2);
-    let beside = ClusterState::of(Index(1), &nodes, &others);
+    let with_others = ClusterState::of(Index(1), &nodes, &others);
     let mut apart = plain.clone();
     apart.affinities.push(affinity("${node.jobs.db}", Operator::IsSet, "", -100));
-    report.row("anti-affinity to another job", per_second(&beside, &apart), Some(15_000.0), "placements/s");
+    report.row("anti-affinity to another job", per_second(&with_others, &apart), Some(15_000.0), "placements/s");
 
     let (scored, took) = timed(|| naive(&nodes, &plain));
     report.row("baseline: every node scored for every task", scored as f64 / took.as_secs_f64(), None, "placements/s");

@@ -523,13 +523,13 @@ fn set_group(group: &mut TaskGroup, key: &str, value: &str) {
 
 fn device(text: &str) -> DeviceRequest {
     let parts: Vec<&str> = text.splitn(3, ':').collect();
-    let wish = parts.get(2).map(|text| text.replace('_', " "));
-    let is_affinity = wish.as_ref().is_some_and(|text| text.split('|').count() == 4);
+    let rule = parts.get(2).map(|text| text.replace('_', " "));
+    let is_affinity = rule.as_ref().is_some_and(|text| text.split('|').count() == 4);
     DeviceRequest {
         name: parts[0].to_owned(),
         count: parts[1].parse().unwrap(),
-        constraints: wish.iter().filter(|_| !is_affinity).map(|text| constraint(text)).collect(),
-        affinities: wish.iter().filter(|_| is_affinity).map(|text| affinity(text)).collect(),
+        constraints: rule.iter().filter(|_| !is_affinity).map(|text| constraint(text)).collect(),
+        affinities: rule.iter().filter(|_| is_affinity).map(|text| affinity(text)).collect(),
     }
 }
 

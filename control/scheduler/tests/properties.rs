@@ -137,10 +137,10 @@ fn placements_are_sound(plan: &Plan) {
     for alloc in &plan.placements {
         let group = alloc.task_group().unwrap();
         assert!(alloc.slot < group.count);
-        let asked = &group.network.as_ref().unwrap().ports;
-        assert_eq!(alloc.ports.len(), asked.len());
-        for (port, asked) in alloc.ports.iter().zip(asked) {
-            match asked.static_port {
+        let requested = &group.network.as_ref().unwrap().ports;
+        assert_eq!(alloc.ports.len(), requested.len());
+        for (port, requested) in alloc.ports.iter().zip(requested) {
+            match requested.static_port {
                 Some(number) => assert_eq!(port.host_port, number),
                 None => assert!(DYNAMIC_PORTS.contains(&port.host_port)),
             }
@@ -192,31 +192,31 @@ fn take_step(cluster: &mut Cluster) -> bool {
 
 /// A preference that makes nodes differ in score.
 #[derive(Clone, Debug)]
-enum Wish {
+enum Rule {
     None,
     Affinity(i8),
     Spread,
     Targets(u8),
     DistinctHosts,
     DistinctProperty(u32),
-    Beside(i8),
+    JobAffinity(i8),
     Apart,
 }
 
-fn wish() -> impl Strategy<Value = Wish> {
+fn rule() -> impl Strategy<Value = Rule> {
     prop_oneof![
-        Just(Wish::None),
-        prop::sample::select(vec![-100i8, -30, 30, 100]).prop_map(Wish::Affinity),
-        Just(Wish::Spread),
-        (1..100u8).prop_map(Wish::Targets),
-        Just(Wish::DistinctHosts),
-        (1..3u32).prop_map(Wish::DistinctProperty),
-        prop::sample::select(vec![-100i8, 100]).prop_map(Wish::Beside),
-        Just(Wish::Apart),
+        Just(Rule::None),
+        prop::sample::select(vec![-100i8, -30, 30, 100]).prop_map(Rule::Affinity),
+        Just(Rule::Spread),
+        (1..100u8).prop_map(Rule::Targets),
+        Just(Rule::DistinctHosts),
+        (1..3u32).prop_map(Rule::DistinctProperty),
+        prop::sample::select(vec![-100i8, 100]).prop_map(Rule::JobAffinity),
+        Just(Rule::Apart),
     ]
 }
 
-fn wished(wish: &Wish) -> TaskGroup {
+fn group_with(rule: &Rule) -> TaskGroup {
     let mut group = group("main", 1);
     let zone = || "${meta.zone}".to_owned();
     let affinity = |attribute: &str, operator, value: &str, weight| Affinity {
@@ -227,20 +227,20 @@ fn wished(wish: &Wish) -> TaskGroup {
     };
     let constraint =
         |attribute: &str, operator, value: String| Constraint { attribute: attribute.to_owned(), operator, value };
-    match wish {
-        Wish::None => {}
-        Wish::Affinity(weight) => group.affinities.push(affinity("${meta.zone}", Operator::Equal, "z1", *weight)),
-        Wish::Spread => group.spreads.push(Spread { attribute: zone(), weight: 100, targets: BTreeMap::new() }),
-        Wish::Targets(percent) => {
+    match rule {
+        Rule::None => {}
+        Rule::Affinity(weight) => group.affinities.push(affinity("${meta.zone}", Operator::Equal, "z1", *weight)),
+        Rule::Spread => group.spreads.push(Spread { attribute: zone(), weight: 100, targets: BTreeMap::new() }),
+        Rule::Targets(percent) => {
             let targets = BTreeMap::from([("z1".to_owned(), *percent)]);
             group.spreads.push(Spread { attribute: zone(), weight: 50, targets });
         }
-        Wish::DistinctHosts => group.constraints.push(constraint("", Operator::DistinctHosts, String::new())),
-        Wish::DistinctProperty(most) => {
+        Rule::DistinctHosts => group.constraints.push(constraint("", Operator::DistinctHosts, String::new())),
+        Rule::DistinctProperty(most) => {
             group.constraints.push(constraint("${meta.zone}", Operator::DistinctProperty, most.to_string()));
         }
-        Wish::Beside(weight) => group.affinities.push(affinity("${node.jobs.db}", Operator::IsSet, "", *weight)),
-        Wish::Apart => group.constraints.push(constraint("${node.jobs.db}", Operator::IsNotSet, String::new())),
+        Rule::JobAffinity(weight) => group.affinities.push(affinity("${node.jobs.db}", Operator::IsSet, "", *weight)),
+        Rule::Apart => group.constraints.push(constraint("${node.jobs.db}", Operator::IsNotSet, String::new())),
     }
     group
 }
@@ -382,17 +382,17 @@ proptest! {
     }
 
     #[test]
-    fn the_best_scoring_node_is_chosen(seed: u64, steps in prop::collection::vec((wish(), 0..4u8), 1..12)) {
+    fn the_best_scoring_node_is_chosen(seed: u64, steps in prop::collection::vec((rule(), 0..4u8), 1..12)) {
         let mut cluster = Cluster::new(seed);
         for (number, name) in NODES.iter().enumerate() {
             cluster.register_node(zoned(name, number));
         }
-        for (at, (wish, job)) in steps.iter().enumerate() {
+        for (at, (rule, job)) in steps.iter().enumerate() {
             // Jobs grow by one allocation at a time, so that every choice can be compared with the
             // scores before it.
             let name = JOBS[usize::from(*job) % JOBS.len()];
             let known = cluster.catalog.job(&JobId::in_default(name)).map(|job| job.groups[0].clone());
-            let mut group = known.unwrap_or_else(|| wished(wish));
+            let mut group = known.unwrap_or_else(|| group_with(rule));
             group.count = cluster.live().iter().filter(|alloc| alloc.job_id().name() == name).count() as u32 + 1;
             cluster.register_job(job_of(name, group.clone(), 50));
             let eval = cluster.eval(name);

@@ -192,27 +192,27 @@ impl RoutingSnapshot {
 
     /// The delta that turns `self` into `newer`.
     pub fn delta_to(&self, newer: &RoutingSnapshot) -> RoutingDelta {
-        let (nodes, nodes_gone) = difference(&self.nodes, &newer.nodes);
-        let (mut services, mut services_gone) = (Vec::new(), Vec::new());
+        let (nodes, removed_nodes) = difference(&self.nodes, &newer.nodes);
+        let (mut services, mut removed_services) = (Vec::new(), Vec::new());
         for (old, new) in self.services_changed(newer) {
             match new {
                 Some(new) => services.push(new.delta_from(old.map_or(&[], |old| &old.instances))),
-                None => services_gone.extend(old.map(|old| old.name.clone())),
+                None => removed_services.extend(old.map(|old| old.name.clone())),
             }
         }
-        let (allocs, allocs_gone) = changed(&self.allocs, &newer.allocs);
-        let (queries, queries_gone) = changed(&self.queries, &newer.queries);
+        let (allocs, removed_allocs) = changed(&self.allocs, &newer.allocs);
+        let (queries, removed_queries) = changed(&self.queries, &newer.queries);
         RoutingDelta {
             base: self.generation,
             generation: newer.generation,
             nodes,
-            removed_nodes: nodes_gone,
+            removed_nodes,
             services,
-            removed_services: services_gone,
+            removed_services,
             allocs,
-            removed_allocs: allocs_gone,
+            removed_allocs,
             queries,
-            removed_queries: queries_gone,
+            removed_queries,
             ipv6_prefix: newer.ipv6_prefix,
         }
     }
@@ -359,9 +359,8 @@ mod tests {
         };
         let nodes = [1, 2, 3].map(|number| Arc::new(node(number, NodeStatus::Ready))).into();
         let before = RoutingSnapshot { nodes, ..RoutingSnapshot::default() };
-        let (nodes, nodes_gone) = (vec![node(1, NodeStatus::Down)], vec![NodeId::from_random(2)]);
-        let (mut after, delta) =
-            (before.clone(), RoutingDelta { nodes, removed_nodes: nodes_gone, ..RoutingDelta::default() });
+        let (nodes, removed_nodes) = (vec![node(1, NodeStatus::Down)], vec![NodeId::from_random(2)]);
+        let (mut after, delta) = (before.clone(), RoutingDelta { nodes, removed_nodes, ..RoutingDelta::default() });
         assert!(after.apply(delta.clone()));
         assert_eq!(before.delta_to(&after), delta);
         assert!(Arc::ptr_eq(&before.nodes[2], &after.nodes[1]));

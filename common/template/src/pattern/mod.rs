@@ -93,7 +93,7 @@ mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;
 
-    const PIECES: [&str; 22] = [
+    const TOKENS: [&str; 22] = [
         "a", "b", "é", ".", "[^a]", "(a|ab)", "(b*)", "(a)?", "(?<n>.)", "(|a)", "(a*)*", "(?:a|b)", "*", "+", "?",
         "*?", "{2}", "|", "^", "$", "(?m:^)", "(?i:A)",
     ];
@@ -105,10 +105,10 @@ mod tests {
 
         #[test]
         fn matches_and_groups_are_those_of_the_regex_crate(
-            pieces in prop::collection::vec(prop::sample::select(&PIECES[..]), 0..6),
+            tokens in prop::collection::vec(prop::sample::select(&TOKENS[..]), 0..6),
             text in "[abé\n]{0,10}",
         ) {
-            let (source, budget) = (pieces.concat(), &mut Budget::default());
+            let (source, budget) = (tokens.concat(), &mut Budget::default());
             let replacement = "<$0|$1|${2}|$n|$$>";
             let ours = Pattern::compile(&source, budget).and_then(|ours| ours.replace_all(&text, replacement, budget));
             let theirs = regex::Regex::new(&source).map(|theirs| theirs.replace_all(&text, replacement).into_owned());

@@ -37,8 +37,8 @@ pub(super) fn policy(name: &str) -> AclPolicy {
     }
 }
 
-fn refusal(log: &mut Log, asked: AclChange) -> String {
-    match log.refused(change(asked)) {
+fn refusal(log: &mut Log, requested: AclChange) -> String {
+    match log.refused(change(requested)) {
         Refusal::StoreInvalid { reason, .. } => reason,
         other => other.to_string(),
     }

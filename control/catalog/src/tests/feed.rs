@@ -110,7 +110,7 @@ fn large_commands_weigh_as_many_changes() {
 }
 
 /// Applies the command and returns whether it changed anything, and the kinds of records in its events.
-fn told(log: &mut Log, command: Command) -> (bool, Vec<&'static str>) {
+fn published(log: &mut Log, command: Command) -> (bool, Vec<&'static str>) {
     let (before, mut feed) = (log.state.clone(), Feed::new(100));
     log.must(command);
     let changed = feed.record(&before, &log.state, 0).is_some();
@@ -131,10 +131,10 @@ fn removing_a_terminal_object_emits_no_event() {
     log.register(model::Job { kind: JobKind::Batch, ..job("once", 0) });
     log.register(job("web", 0));
     let eval = log.new_eval("web");
-    let (changed, events) = told(&mut log, Command::DeregisterJob { job_id: job_id("web"), purge: true, eval });
+    let (changed, events) = published(&mut log, Command::DeregisterJob { job_id: job_id("web"), purge: true, eval });
     assert!(changed && events.contains(&"job"), "an event is required: {events:?}");
     let stable = Command::MarkStable { job_id: job_id("once"), version: 0, stable: true };
-    assert_eq!(told(&mut log, stable), (true, Vec::new()), "nobody registered anything");
+    assert_eq!(published(&mut log, stable), (true, Vec::new()), "nothing was registered");
     let done: Vec<_> = log
         .state
         .evals()
@@ -144,7 +144,7 @@ fn removing_a_terminal_object_emits_no_event() {
     log.now += 30 * 3600;
     let garbage = log.state.garbage(Timestamp::from_secs(log.now), Retention::DEFAULT, 10);
     assert_eq!(garbage.jobs, [job_id("once")]);
-    assert_eq!(told(&mut log, Command::CollectGarbage(Box::new(garbage))), (true, Vec::new()));
+    assert_eq!(published(&mut log, Command::CollectGarbage(Box::new(garbage))), (true, Vec::new()));
 }
 
 #[test]
@@ -152,12 +152,12 @@ fn a_purge_emits_events_for_everything_that_it_ends() {
     let mut log = Log::running();
     let purge = |log: &mut Log, name: &str| {
         let eval = log.new_eval(name);
-        told(log, Command::DeregisterJob { job_id: job_id(name), purge: true, eval }).1
+        published(log, Command::DeregisterJob { job_id: job_id(name), purge: true, eval }).1
     };
     assert!(purge(&mut log, "web").contains(&"job"));
     let updates = vec![log.update_of(alloc_id(1), ClientStatus::Complete)];
     let last = Command::UpdateAllocs { node_id: node_id(1), epoch: Epoch(1), updates, evals: Vec::new() };
-    let (_, events) = told(&mut log, last);
+    let (_, events) = published(&mut log, last);
     assert!(log.state.job(&job_id("web")).is_none());
     assert!(events.contains(&"allocation") && !events.contains(&"job"), "{events:?}");
 

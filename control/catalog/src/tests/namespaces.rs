@@ -78,7 +78,7 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     log.must(variable(Some(vec![1])));
     assert!(reason(log.refused(delete("dev"))).contains("app/db"));
     log.must(variable(None));
-    let outside = ExternalService {
+    let external = ExternalService {
         service: "db@dev".to_owned(),
         address: [192, 0, 2, 7].into(),
         port: 5432,
@@ -88,8 +88,8 @@ fn a_namespace_must_exist_while_it_has_jobs() {
         datacenter: "dc1".to_owned(),
         catalog_entry: None,
     };
-    let id = outside.id();
-    log.must(Command::ChangeExternal(ExternalChange::Register(outside)));
+    let id = external.id();
+    log.must(Command::ChangeExternal(ExternalChange::Register(external)));
     assert!(reason(log.refused(delete("dev"))).contains("service \"db\""));
     log.must(Command::ChangeExternal(ExternalChange::Deregister { id }));
     log.must(delete("dev"));

@@ -204,7 +204,7 @@ proptest! {
     fn replay_equals_restore_and_refusals_leave_no_trace(rolls in dice(), cut in 0..120usize) {
         let mut log = Log::ready();
         let mut restored: Option<Catalog> = None;
-        let (mut followed, mut told) = (Routing::default(), RoutingSnapshot::default());
+        let (mut followed, mut replica) = (Routing::default(), RoutingSnapshot::default());
         for (i, roll) in rolls.iter().enumerate() {
             if i == cut {
                 restored = Some(Catalog::from_image(log.state.image()));
@@ -225,8 +225,8 @@ proptest! {
             prop_assert!(routed == routing || routed.generation.0 == index.0, "routing changed without its generation");
             // Not after every command, so that some updates cover several commands.
             if i % 3 != 0 {
-                told.apply(followed.update(&log.state));
-                prop_assert_eq!((followed.state(), &told), (&routed, &routed));
+                replica.apply(followed.update(&log.state));
+                prop_assert_eq!((followed.state(), &replica), (&routed, &routed));
             }
             indices_agree(&log.state);
             slots_and_addresses_are_unique(&log.state);

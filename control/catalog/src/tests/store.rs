@@ -417,13 +417,13 @@ fn removing_an_external_node_removes_its_services() {
     let weights = Weights { passing: 4, warning: 2 };
     let cache = ExternalService { service: "cache".to_owned(), weights, catalog_entry: Some(entry), ..listed(6379) };
     log.must(change(ExternalChange::Register(cache)));
-    let beside = |state: &Catalog| state.instances_of_service("cache").next().map(|instance| instance.health);
+    let sibling_health = |state: &Catalog| state.instances_of_service("cache").next().map(|instance| instance.health);
     log.refused(check("a", "db-2", Health::Critical));
     log.must(check("a", "db-1", Health::Warning));
     assert_eq!(health(&log.state), Some(Health::Warning));
     log.must(check("node", "", Health::Critical));
     assert_eq!(health(&log.state), Some(Health::Critical), "no service is healthier than its machine");
-    assert_eq!(beside(&log.state), Some(Health::Critical));
+    assert_eq!(sibling_health(&log.state), Some(Health::Critical));
     assert_eq!(Catalog::from_image(log.state.image()).routing(), log.state.routing());
     let modified = |state: &Catalog| state.external_check("legacy", "node").map(|check| check.modified_at_index);
     let before = modified(&log.state);
@@ -432,7 +432,7 @@ fn removing_an_external_node_removes_its_services() {
     log.must(check("node", "", Health::Warning));
     assert_eq!(log.state.instances_of_service("cache").next().map(|instance| instance.weight), Some(2));
     log.must(change(ExternalChange::RemoveCheck { node: "legacy".to_owned(), id: "node".to_owned() }));
-    assert_eq!((health(&log.state), beside(&log.state)), (Some(Health::Warning), Some(Health::Passing)));
+    assert_eq!((health(&log.state), sibling_health(&log.state)), (Some(Health::Warning), Some(Health::Passing)));
     log.must(change(ExternalChange::RemoveNode { name: "legacy".to_owned() }));
     assert!(ports(&log.state).is_empty() && log.state.external_nodes().next().is_none());
     assert_eq!(log.state.external_checks("legacy").count(), 0);

@@ -136,8 +136,8 @@ mod tests {
         for seed in 0..50 {
             let all = choose(&[None, None, None], seed);
             assert_eq!(all.into_iter().collect::<BTreeSet<_>>(), FREE.into());
-            let beside_static = choose(&[None, Some(25_000), None], seed);
-            assert_eq!(beside_static.into_iter().collect::<BTreeSet<_>>(), FREE.into());
+            let with_static = choose(&[None, Some(25_000), None], seed);
+            assert_eq!(with_static.into_iter().collect::<BTreeSet<_>>(), FREE.into());
         }
     }
 
