@@ -453,7 +453,7 @@ fn output_can_be_read_while_the_task_writes(harness: &Harness) {
     agent.wait_one(&alloc, "running", |update| update.client == ClientStatus::Running);
     let text = agent.block_on(async {
         let log = TaskLog::open(&harness.data.logs(alloc.id), "server", "stdout", Origin::Start(0), true).unwrap();
-        let body = body(log, Extent { bytes_max: 21, follow: true }, |piece| piece.data.into(), ());
+        let body = body(log, Extent { bytes_max: 21, follow: true }, |chunk| chunk.data.into(), ());
         axum::body::to_bytes(body, 100).await.unwrap()
     });
     assert_eq!(text, "started server\nlater\n");

@@ -110,7 +110,7 @@ impl Runner {
         };
         for (task, _) in &targets {
             let message = format!("Task being sent signal {signal}");
-            self.apply(Event::TaskEvent { task: task.clone(), kind: "Signaling", message }).await;
+            self.apply(Event::Notice { task: task.clone(), kind: "Signaling", message }).await;
         }
         let signal = signal.to_owned();
         self.spawn(async move {

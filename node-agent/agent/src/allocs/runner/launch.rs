@@ -154,7 +154,7 @@ impl TaskLaunch {
     ) -> Result<(Prepared, TaskSocket, OwnedSemaphorePermit), LaunchFailure> {
         let task = self.job_task()?;
         let inputs = task_inputs(&self.context, &self.alloc, task, &self.network);
-        let emit_note = |(kind, message)| emit(Event::TaskEvent { task: self.task.clone(), kind, message });
+        let emit_note = |(kind, message)| emit(Event::Notice { task: self.task.clone(), kind, message });
         let prepared = task_files::prepare(&inputs, &self.context.sources, emit_note).await;
         let prepared =
             prepared.map_err(|PrepareFailure { reason, fatal }| LaunchFailure::NotStarted { reason, fatal })?;

@@ -417,7 +417,7 @@ fn event_emitter(
         let (outbox, tasks) = (outbox.clone(), tasks.clone());
         Box::pin(async move {
             for task in tasks {
-                outbox.send(Message::Event(Event::TaskEvent { task, kind, message: message.clone() })).await;
+                outbox.send(Message::Event(Event::Notice { task, kind, message: message.clone() })).await;
             }
         })
     }

@@ -65,7 +65,7 @@ impl Runner {
                 Ok(false) => return,
                 Ok(true) => {
                     let message = "Task resource limits updated in place".to_owned();
-                    Event::TaskEvent { task, kind: "Resized", message }
+                    Event::Notice { task, kind: "Resized", message }
                 }
                 Err(error) => Event::RestartTask { task, reason: one_line(&error) },
             };
@@ -148,11 +148,11 @@ impl Runner {
         let watching = self.spawn(async move {
             let emit = |(kind, message)| {
                 let (outbox, task) = (outbox.clone(), name.clone());
-                async move { outbox.send(Message::Event(Event::TaskEvent { task, kind, message })).await }
+                async move { outbox.send(Message::Event(Event::Notice { task, kind, message })).await }
             };
             let event = match catch_panic(task_files::watch(inputs, sources, handle, fraction, emit)).await {
                 Ok(reason) => Event::RestartTask { task: name, reason },
-                Err(panic) => Event::TaskEvent { task: name, kind: "Template", message: panic.to_string() },
+                Err(panic) => Event::Notice { task: name, kind: "Template", message: panic.to_string() },
             };
             outbox.send(Message::Event(event)).await;
         });
@@ -224,7 +224,7 @@ impl Runner {
         self.task_work.remove(&task).iter().flatten().for_each(AbortHandle::abort);
         let has_failed = !end.success && self.machine.alloc().desired == DesiredStatus::Run;
         if has_failed && let Some((kind, message)) = self.likely_cause().await {
-            self.apply(Event::TaskEvent { task: task.clone(), kind, message }).await;
+            self.apply(Event::Notice { task: task.clone(), kind, message }).await;
         }
         let event = Event::Ended { task: task.clone(), end };
         self.apply_and_remove_supervisor(event, &task, handle).await;

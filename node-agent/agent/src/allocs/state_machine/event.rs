@@ -79,8 +79,8 @@ pub enum Event {
         task: String,
         reason: String,
     },
-    /// An event for the task history.
-    TaskEvent {
+    /// Only adds a task event to the history.
+    Notice {
         task: String,
         kind: &'static str,
         message: String,
@@ -109,7 +109,7 @@ impl Event {
             Self::DiskExceeded { .. } => "disk exceeded",
             Self::Checked { .. } => "checked",
             Self::RestartTask { .. } => "restart task",
-            Self::TaskEvent { .. } => "task event",
+            Self::Notice { .. } => "notice",
         }
     }
 

@@ -187,7 +187,7 @@ impl AllocStateMachine {
             Event::DiskExceeded { mb } => self.on_disk_exceeded(now, mb),
             Event::Checked { id, health, output } => self.on_checked(now, &id, health, output),
             Event::RestartTask { task, reason } => self.restart_running(now, &task, RestartCause::Requested, &reason),
-            Event::TaskEvent { task, kind, message } => self.on_note(now, &task, kind, &message),
+            Event::Notice { task, kind, message } => self.on_note(now, &task, kind, &message),
         };
         actions.extend(self.advance(now));
         self.refresh_checks(now);
