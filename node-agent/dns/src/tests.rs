@@ -210,10 +210,10 @@ fn reverse_lookups_are_answered_or_forwarded() {
 #[test]
 fn external_queries_are_forwarded_and_responses_validated() {
     let external = |request: &Message| ForwardedQuery::external(&request.to_vec().expect("encodes"), &zone());
-    let asked = request("example.org.", RecordType::MX);
-    let question = external(&asked).expect("it is for others");
+    let original = request("example.org.", RecordType::MX);
+    let question = external(&original).expect("it is for others");
     let passed = Message::from_vec(&question.with_id(7)).expect("decodes");
-    assert_eq!((passed.metadata.id, &passed.queries), (7, &asked.queries));
+    assert_eq!((passed.metadata.id, &passed.queries), (7, &original.queries));
 
     let mut answer = request("EXAMPLE.org.", RecordType::MX);
     (answer.metadata.id, answer.metadata.message_type) = (7, hickory_proto::op::MessageType::Response);
@@ -221,14 +221,14 @@ fn external_queries_are_forwarded_and_responses_validated() {
     let served = question.accept_response(7, &bytes).expect("it is the answer");
     assert!(is_conclusive(&served));
     let served = Message::from_vec(&served).expect("decodes").metadata;
-    assert_eq!((served.id, served.recursion_available), (asked.metadata.id, true));
+    assert_eq!((served.id, served.recursion_available), (original.metadata.id, true));
     assert_eq!((question.accept_response(8, &bytes), question.accept_response(7, &bytes[..20])), (None, None));
     assert_eq!(question.accept_response(7, &question.with_id(7)), None, "a question is no answer");
     answer.queries[0].set_query_type(RecordType::A);
     assert_eq!(question.accept_response(7, &answer.to_vec().expect("encodes")), None);
 
     let failure = Message::from_vec(&question.servfail()).expect("decodes");
-    assert_eq!((failure.metadata.response_code, &failure.queries), (ResponseCode::ServFail, &asked.queries));
+    assert_eq!((failure.metadata.response_code, &failure.queries), (ResponseCode::ServFail, &original.queries));
     assert!(!is_conclusive(&question.servfail()));
     for (name, kind) in [("nobody.cluster.", RecordType::A), ("consul.", RecordType::A), ("org.", RecordType::AXFR)] {
         assert_eq!(external(&request(name, kind)), None, "{name}");
@@ -269,8 +269,8 @@ fn the_zone_follows_what_changes_whatever_the_case_of_names() {
     };
     let found = |zone: &Zone| {
         ["web-1", "API", "db"].map(|name| {
-            let asked = request(&format!("{name}.cluster."), RecordType::A);
-            addresses(&send(zone, &asked, Transport::Udp).answers).pop_first().unwrap_or_default()
+            let original = request(&format!("{name}.cluster."), RecordType::A);
+            addresses(&send(zone, &original, Transport::Udp).answers).pop_first().unwrap_or_default()
         })
     };
     let one = || vec![instance(1, 2, &[])];
@@ -386,7 +386,7 @@ fn nodes_are_named_dots_and_all() {
 }
 
 #[test]
-fn a_name_that_a_tag_registers_leads_to_the_ingress_of_the_node_that_is_asked() {
+fn a_registered_alias_resolves_to_the_queried_nodes_ingress() {
     let refused = ["urlprefix-:80 proto=tcp register=port", "urlprefix-/x register=wrong alow=ip:10.0.0.1"];
     let tags = [&["urlprefix-shop.service.consul/ register=Shop", "register=other"][..], &refused].concat();
     let services =
@@ -560,8 +560,8 @@ fn without_a_zone_there_is_no_answer_to_remember() {
     let request = request("web.cluster.", RecordType::A).to_vec().expect("encodes");
     let response = crate::unavailable(&request).and_then(|bytes| Message::from_vec(&bytes).ok()).expect("is answered");
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
-    let asked = Message::from_vec(&request).expect("decodes");
-    assert_eq!((response.metadata.id, &response.queries), (asked.metadata.id, &asked.queries));
+    let original = Message::from_vec(&request).expect("decodes");
+    assert_eq!((response.metadata.id, &response.queries), (original.metadata.id, &original.queries));
     assert_eq!(crate::unavailable(b"short"), None);
 }
 

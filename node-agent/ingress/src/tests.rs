@@ -57,7 +57,7 @@ impl Proxy {
             stats: stats.clone(),
         };
         let worker = thread::spawn(move || run(config).unwrap());
-        Self { address, table, lost, stats: stats, ending, worker: Some(worker) }
+        Self { address, table, lost, stats, ending, worker: Some(worker) }
     }
 
     fn route(&self, tag: &str, instances: &[SocketAddr]) {
@@ -431,9 +431,9 @@ fn hello(name: &str) -> Vec<u8> {
 
 /// Sends these chunks one after the other, and returns everything that comes back. The proxy may end the connection
 /// at any time.
-fn converse(proxy: &Proxy, pieces: &[&[u8]]) -> Vec<u8> {
+fn converse(proxy: &Proxy, chunks: &[&[u8]]) -> Vec<u8> {
     let mut stream = proxy.open();
-    for chunk in pieces {
+    for chunk in chunks {
         let _ = stream.get_mut().write_all(chunk);
         thread::sleep(Duration::from_millis(5));
     }

@@ -89,8 +89,8 @@ fn an_attached_allocation_talks_to_its_node_and_back() {
         assert!(attached.netns.exists() && netns::is_namespace(&attached.netns));
         let ephemeral = [&[2], &wanted.alloc_id.0.as_bytes()[..5]].concat();
         assert_eq!(attached.host_mac[..], ephemeral, "an address that udev leaves alone");
-        let outside = TcpListener::bind((OVERLAY, 0)).expect("listens on the overlay address");
-        let port = outside.local_addr().expect("an address").port();
+        let server_socket = TcpListener::bind((OVERLAY, 0)).expect("listens on the overlay address");
+        let port = server_socket.local_addr().expect("an address").port();
         let connect =
             move || TcpStream::connect((OVERLAY, port)).map(|stream| stream.local_addr().map(|addr| addr.ip()));
         let from = network.run_in_netns(wanted.alloc_id, connect).await.expect("enters").expect("connects");
@@ -337,11 +337,12 @@ fn egress_is_masqueraded_and_unsolicited_ingress_is_dropped() {
         network.apply_firewall(Some("up0")).expect("guards");
         assert!(forwards("up0") && network.has_firewall().expect("lists"));
 
-        let outside = netns::run_in(&world, |_| TcpListener::bind("192.0.2.2:0")).expect("enters").expect("listens");
-        let address = outside.local_addr().expect("an address");
+        let server_socket =
+            netns::run_in(&world, |_| TcpListener::bind("192.0.2.2:0")).expect("enters").expect("listens");
+        let address = server_socket.local_addr().expect("an address");
         let dial = move || TcpStream::connect_timeout(&address, Duration::from_secs(3));
         let mut inner = network.run_in_netns(one.alloc_id, dial).await.expect("enters").expect("reaches the world");
-        let (mut outer, peer) = outside.accept().expect("a connection");
+        let (mut outer, peer) = server_socket.accept().expect("a connection");
         assert_eq!(peer.ip(), ip("192.0.2.1"), "the node's address");
         assert!(node::port_range("/proc/sys/net/ipv4/ip_local_port_range").expect("a range").contains(&peer.port()));
 
@@ -460,14 +461,14 @@ fn drifted_sysctls_are_reported_and_restored() {
             };
             network.drifted_sysctls(needs)
         };
-        let mend = || {
+        let reapply = || {
             network.apply_firewall(Some("up0")).expect("guards");
             network.apply_firewall_ipv6(Some("up0")).expect("guards IPv6");
             network.loosen_reverse_path("up0").expect("loosens");
             network.reserve_ports(&ports).expect("keeps");
         };
         sh("sysctl -qw net.ipv6.conf.all.forwarding=0");
-        mend();
+        reapply();
         assert_eq!(lost(), BTreeSet::new());
         for change in [
             "sysctl -qw net.ipv4.ip_forward=1; sysctl -qw net.ipv4.ip_forward=0",
@@ -477,7 +478,7 @@ fn drifted_sysctls_are_reported_and_restored() {
         ] {
             sh(change);
             assert_ne!(lost(), BTreeSet::new(), "{change}");
-            mend();
+            reapply();
             assert_eq!(lost(), BTreeSet::new(), "{change}");
         }
     });
@@ -697,8 +698,9 @@ fn allocations_reach_the_world_beside_a_docker_that_drops_what_is_forwarded() {
         network.attach(&one).await.expect("attaches");
         network.apply_firewall(Some("up0")).expect("guards");
         let _docker = Dockerd::start();
-        let outside = netns::run_in(&world, |_| TcpListener::bind("192.0.2.2:0")).expect("enters").expect("listens");
-        let address = outside.local_addr().expect("an address");
+        let server_socket =
+            netns::run_in(&world, |_| TcpListener::bind("192.0.2.2:0")).expect("enters").expect("listens");
+        let address = server_socket.local_addr().expect("an address");
         let reaches = async |within: u64| {
             let dial = move || TcpStream::connect_timeout(&address, Duration::from_millis(within)).is_ok();
             network.run_in_netns(one.alloc_id, dial).await.expect("enters")
@@ -752,13 +754,13 @@ fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
         network.run_in_netns(two.alloc_id, dial).await.expect("enters").expect("its neighbour reaches it");
         assert_eq!(inside.accept().expect("a connection").1.ip(), mapped_ipv6(two.address));
 
-        let outside = netns::run_in(&world, |_| TcpListener::bind("[::]:0")).expect("enters").expect("listens");
-        let port = outside.local_addr().expect("an address").port();
+        let server_socket = netns::run_in(&world, |_| TcpListener::bind("[::]:0")).expect("enters").expect("listens");
+        let port = server_socket.local_addr().expect("an address").port();
         let leave = move || {
             TcpStream::connect_timeout(&([0x2001, 0xdb8, 0, 0, 0, 0, 0, 2], port).into(), Duration::from_secs(3))
         };
         network.run_in_netns(one.alloc_id, leave).await.expect("enters").expect("reaches the world");
-        assert_eq!(outside.accept().expect("a connection").1.ip(), ip("2001:db8::1"), "the node's address");
+        assert_eq!(server_socket.accept().expect("a connection").1.ip(), ip("2001:db8::1"), "the node's address");
         let intrude = move |_: &_| TcpStream::connect_timeout(&address, Duration::from_millis(400));
         assert!(netns::run_in(&world, intrude).expect("enters").is_err(), "reached from outside");
 
@@ -774,8 +776,8 @@ fn an_allocation_of_both_families_is_reached_and_guarded_by_both() {
 fn an_isolated_allocation_has_only_loopback_and_may_bind_any_port() {
     in_fresh_namespace(|network| async move {
         prepared(&network).await;
-        let outside = TcpListener::bind((OVERLAY, 0)).expect("listens");
-        let port = outside.local_addr().expect("an address").port();
+        let server_socket = TcpListener::bind((OVERLAY, 0)).expect("listens");
+        let port = server_socket.local_addr().expect("an address").port();
         let id = AllocId::from_random(random());
         let netns = network.create_isolated_netns(id).await.expect("makes");
         assert_eq!(network.create_isolated_netns(id).await.expect("finds it again"), netns);

@@ -113,6 +113,6 @@ mod tests {
         let external_ports = FlowPressure { capacity: 10, confirmed: 9, ..Default::default() };
         let usage = KernelUsage { external_ports, names: (0, 1), ..KernelUsage::default() };
         let warnings = notices(&tables(&MapImage::default(), &usage));
-        assert!(warnings.len() == 1 && warnings[EXTERNAL_PORTS].contains("9 of the 10 ports"), "{warnings:?}");
+        assert!(warnings.len() == 1 && warnings[EXTERNAL_PORTS].contains("9 of the 10 source ports"), "{warnings:?}");
     }
 }
