@@ -1204,6 +1204,7 @@ fn a_dispatch_makes_a_job_once_per_token() {
 #[test]
 fn a_periodic_job_is_launched_once_for_each_time() {
     let mut log = Log::ready();
+    log.now = 120;
     log.register(periodic("cron"));
     let launch = |log: &mut Log, secs: u64, child: bool| Command::LaunchPeriodic {
         parent: JobId::in_default("cron"),

@@ -115,7 +115,7 @@ impl<'a> Walker<'a> {
         self.context.budget.step(3 + name.len() / 8)?;
         let nodes = self.template.defined.get(name);
         let nodes =
-            nodes.ok_or_else(|| EvalError::new(format!("template {name:?} is not defined; add a `define` for it")))?;
+            nodes.ok_or_else(|| EvalError::new(format!("template {name:?} not found; add a `define` for it")))?;
         let outer = std::mem::replace(&mut self.variables, vec![("$", dot.clone())]);
         self.nested(|walker| walker.nodes(nodes, &dot))?;
         self.variables = outer;

@@ -110,7 +110,6 @@ impl Catalog {
             return refuse("the launched job must be a child of the periodic job");
         }
         // A clock that was ahead may have launched the job for a time that is still in the future.
-
         let is_in_future = existing.last_launch > at.time.plus(CLOCK_SLACK);
         if launch > existing.last_launch || is_in_future {
             self.put_job(at, JobRecord { last_launch: launch, ..JobRecord::clone(&existing) });

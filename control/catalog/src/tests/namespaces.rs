@@ -95,7 +95,7 @@ fn a_namespace_must_exist_while_it_has_jobs() {
     log.must(delete("dev"));
     assert!(log.state.job(&dev).is_none() && log.state.evals_of_job(&dev).next().is_none());
     assert!(reason(log.refused(variable(Some(vec![1])))).contains("not found"));
-    for (name, why) in [("default", "always there"), ("dev", "namespace not found")] {
+    for (name, why) in [("default", "cannot be deleted"), ("dev", "namespace not found")] {
         assert!(reason(log.refused(delete(name))).contains(why), "{name}");
     }
 }
