@@ -513,7 +513,7 @@ async fn a_glob_selects_exactly_one_entry() {
     let tar = tar_of(&[Entry::File("app-1.2/bin/app", "run", 0o755), Entry::File("app-1.2/readme", "text", 0o644)]);
     let bench = Bench::new(&[("/a.tar", tar)]);
     bench.check_refused(&bench.artifact("/a.tar//*/*"), "matches 2 entries").await;
-    bench.check_refused(&bench.artifact("/a.tar//x*"), "there is no \"x*\"").await;
+    bench.check_refused(&bench.artifact("/a.tar//x*"), "`x*` not found").await;
     bench.check_refused(&bench.artifact("/a.tar//[a"), "invalid glob").await;
     bench.fetch(&bench.artifact("/a.tar//*")).await.unwrap();
     bench.fetch(&bench.artifact("/a.tar//app-*/bin")).await.unwrap();

@@ -396,7 +396,7 @@ async fn planted_links_are_refused(driver: &Docker) {
     assert!(status.success(), "{status}: {}", bench.log("stderr", 0));
     handle.forget().await.expect("forgets");
     let refusal = bench.launcher().start(&spec).await.expect_err("must not start").to_string();
-    assert!(refusal.contains("local/made/deep") && refusal.contains("is a link"), "{refusal}");
+    assert!(refusal.contains("local/made/deep") && refusal.contains("a symbolic link"), "{refusal}");
     assert!(!Path::new("/deep").exists(), "made behind the link");
 }
 
@@ -505,7 +505,7 @@ async fn docker_joins_the_allocations_network() {
     let mut options = engines::options(Plugin::Docker, &engines::docker_socket());
     (options.images, options.image_unused) = (dir.path().to_owned(), Some(Duration::ZERO));
     let left = joins_the_allocations_network(&Docker::new(Plugin::Docker, options), Plugin::Docker, "dk").await;
-    assert!(matches!(&left[..], [image] if image.contains("removed image meshctl-sandbox:")), "{left:?}");
+    assert!(matches!(&left[..], [image] if image.contains("removed unused image meshctl-sandbox:")), "{left:?}");
 }
 
 #[tokio::test]
