@@ -2,11 +2,11 @@
 
 use super::params::ConsulParams;
 use super::view::{Host, Registration, host_of};
-use crate::AppState;
-use crate::nomad::agent::known_servers;
-use crate::nomad::services::is_registered;
+use crate::request::AppState;
 use crate::request::identifiers::Name;
-use crate::response::{ApiResult, HttpError, json_response, max_index, write_json};
+use crate::request::params::max_index;
+use crate::response::{ApiResult, HttpError, json_response, write_json};
+use crate::views::{is_registered, known_servers};
 use acl::{Kind, Permission, Verb};
 use axum::extract::{Path, State};
 use catalog::Catalog;

@@ -1,6 +1,6 @@
 //! External service instances, which users register and deregister through `/v1/mesh/service`.
 
-use crate::AppState;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::identifiers::Name;
 use crate::request::params::QueryOptions;

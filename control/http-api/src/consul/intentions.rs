@@ -1,6 +1,6 @@
 //! Intentions under Consul's routes. Services of other namespaces than `default` are written `namespace/name`.
 
-use crate::AppState;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::identifiers::{InvalidIdentifier, Name, NamespaceName};
 use crate::request::params::QueryOptions;

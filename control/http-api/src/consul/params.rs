@@ -1,7 +1,7 @@
 //! Query parameters that only Consul's API has.
 
 use super::view::{Host, Registration};
-use crate::consul::sessions::ForwardedBy;
+use crate::request::origin::ForwardedBy;
 use crate::request::params::QueryOptions;
 use crate::response::HttpError;
 use acl::{Kind, Permission, Verb};

@@ -2,10 +2,11 @@
 
 use super::params::ConsulParams;
 use super::view::Registration;
-use crate::AppState;
-use crate::middleware::offload;
-use crate::middleware::region_forwarding::{FromRegion, query_datacenter};
+use crate::federation::query_datacenter;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
+use crate::request::offload;
+use crate::request::origin::FromRegion;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, blocking_query, json_response};
 use acl::{Kind, Permission, Verb};

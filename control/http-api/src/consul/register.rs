@@ -1,7 +1,7 @@
 //! `/v1/catalog/register` and `/deregister`: external nodes with their services and checks.
 
 use super::external_nodes::{authorize_change, reject_agent_node, set_check, set_node, set_service, with_datacenter};
-use crate::AppState;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, json_response};

@@ -1,11 +1,13 @@
 //! Consul's session API. Locks are acquired and released through parameters of its key API.
 
-use crate::AppState;
 use crate::consul::kv::check_kv;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
+use crate::request::origin::ForwardedBy;
 use crate::request::params::QueryOptions;
+use crate::request::params::max_index;
 use crate::response::with_index;
-use crate::response::{ApiResult, HttpError, json_response, max_index};
+use crate::response::{ApiResult, HttpError, json_response};
 use acl::{Kind, Permission, Verb};
 use axum::Extension;
 use axum::extract::{Path, State};
@@ -21,10 +23,6 @@ use server::clock;
 use server::raft::ProposeError;
 use std::collections::BTreeSet;
 use std::time::Duration;
-
-/// The node whose agent forwarded the request.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct ForwardedBy(pub NodeId);
 
 pub(crate) async fn create(
     State(state): AppState,

@@ -3,9 +3,9 @@
 use super::discovery::{checks_of, find_host, hosts, registrations_of, respond_with_checks, wait_for_checks};
 use super::params::ConsulParams;
 use super::view::{Host, Registration};
-use crate::AppState;
-use crate::nomad::services::is_registered;
+use crate::request::AppState;
 use crate::response::{ApiResult, HttpError, json_response};
+use crate::views::is_registered;
 use axum::extract::{Path, State};
 use catalog::Catalog;
 use consul_api::{NodeSummary, ServiceSummary};

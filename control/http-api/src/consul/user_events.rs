@@ -3,7 +3,7 @@
 use super::discovery::registrations_of;
 use super::params::ConsulParams;
 use super::view::Host;
-use crate::AppState;
+use crate::request::AppState;
 use crate::request::body::RequestBody;
 use crate::request::params::QueryOptions;
 use crate::response::{ApiResult, HttpError, json_response};
