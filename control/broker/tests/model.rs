@@ -106,7 +106,7 @@ struct Plan {
 enum Action {
     Submit(u8),
     Release,
-    Tell,
+    Observe,
     Dequeue(usize),
     Propose(usize),
     Apply,
@@ -306,7 +306,7 @@ impl Model for World {
             actions.push(Action::Release);
         }
         if !state.untold.is_empty() {
-            actions.push(Action::Tell);
+            actions.push(Action::Observe);
         }
         if state.broker.has_ready()
             && let Some(at) = state.workers.iter().position(|worker| *worker == Worker::Idle)
@@ -351,7 +351,7 @@ impl Model for World {
                 state.catalog.free += 1;
                 state.untold.push(Event::Capacity(state.catalog.index));
             }
-            Action::Tell => {
+            Action::Observe => {
                 let event = state.untold.remove(0);
                 state.observe(event);
             }

@@ -341,10 +341,10 @@ fn a_leader_with_a_lease_reads_alone_and_not_for_long() {
     wait(leader.propose(b"x".to_vec())).unwrap();
     eventually("the lease serves reads without a quorum", || {
         network.cut.lock().unwrap().clear();
-        let asked = wait(leader.read_index()).is_ok();
+        let confirmed = wait(leader.read_index()).is_ok();
         network.cut.lock().unwrap().push(leader.status().id);
         let begun = Instant::now();
-        asked && wait(leader.read_index()).is_ok() && begun.elapsed() < Duration::from_millis(100)
+        confirmed && wait(leader.read_index()).is_ok() && begun.elapsed() < Duration::from_millis(100)
     });
     thread::sleep(Duration::from_millis(200));
     assert!(matches!(wait(leader.read_index()), Err(ReadError::NoLeader { .. })));
@@ -548,11 +548,11 @@ fn a_failed_fsync_ends_the_server_before_it_answers() {
     let network = Network::default();
     let directory = tempfile::tempdir().unwrap();
     let disk = BadDisk::default();
-    let said: Arc<Mutex<Vec<String>>> = Arc::default();
-    let hear = said.clone();
+    let fatal_errors: Arc<Mutex<Vec<String>>> = Arc::default();
+    let recorded = fatal_errors.clone();
     let config = Config {
         bootstrap: Some(vec![1]),
-        on_fatal: Arc::new(move |reason| hear.lock().unwrap().push(reason.to_owned())),
+        on_fatal: Arc::new(move |reason| recorded.lock().unwrap().push(reason.to_owned())),
         ..config(1, &directory, 1)
     };
     let (raft, journal) = start_on(&disk, &network, config);
@@ -560,7 +560,7 @@ fn a_failed_fsync_ends_the_server_before_it_answers() {
     disk.fails.store(true, Ordering::Relaxed);
     assert_eq!(wait(raft.propose(b"bad".to_vec())).unwrap_err(), ProposeError::Stopped);
     assert_eq!(*journal.0.lock().unwrap(), [b"good".to_vec()]);
-    assert!(said.lock().unwrap()[0].contains("input/output error"));
+    assert!(fatal_errors.lock().unwrap()[0].contains("input/output error"));
     raft.shutdown();
 }
 
@@ -629,18 +629,18 @@ fn a_large_state_is_saved_and_sent_while_the_leader_goes_on() {
 fn a_server_whose_disk_lost_entries_does_not_start_again() {
     let network = Network::default();
     let directory = tempfile::tempdir().unwrap();
-    let said: Arc<Mutex<Vec<String>>> = Arc::default();
+    let fatal_errors: Arc<Mutex<Vec<String>>> = Arc::default();
     let config = || {
-        let hear = said.clone();
+        let recorded = fatal_errors.clone();
         Config {
-            on_fatal: Arc::new(move |reason| hear.lock().unwrap().push(reason.to_owned())),
+            on_fatal: Arc::new(move |reason| recorded.lock().unwrap().push(reason.to_owned())),
             ..config(1, &directory, 1)
         }
     };
     let (raft, _) = start_on(&BadDisk::default(), &network, config());
     // A heartbeat of server 2 in term 5: this server had acknowledged entry 9.
     raft.step(2, b"\x08\x08\x10\x01\x18\x02\x20\x05\x40\x09".to_vec());
-    eventually("it stops", || !said.lock().unwrap().is_empty());
+    eventually("it stops", || !fatal_errors.lock().unwrap().is_empty());
     raft.shutdown();
     let link = Arc::new(Link { from: 1, network });
     let again = Raft::start_on(Box::new(BadDisk::default()), config(), link, Box::new(Journal::default()));

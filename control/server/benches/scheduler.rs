@@ -99,15 +99,15 @@ impl Endings {
 
     /// Waits for the evaluation to end. Returns false after a timeout.
     async fn wait_for(&self, id: &str) -> bool {
-        let (tell, told) = oneshot::channel();
+        let (sender, ended) = oneshot::channel();
         {
             let mut known = self.known.lock().unwrap();
             if let Some(Ending::Came) = known.remove(id) {
                 return true;
             }
-            known.insert(id.to_owned(), Ending::Awaited(tell));
+            known.insert(id.to_owned(), Ending::Awaited(sender));
         }
-        tokio::time::timeout(Duration::from_millis(500), told).await.is_ok()
+        tokio::time::timeout(Duration::from_millis(500), ended).await.is_ok()
     }
 }
 
@@ -358,9 +358,9 @@ fn replayed(report: &mut Report) {
     for step in 0..4 {
         let mut spent = Spent::default();
         (step * STEP..(step + 1) * STEP).for_each(|number| replay.job(number, &mut spent));
-        let Spent { planned, read, applied, told } = spent;
+        let Spent { planned, read, applied, notified } = spent;
         println!("one server alone, from {} placements on", step * STEP * 2000);
-        for (what, span) in [("planned", planned), ("read", read), ("applied", applied), ("told", told)] {
+        for (what, span) in [("planned", planned), ("read", read), ("applied", applied), ("notified", notified)] {
             report.row(&format!("  {} {what}", step * STEP * 2000), Spent::each(span, STEP), "us/placement", None);
         }
     }

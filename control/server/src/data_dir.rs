@@ -80,7 +80,7 @@ pub(crate) struct Peer {
 
 /// The contents of `founding.json`: the values of the cluster's first command, kept until it is committed.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct FoundingFile {
+pub(crate) struct BootstrapFile {
     pub certificate_der: Vec<u8>,
     pub sealed_key: Vec<u8>,
     pub alloc_range: String,
@@ -150,14 +150,14 @@ impl DataDir {
         &self,
         record: &ServerFile,
         credentials: &StoredCredentials,
-        founding: Option<&FoundingFile>,
+        bootstrap_file: Option<&BootstrapFile>,
     ) -> Result<(), DataDirError> {
         self.create()?;
         self.write("ca.pem", 0o600, credentials.ca_pem.as_bytes())?;
         self.replace_certificate(&credentials.certificate_pem, &credentials.key_pem)?;
         self.write("seal.key", 0o600, credentials.seal.as_bytes())?;
-        if let Some(founding) = founding {
-            self.write("founding.json", 0o600, &to_json(founding))?;
+        if let Some(bootstrap_file) = bootstrap_file {
+            self.write("founding.json", 0o600, &to_json(bootstrap_file))?;
         }
         self.write("server.json", 0o600, &to_json(record))?;
         self.write("format", 0o600, FORMAT.as_bytes())
@@ -193,13 +193,13 @@ impl DataDir {
         })
     }
 
-    /// The founding data from `init`, if the cluster may not know it yet.
-    pub fn founding(&self) -> Result<Option<FoundingFile>, DataDirError> {
+    /// The bootstrap data from `init`, if the cluster may not know it yet.
+    pub fn bootstrap_file(&self) -> Result<Option<BootstrapFile>, DataDirError> {
         if self.root.join("founding.json").exists() { self.read_json("founding.json").map(Some) } else { Ok(None) }
     }
 
-    /// Removes the founding data, once the cluster knows its authority.
-    pub fn remove_founding(&self) -> Result<(), DataDirError> {
+    /// Removes the bootstrap data, once the cluster knows its authority.
+    pub fn remove_bootstrap_file(&self) -> Result<(), DataDirError> {
         self.remove("founding.json")
     }
 
@@ -372,7 +372,7 @@ impl Drop for ProbeGuard {
     }
 }
 
-impl FoundingFile {
+impl BootstrapFile {
     pub fn authority(&self) -> CertificateAuthority {
         CertificateAuthority { certificate_der: self.certificate_der.clone(), sealed_key: self.sealed_key.clone() }
     }

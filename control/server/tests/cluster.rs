@@ -171,9 +171,9 @@ async fn a_cluster_of_three_places_work_and_survives_its_leader() {
         (summary["Summary"]["app"]["Running"] == 2).then_some(())
     })
     .await;
-    let tells_of_jobs =
+    let has_job_metrics =
         async |path: &str| get(&third, path).await.json()["Gauges"].to_string().contains("job_summary.running");
-    assert!(!tells_of_jobs("/v1/metrics").await && tells_of_jobs("/v1/metrics?jobs=true").await);
+    assert!(!has_job_metrics("/v1/metrics").await && has_job_metrics("/v1/metrics?jobs=true").await);
     let routed = session.expect(|message| match message {
         ServerMessage::Routing(routing) => {
             routing.services.values().find(|service| service.instances.len() == 2).cloned()
@@ -1006,7 +1006,7 @@ async fn a_snapshot_restore_reaches_all_servers_watchers_and_agents() {
     let again = get(&follower, "/v1/operator/snapshot").await;
     assert!(again.header("Digest").is_some_and(|digest| digest.starts_with("sha-256=")), "{}", again.head);
     let mut state = Vec::new();
-    let meta = server::read_snapshot(&file[..], |piece| std::io::Write::write_all(&mut state, &piece)).unwrap();
+    let meta = server::read_snapshot(&file[..], |chunk| std::io::Write::write_all(&mut state, &chunk)).unwrap();
     let image = wire::snapshot::decode(&state).unwrap();
     assert_eq!((meta.rows["Jobs"], meta.rows["Allocations"], image.jobs.len()), (1, 2, 1));
 
@@ -1056,8 +1056,8 @@ async fn a_snapshot_restore_reaches_all_servers_watchers_and_agents() {
     // A client that resumes learns that it has missed something. Nomad's clients expect a stream even so.
     let gone = get(&third, &format!("/v1/event/stream?after={index}")).await;
     assert!(gone.status == 410 && gone.body.contains("resubscribe"), "{} {}", gone.status, gone.body);
-    for anew in ["after=".to_owned(), format!("index={index}")] {
-        assert!(Events::open(&third, &anew).await.begins().await > index, "{anew}");
+    for query in ["after=".to_owned(), format!("index={index}")] {
+        assert!(Events::open(&third, &query).await.begins().await > index, "{query}");
     }
 
     // After the restore, the agent must open a new session, and gets the snapshot's allocations with a
@@ -1132,7 +1132,7 @@ async fn nodes_of_a_lost_cluster_keep_what_they_run_in_the_one_that_its_state_is
         newest_snapshot(&successor).await;
         assert_eq!(raw(&successor, "PUT", "/v1/operator/snapshot?force=true", &file).await.0, 200);
         let mut second = joined(&successor, 2, 2).await;
-        eventually("all jobs were looked at", || async {
+        eventually("all jobs are evaluated", || async {
             let evals = get(&successor, "/v1/evaluations").await.json();
             let is_done = |eval: &Value| eval["Status"] == "complete";
             evals.as_array().filter(|evals| !evals.is_empty() && evals.iter().all(is_done)).map(drop)
@@ -1681,8 +1681,8 @@ async fn servers_that_have_all_moved_find_each_other_by_retry_join() {
         Server::start(config, http_api::new).await.unwrap()
     };
     let (s1, s2, s3) = tokio::join!(start("s1", 0), start("s2", 1), start("s3", 2));
-    let led = || async { (get(&s3, "/v1/status/leader").await.json() != "").then_some(()) };
-    eventually("somebody leads", led).await;
+    let has_leader = || async { (get(&s3, "/v1/status/leader").await.json() != "").then_some(()) };
+    eventually("somebody leads", has_leader).await;
     register(&s3).await;
     for server in [s3, s2, s1] {
         server.shutdown().await;
@@ -2105,7 +2105,7 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     check(
         with_token(&other, management, "PUT", "/v1/acl/policy/team", &wrong).await,
         400,
-        "rules.hcl:1:32: `policy`: `all`",
+        "rules.hcl:1:32: invalid value `all` for `policy`",
     );
     let rules = "namespace \"default\" { policy = \"read\" }\nkey_prefix \"app/\" { policy = \"write\" }";
     check(with_token(&other, management, "PUT", "/v1/acl/policy/team", &json!({ "Rules": rules })).await, 200, "null");
@@ -2227,8 +2227,8 @@ async fn acls_require_a_token_and_enforce_its_policies() {
     );
     check(waited, 403, "ACL token not found");
     // The stream had what the token may read, and nothing else.
-    for (text, is_told) in [("\"app/a\"", true), ("\"other\"", false), ("\"dev\"", false)] {
-        assert_eq!(streamed.body.contains(text), is_told, "{text}: {} {}", streamed.status, streamed.body);
+    for (text, is_streamed) in [("\"app/a\"", true), ("\"other\"", false), ("\"dev\"", false)] {
+        assert_eq!(streamed.body.contains(text), is_streamed, "{text}: {} {}", streamed.status, streamed.body);
     }
     assert!(began.elapsed() < Duration::from_secs(60), "it waited for {:?}", began.elapsed());
 
@@ -2340,7 +2340,7 @@ async fn a_workload_identity_has_the_rights_of_its_job() {
     let tasks = json!({ "Namespace": "default", "JobID": "web", "Group": "", "Task": "" });
     assert_eq!(put("/v1/acl/policy/web", policy(tasks.clone())).await.status, 200);
     check("GET", "/v1/jobs", 200, "\"web\"").await;
-    check("GET", "/v1/acl/policy/web", 200, &tasks.to_string()).await;
+    assert_eq!(with_token(&server, &identity, "GET", "/v1/acl/policy/web", &json!({})).await.json()["JobACL"], tasks);
     check("GET", "/v1/acl/token/self", 200, "\"Policies\":[\"web\"]").await;
 
     // Through its node a task gets the same, though the servers take nothing else from there.

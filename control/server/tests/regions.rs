@@ -123,13 +123,13 @@ async fn a_link_survives_restarts_and_ca_rotation_and_reports_outages() {
     eventually("the old authority is retired", retired).await;
     for (from, to) in [(&eu, "us"), (&us, "eu")] {
         let path = format!("/v1/jobs?region={to}");
-        let asked = || async { (get(from, &path).await.status == 200).then_some(()) };
-        eventually("the regions still answer for each other", asked).await;
+        let responds = || async { (get(from, &path).await.status == 200).then_some(()) };
+        eventually("the regions still answer for each other", responds).await;
     }
 
     // Consul's clients name a datacenter, and ask nodes.
-    let outside = json!({ "Address": "10.9.0.1", "Port": 80, "Datacenter": "dc-us" });
-    put(&us, "/v1/mesh/service/db", &outside).await.json();
+    let external = json!({ "Address": "10.9.0.1", "Port": 80, "Datacenter": "dc-us" });
+    put(&us, "/v1/mesh/service/db", &external).await.json();
     let credentials = enrol(eu.rpc_address(), &token(&eu, Role::Agent).await, "n1", None).await.unwrap();
     let consul = async |path: &str| through_node(&eu, &credentials, "GET", &format!("/consul/v1/{path}")).await;
     assert_eq!(consul("catalog/datacenters").await.json(), json!(["dc-eu", "dc-us"]));

@@ -16,8 +16,8 @@ pub struct Fleet {
 }
 
 struct Agent {
-    orders: mpsc::UnboundedSender<Vec<AllocId>>,
-    told: watch::Receiver<Received>,
+    reports: mpsc::UnboundedSender<Vec<AllocId>>,
+    received: watch::Receiver<Received>,
 }
 
 /// What an agent has received.
@@ -81,7 +81,7 @@ impl Fleet {
         support::put(server, "/v1/jobs", &job).await.json();
         let wanted = before.len() + groups * count;
         for agent in &self.agents {
-            let mut received = agent.told.clone();
+            let mut received = agent.received.clone();
             while self.allocs().len() < wanted {
                 let news = tokio::time::timeout(std::time::Duration::from_millis(100), received.changed()).await;
                 news.map_or(Ok(()), |news| news).unwrap();
@@ -93,22 +93,22 @@ impl Fleet {
     /// Reports all waiting allocations as running.
     pub fn run_all(&self) {
         for agent in &self.agents {
-            let received = agent.told.borrow();
+            let received = agent.received.borrow();
             let waiting = received.allocs.keys().filter(|id| !received.running.contains(id)).copied().collect();
-            agent.orders.send(waiting).unwrap();
+            agent.reports.send(waiting).unwrap();
         }
     }
 
     pub fn run(&self, id: AllocId) {
-        let agent = self.agents.iter().find(|agent| agent.told.borrow().allocs.contains_key(&id));
-        agent.unwrap().orders.send(vec![id]).unwrap();
+        let agent = self.agents.iter().find(|agent| agent.received.borrow().allocs.contains_key(&id));
+        agent.unwrap().reports.send(vec![id]).unwrap();
     }
 
     /// The time at which this many agents knew this many instances.
     pub async fn wait_for_instances(&self, agents: usize, instances: usize) -> Instant {
         let mut times = Vec::new();
         for agent in &self.agents {
-            let mut received = agent.told.clone();
+            let mut received = agent.received.clone();
             let received = received.wait_for(|received| received.instances >= instances).await.unwrap();
             times.push(received.since);
         }
@@ -119,14 +119,17 @@ impl Fleet {
     /// Maps the number that follows `prefix` in the service's name to the allocation.
     pub fn services_of(&self, allocs: &[AllocId], prefix: &str) -> BTreeMap<usize, AllocId> {
         let service = |id: &AllocId| {
-            let known = self.agents.iter().find_map(|agent| agent.told.borrow().allocs.get(id).cloned());
+            let known = self.agents.iter().find_map(|agent| agent.received.borrow().allocs.get(id).cloned());
             known?.strip_prefix(prefix)?.parse().ok()
         };
         allocs.iter().filter_map(|id| Some((service(id)?, *id))).collect()
     }
 
     fn allocs(&self) -> BTreeSet<AllocId> {
-        self.agents.iter().flat_map(|agent| agent.told.borrow().allocs.keys().copied().collect::<Vec<_>>()).collect()
+        self.agents
+            .iter()
+            .flat_map(|agent| agent.received.borrow().allocs.keys().copied().collect::<Vec<_>>())
+            .collect()
     }
 }
 
@@ -161,7 +164,7 @@ pub async fn idle_sessions(server: &Server, count: u128) -> JoinSet<()> {
 
 impl Agent {
     fn start(mut session: FakeAgent) -> Agent {
-        let (orders, mut asked) = mpsc::unbounded_channel::<Vec<AllocId>>();
+        let (reports, mut requests) = mpsc::unbounded_channel::<Vec<AllocId>>();
         let (sender, received) = watch::channel(Received {
             allocs: BTreeMap::new(),
             running: BTreeSet::new(),
@@ -176,7 +179,7 @@ impl Agent {
                         Some(message) => receive(message, &mut routing, &sender),
                         None => return,
                     },
-                    ids = asked.recv() => match ids {
+                    ids = requests.recv() => match ids {
                         Some(ids) => {
                             sender.send_modify(|received| received.running.extend(&ids));
                             session.send(AgentMessage::Allocs(ids.into_iter().map(support::running).collect())).await;
@@ -186,7 +189,7 @@ impl Agent {
                 }
             }
         });
-        Agent { orders, told: received }
+        Agent { reports, received }
     }
 }
 

@@ -18,7 +18,7 @@ pub struct Spent {
     pub planned: Duration,
     pub read: Duration,
     pub applied: Duration,
-    pub told: Duration,
+    pub notified: Duration,
 }
 
 impl Spent {
@@ -79,7 +79,7 @@ impl Replay {
         let began = Instant::now();
         let batch = self.feed.record(&before, &self.catalog, bytes.len()).unwrap();
         drop(before);
-        spent.told += began.elapsed();
+        spent.notified += began.elapsed();
         let began = Instant::now();
         for change in &batch.changes {
             if let Change::Allocation(Row { before, after }) = change {

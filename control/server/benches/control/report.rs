@@ -27,11 +27,11 @@ pub fn at_most(bar: f64) -> Option<Bar> {
 
 impl Bar {
     fn verdict(self, value: f64) -> String {
-        let (holds, said) = match self {
+        let (holds, target) = match self {
             Bar::AtLeast(bar) => (value >= bar, format!(">= {bar}")),
             Bar::AtMost(bar) => (value <= bar, format!("<= {bar}")),
         };
-        format!("{} {said}", if holds { "holds" } else { "MISSED" })
+        format!("{} {target}", if holds { "holds" } else { "MISSED" })
     }
 }
 

@@ -51,7 +51,7 @@ fn identity_of(catalog: &Catalog, node_id: NodeId, request: &pb::CertifyRequest)
 
 /// A name that stays the cluster's own when its certificate authority is replaced.
 fn trust_domain(catalog: &Catalog) -> String {
-    let first_ca = catalog.bootstrap_record().map(|founding| ca::digest(&founding.authority));
+    let first_ca = catalog.bootstrap_record().map(|bootstrap| ca::digest(&bootstrap.authority));
     format!("{}.mesh", first_ca.map(|digest| hex(&digest[..16])).unwrap_or_default())
 }
 

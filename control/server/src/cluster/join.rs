@@ -369,12 +369,12 @@ mod tests {
         };
         let authority = CertificateAuthority { certificate_der: ca.certificate_der().to_vec(), sealed_key: Vec::new() };
         let (alloc_range, vip_range) = ("10.64.0.0/12".parse().unwrap(), "10.43.0.0/16".parse().unwrap());
-        let founding = BootstrapRecord { authority, alloc_range, vip_range };
+        let bootstrap = BootstrapRecord { authority, alloc_range, vip_range };
         let returns = |newest: Option<u64>| {
             let mut node = node.clone();
             node.attributes.extend(newest.map(|newest| (CERTIFICATE_UNTIL.to_owned(), newest.to_string())));
-            let (founding, nodes) = (Some(founding.clone()), vec![Arc::new(node)]);
-            let catalog = Catalog::from_image(CatalogImage { bootstrap: founding, nodes, ..CatalogImage::default() });
+            let (bootstrap, nodes) = (Some(bootstrap.clone()), vec![Arc::new(node)]);
+            let catalog = Catalog::from_image(CatalogImage { bootstrap, nodes, ..CatalogImage::default() });
             may_rejoin(&catalog, &request, Some(id))
         };
         assert!(returns(None) && returns(Some(until)));

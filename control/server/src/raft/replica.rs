@@ -74,7 +74,7 @@ impl Replica {
         let mut config = consensus::Config::new(server.id, data_dir.raft_dir(), clock::random_seed());
         // Only until the cluster is bootstrapped. Otherwise a first server that lost its log would start a second
         // cluster.
-        config.bootstrap = data_dir.founding()?.map(|_| vec![server.id]);
+        config.bootstrap = data_dir.bootstrap_file()?.map(|_| vec![server.id]);
         // The size of commands is limited where they are proposed. This only keeps them within one RPC message.
         config.proposal_bytes_max = pki::RPC_MESSAGE_BYTES_MAX - (1 << 20);
         config.pending_max = options.pending_max;

@@ -163,7 +163,7 @@ fn index_of(catalog: &Catalog, node_id: NodeId, what: &What) -> Index {
             None => catalog.kv_prefix_index(key),
         },
         What::Prefix(prefix) => catalog.kv_prefix_index(prefix),
-        What::Variable(asked) => match variable_of(catalog, asked) {
+        What::Variable(query) => match variable_of(catalog, query) {
             Some(variable) => variable.modified_at_index,
             None => catalog.table_index(Table::Variables),
         },
@@ -202,11 +202,11 @@ fn reply(
             let entries: Vec<_> = visible.map(|entry| key_entry(entry)).collect();
             Some(entries).filter(|entries| !entries.is_empty())
         }
-        What::Variable(asked) => {
-            let found = variable_of(catalog, asked);
+        What::Variable(query) => {
+            let found = variable_of(catalog, query);
             found.map(|variable| items(context, variable)).transpose()?
         }
-        What::Variables(asked) => list_variables(catalog, asked),
+        What::Variables(query) => list_variables(catalog, query),
         What::Service(query) => Some(instances(&*context.http, catalog, node_id, query)?),
         What::Anonymous(_) => {
             let policy = catalog.acl_policy(AclPolicy::ANONYMOUS).filter(|_| context.callers.is_acl_enabled());

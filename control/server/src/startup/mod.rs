@@ -202,11 +202,12 @@ impl Server {
 
     /// Commits the certificate authority and this server's record to a new cluster, unless an earlier start did.
     async fn finish_bootstrap(&self, data_dir: &DataDir) -> Result<(), StartError> {
-        let Some(founding) = data_dir.founding()? else { return Ok(()) };
+        let Some(bootstrap_file) = data_dir.bootstrap_file()? else { return Ok(()) };
         self.wait_for_election().await?;
         let state = &self.state;
-        let (alloc_range, vip_range) = (founding.alloc_range.parse()?, founding.vip_range.parse()?);
-        match state.propose(Command::Bootstrap { authority: founding.authority(), alloc_range, vip_range }).await {
+        let (alloc_range, vip_range) = (bootstrap_file.alloc_range.parse()?, bootstrap_file.vip_range.parse()?);
+        match state.propose(Command::Bootstrap { authority: bootstrap_file.authority(), alloc_range, vip_range }).await
+        {
             Ok(_) | Err(ProposeError::Refused(Refusal::AlreadyBootstrapped)) => {}
             Err(error) => return Err(error.into()),
         }
@@ -214,7 +215,7 @@ impl Server {
         state.propose(Command::UpsertServer(record)).await?;
         // There is no other server yet that might need an older level.
         match state.propose(Command::SetFeatureLevel { level: model::FEATURE_LEVEL }).await {
-            Ok(_) | Err(ProposeError::Refused(_)) => Ok(data_dir.remove_founding()?),
+            Ok(_) | Err(ProposeError::Refused(_)) => Ok(data_dir.remove_bootstrap_file()?),
             Err(error) => Err(error.into()),
         }
     }
@@ -266,10 +267,10 @@ impl Server {
             return;
         };
         let catalog = self.state.snapshot();
-        let Some(founding) = catalog.bootstrap_record() else { return };
+        let Some(bootstrap_file) = catalog.bootstrap_record() else { return };
         for (key, configured, default, in_use) in [
-            ("alloc_range", *alloc_range, alloc_default, founding.alloc_range),
-            ("vip_range", *vip_range, vip_default, founding.vip_range),
+            ("alloc_range", *alloc_range, alloc_default, bootstrap_file.alloc_range),
+            ("vip_range", *vip_range, vip_default, bootstrap_file.vip_range),
         ] {
             if configured != default && configured != in_use {
                 tracing::warn!(key, %configured, %in_use, "the range of an existing cluster cannot be changed; correct the setting");

@@ -7,7 +7,7 @@ use super::listeners::bind;
 use crate::cluster::aws::bootstrap::{BootstrapClaim, SealKeyError, store_seal_key};
 use crate::cluster::join_client;
 use crate::config::{Mode, ServerConfig};
-use crate::data_dir::{DataDir, DataDirError, FoundingFile, ServerFile, StoredCredentials};
+use crate::data_dir::{BootstrapFile, DataDir, DataDirError, ServerFile, StoredCredentials};
 use crate::server_state::ServerIdentity;
 use crate::util::hex;
 use ipnet::IpNet;
@@ -128,7 +128,7 @@ fn create_cluster(
     let key = KeyAndRequest::generate()?;
     let certificate_pem =
         authority.sign(&key.request_pem, Subject::Server(FIRST_SERVER), config.certificate_validity)?;
-    let founding = FoundingFile {
+    let bootstrap_file = BootstrapFile {
         certificate_der: authority.certificate_der().to_vec(),
         sealed_key: seal.seal(authority.key_der())?,
         alloc_range: alloc_range.to_string(),
@@ -137,7 +137,7 @@ fn create_cluster(
     let stored = StoredCredentials { ca_pem: authority.certificate_pem(), certificate_pem, key_pem: key.key_pem, seal };
     let (cluster, name) = (hex(&authority.digest()), config.name.clone());
     let record = ServerFile { cluster, id: FIRST_SERVER.0, name, rpc_advertise, peers: Vec::new() };
-    data_dir.initialize(&record, &stored, Some(&founding))?;
+    data_dir.initialize(&record, &stored, Some(&bootstrap_file))?;
     Ok(record)
 }
 

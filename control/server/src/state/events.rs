@@ -22,12 +22,12 @@ pub struct Reader {
 }
 
 impl Events {
-    pub(crate) fn new() -> Arc<Self> {
+    pub fn new() -> Arc<Self> {
         Arc::new(Self { feed: Mutex::new(Feed::new(CHANGES_MAX)), newest: watch::Sender::new(0) })
     }
 
     /// Records what changed between `older` and `newer`, as [`Feed::record`] does.
-    pub(crate) fn record(&self, older: &Catalog, newer: &Catalog, bytes: usize) -> Option<Arc<Batch>> {
+    pub fn record(&self, older: &Catalog, newer: &Catalog, bytes: usize) -> Option<Arc<Batch>> {
         self.change(|feed| feed.record(older, newer, bytes))
     }
 
