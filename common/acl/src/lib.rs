@@ -1,62 +1,63 @@
-//! Access control: reads policies in Nomad's and Consul's languages into rights, and decides whether rights
-//! allow a request.
+//! Access control: parses policies in Nomad's and Consul's languages into an [`Acl`], and decides whether it grants a
+//! [`Permission`].
 //!
 //! ```text
-//! rules (HCL, JSON) ──read──> Rights ──add, over a token's policies──> Rights ──may(Ask)──> yes or no
+//! rules (HCL, JSON) ──parse_policy──> Acl ──add, per policy of a token──> Acl ──may(Permission)──> bool
 //! ```
 //!
-//! If several rules match a name, only the closest one counts. If several policies contain the same rule,
-//! their permissions add up, unless one of them denies.
+//! If several rules match a name, only the most specific one applies. If several policies contain the same rule, their
+//! permissions are merged, and a deny wins.
 
-mod read;
+mod capabilities;
+mod parse;
 mod scope;
 #[cfg(test)]
 mod tests;
-mod words;
 
-pub use read::read;
-pub use words::{Capability, Kind, Verb};
+pub use capabilities::{Capability, Kind, Verb};
+pub use parse::parse_policy;
 
-use scope::{Grant, Scope, Scoped};
+use scope::{Grant, RuleSet, Scope};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// What the holder of a token may do. By default, nothing.
+/// The merged policies of a token. The default allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Rights {
+pub struct Acl {
     is_management: bool,
-    namespaces: Scoped<Capability>,
-    things: BTreeMap<Kind, Scoped<Verb>>,
+    namespaces: RuleSet<Capability>,
+    resources: BTreeMap<Kind, RuleSet<Verb>>,
 }
 
-/// A request to be checked against [`Rights`].
+/// A permission that a request requires, to be checked against an [`Acl`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Ask<'a> {
-    In {
+pub enum Permission<'a> {
+    /// The capability in this namespace.
+    Namespace {
         namespace: &'a str,
         capability: Capability,
     },
-    /// In at least one namespace.
-    Somewhere {
+    /// The capability in at least one namespace.
+    AnyNamespace {
         capability: Capability,
     },
-    /// Anything at all in the namespace.
-    Inside {
+    /// Any capability in the namespace.
+    NamespaceAccess {
         namespace: &'a str,
     },
-    /// `name` is empty for requests that concern all things of the kind.
-    Thing {
+    /// One resource, or all resources of the kind if `name` is empty.
+    Resource {
         kind: Kind,
         name: &'a str,
         verb: Verb,
     },
-    /// At least one thing of the kind.
-    Any {
+    /// At least one resource of the kind.
+    AnyResource {
         kind: Kind,
         verb: Verb,
     },
-    /// Every thing whose name starts with the prefix.
-    Below {
+    /// Every resource whose name starts with the prefix.
+    Prefix {
         kind: Kind,
         prefix: &'a str,
         verb: Verb,
@@ -66,7 +67,7 @@ pub enum Ask<'a> {
         path: &'a str,
         verb: Verb,
     },
-    /// If no rule matches the service's name, the right to read or change the namespace's jobs decides.
+    /// If no rule matches the service's name, the capability to read or submit the namespace's jobs decides.
     Service {
         namespace: &'a str,
         name: &'a str,
@@ -76,82 +77,88 @@ pub enum Ask<'a> {
     Management,
 }
 
-impl Rights {
-    /// The rights of a management token.
+impl Acl {
+    /// The ACL of a management token.
     pub fn all() -> Self {
         Self { is_management: true, ..Self::default() }
     }
 
-    /// Adds another policy's rights. What either allows is allowed, unless one of them denies it.
-    pub fn add(&mut self, other: Rights) {
+    /// Merges another policy into this ACL. What either allows is allowed, unless one of them denies it.
+    pub fn add(&mut self, other: Acl) {
         self.is_management |= other.is_management;
         self.namespaces.add_all(other.namespaces);
-        for (kind, scoped) in other.things {
-            self.things.entry(kind).or_default().add_all(scoped);
+        for (kind, rules) in other.resources {
+            self.resources.entry(kind).or_default().add_all(rules);
         }
     }
 
-    pub fn may(&self, ask: Ask<'_>) -> bool {
+    pub fn may(&self, permission: Permission<'_>) -> bool {
         self.is_management
-            || match ask {
-                Ask::In { namespace, capability } => self.namespaces.decide(namespace, capability) == Some(true),
-                Ask::Somewhere { capability } => self.namespaces.allows_any(capability),
-                Ask::Inside { namespace } => self.namespaces.allows_something(namespace),
-                Ask::Thing { kind, name, verb } => self.decide(kind, name, verb) == Some(true),
-                Ask::Any { kind, verb } => self.things.get(&kind).is_some_and(|scoped| scoped.allows_any(verb)),
-                Ask::Below { kind, prefix, verb } => {
-                    self.things.get(&kind).is_some_and(|scoped| scoped.allows_below(prefix, verb))
+            || match permission {
+                Permission::Namespace { namespace, capability } => {
+                    self.namespaces.decide(namespace, capability) == Some(true)
                 }
-                Ask::Variable { namespace, path, verb } => {
-                    self.decide(Kind::Variable, &variable(namespace, path), verb) == Some(true)
+                Permission::AnyNamespace { capability } => self.namespaces.allows_any(capability),
+                Permission::NamespaceAccess { namespace } => self.namespaces.allows_something(namespace),
+                Permission::Resource { kind, name, verb } => self.decide(kind, name, verb) == Some(true),
+                Permission::AnyResource { kind, verb } => {
+                    self.resources.get(&kind).is_some_and(|rules| rules.allows_any(verb))
                 }
-                Ask::Service { namespace, name, verb } => {
-                    self.decide(Kind::Service, name, verb).unwrap_or_else(|| self.may(of_jobs(namespace, verb)))
+                Permission::Prefix { kind, prefix, verb } => {
+                    self.resources.get(&kind).is_some_and(|rules| rules.allows_below(prefix, verb))
                 }
-                Ask::Management => false,
+                Permission::Variable { namespace, path, verb } => {
+                    self.decide(Kind::Variable, &variable_key(namespace, path), verb) == Some(true)
+                }
+                Permission::Service { namespace, name, verb } => {
+                    self.decide(Kind::Service, name, verb).unwrap_or_else(|| self.may(job_permission(namespace, verb)))
+                }
+                Permission::Management => false,
             }
     }
 
     fn decide(&self, kind: Kind, name: &str, verb: Verb) -> Option<bool> {
-        self.things.get(&kind)?.decide(name, verb)
+        self.resources.get(&kind)?.decide(name, verb)
     }
 
     fn allow(&mut self, kind: Kind, scope: Scope, grant: Grant<Verb>) {
-        self.things.entry(kind).or_default().add(scope, grant);
+        self.resources.entry(kind).or_default().add(scope, grant);
     }
 }
 
 /// Joins namespace and path into one name, so that one pattern can match both.
-fn variable(namespace: &str, path: &str) -> String {
+fn variable_key(namespace: &str, path: &str) -> String {
     format!("{namespace}\0{path}")
 }
 
-fn of_jobs(namespace: &str, verb: Verb) -> Ask<'_> {
+fn job_permission(namespace: &str, verb: Verb) -> Permission<'_> {
     let capability = match verb {
         Verb::List | Verb::Read => Capability::ReadJob,
         Verb::Write | Verb::Destroy => Capability::DeleteService,
     };
-    Ask::In { namespace, capability }
+    Permission::Namespace { namespace, capability }
 }
 
-impl fmt::Display for Ask<'_> {
+impl fmt::Display for Permission<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Ask::In { namespace, capability } => write!(f, "'{}' in namespace {namespace:?}", capability.as_str()),
-            Ask::Somewhere { capability } => write!(f, "'{}' in some namespace", capability.as_str()),
-            Ask::Inside { namespace } => write!(f, "a capability in namespace {namespace:?}"),
-            Ask::Thing { kind, name: "", verb } | Ask::Any { kind, verb } => {
+            Permission::Namespace { namespace, capability } => {
+                write!(f, "'{}' in namespace {namespace:?}", capability.as_str())
+            }
+            Permission::AnyNamespace { capability } => write!(f, "'{}' in some namespace", capability.as_str()),
+            Permission::NamespaceAccess { namespace } => write!(f, "a capability in namespace {namespace:?}"),
+            Permission::Resource { kind, name: "", verb } | Permission::AnyResource { kind, verb } => {
                 write!(f, "'{}:{}'", kind.as_str(), verb.as_str())
             }
-            Ask::Thing { kind, name, verb } => write!(f, "'{}:{}' on {name:?}", kind.as_str(), verb.as_str()),
-            Ask::Below { kind, prefix, verb } => {
-                write!(f, "'{}:{}' on everything below {prefix:?}", kind.as_str(), verb.as_str())
+            Permission::Resource { kind, name, verb } => write!(f, "'{}:{}' on {name:?}", kind.as_str(), verb.as_str()),
+            Permission::Prefix { kind, prefix, verb } => {
+                write!(f, "'{}:{}' on prefix {prefix:?}", kind.as_str(), verb.as_str())
             }
-            Ask::Variable { namespace, path, verb } => {
+            Permission::Variable { namespace, path, verb } => {
                 write!(f, "'variables:{}' on {path:?} in namespace {namespace:?}", verb.as_str())
             }
-            Ask::Service { name, verb, .. } => write!(f, "'service:{}' on {name:?}", verb.as_str()),
-            Ask::Management => f.write_str("'management'"),
+            Permission::Service { name, verb, .. } => write!(f, "'service:{}' on {name:?}", verb.as_str()),
+            Permission::Management => f.write_str("'management'"),
         }
     }
 }

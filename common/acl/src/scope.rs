@@ -1,4 +1,4 @@
-//! Rules, looked up by the names that they apply to.
+//! Rule matching: exact names, prefixes and globs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,23 +18,23 @@ pub(crate) struct Grant<T> {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Scoped<T>(BTreeMap<Scope, Grant<T>>);
+pub(crate) struct RuleSet<T>(BTreeMap<Scope, Grant<T>>);
 
 impl Scope {
-    /// How closely the rule fits: the number of characters that match literally. `None` if it does not match.
-    fn closeness(&self, name: &str) -> Option<usize> {
+    /// The number of characters that match literally. `None` if the rule does not match.
+    fn specificity(&self, name: &str) -> Option<usize> {
         match self {
             Scope::Exact(text) => (text == name).then_some(usize::MAX),
             Scope::Prefix(text) => name.starts_with(text.as_str()).then_some(text.len()),
             Scope::Glob(pattern) => match pattern.matches('*').count() {
                 0 => (pattern == name).then_some(usize::MAX),
-                stars => fits(pattern, name).then_some(pattern.len() - stars),
+                stars => glob_matches(pattern, name).then_some(pattern.len() - stars),
             },
         }
     }
 
     /// The literal start of all names that the rule matches.
-    fn beginning(&self) -> &str {
+    fn literal_prefix(&self) -> &str {
         match self {
             Scope::Exact(text) | Scope::Prefix(text) => text,
             Scope::Glob(pattern) => pattern.split('*').next().unwrap_or_default(),
@@ -42,14 +42,14 @@ impl Scope {
     }
 }
 
-fn fits(pattern: &str, name: &str) -> bool {
+fn glob_matches(pattern: &str, name: &str) -> bool {
     let mut parts = pattern.split('*');
     let first = parts.next().unwrap_or_default();
     let Some(mut rest) = name.strip_prefix(first) else { return false };
     let Some(last) = parts.next_back() else { return rest.is_empty() };
     for part in parts {
         match rest.split_once(part) {
-            Some((_, behind)) => rest = behind,
+            Some((_, after)) => rest = after,
             None => return false,
         }
     }
@@ -76,52 +76,52 @@ impl<T: Ord + Copy> Grant<T> {
         self.is_denied |= other.is_denied;
     }
 
-    fn allows(&self, what: T) -> bool {
-        !self.is_denied && self.allowed.contains(&what)
+    fn allows(&self, action: T) -> bool {
+        !self.is_denied && self.allowed.contains(&action)
     }
 }
 
-impl<T> Default for Scoped<T> {
+impl<T> Default for RuleSet<T> {
     fn default() -> Self {
         Self(BTreeMap::new())
     }
 }
 
-impl<T: Ord + Copy> Scoped<T> {
+impl<T: Ord + Copy> RuleSet<T> {
     pub fn add(&mut self, scope: Scope, grant: Grant<T>) {
         self.0.entry(scope).or_default().add(grant);
     }
 
-    pub fn add_all(&mut self, other: Scoped<T>) {
+    pub fn add_all(&mut self, other: RuleSet<T>) {
         other.0.into_iter().for_each(|(scope, grant)| self.add(scope, grant));
     }
 
-    /// Whether the closest rule for the name allows it. `None` if no rule matches the name.
-    pub fn decide(&self, name: &str, what: T) -> Option<bool> {
-        self.closest(name).map(|grant| grant.allows(what))
+    /// Whether the most specific rule for the name allows the action. `None` if no rule matches the name.
+    pub fn decide(&self, name: &str, action: T) -> Option<bool> {
+        self.most_specific(name).map(|grant| grant.allows(action))
     }
 
     pub fn allows_something(&self, name: &str) -> bool {
-        self.closest(name).is_some_and(|grant| !grant.is_denied && !grant.allowed.is_empty())
+        self.most_specific(name).is_some_and(|grant| !grant.is_denied && !grant.allowed.is_empty())
     }
 
-    fn closest(&self, name: &str) -> Option<&Grant<T>> {
-        let fitting = self.0.iter().filter_map(|(scope, grant)| Some((scope.closeness(name)?, grant)));
-        fitting.max_by_key(|(closeness, grant)| (*closeness, grant.is_denied)).map(|(_, grant)| grant)
+    fn most_specific(&self, name: &str) -> Option<&Grant<T>> {
+        let matching = self.0.iter().filter_map(|(scope, grant)| Some((scope.specificity(name)?, grant)));
+        matching.max_by_key(|(specificity, grant)| (*specificity, grant.is_denied)).map(|(_, grant)| grant)
     }
 
-    pub fn allows_any(&self, what: T) -> bool {
-        self.0.values().any(|grant| grant.allows(what))
+    pub fn allows_any(&self, action: T) -> bool {
+        self.0.values().any(|grant| grant.allows(action))
     }
 
-    /// Whether everything below the prefix is allowed: by the closest rule that covers all of it, and by every
-    /// rule for a part of it.
-    pub fn allows_below(&self, prefix: &str, what: T) -> bool {
+    /// Whether the action is allowed on every name with this prefix: by the most specific rule that covers the whole
+    /// prefix, and by every rule for a part of it.
+    pub fn allows_below(&self, prefix: &str, action: T) -> bool {
         let covering =
             self.0.iter().filter(|(scope, _)| matches!(scope, Scope::Prefix(text) if prefix.starts_with(text)));
-        let closest = covering.max_by_key(|(scope, _)| scope.beginning().len());
-        let mut within = self.0.iter().filter(|(scope, _)| scope.beginning().starts_with(prefix));
-        closest.is_some_and(|(_, grant)| grant.allows(what)) && within.all(|(_, grant)| grant.allows(what))
+        let most_specific = covering.max_by_key(|(scope, _)| scope.literal_prefix().len());
+        let mut within = self.0.iter().filter(|(scope, _)| scope.literal_prefix().starts_with(prefix));
+        most_specific.is_some_and(|(_, grant)| grant.allows(action)) && within.all(|(_, grant)| grant.allows(action))
     }
 }
 
@@ -130,8 +130,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stars_stand_for_any_text() {
-        for (pattern, name, fitting) in [
+    fn glob_stars_match_any_text() {
+        for (pattern, name, matching) in [
             ("*", "", true),
             ("prod-*", "prod-a", true),
             ("prod-*", "prod", false),
@@ -141,7 +141,7 @@ mod tests {
             ("a*b*c", "a-c-b", false),
             ("a*a", "a", false),
         ] {
-            assert_eq!(fits(pattern, name), fitting, "{pattern} {name}");
+            assert_eq!(glob_matches(pattern, name), matching, "{pattern} {name}");
         }
     }
 }

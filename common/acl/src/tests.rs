@@ -1,23 +1,23 @@
 use super::*;
 
-fn rights(policies: &[&str]) -> Rights {
-    let mut rights = Rights::default();
-    policies.iter().for_each(|rules| rights.add(read(rules).expect("the rules are right")));
-    rights
+fn acl(policies: &[&str]) -> Acl {
+    let mut acl = Acl::default();
+    policies.iter().for_each(|rules| acl.add(parse_policy(rules).expect("valid rules")));
+    acl
 }
 
-fn job(namespace: &str, capability: Capability) -> Ask<'_> {
-    Ask::In { namespace, capability }
+fn job(namespace: &str, capability: Capability) -> Permission<'_> {
+    Permission::Namespace { namespace, capability }
 }
 
-fn thing(kind: Kind, name: &str, verb: Verb) -> Ask<'_> {
-    Ask::Thing { kind, name, verb }
+fn resource(kind: Kind, name: &str, verb: Verb) -> Permission<'_> {
+    Permission::Resource { kind, name, verb }
 }
 
-fn check(policies: &[&str], expected: &[(Ask<'_>, bool)]) {
-    let rights = rights(policies);
-    for (ask, allowed) in expected {
-        assert_eq!(rights.may(*ask), *allowed, "{ask} by {policies:?}");
+fn check(policies: &[&str], expected: &[(Permission<'_>, bool)]) {
+    let acl = acl(policies);
+    for (permission, allowed) in expected {
+        assert_eq!(acl.may(*permission), *allowed, "{permission} by {policies:?}");
     }
 }
 
@@ -59,12 +59,12 @@ node_pool "gpu" {
 "#;
 
 #[test]
-fn nomads_policies_mean_what_they_mean_there() {
+fn nomad_policies_keep_their_meaning() {
     use Capability::{
         AllocExec, AllocNodeExec, DispatchJob, ListJobs, PromoteDeployment, ReadFs, ReadLogs, RegisterJob,
         RegisterPlugin,
     };
-    let variable = |path: &'static str, verb| Ask::Variable { namespace: "default", path, verb };
+    let variable = |path: &'static str, verb| Permission::Variable { namespace: "default", path, verb };
     check(
         &[TEAM],
         &[
@@ -85,19 +85,19 @@ fn nomads_policies_mean_what_they_mean_there() {
             (variable("app/db", Verb::Destroy), false),
             (variable("app/secret", Verb::Read), false),
             (variable("other", Verb::List), false),
-            (thing(Kind::Node, "", Verb::Read), true),
-            (thing(Kind::Node, "n1", Verb::Write), false),
-            (thing(Kind::Agent, "", Verb::Write), true),
-            (thing(Kind::Operator, "", Verb::Write), false),
-            (thing(Kind::Plugin, "", Verb::List), true),
-            (thing(Kind::Plugin, "", Verb::Read), false),
-            (thing(Kind::HostVolume, "prod-db", Verb::Write), true),
-            (thing(Kind::HostVolume, "certs", Verb::Read), true),
-            (thing(Kind::HostVolume, "certs", Verb::Write), false),
-            (thing(Kind::NodePool, "gpu", Verb::Destroy), true),
-            (thing(Kind::NodePool, "gpu", Verb::Write), false),
-            (Ask::Any { kind: Kind::NodePool, verb: Verb::Read }, true),
-            (Ask::Management, false),
+            (resource(Kind::Node, "", Verb::Read), true),
+            (resource(Kind::Node, "n1", Verb::Write), false),
+            (resource(Kind::Agent, "", Verb::Write), true),
+            (resource(Kind::Operator, "", Verb::Write), false),
+            (resource(Kind::Plugin, "", Verb::List), true),
+            (resource(Kind::Plugin, "", Verb::Read), false),
+            (resource(Kind::HostVolume, "prod-db", Verb::Write), true),
+            (resource(Kind::HostVolume, "certs", Verb::Read), true),
+            (resource(Kind::HostVolume, "certs", Verb::Write), false),
+            (resource(Kind::NodePool, "gpu", Verb::Destroy), true),
+            (resource(Kind::NodePool, "gpu", Verb::Write), false),
+            (Permission::AnyResource { kind: Kind::NodePool, verb: Verb::Read }, true),
+            (Permission::Management, false),
         ],
     );
 }
@@ -121,9 +121,9 @@ acl = "write"
 "#;
 
 #[test]
-fn consuls_rules_mean_what_they_mean_there() {
-    let service = |name: &'static str, verb| Ask::Service { namespace: "default", name, verb };
-    let below = |prefix: &'static str| Ask::Below { kind: Kind::Key, prefix, verb: Verb::Write };
+fn consul_rules_keep_their_meaning() {
+    let service = |name: &'static str, verb| Permission::Service { namespace: "default", name, verb };
+    let below = |prefix: &'static str| Permission::Prefix { kind: Kind::Key, prefix, verb: Verb::Write };
     check(
         &[CATALOG],
         &[
@@ -131,53 +131,53 @@ fn consuls_rules_mean_what_they_mean_there() {
             (service("api", Verb::Write), false),
             (service("web", Verb::Write), true),
             (service("db", Verb::Read), false),
-            (thing(Kind::Key, "app/x", Verb::Write), true),
-            (thing(Kind::Key, "app/locked/x", Verb::Write), false),
-            (thing(Kind::Key, "app/locked/x", Verb::Read), true),
-            (thing(Kind::Key, "app/one", Verb::Read), true),
-            (thing(Kind::Key, "app/one", Verb::Write), false),
-            (thing(Kind::Key, "apps", Verb::Read), false),
+            (resource(Kind::Key, "app/x", Verb::Write), true),
+            (resource(Kind::Key, "app/locked/x", Verb::Write), false),
+            (resource(Kind::Key, "app/locked/x", Verb::Read), true),
+            (resource(Kind::Key, "app/one", Verb::Read), true),
+            (resource(Kind::Key, "app/one", Verb::Write), false),
+            (resource(Kind::Key, "apps", Verb::Read), false),
             (below("app/"), false),
             (below("app/free/"), true),
             (below("app/locked/"), false),
             (below(""), false),
-            (thing(Kind::Node, "n1", Verb::Write), true),
-            (thing(Kind::Node, "n2", Verb::Read), false),
-            (thing(Kind::Node, "", Verb::Read), false),
-            (thing(Kind::Session, "n2", Verb::Write), true),
-            (thing(Kind::Operator, "", Verb::Read), true),
-            (thing(Kind::Acl, "", Verb::Write), true),
+            (resource(Kind::Node, "n1", Verb::Write), true),
+            (resource(Kind::Node, "n2", Verb::Read), false),
+            (resource(Kind::Node, "", Verb::Read), false),
+            (resource(Kind::Session, "n2", Verb::Write), true),
+            (resource(Kind::Operator, "", Verb::Read), true),
+            (resource(Kind::Acl, "", Verb::Write), true),
         ],
     );
 }
 
 #[test]
-fn policies_add_up_and_a_denial_wins() {
+fn policies_merge_and_deny_wins() {
     let (read, write) = ("namespace \"a*\" { policy = \"read\" }", "namespace \"a*\" { policy = \"write\" }");
     let deny = "namespace \"a*\" { policy = \"deny\" }";
     let submit = job("ab", Capability::RegisterJob);
     check(&[read], &[(submit, false)]);
     check(&[read, write], &[(submit, true)]);
     check(&[read, deny, write], &[(submit, false), (job("ab", Capability::ReadJob), false)]);
-    // Only the closer rule counts, whichever policy it is in.
+    // Only the more specific rule applies, whichever policy it is in.
     check(
         &[write, "namespace \"ab\" { policy = \"read\" }"],
         &[(submit, false), (job("ac", Capability::RegisterJob), true)],
     );
-    assert!(Rights::all().may(Ask::Management));
-    assert!(!Rights::default().may(submit));
+    assert!(Acl::all().may(Permission::Management));
+    assert!(!Acl::default().may(submit));
 }
 
 #[test]
-fn who_may_read_jobs_may_read_their_services_unless_a_rule_says_otherwise() {
-    let service = Ask::Service { namespace: "default", name: "web", verb: Verb::Read };
+fn read_job_implies_service_read_unless_a_rule_matches() {
+    let service = Permission::Service { namespace: "default", name: "web", verb: Verb::Read };
     let jobs = "namespace \"default\" { policy = \"read\" }";
     check(&[jobs], &[(service, true)]);
     check(&[jobs, "service_prefix \"w\" { policy = \"deny\" }"], &[(service, false)]);
 }
 
 #[test]
-fn json_says_the_same_as_hcl() {
+fn json_and_hcl_are_equivalent() {
     let json = r#"{
       "namespace": { "default": { "policy": "read", "variables": { "path": { "a/*": { "capabilities": ["read"] } } } } },
       "node": { "policy": "read" },
@@ -197,28 +197,31 @@ fn json_says_the_same_as_hcl() {
       operator { policy = "write" }
       key_prefix "" { policy = "read" }
     "#;
-    assert_eq!(read(json), read(hcl));
+    assert_eq!(parse_policy(json), parse_policy(hcl));
 }
 
 #[test]
-fn what_is_not_known_is_refused_by_name_and_place() {
+fn errors_name_the_key_and_its_position() {
     for (rules, expected) in [
-        ("namespaces \"a\" { policy = \"read\" }", "rules.hcl:1:1: `namespaces` is not known in a policy"),
+        ("namespaces \"a\" { policy = \"read\" }", "rules.hcl:1:1: unknown key `namespaces` in a policy"),
         (
             "namespace \"a\" { policy = \"all\" }",
-            "rules.hcl:1:26: `policy`: `all` is not one of read, write, scale, deny",
+            "rules.hcl:1:26: invalid value `all` for `policy`: expected one of read, write, scale, deny",
         ),
         (
             "namespace \"a\" {\n  capabilities = [\"submit-jobs\"]\n}",
-            "rules.hcl:2:19: `submit-jobs` is no capability that is known here\n  did you mean `submit-job`?",
+            "rules.hcl:2:19: unknown capability `submit-jobs`\n  did you mean `submit-job`?",
         ),
-        ("node { policy = \"list\" }", "rules.hcl:1:17: `policy`: `list` is not one of read, write, deny"),
-        ("key { policy = \"read\" }", "rules.hcl:1:1: `key` does not say what it is about"),
-        ("operator \"a\" { policy = \"read\" }", "rules.hcl:1:1: `operator` has a policy and no name"),
-        ("service \"a\" { polcy = \"read\" }", "rules.hcl:1:15: `polcy` is not known in service"),
+        (
+            "node { policy = \"list\" }",
+            "rules.hcl:1:17: invalid value `list` for `policy`: expected one of read, write, deny",
+        ),
+        ("key { policy = \"read\" }", "rules.hcl:1:1: `key` requires a name"),
+        ("operator \"a\" { policy = \"read\" }", "rules.hcl:1:1: `operator` does not take a name"),
+        ("service \"a\" { polcy = \"read\" }", "rules.hcl:1:15: unknown key `polcy` in service"),
         ("{ \"node\": ", "rules.json:1:"),
     ] {
-        let refusal = read(rules).expect_err(rules).to_string();
-        assert!(refusal.starts_with(expected), "{rules}: {refusal}");
+        let error = parse_policy(rules).expect_err(rules).to_string();
+        assert!(error.starts_with(expected), "{rules}: {error}");
     }
 }

@@ -1,5 +1,5 @@
-//! The words that policies may use, and what each allows. Words for features that this version does not have
-//! are accepted and allow nothing.
+//! The policy and capability keywords, and what each allows. Keywords for unsupported features are accepted and allow
+//! nothing.
 
 use crate::scope::Grant;
 use Capability::{
@@ -28,7 +28,7 @@ macro_rules! named {
     };
 }
 
-named!(/// What can be done in a namespace, by the word of Nomad's that allows it.
+named!(/// An operation in a namespace, with the name of the Nomad capability that allows it.
 Capability {
     ListJobs = "list-jobs",
     ParseJob = "parse-job",
@@ -61,7 +61,7 @@ Capability {
     RegisterPlugin = "csi-register-plugin",
 });
 
-named!(/// What rules are about beside namespaces.
+named!(/// The kinds of resources that rules apply to, other than namespaces.
 Kind {
     Acl = "acl",
     Agent = "agent",
@@ -145,8 +145,8 @@ pub(crate) const CAPABILITIES: &[(&str, &[Capability])] = &[
     ("unblock-deployment", &[]),
 ];
 
-/// What each policy word allows in a namespace. Running programs on the node itself (`raw_exec`) and serving
-/// volumes affect everybody, so they need capabilities of their own.
+/// The capabilities that each `policy` value grants in a namespace. Running programs on the node itself (`raw_exec`)
+/// and serving volumes affect all namespaces, so they must be granted explicitly.
 const POLICIES: &[(&str, &[&str])] = &[
     ("read", &["list-jobs", "parse-job", "read-job", "csi-list-volume", "csi-read-volume"]),
     (
@@ -171,46 +171,46 @@ const POLICIES: &[(&str, &[&str])] = &[
     ("scale", &["scale-job", "read-job"]),
 ];
 
-pub(crate) fn capability(word: &str) -> Option<Grant<Capability>> {
-    match word {
+pub(crate) fn capability(keyword: &str) -> Option<Grant<Capability>> {
+    match keyword {
         "deny" => Some(Grant::denied()),
-        word => find(CAPABILITIES, word).map(Grant::of),
+        keyword => find(CAPABILITIES, keyword).map(Grant::of),
     }
 }
 
-pub(crate) fn namespace_policy(word: &str) -> Option<Grant<Capability>> {
-    if word == "deny" {
+pub(crate) fn namespace_policy(keyword: &str) -> Option<Grant<Capability>> {
+    if keyword == "deny" {
         return Some(Grant::denied());
     }
     let mut grant = Grant::default();
-    find(POLICIES, word)?.iter().filter_map(|word| capability(word)).for_each(|part| grant.add(part));
+    find(POLICIES, keyword)?.iter().filter_map(|keyword| capability(keyword)).for_each(|part| grant.add(part));
     Some(grant)
 }
 
-/// Capability words, each with what it allows.
-pub(crate) type Words = &'static [(&'static str, &'static [Verb])];
+/// Capability keywords, each with the verbs that it allows.
+pub(crate) type VerbsByCapability = &'static [(&'static str, &'static [Verb])];
 
-/// Capability words of the kinds of things that have any.
-const THING_CAPABILITIES: &[(Kind, Words)] = &[
+/// The resource kinds that have a `capabilities` list.
+const RESOURCE_CAPABILITIES: &[(Kind, VerbsByCapability)] = &[
     (Kind::HostVolume, &[("mount-readonly", &[Read]), ("mount-readwrite", &[Read, Write])]),
     (Kind::NodePool, &[("read", &[List, Read]), ("write", &[Write]), ("delete", &[Destroy])]),
     (Kind::Variable, &[("list", &[List]), ("read", &[List, Read]), ("write", &[Write]), ("destroy", &[Destroy])]),
 ];
 
-/// The capability words of a kind. `None` if it has none.
-pub(crate) fn thing_capabilities(kind: Kind) -> Option<Words> {
-    THING_CAPABILITIES.iter().find(|(known, _)| *known == kind).map(|(_, words)| *words)
+/// The capability keywords of a resource kind. `None` if it has none.
+pub(crate) fn resource_capabilities(kind: Kind) -> Option<VerbsByCapability> {
+    RESOURCE_CAPABILITIES.iter().find(|(known, _)| *known == kind).map(|(_, keywords)| *keywords)
 }
 
-pub(crate) fn thing_capability(words: Words, word: &str) -> Option<Grant<Verb>> {
-    match word {
+pub(crate) fn resource_capability(keywords: VerbsByCapability, keyword: &str) -> Option<Grant<Verb>> {
+    match keyword {
         "deny" => Some(Grant::denied()),
-        word => find(words, word).map(Grant::of),
+        keyword => find(keywords, keyword).map(Grant::of),
     }
 }
 
-pub(crate) fn thing_policy(word: &str) -> Option<Grant<Verb>> {
-    match word {
+pub(crate) fn resource_policy(keyword: &str) -> Option<Grant<Verb>> {
+    match keyword {
         "deny" => Some(Grant::denied()),
         "list" => Some(Grant::of(&[List])),
         "read" => Some(Grant::of(&[List, Read])),
@@ -219,6 +219,6 @@ pub(crate) fn thing_policy(word: &str) -> Option<Grant<Verb>> {
     }
 }
 
-fn find<T: Copy>(words: &[(&str, T)], word: &str) -> Option<T> {
-    words.iter().find(|(known, _)| *known == word).map(|(_, meaning)| *meaning)
+fn find<T: Copy>(keywords: &[(&str, T)], keyword: &str) -> Option<T> {
+    keywords.iter().find(|(known, _)| *known == keyword).map(|(_, value)| *value)
 }
