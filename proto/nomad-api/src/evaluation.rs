@@ -1,32 +1,95 @@
 //! Evaluations in Nomad's form. In Nomad, an evaluation that could not place everything is complete, and a
 //! second one waits for capacity. The catalog stores both as one.
 
-use super::{AllocationMetric, Evaluation};
 use model::{EvalId, EvalStatus, Evaluation as ModelEval};
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
+api_struct! {
+    Evaluation {
+        #[serde(rename = "ID")]
+        id: String,
+        priority: i64,
+        #[serde(rename = "Type")]
+        kind: String,
+        triggered_by: String,
+        namespace: String,
+        #[serde(rename = "JobID")]
+        job_id: String,
+        job_modify_index: u64,
+        #[serde(rename = "NodeID")]
+        node_id: String,
+        #[serde(rename = "DeploymentID")]
+        deployment_id: String,
+        status: String,
+        status_description: String,
+        wait: u64,
+        next_eval: String,
+        previous_eval: String,
+        blocked_eval: String,
+        #[serde(rename = "FailedTGAllocs")]
+        failed_tg_allocs: Option<BTreeMap<String, AllocationMetric>>,
+        class_eligibility: Option<BTreeMap<String, bool>>,
+        quota_limit_reached: String,
+        queued_allocations: BTreeMap<String, u32>,
+        snapshot_index: u64,
+        create_index: u64,
+        modify_index: u64,
+        create_time: u64,
+        modify_time: u64,
+    }
+}
+
+api_struct! {
+    AllocationMetric {
+        nodes_evaluated: u32,
+        nodes_filtered: u32,
+        nodes_in_pool: u32,
+        nodes_available: BTreeMap<String, u32>,
+        class_filtered: Option<BTreeMap<String, u32>>,
+        constraint_filtered: Option<BTreeMap<String, u32>>,
+        nodes_exhausted: u32,
+        class_exhausted: Option<BTreeMap<String, u32>>,
+        dimension_exhausted: Option<BTreeMap<String, u32>>,
+        /// The exceeded limits of the namespace's quota.
+        quota_exhausted: Option<Vec<String>>,
+        coalesced_failures: u32,
+        allocation_time: u64,
+        score_meta_data: Option<Vec<NodeScoreMeta>>,
+    }
+}
+
+api_struct! {
+    NodeScoreMeta {
+        #[serde(rename = "NodeID")]
+        node_id: String,
+        scores: BTreeMap<String, f64>,
+        norm_score: f64,
+    }
+}
+
 impl Evaluation {
-    /// The one or two evaluations that clients see for this one.
-    pub fn all_of(eval: &ModelEval) -> Vec<Self> {
-        let shown = Self::from(eval);
+    /// The one or two API evaluations that represent a stored one.
+    pub fn from_stored(eval: &ModelEval) -> Vec<Self> {
+        let converted = Self::from(eval);
         match eval.status {
             EvalStatus::Blocked => {
-                let placed = Self {
+                let complete = Self {
                     status: EvalStatus::Complete.as_str().to_owned(),
                     status_description: String::new(),
-                    blocked_eval: waiting_id(eval.id).to_string(),
-                    ..shown
+                    blocked_eval: blocked_eval_id(eval.id).to_string(),
+                    ..converted
                 };
-                vec![placed, Self::waiting(eval)]
+                vec![complete, Self::blocked(eval)]
             }
-            _ => vec![shown],
+            _ => vec![converted],
         }
     }
 
-    /// The second evaluation, which waits (or waited) for capacity to place the rest.
-    pub fn waiting(eval: &ModelEval) -> Self {
+    /// The blocked evaluation, which waits (or waited) for capacity to place the remaining allocations.
+    pub fn blocked(eval: &ModelEval) -> Self {
         Self {
-            id: waiting_id(eval.id).to_string(),
+            id: blocked_eval_id(eval.id).to_string(),
             triggered_by: "queued-allocs".to_owned(),
             previous_eval: eval.id.to_string(),
             ..Self::from(eval)
@@ -36,7 +99,7 @@ impl Evaluation {
 
 /// Converts the id of either evaluation to that of the other: inverts the first eight hex digits, which are
 /// those that users copy.
-pub fn waiting_id(id: EvalId) -> EvalId {
+pub fn blocked_eval_id(id: EvalId) -> EvalId {
     EvalId(Uuid::from_u128(id.0.as_u128() ^ u128::from(u32::MAX) << 96))
 }
 
@@ -61,6 +124,42 @@ impl From<&ModelEval> for Evaluation {
             modify_index: eval.modified_at_index.0,
             create_time: eval.created_at.0,
             modify_time: eval.modified_at.0,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<&model::PlacementFailure> for AllocationMetric {
+    fn from(failure: &model::PlacementFailure) -> Self {
+        Self {
+            quota_exhausted: failure.over_quota.as_ref().map(|over| over.limits.clone()),
+            coalesced_failures: failure.coalesced,
+            ..(&failure.nodes).into()
+        }
+    }
+}
+
+impl From<&model::PlacementMetrics> for AllocationMetric {
+    fn from(metrics: &model::PlacementMetrics) -> Self {
+        let score = |node: &model::NodeScore| NodeScoreMeta {
+            node_id: node.node_id.to_string(),
+            scores: node.parts.iter().map(|(part, score)| (part.as_str().to_owned(), score.as_f64())).collect(),
+            norm_score: node.mean(),
+        };
+        Self { score_meta_data: Some(metrics.scores.iter().map(score).collect()), ..(&metrics.nodes).into() }
+    }
+}
+
+impl From<&model::NodeCounts> for AllocationMetric {
+    fn from(nodes: &model::NodeCounts) -> Self {
+        Self {
+            nodes_evaluated: nodes.evaluated,
+            nodes_filtered: nodes.filtered,
+            nodes_exhausted: nodes.exhausted,
+            class_filtered: Some(nodes.classes_filtered.clone()),
+            constraint_filtered: Some(nodes.constraints_filtered.clone()),
+            class_exhausted: Some(nodes.classes_exhausted.clone()),
+            dimension_exhausted: Some(nodes.dimensions_exhausted.clone()),
             ..Self::default()
         }
     }

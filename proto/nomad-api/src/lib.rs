@@ -1,37 +1,44 @@
-//! The JSON of Nomad's API: names in PascalCase, durations in nanoseconds.
+//! Requests and responses of Nomad's HTTP API, shared by servers, agents and the CLI. Field names are in PascalCase and
+//! durations in nanoseconds.
 //!
-//! A job with a field that Nomad supports and this version does not is refused, with the field's path
-//! ([`JobProblem::NotBuilt`]), unless the field has its default value. Keys that Nomad does not know either
-//! are ignored, as in Nomad's own decoder: clients of other versions send them.
+//! - The crate root has the types that convert to or from `model`: jobs, allocations, nodes and so on.
+//! - [`replies`] has the responses that handlers fill in directly.
+//! - [`routes`] has the agent's data path reports, and [`storage`] the CSI controller calls from servers to nodes.
+//!
+//! A job with a field that Nomad supports and this version does not is rejected, with the field's path
+//! ([`JobProblem::Unsupported`]), unless the field has its default value. Keys that Nomad does not know either are
+//! ignored, as in Nomad's own decoder, because clients of other versions send them.
 
-mod config;
-mod connect;
-mod diff;
+#[macro_use]
+mod macros;
+
+mod allocation;
+mod cluster;
+mod deployment;
 mod evaluation;
 mod job;
 mod metrics;
 mod namespace;
-mod older;
+mod node;
 mod quota;
-mod read_files;
-mod read_job;
-mod read_placement;
-mod read_policy;
-mod read_workload;
-mod registration;
+mod reader;
+pub mod replies;
 pub mod routes;
+mod service;
 pub mod storage;
-mod views;
+mod time;
 mod volume;
-mod write_job;
 
-pub use diff::{DiffType, FieldDiff, GroupDiff, JobDiff, ObjectDiff, TaskDiff, diff_jobs};
-pub use evaluation::waiting_id;
+pub use allocation::*;
+pub use cluster::*;
+pub use deployment::*;
+pub use evaluation::*;
 pub use job::*;
 pub use metrics::{child_job_labels, metrics};
 pub use namespace::*;
+pub use node::*;
 pub use quota::*;
-pub use read_job::{JobProblem, JobRefusal};
-pub use registration::ServiceRegistration;
-pub use views::*;
+pub use reader::{JobProblem, ValidationErrors};
+pub use service::*;
+pub use time::rfc3339;
 pub use volume::*;

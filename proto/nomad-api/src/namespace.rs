@@ -1,8 +1,7 @@
 //! Namespaces in the JSON form of Nomad's API.
 
-use super::job::*;
-use super::read_job::Reader;
-use serde::{Deserialize, Serialize};
+use crate::job::UnknownFields;
+use crate::reader::{Reader, ValidationErrors};
 use std::collections::{BTreeMap, BTreeSet};
 
 nomad_struct!(Namespace {
@@ -26,37 +25,34 @@ nomad_struct!(NamespaceCapabilities {
 nomad_struct!(NamespacePools { default: String, allowed: Vec<String>, denied: Vec<String> });
 nomad_struct!(NamespaceKeys { allowed: Vec<String>, denied: Vec<String> });
 
-/// The error has one line per problem.
+/// Validates the namespace.
 impl TryFrom<Namespace> for model::Namespace {
-    type Error = String;
+    type Error = ValidationErrors;
 
-    fn try_from(namespace: Namespace) -> Result<Self, String> {
+    fn try_from(namespace: Namespace) -> Result<Self, ValidationErrors> {
         let mut reader = Reader::default();
-        reader.not_built("Namespace", &["VaultConfiguration", "ConsulConfiguration"], &namespace.others);
+        reader.reject_unsupported("Namespace", &["VaultConfiguration", "ConsulConfiguration"], &namespace.others);
         let capabilities = namespace.capabilities.unwrap_or_default();
         let pools = namespace.node_pool_configuration.unwrap_or_default();
         let keys = namespace.keys.unwrap_or_default();
-        let read = Self {
+        let parsed = Self {
             name: namespace.name.unwrap_or_default(),
             description: namespace.description.unwrap_or_default(),
             meta: namespace.meta.unwrap_or_default(),
             quota: namespace.quota.filter(|name| !name.is_empty()),
-            drivers: choice(capabilities.enabled_task_drivers, capabilities.disabled_task_drivers),
-            network_modes: choice(capabilities.enabled_network_modes, capabilities.disabled_network_modes),
-            pools: choice(pools.allowed, pools.denied),
+            drivers: allow_deny_list(capabilities.enabled_task_drivers, capabilities.disabled_task_drivers),
+            network_modes: allow_deny_list(capabilities.enabled_network_modes, capabilities.disabled_network_modes),
+            pools: allow_deny_list(pools.allowed, pools.denied),
             default_pool: pools.default.unwrap_or_default(),
-            keys: choice(keys.allowed, keys.denied),
+            keys: allow_deny_list(keys.allowed, keys.denied),
             ..Self::default()
         };
-        reader.rule("Namespace", read.check());
-        match reader.problems.as_slice() {
-            [] => Ok(read),
-            problems => Err(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
-        }
+        reader.rule("Namespace", parsed.check());
+        reader.finish(parsed)
     }
 }
 
-fn choice(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) -> model::AllowDenyList {
+fn allow_deny_list(allowed: Option<Vec<String>>, denied: Option<Vec<String>>) -> model::AllowDenyList {
     let set = |names: Option<Vec<String>>| -> BTreeSet<String> { names.unwrap_or_default().into_iter().collect() };
     model::AllowDenyList { allowed: set(allowed), denied: set(denied) }
 }
@@ -75,22 +71,22 @@ impl From<&model::Namespace> for Namespace {
                 disabled_task_drivers: list(&drivers.denied),
                 enabled_network_modes: list(&modes.allowed),
                 disabled_network_modes: list(&modes.denied),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             node_pool_configuration: Some(NamespacePools {
                 default: Some(namespace.default_pool().to_owned()),
                 allowed: list(&pools.allowed),
                 denied: list(&pools.denied),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             keys: Some(NamespaceKeys {
                 allowed: list(&namespace.keys.allowed),
                 denied: list(&namespace.keys.denied),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             create_index: Some(namespace.created_at_index.0),
             modify_index: Some(namespace.modified_at_index.0),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Quotas in the JSON form of Nomad's API, where 0 means no limit and a negative number allows nothing.
 
-use super::job::*;
-use super::read_job::Reader;
+use crate::job::UnknownFields;
+use crate::reader::{Reader, ValidationErrors};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use model::{Limits, validation};
-use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// A quota has one limit, for the region that keeps it. Clients match it and its usage by the hash, which is made of this.
+/// A quota has one limit, for the region that stores it. Clients match a limit to its usage by a hash, which is derived
+/// from this name.
 const REGION: &str = "global";
 
 nomad_struct!(QuotaSpec {
@@ -32,22 +32,25 @@ nomad_struct!(QuotaResources {
 });
 nomad_struct!(QuotaUsage { name: String, used: BTreeMap<String, QuotaLimit>, create_index: u64, modify_index: u64 });
 
-/// The error has one line per problem. Which region the limit is for has been checked.
+/// Validates the quota. The caller checks which region the limit is for.
 impl TryFrom<QuotaSpec> for model::Quota {
-    type Error = String;
+    type Error = ValidationErrors;
 
-    fn try_from(spec: QuotaSpec) -> Result<Self, String> {
+    fn try_from(spec: QuotaSpec) -> Result<Self, ValidationErrors> {
         let mut reader = Reader::default();
         let name = spec.name.unwrap_or_default();
         reader.rule("Quota.Name", validation::name(&name));
         let mut limits = spec.limits.unwrap_or_default();
         if limits.len() > 1 {
-            reader.invalid("Quota.Limits", "has several: write one, for the region that keeps the quota".to_owned());
+            reader.invalid(
+                "Quota.Limits",
+                "must have exactly one entry, for the region that stores the quota".to_owned(),
+            );
         }
         let limit = limits.pop().unwrap_or_default();
-        reader.not_built("Quota.Limits[0]", &["VariablesLimit"], &limit.others);
+        reader.reject_unsupported("Quota.Limits[0]", &["VariablesLimit"], &limit.others);
         let region = limit.region_limit.unwrap_or_default();
-        reader.not_built(
+        reader.reject_unsupported(
             "Quota.Limits[0].RegionLimit",
             &["Devices", "NUMA", "SecretsMB", "Storage", "DiskMB", "Networks"],
             &region.others,
@@ -63,29 +66,26 @@ impl TryFrom<QuotaSpec> for model::Quota {
             memory_max_mb: bound(region.memory_max_mb),
             allocs: bound(region.allocations),
         };
-        match reader.problems.as_slice() {
-            [] => Ok(Self { name, description: spec.description.unwrap_or_default(), limits, ..Self::default() }),
-            problems => Err(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
-        }
+        reader.finish(Self { name, description: spec.description.unwrap_or_default(), limits, ..Self::default() })
     }
 }
 
 impl From<&model::Quota> for QuotaSpec {
     fn from(quota: &model::Quota) -> Self {
-        let shown = |limit: Option<u64>| match limit {
+        let to_api = |limit: Option<u64>| match limit {
             None => 0,
             Some(0) => -1,
             Some(limit) => number(limit),
         };
         let Limits { cpu_mhz, cores, memory_mb, memory_max_mb, allocs } = quota.limits;
-        let resources = resources([cpu_mhz, cores, memory_mb, memory_max_mb, allocs].map(shown));
+        let resources = resources([cpu_mhz, cores, memory_mb, memory_max_mb, allocs].map(to_api));
         Self {
             name: Some(quota.name.clone()),
             description: Some(quota.description.clone()),
             limits: Some(vec![limit(resources)]),
             create_index: Some(quota.created_at_index.0),
             modify_index: Some(quota.modified_at_index.0),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -99,7 +99,7 @@ impl QuotaUsage {
             used: Some(BTreeMap::from([(BASE64.encode(REGION), limit(resources))])),
             create_index: Some(quota.created_at_index.0),
             modify_index: Some(quota.modified_at_index.0),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -113,7 +113,7 @@ fn limit(resources: QuotaResources) -> QuotaLimit {
         region: Some(REGION.to_owned()),
         region_limit: Some(resources),
         hash: Some(BASE64.encode(REGION)),
-        others: Others::new(),
+        others: UnknownFields::new(),
     }
 }
 
@@ -124,7 +124,7 @@ fn resources([cpu, cores, memory, memory_max, allocations]: [i64; 5]) -> QuotaRe
         memory_mb: Some(memory),
         memory_max_mb: Some(memory_max),
         allocations: Some(allocations),
-        others: Others::new(),
+        others: UnknownFields::new(),
     }
 }
 
@@ -133,12 +133,12 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    fn read(value: Value) -> Result<model::Quota, String> {
-        serde_json::from_value::<QuotaSpec>(value).expect("it is JSON").try_into()
+    fn read(value: Value) -> Result<model::Quota, ValidationErrors> {
+        serde_json::from_value::<QuotaSpec>(value).expect("valid JSON").try_into()
     }
 
     #[test]
-    fn a_quota_says_what_nomads_says() {
+    fn quota_limits_round_trip() {
         let region = json!({ "CPU": 2500, "MemoryMB": -1, "MemoryMaxMB": 0, "Allocations": 7 });
         let spec = json!({ "Name": "small", "Limits": [{ "Region": "global", "RegionLimit": region }] });
         let quota = read(spec).unwrap();
@@ -148,9 +148,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_quota_cannot_bound_is_refused() {
-        let limit = |limit: Value| read(json!({ "Name": "small", "Limits": [limit] })).unwrap_err();
-        assert!(limit(json!({ "VariablesLimit": 5 })).contains("VariablesLimit is not built"));
-        assert!(limit(json!({ "RegionLimit": { "Devices": [{ "Name": "gpu" }] } })).contains("Devices is not built"));
+    fn unsupported_limits_are_rejected() {
+        let limit = |limit: Value| read(json!({ "Name": "small", "Limits": [limit] })).unwrap_err().to_string();
+        assert!(limit(json!({ "VariablesLimit": 5 })).contains("VariablesLimit is not supported"));
+        assert!(
+            limit(json!({ "RegionLimit": { "Devices": [{ "Name": "gpu" }] } })).contains("Devices is not supported")
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The state of a node's data path as JSON: `GET /v1/mesh/routes` of the agent, and `meshctl route -json`.
+//! The agent's data path routes (`/v1/mesh/{routes,flows,events,trace}`): query parameters and responses.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -15,14 +15,14 @@ pub struct RouteReport {
     /// What happened to the packets counted for each reason: `passed`, `dropped`, `answered`, `noted`.
     #[serde(default)]
     pub drop_kinds: BTreeMap<String, String>,
-    /// Problems of the node as a whole, and what to do about them.
+    /// Node-wide warnings, with suggested fixes.
     #[serde(default)]
     pub notices: Vec<String>,
     /// How the uplink's XDP program is attached: `native` (in the driver) or `generic` (after it). Empty without
     /// an uplink.
     #[serde(default)]
     pub uplink_mode: String,
-    /// How full the kernel's tables are, for those that the agent fills.
+    /// Utilization of the BPF maps that the agent writes.
     #[serde(default)]
     pub tables: BTreeMap<String, TableFill>,
 }
@@ -57,11 +57,11 @@ pub struct HttpRoute {
     /// The service's own instances by URL, with their share of the route's requests (0 to 1). For a redirect: its
     /// target, with share 1.
     pub instances: BTreeMap<String, f64>,
-    /// Requests answered since the ingress started, by any service.
+    /// Requests served since the ingress started, by any service.
     pub requests: u64,
-    /// Answers with status 500 or higher.
+    /// Responses with status 500 or higher.
     pub failures: u64,
-    /// Total duration of all answers.
+    /// Total duration of all requests.
     pub seconds: f64,
 }
 
@@ -76,7 +76,7 @@ pub struct RouteFrontend {
 
 /// Query parameters of `GET /v1/mesh/flows`, which filter the flows. Those that are not set match everything.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct FlowQuestion {
+pub struct FlowQuery {
     pub client: Option<IpAddr>,
     pub dialled: Option<IpAddr>,
     pub backend: Option<IpAddr>,
@@ -100,23 +100,23 @@ pub struct FlowReport {
 pub struct RouteFlow {
     /// `tcp` or `udp`.
     pub proto: String,
-    /// `None` for some IPv6 clients. The flow table only stores digests of them, but TCP sockets of instances know
-    /// theirs, and a question for a client finds its flows.
+    /// `None` for some IPv6 clients, as the flow table stores only a digest of their address. It is recovered from the
+    /// instance's TCP socket, or from a query that names the client.
     pub client: Option<IpAddr>,
     pub client_port: u16,
     /// The source port that the backend sees, if another flow had the client's own.
     pub seen_port: u16,
-    /// `None` for a further IPv6 address of the node at `entry`. Only that node knows it.
+    /// `None` for an additional IPv6 address of the ingress node (`entry`), which only that node knows.
     pub dialled: Option<IpAddr>,
     pub dialled_port: u16,
-    /// Unspecified (`::`) for an IPv6 instance outside the mesh that is no longer registered.
+    /// Unspecified (`::`) for an external IPv6 instance that is no longer registered.
     pub backend: IpAddr,
     pub backend_port: u16,
-    /// The node through which the client's packets came in. `None`: this one.
+    /// The ingress node, which received the client's packets. `None` for this node.
     pub entry: Option<IpAddr>,
     /// `opening`, `open`, `closing` or `closed`.
     pub state: String,
-    /// Bytes of payload to the backend. Only known of connections that were balanced at their socket.
+    /// Payload bytes sent to the backend. Known only for connections that use socket load balancing.
     #[serde(default)]
     pub sent: Option<u64>,
     /// Bytes of payload from the backend, as in `sent`.
@@ -127,7 +127,7 @@ pub struct RouteFlow {
 /// Query parameters of `GET /v1/mesh/events`, which filter the events. Those that are not set match
 /// everything.
 #[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct EventQuestion {
+pub struct EventQuery {
     pub client: Option<IpAddr>,
     pub dialled: Option<IpAddr>,
     /// The dialled port.
@@ -151,7 +151,7 @@ pub struct RouteEvent {
     pub dialled: SocketAddr,
     /// The service whose address was dialled. Empty if this node knows none.
     pub service: String,
-    /// As in [`EventQuestion::verdict`].
+    /// As in [`EventQuery::verdict`].
     pub verdict: String,
     /// Why the packet was not forwarded the ordinary way; empty if it was.
     pub reason: String,
@@ -169,7 +169,7 @@ fn limit() -> usize {
 
 /// Query parameters of `GET /v1/mesh/trace`, which describe a packet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct TraceQuestion {
+pub struct TraceQuery {
     pub src: SocketAddr,
     pub dst: SocketAddr,
     /// `tcp` or `udp`.
@@ -225,15 +225,15 @@ pub struct RouteBackend {
     pub weight: u16,
     /// `active`, `slow-start`, `draining`, `critical`, or `down` if its node is.
     pub state: String,
-    /// The share of the ring's slots that lead to this instance, 0 to 1.
+    /// This instance's share of the Maglev table's slots, 0 to 1.
     pub ring_share: f64,
-    /// What this node has sent to the instance: packets, and bytes of whole packets. Of TCP connections that were
-    /// balanced at their socket, only payload; of other such traffic, no bytes.
+    /// Packets and bytes that this node has sent to the instance. With socket load balancing, only TCP payload bytes
+    /// are counted.
     pub packets: u64,
     pub bytes: u64,
     pub flows: u64,
-    /// TCP connections from outside that the instance itself has reset, counted on its own node, and those from this
-    /// node's programs and allocations that were refused, reset by either side, or never answered.
+    /// External TCP connections that the instance reset, counted on its own node, plus connections from this node's
+    /// processes and allocations that were refused, reset by either side, or timed out.
     #[serde(default)]
     pub resets: u64,
     /// Established connections of the instance, through whichever node. Known only if its service has a connection

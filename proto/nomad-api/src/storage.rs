@@ -1,5 +1,5 @@
-//! Requests of a server to a node where a storage plugin's controller runs, and the answers: JSON over the
-//! node's tunnel.
+//! CSI controller calls that a server sends to the node that runs the plugin's controller, as JSON over the node's
+//! tunnel.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -8,10 +8,10 @@ type Pairs = BTreeMap<String, String>;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ControllerCall {
+pub enum ControllerRequest {
     Attach { volume: String, node: String, usage: Usage, read_only: bool, secrets: Pairs, context: Pairs },
     Detach { volume: String, node: String, secrets: Pairs },
-    Create(Box<Wish>),
+    Create(Box<VolumeCreateRequest>),
     Delete { volume: String, secrets: Pairs },
 }
 
@@ -24,9 +24,9 @@ pub struct Usage {
     pub mount_flags: Vec<String>,
 }
 
-/// A volume to create.
+/// The parameters of CSI's `CreateVolume`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wish {
+pub struct VolumeCreateRequest {
     pub name: String,
     /// Bytes; 0 leaves it to the plugin.
     pub capacity_min: u64,
@@ -40,9 +40,9 @@ pub struct Wish {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ControllerAnswer {
+pub enum ControllerResponse {
     Done,
-    /// Data that the plugin on the volume's node needs.
+    /// The publish context, which the node plugin needs.
     Attached(Pairs),
     Created(Created),
 }

@@ -1,9 +1,8 @@
 //! CSI volumes in the JSON form of Nomad's API.
 
-use super::job::*;
-use super::read_job::{JobProblem, Reader, or_default};
+use crate::job::{MountOptions, UnknownFields};
+use crate::reader::{JobProblem, Reader, or_default};
 use model::{CsiVolume, VolumeAccess, VolumeKind, VolumeSpec, validation};
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use thiserror::Error;
@@ -32,36 +31,36 @@ nomad_struct!(VolumeCapability { access_mode: String, attachment_mode: String })
 nomad_struct!(VolumeTopologies { required: Vec<VolumeTopology>, preferred: Vec<VolumeTopology> });
 nomad_struct!(VolumeTopology { segments: BTreeMap<String, String> });
 
-/// Why a volume was refused.
+/// All problems of an invalid volume.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub struct VolumeRefusal {
+pub struct VolumeValidationError {
     pub problems: Vec<JobProblem>,
 }
 
-impl fmt::Display for VolumeRefusal {
+impl fmt::Display for VolumeValidationError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the volume is refused:")?;
+        f.write_str("invalid volume:")?;
         self.problems.iter().try_for_each(|problem| write!(f, "\n* {problem}"))
     }
 }
 
 impl TryFrom<Volume> for VolumeSpec {
-    type Error = VolumeRefusal;
+    type Error = VolumeValidationError;
 
-    fn try_from(volume: Volume) -> Result<Self, VolumeRefusal> {
+    fn try_from(volume: Volume) -> Result<Self, VolumeValidationError> {
         let mut reader = Reader::default();
         let spec = reader.volume_spec(volume);
-        if reader.problems.is_empty() { Ok(spec) } else { Err(VolumeRefusal { problems: reader.problems }) }
+        if reader.problems.is_empty() { Ok(spec) } else { Err(VolumeValidationError { problems: reader.problems }) }
     }
 }
 
 impl Reader {
     fn volume_spec(&mut self, volume: Volume) -> VolumeSpec {
-        self.not_built("Volume", &["CloneID", "SnapshotID"], &volume.others);
+        self.reject_unsupported("Volume", &["CloneID", "SnapshotID"], &volume.others);
         let id = self.text(volume.id, "Volume.ID");
         let requested = volume.requested_topologies.unwrap_or_default();
         let required = volume.topologies.filter(|known| !known.is_empty()).or(requested.required);
-        let read = CsiVolume {
+        let converted = CsiVolume {
             name: or_default(volume.name, &id),
             id,
             plugin: self.text(volume.plugin_id, "Volume.PluginID"),
@@ -77,7 +76,7 @@ impl Reader {
         let spec = VolumeSpec {
             capacity_min: bytes(volume.requested_capacity_min, "RequestedCapacityMin"),
             capacity_max: bytes(volume.requested_capacity_max, "RequestedCapacityMax"),
-            volume: read,
+            volume: converted,
             secrets: volume.secrets.unwrap_or_default(),
             preferred: segments(requested.preferred),
         };
@@ -93,12 +92,12 @@ impl Reader {
             let path = format!("Volume.RequestedCapabilities[{at}]");
             if !matches!(capability.attachment_mode.as_deref(), None | Some("" | "file-system")) {
                 let path = format!("{path}.AttachmentMode other than \"file-system\"");
-                self.problems.push(JobProblem::NotBuilt { path });
+                self.problems.push(JobProblem::Unsupported { path });
             }
             let mode = self.text(capability.access_mode, &format!("{path}.AccessMode"));
             match VolumeKind::Csi.parse_access(&mode) {
                 Some(mode) => drop(access.insert(mode)),
-                None => self.invalid(&format!("{path}.AccessMode"), format!("{mode:?} is no access mode")),
+                None => self.invalid(&format!("{path}.AccessMode"), format!("invalid access mode {mode:?}")),
             }
         }
         access
@@ -114,7 +113,7 @@ impl From<&VolumeSpec> for Volume {
     fn from(spec: &VolumeSpec) -> Self {
         let volume = &spec.volume;
         let bytes = |bytes: u64| i64::try_from(bytes).ok();
-        let topologies = |places: &[model::Topology]| Some(places.iter().map(VolumeTopology::of).collect());
+        let topologies = |topologies: &[model::Topology]| Some(topologies.iter().map(VolumeTopology::of).collect());
         Self {
             id: Some(volume.id.clone()),
             name: Some(volume.name.clone()),
@@ -132,10 +131,10 @@ impl From<&VolumeSpec> for Volume {
             requested_topologies: Some(VolumeTopologies {
                 required: topologies(&volume.topologies),
                 preferred: topologies(&spec.preferred),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             topologies: None,
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -145,13 +144,13 @@ impl VolumeCapability {
         Self {
             access_mode: Some(access.as_str().to_owned()),
             attachment_mode: Some("file-system".to_owned()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
 
 impl VolumeTopology {
     pub fn of(segments: &model::Topology) -> Self {
-        Self { segments: Some(segments.clone()), others: Others::new() }
+        Self { segments: Some(segments.clone()), others: UnknownFields::new() }
     }
 }

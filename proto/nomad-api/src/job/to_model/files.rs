@@ -1,7 +1,7 @@
-//! Reads artifacts, templates and volumes from JSON.
+//! Converts artifacts, templates and volumes.
 
-use super::job::*;
-use super::read_job::{JobProblem, Reader, or_default};
+use crate::job::*;
+use crate::reader::{Reader, or_default};
 use model::{
     ArtifactMode, ChangeMode, CsiRole, CsiService, Propagation, TaskDriver, TemplateSource, VolumeAccess, VolumeKind,
     validation,
@@ -11,15 +11,15 @@ use std::time::Duration;
 
 impl Reader {
     pub(super) fn artifacts(&mut self, artifacts: Option<Vec<Artifact>>, path: &str) -> Vec<model::Artifact> {
-        let read = |(at, artifact)| self.artifact(artifact, &format!("{path}[{at}]"));
-        artifacts.unwrap_or_default().into_iter().enumerate().map(read).collect()
+        let convert = |(at, artifact)| self.artifact(artifact, &format!("{path}[{at}]"));
+        artifacts.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
     fn artifact(&mut self, artifact: Artifact, path: &str) -> model::Artifact {
         let source = self.text(artifact.getter_source, &format!("{path}.GetterSource"));
         let mode = format!("{path}.GetterMode");
         let mode = self.choice(artifact.getter_mode, ArtifactMode::Any, ArtifactMode::parse, &mode);
-        let read = model::Artifact {
+        let converted = model::Artifact {
             destination: or_default(artifact.relative_dest, &mode.default_destination(&source)),
             source,
             mode,
@@ -28,13 +28,13 @@ impl Reader {
             insecure: artifact.getter_insecure.unwrap_or(false),
             chown: artifact.chown.unwrap_or(false),
         };
-        self.rule(&format!("{path}.RelativeDest"), validation::task_or_alloc_path(&read.destination));
-        read
+        self.rule(&format!("{path}.RelativeDest"), validation::task_or_alloc_path(&converted.destination));
+        converted
     }
 
     pub(super) fn templates(&mut self, templates: Option<Vec<Template>>, path: &str) -> Vec<model::Template> {
-        let read = |(at, template)| self.template(template, &format!("{path}[{at}]"));
-        templates.unwrap_or_default().into_iter().enumerate().filter_map(read).collect()
+        let convert = |(at, template)| self.template(template, &format!("{path}[{at}]"));
+        templates.unwrap_or_default().into_iter().enumerate().filter_map(convert).collect()
     }
 
     fn template(&mut self, template: Template, path: &str) -> Option<model::Template> {
@@ -66,15 +66,15 @@ impl Reader {
     }
 
     fn template_source(&mut self, file: Option<String>, inline: Option<String>, path: &str) -> Option<TemplateSource> {
-        let given = |text: Option<String>| text.filter(|text| !text.is_empty());
-        match (given(file), given(inline)) {
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
+        match (non_empty(file), non_empty(inline)) {
             (Some(file), None) => {
                 self.rule(&format!("{path}.SourcePath"), validation::task_or_alloc_path(&file));
                 Some(TemplateSource::File(file))
             }
             (None, Some(text)) => Some(TemplateSource::Inline(text)),
             (Some(_), Some(_)) => {
-                self.invalid(path, "has both SourcePath and EmbeddedTmpl; one of them is the template");
+                self.invalid(path, "set either SourcePath or EmbeddedTmpl, not both");
                 None
             }
             (None, None) => {
@@ -91,7 +91,8 @@ impl Reader {
             "signal" => self.change_signal(template.change_signal.as_deref(), path),
             "script" => self.change_script(template.change_script.clone().unwrap_or_default(), path),
             other => {
-                let reason = format!("{other:?} is not one; use \"restart\", \"noop\", \"signal\" or \"script\"");
+                let reason =
+                    format!("invalid value {other:?}: expected \"restart\", \"noop\", \"signal\" or \"script\"");
                 self.invalid(&format!("{path}.ChangeMode"), reason);
                 ChangeMode::Restart
             }
@@ -143,19 +144,18 @@ impl Reader {
         volumes: Option<BTreeMap<String, VolumeRequest>>,
         path: &str,
     ) -> Vec<model::VolumeRequest> {
-        let read = |(name, volume)| self.volume(name, volume, path);
-        volumes.unwrap_or_default().into_iter().map(read).collect()
+        let convert = |(name, volume)| self.volume(name, volume, path);
+        volumes.unwrap_or_default().into_iter().map(convert).collect()
     }
 
     fn volume(&mut self, name: String, volume: VolumeRequest, path: &str) -> model::VolumeRequest {
         let path = format!("{path}[{name:?}]");
         let kind = self.choice(volume.kind, VolumeKind::Host, VolumeKind::parse, &format!("{path}.Type"));
         if !matches!(volume.attachment_mode.as_deref(), None | Some("" | "file-system")) {
-            self.problems
-                .push(JobProblem::NotBuilt { path: format!("{path}.AttachmentMode other than \"file-system\"") });
+            self.unsupported(format!("{path}.AttachmentMode other than \"file-system\""));
         }
         let access = self.volume_access(kind, volume.access_mode.as_deref(), &path);
-        let read = model::VolumeRequest {
+        let converted = model::VolumeRequest {
             name,
             kind,
             source: self.text(volume.source, &format!("{path}.Source")),
@@ -165,15 +165,16 @@ impl Reader {
             mount: volume.mount_options.unwrap_or_default().into(),
             sticky: volume.sticky.unwrap_or(false),
         };
-        self.rule(&path, validation::volume(&read));
-        read
+        self.rule(&path, validation::volume(&converted));
+        converted
     }
 
     fn volume_access(&mut self, kind: VolumeKind, text: Option<&str>, path: &str) -> VolumeAccess {
         let Some(text) = text.filter(|text| !text.is_empty()) else { return VolumeAccess::default() };
         kind.parse_access(text).unwrap_or_else(|| {
             let known = kind.access().iter().map(|access| access.as_str()).collect::<Vec<_>>().join(", ");
-            let reason = format!("{text:?} is none of a {} volume's: {known}", kind.as_str());
+            let reason =
+                format!("invalid access mode {text:?} for a {} volume: expected one of {known}", kind.as_str());
             self.invalid(&format!("{path}.AccessMode"), reason);
             VolumeAccess::default()
         })
@@ -200,15 +201,15 @@ impl Reader {
     }
 
     pub(super) fn volume_mounts(&mut self, mounts: Option<Vec<VolumeMount>>, path: &str) -> Vec<model::VolumeMount> {
-        let read = |(at, mount)| self.volume_mount(mount, &format!("{path}[{at}]"));
-        mounts.unwrap_or_default().into_iter().enumerate().map(read).collect()
+        let convert = |(at, mount)| self.volume_mount(mount, &format!("{path}[{at}]"));
+        mounts.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
     fn volume_mount(&mut self, mount: VolumeMount, path: &str) -> model::VolumeMount {
         let propagation = mount.propagation_mode.as_deref().filter(|text| !text.is_empty());
         let propagation = propagation.map_or(Some(Propagation::default()), Propagation::parse).unwrap_or_else(|| {
             let known = Propagation::ALL.map(Propagation::as_str).join(", ");
-            self.invalid(&format!("{path}.PropagationMode"), format!("use one of {known}"));
+            self.invalid(&format!("{path}.PropagationMode"), format!("expected one of {known}"));
             Propagation::default()
         });
         let destination = self.text(mount.destination, &format!("{path}.Destination"));

@@ -1,20 +1,20 @@
-//! Reads older jobs as today's, as `jobspec` does with files: the ports of tasks become those of the group.
+//! Upgrades legacy jobs, as `jobspec` does for job files: task-level ports become group-level ports.
 
-use super::config::text_map;
-use super::job::{NetworkResource, Port, Task, TaskGroup};
+use super::driver_config::text_map;
+use crate::job::{NetworkResource, Port, Task, TaskGroup};
 use model::ConfigValue;
 use model::job::legacy::{PortNames, RenamedPort, refers_to_own_port};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Makes the ports of tasks the group's. Returns what is wrong with them, each with its path in the group.
-pub(super) fn share_ports(group: &mut TaskGroup) -> Vec<(String, String)> {
+/// Moves the ports of tasks to the group. Returns the problems found, each with its path in the group.
+pub(super) fn move_ports_to_group(group: &mut TaskGroup) -> Vec<(String, String)> {
     let (mut shared, mut names, mut problems) = (Vec::new(), PortNames::default(), Vec::new());
     for (at, task) in group.tasks.iter_mut().flatten().enumerate() {
         let mut networks = networks_of(task);
         if is_container(task) && !networks.is_empty() {
-            let wrong = publish(task, &mut networks).err();
-            problems.extend(wrong.map(|reason| (format!("Tasks[{at}].Config.port_map"), reason)));
+            let port_map_problem = publish(task, &mut networks);
+            problems.extend(port_map_problem.map(|reason| (format!("Tasks[{at}].Config.port_map"), reason)));
         }
         networks.iter_mut().flat_map(ports_of).for_each(|port| rename(task, port, &mut names));
         shared.append(&mut networks);
@@ -22,7 +22,7 @@ pub(super) fn share_ports(group: &mut TaskGroup) -> Vec<(String, String)> {
     let mut shared = shared.into_iter();
     let Some(mut first) = shared.next() else { return problems };
     if group.networks.as_ref().is_some_and(|networks| !networks.is_empty()) {
-        let reason = "excludes the ports in the Resources of Tasks; write them all here";
+        let reason = "cannot be combined with ports in the Resources of Tasks; move those ports here";
         problems.push(("Networks".to_owned(), reason.to_owned()));
         return problems;
     }
@@ -41,9 +41,9 @@ fn ports_of(network: &mut NetworkResource) -> impl Iterator<Item = &mut Port> {
 /// Removes and returns the networks of a task that have ports.
 fn networks_of(task: &mut Task) -> Vec<NetworkResource> {
     let Some(resources) = &mut task.resources else { return Vec::new() };
-    let read = resources.others.get("Networks").cloned().map(serde_json::from_value::<Vec<NetworkResource>>);
-    // What cannot be read is refused later.
-    let Some(Ok(mut networks)) = read else { return Vec::new() };
+    let parsed = resources.others.get("Networks").cloned().map(serde_json::from_value::<Vec<NetworkResource>>);
+    // Malformed networks stay in place and are rejected later.
+    let Some(Ok(mut networks)) = parsed else { return Vec::new() };
     resources.others.remove("Networks");
     networks.retain_mut(|network| ports_of(network).next().is_some());
     networks
@@ -53,13 +53,13 @@ fn is_container(task: &Task) -> bool {
     matches!(task.driver.as_deref(), Some("docker" | "podman"))
 }
 
-/// Publishes all ports. Those in `port_map` lead to a different port of the container. Returns an error if it says
-/// something else.
-fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Result<(), String> {
+/// Publishes all ports. Those in `port_map` map to a different container port. Returns the problem with an invalid
+/// `port_map`.
+fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Option<String> {
     let config = task.config.get_or_insert_default();
-    let written = config.remove("port_map").filter(|written| !written.is_null());
-    let read = written.as_ref().map_or(Some(ConfigValue::Map(BTreeMap::new())), text_map);
-    let (mut map, mut problem) = match read {
+    let port_map = config.remove("port_map").filter(|port_map| !port_map.is_null());
+    let parsed = port_map.as_ref().map_or(Some(ConfigValue::Map(BTreeMap::new())), text_map);
+    let (mut map, mut problem) = match parsed {
         Some(ConfigValue::Map(map)) => (map, None),
         _ => (BTreeMap::new(), Some("must be a map of port labels to numbers".to_owned())),
     };
@@ -70,33 +70,33 @@ fn publish(task: &mut Task, networks: &mut [NetworkResource]) -> Result<(), Stri
         if let Some(to) = to.as_ref().and_then(ConfigValue::as_text).filter(|to| !refers_to_own_port(to, &label)) {
             match to.parse() {
                 Ok(to) => port.to = Some(to),
-                Err(_) => problem = Some(format!("{label:?} leads to {to:?}, which is not a port; write a number")),
+                Err(_) => problem = Some(format!("invalid port {to:?} for {label:?}: expected a number")),
             }
         }
         labels.push(Value::from(label));
     }
     config.insert("ports".to_owned(), Value::Array(labels));
     let unknown = map.into_keys().next().map(|label| format!("the task's network has no port {label:?}"));
-    problem.or(unknown).map_or(Ok(()), Err)
+    problem.or(unknown)
 }
 
 /// Renames a port whose name an earlier task has taken, wherever its task mentions it.
 fn rename(task: &mut Task, port: &mut Port, names: &mut PortNames) {
     let (Some(name), Some(label)) = (task.name.clone(), port.label.clone()) else { return };
-    let Some(namesake) = names.take(&name, &label) else { return };
-    let mut whole = serde_json::json!(task);
-    for_each_text(&mut whole, &mut |text| namesake.replace_in(text));
-    if let Ok(renamed) = serde_json::from_value(whole) {
+    let Some(renamed_port) = names.take(&name, &label) else { return };
+    let mut json = serde_json::json!(task);
+    for_each_text(&mut json, &mut |text| renamed_port.replace_in(text));
+    if let Ok(renamed) = serde_json::from_value(json) {
         *task = renamed;
     }
     for service in task.services.iter_mut().flatten() {
         let checks = service.checks.iter_mut().flatten().map(|check| &mut check.port_label);
-        checks.chain([&mut service.port_label]).for_each(|port| rename_port(port, &label, &namesake));
+        checks.chain([&mut service.port_label]).for_each(|port| rename_port(port, &label, &renamed_port));
     }
     let published = task.config.iter_mut().filter_map(|config| config.get_mut("ports")?.as_array_mut()).flatten();
-    published.filter(|port| **port == label).for_each(|port| *port = namesake.label.as_str().into());
-    task.env.get_or_insert_default().extend(namesake.env());
-    port.label = Some(namesake.label);
+    published.filter(|port| **port == label).for_each(|port| *port = renamed_port.label.as_str().into());
+    task.env.get_or_insert_default().extend(renamed_port.env());
+    port.label = Some(renamed_port.label);
 }
 
 fn rename_port(port: &mut Option<String>, from: &str, to: &RenamedPort) {

@@ -1,7 +1,7 @@
 //! Converts `model::Job` to JSON.
 
-use super::config;
-use super::job::*;
+use super::driver_config;
+use crate::job::*;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD as BASE64;
 use model::{AddressMode, ChangeMode, CheckKind, CheckTls, JobId, OnNewToken, TemplateSource};
@@ -22,7 +22,7 @@ fn each<'a, M, N: From<&'a M>>(values: &'a [M]) -> Option<Vec<N>> {
 }
 
 /// Fields that clients may expect in every job, but that this version never sets.
-fn absent(names: &[&str]) -> Others {
+fn null_fields(names: &[&str]) -> UnknownFields {
     names.iter().map(|name| ((*name).to_owned(), Value::Null)).collect()
 }
 
@@ -63,7 +63,7 @@ impl From<&model::Job> for Job {
             create_index: None,
             modify_index: None,
             job_modify_index: None,
-            others: absent(&["Multiregion"]),
+            others: null_fields(&["Multiregion"]),
         }
     }
 }
@@ -94,12 +94,12 @@ impl From<&model::TaskGroup> for TaskGroup {
                 sticky: Some(group.disk_sticky),
                 migrate: Some(group.disk_migrate),
                 mesh_size_explicit: group.disk_explicit.filter(|is_explicit| *is_explicit),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             update: group.update.as_ref().map(UpdateStrategy::from),
             migrate: Some((&group.migrate).into()),
             scaling: group.scaling.as_ref().map(ScalingPolicy::from),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -118,7 +118,7 @@ impl From<&model::UpdatePolicy> for UpdateStrategy {
             auto_promote: Some(policy.auto_promote),
             order: Some(policy.order.as_str().to_owned()),
             resize: Some(policy.resize),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -130,7 +130,7 @@ impl From<&model::MigratePolicy> for MigrateStrategy {
             health_check: Some(policy.health_check.as_str().to_owned()),
             min_healthy_time: nanos(policy.min_healthy_time),
             healthy_deadline: nanos(policy.healthy_deadline),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -143,19 +143,20 @@ impl From<&model::Scaling> for ScalingPolicy {
             max: int(u64::from(scaling.max)),
             enabled: Some(scaling.enabled),
             policy: Some(serde_json::from_str(&scaling.policy).unwrap_or_default()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
 
 impl Job {
-    /// The job as its job file has it: a count that scaling controls is left out.
+    /// The job as written in its job file: a count that scaling controls is omitted.
     pub fn as_written(job: &model::Job) -> Self {
-        let mut written = Self::from(job);
-        let kept = |group: &model::TaskGroup| group.scaling.as_ref().is_some_and(|scaling| scaling.keeps_count);
-        let groups = written.task_groups.iter_mut().flatten().zip(&job.groups);
-        groups.filter(|(_, group)| kept(group)).for_each(|(written, _)| written.count = None);
-        written
+        let mut converted = Self::from(job);
+        let is_autoscaled =
+            |group: &model::TaskGroup| group.scaling.as_ref().is_some_and(|scaling| scaling.keeps_count);
+        let groups = converted.task_groups.iter_mut().flatten().zip(&job.groups);
+        groups.filter(|(_, group)| is_autoscaled(group)).for_each(|(converted, _)| converted.count = None);
+        converted
     }
 }
 
@@ -165,7 +166,7 @@ impl From<&model::Task> for Task {
             name: Some(task.name.clone()),
             driver: Some(task.driver.name().to_owned()),
             user: Some(task.user.clone().unwrap_or_default()),
-            config: Some(config::of_driver(&task.driver)),
+            config: Some(driver_config::from_driver(&task.driver)),
             env: Some(task.env.clone()),
             constraints: each(&task.constraints),
             affinities: each(&task.affinities),
@@ -184,7 +185,7 @@ impl From<&model::Task> for Task {
             dispatch_payload: task
                 .payload_file
                 .as_ref()
-                .map(|file| DispatchPayload { file: Some(file.clone()), others: Others::new() }),
+                .map(|file| DispatchPayload { file: Some(file.clone()), others: UnknownFields::new() }),
             services: each(&task.services),
             meta: Some(task.meta.clone()),
             kill_timeout: nanos(task.kill_timeout),
@@ -192,7 +193,7 @@ impl From<&model::Task> for Task {
             log_config: Some((&task.logs).into()),
             actions: each(&task.actions),
             secrets: each(&task.secrets),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -205,7 +206,7 @@ impl From<&model::TaskSecret> for Secret {
             provider: provider.map(|(_, name)| (*name).to_owned()),
             path: Some(secret.path.clone()),
             config: None,
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -213,7 +214,7 @@ impl From<&model::TaskSecret> for Secret {
 impl From<&model::Action> for Action {
     fn from(action: &model::Action) -> Self {
         let model::Action { name, command, args } = action.clone();
-        Self { name: Some(name), command: Some(command), args: Some(args), others: Others::new() }
+        Self { name: Some(name), command: Some(command), args: Some(args), others: UnknownFields::new() }
     }
 }
 
@@ -234,7 +235,7 @@ impl From<&model::WorkloadIdentity> for WorkloadIdentity {
             file: Some(identity.file.is_some()),
             filepath: Some(identity.file.clone().unwrap_or_default()),
             ttl: identity.ttl.map_or(Some(0), nanos),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -252,7 +253,7 @@ impl From<&model::VaultAccess> for Vault {
             change_mode,
             change_signal,
             allow_token_expiration: Some(vault.may_expire),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -272,7 +273,7 @@ impl From<&model::Constraint> for Constraint {
             l_target: Some(constraint.attribute.clone()),
             r_target: Some(constraint.value.clone()),
             operand: Some(constraint.operator.as_str().to_owned()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -288,7 +289,7 @@ impl From<&model::RestartPolicy> for RestartPolicy {
             interval: nanos(policy.interval),
             delay: nanos(policy.delay),
             mode: Some(mode.to_owned()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -302,8 +303,11 @@ impl From<&model::Network> for NetworkResource {
             reserved_ports: Some(reserved.into_iter().map(Port::from).collect()),
             hostname: network.hostname.clone(),
             dns: network.dns.as_ref().map(DnsConfig::from),
-            cni: network.cni.as_ref().map(|cni| CniConfig { args: Some(cni.args.clone()), others: Others::new() }),
-            others: Others::new(),
+            cni: network
+                .cni
+                .as_ref()
+                .map(|cni| CniConfig { args: Some(cni.args.clone()), others: UnknownFields::new() }),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -315,7 +319,7 @@ impl From<&model::PortRequest> for Port {
             value: Some(port.static_port.map_or(0, i64::from)),
             to: Some(port.to.map_or(0, i64::from)),
             host_network: Some(port.host_network.clone().unwrap_or_else(|| "default".to_owned())),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -329,7 +333,7 @@ impl Resources {
             memory_max_mb: Some(resources.memory_max_signed()),
             cores: int(u64::from(resources.cores)),
             devices: (!task.devices.is_empty()).then(|| task.devices.iter().map(RequestedDevice::from).collect()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -340,7 +344,7 @@ impl From<&model::LogConfig> for LogConfig {
             disabled: Some(logs.disabled),
             max_files: int(u64::from(logs.files_max)),
             max_file_size_mb: int(u64::from(logs.file_size_mb_max)),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -360,7 +364,7 @@ impl From<&model::Service> for Service {
             weights: Some(Weights {
                 passing: Some(i64::from(service.weights.passing)),
                 warning: Some(i64::from(service.weights.warning)),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             check_restart: None,
             on_update: Some("require_healthy".to_owned()),
@@ -368,7 +372,7 @@ impl From<&model::Service> for Service {
             tagged_addresses: (!service.tagged_addresses.is_empty()).then(|| service.tagged_addresses.clone()),
             address_mode: Some(service.address_mode.as_str().to_owned()),
             connect: service.connect.as_ref().map(Connect::from),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -441,7 +445,7 @@ impl From<model::CheckRestart> for CheckRestart {
             limit: int(u64::from(restart.limit)),
             grace: nanos(restart.grace),
             ignore_warnings: Some(restart.ignore_warnings),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -453,7 +457,7 @@ impl From<&model::Affinity> for Affinity {
             r_target: Some(affinity.value.clone()),
             operand: Some(affinity.operator.as_str().to_owned()),
             weight: Some(i64::from(affinity.weight)),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -463,13 +467,13 @@ impl From<&model::Spread> for Spread {
         let target = |(value, percent): (&String, &u8)| SpreadTarget {
             value: Some(value.clone()),
             percent: Some(i64::from(*percent)),
-            others: Others::new(),
+            others: UnknownFields::new(),
         };
         Self {
             attribute: Some(spread.attribute.clone()),
             weight: Some(i64::from(spread.weight)),
             spread_target: Some(spread.targets.iter().map(target).collect()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -481,20 +485,20 @@ impl From<&model::DeviceRequest> for RequestedDevice {
             count: int(u64::from(device.count)),
             constraints: each(&device.constraints),
             affinities: each(&device.affinities),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
 
 impl From<&model::Dependency> for Dependency {
     fn from(dependency: &model::Dependency) -> Self {
-        Self { job: Some(dependency.job.clone()), group: dependency.group.clone(), others: Others::new() }
+        Self { job: Some(dependency.job.clone()), group: dependency.group.clone(), others: UnknownFields::new() }
     }
 }
 
 impl From<model::DisruptionBudget> for Disruption {
     fn from(budget: model::DisruptionBudget) -> Self {
-        Self { max_unavailable: int(u64::from(budget.max_unavailable)), others: Others::new() }
+        Self { max_unavailable: int(u64::from(budget.max_unavailable)), others: UnknownFields::new() }
     }
 }
 
@@ -507,7 +511,7 @@ impl From<&model::Periodic> for PeriodicConfig {
             spec_type: Some("cron".to_owned()),
             prohibit_overlap: Some(periodic.prohibit_overlap),
             time_zone: Some(periodic.time_zone.clone()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -518,7 +522,7 @@ impl From<&model::Parameterized> for ParameterizedJobConfig {
             payload: Some(parameterized.payload.as_str().to_owned()),
             meta_required: Some(parameterized.meta_required.iter().cloned().collect()),
             meta_optional: Some(parameterized.meta_optional.iter().cloned().collect()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -532,7 +536,7 @@ impl From<&model::ReschedulePolicy> for ReschedulePolicy {
             delay_function: Some(policy.delay_function.as_str().to_owned()),
             max_delay: nanos(policy.max_delay),
             unlimited: Some(policy.unlimited),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -544,14 +548,18 @@ impl From<&model::DisconnectPolicy> for DisconnectStrategy {
             stop_on_client_after: policy.stop_on_client_after.and_then(nanos),
             replace: Some(policy.replace),
             reconcile: Some(policy.reconcile.as_str().to_owned()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
 
 impl From<model::Lifecycle> for Lifecycle {
     fn from(lifecycle: model::Lifecycle) -> Self {
-        Self { hook: Some(lifecycle.hook.as_str().to_owned()), sidecar: Some(lifecycle.sidecar), others: Others::new() }
+        Self {
+            hook: Some(lifecycle.hook.as_str().to_owned()),
+            sidecar: Some(lifecycle.sidecar),
+            others: UnknownFields::new(),
+        }
     }
 }
 
@@ -565,7 +573,7 @@ impl From<&model::Artifact> for Artifact {
             getter_insecure: Some(artifact.insecure),
             relative_dest: Some(artifact.destination.clone()),
             chown: Some(artifact.chown),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -592,7 +600,7 @@ impl From<&model::Template> for Template {
             wait: template.wait.map(|(min, max)| WaitConfig {
                 min: nanos(min),
                 max: nanos(max),
-                others: Others::new(),
+                others: UnknownFields::new(),
             }),
             ..Template::of_change(&template.on_change)
         }
@@ -614,7 +622,7 @@ impl Template {
                     args: Some(script.args.clone()),
                     timeout: nanos(script.timeout),
                     fail_on_error: Some(script.fail_on_error),
-                    others: Others::new(),
+                    others: UnknownFields::new(),
                 };
                 Self { change_mode: mode("script"), change_script: Some(script), ..Self::default() }
             }
@@ -638,14 +646,18 @@ impl From<&model::VolumeRequest> for VolumeRequest {
             attachment_mode: Some("file-system".to_owned()),
             mount_options: (volume.mount != model::MountOptions::default()).then(|| (&volume.mount).into()),
             sticky: Some(volume.sticky),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
 
 impl From<&model::MountOptions> for MountOptions {
     fn from(options: &model::MountOptions) -> Self {
-        Self { fs_type: Some(options.fs_type.clone()), mount_flags: Some(options.flags.clone()), others: Others::new() }
+        Self {
+            fs_type: Some(options.fs_type.clone()),
+            mount_flags: Some(options.flags.clone()),
+            others: UnknownFields::new(),
+        }
     }
 }
 
@@ -663,7 +675,7 @@ impl From<&model::CsiService> for CsiPluginConfig {
             mount_dir: Some(service.mount_dir.clone()),
             stage_publish_base_dir: Some(service.stage_publish_base_dir.clone()),
             health_timeout: nanos(service.health_timeout),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -675,7 +687,7 @@ impl From<&model::VolumeMount> for VolumeMount {
             destination: Some(mount.destination.clone()),
             read_only: Some(mount.read_only),
             propagation_mode: Some(mount.propagation.as_str().to_owned()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }
@@ -686,7 +698,7 @@ impl From<&model::DnsConfig> for DnsConfig {
             servers: Some(dns.servers.clone()),
             searches: Some(dns.searches.clone()),
             options: Some(dns.options.clone()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }

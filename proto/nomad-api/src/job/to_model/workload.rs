@@ -1,7 +1,7 @@
-//! Reads identities and access to Vault from JSON.
+//! Converts workload identities and `Vault` blocks.
 
-use super::job::*;
-use super::read_job::{JobProblem, Reader, or_default};
+use crate::job::*;
+use crate::reader::{Reader, or_default};
 use model::{OnNewToken, validation};
 use std::time::Duration;
 
@@ -16,17 +16,17 @@ impl Reader {
         let others = others.unwrap_or_default().into_iter().enumerate();
         let others = others.map(|(at, identity)| (identity, format!("{path}.Identities[{at}]")));
         let all = default.into_iter().map(|identity| (identity, format!("{path}.Identity"))).chain(others);
-        let read = all.map(|(identity, path)| self.identity(identity, &path));
-        read.filter(model::WorkloadIdentity::has_effect).collect()
+        let converted = all.map(|(identity, path)| self.identity(identity, &path));
+        converted.filter(model::WorkloadIdentity::has_effect).collect()
     }
 
     fn identity(&mut self, identity: WorkloadIdentity, path: &str) -> model::WorkloadIdentity {
-        self.not_built(path, &["ExtraClaims", "ServiceName"], &identity.others);
+        self.reject_unsupported(path, &["ExtraClaims", "ServiceName"], &identity.others);
         let name = or_default(identity.name, model::WorkloadIdentity::DEFAULT);
         let file = or_default(identity.filepath, &model::WorkloadIdentity::default_file(&name));
         let ttl = identity.ttl.filter(|nanos| *nanos != 0);
         let on_change = self.on_new_token(identity.change_mode, identity.change_signal, OnNewToken::Noop, path);
-        let read = model::WorkloadIdentity {
+        let converted = model::WorkloadIdentity {
             audience: identity.audience.unwrap_or_default(),
             ttl: ttl.map(|nanos| self.duration(Some(nanos), Duration::ZERO, &format!("{path}.TTL"))),
             env: identity.env.unwrap_or(false),
@@ -34,14 +34,14 @@ impl Reader {
             on_change,
             name,
         };
-        self.rule(path, validation::identity(&read));
-        read
+        self.rule(path, validation::identity(&converted));
+        converted
     }
 
     pub(super) fn vault(&mut self, vault: Vault, path: &str) -> model::VaultAccess {
         let path = format!("{path}.Vault");
         if !matches!(vault.cluster.as_deref(), None | Some("" | "default")) {
-            self.problems.push(JobProblem::NotBuilt { path: format!("{path}.Cluster other than \"default\"") });
+            self.unsupported(format!("{path}.Cluster other than \"default\""));
         }
         let default = model::VaultAccess::default();
         model::VaultAccess {
@@ -73,7 +73,7 @@ impl Reader {
                 }
             },
             other => {
-                let reason = format!("{other:?} is not one; use \"restart\", \"noop\" or \"signal\"");
+                let reason = format!("invalid value {other:?}: expected \"restart\", \"noop\" or \"signal\"");
                 self.invalid(&format!("{path}.ChangeMode"), reason);
                 default
             }

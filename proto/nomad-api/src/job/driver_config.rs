@@ -1,19 +1,19 @@
-//! Conversion of a task's driver and its `Config` to JSON and back.
+//! Converts a task's driver `Config` to and from JSON.
 
-use super::job::Others;
+use crate::job::UnknownFields;
 use model::{ConfigKey, ConfigKind, ConfigValue, ExecConfig, Plugin, PluginConfig, TaskDriver};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 /// The `Config` of a task in the form that clients read.
-pub(super) fn of_driver(driver: &TaskDriver) -> Map<String, Value> {
+pub(super) fn from_driver(driver: &TaskDriver) -> Map<String, Value> {
     match driver {
-        TaskDriver::Exec(config) | TaskDriver::RawExec(config) => of_exec(config),
+        TaskDriver::Exec(config) | TaskDriver::RawExec(config) => from_exec(config),
         TaskDriver::Plugin(plugin) => plugin.config.iter().map(|(key, value)| (key.clone(), to_json(value))).collect(),
     }
 }
 
-fn of_exec(config: &ExecConfig) -> Map<String, Value> {
+fn from_exec(config: &ExecConfig) -> Map<String, Value> {
     let optional = [
         ("work_dir", config.work_dir.as_ref().map(|dir| json!(dir))),
         ("cap_add", (!config.cap_add.is_empty()).then(|| json!(config.cap_add))),
@@ -23,8 +23,8 @@ fn of_exec(config: &ExecConfig) -> Map<String, Value> {
         ("pids_limit", (config.pids_max > 0).then(|| json!(config.pids_max))),
     ];
     let always = [("command", json!(config.command)), ("args", json!(config.args))];
-    let given = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));
-    always.into_iter().chain(given).map(|(key, value)| (key.to_owned(), value)).collect()
+    let present = optional.into_iter().filter_map(|(key, value)| Some((key, value?)));
+    always.into_iter().chain(present).map(|(key, value)| (key.to_owned(), value)).collect()
 }
 
 fn to_json(value: &ConfigValue) -> Value {
@@ -47,16 +47,16 @@ pub(super) enum ConfigProblem {
 }
 
 /// Reads a driver's `Config` by its schema, and reports every problem.
-pub(super) fn plugin(driver: Plugin, config: &Others, problems: &mut Vec<ConfigProblem>) -> PluginConfig {
+pub(super) fn plugin(driver: Plugin, config: &UnknownFields, problems: &mut Vec<ConfigProblem>) -> PluginConfig {
     let config = fields(config, driver.schema(), "", problems);
-    PluginConfig::read(driver, config).unwrap_or_else(|wrong| {
-        problems.push(ConfigProblem::Invalid(wrong.key.to_owned(), wrong.reason));
+    PluginConfig::read(driver, config).unwrap_or_else(|invalid| {
+        problems.push(ConfigProblem::Invalid(invalid.key.to_owned(), invalid.reason));
         PluginConfig { driver, config: BTreeMap::new() }
     })
 }
 
 fn fields(
-    config: &Others,
+    config: &UnknownFields,
     schema: &[ConfigKey],
     path: &str,
     problems: &mut Vec<ConfigProblem>,
@@ -64,25 +64,25 @@ fn fields(
     for key in schema.iter().filter(|key| key.required && config.get(key.name).is_none_or(Value::is_null)) {
         problems.push(ConfigProblem::Missing(format!("{path}{}", key.name)));
     }
-    let mut read = BTreeMap::new();
+    let mut parsed = BTreeMap::new();
     for (name, value) in config.iter().filter(|(_, value)| !value.is_null()) {
         let at = format!("{path}{name}");
         match schema.iter().find(|key| key.name == name) {
-            None => problems.push(ConfigProblem::Invalid(at, "is not a key of this driver")),
+            None => problems.push(ConfigProblem::Invalid(at, "unknown key for this driver")),
             Some(key) => {
                 if let Some(value) = self::value(value, key.kind, &at, problems) {
-                    read.insert(name.clone(), value);
+                    parsed.insert(name.clone(), value);
                 }
             }
         }
     }
-    read
+    parsed
 }
 
 fn value(value: &Value, kind: ConfigKind, at: &str, problems: &mut Vec<ConfigProblem>) -> Option<ConfigValue> {
-    let wrong = |what| ConfigProblem::Invalid(at.to_owned(), what);
-    let plain = match (kind, value) {
-        (ConfigKind::Unsupported(why), _) => Err(wrong(why)),
+    let invalid = |reason| ConfigProblem::Invalid(at.to_owned(), reason);
+    let scalar = match (kind, value) {
+        (ConfigKind::Unsupported(reason), _) => Err(invalid(reason)),
         (ConfigKind::Block(schema), _) => return block(value, schema, at, problems),
         (ConfigKind::Blocks(schema), _) => return Some(blocks(value, schema, at, problems)),
         (ConfigKind::BlocksOrList(schema), _) => {
@@ -90,14 +90,16 @@ fn value(value: &Value, kind: ConfigKind, at: &str, problems: &mut Vec<ConfigPro
         }
         (ConfigKind::TextOrList, value) => text_list(value)
             .or_else(|| text(value).map(|word| ConfigValue::List(vec![word])))
-            .ok_or(wrong("must be a string")),
-        (ConfigKind::Bool, value) => flag(value).map(ConfigValue::Bool).ok_or(wrong("must be true or false")),
-        (ConfigKind::Integer, value) => whole(value).map(ConfigValue::Integer).ok_or(wrong("must be a whole number")),
-        (ConfigKind::Text, value) => text(value).ok_or(wrong("must be a string")),
-        (ConfigKind::TextList, value) => text_list(value).ok_or(wrong("must be a list of strings")),
-        (ConfigKind::TextMap, value) => text_map(value).ok_or(wrong("must be a map of strings")),
+            .ok_or(invalid("must be a string")),
+        (ConfigKind::Bool, value) => as_bool(value).map(ConfigValue::Bool).ok_or(invalid("must be true or false")),
+        (ConfigKind::Integer, value) => {
+            as_integer(value).map(ConfigValue::Integer).ok_or(invalid("must be an integer"))
+        }
+        (ConfigKind::Text, value) => text(value).ok_or(invalid("must be a string")),
+        (ConfigKind::TextList, value) => text_list(value).ok_or(invalid("must be a list of strings")),
+        (ConfigKind::TextMap, value) => text_map(value).ok_or(invalid("must be a map of strings")),
     };
-    plain.map_err(|problem| problems.push(problem)).ok()
+    scalar.map_err(|problem| problems.push(problem)).ok()
 }
 
 /// A block. Clients that parse Nomad's HCL send it as a list with one element.
@@ -120,12 +122,12 @@ fn blocks(value: &Value, schema: &[ConfigKey], at: &str, problems: &mut Vec<Conf
         Value::Array(items) => items.as_slice(),
         other => std::slice::from_ref(other),
     };
-    let read = |item: &Value| block(item, schema, at, problems);
-    ConfigValue::List(items.iter().filter_map(read).collect())
+    let parsed = |item: &Value| block(item, schema, at, problems);
+    ConfigValue::List(items.iter().filter_map(parsed).collect())
 }
 
-/// Text. Numbers and booleans are converted, as HCL does.
-pub(super) fn plain(value: &Value) -> Option<String> {
+/// A string. Numbers and booleans are converted, as in HCL.
+pub(super) fn as_string(value: &Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text.clone()),
         Value::Number(_) | Value::Bool(_) => Some(value.to_string()),
@@ -134,24 +136,24 @@ pub(super) fn plain(value: &Value) -> Option<String> {
 }
 
 /// A boolean, which may be written as text, as in HCL.
-pub(super) fn flag(value: &Value) -> Option<bool> {
-    plain(value)?.parse().ok()
+pub(super) fn as_bool(value: &Value) -> Option<bool> {
+    as_string(value)?.parse().ok()
 }
 
-/// A whole number, which may be written as text, as in HCL.
-pub(super) fn whole(value: &Value) -> Option<i64> {
-    plain(value)?.parse().ok()
+/// An integer, which may be written as a string, as in HCL.
+pub(super) fn as_integer(value: &Value) -> Option<i64> {
+    as_string(value)?.parse().ok()
 }
 
 fn text(value: &Value) -> Option<ConfigValue> {
-    plain(value).map(ConfigValue::Text)
+    as_string(value).map(ConfigValue::Text)
 }
 
 fn text_list(value: &Value) -> Option<ConfigValue> {
     value.as_array()?.iter().map(text).collect::<Option<Vec<_>>>().map(ConfigValue::List)
 }
 
-/// A map of texts. HCL1 turns a block of keys into `[{a = "1"}, {b = "2"}]`.
+/// A map of strings. HCL1 turns a block of keys into `[{a = "1"}, {b = "2"}]`.
 pub(super) fn text_map(value: &Value) -> Option<ConfigValue> {
     let objects = match value {
         Value::Array(items) => items.iter().map(Value::as_object).collect::<Option<Vec<_>>>()?,

@@ -1,12 +1,29 @@
-//! An instance of a service, as Nomad's API shows it. It borrows its texts: one change is answered to every client that
-//! waits for it, each time with all instances of the service.
+//! Services in the JSON form of Nomad's API.
 
 use model::{AllocId, Instance, NodeId};
 use serde::{Serialize, Serializer};
 use std::fmt::Display;
 use std::net::IpAddr;
 
-/// `GET /v1/service/<name>`: one entry per instance.
+api_struct! {
+    /// `GET /v1/services`: one entry per namespace.
+    ServiceRegistrationListStub {
+        namespace: String,
+        services: Vec<ServiceStub>,
+    }
+}
+
+api_struct! {
+    ServiceStub {
+        service_name: String,
+        tags: Vec<String>,
+        /// Not in Nomad: the worst health of its instances.
+        mesh_status: String,
+    }
+}
+
+/// `GET /v1/service/<name>`: one entry per instance. It borrows its strings, because one change is sent to every
+/// blocking query, each time with all instances of the service.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct ServiceRegistration<'a> {

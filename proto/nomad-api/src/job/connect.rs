@@ -1,18 +1,19 @@
 //! The `Connect` block of services.
 
-use super::job::{Connect, ConnectProxy, Others, Port, SidecarService, Task, TaskGroup, Upstream};
-use super::read_job::Reader;
+use crate::job::{Connect, ConnectProxy, Port, SidecarService, Task, TaskGroup, UnknownFields, Upstream};
+use crate::reader::Reader;
 use model::namespace;
 use serde_json::Value;
 use std::net::IpAddr;
 
-const CONNECT_NOT_BUILT: [&str; 2] = ["Gateway", "Native"];
-const PROXY_NOT_BUILT: [&str; 4] = ["Config", "Expose", "ExposeConfig", "TransparentProxy"];
-const UPSTREAM_NOT_BUILT: [&str; 4] = ["Config", "DestinationPeer", "LocalBindSocketMode", "LocalBindSocketPath"];
-/// What a task of its own may have without being another program than the mesh.
-const OF_ANY_TASK: [&str; 5] = ["KillSignal", "KillTimeout", "LogConfig", "Resources", "ShutdownDelay"];
+const UNSUPPORTED_CONNECT_FIELDS: [&str; 2] = ["Gateway", "Native"];
+const UNSUPPORTED_PROXY_FIELDS: [&str; 4] = ["Config", "Expose", "ExposeConfig", "TransparentProxy"];
+const UNSUPPORTED_UPSTREAM_FIELDS: [&str; 4] =
+    ["Config", "DestinationPeer", "LocalBindSocketMode", "LocalBindSocketPath"];
+/// Keys of `SidecarTask` that only tune the sidecar process. They are ignored, as the node's mesh proxy replaces it.
+const IGNORED_SIDECAR_TASK_KEYS: [&str; 5] = ["KillSignal", "KillTimeout", "LogConfig", "Resources", "ShutdownDelay"];
 
-/// Removes the tasks and ports that Nomad's servers add for its proxies, whose place the node's mesh takes.
+/// Removes the sidecar tasks and ports that Nomad's servers inject. The node's mesh proxy replaces them.
 pub(super) fn remove_sidecars(group: &mut TaskGroup) {
     let is_sidecar = |task: &Task| {
         task.others.get("Kind").and_then(Value::as_str).is_some_and(|kind| kind.starts_with("connect-proxy:"))
@@ -29,15 +30,16 @@ impl Reader {
         let connect = connect?;
         let path = format!("{path}.Connect");
         let problems = self.problems.len();
-        self.not_built(&path, &CONNECT_NOT_BUILT, &connect.others);
-        let is_of_known_kind = self.problems.len() == problems;
+        self.reject_unsupported(&path, &UNSUPPORTED_CONNECT_FIELDS, &connect.others);
+        let is_supported_kind = self.problems.len() == problems;
         if let Some(Value::Object(task)) = connect.sidecar_task {
-            let is_kept = |name: &&String| !OF_ANY_TASK.iter().any(|known| known.eq_ignore_ascii_case(name));
-            let names: Vec<&str> = task.keys().filter(is_kept).map(String::as_str).collect();
-            self.not_built(&format!("{path}.SidecarTask"), &names, &task);
+            let is_significant =
+                |name: &&String| !IGNORED_SIDECAR_TASK_KEYS.iter().any(|known| known.eq_ignore_ascii_case(name));
+            let names: Vec<&str> = task.keys().filter(is_significant).map(String::as_str).collect();
+            self.reject_unsupported(&format!("{path}.SidecarTask"), &names, &task);
         }
         let Some(sidecar) = connect.sidecar_service else {
-            if is_of_known_kind {
+            if is_supported_kind {
                 self.missing(format!("{path}.SidecarService"));
             }
             return None;
@@ -48,40 +50,42 @@ impl Reader {
     }
 
     fn proxy(&mut self, proxy: ConnectProxy, path: &str) -> model::Connect {
-        self.not_built(path, &PROXY_NOT_BUILT, &proxy.others);
+        self.reject_unsupported(path, &UNSUPPORTED_PROXY_FIELDS, &proxy.others);
         let upstreams = proxy.upstreams.unwrap_or_default().into_iter().enumerate();
         model::Connect {
             port_label: None,
             local_address: self.ip(proxy.local_service_address, &format!("{path}.LocalServiceAddress")),
-            local_port: self.some_port(proxy.local_service_port, &format!("{path}.LocalServicePort")),
-            upstreams: upstreams.map(|(at, one)| self.upstream(one, &format!("{path}.Upstreams[{at}]"))).collect(),
+            local_port: self.optional_port(proxy.local_service_port, &format!("{path}.LocalServicePort")),
+            upstreams: upstreams
+                .map(|(at, upstream)| self.upstream(upstream, &format!("{path}.Upstreams[{at}]")))
+                .collect(),
         }
     }
 
     fn upstream(&mut self, upstream: Upstream, path: &str) -> model::Upstream {
-        self.not_built(path, &UPSTREAM_NOT_BUILT, &upstream.others);
+        self.reject_unsupported(path, &UNSUPPORTED_UPSTREAM_FIELDS, &upstream.others);
         let gateway = upstream.mesh_gateway.and_then(|gateway| gateway.mode);
         if !matches!(gateway.as_deref(), None | Some("" | "none")) {
-            self.not_built_at(format!("{path}.MeshGateway"));
+            self.unsupported(format!("{path}.MeshGateway"));
         }
         if !matches!(upstream.destination_type.as_deref(), None | Some("" | "service")) {
-            self.not_built_at(format!("{path}.DestinationType"));
+            self.unsupported(format!("{path}.DestinationType"));
         }
-        let some = |text: Option<String>| text.filter(|text| !text.is_empty());
-        let namespace = some(upstream.destination_namespace);
+        let non_empty = |text: Option<String>| text.filter(|text| !text.is_empty());
+        let namespace = non_empty(upstream.destination_namespace);
         if let Some(name) = &namespace {
             self.rule(&format!("{path}.DestinationNamespace"), namespace::check_name(name));
         }
         model::Upstream {
             destination: self.text(upstream.destination_name, &format!("{path}.DestinationName")),
             namespace,
-            datacenter: some(upstream.datacenter),
+            datacenter: non_empty(upstream.datacenter),
             bind_address: self.ip(upstream.local_bind_address, &format!("{path}.LocalBindAddress")),
             bind_port: self.number(upstream.local_bind_port, 0, 1, u16::MAX.into(), &format!("{path}.LocalBindPort")),
         }
     }
 
-    fn some_port(&mut self, port: Option<i64>, path: &str) -> Option<u16> {
+    fn optional_port(&mut self, port: Option<i64>, path: &str) -> Option<u16> {
         let port = port.filter(|port| *port != 0)?;
         Some(self.number(Some(port), 1, 1, u16::MAX.into(), path))
     }
@@ -90,7 +94,7 @@ impl Reader {
         let text = text.filter(|text| !text.is_empty())?;
         let address = text.parse().ok();
         if address.is_none() {
-            self.invalid(path, format!("{text:?} is no IP address"));
+            self.invalid(path, format!("invalid IP address {text:?}"));
         }
         address
     }
@@ -102,12 +106,12 @@ impl From<&model::Connect> for Connect {
             local_service_address: connect.local_address.map(|address| address.to_string()),
             local_service_port: connect.local_port.map(i64::from),
             upstreams: Some(connect.upstreams.iter().map(Upstream::from).collect()),
-            others: Others::new(),
+            others: UnknownFields::new(),
         };
         let sidecar_service = SidecarService {
             port: Some(connect.port_label.clone().unwrap_or_default()),
             proxy: Some(proxy),
-            others: Others::new(),
+            others: UnknownFields::new(),
         };
         Self { sidecar_service: Some(sidecar_service), ..Self::default() }
     }
@@ -123,7 +127,7 @@ impl From<&model::Upstream> for Upstream {
             local_bind_address: Some(upstream.bind_address.map(|address| address.to_string()).unwrap_or_default()),
             local_bind_port: Some(i64::from(upstream.bind_port)),
             mesh_gateway: None,
-            others: Others::new(),
+            others: UnknownFields::new(),
         }
     }
 }

@@ -1,7 +1,8 @@
-//! Reads restart, reschedule, update and disconnect policies from JSON.
+//! Converts restart, reschedule, update, migrate and disconnect policies, and periodic and parameterized settings.
 
-use super::job::*;
-use super::read_job::{Policies, Reader, says_nothing};
+use super::Policies;
+use crate::job::*;
+use crate::reader::{Reader, is_default};
 use model::{
     DelayFunction, DisconnectPolicy, HealthCheck, PayloadRule, Reconcile, RescheduleOverrides, RestartMode,
     UpdateOrder, UpdatePolicy, validation,
@@ -23,7 +24,10 @@ impl Reader {
             Some("fail") => RestartMode::Fail,
             Some("delay") => RestartMode::Delay,
             Some(other) => {
-                self.invalid(&format!("{path}.Mode"), format!("{other:?} is not a mode; use \"fail\" or \"delay\""));
+                self.invalid(
+                    &format!("{path}.Mode"),
+                    format!("invalid mode {other:?}: expected \"fail\" or \"delay\""),
+                );
                 default.mode
             }
         };
@@ -43,12 +47,13 @@ impl Reader {
     pub(super) fn update(
         &mut self,
         group: Option<UpdateStrategy>,
-        of_job: &Policies,
+        inherited_from_job: &Policies,
         path: &str,
     ) -> Option<UpdatePolicy> {
-        let of_group = group.filter(|update| !is_empty(update));
-        let of_job = (of_job.update.clone().filter(|update| !is_empty(update)), of_job.kind);
-        let (update, kind) = match (of_group, of_job) {
+        let group_update = group.filter(|update| !is_empty(update));
+        let inherited_from_job =
+            (inherited_from_job.update.clone().filter(|update| !is_empty(update)), inherited_from_job.kind);
+        let (update, kind) = match (group_update, inherited_from_job) {
             (None, (None, kind)) => return UpdatePolicy::default_of(kind),
             (Some(update), (None, kind)) | (None, (Some(update), kind)) => (update, kind),
             (Some(group), (Some(job), kind)) => (group.or(job), kind),
@@ -86,34 +91,20 @@ impl Reader {
         }
     }
 
-    pub(super) fn choice<T>(
-        &mut self,
-        text: Option<String>,
-        default: T,
-        parse: fn(&str) -> Option<T>,
-        path: &str,
-    ) -> T {
-        let Some(text) = text.filter(|text| !text.is_empty()) else { return default };
-        parse(&text).unwrap_or_else(|| {
-            self.invalid(path, format!("{text:?} is not one of the values it may have"));
-            default
-        })
-    }
-
     pub(super) fn migrate(
         &mut self,
         group: Option<MigrateStrategy>,
-        of_job: &Policies,
+        inherited_from_job: &Policies,
         path: &str,
     ) -> model::MigratePolicy {
         let default = model::MigratePolicy::default();
-        let Some(migrate) = group.or_else(|| of_job.migrate.clone()) else { return default };
+        let Some(migrate) = group.or_else(|| inherited_from_job.migrate.clone()) else { return default };
         let at = |field: &str| format!("{path}.{field}");
         let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
         // Clients send a block of zeros if the user wrote none.
-        let given = |value: Option<i64>| value.filter(|value| *value != 0);
+        let non_zero = |value: Option<i64>| value.filter(|value| *value != 0);
         let policy = model::MigratePolicy {
-            max_parallel: self.number(given(migrate.max_parallel), default.max_parallel, 1, max, &at("MaxParallel")),
+            max_parallel: self.number(non_zero(migrate.max_parallel), default.max_parallel, 1, max, &at("MaxParallel")),
             health_check: self.choice(
                 migrate.health_check,
                 default.health_check,
@@ -121,12 +112,12 @@ impl Reader {
                 &at("HealthCheck"),
             ),
             min_healthy_time: self.duration(
-                given(migrate.min_healthy_time),
+                non_zero(migrate.min_healthy_time),
                 default.min_healthy_time,
                 &at("MinHealthyTime"),
             ),
             healthy_deadline: self.duration(
-                given(migrate.healthy_deadline),
+                non_zero(migrate.healthy_deadline),
                 default.healthy_deadline,
                 &at("HealthyDeadline"),
             ),
@@ -153,9 +144,9 @@ impl Reader {
         let function = policy.delay_function.filter(|text| !text.is_empty());
         let delay_function = function
             .map(|text| self.choice(Some(text), inherited.delay_function, DelayFunction::parse, &at("DelayFunction")));
-        let given =
+        let overrides =
             RescheduleOverrides { attempts, interval, delay, delay_function, max_delay, unlimited: policy.unlimited };
-        given.apply_to(inherited)
+        overrides.apply_to(inherited)
     }
 
     pub(super) fn disconnect(
@@ -165,12 +156,12 @@ impl Reader {
         path: &str,
     ) -> DisconnectPolicy {
         let default = DisconnectPolicy::default();
-        let given = |nanos: Option<i64>| nanos.filter(|nanos| *nanos != 0);
+        let non_zero = |nanos: Option<i64>| nanos.filter(|nanos| *nanos != 0);
         let strategy = strategy.unwrap_or_default();
-        let stop = given(strategy.stop_on_client_after).or(given(stop_after));
+        let stop = non_zero(strategy.stop_on_client_after).or(non_zero(stop_after));
         DisconnectPolicy {
             lost_after: self.duration(
-                given(strategy.lost_after).or(given(lost_after)),
+                non_zero(strategy.lost_after).or(non_zero(lost_after)),
                 default.lost_after,
                 &format!("{path}.LostAfter"),
             ),
@@ -188,11 +179,11 @@ impl Reader {
 
     pub(super) fn periodic(&mut self, periodic: PeriodicConfig) -> Option<model::Periodic> {
         let path = "Job.Periodic";
-        let one = periodic.spec.filter(|spec| !spec.is_empty());
+        let single = periodic.spec.filter(|spec| !spec.is_empty());
         let mut crons = periodic.specs.unwrap_or_default();
-        crons.extend(one.filter(|_| crons.is_empty()));
+        crons.extend(single.filter(|_| crons.is_empty()));
         if !matches!(periodic.spec_type.as_deref(), None | Some("" | "cron")) {
-            self.invalid(&format!("{path}.SpecType"), "use \"cron\"");
+            self.invalid(&format!("{path}.SpecType"), "expected \"cron\"");
         }
         if crons.is_empty() {
             self.missing(format!("{path}.Specs"));
@@ -239,6 +230,6 @@ impl UpdateStrategy {
 /// Clients send a block of zeros if the user wrote none. A block with only `MaxParallel: 0`, in contrast,
 /// disables updates.
 fn is_empty(update: &UpdateStrategy) -> bool {
-    let alone = update.max_parallel.is_some() && update.health_check.is_none();
-    !alone && serde_json::to_value(update).is_ok_and(|value| says_nothing(&value, &Value::Null))
+    let only_max_parallel = update.max_parallel.is_some() && update.health_check.is_none();
+    !only_max_parallel && serde_json::to_value(update).is_ok_and(|value| is_default(&value, &Value::Null))
 }

@@ -1,7 +1,7 @@
-//! Reads constraints and preferences for placement from JSON.
+//! Converts constraints, affinities, spreads and device requests.
 
-use super::job::*;
-use super::read_job::{JobProblem, Reader};
+use crate::job::*;
+use crate::reader::Reader;
 use model::{Constraint as ModelConstraint, DisruptionBudget, Operator, validation};
 
 /// Compiling a regular expression may take milliseconds.
@@ -23,14 +23,14 @@ impl Reader {
     }
 
     pub(super) fn constraints(&mut self, constraints: Option<Vec<Constraint>>, path: &str) -> Vec<ModelConstraint> {
-        let read = |(at, constraint)| self.constraint(constraint, &format!("{path}[{at}]"));
-        constraints.unwrap_or_default().into_iter().enumerate().filter_map(read).collect()
+        let convert = |(at, constraint)| self.constraint(constraint, &format!("{path}[{at}]"));
+        constraints.unwrap_or_default().into_iter().enumerate().filter_map(convert).collect()
     }
 
     fn constraint(&mut self, constraint: Constraint, path: &str) -> Option<ModelConstraint> {
         let operand = constraint.operand.unwrap_or_default();
         let Some(operator) = Operator::parse(&operand) else {
-            self.invalid(&format!("{path}.Operand"), format!("{operand:?} is not an operator; use for example \"=\""));
+            self.invalid(&format!("{path}.Operand"), format!("unknown operator {operand:?}; use for example \"=\""));
             return None;
         };
         let (attribute, value) = (constraint.l_target.unwrap_or_default(), constraint.r_target.unwrap_or_default());
@@ -38,22 +38,22 @@ impl Reader {
             return None;
         }
         if attribute.is_empty() && operator != Operator::DistinctHosts {
-            self.problems.push(JobProblem::Missing { path: format!("{path}.LTarget") });
+            self.missing(format!("{path}.LTarget"));
         }
         self.operand(&format!("{path}.RTarget"), operator, &value);
         Some(ModelConstraint { attribute, operator, value })
     }
 
     pub(super) fn affinities(&mut self, affinities: Option<Vec<Affinity>>, path: &str) -> Vec<model::Affinity> {
-        let read = |(at, affinity)| self.affinity(affinity, &format!("{path}[{at}]"));
-        affinities.unwrap_or_default().into_iter().enumerate().filter_map(read).collect()
+        let convert = |(at, affinity)| self.affinity(affinity, &format!("{path}[{at}]"));
+        affinities.unwrap_or_default().into_iter().enumerate().filter_map(convert).collect()
     }
 
     fn affinity(&mut self, affinity: Affinity, path: &str) -> Option<model::Affinity> {
         let operand = affinity.operand.unwrap_or_default();
         let distinct = |operator: &Operator| matches!(operator, Operator::DistinctHosts | Operator::DistinctProperty);
         let Some(operator) = Operator::parse(&operand).filter(|operator| !distinct(operator)) else {
-            let reason = format!("{operand:?} is not an operator of affinities; use for example \"=\"");
+            let reason = format!("invalid affinity operator {operand:?}; use for example \"=\"");
             self.invalid(&format!("{path}.Operand"), reason);
             return None;
         };
@@ -68,8 +68,8 @@ impl Reader {
     }
 
     pub(super) fn spreads(&mut self, spreads: Option<Vec<Spread>>, path: &str) -> Vec<model::Spread> {
-        let read = |(at, spread)| self.spread(spread, &format!("{path}[{at}]"));
-        spreads.unwrap_or_default().into_iter().enumerate().map(read).collect()
+        let convert = |(at, spread)| self.spread(spread, &format!("{path}[{at}]"));
+        spreads.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
     fn spread(&mut self, spread: Spread, path: &str) -> model::Spread {
@@ -80,18 +80,18 @@ impl Reader {
         };
         let targets = targets.into_iter().map(&mut percent).collect();
         let weight = spread.weight.filter(|weight| *weight != 0);
-        let read = model::Spread {
+        let converted = model::Spread {
             attribute: spread.attribute.unwrap_or_default(),
             weight: self.number(weight, validation::DEFAULT_WEIGHT, 1, 100, &format!("{path}.Weight")),
             targets,
         };
-        self.rule(path, validation::spread(&read));
-        read
+        self.rule(path, validation::spread(&converted));
+        converted
     }
 
     pub(super) fn devices(&mut self, devices: Option<Vec<RequestedDevice>>, path: &str) -> Vec<model::DeviceRequest> {
-        let read = |(at, device)| self.device(device, &format!("{path}[{at}]"));
-        devices.unwrap_or_default().into_iter().enumerate().map(read).collect()
+        let convert = |(at, device)| self.device(device, &format!("{path}[{at}]"));
+        devices.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
     fn device(&mut self, device: RequestedDevice, path: &str) -> model::DeviceRequest {
@@ -104,17 +104,17 @@ impl Reader {
     }
 
     pub(super) fn dependencies(&mut self, dependencies: Option<Vec<Dependency>>) -> Vec<model::Dependency> {
-        let read = |(at, dependency): (usize, Dependency)| model::Dependency {
+        let convert = |(at, dependency): (usize, Dependency)| model::Dependency {
             job: self.text(dependency.job, &format!("Job.DependsOn[{at}].Job")),
             group: dependency.group.filter(|group| !group.is_empty()),
         };
-        dependencies.unwrap_or_default().into_iter().enumerate().map(read).collect()
+        dependencies.unwrap_or_default().into_iter().enumerate().map(convert).collect()
     }
 
     pub(super) fn disruption(&mut self, disruption: Option<Disruption>) -> Option<DisruptionBudget> {
-        let most = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
         let max_unavailable = disruption?.max_unavailable;
-        let max_unavailable = self.number(max_unavailable, 1, 0, most, "Job.Disruption.MaxUnavailable");
+        let max_unavailable = self.number(max_unavailable, 1, 0, max, "Job.Disruption.MaxUnavailable");
         Some(DisruptionBudget { max_unavailable })
     }
 }

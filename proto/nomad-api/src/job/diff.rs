@@ -1,7 +1,7 @@
 //! The differences between two versions of a job, in the form of Nomad's `JobDiff`. They are computed from
 //! the JSON that clients see, so every field that users can set is compared, under the name that they know.
 
-use super::job::{Job, Task, TaskGroup};
+use crate::job::{Job, Task, TaskGroup};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +74,7 @@ pub struct FieldDiff {
 }
 
 /// Fields that servers set, not users.
-const NOT_OF_THE_USER: [&str; 9] = [
+const SERVER_SET_FIELDS: [&str; 9] = [
     "CreateIndex",
     "JobModifyIndex",
     "ModifyIndex",
@@ -88,27 +88,28 @@ const NOT_OF_THE_USER: [&str; 9] = [
 
 /// Compares two versions of a job. `old` is `None` if the job is new.
 pub fn diff_jobs(old: Option<&Job>, new: &Job) -> JobDiff {
-    let task_groups = paired(&groups_of(old), &groups_of(Some(new)), diff_groups);
-    let apart = |job: Option<&Job>| job.map(|job| Job { task_groups: None, ..job.clone() }).map(json);
-    let (fields, objects) = diff_values(apart(old), apart(Some(new)), &NOT_OF_THE_USER);
+    let task_groups = diff_by_name(&groups_of(old), &groups_of(Some(new)), diff_groups);
+    let without_children = |job: Option<&Job>| job.map(|job| Job { task_groups: None, ..job.clone() }).map(json);
+    let (fields, objects) = diff_values(without_children(old), without_children(Some(new)), &SERVER_SET_FIELDS);
     let unchanged =
         fields.is_empty() && objects.is_empty() && task_groups.iter().all(|group| group.kind == DiffType::None);
-    let kind = change(old.is_some(), true, unchanged);
+    let kind = diff_type(old.is_some(), true, unchanged);
     JobDiff { kind, id: new.id.clone().unwrap_or_default(), fields, objects, task_groups }
 }
 
 fn diff_groups(name: &str, old: Option<&TaskGroup>, new: Option<&TaskGroup>) -> GroupDiff {
-    let tasks = paired(&tasks_of(old), &tasks_of(new), diff_tasks);
-    let apart = |group: Option<&TaskGroup>| group.map(|group| TaskGroup { tasks: None, ..group.clone() }).map(json);
-    let (fields, objects) = diff_values(apart(old), apart(new), &["Name"]);
+    let tasks = diff_by_name(&tasks_of(old), &tasks_of(new), diff_tasks);
+    let without_children =
+        |group: Option<&TaskGroup>| group.map(|group| TaskGroup { tasks: None, ..group.clone() }).map(json);
+    let (fields, objects) = diff_values(without_children(old), without_children(new), &["Name"]);
     let unchanged = fields.is_empty() && objects.is_empty() && tasks.iter().all(|task| task.kind == DiffType::None);
-    let kind = change(old.is_some(), new.is_some(), unchanged);
+    let kind = diff_type(old.is_some(), new.is_some(), unchanged);
     GroupDiff { kind, name: name.to_owned(), fields, objects, tasks, updates: BTreeMap::new() }
 }
 
 fn diff_tasks(name: &str, old: Option<&Task>, new: Option<&Task>) -> TaskDiff {
     let (fields, objects) = diff_values(old.cloned().map(json), new.cloned().map(json), &["Name"]);
-    let kind = change(old.is_some(), new.is_some(), fields.is_empty() && objects.is_empty());
+    let kind = diff_type(old.is_some(), new.is_some(), fields.is_empty() && objects.is_empty());
     TaskDiff { kind, name: name.to_owned(), fields, objects, annotations: Vec::new() }
 }
 
@@ -125,7 +126,7 @@ fn by_name<T>(items: Option<&[T]>, name: impl Fn(&T) -> &Option<String>) -> BTre
 }
 
 /// Pairs the elements of both sides by name, sorted by name.
-fn paired<T, D>(
+fn diff_by_name<T, D>(
     old: &BTreeMap<String, &T>,
     new: &BTreeMap<String, &T>,
     diff: impl Fn(&str, Option<&T>, Option<&T>) -> D,
@@ -138,8 +139,8 @@ fn json<T: Serialize>(value: T) -> Value {
     serde_json::to_value(value).unwrap_or(Value::Null)
 }
 
-fn change(was: bool, is: bool, unchanged: bool) -> DiffType {
-    match (was, is) {
+fn diff_type(in_old: bool, in_new: bool, unchanged: bool) -> DiffType {
+    match (in_old, in_new) {
         (false, true) => DiffType::Added,
         (true, false) => DiffType::Deleted,
         _ if unchanged => DiffType::None,
@@ -176,7 +177,7 @@ fn diff_field(name: &str, old: Option<&Value>, new: Option<&Value>) -> Option<Fi
     if before == after {
         return None;
     }
-    let kind = change(!before.is_empty(), !after.is_empty(), false);
+    let kind = diff_type(!before.is_empty(), !after.is_empty(), false);
     Some(FieldDiff { kind, name: name.to_owned(), old: before, new: after, annotations: Vec::new() })
 }
 
@@ -196,7 +197,7 @@ fn diff_nested(name: &str, old: Option<&Value>, new: Option<&Value>) -> Vec<Obje
 fn diff_objects(name: &str, old: Option<&Value>, new: Option<&Value>) -> Option<ObjectDiff> {
     let (fields, objects) = diff_values(old.cloned(), new.cloned(), &[]);
     let unchanged = fields.is_empty() && objects.is_empty();
-    let kind = change(is_filled(old), is_filled(new), unchanged);
+    let kind = diff_type(is_filled(old), is_filled(new), unchanged);
     (!unchanged).then(|| ObjectDiff { kind, name: name.to_owned(), fields, objects })
 }
 
@@ -232,7 +233,7 @@ fn diff_texts(name: &str, old: &BTreeMap<String, Value>, new: &BTreeMap<String, 
     let keys: BTreeSet<&String> = old.keys().chain(new.keys()).collect();
     let fields: Vec<FieldDiff> =
         keys.into_iter().filter_map(|key| diff_field(name, old.get(key), new.get(key))).collect();
-    let kind = change(!old.is_empty(), !new.is_empty(), fields.is_empty());
+    let kind = diff_type(!old.is_empty(), !new.is_empty(), fields.is_empty());
     (!fields.is_empty()).then(|| ObjectDiff { kind, name: name.to_owned(), fields, objects: Vec::new() })
 }
 
@@ -249,13 +250,13 @@ mod tests {
     }
 
     #[test]
-    fn a_job_equals_itself_whatever_the_servers_added() {
+    fn server_set_fields_are_ignored() {
         let diff = diff_jobs(Some(&job(1, &[], json!({}))), &Job { version: Some(7), ..job(1, &[], json!({})) });
         assert_eq!((diff.kind, diff.task_groups[0].kind), (DiffType::None, DiffType::None));
     }
 
     #[test]
-    fn what_changed_is_named_where_it_is() {
+    fn changes_are_reported_at_their_path() {
         let diff =
             diff_jobs(Some(&job(1, &["a"], json!({ "A": "1" }))), &job(3, &["b"], json!({ "A": "2", "B": "x" })));
         let group = &diff.task_groups[0];
@@ -271,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_new_and_what_is_gone_have_their_types() {
+    fn added_and_deleted_objects_have_their_types() {
         assert_eq!(diff_jobs(None, &job(1, &[], json!({}))).kind, DiffType::Added);
         let empty = Job { task_groups: Some(Vec::new()), ..job(1, &[], json!({})) };
         assert_eq!(diff_jobs(Some(&job(1, &[], json!({}))), &empty).task_groups[0].kind, DiffType::Deleted);

@@ -1,56 +1,29 @@
 //! The JSON form of a job. Every field is optional, because Go's clients write `null` for fields that are not
 //! set.
 
-use serde::{Deserialize, Serialize};
+mod connect;
+mod diff;
+mod driver_config;
+mod from_model;
+mod legacy;
+mod messages;
+mod to_model;
+
+pub use diff::{DiffType, FieldDiff, GroupDiff, JobDiff, ObjectDiff, TaskDiff, diff_jobs};
+pub use messages::*;
+pub use to_model::JobValidationError;
+
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
 
-/// Keys that the struct does not have: unsupported ones and unknown ones.
-pub type Others = Map<String, Value>;
-
-/// Defines a struct with Nomad's field names. `remote` makes the derived code inherent functions, so that
-/// field names can be normalized first.
-macro_rules! nomad_struct {
-    ($(#[$doc:meta])* $name:ident { $($(#[$field_doc:meta])* $field:ident: $type:ty),* $(,)? }) => {
-        $(#[$doc])*
-        #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-        #[serde(default, rename_all = "PascalCase", remote = "Self")]
-        pub struct $name {
-            $($(#[$field_doc])* pub $field: Option<$type>,)*
-            #[serde(flatten)]
-            pub others: Others,
-        }
-
-        impl Serialize for $name {
-            fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-                $name::serialize(self, serializer)
-            }
-        }
-
-        impl $name {
-            /// Not generic, so that its large code is compiled once, and not in every crate that reads a job.
-            #[inline(never)]
-            fn from_fields(given: Others) -> Result<Self, serde_json::Error> {
-                static FIELDS: std::sync::LazyLock<serde_json::Value> =
-                    std::sync::LazyLock::new(|| serde_json::json!($name::default()));
-                $name::deserialize(serde_json::Value::Object(named_as(&FIELDS, given)))
-            }
-        }
-
-        impl<'de> Deserialize<'de> for $name {
-            fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-                Self::from_fields(Others::deserialize(deserializer)?).map_err(serde::de::Error::custom)
-            }
-        }
-    };
-}
-pub(super) use nomad_struct;
+/// Keys that the struct has no field for: unsupported and unknown ones.
+pub type UnknownFields = Map<String, Value>;
 
 /// Renames fields that are written in another case, as Go's decoder accepts them. An exact match comes first,
 /// and `null` counts as absent.
-pub(super) fn named_as(fields: &Value, given: Others) -> Others {
-    let said = given.into_iter().filter(|(_, value)| !value.is_null());
-    let (mut named, others): (Others, Others) = said.partition(|(name, _)| fields.get(name).is_some());
+pub(crate) fn normalize_keys(fields: &Value, input: UnknownFields) -> UnknownFields {
+    let present = input.into_iter().filter(|(_, value)| !value.is_null());
+    let (mut named, others): (UnknownFields, UnknownFields) = present.partition(|(name, _)| fields.get(name).is_some());
     for (name, value) in others {
         let mut known = fields.as_object().into_iter().flat_map(Map::keys);
         let field = known.find(|field| field.eq_ignore_ascii_case(&name)).cloned();
@@ -77,7 +50,7 @@ nomad_struct!(Job {
     meta: BTreeMap<String, String>,
     /// For all tasks, and only in requests.
     secrets: Vec<Secret>,
-    /// The default for the job's groups. In answers it is part of the groups instead.
+    /// The default for the job's groups. In responses it is part of the groups instead.
     update: UpdateStrategy,
     migrate: MigrateStrategy,
     reschedule: ReschedulePolicy,
@@ -88,17 +61,17 @@ nomad_struct!(Job {
     depends_on: Vec<Dependency>,
     /// Not in Nomad.
     disruption: Disruption,
-    /// The job from which this one was made; only in answers.
+    /// The periodic or parameterized job that created this one; only in responses.
     #[serde(rename = "ParentID")]
     parent_id: String,
-    /// Whether the job was made by a dispatch; only in answers.
+    /// Whether the job was created by a dispatch; only in responses.
     dispatched: bool,
-    /// Base64; only in answers.
+    /// Base64; only in responses.
     payload: String,
     stop: bool,
     version: u64,
     submit_time: i64,
-    /// `pending`, `running` or `dead`; only in answers.
+    /// `pending`, `running` or `dead`; only in responses.
     status: String,
     status_description: String,
     stable: bool,
@@ -116,7 +89,7 @@ nomad_struct!(TaskGroup {
     restart_policy: RestartPolicy,
     reschedule_policy: ReschedulePolicy,
     disconnect: DisconnectStrategy,
-    /// The older form of `Disconnect`.
+    /// The legacy form of `Disconnect`.
     max_client_disconnect: i64,
     stop_after_client_disconnect: i64,
     volumes: BTreeMap<String, VolumeRequest>,
@@ -383,7 +356,7 @@ nomad_struct!(EphemeralDisk {
 impl EphemeralDisk {
     /// Whether the job's author has set the size. Clients that fill in defaults, and `GET /v1/job`, write all three of
     /// Nomad's fields, so a size among those proves nothing.
-    pub(super) fn has_explicit_size(&self) -> bool {
+    pub(crate) fn has_explicit_size(&self) -> bool {
         let is_filled_in = self.sticky.is_some() && self.migrate.is_some();
         self.size_mb.is_some() && self.mesh_size_explicit.unwrap_or(!is_filled_in)
     }

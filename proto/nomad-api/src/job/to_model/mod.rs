@@ -1,0 +1,299 @@
+//! Converts a JSON job to `model::Job`: fills in defaults, and reports every problem with its path.
+
+mod files;
+mod placement;
+mod policy;
+mod service;
+mod task;
+mod workload;
+
+use super::{connect, legacy};
+use crate::job::*;
+use crate::reader::{JobProblem, Reader};
+use model::{
+    Job as ModelJob, JobId, JobKind, NetworkMode, PortRequest, REGION_DEFAULT, ServiceNaming, Task as ModelTask,
+    TaskGroup as ModelGroup, namespace, validation,
+};
+use serde_json::Value;
+use std::fmt;
+use std::time::Duration;
+use thiserror::Error;
+
+/// All problems of an invalid job.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub struct JobValidationError {
+    pub problems: Vec<JobProblem>,
+}
+
+impl fmt::Display for JobValidationError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("invalid job:")?;
+        self.problems.iter().try_for_each(|problem| write!(f, "\n* {problem}"))
+    }
+}
+
+impl TryFrom<Job> for ModelJob {
+    type Error = JobValidationError;
+
+    fn try_from(job: Job) -> Result<Self, JobValidationError> {
+        let mut reader = Reader::default();
+        let job = reader.job(job);
+        if reader.problems.is_empty() { Ok(job) } else { Err(JobValidationError { problems: reader.problems }) }
+    }
+}
+
+const UNSUPPORTED_JOB_FIELDS: [&str; 1] = ["Multiregion"];
+const UNSUPPORTED_GROUP_FIELDS: [&str; 2] = ["Consul", "PreventRescheduleOnLost"];
+const UNSUPPORTED_NETWORK_FIELDS: [&str; 2] = ["CIDR", "IP"];
+/// Copies the secrets of the job and the group to each task, unless the task has its own of the same name.
+fn inherit_secrets(job_secrets: Vec<Secret>, groups: &mut [TaskGroup]) {
+    let add = |inner: &mut Option<Vec<Secret>>, outer: &[Secret]| {
+        let own = inner.get_or_insert_default();
+        let new = outer.iter().filter(|secret| !own.iter().any(|known| known.name == secret.name)).cloned();
+        own.extend(new.collect::<Vec<_>>());
+    };
+    for group in groups {
+        add(&mut group.secrets, &job_secrets);
+        let shared = group.secrets.take().unwrap_or_default();
+        group.tasks.iter_mut().flatten().for_each(|task| add(&mut task.secrets, &shared));
+    }
+}
+
+impl Reader {
+    fn job(&mut self, job: Job) -> ModelJob {
+        self.reject_unsupported("Job", &UNSUPPORTED_JOB_FIELDS, &job.others);
+        let id = self.text(job.id, "Job.ID");
+        self.rule("Job.ID", validation::name(if id.is_empty() { "-" } else { &id }));
+        let kind = self.kind(job.kind.as_deref());
+        let reschedule = self.reschedule(job.reschedule, model::ReschedulePolicy::default_of(kind), "Job.Reschedule");
+        let policies = Policies { kind, update: job.update, migrate: job.migrate, reschedule };
+        let namespace = job.namespace.unwrap_or_default();
+        if !namespace.is_empty() {
+            self.rule("Job.Namespace", namespace::check_name(&namespace));
+        }
+        let job_id = JobId::new(&namespace, &id);
+        let name = job.name.filter(|name| !name.is_empty()).unwrap_or_else(|| id.clone());
+        let meta = job.meta.unwrap_or_default();
+        let naming = ServiceNaming::of_job(&job_id, &name, &meta);
+        let mut groups: Vec<TaskGroup> = job.task_groups.unwrap_or_default();
+        inherit_secrets(job.secrets.unwrap_or_default(), &mut groups);
+        if groups.is_empty() {
+            self.missing("Job.TaskGroups".to_owned());
+        }
+        let convert = |(at, group)| self.group(group, &naming, &policies, &format!("Job.TaskGroups[{at}]"));
+        let groups: Vec<ModelGroup> = groups.into_iter().enumerate().map(convert).collect();
+        self.unique("Job.TaskGroups", groups.iter().map(|group| group.name.as_str()));
+        self.rule("Job.TaskGroups", validation::alloc_total(&groups));
+        let converted = ModelJob {
+            id: job_id,
+            name,
+            region: job.region.filter(|region| !region.is_empty()).unwrap_or_else(|| REGION_DEFAULT.to_owned()),
+            kind,
+            priority: self.number(
+                job.priority.filter(|priority| *priority != 0),
+                validation::DEFAULT_PRIORITY,
+                1,
+                i64::from(validation::PRIORITY_MAX),
+                "Job.Priority",
+            ),
+            datacenters: job.datacenters.filter(|list| !list.is_empty()).unwrap_or_else(|| vec!["*".to_owned()]),
+            node_pool: job.node_pool.unwrap_or_default(),
+            constraints: self.constraints(job.constraints, "Job.Constraints"),
+            affinities: self.affinities(job.affinities, "Job.Affinities"),
+            spreads: self.spreads(job.spreads, "Job.Spreads"),
+            meta,
+            groups,
+            periodic: job.periodic.and_then(|periodic| self.periodic(periodic)),
+            parameterized: job.parameterized_job.and_then(|parameterized| self.parameterized(parameterized)),
+            all_at_once: job.all_at_once.unwrap_or(false),
+            depends_on: self.dependencies(job.depends_on),
+            disruption: self.disruption(job.disruption),
+            stopped: job.stop.unwrap_or(false),
+            ..ModelJob::named(&id)
+        };
+        self.rule("Job", validation::job(&converted));
+
+        converted
+    }
+
+    fn kind(&mut self, text: Option<&str>) -> JobKind {
+        let text = text.filter(|text| !text.is_empty()).unwrap_or("service");
+        JobKind::parse(text).unwrap_or_else(|| {
+            let known = "expected \"service\", \"batch\", \"system\" or \"sysbatch\"";
+            self.invalid("Job.Type", format!("invalid job type {text:?}: {known}"));
+            JobKind::Service
+        })
+    }
+
+    fn group(&mut self, mut group: TaskGroup, job: &ServiceNaming, inherited: &Policies, path: &str) -> ModelGroup {
+        connect::remove_sidecars(&mut group);
+        for (at, reason) in legacy::move_ports_to_group(&mut group) {
+            self.invalid(&format!("{path}.{at}"), reason);
+        }
+        self.reject_unsupported(path, &UNSUPPORTED_GROUP_FIELDS, &group.others);
+        let name = self.text(group.name.take(), &format!("{path}.Name"));
+        self.rule(&format!("{path}.Name"), validation::group_name(if name.is_empty() { "-" } else { &name }));
+        let network = self.network(group.networks.take().unwrap_or_default(), path);
+        let default_restart = model::RestartPolicy::default_of(inherited.kind);
+        let restart = self.restart(group.restart_policy, default_restart, &format!("{path}.RestartPolicy"));
+        let meta = group.meta.unwrap_or_default();
+        let scope = Scope { naming: job.in_group(&name, &meta), restart };
+        if group.tasks.as_ref().is_none_or(Vec::is_empty) {
+            self.missing(format!("{path}.Tasks"));
+        }
+        let convert = |(at, task)| self.task(task, &scope, &format!("{path}.Tasks[{at}]"));
+        let tasks: Vec<ModelTask> = group.tasks.unwrap_or_default().into_iter().enumerate().map(convert).collect();
+        self.unique(&format!("{path}.Tasks"), tasks.iter().map(|task| task.name.as_str()));
+        let disk = group.ephemeral_disk.unwrap_or_default();
+        let reschedule =
+            self.reschedule(group.reschedule_policy, inherited.reschedule, &format!("{path}.ReschedulePolicy"));
+        self.rule(&format!("{path}.ReschedulePolicy"), validation::reschedule(&reschedule, inherited.kind));
+        let (count, scaling) = self.count(group.count, group.scaling, path);
+        let disk_mb = self.disk(&disk, path);
+        let legacy = (group.max_client_disconnect, group.stop_after_client_disconnect);
+        let mut converted = ModelGroup {
+            count,
+            scaling,
+            constraints: self.constraints(group.constraints, &format!("{path}.Constraints")),
+            affinities: self.affinities(group.affinities, &format!("{path}.Affinities")),
+            spreads: self.spreads(group.spreads, &format!("{path}.Spreads")),
+            restart,
+            reschedule,
+            disconnect: self.disconnect(group.disconnect, legacy, &format!("{path}.Disconnect")),
+            volumes: self.volumes(group.volumes, &format!("{path}.Volumes")),
+            shutdown_delay: self.duration(group.shutdown_delay, Duration::ZERO, &format!("{path}.ShutdownDelay")),
+            max_run_duration: self.run_duration(group.max_run_duration, inherited.kind, path),
+            services: self.services(group.services, &scope, None, path),
+            tasks,
+            meta,
+            disk_sticky: disk.sticky.unwrap_or(false),
+            disk_migrate: disk.migrate.unwrap_or(false),
+            disk_mb,
+            disk_explicit: (disk_mb == validation::DEFAULT_DISK_MB && disk.has_explicit_size()).then_some(true),
+            update: self.update(group.update, inherited, &format!("{path}.Update")),
+            migrate: self.migrate(group.migrate, inherited, &format!("{path}.Migrate")),
+            network,
+            ..ModelGroup::named(&name)
+        };
+        model::job::legacy::promote_to_bridge(&mut converted);
+        converted.add_numeric_ports();
+        converted.deduplicate_check_names();
+        self.check_named_ports(converted.ports());
+        self.rule(path, validation::tasks(&converted));
+
+        converted
+    }
+
+    /// The group's count. If it is not given, it starts as the minimum of `Scaling`, and later registrations keep
+    /// the current count.
+    fn count(
+        &mut self,
+        count: Option<i64>,
+        policy: Option<ScalingPolicy>,
+        path: &str,
+    ) -> (u32, Option<model::Scaling>) {
+        let max = i64::from(validation::ALLOCS_PER_JOB_MAX);
+        let min = policy.as_ref().and_then(|scaling| scaling.min);
+        let number = self.number(count.or(min), 1, 0, max, &format!("{path}.Count"));
+        let Some(policy) = policy else { return (number, None) };
+        let path = format!("{path}.Scaling");
+        if !matches!(policy.kind.as_deref(), None | Some("" | "horizontal")) {
+            self.unsupported(format!("{path}.Type other than \"horizontal\""));
+        }
+        if policy.max.is_none() {
+            self.missing(format!("{path}.Max"));
+        }
+        let scaling = model::Scaling {
+            min: self.number(policy.min, number, 0, max, &format!("{path}.Min")),
+            max: self.number(policy.max, u32::MAX, 0, max, &format!("{path}.Max")),
+            enabled: policy.enabled.unwrap_or(true),
+            policy: Value::Object(policy.policy.unwrap_or_default()).to_string(),
+            keeps_count: count.is_none(),
+        };
+        self.rule(&path, validation::scaling(&scaling, number));
+        (number, Some(scaling))
+    }
+
+    fn run_duration(&mut self, value: Option<i64>, kind: JobKind, path: &str) -> Option<Duration> {
+        let value = value.filter(|nanos| *nanos != 0)?;
+        let path = format!("{path}.MaxRunDuration");
+        self.rule(&path, validation::max_run_duration(kind));
+        Some(self.duration(Some(value), Duration::ZERO, &path))
+    }
+
+    fn disk(&mut self, disk: &EphemeralDisk, path: &str) -> u64 {
+        self.number(disk.size_mb, validation::DEFAULT_DISK_MB, 10, i64::MAX, &format!("{path}.EphemeralDisk.SizeMB"))
+    }
+
+    fn network(&mut self, networks: Vec<NetworkResource>, path: &str) -> Option<model::Network> {
+        if networks.len() > 1 {
+            self.invalid(&format!("{path}.Networks"), "a group can have at most one network");
+        }
+        let network = networks.into_iter().next()?;
+        let path = format!("{path}.Networks[0]");
+        self.reject_unsupported(&path, &UNSUPPORTED_NETWORK_FIELDS, &network.others);
+        let mode = match network.mode.as_deref() {
+            None | Some("" | "host") => NetworkMode::Host,
+            Some("bridge") => NetworkMode::Bridge,
+            Some("none") => NetworkMode::None,
+            Some(other) if other.starts_with("cni/") => NetworkMode::Cni,
+            Some(other) => {
+                self.unsupported(format!("{path}.Mode {other:?}"));
+                NetworkMode::Host
+            }
+        };
+        let dynamic = network.dynamic_ports.unwrap_or_default().into_iter().map(|port| (port, false));
+        let reserved = network.reserved_ports.unwrap_or_default().into_iter().map(|port| (port, true));
+        let convert = |(port, reserved)| self.port(port, reserved, &path);
+        let ports: Vec<PortRequest> = reserved.chain(dynamic).map(convert).collect();
+        self.unique(&path, ports.iter().map(|port| port.label.as_str()));
+        let dns = network.dns.map(|dns| model::DnsConfig {
+            servers: dns.servers.unwrap_or_default(),
+            searches: dns.searches.unwrap_or_default(),
+            options: dns.options.unwrap_or_default(),
+        });
+        let hostname = network.hostname.filter(|name| !name.is_empty());
+        let args = network.cni.and_then(|cni| cni.args).unwrap_or_default();
+        if mode != NetworkMode::Cni && !args.is_empty() {
+            self.invalid(&format!("{path}.CNI"), "requires Mode \"cni/NAME\"");
+        }
+        let name = network.mode.as_deref().and_then(|mode| mode.strip_prefix("cni/")).map(str::to_owned);
+        let cni = name.map(|name| model::CniNetwork { name, args });
+        let dns = dns.filter(|dns| *dns != model::DnsConfig::default());
+        Some(model::Network { mode, ports, hostname, dns, cni })
+    }
+
+    fn port(&mut self, port: Port, reserved: bool, path: &str) -> PortRequest {
+        let label = self.text(port.label, &format!("{path} port label"));
+        let path = format!("{path} port {label:?}");
+        if !label.is_empty() {
+            self.rule(&path, validation::port_label(&label));
+        }
+        self.reject_unsupported(&path, &["IgnoreCollision"], &port.others);
+        let host_network = port.host_network.filter(|name| !matches!(&**name, "" | "default"));
+        host_network.iter().for_each(|name| self.rule(&format!("{path}.HostNetwork"), validation::host_network(name)));
+        let value = port.value.filter(|value| reserved && *value != 0);
+        if reserved && value.is_none() {
+            self.missing(format!("{path}.Value"));
+        }
+        let static_port = value.map(|value| self.number(Some(value), 1, 1, 65_535, &format!("{path}.Value")));
+        // -1 asks for the same number as the node's port, as leaving it out does.
+        let to = port.to.filter(|to| *to != 0 && *to != -1);
+        let to = to.map(|to| self.number(Some(to), 1, 1, 65_535, &format!("{path}.To")));
+        PortRequest { label, static_port, to, host_network }
+    }
+}
+
+/// Policies that a group inherits from its job.
+struct Policies {
+    kind: JobKind,
+    update: Option<UpdateStrategy>,
+    migrate: Option<MigrateStrategy>,
+    reschedule: model::ReschedulePolicy,
+}
+
+/// Settings that a task or service inherits from its group.
+struct Scope {
+    naming: ServiceNaming,
+    restart: model::RestartPolicy,
+}

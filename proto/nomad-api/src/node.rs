@@ -1,0 +1,459 @@
+//! Nodes in the JSON form of Nomad's API.
+
+use crate::LegacyResources;
+use crate::replies::{DrainMetadata, DrainStrategy};
+use crate::time::rfc3339;
+use ipnet::IpNet;
+use model::Node as ModelNode;
+use std::collections::BTreeMap;
+
+api_struct! {
+    /// `PUT /v1/node/<id>/drain`. Without a `DrainSpec`, the drain ends.
+    NodeDrainRequest {
+        drain_spec: Option<DrainSpec>,
+        mark_eligible: bool,
+        meta: Option<BTreeMap<String, String>>,
+    }
+}
+
+api_struct! {
+    /// Nanoseconds; 0: no deadline, -1: drain at once.
+    DrainSpec {
+        deadline: i64,
+        ignore_system_jobs: bool,
+    }
+}
+
+api_struct! {
+    /// `PUT /v1/node/<id>/eligibility`.
+    NodeEligibilityRequest {
+        eligibility: String,
+    }
+}
+
+api_struct! {
+    NodeListStub {
+        #[serde(rename = "ID")]
+        id: String,
+        address: String,
+        attributes: Option<BTreeMap<String, String>>,
+        datacenter: String,
+        name: String,
+        node_class: String,
+        node_pool: String,
+        version: String,
+        drain: bool,
+        scheduling_eligibility: String,
+        status: String,
+        /// As [`Node::mesh_status`].
+        mesh_status: String,
+        status_description: String,
+        drivers: BTreeMap<String, DriverInfo>,
+        /// Only included on request.
+        #[serde(skip_serializing_if = "Option::is_none")]
+        node_resources: Option<NodeResources>,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        reserved_resources: Option<NodeReservedResources>,
+        create_index: u64,
+        modify_index: u64,
+    }
+}
+
+api_struct! {
+    DriverInfo {
+        detected: bool,
+        healthy: bool,
+        health_description: String,
+    }
+}
+
+api_struct! {
+    Node {
+        #[serde(rename = "ID")]
+        id: String,
+        name: String,
+        datacenter: String,
+        node_class: String,
+        node_pool: String,
+        #[serde(rename = "HTTPAddr")]
+        http_addr: String,
+        attributes: BTreeMap<String, String>,
+        meta: BTreeMap<String, String>,
+        drivers: BTreeMap<String, DriverInfo>,
+        /// As [`Allocation::resources`].
+        resources: LegacyResources,
+        node_resources: NodeResources,
+        reserved_resources: NodeReservedResources,
+        host_volumes: BTreeMap<String, HostVolumeInfo>,
+        host_networks: BTreeMap<String, HostNetworkInfo>,
+        #[serde(rename = "CSINodePlugins")]
+        csi_node_plugins: BTreeMap<String, StoragePlugin>,
+        #[serde(rename = "CSIControllerPlugins")]
+        csi_controller_plugins: BTreeMap<String, StoragePlugin>,
+        drain: bool,
+        drain_strategy: Option<DrainStrategy>,
+        last_drain: Option<DrainMetadata>,
+        scheduling_eligibility: String,
+        status: String,
+        /// Not in Nomad: the exact status, including `suspect`, which Nomad's clients do not know.
+        mesh_status: String,
+        status_description: String,
+        status_updated_at: u64,
+        create_index: u64,
+        modify_index: u64,
+    }
+}
+
+api_struct! {
+    NodeResources {
+        cpu: NodeCpu,
+        memory: NodeMemory,
+        disk: NodeDisk,
+        devices: Vec<NodeDevice>,
+        node_networks: Vec<NodeNetwork>,
+        min_dynamic_port: u16,
+        max_dynamic_port: u16,
+    }
+}
+
+api_struct! {
+    /// A network interface, with the addresses on which ports can be allocated.
+    NodeNetwork {
+        mode: String,
+        device: String,
+        addresses: Vec<NodeNetworkAddress>,
+    }
+}
+
+api_struct! {
+    NodeNetworkAddress {
+        family: String,
+        /// The name of the host network.
+        alias: String,
+        address: String,
+        reserved_ports: String,
+    }
+}
+
+api_struct! {
+    NodeCpu {
+        cpu_shares: u64,
+        total_cpu_cores: u64,
+        reservable_cpu_cores: Vec<u16>,
+    }
+}
+
+api_struct! {
+    NodeDevice {
+        vendor: String,
+        #[serde(rename = "Type")]
+        kind: String,
+        name: String,
+        instances: Vec<NodeDeviceInstance>,
+        attributes: BTreeMap<String, DeviceAttribute>,
+    }
+}
+
+api_struct! {
+    NodeDeviceInstance {
+        #[serde(rename = "ID")]
+        id: String,
+        healthy: bool,
+    }
+}
+
+api_struct! {
+    DeviceAttribute {
+        #[serde(rename = "String")]
+        text: String,
+    }
+}
+
+api_struct! {
+    HostVolumeInfo {
+        path: String,
+        read_only: bool,
+    }
+}
+
+api_struct! {
+    HostNetworkInfo {
+        name: String,
+        /// The address in CIDR notation.
+        #[serde(rename = "CIDR")]
+        cidr: String,
+        interface: String,
+        reserved_ports: String,
+    }
+}
+
+api_struct! {
+    StoragePlugin {
+        #[serde(rename = "PluginID")]
+        plugin_id: String,
+        provider: String,
+        healthy: bool,
+    }
+}
+
+api_struct! {
+    NodeMemory {
+        #[serde(rename = "MemoryMB")]
+        memory_mb: u64,
+    }
+}
+
+api_struct! {
+    NodeDisk {
+        #[serde(rename = "DiskMB")]
+        disk_mb: u64,
+    }
+}
+
+api_struct! {
+    /// Always zero: nodes do not advertise what they reserve for themselves, so there is nothing to subtract.
+    NodeReservedResources {
+        cpu: ReservedCpu,
+        memory: NodeMemory,
+        disk: NodeDisk,
+        networks: ReservedNetworks,
+    }
+}
+
+api_struct! {
+    ReservedCpu {
+        cpu_shares: u64,
+    }
+}
+
+api_struct! {
+    ReservedNetworks {
+        reserved_host_ports: String,
+    }
+}
+
+impl From<&ModelNode> for NodeListStub {
+    fn from(node: &ModelNode) -> Self {
+        Self {
+            id: node.id.to_string(),
+            address: node.address.to_string(),
+            attributes: None,
+            datacenter: node.datacenter.clone(),
+            name: node.name.clone(),
+            node_class: node.class.clone(),
+            node_pool: node.pool.clone(),
+            version: node.version.clone(),
+            drain: node.drain.is_some(),
+            scheduling_eligibility: node.eligibility.as_str().to_owned(),
+            status: node_status(node.status),
+            mesh_status: node.status.as_str().to_owned(),
+            status_description: status_description(node.status),
+            drivers: drivers(node),
+            create_index: node.created_at_index.0,
+            modify_index: node.modified_at_index.0,
+            ..Self::default()
+        }
+    }
+}
+
+impl From<&ModelNode> for Node {
+    fn from(node: &ModelNode) -> Self {
+        Self {
+            id: node.id.to_string(),
+            name: node.name.clone(),
+            datacenter: node.datacenter.clone(),
+            node_class: node.class.clone(),
+            node_pool: node.pool.clone(),
+            // With an address, Nomad's clients would try to reach the node before they ask a server for its logs and
+            // files.
+            http_addr: String::new(),
+            attributes: node.attributes.clone(),
+            meta: node.meta.clone(),
+            drivers: drivers(node),
+            resources: LegacyResources {
+                cpu: node.resources.cpu_mhz,
+                memory_mb: node.resources.memory_mb,
+                disk_mb: node.resources.disk_mb,
+                iops: 0,
+            },
+            node_resources: node_resources(node),
+            reserved_resources: NodeReservedResources::default(),
+            host_volumes: node.inventory.volumes.iter().map(|(name, volume)| (name.clone(), volume.into())).collect(),
+            host_networks: node.inventory.networks.iter().map(host_network).collect(),
+            csi_node_plugins: storage_plugins(node, |plugin| Some(plugin.node.as_ref()?.healthy)),
+            csi_controller_plugins: storage_plugins(node, |plugin| Some(plugin.controller?.healthy)),
+            drain: node.drain.is_some(),
+            drain_strategy: node.drain.as_ref().map(drain_strategy),
+            last_drain: node.last_drain.as_deref().map(last_drain),
+            scheduling_eligibility: node.eligibility.as_str().to_owned(),
+            status: node_status(node.status),
+            mesh_status: node.status.as_str().to_owned(),
+            status_description: status_description(node.status),
+            status_updated_at: node.status_changed_at.0 / 1_000_000_000,
+            create_index: node.created_at_index.0,
+            modify_index: node.modified_at_index.0,
+        }
+    }
+}
+
+fn drivers(node: &ModelNode) -> BTreeMap<String, DriverInfo> {
+    let info = |status: &model::DriverStatus| DriverInfo {
+        detected: status.detected,
+        healthy: status.healthy,
+        health_description: status.description.clone(),
+    };
+    node.drivers.iter().map(|(name, status)| (name.clone(), info(status))).collect()
+}
+
+/// The drain in Nomad's form, where a deadline of zero means none, and a negative one has passed.
+fn drain_strategy(drain: &model::Drain) -> DrainStrategy {
+    let forced = drain.deadline != model::Timestamp::NEVER && drain.deadline <= drain.started_at;
+    let length = i64::try_from(drain.deadline.since(drain.started_at).as_nanos()).unwrap_or(i64::MAX);
+    DrainStrategy {
+        deadline: if forced { -1 } else { length },
+        ignore_system_jobs: drain.ignore_system,
+        force_deadline: rfc3339(drain.deadline).unwrap_or_else(|| "0001-01-01T00:00:00Z".to_owned()),
+        started_at: rfc3339(drain.started_at),
+    }
+}
+
+fn last_drain(drain: &model::LastDrain) -> DrainMetadata {
+    DrainMetadata {
+        started_at: rfc3339(drain.started_at),
+        updated_at: rfc3339(drain.updated_at),
+        status: drain.status.as_str().to_owned(),
+        meta: drain.meta.clone(),
+    }
+}
+
+/// Nomad has no status for a suspect node. `disconnected` is the closest: the node has no contact and keeps
+/// its allocations.
+fn node_status(status: model::NodeStatus) -> String {
+    match status {
+        model::NodeStatus::Initializing => "initializing",
+        model::NodeStatus::Ready => "ready",
+        model::NodeStatus::Suspect | model::NodeStatus::Disconnected => "disconnected",
+        model::NodeStatus::Down => "down",
+    }
+    .to_owned()
+}
+
+impl Node {
+    /// Adds the reason for the node's status.
+    pub fn with_reason(mut self, reason: &str) -> Self {
+        describe(&mut self.status_description, reason);
+        self
+    }
+}
+
+impl NodeListStub {
+    /// As [`Node::with_reason`].
+    pub fn with_reason(mut self, reason: &str) -> Self {
+        describe(&mut self.status_description, reason);
+        self
+    }
+
+    /// Adds the node's resources.
+    pub fn with_resources(self, node: &ModelNode) -> Self {
+        Self {
+            node_resources: Some(node_resources(node)),
+            reserved_resources: Some(NodeReservedResources::default()),
+            ..self
+        }
+    }
+
+    /// Adds the node's operating system.
+    pub fn with_os(self, node: &ModelNode) -> Self {
+        let name = node.attributes.get_key_value("os.name").map(|(key, name)| (key.clone(), name.clone()));
+        Self { attributes: Some(name.into_iter().collect()), ..self }
+    }
+}
+
+fn describe(description: &mut String, reason: &str) {
+    if !reason.is_empty() {
+        *description = reason.to_owned();
+    }
+}
+
+fn status_description(status: model::NodeStatus) -> String {
+    match status {
+        model::NodeStatus::Suspect => "suspect: agent session lost; connections and allocations are kept".to_owned(),
+        model::NodeStatus::Disconnected => "disconnected: no response from the node's agent or kernel".to_owned(),
+        _ => String::new(),
+    }
+}
+
+fn node_resources(node: &ModelNode) -> NodeResources {
+    let (resources, inventory) = (&node.resources, &node.inventory);
+    NodeResources {
+        cpu: NodeCpu {
+            cpu_shares: resources.cpu_mhz,
+            total_cpu_cores: inventory.cores.len() as u64,
+            reservable_cpu_cores: inventory.cores.iter().copied().collect(),
+        },
+        memory: NodeMemory { memory_mb: resources.memory_mb },
+        disk: NodeDisk { disk_mb: resources.disk_mb },
+        devices: inventory.devices.iter().map(|(name, device)| node_device(name, device)).collect(),
+        node_networks: node_networks(node),
+        min_dynamic_port: *inventory.ports.dynamic.start(),
+        max_dynamic_port: *inventory.ports.dynamic.end(),
+    }
+}
+
+/// The node's own address, which is the network `default`, and those of its host networks, by interface.
+fn node_networks(node: &ModelNode) -> Vec<NodeNetwork> {
+    let uplink = node.attributes.get("unique.network.interface").map_or("", String::as_str);
+    let unset = ("default", uplink, node.address, &node.inventory.ports);
+    let named = node.inventory.networks.iter();
+    let named = named.map(|(name, network)| (name.as_str(), &*network.interface, network.address, &network.ports));
+    let mut by_device: BTreeMap<&str, Vec<NodeNetworkAddress>> = BTreeMap::new();
+    for (alias, device, address, ports) in [unset].into_iter().chain(named) {
+        by_device.entry(device).or_default().push(NodeNetworkAddress {
+            family: if address.is_ipv4() { "ipv4" } else { "ipv6" }.to_owned(),
+            alias: alias.to_owned(),
+            address: address.to_string(),
+            reserved_ports: ports.reserved_text(),
+        });
+    }
+    let network =
+        |(device, addresses): (&str, _)| NodeNetwork { mode: "host".to_owned(), device: device.to_owned(), addresses };
+    by_device.into_iter().map(network).collect()
+}
+
+fn node_device(name: &model::DeviceName, device: &model::Device) -> NodeDevice {
+    let attribute = |(key, text): (&String, &String)| (key.clone(), DeviceAttribute { text: text.clone() });
+    NodeDevice {
+        vendor: name.vendor.clone(),
+        kind: name.kind.clone(),
+        name: name.model.clone(),
+        instances: device.units.iter().map(|id| NodeDeviceInstance { id: id.clone(), healthy: true }).collect(),
+        attributes: device.attributes.iter().map(attribute).collect(),
+    }
+}
+
+fn storage_plugins(
+    node: &ModelNode,
+    health: impl Fn(&model::CsiPlugin) -> Option<bool>,
+) -> BTreeMap<String, StoragePlugin> {
+    let convert = |(id, plugin): (&String, &model::CsiPlugin)| {
+        let (plugin_id, provider) = (id.clone(), plugin.provider.clone());
+        Some((id.clone(), StoragePlugin { plugin_id, provider, healthy: health(plugin)? }))
+    };
+    node.inventory.plugins.iter().filter_map(convert).collect()
+}
+
+fn host_network((name, network): (&String, &model::HostNetwork)) -> (String, HostNetworkInfo) {
+    let info = HostNetworkInfo {
+        name: name.clone(),
+        cidr: IpNet::from(network.address).to_string(),
+        interface: network.interface.clone(),
+        reserved_ports: network.ports.reserved_text(),
+    };
+    (name.clone(), info)
+}
+
+impl From<&model::HostVolume> for HostVolumeInfo {
+    fn from(volume: &model::HostVolume) -> Self {
+        Self { path: volume.path.clone(), read_only: volume.read_only }
+    }
+}

@@ -1,0 +1,183 @@
+//! Validation of request bodies: collects every problem with the path of its field, instead of stopping at the first.
+
+use crate::job::UnknownFields;
+use model::ValidationError;
+use model::validation;
+use serde_json::{Value, json};
+use std::fmt;
+use std::time::Duration;
+use thiserror::Error;
+
+/// The problems of an invalid namespace or quota, displayed one per line.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error("{}", problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+pub struct ValidationErrors {
+    pub problems: Vec<JobProblem>,
+}
+
+/// A problem with the field at `path`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum JobProblem {
+    /// Nomad supports the field, but this version does not.
+    Unsupported {
+        path: String,
+    },
+    Missing {
+        path: String,
+    },
+    Invalid {
+        path: String,
+        reason: String,
+    },
+}
+
+impl fmt::Display for JobProblem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            JobProblem::Unsupported { path } => write!(f, "{path} is not supported yet; remove it"),
+            JobProblem::Missing { path } => write!(f, "{path} is required"),
+            JobProblem::Invalid { path, reason } => write!(f, "{path}: {reason}"),
+        }
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Reader {
+    pub(crate) problems: Vec<JobProblem>,
+    /// Port labels that services of the current group refer to, by path. They are checked once the whole group is
+    /// converted.
+    pub(crate) named_ports: Vec<(String, String)>,
+    /// The regular expressions of constraints and affinities so far.
+    pub(crate) patterns: std::collections::BTreeSet<String>,
+}
+
+impl Reader {
+    pub(crate) fn finish<T>(self, value: T) -> Result<T, ValidationErrors> {
+        if self.problems.is_empty() { Ok(value) } else { Err(ValidationErrors { problems: self.problems }) }
+    }
+
+    pub(crate) fn unsupported(&mut self, path: String) {
+        self.problems.push(JobProblem::Unsupported { path });
+    }
+
+    pub(crate) fn missing(&mut self, path: String) {
+        self.problems.push(JobProblem::Missing { path });
+    }
+
+    pub(crate) fn invalid(&mut self, path: &str, reason: impl Into<String>) {
+        self.problems.push(JobProblem::Invalid { path: path.to_owned(), reason: reason.into() });
+    }
+
+    pub(crate) fn rule(&mut self, path: &str, outcome: Result<(), ValidationError>) {
+        if let Err(reason) = outcome {
+            self.invalid(path, reason);
+        }
+    }
+
+    pub(crate) fn reject_unsupported(&mut self, path: &str, names: &[&str], others: &UnknownFields) {
+        for name in names {
+            let mut matching = others.iter().filter(|(key, _)| key.eq_ignore_ascii_case(name));
+            let has_effect = |value| !is_for_consul(name, value) && !is_for_metrics(name, value);
+            if matching.any(|(_, value)| !is_default(value, &client_default(name)) && has_effect(value)) {
+                self.unsupported(format!("{path}.{name}"));
+            }
+        }
+    }
+
+    pub(crate) fn text(&mut self, value: Option<String>, path: &str) -> String {
+        match value {
+            Some(text) if !text.is_empty() => text,
+            _ => {
+                self.missing(path.to_owned());
+                String::new()
+            }
+        }
+    }
+
+    /// An integer within `min..=max`, or the default if it is absent.
+    pub(crate) fn number<T: TryFrom<i64>>(
+        &mut self,
+        value: Option<i64>,
+        default: T,
+        min: i64,
+        max: i64,
+        path: &str,
+    ) -> T {
+        let Some(value) = value else { return default };
+        match T::try_from(value) {
+            Ok(number) if (min..=max).contains(&value) => number,
+            _ => {
+                self.invalid(path, format!("{value} is out of range: expected {min} to {max}"));
+                default
+            }
+        }
+    }
+
+    pub(crate) fn duration(&mut self, value: Option<i64>, default: Duration, path: &str) -> Duration {
+        let Some(value) = value else { return default };
+        u64::try_from(value).map(Duration::from_nanos).unwrap_or_else(|_| {
+            self.invalid(path, "duration must not be negative");
+            default
+        })
+    }
+
+    pub(crate) fn unique<'a>(&mut self, path: &str, names: impl Iterator<Item = &'a str>) {
+        if let Some(name) = validation::duplicate(names) {
+            self.invalid(path, format!("duplicate name {name:?}"));
+        }
+    }
+
+    pub(crate) fn choice<T>(
+        &mut self,
+        text: Option<String>,
+        default: T,
+        parse: fn(&str) -> Option<T>,
+        path: &str,
+    ) -> T {
+        let Some(text) = text.filter(|text| !text.is_empty()) else { return default };
+        parse(&text).unwrap_or_else(|| {
+            self.invalid(path, format!("invalid value {text:?}"));
+            default
+        })
+    }
+}
+
+/// The value that Nomad's clients and servers fill in for a block that the user omitted. It counts as absent.
+fn client_default(name: &str) -> Value {
+    match name {
+        "Consul" => json!({ "Cluster": "default", "Namespace": "default", "Partition": "default" }),
+        "Cluster" => json!("default"),
+        _ => Value::Null,
+    }
+}
+
+/// Whether the value is a service's identity for Consul. Nomad's servers add those, and they have no effect here.
+fn is_for_consul(name: &str, value: &Value) -> bool {
+    name == "Identity" && value["Name"].as_str().is_some_and(|name| name.starts_with("consul-service_"))
+}
+
+/// Whether the value only configures Envoy's metrics endpoint, which the node's own metrics replace.
+fn is_for_metrics(name: &str, value: &Value) -> bool {
+    let is_known = |config: &UnknownFields| config.keys().all(|key| key == "envoy_prometheus_bind_addr");
+    name == "Config" && value.as_object().is_some_and(is_known)
+}
+
+/// Whether a value is equivalent to omitting the field.
+pub(crate) fn is_default(value: &Value, default: &Value) -> bool {
+    match value {
+        Value::Null | Value::Bool(false) => true,
+        Value::Array(items) => items.is_empty(),
+        // In a block with known defaults, `0` and `false` are values like any other.
+        Value::Object(fields) => fields.iter().all(|(name, field)| match default.get(name) {
+            Some(default) => field.is_null() || field == "" || field == default,
+            None => is_default(field, &Value::Null),
+        }),
+        Value::Number(number) => number.as_f64() == Some(0.0) || value == default,
+        Value::String(text) => text.is_empty() || value == default,
+        Value::Bool(true) => value == default,
+    }
+}
+
+pub(crate) fn or_default(value: Option<String>, default: &str) -> String {
+    value.filter(|text| !text.is_empty()).unwrap_or_else(|| default.to_owned())
+}
