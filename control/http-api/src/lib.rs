@@ -1,1 +1,97 @@
-//! The servers' HTTP API.
+//! The servers' HTTP API: Nomad's and Consul's routes, and `/v1/mesh/` for what neither has. A handler reads a catalog
+//! snapshot or proposes a command.
+//!
+//! A module imports only from those listed after it:
+//!
+//! | module | contents |
+//! |---|---|
+//! | `middleware` | authorization, forwarding to other regions, and limits on what nodes forward |
+//! | `routes` | the table of all routes, with their handlers and required permissions |
+//! | `ui`, `metrics`, `mesh`, `nomad`, `consul` | the handlers |
+//! | `views`, `federation` | what handlers of several APIs share: views, and requests to other regions |
+//! | `response` | blocking queries, filtering and pagination |
+//! | `request` | extractors and parsers |
+//!
+//! The `server` crate does not depend on this one: the binary passes [`new`] to it.
+
+mod consul;
+mod federation;
+mod mesh;
+mod metrics;
+mod middleware;
+mod nomad;
+mod request;
+mod response;
+mod routes;
+mod ui;
+mod views;
+
+pub use routes::routes;
+
+use axum::middleware::from_fn_with_state;
+use axum::{Extension, Router};
+use catalog::Catalog;
+use consul::template_fields;
+use middleware::{admission, authz, node_access, region_forwarding};
+use model::{Instance, LinkId, NodeId};
+use request::origin::{CONSUL_PREFIX, ForwardedBy};
+use routes::Surface;
+use serde_json::Value;
+use server::{HttpApi, ServerState};
+use std::sync::Arc;
+use wire::pb;
+
+/// Builds the HTTP API of a server.
+pub fn new(state: Arc<ServerState>) -> Arc<dyn HttpApi> {
+    let main = routes::router(&[Surface::Main])
+        .fallback(routes::not_found)
+        .method_not_allowed_fallback(routes::method_not_allowed)
+        .layer(from_fn_with_state(Arc::clone(&state), admission::run))
+        .with_state(Arc::clone(&state));
+    let restricted =
+        Router::new().fallback(node_access::serve_if_allowed).with_state((Arc::clone(&state), main.clone()));
+    Arc::new(Api {
+        for_nodes: restricted.nest(CONSUL_PREFIX, middleware::consul::for_nodes(Arc::clone(&state))),
+        for_regions: main.clone().nest(CONSUL_PREFIX, middleware::consul::for_regions(Arc::clone(&state))),
+        main,
+        state,
+    })
+}
+
+/// The routers are built once and shared, because building one costs far more time and memory than a request. Forwarded
+/// requests for Consul's API have a prefix, as some of its paths mean something else in Nomad's.
+struct Api {
+    state: Arc<ServerState>,
+    main: Router,
+    for_nodes: Router,
+    for_regions: Router,
+}
+
+#[tonic::async_trait]
+impl HttpApi for Api {
+    fn router(&self) -> Router {
+        self.main.clone()
+    }
+
+    fn router_for_node(&self, node: NodeId) -> Router {
+        let reject_revoked = from_fn_with_state((Arc::clone(&self.state), node), node_access::reject_revoked);
+        Router::new().fallback_service(self.for_nodes.clone()).layer((reject_revoked, Extension(ForwardedBy(node))))
+    }
+
+    fn router_for_region(&self, link: LinkId) -> Router {
+        let require_link = from_fn_with_state((Arc::clone(&self.state), link), region_forwarding::require_link);
+        Router::new().fallback_service(self.for_regions.clone()).layer(require_link)
+    }
+
+    async fn authorize(&self, request: pb::CheckRequest) -> pb::CheckReply {
+        authz::authorize_for_agent(&self.state, request).await
+    }
+
+    fn instance_registration(&self, catalog: &Catalog, instance: &Instance) -> Value {
+        template_fields::registration(catalog, instance)
+    }
+
+    fn instance_checks(&self, catalog: &Catalog, instance: &Instance, reader: &str) -> Value {
+        template_fields::checks(catalog, instance, reader)
+    }
+}

@@ -1,0 +1,105 @@
+//! The routers of Consul's API, with their middleware and fallbacks. Only nodes and other regions send such requests.
+
+use super::node_access::{NODE_KEYS_DISABLED, requires_node_keys};
+use super::{authz, region_forwarding};
+use crate::request::AppState;
+use crate::response::HttpError;
+use crate::routes::{self, Surface, unsupported};
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderValue, Method, Uri};
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::response::Response;
+use server::{NodeApi, ServerState};
+use std::sync::Arc;
+
+/// The routes that this server accepts from nodes.
+pub(crate) fn for_nodes(state: Arc<ServerState>) -> Router {
+    let mut surfaces = vec![Surface::ConsulDiscovery];
+    if state.node_keys() {
+        surfaces.push(Surface::ConsulNodeKeys);
+    }
+    if state.node_api() == NodeApi::Everything {
+        surfaces.push(Surface::ConsulIntentions);
+    }
+    with_middleware(Arc::clone(&state), routes::router(&surfaces).fallback(disabled_or_unknown_route))
+        .layer(from_fn_with_state(state, region_forwarding::forward_by_datacenter))
+}
+
+/// The routes that this server accepts from other regions.
+pub(crate) fn for_regions(state: Arc<ServerState>) -> Router {
+    with_middleware(state, routes::router(&[Surface::ConsulDiscovery]).fallback(unknown_route))
+}
+
+fn with_middleware(state: Arc<ServerState>, router: Router<Arc<ServerState>>) -> Router {
+    router
+        .method_not_allowed_fallback(routes::method_not_allowed)
+        .layer(from_fn_with_state(Arc::clone(&state), authz::check))
+        .layer(map_response(rename_response_headers))
+        .with_state(state)
+}
+
+/// Renames Nomad's response headers to Consul's, for handlers that both APIs share.
+async fn rename_response_headers(mut response: Response) -> Response {
+    let headers = response.headers_mut();
+    for (nomad, consul) in [
+        ("x-nomad-index", "x-consul-index"),
+        ("x-nomad-knownleader", "x-consul-knownleader"),
+        ("x-nomad-lastcontact", "x-consul-lastcontact"),
+    ] {
+        if let Some(value) = headers.remove(nomad) {
+            headers.insert(consul, value);
+        }
+    }
+    headers.insert("x-consul-effective-consistency", HeaderValue::from_static("consistent"));
+    response
+}
+
+async fn unknown_route(method: Method, uri: Uri) -> HttpError {
+    if ["/v1/health/service/", "/v1/catalog/service/"].contains(&uri.path()) {
+        return HttpError::bad_request("Missing service name");
+    }
+    // Clients detect Consul Enterprise by this route, which the community edition lacks.
+    if uri.path() == "/v1/operator/license" {
+        return HttpError::not_found("Invalid URL path: there are no licenses");
+    }
+    unsupported::unknown_route(&unsupported::CONSUL, &method, uri.path())
+}
+
+/// The error for a route that is disabled for nodes, or that does not exist.
+async fn disabled_or_unknown_route(State(state): AppState, method: Method, uri: Uri) -> HttpError {
+    let path = uri.path();
+    if !state.node_keys() && requires_node_keys(path) {
+        return HttpError::forbidden(NODE_KEYS_DISABLED);
+    }
+    if state.node_api() != NodeApi::Everything && path.starts_with("/v1/connect/intentions") {
+        return HttpError::forbidden(
+            "requests for intentions are not allowed through nodes; start the servers with \
+             `-node-api everything`",
+        );
+    }
+    unknown_route(method, uri).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use axum::http::StatusCode;
+
+    #[tokio::test]
+    async fn unsupported_routes_suggest_an_alternative() {
+        for (path, next) in [
+            ("/ui/dc1/services", "meshctl ui"),
+            ("/v1/discovery-chain/web", "/v1/health/service/"),
+            ("/v1/internal/service-virtual-ip", "/v1/internal/ui/services"),
+            ("/v1/peerings", "meshctl region list"),
+            ("/v1/peering/token", "meshctl region invite"),
+        ] {
+            let error = unknown_route(Method::GET, Uri::from_static(path)).await;
+            assert_eq!(error.status(), StatusCode::NOT_IMPLEMENTED, "{path}");
+            assert!(error.text().contains(next), "{error:?}");
+        }
+        let license = unknown_route(Method::GET, Uri::from_static("/v1/operator/license")).await;
+        assert_eq!(license.status(), StatusCode::NOT_FOUND);
+    }
+}

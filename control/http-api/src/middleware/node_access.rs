@@ -1,0 +1,134 @@
+//! Limits on the requests that nodes forward: the servers' `-node-api` and `-node-keys` settings, and revoked nodes.
+
+use super::{authz, is_abortable};
+use crate::response::HttpError;
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::http::Method;
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use http_util::Revocation;
+use model::NodeId;
+use server::auth::revocation::{REVOKED, is_revoked, when_revoked};
+use server::auth::task_identity::is_identity;
+use server::{NodeApi, ServerState};
+use std::sync::Arc;
+use tonic::codegen::Service;
+
+pub(super) const NODE_KEYS_DISABLED: &str = "requests for keys, sessions, queries, events and registrations are not \
+     allowed through nodes; start the servers with `-node-keys true`, or enable ACLs";
+
+/// Serves the requests that nodes may forward. A task may make other requests through its own node, limited to what its
+/// identity allows, even while ACLs are disabled.
+pub(crate) async fn serve_if_allowed(
+    State((state, mut api)): State<(Arc<ServerState>, Router)>,
+    request: Request,
+) -> Result<Response, HttpError> {
+    let (mut parts, body) = request.into_parts();
+    if let Some(hint) = denial_for_nodes(&state, &parts.method, parts.uri.path()) {
+        let token = http_util::take_token(&mut parts).filter(|token| is_identity(token));
+        let token = token.ok_or_else(|| HttpError::forbidden(hint))?;
+        http_util::set_token(&mut parts, &token);
+        parts.extensions.insert(authz::AsTask);
+    }
+    let Ok(response) = api.call(Request::from_parts(parts, body)).await;
+    Ok(response)
+}
+
+/// Why nodes may not forward this request; `None` if they may.
+pub(super) fn denial_for_nodes(state: &ServerState, method: &Method, path: &str) -> Option<&'static str> {
+    if requires_node_keys(path) {
+        (!state.node_keys()).then_some(NODE_KEYS_DISABLED)
+    } else {
+        denial_by_setting(state.node_api(), method, path)
+    }
+}
+
+/// Whether nodes may forward the path only with `-node-keys`: keys, sessions, queries, events and catalog writes.
+pub(super) fn requires_node_keys(path: &str) -> bool {
+    ["/v1/txn", "/v1/catalog/register", "/v1/catalog/deregister", "/v1/query"].contains(&path)
+        || ["/v1/kv/", "/v1/session/", "/v1/query/", "/v1/event/fire/"].iter().any(|area| path.starts_with(area))
+}
+
+/// Why this setting denies the request, and which one would allow it.
+fn denial_by_setting(node_api: NodeApi, method: &Method, path: &str) -> Option<&'static str> {
+    match node_api {
+        NodeApi::Everything => None,
+        NodeApi::Read if is_readable_by_nodes(method, path) => None,
+        NodeApi::Read => Some("the API is read-only through nodes; run this on a server"),
+        NodeApi::Nothing if path.starts_with("/.well-known/") => None,
+        NodeApi::Nothing if is_readable_by_nodes(method, path) => Some(
+            "this request is not allowed through nodes; run it on a server, or start the servers with \
+             `-node-api read`",
+        ),
+        NodeApi::Nothing => Some(
+            "this request is not allowed through nodes; run it on a server, or start the servers with \
+             `-node-api everything`",
+        ),
+    }
+}
+
+/// Rejects requests from a revoked node. Its connections may stay open, so each request is checked. A read in progress
+/// is aborted on revocation. A write is not, because it may be the request that revokes the node.
+pub(crate) async fn reject_revoked(
+    State((state, node_id)): State<(Arc<ServerState>, NodeId)>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let rejection = || HttpError::forbidden(REVOKED).into_response();
+    if is_revoked(&state.snapshot(), node_id) {
+        return rejection();
+    }
+    if !is_abortable(request.method(), request.uri().path()) {
+        return next.run(request).await;
+    }
+    Revocation::new(when_revoked(Arc::clone(state.replica()), node_id))
+        .run(request, next)
+        .await
+        .unwrap_or_else(rejection)
+}
+
+/// Whether nodes may read the path. Paths with secrets are excluded, because an attacker may control a
+/// node.
+fn is_readable_by_nodes(method: &Method, path: &str) -> bool {
+    let restricted = [
+        "/v1/var",
+        "/v1/operator/snapshot",
+        "/v1/client/fs",
+        "/v1/client/allocation",
+        // A GET that deletes.
+        "/v1/client/gc",
+        "/v1/mesh/tokens",
+        "/v1/acl",
+    ];
+    // Runs a program in a task.
+    let is_action =
+        path.strip_prefix("/v1/job/").and_then(|rest| rest.split_once('/')).is_some_and(|(_, of)| of == "action");
+    *method == Method::GET && !is_action && !restricted.iter().any(|prefix| path.starts_with(prefix))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn nodes_cannot_read_paths_with_secrets() {
+        for path in ["/v1/jobs", "/v1/job/web", "/v1/nodes", "/v1/allocations", "/v1/client/stats"] {
+            assert!(is_readable_by_nodes(&Method::GET, path), "{path}");
+            assert!(!is_readable_by_nodes(&Method::PUT, path), "{path}");
+        }
+        for path in
+            ["/v1/vars", "/v1/var/nomad/jobs", "/v1/client/allocation/x/exec", "/v1/client/gc", "/v1/job/x/action"]
+        {
+            assert!(!is_readable_by_nodes(&Method::GET, path), "{path}");
+        }
+    }
+
+    #[test]
+    fn denial_names_the_setting_that_allows_the_request() {
+        for (method, setting) in [(Method::GET, "`-node-api read`"), (Method::PUT, "`-node-api everything`")] {
+            let hint = denial_by_setting(NodeApi::Nothing, &method, "/v1/jobs").expect("denied");
+            assert!(hint.ends_with(setting), "{method}: {hint}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Allocations: list, read, checks and stop.
+
+use crate::request::AppState;
+use crate::request::id_prefix;
+use crate::request::params::QueryOptions;
+use crate::response::{ApiResult, HttpError, apply_filter, blocking_query, blocking_query_record, json_response};
+use acl::Capability;
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use http_util::Filter;
+use model::{AllocId, Allocation, Check, CheckState, Command, DesiredStatus, EvalTrigger, Health, Service, Table};
+use nomad_api::replies;
+use server::state::evals;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+pub(crate) async fn list(State(state): AppState, mut options: QueryOptions) -> ApiResult {
+    let filter = options.filter.take();
+    blocking_query(&state, &options, &[Table::Allocs], |catalog| {
+        let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+        let is_listed = |alloc: &&Arc<Allocation>| {
+            scope.contains(alloc.job_id().namespace()) && options.matches_prefix(&alloc.id.to_string())
+        };
+        let mut allocs: Vec<_> = catalog.allocs().filter(is_listed).collect();
+        allocs.sort_by_key(|alloc| alloc.created_at_index);
+        let allocs = filter_allocs(catalog, filter.as_ref(), &allocs)?;
+        Ok(allocs.into_iter().map(|alloc| to_alloc_stub(catalog, alloc)).collect::<Vec<_>>())
+    })
+    .await
+}
+
+/// The allocations that the filter selects. As in Nomad, it may refer to fields that lists omit. Full allocations are
+/// rendered only in that case, because each includes its job, which is slow to serialize.
+fn filter_allocs<'a>(
+    catalog: &Catalog,
+    filter: Option<&Filter>,
+    allocs: &[&'a Arc<Allocation>],
+) -> Result<Vec<&'a Arc<Allocation>>, HttpError> {
+    let by_stub = apply_filter(filter, allocs.iter().copied(), |alloc| to_alloc_stub(catalog, alloc));
+    by_stub.or_else(|_| apply_filter(filter, allocs.iter().copied(), |alloc| to_allocation(catalog, alloc)))
+}
+
+pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query_record(&state, &options, &id, find_alloc, with_next_allocation).await
+}
+
+/// The checks by id, as in Nomad. `Health` contains the exact state, which Nomad's three status
+/// words cannot express.
+pub(crate) async fn checks(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query_record(&state, &options, &id, find_alloc, |_, alloc| check_statuses(alloc)).await
+}
+
+/// Stops an allocation. The scheduler then places another one.
+pub(crate) async fn stop(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    state.read_barrier().await?;
+    let (command, eval_id) = {
+        let catalog = state.snapshot();
+        let alloc = find_alloc(&catalog, &id)?;
+        let eval = evals::for_job(&alloc.job, EvalTrigger::AllocStop);
+        let eval_id = eval.id.to_string();
+        (Command::StopAllocs { alloc_ids: vec![alloc.id], evals: vec![eval] }, eval_id)
+    };
+    let index = state.propose(command).await?.index;
+    Ok(json_response(&state, &options, index, &replies::AllocStopResponse { eval_id, index: index.0 }))
+}
+
+fn check_statuses(alloc: &Allocation) -> BTreeMap<String, replies::AllocCheckStatus> {
+    let mut statuses = BTreeMap::new();
+    let Some(group) = alloc.task_group() else { return statuses };
+    let group_services = group.services.iter().map(|service| ("", service));
+    let task_services =
+        group.tasks.iter().flat_map(|task| task.services.iter().map(|service| (task.name.as_str(), service)));
+    for (task, service) in group_services.chain(task_services) {
+        for check in &service.checks {
+            let id = check.id(&service.name);
+            statuses.insert(id.clone(), check_status(alloc, task, service, check, alloc.checks.get(&id)));
+        }
+    }
+    statuses
+}
+
+fn check_status(
+    alloc: &Allocation,
+    task: &str,
+    service: &Service,
+    check: &Check,
+    state: Option<&CheckState>,
+) -> replies::AllocCheckStatus {
+    let status = match state.map(|state| state.health) {
+        None => "pending",
+        Some(Health::Passing) => "success",
+        Some(Health::Warning | Health::Critical) => "failure",
+    };
+    replies::AllocCheckStatus {
+        id: check.id(&service.name),
+        check: check.name.clone(),
+        group: alloc.name(),
+        mode: "healthiness".to_owned(),
+        service: service.name.clone(),
+        task: task.to_owned(),
+        status: status.to_owned(),
+        health: state.map_or("pending", |state| state.health.as_str()).to_owned(),
+        output: state.map(|state| state.output.clone()).unwrap_or_default(),
+        timestamp: state.map_or(0, |state| state.changed_at.0 / 1_000_000_000),
+    }
+}
+
+/// An allocation with the id of its latest replacement. While it should still run, allocations that refer to it are
+/// canaries and not replacements.
+fn with_next_allocation(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
+    let is_stopping = !alloc.is_live() || alloc.desired != DesiredStatus::Run;
+    let next = catalog.allocs_of_job(alloc.job_id()).filter(|other| is_stopping && other.previous == Some(alloc.id));
+    let next = next.max_by_key(|next| next.created_at_index);
+    let next_allocation = next.map(|next| next.id.to_string()).unwrap_or_default();
+    nomad_api::Allocation { next_allocation, ..to_allocation(catalog, alloc) }
+}
+
+/// An allocation with the address of its node.
+pub(super) fn to_allocation(catalog: &Catalog, alloc: &Allocation) -> nomad_api::Allocation {
+    let job = crate::nomad::jobs::to_job(catalog, &alloc.job);
+    let converted = nomad_api::Allocation { job: Some(job), ..nomad_api::Allocation::from(alloc) };
+    match catalog.node(alloc.node_id) {
+        Some(node) => converted.on(node.address),
+        None => converted,
+    }
+}
+
+/// An allocation's list stub, with the address of its node.
+pub(super) fn to_alloc_stub(catalog: &Catalog, alloc: &Allocation) -> nomad_api::AllocationListStub {
+    let converted = nomad_api::AllocationListStub::from(alloc);
+    match catalog.node(alloc.node_id) {
+        Some(node) => converted.on(node.address),
+        None => converted,
+    }
+}
+
+pub(crate) fn find_alloc<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Allocation>, HttpError> {
+    id_prefix::find(id, "alloc", |id| catalog.alloc(AllocId(id)), catalog.allocs(), |alloc| alloc.id.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{CatalogImage, ClientStatus, Job, JobKind, TaskGroup};
+    use server::state::fixtures::{alloc, node};
+
+    #[test]
+    fn replaced_allocation_links_to_its_replacement() {
+        let job = Arc::new(Job { groups: vec![TaskGroup::named("g")], ..Job::named("web") });
+        let old = Allocation { client: ClientStatus::Failed, ..alloc(1, &job, &node(1)) };
+        let new = Allocation { previous: Some(old.id), ..alloc(2, &job, &node(1)) };
+        let allocs = vec![Arc::new(old.clone()), Arc::new(new.clone())];
+        let catalog = Catalog::from_image(CatalogImage { allocs, ..CatalogImage::default() });
+        let next = |alloc: &Allocation| with_next_allocation(&catalog, alloc).next_allocation;
+        assert_eq!((next(&old), next(&new)), (new.id.to_string(), String::new()));
+    }
+
+    #[test]
+    fn a_filter_may_refer_to_fields_that_the_list_does_not_show() {
+        let allocs = [JobKind::Service, JobKind::Batch].into_iter().zip(1..).map(|(kind, id)| {
+            let job = Arc::new(Job { kind, groups: vec![TaskGroup::named("g")], ..Job::named("web") });
+            Arc::new(alloc(id, &job, &node(1)))
+        });
+        let allocs: Vec<_> = allocs.collect();
+        let count = |text: &str| {
+            let filter = Filter::parse(text).expect("a filter");
+            let all: Vec<_> = allocs.iter().collect();
+            filter_allocs(&Catalog::default(), Some(&filter), &all).map(|allocs| allocs.len())
+        };
+        assert_eq!(count("Job.Type == batch"), Ok(1));
+        assert_eq!(count("JobType == batch"), Ok(1));
+        assert_eq!(count("DeploymentID is empty"), Ok(2));
+        assert!(count("Nothing == batch").is_err());
+    }
+}

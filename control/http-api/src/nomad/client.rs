@@ -1,0 +1,217 @@
+//! Nomad's `/v1/client/` routes, which only a node's agent can serve. Any server forwards them through the node's
+//! tunnel.
+
+use crate::nomad::allocations::find_alloc;
+use crate::nomad::nodes::find_node;
+use crate::request::AppState;
+use crate::request::body;
+use crate::request::params::QueryOptions;
+use crate::response::{ApiResult, HttpError, json_response};
+use acl::{Capability, Permission};
+use axum::body::to_bytes;
+use axum::extract::{Path, Request, State};
+use axum::http::uri::PathAndQuery;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use catalog::Catalog;
+use model::{Index, NodeId, namespace};
+use serde_json::Value;
+use server::ServerState;
+use server::auth::acl::Caller;
+use std::sync::Arc;
+
+/// A report on a few thousand allocations is one or two megabytes.
+const REPORT_BYTES_MAX: usize = 64 << 20;
+
+/// Requests about an allocation: restart, signal, statistics and exec.
+pub(crate) async fn allocation(
+    State(state): AppState,
+    Path((id, _)): Path<(String, String)>,
+    options: QueryOptions,
+    request: Request,
+) -> ApiResult {
+    let (node_id, id) = locate_alloc(&state, &options, &id).await?;
+    let path = replace_segment(request.uri().path(), 4, &id);
+    forward_to_node(&state, node_id, &path, request).await
+}
+
+/// Files and logs of an allocation.
+pub(crate) async fn files(
+    State(state): AppState,
+    Path((_, id)): Path<(String, String)>,
+    options: QueryOptions,
+    request: Request,
+) -> ApiResult {
+    let (node_id, id) = locate_alloc(&state, &options, &id).await?;
+    let path = replace_segment(request.uri().path(), 5, &id);
+    forward_to_node(&state, node_id, &path, request).await
+}
+
+/// Requests about a node as a whole, which is specified by `node_id`.
+pub(crate) async fn node(State(state): AppState, options: QueryOptions, request: Request) -> ApiResult {
+    let (requested, request) = match options.get("node_id") {
+        Some(requested) => (Some(requested.to_owned()), request),
+        None => node_id_in_body(&state, request).await?,
+    };
+    let catalog = options.wait_for_tables(&state, &[]).await?;
+    let node_id = match requested {
+        Some(requested) => find_node(&catalog, &requested)?.id,
+        None => only_node(&catalog)?,
+    };
+    let path = request.uri().path().to_owned();
+    forward_to_node(&state, node_id, &path, request).await
+}
+
+/// A node's routes, without the ids of allocations that the caller may not read.
+pub(crate) async fn routes(State(state): AppState, options: QueryOptions, mut request: Request) -> ApiResult {
+    let caller = Arc::clone(&options.caller);
+    request.headers_mut().remove(header::ACCEPT_ENCODING);
+    let is_head = request.method() == Method::HEAD;
+    let response = node(State(state), options, request).await?;
+    if is_head || !response.status().is_success() {
+        return Ok(response);
+    }
+    let mut report = read_report(response).await?;
+    hide_alloc_ids(&mut report, &caller);
+    Ok(axum::Json(report).into_response())
+}
+
+fn hide_alloc_ids(report: &mut Value, caller: &Caller) {
+    for service in items(report, "services") {
+        let (namespace, _) = namespace::split(service["name"].as_str().unwrap_or_default());
+        if !caller.may(Permission::Namespace { namespace, capability: Capability::ReadJob }) {
+            items(service, "backends").filter_map(|backend| backend.get_mut("alloc_id")).for_each(|id| *id = "".into());
+        }
+    }
+}
+
+fn items<'a>(object: &'a mut Value, field: &str) -> impl Iterator<Item = &'a mut Value> + use<'a> {
+    object.get_mut(field).and_then(Value::as_array_mut).into_iter().flatten()
+}
+
+pub(crate) async fn read_report(response: Response) -> Result<Value, HttpError> {
+    let invalid = |error: &dyn std::fmt::Display| HttpError::internal(format!("invalid response from node: {error}"));
+    let body = to_bytes(response.into_body(), REPORT_BYTES_MAX).await.map_err(|error| invalid(&error))?;
+    serde_json::from_slice(&body).map_err(|error| invalid(&error))
+}
+
+/// Streams the log of a node's agent or of this server.
+pub(crate) async fn monitor(State(state): AppState, options: QueryOptions, request: Request) -> ApiResult {
+    if options.get("node_id").is_some_and(|id| !id.is_empty()) {
+        return node(State(state), options, request).await;
+    }
+    check_server(&state, &options)?;
+    http_util::monitor::monitor(options.get("log_level"), options.is_true("plain"))
+}
+
+/// Describes the machine of a node's agent or of this server.
+pub(crate) async fn host(State(state): AppState, options: QueryOptions, request: Request) -> ApiResult {
+    if options.get("node_id").is_some_and(|id| !id.is_empty()) {
+        return node(State(state), options, request).await;
+    }
+    check_server(&state, &options)?;
+    let host_data = tokio::task::spawn_blocking(http_util::host::describe).await;
+    let host_data = host_data.map_err(|error| HttpError::internal(error.to_string()))?;
+    let response = serde_json::json!({ "AgentID": state.id().to_string(), "HostData": host_data });
+    Ok(json_response(&state, &options, Index::default(), &response))
+}
+
+/// Rejects a request for another server.
+fn check_server(state: &ServerState, options: &QueryOptions) -> Result<(), HttpError> {
+    match options.get("server_id").unwrap_or_default() {
+        "" => Ok(()),
+        id if id == state.id().to_string() || id == state.name() => Ok(()),
+        "leader" if state.is_leader() => Ok(()),
+        other => Err(HttpError::not_implemented(format!(
+            "forwarding to another server is not supported; send the request to server `{other}` directly"
+        ))),
+    }
+}
+
+/// The default node, if there is only one.
+fn only_node(catalog: &Catalog) -> Result<NodeId, HttpError> {
+    let mut nodes = catalog.nodes();
+    match (nodes.next(), nodes.next()) {
+        (Some(only), None) => Ok(only.id),
+        _ => Err(HttpError::bad_request("node_id is required; `/v1/nodes` lists the nodes")),
+    }
+}
+
+/// The node named in the request's body, where Nomad's clients put it.
+async fn node_id_in_body(state: &ServerState, request: Request) -> Result<(Option<String>, Request), HttpError> {
+    let (head, body) = request.into_parts();
+    let body = body::read(body, state.request_bytes_max()).await?;
+    let value: Value = serde_json::from_slice(&body).unwrap_or_default();
+    let node_id = value["NodeID"].as_str().filter(|id| !id.is_empty()).map(str::to_owned);
+    Ok((node_id, Request::from_parts(head, body.into())))
+}
+
+/// The node and the full id of an allocation.
+async fn locate_alloc(state: &ServerState, options: &QueryOptions, id: &str) -> Result<(NodeId, String), HttpError> {
+    let catalog = options.wait_for_tables(state, &[]).await?;
+    let alloc = find_alloc(&catalog, id)?;
+    Ok((alloc.node_id, alloc.id.to_string()))
+}
+
+/// Replaces the id prefix in a path by the full id. Everything else stays escaped as it was.
+fn replace_segment(path: &str, at: usize, id: &str) -> String {
+    let parts: Vec<&str> =
+        path.split('/').enumerate().map(|(index, part)| if index == at { id } else { part }).collect();
+    parts.join("/")
+}
+
+pub(crate) async fn forward_to_node(
+    state: &ServerState,
+    node_id: NodeId,
+    path: &str,
+    mut request: Request,
+) -> ApiResult {
+    let offered = request.headers_mut().remove(header::SEC_WEBSOCKET_PROTOCOL);
+    let query = request.uri().query().map(|query| format!("?{query}")).unwrap_or_default();
+    let target = PathAndQuery::try_from(format!("{path}{query}"));
+    *request.uri_mut() = Uri::from(target.map_err(|error| HttpError::bad_request(error.to_string()))?);
+    let mut response = http_util::forward(state.tunnels().open_tunnel(node_id).await?, request).await?;
+    // Agents ignore subprotocols, but browsers close a WebSocket that selects none of those they offered.
+    if response.status() == StatusCode::SWITCHING_PROTOCOLS
+        && let Some(protocol) = offered.and_then(|offered| first_protocol(&offered))
+    {
+        response.headers_mut().insert(header::SEC_WEBSOCKET_PROTOCOL, protocol);
+    }
+    Ok(response)
+}
+
+fn first_protocol(offered: &HeaderValue) -> Option<HeaderValue> {
+    HeaderValue::from_str(offered.to_str().ok()?.split(',').next()?.trim()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use server::auth::acl::Callers;
+
+    #[test]
+    fn only_the_id_segment_is_replaced() {
+        assert_eq!(
+            replace_segment("/v1/client/allocation/ab/check/a%20b/c", 4, "abcd"),
+            "/v1/client/allocation/abcd/check/a%20b/c"
+        );
+        assert_eq!(replace_segment("/v1/client/fs/ls/ab", 5, "abcd"), "/v1/client/fs/ls/abcd");
+    }
+
+    #[test]
+    fn first_offered_protocol_is_selected() {
+        let first = |offered| first_protocol(&HeaderValue::from_static(offered));
+        assert_eq!(first("meshctl, other"), Some(HeaderValue::from_static("meshctl")));
+    }
+
+    #[test]
+    fn routes_show_allocation_ids_only_to_readers_of_the_namespace() {
+        let report = |id| serde_json::json!({ "services": [{ "name": "web@prod", "backends": [{ "alloc_id": id }] }] });
+        let unrestricted = Callers::new(false, None).find(&Catalog::default(), None).expect("ACLs are disabled");
+        for (caller, id) in [(&*unrestricted, "a1"), (&Caller::anonymous(), "")] {
+            let mut filtered = report("a1");
+            hide_alloc_ids(&mut filtered, caller);
+            assert_eq!(filtered, report(id));
+        }
+    }
+}

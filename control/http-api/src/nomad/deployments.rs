@@ -1,0 +1,259 @@
+//! Deployments: list, read, promote, pause, resume, fail, and set the health of allocations.
+
+use crate::nomad::allocations::to_alloc_stub;
+use crate::nomad::jobs::blocking_query_job;
+use crate::request::AppState;
+use crate::request::body::RequestBody;
+use crate::request::id_prefix::find;
+use crate::request::identifiers::Name;
+use crate::request::params::QueryOptions;
+use crate::response::{ApiResult, HttpError, blocking_query, blocking_query_record, json_response};
+use acl::Capability;
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use http_util::read_body;
+use model::{AllocId, Command, Deployment, DeploymentId, DeploymentStatus, DeploymentUpdate, EvalTrigger, Table};
+use server::ServerState;
+use server::state::evals::new_eval;
+use std::sync::Arc;
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Deployments], |catalog| {
+        let scope = options.namespace_scope(catalog, Capability::ReadJob)?;
+        let listed = catalog.deployments().filter(|deployment| {
+            scope.contains(deployment.job_id.namespace()) && options.matches_prefix(&deployment.id.to_string())
+        });
+        Ok(newest_first(listed.map(AsRef::as_ref)))
+    })
+    .await
+}
+
+pub(crate) async fn read(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query_record(&state, &options, &id, find_deployment, |_, deployment| {
+        nomad_api::Deployment::from(deployment)
+    })
+    .await
+}
+
+pub(crate) async fn allocations(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Deployments, Table::Allocs], |catalog| {
+        let deployment = find_deployment(catalog, &id)?;
+        let allocs = catalog.allocs_of_job(&deployment.job_id).filter(|alloc| alloc.health_in(deployment.id).is_some());
+        Ok(allocs.map(|alloc| to_alloc_stub(catalog, alloc)).collect::<Vec<_>>())
+    })
+    .await
+}
+
+pub(crate) async fn list_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
+    blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
+        let job_id = options.job_id(&id);
+        Ok(newest_first(catalog.deployments_of_job(&job_id).map(AsRef::as_ref)))
+    })
+    .await
+}
+
+/// The newest deployment of a job; `null` if there is none, as in Nomad.
+pub(crate) async fn latest_by_job(State(state): AppState, Path(id): Path<Name>, options: QueryOptions) -> ApiResult {
+    blocking_query_job(&state, &options, &id, &[Table::Deployments], |catalog| {
+        Ok(catalog.latest_deployment(&options.job_id(&id)).map(|latest| nomad_api::Deployment::from(latest.as_ref())))
+    })
+    .await
+}
+
+pub(crate) async fn promote(
+    State(state): AppState,
+    Path(id): Path<String>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
+    let request: nomad_api::DeploymentPromoteRequest = read_body(&body)?;
+    let groups = request.groups.unwrap_or_default();
+    update_deployment(&state, &options, &id, "promote", |_, deployment, update| {
+        update.promote = if request.all { groups_awaiting_promotion(deployment) } else { groups };
+        if update.promote.is_empty() { Err(HttpError::bad_request("no canaries to promote")) } else { Ok(()) }
+    })
+    .await
+}
+
+fn groups_awaiting_promotion(deployment: &Deployment) -> Vec<String> {
+    let awaiting = deployment.groups.iter().filter(|(_, group)| group.awaits_promotion());
+    awaiting.map(|(name, _)| name.clone()).collect()
+}
+
+pub(crate) async fn pause(
+    State(state): AppState,
+    Path(id): Path<String>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
+    let request: nomad_api::DeploymentPauseRequest = read_body(&body)?;
+    let (verb, status, text) = if request.pause {
+        ("pause", DeploymentStatus::Paused, "Deployment is paused")
+    } else {
+        ("resume", DeploymentStatus::Running, "Deployment is running")
+    };
+    update_deployment(&state, &options, &id, verb, |_, _, update| {
+        update.status = Some(status);
+        update.status_description = text.to_owned();
+        Ok(())
+    })
+    .await
+}
+
+pub(crate) async fn fail(State(state): AppState, Path(id): Path<String>, options: QueryOptions) -> ApiResult {
+    update_deployment(&state, &options, &id, "fail", |_, _, update| {
+        update.status = Some(DeploymentStatus::Failed);
+        update.status_description = "Deployment marked as failed".to_owned();
+        Ok(())
+    })
+    .await
+}
+
+pub(crate) async fn set_health(
+    State(state): AppState,
+    Path(id): Path<String>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
+    let request: nomad_api::DeploymentHealthRequest = read_body(&body)?;
+    let healthy = alloc_ids(request.healthy_allocation_ids)?;
+    let unhealthy = alloc_ids(request.unhealthy_allocation_ids)?;
+    update_deployment(&state, &options, &id, "set health of allocations for", |catalog, deployment, update| {
+        apply_health(catalog, deployment, update, healthy, unhealthy)
+    })
+    .await
+}
+
+/// Sets the health of allocations. An unhealthy one fails the deployment immediately; otherwise its checks might soon
+/// report it as healthy again.
+fn apply_health(
+    catalog: &Catalog,
+    deployment: &Deployment,
+    update: &mut DeploymentUpdate,
+    healthy: Vec<AllocId>,
+    unhealthy: Vec<AllocId>,
+) -> Result<(), HttpError> {
+    let is_in_deployment =
+        |id: &AllocId| catalog.alloc(*id).is_some_and(|alloc| alloc.health_in(deployment.id).is_some());
+    if let Some(unrelated) = healthy.iter().chain(&unhealthy).find(|id| !is_in_deployment(id)) {
+        return Err(HttpError::bad_request(format!("alloc {unrelated} is not part of deployment {}", deployment.id)));
+    }
+    if !unhealthy.is_empty() {
+        update.status = Some(DeploymentStatus::Failed);
+        update.status_description = scheduler::UNHEALTHY.to_owned();
+    }
+    (update.healthy, update.unhealthy) = (healthy, unhealthy);
+    Ok(())
+}
+
+fn alloc_ids(ids: Option<Vec<String>>) -> Result<Vec<AllocId>, HttpError> {
+    let read = |id: String| id.parse().map_err(|_| HttpError::bad_request(format!("invalid allocation id `{id}`")));
+    ids.unwrap_or_default().into_iter().map(read).collect()
+}
+
+/// Updates a deployment. Clients match on the exact text of the error for a terminal deployment.
+async fn update_deployment(
+    state: &ServerState,
+    options: &QueryOptions,
+    id: &str,
+    verb: &str,
+    fill: impl FnOnce(&Catalog, &Deployment, &mut DeploymentUpdate) -> Result<(), HttpError>,
+) -> ApiResult {
+    state.read_barrier().await?;
+    let (command, eval_id, reverted_job_version) = {
+        let catalog = state.snapshot();
+        let deployment = find_deployment(&catalog, id)?;
+        let (update, reverted) = build_update(&catalog, deployment, verb, fill)?;
+        let priority = catalog.job(&deployment.job_id).map_or(model::validation::DEFAULT_PRIORITY, |job| job.priority);
+        let eval = new_eval(deployment.job_id.clone(), priority, EvalTrigger::DeploymentWatcher);
+        let eval_id = eval.id.to_string();
+        (Command::UpdateDeployment { update, eval }, eval_id, reverted)
+    };
+    let index = state.propose(command).await?.index;
+    let response = nomad_api::DeploymentUpdateResponse {
+        eval_id,
+        eval_create_index: index.0,
+        deployment_modify_index: index.0,
+        reverted_job_version,
+    };
+    Ok(json_response(state, options, index, &response))
+}
+
+/// Builds the update. If it fails the deployment, also returns the job version to which the job reverts.
+fn build_update(
+    catalog: &Catalog,
+    deployment: &Deployment,
+    verb: &str,
+    fill: impl FnOnce(&Catalog, &Deployment, &mut DeploymentUpdate) -> Result<(), HttpError>,
+) -> Result<(DeploymentUpdate, Option<u64>), HttpError> {
+    if !deployment.is_active() {
+        return Err(HttpError::bad_request(format!("can't {verb} terminal deployment")));
+    }
+    let mut update = DeploymentUpdate::of(deployment.id);
+    fill(catalog, deployment, &mut update)?;
+    let reverted = match update.status {
+        Some(DeploymentStatus::Failed) => {
+            scheduler::roll_back(deployment, catalog.job_versions(&deployment.job_id), &mut update)
+        }
+        _ => None,
+    };
+    Ok((update, reverted))
+}
+
+fn newest_first<'a>(deployments: impl Iterator<Item = &'a Deployment>) -> Vec<nomad_api::Deployment> {
+    let mut sorted: Vec<&Deployment> = deployments.collect();
+    sorted.sort_by_key(|deployment| std::cmp::Reverse((deployment.created_at_index, deployment.id)));
+    sorted.into_iter().map(nomad_api::Deployment::from).collect()
+}
+
+pub(crate) fn find_deployment<'a>(catalog: &'a Catalog, id: &str) -> Result<&'a Arc<Deployment>, HttpError> {
+    let by_full_id = |id| catalog.deployment(DeploymentId(id));
+    find(id, "deployment", by_full_id, catalog.deployments(), |deployment| deployment.id.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use model::{AllocDeployment, Allocation, CatalogImage, DeploymentGroup, Job, TaskGroup, Timestamp, UpdatePolicy};
+    use server::state::fixtures::{alloc, job_record, node};
+
+    /// Version 1 of a job that reverts to version 0 on failure, with one allocation in the
+    /// deployment and one outside.
+    fn deployment_fixture() -> (Catalog, Deployment, [AllocId; 2]) {
+        let policy = UpdatePolicy { auto_revert: true, ..UpdatePolicy::default() };
+        let group = TaskGroup { update: Some(policy), ..TaskGroup::named("g") };
+        let stable = Arc::new(Job { groups: vec![group], stable: true, ..Job::named("web") });
+        let newest = Arc::new(Job { version: 1, stable: false, priority: 60, ..Job::clone(&stable) });
+        let began = Timestamp::from_secs(1000);
+        let groups = [("g".to_owned(), DeploymentGroup::new(&policy, 1, 0, began))].into();
+        let deployment = Deployment::begin(DeploymentId::from_random(1), &newest, groups, began);
+        let member = AllocDeployment { id: deployment.id, healthy: None, changed_at: began, canary: false };
+        let allocs = [Some(member), None].into_iter().zip(1..);
+        let allocs = allocs.map(|(deployment, id)| Allocation { deployment, ..alloc(id, &newest, &node(1)) });
+        let allocs: Vec<_> = allocs.map(Arc::new).collect();
+        let ids = [allocs[0].id, allocs[1].id];
+        let catalog = Catalog::from_image(CatalogImage {
+            jobs: vec![Arc::new(job_record(vec![newest, stable]))],
+            allocs,
+            deployments: vec![Arc::new(deployment.clone())],
+            ..CatalogImage::default()
+        });
+        (catalog, deployment, ids)
+    }
+
+    #[test]
+    fn marking_an_allocation_unhealthy_fails_the_deployment() {
+        let (catalog, deployment, [member, unrelated]) = deployment_fixture();
+        let set_health = |healthy: &[AllocId], unhealthy: &[AllocId]| {
+            build_update(&catalog, &deployment, "set health of allocations for", |catalog, deployment, update| {
+                apply_health(catalog, deployment, update, healthy.to_vec(), unhealthy.to_vec())
+            })
+        };
+        let (update, reverted) = set_health(&[], &[member]).unwrap();
+        assert_eq!((update.status, update.revert, reverted), (Some(DeploymentStatus::Failed), true, Some(0)));
+        assert_eq!(update.status_description, "Failed due to unhealthy allocations - rolling back to job version 0");
+        let (update, reverted) = set_health(&[member], &[]).unwrap();
+        assert_eq!((update.status, update.healthy, reverted), (None, vec![member], None));
+        assert!(set_health(&[], &[unrelated]).is_err());
+    }
+}

@@ -1,0 +1,145 @@
+//! Dry run of a job: what registering it would change.
+
+use crate::nomad::jobs::validate_job;
+use crate::request::AppState;
+use crate::request::body::RequestBody;
+use crate::request::offload;
+use crate::request::params::QueryOptions;
+use crate::response::{ApiResult, HttpError, json_response};
+use acl::Capability;
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use http_util::read_body;
+use model::{Command, Envelope, EvalTrigger, Index, Job, Plan, Table};
+use nomad_api::DiffType;
+use scheduler::GroupChanges;
+use server::clock::{self, ClockReading};
+use server::state::evals;
+use std::collections::BTreeMap;
+
+/// Registers the job on a clone of the state and plans it there, with the same code as a real registration.
+pub(crate) async fn plan(
+    State(state): AppState,
+    Path(id): Path<String>,
+    options: QueryOptions,
+    body: RequestBody,
+) -> ApiResult {
+    let request: nomad_api::JobPlanRequest = read_body(&body)?;
+    let mut job = validate_job(&state, &options, request.job, Capability::PlanJob).await?;
+    if job.id.name() != id {
+        return Err(HttpError::bad_request("Job ID does not match name"));
+    }
+    super::permissions::authorize_volumes(&options, &job)?;
+    state.read_barrier().await?;
+    let (catalog, with_diff) = (state.snapshot(), request.diff || options.is_true("diff"));
+    crate::nomad::namespaces::apply_defaults(&catalog, &mut job);
+    let warnings = crate::nomad::operator::scheduler::apply_cluster_settings(&catalog, &mut job);
+    if request.preserve_counts {
+        crate::nomad::jobs::scaling::keep_counts(&catalog, &mut job);
+    }
+    let (time, seed) = (state.time(), clock::random_seed());
+    let include = Include { diff: with_diff, scores: options.is_true("scores") };
+    let planned = offload::DRY_RUNS.run(move || dry_run(catalog, &job, include, time, seed)).await??;
+    let response = nomad_api::JobPlanResponse { warnings, ..planned };
+    Ok(json_response(&state, &options, state.snapshot().table_index(Table::Jobs), &response))
+}
+
+/// Optional parts of a dry run's result.
+#[derive(Clone, Copy)]
+struct Include {
+    diff: bool,
+    scores: bool,
+}
+
+fn dry_run(
+    mut catalog: Catalog,
+    job: &Job,
+    include: Include,
+    time: ClockReading,
+    seed: u64,
+) -> Result<nomad_api::JobPlanResponse, HttpError> {
+    let before = catalog.job(&job.id).filter(|job| !job.stopped).cloned();
+    let modified = catalog.job_indices(&job.id).map_or(0, |indices| indices.job_modified.0);
+    let eval = evals::for_job(job, EvalTrigger::JobRegister);
+    let command = Command::RegisterJob { job: Box::new(job.clone()), eval: eval.clone(), enforce_index: None };
+    let envelope = Envelope { proposed_at: time.now, feature_level: model::features::INITIAL, command };
+    let rejection = catalog.apply(Index(catalog.index().0 + 1), &envelope).err();
+    rejection.map_or(Ok(()), |error| Err(HttpError::bad_request(error.to_string())))?;
+    let (plan, changes) = server::scheduling::explain(&catalog, &eval, time, seed);
+    let failures = plan.failures.iter().map(|(group, failure)| (group.clone(), failure.into()));
+    // The catalog may have kept counts set by scaling.
+    let after = catalog.job(&job.id).map_or(job, |job| job.as_ref());
+    let diff = include.diff.then(|| {
+        let old_job = before.as_ref().map(|before| nomad_api::Job::from(before.as_ref()));
+        let diff = nomad_api::diff_jobs(old_job.as_ref(), &nomad_api::Job::from(after));
+        annotate(diff, &changes, |group, task| {
+            before.as_ref().is_some_and(|before| scheduler::keeps_task(before, after, group, task))
+        })
+    });
+    Ok(nomad_api::JobPlanResponse {
+        annotations: nomad_api::PlanAnnotations {
+            desired_tg_updates: changes.iter().map(desired_updates).collect(),
+            preempted_allocs: preempted(&catalog, &plan),
+        },
+        failed_tg_allocs: (!plan.failures.is_empty()).then(|| failures.collect()),
+        diff,
+        node_scores: include.scores.then(|| crate::views::node_scores(&catalog, job)),
+        job_modify_index: modified,
+        next_periodic_launch: server::scheduling::next_launch(job, time.now).and_then(nomad_api::rfc3339),
+        ..Default::default()
+    })
+}
+
+/// The allocations of other jobs that would be preempted.
+fn preempted(catalog: &Catalog, plan: &Plan) -> Vec<nomad_api::AllocationListStub> {
+    let stopped = plan.stops.iter().filter_map(|stop| catalog.alloc(stop.alloc_id));
+    stopped.filter(|alloc| *alloc.job_id() != plan.job_id).map(|alloc| alloc.as_ref().into()).collect()
+}
+
+fn desired_updates((group, changes): (&String, &GroupChanges)) -> (String, nomad_api::DesiredUpdates) {
+    let GroupChanges { ignore, place, migrate, stop, in_place, destructive, canary, preemptions } = *changes;
+    let updates = nomad_api::DesiredUpdates {
+        ignore,
+        place,
+        migrate,
+        stop,
+        in_place_update: in_place,
+        destructive_update: destructive,
+        canary,
+        preemptions,
+    };
+    (group.clone(), updates)
+}
+
+/// Adds the annotations that Nomad's clients print next to groups and tasks. `keeps` tells whether
+/// a task could keep running.
+fn annotate(
+    mut diff: nomad_api::JobDiff,
+    changes: &BTreeMap<String, GroupChanges>,
+    keeps: impl Fn(&str, &str) -> bool,
+) -> nomad_api::JobDiff {
+    for group in &mut diff.task_groups {
+        for task in group.tasks.iter_mut().filter(|task| task.kind != DiffType::None) {
+            let forced = match group.kind {
+                DiffType::Added => "forces create",
+                DiffType::Deleted => "forces destroy",
+                _ if keeps(&group.name, &task.name) => "forces in-place update",
+                _ => "forces create/destroy update",
+            };
+            task.annotations.push(forced.to_owned());
+        }
+        let Some(changes) = changes.get(&group.name) else { continue };
+        let counted = [
+            ("ignore", changes.ignore),
+            ("create", changes.place),
+            ("destroy", changes.stop),
+            ("migrate", changes.migrate),
+            ("in-place update", changes.in_place),
+            ("create/destroy update", changes.destructive),
+            ("canary", changes.canary),
+        ];
+        let non_zero = counted.into_iter().filter(|(_, count)| *count > 0);
+        group.updates = non_zero.map(|(action, count)| (action.to_owned(), u64::from(count))).collect();
+    }
+    diff
+}

@@ -1,0 +1,123 @@
+//! Node pools.
+
+use super::operator::scheduler::parse_algorithm;
+use crate::request::AppState;
+use crate::request::body::RequestBody;
+use crate::request::params::QueryOptions;
+use crate::request::params::cas;
+use crate::response::{ApiResult, HttpError, blocking_query, json_response};
+use acl::{Capability, Kind, Permission, Verb};
+use axum::extract::{Path, State};
+use catalog::Catalog;
+use http_util::read_body;
+use model::{Algorithm, Command, Job, NodePool, PoolChange, Table};
+use nomad_api::replies;
+use serde::Deserialize;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+pub(crate) async fn list(State(state): AppState, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Cluster, Table::Nodes], |catalog| {
+        let pools = catalog.pools().into_values().filter(|pool| {
+            let permission = Permission::Resource { kind: Kind::NodePool, name: &pool.name, verb: Verb::Read };
+            options.matches_prefix(&pool.name) && options.may(permission)
+        });
+        Ok(pools.map(|pool| to_node_pool(&pool)).collect::<Vec<_>>())
+    })
+    .await
+}
+
+pub(crate) async fn read(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
+    blocking_query(&state, &options, &[Table::Cluster, Table::Nodes], |catalog| {
+        Ok(to_node_pool(&find(catalog, &name)?))
+    })
+    .await
+}
+
+pub(crate) async fn nodes(State(state): AppState, Path(name): Path<String>, mut options: QueryOptions) -> ApiResult {
+    let filter = options.filter.take();
+    blocking_query(&state, &options, &[Table::Cluster, Table::Nodes], |catalog| {
+        find(catalog, &name)?;
+        let nodes = catalog.nodes().filter(|node| name == NodePool::ALL || node.pool == name);
+        crate::nomad::nodes::node_stubs(catalog, &options, filter.as_ref(), nodes)
+    })
+    .await
+}
+
+pub(crate) async fn jobs(State(state): AppState, Path(name): Path<String>, mut options: QueryOptions) -> ApiResult {
+    let filter = options.filter.take();
+    blocking_query(&state, &options, &crate::nomad::jobs::JOB_TABLES, |catalog| {
+        find(catalog, &name)?;
+        let may_read = |job: &Job| {
+            options.may(Permission::Namespace { namespace: job.id.namespace(), capability: Capability::ReadJob })
+        };
+        let jobs = catalog.jobs().filter(|job| job.node_pool == name && may_read(job));
+        crate::nomad::jobs::to_job_stubs(catalog, &options, filter.as_ref(), jobs)
+    })
+    .await
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
+struct PoolBody {
+    name: String,
+    description: String,
+    meta: Option<BTreeMap<String, String>>,
+    scheduler_configuration: Option<PoolSettings>,
+    /// Nomad's clients always send this; rejected unless it is empty.
+    #[serde(rename = "NodeIdentityTTL")]
+    node_identity_ttl: String,
+    #[serde(rename = "CreateIndex")]
+    _created: Option<u64>,
+    #[serde(rename = "ModifyIndex")]
+    _modified: Option<u64>,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(rename_all = "PascalCase", deny_unknown_fields, default)]
+struct PoolSettings {
+    scheduler_algorithm: Option<String>,
+}
+
+pub(crate) async fn set(State(state): AppState, options: QueryOptions, body: RequestBody) -> ApiResult {
+    let body: PoolBody = read_body(&body)?;
+    if !body.node_identity_ttl.is_empty() {
+        return Err(HttpError::not_implemented("NodeIdentityTTL is not supported yet; remove it"));
+    }
+    options.require(Permission::Resource { kind: Kind::NodePool, name: &body.name, verb: Verb::Write })?;
+    let named = body.scheduler_configuration.and_then(|settings| settings.scheduler_algorithm);
+    let pool = NodePool {
+        name: body.name,
+        description: body.description,
+        meta: body.meta.unwrap_or_default(),
+        algorithm: named.filter(|text| !text.is_empty()).map(|text| parse_algorithm(&text)).transpose()?,
+        ..NodePool::default()
+    };
+    let index = state.propose(Command::ChangePool(PoolChange::Set(pool)).with_cas(cas(&options)?)).await?.index;
+    Ok(json_response(&state, &options, index, &Value::Null))
+}
+
+pub(crate) async fn delete(State(state): AppState, Path(name): Path<String>, options: QueryOptions) -> ApiResult {
+    state.read_barrier().await?;
+    find(&state.snapshot(), &name)?;
+    let index = state.propose(Command::ChangePool(PoolChange::Delete { name }).with_cas(cas(&options)?)).await?.index;
+    Ok(json_response(&state, &options, index, &Value::Null))
+}
+
+fn find(catalog: &Catalog, name: &str) -> Result<NodePool, HttpError> {
+    catalog.pools().remove(name).ok_or_else(|| HttpError::not_found("node pool not found"))
+}
+
+pub(super) fn to_node_pool(pool: &NodePool) -> replies::NodePool {
+    let configuration = |algorithm: Algorithm| replies::NodePoolSchedulerConfiguration {
+        scheduler_algorithm: algorithm.as_str().to_owned(),
+    };
+    replies::NodePool {
+        name: pool.name.clone(),
+        description: pool.description.clone(),
+        meta: pool.meta.clone(),
+        scheduler_configuration: pool.algorithm.map(configuration),
+        create_index: pool.created_at_index.0,
+        modify_index: pool.modified_at_index.0,
+    }
+}

@@ -1,0 +1,8 @@
+//! Nomad's `/v1/operator/` routes.
+
+pub(crate) mod autopilot;
+pub(crate) mod ca;
+pub(crate) mod keyring;
+pub(crate) mod raft;
+pub(crate) mod scheduler;
+pub(crate) mod snapshot;

@@ -1,0 +1,14 @@
+//! What marks a request as forwarded by a node or by another region.
+
+use model::NodeId;
+
+/// Prefix of Consul's paths in the requests that nodes and regions forward.
+pub(crate) const CONSUL_PREFIX: &str = "/consul";
+
+/// The node whose agent forwarded the request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ForwardedBy(pub NodeId);
+
+/// Marks requests that come from another region.
+#[derive(Clone, Copy)]
+pub(crate) struct FromRegion;

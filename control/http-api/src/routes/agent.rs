@@ -1,0 +1,47 @@
+//! Routes that only agents serve. They have no handler here, but agents have the servers authorize each request.
+
+use super::Section;
+use crate::routes::Requirement::{All, Alloc, Exec, Open, OwnCheck, Service, ServiceList};
+use acl::Capability::{AllocLifecycle, CollectAllocation, ReadFs, ReadJob, ReadLogs};
+use acl::Kind;
+use acl::Verb::{Read, Write};
+
+pub(super) const SECTIONS: &[Section] = sections! {
+    "Allocations on a node" on [] {
+        WRITE "/v1/client/allocation/{id}/restart", Alloc(AllocLifecycle), "Restarts tasks.";
+        WRITE "/v1/client/allocation/{id}/signal", Alloc(AllocLifecycle), "Sends a signal to tasks.";
+        GET "/v1/client/allocation/{id}/stats", Alloc(ReadJob), "Reads resource usage.";
+        GET "/v1/client/allocation/{id}/gc", Alloc(CollectAllocation), "Garbage collects a terminal allocation.";
+        GET "/v1/client/allocation/{id}/exec", Exec, "Runs a command in a task, over a WebSocket.";
+        WRITE "/v1/client/allocation/{id}/check/{service}/{check}", OwnCheck,
+            "Updates a TTL check. The agent needs no token from the allocation itself.";
+        GET "/v1/client/fs/ls/{id}", Alloc(ReadFs), "Lists a directory.";
+        GET "/v1/client/fs/stat/{id}", Alloc(ReadFs), "Describes a file.";
+        GET "/v1/client/fs/cat/{id}", Alloc(ReadFs), "Reads a file.";
+        GET "/v1/client/fs/readat/{id}", Alloc(ReadFs), "Reads a part of a file.";
+        GET "/v1/client/fs/stream/{id}", Alloc(ReadFs), "Streams a file.";
+        GET "/v1/client/fs/logs/{id}", Alloc(ReadLogs), "Reads or follows a task's log.";
+    }
+    "Consul's agent API" on [] {
+        GET "/v1/agent/version", All(Kind::Agent, Read), "Reads the agent's version.";
+        PUT "/v1/agent/reload", All(Kind::Agent, Write), "Reloads the configuration.";
+        GET "/v1/agent/metrics", Open, "Returns the agent's metrics.";
+        GET "/v1/agent/services", ServiceList, "Lists the node's services.";
+        GET "/v1/agent/checks", ServiceList, "Lists the node's checks.";
+        GET "/v1/agent/service/{id}", ServiceList, "Reads a service.";
+        GET "/v1/agent/health/service/id/{id}", ServiceList, "Reads a service's health by id.";
+        GET "/v1/agent/health/service/name/{name}", Service(Read), "Reads a service's health by name.";
+        PUT "/v1/agent/service/register", Open,
+            "Registers a service. For this and the following routes, the agent finds the affected service or node and \
+             has the servers check the permission for it.";
+        PUT "/v1/agent/service/deregister/{id}", Open, "Deregisters a service.";
+        PUT "/v1/agent/service/maintenance/{id}", Open, "Sets a service's maintenance mode.";
+        PUT "/v1/agent/maintenance", Open, "Sets the node's maintenance mode.";
+        PUT "/v1/agent/check/register", Open, "Registers a check.";
+        PUT "/v1/agent/check/deregister/{id}", Open, "Deregisters a check.";
+        PUT "/v1/agent/check/pass/{id}", Open, "Marks a TTL check as passing.";
+        PUT "/v1/agent/check/warn/{id}", Open, "Marks a TTL check as warning.";
+        PUT "/v1/agent/check/fail/{id}", Open, "Marks a TTL check as critical.";
+        PUT "/v1/agent/check/update/{id}", Open, "Sets a TTL check's status and output.";
+    }
+};

@@ -1,0 +1,76 @@
+//! Consul's routes.
+//!
+//! As in Consul, catalog and health routes reject nobody and return only what the caller may read: clients treat 403 as
+//! a failure, not as a service without instances.
+
+use super::Section;
+use crate::consul::{discovery, intentions, kv, prepared_queries, register, sessions, txn, ui_summaries, user_events};
+use crate::routes::Requirement::{All, AnyOf, Key, KeyPrefix, Named, Open, ServiceList};
+use acl::Kind;
+use acl::Verb::{Read, Write};
+
+pub(super) const SECTIONS: &[Section] = sections! {
+    "Catalog and health" on [ConsulDiscovery] {
+        GET "/v1/agent/members" => discovery::members, All(Kind::Node, Read),
+            "Lists nodes, or with `?wan` servers, as Consul's members.";
+        GET "/v1/catalog/datacenters" => discovery::datacenters, Open, "Lists datacenters.";
+        GET "/v1/catalog/nodes" => discovery::nodes, Open, "Lists nodes.";
+        GET "/v1/catalog/node/{name}" => discovery::node, Open, "Reads a node with its services by id.";
+        GET "/v1/catalog/node-services/{name}" => discovery::node_services, Open,
+            "Reads a node with a list of its services.";
+        GET "/v1/catalog/services" => discovery::services, Open, "Lists services with their tags.";
+        GET "/v1/catalog/service/{name}" => discovery::service, Open, "Lists a service's instances.";
+        GET "/v1/health/service/{name}" => discovery::health_of_service, Open,
+            "Lists a service's instances with their checks.";
+        GET "/v1/health/checks/{name}" => discovery::checks_of_service, Open, "Lists a service's checks.";
+        GET "/v1/health/node/{name}" => discovery::checks_of_node, Open, "Lists a node's checks.";
+        GET "/v1/health/state/{state}" => discovery::checks_in_state, Open, "Lists the checks in a state.";
+        GET "/v1/internal/ui/services" => ui_summaries::services, ServiceList, "Summarizes all services.";
+        GET "/v1/internal/ui/nodes" => ui_summaries::nodes, AnyOf(Kind::Node, Read), "Summarizes all nodes.";
+        GET "/v1/internal/ui/node/{name}" => ui_summaries::node, Named(Kind::Node, Read), "Summarizes a node.";
+        GET "/v1/event/list" => user_events::list, AnyOf(Kind::Event, Read),
+            "Lists user events; the handler checks each name.";
+        GET "/v1/query/{id}/execute" => prepared_queries::execute, Open, "Executes a prepared query.";
+        GET "/v1/query/{id}/explain" => prepared_queries::explain, AnyOf(Kind::Query, Read),
+            "Renders a prepared query's template.";
+    }
+    "Catalog writes, user events and prepared queries" on [ConsulNodeKeys] {
+        WRITE "/v1/catalog/register" => register::register, Open,
+            "Registers an external node, service or check; the handler checks the names.";
+        WRITE "/v1/catalog/deregister" => register::deregister, Open, "Deregisters one; the handler checks the names.";
+        WRITE "/v1/event/fire/{name}" => user_events::fire, Named(Kind::Event, Write), "Fires a user event.";
+        GET "/v1/query" => prepared_queries::list, AnyOf(Kind::Query, Read),
+            "Lists prepared queries; the handlers check each name.";
+        WRITE "/v1/query" => prepared_queries::create, AnyOf(Kind::Query, Write), "Creates a prepared query.";
+        GET "/v1/query/{id}" => prepared_queries::read, AnyOf(Kind::Query, Read), "Reads a prepared query.";
+        PUT "/v1/query/{id}" => prepared_queries::update, AnyOf(Kind::Query, Write), "Updates a prepared query.";
+        DELETE "/v1/query/{id}" => prepared_queries::delete, AnyOf(Kind::Query, Write), "Deletes a prepared query.";
+    }
+    "Keys and sessions" on [Main, ConsulNodeKeys] {
+        GET "/v1/kv/" => kv::keys, AnyOf(Kind::Key, Read), "Lists all keys, with `?keys` or `?recurse`.";
+        DELETE "/v1/kv/" => kv::delete_all_keys, KeyPrefix(Write), "Deletes all keys, with `?recurse`.";
+        GET "/v1/kv/{*key}" => kv::key, Key(Read), "Reads a key, or lists a prefix with `?keys` or `?recurse`.";
+        PUT "/v1/kv/{*key}" => kv::set_key, Key(Write), "Writes a key; takes `?cas`, `?acquire` or `?release`.";
+        DELETE "/v1/kv/{*key}" => kv::delete_key, KeyPrefix(Write), "Deletes a key, or a prefix with `?recurse`.";
+        WRITE "/v1/txn" => txn::run, Open, "Runs a transaction; the handler checks each operation.";
+        WRITE "/v1/session/create" => sessions::create, AnyOf(Kind::Session, Write),
+            "Creates a session; the handler checks its node.";
+        WRITE "/v1/session/destroy/{id}" => sessions::destroy, AnyOf(Kind::Session, Write),
+            "Destroys a session; the handler checks its node.";
+        WRITE "/v1/session/renew/{id}" => sessions::renew, AnyOf(Kind::Session, Write),
+            "Renews a session; the handler checks its node.";
+        GET "/v1/session/info/{id}" => sessions::info, AnyOf(Kind::Session, Read), "Reads a session.";
+        GET "/v1/session/node/{name}" => sessions::list_by_node, Named(Kind::Session, Read), "Lists a node's sessions.";
+        GET "/v1/session/list" => sessions::list, AnyOf(Kind::Session, Read), "Lists sessions.";
+    }
+    "Intentions" on [Main, ConsulIntentions] {
+        GET "/v1/connect/intentions" => intentions::list, All(Kind::Operator, Read), "Lists intentions.";
+        GET "/v1/connect/intentions/check" => intentions::check, All(Kind::Operator, Read),
+            "Checks whether `?source` may connect to `?destination`.";
+        GET "/v1/connect/intentions/exact" => intentions::read, All(Kind::Operator, Read), "Reads an intention.";
+        WRITE "/v1/connect/intentions/exact" => intentions::set, All(Kind::Operator, Write),
+            "Creates or updates an intention.";
+        DELETE "/v1/connect/intentions/exact" => intentions::delete, All(Kind::Operator, Write),
+            "Deletes an intention.";
+    }
+};

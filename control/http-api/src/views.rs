@@ -1,0 +1,80 @@
+//! Views of the cluster that handlers of more than one API return.
+
+use catalog::Catalog;
+use futures::future::join_all;
+use model::{Instance, RegionLink, ServerRecord};
+use nomad_api::replies;
+use scheduler::{ClusterView, NodeExplanation};
+use server::ServerState;
+use server::scheduling::state_of;
+use std::collections::BTreeMap;
+
+/// Whether the instance is listed. As in Nomad and Consul, a draining one is not, so that clients stop using it in
+/// time.
+pub(crate) fn is_registered(instance: &&Instance) -> bool {
+    !instance.draining
+}
+
+/// The servers, and which of them are alive.
+pub(crate) async fn known_servers(state: &ServerState) -> Vec<nomad_api::AgentMember> {
+    let servers: Vec<ServerRecord> = state.snapshot().servers().cloned().collect();
+    join_all(servers.iter().map(|server| agent_member(state, server))).await
+}
+
+/// A server as an agent member. There is no gossip, so each server is asked for its status and release.
+pub(crate) async fn agent_member(state: &ServerState, server: &ServerRecord) -> nomad_api::AgentMember {
+    let hello = state.membership().hello_of_any(server.id).await;
+    let status = if hello.is_some() { "alive" } else { "failed" };
+    let hello = hello.unwrap_or_default();
+    let tags = [
+        ("id", server.id.to_string()),
+        ("role", "nomad".to_owned()),
+        ("region", state.region().to_owned()),
+        ("dc", state.datacenter().to_owned()),
+        ("build", hello.version),
+        ("feature_level", hello.feature_level.to_string()),
+        ("port", server.rpc_address.port().to_string()),
+    ];
+    nomad_api::AgentMember {
+        name: server.name.clone(),
+        addr: server.rpc_address.ip().to_string(),
+        port: server.rpc_address.port(),
+        tags: tags.into_iter().map(|(key, value)| (key.to_owned(), value)).collect(),
+        status: status.to_owned(),
+        ..Default::default()
+    }
+}
+
+/// The replicated record of a linked region.
+pub(crate) fn to_region_link(link: &RegionLink) -> replies::RegionLink {
+    replies::RegionLink {
+        name: link.region.clone(),
+        servers: link.servers.clone(),
+        create_index: link.created_at_index.0,
+        modify_index: link.modified_at_index.0,
+    }
+}
+
+/// For each group of the job, every node's score or the reasons why it is infeasible, best first.
+pub(crate) fn node_scores(catalog: &Catalog, job: &model::Job) -> BTreeMap<String, Vec<replies::NodeScore>> {
+    let state = state_of(catalog);
+    let allocs = catalog.allocs_of_job(&job.id).map(AsRef::as_ref).collect();
+    let settings = catalog.scheduler_settings_of(&job.node_pool);
+    let view = ClusterView { settings, ..ClusterView::new(&state, catalog.job_versions(&job.id), allocs, None) };
+    let group_scores = |group: &model::TaskGroup| {
+        let explanations = scheduler::explain_nodes(&view, job, group, 0);
+        (group.name.clone(), explanations.iter().map(to_node_score).collect())
+    };
+    job.groups.iter().map(group_scores).collect()
+}
+
+fn to_node_score(explanation: &NodeExplanation) -> replies::NodeScore {
+    replies::NodeScore {
+        node_id: explanation.node.to_string(),
+        node_name: explanation.node_name.clone(),
+        scores: explanation.score_parts.iter().map(|(part, score)| (part.as_str().to_owned(), *score)).collect(),
+        norm_score: explanation.score,
+        constraints_filtered: explanation.filtered.clone(),
+        dimensions_exhausted: explanation.exhausted.clone(),
+    }
+}
