@@ -34,14 +34,14 @@ function Details({ of, checks }) {
       ["Address", of.NetworkStatus?.Address],
       ["Ports", ports(of)],
       ["Created", html`<${Ago} time=${of.CreateTime} />`],
-      ["Took the place of", of.PreviousAllocation && html`<${AllocationLink} id=${of.PreviousAllocation} />`],
+      ["Replaces", of.PreviousAllocation && html`<${AllocationLink} id=${of.PreviousAllocation} />`],
       ["Replaced by", of.NextAllocation && html`<${AllocationLink} id=${of.NextAllocation} />`],
     ]} />
     <div class="actions">
       ${isRunning && html`
         <${Act} question="Restart all tasks?" act=${() => post(`/v1/client/allocation/${of.ID}/restart`)}>Restart<//>`}
       ${(isRunning || of.ClientStatus === "pending") && html`
-        <${Act} question="Stop this allocation? The job gets another one."
+        <${Act} question="Stop this allocation? It will be rescheduled."
           act=${() => post(`/v1/allocation/${of.ID}/stop`)}>Stop<//>`}
       <a class="button" href="/ui/allocations/${of.ID}/fs/">Files</a>
     </div>
@@ -60,7 +60,7 @@ function Details({ of, checks }) {
       ])} />`}
     <${Logs} id=${of.ID} tasks=${of.TaskStates ?? {}} />
     <h2>Events</h2>
-    <${Table} columns=${["When", "Task", "Event", ""]} rows=${events(tasks)} />`;
+    <${Table} columns=${["Time", "Task", "Event", ""]} rows=${events(tasks)} />`;
 }
 
 function ports({ AllocatedResources }) {
@@ -117,7 +117,7 @@ function Logs({ id, tasks }) {
       <${Choice} name="Task" value=${task} choices=${names} set=${setTask} />
       <${Choice} name="Output" value=${type} choices=${["stdout", "stderr"]} set=${setType} />
     </div>
-    <${Tail} text=${text || "Nothing yet."} label="Log" />`;
+    <${Tail} text=${text || "No output yet."} label="Log" />`;
 }
 
 /** Shows a task's newest output, and what it writes from now on, also after the server or the agent was away. */

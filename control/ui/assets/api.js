@@ -32,7 +32,7 @@ export async function signOut() {
   await send(`/v1/acl/token/${made}`, options).catch(({ status, message }) => {
     // It has ended already.
     if (status === 403) return;
-    const help = `\`meshctl acl token delete ${made}\` ends it`;
+    const help = `\`meshctl acl token delete ${made}\` revokes it`;
     throw new Error(`The token may still be valid for some hours; ${help}: ${message}`);
   });
 }
@@ -40,7 +40,7 @@ export async function signOut() {
 /** What the server said when it refused a request. It has an index if it may say something else later. */
 export class Refusal extends Error {
   constructor(status, text, index) {
-    super(text || `the server answered ${status}`);
+    super(text || `the server responded with status ${status}`);
     this.status = status;
     this.index = index;
   }
@@ -75,7 +75,7 @@ export async function send(path, { method = "GET", body, text, signal, secret = 
 
 /** Browsers say no more than that it failed. */
 function unreached() {
-  throw new Error("This server cannot be reached now. The other servers have the same pages.");
+  throw new Error("Failed to reach this server. Try again, or open the web interface on another server.");
 }
 
 export async function ask(path, options) {

@@ -89,15 +89,15 @@ function Page() {
   const [error] = useErrorBoundary(console.error);
   if (error) {
     return html`
-      <h1>This page cannot be shown</h1>
+      <h1>Failed to render this page</h1>
       <div class="problem" role="alert"><p>${error.message}</p></div>
-      <p><a href=${location.href} target="_self">Load it again</a></p>`;
+      <p><a href=${location.href} target="_self">Reload</a></p>`;
   }
   for (const [pattern, Shown] of PAGES) {
     const match = pattern.exec(location.pathname);
     if (match) return html`<${Shown} name=${decoded(match[1])} rest=${decoded(match[2])} />`;
   }
-  return html`<h1>There is no such page</h1><p><a href="/ui/">To the cluster</a></p>`;
+  return html`<h1>Page not found</h1><p><a href="/ui/">Go to the cluster overview</a></p>`;
 }
 
 const isIn = (path) => path === "/ui/" ? location.pathname === path : location.pathname.startsWith(path);
@@ -145,7 +145,7 @@ async function start() {
   if (oneTime) {
     address.searchParams.delete("ott");
     history.replaceState(null, "", address);
-    await exchange(oneTime).catch(({ message }) => alert(`You are not signed in: ${message}`));
+    await exchange(oneTime).catch(({ message }) => alert(`Sign-in failed: ${message}`));
   }
   render(html`<${App} />`, document.body);
 }

@@ -40,8 +40,8 @@ function Glance({ nodes, metrics, health, waiting, deployments }) {
       ["Nodes ready", nodes && `${nodes.length - troubled.length} of ${nodes.length}`],
       ["Jobs running", count(metrics, "nomad.nomad.job_status.running")],
       ["Allocations running", count(metrics, "meshctl_allocations", "running")],
-      ["Waiting for room", count(metrics, "meshctl_evaluations", "blocked")],
-      ["Servers that may fail", health?.FailureTolerance],
+      ["Blocked evaluations", count(metrics, "meshctl_evaluations", "blocked")],
+      ["Failure tolerance", health?.FailureTolerance],
     ]} />
     ${troubled.length > 0 && html`
       <h2>Nodes that are not ready</h2>
@@ -57,12 +57,12 @@ function Glance({ nodes, metrics, health, waiting, deployments }) {
         one.failed, one.running,
       ])} />`}
     ${waiting.length > 0 && html`
-      <h2>Jobs that wait</h2>
+      <h2>Pending jobs</h2>
       <${Table} columns=${["Job", "Namespace"]} rows=${waiting.map((job) => [
         html`<${JobLink} id=${job.ID} namespace=${job.Namespace} />`, job.Namespace,
       ])} />
       ${waiting.length === SHOWN_MAX && html`
-        <p>These are the first ${SHOWN_MAX}. <a href="/ui/jobs?status=pending">Show all that wait</a></p>`}`}
+        <p>Showing the first ${SHOWN_MAX}. <a href="/ui/jobs?status=pending">Show all pending jobs</a></p>`}`}
     ${deployments.length > 0 && html`
       <h2>Deployments in progress</h2>
       <${Table} columns=${["Job", "Version", "Status", ""]} rows=${deployments.map((deployment) => [
@@ -70,7 +70,7 @@ function Glance({ nodes, metrics, health, waiting, deployments }) {
         deployment.JobVersion, html`<${Status} of=${deployment.Status} />`, deployment.StatusDescription,
       ])} />
       ${deployments.length === SHOWN_MAX && html`
-        <p>These are the first ${SHOWN_MAX}. Others are on the pages of their <a href="/ui/jobs">jobs</a>.</p>`}`}
+        <p>Showing the first ${SHOWN_MAX}. Others are on the pages of their <a href="/ui/jobs">jobs</a>.</p>`}`}
     ${health && html`
       <h2>Servers</h2>
       <${Table} columns=${["Server", "Address", "Role", "Status", "#Entries behind", "Version"]}

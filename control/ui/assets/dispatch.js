@@ -16,7 +16,7 @@ export function Dispatch({ name }) {
     <${JobTabs} name=${name} />
     <${Shown} state=${useAsked(at(path, { namespace }))}>${(job) => job.ParameterizedJob
       ? html`<${Form} of=${job.ParameterizedJob} run=${run} />`
-      : html`<p>Only parameterized jobs are dispatched.</p>`}
+      : html`<p>Only parameterized jobs can be dispatched.</p>`}
     <//>`;
 }
 
@@ -37,7 +37,7 @@ function Form({ of: { Payload, MetaRequired, MetaOptional }, run }) {
     ${Payload !== "forbidden" && html`
       <h2>Payload${Payload === "required" ? "" : " (optional)"}</h2>
       <textarea class="short" aria-label="Payload" spellcheck=${false} disabled=${!isText}
-        value=${isText ? payload : `${payload.length} bytes of a file`}
+        value=${isText ? payload : `${payload.length} bytes from a file`}
         onInput=${(event) => setPayload(event.target.value)}></textarea>
       <label>From a file <input type="file" onChange=${takeFile} /></label>`}
     <div class="actions">

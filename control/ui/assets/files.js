@@ -30,7 +30,7 @@ function Directory({ id, path, parts }) {
   const state = usePolled(at(`/v1/client/fs/ls/${id}`, { path }));
   const inOrder = (one, other) => other.IsDir - one.IsDir || one.Name.localeCompare(other.Name);
   return html`<${Shown} state=${state}>${(entries) => html`
-    <${Table} columns=${["Name", "#Size", "Mode", "Changed"]} empty="The directory is empty."
+    <${Table} columns=${["Name", "#Size", "Mode", "Modified"]} empty="The directory is empty."
       rows=${[...entries].sort(inOrder).map((entry) => [
         html`<a href=${pathOf(id, [...parts, entry.Name])}>${entry.Name}${entry.IsDir ? "/" : ""}</a>`,
         entry.IsDir ? "" : bytes(entry.Size), html`<code>${entry.FileMode}</code>`,
@@ -55,7 +55,7 @@ function File({ id, path, name }) {
   return html`<${Shown} state=${state}>${() => html`
     <div class="actions">
       <${Act} act=${() => download(id, path, name)}>Download<//>
-      <span>${bytes(Size)}, changed <${Ago} time=${ModTime} /></span>
+      <span>${bytes(Size)}, modified <${Ago} time=${ModTime} /></span>
       ${Size > SHOWN_MAX && html`<span>Only the end is shown.</span>`}
     </div>
     ${content && html`<${Tail} text=${content.text || "The file is empty."} label=${name} />`}`}
@@ -63,7 +63,7 @@ function File({ id, path, name }) {
 }
 
 function asText(data) {
-  return new Uint8Array(data).includes(0) ? "This is no text. Download it instead." : new TextDecoder().decode(data);
+  return new Uint8Array(data).includes(0) ? "Binary file. Download it to view it." : new TextDecoder().decode(data);
 }
 
 /** Only requests of this page can show the token, so with one the file passes through it. */

@@ -47,14 +47,14 @@ function Details({ job, summary, deployment, evaluations, allocations, runs, act
     <${Switches} job=${job} act=${act} />
     <${Unplaced} groups=${failure(evaluations)} />
     <h2>Groups</h2>
-    <${Table} columns=${["Group", "#Wanted", ...STATES.map((state) => `#${state}`), ""]}
+    <${Table} columns=${["Group", "#Desired", ...STATES.map((state) => `#${state}`), ""]}
       rows=${job.TaskGroups.map((group) => [
         group.Name, group.Count, ...STATES.map((state) => summary.Summary[group.Name]?.[state] ?? 0),
         !job.Stop && job.Type === "service" && html`<${Scale} group=${group} act=${act} />`,
       ])} />
     ${deployment && html`<${Deployment} of=${deployment} />`}
     ${runs && html`
-      <h2>Newest runs</h2>
+      <h2>Recent runs</h2>
       <${Table} columns=${["Job", "Status", "Started"]} rows=${runs.map((run) => [
         html`<${JobLink} id=${run.ID} namespace=${run.Namespace} />`, html`<${Status} of=${run.Status} />`,
         html`<${Ago} time=${run.SubmitTime} />`,
@@ -88,7 +88,7 @@ function Switches({ job, act }) {
   if (job.Stop) {
     return html`
       <div class="actions">
-        <${Act} act=${() => act("POST", "/revert", { JobID: job.ID, JobVersion: job.Version })}>Run again<//>
+        <${Act} act=${() => act("POST", "/revert", { JobID: job.ID, JobVersion: job.Version })}>Start<//>
       </div>`;
   }
   const path = at(`/v1/mesh/job/${encodeURIComponent(job.ID)}/restart`, { namespace: job.Namespace });
@@ -109,8 +109,8 @@ function Scale({ group, act }) {
     act("POST", "/scale", { Count: count, Target: { Group: group.Name }, Message: "scaled in the web interface" });
   return html`
     <span class="together">
-      ${group.Count > 0 && html`<${Act} label="One ${group.Name} less" act=${to(group.Count - 1)}>−<//>`}
-      <${Act} label="One ${group.Name} more" act=${to(group.Count + 1)}>+<//>
+      ${group.Count > 0 && html`<${Act} label="Scale ${group.Name} down" act=${to(group.Count - 1)}>−<//>`}
+      <${Act} label="Scale ${group.Name} up" act=${to(group.Count + 1)}>+<//>
     </span>`;
 }
 
@@ -129,14 +129,14 @@ export const Unplaced = ({ groups }) => groups.map(([group, why]) => {
   ];
   return html`
     <div class="problem" role="status">
-      <p>${group}: ${why.CoalescedFailures + 1} cannot be placed; ${why.NodesEvaluated} nodes were looked at.</p>
+      <p>${group}: ${why.CoalescedFailures + 1} cannot be placed; ${why.NodesEvaluated} nodes evaluated.</p>
       <ul>${reasons.map((reason) => html`<li>${reason}</li>`)}</ul>
     </div>`;
 });
 
 function Deployment({ of }) {
   const groups = Object.entries(of.TaskGroups);
-  const columns = ["Group", "#Wanted", "#Placed", "#Healthy", "#Unhealthy", "#Canaries"];
+  const columns = ["Group", "#Desired", "#Placed", "#Healthy", "#Unhealthy", "#Canaries"];
   return html`
     <h2>Deployment of version ${of.JobVersion}: <${Status} of=${of.Status} /></h2>
     <p>${of.StatusDescription}</p>

@@ -25,10 +25,10 @@ export function Jobs() {
       <a class="button" href="/ui/jobs/run">Run a job</a>
     </div>
     <${Shown} state=${state}>${(jobs) => html`
-      <${Table} columns=${["Job", "Namespace", "Type", "Status", "#Running", "#Queued", "#Failed", "Changed"]}
-        rows=${jobs.map(row)} empty=${filter ? "There is no such job." : "Nothing was ever run here."} />
+      <${Table} columns=${["Job", "Namespace", "Type", "Status", "#Running", "#Queued", "#Failed", "Submitted"]}
+        rows=${jobs.map(row)} empty=${filter ? "No matching jobs." : "No jobs yet."} />
       ${jobs.length === SHOWN_MAX && html`
-        <p>These are the first ${SHOWN_MAX}. Type a part of a name to see others.</p>`}`}
+        <p>Showing the first ${SHOWN_MAX}. Filter by name to see others.</p>`}`}
     <//>`;
 }
 

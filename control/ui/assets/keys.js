@@ -68,7 +68,7 @@ function Editor({ of, isNew }) {
   const change = async (method, text) => {
     const query = { cas: index, flags: method === "PUT" ? of.Flags : undefined };
     const isDone = await ask(at(`/v1/kv/${escaped(key)}`, query), { method, text });
-    if (!isDone) throw new Error("Somebody has changed it meanwhile. Load the page again to see how.");
+    if (!isDone) throw new Error("The key was modified concurrently. Reload the page to see the change.");
   };
   const save = async () => {
     await change("PUT", value);
@@ -85,12 +85,12 @@ function Editor({ of, isNew }) {
           <input value=${key} placeholder="folder/name" onInput=${(event) => setKey(event.target.value)} />
         </label>
       </div>`}
-    ${of.Session && html`<p>Session <code>${of.Session}</code> holds it.</p>`}
+    ${of.Session && html`<p>Locked by session <code>${of.Session}</code>.</p>`}
     ${isText
       ? html`
         <textarea aria-label="Value" spellcheck=${false} value=${value}
           onInput=${(event) => write(event.target.value)}></textarea>`
-      : html`<p>Its value is ${data.length} bytes that are no text. \`meshctl kv get\` writes them to a file.</p>`}
+      : html`<p>Binary value of ${data.length} bytes. Use \`meshctl kv get\` to save it to a file.</p>`}
     <div class="actions">
       ${isText && html`<${Act} isMain act=${save}>Save<//>`}
       ${!isNew && html`<${Act} question="Delete ${key}?" act=${remove}>Delete<//>`}

@@ -90,7 +90,7 @@ export function JobTabs({ name }) {
     const path = [jobPath(id, namespace), page].filter(Boolean).join("/");
     return html`<a href=${path} aria-current=${page === shown ? "page" : undefined}>${title}</a>`;
   };
-  return html`<nav class="tabs" aria-label="About this job">${JOB_PAGES.map(link)}</nav>`;
+  return html`<nav class="tabs" aria-label="Job pages">${JOB_PAGES.map(link)}</nav>`;
 }
 
 /** How much of something is used, as a bar. */
@@ -114,7 +114,7 @@ export function Chart({ label, values, most }) {
   const x = (i) => (CHART_WIDTH - step * (values.length - 1 - i)).toFixed(1);
   return html`
     <svg class="chart" viewBox="0 0 ${CHART_WIDTH} ${CHART_HEIGHT}" role="img"
-      aria-label="${label} of the last minutes: ${Math.round(100 * values.at(-1) / most)} % now">
+      aria-label="${label} over the last minutes: ${Math.round(100 * values.at(-1) / most)} % now">
       <line x1="0" x2=${CHART_WIDTH} y1=${y(most)} y2=${y(most)} />
       <polyline points=${values.map((value, i) => `${x(i)},${y(value)}`).join(" ")} />
     </svg>`;
@@ -124,7 +124,7 @@ export function Chart({ label, values, most }) {
 const ROWS_MAX = 300;
 
 /** A table; `columns` are headings, those of numbers with a `#` in front. */
-export function Table({ columns, rows, empty = "There are none." }) {
+export function Table({ columns, rows, empty = "None." }) {
   const [isWhole, showAll] = useState(false);
   if (!rows.length) return html`<p class="empty">${empty}</p>`;
   const kinds = columns.map((name) => name.startsWith("#") ? "number" : undefined);
@@ -161,7 +161,7 @@ export function Facts({ of }) {
 }
 
 /** A field that tells `want` which part of a name is looked for. */
-export const Search = ({ wanted, want, what = "Part of a name" }) => html`
+export const Search = ({ wanted, want, what = "Filter by name" }) => html`
   <input type="search" placeholder=${what} aria-label=${what} value=${wanted}
     onInput=${(event) => want(event.target.value)} />`;
 
@@ -222,8 +222,8 @@ export function SignIn() {
       <label>Token <input name="secret" type="password" autocomplete="off" required autofocus /></label>
       <button>Sign in</button>
       <p>
-        It is kept until this tab is closed. \`meshctl acl token create\` makes one, and \`meshctl ui -authenticate\`
-        prints a link that signs you in.
+        The token is kept until this tab is closed. \`meshctl acl token create\` creates one, and
+        \`meshctl ui -authenticate\` prints a link that signs you in.
       </p>
     </form>`;
 }

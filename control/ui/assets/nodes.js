@@ -17,12 +17,12 @@ export function Nodes() {
   return html`
     <div class="heading">
       <h1>Nodes</h1>
-      <${Search} wanted=${wanted} want=${want} what="Part of a name or address" />
-      <a class="button" href="/ui/topology">What is taken</a>
+      <${Search} wanted=${wanted} want=${want} what="Filter by name or address" />
+      <a class="button" href="/ui/topology">Utilization</a>
     </div>
     <${Shown} state=${state}>${(nodes) => html`
       <${Table} columns=${["Node", "Status", "Address", "Datacenter", "Pool", "Class", "Drivers", "Version"]}
-        empty=${wanted ? "There is no such node." : "No node has joined. \`meshctl agent join\` adds one."}
+        empty=${wanted ? "No matching nodes." : "No node has joined. \`meshctl agent join\` adds one."}
         rows=${meant(nodes).map((node) => [
           html`<${NodeLink} id=${node.ID} name=${node.Name} />`, html`<${Status} of=${nodeStatus(node)} />`,
           node.Address, node.Datacenter, node.NodePool, node.NodeClass, drivers(node).join(", "), node.Version,
@@ -56,7 +56,7 @@ function Details({ node, allocations }) {
     <${Switches} node=${node} />
     <h2>Allocations</h2>
     <${Table} columns=${["Allocation", "Job", "Namespace", "Group", "Status", "#CPU", "#Memory"]}
-      empty="Nothing runs here." rows=${present.map((allocation) => [
+      empty="No running allocations." rows=${present.map((allocation) => [
         html`<${AllocationLink} id=${allocation.ID} />`,
         html`<${JobLink} id=${allocation.JobID} namespace=${allocation.Namespace} />`,
         allocation.Namespace, allocation.TaskGroup, html`<${Status} of=${allocation.ClientStatus} />`,
@@ -90,10 +90,10 @@ function Switches({ node }) {
       ${node.Drain
         ? html`<${Act} act=${set("drain", { DrainSpec: null, MarkEligible: true })}>Stop draining<//>`
         : html`
-          <${Act} question="Move everything from ${node.Name} to other nodes, within an hour?"
+          <${Act} question="Drain ${node.Name}, with a deadline of one hour?"
             act=${set("drain", { DrainSpec: spec })}>Drain<//>
           <${Act} act=${set("eligibility", { Eligibility: isEligible ? "ineligible" : "eligible" })}>
-            ${isEligible ? "Take no more work" : "Take work again"}
+            ${isEligible ? "Mark ineligible" : "Mark eligible"}
           <//>`}
     </div>`;
 }

@@ -24,8 +24,8 @@ export function Routes({ node }) {
     <h2>Routes</h2>
     <${Shown} state=${state}>${({ services, notices }) => html`
       ${notices.map((notice) => html`<div class="problem" role="status"><p>${notice}</p></div>`)}
-      <${Table} columns=${["Service", "Reached at", "HTTP routes", "#Instances", "Problems"]}
-        empty="There are no services." rows=${services.map((service) => [
+      <${Table} columns=${["Service", "Frontends", "HTTP routes", "#Instances", "Problems"]}
+        empty="No services." rows=${services.map((service) => [
           html`<${ServiceLink} ...${placeOf(service.name)} />`, frontends(service), http(service),
           service.backends.length, service.problems.join("; "),
         ])} />`}

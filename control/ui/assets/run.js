@@ -24,7 +24,7 @@ export function Definition({ name }) {
     <${Shown} state=${hasFile ? submission : job}>${(data) => hasFile
       ? html`<${Editor} source=${data.Source} variables=${variablesOf(data)} namespace=${namespace} />`
       : html`
-        <p>This job was registered without a file. This is what the cluster knows of it:</p>
+        <p>This job was registered without its source. This is its JSON definition:</p>
         <${Editor} source=${JSON.stringify(asWritten(data), null, 2)} variables="" namespace=${namespace} />`}
     <//>`;
 }
@@ -67,8 +67,8 @@ function Editor(given) {
     <textarea ref=${text} aria-label="Job file" spellcheck=${false} value=${source}
       placeholder="A job file, in HCL or JSON" onInput=${(event) => write(event.target.value)}></textarea>
     <details open=${Boolean(given.variables)}>
-      <summary>Values of variables</summary>
-      <textarea class="short" aria-label="Values of variables" spellcheck=${false} value=${variables}
+      <summary>Variable values</summary>
+      <textarea class="short" aria-label="Variable values" spellcheck=${false} value=${variables}
         placeholder='version = "1.2"' onInput=${(event) => set(event.target.value)}></textarea>
     </details>
     <div class="actions">
@@ -125,7 +125,7 @@ function Changes({ of }) {
       <${Unplaced} groups=${Object.entries(of.FailedTGAllocs ?? {})} />
       ${preempted.length > 0 && html`
         <div class="problem" role="status">
-          ${counted(preempted.length, "allocation")} of other jobs would be stopped: ${preempted.join(", ")}
+          ${counted(preempted.length, "allocation")} of other jobs would be preempted: ${preempted.join(", ")}
         </div>`}
       <${Difference} of=${of.Diff} />
     </div>`;

@@ -29,11 +29,11 @@ export function Search() {
 
 function Hits({ of, isCut }) {
   const kinds = KINDS.filter(([, kind]) => of[kind]?.length);
-  if (!kinds.length) return html`<p class="empty">Nothing is called that.</p>`;
+  if (!kinds.length) return html`<p class="empty">No results.</p>`;
   return kinds.map(([title, kind, columns, row]) => html`
     <h2>${title}</h2>
     <${Table} columns=${columns} rows=${of[kind].map(row)} />
-    ${isCut[kind] && html`<p>There are more. Type a longer part of the name to see others.</p>`}`);
+    ${isCut[kind] && html`<p>More results exist. Refine the search to see them.</p>`}`);
 }
 
 /** What has the text in its name, and before that what has an id that begins with it. */

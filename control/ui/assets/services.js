@@ -44,12 +44,12 @@ export function Service({ name }) {
   return html`
     <h1>${service.name}</h1>
     ${own && html`<${Facts} of=${[
-      ["Namespace", namespace], ["Reached at", frontends(own)], ["HTTP routes", own.http.length > 0 && http(own)],
+      ["Namespace", namespace], ["Frontends", frontends(own)], ["HTTP routes", own.http.length > 0 && http(own)],
       ["Problems", own.problems.join("; ")],
     ]} />`}
     <${Shown} state=${state}>${({ instances, checks }) => html`
       <${Table} columns=${["Address", "Status", "Job", "Allocation", "Node", "Tags"]} rows=${instances.map(row)}
-        empty="It has no instances." />
+        empty="No instances." />
       ${checks.length > 0 && html`
         <h2>Failing checks</h2>
         <${Table} columns=${["Check", "Node", "Status", ""]} rows=${checks.map((check) => [

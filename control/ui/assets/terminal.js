@@ -34,8 +34,8 @@ export function Terminal({ name, rest }) {
     <div class="terminal">
       <form onSubmit=${submit}>
         <strong>${task}</strong> <span class="quiet">of ${name}</span>
-        <label>Program <input value=${command} onInput=${(event) => setCommand(event.target.value)} /></label>
-        <button>${start ? "Start again" : "Start"}</button>
+        <label>Command <input value=${command} onInput=${(event) => setCommand(event.target.value)} /></label>
+        <button>${start ? "Restart" : "Start"}</button>
         <span role="status">${problem?.message ?? told}</span>
       </form>
       ${[401, 403].includes(problem?.status) && html`<${SignIn} />`}
@@ -75,7 +75,7 @@ async function withStyles() {
 async function newest(job, group, namespace) {
   const all = await ask(at(`/v1/job/${encodeURIComponent(job)}/allocations`, { namespace }));
   const running = all.filter((one) => one.ClientStatus === "running" && (!group || one.TaskGroup === group));
-  if (!running.length) throw new Error("Nothing runs there now.");
+  if (!running.length) throw new Error("No running allocation found.");
   return running.sort((one, other) => other.CreateIndex - one.CreateIndex)[0].ID;
 }
 
@@ -92,11 +92,11 @@ function connect(screen, socket, place, tell) {
   socket.addEventListener("message", ({ data }) => {
     const { stdout, stderr, exited, result } = JSON.parse(data);
     for (const part of [stdout, stderr]) if (part?.data) screen.write(bytesOf(part.data));
-    if (exited) tell(`The program has ended with code ${result.exit_code}.`);
+    if (exited) tell(`The command exited with code ${result.exit_code}.`);
   });
   socket.addEventListener("close", ({ code }) => {
     screen.options.disableStdin = true;
-    if (code !== 1000 && code !== 1005) tell("The connection has ended.");
+    if (code !== 1000 && code !== 1005) tell("Connection closed.");
   });
 }
 
@@ -113,6 +113,6 @@ function fit(screen, place) {
 /** Browsers do not tell why a websocket was refused, but the same question without one is answered. */
 async function whyNot(path) {
   const refusal = await send(path).catch((refusal) => refusal);
-  const hint = "The terminal was not opened. If there is a proxy before this server, it has to pass on websockets.";
+  const hint = "Failed to open the terminal. A proxy in front of this server must forward WebSockets.";
   return refusal.status === 400 ? new Error(hint) : refusal;
 }

@@ -26,7 +26,7 @@ export function Topology() {
     <div class="heading">
       <h1>Topology</h1>
       <${Search} wanted=${wanted} want=${want} />
-      <${Choice} name="Measure" value=${measure} choices=${Object.keys(MEASURES)} set=${choose} />
+      <${Choice} name="Resource" value=${measure} choices=${Object.keys(MEASURES)} set=${choose} />
     </div>
     <${Shown} state=${state}>${(nodes) => html`
       <${Groups} nodes=${nodes} wanted=${wanted} measure=${MEASURES[measure]} />`}
@@ -41,15 +41,15 @@ function Groups({ nodes, wanted, measure }) {
     <${Facts} of=${[
       ["Nodes", shown.length], ["Allocations", sum(shown, (node) => node.Allocations)],
       ...Object.values(MEASURES).map(({ title, used, of, text }) =>
-        [`${title} taken`, `${text(sum(shown, used))} of ${text(sum(shown, of))}`]),
+        [`${title} allocated`, `${text(sum(shown, used))} of ${text(sum(shown, of))}`]),
     ]} />
-    ${shown.length === 0 && html`<p class="empty">There is no such node.</p>`}
+    ${shown.length === 0 && html`<p class="empty">No matching nodes.</p>`}
     ${groups.map(([name, nodes]) => html`
       <section key=${name}>
         <div class="heading">
           <h2>${name}</h2>
           <span class="quiet">
-            ${counted(nodes.length, "node")}, ${percent(sum(nodes, measure.used), sum(nodes, measure.of))} taken
+            ${counted(nodes.length, "node")}, ${percent(sum(nodes, measure.used), sum(nodes, measure.of))} allocated
           </span>
         </div>
         <div class=${isDetailed ? "cards" : "fields-of-nodes"}>
@@ -58,7 +58,7 @@ function Groups({ nodes, wanted, measure }) {
             : field(node, measure))}
         </div>
       </section>`)}
-    ${!isDetailed && html`<p class="quiet">Each field is a node. Type a part of a name to see figures.</p>`}`;
+    ${!isDetailed && html`<p class="quiet">Each cell is a node. Filter by name to see details.</p>`}`;
 }
 
 const sum = (nodes, value) => nodes.reduce((total, node) => total + value(node), 0);
@@ -83,7 +83,7 @@ function Card({ node }) {
       <span class="quiet">${counted(node.Allocations, "allocation")}</span>
       ${Object.values(MEASURES).map(({ title, used, of, text }) => html`
         <div title="${text(used(node))} of ${text(of(node))}">
-          <small>${title}</small> <${Bar} label="${title} taken" used=${used(node)} of=${of(node)} />
+          <small>${title}</small> <${Bar} label="${title} allocated" used=${used(node)} of=${of(node)} />
           <small>${percent(used(node), of(node))}</small>
         </div>`)}
     </article>`;
@@ -94,6 +94,6 @@ function field(node, { title, used, of }) {
   const status = nodeStatus(node);
   const share = percent(used(node), of(node));
   return html`<a key=${node.ID} href="/ui/clients/${node.ID}" tabindex="-1" class=${status === "ready" ? "" : "away"}
-    title="${node.Name}: ${status}, ${title} ${share} taken, ${counted(node.Allocations, "allocation")}"
+    title="${node.Name}: ${status}, ${title} ${share} allocated, ${counted(node.Allocations, "allocation")}"
     style=${{ "--taken": share.replace(" ", "") }}></a>`;
 }

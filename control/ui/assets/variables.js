@@ -14,15 +14,15 @@ export function Variables() {
   return html`
     <div class="heading">
       <h1>Variables</h1>
-      <${Search} wanted=${prefix} want=${want} what="Beginning of a path" />
+      <${Search} wanted=${prefix} want=${want} what="Path prefix" />
       <a class="button" href="/ui/variables/new">New variable</a>
     </div>
     <${Shown} state=${state}>${(variables) => html`
-      <${Table} columns=${["Path", "Namespace", "Changed"]} empty=${prefix ? "No path begins like that." : undefined}
+      <${Table} columns=${["Path", "Namespace", "Modified"]} empty=${prefix ? "No matching variables." : undefined}
         rows=${variables.map(({ Path, Namespace, ModifyTime }) => [
           html`<a href=${pathOf(Path, Namespace)}>${Path}</a>`, Namespace, html`<${Ago} time=${ModifyTime} />`,
         ])} />
-      ${variables.length === SHOWN_MAX && html`<p>These are the first ${SHOWN_MAX}.</p>`}`}
+      ${variables.length === SHOWN_MAX && html`<p>Showing the first ${SHOWN_MAX}.</p>`}`}
     <//>`;
 }
 
@@ -67,7 +67,7 @@ function Editor({ variable }) {
         </label>
         <label>Namespace <input value=${namespace} onInput=${(event) => setNamespace(event.target.value)} /></label>
       </div>`}
-    ${variable.Lock && html`<p>A lock holds it, so nobody else can change it now.</p>`}
+    ${variable.Lock && html`<p>This variable is locked. Only the lock holder can change it.</p>`}
     <div class="items">${items.map(([name, value], i) => html`
       <div key=${i}>
         <input aria-label="Name" placeholder="Name" value=${name}
@@ -92,6 +92,6 @@ function Editor({ variable }) {
 
 /** With status 409, the answer is the variable as it is now. */
 function explained(problem) {
-  if (problem.status === 409) throw new Error("Somebody has changed it meanwhile. Load the page again to see how.");
+  if (problem.status === 409) throw new Error("The variable was modified concurrently. Reload the page to see it.");
   throw problem;
 }

@@ -22,7 +22,7 @@ export function Versions({ name }) {
           ${i === 0 && html`<${Status} of=${one.Stop ? "stopped" : "current"} />`}
           ${one.Stable && html`<span>stable</span>`}
           ${(i > 0 || one.Stop) && html`
-            <${Act} question="Run version ${one.Version} again?" act=${revert(one.Version)}>Run this version<//>`}
+            <${Act} question="Revert to version ${one.Version}?" act=${revert(one.Version)}>Revert<//>`}
         </div>
         ${Diffs?.[i] && html`<${Difference} of=${Diffs[i]} />`}
       </section>`)}

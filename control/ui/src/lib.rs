@@ -5,9 +5,9 @@
 //!                                                    └─ api.js: requests, live data    look.js: shared elements
 //! ```
 //!
-//! They are sent as written: there is no build step. Only `preact.js` and `xterm.*` are from elsewhere.
+//! They are served as written: there is no build step. Only `preact.js` and `xterm.*` are vendored.
 
-/// Where the interface begins. Its files are in `assets/` there; every other path is one of its pages.
+/// The interface's URL prefix. Its files are under `assets/`; every other path is one of its pages.
 pub const ROOT: &str = "/ui/";
 
 /// The pages with a terminal, below [`ROOT`].
@@ -81,8 +81,8 @@ macro_rules! policy {
     };
 }
 
-/// Only this server's own files run or are asked, and no other page may show the interface in a frame. xterm writes styles
-/// of its own, so the pages with a terminal allow these, and lead nowhere else.
+/// Allows scripts and requests only from this origin, and forbids framing. xterm injects inline styles, so terminal
+/// pages allow those, and link to no other page.
 pub fn content_security_policy(path: &str) -> &'static str {
     if path.starts_with(TERMINALS) { policy!(" 'unsafe-inline'") } else { policy!("") }
 }
@@ -93,7 +93,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn addresses_of_pages_lead_to_the_interface_and_unknown_files_to_nothing() {
+    fn page_paths_serve_the_index_and_unknown_assets_are_not_found() {
         for page in ["", "jobs", "jobs/web@default", "jobs/100%", "allocations/1.2", "assets"] {
             assert_eq!(file(page), Some(INDEX), "{page}");
         }
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn scripts_never_stand_in_a_page_and_styles_only_beside_a_terminal() {
+    fn only_terminal_pages_allow_inline_styles() {
         let allows = |path, part: &str| content_security_policy(path).contains(part);
         assert!(["jobs", "exec/web/web/httpd"].iter().all(|page| allows(page, "script-src 'self';")));
         assert!(allows("exec/web/web/httpd", "'unsafe-inline'") && !allows("jobs/exec/", "'unsafe-inline'"));
@@ -110,16 +110,16 @@ mod tests {
 
     /// A file that is not in the list would only be missed in a browser.
     #[test]
-    fn every_file_is_sent_and_every_import_exists() {
-        let there: BTreeSet<String> = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/assets"))
+    fn every_asset_is_served_and_every_import_exists() {
+        let on_disk: BTreeSet<String> = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/assets"))
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())
             .filter(|name| name != "index.html")
             .collect();
-        assert_eq!(there, FILES.iter().map(|(name, _)| (*name).to_owned()).collect());
+        assert_eq!(on_disk, FILES.iter().map(|(name, _)| (*name).to_owned()).collect());
         for (name, File { text, .. }) in FILES.iter().filter(|(name, _)| !["preact.js", "xterm.js"].contains(name)) {
             for import in text.split(['(', ' ']).filter_map(|word| word.strip_prefix("\"./")?.split('"').next()) {
-                assert!(there.contains(import), "{name} imports {import}");
+                assert!(on_disk.contains(import), "{name} imports {import}");
             }
         }
     }
