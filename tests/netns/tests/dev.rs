@@ -243,7 +243,7 @@ impl Dev {
         browser.visit("http://127.0.0.1:4646/ui/exec/web/web/httpd?command=/bin/busybox+echo+here+I+am")?;
         browser.click("Start")?;
         browser.see("here I am")?;
-        browser.see("ended with code 0")?;
+        browser.see("exited with code 0")?;
         browser.visit("http://127.0.0.1:4646/ui/jobs/web@default/definition")?;
         let file = std::fs::read_to_string(self.lab.dir().join("web.nomad.hcl"))?;
         wait_for("the file", TIMEOUT, || {
