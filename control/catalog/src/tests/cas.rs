@@ -7,14 +7,9 @@ use model::{
     Command, FEATURE_LEVEL, Index, LinkChange, Namespace, NodePool, PoolChange, Quota, QuotaChange, Refusal, RoleId,
 };
 
-fn ready() -> Log {
-    let log = Log::ready();
-    log
-}
-
 #[test]
 fn a_stale_cas_index_changes_nothing() {
-    let mut log = ready();
+    let mut log = Log::ready();
     let describe = |description: &str| {
         namespaces::set(Namespace { description: description.to_owned(), ..Namespace::named("dev") })
     };
@@ -29,7 +24,7 @@ fn a_stale_cas_index_changes_nothing() {
 
 #[test]
 fn every_configurable_object_supports_cas() {
-    let mut log = ready();
+    let mut log = Log::ready();
     let name = || "a".to_owned();
     let role = AclRole {
         id: RoleId::from_random(1),
