@@ -13,8 +13,6 @@ mod blocks;
 mod cloud_query;
 mod known_keys;
 mod reader;
-#[cfg(test)]
-mod reference;
 mod section;
 mod syntax;
 

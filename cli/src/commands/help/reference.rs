@@ -11,7 +11,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/cli.m
 const INTRODUCTION: &str = "\
 # Command reference
 
-<!-- Generated from the definitions in cli/src. To update: MESHCTL_WRITE_DOCS=1 cargo test -p meshctl -->
+<!-- Generated from the definitions in cli/src. To update: cargo xtask docs -->
 
 - Flags take one dash or two. A switch also takes a value: `-detach=false`.
 - `-t TEMPLATE` formats the output of a command that has `-json` with a Go template. `-verbose` shows full IDs.
@@ -119,7 +119,7 @@ fn the_command_reference_is_up_to_date() {
         std::fs::write(PAGE, &page).unwrap();
     }
     let stored = std::fs::read_to_string(PAGE).unwrap_or_default();
-    assert!(stored == page, "docs/reference/cli.md is out of date; run this test with MESHCTL_WRITE_DOCS=1");
+    assert!(stored == page, "docs/reference/cli.md is out of date; run `cargo xtask docs`");
 }
 
 #[test]

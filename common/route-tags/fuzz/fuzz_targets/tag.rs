@@ -1,4 +1,4 @@
-//! See `ingress_fuzz::tag`.
+//! See `route_tags_fuzz::tag`.
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| ingress_fuzz::tag(bytes));
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| route_tags_fuzz::tag(bytes));

@@ -89,5 +89,5 @@ fn reference_is_current() {
         std::fs::write(&path, &expected).expect("failed to write the reference");
     }
     let is_current = std::fs::read_to_string(&path).is_ok_and(|actual| actual == expected);
-    assert!(is_current, "docs/reference/http-api.md is out of date; run this test with MESHCTL_WRITE_DOCS=1");
+    assert!(is_current, "docs/reference/http-api.md is out of date; run `cargo xtask docs`");
 }

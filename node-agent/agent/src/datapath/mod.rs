@@ -35,6 +35,7 @@ pub struct NetworkRequest {
     /// Do not redirect the allocation's sockets to service instances when they connect; balance each packet
     /// instead.
     pub disable_socket_lb: bool,
+    /// The ports whose clients are checked against intentions.
     pub guards: Vec<PortGuard>,
 }
 

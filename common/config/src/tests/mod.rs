@@ -1,3 +1,5 @@
+mod reference;
+
 use super::*;
 use std::time::Duration;
 

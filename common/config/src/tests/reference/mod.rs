@@ -11,7 +11,7 @@ const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/co
 const INTRODUCTION: &str = "\
 # Configuration reference
 
-<!-- Generated from common/config/src/reference/table.rs. To update: MESHCTL_WRITE_DOCS=1 cargo test -p config -->
+<!-- Generated from common/config/src/tests/reference/table.rs. To update: cargo xtask docs -->
 
 Every key of the configuration files of servers and agents. [Configuration files](../configuration.md) has examples and
 explanations.
@@ -76,5 +76,5 @@ fn the_configuration_reference_is_up_to_date() {
         std::fs::write(PAGE, &page).unwrap();
     }
     let stored = std::fs::read_to_string(PAGE).unwrap_or_default();
-    assert!(stored == page, "docs/reference/configuration.md is out of date; run this test with MESHCTL_WRITE_DOCS=1");
+    assert!(stored == page, "docs/reference/configuration.md is out of date; run `cargo xtask docs`");
 }
