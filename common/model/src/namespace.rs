@@ -85,7 +85,7 @@ impl AllowDenyList {
 impl Namespace {
     /// A namespace with default values.
     pub fn named(name: &str) -> Self {
-        let description = if name == DEFAULT { "Default shared namespace" } else { "" };
+        let description = if name == DEFAULT { "Everything that names no namespace" } else { "" };
         Self { name: name.to_owned(), description: description.to_owned(), ..Self::default() }
     }
 

@@ -147,8 +147,8 @@ impl NodePool {
     /// A pool with default values, which exists because nodes name it.
     pub fn named(name: &str) -> Self {
         let description = match name {
-            Self::DEFAULT => "Default node pool",
-            Self::ALL => "Node pool with all nodes in the cluster",
+            Self::DEFAULT => "The pool of nodes and jobs that name none",
+            Self::ALL => "Every node, whatever its own pool",
             _ => "",
         };
         Self { name: name.to_owned(), description: description.to_owned(), ..Self::default() }
