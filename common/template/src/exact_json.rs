@@ -1,7 +1,7 @@
 //! JSON whose numbers keep their spelling, for secrets: `1.10` must not reach a task as `1.1`.
 //!
 //! `serde_json` has a feature for this, but it would change how every other crate of the binary parses numbers. So a
-//! number that a 64-bit value would spell differently becomes an object whose only key is [`NUMBER_KEY`].
+//! number that a 64-bit value would spell differently becomes an object whose only key is `NUMBER_KEY`.
 
 use serde_json::Value;
 

@@ -125,7 +125,7 @@ pub struct Catalog {
     /// Jobs created from a periodic or parameterized job.
     children: OrdMap<JobId, OrdSet<JobId>>,
     periodic: OrdSet<JobId>,
-    /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see [`watch::changes::rows`].
+    /// No `Arc<[Instance]>`: equal pointers would not spare comparing the instances, see `changes::diff_rows`.
     instances: OrdMap<AllocId, Arc<Vec<Instance>>>,
     by_service: OrdMap<String, ServiceRow>,
     /// Where the history in `by_service` begins. A service that is missing there last changed at

@@ -1,6 +1,6 @@
 //! Rebalancing: finds running allocations that would do better on another node, after nodes joined,
 //! drains ended or attributes changed. It only makes suggestions; to carry them out, plan for the
-//! job with [`crate::ClusterView::moving`].
+//! job with [`crate::ClusterView::rebalance_allocs`].
 //!
 //! Only healthy allocations of service jobs are moved, and never more of a job at once than its
 //! disruption budget allows (one, if it has none). A move has to gain at least [`GAIN_MIN`], so that

@@ -23,7 +23,7 @@ pub struct RequiredSysctls<'a> {
 }
 
 impl Network {
-    /// The parameters without the required value. Reads each of them; [`Network::guard`] and similar
+    /// The parameters without the required value. Reads each of them; [`Network::apply_firewall`] and similar
     /// functions correct them.
     pub fn drifted_sysctls(&self, required: RequiredSysctls<'_>) -> BTreeSet<String> {
         let own = self.own_links();

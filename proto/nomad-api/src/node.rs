@@ -80,7 +80,7 @@ api_struct! {
         attributes: BTreeMap<String, String>,
         meta: BTreeMap<String, String>,
         drivers: BTreeMap<String, DriverInfo>,
-        /// As [`Allocation::resources`].
+        /// Like the field of the same name of an allocation.
         resources: LegacyResources,
         node_resources: NodeResources,
         reserved_resources: NodeReservedResources,

@@ -64,7 +64,7 @@ fn incoming(prefix: &str, ports: &BTreeSet<ForwardedPort>) -> Vec<Rule> {
 
 impl Network {
     /// Forwards exactly these ports to allocations, and enables forwarding from their interfaces. Established
-    /// connections continue. Must be called in the node's network namespace, after [`Self::guard`].
+    /// connections continue. Must be called in the node's network namespace, after [`Self::apply_firewall`].
     pub fn forward_ports(&self, ports: &BTreeSet<ForwardedPort>) -> Result<(), Error> {
         let chains = match self.dnat_chains() {
             // If the kernel cannot list rules, it has none of ours.

@@ -89,7 +89,8 @@ pub(crate) async fn summary(State(state): AppState, Path(id): Path<Name>, option
     Ok(json_response(&state, &options, index(&catalog), &summary))
 }
 
-/// Like [`show`], for a view of one job: it is updated only when the job or its records in these tables change.
+/// Like [`blocking_query`](crate::response::blocking_query), for a view of one job: it is updated only when
+/// the job or its records in these tables change.
 pub(crate) async fn blocking_query_job<T: Serialize>(
     state: &ServerState,
     options: &QueryOptions,

@@ -372,7 +372,7 @@ impl Stack {
         Ok(())
     }
 
-    /// Does what cannot wait for [`Self::look`], and retries what has failed.
+    /// Does what cannot wait for [`Self::poll`], and retries what has failed.
     async fn on_tick(&mut self) {
         self.check_dns_acl();
         self.check_intentions();

@@ -82,7 +82,7 @@ impl WatchedUplink {
     }
 
     /// Changes the settings to what the driver needs for native XDP, if the configuration asks for it. The next
-    /// [`Self::look`] reports a new MTU.
+    /// [`Self::refresh`] reports a new MTU.
     pub fn tune(&mut self) {
         if let Some(name) = self.config.name.as_deref().filter(|_| self.config.tune) {
             self.tuner.tune(name);

@@ -114,7 +114,7 @@ impl DataDir {
         self.allocs().join(id.to_string())
     }
 
-    /// Creates an allocation's directory, which only root may enter until a task needs more; see [`access`]. An
+    /// Creates an allocation's directory, which only root may enter until a task needs more; see `access.rs`. An
     /// existing world-accessible one is restricted to the users that its tasks run as.
     pub fn create_alloc_dir(&self, alloc: &Allocation) -> io::Result<()> {
         let dir = self.alloc(alloc.id);
