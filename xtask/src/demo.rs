@@ -207,7 +207,7 @@ impl Demo {
     }
 
     fn by_ipv6(&self) -> Result<String> {
-        let url = format!("http://[{}]/?[1-60]", netns::beside(&self.cluster.nodes[1].address));
+        let url = format!("http://[{}]/?[1-60]", netns::ipv6_counterpart(&self.cluster.nodes[1].address));
         let printed = self.cluster.client.run(&["curl", "-s", "-H", "Connection: close", "--max-time", "5", &url])?;
         let answers: Vec<&str> = printed.lines().filter(|line| line.contains("client=2001:db8:78::2:")).collect();
         let instances: BTreeSet<&str> = answers.iter().filter_map(|line| line.split_whitespace().next()).collect();

@@ -91,7 +91,7 @@ const JOINING_WORDS: [&str; 7] = [
     "JobId::new(",
     "JobId::in_default(",
     "JobId::from_text(",
-    ".beside(",
+    ".sibling(",
     "namespace::key",
     "variable_key(",
     "catalog.variable(",

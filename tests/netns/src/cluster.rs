@@ -67,7 +67,7 @@ pub struct Node {
 
 /// The IPv6 address of a member, derived from its IPv4 address: the numbers of segment and machine are the
 /// same in both.
-pub fn beside(address: &str) -> String {
+pub fn ipv6_counterpart(address: &str) -> String {
     format!("2001:db8:{}::{}", part(address, 1), part(address, 3))
 }
 
@@ -99,7 +99,7 @@ impl Segment {
         // A container engine on this machine may have set this for all bridges. Ours stand for switches.
         let values = ["iptables", "ip6tables", "arptables"].map(|call| format!("net.bridge.bridge-nf-call-{call}=0"));
         router.sh(&format!("sysctl -eqw {}", values.join(" ")))?;
-        enable_ipv6(router, bridge, &beside(gateway))
+        enable_ipv6(router, bridge, &ipv6_counterpart(gateway))
     }
 }
 
@@ -196,8 +196,8 @@ impl Cluster {
         self.router.sh(&format!("ip link set {name} master {bridge}"))?;
         machine.sh(&format!("ip addr add {address}/24 dev eth0"))?;
         machine.sh(&format!("ip route add default via {gateway}"))?;
-        enable_ipv6(machine, "eth0", &beside(address))?;
-        machine.sh(&format!("ip -6 route add default via {}", beside(gateway))).map(drop)
+        enable_ipv6(machine, "eth0", &ipv6_counterpart(address))?;
+        machine.sh(&format!("ip -6 route add default via {}", ipv6_counterpart(gateway))).map(drop)
     }
 
     /// Gives a node that has lost its interface a new one with the same name and address.

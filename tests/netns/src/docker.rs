@@ -23,7 +23,7 @@ const WATCHDOG: &str = "dir=$1; shift; trap : TERM; \"$@\" >$dir/log 2>&1 & pid=
                       for m in $(grep -o \"$dir[^ ]*\" /proc/self/mounts | sort -r); do umount -l $m; done; rm -rf \"$dir\"";
 
 pub struct Engine {
-    keeper: Child,
+    watchdog: Child,
     dir: PathBuf,
 }
 
@@ -38,7 +38,8 @@ impl Engine {
         let mut command = Command::new("setpriv");
         command.args(["--pdeathsig", "TERM", "sh", "-c", WATCHDOG, "sh"]).arg(&dir).arg("dockerd").args(options);
         command.args(["--iptables=false", "--bridge=none"]).stdin(Stdio::null()).stdout(Stdio::null());
-        let engine = Engine { keeper: command.stderr(Stdio::null()).spawn().context("no setpriv of util-linux")?, dir };
+        let engine =
+            Engine { watchdog: command.stderr(Stdio::null()).spawn().context("no setpriv of util-linux")?, dir };
         wait_for("dockerd", Duration::from_secs(30), || Ok(UnixStream::connect(engine.socket()).is_ok().then_some(())))
             .with_context(|| fs::read_to_string(engine.dir.join("log")).unwrap_or_default())?;
         engine.import()?;
@@ -80,17 +81,17 @@ impl Engine {
     }
 
     fn end(&mut self) {
-        if let Ok(pid) = i32::try_from(self.keeper.id()) {
+        if let Ok(pid) = i32::try_from(self.watchdog.id()) {
             // It may have ended already.
             kill(Pid::from_raw(pid), Signal::SIGTERM).ok();
         }
-        self.keeper.wait().ok();
+        self.watchdog.wait().ok();
     }
 }
 
 impl Drop for Engine {
     fn drop(&mut self) {
-        if matches!(self.keeper.try_wait(), Ok(None)) {
+        if matches!(self.watchdog.try_wait(), Ok(None)) {
             self.end();
         }
     }

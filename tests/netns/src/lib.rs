@@ -27,7 +27,7 @@ pub mod stress;
 pub mod tasks;
 pub mod traffic;
 
-pub use cluster::{Cluster, ClusterOptions, beside};
+pub use cluster::{Cluster, ClusterOptions, ipv6_counterpart};
 pub use lab::{LABS, Lab};
 pub use link::wire;
 pub use machine::{Machine, enter};

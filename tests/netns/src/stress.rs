@@ -160,8 +160,8 @@ fn hold(
     };
     let ends = CLIENT_PORTS.flat_map(|port| edges.iter().map(move |edge| (port, edge)));
     let mut lines = ends.take(count).map(open).collect::<Result<Vec<_>>>()?;
-    let told_apart = lines.iter().filter(|(_, reply, port)| reply.client.port() != *port).count();
-    ensure!(told_apart > 0, "no two of {count} connections looked the same to a backend");
+    let remapped = lines.iter().filter(|(_, reply, port)| reply.client.port() != *port).count();
+    ensure!(remapped > 0, "no two of {count} connections looked the same to a backend");
     Ok(move |stop: &AtomicBool| {
         let mut request = 0;
         while !stop.load(Ordering::Relaxed) {

@@ -131,7 +131,7 @@ impl Dev {
 
     /// Resolves names outside the cluster: an allocation asks its node, which asks the machine's own
     /// nameserver.
-    fn resolve_outside(&self) -> Result<()> {
+    fn resolve_external_names(&self) -> Result<()> {
         let resolv_conf = std::fs::read_to_string("/etc/resolv.conf")?;
         let server = resolv_conf.lines().find_map(|line| line.strip_prefix("nameserver "));
         let server: std::net::Ipv4Addr = server.context("this machine has no nameserver")?.trim().parse()?;
@@ -413,7 +413,7 @@ fn service_answers_on_its_address_and_by_name_and_leaves_nothing() -> Result<()>
     let instances = dev.machine.run(&["dig", "+short", "-p", "8600", "@127.0.0.1", "web.service.cluster"])?;
     ensure!(instances.lines().count() == 2, "web.service.cluster gave {instances:?}");
     dev.inspect_allocation()?;
-    dev.resolve_outside()?;
+    dev.resolve_external_names()?;
     dev.read_metrics()?;
     dev.ask_as_consuls_clients()?;
     dev.meshctl(&["job", "stop", "web"])?;

@@ -19,8 +19,8 @@ fn what_was_acknowledged_outlives_its_leader() {
     std::thread::sleep(Duration::from_millis(300));
     cluster.servers[paused].process.as_ref().unwrap().signal(Signal::SIGSTOP).unwrap();
     let other = cluster.servers[(paused + 1) % 3].machine.clone();
-    let led = || cluster.meshctl_on(&other, &["operator", "api", "/v1/jobs"]).map(|_| Some(()));
-    wait_for("another leader", Duration::from_secs(30), led).unwrap();
+    let has_leader = || cluster.meshctl_on(&other, &["operator", "api", "/v1/jobs"]).map(|_| Some(()));
+    wait_for("another leader", Duration::from_secs(30), has_leader).unwrap();
     let gap = writes.take_gap();
     assert!(gap < GAP_MAX, "no write for {gap:?} after a leader was stopped");
     cluster.servers[paused].process.as_ref().unwrap().signal(Signal::SIGCONT).unwrap();

@@ -59,7 +59,7 @@ pub struct Agent {
     prober: Prober,
     next_round: u64,
     next_heartbeat: u64,
-    told: Option<Report>,
+    last_report: Option<Report>,
     /// The nodes that take part in probing, as a leader last said.
     pub ring: Arc<Ring>,
 }
@@ -84,7 +84,7 @@ pub enum Link {
     /// It has said hello.
     Asks { server: u64, until: u64 },
     /// Open; when it last had an answer to a ping.
-    Up { server: u64, heard: u64 },
+    Up { server: u64, last_received: u64 },
 }
 
 impl Agents {
@@ -139,7 +139,7 @@ impl Agent {
             prober: Prober::new(Duration::from_millis(ROUND), rng.random()),
             next_round: rng.random_range(0..ROUND),
             next_heartbeat: 0,
-            told: None,
+            last_report: None,
             ring: Arc::default(),
         }
     }
@@ -200,11 +200,11 @@ impl Agent {
     }
 
     pub fn on_welcome(&mut self, server: u64, now: u64) {
-        (self.link, self.told) = (Link::Up { server, heard: now }, None);
+        (self.link, self.last_report) = (Link::Up { server, last_received: now }, None);
     }
 
-    pub fn on_silence(&mut self, heard: u64, now: u64) {
-        if now > heard + BROKEN_AFTER {
+    pub fn on_silence(&mut self, last_received: u64, now: u64) {
+        if now > last_received + BROKEN_AFTER {
             self.disconnect(now);
         }
     }
@@ -217,11 +217,11 @@ impl Agent {
     /// What it sends now: its report when that has changed, or with a heartbeat.
     pub fn news(&mut self, now: u64) -> Option<Report> {
         let report = self.prober.report();
-        if now < self.next_heartbeat && self.told.as_ref() == Some(&report) {
+        if now < self.next_heartbeat && self.last_report.as_ref() == Some(&report) {
             return None;
         }
         self.next_heartbeat = now + HEARTBEAT * self.pace / 100;
-        self.told = Some(report.clone());
+        self.last_report = Some(report.clone());
         Some(report)
     }
 }

@@ -167,11 +167,11 @@ fn slow_disk(world: &mut World, server: u64) {
 /// Adds or removes one or more servers, usually depending on their current role.
 fn change(world: &mut World, server: u64) -> Outcome {
     let leader = world.leader().and_then(|leader| world.node(leader).running.as_ref());
-    let Some(standing) = leader.map(|running| running.core.current_group_state()) else { return Ok(()) };
+    let Some(group) = leader.map(|running| running.core.current_group_state()) else { return Ok(()) };
     let others: Vec<u64> = SERVERS.into_iter().filter(|other| *other != server && world.rng.random_bool(0.4)).collect();
     let mut changes = Vec::new();
     for server in std::iter::once(server).chain(others) {
-        changes.extend(match (standing.voters.contains(&server), standing.learners.contains(&server)) {
+        changes.extend(match (group.voters.contains(&server), group.learners.contains(&server)) {
             _ if world.rng.random_bool(0.02) => Some(MembershipChange::Promote(server)), // may be refused
             (true, _) => world.rng.random_bool(0.4).then_some(MembershipChange::Remove(server)),
             (false, true) => Some(MembershipChange::Promote(server)),

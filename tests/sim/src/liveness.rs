@@ -67,7 +67,7 @@ impl World {
                 let later = now + self.rng.random_range(50..1000);
                 self.agents.all[at].disconnect(later);
             }
-            Link::Up { server, heard } => self.exchange(at, server, heard),
+            Link::Up { server, last_received } => self.exchange(at, server, last_received),
             Link::Down { .. } | Link::Asks { .. } => {}
         }
         Ok(())
@@ -108,20 +108,20 @@ impl World {
     }
 
     /// Sends news to the server of the session, and receives its newest routing.
-    fn exchange(&mut self, at: usize, server: u64, heard: u64) {
+    fn exchange(&mut self, at: usize, server: u64, last_received: u64) {
         let (now, is_paused) = (self.now, self.paused_until(server).is_some());
         let agent = &mut self.agents.all[at];
         let running = self.nodes[server as usize - 1].running.as_mut().filter(|_| agent.reaches_servers());
-        let Some(running) = running else { return agent.on_silence(heard, now) };
+        let Some(running) = running else { return agent.on_silence(last_received, now) };
         if self.links.carries(agent.place, server)
             && let Some(report) = agent.news(now)
         {
             running.sessions.receive(agent.id, agent.epoch, report);
         }
         if is_paused || !self.links.carries(server, agent.place) {
-            return agent.on_silence(heard, now);
+            return agent.on_silence(last_received, now);
         }
-        agent.link = Link::Up { server, heard: now };
+        agent.link = Link::Up { server, last_received: now };
         if !running.sessions.holds(agent.id, agent.epoch) {
             agent.disconnect(now);
         } else if let Some(replica) = &running.machine.catalog {
@@ -169,8 +169,8 @@ impl World {
 
     /// Fails if a node that its peers have long been able to reach is taken for lost.
     fn check_verdict(&mut self, verdict: &NodeStatusChange) -> Outcome {
-        self.tally.suspects += u64::from(verdict.status == NodeStatus::Suspect);
-        self.tally.downs += u64::from(verdict.status == NodeStatus::Down);
+        self.counts.suspects += u64::from(verdict.status == NodeStatus::Suspect);
+        self.counts.downs += u64::from(verdict.status == NodeStatus::Down);
         let is_lost = matches!(verdict.status, NodeStatus::Disconnected | NodeStatus::Down);
         match self.agents.get(verdict.id) {
             Some(agent) if is_lost && agent.is_alive(self.now, SETTLED_WITHIN) => {
@@ -192,8 +192,8 @@ impl World {
         for agent in &self.agents.all {
             let (Some(since), Some(node)) = (agent.gone_since, replica.state.node(agent.id)) else { continue };
             // A new leader needs the agents' reports first.
-            let led_for = self.now - judging.since.max(self.calm_since);
-            let known_for = (self.now - since).min(led_for.saturating_sub(SETTLING));
+            let leader_for = self.now - judging.since.max(self.calm_since);
+            let known_for = (self.now - since).min(leader_for.saturating_sub(SETTLING));
             let promises = [
                 (OFF_WITHIN, !node.status.is_reachable(), "who is gone is off the maps within 2 s"),
                 (DOWN_WITHIN, node.status == NodeStatus::Down, "who is gone is down within 5 s"),
@@ -309,8 +309,8 @@ fn settle(world: &mut World) -> Outcome {
 /// be ready again.
 pub fn run_mass_failure(seed: u64) -> Outcome {
     let (mut world, lost) = lose_most(seed, 10 + seed as usize % 100, 40_000)?;
-    if world.tally.downs > 0 {
-        return Err(violation("a mass failure holds replacement", format!("{} nodes went down", world.tally.downs)));
+    if world.counts.downs > 0 {
+        return Err(violation("a mass failure holds replacement", format!("{} nodes went down", world.counts.downs)));
     }
     let held = count(&world, |status, reason| !status.is_reachable() && liveness::is_held(reason));
     if held < lost {

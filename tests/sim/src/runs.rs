@@ -16,7 +16,7 @@ pub struct Summary {
     pub acknowledged: usize,
     pub reads: u64,
     /// Batches of changes that reached watchers.
-    pub told: u64,
+    pub watched_changes: u64,
     /// How often a client got the lock.
     pub locked: u64,
     pub nodes: liveness::Counts,
@@ -96,9 +96,9 @@ fn attempt(seed: u64, plan: Plan) -> Result<Summary, Violation> {
         events: world.events,
         acknowledged: world.oracle.acked().len(),
         reads: world.oracle.reads_answered,
-        told: world.watchers.told,
+        watched_changes: world.watchers.changes_seen,
         locked: world.lockers.acquired,
-        nodes: world.tally,
+        nodes: world.counts,
         machine,
     })
 }
@@ -134,8 +134,8 @@ fn agreement(world: &World) -> Result<Option<SimStateMachine>, Violation> {
     let Some(leader) = world.leader() else { return Ok(None) };
     let leader = &world.nodes[leader as usize - 1];
     let Some(leading) = leader.running.as_ref() else { return Ok(None) };
-    let standing = leading.core.current_group_state();
-    for id in standing.voters.iter().chain(&standing.learners) {
+    let group = leading.core.current_group_state();
+    for id in group.voters.iter().chain(&group.learners) {
         let Some(member) = world.nodes[*id as usize - 1].running.as_ref() else { return Ok(None) };
         if member.machine.index != leading.machine.index {
             return Ok(None);

@@ -30,7 +30,7 @@ pub struct Sessions {
 
 struct Session {
     epoch: Epoch,
-    heard: Duration,
+    last_received: Duration,
     report: Option<Report>,
     /// What has arrived. A process that is stopped reads it later.
     unread: Option<Report>,
@@ -45,7 +45,7 @@ pub struct Judging {
 
 impl Sessions {
     pub fn open(&mut self, node: NodeId, epoch: Epoch, clock: Duration) {
-        self.open.insert(node, Session { epoch, heard: clock, report: None, unread: None });
+        self.open.insert(node, Session { epoch, last_received: clock, report: None, unread: None });
         self.has_news = true;
     }
 
@@ -96,9 +96,9 @@ impl Sessions {
     pub fn read(&mut self, clock: Duration, catalog: &Catalog) {
         let before = self.open.len();
         self.open.retain(|id, session| {
-            let Some(report) = session.unread.take() else { return clock < session.heard + ENDED_AFTER };
+            let Some(report) = session.unread.take() else { return clock < session.last_received + ENDED_AFTER };
             self.has_news |= session.report.as_ref() != Some(&report);
-            (session.heard, session.report) = (clock, Some(report));
+            (session.last_received, session.report) = (clock, Some(report));
             !catalog.node(*id).is_some_and(|node| node.epoch == session.epoch && node.status == NodeStatus::Down)
         });
         self.has_news |= self.open.len() != before;
@@ -113,7 +113,7 @@ impl Sessions {
         let heartbeat = Duration::from_millis(HEARTBEAT);
         let link = |session: &Session| Link {
             epoch: session.epoch,
-            state: LinkState::after(clock - session.heard, heartbeat),
+            state: LinkState::after(clock - session.last_received, heartbeat),
             report: session.report.clone(),
         };
         let links: BTreeMap<NodeId, Link> = self.open.iter().map(|(id, session)| (*id, link(session))).collect();

@@ -72,10 +72,10 @@ impl SimStateMachine {
     pub fn genesis(with_catalog: bool, feature_level: u32) -> SimStateMachine {
         let ranges = |text: &str| text.parse().expect("a constant range");
         let authority = CertificateAuthority { certificate_der: Vec::new(), sealed_key: Vec::new() };
-        let founding =
+        let bootstrap =
             BootstrapRecord { authority, alloc_range: ranges("10.64.0.0/11"), vip_range: ranges("10.43.0.0/16") };
-        let founding = Some(founding);
-        let image = CatalogImage { index: Index(1), feature_level, bootstrap: founding, ..CatalogImage::default() };
+        let bootstrap = Some(bootstrap);
+        let image = CatalogImage { index: Index(1), feature_level, bootstrap, ..CatalogImage::default() };
         let catalog = with_catalog.then(|| Box::new(Replica::new(image)));
         SimStateMachine { index: 1, commands: Vec::new(), catalog, knows: feature_level }
     }

@@ -50,7 +50,7 @@ pub struct World {
     pub agents: Agents,
     /// When the faults of servers ended.
     pub calm_since: u64,
-    pub tally: Counts,
+    pub counts: Counts,
     pub events: u64,
     queue: BTreeMap<(u64, u64), Event>,
     queued: u64,
@@ -122,7 +122,7 @@ impl World {
             lockers: LockClients::default(),
             agents,
             calm_since: 0,
-            tally: Counts::default(),
+            counts: Counts::default(),
             events: 0,
             queue: BTreeMap::new(),
             queued: 0,
@@ -484,7 +484,7 @@ impl World {
             Effect::TakeSnapshot { at } => self.take_snapshot(server, at.index),
             Effect::ReadReady { reads, index } => return self.read_ready(server, &reads, index),
             Effect::ReadFailed { .. } => {}
-            Effect::Changed(standing) => self.on_changed(server, &standing),
+            Effect::Changed(group) => self.on_changed(server, &group),
             Effect::Halt { reason } | Effect::DataLost { reason } => {
                 return Err(Violation { invariant: "no server halts", what: reason });
             }
@@ -603,9 +603,9 @@ impl World {
         reads.into_iter().try_for_each(|read| self.oracle.read_answered(read, &running.machine))
     }
 
-    fn on_changed(&mut self, server: u64, standing: &GroupState) {
-        let leads = standing.role == Some(consensus::Role::Leader);
-        self.waiting.retain(|(at, _), (term, _)| *at != server || (leads && *term == standing.term));
+    fn on_changed(&mut self, server: u64, group: &GroupState) {
+        let leads = group.role == Some(consensus::Role::Leader);
+        self.waiting.retain(|(at, _), (term, _)| *at != server || (leads && *term == group.term));
     }
 
     fn forget_waiting(&mut self, server: u64) {

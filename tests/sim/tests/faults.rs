@@ -32,9 +32,12 @@ fn runs_get_work_done() {
     let summaries: Vec<_> = (0..12).map(|seed| run(seed, Plan::of(seed)).unwrap()).collect();
     let acknowledged: usize = summaries.iter().map(|summary| summary.acknowledged).sum();
     let reads: u64 = summaries.iter().map(|summary| summary.reads).sum();
-    let reply: u64 = summaries.iter().map(|summary| summary.told).sum();
+    let events: u64 = summaries.iter().map(|summary| summary.watched_changes).sum();
     let locked: u64 = summaries.iter().map(|summary| summary.locked).sum();
-    assert!(acknowledged > 600 && reads > 360 && reply > 300, "{acknowledged} writes, {reads} reads, {reply} changes");
+    assert!(
+        acknowledged > 600 && reads > 360 && events > 300,
+        "{acknowledged} writes, {reads} reads, {events} changes"
+    );
     assert!(locked > 3, "{locked} locks");
 }
 

@@ -6,7 +6,7 @@ use super::guide;
 use super::host::{Host, METADATA, TIME_LIMIT, finish, text, work_dir};
 use super::metadata::Metadata;
 use super::state::{EXAMPLE_MODULE, Resource, State, array, string};
-use super::vpc::{OUTSIDE, Vpc, address_in};
+use super::vpc::{EXTERNAL, Vpc, address_in};
 use anyhow::{Context, Result, ensure};
 use netns::{Lab, Process, wait_for};
 use serde_json::Value;
@@ -38,7 +38,7 @@ struct Instance<'a> {
 impl<'a> Fleet<'a> {
     pub fn new(lab: &'a Lab, account: &'a Account<'a>, state: &'a State) -> Result<Self> {
         let mut vpc = Vpc::new(lab)?;
-        vpc.attach(&account.operator.machine, &address_in(OUTSIDE, 2)?, OUTSIDE, Vec::new())?;
+        vpc.attach(&account.operator.machine, &address_in(EXTERNAL, 2)?, EXTERNAL, Vec::new())?;
         Ok(Fleet { lab, account, state, vpc, instances: Vec::new(), balancers: Vec::new() })
     }
 

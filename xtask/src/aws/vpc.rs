@@ -6,7 +6,7 @@ use netns::{Lab, Machine};
 use std::net::Ipv4Addr;
 
 /// Stands for the internet, and belongs to no security group.
-pub const OUTSIDE: &str = "198.51.100.0/24";
+pub const EXTERNAL: &str = "198.51.100.0/24";
 
 pub struct Vpc {
     router: Machine,
@@ -42,7 +42,7 @@ impl Vpc {
             let rules: String = state.all("", &kind).filter_map(|rule| self.accept(rule, own, peer)).collect();
             format!(
                 "chain check_{direction} {{\ntype filter hook forward priority 0; policy drop\n\
-                 ct state established,related accept\nip {own} {OUTSIDE} accept\n{rules}}}\n"
+                 ct state established,related accept\nip {own} {EXTERNAL} accept\n{rules}}}\n"
             )
         };
         let chains = chain("egress", "saddr", "daddr") + &chain("ingress", "daddr", "saddr");

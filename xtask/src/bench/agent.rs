@@ -58,7 +58,7 @@ impl Row {
         Self { what, value, unit, bar, at_least: false, baseline: None }
     }
 
-    fn beside(self, name: &'static str, value: f64) -> Self {
+    fn with_baseline(self, name: &'static str, value: f64) -> Self {
         Self { baseline: Some((name, value)), ..self }
     }
 
@@ -85,10 +85,10 @@ impl Bench {
         self.rows.push(Row::most("idle agent, RSS", idle, "MB", 40.0));
         let (exec, bare) = (self.single("exec", "bridge")?, repeated(bare_isolation)?);
         let row = Row::most("exec allocation in mode bridge, received to running, p50", exec, "ms", 60.0);
-        self.rows.push(row.beside("bare unshare and exec", bare));
+        self.rows.push(row.with_baseline("bare unshare and exec", bare));
         let (docker, bare) = (self.single("docker", "host")?, repeated(|| self.bare_container())?);
         let row = Row::most("docker allocation, received to running, p50", docker, "ms", bare + 30.0);
-        self.rows.push(row.beside("bare docker run", bare));
+        self.rows.push(row.with_baseline("bare docker run", bare));
         self.submitted()?;
         self.logs()?;
         self.restart_and_stop()?;
@@ -152,7 +152,7 @@ impl Bench {
         fs::remove_file(to_file)?;
         let logged = rate(events["Terminated"] - events["Started"]);
         let row = Row { at_least: true, ..Row::most("log throughput, of a file's", logged / direct, "x", 0.7) };
-        self.rows.push(row.beside("MB/s to a file", direct));
+        self.rows.push(row.with_baseline("MB/s to a file", direct));
         self.register(&job("idle", 10, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
         self.wait_running("idle", 10)?;
         std::thread::sleep(Duration::from_secs(2));
@@ -191,7 +191,8 @@ impl Bench {
         self.register(&job("many", MANY, "raw_exec", "host", "/bin/sleep", "\"3600\""))?;
         self.wait_running("many", MANY)?;
         let took = began.elapsed().as_secs_f64();
-        self.rows.push(Row::most("1,000 raw_exec allocations, all running", took, "s", 15.0).beside("s, bare", bare));
+        self.rows
+            .push(Row::most("1,000 raw_exec allocations, all running", took, "s", 15.0).with_baseline("s, bare", bare));
         // Wait until the servers have found all of them healthy and reported so.
         std::thread::sleep(Duration::from_secs(20));
         let memory = self.agent_memory()?;

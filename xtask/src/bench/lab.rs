@@ -513,7 +513,7 @@ fn report(samples: &[Vec<Vec<f64>>], connect: &[f64; 2], frames: &[Forwarded; FO
         let mut ratios = Vec::new();
         for (route, value) in ROUTES.iter().zip(&ways).skip(1) {
             let (name, ratio) = (route.name(), ways[0] / value);
-            let Some((_, bar)) = measure.bars.iter().find(|(barred, _)| barred == route) else {
+            let Some((_, bar)) = measure.bars.iter().find(|(baseline, _)| baseline == route) else {
                 print!("   {name} {ratio:.2}");
                 ratios.push(json!({ "baseline": name, "ratio": ratio }));
                 continue;

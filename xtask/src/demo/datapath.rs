@@ -87,7 +87,7 @@ impl Demo {
             Ok((taking.iter().map(String::as_str).eq(zone.iter().copied())).then_some(()))
         })?;
         let address = &self.cluster.nodes[node].address;
-        for address in [address.clone(), netns::beside(address)] {
+        for address in [address.clone(), netns::ipv6_counterpart(address)] {
             let line = ["iperf3", "-J", "-u", "-b", "20M", "-l", "1000", "-t", "1", "-p", "5201", "-c", &address];
             // iperf3's server may not listen yet; its client then prints an error instead of the counts.
             let end = wait_for("iperf3 to count datagrams", TIMEOUT, || {

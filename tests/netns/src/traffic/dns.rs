@@ -18,7 +18,7 @@ pub struct DnsLoad(Background<Counts>);
 
 #[derive(Default)]
 struct Counts {
-    asked: u64,
+    sent: u64,
     unanswered: u64,
 }
 
@@ -29,7 +29,7 @@ impl DnsLoad {
         Background::start(node, move |stop: &AtomicBool| {
             let mut counts = Counts::default();
             while !stop.load(Ordering::Relaxed) {
-                counts.asked += 1;
+                counts.sent += 1;
                 counts.unanswered += u64::from(!is_answered(&question)?);
                 std::thread::sleep(PAUSE);
             }
@@ -40,9 +40,9 @@ impl DnsLoad {
 
     /// Stops asking. An error says how many questions had no answer.
     pub fn check(self) -> Result<String> {
-        let Counts { asked: request, unanswered } = self.0.finish()?;
-        ensure!(unanswered == 0, "{unanswered} of {request} DNS questions were not answered");
-        Ok(format!("{request} DNS questions, all answered"))
+        let Counts { sent, unanswered } = self.0.finish()?;
+        ensure!(unanswered == 0, "{unanswered} of {sent} DNS questions were not answered");
+        Ok(format!("{sent} DNS questions, all answered"))
     }
 }
 

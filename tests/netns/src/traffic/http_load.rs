@@ -19,7 +19,7 @@ const REQUEST_LIMIT: Duration = Duration::from_secs(3);
 pub struct Load {
     stop: Arc<AtomicBool>,
     threads: Vec<JoinHandle<Option<()>>>,
-    tally: Arc<Mutex<Counts>>,
+    counts: Arc<Mutex<Counts>>,
 }
 
 /// Results since the load began or was last read.
@@ -52,22 +52,22 @@ impl Load {
         for number in 0..clients {
             let (stop, counts) = (Arc::clone(&stop), Arc::clone(&counts));
             let first = pause * number / clients;
-            let worker = Worker { target, pause, kept: number < clients / 2, stop, tally: counts };
+            let worker = Worker { target, pause, kept: number < clients / 2, stop, counts };
             threads.push(machine.enter(move || worker.run(first))?);
         }
-        Ok(Load { stop, threads, tally: counts })
+        Ok(Load { stop, threads, counts })
     }
 
     /// Waits until this many more requests have ended, however fast the machine is.
     pub fn wait_for(&self, requests: u64, limit: Duration) -> Result<()> {
-        let ended = || self.tally.lock().requests;
+        let ended = || self.counts.lock().requests;
         let enough = ended() + requests;
         wait_for("more requests", limit, || Ok((ended() >= enough).then_some(())))
     }
 
     /// Returns the results since the last call, and resets them.
     pub fn take(&self) -> Counts {
-        let mut counts = self.tally.lock();
+        let mut counts = self.counts.lock();
         let fresh = Counts { last_success: counts.last_success, ..Counts::default() };
         std::mem::replace(&mut *counts, fresh).closed()
     }
@@ -118,7 +118,7 @@ struct Worker {
     pause: Duration,
     kept: bool,
     stop: Arc<AtomicBool>,
-    tally: Arc<Mutex<Counts>>,
+    counts: Arc<Mutex<Counts>>,
 }
 
 impl Worker {
@@ -137,7 +137,7 @@ impl Worker {
         let had_connection = connection.is_some();
         let mut result = self.exchange(connection);
         if result.is_err() && had_connection {
-            self.tally.lock().connections_lost += 1;
+            self.counts.lock().connections_lost += 1;
             *connection = None;
             result = self.exchange(connection);
         }
@@ -145,8 +145,8 @@ impl Worker {
             *connection = None;
         }
         match result {
-            Ok(()) => self.tally.lock().succeeded(),
-            Err(error) => self.tally.lock().failed(format!("{error:#}")),
+            Ok(()) => self.counts.lock().succeeded(),
+            Err(error) => self.counts.lock().failed(format!("{error:#}")),
         }
     }
 

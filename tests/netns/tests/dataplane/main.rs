@@ -429,7 +429,7 @@ fn edge_ipv6(node: usize) -> IpAddr {
 /// from outside, which must be refused.
 fn allocations_by_ipv6(lab: &Lab) -> Result<()> {
     let vip = mapped_ipv6_vip(lab, "bridged")?;
-    let twin = |address: &Ipv4Addr| {
+    let mapped = |address: &Ipv4Addr| {
         let mut octets = vip.octets();
         octets[12..].copy_from_slice(&address.octets());
         IpAddr::from(octets)
@@ -437,14 +437,14 @@ fn allocations_by_ipv6(lab: &Lab) -> Result<()> {
     let from = lab.bridged.iter().map(|instance| instance.namespace.clone()).chain([lab.node(0).path()]);
     for namespace in from {
         for to in lab.bridged.iter().chain(&lab.hosted) {
-            let reply = by_tcp(&namespace, 0, SocketAddr::new(twin(to.address.ip()), to.address.port()))?;
+            let reply = by_tcp(&namespace, 0, SocketAddr::new(mapped(to.address.ip()), to.address.port()))?;
             ensure!(reply.by == to.name, "{reply:?}");
         }
     }
     for allocation in &lab.bridged {
         let reply = by_tcp(&allocation.namespace, 0, SocketAddr::new(CLIENT_IPV6.into(), WORLD.port()))?;
         ensure!(reply.client.ip() == edge_ipv6(allocation.node), "the world saw {reply:?}");
-        let own = twin(allocation.address.ip());
+        let own = mapped(allocation.address.ip());
         let route = format!("{own}/128 via {}", edge_ipv6(allocation.node));
         lab.cluster.router.sh(&format!("ip -6 route add {route}"))?;
         let reached = by_tcp(&lab.client(), 0, SocketAddr::new(own, allocation.address.port()));
@@ -480,10 +480,10 @@ fn trace_predicts_forwarding(lab: &Lab) -> Result<()> {
     {
         let (src, edge) = (format!("{CLIENT}:{port}"), SocketAddrV4::new(NODES[0], 7000));
         let output = lab.route(0, &["trace", "--src", &src, "--dst", &edge.to_string(), "--proto", proto])?;
-        let said_of = output.to_string();
+        let trace = output.to_string();
         let reply =
             if proto == "tcp" { by_tcp(&lab.client(), port, edge)? } else { by_udp(&lab.client(), port, edge)? };
-        ensure!(said_of.contains(&format!("allocation {}", reply.by)), "{} served, but {said_of}", reply.by);
+        ensure!(trace.contains(&format!("allocation {}", reply.by)), "{} served, but {trace}", reply.by);
         let local = lab.bridged.iter().any(|instance| instance.name == reply.by && instance.node == 0);
         let verdict = output["verdict"].as_str().unwrap_or_default();
         ensure!(

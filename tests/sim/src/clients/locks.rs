@@ -21,7 +21,7 @@ const KEY: &str = "lock";
 pub struct LockClients {
     all: [LockClient; 3],
     /// Requests by their number.
-    asked: BTreeMap<u64, LockRequest>,
+    pending: BTreeMap<u64, LockRequest>,
     pub acquired: u64,
 }
 
@@ -33,7 +33,7 @@ struct LockClient {
     /// One TTL after the last successful renewal was requested.
     safe_until: u64,
     /// The index of the newest answer.
-    told_at: u64,
+    reply_index: u64,
 }
 
 #[derive(Debug)]
@@ -65,16 +65,16 @@ impl LockClients {
             Some(id) => (id, LockChange::Renew { id }),
         };
         locker.session = Some(id);
-        self.asked.insert(number, LockRequest { locker: at, session: id, at: now });
+        self.pending.insert(number, LockRequest { locker: at, session: id, at: now });
         change
     }
 
     /// Tells a client the result of its request. `state` is the one right after it.
     pub fn answered(&mut self, number: u64, now: u64, state: &Catalog) -> Result<(), Violation> {
-        let Some(request) = self.asked.remove(&number) else { return Ok(()) };
+        let Some(request) = self.pending.remove(&number) else { return Ok(()) };
         self.check(now, state)?;
         let (locker, index) = (&mut self.all[request.locker], state.index().0);
-        if locker.session != Some(request.session) || index < locker.told_at {
+        if locker.session != Some(request.session) || index < locker.reply_index {
             return Ok(());
         }
         let Some(session) = state.lock_session(request.session) else {
@@ -86,13 +86,13 @@ impl LockClients {
         }
         let holds = holder(state) == Some(request.session);
         self.acquired += u64::from(holds && !locker.holds);
-        (locker.holds, locker.told_at) = (holds, index);
+        (locker.holds, locker.reply_index) = (holds, index);
         Ok(())
     }
 
     /// Compares what clients rely on with the state of a server, unless that is older than their knowledge.
     pub fn check(&self, now: u64, state: &Catalog) -> Result<(), Violation> {
-        let relying = self.all.iter().filter(|locker| now < locker.safe_until && locker.told_at <= state.index().0);
+        let relying = self.all.iter().filter(|locker| now < locker.safe_until && locker.reply_index <= state.index().0);
         for (locker, id) in relying.filter_map(|locker| Some((locker, locker.session?))) {
             let lost = match state.lock_session(id) {
                 None => "session",

@@ -16,7 +16,7 @@ pub struct Watchers {
     all: Vec<Watcher>,
     /// The changes of each command, as the first server reported them.
     batches: BTreeMap<u64, Arc<Batch>>,
-    pub told: u64,
+    pub changes_seen: u64,
 }
 
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl Watchers {
                     if first != batch {
                         return Err(violation(format!("two servers tell different changes at {}", batch.index)));
                     }
-                    self.told += 1;
+                    self.changes_seen += 1;
                     watcher.follow(batch)?;
                 }
                 Ok(None) => return watcher.compare(&replica.state),

@@ -214,8 +214,8 @@ fn may_share(holders: &[&Allocation]) -> bool {
             let newer = if a.job.version > b.job.version { a } else { b };
             let policy = newer.task_group().and_then(|group| group.update);
             // A promoted canary runs beside the old allocation until the next plan.
-            let beside = |policy: UpdatePolicy| policy.order == UpdateOrder::StartFirst || policy.canary > 0;
-            a.job.version != b.job.version && policy.is_some_and(beside)
+            let surges = |policy: UpdatePolicy| policy.order == UpdateOrder::StartFirst || policy.canary > 0;
+            a.job.version != b.job.version && policy.is_some_and(surges)
         }
         _ => false,
     }
