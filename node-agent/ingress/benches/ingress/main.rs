@@ -1,0 +1,57 @@
+//! `cargo xtask bench ingress [PART]... [OPTION]...` compares the ingress with nginx and HAProxy.
+//!
+//! ```text
+//!   wrk or h2load ──> proxy, one worker ──> origin         in a network namespace of their own
+//!      core 1             core 0            core 1
+//! ```
+//!
+//! The better peer is the baseline. A sample in which a request fails ends the run. The options are for profiling,
+//! as with `perf record -g -C 0 -- cargo xtask bench ingress kept --only meshctl --turns 1 --seconds 10`:
+//!
+//! | option | effect |
+//! |---|---|
+//! | `--only meshctl,nginx` | runs only these of `meshctl`, `nginx`, `haproxy` and `direct` |
+//! | `--turns N` | takes this many samples of each, instead of five |
+//! | `--seconds N` | sets the length of a sample |
+//! | `--binary PATH` | measures the ingress of this `meshctl`, instead of the code in this crate |
+
+mod idle;
+mod lab;
+mod load;
+mod origin;
+mod peers;
+mod proxy;
+mod routes;
+mod settings;
+mod throughput;
+
+use anyhow::Result;
+use bench_report::Report;
+use lab::Lab;
+use settings::Settings;
+use std::process::ExitCode;
+use throughput::WORKLOADS;
+
+fn main() -> Result<ExitCode> {
+    // The ingress is this program, which starts itself.
+    if let Some(code) = ingress::DAEMON.hidden_main(std::env::args_os()) {
+        return Ok(code);
+    }
+    let parts: Vec<&str> = WORKLOADS.iter().map(|workload| workload.part).chain(["idle", "routes"]).collect();
+    let settings = Settings::parse(std::env::args().skip(1), &parts)?;
+    let lab = Lab::enter()?;
+    let _origin = origin::start(&lab)?;
+    let mut report = Report::new("ingress");
+    for workload in WORKLOADS.iter().filter(|workload| settings.parts.has(workload.part)) {
+        report.add(workload.measure(&lab, &settings)?);
+    }
+    if settings.parts.has("idle") {
+        report.add(idle::plain(&lab, &settings)?);
+        report.add(idle::tls(&lab, &settings)?);
+    }
+    if settings.parts.has("routes") {
+        report.add(routes::measure(&lab, &settings)?);
+    }
+    report.finish()?;
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,83 @@
+//! The rows that compare requests per second.
+
+use crate::lab::Lab;
+use crate::load::{Load, Protocol};
+use crate::origin::{ECHO, LARGE, SMALL};
+use crate::proxy::Contender;
+use crate::settings::Settings;
+use anyhow::{Context, Result};
+use bench_report::{Row, Series, alternate};
+
+pub const KEPT: Load = Load::new(Protocol::Http1, 64, SMALL);
+pub const SECONDS: u32 = 2;
+
+pub const WORKLOADS: [Workload; 10] = [
+    Workload { target: 1.1, shows_direct: true, ..Workload::new("kept", "HTTP/1.1, 1 KB, 64 kept connections", KEPT) },
+    Workload::new("single", "HTTP/1.1, 1 KB, one connection", Load::new(Protocol::Http1, 1, SMALL)),
+    Workload::new("close", "HTTP/1.1, 1 KB, a connection per request", KEPT.reconnecting()),
+    Workload {
+        needs_less_cpu: true,
+        ..Workload::new("large", "HTTP/1.1, 1 MB, 16 kept connections", Load::new(Protocol::Http1, 16, LARGE))
+    },
+    Workload::new("http2", "HTTP/2 over TLS, 1 KB, 8 connections of 8 streams", Load::new(Protocol::Http2, 8, SMALL)),
+    Workload::new("grpc", "gRPC, 1 KB each way, 8 connections of 8 streams", Load::new(Protocol::Grpc, 8, ECHO)),
+    Workload::new(
+        "handshake",
+        "TLS 1.3, a full handshake per request",
+        Load::new(Protocol::Tls, 16, SMALL).reconnecting(),
+    ),
+    Workload::new("tls-large", "TLS 1.3, 1 MB, 16 kept connections", Load::new(Protocol::Tls, 16, LARGE)),
+    // These two share the time of one row.
+    Workload {
+        seconds: SECONDS / 2,
+        ..Workload::new(
+            "passthrough",
+            "TLS passthrough, 1 KB, 64 kept connections",
+            Load::new(Protocol::Passthrough, 64, SMALL),
+        )
+    },
+    Workload {
+        seconds: SECONDS / 2,
+        ..Workload::new(
+            "passthrough-large",
+            "TLS passthrough, 1 MB, 16 kept connections",
+            Load::new(Protocol::Passthrough, 16, LARGE),
+        )
+    },
+];
+
+pub struct Workload {
+    pub part: &'static str,
+    name: &'static str,
+    load: Load,
+    seconds: u32,
+    /// Our rate divided by the better peer's.
+    target: f64,
+    needs_less_cpu: bool,
+    shows_direct: bool,
+}
+
+impl Workload {
+    const fn new(part: &'static str, name: &'static str, load: Load) -> Self {
+        Self { part, name, load, seconds: SECONDS, target: 1.0, needs_less_cpu: false, shows_direct: false }
+    }
+
+    pub fn measure(&self, lab: &Lab, settings: &Settings) -> Result<Row> {
+        let contenders = settings.contenders.iter().filter(|one| self.shows_direct || **one != Contender::Direct);
+        let proxies = contenders.map(|one| one.start(lab, settings, self.load.body)).collect::<Result<Vec<_>>>()?;
+        let seconds = settings.seconds.unwrap_or(self.seconds);
+        let samples = alternate(settings.turns, &proxies, |proxy| self.load.sample(lab, proxy, seconds));
+        let samples = samples.with_context(|| format!("failed to measure part `{}`", self.part))?;
+        let series = |index: usize| Series::new(proxies[index].contender.name(), &samples[index]);
+        let mut row = Row::rate(self.name, "requests/s", series(0));
+        for (index, proxy) in proxies.iter().enumerate().skip(1) {
+            let is_direct = proxy.contender == Contender::Direct;
+            row = if is_direct { row.reference(series(index)) } else { row.baseline(series(index)) };
+        }
+        // Without both peers, the better one is unknown.
+        if settings.contenders.starts_with(&[Contender::Meshctl, Contender::Nginx, Contender::Haproxy]) {
+            row = row.target_ratio(self.target);
+        }
+        Ok(if self.needs_less_cpu { row.less_cpu() } else { row })
+    }
+}
