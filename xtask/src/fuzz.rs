@@ -10,10 +10,11 @@ use std::fs;
 use std::path::Path;
 
 /// The packages of fuzz targets.
-const PACKAGES: [&str; 5] = [
+const PACKAGES: [&str; 6] = [
     "ebpf/packet/fuzz",
     "control/server/fuzz",
     "control/jobspec/fuzz",
+    "common/http-codec/fuzz",
     "common/route-tags/fuzz",
     "common/template/fuzz",
 ];
