@@ -2,7 +2,9 @@
 //!
 //! ```text
 //! agent ── DaemonClient ──> daemon::coordinator ── routing table ──> worker (one thread per core, nothing shared)
-//!                                                  client ─> downstream ─> http::exchange ─> upstream ─> instance
+//!
+//! client ─> downstream::{http1, http2} ─> http::{exchange, forward, transfer} ─> upstream ─> instance
+//!                                              └─ filters        └─ body ─> transport
 //! ```
 //!
 //! TLS connections are passed through unmodified if their server name has a route for that.
@@ -11,21 +13,28 @@
 //! is down. The crate `route-tags` makes the routing decisions.
 
 mod auth;
+mod body;
+mod clock;
 mod daemon;
 mod downstream;
+mod filters;
 mod http;
 mod options;
+mod random;
 mod telemetry;
 #[cfg(test)]
 mod tests;
+mod transport;
 mod upstream;
 mod worker;
 
 pub use auth::Scheme;
+pub use daemon::certificates::{CertificateReport, CertificateStatus, CertificateUpdate, ClusterCertificate};
 pub use daemon::health::ServiceHealth;
+pub use daemon::pages::Pages;
 pub use daemon::protocol::{GetReport, NodeState, Report, RouteEntry, Update};
-pub use options::{Options, Secure, Strategy};
-pub use route_tags::Matcher;
+pub use options::{ExternalAuth, LogFormat, Options, Secure, Strategy};
+pub use route_tags::{Matcher, Sts};
 pub use telemetry::stats::{RouteStats, StatsByRoute, metric_families};
 
 use drivers::daemon::{DaemonClient, DaemonDir, DaemonKind};

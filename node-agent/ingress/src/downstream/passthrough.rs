@@ -1,77 +1,63 @@
 //! Layer 4 passthrough. The port, or the TLS server name, selects the service; bytes are then copied in both
 //! directions.
 
-use crate::telemetry::access_log::LogEntry;
+use crate::body::{Progress, tunnel};
+use crate::telemetry::access_log::Record;
+use crate::telemetry::stats::Event;
+use crate::transport::{Connection, Stream};
 use crate::upstream::Lease;
-use crate::upstream::tls::Io;
 use crate::worker::Worker;
-use hyper::StatusCode;
 use route_tags::proxy_protocol::Endpoints;
 use route_tags::{RouteNode, Target};
-use std::io;
-use std::rc::Rc;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
-use tokio::io::{AsyncWriteExt, copy_bidirectional};
-use tokio::net::TcpStream;
-
-/// A connection, and what has been read from it.
-pub struct Client {
-    pub stream: TcpStream,
-    pub sent: Vec<u8>,
-}
 
 /// Connects the client to an instance, and returns when both have finished. Counted as a request, with the equivalent
 /// status. Connections beyond the passthrough limit are closed.
-pub async fn serve(worker: &Rc<Worker>, route: &RouteNode, endpoints: Endpoints, client: Client) {
-    let started = Instant::now();
-    let entry = worker.log.as_ref().map(|_| LogEntry::of_connection(endpoints.client.ip().to_canonical(), &route.host));
+pub async fn serve(worker: &Worker, route: &RouteNode, endpoints: Endpoints, mut client: Connection) {
+    let (started, to_client) = (Instant::now(), Progress::default());
+    let peer = SocketAddr::new(endpoints.client.ip().to_canonical(), endpoints.client.port());
     let permit = worker.passthrough_permits.try_acquire();
-    let connected =
-        if permit.is_ok() { connect(worker, route, endpoints).await } else { Err(StatusCode::SERVICE_UNAVAILABLE) };
-    let status = match connected {
-        Err(status) => status,
-        Ok((target, instance, _lease)) => {
-            // Either side may end the connection as it likes.
-            let _ = relay(client, target, instance, endpoints).await;
-            StatusCode::OK
+    let connected = if permit.is_ok() { connect(worker, route, peer.ip()).await } else { Err(503) };
+    let (status, target) = match connected {
+        Err(status) => (status, None),
+        Ok((target, stream, _lease)) => {
+            let mut instance = Connection::new(stream);
+            let (reader, mut writer) = instance.split();
+            if target.rules.proxy_protocol {
+                writer.output().extend_from_slice(endpoints.header().as_bytes());
+            }
+            tunnel(client.split(), (reader, writer), &to_client).await;
+            (200, Some(target))
         }
     };
-    worker.stats.record(&route.name, status.as_u16(), started.elapsed());
-    if let (Some(log), Some(entry)) = (&worker.log, &entry) {
-        log.write(entry, &route.name, status.as_u16(), started.elapsed());
+    let took = started.elapsed();
+    worker.stats.record(&route.name, status, took);
+    if let Some(log) = &worker.log {
+        let (host, route, body_bytes) = (&route.host, &route.name, to_client.bytes.get());
+        log.write(&Record { peer, is_secure: false, request: None, host, route, target, status, body_bytes, took });
     }
 }
 
-async fn connect<'a>(
-    worker: &Rc<Worker>,
-    route: &'a RouteNode,
-    endpoints: Endpoints,
-) -> Result<(&'a Target, Box<dyn Io>, Lease), StatusCode> {
+/// The error is a status.
+async fn connect<'r>(
+    worker: &Worker,
+    route: &'r RouteNode,
+    client: IpAddr,
+) -> Result<(&'r Target, Stream, Lease), u16> {
     let mut tried = Vec::new();
     loop {
-        let target = worker.choose(route, &tried).ok_or(StatusCode::SERVICE_UNAVAILABLE)?;
-        if !target.rules.allows(endpoints.client.ip(), std::iter::empty()) {
-            return Err(StatusCode::FORBIDDEN);
+        let target = worker.balancer().choose(route, None, &tried).ok_or(503_u16)?;
+        if !target.rules.allows(client, std::iter::empty()) {
+            return Err(403);
         }
-        let error = match worker.upstreams.open_to(target).await {
-            Ok((instance, lease)) => return Ok((target, instance, lease)),
-            Err(error) => error,
-        };
+        if let Ok((stream, lease)) = worker.upstreams.open(target).await {
+            return Ok((target, stream, lease));
+        }
+        worker.stats.count(&route.name, Event::ConnectFailed);
         tried.push(target.address);
-        if !worker.should_retry(route, &tried, &error) {
-            return Err(StatusCode::BAD_GATEWAY);
+        if !worker.balancer().can_retry(route, &tried, None, false) {
+            return Err(502);
         }
     }
-}
-
-async fn relay(
-    Client { mut stream, sent }: Client,
-    target: &Target,
-    mut instance: Box<dyn Io>,
-    endpoints: Endpoints,
-) -> io::Result<()> {
-    let header = if target.rules.proxy_protocol { endpoints.header() } else { String::new() };
-    instance.write_all(&[header.as_bytes(), &sent].concat()).await?;
-    drop(sent);
-    copy_bidirectional(&mut stream, &mut instance).await.map(drop)
 }

@@ -1,7 +1,7 @@
 //! Reads what precedes the requests of a connection: the PROXY protocol header of a load balancer, and the TLS
 //! ClientHello with the server name.
 
-use crate::downstream::passthrough::Client;
+use crate::transport::{Connection, Socket, Stream};
 use route_tags::proxy_protocol::{BYTES_MAX, Endpoints, Header};
 use rustls::ServerConfig;
 use rustls::server::{Accepted, Acceptor};
@@ -97,8 +97,8 @@ impl ClientHello {
     }
 
     /// Returns the connection and the bytes read so far, for passthrough.
-    pub fn into_passthrough(self) -> Client {
-        Client { stream: self.stream, sent: self.sent }
+    pub fn into_passthrough(self) -> Connection {
+        Connection::with_read_ahead(Stream::Tcp(Socket::new(self.stream)), &self.sent)
     }
 
     pub async fn refuse(mut self) -> io::Result<()> {

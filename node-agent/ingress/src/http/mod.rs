@@ -1,5 +1,9 @@
-//! Proxying of HTTP requests: routing, retries, headers and bodies.
+//! Handles a request, whichever version of HTTP it arrived in.
 
-pub(crate) mod body;
+pub(crate) mod client;
+pub(crate) mod convert;
 pub(crate) mod exchange;
-pub(crate) mod headers;
+pub(crate) mod forward;
+pub(crate) mod forwarded;
+pub(crate) mod reply;
+pub(crate) mod transfer;

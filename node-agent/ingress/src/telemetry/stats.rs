@@ -1,10 +1,11 @@
 //! Request counts by route and status. Each thread has its own, so its lock is contended only while
 //! metrics are being read.
 
+use foldhash::HashMap;
 use metrics::{Family, Histogram};
 use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,57 @@ pub struct RouteStats {
     pub seconds: f64,
     /// Requests by duration, with the bounds in `BUCKETS` and one more for longer ones.
     pub buckets: [u64; BUCKETS.len() + 1],
+    /// Occurrences by the name of an [`Event`].
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub events: BTreeMap<String, u64>,
+}
+
+/// What a status alone does not tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    MalformedRequest,
+    RequestTooLarge,
+    /// A client has exceeded a time limit for sending a request or reading a response.
+    SlowClient,
+    /// A client has broken the rules of HTTP/2 or sent a flood of frames, and its connection was closed.
+    Http2Error,
+    TlsHandshakeFailed,
+    ConnectFailed,
+    /// An instance has closed the connection, or exceeded the time limit, without a response.
+    NoResponse,
+    MalformedResponse,
+    TruncatedResponse,
+    Retried,
+    RetryBudgetExhausted,
+    InstanceEjected,
+    RateLimited,
+    CorsDenied,
+    AuthDenied,
+    /// The authentication service has not answered.
+    AuthFailed,
+}
+
+impl Event {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::MalformedRequest => "malformed_request",
+            Self::RequestTooLarge => "request_too_large",
+            Self::SlowClient => "slow_client",
+            Self::Http2Error => "http2_error",
+            Self::TlsHandshakeFailed => "tls_handshake_failed",
+            Self::ConnectFailed => "connect_failed",
+            Self::NoResponse => "no_response",
+            Self::MalformedResponse => "malformed_response",
+            Self::TruncatedResponse => "truncated_response",
+            Self::Retried => "retried",
+            Self::RetryBudgetExhausted => "retry_budget_exhausted",
+            Self::InstanceEjected => "instance_ejected",
+            Self::RateLimited => "rate_limited",
+            Self::CorsDenied => "cors_denied",
+            Self::AuthDenied => "auth_denied",
+            Self::AuthFailed => "auth_failed",
+        }
+    }
 }
 
 impl RouteStats {
@@ -30,6 +82,9 @@ impl RouteStats {
     fn add(&mut self, other: &RouteStats) {
         for (status, requests) in &other.requests {
             *self.requests.entry(*status).or_default() += requests;
+        }
+        for (event, count) in &other.events {
+            *self.events.entry(event.clone()).or_default() += count;
         }
         self.seconds += other.seconds;
         self.buckets.iter_mut().zip(other.buckets).for_each(|(bucket, more)| *bucket += more);
@@ -57,6 +112,10 @@ impl Stats {
         count.buckets[bucket.unwrap_or(BUCKETS.len())] += 1;
     }
 
+    pub fn count(&self, route: &Arc<str>, event: Event) {
+        *self.lock().entry(Arc::clone(route)).or_default().events.entry(event.name().to_owned()).or_default() += 1;
+    }
+
     pub fn add_to(&self, counts: &mut StatsByRoute) {
         for (route, count) in &*self.lock() {
             counts.entry(route.to_string()).or_default().add(count);
@@ -80,9 +139,18 @@ pub fn metric_families(stats: &StatsByRoute) -> Vec<Family> {
         stats.requests.iter().map(move |(status, requests)| (labels(status), *requests as f64))
     });
     let durations = stats.iter().map(|(route, stats)| (vec![("route", route.clone())], stats.histogram()));
+    let events = stats.iter().flat_map(|(route, stats)| {
+        let labels = move |event: &String| vec![("route", route.clone()), ("event", event.clone())];
+        stats.events.iter().map(move |(event, count)| (labels(event), *count as f64))
+    });
     vec![
         Family::counter("meshctl_ingress_requests_total", "HTTP requests by route and status.").series(requests),
         Family::histogram("meshctl_ingress_request_seconds", "Duration of requests until the end of the response.")
             .distributions(durations),
+        Family::counter(
+            "meshctl_ingress_events_total",
+            "Faults of clients and instances, retries and refusals, by route.",
+        )
+        .series(events),
     ]
 }

@@ -1,15 +1,29 @@
 //! TLS connections to instances.
 
+use crate::transport::Io;
+use route_tags::{HostHeader, Rules};
 use rustls::pki_types::ServerName;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
 
-/// A byte stream, with or without TLS.
-pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+/// The name that an instance is asked for: that of `grpcservername=`, or else that of `host=` without its port.
+pub fn server_name(rules: &Rules) -> Option<&str> {
+    match (&rules.server_name, &rules.host) {
+        (Some(name), _) => Some(name),
+        (None, HostHeader::Named(host)) if rules.upstream.has_tls() => {
+            host.split(':').next().filter(|name| ServerName::try_from(*name).is_ok())
+        }
+        (None, _) => None,
+    }
+}
+
+/// Whether one side has refused the other's name or certificate.
+pub fn is_refusal(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(rustls::Error::InvalidCertificate(_) | rustls::Error::AlertReceived(_)))
+}
 
 /// Performs a TLS handshake. The certificate must be valid for `name` or, without one, for the address,
 /// unless verification is disabled.

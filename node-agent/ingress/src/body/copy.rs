@@ -1,0 +1,155 @@
+//! Moves a body from its source to a sink. Nothing is held back: the sink is flushed whenever the source has to wait.
+
+use crate::body::{Data, Sink, Source, StreamError};
+use crate::filters::{Compressor, Flush};
+use crate::transport::{Buffer, Reader, Writer};
+use http_codec::Framing;
+use std::cell::Cell;
+use std::future::poll_fn;
+use std::task::{Context, Poll, ready};
+
+/// From this size on, two calls of `splice` cost less than copying.
+const SPLICE_BYTES_MIN: usize = 16 << 10;
+/// A stream of unknown length is spliced only while this much waits at a time, as each pause then costs another call.
+const BACKLOG_BYTES_MIN: usize = 48 << 10;
+/// Bytes that are compressed before other requests get their turn.
+const COMPRESSED_BYTES_PER_TURN: usize = 16 << 10;
+
+#[derive(Debug)]
+pub enum CopyError {
+    Read(StreamError),
+    Write(StreamError),
+}
+
+/// The state of a copy, for others to look at while it runs.
+#[derive(Default)]
+pub struct Progress {
+    /// Bytes passed to the sink.
+    pub bytes: Cell<u64>,
+    /// The copy is waiting for its source.
+    pub is_reading: Cell<bool>,
+}
+
+impl Progress {
+    fn add(&self, bytes: usize) {
+        self.bytes.set(self.bytes.get() + bytes as u64);
+    }
+}
+
+pub async fn copy(source: &mut Source<'_>, sink: &mut Sink<'_>, progress: &Progress) -> Result<(), CopyError> {
+    while !source.is_done() {
+        poll_fn(|cx| poll_source(cx, source, sink, progress)).await?;
+        let is_last = source.has_ended() && source.trailers().is_none();
+        let data = source.take();
+        let length = data.len();
+        progress.add(length);
+        if let Some(data) = sink.try_send(data, is_last).map_err(CopyError::Write)? {
+            sink.send(data).await.map_err(CopyError::Write)?;
+        }
+        let is_bulk = |left: u64| left >= SPLICE_BYTES_MIN as u64 && (left < u64::MAX || length >= BACKLOG_BYTES_MIN);
+        if source.spliceable().is_some_and(is_bulk)
+            && let Some(writer) = sink.splice_target()
+        {
+            Box::pin(splice(source, writer, progress)).await?;
+        }
+    }
+    sink.finish(source.trailers()).map_err(CopyError::Write)?;
+    poll_fn(|cx| sink.poll_flush(cx)).await.map_err(CopyError::Write)
+}
+
+/// Waits for the source, and meanwhile flushes and watches the sink.
+fn poll_source(
+    cx: &mut Context<'_>,
+    source: &mut Source<'_>,
+    sink: &mut Sink<'_>,
+    progress: &Progress,
+) -> Poll<Result<(), CopyError>> {
+    progress.is_reading.set(false);
+    if let Poll::Ready(ready) = source.poll_ready(cx) {
+        return Poll::Ready(ready.map_err(CopyError::Read));
+    }
+    ready!(sink.poll_flush(cx)).map_err(CopyError::Write)?;
+    if sink.poll_closed(cx).is_ready() {
+        return Poll::Ready(Err(CopyError::Write(StreamError::Closed)));
+    }
+    progress.is_reading.set(true);
+    Poll::Pending
+}
+
+/// Splices until the body ends, there is no pipe, or a stream of unknown length slows down.
+async fn splice(source: &mut Source<'_>, writer: &mut Writer<'_>, progress: &Progress) -> Result<(), CopyError> {
+    writer.flush().await.map_err(|error| CopyError::Write(error.into()))?;
+    while let Some(left) = source.spliceable() {
+        progress.is_reading.set(true);
+        let filled = poll_fn(|cx| source.poll_splice(cx)).await;
+        progress.is_reading.set(false);
+        let Some((mut pipe, length)) = filled.map_err(CopyError::Read)? else { break };
+        progress.add(length);
+        poll_fn(|cx| writer.poll_splice(cx, &mut pipe)).await.map_err(|error| CopyError::Write(error.into()))?;
+        if left == u64::MAX && length < BACKLOG_BYTES_MIN {
+            break;
+        }
+    }
+    Ok(())
+}
+
+pub async fn copy_compressed(
+    source: &mut Source<'_>,
+    sink: &mut Sink<'_>,
+    compressor: &mut Compressor,
+    progress: &Progress,
+) -> Result<(), CopyError> {
+    let (mut output, mut in_turn) = (Buffer::default(), 0);
+    while !source.is_done() {
+        poll_fn(|cx| poll_source(cx, source, sink, progress)).await?;
+        for part in source.take().chunks(COMPRESSED_BYTES_PER_TURN) {
+            compressor.compress(part, Flush::No, output.bytes_mut());
+            send(sink, &mut output, progress).await?;
+            in_turn += part.len();
+            if in_turn >= COMPRESSED_BYTES_PER_TURN {
+                in_turn = 0;
+                tokio::task::yield_now().await;
+            }
+        }
+        match poll_fn(|cx| Poll::Ready(source.poll_ready(cx))).await {
+            Poll::Ready(ready) => ready.map_err(CopyError::Read)?,
+            Poll::Pending => {
+                compressor.compress(&[], Flush::Sync, output.bytes_mut());
+                send(sink, &mut output, progress).await?;
+            }
+        }
+    }
+    compressor.compress(&[], Flush::Finish, output.bytes_mut());
+    send(sink, &mut output, progress).await?;
+    copy(source, sink, progress).await
+}
+
+async fn send(sink: &mut Sink<'_>, output: &mut Buffer, progress: &Progress) -> Result<(), CopyError> {
+    progress.add(output.bytes().len());
+    if let Some(data) = sink.try_send(Data::Borrowed(output.bytes()), false).map_err(CopyError::Write)? {
+        sink.send(data).await.map_err(CopyError::Write)?;
+    }
+    output.release();
+    Ok(())
+}
+
+/// Copies in both directions until both have ended, or one fails. `to_client` counts what the client gets.
+pub async fn tunnel(client: (Reader<'_>, Writer<'_>), instance: (Reader<'_>, Writer<'_>), to_client: &Progress) {
+    let to_instance = Progress::default();
+    // Either side may end the connection as it likes.
+    let _ = tokio::try_join!(relay(client.0, instance.1, &to_instance), relay(instance.0, client.1, to_client));
+}
+
+async fn relay(from: Reader<'_>, to: Writer<'_>, progress: &Progress) -> Result<(), CopyError> {
+    let mut sink = Sink::http1(to, Framing::UntilClose);
+    let copied = copy(&mut Source::http1(from, Framing::UntilClose), &mut sink, progress).await;
+    if let Err(CopyError::Read(_)) = copied {
+        // What arrived before the error is still delivered.
+        let _ = sink.flush().await;
+    }
+    copied?;
+    if let Sink::Http1 { writer, .. } = &mut sink {
+        writer.shutdown().await.map_err(|error| CopyError::Write(error.into()))?;
+    }
+    Ok(())
+}

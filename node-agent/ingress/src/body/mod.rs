@@ -1,0 +1,44 @@
+//! Streams a body from one side to the other, in any combination of HTTP/1 and HTTP/2. No body is buffered as a whole.
+
+mod copy;
+mod sink;
+mod source;
+
+pub use copy::{CopyError, Progress, copy, copy_compressed, tunnel};
+pub use sink::Sink;
+pub use source::{Data, Source};
+
+use http_codec::ParseError;
+use std::io;
+
+/// Why a message could not be read or written.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Http2(Box<h2::Error>),
+    #[error(transparent)]
+    Malformed(#[from] ParseError),
+    #[error("the body exceeds the size limit")]
+    TooLarge,
+    #[error("the peer closed the connection or stream")]
+    Closed,
+}
+
+impl From<h2::Error> for StreamError {
+    fn from(error: h2::Error) -> Self {
+        Self::Http2(Box::new(error))
+    }
+}
+
+impl StreamError {
+    pub fn is_timeout(&self) -> bool {
+        let error = match self {
+            Self::Io(error) => Some(error),
+            Self::Http2(error) => error.get_io(),
+            _ => None,
+        };
+        error.is_some_and(|error| error.kind() == io::ErrorKind::TimedOut)
+    }
+}

@@ -1,0 +1,257 @@
+//! Tells instances about the client, in the same headers that fabio sends.
+//!
+//! Forwarding headers from a client are trusted only if its address is in a range configured for load balancers in
+//! front of this proxy. Any other client could claim any address.
+
+use crate::options::Options;
+use http_codec::name::{
+    FORWARDED, NameSet, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO,
+    X_REAL_IP,
+};
+use http_codec::{Headers, Name};
+use std::io::Write;
+use std::net::{IpAddr, SocketAddr};
+
+/// What load balancers pass on as their client has sent it.
+const DERIVED: NameSet =
+    NameSet::of(&[FORWARDED, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX, X_FORWARDED_PROTO, X_REAL_IP]);
+
+/// Which of a peer's forwarding headers are trusted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Trust {
+    Nothing,
+    /// What load balancers write themselves: the last entries of `X-Forwarded-For` and `X-Forwarded-Proto`. They pass
+    /// the other headers on as their client has sent them.
+    LastHop,
+    Everything,
+}
+
+impl Trust {
+    pub fn of(options: &Options, peer: IpAddr) -> Self {
+        match (options.trusts(peer), options.derives_forwarded) {
+            (false, _) => Self::Nothing,
+            (true, true) => Self::LastHop,
+            (true, false) => Self::Everything,
+        }
+    }
+}
+
+/// Properties of a client connection that are the same for all of its requests.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    pub address: SocketAddr,
+    trust: Trust,
+    has_tls: bool,
+    /// The IP address as text, and then the peer's element of `Forwarded` for HTTPS.
+    text: Vec<u8>,
+    address_length: usize,
+}
+
+impl Peer {
+    pub fn new(address: SocketAddr, trust: Trust, has_tls: bool) -> Self {
+        let ip = address.ip().to_canonical();
+        let mut text = Vec::with_capacity(64);
+        write_address(ip, &mut text);
+        let address_length = text.len();
+        write_element(ip, "https", &mut text);
+        Self { address: SocketAddr::new(ip, address.port()), trust, has_tls, text, address_length }
+    }
+
+    /// Whether the client uses TLS, to this proxy or to the load balancer in front of it.
+    pub fn is_secure(&self, headers: &Headers) -> bool {
+        if !headers.contains_any(DERIVED) {
+            return self.has_tls;
+        }
+        let scheme = match self.trust {
+            Trust::Nothing => None,
+            Trust::LastHop => headers.list(X_FORWARDED_PROTO).next_back(),
+            Trust::Everything => headers.list(X_FORWARDED_PROTO).next().or_else(|| forwarded_proto(headers)),
+        };
+        scheme
+            .map_or(self.has_tls, |scheme| scheme.eq_ignore_ascii_case(b"https") || scheme.eq_ignore_ascii_case(b"wss"))
+    }
+
+    /// The client behind trusted proxies: the last of the `hops` that is none of them, or else the last one.
+    pub fn client(&self, hops: &[IpAddr], options: &Options) -> IpAddr {
+        let hops = if self.trust == Trust::Nothing { &[] } else { hops };
+        let client = hops.iter().rfind(|hop| !options.trusts(**hop)).or(hops.last());
+        client.map_or(self.address.ip(), IpAddr::to_canonical)
+    }
+
+    /// Adds the headers that tell the instance about the client and the original request. All of them describe the same
+    /// client and scheme.
+    pub fn add_forwarding_headers(&self, headers: &mut Headers, host: &str, is_secure: bool) {
+        let (scheme, port) = if is_secure { ("https", "443") } else { ("http", "80") };
+        if self.trust == Trust::Nothing {
+            headers.remove(X_FORWARDED_FOR);
+        }
+        if self.trust != Trust::Everything {
+            headers.remove_all(DERIVED);
+        }
+        let (address, element) = self.text.split_at(self.address_length);
+        if let Some(client) = last_forwarded_for(headers) {
+            add_unless_present(headers, FORWARDED, |value| write_element(client, scheme, value));
+            add_unless_present(headers, X_REAL_IP, |value| write_address(client, value));
+        }
+        headers.join(X_FORWARDED_FOR, b", ", Some(address));
+        headers.join(FORWARDED, b", ", Some(&element[..element.len() - "https".len() + scheme.len()]));
+        add_unless_present(headers, X_REAL_IP, |value| value.extend_from_slice(address));
+        add_unless_present(headers, X_FORWARDED_PROTO, |value| value.extend_from_slice(scheme.as_bytes()));
+        add_unless_present(headers, X_FORWARDED_HOST, |value| value.extend_from_slice(host.as_bytes()));
+        let port = port_of(host).unwrap_or(port);
+        add_unless_present(headers, X_FORWARDED_PORT, |value| value.extend_from_slice(port.as_bytes()));
+    }
+}
+
+/// Replaces `hops` by the addresses in `X-Forwarded-For`.
+#[inline]
+pub fn read_hops(headers: &Headers, hops: &mut Vec<IpAddr>) {
+    hops.clear();
+    if headers.contains(X_FORWARDED_FOR) {
+        let entries = headers.list(X_FORWARDED_FOR).filter_map(|entry| str::from_utf8(entry).ok());
+        hops.extend(entries.flat_map(route_tags::forwarded_for));
+    }
+}
+
+#[inline]
+fn add_unless_present(headers: &mut Headers, name: Name<'_>, write: impl FnOnce(&mut Vec<u8>)) {
+    if !headers.contains(name) {
+        headers.append_with(name, write);
+    }
+}
+
+/// The address that the peer has appended. If that is invalid, earlier entries are not used instead, because a client
+/// wrote them.
+fn last_forwarded_for(headers: &Headers) -> Option<IpAddr> {
+    let last = str::from_utf8(headers.list(X_FORWARDED_FOR).next_back()?).ok()?;
+    route_tags::forwarded_for(last).next().map(|address| address.to_canonical())
+}
+
+/// The scheme in the first element of `Forwarded` (RFC 7239 section 5.4).
+fn forwarded_proto(headers: &Headers) -> Option<&[u8]> {
+    let first = str::from_utf8(headers.list(FORWARDED).next()?).ok()?;
+    let mut pairs = first.split(';').filter_map(|pair| pair.trim().split_once('='));
+    pairs.find(|(name, _)| name.eq_ignore_ascii_case("proto")).map(|(_, scheme)| scheme.trim_matches('"').as_bytes())
+}
+
+fn write_element(address: IpAddr, scheme: &str, to: &mut Vec<u8>) {
+    to.extend_from_slice(if address.is_ipv4() { b"for=" } else { b"for=\"[" });
+    write_address(address, to);
+    to.extend_from_slice(if address.is_ipv4() { b";proto=" } else { b"]\";proto=" });
+    to.extend_from_slice(scheme.as_bytes());
+}
+
+fn write_address(address: IpAddr, to: &mut Vec<u8>) {
+    let IpAddr::V4(address) = address else {
+        // Writing to memory cannot fail.
+        return drop(write!(to, "{address}"));
+    };
+    for octet in address.octets() {
+        to.extend_from_slice(itoa::Buffer::new().format(octet).as_bytes());
+        to.push(b'.');
+    }
+    to.pop();
+}
+
+fn port_of(host: &str) -> Option<&str> {
+    let digits = host.bytes().rev().take_while(u8::is_ascii_digit).count();
+    let (name, port) = host.split_at(host.len() - digits);
+    Some(port).filter(|_| digits > 0 && name.ends_with(':'))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Lines<'a> = &'a [(&'a str, &'a str)];
+
+    fn peer(address: &str, trust: Trust) -> Peer {
+        Peer::new(SocketAddr::new(address.parse().unwrap(), 4711), trust, false)
+    }
+
+    fn headers(lines: Lines<'_>) -> Headers {
+        lines.iter().copied().collect()
+    }
+
+    fn forwarded(peer: &Peer, before: Lines<'_>, host: &str) -> Headers {
+        let mut headers = headers(before);
+        let is_secure = peer.is_secure(&headers);
+        peer.add_forwarding_headers(&mut headers, host, is_secure);
+        headers
+    }
+
+    fn text(headers: &Headers, name: Name<'_>) -> String {
+        headers.get_all(name).map(|line| String::from_utf8_lossy(line)).collect::<Vec<_>>().join("\n")
+    }
+
+    fn forwarded_header(peer: &Peer, before: Lines<'_>, name: &str) -> String {
+        text(&forwarded(peer, before, "a.example:8080"), name.into())
+    }
+
+    #[test]
+    fn only_a_trusted_peers_forwarding_headers_are_kept() {
+        let balancer = peer("10.0.0.1", Trust::Everything);
+        let untrusted = peer("2001:db8::1", Trust::Nothing);
+        let before = [
+            ("x-forwarded-for", "192.0.2.1"),
+            ("x-real-ip", "192.0.2.1"),
+            ("x-forwarded-proto", "https"),
+            ("forwarded", "for=192.0.2.1"),
+        ];
+        for (name, by_balancer, by_untrusted) in [
+            ("x-forwarded-for", "192.0.2.1, 10.0.0.1", "2001:db8::1"),
+            ("x-real-ip", "192.0.2.1", "2001:db8::1"),
+            ("x-forwarded-proto", "https", "http"),
+            ("x-forwarded-host", "a.example:8080", "a.example:8080"),
+            ("x-forwarded-port", "8080", "8080"),
+            ("forwarded", "for=192.0.2.1, for=10.0.0.1;proto=https", "for=\"[2001:db8::1]\";proto=http"),
+        ] {
+            assert_eq!(
+                (forwarded_header(&balancer, &before, name), forwarded_header(&untrusted, &before, name)),
+                (by_balancer.into(), by_untrusted.into())
+            );
+        }
+        assert!(balancer.is_secure(&headers(&before)) && !untrusted.is_secure(&headers(&before)));
+        // A load balancer added its own line after one that its client had made up.
+        let lines = [("x-forwarded-for", "198.51.100.1"), ("X-Forwarded-For", "192.0.2.1")];
+        assert_eq!(forwarded_header(&balancer, &lines, "x-forwarded-for"), "198.51.100.1, 192.0.2.1, 10.0.0.1");
+    }
+
+    /// `Forwarded`, `X-Real-Ip`, and `X-Forwarded-Proto`, `-Host`, `-Port` and `-Prefix` behind a balancer.
+    fn behind_balancer(trust: Trust, before: Lines<'_>) -> [String; 6] {
+        let headers = forwarded(&peer("10.0.0.1", trust), before, "a.example");
+        [FORWARDED, X_REAL_IP, X_FORWARDED_PROTO, X_FORWARDED_HOST, X_FORWARDED_PORT, X_FORWARDED_PREFIX]
+            .map(|name| text(&headers, name))
+    }
+
+    const OVER_TLS: [&str; 6] =
+        ["for=203.0.113.9;proto=https, for=10.0.0.1;proto=https", "203.0.113.9", "https", "a.example", "443", ""];
+
+    #[test]
+    fn all_headers_agree_behind_a_balancer_that_terminates_tls() {
+        for trust in [Trust::LastHop, Trust::Everything] {
+            let before = [("x-forwarded-for", "203.0.113.9"), ("x-forwarded-proto", "https")];
+            assert_eq!(behind_balancer(trust, &before), OVER_TLS);
+        }
+        let standard = [("x-forwarded-for", "203.0.113.9"), ("forwarded", "for=203.0.113.9;proto=https")];
+        assert_eq!(behind_balancer(Trust::Everything, &standard), OVER_TLS);
+    }
+
+    #[test]
+    fn derived_headers_ignore_what_the_balancer_only_passes_on() {
+        let forged = [
+            ("x-forwarded-for", "127.0.0.1, 203.0.113.9:4711"),
+            ("x-forwarded-proto", "http, https"),
+            ("x-real-ip", "127.0.0.1"),
+            ("x-forwarded-host", "forged.example"),
+            ("x-forwarded-port", "1"),
+            ("x-forwarded-prefix", "/forged"),
+            ("forwarded", "for=127.0.0.1"),
+        ];
+        assert_eq!(behind_balancer(Trust::LastHop, &forged), OVER_TLS);
+        assert_eq!(behind_balancer(Trust::Everything, &forged)[3], "forged.example");
+        let real_ip = |list| behind_balancer(Trust::LastHop, &[("x-forwarded-for", list)])[1].clone();
+        let lists = ["192.0.2.1, 10.9.9.9", "192.0.2.1, unknown", "[2001:db8::1]:80", ""];
+        assert_eq!(lists.map(real_ip), ["10.9.9.9", "10.0.0.1", "2001:db8::1", "10.0.0.1"]);
+    }
+}

@@ -1,0 +1,10 @@
+//! Tests a worker between real clients and instances.
+
+mod bad_input;
+mod differential;
+mod filters;
+mod harness;
+mod http1;
+mod http2;
+mod streaming;
+mod tls;
