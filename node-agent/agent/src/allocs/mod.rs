@@ -19,7 +19,6 @@ mod runner;
 mod state_machine;
 pub mod task_files;
 mod usage;
-pub mod vault;
 
 pub use cores::Cores;
 pub use disk_migration::migrated_dirs_in;

@@ -2,7 +2,6 @@
 
 use crate::allocs::Allocs;
 use crate::allocs::csi::Csi;
-use crate::allocs::vault::VaultClient;
 use crate::cluster::SessionStatus;
 use crate::node::description::NodeDescription;
 use bpf_loader::one_line;
@@ -13,6 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tracing::{Instrument, Span};
+use vault::VaultClient;
 
 /// Interval for checking the machine's hardware and container engines.
 const FINGERPRINT_INTERVAL: Duration = Duration::from_secs(30);

@@ -6,7 +6,6 @@ use super::checksums::triggers_render;
 use super::layout::TaskLayout;
 use super::tokens::VaultHandle;
 use super::vault_secrets::{self, Secret};
-use crate::allocs::vault::{VaultAuth, VaultClient, VaultError};
 use crate::cluster::client::{Lookup, LookupResult, ServerClient};
 use crate::node::host_networks;
 use crate::util::random::Jitter;
@@ -24,6 +23,7 @@ use template::{Content, Data, Dependency, Fetched, KeyValue, NodeEntry, Scope, S
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tonic::Code;
+use vault::{VaultAuth, VaultClient, VaultError};
 
 const LOOKUP_WAIT: Duration = Duration::from_secs(60);
 /// Average delay before a lookup is retried. Randomized, because all templates of a cluster may lose

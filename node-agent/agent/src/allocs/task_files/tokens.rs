@@ -12,7 +12,6 @@
 use super::layout::TaskLayout;
 use super::{PrepareFailure, Sources, TaskInputs, fatal, retryable, vault_secrets};
 use crate::allocs::EventMessage;
-use crate::allocs::vault::{Lease, VaultAuth, VaultClient, VaultError};
 use crate::util::backoff::Backoff;
 use crate::util::random::Jitter;
 use bpf_loader::one_line;
@@ -26,6 +25,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::Code;
+use vault::{Lease, VaultAuth, VaultClient, VaultError};
 
 /// Where the task finds its Vault token.
 const VAULT_FILE: &str = "secrets/vault_token";

@@ -6,7 +6,6 @@
 
 use super::layout::TaskLayout;
 use super::tokens::VaultHandle;
-use crate::allocs::vault::{Lease, VaultAuth, VaultClient, VaultError};
 use bpf_loader::one_line;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -14,6 +13,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use template::{Content, Dependency, Fetched};
 use tokio::time::sleep;
+use vault::{Lease, VaultAuth, VaultClient, VaultError};
 
 /// How long a secret without a lease is used before it is read again, as in consul-template.
 const UNLEASED_LIFETIME: Duration = Duration::from_secs(300);

@@ -1,8 +1,6 @@
-//! The HTTP API of HashiCorp's Vault, and of OpenBao, as far as tasks need it: logging in with a workload
-//! identity, renewing tokens and leases, and reading and writing secrets.
+//! A client for the HTTP API of HashiCorp's Vault, and of OpenBao: logging in with a workload identity, renewing tokens
+//! and leases, and reading and writing secrets. Agents use it for tasks, and the leader for the ingress's certificates.
 
-use crate::config::VaultConfig;
-use crate::util::clock::human;
 use bytes::Bytes;
 use http_body_util::Full;
 use http_client::{Proxies, Tls};
@@ -10,6 +8,7 @@ use hyper::{Method, Request, StatusCode, header};
 use rustls::pki_types::ServerName;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use template::exact_json;
@@ -25,6 +24,25 @@ const REDIRECTS_MAX: usize = 2;
 /// default.
 const DATA: &[&str] = &["data", "metadata", "subkeys"];
 const METADATA: &[&str] = &["metadata", "detailed-metadata"];
+
+/// Where Vault is, and how to log in there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VaultConfig {
+    /// `http://` or `https://`, host and port.
+    pub address: Url,
+    pub namespace: String,
+    /// The mount path of the JWT auth method.
+    pub auth_path: String,
+    /// The role of tasks that name none. Empty: the auth method's default.
+    pub role: String,
+    /// The CA that verifies Vault's certificate. `None`: the system's roots.
+    pub ca_file: Option<PathBuf>,
+    /// This machine's own certificate and its key.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    /// The name in Vault's certificate, if it is not the address's.
+    pub server_name: Option<String>,
+    pub skip_verify: bool,
+}
 
 /// A client. Clones share the configuration.
 #[derive(Clone)]
@@ -50,7 +68,7 @@ enum TransportError {
     ServerName(#[from] rustls::pki_types::InvalidDnsNameError),
     #[error(transparent)]
     Http(#[from] http_client::Error),
-    #[error("timed out after {}", human(REQUEST_TIMEOUT))]
+    #[error("timed out after {}s", REQUEST_TIMEOUT.as_secs())]
     Timeout,
     #[error("too many redirects; check that a Vault server is active")]
     Redirects,
