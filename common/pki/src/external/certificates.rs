@@ -1,6 +1,7 @@
 //! TLS certificates from files, for listeners that external clients use: the `.pem` files of a directory, selected by
 //! SNI, or a single certificate with its key. Changed files are reloaded.
 
+use crate::external::leaf::Leaf;
 use crate::external::provider;
 use parking_lot::RwLock;
 use rustls::pki_types::pem::PemObject;
@@ -15,8 +16,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::SystemTime;
-use x509_parser::extensions::GeneralName;
-use x509_parser::parse_x509_certificate;
 
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
@@ -70,9 +69,7 @@ struct Loaded {
 #[derive(Clone, Debug)]
 struct NamedCertificate {
     file: PathBuf,
-    /// Names in lower case; `*.` stands for one label.
-    names: Vec<String>,
-    key: Arc<CertifiedKey>,
+    leaf: Leaf,
 }
 
 impl Certificates {
@@ -103,6 +100,11 @@ impl Certificates {
         };
         *self.loaded.write() = fresh;
         failure.map_or(Ok(()), Err)
+    }
+
+    /// The certificates as they were last read, in the order of their files.
+    pub fn leaves(&self) -> Vec<(PathBuf, Leaf)> {
+        self.loaded.read().keys.iter().map(|named| (named.file.clone(), named.leaf.clone())).collect()
     }
 
     /// The configuration of a server that speaks these protocols ("h2", "http/1.1"), preferred ones first.
@@ -141,8 +143,8 @@ impl ResolvesServerCert for Certificates {
         let loaded = self.loaded.read();
         let name = hello.server_name().unwrap_or_default().to_lowercase();
         let wildcard = name.split_once('.').map(|(_, rest)| format!("*.{rest}")).unwrap_or_default();
-        let with = |wanted: &str| loaded.keys.iter().find(|named| named.names.iter().any(|name| name == wanted));
-        with(&name).or_else(|| with(&wildcard)).or(loaded.keys.first()).map(|named| Arc::clone(&named.key))
+        let with = |wanted: &str| loaded.keys.iter().find(|named| named.leaf.names.iter().any(|name| name == wanted));
+        with(&name).or_else(|| with(&wildcard)).or(loaded.keys.first()).map(|named| Arc::clone(&named.leaf.key))
     }
 }
 
@@ -219,22 +221,12 @@ impl NamedCertificate {
     fn read(certificate: &Path, key: &Path) -> Result<Self, CertificateError> {
         let incomplete = || CertificateError::Incomplete { path: certificate.to_owned() };
         let chain: Vec<_> = CertificateDer::pem_slice_iter(&read(certificate)?).filter_map(Result::ok).collect();
-        let names = names(chain.first().ok_or_else(incomplete)?);
+        chain.first().ok_or_else(incomplete)?;
         let key = PrivateKeyDer::from_pem_slice(&read(key)?).map_err(|_| incomplete())?;
-        let key = CertifiedKey::from_der(chain, key, &provider());
-        let key = key.map_err(|source| CertificateError::Mismatch { path: certificate.to_owned(), source })?;
-        Ok(Self { file: certificate.to_owned(), names, key: Arc::new(key) })
+        let leaf = Leaf::from_der(chain, key);
+        let leaf = leaf.map_err(|source| CertificateError::Mismatch { path: certificate.to_owned(), source })?;
+        Ok(Self { file: certificate.to_owned(), leaf })
     }
-}
-
-fn names(certificate: &CertificateDer<'_>) -> Vec<String> {
-    let Ok((_, parsed)) = parse_x509_certificate(certificate) else { return Vec::new() };
-    let Ok(Some(alternative)) = parsed.subject_alternative_name() else { return Vec::new() };
-    let names = alternative.value.general_names.iter().filter_map(|name| match name {
-        GeneralName::DNSName(name) => Some(name.to_lowercase()),
-        _ => None,
-    });
-    names.collect()
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {

@@ -2,6 +2,7 @@
 //! certificates for listeners.
 
 pub(crate) mod certificates;
+pub mod leaf;
 pub(crate) mod trust_store;
 
 use crate::external::trust_store::TrustStore;
