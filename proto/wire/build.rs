@@ -1,7 +1,7 @@
 //! Generates `wire::pb` and `wire::csi` from the .proto files. Maps become ordered maps, so that encoding is
 //! deterministic.
 
-const FILES: [&str; 7] = ["model", "access", "command", "state", "session", "rpc", "events"];
+const FILES: [&str; 8] = ["model", "access", "command", "state", "session", "rpc", "events", "ingress"];
 /// Fields that hold encoded messages or parts of them. They share the memory of the message that they came in.
 const ENCODED: [&str; 7] = [
     "ServerMessage.routing",

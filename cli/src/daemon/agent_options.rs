@@ -167,7 +167,7 @@ impl AgentOptions {
             devices: group_devices(self.devices),
             telemetry: telemetry(settings.telemetry),
             gc: gc_limits(&section.gc, defaults.gc),
-            vault: settings.vault.clone().filter(|vault| vault.enabled == Some(true)).map(vault).transpose()?,
+            vault: vault(settings)?,
             cloud: self.cloud.or(section.cloud.as_deref().and_then(Cloud::parse)),
             disk_limits: section.disk_limits.unwrap_or(defaults.disk_limits),
             container_disk_limits: section.container_disk_limits.unwrap_or(defaults.container_disk_limits),
@@ -195,6 +195,8 @@ impl AgentOptions {
             ingress: ingress(settings, self.ingress, self.ingress_admin),
             dns_domain: settings.dns.domain.clone().unwrap_or(defaults.dns_domain),
             dns_consul: resolve_consul_dns(&settings.dns.consul),
+            dns_xdp_rate_limit: (settings.dns.xdp_rate_limit.or(defaults.dns_xdp_rate_limit))
+                .filter(|_| settings.dns.xdp != Some(false)),
             dns_recursion: Recursion {
                 servers: settings.dns.recursors.clone(),
                 clients: settings.dns.allow_recursion.iter().map(|range| (range.addr(), range.prefix_len())).collect(),
@@ -226,9 +228,11 @@ fn resolve_consul_dns(servers: &[HostPort]) -> Vec<SocketAddr> {
     found.flatten().collect()
 }
 
-fn vault(file: config::Vault) -> Result<VaultConfig> {
+/// `None` unless the files enable Vault.
+pub(super) fn vault(settings: &Settings) -> Result<Option<VaultConfig>> {
+    let Some(file) = settings.vault.clone().filter(|vault| vault.enabled == Some(true)) else { return Ok(None) };
     let address = file.address.as_deref().unwrap_or("https://vault.service.consul:8200");
-    Ok(VaultConfig {
+    Ok(Some(VaultConfig {
         address: address.parse().with_context(|| format!("vault: invalid address {address}"))?,
         namespace: file.namespace.unwrap_or_default(),
         auth_path: file.jwt_auth_backend_path.map_or("jwt-nomad".to_owned(), |path| path.trim_matches('/').to_owned()),
@@ -237,7 +241,7 @@ fn vault(file: config::Vault) -> Result<VaultConfig> {
         certificate: file.certificate,
         server_name: file.tls_server_name,
         skip_verify: file.tls_skip_verify.unwrap_or(false),
-    })
+    }))
 }
 
 /// The ingress: flags take precedence over files, and files over defaults. `None` if the files disable it.
@@ -263,12 +267,17 @@ fn ingress(settings: &Settings, listen: Option<SocketAddr>, admin: Option<Socket
         derives_forwarded: file.forwarded_headers.as_deref() == Some("derive"),
         is_health_only: false,
         auth: file.auth.into_iter().map(auth_scheme).collect(),
+        external_auth: file.external_auth.into_iter().map(external_auth).collect(),
+        gzip_content_type: file.gzip_content_type,
+        sts: file.sts,
+        noroute_status: file.noroute_status.unwrap_or(defaults.noroute_status),
         proxy_protocol_peers: file.proxy_protocol.unwrap_or_default(),
         idle_timeout: file.idle_timeout,
         response_within: file.response_timeout,
         body_bytes_max: file.max_body_bytes,
         connections_max: file.max_connections.unwrap_or(defaults.connections_max),
         access_log: file.access_log,
+        access_log_format: file.access_log_format.unwrap_or_default(),
         shutdown_delay: file.shutdown_delay.unwrap_or(defaults.shutdown_delay),
     };
     (file.enabled != Some(false)).then_some(options)
@@ -279,6 +288,11 @@ const INGRESS_TLS_PORT: u16 = 9443;
 fn auth_scheme((name, scheme): (String, config::AuthScheme)) -> (String, AuthScheme) {
     let realm = scheme.realm.unwrap_or_else(|| name.clone());
     (name, AuthScheme { file: scheme.file, realm })
+}
+
+fn external_auth((name, scheme): (String, config::ExternalAuth)) -> (String, agent::ExternalAuth) {
+    let config::ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout } = scheme;
+    (name, agent::ExternalAuth { endpoint, set_auth_headers, append_auth_headers, timeout })
 }
 
 fn matcher(name: &str) -> Matcher {

@@ -217,6 +217,8 @@ impl ServerOptions {
             autopilot: settings.autopilot.as_ref().map(autopilot),
             aws: AwsConfig::new(&aws_client, &aws),
             snapshots: file.snapshots.as_ref().map(|snapshots| SnapshotSchedule::new(&aws_client, snapshots)),
+            certificates: file.certificates,
+            vault: super::agent_options::vault(settings)?,
             schedulers: self
                 .num_schedulers
                 .or(file.num_schedulers)
@@ -335,6 +337,7 @@ pub fn server(command: ServerCommand) -> Result<()> {
     }
     let set_level = init_from_config(&settings);
     malloc::grow_at_once();
+    malloc::merge_when_freed();
     runtime()?.block_on(async {
         let on_reload = |_: &Settings| {
             tracing::info!("reloaded the log level; other changes take effect at the next start");

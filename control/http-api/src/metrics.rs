@@ -14,6 +14,7 @@ use model::{ClientStatus, EvalStatus, Job, NodeStatus, Timestamp};
 use nomad_api::TaskGroupSummary;
 use serde_json::{Value, json};
 use server::ServerState;
+use server::certificates::Source;
 use server::clock;
 use server::stats::duties::DutyStats;
 use std::collections::BTreeMap;
@@ -157,7 +158,21 @@ fn of_duties(stats: &DutyStats) -> Vec<Family> {
         ("meshctl_snapshot_failures_total", "Scheduled snapshots that failed.", &stats.snapshot_failures),
         ("meshctl_aws_secrets_failures_total", "Failed updates of AWS Secrets Manager.", &stats.secrets_failures),
     ];
-    all.map(|(name, help, value)| single(name, help, value.load(Ordering::Relaxed))).into()
+    let singles = all.map(|(name, help, value)| single(name, help, value.load(Ordering::Relaxed)));
+    singles.into_iter().chain(of_certificates(stats)).collect()
+}
+
+fn of_certificates(stats: &DutyStats) -> [Family; 2] {
+    let sources =
+        [(Source::Acme, &stats.acme), (Source::VaultKv, &stats.vault_kv), (Source::VaultPki, &stats.vault_pki)];
+    let updates = sources.map(|(source, stats)| (source.as_str(), stats.updates.load(Ordering::Relaxed)));
+    let failures = sources.map(|(source, stats)| (source.as_str(), stats.failures.load(Ordering::Relaxed)));
+    [
+        Family::counter("meshctl_certificate_updates_total", "New and renewed certificates for the ingress.")
+            .series(by("source", updates)),
+        Family::counter("meshctl_certificate_failures_total", "Failed attempts to get certificates for the ingress.")
+            .series(by("source", failures)),
+    ]
 }
 
 /// The end of a metric's name, its help text, and its value.

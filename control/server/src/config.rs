@@ -71,6 +71,10 @@ pub struct ServerConfig {
     pub aws: AwsConfig,
     /// Applies while this server leads.
     pub snapshots: Option<SnapshotSchedule>,
+    /// Where the ingress's certificates come from while this server leads.
+    pub certificates: config::Certificates,
+    /// Required if some come from Vault.
+    pub vault: Option<vault::VaultConfig>,
 }
 
 /// What clients may do through a node's HTTP port, which forwards requests to the servers. An
@@ -142,6 +146,10 @@ pub enum ConfigError {
     CertificateValidity(Duration),
     #[error("{key}: {range} is not an IPv4 range; IPv6 is not supported yet")]
     Range { key: &'static str, range: IpNet },
+    #[error(
+        "certificates: `vault_kv` and `vault_pki` need a `vault` block with `enabled = true` and an `address`"
+    )]
+    NoVault,
     #[error("bootstrap_expect: must be at least 1; use 3 or 5 to tolerate server failures")]
     Expect,
     #[error("servers: the list is empty; name at least one server's RPC address, as host:{RPC_PORT}")]
@@ -191,6 +199,8 @@ impl ServerConfig {
             autopilot: None,
             aws: AwsConfig::default(),
             snapshots: None,
+            certificates: config::Certificates::default(),
+            vault: None,
         }
     }
 
@@ -208,6 +218,9 @@ impl ServerConfig {
         let dialled = self.rpc_advertise.unwrap_or(self.rpc_bind);
         if dialled.ip().is_unspecified() {
             return Err(ConfigError::Advertise(dialled));
+        }
+        if self.vault.is_none() && (self.certificates.vault_kv.is_some() || self.certificates.vault_pki.is_some()) {
+            return Err(ConfigError::NoVault);
         }
         self.mode.check()
     }

@@ -19,6 +19,7 @@
 //! | [`rpc`] | the gRPC port: connections, authentication, limits, services |
 //! | `server_state` | [`ServerState`], which wires the subsystems together |
 //! | [`leader`] | what runs only on the leader: failure detection, autopilot, deployments, drains, GC |
+//! | [`certificates`] | the ingress's certificates: variables, Vault, ACME |
 //! | [`scheduling`] | evaluations to plans; periodic and parameterized jobs |
 //! | [`nodes`] | agent sessions, routing data, tunnels, node status, CSI volumes |
 //! | [`cluster`] | joining and leaving, links to other regions, AWS |
@@ -29,6 +30,7 @@
 //! | [`state`], [`stats`], `data_dir`, [`clock`], [`util`] | watches and events, counters, files, time |
 
 pub mod auth;
+pub mod certificates;
 pub mod clock;
 pub mod cluster;
 pub mod config;

@@ -5,6 +5,8 @@
 use crate::auth::Pki;
 use crate::auth::acl::Callers;
 use crate::auth::workload_identity::{IdentityConfig, WorkloadKeys};
+use crate::certificates::CertificateManager;
+use crate::certificates::feed::CertificateFeed;
 use crate::clock::{ClockReading, WallClock};
 use crate::cluster::aws::publish::Publisher;
 use crate::cluster::join::JoinGate;
@@ -54,6 +56,7 @@ pub struct ServerState {
     sessions: Arc<Sessions>,
     routing: Arc<RoutingFeed>,
     snapshots: Option<Arc<SnapshotSaver>>,
+    certificates: Arc<CertificateManager>,
     config: ServerConfig,
     stop: watch::Receiver<bool>,
 }
@@ -97,9 +100,13 @@ impl ServerState {
         let tunnels = Arc::new(Tunnels::new(replica.clone(), sessions.clone(), config.timing.session_grace));
         let saver =
             |schedule| Arc::new(SnapshotSaver::new(replica.clone(), seal.clone(), schedule, duty_stats.clone()));
+        let workload_keys = Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone()));
+        let certificates =
+            CertificateManager::new(replica.clone(), seal.clone(), workload_keys.clone(), duty_stats.clone(), &config);
         Self {
             callers: Arc::new(callers),
-            workload_keys: Arc::new(WorkloadKeys::new(replica.clone(), seal.clone(), config.identities.clone())),
+            certificates: Arc::new(certificates),
+            workload_keys,
             regions: Arc::new(Regions::new(replica.clone(), pki.clone(), join_gate.clone(), &config)),
             volumes: Arc::new(VolumeManager::new(replica.clone(), tunnels.clone(), seal.clone())),
             scheduler: Arc::new(Scheduler::new(replica.clone(), clock.clone(), config.schedulers)),
@@ -141,6 +148,7 @@ impl ServerState {
             ca_rotation: self.ca_rotation.clone(),
             secrets: Arc::new(secrets),
             snapshots: self.snapshots.clone(),
+            certificates: self.certificates.clone(),
         }
     }
 
@@ -208,6 +216,10 @@ impl ServerState {
     /// The connections at the HTTP port.
     pub fn clients(&self) -> &Arc<ConnectionLimiter> {
         &self.clients
+    }
+
+    pub(crate) fn certificate_feed(&self) -> &CertificateFeed {
+        &self.certificates.feed
     }
 
     pub(crate) fn join_gate(&self) -> &JoinGate {

@@ -43,6 +43,16 @@ impl Catalog {
         self.variables.values()
     }
 
+    /// The variables of a namespace whose path begins with `prefix`, ordered by path.
+    pub fn variables_below<'a>(
+        &'a self,
+        namespace: &'a str,
+        prefix: &'a str,
+    ) -> impl Iterator<Item = &'a Arc<Variable>> + 'a {
+        let from = self.variables.range((namespace.to_owned(), prefix.to_owned())..).map(|(_, variable)| variable);
+        from.take_while(move |variable| variable.namespace == namespace && variable.path.starts_with(prefix))
+    }
+
     pub fn autopilot(&self) -> &Autopilot {
         &self.autopilot
     }

@@ -77,7 +77,10 @@ impl Caller {
     }
 
     pub fn may(&self, ask: Permission<'_>) -> bool {
-        self.rights.may(ask) || self.task().is_some_and(|task| task.may(ask))
+        match self.task() {
+            Some(_) if TaskIdentity::is_barred_from(ask) => false,
+            task => self.rights.may(ask) || task.is_some_and(|task| task.may(ask)),
+        }
     }
 
     /// Time until the caller's token expires.

@@ -3,6 +3,7 @@
 //! An identity is valid as long as its allocation lives and the key that signed it is kept.
 
 use super::node_scope::{job_of, may_read};
+use super::variables::holds_ingress_keys;
 use acl::{Kind, Permission, Verb};
 use catalog::Catalog;
 use model::acl::{AclPolicy, TaskScope};
@@ -132,6 +133,11 @@ impl TaskIdentity {
         catalog.acl_policies().filter(applies).map(AsRef::as_ref)
     }
 
+    /// What no task may do, whatever its policies say: read the private keys of the ingress.
+    pub fn is_barred_from(ask: Permission<'_>) -> bool {
+        matches!(ask, Permission::Variable { path, verb: Verb::Read, .. } if holds_ingress_keys(path))
+    }
+
     /// What every task may do: read what its templates may read of the variables, and find services.
     pub fn may(&self, ask: Permission<'_>) -> bool {
         match ask {
@@ -153,6 +159,7 @@ fn live(catalog: &Catalog, id: AllocId) -> Option<&Arc<Allocation>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::acl::Callers;
     use crate::state::fixtures::alloc;
     use crate::state::fixtures::node;
     use acl::Capability;
@@ -171,13 +178,17 @@ mod tests {
     }
 
     fn catalog(keys: &[&Signer], client: ClientStatus) -> Catalog {
+        Catalog::from_image(image(keys, client))
+    }
+
+    fn image(keys: &[&Signer], client: ClientStatus) -> CatalogImage {
         let groups = vec![TaskGroup::named("main")];
         let job = Arc::new(Job { id: JobId::new("blue", "web"), groups, ..Job::named("web") });
-        Catalog::from_image(CatalogImage {
+        CatalogImage {
             allocs: vec![Arc::new(Allocation { client, ..alloc(1, &job, &node(1)) })],
             signing_keys: keys.iter().map(|signer| key(signer)).collect(),
             ..CatalogImage::default()
-        })
+        }
     }
 
     #[test]
@@ -230,6 +241,31 @@ mod tests {
         let service = |verb| identity.may(Permission::Service { namespace: "red", name: "db@red", verb });
         assert!(service(Verb::Read) && !service(Verb::Write));
         assert!(!identity.may(Permission::Namespace { namespace: "blue", capability: Capability::ReadJob }));
+    }
+
+    #[test]
+    fn a_policy_lets_a_task_supply_certificates_but_never_read_them() {
+        let signer = Signer::create().expect("a key").0;
+        let policy = AclPolicy {
+            name: "all".to_owned(),
+            description: String::new(),
+            rules: "namespace \"*\" {\nvariables {\npath \"*\" { capabilities = [\"read\", \"write\"] }\n}\n}"
+                .to_owned(),
+            tasks: Some(TaskScope { namespace: "blue".to_owned(), ..TaskScope::default() }),
+            created_at_index: Index(1),
+            modified_at_index: Index(1),
+        };
+        let mut image = image(&[&signer], ClientStatus::Running);
+        image.acl.policies.push(policy);
+        let allocation = AllocId::from_random(1).to_string();
+        let claims = json!({ "aud": "nomadproject.io", "nomad_allocation_id": allocation, "nomad_task": "api" });
+        let token = signer.sign(&claims.to_string()).expect("signed");
+        let task = Callers::new(true, None).holder(&Catalog::from_image(image), &token).expect("valid");
+        let may = |path, verb| task.may(Permission::Variable { namespace: "default", path, verb });
+        for path in ["meshctl/certificates/shop", "meshctl/managed/acme/shop_test", "meshctl/acme/account"] {
+            assert!(!may(path, Verb::Read), "{path}");
+        }
+        assert!(may("meshctl/certificates/shop", Verb::Write) && may("meshctl/other", Verb::Read));
     }
 
     #[test]

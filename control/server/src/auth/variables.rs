@@ -5,6 +5,18 @@ use model::Variable;
 use pki::SealKey;
 use std::collections::BTreeMap;
 
+/// Certificates that users supply for the ingress.
+pub const SUPPLIED_PREFIX: &str = "meshctl/certificates/";
+/// Certificates that the leader gets from Vault and by ACME.
+pub const MANAGED_PREFIX: &str = "meshctl/managed/";
+/// The ACME account and its orders.
+pub const ACME_PREFIX: &str = "meshctl/acme/";
+
+/// Whether variables at this path hold private keys of the ingress.
+pub fn holds_ingress_keys(path: &str) -> bool {
+    [SUPPLIED_PREFIX, MANAGED_PREFIX, ACME_PREFIX].iter().any(|prefix| path.starts_with(prefix))
+}
+
 /// The context to which a variable's encrypted items are bound.
 pub fn purpose(namespace: &str, path: &str) -> Vec<u8> {
     format!("meshctl variable 1\0{namespace}\0{path}").into_bytes()

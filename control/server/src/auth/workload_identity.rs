@@ -23,6 +23,8 @@ use wire::pb;
 
 /// The context to which the keys' private parts are bound.
 const PURPOSE: &[u8] = b"meshctl workload key 1";
+/// The lifetime of a server's own identity, which it uses at once.
+const OWN_TTL: Duration = Duration::from_secs(300);
 
 /// How the servers make workload identities, apart from what jobs say.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +112,18 @@ impl WorkloadKeys {
         let claims = bearer.claims(&identity, &extra, clock::now(), &AccessorId::from_random(clock::random_bits()));
         let token = signer.sign(&claims.to_string()).map_err(|error| Status::internal(error.to_string()))?;
         Ok(pb::IdentifyReply { token })
+    }
+
+    /// Signs a short-lived token with which this server itself logs in to Vault.
+    pub(crate) async fn sign_for_vault(&self, subject: &str) -> Result<String, SigningKeyError> {
+        let (signer, now) = (self.signer().await?, clock::now().since(Timestamp::NEVER).as_secs());
+        let audience = &self.config.vault_audience;
+        let mut claims =
+            json!({ "sub": subject, "aud": audience, "iat": now, "nbf": now, "exp": now + OWN_TTL.as_secs() });
+        if let Some(issuer) = &self.config.issuer {
+            claims["iss"] = json!(issuer);
+        }
+        Ok(signer.sign(&claims.to_string())?)
     }
 
     /// Replaces the key that signs.

@@ -15,6 +15,7 @@ pub mod gc;
 mod lock_expiry;
 mod raft_membership;
 
+use crate::certificates::CertificateManager;
 use crate::clock::WallClock;
 use crate::cluster::aws::publish::{self, Publisher};
 use crate::cluster::membership::Membership;
@@ -49,6 +50,7 @@ pub(crate) struct Leader {
     pub ca_rotation: Arc<CaRotator>,
     pub secrets: Arc<Publisher>,
     pub snapshots: Option<Arc<SnapshotSaver>>,
+    pub certificates: Arc<CertificateManager>,
 }
 
 /// Starts and stops the duties as leadership is gained and lost.
@@ -111,6 +113,7 @@ impl Duties {
         duties.spawn("token expiry", async |leader| crate::auth::acl::delete_expired_tokens(&leader.replica).await);
         duties.spawn("CA rotation", async |leader| leader.ca_rotation.run().await);
         duties.spawn("secrets", |leader| publish::run(leader.secrets.clone()));
+        duties.spawn("ingress certificates", |leader| leader.certificates.clone().run());
         if let Some(saver) = snapshots {
             duties.spawn("snapshots", move |_| saver.clone().run());
         }

@@ -10,6 +10,7 @@ mod authn;
 pub(crate) mod connections;
 mod disk_migration;
 pub(crate) mod http;
+mod ingress;
 pub mod limits;
 mod self_drain;
 mod services;
@@ -35,6 +36,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
 use wire::pb::agents_server::AgentsServer;
+use wire::pb::ingress_server::IngressServer;
 use wire::pb::join_server::JoinServer;
 use wire::pb::regions_server::RegionsServer;
 use wire::pb::self_drain_server::SelfDrainServer;
@@ -105,6 +107,8 @@ fn services(service: Service) -> Routes {
         others: agents.max_decoding_message_size(MESSAGE_BYTES_MAX),
         sending: KeyedLimit::new(SENDING_PER_NODE_MAX),
     };
+    let ingress = IngressServer::new(service.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let ingress = AgentLimits { sessions: ingress.clone(), others: ingress, sending: agents.sending.clone() };
     let servers = ServersServer::new(service.clone())
         .max_decoding_message_size(RPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(RPC_MESSAGE_BYTES_MAX);
@@ -119,6 +123,10 @@ fn services(service: Service) -> Routes {
         ))
         .add_service(InterceptedService::new(
             Counted::new(agents, rejections),
+            require_role(Role::Agent, service.clone()),
+        ))
+        .add_service(InterceptedService::new(
+            Counted::new(ingress, rejections),
             require_role(Role::Agent, service.clone()),
         ))
         .add_service(InterceptedService::new(

@@ -8,4 +8,15 @@ pub struct DutyStats {
     pub snapshot_saved_at: AtomicU64,
     pub snapshot_failures: AtomicU64,
     pub secrets_failures: AtomicU64,
+    pub acme: CertificateStats,
+    pub vault_kv: CertificateStats,
+    pub vault_pki: CertificateStats,
+}
+
+/// Of one source of the ingress's certificates.
+#[derive(Default)]
+pub struct CertificateStats {
+    /// New and renewed certificates.
+    pub updates: AtomicU64,
+    pub failures: AtomicU64,
 }

@@ -111,6 +111,8 @@ async fn put_items(
     cas: Option<Index>,
     lock: Option<LockSessionId>,
 ) -> Result<Option<Response>, HttpError> {
+    server::certificates::check_supplied(&state.snapshot(), options.namespace(), path, items)
+        .map_err(|error| HttpError::bad_request(error.to_string()))?;
     let items = serde_json::to_vec(items).map_err(|error| HttpError::internal(error.to_string()))?;
     if items.len() > VARIABLE_BYTES_MAX {
         let text = format!(
