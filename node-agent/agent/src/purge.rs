@@ -242,6 +242,7 @@ fn remove_alloc_data(data: &DataDir) -> io::Result<()> {
         outcome => outcome,
     };
     unless_missing(fs::remove_file(ingress::saved_routing(data.root())))?;
+    unless_missing(fs::remove_file(ingress::saved_assets(data.root())))?;
     unless_missing(fs::remove_dir_all(data.allocs()))
 }
 

@@ -3,7 +3,9 @@
 #![expect(clippy::unwrap_used, reason = "a test, though one with its own main")]
 
 use drivers::daemon::DaemonDir;
-use ingress::{GetReport, Options, ServiceHealth, Strategy, Update};
+use ingress::{
+    CertificateUpdate, ClusterCertificate, GetReport, Options, Pages, Secure, ServiceHealth, Strategy, Update,
+};
 use route_tags::{Instance, ServiceTags};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -37,6 +39,14 @@ fn update(is_drained: bool) -> Update {
         ..ServiceTags::default()
     };
     Update { generation: 7, is_full: true, services: vec![tags], is_drained, ..Update::default() }
+}
+
+fn with_certificate_and_challenge(update: Update) -> Update {
+    let made = rcgen::generate_simple_self_signed(["a.test".to_owned()]).unwrap();
+    let (chain_pem, key_pem) = (made.cert.pem(), made.signing_key.serialize_pem());
+    let changed = [("a".to_owned(), Some(ClusterCertificate { chain_pem, key_pem, ..Default::default() }))].into();
+    let pages = Pages { acme_challenges: [("token".to_owned(), "token.thumbprint".to_owned())].into(), no_route: None };
+    Update { certificates: Some(CertificateUpdate { is_full: true, changed }), pages: Some(pages), ..update }
 }
 
 /// Waits until all threads have the routes, because each updates its table separately.
@@ -134,7 +144,8 @@ async fn health_checks_fail_before_shutdown() {
 async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     let dir = tempfile::tempdir().unwrap();
     let own = dir.path().join("ingress");
-    let options = Options { listen: free(), admin: free(), ..Options::default() };
+    let secure = Some(Secure { listen: free(), certificates: None });
+    let options = Options { listen: free(), admin: free(), secure, ..Options::default() };
     let node = format!("test{}", std::process::id());
     let daemon = |options: &Options| {
         let daemon_dir =
@@ -142,7 +153,11 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
         ingress::client(daemon_dir, options)
     };
     let first = daemon(&options);
-    first.connect().await.unwrap().call(&update(false)).await.unwrap();
+    let mut control = first.connect().await.unwrap();
+    control.call(&with_certificate_and_challenge(update(false))).await.unwrap();
+    // As from an agent that does not know them yet.
+    control.call(&update(false)).await.unwrap();
+    drop(control);
     await_routes(options.listen);
     let pid = pids(&own);
 
@@ -160,6 +175,9 @@ async fn a_proxy_is_found_again_and_replaced_without_a_failed_request() {
     second.connect().await.unwrap();
     let report = second.query(&GetReport).await.unwrap();
     assert_eq!((report.generation, report.routes.len()), (7, 1), "it inherited the first one's routes");
+    assert_eq!(report.tls.certificates[0].hosts, ["a.test"], "and its certificates");
+    assert!(get(options.listen, "/.well-known/acme-challenge/token").unwrap().ends_with("\r\n\r\ntoken.thumbprint"));
+    assert_eq!(ask(options.listen, "/.well-known/acme-challenge/other").unwrap(), "200", "the instance answers");
     assert_eq!(balancer.read(&mut [0]).unwrap(), 0, "keep-alive clients reconnect");
     assert_eq!(ask(options.admin, "/health").unwrap(), "200");
     let (answered, failed) = load.stop();

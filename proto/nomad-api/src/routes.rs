@@ -25,6 +25,28 @@ pub struct RouteReport {
     /// Utilization of the BPF maps that the agent writes.
     #[serde(default)]
     pub tables: BTreeMap<String, TableFill>,
+    /// The certificates of the node's ingress.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub certificates: Vec<RouteCertificate>,
+    /// The settings of the node's ingress that add features to routes, by their keys in the `ingress` block.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub ingress: BTreeMap<String, String>,
+}
+
+/// A certificate for HTTPS, or one that is missing.
+#[derive(Clone, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct RouteCertificate {
+    /// `directory`, `variable`, `vault-kv`, `vault-pki` or `acme`.
+    pub source: String,
+    pub namespace: String,
+    /// The name of the file, variable or secret, or the host for which it is issued. Empty for a problem of the source
+    /// as a whole.
+    pub name: String,
+    /// The DNS names in the certificate.
+    pub hosts: Vec<String>,
+    /// In seconds since 1970. `None` if there is no usable certificate.
+    pub expires_at: Option<u64>,
+    pub problems: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -57,6 +79,9 @@ pub struct HttpRoute {
     /// The service's own instances by URL, with their share of the route's requests (0 to 1). For a redirect: its
     /// target, with share 1.
     pub instances: BTreeMap<String, f64>,
+    /// The options of each tag that has any, with those of `instances` to which they apply.
+    #[serde(default)]
+    pub options: BTreeMap<String, Vec<String>>,
     /// Requests served since the ingress started, by any service.
     pub requests: u64,
     /// Responses with status 500 or higher.

@@ -1,6 +1,7 @@
 //! Commands for service discovery and traffic.
 
 pub mod catalog;
+mod certificates;
 pub mod dns;
 pub mod intention;
 pub mod maint;

@@ -94,7 +94,9 @@ async fn handle(coordinator: &Coordinator, peer: SocketAddr, path: &str) -> Resp
         ("/metrics", true) => text_response(
             StatusCode::OK,
             "text/plain; version=0.0.4",
-            metrics::encode(metric_families(&coordinator.counts())),
+            metrics::encode(
+                [metric_families(&coordinator.counts()), coordinator.certificates.report().metric_families()].concat(),
+            ),
         ),
         _ => text_response(
             StatusCode::NOT_FOUND,

@@ -1,9 +1,11 @@
 //! Shared state of the ingress: passes the agent's updates to all workers, collects counters, and keeps
 //! everything that a successor needs.
 
-use crate::auth::BasicAuth;
+use crate::daemon::certificates::CertificateStore;
 use crate::daemon::health::{ServiceHealth, Unhealthy};
+use crate::daemon::pages::Pages;
 use crate::daemon::protocol::{LISTENING, NodeState, REPORT, Report, RouteEntry, UPDATE, Update};
+use crate::filters::SharedFilters;
 use crate::options::Options;
 use crate::telemetry::stats::{Stats, StatsByRoute};
 use drivers::daemon::{HandoverState, frame, json_frame};
@@ -20,11 +22,13 @@ use tokio::sync::watch;
 pub struct Coordinator {
     pub options: Options,
     pub stats: Vec<Stats>,
-    pub auth: Arc<BasicAuth>,
+    pub filters: Arc<SharedFilters>,
     pub shutdown: watch::Sender<bool>,
     pub table: watch::Sender<Table>,
     /// See [`NodeState::lost`]. Changes after `table`.
     pub lost_nodes: watch::Sender<BTreeSet<IpNet>>,
+    pub pages: watch::Sender<Arc<Pages>>,
+    pub certificates: CertificateStore,
     state: Mutex<State>,
 }
 
@@ -58,12 +62,15 @@ impl State {
 
 impl Coordinator {
     /// `sockets` are the listening sockets, for a successor.
-    pub fn new(options: Options, auth: BasicAuth, sockets: Vec<(SocketAddr, TcpListener)>) -> Self {
+    pub fn new(options: Options, filters: SharedFilters, sockets: Vec<(SocketAddr, TcpListener)>) -> Self {
+        let table = watch::Sender::new(Table::new(options.matcher));
         Self {
-            auth: Arc::new(auth),
+            filters: Arc::new(filters),
             stats: (0..options.threads()).map(|_| Stats::default()).collect(),
             shutdown: watch::Sender::new(false),
-            table: watch::Sender::new(Table::new(options.matcher)),
+            certificates: CertificateStore::new(table.subscribe()),
+            table,
+            pages: watch::Sender::default(),
             lost_nodes: watch::Sender::default(),
             state: Mutex::new(State { sockets, ..State::default() }),
             options,
@@ -87,6 +94,13 @@ impl Coordinator {
     }
 
     pub fn apply(&self, update: Update) {
+        // A process without a port for TLS does not keep the keys that its predecessor had.
+        if let Some(certificates) = update.certificates.filter(|_| self.options.secure.is_some()) {
+            self.certificates.apply(certificates);
+        }
+        if let Some(pages) = update.pages {
+            self.pages.send_replace(Arc::new(pages));
+        }
         let mut state = self.state();
         let mut table = if update.is_full { Table::new(self.options.matcher) } else { self.table.borrow().clone() };
         if update.is_full {
@@ -156,8 +170,9 @@ impl Coordinator {
 
     fn report(&self) -> Report {
         let (routes, counts, is_health_only) = (self.routes(), self.counts(), self.options.is_health_only);
-        let state = self.state();
-        Report { generation: state.generation, routes, counts, is_restored: state.node.is_restored, is_health_only }
+        let (tls, state) = (self.certificates.report(), self.state());
+        let (generation, is_restored) = (state.generation, state.node.is_restored);
+        Report { generation, routes, counts, is_restored, is_health_only, tls }
     }
 
     pub fn handover_state(&self) -> io::Result<HandoverState> {
@@ -166,8 +181,17 @@ impl Coordinator {
         let services = state.services.values().cloned().collect();
         let (generation, is_drained) = (state.generation, state.is_drained);
         let health = state.health.iter().map(|(service, health)| (service.clone(), Some(health.clone()))).collect();
-        let node = state.node.clone();
-        let update = Update { generation, is_full: true, services, removed: Vec::new(), is_drained, health, node };
+        let update = Update {
+            generation,
+            is_full: true,
+            services,
+            removed: Vec::new(),
+            is_drained,
+            health,
+            node: state.node.clone(),
+            certificates: Some(self.certificates.full_update()),
+            pages: Some(Pages::clone(&self.pages.borrow())),
+        };
         let sockets = state.sockets.iter().map(|(_, socket)| socket.try_clone().map(OwnedFd::from));
         let frames = [json_frame(LISTENING, &listening)?, json_frame(UPDATE, &update)?].concat();
         Ok(HandoverState { sockets: sockets.collect::<io::Result<_>>()?, frames })

@@ -1,7 +1,10 @@
-//! The process's main thread: startup and handover, the agent's protocol, and the admin port with its health checks.
+//! The process's main thread: startup and handover, the agent's protocol, certificates, and the admin port with its
+//! health checks.
 
 pub(crate) mod admin;
+pub(crate) mod certificates;
 pub(crate) mod coordinator;
 pub(crate) mod health;
+pub(crate) mod pages;
 pub(crate) mod process;
 pub(crate) mod protocol;

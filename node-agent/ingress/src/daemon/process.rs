@@ -4,10 +4,10 @@
 //! main      requests of the agent, admin port, certificate reloads       worker    one per core: requests
 //! ```
 
-use crate::auth::BasicAuth;
 use crate::daemon::admin;
 use crate::daemon::coordinator::Coordinator;
 use crate::daemon::protocol::{LISTENING, UPDATE};
+use crate::filters::SharedFilters;
 use crate::options::{Options, alternatives};
 use crate::telemetry::access_log::AccessLog;
 use crate::worker::{self, Listener, Protocol, WorkerConfig};
@@ -52,6 +52,8 @@ pub enum StartError {
     },
     #[error(transparent)]
     Certificates(#[from] CertificateError),
+    #[error("failed to set up TLS")]
+    Tls(#[from] rustls::Error),
 }
 
 type Worker = JoinHandle<io::Result<()>>;
@@ -61,22 +63,20 @@ pub fn run(directory: &Path, settings: &str) -> Result<(), DaemonFailure> {
     let options: Options = serde_json::from_str(settings)?;
     let certificates = options.secure.as_ref().and_then(|secure| secure.certificates.as_deref());
     let certificates = certificates.map(Certificates::read).transpose()?;
-    options
-        .access_log
-        .as_deref()
-        .map_or(Ok(()), |path| context("open the access log", AccessLog::open(path).map(drop)))?;
-    let auth = context("set up basic authentication", BasicAuth::new(&options.auth))?;
+    context("open the access log", AccessLog::open(&options).map(drop))?;
+    let filters = context("set up authentication and compression", SharedFilters::new(&options))?;
     let mut handover = Handover::request(directory);
     let sockets = listen(&options, inherited(&mut handover))?;
     let coordinator =
-        Arc::new(Coordinator::new(options, auth, context("duplicate the listening sockets", copies(&sockets))?));
+        Arc::new(Coordinator::new(options, filters, context("duplicate the listening sockets", copies(&sockets))?));
+    coordinator.certificates.set_directory(certificates.iter().flat_map(Certificates::leaves).collect(), None);
     let update = handover.frames.iter().find(|(kind, _)| *kind == UPDATE);
     if let Some(change) = update.and_then(|(_, body)| serde_json::from_slice(body).ok()) {
         coordinator.apply(change);
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
-        let workers = start(&coordinator, sockets, certificates.as_ref())?;
+        let workers = start(&coordinator, sockets)?;
         let terminated = context("install the signal handler", signal(SignalKind::terminate()))?;
         let events = context("take over the control socket", ControlSocket::take_over(directory, handover))?;
         serve_control(&coordinator, events, terminated, workers, certificates.as_ref()).await;
@@ -91,12 +91,8 @@ fn inherited(handover: &mut Handover) -> Vec<(SocketAddr, TcpListener)> {
     listening.into_iter().zip(handover.sockets.drain(..).map(TcpListener::from)).collect()
 }
 
-fn start(
-    coordinator: &Arc<Coordinator>,
-    sockets: Vec<(SocketAddr, TcpListener)>,
-    certificates: Option<&Certificates>,
-) -> Result<Vec<Worker>, StartError> {
-    let tls = certificates.map(|existing| Arc::new(existing.server(&["h2", "http/1.1"])));
+fn start(coordinator: &Arc<Coordinator>, sockets: Vec<(SocketAddr, TcpListener)>) -> Result<Vec<Worker>, StartError> {
+    let tls = Some(Arc::new(coordinator.certificates.server_config()?));
     let secure = coordinator.options.secure.as_ref().map(|secure| secure.listen);
     let mut listeners_by_thread: Vec<Vec<Listener>> = coordinator.stats.iter().map(|_| Vec::new()).collect();
     for (index, (address, listener)) in sockets.into_iter().enumerate() {
@@ -122,9 +118,10 @@ fn start(
             listeners,
             table: coordinator.table.subscribe(),
             lost_nodes: coordinator.lost_nodes.subscribe(),
+            pages: coordinator.pages.subscribe(),
             shutdown: coordinator.shutdown.subscribe(),
             stats: stats.clone(),
-            auth: Arc::clone(&coordinator.auth),
+            filters: Arc::clone(&coordinator.filters),
         };
         thread::Builder::new().name("worker".to_owned()).spawn(move || worker::run(events))
     });
@@ -165,11 +162,13 @@ async fn serve_control(
                 break Some(SHUTDOWN_DRAIN_TIMEOUT);
             }
             _ = poll.tick() => {
-                let problem = certificates.and_then(|certificates| new_problem(certificates, &mut last_problem));
-                if let Some(problem) = problem {
-                    drivers::complain!("{problem}");
+                if let Some(directory) = certificates {
+                    if let Some(problem) = new_problem(directory, &mut last_problem) {
+                        drivers::complain!("{problem}");
+                    }
+                    coordinator.certificates.set_directory(directory.leaves(), last_problem.clone());
                 }
-                coordinator.auth.reload();
+                coordinator.filters.reload();
                 if workers.iter().any(Worker::is_finished) {
                     // The agent starts another process.
                     return drivers::complain!("a worker thread exited unexpectedly");

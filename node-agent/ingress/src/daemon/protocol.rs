@@ -1,6 +1,8 @@
 //! Messages between the agent and the ingress: frames of the daemon protocol with JSON.
 
+use crate::daemon::certificates::{CertificateReport, CertificateUpdate};
 use crate::daemon::health::ServiceHealth;
+use crate::daemon::pages::Pages;
 use crate::telemetry::stats::StatsByRoute;
 use drivers::daemon::{Request, frame, json_frame};
 use ipnet::IpNet;
@@ -37,6 +39,12 @@ pub struct Update {
     pub health: BTreeMap<String, Option<ServiceHealth>>,
     #[serde(default)]
     pub node: NodeState,
+    /// `None` leaves the certificates as they are, even in a full update.
+    #[serde(default)]
+    pub certificates: Option<CertificateUpdate>,
+    /// `None` leaves the pages as they are.
+    #[serde(default)]
+    pub pages: Option<Pages>,
 }
 
 /// What is sent in full with every update.
@@ -63,6 +71,8 @@ pub struct Report {
     /// See [`crate::Options::is_health_only`].
     #[serde(default)]
     pub is_health_only: bool,
+    #[serde(default)]
+    pub tls: CertificateReport,
 }
 
 /// A route to one instance, in the format of fabio's `/api/routes`.
@@ -73,6 +83,9 @@ pub struct RouteEntry {
     pub path: String,
     pub src: String,
     pub dst: String,
+    /// The options of the tag, separated by spaces.
+    #[serde(default)]
+    pub opts: String,
     /// Share of the route's requests, 0 to 1.
     pub weight: f64,
     pub cmd: String,
@@ -113,22 +126,25 @@ impl RouteEntry {
     /// Entries for all instances and redirects of a route. A service with neither gets one entry without a
     /// target.
     pub fn of(route: &RouteNode) -> Vec<Self> {
-        let entry = |service: &str, dst: String, weight| Self {
+        let entry = |service: &str, dst: String, opts: &str, weight| Self {
             service: service.to_owned(),
             host: route.host.clone(),
             path: route.path.clone(),
             src: route.name.to_string(),
             dst,
+            opts: opts.to_owned(),
             weight,
             cmd: "route add".to_owned(),
         };
         let instances = route.targets.iter().map(|target| {
-            entry(&target.service, format!("{}://{}/", target.rules.upstream.as_str(), target.address), target.share)
+            let dst = format!("{}://{}/", target.rules.upstream.as_str(), target.address);
+            entry(&target.service, dst, &target.rules.options, target.share)
         });
-        let redirects = route.redirects().map(|(service, redirect, _)| entry(service, redirect.url.clone(), 1.0));
+        let redirects =
+            route.redirects().map(|(service, to, rules)| entry(service, to.url.clone(), &rules.options, 1.0));
         let mut entries: Vec<Self> = instances.chain(redirects).collect();
         if entries.is_empty() {
-            entries.extend(route.services().map(|service| entry(service, String::new(), 0.0)));
+            entries.extend(route.services().map(|service| entry(service, String::new(), "", 0.0)));
         }
         entries
     }

@@ -3,10 +3,13 @@
 //!
 //! ```text
 //! servers ──> inputs ──> IngressState ──> supervisor ── updates ──> ingress
-//!               ^              │
-//!               └─ routing_cache
+//!    │          ^              │             ^
+//!    │          └─ routing_cache             │
+//!    └──> asset_fetcher ──> Assets ──────────┘
 //! ```
 
+mod asset_fetcher;
+mod assets;
 mod backoff;
 mod inputs;
 mod routing_cache;
@@ -18,13 +21,16 @@ mod tests;
 use crate::cluster::client::ServerClient;
 use crate::cluster::{AllocReports, SessionStatus};
 use crate::datapath::DataPath;
+use asset_fetcher::AssetFetcher;
+use assets::Assets;
+pub(crate) use assets::cache_path as saved_assets;
 use bpf_loader::one_line;
 use drivers::daemon::{DaemonClient, DaemonDir};
 pub(crate) use ingress::DAEMON;
-use ingress::{GetReport, Options, Report, RouteStats, StatsByRoute};
+use ingress::{CertificateStatus, GetReport, Options, Report, RouteStats};
 use inputs::{CacheFallback, ServerInputs};
 use model::RoutingSnapshot;
-use nomad_api::routes::{HttpRoute, RouteReport, RouteService};
+use nomad_api::routes::{HttpRoute, RouteCertificate, RouteReport, RouteService};
 use route_tags::tag::Excerpt;
 use route_tags::{ServiceTags, TagProblem, host_conflicts};
 pub(crate) use routing_cache::path as saved_routing;
@@ -49,6 +55,7 @@ pub struct Ingress {
     daemon: Option<IngressDaemon>,
     state: watch::Receiver<Option<IngressState>>,
     problem: watch::Receiver<Option<String>>,
+    assets: watch::Receiver<Assets>,
     data_path: Arc<dyn DataPath>,
 }
 
@@ -99,6 +106,17 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
     let (drained_tx, is_drained) = watch::channel(None);
     let (state_tx, state) = watch::channel(None);
     let (problem_tx, problem) = watch::channel(None);
+    let (assets_tx, assets) = watch::channel(Assets::default());
+    let (delivered_tx, delivered) = watch::channel(None);
+    let fetcher = AssetFetcher {
+        servers: cluster.clone(),
+        link: link.clone(),
+        path: saved_assets(data_dir),
+        has_tls: options.is_some_and(|options| options.secure.is_some()),
+        assets: assets_tx,
+        delivered,
+    };
+    tasks.spawn(fetcher.run());
     let fallback =
         CacheFallback { path: routing_cache::path(data_dir), link, data_path: Arc::clone(&data_path), allocs };
     tasks.spawn(inputs::watch_overrides(cluster.clone(), overrides_tx));
@@ -106,9 +124,9 @@ pub fn start(dir: DaemonDir, options: Option<&Options>, sources: RouteSources<'_
     tasks.spawn(inputs::publish_state(own, ServerInputs { routing, overrides, is_drained }, fallback, state_tx));
     tasks.spawn(routing_cache::save_on_change(routing_cache::path(data_dir), state.clone()));
     if let Some(daemon) = &daemon {
-        tasks.spawn(Supervisor::new(daemon.clone(), problem_tx).run(state.clone()));
+        tasks.spawn(Supervisor::new(daemon.clone(), problem_tx, delivered_tx).run(state.clone(), assets.clone()));
     }
-    Ingress { daemon, state, problem, data_path }
+    Ingress { daemon, state, problem, assets, data_path }
 }
 
 impl Ingress {
@@ -120,12 +138,12 @@ impl Ingress {
             self.add_adopted(report, state.as_ref()).await;
         }
         report.notices.extend(self.problem.borrow().clone());
+        report.notices.extend(self.assets.borrow().problem.clone());
         report.notices.extend(state.iter().flat_map(|state| state.overrides.parsed.problems.iter().cloned()));
-        let daemon_report = match &self.daemon {
-            Some(daemon) => daemon.report().await.unwrap_or_default(),
-            None => Report::default(),
-        };
+        report.ingress = self.daemon.as_ref().map(|daemon| daemon.options.features()).unwrap_or_default();
+        let daemon_report = self.report().await;
         let mut services = by_service(&daemon_report);
+        report.certificates = daemon_report.tls.certificates.into_iter().map(route_certificate).collect();
         let all_tags = state.as_ref().map(IngressState::service_routes).unwrap_or_default();
         let mut conflicts = host_conflicts(&all_tags);
         for tags in &all_tags {
@@ -157,8 +175,9 @@ impl Ingress {
     fn problems(&self, tags: &ServiceTags, others: Vec<(Excerpt, TagProblem)>) -> Vec<String> {
         match &self.daemon {
             Some(daemon) => {
-                let Options { secure, auth, tcp_ports, .. } = &daemon.options;
-                let here = tags.node_problems(secure.is_some(), tcp_ports, |scheme| auth.contains_key(scheme));
+                let Options { secure, tcp_ports, .. } = &daemon.options;
+                let here =
+                    tags.node_problems(secure.is_some(), tcp_ports, |scheme| daemon.options.has_auth_scheme(scheme));
                 let problems = tags.problems().chain(here).chain(others);
                 problems.map(|(tag, problem)| format!("tag `{tag}`: {problem}")).collect()
             }
@@ -166,12 +185,22 @@ impl Ingress {
         }
     }
 
-    pub async fn counts(&self) -> StatsByRoute {
+    pub async fn metric_families(&self) -> Vec<metrics::Family> {
+        let report = self.report().await;
+        ingress::metric_families(&report.counts).into_iter().chain(report.tls.metric_families()).collect()
+    }
+
+    async fn report(&self) -> Report {
         match &self.daemon {
-            Some(daemon) => daemon.report().await.unwrap_or_default().counts,
-            None => StatsByRoute::default(),
+            Some(daemon) => daemon.report().await.unwrap_or_default(),
+            None => Report::default(),
         }
     }
+}
+
+fn route_certificate(status: CertificateStatus) -> RouteCertificate {
+    let CertificateStatus { source, namespace, name, hosts, expires_at, problems } = status;
+    RouteCertificate { source, namespace, name, hosts, expires_at, problems }
 }
 
 /// The ingress's routes by service, with no other fields filled in.
@@ -184,7 +213,10 @@ fn by_service(daemon_report: &Report) -> BTreeMap<String, RouteService> {
             routes.push(http_route(&entry.src, &count));
         }
         if let Some(route) = routes.last_mut().filter(|_| !entry.dst.is_empty()) {
-            route.instances.insert(entry.dst.clone(), entry.weight);
+            *route.instances.entry(entry.dst.clone()).or_default() += entry.weight;
+            if !entry.opts.is_empty() {
+                route.options.entry(entry.opts.clone()).or_default().push(entry.dst.clone());
+            }
         }
     }
     services
@@ -197,6 +229,7 @@ fn http_route(name: &str, count: &RouteStats) -> HttpRoute {
     HttpRoute {
         route: name.to_owned(),
         instances: BTreeMap::new(),
+        options: BTreeMap::new(),
         requests: requests(0..1000),
         failures: requests(500..1000),
         seconds: count.seconds,

@@ -82,7 +82,8 @@ impl IngressState {
         (!has_same_services || !has_same_node).then_some(update)
     }
 
-    fn empty_update(&self) -> Update {
+    /// The message that changes no route.
+    pub fn empty_update(&self) -> Update {
         let (generation, is_drained) = (self.routing.generation.0, self.is_drained);
         Update { generation, is_drained, node: self.node_state(), ..Update::default() }
     }

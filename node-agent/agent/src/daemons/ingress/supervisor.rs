@@ -4,13 +4,15 @@
 //! process cannot be started, whichever one is running keeps getting the updates.
 
 use super::IngressDaemon;
+use super::assets::Assets;
 use super::backoff::{Backoff, PortGrace};
 use super::state::IngressState;
 use bpf_loader::one_line;
 use drivers::daemon::{DaemonConnection, DaemonError};
-use ingress::Update;
+use ingress::{Pages, Update};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
@@ -18,6 +20,8 @@ pub struct Supervisor {
     daemon: IngressDaemon,
     /// Why the ingress does not run as it should.
     problem: watch::Sender<Option<String>>,
+    /// The pages that the ingress serves over HTTP.
+    delivered: watch::Sender<Option<Arc<Pages>>>,
     running: Option<RunningIngress>,
     /// The state from which the next update is computed.
     last: Option<IngressState>,
@@ -40,6 +44,8 @@ struct RunningIngress {
     is_synced: bool,
     /// An earlier agent gave it routes from the servers, which are at least as new as the saved ones.
     has_earlier_routes: bool,
+    /// What this agent has sent it.
+    assets: Assets,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -56,10 +62,15 @@ enum StartError {
 }
 
 impl Supervisor {
-    pub fn new(daemon: IngressDaemon, problem: watch::Sender<Option<String>>) -> Self {
+    pub fn new(
+        daemon: IngressDaemon,
+        problem: watch::Sender<Option<String>>,
+        delivered: watch::Sender<Option<Arc<Pages>>>,
+    ) -> Self {
         Self {
             daemon,
             problem,
+            delivered,
             running: None,
             last: None,
             needs_http: false,
@@ -70,20 +81,21 @@ impl Supervisor {
         }
     }
 
-    pub async fn run(mut self, mut state: watch::Receiver<Option<IngressState>>) {
+    pub async fn run(mut self, mut state: watch::Receiver<Option<IngressState>>, mut assets: watch::Receiver<Assets>) {
         loop {
-            let latest = state.borrow_and_update().clone();
-            self.reconcile(latest).await;
+            let latest = (state.borrow_and_update().clone(), assets.borrow_and_update().clone());
+            self.reconcile(latest.0, latest.1).await;
             let needs_start = self.needs_start();
             tokio::select! {
                 changed = state.changed() => if changed.is_err() { return },
+                Ok(()) = assets.changed() => {}
                 () = closed(self.running.as_ref()) => self.on_exit("the process has exited"),
                 () = sleep_until(self.retry_at), if needs_start => {}
             }
         }
     }
 
-    async fn reconcile(&mut self, latest: Option<IngressState>) {
+    async fn reconcile(&mut self, latest: Option<IngressState>, assets: Assets) {
         let is_due = self.retry_at <= Instant::now();
         if self.running.is_none() && is_due {
             self.running = RunningIngress::attach(&self.daemon).await;
@@ -95,9 +107,11 @@ impl Supervisor {
         if self.needs_start() && is_due {
             self.start().await;
         }
-        if let Err(error) = self.send(update).await {
+        if let Err(error) = self.send(update, assets).await {
             self.on_exit(&one_line(&error));
         }
+        let serving = self.running.as_ref().filter(|daemon| daemon.is_current && daemon.serves_http);
+        self.delivered.send_replace(serving.and_then(|daemon| daemon.assets.pages.clone()));
     }
 
     fn advance(&mut self, latest: IngressState) -> Option<Update> {
@@ -162,16 +176,22 @@ impl Supervisor {
     }
 
     /// Sends the update, or everything to a process that has not got the state before it.
-    async fn send(&mut self, update: Option<Update>) -> Result<(), DaemonError> {
+    async fn send(&mut self, update: Option<Update>, assets: Assets) -> Result<(), DaemonError> {
         let (Some(daemon), Some(last)) = (&mut self.running, &self.last) else { return Ok(()) };
         let update = match update {
             update if daemon.is_synced => update,
             update => update.filter(|update| update.is_full).or_else(|| Some(last.full_update())),
         };
-        if let Some(update) = update {
+        if update.is_none() && assets == daemon.assets {
+            return Ok(());
+        }
+        // In one message, so that a new process does not report itself healthy before it has its certificates.
+        let (has_routes, mut update) = (update.is_some(), update.unwrap_or_else(|| last.empty_update()));
+        if assets.add_changes(&daemon.assets, &mut update) || has_routes {
             daemon.connection.call(&update).await?;
             (daemon.is_synced, daemon.has_earlier_routes) = (true, false);
         }
+        daemon.assets = assets;
         Ok(())
     }
 
@@ -194,6 +214,7 @@ impl RunningIngress {
             is_current: true,
             is_synced: false,
             has_earlier_routes: false,
+            assets: Assets::default(),
         }
     }
 

@@ -1,13 +1,16 @@
 //! Tests what the ingress is sent, from the servers' state and from the saved one.
 
+use super::assets::{self, Assets};
 use super::inputs::ServerInputs;
 use super::routing_cache;
 use super::state::{IngressState, OwnNode, RouteOverrides};
+use ingress::{ClusterCertificate, Pages, Update};
 use model::{
     AllocId, AllocUpdate, ClientStatus, Generation, Health, Index, Instance, InstanceNetwork, JobId, NodeId,
     NodeStatus, RoutedNode, RoutedService, RoutingSnapshot,
 };
 use std::net::IpAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -152,4 +155,45 @@ fn servers_override_a_cache_with_a_higher_generation() {
     let merged = ServerInputs { routing, overrides, is_drained }.apply_to(restored);
     assert_eq!(targets(&merged), ["10.64.3.3"]);
     assert!(merged.is_drained && !merged.lacks_kernel_routes);
+}
+
+fn with_certificates(versions: &[(&str, u64)]) -> Assets {
+    let certificate = |version| ClusterCertificate { version, key_pem: "secret".to_owned(), ..Default::default() };
+    let certificates = versions.iter().map(|(id, version)| ((*id).to_owned(), certificate(*version))).collect();
+    Assets { certificates: Some(Arc::new(certificates)), ..Assets::default() }
+}
+
+#[test]
+fn only_changed_certificates_are_sent_and_unknown_ones_remove_none() {
+    let changes = |new: &Assets, sent: &Assets| {
+        let mut update = Update::default();
+        assert_eq!(new.add_changes(sent, &mut update), update.certificates.is_some());
+        let update = update.certificates?;
+        Some((update.is_full, update.changed.into_values().map(|one| Some(one?.version)).collect::<Vec<_>>()))
+    };
+    let (old, new) = (with_certificates(&[("a", 1), ("b", 2), ("c", 3)]), with_certificates(&[("a", 1), ("b", 4)]));
+    assert_eq!(changes(&new, &old), Some((false, vec![Some(4), None])));
+    assert_eq!(changes(&new, &Assets::default()), Some((true, vec![Some(1), Some(4)])));
+    assert_eq!([changes(&new, &new), changes(&Assets::default(), &old)], [None, None]);
+}
+
+#[test]
+fn certificates_are_saved_for_root_only_and_loaded_unless_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = assets::cache_path(dir.path());
+    let pages = Some(Arc::new(Pages { no_route: Some("<p>".to_owned()), ..Pages::default() }));
+    let written = Assets { pages, ..with_certificates(&[("a", 1)]) };
+    written.save(&path).unwrap();
+    assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o600);
+    assert_eq!(Assets::load(&path).unwrap(), written);
+
+    let mut bytes = std::fs::read(&path).unwrap();
+    let at = bytes.windows(6).position(|word| word == b"secret").unwrap();
+    bytes[at] = b'S';
+    for damaged in [&bytes[..], &bytes[..3], &[]] {
+        std::fs::write(&path, damaged).unwrap();
+        assert!(Assets::load(&path).is_err());
+    }
+    std::fs::create_dir(path.with_extension("new")).unwrap();
+    assert!(written.save(&path).is_err() && !path.exists(), "a failed write leaves no old keys");
 }
