@@ -26,6 +26,7 @@ mod process;
 pub mod stress;
 pub mod tasks;
 pub mod traffic;
+pub mod vault;
 
 pub use cluster::{Cluster, ClusterOptions, ipv6_counterpart};
 pub use lab::{LABS, Lab};

@@ -2,12 +2,12 @@
 //! secrets. It runs on the server's machine, where it reads the public keys.
 
 use anyhow::{Context, Result, ensure};
-use netns::{Cluster, ClusterOptions, Machine, Process, artifacts, wait_for};
-use serde_json::{Value, json};
+use netns::vault::Vault;
+use netns::{Cluster, ClusterOptions, artifacts, wait_for};
+use serde_json::json;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(40);
-const ADDRESS: &str = "https://10.77.0.21:8200";
 
 const JOB: &str = r#"
 job "shop" {
@@ -77,82 +77,39 @@ job "night" {
 }
 "#;
 
-/// A development server of Vault, whose state is in memory.
-struct Vault {
-    machine: Machine,
-    ca_file: String,
-    _process: Process,
-}
-
-impl Vault {
-    fn start(cluster: &Cluster, binary: &str) -> Result<Vault> {
-        let machine = cluster.servers[0].machine.clone();
-        let words = [binary, "server", "-dev-tls", "-dev-no-store-token", "-dev-root-token-id=root"];
-        let (host, dir) = (ADDRESS.trim_start_matches("https://"), cluster.lab.dir().display().to_string());
-        let flags = [
-            format!("-dev-listen-address={host}"),
-            format!("-dev-tls-san={}", host.trim_end_matches(":8200")),
-            format!("-dev-tls-cert-dir={dir}"),
-        ];
-        let words: Vec<&str> = words.into_iter().chain(flags.iter().map(String::as_str)).collect();
-        let process = cluster.lab.spawn(&machine, "vault", &words)?;
-        let vault = Vault { machine, ca_file: format!("{dir}/vault-ca.pem"), _process: process };
-        wait_for("Vault to start", TIMEOUT, || Ok(vault.ask("root", "GET", "sys/health", None).ok()))?;
-        Ok(vault)
-    }
-
-    /// The configuration of a node that uses this Vault.
-    fn settings(&self) -> String {
-        let Self { ca_file, .. } = self;
-        format!("vault {{\n  enabled = true\n  address = \"{ADDRESS}\"\n  ca_file = \"{ca_file}\"\n}}\n")
-    }
-
-    fn ask(&self, token: &str, method: &str, path: &str, body: Option<Value>) -> Result<Value> {
-        let (token, url) = (format!("X-Vault-Token: {token}"), format!("{ADDRESS}/v1/{path}"));
-        let body = body.map(|body| body.to_string()).unwrap_or_default();
-        let curl = ["curl", "-sS", "--fail-with-body", "--cacert", &self.ca_file];
-        let answer = self.machine.run(&[&curl[..], &["-X", method, "-H", &token, "-d", &body, &url]].concat())?;
-        Ok(if answer.is_empty() { Value::Null } else { serde_json::from_str(&answer)? })
-    }
-
-    fn write(&self, path: &str, body: Value) -> Result<Value> {
-        self.ask("root", "POST", path, Some(body)).with_context(|| format!("{path} of Vault"))
-    }
-
-    /// Sets Vault up as Nomad's documentation says.
-    fn trust_cluster(&self) -> Result<()> {
-        self.write("sys/auth/jwt-nomad", json!({ "type": "jwt" }))?;
-        let keys = "http://127.0.0.1:4646/.well-known/jwks.json";
-        let config = json!({ "jwks_url": keys, "jwt_supported_algs": ["RS256"], "default_role": "nomad-workloads" });
-        self.write("auth/jwt-nomad/config", config)?;
-        let mut role = json!({
-            "role_type": "jwt",
-            "bound_audiences": ["vault.io"],
-            "bound_claims": { "nomad_namespace": "default" },
-            "user_claim": "/nomad_job_id",
-            "user_claim_json_pointer": true,
-            "claim_mappings": { "nomad_job_id": "nomad_job_id", "nomad_task": "nomad_task" },
-            "token_type": "service",
-            "token_policies": ["shop"],
-            "token_period": "10s",
-        });
-        self.write("auth/jwt-nomad/role/nomad-workloads", role.clone())?;
-        role["token_type"] = json!("batch");
-        role["token_period"] = json!(0);
-        role["token_ttl"] = json!("10s");
-        self.write("auth/jwt-nomad/role/batch", role)?;
-        let policy = r#"
-            path "kv/data/shop" { capabilities = ["read"] }
-            path "old/rotated" { capabilities = ["read"] }
-            path "auth/token/create" { capabilities = ["create", "update"] }
-        "#;
-        self.write("sys/policies/acl/shop", json!({ "policy": policy }))?;
-        self.write("sys/mounts/kv", json!({ "type": "kv", "options": { "version": "2" } }))?;
-        self.write("sys/mounts/old", json!({ "type": "kv", "options": { "version": "1" } }))?;
-        self.write("kv/data/shop", json!({ "data": { "password": "first" } }))?;
-        self.write("old/rotated", json!({ "value": "1", "ttl": "1s" }))?;
-        Ok(())
-    }
+/// Sets Vault up as Nomad's documentation says.
+fn trust_cluster(vault: &Vault) -> Result<()> {
+    vault.write("sys/auth/jwt-nomad", json!({ "type": "jwt" }))?;
+    let keys = "http://127.0.0.1:4646/.well-known/jwks.json";
+    let config = json!({ "jwks_url": keys, "jwt_supported_algs": ["RS256"], "default_role": "nomad-workloads" });
+    vault.write("auth/jwt-nomad/config", config)?;
+    let mut role = json!({
+        "role_type": "jwt",
+        "bound_audiences": ["vault.io"],
+        "bound_claims": { "nomad_namespace": "default" },
+        "user_claim": "/nomad_job_id",
+        "user_claim_json_pointer": true,
+        "claim_mappings": { "nomad_job_id": "nomad_job_id", "nomad_task": "nomad_task" },
+        "token_type": "service",
+        "token_policies": ["shop"],
+        "token_period": "10s",
+    });
+    vault.write("auth/jwt-nomad/role/nomad-workloads", role.clone())?;
+    role["token_type"] = json!("batch");
+    role["token_period"] = json!(0);
+    role["token_ttl"] = json!("10s");
+    vault.write("auth/jwt-nomad/role/batch", role)?;
+    let policy = r#"
+        path "kv/data/shop" { capabilities = ["read"] }
+        path "old/rotated" { capabilities = ["read"] }
+        path "auth/token/create" { capabilities = ["create", "update"] }
+    "#;
+    vault.write("sys/policies/acl/shop", json!({ "policy": policy }))?;
+    vault.write("sys/mounts/kv", json!({ "type": "kv", "options": { "version": "2" } }))?;
+    vault.write("sys/mounts/old", json!({ "type": "kv", "options": { "version": "1" } }))?;
+    vault.write("kv/data/shop", json!({ "data": { "password": "first" } }))?;
+    vault.write("old/rotated", json!({ "value": "1", "ttl": "1s" }))?;
+    Ok(())
 }
 
 /// What a file of the task holds.
@@ -178,7 +135,7 @@ fn tasks_get_tokens_and_secrets_from_vault_and_keep_them() -> Result<()> {
     let mut cluster = Cluster::create("vault", ClusterOptions { servers: 1, nodes: 1 })?;
     cluster.start_servers()?;
     let vault = Vault::start(&cluster, &binary)?;
-    vault.trust_cluster()?;
+    trust_cluster(&vault)?;
     cluster.start_agents()?;
     let job = cluster.lab.dir().join("shop.nomad.hcl");
     std::fs::write(&job, JOB)?;

@@ -1,4 +1,9 @@
-//! The ingress when things are missing: routes, its ports, its process, another node, or the servers.
+//! The ingress when things are missing: routes, its ports, its process, another node, or the servers. And its
+//! certificates.
+
+mod acme;
+mod certificates;
+mod vault;
 
 use anyhow::{Context, Result, ensure};
 use netns::{Cluster, ClusterOptions, pids_with_argument, wait_for};
@@ -72,10 +77,13 @@ fn the_ingress_outlasts_its_process_other_nodes_and_the_servers() -> Result<()> 
     for (node, path, text) in [(0, "9999/n1/", "web"), (0, "9999/n2/", "web"), (1, "9998/health/port-only", "OK")] {
         answers(&cluster, node, path, text)?;
     }
+    let supplied = certificates::variables_reach_all_nodes(&cluster).context("certificates")?;
     kill_ingress(&cluster)?;
     answers(&cluster, 0, "9999/n2/", "web")?;
     a_response_from_a_lost_node_ends(&cluster).context("a lost node")?;
     a_node_restarts_without_a_server(&mut cluster).context("no server")?;
+    certificates::get_securely(&cluster, 0, "shop.lab.test", &supplied.cert).context("the saved certificate")?;
+    answers(&cluster, 0, "9999/nowhere", "<h1>Lost</h1>")?;
     cluster.lab.passed();
     Ok(())
 }
