@@ -1,0 +1,76 @@
+//! Sticky cookies, which lead a client to the same instance again.
+//!
+//! The value is the instance's [`Target::sticky_id`]. It is the same on every node, so nothing is stored, and it does not
+//! reveal the instance's address.
+
+use http_codec::{Headers, name};
+use route_tags::{Sticky, Target};
+
+/// The target that the request's cookie names, if it still gets requests.
+pub fn find<'a>(sticky: &Sticky, targets: &'a [Target], request: &Headers) -> Option<&'a Target> {
+    let id = requested_id(sticky, request)?;
+    let is_sticky = |target: &Target| target.rules.filters.as_ref().is_some_and(|filters| filters.sticky.is_some());
+    targets.iter().find(|target| target.sticky_id == id && target.share > 0.0 && is_sticky(target))
+}
+
+/// Names the target that has answered, unless the client's cookie does so already.
+pub fn set_cookie(sticky: &Sticky, target: &Target, request: &Headers, is_secure: bool, response: &mut Headers) {
+    if requested_id(sticky, request) == Some(target.sticky_id) {
+        return;
+    }
+    let max_age = sticky.max_age.map(|age| format!("; Max-Age={}", age.as_secs())).unwrap_or_default();
+    let secure = if is_secure { "; Secure" } else { "" };
+    let (cookie, id) = (&sticky.cookie, target.sticky_id);
+    response.append(name::SET_COOKIE, format!("{cookie}={id:016x}; Path=/{max_age}; HttpOnly; SameSite=Lax{secure}"));
+}
+
+fn requested_id(sticky: &Sticky, request: &Headers) -> Option<u64> {
+    let mut values = route_tags::cookies(request).filter(|(name, _)| *name == sticky.cookie.as_bytes());
+    values.find_map(|(_, value)| u64::from_str_radix(str::from_utf8(value).ok()?, 16).ok())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use route_tags::{Filters, Rules};
+    use std::sync::Arc;
+    use std::time::Duration;
+
+    fn sticky() -> Sticky {
+        Sticky { cookie: "lb".to_owned(), max_age: Some(Duration::from_secs(60)) }
+    }
+
+    fn target(sticky_id: u64, share: f64, sticky: Option<Sticky>) -> Target {
+        let rules = Rules { filters: Some(Arc::new(Filters { sticky, ..Filters::default() })), ..Rules::default() };
+        Target { service: "web".into(), address: ([10, 0, 0, 1], 80).into(), rules: Arc::new(rules), share, sticky_id }
+    }
+
+    #[test]
+    fn a_cookie_selects_only_a_sticky_target_that_gets_requests() {
+        let targets = [target(0xab, 0.5, Some(sticky())), target(0xcd, 0.0, Some(sticky())), target(0, 0.5, None)];
+        for (cookie, expected) in [
+            ("a=1; lb=00000000000000ab; b=2", Some(0xab)),
+            ("lb=junk; lb=00000000000000ab", Some(0xab)),
+            ("xlb=00000000000000ab", None),
+            ("lb=00000000000000cd", None),
+            ("lb=0000000000000000", None),
+            ("lb=00000000000000ef", None),
+            ("lb=", None),
+        ] {
+            let request = Headers::from_iter([("cookie", cookie)]);
+            assert_eq!(find(&sticky(), &targets, &request).map(|target| target.sticky_id), expected, "{cookie}");
+        }
+    }
+
+    #[test]
+    fn the_cookie_is_set_when_it_changes() {
+        let response = |cookie: &str| {
+            let (request, mut response) = (Headers::from_iter([("cookie", cookie)]), Headers::default());
+            set_cookie(&sticky(), &target(0xab, 1.0, Some(sticky())), &request, true, &mut response);
+            response
+        };
+        let expected = "lb=00000000000000ab; Path=/; Max-Age=60; HttpOnly; SameSite=Lax; Secure";
+        assert_eq!(response("lb=00000000000000cd"), Headers::from_iter([("set-cookie", expected)]));
+        assert!(response("lb=00000000000000ab").is_empty());
+    }
+}
