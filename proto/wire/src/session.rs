@@ -4,7 +4,7 @@
 //! agent                     server
 //!   Hello            ->
 //!                    <-     Welcome | NotLeader | Refused
-//!   Heartbeat, Allocs, Services, Probes, Trusted  ->
+//!   Heartbeat, Allocs, Services, ServiceChanges, Probes, Trusted  ->
 //!                    <-     Allocations, Routing (full or delta, newest wins), OpenTunnel, Trust
 //! ```
 //!
@@ -19,7 +19,10 @@ use crate::convert::{
 use crate::pb;
 use crate::pb::agent_message::Message as PbAgent;
 use crate::pb::server_message::Message as PbServer;
-use model::{AllocId, AllocUpdate, Allocation, Generation, Node, NodeId, Registrations, RoutingDelta, RoutingSnapshot};
+use model::{
+    AllocId, AllocUpdate, Allocation, Generation, Node, NodeId, RegistrationChanges, Registrations, RoutingDelta,
+    RoutingSnapshot,
+};
 use prost::Message;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -32,6 +35,9 @@ pub enum AgentMessage {
     Allocs(Vec<AllocUpdate>),
     /// All services and checks that are registered at the agent.
     Services(Registrations),
+    /// What has changed since the last message about them. Only for servers of the level
+    /// [`model::features::NODE_SERVICE_CHANGES`] or higher.
+    ServiceChanges(RegistrationChanges),
     /// What this node knows about the peers that it probes.
     Probes {
         answering: Vec<NodeId>,
@@ -100,6 +106,11 @@ pub enum ServerMessage {
     },
 }
 
+/// The size of a message as it is sent.
+pub fn encoded_len(message: &pb::AgentMessage) -> usize {
+    message.encoded_len()
+}
+
 impl From<&AgentMessage> for pb::AgentMessage {
     fn from(message: &AgentMessage) -> Self {
         Self { message: Some(to_agent_message(message)), sent_at: 0 }
@@ -124,6 +135,7 @@ impl TryFrom<pb::AgentMessage> for AgentMessage {
                 services: list(report.services, "services")?,
                 checks: list(report.checks, "checks")?,
             }),
+            PbAgent::ServiceChanges(changes) => AgentMessage::ServiceChanges(changes.to_model().at("service_changes")?),
             PbAgent::Probes(report) => AgentMessage::Probes {
                 answering: uuids(&report.answering, "probes.answering")?,
                 unreachable: uuids(&report.unreachable, "probes.unreachable")?,
@@ -154,6 +166,7 @@ fn to_agent_message(message: &AgentMessage) -> PbAgent {
         AgentMessage::Services(Registrations { services, checks }) => {
             PbAgent::Services(pb::NodeServices { services: all(services), checks: all(checks) })
         }
+        AgentMessage::ServiceChanges(changes) => PbAgent::ServiceChanges(changes.to_pb()),
         AgentMessage::Allocs(updates) => PbAgent::Allocs(pb::AllocReport { updates: all(updates) }),
     }
 }

@@ -8,8 +8,11 @@ use crate::service::external::derived_id;
 use crate::service::steering::{Families, Steering};
 use crate::service::{Instance, InstanceNetwork, TaggedAddress, Weights};
 use crate::validation;
+use imbl::OrdMap;
+use imbl::ordmap::DiffItem;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 /// All services and checks registered at one agent.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -17,6 +20,27 @@ pub struct Registrations {
     pub services: Vec<NodeService>,
     /// Node-level checks.
     pub checks: Vec<NodeCheck>,
+}
+
+/// [`Registrations`] in a form that is cheap to copy. Two copies share whatever did not change, so their difference is
+/// found without reading the rest.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct RegistrationSet {
+    /// By id.
+    pub services: OrdMap<String, Arc<NodeService>>,
+    /// Node-level checks.
+    pub checks: Arc<[NodeCheck]>,
+}
+
+/// The difference between two states of an agent's registrations. No id occurs twice.
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub struct RegistrationChanges {
+    /// New or changed services.
+    pub services: Vec<NodeService>,
+    /// The ids of services that are gone.
+    pub removed: Vec<String>,
+    /// All node-level checks, if any of them has changed.
+    pub checks: Option<Vec<NodeCheck>>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -59,6 +83,33 @@ impl Registrations {
     }
 }
 
+impl RegistrationSet {
+    pub fn to_registrations(&self) -> Registrations {
+        let services = self.services.values().map(|service| NodeService::clone(service));
+        Registrations { services: services.collect(), checks: self.checks.to_vec() }
+    }
+
+    pub fn changes_since(&self, older: &Self) -> RegistrationChanges {
+        let checks = (self.checks != older.checks).then(|| self.checks.to_vec());
+        let mut changes = RegistrationChanges { checks, ..RegistrationChanges::default() };
+        for change in older.services.diff(&self.services) {
+            match change {
+                DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } => {
+                    changes.services.push(NodeService::clone(new));
+                }
+                DiffItem::Remove(id, _) => changes.removed.push(id.clone()),
+            }
+        }
+        changes
+    }
+}
+
+impl RegistrationChanges {
+    pub fn is_empty(&self) -> bool {
+        self.services.is_empty() && self.removed.is_empty() && self.checks.is_none()
+    }
+}
+
 /// The worst health among the checks.
 pub fn worst_health<'a>(checks: impl IntoIterator<Item = &'a NodeCheck>) -> Health {
     checks.into_iter().map(|check| check.health).max().unwrap_or(Health::Passing)
@@ -67,7 +118,12 @@ pub fn worst_health<'a>(checks: impl IntoIterator<Item = &'a NodeCheck>) -> Heal
 impl NodeService {
     /// The id that takes the place of an allocation's id in [`Instance`].
     pub fn instance_id(&self) -> AllocId {
-        derived_id(&format!("{}/{}", self.node_id, self.id))
+        Self::instance_id_of(self.node_id, &self.id)
+    }
+
+    /// [`NodeService::instance_id`] of the service with this id at this node.
+    pub fn instance_id_of(node_id: NodeId, id: &str) -> AllocId {
+        derived_id(&format!("{node_id}/{id}"))
     }
 
     pub fn health(&self) -> Health {

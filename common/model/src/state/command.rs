@@ -23,7 +23,7 @@ use crate::scheduling::eval::{Evaluation, Plan};
 use crate::scheduling::settings::{PoolChange, SchedulerSettings};
 use crate::service::connect::IntentionChange;
 use crate::service::external::ExternalChange;
-use crate::service::node_service::{NodeCheck, NodeService};
+use crate::service::node_service::{NodeCheck, NodeService, RegistrationChanges};
 use crate::service::prepared_query::QueryChange;
 use crate::state::chunked_restore::RestoreStep;
 use crate::state::gc::Garbage;
@@ -222,6 +222,12 @@ pub enum Command {
         /// Node-level checks.
         checks: Vec<NodeCheck>,
     },
+    /// Changes some of them.
+    ChangeNodeServices {
+        node_id: NodeId,
+        epoch: Epoch,
+        changes: RegistrationChanges,
+    },
     ChangeSigningKeys(SigningKeyChange),
     ChangeIntention(IntentionChange),
     ChangeLink(LinkChange),
@@ -262,6 +268,7 @@ impl Command {
             {
                 features::CONNECTION_POLICIES
             }
+            Command::ChangeNodeServices { .. } => features::NODE_SERVICE_CHANGES,
             Command::CheckAndSet { change, .. } => change.feature_level().max(features::BASELINE),
             // No `_` here: an older server halts on a command that it does not know, so the compiler must ask for the
             // level of each new one.

@@ -110,30 +110,32 @@ impl Catalog {
 
     pub(crate) fn assign_vips_to(&mut self, names: BTreeSet<Cow<'_, str>>) -> Result<(), Refusal> {
         let new: Vec<_> = names.iter().filter(|name| !self.vips.contains_key(name.as_ref())).collect();
-        if new.is_empty() {
-            return Ok(());
-        }
-        let mut taken: BTreeSet<IpAddr> = self.vips.values().copied().collect();
         for name in new {
-            let vip = match self.free_vip(&taken) {
+            let vip = match self.free_vip() {
                 Some(vip) => vip,
                 None => {
                     self.release_unused_vips(&names);
-                    taken = self.vips.values().copied().collect();
-                    self.free_vip(&taken).ok_or_else(|| self.vips_exhausted())?
+                    self.free_vip().ok_or_else(|| self.vips_exhausted())?
                 }
             };
-            taken.insert(vip);
             self.vips.insert(name.to_string(), vip);
         }
         Ok(())
     }
 
-    /// The lowest host address of the range that no service holds.
-    fn free_vip(&self, taken: &BTreeSet<IpAddr>) -> Option<IpAddr> {
+    /// The lowest host address of the range that no service holds. Gaps come only from a full range or a restore, so
+    /// normally there is nothing to search.
+    fn free_vip(&mut self) -> Option<IpAddr> {
         let IpNet::V4(range) = self.bootstrap_record()?.vip_range else { return None };
-        let (first, last) = (u32::from(range.network()) + 1, u32::from(range.broadcast()));
-        (first..last).map(|bits| IpAddr::V4(Ipv4Addr::from(bits))).find(|vip| !taken.contains(vip))
+        let mut all = u32::from(range.network()) + 1..u32::from(range.broadcast());
+        let address = |bits| IpAddr::V4(Ipv4Addr::from(bits));
+        if self.has_dense_vips {
+            return all.nth(self.vips.len()).map(address);
+        }
+        let taken: BTreeSet<IpAddr> = self.vips.values().copied().collect();
+        let (position, vip) = all.map(address).enumerate().find(|(_, vip)| !taken.contains(vip))?;
+        self.has_dense_vips = position == self.vips.len();
+        Some(vip)
     }
 
     /// Releases the virtual addresses of services that nothing uses. Addresses are normally kept in
@@ -148,6 +150,7 @@ impl Catalog {
         let used = jobs.chain(live).flat_map(|job| service_keys(job)).chain(external).chain(of_nodes).chain(wanted);
         let used: BTreeSet<String> = used.map(Cow::into_owned).collect();
         self.vips = std::mem::take(&mut self.vips).into_iter().filter(|(name, _)| used.contains(name)).collect();
+        self.has_dense_vips = false;
         let registered = std::mem::take(&mut self.by_service).into_iter();
         self.by_service = registered.filter(|(name, row)| used.contains(name) || !row.allocs.is_empty()).collect();
     }

@@ -4,7 +4,9 @@ use crate::store::invalid;
 use crate::{ApplyContext, Catalog};
 use model::ValidationError;
 use model::service::node_service::worst_health;
-use model::{AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, Refusal, validation};
+use model::{
+    AllocId, Epoch, Health, Instance, Node, NodeCheck, NodeId, NodeService, Refusal, RegistrationChanges, validation,
+};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -20,6 +22,11 @@ impl Catalog {
     /// The registration behind an instance; `None` if the instance belongs to an allocation.
     pub fn node_service(&self, instance: &Instance) -> Option<&Arc<NodeService>> {
         self.node_services.get(&instance.alloc_id)
+    }
+
+    /// The service with this id at the node.
+    pub fn node_service_by_id(&self, node_id: NodeId, id: &str) -> Option<&Arc<NodeService>> {
+        self.node_services.get(&NodeService::instance_id_of(node_id, id))
     }
 
     /// The node-level checks, except for liveness.
@@ -48,6 +55,60 @@ impl Catalog {
         self.put_node_services(at, id, services.iter().map(|service| Arc::new(service.clone())).collect());
         self.invalidate_sessions_of_failed_checks(at, id);
         Ok(())
+    }
+
+    /// Has the effect of [`Catalog::set_node_services`] with the resulting list, at the cost of the changes only.
+    pub(crate) fn change_node_services(
+        &mut self,
+        at: ApplyContext,
+        id: NodeId,
+        epoch: Epoch,
+        changes: &RegistrationChanges,
+    ) -> Result<(), Refusal> {
+        let RegistrationChanges { services, removed, checks } = changes;
+        let node = Arc::clone(self.current_node(id, epoch)?);
+        let checked = checks.as_deref().map_or(Ok(()), validation::node_checks);
+        checked.map_err(|reason| invalid(&node.name, reason.as_str()))?;
+        self.check_node_services(&node, services)?;
+        let ids = || services.iter().map(|service| &service.id).chain(removed).map(String::as_str);
+        if let Some(duplicate) = validation::duplicate(ids()) {
+            return Err(invalid(duplicate, "is changed twice"));
+        }
+        let replaced = ids().filter(|service_id| self.node_service_by_id(id, service_id).is_some()).count();
+        let before = self.node_services_by_node.get(&id).map_or(0, |ids| ids.len());
+        check_count(&node, before + services.len() - replaced)?;
+
+        self.assign_vips_to(services.iter().map(|service| Cow::Borrowed(service.service.as_str())).collect())?;
+        checks.iter().for_each(|checks| self.put_node_checks(at, id, checks));
+        removed.iter().for_each(|service_id| self.remove_node_service(at, id, service_id));
+        services.iter().for_each(|service| self.put_node_service(at, service));
+        // A new service cannot fail a session, whose checks all existed before.
+        if replaced > 0 || checks.is_some() {
+            self.invalidate_sessions_of_failed_checks(at, id);
+        }
+        Ok(())
+    }
+
+    fn put_node_service(&mut self, at: ApplyContext, service: &NodeService) {
+        let id = service.instance_id();
+        if self.node_services.get(&id).is_none_or(|existing| **existing != *service) {
+            self.insert_node_service(Arc::new(service.clone()));
+            self.refresh_instances(at, id);
+            self.bump_health_index(at, id);
+        }
+    }
+
+    fn remove_node_service(&mut self, at: ApplyContext, node_id: NodeId, service_id: &str) {
+        let id = NodeService::instance_id_of(node_id, service_id);
+        let Some(of_node) = self.node_services_by_node.get_mut(&node_id) else { return };
+        if of_node.remove(&id).is_none() {
+            return;
+        }
+        if of_node.is_empty() {
+            self.node_services_by_node.remove(&node_id);
+        }
+        self.node_services.remove(&id);
+        self.refresh_instances(at, id);
     }
 
     /// Replaces the node-level checks, on which the health of its instances depends.
@@ -85,11 +146,7 @@ impl Catalog {
     }
 
     fn check_node_services(&self, node: &Node, services: &[NodeService]) -> Result<(), Refusal> {
-        if services.len() > validation::NODE_SERVICES_MAX {
-            let reason =
-                format!("{} services exceed the limit of {} per node", services.len(), validation::NODE_SERVICES_MAX);
-            return Err(invalid(&node.name, &reason));
-        }
+        check_count(node, services.len())?;
         if let Some(duplicate) = validation::duplicate(services.iter().map(|service| service.id.as_str())) {
             return Err(invalid(duplicate, "is registered twice"));
         }
@@ -123,4 +180,12 @@ impl Catalog {
         let is_own = address == node.address || node.blocks.iter().any(|block| block.contains(&address));
         if is_own { None } else { self.unroutable(address) }
     }
+}
+
+fn check_count(node: &Node, count: usize) -> Result<(), Refusal> {
+    if count > validation::NODE_SERVICES_MAX {
+        let reason = format!("{count} services exceed the limit of {} per node", validation::NODE_SERVICES_MAX);
+        return Err(invalid(&node.name, &reason));
+    }
+    Ok(())
 }

@@ -9,8 +9,8 @@ use super::{
 use crate::pb;
 use crate::pb::envelope::Command as Pb;
 use model::{
-    CatalogImage, CertificateAuthority, Command, Epoch, Garbage, Index, JobId, JoinToken, NodeStatusChange, Retention,
-    Role, ServerId, ServerRecord,
+    CatalogImage, CertificateAuthority, Command, Epoch, Garbage, Index, JobId, JoinToken, NodeStatusChange,
+    RegistrationChanges, Retention, Role, ServerId, ServerRecord,
 };
 
 impl ToPb<Pb> for Command {
@@ -70,6 +70,11 @@ impl ToPb<Pb> for Command {
                 epoch: epoch.0,
                 services: all(services),
                 checks: all(checks),
+            }),
+            Command::ChangeNodeServices { node_id, epoch, changes } => Pb::ChangeNodeServices(pb::ChangeNodeServices {
+                node_id: to_uuid(node_id.0),
+                epoch: epoch.0,
+                changes: Some(changes.to_pb()),
             }),
             Command::RestoreCatalog { image, evals } => {
                 Pb::RestoreCatalog(pb::RestoreCatalog { snapshot: crate::snapshot::encode(image), evals: all(evals) })
@@ -221,6 +226,11 @@ impl ToModel<Command> for Pb {
                 epoch: Epoch(command.epoch),
                 services: list(command.services, "services")?,
                 checks: list(command.checks, "checks")?,
+            },
+            Pb::ChangeNodeServices(command) => Command::ChangeNodeServices {
+                node_id: uuid(&command.node_id, "node_id")?,
+                epoch: Epoch(command.epoch),
+                changes: required(command.changes, "changes")?,
             },
             Pb::RestoreCatalog(command) => Command::RestoreCatalog {
                 image: Box::new(image(&command.snapshot)?),
@@ -451,3 +461,24 @@ impl ToModel<JoinToken> for pb::JoinToken {
 }
 
 enum_pairs!(Role, pb::Role, Server, Agent, Region);
+
+impl ToPb<pb::RegistrationChanges> for RegistrationChanges {
+    fn to_pb(&self) -> pb::RegistrationChanges {
+        pb::RegistrationChanges {
+            services: all(&self.services),
+            removed: self.removed.clone(),
+            has_checks: self.checks.is_some(),
+            checks: all(self.checks.as_deref().unwrap_or_default()),
+        }
+    }
+}
+
+impl ToModel<RegistrationChanges> for pb::RegistrationChanges {
+    fn to_model(self) -> Result<RegistrationChanges> {
+        Ok(RegistrationChanges {
+            services: list(self.services, "services")?,
+            removed: self.removed,
+            checks: self.has_checks.then(|| list(self.checks, "checks")).transpose()?,
+        })
+    }
+}
