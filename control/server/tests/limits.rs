@@ -6,7 +6,7 @@
 mod support;
 
 use futures::future;
-use model::{AllocId, Command, Envelope, NodeId, Role, Timestamp};
+use model::{AllocId, Command, Envelope, NodeId, NodeService, RegistrationChanges, Registrations, Role, Timestamp};
 use server::{Mode, NodeApi, Server};
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -189,4 +189,45 @@ async fn a_lost_server_is_reported_once_and_once_when_it_is_back() {
     eventually("it is back", || async { (count("peer server is reachable again") > 0).then_some(()) }).await;
     assert_eq!((count("peer server is unreachable"), count("peer server is reachable again")), (1, 1));
     tokio::join!(s1.shutdown(), s2.shutdown());
+}
+
+#[tokio::test]
+async fn single_changes_store_no_more_services_than_a_whole_list_could() {
+    let dir = tempfile::tempdir().unwrap();
+    let server = Server::start(config(dir.path(), "s1", Mode::init()), http_api::new).await.unwrap();
+    let (credentials, node_id) = agent(&server).await;
+    let session = FakeAgent::open(server.rpc_address(), &credentials, node(node_id, "n1", 1)).await.unwrap();
+    let service = |name: &str, number: usize, meta_bytes: usize| NodeService {
+        node_id,
+        id: format!("{name}-{number}"),
+        service: name.to_owned(),
+        tags: Vec::new(),
+        meta: [("note".to_owned(), "x".repeat(meta_bytes))].into(),
+        address: None,
+        port: 80,
+        weights: model::Weights::default(),
+        checks: Vec::new(),
+        tagged_addresses: BTreeMap::new(),
+    };
+    let change =
+        |services, removed| AgentMessage::ServiceChanges(RegistrationChanges { services, removed, checks: None });
+    let count = async |name: &str| get(&server, &format!("/v1/service/{name}")).await.json().as_array().unwrap().len();
+    let large = |batch: usize| (10 * batch..10 * batch + 10).map(|number| service("large", number, 60_000)).collect();
+
+    let services = vec![service("small", 0, 0)];
+    session.send(AgentMessage::Services(Registrations { services, checks: Vec::new() })).await;
+    eventually("the list is stored", || async { (count("small").await == 1).then_some(()) }).await;
+    for batch in 0..3 {
+        session.send(change(large(batch), Vec::new())).await;
+        eventually("they are added", || async { (count("large").await == 10 * batch + 10).then_some(()) }).await;
+    }
+    session.send(change(large(3), Vec::new())).await;
+    // Repeated, because it is refused too if it arrives in time to share a command with the last batch.
+    eventually("later changes are stored", || async {
+        session.send(change(Vec::new(), vec!["small-0".to_owned()])).await;
+        (count("small").await == 0).then_some(())
+    })
+    .await;
+    assert_eq!(count("large").await, 30);
+    server.shutdown().await;
 }

@@ -4,6 +4,7 @@
 //! registration.
 
 mod handshake;
+mod node_services;
 mod outbound;
 mod reports;
 

@@ -1,6 +1,7 @@
 //! Incoming messages of a session: heartbeats take effect at once, and reports of allocations and
 //! services go into the log.
 
+use super::node_services::{OVERLOAD_DELAY, PendingServices, ServiceCommitter, is_transient};
 use super::{Session, SessionContext, Trusted};
 use crate::auth::revocation::{REVOKED, is_revoked};
 use crate::clock;
@@ -10,8 +11,8 @@ use crate::stats::rejections::Rejection;
 use catalog::Catalog;
 use liveness::{PROBERS, Report};
 use model::{
-    AllocId, AllocUpdate, Allocation, Command, DesiredStatus, Epoch, EvalTrigger, Job, JobId, Node, NodeCheck, NodeId,
-    NodeService, NodeStatus, Registrations, Timestamp, validation,
+    AllocId, AllocUpdate, Allocation, Command, DesiredStatus, Epoch, EvalTrigger, Job, JobId, Node, NodeId, NodeStatus,
+    Timestamp,
 };
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,13 +24,8 @@ use tonic::Streaming;
 use wire::pb;
 use wire::session::AgentMessage;
 
-/// Delay before the next attempt when the log accepts no more commands.
-const OVERLOAD_DELAY: Duration = Duration::from_millis(250);
 /// How long the log may take for the last reports of a session that has ended.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// If the services of a node are too large for one command, the output of their checks is cut to
-/// this many bytes, then to fewer.
-const CHECK_OUTPUT_MAX: usize = 1024;
 /// Number of allocations reported by one command. If it is still too large for the log, it is split in half.
 const UPDATES_MAX: usize = 256;
 
@@ -80,7 +76,7 @@ struct Inbox {
 #[derive(Default)]
 struct PendingReports {
     allocs: BTreeMap<AllocId, AllocUpdate>,
-    registered: Option<Registrations>,
+    services: PendingServices,
     /// The session has ended, so nothing follows.
     is_last: bool,
 }
@@ -177,6 +173,7 @@ impl Session {
         if let Some(reason) = reason_to_end(&context.replica.catalog().borrow(), self.node_id, self.epoch) {
             return Err(reason);
         }
+        let message_bytes = wire::session::encoded_len(&message);
         let message = decode(message, context).map_err(|error| {
             context.rejections.count(Rejection::Malformed);
             SessionEnd::Decode(error)
@@ -206,7 +203,10 @@ impl Session {
                 let known = updates.into_iter().filter(is_its_own);
                 inbox.change(|pending| pending.allocs.extend(known.map(|update| (update.alloc_id, update))));
             }
-            AgentMessage::Services(registered) => inbox.change(|pending| pending.registered = Some(registered)),
+            AgentMessage::Services(all) => inbox.change(|pending| pending.services.on_list(all)),
+            AgentMessage::ServiceChanges(changes) => {
+                inbox.change(|pending| pending.services.on_changes(changes, message_bytes));
+            }
         }
         Ok(())
     }
@@ -214,81 +214,21 @@ impl Session {
     /// Commits reports. Returns the reason if that fails; the agent then reports everything again
     /// in its next hello.
     async fn commit(&self, context: &SessionContext, inbox: &Inbox) -> SessionEnd {
-        let mut skipped = BTreeSet::new();
+        let mut committer = ServiceCommitter::new(context, self.node_id, self.epoch);
         loop {
-            let PendingReports { allocs, registered, is_last } = inbox.next().await;
+            let PendingReports { allocs, services, is_last } = inbox.next().await;
             let updates: Vec<AllocUpdate> = allocs.into_values().collect();
             while let Err(error) = report(context, self.node_id, self.epoch, &updates).await {
-                // The same report again does no harm.
-                if !matches!(
-                    error,
-                    ProposeError::Overloaded
-                        | ProposeError::DiskStalled
-                        | ProposeError::DiskFull
-                        | ProposeError::DiskFullWithoutLeader
-                        | ProposeError::OutcomeUnknown
-                ) {
+                if !is_transient(&error) {
                     return SessionEnd::Commit(error);
                 }
                 tokio::time::sleep(OVERLOAD_DELAY).await;
             }
-            if let Some(registered) = registered {
-                self.register(context, registered, &mut skipped).await;
+            if !services.is_empty() {
+                committer.commit(services).await;
             }
             if is_last {
                 return SessionEnd::Closed;
-            }
-        }
-    }
-
-    /// Commits what is registered at the node. Failures are only logged, because the agent periodically reports
-    /// everything again.
-    async fn register(
-        &self,
-        context: &SessionContext,
-        mut registered: Registrations,
-        skipped: &mut BTreeSet<(String, String)>,
-    ) {
-        let catalog = context.replica.snapshot();
-        let Some(node) = catalog.node(self.node_id) else { return };
-        let mut invalid = BTreeSet::new();
-        // An invalid service or check does not keep the others out.
-        registered.services.retain(|service| {
-            let checked = catalog.check_node_service(node, service);
-            checked.map_err(|reason| invalid.insert((service.id.clone(), reason.to_string()))).is_ok()
-        });
-        invalid.extend(remove_invalid(&mut registered.checks));
-        // The agent repeats its list; each reason is logged once.
-        for (id, reason) in invalid.difference(skipped) {
-            tracing::warn!(node = node.name, id, reason, "ignoring an invalid service or check of the node");
-        }
-        *skipped = invalid;
-
-        if is_unchanged(&catalog, self.node_id, &registered) {
-            return;
-        }
-        let (node_id, epoch) = (self.node_id, self.epoch);
-        let mut output_max = CHECK_OUTPUT_MAX;
-        loop {
-            let Registrations { services, checks } = registered.clone();
-            let command = Command::SetNodeServices { node_id, epoch, services, checks };
-            match context.replica.propose(command).await {
-                Ok(_) => return,
-                Err(ProposeError::Overloaded) => tokio::time::sleep(OVERLOAD_DELAY).await,
-                // The output of checks matters less than whether they pass.
-                Err(ProposeError::TooLarge { .. }) if output_max > 0 => {
-                    registered.truncate_output(output_max);
-                    output_max /= 4;
-                    // The agent periodically repeats the full report, so there may be nothing new
-                    // after shortening.
-                    if is_unchanged(&context.replica.snapshot(), node_id, &registered) {
-                        return;
-                    }
-                }
-                Err(error) => {
-                    tracing::warn!(node = %node_id, %error, "failed to commit the node's services; the agent will report them again");
-                    return;
-                }
             }
         }
     }
@@ -311,36 +251,6 @@ pub(crate) fn check_address(catalog: &Catalog, node_id: NodeId, address: &str) -
         |reason| pb::CheckReply { status: 400, refusal: Some(format!("Address: {reason}")) },
         |()| pb::CheckReply::default(),
     )
-}
-
-/// Removes the checks of a node for which the catalog would refuse all of them. Returns their ids and the reasons.
-fn remove_invalid(checks: &mut Vec<NodeCheck>) -> Vec<(String, String)> {
-    let (mut kept, mut invalid) = (0, Vec::new());
-    checks.retain(|check| {
-        let checked = match validation::node_check(check) {
-            Ok(()) if kept == validation::NODE_CHECKS_MAX => Err(model::ValidationError::new(format!(
-                "the node exceeds the limit of {} checks",
-                validation::NODE_CHECKS_MAX
-            ))),
-            checked => checked,
-        };
-        kept += usize::from(checked.is_ok());
-        checked.map_err(|reason| invalid.push((check.id.clone(), reason.to_string()))).is_ok()
-    });
-    invalid
-}
-
-/// Whether the catalog has exactly this.
-fn is_unchanged(catalog: &Catalog, node_id: NodeId, registered: &Registrations) -> bool {
-    catalog.node_services(node_id).map(|known| &**known).eq(in_order(&registered.services))
-        && catalog.node_checks(node_id) == registered.checks
-}
-
-/// Sorted like the services in the catalog.
-fn in_order(services: &[NodeService]) -> Vec<&NodeService> {
-    let mut services: Vec<&NodeService> = services.iter().collect();
-    services.sort_by_key(|service| service.instance_id());
-    services
 }
 
 /// Commits a node's reports on its allocations, with evaluations for the jobs that need them.
@@ -409,7 +319,7 @@ fn has_outdated(catalog: &Catalog, job_id: &JobId) -> bool {
 mod tests {
     use super::*;
     use crate::state::fixtures::node;
-    use model::{CatalogImage, Health};
+    use model::{CatalogImage, Registrations};
 
     #[test]
     fn a_session_ends_when_its_node_is_marked_down() {
@@ -425,30 +335,9 @@ mod tests {
     #[tokio::test]
     async fn reports_sent_just_before_a_disconnect_are_kept() {
         let inbox = Inbox::default();
-        inbox.change(|pending| pending.registered = Some(Registrations::default()));
+        inbox.change(|pending| pending.services.on_list(Registrations::default()));
         inbox.change(|pending| pending.is_last = true);
         let pending = inbox.next().await;
-        assert!(pending.registered.is_some() && pending.is_last);
-    }
-
-    #[test]
-    fn only_invalid_node_checks_are_skipped() {
-        let check = |id: &str| NodeCheck {
-            id: id.to_owned(),
-            name: String::new(),
-            kind: String::new(),
-            notes: String::new(),
-            health: Health::Passing,
-            output: String::new(),
-        };
-        let mut checks = vec![check("disk"), check("a\nb"), check("load")];
-        let invalid = remove_invalid(&mut checks);
-        assert_eq!(checks, [check("disk"), check("load")]);
-        assert_eq!(invalid.iter().map(|(id, _)| id.as_str()).collect::<Vec<_>>(), ["a\nb"]);
-
-        let mut checks: Vec<NodeCheck> =
-            (0..=validation::NODE_CHECKS_MAX).map(|number| check(&number.to_string())).collect();
-        assert_eq!(remove_invalid(&mut checks).len(), 1);
-        assert_eq!(validation::node_checks(&checks), Ok(()));
+        assert!(!pending.services.is_empty() && pending.is_last);
     }
 }

@@ -7,6 +7,7 @@
 mod assigned;
 mod dialer;
 mod reports;
+mod services;
 
 pub use dialer::merge_unique;
 
@@ -23,14 +24,15 @@ use assigned::AssignedAllocs;
 use bpf_loader::one_line;
 use dialer::Dialer;
 use liveness::Report;
-use model::{AllocUpdate, Epoch, Generation, Node, Registrations, RoutingSnapshot};
-use reports::{ReportTracker, services_message};
+use model::{AllocUpdate, Epoch, Generation, Node, RegistrationSet, RoutingSnapshot};
+use reports::ReportTracker;
+use services::ServiceReporter;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinError;
-use tokio::time::{Instant, Interval, interval, interval_at, sleep, timeout};
+use tokio::time::{Instant, interval_at, sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 use wire::chunks::Reassembler;
@@ -38,9 +40,6 @@ use wire::pb;
 use wire::session::{AgentMessage, Hello, ServerMessage};
 
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval for resending the registered services. The servers do not acknowledge them, and may have failed to store
-/// them.
-const SERVICES_RESEND_INTERVAL: Duration = Duration::from_secs(60);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(100);
 
 /// Minimum time between two reports. A node sends at most five per second, however many of its tasks flap.
@@ -60,7 +59,7 @@ pub struct Session {
     pub assignments: mpsc::Sender<Assignment>,
     pub reports: watch::Receiver<AllocReports>,
     /// What programs have registered on this node.
-    pub services: watch::Receiver<Arc<Registrations>>,
+    pub services: watch::Receiver<RegistrationSet>,
     pub tunnels: Tunnels,
     pub jitter: Jitter,
     pub status: watch::Sender<SessionStatus>,
@@ -215,11 +214,12 @@ impl Session {
             Err(_) => return lost(SessionError::Timeout("the connection")),
         };
         match timeout(HELLO_TIMEOUT, receive(&mut inbound)).await {
-            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, .. }))) => {
+            Ok(Ok(Some(ServerMessage::Welcome { heartbeat_interval, servers, server_level, .. }))) => {
                 self.on_welcome(server, &servers, dialer).await;
                 // Send the current probe report at once.
                 probes.mark_changed();
-                let outbound = Outbound { messages, reports, probes, services: self.services.clone() };
+                let services = ServiceReporter::new(self.services.clone(), server_level);
+                let outbound = Outbound { messages, reports, probes, services };
                 match self.exchange(server, inbound, outbound, heartbeat_interval, routing).await {
                     SessionEnd::NodeChanged => ConnectionEnd::Redirected(Some(server)),
                     SessionEnd::Lost(error) => ConnectionEnd::Lost { error, welcomed: true },
@@ -298,7 +298,6 @@ impl Session {
         let mut heartbeats = interval_at(Instant::now() + heartbeat, heartbeat);
         let mut may_report = Instant::now();
         let mut assigned = AssignedAllocs::default();
-        let mut resends = interval(SERVICES_RESEND_INTERVAL);
         let mut trust_changes = self.credentials.trust_changes();
         loop {
             let step = tokio::select! {
@@ -310,10 +309,10 @@ impl Session {
                 Ok(()) = self.node.changed() => return SessionEnd::NodeChanged,
                 _ = heartbeats.tick() => outbound.send(AgentMessage::Heartbeat).await,
                 Ok(()) = trust_changes.changed() => outbound.send(self.credentials.trust_message()).await,
-                services = next_registrations(&mut outbound.services, &mut resends) => match services_message(services) {
-                    Some(message) => outbound.send(message).await,
-                    None => {
-                        tracing::warn!("failed to report registered services: message too large; shorten their tags and meta");
+                services = outbound.services.next() => match services {
+                    Ok(message) => outbound.send(message).await,
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to report registered services");
                         Ok(())
                     }
                 },
@@ -404,18 +403,6 @@ async fn probe_report(probes: &mut watch::Receiver<Report>) -> Report {
     }
 }
 
-/// Waits until the registered services have changed or are due to be sent again. Returns at once in a new session.
-async fn next_registrations(
-    services: &mut watch::Receiver<Arc<Registrations>>,
-    resends: &mut Interval,
-) -> Registrations {
-    tokio::select! {
-        _ = resends.tick() => {}
-        Ok(()) = services.changed() => {}
-    }
-    Registrations::clone(&services.borrow_and_update())
-}
-
 /// The incoming half of the session.
 struct Inbound {
     stream: Streaming<pb::ServerMessage>,
@@ -425,7 +412,7 @@ struct Inbound {
 /// The outgoing half of the session.
 struct Outbound {
     messages: mpsc::Sender<pb::AgentMessage>,
-    services: watch::Receiver<Arc<Registrations>>,
+    services: ServiceReporter,
     probes: watch::Receiver<Report>,
     reports: ReportTracker,
 }

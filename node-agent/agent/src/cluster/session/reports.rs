@@ -1,9 +1,9 @@
-//! Builds the node's reports on allocations and registered services. A leader receives them from thousands of nodes, so
-//! each message is limited in size.
+//! Builds the node's reports on allocations. A leader receives them from thousands of nodes, so each message is
+//! limited in size.
 
 use super::SessionError;
 use crate::cluster::AllocReports;
-use model::{AllocId, AllocUpdate, Registrations};
+use model::{AllocId, AllocUpdate};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,8 +14,6 @@ use wire::session::AgentMessage;
 
 /// Maximum size of the reports in one message. Only a single report may be longer.
 const REPORT_BYTES_MAX: usize = 512 << 10;
-/// Maximum size of a node's registered services and checks, which are sent in one message. Servers cannot store more.
-const SERVICES_BYTES_MAX: usize = 2 << 20;
 
 /// The reports on allocations, and which of them have been sent in this session.
 pub struct ReportTracker {
@@ -64,16 +62,6 @@ impl ReportTracker {
     }
 }
 
-/// The message about everything that programs have registered here. If it would be too long, the output of checks is
-/// cut: it matters less than whether they pass. `None` if that does not help.
-pub fn services_message(mut registered: Registrations) -> Option<AgentMessage> {
-    [usize::MAX, 1024, 64, 0].into_iter().find_map(|output_max| {
-        registered.truncate_output(output_max);
-        let message = AgentMessage::Services(registered.clone());
-        (encoded_len(&message) <= SERVICES_BYTES_MAX).then_some(message)
-    })
-}
-
 fn encoded_len(message: &AgentMessage) -> usize {
     pb::AgentMessage::from(message).encoded_len()
 }
@@ -81,7 +69,7 @@ fn encoded_len(message: &AgentMessage) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use model::{CheckState, ClientStatus, Health, NodeCheck, NodeId, NodeService, Timestamp, Weights};
+    use model::{CheckState, ClientStatus, Health, Timestamp};
 
     fn report(number: u128, client: ClientStatus, output_bytes: usize) -> (AllocId, Arc<AllocUpdate>) {
         let output = "x".repeat(output_bytes);
@@ -130,43 +118,5 @@ mod tests {
         }
         assert_eq!((ids(&sent), messages), (all.into_keys().collect(), 4));
         assert_eq!(tracker.take_unsent(), []);
-    }
-
-    #[test]
-    fn services_that_are_too_long_lose_the_output_of_their_checks() {
-        let service = |number: usize, tag: &str| {
-            let check = NodeCheck {
-                id: "c".to_owned(),
-                name: String::new(),
-                kind: "ttl".to_owned(),
-                notes: String::new(),
-                health: Health::Passing,
-                output: "ä".repeat(2000),
-            };
-            NodeService {
-                node_id: NodeId::from_random(1),
-                id: number.to_string(),
-                service: "web".to_owned(),
-                tags: vec![tag.to_owned()],
-                meta: BTreeMap::new(),
-                address: None,
-                port: 80,
-                weights: Weights::default(),
-                checks: vec![check],
-                tagged_addresses: BTreeMap::new(),
-            }
-        };
-        let check = |tag: &str, output_bytes: Option<usize>| {
-            let services = (0..1000).map(|number| service(number, tag)).collect();
-            let message = services_message(Registrations { services, checks: Vec::new() });
-            let services = message.map(|message| match message {
-                AgentMessage::Services(registered) => registered.services,
-                other => panic!("{other:?}"),
-            });
-            assert_eq!(services.map(|services| services[999].checks[0].output.len()), output_bytes);
-        };
-        check("", Some(1024));
-        check(&"x".repeat(1500), Some(64));
-        check(&"x".repeat(3000), None);
     }
 }
