@@ -1,7 +1,8 @@
 //! Addresses of registered services. Host names are resolved again periodically, so that a service follows its machine,
 //! or appears once its name resolves.
 
-use super::{RegisteredService, Registry, RegistryError, RequestError, State};
+use super::state::{RegisteredService, State};
+use super::{Registry, RegistryError, RequestError};
 use crate::cluster::client::ServerClient;
 use crate::util::system::hostname;
 use axum::http::StatusCode;
@@ -84,7 +85,7 @@ impl Registry {
         loop {
             ticks.tick().await;
             let names: BTreeSet<(String, String)> =
-                self.lock().services.values().filter_map(RegisteredService::hostname_and_address).collect();
+                self.lock().services().values().filter_map(RegisteredService::hostname_and_address).collect();
             let refresh = |(name, current)| self.refresh_hostname(&servers, name, current);
             stream::iter(names).for_each_concurrent(RESOLVE_CONCURRENCY, refresh).await;
         }
@@ -129,7 +130,7 @@ impl State {
     /// Keeps the address of a service that registers again while its host name does not resolve.
     pub(super) fn keep_address(&self, request: &mut ServiceRegistration, name: &mut Option<HostName>) {
         let Some(unresolved) = name.as_mut().filter(|name| name.error.is_some()) else { return };
-        let Some(current) = self.services.get(&request.id) else { return };
+        let Some(current) = self.services().get(&request.id) else { return };
         if let Some(before) = current.name.as_ref().filter(|before| before.name == unresolved.name) {
             request.address.clone_from(&current.request.address);
             unresolved.error.clone_from(&before.error);
@@ -138,19 +139,18 @@ impl State {
 
     /// Moves the services with this host name from one address to another. Returns whether anything has changed.
     pub(super) fn update_address(&mut self, name: &str, from: &str, to: &str) -> bool {
-        let mut has_changed = false;
-        for current in self.services.values_mut() {
-            let Some(host) = current.name.as_mut().filter(|host| host.name == name && current.request.address == from)
-            else {
-                continue;
-            };
-            if host.error.take().is_some() || from != to {
-                to.clone_into(&mut current.request.address);
-                current.service.address = to.parse().ok();
-                has_changed = true;
-            }
+        let moves = |current: &&RegisteredService| {
+            let host = current.name.as_ref().filter(|host| host.name == name && current.request.address == from);
+            host.is_some_and(|host| host.error.is_some() || from != to)
+        };
+        let ids: Vec<String> = self.services().values().filter(moves).map(|moved| moved.request.id.clone()).collect();
+        for id in &ids {
+            let Ok(moved) = self.service_mut(id) else { continue };
+            moved.name = Some(HostName { name: name.to_owned(), error: None });
+            to.clone_into(&mut moved.request.address);
+            moved.service.address = to.parse().ok();
         }
-        has_changed
+        !ids.is_empty()
     }
 }
 

@@ -160,6 +160,10 @@ impl CheckSpec {
         check.failures_before_critical = request.failures_before_critical;
         check.failures_before_warning = request.failures_before_warning;
         validation::thresholds(&check)?;
+        if kind == ALIAS {
+            // It has one result for each change of its target, so as in Consul it follows at once.
+            (check.successes_before_passing, check.failures_before_critical, check.failures_before_warning) = (0, 0, 0);
+        }
         let (target, host) = match target {
             None => (None, None),
             Some(Target::Address(address)) => (Some(address), None),

@@ -1,3 +1,5 @@
+use super::hostnames::HostName;
+use super::state::{NODE_CHECKS_MAX, NODE_MAINTENANCE};
 use super::*;
 use http_util::read_body;
 
@@ -11,8 +13,12 @@ async fn register(registry: &Registry, body: &str) -> Result<(), RegistryError> 
     registry.register(resolved, false).await
 }
 
+fn all(registry: &Registry) -> Registrations {
+    registry.select(|_| true)
+}
+
 fn states(registry: &Registry) -> Vec<(String, Health)> {
-    registry.all().services.into_iter().map(|service| (service.id.clone(), service.health())).collect()
+    all(registry).services.into_iter().map(|service| (service.id.clone(), service.health())).collect()
 }
 
 const WEB: &str = r#"{"ID": "web-1", "Name": "web", "Port": 80, "Check": {"TTL": "1h"}}"#;
@@ -26,7 +32,7 @@ async fn health_follows_ttl_updates_and_maintenance_mode() {
     assert!(published.has_changed().expect("it is watched"));
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
     registry.set_check("service:web-1", Health::Passing, "well".to_owned()).await.expect("is set");
-    assert_eq!(published.borrow_and_update().services[0].checks[0].output, "well");
+    assert_eq!(published.borrow_and_update().services["web-1"].checks[0].output, "well");
     registry.set_service_maintenance("web-1", Some("upgrade".to_owned())).await.expect("enters maintenance");
     assert_eq!(states(&registry), [("web-1".to_owned(), Health::Critical)]);
     registry.set_service_maintenance("web-1", None).await.expect("leaves maintenance");
@@ -45,7 +51,7 @@ async fn an_agent_with_a_public_listener_registers_itself() {
     for (http, port) in [("127.0.0.1:4646", None), ("0.0.0.0:4646", Some(4646)), ("10.0.0.1:80", Some(80)), ("", None)]
     {
         registry.register_agent(http.parse().ok()).await.expect("is taken");
-        let found = registry.all().services.first().map(|service| (service.service.clone(), service.port));
+        let found = all(&registry).services.first().map(|service| (service.service.clone(), service.port));
         assert_eq!(found, port.map(|port| ("nomad-client".to_owned(), port)), "{http}");
     }
 }
@@ -65,13 +71,13 @@ async fn a_check_keeps_its_state_across_registrations_and_has_the_latest_output(
         .register(ResolvedRegistration { request, name: None }, true)
         .await
         .expect("registers and replaces all checks");
-    let services = registry.all().services;
+    let services = all(&registry).services;
     let checks: Vec<_> = services[0].checks.iter().map(|check| (check.id.as_str(), check.health)).collect();
     assert_eq!(checks, [("service:web-1", Health::Warning)]);
     registry.set_check("service:web-1", Health::Warning, "disk 99%".to_owned()).await.expect("is set");
-    assert_eq!(registry.all().services[0].checks[0].output, "disk 99%");
+    assert_eq!(all(&registry).services[0].checks[0].output, "disk 99%");
     assert_eq!(
-        registry.watch().borrow().services[0].checks[0].output,
+        registry.watch().borrow().services["web-1"].checks[0].output,
         "disk 80%",
         "servers get only the first output of a status"
     );
@@ -87,7 +93,7 @@ async fn a_newer_version_of_a_program_keeps_the_health_of_the_last() {
     registry.set_check("service:web", Health::Passing, "well".to_owned()).await.expect("is set");
     register(&registry, &version(2)).await.expect("registers");
     assert_eq!(states(&registry), [("web".to_owned(), Health::Passing)]);
-    assert_eq!(registry.all().services[0].checks[0].notes, "version 2");
+    assert_eq!(all(&registry).services[0].checks[0].notes, "version 2");
 }
 
 #[tokio::test]
@@ -101,7 +107,7 @@ async fn registrations_survive_an_agent_restart() {
         before.set_service_maintenance("db", Some("moves".to_owned())).await.expect("enters maintenance");
     }
     let after = registry(&dir);
-    let services = after.watch().borrow().services.clone();
+    let services = after.watch().borrow().to_registrations().services;
     assert_eq!(services[0].checks[0].notes, "moves");
     assert_eq!((services[1].health(), services[1].checks[0].output.as_str()), (Health::Warning, "tired"));
 }
@@ -114,7 +120,9 @@ async fn critical_services_are_deregistered_after_their_timeout() {
     register(&registry, expiring).await.expect("registers");
     register(&registry, r#"{"Name": "b", "Check": {"TTL": "1h"}}"#).await.expect("registers");
     let later = |seconds: u64| Timestamp(now().0 + seconds * 1_000_000_000);
-    registry.lock().checks.values_mut().for_each(|check| check.run.state.changed_at = Timestamp::from_secs(1));
+    for id in ["service:a", "service:b"] {
+        registry.lock().check_mut(id).expect("it is there").run.state.changed_at = Timestamp::from_secs(1);
+    }
     register(&registry, expiring).await.expect("registers again, as it does at each start");
     assert!(!registry.lock().reap_critical_services(later(100)));
     assert!(registry.lock().reap_critical_services(later(130)));
@@ -128,11 +136,8 @@ async fn agent_downtime_does_not_count_as_critical_time() {
     {
         let before = registry(&dir);
         register(&before, expiring).await.expect("registers");
-        let mut state = before.lock();
-        state.checks.values_mut().for_each(|check| check.run.state.changed_at = Timestamp::from_secs(1));
-        let persisted = state.serialize();
-        drop(state);
-        before.store.save_registrations(&persisted).expect("writes");
+        before.lock().check_mut("service:a").expect("it is there").run.state.changed_at = Timestamp::from_secs(1);
+        before.publish().await.expect("writes");
     }
     let after = registry(&dir);
     assert!(!after.lock().reap_critical_services(now()));
@@ -144,11 +149,11 @@ async fn a_stalled_disk_does_not_delay_health_updates() {
     let registry = registry(&dir);
     register(&registry, WEB).await.expect("registers");
     let mut published = registry.watch();
-    let hanging = registry.on_disk.lock().await;
+    let hanging = registry.storage.on_disk.lock().await;
     let running = tokio::spawn(registry.clone().run());
     for health in [Health::Passing, Health::Critical] {
-        registry.lock().checks["service:web-1"].running.iter().for_each(|running| running.set(health, String::new()));
-        let is_published = published.wait_for(|published| published.services[0].health() == health);
+        registry.lock().checks()["service:web-1"].running.iter().for_each(|running| running.set(health, String::new()));
+        let is_published = published.wait_for(|published| published.services["web-1"].health() == health);
         tokio::time::timeout(Duration::from_secs(10), is_published).await.expect("in time").expect("is published");
     }
     drop(hanging);
@@ -168,7 +173,7 @@ async fn an_invalid_registration_changes_nothing() {
     ] {
         assert!(matches!(register(&registry, body).await, Err(RegistryError::Invalid(_))), "{body}");
     }
-    assert!(registry.all().services.is_empty());
+    assert!(all(&registry).services.is_empty());
 }
 
 #[tokio::test]
@@ -184,7 +189,7 @@ async fn the_address_may_be_an_ip_or_a_hostname() {
         ("10.0.0.2", Some([10, 0, 0, 2].into())),
     ] {
         register(&registry, &format!(r#"{{"Name": "web", "Address": "{given}"}}"#)).await.expect(given);
-        assert_eq!(registry.all().services[0].address, address, "{given}");
+        assert_eq!(all(&registry).services[0].address, address, "{given}");
     }
 }
 
@@ -198,12 +203,12 @@ async fn a_service_gets_traffic_once_its_host_name_has_an_address_and_follows_it
         registry.register(ResolvedRegistration { request, name: Some(name) }, false).await.expect("registers");
     }
     let registry = registry(&dir);
-    assert_eq!(registry.all().services[0].checks[0].notes, "no such host");
+    assert_eq!(all(&registry).services[0].checks[0].notes, "no such host");
     let mut state = registry.lock();
     assert!(!state.update_address("other.example", "", "192.0.2.1"));
     for (from, to) in [("", "192.0.2.1"), ("192.0.2.1", "192.0.2.2")] {
         assert!(state.update_address("app-1.example", from, to));
-        let service = &state.services()[0];
+        let service = state.with_checks(&state.services()["web"]);
         assert_eq!((service.address, service.health()), (to.parse().ok(), Health::Passing));
     }
     assert!(!state.update_address("app-1.example", "192.0.2.2", "192.0.2.2"));
@@ -219,7 +224,7 @@ async fn a_new_registration_keeps_the_address_while_the_hostname_does_not_resolv
         let name = Some(HostName { name: name.to_owned(), error });
         let request = read_body(body.as_bytes()).expect("valid JSON");
         registry.register(ResolvedRegistration { request, name }, false).await.expect("registers");
-        let service = registry.all().services.remove(0);
+        let service = all(&registry).services.remove(0);
         (service.address, service.health())
     };
     let known = (Some([192, 0, 2, 1].into()), Health::Passing);
@@ -255,7 +260,7 @@ async fn check(registry: &Registry, body: &str) -> Result<(), RegistryError> {
 async fn a_node_has_its_own_checks_and_maintenance_mode() {
     let dir = tempfile::tempdir().expect("a directory");
     let published = |registry: &Registry| {
-        let checks = registry.watch().borrow().checks.clone();
+        let checks = registry.watch().borrow().checks.to_vec();
         checks.into_iter().map(|check| (check.id, check.health)).collect::<Vec<_>>()
     };
     {
@@ -284,7 +289,7 @@ async fn an_alias_check_mirrors_its_target() {
     let registry = registry(&dir);
     let proxy = r#"{"Name": "proxy", "Check": {"AliasService": "web-1"}}"#;
     register(&registry, proxy).await.expect("registers, though there is no such service yet");
-    let alias = || registry.all().services.into_iter().find(|service| service.id == "proxy").expect("it is there");
+    let alias = || all(&registry).services.into_iter().find(|service| service.id == "proxy").expect("it is there");
     let output = || alias().checks[0].output.clone();
     assert!(alias().health() == Health::Critical && output().contains("web-1"), "{}", output());
     register(&registry, WEB).await.expect("registers");
@@ -298,4 +303,131 @@ async fn an_alias_check_mirrors_its_target() {
     assert!(alias().health() == Health::Critical && output().contains("new memory"), "{}", output());
     let elsewhere = r#"{"Name": "b", "Check": {"AliasNode": "n2", "AliasService": "web-1"}}"#;
     assert!(register(&registry, elsewhere).await.is_err_and(|error| error.to_string().contains("n2")));
+}
+
+fn store(dir: &tempfile::TempDir) -> Store {
+    Store::open(&dir.path().join("state.redb")).expect("it opens")
+}
+
+#[tokio::test]
+async fn a_change_reports_and_stores_only_what_it_affects() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = store(&dir);
+    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), store.clone()).expect("starts");
+    for body in [WEB, r#"{"Name": "db"}"#, r#"{"Name": "proxy", "Check": {"AliasService": "web-1"}}"#] {
+        register(&registry, body).await.expect("registers");
+    }
+    let before = registry.watch().borrow().clone();
+    // Any write of this record would bring it back.
+    store.change_registrations(&[("db".to_owned(), None)]).expect("writes");
+    registry.set_check("service:web-1", Health::Passing, String::new()).await.expect("is set");
+    let after = registry.watch().borrow().clone();
+    let changed: Vec<String> = after.changes_since(&before).services.into_iter().map(|service| service.id).collect();
+    assert_eq!(changed, ["proxy", "web-1"]);
+    assert!(Arc::ptr_eq(&before.services["db"], &after.services["db"]));
+    assert!(store.registrations().expect("reads").keys().eq(["proxy", "web-1"]));
+
+    let published = registry.watch();
+    store.change_registrations(&[("web-1".to_owned(), None)]).expect("writes");
+    register(&registry, WEB).await.expect("registers again");
+    registry.set_check("service:web-1", Health::Passing, "still".to_owned()).await.expect("is set");
+    assert!(!published.has_changed().expect("it is watched"));
+    assert!(store.registrations().expect("reads").keys().eq(["proxy"]), "nothing new, so nothing is written");
+}
+
+#[tokio::test]
+async fn reports_and_records_follow_every_kind_of_change() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let mut current = registry(&dir);
+    let proxy = r#"{"Name": "proxy", "Check": {"AliasService": "web-1", "FailuresBeforeCritical": 3}}"#;
+    let takes_the_check = r#"{"Name": "db", "Check": {"CheckID": "service:web-1", "TTL": "1h", "Status": "passing"}}"#;
+    let mut proxy_health = Vec::new();
+    for step in 0..9 {
+        match step {
+            0 => register(&current, WEB).await,
+            1 => register(&current, proxy).await,
+            2 => register(&current, takes_the_check).await,
+            3 => check(&current, r#"{"ID": "service:web-1", "Name": "of the node", "TTL": "1h"}"#).await,
+            4 => current.deregister_check("service:web-1").await,
+            5 => current.set_service_maintenance("web-1", Some("upgrade".to_owned())).await,
+            6 => current.set_service_maintenance("web-1", None).await,
+            7 => current.deregister("web-1").await,
+            _ => current.deregister("proxy").await,
+        }
+        .expect("changes");
+        let reported = current.watch().borrow().to_registrations();
+        let without_output = |mut all: Registrations| {
+            all.truncate_output(0);
+            all
+        };
+        assert_eq!(without_output(reported.clone()), without_output(all(&current)), "step {step}");
+        proxy_health.extend(reported.services.iter().filter(|service| service.id == "proxy").map(NodeService::health));
+        drop(current);
+        current = registry(&dir);
+        assert_eq!(current.watch().borrow().to_registrations(), reported, "step {step}");
+    }
+    use Health::{Critical, Passing};
+    assert_eq!(proxy_health, [Critical, Passing, Critical, Passing, Critical, Passing, Critical]);
+}
+
+#[tokio::test]
+async fn a_registration_is_acknowledged_only_when_stored_even_if_its_writer_was_cancelled() {
+    use futures::FutureExt;
+    let dir = tempfile::tempdir().expect("a directory");
+    let store = store(&dir);
+    let registry = Registry::start(NodeId::from_random(1), "n1", [10, 0, 0, 1].into(), store.clone()).expect("starts");
+    let busy = registry.storage.on_disk.lock().await;
+    let mut first = Box::pin(register(&registry, WEB));
+    let mut second = Box::pin(register(&registry, r#"{"Name": "db"}"#));
+    assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+    drop(busy);
+    // Starts the write of both, and hangs up.
+    drop(first.now_or_never());
+    second.await.expect("registers");
+    assert!(store.registrations().expect("reads").keys().eq(["db", "web-1"]));
+}
+
+/// The same registrations, as the releases up to feature level 9 stored them, and as records.
+const DOCUMENT: &[u8] = include_bytes!("fixtures/document.json");
+const RECORDS: &str = include_str!("fixtures/records.jsonl");
+
+fn assert_fixture_restored(registry: &Registry) {
+    let Registrations { services, checks } = all(registry);
+    let of_services = services.iter().flat_map(|service| &service.checks);
+    let checks: Vec<_> = checks.iter().chain(of_services).map(|check| (check.id.as_str(), check.health)).collect();
+    let expected = [
+        (NODE_MAINTENANCE, Health::Critical),
+        ("disk", Health::Passing),
+        ("_service_maintenance:db", Health::Critical),
+        ("service:web-1", Health::Warning),
+    ];
+    assert_eq!(checks, expected);
+    assert_eq!(
+        services.iter().map(|service| (&*service.id, service.port)).collect::<Vec<_>>(),
+        [("db", 0), ("web-1", 80)]
+    );
+    assert_eq!((&*services[1].tags[0], &*services[1].checks[0].output), ("blue", "tired"));
+    assert_eq!(registry.lock().services()["db"].name.as_ref().map(|host| &*host.name), Some("localhost"));
+}
+
+#[tokio::test]
+async fn the_document_of_an_earlier_release_is_migrated() {
+    let dir = tempfile::tempdir().expect("a directory");
+    register(&registry(&dir), r#"{"Name": "from-before-a-downgrade"}"#).await.expect("registers");
+    store(&dir).save_legacy_registrations(DOCUMENT).expect("writes");
+    for _ in 0..2 {
+        let registry = registry(&dir);
+        assert_fixture_restored(&registry);
+        registry.persist().await.expect("writes");
+    }
+    assert_eq!(store(&dir).legacy_registrations().expect("reads"), None);
+}
+
+#[tokio::test]
+async fn stored_records_are_restored_and_an_unreadable_one_is_skipped() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let records = ["", "db", "web-1", "broken"].into_iter().zip(RECORDS.lines().chain(["{"]));
+    let records: Vec<_> = records.map(|(owner, record)| (owner.to_owned(), Some(record.into()))).collect();
+    store(&dir).change_registrations(&records).expect("writes");
+    assert_fixture_restored(&registry(&dir));
 }

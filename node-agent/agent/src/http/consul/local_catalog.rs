@@ -41,12 +41,11 @@ impl LocalCatalog {
         SessionStatus::wait_for_first_attempt(agent.session.clone()).await;
         let node = agent.description.node();
         let mut catalog = Self::of_allocs(agent, &node, caller.and_then(Caller::secret)).await;
-        let Registrations { services, checks } = agent.registry.all();
+        let Registrations { services, checks } = agent.registry.select(is_wanted);
         if !checks.is_empty() && agent.authorizer.can_read(caller, Resource::Node(node.id)).await? {
             catalog.add_checks(checks.iter().map(|check| HealthCheck::from_node_check(&node.name, check)));
         }
-        let wanted = services.into_iter().filter(is_wanted).collect();
-        for service in agent.authorizer.filter_readable(caller, wanted).await? {
+        for service in agent.authorizer.filter_readable(caller, services).await? {
             catalog.add_registered(&node, &service, agent.registry.enables_tag_override(&service.id));
         }
         Ok(catalog)

@@ -1,5 +1,5 @@
-//! The agent's persistent state, in redb: the node's id, its epoch, and its allocations as last
-//! received and last reported.
+//! The agent's persistent state, in redb: the node's id, its epoch, its allocations as last
+//! received and last reported, and what programs have registered.
 //!
 //! Every record has its own CRC-32, and the file is checked when it is opened. A damaged file is
 //! refused as a whole: with partial state, a node would stop or start the wrong tasks.
@@ -42,6 +42,10 @@ const REPORTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("reporte
 const RESTARTS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("restarts");
 /// By allocation: a [`RunState`]. May be absent.
 const RUN_STATES: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("lives");
+/// What programs have registered, by keys and in a format of the registry's choice.
+const REGISTRATIONS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("registrations");
+/// The key in `META` under which earlier releases stored all registrations together.
+const LEGACY_REGISTRATIONS: &str = "registrations";
 
 /// Size of redb's cache. Small, because the file is read only when the agent starts.
 const CACHE_BYTES: usize = 1 << 20;
@@ -111,6 +115,7 @@ impl Store {
             tables.open_table(REPORTS)?;
             tables.open_table(RESTARTS)?;
             tables.open_table(RUN_STATES)?;
+            tables.open_table(REGISTRATIONS)?;
             Ok(())
         })?;
         Ok(store)
@@ -179,13 +184,38 @@ impl Store {
         self.set_meta("meta_changes", &text)
     }
 
-    /// Services that programs have registered, in the registry's own format.
-    pub fn registrations(&self) -> Result<Option<Vec<u8>>, StoreError> {
-        self.meta("registrations")
+    /// The records of what programs have registered.
+    pub fn registrations(&self) -> Result<BTreeMap<String, Vec<u8>>, StoreError> {
+        let record = |(key, value): Row| {
+            let key = String::from_utf8(key).map_err(|_| self.damaged("invalid service id"))?;
+            Ok((key, self.verify_checksum(&value)?))
+        };
+        self.rows(REGISTRATIONS)?.into_iter().map(record).collect()
     }
 
-    pub fn save_registrations(&self, bytes: &[u8]) -> Result<(), StoreError> {
-        self.set_meta("registrations", bytes)
+    /// All registrations in one document, if an earlier release has written them last.
+    pub fn legacy_registrations(&self) -> Result<Option<Vec<u8>>, StoreError> {
+        self.meta(LEGACY_REGISTRATIONS)
+    }
+
+    #[cfg(test)]
+    pub fn save_legacy_registrations(&self, document: &[u8]) -> Result<(), StoreError> {
+        self.set_meta(LEGACY_REGISTRATIONS, document)
+    }
+
+    /// Stores records, removes those that are `None`, and removes the document of earlier releases, all atomically.
+    pub fn change_registrations(&self, changes: &[(String, Option<Vec<u8>>)]) -> Result<(), StoreError> {
+        self.write(|tables| {
+            tables.open_table(META)?.remove(LEGACY_REGISTRATIONS)?;
+            let mut table = tables.open_table(REGISTRATIONS)?;
+            for (key, record) in changes {
+                match record {
+                    Some(record) => table.insert(key.as_bytes(), &with_checksum(record)[..])?,
+                    None => table.remove(key.as_bytes())?,
+                };
+            }
+            Ok(())
+        })
     }
 
     /// The server addresses that were advertised last.
@@ -303,8 +333,8 @@ impl Store {
         })
     }
 
-    fn records(&self, table: TableDefinition<'_, &[u8], &[u8]>) -> Result<BTreeMap<AllocId, Vec<u8>>, StoreError> {
-        let rows = self.with(|database| {
+    fn rows(&self, table: TableDefinition<'_, &[u8], &[u8]>) -> Result<Vec<Row>, StoreError> {
+        self.with(|database| {
             let table = database.begin_read()?.open_table(table)?;
             let mut rows = Vec::new();
             for row in table.iter()? {
@@ -312,12 +342,15 @@ impl Store {
                 rows.push((key.value().to_vec(), value.value().to_vec()));
             }
             Ok(rows)
-        })?;
+        })
+    }
+
+    fn records(&self, table: TableDefinition<'_, &[u8], &[u8]>) -> Result<BTreeMap<AllocId, Vec<u8>>, StoreError> {
         let row = |(key, value): Row| {
             let id = Uuid::from_slice(&key).map_err(|_| self.damaged("invalid allocation id"))?;
             Ok((AllocId(id), self.verify_checksum(&value)?))
         };
-        rows.into_iter().map(row).collect()
+        self.rows(table)?.into_iter().map(row).collect()
     }
 
     fn write(&self, change: impl FnOnce(&redb::WriteTransaction) -> Result<(), redb::Error>) -> Result<(), StoreError> {
