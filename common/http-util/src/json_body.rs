@@ -1,16 +1,29 @@
-//! Reads JSON bodies the way Go's `encoding/json` does, on which clients of Nomad and Consul rely: field
-//! names match in any case, and `null` is the same as leaving a field out.
+//! JSON bodies. They are read the way Go's `encoding/json` does, on which clients of Nomad and Consul rely:
+//! field names match in any case, and `null` is the same as leaving a field out.
 
 use crate::HttpError;
-use serde::Deserializer;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer, Visitor};
+use serde::{Deserializer, Serialize};
 use serde_json::{Error, Value};
 
 /// Deserializes a request body. The error has status 400 and says what is wrong.
 pub fn read_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, HttpError> {
     let read = serde_json::from_slice(body).and_then(|value| T::deserialize(Lenient(value)));
     read.map_err(|error| HttpError::bad_request(format!("invalid JSON in the request body: {error}")))
+}
+
+/// Serializes a response body; `pretty` is the parameter of that name.
+pub fn encode_json(value: &impl Serialize, pretty: bool) -> Result<Vec<u8>, HttpError> {
+    let text = if pretty {
+        serde_json::to_vec_pretty(value).map(|mut text| {
+            text.push(b'\n');
+            text
+        })
+    } else {
+        serde_json::to_vec(value)
+    };
+    text.map_err(|error| HttpError::internal(error.to_string()))
 }
 
 struct Lenient(Value);

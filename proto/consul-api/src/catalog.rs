@@ -23,6 +23,13 @@ pub struct Node {
     pub modify_index: u64,
 }
 
+impl Node {
+    /// The tagged addresses of a node that has only this one.
+    pub fn default_addresses(address: &str) -> BTreeMap<String, String> {
+        ["lan", "wan", "lan_ipv4", "wan_ipv4"].map(|name| (name.to_owned(), address.to_owned())).into()
+    }
+}
+
 /// `/v1/catalog/node/<name>`.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

@@ -7,6 +7,11 @@ use serde_json::{Map, Value};
 
 /// The id under which clients know the check of a node's liveness.
 pub const NODE_CHECK_ID: &str = "serfHealth";
+/// In a response of `/v1/health/service/<name>`: the milliseconds until the caller's token expires, if it does. An agent
+/// does not use its copy of the response for longer.
+pub const TOKEN_TTL_HEADER: &str = "x-meshctl-token-ttl";
+/// In the same response: present if the caller may read every service and every node.
+pub const READS_ALL_HEADER: &str = "x-meshctl-reads-all";
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
@@ -55,6 +60,13 @@ pub struct InvalidStatus(String);
 pub fn parse_status(text: &str) -> Result<Health, InvalidStatus> {
     let found = [Health::Passing, Health::Warning, Health::Critical].into_iter().find(|health| health.as_str() == text);
     found.ok_or_else(|| InvalidStatus(text.to_owned()))
+}
+
+impl ServiceEntry {
+    /// Whether `?passing` selects the instance.
+    pub fn is_passing(&self) -> bool {
+        self.checks.iter().all(|check| check.has_status(Health::Passing))
+    }
 }
 
 impl HealthCheck {

@@ -12,6 +12,7 @@ mod intention;
 mod kv;
 mod prepared_query;
 mod registration;
+mod selection;
 mod service;
 mod session;
 mod txn;
@@ -22,7 +23,9 @@ pub use catalog::{
     CatalogRegistration, CatalogService, CatalogServiceRequest, Node, NodeSummary, ServiceSummary,
 };
 pub use event::UserEvent;
-pub use health::{HealthCheck, InvalidStatus, NODE_CHECK_ID, ServiceEntry, parse_status};
+pub use health::{
+    HealthCheck, InvalidStatus, NODE_CHECK_ID, READS_ALL_HEADER, ServiceEntry, TOKEN_TTL_HEADER, parse_status,
+};
 pub use intention::{Intention, IntentionCheck, IntentionRequest};
 pub use kv::KvPair;
 pub use prepared_query::{
@@ -30,6 +33,7 @@ pub use prepared_query::{
     QueryFailover, QueryService, QueryServiceRequest, QueryTemplate,
 };
 pub use registration::{CheckRegistration, CheckUpdate, ServiceRegistration, StrictAddress, StrictWeights};
+pub use selection::{InstanceFilter, InvalidNodeMeta, Near, is_near_agent};
 pub use service::{InstanceDetails, Service, ServiceAddress, VIRTUAL_ADDRESS, Weights};
 pub use session::{Session, SessionRequest, SessionServiceCheck};
 pub use txn::{TxnCheckOp, TxnError, TxnKvOp, TxnNodeOp, TxnOp, TxnResponse, TxnResult, TxnServiceOp};

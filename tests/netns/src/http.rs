@@ -10,6 +10,8 @@ pub struct Connection {
     reader: BufReader<TcpStream>,
     /// A token to send with every request.
     pub token: Option<String>,
+    /// Of the last response, with names in lower case.
+    headers: Vec<(String, String)>,
 }
 
 pub struct Response {
@@ -28,7 +30,7 @@ impl Connection {
         stream.set_read_timeout(Some(limit))?;
         stream.set_write_timeout(Some(limit))?;
         stream.set_nodelay(true)?;
-        Ok(Connection { reader: BufReader::new(stream), token: None })
+        Ok(Connection { reader: BufReader::new(stream), token: None, headers: Vec::new() })
     }
 
     pub fn get(&mut self, path: &str) -> Result<Response> {
@@ -43,23 +45,41 @@ impl Connection {
         self.response()
     }
 
+    /// A header of the last response, by its name in lower case.
+    pub fn header(&self, name: &str) -> Option<&str> {
+        self.headers.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
+    }
+
     fn response(&mut self) -> Result<Response> {
         let status_line = self.line()?;
         let status = status_line.split(' ').nth(1).and_then(|code| code.parse().ok());
         let status = status.with_context(|| format!("not a status line: {status_line:?}"))?;
-        let mut length = None;
+        self.headers.clear();
         loop {
             let line = self.line()?;
             if line.is_empty() {
                 break;
             }
-            if let Some((name, value)) = line.split_once(':')
-                && name.eq_ignore_ascii_case("content-length")
-            {
-                length = value.trim().parse().ok();
+            let header = line.split_once(':').map(|(name, value)| (name.to_ascii_lowercase(), value.trim().to_owned()));
+            self.headers.extend(header);
+        }
+        let body = match self.header("transfer-encoding") {
+            Some("chunked") => self.chunks()?,
+            _ => self.body(self.header("content-length").and_then(|length| length.parse().ok()))?,
+        };
+        Ok(Response { status, body: String::from_utf8_lossy(&body).into_owned() })
+    }
+
+    fn chunks(&mut self) -> Result<Vec<u8>> {
+        let mut body = Vec::new();
+        loop {
+            let length = usize::from_str_radix(&self.line()?, 16).context("invalid length of a chunk")?;
+            body.extend(self.body(Some(length))?);
+            self.line()?;
+            if length == 0 {
+                return Ok(body);
             }
         }
-        Ok(Response { status, body: self.body(length)? })
     }
 
     fn line(&mut self) -> Result<String> {
@@ -70,7 +90,7 @@ impl Connection {
         Ok(line.trim_end().to_owned())
     }
 
-    fn body(&mut self, length: Option<usize>) -> Result<String> {
+    fn body(&mut self, length: Option<usize>) -> Result<Vec<u8>> {
         let mut body = Vec::new();
         match length {
             Some(length) => {
@@ -81,6 +101,6 @@ impl Connection {
                 self.reader.read_to_end(&mut body).context("the body ended early")?;
             }
         }
-        Ok(String::from_utf8_lossy(&body).into_owned())
+        Ok(body)
     }
 }

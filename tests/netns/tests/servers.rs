@@ -1,5 +1,8 @@
 //! A short form of `cargo xtask torture`: one leader is stopped and one is killed while clients write.
 
+#[path = "servers/consul_reads.rs"]
+mod consul_reads;
+
 use netns::cluster::Server;
 use netns::traffic::kv_writes::Writes;
 use netns::{Cluster, ClusterOptions, wait_for};

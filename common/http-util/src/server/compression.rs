@@ -6,8 +6,9 @@ use axum::body::{Body, HttpBody, to_bytes};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use flate2::Compression;
+use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
-use std::io::Write;
+use std::io::{self, Read, Write};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// Shorter responses fit into the first packets of a connection, so they would arrive no sooner.
@@ -26,7 +27,7 @@ pub(crate) fn reject_compressed_request(headers: &HeaderMap) -> Option<Response>
     Some(([(header::ACCEPT_ENCODING, "identity")], error).into_response())
 }
 
-pub(crate) fn accepts_gzip(headers: &HeaderMap) -> bool {
+pub fn accepts_gzip(headers: &HeaderMap) -> bool {
     let values = headers.get_all(header::ACCEPT_ENCODING).iter().filter_map(|value| value.to_str().ok());
     values.flat_map(|value| value.split(',')).any(|offer| {
         let (name, weight) = offer.split_once(';').unwrap_or((offer, ""));
@@ -55,6 +56,24 @@ pub(crate) async fn compressed(response: Response) -> Response {
     }
 }
 
+/// Compresses a body that is sent many times, if it is long enough for that to help.
+pub fn gzip_if_long(text: &[u8]) -> Option<Vec<u8>> {
+    (text.len() as u64 > PLAIN_BYTES_MAX).then(|| encode(text).ok()).flatten()
+}
+
+/// `None` if the data are invalid, or longer than `bytes_max` when decompressed.
+pub fn gunzip(compressed: &[u8], bytes_max: usize) -> Option<Vec<u8>> {
+    let mut text = Vec::new();
+    GzDecoder::new(compressed).take(bytes_max as u64 + 1).read_to_end(&mut text).ok()?;
+    (text.len() <= bytes_max).then_some(text)
+}
+
+fn encode(text: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(text)?;
+    encoder.finish()
+}
+
 fn is_text(headers: &HeaderMap) -> bool {
     let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
     kind.starts_with("application/json") || kind.starts_with("text/")
@@ -65,9 +84,7 @@ async fn gzip(body: Body, permit: SemaphorePermit<'static>) -> Result<Vec<u8>, H
     let compressed = tokio::task::spawn_blocking(move || {
         // Held until the work is done, even if the client has gone by then.
         let _permit = permit;
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-        encoder.write_all(&text)?;
-        encoder.finish()
+        encode(&text)
     });
     compressed.await.map_err(failed)?.map_err(failed)
 }

@@ -9,9 +9,12 @@ use crate::response::{ApiResult, HttpError, json_response, write_json};
 use crate::views::{is_registered, known_servers};
 use acl::{Kind, Permission, Verb};
 use axum::extract::{Path, State};
+use axum::http::{HeaderMap, HeaderValue};
 use catalog::Catalog;
-use consul_api::{AgentMember, CatalogNode, CatalogNodeServices, HealthCheck, Service, ServiceEntry};
-use model::{AllocId, Health, Index, Instance, Node, NodeId, Table};
+use consul_api::{
+    AgentMember, CatalogNode, CatalogNodeServices, HealthCheck, READS_ALL_HEADER, Service, TOKEN_TTL_HEADER,
+};
+use model::{AllocId, Index, Instance, Node, NodeId, Table};
 use server::ServerState;
 use server::state::watch::Topic;
 
@@ -189,12 +192,25 @@ pub(crate) async fn health_of_service(
     params: ConsulParams,
 ) -> ApiResult {
     let only_passing = params.options.is_set("passing");
-    respond_for_service(&state, &params, &name, |catalog, name| {
-        let is_passing = |entry: &ServiceEntry| entry.checks.iter().all(|check| check.has_status(Health::Passing));
+    let response = respond_for_service(&state, &params, &name, |catalog, name| {
         let entries = registrations(catalog, &params, name).map(|registration| registration.to_service_entry());
-        entries.filter(|entry| !only_passing || is_passing(entry)).collect()
-    })
-    .await
+        entries.filter(|entry| !only_passing || entry.is_passing()).collect()
+    });
+    let mut response = response.await?;
+    describe_caller(&params, response.headers_mut());
+    Ok(response)
+}
+
+/// Tells the node how far it may trust the token while no server is reachable.
+fn describe_caller(params: &ConsulParams, headers: &mut HeaderMap) {
+    // Fails for a token that never expires.
+    if let Ok(ttl_ms) = u64::try_from(params.options.caller.expires_in().as_millis()) {
+        headers.insert(TOKEN_TTL_HEADER, ttl_ms.into());
+    }
+    let reads_all = |kind| params.options.may(Permission::Prefix { kind, prefix: "", verb: Verb::Read });
+    if reads_all(Kind::Service) && reads_all(Kind::Node) {
+        headers.insert(READS_ALL_HEADER, HeaderValue::from_static("true"));
+    }
 }
 
 pub(crate) async fn checks_of_service(

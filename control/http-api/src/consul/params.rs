@@ -8,6 +8,7 @@ use acl::{Kind, Permission, Verb};
 use axum::extract::{FromRequestParts, Query};
 use axum::http::request::Parts;
 use catalog::Catalog;
+use consul_api::{InstanceFilter, Near, is_near_agent};
 use model::{Instance, Node, NodeId};
 use serde_json::json;
 use server::ServerState;
@@ -16,15 +17,9 @@ use std::sync::Arc;
 /// Unsupported parameters. They are rejected, because ignoring them would give wrong results.
 const UNSUPPORTED_PARAMS: [&str; 4] = ["ns", "partition", "peer", "sg"];
 
-/// Metadata key of a node's zone.
-const ZONE: &str = "zone";
-
 pub(crate) struct ConsulParams {
     pub(super) options: QueryOptions,
-    /// Tags that an instance must all have.
-    tags: Vec<String>,
-    /// Metadata (key, value) that the node must all have.
-    node_meta: Vec<(String, String)>,
+    instances: InstanceFilter,
     datacenter: Option<String>,
     near: Option<String>,
     /// The node whose agent forwarded the request.
@@ -41,25 +36,17 @@ impl FromRequestParts<Arc<ServerState>> for ConsulParams {
         }
         let pairs = Query::<Vec<(String, String)>>::try_from_uri(&parts.uri);
         let Query(pairs) = pairs.map_err(|error| HttpError::bad_request(error.body_text()))?;
-        let all = |wanted: &str| {
-            let named = pairs.iter().filter(|(name, value)| name == wanted && !value.is_empty());
-            named.map(|(_, value)| value.clone()).collect::<Vec<_>>()
-        };
-        let node_meta = all("node-meta").iter().map(|pair| node_meta(pair)).collect::<Result<_, _>>()?;
+        let instances =
+            InstanceFilter::from_query(&pairs).map_err(|error| HttpError::bad_request(error.to_string()))?;
         let param = |name: &str| options.get(name).map(str::to_owned);
         let forwarded_by = parts.extensions.get::<ForwardedBy>().map(|ForwardedBy(node)| *node);
-        Ok(Self { tags: all("tag"), node_meta, datacenter: param("dc"), near: param("near"), forwarded_by, options })
+        Ok(Self { instances, datacenter: param("dc"), near: param("near"), forwarded_by, options })
     }
-}
-
-fn node_meta(pair: &str) -> Result<(String, String), HttpError> {
-    let invalid = || HttpError::bad_request(format!("invalid node-meta `{pair}`: expected key:value"));
-    pair.split_once(':').map(|(key, value)| (key.to_owned(), value.to_owned())).ok_or_else(invalid)
 }
 
 impl ConsulParams {
     pub(super) fn has_tags(&self, tags: &[String]) -> bool {
-        self.tags.iter().all(|tag| tags.iter().any(|present| present.eq_ignore_ascii_case(tag)))
+        self.instances.matches_tags(tags)
     }
 
     /// Whether `?filter` accepts the instance. For responses that are not lists of instances.
@@ -74,7 +61,7 @@ impl ConsulParams {
 
     /// Whether the selection of instances depends on node data other than names and datacenters.
     pub(super) fn depends_on_nodes(&self) -> bool {
-        !self.node_meta.is_empty() || self.options.filter.is_some()
+        self.instances.has_node_meta() || self.options.filter.is_some()
     }
 
     /// Whether the caller may see the service.
@@ -108,21 +95,22 @@ impl ConsulParams {
 
     /// Whether the host matches the request and the caller may see it.
     pub(super) fn matches_host(&self, host: &Host<'_>) -> bool {
-        let meta = host.meta();
         self.can_read_host(host)
             && self.datacenter.as_deref().is_none_or(|wanted| host.datacenter() == wanted)
-            && self.node_meta.iter().all(|(key, value)| meta.get(key) == Some(value))
+            && (!self.instances.has_node_meta() || self.instances.matches_node_meta(&host.meta()))
     }
 
-    /// With `?near`, sorts rows on that node first, then those in its zone. `_agent` is the node that
-    /// forwarded the request, and so is `_ip`: agents serve their own node.
+    /// With `?near`, sorts rows on that node first, then those in its zone.
     pub(super) fn sort_by_distance<T>(&self, catalog: &Catalog, rows: &mut [T], host: impl Fn(&T) -> Host<'_>) {
         let near = match self.near.as_deref() {
-            Some("_agent" | "_ip") => self.client_node(catalog),
+            Some(name) if is_near_agent(name) => self.client_node(catalog),
             named => named.and_then(|name| catalog.node_named(name)).map(|node| &**node),
         };
-        if let Some(near) = near {
-            rows.sort_by_key(|row| distance(near, host(row)));
+        if let Some(near) = near.map(|node| Near::new(node.id, &node.meta)) {
+            rows.sort_by_key(|row| match host(row) {
+                Host::Node(node) => near.distance(Some((&node.id, &node.meta))),
+                Host::ExternalNode(_) | Host::AddressOnly(_) => near.distance(None),
+            });
         }
     }
 
@@ -134,30 +122,5 @@ impl ConsulParams {
             Some(_) => Err(HttpError::internal("No path to datacenter")),
             None => Ok(()),
         }
-    }
-}
-
-fn distance(near: &Node, host: Host<'_>) -> u8 {
-    match host {
-        Host::Node(node) if node.id == near.id => 0,
-        Host::Node(node) if near.meta.contains_key(ZONE) && node.meta.get(ZONE) == near.meta.get(ZONE) => 1,
-        _ => 2,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn same_node_sorts_before_same_zone_before_others() {
-        let node = |number, zone: Option<&str>| Node {
-            meta: zone.map(|zone| (ZONE.to_owned(), zone.to_owned())).into_iter().collect(),
-            ..server::state::fixtures::node(number)
-        };
-        let near = node(1, Some("a"));
-        let others = [near.clone(), node(2, Some("a")), node(3, Some("b")), node(4, None)];
-        assert_eq!(others.each_ref().map(|other| distance(&near, Host::Node(other))), [0, 1, 2, 2]);
-        assert_eq!(distance(&others[3], Host::Node(&node(5, None))), 2, "nodes without a zone do not share one");
     }
 }

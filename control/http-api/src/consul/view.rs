@@ -57,8 +57,7 @@ impl Host<'_> {
 
     /// The host's tagged addresses, which default to its only address.
     fn tagged_addresses(&self) -> BTreeMap<String, String> {
-        let address = self.address();
-        let defaults = ["lan", "wan", "lan_ipv4", "wan_ipv4"].map(|name| (name.to_owned(), address.clone()));
+        let defaults = consul_api::Node::default_addresses(&self.address());
         let custom = if let Host::ExternalNode(node) = self { node.tagged_addresses.clone() } else { BTreeMap::new() };
         defaults.into_iter().chain(custom).collect()
     }

@@ -10,6 +10,7 @@ use axum::extract::State;
 use axum::http::{HeaderValue, Method, Uri};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::Response;
+use http_util::parse_bool;
 use server::{NodeApi, ServerState};
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ fn with_middleware(state: Arc<ServerState>, router: Router<Arc<ServerState>>) ->
 }
 
 /// Renames Nomad's response headers to Consul's, for handlers that both APIs share.
-async fn rename_response_headers(mut response: Response) -> Response {
+async fn rename_response_headers(uri: Uri, mut response: Response) -> Response {
     let headers = response.headers_mut();
     for (nomad, consul) in [
         ("x-nomad-index", "x-consul-index"),
@@ -51,8 +52,14 @@ async fn rename_response_headers(mut response: Response) -> Response {
             headers.insert(consul, value);
         }
     }
-    headers.insert("x-consul-effective-consistency", HeaderValue::from_static("consistent"));
+    let consistency = if is_stale(&uri) { "stale" } else { "consistent" };
+    headers.insert("x-consul-effective-consistency", HeaderValue::from_static(consistency));
     response
+}
+
+fn is_stale(uri: &Uri) -> bool {
+    let pairs = uri.query().unwrap_or_default().split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+    pairs.rev().find(|(name, _)| *name == "stale").is_some_and(|(_, value)| parse_bool(value) != Some(false))
 }
 
 async fn unknown_route(method: Method, uri: Uri) -> HttpError {

@@ -147,14 +147,7 @@ pub(crate) fn write_json(
     index: Index,
     value: &impl Serialize,
 ) -> ApiResult {
-    let text = if options.pretty {
-        serde_json::to_vec_pretty(value).map(|mut text| {
-            text.push(b'\n');
-            text
-        })
-    } else {
-        serde_json::to_vec(value)
-    };
+    let text = http_util::encode_json(value, options.pretty)?;
     // A read that is not stale has just been confirmed by the leader.
     let last_contact = if options.is_stale() { state.raft().last_contact() } else { Duration::ZERO };
     let response = Response::builder()
@@ -162,7 +155,7 @@ pub(crate) fn write_json(
         .header("X-Nomad-Index", api_index(index))
         .header("X-Nomad-KnownLeader", state.leader().is_some().to_string())
         .header("X-Nomad-LastContact", last_contact.as_millis().to_string())
-        .body(Body::from(text.map_err(|error| HttpError::internal(error.to_string()))?));
+        .body(Body::from(text));
     response.map_err(|error| HttpError::internal(error.to_string()))
 }
 

@@ -139,6 +139,15 @@ impl Authorizer {
         self.decide(&management_check(None)).await.is_ok_and(|reply| reply.refusal.is_none())
     }
 
+    /// Whether ACLs are disabled here, and a server says the same.
+    pub async fn is_acl_disabled(self: Arc<Self>) -> bool {
+        if self.acl_enabled {
+            return false;
+        }
+        let reply = self.servers.check_access(management_check(None)).await;
+        reply.is_ok_and(|reply| reply.refusal.is_none())
+    }
+
     /// Whether the servers would filter nothing out of a response to this token: it is a management token, or ACLs are
     /// disabled.
     pub async fn is_unrestricted(&self, secret: Option<&str>) -> bool {
@@ -201,7 +210,8 @@ impl Authorizer {
         Ok(services.into_iter().filter(|service| readable.contains(&service.service)).collect())
     }
 
-    /// Removes the ids of allocations unless the caller is known to be allowed to read their namespace.
+    /// Removes the ids of allocations and the options of routes, unless the caller is known to be allowed to read their
+    /// namespace.
     pub async fn hide_alloc_ids(&self, caller: Option<&Caller>, report: &mut RouteReport) {
         let Some(caller) = caller.filter(|caller| !caller.is_root) else { return };
         let mut readable = HashMap::new();
@@ -213,6 +223,7 @@ impl Authorizer {
             }
             if !readable[namespace] {
                 service.backends.iter_mut().for_each(|backend| backend.alloc_id.clear());
+                service.http.iter_mut().for_each(|route| route.options.clear());
             }
         }
     }
@@ -324,9 +335,9 @@ pub async fn authenticate_task(State(agent): State<ApiState>, request: Request, 
 
 /// Middleware for remote clients. With ACLs enabled, tokens decide; without, only clients with a certificate are
 /// accepted.
-pub async fn authorize_remote(State(agent): State<ApiState>, request: Request, next: Next) -> Response {
+pub async fn authorize_remote(State(authorizer): State<Arc<Authorizer>>, request: Request, next: Next) -> Response {
     let is_unverified = request.extensions().get::<TlsConnection>().is_some_and(|client| !client.is_verified);
-    if is_unverified && agent.authorizer.is_acl_disabled_on_servers().await {
+    if is_unverified && authorizer.is_acl_disabled_on_servers().await {
         HttpError::forbidden(CLIENT_CERT_REQUIRED).into_response()
     } else {
         next.run(request).await
@@ -520,11 +531,16 @@ mod tests {
         let services = ["web", "web@prod", "web@undecided"].map(|name| nomad_api::routes::RouteService {
             name: name.to_owned(),
             backends: vec![serde_json::from_str(backend).unwrap()],
+            http: vec![nomad_api::routes::HttpRoute {
+                options: [("gzip=true".to_owned(), Vec::new())].into(),
+                ..Default::default()
+            }],
             ..Default::default()
         });
         let mut report = RouteReport { services: services.into(), ..RouteReport::default() };
         authorizer.hide_alloc_ids(Some(&caller), &mut report).await;
         let ids: Vec<&str> = report.services.iter().map(|service| service.backends[0].alloc_id.as_str()).collect();
         assert_eq!(ids, ["a1", "", ""]);
+        assert!(report.services.iter().map(|service| service.http[0].options.len()).eq([1, 0, 0]));
     }
 }

@@ -109,7 +109,7 @@ pub(crate) fn task_api_router(agent: ApiState) -> Router {
 
 /// Protects the routes of a listener that other machines can reach.
 pub(crate) fn with_remote_authorization(routes: Router, agent: ApiState) -> Router {
-    routes.layer(from_fn_with_state(agent, authz::authorize_remote))
+    routes.layer(from_fn_with_state(agent.authorizer, authz::authorize_remote))
 }
 
 /// The span has no query string, which may contain a token.

@@ -112,6 +112,12 @@ pub(super) fn consul_agent() -> Vec<Route> {
     ]
 }
 
+/// Routes of the servers whose `?stale` and `?cached` reads the agent answers, with their summaries.
+pub(super) const CONSUL_SERVICE_READS: [(&str, &str); 2] = [
+    ("/v1/health/service/{name}", "With `?stale` or `?cached`: a service's instances with their checks."),
+    ("/v1/catalog/service/{name}", "With `?stale` or `?cached`: a service's instances."),
+];
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -125,7 +131,8 @@ mod tests {
 
     #[test]
     fn the_reference_is_up_to_date() {
-        let (nomad, consul) = (table([agent(), data_path(), nomad_client()]), table([consul_agent()]));
+        let reads = CONSUL_SERVICE_READS.map(|(path, summary)| route(GET, path, (), summary));
+        let (nomad, consul) = (table([agent(), data_path(), nomad_client()]), table([consul_agent(), reads.into()]));
         let page = format!(
             "# HTTP API of an agent\n\n\
              The routes that an agent handles itself. It forwards other requests to the servers, and also those for\n\

@@ -1,7 +1,9 @@
-//! Consul's API for processes on this node. Requests about the cluster are forwarded to the servers.
+//! Consul's API for processes on this node. Requests about the cluster are forwarded to the servers, except for the
+//! reads that [`service_cache`] answers.
 
 mod local_catalog;
 pub(crate) mod port;
+mod service_cache;
 pub(super) mod services;
 
 use super::{ApiState, authz, in_request_span, json_body, routes};
@@ -11,11 +13,14 @@ use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{any, get};
 use consul_api::{AgentConfig, AgentMember, AgentSelf, AgentVersion};
+use futures::FutureExt;
 use http_util::HttpError;
 use model::Node;
 use model::store::lock::TTL_MIN;
+use service_cache::{Format, Nodes, ServiceCache};
+use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Path prefix of Consul's API on the servers, to keep it apart from Nomad's.
@@ -27,7 +32,28 @@ pub(crate) fn router(agent: ApiState) -> Router {
         .layer(from_fn_with_state(agent.clone(), authz::authorize_request))
         .layer(from_fn(http_util::reject_cross_origin))
         .layer(from_fn(in_request_span))
-        .with_state(agent)
+        .with_state(agent.clone())
+        .merge(service_reads(agent))
+}
+
+/// These routes skip the layers of the others: they are the most frequent by far, and a server authorizes them.
+fn service_reads(agent: ApiState) -> Router {
+    let nodes = Nodes { own: agent.description.node().id, routing: agent.routing.clone() };
+    let (session, recent) = (agent.session.clone(), agent.registry.recent_changes());
+    let authorizer = Arc::clone(&agent.authorizer);
+    let forward = move |request| forward_to_servers(State(agent.clone()), request).boxed();
+    let cache = ServiceCache::new(Box::new(forward), session, nodes, recent);
+    tokio::spawn(Arc::clone(&cache).follow_sessions(move || Arc::clone(&authorizer).is_acl_disabled()));
+    let handler = |format| {
+        any(move |State(cache): State<Arc<ServiceCache>>, request: Request| async move {
+            match http_util::check_host(&request) {
+                Ok(()) => cache.serve(format, request).await,
+                Err(error) => error.into_response(),
+            }
+        })
+    };
+    let [(health, _), (catalog, _)] = routes::CONSUL_SERVICE_READS;
+    Router::new().route(health, handler(Format::Health)).route(catalog, handler(Format::Catalog)).with_state(cache)
 }
 
 /// For the node's DNS resolver, which executes prepared queries on the servers.
