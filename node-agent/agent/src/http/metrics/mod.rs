@@ -7,6 +7,7 @@ mod tests;
 
 use super::ApiState;
 use super::params::{HttpResult, json};
+use crate::daemons::resolver;
 use crate::util::clock::now;
 use axum::Router;
 use axum::body::Body;
@@ -46,8 +47,9 @@ fn gauge(Sample { name, labels, value }: Sample) -> Value {
 async fn collect(agent: &ApiState) -> Result<Vec<Family>, HttpError> {
     let report = agent.data_path.report().await.map_err(|error| HttpError::internal(one_line(&error)))?;
     let mut families = datapath::families(&report);
-    families.extend(ingress::metric_families(&agent.ingress.counts().await));
+    families.extend(agent.ingress.metric_families().await);
     families.extend(connect::metric_families(&agent.service_mesh.counts()));
+    families.extend(resolver::stats(agent.data_dir.root()).await.iter().flat_map(|stats| stats.metric_families()));
     families.extend(telemetry::collect(agent).await);
     Ok(families)
 }

@@ -9,7 +9,7 @@ use nomad_api::routes::{RouteReport, RouteService, TableFill};
 use std::collections::BTreeSet;
 
 /// All families under their headings, with every label that they can have.
-fn sections() -> [(&'static str, Vec<Family>); 5] {
+fn sections() -> [(&'static str, Vec<Family>); 7] {
     let service = RouteService { backends: vec![datapath::tests::backend("a1", "")], ..RouteService::default() };
     let report = RouteReport {
         services: vec![service],
@@ -18,10 +18,14 @@ fn sections() -> [(&'static str, Vec<Family>); 5] {
         ..RouteReport::default()
     };
     let route = ingress::RouteStats { requests: [(200, 1)].into(), ..Default::default() };
+    let certificate = ingress::CertificateStatus { expires_at: Some(1), ..Default::default() };
+    let certificates = ingress::CertificateReport { certificates: vec![certificate], ..Default::default() };
     let (of_tasks, of_node) = telemetry::tests::all_families();
     [
         ("Data path", datapath::families(&report)),
         ("Ingress", ingress::metric_families(&[("web".to_owned(), route)].into())),
+        ("Certificates of the ingress", certificates.metric_families()),
+        ("DNS", resolver::Stats::default().metric_families()),
         ("Service mesh", connect::metric_families(&[connect::ConnectionStats::default()])),
         ("Tasks", of_tasks),
         ("Node", of_node),
