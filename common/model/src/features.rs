@@ -5,7 +5,7 @@
 //! correction of a rule.
 
 /// The newest level that this build supports.
-pub const FEATURE_LEVEL: u32 = 9;
+pub const FEATURE_LEVEL: u32 = 10;
 
 /// The level of the oldest release. Every server and agent supports it, so nothing up to it needs a gate.
 pub const BASELINE: u32 = 8;
@@ -17,3 +17,7 @@ pub const INITIAL: u32 = 1;
 pub const EXPLICIT_DISK_SIZES: u32 = 9;
 /// A service's meta may have the keys of a connection policy. Older servers would drop all of its `mesh.` settings.
 pub const CONNECTION_POLICIES: u32 = 9;
+/// External nodes are part of the routing, so that DNS answers for them, and their changes advance its generation.
+pub const ROUTED_EXTERNAL_NODES: u32 = 10;
+/// Agents report, and the log records, single changes of the services registered at a node instead of the whole list.
+pub const NODE_SERVICE_CHANGES: u32 = 10;

@@ -76,7 +76,7 @@ pub use service::external::{
 };
 pub use service::guard::{GuardedPort, PortGuard, RoutedAlloc};
 pub use service::mapped_ipv6::MappedIpv6Prefix;
-pub use service::node_service::{NodeCheck, NodeService, Registrations};
+pub use service::node_service::{NodeCheck, NodeService, RegistrationChanges, RegistrationSet, Registrations};
 pub use service::prepared_query::{Failover, NameTemplate, PreparedQuery, QueryChange};
 pub use service::routing::{
     RoutedAllocs, RoutedNode, RoutedNodes, RoutedQueries, RoutedService, RoutedServices, RoutingDelta, RoutingSnapshot,

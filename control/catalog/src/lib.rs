@@ -104,6 +104,8 @@ pub struct Catalog {
     restored_at: Index,
     // The fields below are derived from the tables above.
     node_index: nodes::index::NodeIndex,
+    /// Whether the virtual addresses in use are known to be the lowest of their range, without a gap.
+    has_dense_vips: bool,
     allocs_by_job: OrdMap<JobId, OrdSet<AllocId>>,
     allocs_by_node: OrdMap<NodeId, Arc<jobs::allocs::NodeAllocs>>,
     node_services_by_node: OrdMap<NodeId, OrdSet<AllocId>>,
@@ -195,6 +197,7 @@ impl Default for Catalog {
             routing_modified: Index::default(),
             restored_at: Index::default(),
             node_index: nodes::index::NodeIndex::default(),
+            has_dense_vips: false,
             allocs_by_job: OrdMap::new(),
             allocs_by_node: OrdMap::new(),
             node_services_by_node: OrdMap::new(),
@@ -293,6 +296,9 @@ impl Catalog {
             Command::ChangeExternal(change) => self.change_external(at, change)?,
             Command::SetNodeServices { node_id, epoch, services, checks } => {
                 self.set_node_services(at, *node_id, *epoch, services, checks)?
+            }
+            Command::ChangeNodeServices { node_id, epoch, changes } => {
+                self.change_node_services(at, *node_id, *epoch, changes)?
             }
             Command::ChangeAcl(change) => self.change_acl(at, change)?,
             Command::ChangeNamespace(change) => self.change_namespace(at, change)?,

@@ -4,6 +4,7 @@
 use crate::ids::{AllocId, Generation, NodeId, QueryId};
 use crate::node::NodeStatus;
 use crate::service::Instance;
+use crate::service::external::ExternalNode;
 use crate::service::guard::RoutedAlloc;
 use crate::service::mapped_ipv6::MappedIpv6Prefix;
 use crate::service::prepared_query::PreparedQuery;
@@ -25,6 +26,8 @@ pub struct RoutingSnapshot {
     pub allocs: RoutedAllocs,
     /// The prepared queries, which DNS answers.
     pub queries: RoutedQueries,
+    /// Nodes without an agent, by name. Only DNS uses them.
+    pub external_nodes: OrdMap<String, Arc<ExternalNode>>,
     /// `None` from a server without IPv6 support; agents then use no IPv6.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -92,6 +95,9 @@ pub struct RoutingDelta {
     /// New or changed queries.
     pub queries: Vec<PreparedQuery>,
     pub removed_queries: Vec<QueryId>,
+    /// New or changed external nodes.
+    pub external_nodes: Vec<ExternalNode>,
+    pub removed_external_nodes: Vec<String>,
     /// Never changes, but is repeated for agents that got the base from an older server.
     pub ipv6_prefix: Option<MappedIpv6Prefix>,
 }
@@ -202,6 +208,7 @@ impl RoutingSnapshot {
         }
         let (allocs, removed_allocs) = changed(&self.allocs, &newer.allocs);
         let (queries, removed_queries) = changed(&self.queries, &newer.queries);
+        let (external_nodes, removed_external_nodes) = changed(&self.external_nodes, &newer.external_nodes);
         RoutingDelta {
             base: self.generation,
             generation: newer.generation,
@@ -213,6 +220,8 @@ impl RoutingSnapshot {
             removed_allocs,
             queries,
             removed_queries,
+            external_nodes,
+            removed_external_nodes,
             ipv6_prefix: newer.ipv6_prefix,
         }
     }
@@ -253,6 +262,10 @@ impl RoutingSnapshot {
             self.queries.remove(id);
         }
         self.queries.extend(delta.queries.into_iter().map(|query| (query.id, Arc::new(query))));
+        for name in &delta.removed_external_nodes {
+            self.external_nodes.remove(name);
+        }
+        self.external_nodes.extend(delta.external_nodes.into_iter().map(|node| (node.name.clone(), Arc::new(node))));
         self.generation = delta.generation;
         self.ipv6_prefix = delta.ipv6_prefix.or(self.ipv6_prefix);
         true
@@ -260,7 +273,7 @@ impl RoutingSnapshot {
 }
 
 /// New and changed values, and the keys of removed ones.
-fn changed<K: Ord + Copy, V: Clone + PartialEq>(
+fn changed<K: Ord + Clone, V: Clone + PartialEq>(
     older: &OrdMap<K, Arc<V>>,
     newer: &OrdMap<K, Arc<V>>,
 ) -> (Vec<V>, Vec<K>) {
@@ -268,7 +281,7 @@ fn changed<K: Ord + Copy, V: Clone + PartialEq>(
     for change in older.diff(newer) {
         match change {
             DiffItem::Add(_, new) | DiffItem::Update { new: (_, new), .. } => changed.push(V::clone(new)),
-            DiffItem::Remove(key, _) => removed.push(*key),
+            DiffItem::Remove(key, _) => removed.push(key.clone()),
         }
     }
     (changed, removed)

@@ -109,7 +109,11 @@ impl Catalog {
         if level < self.feature_level {
             return Err(Refusal::FeatureLevelLowered { cluster: self.feature_level, requested: level });
         }
+        let routed_external_nodes = self.routes_external_nodes();
         self.feature_level = level;
+        if self.routes_external_nodes() != routed_external_nodes && !self.external_nodes.is_empty() {
+            self.routing_modified = at.index;
+        }
         self.touch(Table::Cluster, at);
         // Nodes without free addresses get a further block now. Otherwise only a placement would
         // trigger that, and nothing more is placed on them.

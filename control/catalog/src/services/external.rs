@@ -8,7 +8,7 @@ use model::service::node_service::worst_health;
 use model::store::key_problem;
 use model::{
     AllocId, CatalogEntry, ExternalChange, ExternalCheck, ExternalId, ExternalNode, ExternalRecord, ExternalService,
-    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, validation,
+    Health, Index, Instance, MappedIpv6Prefix, Refusal, Table, features, validation,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -120,7 +120,7 @@ impl Catalog {
                 }
                 self.remove_checks(at, name, |_| true);
                 if self.external_nodes.remove(name).is_some() {
-                    self.touch(Table::Nodes, at);
+                    self.on_external_nodes_changed(at);
                 }
             }
         }
@@ -166,8 +166,19 @@ impl Catalog {
             return Ok(());
         }
         self.external_nodes.insert(name.clone(), Arc::new(node));
-        self.touch(Table::Nodes, at);
+        self.on_external_nodes_changed(at);
         Ok(())
+    }
+
+    fn on_external_nodes_changed(&mut self, at: ApplyContext) {
+        self.touch(Table::Nodes, at);
+        if self.routes_external_nodes() {
+            self.routing_modified = at.index;
+        }
+    }
+
+    pub(crate) fn routes_external_nodes(&self) -> bool {
+        self.feature_level >= features::ROUTED_EXTERNAL_NODES
     }
 
     fn set_external_check(&mut self, at: ApplyContext, check: &ExternalCheck) -> Result<(), Refusal> {

@@ -4,10 +4,11 @@
 use crate::services::{routed_node, vip_ports};
 use crate::watch::changes::diff_rows;
 use crate::{Catalog, Row};
+use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use model::{
-    AllocId, JobId, JobRecord, MappedIpv6Prefix, NodeId, PreparedQuery, RoutedAlloc, RoutedNode, RoutingDelta,
-    RoutingSnapshot, ServiceDelta, VipPort,
+    AllocId, ExternalNode, JobId, JobRecord, MappedIpv6Prefix, NodeId, PreparedQuery, RoutedAlloc, RoutedNode,
+    RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -61,6 +62,7 @@ impl Routing {
             Some(query) => delta.queries.push(PreparedQuery::clone(&query)),
             None => delta.removed_queries.extend(before.map(|query| query.id)),
         });
+        (delta.external_nodes, delta.removed_external_nodes) = self.external_nodes(catalog);
         self.state.apply(delta.clone());
         self.seen = catalog.clone();
         delta
@@ -75,6 +77,17 @@ impl Routing {
                 (before, Some(after)) if before.as_ref() != Some(&after) => changed.push(after),
                 _ => {}
             }
+        });
+        (changed, removed)
+    }
+
+    /// The new or changed external nodes, and the names of those that are gone.
+    fn external_nodes(&self, catalog: &Catalog) -> (Vec<ExternalNode>, Vec<String>) {
+        let routed = |of: &Catalog| if of.routes_external_nodes() { of.external_nodes.clone() } else { OrdMap::new() };
+        let (mut changed, mut removed) = (Vec::new(), Vec::new());
+        diff_rows(&routed(&self.seen), &routed(catalog), |Row { before, after }| match after {
+            Some(node) => changed.push(ExternalNode::clone(&node)),
+            None => removed.extend(before.map(|node| node.name.clone())),
         });
         (changed, removed)
     }

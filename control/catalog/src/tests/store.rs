@@ -370,6 +370,27 @@ fn a_transaction_returns_the_result_of_each_operation() {
 }
 
 #[test]
+fn external_nodes_reach_the_agents_once_all_servers_route_them() {
+    let mut log = Log::running();
+    log.state.feature_level = model::features::BASELINE;
+    let mut routing = Routing::default();
+    let mut advance = |state: &Catalog| {
+        let delta = routing.update(state);
+        assert_eq!(routing.state(), &state.routing());
+        (delta.base != delta.generation, Vec::from_iter(routing.state().external_nodes.keys().cloned()).join(" "))
+    };
+    advance(&log.state);
+    log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("a"))));
+    assert_eq!(advance(&log.state), (false, String::new()));
+    log.must(Command::SetFeatureLevel { level: model::features::ROUTED_EXTERNAL_NODES });
+    assert_eq!(advance(&log.state), (true, "a".to_owned()));
+    log.must(Command::ChangeExternal(ExternalChange::SetNode(machine("b"))));
+    assert_eq!(advance(&log.state), (true, "a b".to_owned()));
+    log.must(Command::ChangeExternal(ExternalChange::RemoveNode { name: "a".to_owned() }));
+    assert_eq!(advance(&log.state), (true, "b".to_owned()));
+}
+
+#[test]
 fn removing_an_external_node_removes_its_services() {
     let mut log = Log::running();
     let change = |change| Command::ChangeExternal(change);
@@ -621,4 +642,63 @@ fn node_services_are_instances_while_the_node_is_reachable() {
     assert_eq!(log.state.instances_of_service("bat").count(), 1, "current registrations are kept");
     log.must(set(Vec::new()));
     assert_eq!(log.state.instances_of_service("bat").count(), 0);
+}
+
+#[test]
+fn single_changes_of_node_services_lead_to_the_same_state_as_whole_lists() {
+    let named = |id: &str, health| NodeService { service: format!("of-{id}"), ..node_service(id, 80, health) };
+    let (a, b, c) = (named("a", Health::Passing), named("b", Health::Passing), named("c", Health::Warning));
+    let steps = [
+        (vec![a.clone()], vec![]),
+        (vec![a.clone(), b.clone(), c.clone()], vec![]),
+        (vec![named("a", Health::Critical), c.clone()], vec![check("disk", Health::Critical)]),
+        (vec![NodeService { service: "renamed".to_owned(), ..a }, b], vec![check("disk", Health::Passing)]),
+        (vec![], vec![]),
+    ];
+    let (mut whole, mut single, mut before) = (Log::running(), Log::running(), model::RegistrationSet::default());
+    for (services, checks) in steps {
+        let by_id = services.iter().map(|service| (service.id.clone(), std::sync::Arc::new(service.clone())));
+        let after = model::RegistrationSet { services: by_id.collect(), checks: checks.clone().into() };
+        let (node_id, epoch, changes) = (node_id(1), Epoch(1), after.changes_since(&before));
+        single.must(Command::ChangeNodeServices { node_id, epoch, changes });
+        // As after a restart, which forgets where the next virtual address is.
+        whole.state.has_dense_vips = false;
+        whole.must(Command::SetNodeServices { node_id, epoch, services, checks });
+        assert_eq!(single.state.image(), whole.state.image());
+        assert_eq!(single.state.node_services_by_node, whole.state.node_services_by_node);
+        for name in ["of-a", "of-b", "of-c", "renamed", "web"] {
+            assert_eq!(single.state.health_index(name), whole.state.health_index(name), "{name}");
+        }
+        before = after;
+    }
+}
+
+#[test]
+fn single_changes_of_node_services_are_validated_and_end_sessions() {
+    let mut log = Log::running();
+    let service = |id: usize| node_service(&id.to_string(), 80, Health::Passing);
+    let change = |services: Vec<NodeService>, removed: &[&str]| {
+        let removed = removed.iter().map(|id| (*id).to_owned()).collect();
+        let changes = model::RegistrationChanges { services, removed, checks: None };
+        Command::ChangeNodeServices { node_id: node_id(1), epoch: Epoch(1), changes }
+    };
+    let max = model::validation::NODE_SERVICES_MAX;
+    log.must(change((0..max).map(service).collect(), &["unknown"]));
+    for wrong in [
+        change(vec![service(max)], &["unknown"]),
+        change(vec![service(1), service(1)], &[]),
+        change(vec![service(max), service(max + 1)], &["1", "1"]),
+        change(vec![service(1)], &["1"]),
+        change(vec![NodeService { node_id: node_id(2), ..service(1) }], &[]),
+    ] {
+        assert!(matches!(log.refused(wrong), Refusal::StoreInvalid { .. }));
+    }
+    let session =
+        LockSession { checks: ["service:7".to_owned()].into(), ..lock_session(1, SessionBehavior::Release, Some(1)) };
+    log.must(lock(LockChange::Create(session.clone())));
+    log.must(change(vec![service(max)], &["0"]));
+    assert!(log.state.lock_session(session.id).is_some());
+    log.must(change(Vec::new(), &["7"]));
+    assert!(log.state.lock_session(session.id).is_none());
+    assert_eq!(log.state.node_services(node_id(1)).count(), max - 1);
 }

@@ -101,6 +101,7 @@ fn trim(deltas: &mut Vec<Delta>, full_weight: usize) {
 /// Number of nodes, allocations, services and instances in the data.
 fn weight(state: &RoutingSnapshot) -> usize {
     state.nodes.len()
+        + state.external_nodes.len()
         + state.allocs.len()
         + state.services.values().map(|service| 1 + service.instances.len()).sum::<usize>()
 }
@@ -110,7 +111,8 @@ impl Delta {
         let services = delta.services.iter().map(|service| 1 + service.instances.len() + service.removed.len());
         let allocs = delta.allocs.len() + delta.removed_allocs.len();
         let nodes = delta.nodes.len() + delta.removed_nodes.len();
-        let weight = nodes + allocs + delta.removed_services.len() + services.sum::<usize>();
+        let external_nodes = delta.external_nodes.len() + delta.removed_external_nodes.len();
+        let weight = nodes + external_nodes + allocs + delta.removed_services.len() + services.sum::<usize>();
         let (base, generation) = (delta.base, delta.generation);
         Self { base, generation, weight, message: ServerMessage::RoutingDelta(delta).into() }
     }

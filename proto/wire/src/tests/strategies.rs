@@ -705,6 +705,11 @@ fn command() -> impl Strategy<Value = Command> {
             services: (0..number % 3).map(node_service).collect(),
             checks: (0..number % 2).map(node_check).collect(),
         }),
+        any::<u64>().prop_map(|number| Command::ChangeNodeServices {
+            node_id: NodeId(id(5)),
+            epoch: Epoch(number),
+            changes: registration_changes(number),
+        }),
         any::<u64>().prop_map(|number| Command::ChangeAcl(access_change(number))),
         any::<u64>().prop_map(|number| Command::FireEvent(user_event(number))),
         any::<u64>().prop_map(|number| {
@@ -1369,7 +1374,16 @@ pub(super) fn agent_message() -> impl Strategy<Value = AgentMessage> {
         let services = (0..number).map(node_service).collect();
         AgentMessage::Services(Registrations { services, checks: (0..number / 2).map(node_check).collect() })
     });
-    prop_oneof![hello, Just(AgentMessage::Heartbeat), allocs, probes, trusted, services]
+    let changes = any::<u64>().prop_map(|number| AgentMessage::ServiceChanges(registration_changes(number)));
+    prop_oneof![hello, Just(AgentMessage::Heartbeat), allocs, probes, trusted, services, changes]
+}
+
+fn registration_changes(number: u64) -> RegistrationChanges {
+    RegistrationChanges {
+        services: (0..number % 3).map(node_service).collect(),
+        removed: (0..number % 4).map(|number| format!("gone-{number}")).collect(),
+        checks: (!number.is_multiple_of(5)).then(|| (0..number % 2).map(node_check).collect()),
+    }
 }
 
 fn instance() -> impl Strategy<Value = Instance> {
@@ -1439,6 +1453,10 @@ pub(super) fn routing() -> impl Strategy<Value = RoutingSnapshot> {
             services: RoutedService::by_name(services),
             allocs: allocs.into_iter().map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: (0..generation % 3).map(query).map(|query| (query.id, Arc::new(query))).collect(),
+            external_nodes: (0..generation as u16 % 3)
+                .map(external_node)
+                .map(|node| (node.name.clone(), Arc::new(node)))
+                .collect(),
             ipv6_prefix: (generation % 2 == 0).then(|| MappedIpv6Prefix::of_cluster(&generation.to_le_bytes())),
         },
     )
@@ -1486,6 +1504,8 @@ pub(super) fn server_message() -> impl Strategy<Value = ServerMessage> {
                 removed_allocs: state.allocs.keys().copied().collect(),
                 queries: state.queries.values().map(|query| PreparedQuery::clone(query)).collect(),
                 removed_queries: state.queries.keys().copied().collect(),
+                external_nodes: state.external_nodes.values().map(|node| ExternalNode::clone(node)).collect(),
+                removed_external_nodes: state.external_nodes.keys().cloned().collect(),
                 ipv6_prefix: state.ipv6_prefix,
             })
         }),

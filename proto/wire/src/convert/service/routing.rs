@@ -6,8 +6,8 @@ use crate::convert::{
 };
 use crate::pb;
 use model::{
-    Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode, RoutedService,
-    RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
+    ExternalNode, Generation, GuardedPort, Instance, MappedIpv6Prefix, PreparedQuery, RoutedAlloc, RoutedNode,
+    RoutedService, RoutingDelta, RoutingSnapshot, ServiceDelta, VipPort,
 };
 use prost::Message;
 use prost::bytes::Bytes;
@@ -23,6 +23,7 @@ impl ToPb<pb::RoutingSnapshot> for RoutingSnapshot {
             ipv6_prefix: to_ipv6_prefix(self.ipv6_prefix),
             allocs: self.allocs.values().map(|alloc| alloc.to_pb()).collect(),
             queries: self.queries.values().map(|query| query.to_pb()).collect(),
+            external_nodes: self.external_nodes.values().map(|node| node.to_pb()).collect(),
         }
     }
 }
@@ -31,12 +32,14 @@ impl ToModel<RoutingSnapshot> for pb::RoutingSnapshot {
     fn to_model(self) -> Result<RoutingSnapshot> {
         let allocs = list::<_, RoutedAlloc>(self.allocs, "allocs")?.into_iter();
         let queries = list::<_, PreparedQuery>(self.queries, "queries")?.into_iter();
+        let external_nodes = list::<_, ExternalNode>(self.external_nodes, "external_nodes")?.into_iter();
         Ok(RoutingSnapshot {
             generation: Generation(self.generation),
             nodes: list::<_, RoutedNode>(self.nodes, "nodes")?.into_iter().map(Arc::new).collect(),
             services: RoutedService::by_name(list::<_, RoutedService>(self.services, "services")?),
             allocs: allocs.map(|alloc| (alloc.id, Arc::new(alloc))).collect(),
             queries: queries.map(|query| (query.id, Arc::new(query))).collect(),
+            external_nodes: external_nodes.map(|node| (node.name.clone(), Arc::new(node))).collect(),
             ipv6_prefix: ipv6_prefix(&self.ipv6_prefix)?,
         })
     }
@@ -67,6 +70,8 @@ impl ToPb<pb::RoutingDelta> for RoutingDelta {
             steps: all(&self.services),
             allocs: all(&self.allocs),
             removed_allocs: self.removed_allocs.iter().map(|id| to_uuid(id.0)).collect(),
+            external_nodes: all(&self.external_nodes),
+            removed_external_nodes: self.removed_external_nodes.clone(),
             queries: all(&self.queries),
             removed_queries: self.removed_queries.iter().map(|id| to_uuid(id.0)).collect(),
         }
@@ -94,6 +99,8 @@ impl ToModel<RoutingDelta> for pb::RoutingDelta {
             removed_services: self.removed_services,
             allocs: list(self.allocs, "allocs")?,
             removed_allocs: self.removed_allocs.iter().map(|id| uuid(id, "removed_allocs")).collect::<Result<_>>()?,
+            external_nodes: list(self.external_nodes, "external_nodes")?,
+            removed_external_nodes: self.removed_external_nodes,
             queries: list(self.queries, "queries")?,
             removed_queries: self
                 .removed_queries
