@@ -43,4 +43,17 @@ impl Zone {
         self.aliases.range(from..).next().filter(|(alias, _)| **alias == *name)?;
         self.own_node().filter(|_| self.has_ingress)
     }
+
+    /// The node whose ingress leads from `<service>.ingress` to the service: the server's own one, if the service has an
+    /// HTTP route for that host or for all hosts.
+    pub(crate) fn ingress_of(&self, service: &str) -> Option<&RoutedNode> {
+        let host = format!("{}.ingress.", namespace::split(service).1);
+        let is_for_host = |route: Route| {
+            !route.is_passthrough && route.rules.is_ok() && (route.host.is_empty() || route.host.starts_with(&host))
+        };
+        let instances = self.service(service)?.instances.iter().filter(|instance| is_listed(instance));
+        let tags: BTreeSet<&String> = instances.flat_map(|instance| &instance.tags).collect();
+        let has_route = tags.into_iter().filter_map(|tag| Route::parse(tag)?.ok()).any(is_for_host);
+        self.own_node().filter(|_| self.has_ingress && has_route)
+    }
 }

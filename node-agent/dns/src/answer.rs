@@ -1,11 +1,13 @@
 //! Answers a single DNS question.
 
-use crate::name::{self, Target};
-use crate::zone::{NodeEntry, Zone, is_listed, lower};
+use crate::name::{self, Labels, NonTerminal, ServiceLookup, Target};
+use crate::nodes::{NodeAddress, NodeEntry, NodeKind};
+use crate::random::shuffle;
+use crate::zone::{Zone, is_listed, lower};
 use hickory_proto::op::{Query, ResponseCode};
-use hickory_proto::rr::rdata::{A, AAAA, NS, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
-use model::{Families, Instance, InstanceNetwork, RoutedNode};
+use model::{Families, Instance, InstanceNetwork, RoutedNode, RoutedService};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
@@ -19,6 +21,8 @@ pub(crate) const SOA_RETRY: i32 = 600;
 pub(crate) const SOA_EXPIRE: i32 = 86_400;
 /// Also the TTL of negative answers, which must not be cached.
 pub(crate) const SOA_MINIMUM: u32 = 0;
+/// How many aliases inside the zone are followed. They may form a loop.
+const ALIASES_MAX: usize = 3;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Answer {
@@ -29,31 +33,92 @@ pub struct Answer {
     pub additionals: Vec<Record>,
 }
 
+/// What an answer was derived from.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Basis {
+    /// Only the service with this lower-case key.
+    Service(String),
+    /// Only the node that the name refers to.
+    Node,
+    /// The name is a lookup that has found nothing, or no valid name.
+    NotFound,
+    Other,
+}
+
 /// Answers a question from the zone. `seed` determines the order of instances.
 pub fn answer(question: &Query, zone: &Zone, seed: u64) -> Answer {
+    resolve(question, zone, seed).0
+}
+
+pub(crate) fn resolve(question: &Query, zone: &Zone, seed: u64) -> (Answer, Basis) {
+    let (mut answer, basis) = look_up(question, zone, seed);
+    for _ in 0..ALIASES_MAX {
+        let Some(RData::CNAME(target)) = answer.answers.last().map(|record| &record.data) else { break };
+        let is_loop = answer.answers.iter().any(|record| record.name == target.0);
+        if is_loop || !question.query_type().is_ip_addr() || zone.origin_of(target).is_none() {
+            break;
+        }
+        let (found, _) = look_up(&Query::query(target.0.clone(), question.query_type()), zone, seed);
+        answer.answers.extend(found.answers);
+    }
+    (answer, basis)
+}
+
+fn look_up(question: &Query, zone: &Zone, seed: u64) -> (Answer, Basis) {
     let transfer = matches!(question.query_type(), RecordType::AXFR | RecordType::IXFR);
     if transfer || !matches!(question.query_class(), DNSClass::IN | DNSClass::ANY) {
-        return Answer::refused();
+        return (Answer::refused(), Basis::Other);
     }
-    let Some(origin) = zone.origin_of(question.name()) else { return reverse_answer(question, zone) };
+    let Some(origin) = zone.origin_of(question.name()) else { return (reverse_answer(question, zone), Basis::Other) };
     // All names repeat the question's case (RFC 4343, section 4.1), so that one spelling is written and pointed to.
     let origin = &question.name().trim_to(usize::from(origin.num_labels()));
     let mut builder = AnswerBuilder { question, zone, origin, answer: Answer::found() };
-    match builder.fill(name::parse(question.name(), origin, zone), seed) {
-        Existence::Exists => builder.no_data_unless_filled(),
-        Existence::Unknown => builder.nxdomain(),
+    let labels = Labels::new(question.name(), origin);
+    let targets = labels.targets(zone);
+    let found = targets.iter().position(|target| builder.fill(target, seed) == Existence::Exists);
+    let non_terminal = if found.is_none() { labels.non_terminal(zone) } else { None };
+    if found.is_some() || non_terminal.is_some() {
+        builder.no_data_unless_filled();
+    } else {
+        builder.nxdomain();
     }
-    builder.answer
+    let basis = match found {
+        None if non_terminal == Some(NonTerminal::Suffix) => Basis::Other,
+        None => Basis::NotFound,
+        Some(at) => basis_of(&targets[..=at], zone),
+    };
+    (builder.answer, basis)
 }
 
-/// Answers a reverse lookup. Refused if the address belongs neither to a node nor to the overlay.
+/// `tried` ends with the target that exists. If there are others, the answer also depends on their absence.
+fn basis_of(tried: &[Target], zone: &Zone) -> Basis {
+    match tried {
+        [
+            Target::Vip(name)
+            | Target::Service(ServiceLookup { name, .. })
+            | Target::Connect(ServiceLookup { name, .. }),
+        ] if zone.service(name).is_some() => Basis::Service(name.clone()),
+        [Target::Node { .. }] => Basis::Node,
+        _ => Basis::Other,
+    }
+}
+
+impl Zone {
+    /// Whether the question is a lookup without a result, so that another server may know more.
+    pub(crate) fn finds_nothing(&self, question: &Query) -> bool {
+        look_up(question, self, 0).1 == Basis::NotFound
+    }
+}
+
+/// Answers a reverse lookup. Refused if the zone has no name at or below it, and the address is outside the overlay.
 fn reverse_answer(question: &Query, zone: &Zone) -> Answer {
-    let Some(address) = zone.address_of(question.name()) else { return Answer::refused() };
-    let names = zone.names_of(address);
-    if names.is_empty() && !zone.is_in_overlay(address) {
+    let address = zone.address_of(question.name());
+    let is_known = zone.knows_reverse_name(question.name());
+    if !is_known && !address.is_some_and(|address| zone.is_in_overlay(address)) {
         return Answer::refused();
     }
-    let (is_known, origin) = (!names.is_empty(), question.name().base_name());
+    let names = address.map(|address| zone.names_of(address)).unwrap_or_default();
+    let origin = question.name().base_name();
     let mut builder = AnswerBuilder { question, zone, origin: &origin, answer: Answer::found() };
     if builder.wants(RecordType::PTR) {
         let records = names.into_iter().map(|name| builder.record(RData::PTR(PTR(name)), INSTANCE_TTL));
@@ -67,6 +132,7 @@ fn reverse_answer(question: &Query, zone: &Zone) -> Answer {
     builder.answer
 }
 
+#[derive(PartialEq, Eq)]
 enum Existence {
     Exists,
     Unknown,
@@ -80,17 +146,22 @@ struct AnswerBuilder<'a> {
 }
 
 impl AnswerBuilder<'_> {
-    fn fill(&mut self, target: Target, seed: u64) -> Existence {
+    /// Adds the target's records. Changes nothing if it does not exist.
+    fn fill(&mut self, target: &Target, seed: u64) -> Existence {
+        let zone = self.zone;
         match target {
             Target::Apex => self.fill_apex(),
-            Target::Branch => Existence::Exists,
             Target::Server => self.fill_server(),
-            Target::Vip(service) => self.fill_vip(&service, seed),
-            Target::Service { name, tag, datacenter } => self.fill_service(&name, tag, datacenter, seed),
-            Target::Query { name, datacenter } => self.fill_query(&name, datacenter.as_deref(), seed),
-            Target::Node { name, datacenter } => self.fill_node(&name, datacenter),
-            Target::Address(address) => self.fill_address(address),
-            Target::Unknown => Existence::Unknown,
+            Target::Vip(service) => self.fill_vip(service, seed),
+            Target::Service(lookup) => match zone.service(&lookup.name) {
+                Some(service) => self.fill_instances(matching(service, lookup).collect(), seed),
+                None => self.fill_ingress(zone.ingress_named(&lookup.name), lookup),
+            },
+            Target::Connect(lookup) => self.fill_connect(lookup, seed),
+            Target::Ingress(lookup) => self.fill_ingress(zone.ingress_of(&lookup.name), lookup),
+            Target::Query { name, datacenter } => self.fill_query(name, datacenter.as_deref(), seed),
+            Target::Node { name, datacenter } => self.fill_node(name, datacenter.as_deref()),
+            Target::Address(address) => self.fill_address(*address),
         }
     }
 
@@ -119,7 +190,10 @@ impl AnswerBuilder<'_> {
     fn fill_vip(&mut self, name: &str, seed: u64) -> Existence {
         let Some(service) = self.zone.service(name) else { return Existence::Unknown };
         if !service.instances.iter().any(|instance| instance.vip_port.is_some()) {
-            self.fill_service(name, None, None, seed);
+            self.fill_instances(
+                service.instances.iter().map(AsRef::as_ref).filter(|one| is_listed(one)).collect(),
+                seed,
+            );
             return Existence::Exists;
         }
         let families = service.instances.iter().map(|instance| self.served_families(instance.steering.families));
@@ -128,15 +202,16 @@ impl AnswerBuilder<'_> {
         Existence::Exists
     }
 
-    fn fill_service(&mut self, name: &str, tag: Option<String>, datacenter: Option<String>, seed: u64) -> Existence {
-        let Some(service) = self.zone.service(name) else { return self.fill_ingress(name, tag, datacenter) };
-        let has_tag = |instance: &Instance, tag: &String| instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag));
-        let matches = |instance: &&Instance| {
-            is_listed(instance)
-                && tag.as_ref().is_none_or(|tag| has_tag(instance, tag))
-                && datacenter.as_ref().is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
+    fn fill_connect(&mut self, lookup: &ServiceLookup, seed: u64) -> Existence {
+        let Some(service) = self.zone.service(&lookup.name) else { return Existence::Unknown };
+        let proxy = |instance: &Instance| {
+            Some(Instance { port: instance.connect_port?, advertised_addr: None, ..instance.clone() })
         };
-        let mut instances: Vec<&Instance> = service.instances.iter().map(AsRef::as_ref).filter(matches).collect();
+        let proxies: Vec<Instance> = matching(service, lookup).filter_map(proxy).collect();
+        self.fill_instances(proxies.iter().collect(), seed)
+    }
+
+    fn fill_instances(&mut self, mut instances: Vec<&Instance>, seed: u64) -> Existence {
         if instances.is_empty() {
             return Existence::Unknown;
         }
@@ -145,11 +220,12 @@ impl AnswerBuilder<'_> {
         Existence::Exists
     }
 
-    /// Adds the address of the node's own ingress, if a service has registered this alias.
-    fn fill_ingress(&mut self, name: &str, tag: Option<String>, datacenter: Option<String>) -> Existence {
-        let is_here = |node: &&RoutedNode| datacenter.is_none_or(|datacenter| lower(&node.datacenter) == datacenter);
-        match self.zone.ingress_named(name).filter(is_here) {
-            Some(node) if tag.is_none() => {
+    /// Adds the address of the node with an ingress.
+    fn fill_ingress(&mut self, node: Option<&RoutedNode>, lookup: &ServiceLookup) -> Existence {
+        let is_here =
+            |node: &&RoutedNode| lookup.datacenter.as_ref().is_none_or(|name| lower(&node.datacenter) == *name);
+        match node.filter(is_here) {
+            Some(node) if lookup.tag.is_none() => {
                 self.push_address(node.address, Families::Ipv4, INSTANCE_TTL);
                 Existence::Exists
             }
@@ -174,12 +250,23 @@ impl AnswerBuilder<'_> {
         }
     }
 
-    fn fill_node(&mut self, name: &str, datacenter: Option<String>) -> Existence {
-        let here = |node: &&NodeEntry| datacenter.as_ref().is_none_or(|datacenter| node.datacenter == *datacenter);
+    fn fill_node(&mut self, name: &str, datacenter: Option<&str>) -> Existence {
+        let here = |node: &NodeEntry| datacenter.is_none_or(|datacenter| node.datacenter == datacenter);
         let Some(node) = self.zone.node(name).filter(here) else { return Existence::Unknown };
-        self.push_address(node.address, self.served_families(Families::Both), INSTANCE_TTL);
+        match (&node.address, &node.kind) {
+            (Some(NodeAddress::Ip(address)), NodeKind::Agent(_)) => {
+                self.push_address(*address, self.served_families(Families::Both), INSTANCE_TTL);
+            }
+            (Some(NodeAddress::Ip(address)), NodeKind::External(_)) => {
+                self.push_address(*address, Families::Ipv4, INSTANCE_TTL);
+            }
+            (Some(NodeAddress::Host(host)), _) if self.question.query_type() != RecordType::TXT => {
+                self.answer.answers.push(self.record(RData::CNAME(CNAME(Name::clone(host))), INSTANCE_TTL));
+            }
+            _ => {}
+        }
         if self.wants(RecordType::TXT) {
-            let texts = self.zone.meta_of(node).map(|(key, value)| RData::TXT(text(key, value)));
+            let texts = self.zone.meta_of(&node).map(|(key, value)| RData::TXT(text(key, value)));
             let records: Vec<Record> = texts.map(|data| self.record(data, INSTANCE_TTL)).collect();
             self.answer.answers.extend(records);
         }
@@ -202,14 +289,13 @@ impl AnswerBuilder<'_> {
     }
 
     fn push_services(&mut self, instances: &[&Instance], ttl: u32) {
-        let mut seen = BTreeSet::new();
+        let (mut seen, mut seen_glue) = (BTreeSet::new(), BTreeSet::new());
         for instance in instances.iter().filter(|instance| seen.insert(instance.advertised_addr())) {
             let (target, address) = self.srv_target(instance);
             let data = SRV::new(1, instance.weight, instance.advertised_addr().port(), target.clone());
             self.answer.answers.push(self.record(RData::SRV(data), ttl));
-            let glue = address_record(target, address, ttl);
-            if !self.answer.additionals.contains(&glue) {
-                self.answer.additionals.push(glue);
+            if seen_glue.insert((address, name::wire(&target))) {
+                self.answer.additionals.push(address_record(target, address, ttl));
             }
         }
     }
@@ -284,15 +370,7 @@ impl AnswerBuilder<'_> {
 
     fn soa(&self) -> Record {
         let (server, mailbox) = (self.in_zone(&["ns"]), self.in_zone(&["hostmaster"]));
-        let data = SOA::new(
-            server,
-            mailbox,
-            self.zone.routing.generation.0 as u32,
-            SOA_REFRESH,
-            SOA_RETRY,
-            SOA_EXPIRE,
-            SOA_MINIMUM,
-        );
+        let data = SOA::new(server, mailbox, self.zone.serial(), SOA_REFRESH, SOA_RETRY, SOA_EXPIRE, SOA_MINIMUM);
         Record::from_rdata(self.origin.clone(), SOA_MINIMUM, RData::SOA(data))
     }
 
@@ -313,6 +391,16 @@ impl Answer {
     pub(crate) fn refused() -> Self {
         Self { code: ResponseCode::Refused, authoritative: false, ..Self::found() }
     }
+}
+
+/// The listed instances that have the lookup's tag and datacenter.
+fn matching<'a>(service: &'a RoutedService, lookup: &ServiceLookup) -> impl Iterator<Item = &'a Instance> {
+    let ServiceLookup { tag, datacenter, .. } = lookup;
+    service.instances.iter().map(AsRef::as_ref).filter(move |instance| {
+        is_listed(instance)
+            && tag.as_ref().is_none_or(|tag| instance.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)))
+            && datacenter.as_ref().is_none_or(|datacenter| instance.datacenter.eq_ignore_ascii_case(datacenter))
+    })
 }
 
 fn address_record(name: Name, address: IpAddr, ttl: u32) -> Record {
@@ -338,16 +426,5 @@ fn text(key: &str, value: &str) -> TXT {
         TXT::from_bytes(vec![&[]])
     } else {
         TXT::from_bytes(text.as_bytes().chunks(PART_MAX).collect())
-    }
-}
-
-/// Fisher-Yates shuffle with a SplitMix64 sequence.
-pub(crate) fn shuffle<T>(items: &mut [T], seed: u64) {
-    let mut state = seed;
-    for end in (1..items.len()).rev() {
-        state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (state ^ (state >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        items.swap(end, ((mixed ^ (mixed >> 31)) % (end as u64 + 1)) as usize);
     }
 }

@@ -1,9 +1,10 @@
 //! The table from which the kernel answers queries itself: the addresses of services and nodes. It is derived from the
 //! resolver's own answers, so the two cannot disagree.
 
-use crate::answer::{SOA_EXPIRE, SOA_MINIMUM, SOA_REFRESH, SOA_RETRY, answer};
+use crate::answer::{Basis, SOA_EXPIRE, SOA_MINIMUM, SOA_REFRESH, SOA_RETRY, resolve};
+use crate::name::wire;
 use crate::zone::Zone;
-use hickory_proto::op::{Query, ResponseCode};
+use hickory_proto::op::Query;
 use hickory_proto::rr::{Name, Record, RecordType};
 use model::namespace;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,7 +50,7 @@ impl Zone {
     /// is left out: two zeroes are in its place.
     pub fn soa(&self) -> Vec<u8> {
         let numbers = [SOA_REFRESH, SOA_RETRY, SOA_EXPIRE].map(|number| number as u32);
-        let numbers = [&[self.routing.generation.0 as u32], &numbers[..], &[SOA_MINIMUM]].concat();
+        let numbers = [&[self.serial()], &numbers[..], &[SOA_MINIMUM]].concat();
         let numbers: Vec<u8> = numbers.into_iter().flat_map(u32::to_be_bytes).collect();
         let (kind, length) = ([0, 0, 0, 6, 0, 1], [0, 38]);
         [&kind[..], &SOA_MINIMUM.to_be_bytes(), &length, b"\x02ns\0\0", b"\x0ahostmaster\0\0", &numbers].concat()
@@ -57,8 +58,9 @@ impl Zone {
 
     fn addresses_of(&self, name: &Name) -> Option<Addresses> {
         let lookup = |kind| {
-            Some(answer(&Query::query(name.clone(), kind), self, 0))
-                .filter(|answer| answer.code == ResponseCode::NoError && answer.additionals.is_empty())
+            // Other answers depend on more than the service or node whose changes update this name.
+            let (answer, basis) = resolve(&Query::query(name.clone(), kind), self, 0);
+            matches!(basis, Basis::Service(_) | Basis::Node).then_some(answer)
         };
         let (ipv4, ipv6) = (lookup(RecordType::A)?.answers, lookup(RecordType::AAAA)?.answers);
         let ttl = ipv4.first().or(ipv6.first()).map_or(0, |record| record.ttl);
@@ -101,11 +103,6 @@ impl Zone {
 /// `None` if a label is invalid, or the name too long.
 fn below(domain: &Name, labels: &[&str]) -> Option<Name> {
     Name::from_labels(labels.iter().map(|label| label.as_bytes())).and_then(|name| name.append_domain(domain)).ok()
-}
-
-fn wire(name: &Name) -> Vec<u8> {
-    let label = |label: &[u8]| [&[label.len() as u8], label].concat();
-    name.to_lowercase().iter().flat_map(label).chain([0]).collect()
 }
 
 #[cfg(test)]

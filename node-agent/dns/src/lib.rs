@@ -1,31 +1,37 @@
 //! Answers DNS queries for the cluster's zone, as a pure function of the query and the pushed routing.
 //!
 //! ```text
-//! bytes ─ respond ─┬─ message checks, EDNS, size limits ─> bytes
-//!                  └─ answer(question, zone, seed) ─> Answer: code and records
+//! bytes ─┬─ PrebuiltAnswers: an ordinary datagram whose answer is known ─> bytes
+//!        └─ respond ─┬─ message checks, EDNS, size limits ─> bytes
+//!                    └─ answer(question, zone, seed) ─> Answer: code and records
 //! ```
 //!
-//! Queries for names outside the zone are refused or forwarded ([`ForwardedQuery`]).
+//! Queries for names outside the zone are refused, or forwarded ([`ForwardedQuery`]) and cached ([`ResponseCache`]).
 //!
-//! The names are the same as Consul's: `<service>.service[.<dc>]`, `<tag>.<service>.service`, `_service._tag.service`,
-//! `<node>.node`, `<query>.query`, `<hex>.addr`. In addition, `<service>` alone resolves to the service's virtual
-//! address. Names of services outside the namespace `default` end with `.<namespace>.ns`. Reverse lookups are
-//! supported, too.
+//! The names are the same as Consul's; docs/dns.md lists them. In addition, `<service>` alone resolves to the service's
+//! virtual address.
 
 mod alias;
 mod answer;
+mod bounded_map;
 mod forward;
 mod kernel_table;
 mod name;
+mod nodes;
+mod plain_query;
+mod prebuilt;
 mod prepared_query;
+mod random;
 mod respond;
 mod reverse;
+mod scopes;
 #[cfg(test)]
 mod tests;
 mod zone;
 
 pub use answer::{Answer, answer};
-pub use forward::{ForwardedQuery, is_conclusive};
+pub use forward::{ForwardedQuery, ResponseCache, is_conclusive};
 pub use kernel_table::{Addresses, NameTable};
+pub use prebuilt::{ConsulFallback, PrebuiltAnswers};
 pub use respond::{Transport, respond, unavailable};
 pub use zone::{Zone, ZoneError};

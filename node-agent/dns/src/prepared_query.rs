@@ -1,9 +1,9 @@
 //! Answers prepared queries from the pushed routing. Those with failover may find more in other regions, which only the
 //! servers can ask.
 
-use crate::answer::shuffle;
-use crate::forward::question_of;
-use crate::name::{self, Target};
+use crate::forward::{code_of, has_no_answers, question_of};
+use crate::name::{Labels, Target, is_below};
+use crate::random::shuffle;
 use crate::zone::{Zone, lower};
 use hickory_proto::op::ResponseCode;
 use model::{Instance, PreparedQuery, RoutedNode, service::prepared_query};
@@ -17,6 +17,19 @@ impl Zone {
     pub(crate) fn query(&self, name: &str) -> Option<PreparedQuery> {
         prepared_query::find(self.routing.queries.iter().map(|(_, one)| one), name, |one| {
             self.patterns.get(&one.id).cloned()
+        })
+    }
+
+    /// Whether a prepared query may be found by this name with further labels in front. Templates match the front of a
+    /// name: one can if its service does not depend on the name, or if it expects a dot.
+    pub(crate) fn ends_a_query_name(&self, name: &str) -> bool {
+        self.routing.queries.values().any(|query| match &query.template {
+            None => is_below(&query.name, name),
+            Some(template) => {
+                let expects_dot =
+                    query.name.contains('.') || ["\\.", "[.]"].iter().any(|dot| template.pattern.contains(dot));
+                expects_dot || !query.service.contains("${")
+            }
         })
     }
 
@@ -60,12 +73,14 @@ impl Zone {
     /// The name of the prepared query that the request is for, if `answer` says that nothing was found, and datacenters
     /// of other regions may have something.
     pub fn failover_query(&self, request: &[u8], answer: &[u8]) -> Option<String> {
-        if self.routing.queries.is_empty() || ResponseCode::from_low(*answer.get(3)?) != ResponseCode::NXDomain {
+        let is_empty =
+            has_no_answers(answer) && matches!(code_of(answer)?, ResponseCode::NXDomain | ResponseCode::NoError);
+        if self.routing.queries.is_empty() || !is_empty {
             return None;
         }
-        let (question, _) = question_of(request)?;
-        let target = name::parse(question.name(), self.origin_of(question.name())?, self);
-        let Target::Query { name, datacenter: None } = target else { return None };
+        let (question, _) = question_of(request).filter(|(question, _)| self.finds_nothing(question))?;
+        let target = Labels::new(question.name(), self.origin_of(question.name())?).targets(self).into_iter().next();
+        let Some(Target::Query { name, datacenter: None }) = target else { return None };
         let failover = self.query(&name)?.failover;
         let is_foreign = |candidate: &String| !self.has_datacenter(&lower(candidate));
         (failover.nearest > 0 || failover.datacenters.iter().any(is_foreign)).then_some(name)

@@ -14,10 +14,10 @@ pub enum Transport {
 }
 
 /// Maximum size for clients without EDNS (RFC 1035 4.2.1).
-const UDP_PLAIN_MAX: usize = 512;
+pub(crate) const UDP_PLAIN_MAX: usize = 512;
 /// Largest UDP response, even if the client accepts more; beyond that TCP is more reliable.
 const UDP_EDNS_MAX: u16 = 4_096;
-const TCP_MAX: usize = 65_535;
+pub(crate) const TCP_MAX: usize = 65_535;
 /// More records than this do not fit into any message; not even trying to encode them bounds the work.
 const ANSWERS_MAX: usize = 4_096;
 pub(crate) const HEADER_LEN: usize = 12;
@@ -74,21 +74,26 @@ fn fill(response: &mut Message, answer: Answer) {
 
 fn echo_edns(requested: &Edns) -> Edns {
     let mut edns = Edns::new();
-    edns.set_version(0).set_max_payload(requested.max_payload().clamp(UDP_PLAIN_MAX as u16, UDP_EDNS_MAX));
+    edns.set_version(0).set_max_payload(udp_size(requested.max_payload()));
     edns
 }
 
-fn size_max(request: &Message, transport: Transport) -> usize {
+/// The largest datagram for a client that announces this size.
+pub(crate) fn udp_size(announced: u16) -> u16 {
+    announced.clamp(UDP_PLAIN_MAX as u16, UDP_EDNS_MAX)
+}
+
+pub(crate) fn size_max(request: &Message, transport: Transport) -> usize {
     match (transport, &request.edns) {
         (Transport::Tcp, _) => TCP_MAX,
         (Transport::Udp, None) => UDP_PLAIN_MAX,
-        (Transport::Udp, Some(edns)) => usize::from(edns.max_payload().clamp(UDP_PLAIN_MAX as u16, UDP_EDNS_MAX)),
+        (Transport::Udp, Some(edns)) => usize::from(udp_size(edns.max_payload())),
     }
 }
 
 /// Encodes a message within the size limit. Additional records are dropped first, then answers; only
 /// missing answers set the TC bit (RFC 2181 9).
-fn encode(mut message: Message, limit: usize) -> Option<Vec<u8>> {
+pub(crate) fn encode(mut message: Message, limit: usize) -> Option<Vec<u8>> {
     if message.answers.len() > ANSWERS_MAX {
         message.answers.truncate(ANSWERS_MAX);
         message.metadata.truncation = true;

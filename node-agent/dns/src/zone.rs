@@ -1,11 +1,15 @@
 //! The zone's data, derived from the pushed routing.
 
 use crate::alias::{self, Aliases};
-use crate::reverse::{self, ReverseIndex};
+use crate::nodes::{NodeEntry, NodeKind, Nodes};
+use crate::reverse::ReverseIndex;
+use crate::scopes::Scopes;
 use hickory_proto::rr::Name;
 use model::service::prepared_query::{self, Pattern};
-use model::{Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot};
-use std::collections::{BTreeMap, BTreeSet};
+use model::{
+    Health, Instance, MappedIpv6Prefix, NodeId, QueryId, RoutedNode, RoutedService, RoutingSnapshot, namespace,
+};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use thiserror::Error;
@@ -27,25 +31,15 @@ pub struct Zone {
     mixed_case_names: Arc<BTreeMap<String, String>>,
     pub(crate) reverse_index: ReverseIndex,
     pub(crate) aliases: Aliases,
-    nodes: Arc<Nodes>,
+    pub(crate) nodes: Arc<Nodes>,
+    scopes: Scopes,
+    /// Replaced whenever the same name of an unchanged service may get another answer: when the domains, the
+    /// datacenters, the namespaces or the IPv6 prefix change.
+    pub(crate) layout: Arc<()>,
     /// The patterns of templates, compiled.
     pub(crate) patterns: Arc<BTreeMap<QueryId, Pattern>>,
     /// The instances that the servers have found for a prepared query in another region.
     pub(crate) failover_instances: Option<Vec<Instance>>,
-}
-
-/// Nodes by name; all names are in lower case.
-#[derive(Debug)]
-struct Nodes {
-    by_name: BTreeMap<String, NodeEntry>,
-    datacenters: BTreeSet<String>,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct NodeEntry {
-    pub id: NodeId,
-    pub address: IpAddr,
-    pub datacenter: String,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -67,6 +61,8 @@ impl Zone {
             reverse_index: ReverseIndex::default(),
             aliases: Aliases::default(),
             nodes: Arc::new(Nodes::of(&RoutingSnapshot::default(), &datacenter)),
+            scopes: Scopes::default(),
+            layout: Arc::default(),
             patterns: Arc::default(),
             failover_instances: None,
             datacenter,
@@ -78,18 +74,25 @@ impl Zone {
     /// Updates the zone to the newest routing. The cost depends on the size of the change.
     pub fn update(&mut self, routing: &RoutingSnapshot) {
         let mut mixed_case_changed = false;
+        let mut layout_changed = self.routing.ipv6_prefix != routing.ipv6_prefix;
         for (old, new) in self.routing.services_changed(routing) {
             let added_or_removed = old.xor(new);
             mixed_case_changed |= added_or_removed.is_some_and(|service| has_uppercase(&service.name));
-            reverse::update(&mut self.reverse_index, old, new);
+            layout_changed |= self.scopes.update(old, new);
+            self.reverse_index.update(old, new);
             alias::update(&mut self.aliases, old, new);
         }
         if mixed_case_changed {
             let names = routing.services.keys().filter(|name| has_uppercase(name));
             self.mixed_case_names = Arc::new(names.map(|name| (lower(name), name.clone())).collect());
         }
-        if self.routing.nodes != routing.nodes {
-            self.nodes = Arc::new(Nodes::of(routing, &self.datacenter));
+        if self.routing.nodes != routing.nodes || self.routing.external_nodes != routing.external_nodes {
+            let before = std::mem::replace(&mut self.nodes, Arc::new(Nodes::of(routing, &self.datacenter)));
+            layout_changed |= before.datacenters != self.nodes.datacenters
+                || before.external_datacenters != self.nodes.external_datacenters;
+        }
+        if layout_changed {
+            self.layout = Arc::default();
         }
         if self.routing.queries != routing.queries {
             let patterns = routing.queries.values().filter_map(|one| Some((one.id, prepared_query::compile(one)?)));
@@ -100,7 +103,7 @@ impl Zone {
 
     /// Answers for Consul's domain as well, with names in the domain that was asked.
     pub fn with_consul_domain(mut self, domain: &str) -> Result<Self, ZoneError> {
-        self.consul_domain = Some(parse_domain(domain)?);
+        (self.consul_domain, self.layout) = (Some(parse_domain(domain)?), Arc::default());
         Ok(self)
     }
 
@@ -140,16 +143,25 @@ impl Zone {
         self.consul_domain.as_ref() == Some(origin)
     }
 
-    /// Finds a service by its lower-case name.
-    pub(crate) fn service(&self, name: &str) -> Option<&RoutedService> {
-        let services = &self.routing.services;
-        let found = services.get(name).or_else(|| services.get(self.mixed_case_names.get(name)?));
-        found.map(|service| &**service)
+    /// The serial number of the SOA record.
+    pub(crate) fn serial(&self) -> u32 {
+        self.routing.generation.0 as u32
     }
 
-    /// Finds a node by its lower-case name.
-    pub(crate) fn node(&self, name: &str) -> Option<&NodeEntry> {
-        self.nodes.by_name.get(name)
+    /// Finds a service by its lower-case name.
+    pub(crate) fn service(&self, name: &str) -> Option<&Arc<RoutedService>> {
+        let services = &self.routing.services;
+        services.get(name).or_else(|| services.get(self.mixed_case_names.get(name)?))
+    }
+
+    /// Finds a node by its lower-case name or, as Consul does, by its id.
+    pub(crate) fn node(&self, name: &str) -> Option<NodeEntry> {
+        let by_id = || self.node_by_id(name.parse().ok()?).map(NodeEntry::of);
+        self.nodes.by_name.get(name).cloned().or_else(by_id)
+    }
+
+    pub(crate) fn ends_a_node_name(&self, name: &str) -> bool {
+        self.nodes.name_endings.contains(name)
     }
 
     /// `None` if the machine has no agent.
@@ -165,9 +177,12 @@ impl Zone {
     }
 
     /// The node's own metadata, by key.
-    pub(crate) fn meta_of(&self, node: &NodeEntry) -> impl Iterator<Item = (&str, &str)> {
-        let meta = self.node_by_id(node.id).into_iter().flat_map(|node| &node.meta);
-        meta.map(|(key, value)| (key.as_str(), value.as_str()))
+    pub(crate) fn meta_of<'a>(&'a self, node: &'a NodeEntry) -> impl Iterator<Item = (&'a str, &'a str)> {
+        let meta = match &node.kind {
+            NodeKind::Agent(id) => self.node_by_id(*id).map(|node| &node.meta),
+            NodeKind::External(node) => Some(&node.meta),
+        };
+        meta.into_iter().flatten().map(|(key, value)| (key.as_str(), value.as_str()))
     }
 
     pub(crate) fn node_names(&self) -> impl Iterator<Item = &str> {
@@ -202,17 +217,16 @@ impl Zone {
     pub(crate) fn has_datacenter(&self, name: &str) -> bool {
         self.nodes.datacenters.contains(name)
     }
-}
 
-impl Nodes {
-    fn of(routing: &RoutingSnapshot, datacenter: &str) -> Self {
-        let entry = |node: &RoutedNode| {
-            let RoutedNode { id, address, .. } = *node;
-            NodeEntry { id, address, datacenter: lower(&node.datacenter) }
-        };
-        let by_name: BTreeMap<_, _> = routing.named_nodes().map(|node| (lower(&node.name), entry(node))).collect();
-        let datacenters = by_name.values().map(|node| node.datacenter.clone()).chain([datacenter.to_owned()]).collect();
-        Self { by_name, datacenters }
+    /// Whether names may refer to the datacenter: it has agents, external nodes or instances.
+    pub(crate) fn names_datacenter(&self, name: &str) -> bool {
+        self.has_datacenter(name)
+            || self.nodes.external_datacenters.contains(name)
+            || self.scopes.datacenters.contains_key(name)
+    }
+
+    pub(crate) fn has_namespace(&self, name: &str) -> bool {
+        name == namespace::DEFAULT || self.scopes.namespaces.contains_key(name)
     }
 }
 

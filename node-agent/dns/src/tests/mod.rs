@@ -1,5 +1,9 @@
 //! Sends DNS requests as bytes and checks the responses.
 
+mod cache;
+mod consul_names;
+mod prebuilt;
+
 use crate::{ForwardedQuery, Transport, Zone, is_conclusive, respond};
 use hickory_proto::op::{Edns, Message, OpCode, Query, ResponseCode};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
@@ -107,9 +111,8 @@ fn addresses(records: &[Record]) -> BTreeSet<String> {
     records.iter().filter_map(|record| record.data.ip_addr()).map(|address| address.to_string()).collect()
 }
 
-#[test]
-fn a_prepared_query_finds_the_nearest_and_looks_elsewhere_when_there_are_none() {
-    let query = |number: u128, name: &str, service: &str| PreparedQuery {
+fn prepared(number: u128, name: &str, service: &str) -> PreparedQuery {
+    PreparedQuery {
         id: QueryId::from_random(number),
         name: name.to_owned(),
         template: None,
@@ -124,14 +127,18 @@ fn a_prepared_query_finds_the_nearest_and_looks_elsewhere_when_there_are_none() 
         ttl: Duration::from_secs(10),
         created_at_index: Index(1),
         modified_at_index: Index(1),
-    };
+    }
+}
+
+#[test]
+fn a_prepared_query_finds_the_nearest_and_looks_elsewhere_when_there_are_none() {
     let template = Some(NameTemplate { pattern: "^any-(.*)$".to_owned(), remove_empty_tags: false });
-    let any = PreparedQuery { template, tags: vec!["!v1".to_owned()], ..query(1, "any-", "${match(1)}") };
+    let any = PreparedQuery { template, tags: vec!["!v1".to_owned()], ..prepared(1, "any-", "${match(1)}") };
     let mut far = instance(3, 2, &[]);
     far.service = "far".to_owned();
     let web = vec![instance(1, 2, &["v1"]), instance(2, 2, &[]), instance(3, 3, &[])];
     let mut zone = zone_of(vec![service("web", 1, web), service("far", 2, vec![far])]);
-    let queries = [query(2, "Web-Near", "web"), query(3, "far.away", "far"), any];
+    let queries = [prepared(2, "Web-Near", "web"), prepared(3, "far.away", "far"), any];
     let queries = queries.into_iter().map(|query| (query.id, Arc::new(query))).collect();
     zone.update(&RoutingSnapshot { queries, ..zone.routing.clone() });
     let found = |name: &str, kind| {
@@ -227,9 +234,10 @@ fn external_queries_are_forwarded_and_responses_validated() {
     answer.queries[0].set_query_type(RecordType::A);
     assert_eq!(question.accept_response(7, &answer.to_vec().expect("encodes")), None);
 
-    let failure = Message::from_vec(&question.servfail()).expect("decodes");
+    let servfail = question.finish(None);
+    let failure = Message::from_vec(&servfail).expect("decodes");
     assert_eq!((failure.metadata.response_code, &failure.queries), (ResponseCode::ServFail, &original.queries));
-    assert!(!is_conclusive(&question.servfail()));
+    assert!(!is_conclusive(&servfail));
     for (name, kind) in [("nobody.cluster.", RecordType::A), ("consul.", RecordType::A), ("org.", RecordType::AXFR)] {
         assert_eq!(external(&request(name, kind)), None, "{name}");
     }
@@ -256,7 +264,7 @@ fn services_of_another_namespace_have_its_name_behind_theirs() {
         check(name, &["10.64.1.20"]);
     }
     check("web.default.ns.cluster.", &["10.43.0.1"]);
-    for name in ["host.dev.ns.cluster.", "n1.node.dev.ns.cluster.", "web.prod.ns.cluster.", "dev.ns.cluster."] {
+    for name in ["host.dev.ns.cluster.", "n1.node.dev.ns.cluster.", "web.prod.ns.cluster.", "prod.ns.cluster."] {
         check_unknown(name);
     }
 }
@@ -365,7 +373,7 @@ fn a_datacenter_narrows_and_an_unknown_one_is_no_name() {
     check("v1.web.service.dc1.dc.consul.", &["10.64.1.2"]);
     check("v1.web.service.dev.ns.dc1.dc.consul.", &["10.64.1.20"]);
     check_unknown("web.service.dc9.dc.consul.");
-    check_unknown("dc1.dc.consul.");
+    check_no_data("dc1.dc.consul.", RecordType::A);
     check_unknown("web.service.dc9.cluster.");
     check_unknown("n1.node.dc2.cluster.");
     check_unknown("web.service.dc1.extra.cluster.");
@@ -492,7 +500,7 @@ fn rfc_2782_names_filter_by_tag_unless_it_is_a_protocol() {
     }
     assert_eq!(srv("_web._tcp.service.cluster.").len(), 3);
     check_unknown("extra._web._tcp.service.cluster.");
-    check_unknown("_web.service.cluster.");
+    check_unknown("_web._v3.service.cluster.");
 }
 
 #[test]
@@ -635,7 +643,8 @@ proptest! {
             prop_assert!(Message::from_vec(&response).is_ok());
         }
         if let Some(question) = ForwardedQuery::external(&bytes, &zone()) {
-            prop_assert!(question.accept_response(0, &question.servfail()).is_none_or(|answer| answer == question.servfail()));
+            let failure = question.clone().finish(None);
+            prop_assert!(question.accept_response(0, &failure).is_none_or(|answer| answer == failure));
         }
     }
 
