@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Pure crates: they compute values from values, without IO.
-const PURE: [&str; 18] = [
+const PURE: [&str; 19] = [
     "nomad-api",
     "consul-api",
     "scalar",
@@ -26,6 +26,7 @@ const PURE: [&str; 18] = [
     "scheduler",
     "dataplane",
     "dns",
+    "http-codec",
     "route-tags",
     "template",
 ];
@@ -83,8 +84,8 @@ const BANNED: [(&str, &str); 3] = [
 const UNSAFE_ALLOWED: [&str; 4] = ["ebpf/abi", "ebpf/programs", "node-agent/bpf-loader", "common/malloc"];
 
 /// Directories whose sources may use the generated protobuf types.
-const PROTOBUF_ALLOWED: [&str; 5] =
-    ["proto/wire", "control/server", "control/http-api", "node-agent/agent", "tests/storage"];
+const PROTOBUF_ALLOWED: [&str; 6] =
+    ["proto/wire", "control/server", "control/http-api", "node-agent/agent", "node-agent/resolver", "tests/storage"];
 
 /// Functions that join a plain name with a namespace. HTTP handlers use the validated types of `identifiers.rs` instead.
 const JOINING_WORDS: [&str; 7] = [

@@ -71,12 +71,6 @@ impl TaskSocket {
     }
 }
 
-/// Connects to the socket in the directory.
-pub async fn connect(dir: &Path) -> io::Result<UnixStream> {
-    let dir = open(dir, OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())?;
-    UnixStream::connect(proc_fd_path(&dir).join(API_SOCKET)).await
-}
-
 /// A path that leads to the file without passing the directories above it.
 fn proc_fd_path(file: &impl AsRawFd) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))

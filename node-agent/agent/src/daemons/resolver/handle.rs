@@ -1,11 +1,10 @@
 //! The agent's side of the resolver: sends it the names and the addresses to listen on, and restarts it if it exits.
 
-use super::DAEMON;
-use super::protocol::{BindErrors, Settings, names_frame, snapshot_frame};
 use bpf_loader::one_line;
 use drivers::daemon::{DaemonClient, DaemonConnection, DaemonDir, DaemonError};
 use ipnet::IpNet;
 use model::RoutingSnapshot;
+use resolver::{BindErrors, DAEMON, Settings, names_frame, snapshot_frame};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;

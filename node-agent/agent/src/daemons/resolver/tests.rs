@@ -1,16 +1,17 @@
 use super::*;
-use crate::config::Recursion;
 use drivers::daemon::{DaemonDir, is_running};
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use model::{Generation, RoutedService, RoutingSnapshot};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use resolver::Recursion;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::time::{Duration, Instant};
 
 /// Settings with a port that was just free for both transports.
 fn settings() -> Settings {
     let any = SocketAddr::from((Ipv4Addr::LOCALHOST, 0));
-    let free = (0..50).find_map(|_| server::Sockets::bind(any).ok()?.udp.local_addr().ok()).expect("an address");
+    let probe = || TcpListener::bind(UdpSocket::bind(any)?.local_addr()?)?.local_addr();
+    let free = (0..50).find_map(|_| probe().ok()).expect("an address");
     Settings {
         domain: "cluster".to_owned(),
         datacenter: "dc1".to_owned(),
@@ -70,6 +71,7 @@ async fn names_resolve_while_the_agent_is_down_and_update_when_it_is_back() {
     until(server, "web", true).await;
     agent.set_names(names(2, &[("web", 1), ("db", 2)]), local);
     until(server, "db", true).await;
+    assert!(stats(dir.path()).await.is_some_and(|stats| stats.queries >= 3));
     drop(agent);
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!((ask(server, "web"), ask(server, "api")), (Some(true), Some(false)));
@@ -99,7 +101,7 @@ async fn a_handover_loses_no_query() {
     let querying = tokio::task::spawn_blocking(move || (0..2_000).filter(|_| ask(server, "web") != Some(true)).count());
     for _ in 0..3 {
         let directory = daemon_dir.directory.clone();
-        std::thread::spawn(move || process::run(&directory, ""));
+        std::thread::spawn(move || (DAEMON.run)(&directory, ""));
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
     assert_eq!(querying.await.expect("asks"), 0, "unanswered queries");

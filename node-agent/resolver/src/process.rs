@@ -1,8 +1,11 @@
-//! The resolver's process: a single thread that listens, caches and answers.
+//! The resolver's main thread: it follows the agent's settings and names, and hands its sockets to a successor.
 
-use super::forwarder::{Forwarder, nameservers};
-use super::protocol::{ADDRESSES, BIND_ERRORS, BindErrors, NAMES, SETTINGS, Settings, decode_names, snapshot_frame};
-use super::server::{Listener, ResolverState, Responder, Sockets};
+use crate::forwarder::{Forwarder, nameservers};
+use crate::listener::{Listener, Sockets};
+use crate::protocol::{
+    ADDRESSES, BIND_ERRORS, BindErrors, NAMES, SETTINGS, STATS, Settings, decode_names, snapshot_frame,
+};
+use crate::responder::{ResolverState, Responder};
 use dns::{Zone, ZoneError};
 use drivers::daemon::{ControlEvent, ControlSocket, DaemonFailure, Handover, HandoverState, json_frame};
 use ipnet::IpNet;
@@ -10,6 +13,7 @@ use model::RoutingSnapshot;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroUsize;
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::sync::Arc;
@@ -25,14 +29,18 @@ const CONSUL_DOMAIN: &str = "consul";
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long open connections are still served after another process has taken over.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Most UDP threads for one address. Each answers several hundred thousand queries a second, and costs memory.
+const THREADS_MAX: NonZeroUsize = NonZeroUsize::new(8).expect("not zero");
 
 pub fn run(directory: &Path, _: &str) -> Result<(), DaemonFailure> {
     let handover = Handover::request(directory);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut process = Process::restore(&handover, directory)?;
-        let events = ControlSocket::take_over(directory, handover)?;
-        process.serve(events).await;
+        let mut events = ControlSocket::take_over(directory, handover)?;
+        process.serve(&mut events).await;
+        // The ports are free before the control socket closes, after which the agent may start another resolver.
+        process.serving.clear();
         Ok(())
     })
 }
@@ -62,9 +70,10 @@ impl Process {
             serving: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
+        let mut addresses = Vec::new();
         for (kind, body) in &handover.frames {
             match *kind {
-                ADDRESSES => process.adopt_sockets(&serde_json::from_slice::<Vec<SocketAddr>>(body)?, handover)?,
+                ADDRESSES => addresses = serde_json::from_slice(body)?,
                 SETTINGS => process.settings = serde_json::from_slice(body).ok(),
                 NAMES => {
                     if let Ok(ServerMessage::Routing(names)) = decode_names(body) {
@@ -74,19 +83,21 @@ impl Process {
                 _ => {}
             }
         }
+        // The threads answer from the moment they start.
         process.publish();
+        process.adopt_sockets(&addresses, handover)?;
         Ok(process)
     }
 
     fn adopt_sockets(&mut self, addresses: &[SocketAddr], handover: &Handover) -> io::Result<()> {
         for (address, pair) in addresses.iter().zip(handover.sockets.chunks_exact(2)) {
             let sockets = Sockets { udp: pair[0].try_clone()?.into(), tcp: pair[1].try_clone()?.into() };
-            self.serving.insert(*address, sockets.serve(self.responder.clone(), &mut self.tasks)?);
+            self.serving.insert(*address, sockets.serve(self.responder.clone(), threads(), &mut self.tasks)?);
         }
         Ok(())
     }
 
-    async fn serve(&mut self, mut events: mpsc::Receiver<ControlEvent>) {
+    async fn serve(&mut self, events: &mut mpsc::Receiver<ControlEvent>) {
         let mut retry = interval(BIND_RETRY_INTERVAL);
         retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
@@ -112,6 +123,7 @@ impl Process {
         match kind {
             SETTINGS => json_frame(BIND_ERRORS, &self.apply_settings(serde_json::from_slice(body).ok()?)).ok(),
             NAMES => self.apply_names(decode_names(body).ok()?).then(Vec::new),
+            STATS => json_frame(STATS, &self.responder.stats()).ok(),
             _ => None,
         }
     }
@@ -157,7 +169,7 @@ impl Process {
                 // Programs here may come from the node's address, though the resolver listens on all.
                 let own = settings.addresses.iter().map(SocketAddr::ip).chain([settings.server]).collect();
                 let state = ResolverState {
-                    zone: zone.clone().with_server(settings.server).with_ingress(settings.has_ingress),
+                    zone: Arc::new(zone.clone().with_server(settings.server).with_ingress(settings.has_ingress)),
                     has_names: self.names.is_some(),
                     own_addresses: own,
                     allocs: ranges(&settings.allocs),
@@ -182,7 +194,7 @@ impl Process {
                 continue;
             }
             let bound = Sockets::bind(*address);
-            match bound.and_then(|sockets| sockets.serve(self.responder.clone(), &mut self.tasks)) {
+            match bound.and_then(|sockets| sockets.serve(self.responder.clone(), threads(), &mut self.tasks)) {
                 Ok(serving) => drop(self.serving.insert(*address, serving)),
                 Err(error) => drop(bind_errors.insert(*address, error.raw_os_error().unwrap_or_default())),
             }
@@ -209,6 +221,10 @@ impl Process {
         self.serving.clear();
         let _ = timeout(DRAIN_TIMEOUT, async { while self.tasks.join_next().await.is_some() {} }).await;
     }
+}
+
+fn threads() -> NonZeroUsize {
+    std::thread::available_parallelism().map_or(NonZeroUsize::MIN, |cores| cores.min(THREADS_MAX))
 }
 
 fn ranges(frames: &BTreeSet<(IpAddr, u8)>) -> Vec<IpNet> {

@@ -4,14 +4,16 @@
 //! By default, only allocations are served: the machine uses its own nameservers, and one of those may forward queries
 //! to this resolver. Names in Consul's domain are forwarded to a configured Consul for every client.
 
-use super::client_limit::{ClientLimit, ClientPermit};
-use super::server::{framed, read_message};
-use dns::{ForwardedQuery, Transport, is_conclusive};
+use crate::client_limit::{ClientLimit, ClientPermit};
+use crate::framing::{framed, read_message};
+use crate::stats::Stats;
+use dns::{ForwardedQuery, ResponseCache, Transport, is_conclusive};
+use parking_lot::Mutex;
 use std::fs;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -28,14 +30,62 @@ const FAILOVERS_PER_CLIENT_MAX: usize = 16;
 /// Number of nameservers to try; C libraries use no more either.
 const NAMESERVERS_MAX: usize = 3;
 const RESOLV_CONF: &str = "/etc/resolv.conf";
+/// How long it is not read again. It changes with the machine's networks.
+const RESOLV_CONF_LIFETIME: Duration = Duration::from_secs(1);
 const DNS_PORT: u16 = 53;
 
-/// Limits the number of concurrent queries.
+/// Caches responses, and limits the number of concurrent queries.
 #[derive(Clone)]
 pub struct Forwarder {
+    cache: Arc<Mutex<Cache>>,
     forwarded: QueryLimit,
     failovers: QueryLimit,
     nameservers: fn() -> Vec<SocketAddr>,
+}
+
+/// Whom to ask.
+#[derive(Clone, Copy)]
+pub enum Upstream<'a> {
+    /// These or, if there are none, the machine's own nameservers.
+    Recursors(&'a [SocketAddr]),
+    Consul(&'a [SocketAddr]),
+}
+
+pub enum Forwarded {
+    /// From the cache, or because the limit is reached.
+    Ready(Vec<u8>),
+    Pending(PendingForward),
+}
+
+struct Cache {
+    responses: ResponseCache,
+    started_at: Instant,
+    /// The nameservers that the responses are from.
+    recursors: Vec<SocketAddr>,
+    consul: Vec<SocketAddr>,
+    /// The machine's own, and when they were read.
+    own: Option<(Vec<SocketAddr>, Instant)>,
+    hits: u64,
+    misses: u64,
+}
+
+impl Cache {
+    /// The nameservers to ask. Forgets all responses if they have changed.
+    fn follow(&mut self, upstream: Upstream<'_>, read_own: fn() -> Vec<SocketAddr>) -> &[SocketAddr] {
+        let (known, current) = match upstream {
+            Upstream::Consul(servers) => (&mut self.consul, servers),
+            Upstream::Recursors([]) => {
+                self.own.take_if(|(_, read_at)| read_at.elapsed() >= RESOLV_CONF_LIFETIME);
+                (&mut self.recursors, &self.own.get_or_insert_with(|| (read_own(), Instant::now())).0[..])
+            }
+            Upstream::Recursors(servers) => (&mut self.recursors, servers),
+        };
+        if known != current {
+            *known = current.to_vec();
+            self.responses.clear();
+        }
+        known
+    }
 }
 
 /// A limit on concurrent queries, in total and per client.
@@ -60,18 +110,30 @@ impl QueryLimit {
 pub struct PendingForward {
     query: ForwardedQuery,
     nameservers: Vec<SocketAddr>,
+    cache: Arc<Mutex<Cache>>,
     _permit: (OwnedSemaphorePermit, ClientPermit),
 }
 
 impl Forwarder {
     pub fn new(nameservers: fn() -> Vec<SocketAddr>) -> Self {
         let forwarded = QueryLimit::new(QUERIES_MAX, QUERIES_PER_CLIENT_MAX);
-        Self { forwarded, failovers: QueryLimit::new(FAILOVERS_MAX, FAILOVERS_PER_CLIENT_MAX), nameservers }
+        let failovers = QueryLimit::new(FAILOVERS_MAX, FAILOVERS_PER_CLIENT_MAX);
+        let cache = Cache {
+            responses: ResponseCache::default(),
+            started_at: Instant::now(),
+            recursors: Vec::new(),
+            consul: Vec::new(),
+            own: None,
+            hits: 0,
+            misses: 0,
+        };
+        Self { cache: Arc::new(Mutex::new(cache)), forwarded, failovers, nameservers }
     }
 
-    /// The nameservers for names outside the cluster.
-    pub fn nameservers(&self) -> Vec<SocketAddr> {
-        (self.nameservers)()
+    pub fn stats(&self) -> Stats {
+        let cache = self.cache.lock();
+        let (cache_entries, cache_bytes) = (cache.responses.count() as u64, cache.responses.bytes() as u64);
+        Stats { cache_hits: cache.hits, cache_misses: cache.misses, cache_entries, cache_bytes, ..Stats::default() }
     }
 
     /// Acquires a permit for a prepared query's failover, unless the limit is reached.
@@ -79,23 +141,44 @@ impl Forwarder {
         self.failovers.try_acquire(client)
     }
 
-    /// Accepts a query for these nameservers, or returns it if the limit is reached.
-    pub fn try_forward(
+    pub fn forward(
         &self,
         query: ForwardedQuery,
-        nameservers: Vec<SocketAddr>,
+        upstream: Upstream<'_>,
         client: IpAddr,
-    ) -> Result<PendingForward, ForwardedQuery> {
-        match self.forwarded.try_acquire(client) {
-            Some(permit) => Ok(PendingForward { query, nameservers, _permit: permit }),
-            None => Err(query),
+        transport: Transport,
+    ) -> Forwarded {
+        let mut cache = self.cache.lock();
+        let nameservers = cache.follow(upstream, self.nameservers).to_vec();
+        let now = cache.started_at.elapsed();
+        let cached = cache.responses.get(&query, transport, now);
+        cache.hits += u64::from(cached.is_some());
+        cache.misses += u64::from(cached.is_none());
+        drop(cache);
+        if cached.is_none()
+            && let Some(_permit) = self.forwarded.try_acquire(client)
+        {
+            return Forwarded::Pending(PendingForward { query, nameservers, cache: Arc::clone(&self.cache), _permit });
         }
+        Forwarded::Ready(query.finish(cached))
     }
 }
 
 impl PendingForward {
-    /// Tries one nameserver after the other. If none knows the name, returns the last response.
     pub async fn answer(self, transport: Transport, id: u16) -> Vec<u8> {
+        let response = self.exchange(transport, id).await;
+        if let Some(response) = &response {
+            let mut cache = self.cache.lock();
+            if [&cache.recursors, &cache.consul].contains(&&self.nameservers) {
+                let now = cache.started_at.elapsed();
+                cache.responses.insert(&self.query, response, now);
+            }
+        }
+        self.query.finish(response)
+    }
+
+    /// Tries one nameserver after the other. If none knows the name, returns the last response.
+    async fn exchange(&self, transport: Transport, id: u16) -> Option<Vec<u8>> {
         let mut answer = None;
         for server in &self.nameservers {
             let exchange = async {
@@ -105,13 +188,13 @@ impl PendingForward {
                 }
             };
             match timeout(UPSTREAM_TIMEOUT, exchange).await {
-                Ok(Ok(found)) if is_conclusive(&found) => return found,
+                Ok(Ok(found)) if is_conclusive(&found) => return Some(found),
                 Ok(Ok(refusal)) => answer = Some(refusal),
                 Ok(Err(error)) => tracing::debug!(%server, %error, "failed to query a nameserver"),
                 Err(_) => tracing::debug!(%server, "timed out waiting for a nameserver"),
             }
         }
-        answer.unwrap_or_else(|| self.query.servfail())
+        answer
     }
 }
 
@@ -138,7 +221,7 @@ async fn query_tcp(query: &ForwardedQuery, id: u16, server: SocketAddr) -> io::R
     query.accept_response(id, &answer).ok_or_else(|| io::ErrorKind::InvalidData.into())
 }
 
-/// The machine's nameservers. They are read for each query, because they change with its networks.
+/// The machine's nameservers.
 pub fn nameservers() -> Vec<SocketAddr> {
     parse_resolv_conf(&fs::read_to_string(RESOLV_CONF).unwrap_or_default())
 }

@@ -1,6 +1,6 @@
 //! Messages between agent and resolver, sent as frames of the daemon protocol.
 
-use crate::config::Recursion;
+use crate::stats::Stats;
 use drivers::daemon::{Request, frame, json_frame};
 use model::RoutingSnapshot;
 use serde::{Deserialize, Serialize};
@@ -17,6 +17,8 @@ pub const NAMES: u8 = 2;
 pub const BIND_ERRORS: u8 = 5;
 /// Addresses as JSON, whose sockets are handed over to a successor: two for each address.
 pub const ADDRESSES: u8 = 6;
+/// Empty; answered with [`Stats`] as JSON.
+pub const STATS: u8 = 7;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
@@ -36,6 +38,15 @@ pub struct Settings {
     /// Whether the node has an ingress, to which services can give names.
     #[serde(default)]
     pub has_ingress: bool,
+}
+
+/// Where names outside the cluster are resolved, and for which clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recursion {
+    /// Replace the machine's nameservers, which may forward to this one. If empty, only allocations are served.
+    pub servers: Vec<SocketAddr>,
+    /// Client ranges besides allocations and the machine itself, as address and prefix length.
+    pub clients: BTreeSet<(IpAddr, u8)>,
 }
 
 impl Settings {
@@ -58,6 +69,24 @@ impl Request for Settings {
 
     fn decode(kind: u8, body: &[u8]) -> io::Result<BindErrors> {
         if kind != BIND_ERRORS {
+            return Err(io::ErrorKind::InvalidData.into());
+        }
+        Ok(serde_json::from_slice(body)?)
+    }
+}
+
+/// Asks for the counters. A resolver of a release without them closes the connection.
+pub struct GetStats;
+
+impl Request for GetStats {
+    type Response = Stats;
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        Ok(frame(STATS, &[]))
+    }
+
+    fn decode(kind: u8, body: &[u8]) -> io::Result<Stats> {
+        if kind != STATS {
             return Err(io::ErrorKind::InvalidData.into());
         }
         Ok(serde_json::from_slice(body)?)

@@ -1,17 +1,22 @@
 //! Failover of prepared queries to other regions. The resolver sends them to the agent's API socket, which forwards
 //! them to the servers as anonymous requests from this node.
 
-use super::client_limit::ClientPermit;
-use crate::util::api_socket::connect;
-use axum::body::{Body, to_bytes};
-use axum::http::Request;
+use crate::client_limit::ClientPermit;
+use bytes::Bytes;
 use dns::{Transport, Zone};
+use http_body_util::{BodyExt, Empty, Limited};
+use hyper::client::conn::http1;
+use hyper::{Request, header};
+use hyper_util::rt::TokioIo;
 use model::{ExternalService, Health, Index, Instance, Weights};
 use serde_json::Value;
+use std::fs::File;
 use std::io;
-use std::path::PathBuf;
+use std::os::fd::AsRawFd;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::UnixStream;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
 
@@ -33,7 +38,7 @@ pub struct FailoverQuery {
 
 impl FailoverQuery {
     pub async fn answer(self, transport: Transport, seed: u64) -> Vec<u8> {
-        let failed = match timeout(TIMEOUT, self.execute()).await {
+        let failed = match timeout(TIMEOUT, execute(&self.name, &self.socket_dir)).await {
             Ok(Ok(found)) if found.is_empty() => return self.fallback,
             Ok(Ok(found)) => {
                 let answer = dns::respond(&self.request, &self.zone.with_failover_instances(found), transport, seed);
@@ -45,18 +50,29 @@ impl FailoverQuery {
         tracing::debug!(query = self.name, failed, "failed to execute a prepared query on the servers");
         dns::unavailable(&self.request).unwrap_or(self.fallback)
     }
+}
 
-    async fn execute(&self) -> io::Result<Vec<Instance>> {
-        let name: String = self.name.bytes().map(|byte| format!("%{byte:02X}")).collect();
-        let request =
-            Request::get(format!("/v1/query/{name}/execute")).body(Body::empty()).map_err(io::Error::other)?;
-        let answer = http_util::forward(connect(&self.socket_dir).await?, request).await;
-        let answer = answer.map_err(|error| io::Error::other(error.text().to_owned()))?;
-        let body = to_bytes(answer.into_body(), RESPONSE_BYTES_MAX).await.map_err(io::Error::other)?;
-        let answer: Value = serde_json::from_slice(&body)?;
-        let nodes = answer["Nodes"].as_array().ok_or(io::ErrorKind::InvalidData)?;
-        Ok(nodes.iter().filter_map(|row| parse_instance(row, answer["Datacenter"].as_str()?)).collect())
-    }
+/// The instances that the servers find for a prepared query.
+pub async fn execute(name: &str, socket_dir: &Path) -> io::Result<Vec<Instance>> {
+    let name: String = name.bytes().map(|byte| format!("%{byte:02X}")).collect();
+    let answer: Value = serde_json::from_slice(&get(&format!("/v1/query/{name}/execute"), socket_dir).await?)?;
+    let nodes = answer["Nodes"].as_array().ok_or(io::ErrorKind::InvalidData)?;
+    Ok(nodes.iter().filter_map(|row| parse_instance(row, answer["Datacenter"].as_str()?)).collect())
+}
+
+async fn get(path: &str, socket_dir: &Path) -> io::Result<Bytes> {
+    // Paths of sockets have at most 107 bytes, and the directory's own may be longer.
+    let dir = File::open(socket_dir)?;
+    let stream = UnixStream::connect(format!("/proc/self/fd/{}/{}", dir.as_raw_fd(), drivers::API_SOCKET)).await?;
+    let request = Request::get(path).header(header::HOST, "localhost").body(Empty::<Bytes>::new());
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+    // The connection ends when this has dropped `sender`.
+    let exchange = async move {
+        let response = sender.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
+        Ok(body.map_err(io::Error::other)?.to_bytes())
+    };
+    tokio::join!(exchange, connection).0
 }
 
 fn parse_instance(row: &Value, datacenter: &str) -> Option<Instance> {

@@ -1,0 +1,34 @@
+//! The process that serves a node's DNS. It is a daemon ([`drivers::daemon`]), so that names can be resolved while the
+//! agent is down: it answers with the data that it received last. The crate `dns` decides what the answers are.
+//!
+//! ```text
+//! agent ──unix socket──> main thread: settings and names, TCP, forwarding <──TCP── clients
+//!       <──unix socket── prepared queries for other regions    ▲
+//!                                                              │ queries that have to wait
+//!                        a thread and a socket per core and address <──UDP── clients
+//! ```
+//!
+//! Queries for names outside the cluster are forwarded to the machine's own nameservers, or to the configured
+//! recursors, and their responses are cached.
+
+mod client_limit;
+mod forwarder;
+mod framing;
+mod listener;
+mod process;
+mod protocol;
+mod query_failover;
+mod responder;
+mod stats;
+mod tcp;
+#[cfg(test)]
+mod tests;
+mod udp;
+
+pub use process::empty_zone;
+pub use protocol::{BindErrors, GetStats, Recursion, Settings, names_frame, snapshot_frame};
+pub use stats::Stats;
+
+use drivers::daemon::DaemonKind;
+
+pub const DAEMON: DaemonKind = DaemonKind { command: "resolve", run: process::run };

@@ -1,0 +1,160 @@
+//! Decides who answers a query: the newest zone, another nameserver, or the servers.
+
+use crate::forwarder::{Forwarded, Forwarder, PendingForward, Upstream};
+use crate::query_failover::FailoverQuery;
+use crate::stats::Stats;
+use dns::{ConsulFallback, ForwardedQuery, PrebuiltAnswers, Transport, Zone};
+use ipnet::IpNet;
+use std::collections::hash_map::RandomState;
+use std::hash::BuildHasher;
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use tokio::sync::watch;
+
+/// Everything that is needed to answer queries.
+pub struct ResolverState {
+    pub zone: Arc<Zone>,
+    /// Whether the zone has the names of the servers. After a reboot it has none before the first session.
+    pub has_names: bool,
+    /// The node's own addresses, on which the resolver listens.
+    pub own_addresses: Vec<IpAddr>,
+    /// Address ranges of the node's allocations.
+    pub allocs: Vec<IpNet>,
+    /// Where Consul answers for names in its domain that the zone does not have.
+    pub consul: Vec<SocketAddr>,
+    /// Nameservers in place of the machine's own.
+    pub recursors: Vec<SocketAddr>,
+    /// Clients besides allocations and the machine itself that may use the recursors.
+    pub recursion_clients: Vec<IpNet>,
+}
+
+/// The newest data; `None` until the agent has sent its settings.
+pub type StateWatch = watch::Receiver<Option<Arc<ResolverState>>>;
+
+impl ResolverState {
+    /// Appends the response to a datagram to `out`, unless that takes a [`Responder`]. These responses are the same for
+    /// all clients.
+    pub fn respond_prebuilt(&self, prebuilt: &mut PrebuiltAnswers, request: &[u8], out: &mut Vec<u8>) -> bool {
+        let fallback = if self.consul.is_empty() { ConsulFallback::Off } else { ConsulFallback::On };
+        self.has_names && prebuilt.respond(request, &self.zone, fallback, out)
+    }
+
+    /// Whether the client is an allocation. The node itself is not, although its overlay address lies in the
+    /// same range: it has other nameservers.
+    fn is_alloc(&self, client: IpAddr) -> bool {
+        !self.own_addresses.contains(&client) && self.allocs.iter().any(|range| range.contains(&client))
+    }
+
+    /// Whether the client gets answers about names outside the cluster. The machine itself does if the nameservers for
+    /// them are not its own, which may forward to this resolver.
+    fn is_recursive_for(&self, client: IpAddr) -> bool {
+        let is_local = client.is_loopback() || self.own_addresses.contains(&client);
+        let is_allowed = || is_local || self.recursion_clients.iter().any(|range| range.contains(&client));
+        if self.is_alloc(client) { self.has_names } else { !self.recursors.is_empty() && is_allowed() }
+    }
+}
+
+#[derive(Clone)]
+pub struct Responder {
+    state: StateWatch,
+    seeds: Arc<Seeds>,
+    queries: Arc<AtomicU64>,
+    forwarder: Forwarder,
+    /// The directory with the agent's socket.
+    socket_dir: Arc<PathBuf>,
+}
+
+/// How to answer a query.
+pub enum Reply {
+    Ready(Vec<u8>),
+    /// The query has to be forwarded.
+    Forwarded(PendingForward),
+    /// The servers have to execute a prepared query.
+    Failover(Box<FailoverQuery>),
+}
+
+impl Responder {
+    pub fn new(state: StateWatch, forwarder: Forwarder, socket_dir: &Path) -> Self {
+        let socket_dir = Arc::new(socket_dir.to_owned());
+        Self { state, seeds: Arc::default(), queries: Arc::default(), forwarder, socket_dir }
+    }
+
+    /// Counts this many queries, and returns the data to answer them from.
+    pub fn state_for(&self, queries: usize) -> Option<Arc<ResolverState>> {
+        self.queries.fetch_add(queries as u64, Ordering::Relaxed);
+        self.state.borrow().clone()
+    }
+
+    pub fn stats(&self) -> Stats {
+        Stats { queries: self.queries.load(Ordering::Relaxed), ..self.forwarder.stats() }
+    }
+
+    pub fn seed(&self) -> u64 {
+        self.seeds.next()
+    }
+
+    /// `None` if the request gets no response.
+    pub fn reply(
+        &self,
+        state: Option<&ResolverState>,
+        request: &[u8],
+        client: IpAddr,
+        transport: Transport,
+    ) -> Option<Reply> {
+        let Some(state) = state else { return dns::unavailable(request).map(Reply::Ready) };
+        let (zone, client) = (&*state.zone, client.to_canonical());
+        // The cache is behind this check, so nobody else learns what is in it.
+        let is_recursive = state.is_recursive_for(client);
+        let forward = |query, upstream| match self.forwarder.forward(query, upstream, client, transport) {
+            Forwarded::Ready(response) => Some(Reply::Ready(response)),
+            Forwarded::Pending(pending) => Some(Reply::Forwarded(pending)),
+        };
+        if is_recursive && let Some(query) = ForwardedQuery::external(request, zone) {
+            return forward(query, Upstream::Recursors(&state.recursors));
+        }
+        let answer = if state.has_names {
+            dns::respond(request, zone, transport, self.seed())?
+        } else {
+            dns::unavailable(request)?
+        };
+        if let Some(name) = zone.failover_query(request, &answer)
+            && let Some(_permit) = self.forwarder.acquire_failover(client)
+        {
+            let (request, socket_dir, zone) = (request.to_vec(), Arc::clone(&self.socket_dir), zone.clone());
+            let query = FailoverQuery { request, fallback: answer, name, zone, socket_dir, _permit };
+            return Some(Reply::Failover(Box::new(query)));
+        }
+        if !state.consul.is_empty()
+            && let Some(query) = ForwardedQuery::consul_fallback(request, &answer, zone)
+        {
+            return forward(query, Upstream::Consul(&state.consul));
+        }
+        if is_recursive && let Some(query) = ForwardedQuery::alias_target(request, &answer, zone, transport) {
+            return forward(query, Upstream::Recursors(&state.recursors));
+        }
+        Some(Reply::Ready(answer))
+    }
+
+    pub async fn finish(&self, reply: Reply, transport: Transport) -> Vec<u8> {
+        match reply {
+            Reply::Ready(response) => response,
+            Reply::Forwarded(pending) => pending.answer(transport, self.seed() as u16).await,
+            Reply::Failover(pending) => pending.answer(transport, self.seed()).await,
+        }
+    }
+}
+
+/// Generates unpredictable seeds by hashing a counter with the process's random keys.
+#[derive(Default)]
+struct Seeds {
+    counter: AtomicU64,
+    keys: RandomState,
+}
+
+impl Seeds {
+    fn next(&self) -> u64 {
+        self.keys.hash_one(self.counter.fetch_add(1, Ordering::Relaxed))
+    }
+}
