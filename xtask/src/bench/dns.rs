@@ -1,18 +1,21 @@
-//! Measures DNS queries of an allocation for a service with two instances: answered by the kernel, by the process that
-//! answers everything else, and by Knot in its place. All cross the same virtual wire and share the machine's cores
-//! with the client, dnsperf.
+//! Measures DNS against Knot. All parts but one are node-agent/resolver/benches/dns.rs, where each
+//! server has a core of its own.
 //!
-//! Writes target/bench/dns.json.
+//! The part `kernel` is here: queries of an allocation for a service with two instances, answered by the kernel, by the
+//! process that answers everything else, and by Knot in its place. All cross the same virtual wire and share the
+//! machine's cores with the client, dnsperf.
 
+use crate::setup::{Package, ensure_installed};
 use anyhow::{Context, Result};
+use bench_report::{Parts, Report, Row, Series, TURNS, alternate};
 use netns::{Lab, Machine, artifacts, wait_for};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fs;
 use std::time::Duration;
 
+const PARTS: [&str; 5] = ["a", "srv", "sockets", "latency", "kernel"];
 /// The least that the kernel's answers must reach of Knot's rate.
 const TARGET_RATIO: f64 = 1.5;
-const ROUNDS: usize = 5;
 const TIMEOUT: Duration = Duration::from_secs(60);
 const NAME: &str = "web.service.cluster";
 const KNOT_PORT: u16 = 5300;
@@ -25,7 +28,24 @@ const RESOLVERS: [(&str, &str); 3] = [
     ("Knot", "-p 5300"),
 ];
 
-pub fn run() -> Result<()> {
+pub fn run(words: &[String]) -> Result<()> {
+    let parts = Parts::new(words, &PARTS)?;
+    ensure_installed(&[
+        Package::new("knot", "knotd", "a baseline for DNS"),
+        Package::new("dnsperf", "dnsperf", "the load of the DNS benchmark"),
+    ])?;
+    if parts.has("kernel") {
+        let mut report = Report::new("dns");
+        measure_in_lab()?.into_iter().for_each(|row| report.add(row));
+        report.finish()?;
+    }
+    if PARTS.iter().any(|part| *part != "kernel" && parts.has(part)) {
+        super::run_programs("dns", "release", &["resolver"], words)?;
+    }
+    Ok(())
+}
+
+fn measure_in_lab() -> Result<[Row; 2]> {
     Lab::reap_dead()?;
     let mut lab = Lab::new("bdns")?;
     let machine = lab.machine("m")?;
@@ -48,7 +68,7 @@ pub fn run() -> Result<()> {
     knot.stop()?;
     dev.stop()?;
     lab.passed();
-    report(&rows)
+    Ok(rows)
 }
 
 /// The network of an allocation, from which its node's name servers are asked.
@@ -57,12 +77,6 @@ struct Client<'a> {
     namespace: String,
     server: String,
     queries: String,
-}
-
-struct Row {
-    who: &'static str,
-    rate: f64,
-    latency_us: f64,
 }
 
 impl<'a> Client<'a> {
@@ -105,27 +119,20 @@ impl<'a> Client<'a> {
         Ok(format!("@ 0 SOA ns hostmaster 1 3600 600 86400 0\n@ 0 NS ns\nns 0 A {}\n{records}", self.server))
     }
 
-    /// Medians of several rounds, in each of which everybody has a turn.
-    fn measure(&self) -> Result<Vec<Row>> {
-        let mut rounds = Vec::new();
-        for _ in 0..ROUNDS {
-            let turn = |(_, how): &(_, &str)| {
-                let rate = self.load(how, "-l 2 -c 20 -q 100", "Queries per second:")?;
-                Ok((rate, self.load(how, "-l 1 -c 1 -q 1", "Average Latency (s):")? * 1e6))
-            };
-            rounds.push(RESOLVERS.iter().map(turn).collect::<Result<Vec<(f64, f64)>>>()?);
-        }
-        let median = |route: usize, figure: fn(&(f64, f64)) -> f64| {
-            let mut values: Vec<f64> = rounds.iter().map(|round| figure(&round[route])).collect();
-            values.sort_by(f64::total_cmp);
-            values[ROUNDS / 2]
+    fn measure(&self) -> Result<[Row; 2]> {
+        let turn = |(_, how): &(&str, &str)| -> Result<[f64; 2]> {
+            let rate = self.load(how, "-l 2 -c 20 -q 100", "Queries per second:")?;
+            Ok([rate, self.load(how, "-l 1 -c 1 -q 1", "Average Latency (s):")? * 1e6])
         };
-        let row = |(route, (who, _)): (usize, &(&'static str, _))| Row {
-            who,
-            rate: median(route, |(rate, _)| *rate),
-            latency_us: median(route, |(_, latency)| *latency),
+        let samples = alternate(TURNS, &RESOLVERS, turn)?;
+        let series = |who: usize, figure: usize| {
+            Series::values(RESOLVERS[who].0, samples[who].iter().map(|sample| sample[figure]))
         };
-        Ok(RESOLVERS.iter().enumerate().map(row).collect())
+        let compared = |row: Row, figure| row.baseline(series(2, figure)).reference(series(1, figure));
+        Ok([
+            compared(Row::rate("A from an allocation", "queries/s", series(0, 0)), 0).target_ratio(TARGET_RATIO),
+            compared(Row::cost("A from an allocation, latency", "us", series(0, 1)), 1),
+        ])
     }
 
     /// Runs dnsperf, and returns the figure behind `label`.
@@ -134,21 +141,4 @@ impl<'a> Client<'a> {
         let figure = output.lines().find_map(|line| line.trim().strip_prefix(label)?.split_whitespace().next());
         Ok(figure.with_context(|| format!("no `{label}` in {output}"))?.parse()?)
     }
-}
-
-fn report(rows: &[Row]) -> Result<()> {
-    let knots = rows.last().map_or(f64::NAN, |row| row.rate);
-    println!("{:<24} {:>12} {:>14} {:>12}", "who answers", "queries/s", "latency, us", "of Knot's");
-    for row in rows {
-        println!("{:<24} {:>12.0} {:>14.1} {:>12.2}", row.who, row.rate, row.latency_us, row.rate / knots);
-    }
-    let holds = rows.first().is_some_and(|row| row.rate >= TARGET_RATIO * knots);
-    println!("the kernel's rate, target >= {TARGET_RATIO} of Knot's: {}", if holds { "holds" } else { "missed" });
-    let file = crate::build::root().join("target/bench/dns.json");
-    let row = |row: &Row| json!({ "who": row.who, "rate": row.rate, "latency_us": row.latency_us });
-    let rows: Vec<Value> = rows.iter().map(row).collect();
-    fs::create_dir_all(file.parent().context("a directory")?)?;
-    fs::write(&file, serde_json::to_vec_pretty(&json!({ "rows": rows, "bar": TARGET_RATIO, "holds": holds }))?)?;
-    println!("written to {}", file.display());
-    Ok(())
 }
