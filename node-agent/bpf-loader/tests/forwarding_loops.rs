@@ -6,9 +6,9 @@
 mod common;
 
 use abi::{Endpoint, Ip6, Node, PROTO_ICMP, PROTO_UDP, VIP_ECHO, VipKey, VipValue};
-use bpf_loader::{Datapath, TraceAction};
+use bpf_loader::TraceAction;
 use common::{model::*, *};
-use dataplane::{MapImage, diff};
+use dataplane::MapImage;
 use std::{fs, path::Path};
 
 /// A client's packet passes its entry node, the backend's node, and, if it is rejected, the entry node again.
@@ -45,13 +45,6 @@ fn other() -> MapImage {
 const ENTRY: [u8; 6] = [2, 0, 0, 0, 0, 11];
 const OTHER: [u8; 6] = [2, 0, 0, 0, 0, 12];
 
-fn published(image: &MapImage) -> (Rig, Datapath) {
-    let rig = Rig::new(None);
-    let mut datapath = rig.attach();
-    datapath.publish(&diff(&MapImage::default(), image)).unwrap();
-    (rig, datapath)
-}
-
 fn corpus() -> Vec<Vec<u8>> {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../ebpf/packet/fuzz/corpus/frame");
     fs::read_dir(corpus).unwrap().map(|file| fs::read(file.unwrap().path()).unwrap()).collect()
@@ -59,8 +52,7 @@ fn corpus() -> Vec<Vec<u8>> {
 
 #[test]
 fn no_frame_loops_between_two_nodes() {
-    let ((_one, first), (_two, second)) = (published(&entry()), published(&other()));
-    let mut nodes = [(ENTRY, first), (OTHER, second)];
+    let mut nodes = [(ENTRY, published(&entry())), (OTHER, published(&other()))];
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     let mut random = move |below: usize| {
         state ^= state << 13;
@@ -88,7 +80,7 @@ fn no_frame_loops_between_two_nodes() {
 
 /// Gives the frame to the node with its destination MAC address, until it leaves the nodes. Returns how many programs
 /// it passed.
-fn follow(nodes: &mut [([u8; 6], Datapath); 2], mut frame: Vec<u8>) -> usize {
+fn follow(nodes: &mut [([u8; 6], Pooled); 2], mut frame: Vec<u8>) -> usize {
     let sent = frame.clone();
     for met in 0..=PROGRAMS_MAX {
         let Some((_, node)) = nodes.iter_mut().find(|(mac, _)| frame.starts_with(mac)) else { return met };

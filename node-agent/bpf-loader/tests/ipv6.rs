@@ -7,7 +7,8 @@ mod common;
 use abi::{BACKEND_DOWN, Be16, Endpoint, Ip6, Policy, Reason, VIP_ONLY_IPV4, VIP_POLICY};
 use bpf_loader::{Datapath, TraceAction, TraceQuery};
 use common::{
-    ACK, LOCAL, NODE, PEER, REMOTE, RST, Rig, SYN, TCP, VIP, add_service, addr, backend, count, image, key, ring_of,
+    ACK, LOCAL, NODE, PEER, REMOTE, RST, SYN, TCP, VIP, add_service, addr, backend, count, image, key, published,
+    ring_of,
 };
 use dataplane::{MapImage, diff};
 use packet::{Inner, Kind, Target};
@@ -154,13 +155,6 @@ fn services() -> MapImage {
     image
 }
 
-fn published(image: &MapImage) -> (Rig, Datapath) {
-    let rig = Rig::new(None);
-    let mut datapath = rig.attach();
-    datapath.publish(&diff(&MapImage::default(), image)).unwrap();
-    (rig, datapath)
-}
-
 /// A frame in a tunnel from another node.
 fn tunnelled(kind: Kind, target: ([u8; 4], u16), packet: &Packet) -> Vec<u8> {
     let mut frame = wrapped(kind, target, &packet.frame());
@@ -192,7 +186,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
     image.uplink.external_ipv6 = Ipv6Addr::LOCALHOST.into();
     add_service(&mut image, key(NODE, port), 50, &[2]);
     image.vips.get_mut(&key(NODE, port)).unwrap().flags = abi::VIP_EDGE | abi::VIP_HOST_LISTENER;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let own = client.local_addr().unwrap().port();
     for (from, action) in [(own, TraceAction::ToStack), (own ^ 1, TraceAction::Transmitted)] {
         let sent = tcp((Ipv6Addr::LOCALHOST, from), (Ipv6Addr::LOCALHOST, port), ACK);
@@ -204,7 +198,7 @@ fn connections_of_the_nodes_own_stack_stay_where_they_are() {
 #[test]
 fn connections_survive_their_service_becoming_ipv4_only() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let mut after = before.clone();
     for (port, action) in [(80, TraceAction::Redirected), (82, TraceAction::Transmitted)] {
         assert_eq!(datapath.trace(&dialled(port, SYN).frame()).unwrap().action, action);
@@ -228,7 +222,7 @@ fn node_port_without_ipv6_backends_is_left_to_the_stack() {
     let (mut image, port) = (services(), key(NODE, 8443));
     add_service(&mut image, port, 60, &[1]);
     image.vips.get_mut(&port).unwrap().flags = abi::VIP_EDGE;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let sent = |from, flags| tcp((CLIENT, from), (EDGE, 8443), flags).frame();
     assert_eq!(datapath.trace(&sent(40_000, SYN)).unwrap().action, TraceAction::Redirected);
     let mut held = image.clone();
@@ -247,7 +241,7 @@ fn new_connections_go_to_backends_that_accept_ipv6_while_the_service_has_others(
     image.vips.get_mut(&vip).unwrap().flags |= VIP_ONLY_IPV4;
     image.rings.insert(1, ring_of(1_000, 1, &[2]));
     add_service(&mut image, vip.for_ipv6(), 60, &[1]);
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for flags in [SYN, ACK, ACK] {
         assert_eq!(datapath.trace(&dialled(80, flags).frame()).unwrap().action, TraceAction::Redirected);
     }
@@ -264,7 +258,7 @@ fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
     for frontend in [1, 60] {
         before.policies.insert(frontend, Policy { affinity: 60, flags: 0, service: 1, dialled: frontend });
     }
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     assert_eq!(datapath.trace(&dialled(80, SYN).frame()).unwrap().action, TraceAction::Redirected);
     let mut after = before.clone();
     after.rings.insert(60, ring_of(9_000, 2, &[2]));
@@ -276,7 +270,7 @@ fn simulation_finds_the_affinity_of_a_separate_ipv6_ring() {
 
 #[test]
 fn packets_with_extension_headers_reach_their_backend() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let options = |kind: u8, len: usize| (kind, [&[0, (len / 8 - 1) as u8][..], &vec![0; len - 2]].concat());
     let whole_fragment = (44, vec![0, 0, 0, 0, 1, 2, 3, 4]);
     let cases: [(&str, Packet); 8] = [
@@ -300,7 +294,7 @@ fn packets_with_extension_headers_reach_their_backend() {
 
 #[test]
 fn other_and_unparsable_packets_go_to_the_stack() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let route = (43, vec![0, 0, 4, 1, 0, 0, 0, 0]);
     let solicitation = {
         let mut frame = Packet { proto: UDP, payload: 16, ..dialled(80, 0) }.frame();
@@ -338,7 +332,7 @@ fn a_service_lets_in_ranges_of_either_family() {
     for (network, len) in [(Ipv6Addr::new(0x2001, 0xdb8, 78, 0, 0, 0, 0, 0), 48), (LOOKALIKES.to_ipv6_mapped(), 97)] {
         image.sources.insert((abi::Source { frontend, addr: network.into() }, len));
     }
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let mut dial = |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap();
     assert_eq!(dial(CLIENT).action, TraceAction::Redirected);
     for host in 0..200 {
@@ -379,7 +373,7 @@ fn ends(f: &[u8]) -> [End; 4] {
 
 #[test]
 fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
-    let (_rig, mut datapath) = published(&{
+    let mut datapath = published(&{
         let mut image = services();
         let echo = abi::VipKey { port: Be16::default(), proto: abi::PROTO_ICMP, ..key(VIP, 0) };
         image.vips.insert(echo, abi::VipValue { frontend: 0, flags: abi::VIP_ECHO, ring: 0 });
@@ -402,7 +396,7 @@ fn virtual_addresses_answer_echoes_from_outside_and_from_allocations() {
 
 #[test]
 fn icmp_errors_are_translated_in_both_directions() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for (number, dst) in [(mapped(VIP), 80), (EDGE, 80), (EDGE_TOO, 80)].into_iter().enumerate() {
         let client = (CLIENT, 41_000 + number as u16);
         datapath.trace(&Packet { src: client, dst, ..dialled(80, SYN) }.frame()).unwrap();
@@ -443,7 +437,7 @@ fn icmp_errors_are_translated_in_both_directions() {
 
 #[test]
 fn later_fragments_follow_the_first_both_ways() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let datagram = |dst| Packet { proto: UDP, payload: 24, ..tcp((CLIENT, 43_000), dst, 0) };
     for dst in [(mapped(VIP), 80), (EDGE, 82), (EDGE_TOO, 82)] {
         let there = if dst.1 == 82 { inside(dst.0) } else { mapped(LOCAL) };
@@ -477,7 +471,7 @@ const PROCESS: ([u8; 4], u16) = (NODE, 20_000);
 /// A process that listens at all addresses answers from one that the kernel chooses.
 #[test]
 fn host_backend_replies_and_fragments_come_from_the_dialled_address() {
-    let (_rig, mut datapath) = published(&with_process());
+    let mut datapath = published(&with_process());
     let (client, dialled) = ((CLIENT, 45_000), (EDGE_TOO, 84));
     let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
     let taken = datapath.trace(&request.frame()).unwrap();
@@ -500,7 +494,7 @@ fn host_backend_replies_and_fragments_come_from_the_dialled_address() {
 fn allocation_gets_port_unreachable_from_a_host_backend() {
     let mut image = with_process();
     image.uplink.host_veth_peer = 9;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let (client, dialled) = ((mapped(LOCAL), 47_000), (EDGE_TOO, 84));
     let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
     let (_, taken) = datapath.trace_reply(&request.frame()).unwrap();
@@ -513,7 +507,7 @@ fn allocation_gets_port_unreachable_from_a_host_backend() {
 
 #[test]
 fn host_backend_learns_the_path_mtu_to_the_entry_node() {
-    let (_rig, mut datapath) = published(&with_process());
+    let mut datapath = published(&with_process());
     let (client, dialled) = ((CLIENT, 46_000), (mapped(PEER), 84));
     let request = Packet { proto: UDP, payload: 24, ..tcp(client, dialled, 0) };
     datapath.trace(&tunnelled(Kind::Forward, (NODE, PROCESS.1), &request)).unwrap();
@@ -539,7 +533,7 @@ fn host_backend_learns_the_path_mtu_to_the_entry_node() {
 
 #[test]
 fn fragments_from_an_allocation_follow_the_first() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut send = |frame: &[u8]| datapath.trace_reply(frame).unwrap();
     for from in [mapped([10, 64, 0, 3]), mapped(LOCAL)] {
         for (port, dst) in (38_000..).zip([(mapped(VIP), 80), (mapped(VIP), 82), (EDGE, 80), (EDGE_TOO, 82)]) {
@@ -570,7 +564,7 @@ fn fragments_from_an_allocation_follow_the_first() {
 
 #[test]
 fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for edge in [EDGE, EDGE_TOO] {
         let sent = datapath.trace(&Packet { payload: 1_300, dst: (edge, 82), ..dialled(82, ACK) }.frame()).unwrap();
         let mut error =
@@ -589,7 +583,7 @@ fn smaller_path_mtu_between_nodes_is_reported_to_the_sender() {
 
 #[test]
 fn backend_learns_the_path_mtu_to_the_entry_node() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for (number, dialled) in [(mapped(VIP), 80), (mapped(PEER), 80)].into_iter().enumerate() {
         // The second connection would look the same to the backend, so it gets another source port.
         let client = (CLIENT, 43_000);
@@ -612,7 +606,7 @@ fn backend_learns_the_path_mtu_to_the_entry_node() {
 #[test]
 fn udp_flow_selects_a_new_backend_after_port_unreachable() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let ask = |datapath: &mut Datapath, dst: End| {
         // A separate port for each, so that no two look the same to a backend.
         let src = (CLIENT, 44_000 + u16::from(dst.0 == EDGE) + 2 * u16::from(dst.0 == EDGE_TOO));
@@ -648,7 +642,7 @@ fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
     image.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_CLUSTER_IP;
     let allowed_clients = Ipv6Addr::new(0x2001, 0xdb8, 79, 0, 0, 0, 0, 0);
     image.sources.insert((abi::Source { frontend: abi::SOURCE_OF_VIPS, addr: allowed_clients.into() }, 48));
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let mut dial =
         |client| datapath.trace(&Packet { src: (client, 40_000), ..dialled(80, SYN) }.frame()).unwrap().action;
     assert_eq!(dial(CLIENT), TraceAction::Dropped);
@@ -659,7 +653,7 @@ fn virtual_addresses_accept_only_the_overlay_and_allowed_sources() {
 
 #[test]
 fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for dst in [(mapped(VIP), 82), (EDGE, 82), (EDGE_TOO, 82)] {
         let packet = Packet { dst, payload: 7, ..dialled(82, SYN) };
         let trace = datapath.trace(&packet.frame()).unwrap();
@@ -676,7 +670,7 @@ fn remote_backend_is_reached_through_the_tunnel_at_the_mapped_address() {
 
 #[test]
 fn packets_of_a_cached_flow_match_the_slow_path() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for (client, proto, dst) in
         [(1, TCP, mapped(VIP)), (2, TCP, EDGE), (3, UDP, mapped(VIP)), (4, UDP, EDGE), (5, TCP, EDGE_TOO)]
     {
@@ -692,7 +686,7 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
 
 #[test]
 fn replies_come_from_what_was_dialled_and_return_by_the_entry() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     // Connections that entered through the peer, to which replies return.
     for (dialled_at, port) in [(mapped(VIP), 40_000), (mapped(PEER), 40_001)] {
         let request = tcp((CLIENT, port), (dialled_at, 82), SYN);
@@ -754,8 +748,8 @@ fn peer() -> MapImage {
 
 #[test]
 fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
-    let (_one, mut entry) = published(&with_direct_replies());
-    let (_two, mut there) = published(&peer());
+    let mut entry = published(&with_direct_replies());
+    let mut there = published(&peer());
     for (number, dst) in [(EDGE, 82), (EDGE_TOO, 82)].into_iter().enumerate() {
         for proto in [TCP, UDP] {
             let client = (CLIENT, 51_000 + number as u16);
@@ -803,7 +797,7 @@ fn dsr_replies_come_from_the_entry_nodes_address_once_it_is_learned() {
 
 #[test]
 fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
-    let (_rig, mut datapath) = published(&with_direct_replies());
+    let mut datapath = published(&with_direct_replies());
     let sent = datapath.trace(&dialled(82, SYN).frame()).unwrap();
     assert_eq!(packet::parse_tunnel(&sent.frame[..]).unwrap().kind, Kind::ForwardDsr);
     let request = tcp((CLIENT, 44_000), (mapped(VIP), 82), SYN);
@@ -826,7 +820,7 @@ fn replies_of_a_direct_flow_to_a_virtual_address_do_not_go_by_the_entry() {
 
 #[test]
 fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
-    let (rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let by_peer = |port, flags| tunnelled(Kind::Forward, (LOCAL, 8080), &dialled(port, flags));
     let mut seen = |frame: &[u8]| Packet::read(&datapath.trace(frame).unwrap().frame).src;
     seen(&by_peer(80, SYN));
@@ -834,14 +828,14 @@ fn a_connection_keeps_its_own_port_although_an_earlier_one_had_another() {
     for port in [80, 81] {
         seen(&by_peer(port, RST));
     }
-    common::forget_aliases(&rig);
+    common::forget_aliases(datapath.rig());
     assert_eq!(seen(&dialled(81, SYN).frame()), (CLIENT, 40_000));
     assert_eq!(seen(&by_peer(81, ACK)), (CLIENT, 40_000), "also when it comes by another node");
 }
 
 #[test]
 fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut deliver = |port, flags| Packet::read(&datapath.trace(&dialled(port, flags).frame()).unwrap().frame).src;
     let (first, second) = (deliver(80, SYN), deliver(81, SYN));
     assert_eq!(first, (CLIENT, 40_000));
@@ -859,7 +853,7 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
 #[test]
 fn connection_without_a_backend_is_reset() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     for dst in [(mapped(VIP), 82), (EDGE, 82)] {
         datapath.trace(&Packet { dst, ..dialled(82, SYN) }.frame()).unwrap();
     }
@@ -897,7 +891,7 @@ fn connection_without_a_backend_is_reset() {
 
 #[test]
 fn oversized_and_expired_packets_get_icmp_errors() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let cases = [
         (Packet { payload: 1_400, ..dialled(82, ACK) }, [2, 0], 1_438, Reason::IcmpTooBigSent),
         (Packet { hops: 1, dst: (EDGE, 82), ..dialled(82, SYN) }, [3, 0], 0, Reason::IcmpTtlExpiredSent),
@@ -925,7 +919,7 @@ fn oversized_and_expired_packets_get_icmp_errors() {
 fn allocations_and_nodes_reach_each_other_by_mapped_addresses() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let from = (mapped(LOCAL), 50_000);
     for to in [REMOTE, PEER] {
         let packet = tcp(from, (mapped(to), 443), SYN);
@@ -964,7 +958,7 @@ fn allocations_and_nodes_reach_each_other_by_mapped_addresses() {
 fn allocation_cannot_spoof_another_allocation_or_a_node() {
     let mut image = services();
     image.uplink.host_veth_peer = 9;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let sources =
         [mapped(LOCAL), CLIENT, mapped([10, 64, 0, 9]), mapped(REMOTE), mapped(PEER), mapped(NODE), EDGE, EDGE_TOO];
     let went = sources.map(|from| {
@@ -993,7 +987,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
     image.backends.insert(9, backend(OTHER_LOCAL, 8080, 0));
     add_service(&mut image, key(VIP, 99), 9, &[9]);
     image.uplink.host_veth_peer = 9;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let went = [(80, LOCAL), (99, OTHER_LOCAL)].map(|(port, instance)| {
         let client = (CLIENT, 41_000 + port);
         datapath.trace(&Packet { src: client, ..dialled(port, SYN) }.frame()).unwrap();
@@ -1006,7 +1000,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
 /// The kernel rejects packets from outside if it would have to reply to its own address.
 #[test]
 fn a_node_reaches_its_own_instance_by_way_of_another_node() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let (client, dialled, instance) = ((EDGE, 50_000), (mapped(PEER), 80), (mapped(NODE), 20_000));
     let request = tunnelled(Kind::Forward, (NODE, 20_000), &tcp(client, dialled, SYN));
     let trace = datapath.trace(&request).unwrap();
@@ -1020,7 +1014,7 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
 
 #[test]
 fn allocation_packets_to_a_service_are_balanced_and_may_hairpin() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let alloc = mapped([10, 64, 0, 3]);
     let mut send = |packet: &Packet| datapath.trace_reply(&packet.frame()).unwrap();
     for proto in [TCP, UDP] {
@@ -1128,7 +1122,7 @@ fn forwarded(street: &Street, datapath: &mut Datapath, sent: &Packet, [src, dst]
 fn external_backend_sees_the_node_and_clients_see_the_service() {
     let (street, mut image) = (Street::new(), external_services());
     image.uplink.ifindex = street.ifindex();
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let dialled = [TCP, UDP].into_iter().flat_map(|proto| [mapped(VIP), EDGE, EDGE_TOO].map(|dst| (proto, (dst, 90))));
     for (port, (proto, dialled)) in (47_000..).zip(dialled) {
         let (client, flags) = ((CLIENT, port), |flags| if proto == TCP { flags } else { 0 });
@@ -1166,7 +1160,7 @@ fn external_backend_sees_the_node_and_clients_see_the_service() {
 
 #[test]
 fn only_the_external_backend_reaches_its_snat_clients() {
-    let (_rig, mut datapath) = published(&external_services());
+    let mut datapath = published(&external_services());
     datapath.trace(&tcp((CLIENT, 48_000), (EDGE, 90), SYN).frame()).unwrap();
     let port = datapath.flows().unwrap().keys().next().unwrap().client_port.get();
     let other = (Ipv6Addr::new(0x2001, 0xdb8, 77, 0, 0, 0, 0, 10), EXTERNAL_BACKEND.1);
@@ -1185,7 +1179,7 @@ fn only_the_external_backend_reaches_its_snat_clients() {
 fn ipv6_is_untouched_without_an_overlay_prefix() {
     let mut image = services();
     image.uplink.ipv6_prefix = Ip6::default();
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for packet in [dialled(80, SYN), Packet { dst: (EDGE, 80), ..dialled(80, SYN) }] {
         let frame = packet.frame();
         assert_eq!(datapath.trace(&frame).unwrap().action, TraceAction::ToStack);
@@ -1195,7 +1189,7 @@ fn ipv6_is_untouched_without_an_overlay_prefix() {
 
 #[test]
 fn hostile_frames_neither_crash_nor_abort() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     let mut random = move || {
         state ^= state << 13;
@@ -1226,7 +1220,7 @@ fn hostile_frames_neither_crash_nor_abort() {
 /// From just an Ethernet header to more than any MTU, with valid and invalid headers.
 #[test]
 fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut noise = || {
         state = (state ^ state >> 29).wrapping_mul(0xbf58_476d_1ce4_e5b9).wrapping_add(1);
@@ -1254,7 +1248,7 @@ fn frames_of_every_length_have_a_verdict_and_every_drop_a_reason() {
 #[test]
 fn random_frames_get_the_same_verdict_in_the_kernel_and_the_model() {
     let image = services();
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let datagram = |port| Packet { proto: UDP, payload: 30, ..dialled(port, 0) };
     let packets = [
         dialled(80, SYN),

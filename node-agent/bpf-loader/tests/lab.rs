@@ -61,8 +61,8 @@ fn clients_sockets_and_allocations_reach_backends_on_both_nodes() {
         add_service(image, key(VIP, 80), 3, &[2]);
         add_service(image, key(VIP, 81), 4, &[]);
     }
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     serve(lab.ns("a1"));
     serve(lab.ns("a2"));
 
@@ -109,8 +109,8 @@ fn backends_in_a_nodes_own_network_are_reached_through_edge_and_tunnel() {
         add_service(image, key([10, 77, 0, own], 80), 1, &[3]);
         add_service(image, key([10, 77, 0, own], 81), 2, &[4]);
     }
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     serve(lab.ns("n1"));
     serve(lab.ns("n2"));
     // With offload, a real network card gets incomplete checksums, which the program must not treat as
@@ -144,8 +144,8 @@ fn clients_of_a_removed_backend_are_reset_at_once() {
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     add_service(&mut first, key(NODE, 81), 2, &[1]);
     add_service(&mut first, key(NODE, 82), 3, &[]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, mut n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let mut n2 = lab.attach("n2", &second);
     serve(lab.ns("a1"));
     serve(lab.ns("a2"));
     let connect = |to: &'static str| {
@@ -216,8 +216,8 @@ fn datagrams_reach_backends_and_follow_a_change_at_once() {
         add_service(image, udp(key(VIP, 53)), 2, &[12]);
         image.uplink.host_veth_peer = u32::MAX; // not an existing interface
     }
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     serve_udp(lab.ns("a1"), "a1");
     serve_udp(lab.ns("a2"), "a2");
     let client = udp_socket(lab.ns("c"));
@@ -292,8 +292,8 @@ fn local_processes_cannot_spoof_tunnel_packets() {
     let lab = Lab::new("f");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     first.node_by_addr.insert(addr([172, 17, 0, 3]), 1);
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     let target = udp_socket_at(lab.ns("a2"), "0.0.0.0:8080");
     let others = udp_socket_at(lab.ns("n2"), "0.0.0.0:6081");
     let forged = in_tunnel(Kind::Plain);
@@ -343,8 +343,8 @@ fn an_unconnected_sockets_datagrams_stay_with_a_backend_that_still_serves() {
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
-    let (_rig1, mut n1) = lab.attach("n1", &before);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &before);
+    let _n2 = lab.attach("n2", &second);
     serve_udp(lab.ns("a1"), "a1");
     serve_udp(lab.ns("a2"), "a2");
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
@@ -383,8 +383,8 @@ fn an_unconnected_sockets_datagrams_leave_a_draining_backend_that_no_longer_answ
     let (mut before, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     before.backends.values_mut().for_each(|backend| backend.proto = abi::PROTO_UDP);
     add_service(&mut before, udp(VIP, 53), 1, &[2]);
-    let (_rig1, mut n1) = lab.attach("n1", &before);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &before);
+    let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve_udp(lab.ns("a1"), "a1");
     let server = within(lab.ns("a2"), || UdpSocket::bind("0.0.0.0:8080").unwrap());
@@ -415,7 +415,7 @@ fn a_socket_of_both_families_has_a_backend_for_each() {
     image.vips.get_mut(&udp(VIP, 53)).unwrap().flags = abi::VIP_ONLY_IPV4;
     add_service(&mut image, udp(VIP, 53).for_ipv6(), 2, &[2]);
     let mapped = std::net::Ipv6Addr::from(image.uplink.ipv6_prefix.map_ipv4(addr(VIP)));
-    let (_rig, mut n1) = lab.attach("n1", &image);
+    let mut n1 = lab.attach("n1", &image);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let socket = within(lab.ns("a1"), || UdpSocket::bind("[::]:0").unwrap());
     for to in [ip(VIP).to_ipv6_mapped(), mapped] {
@@ -438,8 +438,8 @@ fn one_socket_gets_replies_from_many_services() {
     }
     add_service(&mut first, udp(VIP, 7_001), 31, &[11]);
     add_service(&mut first, udp(VIP, 7_012), 32, &[22]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let socket = udp_socket(lab.ns("a1"));
     let services: Vec<SocketAddr> = SERVICES.map(|port| SocketAddr::from((VIP, port - 1_000))).collect();
@@ -475,8 +475,8 @@ fn socket_lb_traffic_is_listed_while_open_and_counted_on_close() {
     let lab = Lab::new("t");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve(lab.ns("a2"));
     let open = |n1: &Datapath| n1.socket_lb_connections().unwrap().list(&lab.ns("a1")).unwrap();
@@ -529,8 +529,8 @@ fn aborted_socket_lb_connections_are_counted_for_their_instance() {
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     add_service(&mut first, key(VIP, 81), 2, &[]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to));
     let aborted = || n1.backend_resets().get(&SocketAddr::from((REMOTE, 8080))).copied().unwrap_or_default();
@@ -566,8 +566,8 @@ fn only_socket_lb_connections_to_a_removed_backend_are_closed() {
     first.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..first.backends[&2] });
     add_service(&mut first, key(VIP, 80), 1, &[2]);
     add_service(&mut first, udp(key(VIP, 80)), 2, &[12]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let _n2 = lab.attach("n2", &second);
     n1.allow_netns(bpf_loader::netns_cookie(&lab.ns("a1")).unwrap(), ip(LOCAL).into()).unwrap();
     serve(lab.ns("a2"));
     let dial = |to: &'static str| within(lab.ns("a1"), move || TcpStream::connect(to).unwrap());
@@ -674,8 +674,8 @@ fn a_client_in_a_vlan_is_answered_in_it_by_way_of_another_node() {
     let lab = Lab::new("v");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
-    let (_rig1, mut n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let mut n1 = lab.attach("n1", &first);
+    let _n2 = lab.attach("n2", &second);
     serve(lab.ns("a2"));
     sh(&format!(
         "ip -n {0}n1 link add v200 link eth0 type macvlan; ip -n {0}n1 addr add 10.79.0.1/24 dev v200
@@ -716,8 +716,8 @@ fn jumbo_frames_work_in_native_mode() {
     (first.uplink.mtu, second.uplink.mtu) = (JUMBO, JUMBO);
     add_service(&mut first, key(NODE, 80), 1, &[2]);
     add_service(&mut first, key(NODE, 81), 2, &[1]);
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     serve(lab.ns("a1"));
     serve(lab.ns("a2"));
     for to in ["10.77.0.11:80", "10.77.0.11:81"] {
@@ -738,7 +738,7 @@ fn external_backend_learns_the_path_mtu_to_its_client() {
     let external = backend(INSTANCE.0, INSTANCE.1, abi::NODE_EXTERNAL);
     image.backends.insert(9, Backend { flags: abi::BACKEND_EXTERNAL, ..external });
     add_service(&mut image, key(VIP, 90), 9, &[9]);
-    let (_rig, mut datapath) = lab.attach("n1", &image);
+    let mut datapath = lab.attach("n1", &image);
     sh(&format!("ip netns exec {}n1 ping -qc 1 -W 2 10.77.0.1", lab.prefix));
     let client = ([192, 0, 2, 7], 40_000);
     let (sent, reported) = within(lab.ns("n1"), move || {
@@ -797,8 +797,8 @@ fn connections_go_on_without_an_agent_and_through_its_restart() {
     let lab = Lab::new("x");
     let (mut first, second) = (lab.image("n1", "n2"), lab.image("n2", "n1"));
     add_service(&mut first, key(NODE, 80), 1, &[2]);
-    let (rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, _n2) = lab.attach("n2", &second);
+    let (rig1, n1) = lab.attach_over(Rig::new(Some("eth0")), "n1", &first);
+    let _n2 = lab.attach("n2", &second);
     serve(lab.ns("a2"));
     let stream =
         within(lab.ns("c"), || TcpStream::connect_timeout(&"10.77.0.11:80".parse().unwrap(), Duration::from_secs(10)));
@@ -844,7 +844,7 @@ fn external_backends_see_the_node_and_clients_see_the_service() {
     for (ring, key) in [(4, key(NODE, 91)), (5, key(VIP, 91))] {
         add_service(&mut first, udp(key), ring, &[11]);
     }
-    let (_rig1, mut n1) = lab.attach("n1", &first);
+    let mut n1 = lab.attach("n1", &first);
     serve(lab.ns("r"));
     serve_udp(lab.ns("r"), "outside");
 
@@ -885,7 +885,7 @@ fn external_ipv6_backends_see_the_node_and_clients_see_the_service() {
         add_service(&mut first, key(address, 90), ring, &[9]);
         add_service(&mut first, udp(address, 90), ring + 1, &[10]);
     }
-    let (_rig, n1) = lab.attach("n1", &first);
+    let n1 = lab.attach("n1", &first);
     serve_at(lab.ns("r"), "[::]:8080");
     echo_udp_at(lab.ns("r"), (Ipv6Addr::UNSPECIFIED, 8080).into());
     // Allocations' interfaces have the same MTU as the uplink, so fragments of that size get in.
@@ -914,8 +914,8 @@ fn a_node_reaches_its_own_instance_by_way_of_another_node() {
     let mut first = lab.image("n1", "n2");
     first.backends.insert(9, Backend { flags: abi::BACKEND_HOST, ..backend(PEER, 8080, 1) });
     add_service(&mut first, key(NODE, 91), 1, &[9]);
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &lab.image("n2", "n1"));
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &lab.image("n2", "n1"));
     serve(lab.ns("n2"));
     let (seen, _) = ask(lab.ns("n2"), "10.77.0.11:91", MEGABYTES).unwrap();
     assert_eq!(seen.ip(), IpAddr::from(NODE));
@@ -939,8 +939,8 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
         add_service(&mut first, udp(port), ring, &[10 + ring]);
     }
     second.backends.insert(12, Backend { proto: abi::PROTO_UDP, ..backend(PEER, 8080, 0) });
-    let (rig, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     let (n1, n2) = (lab.attach_link("n1", n1, exits[0]), lab.attach_link("n2", n2, exits[1]));
     echo_udp(lab.ns("a2"), 8080);
     echo_udp(lab.ns("n2"), 8080);
@@ -961,7 +961,6 @@ fn datagrams_that_are_too_large_for_the_tunnel_arrive_at_the_first_try() {
     }
     assert!([&n1, &n2].iter().all(|node| count(node, Reason::FragmentedForTunnel) > 0), "there and back");
     assert_eq!((dropped(&n1), dropped(&n2)), (vec![], vec![]));
-    drop(rig);
 }
 
 #[test]
@@ -979,8 +978,8 @@ fn large_datagrams_icmp_errors_and_dsr_replies_arrive() {
     add_service(&mut first, key(NODE, 90), 3, &[2]);
     first.vips.get_mut(&key(NODE, 90)).unwrap().flags = abi::VIP_POLICY;
     first.policies.insert(3, abi::Policy { flags: abi::POLICY_DSR, ..abi::Policy::default() });
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     echo_udp(lab.ns("a2"), 8080);
     serve(lab.ns("a2"));
 
@@ -1016,8 +1015,8 @@ fn ipv6_host_backends_send_large_replies_and_dsr_bypasses_the_entry_node() {
         first.vips.get_mut(&key(NODE, port)).unwrap().flags = abi::VIP_POLICY;
         first.policies.insert(port.into(), abi::Policy { flags, ..abi::Policy::default() });
     }
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     echo_udp_at(lab.ns("n2"), (Ipv6Addr::UNSPECIFIED, 8080).into());
     serve_at(lab.ns("a2"), "[::]:8080");
 
@@ -1066,8 +1065,8 @@ fn host_server_replies_to_allocations_from_the_dialled_address() {
         ip(LOCAL),
         ip(REMOTE)
     ));
-    let (_rig1, n1) = lab.attach("n1", &first);
-    let (_rig2, n2) = lab.attach("n2", &second);
+    let n1 = lab.attach("n1", &first);
+    let n2 = lab.attach("n2", &second);
     let mut n2 = lab.attach_link("n2", n2, exit);
     n2.allow_netns(bpf_loader::netns_cookie(&lab.ns("n2")).unwrap(), ip(PEER).into()).unwrap();
     let ports = [53, 54];

@@ -12,7 +12,6 @@ use std::{
 };
 
 use abi::{Backend, Reason};
-use bpf_loader::Datapath;
 use common::{lab::*, *};
 use dataplane::{MapImage, diff};
 use nix::sys::socket::{getsockopt, sockopt};
@@ -33,9 +32,8 @@ const DIRECT: u16 = 82;
 const FRAGMENTED: u16 = 83;
 
 struct Mixed {
-    datapaths: [Datapath; 2],
+    datapaths: [Pooled; 2],
     images: [MapImage; 2],
-    _rigs: [Rig; 2],
     lab: Lab,
 }
 
@@ -54,7 +52,7 @@ impl Mixed {
             image.nodes.insert(1, image.nodes[&1].with_mtu(theirs, mtu));
             add_services(image, own, other);
         }
-        let ((rig1, n1), (rig2, n2)) = (lab.attach("n1", &images[0]), lab.attach("n2", &images[1]));
+        let (n1, n2) = (lab.attach("n1", &images[0]), lab.attach("n2", &images[1]));
         let datapaths = [lab.attach_link("n1", n1, exits[0]), lab.attach_link("n2", n2, exits[1])];
         for ns in ["a1", "a2", "n1", "n2"] {
             serve_at(lab.ns(ns), "[::]:8080");
@@ -63,7 +61,7 @@ impl Mixed {
         for node in ["n1", "n2"] {
             sh(&format!("ip netns exec {}{node} ping -qc 1 -W 5 10.77.0.1", lab.prefix));
         }
-        Self { datapaths, images, _rigs: [rig1, rig2], lab }
+        Self { datapaths, images, lab }
     }
 
     /// Changes how a node sees the other one.
@@ -110,7 +108,7 @@ impl Mixed {
     }
 
     fn dropped(&self) -> Vec<(&'static str, u64)> {
-        self.datapaths.iter().flat_map(dropped).collect()
+        self.datapaths.iter().flat_map(|datapath| dropped(datapath)).collect()
     }
 }
 

@@ -25,11 +25,9 @@ use packet::{Inner, Kind, Target};
 const TC_REDIRECT: u32 = 7;
 const TC_NEXT: u32 = u32::MAX;
 
-fn published(image: &MapImage) -> (Rig, Datapath) {
-    let rig = Rig::new(None);
-    let mut datapath = rig.attach();
-    datapath.publish(&diff(&MapImage::default(), image)).unwrap();
-    (rig, datapath)
+/// For tests that attach again.
+fn freshly_published(image: &MapImage) -> (Rig, Datapath) {
+    published_in(bpf_loader::Sizes::default(), image)
 }
 
 fn with_endpoint(mut image: MapImage) -> MapImage {
@@ -75,7 +73,7 @@ fn tunnelled_frame(from: [u8; 4], kind: Kind, target: ([u8; 4], u16), inner: &[u
 
 #[test]
 fn other_traffic_passes_untouched() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for frame in [segment(443, SYN).frame(), vec![0xff; 60]] {
         let trace = datapath.trace(&frame).unwrap();
         assert_eq!((trace.action, trace.frame), (TraceAction::ToStack, frame));
@@ -92,7 +90,7 @@ fn nothing_is_touched_before_the_node_is_published() {
 
 #[test]
 fn a_local_backend_gets_the_packet_with_the_clients_address() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let trace = datapath.trace(&segment(80, SYN).frame()).unwrap();
     assert_eq!(trace.action, TraceAction::Redirected);
     let got = Segment::read(&trace.frame);
@@ -104,7 +102,7 @@ fn a_local_backend_gets_the_packet_with_the_clients_address() {
 
 #[test]
 fn a_remote_backend_is_reached_through_the_tunnel() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let trace = datapath.trace(&Segment { payload: 7, ..segment(82, SYN) }.frame()).unwrap();
     assert_eq!(trace.action, TraceAction::Transmitted);
     let outer = packet::Ipv4::parse(&trace.frame[..], packet::L3).unwrap();
@@ -123,7 +121,7 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
         let datagrams = abi::VipKey { proto: abi::PROTO_UDP, ..key(VIP, port) };
         image.vips.insert(datagrams, abi::VipValue { frontend: port, ..image.vips[&key(VIP, port)] });
     }
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for (port, proto, action) in [
         (80, TCP, TraceAction::Redirected),
         (82, TCP, TraceAction::Transmitted),
@@ -147,7 +145,7 @@ fn packets_of_a_cached_flow_match_the_slow_path() {
 #[test]
 fn frames_to_a_node_follow_its_address_and_the_uplinks() {
     let mut before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let changes: [fn(&mut MapImage); 3] = [
         |image| image.nodes.get_mut(&1).unwrap().dmac = [2, 0, 0, 0, 0, 99],
         |image| image.uplink.mac = [2, 0, 0, 0, 0, 98],
@@ -183,7 +181,7 @@ fn drops_have_a_counted_reason() {
     for (ring, port) in [(5, 84), (6, 85), (7, 86)] {
         add_service(&mut image, key(VIP, port), ring, &[ring - 2]);
     }
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let cases = [
         (segment(83, RST), Reason::NoBackend),
         (segment(84, SYN), Reason::NodeUnresolved),
@@ -200,7 +198,7 @@ fn drops_have_a_counted_reason() {
 #[test]
 fn resets_are_counted_for_the_frontend_that_was_dialled() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let reset = datapath.trace(&segment(83, SYN).frame()).unwrap();
     assert_eq!(Segment::read(&reset.frame).flags & RST, RST);
     assert_eq!([3, 4].map(|frontend| datapath.resets_of(frontend).unwrap()), [0, 1]);
@@ -222,7 +220,7 @@ fn resets_by_a_wildcard_port_instance_share_one_counter() {
     let mut image = services();
     image.backends.insert(3, backend(LOCAL, 0, 0));
     serve_every_port(&mut image, 3);
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for port in [21, 2121, 8080] {
         datapath.trace(&Segment::new((CLIENT, 40_000), (WHOLE, port), SYN).frame()).unwrap();
         datapath.trace_reply(&Segment::new((LOCAL, port), (CLIENT, 40_000), RST | ACK).frame()).unwrap();
@@ -232,7 +230,7 @@ fn resets_by_a_wildcard_port_instance_share_one_counter() {
 
 #[test]
 fn what_is_not_handled_goes_to_the_stack_and_is_counted() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let edit = |at: usize, value: u8| {
         let mut frame = segment(80, SYN).frame();
         frame[at] = value;
@@ -256,7 +254,7 @@ fn what_is_not_handled_goes_to_the_stack_and_is_counted() {
 
 #[test]
 fn tunnelled_packets_are_taken_from_nodes_for_local_endpoints_only() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let inner = segment(82, SYN);
     let mut act = |frame: &[u8]| datapath.trace(frame).unwrap();
     let good = act(&tunnelled(PEER, Kind::Forward, (LOCAL, 8080), &inner));
@@ -280,7 +278,7 @@ fn tunnelled_packets_are_taken_from_nodes_for_local_endpoints_only() {
 
 #[test]
 fn the_program_itself_answers_a_peers_probe() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     // A probe as agents send it: `agent/src/probes.rs`.
     let mut probe = tunnelled_frame(PEER, Kind::Probe, ([1, 2, 3, 4], 0x0506), &[0; 14]);
     probe.truncate(packet::OUTER);
@@ -299,7 +297,7 @@ fn the_program_itself_answers_a_peers_probe() {
 
 #[test]
 fn a_reply_comes_from_what_was_dialled_and_returns_to_the_entry_node() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     datapath.trace(&tunnelled(PEER, Kind::Forward, (LOCAL, 8080), &segment(82, SYN))).unwrap();
     let reply = Segment { payload: 9, ..Segment::new((LOCAL, 8080), (CLIENT, 40_000), SYN | ACK) };
     let (verdict, frame) = datapath.trace_reply(&reply.frame()).unwrap();
@@ -315,7 +313,7 @@ fn a_reply_comes_from_what_was_dialled_and_returns_to_the_entry_node() {
 fn other_packets_pass_or_are_encapsulated_for_their_node() {
     let mut image = services();
     image.endpoints.get_mut(&addr(LOCAL)).unwrap().ifindex = 2; // packets sent here arrive at the first
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let outward = Segment::new((LOCAL, 50_000), ([192, 0, 2, 1], 443), SYN).frame();
     assert_eq!(datapath.trace_reply(&outward).unwrap(), (TC_NEXT, outward));
     let neighbour = Segment::new((LOCAL, 50_000), ([10, 64, 0, 5], 443), SYN).frame();
@@ -338,7 +336,7 @@ fn allocation_cannot_spoof_another_allocation_or_a_node() {
     let mut before = services();
     before.endpoints.insert(addr(OTHER_LOCAL), Endpoint { ifindex: 2, ..before.endpoints[&addr(LOCAL)] });
     before.uplink.host_veth_peer = 9;
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     // All packets sent here arrive at the first interface.
     let sent_as = |datapath: &mut Datapath, source| {
         let sent = Segment::new((source, 50_000), (REMOTE, 443), SYN).frame();
@@ -373,7 +371,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
     image.backends.insert(3, backend(OTHER_LOCAL, 8080, 0));
     add_service(&mut image, key(VIP, 84), 5, &[3]);
     image.uplink.host_veth_peer = 9;
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     let went = [(80, LOCAL), (84, OTHER_LOCAL)].map(|(port, instance)| {
         datapath.trace(&segment(port, SYN).frame()).unwrap();
         let got = Segment::new((CLIENT, 40_000), (instance, 8080), SYN).frame();
@@ -387,7 +385,7 @@ fn allocation_cannot_send_icmp_errors_for_another() {
 
 #[test]
 fn an_allocation_reaches_no_nodes_tunnel() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut goes = |to, port, proto| {
         let mut frame = Segment { payload: 60, ..Segment::new((LOCAL, 50_000), (to, port), 0) }.frame();
         frame[23] = proto;
@@ -401,7 +399,7 @@ fn an_allocation_reaches_no_nodes_tunnel() {
 
 #[test]
 fn direct_connection_is_not_translated_by_a_stale_flow() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     [SYN, RST].into_iter().for_each(|flags| drop(datapath.trace(&segment(80, flags).frame()).unwrap()));
     let answer = |flags| Segment::new((LOCAL, 8080), (CLIENT, 40_000), flags).frame();
     let (_, late) = datapath.trace_reply(&answer(ACK)).unwrap();
@@ -412,7 +410,7 @@ fn direct_connection_is_not_translated_by_a_stale_flow() {
 
 #[test]
 fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     // The tunnel's source port, by which networks and cards distribute packets.
     let mut queue = |port, is_fragment: bool| {
         let mut frame = Segment::new((LOCAL, port), (REMOTE, 443), ACK).frame();
@@ -428,7 +426,7 @@ fn allocations_flows_to_one_another_spread_and_each_keeps_its_order() {
 
 #[test]
 fn overlay_packets_are_delivered() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let inner = Segment::new((REMOTE, 443), (LOCAL, 50_000), SYN | ACK);
     let trace = datapath.trace(&tunnelled(PEER, Kind::Plain, ([0; 4], 0), &inner)).unwrap();
     assert_eq!(trace.action, TraceAction::Redirected);
@@ -440,7 +438,7 @@ fn overlay_packets_are_delivered() {
 
 #[test]
 fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame);
     let first = deliver(80, SYN);
     let second = deliver(81, SYN);
@@ -461,7 +459,7 @@ fn two_connections_that_look_the_same_to_a_backend_are_kept_apart() {
 
 #[test]
 fn a_port_is_not_shown_to_a_backend_that_may_still_hold_it() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src.1;
     let closes = [SYN, ACK, FIN | ACK].map(|flags| deliver(80, flags));
     assert_eq!(closes, [40_000; 3]);
@@ -473,7 +471,7 @@ fn a_port_is_not_shown_to_a_backend_that_may_still_hold_it() {
 
 #[test]
 fn alias_outlives_the_connection_that_it_collided_with() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src;
     deliver(80, SYN);
     let second = deliver(81, SYN);
@@ -482,20 +480,9 @@ fn alias_outlives_the_connection_that_it_collided_with() {
 }
 
 /// As the kernel does when many others have been made since.
-fn forget_aliases(rig: &Rig) {
-    let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
-    let mut pins = std::fs::read_dir(maps).unwrap().map(|entry| entry.unwrap().path());
-    let pin = pins.find(|pin| pin.file_name().unwrap().to_string_lossy().starts_with("aliases-")).unwrap();
-    let map = aya::maps::Map::LruHashMap(aya::maps::MapData::from_pin(pin).unwrap());
-    let mut aliases = aya::maps::HashMap::<_, abi::AliasKey, abi::Alias>::try_from(map).unwrap();
-    let keys: Vec<_> = aliases.keys().map(Result::unwrap).collect();
-    assert!(!keys.is_empty());
-    keys.iter().for_each(|key| aliases.remove(key).unwrap());
-}
-
 #[test]
 fn a_connection_whose_alias_was_forgotten_keeps_it_when_its_own_port_is_free() {
-    let (rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let deliver = |datapath: &mut Datapath, entry, port, flags| {
         let sent = tunnelled(entry, Kind::Forward, (LOCAL, 8080), &segment(port, flags));
         Segment::read(&datapath.trace(&sent).unwrap().frame).src
@@ -505,7 +492,7 @@ fn a_connection_whose_alias_was_forgotten_keeps_it_when_its_own_port_is_free() {
     assert_ne!(second.1, 40_000);
     deliver(&mut datapath, PEER, 80, RST);
     for _ in 0..2 {
-        forget_aliases(&rig);
+        forget_aliases(datapath.rig());
         assert_eq!(deliver(&mut datapath, PEER, 81, ACK), second);
     }
     let reply = Segment::new((LOCAL, 8080), second, ACK).frame();
@@ -516,7 +503,7 @@ fn a_connection_whose_alias_was_forgotten_keeps_it_when_its_own_port_is_free() {
 
 #[test]
 fn a_reset_connection_frees_its_port() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut deliver = |port, flags| Segment::read(&datapath.trace(&segment(port, flags).frame()).unwrap().frame).src.1;
     deliver(80, SYN);
     deliver(80, RST);
@@ -539,7 +526,7 @@ fn a_ring_change_moves_new_connections_and_no_old_ones() {
     before.backends.insert(1, backend(REMOTE, 1, 1));
     before.backends.insert(2, backend(REMOTE, 2, 1));
     add_service(&mut before, key(VIP, 80), 1, &[1]);
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let mut after = before.clone();
     after.rings.insert(1, ring_of(5000, 2, &[2]));
 
@@ -576,7 +563,7 @@ fn a_connection_that_comes_by_another_node_keeps_its_backend_and_its_replies_fol
         image.backends.insert(id, backend(REMOTE, id as u16, 1));
     }
     image.rings.insert(3, ring_of(3_000, 1, &(10..20).collect::<Vec<_>>()));
-    let ((_one, mut first), (_two, mut second)) = (published(&image), published(&image));
+    let (mut first, mut second) = (published(&image), published(&image));
     let mut chosen = std::collections::BTreeSet::new();
     for client in 40_000..40_100 {
         let target = |datapath: &mut Datapath, flags| {
@@ -611,7 +598,7 @@ fn assert_reset(datapath: &mut Datapath, segment: &Segment, reason: Reason) {
 
 #[test]
 fn connection_to_a_service_without_backends_is_reset() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     for flags in [SYN, ACK, FIN | ACK] {
         assert_reset(&mut datapath, &Segment { payload: 100, ..segment(83, flags) }, Reason::ResetNoBackend);
     }
@@ -622,7 +609,7 @@ fn connection_to_a_service_without_backends_is_reset() {
 #[test]
 fn a_flow_whose_backend_is_gone_is_reset_and_no_other_is() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let flow = |port: u16, client: u16, flags: u8| Segment { src: (CLIENT, client), ..segment(port, flags) };
     for (port, client) in [(80, 1), (81, 2), (82, 3)] {
         datapath.trace(&flow(port, client, SYN).frame()).unwrap();
@@ -647,7 +634,7 @@ fn a_flow_whose_backend_is_gone_is_reset_and_no_other_is() {
 
 #[test]
 fn a_tunnelled_flow_without_an_endpoint_is_reset_by_way_of_its_entry() {
-    let (_rig, mut datapath) = published(&image());
+    let mut datapath = published(&image());
     let inner = Segment { payload: 50, ..segment(82, ACK) };
     let trace = datapath.trace(&tunnelled(PEER, Kind::Forward, (LOCAL, 8080), &inner)).unwrap();
     assert_eq!(trace.action, TraceAction::Transmitted);
@@ -679,7 +666,7 @@ fn host_services() -> MapImage {
 
 #[test]
 fn a_backend_in_the_nodes_own_network_gets_its_packets_by_the_stack() {
-    let (_rig, mut datapath) = published(&host_services());
+    let mut datapath = published(&host_services());
     let dialled = Segment::new((CLIENT, 40_000), (NODE, 80), SYN);
     let trace = datapath.trace(&dialled.frame()).unwrap();
     assert_eq!(trace.action, TraceAction::ToStack);
@@ -703,7 +690,7 @@ fn replies_with_ipv4_options_are_replies_without_them() {
     let mut image = with_endpoint(host_services());
     image.backends.insert(3, backend(LOCAL, 8080, 0));
     add_service(&mut image, key(NODE, 82), 3, &[3]);
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for (port, from) in [(80, (NODE, 20_000)), (82, (LOCAL, 8080))] {
         let hook = if port == 80 { Datapath::trace_egress } else { Datapath::trace_reply };
         let reply = Segment { payload: 9, ..Segment::new(from, (CLIENT, 40_000), SYN | ACK) }.frame();
@@ -729,7 +716,7 @@ fn with_mss(segment: &Segment) -> Vec<u8> {
 
 #[test]
 fn a_host_backend_behind_a_tunnel_answers_by_it_and_leaves_room_for_it() {
-    let (_rig, mut datapath) = published(&host_services());
+    let mut datapath = published(&host_services());
     let dialled = Segment::new((CLIENT, 40_000), ([10, 77, 0, 12], 81), SYN);
     let syn = with_mss(&dialled);
     let outer = tunnelled_frame(PEER, Kind::Forward, (NODE, 20_000), &syn);
@@ -753,7 +740,7 @@ fn a_host_backend_behind_a_tunnel_answers_by_it_and_leaves_room_for_it() {
 
 #[test]
 fn a_host_backend_leaves_room_for_a_tunnel_that_its_clients_may_come_by_later() {
-    let (_rig, mut datapath) = published(&host_services());
+    let mut datapath = published(&host_services());
     let syn = with_mss(&Segment::new((CLIENT, 40_000), (NODE, 80), SYN));
     let arrived = datapath.trace(&syn).unwrap();
     let reply = with_mss(&Segment::new((NODE, 20_000), (CLIENT, 40_000), SYN | ACK));
@@ -838,7 +825,7 @@ fn per_packet_cost_of_the_uplink_program_is_bounded() {
         ("for no service", segment(443, ACK).frame(), 2, 112, 2),
         ("of a connection, through the tunnel", segment(82, ACK).frame(), 3, 270, 5),
         ("of one by IPv6", v6, 3, 325, 6),
-        ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 765, 9),
+        ("a new connection, through the tunnel", segment(82, SYN).frame(), 3, 700, 10),
         ("a datagram", datagram(82), 3, 268, 5),
         ("of a connection, to an allocation here", segment(80, ACK).frame(), 4, 352, 5),
     ];
@@ -852,6 +839,10 @@ fn per_packet_cost_of_the_uplink_program_is_bounded() {
         assert_eq!(cost.calls, 0, "{name}: a call costs as much as ten look-ups");
         assert!(cost.steps <= steps && cost.lookups <= lookups && cost.helpers <= 1, "{name}: {cost:?}");
     }
+    let syn = Segment { src: (CLIENT, 20_000), ..segment(80, SYN) };
+    let (verdict, _, cost) = machine.run(abi::programs::XDP_UPLINK, &syn.frame());
+    println!("a new connection, to an allocation here: {cost:?}");
+    assert_eq!((verdict, cost.calls, cost.handed_on), (4, 0, 0), "a new connection to an allocation: {cost:?}");
 }
 
 #[test]
@@ -968,7 +959,7 @@ fn each_snat_flow_gets_a_port_until_they_are_exhausted() {
     let external = abi::Backend { flags: abi::BACKEND_EXTERNAL, ..backend([192, 0, 2, 9], 5432, abi::NODE_EXTERNAL) };
     image.backends.insert(9, external);
     add_service(&mut image, key(VIP, 90), 9, &[9]);
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     for client in 0..8_000 {
         // Dropped because no neighbour is resolved, but only after the flow got its port.
         let syn = Segment { src: (CLIENT, 10_000 + client), ..segment(90, SYN) };
@@ -1026,7 +1017,7 @@ fn snat_ports(datapath: &Datapath, client: u16) -> Vec<u16> {
 
 #[test]
 fn snat_connection_keeps_its_port_when_another_one_ends() {
-    let (_rig, mut datapath) = published(&external_services());
+    let mut datapath = published(&external_services());
     // The port that is tried first.
     let place = |client| {
         let hash = packet::FlowHash::of(addr(CLIENT), abi::Be16::new(client), addr(VIP), abi::Be16::new(90));
@@ -1090,7 +1081,7 @@ fn snat_ports_are_counted_exactly_in_a_sampled_table() {
 
 #[test]
 fn external_wildcard_port_backend_gets_the_dialled_port() {
-    let (_rig, mut datapath) = published(&external_services());
+    let mut datapath = published(&external_services());
     datapath.trace(&Segment::new((CLIENT, 40_000), (WHOLE, 2121), SYN).frame()).unwrap();
     let flows = datapath.flows().unwrap();
     assert_eq!(flows.keys().map(|key| key.backend_port.get()).collect::<Vec<_>>(), [2121]);
@@ -1099,7 +1090,7 @@ fn external_wildcard_port_backend_gets_the_dialled_port() {
 #[test]
 fn simulation_predicts_the_verdict_without_side_effects() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     let ask = |port: u16, opens: bool| TraceQuery {
         src: SocketAddrV4::new(ip(CLIENT), 40_000).into(),
         dst: SocketAddrV4::new(ip(VIP), port).into(),
@@ -1131,7 +1122,7 @@ fn simulation_predicts_the_verdict_without_side_effects() {
 #[test]
 fn counters_are_reset_when_an_id_is_reused() {
     let before = services();
-    let (_rig, mut datapath) = published(&before);
+    let mut datapath = published(&before);
     datapath.trace(&segment(80, SYN).frame()).unwrap();
     assert_eq!(datapath.backend_counters().unwrap()[&1].packets, 1);
     let mut gone = before.clone();
@@ -1144,7 +1135,7 @@ fn counters_are_reset_when_an_id_is_reused() {
 #[test]
 fn a_new_agent_adopts_what_the_old_one_left() {
     let image = services();
-    let (rig, mut datapath) = published(&image);
+    let (rig, mut datapath) = freshly_published(&image);
     assert!(!datapath.adopted());
     datapath.trace(&segment(80, SYN).frame()).unwrap();
     drop(datapath);
@@ -1160,7 +1151,7 @@ fn a_new_agent_adopts_what_the_old_one_left() {
 #[test]
 fn map_with_a_new_layout_is_filled_before_programs_are_replaced() {
     let image = services();
-    let (rig, mut old) = published(&image);
+    let (rig, mut old) = freshly_published(&image);
     old.trace(&segment(80, SYN).frame()).unwrap();
     let node = rig.config.pin_root.join(&rig.config.node_id);
     let programs = || -> Vec<u32> {
@@ -1208,7 +1199,7 @@ fn age(rig: &Rig, tables: &[&str]) {
 #[test]
 fn connections_keep_draining_backends_across_a_layout_change() {
     let before = services();
-    let (rig, mut old) = published(&before);
+    let (rig, mut old) = freshly_published(&before);
     old.trace(&segment(80, SYN).frame()).unwrap();
     let mut image = before.clone();
     image.rings.insert(1, ring_of(9_000, 2, &[2]));
@@ -1236,7 +1227,7 @@ fn connections_keep_draining_backends_across_a_layout_change() {
 #[test]
 fn connections_and_rings_survive_a_resized_slot_table() {
     let image = services();
-    let (rig, mut old) = published(&image);
+    let (rig, mut old) = freshly_published(&image);
     old.trace(&segment(80, SYN).frame()).unwrap();
     drop(old);
     age(&rig, &["ring_heads", "ring_slots"]);
@@ -1264,7 +1255,7 @@ fn connections_and_rings_survive_a_resized_slot_table() {
 
 #[test]
 fn unknown_pins_are_kept_and_reported() {
-    let (rig, datapath) = published(&services());
+    let (rig, datapath) = freshly_published(&services());
     let node = rig.config.pin_root.join(&rig.config.node_id);
     assert_eq!(datapath.unknown_pins(), [] as [std::path::PathBuf; 0]);
     drop(datapath);
@@ -1282,7 +1273,7 @@ fn unknown_pins_are_kept_and_reported() {
 
 #[test]
 fn stored_layout_of_an_adopted_map_is_updated() {
-    let (rig, datapath) = published(&services());
+    let (rig, datapath) = freshly_published(&services());
     let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
     let layouts = || {
         let paths = std::fs::read_dir(&maps).unwrap().map(|entry| entry.unwrap().path());
@@ -1302,7 +1293,7 @@ fn stored_layout_of_an_adopted_map_is_updated() {
 #[test]
 fn flows_are_migrated_to_a_new_layout() {
     let image = services();
-    let (rig, mut old) = published(&image);
+    let (rig, mut old) = freshly_published(&image);
     let maps = rig.config.pin_root.join(&rig.config.node_id).join("maps");
     let reply = Segment::new((LOCAL, 8080), (CLIENT, 40_000), SYN | ACK).frame();
     old.trace(&segment(80, SYN).frame()).unwrap();
@@ -1332,7 +1323,7 @@ fn flows_are_migrated_to_a_new_layout() {
 #[test]
 fn a_delta_removes_what_is_no_longer_wanted() {
     let image = services();
-    let (_rig, mut datapath) = published(&image);
+    let mut datapath = published(&image);
     datapath.publish(&diff(&image, &MapImage::default())).unwrap();
     assert_eq!(datapath.load_image().unwrap(), MapImage::default());
     assert_eq!(datapath.trace(&segment(80, SYN).frame()).unwrap().action, TraceAction::ToStack);
@@ -1349,7 +1340,7 @@ fn writes_outside_an_array_are_refused() {
 
 #[test]
 fn hostile_frames_neither_crash_nor_abort() {
-    let (_rig, mut datapath) = published(&services());
+    let mut datapath = published(&services());
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     let mut random = move || {
         state ^= state << 13;
@@ -1407,7 +1398,7 @@ fn affinity_survives_growing_its_table() {
     let mut before = services();
     before.vips.get_mut(&key(VIP, 80)).unwrap().flags = abi::VIP_POLICY;
     before.policies.insert(1, abi::Policy { affinity: 60, flags: 0, service: 1, dialled: 1 });
-    let (mut rig, mut datapath) = published(&before);
+    let (mut rig, mut datapath) = freshly_published(&before);
     let dial = |datapath: &mut Datapath, client: u16, port| {
         let [high, low] = client.to_be_bytes();
         datapath.trace(&Segment::new(([11, 0, high, low], port), (VIP, 80), SYN).frame()).unwrap().action

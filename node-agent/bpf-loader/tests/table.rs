@@ -17,7 +17,7 @@ use abi::{
     BACKEND_DOWN, Be16, Endpoint, POLICY_DSR, POLICY_SOURCES, PROTO_ICMP, PROTO_UDP, Policy, SOURCE_OF_VIPS, Source,
     VIP_CLUSTER_IP, VIP_ECHO, VIP_ONLY_IPV6, VIP_POLICY, VipKey, VipValue,
 };
-use bpf_loader::{Datapath, Reason, TraceAction};
+use bpf_loader::{Reason, TraceAction};
 use common::{
     model::{self, Outcome},
     *,
@@ -194,8 +194,7 @@ fn tunnelled(kind: Kind, target: Target, inner: &[u8]) -> Vec<u8> {
 }
 
 struct Table {
-    _rig: Rig,
-    datapath: Datapath,
+    datapath: Pooled,
     image: MapImage,
 }
 
@@ -205,10 +204,7 @@ impl Table {
     }
 
     fn of(image: MapImage) -> Self {
-        let rig = Rig::new(None);
-        let mut datapath = rig.attach();
-        datapath.publish(&diff(&MapImage::default(), &image)).unwrap();
-        Self { _rig: rig, datapath, image }
+        Self { datapath: published(&image), image }
     }
 
     /// Runs the uplink's program.

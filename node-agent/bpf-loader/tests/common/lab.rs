@@ -23,7 +23,7 @@ use nix::{
     sched::{CloneFlags, setns},
 };
 
-use super::{LOCAL, NODE, PEER, REMOTE, Rig, addr, backend, key};
+use super::{LOCAL, NODE, PEER, Pooled, REMOTE, Rig, addr, backend, key};
 
 pub const MTU: u16 = 1500;
 pub const JUMBO: u16 = 9000;
@@ -94,6 +94,7 @@ impl Lab {
         let (p, address, mesh) = (&self.prefix, block + 2, block + 1);
         self.veth((alloc, "eth0"), (node, "v0"));
         bpf_loader::set_gro(&self.ns(alloc), "eth0", true).unwrap();
+        bpf_loader::enable_tx_offloads(&self.ns(alloc), "eth0").unwrap();
         sh(&format!(
             "ip -n {p}{alloc} addr add 10.64.0.{address}/32 dev eth0; ip -n {p}{alloc} link set eth0 mtu {ALLOC_MTU}
              ip -n {p}{node} link set v0 mtu {ALLOC_MTU}
@@ -158,10 +159,15 @@ impl Lab {
         image
     }
 
-    pub fn attach(&self, node: &'static str, image: &MapImage) -> (Rig, Datapath) {
-        self.attach_over(Rig::new(Some("eth0")), node, image)
+    pub fn attach(&self, node: &'static str, image: &MapImage) -> Pooled {
+        let veth = image.endpoints.values().next().unwrap().ifindex;
+        let mut datapath = self.attach_link(node, within(self.ns(node), || Pooled::take(Some("eth0"))), veth);
+        datapath.publish(&diff(&MapImage::default(), image)).unwrap();
+        assert_eq!(*datapath.uplink_mode(), UplinkMode::Native);
+        datapath
     }
 
+    /// Like [`Self::attach`], with programs that are loaded for this test.
     pub fn attach_over(&self, rig: Rig, node: &'static str, image: &MapImage) -> (Rig, Datapath) {
         let config = rig.config.clone();
         let veth = image.endpoints.values().next().unwrap().ifindex;
@@ -180,11 +186,11 @@ impl Lab {
         self.veth((node, "m0"), (node, "m1"));
         bpf_loader::set_gro(&self.ns(node), "m1", true).unwrap();
         let [inlet, exit] = ["m0", "m1"].map(|link| within(self.ns(node), move || if_nametoindex(link).unwrap()));
-        image.uplink.host_veth = inlet;
+        (image.uplink.host_veth, image.uplink.host_veth_peer) = (inlet, exit);
         exit
     }
 
-    pub fn attach_link(&self, node: &str, mut datapath: Datapath, exit: u32) -> Datapath {
+    pub fn attach_link(&self, node: &str, mut datapath: Pooled, exit: u32) -> Pooled {
         within(self.ns(node), move || {
             datapath.attach_veth(exit).unwrap();
             datapath

@@ -3,6 +3,8 @@
 
 pub mod lab;
 pub mod model;
+mod pool;
+mod sys;
 
 use std::{
     fs,
@@ -19,6 +21,8 @@ use abi::{Alias, AliasKey, Backend, Be16, Be32, Node, Reason, RingHead, UPLINK_R
 use aya::maps::{HashMap, Map, MapData};
 use bpf_loader::{Config, Datapath};
 use dataplane::{MapImage, Ring};
+#[allow(unused_imports, reason = "each test binary uses a part of it")]
+pub use pool::{Pooled, published};
 
 pub const TCP: u8 = 6;
 pub const NODE: [u8; 4] = [10, 77, 0, 11];
@@ -45,6 +49,7 @@ impl Rig {
             cgroup_root: cgroup2(),
             sizes: bpf_loader::Sizes::default(),
             snat_port_min: bpf_loader::SNAT_PORT_MIN,
+            dns: None,
             features: bpf_loader::Features::default(),
         };
         Self { config }
