@@ -140,23 +140,24 @@ counter!(/// A server's Raft id; never 0.
 pub struct JobId {
     /// `None` is `default`, which most jobs are in.
     namespace: Option<Arc<str>>,
-    name: String,
+    /// Shared, because each write to a table of the catalog copies dozens of neighbouring keys.
+    name: Arc<str>,
 }
 
 impl JobId {
     /// An empty namespace means `default`.
     pub fn new(namespace: &str, name: impl Into<String>) -> Self {
         let is_default = matches!(namespace, "" | DEFAULT);
-        Self { namespace: (!is_default).then(|| namespace.into()), name: name.into() }
+        Self { namespace: (!is_default).then(|| namespace.into()), name: Arc::from(name.into()) }
     }
 
     pub fn in_default(name: impl Into<String>) -> Self {
-        Self { namespace: None, name: name.into() }
+        Self { namespace: None, name: Arc::from(name.into()) }
     }
 
     /// The id of another job in the same namespace.
     pub fn sibling(&self, name: impl Into<String>) -> Self {
-        Self { namespace: self.namespace.clone(), name: name.into() }
+        Self { namespace: self.namespace.clone(), name: Arc::from(name.into()) }
     }
 
     /// The job's name without its namespace.
@@ -171,7 +172,7 @@ impl JobId {
     /// The id as one text, for the replicated log and messages. Ids in `default` consist of the name alone.
     pub fn to_text(&self) -> String {
         match &self.namespace {
-            None => self.name.clone(),
+            None => self.name.to_string(),
             Some(namespace) => format!("{}{TEXT_SEPARATOR}{namespace}", self.name),
         }
     }
