@@ -30,20 +30,6 @@ pub(crate) struct Event {
     pub payload: Value,
 }
 
-impl Event {
-    pub fn to_json(&self, index: u64) -> Value {
-        json!({
-            "Topic": self.topic,
-            "Type": self.kind,
-            "Key": self.key,
-            "Namespace": self.namespace,
-            "FilterKeys": self.filter_keys,
-            "Index": index,
-            "Payload": self.payload,
-        })
-    }
-}
-
 fn topic_of(change: &Change) -> &'static str {
     match change {
         Change::Job(_) => "Job",

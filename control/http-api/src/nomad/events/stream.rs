@@ -16,6 +16,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use catalog::{Catalog, Lagged};
 use futures::{Stream, StreamExt, stream};
+use serde::Serialize;
 use serde_json::{Value, json};
 use server::NodeApi;
 use server::ServerState;
@@ -170,16 +171,47 @@ pub(crate) fn subscribe(
     })
 }
 
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct BatchJson<'a> {
+    events: Vec<EventJson<'a>>,
+    index: u64,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "PascalCase")]
+struct EventJson<'a> {
+    filter_keys: &'a [String],
+    index: u64,
+    key: &'a str,
+    namespace: &'a str,
+    payload: &'a Value,
+    topic: &'a str,
+    #[serde(rename = "Type")]
+    kind: &'a str,
+}
+
+impl<'a> EventJson<'a> {
+    fn new(event: &'a Event, index: u64) -> Self {
+        let Event { topic, namespace, kind, key, filter_keys, payload } = event;
+        Self { filter_keys, index, key, namespace, payload, topic, kind }
+    }
+}
+
 fn to_line(batch: Result<EventBatch, Lagged>, reports_index: bool) -> Bytes {
-    let value = match batch {
-        Err(lagged) => json!({ "Error": lagged.to_string() }),
-        Ok(EventBatch { events, .. }) if events.is_empty() && !reports_index => json!({}),
+    match batch {
+        Err(lagged) => line_of(&json!({ "Error": lagged.to_string() })),
+        Ok(EventBatch { events, .. }) if events.is_empty() && !reports_index => line_of(&json!({})),
         Ok(EventBatch { index, events }) => {
-            let events: Vec<Value> = events.iter().map(|event| event.to_json(index)).collect();
-            json!({ "Index": index, "Events": events })
+            line_of(&BatchJson { events: events.iter().map(|event| EventJson::new(event, index)).collect(), index })
         }
-    };
-    Bytes::from(format!("{value}\n"))
+    }
+}
+
+fn line_of(value: &impl Serialize) -> Bytes {
+    let mut line = serde_json::to_vec(value).expect("all keys are strings");
+    line.push(b'\n');
+    line.into()
 }
 
 #[cfg(test)]
