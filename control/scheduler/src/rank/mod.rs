@@ -92,6 +92,9 @@ impl<'a> Ranking<'a> {
 
     pub(crate) fn complete(request: &PlacementRequest<'a>, proposed: &ProposedState<'a>) -> Self {
         let mut ranking = Self { complete: true, ..Self::empty(request, proposed) };
+        let expected = proposed.state.len().min(FULL_SCAN_NODES_MAX);
+        ranking.candidates.reserve(expected);
+        ranking.by_node.reserve(expected);
         let (mut cache, mut affinities) = (ClassCache::default(), HashMap::new());
         let of_class = request.affinities.depend_only_on_class();
         for state in proposed.state.states().filter(|state| state.node.is_schedulable()) {
