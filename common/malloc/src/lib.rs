@@ -21,6 +21,12 @@ pub fn grow_at_once() {
     set(libc::M_TOP_PAD, HEAP_BYTES);
 }
 
+/// Merges each freed block with its neighbours at once. By default small ones are collected and merged at the next large
+/// allocation, when they have left the CPU's cache. For processes that mix both sizes in a large heap.
+pub fn merge_when_freed() {
+    set(libc::M_MXFAST, 0);
+}
+
 fn set(parameter: libc::c_int, value: libc::c_int) {
     // SAFETY: it sets a number in the allocator, under the allocator's own lock.
     unsafe { libc::mallopt(parameter, value) };
