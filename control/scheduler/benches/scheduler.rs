@@ -2,10 +2,11 @@
 //! time grows with the number of nodes and allocations.
 //!
 //! Baselines measured in the same run: scoring every node for every task, as a scheduler without an
-//! index has to, and copying the whole state. Prints tables and writes target/bench/scheduler.json
-//! and the growth curves to target/bench/scheduler-growth.svg. Arguments select parts (rate, racks,
-//! growth); `quick` skips the large clusters.
+//! index has to, and copying the whole state. The first program of
+//! `cargo xtask bench scheduler`. Its parts are rate, racks and growth, which also draws
+//! target/bench/scheduler-growth.svg; `quick` skips the large clusters.
 
+use bench_report::{Parts, Report, Row, Series};
 use model::{
     Affinity, Allocation, ClientStatus, DriverStatus, Eligibility, Epoch, EvalId, EvalTrigger, Evaluation, ExecConfig,
     Index, Job, Node, NodeId, NodeResources, NodeStatus, Operator, Plan, Resources, Spread, Task, TaskDriver,
@@ -19,56 +20,36 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-const REPORT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/scheduler.json");
 const PLOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/bench/scheduler-growth.svg");
 
-fn main() -> std::io::Result<()> {
-    let chosen: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
-    let quick = chosen.iter().any(|choice| choice == "quick");
-    let wants =
-        |name: &str| chosen.iter().all(|choice| choice == "quick") || chosen.iter().any(|choice| choice == name);
-    let mut report = Report::default();
+/// Includes the parts of the servers' benchmark, which gets the same arguments.
+const PARTS: [&str; 10] =
+    ["rate", "racks", "growth", "quick", "large", "small", "steady", "failure", "replay", "millions"];
+
+const ALLOCS: [usize; 6] = [1_000, 10_000, 100_000, 500_000, 1_000_000, 2_000_000];
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let parts = Parts::from_args(&PARTS)?;
+    let is_quick_alone = PARTS.iter().all(|part| parts.names(part) == (*part == "quick"));
+    let wants = |part: &str| is_quick_alone || parts.has(part);
+    let mut report = Report::new("scheduler");
     if wants("rate") {
         placements_a_second(&mut report);
     }
     if wants("racks") {
         racks(&mut report);
     }
-    if !wants("growth") {
-        return report.write();
+    if wants("growth") {
+        let by_nodes = growth_with_nodes(&mut report);
+        let by_allocs = growth_with_allocs(&mut report, if parts.names("quick") { &ALLOCS[..3] } else { &ALLOCS });
+        std::path::Path::new(PLOT).parent().map_or(Ok(()), std::fs::create_dir_all)?;
+        std::fs::write(PLOT, svg(&[("nodes", &by_nodes), ("live allocations", &by_allocs)]))?;
     }
-    let by_nodes = growth_with_nodes(&mut report);
-    let by_allocs = growth_with_allocs(&mut report, if quick { &[1_000, 10_000, 100_000] } else { &ALLOCS });
-    report.write()?;
-    std::fs::write(PLOT, svg(&[("nodes", &by_nodes), ("live allocations", &by_allocs)]))
+    Ok(report.finish()?)
 }
 
-const ALLOCS: [usize; 6] = [1_000, 10_000, 100_000, 500_000, 1_000_000, 2_000_000];
-
-#[derive(Default)]
-struct Report {
-    rows: Vec<(String, f64, Option<f64>)>,
-}
-
-impl Report {
-    fn row(&mut self, name: &str, value: f64, bar: Option<f64>, unit: &str) {
-        let bar_text = bar.map_or(String::new(), |bar| format!("(bar {bar:.0})"));
-        println!("  {name:<58} {value:>12.2} {unit:<14} {bar_text}");
-        self.rows.push((format!("{name} [{unit}]"), value, bar));
-    }
-
-    fn write(&self) -> std::io::Result<()> {
-        let mut text = String::from("{\n");
-        for (at, (name, value, bar)) in self.rows.iter().enumerate() {
-            let comma = if at + 1 < self.rows.len() { "," } else { "" };
-            let bar = bar.map_or("null".to_owned(), |bar| bar.to_string());
-            let _ = writeln!(text, "  {name:?}: {{\"value\": {value}, \"bar\": {bar}}}{comma}");
-        }
-        text.push_str("}\n");
-        let path = std::path::Path::new(REPORT);
-        path.parent().map_or(Ok(()), std::fs::create_dir_all)?;
-        std::fs::write(path, text)
-    }
+fn ours(value: f64) -> Series {
+    Series::one("meshctl", value)
 }
 
 fn placements_a_second(report: &mut Report) {
@@ -81,23 +62,25 @@ fn placements_a_second(report: &mut Report) {
         assert_eq!(plan.placements.len(), job.groups[0].count as usize);
         plan.placements.len() as f64 / took.as_secs_f64()
     };
-    report.row("plain", per_second(&empty, &plain), Some(100_000.0), "placements/s");
+    let (scored, took) = timed(|| naive(&nodes, &plain));
+    let unindexed = Series::one("every node scored for every task", scored as f64 / took.as_secs_f64());
+    let rate =
+        |name: &str, state: &ClusterState, job: &Job| Row::rate(name, "placements/s", ours(per_second(state, job)));
+    report.add(rate("plain", &empty, &plain).reference(unindexed).target(100_000.0));
 
     let mut spread = plain.clone();
     spread.spreads.push(Spread { attribute: "${meta.zone}".to_owned(), weight: 100, targets: BTreeMap::new() });
     spread.affinities.push(affinity("${meta.disk}", Operator::Equal, "ssd", 50));
-    report.row("zone spread and node affinity", per_second(&empty, &spread), Some(15_000.0), "placements/s");
+    report.add(rate("zone spread and node affinity", &empty, &spread).target(15_000.0));
 
     let others: Vec<Arc<Allocation>> = live(&nodes, "db", 2_500, 2);
     let with_others = ClusterState::of(Index(1), &nodes, &others);
     let mut apart = plain.clone();
     apart.affinities.push(affinity("${node.jobs.db}", Operator::IsSet, "", -100));
-    report.row("anti-affinity to another job", per_second(&with_others, &apart), Some(15_000.0), "placements/s");
+    report.add(rate("anti-affinity to another job", &with_others, &apart).target(15_000.0));
 
-    let (scored, took) = timed(|| naive(&nodes, &plain));
-    report.row("baseline: every node scored for every task", scored as f64 / took.as_secs_f64(), None, "placements/s");
     let (_, took) = best_of(5, || black_box(empty.clone()));
-    report.row("baseline: the state copied", 1.0 / took.as_secs_f64(), None, "copies/s");
+    report.add(Row::rate("baseline: the state copied", "copies/s", Series::one("clone", 1.0 / took.as_secs_f64())));
 }
 
 fn racks(report: &mut Report) {
@@ -109,7 +92,7 @@ fn racks(report: &mut Report) {
     let rack = |alloc: &Allocation| state.node(alloc.node_id).and_then(|node| node.meta.get("rack").cloned());
     let racks: std::collections::BTreeSet<_> = plan.placements.iter().map(rack).collect();
     assert_eq!((plan.placements.len(), racks.len()), (500, 500));
-    report.row("one evaluation", took.as_secs_f64() * 1e3, Some(100.0), "ms");
+    report.add(Row::cost("one evaluation over 500 racks", "ms", ours(took.as_secs_f64() * 1e3)).target(100.0));
 }
 
 fn growth_with_nodes(report: &mut Report) -> Points {
@@ -121,7 +104,7 @@ fn growth_with_nodes(report: &mut Report) -> Points {
         let times = times(&state);
         let micros = times[100].as_secs_f64() * 1e6;
         points.push((count as f64, micros));
-        report.row(&format!("{count} nodes"), micros, None, "us");
+        report.add(Row::cost(format!("{count} nodes"), "us", ours(micros)));
     }
     plot(&points);
     points
@@ -136,15 +119,11 @@ fn growth_with_allocs(report: &mut Report, counts: &[usize]) -> Points {
         let times = times(&state);
         let (median, p99) = (times[100].as_secs_f64() * 1e6, times[197].as_secs_f64() * 1e6);
         points.push((*count as f64, median));
-        let bar = (*count == 1_000_000).then_some(5_000.0);
-        report.row(&format!("{count} allocations, p99"), p99, bar, "us");
-        report.row(&format!("{count} allocations, median"), median, None, "us");
-        report.row(
-            &format!("{count} allocations, state built"),
-            *count as f64 / took.as_secs_f64(),
-            None,
-            "allocations/s",
-        );
+        let slowest = Row::cost(format!("{count} allocations, p99"), "us", ours(p99));
+        report.add(if *count == 1_000_000 { slowest.target(5_000.0) } else { slowest });
+        report.add(Row::cost(format!("{count} allocations, median"), "us", ours(median)));
+        let built = ours(*count as f64 / took.as_secs_f64());
+        report.add(Row::rate(format!("{count} allocations, state built"), "allocations/s", built));
     }
     plot(&points);
     points

@@ -2,25 +2,23 @@
 //! process, connected by Raft with fsync, until everything is placed and committed. Nodes are only
 //! records registered over the servers' RPC; no agents run.
 //!
-//! Prints a table with the targets and writes target/bench/scheduler-server.json. Arguments select
-//! parts: large, small, steady, failure, replay, millions.
+//! The second program of `cargo xtask bench scheduler`. Its parts are large, small, steady, failure, replay and
+//! millions.
 
 #![expect(clippy::unwrap_used, reason = "a benchmark that cannot go on has nothing to report")]
 
 #[path = "control/replay.rs"]
 mod replay;
-#[path = "control/report.rs"]
-mod report;
 #[path = "../tests/support/mod.rs"]
 #[expect(dead_code, reason = "the tests use the rest")]
 mod support;
 
+use bench_report::{Parts, Report, Row, Series};
 use model::{
     Command, Envelope, Epoch, EvalId, EvalTrigger, Evaluation, JobId, Node, NodeId, NodeResources, NodeStatus,
     Timestamp,
 };
 use replay::{Replay, Spent};
-use report::{Report, at_least, at_most};
 use serde_json::{Value, json};
 use server::{Mode, Server, Timing};
 use std::collections::HashMap;
@@ -33,35 +31,43 @@ use wire::pb;
 
 const WHOLE_DAY: Duration = Duration::from_secs(24 * 3600);
 
-fn main() {
-    let chosen: Vec<String> = std::env::args().skip(1).filter(|argument| !argument.starts_with('-')).collect();
-    let wants = |name: &str| chosen.is_empty() || chosen.iter().any(|choice| choice == name);
+/// Includes the parts of the scheduler's own benchmark, which gets the same arguments.
+const PARTS: [&str; 10] =
+    ["rate", "racks", "growth", "quick", "large", "small", "steady", "failure", "replay", "millions"];
+
+fn main() -> Result<(), bench_report::Error> {
+    let parts = Parts::from_args(&PARTS)?;
     // As `meshctl server` does.
     malloc::grow_at_once();
+    malloc::merge_when_freed();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
-    let mut report = Report::default();
+    let mut report = Report::new("scheduler");
     runtime.block_on(async {
         baseline(&mut report);
-        if wants("large") {
+        if parts.has("large") {
             one_large_job(&mut report).await;
         }
-        if wants("small") {
+        if parts.has("small") {
             many_small_jobs(&mut report).await;
         }
-        if wants("steady") {
+        if parts.has("steady") {
             sustained(&mut report, 60).await;
         }
-        if wants("failure") {
+        if parts.has("failure") {
             a_node_fails(&mut report).await;
         }
-        if wants("replay") {
+        if parts.has("replay") {
             replayed(&mut report);
         }
-        if wants("millions") {
+        if parts.has("millions") {
             two_million(&mut report).await;
         }
     });
-    report.write("scheduler-server");
+    report.finish()
+}
+
+fn ours(value: f64) -> Series {
+    Series::one("meshctl", value)
 }
 
 /// Tracks evaluations that have ended, through a single event stream. Querying each one would cause
@@ -246,7 +252,8 @@ fn baseline(report: &mut Report) {
         file.sync_data().unwrap();
         writes += 1;
     }
-    report.row("baseline: 1 KiB written and synced, one after the other", f64::from(writes) / 2.0, "writes/s", None);
+    let disk = Series::one("disk", f64::from(writes) / 2.0);
+    report.add(Row::rate("baseline: 1 KiB written and synced, one after the other", "writes/s", disk));
 }
 
 async fn one_large_job(report: &mut Report) {
@@ -257,8 +264,9 @@ async fn one_large_job(report: &mut Report) {
     for turn in 0..5 {
         best = best.min(cluster.place(&job(&format!("large-{turn}"), 2000, 1, 10)).await);
     }
-    report.row("one job of 2,000 on 4 nodes, submit to committed (best of 5)", best.as_secs_f64() * 1e3, "ms", None);
-    report.row("  the same", 2000.0 / best.as_secs_f64(), "placements/s", at_least(20_000.0));
+    let name = "one job of 2,000 on 4 nodes, submit to committed (best of 5)";
+    report.add(Row::cost(name, "ms", ours(best.as_secs_f64() * 1e3)));
+    report.add(Row::rate("one job of 2,000", "placements/s", ours(2000.0 / best.as_secs_f64())).target(20_000.0));
     cluster.shutdown().await;
 }
 
@@ -279,7 +287,8 @@ async fn many_small_jobs(report: &mut Report) {
         submitter.await.unwrap();
     }
     let took = began.elapsed().as_secs_f64();
-    report.row("200 jobs of 10, 8 submitters that wait for each", 2000.0 / took, "placements/s", at_least(5_000.0));
+    let name = "200 jobs of 10, 8 submitters that wait for each";
+    report.add(Row::rate(name, "placements/s", ours(2000.0 / took)).target(5_000.0));
     Arc::into_inner(cluster).unwrap().shutdown().await;
 }
 
@@ -313,9 +322,10 @@ async fn sustained(report: &mut Report, secs: u32) {
     took.sort_by(f64::total_cmp);
     let at = |share: f64| took[((took.len() - 1) as f64 * share) as usize] * 1e3;
     let rate = f64::from(secs * 1000) / began.elapsed().as_secs_f64();
-    report.row(&format!("1,000 jobs a second for {secs} s on 100 nodes: placed"), rate, "jobs/s", None);
-    report.row("  submit to placed, median", at(0.5), "ms", None);
-    report.row("  submit to placed, p99", at(0.99), "ms", at_most(1_000.0));
+    let name = format!("1,000 jobs a second for {secs} s on 100 nodes");
+    report.add(Row::rate(format!("{name}: placed"), "jobs/s", ours(rate)));
+    report.add(Row::cost(format!("{name}: due to placed, median"), "ms", ours(at(0.5))));
+    report.add(Row::cost(format!("{name}: due to placed, p99"), "ms", ours(at(0.99))).target(1_000.0));
     Arc::into_inner(cluster).unwrap().shutdown().await;
 }
 
@@ -331,7 +341,8 @@ async fn a_node_fails(report: &mut Report) {
         everywhere["Job"]["Type"] = json!("system");
         cluster.place(&everywhere).await;
     }
-    report.row("10 system jobs on 5,000 nodes, submit to committed", began.elapsed().as_secs_f64(), "s", None);
+    let took = ours(began.elapsed().as_secs_f64());
+    report.add(Row::cost("10 system jobs on 5,000 nodes, submit to committed", "s", took));
     let failed = NodeId::from_random(1);
     let began = Instant::now();
     cluster.lose(failed).await;
@@ -344,7 +355,8 @@ async fn a_node_fails(report: &mut Report) {
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    report.row("  one node fails: steady again after", began.elapsed().as_secs_f64(), "s", at_most(5.0));
+    let took = ours(began.elapsed().as_secs_f64());
+    report.add(Row::cost("one of these nodes fails: steady again after", "s", took).target(5.0));
     cluster.shutdown().await;
 }
 
@@ -359,9 +371,9 @@ fn replayed(report: &mut Report) {
         let mut spent = Spent::default();
         (step * STEP..(step + 1) * STEP).for_each(|number| replay.job(number, &mut spent));
         let Spent { planned, read, applied, notified } = spent;
-        println!("one server alone, from {} placements on", step * STEP * 2000);
         for (what, span) in [("planned", planned), ("read", read), ("applied", applied), ("notified", notified)] {
-            report.row(&format!("  {} {what}", step * STEP * 2000), Spent::each(span, STEP), "us/placement", None);
+            let name = format!("one server alone, from {} placements on: {what}", step * STEP * 2000);
+            report.add(Row::cost(name, "us/placement", ours(Spent::each(span, STEP))));
         }
     }
 }
@@ -382,8 +394,9 @@ async fn two_million(report: &mut Report) {
     for submitter in submitters.collect::<Vec<_>>() {
         submitter.await.unwrap();
     }
-    report.row("two million on 6,100 nodes, 1,000 jobs of 2,000", began.elapsed().as_secs_f64(), "s", at_most(120.0));
-    report.row("  memory a server", (resident_mb() - before) / 3.0, "MiB", at_most(2048.0));
+    let (took, memory) = (began.elapsed().as_secs_f64(), (resident_mb() - before) / 3.0);
+    report.add(Row::cost("two million on 6,100 nodes, 1,000 jobs of 2,000", "s", ours(took)).target(120.0));
+    report.add(Row::cost("two million: memory per server", "MiB", ours(memory)).target(2048.0));
     Arc::into_inner(cluster).unwrap().shutdown().await;
 }
 
