@@ -39,12 +39,13 @@ pub enum Stage {
 pub fn run(stage: Stage, binary: Option<PathBuf>) -> Result<()> {
     setup::lab()?;
     Lab::reap_dead()?;
-    step("install OpenTofu, the AWS provider, tflint and moto", || tools::install().map(|()| String::new()))?;
+    step("install OpenTofu, the AWS provider and tflint", || tools::install().map(|()| String::new()))?;
     let mut lab = Lab::new("aws")?;
     let account = Account::new(&lab)?;
     step("format, validate, tflint", || account.lint())?;
     step("invalid inputs are refused", || account.test_inputs())?;
     if stage != Stage::Lint {
+        step("install moto and the AWS CLI", || tools::install_moto().map(|()| String::new()))?;
         let binary = binary.map_or_else(|| build::meshctl(Build::Tests), Ok)?;
         step("pack the binary as a release", || account.pack(&binary))?;
         let _moto = account.start_moto()?;

@@ -32,7 +32,11 @@ pub fn fixture(name: &str) -> PathBuf {
 
 pub fn install() -> Result<()> {
     setup::ensure_installed(&DEBIAN_PACKAGES)?;
-    unless_installed(&conda(), &CONDA_PACKAGES.join("\n"), install_conda_packages)?;
+    unless_installed(&conda(), &CONDA_PACKAGES.join("\n"), install_conda_packages)
+}
+
+/// Installs moto and the AWS CLI, which the lints do not need.
+pub fn install_moto() -> Result<()> {
     unless_installed(&python(), &fs::read_to_string(fixture("requirements.txt"))?, install_python_packages)
 }
 
