@@ -6,6 +6,7 @@ pub(crate) mod cross;
 use crate::build::arch::Arch;
 use crate::ebpf;
 use anyhow::{Context, Result, ensure};
+use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -77,7 +78,21 @@ fn binary(arch: Arch, profile_directory: &str) -> PathBuf {
 /// A cargo command without the variables that cargo sets for our own package. `ring` depends on them, and
 /// would otherwise be rebuilt, with everything that depends on it, after each build by hand.
 pub fn cargo() -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    in_workspace(Command::new(cargo_program()))
+}
+
+/// Like [`cargo`], but it gets only the CPU time that nothing else wants.
+pub fn idle_cargo() -> Command {
+    let mut command = Command::new("chrt");
+    command.args(["--idle", "0"]).arg(cargo_program());
+    in_workspace(command)
+}
+
+fn cargo_program() -> OsString {
+    std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())
+}
+
+fn in_workspace(mut command: Command) -> Command {
     command.current_dir(root()).env_remove("OUT_DIR");
     for (name, _) in std::env::vars_os() {
         if name.to_str().is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_")) {

@@ -1,12 +1,9 @@
-//! Checks, tests and benchmarks.
+//! Checks and tests.
 
 use crate::build::{self, Build, cargo, run};
 use crate::setup::{self, Package};
-use crate::{
-    bench::{agent, alb, dns, lab},
-    ebpf, suite, tidy,
-};
-use anyhow::{Result, bail};
+use crate::{ebpf, suite, tidy};
+use anyhow::Result;
 use netns::stress::StressTest;
 use std::process::Command;
 
@@ -15,6 +12,7 @@ pub fn tidy() -> Result<()> {
     run(cargo().args(["fmt", "--all", "--check"]))?;
     run(cargo().args(["fmt", "--check"]).current_dir(build::root().join("ebpf/programs")))?;
     lint_shell_scripts()?;
+    ebpf::check_sources()?;
     tidy::run()
 }
 
@@ -48,12 +46,14 @@ fn deny() -> Result<()> {
 
 /// Runs every test, or those that `arguments` select, as for `cargo test`.
 pub fn test(arguments: &[String]) -> Result<()> {
-    setup::run()?;
-    setup::foreign_clients()?;
-    setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "tests the web interface")])?;
-    setup::vault()?;
-    ebpf::lab_objects()?;
-    build::meshctl(Build::Tests)?;
+    setup::check_machine()?;
+    ebpf::update()?;
+    // Installing mostly waits for downloads, and building the binary needs none of them.
+    std::thread::scope(|scope| {
+        let installed = scope.spawn(install_test_tools);
+        build::meshctl(Build::Tests)?;
+        installed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })?;
     if arguments.is_empty() {
         return suite::run();
     }
@@ -65,6 +65,14 @@ pub fn test(arguments: &[String]) -> Result<()> {
     run(tests.args(arguments))
 }
 
+fn install_test_tools() -> Result<()> {
+    setup::run()?;
+    setup::foreign_clients()?;
+    setup::ensure_installed(&[Package::new("chromium-driver", "chromedriver", "tests the web interface")])?;
+    setup::vault()?;
+    ebpf::lab_objects()
+}
+
 /// Runs the tests that compare docs/reference/ with the code, and lets them rewrite it.
 pub fn docs() -> Result<()> {
     let tests = ["test", "--locked", "--workspace", "--lib", "--bins", "reference"];
@@ -73,7 +81,7 @@ pub fn docs() -> Result<()> {
 
 /// Runs the tests marked `#[ignore]`.
 pub fn slow_tests() -> Result<()> {
-    test(&["-p", "drivers", "-p", "agent", "--test", "tasks", "--", "--ignored"].map(str::to_owned))
+    test(&["--tests", "--", "--ignored"].map(str::to_owned))
 }
 
 const SIM: [&str; 6] = ["run", "--quiet", "--locked", "--package", "sim", "--"];
@@ -99,75 +107,9 @@ pub fn fix() -> Result<()> {
     run(cargo().args(["clippy", "--workspace", "--all-targets", "--fix", "--allow-dirty", "--allow-staged"]))
 }
 
-/// The benchmarks by name, with the crate that contains each.
-const BENCHES: [(&str, &str); 6] = [
-    ("control", "server"),
-    ("datapath", "bpf-loader"),
-    ("ingress", "ingress"),
-    ("publish", "dataplane"),
-    ("scheduler", "scheduler"),
-    ("uplink", "bpf-loader"),
-];
-
-pub fn bench(name: &str, parts: &[String]) -> Result<()> {
-    match name {
-        "agent" => with_optimised_binary().and_then(|()| agent::run()),
-        "alb" => with_optimised_binary().and_then(|()| build::lab_app()).and_then(|()| alb::run(parts)),
-        "dns" => {
-            setup::ensure_installed(&[
-                Package::new("knot", "knotd", "a baseline for DNS"),
-                Package::new("dnsperf", "dnsperf", "the load of the DNS benchmark"),
-            ])?;
-            with_optimised_binary().and_then(|()| dns::run())
-        }
-        // The code that it measures runs in the kernel.
-        "lab" => with_binary(Build::Tests).and_then(|()| lab::run()),
-        _ => bench_crate(name, parts),
-    }
-}
-
-/// For benchmarks that measure the real binary in a lab.
-fn with_optimised_binary() -> Result<()> {
-    with_binary(Build::Benches)?;
-    netns::artifacts::measure_optimised();
-    Ok(())
-}
-
-fn with_binary(build: Build) -> Result<()> {
+/// Builds the binary and what a lab needs besides.
+pub fn with_binary(build: Build) -> Result<()> {
     setup::run()?;
     ebpf::lab_objects()?;
     build::meshctl(build).map(drop)
-}
-
-fn bench_crate(name: &str, parts: &[String]) -> Result<()> {
-    let Some((_, package)) = BENCHES.iter().find(|(known, _)| *known == name) else {
-        bail!("no bench {name}; there are: agent, alb, dns, lab, {}", BENCHES.map(|(known, _)| known).join(", "));
-    };
-    setup::run()?;
-    if *package == "bpf-loader" {
-        ebpf::bench_object()?;
-    }
-    if name == "ingress" {
-        setup::ensure_installed(&lab::PACKAGES)?;
-    }
-    ebpf::update()?;
-    // The benchmarks of `bpf-loader` measure code in the kernel, so their own process need not be optimised.
-    let profile = if *package == "bpf-loader" { "dev" } else { "release" };
-    run_bench(package, name, profile, parts)?;
-    match name {
-        // Measures the scheduler again together with broker, workers, Raft and HTTP.
-        "scheduler" => run_bench("server", name, profile, parts),
-        // Measures publishing again, from a server's message to the kernel.
-        "publish" => run_bench("agent", name, profile, parts),
-        _ => Ok(()),
-    }
-}
-
-fn run_bench(package: &str, name: &str, profile: &str, parts: &[String]) -> Result<()> {
-    let features = ["--package", "features"]; // as the binary is built, so that libraries are compiled once
-    run(cargo()
-        .args(["bench", "--quiet", "--locked", "--profile", profile, "--package", package, "--bench", name])
-        .args(features)
-        .arg("--")
-        .args(parts))
 }

@@ -16,6 +16,7 @@ use std::process::Command;
 const OBJECTS: &str = "node-agent/bpf-loader/objects";
 const RECORD: &str = "node-agent/bpf-loader/objects/built-from.txt";
 const PROGRAMS: &str = "ebpf/programs";
+const ADVICE: &str = "run `cargo xtask ebpf` and commit the result";
 
 /// Everything in the repository that the objects are made of.
 const SOURCES: [&str; 8] = [
@@ -56,12 +57,17 @@ pub fn rebuild() -> Result<()> {
     write_if_changed(&root().join(RECORD), format!("{sources}\n{compiler}\n").as_bytes())
 }
 
+/// Fails if the sources have changed since the checked-in objects were built. Needs no compiler.
+pub fn check_sources() -> Result<()> {
+    ensure!(Record::read()?.sources == sources_digest()?, "{OBJECTS} was built from other sources: {ADVICE}");
+    Ok(())
+}
+
 /// Fails unless the checked-in objects are what their sources compile to. Also lints those.
 pub fn check() -> Result<()> {
-    const ADVICE: &str = "run `cargo xtask ebpf` and commit the result";
+    check_sources()?;
     setup::ebpf_compiler()?;
     let (recorded, current) = (Record::read()?, Record::current()?);
-    ensure!(recorded.sources == current.sources, "{OBJECTS} was built from other sources: {ADVICE}");
     lint()?;
     if recorded.compiler != current.compiler {
         println!("skipped 1 check: {OBJECTS} is by {}, and this is {}", recorded.compiler, current.compiler);

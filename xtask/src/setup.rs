@@ -36,7 +36,7 @@ const LAB: [Package; 8] = [
 ];
 
 /// What the tests, the demo and the benchmarks run besides.
-const WORKLOADS: [Package; 16] = [
+const WORKLOADS: [Package; 17] = [
     Package::new("openssh-client", "ssh", "the test of an artifact's sshkey"),
     Package::new("bzip2", "bzip2", "compresses test artifacts"),
     Package::new("xz-utils", "xz", "compresses test artifacts"),
@@ -53,6 +53,7 @@ const WORKLOADS: [Package; 16] = [
     Package::new("openjdk-17-jdk-headless", "javac", "the compiler and runtime of the java driver's tests"),
     Package::new("containernetworking-plugins", "/usr/lib/cni/bridge", "the network of a test's allocation"),
     Package::new("qemu-system-x86", "qemu-system-x86_64", "the emulator of the qemu driver's tests"),
+    Package::new("pebble", "pebble", "the ACME server of the certificate tests"),
 ];
 
 const BPF_LINKER: &str = "0.13.0";
@@ -81,7 +82,7 @@ pub fn ebpf_compiler() -> Result<()> {
 }
 
 /// Fails before a long build instead of after it.
-fn check_machine() -> Result<()> {
+pub fn check_machine() -> Result<()> {
     ensure!(is_root(), "tests make network namespaces and load eBPF programs: run this as root");
     let release =
         std::fs::read_to_string("/proc/sys/kernel/osrelease").context("failed to read the kernel's version")?;
