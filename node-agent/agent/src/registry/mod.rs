@@ -22,7 +22,7 @@ use model::{CheckState, Health, NodeId, NodeService, RegistrationSet, Registrati
 use parking_lot::{Mutex, MutexGuard};
 use records::{Record, StoredCheck};
 use request::{ALIAS, CheckSpec, initial_check, to_node_service, with_defaults};
-use state::{ActiveCheck, RegisteredService, State, node_maintenance};
+use state::{ActiveCheck, NODE, RegisteredService, State, node_maintenance};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -71,10 +71,14 @@ pub struct Registry {
 impl Registry {
     /// Restores the services of an earlier agent. Must be called in a Tokio runtime.
     pub fn start(node_id: NodeId, name: &str, address: IpAddr, store: Store) -> Result<Self, StoreError> {
-        let (stored, legacy) = (store.registrations()?, store.legacy_registrations()?);
+        let (mut stored, legacy) = (store.registrations()?, store.legacy_registrations()?);
         // Every write removes the document of earlier releases. If it is there, it is newer than any record.
         let (records, outdated) = match legacy.and_then(|bytes| parsed(records::decode_legacy(&bytes))) {
-            Some(records) => (records, stored.keys().cloned().collect()),
+            Some(records) => {
+                // Differs from any record, so that the first change writes even if it leaves nothing to store.
+                stored.insert(NODE.to_owned(), Vec::new());
+                (records, stored.keys().cloned().collect())
+            }
             None => (stored.values().filter_map(|bytes| parsed(serde_json::from_slice(bytes))).collect(), Vec::new()),
         };
         let (sender, inbox) = mpsc::channel(RESULTS_MAX);

@@ -424,6 +424,15 @@ async fn the_document_of_an_earlier_release_is_migrated() {
 }
 
 #[tokio::test]
+async fn the_last_service_of_an_earlier_release_stays_deregistered() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let document = br#"{"services": [[{"ID": "db", "Name": "db"}, null]], "checks": []}"#;
+    store(&dir).save_legacy_registrations(document).expect("writes");
+    registry(&dir).deregister("db").await.expect("it is known");
+    assert_eq!(states(&registry(&dir)), []);
+}
+
+#[tokio::test]
 async fn stored_records_are_restored_and_an_unreadable_one_is_skipped() {
     let dir = tempfile::tempdir().expect("a directory");
     let records = ["", "db", "web-1", "broken"].into_iter().zip(RECORDS.lines().chain(["{"]));

@@ -17,7 +17,8 @@ fn sections() -> [(&'static str, Vec<Family>); 7] {
         tables: [("backends".to_owned(), TableFill { used: 1, capacity: 2 })].into(),
         ..RouteReport::default()
     };
-    let route = ingress::RouteStats { requests: [(200, 1)].into(), ..Default::default() };
+    let events = [("retried".to_owned(), 1)].into();
+    let route = ingress::RouteStats { requests: [(200, 1)].into(), events, ..Default::default() };
     let certificate = ingress::CertificateStatus { expires_at: Some(1), ..Default::default() };
     let certificates = ingress::CertificateReport { certificates: vec![certificate], ..Default::default() };
     let (of_tasks, of_node) = telemetry::tests::all_families();
